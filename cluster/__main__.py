@@ -9,16 +9,16 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from cluster import bench
 from cluster.arguments import above_zero
-from cluster.bench_against import run_against
+from cluster.bench import command as bench
+from cluster.bench.against import run_against
 from cluster.down import run_down
 from cluster.ending import interrupted_at_end
-from cluster.museum import (
+from cluster.flaws.museum import (
     add_museum_arguments,
     run_museum,
 )
-from cluster.mutants import add_mutants_arguments, run_mutants
+from cluster.flaws.mutants import add_mutants_arguments, run_mutants
 from cluster.operate import (
     run_cut,
     run_heal,

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from cluster.checkers.node_model import STEPS
 from cluster.history import (
     ABSENT,
     ALL_NODES,
@@ -25,7 +26,6 @@ from cluster.history import (
     list_state,
     node_mark,
 )
-from cluster.node_model import STEPS
 
 VERBS: Final = {
     Verb.READ: 40,

@@ -10,7 +10,7 @@ from typing import Final
 
 import msgspec
 
-from cluster.faults import CATALOGUE, Engine
+from cluster.faults.catalogue import CATALOGUE, Engine
 
 WIDTH: Final = 90
 

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
+from cluster.checkers.growth import memory_mib
 from cluster.down import find_keeper, find_servers, wait_until
-from cluster.growth import memory_mib
 from cluster.probe import ServerAnswer, ask_all, open_session
 from cluster.real.behind import LinkFile, read_links, write_links
 from cluster.real.watcher import DOWN, Standing, ask_standing

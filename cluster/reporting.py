@@ -4,7 +4,7 @@ import argparse
 from pathlib import Path
 from typing import Final
 
-from cluster.checkers import check_history
+from cluster.checkers.everything import check_history
 from cluster.history import History, HistoryError, read_history
 from cluster.page import to_page
 from cluster.up import EXIT_FAILED, ClusterError

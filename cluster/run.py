@@ -21,16 +21,16 @@ from typing import Final, NamedTuple
 import structlog
 
 from cluster.arguments import above_zero, count, server_counts
-from cluster.faults import Engine
+from cluster.checkers.raft import Trace, Violation
+from cluster.faults.catalogue import Engine
 from cluster.history import Remark, write_history
 from cluster.ledger import describe, ledger
 from cluster.reporting import report
 from cluster.scenario import Scenario, ScenarioError, encode_scenario, read_scenario
+from cluster.shrink import PLAYS_MAX, shrink
 from cluster.simulation import storm
 from cluster.simulation.draw import DURATION_MS, SCENARIOS, draw_scenario
-from cluster.simulation.judge import Trace, Violation
 from cluster.simulation.recorder import Recorder
-from cluster.simulation.shrink import PLAYS_MAX, shrink
 from cluster.simulation.storm import Verdict
 from cluster.up import EXIT_FAILED, ClusterError
 from nodestate.processes import tied_group

@@ -24,7 +24,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta
 
-from cluster.faults import CATALOGUE, CONDITIONS, TARGETS, Engine, Fault
+from cluster.faults.catalogue import CATALOGUE, CONDITIONS, TARGETS, Engine, Fault
 from cluster.simulation.operations import ClientStep, Operation
 from nodestate.settings import ServerConfig
 

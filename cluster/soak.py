@@ -18,9 +18,9 @@ import aiohttp
 import msgspec
 
 from cluster.adversary import Adversary, Fault, draw_faults
+from cluster.checkers.growth import Sample, Trend, disk_mib, find_trends, memory_mib
 from cluster.expected import find_differences, to_seen
 from cluster.fleet import node_id, secret_id
-from cluster.growth import Sample, Trend, disk_mib, find_trends, memory_mib
 from cluster.soak_clients import Ledger, SoakReader, SoakWriter, Stop, ask
 from nodestate.processes import ServerProcess, Setting, lay_out, stop_all
 

@@ -8,7 +8,7 @@ has the address that they know. What it is to do is read from a file of `orders`
 changes; what came of it is written beside it. The disk also notes what a power cut would
 undo (`shadow`), since a process that is killed loses nothing that it has written. Where the
 lab wants to see whether its judges notice, one rule of the service is switched off
-(`cluster.simulation.flaws`).
+(`cluster.flaws`).
 
 None of this is in the service: a server that is started as usual has no such file, no
 setting for it, and not one instruction more. Beside the simulation, this is the only part

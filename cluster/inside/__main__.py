@@ -10,7 +10,7 @@ from cluster.inside.clock import LabClock
 from cluster.inside.disk import LabCalls, LabPath
 from cluster.inside.network import LabNetwork
 from cluster.inside.orders import FLAW_VARIABLE, ORDERS_VARIABLE, OrderFile
-from cluster.inside.shadow import Shadow
+from cluster.inside.power_loss import Shadow
 from nodestate import portable, server
 from nodestate.cli.main import main
 from nodestate.storage import disk
@@ -37,7 +37,7 @@ def _broken_on_purpose(flaw: str) -> AbstractContextManager[None]:
     if not flaw:
         return nullcontext()
     # It brings the whole simulation along, which no other server has a use for.
-    from cluster.simulation.flaws import broken  # noqa: PLC0415  above
+    from cluster.flaws import broken  # noqa: PLC0415  above
 
     return broken(flaw)
 

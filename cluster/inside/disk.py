@@ -11,7 +11,7 @@ from typing import Any, Final
 from typing_extensions import override
 
 from cluster.inside.orders import Action, DiskOrder, Effect, OrderFile
-from cluster.inside.shadow import Shadow
+from cluster.inside.power_loss import Shadow
 
 JOURNAL: Final = "journal-"
 """How the names of the files begin that hold the log."""

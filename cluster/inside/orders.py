@@ -9,7 +9,7 @@ from typing import Final
 import msgspec
 
 FLAW_VARIABLE: Final = "LAB_FLAW"
-"""The one that names a rule to be switched off, see `cluster.simulation.flaws`."""
+"""The one that names a rule to be switched off, see `cluster.flaws`."""
 ORDERS_VARIABLE: Final = "LAB_ORDERS"
 """The environment variable that names the file of orders."""
 

@@ -15,7 +15,7 @@ from typing import Final
 
 import aiohttp
 
-from cluster.faults import FOLLOWER, LEADER
+from cluster.faults.catalogue import FOLLOWER, LEADER
 from cluster.real.links import CLIENTS, Link
 from cluster.real.site import Member, Site
 from cluster.real.watcher import Standing, Watcher

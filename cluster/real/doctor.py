@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from cluster.faults import CATALOGUE, RUNGS, Engine
+from cluster.faults.catalogue import CATALOGUE, RUNGS, Engine
 
 TRIAL_S: Final = 10.0
 NAMESPACES: Final = ("unshare", "--user", "--map-root-user", "--net", "--mount")

@@ -9,7 +9,7 @@ import random
 from collections.abc import Iterator, Mapping, Set
 from typing import Final
 
-from cluster.faults import CATALOGUE, FOLLOWER, LEADER
+from cluster.faults.catalogue import CATALOGUE, FOLLOWER, LEADER
 from cluster.scenario import Scenario, Step, Value, Workload
 
 LONELY: Final = frozenset(

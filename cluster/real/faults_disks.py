@@ -14,7 +14,7 @@ from typing import Final
 import msgspec
 
 from cluster.inside.orders import Action, DiskOrder, Effect
-from cluster.inside.shadow import PAGE_BYTES, lose_power
+from cluster.inside.power_loss import PAGE_BYTES, lose_power
 from cluster.real.act import SERVING_S, Act, Doing, wait_for_end
 from cluster.real.faults_processes import JOURNAL, STOP_S
 from cluster.real.site import Member

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from cluster.inside.clock import CLOCK_ORDER
 from cluster.inside.orders import Action, DiskOrder, Effect
-from cluster.inside.shadow import lose_power
+from cluster.inside.power_loss import lose_power
 from cluster.real.act import Act, Doing, wait_for_end
 from cluster.real.doctor import BOOT_CLOCK
 from cluster.real.site import Member

@@ -14,7 +14,7 @@ import msgspec
 
 from cluster.inside.network import LISTEN_VARIABLE
 from cluster.inside.orders import ORDERS_VARIABLE, DiskOrder, OrderFile, Orders
-from cluster.inside.shadow import archive_of
+from cluster.inside.power_loss import archive_of
 from cluster.real.links import Links, Relay
 from cluster.real.packets import Packets
 from nodestate.processes import (

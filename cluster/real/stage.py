@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 import aiohttp
 from msgspec.structs import replace
 
-from cluster.faults import CATALOGUE, LEADER
+from cluster.faults.catalogue import CATALOGUE, LEADER
 from cluster.history import (
     AnyRecord,
     Fault,

@@ -17,7 +17,8 @@ from msgspec.structs import replace
 
 from cluster.arguments import above_zero, count
 from cluster.ending import call_at_end
-from cluster.faults import Engine
+from cluster.faults.catalogue import Engine
+from cluster.flaws import FLAWS
 from cluster.history import Fault, History, read_history
 from cluster.inside.orders import FLAW_VARIABLE
 from cluster.ledger import describe, ledger
@@ -35,7 +36,6 @@ from cluster.scenario import (
     encode_scenario,
     read_scenario,
 )
-from cluster.simulation.flaws import FLAWS
 from cluster.simulation.operations import ClientStep, Follow, Operation, Write
 from cluster.up import ClusterError
 from cluster.verdicts import Result, overall

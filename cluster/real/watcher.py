@@ -8,7 +8,7 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
-from cluster.growth import memory_mib
+from cluster.checkers.growth import memory_mib
 from cluster.history import ServerState
 from cluster.real.site import Member, Site
 

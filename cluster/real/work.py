@@ -2,7 +2,7 @@
 
 Operators ask for what the seed draws, and agents do as agents do, through the same relays as
 all clients. Nobody writes down what they are told: what came of it is in the log, where
-`cluster.simulation.work_log` judges it.
+`cluster.checkers.replay` judges it.
 """
 
 import asyncio

@@ -9,9 +9,8 @@ from typing import Final, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
-from cluster.search import STEPS_MAX, Search, by_node
-from cluster.simulation.history import Call, History, Status, to_operation
-from cluster.simulation.judge import (
+from cluster.checkers.linearizability import STEPS_MAX, Search, by_node
+from cluster.checkers.raft import (
     EXACTLY_ONCE,
     LINEARIZABLE,
     NO_LOSS,
@@ -21,6 +20,7 @@ from cluster.simulation.judge import (
     WATCHERS,
     Violation,
 )
+from cluster.simulation.history import Call, History, Status, to_operation
 from nodestate.fsm import machine
 from nodestate.fsm.state import NODES, State
 from nodestate.model.command import Command

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 import msgspec
 
-from cluster.simulation.judge import NO_SURPRISE, Violation
+from cluster.checkers.raft import NO_SURPRISE, Violation
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from nodestate.api import events
 from nodestate.api.call import WITHOUT_ACLS

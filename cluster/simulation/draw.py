@@ -9,7 +9,7 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
-from cluster.faults import FOLLOWER, LEADER
+from cluster.faults.catalogue import FOLLOWER, LEADER
 from cluster.scenario import Scenario, Step, Surroundings
 from cluster.simulation import draw_work
 from cluster.simulation.link_faults import RING_SIZE

@@ -8,7 +8,7 @@ import random
 from collections.abc import Callable
 from typing import Final
 
-from cluster.faults import LEADER
+from cluster.faults.catalogue import LEADER
 from cluster.simulation.operations import (
     DrainNode,
     Enlist,

@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from cluster import history
-from cluster.faults import LEADER
+from cluster.faults.catalogue import LEADER
 from cluster.scenario import Step
 from cluster.simulation import disk_faults, link_faults, server_faults
 from cluster.simulation.history import to_ns

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from cluster.simulation.judge import OP
+from cluster.checkers.raft import OP
 from cluster.simulation.operations import (
     DrainNode,
     EvaluateNode,

@@ -9,11 +9,11 @@ from typing import Any
 
 import msgspec
 
+from cluster.checkers.raft import OP, Seen
 from cluster.history import NEVER, Entry, History, Run, ServerState
 from cluster.logs import Found, changes_of, to_entries
 from cluster.scenario import Scenario
 from cluster.simulation.history import to_ns, to_operation, to_watch
-from cluster.simulation.judge import OP, Seen
 from cluster.simulation.storm import Storm
 from nodestate.model.encoding import encode_json
 from nodestate.raft.core import Engine

@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from cluster.faults import FOLLOWER, LEADER
+from cluster.faults.catalogue import FOLLOWER, LEADER
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.simulation.supervisor import Supervisor
 from cluster.simulation.workload import Workload

@@ -10,9 +10,9 @@ from typing import Any, Final
 
 from typing_extensions import override
 
+from cluster.checkers.raft import STATE_MACHINE_SAFETY, Judge, Seen
 from cluster.simulation.checkers import table_index
 from cluster.simulation.disk import MemoryDisk
-from cluster.simulation.judge import STATE_MACHINE_SAFETY, Judge, Seen
 from cluster.simulation.loop import Process, VirtualTimeLoop
 from cluster.simulation.network import SimulatedNetwork
 from cluster.simulation.surroundings import (

@@ -8,13 +8,7 @@ from typing import Any, Final
 
 import msgspec
 
-from cluster.scenario import Scenario, Step, Surroundings
-from cluster.simulation import checkers, loop
-from cluster.simulation.consumers import Consumers
-from cluster.simulation.draw import operations_of
-from cluster.simulation.history import History, to_watch
-from cluster.simulation.injector import Injector
-from cluster.simulation.judge import (
+from cluster.checkers.raft import (
     NO_SURPRISE,
     PROGRESS,
     STATE_MACHINE_SAFETY,
@@ -22,6 +16,13 @@ from cluster.simulation.judge import (
     Trace,
     Violation,
 )
+from cluster.checkers.watches import CUT_OFF, told_nothing, waits_on_cut_off
+from cluster.scenario import Scenario, Step, Surroundings
+from cluster.simulation import checkers, loop
+from cluster.simulation.consumers import Consumers
+from cluster.simulation.draw import operations_of
+from cluster.simulation.history import History, to_watch
+from cluster.simulation.injector import Injector
 from cluster.simulation.operations import Follow, Operation, Read, Write
 from cluster.simulation.scene import Scene
 from cluster.simulation.servers import SimulatedCluster
@@ -29,7 +30,6 @@ from cluster.simulation.supervisor import Supervisor
 from cluster.simulation.surroundings import Delay
 from cluster.simulation.work import Work
 from cluster.simulation.workload import Workload, registration as _registration
-from cluster.watches import CUT_OFF, told_nothing, waits_on_cut_off
 from nodestate.errors import NodestateError
 from nodestate.fsm.snapshot import encode_state
 from nodestate.model.command import Command

@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final
 
+from cluster.checkers.raft import NO_SURPRISE
 from cluster.simulation.disk import MemoryDisk
-from cluster.simulation.judge import NO_SURPRISE
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from nodestate.errors import (
     CorruptRecordError,

@@ -5,8 +5,10 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
+from cluster.checkers.jobs import DRAINS, WorkJudge, left_behind
+from cluster.checkers.raft import OP, Violation
+from cluster.checkers.settled import REST, unfinished
 from cluster.simulation.agents import Fleet
-from cluster.simulation.judge import OP, Violation
 from cluster.simulation.operations import (
     Enlist,
     FailTask,
@@ -17,8 +19,6 @@ from cluster.simulation.operations import (
 )
 from cluster.simulation.orders import order_of
 from cluster.simulation.servers import SimulatedCluster
-from cluster.simulation.settled import REST, unfinished
-from cluster.simulation.work_judge import DRAINS, WorkJudge, left_behind
 from cluster.simulation.workload import Workload
 from nodestate.errors import NodestateError
 from nodestate.model.node import NodeKey

@@ -8,11 +8,11 @@ import asyncio
 from collections.abc import Callable, Coroutine, Mapping
 from typing import Any, Final, TypeVar
 
-from cluster.faults import FOLLOWER, LEADER
+from cluster.checkers.raft import ENDINGS, NO_SURPRISE, OP, WATCHERS
+from cluster.faults.catalogue import FOLLOWER, LEADER
 from cluster.scenario import Step
 from cluster.simulation.checkers import table_index
 from cluster.simulation.history import Call, History, Status, Watched
-from cluster.simulation.judge import ENDINGS, NO_SURPRISE, OP, WATCHERS
 from cluster.simulation.loop import Process
 from cluster.simulation.operations import ClientStep, Follow, Read, Write
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Final
 
-from cluster.checkers import check_history
+from cluster.checkers.everything import check_history
 from cluster.history import Answer, Fault, History, Operation, Verb, Watch
 from cluster.logs import read_logs
 from cluster.real.clients import Clients, Target

@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 
 from cluster.__main__ import main
-from cluster.bench_against import OTHER, THIS, Turn, figures_of as compared
-from cluster.bench_cluster import (
+from cluster.bench.against import OTHER, THIS, Turn, figures_of as compared
+from cluster.bench.cluster import (
     BenchCluster,
     Sizes,
     eligibility_writes,
@@ -19,10 +19,10 @@ from cluster.bench_cluster import (
     middle,
     registration,
 )
-from cluster.bench_rolling import Restart, WriteLog, figures_of, roll
+from cluster.bench.load import LoadFigures
+from cluster.bench.report import Figure
+from cluster.bench.rolling import Restart, WriteLog, figures_of, roll
 from cluster.fleet import make_fleet, node_id
-from cluster.load import LoadFigures
-from cluster.report import Figure
 from tests.cluster.running import RunningCluster
 
 

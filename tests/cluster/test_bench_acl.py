@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster.bench_acl import AclSizes, measure_sizes
+from cluster.bench.acl import AclSizes, measure_sizes
 
 TINY = AclSizes(load_s=1.0, starts=1, rounds=1, nodes=200)
 

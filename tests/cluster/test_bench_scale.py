@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from typing_extensions import override
 
-from cluster import bench_scale
+from cluster.bench import scale as bench_scale
 from nodestate.processes import ServerFiles
 
 SNAPSHOT = b"s" * 3_000_000

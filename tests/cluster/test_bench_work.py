@@ -2,9 +2,9 @@
 
 import pytest
 
-from cluster import bench_work
-from cluster.bench_work import WorkSizes, measure_sizes
-from cluster.report import Figure
+from cluster.bench import work as bench_work
+from cluster.bench.report import Figure
+from cluster.bench.work import WorkSizes, measure_sizes
 
 TINY = WorkSizes(nodes=10, jobs=2, per_job=10, small_jobs=4, rounds=1)
 

@@ -1,12 +1,12 @@
 """Every part of a history is judged that is there."""
 
-from cluster.checkers import check_history
+from cluster.checkers.everything import check_history
+from cluster.checkers.linearizability import SOME_ORDER
+from cluster.checkers.log import PROMISES
+from cluster.checkers.servers import EFFECT
 from cluster.history import Fault, Remark
 from cluster.imagined import Drawn, draw_history
-from cluster.replicas import EFFECT
-from cluster.search import SOME_ORDER
 from cluster.verdicts import Result, overall
-from cluster.witness import PROMISES
 
 DRAWN = Drawn(200)
 

@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from cluster.growth import Sample, Trend, disk_mib, find_trends, memory_mib
+from cluster.checkers.growth import Sample, Trend, disk_mib, find_trends, memory_mib
 
 MIB = 1 << 20
 

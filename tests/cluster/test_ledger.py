@@ -1,6 +1,6 @@
 """The ledger hides no kind of fault that was not tried."""
 
-from cluster.faults import CATALOGUE, Engine
+from cluster.faults.catalogue import CATALOGUE, Engine
 from cluster.ledger import LedgerLine, describe, describe_line, ledger
 
 

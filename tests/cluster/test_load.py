@@ -5,11 +5,11 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from cluster.fanout import FanoutPlan, run_fanout
+from cluster.bench.fanout import FanoutPlan, run_fanout
+from cluster.bench.load import LoadPlan, Request
+from cluster.bench.load_client import content_length, run_plan, to_bytes
+from cluster.bench.report import Figure, Report, to_json, to_table
 from cluster.fleet import make_fleet, node_id
-from cluster.load import LoadPlan, Request
-from cluster.load_client import content_length, run_plan, to_bytes
-from cluster.report import Figure, Report, to_json, to_table
 
 
 class Echo:

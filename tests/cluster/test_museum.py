@@ -3,13 +3,12 @@
 import pytest
 import structlog
 
-from cluster import museum
 from cluster.__main__ import main
-from cluster.museum import Piece, read_pieces, show
+from cluster.checkers.raft import DURABLE
+from cluster.flaws import FLAWS, museum
+from cluster.flaws.museum import Piece, read_pieces, show
 from cluster.run import be_quiet
 from cluster.scenario import Exhibit, Scenario
-from cluster.simulation.flaws import FLAWS
-from cluster.simulation.judge import DURABLE
 
 PIECES = list(read_pieces())
 

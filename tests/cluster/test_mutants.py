@@ -2,10 +2,9 @@
 
 import pytest
 
-from cluster import mutants
 from cluster.__main__ import main
-from cluster.mutants import look_for
-from cluster.simulation.flaws import FLAWS
+from cluster.flaws import FLAWS, mutants
+from cluster.flaws.mutants import look_for
 
 
 def test_a_flaw_that_chance_finds_is_caught(capsys):

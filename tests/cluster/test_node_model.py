@@ -2,9 +2,9 @@
 
 from hypothesis import given, strategies as st
 
+from cluster.checkers.node_model import STATES, STEPS
 from cluster.expected import Kind, Write
 from cluster.history import ABSENT, Answer, Verb, node_state
-from cluster.node_model import STATES, STEPS
 from tests.cluster.test_expected import KEY, Machine, refusal_status
 
 WRITES = {

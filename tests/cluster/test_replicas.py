@@ -2,8 +2,7 @@
 
 from msgspec.structs import replace
 
-from cluster.history import NEVER, Answer, Fault, History, Run, ServerState, Verb
-from cluster.replicas import (
+from cluster.checkers.servers import (
     ALIKE,
     ELECTION,
     MEMORY,
@@ -12,6 +11,7 @@ from cluster.replicas import (
     check_progress,
     check_replicas,
 )
+from cluster.history import NEVER, Answer, Fault, History, Run, ServerState, Verb
 from cluster.verdicts import Result
 from tests.cluster.told import told
 

@@ -2,7 +2,13 @@
 
 import pytest
 
-from cluster.report import YARDSTICK, YARDSTICK_THERE, Figure, Report, machine_speed
+from cluster.bench.report import (
+    YARDSTICK,
+    YARDSTICK_THERE,
+    Figure,
+    Report,
+    machine_speed,
+)
 
 
 def report(*figures):

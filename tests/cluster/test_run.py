@@ -7,9 +7,9 @@ import structlog
 
 from cluster import run
 from cluster.__main__ import main
+from cluster.checkers.raft import Violation
 from cluster.scenario import Scenario, Step, encode_scenario, read_scenario
 from cluster.simulation import storm
-from cluster.simulation.judge import Violation
 from cluster.simulation.storm import Verdict
 
 

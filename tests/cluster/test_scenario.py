@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import given, strategies as st
 
-from cluster.faults import CATALOGUE, CONDITIONS, TARGETS, Engine
+from cluster.faults.catalogue import CATALOGUE, CONDITIONS, TARGETS, Engine
 from cluster.scenario import (
     Exhibit,
     Scenario,

@@ -7,6 +7,8 @@ import pytest
 from hypothesis import given, settings, strategies as st
 from msgspec.structs import replace
 
+from cluster.checkers.linearizability import Search, check_by_search
+from cluster.checkers.node_model import STATES, STEPS
 from cluster.history import (
     ABSENT,
     NEVER,
@@ -18,8 +20,6 @@ from cluster.history import (
     Verb,
 )
 from cluster.imagined import Drawn, draw_history
-from cluster.node_model import STATES, STEPS
-from cluster.search import Search, check_by_search
 from cluster.verdicts import Result
 from tests.cluster.told import told
 

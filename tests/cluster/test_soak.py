@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from cluster import soak
 from cluster.__main__ import main
 from cluster.adversary import LEADER, Fault, FaultKind
-from cluster.growth import Sample, Trend
+from cluster.checkers.growth import Sample, Trend
 from cluster.soak import SoakOptions, SoakReport, run_soak, to_text
 
 ACKNOWLEDGED_MIN = 100

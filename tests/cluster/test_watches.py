@@ -3,6 +3,17 @@
 import pytest
 from msgspec.structs import replace
 
+from cluster.checkers.watches import (
+    ALONE_NS,
+    CUT_OFF,
+    FORWARD,
+    IN_VAIN,
+    LATE_NS,
+    SHOWN,
+    WATCHES_MIN,
+    WOKEN,
+    check_watches,
+)
 from cluster.history import (
     ABSENT,
     ALL_NODES,
@@ -18,17 +29,6 @@ from cluster.history import (
     node_mark,
 )
 from cluster.verdicts import Result
-from cluster.watches import (
-    ALONE_NS,
-    CUT_OFF,
-    FORWARD,
-    IN_VAIN,
-    LATE_NS,
-    SHOWN,
-    WATCHES_MIN,
-    WOKEN,
-    check_watches,
-)
 
 S = 1_000_000_000
 ENTRIES = [

@@ -6,6 +6,14 @@ import pytest
 from hypothesis import given, settings, strategies as st
 from msgspec.structs import replace
 
+from cluster.checkers.log import (
+    LINEARIZABLE,
+    NO_LOSS,
+    NOT_SENT,
+    OPERATIONS_MIN,
+    TRUTH,
+    check_by_log,
+)
 from cluster.history import (
     ABSENT,
     ALL_NODES,
@@ -20,14 +28,6 @@ from cluster.history import (
 )
 from cluster.imagined import Drawn, draw_history
 from cluster.verdicts import Result, overall
-from cluster.witness import (
-    LINEARIZABLE,
-    NO_LOSS,
-    NOT_SENT,
-    OPERATIONS_MIN,
-    TRUTH,
-    check_by_log,
-)
 from tests.cluster.told import told
 
 DRAWN = Drawn(OPERATIONS_MIN, node_count=3, drain_end_share=0.3, unknown_share=0)

@@ -4,11 +4,8 @@ import pytest
 from hypothesis import given, strategies as st
 from msgspec.structs import replace
 
-from cluster.history import ABSENT, Answer, Verb
-from cluster.node_model import STEPS
-from cluster.simulation.checkers import Reference, judge_history, judge_orders
-from cluster.simulation.history import Call, History, Status, Watched, state_of
-from cluster.simulation.judge import (
+from cluster.checkers.node_model import STEPS
+from cluster.checkers.raft import (
     EXACTLY_ONCE,
     LINEARIZABLE,
     NO_LOSS,
@@ -16,6 +13,9 @@ from cluster.simulation.judge import (
     STATE_MACHINE_SAFETY,
     WATCHERS,
 )
+from cluster.history import ABSENT, Answer, Verb
+from cluster.simulation.checkers import Reference, judge_history, judge_orders
+from cluster.simulation.history import Call, History, Status, Watched, state_of
 from cluster.simulation.loop import START_NS
 from cluster.simulation.workload import VERBS, command_of
 from nodestate.fsm import machine

@@ -2,7 +2,7 @@
 
 from hypothesis import given, strategies as st
 
-from cluster.faults import CATALOGUE, Engine
+from cluster.faults.catalogue import CATALOGUE, Engine
 from cluster.scenario import Scenario, Workload, decode_scenario, encode_scenario
 from cluster.simulation import injector
 from cluster.simulation.draw import FAULTS, SCENARIOS, draw_scenario, operations_of

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster.faults import CATALOGUE, FOLLOWER, LEADER, Engine
+from cluster.faults.catalogue import CATALOGUE, FOLLOWER, LEADER, Engine
 from cluster.run import play_one
 from cluster.scenario import Scenario, Step, Surroundings, Value, Workload
 from cluster.simulation.draw import SETTINGS

@@ -8,11 +8,11 @@ that chance hardly ever brings about, which have scenarios or schedules directed
 import pytest
 from msgspec.structs import replace
 
-from cluster.museum import read_directed, read_pieces
+from cluster.flaws import FLAWS, broken, find, is_shown
+from cluster.flaws.museum import read_directed, read_pieces
 from cluster.run import play_one
 from cluster.scenario import Scenario, Step
 from cluster.simulation.agents import BEATS
-from cluster.simulation.flaws import FLAWS, broken, find, is_shown
 from cluster.simulation.operations import Write
 from nodestate.leader import heartbeats
 from tests.fsm import test_plans

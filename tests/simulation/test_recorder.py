@@ -2,12 +2,12 @@
 
 import pytest
 
-from cluster.checkers import check_history
+from cluster.checkers.everything import check_history
+from cluster.checkers.log import PROMISES
 from cluster.scenario import Scenario, Step, Workload
 from cluster.simulation.recorder import Recorder
 from cluster.simulation.storm import play
 from cluster.verdicts import Result
-from cluster.witness import PROMISES
 
 SCENARIO = Scenario(
     name="a leader dies",

@@ -3,8 +3,8 @@
 from hypothesis import given, strategies as st
 
 from cluster.scenario import Scenario, Step, Surroundings, Workload
+from cluster.shrink import shrink
 from cluster.simulation.operations import Read
-from cluster.simulation.shrink import shrink
 
 
 def scenario_of(count: int) -> Scenario:

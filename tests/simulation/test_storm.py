@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from cluster.checkers.raft import Trace
 from cluster.run import be_quiet, play_seeds
 from cluster.scenario import decode_scenario, encode_scenario, read_scenario
 from cluster.simulation import storm
 from cluster.simulation.draw import SCENARIOS, WORK, draw_scenario
-from cluster.simulation.judge import Trace
 
 SCENARIO_FILES = Path(__file__).parent / "scenarios"
 SEEDS_EACH = {1: 40, 3: 40, 5: 20}

@@ -5,11 +5,11 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
+from cluster.checkers.raft import Trace
 from cluster.run import play_one, play_seeds
 from cluster.scenario import Scenario, decode_scenario, encode_scenario
 from cluster.simulation import storm
 from cluster.simulation.draw import WORK, draw_scenario
-from cluster.simulation.judge import Trace
 from cluster.simulation.operations import (
     DrainNode,
     Enlist,

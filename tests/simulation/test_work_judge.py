@@ -3,8 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from cluster.simulation.checkers import Replayed
-from cluster.simulation.work_judge import (
+from cluster.checkers.jobs import (
     DRAINS,
     FINALITY,
     ONCE,
@@ -14,6 +13,7 @@ from cluster.simulation.work_judge import (
     WorkJudge,
     left_behind,
 )
+from cluster.simulation.checkers import Replayed
 from nodestate.fsm import machine
 from nodestate.model.allocation import DesiredTransition
 from nodestate.model.command import (

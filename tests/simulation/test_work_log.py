@@ -3,10 +3,10 @@
 import msgspec
 import pytest
 
+from cluster.checkers.jobs import DRAINS
+from cluster.checkers.replay import UNITS, check_work
+from cluster.checkers.settled import REST
 from cluster.history import Entry, History, Run
-from cluster.simulation.settled import REST
-from cluster.simulation.work_judge import DRAINS
-from cluster.simulation.work_log import UNITS, check_work
 from cluster.verdicts import Result
 from nodestate.model.command import Command, CompletedDrain, CompleteDrains
 from nodestate.model.encoding import encode_json

@@ -9,7 +9,7 @@ from typing_extensions import override
 from cluster.inside import disk as lab
 from cluster.inside.disk import LabCalls, LabPath
 from cluster.inside.orders import Action, DiskOrder, Effect, OrderFile, Orders
-from cluster.inside.shadow import PAGE_BYTES, Shadow, lose_power
+from cluster.inside.power_loss import PAGE_BYTES, Shadow, lose_power
 from nodestate import portable
 from nodestate.errors import JournalError
 from nodestate.storage import disk

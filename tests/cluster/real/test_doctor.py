@@ -1,6 +1,6 @@
 """What a machine allows, and what is skipped where it does not."""
 
-from cluster.faults import CATALOGUE, Engine
+from cluster.faults.catalogue import CATALOGUE, Engine
 from cluster.real.doctor import Finding, Health, examine, to_text
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from cluster.faults import CATALOGUE, Engine
+from cluster.faults.catalogue import CATALOGUE, Engine
 from cluster.real.draw import NOT_ALONE, draw_storm
 from cluster.real.stage import DOING
 from cluster.scenario import Workload, decode_scenario, encode_scenario

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 import pytest
 
-from cluster.checkers import check_history
+from cluster.checkers.everything import check_history
 from cluster.history import Answer, read_history
 from cluster.real.clients import OPERATORS
 from cluster.real.foreign import drive

@@ -7,6 +7,7 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from cluster.checkers.replay import check_work
 from cluster.fleet import node_id
 from cluster.history import Answer, Verb, read_history
 from cluster.probe import open_session, wait_for_leader
@@ -15,7 +16,6 @@ from cluster.real.site import Site
 from cluster.real.stage import ALONE, DOING, NOBODY, Shown, Stage, is_changing, waiters
 from cluster.scenario import Scenario, Step, decode_scenario
 from cluster.simulation.operations import Follow, Read, Write
-from cluster.simulation.work_log import check_work
 from cluster.verdicts import Result
 from tests.cluster.running import wait_until
 

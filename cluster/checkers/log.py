@@ -1,0 +1,259 @@
+"""The log as the witness: its order must explain every answer that a client got.
+
+Nothing is searched for. The log is replayed on the model of a node, and each answer is
+compared with what that says at the answer's own index. And the order of the log must be
+one that clients can have seen: what had returned before a call began is not behind it.
+
+This proves more than that some order exists: it proves this one, over all nodes at once.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Sequence
+from operator import attrgetter
+from typing import Final
+
+from cluster.checkers.node_model import STEPS
+from cluster.history import (
+    ABSENT,
+    ALL_NODES,
+    NEVER,
+    Answer,
+    Entry,
+    History,
+    Operation,
+    Verb,
+    find_gap,
+    list_state,
+    node_mark,
+)
+from cluster.verdicts import Verdict, Wrong, inconclusive, judge
+
+NO_LOSS: Final = "no acknowledged write lost"
+TRUTH: Final = "answers are what the log says"
+LINEARIZABLE: Final = "linearizable"
+NOT_SENT: Final = "what was not sent is not applied"
+PROMISES: Final = (NO_LOSS, TRUTH, LINEARIZABLE, NOT_SENT)
+OPERATIONS_MIN: Final = 100
+"""A run with fewer operations in which nothing is wrong has shown nothing."""
+
+# Python 3.11 takes longer to look a member up in its class than to judge an operation.
+_READ: Final = Verb.READ
+_OTHER: Final = Verb.OTHER
+_END_DRAIN: Final = Verb.END_DRAIN
+_DONE: Final = Answer.DONE
+_UNKNOWN: Final = Answer.UNKNOWN
+_DECIDED: Final = frozenset({Answer.DONE, Answer.ABSENT, Answer.DRAINING})
+"""Answers that a server can give to a write only once it is in the log."""
+_BEATS: Final = frozenset({Verb.READY, Verb.DOWN})
+"""What no entry names, and what has none if it changes nothing."""
+
+
+def check_by_log(history: History) -> list[Verdict]:
+    """Judge all operations by the log, which must be there from its first entry."""
+    gap = find_gap(history.entries)
+    if gap:
+        return [inconclusive(promise, gap) for promise in PROMISES]
+    court = _Court(Replay(history.entries))
+    court.hear(sorted(history.operations, key=attrgetter("returned_ns")))
+    return [
+        judge(promise, found, len(history.operations), least=OPERATIONS_MIN)
+        for promise, found in court.wrong.items()
+    ]
+
+
+class Versions:
+    """The states of one node: `states[i]` is that since entry `indexes[i]`."""
+
+    __slots__ = ("indexes", "states")
+
+    def __init__(self, first: str = ABSENT, *, since: int = 0) -> None:
+        self.indexes = [since]
+        self.states = [first]
+
+
+class Replay:
+    """The log, replayed on the model.
+
+    `nodes` has the versions of each node and, as `ALL_NODES`, of the list of them.
+    `told` says for each operation at which entry it is, and with which index and answer
+    it was told; `nameless` are the entries that name no operation.
+    """
+
+    def __init__(self, entries: Iterable[Entry]) -> None:
+        # An empty list is of index 1, since one asks with 0 not to wait.
+        self.nodes = {ALL_NODES: Versions(list_state(0), since=1)}
+        self.told: dict[str, tuple[int, int, Answer]] = {}
+        self.nameless: dict[int, Entry] = {}
+        nodes, told, table = self.nodes, self.told, self.nodes[ALL_NODES]
+        marks: dict[str, int] = {}
+        listed = 0
+        for entry in entries:
+            index, told_index, answer = entry.index, 0, _DONE
+            for change in entry.changes:
+                if change.verb is _OTHER:
+                    continue  # nothing about nodes
+                versions = nodes.get(change.node)
+                if versions is None:
+                    versions = nodes[change.node] = Versions()
+                verb = change.verb
+                after, answer, is_change = STEPS[verb][versions.states[-1]]
+                if is_change and (
+                    verb is not _END_DRAIN
+                    or versions.indexes[-1] == change.modify_index
+                ):
+                    versions.indexes.append(index)
+                    versions.states.append(after)
+                    mark = node_mark(change.node, after, index)
+                    listed += mark - marks.get(change.node, 0)
+                    marks[change.node] = mark
+                    told_index = index
+            if told_index:
+                table.indexes.append(index)
+                table.states.append(list_state(listed))
+            if not entry.op:
+                self.nameless[index] = entry
+            elif entry.changes:
+                told[entry.op] = index, told_index, answer
+
+
+class _Court:
+    """Hears one operation after another, in the order in which they returned.
+
+    `ends` has when they did, and `newest` the highest entry that any of them had shown by
+    then: whatever is called later may not be before that.
+    """
+
+    def __init__(self, replay: Replay) -> None:
+        self.wrong: dict[str, list[Wrong]] = {promise: [] for promise in PROMISES}
+        self._replay = replay
+        self._ends: list[int] = []
+        self._newest = [0]
+        self._heard: list[Operation] = []
+        self._nothing = Versions()
+
+    def hear(self, operations: Sequence[Operation]) -> None:
+        """Judge all operations; they are sorted by their return.
+
+        Each has a place in the log between two entries, `first` and `last`. A write is at
+        its own entry: there `last` is the one before, as nobody can have seen it yet.
+        """
+        told, heard = self._replay.told, self._heard
+        ends, newest = self._ends, self._newest
+        for operation in operations:
+            answer, index = operation.answer, operation.index
+            if operation.verb is _READ:
+                first, last = self._place_read(operation)
+            else:
+                known = told.get(operation.op)
+                if known is None:
+                    first, last = self._place_nameless(operation)
+                elif answer is known[2] and index == known[1]:
+                    first = known[0]
+                    last = first - 1
+                else:
+                    first, last = self._place_unlike(operation, known)
+            if not first:
+                continue
+            if newest[bisect_left(ends, operation.called_ns)] > last:
+                self._blame_order(operation, last)
+            if answer is not _UNKNOWN:
+                heard.append(operation)
+                ends.append(operation.returned_ns)
+                newest.append(max(newest[-1], first))
+
+    def _place_read(self, read: Operation) -> tuple[int, int]:
+        """Return since when and until when it was so, (0, 0) if that does not matter."""
+        if read.answer is not _DONE:
+            return 0, 0
+        index, seen = read.index, read.seen
+        versions = self._replay.nodes.get(read.node, self._nothing)
+        indexes = versions.indexes
+        at = bisect_right(indexes, index)
+        is_unlike = versions.states[at - 1] != seen and (seen or read.node)
+        if is_unlike or (indexes[at - 1] != index and seen != ABSENT):
+            self._blame_read(read, versions, at - 1)
+            return 0, 0
+        if read.is_stale:
+            return 0, 0
+        return index, indexes[at] - 1 if at < len(indexes) else NEVER
+
+    def _place_nameless(self, write: Operation) -> tuple[int, int]:
+        """Look for a write that no entry names; heartbeats are never named."""
+        if write.answer is Answer.REFUSED:
+            self._blame(TRUTH, write, "was refused, and nothing in the log says why")
+        if not write.index:
+            if write.answer in _DECIDED and write.verb not in _BEATS:
+                self._blame(NO_LOSS, write, "was acknowledged, and is not in the log")
+            return 0, 0
+        entry = self._replay.nameless.get(write.index)
+        if entry is not None:
+            asked = write.verb, write.node
+            if any((change.verb, change.node) == asked for change in entry.changes):
+                return entry.index, entry.index - 1
+        what = f"was acknowledged at {write.index}, and is not in the log"
+        self._blame(NO_LOSS, write, what, f"entry {write.index}")
+        return 0, 0
+
+    def _place_unlike(
+        self, write: Operation, told: tuple[int, int, Answer]
+    ) -> tuple[int, int]:
+        """Judge a write whose answer is not that of the log."""
+        index, told_index, answer = told
+        if write.answer is _UNKNOWN:
+            return index, index - 1
+        if write.answer is Answer.FAILED:
+            if told_index:
+                self._blame(
+                    NOT_SENT, write, "failed, and was applied", f"entry {index}"
+                )
+            return 0, 0
+        is_same = write.answer is answer and write.index == index
+        if is_same and write.verb in {Verb.DOWN, Verb.MISS}:
+            # A node that was down already: its jobs are looked at once more.
+            return index, index - 1
+        what = (
+            f"was told {write.answer} at {write.index}, the log says"
+            f" {answer} at {told_index}"
+        )
+        self._blame(TRUTH, write, what, f"entry {index}")
+        return 0, 0
+
+    # What is wrong
+
+    def _blame(
+        self, promise: str, operation: Operation, what: str, *contradicts: str
+    ) -> None:
+        self.wrong[promise].append(
+            Wrong(
+                what=f"{describe(operation)} {what}",
+                op=operation.op,
+                contradicts=contradicts,
+                at_ns=operation.returned_ns,
+            )
+        )
+
+    def _blame_read(self, read: Operation, versions: Versions, at: int) -> None:
+        since = versions.indexes[at]
+        what = (
+            f"saw {read.seen or 'a list'} at {read.index},"
+            f" the log says {versions.states[at]} since {since}"
+        )
+        self._blame(TRUTH, read, what, f"entry {since}")
+
+    def _blame_order(self, operation: Operation, last: int) -> None:
+        """Name who had shown first what the operation does not know of."""
+        position = bisect_right(self._newest, last)
+        earlier = self._heard[position - 1]
+        what = (
+            f"must have been before entry {last + 1}, but {earlier.op}, at"
+            f" {self._newest[position]}, had returned before it was called"
+        )
+        self._blame(LINEARIZABLE, operation, what, earlier.op, f"entry {last + 1}")
+
+
+def describe(operation: Operation) -> str:
+    """Return who asked what, and where."""
+    node = operation.node or "the list"
+    return (
+        f"{operation.op}: {operation.verb} {node} on {operation.server or 'a server'}"
+    )

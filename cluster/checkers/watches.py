@@ -1,0 +1,273 @@
+"""Verdicts on blocking reads: what a watcher was shown, and when.
+
+The replayed log says what was so at each index. When an answer was possible is known from
+outside alone: a server that says that it has applied a change can tell it to whoever
+waits. Times are judged only where nothing was being done to the cluster, since what holds
+up a server, or the way to it, is no fault of its own.
+"""
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from cluster.checkers.log import Replay, Versions
+from cluster.faults.catalogue import LINKS
+from cluster.history import ABSENT, Answer, Fault, History, ServerState, Watch, find_gap
+from cluster.verdicts import Verdict, Wrong, inconclusive, judge
+
+FORWARD: Final = "watchers never go back"
+SHOWN: Final = "watchers are shown what was so"
+WOKEN: Final = "watchers are woken in time"
+IN_VAIN: Final = "watchers are not woken in vain"
+PROMISES: Final = (FORWARD, SHOWN, WOKEN, IN_VAIN)
+CUT_OFF: Final = "watchers are told that their server is cut off"
+WATCHES_MIN: Final = 20
+
+LATE_NS: Final = 1_000_000_000
+"""How long a server on a busy machine may take for what it can do at once."""
+ALONE_NS: Final = 4_000_000_000
+"""How long one that is cut off may go on naming a leader: some election timeouts."""
+WAIT_SHARE: Final = 17 / 16
+"""A wait is drawn out by up to a sixteenth, so that not all end together."""
+ISOLATING: Final = frozenset({"isolate", "strand"})
+_OF_LINKS: Final = frozenset(fault.name for fault in LINKS)
+ONE_WAY: Final = "is_one_way=True"
+_UNIT: Final = "answers"
+
+
+def check_watches(history: History) -> list[Verdict]:
+    """Judge every answer to a blocking read."""
+    answered = [one for one in history.watches if one.answer is Answer.DONE]
+    calm = Calm(history.faults)
+    verdicts = [
+        judge(
+            FORWARD,
+            list(_steps_back(answered)),
+            len(answered),
+            _UNIT,
+            least=WATCHES_MIN,
+        )
+    ]
+    quiet = [one for one in history.watches if calm.holds(one.called_ns, _end_of(one))]
+    found = list(_woken_in_vain(quiet))
+    verdicts.append(judge(IN_VAIN, found, len(quiet), _UNIT, least=WATCHES_MIN))
+    cut_off = list(waits_on_cut_off(history.watches, history.faults))
+    if cut_off:
+        found = list(told_nothing(cut_off))
+        verdicts.append(judge(CUT_OFF, found, len(cut_off), _UNIT))
+    gap = find_gap(history.entries)
+    if gap:
+        return verdicts + [inconclusive(one, gap, 0, _UNIT) for one in (SHOWN, WOKEN)]
+    replay = Replay(history.entries)
+    found = list(_shown_wrongly(answered, replay))
+    verdicts.append(judge(SHOWN, found, len(answered), _UNIT, least=WATCHES_MIN))
+    found = list(_woken_late(quiet, replay, _by_server(history.servers)))
+    verdicts.append(judge(WOKEN, found, len(quiet), _UNIT, least=WATCHES_MIN))
+    return verdicts
+
+
+class Calm:
+    """When nothing was being done to the cluster, nor had just been."""
+
+    def __init__(self, faults: Sequence[Fault]) -> None:
+        done = [one for one in faults if not one.skipped]
+        spans = sorted((one.began_ns, one.ended_ns + LATE_NS) for one in done)
+        self._begins = [begin for begin, _ in spans]
+        self._ends = []
+        latest = 0
+        for _, end in spans:
+            latest = max(latest, end)
+            self._ends.append(latest)
+
+    def holds(self, from_ns: int, to_ns: int) -> bool:
+        """Say whether it was calm all that time."""
+        before = bisect_right(self._begins, to_ns)
+        return before == 0 or self._ends[before - 1] < from_ns
+
+
+def _end_of(watch: Watch) -> int:
+    """Return when a watch had to be answered at the latest."""
+    return min(watch.returned_ns, _over_ns(watch) + LATE_NS)
+
+
+def _over_ns(watch: Watch) -> int:
+    """Return when its wait is over, drawn out as far as it may be."""
+    return watch.called_ns + int(watch.wait_ms * 1_000_000 * WAIT_SHARE)
+
+
+def _wrong(watch: Watch, what: str, *contradicts: str) -> Wrong:
+    whom = watch.node or "the list"
+    return Wrong(
+        what=f"{watch.client} watching {whom} on {watch.server} behind"
+        f" {watch.asked_index} {what}",
+        op=watch.client,
+        contradicts=contradicts,
+        at_ns=watch.returned_ns,
+    )
+
+
+def _steps_back(watches: Sequence[Watch]) -> Iterator[Wrong]:
+    """Yield answers of index 0, and ones that are older than what that server showed.
+
+    Another server may lag, and says so by when it heard of the leader. After a restore
+    everything may begin anew.
+    """
+    newest: dict[tuple[str, str, int], int] = {}
+    for watch in sorted(watches, key=lambda one: one.returned_ns):
+        if watch.index == 0:
+            yield _wrong(watch, "was told index 0, which makes it ask in a circle")
+        session = watch.client, watch.server, watch.epoch
+        known = newest.get(session, 0)
+        is_current = not watch.is_stale and watch.last_contact_ms == 0
+        if is_current and watch.knows_leader and not watch.epoch:
+            known = max(known, watch.asked_index)
+        if watch.index < known:
+            yield _wrong(watch, f"was shown {watch.index}", f"entry {known}")
+        newest[session] = max(known, watch.index)
+
+
+def _woken_in_vain(watches: Sequence[Watch]) -> Iterator[Wrong]:
+    """Yield answers that came before the wait was over and told nothing new."""
+    for watch in watches:
+        waited_ms = (watch.returned_ns - watch.called_ns) / 1e6
+        is_news = watch.index > watch.asked_index or watch.asked_index == 0
+        if watch.answer is Answer.DONE and not is_news and waited_ms < watch.wait_ms:
+            yield _wrong(
+                watch,
+                f"was woken after {waited_ms:.0f} of {watch.wait_ms} ms for nothing",
+            )
+
+
+def _shown_wrongly(watches: Sequence[Watch], replay: Replay) -> Iterator[Wrong]:
+    nothing = Versions()
+    for watch in watches:
+        versions = replay.nodes.get(watch.node, nothing)
+        at = bisect_right(versions.indexes, watch.index) - 1
+        since, state = versions.indexes[at], versions.states[at]
+        is_unlike = state != watch.seen and (watch.seen or watch.node)
+        if is_unlike or (since != watch.index and state != ABSENT):
+            what = (
+                f"was shown {watch.seen or 'a list'} of {watch.index},"
+                f" the log says {state} since {since}"
+            )
+            yield _wrong(watch, what, f"entry {since}")
+
+
+class _Samples(NamedTuple):
+    """What one server said of itself, in the order of time."""
+
+    times: list[int]
+    states: list[ServerState]
+
+
+def _by_server(servers: Sequence[ServerState]) -> dict[str, _Samples]:
+    samples: dict[str, _Samples] = {}
+    for state in servers:
+        mine = samples.setdefault(state.server, _Samples([], []))
+        mine.times.append(state.at_ns)
+        mine.states.append(state)
+    return samples
+
+
+def _woken_late(
+    watches: Sequence[Watch], replay: Replay, samples: dict[str, _Samples]
+) -> Iterator[Wrong]:
+    """Yield watches that waited on though there was something to tell."""
+    nothing = Versions()
+    for watch in watches:
+        due_ns = _over_ns(watch)
+        why = "its wait was over"
+        indexes = replay.nodes.get(watch.node, nothing).indexes
+        later = bisect_right(indexes, watch.asked_index)
+        if later < len(indexes):
+            changed_at = indexes[later]
+            known_ns = _applied_at(samples.get(watch.server), watch, changed_at)
+            if known_ns < due_ns:
+                due_ns, why = known_ns, f"it had applied {changed_at}"
+        late_ns = watch.returned_ns - due_ns
+        if late_ns > LATE_NS + _held_up_ns(samples.get(watch.server), watch):
+            yield _wrong(watch, f"had no answer within {LATE_NS / 1e9:g} s after {why}")
+
+
+def _held_up_ns(samples: _Samples | None, watch: Watch) -> int:
+    """Return how long nobody at all heard of that server during a watch.
+
+    A machine that is too busy lets everything wait, and the watch may have begun late.
+    """
+    if samples is None:
+        return 0
+    first = max(bisect_right(samples.times, watch.called_ns) - 1, 0)
+    during = samples.times[first : bisect_right(samples.times, watch.returned_ns) + 1]
+    return max((after - before for before, after in pairwise(during)), default=0)
+
+
+def _applied_at(samples: _Samples | None, watch: Watch, index: int) -> int:
+    """Return when that server is known to have applied an entry, during a watch."""
+    if samples is None:
+        return watch.returned_ns
+    first = bisect_right(samples.times, watch.called_ns)
+    for at in range(first, len(samples.times)):
+        if samples.times[at] >= watch.returned_ns:
+            break
+        if samples.states[at].applied_index >= index:
+            return samples.times[at]
+    return watch.returned_ns
+
+
+class CutOff(NamedTuple):
+    """A watch on a server that no other one could reach, or be reached by, since then."""
+
+    watch: Watch
+    since_ns: int
+
+
+def waits_on_cut_off(
+    watches: Sequence[Watch], faults: Sequence[Fault]
+) -> Iterator[CutOff]:
+    """Yield the watches that should have ended while their server was cut off.
+
+    Only where nothing else was done to it meanwhile, nor to any links: a fault that ends may
+    heal those of another.
+    """
+    done = [one for one in faults if not one.skipped]
+    for fault in done:
+        if fault.kind not in ISOLATING or ONE_WAY in fault.details:
+            continue
+        if len(fault.targets) != 1 or not fault.observed:
+            continue  # several may elect a leader, and so may one that has no others
+        began_ns, ended_ns = fault.began_ns, fault.ended_ns
+        is_long = ended_ns > began_ns + ALONE_NS
+        if not is_long or any(_interferes(other, fault) for other in done):
+            continue
+        for watch in watches:
+            is_there = watch.server in fault.targets
+            if is_there and began_ns + ALONE_NS < _end_alone(watch) < ended_ns:
+                yield CutOff(watch, began_ns)
+
+
+def _end_alone(watch: Watch) -> int:
+    """Return when a watch was answered, or should have been, on a server that is cut off."""
+    return min(watch.returned_ns, _over_ns(watch) + ALONE_NS)
+
+
+def _interferes(other: Fault, fault: Fault) -> bool:
+    """Say whether one fault can change what another does to its targets."""
+    is_meanwhile = other.began_ns < fault.ended_ns and other.ended_ns > fault.began_ns
+    if other is fault or not is_meanwhile:
+        return False
+    is_near = not other.targets or not set(other.targets).isdisjoint(fault.targets)
+    return is_near or other.kind in _OF_LINKS
+
+
+def told_nothing(waits: Iterable[CutOff]) -> Iterator[Wrong]:
+    """Yield who had no answer in time, or one that names a leader that is out of reach."""
+    for watch, since_ns in waits:
+        alone_s = (watch.returned_ns - since_ns) / 1e9
+        if watch.returned_ns > _end_alone(watch):
+            yield _wrong(watch, "had no answer, and the server was cut off")
+        elif watch.answer is Answer.DONE and watch.knows_leader:
+            yield _wrong(
+                watch,
+                f"was told that there is a leader, by a server cut off for {alone_s:.1f} s",
+            )

@@ -1,0 +1,281 @@
+"""Flaws of elections, of the log between servers, and of what counts as committed."""
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from cluster.checkers.raft import (
+    COMMIT,
+    DURABLE,
+    ELECTION_SAFETY,
+    FRESH,
+    LEADER_COMPLETENESS,
+    LINEARIZABLE,
+    LOG_MATCHING,
+    MEMORY,
+    PROGRESS,
+    STATE_MACHINE_SAFETY,
+)
+from cluster.flaws.catalogue import Patches, flaw
+from nodestate.raft import rules
+from nodestate.raft.core import Engine
+from nodestate.raft.followers import Progress
+from nodestate.raft.messages import (
+    AppendEntries,
+    AppendReply,
+    Outbox,
+    RequestVote,
+    VoteReply,
+)
+from nodestate.replication.leader_calls import SharedRounds
+from nodestate.replication.replica import Replica
+from nodestate.replication.snapshotting import Snapshotting
+from nodestate.storage.journal import Journal
+from nodestate.storage.records import HardState
+
+
+def _send_at_once(patch: Patches, *kinds: type) -> None:
+    post = Outbox.post
+
+    def mutant(self: Any, peer_id: str, message: Any, *, position: int) -> None:
+        post(self, peer_id, message, position=0 if type(message) in kinds else position)
+
+    patch.put(Outbox, "post", mutant)
+
+
+@flaw(DURABLE, "crashes", 10)
+def acknowledges_before_sync(patch: Patches) -> None:
+    """A follower's word leaves before its entries are durable."""
+    _send_at_once(patch, AppendReply)
+
+
+@flaw(DURABLE, "crashes", 10)
+def votes_before_sync(patch: Patches) -> None:
+    """Term and vote are told before they are durable."""
+    _send_at_once(patch, RequestVote, VoteReply)
+
+
+@flaw(COMMIT, "disks", 20)
+def counts_itself_before_sync(patch: Patches) -> None:
+    """The leader counts what it has only in memory."""
+    of_voters = Engine._of_voters
+
+    def mutant(self: Any, own: float, others: Any) -> list[float]:
+        if own == self._journal.durable_index():
+            own = self._journal.last_index()
+        return of_voters(self, own, others)
+
+    patch.put(Engine, "_of_voters", mutant)
+
+
+@flaw(MEMORY, "crashes")
+def forgets_votes_at_a_restart(patch: Patches) -> None:
+    """A server that starts knows no vote, and no term but its last entry's."""
+    open_journal = Journal.open
+
+    def mutant(*arguments: Any, **more: Any) -> Journal:
+        journal: Any = open_journal(*arguments, **more)
+        journal._hard_state = HardState(journal.last_term(), None)
+        return journal  # type: ignore[no-any-return]  # `Any` lets us write into it
+
+    patch.put(Journal, "open", mutant)
+
+
+@flaw(ELECTION_SAFETY, "links")
+def votes_for_everybody(patch: Patches) -> None:
+    """A vote that was given in a term is given again in it, to another."""
+    may_grant = rules.may_grant_vote
+
+    def mutant(request: Any, voter: Any) -> bool:
+        return may_grant(request, voter._replace(voted_for=None))
+
+    patch.put(rules, "may_grant_vote", mutant)
+
+
+@flaw(FRESH, "links")
+def takes_what_it_reads_for_news(patch: Patches) -> None:
+    """What waited while a follower stood still counts as sent when it is read."""
+    note_contact = Engine._note_contact
+
+    def mutant(self: Any, message: AppendEntries) -> None:
+        note_contact(self, replace(message, heard_sequence=None))
+
+    patch.put(Engine, "_note_contact", mutant)
+
+
+@flaw(FRESH, seeds=0)
+def takes_an_old_answer_for_news(patch: Patches) -> None:
+    """What waited while a leader stood still counts as asked for when it is read."""
+    on_answer = Progress.on_answer
+
+    def mutant(self: Any, sequence: int, now_s: float) -> None:
+        on_answer(self, sequence, now_s)
+        self.contact.at_s = now_s
+
+    patch.put(Progress, "on_answer", mutant)
+
+
+@flaw(LEADER_COMPLETENESS, "all", 500)
+def votes_for_shorter_logs(patch: Patches) -> None:
+    """Whoever asks for a vote may lack what is committed."""
+    shortest = rules.LogPosition(0, 0)
+    for name in ("may_grant_vote", "may_grant_pre_vote"):
+        may_grant = getattr(rules, name)
+
+        def mutant(request: Any, voter: Any, may_grant: Any = may_grant) -> bool:
+            return bool(may_grant(request, voter._replace(log_end=shortest)))
+
+        patch.put(rules, name, mutant)
+
+
+@flaw(COMMIT, "links")
+def takes_half_for_a_majority(patch: Patches) -> None:
+    """One of three is enough to win an election, and to commit."""
+    patch.put(rules, "quorum_size", lambda count: max(count // 2, 1))
+
+
+@flaw(LEADER_COMPLETENESS, seeds=0)
+def counts_votes_of_emptied_servers(patch: Patches) -> None:
+    """A server whose directory was emptied votes as if it had forgotten nothing."""
+    on_message = Replica.on_message
+
+    def mutant(self: Any, peer_id: str, message: Any) -> None:
+        if isinstance(message, VoteReply) and self.engine is not None:
+            self.engine.deliver(peer_id, message)
+        else:
+            on_message(self, peer_id, message)
+
+    patch.put(Replica, "on_message", mutant)
+
+
+@flaw(LOG_MATCHING, seeds=0)
+def takes_acks_of_any_term(patch: Patches) -> None:
+    """An acknowledgement of an earlier term counts like one of this term."""
+    on_append_reply = Engine._on_append_reply
+
+    def mutant(self: Any, peer_id: str, message: AppendReply) -> None:
+        if message.term < self.term():
+            message = replace(message, term=self.term())
+        on_append_reply(self, peer_id, message)
+
+    patch.put(Engine, "_on_append_reply", mutant)
+
+
+@flaw(LEADER_COMPLETENESS, seeds=0)
+def commits_old_terms_by_count(patch: Patches) -> None:
+    """An entry of an earlier term is committed by counting (figure 8)."""
+
+    def mutant(
+        durable_indexes: Any, *, commit_index: int, term: int, term_at: Any
+    ) -> int:
+        del term, term_at
+        return max(commit_index, rules.majority_index(durable_indexes))
+
+    patch.put(rules, "advanced_commit_index", mutant)
+
+
+@flaw(LOG_MATCHING, "links", 120)
+def cuts_what_matches(patch: Patches) -> None:
+    """What a message repeats is cut and written again, though it is the same."""
+
+    def mutant(entries: Any, *, base_index: int, **_: Any) -> int:
+        for position, entry in enumerate(entries):
+            if entry.index > base_index:
+                return position
+        return len(entries)
+
+    patch.put(rules, "first_new_entry", mutant)
+
+
+@flaw(STATE_MACHINE_SAFETY, "links", 120)
+def commits_its_own_tail(patch: Patches) -> None:
+    """A follower takes all that it has for committed, up to where the leader is."""
+    on_append_entries = Engine._on_append_entries
+
+    def mutant(self: Any, leader: Any, message: Any) -> None:
+        on_append_entries(self, leader, message)
+        known = min(message.commit_index, self._journal.last_index())
+        if message.term == self.term():
+            self._commit_index = max(self._commit_index, known)
+
+    patch.put(Engine, "_on_append_entries", mutant)
+
+
+@flaw(LOG_MATCHING, "links", 0)
+def appends_behind_anything(patch: Patches) -> None:
+    """Entries are taken though what is before them is another leader's."""
+
+    def mutant(prev_index: int, _: int, *, last_index: int, **__: Any) -> bool:
+        return prev_index <= last_index
+
+    patch.put(rules, "does_log_match", mutant)
+
+
+@flaw(STATE_MACHINE_SAFETY, "crashes")
+def believes_its_log_at_a_start(patch: Patches) -> None:
+    """A server that starts takes its whole log for committed."""
+    begin = Engine.__init__
+
+    def mutant(self: Any, *arguments: Any, **more: Any) -> None:
+        begin(self, *arguments, **more)
+        self._commit_index = self._journal.last_index()
+
+    patch.put(Engine, "__init__", mutant)
+
+
+@flaw(PROGRESS, "members")
+def sends_no_snapshot(patch: Patches) -> None:
+    """A follower that the log cannot help is not helped."""
+    patch.put(Snapshotting, "need_snapshot", lambda *_: None)
+
+
+@flaw(PROGRESS, "links")
+def never_looks_further_back(patch: Patches) -> None:
+    """A leader goes on trying where a follower's log does not match."""
+
+    def mutant(_: Any, *, prev_index: int, **__: Any) -> int:
+        return prev_index + 1
+
+    patch.put(rules, "next_probe_index", mutant)
+
+
+# Reads that wait for the leader's word
+
+
+@flaw(LINEARIZABLE, "crashes", 100)
+def reads_before_its_own_entry(patch: Patches) -> None:
+    """A new leader answers reads before an entry of its own term is committed."""
+    begin_read = Engine.begin_read
+
+    def mutant(self: Any, done: Any) -> None:
+        is_ready = self.is_ready_to_lead
+        self.is_ready_to_lead = self.is_leader
+        try:
+            begin_read(self, done)
+        finally:
+            self.is_ready_to_lead = is_ready
+
+    patch.put(Engine, "begin_read", mutant)
+
+
+@flaw(LINEARIZABLE, "links", 200)
+def reads_without_asking_anybody(patch: Patches) -> None:
+    """Whoever thinks that it leads answers, and goes on thinking so."""
+    patch.put(rules, "has_confirmed", lambda *_: True)
+    patch.put(rules, "has_lost_majority", lambda *_, **__: False)
+
+
+@flaw(LINEARIZABLE, "all", 200)
+def shares_a_round_that_has_begun(patch: Patches) -> None:
+    """A read takes the word that was asked for before it came."""
+    join = SharedRounds.join
+
+    async def mutant(self: Any, *arguments: Any) -> int:
+        last: int | None = getattr(self, "last_index", None)
+        if self._is_running and last is not None:
+            return last
+        index = await join(self, *arguments)
+        self.last_index = index
+        return index
+
+    patch.put(SharedRounds, "join", mutant)

@@ -1,0 +1,175 @@
+"""Flaws of journals and snapshots."""
+
+from types import SimpleNamespace
+from typing import Any
+
+from cluster.checkers.raft import (
+    DURABLE,
+    LOG_MATCHING,
+    MEMORY,
+    NO_SURPRISE,
+    STATE_MACHINE_SAFETY,
+)
+from cluster.flaws.catalogue import Patches, flaw
+from nodestate.errors import JournalError, SnapshotError
+from nodestate.fsm.snapshot import StateLoader
+from nodestate.fsm.state import State
+from nodestate.raft.core import Engine
+from nodestate.replication.replica import Replica
+from nodestate.replication.snapshot_transfer import SnapshotReceiver
+from nodestate.replication.snapshotting import Compactor, Snapshotting
+from nodestate.storage import journal, records
+from nodestate.storage.journal import Journal
+from nodestate.storage.snapshots import SnapshotStore
+
+
+@flaw(LOG_MATCHING, "disks", 200)
+def checks_no_sums(patch: Patches) -> None:
+    """Records of the journal have no checksum worth the name."""
+    patch.put(records, "zlib", SimpleNamespace(crc32=lambda *_: 0))
+
+
+@flaw(MEMORY, "disks", 200)
+def cuts_off_what_is_damaged(patch: Patches) -> None:
+    """Whatever stands behind a bad record is thrown away, durable or not."""
+    scan = records.scan_segment
+
+    def mutant(data: bytes, number: int, position: int) -> Any:
+        return scan(data, number, position)._replace(synced=0)
+
+    patch.put(records, "_furthest_synced", lambda *_: 0)
+    patch.put(journal, "scan_segment", mutant)
+    patch.put(journal, "_check_durable", lambda *_: None)
+
+
+@flaw(MEMORY, seeds=0)
+def takes_a_lost_end_for_a_torn_one(patch: Patches) -> None:
+    """Only the journal itself is asked how far it was durable."""
+    patch.put(journal, "_check_durable", lambda *_: None)
+
+
+class _Forgiving:
+    """A file whose errors nobody hears of."""
+
+    def __init__(self, file: Any) -> None:
+        self._file = file
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._file, name)
+
+    async def write_and_sync(self, *arguments: Any, **more: Any) -> None:
+        try:
+            await self._file.write_and_sync(*arguments, **more)
+        except JournalError:
+            return
+
+
+@flaw(DURABLE, "disks", 100)
+def goes_on_after_a_failed_sync(patch: Patches) -> None:
+    """A sync that failed is taken for one that did not."""
+    write_round = Journal._write_round
+
+    async def mutant(self: Any) -> None:
+        if self._file is not None and not isinstance(self._file, _Forgiving):
+            self._file = _Forgiving(self._file)
+        await write_round(self)
+
+    patch.put(Journal, "_write_round", mutant)
+
+
+# Snapshots
+
+
+@flaw(DURABLE, "members", 60)
+def installs_before_verifying(patch: Patches) -> None:
+    """A snapshot is acknowledged when its last piece is here, whatever it is worth."""
+    add = SnapshotReceiver._add
+
+    async def mutant(self: Any, leader_id: str, chunk: Any) -> Any:
+        received = await add(self, leader_id, chunk)
+        if received is not None:
+            self._answer_installed(leader_id, chunk)
+        return received
+
+    patch.put(SnapshotReceiver, "_add", mutant)
+
+
+@flaw(NO_SURPRISE, "crashes", 200)
+def lets_go_before_the_snapshot_is_there(patch: Patches) -> None:
+    """The log is shortened first, and then the snapshot written that covers it."""
+    write = Compactor._write
+
+    async def mutant(self: Any, captured: Any, *arguments: Any) -> None:
+        await self._journal.compact(captured.meta.index + 1)
+        await write(self, captured, *arguments)
+
+    patch.put(Compactor, "_write", mutant)
+
+
+@flaw(STATE_MACHINE_SAFETY, "disks", 300)
+def starts_empty_without_its_snapshot(patch: Patches) -> None:
+    """A snapshot that cannot be read is an empty state."""
+    load = SnapshotStore.load_now
+
+    def mutant(self: Any, info: Any) -> State:
+        try:
+            return load(self, info)
+        except SnapshotError:
+            return State()
+
+    patch.put(SnapshotStore, "load_now", mutant)
+
+
+@flaw(STATE_MACHINE_SAFETY, "members")
+def loads_all_but_the_last_node(patch: Patches) -> None:
+    """Reading a snapshot ends one record too early."""
+    finish = StateLoader.finish
+
+    def mutant(self: Any) -> State:
+        state = finish(self)
+        if state.nodes:
+            state.remove_node(max(state.nodes))
+        return state
+
+    patch.put(StateLoader, "finish", mutant)
+
+
+@flaw(STATE_MACHINE_SAFETY, "crashes", 200)
+def skips_what_follows_its_snapshot(patch: Patches) -> None:
+    """A server that starts from a snapshot goes on one entry too late."""
+    take_part = Replica._take_part
+
+    def mutant(self: Any, known: Any, *, applied_index: int) -> None:
+        is_behind = 0 < applied_index < self._journal.last_index()
+        take_part(self, known, applied_index=applied_index + is_behind)
+
+    patch.put(Replica, "_take_part", mutant)
+
+
+@flaw(STATE_MACHINE_SAFETY, "crashes", 100)
+def repeats_the_last_entry_of_its_snapshot(patch: Patches) -> None:
+    """A server that starts from a snapshot applies its last entry once more.
+
+    The state stays as it should be, since that remembers each request; the judge sees
+    the entry.
+    """
+    take_part = Replica._take_part
+
+    def mutant(self: Any, known: Any, *, applied_index: int) -> None:
+        is_there = self._journal.first_index() <= applied_index
+        take_part(self, known, applied_index=applied_index - is_there)
+
+    patch.put(Replica, "_take_part", mutant)
+
+
+@flaw(STATE_MACHINE_SAFETY, seeds=0)
+def installs_snapshots_that_come_late(patch: Patches) -> None:
+    """A snapshot is installed though the log has brought more while it was verified."""
+    adopt = Engine.adopt_snapshot
+
+    def mutant(self: Any, index: int, *members: Any) -> None:
+        self._applied_index = min(self._applied_index, index - 1)
+        adopt(self, index, *members)
+
+    patch.put(Snapshotting, "_is_needed", lambda *_: True)
+    patch.put(Engine, "adopt_snapshot", mutant)
