@@ -1,0 +1,456 @@
+"""Links between servers, and from clients to servers, that can be made bad.
+
+A relay stands at the address where others look for a server, and passes everything on to
+where that one listens. Each direction between two parties is a `Link` of its own: what
+is sent over it can be held up, delayed, throttled or cut off in the middle of a message.
+TCP's promise is kept: what arrives is what was sent, in order, or the connection ends.
+"""
+
+import asyncio
+import random  # noqa: TID251  always seeded
+import socket
+import struct
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple, cast
+
+import msgspec
+from typing_extensions import override
+
+from nodestate.settings import split_address
+
+KEPT_BYTES_MAX: Final = 1 << 20
+"""What a link holds back of one connection; the sender has to keep the rest."""
+UNACKED_S_MAX: Final = 5.0
+"""How long a system waits for a silent other end before it gives a connection up."""
+THROTTLED_S: Final = 0.05
+"""What passes a narrow link passes in pieces of so much time."""
+HELLO_BYTES_MAX: Final = 16 << 10
+LENGTH_BYTES: Final = 4
+CLIENTS: Final = "clients"
+"""The name of all clients together, as one party of a link."""
+SNAPSHOT_CHUNK: Final = 18
+"""The tag of the messages in which a snapshot travels."""
+_TLS_HANDSHAKE: Final = 0x16
+_RESET: Final = struct.pack("ii", 1, 0)
+
+
+class Link:
+    """What happens to all that one party sends to another, and what came of it."""
+
+    def __init__(self, sender: str, receiver: str, draw: random.Random) -> None:
+        self.sender = sender
+        self.receiver = receiver
+        self.is_held = False
+        self.is_refused = False
+        self.delay_s = 0.0
+        self.jitter_s = 0.0
+        self.bytes_per_s = 0
+        self.cut_at_chunk = 0
+        """Break the connection in the middle of the n-th piece of a snapshot from now."""
+        self.chunk_count = 0
+        """How many pieces of snapshots were sent over it."""
+        self.affected_count = 0
+        """How often a fault changed the fate of something that was sent."""
+        self._draw = draw
+        self._free_at_s = 0.0
+        self._streams: set[_Stream] = set()
+
+    @property
+    def is_plain(self) -> bool:
+        """Say whether everything passes at once."""
+        return not (self.is_held or self.delay_s or self.jitter_s or self.bytes_per_s)
+
+    @property
+    def is_used(self) -> bool:
+        """Say whether a connection goes over it."""
+        return bool(self._streams)
+
+    def hold(self) -> None:
+        """Let nothing through; what is sent is kept for a while, as routers and ends do."""
+        self.is_held = True
+
+    def heal(self) -> None:
+        """Let everything through again, first of all what was held."""
+        self.is_held = self.is_refused = False
+        self.delay_s = self.jitter_s = 0.0
+        self.bytes_per_s = self.cut_at_chunk = 0
+        for stream in tuple(self._streams):
+            stream.pump()
+
+    def break_connections(self) -> None:
+        """Reset what is open, at both ends."""
+        for stream in tuple(self._streams):
+            self.affected_count += 1
+            stream.reset()
+
+    def hang_up_on_sender(self) -> None:
+        """Reset the sender's ends only: what is on its way still arrives."""
+        for stream in tuple(self._streams):
+            self.affected_count += 1
+            stream.hang_up_on_source()
+
+    def due_s(self, now_s: float, byte_count: int) -> float:
+        """Return when something that is sent now arrives."""
+        due_s = now_s + self.delay_s
+        if self.jitter_s:
+            due_s += self._draw.uniform(0, self.jitter_s)
+        if self.bytes_per_s:
+            start_s = max(now_s, self._free_at_s)
+            self._free_at_s = start_s + byte_count / self.bytes_per_s
+            due_s += self._free_at_s - now_s
+        return due_s
+
+    def add(self, stream: "_Stream") -> None:
+        """Have a say in another connection."""
+        self._streams.add(stream)
+
+    def remove(self, stream: "_Stream") -> None:
+        """Let go of one that is over."""
+        self._streams.discard(stream)
+
+
+class Links:
+    """Every link of a cluster, by who sends to whom."""
+
+    def __init__(self, seed: int = 0) -> None:
+        self._seed = seed
+        self._links: dict[tuple[str, str], Link] = {}
+
+    def link(self, sender: str, receiver: str) -> Link:
+        """Return the link from one party to another."""
+        known = self._links.get((sender, receiver))
+        if known is None:
+            draw = random.Random(f"{self._seed}/{sender}/{receiver}")  # noqa: S311
+            known = self._links[sender, receiver] = Link(sender, receiver, draw)
+        return known
+
+    def heal(self) -> None:
+        """Let everything through everywhere."""
+        for link in tuple(self._links.values()):
+            link.heal()
+
+    def held(self) -> Iterator[Link]:
+        """Yield the links that let nothing through."""
+        return (link for link in self._links.values() if link.is_held)
+
+
+class _Piece(NamedTuple):
+    """Something on its way; no data stands for the end of the connection."""
+
+    sent_s: float
+    due_s: float
+    data: bytes
+
+
+class _Stream:
+    """What one end of a connection sends to the other."""
+
+    def __init__(self, source: asyncio.Transport, sink: asyncio.Transport) -> None:
+        self._source = source
+        self._sink = sink
+        self._link: Link | None = None
+        self._messages: _Messages | None = None
+        self._pieces: deque[_Piece] = deque()
+        self._kept_bytes = 0
+        self._last_due_s = 0.0
+        self._timer: asyncio.TimerHandle | None = None
+        self._loop = asyncio.get_running_loop()
+
+    def join(self, link: Link, *, has_messages: bool) -> None:
+        """Travel over a link from now on."""
+        self._link = link
+        self._messages = _Messages() if has_messages else None
+        link.add(self)
+
+    def take(self, data: bytes) -> None:
+        """Send something on its way."""
+        link = self._link
+        assert link is not None
+        if self._messages is not None:
+            chunk_count = self._messages.feed(data)
+            link.chunk_count += chunk_count
+            if chunk_count and link.cut_at_chunk:
+                link.cut_at_chunk = max(0, link.cut_at_chunk - chunk_count)
+                if not link.cut_at_chunk:
+                    self._cut_short(link, data)
+                    return
+        if self._sink.is_closing():
+            return
+        if link.is_plain and not self._pieces:
+            self._sink.write(data)
+            return
+        link.affected_count += 1
+        step = max(1, int(link.bytes_per_s * THROTTLED_S)) or len(data)
+        size = step if link.bytes_per_s else len(data)
+        for start in range(0, len(data), size):
+            self._keep(link, data[start : start + size])
+        if self._kept_bytes > KEPT_BYTES_MAX and not self._source.is_closing():
+            self._source.pause_reading()
+        self.pump()
+
+    def end(self) -> None:
+        """Let the other end hear that this one hung up, after all that was sent."""
+        if self._link is None:
+            self._sink.close()
+            return
+        self._keep(self._link, b"")
+        self.pump()
+
+    def pump(self) -> None:
+        """Deliver what is due, and come back for the rest."""
+        link = self._link
+        assert link is not None
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+        while self._pieces:
+            piece = self._pieces[0]
+            due_s = piece.due_s
+            if link.is_held:
+                due_s = piece.sent_s + UNACKED_S_MAX
+            if due_s > self._loop.time():
+                self._timer = self._loop.call_at(due_s, self.pump)
+                return
+            if link.is_held:
+                self.reset()
+                return
+            self._pieces.popleft()
+            self._kept_bytes -= len(piece.data)
+            self._deliver(link, piece.data)
+        if not self._source.is_closing():
+            self._source.resume_reading()
+
+    def pause(self, *, is_full: bool) -> None:
+        """Read no more from the one end than the other takes."""
+        if self._source.is_closing():
+            return
+        if is_full:
+            self._source.pause_reading()
+        elif self._kept_bytes <= KEPT_BYTES_MAX:
+            self._source.resume_reading()
+
+    def reset(self) -> None:
+        """End it at once, with a reset for both ends; what is on its way is lost."""
+        self._pieces.clear()
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._link is not None:
+            self._link.remove(self)
+        _reset(self._source)
+        _reset(self._sink)
+
+    def hang_up_on_source(self) -> None:
+        """Reset the end that sends; the other hears of it after all that was sent."""
+        _reset(self._source)
+
+    def _keep(self, link: Link, data: bytes) -> None:
+        now_s = self._loop.time()
+        due_s = link.due_s(now_s, len(data))
+        self._last_due_s = max(self._last_due_s, due_s)
+        self._pieces.append(_Piece(now_s, self._last_due_s, data))
+        self._kept_bytes += len(data)
+
+    def _deliver(self, link: Link, data: bytes) -> None:
+        if self._sink.is_closing():
+            link.remove(self)
+        elif data:
+            self._sink.write(data)
+        else:
+            link.remove(self)
+            self._sink.close()
+
+    def _cut_short(self, link: Link, data: bytes) -> None:
+        """Let the half of it arrive, and then nothing ever again."""
+        link.affected_count += 1
+        self._sink.write(data[: len(data) // 2])
+        link.remove(self)
+        self._sink.close()
+        _reset(self._source)
+
+
+class _Messages:
+    """Finds where messages between servers begin, and counts the pieces of snapshots."""
+
+    def __init__(self) -> None:
+        self._head = b""
+        self._rest = 0
+
+    def feed(self, data: bytes) -> int:
+        """Return how many messages with a piece of a snapshot begin in `data`."""
+        count = 0
+        while data:
+            if self._rest:
+                skipped = min(self._rest, len(data))
+                self._rest -= skipped
+                data = data[skipped:]
+                continue
+            # The length, then an array's head, of one byte, then the tag.
+            needed = LENGTH_BYTES + 2 - len(self._head)
+            self._head += data[:needed]
+            data = data[needed:]
+            if len(self._head) == LENGTH_BYTES + 2:
+                length = int.from_bytes(self._head[:LENGTH_BYTES], "big")
+                count += self._head[-1] == SNAPSHOT_CHUNK
+                self._rest = max(0, length - 2)
+                self._head = b""
+        return count
+
+
+class _End(asyncio.Protocol):
+    """One end of a relayed connection; `incoming` is what it sends."""
+
+    def __init__(self, on_data: Callable[[bytes], None]) -> None:
+        self.transport: asyncio.Transport | None = None
+        self.incoming: _Stream | None = None
+        self.outgoing: _Stream | None = None
+        self._on_data = on_data
+
+    @override
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        end = self.transport.get_extra_info("socket")
+        end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+
+    @override
+    def data_received(self, data: bytes) -> None:
+        if self.incoming is None:
+            self._on_data(data)
+        else:
+            self.incoming.take(data)
+
+    @override
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self.incoming is not None:
+            self.incoming.end()
+
+    @override
+    def pause_writing(self) -> None:
+        if self.outgoing is not None:
+            self.outgoing.pause(is_full=True)
+
+    @override
+    def resume_writing(self) -> None:
+        if self.outgoing is not None:
+            self.outgoing.pause(is_full=False)
+
+
+class Relay:
+    """Stands in front of one server, at the address where others look for it.
+
+    `via` is where the server is reached; who speaks is told by the first message between
+    servers, and is `CLIENTS` without `has_messages`.
+    """
+
+    def __init__(
+        self,
+        links: Links,
+        receiver: str,
+        *,
+        front: str,
+        via: Callable[[str], tuple[str, str | None]],
+        has_messages: bool,
+    ) -> None:
+        """`via` returns where to dial for a sender, and the host to dial from."""
+        self._links = links
+        self._receiver = receiver
+        self._front = front
+        self._via = via
+        self._has_messages = has_messages
+        self._server: asyncio.Server | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
+        self._ends: set[_End] = set()
+
+    async def start(self) -> None:
+        """Listen."""
+        host, port = split_address(self._front)
+        loop = asyncio.get_running_loop()
+        self._server = await loop.create_server(self._accept, host, port, backlog=512)
+
+    async def close(self) -> None:
+        """Hang up everywhere, and listen no more."""
+        if self._server is not None:
+            self._server.close()
+        for task in tuple(self._tasks):
+            task.cancel()
+        for end in tuple(self._ends):
+            if end.transport is not None:
+                end.transport.abort()
+
+    def _accept(self) -> _End:
+        first = bytearray()
+
+        def on_data(data: bytes) -> None:
+            first.extend(data)
+            sender = _sender(first) if self._has_messages else CLIENTS
+            if sender is None or near.incoming is not None:
+                return
+            assert near.transport is not None
+            near.transport.pause_reading()
+            task = asyncio.create_task(self._connect(near, sender, bytes(first)))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+        near = _End(on_data)
+        self._ends.add(near)
+        return near
+
+    async def _connect(self, near: _End, sender: str, first: bytes) -> None:
+        """Dial the server for somebody who has said who they are."""
+        assert near.transport is not None
+        there = self._links.link(sender, self._receiver)
+        back = self._links.link(self._receiver, sender)
+        if there.is_refused:
+            there.affected_count += 1
+            _reset(near.transport)
+            return
+        address, source = self._via(sender)
+        far = _End(lambda _: None)
+        try:
+            await asyncio.get_running_loop().create_connection(
+                lambda: far,
+                *split_address(address),
+                local_addr=None if source is None else (source, 0),
+            )
+        except OSError:
+            # Nobody listens: as if there were no relay.
+            _reset(near.transport)
+            return
+        assert far.transport is not None
+        self._ends.add(far)
+        outward = _Stream(near.transport, far.transport)
+        inward = _Stream(far.transport, near.transport)
+        outward.join(there, has_messages=self._has_messages)
+        inward.join(back, has_messages=False)
+        near.incoming = far.outgoing = outward
+        far.incoming = near.outgoing = inward
+        near.transport.resume_reading()
+        outward.take(first)
+        if near.transport.is_closing():
+            outward.end()
+
+
+def _sender(first: bytearray) -> str | None:
+    """Return who introduces itself, once all of that is there; "" if it does not."""
+    if first[0] == _TLS_HANDSHAKE:
+        return ""
+    if len(first) < LENGTH_BYTES:
+        return None
+    length = int.from_bytes(first[:LENGTH_BYTES], "big")
+    if length > HELLO_BYTES_MAX:
+        return ""
+    if len(first) < LENGTH_BYTES + length:
+        return None
+    try:
+        _, _, server_id, *_ = msgspec.msgpack.decode(first[LENGTH_BYTES:][:length])
+    except (msgspec.MsgspecError, TypeError, ValueError):
+        return ""
+    return server_id if isinstance(server_id, str) else ""
+
+
+def _reset(transport: asyncio.Transport) -> None:
+    """Hang up with a reset, not with a farewell."""
+    if not transport.is_closing():
+        end = transport.get_extra_info("socket")
+        end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)
+    transport.abort()
