@@ -17,8 +17,11 @@ import structlog
 import uvloop
 
 from nodestate import __version__, metrics as nodestate_metrics
-from nodestate.api import connections, server as api_server
+from nodestate.api import server as api_server
+from nodestate.api.call import Services
 from nodestate.api.server import HttpListener
+from nodestate.calls.caller import Dependencies
+from nodestate.calls.sockets import most_with_clients
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.configuration import OPEN_TO_ALL, advice_if_open
 from nodestate.errors import ConfigError, NodestateError
@@ -135,8 +138,8 @@ class Server:
         self._administration = Administration(
             self.replica, config=config, clock=clock, logger=self._logger
         )
-        self._http = api_server.build_server(
-            api_server.Dependencies(
+        services = Services(
+            Dependencies(
                 config=config,
                 proposer=proposer,
                 view=self.replica,
@@ -154,6 +157,7 @@ class Server:
                 logger=self._logger,
             )
         )
+        self._http = api_server.build_server(services)
         self._listener = HttpListener(self._http, config)
         metrics.gauge(
             "nodestate_api_certificate_expires_at_seconds",
@@ -329,7 +333,7 @@ def _raise_open_files_limit(
 ) -> None:
     """Allow as many connections as the system lets us have; say so if they are few."""
     limit = allow_open_files()
-    most = connections.most_with_clients()
+    most = most_with_clients()
     if most < config.connections_max:
         logger.warning(
             "fewer connections than connections_max",

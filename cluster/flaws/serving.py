@@ -15,7 +15,7 @@ from cluster.checkers.raft import (
 )
 from cluster.checkers.watches import CUT_OFF
 from cluster.flaws.catalogue import Patches, WallClock, flaw
-from nodestate.api import call as api_call
+from nodestate.calls import waiting
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm import keys, machine, rules
 from nodestate.fsm.state import NODES
@@ -146,7 +146,7 @@ def watches_before_registering(patch: Patches) -> None:
         with services.watch.waiter(key) as waiter:
             await waiter.wait(options.wait_s)
 
-    patch.put(api_call, "wait_until_past", mutant)
+    patch.put(waiting, "wait_until_past", mutant)
 
 
 @flaw(WATCHERS, "members", 200)

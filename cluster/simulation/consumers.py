@@ -17,9 +17,9 @@ import msgspec
 from cluster.checkers.raft import NO_SURPRISE, Violation
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from nodestate.api import events
-from nodestate.api.call import WITHOUT_ACLS
 from nodestate.api.event_lines import NOTHING, EventLines, select
 from nodestate.api.replies import EndlessReply
+from nodestate.calls.caller import WITHOUT_ACLS
 from nodestate.errors import NoLeaderError
 from nodestate.history import Recorded
 from nodestate.model.event import Event, StateRestored

@@ -23,7 +23,7 @@ from cluster.simulation.surroundings import (
     SimulatedSpawner,
     UnreadMetrics,
 )
-from nodestate.api.connections import WaiterCounts
+from nodestate.calls.caller import WaiterCounts
 from nodestate.errors import SnapshotError
 from nodestate.fsm.state import State
 from nodestate.leader.services import LeaderServices

@@ -17,7 +17,8 @@ from cluster.simulation.loop import Process
 from cluster.simulation.operations import ClientStep, Follow, Read, Write
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from nodestate.api import call as api_call
-from nodestate.api.request import ReadOptions
+from nodestate.calls import waiting
+from nodestate.calls.options import ReadOptions
 from nodestate.errors import NodestateError, NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.state import NODES, State
 from nodestate.model.command import (
@@ -221,7 +222,7 @@ class Workload:
             )
             called_s = self._cluster.loop.time()
             server.waiting[step.op] = (key, asked, server.process.active_s())
-            await api_call.wait_until_past(call, options, watched, current_index)  # type: ignore[arg-type]  # as much of a call as it looks at
+            await waiting.wait_until_past(call, options, watched, current_index)  # type: ignore[arg-type]  # as much of a call as it looks at
             _, _, since_s = server.waiting.pop(step.op)
             possible_s = server.possible_since(key, asked, since_s)
             index = current_index(replica.state())
@@ -414,7 +415,7 @@ async def _wait_for_ever(server: SimulatedServer) -> None:
     while True:
         index = current_index(server.replica.state())
         options = ReadOptions(index=max(index, 1), wait_s=PARKED_S, is_stale=True)
-        await api_call.wait_until_past(call, options, table_key(NODES), current_index)  # type: ignore[arg-type]  # as much of a call as it looks at
+        await waiting.wait_until_past(call, options, table_key(NODES), current_index)  # type: ignore[arg-type]  # as much of a call as it looks at
 
 
 class _BlockingCall:

@@ -6,7 +6,7 @@ what a change does: that is the state machine's. The package only knows ports.
 
 Every request takes one way. `server` is what aiohttp calls; `middleware` finds the route,
 runs the handler, turns what went wrong into a status and a text by the one table in
-`problems`, measures, and writes the answer. `call` is what a handler is given, and asks for
+`calls.problems`, measures, and writes the answer. `call` is what a handler is given, and asks for
 its rights before anything is read; `replies` is what it returns.
 
 A route is one row in `ROUTES`, at the end of the module that has its handler: path, methods,
@@ -14,7 +14,7 @@ permission, what it takes and answers. The OpenAPI document, docs/api.md, metric
 audit log and what is said of a missing id follow from it.
 
 A read of a record is `begin_read`, then `read`; a list is `read_list`. What agents ask for is
-in `agent_calls`, which knows a `Caller` and no HTTP: a second protocol brings its own.
+in `calls.agents`, which knows a `Caller` and no HTTP.
 
 What must stay true:
 
@@ -27,7 +27,7 @@ What must stay true:
   slowly costs nobody anything. Whoever misses an event is told so.
 - Whatever comes from outside has a limit with a name, and an error says which.
 - No log line, event or error has a SecretID. A node's is in no answer either: only its
-  digest leaves `agent_calls`. A token's is in those in which Nomad's clients read it.
+  digest leaves `calls.agents`. A token's is in those in which Nomad's clients read it.
 - A write that was sent and not heard of is answered `unknown`, never as done or failed.
 
 It starts no tasks of its own: everything runs in the task of its request.

@@ -23,14 +23,11 @@ from nodestate.acl.rules import (
 from nodestate.api import call as api_call, request
 from nodestate.api.call import (
     Call,
-    ask_leader,
-    authorize_if,
     check_enabled,
     denied,
     filter_of,
     index_line,
     list_body,
-    make_current,
     read_headers,
     text_reply,
     token_now,
@@ -43,7 +40,6 @@ from nodestate.api.openapi import (
     READS,
     REVERSE,
     WRITES,
-    Audit,
     Parameter,
     Route,
     flag,
@@ -51,11 +47,17 @@ from nodestate.api.openapi import (
     read_of,
     write_of,
 )
-from nodestate.api.permissions import ANY_TOKEN, MANAGEMENT, OPEN
-from nodestate.api.problems import NO_LEADER, Problem, ProblemError
 from nodestate.api.replies import JSON_TYPE, Reply
-from nodestate.api.request import INTEGER_MAX, INTEGER_MIN, ReadOptions, decode_body
+from nodestate.api.request import decode_body
 from nodestate.api.shapes import encode
+from nodestate.calls.audit import Audit
+from nodestate.calls.authorization import authorize_if, make_current
+from nodestate.calls.caller import ask_leader
+from nodestate.calls.decoding import INTEGER_MAX, INTEGER_MIN
+from nodestate.calls.options import ReadOptions
+from nodestate.calls.permissions import ANY_TOKEN, MANAGEMENT, OPEN
+from nodestate.calls.problems import NO_LEADER, Problem, ProblemError
+from nodestate.calls.waiting import wait_until_fresh, wait_until_past
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, RequestError
 from nodestate.fsm.state import (
     ACL_POLICIES,
@@ -142,7 +144,7 @@ async def _begin_read(call: Call) -> ReadOptions:
     """Return how to answer, once the state here is fresh enough; only where there are ACLs."""
     options = call.read_options()
     check_enabled(call)
-    await api_call.wait_until_fresh(call, options)
+    await wait_until_fresh(call, options)
     return options
 
 
@@ -165,7 +167,7 @@ async def list_tokens(call: Call) -> Reply:
     per_page = parse_per_page(query.get("per_page", ""))
     begin = parse_record_token(query.get("next_token", ""))
     is_reverse = request.read_flag(query, "reverse")
-    await api_call.wait_until_fresh(call, options)
+    await wait_until_fresh(call, options)
     watched = prefix_key(ACL_TOKENS, prefix) if prefix else table_key(ACL_TOKENS)
     state, headers = await api_call.read(
         call, options, tokens_index, watched, table_key(ACL_ROLES)
@@ -208,7 +210,7 @@ async def read_token(call: Call) -> Reply:
 
     if options.index:
         watched = record_key(ACL_TOKENS, accessor_id)
-        await api_call.wait_until_past(
+        await wait_until_past(
             call, options, watched, current_index, table_key(ACL_ROLES)
         )
     if call.identity().token.accessor_id != accessor_id:
@@ -233,7 +235,7 @@ def _check_may_read(call: Call) -> None:
 async def read_own_token(call: Call) -> Reply:
     """Answer `GET /v1/acl/token/self`, also without a token, and without ACLs."""
     options = call.read_options()
-    await api_call.wait_until_fresh(call, options)
+    await wait_until_fresh(call, options)
     services = call.services
     token = call.identity().token
     state = services.view.state()

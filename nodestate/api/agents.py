@@ -2,13 +2,14 @@
 
 from typing import Final
 
-from nodestate.api import agent_calls
 from nodestate.api.call import Call, index_line
-from nodestate.api.openapi import WRITES, Audit, Route, write_of
-from nodestate.api.permissions import NODE_SECRET
-from nodestate.api.problems import too_large
+from nodestate.api.openapi import WRITES, Route, write_of
 from nodestate.api.replies import Reply
 from nodestate.api.request import decode_body
+from nodestate.calls import agents as agent_calls
+from nodestate.calls.audit import Audit
+from nodestate.calls.permissions import NODE_SECRET
+from nodestate.calls.problems import too_large
 from nodestate.errors import RequestError
 from nodestate.wire.nodes import (
     EventsEmitted,

@@ -5,11 +5,9 @@ from functools import partial
 from typing import Final, TypeVar
 
 from nodestate.acl.policies import ALLOC_LIFECYCLE, READ_JOB
-from nodestate.api import call as api_call, request
-from nodestate.api.agent_calls import allocations_of
+from nodestate.api import request
 from nodestate.api.call import (
     Call,
-    authorize_if,
     begin_read,
     filter_of,
     index_line,
@@ -32,16 +30,19 @@ from nodestate.api.openapi import (
     read_of,
     write_of,
 )
-from nodestate.api.permissions import (
+from nodestate.api.replies import JSON_TYPE, Reply
+from nodestate.api.shapes import encode_allocation_stub
+from nodestate.calls.agents import allocations_of
+from nodestate.calls.authorization import authorize_if
+from nodestate.calls.options import Query
+from nodestate.calls.permissions import (
     ALLOCATION_LIFECYCLE,
     ALLOCATION_READ,
     NAMESPACE_READ_JOB,
     NODE_READ_OR_OWN_AGENT,
 )
-from nodestate.api.problems import Problem, ProblemError
-from nodestate.api.replies import JSON_TYPE, Reply
-from nodestate.api.request import Query
-from nodestate.api.shapes import encode_allocation_stub
+from nodestate.calls.problems import Problem, ProblemError
+from nodestate.calls.waiting import wait_until_linearizable
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.keys import evaluation_allocations_key
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, State
@@ -185,7 +186,7 @@ async def _permit_stop(call: Call, id_: str) -> None:
     services = call.services
     is_manager = call.identity().permissions.is_management
     if not is_manager and id_ not in services.view.state().allocations:
-        await api_call.wait_until_linearizable(services, deadline_s=call.remaining_s())
+        await wait_until_linearizable(services, deadline_s=call.remaining_s())
     await authorize_if(call, lambda asking: _check_may_stop(asking, id_))
 
 

@@ -6,13 +6,10 @@ Requests that a client sends ahead wait in its parser, 32 at most, and no more i
 
 import asyncio
 import math
-import os
-import resource
 import sys
 from collections import Counter, OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from contextlib import suppress
-from ipaddress import IPv6Address
 from math import ceil
 from typing import Any, Final, cast
 
@@ -21,41 +18,15 @@ from aiohttp.hdrs import CONTENT_LENGTH
 from aiohttp.web_protocol import RequestHandler
 from typing_extensions import override
 
-from nodestate.api.problems import HEADERS_MAX, Problem, too_many
+from nodestate.api.problems import HEADERS_MAX
 from nodestate.api.replies import NO_SNIFFING, Reply, Sent, Unsent, send
+from nodestate.calls.problems import Problem
+from nodestate.calls.sockets import (
+    address_of,
+    is_for_client,
+)
 from nodestate.clock import Clock
 from nodestate.settings import ServerConfig
-
-# File descriptors: how many there may be with clients, so that the rest has its own.
-
-RESERVED: Final = 1280
-"""Kept for files and other servers. Most of it is for clients all the same: a whole
-backlog of them is accepted before the first is looked at."""
-
-
-def most_with_clients() -> int:
-    """Return how many descriptors may be open once a client has one more."""
-    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return max(limit - RESERVED, limit // 2)
-
-
-def is_for_client(descriptor: int) -> bool:
-    """Say whether a client may keep the one that it was given.
-
-    The system gives the lowest that is free: its number tells how many there were.
-    """
-    return descriptor < most_with_clients()
-
-
-def has_room_for_client() -> bool:
-    """Say whether a client that came now could keep its descriptor."""
-    try:
-        lowest_free = os.open("/", os.O_RDONLY)
-    except OSError:
-        return False
-    os.close(lowest_free)
-    return is_for_client(lowest_free)
-
 
 JudgeMalformed = Callable[[BaseException | None], tuple[Reply, int]]
 """Says what to answer to bytes that the parser refused, and when, in Unix seconds."""
@@ -69,8 +40,6 @@ FAREWELL_S_MAX: Final = 0.1
 """How long a server that ends still answers whoever is connected. An answer says that it
 is the last, which a client understands; one that asks a moment after its connection was
 closed cannot know whether its request was heard."""
-NETWORK_GROUPS: Final = 4
-"""Of an IPv6 address, what a provider gives to one customer: 64 bits at least."""
 
 _EMPTY_LINE: Final = b"\r\n\r\n"
 _ANSWER: Final = (
@@ -109,18 +78,6 @@ class Refusals:
         return _ANSWER.format(
             status=status, headers=headers + self._headers, length=len(text), text=text
         ).encode("ascii")
-
-
-def address_of(transport: asyncio.BaseTransport) -> str:
-    """Return whom a connection is counted for: an address, of IPv6 its network."""
-    name = transport.get_extra_info("peername")
-    host = name[0] if isinstance(name, tuple) else ""
-    if ":" not in host:
-        return str(host)
-    address = IPv6Address(host.partition("%")[0])
-    if address.ipv4_mapped is not None:
-        return str(address.ipv4_mapped)
-    return ":".join(address.exploded.split(":")[:NETWORK_GROUPS])
 
 
 class Malformed(Sent):
@@ -543,31 +500,6 @@ class RequestRates:
             )
         while len(self._next_s) >= CLIENTS_MAX:
             self._next_s.popitem(last=False)
-
-
-class WaiterCounts:
-    """How many blocking queries and event streams each client has."""
-
-    def __init__(self, config: ServerConfig) -> None:
-        """Take the limit from the settings."""
-        self._limit = config.watchers_per_client_max
-        self._counts: Counter[str] = Counter()
-
-    def begin(self, client: str) -> None:
-        """Count one more; a `ProblemError` if that is too many."""
-        if self._counts[client] >= self._limit:
-            raise too_many(
-                "blocking queries and event streams of one client",
-                "watchers_per_client_max",
-                self._limit,
-            )
-        self._counts[client] += 1
-
-    def end(self, client: str) -> None:
-        """Count one less."""
-        self._counts[client] -= 1
-        if not self._counts[client]:
-            del self._counts[client]
 
 
 def _after(next_s: float, now_s: float, rate: float) -> tuple[float, float]:

@@ -10,9 +10,10 @@ from nodestate.acl.policies import READ_JOB
 from nodestate.api import call as api_call, request
 from nodestate.api.call import Call, text_reply
 from nodestate.api.openapi import READS, Parameter, Route, flag, read_of
-from nodestate.api.permissions import NODE_READ
 from nodestate.api.replies import Reply
-from nodestate.api.request import Query
+from nodestate.calls.options import Query
+from nodestate.calls.permissions import NODE_READ
+from nodestate.calls.waiting import wait_until_fresh, wait_until_past
 from nodestate.errors import RequestError
 from nodestate.fsm.keys import (
     job_allocations_key,
@@ -42,7 +43,7 @@ Something may have been removed since. It takes milliseconds to make a view of m
 async def read_drain(call: Call) -> Reply:
     """Answer `GET /v1/node/:id/drain`."""
     options = call.read_options()
-    await api_call.wait_until_fresh(call, options)
+    await wait_until_fresh(call, options)
     key = call.node_key()
     deadline_ns, ignores_system_jobs = _drain_asked_for(call.query)
     services = call.services
@@ -53,7 +54,7 @@ async def read_drain(call: Call) -> Reply:
             # Mostly by what others do, who would have the view made again without end.
             options = replace(options, wait_s=min(options.wait_s, UNRELATED_S))
             current_index = partial(_latest_change, key=key)
-        await api_call.wait_until_past(
+        await wait_until_past(
             call,
             options,
             record_key(NODES, key),

@@ -9,8 +9,6 @@ import msgspec
 
 from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import READ_JOB
-from nodestate.api.permissions import Need
-from nodestate.api.request import ALL_NAMESPACES
 from nodestate.api.shapes import (
     NULL_JOB,
     encode,
@@ -18,6 +16,8 @@ from nodestate.api.shapes import (
     encode_node,
     encode_pool,
 )
+from nodestate.calls.options import ALL_NAMESPACES
+from nodestate.calls.permissions import Need
 from nodestate.errors import RequestError
 from nodestate.fsm.state import (
     ACL_POLICIES,

@@ -6,8 +6,8 @@ from typing import Final
 import msgspec
 
 from nodestate.acl.permissions import Permissions
-from nodestate.api import call as api_call, request
-from nodestate.api.call import Call, authorize, client_of, index_line
+from nodestate.api import request
+from nodestate.api.call import Call, index_line
 from nodestate.api.event_lines import HEARTBEAT, Selection, error_line, gap_line, select
 from nodestate.api.openapi import (
     INDEX,
@@ -20,10 +20,13 @@ from nodestate.api.openapi import (
     flag,
     integer,
 )
-from nodestate.api.permissions import EVENTS
-from nodestate.api.problems import ProblemError, too_many
 from nodestate.api.replies import JSON_TYPE, EndlessReply, Reply
-from nodestate.api.request import ALL_NAMESPACES, ReadOptions
+from nodestate.calls.authorization import authorize
+from nodestate.calls.caller import client_of
+from nodestate.calls.options import ALL_NAMESPACES, ReadOptions
+from nodestate.calls.permissions import EVENTS
+from nodestate.calls.problems import ProblemError, too_many
+from nodestate.calls.waiting import is_fresh, wait_until_fresh, wait_until_linearizable
 from nodestate.clock import TIMER_GRAIN_S, Pace
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, ACL_TOKENS
@@ -127,7 +130,7 @@ class Consumer:
         if self._is_left_behind():
             return TOO_SLOW
         is_due = self._services.clock.monotonic_s() >= self._beat_at_s
-        if is_due and not self._is_stale and not api_call.is_fresh(self._services):
+        if is_due and not self._is_stale and not is_fresh(self._services):
             return CUT_OFF
         return ""
 
@@ -238,11 +241,11 @@ async def stream_events(call: Call) -> Reply:
     request.check_region(query, services.config)
     if services.config.acl_enabled:
         await authorize(call, selection.need())
-    await api_call.wait_until_fresh(call, options)
+    await wait_until_fresh(call, options)
     if wanted_index > services.view.applied_index() + 1 and not options.is_stale:
         # Another server may have shown what is still on its way to this one.
         deadline_s = call.remaining_s()
-        await api_call.wait_until_linearizable(services, deadline_s=deadline_s)
+        await wait_until_linearizable(services, deadline_s=deadline_s)
         call.permit_again()
     headers = JSON_TYPE + NO_CACHE + index_line(services.view.applied_index())
     consumer = Consumer(call, selection, wanted_index, is_stale=options.is_stale)

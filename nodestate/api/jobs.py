@@ -16,10 +16,9 @@ from nodestate.acl.policies import (
     REGISTER_JOB,
     Capability,
 )
-from nodestate.api import call as api_call, request
+from nodestate.api import request
 from nodestate.api.call import (
     Call,
-    authorize_if,
     begin_read,
     filter_of,
     index_line,
@@ -41,7 +40,6 @@ from nodestate.api.openapi import (
     WITH_META,
     WRITES,
     WRITING,
-    Audit,
     Operation,
     Parameter,
     Route,
@@ -52,7 +50,20 @@ from nodestate.api.openapi import (
     unsupported,
     write_of,
 )
-from nodestate.api.permissions import (
+from nodestate.api.problems import no_such_path
+from nodestate.api.replies import JSON_TYPE, Reply
+from nodestate.api.request import decode_body
+from nodestate.api.shapes import (
+    describe_job_write,
+    encode_job,
+    encode_job_stub,
+    job_from,
+    listed_part,
+)
+from nodestate.calls.audit import Audit
+from nodestate.calls.authorization import authorize_if
+from nodestate.calls.options import ALL_NAMESPACES, NO_SUCH_REGION, ReadOptions
+from nodestate.calls.permissions import (
     ANY_TOKEN,
     JOB_DEREGISTER,
     JOB_EVALUATE,
@@ -65,27 +76,8 @@ from nodestate.api.permissions import (
     OPEN,
     need_name,
 )
-from nodestate.api.problems import (
-    Problem,
-    ProblemError,
-    no_such_path,
-    refused,
-    too_many,
-)
-from nodestate.api.replies import JSON_TYPE, Reply
-from nodestate.api.request import (
-    ALL_NAMESPACES,
-    NO_SUCH_REGION,
-    ReadOptions,
-    decode_body,
-)
-from nodestate.api.shapes import (
-    describe_job_write,
-    encode_job,
-    encode_job_stub,
-    job_from,
-    listed_part,
-)
+from nodestate.calls.problems import Problem, ProblemError, refused, too_many
+from nodestate.calls.waiting import wait_until_fresh
 from nodestate.clock import Clock, in_slices
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.jobs import decide_register_job
@@ -160,7 +152,7 @@ async def _begin(call: Call) -> tuple[JobKey, ReadOptions]:
     """Judge what is asked, and return once the replica may answer."""
     options = call.read_options()
     key = key_of(call)
-    await api_call.wait_until_fresh(call, options)
+    await wait_until_fresh(call, options)
     return key, options
 
 
@@ -366,7 +358,7 @@ async def _list(call: Call, capability: Capability, node_pool: str = "") -> Repl
             return lists.entry(row)
         return encode_job_stub(*row, shows_namespace=is_of_all, shows_meta=True)
 
-    await api_call.wait_until_fresh(call, options)
+    await wait_until_fresh(call, options)
     return await read_list(
         call,
         options,
@@ -592,7 +584,7 @@ async def plan_job(call: Call) -> Reply:
     sent = await call.decoded(PlanSent)
     options = call.read_options()
     job, warnings = await submitted_job(call, sent.job, PLAN_JOB, OTHER_JOB_PLANNED)
-    await api_call.wait_until_fresh(call, options)
+    await wait_until_fresh(call, options)
     services = call.services
     if services.dry_run_count >= DRY_RUNS_MAX:
         raise too_many("dry runs", "DRY_RUNS_MAX", DRY_RUNS_MAX)

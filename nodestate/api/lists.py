@@ -16,7 +16,6 @@ import msgspec
 from msgspec.structs import replace
 
 from nodestate.api.replies import Body
-from nodestate.api.request import ALL_NAMESPACES
 from nodestate.api.shapes import (
     encode_allocation,
     encode_allocation_stub,
@@ -26,6 +25,7 @@ from nodestate.api.shapes import (
     encode_stub,
     join_list,
 )
+from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.clock import Clock, Pace
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, JOBS, NODES, State
 from nodestate.model.allocation import Allocation

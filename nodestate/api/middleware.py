@@ -12,31 +12,18 @@ from aiohttp.hdrs import HOST, ORIGIN
 from aiohttp.http_exceptions import BadHttpMethod
 from multidict import istr
 
-from nodestate.api.audit import AuditLog, Entry, key_digest
-from nodestate.api.call import (
-    Call,
-    Services,
-    authorize,
-    caller_of,
-    client_of,
-    permits_at_once,
-    problem_reply,
-)
+from nodestate.api.call import Call, Services, permits_at_once, problem_reply
 from nodestate.api.connections import Connection, RequestRates, header_lines
 from nodestate.api.openapi import Route
-from nodestate.api.permissions import NODE_SECRET
-from nodestate.api.problems import (
-    INTERNAL,
-    Problem,
-    ProblemError,
-    malformed,
-    no_such_path,
-    problem_of,
-    wrong_method,
-)
+from nodestate.api.problems import malformed, no_such_path, wrong_method
 from nodestate.api.replies import EndlessReply, Reply, Sent, send
 from nodestate.api.request import IDEMPOTENCY_KEY, REPLAYED, STALE_QUERIES
 from nodestate.api.routes import Place, RouteTable
+from nodestate.calls.audit import Audit, Entry, key_digest
+from nodestate.calls.authorization import authorize
+from nodestate.calls.caller import caller_of, client_of
+from nodestate.calls.permissions import NODE_SECRET
+from nodestate.calls.problems import INTERNAL, Problem, ProblemError, problem_of
 from nodestate.errors import NodestateError
 from nodestate.model.command import AGENT_PREFIX, ANONYMOUS
 from nodestate.settings import ServerConfig, is_loopback, split_address
@@ -195,18 +182,10 @@ class Guards:
     """Everything that may keep a request from its route, and the log of both."""
 
     def __init__(self, services: Services) -> None:
-        """Build what the settings ask for; `ConfigError` if the audit log cannot be."""
         config = services.config
         self._origins = OriginCheck(config)
         self._rates = RequestRates(config, services.clock)
-        self.audit: AuditLog | None = None
-        if config.audit_file:
-            self.audit = AuditLog(
-                config,
-                clock=services.clock,
-                metrics=services.metrics,
-                logger=services.logger,
-            )
+        self.audit = services.audit
         is_enforced = self.audit is not None and self.audit.is_enforced
         self.has_limits = self._rates.are_limited or is_enforced
         """Whether there is anything that `admit` looks at."""
@@ -240,7 +219,8 @@ class Guards:
         if audit is None:
             return
         name = NO_ROUTE if route is None else route.name
-        if not audit.takes(route, reply.status):
+        kind = Audit.ROUTINE if route is None else route.audit
+        if not audit.takes(kind, reply.status, is_write=bool(route and route.is_write)):
             return
         headers = request.headers
         index = _INDEX.search(reply.headers)

@@ -5,10 +5,9 @@ from functools import partial
 from typing import Final
 
 from nodestate.acl.policies import POOL_DELETE, POOL_READ, POOL_WRITE, Capability
-from nodestate.api import call as api_call, jobs, request
+from nodestate.api import jobs, request
 from nodestate.api.call import (
     Call,
-    authorize_if,
     begin_read,
     filter_of,
     index_line,
@@ -34,7 +33,19 @@ from nodestate.api.openapi import (
     read_of,
     write_of,
 )
-from nodestate.api.permissions import (
+from nodestate.api.replies import JSON_TYPE, Reply
+from nodestate.api.shapes import (
+    describe_pool,
+    describe_update,
+    encode,
+    encode_node,
+    encode_pool,
+    encode_stub,
+)
+from nodestate.calls.authorization import authorize_if
+from nodestate.calls.decoding import META_BYTES_MAX, misfit_text
+from nodestate.calls.options import parse_boolean
+from nodestate.calls.permissions import (
     ANY_TOKEN,
     NAMESPACE_READ_JOB,
     NODE_POOL_DELETE,
@@ -44,17 +55,8 @@ from nodestate.api.permissions import (
     NODE_WRITE,
     NODE_WRITE_OR_OWN_AGENT,
 )
-from nodestate.api.problems import Problem, ProblemError
-from nodestate.api.replies import JSON_TYPE, Reply
-from nodestate.api.request import META_BYTES_MAX, misfit_text
-from nodestate.api.shapes import (
-    describe_pool,
-    describe_update,
-    encode,
-    encode_node,
-    encode_pool,
-    encode_stub,
-)
+from nodestate.calls.problems import Problem, ProblemError
+from nodestate.calls.waiting import wait_until_fresh
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.state import NODE_POOLS, NODES
 from nodestate.model.command import (
@@ -236,7 +238,7 @@ def _drain_by_parameter(text: str) -> DrainSent | None:
     """Return what the old parameter asks for, which spares the body; `None` without it."""
     if not text:
         return None
-    is_enabled = request.parse_boolean(text)
+    is_enabled = parse_boolean(text)
     if is_enabled is None:
         raise RequestError(INVALID_ENABLE)
     if is_enabled:
@@ -306,7 +308,7 @@ async def list_pools(call: Call) -> Reply:
     token = query.get("next_token", "")
     if len(token) > TOKEN_CHARACTERS_MAX:
         raise RequestError("`next_token` is not one that was sent from here")
-    await api_call.wait_until_fresh(call, options)
+    await wait_until_fresh(call, options)
     state, headers = await read(
         call,
         options,

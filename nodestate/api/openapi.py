@@ -5,7 +5,6 @@ all.
 """
 
 from collections.abc import Awaitable, Callable, Iterable
-from enum import Enum
 from http import HTTPStatus
 from typing import Any, Final, get_args
 
@@ -15,8 +14,9 @@ from msgspec.structs import replace
 
 from nodestate import __version__
 from nodestate.api.call import Call
-from nodestate.api.permissions import Need
 from nodestate.api.replies import Reply
+from nodestate.calls.audit import Audit
+from nodestate.calls.permissions import Need
 from nodestate.model.job import Job, MigrateStrategy, ReschedulePolicy
 from nodestate.model.text import Timestamp
 from nodestate.query.paging import PER_PAGE_MAX
@@ -233,19 +233,6 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     def takes_key(self) -> bool:
         """Say whether the `Idempotency-Key` of a request is looked at."""
         return HTTPStatus.UNPROCESSABLE_ENTITY in self.errors
-
-
-class Audit(Enum):
-    """Which answers the audit log has a line of; it has one of every refusal."""
-
-    WRITES = "writes"
-    """Those of writes. If no line can be written where that is enforced, none is done."""
-    HARMLESS = "harmless"
-    """Those of a write that changes nothing, and is done without a line too."""
-    ROUTINE = "routine"
-    """None: agents ask all the time, and a full disk here must not take their nodes down."""
-    SECRETS = "secrets"
-    """Those of a read that show the secrets of others."""
 
 
 class Route(msgspec.Struct, frozen=True):

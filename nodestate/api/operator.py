@@ -17,14 +17,7 @@ from msgspec.structs import replace
 
 from nodestate import __version__
 from nodestate.api import call as api_call, request
-from nodestate.api.call import (
-    LEADER_POLL_S,
-    Call,
-    Services,
-    ask_leader,
-    index_line,
-    make_current,
-)
+from nodestate.api.call import Call, Services, index_line
 from nodestate.api.openapi import (
     DELETES,
     FILE,
@@ -39,7 +32,6 @@ from nodestate.api.openapi import (
     WITH_BODY,
     WRITES,
     WRITING,
-    Audit,
     Header,
     Operation,
     Parameter,
@@ -48,13 +40,26 @@ from nodestate.api.openapi import (
     flag,
     integer,
 )
-from nodestate.api.permissions import (
+from nodestate.api.replies import (
+    BYTES_TYPE,
+    WRITE_SLICE_BYTES,
+    Body,
+    Reply,
+    StreamReply,
+)
+from nodestate.api.request import parse_index
+from nodestate.api.status import ALIVE, FAILED, RAFT_PROTOCOL, member_name
+from nodestate.calls.audit import Audit
+from nodestate.calls.authorization import make_current
+from nodestate.calls.caller import LEADER_POLL_S, ask_leader
+from nodestate.calls.options import Query
+from nodestate.calls.permissions import (
     MANAGEMENT,
     OPERATOR_READ,
     OPERATOR_SNAPSHOT_SAVE,
     OPERATOR_WRITE,
 )
-from nodestate.api.problems import (
+from nodestate.calls.problems import (
     NO_LEADER,
     OUTCOME_IS_UNKNOWN,
     OUTCOME_UNKNOWN,
@@ -63,15 +68,7 @@ from nodestate.api.problems import (
     refused,
     too_many,
 )
-from nodestate.api.replies import (
-    BYTES_TYPE,
-    WRITE_SLICE_BYTES,
-    Body,
-    Reply,
-    StreamReply,
-)
-from nodestate.api.request import Query, parse_index
-from nodestate.api.status import ALIVE, FAILED, RAFT_PROTOCOL, member_name
+from nodestate.calls.waiting import wait_until_fresh, wait_until_linearizable
 from nodestate.errors import (
     NodestateError,
     NoLeaderError,
@@ -155,7 +152,7 @@ async def read_configuration(call: Call) -> Reply:
     """Answer `GET /v1/operator/raft/configuration`; only `?stale` needs no leader."""
     services = call.services
     if not call.read_options().is_stale:
-        await api_call.wait_until_linearizable(services, deadline_s=call.remaining_s())
+        await wait_until_linearizable(services, deadline_s=call.remaining_s())
     membership = services.admin.membership()
     region = services.config.region
     return call.json(
@@ -236,7 +233,7 @@ def _named_peer(query: Query) -> tuple[str, str] | None:
 async def _find_member(call: Call, parameter: str, text: str) -> Member:
     """Return the member that is named; a server that lags behind waits until it knows."""
     services = call.services
-    await api_call.wait_until_linearizable(services, deadline_s=call.remaining_s())
+    await wait_until_linearizable(services, deadline_s=call.remaining_s())
     for member in services.admin.membership().members:
         if text == (member.server_id if parameter == "id" else member.peer_address):
             return member
@@ -314,7 +311,7 @@ async def save_snapshot(call: Call) -> Reply:
     if options.is_stale and is_current:
         await make_current(call)
     elif is_current:
-        await api_call.wait_until_linearizable(services, deadline_s=call.remaining_s())
+        await wait_until_linearizable(services, deadline_s=call.remaining_s())
     if services.snapshot_count >= SNAPSHOTS_MAX:
         raise too_many("snapshots being made", "SNAPSHOTS_MAX", SNAPSHOTS_MAX)
     services.snapshot_count += 1
@@ -504,7 +501,7 @@ async def _abandon_other(call: Call) -> None:
     """Abandon the restore that is under way, if there is one."""
     call.restart_clock()
     services = call.services
-    await api_call.wait_until_linearizable(services, deadline_s=call.remaining_s())
+    await wait_until_linearizable(services, deadline_s=call.remaining_s())
     other = services.view.state().restore
     if isinstance(other, StagedRestore):
         await _abandon(call, other.restore_id)
@@ -593,7 +590,7 @@ MILLISECOND_NS: Final = 1_000_000
 
 async def read_autopilot(call: Call) -> Reply:
     """Answer `GET /v1/operator/autopilot/configuration`."""
-    await api_call.wait_until_fresh(call, call.read_options())
+    await wait_until_fresh(call, call.read_options())
     settings = call.services.view.state().autopilot
     threshold_ns = settings.last_contact_threshold or round(
         call.services.config.election_timeout_s_min * NANOSECONDS
@@ -724,7 +721,7 @@ ALGORITHMS: Final = (BINPACK, SPREAD)
 
 async def read_scheduler(call: Call) -> Reply:
     """Answer `GET /v1/operator/scheduler/configuration`."""
-    await api_call.wait_until_fresh(call, call.read_options())
+    await wait_until_fresh(call, call.read_options())
     settings = call.services.view.state().scheduler
     status = call.services.leadership.status()
     shown = SchedulerConfigurationShown(

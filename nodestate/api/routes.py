@@ -21,10 +21,10 @@ from nodestate.api import (
 )
 from nodestate.api.call import Call
 from nodestate.api.openapi import ID, LONG_ID, PRETTY, READS, Operation, Route, describe
-from nodestate.api.permissions import OPEN
 from nodestate.api.replies import Reply
 from nodestate.api.request import DOUBLED_SLASHES
 from nodestate.api.shapes import encode
+from nodestate.calls.permissions import OPEN
 
 
 async def read_openapi(call: Call) -> Reply:

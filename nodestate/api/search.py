@@ -18,13 +18,14 @@ from nodestate.api.openapi import (
     READING,
     WITH_BODY,
     WRITES,
-    Audit,
     Operation,
     Route,
 )
-from nodestate.api.permissions import SEARCH
 from nodestate.api.replies import Reply
-from nodestate.api.request import ALL_NAMESPACES, ReadOptions
+from nodestate.calls.audit import Audit
+from nodestate.calls.options import ALL_NAMESPACES, ReadOptions
+from nodestate.calls.permissions import SEARCH
+from nodestate.calls.waiting import wait_until_fresh
 from nodestate.clock import Pace
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, JOBS, NODE_POOLS, NODES, State
@@ -126,7 +127,7 @@ async def begin(call: Call, text: str) -> tuple[ReadOptions, Asked]:
     """Return how to answer, and the search, once the replica may answer."""
     options = call.read_options()
     namespace = request.read_namespace(call.query, may_be_all=True)
-    await api_call.wait_until_fresh(call, options)
+    await wait_until_fresh(call, options)
     return options, Asked(call, call.services.view.state(), text, namespace)
 
 

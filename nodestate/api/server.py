@@ -11,39 +11,36 @@ from typing import Any, Final
 from aiohttp import web
 from typing_extensions import override
 
-from nodestate.api import connections
-from nodestate.api.call import Dependencies, Services
+from nodestate.api.call import Services
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.middleware import Middleware
+from nodestate.calls.sockets import has_room_for_client
 from nodestate.errors import ConfigError, system_reason
 from nodestate.settings import ServerConfig, split_address
 from nodestate.tls import certificate_expires_at_s, http_context
 
 # Puts the room together: what aiohttp calls, and what it calls it with.
 
-__all__ = ["Dependencies", "build_server"]
 
-
-def build_server(dependencies: Dependencies) -> ConnectionServer:
+def build_server(services: Services) -> ConnectionServer:
     """Return the server that a listener is given; needs the running loop.
 
     Not a `web.Application`: its router, signals and middlewares cost more than a read.
     """
-    services = Services(dependencies)
     middleware = Middleware(services)
     server = ConnectionServer(
         middleware.handle,
-        dependencies.config,
+        services.config,
         judge=middleware.judge_malformed,
         on_stop=services.stop,
         on_stopped=middleware.close,
     )
-    dependencies.metrics.gauge(
+    services.metrics.gauge(
         "nodestate_api_connections",
         "Open connections of clients.",
         lambda: server.connection_count,
     )
-    dependencies.metrics.gauge(
+    services.metrics.gauge(
         "nodestate_api_unsent_bytes",
         "Bytes of answers that readers have not taken yet.",
         lambda: server.unsent.byte_count,
@@ -65,7 +62,7 @@ class _Session(ssl.SSLObject):
     @override
     def do_handshake(self) -> None:
         """Go on with it, unless descriptors run out."""
-        if not connections.has_room_for_client():
+        if not has_room_for_client():
             raise ssl.SSLError(errno.EMFILE, "too many connections")
         super().do_handshake()
 

@@ -1,7 +1,7 @@
 """From records to the JSON that is sent, and from a job that is sent to its record."""
 
 import json
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -30,9 +30,8 @@ from nodestate.model.node import (
 )
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import format_duration
-from nodestate.ports import ServerAddress
 from nodestate.wire import ABSENT
-from nodestate.wire.nodes import NodeStub, NodeUpdated, PoolShown, ServerListed
+from nodestate.wire.nodes import NodeStub, NodeUpdated, PoolShown
 from nodestate.wire.work import AllocationStub, FullAllocation, JobStub, JobWritten
 
 PRETTY_INDENT: Final = 4
@@ -154,16 +153,6 @@ def _host(http_addr: str) -> str:
     if host.startswith("[") and host.endswith("]"):
         return host[1:-1]
     return "" if ":" in host else host
-
-
-def list_servers(
-    servers: Sequence[ServerAddress], datacenter: str
-) -> tuple[ServerListed, ...]:
-    """Return the servers as agents are told of them."""
-    return tuple(
-        ServerListed(datacenter=datacenter, rpc_advertise_addr=server.peer_address)
-        for server in servers
-    )
 
 
 def describe_update(accepted: Accepted) -> NodeUpdated:
@@ -398,11 +387,6 @@ def encode_allocation_stub(
             ),
         )
     )
-
-
-def in_order_of_nodes(allocations: Iterable[Allocation]) -> list[Allocation]:
-    """Return a node's allocations as Nomad lists them: what is not over comes first."""
-    return sorted(allocations, key=lambda one: (one.is_terminal, one.id))
 
 
 def encode_evaluation(evaluation: Evaluation) -> bytes:

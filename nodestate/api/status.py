@@ -11,7 +11,7 @@ from typing import Final
 import msgspec
 
 from nodestate import __version__
-from nodestate.api import call as api_call, request
+from nodestate.api import request
 from nodestate.api.call import Call, Services
 from nodestate.api.openapi import (
     NOTHING,
@@ -29,12 +29,15 @@ from nodestate.api.openapi import (
     flag,
     unsupported,
 )
-from nodestate.api.permissions import AGENT_READ, AGENT_WRITE, NODE_READ, OPEN
-from nodestate.api.problems import INVALID_METHOD, Problem, ProblemError, too_many
+from nodestate.api.problems import INVALID_METHOD
 from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, EndlessReply, Reply
-from nodestate.api.request import Query, check_region
+from nodestate.api.request import check_region
 from nodestate.api.shapes import encode
 from nodestate.api.unsupported import SHOWN_MAX, ask_node
+from nodestate.calls.options import Query, parse_boolean
+from nodestate.calls.permissions import AGENT_READ, AGENT_WRITE, NODE_READ, OPEN
+from nodestate.calls.problems import Problem, ProblemError, too_many
+from nodestate.calls.waiting import is_fresh
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.state import ACL_TOKENS
 from nodestate.logs import LISTENERS_MAX, Listener
@@ -102,7 +105,7 @@ def _server_health(services: Services) -> PartHealth:
         return PartHealth(ok=False, message=NOT_A_MEMBER)
     if services.is_in_dispute():
         return PartHealth(ok=False, message=IN_DISPUTE)
-    if status.leader_id is None or not api_call.is_fresh(services):
+    if status.leader_id is None or not is_fresh(services):
         return PartHealth(ok=False, message=NO_LEADER_KNOWN)
     return PartHealth(ok=True, message=OK)
 
@@ -500,7 +503,7 @@ async def stream_log(call: Call) -> Reply:
 
 def _read_option(query: Query, name: str, title: str) -> bool:
     text = query.get(name, "")
-    value = request.parse_boolean(text) if text else False
+    value = parse_boolean(text) if text else False
     if value is None:
         raise RequestError(f"Unknown option for {title}: {text[:MONITOR_NAME_MAX]}")
     return value

@@ -20,7 +20,9 @@ from nodestate.api.openapi import (
     ask_agent,
     read_of,
 )
-from nodestate.api.permissions import (
+from nodestate.api.problems import no_such_path
+from nodestate.api.replies import Reply
+from nodestate.calls.permissions import (
     ALLOCATION_READ,
     ANY_TOKEN,
     DEPLOYMENT_CHANGE,
@@ -28,8 +30,8 @@ from nodestate.api.permissions import (
     NODE_READ,
     NODE_WRITE,
 )
-from nodestate.api.problems import Problem, ProblemError, no_such_path
-from nodestate.api.replies import Reply
+from nodestate.calls.problems import Problem, ProblemError
+from nodestate.calls.waiting import wait_until_fresh, wait_until_past
 from nodestate.errors import RequestError
 from nodestate.model.node_id import KEY_LENGTH, hyphenated, record_id, typed_digits
 from nodestate.watch import table_key
@@ -68,9 +70,9 @@ async def change_deployment(call: Call) -> Reply:
 async def _wait_for_nothing(call: Call) -> bytes:
     """Return the headers of an answer; a read that waits for a change waits in full."""
     options = call.read_options()
-    await api_call.wait_until_fresh(call, options)
+    await wait_until_fresh(call, options)
     if options.index:
-        await api_call.wait_until_past(call, options, _NOTHING, lambda _: INDEX)
+        await wait_until_past(call, options, _NOTHING, lambda _: INDEX)
     return api_call.read_headers(call, options, INDEX)
 
 
@@ -92,7 +94,7 @@ async def ask_node(call: Call) -> Reply:
     named = call.query.get("node_id", "")
     if not named:
         raise RequestError(NO_NODE_NAMED)
-    await api_call.wait_until_fresh(call, options)
+    await wait_until_fresh(call, options)
     state = call.services.view.state()
     is_known = _key(named) in state.nodes
     text = NO_PATH if is_known else f'Unknown node "{named[:SHOWN_MAX]}"'
@@ -118,7 +120,7 @@ async def _ask(call: Call, id_text: str, what: str, words: frozenset[str]) -> Re
     if not id_text:
         raise RequestError(MISSING_ID)
     options = call.read_options()
-    await api_call.wait_until_fresh(call, options)
+    await wait_until_fresh(call, options)
     state = call.services.view.state()
     known = state.allocations.get(hyphenated(_key(id_text)))
     is_seen = known is not None and call.may(READ_JOB, known.namespace)

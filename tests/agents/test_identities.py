@@ -4,7 +4,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nodestate.agents.identities import FleetSpec, identities
-from nodestate.api.agent_calls import registration_of
+from nodestate.calls.agents import registration_of
 from nodestate.model.encoding import encode_json, from_json_value
 from nodestate.wire.nodes import NodeSent
 

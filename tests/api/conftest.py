@@ -11,9 +11,10 @@ import pytest
 import structlog
 
 from cluster.simulation.disk import MemoryDisk
-from nodestate.api.call import Dependencies
+from nodestate.api.call import Services
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.server import build_server
+from nodestate.calls.caller import Dependencies
 from nodestate.logs import LogFeed
 from nodestate.metrics import MetricsRegistry
 from nodestate.model.command import UpdateNodeStatus
@@ -136,6 +137,7 @@ class Api:
     feed: LogFeed
     server: ConnectionServer
     port: int
+    services: Services
     questions: list[Any] = field(default_factory=list)
     reset_index: int = 0
     """What is in the leader's reset file."""
@@ -254,7 +256,7 @@ async def running_api(**settings: Any) -> AsyncIterator[Api]:
     clock, ids, metrics = CountingClock(), SequentialIds(), MetricsRegistry()
     logs: list[Mapping[str, Any]] = []
     feed = LogFeed()
-    server = build_server(
+    services = Services(
         Dependencies(
             config=ServerConfig(**settings),
             proposer=proposer,
@@ -273,6 +275,7 @@ async def running_api(**settings: Any) -> AsyncIterator[Api]:
             logger=logger_into(logs),
         )
     )
+    server = build_server(services)
     loop = asyncio.get_running_loop()
     listener = await loop.create_server(server, "127.0.0.1", 0)
     port = listener.sockets[0].getsockname()[1]
@@ -290,6 +293,7 @@ async def running_api(**settings: Any) -> AsyncIterator[Api]:
         feed,
         server,
         port,
+        services,
     )
     leader_calls.answer_with(lambda asked: answer_as_leader(api, asked))
     try:

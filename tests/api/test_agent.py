@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from nodestate.api.request import fit
+from nodestate.calls.decoding import fit
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.model.command import RegisterNodes
 from nodestate.model.encoding import MSGPACK

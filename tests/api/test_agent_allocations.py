@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from nodestate.api import agent_calls
+from nodestate.calls import agents as agent_calls
 from nodestate.fsm.state import ALLOCATIONS
 from nodestate.model.allocation import TASK_EVENTS_MAX
 from tests.api.conftest import (

@@ -6,10 +6,11 @@ from typing import Any
 import pytest
 from typing_extensions import override
 
-from nodestate.api import agent_calls
-from nodestate.api.call import Caller
-from nodestate.api.problems import ProblemError
-from nodestate.api.request import ReadOptions, decode_body
+from nodestate.api.request import decode_body
+from nodestate.calls import agents as agent_calls
+from nodestate.calls.caller import Caller
+from nodestate.calls.options import ReadOptions
+from nodestate.calls.problems import ProblemError
 from nodestate.model.encoding import encode_json
 from nodestate.wire.nodes import HeartbeatSent, NodeSent
 from nodestate.wire.work import AllocationSent, ReportSent

@@ -12,8 +12,8 @@ from nodestate.api.shapes import (
     encode_allocation,
     encode_allocation_stub,
     encode_job_of_allocation,
-    in_order_of_nodes,
 )
+from nodestate.calls.agents import in_order_of_nodes
 from nodestate.model.allocation import (
     COMPLETE,
     STOP,

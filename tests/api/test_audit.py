@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
-from nodestate.api import audit
-from nodestate.api.audit import AuditFile, AuditLog, Entry, key_digest
+from nodestate.calls import audit
+from nodestate.calls.audit import AuditFile, AuditLog, Entry, key_digest
 from nodestate.errors import ConfigError
 from nodestate.metrics import MetricsRegistry
 from nodestate.settings import ServerConfig

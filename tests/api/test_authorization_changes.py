@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from nodestate.api.call import FRESH_S_MAX
+from nodestate.calls.authorization import FRESH_S_MAX
 from nodestate.errors import NoLeaderError
 from nodestate.model.acl import CLIENT
 from nodestate.model.command import PurgeNodes, RegisterNodes, Registration, SetDrain

@@ -5,7 +5,7 @@ import json
 
 import pytest
 
-from nodestate.api.call import VERSION_S_MAX
+from nodestate.calls.caller import VERSION_S_MAX
 from nodestate.errors import NoLeaderError
 from nodestate.ports import ServerAddress
 from tests.api.conftest import Api, ApiFactory

@@ -8,8 +8,9 @@ import pytest
 from hypothesis import given, strategies as st
 
 from nodestate import wire
-from nodestate.api.problems import ProblemError
-from nodestate.api.request import PARTS_MAX, UNKNOWN_KEYS_MAX, decode_body
+from nodestate.api.request import PARTS_MAX, decode_body
+from nodestate.calls.decoding import UNKNOWN_KEYS_MAX
+from nodestate.calls.problems import ProblemError
 from nodestate.errors import RequestError
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import (

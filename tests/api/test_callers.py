@@ -6,7 +6,8 @@ from typing import Final, cast
 import pytest
 
 from nodestate.acl.permissions import Resolver
-from nodestate.api.call import Call, caller_of, client_of
+from nodestate.api.call import Call
+from nodestate.calls.caller import caller_of, client_of
 from nodestate.fsm.state import State
 from nodestate.model.acl import MANAGEMENT, ACLToken, secret_digest
 from nodestate.model.node import Node

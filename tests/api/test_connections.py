@@ -7,7 +7,8 @@ import pytest
 from typing_extensions import override
 
 from nodestate.api import connections, request as api_request
-from nodestate.api.connections import Connection, address_of
+from nodestate.api.connections import Connection
+from nodestate.calls.sockets import address_of
 from tests.api.conftest import NODE_PATH, Api, node_body, read_answer, request_bytes
 from tests.conformance.rows import rows
 from tests.fakes import settle

@@ -6,7 +6,8 @@ import resource
 
 import pytest
 
-from nodestate.api import connections
+from nodestate.calls import sockets
+from nodestate.calls.sockets import has_room_for_client, most_with_clients
 
 
 @pytest.mark.parametrize(
@@ -15,20 +16,20 @@ from nodestate.api import connections
 def test_a_part_of_the_limit_is_not_for_clients(monkeypatch, limit, most):
     monkeypatch.setattr(resource, "getrlimit", lambda _: (limit, limit))
 
-    assert connections.most_with_clients() == most
+    assert most_with_clients() == most
 
 
 def test_there_is_room_until_so_many_are_open(monkeypatch):
     lowest_free = os.open("/", os.O_RDONLY)
     os.close(lowest_free)
-    monkeypatch.setattr(connections, "most_with_clients", lambda: lowest_free + 1)
-    assert connections.has_room_for_client()
+    monkeypatch.setattr(sockets, "most_with_clients", lambda: lowest_free + 1)
+    assert has_room_for_client()
 
     taken = os.open("/", os.O_RDONLY)
 
-    assert not connections.has_room_for_client()
+    assert not has_room_for_client()
     os.close(taken)
-    assert connections.has_room_for_client()
+    assert has_room_for_client()
 
 
 def test_without_any_left_there_is_no_room(monkeypatch):
@@ -37,6 +38,6 @@ def test_without_any_left_there_is_no_room(monkeypatch):
 
     with monkeypatch.context() as patched:
         patched.setattr(os, "open", fail)
-        has_room = connections.has_room_for_client()
+        has_room = has_room_for_client()
 
     assert not has_room

@@ -14,10 +14,10 @@ import pytest
 import uvloop
 from aiohttp import web
 
-from nodestate.api import connections
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.replies import JSON_TYPE, Body, Reply, send
 from nodestate.api.server import HttpListener
+from nodestate.calls import sockets
 from nodestate.certificates import Authority
 from nodestate.client_tls import client_context
 from nodestate.errors import ConfigError
@@ -246,7 +246,7 @@ def test_of_many_who_come_at_once_as_many_stay_as_there_is_room_for(monkeypatch)
             clients = [socket.create_connection((host, int(port))) for _ in range(20)]
             # The server's ends come after these.
             most = max(each.fileno() for each in clients) + 6
-            monkeypatch.setattr(connections, "most_with_clients", lambda: most)
+            monkeypatch.setattr(sockets, "most_with_clients", lambda: most)
             streams = [await asyncio.open_connection(sock=each) for each in clients]
             ended = [asyncio.create_task(reader.read()) for reader, _ in streams]
             async with asyncio.timeout(ENDED_S_MAX):
@@ -285,7 +285,7 @@ def test_without_room_for_a_client_it_is_sent_away_and_others_stay(
             host, _, port = address.rpartition(":")
             early = await asyncio.open_connection(host, int(port), ssl=context)
             assert await is_served(*early)
-            monkeypatch.setattr(connections, "most_with_clients", lambda: 0)
+            monkeypatch.setattr(sockets, "most_with_clients", lambda: 0)
 
             late = await asyncio.open_connection(host, int(port))
             with contextlib.suppress(ConnectionResetError):

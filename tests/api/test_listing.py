@@ -3,8 +3,9 @@
 import pytest
 
 from nodestate.api import lists
-from nodestate.api.call import Caller, filter_of
+from nodestate.api.call import filter_of
 from nodestate.api.lists import SLICE_NODES, cut_page, encode_parts
+from nodestate.calls.caller import Caller
 from nodestate.errors import RequestError
 from nodestate.model.job import Job
 from tests.api.guarding import IN_TEAM, KINDS, guard

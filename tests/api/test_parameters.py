@@ -8,11 +8,11 @@ from hypothesis import given, strategies as st
 from nodestate.api import request
 from nodestate.api.request import (
     bare_read,
-    parse_boolean,
     parse_query,
     parse_read_options,
     read_namespace,
 )
+from nodestate.calls.options import parse_boolean
 from nodestate.errors import RequestError
 from nodestate.model.text import parse_duration_ns
 from nodestate.settings import ServerConfig

@@ -3,7 +3,7 @@
 import pytest
 
 from nodestate import errors
-from nodestate.api.problems import (
+from nodestate.calls.problems import (
     INTERNAL,
     REFUSAL_STATUS,
     Problem,

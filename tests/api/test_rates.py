@@ -6,8 +6,9 @@ import pytest
 from hypothesis import given, strategies as st
 
 from nodestate.api import connections
-from nodestate.api.connections import BURST_S, RequestRates, WaiterCounts
-from nodestate.api.problems import ProblemError
+from nodestate.api.connections import BURST_S, RequestRates
+from nodestate.calls.caller import WaiterCounts
+from nodestate.calls.problems import ProblemError
 from nodestate.settings import ServerConfig
 from tests.api.conftest import NODE_PATH, Api, read_answer, request_bytes
 from tests.fakes import FakeClock

@@ -4,7 +4,9 @@ import pytest
 
 from nodestate.api.call import Call
 from nodestate.api.openapi import NOTHING, READS, WRITES, Operation, Route
-from nodestate.api.permissions import (
+from nodestate.api.replies import Reply
+from nodestate.api.routes import ROUTES, RouteTable
+from nodestate.calls.permissions import (
     MANAGEMENT,
     OPEN,
     OPERATOR_READ,
@@ -12,8 +14,6 @@ from nodestate.api.permissions import (
     OPERATOR_WRITE,
     Need,
 )
-from nodestate.api.replies import Reply
-from nodestate.api.routes import ROUTES, RouteTable
 
 TABLE = RouteTable()
 

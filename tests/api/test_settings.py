@@ -3,7 +3,7 @@
 import pytest
 
 from nodestate.api.operator import check_unchanged, read_cas
-from nodestate.api.problems import ProblemError
+from nodestate.calls.problems import ProblemError
 from nodestate.errors import RequestError
 from nodestate.model.node import Record
 

@@ -17,8 +17,8 @@ from schemathesis import APIOperation, Case, GenerationMode, Response
 from schemathesis.checks import CHECKS
 
 from nodestate.api.openapi import describe
-from nodestate.api.problems import NO_LEADER, OUTCOME_UNKNOWN
 from nodestate.api.routes import ROUTES
+from nodestate.calls.problems import NO_LEADER, OUTCOME_UNKNOWN
 from tests.api.conftest import NODE_ID, SECRET, node_body
 from tests.api.everything import (
     BOOTSTRAP,

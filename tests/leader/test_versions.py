@@ -1,6 +1,6 @@
 """The state's version follows the oldest server, and never goes back by itself."""
 
-from nodestate.api.call import VERSION_S_MAX
+from nodestate.calls.caller import VERSION_S_MAX
 from nodestate.errors import NoLeaderError
 from nodestate.leader.housekeeping import LOOK_S_MAX, LOOK_S_MIN
 from nodestate.model.command import SERVER, RaiseVersion

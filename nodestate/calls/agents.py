@@ -7,7 +7,7 @@ no log line.
 """
 
 import json
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from hashlib import sha256
 from http import HTTPStatus
@@ -16,25 +16,18 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from nodestate.acl.policies import READ_JOB
-from nodestate.api.call import (
-    LEADER_POLL_S,
-    Caller,
-    Services,
-    ask_leader,
-    is_strangers,
-    may_add_nodes,
-    may_know_nodes,
-    wait_until_past,
-)
-from nodestate.api.problems import (
+from nodestate.calls.authorization import is_strangers, may_add_nodes, may_know_nodes
+from nodestate.calls.caller import LEADER_POLL_S, Backend, Caller, ask_leader
+from nodestate.calls.decoding import check_sizes
+from nodestate.calls.options import ReadOptions
+from nodestate.calls.problems import (
     NO_LEADER,
     OUTCOME_UNKNOWN,
     ProblemError,
     refused,
     too_large,
 )
-from nodestate.api.request import ReadOptions, check_sizes
-from nodestate.api.shapes import in_order_of_nodes
+from nodestate.calls.waiting import wait_until_past
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, RequestError
 from nodestate.fsm.keys import node_allocations_key
 from nodestate.fsm.nodes import (
@@ -251,7 +244,7 @@ async def _without_hints(caller: Caller, accepted: Accepted) -> Accepted:
 
 
 async def _start_timers(
-    services: Services, keys: tuple[NodeKey, ...]
+    services: Backend, keys: tuple[NodeKey, ...]
 ) -> tuple[int, ...]:
     """Return the TTLs that the leader gives.
 
@@ -590,3 +583,8 @@ async def allocations_of(
         one for one in state.allocations_on(key) if caller.may(READ_JOB, one.namespace)
     ]
     return state, index(state), in_order_of_nodes(seen)
+
+
+def in_order_of_nodes(allocations: Iterable[Allocation]) -> list[Allocation]:
+    """Return a node's allocations as Nomad lists them: what is not over comes first."""
+    return sorted(allocations, key=lambda one: (one.is_terminal, one.id))

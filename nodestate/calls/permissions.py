@@ -30,7 +30,7 @@ from nodestate.acl.policies import (
     Policy,
     Rule,
 )
-from nodestate.api.request import ALL_NAMESPACES, Query, parse_boolean
+from nodestate.calls.options import ALL_NAMESPACES, Query, parse_boolean
 from nodestate.model.job import DEFAULT_NAMESPACE
 
 

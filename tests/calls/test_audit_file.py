@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from nodestate.api.audit import AuditFile
+from nodestate.calls.audit import AuditFile
 
 LINES = [b"line %03d\n" % number for number in range(100)]  # 9 bytes each
 

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
+from enum import Enum
 from hashlib import sha256
 from pathlib import Path
 from typing import Final
@@ -18,8 +19,7 @@ from typing import Final
 import msgspec
 from structlog.typing import FilteringBoundLogger
 
-from nodestate.api.openapi import Audit, Route
-from nodestate.api.problems import Problem
+from nodestate.calls.problems import Problem
 from nodestate.clock import Clock
 from nodestate.errors import ConfigError
 from nodestate.metrics import MetricsRegistry
@@ -133,6 +133,19 @@ NOT_WRITTEN: Final = Problem(
 )
 
 
+class Audit(Enum):
+    """Which answers the audit log has a line of; it has one of every refusal."""
+
+    WRITES = "writes"
+    """Those of writes. If no line can be written where that is enforced, none is done."""
+    HARMLESS = "harmless"
+    """Those of a write that changes nothing, and is done without a line too."""
+    ROUTINE = "routine"
+    """None: agents ask all the time, and a full disk here must not take their nodes down."""
+    SECRETS = "secrets"
+    """Those of a read that show the secrets of others."""
+
+
 class Entry(msgspec.Struct, kw_only=True):
     """A line. `who` is a token's accessor, `client:` and a node's id, or `anonymous`.
 
@@ -212,13 +225,13 @@ class AuditLog:
         is_open = not self._is_failing and len(self._lines) < LINES_MAX
         return None if is_open or not self.is_enforced else NOT_WRITTEN
 
-    def takes(self, route: Route | None, status: int) -> bool:
+    def takes(self, audit: Audit, status: int, *, is_write: bool) -> bool:
         """Say whether an answer is one that a line is kept of."""
         if self._takes_all or status == FORBIDDEN_STATUS:
             return True
-        if route is None or route.audit is Audit.ROUTINE:
+        if audit is Audit.ROUTINE:
             return False
-        return route.is_write or route.audit is Audit.SECRETS
+        return is_write or audit is Audit.SECRETS
 
     def take(self, entry: Entry) -> None:
         """Have a line written soon."""

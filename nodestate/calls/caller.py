@@ -1,0 +1,534 @@
+"""Who asks, what they may do, and the parts of a server that answer them."""
+
+from abc import ABC, abstractmethod
+from collections import Counter
+from collections.abc import Callable
+from functools import lru_cache
+from typing import Any, Final
+
+import msgspec
+from structlog.typing import FilteringBoundLogger
+
+from nodestate.acl.permissions import (
+    MANAGEMENT,
+    NOT_FOUND,
+    NOTHING,
+    Identity,
+    Resolver,
+    Unresolved,
+    nodes_with_secret,
+)
+from nodestate.acl.policies import Capability
+from nodestate.calls.audit import AuditLog
+from nodestate.calls.options import (
+    Query,
+)
+from nodestate.calls.permissions import (
+    OF_AGENTS,
+    Agents,
+    Need,
+)
+from nodestate.calls.problems import (
+    MISSING_NODE_ID,
+    NO_LEADER,
+    Problem,
+    ProblemError,
+    refused,
+    too_many,
+)
+from nodestate.clock import Clock, IdSource
+from nodestate.errors import (
+    NoLeaderError,
+    PermissionDeniedError,
+    RequestError,
+)
+from nodestate.fsm.acl import knows_permit, permit_of
+from nodestate.fsm.settings import refuse_unknown
+from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, ACL_TOKENS, NODES, State
+from nodestate.history import EventHistory
+from nodestate.logs import LogFeed
+from nodestate.metrics import MetricsRegistry
+from nodestate.model.acl import (
+    ACLS_DISABLED_TOKEN,
+    ANONYMOUS_TOKEN,
+    CLIENT,
+    ACLToken,
+)
+from nodestate.model.command import AGENT_PREFIX, ANONYMOUS, Command, Permit
+from nodestate.model.encoding import MSGPACK, msgpack_decoder
+from nodestate.model.node import NodeKey
+from nodestate.model.node_id import node_key
+from nodestate.model.outcome import (
+    Accepted,
+    Answer,
+    IdempotencyKey,
+    Outcome,
+    Question,
+    RefusalCode,
+    Refused,
+)
+from nodestate.ports import (
+    ClusterAdmin,
+    LeaderCalls,
+    Leadership,
+    Proposer,
+    SnapshotUpload,
+    StateView,
+)
+from nodestate.settings import ServerConfig
+from nodestate.watch import Watch, WatchKey, record_key, table_key
+from nodestate.wire.nodes import ServerListed
+
+LEADER_POLL_S: Final = 0.05
+"""How often a request that needs a leader looks whether there is one."""
+VERSION_S_MAX: Final = 2.0
+"""How long a change may wait until every server knows of it: at first each is well before."""
+DEADLINE_S_MIN: Final = 0.001
+NODE_KEYS_KEPT_MAX: Final = 20_000
+"""Ids whose keys are remembered: parsing one costs as much as all else about a path."""
+
+WITHOUT_ACLS: Final = Identity(ACLS_DISABLED_TOKEN, MANAGEMENT)
+UNASKED: Final = Identity(ANONYMOUS_TOKEN, NOTHING)
+"""Who asks for what is open to everybody: no token was looked at."""
+NO_RIGHTS: Final = Permit(0, 0)
+
+
+class Dependencies(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that requests use; `server.py` puts it together.
+
+    `is_in_dispute` says whether no majority of servers has the same state;
+    `receive_snapshot` begins one that a client sends.
+    """
+
+    config: ServerConfig
+    proposer: Proposer
+    view: StateView
+    leadership: Leadership
+    leader_calls: LeaderCalls
+    admin: ClusterAdmin
+    is_in_dispute: Callable[[], bool]
+    receive_snapshot: Callable[[], SnapshotUpload]
+    watch: Watch
+    history: EventHistory
+    clock: Clock
+    ids: IdSource
+    metrics: MetricsRegistry
+    logs: LogFeed
+    logger: FilteringBoundLogger
+
+
+class WaiterCounts:
+    """How many blocking queries and event streams each client has."""
+
+    def __init__(self, config: ServerConfig) -> None:
+        """Take the limit from the settings."""
+        self._limit = config.watchers_per_client_max
+        self._counts: Counter[str] = Counter()
+
+    def begin(self, client: str) -> None:
+        """Count one more; a `ProblemError` if that is too many."""
+        if self._counts[client] >= self._limit:
+            raise too_many(
+                "blocking queries and event streams of one client",
+                "watchers_per_client_max",
+                self._limit,
+            )
+        self._counts[client] += 1
+
+    def end(self, client: str) -> None:
+        """Count one less."""
+        self._counts[client] -= 1
+        if not self._counts[client]:
+            del self._counts[client]
+
+
+class Backend:
+    """What all requests share, in any protocol: the dependencies, and who is under way."""
+
+    def __init__(self, dependencies: Dependencies) -> None:
+        self.config = dependencies.config
+        self.proposer = dependencies.proposer
+        self.view = dependencies.view
+        self.leadership = dependencies.leadership
+        self.leader_calls = dependencies.leader_calls
+        self.admin = dependencies.admin
+        self.is_in_dispute = dependencies.is_in_dispute
+        self.receive_snapshot = dependencies.receive_snapshot
+        self.watch = dependencies.watch
+        self.history = dependencies.history
+        self.clock = dependencies.clock
+        self.ids = dependencies.ids
+        self.metrics = dependencies.metrics
+        self.logs = dependencies.logs
+        self.logger = dependencies.logger
+        self.resolver = Resolver()
+        self.unasked = UNASKED if dependencies.config.acl_enabled else WITHOUT_ACLS
+        self.waiters = WaiterCounts(dependencies.config)
+        self.waiting_count = 0
+        self.metrics.gauge(
+            "nodestate_api_waiters",
+            "Blocking queries that wait.",
+            lambda: self.waiting_count,
+        )
+        self.audit: AuditLog | None = None
+        if self.config.audit_file:
+            self.audit = AuditLog(
+                self.config,
+                clock=self.clock,
+                metrics=self.metrics,
+                logger=self.logger,
+            )
+        self.writing_count = 0
+        self.is_stopping = False
+
+    def stop(self) -> None:
+        """Answer whoever waits with what there is: the server is about to end."""
+        self.is_stopping = True
+        self.watch.wake_all()
+
+    def leader_address(self) -> str:
+        """Return where the leader's peers reach it, nothing if none is known."""
+        leader_id = self.leadership.status().leader_id
+        for server in self.leadership.servers():
+            if server.server_id == leader_id:
+                return server.peer_address
+        return ""
+
+    def servers_listed(self) -> tuple[ServerListed, ...]:
+        """Return the servers as agents are told of them."""
+        return tuple(
+            ServerListed(
+                datacenter=self.config.datacenter,
+                rpc_advertise_addr=server.peer_address,
+            )
+            for server in self.leadership.servers()
+        )
+
+
+class Caller(ABC):
+    """Who asks for something, what they may do, and how much time there is for the answer.
+
+    HTTP has `Call`; another protocol has a subclass of its own. `id_text` is the id that the
+    request names, as written, `query` its parameters; `is_replayed` is set when the outcome
+    is that of an earlier request with its key.
+    """
+
+    __slots__ = (
+        "_checks",
+        "_identity",
+        "_need",
+        "_permit",
+        "_rights",
+        "id_text",
+        "is_replayed",
+        "query",
+        "services",
+        "started_at_s",
+    )
+
+    def __init__(
+        self, services: Backend, id_text: str, query: Query, started_at_s: float
+    ) -> None:
+        self.services = services
+        self.id_text = id_text
+        self.query = query
+        self.started_at_s = started_at_s
+        self.is_replayed = False
+        self._checks: tuple[Callable[[Any], None], ...] = ()
+        self._identity = services.unasked
+        self._need: Need | None = None
+        self._permit: Permit | None = None
+        self._rights = NO_RIGHTS
+
+    # What a protocol knows
+
+    @abstractmethod
+    def token(self) -> str:
+        """Return the token that the request came with, nothing if it has none."""
+
+    @abstractmethod
+    def is_reading(self) -> bool:
+        """Say whether the request changes nothing, whatever it says."""
+
+    @abstractmethod
+    def has_certificate(self) -> bool:
+        """Say whether the client has shown a certificate that the server trusts."""
+
+    @abstractmethod
+    def address(self) -> str:
+        """Return where the request came from, as limits count it."""
+
+    @abstractmethod
+    def is_gone(self) -> bool:
+        """Say whether nobody is there for the answer any more."""
+
+    @abstractmethod
+    def call_when_gone(self, callback: Callable[[], None] | None) -> None:
+        """Call this once the client has gone, instead of the callback before; `None` ends it."""
+
+    def idempotency(self) -> IdempotencyKey | None:
+        """Return the key by which a repeated request is known."""
+        return None
+
+    # Who asks
+
+    def identity(self) -> Identity:
+        """Return who asks, and what they may do, as of when it was permitted.
+
+        Without ACLs that is everything. An agent that shows its node's SecretID has no
+        token: what stands for it is called `client:` and the node's id.
+        """
+        return self._identity
+
+    def asked_by(self) -> str:
+        """Return who asks, as commands have it."""
+        accessor_id = self._identity.token.accessor_id
+        return ANONYMOUS if self._identity is WITHOUT_ACLS else accessor_id
+
+    def may(self, capability: Capability, namespace: str) -> bool:
+        """Say whether the caller may do this in a namespace."""
+        return self._identity.permissions.allows_namespace(namespace, capability)
+
+    def sees(self, capability: Capability) -> Callable[[str], bool] | None:
+        """Return which namespaces a list may show, `None` for all of them."""
+        if self._identity.permissions.is_management:
+            return None
+        return lambda namespace: self.may(capability, namespace)
+
+    def permit(self, need: Need) -> None:
+        """Refuse the request unless its caller meets the need, by the state as it is now."""
+        state = self.services.view.state()
+        identity = self._identify(state, need)
+        accessor_id = identity.token.accessor_id
+        self._need = need
+        self._identity = identity
+        self._rights = permit_of(state, accessor_id)
+        is_known = not self.is_reading() and knows_permit(state, accessor_id)
+        self._permit = self._rights if is_known else None
+
+    def is_agents_change(self) -> bool:
+        """Say whether an agent changes something by its node's SecretID alone."""
+        if self.is_reading():
+            return False
+        return self._identity.token.accessor_id.startswith(AGENT_PREFIX)
+
+    def permit_if(self, check: Callable[[Any], None]) -> None:
+        """Refuse what a check raises an error for: what only a record or the body can tell.
+
+        It is made whenever the request is permitted again, or what was taken away there
+        would be permitted by the need alone.
+        """
+        check(self)
+        self._checks += (check,)
+
+    def permit_again(self) -> None:
+        """Do the same once the state is known to be newer, with the checks so far."""
+        if self._need is None:
+            return
+        self.permit(self._need)
+        for check in self._checks:
+            check(self)
+
+    def permit_if_changed(self) -> None:
+        """Do the same if the caller's rights may be others since."""
+        accessor_id = self._identity.token.accessor_id
+        state = self.services.view.state()
+        if self._need is not None and permit_of(state, accessor_id) != self._rights:
+            self.permit_again()
+
+    def rights_keys(self) -> tuple[WatchKey, ...]:
+        """Return the keys of what the caller's rights follow from."""
+        if self._need is None:
+            return ()
+        accessor_id = self._identity.token.accessor_id
+        if accessor_id.startswith(AGENT_PREFIX):
+            key = _known_node_key(accessor_id.removeprefix(AGENT_PREFIX))
+            return (record_key(NODES, key),)
+        token = record_key(ACL_TOKENS, accessor_id)
+        return token, table_key(ACL_POLICIES), table_key(ACL_ROLES)
+
+    def index_of(self, index: int) -> int:
+        """Return the index of a read, from that of what it shows.
+
+        With other rights the caller is shown something else, also of what is old. Never 0,
+        which would make a waiting client spin.
+        """
+        return max(index, self._rights.token_index, self._rights.rules_index, 1)
+
+    def _identify(self, state: State, need: Need) -> Identity:
+        services, secret = self.services, self.token()
+        found = services.resolver.resolve(state, secret, services.clock.now_ns())
+        if isinstance(found, Unresolved):
+            agent = self._agent(state, secret, need) if found is NOT_FOUND else None
+            if agent is None:
+                raise ProblemError(Problem(403, found.text))
+            return agent
+        assert need.is_met is not None, "what is open is not asked for"
+        if not need.is_met(found.permissions, self.query):
+            raise PermissionDeniedError(need.name)
+        return found
+
+    def _agent(self, state: State, secret: str, need: Need) -> Identity | None:
+        """Return whose node's SecretID this is, if that does here."""
+        if need.agents is Agents.NONE:
+            return None
+        keys = nodes_with_secret(state, secret)
+        if need.agents is Agents.OWN:
+            keys = [key for key in keys if self._names(key)]
+        if not keys:
+            return None
+        accessor_id = f"{AGENT_PREFIX}{state.nodes[keys[0]].id}"
+        return Identity(ACLToken(accessor_id=accessor_id, type=CLIENT), OF_AGENTS)
+
+    def _names(self, key: NodeKey) -> bool:
+        """Say whether the path names this node."""
+        try:
+            return self.node_key() == key
+        except RequestError:
+            return False
+
+    # What it is about
+
+    def check_id_given(self) -> None:
+        """Refuse a path that lacks the id."""
+        if not self.id_text:
+            raise RequestError(MISSING_NODE_ID)
+
+    def node_key(self) -> NodeKey:
+        """Return the key of the node that the path names."""
+        return _known_node_key(self.id_text)
+
+    # Time
+
+    def remaining_s(self) -> float:
+        """Return how long the request may still take; never nothing."""
+        elapsed_s = self.services.clock.monotonic_s() - self.started_at_s
+        return max(self.services.config.propose_timeout_s - elapsed_s, DEADLINE_S_MIN)
+
+    def restart_clock(self) -> None:
+        """Give what follows as much time as a request of its own has."""
+        self.started_at_s = self.services.clock.monotonic_s()
+
+    def is_out_of_time(self) -> bool:
+        """Say whether a request that needs the leader has waited long enough."""
+        return self.remaining_s() <= DEADLINE_S_MIN
+
+    async def wait_for_leader(self) -> None:
+        """Return once a leader is known; `NoLeaderError` if that takes too long."""
+        services = self.services
+        while services.leadership.status().leader_id is None:
+            if self.is_out_of_time():
+                raise NoLeaderError(NO_LEADER)
+            await services.clock.sleep(min(LEADER_POLL_S, self.remaining_s()))
+
+    # Writing
+
+    async def propose(self, command: Command) -> Accepted:
+        """Return what was accepted; a refusal is a `ProblemError`.
+
+        What was permitted by a token or a policy that has changed meanwhile is looked at
+        again, and proposed again if it is still permitted.
+        """
+        services = self.services
+        limit = services.config.proposals_max
+        if services.writing_count >= limit:
+            raise too_many("writes under way", "proposals_max", limit)
+        services.writing_count += 1
+        try:
+            if refuse_unknown(services.view.state(), command) is not None:
+                await self._wait_until_known(command)
+            outcome = await self._propose_signed(command)
+            while _is_outdated(outcome) and not self.is_out_of_time():
+                self.permit_again()
+                outcome = await self._propose_signed(command)
+        finally:
+            services.writing_count -= 1
+        self.is_replayed = outcome.is_replayed
+        if isinstance(outcome, Refused):
+            raise refused(outcome)
+        return outcome
+
+    async def _wait_until_known(self, command: Command) -> None:
+        """Return once the log takes such a command, or soon: then it says why it does not.
+
+        In a new cluster that is a moment after its servers have found each other.
+        """
+        services = self.services
+        until_s = services.clock.monotonic_s() + min(VERSION_S_MAX, self.remaining_s())
+        while (
+            refuse_unknown(services.view.state(), command) is not None
+            and services.clock.monotonic_s() < until_s
+        ):
+            await services.clock.sleep(LEADER_POLL_S)
+
+    async def _propose_signed(self, command: Command) -> Outcome:
+        if self._need is not None:
+            command = msgspec.structs.replace(
+                command, asked_by=self.asked_by(), permit=self._permit
+            )
+        return await self.services.proposer.propose(
+            command, deadline_s=self.remaining_s(), idempotency=self.idempotency()
+        )
+
+    def has_used_key(self) -> bool:
+        """Say whether something was asked under the same key before."""
+        used = self.idempotency()
+        known = self.services.view.state().idempotency_keys
+        return used is not None and (self.asked_by(), used.key) in known
+
+
+def _is_outdated(outcome: Outcome) -> bool:
+    return isinstance(outcome, Refused) and outcome.code is RefusalCode.OUTDATED_PERMIT
+
+
+@lru_cache(maxsize=NODE_KEYS_KEPT_MAX)
+def _known_node_key(text: str) -> NodeKey:
+    if not text:
+        raise RequestError(MISSING_NODE_ID)
+    return node_key(text)
+
+
+# Who sent a request, for limits and for the audit log: known whether it is permitted or not.
+
+UNKNOWN: Final = "unknown"
+"""Who has a token that is none, or none any more."""
+
+
+def caller_of(call: Caller) -> str:
+    """Return a token's accessor, `client:` and a node's id, `anonymous` or `unknown`.
+
+    Without ACLs nobody's token is looked at, and everybody is anonymous.
+    """
+    services = call.services
+    secret = call.token() if services.config.acl_enabled else ""
+    if not secret:
+        return ANONYMOUS
+    state = services.view.state()
+    found = services.resolver.resolve(state, secret, services.clock.now_ns())
+    if isinstance(found, Identity):
+        return found.token.accessor_id
+    keys = nodes_with_secret(state, secret)
+    return f"{AGENT_PREFIX}{state.nodes[keys[0]].id}" if keys else UNKNOWN
+
+
+def client_of(call: Caller) -> str:
+    """Return whom a request counts for: who sent it, or else its address.
+
+    A token that is none counts for its address, so that trying tokens is limited too.
+    """
+    caller = caller_of(call)
+    return call.address() if caller in {ANONYMOUS, UNKNOWN} else caller
+
+
+# mypy knows no type of which a union is a value.
+_ANSWER: Final[msgspec.msgpack.Decoder[Answer]] = msgpack_decoder(Answer)  # type: ignore[arg-type]
+
+
+async def ask_leader(
+    services: Backend, question: Question, *, deadline_s: float
+) -> Answer:
+    """Return what the leader says, whichever server that is."""
+    encoded = await services.leader_calls.ask_leader(
+        MSGPACK.encode(question), deadline_s=deadline_s
+    )
+    return _ANSWER.decode(encoded)

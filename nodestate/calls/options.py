@@ -1,0 +1,39 @@
+"""The parameters of a request, and how a read is to be answered."""
+
+from collections.abc import Mapping
+from typing import Final
+
+import msgspec
+
+NO_SUCH_REGION: Final = "No path to region"
+ALL_NAMESPACES: Final = "*"
+
+_TRUE: Final = frozenset({"1", "t", "T", "TRUE", "true", "True"})
+_FALSE: Final = frozenset({"0", "f", "F", "FALSE", "false", "False"})
+
+Query = Mapping[str, str]
+NO_QUERY: Final[Query] = {}
+
+
+class ReadOptions(msgspec.Struct, frozen=True):
+    """How a read is to be answered; `index` 0 is at once.
+
+    A read is stale, consistent or neither, never both.
+    """
+
+    index: int = 0
+    wait_s: float = 0.0
+    is_stale: bool = False
+    is_consistent: bool = False
+
+
+PLAIN_READ: Final = ReadOptions()
+CONSISTENT_READ: Final = ReadOptions(is_consistent=True)
+STALE_READ: Final = ReadOptions(is_stale=True)
+
+
+def parse_boolean(text: str) -> bool | None:
+    """Return what a boolean word says, `None` if it is none."""
+    if text in _TRUE:
+        return True
+    return False if text in _FALSE else None

@@ -1,0 +1,153 @@
+"""Waits of a read: until the replica is fresh enough, and until its answer changes.
+
+The order of a wait is register, read, wait; any other loses a wake-up.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from nodestate.calls.caller import Backend, Caller, client_of
+from nodestate.calls.options import ReadOptions
+from nodestate.calls.problems import NO_LEADER, too_many
+from nodestate.clock import TIMER_GRAIN_S
+from nodestate.errors import (
+    NoLeaderError,
+    OutcomeUnknownError,
+)
+from nodestate.fsm.state import State
+from nodestate.watch import WatchKey
+
+JITTER_PART: Final = 16
+"""A wait is longer by up to this part of it, so that waiters do not end all at once."""
+FRESHNESS_POLL_S: Final = 0.05
+
+
+async def wait_until_fresh(call: Caller, options: ReadOptions) -> None:
+    """Return when the replica may answer; `NoLeaderError` if that takes too long.
+
+    A stale read may always be answered. A consistent one needs the leader's word. Any
+    other may be as old as the setting says, so that a server that was cut off does not
+    go on answering for ever.
+
+    Whoever had to wait is permitted again: by the state that the answer is from.
+    """
+    if options.is_stale:
+        return
+    services = call.services
+    if options.is_consistent:
+        await wait_until_linearizable(services, deadline_s=call.remaining_s())
+    elif is_fresh(services):
+        return
+    else:
+        await _wait_until_recent(call)
+    call.permit_again()
+
+
+async def _wait_until_recent(call: Caller) -> None:
+    services = call.services
+    while not is_fresh(services):
+        if call.is_out_of_time() or services.is_stopping:
+            raise NoLeaderError(NO_LEADER)
+        await services.clock.sleep(min(FRESHNESS_POLL_S, call.remaining_s()))
+
+
+async def wait_until_linearizable(services: Backend, *, deadline_s: float) -> None:
+    """Return when the replica shows every write acknowledged so far, else `NoLeaderError`."""
+    try:
+        await services.view.wait_until_linearizable(deadline_s=deadline_s)
+    except OutcomeUnknownError:
+        # A read changes nothing, so nothing about it is unknown.
+        raise NoLeaderError(NO_LEADER) from None
+
+
+def is_fresh(services: Backend) -> bool:
+    """Say whether the replica is recent enough to answer for the cluster."""
+    contact_s = services.leadership.status().last_contact_s
+    if contact_s is None or contact_s > services.config.read_staleness_max_s:
+        return False
+    return services.view.is_caught_up()
+
+
+async def wait_until_past(
+    call: Caller,
+    options: ReadOptions,
+    key: WatchKey,
+    current_index: Callable[[State], int],
+    *more_keys: WatchKey,
+) -> None:
+    """Return when the result's index is past the one asked for, or the wait is over.
+
+    `current_index` looks at the state and awaits nothing; it is asked again whenever one
+    of the keys was touched. A read that had to wait is permitted once more, and made as
+    fresh as it has to be once more, because it may have waited for minutes. Raises
+    `ConnectionResetError` when the client has gone, so that nothing is kept for it.
+    """
+    services = call.services
+    if call.index_of(current_index(services.view.state())) > options.index:
+        return
+    await _wait_for_change(call, options, (key, *more_keys), current_index)
+    if options.is_consistent:
+        # What the request may take was meant for its answer, not for its wait.
+        deadline_s = services.config.propose_timeout_s
+        await wait_until_linearizable(services, deadline_s=deadline_s)
+    elif not (options.is_stale or is_fresh(services)):
+        # It was cut off meanwhile, or stood still, and would show what is long overtaken.
+        call.restart_clock()
+        await _wait_until_recent(call)
+    call.permit_again()
+
+
+async def _wait_for_change(
+    call: Caller,
+    options: ReadOptions,
+    keys: tuple[WatchKey, ...],
+    current_index: Callable[[State], int],
+) -> None:
+    services = call.services
+    limit = services.config.watchers_max
+    if services.waiting_count >= limit:
+        raise too_many("blocking queries", "watchers_max", limit)
+    client = client_of(call)
+    services.waiters.begin(client)
+    services.waiting_count += 1
+    try:
+        await _wait_as_one_of_them(call, options, keys, current_index)
+    finally:
+        services.waiting_count -= 1
+        services.waiters.end(client)
+
+
+async def _wait_as_one_of_them(
+    call: Caller,
+    options: ReadOptions,
+    keys: tuple[WatchKey, ...],
+    current_index: Callable[[State], int],
+) -> None:
+    services = call.services
+    wait_s = options.wait_s * (1 + services.ids.jitter() / JITTER_PART)
+    is_over = False
+    watched = dict.fromkeys((*keys, *call.rights_keys()))
+    with services.watch.waiter(*watched) as waiter:
+
+        def end_wait() -> None:
+            nonlocal is_over
+            is_over = True
+            waiter.wake()
+
+        # The timer alone says that the wait is over, and runs once only.
+        timer = services.clock.call_later(wait_s + TIMER_GRAIN_S, end_wait)
+        call.call_when_gone(waiter.wake)
+        try:
+            while True:
+                waiter.rearm()
+                call.permit_if_changed()
+                if call.index_of(current_index(services.view.state())) > options.index:
+                    return
+                if is_over or services.is_stopping:
+                    return
+                if call.is_gone():
+                    raise ConnectionResetError("the client has gone")
+                await waiter.wait_until_woken()
+        finally:
+            call.call_when_gone(None)
+            timer.cancel()
