@@ -1,0 +1,443 @@
+"""A network in memory: late, cut and broken as a seed says, and never lying.
+
+As TCP, it loses nothing and reorders nothing within a live connection; connections are
+independent of each other, and an old one may still deliver while a new one is up. What
+arrives runs in its receiver's process: it waits while that is paused, as in a socket's
+buffer, and what a killed process had sent still arrives.
+"""
+
+import asyncio
+import random  # noqa: TID251  seeded
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextvars import Context
+from dataclasses import dataclass
+from typing import Final
+
+from nodestate.ports import Connection, ConnectionHandler
+from nodestate.testing.simulated.loop import Process
+
+DELAY_S_MAX: Final = 0.004
+POWER_LOSS_NOTICED_S_MAX: Final = 0.3
+"""A peer that lost its power says nothing: this is when the silence is found out."""
+RESEND_S_MIN: Final = 0.2
+"""When TCP first sends again what was lost; each time after that, twice as late."""
+RESENDS_MAX: Final = 5
+
+Direction = tuple[str, str]
+"""Who sends, and who receives."""
+
+Piece = tuple[float, bytes | None]
+"""When it arrives, and what; `None` is the end."""
+
+
+@dataclass(eq=False)
+class Hindrance:
+    """What is wrong with some directions for as long as it is there.
+
+    `count` is how often it has mattered.
+    """
+
+    directions: Sequence[Direction]
+    is_cut: bool = False
+    is_refusing: bool = False
+    extra_s: float = 0.0
+    jitter_s: float = 0.0
+    loss: float = 0.0
+    bytes_per_s: float = float("inf")
+    count: int = 0
+
+    def delay_s(self, rng: random.Random) -> float:
+        """Draw how much longer a piece takes."""
+        delay_s = self.extra_s
+        if self.jitter_s:
+            delay_s += self.jitter_s * rng.random()
+        resend_s = RESEND_S_MIN
+        for _ in range(RESENDS_MAX):
+            if not self.loss or rng.random() >= self.loss:
+                break
+            delay_s, resend_s = delay_s + resend_s, 2 * resend_s
+        if delay_s:
+            self.count += 1
+        return delay_s
+
+
+class SimulatedNetwork:
+    """All connections of a simulation; each server sees it through its `view`."""
+
+    def __init__(self, rng: random.Random, *, delay_s_max: float = DELAY_S_MAX) -> None:
+        self._seed = rng.getrandbits(64)
+        self._rngs: dict[tuple[str, str], random.Random] = {}
+        self.delay_s_max = delay_s_max
+        self._listeners: dict[int, _Listener] = {}
+        self._owners: dict[int, str] = {}
+        self._ends: dict[_End, None] = {}
+        self._hindrances: dict[Direction, list[Hindrance]] = {}
+        self._dialling: list[asyncio.Future[None]] = []
+
+    def view(self, server_id: str, process: Process | None = None) -> "NetworkView":
+        """Return the network as one start of a server sees it."""
+        context = None if process is None else process.context
+        return NetworkView(self, server_id, context)
+
+    # Faults
+
+    def hinder(self, hindrance: Hindrance) -> None:
+        """Let it matter until it is relieved, or everything healed."""
+        for direction in hindrance.directions:
+            self._hindrances.setdefault(direction, []).append(hindrance)
+
+    def relieve(self, hindrance: Hindrance) -> None:
+        """Take it away, if it is still there, and let through what it held up."""
+        for direction in hindrance.directions:
+            there = self._hindrances.get(direction, [])
+            if hindrance in there:
+                there.remove(hindrance)
+        self._let_through()
+
+    def cut(self, sender: str, receiver: str) -> None:
+        """Hold up everything in one direction until `heal`."""
+        self.hinder(Hindrance([(sender, receiver)], is_cut=True))
+
+    def slow(self, sender: str, receiver: str, extra_s: float) -> None:
+        """Let everything in one direction take longer until `heal`."""
+        self.hinder(Hindrance([(sender, receiver)], extra_s=extra_s))
+
+    def heal(self) -> None:
+        """Let everything through again, what was held up first."""
+        self._hindrances.clear()
+        self._let_through()
+
+    def _let_through(self) -> None:
+        for end in list(self._ends):
+            end.flush()
+        dialling, self._dialling = self._dialling, []
+        for future in dialling:
+            if not future.done():
+                future.set_result(None)
+
+    def settles_at_s(self) -> float:
+        """Return when all that is on its way will have arrived."""
+        return max((end.arrives_at_s for end in self._ends), default=0.0)
+
+    def break_connections(self, server_id: str, other_id: str) -> int:
+        """Break what connects two servers; what is on its way is lost. Says how many."""
+        pair = {server_id, other_id}
+        ends = [end for end in self._ends if {end.owner, end.other} == pair]
+        for end in ends:
+            end.lose()
+        return len(ends) // 2
+
+    def linger(self, server_id: str, other_id: str, lag_s: float) -> int:
+        """Break what one server dialled; the other hears the rest later, and then the end.
+
+        Returns how many connections that was.
+        """
+        pair = (server_id, other_id)
+        ends = [e for e in self._ends if e.is_dialler and (e.owner, e.other) == pair]
+        for end in ends:
+            end.linger(lag_s)
+        return len(ends)
+
+    def kill(self, server_id: str, *, has_power_loss: bool = False) -> None:
+        """End a server's side of all its connections; it hears nothing any more."""
+        for port, listener in list(self._listeners.items()):
+            if listener.owner == server_id:
+                del self._listeners[port]
+        for end in list(self._ends):
+            if end.owner == server_id:
+                end.die(has_power_loss=has_power_loss)
+
+    # What ends and views ask for
+
+    def rng(self, sender: str, receiver: str) -> random.Random:
+        """Return what decides about one direction."""
+        pair = (sender, receiver)
+        if pair not in self._rngs:
+            seed = f"{self._seed}/{sender}/{receiver}"
+            self._rngs[pair] = random.Random(seed)  # noqa: S311  it has to be repeatable
+        return self._rngs[pair]
+
+    def delay_s(self, sender: str, receiver: str) -> float:
+        """Draw how long a piece takes."""
+        rng = self.rng(sender, receiver)
+        delay_s = rng.random() * self.delay_s_max
+        for hindrance in self._hindrances.get((sender, receiver), ()):
+            delay_s += hindrance.delay_s(rng)
+        return delay_s
+
+    def sending_s(self, sender: str, receiver: str, byte_count: int) -> float:
+        """Return how long the line is busy with a piece."""
+        sending_s = 0.0
+        for hindrance in self._hindrances.get((sender, receiver), ()):
+            if hindrance.bytes_per_s < float("inf"):
+                hindrance.count += 1
+                sending_s += byte_count / hindrance.bytes_per_s
+        return sending_s
+
+    def is_cut(self, sender: str, receiver: str) -> bool:
+        """Say whether that direction is held up; something wants to pass."""
+        for hindrance in self._hindrances.get((sender, receiver), ()):
+            if hindrance.is_cut:
+                hindrance.count += 1
+                return True
+        return False
+
+    def _is_refused(self, sender: str, receiver: str) -> bool:
+        for hindrance in self._hindrances.get((sender, receiver), ()):
+            if hindrance.is_refusing:
+                hindrance.count += 1
+                return True
+        return False
+
+    def add_listener(self, port: int, listener: "_Listener") -> None:
+        """Accept at a port."""
+        assert port not in self._listeners, port
+        self._listeners[port] = listener
+        self._owners[port] = listener.owner
+
+    def remove_listener(self, port: int, listener: "_Listener") -> None:
+        """Accept no more, if this is still the one that does."""
+        if self._listeners.get(port) is listener:
+            del self._listeners[port]
+
+    async def connect(
+        self,
+        view: "NetworkView",
+        port: int,
+        handler: ConnectionHandler,
+        deadline_s: float,
+    ) -> Connection:
+        """Make a connection once both directions are open, if somebody listens then."""
+        dialler, owner = view.server_id, self._owners.get(port, "")
+        give_up_at_s = asyncio.get_running_loop().time() + deadline_s
+        await asyncio.sleep(self.delay_s(dialler, owner))
+        while self.is_cut(dialler, owner) or self.is_cut(owner, dialler):
+            await self._wait_for_heal(give_up_at_s)
+        listener = self._listeners.get(port)
+        if listener is None or self._is_refused(dialler, owner):
+            raise ConnectionRefusedError(f"nobody listens at {port}")
+        # Another than who was there when the dialling began, perhaps.
+        near = _End(self, dialler, listener.owner, view.context)
+        far = _End(self, listener.owner, dialler, listener.context)
+        near.far, far.far = far, near
+        near.handler, near.is_dialler = handler, True
+        self._ends[near] = self._ends[far] = None
+        # The other side's system accepts, its process hears of it when it gets to it.
+        asyncio.get_running_loop().call_soon(
+            far.open, listener, context=listener.context
+        )
+        handler.on_made(near)
+        return near
+
+    async def _wait_for_heal(self, give_up_at_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        if loop.time() >= give_up_at_s:
+            raise TimeoutError("no answer")
+        healed = loop.create_future()
+        self._dialling.append(healed)
+        timer = loop.call_at(give_up_at_s, _finish, healed)
+        try:
+            await healed
+        finally:
+            timer.cancel()
+
+    def forget(self, end: "_End") -> None:
+        """Take an end out of the books."""
+        self._ends.pop(end, None)
+
+
+def _finish(future: asyncio.Future[None]) -> None:
+    if not future.done():
+        future.set_result(None)
+
+
+class NetworkView:
+    """The network as a server uses it."""
+
+    def __init__(
+        self, network: SimulatedNetwork, server_id: str, context: Context | None
+    ) -> None:
+        self._network = network
+        self.server_id = server_id
+        self.context = context
+
+    async def listen(
+        self, host: str, port: int, accept: Callable[[], ConnectionHandler]
+    ) -> "_Listener":
+        """Accept at a port; the host does not matter."""
+        del host
+        listener = _Listener(self._network, self, port, accept)
+        self._network.add_listener(port, listener)
+        return listener
+
+    async def connect(
+        self, host: str, port: int, handler: ConnectionHandler, *, deadline_s: float
+    ) -> Connection:
+        """Dial a port."""
+        del host
+        return await self._network.connect(self, port, handler, deadline_s)
+
+
+class _Listener:
+    def __init__(
+        self,
+        network: SimulatedNetwork,
+        view: NetworkView,
+        port: int,
+        accept: Callable[[], ConnectionHandler],
+    ) -> None:
+        self._network = network
+        self.owner = view.server_id
+        self.context = view.context
+        self._port = port
+        self.accept = accept
+
+    def port(self) -> int:
+        return self._port
+
+    async def close(self) -> None:
+        self._network.remove_listener(self._port, self)
+
+
+class _End:
+    """One end of a connection; `far` is the other. Its handler runs in its `context`."""
+
+    far: "_End"
+
+    def __init__(
+        self,
+        network: SimulatedNetwork,
+        owner: str,
+        other: str,
+        context: Context | None,
+    ) -> None:
+        self._network = network
+        self.owner = owner
+        self.other = other
+        self.context = context
+        self.handler: ConnectionHandler | None = None
+        self.is_dialler = False
+        self.is_dead = False  # the process is gone
+        self.is_lost = False
+        self.is_closing = False
+        self._pieces: deque[Piece] = deque()
+        self._held: deque[bytes | None] = deque()
+        self.arrives_at_s = 0.0
+
+    # What its owner does with it
+
+    def open(self, listener: _Listener) -> None:
+        """Be accepted."""
+        if not self.is_lost:
+            self.handler = listener.accept()
+            self.handler.on_made(self)
+
+    def write(self, data: bytes) -> None:
+        if not (self.is_lost or self.is_closing or self.is_dead):
+            self._put(data)
+
+    def buffered_bytes(self) -> int:
+        return sum(len(piece) for piece in self._held if piece is not None)
+
+    def remote_host(self) -> str:
+        return self.other
+
+    def peer_name(self) -> str | None:
+        return None
+
+    def close(self) -> None:
+        if not self.is_closing:
+            self.is_closing = True
+            self._put(None)
+            self._end_soon()
+
+    def abort(self) -> None:
+        self.lose()
+
+    # What happens to it
+
+    def lose(self) -> None:
+        """Lose the connection at both ends; what is on its way is gone."""
+        for end in (self, self.far):
+            end.drop()
+            end._end_soon()  # noqa: SLF001  the other of the two
+
+    def drop(self) -> None:
+        """Lose what is on its way from here."""
+        self._pieces.clear()
+        self._held.clear()
+
+    def linger(self, lag_s: float) -> None:
+        """Be lost here, and let what is on its way arrive late."""
+        now_s = asyncio.get_running_loop().time()
+        late = [(max(at_s, now_s + lag_s), piece) for at_s, piece in self._pieces]
+        late.append((max(self.arrives_at_s, now_s + lag_s), None))
+        self._pieces.clear()
+        for at_s, piece in late:
+            self._schedule(at_s, piece)
+        self._end_soon()
+
+    def die(self, *, has_power_loss: bool) -> None:
+        """Lose the process. What it wrote still arrives, unless the power went, too."""
+        if self.is_dead:
+            return
+        self.is_dead = True
+        if not has_power_loss:
+            self._put(None)
+            return
+        rng = self._network.rng(self.owner, self.other)
+        if rng.random() < 0.5:
+            self.drop()
+        noticed_s = rng.random() * POWER_LOSS_NOTICED_S_MAX
+        now_s = asyncio.get_running_loop().time()
+        self._schedule(max(self.arrives_at_s, now_s + noticed_s), None)
+
+    def flush(self) -> None:
+        """Send what was held up."""
+        held, self._held = self._held, deque()
+        for piece in held:
+            self._put(piece)
+
+    def _put(self, piece: bytes | None) -> None:
+        if self._held or self._network.is_cut(self.owner, self.other):
+            self._held.append(piece)
+            return
+        now_s = asyncio.get_running_loop().time()
+        network, byte_count = self._network, len(piece or b"")
+        earliest_s = now_s + network.delay_s(self.owner, self.other)
+        sending_s = network.sending_s(self.owner, self.other, byte_count)
+        self._schedule(max(self.arrives_at_s, earliest_s) + sending_s, piece)
+
+    def _schedule(self, at_s: float, piece: bytes | None) -> None:
+        self.arrives_at_s = at_s
+        self._pieces.append((at_s, piece))
+        loop = asyncio.get_running_loop()
+        loop.call_at(at_s, self._arrive, context=self.far.context)
+
+    def _arrive(self) -> None:
+        """Let the next piece reach the other end; runs in that one's process."""
+        loop = asyncio.get_running_loop()
+        if not self._pieces or self._pieces[0][0] > loop.time():
+            return
+        _, piece = self._pieces.popleft()
+        far = self.far
+        if piece is None:
+            far.end()
+        elif not (far.is_lost or far.is_closing):
+            assert far.handler is not None, "opened before anything can arrive"
+            far.handler.on_bytes(piece)
+
+    def _end_soon(self) -> None:
+        asyncio.get_running_loop().call_soon(self.end, context=self.context)
+
+    def end(self) -> None:
+        """Be lost, once."""
+        if self.is_lost:
+            return
+        self.is_lost = True
+        if self.handler is not None:
+            self.handler.on_lost()
+        if self.far.is_lost or self.far.is_dead:
+            self._network.forget(self)
+            self._network.forget(self.far)
