@@ -16,10 +16,10 @@ from typing import Final
 import aiohttp
 
 from cluster.faults.catalogue import FOLLOWER, LEADER
-from cluster.real.links import CLIENTS, Link
 from cluster.real.site import Member, Site
 from cluster.real.watcher import Standing, Watcher
 from cluster.scenario import Step
+from nodestate.testing.relay import CLIENTS, Link
 
 SERVING_S: Final = 40.0
 """How long servers may take to be whole again before a fault gives up on them."""

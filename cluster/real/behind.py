@@ -14,8 +14,8 @@ import msgspec
 
 from cluster.inside.network import LISTEN_VARIABLE
 from cluster.inside.orders import ORDERS_VARIABLE
-from cluster.real.links import Links, Relay
 from nodestate.processes import ServerFiles, ServerProcess, take_free_ports
+from nodestate.testing.relay import Links, Relay
 
 CHECKOUT: Final = Path(__file__).parent.parent.parent
 FILE_NAME: Final = "links.json"

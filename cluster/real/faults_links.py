@@ -10,10 +10,10 @@ import aiohttp
 
 from cluster.real.act import Act, Doing, bad_links
 from cluster.real.faults_processes import in_background
-from cluster.real.links import Link
 from cluster.real.packets import Loss, Packets
 from cluster.real.site import Member
 from nodestate.settings import split_address
+from nodestate.testing.relay import Link
 
 HELLO_LENGTH: Final = 100
 GIANT_LENGTH: Final = 0xFFFFFFFF

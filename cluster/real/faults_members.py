@@ -12,8 +12,8 @@ from cluster.real.act import SERVING_S, Act, Doing, bad_links
 from cluster.real.faults_disks import replace_disk
 from cluster.real.faults_links import between
 from cluster.real.faults_processes import in_background
-from cluster.real.links import Link
 from cluster.real.site import Member
+from nodestate.testing.relay import Link
 
 SENT_S: Final = 10.0
 SAVES_MAX: Final = 5

@@ -15,7 +15,6 @@ import msgspec
 from cluster.inside.network import LISTEN_VARIABLE
 from cluster.inside.orders import ORDERS_VARIABLE, DiskOrder, OrderFile, Orders
 from cluster.inside.power_loss import archive_of
-from cluster.real.links import Links, Relay
 from cluster.real.packets import Packets
 from nodestate.processes import (
     ServerFiles,
@@ -25,6 +24,7 @@ from nodestate.processes import (
     stop_all,
     take_free_ports,
 )
+from nodestate.testing.relay import Links, Relay
 
 CHECKOUT: Final = Path(__file__).parent.parent.parent
 LOGS_NAME: Final = "logs"

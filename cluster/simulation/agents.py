@@ -13,7 +13,6 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from cluster.simulation.loop import START_NS
 from cluster.simulation.operations import AgentStep, Enlist, FailTask, Hush, Perish
 from cluster.simulation.orders import DATACENTER
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
@@ -60,6 +59,7 @@ from nodestate.model.outcome import (
     Refused,
 )
 from nodestate.model.text import Timestamp
+from nodestate.testing.simulated.loop import START_NS
 
 T = TypeVar("T")
 

@@ -5,9 +5,9 @@ from errno import EIO, EROFS
 from typing import Final
 
 from cluster.scenario import Step
-from cluster.simulation.disk import MemoryDisk
 from cluster.simulation.scene import Effect, Scene
 from cluster.simulation.servers import SimulatedServer
+from nodestate.testing.simulated.disk import MemoryDisk
 
 BYTES_LEFT: Final = 100
 BLOCK_BYTES: Final = 512

@@ -6,10 +6,10 @@ from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
 from cluster.scenario import Step
-from cluster.simulation.network import Direction, Hindrance
 from cluster.simulation.scene import Effect, Scene
 from cluster.simulation.servers import SimulatedServer
 from nodestate.raft.messages import Message, SnapshotChunk
+from nodestate.testing.simulated.network import Direction, Hindrance
 
 RING_SIZE: Final = 5
 STRANGER: Final = "stranger"

@@ -12,17 +12,6 @@ from typing_extensions import override
 
 from cluster.checkers.raft import STATE_MACHINE_SAFETY, Judge, Seen
 from cluster.simulation.checkers import table_index
-from cluster.simulation.disk import MemoryDisk
-from cluster.simulation.loop import Process, VirtualTimeLoop
-from cluster.simulation.network import SimulatedNetwork
-from cluster.simulation.surroundings import (
-    Delay,
-    QuietLogger,
-    SeededIds,
-    SimulatedClock,
-    SimulatedSpawner,
-    UnreadMetrics,
-)
 from nodestate.calls.caller import WaiterCounts
 from nodestate.errors import SnapshotError
 from nodestate.fsm.state import State
@@ -39,6 +28,17 @@ from nodestate.settings import ServerConfig, ServerEntry
 from nodestate.storage.journal import Journal
 from nodestate.storage.records import Entry
 from nodestate.storage.snapshots import SnapshotInfo, SnapshotStore
+from nodestate.testing.simulated.disk import MemoryDisk
+from nodestate.testing.simulated.loop import Process, VirtualTimeLoop
+from nodestate.testing.simulated.network import SimulatedNetwork
+from nodestate.testing.simulated.surroundings import (
+    Delay,
+    QuietLogger,
+    SeededIds,
+    SimulatedClock,
+    SimulatedSpawner,
+    UnreadMetrics,
+)
 from nodestate.watch import Watch
 
 FIRST_PORT: Final = 4001

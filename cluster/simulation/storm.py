@@ -18,7 +18,7 @@ from cluster.checkers.raft import (
 )
 from cluster.checkers.watches import CUT_OFF, told_nothing, waits_on_cut_off
 from cluster.scenario import Scenario, Step, Surroundings
-from cluster.simulation import checkers, loop
+from cluster.simulation import checkers
 from cluster.simulation.consumers import Consumers
 from cluster.simulation.draw import operations_of
 from cluster.simulation.history import History, to_watch
@@ -27,7 +27,6 @@ from cluster.simulation.operations import Follow, Operation, Read, Write
 from cluster.simulation.scene import Scene
 from cluster.simulation.servers import SimulatedCluster
 from cluster.simulation.supervisor import Supervisor
-from cluster.simulation.surroundings import Delay
 from cluster.simulation.work import Work
 from cluster.simulation.workload import Workload, registration as _registration
 from nodestate.errors import NodestateError
@@ -35,6 +34,8 @@ from nodestate.fsm.snapshot import encode_state
 from nodestate.model.command import Command
 from nodestate.model.node import NodeKey
 from nodestate.replication import snapshot_transfer
+from nodestate.testing.simulated import loop
+from nodestate.testing.simulated.surroundings import Delay
 
 DEADLINE_S: Final = 1.5
 SETTLE_S_MAX: Final = 20.0

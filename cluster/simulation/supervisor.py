@@ -5,7 +5,6 @@ from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, Final
 
 from cluster.checkers.raft import NO_SURPRISE
-from cluster.simulation.disk import MemoryDisk
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from nodestate.errors import (
     CorruptRecordError,
@@ -13,6 +12,7 @@ from nodestate.errors import (
     JournalError,
     SnapshotError,
 )
+from nodestate.testing.simulated.disk import MemoryDisk
 
 Harm = Callable[[MemoryDisk, str, int], None]
 """Changes one file somewhere; the number chooses where."""

@@ -13,7 +13,6 @@ from cluster.faults.catalogue import FOLLOWER, LEADER
 from cluster.scenario import Step
 from cluster.simulation.checkers import table_index
 from cluster.simulation.history import Call, History, Status, Watched
-from cluster.simulation.loop import Process
 from cluster.simulation.operations import ClientStep, Follow, Read, Write
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from nodestate.api import call as api_call
@@ -41,6 +40,7 @@ from nodestate.model.node import (
 )
 from nodestate.model.outcome import IdempotencyKey, Outcome
 from nodestate.ports import ServerAddress
+from nodestate.testing.simulated.loop import Process
 from nodestate.watch import WatchKey, record_key, table_key
 
 T = TypeVar("T")

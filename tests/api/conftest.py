@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 import structlog
 
-from cluster.simulation.disk import MemoryDisk
 from nodestate.api.call import Services
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.server import build_server
@@ -36,6 +35,7 @@ from nodestate.model.outcome import (
 from nodestate.model.settings import LATEST_VERSION, VERSION, StateVersion
 from nodestate.settings import ServerConfig
 from nodestate.storage.snapshots import DiskUpload
+from nodestate.testing.simulated.disk import MemoryDisk
 from tests.fakes import (
     FakeAdmin,
     FakeClock,

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from cluster.simulation.disk import MemoryDisk
 from nodestate.raft.entries import NOOP_BODY
 from nodestate.storage.disk import LOCK_NAME, SystemDisk
 from nodestate.storage.journal import segment_name
+from nodestate.testing.simulated.disk import MemoryDisk
 from tests.cli.conftest import Ran, run_command
 from tests.replication.journals import entries, written
 

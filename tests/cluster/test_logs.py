@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from cluster.fleet import node_id
 from cluster.history import NO_COMMAND, Change, Entry, Verb
 from cluster.logs import Found, LogError, merge_logs, parse_journal, to_entries
-from cluster.simulation.disk import MemoryDisk
 from nodestate.model.command import (
     Command,
     CompletedDrain,
@@ -22,6 +21,7 @@ from nodestate.model.outcome import IdempotencyKey, Origin
 from nodestate.raft.entries import NOOP_BODY, encode_command
 from nodestate.replication.inspection import read_entries
 from nodestate.storage import records
+from nodestate.testing.simulated.disk import MemoryDisk
 from tests.cluster.test_expected import KEY, to_command
 from tests.cluster.test_node_model import WRITES
 from tests.replication.journals import written

@@ -6,11 +6,11 @@ from typing import NamedTuple
 
 import pytest
 
-from cluster.simulation import loop
 from cluster.simulation.servers import SimulatedCluster
 from cluster.simulation.storm import SETTINGS
 from nodestate.errors import RequestError
 from nodestate.ports import ClusterAdmin, Member, ServerAddress, StateView
+from nodestate.testing.simulated import loop
 from tests.fakes import FakeAdmin, FakeLeadership, FakeReplica
 
 DEADLINE_S = 5.0

@@ -8,7 +8,6 @@ from typing import NamedTuple
 import pytest
 from msgspec.structs import replace
 
-from cluster.simulation import loop
 from cluster.simulation.servers import SimulatedCluster
 from cluster.simulation.storm import SETTINGS, registration
 from nodestate.errors import NoLeaderError
@@ -24,6 +23,7 @@ from nodestate.model.outcome import (
     Refused,
 )
 from nodestate.ports import Leadership, Proposer, StateView
+from nodestate.testing.simulated import loop
 from nodestate.watch import Watch, record_key
 from tests.fakes import FakeProposer, FakeReplica
 

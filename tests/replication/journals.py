@@ -9,11 +9,11 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from cluster.simulation.disk import MemoryDisk
 from nodestate.errors import CorruptRecordError
 from nodestate.ports import Disk
 from nodestate.storage.journal import DURABLE_FILE, Journal, recover
 from nodestate.storage.records import Entry, LogBase
+from nodestate.testing.simulated.disk import MemoryDisk
 from tests.fakes import FakeClock, FakeMetrics
 
 SEGMENT_BYTES = 2048

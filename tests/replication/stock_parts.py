@@ -14,7 +14,6 @@ from typing import Any
 import pysyncobj
 import pytest
 
-from cluster.simulation.disk import MemoryFile
 from nodestate.errors import FormationError, JournalError, NodestateError, SnapshotError
 from nodestate.fsm import requests
 from nodestate.fsm.state import State
@@ -32,6 +31,7 @@ from nodestate.storage import disk as disks, journal, records
 from nodestate.storage.journal import Journal, Recovered
 from nodestate.storage.records import Kind, LogBase, encode_snapshot_mark
 from nodestate.storage.snapshots import SnapshotStore
+from nodestate.testing.simulated.disk import MemoryFile
 from tests.replication import hostile
 
 # Files

@@ -6,7 +6,6 @@ from contextlib import asynccontextmanager
 import msgspec
 import pytest
 
-from cluster.simulation import loop
 from cluster.simulation.servers import SimulatedCluster
 from cluster.simulation.storm import SETTINGS, registration
 from nodestate.errors import NoLeaderError, RequestError
@@ -19,6 +18,7 @@ from nodestate.ports import ServerAddress
 from nodestate.raft.members import VOTERS_MAX
 from nodestate.replication import administration
 from nodestate.replication.leader_calls import ADMINISTRATION
+from nodestate.testing.simulated import loop
 
 KEY = NodeKey("n1")
 

@@ -3,7 +3,6 @@
 import msgspec
 import pytest
 
-from cluster.simulation.disk import MemoryDisk
 from nodestate.errors import FormationError, JournalError
 from nodestate.ports import ServerAddress
 from nodestate.raft import entries
@@ -23,6 +22,7 @@ from nodestate.replication.formation import (
     record_cluster,
 )
 from nodestate.storage.records import Entry
+from nodestate.testing.simulated.disk import MemoryDisk
 from tests.replication.fakes import NamedIds
 
 IDS = ("A", "B", "C")

@@ -2,7 +2,6 @@
 
 import pytest
 
-from cluster.simulation.disk import MemoryDisk
 from nodestate.errors import FormationError, FrameError, JournalError, SnapshotError
 from nodestate.fsm.snapshot import StateLoader
 from nodestate.fsm.state import State
@@ -17,6 +16,7 @@ from nodestate.raft.messages import (
 from nodestate.replication.formation import IDENTITY_FILE, load_identity
 from nodestate.storage.journal import recover, segment_name
 from nodestate.storage.snapshots import SnapshotMeta, SnapshotStore, snapshot_name
+from nodestate.testing.simulated.disk import MemoryDisk
 from tests.fakes import FakeClock, SequentialIds
 from tests.replication import hostile
 

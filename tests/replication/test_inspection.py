@@ -2,7 +2,6 @@ import json
 
 import pytest
 
-from cluster.simulation.disk import MemoryDisk
 from nodestate.errors import JournalError
 from nodestate.model.command import UpdateNodeStatus
 from nodestate.model.encoding import encode_json
@@ -19,6 +18,7 @@ from nodestate.replication.inspection import (
 )
 from nodestate.storage.journal import DURABLE_FILE, segment_name
 from nodestate.storage.records import Entry, LogBase
+from nodestate.testing.simulated.disk import MemoryDisk
 from tests.replication.journals import (
     SEGMENT_BYTES,
     entries,

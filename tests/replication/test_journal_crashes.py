@@ -8,10 +8,10 @@ from typing import NamedTuple
 import pytest
 from hypothesis import HealthCheck, given, settings, strategies as st
 
-from cluster.simulation.disk import MemoryDisk
 from nodestate.errors import JournalError
 from nodestate.storage.journal import Journal
 from nodestate.storage.records import SEGMENT_BYTES_MIN, Entry, LogBase
+from nodestate.testing.simulated.disk import MemoryDisk
 from tests.replication.journals import flush, open_journal, writing
 
 NOTHING = LogBase(0, 0)

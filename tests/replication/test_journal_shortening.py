@@ -6,10 +6,10 @@ import random
 
 import pytest
 
-from cluster.simulation.disk import MemoryDisk
 from nodestate.errors import JournalError
 from nodestate.storage.journal import Journal
 from nodestate.storage.records import LogBase
+from nodestate.testing.simulated.disk import MemoryDisk
 from tests.fakes import FakeClock, FakeMetrics
 from tests.replication.journals import (
     SEGMENT_BYTES,

@@ -7,7 +7,6 @@ import pytest
 import structlog
 from msgspec.structs import replace
 
-from cluster.simulation.disk import MemoryDisk
 from nodestate.errors import ConfigError
 from nodestate.model.settings import LATEST_VERSION
 from nodestate.ports import ServerAddress
@@ -23,6 +22,7 @@ from nodestate.replication.peers import (
     servers_of,
 )
 from nodestate.settings import ServerConfig, ServerEntry
+from nodestate.testing.simulated.disk import MemoryDisk
 from tests.fakes import FakeClock, FakeMetrics, SequentialIds, settle
 from tests.replication.networks import Inbox, MemoryNetwork, TaskList
 

@@ -5,7 +5,6 @@ from functools import partial
 
 import pytest
 
-from cluster.simulation import loop
 from cluster.simulation.servers import SimulatedCluster
 from cluster.simulation.storm import SETTINGS, registration
 from nodestate.errors import (
@@ -33,6 +32,7 @@ from nodestate.raft.messages import TOO_MUCH_UNCOMMITTED, ProposalReply
 from nodestate.replication.attempts import AttemptBook, NotAppended, Resolved
 from nodestate.replication.proposer import LogProposer
 from nodestate.settings import ServerConfig
+from nodestate.testing.simulated import loop
 from tests.fakes import START_NS, FakeClock, FakeMetrics, SequentialIds, settle
 from tests.replication.test_replica import (
     follower_of,

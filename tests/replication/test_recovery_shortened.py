@@ -5,7 +5,6 @@ import struct
 
 import pytest
 
-from cluster.simulation.disk import MemoryDisk
 from nodestate.storage.journal import segment_name
 from nodestate.storage.records import (
     Entry,
@@ -17,6 +16,7 @@ from nodestate.storage.records import (
     encode_segment,
     encode_truncation,
 )
+from nodestate.testing.simulated.disk import MemoryDisk
 from tests.replication.journals import (
     SEGMENT_BYTES,
     encode_entry,

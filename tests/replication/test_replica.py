@@ -6,7 +6,6 @@ from contextlib import asynccontextmanager, suppress
 import msgspec
 import pytest
 
-from cluster.simulation import loop
 from cluster.simulation.servers import SimulatedCluster
 from cluster.simulation.storm import SETTINGS, registration
 from nodestate.errors import (
@@ -26,6 +25,7 @@ from nodestate.raft.messages import (
     VoteReply,
 )
 from nodestate.replication.formation import IDENTITY_FILE
+from nodestate.testing.simulated import loop
 
 KEY = NodeKey("n1")
 

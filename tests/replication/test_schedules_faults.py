@@ -9,8 +9,6 @@ from typing import Any, cast
 
 import pytest
 
-from cluster.simulation import loop
-from cluster.simulation.disk import MemoryDisk
 from cluster.simulation.storm import registration
 from nodestate.errors import CorruptRecordError, JournalError, SnapshotError
 from nodestate.fsm.state import State
@@ -23,6 +21,8 @@ from nodestate.replication.snapshotting import Capture, Compactor, Limits
 from nodestate.storage.journal import recover, segment_name
 from nodestate.storage.records import RECORD_BYTES_MIN, LogBase
 from nodestate.storage.snapshots import SnapshotMeta, SnapshotStore
+from nodestate.testing.simulated import loop
+from nodestate.testing.simulated.disk import MemoryDisk
 from tests.fakes import FakeClock, FakeMetrics, settle
 from tests.replication.fakes import HandCluster, RecordingLogger
 from tests.replication.journals import (

@@ -5,11 +5,11 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from cluster.simulation import loop
 from cluster.simulation.storm import registration
 from nodestate.model.node import NodeKey
 from nodestate.ports import ServerAddress
 from nodestate.settings import ServerConfig, ServerEntry
+from nodestate.testing.simulated import loop
 from tests.replication.test_administration import on_leader, running, until
 
 NODE = NodeKey("n1")

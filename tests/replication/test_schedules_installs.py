@@ -13,8 +13,6 @@ from typing import Any, cast
 import msgspec
 import pytest
 
-from cluster.simulation.disk import MemoryDisk
-from cluster.simulation.loop import run
 from nodestate.clock import Timer
 from nodestate.fsm.snapshot import digest
 from nodestate.fsm.state import State
@@ -22,6 +20,8 @@ from nodestate.raft.messages import SnapshotChunk, SnapshotReply
 from nodestate.replication import snapshot_transfer
 from nodestate.replication.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from nodestate.storage.snapshots import SnapshotInfo, SnapshotMeta, SnapshotStore
+from nodestate.testing.simulated.disk import MemoryDisk
+from nodestate.testing.simulated.loop import run
 from tests.fakes import FakeMetrics
 from tests.fsm.entries import key, node
 from tests.replication.fakes import RecordingLogger

@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from cluster.simulation import loop
 from cluster.simulation.storm import registration
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.model.node import NodeKey
@@ -12,6 +11,7 @@ from nodestate.model.outcome import Accepted
 from nodestate.raft import core
 from nodestate.raft.core import DISK_TIMEOUTS_MAX
 from nodestate.raft.messages import TOO_MUCH_UNCOMMITTED, RequestVote
+from nodestate.testing.simulated import loop
 from tests.replication.fakes import TIMEOUTS, HandCluster
 from tests.replication.test_replica import follower_of, leader_of, running, until
 

@@ -16,13 +16,13 @@ from cluster.checkers.raft import (
 from cluster.history import ABSENT, Answer, Verb
 from cluster.simulation.checkers import Reference, judge_history, judge_orders
 from cluster.simulation.history import Call, History, Status, Watched, state_of
-from cluster.simulation.loop import START_NS
 from cluster.simulation.workload import VERBS, command_of
 from nodestate.fsm import machine
 from nodestate.fsm.state import State
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted, Origin
 from nodestate.raft.entries import Envelope
+from nodestate.testing.simulated.loop import START_NS
 
 NODE = "n1"
 

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
-from cluster.simulation import loop
-from cluster.simulation.loop import Process, SimulationError, VirtualTimeLoop
+from nodestate.testing.simulated import loop
+from nodestate.testing.simulated.loop import Process, SimulationError, VirtualTimeLoop
 
 
 def running_loop() -> VirtualTimeLoop:

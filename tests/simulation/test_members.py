@@ -7,9 +7,9 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
-from cluster.simulation import loop
 from cluster.simulation.servers import SimulatedServer
 from nodestate.settings import ServerEntry
+from nodestate.testing.simulated import loop
 from tests.simulation.operators import Errand, Operators
 
 STEPS = 10

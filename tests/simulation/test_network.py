@@ -3,10 +3,10 @@
 import asyncio
 import random
 
-from cluster.simulation import loop
-from cluster.simulation.loop import Process, VirtualTimeLoop
-from cluster.simulation.network import SimulatedNetwork
 from nodestate.ports import Connection
+from nodestate.testing.simulated import loop
+from nodestate.testing.simulated.loop import Process, VirtualTimeLoop
+from nodestate.testing.simulated.network import SimulatedNetwork
 
 PORT = 4001
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from cluster.simulation import loop
+from nodestate.testing.simulated import loop
 from tests.simulation.operators import Operators
 
 STEPS = 8

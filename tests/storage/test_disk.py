@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 from structlog.testing import capture_logs
 
-from cluster.simulation.disk import MemoryDisk
 from nodestate.errors import JournalError
 from nodestate.ports import Disk
 from nodestate.storage.disk import ZEROS_BYTES, SystemDisk
+from nodestate.testing.simulated.disk import MemoryDisk
 from tests.replication.journals import contents, entries, open_journal
 
 

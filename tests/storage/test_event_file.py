@@ -5,12 +5,12 @@ from typing import Any, cast
 
 import pytest
 
-from cluster.simulation.disk import MemoryDisk
 from nodestate.history import EventHistory
 from nodestate.model.event import NodePurged
 from nodestate.model.node import Node, NodeKey
 from nodestate.storage import snapshots
 from nodestate.storage.snapshots import EVENT_FILE_NAME, EventFile, SnapshotMeta
+from nodestate.testing.simulated.disk import MemoryDisk
 from tests.fakes import FakeClock
 from tests.replication.fakes import RecordingLogger
 

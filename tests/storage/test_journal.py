@@ -5,7 +5,6 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from cluster.simulation.disk import MemoryDisk
 from nodestate.errors import JournalError
 from nodestate.storage.journal import ROUND_BYTES_MAX, Journal
 from nodestate.storage.records import (
@@ -14,6 +13,7 @@ from nodestate.storage.records import (
     VOTE_BYTES_MAX,
     Entry,
 )
+from nodestate.testing.simulated.disk import MemoryDisk
 from tests.replication.journals import (
     SEGMENT_BYTES,
     contents,

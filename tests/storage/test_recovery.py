@@ -3,9 +3,9 @@ import random
 
 import pytest
 
-from cluster.simulation.disk import MemoryDisk
 from nodestate.errors import CorruptRecordError, JournalError
 from nodestate.storage.journal import DURABLE_FILE, recover, segment_name
+from nodestate.testing.simulated.disk import MemoryDisk
 from tests.replication.journals import (
     SEGMENT_BYTES,
     contents,

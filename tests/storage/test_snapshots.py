@@ -11,7 +11,6 @@ import pytest
 import zstandard
 from typing_extensions import override
 
-from cluster.simulation.disk import MemoryDisk
 from nodestate.errors import JournalError, SnapshotError
 from nodestate.fsm.snapshot import encode_state
 from nodestate.fsm.state import State
@@ -28,6 +27,7 @@ from nodestate.storage.snapshots import (
     release,
     snapshot_name,
 )
+from nodestate.testing.simulated.disk import MemoryDisk
 from tests.fakes import FakeClock
 from tests.fsm.entries import key, node
 from tests.fsm.states import full_state

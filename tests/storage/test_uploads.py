@@ -8,7 +8,6 @@ import pytest
 from msgspec.structs import replace
 from typing_extensions import override
 
-from cluster.simulation.disk import MemoryDisk, StagedMemoryFile
 from nodestate.errors import RequestError, SnapshotError
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.fsm.state import State
@@ -22,6 +21,7 @@ from nodestate.storage.snapshots import (
     SnapshotMeta,
     _find_misfit,
 )
+from nodestate.testing.simulated.disk import MemoryDisk, StagedMemoryFile
 from tests.fsm.states import full_state
 
 META = SnapshotMeta(index=70, term=3)

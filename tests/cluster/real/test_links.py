@@ -7,9 +7,9 @@ from typing import Any
 import msgspec
 import pytest
 
-from cluster.real import links
-from cluster.real.links import CLIENTS, SNAPSHOT_CHUNK, Links, Relay
 from nodestate.processes import take_free_ports
+from nodestate.testing import relay as links
+from nodestate.testing.relay import CLIENTS, SNAPSHOT_CHUNK, Links, Relay
 
 WAIT_S = 10.0
 
