@@ -138,6 +138,7 @@ class SetDrain(_Command, frozen=True, kw_only=True, tag="node.drain"):
     accessor_id: str = ""
     meta: dict[str, str] | None = None
     seed: bytes
+    reason: str = ""
 
 
 class CompletedDrain(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -164,6 +165,7 @@ class SetEligibility(_Command, frozen=True, kw_only=True, tag="node.eligibility"
     key: NodeKey
     eligibility: str
     seed: bytes
+    reason: str = ""
 
 
 class EvaluateNode(_Command, frozen=True, kw_only=True, tag="node.evaluate"):
@@ -178,6 +180,7 @@ class PurgeNodes(_Command, frozen=True, kw_only=True, tag="node.purge"):
 
     keys: tuple[NodeKey, ...]
     seed: bytes
+    reason: str = ""
 
 
 class BeginRestore(_Command, frozen=True, kw_only=True, tag="restore.begin"):

@@ -15,7 +15,7 @@ from nodestate.model.acl import ACLBootstrap, ACLPolicy, ACLRole, ACLToken
 from nodestate.model.allocation import Allocation
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobKey, JobSummary, job_text
-from nodestate.model.node import Node, NodeKey, NodePool
+from nodestate.model.node import Node, NodeKey, NodePool, NodeStatus, Record
 from nodestate.model.settings import Setting
 from nodestate.secret import Secret
 
@@ -31,7 +31,22 @@ class _Event(msgspec.Struct, frozen=True, gc=False):
         return None
 
 
-class NodeChanged(_Event, frozen=True):
+class Availability(Record, frozen=True):
+    """The fields of a node that say whether it takes work."""
+
+    status: NodeStatus
+    scheduling_eligibility: str
+    drain: bool
+
+
+class _WithPrevious(_Event, frozen=True, kw_only=True, omit_defaults=True):
+    """A base of its own makes the field keyword-only, so subclasses can add required ones."""
+
+    previous: Availability | None = None
+    """Before the change; `None` for a new node, and in events stored by state version 3."""
+
+
+class NodeChanged(_WithPrevious, frozen=True):
     """Something became of a node; `node` is its record from now on."""
 
     table: ClassVar[str] = "nodes"
