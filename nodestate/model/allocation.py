@@ -9,9 +9,17 @@ from typing import Final
 
 import msgspec
 
-from nodestate.model.job import JobKey, JobType, JobVersionKey, Opaque, ReschedulePolicy
+from nodestate.model.job import (
+    JobKey,
+    JobType,
+    JobVersionKey,
+    Lifecycle,
+    Opaque,
+    ReschedulePolicy,
+)
 from nodestate.model.node import (
     CpuResources,
+    DNSConfig,
     LegacyResources,
     MemoryResources,
     NetworkResource,
@@ -27,6 +35,8 @@ FAILED: Final = "failed"
 LOST: Final = "lost"
 CLIENT_STATUSES: Final = (PENDING, RUNNING, COMPLETE, FAILED, LOST)
 CLIENT_TERMINAL: Final = frozenset({COMPLETE, FAILED, LOST})
+UNKNOWN: Final = "unknown"
+"""The client status while its node is disconnected; only servers set it."""
 
 RUN: Final = "run"
 STOP: Final = "stop"
@@ -56,11 +66,21 @@ class AllocatedTask(Record, frozen=True, kw_only=True):
     devices: Opaque = None
 
 
+class AllocatedPort(Record, frozen=True, kw_only=True):
+    """A port of the group's network, and the address of the node that it is on."""
+
+    label: str = ""
+    value: int = 0
+    to: int = 0
+    host_ip: str = ""
+
+
 class AllocatedShared(Record, frozen=True, kw_only=True):
-    """What the tasks share."""
+    """What the tasks share. `ports` repeats those of `networks`, with their addresses."""
 
     networks: list[NetworkResource] | None = None
     disk_mb: int = 0
+    ports: tuple[AllocatedPort, ...] | None = None
 
 
 class AllocatedResources(Record, frozen=True, kw_only=True):
@@ -68,6 +88,7 @@ class AllocatedResources(Record, frozen=True, kw_only=True):
 
     tasks: dict[str, AllocatedTask] = msgspec.field(default_factory=dict)
     shared: AllocatedShared = AllocatedShared()
+    task_lifecycles: dict[str, Lifecycle | None] | None = None
 
 
 # Metrics of the search for a node
@@ -157,7 +178,23 @@ class DeploymentStatus(Record, frozen=True, kw_only=True):
     modify_index: int = 0
 
 
+class NetworkStatus(Record, frozen=True, kw_only=True):
+    """The allocation's own network namespace; all empty in host mode."""
+
+    interface_name: str = ""
+    address: str = ""
+    dns: DNSConfig | None = None
+
+
 # Wanted by the servers
+
+
+class AllocState(Record, frozen=True, kw_only=True):
+    """A change of the client status to or from `unknown`. `field` 0 is Nomad's only one."""
+
+    field: int = 0
+    value: str = ""
+    time: Timestamp = NO_TIME
 
 
 class DesiredTransition(Record, frozen=True, kw_only=True):
@@ -224,6 +261,8 @@ class Allocation(Record, frozen=True, kw_only=True):
     alloc_modify_index: int = 0
     create_time: int = 0
     modify_time: int = 0
+    network_status: NetworkStatus | None = None
+    alloc_states: tuple[AllocState, ...] | None = None
 
     @property
     def job_key(self) -> JobKey:
@@ -300,6 +339,7 @@ class ReportedAllocation(
     client_description: str = ""
     task_states: dict[str, TaskState] | None = None
     deployment_status: DeploymentStatus | None = None
+    network_status: NetworkStatus | None = None
 
 
 # The resources of an allocation, summed up, and in the forms of before Nomad 0.9.

@@ -103,7 +103,7 @@ class DeviceRequest(Record, frozen=True, kw_only=True):
 
 
 class Resources(Record, frozen=True, kw_only=True):
-    """What a task needs: CPU in MHz, memory in MiB."""
+    """What a task needs: CPU in MHz or in whole `cores`, memory in MiB."""
 
     cpu: int = msgspec.field(name="CPU", default=0)
     memory_mb: int = 0
@@ -111,13 +111,15 @@ class Resources(Record, frozen=True, kw_only=True):
     iops: int = 0
     networks: list[NetworkResource] | None = None
     devices: tuple[DeviceRequest, ...] | None = None
+    cores: int = 0
+    memory_max_mb: int = 0
 
 
 # How it is updated, moved, restarted and replaced
 
 
 class UpdateStrategy(Record, frozen=True, kw_only=True):
-    """How a new version takes the place of the old one; kept and shown, not followed."""
+    """How a new version takes the place of the old one."""
 
     stagger: int = 0
     max_parallel: int = 0
@@ -146,6 +148,7 @@ class RestartPolicy(Record, frozen=True, kw_only=True):
     interval: int = 0
     delay: int = 0
     mode: str = ""
+    render_templates: bool = False
 
 
 class ReschedulePolicy(Record, frozen=True, kw_only=True):
@@ -172,13 +175,72 @@ class LogConfig(Record, frozen=True, kw_only=True):
 
     max_files: int = 0
     max_file_size_mb: int = 0
+    disabled: bool = False
+
+
+PRESTART: Final = "prestart"
+POSTSTART: Final = "poststart"
+POSTSTOP: Final = "poststop"
+
+
+class Lifecycle(Record, frozen=True, kw_only=True):
+    """When a task starts, relative to the main tasks; a `sidecar` runs as long as they do."""
+
+    hook: str = ""
+    sidecar: bool = False
+
+
+class Identity(Record, frozen=True, kw_only=True):
+    """Where a task wants its workload identity. None is signed here, so it gets none."""
+
+    env: bool = False
+    file: bool = False
+
+
+BEST_SCORE: Final = "best_score"
+LONGEST_RUNNING: Final = "longest_running"
+KEEP_ORIGINAL: Final = "keep_original"
+KEEP_REPLACEMENT: Final = "keep_replacement"
+
+
+class Disconnect(Record, frozen=True, kw_only=True):
+    """What becomes of a group's allocations when their node misses its heartbeats.
+
+    They are `unknown` for `lost_after`, and meanwhile replaced if `replace`. `reconcile`
+    says which of the two stays when the node comes back.
+    """
+
+    lost_after: int = 0
+    replace: bool = True
+    reconcile: str = BEST_SCORE
+    stop_on_client_after: int | None = None
+
+
+class Scaling(Record, frozen=True, kw_only=True):
+    """The bounds of a group's count, and a `policy` that only autoscalers read.
+
+    The id, the target and the indexes are set by the servers.
+    """
+
+    id: str = ""
+    type: str = "horizontal"
+    target: dict[str, str] | None = None
+    policy: Opaque = None
+    min: int = 0
+    max: int = 0
+    enabled: bool = True
+    create_index: int = 0
+    modify_index: int = 0
 
 
 # The job
 
 
 class Task(Record, frozen=True, kw_only=True):
-    """One program, container or whatever a driver runs."""
+    """One program, container or whatever a driver runs.
+
+    `restart_policy` is `None` where it is the same as the group's.
+    """
 
     name: str = ""
     driver: str = ""
@@ -201,6 +263,9 @@ class Task(Record, frozen=True, kw_only=True):
     volume_mounts: Opaque = None
     kill_signal: str = ""
     kind: str = ""
+    restart_policy: RestartPolicy | None = None
+    lifecycle: Lifecycle | None = None
+    identity: Identity | None = None
 
 
 class TaskGroup(Record, frozen=True, kw_only=True):
@@ -222,6 +287,18 @@ class TaskGroup(Record, frozen=True, kw_only=True):
     services: Opaque = None
     volumes: dict[str, VolumeRequest] | None = None
     shutdown_delay: int | None = None
+    scaling: Scaling | None = None
+    max_client_disconnect: int | None = None
+    stop_after_client_disconnect: int | None = None
+    disconnect: Disconnect | None = None
+
+    @property
+    def on_disconnect(self) -> Disconnect:
+        """Return the `disconnect` block, or what the two fields of Nomad 1.6 amount to."""
+        return self.disconnect or Disconnect(
+            lost_after=self.max_client_disconnect or 0,
+            stop_on_client_after=self.stop_after_client_disconnect,
+        )
 
 
 class Job(Record, frozen=True, kw_only=True):
@@ -329,6 +406,7 @@ class GroupSummary(Record, frozen=True, kw_only=True):
     running: int = 0
     starting: int = 0
     lost: int = 0
+    unknown: int = 0
 
 
 class ChildrenSummary(Record, frozen=True, kw_only=True):

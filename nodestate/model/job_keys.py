@@ -13,11 +13,9 @@ import msgspec
 
 from nodestate.model.job import (
     Job,
-    LogConfig,
     MigrateStrategy,
     ReschedulePolicy,
     Resources,
-    RestartPolicy,
     Task,
     TaskGroup,
     VolumeRequest,
@@ -113,24 +111,15 @@ _KEPT: Final = {
 
 _IDLE: Final[Mapping[type[Record], str]] = {
     Job: "Multiregion ConsulNamespace VaultNamespace UI",
-    TaskGroup: (
-        "Consul Disconnect MaxClientDisconnect PreventRescheduleOnLost Scaling "
-        "StopAfterClientDisconnect"
-    ),
-    Task: (
-        "Actions Consul CSIPluginConfig Identities Identity Lifecycle "
-        "ScalingPolicies Schedule Secrets"
-    ),
-    Resources: "Cores MemoryMaxMB NUMA SecretsMB",
-    RestartPolicy: "RenderTemplates",
-    LogConfig: "Disabled",
-    NetworkResource: "CNI DNS Hostname",
-    Port: "HostNetwork IgnoreCollision",
+    TaskGroup: "Consul PreventRescheduleOnLost",
+    Task: "Actions Consul CSIPluginConfig Identities ScalingPolicies Schedule Secrets",
+    Resources: "NUMA SecretsMB",
+    NetworkResource: "CNI",
+    Port: "IgnoreCollision",
     VolumeRequest: "AccessMode AttachmentMode MountOptions PerAlloc Sticky",
 }
 _OTHERS: Final[Mapping[type[Record], str]] = {
     Job: "DispatchIdempotencyToken NomadTokenID VersionTag",
-    Task: "RestartPolicy",
 }
 """Keys that have no field: what a server of Nomad's says of a job, for those who send back
 what they have read; and what is judged by what stands around it."""

@@ -28,7 +28,7 @@ from nodestate.model.job import (
     UpdateStrategy,
     VolumeRequest,
 )
-from nodestate.model.node import DEFAULT_POOL, NetworkResource, Record
+from nodestate.model.node import DEFAULT_NETWORK, DEFAULT_POOL, NetworkResource, Record
 from nodestate.model.text import format_duration
 
 PRIORITY_MAX: Final = 100
@@ -778,13 +778,27 @@ def _fill_group(group: Sent, for_all: Mapping[str, Sent | None], kind: str) -> N
         group.get("RestartPolicy"), RESTART_BATCH if is_batch else RESTART
     )
     group["EphemeralDisk"] = _filled(group.get("EphemeralDisk"), EPHEMERAL_DISK)
-    group.setdefault("Count", 1)
+    _fill_count(group)
     _fill_rescheduling(group, for_all["Reschedule"], kind)
     _fill_migration(group, for_all["Migrate"], kind)
     _fill_update(group, for_all["Update"], kind)
     _fill_networks(group)
     for task in dicts_in(group.get("Tasks")):
-        _fill_task(task)
+        _fill_task(task, group["RestartPolicy"])
+
+
+def _fill_count(group: Sent) -> None:
+    """Fill in the count and the minimum of the scaling block, each from the other."""
+    scaling = group.get("Scaling")
+    if not isinstance(scaling, dict):
+        group.setdefault("Count", 1)
+        return
+    group.setdefault("Count", scaling.get("Min", 1))
+    scaling.setdefault("Min", group["Count"])
+    scaling.setdefault("Max", -1)  # there is no default: it fails validation
+    scaling["Type"] = scaling.get("Type") or "horizontal"
+    for name in ("ID", "Target", "CreateIndex", "ModifyIndex"):
+        scaling.pop(name, None)
 
 
 def _fill_rescheduling(group: Sent, for_all: Sent | None, kind: str) -> None:
@@ -822,7 +836,15 @@ def _merged(for_all: Sent | None, own: Any) -> Any:
 # Tasks
 
 
-def _fill_task(task: Sent) -> None:
+def _fill_task(task: Sent, group_restart: Any) -> None:
+    if isinstance(group_restart, dict):
+        restart = _merged(group_restart, task.pop("RestartPolicy", None))
+        if restart != group_restart:
+            task["RestartPolicy"] = restart
+    if isinstance(task.get("Lifecycle"), dict) and not task["Lifecycle"].get("Hook"):
+        del task["Lifecycle"]
+    if isinstance(task.get("Resources"), dict) and task["Resources"].get("Cores"):
+        task["Resources"].setdefault("CPU", 0)
     task["Resources"] = _filled(task.get("Resources"), RESOURCES)
     task["LogConfig"] = _filled(task.get("LogConfig"), LOG_CONFIG)
     task.setdefault("KillTimeout", KILL_TIMEOUT_NS)
@@ -835,6 +857,10 @@ def _fill_networks(holder: Sent) -> None:
     networks = holder.get("Networks")
     if isinstance(networks, list):
         holder["Networks"] = [_filled(network, default) for network in networks]
+    for network in dicts_in(holder.get("Networks")):
+        for name in ("ReservedPorts", "DynamicPorts"):
+            for port in dicts_in(network.get(name)):
+                port["HostNetwork"] = port.get("HostNetwork") or DEFAULT_NETWORK
 
 
 def dicts_in(value: Any) -> list[Sent]:

@@ -20,6 +20,8 @@ NodeKey = NewType("NodeKey", str)
 
 NODE_EVENTS_MAX: Final = 10
 DEFAULT_POOL: Final = "default"
+DEFAULT_NETWORK: Final = "default"
+"""The host network of a port that names none."""
 UNIQUE_PREFIX: Final = "unique."
 """How the key of an attribute begins that says nothing about other nodes."""
 
@@ -29,11 +31,15 @@ class Record(msgspec.Struct, frozen=True, gc=False, kw_only=True, rename=nomad_n
 
 
 class NodeStatus(StrEnum):
-    """Whether the agent of a node is heard of."""
+    """Whether the agent of a node is heard of.
+
+    `disconnected` is `down` for a node with allocations that are allowed to outlast that.
+    """
 
     INITIALIZING = "initializing"
     READY = "ready"
     DOWN = "down"
+    DISCONNECTED = "disconnected"
 
 
 ELIGIBLE: Final = "eligible"
@@ -74,10 +80,19 @@ class Port(Record, frozen=True, kw_only=True):
     label: str = ""
     value: int = 0
     to: int = 0
+    host_network: str = DEFAULT_NETWORK
+
+
+class DNSConfig(Record, frozen=True, kw_only=True):
+    """The resolver settings of an allocation's network."""
+
+    servers: tuple[str, ...] | None = None
+    searches: tuple[str, ...] | None = None
+    options: tuple[str, ...] | None = None
 
 
 class NetworkResource(Record, frozen=True, kw_only=True):
-    """A network interface of the node."""
+    """A network: one that a node has, that a job asks for, or that was allocated."""
 
     mode: str = ""
     device: str = ""
@@ -86,6 +101,37 @@ class NetworkResource(Record, frozen=True, kw_only=True):
     mbits: int = 0
     reserved_ports: list[Port] | None = None
     dynamic_ports: list[Port] | None = None
+    hostname: str = ""
+    dns: DNSConfig | None = None
+
+
+class NodeAddress(Record, frozen=True, kw_only=True):
+    """An address of an interface, listed once for each host network (`alias`) it is in."""
+
+    family: str = ""
+    alias: str = ""
+    address: str = ""
+    reserved_ports: str = ""
+    gateway: str = ""
+
+
+class NodeNetwork(Record, frozen=True, kw_only=True):
+    """An interface (`mode` is `host`), or another network mode that the node supports."""
+
+    mode: str = ""
+    device: str = ""
+    mac_address: str = ""
+    speed: int = 0
+    addresses: tuple[NodeAddress, ...] | None = None
+
+
+class HostNetwork(Record, frozen=True, kw_only=True):
+    """A `host_network` block of the agent's configuration."""
+
+    name: str = ""
+    cidr: str = ""
+    interface: str = ""
+    reserved_ports: str = ""
 
 
 class DeviceAttribute(Record, frozen=True, kw_only=True):
@@ -124,9 +170,16 @@ class DeviceResource(Record, frozen=True, kw_only=True):
 
 
 class CpuResources(Record, frozen=True, kw_only=True):
-    """CPU in MHz."""
+    """CPU in MHz, and cores by id."""
 
     cpu_shares: int = 0
+    # In what a node has:
+    total_cpu_cores: int = 0
+    reservable_cpu_cores: tuple[int, ...] | None = None
+    # In what a node keeps for itself:
+    reserved_cpu_cores: tuple[int, ...] | None = None
+    # In what a task was given:
+    reserved_cores: tuple[int, ...] | None = None
 
 
 class MemoryResources(Record, frozen=True, kw_only=True):
@@ -142,13 +195,16 @@ class DiskResources(Record, frozen=True, kw_only=True):
 
 
 class NodeResources(Record, frozen=True, kw_only=True):
-    """What the node has."""
+    """What the node has. A bound of 0 for dynamic ports stands for Nomad's default."""
 
     cpu: CpuResources = CpuResources()
     memory: MemoryResources = MemoryResources()
     disk: DiskResources = DiskResources()
     networks: list[NetworkResource] | None = None
     devices: list[DeviceResource] | None = None
+    node_networks: tuple[NodeNetwork, ...] | None = None
+    min_dynamic_port: int = 0
+    max_dynamic_port: int = 0
 
 
 class ReservedNetworks(Record, frozen=True, kw_only=True):
@@ -238,6 +294,13 @@ class Node(Record, frozen=True, kw_only=True):
     events: tuple[NodeEvent, ...] = ()
     create_index: int = 0
     modify_index: int = 0
+    host_networks: dict[str, HostNetwork] | None = None
+    cgroup_parent: str = ""
+
+    @property
+    def is_silent(self) -> bool:
+        """Say whether it is down or disconnected."""
+        return self.status in (NodeStatus.DOWN, NodeStatus.DISCONNECTED)
 
     @property
     def is_draining(self) -> bool:

@@ -127,7 +127,24 @@ def _fields(row: Any, names: tuple[str, ...]) -> Any:
     if isinstance(row, list):
         key, record = row
         return [key, _fields(record, names)]
-    return {name: row[name] for name in names}
+    return {name: _without_defaults(row[name]) for name in names}
+
+
+# Fields that the records inside a node have gained. They are left out only while they have
+# these defaults, so an old entry that gave one a value fails.
+INNER_DEFAULTS = (
+    ("HostNetwork", "default"), ("Hostname", ""), ("DNS", None), ("NodeNetworks", None),
+    ("MinDynamicPort", 0), ("MaxDynamicPort", 0),
+)  # fmt: skip
+
+
+def _without_defaults(value: Any) -> Any:
+    if isinstance(value, list):
+        return [_without_defaults(each) for each in value]
+    if not isinstance(value, dict):
+        return value
+    kept = [item for item in value.items() if item not in INNER_DEFAULTS]
+    return {name: _without_defaults(each) for name, each in kept}
 
 
 # Replayed
