@@ -339,6 +339,8 @@ class Job(Record, frozen=True, kw_only=True):
     version: int = 0
     submit_time: int = 0
     node_pool: str = ALL_POOLS
+    explicit_update: bool | msgspec.UnsetType = msgspec.UNSET
+    """True if its author wrote an `update` block that equals the default one."""
 
     @property
     def key(self) -> JobKey:

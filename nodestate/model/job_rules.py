@@ -608,6 +608,7 @@ _OURS: Final = (
     "CreateIndex",
     "ModifyIndex",
     "JobModifyIndex",
+    "ExplicitUpdate",
 )
 """What the servers say of a job, whatever its author wrote."""
 
@@ -754,8 +755,12 @@ def _as_sent(record: Record) -> Sent:
 def _fill_groups(job: Sent, sent: Mapping[str, Any], kind: str) -> None:
     """Fill in the groups, and what the job says for all of them."""
     for_all = {name: _without_nulls(sent.get(name)) for name in _FOR_ALL}
-    for group in dicts_in(job.get("TaskGroups")):
+    groups = dicts_in(job.get("TaskGroups"))
+    has_update = for_all["Update"] is not None or any("Update" in one for one in groups)
+    for group in groups:
         _fill_group(group, for_all, kind)
+    if has_update and all(one.get("Update") == _as_sent(UPDATE) for one in groups):
+        job["ExplicitUpdate"] = True
     job.pop("Update", None)
     update = for_all["Update"]
     if kind == JobType.SERVICE and (update is None or any(update.values())):

@@ -173,13 +173,7 @@ class CpuResources(Record, frozen=True, kw_only=True):
     """CPU in MHz, and cores by id."""
 
     cpu_shares: int = 0
-    # In what a node has:
     total_cpu_cores: int = 0
-    reservable_cpu_cores: tuple[int, ...] | None = None
-    # In what a node keeps for itself:
-    reserved_cpu_cores: tuple[int, ...] | None = None
-    # In what a task was given:
-    reserved_cores: tuple[int, ...] | None = None
 
 
 class MemoryResources(Record, frozen=True, kw_only=True):
