@@ -13,7 +13,7 @@ import os
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -37,8 +37,8 @@ from nodestate.processes import tied_group
 
 SEEDS: Final = 1000
 CHUNK_SEEDS: Final = 20
-SHRUNK_MAX: Final = 3
-"""Failures that are shrunk; the others are only named."""
+FAILURES_MAX: Final = 3
+"""A run stops at this failure: more of them mostly show the same defect."""
 WORK_PLAYS_MAX: Final = 150
 """How often a scenario of work is played to shorten it: one takes seconds."""
 PROGRESS_S: Final = 5.0
@@ -175,9 +175,18 @@ def _play_all(options: _Options) -> int:
     tally = _Tally()
     said_at_s = tally.started_at_s
     # Ctrl-C brings the end forward.
-    with contextlib.suppress(KeyboardInterrupt):
-        for verdict in _verdicts(options):
+    with (
+        contextlib.suppress(KeyboardInterrupt),
+        contextlib.closing(_verdicts(options)) as verdicts,
+    ):
+        for verdict in verdicts:
             tally.add(verdict)
+            if verdict.violations:
+                path = _save(_scenario_of(verdict, options), options)
+                print(f"seed {verdict.seed} failed: saved as {path}", flush=True)
+            if len(tally.failed) == FAILURES_MAX:
+                print(f"stopped after {FAILURES_MAX} failures")
+                break
             if time.perf_counter() - said_at_s > PROGRESS_S:
                 said_at_s = time.perf_counter()
                 print(tally.progress(), file=sys.stderr, flush=True)
@@ -185,10 +194,8 @@ def _play_all(options: _Options) -> int:
     if options.fingerprints is not None:
         options.fingerprints.write_text("".join(sorted(tally.fingerprints)))
     tally.print_counts()
-    for verdict in tally.failed[:SHRUNK_MAX]:
+    for verdict in tally.failed:
         _explain(verdict, options)
-    for verdict in tally.failed[SHRUNK_MAX:]:
-        print(f"seed {verdict.seed}: {verdict.violations[0].promise}")
     print(tally.conclusion())
     return EXIT_FAILED if tally.failed else 0
 
@@ -287,7 +294,7 @@ def play_seeds(
         gc.unfreeze()
 
 
-def _verdicts(options: _Options) -> Iterator[Verdict]:
+def _verdicts(options: _Options) -> Generator[Verdict, None, None]:
     """Yield verdicts as they come, until seeds or time are used up."""
     chunks = _chunks(options)
     end_s = float("inf")
@@ -356,13 +363,22 @@ def _explain(verdict: Verdict, options: _Options) -> None:
         print(f"  {violation.promise}: {violation.text}")
     scenario = _scenario_of(verdict, options)
 
-    def fails(part: Scenario) -> bool:
-        return any(one.promise == promise for one in play_one(part).violations)
-
     plays_max = WORK_PLAYS_MAX if scenario.has_jobs else PLAYS_MAX
+    play_count, size, said_at_s = 0, _size(scenario), time.perf_counter()
+
+    def fails(part: Scenario) -> bool:
+        nonlocal play_count, size, said_at_s
+        does_fail = any(one.promise == promise for one in play_one(part).violations)
+        play_count += 1
+        size = _size(part) if does_fail else size
+        if time.perf_counter() - said_at_s > PROGRESS_S:
+            said_at_s = time.perf_counter()
+            plays = f"{play_count} of at most {plays_max} plays"
+            print(f"shortening: {size} steps left after {plays}", file=sys.stderr)
+        return does_fail
+
     shortest = shrink(scenario, fails, plays_max=plays_max)
-    path = options.directory / f"scenario-{verdict.seed}.toml"
-    path.write_text(encode_scenario(shortest), "utf-8")
+    path = _save(shortest, options)
     print(f"shortest form, {_size(shortest)} of {_size(scenario)} steps:")
     print(encode_scenario(shortest))
     print(f"play it again: scripts/lab replay {path}")
@@ -377,3 +393,9 @@ def _scenario_of(verdict: Verdict, options: _Options) -> Scenario:
     number = (verdict.seed - options.first_seed) // CHUNK_SEEDS
     server_count = counts[number % len(counts)] or None
     return draw_scenario(verdict.seed, server_count, options.kinds, options.duration_ms)
+
+
+def _save(scenario: Scenario, options: _Options) -> Path:
+    path = options.directory / f"scenario-{scenario.seed}.toml"
+    path.write_text(encode_scenario(scenario), "utf-8")
+    return path

@@ -37,10 +37,6 @@ _SPONTANEOUS: Final = (Verb.END_DRAIN, Verb.MISS)
 """What servers do to a node by themselves."""
 _UNSEEN: Final = (*_SPONTANEOUS, Verb.READY)
 """What may become of a node without any client of the history: its agent comes back, too."""
-_STATE_MARKS: Final = {
-    state: random.Random(state).getrandbits(96)  # noqa: S311  no secrets
-    for state in STATES
-}
 Transitions = Mapping[str, str]
 """From which states an answer is possible, and the state after it."""
 
@@ -145,7 +141,7 @@ class Search:
         happened. Those of `without` never took place.
         """
         known, unknown = self._split(until, without)
-        return _search(known, unknown, steps_max)
+        return find_order(known, unknown, steps_max)
 
     def _split(
         self, until: int | None, without: Collection[int]
@@ -212,10 +208,11 @@ class Search:
         return []
 
 
-def _search(  # noqa: PLR0915  one loop; calls would take most of its time
+def find_order(  # noqa: PLR0915  one loop; calls would take most of its time
     known: Sequence[tuple[int, int, Transitions]],
     unknown: Sequence[tuple[int, Transitions]],
     steps_max: int,
+    first: str = ABSENT,
 ) -> bool | None:
     """Say whether the known operations can be put in an order, unknown ones among them.
 
@@ -233,8 +230,8 @@ def _search(  # noqa: PLR0915  one loop; calls would take most of its time
     twins = _twins(unknown)
     is_used = [False] * len(unknown)
     stack: list[tuple[int, int, str]] = []
-    tried: set[int] = set()
-    state, mark, left, steps = ABSENT, 0, len(known), 0
+    tried: set[tuple[int, str]] = set()
+    state, mark, left, steps = first, 0, len(known), 0
     at, candidate = after[0], 0
     while left:
         steps += 1
@@ -246,7 +243,7 @@ def _search(  # noqa: PLR0915  one loop; calls would take most of its time
             reached = known[number][2].get(state)
             if reached is not None:
                 reached_mark = mark ^ marks[number]
-                memory = reached_mark ^ _STATE_MARKS[reached]
+                memory = reached_mark, reached
                 if memory not in tried:
                     tried.add(memory)
                     stack.append((at, -1, state))
@@ -265,7 +262,7 @@ def _search(  # noqa: PLR0915  one loop; calls would take most of its time
                 reached = unknown[candidate][1].get(state)
                 if reached is not None:
                     reached_mark = mark ^ marks[len(known) + candidate]
-                    memory = reached_mark ^ _STATE_MARKS[reached]
+                    memory = reached_mark, reached
                     if memory not in tried:
                         tried.add(memory)
                         stack.append((at, candidate, state))

@@ -115,3 +115,20 @@ def test_a_simulation_that_breaks_down_has_failed(monkeypatch):
     assert verdict.violations == (
         Violation("the simulation ends", "RuntimeError('no way')"),
     )
+
+
+def test_a_run_stops_at_the_third_failure_and_saves_before_it_shortens(
+    capsys, monkeypatch, tmp_path
+):
+    def interrupt(*_, **__):
+        raise KeyboardInterrupt
+
+    wrong = (Violation("nothing", "is right"),)
+    monkeypatch.setattr(run, "play_one", lambda one: Verdict(one.seed, wrong, {}, 0, 0))
+    monkeypatch.setattr(run, "shrink", interrupt)
+
+    assert main(["run", "--seeds", "1000", "--workers", "1"]) == 130
+
+    saved = [read_scenario(path) for path in sorted(tmp_path.iterdir())]
+    assert saved == [run.draw_scenario(seed) for seed in (1, 2, 3)]
+    assert "stopped after 3 failures" in capsys.readouterr().out
