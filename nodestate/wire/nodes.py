@@ -2,9 +2,12 @@
 
 from typing import Annotated, ClassVar, Final
 
+import msgspec
+
 from nodestate.model.node import (
     DrainStrategy,
     Driver,
+    HostNetwork,
     HostVolume,
     LastDrain,
     LegacyResources,
@@ -17,6 +20,15 @@ from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.wire import MAY_BE_ABSENT, Handwritten
 
 RPC_VERSION: Final = 1  # what servers of Nomad 0.10.9 say
+REASON_CHARACTERS_MAX: Final = 512
+
+
+class Amounts(Record, frozen=True, kw_only=True):
+    """CPU in MHz, memory and disk in MiB."""
+
+    cpu: int = msgspec.field(name="CPU", default=0)
+    memory_mb: int = 0
+    disk_mb: int = 0
 
 
 class NodeStub(Record, frozen=True, kw_only=True):
@@ -123,6 +135,13 @@ class DrainSent(Handwritten, frozen=True, kw_only=True):
     drain_spec: DrainSpec | None = None
     mark_eligible: bool = False
     meta: dict[str, str] | None = None
+    reason: str = ""
+
+
+class PurgeSent(Record, frozen=True, kw_only=True):
+    """The body of a purge, which needs none."""
+
+    reason: str = ""
 
 
 class AnythingSent(Record, frozen=True, kw_only=True):
@@ -135,6 +154,7 @@ class EligibilitySent(Handwritten, frozen=True, kw_only=True):
     node_id: str = ""
     eligibility: str = ""
     node_event: AnythingSent | None = None
+    reason: str = ""
 
 
 class HeartbeatSent(Handwritten, frozen=True, kw_only=True):
@@ -169,6 +189,8 @@ class NodeSent(Record, frozen=True, kw_only=True):
     links: dict[str, str] | None = None
     drivers: dict[str, Driver] | None = None
     host_volumes: dict[str, HostVolume] | None = None
+    host_networks: dict[str, HostNetwork] | None = None
+    cgroup_parent: str = ""
     resources: LegacyResources | None = None
     reserved: LegacyResources | None = None
     node_resources: NodeResources | None = None
@@ -207,6 +229,7 @@ class GroupShown(Record, frozen=True, kw_only=True):
     max_parallel: int = 0
     settled: int = 0
     finished: int = 0
+    drained: int = 0
 
 
 class DrainShown(Record, frozen=True, kw_only=True):
