@@ -14,6 +14,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from nodestate.fsm.drains import reason_key
+from nodestate.fsm.state import State
+from nodestate.model.command import Command, PurgeNodes, SetDrain, SetEligibility
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.event import (
     ACLBootstrapped,
@@ -58,12 +61,34 @@ class StoredEvents:
         return self._count
 
 
+class Attribution(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """When an entry was asked for, by whom, and why."""
+
+    at_ns: int
+    asked_by: str
+    token_name: str
+    reason: str
+
+
+def attribution_of(state: State, command: Command) -> Attribution:
+    """Return it for a command that was just applied; the token may be gone later."""
+    reason = ""
+    if isinstance(command, SetDrain):
+        reason = command.reason or (command.meta or {}).get(reason_key(command), "")
+    elif isinstance(command, (SetEligibility, PurgeNodes)):
+        reason = command.reason
+    token = state.acl_tokens.get(command.asked_by)
+    name = "" if token is None else token.name
+    return Attribution(command.at_ns, command.asked_by, name, reason)
+
+
 class Recorded(msgspec.Struct, frozen=True, gc=False):
     """An entry that changed something; `byte_count` is what it counts for in a history."""
 
     index: int
     events: Sequence[Event] | StoredEvents
     byte_count: int = 0
+    attribution: Attribution | None = None
 
     def decoded(self) -> Sequence[Event]:
         """Return its events; `msgspec.MsgspecError` if another version wrote them."""
@@ -112,14 +137,20 @@ class EventHistory:
         """Return how many events they have."""
         return self._event_count
 
-    def add(self, index: int, events: Sequence[Event], byte_count: int) -> None:
+    def add(
+        self,
+        index: int,
+        events: Sequence[Event],
+        byte_count: int,
+        attribution: Attribution | None = None,
+    ) -> None:
         """Remember an entry of so many bytes that was just applied; it has events."""
         if type(events[0]) is StateRestored:
             self.skip_to(index)
             return
         if len(events) >= SIFTED_EVENTS_MIN:
             events = tuple(event for event in events if type(event) not in UNTOLD)
-        self._entries.append(Recorded(index, events, byte_count))
+        self._entries.append(Recorded(index, events, byte_count, attribution))
         self._event_count += len(events)
         self._byte_count += byte_count
         if self._event_count > self._events_max or self._byte_count > self._bytes_max:
@@ -222,6 +253,7 @@ class _Written(msgspec.Struct, frozen=True, array_like=True):
     index: int
     event_count: int
     events: msgspec.Raw
+    attribution: Attribution | None = None
 
 
 _WRITTEN: Final = msgpack_decoder(_Written)
@@ -234,7 +266,9 @@ def encode_entry(entry: Recorded) -> bytes:
         raw = events.raw
     else:
         raw = MSGPACK.encode([_without_secret(event) for event in events])
-    return MSGPACK.encode(_Written(entry.index, len(events), msgspec.Raw(raw)))
+    return MSGPACK.encode(
+        _Written(entry.index, len(events), msgspec.Raw(raw), entry.attribution)
+    )
 
 
 def decode_entry(encoded: bytes) -> Recorded:
@@ -242,7 +276,7 @@ def decode_entry(encoded: bytes) -> Recorded:
     written = _WRITTEN.decode(encoded)
     # Copied, so that it does not keep all of what it came with.
     stored = StoredEvents(bytes(written.events), written.event_count)
-    return Recorded(written.index, stored, len(stored.raw))
+    return Recorded(written.index, stored, len(encoded), written.attribution)
 
 
 def _without_secret(event: Event) -> Event:

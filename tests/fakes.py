@@ -13,7 +13,7 @@ from typing import Final
 from nodestate.errors import NoLeaderError, RequestError
 from nodestate.fsm import machine
 from nodestate.fsm.state import State
-from nodestate.history import EventHistory
+from nodestate.history import EventHistory, attribution_of
 from nodestate.model.command import Command
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import IdempotencyKey, Origin, Outcome, Request
@@ -244,7 +244,8 @@ class FakeReplica:
         self._index += 1
         applied = machine.apply(self._state, self._index, command, request)
         if applied.events:
-            self.history.add(self._index, applied.events, 100)
+            attribution = attribution_of(self._state, command)
+            self.history.add(self._index, applied.events, 100, attribution)
         self.watch.wake(applied.keys)
         return applied.outcome
 
@@ -315,6 +316,7 @@ class FakeLeaderCalls:
 
     def __init__(self) -> None:
         self.errors: list[Exception] = []
+        self.peer_metrics: dict[str, bytes] = {}
         self._answer: Callable[[bytes], Awaitable[bytes]] | None = None
 
     async def ask_leader(self, question: bytes, *, deadline_s: float) -> bytes:
@@ -326,6 +328,11 @@ class FakeLeaderCalls:
 
     def answer_with(self, answer: Callable[[bytes], Awaitable[bytes]]) -> None:
         self._answer = answer
+
+    async def ask_metrics(self, peer_id: str, *, deadline_s: float) -> bytes:
+        if peer_id not in self.peer_metrics:
+            raise NoLeaderError("No cluster leader")
+        return self.peer_metrics[peer_id]
 
 
 class FakeAdmin:

@@ -216,6 +216,11 @@ _LABELLED: Final = {
         capabilities=frozenset({DENY, POOL_READ, POOL_WRITE, POOL_DELETE}),
     ),
 }
+GRANTABLE: Final = {
+    kind: tuple(map(Capability, sorted(block.capabilities - {DENY})))
+    for kind, block in _LABELLED.items()
+}
+"""Every capability that a block with a label can grant, by the block's keyword."""
 _READ_WRITE: Final = (DENY, READ, WRITE)
 _LEVELS: Final = {
     "agent": _READ_WRITE,

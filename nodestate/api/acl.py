@@ -1,6 +1,6 @@
 """Policies, roles and tokens, the first of them too: listed, read, written."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
 import msgspec
@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from nodestate.acl import rules, rules as acl_rules
 from nodestate.acl.permissions import Identity, policy_names
+from nodestate.acl.policies import GRANTABLE, Capability
 from nodestate.acl.rules import (
     Expiry,
     PolicyAnswer,
@@ -33,15 +34,18 @@ from nodestate.api.call import (
     token_now,
     written,
 )
+from nodestate.api.jobs import namespaces_of
 from nodestate.api.lists import cut_page, encode_parts
 from nodestate.api.openapi import (
     DELETES,
     NOTHING,
+    READING,
     READS,
     REVERSE,
     WRITES,
     Parameter,
     Route,
+    ask,
     flag,
     list_of,
     read_of,
@@ -109,7 +113,13 @@ from nodestate.query.paging import parse_per_page, parse_record_token, positions
 from nodestate.secret import Secret
 from nodestate.texts import BYTE_ORDER_MARK
 from nodestate.watch import WatchKey, prefix_key, record_key, table_key
-from nodestate.wire.acl import BootstrapSent, PolicySent, RoleSent, TokenSent
+from nodestate.wire.acl import (
+    BootstrapSent,
+    PermissionsShown,
+    PolicySent,
+    RoleSent,
+    TokenSent,
+)
 
 # Tokens over HTTP: listed, read, made, changed, deleted.
 #
@@ -242,6 +252,44 @@ async def read_own_token(call: Call) -> Reply:
     index = token.modify_index or tokens_index(state)
     headers = read_headers(call, options, index)
     return call.json(token_answer(state, token), headers=headers)
+
+
+async def read_permissions(call: Call) -> Reply:
+    """Answer `GET /v1/acl/permissions`, also without a token, and without ACLs."""
+    await api_call.begin_read(call)
+    state = call.services.view.state()
+    token, may = call.identity()
+    pools = [pool.name for pool in state.all_node_pools()]
+    shown = PermissionsShown(
+        acls_enabled=call.services.config.acl_enabled,
+        accessor_id=token.accessor_id,
+        name=token.name,
+        management=may.is_management,
+        node=_level(reads=may.allows_node_read, writes=may.allows_node_write),
+        agent=_level(reads=may.allows_agent_read, writes=may.allows_agent_write),
+        operator=_level(
+            reads=may.allows_operator_read, writes=may.allows_operator_write
+        ),
+        namespaces=_granted("namespace", namespaces_of(state), may.allows_namespace),
+        node_pools=_granted("node_pool", pools, may.allows_node_pool),
+    )
+    return call.json(shown)
+
+
+def _level(*, reads: bool, writes: bool) -> str:
+    if writes:
+        return "write"
+    return "read" if reads else ""
+
+
+def _granted(
+    kind: str, names: Iterable[str], allows: Callable[[str, Capability], bool]
+) -> dict[str, tuple[str, ...]]:
+    return {
+        name: granted
+        for name in names
+        if (granted := tuple(one for one in GRANTABLE[kind] if allows(name, one)))
+    }
 
 
 def _canonical(text: str) -> str:
@@ -741,6 +789,14 @@ ROUTES: Final = (
             body=BootstrapSent,
             is_body_required=False,
         ),
+    ),
+    Route(
+        READS,
+        "/v1/acl/permissions",
+        "acl.permissions",
+        read_permissions,
+        ANY_TOKEN,
+        ask("Say what the caller may do", PermissionsShown, *READING),
     ),
     Route(
         READS,

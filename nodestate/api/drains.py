@@ -1,5 +1,6 @@
 """Preview of a drain: which allocations move, which wait, and for what."""
 
+from collections import Counter
 from collections.abc import Iterator
 from functools import partial
 from typing import Final
@@ -21,6 +22,7 @@ from nodestate.fsm.keys import (
     node_allocations_key,
 )
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, State
+from nodestate.model.allocation import Allocation
 from nodestate.model.job import JobKey
 from nodestate.model.node import DrainStrategy, NodeKey
 from nodestate.model.outcome import NODE_NOT_FOUND
@@ -77,6 +79,15 @@ async def read_drain(call: Call) -> Reply:
     now_ns = services.clock.now_ns()
     view = view_drain(state, key, now_ns, None if strategy is known else strategy)
     assert view is not None, "there is a node, and a drain to look at"
+    drained = Counter(
+        (one.job_key, one.task_group)
+        for one in state.allocations_on(key)
+        if known is not None and _has_ended_since(one, known.started_at.ns)
+    )
+    groups = [
+        _group_shown(group, drained[group.job_key, group.task_group])
+        for group in view.groups
+    ]
     shown = DrainShown(
         node_id=node.id,
         draining=view.is_draining,
@@ -85,10 +96,8 @@ async def read_drain(call: Call) -> Reply:
         deadline=Timestamp(view.deadline_ns) if view.deadline_ns else NO_TIME,
         ignore_system_jobs=view.ignore_system_jobs,
         groups=tuple(
-            _group_shown(group)
-            if call.may(READ_JOB, group.job_key[0])
-            else _nameless(_group_shown(group))
-            for group in view.groups
+            group if call.may(READ_JOB, group.namespace) else _nameless(group)
+            for group in groups
         ),
     )
     return call.json(shown, headers=headers)
@@ -159,7 +168,12 @@ def _latest_change(state: State, key: NodeKey) -> int:
     return index
 
 
-def _group_shown(group: GroupDrain) -> GroupShown:
+def _has_ended_since(allocation: Allocation, at_ns: int) -> bool:
+    # By the servers' clocks: the times in task states are the agent's.
+    return allocation.is_client_terminal and allocation.modify_time > at_ns
+
+
+def _group_shown(group: GroupDrain, drained_count: int) -> GroupShown:
     namespace, job_id = group.job_key
     return GroupShown(
         namespace=namespace,
@@ -174,6 +188,7 @@ def _group_shown(group: GroupDrain) -> GroupShown:
         max_parallel=group.max_parallel,
         settled=group.settled_count,
         finished=group.finished_count,
+        drained=drained_count,
     )
 
 

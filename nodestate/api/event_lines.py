@@ -19,6 +19,7 @@ from nodestate.api.shapes import (
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.calls.permissions import Need
 from nodestate.errors import RequestError
+from nodestate.fsm.nodes import availability
 from nodestate.fsm.state import (
     ACL_POLICIES,
     ACL_ROLES,
@@ -42,6 +43,7 @@ from nodestate.model.event import (
     AllocationPlaced,
     AllocationReported,
     AllocationUpdated,
+    Availability,
     EvaluationCreated,
     EvaluationUpdated,
     Event,
@@ -58,8 +60,9 @@ from nodestate.model.event import (
     NodeRegistered,
     NodeStatusUpdated,
 )
+from nodestate.model.text import Timestamp
 from nodestate.wire import ABSENT
-from nodestate.wire.events import EventsStreamed, GapShown, StreamedEvent
+from nodestate.wire.events import EntryDetails, EventsStreamed, GapShown, StreamedEvent
 
 # What followed from an entry, in the words of Nomad's event stream: topics, types, keys.
 #
@@ -98,6 +101,7 @@ class Outline(NamedTuple):
     namespace: str
     filter_keys: tuple[str, ...]
     encode: Callable[[], bytes]
+    previous: Availability | None = None
 
 
 def outline(event: Event, leading: Event) -> Outline | None:
@@ -113,7 +117,7 @@ def outline(event: Event, leading: Event) -> Outline | None:
     return describe(event, named)
 
 
-def encode_event(index: int, outlined: Outline) -> bytes:
+def encode_event(index: int, outlined: Outline, *, has_details: bool = False) -> bytes:
     """Return the JSON of an event."""
     return encode(
         StreamedEvent(
@@ -124,13 +128,15 @@ def encode_event(index: int, outlined: Outline) -> bytes:
             filter_keys=outlined.filter_keys or None,
             index=index,
             payload={outlined.topic: msgspec.Raw(outlined.encode())},
+            previous=outlined.previous if has_details and outlined.previous else ABSENT,
         )
     )
 
 
 def _node(event: Any, named: str) -> Outline:
     node = event.node
-    return Outline(NODE, named, node.id, "", (), lambda: encode_node(node))
+    previous = availability(node) if type(event) is NodePurged else event.previous
+    return Outline(NODE, named, node.id, "", (), lambda: encode_node(node), previous)
 
 
 def _pool(event: Any, named: str) -> Outline:
@@ -261,9 +267,12 @@ class Selection:
     Build one with `select`, so that those who ask for the same share what is encoded.
     """
 
-    __slots__ = ("_keys_by_topic", "namespace", "topics")
+    __slots__ = ("_keys_by_topic", "has_details", "namespace", "topics")
 
-    def __init__(self, keys_by_topic: Mapping[str, Keys], namespace: str) -> None:
+    def __init__(
+        self, keys_by_topic: Mapping[str, Keys], namespace: str, *, has_details: bool
+    ) -> None:
+        self.has_details = has_details
         self.topics = frozenset(keys_by_topic)
         self.namespace = namespace
         of_all = keys_by_topic.get(ALL_TOPICS, frozenset())
@@ -319,7 +328,9 @@ def _either(one: Keys, other: Keys) -> Keys:
 
 
 @lru_cache(maxsize=SELECTIONS_KEPT_MAX)
-def select(topics: tuple[str, ...], namespace: str) -> Selection:
+def select(
+    topics: tuple[str, ...], namespace: str, *, has_details: bool = False
+) -> Selection:
     """Return the selection for `Topic`, `Topic:*` or `Topic:key`; none is everything.
 
     A topic that is none here is silent, as in Nomad: clients ask for those of other versions.
@@ -328,7 +339,7 @@ def select(topics: tuple[str, ...], namespace: str) -> Selection:
     for text in topics or (ALL_TOPICS,):
         topic, keys = _parse_topic(text)
         found[topic] = _either(found.get(topic, frozenset()), keys)
-    return Selection(found, namespace)
+    return Selection(found, namespace, has_details=has_details)
 
 
 def _parse_topic(text: str) -> tuple[str, Keys]:
@@ -378,14 +389,18 @@ def gap_line(gap: Gap) -> bytes:
     """
     shown = GapShown(wanted_index=gap.wanted_index, next_index=gap.next_index)
     return _line(
-        EventsStreamed(index=gap.next_index - 1, events=(), gap=shown, error=ABSENT)
+        EventsStreamed(
+            index=gap.next_index - 1, events=(), gap=shown, error=ABSENT, details=ABSENT
+        )
     )
 
 
 def error_line(next_index: int, text: str) -> bytes:
     """Return the last line of a stream that the server ends."""
     return _line(
-        EventsStreamed(index=next_index - 1, events=(), gap=ABSENT, error=text)
+        EventsStreamed(
+            index=next_index - 1, events=(), gap=ABSENT, error=text, details=ABSENT
+        )
     )
 
 
@@ -424,17 +439,33 @@ class EventLines:
     def _encode(
         self, entry: Recorded, selection: Selection, permissions: Permissions | None
     ) -> bytes:
-        events = entry.decoded()
+        events, has_details = entry.decoded(), selection.has_details
         parts: list[bytes] = []
         for event in events:
             outlined = outline(event, events[0])
             if outlined is None or not selection.wants(outlined):
                 continue
             if _may_see(permissions, outlined.namespace):
-                parts.append(encode_event(entry.index, outlined))
+                parts.append(
+                    encode_event(entry.index, outlined, has_details=has_details)
+                )
         if not parts:
             return NOTHING
-        return b'{"Index":%d,"Events":[%b]}\n' % (entry.index, b",".join(parts))
+        more = _details_key(entry) if has_details else b""
+        return b'{"Index":%d,"Events":[%b]%b}\n' % (entry.index, b",".join(parts), more)
+
+
+def _details_key(entry: Recorded) -> bytes:
+    known = entry.attribution
+    if known is None:
+        return b""  # stored by a release that did not keep it
+    details = EntryDetails(
+        time=Timestamp(known.at_ns),
+        actor=known.asked_by,
+        actor_name=known.token_name,
+        reason=known.reason,
+    )
+    return b',"Details":' + encode(details)
 
 
 def _may_see(permissions: Permissions | None, namespace: str) -> bool:

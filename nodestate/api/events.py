@@ -235,7 +235,11 @@ async def stream_events(call: Call) -> Reply:
     """Answer `GET /v1/event/stream`; whoever may not have it is refused before a line."""
     query, services = call.query, call.services
     topics = request.values_of(call.request.raw_path.partition("?")[2], "topic")
-    selection = select(topics, request.read_namespace(query, may_be_all=True))
+    selection = select(
+        topics,
+        request.read_namespace(query, may_be_all=True),
+        has_details=request.read_flag(query, "details"),
+    )
     wanted_index = _parse_index(query.get("index", ""))
     options = ReadOptions(is_stale=request.read_flag(query, "stale"))
     request.check_region(query, services.config)
@@ -303,6 +307,7 @@ ROUTES: Final = (
                     integer(minimum=0),
                 ),
                 NAMESPACES,
+                flag("details", "Add time, actor, reason and a node's previous state."),
                 flag("stale", "Go on though the server hears from no leader."),
                 REGION,
             ),

@@ -14,6 +14,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 from msgspec.structs import replace
+from typing_extensions import override
 
 from nodestate.api.replies import Body
 from nodestate.api.shapes import (
@@ -27,11 +28,19 @@ from nodestate.api.shapes import (
 )
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.clock import Clock, Pace
-from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, JOBS, NODES, State
+from nodestate.fsm.state import (
+    ALLOCATIONS,
+    EVALUATIONS,
+    JOBS,
+    NO_USAGE,
+    NODES,
+    State,
+    Usage,
+)
 from nodestate.model.allocation import Allocation
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobKey, JobSummary, JobVersionKey, job_text
-from nodestate.model.node import Node
+from nodestate.model.node import Node, NodeKey
 from nodestate.query.filters import Filter
 from nodestate.query.paging import positions_from
 from nodestate.watch import WatchKey, prefix_key, table_key
@@ -122,6 +131,32 @@ class JobRows:
     def copy(self) -> Self:
         """Return them as they are now."""
         return type(self)(self._jobs.copy(), self._summaries.copy())
+
+
+class NodeRow(NamedTuple):
+    """A node, and what its allocations take."""
+
+    node: Node
+    usage: Usage
+
+    @property
+    def id(self) -> str:
+        """Return the node's id."""
+        return self.node.id
+
+
+class NodeRows(msgspec.Struct, frozen=True):
+    """The nodes of a state by key, each with its usage."""
+
+    nodes: dict[NodeKey, Node]
+    usages: dict[NodeKey, Usage]
+
+    def __getitem__(self, key: NodeKey) -> NodeRow:
+        return NodeRow(self.nodes[key], self.usages.get(key, NO_USAGE))
+
+    def copy(self) -> Self:
+        """Return them as they are now."""
+        return type(self)(self.nodes.copy(), self.usages.copy())
 
 
 class Selection(msgspec.Struct, frozen=True):
@@ -377,6 +412,21 @@ class TableLists(Generic[R]):
         return self._copy
 
 
+class UsageLists(TableLists[NodeRow]):
+    """Lists of nodes with their usage, which changes with allocations too."""
+
+    def __init__(self, clock: Clock) -> None:
+        super().__init__(NODES, self._read, lambda row: encode_stub(row.node), clock)
+
+    @override
+    def index(self, state: State) -> int:
+        return max(state.table_index(NODES), state.table_index(ALLOCATIONS))
+
+    def _read(self, state: State) -> Table:
+        rows = NodeRows(state.nodes, state.usage_by_node)
+        return Table(self.index(state), rows, state.node_keys)
+
+
 class SharedList(Body):
     """A list that was made for some parameters, and the header lines that belong to it."""
 
@@ -434,6 +484,7 @@ class Lists:
         self.nodes: TableLists[Node] = TableLists(
             NODES, nodes_table, encode_stub, clock
         )
+        self.nodes_with_usage = UsageLists(clock)
         self.jobs: TableLists[JobRow] = TableLists(
             JOBS, jobs_table, lambda row: encode_job_stub(*row), clock, is_same_row
         )

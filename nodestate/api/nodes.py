@@ -4,6 +4,8 @@ import json
 from functools import partial
 from typing import Final
 
+from msgspec.structs import replace
+
 from nodestate.acl.policies import POOL_DELETE, POOL_READ, POOL_WRITE, Capability
 from nodestate.api import jobs, request
 from nodestate.api.call import (
@@ -18,6 +20,7 @@ from nodestate.api.call import (
     text_reply,
     written,
 )
+from nodestate.api.fields import FIELDS, NodeFields
 from nodestate.api.lists import Selection, cut_page, encode_parts
 from nodestate.api.openapi import (
     DELETES,
@@ -44,7 +47,7 @@ from nodestate.api.shapes import (
 )
 from nodestate.calls.authorization import authorize_if
 from nodestate.calls.decoding import META_BYTES_MAX, misfit_text
-from nodestate.calls.options import parse_boolean
+from nodestate.calls.options import ReadOptions, parse_boolean
 from nodestate.calls.permissions import (
     ANY_TOKEN,
     NAMESPACE_READ_JOB,
@@ -58,7 +61,7 @@ from nodestate.calls.permissions import (
 from nodestate.calls.problems import Problem, ProblemError
 from nodestate.calls.waiting import wait_until_fresh
 from nodestate.errors import PermissionDeniedError, RequestError
-from nodestate.fsm.state import NODE_POOLS, NODES
+from nodestate.fsm.state import ALLOCATIONS, NODE_POOLS, NODES
 from nodestate.model.command import (
     AGENT_PREFIX,
     DeleteNodePools,
@@ -84,6 +87,7 @@ from nodestate.model.outcome import NODE_NOT_FOUND, NODE_POOL_NOT_FOUND, Accepte
 from nodestate.query.paging import parse_per_page, parse_token
 from nodestate.watch import record_key, table_key
 from nodestate.wire.nodes import (
+    REASON_CHARACTERS_MAX,
     DrainSent,
     DrainSpec,
     EligibilitySent,
@@ -93,6 +97,7 @@ from nodestate.wire.nodes import (
     PoolSchedulerSent,
     PoolSent,
     PoolShown,
+    PurgeSent,
 )
 from nodestate.wire.work import JobStub
 
@@ -143,6 +148,8 @@ async def list_nodes(call: Call) -> Reply:
     )
     shows_resources = request.read_field_flag(query, "resources")
     shows_os = request.read_field_flag(query, "os")
+    if query.get("fields", ""):
+        return await _list_fields(call, options, selection, NodeFields(query["fields"]))
     encode = None
     if shows_resources or shows_os:
         encode = partial(
@@ -151,7 +158,31 @@ async def list_nodes(call: Call) -> Reply:
     return await read_list(call, options, lists, selection, encode=encode)
 
 
+async def _list_fields(
+    call: Call, options: ReadOptions, selection: Selection, fields: NodeFields
+) -> Reply:
+    if not fields.has_allocated:
+        nodes = call.services.lists.nodes
+        return await read_list(call, options, nodes, selection, encode=fields.encode)
+    rows = call.services.lists.nodes_with_usage
+    if (is_wanted := selection.is_wanted) is not None:
+        selection = replace(selection, is_wanted=lambda row: is_wanted(row.node))
+    # The wait is here, since `read_list` watches one table only.
+    await read(call, options, rows.index, table_key(NODES), table_key(ALLOCATIONS))
+    at_once = replace(options, index=0)
+    return await read_list(
+        call, at_once, rows, selection, encode=lambda row: fields.encode(*row)
+    )
+
+
 # Writing
+
+
+def _checked_reason(reason: str) -> str:
+    if len(reason) > REASON_CHARACTERS_MAX:
+        expected = f"at most {REASON_CHARACTERS_MAX} (REASON_CHARACTERS_MAX)"
+        raise RequestError(misfit_text("Reason", f"{len(reason)} characters", expected))
+    return reason
 
 
 async def evaluate_node(call: Call) -> Reply:
@@ -176,10 +207,16 @@ async def evaluate_node(call: Call) -> Reply:
 
 
 async def purge_node(call: Call) -> Reply:
-    """Answer `PUT /v1/node/:id/purge`; whatever the body says."""
+    """Answer `PUT /v1/node/:id/purge`; as in Nomad, a body without a reason is ignored."""
+    body = await call.body()
+    has_reason = b'"reason"' in body.lower()
+    reason = request.decode_body(body, PurgeSent).reason if has_reason else ""
+    # What is ignored does not make it another request under an idempotency key.
+    call.stand_for(reason.encode())
     await call.prepare_write()
     command = PurgeNodes(
         keys=(call.node_key(),),
+        reason=_checked_reason(reason),
         at_ns=call.services.clock.now_ns(),
         seed=call.services.ids.new_seed(),
     )
@@ -220,6 +257,7 @@ async def drain_node(call: Call) -> Reply:
         mark_eligible=sent.mark_eligible,
         accessor_id=_accessor_text(call),
         meta=sent.meta,
+        reason=_checked_reason(sent.reason),
         at_ns=call.services.clock.now_ns(),
         seed=call.services.ids.new_seed(),
     )
@@ -261,6 +299,7 @@ async def set_eligibility(call: Call) -> Reply:
     command = SetEligibility(
         key=key,
         eligibility=sent.eligibility,
+        reason=_checked_reason(sent.reason),
         at_ns=call.services.clock.now_ns(),
         seed=call.services.ids.new_seed(),
     )
@@ -440,6 +479,7 @@ async def _permit(call: Call, name: str, capability: Capability) -> None:
 NODE_DETAILS: Final = (
     flag("resources", "Show the resources of each node too."),
     flag("os", "Show the operating system of each node too."),
+    FIELDS,
 )
 
 ROUTES: Final = (
@@ -487,7 +527,7 @@ ROUTES: Final = (
         "node.purge",
         purge_node,
         NODE_WRITE,
-        write_of("Forget a node", NodeWritten),
+        write_of("Forget a node", NodeWritten, body=PurgeSent, is_body_required=False),
     ),
     Route(
         WRITES,

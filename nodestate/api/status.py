@@ -3,6 +3,7 @@
 None of these answers carries an index: they are about servers, not replicated data.
 """
 
+import asyncio
 import sys
 from collections.abc import AsyncGenerator, Iterator
 from platform import machine, python_version
@@ -38,7 +39,12 @@ from nodestate.calls.options import Query, parse_boolean
 from nodestate.calls.permissions import AGENT_READ, AGENT_WRITE, NODE_READ, OPEN
 from nodestate.calls.problems import Problem, ProblemError, too_many
 from nodestate.calls.waiting import is_fresh
-from nodestate.errors import PermissionDeniedError, RequestError
+from nodestate.errors import (
+    NoLeaderError,
+    OutcomeUnknownError,
+    PermissionDeniedError,
+    RequestError,
+)
 from nodestate.fsm.state import ACL_TOKENS
 from nodestate.logs import LISTENERS_MAX, Listener
 from nodestate.metrics import PROMETHEUS_CONTENT_TYPE, MetricsSummary
@@ -47,7 +53,7 @@ from nodestate.model.text import NANOSECONDS, format_duration
 from nodestate.ports import LeadershipStatus, Role, ServerAddress
 from nodestate.settings import ServerConfig, split_address
 from nodestate.watch import Waiter, table_key
-from nodestate.wire.operator import LogFrame, Member, Members, PartHealth
+from nodestate.wire.operator import LogFrame, Member, Members, PartHealth, ServerMetrics
 
 # Servers and their health: what clients ask before they ask about nodes.
 
@@ -608,6 +614,8 @@ class Monitor:
 
 # Metrics, in Nomad's JSON or in Prometheus' text.
 
+PEER_METRICS_S_MAX: Final = 1.0
+
 
 async def read_metrics(call: Call) -> Reply:
     """Answer `GET /v1/metrics`."""
@@ -617,6 +625,54 @@ async def read_metrics(call: Call) -> Reply:
         text = services.metrics.to_prometheus()
         return Reply(200, header, Body(text.encode()))
     return call.json(services.metrics.summary(services.clock.now_ns()))
+
+
+async def list_server_metrics(call: Call) -> Reply:
+    """Answer `GET /v1/metrics/servers`; it needs no leader."""
+    services = call.services
+
+    async def gather() -> tuple[bytes, Body]:
+        members = services.admin.membership().members
+        found = await asyncio.gather(
+            *(_metrics_of(services, member.server_id) for member in members)
+        )
+        servers = [
+            ServerMetrics(name=member.server_id, voter=member.is_voter, metrics=metrics)
+            for member, metrics in zip(members, found, strict=True)
+        ]
+        return b"", Body(encode(servers))
+
+    # Anybody may ask, and Raft uses the same connections. So all who ask meanwhile share
+    # one round, whatever their prefix: a peer has one question at a time.
+    shared = await services.lists.shared.at(lambda: 0, ServerMetrics, gather)
+    servers = msgspec.json.decode(shared.plain, type=list[ServerMetrics])
+    prefix = call.query.get("prefix", "")
+    return call.json([_under_prefix(server, prefix) for server in servers])
+
+
+async def _metrics_of(services: Services, server_id: str) -> MetricsSummary | None:
+    if server_id == services.leadership.status().server_id:
+        return services.metrics.summary(services.clock.now_ns())
+    try:
+        encoded = await services.leader_calls.ask_metrics(
+            server_id, deadline_s=PEER_METRICS_S_MAX
+        )
+        return msgspec.json.decode(encoded, type=MetricsSummary)
+    except (NoLeaderError, OutcomeUnknownError, msgspec.DecodeError):
+        return None
+
+
+def _under_prefix(server: ServerMetrics, prefix: str) -> ServerMetrics:
+    metrics = server.metrics
+    if metrics is None:
+        return server
+    wanted = msgspec.structs.replace(
+        metrics,
+        gauges=[one for one in metrics.gauges if one.name.startswith(prefix)],
+        counters=[one for one in metrics.counters if one.name.startswith(prefix)],
+        samples=[one for one in metrics.samples if one.name.startswith(prefix)],
+    )
+    return msgspec.structs.replace(server, metrics=wanted)
 
 
 ROUTES: Final = (
@@ -761,6 +817,18 @@ ROUTES: Final = (
             ),
             answer=MetricsSummary,
             has_text=True,
+        ),
+    ),
+    Route(
+        READS,
+        "/v1/metrics/servers",
+        "metrics.servers",
+        list_server_metrics,
+        OPEN,
+        Operation(
+            summary="Read the metrics of all servers",
+            parameters=(PRETTY, Parameter("prefix", "Only names that begin so.")),
+            answer=list[ServerMetrics],
         ),
     ),
 )

@@ -19,7 +19,12 @@ from nodestate.errors import NodestateError
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import DrainStrategy, Node, NodeStatus
 from nodestate.model.text import format_duration, format_rfc3339, parse_duration_ns
-from nodestate.wire.nodes import DrainShown, DrainSpec, GroupShown
+from nodestate.wire.nodes import (
+    REASON_CHARACTERS_MAX,
+    DrainShown,
+    DrainSpec,
+    GroupShown,
+)
 from nodestate.wire.work import Allocation
 
 # What a drain does, or would do: a table before it begins, and lines while it is on.
@@ -357,6 +362,7 @@ async def _toggle(
             spec,
             mark_eligible=not args.keep_ineligible,
             meta=_meta(session, node),
+            reason=_reason_given(session),
         )
     if args.json:
         console.output(as_json(encode_json(written)))
@@ -419,6 +425,12 @@ def _deadline_ns(session: Session) -> int:
     if deadline_ns <= 0:
         raise CommandError("A positive drain duration must be given")
     return deadline_ns
+
+
+def _reason_given(session: Session) -> str:
+    """Return `-m`; a text that is too long for a reason is kept in the meta alone."""
+    text: str = session.args.m or ""
+    return text if len(text) <= REASON_CHARACTERS_MAX else ""
 
 
 def _meta(session: Session, node: Node) -> dict[str, str]:

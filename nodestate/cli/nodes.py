@@ -305,6 +305,8 @@ def _event_table(events: tuple[NodeEvent, ...], *, verbose: bool) -> str:
         ]
         if verbose:
             row.append(", ".join(f"{k}: {v}" for k, v in sorted(details.items())))
+        elif "reason" in details:
+            row[-1] += f": {details['reason']}"
         rows.append(row)
     return columns(rows)
 
@@ -523,6 +525,7 @@ async def _heartbeat(session: Session) -> None:
 def _declare_eligibility(flags: Flags) -> None:
     flags.switch("enable", "let new allocations be placed on the node")
     flags.switch("disable", "let none be placed; those that run stay")
+    flags.value("m", "<text>", "why, kept in the node's events")
     flags.switch("self", "the node of the agent that is asked")
     flags.switch("json", "write the server's answer")
 
@@ -546,7 +549,9 @@ async def _set_eligibility(session: Session) -> None:
         found = await find_node(client, named, doing=doing)
         eligibility = ELIGIBLE if args.enable else INELIGIBLE
         with failing(doing):
-            written = await client.nodes.set_eligibility(found.value.id, eligibility)
+            written = await client.nodes.set_eligibility(
+                found.value.id, eligibility, reason=args.m or ""
+            )
     _report(
         session,
         written,
@@ -576,6 +581,7 @@ async def _evaluate(session: Session) -> None:
 
 
 def _declare_purge(flags: Flags) -> None:
+    flags.value("m", "<text>", "why, shown in the event stream")
     flags.switch("yes", "do not ask whether the right node was found")
     flags.switch("json", "write the server's answer")
 
@@ -598,7 +604,7 @@ async def _purge(session: Session) -> int:
         if code is not None:
             return code
         with failing(doing):
-            written = await client.nodes.purge(node_id)
+            written = await client.nodes.purge(node_id, reason=session.args.m or "")
     _report(session, written, f'Node "{node_id}" purged')
     return 0
 

@@ -18,6 +18,7 @@ from nodestate.client.transport import (
 )
 from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken, PolicyLink, RoleLink
 from nodestate.model.text import nomad_name
+from nodestate.wire.acl import PermissionsShown
 
 
 class Token(ACLToken, frozen=True, kw_only=True):
@@ -114,6 +115,10 @@ class Acl(Part):
     def own_token(self) -> Reading[Token]:
         """Read the token that this client has."""
         return self._calls.read(path_of("acl", "token", "self"), Token)
+
+    def permissions(self) -> Reading[PermissionsShown]:
+        """Read what this client may do."""
+        return self._calls.read(path_of("acl", "permissions"), PermissionsShown)
 
     async def create_token(
         self, spec: TokenSpec, *, idempotency_key: str = ""

@@ -6,7 +6,14 @@ from typing import Any, Final, Self, TypeVar
 import aiohttp
 import msgspec
 
-from nodestate.client.transport import Calls, Part, Repeat, Request, path_of
+from nodestate.client.transport import (
+    Calls,
+    Part,
+    Repeat,
+    Request,
+    path_of,
+    written_out,
+)
 from nodestate.errors import ResponseError, UnreachableError
 from nodestate.model.encoding import from_json_value
 from nodestate.wire.events import EventsStreamed
@@ -28,13 +35,16 @@ class Events(Part):
         return (await self._calls.send(request)).index()
 
     def stream(
-        self, *topics: str, index: int = 0, namespace: str = ""
+        self, *topics: str, index: int = 0, namespace: str = "", details: bool = False
     ) -> "EventStream":
         """Yield what happens from an entry on, for 0 from the oldest that is kept.
 
-        A topic is `Node`, or `Node:` and a key; without any, everything is sent.
+        A topic is `Node`, or `Node:` and a key; without any, everything is sent. With
+        `details` each entry says when, who and why, and a node's event its previous state.
         """
-        return EventStream(self._calls, topics, index=index, namespace=namespace)
+        return EventStream(
+            self._calls, topics, index=index, namespace=namespace, details=details
+        )
 
 
 class EventStream:
@@ -45,11 +55,16 @@ class EventStream:
     """
 
     def __init__(
-        self, calls: Calls, topics: tuple[str, ...], *, index: int, namespace: str
+        self,
+        calls: Calls,
+        topics: tuple[str, ...],
+        *,
+        index: int,
+        namespace: str,
+        details: bool = False,
     ) -> None:
         parameters: dict[str, Any] = {"topic": topics}
-        if namespace:
-            parameters["namespace"] = namespace
+        parameters |= written_out(namespace=namespace, details=details)
         self._place = _Place(calls, parameters, index)
         self._following: AsyncGenerator[EventsStreamed, None] | None = None
 

@@ -1,7 +1,7 @@
 """Nodes, as their operators and their agents see them."""
 
 from collections.abc import Mapping, Sequence
-from typing import TypeVar, Unpack
+from typing import Any, TypeVar, Unpack
 
 from nodestate.client.transport import (
     NOW,
@@ -28,6 +28,7 @@ from nodestate.wire.work import Allocation, AllocationsReported
 
 Stubs = list[NodeStub]
 Allocations = list[Allocation]
+Entries = list[dict[str, Any]]
 
 
 class NodeListOptions(ListOptions, total=False):
@@ -45,6 +46,13 @@ class Nodes(Part):
     ) -> Reading[Stubs]:
         """List nodes."""
         return self._calls.read(path_of("nodes"), Stubs, query, written_out(**options))
+
+    def list_fields(
+        self, *fields: str, query: Query = NOW, **options: Unpack[ListOptions]
+    ) -> Reading[Entries]:
+        """List only some keys of each node, such as `Name`, `Meta.rack` or `Allocated`."""
+        parameters = written_out(fields=",".join(fields) or "ID", **options)
+        return self._calls.read(path_of("nodes"), Entries, query, parameters)
 
     def watch(self, **options: Unpack[NodeListOptions]) -> Watch[Stubs]:
         """Yield the list now, and again whenever a node has changed."""
@@ -66,10 +74,16 @@ class Nodes(Part):
         *,
         mark_eligible: bool = False,
         meta: Mapping[str, str] | None = None,
+        reason: str = "",
         idempotency_key: str = "",
     ) -> NodeWritten:
         """Start or change a drain, or stop it with `None`."""
-        body = {"DrainSpec": spec, "MarkEligible": mark_eligible, "Meta": meta}
+        body = {
+            "DrainSpec": spec,
+            "MarkEligible": mark_eligible,
+            "Meta": meta,
+            **written_out(Reason=reason),
+        }
         path = path_of("node", node_id, "drain")
         return await self._calls.write(path, body, NodeWritten, idempotency_key)
 
@@ -87,10 +101,15 @@ class Nodes(Part):
         return self._calls.read(path, DrainShown, query, options)
 
     async def set_eligibility(
-        self, node_id: str, eligibility: str, *, idempotency_key: str = ""
+        self,
+        node_id: str,
+        eligibility: str,
+        *,
+        reason: str = "",
+        idempotency_key: str = "",
     ) -> NodeWritten:
         """Make a node `eligible` or `ineligible`."""
-        body = {"Eligibility": eligibility}
+        body = {"Eligibility": eligibility, **written_out(Reason=reason)}
         path = path_of("node", node_id, "eligibility")
         return await self._calls.write(path, body, NodeWritten, idempotency_key)
 
@@ -99,10 +118,13 @@ class Nodes(Part):
         path = path_of("node", node_id, "evaluate")
         return await self._calls.write(path, {}, NodeWritten, idempotency_key)
 
-    async def purge(self, node_id: str, *, idempotency_key: str = "") -> NodeWritten:
+    async def purge(
+        self, node_id: str, *, reason: str = "", idempotency_key: str = ""
+    ) -> NodeWritten:
         """Remove a node."""
+        body = written_out(Reason=reason)
         path = path_of("node", node_id, "purge")
-        return await self._calls.write(path, {}, NodeWritten, idempotency_key)
+        return await self._calls.write(path, body, NodeWritten, idempotency_key)
 
 
 # What the agent of a node says and asks, with its node's SecretID.

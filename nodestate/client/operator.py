@@ -34,6 +34,7 @@ from nodestate.wire.operator import (
     RaftConfiguration,
     SchedulerConfigurationSet,
     SearchAnswer,
+    ServerMetrics,
 )
 from nodestate.wire.work import JobStub, Namespace
 
@@ -295,6 +296,11 @@ class Status(Part):
     def metrics(self) -> Reading[dict[str, Any]]:
         """Return the metrics in Nomad's JSON."""
         return self._calls.read(path_of("metrics"), dict[str, Any])
+
+    def server_metrics(self, prefix: str = "") -> Reading[list[ServerMetrics]]:
+        """Return of every server the metrics whose names begin with `prefix`."""
+        path, options = path_of("metrics", "servers"), written_out(prefix=prefix)
+        return self._calls.read(path, list[ServerMetrics], NOW, options)
 
     async def metrics_text(self) -> str:
         """Return the metrics in Prometheus' text form."""

@@ -5,7 +5,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.fsm.evaluations import Cause, decide_node_evaluations
-from nodestate.fsm.nodes import add_node_events
+from nodestate.fsm.nodes import add_node_events, availability, reason_details
 from nodestate.fsm.rules import decides
 from nodestate.fsm.state import State
 from nodestate.model.command import CompleteDrains, SetDrain
@@ -49,24 +49,36 @@ def decide_set_drain(
     node = state.node(command.key)
     if node is None:
         return Refused(RefusalCode.NOT_FOUND, NODE_NOT_FOUND)
+    details = reason_details(state, command)
+    if details is not None:
+        command = replace(command, meta=_meta_with_reason(node, command))
     if command.strategy is None:
-        return _decide_stop(state, node, command, index)
-    return [NodeDrainUpdated(command.key, _drained(node, command, index))]
-
-
-def _drained(node: Node, command: SetDrain, index: int) -> Node:
-    assert command.strategy is not None
+        return _decide_stop(state, node, command, index, details)
     message = CHANGED if node.is_draining else STARTED
-    return replace(
+    event = drain_event(message, command.at_ns, index, details)
+    updated = replace(
         node,
         drain=True,
         drain_strategy=_strategy(node, command.strategy, command.at_ns),
         scheduling_eligibility=INELIGIBLE,
         last_drain=_draining(node, command),
         status_updated_at=command.at_ns // NANOSECONDS,
-        events=add_node_events(node, drain_event(message, command.at_ns, index)),
+        events=add_node_events(node, event),
         modify_index=index,
     )
+    return [NodeDrainUpdated(command.key, updated, previous=availability(node))]
+
+
+def reason_key(command: SetDrain) -> str:
+    """Return the key of `LastDrain.Meta` under which `nomad node drain -m` keeps its text."""
+    return "cancel_message" if command.strategy is None else "message"
+
+
+def _meta_with_reason(node: Node, command: SetDrain) -> dict[str, str]:
+    """Add the reason to the meta that was sent, or else to that of the running drain."""
+    kept = node.last_drain.meta if node.is_draining and node.last_drain else None
+    meta = (command.meta or kept or {}) | {reason_key(command): command.reason}
+    return dict(sorted(meta.items()))
 
 
 def _strategy(node: Node, asked: DrainStrategy, at_ns: int) -> DrainStrategy:
@@ -106,12 +118,17 @@ def _draining(node: Node, command: SetDrain) -> LastDrain:
 
 
 def _decide_stop(
-    state: State, node: Node, command: SetDrain, index: int
+    state: State,
+    node: Node,
+    command: SetDrain,
+    index: int,
+    details: dict[str, str] | None,
 ) -> list[Event]:
     events = node.events
     last_drain = node.last_drain
     if node.is_draining:
-        events = add_node_events(node, drain_event(STOPPED, command.at_ns, index))
+        event = drain_event(STOPPED, command.at_ns, index, details)
+        events = add_node_events(node, event)
         if last_drain is not None:
             last_drain = replace(
                 last_drain,
@@ -131,7 +148,9 @@ def _decide_stop(
         events=events,
         modify_index=index,
     )
-    decided: list[Event] = [NodeDrainUpdated(command.key, updated)]
+    decided: list[Event] = [
+        NodeDrainUpdated(command.key, updated, previous=availability(node))
+    ]
     if is_opened:
         cause = Cause(index, command.at_ns, command.seed)
         decided += decide_node_evaluations(
@@ -153,8 +172,9 @@ def decide_complete_drains(
         if node.modify_index == drain.modify_index:
             details = {"deadline_reached": "true"} if drain.deadline_reached else None
             event = drain_event(COMPLETE, command.at_ns, index, details)
+            updated = _completed(node, event, command, index)
             decided.append(
-                NodeDrainUpdated(drain.key, _completed(node, event, command, index))
+                NodeDrainUpdated(drain.key, updated, previous=availability(node))
             )
     return decided
 

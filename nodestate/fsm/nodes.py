@@ -14,17 +14,20 @@ from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.settings import refuse_unknown
 from nodestate.fsm.state import State
 from nodestate.model.command import (
+    ANONYMOUS,
     DeleteNodePools,
     EmitNodeEvents,
     EvaluateNode,
     MissHeartbeats,
     PurgeNodes,
     Registration,
+    SetDrain,
     SetEligibility,
     UpdateNodeStatus,
     UpsertNodePools,
 )
 from nodestate.model.event import (
+    Availability,
     EvaluationCreated,
     Event,
     NodeChanged,
@@ -68,7 +71,7 @@ from nodestate.model.outcome import (
     RefusalCode,
     Refused,
 )
-from nodestate.model.settings import NODE_POOLS_VERSION
+from nodestate.model.settings import NODE_POOLS_VERSION, SECOND_RELEASE_VERSION
 from nodestate.model.text import NANOSECONDS, Timestamp
 
 # Every node is stored in one form, however its agent wrote it.
@@ -259,11 +262,39 @@ def add_node_events(node: Node, *events: NodeEvent) -> tuple[NodeEvent, ...]:
     return (*node.events, *events)[-NODE_EVENTS_MAX:]
 
 
-def cluster_event(message: str, at_ns: int, index: int) -> NodeEvent:
+def availability(node: Node) -> Availability:
+    """Return what an event keeps of the record that it replaces."""
+    return Availability(node.status, node.scheduling_eligibility, node.drain)
+
+
+def reason_details(
+    state: State, command: SetEligibility | SetDrain
+) -> dict[str, str] | None:
+    """Return the details of a node event: why, and who asked. `None` without a reason.
+
+    Servers of state version 3 ignore the reason, so no record has it while there may be
+    one. The change itself is not refused: nodes are drained during upgrades, too.
+    """
+    if not command.reason or state.version < SECOND_RELEASE_VERSION:
+        return None
+    details = {"reason": command.reason}
+    if command.asked_by != ANONYMOUS:
+        details["actor"] = command.asked_by
+    token = state.acl_tokens.get(command.asked_by)
+    if token is not None and token.name:
+        details["actor_name"] = token.name
+    # Sorted, as a server has it that has read the record from a snapshot.
+    return dict(sorted(details.items()))
+
+
+def cluster_event(
+    message: str, at_ns: int, index: int, details: dict[str, str] | None = None
+) -> NodeEvent:
     """Return a line about the node as a member of the cluster."""
     return NodeEvent(
         message=message,
         subsystem=CLUSTER,
+        details=details,
         timestamp=Timestamp(at_ns),
         create_index=index,
     )
@@ -289,8 +320,9 @@ def decide_register(
         node = _registered_again(known, sent, cause)
         is_of_interest = calls_for_evaluations(known.status, node.status)
         is_of_interest = is_of_interest or _is_another_choice(known, node)
+    previous = None if known is None else availability(known)
     events: list[Event] = [
-        NodeRegistered(key, node, registration.secret_sha256),
+        NodeRegistered(key, node, registration.secret_sha256, previous=previous),
         *decide_pool_of_node(state, node, cause.entry_index),
     ]
     if is_of_interest:
@@ -415,7 +447,9 @@ def _decide_status(
         events=add_node_events(node, *events),
         modify_index=cause.entry_index,
     )
-    decided: list[Event] = [NodeStatusUpdated(key, updated)]
+    decided: list[Event] = [
+        NodeStatusUpdated(key, updated, previous=availability(node))
+    ]
     if calls_for_evaluations(node.status, status):
         decided += decide_node_evaluations(
             state, key, updated, cause, node_modify_index=cause.entry_index
@@ -457,7 +491,7 @@ def decide_emit_events(
         for event in command.events
     ]
     updated = replace(node, events=add_node_events(node, *events), modify_index=index)
-    return [NodeEventsAdded(command.key, updated)]
+    return [NodeEventsAdded(command.key, updated, previous=availability(node))]
 
 
 def refuse_agent(state: State, key: NodeKey, secret_sha256: bytes) -> Refused | None:
@@ -488,7 +522,7 @@ def decide_set_eligibility(
     if node.scheduling_eligibility == command.eligibility:
         return []
     message = MARKED_ELIGIBLE if is_opening else MARKED_INELIGIBLE
-    event = cluster_event(message, command.at_ns, index)
+    event = cluster_event(message, command.at_ns, index, reason_details(state, command))
     updated = replace(
         node,
         scheduling_eligibility=command.eligibility,
@@ -496,7 +530,9 @@ def decide_set_eligibility(
         events=add_node_events(node, event),
         modify_index=index,
     )
-    decided: list[Event] = [NodeEligibilityUpdated(command.key, updated)]
+    decided: list[Event] = [
+        NodeEligibilityUpdated(command.key, updated, previous=availability(node))
+    ]
     if is_opening and node.scheduling_eligibility == INELIGIBLE:
         decided += decide_node_evaluations(
             state,

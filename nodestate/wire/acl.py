@@ -1,9 +1,10 @@
-"""Tokens, policies and roles as they are sent to a server."""
+"""Tokens, policies and roles as they are sent to a server; what a token may do."""
 
 from typing import Any, ClassVar
 
 import msgspec
 
+from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.wire import Handwritten
 
@@ -59,3 +60,20 @@ class RoleSent(Handwritten, frozen=True, kw_only=True):
     name: str = ""
     description: str = ""
     policies: tuple[PolicyLinkSent, ...] | None = None
+
+
+class PermissionsShown(Record, frozen=True, kw_only=True):
+    """What the caller may do. `node`, `agent` and `operator` are `write`, `read` or empty.
+
+    The maps have the capabilities for each name that exists, if there are any.
+    """
+
+    acls_enabled: bool = msgspec.field(name="ACLsEnabled", default=False)
+    accessor_id: str = ""
+    name: str = ""
+    management: bool = False
+    node: str = ""
+    agent: str = ""
+    operator: str = ""
+    namespaces: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
+    node_pools: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)

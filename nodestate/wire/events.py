@@ -6,7 +6,9 @@ from typing import Annotated, TypeVar
 import msgspec
 
 from nodestate.model.encoding import from_json_value
+from nodestate.model.event import Availability
 from nodestate.model.node import Record
+from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.wire import MAY_BE_ABSENT
 
 T = TypeVar("T")
@@ -22,11 +24,25 @@ class StreamedEvent(Record, frozen=True, kw_only=True):
     filter_keys: tuple[str, ...] | None = None
     index: int = 0
     payload: dict[str, msgspec.Raw] = msgspec.field(default_factory=dict)
+    previous: Annotated[Availability | None, MAY_BE_ABSENT] = None
 
     def record(self, kind: builtins.type[T]) -> T:
         """Return what it happened to, as it was then: a `Node` for the topic `Node`."""
         raw = self.payload[self.topic]
         return msgspec.json.decode(raw, type=kind, dec_hook=from_json_value)
+
+
+class EntryDetails(Record, frozen=True, kw_only=True):
+    """When a change was asked for, by whom, and why.
+
+    `actor` is a token's accessor, `anonymous`, `client:` and a node's id, or `server`.
+    `actor_name` is the name that the token had then.
+    """
+
+    time: Timestamp = NO_TIME
+    actor: str = ""
+    actor_name: str = ""
+    reason: str = ""
 
 
 class GapShown(Record, frozen=True, kw_only=True):
@@ -49,3 +65,4 @@ class EventsStreamed(Record, frozen=True, kw_only=True):
     events: Annotated[tuple[StreamedEvent, ...], MAY_BE_ABSENT] = ()
     gap: Annotated[GapShown | None, MAY_BE_ABSENT] = None
     error: Annotated[str, MAY_BE_ABSENT] = ""
+    details: Annotated[EntryDetails | None, MAY_BE_ABSENT] = None

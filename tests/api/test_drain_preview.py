@@ -89,6 +89,7 @@ async def test_it_says_of_a_node_what_a_drain_would_do(working: Api):
         "MaxParallel": 1,
         "Settled": 2,
         "Finished": 0,
+        "Drained": 0,
     }
     assert len(found["web"]["Next"]) == len(found["web"]["Waiting"]) == 1
     assert {*found["web"]["Next"], *found["web"]["Waiting"]} == set(web)
@@ -304,3 +305,15 @@ async def test_it_does_not_wait_for_what_does_not_concern_it(working: Api):
     answer = await working.read_during(path, write)
 
     assert (answer.status, answer.text) == (404, "node not found")
+
+
+async def test_what_ended_before_the_drain_is_not_counted_as_drained(working: Api):
+    earlier, later = ids_of(working, "web")
+    await report(working, earlier, "complete")
+    await drain(working)
+    await working.clock.step(1)
+    await report(working, later, "complete")
+
+    web = groups(await view(working))["web"]
+
+    assert (web["Finished"], web["Drained"]) == (2, 1)

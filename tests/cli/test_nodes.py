@@ -32,6 +32,14 @@ async def test_eligibility_is_set(served, run, flag, word):
     assert served.bodies(ELIGIBILITY) == [{"Eligibility": word}]
 
 
+async def test_a_reason_is_sent(served, run):
+    await run("node", "eligibility", "-disable", "-m", "fan", NODE_ID)
+    await run("node", "purge", "-m", "sold", NODE_ID)
+
+    assert served.bodies(ELIGIBILITY)[0]["Reason"] == "fan"
+    assert served.bodies(PURGE) == [{"Reason": "sold"}]
+
+
 async def test_eligibility_of_the_agents_own_node(served, run):
     served.on("/v1/agent/self", Answer({"stats": {"client": {"node_id": NODE_ID}}}))
 

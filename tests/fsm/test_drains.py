@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from nodestate.fsm.snapshot import encode_state
 from nodestate.model.command import CompletedDrain
-from nodestate.model.event import NodeDrainUpdated
+from nodestate.model.event import Availability, NodeDrainUpdated
 from nodestate.model.node import DrainStrategy, LastDrain, NodeEvent, NodeStatus
 from nodestate.model.text import NO_TIME, Timestamp
 from tests.conformance.rows import case, rows
@@ -53,7 +53,8 @@ def test_a_drain_closes_the_node_and_counts_from_now():
     )
 
     after = log.node()
-    assert applied.events == (NodeDrainUpdated(N1, after),)
+    previous = Availability(NodeStatus.READY, "eligible", drain=False)
+    assert applied.events == (NodeDrainUpdated(N1, after, previous=previous),)
     assert after == replace(
         before,
         drain=True,
@@ -323,7 +324,8 @@ def test_a_complete_drain_leaves_the_node_closed():
     applied = log.apply(complete(ended(log), at_ns=LATER_NS))
 
     after = log.node()
-    assert applied.events == (NodeDrainUpdated(N1, after),)
+    previous = Availability(NodeStatus.READY, "ineligible", drain=True)
+    assert applied.events == (NodeDrainUpdated(N1, after, previous=previous),)
     assert not after.is_draining
     assert not after.drain
     assert after.scheduling_eligibility == "ineligible"

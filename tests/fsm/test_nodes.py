@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from nodestate.model.allocation import Allocation
 from nodestate.model.event import (
+    Availability,
     EvaluationCreated,
     NodeEligibilityUpdated,
     NodeEventsAdded,
@@ -322,7 +323,8 @@ def test_a_down_node_comes_back_by_heartbeat():
 
     applied = log.apply(status(INITIALIZING, at_ns=LATER_NS))
 
-    assert applied.events == (NodeStatusUpdated(N1, log.node()),)
+    previous = Availability(NodeStatus.DOWN, "eligible", drain=False)
+    assert applied.events == (NodeStatusUpdated(N1, log.node(), previous=previous),)
     assert log.messages() == ["Node registered", "Node reregistered by heartbeat"]
     assert log.node().events[-1].subsystem == "Cluster"
     assert log.node().events[-1].timestamp == Timestamp(LATER_NS)
@@ -468,7 +470,8 @@ def test_an_agents_line_moves_the_nodes_index():
 
     applied = log.apply(emit("docker is unhealthy"))
 
-    assert applied.events == (NodeEventsAdded(N1, log.node()),)
+    previous = Availability(NodeStatus.READY, "eligible", drain=False)
+    assert applied.events == (NodeEventsAdded(N1, log.node(), previous=previous),)
     assert log.messages() == ["Node registered", "docker is unhealthy"]
     assert log.node().events[-1].create_index == log.index
     assert log.node().modify_index == log.index
@@ -531,7 +534,10 @@ def test_a_node_is_closed_with_a_line_and_no_evaluation():
 
     applied = log.apply(eligibility("ineligible", at_ns=7 * SECOND_NS))
 
-    assert applied.events == (NodeEligibilityUpdated(N1, log.node()),)
+    previous = Availability(NodeStatus.READY, "eligible", drain=False)
+    assert applied.events == (
+        NodeEligibilityUpdated(N1, log.node(), previous=previous),
+    )
     assert log.node().scheduling_eligibility == "ineligible"
     assert log.node().status_updated_at == 7
     assert log.node().modify_index == log.index

@@ -1,0 +1,114 @@
+"""`?fields=`: lists of nodes and allocations with only the keys that are asked for."""
+
+import json
+from collections.abc import Callable, Collection
+from operator import attrgetter
+from typing import Any, Final
+
+import msgspec
+
+from nodestate.api.openapi import Parameter
+from nodestate.api.shapes import (
+    encode,
+    encode_allocation_stub,
+    encode_node,
+    encode_stub,
+)
+from nodestate.errors import RequestError
+from nodestate.fsm.capacity import Claim, Totals, claim_of, totals_of
+from nodestate.fsm.state import NO_USAGE, Usage
+from nodestate.model.allocation import Allocation
+from nodestate.model.node import Node
+from nodestate.wire.nodes import Amounts
+from nodestate.wire.work import AllocationStub
+
+FIELDS_MAX: Final = 64
+NAME_SHOWN_MAX: Final = 64
+ALLOCATED: Final = "Allocated"
+FIELDS: Final = Parameter(
+    "fields", "Show only these keys of each entry, and `ID`; separated by commas."
+)
+
+_KEYS: Final = msgspec.json.Decoder(dict[str, msgspec.Raw])
+
+
+def _amounts(of: Claim | Totals | Usage) -> Amounts:
+    return Amounts(cpu=of.cpu, memory_mb=of.memory_mb, disk_mb=of.disk_mb)
+
+
+def _taken_from(answer: Callable[[Node], bytes], key: str) -> Callable[[Node], Any]:
+    """Return the getter of a key that answers compute, so that it is computed one way."""
+    return lambda node: _KEYS.decode(answer(node))[key]
+
+
+_NODE_GETTERS: Final[dict[str, Callable[[Node], Any]]] = {
+    **{one.encode_name: attrgetter(one.name) for one in msgspec.structs.fields(Node)},
+    **{key: _taken_from(encode_stub, key) for key in ("Address", "Version")},
+    **{
+        key: _taken_from(encode_node, key)
+        for key in ("NodeResources", "Reserved", "ReservedResources", "Resources")
+    },
+    "Capacity": lambda node: _amounts(totals_of(node)),
+}
+
+
+def _parse(text: str, known: Collection[str], maps: tuple[str, ...] = ()) -> list[str]:
+    """Return each name once, `ID` first; `maps` are prefixes that any key may follow."""
+    names = [name.strip() for name in text.split(",")]
+    if len(names) > FIELDS_MAX:
+        raise RequestError(f"`fields` has more than {FIELDS_MAX} names (FIELDS_MAX)")
+    for name in names:
+        if name not in known and not name.startswith(maps):
+            allowed = sorted([*known, *(f"{prefix}<key>" for prefix in maps)])
+            raise RequestError(
+                f"unknown field {json.dumps(name[:NAME_SHOWN_MAX])}: "
+                f"expected one of {', '.join(allowed)}"
+            )
+    return list(dict.fromkeys(["ID", *names]))
+
+
+class NodeFields:
+    """The keys of nodes that a request asks for."""
+
+    def __init__(self, text: str) -> None:
+        names = _parse(text, [*_NODE_GETTERS, ALLOCATED], ("Attributes.", "Meta."))
+        self.has_allocated = ALLOCATED in names
+        self._getters = {
+            name: _NODE_GETTERS[name] for name in names if name in _NODE_GETTERS
+        }
+        self._map_keys: dict[str, list[str]] = {}
+        for name in names:
+            map_name, dot, key = name.partition(".")
+            if dot and map_name not in self._getters:
+                self._map_keys.setdefault(map_name, []).append(key)
+
+    def encode(self, node: Node, usage: Usage = NO_USAGE) -> bytes:
+        """Return the node's entry in the list."""
+        entry = {name: get(node) for name, get in self._getters.items()}
+        for name, keys in self._map_keys.items():
+            texts = _NODE_GETTERS[name](node) or {}
+            entry[name] = {key: texts[key] for key in keys if key in texts}
+        if self.has_allocated:
+            entry[ALLOCATED] = _amounts(usage)
+        return encode(entry)
+
+
+class AllocationFields:
+    """The keys of allocations that a request asks for."""
+
+    def __init__(self, text: str) -> None:
+        self._names = _parse(
+            text, [*AllocationStub.__struct_encode_fields__, ALLOCATED]
+        )
+
+    def encode(self, allocation: Allocation) -> bytes:
+        """Return the allocation's entry in the list."""
+        stub = encode_allocation_stub(
+            allocation,
+            shows_resources="AllocatedResources" in self._names,
+            shows_task_states="TaskStates" in self._names,
+        )
+        entry: dict[str, Any] = _KEYS.decode(stub)
+        if ALLOCATED in self._names:
+            entry[ALLOCATED] = _amounts(claim_of(allocation.allocated_resources))
+        return encode({name: entry.get(name) for name in self._names})

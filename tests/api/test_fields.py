@@ -1,0 +1,80 @@
+"""Lists with `fields`."""
+
+import pytest
+
+from tests.api.conftest import NODE_ID, OTHER_ID, Api
+from tests.api.working import ROOM, add_node, report, schedule, submit
+
+
+@pytest.fixture
+async def busy(api: Api) -> Api:
+    await add_node(api)
+    await submit(api)
+    schedule(api)
+    return api
+
+
+async def test_each_key_has_the_value_that_other_answers_have(busy: Api):
+    node = (await busy.get("/v1/nodes")).json[0] | await busy.read()
+    (allocation,) = (await busy.get("/v1/allocations?resources=true")).json
+
+    for table, whole in (("nodes", node), ("allocations", allocation)):
+        for key, value in whole.items():
+            answer = await busy.get(f"/v1/{table}?fields={key}")
+            assert answer.json == [{"ID": whole["ID"], key: value}]
+
+
+async def test_capacity_and_single_keys_of_maps(api: Api):
+    await api.register(
+        Meta={"rack": "r1", "row": "2"},
+        NodeResources=ROOM,
+        ReservedResources={"Cpu": {"CpuShares": 500}},
+    )
+
+    fields = "Capacity,Meta.rack,Meta.none,Attributes.kernel.name"
+    assert (await api.get(f"/v1/nodes?fields={fields}")).json == [
+        {
+            "ID": NODE_ID,
+            "Capacity": {"CPU": 3500, "MemoryMB": 4000, "DiskMB": 10_000},
+            "Meta": {"rack": "r1"},
+            "Attributes": {"kernel.name": "linux"},
+        }
+    ]
+
+
+async def test_a_wait_for_allocated_ends_when_an_allocation_does(busy: Api):
+    path = "/v1/nodes?fields=Allocated"
+    before = await busy.get(path)
+    (allocation,) = (await busy.get("/v1/allocations?fields=Allocated")).json
+
+    async def finish():
+        report(busy, "complete")
+
+    after = await busy.read_during(f"{path}&index={before.index}", finish)
+
+    assert before.json[0]["Allocated"] == allocation["Allocated"]
+    assert allocation["Allocated"]["CPU"] == 100
+    assert after.json[0]["Allocated"] == {"CPU": 0, "MemoryMB": 0, "DiskMB": 0}
+    assert after.index > before.index
+
+
+@pytest.mark.parametrize("field", ["Name", "Allocated"])
+async def test_filters_and_pages_work_as_without(busy: Api, field):
+    await busy.register(OTHER_ID, Name="beta")
+    path = f"/v1/nodes?fields={field}"
+
+    first = await busy.get(f"{path}&per_page=1")
+    rest = await busy.get(f"{path}&next_token={first.headers['x-nomad-nexttoken']}")
+
+    assert [one["ID"] for one in first.json + rest.json] == [OTHER_ID, NODE_ID]
+    assert (await busy.get(f"{path}&filter=Name==alpha")).json == rest.json
+
+
+@pytest.mark.parametrize("table", ["nodes", "allocations"])
+async def test_unknown_fields_and_too_many_are_refused(api: Api, table):
+    unknown = await api.get(f"/v1/{table}?fields=Nmae")
+    many = await api.get(f"/v1/{table}?fields={'ID,' * 64}ID")
+
+    assert (unknown.status, many.status) == (400, 400)
+    assert unknown.text.startswith('unknown field "Nmae": expected one of ')
+    assert "FIELDS_MAX" in many.text
