@@ -341,6 +341,8 @@ def encode_allocation(allocation: Allocation, job: msgspec.Raw) -> bytes:
             create_index=allocation.create_index,
             modify_index=allocation.modify_index,
             alloc_modify_index=allocation.alloc_modify_index,
+            network_status=allocation.network_status,
+            alloc_states=allocation.alloc_states,
             create_time=allocation.create_time,
             modify_time=allocation.modify_time,
         )

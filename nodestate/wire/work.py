@@ -7,8 +7,10 @@ import msgspec
 from nodestate.model.allocation import (
     AllocatedResources,
     AllocMetric,
+    AllocState,
     DeploymentStatus,
     DesiredTransition,
+    NetworkStatus,
     RescheduleTracker,
     TaskState,
 )
@@ -213,6 +215,8 @@ class FullAllocation(Record, frozen=True, kw_only=True):
     alloc_modify_index: int
     create_time: int
     modify_time: int
+    network_status: NetworkStatus | None = None
+    alloc_states: tuple[AllocState, ...] | None = None
 
 
 class AllocationJob(Record, frozen=True, kw_only=True):
@@ -286,6 +290,7 @@ class AllocationSent(Record, frozen=True, kw_only=True):
     client_description: str = ""
     task_states: dict[str, TaskState] | None = None
     deployment_status: DeploymentStatus | None = None
+    network_status: NetworkStatus | None = None
 
 
 class ReportSent(Record, frozen=True, kw_only=True):
