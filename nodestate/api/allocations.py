@@ -17,6 +17,7 @@ from nodestate.api.call import (
     read_list,
     text_reply,
 )
+from nodestate.api.fields import FIELDS, AllocationFields
 from nodestate.api.lists import Creation, Selection, encode_parts
 from nodestate.api.openapi import (
     NAMESPACES,
@@ -117,7 +118,9 @@ async def list_allocations(call: Call) -> Reply:
         query, "task_states"
     )
     encode = None
-    if shows_resources or not shows_task_states:
+    if query.get("fields", ""):
+        encode = AllocationFields(query["fields"]).encode
+    elif shows_resources or not shows_task_states:
         encode = partial(
             encode_allocation_stub,
             shows_resources=shows_resources,
@@ -300,6 +303,7 @@ ROUTES: Final = (
             NAMESPACES,
             flag("resources", "Show the resources of each allocation too."),
             flag("task_states", "Show the states of tasks: on if left out."),
+            FIELDS,
             REVERSE,
         ),
     ),

@@ -346,6 +346,7 @@ class SyncNodes(_SyncPart):
     """The nodes of a cluster."""
 
     list = SyncRead(Nodes.list)
+    list_fields = SyncRead(Nodes.list_fields)
     watch = _yielding(Nodes.watch)
     read = SyncRead(Nodes.read)
     allocations = SyncRead(Nodes.allocations)
@@ -418,6 +419,7 @@ class SyncAcl(_SyncPart):
     tokens = SyncRead(Acl.tokens)
     token = SyncRead(Acl.token)
     own_token = SyncRead(Acl.own_token)
+    permissions = SyncRead(Acl.permissions)
     create_token = _waiting(Acl.create_token)
     update_token = _waiting(Acl.update_token)
     delete_token = _waiting(Acl.delete_token)
@@ -459,6 +461,7 @@ class SyncStatus(_SyncPart):
     agent = SyncRead(Status.agent)
     log = _yielding(Status.log)
     metrics = SyncRead(Status.metrics)
+    server_metrics = SyncRead(Status.server_metrics)
     metrics_text = _waiting(Status.metrics_text)
 
 

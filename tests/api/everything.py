@@ -258,6 +258,8 @@ async def acl_requests(guarded: Api) -> list[Asked]:
         Asked("acl.tokens"),
         Asked("acl.token_create", body=TOKEN),
         Asked("acl.token_self"),
+        Asked("acl.permissions"),
+        Asked("metrics.servers"),
         Asked("acl.token_read", token),
         Asked("acl.token_update", token, {**TOKEN, "AccessorID": token}),
         Asked("acl.roles"),
