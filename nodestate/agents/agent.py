@@ -1,24 +1,25 @@
-"""One simulated node: heartbeats, what is assigned to it, and the work itself.
+"""One node, real or simulated: heartbeats, what is assigned to it, and the work itself.
 
 Its work goes on whether or not a server hears of it: a node that falls silent is one that
-is cut off, and its tasks run. When it is heard again it does as a real agent does.
+is cut off, and its tasks run.
 """
 
 import asyncio
-from typing import Final
+from collections import deque
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final, TypeVar
 
-from nodestate.agents.fates import Behaviour
+from nodestate.agents.assignments import Assignment
 from nodestate.agents.identities import Identity
+from nodestate.agents.links import Link
 from nodestate.agents.servers import Servers
-from nodestate.agents.work import Assignment, TaskMachine
-from nodestate.client import NOW, Query, Read
+from nodestate.agents.work import StartWork, Work
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, ResponseError
 from nodestate.model.node import NodeStatus
 from nodestate.wire.nodes import NodeWritten
 
-WATCH_S: Final = 60.0
-"""How long a watch waits. A server that hangs is left alone no sooner than after that."""
 WATCH_PAUSE_S: Final = 0.2
 """Least time between two looks at what is assigned: changes come in swarms."""
 REPORT_EVERY_S: Final = 0.2
@@ -26,11 +27,14 @@ REPORTS_PER_CALL_MAX: Final = 64
 """Reports in one call: with ten lines of history for each task well under 1 MiB."""
 BEAT_PART: Final = 0.75
 """After which part of its TTL a node is heard: one server may fail to answer meanwhile."""
+DROPPED_KEPT_MAX: Final = 64
 LATE_S: Final = 2.0
 RETRY_S: Final = 5.0
 TTL_S_MIN: Final = 0.1
 SLEEP_S_MAX: Final = 60.0
 """A node looks at the wall clock that often, which may have been set."""
+
+T = TypeVar("T")
 
 
 class Tally:
@@ -45,25 +49,26 @@ class Tally:
 
 
 class NodeAgent:
-    """A node of a fleet. It has to be registered before it is started."""
+    """The agent of one node. It has to be registered before it is run."""
 
     def __init__(
         self,
         identity: Identity,
-        servers: Servers,
-        behaviour: Behaviour,
-        seed: str,
+        servers: Servers[Link],
+        start_work: StartWork,
         tally: Tally,
         *,
         clock: Clock,
         ids: IdSource,
     ) -> None:
         self.identity = identity
-        self.machines: dict[str, TaskMachine] = {}
+        self.machines: dict[str, Work] = {}
+        self.dropped: deque[Assignment] = deque(maxlen=DROPPED_KEPT_MAX)
+        """The latest allocations that were stopped because a server left them out."""
         self.is_silent = False
         self._servers = servers
-        self._behaviour = behaviour
-        self._seed = seed
+        self._start_work = start_work
+        self._is_ready = True
         self._tally = tally
         self._clock = clock
         self._ids = ids
@@ -80,6 +85,29 @@ class NodeAgent:
     def node_id(self) -> str:
         """Return the node's id."""
         return self.identity.node_id
+
+    @property
+    def has_read(self) -> bool:
+        """Say whether `machines` is what the servers have assigned."""
+        return self._index > 0
+
+    @property
+    def overdue_s(self) -> float:
+        """Return for how long its TTL has been over; below 0 while it is heard."""
+        return self._clock.monotonic_s() - self._heard_s - self._ttl_s
+
+    async def register(self, status: NodeStatus) -> None:
+        """Send `identity` to the servers; raises what they refuse it with."""
+        now_ns = self._clock.now_ns()
+        self.registered(
+            await self._ask(lambda link: link.register(self.identity, status, now_ns))
+        )
+        self._is_ready = status is NodeStatus.READY
+
+    async def leave(self) -> None:
+        """Report what is left and mark the node down; for after `run` has ended."""
+        await self._send_unreported()
+        await self._ask(lambda link: link.heartbeat(self.identity, NodeStatus.DOWN))
 
     def registered(self, written: NodeWritten) -> None:
         """Take down the TTL that the servers have given with a registration."""
@@ -139,7 +167,7 @@ class NodeAgent:
     # Speaking
 
     async def _speak(self) -> None:
-        if self._clock.monotonic_s() - self._heard_s > self._ttl_s:
+        if self.overdue_s > 0 or not self._is_ready:
             await self._rejoin()
         self._work_changed.set()  # what nobody was told meanwhile is told now
         async with asyncio.TaskGroup() as group:
@@ -151,14 +179,17 @@ class NodeAgent:
         """Come back as one that may have been given up.
 
         What is lost must stop before anything new is started here: so the node is ready
-        only once it has seen what the servers want of it.
+        only once it has seen what the servers want of it, and has told them how its
+        `unknown` allocations do.
         """
         while not await self._heartbeat(NodeStatus.INITIALIZING):
             await self._servers.pause(RETRY_S)
-        while not await self._pull(NOW):
+        while not await self._succeeds(self._pull(0)):
             await self._servers.pause(RETRY_S)
+        await self._succeeds(self._send_unreported())
         while not await self._heartbeat(NodeStatus.READY):
             await self._servers.pause(RETRY_S)
+        self._is_ready = True
 
     async def _beat(self) -> None:
         """Send heartbeats, the first at a random time: a fleet starts at once."""
@@ -180,81 +211,53 @@ class NodeAgent:
 
         A node that was purged while it was away registers again.
         """
-        identity = self.identity
         try:
-            written = await self._servers.ask(
-                identity.number,
-                lambda client: client.agents.heartbeat(
-                    identity.node_id, identity.secret_id, status
-                ),
+            written = await self._ask(
+                lambda link: link.heartbeat(self.identity, status)
             )
         except ResponseError as error:
-            if error.status != 404:
-                self._servers.note(error)
-                return False
-            return await self._register_again()
+            if error.status == 404:
+                return await self._succeeds(self.register(NodeStatus.READY))
+            self._servers.note(error)
+            return False
         except NodestateError:
             return False  # counted by whoever asked
         self._tally.heartbeat_count += 1
         self.registered(written)
         return True
 
-    async def _register_again(self) -> bool:
-        registration = self.identity.registration(
-            NodeStatus.READY, self._clock.now_ns()
-        )
-        try:
-            written = await self._servers.ask(
-                self.identity.number,
-                lambda client: client.agents.register(registration),
-            )
-        except NodestateError as error:
-            self._servers.note(error)
-            return False
-        self.registered(written)
-        return True
-
     async def _watch(self) -> None:
         """Follow what is assigned to the node."""
         while True:
-            query = Query(index=self._index, wait_s=WATCH_S if self._index else 0.0)
-            if await self._pull(query):
+            if await self._succeeds(self._pull(self._index)):
                 await self._clock.sleep(WATCH_PAUSE_S)
             else:
                 await self._servers.pause(RETRY_S)
 
-    async def _pull(self, query: Query) -> bool:
-        identity = self.identity
-        try:
-            read: Read[list[Assignment]] = await self._servers.ask(
-                identity.number,
-                lambda client: client.agents.allocations(
-                    identity.node_id, identity.secret_id, Assignment, query
-                ).answer(),
-            )
-        except ResponseError as error:
-            self._servers.note(error)
-            return False
-        except NodestateError:
-            return False
+    async def _pull(self, index: int) -> None:
+        known = {id_: one.assignment for id_, one in self.machines.items()}
+        self._index, assignments = await self._ask(
+            lambda link: link.assignments(self.identity, index, known)
+        )
         self._tally.read_count += 1
-        # It goes back when a snapshot is restored: then that is what counts.
-        self._index = read.index
-        self._take(read.value)
-        return True
+        self._take(assignments)
 
     def _take(self, assignments: list[Assignment]) -> None:
-        """Start what is new, tell the others, and forget what the servers forgot."""
+        """Start what is new, tell the others, and stop what the servers forgot."""
         now_ns = self._clock.now_ns()
         known, self.machines = self.machines, {}
         for assignment in assignments:
-            machine = known.get(assignment.id)
+            machine = known.pop(assignment.id, None)
             if machine is None:
-                machine = TaskMachine(assignment, self._behaviour, self._seed, now_ns)
+                machine = self._start_work(assignment, self._work_changed.set)
             else:
                 machine.advance(now_ns)
                 machine.see(assignment, now_ns)
             self.machines[assignment.id] = machine
+        for machine in known.values():
+            if not (machine.is_over or machine.is_stopping):
+                self.dropped.append(machine.assignment)
+                machine.stop(now_ns)
         self._work_changed.set()
 
     async def _report(self) -> None:
@@ -263,35 +266,36 @@ class NodeAgent:
             await self._has_reports.wait()
             await self._clock.sleep(REPORT_EVERY_S)
             self._has_reports.clear()
-            unreported = [one for one in self.machines.values() if one.is_unreported]
-            for first in range(0, len(unreported), REPORTS_PER_CALL_MAX):
-                batch = unreported[first : first + REPORTS_PER_CALL_MAX]
-                async with self._servers.reporting:
-                    is_told = await self._send(batch)
-                if not is_told:
-                    self._has_reports.set()
-                    await self._servers.pause(RETRY_S)
-                    break
+            if not await self._succeeds(self._send_unreported()):
+                self._has_reports.set()
+                await self._servers.pause(RETRY_S)
 
-    async def _send(self, machines: list[TaskMachine]) -> bool:
-        identity = self.identity
+    async def _send_unreported(self) -> None:
+        unreported = [one for one in self.machines.values() if one.is_unreported]
+        for first in range(0, len(unreported), REPORTS_PER_CALL_MAX):
+            batch = unreported[first : first + REPORTS_PER_CALL_MAX]
+            async with self._servers.reporting:
+                await self._ask(partial(self._send, batch))
+
+    async def _send(self, machines: list[Work], link: Link) -> None:
+        # Made anew for each server that is tried: health from a minute ago may be that
+        # of an earlier deployment.
         reports = [machine.report() for machine in machines]
-        try:
-            await self._servers.ask(
-                identity.number,
-                lambda client: client.agents.report(
-                    identity.node_id,
-                    identity.secret_id,
-                    [report for report, _ in reports],
-                ),
-            )
-        except ResponseError as error:
-            self._servers.note(error)
-            return False
-        except NodestateError:
-            return False
+        await link.report(self.identity, [report for report, _ in reports])
         for machine, (_, revision) in zip(machines, reports, strict=True):
             machine.confirm(revision)
         self._tally.report_count += 1
         self._tally.reported_allocation_count += len(machines)
+
+    def _ask(self, question: Callable[[Link], Awaitable[T]]) -> Awaitable[T]:
+        return self._servers.ask(self.identity.number, question)
+
+    async def _succeeds(self, asking: Awaitable[None]) -> bool:
+        try:
+            await asking
+        except ResponseError as error:
+            self._servers.note(error)
+            return False
+        except NodestateError:
+            return False  # counted by whoever asked
         return True

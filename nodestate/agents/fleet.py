@@ -20,11 +20,13 @@ from typing import Final, Self
 from nodestate.agents.agent import NodeAgent, Tally
 from nodestate.agents.fates import Behaviour, draw
 from nodestate.agents.identities import FleetSpec, identities
+from nodestate.agents.links import HttpLink, Link
 from nodestate.agents.servers import Servers
+from nodestate.agents.simulated import TaskMachine
 from nodestate.client import Client
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, ResponseError
-from nodestate.model.allocation import CLIENT_STATUSES
+from nodestate.model.allocation import COMPLETE, FAILED, LOST, PENDING, RUNNING
 from nodestate.model.node import NodeStatus, Record
 from nodestate.wire.nodes import NodeRegistered
 
@@ -33,6 +35,7 @@ GOODBYES_AT_ONCE_MAX: Final = 16
 CONNECTIONS_SPARE: Final = 64
 """What a client needs for everything but the watches."""
 
+_COUNTED: Final = (PENDING, RUNNING, COMPLETE, FAILED, LOST)
 _DEFAULT_BEHAVIOUR: Final = Behaviour()
 
 
@@ -74,7 +77,16 @@ class AgentFleet:
         self._clients = clients
         self._tally = Tally()
         self._clock = clock
-        self._servers = Servers(clients, clock=clock, ids=ids, latency_s=latency_s)
+        links: list[Link] = [HttpLink(client) for client in clients]
+        self._servers = Servers(links, clock=clock, ids=ids, latency_s=latency_s)
+        # For what is asked of many nodes at once, or as their operator.
+        self._api = Servers(
+            clients,
+            clock=clock,
+            ids=ids,
+            latency_s=latency_s,
+            on_error=self._servers.note,
+        )
         self._refused_count = 0
         self._opened = AsyncExitStack()
         self._tasks: asyncio.TaskGroup | None = None
@@ -84,8 +96,7 @@ class AgentFleet:
             NodeAgent(
                 identity,
                 self._servers,
-                behaviour,
-                spec.seed,
+                lambda one, _: TaskMachine(one, behaviour, spec.seed, clock.now_ns()),
                 self._tally,
                 clock=clock,
                 ids=ids,
@@ -137,7 +148,7 @@ class AgentFleet:
             nodes_up=len(self.agents) - silent_count - self._refused_count,
             nodes_silent=silent_count,
             nodes_refused=self._refused_count,
-            allocations={status: statuses[status] for status in CLIENT_STATUSES},
+            allocations={status: statuses[status] for status in _COUNTED},
             heartbeats=tally.heartbeat_count,
             heartbeats_late=tally.late_heartbeat_count,
             reads=tally.read_count,
@@ -171,7 +182,7 @@ class AgentFleet:
 
     def set_latency(self, latency_s: float) -> None:
         """Hold every request up by about so long from now on."""
-        self._servers.latency_s = latency_s
+        self._servers.latency_s = self._api.latency_s = latency_s
 
     async def leave(self) -> None:
         """Stop all nodes and mark them down, as agents that are shut down do."""
@@ -192,7 +203,7 @@ class AgentFleet:
     async def _purge(self, agent: NodeAgent) -> bool:
         identity = agent.identity
         try:
-            await self._servers.ask(
+            await self._api.ask(
                 identity.number, lambda client: client.nodes.purge(identity.node_id)
             )
         except ResponseError as error:
@@ -227,7 +238,7 @@ class AgentFleet:
     ) -> Sequence[NodeRegistered]:
         now_ns = self._clock.now_ns()
         nodes = [agent.identity.registration(status, now_ns) for agent in batch]
-        answer = await self._servers.ask(
+        answer = await self._api.ask(
             number // REGISTRATIONS_PER_CALL_MAX,
             lambda client: client.agents.register_batch(nodes),
         )

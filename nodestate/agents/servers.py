@@ -7,9 +7,8 @@ no answer: what one node has found out, the others need not find out again.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Final, TypeVar
+from typing import Final, Generic, TypeVar
 
-from nodestate.client import Client
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import (
     NodestateError,
@@ -26,18 +25,20 @@ ATTEMPTS_S_MAX: Final = 60.0
 """How long one question goes from server to server before it is given up."""
 
 T = TypeVar("T")
+C = TypeVar("C")
+"""What one server is asked through."""
 
 
-class _Standing:
+class _Standing(Generic[C]):
     """A server, and until when it is left alone."""
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: C) -> None:
         self.client = client
         self.rests_until_s = 0.0
         self.rest_s = REST_S_MIN
 
 
-class Servers:
+class Servers(Generic[C]):
     """The servers of a cluster, as all the nodes of a fleet see them.
 
     `error_count` counts the questions that a server did not answer, `last_error` says
@@ -47,22 +48,24 @@ class Servers:
 
     def __init__(
         self,
-        clients: Sequence[Client],
+        clients: Sequence[C],
         *,
         clock: Clock,
         ids: IdSource,
         latency_s: float = 0.0,
+        on_error: Callable[[NodestateError], None] | None = None,
     ) -> None:
         assert clients, "a fleet needs a server to talk to"
         self._servers = [_Standing(client) for client in clients]
         self._clock = clock
         self._ids = ids
+        self._on_error = on_error
         self.reporting = asyncio.Semaphore(REPORTS_AT_ONCE_MAX)
         self.latency_s = latency_s
         self.error_count = 0
         self.last_error = ""
 
-    async def ask(self, number: int, question: Callable[[Client], Awaitable[T]]) -> T:
+    async def ask(self, number: int, question: Callable[[C], Awaitable[T]]) -> T:
         """Put a question for the node of this number until a server answers it.
 
         Whatever is asked must be harmless when it is asked twice: a server may have done
@@ -90,12 +93,14 @@ class Servers:
         """Count an answer that a node can do nothing with."""
         self.error_count += 1
         self.last_error = str(error)
+        if self._on_error is not None:
+            self._on_error(error)
 
     async def pause(self, seconds: float) -> None:
         """Wait for that long, more or less, so that nodes do not come back as one."""
         await self._clock.sleep(seconds * (0.5 + self._ids.jitter()))
 
-    def _server_for(self, number: int) -> _Standing:
+    def _server_for(self, number: int) -> _Standing[C]:
         """Return the node's own server, or else one that does not rest.
 
         The nodes of a server that is gone are spread over all the others.
@@ -110,7 +115,7 @@ class Servers:
         awake = [server for server in turns if server.rests_until_s <= now_s]
         return awake[0] if awake else min(turns, key=lambda one: one.rests_until_s)
 
-    async def _wait_for(self, server: _Standing) -> None:
+    async def _wait_for(self, server: _Standing[C]) -> None:
         remaining_s = server.rests_until_s - self._clock.monotonic_s()
         if remaining_s > 0:
             await self._clock.sleep(remaining_s + REST_S_MIN * self._ids.jitter())
@@ -119,7 +124,7 @@ class Servers:
         if self.latency_s > 0:
             await self.pause(self.latency_s)
 
-    def _rest(self, server: _Standing, error: NodestateError) -> None:
+    def _rest(self, server: _Standing[C], error: NodestateError) -> None:
         self.note(error)
         now_s = self._clock.monotonic_s()
         if server.rests_until_s > now_s:

@@ -4,7 +4,7 @@ from typing import Any
 
 import msgspec
 
-from nodestate.agents.work import Assignment
+from nodestate.agents.assignments import Assignment
 from nodestate.model.encoding import from_json_value
 
 SECOND = 1_000_000_000

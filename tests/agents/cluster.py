@@ -7,7 +7,7 @@ from typing import Any, Self, cast
 
 import msgspec
 
-from nodestate.agents.work import Assignment, Report
+from nodestate.agents.assignments import Assignment, Report
 from nodestate.client import NOW, Client, Query, Read, Reading
 from nodestate.errors import NodestateError, ResponseError, UnreachableError
 from nodestate.model.encoding import from_json_value

@@ -355,3 +355,37 @@ async def test_a_simulator_that_was_started_again_goes_on_with_the_same_work():
         await world.clock.step(10)
 
         assert world.status() == "complete"
+
+
+async def test_a_server_that_lags_costs_no_task():
+    world = World()
+    lagging = FakeClient(FakeCluster(world.clock)).allocations
+    current = world.client.allocations
+
+    async with world.running():
+        world.cluster.add(world.node_id, kind="service")
+        await world.clock.step(30)
+        world.client.allocations = lambda *asked: (
+            current if asked[-1].consistent else lagging
+        )(*asked)
+        await world.clock.step(200)
+
+        assert not world.agent.dropped
+        assert world.agent.machines["a"].client_status == "running"
+
+
+async def test_a_node_that_was_disconnected_reports_at_once_and_restarts_nothing():
+    world = World()
+
+    async with world.running():
+        world.cluster.add(world.node_id, kind="service")
+        await world.clock.step(30)
+        world.agent.fall_silent()
+        await world.clock.step(40)
+        world.cluster.update(world.node_id, client_status="unknown")
+        world.agent.come_back()
+        await world.clock.step(0)
+
+        assert world.status() == "running"
+    events = world.cluster.last_report("a").task_states["web"].events
+    assert [one.type for one in events] == ["Received", "Started", "Reconnected"]

@@ -1,7 +1,7 @@
 import msgspec
 import pytest
 
-from nodestate.agents.work import Report
+from nodestate.agents.assignments import Report
 from nodestate.model.allocation import DeploymentStatus, TaskState
 from nodestate.model.encoding import encode_json
 from nodestate.model.text import Timestamp

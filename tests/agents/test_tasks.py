@@ -1,4 +1,4 @@
-from nodestate.agents import work
+from nodestate.agents import tasks
 from nodestate.model.allocation import TASK_EVENTS_MAX, TaskEvent, TaskState
 from nodestate.model.text import Timestamp
 
@@ -13,7 +13,7 @@ def types(task: TaskState) -> list[str]:
 
 
 def test_a_task_that_ends_well_is_received_started_and_terminated():
-    task = work.terminated(work.started(work.received(1), 2), 3, 0)
+    task = tasks.terminated(tasks.started(tasks.received(1), 2), 3, 0)
 
     assert types(task) == ["Received", "Started", "Terminated"]
     assert [line.time for line in lines(task)] == [1, 2, 3]
@@ -22,8 +22,8 @@ def test_a_task_that_ends_well_is_received_started_and_terminated():
 
 
 def test_a_restart_is_counted_and_says_when():
-    task = work.terminated(work.started(work.received(1), 2), 3, 7)
-    task = work.restarting(task, 3, 15_000_000_000)
+    task = tasks.terminated(tasks.started(tasks.received(1), 2), 3, 7)
+    task = tasks.restarting(task, 3, 15_000_000_000)
 
     assert (task.state, task.restarts, task.last_restart) == (
         "pending",
@@ -36,8 +36,8 @@ def test_a_restart_is_counted_and_says_when():
 
 
 def test_what_fails_for_good_says_how_often_it_was_tried():
-    tried = work.given_up(work.received(1), 2, 2)
-    untried = work.given_up(work.received(1), 2, 0)
+    tried = tasks.given_up(tasks.received(1), 2, 2)
+    untried = tasks.given_up(tasks.received(1), 2, 0)
 
     assert tried.failed
     assert lines(tried)[-1].fails_task
@@ -46,7 +46,7 @@ def test_what_fails_for_good_says_how_often_it_was_tried():
 
 
 def test_a_sibling_is_stopped_and_has_not_failed():
-    task = work.sibling_failed(work.started(work.received(1), 2), 3, "db")
+    task = tasks.sibling_failed(tasks.started(tasks.received(1), 2), 3, "db")
 
     assert types(task)[-2:] == ["Sibling Task Failed", "Killed"]
     assert task.state == "dead"
@@ -55,16 +55,16 @@ def test_a_sibling_is_stopped_and_has_not_failed():
 
 
 def test_a_stop_is_announced_and_then_done():
-    task = work.killed(work.killing(work.received(1), 2), 3)
+    task = tasks.killed(tasks.killing(tasks.received(1), 2), 3)
 
     assert types(task) == ["Received", "Killing", "Killed"]
     assert task.finished_at == Timestamp(3)
 
 
 def test_the_newest_lines_are_kept():
-    task = work.received(0)
+    task = tasks.received(0)
     for at in range(1, 30):
-        task = work.restarting(task, at, 0)
+        task = tasks.restarting(task, at, 0)
 
     assert len(lines(task)) == TASK_EVENTS_MAX
     assert lines(task)[-1].time == 29

@@ -4,7 +4,7 @@ from hypothesis import given, settings, strategies as st
 from msgspec.structs import replace
 
 from nodestate.agents.fates import Behaviour, Span
-from nodestate.agents.work import Phase, TaskMachine
+from nodestate.agents.simulated import Phase, TaskMachine
 from nodestate.model.allocation import DeploymentStatus
 from tests.agents.assigned import SECOND, assigned
 
@@ -44,7 +44,7 @@ def as_stored(work: TaskMachine, **fields):
     report, revision = work.report()
     work.confirm(revision)
     stored = replace(
-        work._assignment,
+        work.assignment,
         client_status=report.client_status,
         task_states=report.task_states,
         deployment_status=report.deployment_status,
@@ -335,3 +335,41 @@ def test_how_often_somebody_looks_changes_nothing(looks, kind, seed):
     assert msgspec.to_builtins(looked_at.report()[0], enc_hook=repr) == (
         msgspec.to_builtins(left_alone.report()[0], enc_hook=repr)
     )
+
+
+UPDATE = {"Update": {"MinHealthyTime": 4 * SECOND, "HealthyDeadline": 60 * SECOND}}
+
+
+def test_another_deployment_is_judged_anew_while_the_tasks_run_on():
+    work = machine(group=UPDATE, DeploymentID="first")
+    work.advance(at(100))
+    updated = as_stored(work, deployment_id="second", deployment_status=None)
+
+    work.see(updated, at(100))
+
+    assert work.report()[0].deployment_status is None
+    assert steps(work, 500) == [(104, "running")]
+    assert work.is_unreported
+    assert work.report()[0].deployment_status.healthy is True
+    assert work.report()[0].task_states == updated.task_states
+
+
+def test_a_canary_is_judged_like_any_other():
+    work = machine(group=UPDATE, DeploymentID="d", DeploymentStatus={"Canary": True})
+
+    assert steps(work, 500) == [(1, "running"), (5, "running")]
+    assert work.report()[0].deployment_status.healthy is True
+
+
+@pytest.mark.parametrize(
+    ("kind", "status"), [("service", "running"), ("batch", "complete")]
+)
+def test_what_the_servers_call_unknown_is_reported_as_it_is(kind, status):
+    work = machine(kind)
+    work.advance(at(100))
+
+    work.see(as_stored(work, client_status="unknown"), at(100))
+
+    assert work.is_unreported
+    assert steps(work, 500) == []
+    assert work.report()[0].client_status == status

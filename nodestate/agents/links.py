@@ -1,0 +1,70 @@
+"""What a node asks of one server, and how that is asked over HTTP."""
+
+from collections.abc import Mapping, Sequence
+from typing import Final, Protocol
+
+from nodestate.agents.assignments import Assignment, Report
+from nodestate.agents.identities import Identity
+from nodestate.client import Client, Query, Read
+from nodestate.wire.nodes import NodeWritten
+
+WATCH_S: Final = 60.0
+"""How long a watch waits. A server that hangs is left alone no sooner than after that."""
+
+_CONSISTENT: Final = Query(consistent=True)
+
+
+class Link(Protocol):
+    """One server, by HTTP or by RPC. Failures are those of the HTTP client."""
+
+    async def register(self, node: Identity, status: str, now_ns: int) -> NodeWritten:
+        """Register a node, or update its record."""
+
+    async def heartbeat(self, node: Identity, status: str) -> NodeWritten:
+        """Say that a node lives; `status` is empty unless it changes."""
+
+    async def assignments(
+        self, node: Identity, index: int, known: Mapping[str, Assignment]
+    ) -> tuple[int, list[Assignment]]:
+        """Wait for a change after `index`; return the new index and all allocations.
+
+        The node destroys whichever of `known` is left out.
+        """
+
+    async def report(self, node: Identity, reports: Sequence[Report]) -> None:
+        """Say how allocations do."""
+
+
+class HttpLink:
+    """A `Link` over the HTTP API."""
+
+    def __init__(self, client: Client) -> None:
+        self._agents = client.agents
+
+    async def register(self, node: Identity, status: str, now_ns: int) -> NodeWritten:
+        return await self._agents.register(node.registration(status, now_ns))
+
+    async def heartbeat(self, node: Identity, status: str) -> NodeWritten:
+        return await self._agents.heartbeat(node.node_id, node.secret_id, status)
+
+    async def assignments(
+        self, node: Identity, index: int, known: Mapping[str, Assignment]
+    ) -> tuple[int, list[Assignment]]:
+        query = Query(index=index, wait_s=WATCH_S) if index else _CONSISTENT
+        read = await self._read(node, query)
+        missing = known.keys() - {one.id for one in read.value}
+        if index and (
+            read.index < index or any(known[id_].is_wanted for id_ in missing)
+        ):
+            # Either this server lags or a snapshot was restored. Tasks would be killed
+            # for it, so the leader has to say which.
+            read = await self._read(node, _CONSISTENT)
+        return read.index, read.value
+
+    async def report(self, node: Identity, reports: Sequence[Report]) -> None:
+        await self._agents.report(node.node_id, node.secret_id, reports)
+
+    async def _read(self, node: Identity, query: Query) -> Read[list[Assignment]]:
+        return await self._agents.allocations(
+            node.node_id, node.secret_id, Assignment, query
+        ).answer()

@@ -1,0 +1,226 @@
+"""Simulated work: an allocation whose tasks are only pretended.
+
+It is told what the servers say and what time it is; it says when it wants to be told the
+time again, and what is to be reported. Every step has the time at which it was due, and
+not the one at which somebody came to look: a machine that is looked at rarely goes
+through the same steps as one that is looked at all the time.
+"""
+
+from enum import StrEnum
+
+from msgspec.structs import replace
+from typing_extensions import override
+
+from nodestate.agents.assignments import Assignment
+from nodestate.agents.fates import Behaviour, Fate, Origin, draw_fate, draw_kill_ns
+from nodestate.agents.tasks import (
+    DEAD,
+    Restarts,
+    given_up,
+    killed,
+    killing,
+    received,
+    restarting,
+    sibling_failed,
+    started,
+    terminated,
+)
+from nodestate.agents.work import Work
+from nodestate.model.allocation import (
+    COMPLETE,
+    FAILED,
+    PENDING,
+    RUNNING,
+)
+
+
+class Phase(StrEnum):
+    """Where an allocation is on its node."""
+
+    STARTING = "starting"
+    RUNNING = "running"
+    RESTARTING = "restarting"
+    STOPPING = "stopping"
+    OVER = "over"
+
+
+class TaskMachine(Work):
+    """A simulated allocation.
+
+    It begins where the servers say that the allocation is, so that a node that has
+    forgotten everything goes on with what it had.
+    """
+
+    def __init__(
+        self, assignment: Assignment, behaviour: Behaviour, seed: str, now_ns: int
+    ) -> None:
+        super().__init__(assignment, now_ns)
+        self._behaviour = behaviour
+        self._origin = Origin(seed, assignment.node_id, assignment.id)
+        self._phase_due_ns: int | None = None
+        self._running_since_ns = 0
+        self._restarts = Restarts()
+        self.phase = Phase.STARTING
+        self._take_up(now_ns)
+        self.see(assignment, now_ns)
+
+    @property
+    @override
+    def due_at_ns(self) -> int | None:
+        due = (self._phase_due_ns, self._health_due_ns())
+        return min((one for one in due if one is not None), default=None)
+
+    @property
+    @override
+    def is_stopping(self) -> bool:
+        return self.phase is Phase.STOPPING
+
+    @override
+    def stop(self, now_ns: int) -> None:
+        if self.is_over or self.is_stopping:
+            return
+        is_started = self.phase is Phase.RUNNING
+        kill_ns = draw_kill_ns(self._behaviour, self._origin) if is_started else 0
+        self._change_tasks(lambda task: killing(task, now_ns))
+        self._enter(Phase.STOPPING, now_ns + kill_ns)
+
+    @override
+    def advance(self, now_ns: int) -> None:
+        """Go through every step that is due by now, each at its own time."""
+        while True:
+            due_ns = self.due_at_ns
+            if due_ns is None or due_ns > now_ns:
+                return
+            if due_ns == self._phase_due_ns:
+                self._step(due_ns)
+            else:
+                super().advance(due_ns)
+
+    # Where it begins
+
+    def _take_up(self, now_ns: int) -> None:
+        if self.assignment.client_status in {COMPLETE, FAILED}:
+            self._enter(Phase.OVER, None, self.assignment.client_status)
+            return
+        states = {task.state for task in self._tasks.values()}
+        if not states:
+            self._tasks = {
+                name: received(now_ns) for name in self.assignment.task_names
+            }
+            self._revision += 1
+        if states == {DEAD} or PENDING in states or not states:
+            due_ns = now_ns + self._fate().start_ns
+            self._enter(Phase.STARTING, due_ns, self._status_of_all())
+            return
+        self._running_since_ns = max(
+            task.started_at.ns for task in self._tasks.values()
+        )
+        self._restarts = Restarts(self._running_since_ns, self._life())
+        self._enter(Phase.RUNNING, self._end_of_life(), RUNNING)
+
+    # Steps
+
+    def _step(self, at_ns: int) -> None:
+        match self.phase:
+            case Phase.STARTING | Phase.RESTARTING:
+                self._start(at_ns)
+            case Phase.RUNNING:
+                self._end(at_ns, self._fate())
+            case Phase.STOPPING:
+                self._stop(at_ns)
+            case Phase.OVER:
+                raise AssertionError("nothing is due after the end")
+        self._revision += 1
+
+    def _start(self, at_ns: int) -> None:
+        self._running_since_ns = at_ns
+        self._change_tasks(
+            lambda task: task if task.state == RUNNING else started(task, at_ns)
+        )
+        self._enter(Phase.RUNNING, self._end_of_life(), RUNNING)
+
+    def _end(self, at_ns: int, fate: Fate) -> None:
+        if fate.exit_code == 0:
+            self._change_tasks(lambda task: terminated(task, at_ns, 0))
+            self._enter(Phase.OVER, None, COMPLETE)
+            return
+        names = sorted(self._tasks)
+        name = names[fate.task_number % len(names)]
+        self._tasks = {
+            **self._tasks,
+            name: terminated(self._tasks[name], at_ns, fate.exit_code),
+        }
+        restart_at_ns = self._restart_at_ns(at_ns)
+        if restart_at_ns is None:
+            self._fail(at_ns, name)
+            return
+        delay_ns = restart_at_ns - at_ns
+        self._tasks[name] = restarting(self._tasks[name], at_ns, delay_ns)
+        start_ns = self._fate().start_ns
+        self._enter(Phase.RESTARTING, restart_at_ns + start_ns, self._status_of_all())
+
+    def _restart_at_ns(self, at_ns: int) -> int | None:
+        """Return when the policy has a failed task started again, `None` for never."""
+        policy = self.assignment.restart_policy
+        scaled_ns = self._behaviour.scaled_ns
+        scaled = replace(
+            policy, interval=scaled_ns(policy.interval), delay=scaled_ns(policy.delay)
+        )
+        return self._restarts.next_ns(scaled, at_ns)
+
+    def _fail(self, at_ns: int, name: str) -> None:
+        attempts = self.assignment.restart_policy.attempts
+        self._tasks = {
+            other: given_up(task, at_ns, attempts)
+            if other == name
+            else sibling_failed(task, at_ns, name)
+            for other, task in self._tasks.items()
+        }
+        self._judge(at_ns, is_healthy=False)
+        self._enter(Phase.OVER, None, FAILED)
+
+    def _stop(self, at_ns: int) -> None:
+        self._change_tasks(lambda task: killed(task, at_ns))
+        self._enter(Phase.OVER, None, COMPLETE)
+
+    # Health
+
+    @override
+    def _up_since_ns(self) -> int | None:
+        return self._running_since_ns if self.phase is Phase.RUNNING else None
+
+    @override
+    def _health_limits_ns(self) -> tuple[int, int] | None:
+        limits_ns, behaviour = self.assignment.health_ns, self._behaviour
+        if limits_ns is None:
+            return None
+        healthy_ns, deadline_ns = limits_ns
+        if behaviour.healthy_after_ns is not None:
+            healthy_ns = behaviour.healthy_after_ns
+        return behaviour.scaled_ns(healthy_ns), behaviour.scaled_ns(deadline_ns)
+
+    # Parts
+
+    def _fate(self) -> Fate:
+        return draw_fate(
+            self._behaviour,
+            self._origin,
+            life=self._life(),
+            is_batch=self.assignment.is_batch,
+        )
+
+    def _life(self) -> int:
+        return sum(task.restarts for task in self._tasks.values())
+
+    def _end_of_life(self) -> int | None:
+        ends_after_ns = self._fate().ends_after_ns
+        return None if ends_after_ns is None else self._running_since_ns + ends_after_ns
+
+    def _status_of_all(self) -> str:
+        is_any_running = any(task.state == RUNNING for task in self._tasks.values())
+        return RUNNING if is_any_running else PENDING
+
+    def _enter(self, phase: Phase, due_ns: int | None, client_status: str = "") -> None:
+        self.phase = phase
+        self._phase_due_ns = due_ns
+        self.client_status = client_status or self.client_status
