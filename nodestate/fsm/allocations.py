@@ -5,8 +5,11 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from nodestate.fsm.availability import is_broken, is_canary, unavailable_count
 from nodestate.fsm.evaluations import Cause, make_evaluation
+from nodestate.fsm.jobs import decide_purge_job
 from nodestate.fsm.nodes import refuse_agent
+from nodestate.fsm.progress import with_counters
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.state import ALLOCATIONS, REMOVED_ALLOCATIONS, State
 from nodestate.model.allocation import (
@@ -29,21 +32,24 @@ from nodestate.model.command import (
     SeenJob,
     SeenNode,
 )
+from nodestate.model.deployment import update_of
 from nodestate.model.evaluation import Trigger
 from nodestate.model.event import (
     AllocationChanged,
+    AllocationHealthSet,
     AllocationMarked,
     AllocationPlaced,
+    AllocationPromoted,
     AllocationRemoved,
     AllocationReported,
     AllocationUpdated,
+    DeploymentRemoved,
     EvaluationCreated,
     EvaluationRemoved,
     Event,
-    JobPurged,
     NodePurged,
 )
-from nodestate.model.job import Job, JobKey, JobStatus, JobType, TaskGroup
+from nodestate.model.job import Job, JobKey, JobStatus, JobType, TaskGroup, version_key
 from nodestate.model.node import DrainStrategy, NodeStatus
 from nodestate.model.outcome import (
     ALLOCATION_NOT_FOUND,
@@ -83,6 +89,25 @@ def group_budget(group: TaskGroup, allocations: Iterable[Allocation]) -> int:
         for allocation in allocations
     )
     return max(NO_BUDGET, settled - (group.count - group.migrate.max_parallel))
+
+
+def movable(
+    state: State, job: Job, group: TaskGroup, candidates: list[Allocation]
+) -> list[Allocation]:
+    """Return those of a group's candidates that a drain may move now, the first ones.
+
+    In a group with rolling updates, whatever does not serve uses up the budget. Canaries
+    and unhealthy allocations move without any: the group does not rely on them.
+    """
+    allocations = state.allocations_of(job.key)
+    if state.version < SECOND_RELEASE_VERSION or update_of(job, group) is None:
+        return candidates[: group_budget(group, allocations)]
+    if group.migrate is None or not group.migrate.max_parallel:
+        return []
+    budget = group.migrate.max_parallel - unavailable_count(state, group, allocations)
+    free = [one for one in candidates if is_canary(one) or is_broken(one)]
+    paced = [one for one in candidates if not (is_canary(one) or is_broken(one))]
+    return free + paced[: max(NO_BUDGET, budget)]
 
 
 def deadline_ns(strategy: DrainStrategy) -> int | None:
@@ -132,6 +157,7 @@ def decide_report_allocations(
                 reported[sent.id] = updated
     cause = Cause(index, command.at_ns, command.seed)
     events: list[Event] = [AllocationReported(item) for item in reported.values()]
+    events = with_counters(state, events, index, command.at_ns)
     return events + _report_evaluations(state, reported, cause), tuple(refused)
 
 
@@ -153,6 +179,7 @@ def _reported(
         client_description=sent.client_description,
         task_states=_task_states(stored, sent),
         deployment_status=_health(stored, sent, index),
+        network_status=sent.network_status or stored.network_status,
     )
     if updated == stored:
         return None
@@ -182,7 +209,9 @@ def _health(
     if told is None:
         return known
     if known is None:
-        return replace(told, modify_index=index)
+        # Only the servers say which allocations of a deployment are canaries.
+        canary = told.canary and not stored.deployment_id
+        return replace(told, canary=canary, modify_index=index)
     if told.healthy is None or told.healthy is known.healthy:
         return known
     return replace(
@@ -302,26 +331,16 @@ def _comes_last(state: State, allocation: Allocation, command: MarkAllocations) 
 
 def _paced(state: State, allocations: list[Allocation]) -> list[Allocation]:
     """Return those that their groups let go now, the first ones of each group."""
-    budgets: dict[tuple[JobKey, str], int] = {}
+    candidates: dict[tuple[JobKey, str], list[Allocation]] = {}
+    for one in allocations:
+        if not (one.is_terminal or one.is_migrating):
+            candidates.setdefault((one.job_key, one.task_group), []).append(one)
     kept: list[Allocation] = []
-    for allocation in allocations:
-        if allocation.is_terminal or allocation.is_migrating:
-            continue
-        key = (allocation.job_key, allocation.task_group)
-        if key not in budgets:
-            budgets[key] = _budget(state, *key)
-        if budgets[key] > 0:
-            budgets[key] -= 1
-            kept.append(allocation)
+    for (key, name), members in candidates.items():
+        job = state.job(key)
+        if job is not None and (group := job.group(name)) is not None:
+            kept += movable(state, job, group, members)
     return kept
-
-
-def _budget(state: State, key: JobKey, group_name: str) -> int:
-    job = state.job(key)
-    group = None if job is None else job.group(group_name)
-    if group is None:
-        return NO_BUDGET
-    return group_budget(group, state.allocations_of(key))
 
 
 def _merged(known: DesiredTransition, more: DesiredTransition) -> DesiredTransition:
@@ -337,12 +356,19 @@ def _merged(known: DesiredTransition, more: DesiredTransition) -> DesiredTransit
     )
 
 
-@evolves(AllocationPlaced, AllocationUpdated, AllocationMarked, AllocationReported)
+@evolves(
+    AllocationPlaced,
+    AllocationUpdated,
+    AllocationMarked,
+    AllocationReported,
+    AllocationPromoted,
+    AllocationHealthSet,
+)
 def evolve_allocation_written(state: State, event: AllocationChanged) -> None:
     """Write the allocation; a version of its job that nobody runs any more may go."""
     known = state.allocations.get(event.allocation.id)
     state.put_allocation(event.allocation)
-    if known is not None and known.version_key != event.allocation.version_key:
+    if known is not None and not state.allocations_by_version.count(known.version_key):
         state.prune_versions(known.job_key)
 
 
@@ -392,8 +418,14 @@ def decide_collect_garbage(
         for seen in dict.fromkeys(command.nodes)
         if is_seen_node_gone(state, seen)
     ]
+    deployments = [
+        state.deployments[id_]
+        for id_ in dict.fromkeys(command.deployment_ids)
+        if is_deployment_spent(state, id_)
+    ]
     return [
-        *(JobPurged(job) for job in jobs),
+        *(event for job in jobs for event in decide_purge_job(state, job)),
+        *(DeploymentRemoved(one) for one in deployments if one.job_key not in job_keys),
         *(AllocationRemoved(allocation) for allocation in allocations),
         *(EvaluationRemoved(evaluation) for evaluation in evaluations),
         *(NodePurged(key, state.nodes[key]) for key in node_keys),
@@ -464,6 +496,20 @@ def is_evaluation_spent(
     return all(
         allocation_id in removed_allocations
         for allocation_id in state.allocations_by_evaluation.group(id_)
+    )
+
+
+def is_deployment_spent(state: State, id_: str) -> bool:
+    """Say whether a deployment is of an earlier job version, and nothing of it runs.
+
+    That of the current version stays even if it failed: without it the scheduler would
+    start the same rollout again.
+    """
+    deployment = state.deployments.get(id_)
+    return (
+        deployment is not None
+        and deployment.version_key != version_key(state.jobs[deployment.job_key])
+        and all(one.is_terminal for one in state.allocations_in(deployment))
     )
 
 

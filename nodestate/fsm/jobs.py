@@ -1,13 +1,16 @@
-"""Jobs: register, stop, purge and evaluate, each with its evaluation in the same entry."""
+"""Jobs: register, stop, purge, revert and scale, each with its evaluation in one entry."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Final, TypeVar
 
+from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from nodestate.fsm.evaluations import Cause, decide_job_evaluation
 from nodestate.fsm.nodes import place_in_pool
+from nodestate.fsm.progress import changed_deployment
 from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.scaling import decide_policies, with_policy_ids, without_policy_ids
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     COMPLETE,
@@ -15,26 +18,45 @@ from nodestate.model.allocation import (
     LOST,
     PENDING,
     RUNNING,
+    UNKNOWN,
     Allocation,
     DesiredTransition,
 )
-from nodestate.model.command import DeregisterJob, EvaluateJob, RegisterJob
+from nodestate.model.command import (
+    DeregisterJob,
+    EvaluateJob,
+    RegisterJob,
+    RevertJob,
+    ScaleJob,
+    SetJobStability,
+)
+from nodestate.model.deployment import (
+    DEPLOYMENT_CANCELLED,
+    JOB_STOPPED,
+    NEWER_JOB,
+    ScalingEvent,
+    has_deployments,
+)
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.evaluation import Evaluation, Trigger
 from nodestate.model.event import (
     AllocationChanged,
     AllocationMarked,
     AllocationRemoved,
+    DeploymentRemoved,
+    DeploymentStatusUpdated,
     EvaluationChanged,
     EvaluationRemoved,
     Event,
     JobChanged,
     JobPurged,
     JobRegistered,
+    JobStabilityUpdated,
     JobStatusUpdated,
     JobStopped,
     JobSummaryUpdated,
     NodeChanged,
+    ScalingEventAdded,
 )
 from nodestate.model.job import (
     GroupSummary,
@@ -43,7 +65,9 @@ from nodestate.model.job import (
     JobStatus,
     JobSummary,
     JobType,
+    TaskGroup,
 )
+from nodestate.model.job_rules import JOB_COUNT_MAX
 from nodestate.model.outcome import JOB_NOT_FOUND, RefusalCode, Refused
 
 _NOT_SPECIFIED: Final = {
@@ -55,6 +79,7 @@ _NOT_SPECIFIED: Final = {
     "create_index": 0,
     "modify_index": 0,
     "job_modify_index": 0,
+    "explicit_update": UNSET,
 }
 """What of a record is not its author's to say."""
 
@@ -65,7 +90,7 @@ def is_same_spec(one: Job, other: Job) -> bool:
 
 
 def _specification(job: Job) -> bytes:
-    return MSGPACK.encode(replace(job, **_NOT_SPECIFIED))
+    return MSGPACK.encode(replace(without_policy_ids(job), **_NOT_SPECIFIED))
 
 
 # Registration
@@ -85,21 +110,50 @@ def decide_register_job(
         return sent
     if command.keeps_counts and known is not None:
         sent = _with_counts_of(known, sent)
-    events: list[Event] = []
-    job = known
-    if known is None or not is_same_spec(known, sent):
-        job = _registered(known, sent, index, command.at_ns)
-        events.append(JobRegistered(job))
-    assert job is not None
     cause = Cause(index, command.at_ns, command.seed)
+    return _register(state, sent, cause, command.eval_priority)
+
+
+def _register(state: State, sent: Job, cause: Cause, priority: int = 0) -> list[Event]:
+    known = state.job(sent.key)
+    events: list[Event] = []
+    if known is None or not is_same_spec(known, sent):
+        events, job_index = decide_version(state, sent, cause), cause.entry_index
+    else:
+        job_index = known.job_modify_index
     evaluation = decide_job_evaluation(
-        job,
-        Trigger.JOB_REGISTER,
-        cause,
-        job_modify_index=job.job_modify_index,
-        priority=command.eval_priority,
+        sent, Trigger.JOB_REGISTER, cause, job_modify_index=job_index, priority=priority
     )
     return [*events, evaluation]
+
+
+def decide_version(
+    state: State, sent: Job, cause: Cause, *, is_rollback: bool = False
+) -> list[Event]:
+    """Make the job's next version, and cancel the deployment of the one before.
+
+    In a rollback that deployment fails instead. The new version is then stable from the
+    start, so that its own failure does not roll back again.
+    """
+    known = state.job(sent.key)
+    job = _registered(known, sent, cause.entry_index, cause.at_ns)
+    job = with_policy_ids(state, replace(job, stable=is_rollback))
+    cancelled = [] if is_rollback else _cancel_deployment(state, job, cause)
+    return [JobRegistered(job), *cancelled, *decide_policies(state, known, job)]
+
+
+def _cancel_deployment(state: State, job: Job, cause: Cause) -> list[Event]:
+    deployment = state.latest_deployment(job.key)
+    if deployment is None or not deployment.is_active:
+        return []
+    cancelled = changed_deployment(
+        deployment,
+        cause.entry_index,
+        cause.at_ns,
+        status=DEPLOYMENT_CANCELLED,
+        status_description=JOB_STOPPED if job.stop else NEWER_JOB,
+    )
+    return [DeploymentStatusUpdated(cancelled)]
 
 
 def _with_counts_of(known: Job, sent: Job) -> Job:
@@ -164,8 +218,9 @@ def decide_deregister_job(
     if known is None:
         return []
     events: list[Event] = []
+    cause = Cause(index, command.at_ns, command.seed)
     if command.is_purge:
-        events.append(JobPurged(known))
+        events += decide_purge_job(state, known)
     elif not known.stop:
         stopped = replace(
             known,
@@ -175,8 +230,10 @@ def decide_deregister_job(
             modify_index=index,
             job_modify_index=index,
         )
+        stopped = with_policy_ids(state, stopped)
         events.append(JobStopped(stopped))
-    cause = Cause(index, command.at_ns, command.seed)
+        events += _cancel_deployment(state, stopped, cause)
+        events += decide_policies(state, known, stopped)
     evaluation = decide_job_evaluation(
         known,
         Trigger.JOB_DEREGISTER,
@@ -185,6 +242,165 @@ def decide_deregister_job(
         priority=command.eval_priority,
     )
     return [*events, evaluation]
+
+
+def decide_purge_job(state: State, job: Job) -> list[Event]:
+    """Remove a job with its deployments and scaling policies."""
+    return [
+        JobPurged(job),
+        *map(DeploymentRemoved, state.deployments_of(job.key)),
+        *decide_policies(state, job, None),
+    ]
+
+
+# Reverting, and stable versions
+
+
+@decides(RevertJob)
+def decide_revert_job(
+    state: State, command: RevertJob, index: int
+) -> list[Event] | Refused:
+    """Register the specification of an earlier version."""
+    job = state.job(command.key)
+    if job is None:
+        return _no_job(command.key)
+    if command.version == job.version:
+        return Refused(RefusalCode.INVALID, "can't revert to current version")
+    earlier = _find_version(state, command.key, command.version)
+    if isinstance(earlier, Refused):
+        return earlier
+    if command.prior_version not in (None, job.version):
+        return Refused(
+            RefusalCode.CONFLICT,
+            f"Current job has version {job.version}; "
+            f"enforcing version {command.prior_version}",
+        )
+    sent = reverted_to(state, job, earlier)
+    if isinstance(sent, Refused):
+        return sent
+    return _register(state, sent, Cause(index, command.at_ns, command.seed))
+
+
+def reverted_to(state: State, job: Job, earlier: Job) -> Job | Refused:
+    """Return what to register to go back to an earlier version.
+
+    A job with an update block goes back step by step, also to a version without one.
+    """
+    if has_deployments(job) and not has_deployments(earlier):
+        earlier = replace(earlier, explicit_update=True)
+    return place_in_pool(state, earlier)
+
+
+def _no_job(key: JobKey) -> Refused:
+    return Refused(RefusalCode.NOT_FOUND, f'job "{key[1]}" not found')
+
+
+def _find_version(state: State, key: JobKey, number: int) -> Job | Refused:
+    job = state.job(key)
+    if job is not None:
+        for version in (job, *state.history_of(job)):
+            if version.version == number:
+                return version
+    return Refused(
+        RefusalCode.NOT_FOUND,
+        f'job "{key[1]}" in namespace "{key[0]}" at version {number} not found',
+    )
+
+
+@decides(SetJobStability)
+def decide_set_stability(
+    state: State, command: SetJobStability, index: int
+) -> list[Event] | Refused:
+    """Set the flag of that version alone."""
+    version = _find_version(state, command.key, command.version)
+    if isinstance(version, Refused):
+        return version
+    return decide_stability(version, index, is_stable=command.is_stable)
+
+
+def decide_stability(version: Job, index: int, *, is_stable: bool) -> list[Event]:
+    """Mark a job version as stable or not, unless it is so already."""
+    if version.stable is is_stable:
+        return []
+    return [JobStabilityUpdated(replace(version, stable=is_stable, modify_index=index))]
+
+
+@evolves(JobStabilityUpdated)
+def evolve_job_stability(state: State, event: JobStabilityUpdated) -> None:
+    """Write the version. The job's index moves in any case: its history has that index."""
+    version, job = event.job, state.jobs[event.job.key]
+    is_stable = version.stable if version.version == job.version else job.stable
+    state.put_job(replace(job, stable=is_stable, modify_index=version.modify_index))
+    state.put_job_version(version)
+    state.prune_versions(job.key)
+
+
+# Scaling
+
+
+@decides(ScaleJob)
+def decide_scale_job(
+    state: State, command: ScaleJob, index: int
+) -> list[Event] | Refused:
+    """Record the event; a count makes a version and an evaluation, even the same count."""
+    job = state.job(command.key)
+    if job is None:
+        return _no_job(command.key)
+    group = job.group(command.group)
+    if group is None:
+        return Refused(
+            RefusalCode.INVALID,
+            f'task group "{command.group}" specified for scaling does not exist in job',
+        )
+    event = ScalingEvent(
+        time=command.at_ns,
+        count=command.count,
+        previous_count=group.count,
+        message=command.message,
+        error=command.is_error,
+        meta=command.meta,
+        create_index=index,
+    )
+    if command.count is None:
+        return [ScalingEventAdded(job.key, group.name, event)]
+    if fault := next(_scaling_faults(state, job, group, command.count), ""):
+        return Refused(RefusalCode.INVALID, fault)
+    if command.enforced_index and (fault := _wrong_index(job, command.enforced_index)):
+        return Refused(RefusalCode.CONFLICT, fault)
+    groups = tuple(
+        replace(one, count=command.count) if one is group else one
+        for one in job.task_groups
+    )
+    cause = Cause(index, command.at_ns, command.seed)
+    made = decide_job_evaluation(
+        job, Trigger.JOB_SCALING, cause, job_modify_index=index
+    )
+    event = replace(event, eval_id=made.evaluation.id)
+    return [
+        *decide_version(state, replace(job, task_groups=groups), cause),
+        made,
+        ScalingEventAdded(job.key, group.name, event),
+    ]
+
+
+def _scaling_faults(
+    state: State, job: Job, group: TaskGroup, count: int
+) -> Iterator[str]:
+    if count < 0:
+        yield "scaling action count can't be negative"
+    if job.type is JobType.SYSTEM and count > 1:
+        yield 'jobs of type "system" can only be scaled between 0 and 1'
+    bounds = group.scaling
+    if bounds is not None and count < bounds.min:
+        yield f"group count was less than scaling policy minimum: {count} < {bounds.min}"
+    if bounds is not None and count > bounds.max:
+        yield f"group count was greater than scaling policy maximum: {count} > {bounds.max}"
+    total = count + sum(one.count for one in job.task_groups if one is not group)
+    if total > JOB_COUNT_MAX:
+        yield f"total count was greater than job_max_count: {total} > {JOB_COUNT_MAX}"
+    deployment = state.latest_deployment(job.key)
+    if deployment is not None and deployment.is_active:
+        yield "job scaling blocked due to active deployment"
 
 
 # Evaluation
@@ -273,6 +489,7 @@ _BINS: Final = {
     COMPLETE: "complete",
     FAILED: "failed",
     LOST: "lost",
+    UNKNOWN: "unknown",
 }
 R = TypeVar("R", Allocation, Evaluation)
 

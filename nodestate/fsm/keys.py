@@ -8,9 +8,11 @@ from typing import Final
 from nodestate.fsm.state import JOBS
 from nodestate.model.event import (
     AllocationChanged,
+    DeploymentChanged,
     EvaluationChanged,
     Event,
     NodeChanged,
+    ScalingEventAdded,
     StateRestored,
 )
 from nodestate.model.job import JobKey, job_text
@@ -21,6 +23,7 @@ WatchKey = tuple[str, ...]
 _NODE_ALLOCATIONS: Final = "node_allocations"
 _JOB_ALLOCATIONS: Final = "job_allocations"
 _JOB_EVALUATIONS: Final = "job_evaluations"
+_JOB_DEPLOYMENTS: Final = "job_deployments"
 _EVALUATION_ALLOCATIONS: Final = "evaluation_allocations"
 
 
@@ -44,6 +47,11 @@ def job_evaluations_key(key: JobKey) -> WatchKey:
     return (_JOB_EVALUATIONS, job_text(key))
 
 
+def job_deployments_key(key: JobKey) -> WatchKey:
+    """Return the key of the deployments of a job."""
+    return (_JOB_DEPLOYMENTS, job_text(key))
+
+
 def evaluation_allocations_key(id_: str) -> WatchKey:
     """Return the key of the allocations that an evaluation made or changed."""
     return (_EVALUATION_ALLOCATIONS, id_)
@@ -57,17 +65,23 @@ def keys_of(event: Event) -> tuple[WatchKey, ...]:
         return ()
     table, record_id = event.table, event.record_id
     if record_id is None:
-        return ((table,),)
+        return (table,), *_owner_keys(event)
+    return (table,), (table, record_id), *_owner_keys(event)
+
+
+def _owner_keys(event: Event) -> tuple[WatchKey, ...]:
+    """Return the keys of what the event's record belongs to."""
     if isinstance(event, AllocationChanged):
         allocation = event.allocation
         return (
-            (table,),
-            (table, record_id),
             node_allocations_key(allocation.node_key),
             job_allocations_key(allocation.job_key),
             evaluation_allocations_key(allocation.eval_id),
         )
     if isinstance(event, EvaluationChanged):
-        of_job = job_evaluations_key(event.evaluation.job_key)
-        return (table,), (table, record_id), of_job
-    return (table,), (table, record_id)
+        return (job_evaluations_key(event.evaluation.job_key),)
+    if isinstance(event, DeploymentChanged):
+        return (job_deployments_key(event.deployment.job_key),)
+    if isinstance(event, ScalingEventAdded):
+        return (job_key(event.key),)
+    return ()

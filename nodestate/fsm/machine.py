@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from nodestate.fsm import (
     acl,
     allocations,
+    deployments,  # noqa: F401  it enters its functions in the rules
     drains,  # noqa: F401  it enters its functions in the rules
     nodes,
     plans,
@@ -28,18 +29,26 @@ from nodestate.model.command import (
     BeginRestore,
     BootstrapACL,
     Command,
+    DeploymentCommand,
     DeregisterJob,
     EvaluateJob,
+    FailDeployment,
     FinishRestore,
+    PauseDeployment,
+    PromoteDeployment,
     RegisterJob,
     RegisterNodes,
     ReportAllocations,
     Restoring,
+    RevertJob,
+    ScaleJob,
+    SetAllocationHealth,
     UpsertRoles,
     UpsertTokens,
 )
 from nodestate.model.event import (
     AllocationUpdated,
+    DeploymentStatusUpdated,
     EvaluationCreated,
     Event,
     NodeChanged,
@@ -137,7 +146,9 @@ def _write(state: State, decided: Iterable[Event], index: int, **told: Any) -> A
 
 
 def _apply_to_job(
-    state: State, index: int, command: RegisterJob | DeregisterJob | EvaluateJob
+    state: State,
+    index: int,
+    command: RegisterJob | DeregisterJob | EvaluateJob | ScaleJob | RevertJob,
 ) -> Applied:
     """Say as well at which index the job's specification is."""
     applied = _apply_decided(state, index, command)
@@ -150,6 +161,22 @@ def _apply_to_job(
     job_index = applied.outcome.index if job is None else job.job_modify_index
     return replace(
         applied, outcome=replace(applied.outcome, job_modify_index=job_index)
+    )
+
+
+def _apply_to_deployment(
+    state: State, index: int, command: DeploymentCommand
+) -> Applied:
+    """Say as well at which index the deployment is, and to which version its job went back."""
+    decided = DECIDE[type(command)](state, command, index)
+    if isinstance(decided, Refused):
+        return Applied(decided, (), ())
+    changes = _Changes(state, index)
+    changes.write(decided)
+    updates = (one for one in decided if isinstance(one, DeploymentStatusUpdated))
+    return changes.applied(
+        deployment_modify_index=state.deployments[command.id].modify_index,
+        reverted_job_version=next((one.reverted_job_version for one in updates), None),
     )
 
 
@@ -303,6 +330,12 @@ _APPLY: Final[Mapping[type, Callable[[State, int, Any], Applied]]] = {
     RegisterJob: _apply_to_job,
     DeregisterJob: _apply_to_job,
     EvaluateJob: _apply_to_job,
+    ScaleJob: _apply_to_job,
+    RevertJob: _apply_to_job,
+    PauseDeployment: _apply_to_deployment,
+    FailDeployment: _apply_to_deployment,
+    PromoteDeployment: _apply_to_deployment,
+    SetAllocationHealth: _apply_to_deployment,
     BeginRestore: _apply_restoring,
     AddRestorePiece: _apply_restoring,
     FinishRestore: _apply_restoring,

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from nodestate.errors import SnapshotError
 from nodestate.fsm.snapshot import StateLoader
-from nodestate.fsm.state import BOOTSTRAP_KEY, State
+from nodestate.fsm.state import BOOTSTRAP_KEY, SECOND_RELEASE_TABLES, State
 from nodestate.model.command import (
     AbandonRestore,
     AddRestorePiece,
@@ -27,7 +27,7 @@ from nodestate.model.command import (
     Restoring,
 )
 from nodestate.model.outcome import RefusalCode, Refused
-from nodestate.model.settings import PERMITS_VERSION
+from nodestate.model.settings import PERMITS_VERSION, SECOND_RELEASE_VERSION
 
 RESTORE_ENTRIES_MAX: Final = 200_000
 """After so many entries a restore that is not finished is dropped."""
@@ -64,6 +64,13 @@ RESTORED: Final = (
     "evaluation_creations",
     "evaluations_by_job",
     "blocked_ids",
+    "deployments",
+    "deployment_ids",
+    "deployment_creations",
+    "deployments_by_job",
+    "active_deployment_ids",
+    "scaling_policies",
+    "scaling_events",
     "acl_policies",
     "acl_tokens",
     "acl_secrets",
@@ -197,10 +204,13 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
     restored = restore.loader.finish()
     if state.version >= PERMITS_VERSION:
         _keep_bootstrap(state, restored, index)
+    # A server of the first release has no index to move for tables that it does not know.
+    knows_all = max(state.version, restored.version) >= SECOND_RELEASE_VERSION
     for name in RESTORED:
         setattr(state, name, getattr(restored, name))
     for table in state.indexes:
-        state.indexes[table] = index
+        if knows_all or table not in SECOND_RELEASE_TABLES:
+            state.indexes[table] = index
     state.restore = None
 
 

@@ -15,14 +15,17 @@ from nodestate.model.command import Command, RaiseVersion, UpdateSetting
 from nodestate.model.event import Event, NodePoolUpserted, SettingUpdated
 from nodestate.model.node import BUILT_IN_POOLS, NodePool
 from nodestate.model.outcome import NOT_YET, RefusalCode, Refused
-from nodestate.model.settings import NODE_POOLS_VERSION, StateVersion
+from nodestate.model.settings import LATEST_VERSION, NODE_POOLS_VERSION, StateVersion
 
 _NOT_YET: Final = Refused(RefusalCode.CONFLICT, NOT_YET)
 
 
 def refuse_unknown(state: State, command: Command) -> Refused | None:
     """Refuse a command that some server may not know yet, or not all that is in it."""
-    return None if state.version >= command.version_needed else _NOT_YET
+    is_known = (
+        state.version >= LATEST_VERSION or state.version >= command.version_needed
+    )
+    return None if is_known else _NOT_YET
 
 
 @decides(RaiseVersion)

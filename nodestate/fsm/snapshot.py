@@ -27,18 +27,31 @@ from nodestate.fsm.state import (
     ACL_ROLES,
     ACL_TOKENS,
     ALLOCATIONS,
+    DEPLOYMENTS,
     EVALUATIONS,
     JOBS,
     NODE_POOLS,
     NODES,
+    SCALING_EVENTS,
+    SCALING_POLICIES,
+    SECOND_RELEASE_TABLES,
     SETTINGS,
     State,
 )
 from nodestate.model.acl import ACLBootstrap, ACLPolicy, ACLRole, ACLToken
 from nodestate.model.allocation import Allocation
+from nodestate.model.deployment import Deployment, ScalingHistory
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.evaluation import Evaluation
-from nodestate.model.job import Job, JobKey, JobSummary, JobVersionKey, version_key
+from nodestate.model.first_release import FIELD_COUNTS
+from nodestate.model.job import (
+    Job,
+    JobKey,
+    JobSummary,
+    JobVersionKey,
+    Scaling,
+    version_key,
+)
 from nodestate.model.node import (
     UNIQUE_PREFIX,
     DrainStrategy,
@@ -55,7 +68,7 @@ from nodestate.model.node import (
     ReservedResources,
 )
 from nodestate.model.outcome import KeptKey, KeyId, Remembered, Session, SessionId
-from nodestate.model.settings import LATEST_VERSION, Setting
+from nodestate.model.settings import LATEST_VERSION, SECOND_RELEASE_VERSION, Setting
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.secret import Secret
 
@@ -103,6 +116,9 @@ class _Image(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     acl_bootstrap: list[tuple[str, ACLBootstrap]] = []
     node_pools: list[NodePool] = []
     settings: list[tuple[str, Setting]] = []
+    deployments: list[Deployment] = []
+    scaling_policies: list[tuple[str, Scaling]] = []
+    scaling_events: list[tuple[JobKey, ScalingHistory]] = []
 
 
 _DECODER: Final = msgpack_decoder(_Image)
@@ -140,6 +156,9 @@ def encode_state(state: State) -> bytes:
             acl_bootstrap=sorted(state.acl_bootstrap.items()),
             node_pools=[item for _, item in sorted(state.node_pools.items())],
             settings=sorted(state.settings.items()),
+            deployments=[state.deployments[id_] for id_ in state.deployment_ids],
+            scaling_policies=sorted(state.scaling_policies.items()),
+            scaling_events=sorted(state.scaling_events.items()),
         )
     )
 
@@ -185,6 +204,10 @@ def _put_work(state: State, image: _Image) -> None:
         state.put_allocation(allocation)
     for evaluation in image.evaluations:
         state.put_evaluation(evaluation)
+    for deployment in image.deployments:
+        state.put_deployment(deployment)
+    state.scaling_policies.update(image.scaling_policies)
+    state.scaling_events.update(image.scaling_events)
 
 
 def _put_acl(state: State, image: _Image) -> None:
@@ -749,6 +772,20 @@ def _put_node_pools(state: State, items: list[Item]) -> None:
         state.node_pools[name] = pool
 
 
+def _put_deployments(state: State, items: list[Item]) -> None:
+    for id_, deployment in items:
+        _check_key(DEPLOYMENTS, id_, deployment.id)
+        if deployment.job_key not in state.jobs:
+            raise SnapshotError(f"the job of deployment {id_} is missing")
+        state.put_deployment(deployment)
+
+
+def _put_scaling_policies(state: State, items: list[Item]) -> None:
+    for id_, policy in items:
+        _check_key(SCALING_POLICIES, id_, policy.id)
+        state.scaling_policies[id_] = policy
+
+
 def _check_key(table: str, key: str, id_: str) -> None:
     if key != id_:
         raise SnapshotError(f"{key!r} in table {table} is not what it says")
@@ -796,6 +833,14 @@ TABLES: Final = (
     ),
     Table(NODE_POOLS, str, NodePool, _put_node_pools),
     Table(SETTINGS, str, Setting, lambda state, items: state.settings.update(items)),
+    Table(DEPLOYMENTS, str, Deployment, _put_deployments),
+    Table(SCALING_POLICIES, str, Scaling, _put_scaling_policies),
+    Table(
+        SCALING_EVENTS,
+        JobKey,
+        ScalingHistory,
+        lambda state, items: state.scaling_events.update(items),
+    ),
 )
 
 
@@ -881,14 +926,7 @@ def encode_pieces(state: State) -> Iterator[bytes]:
 
     The state must not change meanwhile: hand in a `shallow_copy`.
     """
-    yield MSGPACK.encode(
-        _Head(
-            version=PIECES_VERSION,
-            indexes=state.indexes,
-            counts={table.name: table.count(state) for table in TABLES},
-            fields=FIELDS,
-        )
-    )
+    yield MSGPACK.encode(_head_of(state))
     for table in TABLES:
         writer = NodePacker() if table.name == NODES else _ItemWriter()
         count = 0
@@ -903,6 +941,19 @@ def encode_pieces(state: State) -> Iterator[bytes]:
                 count = 0
         if count:
             yield _encode_piece(table, writer)
+
+
+def _head_of(state: State) -> _Head:
+    """Return the first piece; until the upgrade is complete, one that old servers accept."""
+    indexes = dict(state.indexes)
+    counts = {table.name: table.count(state) for table in TABLES}
+    fields = FIELDS
+    if state.version < SECOND_RELEASE_VERSION:
+        fields = dict(FIELD_COUNTS)
+        for name in SECOND_RELEASE_TABLES:
+            if not indexes[name] and not counts[name]:
+                del indexes[name], counts[name]
+    return _Head(version=PIECES_VERSION, indexes=indexes, counts=counts, fields=fields)
 
 
 def _encode_piece(table: Table, writer: "NodePacker | _ItemWriter") -> bytes:

@@ -3,6 +3,7 @@
 from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Iterable, Iterator
+from operator import itemgetter
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 from msgspec.structs import replace
@@ -17,6 +18,7 @@ from nodestate.model.acl import (
     secret_digest,
 )
 from nodestate.model.allocation import Allocation
+from nodestate.model.deployment import Deployment, ScalingHistory
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import (
     JOB_VERSIONS_MAX,
@@ -25,6 +27,7 @@ from nodestate.model.job import (
     JobSummary,
     JobType,
     JobVersionKey,
+    Scaling,
     version_key,
 )
 from nodestate.model.node import BUILT_IN_POOLS, Node, NodeKey, NodePool
@@ -120,7 +123,11 @@ ACL_ROLES: Final = "acl_roles"
 ACL_BOOTSTRAP: Final = "acl_bootstrap"
 NODE_POOLS: Final = "node_pools"
 SETTINGS: Final = "settings"
-TABLES: Final = (
+DEPLOYMENTS: Final = "deployments"
+SCALING_POLICIES: Final = "scaling_policies"
+SCALING_EVENTS: Final = "scaling_events"
+SECOND_RELEASE_TABLES: Final = (DEPLOYMENTS, SCALING_POLICIES, SCALING_EVENTS)
+_FIRST_TABLES: Final = (
     NODES,
     ALLOCATIONS,
     EVALUATIONS,
@@ -132,6 +139,8 @@ TABLES: Final = (
     NODE_POOLS,
     SETTINGS,
 )
+TABLES: Final = (*_FIRST_TABLES, *SECOND_RELEASE_TABLES)
+_first_indexes: Final = itemgetter(*_FIRST_TABLES)
 REMOVED_ALLOCATIONS: Final = "removed_allocations"
 """An index beside those of tables: what is gone cannot say when it went."""
 BOOTSTRAP_KEY: Final = "global"
@@ -197,6 +206,7 @@ class State:
         "acl_roles",
         "acl_secrets",
         "acl_tokens",
+        "active_deployment_ids",
         "allocation_ids",
         "allocations",
         "allocations_by_evaluation",
@@ -204,6 +214,10 @@ class State:
         "allocations_by_node",
         "allocations_by_version",
         "blocked_ids",
+        "deployment_creations",
+        "deployment_ids",
+        "deployments",
+        "deployments_by_job",
         "draining_keys",
         "evaluation_creations",
         "evaluation_ids",
@@ -222,6 +236,8 @@ class State:
         "nodes",
         "nodes_by_secret",
         "restore",
+        "scaling_events",
+        "scaling_policies",
         "sessions",
         "settings",
         "system_job_keys",
@@ -255,6 +271,13 @@ class State:
         self.evaluation_creations: list[tuple[int, str]] = []  # sorted
         self.evaluations_by_job: GroupIndex[JobKey, str] = GroupIndex()
         self.blocked_ids: dict[str, None] = {}
+        self.deployments: dict[str, Deployment] = {}
+        self.deployment_ids: list[str] = []  # sorted
+        self.deployment_creations: list[tuple[int, str]] = []  # sorted
+        self.deployments_by_job: GroupIndex[JobKey, str] = GroupIndex()
+        self.active_deployment_ids: dict[str, None] = {}
+        self.scaling_policies: dict[str, Scaling] = {}
+        self.scaling_events: dict[JobKey, ScalingHistory] = {}
         self.sessions: dict[SessionId, Session] = {}
         self.idempotency_keys: dict[KeyId, KeptKey] = {}  # the oldest first
         self.idempotency_order: deque[KeyId] = deque()
@@ -300,6 +323,13 @@ class State:
         copy.evaluation_creations = self.evaluation_creations.copy()
         copy.evaluations_by_job = self.evaluations_by_job.copy()
         copy.blocked_ids = self.blocked_ids.copy()
+        copy.deployments = self.deployments.copy()
+        copy.deployment_ids = self.deployment_ids.copy()
+        copy.deployment_creations = self.deployment_creations.copy()
+        copy.deployments_by_job = self.deployments_by_job.copy()
+        copy.active_deployment_ids = self.active_deployment_ids.copy()
+        copy.scaling_policies = self.scaling_policies.copy()
+        copy.scaling_events = self.scaling_events.copy()
         copy.sessions = {
             id_: replace(session, outcomes=session.outcomes.copy())
             for id_, session in self.sessions.items()
@@ -343,7 +373,9 @@ class State:
         """
         if record is None:
             return max(self.indexes[table], 1)
-        return max(record.modify_index, min(self.indexes.values()))
+        # Later tables have index 0 in a state that was restored before they existed.
+        restored_index = min(self.indexes[table], *_first_indexes(self.indexes))
+        return max(record.modify_index, restored_index)
 
     def node_allocations_index(self, key: NodeKey) -> int:
         """Return the index of a node's allocations: it never goes back.
@@ -385,6 +417,47 @@ class State:
         """Return the versions of a job that are kept, the newest first."""
         keys = sorted(self.versions_by_job.group(key), reverse=True)
         return [self.job_versions[version] for version in keys]
+
+    def stable_version(self, job: Job) -> Job | None:
+        """Return the newest stable version of a job, `None` if there is none."""
+        return next((one for one in self.history_of(job) if one.stable), None)
+
+    def history_of(self, job: Job) -> list[Job]:
+        """Return the versions that a job can be reverted to, the newest first.
+
+        Those are the most recent ones. If none of them is stable, the newest stable one
+        takes the place of the oldest.
+        """
+        versions = [
+            one
+            for one in self.versions_of(job.key)
+            if one.create_index == job.create_index
+        ]
+        oldest = job.version - JOB_VERSIONS_MAX + 1
+        recent = [one for one in versions if one.version >= oldest]
+        stable = next((one for one in versions if one.stable), None)
+        if stable is None or stable.version >= oldest:
+            return recent
+        return [*recent[: JOB_VERSIONS_MAX - 1], stable]
+
+    def deployments_of(self, key: JobKey) -> list[Deployment]:
+        """Return a job's deployments, sorted by id."""
+        ids = sorted(self.deployments_by_job.group(key))
+        return [self.deployments[id_] for id_ in ids]
+
+    def latest_deployment(self, key: JobKey) -> Deployment | None:
+        """Return a job's newest deployment, `None` if it has none."""
+        # By version first: a restore may give several the same index.
+        return max(
+            self.deployments_of(key),
+            key=lambda one: (one.job_version, one.is_active, one.create_index),
+            default=None,
+        )
+
+    def allocations_in(self, deployment: Deployment) -> list[Allocation]:
+        """Return a deployment's allocations, sorted by id."""
+        allocations = self.allocations_of(deployment.job_key)
+        return [one for one in allocations if one.deployment_id == deployment.id]
 
     def system_jobs(self) -> list[Job]:
         """Return the system jobs, sorted by key."""
@@ -501,6 +574,7 @@ class State:
         del self.job_keys[bisect_left(self.job_keys, key)]
         self.system_job_keys.pop(key, None)
         self.job_summaries.pop(key, None)
+        self.scaling_events.pop(key, None)
 
     def put_job_version(self, job: Job) -> None:
         """Keep a version of a job; for `evolve_*` alone."""
@@ -509,15 +583,11 @@ class State:
         self.versions_by_job.add(key.job_key, key)
 
     def prune_versions(self, key: JobKey) -> None:
-        """Drop the versions that are neither recent nor run; for `evolve_*` alone."""
+        """Drop the versions that are neither in its history nor run; for `evolve_*` alone."""
         job = self.jobs.get(key)
+        kept = () if job is None else set(map(version_key, self.history_of(job)))
         for version in tuple(self.versions_by_job.group(key)):
-            is_recent = (
-                job is not None
-                and version.create_index == job.create_index
-                and version.version > job.version - JOB_VERSIONS_MAX
-            )
-            if not is_recent and not self.allocations_by_version.count(version):
+            if version not in kept and not self.allocations_by_version.count(version):
                 del self.job_versions[version]
                 self.versions_by_job.discard(key, version)
 
@@ -607,6 +677,28 @@ class State:
         self.evaluations_by_job.discard(evaluation.job_key, evaluation.id)
         self.blocked_ids.pop(evaluation.id, None)
         self._count_work(evaluation.job_key, evaluations=-_open(evaluation))
+
+    def put_deployment(self, deployment: Deployment) -> None:
+        """Write a record and enter it in the indexes; for `evolve_*` alone."""
+        id_ = deployment.id
+        if id_ not in self.deployments:
+            insort(self.deployment_ids, id_)
+            insort(self.deployment_creations, (deployment.create_index, id_))
+            self.deployments_by_job.add(deployment.job_key, id_)
+        self.deployments[id_] = deployment
+        if deployment.is_active:
+            self.active_deployment_ids[id_] = None
+        else:
+            self.active_deployment_ids.pop(id_, None)
+
+    def remove_deployment(self, id_: str) -> None:
+        """Remove a record; for `evolve_*` alone."""
+        deployment = self.deployments.pop(id_)
+        ids, creations = self.deployment_ids, self.deployment_creations
+        del ids[bisect_left(ids, id_)]
+        del creations[bisect_left(creations, (deployment.create_index, id_))]
+        self.deployments_by_job.discard(deployment.job_key, id_)
+        self.active_deployment_ids.pop(id_, None)
 
     def _count_work(
         self, key: JobKey, *, allocations: int = 0, evaluations: int = 0

@@ -48,7 +48,7 @@ DEMANDS_MAX: Final = 64
 TOO_MANY: Final = "too many garbage collections asked for at once"
 TERM_OVER: Final = "this server no longer leads"
 
-KINDS: Final = ("jobs", "allocations", "evaluations", "nodes")
+KINDS: Final = ("jobs", "allocations", "evaluations", "nodes", "deployments")
 """What there is to remove, as logs and metrics name it."""
 
 _NOT_YET: Final = CollectedAnswer(is_whole=False)
@@ -195,13 +195,14 @@ def _ages(term: LeaderTerm) -> Ages:
     )
 
 
-def _removed(state: State, command: CollectGarbage) -> tuple[int, int, int, int]:
+def _removed(state: State, command: CollectGarbage) -> tuple[int, ...]:
     """Return how much of a batch is gone, in the order of `KINDS`."""
     return (
         sum(seen.key not in state.jobs for seen in command.jobs),
         sum(id_ not in state.allocations for id_ in command.allocation_ids),
         sum(id_ not in state.evaluations for id_ in command.evaluation_ids),
         sum(seen.key not in state.nodes for seen in command.nodes),
+        sum(id_ not in state.deployments for id_ in command.deployment_ids),
     )
 
 

@@ -7,12 +7,14 @@ old entries meant. A command carries every value that could differ between serve
 from typing import Annotated, ClassVar
 
 import msgspec
+from msgspec.structs import replace
 from typing_extensions import override
 
 from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken
 from nodestate.model.allocation import DesiredTransition, ReportedAllocation
 from nodestate.model.evaluation import Evaluation, Plan
-from nodestate.model.job import Job, JobKey
+from nodestate.model.first_release import has_newer_fields
+from nodestate.model.job import Job, JobKey, Opaque
 from nodestate.model.node import (
     DrainStrategy,
     Node,
@@ -232,7 +234,14 @@ class RegisterJob(_Command, frozen=True, kw_only=True, tag="job.register"):
     @property
     @override
     def version_needed(self) -> int:
-        is_new = self.keeps_counts or self.eval_priority or self.job.has_patterns
+        # Without `explicit_update` a job does what it did in the first release.
+        job = replace(self.job, explicit_update=msgspec.UNSET)
+        is_new = (
+            self.keeps_counts
+            or self.eval_priority
+            or job.has_patterns
+            or has_newer_fields(job)
+        )
         return SECOND_RELEASE_VERSION if is_new else self.since
 
 
@@ -256,6 +265,95 @@ class EvaluateJob(_Command, frozen=True, kw_only=True, tag="job.evaluate"):
     key: JobKey
     seed: bytes
     force_reschedule: bool = False
+
+
+class ScaleJob(_Command, frozen=True, kw_only=True, tag="job.scale"):
+    """Record a scaling event; with a `count`, also make a job version with that count.
+
+    An `enforced_index` other than 0 must be the job's `job_modify_index`.
+    """
+
+    since: ClassVar[int] = SECOND_RELEASE_VERSION
+
+    key: JobKey
+    group: str
+    seed: bytes
+    count: int | None = None
+    message: str = ""
+    is_error: bool = False
+    meta: Opaque = None
+    enforced_index: int = 0
+
+
+class RevertJob(_Command, frozen=True, kw_only=True, tag="job.revert"):
+    """Register an earlier version of a job again, if the current one is `prior_version`."""
+
+    since: ClassVar[int] = SECOND_RELEASE_VERSION
+
+    key: JobKey
+    version: int
+    seed: bytes
+    prior_version: int | None = None
+
+
+class SetJobStability(_Command, frozen=True, kw_only=True, tag="job.stable"):
+    """Say whether `auto_revert` may go back to a version of a job."""
+
+    since: ClassVar[int] = SECOND_RELEASE_VERSION
+
+    key: JobKey
+    version: int
+    is_stable: bool
+
+
+class DeploymentCommand(_Command, frozen=True, kw_only=True):
+    """What an operator asks of one active deployment."""
+
+    since: ClassVar[int] = SECOND_RELEASE_VERSION
+
+    id: str
+    seed: bytes
+
+
+class PauseDeployment(
+    DeploymentCommand, frozen=True, kw_only=True, tag="deployment.pause"
+):
+    """Pause a deployment, or resume it."""
+
+    is_paused: bool
+
+
+class FailDeployment(
+    DeploymentCommand, frozen=True, kw_only=True, tag="deployment.fail"
+):
+    """Mark a deployment as failed."""
+
+
+class PromoteDeployment(
+    DeploymentCommand, frozen=True, kw_only=True, tag="deployment.promote"
+):
+    """Promote the canaries of some groups, or of all."""
+
+    is_all: bool = False
+    groups: tuple[str, ...] = ()
+
+
+class SetAllocationHealth(
+    DeploymentCommand, frozen=True, kw_only=True, tag="deployment.health"
+):
+    """Set the health of a deployment's allocations; one in both lists is unhealthy."""
+
+    healthy_ids: tuple[str, ...] = ()
+    unhealthy_ids: tuple[str, ...] = ()
+
+
+class AdvanceDeployments(_Command, frozen=True, kw_only=True, tag="deployment.advance"):
+    """Fail, promote or evaluate deployments, whichever is due when this is applied."""
+
+    since: ClassVar[int] = SECOND_RELEASE_VERSION
+
+    ids: tuple[str, ...]
+    seed: bytes
 
 
 class AgentReport(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -340,6 +438,7 @@ class CollectGarbage(_Command, frozen=True, kw_only=True, tag="garbage.collect")
     allocation_ids: tuple[str, ...] = ()
     evaluation_ids: tuple[str, ...] = ()
     nodes: tuple[SeenNode, ...] = ()
+    deployment_ids: tuple[str, ...] = ()
 
 
 class UpsertPolicies(_Command, frozen=True, kw_only=True, tag="acl.policy.upsert"):
@@ -491,4 +590,12 @@ Command = (
     | DeleteNodePools
     | RaiseVersion
     | UpdateSetting
+    | ScaleJob
+    | RevertJob
+    | SetJobStability
+    | PauseDeployment
+    | FailDeployment
+    | PromoteDeployment
+    | SetAllocationHealth
+    | AdvanceDeployments
 )

@@ -10,6 +10,7 @@ from nodestate.model.allocation import (
     AllocMetric,
     RescheduleTracker,
 )
+from nodestate.model.deployment import Deployment
 from nodestate.model.job import JobKey, JobType, JobVersionKey
 from nodestate.model.node import NodeKey, Record
 from nodestate.model.text import NO_TIME, Timestamp
@@ -27,6 +28,9 @@ class Trigger(StrEnum):
     QUEUED_ALLOCS = "queued-allocs"
     MAX_PLAN_ATTEMPTS = "max-plan-attempts"
     FAILED_FOLLOW_UP = "failed-follow-up"
+    DEPLOYMENT_WATCHER = "deployment-watcher"
+    ROLLING_UPDATE = "rolling-update"
+    JOB_SCALING = "job-scaling"
 
 
 EVAL_PENDING: Final = "pending"
@@ -89,6 +93,11 @@ class Evaluation(Record, frozen=True, kw_only=True):
         """Say whether it waits for room."""
         return self.status == EVAL_BLOCKED
 
+    @property
+    def is_delayed(self) -> bool:
+        """Say whether it was made to be looked at later, and not at once."""
+        return bool(self.wait or self.wait_until.ns)
+
 
 # A plan: what a scheduler wants done about one job, to be checked when it is applied.
 #
@@ -102,7 +111,11 @@ class _Part(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=T
 
 
 class Placement(_Part, frozen=True, kw_only=True):
-    """A new allocation. `previous_allocation` is the one whose place it takes."""
+    """A new allocation. `previous_allocation` is the one whose place it takes.
+
+    With `keeps_version` it has the job version and deployment of that one, not the plan's:
+    until canaries are promoted, nothing else runs their version.
+    """
 
     id: str
     name: str
@@ -112,6 +125,8 @@ class Placement(_Part, frozen=True, kw_only=True):
     metrics: AllocMetric | None = None
     previous_allocation: str = ""
     reschedule_tracker: RescheduleTracker | None = None
+    is_canary: bool = False
+    keeps_version: bool = False
 
 
 class InPlaceUpdate(_Part, frozen=True, kw_only=True):
@@ -144,6 +159,19 @@ class Stop(_Part, frozen=True, kw_only=True):
     only_with: str = ""
 
 
+class DeploymentPlan(_Part, frozen=True, kw_only=True):
+    """The deployment that a plan was made for, as the scheduler saw it or wants it made.
+
+    If it has been paused, promoted or ended since, nothing of the plan is applied.
+    `is_changed` says that it is new, or that a group of it now needs canaries;
+    `is_complete` that it has succeeded. Its counters are never taken from a plan.
+    """
+
+    deployment: Deployment
+    is_changed: bool = False
+    is_complete: bool = False
+
+
 class Plan(_Part, frozen=True, kw_only=True):
     """What an evaluation came to.
 
@@ -163,10 +191,14 @@ class Plan(_Part, frozen=True, kw_only=True):
     placements: tuple[Placement, ...] = ()
     updates: tuple[InPlaceUpdate, ...] = ()
     annotations: tuple[Annotation, ...] = ()
+    rollout: DeploymentPlan | None = None
 
     @property
     def is_empty(self) -> bool:
         """Say whether it wants nothing done."""
+        rollout = self.rollout
+        if rollout is not None and (rollout.is_changed or rollout.is_complete):
+            return False
         return not (self.stops or self.placements or self.updates or self.annotations)
 
 

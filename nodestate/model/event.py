@@ -13,8 +13,9 @@ from typing_extensions import override
 
 from nodestate.model.acl import ACLBootstrap, ACLPolicy, ACLRole, ACLToken
 from nodestate.model.allocation import Allocation
+from nodestate.model.deployment import Deployment, ScalingEvent
 from nodestate.model.evaluation import Evaluation
-from nodestate.model.job import Job, JobKey, JobSummary, job_text
+from nodestate.model.job import Job, JobKey, JobSummary, Scaling, job_text
 from nodestate.model.node import Node, NodeKey, NodePool, NodeStatus, Record
 from nodestate.model.settings import Setting
 from nodestate.secret import Secret
@@ -97,6 +98,32 @@ class JobChanged(_Event, frozen=True):
     @override
     def record_id(self) -> str:
         return job_text(self.job.key)
+
+
+class DeploymentChanged(_Event, frozen=True):
+    """Something became of a deployment."""
+
+    table: ClassVar[str] = "deployments"
+
+    deployment: Deployment
+
+    @property
+    @override
+    def record_id(self) -> str:
+        return self.deployment.id
+
+
+class ScalingPolicyChanged(_Event, frozen=True):
+    """Something became of a scaling policy."""
+
+    table: ClassVar[str] = "scaling_policies"
+
+    policy: Scaling
+
+    @property
+    @override
+    def record_id(self) -> str:
+        return self.policy.id
 
 
 class NodePoolChanged(_Event, frozen=True):
@@ -300,6 +327,64 @@ class SettingUpdated(_Event, frozen=True, tag="setting.updated"):
     setting: Setting
 
 
+class JobStabilityUpdated(JobChanged, frozen=True, tag="job.stability_updated"):
+    """A job version became stable, or ceased to be; it may not be the current one."""
+
+
+class AllocationPromoted(AllocationChanged, frozen=True, tag="allocation.promoted"):
+    """A canary became an ordinary allocation."""
+
+
+class AllocationHealthSet(AllocationChanged, frozen=True, tag="allocation.health_set"):
+    """An operator said whether an allocation is healthy."""
+
+
+class DeploymentPlanned(DeploymentChanged, frozen=True, tag="deployment.planned"):
+    """A plan created a deployment, gave it canaries, or completed it."""
+
+
+class DeploymentCounted(DeploymentChanged, frozen=True, tag="deployment.counted"):
+    """A deployment's counters or deadlines moved, because its allocations changed."""
+
+
+class DeploymentStatusUpdated(
+    DeploymentChanged, frozen=True, tag="deployment.status_updated"
+):
+    """A deployment was paused, resumed, failed or cancelled."""
+
+    reverted_job_version: int | None = None
+
+
+class DeploymentPromoted(DeploymentChanged, frozen=True, tag="deployment.promoted"):
+    """Groups of a deployment were promoted."""
+
+
+class DeploymentRemoved(DeploymentChanged, frozen=True, tag="deployment.removed"):
+    """A deployment was collected, or purged with its job; this is what it was."""
+
+
+class ScalingPolicyUpserted(
+    ScalingPolicyChanged, frozen=True, tag="scaling.policy_upserted"
+):
+    """A job version brought a new or changed scaling policy."""
+
+
+class ScalingPolicyRemoved(
+    ScalingPolicyChanged, frozen=True, tag="scaling.policy_removed"
+):
+    """A scaling policy went with its block or its job; this is what it was."""
+
+
+class ScalingEventAdded(_Event, frozen=True, tag="scaling.event_added"):
+    """A group was scaled, or an autoscaler left a note."""
+
+    table: ClassVar[str] = "scaling_events"
+
+    key: JobKey
+    group: str
+    event: ScalingEvent
+
+
 Event = (
     NodeRegistered
     | NodeStatusUpdated
@@ -331,4 +416,15 @@ Event = (
     | NodePoolUpserted
     | NodePoolDeleted
     | SettingUpdated
+    | JobStabilityUpdated
+    | AllocationPromoted
+    | AllocationHealthSet
+    | DeploymentPlanned
+    | DeploymentCounted
+    | DeploymentStatusUpdated
+    | DeploymentPromoted
+    | DeploymentRemoved
+    | ScalingPolicyUpserted
+    | ScalingPolicyRemoved
+    | ScalingEventAdded
 )

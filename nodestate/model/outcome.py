@@ -41,6 +41,7 @@ PERMISSION_DENIED: Final = "Permission denied"
 JOB_NOT_FOUND: Final = "job not found"
 ALLOCATION_NOT_FOUND: Final = "alloc not found"
 EVALUATION_NOT_FOUND: Final = "eval not found"
+DEPLOYMENT_NOT_FOUND: Final = "deployment not found"
 PLAN_IS_OLD: Final = "the evaluation has changed since the plan was made"
 EVALUATION_IS_OLD: Final = "the evaluation has changed since"
 ACL_POLICY_NOT_FOUND: Final = "ACL policy not found"
@@ -104,6 +105,7 @@ class Accepted(
     records themselves, and secrets, are in no outcome, which is kept for a long time.
     `is_replayed` says that the entry was not applied: this is what was told to an earlier
     one with the same idempotency key.
+    `reverted_job_version` is the version that a failed deployment's job went back to.
     """
 
     index: int = 0
@@ -116,6 +118,8 @@ class Accepted(
     refused_reports: tuple[RefusedReport, ...] = ()
     plan: PlanResult | None = None
     written_ids: tuple[str, ...] = ()
+    deployment_modify_index: int = 0
+    reverted_job_version: int | None = None
 
     @property
     def eval_create_index(self) -> int:

@@ -12,7 +12,8 @@ PERMITS_VERSION: Final = 3
 """From this version of the state on what agents change has a permit as well, a restore
 opens no bootstrap, and an agent whose secret is wrong uses up no idempotency key."""
 SECOND_RELEASE_VERSION: Final = 4
-"""From this version of the state on the datacenters of a job may be patterns."""
+"""From this version of the state on there are deployments and scaling, and the datacenters
+of a job may be patterns."""
 LATEST_VERSION: Final = 4
 """The newest version of the state that this code knows."""
 

@@ -13,9 +13,9 @@ from typing import Final, NamedTuple, TypeVar
 
 from nodestate.fsm.allocations import (
     deadline_ns,
-    group_budget,
     is_settled,
     is_unfinished,
+    movable,
 )
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
@@ -177,7 +177,7 @@ def _paced_ids(
     ids: list[str] = []
     for group in job.task_groups:
         candidates = [
-            one.id
+            one
             for one in allocations
             if one.task_group == group.name
             and one.node_key in open_keys
@@ -185,7 +185,7 @@ def _paced_ids(
             and _is_to_mark(one)
         ]
         if candidates:
-            ids += candidates[: group_budget(group, allocations)]
+            ids += [one.id for one in movable(state, job, group, candidates)]
     return ids
 
 

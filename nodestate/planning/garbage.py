@@ -9,6 +9,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from nodestate.fsm.allocations import (
     is_allocation_spent,
+    is_deployment_spent,
     is_evaluation_spent,
     is_job_over,
     is_seen_node_gone,
@@ -61,6 +62,7 @@ def plan_garbage(
     yield from survey.take_jobs()
     yield from survey.take_allocations()
     yield from survey.take_evaluations()
+    yield from survey.take_deployments()
     yield from survey.take_nodes()
     return survey.command()
 
@@ -76,11 +78,16 @@ class _Survey:
         self._jobs: dict[JobKey, SeenJob] = {}
         self._allocation_ids: dict[str, None] = {}
         self._evaluation_ids: list[str] = []
+        self._deployment_ids: list[str] = []
         self._nodes: list[SeenNode] = []
 
     def command(self) -> CollectGarbage | None:
         if not (
-            self._jobs or self._allocation_ids or self._evaluation_ids or self._nodes
+            self._jobs
+            or self._allocation_ids
+            or self._evaluation_ids
+            or self._deployment_ids
+            or self._nodes
         ):
             return None
         return CollectGarbage(
@@ -90,6 +97,7 @@ class _Survey:
             allocation_ids=tuple(self._allocation_ids),
             evaluation_ids=tuple(self._evaluation_ids),
             nodes=tuple(self._nodes),
+            deployment_ids=tuple(self._deployment_ids),
         )
 
     def _in_steps(self, items: Iterable[T]) -> Iterator[T | None]:
@@ -177,6 +185,16 @@ class _Survey:
             found = self._newest_evaluation(key)
             newest[key] = "" if found is None else found.id
         return newest[key] == evaluation.id
+
+    def take_deployments(self) -> Iterator[None]:
+        for id_ in self._in_steps(self._state.deployment_ids):
+            deployment = None if id_ is None else self._state.deployments.get(id_)
+            if deployment is not None:
+                is_old = self._is_old(deployment.modify_time, self._ages.evaluations_ns)
+                if is_old and is_deployment_spent(self._state, deployment.id):
+                    self._deployment_ids.append(deployment.id)
+                    self._room -= 1
+            yield  # each one may have had all allocations of its job looked at
 
     def take_nodes(self) -> Iterator[None]:
         for key in self._in_steps(self._state.node_keys):

@@ -117,6 +117,9 @@ class Changes:
     stopped: int = 0
     updated_in_place: int = 0
     updated: int = 0
+    canaries: int = 0
+    deferred: int = 0
+    """Destructive updates that are left for later passes; they count as `ignored`, too."""
 
 
 @dataclass(kw_only=True, slots=True)

@@ -1,0 +1,75 @@
+"""How many allocations of a group serve, and how many more may be taken away.
+
+Drains and rolling updates share one budget: each counts what the other has taken down.
+The leader plans by these rules, and the state machine checks them again when it applies
+the entry, since a drain and an update may both have been planned from the same state.
+"""
+
+from collections.abc import Iterable
+from typing import Final, Protocol
+
+from nodestate.model.allocation import FAILED, RUNNING, Allocation
+from nodestate.model.job import TaskGroup
+from nodestate.model.node import Node, NodeKey, NodeStatus
+
+_UP: Final = frozenset({NodeStatus.READY, NodeStatus.INITIALIZING})
+
+
+class NodeView(Protocol):
+    """The part of the state that says whether a node is up."""
+
+    def node(self, key: NodeKey) -> Node | None:
+        """Return the node, `None` if there is none."""
+
+
+def is_canary(allocation: Allocation) -> bool:
+    """Say whether it was placed as a canary and has not been promoted."""
+    status = allocation.deployment_status
+    return status is not None and status.canary and bool(allocation.deployment_id)
+
+
+def health_of(allocation: Allocation | None) -> bool | None:
+    """Return whether it was found healthy, `None` while that is not known."""
+    if allocation is None or allocation.deployment_status is None:
+        return None
+    return allocation.deployment_status.healthy
+
+
+def is_broken(allocation: Allocation) -> bool:
+    """Say whether it has failed, or was found unhealthy."""
+    return allocation.client_status == FAILED or health_of(allocation) is False
+
+
+def is_serving(allocation: Allocation) -> bool:
+    """Say whether it runs, is healthy, and is not about to stop or move."""
+    return (
+        allocation.client_status == RUNNING
+        and allocation.is_healthy
+        and not allocation.is_server_terminal
+        and not allocation.is_migrating
+    )
+
+
+def is_available(view: NodeView, allocation: Allocation) -> bool:
+    """Say whether it serves, on a node that is up."""
+    if not is_serving(allocation):
+        return False
+    node = view.node(allocation.node_key)
+    return node is not None and node.status in _UP
+
+
+def unavailable_count(
+    view: NodeView, group: TaskGroup, allocations: Iterable[Allocation]
+) -> int:
+    """Return how many of the group's instances do not serve; canaries are no instances.
+
+    Allocations beyond the group's count make up for none that moves: the next plan stops
+    the surplus, and may pick the healthy ones.
+    """
+    members = [
+        one
+        for one in allocations
+        if one.task_group == group.name and not one.is_terminal and not is_canary(one)
+    ]
+    available = sum(is_available(view, one) for one in members)
+    return max(group.count - available, sum(one.is_migrating for one in members))

@@ -1,0 +1,362 @@
+"""Deployments: pause, resume, promote, fail and revert, for operators and for the leader.
+
+Plans create and complete deployments (`plans`), and a new job version cancels them (`jobs`).
+"""
+
+from collections import Counter
+from collections.abc import Iterable
+from typing import Final
+
+from msgspec.structs import replace
+
+from nodestate.fsm.availability import health_of, is_available, is_broken, is_canary
+from nodestate.fsm.evaluations import Cause, make_evaluation
+from nodestate.fsm.jobs import decide_version, is_same_spec, reverted_to
+from nodestate.fsm.progress import (
+    available_counts,
+    changed_deployment,
+    is_done,
+    needed_allocations,
+    with_counters,
+    with_new_deadline,
+)
+from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.state import ALLOCATIONS, State
+from nodestate.model.allocation import Allocation, DeploymentStatus, has_attempts_left
+from nodestate.model.command import (
+    AdvanceDeployments,
+    FailDeployment,
+    PauseDeployment,
+    PromoteDeployment,
+    SetAllocationHealth,
+)
+from nodestate.model.deployment import (
+    DEPLOYMENT_FAILED,
+    DEPLOYMENT_PAUSED,
+    DEPLOYMENT_RUNNING,
+    FAILED_BY_OPERATOR,
+    FAILED_DEADLINE,
+    FAILED_UNHEALTHY,
+    IS_PAUSED,
+    NO_STABLE_VERSION,
+    ROLLING_BACK,
+    SAME_SPECIFICATION,
+    Deployment,
+    DeploymentGroup,
+)
+from nodestate.model.evaluation import EVAL_CANCELED, EVAL_PENDING, Trigger
+from nodestate.model.event import (
+    AllocationHealthSet,
+    AllocationMarked,
+    AllocationPromoted,
+    DeploymentChanged,
+    DeploymentCounted,
+    DeploymentPlanned,
+    DeploymentPromoted,
+    DeploymentRemoved,
+    DeploymentStatusUpdated,
+    EvaluationCreated,
+    Event,
+)
+from nodestate.model.job import JobType
+from nodestate.model.job_rules import listed
+from nodestate.model.outcome import DEPLOYMENT_NOT_FOUND, RefusalCode, Refused
+from nodestate.model.text import Timestamp
+
+NO_ALLOCATION_NAMED: Final = "must specify at least one healthy/unhealthy allocation ID"
+
+
+def find_active(state: State, id_: str, verb: str) -> Deployment | Refused:
+    """Return the deployment if it is active, else the refusal to do `verb` to it."""
+    deployment = state.deployments.get(id_)
+    if deployment is None:
+        return Refused(RefusalCode.NOT_FOUND, DEPLOYMENT_NOT_FOUND)
+    if not deployment.is_active:
+        return Refused(RefusalCode.CONFLICT, f"can't {verb} terminal deployment")
+    return deployment
+
+
+def _evaluation(deployment: Deployment, cause: Cause) -> EvaluationCreated:
+    kind = (JobType.SERVICE, deployment.eval_priority)
+    made = make_evaluation(deployment.job_key, kind, Trigger.DEPLOYMENT_WATCHER, cause)
+    return EvaluationCreated(replace(made.evaluation, deployment_id=deployment.id))
+
+
+def _extended(group: DeploymentGroup, at_ns: int) -> DeploymentGroup:
+    """Start the progress deadline again, if it has started at all."""
+    return with_new_deadline(group, at_ns) if group.require_progress_by.ns else group
+
+
+@decides(PauseDeployment)
+def decide_pause(
+    state: State, command: PauseDeployment, index: int
+) -> list[Event] | Refused:
+    """Pause or resume; time spent paused does not count towards the progress deadline."""
+    found = find_active(state, command.id, "pause" if command.is_paused else "resume")
+    if isinstance(found, Refused):
+        return found
+    status = DEPLOYMENT_PAUSED if command.is_paused else DEPLOYMENT_RUNNING
+    if found.status == status:
+        return []
+    at_ns = command.at_ns
+    deployment = changed_deployment(
+        found,
+        index,
+        at_ns,
+        status=status,
+        status_description=IS_PAUSED,
+        task_groups={
+            name: _extended(group, at_ns) for name, group in found.task_groups.items()
+        },
+    )
+    events: list[Event] = [DeploymentStatusUpdated(deployment)]
+    if not command.is_paused:
+        events.append(_evaluation(found, Cause(index, at_ns, command.seed)))
+    return events
+
+
+# Promotion
+
+
+@decides(PromoteDeployment)
+def decide_promote(
+    state: State, command: PromoteDeployment, index: int
+) -> list[Event] | Refused:
+    """Promote the chosen groups, all or none; unknown names are passed over, as in Nomad."""
+    found = find_active(state, command.id, "promote")
+    if isinstance(found, Refused):
+        return found
+    chosen = found.task_groups.keys()
+    names = sorted(chosen if command.is_all else chosen & set(command.groups))
+    if names and all(found.task_groups[name].promoted for name in names):
+        return []
+    return _promote(state, found, names, Cause(index, command.at_ns, command.seed))
+
+
+def _promote(
+    state: State, deployment: Deployment, names: list[str], cause: Cause
+) -> list[Event] | Refused:
+    index, at_ns = cause.entry_index, cause.at_ns
+    groups = dict(deployment.task_groups)
+    counts = available_counts(state, deployment)
+    faults = [
+        f'Task group "{name}" has {counts[name]}/{groups[name].desired_canaries} '
+        "healthy allocations"
+        for name in names
+        if groups[name].is_canarying and counts[name] < groups[name].desired_canaries
+    ]
+    if faults:
+        return Refused(RefusalCode.CONFLICT, listed(faults))
+    for name in names:
+        groups[name] = replace(_extended(groups[name], at_ns), promoted=True)
+    promoted = changed_deployment(deployment, index, at_ns, task_groups=groups)
+    canaries = [
+        AllocationPromoted(
+            replace(_with_status(one, cause, canary=False), alloc_modify_index=index)
+        )
+        for one in state.allocations_in(deployment)
+        if is_canary(one) and not one.is_terminal and one.task_group in names
+    ]
+    return [DeploymentPromoted(promoted), *canaries, _evaluation(deployment, cause)]
+
+
+def _with_status(allocation: Allocation, cause: Cause, **fields: object) -> Allocation:
+    status = allocation.deployment_status or DeploymentStatus()
+    return replace(
+        allocation,
+        deployment_status=replace(status, modify_index=cause.entry_index, **fields),
+        modify_index=cause.entry_index,
+        modify_time=cause.at_ns,
+    )
+
+
+# Failure
+
+
+@decides(FailDeployment)
+def decide_fail(
+    state: State, command: FailDeployment, index: int
+) -> list[Event] | Refused:
+    """Fail the deployment, and revert its job if any group has `auto_revert`."""
+    found = find_active(state, command.id, "fail")
+    if isinstance(found, Refused):
+        return found
+    cause = Cause(index, command.at_ns, command.seed)
+    return _fail(state, found, FAILED_BY_OPERATOR, found.task_groups, cause)
+
+
+def _fail(
+    state: State,
+    deployment: Deployment,
+    description: str,
+    group_names: Iterable[str],
+    cause: Cause,
+) -> list[Event]:
+    """Fail it because of these groups; revert the job if one of them has `auto_revert`."""
+    reverted: list[Event] = []
+    reverted_version = None
+    if any(deployment.task_groups[name].auto_revert for name in group_names):
+        job = state.jobs[deployment.job_key]
+        stable = state.stable_version(job)
+        target = None if stable is None else reverted_to(state, job, stable)
+        if target is None or isinstance(target, Refused):
+            description += NO_STABLE_VERSION
+        elif is_same_spec(target, job):
+            description += SAME_SPECIFICATION.format(target.version)
+        else:
+            description += ROLLING_BACK.format(target.version)
+            reverted_version = target.version
+            reverted = decide_version(state, target, cause, is_rollback=True)
+    failed = changed_deployment(
+        deployment,
+        cause.entry_index,
+        cause.at_ns,
+        status=DEPLOYMENT_FAILED,
+        status_description=description,
+    )
+    return [
+        DeploymentStatusUpdated(failed, reverted_version),
+        *reverted,
+        _evaluation(deployment, cause),
+    ]
+
+
+@decides(SetAllocationHealth)
+def decide_set_health(
+    state: State, command: SetAllocationHealth, index: int
+) -> list[Event] | Refused:
+    """Set health on an operator's word; an unhealthy allocation fails the deployment."""
+    verdicts = dict.fromkeys(command.healthy_ids, True)
+    verdicts |= dict.fromkeys(command.unhealthy_ids, False)
+    if not verdicts:
+        return Refused(RefusalCode.INVALID, NO_ALLOCATION_NAMED)
+    found = find_active(state, command.id, "set health of allocations for a")
+    if isinstance(found, Refused):
+        return found
+    cause = Cause(index, command.at_ns, command.seed)
+    events: list[Event] = []
+    for id_, is_healthy in verdicts.items():
+        allocation = state.allocations.get(id_)
+        if allocation is None:
+            return Refused(RefusalCode.INVALID, f'unknown alloc "{id_}"')
+        if allocation.deployment_id != found.id:
+            reason = f'alloc "{id_}" is not part of deployment "{found.id}"'
+            return Refused(RefusalCode.INVALID, reason)
+        if health_of(allocation) is not is_healthy:
+            now = Timestamp(command.at_ns)
+            judged = _with_status(allocation, cause, healthy=is_healthy, timestamp=now)
+            events.append(AllocationHealthSet(judged))
+    if command.unhealthy_ids:
+        names = {state.allocations[id_].task_group for id_ in command.unhealthy_ids}
+        events += _fail(
+            state, found, FAILED_UNHEALTHY, names & found.task_groups.keys(), cause
+        )
+    elif events:
+        events.append(_evaluation(found, cause))
+    return with_counters(state, events, index, command.at_ns)
+
+
+# The leader's deployment watcher
+#
+# The leader only names deployments. What happens to them is decided here, from the state at
+# that entry, so an entry that is late or repeated cannot promote, revert or evaluate twice.
+
+
+@decides(AdvanceDeployments)
+def decide_advance(
+    state: State, command: AdvanceDeployments, index: int
+) -> list[Event]:
+    """Take the step that is due for each deployment that is still active."""
+    cause = Cause(index, command.at_ns, command.seed)
+    return [
+        event
+        for id_ in dict.fromkeys(command.ids)
+        if id_ in state.active_deployment_ids
+        for event in next_step(state, state.deployments[id_], cause)
+    ]
+
+
+def next_step(state: State, deployment: Deployment, cause: Cause) -> list[Event]:
+    """Return what is due for an active deployment: failure, promotion or an evaluation."""
+    broken = [
+        one
+        for one in needed_allocations(state, deployment)
+        if is_broken(one) and not one.is_server_terminal
+    ]
+    hopeless = [one.task_group for one in broken if _is_fatal(state, deployment, one)]
+    if hopeless:
+        return _fail(state, deployment, FAILED_UNHEALTHY, hopeless, cause)
+    deadlines = progress_deadlines(state, deployment)
+    if any(due_ns <= cause.at_ns for due_ns in deadlines.values()):
+        return _fail(state, deployment, FAILED_DEADLINE, deadlines, cause)
+    if deployment.status == DEPLOYMENT_RUNNING and deployment.is_auto_promoted:
+        promoted = _promote(state, deployment, sorted(deployment.task_groups), cause)
+        if not isinstance(promoted, Refused):
+            return promoted
+    marks = [
+        AllocationMarked(
+            replace(
+                one,
+                desired_transition=replace(one.desired_transition, reschedule=True),
+                modify_index=cause.entry_index,
+            )
+        )
+        for one in broken
+        if not one.desired_transition.reschedule
+    ]
+    if marks or _has_unseen_health(state, deployment):
+        return [*marks, _evaluation(deployment, cause)]
+    return []
+
+
+def _is_fatal(state: State, deployment: Deployment, broken: Allocation) -> bool:
+    """Say whether a broken allocation gets no second chance, and so fails the deployment."""
+    group = state.jobs[deployment.job_key].group(broken.task_group)
+    if group is None or deployment.task_groups[group.name].progress_deadline <= 0:
+        return True
+    return not has_attempts_left(group.reschedule_policy, broken, broken.modify_time)
+
+
+def progress_deadlines(state: State, deployment: Deployment) -> dict[str, int]:
+    """Return when the deployment fails, in ns, for each group that lacks healthy allocations."""
+    if deployment.status != DEPLOYMENT_RUNNING:
+        return {}
+    counts = Counter(
+        one.task_group for one in needed_allocations(state, deployment) if is_done(one)
+    )
+    return {
+        name: group.require_progress_by.ns
+        for name, group in deployment.task_groups.items()
+        if group.require_progress_by.ns and counts[name] < group.needed_count
+    }
+
+
+def _has_unseen_health(state: State, deployment: Deployment) -> bool:
+    """Say whether an allocation became available since a scheduler last looked at the job."""
+    seen_index = 0
+    for evaluation in state.evaluations_of(deployment.job_key):
+        if evaluation.status == EVAL_PENDING and not evaluation.is_delayed:
+            return False
+        if evaluation.status != EVAL_CANCELED:
+            seen_index = max(seen_index, evaluation.snapshot_index)
+    return any(
+        one.task_group in deployment.task_groups
+        and is_available(state, one)
+        # Not the record's own index: a restore makes those incomparable.
+        and state.record_index(ALLOCATIONS, one) > seen_index
+        for one in state.allocations_of(deployment.job_key)
+    )
+
+
+@evolves(
+    DeploymentPlanned, DeploymentCounted, DeploymentStatusUpdated, DeploymentPromoted
+)
+def evolve_deployment_written(state: State, event: DeploymentChanged) -> None:
+    """Write the deployment."""
+    state.put_deployment(event.deployment)
+
+
+@evolves(DeploymentRemoved)
+def evolve_deployment_removed(state: State, event: DeploymentRemoved) -> None:
+    """Remove the deployment."""
+    state.remove_deployment(event.deployment.id)

@@ -1,0 +1,167 @@
+"""Deployments, which roll out one version of a service job, and a job's scaling events."""
+
+from typing import Final
+
+import msgspec
+
+from nodestate.model.job import (
+    DEFAULT_NAMESPACE,
+    Job,
+    JobKey,
+    JobType,
+    JobVersionKey,
+    Opaque,
+    TaskGroup,
+    UpdateStrategy,
+)
+from nodestate.model.job_rules import UPDATE
+from nodestate.model.node import Record
+from nodestate.model.text import NO_TIME, Timestamp
+
+DEPLOYMENT_RUNNING: Final = "running"
+DEPLOYMENT_PAUSED: Final = "paused"
+DEPLOYMENT_SUCCESSFUL: Final = "successful"
+DEPLOYMENT_FAILED: Final = "failed"
+DEPLOYMENT_CANCELLED: Final = "cancelled"
+
+# Status descriptions, which Nomad's clients match on.
+IS_RUNNING: Final = "Deployment is running"
+NEEDS_PROMOTION: Final = "Deployment is running but requires manual promotion"
+NEEDS_AUTO_PROMOTION: Final = "Deployment is running pending automatic promotion"
+IS_PAUSED: Final = "Deployment is paused"
+IS_SUCCESSFUL: Final = "Deployment completed successfully"
+JOB_STOPPED: Final = "Cancelled because job is stopped"
+NEWER_JOB: Final = "Cancelled due to newer version of job"
+FAILED_UNHEALTHY: Final = "Failed due to unhealthy allocations"
+FAILED_DEADLINE: Final = "Failed due to progress deadline"
+FAILED_BY_OPERATOR: Final = "Deployment marked as failed"
+ROLLING_BACK: Final = " - rolling back to job version {}"
+SAME_SPECIFICATION: Final = (
+    " - not rolling back to stable job version {} as current job has same specification"
+)
+NO_STABLE_VERSION: Final = " - no stable job version to auto revert to"
+
+SCALING_EVENTS_MAX: Final = 20
+"""How many scaling events of a group are kept, the newest ones."""
+
+
+def has_deployments(job: Job) -> bool:
+    """Say whether it is a service job whose author wrote an update block.
+
+    A job without one is stored with the default block, as in Nomad. `explicit_update`
+    tells it from a job whose author wrote just those defaults.
+    """
+    return job.type is JobType.SERVICE and (
+        job.explicit_update is True
+        or any(group.update not in (None, UPDATE) for group in job.task_groups)
+    )
+
+
+def update_of(job: Job, group: TaskGroup) -> UpdateStrategy | None:
+    """Return the group's update block, `None` if all its allocations change at once."""
+    update = group.update
+    if update is None or update.max_parallel <= 0 or not has_deployments(job):
+        return None
+    return update
+
+
+class DeploymentGroup(Record, frozen=True, kw_only=True):
+    """The progress of one task group. Allocations stay counted when they are replaced."""
+
+    auto_revert: bool = False
+    auto_promote: bool = False
+    progress_deadline: int = 0
+    require_progress_by: Timestamp = NO_TIME
+    promoted: bool = False
+    placed_canaries: tuple[str, ...] | None = None
+    desired_canaries: int = 0
+    desired_total: int = 0
+    placed_allocs: int = 0
+    healthy_allocs: int = 0
+    unhealthy_allocs: int = 0
+
+    @property
+    def is_canarying(self) -> bool:
+        """Say whether it has canaries that are not promoted yet."""
+        return self.desired_canaries > 0 and not self.promoted
+
+    @property
+    def needed_count(self) -> int:
+        """Return how many healthy allocations it takes to be promoted, or else done."""
+        return self.desired_canaries if self.is_canarying else self.desired_total
+
+
+class Deployment(Record, frozen=True, kw_only=True):
+    """The rollout of one job version. Times are in ns.
+
+    An active deployment is always of its job's current version: the entry that makes the
+    next version cancels it.
+    """
+
+    id: str = ""
+    namespace: str = DEFAULT_NAMESPACE
+    job_id: str = ""
+    job_version: int = 0
+    job_modify_index: int = 0
+    job_spec_modify_index: int = 0
+    job_create_index: int = 0
+    is_multiregion: bool = False
+    task_groups: dict[str, DeploymentGroup] = msgspec.field(default_factory=dict)
+    status: str = DEPLOYMENT_RUNNING
+    status_description: str = IS_RUNNING
+    eval_priority: int = 0
+    create_index: int = 0
+    modify_index: int = 0
+    create_time: int = 0
+    modify_time: int = 0
+
+    @property
+    def job_key(self) -> JobKey:
+        """Return the key of its job."""
+        return JobKey((self.namespace, self.job_id))
+
+    @property
+    def version_key(self) -> JobVersionKey:
+        """Return the key of the job version that it rolls out."""
+        return JobVersionKey(
+            self.namespace, self.job_id, self.job_create_index, self.job_version
+        )
+
+    @property
+    def is_active(self) -> bool:
+        """Say whether it is running or paused; the other statuses are final."""
+        return self.status in (DEPLOYMENT_RUNNING, DEPLOYMENT_PAUSED)
+
+    @property
+    def is_auto_promoted(self) -> bool:
+        """Say whether canaries wait for promotion, and all of them have `auto_promote`."""
+        waiting = [one for one in self.task_groups.values() if one.is_canarying]
+        return bool(waiting) and all(one.auto_promote for one in waiting)
+
+    @property
+    def running_description(self) -> str:
+        """Return the status description that fits while it is running."""
+        if self.is_auto_promoted:
+            return NEEDS_AUTO_PROMOTION
+        is_canarying = any(one.is_canarying for one in self.task_groups.values())
+        return NEEDS_PROMOTION if is_canarying else IS_RUNNING
+
+
+class ScalingEvent(Record, frozen=True, kw_only=True):
+    """A change of a group's count; without a `count`, a note from an autoscaler."""
+
+    time: int = 0
+    count: int | None = None
+    previous_count: int = 0
+    message: str = ""
+    error: bool = False
+    meta: Opaque = None
+    eval_id: str | None = None
+    create_index: int = 0
+
+
+class ScalingHistory(Record, frozen=True, kw_only=True):
+    """The scaling events of a job by group, the newest first."""
+
+    groups: dict[str, tuple[ScalingEvent, ...]] = msgspec.field(default_factory=dict)
+    modify_index: int = 0
