@@ -48,7 +48,7 @@ class Assignment(Record, frozen=True, kw_only=True):
     deployment_status: DeploymentStatus | None = None
     previous_allocation: str = ""
     alloc_modify_index: int = 0
-    create_time: int = 0
+    modify_time: int = 0
 
     @property
     def is_wanted(self) -> bool:

@@ -11,7 +11,7 @@ from nodestate.model.text import format_rfc3339
 NODES_MAX: Final = 50_000
 _MBITS: Final = 1000
 _CPU_CORES: Final = 4
-_NOMAD_VERSION: Final = "1.6.3"
+NOMAD_VERSION: Final = "1.6.3"
 """The agent that these nodes are like: jobs and exporters look at its version."""
 
 
@@ -71,7 +71,7 @@ def _identity(spec: FleetSpec, number: int) -> Identity:
         "HTTPAddr": f"{address}:4646",
         "Attributes": _attributes(spec, name, address),
         "Meta": dict(spec.meta),
-        "Drivers": {driver: _driver(driver) for driver in spec.drivers},
+        "Drivers": {driver: healthy_driver(driver) for driver in spec.drivers},
         "NodeResources": {
             "Cpu": {"CpuShares": spec.cpu_mhz},
             "Memory": {"MemoryMB": spec.memory_mb},
@@ -102,7 +102,7 @@ def _attributes(spec: FleetSpec, name: str, address: str) -> dict[str, str]:
         "os.name": "debian",
         "os.version": "12.11",
         "os.signals": "SIGHUP,SIGINT,SIGKILL,SIGQUIT,SIGTERM,SIGUSR1,SIGUSR2",
-        "nomad.version": _NOMAD_VERSION,
+        "nomad.version": NOMAD_VERSION,
         "nomad.service_discovery": "true",
         "nomad.advertise.address": f"{address}:4646",
         "cpu.arch": "amd64",
@@ -117,7 +117,7 @@ def _attributes(spec: FleetSpec, name: str, address: str) -> dict[str, str]:
     }
 
 
-def _driver(name: str) -> dict[str, Any]:
+def healthy_driver(name: str) -> dict[str, Any]:
     return {
         "Attributes": {f"driver.{name}": "true"},
         "Detected": True,

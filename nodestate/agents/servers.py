@@ -80,7 +80,7 @@ class Servers(Generic[C]):
             try:
                 answer = await question(server.client)
             except (UnreachableError, OutcomeUnknownError, ResponseError) as error:
-                if isinstance(error, ResponseError) and not _may_pass(error):
+                if not may_pass(error):
                     raise
                 self._rest(server, error)
                 if self._clock.monotonic_s() >= deadline_s:
@@ -133,6 +133,8 @@ class Servers(Generic[C]):
         server.rest_s = min(server.rest_s * 2, REST_S_MAX)
 
 
-def _may_pass(error: ResponseError) -> bool:
+def may_pass(error: NodestateError) -> bool:
     """Say whether a server cannot answer just now: no leader, too much to do."""
-    return error.status >= 500 or error.status == 429
+    if isinstance(error, ResponseError):
+        return error.status >= 500 or error.status == 429
+    return isinstance(error, UnreachableError | OutcomeUnknownError)

@@ -15,6 +15,7 @@ from nodestate.model.allocation import (
     FAILED,
     PENDING,
     RUNNING,
+    UNKNOWN,
     DeploymentStatus,
     TaskState,
 )
@@ -26,7 +27,6 @@ DESCRIPTIONS: Final = {
     COMPLETE: "All tasks have completed",
     FAILED: "Failed tasks",
 }
-UNKNOWN: Final = "unknown"
 
 
 class Work(ABC):

@@ -117,7 +117,7 @@ def _simulate(session: Session) -> int:
     """Check what is asked for, and do it on the loop that servers run on."""
     _check(session)
     fleet = AgentFleet(
-        _clients(session),
+        client_for_each_server(session),
         _spec(session),
         _behaviour(session),
         clock=session.clock,
@@ -248,7 +248,7 @@ def _say(session: Session, text: str) -> None:
 # What is asked for
 
 
-def _clients(session: Session) -> list[Client]:
+def client_for_each_server(session: Session) -> list[Client]:
     """Return a client for each server: an address may be a list of them."""
     known = session.environment
     text = (
@@ -258,7 +258,7 @@ def _clients(session: Session) -> list[Client]:
         or DEFAULT_ADDRESS
     )
     clients: list[Client] = []
-    for address in _names(text):
+    for address in _names(text) or (text,):
         args = argparse.Namespace(**{**vars(session.args), "address": address})
         clients.append(msgspec.structs.replace(session, args=args).client())
     return clients

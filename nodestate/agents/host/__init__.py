@@ -1,0 +1,12 @@
+"""This machine as a node: what `nodestate node agent` runs.
+
+- `service`: start, periodic upkeep and shutdown;
+- `directory`: the data directory, with the node's identity and its locks;
+- `facts`: what the machine is, read locally: no other host is asked;
+- `raw_exec`: one allocation, with lifecycle, restarts and the order of stopping;
+- `launch`: a task's command, environment and directories;
+- `process`, `supervisor`: one run of a task, in the agent and in a process of its own.
+
+No task outlives the agent. Each is the child of a supervisor that stops it when its pipe
+from the agent closes, which the kernel does however the agent ends.
+"""

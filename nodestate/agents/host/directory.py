@@ -1,0 +1,116 @@
+"""The agent's data directory: the node's identity, two locks, and the allocations."""
+
+import fcntl
+import os
+import shutil
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from uuid import UUID
+
+import msgspec
+
+from nodestate.clock import IdSource
+from nodestate.errors import ConfigError, system_reason
+from nodestate.model.node import Record
+from nodestate.portable import sync_all
+
+
+class _Stored(Record, frozen=True, kw_only=True):
+    id: UUID
+    secret_id: UUID
+
+
+class DataDirectory:
+    """An open data directory.
+
+    Supervisors inherit the descriptor `tasks_lock`. So it stays locked until the last
+    task of an agent has ended, even if that agent was killed.
+    """
+
+    def __init__(self, path: Path, identity: _Stored, tasks_lock: int) -> None:
+        self.path = path
+        self.allocations = path / "alloc"
+        self.sessions = path / "sessions"
+        self.node_id = str(identity.id)
+        self.secret_id = str(identity.secret_id)
+        self.tasks_lock = tasks_lock
+
+    def lock_tasks(self) -> bool:
+        """Take `tasks_lock`; false while tasks of an earlier agent are stopping."""
+        return _try_lock(self.tasks_lock)
+
+
+@contextmanager
+def open_directory(path: Path, ids: IdSource) -> Iterator[DataDirectory]:
+    """Create or open it, for one agent at a time; `ConfigError` says why not."""
+    path = path.resolve()
+    with ExitStack() as opened:
+        try:
+            # Tasks of other users have to pass through, and need not list.
+            path.mkdir(0o711, parents=True, exist_ok=True)
+            agent_lock, tasks_lock = (
+                opened.enter_context(open(path / name, "ab", opener=_private)).fileno()
+                for name in ("agent.lock", "tasks.lock")
+            )
+            if not _try_lock(agent_lock):
+                raise ConfigError(f"data directory {path}: another agent is using it")
+            directory = DataDirectory(
+                path, _identity(path / "node.json", ids), tasks_lock
+            )
+            directory.allocations.mkdir(0o711, exist_ok=True)
+            directory.sessions.mkdir(0o700, exist_ok=True)
+        except OSError as error:
+            raise ConfigError(
+                f"data directory {path}: {system_reason(error)}"
+            ) from error
+        yield directory
+
+
+def replace_file(path: Path, content: bytes, *, is_synced: bool = False) -> None:
+    """Write a file whole or not at all, readable by its owner only."""
+    new = path.with_suffix(".new")
+    with open(new, "wb", opener=_private) as file:
+        file.write(content)
+        file.flush()
+        if is_synced:
+            sync_all(file.fileno())
+    new.replace(path)
+    if is_synced:
+        parent = os.open(path.parent, os.O_RDONLY)
+        try:
+            sync_all(parent)
+        finally:
+            os.close(parent)
+
+
+def remove_tree(path: Path) -> None:
+    """Remove an allocation's directory, with what its tasks have made read-only."""
+    for _, _, _, descriptor in os.fwalk(path):
+        with suppress(OSError):
+            os.fchmod(descriptor, 0o700)
+    shutil.rmtree(path)
+
+
+def _identity(path: Path, ids: IdSource) -> _Stored:
+    if not path.exists():
+        new = _Stored(id=UUID(ids.new_id()), secret_id=UUID(ids.new_id()))
+        replace_file(path, msgspec.json.encode(new), is_synced=True)
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=_Stored)
+    except (msgspec.DecodeError, UnicodeError):
+        raise ConfigError(
+            f"{path} is damaged: restore it, or remove it to join as a new node"
+        ) from None
+
+
+def _private(path: str, flags: int) -> int:
+    return os.open(path, flags, 0o600)
+
+
+def _try_lock(descriptor: int) -> bool:
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True

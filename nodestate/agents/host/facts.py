@@ -1,0 +1,185 @@
+"""What this machine is, as a node's record. All of it is read locally."""
+
+import ipaddress
+import platform
+import signal
+import socket
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final, NamedTuple
+
+import msgspec
+import psutil
+
+from nodestate import __version__
+from nodestate.agents.identities import NOMAD_VERSION, healthy_driver
+from nodestate.errors import ConfigError
+
+RAW_EXEC: Final = "raw_exec"
+ASSUMED_MHZ: Final = 1000
+ASSUMED_MBITS: Final = 1000
+"""For machines that do not tell their speeds, as many virtual ones."""
+
+_GO_ARCHITECTURES: Final = {
+    "x86_64": "amd64",
+    "aarch64": "arm64",
+    "i686": "386",
+    "armv7l": "arm",
+}
+
+
+class HostSpec(msgspec.Struct, frozen=True, kw_only=True):
+    """What the operator says about the node; what is empty or 0 is found out."""
+
+    name: str = ""
+    datacenter: str = "dc1"
+    node_class: str = ""
+    node_pool: str = ""
+    meta: dict[str, str] = msgspec.field(default_factory=dict)
+    interface: str = ""
+    cpu_mhz: int = 0
+    memory_mb: int = 0
+    has_raw_exec: bool = False
+
+
+class _Interface(NamedTuple):
+    name: str
+    address: ipaddress.IPv4Address | ipaddress.IPv6Address
+    mbits: int
+
+
+class Facts:
+    """Reads the machine. Two readings are equal unless the machine has changed.
+
+    So clock speed and used disk space, which move all the time, are read only once.
+    """
+
+    def __init__(self, spec: HostSpec, data_dir: Path) -> None:
+        self._spec = spec
+        self._data_dir = data_dir
+        self._core_mhz = _core_mhz()
+        disk = psutil.disk_usage(str(data_dir))
+        self._disk_used_bytes = disk.total - disk.free
+
+    def read(self) -> dict[str, Any]:
+        """Return the node as it is registered, without id, secret and status."""
+        spec = self._spec
+        interface = _interface(spec.interface)
+        ip = str(interface.address)
+        core_count = psutil.cpu_count() or 1
+        cpu_mhz = spec.cpu_mhz or core_count * self._core_mhz
+        memory_bytes = spec.memory_mb << 20 or psutil.virtual_memory().total
+        # In whole GiB: on ZFS and APFS the size moves with what other volumes use.
+        disk_bytes = psutil.disk_usage(str(self._data_dir)).total
+        free_bytes = max(disk_bytes - self._disk_used_bytes, 0)
+        free_bytes = free_bytes >> 30 << 30 or free_bytes
+        drivers = (RAW_EXEC,) if spec.has_raw_exec else ()
+        device = {"Mode": "host", "Device": interface.name}
+        family = f"ipv{interface.address.version}"
+        cidr = f"{ip}/{interface.address.max_prefixlen}"
+        return {
+            "Name": spec.name or socket.gethostname(),
+            "Datacenter": spec.datacenter,
+            "NodeClass": spec.node_class,
+            "NodePool": spec.node_pool,
+            # Lists show the host of this. The agent listens on no port.
+            "HTTPAddr": host_and_port(ip, 0),
+            "Meta": spec.meta,
+            "Drivers": {name: healthy_driver(name) for name in drivers},
+            "Attributes": {
+                **_system(),
+                "cpu.numcores": str(core_count),
+                "cpu.frequency": str(self._core_mhz),
+                "cpu.totalcompute": str(cpu_mhz),
+                "memory.totalbytes": str(memory_bytes),
+                "unique.network.ip-address": ip,
+                "unique.storage.bytesfree": str(free_bytes),
+                **{f"driver.{name}": "1" for name in drivers},
+            },
+            "NodeResources": {
+                "Cpu": {"CpuShares": cpu_mhz, "TotalCpuCores": core_count},
+                "Memory": {"MemoryMB": memory_bytes >> 20},
+                "Disk": {"DiskMB": free_bytes >> 20},
+                "Networks": [
+                    {**device, "IP": ip, "CIDR": cidr, "MBits": interface.mbits}
+                ],
+                "NodeNetworks": [
+                    {
+                        **device,
+                        "Speed": interface.mbits,
+                        "Addresses": [
+                            {"Family": family, "Alias": "default", "Address": ip}
+                        ],
+                    }
+                ],
+            },
+        }
+
+
+def host_and_port(ip: str, port: int) -> str:
+    return f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
+
+
+def _system() -> dict[str, str]:
+    kernel, machine = platform.system().lower(), platform.machine()
+    try:
+        release = platform.freedesktop_os_release()
+    except OSError:
+        release = {"ID": kernel, "VERSION_ID": platform.mac_ver()[0]}
+    return {
+        "kernel.name": kernel,
+        "kernel.arch": machine,
+        "kernel.version": platform.release(),
+        "os.name": release["ID"],
+        "os.version": release.get("VERSION_ID", ""),
+        "os.signals": ",".join(sorted(signal.Signals.__members__)),
+        "cpu.arch": _GO_ARCHITECTURES.get(machine, machine),
+        "nodestate.version": __version__,
+        "nomad.version": f"{NOMAD_VERSION}+nodestate",
+        "unique.hostname": socket.gethostname(),
+    }
+
+
+def _core_mhz() -> int:
+    # Where there is no answer psutil lacks the function, returns None, or raises.
+    with suppress(AttributeError, OSError, RuntimeError):
+        speed = psutil.cpu_freq()
+        return round(speed.max or speed.current) or ASSUMED_MHZ
+    return ASSUMED_MHZ
+
+
+def _interface(wanted: str) -> _Interface:
+    """Return the one that is named, or else that of the default route; loopback last."""
+    links = psutil.net_if_stats()
+    usable = [
+        _Interface(name, address, links[name].speed or ASSUMED_MBITS)
+        for name, addresses in psutil.net_if_addrs().items()
+        if name in links and links[name].isup
+        for one in addresses
+        if one.family in (socket.AF_INET, socket.AF_INET6)
+        and not (address := ipaddress.ip_address(one.address)).is_link_local
+    ]
+    fitting = [one for one in usable if wanted in ("", one.name)]
+    if not fitting:
+        names = ", ".join(sorted({one.name for one in usable})) or "none"
+        raise ConfigError(
+            f'network interface "{wanted}" is not up with an address; these are: {names}'
+        )
+    routed = _default_route()
+    return min(
+        fitting,
+        key=lambda one: (
+            one.name != routed,
+            one.address.is_loopback,
+            one.address.version,
+        ),
+    )
+
+
+def _default_route() -> str:
+    with suppress(OSError):
+        for line in Path("/proc/net/route").read_text(encoding="utf-8").splitlines():
+            name, destination, *_ = line.split()
+            if destination == "00000000":
+                return name
+    return ""

@@ -1,0 +1,227 @@
+"""From a task of a job to a command: its checks, environment, user and directories."""
+
+import os
+import pwd
+import re
+import signal
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from nodestate.agents.assignments import Assignment
+from nodestate.agents.host.facts import RAW_EXEC, host_and_port
+from nodestate.agents.host.supervisor import Launch
+from nodestate.errors import NodestateError
+from nodestate.model.allocation import (
+    AllocatedPort,
+    AllocatedResources,
+    AllocatedTask,
+    all_networks,
+)
+from nodestate.model.job import Task
+from nodestate.model.node import DEFAULT_POOL, NetworkResource
+
+KILL_TIMEOUT_S: Final = 5.0
+KILL_TIMEOUT_S_MAX: Final = 30.0
+"""Nomad's `max_kill_timeout`; it bounds how long the agent takes to shut down."""
+INHERITED: Final = ("PATH", "HOME", "USER", "LANG", "LC_ALL", "TZ")
+"""All that tasks get of the agent's environment, which may hold its token."""
+
+_SHARED: Final = "alloc"
+_VARIABLE: Final = re.compile(r"(\$?)\$\{([\w.-]+)\}")
+_NOT_IN_A_NAME: Final = re.compile(r"[^A-Za-z0-9_.]")
+
+
+class LaunchError(NodestateError):
+    """A task cannot be started, and trying again would not help."""
+
+
+class _Config(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    command: str
+    args: list[str | int | float] | None = None
+
+
+def plan_launch(
+    assignment: Assignment, task: Task, node: Mapping[str, Any], directory: Path
+) -> Launch:
+    """Return how to run a task in its allocation's `directory`, or raise `LaunchError`."""
+    _check(task, node)
+    try:
+        config = msgspec.convert(task.config or {}, _Config)
+    except msgspec.ValidationError as error:
+        raise LaunchError(f"config takes command and args: {error}") from None
+    kill_signal = signal.Signals.__members__.get(task.kill_signal.upper() or "SIGINT")
+    if kill_signal is None:
+        raise LaunchError(f'kill_signal "{task.kill_signal}" is unknown here')
+    user = _other_user(task.user)
+
+    environment = {name: os.environ[name] for name in INHERITED if name in os.environ}
+    if user is not None:
+        environment |= {"HOME": user.pw_dir, "USER": user.pw_name}
+    environment |= _nomad_variables(assignment, task, node, directory)
+    of_node = _node_variables(node, environment["NOMAD_REGION"])
+    for given in (_meta(assignment, task), task.env or {}):
+        known = environment | of_node
+        environment |= {name: interpolate(text, known) for name, text in given.items()}
+    known = environment | of_node
+    words = (config.command, *(config.args or ()))
+    logs = task.log_config
+    return Launch(
+        command=[interpolate(str(word), known) for word in words],
+        environment={
+            _NOT_IN_A_NAME.sub("_", name): text for name, text in environment.items()
+        },
+        directory=str(directory / task.name),
+        user=user.pw_uid if user else None,
+        group=user.pw_gid if user else None,
+        groups=os.getgrouplist(user.pw_name, user.pw_gid) if user else None,
+        logs="" if logs.disabled else str(directory / _SHARED / "logs" / task.name),
+        log_files_max=max(logs.max_files, 1),
+        log_bytes_max=max(logs.max_file_size_mb, 1) << 20,
+        kill_signal=kill_signal,
+        kill_timeout_s=min(
+            task.kill_timeout / 1e9 or KILL_TIMEOUT_S, KILL_TIMEOUT_S_MAX
+        ),
+    )
+
+
+def make_directories(launch: Launch) -> None:
+    """Create what Nomad's tasks expect; what an earlier run has made is left alone."""
+    own = Path(launch["directory"])
+    shared = own.parent / _SHARED
+    if not shared.exists():
+        (shared / "logs").mkdir(0o750, parents=True)
+        for path in (shared / "data", shared / "tmp", shared):
+            path.mkdir(exist_ok=True)
+            # Sticky, so that another user's task cannot put a link in place of `logs`.
+            path.chmod(0o1777 if os.geteuid() == 0 else 0o700)
+    if not own.exists():
+        own.mkdir(0o700)
+        for path in (own / "local", own / "secrets", own / "tmp", own):
+            path.mkdir(0o700, exist_ok=True)
+            if launch["user"] is not None and launch["group"] is not None:
+                os.chown(path, launch["user"], launch["group"])
+
+
+def interpolate(text: str, variables: Mapping[str, str]) -> str:
+    """Replace each `${name}` that is known; `$${name}` stands for `${name}` itself."""
+    return _VARIABLE.sub(
+        lambda found: found[0][1:] if found[1] else variables.get(found[2], found[0]),
+        text,
+    )
+
+
+def _check(task: Task, node: Mapping[str, Any]) -> None:
+    if task.driver != RAW_EXEC or RAW_EXEC not in node["Drivers"]:
+        raise LaunchError(f'driver "{task.driver}" is not enabled on this node')
+    if task.name == _SHARED or not re.fullmatch(r"[^./\0][^/\0]*", task.name):
+        raise LaunchError(f'"{task.name}" cannot be the name of a task\'s directory')
+    for name, block in (
+        ("artifact", task.artifacts),
+        ("template", task.templates),
+        ("vault", task.vault),
+        ("volume_mount", task.volume_mounts),
+        ("dispatch_payload", task.dispatch_payload),
+    ):
+        if block:
+            raise LaunchError(
+                f"{name} blocks need Nomad's agent; this node has nodestate's"
+            )
+
+
+def _other_user(name: str) -> pwd.struct_passwd | None:
+    """Return whom to run as, `None` for the agent's own user."""
+    if not name:
+        return None
+    try:
+        user = pwd.getpwnam(name)
+    except (KeyError, ValueError):
+        raise LaunchError(f'user "{name}" does not exist on this node') from None
+    if user.pw_uid == os.geteuid():
+        return None
+    if os.geteuid() != 0:
+        raise LaunchError(f'user "{name}" needs an agent that runs as root')
+    return user
+
+
+def _nomad_variables(
+    assignment: Assignment, task: Task, node: Mapping[str, Any], directory: Path
+) -> dict[str, str]:
+    assert assignment.job is not None
+    resources = assignment.allocated_resources or AllocatedResources()
+    own = resources.tasks.get(task.name, AllocatedTask())
+    variables: dict[str, object] = {
+        "ALLOC_DIR": directory / _SHARED,
+        "TASK_DIR": directory / task.name / "local",
+        "SECRETS_DIR": directory / task.name / "secrets",
+        "ALLOC_ID": assignment.id,
+        "SHORT_ALLOC_ID": assignment.id[:8],
+        "ALLOC_NAME": assignment.name,
+        "ALLOC_INDEX": assignment.name.rpartition("[")[2].removesuffix("]"),
+        "TASK_NAME": task.name,
+        "GROUP_NAME": assignment.task_group,
+        "JOB_ID": assignment.job_id,
+        "JOB_NAME": assignment.job.name,
+        "NAMESPACE": assignment.namespace,
+        "REGION": assignment.job.region,
+        "DC": node["Datacenter"],
+        "CPU_LIMIT": own.cpu.cpu_shares,
+        "MEMORY_LIMIT": own.memory.memory_mb,
+    }
+    shared = resources.shared.ports or _ports(resources.shared.networks)
+    for port in (*shared, *_ports(own.networks)):
+        address = host_and_port(port.host_ip, port.value)
+        inner = port.to if port.to > 0 else port.value
+        for name, value in (
+            ("PORT", inner),
+            ("ALLOC_PORT", inner),
+            ("HOST_PORT", port.value),
+            ("IP", port.host_ip),
+            ("HOST_IP", port.host_ip),
+            ("ADDR", address),
+            ("HOST_ADDR", address),
+        ):
+            for label in (port.label, _NOT_IN_A_NAME.sub("_", port.label)):
+                variables[f"{name}_{label}"] = value
+    return {f"NOMAD_{name}": str(value) for name, value in variables.items()}
+
+
+def port_numbers(assignment: Assignment) -> set[int]:
+    """Return the ports of the node that an allocation has."""
+    networks = all_networks(assignment.allocated_resources or AllocatedResources())
+    return {port.value for port in _ports(list(networks))}
+
+
+def _ports(networks: list[NetworkResource] | None) -> list[AllocatedPort]:
+    return [
+        AllocatedPort(
+            label=port.label, value=port.value, to=port.to, host_ip=network.ip
+        )
+        for network in networks or ()
+        for port in (*(network.reserved_ports or ()), *(network.dynamic_ports or ()))
+    ]
+
+
+def _meta(assignment: Assignment, task: Task) -> dict[str, str]:
+    return {
+        f"NOMAD_META_{spelling}": text
+        for level in (assignment.job, assignment.group, task)
+        if level is not None
+        for key, text in (level.meta or {}).items()
+        for spelling in (key, key.upper())
+    }
+
+
+def _node_variables(node: Mapping[str, Any], region: str) -> dict[str, str]:
+    return {
+        "node.unique.id": node["ID"],
+        "node.unique.name": node["Name"],
+        "node.datacenter": node["Datacenter"],
+        "node.class": node["NodeClass"],
+        "node.pool": node["NodePool"] or DEFAULT_POOL,
+        "node.region": region,
+        **{f"attr.{key}": text for key, text in node["Attributes"].items()},
+        **{f"meta.{key}": text for key, text in node["Meta"].items()},
+    }

@@ -1,0 +1,92 @@
+"""One run of a task as the agent sees it: a supervisor at the end of two pipes."""
+
+import asyncio
+import json
+import os
+import signal
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import psutil
+
+from nodestate.agents.host import supervisor
+from nodestate.agents.host.directory import DataDirectory
+from nodestate.agents.host.launch import LaunchError
+
+
+class TaskProcess:
+    """A task that has been started."""
+
+    def __init__(
+        self, orders: asyncio.StreamWriter, answers: asyncio.StreamReader
+    ) -> None:
+        self._orders = orders
+        self._answers = answers
+
+    def stop(self) -> None:
+        """Have it sent its kill signal, and SIGKILL after its kill timeout."""
+        self._orders.close()
+
+    async def wait(self) -> int:
+        """Return its exit code, or the negative number of the signal that ended it."""
+        return int(await self._answers.readline() or -signal.SIGKILL)
+
+
+@asynccontextmanager
+async def running(
+    launch: supervisor.Launch, directory: DataDirectory
+) -> AsyncIterator[TaskProcess]:
+    """Start a task; no process of it is left after the context.
+
+    Raises `LaunchError` or `OSError` if it cannot be started.
+    """
+    process = await asyncio.create_subprocess_exec(
+        sys.executable,
+        "-P",
+        supervisor.__file__,
+        stdin=asyncio.subprocess.PIPE,
+        stdout=asyncio.subprocess.PIPE,
+        start_new_session=True,
+        pass_fds=(directory.tasks_lock,),
+    )
+    assert process.stdin is not None
+    assert process.stdout is not None
+    session = directory.sessions / str(process.pid)
+    try:
+        session.touch()
+        process.stdin.write(json.dumps(launch).encode() + b"\n")
+        answer = await process.stdout.readline()
+        if answer != b"\n":
+            raise LaunchError(answer.decode().strip() or "the task's supervisor ended")
+        yield TaskProcess(process.stdin, process.stdout)
+    finally:
+        process.stdin.close()
+        if await process.wait() != 0:
+            await asyncio.to_thread(_kill_session, process.pid, Path("/"))
+        with suppress(OSError):
+            session.unlink()
+
+
+def kill_leftovers(directory: DataDirectory) -> None:
+    """Kill what was left when an agent and its supervisors were killed together."""
+    for session in directory.sessions.iterdir():
+        if session.name.isdecimal():
+            # The number may be a stranger's by now; the working directory is not.
+            _kill_session(int(session.name), directory.allocations)
+            session.unlink()
+
+
+def _kill_session(session_id: int, working_in: Path) -> None:
+    def members() -> list[psutil.Process]:
+        found = []
+        for pid in psutil.pids():
+            with suppress(OSError, psutil.Error):
+                if os.getsid(pid) == session_id:
+                    process = psutil.Process(pid)
+                    if Path(process.cwd()).is_relative_to(working_in):
+                        found.append(process)
+        return found
+
+    supervisor.kill_all(members)

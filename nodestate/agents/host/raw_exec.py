@@ -1,0 +1,331 @@
+"""Real work: an allocation whose tasks are processes of this machine."""
+
+import asyncio
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+import structlog
+from msgspec.structs import replace
+from typing_extensions import override
+
+from nodestate.agents import tasks
+from nodestate.agents.assignments import Assignment
+from nodestate.agents.host.directory import DataDirectory, replace_file
+from nodestate.agents.host.launch import (
+    LaunchError,
+    make_directories,
+    plan_launch,
+    port_numbers,
+)
+from nodestate.agents.host.process import TaskProcess, running
+from nodestate.agents.tasks import DEAD, Restarts
+from nodestate.agents.work import Work
+from nodestate.clock import Clock
+from nodestate.model.allocation import COMPLETE, FAILED, PENDING, RUNNING, TaskState
+from nodestate.model.encoding import encode_json, from_json_value
+from nodestate.model.job import POSTSTART, POSTSTOP, PRESTART, Task
+from nodestate.model.text import NO_TIME, Timestamp
+
+_MAIN: Final = ""
+_STATES_FILE: Final = ".tasks.json"
+
+log = structlog.get_logger()
+
+
+class RawExec(Work):
+    """An allocation, from its prestart tasks to its poststop tasks.
+
+    Task states are kept in its directory too: a task that has ended while no server
+    could be told must not run again after the agent's next start.
+    """
+
+    def __init__(
+        self,
+        assignment: Assignment,
+        on_change: Callable[[], None],
+        node: Mapping[str, Any],
+        directory: DataDirectory,
+        clock: Clock,
+    ) -> None:
+        now_ns = clock.now_ns()
+        super().__init__(assignment, now_ns)
+        self._on_change = on_change
+        self._node = node
+        self._directory = directory
+        self._path = directory.allocations / assignment.id
+        self._clock = clock
+        self._specs = assignment.group.tasks if assignment.group else ()
+        self._processes: dict[str, TaskProcess] = {}
+        self._runners: dict[str, asyncio.Task[None]] = {}
+        self._told_to_stop: set[str] = set()
+        self._is_unwanted = False
+        self._is_interrupted = False
+        self._changed = asyncio.Event()
+        if not self.is_over:
+            self._take_up(now_ns)
+        self.see(assignment, now_ns)
+
+    @property
+    @override
+    def is_stopping(self) -> bool:
+        return self._is_unwanted or self._is_interrupted
+
+    @override
+    def stop(self, now_ns: int) -> None:
+        self._is_unwanted = True
+        self._wake()
+
+    def interrupt(self) -> None:
+        """Stop the processes and leave their tasks `pending`: they have not completed."""
+        self._is_interrupted = True
+        self._wake()
+
+    def comes_after(self, other: "RawExec") -> bool:
+        """Say whether it replaces one that is still stopping, or needs a port of it."""
+        return other.is_stopping and (
+            other.assignment.id == self.assignment.previous_allocation
+            or bool(port_numbers(other.assignment) & port_numbers(self.assignment))
+        )
+
+    async def run(self) -> None:
+        """Return when no process of it is left."""
+        async with asyncio.TaskGroup() as group:
+            await self._run_to_the_end(group)
+            await self._stop_in_order()
+            has_run = any(one.started_at != NO_TIME for one in self._tasks.values())
+            if has_run and not self._is_interrupted:
+                last = self._start(POSTSTOP, group)
+                await self._until(lambda: self._is_interrupted or self._are_dead(last))
+            await self._stop_tasks(self._specs)
+        if self._are_dead(self._specs):
+            # Only now: the servers give its ports and memory to others at once.
+            is_failed = self._failed_name() or not (self._specs or self._is_unwanted)
+            self.client_status = FAILED if is_failed else COMPLETE
+            self._revision += 1
+            self._on_change()
+
+    # Lifecycle
+
+    async def _run_to_the_end(self, group: asyncio.TaskGroup) -> None:
+        for hook in (PRESTART, _MAIN, POSTSTART):
+            if self._must_end():
+                return
+            await self._until_next_may_start(self._start(hook, group))
+        awaited = [
+            one
+            for one in self._specs
+            if not _is_sidecar(one) and _hook(one) != POSTSTOP
+        ]
+        await self._until(lambda: self._must_end() or self._are_dead(awaited))
+
+    def _start(self, hook: str, group: asyncio.TaskGroup) -> list[Task]:
+        specs = [one for one in self._specs if _hook(one) == hook]
+        for spec in specs:
+            if not self._are_dead([spec]):
+                self._runners[spec.name] = group.create_task(self._keep_running(spec))
+        return specs
+
+    async def _until_next_may_start(self, specs: Sequence[Task]) -> None:
+        def is_ready(spec: Task) -> bool:
+            state = self._tasks[spec.name].state
+            return state == DEAD if _runs_once(spec) else state != PENDING
+
+        await self._until(lambda: self._must_end() or all(map(is_ready, specs)))
+
+    def _must_end(self) -> bool:
+        is_leader_dead = any(
+            one.leader and self._are_dead([one]) for one in self._specs
+        )
+        return self.is_stopping or is_leader_dead or bool(self._failed_name())
+
+    async def _stop_in_order(self) -> None:
+        """Stop the leader, then the other tasks, then the sidecars that serve them."""
+        group = self.assignment.group
+        if group is not None and self._processes:
+            await self._shutdown_delay(group.shutdown_delay or 0)
+        specs = [one for one in self._specs if _hook(one) != POSTSTOP]
+        await self._stop_tasks([one for one in specs if one.leader])
+        await self._stop_tasks([one for one in specs if not _is_sidecar(one)])
+        await self._stop_tasks(specs)
+
+    async def _stop_tasks(self, specs: Sequence[Task]) -> None:
+        await asyncio.gather(
+            *(
+                self._stop_task(one)
+                for one in specs
+                if one.name not in self._told_to_stop
+            )
+        )
+
+    async def _stop_task(self, spec: Task) -> None:
+        name = spec.name
+        if name in self._processes:
+            await self._shutdown_delay(spec.shutdown_delay)
+        self._told_to_stop.add(name)
+        self._wake()
+        if name in self._processes:
+            self._processes[name].stop()
+            self._step(name, tasks.killing)
+        if name in self._runners:
+            await self._runners[name]
+        if self._are_dead([spec]):
+            return
+        if sibling := self._failed_name():
+            self._step(name, tasks.sibling_failed, sibling)
+        elif self._is_unwanted or not self._is_interrupted:
+            self._step(name, tasks.killed)
+        else:
+            self._step(name, _interrupted)
+
+    async def _shutdown_delay(self, delay_ns: int) -> None:
+        if delay_ns and self._is_unwanted:
+            await self._until(lambda: self._is_interrupted, delay_ns)
+
+    # One task
+
+    async def _keep_running(self, spec: Task) -> None:
+        """Run a task, and again by its restart policy, until it is dead or stopped."""
+        name, restarts = spec.name, Restarts()
+        while name not in self._told_to_stop:
+            # An in-place update may have changed its policy, logs or kill timeout.
+            latest = self.assignment.group.tasks if self.assignment.group else ()
+            spec = next((one for one in latest if one.name == name), spec)
+            try:
+                code = await self._run_once(spec)
+            except (LaunchError, OSError) as error:
+                self._step(name, _not_started, str(error))
+                return
+            now_ns, signal = self._clock.now_ns(), max(-code, 0)
+            state = tasks.terminated(
+                self._tasks[name], now_ns, 128 + signal if signal else code, signal
+            )
+            if name in self._told_to_stop:
+                # Not dead yet: who stopped it says what it has become.
+                self._set(name, replace(state, state=RUNNING))
+                return
+            may_end = _runs_once(spec) or (
+                self.assignment.is_batch and not _is_sidecar(spec)
+            )
+            if code == 0 and may_end:
+                self._set(name, state)
+                return
+            policy = spec.restart_policy or self.assignment.restart_policy
+            again_ns = restarts.next_ns(policy, now_ns)
+            if again_ns is None:
+                self._set(name, tasks.given_up(state, now_ns, policy.attempts))
+                return
+            self._set(name, tasks.restarting(state, now_ns, again_ns - now_ns))
+            await self._until(lambda: name in self._told_to_stop, again_ns - now_ns)
+
+    async def _run_once(self, spec: Task) -> int:
+        launch = plan_launch(self.assignment, spec, self._node, self._path)
+        make_directories(launch)
+        async with running(launch, self._directory) as process:
+            self._processes[spec.name] = process
+            self._step(spec.name, tasks.started)
+            if spec.name in self._told_to_stop:  # while it was being started
+                process.stop()
+            code = await process.wait()
+            del self._processes[spec.name]
+            return code
+
+    # Task states
+
+    def _take_up(self, now_ns: int) -> None:
+        """Go on from what an earlier agent has left; none of its processes lives."""
+        known = self._tasks
+        with suppress(OSError, msgspec.DecodeError):  # then the servers know best
+            known = msgspec.json.decode(
+                (self._path / _STATES_FILE).read_bytes(),
+                type=dict[str, TaskState],
+                dec_hook=from_json_value,
+            )
+        self._tasks = {
+            one.name: known.get(one.name) or tasks.received(now_ns)
+            for one in self._specs
+        }
+        self._change_tasks(
+            lambda one: _interrupted(one, now_ns) if one.state == RUNNING else one
+        )
+        self.client_status = PENDING
+        self._revision += 1
+
+    def _step(self, name: str, step: Callable[..., TaskState], *details: str) -> None:
+        self._set(name, step(self._tasks[name], self._clock.now_ns(), *details))
+
+    def _set(self, name: str, state: TaskState) -> None:
+        logged = self._tasks[name].events or ()
+        for event in state.events or ():
+            if event not in logged:
+                log.info(
+                    "task event",
+                    allocation=self.assignment.id,
+                    task=name,
+                    type=event.type,
+                    message=event.display_message,
+                )
+        self._tasks = {**self._tasks, name: state}
+        states = {one.state for one in self._tasks.values()}
+        if states != {DEAD}:
+            self.client_status = RUNNING if RUNNING in states else PENDING
+        if state.failed and not self.is_stopping:
+            self._judge(self._clock.now_ns(), is_healthy=False)
+        try:
+            self._path.mkdir(exist_ok=True)
+            replace_file(self._path / _STATES_FILE, encode_json(self._tasks))
+        except OSError as error:
+            log.warning("task states not saved", error=str(error))
+        self._revision += 1
+        self._wake()
+
+    @override
+    def _up_since_ns(self) -> int | None:
+        lasting = [self._tasks[one.name] for one in self._specs if not _runs_once(one)]
+        if any(one.state != RUNNING for one in lasting):
+            return None
+        return max((one.started_at.ns for one in lasting), default=None)
+
+    def _are_dead(self, specs: Sequence[Task]) -> bool:
+        return all(self._tasks[one.name].state == DEAD for one in specs)
+
+    def _failed_name(self) -> str:
+        return next((name for name, one in self._tasks.items() if one.failed), "")
+
+    def _wake(self) -> None:
+        self._changed.set()
+        self._changed = asyncio.Event()
+        self._on_change()
+
+    async def _until(
+        self, is_so: Callable[[], bool], wait_ns_max: int | None = None
+    ) -> None:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(
+                None if wait_ns_max is None else wait_ns_max / 1e9
+            ):
+                while not is_so():
+                    await self._changed.wait()
+
+
+def _hook(task: Task) -> str:
+    return task.lifecycle.hook if task.lifecycle else _MAIN
+
+
+def _is_sidecar(task: Task) -> bool:
+    return bool(task.lifecycle and task.lifecycle.sidecar) and _hook(task) != POSTSTOP
+
+
+def _runs_once(task: Task) -> bool:
+    return _hook(task) != _MAIN and not _is_sidecar(task)
+
+
+def _interrupted(task: TaskState, at_ns: int) -> TaskState:
+    text = "The agent ended before the task was done"
+    return replace(tasks.noted(task, at_ns, "Interrupted", text), state=PENDING)
+
+
+def _not_started(task: TaskState, at_ns: int, reason: str) -> TaskState:
+    task = tasks.noted(task, at_ns, "Driver Failure", reason, fails=True)
+    return replace(task, state=DEAD, finished_at=Timestamp(at_ns))

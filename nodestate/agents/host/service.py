@@ -1,0 +1,183 @@
+"""The agent of this machine: its start, its periodic upkeep and its shutdown."""
+
+import asyncio
+import re
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import structlog
+
+from nodestate.agents.agent import NodeAgent, Tally
+from nodestate.agents.assignments import Assignment
+from nodestate.agents.host.directory import DataDirectory, remove_tree
+from nodestate.agents.host.facts import Facts, HostSpec
+from nodestate.agents.host.process import kill_leftovers
+from nodestate.agents.host.raw_exec import RawExec
+from nodestate.agents.identities import Identity
+from nodestate.agents.links import Link
+from nodestate.agents.servers import Servers, may_pass
+from nodestate.clock import Clock, IdSource
+from nodestate.errors import NodestateError
+from nodestate.model.node import NodeStatus
+
+UPKEEP_EVERY_S: Final = 15.0
+SILENCE_CHECK_EVERY_S: Final = 1.0
+LOCK_POLL_S: Final = 0.1
+LEAVE_S_MAX: Final = 5.0
+FINISHED_KEPT_MAX: Final = 50
+"""Finished allocations whose directories, and so their logs, are kept."""
+
+_ALLOCATION_ID: Final = re.compile(r"[0-9a-f-]{36}")
+
+log = structlog.get_logger()
+
+
+class HostAgent:
+    """This machine as a node."""
+
+    def __init__(
+        self,
+        links: Sequence[Link],
+        spec: HostSpec,
+        directory: DataDirectory,
+        *,
+        clock: Clock,
+        ids: IdSource,
+    ) -> None:
+        self._directory = directory
+        self._clock = clock
+        self._facts = Facts(spec, directory.path)
+        self._registered: Identity | None = None
+        self._group = asyncio.TaskGroup()
+        self._running: dict[RawExec, asyncio.Task[None]] = {}
+        self._is_ending = False
+        servers = Servers(
+            links,
+            clock=clock,
+            ids=ids,
+            on_error=lambda error: log.warning("request failed", error=str(error)),
+        )
+        self._agent = NodeAgent(
+            self._identity(), servers, self._start_work, Tally(), clock=clock, ids=ids
+        )
+
+    async def run(self, told_to_stop: asyncio.Event) -> None:
+        """Be the node until told to stop; then stop all tasks and mark the node down.
+
+        Servers are waited for. If they refuse the node, that is raised.
+        """
+        try:
+            async with self._group:
+                serving = self._group.create_task(self._serve())
+                await told_to_stop.wait()
+                log.info("agent stopping", allocations=len(self._running))
+                self._is_ending = True
+                for work in self._running:
+                    work.interrupt()
+                # Heartbeats go on meanwhile, so that nothing is replaced while it runs.
+                await asyncio.gather(*self._running.values())
+                serving.cancel()
+        except* NodestateError as refusal:
+            raise refusal.exceptions[0] from None
+        if self._registered is None:
+            return
+        try:
+            async with asyncio.timeout(LEAVE_S_MAX):
+                await self._agent.leave()
+        except (NodestateError, TimeoutError):
+            log.warning("no server was told; the node is down when its TTL is over")
+
+    async def _serve(self) -> None:
+        if not self._directory.lock_tasks():
+            log.info("waiting for the tasks of an earlier agent to stop")
+            while not self._directory.lock_tasks():
+                await self._clock.sleep(LOCK_POLL_S)
+        await asyncio.to_thread(kill_leftovers, self._directory)
+        while self._registered is None:
+            try:
+                await self._register(NodeStatus.INITIALIZING)
+            except NodestateError as error:
+                if not may_pass(error):
+                    raise
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._agent.run())
+            group.create_task(self._keep_up())
+            group.create_task(self._stop_when_cut_off())
+
+    def _identity(self) -> Identity:
+        node_id = self._directory.node_id
+        node = {"ID": node_id, **self._facts.read()}
+        return Identity(
+            number=int(node_id[:8], 16),  # spreads machines over the servers
+            node_id=node_id,
+            secret_id=self._directory.secret_id,
+            name=node["Name"],
+            node=node,
+        )
+
+    async def _register(self, status: NodeStatus) -> None:
+        await self._agent.register(status)
+        self._registered = node = self._agent.identity
+        log.info("node registered", node_id=node.node_id, name=node.name)
+
+    def _start_work(
+        self, assignment: Assignment, on_change: Callable[[], None]
+    ) -> RawExec:
+        node = self._agent.identity.node
+        work = RawExec(assignment, on_change, node, self._directory, self._clock)
+        if not (work.is_over or self._is_ending):
+            self._running[work] = self._group.create_task(
+                self._run_work(work, dict(self._running))
+            )
+        return work
+
+    async def _run_work(
+        self, work: RawExec, earlier: dict[RawExec, asyncio.Task[None]]
+    ) -> None:
+        await asyncio.gather(
+            *(task for one, task in earlier.items() if work.comes_after(one))
+        )
+        earlier.clear()
+        await work.run()
+        del self._running[work]
+
+    async def _keep_up(self) -> None:
+        while True:
+            await self._clock.sleep(UPKEEP_EVERY_S)
+            if not self._agent.has_read:
+                continue
+            try:
+                await self._remove_old_directories()
+                self._agent.identity = await asyncio.to_thread(self._identity)
+                if self._agent.identity != self._registered:
+                    await self._register(NodeStatus.READY)
+            except (NodestateError, OSError) as error:
+                log.warning("node not updated", error=str(error))
+
+    async def _remove_old_directories(self) -> None:
+        known = self._agent.machines
+        finished = [
+            id_ for id_, one in known.items() if one.is_over and not one.is_unreported
+        ]
+        finished.sort(key=lambda id_: known[id_].assignment.modify_time)
+        kept = known.keys() - set(finished[:-FINISHED_KEPT_MAX])
+        kept |= {one.assignment.id for one in self._running}
+        # Listed before the first await: what is started meanwhile is not in `kept`.
+        for path in list(self._directory.allocations.iterdir()):
+            if path.name not in kept and _ALLOCATION_ID.fullmatch(path.name):
+                try:
+                    await asyncio.to_thread(remove_tree, path)
+                except OSError as error:
+                    log.warning(
+                        "directory not removed", path=str(path), error=str(error)
+                    )
+
+    async def _stop_when_cut_off(self) -> None:
+        """Follow `stop_after_client_disconnect`."""
+        while True:
+            await self._clock.sleep(SILENCE_CHECK_EVERY_S)
+            for work in self._running:
+                group = work.assignment.group
+                after_ns = group.on_disconnect.stop_on_client_after if group else None
+                if after_ns and self._agent.overdue_s > after_ns / 1e9:
+                    work.stop(self._clock.now_ns())

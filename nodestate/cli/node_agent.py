@@ -1,0 +1,73 @@
+"""`node agent`: make this machine a node."""
+
+import asyncio
+import signal
+import sys
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+from nodestate.agents.host.directory import open_directory
+from nodestate.agents.host.facts import HostSpec
+from nodestate.agents.host.service import HostAgent
+from nodestate.agents.links import HttpLink
+from nodestate.cli.session import Flags, Session, command, failing
+from nodestate.cli.simulate_agents import client_for_each_server
+from nodestate.logs import configure_logging
+
+
+def _declare(flags: Flags) -> None:
+    flags.value("data-dir", "<dir>", "where its identity and its tasks' files are kept")
+    flags.switch("raw-exec", "run raw_exec tasks: jobs can then run any command here")
+    flags.value("name", "<name>", "the node's name; else the host name", default="")
+    flags.value("datacenter", "<name>", "its datacenter", default="dc1")
+    flags.value("class", "<name>", "its class", default="")
+    flags.value("node-pool", "<name>", "its pool", default="")
+    flags.pairs("meta", "its metadata")
+    flags.value(
+        "network-interface",
+        "<name>",
+        "whose address tasks get; else that of the default route",
+        default="",
+    )
+    flags.value("cpu", "<MHz>", "CPU to offer; else all", default=0, kind=int)
+    flags.value("memory", "<MiB>", "memory to offer; else all", default=0, kind=int)
+
+
+@command(
+    "node agent",
+    "Make this machine a node, and run its tasks.",
+    "nodestate node agent -data-dir /var/lib/nodestate-node -raw-exec",
+    flags=_declare,
+)
+async def _node_agent(session: Session) -> None:
+    args = session.args
+    if not args.data_dir:
+        raise session.refuse("-data-dir is required: it keeps the node's identity")
+    if min(args.cpu, args.memory) < 0:
+        raise session.refuse("-cpu and -memory must not be negative")
+    spec = HostSpec(
+        name=args.name,
+        datacenter=args.datacenter,
+        node_class=vars(args)["class"],
+        node_pool=args.node_pool,
+        meta=dict(args.meta),
+        interface=args.network_interface,
+        cpu_mhz=args.cpu,
+        memory_mb=args.memory,
+        has_raw_exec=args.raw_exec,
+    )
+    clients = client_for_each_server(session)
+    configure_logging("info", "auto", sys.stderr)
+    told_to_stop = asyncio.Event()
+    for number in (signal.SIGINT, signal.SIGTERM):
+        asyncio.get_running_loop().add_signal_handler(number, told_to_stop.set)
+    with (
+        failing("Error running the agent"),
+        open_directory(Path(args.data_dir), session.ids) as directory,
+    ):
+        async with AsyncExitStack() as opened:
+            links = [HttpLink(await opened.enter_async_context(one)) for one in clients]
+            agent = HostAgent(
+                links, spec, directory, clock=session.clock, ids=session.ids
+            )
+            await agent.run(told_to_stop)
