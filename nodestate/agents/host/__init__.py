@@ -1,4 +1,4 @@
-"""This machine as a node: what `nodestate node agent` runs.
+"""The local machine as a node: what `nodestate node agent` runs.
 
 - `service`: start, periodic upkeep and shutdown;
 - `directory`: the data directory, with the node's identity and its locks;

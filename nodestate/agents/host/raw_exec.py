@@ -82,6 +82,15 @@ class RawExec(Work):
         self._is_interrupted = True
         self._wake()
 
+    def fail(self, reason: str) -> None:
+        """Stop it as `failed`: the servers would not replace one that is `complete`."""
+        if not self.is_stopping:
+            now_ns = self._clock.now_ns()
+            self._change_tasks(
+                lambda one: tasks.noted(one, now_ns, tasks.KILLING, reason, fails=True)
+            )
+            self.stop(now_ns)
+
     def comes_after(self, other: "RawExec") -> bool:
         """Say whether it replaces one that is still stopping, or needs a port of it."""
         return other.is_stopping and (
@@ -172,7 +181,7 @@ class RawExec(Work):
             await self._runners[name]
         if self._are_dead([spec]):
             return
-        if sibling := self._failed_name():
+        if (sibling := self._failed_name()) and not self._tasks[name].failed:
             self._step(name, tasks.sibling_failed, sibling)
         elif self._is_unwanted or not self._is_interrupted:
             self._step(name, tasks.killed)

@@ -33,7 +33,7 @@ log = structlog.get_logger()
 
 
 class HostAgent:
-    """This machine as a node."""
+    """The local machine as a node."""
 
     def __init__(
         self,
@@ -180,4 +180,4 @@ class HostAgent:
                 group = work.assignment.group
                 after_ns = group.on_disconnect.stop_on_client_after if group else None
                 if after_ns and self._agent.overdue_s > after_ns / 1e9:
-                    work.stop(self._clock.now_ns())
+                    work.fail("No server was reached for stop_after_client_disconnect")

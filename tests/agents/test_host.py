@@ -1,0 +1,306 @@
+"""The machine's agent with real processes, and a cluster in memory."""
+
+import asyncio
+import os
+import pwd
+import socket
+import sys
+from contextlib import asynccontextmanager
+
+import psutil
+import pytest
+
+from nodestate.agents import agent
+from nodestate.agents.host import service
+from nodestate.agents.host.directory import open_directory
+from nodestate.agents.host.facts import Facts, HostSpec
+from nodestate.agents.links import HttpLink
+from nodestate.clock import SystemClock, SystemIdSource
+from nodestate.errors import ConfigError, ResponseError
+from tests.agents import cluster
+from tests.agents.assigned import ALLOCATION_ID, SECOND
+from tests.agents.cluster import FakeClient, FakeCluster, unreachable
+from tests.agents.hosts import WITH_A_CHILD, is_alive, script, take_pids, until
+
+pytestmark = pytest.mark.slow
+IDS = SystemIdSource()
+OTHER_ID = ALLOCATION_ID.replace("1", "9")
+ONE_RESTART = {"Attempts": 1, "Interval": 600 * SECOND, "Delay": 1000, "Mode": "fail"}
+
+
+class Host:
+    def __init__(self, path):
+        self.path = path
+        self.files = path / "alloc" / ALLOCATION_ID
+        self.cluster = FakeCluster(SystemClock())
+        self.client = FakeClient(self.cluster)
+
+    @asynccontextmanager
+    async def running(self):
+        with open_directory(self.path, IDS) as directory:
+            self.node_id = directory.node_id
+            host = service.HostAgent(
+                [HttpLink(self.client)],
+                HostSpec(has_raw_exec=True),
+                directory,
+                clock=SystemClock(),
+                ids=IDS,
+            )
+            told = asyncio.Event()
+            self.run = asyncio.create_task(host.run(told))
+            try:
+                yield
+            finally:
+                told.set()
+                await self.run
+
+    def add(self, kind, *tasks, **group):
+        group = {"Tasks": tasks, "RestartPolicy": ONE_RESTART, **group}
+        self.cluster.add(self.node_id, ALLOCATION_ID, kind, group=group)
+
+    def stop(self):
+        self.cluster.update(self.node_id, ALLOCATION_ID, desired_status="stop")
+
+    @property
+    def stored(self):
+        return self.cluster.allocations[self.node_id][ALLOCATION_ID]
+
+    def events(self, task="web"):
+        return [one.type for one in self.stored.task_states[task].events]
+
+    def text(self, name):
+        return (self.files / name).read_text()
+
+    async def becomes(self, status, id_=ALLOCATION_ID):
+        await until(lambda: self.cluster.status_of(self.node_id, id_) == status)
+
+    async def pids(self):
+        return await take_pids(self.files / "web/pids")
+
+
+@pytest.fixture
+def idle(tmp_path, monkeypatch):
+    for name in ("WATCH_PAUSE_S", "REPORT_EVERY_S"):
+        monkeypatch.setattr(agent, name, 0.001)
+    for name in ("UPKEEP_EVERY_S", "SILENCE_CHECK_EVERY_S", "LEAVE_S_MAX"):
+        monkeypatch.setattr(service, name, 0.05)
+    return Host(tmp_path)
+
+
+@pytest.fixture
+async def host(idle):
+    async with idle.running():
+        yield idle
+
+
+async def test_a_batch_task_completes_with_its_output_in_files(host):
+    host.add("batch", script("echo $NOMAD_TASK_NAME; echo oh >&2"))
+
+    await host.becomes("complete")
+
+    assert host.events() == ["Received", "Started", "Terminated"]
+    assert host.text("alloc/logs/web.stdout.0") == "web\n"
+    assert host.text("alloc/logs/web.stderr.0") == "oh\n"
+
+
+async def test_a_service_that_keeps_ending_fails_with_its_siblings(host):
+    host.add("service", script("echo run"), script("exec sleep 300", "other"))
+
+    await host.becomes("failed")
+
+    assert host.text("alloc/logs/web.stdout.0") == "run\nrun\n"
+    assert host.events()[-1] == "Not Restarting"
+    assert "Sibling Task Failed" in host.events("other")
+    assert host.stored.deployment_status.healthy is False
+
+
+async def test_a_prestart_task_that_cannot_start_keeps_the_main_task_from_starting(
+    host,
+):
+    first = script(
+        "", "first", Config={"command": "/no/such"}, Lifecycle={"Hook": "prestart"}
+    )
+    host.add("batch", first, script(""))
+
+    await host.becomes("failed")
+
+    assert "/no/such" in host.stored.task_states["first"].events[-1].display_message
+    assert "Started" not in host.events()
+
+
+async def test_tasks_start_and_stop_in_the_order_of_their_lifecycle(host):
+    host.add(
+        "service",
+        script("", "last", Lifecycle={"Hook": "poststop"}),
+        script("", "after", Lifecycle={"Hook": "poststart"}),
+        script("exec sleep 300"),
+        script(
+            "exec sleep 300", "side", Lifecycle={"Hook": "prestart", "Sidecar": True}
+        ),
+        script("", "first", Lifecycle={"Hook": "prestart"}),
+        Migrate={"MinHealthyTime": 1000, "HealthyDeadline": 60 * SECOND},
+    )
+    await until(
+        lambda: host.stored.deployment_status and "Terminated" in host.events("after")
+    )
+    host.stop()
+    await host.becomes("complete")
+
+    start = {name: one.started_at.ns for name, one in host.stored.task_states.items()}
+    end = {name: one.finished_at.ns for name, one in host.stored.task_states.items()}
+    assert max(end["first"], start["side"]) < start["web"] < start["after"]
+    assert end["web"] < end["side"] < start["last"]
+    assert host.stored.deployment_status.healthy is True
+
+
+async def test_the_end_of_the_leader_ends_the_others(host):
+    host.add("batch", script("", Leader=True), script("exec sleep 300", "other"))
+
+    await host.becomes("complete")
+
+    assert host.events("other")[-1] == "Killed"
+
+
+async def test_a_stubborn_task_is_killed_before_its_replacement_starts(host):
+    stubborn = "trap 'echo asked' USR1; sleep 300 & echo $$ $! >pids; wait; wait"
+    host.add("service", script(stubborn, KillSignal="SIGUSR1", KillTimeout=SECOND // 2))
+    processes = await host.pids()
+
+    host.stop()
+    check = {"Tasks": [script(f"! kill -0 {processes[0].pid}")], "RestartPolicy": None}
+    host.cluster.add(
+        host.node_id, OTHER_ID, group=check, PreviousAllocation=ALLOCATION_ID
+    )
+    await host.becomes("complete", OTHER_ID)
+
+    assert host.text("alloc/logs/web.stdout.0") == "asked\n"
+    assert host.stored.task_states["web"].events[-2].signal == 9
+    assert not any(map(is_alive, processes))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs a subreaper")
+async def test_a_forgotten_allocation_leaves_no_file_and_not_even_a_daemon(host):
+    daemon = "(setsid sh -c 'echo $$ >pids; exec sleep 300' &); exec sleep 300"
+    host.add("service", script(daemon))
+    (process,) = await host.pids()
+    await host.becomes("running")
+
+    host.cluster.allocations.clear()
+    host.cluster.change()
+    await until(lambda: not host.files.exists())
+
+    assert not is_alive(process)
+
+
+async def test_a_task_whose_supervisor_is_killed_is_cleared_away_and_restarted(host):
+    host.add("service", script(WITH_A_CHILD))
+    processes = await host.pids()
+    await host.becomes("running")
+
+    processes[0].kill()
+    await host.pids()
+
+    assert not any(map(is_alive, processes))
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root switches users")
+async def test_a_task_runs_as_its_user(host):
+    host.add("batch", script("id -u >local/id", User="nobody"))
+
+    await host.becomes("complete")
+
+    assert int(host.text("web/local/id")) == pwd.getpwnam("nobody").pw_uid
+
+
+async def test_the_next_agent_runs_only_what_was_unfinished_though_no_server_knows(
+    idle,
+):
+    async def unheard(*_):
+        raise ResponseError(400, "not heard")
+
+    idle.client.report = unheard
+    async with idle.running():
+        idle.add(
+            "batch",
+            script("echo run", "first", Lifecycle={"Hook": "prestart"}),
+            script(WITH_A_CHILD),
+        )
+        processes = await idle.pids()
+    assert not any(map(is_alive, processes))
+    del idle.client.report
+
+    async with idle.running():
+        await idle.pids()
+
+    assert idle.text("alloc/logs/first.stdout.0") == "run\n"
+    assert idle.stored.client_status == "pending"
+    assert idle.cluster.statuses == {idle.node_id: "down"}
+
+
+async def test_a_group_may_ask_to_be_stopped_when_the_node_is_cut_off(
+    idle, monkeypatch
+):
+    async with idle.running():
+        idle.add("service", script(WITH_A_CHILD), StopAfterClientDisconnect=SECOND)
+        processes = await idle.pids()
+        later_s = SystemClock.monotonic_s() + cluster.TTL_S + 2
+        idle.client.error = unreachable()
+        monkeypatch.setattr(SystemClock, "monotonic_s", lambda _: later_s)
+
+        await until(lambda: not any(map(is_alive, processes)))
+
+    assert "stop_after_client_disconnect" in idle.text(".tasks.json")
+
+
+async def test_a_machine_that_changes_registers_again(host, monkeypatch):
+    await until(lambda: host.cluster.statuses.get(host.node_id) == "ready")
+    register, names = host.client.register, []
+    host.client.register = lambda node: names.append(node["Name"]) or register(node)
+
+    monkeypatch.setattr(socket, "gethostname", lambda: "renamed")
+
+    assert await until(lambda: names) == ["renamed"]
+
+
+async def test_a_refused_node_ends_with_the_reason(idle):
+    idle.client.error = ResponseError(403, "Permission denied")
+
+    with pytest.raises(ResponseError, match="Permission denied"):
+        async with idle.running():
+            await asyncio.wait([idle.run])
+
+
+def test_facts_are_the_machines_and_need_no_connection(tmp_path, monkeypatch):
+    monkeypatch.delattr(socket, "socket")
+    monkeypatch.delattr(socket, "getaddrinfo")
+    facts = Facts(HostSpec(), tmp_path)
+
+    node = facts.read()
+
+    assert node["Attributes"]["memory.totalbytes"] == str(psutil.virtual_memory().total)
+    assert node["Drivers"] == {}
+    assert facts.read() == node
+
+
+def test_an_unknown_interface_is_refused_with_those_that_there_are(tmp_path):
+    with pytest.raises(ConfigError, match=r'"nope".*lo'):
+        Facts(HostSpec(interface="nope"), tmp_path).read()
+
+
+def test_a_data_directory_is_for_one_agent_and_keeps_its_secret(tmp_path):
+    with (
+        open_directory(tmp_path, IDS),
+        pytest.raises(ConfigError, match="another agent"),
+    ):
+        open_directory(tmp_path, IDS).__enter__()
+
+    assert (tmp_path / "node.json").stat().st_mode & 0o077 == 0
+
+
+def test_a_damaged_identity_is_not_replaced(tmp_path):
+    (tmp_path / "node.json").write_text("{")
+
+    with pytest.raises(ConfigError, match="damaged"):
+        open_directory(tmp_path, IDS).__enter__()
+
+    assert (tmp_path / "node.json").read_text() == "{"

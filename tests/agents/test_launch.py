@@ -1,0 +1,72 @@
+from pathlib import Path
+
+import pytest
+
+from nodestate.agents.host.launch import LaunchError, plan_launch
+from nodestate.agents.host.supervisor import RotatedLog
+from tests.agents.assigned import SECOND, assigned
+from tests.agents.hosts import NODE, script
+
+PORTS = {"Shared": {"Ports": [{"Label": "my-http", "Value": 2000, "HostIP": "::1"}]}}
+
+
+def launch(task, node=NODE):
+    group = {"Tasks": [task], "Meta": {"tier": "group", "at": "${meta.rack}"}}
+    one = assigned(group=group, Name="job.grp[3]", AllocatedResources=PORTS)
+    return plan_launch(one, one.group.tasks[0], node, Path("/a"))
+
+
+@pytest.mark.parametrize(
+    ("text", "result"),
+    [
+        ("${NOMAD_PORT_my_http} ${NOMAD_ADDR_my-http}", "2000 [::1]:2000"),
+        ("${node.datacenter} ${attr.kernel.name} ${node.pool}", "dc7 linux default"),
+        ("${NOMAD_ALLOC_INDEX} ${NOMAD_TASK_DIR}", "3 /a/web/local"),
+        ("${NOMAD_META_TIER} ${WHERE}", "task in r1"),
+        ("$$ $x ${x} ${x:-y} $${WHERE}", "$$ $x ${x} ${x:-y} ${WHERE}"),
+    ],
+)
+def test_arguments_are_interpolated(text, result):
+    task = script(text, Meta={"tier": "task"}, Env={"WHERE": "in ${NOMAD_META_at}"})
+
+    assert launch(task)["command"][-1] == result
+
+
+def test_the_agents_token_is_not_passed_on(monkeypatch):
+    monkeypatch.setenv("NOMAD_TOKEN", "hidden")
+
+    assert "hidden" not in str(launch(script("${NOMAD_TOKEN}")))
+
+
+def test_the_kill_timeout_has_a_limit():
+    assert launch(script("", KillTimeout=600 * SECOND))["kill_timeout_s"] == 30
+
+
+@pytest.mark.parametrize(
+    ("fields", "reason"),
+    [
+        ({"Driver": "docker"}, '"docker" is not enabled'),
+        ({"Config": None}, "missing required field `command`"),
+        ({"Config": {"command": "x", "image": "y"}}, "unknown field `image`"),
+        ({"KillSignal": "SIGNONE"}, "SIGNONE"),
+        ({"User": "no such user"}, "does not exist"),
+        ({"Templates": [{}]}, "template blocks"),
+        *(({"Name": name}, "directory") for name in ("..", "a/b", "alloc", "")),
+    ],
+)
+def test_a_task_that_cannot_run_says_why(fields, reason):
+    with pytest.raises(LaunchError, match=reason):
+        launch(script("", **fields))
+
+
+def test_nothing_runs_unless_raw_exec_is_switched_on():
+    with pytest.raises(LaunchError, match="not enabled"):
+        launch(script(""), NODE | {"Drivers": {}})
+
+
+def test_logs_are_rotated_and_continued_after_a_restart(tmp_path):
+    RotatedLog(tmp_path / "t.stdout", 2, 4).write(b"aaaabbbbcc")
+    RotatedLog(tmp_path / "t.stdout", 2, 4).write(b"ccd")
+
+    files = {path.name: path.read_text() for path in tmp_path.iterdir()}
+    assert files == {"t.stdout.2": "cccc", "t.stdout.3": "d"}
