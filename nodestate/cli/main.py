@@ -42,6 +42,7 @@ WORDS_MAX: Final = 3
 MODULES: Final = {
     "agent": "agent",
     "node": "nodes",
+    "node agent": "node_agent",
     "node pool": "node_pools",
     "node drain": "drains",
     "job": "jobs",
