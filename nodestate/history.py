@@ -22,10 +22,14 @@ from nodestate.model.event import (
     ACLBootstrapped,
     ACLTokenUpserted,
     AllocationRemoved,
+    DeploymentRemoved,
     EvaluationRemoved,
     Event,
     JobSummaryUpdated,
     NodeRegistered,
+    ScalingEventAdded,
+    ScalingPolicyRemoved,
+    ScalingPolicyUpserted,
     SettingUpdated,
     StateRestored,
 )
@@ -37,6 +41,10 @@ UNTOLD: Final = frozenset(
         EvaluationRemoved,
         JobSummaryUpdated,
         SettingUpdated,
+        DeploymentRemoved,
+        ScalingEventAdded,
+        ScalingPolicyRemoved,
+        ScalingPolicyUpserted,
     }
 )
 """Events that consumers do not hear of, as with Nomad."""

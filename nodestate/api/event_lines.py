@@ -25,6 +25,7 @@ from nodestate.fsm.state import (
     ACL_ROLES,
     ACL_TOKENS,
     ALLOCATIONS,
+    DEPLOYMENTS,
     EVALUATIONS,
     JOBS,
     NODE_POOLS,
@@ -39,16 +40,23 @@ from nodestate.model.event import (
     ACLRoleUpserted,
     ACLTokenDeleted,
     ACLTokenUpserted,
+    AllocationHealthSet,
     AllocationMarked,
     AllocationPlaced,
+    AllocationPromoted,
     AllocationReported,
     AllocationUpdated,
     Availability,
+    DeploymentCounted,
+    DeploymentPlanned,
+    DeploymentPromoted,
+    DeploymentStatusUpdated,
     EvaluationCreated,
     EvaluationUpdated,
     Event,
     JobPurged,
     JobRegistered,
+    JobStabilityUpdated,
     JobStatusUpdated,
     JobStopped,
     NodeDrainUpdated,
@@ -76,6 +84,7 @@ NODE_POOL: Final = "NodePool"
 EVALUATION: Final = "Evaluation"
 ALLOCATION: Final = "Allocation"
 JOB: Final = "Job"
+DEPLOYMENT: Final = "Deployment"
 ACL_POLICY: Final = "ACLPolicy"
 ACL_TOKEN: Final = "ACLToken"  # noqa: S105  a topic
 ACL_ROLE: Final = "ACLRole"
@@ -85,6 +94,7 @@ TABLE_OF_TOPIC: Final[Mapping[str, str]] = {
     EVALUATION: EVALUATIONS,
     ALLOCATION: ALLOCATIONS,
     JOB: JOBS,
+    DEPLOYMENT: DEPLOYMENTS,
     ACL_POLICY: ACL_POLICIES,
     ACL_TOKEN: ACL_TOKENS,
     ACL_ROLE: ACL_ROLES,
@@ -113,6 +123,8 @@ def outline(event: Event, leading: Event) -> Outline | None:
     describe = _DESCRIBED.get(type(event))
     if describe is None:
         return None
+    if type(leading) is JobStabilityUpdated:
+        return None  # set by hand, perhaps of an old version: no event in Nomad either
     named = _TYPES.get(type(event)) or _TYPES.get(type(leading), _COLLECTED)
     return describe(event, named)
 
@@ -168,6 +180,12 @@ def _job(event: Any, named: str) -> Outline:
     return Outline(JOB, named, job.id, job.namespace, (), lambda: encode(job))
 
 
+def _deployment(event: Any, named: str) -> Outline:
+    one = event.deployment
+    keys = (one.job_id,)
+    return Outline(DEPLOYMENT, named, one.id, one.namespace, keys, lambda: encode(one))
+
+
 def _policy(event: Any, named: str) -> Outline | None:
     policy = event.policy
     if policy is None:
@@ -206,6 +224,11 @@ _TYPES: Final[Mapping[type, str]] = {
     AllocationUpdated: "PlanResult",
     AllocationMarked: "AllocationUpdateDesiredStatus",
     AllocationReported: "AllocationUpdated",
+    AllocationPromoted: "DeploymentPromotion",
+    AllocationHealthSet: "DeploymentAllocHealth",
+    DeploymentPlanned: "PlanResult",
+    DeploymentPromoted: "DeploymentPromotion",
+    DeploymentStatusUpdated: "DeploymentStatusUpdate",
     JobRegistered: "JobRegistered",
     JobStopped: "JobDeregistered",
     JobPurged: "JobDeregistered",
@@ -232,9 +255,28 @@ _TOPICS: Final[Mapping[str, tuple[Callable[[Any, str], Outline | None], _Kinds]]
     EVALUATION: (_evaluation, (EvaluationCreated, EvaluationUpdated)),
     ALLOCATION: (
         _allocation,
-        (AllocationPlaced, AllocationUpdated, AllocationMarked, AllocationReported),
+        (
+            AllocationPlaced,
+            AllocationUpdated,
+            AllocationMarked,
+            AllocationReported,
+            AllocationPromoted,
+            AllocationHealthSet,
+        ),
     ),
-    JOB: (_job, (JobRegistered, JobStopped, JobPurged, JobStatusUpdated)),
+    JOB: (
+        _job,
+        (JobRegistered, JobStopped, JobPurged, JobStatusUpdated, JobStabilityUpdated),
+    ),
+    DEPLOYMENT: (
+        _deployment,
+        (
+            DeploymentPlanned,
+            DeploymentCounted,
+            DeploymentPromoted,
+            DeploymentStatusUpdated,
+        ),
+    ),
     ACL_POLICY: (_policy, (ACLPolicyUpserted, ACLPolicyDeleted)),
     ACL_TOKEN: (_token, (ACLTokenUpserted, ACLTokenDeleted)),
     ACL_ROLE: (_role, (ACLRoleUpserted, ACLRoleDeleted)),
@@ -253,7 +295,6 @@ ALL_KEYS: Final = "*"
 SELECTIONS_KEPT_MAX: Final = 4096
 TOPIC_SHOWN_MAX: Final = 256
 
-DEPLOYMENT: Final = "Deployment"
 SERVICE: Final = "Service"
 OPERATOR: Final = "Operator"
 

@@ -37,7 +37,7 @@ ALL = (NODE, OTHER_NODE, ALLOCATION, TEAMS, TOKEN)
         (("Allocation:a2",), "*", (TEAMS,)),
         (("Allocation:a2",), "default", ()),
         (("*:web", "Node:n1"), "default", (NODE, ALLOCATION)),
-        (("Deployment",), "*", ()),
+        (("Service",), "*", ()),
         (("Variable", "Variable:a", "Bogus", "node", ""), "*", ()),
     ],
 )

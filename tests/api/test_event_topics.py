@@ -14,6 +14,7 @@ from nodestate.api.event_lines import (
 from nodestate.history import UNTOLD
 from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken
 from nodestate.model.allocation import Allocation
+from nodestate.model.deployment import Deployment
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.event import (
     ACLPolicyDeleted,
@@ -22,16 +23,23 @@ from nodestate.model.event import (
     ACLRoleUpserted,
     ACLTokenDeleted,
     ACLTokenUpserted,
+    AllocationHealthSet,
     AllocationMarked,
     AllocationPlaced,
+    AllocationPromoted,
     AllocationRemoved,
     AllocationReported,
     AllocationUpdated,
+    DeploymentCounted,
+    DeploymentPlanned,
+    DeploymentPromoted,
+    DeploymentStatusUpdated,
     EvaluationCreated,
     EvaluationUpdated,
     Event,
     JobPurged,
     JobRegistered,
+    JobStabilityUpdated,
     JobStatusUpdated,
     JobStopped,
     NodeDrainUpdated,
@@ -53,6 +61,7 @@ NODE = Node(id="n1", name="alpha")
 EVALUATION = Evaluation(id="e1", namespace="team", job_id="web")
 ALLOCATION = Allocation(id="a1", namespace="team", job_id="web", deployment_id="d1")
 JOB = Job(id="web", namespace="team")
+DEPLOYMENT = Deployment(id="d1", namespace="team", job_id="web")
 TOKEN = ACLToken(accessor_id="t1", name="for tests")
 SECRET = "6f8d9c11-0000-4000-8000-000000000001"
 
@@ -71,6 +80,11 @@ TOLD: list[tuple[Any, str, str]] = [
     (AllocationUpdated(ALLOCATION), "Allocation", "PlanResult"),
     (AllocationMarked(ALLOCATION), "Allocation", "AllocationUpdateDesiredStatus"),
     (AllocationReported(ALLOCATION), "Allocation", "AllocationUpdated"),
+    (AllocationPromoted(ALLOCATION), "Allocation", "DeploymentPromotion"),
+    (AllocationHealthSet(ALLOCATION), "Allocation", "DeploymentAllocHealth"),
+    (DeploymentPlanned(DEPLOYMENT), "Deployment", "PlanResult"),
+    (DeploymentPromoted(DEPLOYMENT), "Deployment", "DeploymentPromotion"),
+    (DeploymentStatusUpdated(DEPLOYMENT), "Deployment", "DeploymentStatusUpdate"),
     (JobRegistered(JOB), "Job", "JobRegistered"),
     (JobStopped(JOB), "Job", "JobDeregistered"),
     (JobPurged(JOB), "Job", "JobDeregistered"),
@@ -108,6 +122,7 @@ def test_keys_and_namespaces_are_what_consumers_choose_by():
         "Evaluation": ("e1", "team", ("web",)),
         "Allocation": ("a1", "team", ("web", "d1")),
         "Job": ("web", "team", ()),
+        "Deployment": ("d1", "team", ("web",)),
         "ACLPolicy": ("p", "", ()),
         "ACLToken": ("t1", "", ()),
         "ACLRole": ("r1", "", ("r",)),
@@ -132,9 +147,15 @@ def test_an_event_has_every_key_that_nomad_sends():
     assert sent["Payload"]["Node"]["SecretID"] == ""
 
 
-def test_a_jobs_status_changes_because_of_what_the_entry_was_about():
-    changed = JobStatusUpdated(JOB)
+CONSEQUENCES = [
+    (JobStatusUpdated(JOB), "Job"),
+    (JobStabilityUpdated(JOB), "Job"),
+    (DeploymentCounted(DEPLOYMENT), "Deployment"),
+]
 
+
+@pytest.mark.parametrize(("changed", "topic"), CONSEQUENCES)
+def test_a_consequence_has_the_type_of_what_the_entry_was_about(changed, topic):
     for leading, expected in (
         (AllocationReported(ALLOCATION), "AllocationUpdated"),
         (JobStopped(JOB), "JobDeregistered"),
@@ -142,12 +163,13 @@ def test_a_jobs_status_changes_because_of_what_the_entry_was_about():
     ):
         outlined = outline(changed, leading)
         assert outlined is not None
-        assert (outlined.topic, outlined.type) == ("Job", expected)
+        assert (outlined.topic, outlined.type) == (topic, expected)
 
 
-def test_that_there_was_no_such_policy_is_no_event():
-    event = ACLPolicyDeleted("p", None)
-
+@pytest.mark.parametrize(
+    "event", [ACLPolicyDeleted("p", None), JobStabilityUpdated(JOB)]
+)
+def test_deleting_no_policy_and_marking_a_version_stable_are_no_events(event):
     assert outline(event, event) is None
 
 
@@ -157,4 +179,4 @@ def test_every_event_is_told_or_known_not_to_be():
     assert told | UNTOLD | {StateRestored} == set(get_args(Event))
     assert not told & UNTOLD
     assert KINDS_OF_TOPIC.keys() == TABLE_OF_TOPIC.keys()
-    assert {type(event) for event, *_ in TOLD} | {JobStatusUpdated} == told
+    assert {type(event) for event, *_ in TOLD + CONSEQUENCES} == told
