@@ -289,6 +289,9 @@ class LeaderCalls(Protocol):
     def answer_with(self, answer: Callable[[bytes], Awaitable[bytes]]) -> None:
         """Use `answer` for questions that reach this server while it leads."""
 
+    async def ask_metrics(self, peer_id: str, *, deadline_s: float) -> bytes:
+        """Return the JSON of a peer's metrics, leader or not; raises as `ask_leader`."""
+
 
 class Counter(Protocol):
     """A number that only grows."""

@@ -27,6 +27,7 @@ from nodestate.configuration import OPEN_TO_ALL, advice_if_open
 from nodestate.errors import ConfigError, NodestateError
 from nodestate.leader.services import LeaderServices
 from nodestate.logs import LogFeed, configure_logging
+from nodestate.model.encoding import encode_json
 from nodestate.portable import allow_open_files
 from nodestate.replication.administration import Administration
 from nodestate.replication.network import SystemNetwork
@@ -134,6 +135,9 @@ class Server:
         )
         self.replica.questions.answer_with(
             self._services.answer, at_once=self._services.answer_at_once
+        )
+        self.replica.questions.encode_metrics = lambda: encode_json(
+            metrics.summary(clock.now_ns())
         )
         self._administration = Administration(
             self.replica, config=config, clock=clock, logger=self._logger

@@ -328,6 +328,8 @@ def _node(sent: NodeSent, status: NodeStatus) -> Node:
         links=sent.links,
         drivers=sent.drivers,
         host_volumes=sent.host_volumes,
+        host_networks=sent.host_networks,
+        cgroup_parent=sent.cgroup_parent,
         resources=sent.resources,
         reserved=sent.reserved,
         node_resources=sent.node_resources,
@@ -342,6 +344,8 @@ def _node(sent: NodeSent, status: NodeStatus) -> Node:
 
 
 def _status(word: str) -> NodeStatus:
+    if word == NodeStatus.DISCONNECTED:  # only servers say that
+        raise RequestError(INVALID_STATUS)
     try:
         return NodeStatus(word)
     except ValueError:
@@ -549,6 +553,7 @@ def _reported_allocation(sent: AllocationSent, number: int) -> ReportedAllocatio
         client_description=sent.client_description,
         task_states=states,
         deployment_status=sent.deployment_status,
+        network_status=sent.network_status,
     )
 
 

@@ -343,6 +343,8 @@ def _zero_of(info: inspect.Type) -> Callable[[], Any]:
             return info.cls
         case inspect.StrType():
             return str
+        case inspect.IntType():
+            return int
         case _:
             raise AssertionError(f"no zero value for {info}")
 

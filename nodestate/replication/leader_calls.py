@@ -39,6 +39,8 @@ SERVICES: Final = 0
 READ_INDEX: Final = 1
 ADMINISTRATION: Final = 2
 """Which part of the leader a question is for. The numbers never change."""
+METRICS: Final = 9
+"""A kind of question that followers answer, too."""
 
 Answerer = Callable[[bytes], Awaitable[bytes]]
 QuickAnswerer = Callable[[bytes], bytes | None]
@@ -73,6 +75,7 @@ class Questions:
         self._answerers: dict[int, Answerer] = {}
         self._quick_answerers: dict[int, QuickAnswerer] = {}
         self._engine: Engine | None = None
+        self.encode_metrics: Callable[[], bytes] | None = None
 
     def attach(self, engine: Engine) -> None:
         """Set the engine, once this server belongs to a cluster."""
@@ -119,6 +122,10 @@ class Questions:
             timer.cancel()
             del self._asked[question_id]
 
+    async def ask_metrics(self, peer_id: str, *, deadline_s: float) -> bytes:
+        """Return what the peer's `encode_metrics` does."""
+        return await self.ask(peer_id, b"", deadline_s=deadline_s, kind=METRICS)
+
     async def answer_here(
         self, body: bytes, *, deadline_s: float, kind: int = SERVICES
     ) -> bytes:
@@ -138,6 +145,9 @@ class Questions:
 
     def on_question(self, peer_id: str, question: Question) -> None:
         """Answer a peer, in a task of its own if that may take time."""
+        if question.kind == METRICS and self.encode_metrics is not None:
+            self._send(peer_id, Answer(question.question_id, self.encode_metrics(), ""))
+            return
         is_leader = self._engine is not None and self._engine.is_leader()
         is_answered = is_leader and question.kind in self._answerers
         reason = "" if is_answered else NO_LEADER

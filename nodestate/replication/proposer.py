@@ -14,7 +14,9 @@ from nodestate.clock import TIMER_GRAIN_S, Clock, IdSource, Timer
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, TooBusyError
 from nodestate.fsm import machine
 from nodestate.model.command import Command
+from nodestate.model.first_release import without_newer_fields
 from nodestate.model.outcome import IdempotencyKey, Outcome, Refused
+from nodestate.model.settings import SECOND_RELEASE_VERSION
 from nodestate.ports import Metrics
 from nodestate.raft import entries
 from nodestate.raft.core import NO_LEADER
@@ -82,6 +84,7 @@ class LogProposer:
         refused = self._check(command)
         if refused is not None:
             return refused
+        command = self._readable_by_all(command)
 
         def encode(pending: Pending) -> bytes:
             return _encode(pending, command, idempotency)
@@ -95,6 +98,7 @@ class LogProposer:
         refused = self._check(command)
         if refused is not None:
             return refused
+        command = self._readable_by_all(command)
         self._enter()
         started_at_s = self._clock.monotonic_s()
         book = self._replica.attempts
@@ -130,6 +134,12 @@ class LogProposer:
         # A command that makes the state machine raise must fail here, where it costs one
         # request: as an entry of the log it would stop every server.
         return machine.check(self._replica.state(), command)
+
+    def _readable_by_all(self, command: Command) -> Command:
+        """Drop what a server of the first release would drop, while there may be one."""
+        if self._replica.state().version >= SECOND_RELEASE_VERSION:
+            return command
+        return without_newer_fields(command)
 
     async def _carry_out(self, encode: Encode, *, deadline_s: float) -> Resolved:
         """Try until it is applied here or the time is over.

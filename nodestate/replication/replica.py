@@ -19,7 +19,7 @@ from nodestate.errors import NodestateError
 from nodestate.fsm import machine, requests
 from nodestate.fsm.snapshot import Digester
 from nodestate.fsm.state import State
-from nodestate.history import EventHistory
+from nodestate.history import EventHistory, attribution_of
 from nodestate.model.event import Event
 from nodestate.model.outcome import Origin
 from nodestate.ports import (
@@ -431,7 +431,8 @@ class Replica:
         for key in applied.keys:
             self._touched[key] = None
         if applied.events:
-            self.history.add(index, applied.events, len(entry.body))
+            attribution = attribution_of(self._state, envelope.command)
+            self.history.add(index, applied.events, len(entry.body), attribution)
             for callback in self._on_applied:
                 callback(index, applied.events)
         self.attempts.resolve(envelope.origin, Resolved(index, applied.outcome))
