@@ -1,0 +1,148 @@
+"""Serves the web page in `nodestate/web`, and lets it fail over to the other servers.
+
+The files are public; everything the page shows comes from `/v1` with the user's token.
+To a browser each server is another origin. So the page's content security policy names
+the other servers, and they answer it with CORS headers.
+"""
+
+import asyncio
+import re
+from collections.abc import Mapping
+from functools import cache
+from pathlib import Path
+from typing import Final
+from urllib.parse import quote
+
+from aiohttp import web
+from aiohttp.hdrs import ORIGIN, REFERER
+from multidict import istr
+
+from nodestate.api.call import Services, problem_reply
+from nodestate.api.problems import wrong_method
+from nodestate.api.replies import TEXT_TYPE, Body, Reply
+from nodestate.calls.problems import Problem
+from nodestate.settings import is_loopback
+
+DIRECTORY: Final = Path(__file__).parent.parent / "web"
+ROOT: Final = "/ui/"
+ASSETS: Final = "/ui/assets/"
+INDEX: Final = "/ui/assets/index.html"
+PAGE_HEADER: Final = istr("X-Nodestate-Page")
+"""The page's script sends it with every request. A form or a link cannot."""
+WITHOUT_PAGE_HEADER: Final = Problem(
+    403, f"a write from the web page needs the header {PAGE_HEADER}"
+)
+
+_TYPES: Final = {
+    ".css": b"text/css; charset=utf-8",
+    ".html": b"text/html; charset=utf-8",
+    ".js": b"text/javascript; charset=utf-8",
+    ".svg": b"image/svg+xml",
+}
+_FILE_HEADERS: Final = (
+    b"Content-Type: %b\r\n"
+    b"Cache-Control: no-cache\r\n"
+    b"Referrer-Policy: same-origin\r\n"
+    b"Content-Security-Policy: default-src 'none'; script-src 'self'; "
+    b"style-src 'self'; img-src 'self'; connect-src 'self' %b; base-uri 'none'; "
+    b"form-action 'none'; frame-ancestors 'none'; "
+    b"require-trusted-types-for 'script'\r\n"
+)
+_PREFLIGHT_HEADERS: Final = (
+    b"Access-Control-Allow-Methods: GET, HEAD, PUT, DELETE\r\n"
+    b"Access-Control-Allow-Headers: "
+    b"Content-Type, Idempotency-Key, X-Nodestate-Page, X-Nomad-Token\r\n"
+    b"Access-Control-Max-Age: 600\r\n"
+)
+_EXPOSED_HEADERS: Final = (
+    b"Access-Control-Expose-Headers: "
+    b"X-Nodestate-Outcome, X-Nomad-Index, X-Nomad-NextToken\r\n"
+    b"Vary: Origin\r\n"
+)
+# A content security policy has no syntax for IPv6 addresses, and 0.0.0.0 names no server.
+_ADDRESS: Final = re.compile(r"(?!0\.0\.0\.0:)([a-z0-9.-]+)(:[0-9]+)")
+
+
+@cache
+def _files() -> Mapping[str, Body]:
+    """Read all files once, by URL path: no request names a path on the disk."""
+    return {
+        ASSETS + path.relative_to(DIRECTORY).as_posix(): Body(path.read_bytes())
+        for path in DIRECTORY.rglob("*")
+        if path.suffix in _TYPES
+    }
+
+
+def lacks_page_header(request: web.BaseRequest) -> bool:
+    """Say whether a request comes from our page, but not from its script."""
+    headers = request.headers
+    is_from_page = headers.get(REFERER, "").startswith(headers[ORIGIN] + ROOT)
+    return is_from_page and PAGE_HEADER not in headers
+
+
+class WebPage:
+    """The page as one server serves it."""
+
+    def __init__(self, services: Services) -> None:
+        self._config = services.config
+        self._leadership = services.leadership
+        self._allowed = {origin.lower() for origin in self._config.http_origins_allowed}
+
+    async def answer(
+        self, request: web.BaseRequest, path: str, query_text: str
+    ) -> Reply | None:
+        """Answer a request that has no API route; `None` if it is not for the page."""
+        if request.method == "OPTIONS" and self._trusts_origin(request):
+            return Reply(200, _PREFLIGHT_HEADERS, Body(b""))
+        if path not in {"/", "/ui"} and not path.startswith(ROOT):
+            return None
+        if request.method not in {"GET", "HEAD"}:
+            return problem_reply(wrong_method(b"GET, HEAD"), is_write=False)
+        if not path.startswith(ROOT):
+            query = quote(query_text, safe="%&+=", errors="replace")
+            location = f"Location: {ROOT}{query and '?'}{query}\r\n".encode("ascii")
+            text = b"the web page is at /ui/; for the API try /v1/nodes?pretty"
+            return Reply(307, TEXT_TYPE + location, Body(text))
+        # Every view has a path of its own, which the script reads.
+        name = path if path.startswith(ASSETS) else INDEX
+        body = (await asyncio.to_thread(_files)).get(name)
+        if body is None:
+            return None
+        servers = " ".join(self._other_origins()).encode("ascii")
+        if name == INDEX:
+            body = Body(body.plain.replace(b"{{servers}}", servers))
+        return Reply(200, _FILE_HEADERS % (_TYPES[Path(name).suffix], servers), body)
+
+    def has_failed_over(self, request: web.BaseRequest) -> bool:
+        """Say whether a request is from the page of another server of this cluster."""
+        return PAGE_HEADER in request.headers and self._trusts_origin(request)
+
+    def share(self, request: web.BaseRequest, reply: Reply) -> None:
+        """Add the CORS headers if a page that has failed over asks."""
+        is_for_page = PAGE_HEADER in request.headers or request.method == "OPTIONS"
+        if not (is_for_page and self._trusts_origin(request)):
+            return
+        # `http_response_headers` may have set it, and browsers refuse two of them.
+        if b"access-control-allow-origin:" not in reply.headers.lower():
+            origin = request.headers[ORIGIN].encode()
+            reply.headers += b"Access-Control-Allow-Origin: %b\r\n" % origin
+        reply.headers += _EXPOSED_HEADERS
+
+    def _trusts_origin(self, request: web.BaseRequest) -> bool:
+        origin = request.headers.get(ORIGIN)
+        return origin in self._allowed or origin in self._other_origins(aliases=True)
+
+    def _other_origins(self, *, aliases: bool = False) -> list[str]:
+        """Return the other servers' origins; `aliases` adds `localhost` for loopback."""
+        is_secure = self._config.has_http_tls
+        scheme, default_port = ("https", ":443") if is_secure else ("http", ":80")
+        origins = []
+        for server in self._leadership.servers():
+            found = _ADDRESS.fullmatch(server.http_address.lower())
+            if found is None or server.server_id == self._config.name:
+                continue
+            host, port = found[1], found[2].removesuffix(default_port)
+            origins.append(f"{scheme}://{host}{port}")
+            if aliases and is_loopback(host):
+                origins.append(f"{scheme}://localhost{port}")
+        return origins
