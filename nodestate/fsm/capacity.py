@@ -8,10 +8,18 @@ from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from nodestate.model.allocation import AllocatedResources, Allocation
-from nodestate.model.node import LegacyResources, NetworkResource, Node
+from msgspec.structs import replace
 
-PORT_MAX: Final = 65_535
+from nodestate.model.allocation import (
+    AllocatedPort,
+    AllocatedResources,
+    Allocation,
+    total_cpu,
+    total_memory_mb,
+)
+from nodestate.model.job_rules import PORT_MAX
+from nodestate.model.node import LegacyResources, NetworkResource, Node, Port
+
 PORT_TEXTS_KEPT_MAX: Final = 64
 
 CPU: Final = "cpu"
@@ -35,12 +43,31 @@ def claim_of(resources: AllocatedResources) -> Claim:
     cpu = memory_mb = 0
     shared = resources.shared
     networks = shared.networks or []
+    if shared.ports and networks:
+        networks = by_address(networks[0], shared.ports)
     for task in resources.tasks.values():
         cpu += task.cpu.cpu_shares
         memory_mb += task.memory.memory_mb
         if task.networks:
             networks = networks + task.networks
+    if resources.task_lifecycles:
+        cpu, memory_mb = total_cpu(resources), total_memory_mb(resources)
     return Claim(cpu, memory_mb, shared.disk_mb, tuple(networks))
+
+
+def by_address(
+    network: NetworkResource, ports: Sequence[AllocatedPort]
+) -> list[NetworkResource]:
+    """Split a group's network so that each of its ports counts on its own address."""
+    if all(port.host_ip == network.ip for port in ports):
+        return [network]
+    return [
+        replace(network, reserved_ports=None, dynamic_ports=None),
+        *(
+            NetworkResource(ip=port.host_ip, reserved_ports=[Port(value=port.value)])
+            for port in ports
+        ),
+    ]
 
 
 def takes_room(allocation: Allocation) -> bool:
@@ -117,22 +144,28 @@ def parse_ports(text: str) -> frozenset[int]:
 
 
 class Room:
-    """What is left of one node, as allocations come and go."""
+    """What is left of one node, as allocations come and go.
+
+    As in Nomad, bandwidth is no resource on a node that reports `NodeNetworks`.
+    """
 
     __slots__ = (
         "_collision_count",
         "_free_mbits",
+        "_kept_by_address",
         "_kept_ports",
         "_port_counts",
         "free_cpu",
         "free_disk_mb",
         "free_memory_mb",
         "networks",
+        "node",
         "totals",
     )
 
     def __init__(self, node: Node) -> None:
         totals = totals_of(node)
+        self.node = node
         self.totals = totals
         self.free_cpu, self.free_memory_mb, self.free_disk_mb, self.networks = totals
         self._free_mbits: dict[str, int] = {}
@@ -144,6 +177,12 @@ class Room:
         kept = node.reserved_resources
         text = kept.networks.reserved_host_ports if kept is not None else ""
         self._kept_ports = parse_ports(text) if text else frozenset()
+        self._kept_by_address: dict[str, list[frozenset[int]]] = {}
+        for interface in node.node_networks:
+            for address in interface.addresses or ():
+                if address.reserved_ports:
+                    ports = parse_ports(address.reserved_ports)
+                    self._kept_by_address.setdefault(address.address, []).append(ports)
         if kept is None and node.reserved is not None:
             self._change_networks(tuple(node.reserved.networks or ()), 1)
 
@@ -169,10 +208,7 @@ class Room:
         for network in networks:
             free = self._free_mbits.get(network.device, 0)
             self._free_mbits[network.device] = free - sign * network.mbits
-            for port in (
-                *(network.reserved_ports or ()),
-                *(network.dynamic_ports or ()),
-            ):
+            for port in network.ports:
                 self._change_port(network.ip, port.value, sign)
 
     def _change_port(self, address: str, value: int, sign: int) -> None:
@@ -181,13 +217,19 @@ class Room:
         after = before + sign
         assert after >= 0, "nothing is given back that was not taken"
         self._port_counts[key] = after
-        is_impossible = value in self._kept_ports or not 0 <= value <= PORT_MAX
+        is_impossible = self._is_kept(address, value) or not 0 <= value <= PORT_MAX
         if is_impossible or max(before, after) > 1:
             self._collision_count += sign
 
+    def _is_kept(self, address: str, value: int) -> bool:
+        kept = self._kept_by_address.get(address)
+        if kept is not None and any(value in ports for ports in kept):
+            return True
+        return value in self._kept_ports
+
     def is_port_used(self, address: str, value: int) -> bool:
         """Say whether somebody, or the node itself, has the port."""
-        return value in self._kept_ports or bool(
+        return self._is_kept(address, value) or bool(
             self._port_counts.get((address, value))
         )
 
@@ -213,7 +255,7 @@ class Room:
         if self._collision_count:
             return PORT_COLLISION
         if any(free < 0 for free in self._free_mbits.values()):
-            return BANDWIDTH_EXCEEDED
+            return None if self.node.node_networks else BANDWIDTH_EXCEEDED
         return None
 
 

@@ -5,11 +5,14 @@ runs, and the state has that for as long as there is one (`State.job_of`). The o
 of its resources are derived where they are shown (`resources`).
 """
 
+from collections.abc import Callable
 from typing import Final
 
 import msgspec
 
 from nodestate.model.job import (
+    POSTSTOP,
+    PRESTART,
     JobKey,
     JobType,
     JobVersionKey,
@@ -348,13 +351,33 @@ class ReportedAllocation(
 
 
 def total_cpu(resources: AllocatedResources) -> int:
-    """Return what all tasks have, in MHz."""
-    return sum(task.cpu.cpu_shares for task in resources.tasks.values())
+    """Return the most that the tasks use at one time, in MHz."""
+    return _peak(resources, lambda task: task.cpu.cpu_shares)
 
 
 def total_memory_mb(resources: AllocatedResources) -> int:
-    """Return what all tasks have, in MiB."""
-    return sum(task.memory.memory_mb for task in resources.tasks.values())
+    """Return the most that the tasks use at one time, in MiB."""
+    return _peak(resources, lambda task: task.memory.memory_mb)
+
+
+def _peak(resources: AllocatedResources, amount: Callable[[AllocatedTask], int]) -> int:
+    """Prestart tasks end before the main tasks start, and poststop ones start after them.
+
+    Unlike in Nomad 1.6, poststart tasks count: they run beside the main ones.
+    """
+    lifecycles = resources.task_lifecycles or {}
+    always = before = main = after = 0
+    for name, task in resources.tasks.items():
+        lifecycle = lifecycles.get(name)
+        if lifecycle is None or lifecycle.hook not in (PRESTART, POSTSTOP):
+            main += amount(task)
+        elif lifecycle.hook == POSTSTOP:
+            after += amount(task)
+        elif lifecycle.sidecar:
+            always += amount(task)
+        else:
+            before += amount(task)
+    return always + max(before, main, after)
 
 
 def all_networks(resources: AllocatedResources) -> tuple[NetworkResource, ...]:

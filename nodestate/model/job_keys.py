@@ -11,7 +11,10 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from nodestate.errors import RequestError
+from nodestate.model.agent_support import unsupported_groups
 from nodestate.model.job import (
+    Identity,
     Job,
     MigrateStrategy,
     ReschedulePolicy,
@@ -20,7 +23,7 @@ from nodestate.model.job import (
     TaskGroup,
     VolumeRequest,
 )
-from nodestate.model.job_rules import Sent, dicts_in, fields_of
+from nodestate.model.job_rules import Sent, complete_job, dicts_in, fields_of, listed
 from nodestate.model.node import NetworkResource, Port, Record
 
 WARNINGS_MAX: Final = 10
@@ -29,12 +32,10 @@ KEY_SHOWN_MAX: Final = 64
 LIKENESS_MIN: Final = 0.7
 """How much a key has to be like another to be taken for a misspelling of it."""
 
-UPDATE_IGNORED: Final = (
-    "Update is not followed: a change that tasks do not survive replaces all instances "
-    "at once"
-)
-RESTARTS_IGNORED: Final = (
-    "RestartPolicy of a task has no effect: that of its group counts"
+NO_JOB_ID: Final = "Job ID hasn't been provided"
+NO_IDENTITY: Final = "Workload identities are not signed: tasks run without a token"
+NO_AUTO_PROMOTION: Final = (
+    "auto_promote must be true for all groups to enable automatic promotion"
 )
 SERVICES_IGNORED: Final = 'Services with the provider "nomad" are registered nowhere'
 
@@ -115,6 +116,7 @@ _IDLE: Final[Mapping[type[Record], str]] = {
     Task: "Actions Consul CSIPluginConfig Identities ScalingPolicies Schedule Secrets",
     Resources: "NUMA SecretsMB",
     NetworkResource: "CNI",
+    Identity: "Name Audience ChangeMode ChangeSignal Filepath ServiceName TTL",
     Port: "IgnoreCollision",
     VolumeRequest: "AccessMode AttachmentMode MountOptions PerAlloc Sticky",
 }
@@ -142,48 +144,69 @@ def _block_of(kind: type[Record]) -> Block:
     return _block(*keys)
 
 
-def read_keys(sent: Mapping[str, Any]) -> tuple[Sent, str]:
-    """Return a job with its keys as Nomad spells them, and a text of warnings, or `""`.
+def job_with_warnings(
+    sent: Mapping[str, Any], *, namespace: str = "default", region: str = "global"
+) -> tuple[Job, str]:
+    """Return the whole job, not yet validated, and a text of warnings, or `""`.
 
-    Keys that nobody knows are left out.
+    `namespace` and `region` are those of a job that names none.
     """
     idle = _IdleKeys()
-    job = _read(sent, _block_of(Job), "Job", idle)
-    warnings = [*idle.warnings(), *_idle_wishes(job)]
+    read = _read(sent, _block_of(Job), "Job", idle)
+    if read.get("ID") is None:
+        raise RequestError(NO_JOB_ID)
+    read["Region"] = read.get("Region") or region
+    job = complete_job(read, namespace=namespace)
+    of_job = [*unsupported_groups(job), *_of_updates(job), *_idle_wishes(job)]
+    return job, _text([*idle.warnings(), *of_job[:WARNINGS_MAX]])
+
+
+def read_keys(sent: Mapping[str, Any]) -> tuple[Sent, str]:
+    """Return a job with its keys as Nomad spells them, and warnings of unknown ones."""
+    idle = _IdleKeys()
+    return _read(sent, _block_of(Job), "Job", idle), _text(idle.warnings())
+
+
+def _text(warnings: list[str]) -> str:
     if not warnings:
-        return job, ""
+        return ""
     head = "1 warning" if len(warnings) == 1 else f"{len(warnings)} warnings"
-    return job, "\n* ".join([f"{head}:\n", *warnings])
+    return "\n* ".join([f"{head}:\n", *warnings])
 
 
-def _idle_wishes(job: Sent) -> Iterator[str]:
+def _of_updates(job: Job) -> Iterator[str]:
+    updates = [(group, group.update) for group in job.task_groups if group.update]
+    for group, update in updates:
+        if update.max_parallel > group.count > 1:
+            text = (
+                "Update max parallel count is greater than task group count "
+                f"({update.max_parallel} > {group.count}). A destructive change would "
+                "result in the simultaneous replacement of all allocations."
+            )
+            yield f'Group "{group.name}" has warnings: {listed([text]).rstrip()}'
+    if {one.auto_promote for _, one in updates if one.canary} == {True, False}:
+        yield NO_AUTO_PROMOTION
+
+
+def _idle_wishes(job: Job) -> Iterator[str]:
     """Yield what blocks ask for that are kept, shown, and not followed."""
-    groups = dicts_in(job.get("TaskGroups"))
-    if any(_is_rolling(each.get("Update")) for each in (job, *groups)):
-        yield UPDATE_IGNORED
-    tasks = [task for group in groups for task in dicts_in(group.get("Tasks"))]
+    tasks = [(group, task) for group in job.task_groups for task in group.tasks]
+    services = [group.services for group in job.task_groups]
+    services += (task.services for _, task in tasks)
     if any(
-        task.get("RestartPolicy") not in (None, group.get("RestartPolicy"))
-        for group in groups
-        for task in dicts_in(group.get("Tasks"))
+        one.get("Provider") == "nomad" for each in services for one in dicts_in(each)
     ):
-        yield RESTARTS_IGNORED
-    services = [
-        service
-        for each in (*groups, *tasks)
-        for service in dicts_in(each.get("Services"))
-    ]
-    if any(service.get("Provider") == "nomad" for service in services):
         yield SERVICES_IGNORED
-
-
-def _is_rolling(update: Any) -> bool:
-    """Say whether a block asks for less than all at once, which a `MaxParallel` of 0 is."""
-    return (
-        isinstance(update, dict)
-        and not _says_nothing(update)
-        and update.get("MaxParallel") != 0
-    )
+    if any(
+        task.identity and (task.identity.env or task.identity.file) for _, task in tasks
+    ):
+        yield NO_IDENTITY
+    for group, task in tasks:
+        if task.resources.memory_max_mb:
+            yield (
+                "Memory oversubscription is not enabled; "
+                f'Task "{group.name}.{task.name}" memory_max value will be ignored.'
+            )
 
 
 class _IdleKeys:

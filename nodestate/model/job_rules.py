@@ -13,6 +13,13 @@ from msgspec.structs import replace
 from nodestate.errors import RequestError
 from nodestate.model.encoding import MSGPACK, encode_json
 from nodestate.model.job import (
+    BEST_SCORE,
+    KEEP_ORIGINAL,
+    KEEP_REPLACEMENT,
+    LONGEST_RUNNING,
+    POSTSTART,
+    POSTSTOP,
+    PRESTART,
     Affinity,
     Constraint,
     EphemeralDisk,
@@ -23,6 +30,7 @@ from nodestate.model.job import (
     ReschedulePolicy,
     Resources,
     RestartPolicy,
+    Scaling,
     Task,
     TaskGroup,
     UpdateStrategy,
@@ -57,7 +65,8 @@ CONDITION_CHARACTERS_MAX: Final = 65_536
 CPU_MIN: Final = 1
 MEMORY_MIN_MB: Final = 10
 DISK_MIN_MB: Final = 10
-MBITS_MIN: Final = 1
+MBITS_MIN: Final = 0
+PORT_MAX: Final = 65_535
 RESTART_INTERVAL_MIN_NS: Final = 5_000_000_000
 RESCHEDULE_INTERVAL_MIN_NS: Final = 15_000_000_000
 RESCHEDULE_DELAY_MIN_NS: Final = 5_000_000_000
@@ -69,6 +78,7 @@ PAYLOAD: Final = "job can't be submitted with a payload, only dispatched"
 CORE: Final = "job type cannot be core"
 
 _HEALTH_CHECKS: Final = ("checks", "task_states")
+_RECONCILE: Final = ("", BEST_SCORE, LONGEST_RUNNING, KEEP_ORIGINAL, KEEP_REPLACEMENT)
 _UINT64_MAX: Final = 2**64 - 1
 _UINT64_DIGITS: Final = 20
 _DELAY_FUNCTIONS: Final = ("constant", "exponential", "fibonacci")
@@ -282,6 +292,15 @@ def _of_group(job: Job, group: TaskGroup) -> Iterator[str]:
     yield from _of_rescheduling(job, group)
     yield from _of_disk(group.ephemeral_disk)
     yield from _of_movement(job, group)
+    yield from _of_disconnect(job, group)
+    if group.scaling is not None:
+        yield from _nested(
+            "Task group scaling policy",
+            (
+                f"Scaling policy invalid: {one}"
+                for one in _of_scaling(group.scaling, group.count)
+            ),
+        )
     yield from _of_task_names(group)
     yield from _of_ports(group)
     for name, volume in sorted((group.volumes or {}).items()):
@@ -374,6 +393,11 @@ def _of_disk(disk: EphemeralDisk) -> Iterator[str]:
 
 
 def _of_movement(job: Job, group: TaskGroup) -> Iterator[str]:
+    # A block of zeros is how some clients write that there is none.
+    if group.update is not None and group.update != UpdateStrategy():
+        faults = [*_of_update(group.update), *_of_update_times(group.update)]
+        if faults:
+            yield listed(faults)
     if job.type == JobType.SERVICE:
         if group.migrate is not None:
             yield from _of_migration(group.migrate)
@@ -382,6 +406,81 @@ def _of_movement(job: Job, group: TaskGroup) -> Iterator[str]:
         yield f'Job type "{job.type}" does not allow update block'
     if group.migrate is not None:
         yield f'Job type "{job.type}" does not allow migrate block'
+
+
+def _of_update(update: UpdateStrategy) -> Iterator[str]:
+    if update.health_check not in (*_HEALTH_CHECKS, "manual"):
+        yield f'Invalid health check given: "{update.health_check}"'
+    if update.max_parallel < 0:
+        yield f"Max parallel can not be less than zero: {update.max_parallel} < 0"
+    if update.canary < 0:
+        yield f"Canary count can not be less than zero: {update.canary} < 0"
+    if update.auto_promote and update.canary == 0:
+        yield "Auto Promote requires a Canary count greater than zero"
+
+
+def _of_update_times(update: UpdateStrategy) -> Iterator[str]:
+    least, healthy = update.min_healthy_time, update.healthy_deadline
+    progress = update.progress_deadline
+    if least < 0:
+        yield f"Minimum healthy time may not be less than zero: {_time(least)}"
+    if healthy <= 0:
+        yield f"Healthy deadline must be greater than zero: {_time(healthy)}"
+    if progress < 0:
+        yield f"Progress deadline must be zero or greater: {_time(progress)}"
+    if least >= healthy:
+        yield (
+            "Minimum healthy time must be less than healthy deadline: "
+            f"{_time(least)} > {_time(healthy)}"
+        )
+    if progress and progress <= healthy:
+        yield (
+            "Healthy deadline must be less than progress deadline: "
+            f"{_time(healthy)} > {_time(progress)}"
+        )
+    if update.stagger <= 0:
+        yield f"Stagger must be greater than zero: {_time(update.stagger)}"
+
+
+def _of_scaling(scaling: Scaling, count: int) -> Iterator[str]:
+    if scaling.type != "horizontal":
+        yield f'scaling policy type "{scaling.type}" is not valid'
+    if not isinstance(scaling.policy, dict | None):
+        yield "Policy must be an object"
+    if scaling.max < 0:
+        yield "maximum count must be specified and non-negative"
+    elif scaling.max < scaling.min:
+        yield "maximum count must not be less than minimum count"
+    if scaling.min < 0:
+        yield "minimum count must be specified and non-negative"
+    if count > scaling.max:
+        yield "task group count must not be greater than maximum count in scaling policy"
+    if count < scaling.min:
+        yield "task group count must not be less than minimum count in scaling policy"
+
+
+def _of_disconnect(job: Job, group: TaskGroup) -> Iterator[str]:
+    has_older = group.max_client_disconnect or group.stop_after_client_disconnect
+    if group.disconnect is not None and has_older:
+        yield (
+            "Task group cannot be configured with both disconnect and "
+            "max_client_disconnect or stop_after_client_disconnect"
+        )
+    block = group.on_disconnect
+    stop_after = block.stop_on_client_after or 0
+    if block.lost_after and stop_after:
+        yield (
+            "Task group cannot be configured with both max_client_disconnect and "
+            "stop_after_client_disconnect"
+        )
+    if block.lost_after < 0:
+        yield "max_client_disconnect cannot be negative"
+    if stop_after < 0:
+        yield "stop_after_client_disconnect must be a positive value"
+    if stop_after and job.type == JobType.SYSTEM:
+        yield "stop_after_client_disconnect can only be set in batch and service jobs"
+    if block.reconcile not in _RECONCILE:
+        yield f'Invalid reconcile option: "{block.reconcile}"'
 
 
 def _of_migration(strategy: MigrateStrategy) -> Iterator[str]:
@@ -418,7 +517,7 @@ def _of_task_names(group: TaskGroup) -> Iterator[str]:
 
 def _of_ports(group: TaskGroup) -> Iterator[str]:
     labels: dict[str, str] = {}
-    values: dict[int, str] = {}
+    values: dict[tuple[str, int], str] = {}
     for who, network in _networks(group):
         for port in chain(network.reserved_ports or (), network.dynamic_ports or ()):
             owner = f"{who}:{port.label}"
@@ -426,9 +525,12 @@ def _of_ports(group: TaskGroup) -> Iterator[str]:
                 yield f"Port label {port.label} already in use by {labels[port.label]}"
             labels.setdefault(port.label, owner)
         for port in network.reserved_ports or ():
-            if port.value in values:
-                yield f"Static port {port.value} already reserved by {values[port.value]}"
-            values.setdefault(port.value, f"{who}:{port.label}")
+            if port.value > PORT_MAX:
+                yield f"Port {port.label} ({port.value}) cannot be greater than {PORT_MAX}"
+            place = (port.host_network, port.value)
+            if place in values:
+                yield f"Static port {port.value} already reserved by {values[place]}"
+            values.setdefault(place, f"{who}:{port.label}")
     count = len(labels)
     if count > PORTS_MAX:
         yield f"Task group has {count} ports, at most {PORTS_MAX} are allowed"
@@ -461,6 +563,8 @@ def _of_task(job: Job, task: Task, disk: EphemeralDisk) -> Iterator[str]:
         yield "Missing task driver"
     yield from _of_resources(task.resources)
     yield from _of_logs(task, disk)
+    if task.lifecycle and task.lifecycle.hook not in (PRESTART, POSTSTART, POSTSTOP):
+        yield f"Lifecycle validation failed: invalid hook: {task.lifecycle.hook}"
     for number, constraint in enumerate(task.constraints or (), 1):
         yield from _of_constraint(number, constraint)
         if constraint.operand in _DISTINCT:
@@ -476,6 +580,11 @@ def _of_resources(resources: Resources) -> Iterator[str]:
         yield f"minimum CPU value is {CPU_MIN}; got {resources.cpu}"
     if resources.memory_mb < MEMORY_MIN_MB:
         yield f"minimum MemoryMB value is {MEMORY_MIN_MB}; got {resources.memory_mb}"
+    if 0 < resources.memory_max_mb < resources.memory_mb:
+        yield (
+            f"MemoryMaxMB value ({resources.memory_max_mb}) should be larger than "
+            f"MemoryMB value ({resources.memory_mb})"
+        )
     for network in resources.networks or ():
         if network.mbits < MBITS_MIN:
             yield f"minimum MBits value is {MBITS_MIN}; got {network.mbits}"
@@ -545,6 +654,8 @@ def _in_count(text: str) -> Iterator[str]:
 
 
 def _time(ns: int) -> str:
+    if 0 < abs(ns) < 1_000_000:
+        return f"{ns}ns"
     return f"-{format_duration(-ns)}" if ns < 0 else format_duration(ns)
 
 
@@ -611,6 +722,7 @@ _OURS: Final = (
     "ExplicitUpdate",
 )
 """What the servers say of a job, whatever its author wrote."""
+SCALING_OF_SERVERS: Final = ("ID", "Target", "CreateIndex", "ModifyIndex")
 
 
 def complete_job(sent: Mapping[str, Any], *, namespace: str = "default") -> Job:
@@ -763,8 +875,9 @@ def _fill_groups(job: Sent, sent: Mapping[str, Any], kind: str) -> None:
         job["ExplicitUpdate"] = True
     job.pop("Update", None)
     update = for_all["Update"]
-    if kind == JobType.SERVICE and (update is None or any(update.values())):
-        whole = _filled(update, UPDATE)
+    whole = _filled(update, UPDATE)
+    has_block = kind == JobType.SERVICE if update is None else any(update.values())
+    if has_block and whole["MaxParallel"]:
         job["Update"] = {name: whole[name] for name in ("Stagger", "MaxParallel")}
 
 
@@ -802,7 +915,7 @@ def _fill_count(group: Sent) -> None:
     scaling.setdefault("Min", group["Count"])
     scaling.setdefault("Max", -1)  # there is no default: it fails validation
     scaling["Type"] = scaling.get("Type") or "horizontal"
-    for name in ("ID", "Target", "CreateIndex", "ModifyIndex"):
+    for name in SCALING_OF_SERVERS:
         scaling.pop(name, None)
 
 
@@ -849,7 +962,8 @@ def _fill_task(task: Sent, group_restart: Any) -> None:
     if isinstance(task.get("Lifecycle"), dict) and not task["Lifecycle"].get("Hook"):
         del task["Lifecycle"]
     if isinstance(task.get("Resources"), dict) and task["Resources"].get("Cores"):
-        task["Resources"].setdefault("CPU", 0)
+        # Cores are not reserved: on a simulated node the task takes the default CPU.
+        task["Resources"]["CPU"] = task["Resources"].get("CPU") or RESOURCES.cpu
     task["Resources"] = _filled(task.get("Resources"), RESOURCES)
     task["LogConfig"] = _filled(task.get("LogConfig"), LOG_CONFIG)
     task.setdefault("KillTimeout", KILL_TIMEOUT_NS)

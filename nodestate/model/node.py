@@ -86,9 +86,9 @@ class Port(Record, frozen=True, kw_only=True):
 class DNSConfig(Record, frozen=True, kw_only=True):
     """The resolver settings of an allocation's network."""
 
-    servers: tuple[str, ...] | None = None
-    searches: tuple[str, ...] | None = None
-    options: tuple[str, ...] | None = None
+    servers: list[str] | None = None
+    searches: list[str] | None = None
+    options: list[str] | None = None
 
 
 class NetworkResource(Record, frozen=True, kw_only=True):
@@ -103,6 +103,11 @@ class NetworkResource(Record, frozen=True, kw_only=True):
     dynamic_ports: list[Port] | None = None
     hostname: str = ""
     dns: DNSConfig | None = None
+
+    @property
+    def ports(self) -> tuple[Port, ...]:
+        """Return the static ports, then the dynamic ones."""
+        return *(self.reserved_ports or ()), *(self.dynamic_ports or ())
 
 
 class NodeAddress(Record, frozen=True, kw_only=True):
@@ -122,7 +127,7 @@ class NodeNetwork(Record, frozen=True, kw_only=True):
     device: str = ""
     mac_address: str = ""
     speed: int = 0
-    addresses: tuple[NodeAddress, ...] | None = None
+    addresses: list[NodeAddress] | None = None
 
 
 class HostNetwork(Record, frozen=True, kw_only=True):
@@ -196,7 +201,7 @@ class NodeResources(Record, frozen=True, kw_only=True):
     disk: DiskResources = DiskResources()
     networks: list[NetworkResource] | None = None
     devices: list[DeviceResource] | None = None
-    node_networks: tuple[NodeNetwork, ...] | None = None
+    node_networks: list[NodeNetwork] | None = None
     min_dynamic_port: int = 0
     max_dynamic_port: int = 0
 
@@ -290,6 +295,12 @@ class Node(Record, frozen=True, kw_only=True):
     modify_index: int = 0
     host_networks: dict[str, HostNetwork] | None = None
     cgroup_parent: str = ""
+
+    @property
+    def node_networks(self) -> Sequence[NodeNetwork]:
+        """Return its interfaces and network modes; none if its agent only sends `Networks`."""
+        resources = self.node_resources
+        return () if resources is None else resources.node_networks or ()
 
     @property
     def is_silent(self) -> bool:

@@ -16,7 +16,8 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.model.job import Job
+from nodestate.model.job import Job, TaskGroup
+from nodestate.model.job_rules import SCALING_OF_SERVERS
 from nodestate.model.node import Record
 from nodestate.planning.reconcile import Changes, Steps
 from nodestate.planning.updates import is_destructive, is_same
@@ -87,6 +88,7 @@ _NOT_COMPARED: Final = frozenset(
     {
         "ID", "Status", "StatusDescription", "Version", "Stable", "CreateIndex",
         "ModifyIndex", "JobModifyIndex", "Update", "SubmitTime", "TaskGroups",
+        "ExplicitUpdate",
     }
 )  # fmt: skip
 """What of a job is the servers' to say, or is shown in its groups."""
@@ -94,21 +96,28 @@ _NOT_COMPARED: Final = frozenset(
 _BLOCKS: Final = {
     "Affinities": "Affinity",
     "Artifacts": "Artifact",
+    "Checks": "Check",
     "Config": "Config",
     "Constraints": "Constraint",
+    "DNS": "DNS",
     "Devices": "Device",
+    "Disconnect": "Disconnect",
     "DispatchPayload": "DispatchPayload",
     "DynamicPorts": "Dynamic Port",
     "EphemeralDisk": "EphemeralDisk",
+    "Identity": "Identity",
+    "Lifecycle": "Lifecycle",
     "LogConfig": "LogConfig",
     "Migrate": "Migrate",
     "Networks": "Network",
     "ParameterizedJob": "Parameterized",
     "Periodic": "Periodic",
+    "Policy": "Policy",
     "ReschedulePolicy": "ReschedulePolicy",
     "ReservedPorts": "Static Port",
     "Resources": "Resources",
     "RestartPolicy": "RestartPolicy",
+    "Scaling": "Scaling",
     "Services": "Service",
     "SpreadTarget": "SpreadTarget",
     "Spreads": "Spread",
@@ -119,7 +128,7 @@ _BLOCKS: Final = {
     "Volumes": "Volume",
 }
 """Fields that hold blocks, and what one of these is called."""
-_BY_NAME: Final = frozenset({"Services", "Volumes"})
+_BY_NAME: Final = frozenset({"Checks", "Services", "Volumes"})
 _TEXT_SETS: Final = frozenset({"CanaryTags", "Datacenters", "Tags"})
 _MAPS: Final = frozenset({"Env", "Meta"})
 
@@ -177,14 +186,22 @@ def _compare_groups(
         yield
         compared = yield from _compare_group(
             name,
-            _builtins(before[name]) if name in before else None,
-            _builtins(after[name]) if name in after else None,
+            _compared(before[name]) if name in before else None,
+            _compared(after[name]) if name in after else None,
         )
         if changes is not None:
             is_replaced = old is None or is_destructive(old, new, name)
             compared = _annotated(compared, changes.get(name), is_replaced=is_replaced)
         groups.append(compared)
     return tuple(groups)
+
+
+def _compared(group: TaskGroup) -> _Sent:
+    sent = _builtins(group)
+    if group.scaling is not None:
+        for name in SCALING_OF_SERVERS:
+            del sent["Scaling"][name]
+    return sent
 
 
 def _compare_group(name: str, old: _Sent | None, new: _Sent | None) -> Steps[GroupDiff]:

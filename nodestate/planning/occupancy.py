@@ -7,18 +7,20 @@ to stay (those that neither side has ended).
 """
 
 import hashlib
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from functools import lru_cache
 from ipaddress import ip_network
+from itertools import chain
 from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from nodestate.fsm.capacity import PORT_MAX, Claim, Room, claim_of, takes_room
+from nodestate.fsm.capacity import Claim, Room, claim_of, takes_room
 from nodestate.fsm.state import State
-from nodestate.model.allocation import AllocatedResources, Allocation
+from nodestate.model.allocation import AllocatedPort, AllocatedResources, Allocation
 from nodestate.model.job import JobKey
-from nodestate.model.node import NetworkResource, NodeKey, Port
+from nodestate.model.job_rules import PORT_MAX
+from nodestate.model.node import DEFAULT_NETWORK, NetworkResource, Node, NodeKey, Port
 from nodestate.planning.constraints import target_reader
 
 T = TypeVar("T")
@@ -239,10 +241,12 @@ PROBES_MAX: Final = 20
 ADDRESSES_MAX: Final = 256
 """How far into a network's addresses is looked for a free port."""
 CIDRS_KEPT_MAX: Final = 1_024
+LABEL_SHOWN_MAX: Final = 64
 
 NO_NETWORKS: Final = "network: no networks available"
 BANDWIDTH_EXCEEDED: Final = "network: bandwidth exceeded"
 PORT_COLLISION: Final = "network: reserved port collision"
+INVALID_PORT: Final = "network: invalid port {} (out of range)"
 NO_DYNAMIC_PORT: Final = "network: dynamic port selection failed"
 
 
@@ -254,6 +258,8 @@ def assign_network(
     The first address on which everything fits wins. Nothing is taken: that is for the
     caller, once it has chosen the node.
     """
+    if room.node.node_networks:
+        return _assign_on_host_networks(room, ask, chance)
     reason = NO_NETWORKS
     for network, address in _addresses(room):
         if ask.mbits > room.free_mbits(network.device):
@@ -265,6 +271,56 @@ def assign_network(
             continue
         return replace(assigned, device=network.device)
     return reason
+
+
+def host_addresses(node: Node) -> dict[str, str]:
+    """Return the address of each host network: the first that the node lists for it."""
+    addresses: dict[str, str] = {}
+    for interface in node.node_networks:
+        for one in interface.addresses or ():
+            addresses.setdefault(one.alias, one.address)
+    return addresses
+
+
+def allocated_ports(node: Node, network: NetworkResource) -> tuple[AllocatedPort, ...]:
+    """Return the ports of an assigned network, each with its address."""
+    addresses = host_addresses(node)
+    return tuple(
+        AllocatedPort(
+            label=port.label,
+            value=port.value,
+            to=port.to,
+            host_ip=addresses.get(port.host_network, network.ip),
+        )
+        for port in network.ports
+    )
+
+
+def _assign_on_host_networks(
+    room: Room, ask: NetworkResource, chance: Chance
+) -> NetworkResource | str:
+    """Assign each port on the address of its host network.
+
+    A dynamic port is one that is free on all of them: many programs listen on 0.0.0.0.
+    """
+    addresses = host_addresses(room.node)
+    if any(port.host_network not in addresses for port in ask.ports):
+        return NO_NETWORKS
+    taken: set[tuple[str, int]] = set()
+    for port in ask.reserved_ports or ():
+        if not 0 <= port.value <= PORT_MAX:
+            return INVALID_PORT.format(port.value)
+        place = (addresses[port.host_network], port.value)
+        if place in taken or room.is_port_used(*place):
+            return f"{PORT_COLLISION} {port.label[:LABEL_SHOWN_MAX]}={port.value}"
+        taken.add(place)
+    first = ask.ports[0].host_network if ask.ports else DEFAULT_NETWORK
+    return _with_dynamic_ports(
+        replace(ask, device="", cidr="", ip=addresses.get(first, ""), mbits=0),
+        _dynamic_range(room.node),
+        lambda value: any(room.is_port_used(one, value) for one in addresses.values()),
+        chance,
+    )
 
 
 def _addresses(room: Room) -> Iterator[tuple[NetworkResource, str]]:
@@ -292,35 +348,44 @@ def _assign_ports(
     taken: set[int] = set()
     for port in ask.reserved_ports or ():
         if not 0 <= port.value <= PORT_MAX:
-            return f"network: invalid port {port.value} (out of range)"
+            return INVALID_PORT.format(port.value)
         if port.value in taken or room.is_port_used(address, port.value):
             return PORT_COLLISION
         taken.add(port.value)
-    assigned: list[Port] = []
-    for port in ask.dynamic_ports or ():
-        value = _free_port(room, address, taken, chance)
-        if value is None:
-            return NO_DYNAMIC_PORT
-        taken.add(value)
-        to = value if port.to == -1 else port.to
-        assigned.append(replace(port, value=value, to=to))
-    return NetworkResource(
-        mode=ask.mode,
-        ip=address,
-        mbits=ask.mbits,
-        reserved_ports=ask.reserved_ports,
-        dynamic_ports=assigned or None,
+    return _with_dynamic_ports(
+        replace(ask, cidr="", ip=address),
+        _dynamic_range(room.node),
+        lambda value: room.is_port_used(address, value),
+        chance,
     )
 
 
-def _free_port(room: Room, address: str, taken: set[int], chance: Chance) -> int | None:
-    """Return a port that nobody has: a few tries at random, then one after the other."""
-    for _ in range(PROBES_MAX):
-        span = DYNAMIC_PORT_MAX - DYNAMIC_PORT_MIN
-        value = DYNAMIC_PORT_MIN + chance.below(span)
-        if value not in taken and not room.is_port_used(address, value):
-            return value
-    for value in range(DYNAMIC_PORT_MIN, DYNAMIC_PORT_MAX + 1):
-        if value not in taken and not room.is_port_used(address, value):
-            return value
-    return None
+def _dynamic_range(node: Node) -> range:
+    first, last = DYNAMIC_PORT_MIN, DYNAMIC_PORT_MAX
+    if node.node_resources is not None:
+        first = node.node_resources.min_dynamic_port or first
+        last = node.node_resources.max_dynamic_port or last
+    return range(max(first, 1), min(last, PORT_MAX) + 1)
+
+
+def _with_dynamic_ports(
+    network: NetworkResource,
+    span: range,
+    is_used: Callable[[int], bool],
+    chance: Chance,
+) -> NetworkResource | str:
+    """Give each dynamic port a free number: a few tries at random, then in order."""
+    taken = {port.value for port in network.reserved_ports or ()}
+    in_order = iter(span)
+    assigned: list[Port] = []
+    for port in network.dynamic_ports or ():
+        probes = (span[chance.below(len(span) - 1)] for _ in span[:PROBES_MAX])
+        free = (n for n in chain(probes, in_order) if n not in taken and not is_used(n))
+        value = next(free, None)
+        if value is None:
+            return NO_DYNAMIC_PORT
+        taken.add(value)
+        assigned.append(
+            replace(port, value=value, to=value if port.to == -1 else port.to)
+        )
+    return replace(network, dynamic_ports=assigned or None)

@@ -19,7 +19,7 @@ machine.
 from collections.abc import Generator, Sequence, Set as AbstractSet
 from typing import Final, NamedTuple, TypeVar
 
-from nodestate.fsm.capacity import Claim, Room, claim_of
+from nodestate.fsm.capacity import Claim, Room, by_address, claim_of
 from nodestate.fsm.state import NODES, State
 from nodestate.model.allocation import (
     AllocatedResources,
@@ -31,7 +31,13 @@ from nodestate.model.job import Job, JobType, TaskGroup
 from nodestate.model.node import ELIGIBLE, NetworkResource, Node, NodeKey, NodeStatus
 from nodestate.model.settings import SPREAD
 from nodestate.planning.constraints import WEIGHT_PER_STEP
-from nodestate.planning.occupancy import Chance, Occupancy, Walk, assign_network
+from nodestate.planning.occupancy import (
+    Chance,
+    Occupancy,
+    Walk,
+    allocated_ports,
+    assign_network,
+)
 from nodestate.planning.ranking import (
     PENALTY_SCORE,
     Candidate,
@@ -163,7 +169,9 @@ class Fits:
             networks = assign_networks(room, needs, self._context.chance)
             if isinstance(networks, str):
                 return Fit(dimension=networks)
-            resources = needs.resources(networks)
+            shared = networks.get(None)
+            ports = allocated_ports(node, shared[0]) if shared else None
+            resources = needs.resources(networks, ports)
         score = self._score(key, room, check)
         total, part_count = score.added_up()
         values = needs.spreads.values_of(node)
@@ -190,6 +198,7 @@ def assign_networks(room: Room, needs: Needs, chance: Chance) -> Networks | str:
     Each is assigned with those before it taken; afterwards the room is as it was.
     """
     given: dict[str | None, NetworkResource] = {}
+    taken: list[NetworkResource] = []
     reason = None
     for owner, ask in needs.networks.items():
         assigned = assign_network(room, ask, chance)
@@ -197,8 +206,11 @@ def assign_networks(room: Room, needs: Needs, chance: Chance) -> Networks | str:
             reason = assigned
             break
         given[owner] = assigned
-        room.add(Claim(networks=(assigned,)))
-    room.remove(Claim(networks=tuple(given.values())))
+        if len(given) < len(needs.networks):
+            parts = by_address(assigned, allocated_ports(room.node, assigned))
+            room.add(Claim(networks=tuple(parts)))
+            taken += parts
+    room.remove(Claim(networks=tuple(taken)))
     if reason is not None:
         return reason
     return {owner: [network] for owner, network in given.items()}
@@ -423,8 +435,18 @@ class Selection:
 
     def prepare(self) -> Steps[None]:
         """Find the nodes that are ready for the job; once, before all else."""
+        yield from self._context.occupancy.prepare()
+        yield from self._find_ready()
+
+    def for_version(self, job: Job) -> Steps["Selection"]:
+        """Return a prepared selection for another version of the job, in the same plan."""
+        other = Selection(self._context.state, job, seed=(), ready=self._ready_nodes)
+        other._context = self._context
+        yield from other._find_ready()
+        return other
+
+    def _find_ready(self) -> Steps[None]:
         context = self._context
-        yield from context.occupancy.prepare()
         found = yield from self._ready_nodes.find(context.state, self._job)
         self._ready = found.keys
         self._context = context._replace(nodes_available=found.by_datacenter)
@@ -527,7 +549,8 @@ class Selection:
         self.stop(allocation)
         refusal = fits.checks[key].refusal
         refusal = refusal or needs.distinct.refusal(occupancy, key, node)
-        resources = needs.resources(networks_of(allocation))
+        ports = allocation.allocated_resources.shared.ports
+        resources = needs.resources(networks_of(allocation), ports)
         if refusal or _shortfall(occupancy.room(key), claim_of(resources)):
             self.keep(allocation)
             return None

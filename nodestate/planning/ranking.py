@@ -6,17 +6,23 @@ view gives the same order on every machine. None of it is stored but for being s
 
 from bisect import insort_right
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from nodestate.fsm.capacity import Room
+from nodestate.model.agent_support import is_nomad_agent, why_unsupported
 from nodestate.model.allocation import (
+    AllocatedPort,
     AllocatedResources,
     AllocatedShared,
     AllocatedTask,
     Allocation,
     AllocMetric,
     NodeScore,
+    total_cpu,
+    total_memory_mb,
 )
 from nodestate.model.job import (
     Constraint,
@@ -27,6 +33,7 @@ from nodestate.model.job import (
     VolumeRequest,
 )
 from nodestate.model.node import (
+    DEFAULT_NETWORK,
     CpuResources,
     MemoryResources,
     NetworkResource,
@@ -42,7 +49,7 @@ from nodestate.planning.constraints import (
     Reader,
     target_reader,
 )
-from nodestate.planning.occupancy import Occupancy, Tally
+from nodestate.planning.occupancy import Occupancy, Tally, host_addresses
 
 BINPACK: Final = "binpack"
 ANTI_AFFINITY: Final = "job-anti-affinity"
@@ -353,6 +360,7 @@ class Candidates:
 MISSING_DRIVERS: Final = "missing drivers"
 MISSING_VOLUMES: Final = "missing compatible host volumes"
 MISSING_DEVICES: Final = "missing devices"
+MISSING_NETWORK: Final = "missing network"
 UINT64_DIGITS: Final = 20
 PROPERTY_COUNT_DEFAULT: Final = 1
 
@@ -388,6 +396,8 @@ def requirements_of(job: Job, group: TaskGroup) -> tuple[Requirement, ...]:
         ),
         *_volume_requirements(group),
         *_device_requirements(group),
+        *_network_requirements(group),
+        *_agent_requirements(job, group),
     )
 
 
@@ -462,6 +472,36 @@ def _device_requirements(group: TaskGroup) -> Iterator[Requirement]:
     """Yield what no node has: devices are not placed."""
     if any(task.resources.devices for task in group.tasks):
         yield Requirement(MISSING_DEVICES, lambda _: False)
+
+
+def _network_requirements(group: TaskGroup) -> Iterator[Requirement]:
+    """Yield the mode and the host networks; a node that lists none passes for any."""
+    if not group.networks:
+        return
+    network = group.networks[0]
+    yield Requirement(MISSING_NETWORK, partial(_has_mode, network.mode or "host"))
+    labels = {port.host_network: port.label for port in reversed(network.ports)}
+    for name, label in sorted(labels.items()):
+        reason = f'missing host network "{name}" for port "{label}"'
+        yield Requirement(reason[:REASON_LENGTH_MAX], partial(_has_host_network, name))
+
+
+def _has_mode(mode: str, node: Node) -> bool:
+    modes = [one.mode or "host" for one in node.node_networks]
+    return not modes or mode in modes or mode == "none"
+
+
+def _has_host_network(name: str, node: Node) -> bool:
+    return not node.node_networks or name in host_addresses(node)
+
+
+def _agent_requirements(job: Job, group: TaskGroup) -> Iterator[Requirement]:
+    reason = why_unsupported(job, group)
+    if reason:
+        yield Requirement(
+            f"unsupported on Nomad agents: {reason}",
+            lambda node: not is_nomad_agent(node),
+        )
 
 
 # What the other allocations of the job decide
@@ -579,11 +619,11 @@ class Needs:
         self.distinct = Distinct(job, group)
         self.affinities = Affinities(job, group)
         self.spreads = Spreads(job, group)
-        self.cpu = sum(task.resources.cpu for task in group.tasks)
-        self.memory_mb = sum(task.resources.memory_mb for task in group.tasks)
         self.disk_mb = group.ephemeral_disk.size_mb
         self.networks = _asked_networks(group)
         self.without_networks = self.resources({})
+        self.cpu = total_cpu(self.without_networks)
+        self.memory_mb = total_memory_mb(self.without_networks)
         self.tallied = (
             *self.distinct.tallied,
             *((target, group.name) for target in self.spreads.targets),
@@ -591,7 +631,7 @@ class Needs:
         required_weight = sum(each.weight for each in self.requirements)
         self.check_weight = required_weight + self.affinities.cost
         self.network_weight = sum(
-            len(group.tasks) + len(_ports_of(ask)) for ask in self.networks.values()
+            len(group.tasks) + len(ask.ports) for ask in self.networks.values()
         )
         self.neighbour_weight = len(self.tallied)
 
@@ -600,7 +640,9 @@ class Needs:
         """Say whether it likes some nodes better, so that all have to be looked at."""
         return self.affinities.is_asked or self.spreads.is_asked
 
-    def resources(self, networks: Networks) -> AllocatedResources:
+    def resources(
+        self, networks: Networks, ports: tuple[AllocatedPort, ...] | None = None
+    ) -> AllocatedResources:
         """Return what an allocation of the group has when it is given these networks."""
         tasks = {
             task.name: AllocatedTask(
@@ -610,8 +652,15 @@ class Needs:
             )
             for task in self.group.tasks
         }
-        shared = AllocatedShared(networks=networks.get(None), disk_mb=self.disk_mb)
-        return AllocatedResources(tasks=tasks, shared=shared)
+        shared = AllocatedShared(
+            networks=networks.get(None), disk_mb=self.disk_mb, ports=ports or None
+        )
+        lifecycles = {task.name: task.lifecycle for task in self.group.tasks}
+        return AllocatedResources(
+            tasks=tasks,
+            shared=shared,
+            task_lifecycles=lifecycles if any(lifecycles.values()) else None,
+        )
 
 
 def _asked_networks(group: TaskGroup) -> dict[str | None, NetworkResource]:
@@ -621,12 +670,18 @@ def _asked_networks(group: TaskGroup) -> dict[str | None, NetworkResource]:
         asked[None] = group.networks[0]
     for task in group.tasks:
         if task.resources.networks:
-            asked[task.name] = task.resources.networks[0]
+            # As in Nomad, only the group's ports can choose a host network.
+            network = task.resources.networks[0]
+            asked[task.name] = replace(
+                network,
+                reserved_ports=_on_default_network(network.reserved_ports),
+                dynamic_ports=_on_default_network(network.dynamic_ports),
+            )
     return asked
 
 
-def _ports_of(network: NetworkResource) -> tuple[Port, ...]:
-    return *(network.reserved_ports or ()), *(network.dynamic_ports or ())
+def _on_default_network(ports: list[Port] | None) -> list[Port] | None:
+    return ports and [replace(port, host_network=DEFAULT_NETWORK) for port in ports]
 
 
 def networks_of(allocation: Allocation) -> Networks:

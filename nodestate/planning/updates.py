@@ -8,9 +8,19 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import chain
 from typing import Any, Final
 
+import msgspec
+
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import Affinity, Job, Opaque, Spread, Task, TaskGroup
 from nodestate.model.node import NetworkResource
+from nodestate.model.task_blocks import (
+    Artifact,
+    ChangeScript,
+    Template,
+    TemplateWait,
+    VolumeMount,
+    default_destination,
+)
 
 # What a task's templates, artifacts and Vault block say, however they were written.
 #
@@ -20,8 +30,6 @@ from nodestate.model.node import NetworkResource
 # that are equal then ask for the same. What is no such block stays as it is.
 
 Block = dict[str, Any]
-
-_FIVE_SECONDS_NS: Final = 5_000_000_000
 
 
 class _Fields:
@@ -44,42 +52,12 @@ class _Fields:
         return said
 
 
-_TEMPLATE: Final = _Fields(
-    {
-        "SourcePath": "",
-        "DestPath": "",
-        "EmbeddedTmpl": "",
-        "ChangeMode": "restart",
-        "ChangeScript": None,
-        "ChangeSignal": "",
-        "Once": False,
-        "Splay": _FIVE_SECONDS_NS,
-        "Perms": "0644",
-        "Uid": -1,
-        "Gid": -1,
-        "LeftDelim": "{{",
-        "RightDelim": "}}",
-        "Envvars": False,
-        "Wait": None,
-        "ErrMissingKey": False,
-    }
-)
+_TEMPLATE: Final = _Fields(msgspec.to_builtins(Template(uid=-1, gid=-1)))
 """`VaultGrace` is not among them: no agent looks at it, and clients differ in its default."""
-_CHANGE_SCRIPT: Final = _Fields(
-    {"Command": "", "Args": None, "Timeout": _FIVE_SECONDS_NS, "FailOnError": False}
-)
-_WAIT: Final = _Fields({"Min": None, "Max": None})
-_ARTIFACT: Final = _Fields(
-    {
-        "GetterSource": "",
-        "GetterOptions": None,
-        "GetterHeaders": None,
-        "GetterMode": "any",
-        "GetterInsecure": False,
-        "RelativeDest": None,
-        "Chown": False,
-    }
-)
+_CHANGE_SCRIPT: Final = _Fields(msgspec.to_builtins(ChangeScript()))
+_WAIT: Final = _Fields(msgspec.to_builtins(TemplateWait()))
+_ARTIFACT: Final = _Fields(msgspec.to_builtins(Artifact()))
+_MOUNT: Final = _Fields(msgspec.to_builtins(VolumeMount()))
 _VAULT: Final = _Fields(
     {
         "Policies": None,
@@ -133,10 +111,8 @@ def _terse_template(sent: Block) -> Block:
 
 def _terse_artifact(sent: Block) -> Block:
     artifact = _ARTIFACT.said(sent)
-    place = "local/"
-    if artifact.get("GetterMode") == "file":
-        source = str(artifact.get("GetterSource", ""))
-        place += source.rstrip("/").rpartition("/")[2]
+    source = str(artifact.get("GetterSource", ""))
+    place = default_destination(artifact.get("GetterMode"), source)
     _drop(artifact, "RelativeDest", place)
     return artifact
 
@@ -174,7 +150,7 @@ def is_destructive(old: Job, new: Job, group_name: str) -> bool:
         return True
     meta = _Meta((old.meta, old_group.meta), (new.meta, new_group.meta))
     return any(
-        _task_facts(task) != _task_facts(new_tasks[name])
+        _task_facts(old_group, task) != _task_facts(new_group, new_tasks[name])
         or not is_same(task.config or None, new_tasks[name].config or None)
         or meta.differs(task.meta, new_tasks[name].meta)
         for name, task in old_tasks.items()
@@ -249,12 +225,17 @@ def _group_facts(job: Job, group: TaskGroup) -> tuple[Any, ...]:
     return (
         group.ephemeral_disk,
         _networks(group.networks),
+        {
+            name: (one.source, one.read_only)
+            for name, one in (group.volumes or {}).items()
+        },
         _wishes(job),
         _wishes(group),
     )
 
 
-def _task_facts(task: Task) -> tuple[Any, ...]:
+def _task_facts(group: TaskGroup, task: Task) -> tuple[Any, ...]:
+    restart = task.restart_policy or group.restart_policy
     resources = task.resources
     return (
         task.driver,
@@ -263,6 +244,10 @@ def _task_facts(task: Task) -> tuple[Any, ...]:
         terse_artifacts(task.artifacts),
         terse_vault(task.vault),
         terse_templates(task.templates),
+        _each(task.volume_mounts, _MOUNT.said),
+        task.lifecycle,
+        task.log_config.disabled,
+        restart is not None and restart.render_templates,
         _wishes(task),
         resources.cpu,
         resources.memory_mb,
@@ -277,11 +262,16 @@ def _networks(networks: list[NetworkResource] | None) -> list[tuple[Any, ...]]:
         (
             network.mode,
             network.mbits,
+            network.hostname,
+            network.dns,
             {
-                port.label: (port.value, port.to)
+                port.label: (port.value, port.to, port.host_network)
                 for port in network.reserved_ports or ()
             },
-            {port.label: port.to for port in network.dynamic_ports or ()},
+            {
+                port.label: (port.to, port.host_network)
+                for port in network.dynamic_ports or ()
+            },
         )
         for network in networks or ()
     ]

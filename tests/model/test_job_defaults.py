@@ -5,9 +5,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from nodestate.errors import RequestError
 from nodestate.model.encoding import encode_json
+from nodestate.model.first_release import has_newer_fields
 from nodestate.model.job import (
     Affinity,
     EphemeralDisk,
@@ -266,7 +269,10 @@ def test_what_does_not_fit_is_named(fields, where):
 def test_a_whole_job_is_not_made_more_whole(kind):
     job = complete(Type=kind)
 
-    assert complete_job(json.loads(encode_json(job))) == job
+    again = complete_job(json.loads(encode_json(job)))
+
+    # Whoever sends a service back as it was read also sends an update block.
+    assert replace(again, explicit_update=UNSET) == job
 
 
 RECORDED = Path(__file__).parent / "recorded_job.json"
@@ -276,11 +282,20 @@ OURS = {"Status", "Version", "SubmitTime", "CreateIndex", "ModifyIndex", "JobMod
 def test_a_recorded_job_becomes_what_the_recorded_server_made_of_it():
     recorded = json.loads(RECORDED.read_text())
 
-    made = json.loads(encode_json(complete_job(recorded["sent"])))
+    job = complete_job(recorded["sent"])
+    made = json.loads(encode_json(job))
 
-    # The recorded server is of a version without pools.
+    # The recorded server is of a version without pools, and without the newer fields.
     assert made.pop("NodePool") == "default"
+    assert not has_newer_fields(job)
     assert made.keys() == recorded["shown"].keys()
-    assert {name: made[name] for name in made.keys() - OURS} == {
-        name: recorded["shown"][name] for name in made.keys() - OURS
-    }
+    shown = {name: recorded["shown"][name] for name in made.keys() - OURS}
+    assert with_keys_of(shown, made) == shown
+
+
+def with_keys_of(shown: Any, made: Any) -> Any:
+    if isinstance(shown, dict):
+        return {name: with_keys_of(each, made[name]) for name, each in shown.items()}
+    if isinstance(shown, list):
+        return [with_keys_of(*pair) for pair in zip(shown, made, strict=True)]
+    return made

@@ -6,10 +6,10 @@ import pytest
 
 from nodestate.model.encoding import encode_json
 from nodestate.model.job_keys import (
-    RESTARTS_IGNORED,
+    NO_IDENTITY,
     SERVICES_IGNORED,
-    UPDATE_IGNORED,
     WARNINGS_MAX,
+    job_with_warnings,
     read_keys,
 )
 from nodestate.model.job_rules import complete_job
@@ -21,7 +21,7 @@ POLICY = {"Attempts": 2, "Mode": "fail"}
 
 def warnings(**fields: Any) -> list[str]:
     """Return the lines of the text, without the one that counts them."""
-    _, text = read_keys({"ID": "web", **fields})
+    _, text = job_with_warnings({"ID": "web", **fields})
     if not text:
         return []
     head, empty, *lines = text.split("\n")
@@ -53,16 +53,18 @@ def in_task(**fields: Any) -> list[str]:
             "Job.TaskGroups[0].Services[0].PortLable is unknown: did you mean PortLabel?",
         ),
         (
-            in_task(Lifecycle={"Hook": "prestart"}),
-            "Job.TaskGroups[0].Tasks[0].Lifecycle has no effect here",
+            in_task(Schedule={"Cron": "daily"}),
+            "Job.TaskGroups[0].Tasks[0].Schedule has no effect here",
         ),
         (
             in_task(Resources={"cores": 2}),
-            "Job.TaskGroups[0].Tasks[0].Resources.Cores has no effect here",
+            'Nomad agents cannot run group "g": task "t": cores are not supported, use cpu',
         ),
-        (in_task(RestartPolicy=POLICY), RESTARTS_IGNORED),
-        (warnings(Update=ROLLING), UPDATE_IGNORED),
-        (in_group(Update=ROLLING), UPDATE_IGNORED),
+        (in_task(Identity={"Env": True}), NO_IDENTITY),
+        (
+            in_task(Resources={"MemoryMaxMB": 900}),
+            'Memory oversubscription is not enabled; Task "g.t" memory_max value will be ignored.',
+        ),
         (in_group(Services=[{"Provider": "nomad"}]), SERVICES_IGNORED),
     ],
 )
@@ -77,6 +79,8 @@ def test_what_does_nothing_is_named(found, expected):
         warnings(Update={"MaxParallel": 0}, Multiregion=None),
         in_group(Consul={"Namespace": ""}, Scaling=None, Update=None),
         in_group(RestartPolicy=POLICY, Tasks=[{"RestartPolicy": POLICY}]),
+        in_task(RestartPolicy=POLICY, Lifecycle={"Hook": "prestart"}),
+        warnings(Update=ROLLING),
         in_task(Config={"anything": 1}, Env={"Cuont": "1"}, Meta={"Cuont": "1"}),
         in_task(Resources={"Cores": 0}, LogConfig={"Disabled": False}),
     ],

@@ -1,9 +1,12 @@
 """What is wrong with jobs, in the words that clients know (JB4, JB17)."""
 
+import json
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from nodestate.model.job_keys import job_with_warnings
 from nodestate.model.job_rules import (
     CORE,
     DISPATCHED,
@@ -289,7 +292,7 @@ def test_any_number_of_attempts_is_counted_at_once(function):
         ({"Driver": ""}, "Missing task driver"),
         ({"Resources": {"CPU": 0}}, "minimum CPU value is 1; got 0"),
         ({"Resources": {"MemoryMB": 9}}, "minimum MemoryMB value is 10; got 9"),
-        ({"Resources": {"Networks": [{"MBits": 0}]}}, "minimum MBits value is 1; got 0"),
+        ({"Resources": {"Networks": [{"MBits": -1}]}}, "minimum MBits value is 0; got -1"),
         ({"Resources": {"DiskMB": 1}},
          "Task can't ask for disk resources, they have to be specified at the task group level."),
         ({"LogConfig": {"MaxFiles": 30}},
@@ -481,3 +484,13 @@ def test_its_conditions_have_so_many_characters(more):
 )
 def test_what_nobody_may_submit(fields, reason):
     assert refuse_submission(complete_job({**JOB, **fields})) == reason
+
+
+RECORDED = json.loads((Path(__file__).parent / "recorded_validations.json").read_text())
+
+
+@pytest.mark.parametrize("recorded", RECORDED)
+def test_update_scaling_and_disconnect_are_judged_as_by_nomad_1_6(recorded):
+    job, warnings = job_with_warnings(recorded["job"])
+
+    assert (job_faults(job), warnings) == (recorded["error"], recorded["warnings"])

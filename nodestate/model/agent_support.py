@@ -1,0 +1,163 @@
+"""What a Nomad agent cannot run with these servers, and why.
+
+Either it needs a call that nodestate does not answer, or it would hang or crash the agent.
+Simulated nodes run such a group all the same, so it is not invalid. The scheduler keeps it
+off Nomad agents, and registration is refused where the job has no other nodes.
+"""
+
+import re
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+import msgspec
+
+from nodestate.model.job import Job, Task, TaskGroup
+from nodestate.model.job_rules import dicts_in
+from nodestate.model.node import Node
+from nodestate.model.task_blocks import (
+    CONSUL,
+    NOMAD,
+    JobService,
+    Template,
+    artifacts_of,
+    mounts_of,
+    services_of,
+    templates_of,
+)
+from nodestate.model.text import NANOSECONDS
+
+REASON_LENGTH_MAX: Final = 256
+"""Reasons quote the job, and are stored in evaluations."""
+BLOCKS_MAX: Final = 1_000
+"""Services, checks, templates, artifacts and mounts of a job: each is filled in whenever
+an agent fetches an allocation."""
+CHECK_TIME_MIN_NS: Final = NANOSECONDS
+
+_TOO_MANY: Final = (
+    f"more than {BLOCKS_MAX} services, checks, templates, artifacts and mounts"
+)
+_CHECK_TYPES: Final = {
+    NOMAD: ("tcp", "http"),
+    CONSUL: ("tcp", "http", "grpc", "script"),
+}
+_TEXT_OR_COMMENT: Final = re.compile(
+    r'"(?:\\.|[^"\\])*+"?|`[^`]*`?|/\*.*?(?:\*/|\Z)', re.DOTALL
+)
+_UNANSWERED: Final = re.compile(
+    r"(?<![\w.$])(nomadVar(?:Exists|List|ListSafe)?|nomadServices?|secrets?|pkiCert)\b"
+)
+
+
+def is_nomad_agent(node: Node) -> bool:
+    """Say whether Nomad's own program runs the node: only that reports its revision."""
+    return "nomad.revision" in (node.attributes or ())
+
+
+def refusals_of(job: Job, nodes: Iterable[Node]) -> list[str]:
+    """Return why a job is refused: all its nodes are Nomad agents, which cannot run it."""
+    reasons = unsupported_groups(job)
+    if not reasons or job.stop:
+        return []
+    kinds = {is_nomad_agent(node) for node in nodes if job.is_for(node)}
+    return reasons if kinds == {True} else []
+
+
+def unsupported_groups(job: Job) -> list[str]:
+    """Return a sentence for each group that Nomad agents cannot run."""
+    if _block_count(job) > BLOCKS_MAX:
+        return [f"Nomad agents cannot run the job: {_TOO_MANY}"]
+    return [
+        f'Nomad agents cannot run group "{group.name}": {reason}'
+        for group in job.task_groups
+        if (reason := _first_reason(job, group))
+    ]
+
+
+def why_unsupported(job: Job, group: TaskGroup) -> str:
+    """Return the first reason why Nomad agents cannot run a group, `""` if they can."""
+    return _TOO_MANY if _block_count(job) > BLOCKS_MAX else _first_reason(job, group)
+
+
+def _block_count(job: Job) -> int:
+    lists = [group.services for group in job.task_groups]
+    for group in job.task_groups:
+        for task in group.tasks:
+            lists += (task.services, task.templates, task.artifacts, task.volume_mounts)
+    blocks = [block for each in lists if isinstance(each, list) for block in each]
+    return len(blocks) + sum(
+        len(value)
+        for block in dicts_in(blocks)
+        for key, value in block.items()
+        if isinstance(value, list) and key.lower() == "checks"
+    )
+
+
+def _first_reason(job: Job, group: TaskGroup) -> str:
+    for task in (None, *group.tasks):
+        try:
+            reason = next(_reasons(job, group, task), "")
+        except msgspec.ValidationError as error:
+            reason = str(error)
+        if reason:
+            place = "" if task is None else f'task "{task.name}": '
+            return (place + reason)[:REASON_LENGTH_MAX]
+    return ""
+
+
+def _reasons(job: Job, group: TaskGroup, task: Task | None) -> Iterator[str]:
+    restart = (task or group).restart_policy
+    if restart is not None and restart.delay < 0:
+        yield "the restart delay is negative"
+    for service in services_of(job, group, task):
+        yield from _of_service(service)
+    if task is not None:
+        yield from _of_task(group, task)
+        for template in templates_of(task):
+            yield from _of_template(template)
+
+
+def _of_task(group: TaskGroup, task: Task) -> Iterator[str]:
+    if task.vault is not None:
+        yield "Vault not enabled but used in the job"
+    if task.resources.cores:
+        yield "cores are not supported, use cpu"
+    if task.name in (".", "..", "alloc") or "\0" in task.name:
+        yield "its name cannot be that of a task directory"
+    if not isinstance(task.config, dict | None):
+        yield "Config must be an object"
+    if not all(artifact.getter_source for artifact in artifacts_of(task)):
+        yield "an artifact has no source"
+    for mount in mounts_of(task):
+        if mount.volume not in (group.volumes or ()):
+            yield f'it mounts the undefined volume "{mount.volume}"'
+
+
+def _of_service(service: JobService) -> Iterator[str]:
+    if service.connect is not None:
+        yield "Consul Connect is not supported"
+    types = _CHECK_TYPES.get(service.provider)
+    if types is None:
+        yield f'Service provider must be "consul", or "nomad"; not "{service.provider}"'
+        return
+    for check in service.checks or ():
+        if check.type.lower() not in types:
+            yield f'invalid check type ("{check.type}"), must be one of {", ".join(types)}'
+        if min(check.interval, check.timeout) < CHECK_TIME_MIN_NS:
+            yield "the interval and the timeout of a check must be at least 1s"
+
+
+def _of_template(template: Template) -> Iterator[str]:
+    if not (template.dest_path and (template.source_path or template.embedded_tmpl)):
+        yield "a template needs a destination, and a source or data"
+    if template.change_mode not in ("noop", "restart", "signal", "script"):
+        yield f'a template has the unknown change mode "{template.change_mode}"'
+    if template.change_mode == "script" and template.change_script is None:
+        yield "a template with the change mode script needs a ChangeScript"
+    for part in template.embedded_tmpl.split(template.left_delim or "{{")[1:]:
+        action = part.partition(template.right_delim or "}}")[0]
+        found = _UNANSWERED.search(_TEXT_OR_COMMENT.sub(" ", action))
+        if found is not None:
+            yield (
+                f"a template calls {found[1]}: there are no variables, "
+                "no service registry and no Vault here"
+            )

@@ -1,0 +1,247 @@
+"""Services, templates, artifacts and volume mounts, in the form that Nomad's agents read.
+
+A job stores these blocks as they were sent. Agents apply no defaults, match keys by case,
+and reject a whole message for one value of the wrong type. So the functions here fill in
+what a Nomad server would, and raise `msgspec.ValidationError` for a wrong type.
+"""
+
+import posixpath
+import re
+from typing import Final, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from nodestate.model.job import Job, Opaque, Task, TaskGroup
+from nodestate.model.job_rules import NAME_LENGTH_MAX, fields_of
+from nodestate.model.node import Record
+from nodestate.model.text import NANOSECONDS
+
+R = TypeVar("R", bound=Record)
+
+NOMAD: Final = "nomad"
+CONSUL: Final = "consul"
+NAME_PARTS_MAX: Final = 8
+"""How many of `${JOB}` and the like are filled into one service name."""
+_NAME_PART: Final = re.compile(r"\$\{(JOB|TASKGROUP|TASK|BASE)\}")
+
+
+class ChangeScript(Record, frozen=True, kw_only=True):
+    """What runs when a template was rendered again."""
+
+    command: str = ""
+    args: list[str] | None = None
+    timeout: int = 5 * NANOSECONDS
+    fail_on_error: bool = False
+
+
+class TemplateWait(Record, frozen=True, kw_only=True):
+    """How long a template's inputs have to be stable before it is rendered."""
+
+    min: int | None = None
+    max: int | None = None
+
+
+class Template(Record, frozen=True, kw_only=True):
+    """A file that the agent renders for a task."""
+
+    source_path: str = ""
+    dest_path: str = ""
+    embedded_tmpl: str = ""
+    change_mode: str = "restart"
+    change_script: ChangeScript | None = None
+    change_signal: str = ""
+    once: bool = False
+    splay: int = 5 * NANOSECONDS
+    perms: str = "0644"
+    uid: int | None = None
+    gid: int | None = None
+    left_delim: str = "{{"
+    right_delim: str = "}}"
+    envvars: bool = False
+    wait: TemplateWait | None = None
+    err_missing_key: bool = False
+
+
+class Artifact(Record, frozen=True, kw_only=True):
+    """A file or directory that the agent downloads for a task."""
+
+    getter_source: str = ""
+    getter_options: dict[str, str] | None = None
+    getter_headers: dict[str, str] | None = None
+    getter_mode: str = "any"
+    getter_insecure: bool = False
+    relative_dest: str | None = None
+    chown: bool = False
+
+
+class VolumeMount(Record, frozen=True, kw_only=True):
+    """Where a task sees one of its group's volumes."""
+
+    volume: str = ""
+    destination: str = ""
+    read_only: bool = False
+    propagation_mode: str = "private"
+    selinux_label: str = msgspec.field(name="SELinuxLabel", default="")
+
+
+class CheckRestart(Record, frozen=True, kw_only=True):
+    """After how many failed checks a task is restarted."""
+
+    limit: int = 0
+    grace: int | None = None
+    ignore_warnings: bool = False
+
+
+class ServiceCheck(Record, frozen=True, kw_only=True):
+    """A health check of a service."""
+
+    name: str = ""
+    type: str = ""
+    command: str = ""
+    args: list[str] | None = None
+    path: str = ""
+    protocol: str = ""
+    port_label: str = ""
+    expose: bool = False
+    address_mode: str = ""
+    interval: int = 0
+    timeout: int = 0
+    initial_status: str = ""
+    tls_server_name: str = ""
+    tls_skip_verify: bool = False
+    method: str = ""
+    header: dict[str, list[str]] | None = None
+    body: str = ""
+    check_restart: CheckRestart | None = None
+    grpc_service: str = msgspec.field(name="GRPCService", default="")
+    grpc_use_tls: bool = msgspec.field(name="GRPCUseTLS", default=False)
+    task_name: str = ""
+    success_before_passing: int = 0
+    failures_before_critical: int = 0
+    on_update: str = ""
+
+
+class JobService(Record, frozen=True, kw_only=True):
+    """A service of a group or a task. Its `check_restart` is the default of its checks."""
+
+    name: str = ""
+    task_name: str = ""
+    port_label: str = ""
+    address_mode: str = ""
+    address: str = ""
+    enable_tag_override: bool = False
+    tags: list[str] | None = None
+    canary_tags: list[str] | None = None
+    checks: list[ServiceCheck] | None = None
+    check_restart: CheckRestart | None = None
+    connect: Opaque = None
+    meta: dict[str, str] | None = None
+    canary_meta: dict[str, str] | None = None
+    tagged_addresses: dict[str, str] | None = None
+    namespace: str = ""
+    on_update: str = ""
+    provider: str = ""
+
+
+def templates_of(task: Task) -> list[Template]:
+    """Return a task's templates."""
+    return [
+        replace(one, change_signal=one.change_signal.upper() or "SIGHUP")
+        if one.change_mode == "signal"
+        else one
+        for one in _read(task.templates, Template)
+    ]
+
+
+def artifacts_of(task: Task) -> list[Artifact]:
+    """Return a task's artifacts."""
+    return [
+        replace(
+            one, relative_dest=default_destination(one.getter_mode, one.getter_source)
+        )
+        if one.relative_dest is None
+        else one
+        for one in _read(task.artifacts, Artifact)
+    ]
+
+
+def default_destination(mode: object, source: str) -> str:
+    """Return where an artifact goes that does not say."""
+    return "local/" + (posixpath.basename(source.rstrip("/")) if mode == "file" else "")
+
+
+def mounts_of(task: Task) -> list[VolumeMount]:
+    """Return a task's volume mounts."""
+    return _read(task.volume_mounts, VolumeMount)
+
+
+def services_of(job: Job, group: TaskGroup, task: Task | None) -> list[JobService]:
+    """Return the services of a task, or without one those of the group itself."""
+    task_name = "" if task is None else task.name
+    parts = {"JOB": job.name, "TASKGROUP": group.name, "TASK": task_name or "group"}
+    parts["BASE"] = "-".join(parts.values())
+    default_name = parts["BASE"] if task else f"{job.name}-{group.name}"
+    services = []
+    for sent in _read((task or group).services, JobService):
+        service = replace(
+            sent,
+            name=_interpolated(sent.name, parts) or default_name,
+            task_name=sent.task_name or task_name,
+            address_mode=sent.address_mode or "auto",
+            on_update=sent.on_update or "require_healthy",
+            provider=sent.provider or CONSUL,
+            namespace=job.namespace if sent.provider == NOMAD else "default",
+        )
+        checks = [_check_of(service, check) for check in service.checks or ()]
+        services.append(replace(service, checks=checks or None, check_restart=None))
+    return services
+
+
+def _interpolated(name: str, parts: dict[str, str]) -> str:
+    return _NAME_PART.sub(lambda found: parts[found[1]], name, count=NAME_PARTS_MAX)
+
+
+def _check_of(service: JobService, check: ServiceCheck) -> ServiceCheck:
+    """Return a check with what it inherits from its service."""
+    restart = None
+    if service.check_restart or check.check_restart:
+        own = check.check_restart or CheckRestart()
+        inherited = service.check_restart or CheckRestart()
+        grace = inherited.grace if own.grace is None else own.grace
+        restart = CheckRestart(
+            limit=own.limit or inherited.limit,
+            grace=NANOSECONDS if grace is None else grace,
+            ignore_warnings=own.ignore_warnings or inherited.ignore_warnings,
+        )
+    return replace(
+        check,
+        name=check.name or f'service: "{service.name[:NAME_LENGTH_MAX]}" check',
+        task_name=check.task_name or service.task_name,
+        on_update=check.on_update or service.on_update,
+        check_restart=restart,
+    )
+
+
+def _read(sent: Opaque, kind: type[R]) -> list[R]:
+    if not sent:
+        return []
+    try:
+        return msgspec.convert(_respelled(sent, kind), list[kind])  # type: ignore[valid-type]
+    except msgspec.ValidationError as error:
+        name = kind.__name__.removeprefix("Job")
+        raise msgspec.ValidationError(f"{name}s: {error}") from error
+
+
+def _respelled(sent: Opaque, kind: type[Record] | None) -> Opaque:
+    """Return blocks as Go reads JSON: keys in any case, and `null` for "not set"."""
+    if kind is None or not isinstance(sent, dict | list):
+        return sent
+    if isinstance(sent, list):
+        return [_respelled(each, kind) for each in sent]
+    given = {key.lower(): value for key, value in sent.items() if value is not None}
+    return {
+        name: _respelled(given[name.lower()], inside.record)
+        for name, inside in fields_of(kind).items()
+        if name.lower() in given
+    }

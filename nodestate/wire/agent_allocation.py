@@ -1,0 +1,118 @@
+"""An allocation as a Nomad agent gets it from `Alloc.GetAllocs`.
+
+An agent trusts its servers. It crashes on an allocation without `Job`, `AllocatedResources`
+or a task's `LogConfig`, and one value that does not fit its Go type makes it reject every
+allocation of the reply. So nothing that a user wrote goes out unchecked.
+"""
+
+from typing import Any, Final
+
+import msgspec
+from msgspec.structs import replace
+
+from nodestate.model.agent_support import why_unsupported
+from nodestate.model.allocation import (
+    Allocation,
+    legacy_shared,
+    legacy_sum,
+    legacy_tasks,
+)
+from nodestate.model.job import Job, Task, TaskGroup
+from nodestate.model.task_blocks import (
+    artifacts_of,
+    mounts_of,
+    services_of,
+    templates_of,
+)
+
+INT64_MAX: Final = 2**63 - 1
+
+_NOT_IN_NOMAD: Final = (
+    "JobType", "JobPriority", "NodeKey", "JobCreateIndex", "JobVersion", "JobModifyIndex",
+)  # fmt: skip
+
+
+def for_agent(allocation: Allocation, job: Job) -> dict[str, Any]:
+    """Return the allocation, with the version of the job that it runs, as plain values.
+
+    Times stay `Timestamp`s, for the codec. Of the job's groups only its own is sent.
+    """
+    resources = allocation.allocated_resources
+    group = job.group(allocation.task_group)
+    groups: tuple[TaskGroup, ...] = ()
+    # The scheduler places no unsupported group here. If one is here all the same, it is
+    # left out: the agent then reports this allocation as failed, and runs its others.
+    if group is not None and not why_unsupported(job, group):
+        groups = (_group(job, group),)
+    # Agents read no affinities and spreads, whose weights have only 8 bits there.
+    job = replace(
+        job,
+        task_groups=groups,
+        affinities=None,
+        spreads=None,
+        explicit_update=msgspec.UNSET,
+    )
+    sent: dict[str, Any] = _plain(allocation)
+    for name in _NOT_IN_NOMAD:
+        del sent[name]
+    sent["Job"] = _plain(job)
+    for each in sent["Job"]["TaskGroups"]:
+        each["Consul"] = {"Namespace": ""}
+    sent["Resources"] = _plain(legacy_sum(resources))
+    sent["Resources"]["MemoryMaxMB"] = sent["Resources"]["MemoryMB"]
+    sent["SharedResources"] = _plain(legacy_shared(resources))
+    sent["TaskResources"] = _plain(legacy_tasks(resources))
+    return sent
+
+
+def _group(job: Job, group: TaskGroup) -> TaskGroup:
+    disconnect = group.on_disconnect
+    return replace(
+        group,
+        tasks=tuple(_task(job, group, task) for task in group.tasks),
+        services=services_of(job, group, None) or None,
+        max_client_disconnect=disconnect.lost_after or None,
+        stop_after_client_disconnect=disconnect.stop_on_client_after,
+        affinities=None,
+        spreads=None,
+        scaling=None,
+    )
+
+
+def _task(job: Job, group: TaskGroup, task: Task) -> Task:
+    # With a zero, the agent starts a new log file a thousand times a second.
+    logs = replace(
+        task.log_config,
+        max_files=max(task.log_config.max_files, 1),
+        max_file_size_mb=max(task.log_config.max_file_size_mb, 1),
+    )
+    return replace(
+        task,
+        log_config=logs,
+        restart_policy=task.restart_policy or group.restart_policy,
+        services=services_of(job, group, task) or None,
+        templates=templates_of(task) or None,
+        artifacts=artifacts_of(task) or None,
+        volume_mounts=mounts_of(task) or None,
+        affinities=None,
+        dispatch_payload=None,
+        identity=None,
+    )
+
+
+def _plain(value: Any) -> Any:
+    """Return records as dicts; `msgspec.to_builtins` cannot leave a `Timestamp` alone."""
+    if isinstance(value, str):
+        return str(value)  # also of an enum
+    if type(value) is int:
+        return min(value, INT64_MAX)
+    if isinstance(value, msgspec.Struct):
+        fields = zip(
+            value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True
+        )
+        return {key: _plain(each) for key, each in fields if each is not msgspec.UNSET}
+    if isinstance(value, dict):
+        return {key: _plain(each) for key, each in value.items()}
+    if isinstance(value, list | tuple):
+        return [_plain(each) for each in value]
+    return value

@@ -1,0 +1,140 @@
+"""What Nomad's agents are sent, and the jobs that they cannot run here."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.model.agent_support import BLOCKS_MAX, refusals_of, unsupported_groups
+from nodestate.model.allocation import Allocation, TaskState
+from nodestate.model.job import Job
+from nodestate.model.job_keys import job_with_warnings
+from nodestate.model.job_rules import complete_job, faults_of
+from nodestate.model.text import Timestamp
+from nodestate.wire.agent_allocation import for_agent
+from tests.planning.fleets import node, selection_of, state_of
+from tests.steps import finish
+
+RECORDED = Path(__file__).parent / "recorded_agent_job.json"
+REAL = node(1, attributes={"driver.exec": "1", "nomad.revision": "ca1fb85"})
+SIMULATED = node(2)
+
+
+def job_with(**task: Any) -> Job:
+    tasks = [{"Name": "t", "Driver": "exec", **task}]
+    return complete_job({"ID": "web", "TaskGroups": [{"Name": "g", "Tasks": tasks}]})
+
+
+def template(text: str, **fields: Any) -> dict[str, Any]:
+    return {"Templates": [{"EmbeddedTmpl": text, "DestPath": "local/t", **fields}]}
+
+
+def groups_sent(job: Job) -> Any:
+    allocation = Allocation(task_group=job.task_groups[0].name)
+    return for_agent(allocation, job)["Job"]["TaskGroups"]
+
+
+def without_zeros(value: Any) -> Any:
+    """To an agent, a key that is missing has the zero value."""
+    if isinstance(value, dict):
+        return {key: without_zeros(each) for key, each in value.items() if each}
+    return [without_zeros(each) for each in value] if isinstance(value, list) else value
+
+
+def test_an_agent_gets_the_group_that_a_nomad_server_would_send():
+    recorded = json.loads(RECORDED.read_text())
+    (expected,) = recorded["stored"]["TaskGroups"]
+    # Agents read neither: the constraints that Nomad adds, and the default bandwidth.
+    expected["Constraints"], expected["Networks"][0]["MBits"] = None, 10
+
+    job, warnings = job_with_warnings(recorded["sent"])
+
+    assert (warnings, faults_of(job)) == ("", [])
+    assert without_zeros(groups_sent(job)) == [without_zeros(expected)]
+
+
+def test_values_that_an_agent_could_not_decode_or_use_are_not_sent():
+    job = job_with(
+        KillTimeout=2**64 - 1,
+        Affinities=[{"Weight": 1000}],
+        DispatchPayload=7,
+        LogConfig={"MaxFiles": 0, "MaxFileSizeMB": -1},
+        Templates=[{"destpath": "local/t", "EMBEDDEDTMPL": "x", "Perms": None}],
+    )
+
+    (task,) = groups_sent(job)[0]["Tasks"]
+
+    assert task["KillTimeout"] == 2**63 - 1
+    assert task["Affinities"] is task["DispatchPayload"] is None
+    assert without_zeros(task["LogConfig"]) == {"MaxFiles": 1, "MaxFileSizeMB": 1}
+    assert task["Templates"][0].items() >= {("DestPath", "local/t"), ("Perms", "0644")}
+
+
+def test_times_are_left_to_the_codec():
+    states = {"t": TaskState(started_at=Timestamp(5))}
+
+    sent = for_agent(Allocation(task_group="g", task_states=states), job_with())
+
+    assert sent["TaskStates"]["t"]["StartedAt"] == Timestamp(5)
+
+
+@pytest.mark.parametrize(
+    ("task", "reason"),
+    [
+        ({"Vault": {}}, "Vault not enabled"),
+        ({"Resources": {"Cores": 2}}, "use cpu"),
+        ({"Name": ".."}, "task directory"),
+        ({"Config": ["a"]}, "Config must be an object"),
+        ({"RestartPolicy": {"Delay": -1}}, "restart delay"),
+        ({"Artifacts": [{}]}, "no source"),
+        ({"Artifacts": [None]}, "Artifacts: Expected `object`, got `null`"),
+        ({"VolumeMounts": [{"Volume": "v"}]}, 'undefined volume "v"'),
+        ({"Services": "web"}, "Services: Expected `array`"),
+        ({"Services": [{"connect": {"Native": True}}]}, "Consul Connect"),
+        ({"Services": [{"Provider": "zoo"}]}, 'not "zoo"'),
+        ({"Services": [{"Checks": [{"Type": "ping"}]}]}, "invalid check type"),
+        ({"Services": [{"Checks": [{"Type": "tcp"}]}]}, "at least 1s"),
+        ({"Services": [{"Checks": [{}] * BLOCKS_MAX}]}, "more than 1000"),
+        (template("x", DestPath=""), "needs a destination"),
+        (template("x", Splay="5s"), "Splay"),
+        (template("x", ChangeMode="later"), "unknown change mode"),
+        (template("x", ChangeMode="script"), "needs a ChangeScript"),
+        (template('{{ with nomadVar "a" }}{{ end }}'), "calls nomadVar"),
+        (
+            template('<<range (nomadService "a")}}', LeftDelim="<<"),
+            "calls nomadService",
+        ),
+    ],
+)
+def test_an_unsupported_job_is_valid_but_never_reaches_a_nomad_agent(task, reason):
+    job = job_with(**task)
+
+    choice = finish(selection_of(state_of([REAL]), job).choose(job.task_groups[0]))
+
+    assert faults_of(job) == []
+    assert reason in refusals_of(job, [REAL])[0]
+    assert choice.selected is None
+    assert reason in "".join(choice.metrics.constraint_filtered or ())
+    assert groups_sent(job) == []
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["secret {{ .secret }} nomadVar", '{{ env "secret" }}', "{{/* nomadVar */}}"],
+)
+def test_a_template_that_only_mentions_a_function_is_supported(text):
+    assert unsupported_groups(job_with(**template(text))) == []
+
+
+def test_an_unsupported_job_is_refused_only_if_all_its_nodes_are_nomad_agents():
+    job = job_with(Vault={})
+    selection = selection_of(state_of([REAL, SIMULATED]), job)
+
+    selected = finish(selection.choose(job.task_groups[0])).selected
+
+    assert selected is not None
+    assert selected.node == SIMULATED
+    assert refusals_of(job, [REAL, SIMULATED]) == refusals_of(job, []) == []
+    assert refusals_of(job, [REAL, replace(SIMULATED, node_pool="other")])
