@@ -91,10 +91,17 @@ def read_server_files(config_path: Path, *, directory: Path) -> ServerFiles:
 
 
 def lay_out(
-    directory: Path, *, count: int = 3, settings: Mapping[str, Setting] | None = None
+    directory: Path,
+    *,
+    count: int = 3,
+    settings: Mapping[str, Setting] | None = None,
+    ports: Sequence[int] = (),
 ) -> list[ServerFiles]:
-    """Write the configuration of `count` servers on free ports, data under `directory`."""
-    ports = take_free_ports(2 * count)
+    """Write the configuration of `count` servers, with their data under `directory`.
+
+    Each takes two `ports`, by default free ones.
+    """
+    ports = list(ports) or take_free_ports(2 * count)
     entries = [
         {
             "name": f"server{number}",

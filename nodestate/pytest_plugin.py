@@ -9,13 +9,15 @@ pytest finds this by itself wherever nodestate is installed. Each run of its loa
 module, so that what a server needs is only loaded by the first test that wants one.
 """
 
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
 if TYPE_CHECKING:
     from nodestate.testing.cluster import Cluster
+    from nodestate.testing.faults import FaultProxy
 
 SERVERS: Final = 3
 _FIXTURES: Final = ("nodestate_server", "nodestate_cluster")
@@ -48,9 +50,18 @@ def nodestate_server(_nodestate_server: "Cluster") -> "Iterator[Cluster]":
 
 @pytest.fixture
 def nodestate_cluster(_nodestate_cluster: "Cluster") -> "Iterator[Cluster]":
-    """Give three real servers with nothing on them, of which one may be killed."""
+    """Give three real servers with nothing on them, and faults to break them with."""
     yield _nodestate_cluster
     _nodestate_cluster.rewind()
+
+
+@pytest.fixture
+def nodestate_proxy() -> "Iterator[Callable[[str], FaultProxy]]":
+    """Give a function that puts a proxy with faults in front of any HTTP address."""
+    from nodestate.testing.faults import FaultProxy  # noqa: PLC0415  see above
+
+    with ExitStack() as proxies:
+        yield lambda address: proxies.enter_context(FaultProxy(address))
 
 
 # The older kind of wrapper: a run of its own may have any pluggy, and needs no server.

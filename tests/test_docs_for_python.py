@@ -19,9 +19,9 @@ DOCS = Path(__file__).parent.parent / "docs"
 ADDRESS = "http://127.0.0.1:4646"
 
 
-def examples(page: str) -> list[str]:
+def examples(page: str, language: str = "python") -> list[str]:
     text = (DOCS / page).read_text(encoding="utf-8")
-    return re.findall(r"^```python\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
+    return re.findall(rf"^```{language}\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
 
 
 def play(example: str, names: dict[str, Any]) -> None:
@@ -46,9 +46,26 @@ def test_the_examples_of_the_client_run(monkeypatch, capsys):
     assert "web1 dc1 eligible\n1 nodes are ready\nready " in capsys.readouterr().out
 
 
-def test_the_examples_of_the_fixtures_pass(pytester):
-    tests = examples("testing.md")
+def test_the_examples_of_the_fixtures_find_the_bug_and_pass_without_it(pytester):
+    blocks = examples("testing.md")
+    buggy, mended = (one for one in blocks if one.startswith("# patching.py"))
+    tests = [one for one in blocks if one not in {buggy, mended}]
+    files = {"buggy": buggy, "patching": mended}
+    for number, text in enumerate(tests):
+        files[f"test_{number}"] = text
+        if "from patching" in text:
+            files[f"test_buggy_{number}"] = text.replace("from patching", "from buggy")
 
-    ran = run(pytester, {f"test_{number}": text for number, text in enumerate(tests)})
+    ran = run(pytester, files)
 
-    ran.assert_outcomes(passed=len(tests))
+    ran.assert_outcomes(passed=len(tests) + 2, failed=2)
+    ran.stdout.fnmatch_lines(
+        [
+            "E * assert 2 <= 1",
+            "E * assert 2 <= 1",
+            "FAILED test_buggy_*::test_one_machine_at_a_time?lose_answers?*",
+            "FAILED test_buggy_*::test_whatever_breaks*",
+        ]
+    )
+    (printed,) = examples("testing.md", "text")
+    assert printed in ran.stdout.str()

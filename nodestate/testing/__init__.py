@@ -7,21 +7,52 @@ test runner:
         cluster.add_node(Name="web1")
         assert len(cluster.client.nodes.list()) == 1
 
-`cluster` has what a test can do with them, `agents` those who work for it. Everything may
-be called from tests without an event loop, and from those with one.
+`cluster` has what a test can do with them, `agents` those who work for it. With real
+servers, everything may be called from tests with an event loop and without one.
+
+Faults of requests are in `faults`, and happen in a `proxy`. Faults of servers are in
+`servers`, and happen by signals and `switches`. `schedules` draws both kinds, `simulated`
+runs it all in virtual time, and `relay` breaks TCP connections of any protocol.
 """
 
 import contextlib
+import importlib
 import os
 import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from nodestate.processes import ServerProcess, Setting, lay_out, stop_all
+from nodestate.processes import (
+    ServerProcess,
+    Setting,
+    lay_out,
+    stop_all,
+    take_free_ports,
+)
+from nodestate.testing.switches import SwitchedProcess
 
 if TYPE_CHECKING:
     from nodestate.testing.cluster import Cluster
+    from nodestate.testing.faults import FaultProxy
+    from nodestate.testing.schedules import At, given_faults
+    from nodestate.testing.simulated.cluster import simulated_cluster
+
+__all__ = [
+    "QUICK",
+    "At",
+    "FaultProxy",
+    "given_faults",
+    "running_cluster",
+    "simulated_cluster",
+]
+
+_LOADED_ON_USE: Final = {
+    "At": "schedules",
+    "FaultProxy": "faults",
+    "given_faults": "schedules",
+    "simulated_cluster": "simulated.cluster",
+}
 
 QUICK: Final[Mapping[str, Setting]] = {
     "raft_heartbeat_s": 0.05,
@@ -33,6 +64,12 @@ QUICK: Final[Mapping[str, Setting]] = {
     "failover_heartbeat_ttl_s": 3600.0,
 }
 """Elections in a moment, and journals that take no time to make."""
+
+
+def __getattr__(name: str) -> Any:
+    if name not in _LOADED_ON_USE:
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return getattr(importlib.import_module(f"{__name__}.{_LOADED_ON_USE[name]}"), name)
 
 
 @contextlib.contextmanager
@@ -72,7 +109,12 @@ def _laid_out(
         for name, value in os.environ.items()
         if not name.startswith("NODESTATE_")
     }
-    return [
-        ServerProcess(files, environment)
-        for files in lay_out(directory, count=count, settings={**QUICK, **settings})
-    ]
+    processes: list[ServerProcess] = []
+    for files in lay_out(directory, count=count, settings={**QUICK, **settings}):
+        # A proxy cannot read TLS, and must not take over an address that was asked for.
+        if files.scheme == "https" or "http" in settings:
+            processes.append(ServerProcess(files, environment))
+        else:
+            back = f"127.0.0.1:{take_free_ports(1)[0]}"
+            processes.append(SwitchedProcess(files, back, environment))
+    return processes

@@ -1,9 +1,8 @@
-"""Servers as a test has them: asked, emptied, killed, and with nodes that work."""
+"""Servers as a test has them: asked, emptied, broken, and with nodes that work."""
 
-import asyncio
-import contextlib
 import difflib
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -11,26 +10,46 @@ import msgspec
 
 from nodestate.agents.fates import Behaviour
 from nodestate.agents.identities import FleetSpec, identities
-from nodestate.client import ONCE, Client, SyncClient
+from nodestate.client import SyncClient, sync
 from nodestate.clock import SystemClock
-from nodestate.errors import NodestateError
 from nodestate.model.node import Node
 from nodestate.processes import ServerProcess, stop_all
 from nodestate.testing.agents import Agents
+from nodestate.testing.faults import HttpFaults
+from nodestate.testing.servers import POLL_S, ServerFault, Servers
+from nodestate.testing.states import nodes_now, states_since
 
-READY_S_MAX: Final = 30.0
-POLL_S: Final = 0.01
 SPEED: Final = 10.0
 
 
-class Cluster:
-    """One server or several, and a client that asks them."""
+class Cluster(HttpFaults):
+    """One server or several, and a client that asks them.
 
-    def __init__(self, processes: Sequence[ServerProcess], directory: Path) -> None:
+    `urls` are for the tool under test. `client` is for the test itself: faults of requests
+    do not hit it, and it turns away from a server when a fault of that one begins.
+
+    Faults of servers take `"leader"`, `"follower"`, a name (`"server2"`) or a URL, and
+    yield the server's URL. Their blocks end once the server serves again.
+    """
+
+    def __init__(
+        self,
+        processes: Sequence[ServerProcess],
+        directory: Path,
+        *,
+        poll_s: float = POLL_S,
+    ) -> None:
         """Take servers, started or not; `checkpoint` writes into the directory."""
         self.processes = processes
         self.urls = tuple(process.files.url for process in processes)
-        self.client = SyncClient(self.urls)
+        self.servers = Servers(processes, self._choose, poll_s)
+        self.client: SyncClient = self.servers.client
+        # Not the client's event loop: a test may close that one, and open it again.
+        self._loop = sync.LoopThread(closing=self.servers.close)
+        super().__init__(self._loop.run)
+        self._checkpoint_nodes: list[Node] = []
+        self._first_nodes: list[Node] = []
+        self._first_index = 1
         self._checkpoint = directory / "checkpoint.snap"
         self._agents: list[Agents] = []
         self._secrets: dict[str, str] = {}
@@ -44,21 +63,28 @@ class Cluster:
 
     def start(self) -> None:
         """Start the servers that do not run, and return once all of them serve."""
-        for process in self.processes:
-            if not process.is_running:
-                process.start()
-        self.client.run(self._until_serving())
+        self._loop.start()
+        self._loop.run(self.servers.start())
 
     def stop(self) -> None:
         """Stop agents and servers."""
+        if self.servers.faults:
+            self._loop.run(self._heal())
         self._stop_agents()
         stop_all(self.processes)
+        self._loop.stop()
+
+    def leader(self) -> str:
+        """Return the leader's URL; waits for an election if a majority can hold one."""
+        return self._loop.run(self.servers.find("leader")).files.url
 
     def kill_leader(self) -> str:
         """End the leader as a power cut does; return its URL. `start` starts it again."""
+        if self.servers.faults:
+            self.leader()
         address = self.client.status.leader()
         leader = next(one for one in self.processes if one.files.peer == address)
-        leader.kill()
+        self._loop.run(self.servers.kill(leader))
         return leader.files.url
 
     def log_tail(self) -> str:
@@ -67,36 +93,78 @@ class Cluster:
             f"{process.files.name}:\n{process.log_tail()}" for process in self.processes
         )
 
-    async def _until_serving(self) -> None:
-        async with contextlib.AsyncExitStack() as opened, asyncio.timeout(READY_S_MAX):
-            clients = [
-                await opened.enter_async_context(Client(url, retries=ONCE))
-                for url in self.urls
-            ]
-            while len(leaders := {await _leader(one) for one in clients}) > 1 or (
-                "" in leaders
-            ):
-                for process in self.processes:
-                    if not process.is_running:
-                        raise RuntimeError(f"a server has ended:\n{process.log_tail()}")
-                await asyncio.sleep(POLL_S)
+    # Faults of servers
+
+    def kill(self, server: str = "leader") -> AbstractContextManager[str]:
+        """Kill a server, and start it again afterwards: it refuses connections."""
+        return self._failing(server, ServerFault("kill"))
+
+    def pause(self, server: str = "leader") -> AbstractContextManager[str]:
+        """Freeze a server: it accepts connections, and answers nothing."""
+        return self._failing(server, ServerFault("pause"))
+
+    def isolate(self, server: str = "leader") -> AbstractContextManager[str]:
+        """Cut a server off from the other servers; clients still reach it."""
+        return self._failing(server, ServerFault("isolate"))
+
+    def skew_clock(
+        self, server: str = "leader", *, seconds: float
+    ) -> AbstractContextManager[str]:
+        """Set a server's time of day ahead, or back with a negative number."""
+        return self._failing(server, ServerFault("skew_clock", seconds))
+
+    @contextmanager
+    def _failing(self, server: str, fault: ServerFault) -> Iterator[str]:
+        run, servers = self._loop.run, self.servers
+        run(servers.settle())
+        process = run(servers.find(server))
+        run(servers.begin(fault, process))
+        try:
+            yield process.files.url
+        finally:
+            run(servers.end(fault))
+            run(servers.settle())
+
+    async def _heal(self) -> None:
+        for fault in tuple(self.servers.faults):
+            await self.servers.end(fault)
+        for request_fault in tuple(self.request_faults):
+            await self.end_request_fault(request_fault)
+        await self.servers.start()
 
     # What they keep
+
+    def every_state(self, *, token: str = "") -> list[list[Node]]:
+        """Return the nodes after each entry of the log that changed one, oldest first.
+
+        The list begins at the last `rewind`: with a fixture, where the test began. With
+        ACLs it takes a `token` that may read nodes.
+        """
+        urls = self.servers.healthy_urls()
+        return self.client.run(
+            states_since(self._first_index, self._first_nodes, urls, token)
+        )
 
     def checkpoint(self) -> None:
         """Remember all that there is now, for `rewind`."""
         with self._checkpoint.open("wb") as file:
             self.client.operator.save_snapshot(file.write)
+        self._checkpoint_nodes = self.client.run(nodes_now(self.client.asynchronous))
 
     def rewind(self) -> None:
-        """Stop agents, start servers that were killed, and have what `checkpoint` saw.
+        """End faults, stop agents, start killed servers, and have what `checkpoint` saw.
 
         Indexes go on rising, and an idempotency key that was used stays used.
         """
+        are_running = all(process.is_running for process in self.processes)
+        if self.servers.faults or self.request_faults or not are_running:
+            self._loop.run(self._heal())
         self._stop_agents()
-        if not all(process.is_running for process in self.processes):
-            self.start()
-        self.client.operator.restore_snapshot(self._checkpoint, force=True)
+        self._first_index = self.client.operator.restore_snapshot(
+            self._checkpoint, force=True
+        )
+        self._first_nodes = self._checkpoint_nodes
+        self.servers.turn_client()
         self._secrets.clear()
 
     def add_node(self, **fields: object) -> Node:
@@ -144,12 +212,3 @@ def expect_fields(names: Iterable[str]) -> None:
         if name not in known:
             (similar, *_) = difflib.get_close_matches(name, known, 1, 0) or known
             raise TypeError(f"a node has no {name!r}; did you mean {similar!r}?")
-
-
-async def _leader(client: Client) -> str:
-    """Return whom a server that serves takes for the leader, and nothing of any other."""
-    try:
-        is_well = (await client.status.health()).ok
-        return await client.status.leader() if is_well else ""
-    except NodestateError:
-        return ""

@@ -300,11 +300,14 @@ class _Messages:
 class _End(asyncio.Protocol):
     """One end of a relayed connection; `incoming` is what it sends."""
 
-    def __init__(self, on_data: Callable[[bytes], None]) -> None:
+    def __init__(
+        self, on_data: Callable[[bytes], None], on_lost: "Callable[[_End], None]"
+    ) -> None:
         self.transport: asyncio.Transport | None = None
         self.incoming: _Stream | None = None
         self.outgoing: _Stream | None = None
         self._on_data = on_data
+        self._on_lost = on_lost
 
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -321,6 +324,7 @@ class _End(asyncio.Protocol):
 
     @override
     def connection_lost(self, exc: Exception | None) -> None:
+        self._on_lost(self)
         if self.incoming is not None:
             self.incoming.end()
 
@@ -339,7 +343,7 @@ class Relay:
     """Stands in front of one server, at the address where others look for it.
 
     `via` is where the server is reached; who speaks is told by the first message between
-    servers, and is `CLIENTS` without `has_messages`.
+    servers. Without `has_messages`, `sender_at` tells it by the address of the other end.
     """
 
     def __init__(
@@ -350,8 +354,10 @@ class Relay:
         front: str,
         via: Callable[[str], tuple[str, str | None]],
         has_messages: bool,
+        sender_at: Callable[[tuple[str, int]], str] = lambda _: CLIENTS,
     ) -> None:
         """`via` returns where to dial for a sender, and the host to dial from."""
+        self._sender_at = sender_at
         self._links = links
         self._receiver = receiver
         self._front = front
@@ -382,16 +388,17 @@ class Relay:
 
         def on_data(data: bytes) -> None:
             first.extend(data)
-            sender = _sender(first) if self._has_messages else CLIENTS
+            assert near.transport is not None
+            address = near.transport.get_extra_info("peername")
+            sender = _sender(first) if self._has_messages else self._sender_at(address)
             if sender is None or near.incoming is not None:
                 return
-            assert near.transport is not None
             near.transport.pause_reading()
             task = asyncio.create_task(self._connect(near, sender, bytes(first)))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-        near = _End(on_data)
+        near = _End(on_data, self._ends.discard)
         self._ends.add(near)
         return near
 
@@ -405,7 +412,7 @@ class Relay:
             _reset(near.transport)
             return
         address, source = self._via(sender)
-        far = _End(lambda _: None)
+        far = _End(lambda _: None, self._ends.discard)
         try:
             await asyncio.get_running_loop().create_connection(
                 lambda: far,

@@ -8,8 +8,8 @@ again, not even a `finally`.
 import asyncio
 import heapq
 from collections import deque
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final, TypeVar
 
@@ -130,6 +130,7 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
         self._context = copy_context()
         self._tasks: list[asyncio.Task[Any]] = []
         self._tasks_max = 256
+        self._is_closed = False
 
     # What asyncio asks for
 
@@ -210,8 +211,8 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
 
     @override
     def is_closed(self) -> bool:
-        """Say no: it is dropped, not closed."""
-        return False
+        """Say whether `end` was called."""
+        return self._is_closed
 
     @override
     def call_exception_handler(self, context: dict[str, Any]) -> None:
@@ -234,19 +235,44 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
         self, main: Coroutine[Any, Any, T]
     ) -> T:
         """Run until `main` ends; then end everything else that was begun."""
-        asyncio._set_running_loop(self)  # noqa: SLF001  what every loop does
-        try:
+        with self.as_running():
             task = self.create_task(main)
-            self._run(task)
+            self._run(task.done)
             self._end_all()
             return task.result()
-        finally:
-            asyncio._set_running_loop(None)  # noqa: SLF001
 
-    def _run(self, task: asyncio.Task[Any]) -> None:
-        """Run callbacks until a task is done; millions of them, so each step counts."""
+    def run_until(self, is_done: Callable[[], bool]) -> None:
+        """Run for a while; what is left goes on at the next call."""
+        outside = self._context
+        try:
+            with self.as_running():
+                self._run(is_done)
+        finally:
+            self._context = outside
+
+    def end(self) -> None:
+        """End everything that `run_until` has left."""
+        self.callback_count = 0
+        # From Python 3.12 on, aiohttp makes tasks without asking the loop.
+        self._tasks += asyncio.all_tasks(self).difference(self._tasks)
+        with self.as_running():
+            self._end_all()
+        self._is_closed = True
+
+    @contextmanager
+    def as_running(self) -> Iterator[None]:
+        """Be what `asyncio.get_running_loop` returns."""
+        before = asyncio._get_running_loop()  # noqa: SLF001  what every loop does
+        asyncio._set_running_loop(self)  # noqa: SLF001
+        try:
+            yield
+        finally:
+            asyncio._set_running_loop(before)  # noqa: SLF001
+
+    def _run(self, is_done: Callable[[], bool]) -> None:
+        """Run callbacks until it is done; millions of them, so each step counts."""
         ready, traps = self._ready, self._traps
-        is_done, pop_ready = task.done, ready.popleft
+        pop_ready = ready.popleft
         while not is_done():
             if traps and traps[0][0] <= self.callback_count:
                 heapq.heappop(traps)[2]()

@@ -1,0 +1,165 @@
+"""Faults of HTTP requests, as context managers: for a cluster, or any other server."""
+
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
+from types import TracebackType
+from typing import Any, Final, Self, TypedDict, Unpack
+from urllib.parse import urlsplit
+
+from nodestate.client.sync import LoopThread
+from nodestate.processes import take_free_ports
+from nodestate.testing.proxy import Proxy, RequestFault, plain_answer
+
+REQUESTS_SHOWN_MAX: Final = 10
+
+
+class Which(TypedDict, total=False):
+    """Which requests a fault hits; all of them by default.
+
+    `path` is a pattern such as `/v1/node/*/drain`, without the query. Of the requests that
+    match, the first `skip` pass, and the next `times` are hit. A block in which none was
+    hit fails, unless `required` is false.
+    """
+
+    method: str
+    path: str
+    skip: int
+    times: int
+    required: bool
+
+
+class HttpFaults:
+    """The faults that some proxies share; `run` awaits something on their event loop.
+
+    Where faults overlap, the one that began last is asked first.
+    """
+
+    def __init__(self, run: Callable[[Awaitable[Any]], Any]) -> None:
+        self.run = run
+        self.request_faults: list[RequestFault] = []
+        self.before_request: Callable[[str], Awaitable[None]] | None = None
+        self._seen: deque[str] = deque(maxlen=REQUESTS_SHOWN_MAX)
+
+    def lose_answers(
+        self, **which: Unpack[Which]
+    ) -> AbstractContextManager[RequestFault]:
+        """Let the server handle requests, then close the connection without an answer."""
+        return self._breaking(which, answer=b"")
+
+    def lose_requests(
+        self, **which: Unpack[Which]
+    ) -> AbstractContextManager[RequestFault]:
+        """Close the connection without an answer; the server never sees the request."""
+        return self._breaking(which, answer=b"", is_forwarded=False)
+
+    def answer_with(
+        self,
+        status: int,
+        body: str = "",
+        *,
+        headers: Mapping[str, str] | None = None,
+        applied: bool = False,
+        **which: Unpack[Which],
+    ) -> AbstractContextManager[RequestFault]:
+        """Answer in the server's place; with `applied`, after it has handled the request."""
+        check_count("status", status, 200, 599)
+        answer = plain_answer(status, body, dict(headers or {}))
+        return self._breaking(which, answer=answer, is_forwarded=applied)
+
+    def slow(
+        self, seconds: float, **which: Unpack[Which]
+    ) -> AbstractContextManager[RequestFault]:
+        """Hold requests back, until the block ends at most.
+
+        They reach the server even if their client has given up by then.
+        """
+        check_seconds(seconds)
+        return self._breaking(which, delay_s=seconds)
+
+    @contextmanager
+    def _breaking(self, which: Which, **effect: Any) -> Iterator[RequestFault]:
+        __tracebackhide__ = True
+        _check_which(which)
+        options: dict[str, Any] = {**which}
+        is_required = options.pop("required", True)
+        fault = RequestFault(**options, **effect)
+        if not self.request_faults:
+            self._seen.clear()
+        self.request_faults.append(fault)
+        try:
+            yield fault
+        finally:
+            self.run(self.end_request_fault(fault))
+        if is_required and not fault.hits:
+            seen = ", ".join(tuple(self._seen)) or "none"
+            raise AssertionError(
+                f"the fault hit no request of {options or 'any kind'}, so it tested"
+                f" nothing (required=False allows that); the last requests: {seen}"
+            )
+
+    async def end_request_fault(self, fault: RequestFault) -> None:
+        if fault in self.request_faults:
+            self.request_faults.remove(fault)
+        await fault.end()
+
+    async def _choose(self, method: str, path: str) -> RequestFault | None:
+        self._seen.append(f"{method} {path}")
+        if self.before_request is not None:
+            await self.before_request(f"{method} {path}")
+        newest_first = self.request_faults[::-1]
+        return next((one for one in newest_first if one.takes(method, path)), None)
+
+
+class FaultProxy(HttpFaults):
+    """Stands in front of any plain HTTP server; use it as a context, and ask `url`."""
+
+    def __init__(self, address: str) -> None:
+        parts = urlsplit(address if "://" in address else f"http://{address}")
+        if parts.scheme != "http" or not parts.hostname or "@" in parts.netloc:
+            raise ValueError(
+                "address: must be like http://127.0.0.1:4646, without TLS or a user"
+            )
+        back = parts.netloc if parts.port else f"{parts.netloc}:80"
+        front = f"127.0.0.1:{take_free_ports(1)[0]}"
+        self.url = f"http://{front}{parts.path}"
+        proxy = Proxy(front, back, self._choose)
+        self._loop = LoopThread(proxy.listen, proxy.close)
+        super().__init__(self._loop.run)
+
+    def __enter__(self) -> Self:
+        self._loop.start()
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        self._loop.stop()
+
+
+def check_count(name: str, value: object, least: int, most: float = math.inf) -> None:
+    if not isinstance(value, int) or not least <= value <= most:
+        bound = "" if most == math.inf else f" to {most}"
+        raise ValueError(
+            f"{name}={value!r}: must be a whole number from {least}{bound}"
+        )
+
+
+def check_seconds(value: object, name: str = "seconds") -> None:
+    if not isinstance(value, int | float) or not 0 < value < math.inf:
+        raise ValueError(f"{name}={value!r}: must be a number above 0")
+
+
+def _check_which(which: Mapping[str, object]) -> None:
+    for name, value in which.items():
+        if name not in Which.__annotations__:
+            known = ", ".join(Which.__annotations__)
+            raise TypeError(f"a fault has no option {name!r}; it has {known}")
+        if name in {"method", "path"} and not isinstance(value, str):
+            raise TypeError(f"{name}={value!r}: must be a string")
+    check_count("skip", which.get("skip", 0), 0)
+    check_count("times", which.get("times", 1), 1)

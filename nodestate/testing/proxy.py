@@ -1,0 +1,277 @@
+"""An HTTP proxy that passes bytes on unchanged, except for requests that a fault hits.
+
+It reads just enough of HTTP/1.1 to find where each request ends. Answers are not parsed,
+so blocking queries and endless streams work as they do without it.
+"""
+
+import asyncio
+import re
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
+from fnmatch import fnmatchcase
+from http.client import responses
+from typing import Final
+
+from nodestate.settings import split_address
+
+PIECE_BYTES: Final = 64 << 10
+HEAD_BYTES_MAX: Final = 2 << 20
+HELD_BYTES_MAX: Final = 64 << 20
+"""A request that a fault hits is kept in memory; a larger one ends its connection."""
+ANSWER_S_MAX: Final = 10.0
+"""How long the end of a fault waits for answers to the writes that it held back."""
+PROBE_S: Final = 0.1
+BACKLOG_MAX: Final = 1024
+
+_HEAD_END: Final = b"\r\n\r\n"
+_REQUEST_LINE: Final = re.compile(rb"\s*(\S+) ([^\s?]+)\S* HTTP/1\.[01]\r\n")
+_LENGTH: Final = re.compile(rb"(?im)^content-length:[ \t]*(\d+)")
+_CHUNKED: Final = re.compile(rb"(?im)^transfer-encoding:.*chunked")
+_EXPECT: Final = re.compile(rb"(?im)^expect:[ \t]*100-continue\r\n")
+_UPGRADE: Final = re.compile(rb"(?im)^upgrade:[ \t]*websocket")
+_BROKEN: Final = (OSError, EOFError, ValueError, asyncio.LimitOverrunError)
+
+
+@dataclass(eq=False, kw_only=True)
+class RequestFault:
+    """What happens to some requests. `hits` are those it happened to: `POST /v1/jobs`."""
+
+    method: str | None = None
+    path: str = "*"
+    skip: int = 0
+    times: int | None = None
+    delay_s: float = 0.0
+    is_forwarded: bool = True
+    answer: bytes | None = None
+    """Sent in place of the server's answer; then the connection is closed."""
+    hits: list[str] = field(default_factory=list)
+    ended: asyncio.Event = field(default_factory=asyncio.Event, repr=False)
+    writes: list[asyncio.Event] = field(default_factory=list, repr=False)
+    """One for each write that it hit, set once the server is done with that."""
+
+    def takes(self, method: str, path: str) -> bool:
+        """Say whether it hits this request, and count it."""
+        if self.method is not None and self.method.upper() != method:
+            return False
+        if not fnmatchcase(path, self.path) or len(self.hits) == self.times:
+            return False
+        if self.skip:
+            self.skip -= 1
+            return False
+        self.hits.append(f"{method} {path}")
+        return True
+
+    async def end(self) -> None:
+        """Let held requests go, and wait for the writes: none may reach the next test."""
+        self.ended.set()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(ANSWER_S_MAX):
+                for write in self.writes:
+                    await write.wait()
+
+
+ChooseFault = Callable[[str, str], Awaitable[RequestFault | None]]
+"""Given a request's method and path."""
+
+
+def plain_answer(status: int, body: str, headers: dict[str, str]) -> bytes:
+    content = body.encode()
+    fields = {
+        "Content-Type": "text/plain; charset=utf-8",
+        **{name.title(): value for name, value in headers.items()},
+        "Content-Length": len(content),
+        "Connection": "close",
+    }
+    lines = [f"HTTP/1.1 {status} {responses.get(status, '')}"]
+    lines += [f"{name}: {value}" for name, value in fields.items()]
+    if not all(line.isprintable() for line in lines):
+        raise ValueError("headers: one has a line end or another control character")
+    return "\r\n".join(lines).encode() + _HEAD_END + content
+
+
+class Proxy:
+    """Listens at `front` for the server at `back`; both are `host:port`."""
+
+    def __init__(self, front: str, back: str, choose: ChooseFault) -> None:
+        self._front = split_address(front)
+        self._back = split_address(back)
+        self._choose = choose
+        self._listener: asyncio.Server | None = None
+        self._opening = asyncio.Lock()
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def listen(self) -> None:
+        """Accept connections; harmless if it does already."""
+        async with self._opening:
+            if self._listener is None:
+                self._listener = await asyncio.start_server(
+                    self._accept,
+                    *self._front,
+                    limit=HEAD_BYTES_MAX,
+                    backlog=BACKLOG_MAX,
+                )
+
+    def refuse_until_back(self) -> None:
+        """Refuse connections, as a server that is down does, until it accepts them."""
+        if self._listener is not None:
+            self._listener.close()
+            self._listener = None
+            self._own(asyncio.create_task(self._probe()))
+
+    async def close(self) -> None:
+        if self._listener is not None:
+            self._listener.close()
+            self._listener = None
+        for task in self._tasks:
+            task.cancel()
+        if self._tasks:
+            await asyncio.wait(self._tasks)
+
+    async def _probe(self) -> None:
+        while self._listener is None:
+            await asyncio.sleep(PROBE_S)
+            with suppress(OSError):
+                _, writer = await asyncio.open_connection(*self._back)
+                writer.close()
+                await self.listen()
+
+    def _accept(
+        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        passage = _Passage(reader, writer, self._back, self._choose)
+        task = asyncio.create_task(passage.serve())
+        task.add_done_callback(lambda _: writer.close())
+        self._own(task)
+
+    def _own(self, task: asyncio.Task[None]) -> None:
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+
+class _Passage:
+    """A client's connection, and the one to the server that belongs to it."""
+
+    def __init__(
+        self,
+        reader: asyncio.StreamReader,
+        writer: asyncio.StreamWriter,
+        back: tuple[str, int],
+        choose: ChooseFault,
+    ) -> None:
+        self._reader = reader
+        self._writer = writer
+        self._back = back
+        self._choose = choose
+        self._server: asyncio.StreamWriter | None = None
+        self._answers: asyncio.Task[None] | None = None
+
+    async def serve(self) -> None:
+        try:
+            with suppress(*_BROKEN):
+                while await self._pass_request():
+                    pass
+            # The client may have closed only its own direction, and still be reading.
+            if self._server is not None and self._answers is not None:
+                with suppress(OSError):
+                    if not self._server.is_closing():
+                        self._server.write_eof()
+                    await self._answers
+        finally:
+            self._hang_up_on_server()
+
+    async def _pass_request(self) -> bool:
+        """Handle one request, and say whether another can follow."""
+        head = await self._reader.readuntil(_HEAD_END)
+        line = _REQUEST_LINE.match(head)
+        if line is not None:
+            method, path = line[1].decode("latin-1"), line[2].decode("latin-1")
+            if fault := await self._choose(method, path):
+                done = asyncio.Event()
+                if method not in {"GET", "HEAD"}:
+                    fault.writes.append(done)
+                try:
+                    return await self._break_request(head, fault)
+                finally:
+                    done.set()
+        if self._server is None:
+            answers, self._server = await asyncio.open_connection(*self._back)
+            self._answers = asyncio.create_task(self._pass_answers(answers))
+        self._server.write(head)
+        if line is None or _UPGRADE.search(head):
+            await _copy(self._reader, self._server)
+            return False
+        async with aclosing(self._body(head)) as pieces:
+            async for piece in pieces:
+                self._server.write(piece)
+                await self._server.drain()
+        return True
+
+    async def _break_request(self, head: bytes, fault: RequestFault) -> bool:
+        # On a new connection, the first bytes that come are the answer to this request.
+        self._hang_up_on_server()
+        if _EXPECT.search(head):
+            self._writer.write(b"HTTP/1.1 100 Continue" + _HEAD_END)
+        request = bytearray(_EXPECT.sub(b"", head))
+        async with aclosing(self._body(head)) as pieces:
+            async for piece in pieces:
+                request += piece
+                if len(request) > HELD_BYTES_MAX:
+                    return False
+        if fault.delay_s:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(fault.delay_s):
+                    await fault.ended.wait()
+        if fault.is_forwarded:
+            answers, self._server = await asyncio.open_connection(*self._back)
+            self._server.write(request)
+            first = await answers.read(PIECE_BYTES)
+            if fault.answer is None:
+                self._writer.write(first)
+                self._answers = asyncio.create_task(self._pass_answers(answers))
+                return True
+        answer = fault.answer or b""
+        if head.startswith(b"HEAD "):
+            answer = b"".join(answer.partition(_HEAD_END)[:2])
+        self._writer.write(answer)
+        return False
+
+    async def _body(self, head: bytes) -> AsyncGenerator[bytes, None]:
+        """Yield a request's body as it was sent, with the framing of its chunks."""
+        reader = self._reader
+        is_chunked = _CHUNKED.search(head) is not None
+        length = _LENGTH.search(head)
+        left = int(length[1]) if length and not is_chunked else 0
+        while left > 0 or is_chunked:
+            if left > 0:
+                piece = await reader.read(min(left, PIECE_BYTES))
+                if not piece:
+                    raise EOFError
+                left -= len(piece)
+                yield piece
+                continue
+            yield (line := await reader.readuntil(b"\r\n"))
+            if size := int(line.partition(b";")[0], 16):
+                left = size + len(b"\r\n")
+                continue
+            while line != b"\r\n":  # trailers
+                yield (line := await reader.readuntil(b"\r\n"))
+            return
+
+    async def _pass_answers(self, answers: asyncio.StreamReader) -> None:
+        with suppress(OSError):
+            await _copy(answers, self._writer)
+        self._writer.close()
+
+    def _hang_up_on_server(self) -> None:
+        if self._answers is not None:
+            self._answers.cancel()
+        if self._server is not None:
+            self._server.close()
+        self._answers = self._server = None
+
+
+async def _copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    while piece := await reader.read(PIECE_BYTES):
+        writer.write(piece)
+        await writer.drain()

@@ -1,0 +1,451 @@
+"""Schedules of faults: played against a tool, drawn and shrunk by Hypothesis.
+
+A schedule counts the tool's requests, not seconds, so it hits the same request on a fast
+machine and on a slow one.
+"""
+
+import ast
+import asyncio
+import dataclasses
+import functools
+import inspect
+import random  # noqa: TID251  always seeded
+import sys
+import textwrap
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager
+from typing import Any, Final, NamedTuple, Self
+
+from typing_extensions import override
+
+from nodestate.processes import Setting
+from nodestate.testing import running_cluster
+from nodestate.testing.cluster import Cluster
+from nodestate.testing.faults import check_count, check_seconds
+from nodestate.testing.proxy import RequestFault, plain_answer
+from nodestate.testing.servers import ServerFault
+from nodestate.testing.simulated.cluster import TIME_LIMIT_S, simulated_cluster
+
+OPTIONS: Final[Mapping[str, tuple[str, ...]]] = {
+    "lose_answers": ("times",),
+    "lose_requests": ("times",),
+    "answer_with": ("times", "status", "applied"),
+    "slow": ("times", "seconds"),
+    "isolate": ("server", "seconds"),
+    "pause": ("server", "seconds"),
+    "kill": ("server", "seconds"),
+    "skew_clock": ("server", "seconds", "skew_s"),
+}
+"""Each kind of fault and the fields of `At` that it reads; shrinking prefers the first."""
+REQUESTS_SHOWN_MAX: Final = 40
+SHRINK_RUNS_MAX: Final = 100
+DRAWS_PER_SCHEDULE: Final = 3
+"""Hypothesis draws more than are run, since some draws give the same schedule."""
+
+Test = Callable[..., None]
+
+
+@dataclasses.dataclass(frozen=True)
+class At:
+    """A fault that begins when the tool's `request`-th request arrives, counted from 1.
+
+    `kind` names a method of `Cluster`. A fault of requests hits `times` of them in a row;
+    a fault of a `server` lasts `seconds`.
+    """
+
+    request: int
+    kind: str
+    _: dataclasses.KW_ONLY
+    times: int = 1
+    status: int = 503
+    applied: bool = False
+    server: str = "leader"
+    seconds: float = 1.0
+    skew_s: float = 3600.0
+
+    def __post_init__(self) -> None:
+        _check_kind(self.kind)
+        check_count("request", self.request, 1)
+        check_count("times", self.times, 1)
+        check_count("status", self.status, 200, 599)
+        check_seconds(self.seconds)
+        for name in self._options():
+            if name not in OPTIONS[self.kind]:
+                raise ValueError(
+                    f"{self.kind} takes {', '.join(OPTIONS[self.kind])}, not {name}"
+                )
+
+    def _options(self) -> dict[str, object]:
+        return {
+            field.name: getattr(self, field.name)
+            for field in dataclasses.fields(self)
+            if field.kw_only and getattr(self, field.name) != field.default
+        }
+
+    @override
+    def __repr__(self) -> str:
+        options = "".join(f", {name}={one!r}" for name, one in self._options().items())
+        return f"At({self.request}, {self.kind!r}{options})".replace("'", '"')
+
+
+def _check_kind(kind: str) -> None:
+    if kind not in OPTIONS:
+        raise ValueError(f"no fault {kind!r}: there are {', '.join(OPTIONS)}")
+
+
+class Schedule:
+    """Plays its steps while it is entered; afterwards all servers serve again.
+
+    `requests` are the tool's so far, `begun` the steps whose request has come.
+    """
+
+    def __init__(self, cluster: Cluster, steps: Sequence[At]) -> None:
+        self.steps = tuple(steps)
+        self.requests: list[str] = []
+        self.begun: list[At] = []
+        self._cluster = cluster
+        self._request_faults: list[RequestFault] = []
+        self._endings: dict[ServerFault, asyncio.Task[None]] = {}
+        self._one_by_one = asyncio.Lock()
+        self._error: Exception | None = None
+
+    def __enter__(self) -> Self:
+        self._cluster.run(self._cluster.servers.settle())
+        self._cluster.before_request = self._before_request
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._cluster.before_request = None
+        self._cluster.run(self._heal())
+        if self._error is not None:
+            raise self._error
+
+    async def _before_request(self, request: str) -> None:
+        async with self._one_by_one:
+            self.requests.append(request)
+            for step in self.steps:
+                if step.request == len(self.requests):
+                    try:
+                        await self._begin(step)
+                    except (ValueError, RuntimeError, TimeoutError) as error:
+                        self._error = error
+                    self.begun.append(step)
+
+    async def _begin(self, step: At) -> None:
+        if "server" in OPTIONS[step.kind]:
+            servers = self._cluster.servers
+            fault = ServerFault(
+                step.kind, step.skew_s if step.kind == "skew_clock" else 0
+            )
+            await servers.begin(fault, await servers.find(step.server))
+            self._endings[fault] = asyncio.create_task(self._end(fault, step.seconds))
+            return
+        broken = RequestFault(times=step.times)
+        if step.kind == "slow":
+            broken.delay_s = step.seconds
+        elif step.kind == "answer_with":
+            broken.answer, broken.is_forwarded = (
+                plain_answer(step.status, "", {}),
+                step.applied,
+            )
+        else:
+            broken.answer, broken.is_forwarded = b"", step.kind == "lose_answers"
+        self._request_faults.append(broken)
+        self._cluster.request_faults.append(broken)
+
+    async def _end(self, fault: ServerFault, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+        await self._cluster.servers.end(fault)
+
+    async def _heal(self) -> None:
+        servers = self._cluster.servers
+        async with self._one_by_one:
+            for fault, ending in self._endings.items():
+                ending.cancel()
+                await servers.end(fault)
+        for broken in self._request_faults:
+            await self._cluster.end_request_fault(broken)
+        await servers.settle()
+
+
+class _Run(NamedTuple):
+    schedule: Schedule
+    error: BaseException | None
+
+
+def given_faults(
+    *kinds: str,
+    schedules: int | None = None,
+    faults_max: int = 3,
+    virtual_time: bool = False,
+    servers: int = 3,
+    settings: Mapping[str, Setting] | None = None,
+    seed: int = 0,
+    time_limit_s: float = TIME_LIMIT_S,
+    replay: Sequence[At] | None = None,
+) -> Callable[[Test], Test]:
+    """Run a test under many schedules of faults, each time on an empty cluster.
+
+    The test takes `cluster` and `faults`, and runs its tool within `with faults:`. It runs
+    without faults first, then with `schedules` drawn ones (20, or 100 in virtual time) of
+    the given `kinds`, by default all. A failing schedule is shrunk and printed as a test
+    with `replay`, which runs that one alone.
+    """
+    if kinds and callable(kinds[0]):
+        raise TypeError("write @given_faults(), with parentheses")
+    for kind in kinds:
+        _check_kind(kind)
+    kinds = kinds or tuple(one for one in OPTIONS if servers > 1 or one != "isolate")
+    count = (100 if virtual_time else 20) if schedules is None else schedules
+    check_count("schedules", count, 1)
+    check_count("faults_max", faults_max, 1)
+    check_count("servers", servers, 2 if "isolate" in kinds else 1)
+    if not all(isinstance(step, At) for step in replay or ()):
+        raise TypeError('replay: must be a list like [At(2, "lose_answers")]')
+
+    def decorate(test: Test) -> Test:
+        signature = _signature_for_pytest(test)
+
+        @functools.wraps(test)
+        def run_all(*args: Any, **kwargs: Any) -> None:
+            __tracebackhide__ = True
+            with ExitStack() as running:
+                if virtual_time:
+                    empty: _EmptyCluster = functools.partial(
+                        simulated_cluster,
+                        servers,
+                        settings=settings,
+                        seed=seed,
+                        time_limit_s=time_limit_s,
+                    )
+                elif settings and settings.get(
+                    "acl_enabled"
+                ):  # no token to rewind with
+                    empty = functools.partial(
+                        running_cluster, servers, settings=settings
+                    )
+                else:
+                    shared = running.enter_context(
+                        running_cluster(servers, settings=settings)
+                    )
+                    shared.checkpoint()
+                    empty = functools.partial(_rewound, shared)
+                play = functools.partial(
+                    _play, functools.partial(test, *args, **kwargs), empty
+                )
+                first = play(replay or ())
+                _check_first(first)
+                if replay is not None:
+                    return
+                choices = _choices(
+                    len(first.schedule.requests), servers, virtual_time=virtual_time
+                )
+                lost = _lost_writes(first.schedule, kinds)[: count // 2]
+                failed = next(
+                    (run for run in map(play, lost) if run.error is not None), None
+                ) or _search(play, kinds, choices, faults_max, count, seed, lost)
+            if failed is not None and failed.error is not None:
+                failed.error.add_note(_story(failed.schedule))
+                failed.error.add_note(_test_to_paste(test, failed.schedule.begun))
+                raise failed.error
+
+        run_all.__signature__ = signature  # type: ignore[attr-defined]
+        return run_all
+
+    return decorate
+
+
+_EmptyCluster = Callable[[], AbstractContextManager[Cluster]]
+
+
+def _signature_for_pytest(test: Test) -> inspect.Signature:
+    """Return a test's signature without the two arguments that are no fixtures."""
+    if inspect.iscoroutinefunction(test):
+        raise TypeError("@given_faults takes a plain def: call asyncio.run(…) in it")
+    signature = inspect.signature(test)
+    others = dict(signature.parameters)
+    if not (others.pop("cluster", None) and others.pop("faults", None)):
+        raise TypeError(f"{test.__name__} must take the arguments cluster and faults")
+    return signature.replace(parameters=list(others.values()))
+
+
+@contextmanager
+def _rewound(cluster: Cluster) -> Iterator[Cluster]:
+    cluster.rewind()
+    yield cluster
+
+
+def _play(test: Test, empty: _EmptyCluster, steps: Sequence[At]) -> _Run:
+    __tracebackhide__ = True
+    failures: tuple[type[BaseException], ...] = (Exception, SystemExit)
+    if pytest := sys.modules.get("pytest"):
+        failures += (pytest.fail.Exception,)
+    schedule = None
+    try:
+        with empty() as cluster:
+            schedule = Schedule(cluster, steps)
+            test(cluster=cluster, faults=schedule)
+    except failures as error:
+        # pytest-timeout ends a test with pytest.fail, which says nothing of the schedule.
+        if schedule is None or "pytest-timeout" in str(error):
+            raise
+        return _Run(schedule, error)
+    return _Run(schedule, None)
+
+
+def _check_first(run: _Run) -> None:
+    """Raise what the run without drawn faults raised, or that it has tested nothing."""
+    __tracebackhide__ = True
+    schedule = run.schedule
+    if run.error is not None:
+        run.error.add_note(
+            _story(schedule) if schedule.begun else "It fails without any fault."
+        )
+        raise run.error
+    if not schedule.requests:
+        raise AssertionError(
+            "no request came to cluster.urls within `with faults:`, so nothing was tested"
+        )
+    if schedule.steps and not schedule.begun:
+        raise AssertionError(
+            f"no fault began: the tool sent only {len(schedule.requests)} requests"
+        )
+
+
+def _lost_writes(plain: Schedule, kinds: Sequence[str]) -> list[list[At]]:
+    """Return a schedule for each write that loses its answer: too telling to leave to luck."""
+    return [
+        [At(number, "lose_answers")]
+        for number, request in enumerate(plain.requests, 1)
+        if "lose_answers" in kinds and not request.startswith(("GET ", "HEAD "))
+    ]
+
+
+def _choices(
+    request_count: int, servers: int, *, virtual_time: bool
+) -> dict[str, Sequence[Any]]:
+    """Return what each field of `At` is drawn from, the simplest first."""
+    return {
+        # Faults make a tool send more requests than it does without them.
+        "request": range(1, request_count + 3),
+        "times": (1, 2, 3, 30) if virtual_time else (1, 2, 3),
+        "status": (503, 500, 502, 504, 429),
+        "applied": (False, True),
+        "server": ("leader", *(f"server{number + 1}" for number in range(servers))),
+        "seconds": (1.0, 5.0, 30.0) if virtual_time else (0.2, 1.0),
+        "skew_s": (3600.0, -3600.0),
+    }
+
+
+def _search(
+    play: Callable[[Sequence[At]], _Run],
+    kinds: Sequence[str],
+    choices: Mapping[str, Sequence[Any]],
+    faults_max: int,
+    count: int,
+    seed: int,
+    tried: Sequence[Sequence[At]],
+) -> _Run | None:
+    """Return the run of the simplest failing schedule that Hypothesis finds."""
+    try:
+        import hypothesis  # noqa: PLC0415  optional, and a replay does without it
+        from hypothesis import strategies  # noqa: PLC0415
+    except ImportError:
+        raise ImportError(
+            "@given_faults needs Hypothesis: pip install hypothesis"
+        ) from None
+
+    def step(fields: dict[str, Any]) -> At:
+        # A tool may rely on 429 and 503 meaning that nothing was done.
+        fields["applied"] &= fields["status"] not in {429, 503}
+        options = {name: fields[name] for name in OPTIONS[fields["kind"]]}
+        return At(fields["request"], fields["kind"], **options)
+
+    # Every step draws every field, so shrinking can change the kind and keep the rest.
+    fields = {
+        name: strategies.sampled_from(one)
+        for name, one in {"kind": kinds, **choices}.items()
+    }
+    steps = strategies.lists(
+        strategies.builds(dict, **fields).map(step), min_size=1, max_size=faults_max
+    ).map(lambda drawn: tuple(sorted(drawn, key=lambda one: one.request)))
+
+    # No schedule runs twice: with real servers it could end differently, and Hypothesis
+    # would report a flaky test in place of the failure.
+    failures: dict[tuple[At, ...], _Run] = {}
+    passed = {tuple(one) for one in tried}
+
+    def fails(schedule: tuple[At, ...]) -> bool:
+        runs_max = count + (SHRINK_RUNS_MAX if failures else 0)
+        is_new = schedule not in passed and schedule not in failures
+        if is_new and len(passed) + len(failures) < runs_max:
+            run = play(schedule)
+            if run.error is None:
+                passed.add(schedule)
+            else:
+                failures[schedule] = run
+        return schedule in failures
+
+    settings = hypothesis.settings(
+        max_examples=DRAWS_PER_SCHEDULE * count,
+        database=None,
+        deadline=None,
+        phases=(hypothesis.Phase.generate, hypothesis.Phase.shrink),
+    )
+    rng = random.Random(seed)  # noqa: S311
+    try:
+        found = hypothesis.find(steps, fails, settings=settings, random=rng)
+    except hypothesis.errors.NoSuchExample:
+        return None
+    # Hypothesis sometimes leaves a step in that the failure does not need.
+    for number in reversed(range(len(found))):
+        shorter = found[:number] + found[number + 1 :]
+        if shorter and fails(shorter):
+            found = shorter
+    return failures[found]
+
+
+def _story(schedule: Schedule) -> str:
+    """Return the tool's requests from just before the first fault, with the faults."""
+    lines = ["", "The tool's requests:"]
+    first = max(1, min((step.request for step in schedule.begun), default=1) - 5)
+    for number, request in enumerate(schedule.requests, 1):
+        faults = "".join(
+            f"  <- {one}" for one in schedule.begun if one.request == number
+        )
+        if faults or first <= number < first + REQUESTS_SHOWN_MAX:
+            lines.append(f"{number:4} {request}{faults}")
+    return "\n".join(lines)
+
+
+def _test_to_paste(test: Test, steps: Sequence[At]) -> str:
+    """Print the test's own source with the schedule in its decorator; return a hint.
+
+    It is printed because pytest puts an `E` before each line of an error.
+    """
+    replay = f"replay={list(steps)}"
+    hint = f"\nTo run this schedule alone, give @given_faults {replay}."
+    try:
+        source = textwrap.dedent(inspect.getsource(test))
+        function = ast.parse(source).body[0]
+    except (OSError, SyntaxError):
+        return hint
+    for call in getattr(function, "decorator_list", ()):
+        if isinstance(call, ast.Call) and ast.unparse(call.func).endswith(
+            "given_faults"
+        ):
+            kept = [
+                ast.unparse(one)
+                for one in call.keywords
+                if one.arg not in {"schedules", "faults_max"}
+            ]
+            lines = source.splitlines()
+            lines[call.lineno - 1 : call.end_lineno] = [
+                f"@given_faults({', '.join([replay, *kept])})"
+            ]
+            pasted = "\n".join(lines).replace(
+                f"def {test.__name__}(", f"def {test.__name__}_replayed(", 1
+            )
+            print(f"\nfrom nodestate.testing import At, given_faults\n\n\n{pasted}")  # noqa: T201
+            return f"{hint}\nSuch a test, ready to paste, is at the end of stdout."
+    return hint

@@ -1,0 +1,198 @@
+"""The servers of a test's cluster: which one leads, and which faults each has now.
+
+Faults may overlap: a server is as all of its faults together say. The coroutines here run
+on the event loop of the proxies.
+"""
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass
+from typing import Final
+
+from nodestate.client import ONCE, Client, SyncClient
+from nodestate.errors import NodestateError
+from nodestate.processes import ServerProcess
+from nodestate.testing.proxy import ChooseFault, Proxy
+from nodestate.testing.states import CONSISTENT
+from nodestate.testing.switches import SwitchedProcess
+
+READY_S_MAX: Final = 30.0
+POLL_S: Final = 0.01
+SKEW_S_MAX: Final = 10 * 365 * 86_400
+
+
+@dataclass(eq=False)
+class ServerFault:
+    """`kind` is `kill`, `pause`, `isolate` or `skew_clock`."""
+
+    kind: str
+    skew_s: float = 0.0
+
+    def __post_init__(self) -> None:
+        if not abs(self.skew_s) <= SKEW_S_MAX:
+            raise ValueError(f"a skew of {self.skew_s} seconds: at most ten years")
+
+
+class Servers:
+    """Processes, their proxies, and a client that goes past the proxies."""
+
+    def __init__(
+        self, processes: Sequence[ServerProcess], choose: ChooseFault, poll_s: float
+    ) -> None:
+        self.faults: dict[ServerFault, ServerProcess] = {}
+        self._processes = processes
+        self._poll_s = poll_s
+        self._leader = processes[0]
+        self._urls = {process: process.files.url for process in processes}
+        self._proxies: dict[ServerProcess, Proxy] = {}
+        for process in processes:
+            if isinstance(process, SwitchedProcess):
+                self._urls[process] = f"http://{process.back}"
+                self._proxies[process] = Proxy(process.files.http, process.back, choose)
+        self.client = SyncClient(tuple(self._urls.values()))
+
+    async def start(self) -> None:
+        """Start those that are down for no fault, and wait until they serve."""
+        for process in self._processes:
+            if not process.is_running and "kill" not in self._kinds(process):
+                process.start()
+        await self._until_serving(
+            [one for one in self._processes if self._is_spared(one)]
+        )
+
+    async def close(self) -> None:
+        for proxy in self._proxies.values():
+            await proxy.close()
+
+    async def find(self, which: str) -> ServerProcess:
+        """Return a server by role, name or URL; without a majority, the last leader."""
+        if which in {"leader", "follower"}:
+            await self._until_serving(self._healthy())
+            if which == "leader":
+                return self._leader
+            for process in self._healthy():
+                if process is not self._leader:
+                    return process
+            raise ValueError("there is no follower that runs and is reachable")
+        for process in self._processes:
+            if which in {process.files.name, process.files.url}:
+                return process
+        names = ", ".join(process.files.name for process in self._processes)
+        raise ValueError(
+            f"no server {which!r}: say leader, follower, {names}, or a URL"
+        )
+
+    async def kill(self, process: ServerProcess) -> None:
+        if process.is_running:
+            process.kill()
+        if process in self._proxies:
+            self._proxies[process].refuse_until_back()
+
+    async def begin(self, fault: ServerFault, process: ServerProcess) -> None:
+        if fault.kind == "isolate" and len(self._processes) == 1:
+            raise ValueError("a single server has no peers to be isolated from")
+        if fault.kind in {"isolate", "skew_clock"} and process not in self._proxies:
+            raise ValueError(
+                f"{fault.kind}: not with the settings http or http_tls_cert"
+            )
+        self.faults[fault] = process
+        if fault.kind == "kill":
+            await self.kill(process)
+        self._switch(process)
+
+    async def end(self, fault: ServerFault) -> None:
+        """Undo a fault, without waiting for the server; harmless if it has ended."""
+        process = self.faults.pop(fault, None)
+        if process is None:
+            return
+        is_last_kill = fault.kind == "kill" and "kill" not in self._kinds(process)
+        if is_last_kill and not process.is_running:
+            process.start()
+        self._switch(process)
+
+    async def settle(self) -> None:
+        """Wait until the healthy servers have a leader, and all that it committed."""
+        await self._until_serving(self._healthy(), must_catch_up=True)
+        self.turn_client()
+
+    def healthy_urls(self) -> list[str]:
+        if not self._is_majority(self._healthy()):
+            raise RuntimeError("no majority of the servers is up: end a fault first")
+        return [self._urls[process] for process in self._healthy()]
+
+    def turn_client(self) -> None:
+        """Have the client ask the first healthy server.
+
+        That is the one that most tools ask, and so the first to show what they wrote.
+        """
+        calls = self.client.asynchronous.nodes._calls  # noqa: SLF001  not for users
+        healthy = self._healthy()
+        while healthy and calls.address != self._urls[healthy[0]]:
+            calls.move_on(calls.address)
+
+    def _kinds(self, process: ServerProcess) -> set[str]:
+        return {fault.kind for fault, hit in self.faults.items() if hit is process}
+
+    def _is_spared(self, process: ServerProcess) -> bool:
+        return self._kinds(process) <= {"skew_clock"}
+
+    def _healthy(self) -> list[ServerProcess]:
+        return [
+            one for one in self._processes if one.is_running and self._is_spared(one)
+        ]
+
+    def _is_majority(self, processes: Sequence[ServerProcess]) -> bool:
+        return 2 * len(processes) > len(self._processes)
+
+    def _switch(self, process: ServerProcess) -> None:
+        kinds = self._kinds(process)
+        if isinstance(process, SwitchedProcess):
+            skew_s = sum(
+                one.skew_s for one, hit in self.faults.items() if hit is process
+            )
+            process.switches.set(
+                is_isolated="isolate" in kinds, skew_ns=round(skew_s * 1e9)
+            )
+        if process.is_running:
+            (process.freeze if "pause" in kinds else process.thaw)()
+        if not self._is_spared(process):
+            self.turn_client()
+
+    async def _until_serving(
+        self, processes: Sequence[ServerProcess], *, must_catch_up: bool = False
+    ) -> None:
+        """Wait until they agree that one of them leads, if they are enough for that."""
+        if not self._is_majority(processes):
+            return
+        by_peer = {process.files.peer: process for process in processes}
+        async with AsyncExitStack() as opened, asyncio.timeout(READY_S_MAX):
+            clients = [
+                await opened.enter_async_context(Client(self._urls[one], retries=ONCE))
+                for one in processes
+            ]
+            while (leader := await _common_leader(clients)) not in by_peer:
+                for process in processes:
+                    if not process.is_running:
+                        raise RuntimeError(f"a server has ended:\n{process.log_tail()}")
+                await asyncio.sleep(self._poll_s)
+            self._leader = by_peer[leader]
+            for process, client in zip(processes, clients, strict=True):
+                if process in self._proxies:
+                    await self._proxies[process].listen()
+                if must_catch_up:
+                    with suppress(NodestateError):  # with ACLs it is refused
+                        await client.nodes.list(CONSISTENT, per_page=1)
+
+
+async def _common_leader(clients: Sequence[Client]) -> str:
+    """Return the leader's peer address if all serve and name the same one, else `""`."""
+    leaders = set()
+    try:
+        for client in clients:
+            if not (await client.status.health()).ok:
+                return ""
+            leaders.add(await client.status.leader())
+    except NodestateError:
+        return ""
+    return leaders.pop() if len(leaders) == 1 else ""

@@ -1,0 +1,92 @@
+"""The proxy in front of a server that is not nodestate."""
+
+import asyncio
+
+import aiohttp
+import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
+
+from nodestate.testing import FaultProxy
+
+LIKE_A_REQUEST = b"\r\n\r\nPOST /hit HTTP/1.1\r\n\r\n" * 5000
+
+
+@pytest.fixture
+async def proxy():
+    async def echo(request):
+        if "Expect" in request.headers:
+            request.transport.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        return web.Response(body=await request.read())
+
+    async with RawTestServer(echo) as server:
+        with FaultProxy(f"127.0.0.1:{server.port}") as proxy:
+            yield proxy
+
+
+@pytest.fixture
+async def session(proxy):
+    async with aiohttp.ClientSession(proxy.url) as session:
+        yield session
+
+
+@pytest.mark.parametrize("framing", [{}, {"chunked": True}, {"expect100": True}])
+async def test_bodies_pass_whole_and_are_not_taken_for_requests(
+    proxy, session, framing
+):
+    with proxy.slow(0.001, path="/hit") as fault:
+        for path in ("/pass", "/hit", "/pass", "/hit"):
+            async with session.post(path, data=LIKE_A_REQUEST, **framing) as answer:
+                assert await answer.read() == LIKE_A_REQUEST
+
+    assert fault.hits == ["POST /hit"] * 2
+
+
+async def test_options_choose_the_requests(proxy, session):
+    asked = ["GET /a/1", "PUT /b", "PUT /a/1", "PUT /a/2?x=y", "PUT /a/3", "PUT /a/4"]
+    which = {"method": "put", "path": "/a/?", "skip": 1, "times": 2}
+    answers = []
+
+    with proxy.answer_with(429, headers={"Retry-After": "7"}, **which):
+        for request in asked:
+            async with session.request(*request.split()) as answer:
+                answers.append((answer.status, answer.headers.get("Retry-After")))
+
+    assert answers == [(200, None)] * 3 + [(429, "7")] * 2 + [(200, None)]
+
+
+async def test_a_fault_that_hits_nothing_fails_and_says_what_came(proxy, session):
+    with (
+        pytest.raises(AssertionError, match=r"hit no request.*PUT /a$"),
+        proxy.lose_answers(method="POST"),
+    ):
+        await session.put("/a?token=secret")
+    with proxy.lose_answers(required=False):
+        pass
+
+
+async def test_what_is_no_request_is_the_servers_to_refuse(proxy):
+    reader, writer = await asyncio.open_connection("127.0.0.1", proxy.url.split(":")[2])
+    writer.write(b"hello\r\n\r\n")
+
+    assert b" 400 " in await reader.readline()
+    writer.close()
+
+
+@pytest.mark.parametrize(
+    ("fault", "text"),
+    [
+        (lambda p: p.lose_answers(time=1), "no option 'time'"),
+        (lambda p: p.lose_answers(times=0), "times=0"),
+        (lambda p: p.lose_answers(method=["PUT"]), "must be a string"),
+        (lambda p: p.slow(float("nan")), "above 0"),
+        (lambda p: p.answer_with(99), "from 200 to 599"),
+        (lambda p: p.answer_with(503, headers={"a": "b\r\n"}), "line end"),
+        (lambda p: FaultProxy(p.url.replace("http", "https")), "without TLS"),
+    ],
+)
+async def test_bad_arguments_are_refused(proxy, fault, text):
+    with pytest.raises((TypeError, ValueError), match=text), fault(proxy):
+        pass
+
+    assert proxy.request_faults == []

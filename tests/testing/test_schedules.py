@@ -1,0 +1,103 @@
+"""Schedules are drawn, shrunk, printed and played again."""
+
+import time
+from contextlib import suppress
+
+import pytest
+
+from nodestate.client import ONCE, Query, Retries, SyncClient
+from nodestate.errors import NodestateError, ResponseError
+from nodestate.testing import At, given_faults
+
+
+def test_a_failure_is_shrunk_and_the_printed_test_fails_too(capsys):
+    @given_faults("slow", "answer_with", virtual_time=True, servers=1, faults_max=2)
+    def lists(cluster, faults):
+        with (
+            faults,
+            SyncClient(
+                cluster.urls, retries=Retries(rounds=99, deadline_s=500)
+            ) as tool,
+        ):
+            tool.nodes.list()
+
+    with pytest.raises(ResponseError) as raised:
+        lists()
+
+    assert raised.value.__notes__[0].splitlines()[2:] == [
+        '   1 GET /v1/nodes  <- At(1, "answer_with", status=500)'
+    ]
+    names = {"SyncClient": SyncClient, "Retries": Retries}
+    exec(capsys.readouterr().out, names)
+    with pytest.raises(ResponseError, match="500"):
+        names["lists_replayed"]()
+
+
+def test_as_many_schedules_as_asked_for_run_on_empty_clusters():
+    played = []
+
+    @given_faults(virtual_time=True, servers=1, schedules=6)
+    def sound(cluster, faults):
+        played.append(faults.steps)
+        assert cluster.client.nodes.list() == []
+        node = cluster.add_node()
+        with faults, suppress(NodestateError):
+            SyncClient(cluster.urls).nodes.evaluate(node.id)
+
+    sound()
+
+    assert len(played) == len(set(played)) == 1 + 6
+    assert played[:2] == [(), (At(1, "lose_answers"),)]
+
+
+@pytest.mark.parametrize("kind", ["kill", "pause", "isolate"])
+def test_a_fault_of_a_server_begins_at_its_request_and_lasts_its_time(kind):
+    @given_faults(replay=[At(2, kind, server="server1", seconds=11)], virtual_time=True)
+    def reads(cluster, faults):
+        with faults, SyncClient(cluster.url, retries=ONCE) as tool:
+            tool.nodes.list()
+            over_at_s = time.monotonic() + 15
+            with pytest.raises(NodestateError):
+                tool.nodes.list(Query(consistent=True))
+            time.sleep(over_at_s - time.monotonic())
+            assert tool.nodes.list(Query(consistent=True)) == []
+
+    reads()
+
+
+@given_faults(replay=[At(1, "lose_requests")], virtual_time=True, servers=1)
+def test_other_fixtures_are_passed_on(tmp_path, cluster, faults):
+    with faults:
+        SyncClient(cluster.url).nodes.list()
+
+    assert tmp_path.is_dir()
+    assert faults.requests == ["GET /v1/nodes"] * 2
+
+
+def asks_once(cluster, faults):
+    with faults:
+        SyncClient(cluster.url).nodes.list()
+
+
+@pytest.mark.parametrize(
+    ("test", "replay", "text"),
+    [
+        (lambda cluster, faults: None, None, "nothing was tested"),
+        (lambda cluster, faults: 1 / 0, None, "fails without any fault"),
+        (lambda cluster: None, None, "cluster and faults"),
+        (asks_once, [At(2, "kill")], "no fault began"),
+        (asks_once, [At(1, "kill", server="boss")], "no server 'boss'"),
+    ],
+)
+def test_a_test_that_tests_nothing_fails(test, replay, text):
+    with pytest.raises(Exception, match=text):
+        given_faults(virtual_time=True, servers=1, replay=replay)(test)()
+
+
+def test_bad_arguments_are_refused():
+    with pytest.raises(ValueError, match="no fault 'crash'"):
+        given_faults("crash")
+    with pytest.raises(ValueError, match="kill takes server, seconds, not times"):
+        At(1, "kill", times=2)
+    with pytest.raises(TypeError, match="parentheses"):
+        given_faults(asks_once)
