@@ -122,7 +122,9 @@ class JsonSchemas:
         }
         if not self._are_received:
             schema["required"] = [
-                field.encode_name for field in fields if not _may_be_absent(field.type)
+                field.encode_name
+                for field in fields
+                if not _may_be_absent(field.type) and not _is_omitted(cls, field)
             ]
             schema["additionalProperties"] = False
         return schema
@@ -152,6 +154,13 @@ def integer(minimum: int = -INTEGER_MAX - 1, maximum: int = INTEGER_MAX) -> Sche
 
 def _first_sentence(cls: type) -> str:
     return f"{' '.join((cls.__doc__ or '').split()).partition('. ')[0].rstrip('.')}."
+
+
+def _is_omitted(cls: type[msgspec.Struct], field: msgspec.structs.FieldInfo) -> bool:
+    """Say whether a field is left out of answers while it has its default."""
+    return (
+        cls.__struct_config__.omit_defaults and field.default is not msgspec.NODEFAULT
+    )
 
 
 def _may_be_absent(kind: object) -> bool:

@@ -174,11 +174,14 @@ class DeviceResource(Record, frozen=True, kw_only=True):
     attributes: dict[str, DeviceAttribute] | None = None
 
 
-class CpuResources(Record, frozen=True, kw_only=True):
-    """CPU in MHz, and cores by id."""
+class CpuResources(Record, frozen=True, kw_only=True, omit_defaults=True):
+    """CPU in MHz, and a node's cores. Fields about cores are encoded only where set."""
 
-    cpu_shares: int = 0
+    # A factory, because a plain default of 0 would be left out as well.
+    cpu_shares: int = msgspec.field(default_factory=int)
     total_cpu_cores: int = 0
+    reservable_cpu_cores: list[int] | None = None
+    reserved_cpu_cores: list[int] | None = None
 
 
 class MemoryResources(Record, frozen=True, kw_only=True):
