@@ -18,6 +18,7 @@ from typing_extensions import override
 
 from nodestate.api.replies import Body
 from nodestate.api.shapes import (
+    encode as encode_record,
     encode_allocation,
     encode_allocation_stub,
     encode_evaluation,
@@ -30,6 +31,7 @@ from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.clock import Clock, Pace
 from nodestate.fsm.state import (
     ALLOCATIONS,
+    DEPLOYMENTS,
     EVALUATIONS,
     JOBS,
     NO_USAGE,
@@ -38,6 +40,7 @@ from nodestate.fsm.state import (
     Usage,
 )
 from nodestate.model.allocation import Allocation
+from nodestate.model.deployment import Deployment
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobKey, JobSummary, JobVersionKey, job_text
 from nodestate.model.node import Node, NodeKey
@@ -502,6 +505,9 @@ class Lists:
         self.evaluations: TableLists[Evaluation] = TableLists(
             EVALUATIONS, evaluations_table, encode_evaluation, clock
         )
+        self.deployments: TableLists[Deployment] = TableLists(
+            DEPLOYMENTS, deployments_table, encode_record, clock
+        )
         self.shared = SharedLists()
 
 
@@ -529,6 +535,15 @@ def evaluations_table(state: State) -> Table:
         state.evaluations,
         state.evaluation_ids,
         state.evaluation_creations,
+    )
+
+
+def deployments_table(state: State) -> Table:
+    return Table(
+        state.table_index(DEPLOYMENTS),
+        state.deployments,
+        state.deployment_ids,
+        state.deployment_creations,
     )
 
 
