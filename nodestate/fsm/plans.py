@@ -13,8 +13,16 @@ from msgspec.structs import replace
 
 from nodestate.fsm.capacity import Room, claim_of, takes_room
 from nodestate.fsm.evaluations import created_evaluation
+from nodestate.fsm.progress import with_counters
+from nodestate.fsm.rollouts import decide_rollout, is_stale, over_budget
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
-from nodestate.model.allocation import LOST, STOP, AllocatedResources, Allocation
+from nodestate.model.allocation import (
+    LOST,
+    STOP,
+    AllocatedResources,
+    Allocation,
+    DeploymentStatus,
+)
 from nodestate.model.command import ApplyPlan
 from nodestate.model.evaluation import (
     Annotation,
@@ -59,6 +67,13 @@ def decide_apply_plan(
     ):
         return Refused(RefusalCode.CONFLICT, PLAN_IS_OLD)
     check = _Check(state, plan)
+    if plan.rollout is not None:
+        if is_stale(state, plan.rollout):
+            check.drop_everything()
+            return [], PlanResult(
+                dropped=tuple(sorted(check.dropped)), refresh_index=index
+            )
+        check.dropped |= dict.fromkeys(over_budget(state, plan.rollout, check.stops))
     check.settle()
     if plan.is_all_at_once and check.dropped:
         check.drop_everything()
@@ -142,7 +157,9 @@ class _Check:
         if placement.previous_allocation in known:
             return False
         previous = self._state.allocations.get(placement.previous_allocation)
-        return previous is None or not previous.next_allocation
+        if previous is None:
+            return not placement.keeps_version
+        return not previous.next_allocation
 
     # Node by node
 
@@ -299,6 +316,11 @@ class _Carrying:
             AllocationUpdated(item) for item in self._changed.values()
         ]
         events += [AllocationPlaced(item) for item in self._placed]
+        rollout, is_whole = self._plan.rollout, not self._check.dropped
+        if rollout is not None and (is_whole or not self._plan.is_all_at_once):
+            rollout = replace(rollout, is_complete=rollout.is_complete and is_whole)
+            events += decide_rollout(self._state, rollout, self._index, self._at_ns)
+        events = with_counters(self._state, events, self._index, self._at_ns)
         made = [
             EvaluationCreated(created_evaluation(sent, self._index, self._at_ns))
             for sent in self._command.evaluations
@@ -334,6 +356,12 @@ class _Carrying:
 
     def _updated(self, stored: Allocation, update: InPlaceUpdate) -> Allocation:
         job = self._job()
+        deployment_id = self._deployment_id(stored.task_group)
+        if deployment_id and deployment_id != stored.deployment_id:
+            # Its agent judges its health anew.
+            stored = replace(
+                stored, deployment_id=deployment_id, deployment_status=None
+            )
         return replace(
             stored,
             eval_id=self._plan.eval_id,
@@ -345,7 +373,14 @@ class _Carrying:
         )
 
     def _place(self, placement: Placement) -> None:
-        job = self._job()
+        job, deployment_id = self._job(), self._deployment_id(placement.task_group)
+        if placement.keeps_version:
+            previous = self._state.allocations[placement.previous_allocation]
+            job = self._state.job_of(previous) or job
+            deployment_id = previous.deployment_id
+        status = None
+        if placement.is_canary:
+            status = DeploymentStatus(canary=True, modify_index=self._index)
         node = self._state.nodes[placement.node_key]
         self._placed.append(
             Allocation(
@@ -367,6 +402,8 @@ class _Carrying:
                 metrics=placement.metrics,
                 previous_allocation=placement.previous_allocation,
                 reschedule_tracker=placement.reschedule_tracker,
+                deployment_id=deployment_id,
+                deployment_status=status,
                 create_time=self._at_ns,
                 modify_time=self._at_ns,
                 create_index=self._index,
@@ -384,6 +421,14 @@ class _Carrying:
             self._changed[id_] = replace(
                 previous, next_allocation=placement.id, modify_index=self._index
             )
+
+    def _deployment_id(self, group_name: str) -> str:
+        """Return the active deployment that the group takes part in, `""` if there is none."""
+        if self._plan.rollout is None:
+            return ""
+        deployment = self._plan.rollout.deployment
+        takes_part = deployment.is_active and group_name in deployment.task_groups
+        return deployment.id if takes_part else ""
 
     def _job(self) -> Job:
         job = self._check.job

@@ -355,6 +355,7 @@ class EvaluationBroker:
             for entry in sorted(waiting)[:-1]
             if self._evaluations[entry[1]].status == EVAL_PENDING
             and not self._evaluations[entry[1]].wait_until.ns
+            and self._evaluations[entry[1]].triggered_by != Trigger.ROLLING_UPDATE
         ]
         if not taken:
             return []

@@ -8,6 +8,7 @@ import msgspec
 from structlog.typing import FilteringBoundLogger
 
 from nodestate.clock import Clock, IdSource
+from nodestate.leader.deployments import DeploymentWatcher
 from nodestate.leader.drainer import Drainer, DrainMetrics
 from nodestate.leader.heartbeats import HeartbeatMetrics, Heartbeats
 from nodestate.leader.housekeeping import (
@@ -173,6 +174,7 @@ class LeaderServices:
                     "timers": heartbeats.watch_timers,
                     "missed": heartbeats.run,
                     "drainer": drainer.run,
+                    "deployments": DeploymentWatcher(term).run,
                     "garbage": collector.run,
                     "expiry": expiry.run,
                     "restores": restores.run,

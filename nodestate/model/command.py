@@ -395,6 +395,11 @@ class ApplyPlan(_Command, frozen=True, kw_only=True, tag="plan.apply"):
     plan: Plan
     evaluations: tuple[Evaluation, ...] = ()
 
+    @property
+    @override
+    def version_needed(self) -> int:
+        return self.since if self.plan.rollout is None else SECOND_RELEASE_VERSION
+
 
 class EvaluationChange(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """An evaluation as it is to be.

@@ -1,7 +1,9 @@
 """What should be proposed next: pure functions over a view and a time.
 
 `plan` has an evaluation come to a plan: `reconcile` says what its job wants that is not
-there, `placement` on which node it goes. `drains` says what is to move now and which drains
+there, `rollouts` how much of that may happen now, `placement` on which node it goes.
+`deployments` says which deployments can move on, and what the others wait for.
+`drains` says what is to move now and which drains
 are over, `garbage` what can be removed, and how long a node may be silent. The leader's
 services ask again whenever the state has moved, and propose what they are told.
 

@@ -6,7 +6,7 @@ twice: marks hold only where a node still drains, and only as many as a group le
 when they are applied; the end of a drain holds only for a node that has not changed.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
 from itertools import islice
 from typing import Final, NamedTuple, TypeVar
@@ -17,6 +17,7 @@ from nodestate.fsm.allocations import (
     is_unfinished,
     movable,
 )
+from nodestate.fsm.availability import is_available
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import (
@@ -25,7 +26,7 @@ from nodestate.model.command import (
     CompleteDrains,
     MarkAllocations,
 )
-from nodestate.model.evaluation import Evaluation
+from nodestate.model.deployment import update_of
 from nodestate.model.job import Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import DrainStrategy, Node, NodeKey
 from nodestate.planning.reconcile import Steps, in_order
@@ -356,22 +357,21 @@ class _GroupLook(NamedTuple):
 
     def _why(self, job: Job, group: TaskGroup) -> Waits:
         """Return what keeps a group from moving more at once."""
-        if any(
-            group.name in self._failed_groups(one)
-            for one in self.state.evaluations_of(job.key)
-            if one.is_blocked
-        ):
+        if group.name in groups_without_room(self.state, job.key):
             return Waits.ROOM
         is_judged = all(
-            is_settled(one)
+            is_available(self.state, one) if update_of(job, group) else is_settled(one)
             for one in self.state.allocations_of(job.key)
             if one.task_group == group.name and _is_to_mark(one)
         )
         return Waits.MAX_PARALLEL if is_judged else Waits.HEALTH
 
-    def _failed_groups(self, blocked: Evaluation) -> Collection[str]:
-        """Return the groups for which there is no room, as far as that is known."""
-        if blocked.failed_tg_allocs is not None:
-            return blocked.failed_tg_allocs
-        previous = self.state.evaluations.get(blocked.previous_eval)
-        return (None if previous is None else previous.failed_tg_allocs) or ()
+
+def groups_without_room(state: State, key: JobKey) -> set[str]:
+    """Return the groups of a job for which a blocked evaluation waits, as far as it says."""
+    names: set[str] = set()
+    for blocked in state.evaluations_of(key):
+        if blocked.is_blocked:
+            previous = state.evaluations.get(blocked.previous_eval, blocked)
+            names.update(blocked.failed_tg_allocs or previous.failed_tg_allocs or ())
+    return names

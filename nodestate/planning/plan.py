@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from nodestate.fsm.state import State
 from nodestate.model.allocation import FAILED, UPDATING, Allocation, AllocMetric
 from nodestate.model.command import SERVER, ApplyPlan, EvaluationChange
+from nodestate.model.deployment import has_deployments
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.evaluation import (
     EVAL_BLOCKED,
@@ -46,6 +47,7 @@ from nodestate.planning.reconcile import (
     stop,
     tracker_after,
 )
+from nodestate.planning.rollouts import Rollout, needs_rollout, stagger_limit
 
 PLACEMENTS_MAX: Final = 256
 """How many placements, and how many updates in place, one plan has."""
@@ -186,6 +188,8 @@ class _Drafting:
         self._failure = ""
         self._byte_count = 0
         self._is_all_at_once = look.job is not None and look.job.all_at_once
+        self._rollout: Rollout | None = None
+        self._old_selections: dict[int, Selection] = {}
 
     def take_stops(self, found: Reconciled) -> None:
         """Take down what is to stop.
@@ -212,24 +216,73 @@ class _Drafting:
         seed = (look.evaluation.id, look.snapshot_index, look.attempt)
         selection = Selection(look.state, job, seed=seed, ready=look.ready)
         yield from selection.prepare()
+        subject = look.subject()
         if job.type is JobType.SYSTEM:
-            found = yield from reconcile_system(look.subject(), selection.ready_keys)
+            found = yield from reconcile_system(subject, selection.ready_keys)
+        elif needs_rollout(look.state, job, subject):
+            self._rollout = Rollout(look.state, job, subject)
+            found = yield from self._rollout.reconcile()
         else:
-            found = yield from reconcile_generic(look.subject())
+            found = yield from reconcile_generic(subject)
         self._changes = found.changes
         self.take_stops(found)
         for one in self.stops:
             selection.stop(look.state.allocations[one.id])
         if not self._is_cut:
             yield from self._update(selection, found)
+        if self._rollout is not None:
+            yield from self._rollout.pace(found, self._ids.new_id())
         queued = found.queued()
         self._queued = {group.name: queued[group.name] for group in job.task_groups}
+        limit = stagger_limit(look.state, job, look.evaluation)
+        if limit is not None and not self._is_cut:
+            yield from self._stagger(selection, job, found.replacements, limit)
+            found.replacements = []
         if not self._is_cut:
             yield from self._place_all(
                 selection, [*found.replacements, *found.placements]
             )
         self._shorten_stops(selection)
         return found
+
+    def _stagger(
+        self, selection: Selection, job: Job, replacements: list[Wanted], limit: int
+    ) -> Steps[None]:
+        """Replace `limit` of a system job's allocations, and the next ones after its stagger.
+
+        A full node does not count: it would hold up all the nodes behind it.
+        """
+        is_any_left = False
+        for one in replacements:
+            count = len(self._placements)
+            if count < limit and not self._is_full(count):
+                yield
+                yield from self._place(selection, one)
+                continue
+            is_any_left = True
+            self._queued[one.group.name] -= 1
+            changes = self._changes[one.group.name]
+            changes.updated -= 1
+            changes.deferred += 1
+            changes.ignored += 1
+        if is_any_left and limit:
+            self._followers.append(
+                child_of(
+                    self._look.evaluation,
+                    self._ids.new_id(),
+                    Trigger.ROLLING_UPDATE,
+                    job_modify_index=job.job_modify_index,
+                    wait=job.update.stagger,
+                )
+            )
+
+    def _selection_of(self, selection: Selection, old: Job | None) -> Steps[Selection]:
+        """Return the selection that has an earlier version's constraints and datacenters."""
+        if old is None:
+            return selection
+        if old.version not in self._old_selections:
+            self._old_selections[old.version] = yield from selection.for_version(old)
+        return self._old_selections[old.version]
 
     def _place_all(self, selection: Selection, wanted: list[Wanted]) -> Steps[None]:
         for number, one in enumerate(wanted):
@@ -316,11 +369,13 @@ class _Drafting:
     def _place(self, selection: Selection, wanted: Wanted) -> Steps[None]:
         previous = wanted.previous
         failed = self._failed.get(wanted.group.name)
-        if failed is not None and wanted.node_key is None:
+        # An old version may fit where the canaries do not.
+        if failed is not None and wanted.node_key is None and wanted.old_job is None:
             self._coalesce(wanted, failed)
             return
         if wanted.is_update and previous is not None:
             selection.stop(previous)
+        selection = yield from self._selection_of(selection, wanted.old_job)
         choice = yield from _choose(selection, wanted)
         if choice.selected is not None:
             self._add(wanted, choice.selected, choice.metrics)
@@ -369,6 +424,8 @@ class _Drafting:
             metrics=metrics,
             previous_allocation="" if previous is None else previous.id,
             reschedule_tracker=tracker,
+            is_canary=wanted.is_canary,
+            keeps_version=wanted.old_job is not None,
         )
         self._placements.append(placement)
         self._weigh(placement)
@@ -411,6 +468,11 @@ class _Drafting:
         """Return what it has come to."""
         look, job = self._look, self._look.job
         is_run = bool(self._placements or self._updates)
+        rollout = None
+        if self._rollout is not None:
+            rollout = self._rollout.plan(
+                is_all_placed=not (self._is_cut or self._failed)
+            )
         plan = Plan(
             eval_id=look.evaluation.id,
             eval_modify_index=look.evaluation.modify_index,
@@ -422,6 +484,7 @@ class _Drafting:
             placements=tuple(self._placements),
             updates=tuple(self._updates),
             annotations=tuple(self._annotations),
+            rollout=rollout,
         )
         queued = self._queued
         if job is not None and job.stop:
@@ -525,6 +588,7 @@ class Scheduling:
         self._snapshot_index = 0
         self._draft: Draft | None = None
         self._queued: Counter[str] = Counter()
+        self._next_eval = evaluation.next_eval
         if evaluation.triggered_by not in KNOWN_TRIGGERS:
             self._failure = (
                 f"scheduler cannot handle '{evaluation.triggered_by}' evaluation reason"
@@ -575,6 +639,9 @@ class Scheduling:
     def take(self, result: PlanResult) -> None:
         """Take down what became of the plan."""
         assert self._draft is not None, "a plan is proposed once it is there"
+        for follower in self._draft.followers:
+            if follower.triggered_by == Trigger.ROLLING_UPDATE:
+                self._next_eval = follower.id
         dropped = set(result.dropped)
         for placement in self._draft.plan.placements:
             if placement.id not in dropped:
@@ -606,6 +673,8 @@ class Scheduling:
             queued_allocations={group: max(0, n) for group, n in self._queued.items()},
             snapshot_index=self._snapshot_index,
             modify_time=now_ns,
+            next_eval=self._next_eval,
+            deployment_id=_deployment_id(state, stored),
         )
         followers = _Followers(state, stored, self._snapshot_index, now_ns)
         if self._failure:
@@ -624,6 +693,14 @@ class Scheduling:
         blocked = followers.blocked(Trigger.MAX_PLAN_ATTEMPTS, CONFLICTS)
         failed = replace(failed, blocked_eval=blocked.id)
         return Ending(followers.superseding(failed, blocked))
+
+
+def _deployment_id(state: State, evaluation: Evaluation) -> str:
+    """Return the deployment that a client should follow once the evaluation has ended."""
+    latest = state.latest_deployment(evaluation.job_key)
+    if latest is None or not has_deployments(state.jobs[latest.job_key]):
+        return evaluation.deployment_id
+    return latest.id
 
 
 def _shortened(failed: dict[str, AllocMetric]) -> dict[str, AllocMetric]:

@@ -53,6 +53,7 @@ class Subject(NamedTuple):
     """What is looked at: an evaluation, its job, all allocations of all its versions.
 
     `job` is `None` once it is purged. `now_ns` is one time for the whole look.
+    `held_ids` are failed allocations that their deployment does not let be rescheduled.
     """
 
     evaluation: Evaluation
@@ -60,6 +61,7 @@ class Subject(NamedTuple):
     allocations: tuple[Allocation, ...]
     view: WorkView
     now_ns: int
+    held_ids: frozenset[str] = frozenset()
 
     @property
     def is_stopped(self) -> bool:
@@ -78,6 +80,7 @@ class Wanted(NamedTuple):
     `previous` is the one whose place it takes. `stop_text` says that the previous one is
     to stop, but only if this one is placed; `is_update` that it still runs, and makes
     room only then. `is_rescheduling` says that it replaces one that failed.
+    `old_job` is the earlier version that it is to run, of which `group` then is a part.
     """
 
     name: str
@@ -87,6 +90,8 @@ class Wanted(NamedTuple):
     is_update: bool = False
     is_rescheduling: bool = False
     node_key: NodeKey | None = None
+    is_canary: bool = False
+    old_job: Job | None = None
 
 
 class InPlace(NamedTuple):
@@ -98,6 +103,11 @@ class InPlace(NamedTuple):
     allocation: Allocation
     group: TaskGroup
     instead: Wanted
+
+
+class _Later(NamedTuple):
+    due_at_ns: int
+    allocation: Allocation
 
 
 class Follower(NamedTuple):
@@ -124,14 +134,26 @@ class Changes:
 
 @dataclass(kw_only=True, slots=True)
 class Reconciled:
-    """What is wanted: the stops happen whatever becomes of the placements."""
+    """What is wanted: the stops happen whatever becomes of the placements.
+
+    `kept` has by group the allocations that count as instances, outdated ones included.
+    """
 
     stops: list[Stop] = field(default_factory=list)
     updates: list[InPlace] = field(default_factory=list)
     replacements: list[Wanted] = field(default_factory=list)
     placements: list[Wanted] = field(default_factory=list)
-    followers: list[Follower] = field(default_factory=list)
+    later: list[_Later] = field(default_factory=list)
+    kept: dict[str, list[Allocation]] = field(default_factory=dict)
     changes: dict[str, Changes] = field(default_factory=dict)
+
+    @property
+    def followers(self) -> list[Follower]:
+        """Return the failed allocations to reschedule later, unless updated now."""
+        replaced = {one.previous.id for one in self.replacements if one.previous}
+        return _followers(
+            [one for one in self.later if one.allocation.id not in replaced]
+        )
 
     def changes_of(self, group_name: str) -> Changes:
         """Return the numbers of a group."""
@@ -341,11 +363,6 @@ WINDOW_NS: Final = 5_000_000_000
 """What is due within this time of the first shares an evaluation with it."""
 
 
-class _Later(NamedTuple):
-    due_at_ns: int
-    allocation: Allocation
-
-
 class _Sets:
     """The allocations of a group, by what is to become of them.
 
@@ -395,15 +412,14 @@ def reconcile_generic(subject: Subject) -> Steps[Reconciled]:
             groups.get(allocation.task_group, unwanted).append(allocation)
     stop_all(subject, unwanted, found)
     versions = Versions(job, subject.view)
-    later: list[_Later] = []
     for group in job.task_groups:
         sets = yield from _classify(subject, job, group, groups[group.name])
         _stop_lost(sets, found, group)
         _stop_surplus(subject, sets, found, group)
         yield from _update(sets, found, group, versions)
         _place(subject, sets, found, group, job)
-        later += sets.later
-    found.followers = _followers(later)
+        found.later += sets.later
+        found.kept[group.name] = sets.kept
     return found
 
 
@@ -458,7 +474,8 @@ def _classify_failed(
     if allocation.desired_transition.force_reschedule:
         sets.now.append(allocation)
         return
-    if policy is None or not may_reschedule(allocation, policy):
+    is_held = allocation.id in subject.held_ids
+    if is_held or policy is None or not may_reschedule(allocation, policy):
         sets.kept.append(allocation)
         return
     due = due_at_ns(allocation, policy)
@@ -529,7 +546,6 @@ def _update(
 ) -> Steps[None]:
     """Bring what is kept to the newest version of the job."""
     changes = found.changes_of(group.name)
-    replaced: set[str] = set()
     for count, allocation in enumerate(sets.kept):
         if count % STEP_RECORDS == 0:
             yield
@@ -541,14 +557,12 @@ def _update(
         )
         if versions.needs_replacement(allocation):
             found.replacements.append(wanted)
-            replaced.add(allocation.id)
             changes.updated += 1
         elif allocation.is_terminal:
             changes.ignored += 1
         else:
             found.updates.append(InPlace(allocation, group, wanted))
             changes.updated_in_place += 1
-    sets.later = [one for one in sets.later if one.allocation.id not in replaced]
 
 
 def _place(

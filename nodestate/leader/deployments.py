@@ -1,0 +1,63 @@
+"""The deployment watcher: moves deployments on as health is reported and deadlines pass."""
+
+from typing import Final
+
+from typing_extensions import override
+
+from nodestate.clock import in_slices
+from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS
+from nodestate.leader.drainer import IDLE_S_MAX, REST_SHARE
+from nodestate.leader.term import LeaderService
+from nodestate.model.command import SERVER, AdvanceDeployments
+from nodestate.model.outcome import Accepted
+from nodestate.model.text import NANOSECONDS
+from nodestate.planning.deployments import plan_deployments
+from nodestate.planning.drains import in_batches
+from nodestate.watch import WatchKey, table_key
+
+DEPLOYMENTS_PER_COMMAND_MAX: Final = 16
+"""Every server looks at all allocations of their jobs when it applies the entry."""
+REST_S_MIN: Final = 0.25
+"""Between two passes, so that reports that come close together share an evaluation."""
+REST_S_MAX: Final = 5.0
+"""A pass also seems long when the process was stopped in the middle of it."""
+
+
+class DeploymentWatcher(LeaderService):
+    """The active deployments of one term."""
+
+    @override
+    def watched(self) -> tuple[WatchKey, ...]:
+        if self._term.view.state().active_deployment_ids:
+            return tuple(map(table_key, (DEPLOYMENTS, ALLOCATIONS, EVALUATIONS)))
+        return (table_key(DEPLOYMENTS),)
+
+    @override
+    async def look(self) -> float | None:
+        clock, state = self._term.clock, self._term.view.state()
+        if not state.active_deployment_ids:
+            return IDLE_S_MAX
+        began_s = clock.monotonic_s()
+        due = await in_slices(plan_deployments(state, clock.now_ns()), clock)
+        took_s = clock.monotonic_s() - began_s
+        for ids in in_batches(due.ids, DEPLOYMENTS_PER_COMMAND_MAX):
+            if not await self._advance(ids):
+                return None
+        await clock.sleep(min(REST_S_MAX, max(REST_S_MIN, REST_SHARE * took_s)))
+        if due.ids:
+            return 0.0
+        if due.next_deadline_ns is None:
+            return IDLE_S_MAX
+        left_ns = max(0, due.next_deadline_ns - clock.now_ns())
+        return min(IDLE_S_MAX, left_ns / NANOSECONDS)
+
+    async def _advance(self, ids: tuple[str, ...]) -> bool:
+        term = self._term
+        command = AdvanceDeployments(
+            at_ns=term.clock.now_ns(),
+            asked_by=SERVER,
+            ids=ids,
+            seed=term.ids.new_seed(),
+        )
+        outcome = await self.try_to_propose(command, "deployments not advanced")
+        return isinstance(outcome, Accepted)

@@ -1,0 +1,144 @@
+"""Active deployments: which of them need an entry now, and what each of them waits for."""
+
+from enum import StrEnum
+from typing import NamedTuple
+
+from nodestate.fsm.availability import health_of, is_available, is_broken, is_canary
+from nodestate.fsm.deployments import next_step, progress_deadlines
+from nodestate.fsm.evaluations import Cause
+from nodestate.fsm.progress import available_counts
+from nodestate.fsm.state import State
+from nodestate.model.allocation import FAILED, Allocation
+from nodestate.model.deployment import DEPLOYMENT_PAUSED, Deployment
+from nodestate.model.job import TaskGroup
+from nodestate.planning.drains import groups_without_room
+from nodestate.planning.reconcile import Steps, in_order
+
+
+class DueDeployments(NamedTuple):
+    """The deployments to advance now, and the next progress deadline of the others."""
+
+    ids: tuple[str, ...]
+    next_deadline_ns: int | None
+
+
+def plan_deployments(state: State, now_ns: int) -> Steps[DueDeployments]:
+    """Return which deployments an `AdvanceDeployments` entry would change now."""
+    ids: list[str] = []
+    deadlines: list[int] = []
+    for id_ in sorted(state.active_deployment_ids):
+        yield
+        if id_ not in state.active_deployment_ids:
+            continue  # it ended while others had their turn
+        deployment = state.deployments[id_]
+        if next_step(state, deployment, Cause(0, now_ns, b"")):
+            ids.append(id_)
+        else:
+            deadlines += progress_deadlines(state, deployment).values()
+    return DueDeployments(tuple(ids), min(deadlines, default=None))
+
+
+class DeploymentWaits(StrEnum):
+    """What a group of an active deployment waits for."""
+
+    NOTHING = ""
+    RESUME = "resume"
+    PROMOTION = "promotion"
+    ROOM = "room"
+    RESCHEDULE = "reschedule"
+    UNHEALTHY = "unhealthy"
+    MANUAL_HEALTH = "manual_health"
+    HEALTH = "health"
+    SCHEDULER = "scheduler"
+
+
+class GroupProgress(NamedTuple):
+    """How far a group is; `allocation_ids` are those that it waits for, the oldest first.
+
+    `available_count` of `needed_count` serve: canaries until they are promoted, then all
+    instances. `outdated_count` run an earlier version. At `deadline_ns` the deployment fails
+    unless another allocation has become healthy.
+    """
+
+    task_group: str
+    waits: DeploymentWaits
+    allocation_ids: tuple[str, ...]
+    available_count: int
+    needed_count: int
+    outdated_count: int
+    deadline_ns: int | None
+
+
+def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress, ...]:
+    """Return the progress of each group, nothing if the deployment has ended.
+
+    A group without rolling updates is listed only while it waits for room, which holds the
+    deployment up as well.
+    """
+    if not deployment.is_active:
+        return ()
+    job = state.jobs[deployment.job_key]
+    counts = available_counts(state, deployment)
+    deadlines = progress_deadlines(state, deployment)
+    without_room = groups_without_room(state, job.key)
+    members: dict[str, list[Allocation]] = {}
+    for one in in_order(state.allocations_of(job.key)):
+        is_open = one.client_status == FAILED or not one.is_client_terminal
+        if is_open and not (one.is_server_terminal or one.next_allocation):
+            members.setdefault(one.task_group, []).append(one)
+    found: list[GroupProgress] = []
+    for group in job.task_groups:
+        name = group.name
+        progress = deployment.task_groups.get(name)
+        if progress is None and name not in without_room:
+            continue
+        allocations = members.get(name, [])
+        current = [
+            one for one in allocations if one.version_key == deployment.version_key
+        ]
+        awaited: list[Allocation] = []
+        if deployment.status == DEPLOYMENT_PAUSED:
+            waits = DeploymentWaits.RESUME
+        elif (
+            progress and progress.is_canarying and counts[name] >= progress.needed_count
+        ):
+            waits = DeploymentWaits.PROMOTION
+        elif progress is None or name in without_room:
+            waits = DeploymentWaits.ROOM
+        elif counts[name] >= progress.needed_count:
+            waits = DeploymentWaits.NOTHING
+        else:
+            needed = [one for one in current if is_canary(one) == progress.is_canarying]
+            waits, awaited = _awaited(state, group, needed)
+        found.append(
+            GroupProgress(
+                task_group=name,
+                waits=waits,
+                allocation_ids=tuple(one.id for one in awaited),
+                available_count=counts[name],
+                needed_count=0 if progress is None else progress.needed_count,
+                outdated_count=sum(not one.is_terminal for one in allocations)
+                - sum(not one.is_terminal for one in current),
+                deadline_ns=deadlines.get(name),
+            )
+        )
+    return tuple(found)
+
+
+def _awaited(
+    state: State, group: TaskGroup, allocations: list[Allocation]
+) -> tuple[DeploymentWaits, list[Allocation]]:
+    """Return the gravest reason why some of the allocations do not serve, and which."""
+    down = [one for one in allocations if not is_available(state, one)]
+    is_manual = group.update is not None and group.update.health_check == "manual"
+    reasons = {
+        DeploymentWaits.RESCHEDULE: [one for one in down if one.is_terminal],
+        DeploymentWaits.UNHEALTHY: list(filter(is_broken, down)),
+        DeploymentWaits.MANUAL_HEALTH: [
+            one for one in down if is_manual and health_of(one) is None
+        ],
+        DeploymentWaits.HEALTH: down,
+    }
+    return next(
+        (one for one in reasons.items() if one[1]), (DeploymentWaits.SCHEDULER, [])
+    )

@@ -1,0 +1,428 @@
+"""Rolling updates: how much of what the reconciler wants may happen in this pass.
+
+The reconciler (`reconcile`) asks for everything at once. A `Rollout` hides canaries from it
+beforehand, and afterwards cuts its result down to what the update blocks allow.
+"""
+
+from collections import defaultdict
+from itertools import chain, count
+from typing import Final
+
+from msgspec.structs import replace
+
+from nodestate.fsm.availability import is_available, is_broken, is_canary
+from nodestate.fsm.progress import is_rolled_out
+from nodestate.fsm.state import State
+from nodestate.model.allocation import (
+    FAILED,
+    MIGRATING,
+    NODE_DOWN,
+    RUNNING,
+    UNKNOWN,
+    UPDATING,
+    Allocation,
+)
+from nodestate.model.deployment import (
+    DEPLOYMENT_RUNNING,
+    DEPLOYMENT_SUCCESSFUL,
+    Deployment,
+    DeploymentGroup,
+    has_deployments,
+    update_of,
+)
+from nodestate.model.evaluation import DeploymentPlan, Evaluation, Trigger
+from nodestate.model.job import Job, JobType, TaskGroup, UpdateStrategy, version_key
+from nodestate.model.settings import SECOND_RELEASE_VERSION
+from nodestate.planning.reconcile import (
+    Reconciled,
+    Steps,
+    Subject,
+    Versions,
+    Wanted,
+    in_order,
+    reconcile_generic,
+    stop,
+    stop_all,
+)
+
+_STILL_WANTED: Final = ("", NODE_DOWN, MIGRATING)
+"""Desired descriptions of ended allocations whose instance the job still wants."""
+
+
+def needs_rollout(state: State, job: Job, subject: Subject) -> bool:
+    """Say whether the job has deployments, or an earlier version has left canaries."""
+    return state.version >= SECOND_RELEASE_VERSION and (
+        has_deployments(job) or any(map(is_canary, subject.allocations))
+    )
+
+
+class Rollout:
+    """One pass over a job with deployments: call `reconcile`, then `pace`, then `plan`.
+
+    In-place updates are tried before `pace`, since one that does not fit is destructive.
+    """
+
+    def __init__(self, state: State, job: Job, subject: Subject) -> None:
+        self._state = state
+        self._job = job
+        self._versions = Versions(job, state)
+        self._updates = {
+            group.name: update
+            for group in job.task_groups
+            if group.count and (update := update_of(job, group)) is not None
+        }
+        latest = state.latest_deployment(job.key)
+        if latest is not None and latest.version_key != version_key(job):
+            latest = None
+        self._was_deployed = latest is not None
+        if latest is not None and latest.status == DEPLOYMENT_SUCCESSFUL:
+            latest = None
+        self._deployment = self._stored = latest
+        self._has_work = False
+        self._of_canaries = Reconciled()
+        self._subject = subject._replace(
+            held_ids=frozenset(
+                one.id for one in subject.allocations if self._is_held(one)
+            )
+        )
+
+    def _is_held(self, allocation: Allocation) -> bool:
+        """Say whether it failed, and its deployment does not let it be rescheduled.
+
+        The watcher decides first whether the failure is that of the whole deployment.
+        """
+        deployment = self._deployment
+        return (
+            allocation.client_status == FAILED
+            and deployment is not None
+            and allocation.deployment_id == deployment.id
+            and not (deployment.is_active and allocation.desired_transition.reschedule)
+        )
+
+    def reconcile(self) -> Steps[Reconciled]:
+        """Return what the job's instances need, and what its canaries need."""
+        subject = self._subject
+        superseded = self._superseded()
+        instances = tuple(
+            one
+            for one in subject.allocations
+            if not is_canary(one) and one.id not in superseded
+        )
+        found = yield from reconcile_generic(subject._replace(allocations=instances))
+        stop_all(subject, superseded.values(), found)
+        found.stops += [stop(one) for one in superseded.values() if one.is_terminal]
+        canaries = tuple(filter(is_canary, subject.allocations))
+        if canaries:
+            yield from self._reconcile_canaries(canaries, found)
+        return found
+
+    def _superseded(self) -> dict[str, Allocation]:
+        """Return the allocations whose name a promoted canary has taken over, by id."""
+        groups = {} if self._deployment is None else self._deployment.task_groups
+        promoted_ids = {
+            id_
+            for group in groups.values()
+            if group.promoted
+            for id_ in group.placed_canaries or ()
+        }
+        names = {
+            one.name
+            for one in self._subject.allocations
+            if one.id in promoted_ids
+            and not (one.is_terminal or one.is_migrating)
+            and one.client_status != UNKNOWN
+            and not self._subject.is_gone(one.node_key)
+        }
+        return {
+            one.id: one
+            for one in self._subject.allocations
+            if one.name in names
+            and one.id not in promoted_ids
+            and not one.is_server_terminal
+        }
+
+    def _reconcile_canaries(
+        self, canaries: tuple[Allocation, ...], found: Reconciled
+    ) -> Steps[None]:
+        """Stop canaries that nobody will promote; replace the others like any allocation."""
+        deployment = self._deployment
+        counts: dict[str, int] = {}
+        if deployment is not None and deployment.is_active:
+            counts = {
+                name: group.desired_canaries
+                for name, group in deployment.task_groups.items()
+                if group.is_canarying
+            }
+        groups = tuple(
+            replace(one, count=counts[one.name])
+            for one in self._job.task_groups
+            if one.name in counts
+        )
+        subject, is_current = self._subject, self._versions.is_current
+        earlier = tuple(one for one in canaries if not is_current(one))
+        unwanted = yield from reconcile_generic(
+            subject._replace(job=None, allocations=earlier)
+        )
+        self._of_canaries = yield from reconcile_generic(
+            subject._replace(
+                job=replace(self._job, task_groups=groups),
+                allocations=tuple(filter(is_current, canaries)),
+            )
+        )
+        for theirs in (unwanted, self._of_canaries):
+            found.stops += theirs.stops
+            found.later += theirs.later
+            for name, changes in theirs.changes.items():
+                found.changes_of(name).stopped += changes.stopped
+
+    def pace(self, found: Reconciled, new_id: str) -> Steps[None]:
+        """Cut `found` down to this pass, and add canaries; `new_id` is for a new deployment."""
+        if self._deployment is None and self._is_new_rollout(found):
+            self._deployment = self._new_deployment(found, new_id)
+        if self._deployment is None:
+            return
+        replacements = _by_group(found.replacements)
+        placements = _by_group(found.placements)
+        for group in self._job.task_groups:
+            name = group.name
+            if name in self._updates:
+                yield
+                replacements[name], placements[name] = self._pace_group(
+                    group, found, replacements[name], placements[name]
+                )
+        found.replacements = list(chain.from_iterable(replacements.values()))
+        found.placements = list(chain.from_iterable(placements.values()))
+
+    def _is_new_rollout(self, found: Reconciled) -> bool:
+        changed = chain(found.replacements, (one.instead for one in found.updates))
+        if any(one.group.name in self._updates for one in changed):
+            return True
+        has_run = any(map(self._versions.is_current, self._subject.allocations))
+        return bool(self._updates) and not (self._was_deployed or has_run)
+
+    def _new_deployment(self, found: Reconciled, id_: str) -> Deployment:
+        job = self._job
+        groups = {
+            group.name: DeploymentGroup(
+                auto_revert=update.auto_revert,
+                auto_promote=update.auto_promote,
+                progress_deadline=update.progress_deadline,
+                desired_total=group.count
+                - sum(map(self._versions.is_current, found.kept[group.name])),
+            )
+            for group in job.task_groups
+            if (update := self._updates.get(group.name)) is not None
+        }
+        return Deployment(
+            id=id_,
+            namespace=job.namespace,
+            job_id=job.id,
+            job_version=job.version,
+            job_modify_index=job.modify_index,
+            job_spec_modify_index=job.job_modify_index,
+            job_create_index=job.create_index,
+            task_groups=groups,
+            eval_priority=self._subject.evaluation.priority,
+        )
+
+    def _pace_group(
+        self,
+        group: TaskGroup,
+        found: Reconciled,
+        replacements: list[Wanted],
+        placements: list[Wanted],
+    ) -> tuple[list[Wanted], list[Wanted]]:
+        """Return the group's replacements and placements for this pass."""
+        update, changes = self._updates[group.name], found.changes_of(group.name)
+        outdated = [one.previous for one in replacements if one.previous is not None]
+        self._has_work |= bool(replacements or placements)
+        if update.canary and (outdated or any(map(self._is_upgrade, placements))):
+            self._want_canaries(group, update)
+        assert self._deployment is not None
+        progress = self._deployment.task_groups[group.name]
+        is_running = self._deployment.status == DEPLOYMENT_RUNNING
+        chosen: list[Allocation] = []
+        if is_running and not progress.is_canarying:
+            kept = found.kept[group.name]
+            chosen = self._to_replace(
+                update.max_parallel - len(placements), kept, outdated
+            )
+        else:
+            changes.placed -= len(placements)
+            placements = self._only_repairs(
+                placements, is_canarying=progress.is_canarying
+            )
+            changes.placed += len(placements)
+        if is_running and progress.is_canarying:
+            canaries = self._canaries(group, found.kept[group.name], outdated)
+            changes.canaries = len(canaries)
+            placements = canaries + placements
+        changes.deferred = len(
+            {one.id for one in outdated} - {one.id for one in chosen}
+        )
+        changes.ignored += changes.updated - len(chosen)
+        changes.updated = len(chosen)
+        return [
+            Wanted(one.name, group, one, stop_text=UPDATING, is_update=True)
+            for one in chosen
+        ], placements
+
+    def _is_upgrade(self, wanted: Wanted) -> bool:
+        """Say whether a placement would run other tasks than the allocation it replaces."""
+        previous = wanted.previous
+        return previous is not None and self._versions.needs_replacement(previous)
+
+    def _want_canaries(self, group: TaskGroup, update: UpdateStrategy) -> None:
+        deployment = self._deployment
+        assert deployment is not None
+        progress = deployment.task_groups[group.name]
+        if deployment.is_active and not progress.promoted:
+            progress = replace(progress, desired_canaries=update.canary)
+            groups = deployment.task_groups | {group.name: progress}
+            self._deployment = replace(deployment, task_groups=groups)
+
+    def _canaries(
+        self, group: TaskGroup, kept: list[Allocation], outdated: list[Allocation]
+    ) -> list[Wanted]:
+        """Return the canaries to place; new ones are named after outdated allocations first."""
+        wanted = [
+            one._replace(group=group, is_canary=True)
+            for one in self._of_canaries.placements
+            if one.group.name == group.name and one.previous is not None
+        ]
+        taken = {one.name for one in wanted}
+        taken |= {one.name for one in self._of_canaries.kept.get(group.name, ())}
+        used = {one.index for one in kept}
+        numbers = chain(
+            sorted(one.index for one in outdated),
+            (number for number in count() if number not in used),
+        )
+        while len(taken) < self._updates[group.name].canary:
+            name = f"{self._job.id}.{group.name}[{next(numbers)}]"
+            if name not in taken:
+                taken.add(name)
+                wanted.append(Wanted(name, group, is_canary=True))
+        return wanted
+
+    def _to_replace(
+        self, limit: int, kept: list[Allocation], outdated: list[Allocation]
+    ) -> list[Allocation]:
+        """Return the old allocations to replace now, at most `limit`.
+
+        Whatever stays and does not serve uses up the limit, and what serves least goes
+        first. So an allocation that serves is only stopped while no more than
+        `max_parallel` of the group, itself included, are then down for whatever reason.
+        """
+        is_current = self._versions.is_current
+        candidates = {one.id: one for one in outdated}
+        # A failed one cannot be updated in place, and would never become healthy.
+        candidates |= {
+            one.id: one for one in kept if one.is_terminal and not is_current(one)
+        }
+        down = [
+            one
+            for one in kept
+            if one.id not in candidates and not is_available(self._state, one)
+        ]
+        new_down = list(filter(is_current, down))
+        if any(map(is_broken, new_down)):
+            return []
+        chosen: list[Allocation] = []
+        for one in sorted(candidates.values(), key=self._worth):
+            # A broken one need not wait for the health of those updated in place.
+            if len(chosen) + len(new_down if is_broken(one) else down) >= limit:
+                break
+            chosen.append(one)
+        return chosen
+
+    def _worth(self, allocation: Allocation) -> tuple[int, int, int]:
+        """Order: broken, not running, not judged (the youngest first), serving; by number."""
+        if is_broken(allocation):
+            return 0, 0, allocation.index
+        if allocation.client_status != RUNNING:
+            return 1, 0, allocation.index
+        if not is_available(self._state, allocation):
+            return 2, -allocation.create_index, allocation.index
+        return 3, 0, allocation.index
+
+    def _only_repairs(
+        self, placements: list[Wanted], *, is_canarying: bool
+    ) -> list[Wanted]:
+        """Return the placements that replace a lost, failed or migrated allocation.
+
+        That includes one that was stopped in an earlier pass, when no node had room. While
+        canaries wait, a replacement keeps the job version of the allocation it replaces.
+        """
+        if not placements:
+            return []
+        newest = {
+            one.name: one
+            for one in in_order(self._subject.allocations)
+            if not is_canary(one) and one.job_create_index == self._job.create_index
+        }
+        repairs: list[Wanted] = []
+        for wanted in placements:
+            previous = wanted.previous or newest.get(wanted.name)
+            if previous is None or previous.next_allocation:
+                continue
+            if (
+                wanted.previous is None
+                and previous.desired_description not in _STILL_WANTED
+            ):
+                continue
+            repair = wanted._replace(previous=previous)
+            repairs.append(
+                self._downgraded(repair, previous) if is_canarying else repair
+            )
+        return repairs
+
+    def _downgraded(self, wanted: Wanted, previous: Allocation) -> Wanted:
+        old = self._state.job_of(previous)
+        if old is None or old.create_index != self._job.create_index:
+            return wanted
+        group = old.group(wanted.group.name)
+        if group is None or self._versions.is_current(previous):
+            return wanted
+        return wanted._replace(group=group, old_job=old)
+
+    def plan(self, *, is_all_placed: bool) -> DeploymentPlan | None:
+        """Return the plan's part about the deployment, `None` if there is no deployment."""
+        deployment = self._deployment
+        if deployment is None:
+            return None
+        return DeploymentPlan(
+            deployment=deployment,
+            is_changed=deployment != self._stored,
+            is_complete=is_all_placed
+            and deployment.is_active
+            and not self._has_work
+            and is_rolled_out(self._state, deployment),
+        )
+
+
+def _by_group(wanted: list[Wanted]) -> defaultdict[str, list[Wanted]]:
+    groups: defaultdict[str, list[Wanted]] = defaultdict(list)
+    for one in wanted:
+        groups[one.group.name].append(one)
+    return groups
+
+
+def stagger_limit(state: State, job: Job, evaluation: Evaluation) -> int | None:
+    """Return how many allocations of a system job may be replaced now, `None` for all.
+
+    None may while a `rolling-update` evaluation waits for its time: or every node that
+    comes or goes would cut the stagger short.
+    """
+    update = job.update
+    if job.type is not JobType.SYSTEM or state.version < SECOND_RELEASE_VERSION:
+        return None
+    if update.max_parallel <= 0 or update.stagger <= 0:
+        return None
+    is_waiting = any(
+        one.triggered_by == Trigger.ROLLING_UPDATE
+        and one.job_modify_index == job.job_modify_index
+        and one.id != evaluation.id
+        and not one.is_terminal
+        for one in state.evaluations_of(job.key)
+    )
+    return 0 if is_waiting else update.max_parallel

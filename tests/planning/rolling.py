@@ -1,0 +1,127 @@
+"""A cluster with a deployment watcher, and jobs that have an update block."""
+
+from typing import Any
+
+from msgspec.structs import replace
+
+from nodestate.fsm.availability import health_of, is_available, is_canary
+from nodestate.model.allocation import Allocation, DeploymentStatus
+from nodestate.model.command import AdvanceDeployments, RaiseVersion
+from nodestate.model.deployment import Deployment, DeploymentGroup
+from nodestate.model.job import Job
+from nodestate.model.job_rules import UPDATE
+from nodestate.model.node import NodeStatus
+from nodestate.model.outcome import Outcome
+from nodestate.model.settings import LATEST_VERSION
+from nodestate.planning.deployments import plan_deployments, view_deployment
+from tests.planning.clusters import JOB, Cluster, roomy
+from tests.planning.works import SECOND_NS, group, job, with_command
+from tests.steps import finish
+
+DEADLINE_S = UPDATE.progress_deadline // SECOND_NS
+
+
+def service(command: str = "old", count: int = 4, **update: Any) -> Job:
+    """A job whose update block has the defaults, but for these fields."""
+    web = group(count=count, update=replace(UPDATE, **update))
+    return with_command(job(web, explicit_update=True), command)
+
+
+def with_group(wanted: Job, **fields: Any) -> Job:
+    return replace(wanted, task_groups=(replace(wanted.task_groups[0], **fields),))
+
+
+class Rolling(Cluster):
+    """Its leader also watches deployments, and its agents judge health anew for each."""
+
+    def upgrade(self) -> None:
+        self.accept(RaiseVersion(at_ns=self.now_ns, version=LATEST_VERSION))
+
+    def ask(self, kind: Any, **fields: Any) -> Outcome:
+        """Apply a command about the job, or about its latest deployment."""
+        names = kind.__struct_fields__
+        known: dict[str, Any] = {"key": JOB, "seed": self._seed()}
+        if "id" in names:
+            known["id"] = self.deployment.id
+        known = {name: value for name, value in known.items() if name in names}
+        return self.apply(kind(at_ns=self.now_ns, **(known | fields)))
+
+    def watch(self) -> bool:
+        ids = finish(plan_deployments(self.state, self.now_ns)).ids
+        if ids:
+            self.ask(AdvanceDeployments, ids=ids)
+        return bool(ids)
+
+    def move(self) -> bool:
+        return self.watch() | super().move()
+
+    def obey(self) -> "Rolling":
+        super().obey()
+        for one in self.unjudged():
+            if self.state.nodes[one.node_key].status is NodeStatus.READY:
+                self.judge(one)
+        return self
+
+    def judge(self, *allocations: Allocation, is_healthy: bool = True) -> Cluster:
+        status = DeploymentStatus(healthy=is_healthy)
+        return self.report(
+            *allocations, client_status="running", deployment_status=status
+        )
+
+    def wait(self, seconds: int) -> None:
+        self.now_ns += seconds * SECOND_NS
+        self.lead()
+
+    @property
+    def job(self) -> Job:
+        return self.state.jobs[JOB]
+
+    @property
+    def deployment(self) -> Deployment:
+        deployment = self.state.latest_deployment(JOB)
+        assert deployment is not None
+        return deployment
+
+    @property
+    def progress(self) -> DeploymentGroup:
+        return self.deployment.task_groups["web"]
+
+    def waits(self) -> str:
+        return view_deployment(self.state, self.deployment)[0].waits
+
+    def instances(self) -> list[Allocation]:
+        found = (one for one in self.live() if not is_canary(one))
+        return sorted(found, key=lambda one: one.name)
+
+    def versions(self) -> list[int]:
+        return [one.job_version for one in self.instances()]
+
+    def canaries(self) -> list[Allocation]:
+        return sorted(filter(is_canary, self.live()), key=lambda one: one.name)
+
+    def unjudged(self) -> list[Allocation]:
+        return [one for one in self.live() if health_of(one) is None]
+
+    def serving(self) -> int:
+        return sum(is_available(self.state, one) for one in self.instances())
+
+
+def home(allocation: Allocation) -> int:
+    """The number of its node."""
+    return int(allocation.node_name.removeprefix("node-"))
+
+
+def running(wanted: Job, node_count: int = 6, cpu: int = 1000) -> Rolling:
+    """A cluster on which the job's first version has been rolled out."""
+    cluster = Rolling()
+    cluster.upgrade()
+    cluster.add(*(roomy(number, cpu) for number in range(node_count)))
+    cluster.register(wanted).rest()
+    return cluster
+
+
+def updating(count: int = 4, **update: Any) -> Rolling:
+    """A cluster that has taken the first step from version 0 to version 1."""
+    cluster = running(service("old", count, **update))
+    cluster.register(service("new", count, **update)).lead()
+    return cluster

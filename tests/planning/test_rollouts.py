@@ -1,0 +1,357 @@
+"""Rolling updates and canaries, from a registration to the end of its deployment."""
+
+import pytest
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from nodestate.model.command import (
+    FailDeployment,
+    PauseDeployment,
+    PromoteDeployment,
+    RaiseVersion,
+)
+from nodestate.model.deployment import NEEDS_AUTO_PROMOTION, NEEDS_PROMOTION, NEWER_JOB
+from nodestate.model.job import Constraint, Job, JobType, UpdateStrategy
+from nodestate.model.node import NodeStatus
+from nodestate.planning import plan
+from nodestate.planning.plan import Scheduling, dry_run
+from tests.planning.clusters import Cluster, roomy
+from tests.planning.rolling import (
+    DEADLINE_S,
+    Rolling,
+    home,
+    running,
+    service,
+    updating,
+)
+from tests.planning.works import SECOND_NS, changed, group, job, with_command
+from tests.steps import finish
+
+ONLY_NODE_9 = (
+    Constraint(l_target="${node.unique.name}", operand="=", r_target="node-9"),
+)
+
+
+@pytest.mark.parametrize("max_parallel", [1, 2, 3])
+def test_each_step_waits_for_the_health_of_the_one_before(max_parallel):
+    cluster = updating(max_parallel=max_parallel)
+
+    for done in range(0, 4, max_parallel):
+        new_count = min(4, done + max_parallel)
+        assert cluster.versions() == [1] * new_count + [0] * (4 - new_count)
+        assert (cluster.waits(), cluster.job.stable) == ("health", False)
+        cluster.obey().lead()
+
+    assert (cluster.deployment.status, cluster.job.stable) == ("successful", True)
+
+
+@pytest.mark.row("DP14")
+@pytest.mark.parametrize(
+    "first", [service(max_parallel=0), replace(service(), explicit_update=UNSET)]
+)
+def test_without_an_update_block_or_max_parallel_all_change_at_once(first):
+    cluster = running(first)
+
+    cluster.register(with_command(first)).lead()
+
+    assert cluster.versions() == [1] * 4
+    assert not cluster.state.deployments
+
+
+def test_a_job_from_before_the_upgrade_gets_a_deployment_with_its_next_version():
+    cluster = Rolling()
+    cluster.ask(RaiseVersion, version=3)
+    cluster.add(roomy(0)).register(service()).rest().register(service("new")).lead()
+    assert cluster.versions() == [1] * 4
+
+    cluster.upgrade()
+    cluster.register(service("new")).rest()
+    assert not cluster.state.deployments
+
+    cluster.register(service("newer")).lead()
+    assert cluster.versions() == [2, 1, 1, 1]
+
+
+@pytest.mark.row("DP15")
+def test_no_deadline_runs_while_nothing_can_be_placed():
+    cluster = running(service(), node_count=0)
+
+    cluster.wait(2 * DEADLINE_S)
+    assert (cluster.progress.placed_allocs, cluster.waits()) == (0, "room")
+    assert not cluster.progress.require_progress_by.ns
+
+    cluster.add(roomy(0)).rest()
+    assert cluster.deployment.status == "successful"
+
+
+def test_an_update_that_no_longer_fits_in_place_is_paced_too():
+    cluster = running(service())
+
+    cluster.add(roomy(9)).register(replace(service(), constraints=ONLY_NODE_9)).lead()
+
+    assert cluster.versions() == [1, 0, 0, 0]
+
+
+def test_a_newer_version_first_replaces_what_does_not_serve_yet():
+    cluster = updating()
+    cluster.obey().lead()
+    first_id = cluster.deployment.id
+
+    cluster.register(service("newer")).lead()
+
+    assert (cluster.versions(), cluster.serving()) == ([1, 2, 0, 0], 3)
+    assert cluster.state.deployments[first_id].status_description == NEWER_JOB
+
+
+@pytest.mark.row("W27")
+def test_a_failed_allocation_that_a_new_version_replaces_is_only_stopped():
+    cluster = running(service())
+    failed = cluster.instances()[2]
+
+    cluster.fail(failed).register(service("new")).lead()
+
+    stored = cluster.state.allocations[failed.id]
+    assert (stored.desired_status, stored.followup_eval_id) == ("stop", "")
+    assert cluster.versions() == [0, 0, 1, 0]
+
+
+def test_a_failed_allocation_is_rescheduled_before_the_rollout_goes_on():
+    cluster = updating(max_parallel=2)
+    first, second = cluster.unjudged()
+
+    cluster.judge(first).fail(second).lead()
+    assert (cluster.versions(), cluster.waits()) == ([1, 0, 0], "reschedule")
+
+    cluster.wait(5)
+    cluster.rest()
+    assert (cluster.deployment.status, cluster.progress.placed_allocs) == (
+        "successful",
+        5,
+    )
+
+
+def test_a_dry_run_counts_the_first_step_and_what_is_left():
+    cluster = running(service())
+    proposed = changed(cluster.job, task_groups=service("new").task_groups)
+
+    found = finish(dry_run(cluster.state, proposed, cluster.index, cluster.now_ns))
+
+    changes = found.changes["web"]
+    assert (changes.updated, changes.deferred, changes.ignored) == (1, 3, 3)
+
+
+# Drains and lost nodes
+
+
+def test_a_drain_waits_for_an_update():
+    cluster = updating()
+
+    cluster.drain(home(cluster.instances()[3])).lead()
+    assert cluster.serving() == 3
+
+    cluster.rest()
+    assert (cluster.versions(), cluster.state.draining_keys) == ([1] * 4, {})
+
+
+def test_an_update_waits_for_a_drain():
+    cluster = running(service())
+
+    cluster.drain(home(cluster.instances()[3])).move()
+    cluster.register(service("new")).lead()
+
+    assert cluster.versions() == [0, 0, 0, 1]
+
+
+def test_a_drain_does_not_count_on_an_unhealthy_allocation():
+    cluster = updating()
+    cluster.judge(*cluster.unjudged(), is_healthy=False)
+    assert cluster.waits() == "unhealthy"
+
+    cluster.drain(home(cluster.instances()[3])).lead()
+
+    assert cluster.serving() == 3
+
+
+@pytest.mark.parametrize(
+    "overtake",
+    [
+        lambda cluster: Cluster.move(cluster.drain(home(cluster.instances()[3]))),
+        lambda cluster: cluster.fail(cluster.instances()[3]),
+        lambda cluster: cluster.set_status(
+            home(cluster.instances()[3]), NodeStatus.DOWN
+        ),
+        lambda cluster: cluster.ask(PauseDeployment, is_paused=True),
+        lambda cluster: cluster.ask(FailDeployment),
+        lambda cluster: cluster.register(service("newer")),
+    ],
+    ids=["drain", "failure", "lost node", "pause", "fail", "newer version"],
+)
+def test_a_step_is_dropped_if_something_comes_between_plan_and_entry(overtake):
+    cluster = updating()
+    cluster.obey().watch()
+    scheduling = Scheduling(cluster.pending()[0])
+    command = finish(scheduling.look(cluster.state, cluster.index, cluster.now_ns))
+    assert command is not None
+    (stop,) = command.plan.stops
+
+    overtake(cluster)
+    cluster.propose(scheduling, command)
+
+    assert not cluster.state.allocations[stop.id].is_terminal
+    assert scheduling.is_open
+
+
+def test_an_allocation_that_was_healthy_and_lost_does_not_count_towards_success():
+    cluster = updating(count=2)
+    cluster.obey().set_status(home(cluster.instances()[0]), NodeStatus.DOWN).lead()
+
+    cluster.obey().lead()
+
+    assert (cluster.progress.healthy_allocs, cluster.waits()) == (2, "health")
+
+
+@pytest.mark.row("W29")
+def test_a_paused_deployment_replaces_what_is_lost_or_failed_and_nothing_else():
+    cluster = updating()
+    cluster.ask(PauseDeployment, is_paused=True)
+    *_, failed, lost = cluster.instances()
+
+    cluster.fail(failed).set_status(home(lost), NodeStatus.DOWN)
+    cluster.wait(5)
+    cluster.rest()
+
+    assert (cluster.versions(), cluster.waits()) == ([1, 0, 1, 1], "resume")
+
+
+# Canaries
+
+
+def test_healthy_canaries_wait_for_promotion_and_then_take_over_their_names():
+    cluster = updating(canary=1)
+    (canary,) = cluster.canaries()
+    cluster.obey().wait(2 * DEADLINE_S)
+    assert (cluster.versions(), cluster.waits()) == ([0] * 4, "promotion")
+    assert cluster.deployment.status_description == NEEDS_PROMOTION
+
+    cluster.ask(PromoteDeployment, is_all=True)
+    cluster.lead()
+
+    assert cluster.versions() == [1, 1, 0, 0]
+    assert cluster.instances()[0].id == canary.id
+
+
+@pytest.mark.row("DP23")
+def test_an_unhealthy_canary_prevents_automatic_promotion():
+    cluster = updating(canary=2, auto_promote=True)
+
+    cluster.judge(cluster.canaries()[0], is_healthy=False).rest()
+
+    assert cluster.deployment.status_description == NEEDS_AUTO_PROMOTION
+    assert cluster.versions() == [0] * 4
+
+
+@pytest.mark.row("DP29")
+def test_beside_canaries_a_replacement_runs_the_old_version_by_its_constraints():
+    cluster = running(service())
+    new = replace(service("new", canary=1), constraints=ONLY_NODE_9)
+    old = cluster.instances()[1]
+    cluster.register(new).lead().fail(old)
+
+    cluster.wait(5)
+
+    assert (cluster.versions(), cluster.waits()) == ([0] * 4, "room")
+    assert cluster.instances()[1].deployment_id == old.deployment_id
+
+
+def test_beside_canaries_a_lost_allocation_is_replaced_once_there_is_room():
+    cluster = running(service(), node_count=5, cpu=100)
+    cluster.register(service("new", canary=1)).rest()
+    cluster.set_status(home(cluster.instances()[2]), NodeStatus.DOWN).rest()
+    assert cluster.versions() == [0] * 3
+
+    cluster.add(roomy(9)).rest()
+
+    assert cluster.versions() == [0] * 4
+
+
+@pytest.mark.row("W31", "W32")
+def test_a_drained_canary_keeps_its_name_and_is_still_promoted():
+    cluster = updating(canary=2, auto_promote=True)
+    first = cluster.canaries()[0]
+
+    cluster.judge(first).drain(home(first)).lead()
+    assert [one.index for one in cluster.canaries()] == [0, 1]
+    assert cluster.canaries()[0].previous_allocation == first.id
+
+    cluster.rest()
+    assert (cluster.deployment.status, cluster.versions()) == ("successful", [1] * 4)
+
+
+def test_a_canary_that_is_lost_after_the_deadline_gets_a_new_deadline():
+    cluster = updating(canary=1)
+    cluster.obey().wait(2 * DEADLINE_S)
+
+    cluster.set_status(home(cluster.canaries()[0]), NodeStatus.DOWN).rest()
+
+    assert cluster.waits() == "promotion"
+
+
+@pytest.mark.row("W22")
+def test_the_canaries_of_a_failed_deployment_are_stopped_once():
+    cluster = updating(canary=2)
+    cluster.ask(FailDeployment)
+    cluster.lead()
+    assert (cluster.canaries(), cluster.versions()) == ([], [0] * 4)
+
+    cluster.register(service("new", canary=2))
+    scheduling = Scheduling(cluster.pending()[0])
+
+    assert finish(scheduling.look(cluster.state, cluster.index, cluster.now_ns)) is None
+
+
+def test_a_version_without_an_update_block_stops_the_canaries():
+    cluster = updating(canary=2)
+
+    cluster.register(replace(service(), explicit_update=UNSET)).lead()
+
+    assert (cluster.canaries(), cluster.versions()) == ([], [2] * 4)
+
+
+def test_canaries_are_placed_also_if_only_a_later_plan_finds_them_needed(monkeypatch):
+    cluster = running(service())
+    last = max(cluster.live(), key=lambda one: one.id)
+    elsewhere = replace(ONLY_NODE_9[0], operand="!=", r_target=last.node_name)
+    monkeypatch.setattr(plan, "PLACEMENTS_MAX", 2)
+
+    cluster.register(replace(service(canary=1), constraints=(elsewhere,))).rest()
+
+    assert [one.name for one in cluster.canaries()] == [last.name]
+    assert cluster.waits() == "promotion"
+
+
+# System jobs
+
+
+def system(command: str) -> Job:
+    update = UpdateStrategy(max_parallel=2, stagger=4 * SECOND_NS)
+    return with_command(
+        job(group(count=1), kind=JobType.SYSTEM, update=update), command
+    )
+
+
+def test_a_system_job_is_replaced_in_steps_that_other_evaluations_do_not_hasten():
+    cluster = running(system("old"), node_count=5)
+    (first,) = cluster.register(system("new")).pending()
+
+    cluster.evaluate(first)
+    (second,) = cluster.pending()
+    cluster.evaluate(cluster.register(system("new")).pending()[1])
+
+    assert sum(cluster.versions()) == 2
+    assert (second.triggered_by, second.wait) == ("rolling-update", 4 * SECOND_NS)
+    assert cluster.state.evaluations[first.id].next_eval == second.id
+    for new_count in (4, 5):
+        cluster.evaluate(*cluster.pending())
+        assert sum(cluster.versions()) == new_count
+    assert not cluster.pending()
+    assert not cluster.state.deployments
