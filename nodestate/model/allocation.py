@@ -302,6 +302,16 @@ class Allocation(Record, frozen=True, kw_only=True):
         return self.is_client_terminal and self.desired_status in SERVER_TERMINAL
 
     @property
+    def is_unknown(self) -> bool:
+        """Say whether it is still wanted, and was not heard of since its node disconnected."""
+        return self.client_status == UNKNOWN and not self.is_server_terminal
+
+    @property
+    def is_reconnected(self) -> bool:
+        """Say whether it was unknown once, and runs on."""
+        return bool(self.alloc_states) and not (self.is_terminal or self.is_unknown)
+
+    @property
     def is_migrating(self) -> bool:
         """Say whether it is marked to move."""
         return self.desired_transition.migrate is True

@@ -157,6 +157,7 @@ def _of_job(job: Job) -> Iterator[str]:
         yield "Missing job task groups"
     yield from _of_number("task groups", len(job.task_groups), GROUPS_MAX)
     count = sum(max(group.count, 0) for group in job.task_groups)
+    count += sum(max(one.update.canary, 0) for one in job.task_groups if one.update)
     if count > JOB_COUNT_MAX:
         yield f"total count was greater than job_max_count: {count} > {JOB_COUNT_MAX}"
     tasks = sum(len(group.tasks) for group in job.task_groups)

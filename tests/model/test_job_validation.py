@@ -494,3 +494,11 @@ def test_update_scaling_and_disconnect_are_judged_as_by_nomad_1_6(recorded):
     job, warnings = job_with_warnings(recorded["job"])
 
     assert (job_faults(job), warnings) == (recorded["error"], recorded["warnings"])
+
+
+def test_canaries_count_towards_the_size_of_a_job():
+    job, _ = job_with_warnings(
+        {"ID": "a", "TaskGroups": [{"Update": {"Canary": 10**9}}]}
+    )
+
+    assert "greater than job_max_count: 1000000001 > 50000" in job_faults(job)

@@ -1,0 +1,160 @@
+"""Disconnected nodes and unknown allocations (`max_client_disconnect`, `disconnect`).
+
+The entry that records a missed heartbeat also makes the allocations that may outlast it
+`unknown`, with an evaluation that waits until their time is up. So no timer lives outside
+the state. The node is `disconnected` as long as it has such allocations, and then `down`.
+What is replaced and what stops is up to the scheduler (`planning.disconnects`).
+"""
+
+from collections.abc import Mapping
+from typing import Final
+
+from msgspec.structs import replace
+
+from nodestate.fsm.evaluations import Cause, derived_id, make_evaluation
+from nodestate.fsm.state import State
+from nodestate.model.allocation import FAILED, RUNNING, UNKNOWN, Allocation, AllocState
+from nodestate.model.encoding import TIME_NS_MAX
+from nodestate.model.evaluation import EVAL_CANCELED, Trigger
+from nodestate.model.event import (
+    AllocationUpdated,
+    Availability,
+    EvaluationCreated,
+    EvaluationUpdated,
+    Event,
+    NodeStatusUpdated,
+)
+from nodestate.model.job import Disconnect, Job
+from nodestate.model.node import NodeKey, NodeStatus
+from nodestate.model.outcome import RefusalCode, Refused
+from nodestate.model.text import NANOSECONDS, Timestamp
+
+ALLOC_STATES_MAX: Final = 10
+"""How many disconnects and reconnects an allocation remembers, the newest ones."""
+
+NODE_DISCONNECTED: Final = "alloc is unknown since its node is disconnected"
+TIMEOUT: Final = "created for delayed disconnect timeout"
+NOTHING_UNKNOWN: Final = "no allocation is unknown any more"
+
+
+def disconnect_of(allocation: Allocation, job: Job | None) -> Disconnect:
+    """Return the block of the allocation's group, in the job version that it runs."""
+    group = None if job is None else job.group(allocation.task_group)
+    return Disconnect() if group is None else group.on_disconnect
+
+
+def decide_silence(
+    state: State, key: NodeKey, cause: Cause
+) -> tuple[NodeStatus, list[Event]]:
+    """Return the status of a node that missed its heartbeat, and what follows on it."""
+    status = NodeStatus.DOWN
+    events: list[Event] = []
+    timeouts: dict[str, EvaluationCreated] = {}
+    for allocation in state.allocations_on(key):
+        if allocation.is_terminal or allocation.is_migrating:
+            continue
+        if allocation.is_unknown:  # since an earlier disconnect, whose time runs on
+            status = NodeStatus.DISCONNECTED
+            continue
+        block = disconnect_of(allocation, state.job_of(allocation))
+        timeout_id = ""
+        if block.replace:
+            if not block.lost_after or allocation.client_status != RUNNING:
+                continue
+            timeout = _timeout(allocation, block.lost_after, cause)
+            timeout_id = timeout.evaluation.id
+            timeouts[timeout_id] = timeout
+        status = NodeStatus.DISCONNECTED
+        unknown = replace(
+            allocation,
+            client_status=UNKNOWN,
+            client_description=NODE_DISCONNECTED,
+            followup_eval_id=timeout_id,
+            modify_index=cause.entry_index,
+            # Its agent fetches it again for that, sees `unknown`, and reports.
+            alloc_modify_index=cause.entry_index,
+            modify_time=cause.at_ns,
+        )
+        events.append(AllocationUpdated(_with_state(unknown, cause.at_ns)))
+    return status, [*events, *timeouts.values()]
+
+
+def _timeout(allocation: Allocation, after_ns: int, cause: Cause) -> EvaluationCreated:
+    key, kind = allocation.job_key, (allocation.job_type, allocation.job_priority)
+    made = make_evaluation(key, kind, Trigger.MAX_DISCONNECT_TIMEOUT, cause)
+    return EvaluationCreated(
+        replace(
+            made.evaluation,
+            id=derived_id(cause.seed + b"%d" % after_ns, allocation.node_key, key),
+            status_description=TIMEOUT,
+            wait_until=Timestamp(min(cause.at_ns + after_ns, TIME_NS_MAX)),
+        )
+    )
+
+
+def _with_state(allocation: Allocation, at_ns: int) -> Allocation:
+    newest = AllocState(value=allocation.client_status, time=Timestamp(at_ns))
+    states = (*(allocation.alloc_states or ()), newest)
+    return replace(allocation, alloc_states=states[-ALLOC_STATES_MAX:])
+
+
+def refuse_report(state: State, key: NodeKey) -> Refused | None:
+    """Make an agent send a heartbeat first: what runs on a disconnected node is lost."""
+    node = state.nodes[key]
+    if node.status is not NodeStatus.DISCONNECTED:
+        return None
+    return Refused(
+        RefusalCode.CONFLICT,
+        f"node {node.id} is not allowed to update allocs while in status disconnected",
+    )
+
+
+def reconnected(reported: Allocation, at_ns: int) -> Allocation:
+    """Return an allocation that was unknown until this report.
+
+    Unless it has failed it competes with its replacement, so it has no successor any more.
+    """
+    is_replaced = reported.client_status == FAILED or reported.is_server_terminal
+    return replace(
+        _with_state(reported, at_ns),
+        followup_eval_id="",
+        next_allocation=reported.next_allocation if is_replaced else "",
+    )
+
+
+def decide_no_longer_unknown(
+    state: State, changed: Mapping[str, Allocation], index: int, at_ns: int
+) -> list[Event]:
+    """Cancel the timeouts that changed allocations no longer need, and mark nodes down."""
+    keys = {
+        one.node_key
+        for id_, one in changed.items()
+        if one.alloc_states and state.allocations[id_].is_unknown
+    }
+    events: list[Event] = []
+    for key in sorted(keys):
+        before = [one for one in state.allocations_on(key) if one.is_unknown]
+        left = [one for one in before if changed.get(one.id, one).is_unknown]
+        needed = {one.followup_eval_id for one in left}
+        for id_ in sorted({one.followup_eval_id for one in before} - needed):
+            timeout = state.evaluations.get(id_)
+            if timeout and not timeout.is_terminal and timeout.wait_until.ns > at_ns:
+                canceled = replace(
+                    timeout,
+                    status=EVAL_CANCELED,
+                    status_description=NOTHING_UNKNOWN,
+                    modify_index=index,
+                    modify_time=at_ns,
+                )
+                events.append(EvaluationUpdated(canceled))
+        node = state.node(key)
+        if node is not None and node.status is NodeStatus.DISCONNECTED and not left:
+            down = replace(
+                node,
+                status=NodeStatus.DOWN,
+                status_updated_at=at_ns // NANOSECONDS,
+                modify_index=index,
+            )
+            was = Availability(node.status, node.scheduling_eligibility, node.drain)
+            events.append(NodeStatusUpdated(key, down, previous=was))
+    return events

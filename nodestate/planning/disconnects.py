@@ -1,0 +1,97 @@
+"""Unknown allocations: which are replaced, which are lost, and which stay on reconnect.
+
+An original and its replacements share a name, and that is how they are matched. Links would
+not do: a replacement may itself have been updated, moved or rescheduled since.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from enum import Enum, auto
+from typing import Final
+
+from nodestate.fsm.disconnects import disconnect_of
+from nodestate.model.allocation import COMPLETE, FAILED, RUNNING, Allocation
+from nodestate.model.job import (
+    KEEP_ORIGINAL,
+    KEEP_REPLACEMENT,
+    LONGEST_RUNNING,
+    Job,
+    TaskGroup,
+)
+from nodestate.model.node import Node, NodeStatus
+
+RECONNECTED: Final = "alloc not needed due to disconnected client reconnect"
+
+
+class Absence(Enum):
+    """What to do about an unknown allocation."""
+
+    LOST = auto()
+    REPLACE = auto()
+    """It is not stopped, and does not count."""
+    WAIT = auto()
+    """It counts as if it ran."""
+
+
+def absence_of(
+    allocation: Allocation,
+    node: Node | None,
+    job: Job | None,
+    eval_id: str,
+    now_ns: int,
+) -> Absence:
+    """Judge an unknown allocation; `job` is the version that it runs."""
+    if node is None or node.status is NodeStatus.DOWN or allocation.is_migrating:
+        return Absence.LOST
+    block = disconnect_of(allocation, job)
+    if not block.replace:
+        return Absence.WAIT
+    assert allocation.alloc_states, "an unknown allocation says since when"
+    is_timeout = eval_id != "" and eval_id == allocation.followup_eval_id
+    if is_timeout or now_ns >= allocation.alloc_states[-1].time.ns + block.lost_after:
+        return Absence.LOST
+    # An agent that is back reports in a moment: too late to start a replacement.
+    is_too_late = not node.is_silent and not allocation.next_allocation
+    return Absence.WAIT if is_too_late else Absence.REPLACE
+
+
+def reconnect_losers(
+    group: TaskGroup,
+    counted: Sequence[Allocation],
+    is_outdated: Callable[[Allocation], bool],
+) -> list[Allocation]:
+    """Return all but the best of the allocations that share a name with a reconnected one."""
+    names = {one.name for one in counted if one.alloc_states}
+    if not names:
+        return []
+    rivals: defaultdict[str, list[Allocation]] = defaultdict(list)
+    for one in counted:
+        if one.name in names:
+            rivals[one.name].append(one)
+    strategy = group.on_disconnect.reconcile
+
+    def worth(one: Allocation) -> tuple[float, ...]:
+        return (
+            one.client_status == COMPLETE,  # batch work that is done
+            one.client_status != FAILED,
+            not (one.is_migrating or one.is_unknown),
+            not is_outdated(one),
+            *_preference(one, strategy),
+            -one.create_index,
+        )
+
+    return [one for each in rivals.values() for one in sorted(each, key=worth)[:-1]]
+
+
+def _preference(allocation: Allocation, strategy: str) -> tuple[float, ...]:
+    """Return what speaks for an allocation; among equals the original stays."""
+    if strategy == KEEP_ORIGINAL:
+        return ()
+    if strategy == KEEP_REPLACEMENT:
+        return (allocation.create_index,)
+    serves = (allocation.client_status == RUNNING, allocation.is_healthy)
+    if strategy == LONGEST_RUNNING:
+        starts = (one.started_at.ns for one in (allocation.task_states or {}).values())
+        return *serves, -max(starts, default=0)
+    scores = allocation.metrics.score_meta_data if allocation.metrics else None
+    return *serves, scores[0].norm_score if scores else 0.0
