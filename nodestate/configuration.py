@@ -60,6 +60,9 @@ OWN_HEADERS: Final = frozenset(
 """Headers that say how an answer is to be read: they are not for others to set."""
 OWN_HEADER_PREFIXES: Final = ("x-nomad-", "x-nodestate-")
 
+ADDRESS_CHARACTERS_MAX: Final = 255
+
+_EVERYWHERE: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104  looked for, not bound
 _HEADER_NAME: Final = re.compile(r"[A-Za-z0-9_-]+")
 _HEADER_TEXT: Final = re.compile(r"[\x20-\x7e]*")
 _HOST: Final = re.compile(r"[A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?")
@@ -89,6 +92,7 @@ def check_config(
         _check_address("http", config.http)
         _check_peer_address(config, "peer", config.peer)
         _check_servers(config)
+        _check_rpc(config)
     except _UnfitError as complaint:
         source = (sources or {}).get(complaint.setting, file_name)
         raise ConfigError(f"{source}: {complaint}") from None
@@ -103,6 +107,49 @@ def advice_if_open(config: ServerConfig) -> str:
         "set acl_enabled = true, or listen on the loopback interface only: "
         f'http = "127.0.0.1:{port}"'
     )
+
+
+def warning_about_agents(config: ServerConfig) -> str:
+    """Return what is likely not meant about an agents' port without TLS."""
+    if not config.rpc or config.rpc_tls_cert:
+        return ""
+    advice = "set rpc_tls_cert, rpc_tls_key and rpc_tls_ca"
+    if config.acl_enabled:
+        return (
+            f"with ACLs on, a new Nomad agent joins only by its certificate: {advice}"
+        )
+    if is_loopback(split_address(config.rpc)[0]):
+        return ""
+    return f"everybody who reaches {config.rpc} may join and be given work: {advice}"
+
+
+def _check_rpc(config: ServerConfig) -> None:
+    for setting in ("rpc_advertise", "rpc_tls_cert"):
+        if getattr(config, setting) and not config.rpc:
+            raise _UnfitError(
+                setting, getattr(config, setting), "is of no use without rpc"
+            )
+    if not config.rpc:
+        return
+    host, port = _check_address("rpc", config.rpc)
+    for other in ("peer", "http"):
+        other_host, other_port = split_address(getattr(config, other))
+        is_shared = host == other_host or _EVERYWHERE & {host, other_host}
+        if port and port == other_port and is_shared:
+            rule = f"is also the port of {other}; agents need one of their own, so move either"
+            raise _UnfitError("rpc", config.rpc, rule)
+    if config.rpc_advertise:
+        host, port = _check_address("rpc_advertise", config.rpc_advertise)
+        if (
+            not port
+            or host in _EVERYWHERE
+            or len(config.rpc_advertise) > ADDRESS_CHARACTERS_MAX
+        ):
+            raise _UnfitError(
+                "rpc_advertise",
+                config.rpc_advertise,
+                "is no address that agents can dial",
+            )
 
 
 def _check_bounds(config: ServerConfig) -> None:
@@ -184,6 +231,7 @@ def _check_tls(config: ServerConfig) -> None:
     for names in (
         ("peer_tls_cert", "peer_tls_key", "peer_tls_ca"),
         ("http_tls_cert", "http_tls_key"),
+        ("rpc_tls_cert", "rpc_tls_key", "rpc_tls_ca"),
     ):
         present = [name for name in names if getattr(config, name)]
         missing = [name for name in names if name not in present]

@@ -72,6 +72,25 @@ class FrameError(NodestateError):
     """Bytes from a peer that are no frame."""
 
 
+class RpcError(NodestateError):
+    """The other side of an agent's connection answered with an error."""
+
+    def __init__(self, text: str, code: object = None) -> None:
+        """Find the HTTP status: by the code that came with it, else by Nomad's texts."""
+        super().__init__(text)
+        self.status = 500
+        if isinstance(code, int) and code in {400, 403, 404}:
+            self.status = code
+        elif "no such file or directory" in text or "Unknown allocation" in text:
+            self.status = 404
+        elif "Permission denied" in text:
+            self.status = 403
+
+
+class NoPathError(NodestateError):
+    """No server has a connection to the node's agent; nothing was sent."""
+
+
 class PeerRefusedError(NodestateError, ConnectionError):
     """Who is at the other end of a connection is no server of this cluster."""
 

@@ -8,6 +8,7 @@ import msgspec
 
 from nodestate.fsm.state import State
 from nodestate.model.command import Command
+from nodestate.model.node import NodeKey
 from nodestate.model.outcome import IdempotencyKey, Outcome
 
 T = TypeVar("T")
@@ -291,6 +292,36 @@ class LeaderCalls(Protocol):
 
     async def ask_metrics(self, peer_id: str, *, deadline_s: float) -> bytes:
         """Return the JSON of a peer's metrics, leader or not; raises as `ask_leader`."""
+
+
+class AgentStream(Protocol):
+    """A streaming call to an agent; `ConnectionError` or `FrameError` if it breaks."""
+
+    async def receive_payload(self) -> bytes | None:
+        """Return the next piece, which may be empty; `None` at the end; or `RpcError`."""
+
+    async def send(self, *messages: object) -> None:
+        """Send, once the agent has room."""
+
+    def close(self) -> None:
+        """End it, also for whoever waits; harmless if done before."""
+
+
+class AgentCalls(Protocol):
+    """Calls to the agent of a node, whichever server it is connected to.
+
+    Raises `NoPathError` if none, and `RpcError` for its errors. The caller sets the deadline.
+    """
+
+    async def call(
+        self, key: NodeKey, method: str, body: dict[str, Any]
+    ) -> dict[str, Any]:
+        """Return the reply."""
+
+    async def open(
+        self, key: NodeKey, method: str, body: dict[str, Any]
+    ) -> AgentStream:
+        """Begin a streaming call."""
 
 
 class Counter(Protocol):

@@ -23,16 +23,21 @@ from nodestate.api.server import HttpListener
 from nodestate.calls.caller import Dependencies
 from nodestate.calls.sockets import most_with_clients
 from nodestate.clock import SystemClock, SystemIdSource
-from nodestate.configuration import OPEN_TO_ALL, advice_if_open
+from nodestate.configuration import OPEN_TO_ALL, advice_if_open, warning_about_agents
 from nodestate.errors import ConfigError, NodestateError
 from nodestate.leader.services import LeaderServices
 from nodestate.logs import LogFeed, configure_logging
 from nodestate.model.encoding import encode_json
 from nodestate.portable import allow_open_files
 from nodestate.replication.administration import Administration
+from nodestate.replication.leader_calls import TUNNELS
 from nodestate.replication.network import SystemNetwork
 from nodestate.replication.proposer import LogProposer
 from nodestate.replication.replica import Replica
+from nodestate.rpc.listener import RpcListener
+from nodestate.rpc.router import Router
+from nodestate.rpc.server import RpcServer
+from nodestate.rpc.tunnels import Tunnels
 from nodestate.settings import ServerConfig
 from nodestate.storage.disk import SystemDisk
 from nodestate.storage.snapshots import DiskUpload
@@ -142,6 +147,7 @@ class Server:
         self._administration = Administration(
             self.replica, config=config, clock=clock, logger=self._logger
         )
+        router = self._route_to_agents(ids)
         services = Services(
             Dependencies(
                 config=config,
@@ -158,10 +164,12 @@ class Server:
                 ids=ids,
                 metrics=metrics,
                 logs=logs,
+                agents=router,
                 logger=self._logger,
             )
         )
         self._http = api_server.build_server(services)
+        self._rpc = RpcListener(RpcServer(services, router), services, spawner)
         self._listener = HttpListener(self._http, config)
         metrics.gauge(
             "nodestate_api_certificate_expires_at_seconds",
@@ -169,8 +177,27 @@ class Server:
             self._listener.expires_at_s,
         )
 
+    def _route_to_agents(self, ids: SystemIdSource) -> Router:
+        replica, questions = self.replica, self.replica.questions
+        tunnels = Tunnels(
+            lambda peer_id, body, deadline_s: questions.ask(
+                peer_id, body, deadline_s=deadline_s, kind=TUNNELS
+            ),
+            clock=self._clock,
+            ids=ids,
+            spawner=self._spawner,
+        )
+        questions.answer_with(tunnels.answer, kind=TUNNELS)
+        return Router(replica, replica, tunnels, replica.peers.rpc_addresses)
+
     async def start(self) -> str:
         """Replay the log, begin to take part, listen; return the HTTP address."""
+        if self._config.rpc:
+            # First, since peers are told the port when they connect.
+            bound = self._rpc.start()
+            advertised = self._config.rpc_advertise or bound
+            self.replica.peers.rpc_addresses[self._config.name] = advertised
+            self._logger.info("listening for agents", rpc_address=advertised)
         await self.replica.start()
         self._spawner.spawn(self._services.run(), name="leader services")
         self._spawner.spawn(self._administration.run(), name="administration")
@@ -214,6 +241,7 @@ class Server:
         with ExitStack() as undoing:
             if self._peer_tls is not None:
                 undoing.callback(self._peer_tls.reload())
+            undoing.callback(self._rpc.reload())
             await self._listener.reload()
             undoing.pop_all()
 
@@ -302,7 +330,7 @@ async def _serve_until_signalled(
     reload = asyncio.Event()
     # Without TLS there is nothing to read again, but it is no reason to end either,
     # unless the terminal has gone in which somebody tried things.
-    has_tls = config.has_peer_tls or config.has_http_tls
+    has_tls = config.has_peer_tls or config.has_http_tls or bool(config.rpc_tls_cert)
     if has_tls or not (sys.stdin and sys.stdin.isatty()):
         loop.add_signal_handler(signal.SIGHUP, reload.set)
     scheme = "https" if config.has_http_tls else "http"
@@ -353,3 +381,5 @@ def _warn_if_open_to_all(
     """Say so if whoever reaches the HTTP port may change everything."""
     if advice := advice_if_open(config):
         logger.warning(OPEN_TO_ALL, http=config.http, advice=advice)
+    if warning := warning_about_agents(config):
+        logger.warning("agents connect without TLS", advice=warning)

@@ -436,6 +436,38 @@ class ServerConfig(
         bool, _switch("whether a client must show a certificate")
     ] = False
 
+    # Nomad's client agents
+    rpc: Annotated[
+        str, _text("host:port to listen at for Nomad's agents; none: nowhere")
+    ] = ""
+    rpc_advertise: Annotated[
+        str, _text("host:port at which agents reach it, if that is another")
+    ] = ""
+    rpc_tls_cert: Annotated[
+        str, _path("certificate to show to agents, for server.REGION.nomad")
+    ] = ""
+    rpc_tls_key: Annotated[str, _path("the key of that certificate")] = ""
+    rpc_tls_ca: Annotated[
+        str, _path("the CAs, one or more, of the certificates that agents must show")
+    ] = ""
+    rpc_connections_max: Annotated[
+        int, _number("most open connections of agents", ge=1, le=1_000_000)
+    ] = 8192
+    rpc_connections_per_address_max: Annotated[
+        int, _number("most of them from one address", ge=1, le=1_000_000)
+    ] = 1024
+    rpc_handshake_s_max: Annotated[
+        float, _number("how long the first byte and TLS may take", ge=0.01, le=3600)
+    ] = 5.0
+    rpc_buffered_bytes_max: Annotated[
+        int,
+        _number(
+            "most memory for agents' messages; over it the connection with most is ended",
+            ge=_MIB,
+            le=1 << 40,
+        ),
+    ] = 256 << 20
+
     @property
     def has_peer_tls(self) -> bool:
         """Say whether servers prove to each other who they are."""

@@ -84,6 +84,18 @@ def http_context(settings: ServerConfig) -> ssl.SSLContext | None:
     return context
 
 
+def rpc_context(settings: ServerConfig) -> ssl.SSLContext | None:
+    """Return how agents are served, each with a certificate; `None` without TLS."""
+    if not settings.rpc_tls_cert:
+        return None
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.verify_mode = ssl.CERT_REQUIRED
+    _load_own(context, settings, "rpc_tls_cert", "rpc_tls_key")
+    _trust_file(context, settings, "rpc_tls_ca")
+    return context
+
+
 def certificate_expires_at_s(settings: ServerConfig, setting: str) -> float:
     """Return the Unix time at which a certificate ends; 0 if there is none."""
     if not getattr(settings, setting):

@@ -195,7 +195,9 @@ class Connection(RequestHandler):
             self._end_head()
 
     def _is_in_body(self) -> bool:
-        """Say whether what comes next belongs to the body of a request."""
+        """Say whether what comes next belongs to the body of a request, or a WebSocket."""
+        if self._payload_parser is not None:
+            return True
         if self._messages:
             return not self._messages[-1][1].is_eof()
         request = self._current_request

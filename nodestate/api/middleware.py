@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 from urllib.parse import unquote
 
 from aiohttp import web
-from aiohttp.hdrs import HOST, ORIGIN
+from aiohttp.hdrs import HOST, ORIGIN, UPGRADE
 from aiohttp.http_exceptions import BadHttpMethod
 from multidict import istr
 
@@ -16,7 +16,7 @@ from nodestate.api.call import Call, Services, permits_at_once, problem_reply
 from nodestate.api.connections import Connection, RequestRates, header_lines
 from nodestate.api.openapi import Route
 from nodestate.api.problems import malformed, no_such_path, wrong_method
-from nodestate.api.replies import EndlessReply, Reply, Sent, send
+from nodestate.api.replies import EndlessReply, Reply, Sent, UpgradeReply, send
 from nodestate.api.request import IDEMPOTENCY_KEY, REPLAYED, STALE_QUERIES
 from nodestate.api.routes import Place, RouteTable
 from nodestate.calls.audit import Audit, Entry, key_digest
@@ -76,7 +76,8 @@ class OriginCheck:
                 and not self._knows(host)
             ):
                 return _refused_host(host)
-        if request.method in SAFE_METHODS:
+        # A WebSocket begins as a GET, and browsers let any page open one.
+        if request.method in SAFE_METHODS and UPGRADE not in headers:
             return None
         origin = headers.get(ORIGIN)
         if origin is None:
@@ -289,6 +290,7 @@ WAITING: Final = ".waiting"
 KEPT_TARGETS_MAX: Final = 20_000
 KEPT_TARGET_LENGTH_MAX: Final = 80
 
+_ENDLESS: Final = (EndlessReply, UpgradeReply)
 _METHOD_AND_PATH: Final = re.compile(r"b'[A-Za-z]+ (/[^ ?']*)(?:\?[^ ']*)? HTTP/1")
 _STATUS_LABELS: Final = {status.value: str(status.value) for status in HTTPStatus}
 
@@ -359,7 +361,7 @@ class Middleware:
         now_s = services.clock.now_ns() // NANOSECONDS
         sent = await send(request, reply, now_s=now_s)
         label = NO_ROUTE if route is None else route.name
-        if "index=" in target.query_text or isinstance(reply, EndlessReply):
+        if "index=" in target.query_text or isinstance(reply, _ENDLESS):
             label += WAITING
         took_s = services.clock.monotonic_s() - started_at_s
         self._latency.observe(took_s, label)

@@ -435,16 +435,6 @@ def unsupported(summary: str, *parameters: Parameter) -> Operation:
     )
 
 
-def ask_agent(summary: str, *parameters: Parameter) -> Operation:
-    """Return what only a node's agent could do, which no server reaches."""
-    return Operation(
-        summary=summary,
-        parameters=(*READING, *parameters),
-        answer=NEVER,
-        errors=(404, 503),
-    )
-
-
 # The OpenAPI document.
 
 VERSION: Final = "3.1.0"

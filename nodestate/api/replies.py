@@ -7,7 +7,7 @@ on a thread, because zlib lets go of the interpreter meanwhile.
 import asyncio
 import zlib
 from collections import OrderedDict
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from email.utils import formatdate
 from functools import lru_cache
 from http import HTTPStatus
@@ -134,6 +134,16 @@ class EndlessReply(Reply):
         self.release = release
 
 
+class UpgradeReply(Reply):
+    """Hands the connection to another protocol, which `run` speaks from its head on."""
+
+    __slots__ = ("run",)
+
+    def __init__(self, run: Callable[[], Awaitable[None]]) -> None:
+        super().__init__(101, b"", MADE_WHILE_SENT)
+        self.run = run
+
+
 class _Kept:
     """Bytes that are kept for whoever reads them."""
 
@@ -234,6 +244,9 @@ async def send(request: web.BaseRequest, reply: Reply, *, now_s: int) -> Sent:
     if reply.body is MADE_WHILE_SENT:
         if isinstance(reply, EndlessReply):
             return await _send_endless(request, reply, now_s=now_s)
+        if isinstance(reply, UpgradeReply):
+            await reply.run()
+            return CLOSED
         assert isinstance(reply, StreamReply)
         return await _send_stream(request, reply, now_s=now_s)
     content = reply.body.plain

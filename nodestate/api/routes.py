@@ -8,6 +8,7 @@ import msgspec
 
 from nodestate.api import (
     acl,
+    agent_proxy,
     agents,
     allocations,
     drains,
@@ -49,6 +50,7 @@ ROUTES: Final[tuple[Route, ...]] = (
     *acl.ROUTES,
     *operator.ROUTES,
     *status.ROUTES,
+    *agent_proxy.ROUTES,
     *unsupported.ROUTES,
     Route(
         READS,

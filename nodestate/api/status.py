@@ -13,6 +13,7 @@ import msgspec
 
 from nodestate import __version__
 from nodestate.api import request
+from nodestate.api.agent_proxy import SHOWN_MAX, stream_agent_log
 from nodestate.api.call import Call, Services
 from nodestate.api.openapi import (
     NOTHING,
@@ -34,7 +35,6 @@ from nodestate.api.problems import INVALID_METHOD
 from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, EndlessReply, Reply
 from nodestate.api.request import check_region
 from nodestate.api.shapes import encode
-from nodestate.api.unsupported import SHOWN_MAX, ask_node
 from nodestate.calls.options import Query, parse_boolean
 from nodestate.calls.permissions import AGENT_READ, AGENT_WRITE, NODE_READ, OPEN
 from nodestate.calls.problems import Problem, ProblemError, too_many
@@ -494,7 +494,11 @@ async def stream_log(call: Call) -> Reply:
     is_json = _read_option(query, "log_json", "log json")
     is_plain = _read_option(query, "plain", "plain")
     request.check_region(query, call.services.config)
-    await _check_target(call)
+    if query.get("node_id", ""):
+        if query.get("server_id", ""):
+            raise RequestError(ONE_TARGET)
+        return await stream_agent_log(call, named, is_json=is_json, is_plain=is_plain)
+    _check_target(call)
     if logs.listener_count >= LISTENERS_MAX:
         raise too_many("monitors", "LISTENERS_MAX", LISTENERS_MAX)
     monitor = Monitor(call, Listener(level, is_json=is_json), is_plain=is_plain)
@@ -515,13 +519,9 @@ def _read_option(query: Query, name: str, title: str) -> bool:
     return value
 
 
-async def _check_target(call: Call) -> None:
+def _check_target(call: Call) -> None:
     """Refuse to tell what another one logs: there is no way to it from here."""
     config, server_id = call.services.config, call.query.get("server_id", "")
-    if call.query.get("node_id", ""):
-        if server_id:
-            raise RequestError(ONE_TARGET)
-        await ask_node(call)
     leader_id = call.services.leadership.status().leader_id
     wanted = leader_id if server_id == "leader" else server_id
     if wanted in {"", config.name, member_name(config.name, config.region)}:
@@ -716,7 +716,7 @@ ROUTES: Final = (
                 ),
                 flag("log_json", "Have each line be an object of JSON."),
                 flag("plain", "Send the lines as they are, in no frames."),
-                Parameter("node_id", "No node: none is reached from here."),
+                Parameter("node_id", "The node whose agent's log is meant."),
                 Parameter("server_id", "This server, or `leader` if that is this one."),
                 REGION,
             ),

@@ -1,13 +1,10 @@
 """Unsupported endpoints of Nomad, answered so that its tools go on.
 
-Lists of what is not here, such as deployments and services, are empty. Servers reach no
-agent of a node: to what only an agent knows the answer is Nomad's for one that is not
-connected.
+Lists of what is not here, such as deployments and services, are empty.
 """
 
 from typing import Final
 
-from nodestate.acl.policies import READ_JOB
 from nodestate.api import call as api_call
 from nodestate.api.call import Call, text_reply
 from nodestate.api.openapi import (
@@ -15,9 +12,7 @@ from nodestate.api.openapi import (
     READS,
     WRITES,
     Operation,
-    Parameter,
     Route,
-    ask_agent,
     read_of,
 )
 from nodestate.api.problems import no_such_path
@@ -27,13 +22,10 @@ from nodestate.calls.permissions import (
     ANY_TOKEN,
     DEPLOYMENT_CHANGE,
     NAMESPACE_READ_JOB,
-    NODE_READ,
-    NODE_WRITE,
 )
 from nodestate.calls.problems import Problem, ProblemError
 from nodestate.calls.waiting import wait_until_fresh, wait_until_past
-from nodestate.errors import RequestError
-from nodestate.model.node_id import KEY_LENGTH, hyphenated, record_id, typed_digits
+from nodestate.model.node_id import record_id
 from nodestate.watch import table_key
 
 DEPLOYMENT: Final = "deployment"
@@ -75,66 +67,6 @@ async def _wait_for_nothing(call: Call) -> bytes:
         await wait_until_past(call, options, _NOTHING, lambda _: INDEX)
     return api_call.read_headers(call, options, INDEX)
 
-
-# What only the agent of a node could answer
-
-SHOWN_MAX: Final = 128
-NO_PATH: Final = "No path to node"
-NO_NODE_NAMED: Final = "No local Node and node_id not provided"
-MISSING_ID: Final = "missing allocation ID"
-ABOUT_ALLOCATIONS: Final = frozenset(
-    {"checks", "exec", "gc", "pause", "restart", "signal", "snapshot", "stats"}
-)
-ABOUT_FILES: Final = frozenset({"cat", "logs", "ls", "readat", "stat", "stream"})
-
-
-async def ask_node(call: Call) -> Reply:
-    """Answer what is asked about a node, which a parameter names."""
-    options = call.read_options()
-    named = call.query.get("node_id", "")
-    if not named:
-        raise RequestError(NO_NODE_NAMED)
-    await wait_until_fresh(call, options)
-    state = call.services.view.state()
-    is_known = _key(named) in state.nodes
-    text = NO_PATH if is_known else f'Unknown node "{named[:SHOWN_MAX]}"'
-    raise ProblemError(Problem(404, text))
-
-
-async def ask_allocation(call: Call) -> Reply:
-    """Answer what is asked about an allocation: its id comes first, then what."""
-    id_text, _, what = call.id_text.partition("/")
-    return await _ask(call, id_text, what, ABOUT_ALLOCATIONS)
-
-
-async def ask_files(call: Call) -> Reply:
-    """Answer what is asked about the files of an allocation: here its id comes last."""
-    what, _, id_text = call.id_text.partition("/")
-    return await _ask(call, id_text, what, ABOUT_FILES)
-
-
-async def _ask(call: Call, id_text: str, what: str, words: frozenset[str]) -> Reply:
-    """Say that nobody can tell; one that the caller may not see is as if not there."""
-    if what not in words:
-        raise ProblemError(no_such_path(call.request.path))
-    if not id_text:
-        raise RequestError(MISSING_ID)
-    options = call.read_options()
-    await wait_until_fresh(call, options)
-    state = call.services.view.state()
-    known = state.allocations.get(hyphenated(_key(id_text)))
-    is_seen = known is not None and call.may(READ_JOB, known.namespace)
-    text = NO_PATH if is_seen else f'Unknown allocation "{id_text[:SHOWN_MAX]}"'
-    raise ProblemError(Problem(404, text))
-
-
-def _key(text: str) -> str:
-    """Return the digits of a whole id, nothing of what is none."""
-    digits = typed_digits(text) or ""
-    return digits if len(digits) == KEY_LENGTH else ""
-
-
-NODE_ID: Final = Parameter("node_id", "The node that is meant.", is_required=True)
 
 _LISTS: Final = (
     ("/v1/deployments", "deployments.list", NAMESPACE_READ_JOB, "deployments"),
@@ -188,54 +120,5 @@ ROUTES: Final = (
         change_deployment,
         DEPLOYMENT_CHANGE,
         Operation(summary="Find no deployment to change", answer=NEVER, errors=(404,)),
-    ),
-    Route(
-        READS,
-        "/v1/client/stats",
-        "client.stats",
-        ask_node,
-        NODE_READ,
-        ask_agent("Reach no node for its use of resources", NODE_ID),
-    ),
-    Route(
-        READS,
-        "/v1/client/gc",
-        "client.gc",
-        ask_node,
-        NODE_WRITE,
-        ask_agent("Reach no node to collect its garbage", NODE_ID),
-    ),
-    Route(
-        READS,
-        "/v1/client/metadata",
-        "client.metadata",
-        ask_node,
-        NODE_READ,
-        ask_agent("Reach no node for its metadata", NODE_ID),
-    ),
-    Route(
-        READS,
-        "/v1/client/allocation/*id",
-        "client.allocation_read",
-        ask_allocation,
-        ALLOCATION_READ,
-        ask_agent("Reach no allocation"),
-    ),
-    Route(
-        WRITES,
-        "/v1/client/allocation/*id",
-        "client.allocation_write",
-        ask_allocation,
-        ALLOCATION_READ,
-        ask_agent("Reach no allocation to change it"),
-    ),
-    Route(
-        READS,
-        "/v1/client/fs/*id",
-        "client.fs",
-        ask_files,
-        ALLOCATION_READ,
-        ask_agent("Reach no allocation for its files"),
-        missing_id="missing allocation ID",
     ),
 )

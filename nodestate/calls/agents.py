@@ -108,7 +108,7 @@ ALLOCATIONS_PER_REPORT_MAX: Final = 1000
 TASKS_PER_ALLOCATION_MAX: Final = 256
 SHOWN_MAX: Final = 64
 
-_REPORTABLE: Final = tuple(status for status in CLIENT_STATUSES if status != LOST)
+REPORTABLE: Final = tuple(status for status in CLIENT_STATUSES if status != LOST)
 
 
 # Registration
@@ -534,10 +534,10 @@ def _reported_allocation(sent: AllocationSent, number: int) -> ReportedAllocatio
     """Return what is said of an allocation."""
     if not sent.id:
         raise RequestError("missing allocation ID")
-    if sent.client_status not in _REPORTABLE:
+    if sent.client_status not in REPORTABLE:
         raise RequestError(
             f"invalid client status {_shown(sent.client_status)} of allocation "
-            f"{_shown(sent.id)}: expected one of {', '.join(_REPORTABLE)}"
+            f"{_shown(sent.id)}: expected one of {', '.join(REPORTABLE)}"
         )
     states = sent.task_states
     if states is not None and len(states) > TASKS_PER_ALLOCATION_MAX:

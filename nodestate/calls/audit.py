@@ -143,7 +143,7 @@ class Audit(Enum):
     ROUTINE = "routine"
     """None: agents ask all the time, and a full disk here must not take their nodes down."""
     SECRETS = "secrets"
-    """Those of a read that show the secrets of others."""
+    """Those of a GET that shows the secrets of others, or has an agent do something."""
 
 
 class Entry(msgspec.Struct, kw_only=True):

@@ -68,6 +68,7 @@ from nodestate.model.outcome import (
     Refused,
 )
 from nodestate.ports import (
+    AgentCalls,
     ClusterAdmin,
     LeaderCalls,
     Leadership,
@@ -115,6 +116,7 @@ class Dependencies(msgspec.Struct, frozen=True, kw_only=True):
     metrics: MetricsRegistry
     logs: LogFeed
     logger: FilteringBoundLogger
+    agents: AgentCalls | None = None
 
 
 class WaiterCounts:
@@ -151,6 +153,7 @@ class Backend:
         self.view = dependencies.view
         self.leadership = dependencies.leadership
         self.leader_calls = dependencies.leader_calls
+        self.agents = dependencies.agents
         self.admin = dependencies.admin
         self.is_in_dispute = dependencies.is_in_dispute
         self.receive_snapshot = dependencies.receive_snapshot

@@ -42,11 +42,14 @@ NETWORK_GROUPS: Final = 4
 
 
 def address_of(transport: asyncio.BaseTransport) -> str:
-    """Return whom a connection is counted for: an address, of IPv6 its network."""
     name = transport.get_extra_info("peername")
-    host = name[0] if isinstance(name, tuple) else ""
+    return counted_address(name[0] if isinstance(name, tuple) else "")
+
+
+def counted_address(host: str) -> str:
+    """Return whom a connection is counted for: an address, of IPv6 its network."""
     if ":" not in host:
-        return str(host)
+        return host
     address = IPv6Address(host.partition("%")[0])
     if address.ipv4_mapped is not None:
         return str(address.ipv4_mapped)

@@ -14,7 +14,13 @@ from nodestate.cli.session import (
     Session,
     command,
 )
-from nodestate.configuration import OPEN_TO_ALL, advice_if_open, dev_config, load_config
+from nodestate.configuration import (
+    OPEN_TO_ALL,
+    advice_if_open,
+    dev_config,
+    load_config,
+    warning_about_agents,
+)
 from nodestate.errors import ConfigError
 from nodestate.settings import (
     SECRET_SETTINGS,
@@ -40,6 +46,7 @@ GROUPS = {
     "http_response_headers": "clients",
     "audit_file": "who did what",
     "cluster_key_file": "keys and certificates",
+    "rpc": "Nomad's client agents",
 }
 """The titles in the help, each by the setting that it stands above."""
 
@@ -110,6 +117,9 @@ def _check(session: Session, config: ServerConfig) -> int:
     if config.has_peer_tls:
         tls.PeerTls(config)
     tls.http_context(config)
+    tls.rpc_context(config)
+    if warning := warning_about_agents(config):
+        session.console.error(f"Warning: {warning}")
     if advice := advice_if_open(config):
         session.console.error(f"Warning: {OPEN_TO_ALL}: {advice}")
     session.console.output(

@@ -68,13 +68,15 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
 class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The answer of a server that takes the connection.
 
-    `state_version` is the newest version of the state that it knows the rules of.
+    `state_version` is the newest version of the state that it knows the rules of,
+    `rpc_address` where agents reach it, if anywhere.
     """
 
     server_id: Id
     incarnation: Id
     formation: Formation | None
     state_version: Natural = 0
+    rpc_address: Id = ""
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=3):

@@ -39,8 +39,9 @@ SERVICES: Final = 0
 READ_INDEX: Final = 1
 ADMINISTRATION: Final = 2
 """Which part of the leader a question is for. The numbers never change."""
-METRICS: Final = 9
-"""A kind of question that followers answer, too."""
+METRICS: Final = 3
+TUNNELS: Final = 4
+"""Kinds of question that followers answer, too."""
 
 Answerer = Callable[[bytes], Awaitable[bytes]]
 QuickAnswerer = Callable[[bytes], bytes | None]
@@ -149,7 +150,9 @@ class Questions:
             self._send(peer_id, Answer(question.question_id, self.encode_metrics(), ""))
             return
         is_leader = self._engine is not None and self._engine.is_leader()
-        is_answered = is_leader and question.kind in self._answerers
+        is_answered = (
+            is_leader or question.kind == TUNNELS
+        ) and question.kind in self._answerers
         reason = "" if is_answered else NO_LEADER
         if self._answering_count >= QUESTIONS_MAX:
             reason = TOO_MANY_QUESTIONS

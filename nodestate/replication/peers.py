@@ -91,6 +91,8 @@ class Peers:
         self._metrics = metrics
         self._logger = logger
         self.servers = servers_of(config)
+        self.rpc_addresses: dict[str, str] = {}
+        """Where agents reach each server, by its last word; kept while it is away."""
         self._configured = {server.server_id: server for server in self.servers}
         self._has_saved_settings = False
         self._may_form = False
@@ -238,7 +240,11 @@ class Peers:
         self._take_address(hello)
         own = self._membership.own
         return Welcome(
-            own.server_id, own.incarnation, self._membership.formation, LATEST_VERSION
+            own.server_id,
+            own.incarnation,
+            self._membership.formation,
+            LATEST_VERSION,
+            self.rpc_addresses.get(own.server_id, ""),
         )
 
     def judge_welcome(self, welcome: Welcome) -> str:
@@ -274,6 +280,7 @@ class Peers:
         self._last_refusals.pop(peer_id, None)
         if peer_id in self._pending:
             self._reached[peer_id] = self._pending.pop(peer_id)
+            self.rpc_addresses[peer_id] = self._reached[peer_id].rpc_address
 
     def on_disconnected(self, peer_id: str) -> None:
         """Take note that they cannot; it may come back with another data directory."""

@@ -1,0 +1,124 @@
+"""`alloc exec`: relays between a client's WebSocket and the stream to an agent."""
+
+import asyncio
+from contextlib import closing, suppress
+from typing import Annotated, Any, Final
+
+import msgspec
+from aiohttp import WSCloseCode, WSMsgType, web
+
+from nodestate.api.call import Call
+from nodestate.calls.problems import problem_of
+from nodestate.errors import FrameError, NodestateError, RequestError, RpcError
+from nodestate.ports import AgentStream
+
+INPUT_BYTES_MAX: Final = 1 << 20
+CLOSE_S_MAX: Final = 2.0
+CLOSE_TEXT_BYTES_MAX: Final = 123
+"""What a WebSocket's close frame has room for."""
+CTRL_C: Final = b"\x03"
+
+_Size = Annotated[int, msgspec.Meta(ge=0, le=65_535)]
+
+
+class Stdin(msgspec.Struct):
+    """Input of the command; base64 in JSON."""
+
+    data: bytes | None = None
+    close: bool = False
+
+
+class TtySize(msgspec.Struct):
+    """The size of the terminal, in characters."""
+
+    height: _Size = 0
+    width: _Size = 0
+
+
+class Input(msgspec.Struct):
+    """A message of the client; an empty one keeps the connection alive."""
+
+    stdin: Stdin | None = None
+    tty_size: TtySize | None = None
+
+
+def parse_command(text: str) -> list[str]:
+    with suppress(msgspec.DecodeError):
+        if command := msgspec.json.decode(text, type=list[str]):
+            return command
+    raise RequestError('command must be a list in JSON, such as ["ls", "-l"]')
+
+
+def new_socket(call: Call) -> web.WebSocketResponse:
+    socket = web.WebSocketResponse(
+        max_msg_size=INPUT_BYTES_MAX, timeout=CLOSE_S_MAX, compress=False
+    )
+    if not socket.can_prepare(call.request):
+        raise RequestError("exec needs a WebSocket: the request asks for none")
+    return socket
+
+
+async def relay(
+    call: Call, socket: web.WebSocketResponse, stream: AgentStream, *, has_tty: bool
+) -> None:
+    """Run until the command has ended, the client has gone, or has lost its right."""
+    with closing(stream):
+        await socket.prepare(call.request)
+        output = asyncio.create_task(_send_output(call, socket, stream))
+        tasks = (output, asyncio.create_task(_send_input(call, socket, stream)))
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+        error = (output if output in done else done.pop()).exception()
+        if has_tty and (error or output.cancelled()):
+            # Closing the stream does not end the command.
+            with suppress(ConnectionError, TimeoutError):
+                async with asyncio.timeout(CLOSE_S_MAX):
+                    await stream.send({"Stdin": {"Data": CTRL_C}})
+    code, text = _ending(error)
+    shortened = text.encode()[:CLOSE_TEXT_BYTES_MAX].decode(errors="ignore")
+    await socket.close(code=code, message=shortened.encode())
+
+
+def _ending(error: BaseException | None) -> tuple[WSCloseCode, str]:
+    match error:
+        case None:
+            return WSCloseCode.OK, ""
+        case RpcError(status=500):
+            return WSCloseCode.INTERNAL_ERROR, str(error)
+        case RpcError() | msgspec.DecodeError():
+            return WSCloseCode.POLICY_VIOLATION, str(error)
+        case NodestateError() if not isinstance(error, FrameError):
+            return WSCloseCode.POLICY_VIOLATION, problem_of(error).text
+        case _:
+            return WSCloseCode.INTERNAL_ERROR, "the stream to the node's agent broke"
+
+
+async def _send_output(
+    call: Call, socket: web.WebSocketResponse, stream: AgentStream
+) -> None:
+    while (payload := await stream.receive_payload()) is not None:
+        call.permit_again()
+        if payload:
+            await socket.send_frame(payload, WSMsgType.TEXT)
+
+
+async def _send_input(
+    call: Call, socket: web.WebSocketResponse, stream: AgentStream
+) -> None:
+    async for frame in socket:
+        if frame.type is WSMsgType.ERROR:
+            return
+        call.permit_again()
+        sent = msgspec.json.decode(frame.data, type=Input)
+        message: dict[str, Any] = {}
+        if sent.stdin is not None:
+            message["Stdin"] = {"Data": sent.stdin.data, "Close": sent.stdin.close}
+        if (size := sent.tty_size) is not None:
+            message["TtySize"] = {"Height": size.height, "Width": size.width}
+        # The command may have ended; its output is still to be read, and tells.
+        with suppress(ConnectionError):
+            await stream.send(message)

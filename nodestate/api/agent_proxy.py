@@ -1,0 +1,558 @@
+"""`/v1/client/…`: what only a node's agent knows or can do, asked of it through any server.
+
+Permissions are checked here: an agent checks them only if ACLs are on in its own settings.
+"""
+
+import asyncio
+import re
+from collections.abc import AsyncGenerator, AsyncIterator
+from contextlib import ExitStack, asynccontextmanager
+from typing import Any, Final, NoReturn, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from nodestate.acl.policies import (
+    ALLOC_LIFECYCLE,
+    ALLOC_NODE_EXEC,
+    READ_JOB,
+    Capability,
+)
+from nodestate.api import agent_exec
+from nodestate.api.call import Call, begin_read
+from nodestate.api.openapi import (
+    NEVER,
+    READING,
+    READS,
+    WITH_BODY,
+    WRITES,
+    Operation,
+    Parameter,
+    Route,
+    flag,
+    integer,
+)
+from nodestate.api.problems import no_such_path, wrong_method
+from nodestate.api.replies import (
+    JSON_TYPE,
+    TEXT_TYPE,
+    EndlessReply,
+    Reply,
+    UpgradeReply,
+)
+from nodestate.api.request import decode_body, read_word_flag
+from nodestate.calls.audit import Audit
+from nodestate.calls.authorization import authorize_if, make_current
+from nodestate.calls.decoding import check_sizes
+from nodestate.calls.permissions import (
+    ALLOCATION_READ,
+    NODE_READ,
+    NODE_WRITE,
+    need_name,
+)
+from nodestate.calls.problems import OUTCOME_IS_UNKNOWN, Problem, ProblemError
+from nodestate.errors import (
+    FrameError,
+    NodestateError,
+    NoPathError,
+    PermissionDeniedError,
+    RequestError,
+    RpcError,
+)
+from nodestate.model.allocation import Allocation
+from nodestate.model.node import NodeKey
+from nodestate.model.node_id import KEY_LENGTH, hyphenated, typed_digits
+from nodestate.ports import AgentCalls, AgentStream
+from nodestate.wire.agent_proxy import MetadataSent, RestartSent, SignalSent
+
+ANSWER_S_MAX: Final = 120.0
+"""How long an agent may take; it answers a restart only when the task has ended."""
+SHOWN_MAX: Final = 128
+NO_PATH: Final = Problem(404, "No path to node")
+NO_ANSWER: Final = Problem(
+    504, "the node's agent did not answer", outcome=OUTCOME_IS_UNKNOWN
+)
+NO_NODE_NAMED: Final = "No local Node and node_id not provided"
+MISSING_ID: Final = "missing allocation ID"
+
+READ_FS: Final = Capability("read-fs")
+READ_LOGS: Final = Capability("read-logs")
+ALLOC_EXEC: Final = Capability("alloc-exec")
+GC_ALLOCATION: Final = Capability("gc-allocation")
+ISOLATING_DRIVERS: Final = frozenset({"docker", "exec", "podman"})
+"""A command in a task of any other driver may see the node's own files."""
+
+_BYTE_COUNT: Final = re.compile("-1|[0-9]{1,18}")
+
+T = TypeVar("T", bound=msgspec.Struct)
+
+
+# Calling an agent
+
+
+@asynccontextmanager
+async def _agents(call: Call) -> AsyncIterator[AgentCalls]:
+    """Set the deadline, and turn what fails on the way to an agent into a problem."""
+    if call.services.agents is None:
+        raise ProblemError(NO_PATH)
+    try:
+        async with asyncio.timeout(ANSWER_S_MAX):
+            yield call.services.agents
+    except NoPathError:
+        raise ProblemError(NO_PATH) from None
+    except RpcError as error:
+        raise ProblemError(Problem(error.status, str(error))) from None
+    except (ConnectionError, FrameError, TimeoutError):
+        raise ProblemError(NO_ANSWER) from None
+
+
+async def _arguments(
+    call: Call, target: NodeKey | Allocation
+) -> tuple[NodeKey, dict[str, Any]]:
+    """Return which node to ask, and the fields that every call has."""
+    config = call.services.config
+    fields = {"AllowStale": True, "Namespace": "default", "Region": config.region}
+    if isinstance(target, Allocation):
+        fields |= {"AllocID": target.id, "Namespace": target.namespace}
+        target = target.node_key
+    if config.acl_enabled:
+        # No log refuses this later, if the token was taken away and this server lags.
+        await make_current(call)
+        fields["AuthToken"] = call.token()
+    return target, {**fields, "NodeID": hyphenated(target)}
+
+
+async def _ask(
+    call: Call, target: NodeKey | Allocation, method: str, **fields: Any
+) -> dict[str, Any]:
+    key, common = await _arguments(call, target)
+    async with _agents(call) as agents:
+        return await agents.call(key, method, common | fields)
+
+
+async def _stream(
+    call: Call, target: NodeKey | Allocation, method: str, **fields: Any
+) -> Reply:
+    """Answer with what the agent streams; an error in its first message is the status."""
+    key, common = await _arguments(call, target)
+    with ExitStack() as closing:
+        async with _agents(call) as agents:
+            stream = await agents.open(key, method, common | fields)
+            closing.callback(stream.close)
+            call.call_when_gone(stream.close)
+            first = await stream.receive_payload()
+        return EndlessReply(
+            TEXT_TYPE if fields["PlainText"] else JSON_TYPE,
+            _payloads(call, stream, first),
+            last_words=lambda: _cut_off(call),
+            release=closing.pop_all().close,
+        )
+
+
+async def _payloads(
+    call: Call, stream: AgentStream, payload: bytes | None
+) -> AsyncGenerator[bytes, None]:
+    """Yield for as long as the caller may read; a quiet agent sends empty ones."""
+    try:
+        while payload is not None:
+            call.permit_again()
+            if call.services.is_stopping or call.is_gone():
+                _cut_off(call)
+            yield payload
+            payload = await stream.receive_payload()
+    except (ConnectionError, NodestateError):
+        _cut_off(call)
+
+
+def _cut_off(call: Call) -> NoReturn:
+    """End the answer without its last chunk, so that half a file is not taken for a whole."""
+    if call.request.transport is not None:
+        call.request.transport.close()
+    raise ConnectionResetError("the stream of an agent broke")
+
+
+def _key(text: str) -> NodeKey:
+    """Return the digits of a whole id, nothing of what is none."""
+    digits = typed_digits(text) or ""
+    return NodeKey(digits if len(digits) == KEY_LENGTH else "")
+
+
+async def _optional_body(call: Call, kind: type[T]) -> T:
+    body = await call.body()
+    return decode_body(body, kind) if body.strip() else kind()
+
+
+def _expect_audit(call: Call) -> None:
+    """Hold a change that Nomad asks for by GET to `audit_enforced`, like a write."""
+    if call.request.method == "HEAD":
+        raise ProblemError(wrong_method(b"GET"))
+    if call.services.audit and (problem := call.services.audit.problem()):
+        raise ProblemError(problem)
+
+
+# Nodes
+
+
+async def _node(call: Call, in_body: str = "") -> NodeKey:
+    named = call.query.get("node_id", "") or in_body
+    if not named:
+        raise RequestError(NO_NODE_NAMED)
+    await begin_read(call)
+    if _key(named) not in call.services.view.state().nodes:
+        raise ProblemError(Problem(404, f'Unknown node "{named[:SHOWN_MAX]}"'))
+    return _key(named)
+
+
+async def read_stats(call: Call) -> Reply:
+    reply = await _ask(call, await _node(call), "ClientStats.Stats")
+    return call.json(reply.get("HostStats"))
+
+
+async def collect_garbage(call: Call) -> Reply:
+    key = await _node(call)
+    _expect_audit(call)
+    await _ask(call, key, "Allocations.GarbageCollectAll")
+    return call.json(None)
+
+
+async def read_metadata(call: Call) -> Reply:
+    return call.json(await _ask(call, await _node(call), "NodeMeta.Read"))
+
+
+async def apply_metadata(call: Call) -> Reply:
+    sent = await call.decoded(MetadataSent)
+    meta = sent.meta
+    if not meta or not isinstance(meta, dict):
+        raise RequestError("missing required Meta object")
+    if not all(isinstance(value, str | None) for value in meta.values()):
+        raise RequestError("a value of Meta is a text, or null to remove its key")
+    # What is too large would have every later registration of the node refused.
+    check_sizes(sent, "Node")
+    key = await _node(call, sent.node_id)
+    return call.json(await _ask(call, key, "NodeMeta.Apply", Meta=meta))
+
+
+async def stream_agent_log(
+    call: Call, level: str, *, is_json: bool, is_plain: bool
+) -> Reply:
+    """Answer `GET /v1/agent/monitor?node_id=`."""
+    return await _stream(
+        call,
+        await _node(call),
+        "Agent.Monitor",
+        LogLevel=level,
+        LogJSON=is_json,
+        PlainText=is_plain,
+    )
+
+
+# Allocations
+
+
+async def _allocation(call: Call, id_text: str, *one_of: Capability) -> Allocation:
+    """Return an allocation if the caller has one of the capabilities in its namespace.
+
+    One that the caller may not even read is answered as one that is not there.
+    """
+    if not id_text:
+        raise RequestError(MISSING_ID)
+    await begin_read(call)
+    unknown = Problem(404, f'Unknown allocation "{id_text[:SHOWN_MAX]}"')
+    found = call.services.view.state().allocations.get(hyphenated(_key(id_text)))
+    if found is None:
+        raise ProblemError(unknown)
+
+    def check(_: Call) -> None:
+        if any(call.may(capability, found.namespace) for capability in one_of):
+            return
+        if call.may(READ_JOB, found.namespace):
+            raise PermissionDeniedError(need_name(one_of[0]))
+        raise ProblemError(unknown)
+
+    await authorize_if(call, check)
+    return found
+
+
+async def ask_allocation(call: Call) -> Reply:
+    """Answer `/v1/client/allocation/:id/:what`."""
+    id_text, _, what = call.id_text.partition("/")
+    match what:
+        case "stats":
+            allocation = await _allocation(call, id_text, READ_JOB)
+            reply = await _ask(
+                call, allocation, "Allocations.Stats", Task=_text(call, "task")
+            )
+            return call.json(reply.get("Stats"))
+        case "checks":
+            allocation = await _allocation(call, id_text, READ_JOB)
+            reply = await _ask(call, allocation, "Allocations.Checks")
+            return call.json(reply.get("Results") or {})
+        case "restart" | "signal" if call.is_reading():
+            raise ProblemError(wrong_method(b"POST, PUT"))
+        case "restart":
+            allocation = await _allocation(call, id_text, ALLOC_LIFECYCLE)
+            sent = await _optional_body(call, RestartSent)
+            reply = await _ask(
+                call,
+                allocation,
+                "Allocations.Restart",
+                TaskName=sent.task_name,
+                AllTasks=sent.all_tasks,
+            )
+            return call.json(reply)
+        case "signal":
+            return await _signal(
+                call, await _allocation(call, id_text, ALLOC_LIFECYCLE)
+            )
+        case "pause" | "snapshot":  # agents have no call for these
+            await _allocation(call, id_text, READ_JOB)
+            raise ProblemError(NO_PATH)
+        case _:
+            raise ProblemError(no_such_path(call.request.path))
+
+
+async def _signal(call: Call, allocation: Allocation) -> Reply:
+    sent = await _optional_body(call, SignalSent)
+    node = call.services.view.state().node(allocation.node_key)
+    known = ((node and node.attributes) or {}).get("os.signals", "")
+    signal = sent.signal.upper()
+    # An agent takes a name that it does not know for SIGINT, which ends most tasks.
+    if signal and known and signal not in known.split(","):
+        raise RequestError(
+            f'unknown signal "{sent.signal[:SHOWN_MAX]}": the node has {", ".join(sorted(known.split(",")))}'
+        )
+    reply = await _ask(
+        call, allocation, "Allocations.Signal", Task=sent.task, Signal=signal
+    )
+    return call.json(reply)
+
+
+async def collect_allocation(call: Call) -> Reply:
+    allocation = await _allocation(call, call.id_text, GC_ALLOCATION)
+    _expect_audit(call)
+    await _ask(call, allocation, "Allocations.GarbageCollect")
+    return call.json(None)
+
+
+async def execute(call: Call) -> Reply:
+    allocation = await _allocation(call, call.id_text, ALLOC_EXEC)
+    name = _text(call, "task")
+    job = call.services.view.state().job_of(allocation)
+    group = None if job is None else job.group(allocation.task_group)
+    drivers = {task.name: task.driver for task in group.tasks} if group else {}
+    if name not in drivers:
+        raise RequestError(f'unknown task name "{name[:SHOWN_MAX]}"')
+    if drivers[name] not in ISOLATING_DRIVERS:
+        await _allocation(call, call.id_text, ALLOC_NODE_EXEC)
+    _expect_audit(call)
+    has_tty = read_word_flag(call.query, "tty")
+    command = agent_exec.parse_command(_text(call, "command"))
+    socket = agent_exec.new_socket(call)
+    key, common = await _arguments(call, allocation)
+    async with _agents(call) as agents:
+        stream = await agents.open(
+            key,
+            "Allocations.Exec",
+            {**common, "Task": name, "Cmd": command, "Tty": has_tty},
+        )
+    return UpgradeReply(lambda: agent_exec.relay(call, socket, stream, has_tty=has_tty))
+
+
+# Files
+
+
+def _text(call: Call, name: str, default: str = "") -> str:
+    text = call.query.get(name, "") or default
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise RequestError(f"{name} must be UTF-8") from None
+    return text
+
+
+def _byte_count(call: Call, name: str) -> int:
+    """Return an offset or a limit; Nomad's command line sends -1 for no limit."""
+    text = _text(call, name, "0")
+    if not _BYTE_COUNT.fullmatch(text):
+        raise RequestError(f"error parsing {name}: expected a number of bytes")
+    return int(text)
+
+
+def _position(call: Call, *, follows: bool) -> dict[str, Any]:
+    origin = _text(call, "origin", "start")
+    if origin not in {"start", "end"}:
+        raise RequestError("origin must be start or end")
+    if call.query.get("follow"):
+        follows = read_word_flag(call.query, "follow")
+    return {"Follow": follows, "Offset": _byte_count(call, "offset"), "Origin": origin}
+
+
+async def ask_files(call: Call) -> Reply:
+    """Answer `/v1/client/fs/:what/:id`."""
+    what, _, id_text = call.id_text.partition("/")
+    if what == "logs":
+        return await _logs(call, await _allocation(call, id_text, READ_LOGS, READ_FS))
+    if what not in {"cat", "ls", "readat", "stat", "stream"}:
+        raise ProblemError(no_such_path(call.request.path))
+    allocation, path = await _allocation(call, id_text, READ_FS), _text(call, "path")
+    if what == "ls":
+        reply = await _ask(call, allocation, "FileSystem.List", Path=path or "/")
+        return call.json(reply.get("Files") or [])
+    if not path:
+        raise RequestError("must provide a file name")
+    if what == "stat":
+        reply = await _ask(call, allocation, "FileSystem.Stat", Path=path)
+        return call.json(reply.get("Info"))
+    part: dict[str, Any] = {"Origin": "start"}
+    if what == "stream":
+        part = _position(call, follows=True)
+    elif what == "readat":
+        part |= {
+            "Offset": _byte_count(call, "offset"),
+            "Limit": _byte_count(call, "limit"),
+        }
+    return await _stream(
+        call,
+        allocation,
+        "FileSystem.Stream",
+        Path=path,
+        PlainText=what != "stream",
+        **part,
+    )
+
+
+async def _logs(call: Call, allocation: Allocation) -> Reply:
+    task, kind = _text(call, "task"), _text(call, "type")
+    if not task:
+        raise RequestError("must provide task name")
+    if kind not in {"stdout", "stderr"}:
+        raise RequestError("must provide log type (stdout/stderr)")
+    return await _stream(
+        call,
+        allocation,
+        "FileSystem.Logs",
+        Task=task,
+        LogType=kind,
+        PlainText=read_word_flag(call.query, "plain"),
+        **_position(call, follows=False),
+    )
+
+
+def _of_agent(
+    summary: str, *parameters: Parameter, body: Any = None, answer: Any = Any
+) -> Operation:
+    """Describe a route whose answer is the agent's own."""
+    return Operation(
+        summary=summary,
+        parameters=(*READING, *parameters),
+        body=body,
+        is_body_required=False,
+        answer=answer,
+        errors=(404, 503, 504, *(() if body is None else WITH_BODY)),
+        has_text=True,
+    )
+
+
+NODE_ID: Final = Parameter("node_id", "The node that is meant.", is_required=True)
+TASK: Final = Parameter("task", "The task that is meant.")
+
+ROUTES: Final = (
+    Route(
+        READS,
+        "/v1/client/stats",
+        "client.stats",
+        read_stats,
+        NODE_READ,
+        _of_agent("Ask a node for its use of resources", NODE_ID),
+    ),
+    Route(
+        READS,
+        "/v1/client/gc",
+        "client.gc",
+        collect_garbage,
+        NODE_WRITE,
+        _of_agent("Have a node remove the files of finished allocations", NODE_ID),
+        audit=Audit.SECRETS,
+    ),
+    Route(
+        READS,
+        "/v1/client/metadata",
+        "client.metadata",
+        read_metadata,
+        NODE_READ,
+        _of_agent("Ask a node for its metadata", NODE_ID),
+    ),
+    Route(
+        WRITES,
+        "/v1/client/metadata",
+        "client.metadata_apply",
+        apply_metadata,
+        NODE_WRITE,
+        _of_agent(
+            "Have a node set or remove metadata",
+            replace(NODE_ID, is_required=False),
+            body=MetadataSent,
+        ),
+    ),
+    Route(
+        READS,
+        "/v1/client/allocation/*id",
+        "client.allocation_read",
+        ask_allocation,
+        ALLOCATION_READ,
+        _of_agent("Ask for `ID/stats` or `ID/checks` of an allocation", TASK),
+    ),
+    Route(
+        WRITES,
+        "/v1/client/allocation/*id",
+        "client.allocation_write",
+        ask_allocation,
+        ALLOCATION_READ,
+        _of_agent("Ask for `ID/restart` or `ID/signal`; takes `alloc-lifecycle`"),
+    ),
+    Route(
+        READS,
+        "/v1/client/allocation/*id/gc",
+        "client.allocation_gc",
+        collect_allocation,
+        ALLOCATION_READ,
+        _of_agent("Remove the files of a finished allocation; takes `submit-job`"),
+        audit=Audit.SECRETS,
+    ),
+    Route(
+        READS,
+        "/v1/client/allocation/*id/exec",
+        "client.allocation_exec",
+        execute,
+        ALLOCATION_READ,
+        _of_agent(
+            "Run a command in a task, over a WebSocket; takes `alloc-exec`",
+            TASK,
+            Parameter("command", "The program and its arguments, as a list in JSON."),
+            flag("tty", "Give it a terminal."),
+            answer=NEVER,
+        ),
+        audit=Audit.SECRETS,
+    ),
+    Route(
+        READS,
+        "/v1/client/fs/*id",
+        "client.fs",
+        ask_files,
+        ALLOCATION_READ,
+        _of_agent(
+            "Ask for `ls/ID`, `stat/ID`, `cat/ID`, `readat/ID`, `stream/ID` or `logs/ID`"
+            " of an allocation; takes `read-fs`, or for logs `read-logs`",
+            Parameter("path", "The file, from the allocation's directory."),
+            TASK,
+            Parameter("type", "Which log: `stdout` or `stderr`."),
+            Parameter("origin", "Where `offset` counts from: `start` or `end`."),
+            Parameter("offset", "The first byte.", integer(minimum=0)),
+            Parameter("limit", "How many bytes `readat` reads.", integer(minimum=0)),
+            flag("follow", "Go on with what is written later."),
+            flag("plain", "Send a log as it is, in no frames."),
+        ),
+        missing_id=MISSING_ID,
+        audit=Audit.SECRETS,
+    ),
+)

@@ -1,0 +1,71 @@
+"""An agent's side of the protocol, for simulated agents and tests."""
+
+import asyncio
+import socket
+import ssl
+from collections.abc import Callable
+from typing import Final, Self
+
+from nodestate.rpc.codec import CALLS, TLS, YAMUX, Message, MessageStream
+from nodestate.rpc.connection import Connection, MemoryBudget, Stream
+from nodestate.settings import split_address
+
+BUFFERED_BYTES_MAX: Final = 256 << 20
+
+
+class RpcClient:
+    """One connection to a server. Calls may overlap; deadlines are the caller's to set."""
+
+    def __init__(self, connection: Connection) -> None:
+        self.connection = connection
+        self._idle: list[MessageStream] = []
+
+    @classmethod
+    async def connect(
+        cls,
+        address: str,
+        *,
+        tls: ssl.SSLContext | None = None,
+        region: str = "global",
+        on_stream: Callable[[Stream], None] = Stream.close,
+    ) -> Self:
+        """Connect to `host:port`; `on_stream` is given the server's calls to the agent."""
+        loop = asyncio.get_running_loop()
+        host, port = split_address(address)
+        budget = MemoryBudget(BUFFERED_BYTES_MAX)
+        connection = Connection(on_stream, budget, is_client=True)
+        bare = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+        try:
+            bare.setblocking(False)
+            bare.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            await loop.sock_connect(bare, (host, port))
+            if tls is not None:
+                await loop.sock_sendall(bare, TLS)
+        except BaseException:
+            bare.close()
+            raise
+        transport, _ = await loop.create_connection(
+            lambda: connection,
+            sock=bare,
+            ssl=tls,
+            server_hostname=None if tls is None else f"server.{region}.nomad",
+        )
+        transport.write(YAMUX)
+        return cls(connection)
+
+    async def call(self, method: str, body: object) -> Message:
+        """Return the reply; `RpcError` is the server's, `ConnectionError` leaves it open."""
+        opened = None if self._idle else self.connection.open()
+        messages = self._idle.pop() if opened is None else MessageStream(opened)
+        try:
+            if opened is not None:
+                await opened.write(CALLS)
+            reply = await messages.call(method, body)
+        except BaseException:
+            messages.close()
+            raise
+        self._idle.append(messages)
+        return reply
+
+    def close(self) -> None:
+        self.connection.abort()

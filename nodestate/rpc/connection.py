@@ -1,0 +1,219 @@
+"""A yamux session on the event loop: streams to await, keep-alive, and a cap on memory."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final, cast
+
+from typing_extensions import override
+
+from nodestate.errors import FrameError, TooBusyError
+from nodestate.rpc import yamux
+
+KEEP_ALIVE_S: Final = 40.0
+"""A connection that was silent for so long is pinged, and ended after as long again.
+Agents ping every 30 s."""
+STREAM_BYTES: Final = 4 << 10
+"""About how much memory an idle stream and its task take."""
+
+
+class MemoryBudget:
+    """What all connections hold together; over the limit, the one that holds most ends."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self.byte_count = 0
+        self._bytes_max = bytes_max
+        self._held: dict[Connection, int] = {}
+
+    def update(self, connection: "Connection", byte_count: int) -> None:
+        self.byte_count += byte_count - self._held.get(connection, 0)
+        self._held[connection] = byte_count
+        while self.byte_count > self._bytes_max:
+            largest = max(self._held, key=self._held.__getitem__)
+            largest.abort("it held the most memory (rpc_buffered_bytes_max)")
+
+    def release(self, connection: "Connection") -> None:
+        self.byte_count -= self._held.pop(connection, 0)
+
+
+class Connection(asyncio.Protocol):
+    """Either end of an agent's connection.
+
+    `on_stream` is given the streams that the other side opens, and has to close them.
+    `first_byte` must come before the frames. `fault` is why this side hung up.
+    """
+
+    transport: asyncio.Transport
+
+    def __init__(
+        self,
+        on_stream: Callable[["Stream"], None],
+        budget: MemoryBudget,
+        *,
+        is_client: bool = False,
+        first_byte: bytes = b"",
+    ) -> None:
+        self.session = yamux.Session(is_client=is_client)
+        self.closed = asyncio.Event()
+        self.fault = ""
+        self.held_bytes = 0
+        """What readers and writers of its streams hold."""
+        self.is_paused = False
+        self._on_stream = on_stream
+        self._budget = budget
+        self._is_client = is_client
+        self._first_byte = first_byte
+        self._silent_rounds = 0
+
+    @override
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        self._keep_alive()
+
+    def _keep_alive(self) -> None:
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(KEEP_ALIVE_S, self._keep_alive)
+        self._silent_rounds += 1
+        if self._silent_rounds == 2:
+            self.session.ping()
+            self.flush()
+        elif self._silent_rounds > 2:
+            self.abort("it did not answer a ping")
+
+    @override
+    def data_received(self, data: bytes) -> None:
+        if self.closed.is_set():
+            return
+        self._silent_rounds = 0
+        if not data.startswith(self._first_byte):
+            self.abort("it is no client agent")
+            return
+        data, self._first_byte = data.removeprefix(self._first_byte), b""
+        try:
+            opened = self.session.feed(data)
+        except FrameError as error:
+            self.abort(str(error))
+            return
+        for stream in opened:
+            self._on_stream(Stream(self, stream))
+        self.flush()
+
+    def flush(self) -> None:
+        """Send what the session has made, and count the memory that is held now."""
+        session = self.session
+        output = session.take_output()
+        if self.closed.is_set() or self.transport.is_closing():
+            return
+        if output:
+            self.transport.write(output)
+        self._budget.update(
+            self,
+            self.held_bytes
+            + session.buffered_bytes()
+            + len(session.streams) * STREAM_BYTES
+            + self.transport.get_write_buffer_size(),
+        )
+
+    @override
+    def pause_writing(self) -> None:
+        self.is_paused = True
+        if not self._is_client:
+            # Or each ping of a client that does not read would add an answer to the buffer.
+            self.transport.pause_reading()
+
+    @override
+    def resume_writing(self) -> None:
+        self.is_paused = False
+        if not self._is_client:
+            self.transport.resume_reading()
+        for stream in self.session.streams.values():
+            stream.on_change()
+
+    def open(self) -> "Stream":
+        if self.closed.is_set():
+            raise ConnectionResetError("the connection has ended")
+        stream = self.session.open()
+        if stream is None:
+            raise TooBusyError(
+                f"too many streams of one agent: at most {yamux.STREAMS_MAX} (STREAMS_MAX)"
+            )
+        self.flush()
+        return Stream(self, stream)
+
+    def abort(self, fault: str = "") -> None:
+        self.fault = self.fault or fault
+        self.transport.abort()
+        self.connection_lost(None)
+
+    @override
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.closed.set()
+        self._timer.cancel()
+        self._budget.release(self)
+        for stream in list(self.session.streams.values()):
+            self.session.close(stream)
+
+
+class Stream:
+    """`codec.ByteStream` in a connection; `on_end` is called when no more will arrive."""
+
+    def __init__(self, connection: Connection, state: yamux.Stream) -> None:
+        self.connection = connection
+        self.on_end: Callable[[], None] | None = None
+        self._state = state
+        self._changed = asyncio.Event()
+        self._held_bytes = 0
+        state.on_change = self._wake
+
+    @property
+    def has_ended(self) -> bool:
+        return self._state.has_ended
+
+    def _wake(self) -> None:
+        self._changed.set()
+        if self._state.has_ended and self.on_end is not None:
+            self.on_end()
+
+    async def _wait_for_change(self) -> None:
+        if self._state.is_reset:
+            raise ConnectionResetError("the stream was reset")
+        self._changed.clear()
+        await self._changed.wait()
+
+    async def wait_until_acknowledged(self) -> None:
+        while not self._state.is_acknowledged:
+            await self._wait_for_change()
+
+    async def read(self, bytes_max: int) -> bytes:
+        state = self._state
+        while not state.unread:
+            if state.has_ended and not state.is_reset:
+                return b""
+            await self._wait_for_change()
+        data = self.connection.session.read(state, bytes_max)
+        self.connection.flush()
+        return data
+
+    async def write(self, data: bytes) -> None:
+        connection, state, rest = self.connection, self._state, memoryview(data)
+        connection.held_bytes += len(data)
+        try:
+            while rest:
+                while state.is_reset or connection.is_paused or not state.send_window:
+                    connection.flush()
+                    await self._wait_for_change()
+                rest = rest[connection.session.write(state, rest) :]
+                connection.flush()
+        finally:
+            connection.held_bytes -= len(data)
+
+    def hold(self, byte_count: int) -> None:
+        self.connection.held_bytes += byte_count - self._held_bytes
+        is_much = max(byte_count, self._held_bytes) > STREAM_BYTES
+        self._held_bytes = byte_count
+        if is_much:
+            self.connection.flush()
+
+    def close(self) -> None:
+        self.connection.session.close(self._state)
+        self.hold(0)
+        self.connection.flush()

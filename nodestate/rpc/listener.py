@@ -1,0 +1,170 @@
+"""The agents' port: who may connect, the first byte, and TLS."""
+
+import asyncio
+import math
+import socket
+from collections import Counter
+from collections.abc import Callable
+from typing import Final
+
+from nodestate.calls.caller import Backend
+from nodestate.calls.sockets import counted_address, is_for_client
+from nodestate.errors import ConfigError, FrameError, system_reason
+from nodestate.ports import Spawner
+from nodestate.rpc.codec import TLS, YAMUX
+from nodestate.rpc.connection import Connection, MemoryBudget, Stream
+from nodestate.rpc.server import RpcServer
+from nodestate.settings import split_address
+from nodestate.tls import certificate_expires_at_s, rpc_context
+
+BACKLOG_MAX: Final = 1024
+ACCEPT_RETRY_S: Final = 0.1
+WARNING_INTERVAL_S: Final = 10.0
+"""Connections that were hung up on are all counted, and one in so long is logged."""
+
+
+class RpcListener:
+    """Accepts agents' connections, and hands their streams to the server."""
+
+    def __init__(self, server: RpcServer, backend: Backend, spawner: Spawner) -> None:
+        """Read the certificate, if there is one; `ConfigError` if it cannot be used."""
+        self._server = server
+        self._backend = backend
+        self._config = config = backend.config
+        self._spawner = spawner
+        self._tls = rpc_context(config)
+        self._expires_at_s = certificate_expires_at_s(config, "rpc_tls_cert")
+        self._budget = MemoryBudget(config.rpc_buffered_bytes_max)
+        self._connection_count = 0
+        self._counts: Counter[str] = Counter()
+        self._warned_at_s = -math.inf
+        metrics = backend.metrics
+        self._dropped = metrics.counter(
+            "nodestate_rpc_connections_dropped_total",
+            "Connections to the agents' port that broke the protocol or a limit.",
+        )
+        metrics.gauge(
+            "nodestate_rpc_connections",
+            "Open connections of agents.",
+            lambda: self._connection_count,
+        )
+        metrics.gauge(
+            "nodestate_rpc_buffered_bytes",
+            "Memory that connections of agents hold.",
+            lambda: self._budget.byte_count,
+        )
+        metrics.gauge(
+            "nodestate_rpc_certificate_expires_at_seconds",
+            "Unix time at which the certificate for agents ends; 0 without one.",
+            lambda: self._expires_at_s,
+        )
+
+    def start(self) -> str:
+        """Listen until the spawner's tasks end; return the address with the bound port."""
+        address = self._config.rpc
+        host, port = split_address(address)
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        try:
+            listening = socket.create_server(
+                (host, port), family=family, backlog=BACKLOG_MAX
+            )
+        except OSError as error:
+            raise ConfigError(
+                f"rpc: cannot listen on {address}: {system_reason(error)}"
+            ) from error
+        listening.setblocking(False)
+        self._spawner.spawn(self._accept(listening), name="rpc listener")
+        self._spawner.spawn(self._server.watch_freshness(), name="rpc freshness")
+        return f"{address.rpartition(':')[0]}:{listening.getsockname()[1]}"
+
+    def reload(self) -> Callable[[], None]:
+        """Read the certificate again, for new connections; return what undoes that."""
+        before = self._tls, self._expires_at_s
+        self._tls, self._expires_at_s = (
+            rpc_context(self._config),
+            certificate_expires_at_s(self._config, "rpc_tls_cert"),
+        )
+
+        def go_back() -> None:
+            self._tls, self._expires_at_s = before
+
+        return go_back
+
+    async def _accept(self, listening: socket.socket) -> None:
+        loop = asyncio.get_running_loop()
+        with listening:
+            while True:
+                try:
+                    bare, (host, *_) = await loop.sock_accept(listening)
+                except OSError:  # out of descriptors, or the client has gone already
+                    await asyncio.sleep(ACCEPT_RETRY_S)
+                    continue
+                self._spawner.spawn(self._serve(bare, host), name="rpc connection")
+                await asyncio.sleep(0)
+
+    async def _serve(self, bare: socket.socket, host: str) -> None:
+        address = counted_address(host)
+        self._connection_count += 1
+        self._counts[address] += 1
+        try:
+            async with asyncio.timeout(self._config.rpc_handshake_s_max):
+                connection = await self._shake_hands(bare, address)
+            try:
+                await connection.closed.wait()
+            finally:
+                connection.abort()
+                self._server.router.forget(connection)
+            if connection.fault:
+                self._note_dropped(host, connection.fault)
+        except TimeoutError:
+            self._note_dropped(host, "no handshake in time (rpc_handshake_s_max)")
+        except EOFError:
+            pass  # a health check: it connected, and left
+        except (OSError, FrameError) as error:
+            self._note_dropped(host, str(error) or type(error).__name__)
+        finally:
+            self._connection_count -= 1
+            self._counts[address] -= 1
+            if not self._counts[address]:
+                del self._counts[address]
+
+    async def _shake_hands(self, bare: socket.socket, address: str) -> Connection:
+        loop, config, tls = asyncio.get_running_loop(), self._config, self._tls
+        with bare:
+            if not is_for_client(bare.fileno()):
+                raise FrameError("too many open files")
+            if self._connection_count > config.rpc_connections_max:
+                raise FrameError("too many connections (rpc_connections_max)")
+            if self._counts[address] > config.rpc_connections_per_address_max:
+                raise FrameError(
+                    "too many connections (rpc_connections_per_address_max)"
+                )
+            bare.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            # One byte and no more: a transport would also swallow the ClientHello.
+            first = await loop.sock_recv(bare, 1)
+            if not first:
+                raise EOFError
+            if first not in (TLS, YAMUX):
+                raise FrameError("it is no client agent")
+            if (first == TLS) != (tls is not None):
+                raise FrameError(
+                    "only one side has TLS (rpc_tls_cert; the agent's tls.rpc)"
+                )
+            accepted = bare.dup()  # the transport closes this one
+        connection = Connection(
+            self._on_stream, self._budget, first_byte=b"" if tls is None else YAMUX
+        )
+        await loop.connect_accepted_socket(lambda: connection, accepted, ssl=tls)
+        return connection
+
+    def _on_stream(self, stream: Stream) -> None:
+        self._spawner.spawn(self._server.serve(stream), name="rpc stream")
+
+    def _note_dropped(self, host: str, reason: str) -> None:
+        self._dropped.add()
+        now_s = self._backend.clock.monotonic_s()
+        if now_s - self._warned_at_s >= WARNING_INTERVAL_S:
+            self._warned_at_s = now_s
+            self._backend.logger.warning(
+                "agent connection dropped", source=host, reason=reason
+            )

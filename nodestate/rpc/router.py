@@ -1,0 +1,119 @@
+"""From any server to a node's agent, over the connection that the agent opened."""
+
+import asyncio
+from contextlib import ExitStack, suppress
+from typing import Final
+
+from nodestate.errors import NoPathError, RpcError
+from nodestate.model.acl import secret_digest
+from nodestate.model.node import NodeKey
+from nodestate.ports import Leadership, StateView
+from nodestate.rpc.codec import CALLS, STREAMING, ByteStream, Message, MessageStream
+from nodestate.rpc.connection import Connection, Stream
+from nodestate.rpc.tunnels import Tunnels
+from nodestate.settings import is_loopback
+
+ACKNOWLEDGE_S_MAX: Final = 3.0
+"""How long an agent may take to accept a stream: its machine may be gone unnoticed."""
+_WILDCARDS: Final = frozenset({"0.0.0.0", "[::]"})  # noqa: S104  looked for, not bound
+
+
+class Router:
+    """`ports.AgentCalls`; `rpc_addresses` has what each server advertises, by its id."""
+
+    def __init__(
+        self,
+        view: StateView,
+        leadership: Leadership,
+        tunnels: Tunnels,
+        rpc_addresses: dict[str, str],
+    ) -> None:
+        self._view = view
+        self._leadership = leadership
+        self._tunnels = tunnels
+        self._rpc_addresses = rpc_addresses
+        self._nodes: dict[Connection, NodeKey] = {}
+        # With the digest of the secret that each has shown; the one used last comes last.
+        self._connections: dict[NodeKey, dict[Connection, bytes]] = {}
+        tunnels.serve(self._open_here)
+
+    def addresses(self, local_host: str) -> dict[str, str]:
+        """Return where an agent that has reached `local_host` reaches each server.
+
+        A server that listens on all addresses is where its peers reach it; if that is this
+        machine, it is where the agent has just reached it.
+        """
+        own_id, found = self._leadership.status().server_id, {}
+        peers = {one.server_id: one.peer_address for one in self._leadership.servers()}
+        for server_id, peer_address in (peers | {own_id: ""}).items():
+            host, _, port = self._rpc_addresses.get(server_id, "").rpartition(":")
+            if host in _WILDCARDS:
+                host = peer_address.rpartition(":")[0]
+                if not host or is_loopback(host.strip("[]")):
+                    host = f"[{local_host}]" if ":" in local_host else local_host
+            if host:
+                found[server_id] = f"{host}:{port}"
+        return found
+
+    def remember(self, connection: Connection, key: NodeKey, secret: str) -> None:
+        self.forget(connection)
+        if not connection.closed.is_set():
+            self._nodes[connection] = key
+            self._connections.setdefault(key, {})[connection] = secret_digest(secret)
+
+    def forget(self, connection: Connection) -> None:
+        key = self._nodes.pop(connection, None)
+        if key is not None:
+            del self._connections[key][connection]
+            if not self._connections[key]:
+                del self._connections[key]
+
+    async def call(self, key: NodeKey, method: str, body: Message) -> Message:
+        stream = await self._open(key)
+        try:
+            await stream.write(CALLS)
+            return await MessageStream(stream).call(method, body)
+        finally:
+            stream.close()
+
+    async def open(self, key: NodeKey, method: str, body: Message) -> MessageStream:
+        stream = await self._open(key)
+        with ExitStack() as undoing:
+            undoing.callback(stream.close)
+            messages = MessageStream(stream)
+            await stream.write(STREAMING)
+            await messages.send({"Method": method}, body)
+            if error := (await messages.expect()).get("Error"):
+                raise RpcError(str(error))
+            undoing.pop_all()
+        return messages
+
+    async def _open(self, key: NodeKey) -> ByteStream:
+        own_id = self._leadership.status().server_id
+        peer_ids = [
+            one.server_id
+            for one in self._leadership.servers()
+            if one.server_id != own_id and self._rpc_addresses.get(one.server_id)
+        ]
+        stream = await self._open_here(key) or await self._tunnels.open(key, peer_ids)
+        if stream is None:
+            raise NoPathError("No path to node")
+        return stream
+
+    async def _open_here(self, key: NodeKey) -> Stream | None:
+        # A purged node's id may be another machine's by now, with another secret.
+        digest = self._view.state().node_secrets.get(key)
+        proven = [
+            one
+            for one, shown in self._connections.get(key, {}).items()
+            if shown == digest
+        ]
+        if proven:
+            with suppress(ConnectionError, TimeoutError), ExitStack() as undoing:
+                stream = proven[-1].open()
+                undoing.callback(stream.close)
+                async with asyncio.timeout(ACKNOWLEDGE_S_MAX):
+                    await stream.wait_until_acknowledged()
+                undoing.pop_all()
+                return stream
+        return None

@@ -1,0 +1,169 @@
+"""Real agents of Nomad 1.6.3, in a box: only loopback, no cgroups, and no process survives it."""
+
+import json
+import os
+import subprocess
+import sys
+import time
+from pathlib import Path
+
+import pytest
+
+from nodestate.errors import NodestateError
+from nodestate.processes import take_free_ports
+
+ROOT = Path(__file__).parents[2]
+NOMAD = ROOT / ".data/nomad/bin/nomad"
+INSTALL = (
+    "micromamba create -y -p .data/nomad -c conda-forge --override-channels nomad=1.6.3"
+)
+BOX = (
+    *("setpriv", "--pdeathsig", "KILL", "unshare", "--net", "--mount", "--pid"),
+    *("--fork", "--mount-proc", "--kill-child", "sh", "-c"),
+    'ip link set lo up || exit; umount -l -R /sys/fs/cgroup; "$@" & wait $!',
+    "box",
+)
+WAIT_S_MAX = 60
+ENVIRONMENT = {"PATH": os.defpath, "HOME": "/", "DOCKER_HOST": "unix:///nonexistent"}
+CONFIGURATION = """
+name = "{name}"
+data_dir = "{directory}"
+bind_addr = "127.0.0.1"
+disable_update_check = true
+ports {{ http = {port} }}
+# Nobody listens there, so that the command line has to go through a server.
+advertise {{
+  http = "127.0.0.1:1"
+  rpc = "127.0.0.1"
+  serf = "127.0.0.1"
+}}
+consul {{
+  address = "127.0.0.1:1"
+  auto_advertise = false
+  server_auto_join = false
+  client_auto_join = false
+}}
+client {{
+  enabled = true
+  servers = ["{server}"]
+  network_interface = "lo"
+  cpu_total_compute = 4000
+  min_dynamic_port = {first_port}
+  max_dynamic_port = {last_port}
+  gc_disk_usage_threshold = 100
+  options = {{
+    "driver.allowlist" = "raw_exec"
+    "fingerprint.denylist" = "env_aws,env_gce,env_azure,env_digitalocean,consul,vault"
+  }}
+  {client}
+}}
+plugin "raw_exec" {{
+  config {{
+    enabled = true
+    no_cgroups = true
+  }}
+}}
+{more}
+"""
+
+
+def play_in_box(story, directory):
+    """Run `story(directory)` in a process of its own, in the box."""
+    if not NOMAD.exists():
+        pytest.skip(f"needs Nomad 1.6.3: {INSTALL}")
+    if subprocess.run(
+        ["env", *BOX, "true"], capture_output=True, check=False
+    ).returncode:
+        pytest.skip("needs root, unshare and ip, for a network with only loopback")
+    program = (
+        f"import pathlib, sys; from {story.__module__} import {story.__name__} as story;"
+        "story(pathlib.Path(sys.argv[1]))"
+    )
+    ran = subprocess.run(
+        [*BOX, sys.executable, "-c", program, directory],
+        cwd=ROOT,
+        check=False,
+        timeout=600,
+    )
+    logs = [path.read_text()[-3000:] for path in sorted(directory.glob("*.log"))]
+    assert ran.returncode == 0, "\n\n".join(logs)
+
+
+def until(look):
+    """Return what `look` does, once that is something; servers may be away meanwhile."""
+    deadline = time.monotonic() + WAIT_S_MAX
+    while True:
+        try:
+            if found := look():
+                return found
+        except NodestateError as error:
+            found = error
+        assert time.monotonic() < deadline, f"still {found!r}"
+        time.sleep(0.05)  # between two looks at other processes
+
+
+class Agent:
+    def __init__(self, directory, number, server, *, client="", more=""):
+        self.name = f"client{number}"
+        self.log = directory / f"{self.name}.log"
+        self._path = directory / f"{self.name}.hcl"
+        # All agents share one address here, so each has ports of its own.
+        first_port = 10_000 + 1000 * number
+        self._path.write_text(
+            CONFIGURATION.format(
+                name=self.name,
+                directory=directory / self.name,
+                port=take_free_ports(1)[0],
+                server=server,
+                first_port=first_port,
+                last_port=first_port + 999,
+                client=client,
+                more=more,
+            )
+        )
+        self.start()
+
+    def start(self):
+        with self.log.open("ab") as log:
+            self.process = subprocess.Popen(
+                [NOMAD, "agent", f"-config={self._path}"],
+                env=ENVIRONMENT,
+                stdout=log,
+                stderr=log,
+            )
+
+    def kill(self):
+        self.process.kill()
+        self.process.wait()
+
+
+def start_nomad(url, *words, token=""):
+    return subprocess.Popen(
+        [NOMAD, *words],
+        env={**ENVIRONMENT, "NOMAD_ADDR": url, "NOMAD_TOKEN": token},
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+        text=True,
+    )
+
+
+def nomad(url, *words, typed="", token="", exits=0):
+    """Run Nomad's command line, and return what it printed."""
+    process = start_nomad(url, *words, token=token)
+    printed, _ = process.communicate(typed, timeout=WAIT_S_MAX)
+    assert process.returncode == exits, (
+        f"nomad {words}: {process.returncode}\n{printed}"
+    )
+    return printed
+
+
+def open_agents_ports(cluster):
+    """Give each server a port that it keeps over restarts; return the addresses."""
+    addresses = [f"127.0.0.1:{port}" for port in take_free_ports(len(cluster.urls))]
+    for process, address in zip(cluster.processes, addresses, strict=True):
+        process.kill()
+        path = process.files.config_path
+        path.write_text(f"rpc = {json.dumps(address)}\n{path.read_text()}")
+    cluster.start()
+    return addresses

@@ -1,0 +1,59 @@
+"""An agent that speaks Nomad's protocol, and answers a server's calls as a test says."""
+
+import asyncio
+from contextlib import asynccontextmanager, closing, suppress
+
+from nodestate.rpc.client import RpcClient
+from nodestate.rpc.codec import CALLS, MessageStream
+from tests.api.conftest import NODE_ID, SECRET
+
+
+class ScriptedAgent:
+    """`replies` are by method: a reply, or an error's text. `asked` is what came.
+
+    A streaming call is sent the messages in `streams[method]`, and ended if the last is
+    `None`; else it stays open, and its `MessageStream` is put into `open_streams`.
+    """
+
+    def __init__(self, node_id, secret):
+        self.node_id, self.secret = node_id, secret
+        self.replies, self.streams, self.asked = {}, {}, []
+        self.open_streams = asyncio.Queue()
+        self.tasks = set()
+
+    async def call(self, method, **fields):
+        common = {"NodeID": self.node_id, "AuthToken": self.secret}
+        return await self.client.call(method, common | fields)
+
+    def on_stream(self, stream):
+        self.tasks.add(asyncio.create_task(self._serve(stream)))
+
+    async def _serve(self, stream):
+        messages = MessageStream(stream)
+        with suppress(ConnectionError):
+            kind, header = await stream.read(1), await messages.expect()
+            method = header["ServiceMethod" if kind == CALLS else "Method"]
+            self.asked.append((method, await messages.expect()))
+            if kind == CALLS:
+                reply = self.replies.get(method, {})
+                error = reply if isinstance(reply, str) else ""
+                await messages.send({**header, "Error": error}, {} if error else reply)
+            else:
+                script = self.streams.get(method, [None])
+                await messages.send(
+                    {"Error": ""}, *(one for one in script if one is not None)
+                )
+                if None not in script:
+                    self.open_streams.put_nowait(messages)
+                    return
+        stream.close()
+
+
+@asynccontextmanager
+async def scripted_agent(address, node_id=NODE_ID, secret=SECRET, *, tls=None):
+    """Connect; the server knows whose connection it is from the first call on."""
+    agent = ScriptedAgent(node_id, secret)
+    agent.client = await RpcClient.connect(address, tls=tls, on_stream=agent.on_stream)
+    with closing(agent.client):
+        yield agent
+    await asyncio.gather(*agent.tasks)

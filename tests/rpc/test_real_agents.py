@@ -1,0 +1,398 @@
+"""Unmodified agents of Nomad 1.6.3 run real processes for three servers."""
+
+import json
+import socket
+import sys
+import threading
+import time
+import urllib.request
+from contextlib import contextmanager, suppress
+
+import pytest
+
+from nodestate.client import SyncClient
+from nodestate.processes import take_free_ports
+from nodestate.testing import running_cluster
+from tests.authorities import make_authority, server_pair, write_authority, write_pair
+from tests.rpc.box import (
+    Agent,
+    nomad,
+    open_agents_ports,
+    play_in_box,
+    start_nomad,
+    until,
+)
+
+SETTINGS = {
+    "election_timeout_s_min": 0.5,
+    "election_timeout_s_max": 1.0,
+    "heartbeat_ttl_s_min": 0.5,
+    "heartbeat_grace_s": 6.0,
+    "log_level": "debug",
+}
+JOB = """
+job "web" {
+  group "app" {
+    count = COUNT
+    network {
+      port "http" {}
+    }
+    migrate {
+      max_parallel     = 1
+      min_healthy_time = "1s"
+    }
+    UPDATE
+    service {
+      provider = "nomad"
+      port     = "http"
+      check {
+        type     = "tcp"
+        interval = "1s"
+        timeout  = "1s"
+      }
+    }
+    task "app" {
+      driver = "raw_exec"
+      config {
+        command = "PYTHON"
+        args    = ["-uS", "local/serve.py", "${NOMAD_PORT_http}", "VERSION"]
+      }
+      template {
+        destination = "local/serve.py"
+        data        = <<END
+import os, signal, socket, sys
+signal.signal(signal.SIGUSR1, lambda *_: print("signalled"))
+server = socket.create_server(("127.0.0.1", int(sys.argv[1])))
+print("serving")
+while True:
+    with server.accept()[0] as client:
+        client.send(f"{sys.argv[2]} {os.getpid()}".encode())
+END
+      }
+      resources {
+        cpu    = 50
+        memory = 32
+      }
+    }
+  }
+}
+""".replace("PYTHON", sys.executable)
+ROLLING = 'update {\n max_parallel = 1\n min_healthy_time = "1s"\n}'
+
+
+class Site:
+    """The cluster, its agents, and the service's ports as a load balancer sees them."""
+
+    def __init__(self, cluster, directory):
+        self.cluster, self.client = cluster, cluster.client
+        addresses = open_agents_ports(cluster)
+        began = time.monotonic()
+        self.agents = {
+            one.name: one for one in (Agent(directory, n, addresses[0]) for n in (1, 2))
+        }
+        until(lambda: len(self.ready()) == 2)
+        sys.stdout.write(f"joined after {time.monotonic() - began:.1f} s\n")
+        self._ports = {}
+
+    def ready(self):
+        return {
+            one.name: one.id
+            for one in self.client.nodes.list()
+            if one.status == "ready"
+        }
+
+    def nomad(self, *words, **more):
+        url = next(one.files.url for one in self.cluster.processes if one.is_running)
+        return nomad(url, *words, **more)
+
+    def run(self, version, update=""):
+        self.nomad("job", "run", "-detach", "-", typed=job_text(4, version, update))
+
+    def running(self):
+        listed = self.client.jobs.allocations("web")
+        for one in listed:
+            if one.id not in self._ports:
+                resources = self.client.allocations.read(one.id).allocated_resources
+                self._ports[one.id] = resources.shared.ports[0].value
+        return [
+            one
+            for one in listed
+            if (one.desired_status, one.client_status) == ("run", "running")
+        ]
+
+    def answers(self):
+        """Return the version and process id of each instance that answers."""
+        found = set()
+        for port in list(self._ports.values()):
+            with (
+                suppress(OSError),
+                socket.create_connection(("127.0.0.1", port), 10) as asked,
+            ):
+                found.add(asked.recv(64).decode())
+        return found - {""}
+
+    def serves(self, version, count=4):
+        versions = [answer.split()[0] for answer in self.answers()]
+        return len(self.running()) == count and versions == [version] * count
+
+    def is_all_on(self, node_id):
+        return [one.node_id for one in self.running()] == [node_id] * 4
+
+    def drain_a_busy_node(self):
+        """Return the names of the drained node and of the other one."""
+        nodes, busy = self.ready(), self.running()[0].node_name
+        (other,) = nodes.keys() - {busy}
+        self.nomad("node", "drain", "-enable", "-yes", "-detach", nodes[busy])
+        until(lambda: self.is_all_on(nodes[other]))
+        until(lambda: not self.client.nodes.read(nodes[busy]).drain)
+        return busy, other
+
+    @contextmanager
+    def answering(self, at_least):
+        """Ask all instances 50 times a second."""
+        done, counts = threading.Event(), []
+
+        def ask():
+            while not done.wait(0.02):
+                counts.append(len(self.answers()))
+
+        thread = threading.Thread(target=ask, daemon=True)
+        thread.start()
+        yield
+        done.set()
+        thread.join()
+        assert min(counts) >= at_least, f"only {min(counts)} answered"
+
+    def wait_for_both_agents(self):
+        """Return once each has had a list of allocations, and has acted on it."""
+        task = {"Name": "t", "Driver": "raw_exec", "Config": {"command": "/bin/true"}}
+        for node_id in self.ready().values():
+            job_id = f"probe-{time.time_ns()}"
+            self.client.jobs.register(
+                {
+                    "ID": job_id,
+                    "Type": "batch",
+                    "TaskGroups": [{"Name": "g", "Tasks": [task]}],
+                    "Constraints": [
+                        {
+                            "LTarget": "${node.unique.id}",
+                            "Operand": "=",
+                            "RTarget": node_id,
+                        }
+                    ],
+                }
+            )
+            until(
+                lambda id_=job_id: (
+                    [one.client_status for one in self.client.jobs.allocations(id_)]
+                    == ["complete"]
+                )
+            )
+
+
+def job_text(count, version, update=""):
+    return (
+        JOB.replace("COUNT", str(count))
+        .replace("VERSION", version)
+        .replace("UPDATE", update)
+    )
+
+
+def agents_connected(url):
+    with urllib.request.urlopen(f"{url}/v1/metrics") as answer:
+        gauges = json.load(answer)["Gauges"]
+    return next(
+        one["Value"] for one in gauges if one["Name"] == "nodestate_rpc_connections"
+    )
+
+
+def reach(url, allocation):
+    id_, node_id = allocation.id, allocation.node_id
+    with start_nomad(url, "alloc", "logs", "-f", "-stdout", id_) as following:
+        try:
+            assert following.stdout.readline() == "serving\n"
+            nomad(url, "alloc", "signal", "-s", "SIGUSR1", id_)
+            assert following.stdout.readline() == "signalled\n"
+        finally:
+            following.kill()
+    script = "cat; seq 200000 > local/numbers; exit 3"
+    assert (
+        nomad(url, "alloc", "exec", id_, "sh", "-c", script, typed="hi", exits=3)
+        == "hi"
+    )
+    assert "serve.py" in nomad(url, "alloc", "fs", id_, "app/local")
+    numbers = nomad(url, "alloc", "fs", id_, "app/local/numbers").split()
+    assert numbers == [str(n + 1) for n in range(200_000)]
+    assert "CPU Stats" in nomad(url, "node", "status", "-stats", node_id)
+    assert "Memory Stats" in nomad(url, "alloc", "status", "-stats", id_)
+    until(lambda: "success" in nomad(url, "alloc", "checks", id_))
+    nomad(url, "node", "meta", "apply", "-node-id", node_id, "rack=r7")
+    assert "r7" in nomad(url, "node", "meta", "read", "-node-id", node_id)
+
+
+def a_fleet_outlives_its_servers(directory):
+    with running_cluster(3, settings=SETTINGS) as cluster:
+        site = Site(cluster, directory)
+        site.run("one")
+        until(lambda: site.serves("one"))
+        processes = site.answers()
+
+        # An agent that has moved on keeps its old connection: this server has had none.
+        cluster.processes[2].kill()
+        site.wait_for_both_agents()
+        cluster.start()
+        assert agents_connected(cluster.urls[2]) == 0
+        reach(cluster.urls[2], site.running()[0])
+
+        with site.answering(at_least=4):
+            cluster.kill_leader()
+            site.wait_for_both_agents()
+            for process in cluster.processes:
+                process.kill()
+            cluster.start()
+            site.wait_for_both_agents()
+        assert site.answers() == processes
+
+        with site.answering(at_least=3):
+            drained, other = site.drain_a_busy_node()
+
+        before = site.client.nodes.read(site.ready()[drained])
+        site.client.nodes.purge(before.id)
+        until(
+            lambda: site.client.nodes.read(before.id).create_index > before.create_index
+        )
+        site.nomad("node", "eligibility", "-enable", before.id)
+
+        site.agents[other].kill()
+        until(lambda: site.is_all_on(before.id))
+        site.agents[other].start()
+        # Back, it stops what has moved meanwhile.
+        until(lambda: len(site.ready()) == 2 and site.serves("one"))
+
+        logged = "".join(process.log_text() for process in cluster.processes)
+        assert "Traceback" not in logged, logged[logged.index("Traceback") :][:3000]
+        for name in site.agents:
+            assert (directory / name / "client/secret-id").read_text() not in logged
+
+
+def a_service_is_changed_without_an_outage(directory):
+    with running_cluster(
+        3, settings={**SETTINGS, "heartbeat_grace_s": 60.0}
+    ) as cluster:
+        site = Site(cluster, directory)
+
+        def is_deployed(version, count=4):
+            latest = max(
+                site.client.deployments.list(),
+                key=lambda one: one.create_index,
+                default=None,
+            )
+            return site.serves(version, count) and latest.status == "successful"
+
+        site.run("one", ROLLING)
+        until(lambda: is_deployed("one"))
+        with site.answering(at_least=3):
+            site.run("two", ROLLING)
+            until(lambda: any(one.job_version == 1 for one in site.running()))
+            cluster.kill_leader()
+            until(lambda: is_deployed("two"))
+            # A drain and a deployment at once share what may be away.
+            site.nomad("job", "revert", "-detach", "web", "0")
+            site.drain_a_busy_node()
+            until(lambda: is_deployed("one"))
+            for count in (5, 4):
+                site.nomad("job", "scale", "-detach", "web", str(count))
+                until(lambda count=count: is_deployed("one", count))
+
+
+def an_agent_with_tls_and_acls_works_and_drains_itself(directory):
+    authority = make_authority()
+    ca = write_authority(directory, authority)
+    server, client = (
+        write_pair(
+            directory, role, server_pair(authority, dns_names=(f"{role}.global.nomad",))
+        )
+        for role in ("server", "client")
+    )
+    address = f"127.0.0.1:{take_free_ports(1)[0]}"
+    settings = {
+        "acl_enabled": True,
+        "rpc": address,
+        "rpc_tls_ca": ca,
+        "rpc_tls_cert": server[0],
+        "rpc_tls_key": server[1],
+    }
+    with running_cluster(settings=settings) as cluster:
+        agent = Agent(
+            directory,
+            1,
+            address,
+            client='drain_on_shutdown { deadline = "10s" }',
+            more=f"""
+            leave_on_terminate = true
+            acl {{ enabled = true }}
+            tls {{
+              rpc = true
+              verify_server_hostname = true
+              ca_file = "{ca}"
+              cert_file = "{client[0]}"
+              key_file = "{client[1]}"
+            }}""",
+        )
+        url = cluster.url
+        root = json.loads(nomad(url, "acl", "bootstrap", "-json"))["SecretID"]
+        rules = 'namespace "default" { capabilities = ["read-job", "read-logs"] }'
+        nomad(url, "acl", "policy", "apply", "logs", "-", typed=rules, token=root)
+        nomad(url, "acl", "role", "create", "-name=logs", "-policy=logs", token=root)
+        made = nomad(
+            url,
+            "acl",
+            "token",
+            "create",
+            "-role-name=logs",
+            "-ttl=1h",
+            "-json",
+            token=root,
+        )
+        reader = json.loads(made)["SecretID"]
+        nomad(url, "job", "run", "-detach", "-", typed=job_text(1, "one"), token=root)
+        with SyncClient(url, token=root) as asking:
+            (running,) = until(
+                lambda: [
+                    one
+                    for one in asking.jobs.allocations("web")
+                    if one.client_status == "running"
+                ]
+            )
+            until(
+                lambda: (
+                    nomad(url, "alloc", "logs", running.id, token=reader) == "serving\n"
+                )
+            )
+            assert "denied" in nomad(
+                url, "alloc", "fs", running.id, token=reader, exits=1
+            )
+            nomad(url, "alloc", "restart", running.id, token=root)
+            until(
+                lambda: (
+                    nomad(url, "alloc", "logs", running.id, token=root)
+                    == "serving\n" * 2
+                )
+            )
+            agent.process.terminate()
+            agent.process.wait(60)
+            assert asking.nodes.read(running.node_id).last_drain.status == "complete"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "story",
+    [
+        a_fleet_outlives_its_servers,
+        a_service_is_changed_without_an_outage,
+        an_agent_with_tls_and_acls_works_and_drains_itself,
+    ],
+)
+def test_with_real_agents(story, tmp_path_factory):
+    # A short path: agents make Unix sockets below it.
+    play_in_box(story, tmp_path_factory.mktemp("n"))
