@@ -19,6 +19,7 @@ from nodestate.api.problems import malformed, no_such_path, wrong_method
 from nodestate.api.replies import EndlessReply, Reply, Sent, UpgradeReply, send
 from nodestate.api.request import IDEMPOTENCY_KEY, REPLAYED, STALE_QUERIES
 from nodestate.api.routes import Place, RouteTable
+from nodestate.api.web import WITHOUT_PAGE_HEADER, WebPage, lacks_page_header
 from nodestate.calls.audit import Audit, Entry, key_digest
 from nodestate.calls.authorization import authorize
 from nodestate.calls.caller import caller_of, client_of
@@ -56,8 +57,9 @@ _DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
 class OriginCheck:
     """Judges for one server where requests come from."""
 
-    def __init__(self, config: ServerConfig) -> None:
+    def __init__(self, config: ServerConfig, page: WebPage | None = None) -> None:
         """Take the names and origins that may be from the settings."""
+        self._page = page
         host, _ = split_address(config.http)
         # Elsewhere a server may have any name, unless it is told which.
         self._looks_at_host = is_loopback(host) or bool(config.http_hosts_allowed)
@@ -84,6 +86,8 @@ class OriginCheck:
             if headers.get(SEC_FETCH_SITE) not in OTHER_SITES:
                 return None
         elif origin.lower() in self._origins or _is_same(origin, headers.get(HOST)):
+            return WITHOUT_PAGE_HEADER if lacks_page_header(request) else None
+        elif self._page is not None and self._page.has_failed_over(request):
             return None
         return _refused_origin(origin)
 
@@ -184,7 +188,7 @@ class Guards:
 
     def __init__(self, services: Services) -> None:
         config = services.config
-        self._origins = OriginCheck(config)
+        self._origins = OriginCheck(config, WebPage(services))
         self._rates = RequestRates(config, services.clock)
         self.audit = services.audit
         is_enforced = self.audit is not None and self.audit.is_enforced
@@ -310,6 +314,7 @@ class Middleware:
         self._services = services
         self._routes = RouteTable()
         self._guards = Guards(services)
+        self._page = WebPage(services)
         extra_headers = header_lines(services.config.http_response_headers)
         self._extra_headers = extra_headers.encode("ascii")
         self._targets: dict[str, Target] = {}
@@ -339,7 +344,8 @@ class Middleware:
             is_write = route is not None and route.is_write
             reply = self._problem(problem, is_write=is_write)
         elif route is None:
-            reply = self._without_route(target.place, target.path)
+            for_page = await self._page.answer(request, target.path, target.query_text)
+            reply = for_page or self._without_route(target.place, target.path)
         else:
             call = Call(
                 services,
@@ -351,6 +357,8 @@ class Middleware:
             reply = await self._answer(call, route)
             if call.is_replayed:
                 reply.headers += REPLAYED
+        if ORIGIN in request.headers:
+            self._page.share(request, reply)
         if services.is_stopping:
             reply.closes = True
         request_id = request.headers.get(X_REQUEST_ID)

@@ -16,15 +16,8 @@ HEADERS_MAX: Final = 128
 PATH_SHOWN_MAX: Final = 256
 
 
-FRONT_DOOR: Final = (
-    "no such path: /; try /v1/nodes?pretty, or /v1/openapi.json for all there is"
-)
-
-
 def no_such_path(path: str) -> Problem:
     """Return the answer for a path that leads nowhere."""
-    if path == "/":
-        return Problem(404, FRONT_DOOR)
     return Problem(404, f"no such path: {path[:PATH_SHOWN_MAX]}")
 
 

@@ -152,8 +152,8 @@ async def test_an_unknown_route_is_named_and_has_no_extras(make_api, path):
 async def test_whoever_comes_to_the_front_door_is_shown_the_way(api: Api):
     answer = await api.get("/")
 
-    assert answer.status == 404
-    assert answer.text.startswith("no such path: /; try /v1/nodes?pretty")
+    assert (answer.status, answer.headers["location"]) == (307, "/ui/")
+    assert "try /v1/nodes?pretty" in answer.text
 
 
 @rows("H14")

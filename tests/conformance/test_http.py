@@ -133,7 +133,6 @@ def test_a_configured_header_is_on_answers_and_errors(server, path):
     [
         case("H11", "/v1/unknown"),
         case("H12", "/v1/unknown/endpoint"),
-        case("H13", "/"),
         case("H22", "/v1/node/11111111-2222-3333-4444-555555555555/bogus"),
     ],
 )
@@ -147,6 +146,13 @@ def test_an_unknown_route_is_named_and_has_no_extras(server, path):
     assert "location" not in answer.headers
     assert "foo" not in answer.headers
     assert nomad_headers(answer) == set()
+
+
+@rows("H13")
+def test_the_root_leads_to_the_web_page(server):
+    answer = server.get("/")
+
+    assert (answer.status, answer.headers["location"]) == (307, "/ui/")
 
 
 @rows("H14")
