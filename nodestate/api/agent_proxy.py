@@ -46,6 +46,7 @@ from nodestate.calls.authorization import authorize_if, make_current
 from nodestate.calls.decoding import check_sizes
 from nodestate.calls.permissions import (
     ALLOCATION_READ,
+    ANY_TOKEN,
     NODE_READ,
     NODE_WRITE,
     need_name,
@@ -515,7 +516,7 @@ ROUTES: Final = (
         "/v1/client/allocation/*id/gc",
         "client.allocation_gc",
         collect_allocation,
-        ALLOCATION_READ,
+        ANY_TOKEN,
         _of_agent("Remove the files of a finished allocation; takes `submit-job`"),
         audit=Audit.SECRETS,
     ),
@@ -524,7 +525,7 @@ ROUTES: Final = (
         "/v1/client/allocation/*id/exec",
         "client.allocation_exec",
         execute,
-        ALLOCATION_READ,
+        ANY_TOKEN,
         _of_agent(
             "Run a command in a task, over a WebSocket; takes `alloc-exec`",
             TASK,
@@ -539,7 +540,7 @@ ROUTES: Final = (
         "/v1/client/fs/*id",
         "client.fs",
         ask_files,
-        ALLOCATION_READ,
+        ANY_TOKEN,
         _of_agent(
             "Ask for `ls/ID`, `stat/ID`, `cat/ID`, `readat/ID`, `stream/ID` or `logs/ID`"
             " of an allocation; takes `read-fs`, or for logs `read-logs`",

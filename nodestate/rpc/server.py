@@ -39,6 +39,7 @@ class RpcServer:
     def __init__(self, backend: Backend, router: Router) -> None:
         self.router = router
         self._backend = backend
+        self._streams: set[Stream] = set()
         self._latency = backend.metrics.timing(
             "nodestate_rpc_call_seconds",
             "Time from an agent's call to its answer, with the wait of a blocking one.",
@@ -56,16 +57,16 @@ class RpcServer:
         Their agents would else hear of no new work for minutes, while their heartbeats have
         long gone to another server.
         """
-        was_fresh = False
         while True:
             await self._backend.clock.sleep(FRESHNESS_INTERVAL_S)
-            is_fresh_now = is_fresh(self._backend)
-            if was_fresh and not is_fresh_now:
-                self._backend.watch.wake_all()
-            was_fresh = is_fresh_now
+            if not is_fresh(self._backend):
+                for stream in self._streams:
+                    if stream.on_end is not None:
+                        stream.on_end()
 
     async def serve(self, stream: Stream) -> None:
         messages = MessageStream(stream)
+        self._streams.add(stream)
         try:
             kind = await stream.read(1)
             if kind == CALLS:
@@ -87,6 +88,7 @@ class RpcServer:
             self._backend.logger.exception("agent stream failed")
             stream.connection.abort()
         finally:
+            self._streams.remove(stream)
             stream.close()
 
     async def _serve_call(self, stream: Stream, messages: MessageStream) -> None:

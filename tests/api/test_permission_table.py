@@ -34,6 +34,7 @@ LETS_THROUGH: Final[Mapping[str, frozenset[str]]] = {
     "read-job": READING,
     "submit-job": WRITING,
     "read-job, else as if not there; or any node's secret": VALID | AGENTS,
+    "write, or to who may not read as if not there": VALID - {"read"},
     "alloc-lifecycle": WRITING,
     "agent read": READING,
     "agent write": WRITING,
@@ -126,9 +127,16 @@ EXPECTED: Final[Mapping[tuple[str, str], str]] = {
     (WRITE, "/v1/client/allocation/*id"): (
         "read-job, else as if not there; or any node's secret"
     ),
-    (READ, "/v1/client/fs/*id"): (
-        "read-job, else as if not there; or any node's secret"
-    ),
+    (READ, "/v1/client/fs/*id"): "write, or to who may not read as if not there",
+    (
+        READ,
+        "/v1/client/allocation/*id/gc",
+    ): "write, or to who may not read as if not there",
+    (
+        READ,
+        "/v1/client/allocation/*id/exec",
+    ): "write, or to who may not read as if not there",
+    (WRITE, "/v1/client/metadata"): "node write",
     (READ, "/v1/event/stream"): "management",
     (READ, "/v1/status/leader"): "open",
     (READ, "/v1/status/peers"): "open",
@@ -223,7 +231,8 @@ def path_of(guarded: Guarded, route: Route) -> str:
     for mark in (":id", "*id"):
         prefix, found, tail = route.path.partition(mark)
         if found:
-            return f"{prefix}{ids[prefix]}{tail}"
+            id_text = ids[prefix].removesuffix("/stats") if tail else ids[prefix]
+            return f"{prefix}{id_text}{tail}"
     return route.path
 
 

@@ -85,7 +85,7 @@ def play_in_box(story, directory):
         check=False,
         timeout=600,
     )
-    logs = [path.read_text()[-3000:] for path in sorted(directory.glob("*.log"))]
+    logs = [path.read_text()[-1500:] for path in sorted(directory.glob("*.log"))]
     assert ran.returncode == 0, "\n\n".join(logs)
 
 

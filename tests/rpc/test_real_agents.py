@@ -63,6 +63,7 @@ job "web" {
 import os, signal, socket, sys
 signal.signal(signal.SIGUSR1, lambda *_: print("signalled"))
 server = socket.create_server(("127.0.0.1", int(sys.argv[1])))
+open(f"port.{sys.argv[1]}", "w").close()
 print("serving")
 while True:
     with server.accept()[0] as client:
@@ -92,7 +93,7 @@ class Site:
         }
         until(lambda: len(self.ready()) == 2)
         sys.stdout.write(f"joined after {time.monotonic() - began:.1f} s\n")
-        self._ports = {}
+        self._directory = directory
 
     def ready(self):
         return {
@@ -110,10 +111,6 @@ class Site:
 
     def running(self):
         listed = self.client.jobs.allocations("web")
-        for one in listed:
-            if one.id not in self._ports:
-                resources = self.client.allocations.read(one.id).allocated_resources
-                self._ports[one.id] = resources.shared.ports[0].value
         return [
             one
             for one in listed
@@ -123,7 +120,8 @@ class Site:
     def answers(self):
         """Return the version and process id of each instance that answers."""
         found = set()
-        for port in list(self._ports.values()):
+        for path in self._directory.glob("client?/alloc/*/app/port.*"):
+            port = int(path.suffix[1:])
             with (
                 suppress(OSError),
                 socket.create_connection(("127.0.0.1", port), 10) as asked,

@@ -1,0 +1,109 @@
+"""A server's two ports over the fakes, and a peer of it to which no agent is connected."""
+
+import asyncio
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+
+import pytest
+
+from nodestate.ports import ServerAddress
+from nodestate.rpc.listener import RpcListener
+from nodestate.rpc.router import Router
+from nodestate.rpc.server import RpcServer
+from nodestate.rpc.tunnels import Tunnels
+from tests.api.conftest import NODE_ID, SECRET, Api, node_body, running_api
+from tests.api.working import DRIVERS, ROOM, schedule, submit
+from tests.fakes import FakeLeadership, settle
+from tests.rpc.scripted import scripted_agent
+
+
+class Spawner:
+    def __init__(self):
+        self.tasks = []
+
+    def spawn(self, coroutine, *, name):
+        self.tasks.append(asyncio.create_task(coroutine, name=name))
+
+    async def end(self):
+        await settle()
+        for task in self.tasks:
+            task.cancel()
+        ends = await asyncio.gather(*self.tasks, return_exceptions=True)
+        assert [end for end in ends if isinstance(end, Exception)] == []
+
+
+@dataclass
+class Served:
+    api: Api
+    address: str
+    router: Router
+    router_of_peer: Router
+    stack: AsyncExitStack
+
+    async def connect(self, *arguments, **more):
+        return await self.stack.enter_async_context(
+            scripted_agent(self.address, *arguments, **more)
+        )
+
+    async def join(self, node_id=NODE_ID, secret=SECRET, *, tls=None, **fields):
+        agent = await self.connect(node_id, secret, tls=tls)
+        node = node_body(
+            node_id, SecretID=secret, NodeResources=ROOM, Drivers=DRIVERS, **fields
+        )
+        agent.registered = await agent.client.call("Node.Register", {"Node": node})
+        return agent
+
+    async def place(self):
+        await submit(self.api)
+        schedule(self.api)
+        (id_,) = self.api.replica.state().allocations
+        return id_
+
+    @asynccontextmanager
+    async def raw(self):
+        reader, writer = await asyncio.open_connection(*self.address.split(":"))
+        try:
+            yield reader, writer
+        finally:
+            writer.transport.abort()
+
+    def dropped_for(self):
+        return [line["reason"] for line in self.api.logs if "reason" in line]
+
+
+@pytest.fixture
+async def serve():
+    async def start(**settings):
+        api = await stack.enter_async_context(
+            running_api(rpc="127.0.0.1:0", **settings)
+        )
+        spawner, addresses = Spawner(), {}
+        stack.push_async_callback(spawner.end)
+        peer = FakeLeadership()
+        peer.server_id = "server2"
+        peer.addresses = (*peer.addresses, ServerAddress("server2", "", ""))
+        here, there = (
+            Tunnels(
+                lambda _, body, __: here.answer(body),
+                clock=api.clock,
+                ids=api.ids,
+                spawner=spawner,
+            )
+            for _ in range(2)
+        )
+        router = api.services.agents = Router(
+            api.replica, api.leadership, here, addresses
+        )
+        listener = RpcListener(RpcServer(api.services, router), api.services, spawner)
+        address = addresses["server1"] = listener.start()
+        return Served(
+            api, address, router, Router(api.replica, peer, there, addresses), stack
+        )
+
+    async with AsyncExitStack() as stack:
+        yield start
+
+
+@pytest.fixture
+async def served(serve):
+    return await serve()

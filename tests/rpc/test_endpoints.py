@@ -1,0 +1,218 @@
+"""What agents are answered; above all, nothing that would make them kill or spin."""
+
+import asyncio
+import json
+
+import pytest
+
+from nodestate.errors import RpcError
+from nodestate.model.text import Timestamp
+from nodestate.ports import ServerAddress
+from nodestate.rpc.endpoints import ENDPOINTS
+from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, TTL_NS, UNKNOWN_ID
+from tests.api.guarding import KINDS, OTHER_SECRET, guard
+
+
+async def blocked(served, agent):
+    index = (await agent.call("Node.GetClientAllocs"))["Index"]
+    assert index >= 1
+    waiting = asyncio.create_task(
+        agent.call("Node.GetClientAllocs", MinQueryIndex=index, AllowStale=True)
+    )
+    await served.api.until_waiting()
+    return waiting
+
+
+async def test_an_agent_joins_and_is_told_where_and_when_to_call(served):
+    agent = await served.join(Status="initializing")
+    beat = await agent.call("Node.UpdateStatus", Status="ready")
+
+    assert (await served.api.read())["Status"] == "ready"
+    for reply in (agent.registered, beat):
+        assert reply["HeartbeatTTL"] == TTL_NS
+        assert [one["RPCAdvertiseAddr"] for one in reply["Servers"]] == [served.address]
+
+
+async def test_a_restarted_agent_stays_ready_and_no_ttl_is_zero(served):
+    await served.join()
+    agent = await served.join(Status="initializing")
+
+    assert (await served.api.read())["Status"] == "ready"
+    assert (await agent.call("Node.UpdateStatus", Status="down"))["HeartbeatTTL"] > 0
+
+
+async def test_no_agent_is_sent_to_an_address_that_only_listens(served):
+    peers = {
+        "server1": "0.0.0.0",
+        "far": "192.0.2.2",
+        "near": "127.0.0.1",
+        "old": "192.0.2.4",
+    }
+    served.api.leadership.addresses = [
+        ServerAddress(name, f"{host}:9", "") for name, host in peers.items()
+    ]
+    served.router._rpc_addresses |= {
+        "server1": "0.0.0.0:1",
+        "far": "[::]:2",
+        "near": "0.0.0.0:3",
+        "removed": "a:5",
+    }
+
+    assert served.router.addresses("192.0.2.1") == {
+        "server1": "192.0.2.1:1",
+        "far": "192.0.2.2:2",
+        "near": "192.0.2.1:3",
+    }
+
+
+async def test_work_is_listed_pulled_and_reported(served):
+    agent = await served.join()
+    waiting = await blocked(served, agent)
+    id_ = await served.place()
+    listed = (await waiting)["Allocs"]
+    pulled = await agent.call(
+        "Alloc.GetAllocs", AllocIDs=[id_], MinQueryIndex=listed[id_] - 1
+    )
+    state = {"StartedAt": Timestamp(10**9), "Events": [{"DriverError": "x" * 100_000}]}
+    # Neither an endless message nor an entry without a status keeps the rest out.
+    await agent.call(
+        "Node.UpdateAlloc",
+        NodeID="",
+        Alloc=[
+            {"ID": UNKNOWN_ID},
+            {"ID": id_, "ClientStatus": "running", "TaskStates": {"app": state}},
+        ],
+    )
+
+    assert pulled["Allocs"][0]["Job"]["ID"] == "web"
+    shown = (await served.api.get(f"/v1/allocation/{id_}")).json
+    assert shown["TaskStates"]["app"]["StartedAt"] == "1970-01-01T00:00:01Z"
+    assert (await agent.call("Node.GetClientAllocs"))["Allocs"] == listed
+
+
+async def test_a_server_that_lags_lists_what_it_has_yet_to_apply(served):
+    agent, replica = await served.join(), served.api.replica
+    replica.read_gate.clear()
+    asking = asyncio.create_task(agent.call("Node.GetClientAllocs", AllowStale=True))
+    await served.api.until(lambda: replica.linearizable_deadlines_s)
+    id_ = await served.place()
+    replica.read_gate.set()
+
+    assert list((await asking)["Allocs"]) == [id_]
+
+
+async def test_a_server_that_loses_the_cluster_ends_waits_with_an_error(served):
+    waiting = await blocked(served, await served.join())
+    served.api.leadership.lose(None)
+    await served.api.clock.step(1)
+
+    with pytest.raises(RpcError, match="No cluster leader"):
+        await asyncio.wait_for(waiting, 20)
+
+
+async def test_a_wait_ends_with_its_stream(served):
+    (await blocked(served, await served.join())).cancel()
+    await served.api.until_waiting(0)
+
+
+async def test_an_unknown_node_gets_no_empty_list_and_is_told_to_register(served):
+    agent = await served.connect()
+
+    with pytest.raises(RpcError, match="Permission denied"):
+        await agent.call("Node.GetClientAllocs")
+    with pytest.raises(RpcError, match="node not found"):
+        await agent.call("Node.UpdateStatus", Status="ready")
+
+
+@pytest.mark.parametrize(
+    "method",
+    [
+        "Node.GetClientAllocs",
+        "Node.UpdateStatus",
+        "Node.UpdateAlloc",
+        "Node.UpdateDrain",
+        "Node.EmitEvents",
+    ],
+)
+async def test_an_agent_speaks_for_no_other_node(served, method):
+    await served.join()
+    other = await served.join(OTHER_ID, OTHER_SECRET)
+
+    with pytest.raises(RpcError, match=r"denied|does not match"):
+        await other.call(method, NodeID=NODE_ID, DrainStrategy={"Deadline": 1})
+    assert (await served.api.get(f"/v1/client/stats?node_id={NODE_ID}")).status == 200
+    assert other.asked == []
+
+
+async def test_a_predecessor_is_read_by_any_node_and_is_nil_once_gone(served):
+    await served.join()
+    id_ = await served.place()
+    other = await served.join(OTHER_ID, OTHER_SECRET)
+
+    assert (await other.call("Alloc.GetAlloc", AllocID=id_))["Alloc"]["ID"] == id_
+    assert (await other.call("Alloc.GetAlloc", AllocID=UNKNOWN_ID))["Alloc"] is None
+    assert (await other.call("Alloc.GetAllocs", AllocIDs=[id_]))["Allocs"] == []
+    for method in ("Alloc.GetAlloc", "Node.GetNode"):
+        with pytest.raises(RpcError, match="denied"):
+            await other.call(method, AllocID=id_, AuthToken="")
+
+
+async def test_an_agent_begins_a_drain_and_ends_none(served):
+    agent = await served.join()
+    await agent.call("Node.UpdateDrain", DrainStrategy={"Deadline": 5})
+
+    with pytest.raises(RpcError, match="denied"):
+        await agent.call("Node.UpdateDrain", MarkEligible=True)
+    assert (await agent.call("Node.GetNode"))["Node"]["DrainStrategy"]["Deadline"] == 5
+
+
+async def test_whatever_fails_is_answered(served, monkeypatch):
+    monkeypatch.setitem(ENDPOINTS, "Node.GetNode", lambda _: 1 / 0)
+    agent = await served.join()
+
+    for method, region, said in (
+        ("Node.GetNode", "", "internal error"),
+        ("Job.List", "", "Unknown rpc method"),
+        ("Status.Ping", "mars", "No path to region"),
+    ):
+        with pytest.raises(RpcError, match=said):
+            await agent.call(method, Region=region)
+    assert await agent.call("Status.Ping") == {}
+
+
+async def test_with_acls_no_stranger_joins_and_a_token_shows_its_own_policies(serve):
+    served = await serve(acl_enabled=True)
+    with pytest.raises(RpcError, match="Permission denied"):
+        await served.join()
+    await guard(served.api)
+    agent = await served.join()
+
+    who = await agent.call("ACL.WhoAmI", AuthToken=KINDS["read"])
+    found = await agent.call(
+        "ACL.GetPolicies", AuthToken=KINDS["read"], Names=["reading", "writing"]
+    )
+
+    assert (
+        who["Identity"]["ACLToken"]["Policies"]
+        == list(found["Policies"])
+        == ["reading"]
+    )
+    with pytest.raises(RpcError, match="not found"):
+        await agent.call("ACL.WhoAmI", AuthToken=KINDS["deleted"])
+
+
+async def test_writes_and_refusals_are_audited_without_secrets(serve, tmp_path):
+    path = tmp_path / "audit"
+    served = await serve(audit_file=str(path))
+    agent = await served.join()
+    await agent.call("Node.UpdateStatus", Status="ready")
+    with pytest.raises(RpcError):
+        await agent.call("Node.GetClientAllocs", NodeID=SECRET)
+    await served.api.services.audit.wait_until_written()
+
+    lines = [json.loads(line) for line in path.read_text().splitlines()]
+    assert [(line["route"], line["who"], line["status"]) for line in lines] == [
+        ("Node.Register", f"client:{NODE_ID}", 200),
+        ("Node.GetClientAllocs", "anonymous", 403),
+    ]
+    assert SECRET not in path.read_text()

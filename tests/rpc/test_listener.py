@@ -1,0 +1,238 @@
+"""The port: limits, TLS, and bytes that cost their connection and nothing else."""
+
+import asyncio
+import random
+import ssl
+from contextlib import suppress
+
+import pytest
+
+from nodestate.configuration import load_config, warning_about_agents
+from nodestate.errors import ConfigError, RpcError
+from nodestate.rpc import connection, yamux
+from nodestate.rpc.codec import CALLS, MESSAGE_BYTES_MAX, YAMUX, encode
+from nodestate.rpc.endpoints import ENDPOINTS
+from nodestate.settings import ServerConfig
+from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, node_body
+from tests.authorities import make_authority, server_pair, write_authority, write_pair
+
+
+async def until_closed(reader):
+    with suppress(ConnectionError):
+        async with asyncio.timeout(20):
+            await reader.read()
+
+
+@pytest.mark.parametrize(
+    ("sent", "reason"),
+    [
+        (b"", "rpc_handshake_s_max"),
+        (b"\x02", "no client agent"),
+        (b"\x04", "TLS"),
+        (YAMUX, "ping"),
+    ],
+)
+async def test_who_is_no_agent_is_hung_up_on(serve, monkeypatch, sent, reason):
+    monkeypatch.setattr(connection, "KEEP_ALIVE_S", 0.01)
+    served = await serve(rpc_handshake_s_max=30 if sent else 0.01)
+    async with served.raw() as (reader, writer):
+        writer.write(sent)
+        await until_closed(reader)
+
+    await served.api.until(served.dropped_for)
+    assert reason in served.dropped_for()[0]
+
+
+@pytest.mark.parametrize(
+    "limit", ["rpc_connections_max", "rpc_connections_per_address_max"]
+)
+async def test_a_connection_too_many_waits_for_one_to_end(serve, limit):
+    served = await serve(**{limit: 1})
+    first = await served.join()
+
+    with pytest.raises(ConnectionError):
+        await served.join()
+    assert limit in served.dropped_for()[0]
+    first.client.close()
+    await served.api.until(lambda: not served.api.gauge("nodestate_rpc_connections"))
+    await served.join()
+
+
+async def test_a_message_may_be_larger_than_the_window_but_has_a_limit(served):
+    agent = await served.connect()
+
+    assert await agent.call("Status.Ping", Padding="x" * (3 << 20)) == {}
+    with pytest.raises(ConnectionError):
+        await agent.call("Status.Ping", Padding="x" * 2 * MESSAGE_BYTES_MAX)
+
+
+@pytest.mark.parametrize(
+    "hoarded",
+    [
+        pytest.param(b"\xdd\x7f\xff\xff\xff", id="the start of a huge list"),
+        pytest.param(encode({"a": "x" * 200_000})[:-1], id="half a message"),
+        pytest.param(
+            encode({"ServiceMethod": "ACL.WhoAmI"}) + encode({"a": [{}] * 1000}),
+            id="calls that wait",
+        ),
+    ],
+)
+async def test_who_holds_most_memory_is_dropped_and_nobody_else(serve, hoarded):
+    served = await serve(rpc_buffered_bytes_max=1 << 20)
+    good, greedy = await served.join(), await served.connect()
+    served.api.replica.read_gate.clear()
+
+    with suppress(ConnectionError):
+        for _ in range(40):
+            await greedy.client.connection.open().write(CALLS + hoarded)
+
+    await served.api.until(served.dropped_for)
+    assert "rpc_buffered_bytes_max" in served.dropped_for()[0]
+    assert await good.call("Status.Ping") == {}
+    assert served.api.gauge("nodestate_rpc_buffered_bytes") < 50_000
+
+
+def damaged(chance, data):
+    data = bytearray(data)
+    for _ in range(chance.randint(1, 4)):
+        at = chance.randrange(len(data))
+        data[at : at + chance.randint(0, 2)] = chance.randbytes(chance.randint(1, 3))
+    return bytes(data)
+
+
+def defects(served):
+    return [line for line in served.api.logs if line["level"] == "error"]
+
+
+@pytest.mark.parametrize("layer", ["connection", "frames", "messages"])
+async def test_arbitrary_bytes_cost_their_connection_only(served, layer):
+    good, chance = await served.join(), random.Random(layer)
+    call = (
+        CALLS
+        + encode({"Seq": 1, "ServiceMethod": "Node.Register"})
+        + encode({"Node": node_body(OTHER_ID)})
+    )
+
+    for _ in range(150):
+        body = damaged(chance, call) if layer == "messages" else call
+        head = yamux.HEADER.pack(0, yamux.DATA, yamux.SYN, 1, len(body))
+        sent = YAMUX + (damaged(chance, head) if layer == "frames" else head) + body
+        async with served.raw() as (reader, writer):
+            writer.write(chance.randbytes(40) if layer == "connection" else sent)
+            writer.write_eof()
+            await until_closed(reader)
+
+    await served.api.until(lambda: served.api.gauge("nodestate_rpc_connections") == 1)
+    assert (await good.call("Node.UpdateStatus", Status="ready"))["HeartbeatTTL"]
+    assert served.api.gauge("nodestate_rpc_buffered_bytes") < 50_000
+    assert defects(served) == []
+    assert SECRET not in str(served.api.logs)
+
+
+ODD = (
+    None,
+    -1,
+    2**64 - 1,
+    1.5,
+    float("nan"),
+    True,
+    "",
+    "x",
+    b"\xff",
+    b"\x01" + b"\x7f" * 14,
+    [],
+    [None],
+    {},
+    {"": []},
+)
+
+
+def with_odd_values(chance, value):
+    if chance.random() < 0.1:
+        return chance.choice(ODD)
+    if isinstance(value, dict):
+        return {key: with_odd_values(chance, one) for key, one in value.items()}
+    return (
+        [with_odd_values(chance, one) for one in value]
+        if isinstance(value, list)
+        else value
+    )
+
+
+@pytest.mark.parametrize("method", ENDPOINTS)
+async def test_arbitrary_arguments_are_answered(served, method):
+    agent, chance = await served.join(), random.Random(method)
+    id_ = await served.place()
+    states = {"app": {"StartedAt": None, "Events": [{"Time": 1}]}}
+    body = {
+        **dict.fromkeys(("Region", "MinQueryIndex", "MaxQueryTime", "Meta", "Names")),
+        "NodeID": NODE_ID,
+        "AuthToken": SECRET,
+        "Status": "ready",
+        "Node": node_body(),
+        "AllocID": id_,
+        "AllocIDs": [id_],
+        "DrainStrategy": {"Deadline": 1},
+        "Alloc": [{"ID": id_, "ClientStatus": "running", "TaskStates": states}],
+        "NodeEvents": {NODE_ID: [{"Message": "m", "Timestamp": None}]},
+    }
+    await agent.call(method, **body)
+
+    for _ in range(60):
+        with suppress(RpcError):
+            await agent.call(
+                method,
+                **{key: with_odd_values(chance, one) for key, one in body.items()},
+            )
+
+    assert defects(served) == []
+
+
+async def test_with_tls_only_a_certificate_of_the_authority_lets_in(serve, tmp_path):
+    authority = make_authority()
+    ca = write_authority(tmp_path, authority)
+    cert, key = write_pair(
+        tmp_path, "own", server_pair(authority, dns_names=("server.global.nomad",))
+    )
+    served = await serve(
+        acl_enabled=True, rpc_tls_cert=cert, rpc_tls_key=key, rpc_tls_ca=ca
+    )
+
+    def context(issuer):
+        made = ssl.create_default_context(cafile=ca)
+        if issuer is not None:
+            made.load_cert_chain(*write_pair(tmp_path, "agent", server_pair(issuer)))
+        return made
+
+    for tls in (None, context(None), context(make_authority())):
+        with pytest.raises(ConnectionError):
+            await served.join(tls=tls)
+    assert not served.api.replica.state().nodes
+    await served.join(tls=context(authority))
+    assert served.api.replica.state().nodes
+
+
+@pytest.mark.parametrize(
+    ("settings", "said"),
+    [
+        ({"rpc": "0.0.0.0:4647"}, "also the port of peer"),
+        ({"rpc": "4648"}, "host:port"),
+        ({"rpc_advertise": "a:1"}, "of no use without rpc"),
+        (
+            {"rpc": "a:1", "rpc_advertise": "0.0.0.0:1"},
+            "no address that agents can dial",
+        ),
+        ({"rpc": "a:1", "rpc_tls_cert": "a", "rpc_tls_key": "b"}, "without rpc_tls_ca"),
+    ],
+)
+def test_settings_that_would_lose_agents_are_refused(settings, said):
+    with pytest.raises(ConfigError, match=said):
+        load_config(None, {}, settings)
+
+
+def test_a_port_without_tls_is_warned_of_where_it_matters():
+    assert not warning_about_agents(ServerConfig(rpc="127.0.0.1:1"))
+    assert "everybody" in warning_about_agents(ServerConfig(rpc="0.0.0.0:1"))
+    assert "certificate" in warning_about_agents(
+        ServerConfig(rpc="127.0.0.1:1", acl_enabled=True)
+    )

@@ -1,0 +1,209 @@
+"""From HTTP to an agent: over its own connection, and through the server that has it."""
+
+import aiohttp
+import pytest
+
+from nodestate.model.text import Timestamp
+from nodestate.rpc import tunnels
+from tests.api.conftest import NODE_ID, NODE_PATH
+from tests.api.guarding import OTHER_SECRET, guard
+from tests.fsm.acls import delete_tokens
+
+STATS = f"/v1/client/stats?node_id={NODE_ID}"
+LOGS = "/v1/client/fs/logs/{}?task=app&type=stdout&follow=true&plain=true"
+EXEC = '/v1/client/allocation/{}/exec?task=app&command=["sh"]&tty=true'
+
+
+async def http_session(served, token=""):
+    session = aiohttp.ClientSession(
+        f"http://127.0.0.1:{served.api.port}", headers={"X-Nomad-Token": token}
+    )
+    return await served.stack.enter_async_context(session)
+
+
+@pytest.fixture(params=["direct", "through a peer"])
+async def site(served, request):
+    served.agent = await served.join(Attributes={"os.signals": "SIGHUP,SIGINT"})
+    served.allocation = await served.place()
+    served.http = await http_session(served)
+    if request.param != "direct":
+        served.api.services.agents = served.router_of_peer
+    return served
+
+
+async def test_a_reply_is_shown_as_json_and_an_error_has_its_status(site):
+    site.agent.replies = {
+        "FileSystem.List": {"Files": [{"ModTime": Timestamp(10**9)}]},
+        "FileSystem.Stat": "stat x: no such file or directory",
+    }
+    site.agent.streams["FileSystem.Stream"] = [
+        {"Error": {"Code": 400, "Message": "escapes"}},
+        None,
+    ]
+
+    ls, stat, cat = [
+        await site.api.get(f"/v1/client/fs/{what}/{site.allocation}?path=x")
+        for what in ("ls", "stat", "cat")
+    ]
+
+    assert ls.json == [{"ModTime": "1970-01-01T00:00:01Z"}]
+    assert (stat.status, cat.status, cat.text) == (404, 400, "escapes")
+
+
+async def test_a_large_file_arrives_byte_for_byte(site):
+    # The last piece looks like a time.
+    pieces = [bytes(range(256)) * 256] * 20 + [b"\x01" * 15]
+    site.agent.streams["FileSystem.Stream"] = [
+        *({"Payload": one} for one in pieces),
+        None,
+    ]
+
+    async with site.http.get(f"/v1/client/fs/cat/{site.allocation}?path=x") as answer:
+        assert await answer.read() == b"".join(pieces)
+
+
+async def test_a_followed_log_ends_with_its_reader(site):
+    site.agent.streams["FileSystem.Logs"] = [{}]
+    async with site.http.get(LOGS.format(site.allocation)) as answer:
+        stream = await site.agent.open_streams.get()
+        await stream.send({"Payload": b"later\n"})
+        assert await answer.content.readline() == b"later\n"
+
+    assert await stream.receive() is None
+
+
+async def test_a_lost_agent_breaks_the_answer_and_then_has_no_path(site):
+    site.agent.streams["Agent.Monitor"] = [{"Payload": b"half"}]
+    async with site.http.get(f"/v1/agent/monitor?node_id={NODE_ID}") as answer:
+        site.agent.client.close()
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await answer.read()
+
+    assert (await site.api.get(STATS)).text == "No path to node"
+
+
+async def test_a_purged_agent_is_not_asked_for_its_successor(site):
+    await site.api.put(f"{NODE_PATH}/purge")
+    await site.api.register(SecretID=OTHER_SECRET)
+
+    assert (await site.api.get(STATS)).text == "No path to node"
+
+
+async def test_exec_relays_both_ways_and_interrupts_an_abandoned_terminal(site):
+    site.agent.streams["Allocations.Exec"] = [{"Payload": b'{"stdout":{}}'}]
+    async with site.http.ws_connect(EXEC.format(site.allocation)) as socket:
+        stream = await site.agent.open_streams.get()
+        assert await socket.receive_json() == {"stdout": {}}
+        await socket.send_json({"tty_size": {"height": 4, "width": 9}})
+        assert await stream.receive() == {"TtySize": {"Height": 4, "Width": 9}}
+        # More than the head of a request may have.
+        await socket.send_json({"stdin": {"data": "YWFh" * 100_000}})
+        assert (await stream.receive())["Stdin"]["Data"] == "aaa" * 100_000
+
+    assert await stream.receive() == {"Stdin": {"Data": "\x03"}}
+    assert await stream.receive() is None
+
+
+async def test_exec_tells_why_it_failed(site):
+    site.agent.streams["Allocations.Exec"] = [{"Error": {"Message": "ä" * 200}}, None]
+    async with site.http.ws_connect(EXEC.format(site.allocation)) as socket:
+        last = await socket.receive()
+
+    assert (last.data, last.extra) == (1011, "ä" * 61)
+
+
+async def test_a_page_of_another_site_runs_no_command(site):
+    with pytest.raises(aiohttp.WSServerHandshakeError, match="403"):
+        await site.http.ws_connect(
+            EXEC.format(site.allocation), origin="https://other.example"
+        )
+    assert site.agent.asked == []
+
+
+async def test_bad_requests_reach_no_agent(site):
+    for method, path, body, said in (
+        ("PUT", "allocation/{}/signal", {"Signal": "SIGNOPE"}, "has SIGHUP, SIGINT"),
+        ("PUT", "allocation/{}/signal", {"Singal": "SIGHUP"}, "expected Signal"),
+        ("GET", "allocation/{}/restart", None, "Invalid method"),
+        ("GET", "allocation/{}/exec?task=app&command=ls", None, "a list in JSON"),
+        ("GET", "fs/readat/{}?path=x&offset=many", None, "offset"),
+        ("GET", "fs/cat/{}?path=%ff", None, "UTF-8"),
+        ("GET", "fs/logs/{}?task=app&type=all", None, "log type"),
+        ("PUT", "metadata", {"NodeID": NODE_ID, "Meta": {"a": 1}}, "is a text"),
+    ):
+        answer = await site.api.ask(
+            method, f"/v1/client/{path.format(site.allocation)}", body
+        )
+        assert answer.status in {400, 405}
+        assert said in answer.text
+    assert site.agent.asked == []
+
+
+async def test_tunnels_have_a_limit_and_end_when_nobody_asks(served, monkeypatch):
+    monkeypatch.setattr(tunnels, "TUNNELS_MAX", 1)
+    agent = await served.join()
+    agent.streams["Agent.Monitor"] = []
+    served.api.services.agents = served.router_of_peer
+    await served.router_of_peer.open(NODE_ID.replace("-", ""), "Agent.Monitor", {})
+
+    assert "TUNNELS_MAX" in (await served.api.get(STATS)).text
+    await served.api.clock.step(tunnels.UNUSED_S_MAX)
+    assert (await served.api.get(STATS)).status == 200
+
+
+@pytest.fixture
+async def secured(serve):
+    served = await serve(acl_enabled=True)
+    served.guarded = await guard(served.api)
+    served.allocation = served.guarded.allocation_of("web")
+    served.agent = await served.connect(*served.guarded.busy_node())
+    await served.agent.call("Node.UpdateStatus")
+    return served
+
+
+def token_with(secured, *capabilities):
+    listed = ", ".join(f'"{one}"' for one in ("read-job", *capabilities))
+    return secured.guarded.may(p=f'namespace "default" {{ capabilities = [{listed}] }}')
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "too_little", "more"),
+    [
+        ("GET", LOGS, "alloc-exec", "read-logs"),
+        ("GET", LOGS, "alloc-exec", "read-fs"),
+        ("GET", "/v1/client/fs/ls/{}", "read-logs", "read-fs"),
+        ("PUT", "/v1/client/allocation/{}/restart", "read-fs", "alloc-lifecycle"),
+        ("PUT", "/v1/client/allocation/{}/signal", "read-fs", "alloc-lifecycle"),
+        ("GET", "/v1/client/allocation/{}/gc", "alloc-lifecycle", "submit-job"),
+        ("GET", EXEC, "alloc-exec", "alloc-node-exec"),
+        ("GET", EXEC, "alloc-node-exec", "alloc-exec"),
+    ],
+)
+async def test_each_takes_nomads_capability(secured, method, path, too_little, more):
+    path, ask = path.format(secured.allocation), secured.guarded.ask
+
+    for token in (token_with(secured, too_little), secured.agent.secret):
+        assert (await ask(method, path, token)).status == 403
+    assert secured.agent.asked == []
+    allowed = await ask(method, path, token_with(secured, too_little, more))
+    assert allowed.status == 200 or "needs a WebSocket" in allowed.text
+
+
+async def test_streams_end_with_their_token(secured):
+    token = token_with(secured, "read-logs", "alloc-exec", "alloc-node-exec")
+    http, agent = await http_session(secured, token), secured.agent
+    agent.streams = {"FileSystem.Logs": [{}], "Allocations.Exec": []}
+    async with (
+        http.get(LOGS.format(secured.allocation)) as answer,
+        http.ws_connect(EXEC.format(secured.allocation)) as socket,
+    ):
+        log, command = await agent.open_streams.get(), await agent.open_streams.get()
+        accessor = secured.api.replica.state().acl_token_of(token).accessor_id
+        secured.guarded.apply(delete_tokens(accessor))
+        await log.send({"Payload": b"secret"})
+        await socket.send_json({"stdin": {"data": "YWFh"}})
+
+        assert (await socket.receive()).data == 1008
+        assert await command.receive() == {"Stdin": {"Data": "\x03"}}
+        with pytest.raises(aiohttp.ClientPayloadError):
+            await answer.content.readany()
