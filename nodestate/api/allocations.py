@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from nodestate.acl.policies import ALLOC_LIFECYCLE, READ_JOB
 from nodestate.api import request
@@ -18,7 +18,7 @@ from nodestate.api.call import (
     text_reply,
 )
 from nodestate.api.fields import FIELDS, AllocationFields
-from nodestate.api.lists import Creation, Selection, encode_parts
+from nodestate.api.lists import Selection, encode_parts
 from nodestate.api.openapi import (
     NAMESPACES,
     READS,
@@ -31,10 +31,10 @@ from nodestate.api.openapi import (
     read_of,
     write_of,
 )
+from nodestate.api.records import by_creation, permit_change, visible, watched
 from nodestate.api.replies import JSON_TYPE, Reply
 from nodestate.api.shapes import encode_allocation_stub
 from nodestate.calls.agents import allocations_of
-from nodestate.calls.authorization import authorize_if
 from nodestate.calls.options import Query
 from nodestate.calls.permissions import (
     ALLOCATION_LIFECYCLE,
@@ -42,9 +42,6 @@ from nodestate.calls.permissions import (
     NAMESPACE_READ_JOB,
     NODE_READ_OR_OWN_AGENT,
 )
-from nodestate.calls.problems import Problem, ProblemError
-from nodestate.calls.waiting import wait_until_linearizable
-from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.keys import evaluation_allocations_key
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, State
 from nodestate.model.allocation import Allocation
@@ -53,10 +50,7 @@ from nodestate.model.evaluation import Evaluation
 from nodestate.model.node_id import ALLOCATION, EVALUATION, record_id, record_id_prefix
 from nodestate.model.outcome import ALLOCATION_NOT_FOUND, EVALUATION_NOT_FOUND
 from nodestate.query.paging import parse_per_page, parse_record_token
-from nodestate.watch import WatchKey, record_key
 from nodestate.wire.work import AllocationStopped, AllocationStub, FullAllocation
-
-R = TypeVar("R", Allocation, Evaluation)
 
 # Allocations: all of them, one, those of a node or of an evaluation; and stopping one.
 
@@ -69,32 +63,20 @@ async def read_allocation(call: Call) -> Reply:
     id_ = record_id(call.id_text, ALLOCATION)
 
     def find(state: State) -> Allocation | None:
-        return _seen(call, state.allocations.get(id_))
+        return visible(call, state.allocations.get(id_))
 
     known = call.services.view.state().allocations.get(id_)
     state, headers = await read(
         call,
         options,
         lambda state: state.record_index(ALLOCATIONS, find(state)),
-        _watched(call, ALLOCATIONS, id_, known),
+        watched(call, ALLOCATIONS, id_, known),
     )
     allocation = find(state)
     if allocation is None:
         return text_reply(404, ALLOCATION_NOT_FOUND, headers)
     body = call.services.allocations.body(state, allocation)
     return call.encoded(body, headers=headers)
-
-
-def _seen(call: Call, record: R | None) -> R | None:
-    """Return a record of work if the caller may read it."""
-    is_seen = record is not None and call.may(READ_JOB, record.namespace)
-    return record if is_seen else None
-
-
-def _watched(call: Call, table: str, id_: str, known: R | None) -> WatchKey:
-    """Return what wakes the reader of a record: nothing if it is there and not to be seen."""
-    is_hidden = known is not None and _seen(call, known) is None
-    return record_key(table, "" if is_hidden else id_)
 
 
 # Reading many
@@ -137,7 +119,7 @@ async def list_evaluation_allocations(call: Call) -> Reply:
     options = await begin_read(call)
     id_ = record_id(call.id_text, EVALUATION)
     evaluation = call.services.view.state().evaluations.get(id_)
-    is_hidden = evaluation is not None and _seen(call, evaluation) is None
+    is_hidden = evaluation is not None and visible(call, evaluation) is None
     state, headers = await read(
         call,
         options,
@@ -169,7 +151,12 @@ async def stop_allocation(call: Call) -> Reply:
     """Answer `PUT /v1/allocation/:id/stop`; whatever the body says."""
     await call.prepare_write()
     id_ = record_id(call.id_text, ALLOCATION)
-    await _permit_stop(call, id_)
+    await permit_change(
+        call,
+        lambda state: state.allocations.get(id_),
+        ALLOC_LIFECYCLE,
+        ALLOCATION_NOT_FOUND,
+    )
     command = MarkAllocations(
         ids=(id_,),
         at_ns=call.services.clock.now_ns(),
@@ -181,33 +168,6 @@ async def stop_allocation(call: Call) -> Reply:
     return call.json(answer, headers=index_line(accepted.index))
 
 
-async def _permit_stop(call: Call, id_: str) -> None:
-    """Refuse it unless the caller may do so in the allocation's namespace.
-
-    What is not known here may be elsewhere, and nobody has permitted it yet.
-    """
-    services = call.services
-    is_manager = call.identity().permissions.is_management
-    if not is_manager and id_ not in services.view.state().allocations:
-        await wait_until_linearizable(services, deadline_s=call.remaining_s())
-    await authorize_if(call, lambda asking: _check_may_stop(asking, id_))
-
-
-def _check_may_stop(call: Call, id_: str) -> None:
-    """Refuse it unless the caller may do so in the allocation's namespace.
-
-    One that may not be read either is as if it were not there.
-    """
-    if call.identity().permissions.is_management:
-        return
-    allocation = call.services.view.state().allocations.get(id_)
-    if allocation is not None and call.may(ALLOC_LIFECYCLE, allocation.namespace):
-        return
-    if allocation is not None and call.may(READ_JOB, allocation.namespace):
-        raise PermissionDeniedError(ALLOC_LIFECYCLE)
-    raise ProblemError(Problem(404, ALLOCATION_NOT_FOUND))
-
-
 # Evaluations: all of them, and one.
 
 
@@ -217,14 +177,14 @@ async def read_evaluation(call: Call) -> Reply:
     id_ = record_id(call.id_text, EVALUATION)
 
     def find(state: State) -> Evaluation | None:
-        return _seen(call, state.evaluations.get(id_))
+        return visible(call, state.evaluations.get(id_))
 
     known = call.services.view.state().evaluations.get(id_)
     state, headers = await read(
         call,
         options,
         lambda state: state.record_index(EVALUATIONS, find(state)),
-        _watched(call, EVALUATIONS, id_, known),
+        watched(call, EVALUATIONS, id_, known),
     )
     evaluation = find(state)
     if evaluation is None:
@@ -236,33 +196,9 @@ async def read_evaluation(call: Call) -> Reply:
 async def list_evaluations(call: Call) -> Reply:
     """Answer `GET /v1/evaluations`."""
     options, query = await begin_read(call), call.query
-    namespace = request.read_namespace(query, may_be_all=True)
-    prefix = record_id_prefix(query.get("prefix", ""), EVALUATION)
-    token = _parse_token(query.get("next_token", ""))
-    if prefix and isinstance(token, tuple):
-        _, token = token
-    selection = Selection(
-        namespace,
-        prefix=prefix,
-        token=token,
-        per_page=parse_per_page(query.get("per_page", "")),
-        is_reverse=request.read_flag(query, "reverse"),
-        # Who sends an id goes on by id, as the pages before did.
-        is_by_creation=not prefix and (not token or isinstance(token, tuple)),
-        is_wanted=_wanted(query),
-    )
+    selection = by_creation(query, EVALUATION, _wanted(query))
     lists = call.services.lists.evaluations
     return await read_list(call, options, lists, selection, capability=READ_JOB)
-
-
-def _parse_token(text: str) -> str | Creation:
-    """Return where a page begins: a creation, or an id in lists that are by id."""
-    created, dot, id_ = parse_record_token(text).partition(".")
-    if not dot:
-        return created
-    if not (created.isascii() and created.isdigit()):
-        raise RequestError("`next_token` is not one that was sent from here")
-    return int(created), id_
 
 
 def _wanted(query: Query) -> Callable[[Evaluation], bool] | None:

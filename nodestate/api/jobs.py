@@ -1,4 +1,4 @@
-"""Jobs as operators see them: listed, read, planned, written; and their namespaces."""
+"""Jobs as operators see them: listed, read, planned, written, reverted."""
 
 import re
 from itertools import pairwise
@@ -19,7 +19,6 @@ from nodestate.acl.policies import (
 from nodestate.api import request
 from nodestate.api.call import (
     Call,
-    begin_read,
     filter_of,
     index_line,
     list_body,
@@ -64,32 +63,43 @@ from nodestate.calls.audit import Audit
 from nodestate.calls.authorization import authorize_if
 from nodestate.calls.options import ALL_NAMESPACES, NO_SUCH_REGION, ReadOptions
 from nodestate.calls.permissions import (
-    ANY_TOKEN,
     JOB_DEREGISTER,
     JOB_EVALUATE,
     JOB_PLAN,
     JOB_REGISTER,
+    JOB_REVERT,
+    JOB_STABLE,
     JOB_VALIDATE,
-    MANAGEMENT,
     NAMESPACE_LIST_JOBS,
     NAMESPACE_READ_JOB,
     OPEN,
     need_name,
 )
 from nodestate.calls.problems import Problem, ProblemError, refused, too_many
-from nodestate.calls.waiting import wait_until_fresh
+from nodestate.calls.waiting import wait_until_fresh, wait_until_linearizable
 from nodestate.clock import Clock, in_slices
 from nodestate.errors import PermissionDeniedError, RequestError
 from nodestate.fsm.jobs import decide_register_job
-from nodestate.fsm.keys import job_allocations_key, job_evaluations_key, job_key
-from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, JOBS, State
+from nodestate.fsm.keys import (
+    job_allocations_key,
+    job_deployments_key,
+    job_evaluations_key,
+    job_key,
+)
+from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS, JOBS, State
 from nodestate.model.allocation import Allocation
-from nodestate.model.command import DeregisterJob, EvaluateJob, RegisterJob
+from nodestate.model.command import (
+    DeregisterJob,
+    EvaluateJob,
+    RegisterJob,
+    RevertJob,
+    SetJobStability,
+)
+from nodestate.model.deployment import Deployment
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.event import JobRegistered
 from nodestate.model.job import (
     DEFAULT_NAMESPACE,
-    JOB_VERSIONS_MAX,
     Job,
     JobKey,
     JobSummary,
@@ -97,11 +107,13 @@ from nodestate.model.job import (
 from nodestate.model.job_rules import PRIORITY_MAX, faults_of, listed, refuse_submission
 from nodestate.model.outcome import JOB_NOT_FOUND, Refused
 from nodestate.model.text import NANOSECONDS
+from nodestate.planning.forecast import forecast
 from nodestate.planning.job_diff import JobDiff, compare_jobs
 from nodestate.planning.plan import DryRun, dry_run
 from nodestate.planning.reconcile import Changes
 from nodestate.query.paging import parse_per_page
-from nodestate.watch import table_key
+from nodestate.wire import ABSENT
+from nodestate.wire.deployments import RevertSent, StabilitySent, StabilityWritten
 from nodestate.wire.work import (
     AllocationStub,
     DesiredUpdates,
@@ -112,30 +124,36 @@ from nodestate.wire.work import (
     JobValidated,
     JobVersions,
     JobWritten,
-    Namespace,
     PlanAnnotations,
     PlanSent,
 )
 
 # Jobs as operators see them: one, its numbers, its versions, and what there is of it.
 
+FIRST_INDEX: Final = 1
+"""At which the cluster was formed, and `default` with it."""
 VERSIONS_NOT_FOUND: Final = "job versions not found"
 NOT_UNICODE: Final = "job ID is not valid Unicode"
 _ABSENT_PARTS: Final = {
     "actions": Problem(501, "actions of jobs are not supported"),
-    "scale": Problem(
-        501, "scaling is not supported: register the job with other counts"
-    ),
     "submission": Problem(404, "job source not found"),
 }
 """What Nomad has of a job and there is not here; a job's source is never kept."""
-_NO_DEPLOYMENTS: Final = table_key("deployments")
-"""What nothing touches: there are none, so a read that waits for one waits it out."""
 
 
 def jobs_index(state: State) -> int:
     """Return the index of the table; never 0, which would make a waiting client spin."""
     return max(state.table_index(JOBS), 1)
+
+
+def namespaces_of(state: State) -> dict[str, int]:
+    """Return the namespaces that there are, sorted, and since which index."""
+    found: dict[str, int] = {}
+    for (name, _), job in state.jobs.items():
+        if name not in found or job.create_index < found[name]:
+            found[name] = job.create_index
+    found[DEFAULT_NAMESPACE] = FIRST_INDEX
+    return dict(sorted(found.items()))
 
 
 def key_of(call: Call) -> JobKey:
@@ -220,14 +238,7 @@ async def list_job_versions(call: Call) -> Reply:
     job = state.job(key)
     if job is None:
         return text_reply(404, VERSIONS_NOT_FOUND, headers)
-    index = state.record_index(JOBS, job)
-    versions = tuple(
-        version
-        for version in state.versions_of(key)
-        # Older ones that still run somewhere are kept, and go without a change of the job.
-        if version.create_index == job.create_index
-        and version.version > job.version - JOB_VERSIONS_MAX
-    )
+    index, versions = state.record_index(JOBS, job), tuple(state.history_of(job))
     diffs = await _diffs(versions, call.services.clock) if shows_diffs else None
     status = call.services.leadership.status()
     answer = JobVersions(
@@ -293,19 +304,28 @@ async def list_job_evaluations(call: Call) -> Reply:
 
 
 async def list_job_deployments(call: Call) -> Reply:
-    """Answer `GET /v1/job/:id/deployments`: there are none."""
-    return await _no_deployments(call, b"[]")
+    """Answer `GET /v1/job/:id/deployments`; a purge removes them, so `all` adds none."""
+    state, key, headers = await _read_deployments(call)
+    entry = call.services.lists.deployments.entry
+    parts = await encode_parts(call.services.clock, state.deployments_of(key), entry)
+    return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
 
 async def read_job_deployment(call: Call) -> Reply:
-    """Answer `GET /v1/job/:id/deployment`: there is none."""
-    return await _no_deployments(call, b"null")
+    """Answer `GET /v1/job/:id/deployment`: the latest one, or `null`."""
+    state, key, headers = await _read_deployments(call)
+    return call.json(state.latest_deployment(key), headers=headers)
 
 
-async def _no_deployments(call: Call, encoded: bytes) -> Reply:
-    _, options = await _begin(call)
-    _, headers = await read(call, options, lambda _: 1, _NO_DEPLOYMENTS)
-    return call.encoded(encoded, headers=headers)
+async def _read_deployments(call: Call) -> tuple[State, JobKey, bytes]:
+    key, options = await _begin(call)
+    state, headers = await read(
+        call,
+        options,
+        lambda state: state.table_index(DEPLOYMENTS),
+        job_deployments_key(key),
+    )
+    return state, key, headers
 
 
 # The list of jobs: of one namespace or of all, by prefix, by filter, page by page.
@@ -385,6 +405,8 @@ def parse_token(text: str) -> JobKey | str:
 # Jobs changed: registered, checked, stopped, forgotten, looked at again.
 
 OTHER_JOB: Final = "Job ID does not match name"
+NO_ID_IN_BODY: Final = "JobID must be specified"
+OTHER_ID_IN_BODY: Final = "Job ID does not match"
 OTHER_EVALUATION: Final = "JobID not same as job name"
 WRONG_PRIORITY: Final = "Eval priority must be between 1 and 100 inclusively"
 NO_EVALUATION_JOB: Final = "Job ID must be specified"
@@ -397,7 +419,7 @@ NO_HCL: Final = (
 
 
 _ABSENT_ACTION: Final = re.compile(
-    r".+/(dispatch|periodic/force|revert|scale|stable|versions/[^/]+/tag)", re.DOTALL
+    r".+/(dispatch|periodic/force|versions/[^/]+/tag)", re.DOTALL
 )
 """What Nomad does to a job and there is not here, as it stands behind the job's id."""
 
@@ -408,7 +430,7 @@ async def register_job(call: Call) -> Reply:
     sent = await call.decoded(JobSent)
     await call.prepare_write()
     job, warnings = await submitted_job(call, sent.job, REGISTER_JOB, OTHER_JOB)
-    await authorize_if(call, _check_open)
+    await authorize_if(call, check_open)
     await authorize_if(call, lambda asking: _check_volumes(asking, job))
     services = call.services
     command = RegisterJob(
@@ -483,7 +505,7 @@ async def _job_where_it_belongs(
     return job, warnings
 
 
-def _check_open(call: Call) -> None:
+def check_open(call: Call) -> None:
     """Refuse all but management where operators have closed the cluster to new jobs."""
     if not call.services.view.state().scheduler.reject_job_registration:
         return
@@ -572,18 +594,69 @@ async def evaluate_job(call: Call) -> Reply:
     return call.json(written, headers=index_line(accepted.index))
 
 
+def _key_repeated(call: Call, job_id: str) -> JobKey:
+    """Return the key of the job in the path, which the body has to name as well."""
+    if not job_id:
+        raise RequestError(NO_ID_IN_BODY)
+    if job_id != call.id_text:
+        raise RequestError(OTHER_ID_IN_BODY)
+    return key_of(call)
+
+
+async def revert_job(call: Call) -> Reply:
+    """Answer `PUT /v1/job/:id/revert`; it takes the rights that registering would."""
+    sent, services = await call.decoded(RevertSent), call.services
+    key = _key_repeated(call, sent.job_id)
+
+    def check_volumes(asking: Call) -> None:
+        for version in services.view.state().versions_of(key):
+            if version.version == sent.job_version:
+                _check_volumes(asking, version)
+
+    await call.prepare_write()
+    if not call.identity().permissions.is_management:
+        # A version that this server does not have yet would pass unchecked.
+        await wait_until_linearizable(services, deadline_s=call.remaining_s())
+    await authorize_if(call, check_open)
+    await authorize_if(call, check_volumes)
+    command = RevertJob(
+        key=key,
+        version=sent.job_version,
+        prior_version=sent.enforce_prior_version,
+        at_ns=services.clock.now_ns(),
+        seed=services.ids.new_seed(),
+    )
+    accepted = await call.propose(command)
+    written = describe_job_write(accepted, warnings="")
+    return call.json(written, headers=index_line(accepted.index))
+
+
+async def set_stability(call: Call) -> Reply:
+    """Answer `PUT /v1/job/:id/stable`."""
+    sent = await call.decoded(StabilitySent)
+    key = _key_repeated(call, sent.job_id)
+    await call.prepare_write()
+    command = SetJobStability(
+        key=key,
+        version=sent.job_version,
+        is_stable=sent.stable,
+        at_ns=call.services.clock.now_ns(),
+    )
+    index = (await call.propose(command)).index
+    return call.json(StabilityWritten(index=index), headers=index_line(index))
+
+
 # What registering a job would do: planned over a copy of the state, and forgotten.
 
 DRY_RUNS_MAX: Final = 8
 """Dry runs at once: each takes as much of the loop as a scheduler, and a copy of tables."""
-OTHER_JOB_PLANNED: Final = "Job ID does not match"
 
 
 async def plan_job(call: Call) -> Reply:
     """Answer `PUT /v1/job/:id/plan`; nothing is changed."""
     sent = await call.decoded(PlanSent)
     options = call.read_options()
-    job, warnings = await submitted_job(call, sent.job, PLAN_JOB, OTHER_JOB_PLANNED)
+    job, warnings = await submitted_job(call, sent.job, PLAN_JOB, OTHER_ID_IN_BODY)
     await wait_until_fresh(call, options)
     services = call.services
     if services.dry_run_count >= DRY_RUNS_MAX:
@@ -608,6 +681,9 @@ async def _plan(call: Call, job: Job, warnings: str, *, shows_diff: bool) -> Rep
     if shows_diff:
         compared = compare_jobs(known, proposed, found.changes)
         diff = await in_slices(compared, services.clock)
+    rollout = await in_slices(
+        forecast(state, proposed, found, index, now_ns), services.clock
+    )
     known_index = 0 if known is None else known.job_modify_index
     planned = JobPlanned(
         annotations=_annotations(found),
@@ -615,6 +691,7 @@ async def _plan(call: Call, job: Job, warnings: str, *, shows_diff: bool) -> Rep
         failed_tg_allocs=found.failed or None,
         index=known_index,
         job_modify_index=known_index,
+        rollout=rollout or ABSENT,
         warnings=warnings,
     )
     return call.json(planned, headers=index_line(known_index))
@@ -642,6 +719,7 @@ def _annotations(found: DryRun) -> PlanAnnotations:
 
 def _updates(changes: Changes) -> DesiredUpdates:
     return DesiredUpdates(
+        canary=changes.canaries,
         destructive_update=changes.updated,
         ignore=changes.ignored,
         in_place_update=changes.updated_in_place,
@@ -650,75 +728,6 @@ def _updates(changes: Changes) -> DesiredUpdates:
         stop=changes.stopped,
     )
 
-
-# Namespaces: `default`, and those that something is in.
-#
-# One is there as soon as a job names it, and is gone with what was in it: there is nothing
-# to make, to describe or to delete.
-
-FIRST_INDEX: Final = 1
-"""At which the cluster was formed, and `default` with it."""
-NAMESPACE_NOT_FOUND: Final = "Namespace not found"
-ANYTHING: Final = "anything in the namespace"
-DESCRIPTION: Final = "Default shared namespace"
-CANNOT_WRITE: Final = (
-    "namespaces are not written: one is there as soon as a job names it, and gone with "
-    "the last job in it"
-)
-
-
-def namespaces_of(state: State) -> dict[str, int]:
-    """Return the namespaces that there are, sorted, and since which index."""
-    found: dict[str, int] = {}
-    for (name, _), job in state.jobs.items():
-        if name not in found or job.create_index < found[name]:
-            found[name] = job.create_index
-    found[DEFAULT_NAMESPACE] = FIRST_INDEX
-    return dict(sorted(found.items()))
-
-
-async def list_namespaces(call: Call) -> Reply:
-    """Answer `GET /v1/namespaces`: those in which the caller may do anything."""
-    options = await begin_read(call)
-    state, headers = await read(call, options, jobs_index, table_key(JOBS))
-    prefix = call.query.get("prefix", "")
-    permissions = call.identity().permissions
-    listed = [
-        _describe(name, index)
-        for name, index in namespaces_of(state).items()
-        if name.startswith(prefix) and permissions.allows_any_in_namespace(name)
-    ]
-    return call.json(listed, headers=headers)
-
-
-async def read_namespace(call: Call) -> Reply:
-    """Answer `GET /v1/namespace/:name`."""
-    options = await begin_read(call)
-    state, headers = await read(call, options, jobs_index, table_key(JOBS))
-    name = call.id_text
-    if not call.identity().permissions.allows_any_in_namespace(name):
-        raise PermissionDeniedError(ANYTHING)
-    index = namespaces_of(state).get(name)
-    if index is None:
-        return text_reply(404, NAMESPACE_NOT_FOUND, headers)
-    return call.json(_describe(name, index), headers=headers)
-
-
-async def refuse_write(_: Call) -> Reply:
-    """Answer every write of a namespace."""
-    raise ProblemError(Problem(501, CANNOT_WRITE))
-
-
-def _describe(name: str, index: int) -> Namespace:
-    return Namespace(
-        name=name,
-        description=DESCRIPTION if name == DEFAULT_NAMESPACE else "",
-        create_index=index,
-        modify_index=index,
-    )
-
-
-NAME_PREFIX: Final = Parameter("prefix", "Only what has a name that begins so.")
 
 ROUTES: Final = (
     Route(
@@ -851,7 +860,7 @@ ROUTES: Final = (
         "job.deployments",
         list_job_deployments,
         NAMESPACE_READ_JOB,
-        read_of("List no deployments", list[None], NAMESPACE),
+        read_of("List a job's deployments", list[Deployment], NAMESPACE),
     ),
     Route(
         READS,
@@ -859,7 +868,7 @@ ROUTES: Final = (
         "job.deployment",
         read_job_deployment,
         NAMESPACE_READ_JOB,
-        read_of("Read no deployment", None, NAMESPACE),
+        read_of("Read a job's latest deployment", Deployment | None, NAMESPACE),
     ),
     Route(
         WRITES,
@@ -892,44 +901,43 @@ ROUTES: Final = (
         audit=Audit.HARMLESS,
     ),
     Route(
-        READS,
-        "/v1/namespaces",
-        "namespaces.list",
-        list_namespaces,
-        ANY_TOKEN,
-        read_of("List namespaces", list[Namespace], NAME_PREFIX),
+        WRITES,
+        "/v1/job/*id/revert",
+        "job.revert",
+        revert_job,
+        JOB_REVERT,
+        write_of(
+            "Go back to a version of a job", JobWritten, NAMESPACE, body=RevertSent
+        ),
     ),
     Route(
         WRITES,
-        "/v1/namespace",
-        "namespace.create",
-        refuse_write,
-        MANAGEMENT,
-        unsupported("Say that namespaces are not made"),
-    ),
-    Route(
-        READS,
-        "/v1/namespace/:id",
-        "namespace.read",
-        read_namespace,
-        ANY_TOKEN,
-        read_of("Read a namespace", Namespace),
-        missing_id="missing namespace name",
-    ),
-    Route(
-        WRITES,
-        "/v1/namespace/:id",
-        "namespace.write",
-        refuse_write,
-        MANAGEMENT,
-        unsupported("Say that namespaces are not written"),
-    ),
-    Route(
-        DELETES,
-        "/v1/namespace/:id",
-        "namespace.delete",
-        refuse_write,
-        MANAGEMENT,
-        unsupported("Say that namespaces are not deleted"),
+        "/v1/job/*id/stable",
+        "job.stable",
+        set_stability,
+        JOB_STABLE,
+        write_of(
+            "Mark a version of a job as stable, or not",
+            StabilityWritten,
+            NAMESPACE,
+            body=StabilitySent,
+        ),
     ),
 )
+
+
+def _with_ending(name: str, ending: str) -> Route:
+    route = next(one for one in ROUTES if one.name == name)
+
+    async def handle(call: Call) -> Reply:
+        call.id_text += ending
+        return await route.handler(call)
+
+    return replace(route, path=route.path + ending, handler=handle)
+
+
+NAMESAKE_ROUTES: Final = (
+    *(_with_ending("job.read", one) for one in ("/revert", "/stable")),
+    *(_with_ending("job.deregister", one) for one in ("/revert", "/stable", "/scale")),
+)
+"""A job called `web/stable` can be read and stopped, though its path ends like an action."""

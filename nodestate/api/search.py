@@ -28,7 +28,15 @@ from nodestate.calls.permissions import SEARCH
 from nodestate.calls.waiting import wait_until_fresh
 from nodestate.clock import Pace
 from nodestate.errors import PermissionDeniedError, RequestError
-from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, JOBS, NODE_POOLS, NODES, State
+from nodestate.fsm.state import (
+    ALLOCATIONS,
+    DEPLOYMENTS,
+    EVALUATIONS,
+    JOBS,
+    NODE_POOLS,
+    NODES,
+    State,
+)
 from nodestate.model.allocation import Allocation
 from nodestate.model.job import Job, Task
 from nodestate.model.node import Node
@@ -205,8 +213,8 @@ def _is_seen(asked: Asked, namespace: str, id_: str) -> bool:
 
 
 async def find_deployments(asked: Asked) -> Found | None:
-    """Find no deployments: there are none."""
-    return None if typed_digits(asked.prefix) is None else []
+    """Find deployments by their ids."""
+    return await _find_listed(asked, asked.call.services.lists.deployments)
 
 
 async def find_namespaces(asked: Asked) -> Found:
@@ -252,7 +260,7 @@ KINDS: Final[dict[str, Kind]] = {
     "jobs": Kind(JOBS, Asked.sees_work, find_jobs),
     "nodes": Kind(NODES, sees_nodes, find_nodes),
     "evals": Kind(EVALUATIONS, Asked.sees_work, find_evaluations),
-    "deployment": Kind(NO_TABLE, Asked.sees_work, find_deployments),
+    "deployment": Kind(DEPLOYMENTS, Asked.sees_work, find_deployments),
     "namespaces": Kind(JOBS, is_filtered, find_namespaces, is_later=True),
     "node_pools": Kind(NODE_POOLS, is_filtered, find_node_pools, is_later=True),
     "plugins": Kind(NO_TABLE, is_filtered, find_nothing, is_later=True),

@@ -1,36 +1,26 @@
 """Unsupported endpoints of Nomad, answered so that its tools go on.
 
-Lists of what is not here, such as deployments and services, are empty.
+Lists of what is not here, such as volumes and services, are empty.
 """
 
 from typing import Final
 
 from nodestate.api import call as api_call
-from nodestate.api.call import Call, text_reply
+from nodestate.api.call import Call
 from nodestate.api.openapi import (
-    NEVER,
     READS,
-    WRITES,
-    Operation,
     Route,
     read_of,
 )
-from nodestate.api.problems import no_such_path
 from nodestate.api.replies import Reply
 from nodestate.calls.permissions import (
     ALLOCATION_READ,
     ANY_TOKEN,
-    DEPLOYMENT_CHANGE,
     NAMESPACE_READ_JOB,
 )
-from nodestate.calls.problems import Problem, ProblemError
 from nodestate.calls.waiting import wait_until_fresh, wait_until_past
-from nodestate.model.node_id import record_id
 from nodestate.watch import table_key
 
-DEPLOYMENT: Final = "deployment"
-ITS_ALLOCATIONS: Final = "allocations"
-DEPLOYMENT_NOT_FOUND: Final = "deployment not found"
 INDEX: Final = 1
 """That of a table in which nothing was ever written; 0 would make a waiting client spin."""
 _NOTHING: Final = table_key("absent")
@@ -39,24 +29,6 @@ _NOTHING: Final = table_key("absent")
 async def list_nothing(call: Call) -> Reply:
     """Answer a list of something that is not supported: it is empty."""
     return call.encoded(b"[]", headers=await _wait_for_nothing(call))
-
-
-async def read_deployment(call: Call) -> Reply:
-    """Answer `GET /v1/deployment/:id`, and what is asked about one."""
-    what, slash, id_text = call.id_text.rpartition("/")
-    record_id(id_text, DEPLOYMENT)
-    if slash and what != ITS_ALLOCATIONS:
-        raise ProblemError(no_such_path(call.request.path))
-    headers = await _wait_for_nothing(call)
-    if slash:
-        return call.encoded(b"[]", headers=headers)
-    return text_reply(404, DEPLOYMENT_NOT_FOUND, headers)
-
-
-async def change_deployment(call: Call) -> Reply:
-    """Answer whatever would change a deployment: its id comes last."""
-    record_id(call.id_text.rpartition("/")[2], DEPLOYMENT)
-    raise ProblemError(Problem(404, DEPLOYMENT_NOT_FOUND))
 
 
 async def _wait_for_nothing(call: Call) -> bytes:
@@ -69,7 +41,6 @@ async def _wait_for_nothing(call: Call) -> bytes:
 
 
 _LISTS: Final = (
-    ("/v1/deployments", "deployments.list", NAMESPACE_READ_JOB, "deployments"),
     ("/v1/job/*id/services", "job.services", NAMESPACE_READ_JOB, "services of a job"),
     (
         "/v1/allocation/:id/services",
@@ -81,7 +52,6 @@ _LISTS: Final = (
     ("/v1/plugins", "plugins.list", ANY_TOKEN, "plugins"),
     ("/v1/services", "services.list", ANY_TOKEN, "services"),
     ("/v1/vars", "variables.list", ANY_TOKEN, "variables"),
-    ("/v1/scaling/policies", "scaling_policies.list", ANY_TOKEN, "scaling policies"),
 )
 
 ROUTES: Final = (
@@ -104,21 +74,5 @@ ROUTES: Final = (
         NAMESPACE_READ_JOB,
         read_of("List no instances of a service", list[None]),
         missing_id="missing service name",
-    ),
-    Route(
-        READS,
-        "/v1/deployment/*id",
-        "deployment.read",
-        read_deployment,
-        NAMESPACE_READ_JOB,
-        read_of("Find no deployment, and none of its allocations", list[None]),
-    ),
-    Route(
-        WRITES,
-        "/v1/deployment/*id",
-        "deployment.write",
-        change_deployment,
-        DEPLOYMENT_CHANGE,
-        Operation(summary="Find no deployment to change", answer=NEVER, errors=(404,)),
     ),
 )

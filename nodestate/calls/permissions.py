@@ -7,6 +7,7 @@ again by the handler that has found it.
 
 from collections.abc import Callable
 from enum import Enum
+from functools import partial
 from typing import Final
 
 import msgspec
@@ -18,13 +19,19 @@ from nodestate.acl.policies import (
     DEREGISTER_JOB,
     EVALUATE_JOB,
     LIST_JOBS,
+    LIST_SCALING_POLICIES,
     PARTS_OF_SUBMIT_JOB,
     PLAN_JOB,
     POOL_DELETE,
     POOL_WRITE,
     PURGE_JOB,
     READ_JOB,
+    READ_JOB_SCALING,
+    READ_SCALING_POLICY,
     REGISTER_JOB,
+    REVERT_JOB,
+    SCALE_JOB,
+    STABLE_JOB,
     SUBMIT_JOB,
     Capability,
     Policy,
@@ -93,10 +100,26 @@ def _in_namespace_of_job(capability: Capability) -> Need:
     return Need(f"{need_name(capability)} (the job's)", is_met)
 
 
-def _in_some_namespace(capability: Capability) -> Need:
+def _either_in_namespace(one: Capability, other: Capability) -> Need:
+    """Return the need of one of two capabilities in the request's namespace."""
+    return Need(
+        f"namespace:{one} or {other}",
+        lambda permissions, query: (
+            _is_allowed(permissions, query, one)
+            or _is_allowed(permissions, query, other)
+        ),
+    )
+
+
+def sees_policies(allows: Callable[[Capability], bool], capability: Capability) -> bool:
+    """Say whether scaling policies may be shown: the jobs show them as well."""
+    return allows(capability) or (allows(LIST_JOBS) and allows(READ_JOB))
+
+
+def in_some_namespace(capability: Capability) -> Need:
     """Return the need of a capability in a namespace that only the record can tell."""
     return Need(
-        f"namespace:{capability} (the record's)",
+        f"{need_name(capability)} (the record's)",
         lambda permissions, _: permissions.allows_some_namespace(capability),
     )
 
@@ -178,6 +201,23 @@ DEPLOYMENT_CHANGE: Final = Need(
         _is_allowed(permissions, query, change) for change in DEPLOYMENT_CHANGES
     ),
 )
+DEPLOYMENT_READ: Final = in_some_namespace(READ_JOB)
+JOB_REVERT: Final = _in_namespace(REVERT_JOB)
+JOB_STABLE: Final = _in_namespace(STABLE_JOB)
+JOB_SCALE: Final = _either_in_namespace(SCALE_JOB, SUBMIT_JOB)
+JOB_SCALE_STATUS: Final = _either_in_namespace(READ_JOB_SCALING, READ_JOB)
+SCALING_POLICIES_LIST: Final = Need(
+    f"namespace:{LIST_SCALING_POLICIES}, or {LIST_JOBS} and {READ_JOB}",
+    lambda permissions, query: sees_policies(
+        partial(_is_allowed, permissions, query), LIST_SCALING_POLICIES
+    ),
+)
+SCALING_POLICY_READ: Final = Need(
+    f"namespace:{READ_SCALING_POLICY}, or {LIST_JOBS} and {READ_JOB} (the record's)",
+    lambda permissions, _: sees_policies(
+        permissions.allows_some_namespace, READ_SCALING_POLICY
+    ),
+)
 JOB_VALIDATE: Final = _in_namespace_of_job(READ_JOB)
 JOB_REGISTER: Final = _in_namespace_of_job(REGISTER_JOB)
 JOB_PLAN: Final = _in_namespace_of_job(PLAN_JOB)
@@ -185,7 +225,7 @@ ALLOCATION_READ: Final = Need(
     f"namespace:{READ_JOB} (the allocation's)", lambda *_: True, agents=Agents.ANY
 )
 """One that may not be read is answered as one that is not there, whoever asks."""
-ALLOCATION_LIFECYCLE: Final = _in_some_namespace(ALLOC_LIFECYCLE)
+ALLOCATION_LIFECYCLE: Final = in_some_namespace(ALLOC_LIFECYCLE)
 
 OF_AGENTS: Final = Permissions(
     [Policy(namespaces=(Rule(label="*", capabilities=(READ_JOB,)),))]

@@ -37,6 +37,7 @@ _KINDS: Final = {
     "job": "jobs",
     "allocation": "allocs",
     "evaluation": "evals",
+    "deployment": "deployment",
 }
 _FILE_WORDS: Final = ("file", "dir", "path")
 _PLACE: Final = re.compile(r"<([^>]*)>")

@@ -1,4 +1,4 @@
-"""`job`: init, validate, plan, run, eval, status, stop."""
+"""`job`: init, validate, plan, run, eval, status, stop, history, revert, scale, promote."""
 
 import argparse
 import re
@@ -11,6 +11,12 @@ from typing import Any, Final
 
 import msgspec
 
+from nodestate.cli.deployments import (
+    declare_promotion,
+    follow_change,
+    promote,
+    show_deployment,
+)
 from nodestate.cli.lookup import (
     agrees,
     find_job_id,
@@ -43,6 +49,8 @@ from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobSummary, JobType
 from nodestate.model.job_keys import read_keys
 from nodestate.model.job_rules import complete_job, job_faults, refuse_submission
+from nodestate.model.rollout import GroupRollout
+from nodestate.model.text import format_duration
 from nodestate.planning.job_diff import (
     DiffType,
     FieldDiff,
@@ -159,13 +167,14 @@ def _declare_run(flags: Flags) -> None:
         "only if the job's JobModifyIndex is still this; 0 for a job that is new",
         kind=int,
     )
+    flags.switch("preserve-counts", "keep the counts that the groups have now")
     flags.switch("output", "write the request, and send nothing")
     flags.switch("json", "write the server's answer, and do not wait")
 
 
 @command(
     "job run",
-    "Register a job, or a new version of it, and follow its placement.",
+    "Register a job, or a new version of it, and follow its deployment.",
     "nodestate job run web.json",
     arguments="<file>|-",
     flags=_declare_run,
@@ -180,7 +189,7 @@ async def _run(session: Session) -> int:
         raise CommandError("Error parsing check-index value: it is below 0")
     async with client_for(session, job) as client:
         with failing("Error submitting job"):
-            written = await _register(client, job, args.check_index)
+            written = await _register(client, job, args)
         if session.wrote_json(written):
             return 0
         if written.warnings:
@@ -191,14 +200,16 @@ async def _run(session: Session) -> int:
             if written.eval_id:
                 console.output(f"Evaluation ID: {written.eval_id}")
             return 0
-        return await follow(session, client, written.eval_id)
+        return await follow_change(session, client, written)
 
 
 async def _register(
-    client: Client, job: dict[str, object], index: int | None
+    client: Client, job: dict[str, object], args: argparse.Namespace
 ) -> JobWritten:
     try:
-        return await client.jobs.register(job, enforced_index=index)
+        return await client.jobs.register(
+            job, enforced_index=args.check_index, preserve_counts=args.preserve_counts
+        )
     except ResponseError as error:
         if _ENFORCING in error.text:
             raise CommandError(f"{error.text.strip()}\nJob not updated") from error
@@ -292,6 +303,7 @@ async def _watch(session: Session, client: Client) -> int:
             next_index(partial(client.jobs.read, job_id)),
             next_index(partial(client.jobs.allocations, job_id)),
             next_index(partial(client.jobs.evaluations, job_id)),
+            next_index(partial(client.jobs.deployment, job_id)),
         ]
     return await watch(session, partial(_show, client=client), waits)
 
@@ -328,8 +340,19 @@ async def _show_job(session: Session, client: Client, named: str) -> None:
         console.heading("Evaluations")
         console.output(_evaluation_table(session, evaluations))
     _show_failure(session, evaluations)
+    await _show_latest_deployment(session, client, job_id)
     console.heading("Allocations")
     console.output(allocation_table(session, allocations.value))
+
+
+async def _show_latest_deployment(
+    session: Session, client: Client, job_id: str
+) -> None:
+    with failing("Error querying latest job deployment"):
+        latest = await client.jobs.deployment(job_id)
+        if latest is not None:
+            session.console.heading("Latest Deployment")
+            show_deployment(session, await client.deployments.progress(latest.id))
 
 
 def _basics(job: Job) -> list[tuple[str, str]]:
@@ -574,6 +597,8 @@ def _plan_lines(
         yield from failure_lines(plan.failed_tg_allocs, indent="  ")
     else:
         yield "- All tasks successfully allocated."
+    for name, rollout in sorted((plan.rollout or {}).items()):
+        yield from _rollout_lines(name, rollout)
     if plan.warnings:
         yield f"\nJob Warnings:\n{plan.warnings}"
     yield f"\nJob Modify Index: {plan.job_modify_index}"
@@ -585,6 +610,17 @@ def _plan_lines(
         "changed, another user has modified the job and the plan's results are\n"
         "potentially invalid."
     )
+
+
+def _rollout_lines(name: str, rollout: GroupRollout) -> Iterator[str]:
+    yield f'\nRollout of task group "{name}":'
+    for number, step in enumerate(rollout.steps, 1):
+        yield f"{number}. {step.text}"
+    if rollout.duration_min:
+        yield f"This takes at least {format_duration(rollout.duration_min)}."
+    if rollout.on_failure:
+        yield rollout.on_failure
+    yield from (f"- WARNING: {text}" for text in rollout.risks)
 
 
 @command(
@@ -609,3 +645,141 @@ def _validate(session: Session) -> int:
         session.console.output(f"Job Warnings:\n{warnings}\n")
     session.console.output("Job validation successful")
     return EXIT_OK
+
+
+# `job history`, `job revert`, `job scale` and `job promote`: from one version to another.
+
+
+def _declare_history(flags: Flags) -> None:
+    flags.switch("p", "show what each version changed")
+    flags.value("version", "<n>", "show only this version", kind=int)
+
+
+@command(
+    "job history",
+    "List the versions of a job, and which of them are stable.",
+    "nodestate job history -p web",
+    arguments="<job>",
+    shows_json=True,
+    flags=_declare_history,
+)
+async def _history(session: Session) -> None:
+    args, doing = session.args, "Error retrieving job versions"
+    async with session.client() as client:
+        job_id = await find_job_id(client, session.one_argument("job"), doing=doing)
+        with failing(doing):
+            kept = await client.jobs.versions(job_id, diffs=args.p)
+    shown = [job for job in kept.versions if args.version in {None, job.version}]
+    numbers = [job.version for job in kept.versions]
+    if not shown:
+        raise CommandError(
+            f'Job "{job_id}" has no version {args.version}: '
+            f"it has {', '.join(map(str, numbers))}"
+        )
+    if session.wrote_json(shown):
+        return
+    diffs = dict(zip(numbers, kept.diffs or (), strict=False))
+    texts = (_version_text(job, diffs.get(job.version)) for job in shown)
+    session.console.output("\n\n".join(texts))
+
+
+def _version_text(job: Job, diff: JobDiff | None) -> str:
+    basics = [
+        ("Version", str(job.version)),
+        ("Stable", yes_no(job.stable)),
+        ("Submit Date", point_in_time(job.submit_time)),
+    ]
+    changes = () if diff is None else diff_lines(diff, verbose=False)
+    return "\n".join([pairs(basics), *changes])
+
+
+@command(
+    "job revert",
+    "Go back to an earlier version of a job, and follow its deployment.",
+    "nodestate job revert web 3",
+    arguments="<job> <version>",
+    shows_json=True,
+    flags=declare_monitor,
+)
+async def _revert(session: Session) -> int:
+    if len(session.args.arguments) != 2:
+        raise session.refuse("This command takes two arguments: <job> <version>")
+    named, number = session.args.arguments
+    version, doing = _whole_number(session, "version", number), "Error reverting job"
+    async with session.client() as client:
+        job_id = await find_job_id(client, named, doing=doing)
+        with failing(doing):
+            written = await client.jobs.revert(job_id, version)
+        return await _follow_unless_detached(session, client, written)
+
+
+def _whole_number(session: Session, name: str, text: str) -> int:
+    if re.fullmatch("[0-9]{1,18}", text) is None:
+        raise session.refuse(f'The {name} must be a whole number, not "{text}"')
+    return int(text)
+
+
+async def _follow_unless_detached(
+    session: Session, client: Client, written: JobWritten
+) -> int:
+    if session.wrote_json(written):
+        return EXIT_OK
+    if session.args.detach:
+        session.console.output(f"Evaluation ID: {written.eval_id}")
+        return EXIT_OK
+    return await follow_change(session, client, written)
+
+
+def _declare_scale(flags: Flags) -> None:
+    declare_monitor(flags)
+    flags.value(
+        "message", "<text>", "for the scaling event", default="scaled by an operator"
+    )
+
+
+@command(
+    "job scale",
+    "Change the count of a group; a job's only group need not be named.",
+    "nodestate job scale web frontend 12",
+    arguments="<job> [<group>] <count>",
+    shows_json=True,
+    flags=_declare_scale,
+)
+async def _scale(session: Session) -> int:
+    if len(session.args.arguments) not in {2, 3}:
+        raise session.refuse(
+            "This command takes two or three arguments: <job> [<group>] <count>"
+        )
+    job_id, *groups, number = session.args.arguments
+    count = _whole_number(session, "count", number)
+    # The job is not looked up by prefix: a token for scaling may not list jobs.
+    async with session.client() as client:
+        with failing("Error scaling job"):
+            groups = groups or sorted(
+                (await client.jobs.scale_status(job_id)).task_groups
+            )
+            if len(groups) != 1:
+                raise session.refuse(f"Name one of the groups: {', '.join(groups)}")
+            written = await client.jobs.scale(
+                job_id, groups[0], count, message=session.args.message
+            )
+        return await _follow_unless_detached(session, client, written)
+
+
+@command(
+    "job promote",
+    "Accept the canaries of a job's latest deployment, and follow the rest.",
+    "nodestate job promote web",
+    arguments="<job>",
+    shows_json=True,
+    flags=declare_promotion,
+)
+async def _promote(session: Session) -> int:
+    doing = "Error promoting job"
+    async with session.client() as client:
+        job_id = await find_job_id(client, session.one_argument("job"), doing=doing)
+        with failing(doing):
+            deployment = await client.jobs.deployment(job_id)
+        if deployment is None:
+            raise CommandError(f'Job "{job_id}" has no deployment to promote')
+        return await promote(session, client, deployment)

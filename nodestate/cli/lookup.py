@@ -1,6 +1,7 @@
-"""From what a person typed to one node or one job."""
+"""From what a person typed to one node, job or other record."""
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeVar
 
 import msgspec
 
@@ -11,6 +12,8 @@ from nodestate.model.node import Node
 from nodestate.model.node_id import typed_digits
 from nodestate.wire.nodes import NodeStub
 from nodestate.wire.work import JobStub
+
+T = TypeVar("T")
 
 # From what a person typed to one node.
 
@@ -140,6 +143,8 @@ def confirm(
 async def find_job_id(client: Client, text: str, *, doing: str) -> str:
     """Return the id of the one job that is called so, or whose id begins so."""
     text = text.strip()
+    if not text:
+        raise CommandError("The job's id is empty")
     with failing(doing):
         stubs = await client.jobs.list(prefix=text)
     if not stubs:
@@ -190,3 +195,32 @@ def agrees(session: Session, named: str, job_id: str, *, doing: str) -> bool:
         else "Cancelling job stop"
     )
     return False
+
+
+# From the start of an id to one allocation, evaluation or deployment.
+
+
+async def find_by_id(
+    text: str,
+    ask: Callable[[str], Awaitable[Sequence[T]]],
+    table: Callable[[Sequence[T]], str],
+    *,
+    noun: str,
+    listed_by: str,
+) -> T:
+    """Return the one record that `ask` lists for the prefix; `table` shows several."""
+    if len(text.replace("-", "")) <= 1:
+        raise CommandError("Identifier must contain at least two characters.")
+    prefix = searchable(text)
+    with failing(f"Error querying {noun}"):
+        matching = await ask(prefix)
+    if not matching:
+        raise CommandError(
+            f'No {noun}(s) with prefix or id "{prefix}" found',
+            hint=f"'nodestate {listed_by}' lists them",
+        )
+    if len(matching) > 1:
+        raise CommandError(
+            f"Prefix matched multiple {noun}s\n\n{table(matching)}", hint=MORE_OF_ID
+        )
+    return matching[0]

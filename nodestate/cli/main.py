@@ -46,6 +46,7 @@ MODULES: Final = {
     "node pool": "node_pools",
     "node drain": "drains",
     "job": "jobs",
+    "deployment": "deployments",
     "alloc": "work",
     "eval": "work",
     "acl": "acl",

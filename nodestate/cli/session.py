@@ -494,6 +494,7 @@ TOO_BUSY: Final = "try again in a moment; the text says what there is too much o
 _LOOKING: Final = {
     "node": "node status",
     "job": "job status",
+    "deployment": "deployment list",
     "alloc": "alloc status",
     "eval": "eval list",
     "acl": "acl token list",

@@ -5,11 +5,10 @@ from typing import Final
 
 import msgspec
 
-from nodestate.cli.lookup import searchable
+from nodestate.cli.lookup import find_by_id
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
-    MORE_OF_ID,
     CommandError,
     Flags,
     Session,
@@ -30,7 +29,7 @@ from nodestate.cli.terminal import (
 from nodestate.client import Client, Query, Read
 from nodestate.model.allocation import AllocMetric, TaskState
 from nodestate.model.encoding import encode_json
-from nodestate.model.evaluation import EVAL_COMPLETE, EVAL_FAILED, Evaluation
+from nodestate.model.evaluation import EVAL_COMPLETE, EVAL_FAILED, Evaluation, Trigger
 from nodestate.model.text import format_duration
 from nodestate.wire.work import Allocation, AllocationResources
 
@@ -149,13 +148,23 @@ def declare_monitor(flags: Flags) -> None:
 
 async def follow(session: Session, client: Client, evaluation_id: str) -> int:
     """Report what an evaluation does until it is over; return the exit code."""
-    code = EXIT_OK
-    for _ in range(FOLLOWED_MAX):
+    code, _ = await follow_evaluations(session, client, evaluation_id)
+    return code
+
+
+async def follow_evaluations(
+    session: Session, client: Client, evaluation_id: str
+) -> tuple[int, Evaluation]:
+    """Follow an evaluation and its successors; return the exit code and the last one."""
+    count = 0
+    while count < FOLLOWED_MAX:
         evaluation = await _to_the_end(session, client, evaluation_id)
         code = _conclude(session, evaluation)
         evaluation_id = evaluation.next_eval
         if not evaluation_id:
-            return code
+            return code, evaluation
+        # The rolling update of a system job takes as many as the cluster has nodes.
+        count += evaluation.triggered_by != Trigger.ROLLING_UPDATE
         wait = format_duration(evaluation.wait) if evaluation.wait else ""
         text = f'Monitoring next evaluation "{_shown(session, evaluation_id)}"'
         session.console.output(f"    {text}" + (f" in {wait}" if wait else ""))
@@ -324,23 +333,15 @@ def _table(session: Session, allocations: Sequence[Allocation]) -> str:
 
 async def _find(session: Session, client: Client, named: str) -> Read[Allocation]:
     """Return the one allocation whose id begins so."""
-    if len(named) == 1:
-        raise CommandError("Identifier must contain at least two characters.")
-    prefix = searchable(named)
+    found = await find_by_id(
+        named,
+        lambda prefix: client.allocations.list(prefix=prefix),
+        lambda matching: allocation_table(session, matching),
+        noun="allocation",
+        listed_by="alloc status",
+    )
     with failing(_READING):
-        matching = await client.allocations.list(prefix=prefix)
-    if not matching:
-        raise CommandError(
-            f'No allocation(s) with prefix or id "{prefix}" found',
-            hint="'nodestate alloc status' lists them",
-        )
-    if len(matching) > 1:
-        table = allocation_table(session, matching)
-        raise CommandError(
-            f"Prefix matched multiple allocations\n\n{table}", hint=MORE_OF_ID
-        )
-    with failing(_READING):
-        return await client.allocations.read(matching[0].id).answer()
+        return await client.allocations.read(found.id).answer()
 
 
 def _show(session: Session, found: Read[Allocation]) -> None:
@@ -391,6 +392,12 @@ def _movement(session: Session, allocation: Allocation) -> list[tuple[str, str]]
     verbose = session.args.verbose
     status, transition = allocation.deployment_status, allocation.desired_transition
     rows = []
+    if allocation.deployment_id:
+        rows.append(
+            ("Deployment ID", short_id(allocation.deployment_id, verbose=verbose))
+        )
+    if status is not None and status.canary:
+        rows.append(("Canary", "true"))
     if status is not None and status.healthy is not None:
         rows.append(("Health", "healthy" if status.healthy else "unhealthy"))
     if transition is not None and transition.migrate:
@@ -550,23 +557,15 @@ async def _find_evaluation(
     session: Session, client: Client, named: str
 ) -> Read[Evaluation]:
     """Return the one evaluation whose id begins so."""
-    if len(named) == 1:
-        raise CommandError("Identifier must contain at least two characters.")
-    prefix = searchable(named)
+    found = await find_by_id(
+        named,
+        lambda prefix: client.evaluations.list(prefix=prefix),
+        lambda matching: _evaluation_table(session, matching),
+        noun="evaluation",
+        listed_by="eval list",
+    )
     with failing(_READING_EVALUATION):
-        matching = await client.evaluations.list(prefix=prefix)
-    if not matching:
-        raise CommandError(
-            f'No evaluation(s) with prefix or id "{prefix}" found',
-            hint="'nodestate eval list' lists them",
-        )
-    if len(matching) > 1:
-        table = _evaluation_table(session, matching)
-        raise CommandError(
-            f"Prefix matched multiple evaluations\n\n{table}", hint=MORE_OF_ID
-        )
-    with failing(_READING_EVALUATION):
-        return await client.evaluations.read(matching[0].id).answer()
+        return await client.evaluations.read(found.id).answer()
 
 
 def _evaluation_basics(

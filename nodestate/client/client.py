@@ -6,6 +6,7 @@ from types import TracebackType
 from typing import Self
 
 from nodestate.client.acl import Acl
+from nodestate.client.deployments import Deployments, ScalingPolicies
 from nodestate.client.events import Events
 from nodestate.client.nodes import Agents, Nodes
 from nodestate.client.operator import Namespaces, NodePools, Operator, Search, Status
@@ -69,6 +70,7 @@ class Client:
         self.acl = Acl(calls)
         self.agents = Agents(calls)
         self.allocations = Allocations(calls)
+        self.deployments = Deployments(calls)
         self.evaluations = Evaluations(calls)
         self.events = Events(calls)
         self.jobs = Jobs(calls)
@@ -76,6 +78,7 @@ class Client:
         self.node_pools = NodePools(calls)
         self.nodes = Nodes(calls)
         self.operator = Operator(calls)
+        self.scaling_policies = ScalingPolicies(calls)
         self.search = Search(calls)
         self.status = Status(calls)
 

@@ -20,6 +20,7 @@ from typing_extensions import override
 
 from nodestate.client.acl import Acl
 from nodestate.client.client import Client
+from nodestate.client.deployments import Deployments, ScalingPolicies
 from nodestate.client.events import Events
 from nodestate.client.nodes import Agents, Nodes
 from nodestate.client.operator import Namespaces, NodePools, Operator, Search, Status
@@ -377,10 +378,39 @@ class SyncJobs(_SyncPart):
     summary = SyncRead(Jobs.summary)
     allocations = SyncRead(Jobs.allocations)
     evaluations = SyncRead(Jobs.evaluations)
+    versions = SyncRead(Jobs.versions)
+    deployments = SyncRead(Jobs.deployments)
+    deployment = SyncRead(Jobs.deployment)
+    scale_status = SyncRead(Jobs.scale_status)
     register = _waiting(Jobs.register)
     plan = _waiting(Jobs.plan)
+    revert = _waiting(Jobs.revert)
+    set_stable = _waiting(Jobs.set_stable)
+    scale = _waiting(Jobs.scale)
     evaluate = _waiting(Jobs.evaluate)
     stop = _waiting(Jobs.stop)
+
+
+class SyncDeployments(_SyncPart):
+    """The deployments of a cluster."""
+
+    list = SyncRead(Deployments.list)
+    watch = _yielding(Deployments.watch)
+    read = SyncRead(Deployments.read)
+    progress = SyncRead(Deployments.progress)
+    allocations = SyncRead(Deployments.allocations)
+    promote = _waiting(Deployments.promote)
+    fail = _waiting(Deployments.fail)
+    pause = _waiting(Deployments.pause)
+    resume = _waiting(Deployments.resume)
+    set_health = _waiting(Deployments.set_health)
+
+
+class SyncScalingPolicies(_SyncPart):
+    """The `Scaling` blocks of all jobs."""
+
+    list = SyncRead(ScalingPolicies.list)
+    read = SyncRead(ScalingPolicies.read)
 
 
 class SyncAllocations(_SyncPart):
@@ -527,6 +557,7 @@ class SyncClient:
         self.acl = SyncAcl(client.acl, loop)
         self.agents = SyncAgents(client.agents, loop)
         self.allocations = SyncAllocations(client.allocations, loop)
+        self.deployments = SyncDeployments(client.deployments, loop)
         self.evaluations = SyncEvaluations(client.evaluations, loop)
         self.events = SyncEvents(client.events, loop)
         self.jobs = SyncJobs(client.jobs, loop)
@@ -534,6 +565,7 @@ class SyncClient:
         self.node_pools = SyncNodePools(client.node_pools, loop)
         self.nodes = SyncNodes(client.nodes, loop)
         self.operator = SyncOperator(client.operator, loop)
+        self.scaling_policies = SyncScalingPolicies(client.scaling_policies, loop)
         self.search = SyncSearch(client.search, loop)
         self.status = SyncStatus(client.status, loop)
 

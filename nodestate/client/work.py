@@ -1,7 +1,7 @@
 """Jobs, allocations and evaluations."""
 
 from collections.abc import Mapping
-from typing import Unpack
+from typing import Unpack, cast
 
 from nodestate.client.transport import (
     NOW,
@@ -13,14 +13,23 @@ from nodestate.client.transport import (
     path_of,
     written_out,
 )
+from nodestate.model.deployment import Deployment
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobSummary
-from nodestate.wire.work import Allocation, JobPlanned, JobStub, JobWritten
+from nodestate.wire.deployments import (
+    RevertSent,
+    ScaleSent,
+    ScaleStatus,
+    StabilitySent,
+    StabilityWritten,
+)
+from nodestate.wire.work import Allocation, JobPlanned, JobStub, JobVersions, JobWritten
 
 # Jobs.
 
 Stubs = list[JobStub]
 AllocationList = list[Allocation]
+DeploymentList = list[Deployment]
 EvaluationList = list[Evaluation]
 
 
@@ -65,15 +74,42 @@ class Jobs(Part):
         path = path_of("job", job_id, "evaluations")
         return self._calls.read(path, EvaluationList, query)
 
+    def versions(
+        self, job_id: str, query: Query = NOW, *, diffs: bool = False
+    ) -> Reading[JobVersions]:
+        """Read a job's versions, the newest first; with `diffs` what each one changed."""
+        path = path_of("job", job_id, "versions")
+        return self._calls.read(path, JobVersions, query, written_out(diffs=diffs))
+
+    def deployments(self, job_id: str, query: Query = NOW) -> Reading[DeploymentList]:
+        """List a job's deployments."""
+        path = path_of("job", job_id, "deployments")
+        return self._calls.read(path, DeploymentList, query)
+
+    def deployment(self, job_id: str, query: Query = NOW) -> Reading[Deployment | None]:
+        """Read a job's latest deployment, `None` if it has none."""
+        kind = cast("type[Deployment | None]", Deployment | None)
+        return self._calls.read(path_of("job", job_id, "deployment"), kind, query)
+
+    def scale_status(self, job_id: str, query: Query = NOW) -> Reading[ScaleStatus]:
+        """Read the counts and the scaling events of a job's groups."""
+        return self._calls.read(path_of("job", job_id, "scale"), ScaleStatus, query)
+
     async def register(
         self,
         job: Mapping[str, object],
         *,
         enforced_index: int | None = None,
+        preserve_counts: bool = False,
         idempotency_key: str = "",
     ) -> JobWritten:
-        """Register a job as JSON has it; only if its index is still the enforced one."""
+        """Register a job as JSON has it; only if its index is still the enforced one.
+
+        With `preserve_counts` the groups that exist already keep their counts.
+        """
         body: dict[str, object] = {"Job": job}
+        if preserve_counts:
+            body["PreserveCounts"] = True
         if enforced_index is not None:
             body |= {"EnforceIndex": True, "JobModifyIndex": enforced_index}
         return await self._calls.write(
@@ -86,6 +122,58 @@ class Jobs(Part):
         return await self._calls.question(
             path_of("job", job_id, "plan"), body, JobPlanned
         )
+
+    async def revert(
+        self,
+        job_id: str,
+        version: int,
+        *,
+        enforced_version: int | None = None,
+        idempotency_key: str = "",
+    ) -> JobWritten:
+        """Register an earlier version again; only if the job is at the enforced one."""
+        body = RevertSent(
+            job_id=job_id, job_version=version, enforce_prior_version=enforced_version
+        )
+        path = path_of("job", job_id, "revert")
+        return await self._calls.write(path, body, JobWritten, idempotency_key)
+
+    async def set_stable(
+        self,
+        job_id: str,
+        version: int,
+        *,
+        stable: bool = True,
+        idempotency_key: str = "",
+    ) -> StabilityWritten:
+        """Mark a version as one that a failed deployment may go back to, or not."""
+        body = StabilitySent(job_id=job_id, job_version=version, stable=stable)
+        path = path_of("job", job_id, "stable")
+        return await self._calls.write(path, body, StabilityWritten, idempotency_key)
+
+    async def scale(
+        self,
+        job_id: str,
+        group: str,
+        count: int | None,
+        *,
+        message: str = "",
+        error: bool = False,
+        meta: Mapping[str, object] | None = None,
+        enforced_index: int = 0,
+        idempotency_key: str = "",
+    ) -> JobWritten:
+        """Change a group's count and record why; without a count, only record that."""
+        body = ScaleSent(
+            count=count,
+            target={"Group": group},
+            message=message,
+            error=error,
+            meta=None if meta is None else dict(meta),
+            job_modify_index=enforced_index,
+        )
+        path = path_of("job", job_id, "scale")
+        return await self._calls.write(path, body, JobWritten, idempotency_key)
 
     async def evaluate(
         self, job_id: str, *, force_reschedule: bool = False, idempotency_key: str = ""

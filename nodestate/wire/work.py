@@ -16,6 +16,7 @@ from nodestate.model.allocation import (
 )
 from nodestate.model.job import Job, JobSummary, Opaque
 from nodestate.model.node import LegacyResources, NetworkResource, Record
+from nodestate.model.rollout import GroupRollout
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.planning.job_diff import JobDiff
 from nodestate.wire import MAY_BE_ABSENT, Handwritten
@@ -102,7 +103,10 @@ class PlanAnnotations(Record, frozen=True, kw_only=True):
 
 
 class JobPlanned(Record, frozen=True, kw_only=True):
-    """What registering a job would do; nothing of it is done."""
+    """What registering a job would do; nothing of it is done.
+
+    `rollout` is there if allocations would be replaced, or a deployment made.
+    """
 
     annotations: PlanAnnotations = PlanAnnotations()
     created_evals: None = None
@@ -115,6 +119,7 @@ class JobPlanned(Record, frozen=True, kw_only=True):
     known_leader: bool = False
     last_contact: int = 0
     next_periodic_launch: Timestamp = NO_TIME
+    rollout: Annotated[dict[str, GroupRollout] | None, MAY_BE_ABSENT] = None
     warnings: str = ""
 
 
@@ -256,6 +261,7 @@ class Allocation(Record, frozen=True, kw_only=True):
     client_status: str = ""
     client_description: str = ""
     task_states: dict[str, TaskState] | None = None
+    deployment_id: str = ""
     deployment_status: DeploymentStatus | None = None
     reschedule_tracker: RescheduleTracker | None = None
     followup_eval_id: str = ""

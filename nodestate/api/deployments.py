@@ -1,0 +1,370 @@
+"""Deployments: listed, read, explained, promoted, paused and failed."""
+
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Any, Final
+
+from nodestate.acl.policies import (
+    FAIL_DEPLOYMENT,
+    PAUSE_DEPLOYMENT,
+    PROMOTE_DEPLOYMENT,
+    READ_JOB,
+    SET_ALLOC_HEALTH_DEPLOYMENT,
+    UNBLOCK_DEPLOYMENT,
+    Capability,
+)
+from nodestate.api.call import (
+    Call,
+    begin_read,
+    filter_of,
+    index_line,
+    list_body,
+    read,
+    read_list,
+    text_reply,
+)
+from nodestate.api.lists import encode_parts
+from nodestate.api.openapi import (
+    NAMESPACES,
+    NEVER,
+    READS,
+    REVERSE,
+    WRITES,
+    Operation,
+    Route,
+    list_of,
+    read_of,
+    write_of,
+)
+from nodestate.api.records import by_creation, permit_change, visible, watched
+from nodestate.api.replies import JSON_TYPE, Reply
+from nodestate.calls.decoding import check_sizes
+from nodestate.calls.permissions import (
+    DEPLOYMENT_CHANGE,
+    DEPLOYMENT_READ,
+    NAMESPACE_READ_JOB,
+    in_some_namespace,
+)
+from nodestate.calls.problems import Problem, ProblemError, refused
+from nodestate.calls.waiting import wait_until_linearizable
+from nodestate.errors import RequestError
+from nodestate.fsm.deployments import find_active
+from nodestate.fsm.keys import job_allocations_key, job_evaluations_key
+from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS, State
+from nodestate.model.command import (
+    DeploymentCommand,
+    FailDeployment,
+    PauseDeployment,
+    PromoteDeployment,
+    SetAllocationHealth,
+)
+from nodestate.model.deployment import Deployment
+from nodestate.model.node_id import ALLOCATION, record_id
+from nodestate.model.outcome import DEPLOYMENT_NOT_FOUND, Refused
+from nodestate.planning.deployments import (
+    DeploymentWaits,
+    GroupProgress,
+    view_deployment,
+)
+from nodestate.wire.deployments import (
+    DeploymentProgress,
+    DeploymentSent,
+    DeploymentWritten,
+    GroupWaiting,
+    HealthSent,
+    PauseSent,
+    PromotionSent,
+)
+from nodestate.wire.work import AllocationStub
+
+DEPLOYMENT: Final = "deployment"
+MISSING_ID: Final = "missing deployment ID"
+NO_ID_IN_BODY: Final = "DeploymentID must be specified"
+OTHER_ID_IN_BODY: Final = "Deployment ID does not match"
+NO_SUCH_ACTION: Final = (
+    "no such action: the id of a deployment follows one of "
+    "promote/, fail/, pause/, allocation-health/ and unblock/"
+)
+
+# Reading
+
+
+async def list_deployments(call: Call) -> Reply:
+    """Answer `GET /v1/deployments`."""
+    options = await begin_read(call)
+    wanted = filter_of(call.query.get("filter", ""), Deployment)
+    selection = by_creation(
+        call.query, DEPLOYMENT, None if wanted is None else wanted.matches
+    )
+    lists = call.services.lists.deployments
+    return await read_list(call, options, lists, selection, capability=READ_JOB)
+
+
+async def _read_one(call: Call, *tables: str) -> tuple[State, Deployment | None, bytes]:
+    """Return the state, the deployment if the caller may read it, and the headers.
+
+    `tables` are those of the job's records that the answer depends on as well.
+    """
+    options = await begin_read(call)
+    id_ = record_id(call.id_text, DEPLOYMENT)
+
+    def find(state: State) -> Deployment | None:
+        return visible(call, state.deployments.get(id_))
+
+    def index(state: State) -> int:
+        own = state.record_index(DEPLOYMENTS, find(state))
+        return max([own, *map(state.table_index, tables)])
+
+    state = call.services.view.state()
+    keys = [watched(call, DEPLOYMENTS, id_, state.deployments.get(id_))]
+    known = find(state)
+    if tables and known is not None:
+        keys += [job_allocations_key(known.job_key), job_evaluations_key(known.job_key)]
+    state, headers = await read(call, options, index, *keys)
+    return state, find(state), headers
+
+
+async def read_deployment(call: Call) -> Reply:
+    """Answer `GET /v1/deployment/:id`."""
+    _, deployment, headers = await _read_one(call)
+    if deployment is None:
+        return text_reply(404, DEPLOYMENT_NOT_FOUND, headers)
+    entry = call.services.lists.deployments.entry(deployment)
+    return call.encoded(entry, headers=headers)
+
+
+async def list_deployment_allocations(call: Call) -> Reply:
+    """Answer `GET /v1/deployment/allocations/:id`; an unknown deployment has none."""
+    state, deployment, headers = await _read_one(call, ALLOCATIONS)
+    listed = [] if deployment is None else state.allocations_in(deployment)
+    entry = call.services.lists.allocations.entry
+    parts = await encode_parts(call.services.clock, listed, entry)
+    return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
+
+
+async def read_progress(call: Call) -> Reply:
+    """Answer `GET /v1/deployment/progress/:id`, which Nomad does not have."""
+    state, deployment, headers = await _read_one(call, ALLOCATIONS, EVALUATIONS)
+    if deployment is None:
+        return text_reply(404, DEPLOYMENT_NOT_FOUND, headers)
+    groups = view_deployment(state, deployment)
+    waits = tuple(_waiting(state, deployment, one) for one in groups if one.waits)
+    progress = DeploymentProgress(deployment=deployment, waits_for=waits)
+    return call.json(progress, headers=headers)
+
+
+NAMED_MAX: Final = 3
+"""Allocations that a text names; the answer has the ids of all."""
+_WAITS: Final = {
+    DeploymentWaits.RESUME: "an operator: nodestate deployment resume {id}",
+    DeploymentWaits.PROMOTION: "promotion of its canaries: nodestate deployment promote {id}",
+    DeploymentWaits.ROOM: "a node with room: nodestate job status says why there is none",
+    DeploymentWaits.RESCHEDULE: "the reschedule delay of failed {allocations}",
+    DeploymentWaits.UNHEALTHY: "unhealthy {allocations} to be replaced, or the progress deadline",
+    DeploymentWaits.MANUAL_HEALTH: "an operator to set the health of {allocations}",
+    DeploymentWaits.HEALTH: "{allocations} to become healthy",
+    DeploymentWaits.SCHEDULER: "the scheduler",
+}
+
+
+def _waiting(
+    state: State, deployment: Deployment, group: GroupProgress
+) -> GroupWaiting:
+    ids = group.allocation_ids
+    named = ", ".join(
+        f"{id_[:8]} on {state.allocations[id_].node_name}" for id_ in ids[:NAMED_MAX]
+    )
+    if len(ids) > NAMED_MAX:
+        named += f" and {len(ids) - NAMED_MAX} more"
+    text = _WAITS[group.waits]
+    if group.waits is DeploymentWaits.PROMOTION and deployment.is_auto_promoted:
+        text = "automatic promotion, once the canaries of all groups are healthy"
+    noun = "allocation" if len(ids) == 1 else "allocations"
+    return GroupWaiting(
+        task_group=group.task_group,
+        reason=group.waits,
+        allocation_ids=ids,
+        text=text.format(id=deployment.id[:8], allocations=f"{noun} {named}"),
+    )
+
+
+# Changing
+
+
+async def _permitted_id(
+    call: Call, capability: Capability, sent: DeploymentSent | None
+) -> str:
+    """Return the id in the path, once the body agrees and the caller may change it."""
+    id_ = record_id(call.id_text, DEPLOYMENT)
+    if sent is not None:
+        if not sent.deployment_id:
+            raise RequestError(NO_ID_IN_BODY)
+        if sent.deployment_id != call.id_text:
+            raise RequestError(OTHER_ID_IN_BODY)
+        check_sizes(sent, "")
+    await call.prepare_write()
+    await permit_change(
+        call, lambda state: state.deployments.get(id_), capability, DEPLOYMENT_NOT_FOUND
+    )
+    return id_
+
+
+async def _propose(call: Call, make: Callable[..., DeploymentCommand]) -> Reply:
+    services = call.services
+    accepted = await call.propose(
+        make(at_ns=services.clock.now_ns(), seed=services.ids.new_seed())
+    )
+    written = DeploymentWritten(
+        deployment_modify_index=accepted.deployment_modify_index,
+        eval_create_index=accepted.eval_create_index,
+        eval_id=accepted.eval_ids[0] if accepted.eval_ids else "",
+        index=accepted.index or accepted.deployment_modify_index,
+        reverted_job_version=accepted.reverted_job_version,
+    )
+    return call.json(written, headers=index_line(written.index))
+
+
+async def fail_deployment(call: Call) -> Reply:
+    """Answer `PUT /v1/deployment/fail/:id`, whatever the body says."""
+    id_ = await _permitted_id(call, FAIL_DEPLOYMENT, None)
+    return await _propose(call, partial(FailDeployment, id=id_))
+
+
+async def pause_deployment(call: Call) -> Reply:
+    """Answer `PUT /v1/deployment/pause/:id`."""
+    sent = await call.decoded(PauseSent)
+    id_ = await _permitted_id(call, PAUSE_DEPLOYMENT, sent)
+    return await _propose(call, partial(PauseDeployment, id=id_, is_paused=sent.pause))
+
+
+async def promote_deployment(call: Call) -> Reply:
+    """Answer `PUT /v1/deployment/promote/:id`."""
+    sent = await call.decoded(PromotionSent)
+    id_ = await _permitted_id(call, PROMOTE_DEPLOYMENT, sent)
+    groups = tuple(sent.groups or ())
+    make = partial(PromoteDeployment, id=id_, is_all=sent.all, groups=groups)
+    return await _propose(call, make)
+
+
+async def set_health(call: Call) -> Reply:
+    """Answer `PUT /v1/deployment/allocation-health/:id`."""
+    sent = await call.decoded(HealthSent)
+    make = partial(
+        SetAllocationHealth,
+        id=await _permitted_id(call, SET_ALLOC_HEALTH_DEPLOYMENT, sent),
+        healthy_ids=tuple(record_id(one, ALLOCATION) for one in sent.healthy or ()),
+        unhealthy_ids=tuple(record_id(one, ALLOCATION) for one in sent.unhealthy or ()),
+    )
+    return await _propose(call, make)
+
+
+async def unblock_deployment(call: Call) -> Reply:
+    """Answer `PUT /v1/deployment/unblock/:id`: with one region, none is ever blocked."""
+    sent = await call.decoded(DeploymentSent)
+    id_ = await _permitted_id(call, UNBLOCK_DEPLOYMENT, sent)
+    await wait_until_linearizable(call.services, deadline_s=call.remaining_s())
+    found = find_active(call.services.view.state(), id_, "unblock")
+    if isinstance(found, Refused):
+        raise refused(found)
+    return call.json(DeploymentWritten(), headers=index_line(0))
+
+
+async def refuse_action(call: Call) -> Reply:
+    """Answer any other write below `/v1/deployment/`."""
+    record_id(call.id_text, DEPLOYMENT)
+    raise ProblemError(Problem(404, NO_SUCH_ACTION))
+
+
+def _action(
+    word: str,
+    handler: Callable[[Call], Awaitable[Reply]],
+    capability: Capability,
+    summary: str,
+    body: Any,
+) -> Route:
+    return Route(
+        WRITES,
+        f"/v1/deployment/{word}/:id",
+        f"deployment.{word.replace('-', '_')}",
+        handler,
+        in_some_namespace(capability),
+        write_of(summary, DeploymentWritten, body=body),
+        missing_id=MISSING_ID,
+    )
+
+
+ROUTES: Final = (
+    Route(
+        READS,
+        "/v1/deployments",
+        "deployments.list",
+        list_deployments,
+        NAMESPACE_READ_JOB,
+        list_of("List deployments", list[Deployment], NAMESPACES, REVERSE),
+    ),
+    Route(
+        READS,
+        "/v1/deployment/:id",
+        "deployment.read",
+        read_deployment,
+        DEPLOYMENT_READ,
+        read_of("Read a deployment", Deployment),
+    ),
+    Route(
+        WRITES,
+        "/v1/deployment/:id",
+        "deployment.write",
+        refuse_action,
+        DEPLOYMENT_CHANGE,
+        Operation(
+            summary="Say that the action is missing", answer=NEVER, errors=(404,)
+        ),
+    ),
+    Route(
+        READS,
+        "/v1/deployment/allocations/:id",
+        "deployment.allocations",
+        list_deployment_allocations,
+        DEPLOYMENT_READ,
+        read_of("List a deployment's allocations", list[AllocationStub]),
+        missing_id=MISSING_ID,
+    ),
+    Route(
+        READS,
+        "/v1/deployment/progress/:id",
+        "deployment.progress",
+        read_progress,
+        DEPLOYMENT_READ,
+        read_of("Read what a deployment waits for", DeploymentProgress),
+        missing_id=MISSING_ID,
+    ),
+    _action(
+        "promote",
+        promote_deployment,
+        PROMOTE_DEPLOYMENT,
+        "Promote canaries",
+        PromotionSent,
+    ),
+    _action("fail", fail_deployment, FAIL_DEPLOYMENT, "Fail a deployment", None),
+    _action(
+        "pause",
+        pause_deployment,
+        PAUSE_DEPLOYMENT,
+        "Pause or resume a deployment",
+        PauseSent,
+    ),
+    _action(
+        "allocation-health",
+        set_health,
+        SET_ALLOC_HEALTH_DEPLOYMENT,
+        "Set the health of allocations",
+        HealthSent,
+    ),
+    _action(
+        "unblock",
+        unblock_deployment,
+        UNBLOCK_DEPLOYMENT,
+        "Unblock a deployment; none is ever blocked",
+        DeploymentSent,
+    ),
+)

@@ -1,0 +1,96 @@
+"""What allocations, evaluations and deployments share: they are asked for by id alone.
+
+Only the record tells its namespace. One that the caller may not read is answered as if it
+were not there.
+"""
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from nodestate.acl.policies import READ_JOB, Capability
+from nodestate.api import request
+from nodestate.api.call import Call
+from nodestate.api.lists import Creation, Selection
+from nodestate.calls.authorization import authorize_if
+from nodestate.calls.options import Query
+from nodestate.calls.problems import Problem, ProblemError
+from nodestate.calls.waiting import wait_until_linearizable
+from nodestate.errors import PermissionDeniedError, RequestError
+from nodestate.fsm.state import State
+from nodestate.model.allocation import Allocation
+from nodestate.model.deployment import Deployment
+from nodestate.model.evaluation import Evaluation
+from nodestate.model.node_id import record_id_prefix
+from nodestate.query.paging import parse_per_page, parse_record_token
+from nodestate.watch import WatchKey, record_key
+
+R = TypeVar("R", Allocation, Evaluation, Deployment)
+
+
+async def permit_change(
+    call: Call,
+    find: Callable[[State], Allocation | Deployment | None],
+    capability: Capability,
+    not_found: str,
+) -> None:
+    """Refuse a write unless the caller has the capability in the record's namespace."""
+    services = call.services
+
+    def check(asking: Call) -> None:
+        if asking.identity().permissions.is_management:
+            return
+        record = find(services.view.state())
+        if record is not None and asking.may(capability, record.namespace):
+            return
+        if record is not None and asking.may(READ_JOB, record.namespace):
+            raise PermissionDeniedError(capability)
+        raise ProblemError(Problem(404, not_found))
+
+    # A record that is not known here may be in the log already.
+    is_manager = call.identity().permissions.is_management
+    if not is_manager and find(services.view.state()) is None:
+        await wait_until_linearizable(services, deadline_s=call.remaining_s())
+    await authorize_if(call, check)
+
+
+def visible(call: Call, record: R | None) -> R | None:
+    """Return a record of work if the caller may read it."""
+    is_seen = record is not None and call.may(READ_JOB, record.namespace)
+    return record if is_seen else None
+
+
+def watched(call: Call, table: str, id_: str, known: R | None) -> WatchKey:
+    """Return what wakes the reader of a record: nothing if it is there and not to be seen."""
+    is_hidden = known is not None and visible(call, known) is None
+    return record_key(table, "" if is_hidden else id_)
+
+
+def by_creation(
+    query: Query, noun: str, is_wanted: Callable[[Any], bool] | None
+) -> Selection:
+    """Return the page that is asked for: the oldest first, or by id under a prefix."""
+    namespace = request.read_namespace(query, may_be_all=True)
+    prefix = record_id_prefix(query.get("prefix", ""), noun)
+    token = _parse_token(query.get("next_token", ""))
+    if prefix and isinstance(token, tuple):
+        _, token = token
+    return Selection(
+        namespace,
+        prefix=prefix,
+        token=token,
+        per_page=parse_per_page(query.get("per_page", "")),
+        is_reverse=request.read_flag(query, "reverse"),
+        # Who sends an id goes on by id, as the pages before did.
+        is_by_creation=not prefix and (not token or isinstance(token, tuple)),
+        is_wanted=is_wanted,
+    )
+
+
+def _parse_token(text: str) -> str | Creation:
+    """Return where a page begins: a creation, or an id in lists that are by id."""
+    created, dot, id_ = parse_record_token(text).partition(".")
+    if not dot:
+        return created
+    if not (created.isascii() and created.isdigit()):
+        raise RequestError("`next_token` is not one that was sent from here")
+    return int(created), id_

@@ -1,0 +1,289 @@
+"""What autoscalers use: scaling a job, its scale status, and scaling policies."""
+
+from functools import partial
+from typing import Final
+
+from nodestate.acl.policies import (
+    LIST_SCALING_POLICIES,
+    READ_JOB,
+    READ_SCALING_POLICY,
+    Capability,
+)
+from nodestate.api import request
+from nodestate.api.call import (
+    Call,
+    begin_read,
+    filter_of,
+    index_line,
+    list_body,
+    next_page_line,
+    read,
+    text_reply,
+)
+from nodestate.api.jobs import check_open, key_of, read_job
+from nodestate.api.lists import cut_page, encode_parts
+from nodestate.api.openapi import (
+    NAMESPACE,
+    NAMESPACES,
+    READS,
+    REVERSE,
+    WRITES,
+    Parameter,
+    Route,
+    list_of,
+    read_of,
+    write_of,
+)
+from nodestate.api.replies import JSON_TYPE, Reply
+from nodestate.api.shapes import describe_job_write, encode
+from nodestate.calls.authorization import authorize_if
+from nodestate.calls.decoding import META_BYTES_MAX
+from nodestate.calls.options import ALL_NAMESPACES
+from nodestate.calls.permissions import (
+    JOB_SCALE,
+    JOB_SCALE_STATUS,
+    NAMESPACE_READ_JOB,
+    SCALING_POLICIES_LIST,
+    SCALING_POLICY_READ,
+    sees_policies,
+)
+from nodestate.errors import RequestError
+from nodestate.fsm.availability import health_of, is_canary
+from nodestate.fsm.keys import job_allocations_key, job_key
+from nodestate.fsm.state import ALLOCATIONS, JOBS, SCALING_POLICIES, State
+from nodestate.model.allocation import RUNNING, Allocation
+from nodestate.model.command import ScaleJob
+from nodestate.model.deployment import ScalingHistory
+from nodestate.model.job import Job, JobKey, Scaling
+from nodestate.model.node_id import record_id, record_id_prefix
+from nodestate.model.outcome import JOB_NOT_FOUND
+from nodestate.query.paging import parse_per_page, parse_record_token, positions_from
+from nodestate.watch import table_key
+from nodestate.wire.deployments import (
+    GroupScale,
+    ScaleSent,
+    ScaleStatus,
+    ScalingPolicyStub,
+)
+from nodestate.wire.work import JobWritten
+
+POLICY: Final = "scaling policy"
+POLICY_NOT_FOUND: Final = "policy not found"
+OTHER_JOB: Final = "job ID in payload did not match URL"
+OTHER_NAMESPACE: Final = "namespace in payload did not match header"
+NO_GROUP: Final = "missing task group name for scaling action"
+COUNT_AND_ERROR: Final = "scaling action should not contain count if error is true"
+_NO_EVENTS: Final = ScalingHistory()
+
+
+async def scale_job(call: Call) -> Reply:
+    """Answer `PUT /v1/job/:id/scale`."""
+    sent, key = await call.decoded(ScaleSent), key_of(call)
+    (namespace, job_id), target = key, sent.target or {}
+    if target.get("Job", "") not in {"", job_id}:
+        raise RequestError(OTHER_JOB)
+    if target.get("Namespace", "") not in {"", namespace}:
+        raise RequestError(OTHER_NAMESPACE)
+    if not target.get("Group"):
+        raise RequestError(NO_GROUP)
+    if sent.error and sent.count is not None:
+        raise RequestError(COUNT_AND_ERROR)
+    if (size := len(encode(sent))) > META_BYTES_MAX:
+        raise RequestError(
+            f"the scaling event has {size} bytes, at most {META_BYTES_MAX} are allowed "
+            "(META_BYTES_MAX)"
+        )
+    await call.prepare_write()
+    await authorize_if(call, check_open)
+    command = ScaleJob(
+        key=key,
+        group=target["Group"],
+        count=sent.count,
+        message=sent.message,
+        is_error=sent.error,
+        meta=sent.meta,
+        enforced_index=sent.job_modify_index,
+        at_ns=call.services.clock.now_ns(),
+        seed=call.services.ids.new_seed(),
+    )
+    accepted = await call.propose(command)
+    written = describe_job_write(accepted, warnings="")
+    return call.json(written, headers=index_line(accepted.index))
+
+
+async def read_scale_status(call: Call) -> Reply:
+    """Answer `GET /v1/job/:id/scale`; a job whose id ends in `/scale` is read instead."""
+    options = await begin_read(call)
+    namespace, job_id = key = key_of(call)
+    namesake = call.services.view.state().job(JobKey((namespace, f"{job_id}/scale")))
+    if namesake is not None and call.may(READ_JOB, namespace):
+        if call.services.config.acl_enabled:
+            call.permit(NAMESPACE_READ_JOB)
+        call.id_text = namesake.id
+        return await read_job(call)
+
+    def index(state: State) -> int:
+        # The highest index of the counted allocations would go back when one ends.
+        return max(
+            state.record_index(JOBS, state.job(key)),
+            state.scaling_events.get(key, _NO_EVENTS).modify_index,
+            state.table_index(ALLOCATIONS),
+        )
+
+    state, headers = await read(
+        call, options, index, job_key(key), job_allocations_key(key)
+    )
+    job = state.job(key)
+    if job is None:
+        return text_reply(404, JOB_NOT_FOUND, headers)
+    return call.json(_scale_status(state, job), headers=headers)
+
+
+def _scale_status(state: State, job: Job) -> ScaleStatus:
+    counted: dict[str, list[Allocation]] = {}
+    for one in state.allocations_of(job.key):
+        is_live = one.job_create_index == job.create_index and not one.is_terminal
+        if is_live and not is_canary(one):
+            counted.setdefault(one.task_group, []).append(one)
+    groups = {}
+    for group in job.task_groups:
+        live = counted.get(group.name, [])
+        groups[group.name] = GroupScale(
+            desired=group.count,
+            placed=len(live),
+            running=sum(one.client_status == RUNNING for one in live),
+            healthy=sum(health_of(one) is True for one in live),
+            unhealthy=sum(health_of(one) is False for one in live),
+            events=state.scaling_events.get(job.key, _NO_EVENTS).groups.get(group.name),
+        )
+    return ScaleStatus(
+        job_id=job.id,
+        namespace=job.namespace,
+        job_create_index=job.create_index,
+        job_modify_index=job.modify_index,
+        job_stopped=job.stop,
+        task_groups=groups,
+    )
+
+
+# Policies
+
+
+def _target(policy: Scaling, part: str) -> str:
+    return (policy.target or {})[part]
+
+
+def _is_visible(call: Call, policy: Scaling, capability: Capability) -> bool:
+    allows = partial(call.may, namespace=_target(policy, "Namespace"))
+    return sees_policies(allows, capability)
+
+
+async def list_policies(call: Call) -> Reply:
+    """Answer `GET /v1/scaling/policies`."""
+    options, query, clock = await begin_read(call), call.query, call.services.clock
+    namespace = request.read_namespace(query, may_be_all=True)
+    prefix = record_id_prefix(query.get("prefix", ""), POLICY)
+    job_id, kind = query.get("job", ""), query.get("type", "")
+    # A filter sees what the list shows: reading a policy takes another capability.
+    wanted = filter_of(query.get("filter", ""), ScalingPolicyStub)
+    token = parse_record_token(query.get("next_token", "")) or None
+    per_page = parse_per_page(query.get("per_page", ""))
+    is_reverse = request.read_flag(query, "reverse")
+    state, headers = await read(
+        call,
+        options,
+        lambda state: state.table_index(SCALING_POLICIES),
+        table_key(SCALING_POLICIES),
+    )
+    policies = state.scaling_policies
+    ids = sorted(
+        one.id
+        for one in policies.values()
+        if one.id.startswith(prefix)
+        and one.type.startswith(kind)
+        and job_id in {"", _target(one, "Job")}
+        and namespace in {ALL_NAMESPACES, _target(one, "Namespace")}
+        and _is_visible(call, one, LIST_SCALING_POLICIES)
+    )
+    positions = positions_from(ids, token, is_reverse=is_reverse)
+    stubs = [_stub(policies[ids[position]]) for position in positions]
+    page = await cut_page(clock, stubs, per_page=per_page, wanted=wanted)
+    headers += next_page_line("" if page.following is None else page.following.id)
+    parts = await encode_parts(clock, page.records, encode)
+    return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
+
+
+def _stub(policy: Scaling) -> ScalingPolicyStub:
+    return ScalingPolicyStub(
+        id=policy.id,
+        enabled=policy.enabled,
+        type=policy.type,
+        target=policy.target,
+        create_index=policy.create_index,
+        modify_index=policy.modify_index,
+    )
+
+
+async def read_policy(call: Call) -> Reply:
+    """Answer `GET /v1/scaling/policy/:id`; one that may not be read is as if not there."""
+    options = await begin_read(call)
+    id_ = record_id(call.id_text, POLICY)
+
+    def find(state: State) -> Scaling | None:
+        policy = state.scaling_policies.get(id_)
+        is_seen = policy is not None and _is_visible(call, policy, READ_SCALING_POLICY)
+        return policy if is_seen else None
+
+    state, headers = await read(
+        call,
+        options,
+        lambda state: state.record_index(SCALING_POLICIES, find(state)),
+        table_key(SCALING_POLICIES),
+    )
+    policy = find(state)
+    if policy is None:
+        return text_reply(404, POLICY_NOT_FOUND, headers)
+    return call.json(policy, headers=headers)
+
+
+ROUTES: Final = (
+    Route(
+        READS,
+        "/v1/job/*id/scale",
+        "job.scale_status",
+        read_scale_status,
+        JOB_SCALE_STATUS,
+        read_of("Read a job's counts and scaling events", ScaleStatus, NAMESPACE),
+    ),
+    Route(
+        WRITES,
+        "/v1/job/*id/scale",
+        "job.scale",
+        scale_job,
+        JOB_SCALE,
+        write_of("Change the count of a group", JobWritten, NAMESPACE, body=ScaleSent),
+    ),
+    Route(
+        READS,
+        "/v1/scaling/policies",
+        "scaling_policies.list",
+        list_policies,
+        SCALING_POLICIES_LIST,
+        list_of(
+            "List scaling policies",
+            list[ScalingPolicyStub],
+            NAMESPACES,
+            Parameter("job", "Only those of this job."),
+            Parameter("type", "Only those whose type begins so."),
+            REVERSE,
+        ),
+    ),
+    Route(
+        READS,
+        "/v1/scaling/policy/:id",
+        "scaling_policy.read",
+        read_policy,
+        SCALING_POLICY_READ,
+        read_of("Read a scaling policy", Scaling),
+    ),
+)

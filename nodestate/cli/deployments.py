@@ -1,0 +1,372 @@
+"""`deployment`: list, status, promote, fail, pause, resume; and the deployment monitor."""
+
+from collections.abc import Iterator, Sequence
+from http import HTTPStatus
+from typing import Final
+
+from nodestate.cli.lookup import find_by_id
+from nodestate.cli.session import (
+    EXIT_FAILED,
+    EXIT_OK,
+    CommandError,
+    Flags,
+    Session,
+    command,
+    failing,
+)
+from nodestate.cli.terminal import bar, columns, pairs, point_in_time, short_id, yes_no
+from nodestate.cli.work import declare_monitor, follow_evaluations
+from nodestate.client import Client, Query
+from nodestate.errors import ResponseError, UnreachableError
+from nodestate.model.deployment import DEPLOYMENT_SUCCESSFUL, ROLLING_BACK, Deployment
+from nodestate.wire.deployments import DeploymentProgress, DeploymentWritten
+from nodestate.wire.work import JobWritten
+
+LOOK_S: Final = 2.0
+"""The monitor's longest wait: what a deployment waits for can change without it."""
+RETRY_S: Final = 1.0
+RETRIES_MAX: Final = 30
+"""Failed reads in a row after which the monitor gives up: an election takes fewer."""
+ROLLBACK_LOOKS_MAX: Final = 10
+"""Waits for the deployment of a rollback; a version without allocations gets none."""
+
+_READING: Final = "Error retrieving deployment"
+
+# Showing
+
+
+def _table(session: Session, deployments: Sequence[Deployment]) -> str:
+    rows = [["ID", "Job ID", "Job Version", "Status", "Description"]]
+    rows += [
+        [
+            _id(session, each),
+            each.job_id,
+            str(each.job_version),
+            each.status,
+            each.status_description,
+        ]
+        for each in sorted(deployments, key=lambda each: -each.create_index)
+    ]
+    return columns(rows)
+
+
+def _id(session: Session, deployment: Deployment) -> str:
+    return short_id(deployment.id, verbose=session.args.verbose)
+
+
+def show_deployment(session: Session, progress: DeploymentProgress) -> None:
+    """Write a deployment, the numbers of its groups, and what they wait for."""
+    console, deployment = session.console, progress.deployment
+    basics = [
+        ("ID", _id(session, deployment)),
+        ("Job ID", deployment.job_id),
+        ("Job Version", str(deployment.job_version)),
+        ("Status", deployment.status),
+        ("Description", deployment.status_description),
+    ]
+    console.output(pairs(basics))
+    console.heading("Deployed")
+    console.output(_group_table(deployment))
+    if progress.waits_for:
+        console.heading("Waits For")
+        console.output(pairs((one.task_group, one.text) for one in progress.waits_for))
+
+
+def _group_table(deployment: Deployment) -> str:
+    """Return Nomad's table, which leaves out the columns that no group uses."""
+    names = sorted(deployment.task_groups)
+    groups = [deployment.task_groups[name] for name in names]
+    table: dict[str, Sequence[object]] = {
+        "Task Group": names,
+        "Auto Revert": [yes_no(one.auto_revert) for one in groups],
+        "Promoted": [
+            yes_no(one.promoted) if one.desired_canaries else "N/A" for one in groups
+        ],
+        "Desired": [one.desired_total for one in groups],
+        "Canaries": [one.desired_canaries for one in groups],
+        "Placed": [one.placed_allocs for one in groups],
+        "Healthy": [one.healthy_allocs for one in groups],
+        "Unhealthy": [one.unhealthy_allocs for one in groups],
+        "Progress Deadline": [
+            point_in_time(one.require_progress_by.ns) or "N/A" for one in groups
+        ],
+    }
+    if not any(one.auto_revert for one in groups):
+        del table["Auto Revert"]
+    if not any(one.desired_canaries for one in groups):
+        del table["Promoted"], table["Canaries"]
+    rows = zip(*table.values(), strict=True)
+    return columns([[*table], *([*map(str, row)] for row in rows)])
+
+
+# The monitor
+
+
+async def follow_change(session: Session, client: Client, written: JobWritten) -> int:
+    """Follow the evaluation of a changed job, then the deployment of that version."""
+    code, evaluation = await follow_evaluations(session, client, written.eval_id)
+    if code != EXIT_OK or not evaluation.deployment_id:
+        return code
+    with failing(_READING):
+        deployment = await client.deployments.read(evaluation.deployment_id)
+    # An evaluation names the job's latest deployment even if this version made none.
+    if deployment.job_spec_modify_index < written.job_modify_index:
+        return code
+    return await _monitor(session, client, deployment.id)
+
+
+async def _monitor(session: Session, client: Client, deployment_id: str) -> int:
+    """Follow a deployment, and its rollback; only its own success is exit code 0."""
+    deployment = await _to_the_end(session, client, deployment_id)
+    if ROLLING_BACK.format("") in deployment.status_description:
+        await _follow_rollback(session, client, deployment)
+    return _exit_code(deployment)
+
+
+def _exit_code(deployment: Deployment) -> int:
+    return EXIT_OK if deployment.status == DEPLOYMENT_SUCCESSFUL else EXIT_FAILED
+
+
+async def _follow_rollback(session: Session, client: Client, failed: Deployment) -> int:
+    index = 0
+    for _ in range(ROLLBACK_LOOKS_MAX):
+        with failing(_READING):
+            query = Query(index=index, wait_s=LOOK_S)
+            latest = await client.jobs.deployment(failed.job_id, query).answer()
+        if latest.value is not None and latest.value.id != failed.id:
+            return _exit_code(await _to_the_end(session, client, latest.value.id))
+        index = latest.index
+    session.console.output("==> The rollback has made no deployment so far")
+    return EXIT_OK
+
+
+async def _to_the_end(session: Session, client: Client, id_: str) -> Deployment:
+    """Write a line whenever a group's numbers, or what it waits for, have changed."""
+    console, shown = session.console, short_id(id_, verbose=session.args.verbose)
+    console.output(f'==> Monitoring deployment "{shown}"')
+    said: list[str] = []
+    index = 0
+    while True:
+        with failing(_READING):
+            index, progress = await _next_progress(session, client, id_, index)
+        deployment = progress.deployment
+        lines = [*_group_lines(progress)]
+        for line in lines:
+            if line not in said:
+                console.output(f"    {session.now()}: {line}")
+        said = lines
+        if not deployment.is_active:
+            console.progress("")
+            ending = f"{deployment.status}: {deployment.status_description}"
+            console.output(f'==> Deployment "{shown}" {ending}')
+            return deployment
+        groups = deployment.task_groups.values()
+        healthy = sum(one.healthy_allocs for one in groups)
+        console.progress(bar(healthy, sum(one.desired_total for one in groups)))
+        console.check_reader()
+
+
+async def _next_progress(
+    session: Session, client: Client, id_: str, index: int
+) -> tuple[int, DeploymentProgress]:
+    """Wait for a change. A deployment outlives its leader, and so does the monitor."""
+    failure_count = 0
+    while True:
+        try:
+            query = Query(index=index, wait_s=LOOK_S)
+            changed = await client.deployments.read(id_, query).answer()
+            return changed.index, await client.deployments.progress(id_)
+        except (UnreachableError, ResponseError) as error:
+            failure_count += 1
+            is_final = (
+                isinstance(error, ResponseError)
+                and error.status != HTTPStatus.SERVICE_UNAVAILABLE
+            )
+            if is_final or failure_count == RETRIES_MAX:
+                raise
+        session.console.progress("No answer, trying again …")
+        await session.clock.sleep(RETRY_S)
+
+
+def _group_lines(progress: DeploymentProgress) -> Iterator[str]:
+    """Yield a line for each group; one without an update block may wait for room too."""
+    groups = progress.deployment.task_groups
+    waits = {one.task_group: one.text for one in progress.waits_for}
+    for name in sorted({*groups, *waits}):
+        parts = []
+        if group := groups.get(name):
+            parts.append(f"{group.healthy_allocs} of {group.desired_total} healthy")
+            if group.unhealthy_allocs:
+                parts.append(f"{group.unhealthy_allocs} unhealthy")
+        if name in waits:
+            parts.append(f"waits for {waits[name]}")
+        yield f'Group "{name}": {", ".join(parts)}'
+
+
+# Commands
+
+
+def _declare_list(flags: Flags) -> None:
+    flags.value("filter", "<expression>", "only those that fulfil it")
+    flags.switch("verbose", "full ids")
+
+
+@command(
+    "deployment list",
+    "List deployments, the newest first.",
+    "nodestate deployment list",
+    shows_json=True,
+    flags=_declare_list,
+)
+async def _list(session: Session) -> None:
+    wanted = session.args.filter or ""
+    listed = await session.asked(
+        "Error retrieving deployments",
+        lambda client: client.deployments.list(filter=wanted).answer(),
+    )
+    if not session.wrote_json(listed):
+        found = listed.value
+        session.console.output(
+            _table(session, found) if found else "No deployments found"
+        )
+
+
+async def _find(session: Session, client: Client) -> Deployment:
+    return await find_by_id(
+        session.one_argument("deployment"),
+        lambda prefix: client.deployments.list(prefix=prefix),
+        lambda found: _table(session, found),
+        noun="deployment",
+        listed_by="deployment list",
+    )
+
+
+def _declare_status(flags: Flags) -> None:
+    flags.switch("monitor", "follow it to its end; exit code 1 unless it succeeds")
+    flags.switch("verbose", "full ids")
+
+
+@command(
+    "deployment status",
+    "Show how far a deployment is, and what it waits for.",
+    "nodestate deployment status -monitor 5b1c8e2a",
+    arguments="<deployment>",
+    shows_json=True,
+    flags=_declare_status,
+)
+async def _status(session: Session) -> int:
+    if session.args.monitor and session.args.json:
+        raise session.refuse("The -monitor flag cannot be used with -json")
+    async with session.client() as client:
+        deployment = await _find(session, client)
+        if session.args.monitor:
+            return await _monitor(session, client, deployment.id)
+        if not session.wrote_json(deployment):
+            with failing(_READING):
+                progress = await client.deployments.progress(deployment.id)
+            show_deployment(session, progress)
+    return EXIT_OK
+
+
+def declare_promotion(flags: Flags) -> None:
+    """Declare the flags of the two commands that promote."""
+    declare_monitor(flags)
+    flags.texts("group", "promote only this group; may be given several times")
+
+
+@command(
+    "deployment promote",
+    "Accept a deployment's canaries, and follow the rest of the update.",
+    "nodestate deployment promote 5b1c8e2a",
+    arguments="<deployment>",
+    shows_json=True,
+    flags=declare_promotion,
+)
+async def _promote(session: Session) -> int:
+    async with session.client() as client:
+        return await promote(session, client, await _find(session, client))
+
+
+async def promote(session: Session, client: Client, deployment: Deployment) -> int:
+    """Promote the groups that `-group` names, or all; return the exit code."""
+    # The API accepts any name and promotes nothing.
+    if unknown := sorted(set(session.args.group) - deployment.task_groups.keys()):
+        raise CommandError(
+            f'The deployment has no task group "{unknown[0]}": '
+            f"it has {', '.join(sorted(deployment.task_groups))}"
+        )
+    with failing("Error promoting deployment"):
+        written = await client.deployments.promote(
+            deployment.id, groups=session.args.group or None
+        )
+    if _is_all_said(session, deployment, "promoted", written):
+        return EXIT_OK
+    return await _monitor(session, client, deployment.id)
+
+
+def _is_all_said(
+    session: Session, deployment: Deployment, done: str, written: DeploymentWritten
+) -> bool:
+    """Say what was done; return whether the command ends here instead of following."""
+    if session.wrote_json(written):
+        return True
+    session.console.output(f'Deployment "{_id(session, deployment)}" {done}')
+    if session.args.detach and written.eval_id:
+        session.console.output(f"Evaluation ID: {written.eval_id}")
+    return bool(session.args.detach)
+
+
+@command(
+    "deployment fail",
+    "Stop a deployment; with AutoRevert, follow the rollback.",
+    "nodestate deployment fail 5b1c8e2a",
+    arguments="<deployment>",
+    shows_json=True,
+    flags=declare_monitor,
+)
+async def _fail(session: Session) -> int:
+    async with session.client() as client:
+        deployment = await _find(session, client)
+        with failing("Error failing deployment"):
+            written = await client.deployments.fail(deployment.id)
+        done, version = "failed", written.reverted_job_version
+        if version is not None:
+            done += f". Auto-reverted to job version {version}."
+        if _is_all_said(session, deployment, done, written) or version is None:
+            return EXIT_OK
+        return await _follow_rollback(session, client, deployment)
+
+
+@command(
+    "deployment pause",
+    "Replace no more allocations until the deployment is resumed.",
+    "nodestate deployment pause 5b1c8e2a",
+    arguments="<deployment>",
+    shows_json=True,
+    flags=lambda flags: flags.switch("verbose", "full ids"),
+)
+async def _pause(session: Session) -> None:
+    async with session.client() as client:
+        deployment = await _find(session, client)
+        with failing("Error pausing deployment"):
+            written = await client.deployments.pause(deployment.id)
+    if not session.wrote_json(written):
+        session.console.output(f'Deployment "{_id(session, deployment)}" paused')
+
+
+@command(
+    "deployment resume",
+    "Let a paused deployment go on, and follow it.",
+    "nodestate deployment resume 5b1c8e2a",
+    arguments="<deployment>",
+    shows_json=True,
+    flags=declare_monitor,
+)
+async def _resume(session: Session) -> int:
+    async with session.client() as client:
+        deployment = await _find(session, client)
+        with failing("Error resuming deployment"):
+            written = await client.deployments.resume(deployment.id)
+        if _is_all_said(session, deployment, "resumed", written):
+            return EXIT_OK
+        return await _monitor(session, client, deployment.id)

@@ -1,0 +1,168 @@
+"""In which steps a changed job will be rolled out, and what may hold that up.
+
+A dry run tells the scheduler's first pass. The later ones follow from the update block,
+supposing that every new allocation becomes healthy.
+"""
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from nodestate.fsm.state import State
+from nodestate.model.deployment import update_of
+from nodestate.model.job import Job, JobType, TaskGroup, UpdateStrategy
+from nodestate.model.rollout import GroupRollout, RolloutAction, RolloutStep
+from nodestate.model.text import format_duration
+from nodestate.planning.plan import DryRun, dry_run
+from nodestate.planning.reconcile import Changes, Steps
+
+
+def forecast(
+    state: State, job: Job, first: DryRun, snapshot_index: int, now_ns: int
+) -> Steps[dict[str, GroupRollout]]:
+    """Return the rollout of each group that has one; `first` is the job's dry run."""
+    if job.stop or job is state.job(job.key):
+        return {}
+    last = first
+    if any(changes.deferred for changes in first.changes.values()):
+        # Whether the later passes find room shows when all is replaced in one.
+        groups = tuple(replace(one, update=None) for one in job.task_groups)
+        at_once = replace(job, task_groups=groups, update=UpdateStrategy())
+        last = yield from dry_run(state, at_once, snapshot_index, now_ns)
+    draining = {
+        one.task_group
+        for one in state.allocations_of(job.key)
+        if not one.is_terminal and (node := state.node(one.node_key)) and node.drain
+    }
+    rollouts = {}
+    for group in job.task_groups:
+        changes, update = (
+            first.changes.get(group.name, Changes()),
+            update_of(job, group),
+        )
+        if update is None:
+            rollout = _without_deployment(job, changes)
+        else:
+            rollout = _deployment(state, job, group, update, changes)
+        risks = [*rollout.risks]
+        if failed := last.failed.get(group.name) or first.failed.get(group.name):
+            lacking = _allocations(failed.coalesced_failures + 1)
+            risks.append(f"There is no room for {lacking} of the new version.")
+        if update is not None and group.name in draining:
+            risks.append(
+                "A drain is moving this group too: the update may wait for it."
+            )
+        if state.scheduler.pause_eval_broker:
+            risks.append(
+                "The scheduler is paused: nothing happens until it is resumed."
+            )
+        if rollout.steps:
+            rollouts[group.name] = replace(rollout, risks=tuple(risks))
+    return rollouts
+
+
+def _allocations(count: int) -> str:
+    return "1 allocation" if count == 1 else f"{count} allocations"
+
+
+def _step(action: RolloutAction, count: int, text: str) -> Iterator[RolloutStep]:
+    if count > 0:
+        yield RolloutStep(
+            action=action, count=count, text=text.format(_allocations(count))
+        )
+
+
+def _rounds(count: int, at_a_time: int) -> int:
+    return -(-count // at_a_time)
+
+
+def _without_deployment(job: Job, changes: Changes) -> GroupRollout:
+    count = changes.updated + changes.deferred
+    if not changes.deferred:
+        risk = (
+            "The group is down until the new allocations run. "
+            "An Update block with MaxParallel above 0 replaces them in steps."
+        )
+        return GroupRollout(
+            steps=(*_step(RolloutAction.REPLACE, count, "Replace {} at once"),),
+            risks=() if job.type is JobType.BATCH else (risk,),
+        )
+    update = job.update
+    pace = f"{update.max_parallel} every {format_duration(update.stagger)}"
+    return GroupRollout(
+        steps=(*_step(RolloutAction.REPLACE, count, f"Replace {{}}, {pace}"),),
+        duration_min=(_rounds(count, update.max_parallel) - 1) * update.stagger,
+        on_failure="It goes on even if new allocations fail: health is not checked.",
+    )
+
+
+def _deployment(
+    state: State, job: Job, group: TaskGroup, update: UpdateStrategy, changes: Changes
+) -> GroupRollout:
+    canaries, placed, limit = changes.canaries, changes.placed, update.max_parallel
+    replaced, retired = changes.updated + changes.deferred, 0
+    if canaries:
+        # Once promoted they count: the group may then have too many, or still too few.
+        staying = changes.ignored + changes.updated_in_place + changes.migrated
+        surplus = staying + canaries - group.count
+        placed, retired = max(-surplus, 0), max(surplus, 0)
+        replaced = max(replaced - retired, 0)
+    # New names are all placed in the first round, and use up its limit.
+    rounds = bool(canaries) + _rounds(min(placed, limit) + replaced, limit)
+    promotion = "Promote {} once healthy"
+    if not all(
+        one.update.auto_promote
+        for one in job.task_groups
+        if one.update and one.update.canary
+    ):
+        promotion = "Wait for an operator to promote {} (nodestate job promote)"
+    steps = (
+        *_step(RolloutAction.STOP, changes.stopped, "Stop {} no longer needed"),
+        *_step(
+            RolloutAction.IN_PLACE,
+            changes.updated_in_place,
+            "Update {} in place, without a restart",
+        ),
+        *_step(
+            RolloutAction.CANARY, canaries, "Start {} as canary, beside the old ones"
+        ),
+        *_step(RolloutAction.PROMOTE, canaries, promotion),
+        *_step(RolloutAction.STOP, retired, "Stop {} made surplus by the canaries"),
+        *_step(RolloutAction.PLACE, placed, "Start {}"),
+        *_step(
+            RolloutAction.REPLACE,
+            replaced,
+            f"Replace {{}}, {min(limit, replaced)} at a time as new ones become healthy",
+        ),
+    )
+    if not group.count:
+        return GroupRollout(steps=steps)
+    risks = []
+    if min(limit, replaced) >= group.count:
+        risks.append(
+            "The group is down until the new allocations run. "
+            "A Canary, or a MaxParallel below its Count, keeps it up."
+        )
+    is_manual = update.health_check == "manual"
+    if is_manual:
+        risks.append(
+            "HealthCheck is manual: each step waits for an operator's verdict."
+        )
+    return GroupRollout(
+        steps=steps,
+        duration_min=0 if is_manual else max(rounds, 1) * update.min_healthy_time,
+        on_failure=_on_failure(state, job, update),
+        risks=tuple(risks),
+    )
+
+
+def _on_failure(state: State, job: Job, update: UpdateStrategy) -> str:
+    cause = "If an allocation is unhealthy"
+    if update.progress_deadline:
+        cause = f"After {format_duration(update.progress_deadline)} without progress"
+    if not update.auto_revert:
+        return f"{cause} it fails and stops where it is."
+    stable = state.stable_version(job)
+    if stable is None:
+        return f"{cause} it fails, and there is no stable version to go back to."
+    return f"{cause} it fails, and the job goes back to version {stable.version}."
