@@ -87,6 +87,7 @@ from nodestate.fsm.keys import (
     job_key,
 )
 from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS, JOBS, State
+from nodestate.model.agent_support import refusals_of
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import (
     DeregisterJob,
@@ -475,10 +476,14 @@ async def submitted_job(
         raise RequestError(other_job)
     if job.region != call.services.config.region:
         raise RequestError(NO_SUCH_REGION)
-    reason = refuse_submission(job) or listed(faults_of(job))
+    reason = refuse_submission(job) or listed(_faults(call, job))
     if reason:
         raise RequestError(reason)
     return replace(job, consul_token="", vault_token=""), warnings
+
+
+def _faults(call: Call, job: Job) -> list[str]:
+    return faults_of(job) or refusals_of(job, call.services.view.state().nodes.values())
 
 
 async def _job_where_it_belongs(
@@ -536,7 +541,7 @@ async def validate_job(call: Call) -> Reply:
     request.check_region(call.query, call.services.config)
     job, warnings = await _job_where_it_belongs(call, sent.job, READ_JOB)
     reason = refuse_submission(job)
-    faults = [reason] if reason else faults_of(job)
+    faults = [reason] if reason else _faults(call, job)
     answer = JobValidated(
         error=reason or listed(faults),
         validation_errors=tuple(faults) or None,

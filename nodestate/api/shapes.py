@@ -19,8 +19,7 @@ from nodestate.model.allocation import (
 from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobSummary
-from nodestate.model.job_keys import read_keys
-from nodestate.model.job_rules import complete_job
+from nodestate.model.job_keys import job_with_warnings
 from nodestate.model.node import (
     LegacyResources,
     Node,
@@ -399,7 +398,6 @@ def encode_evaluation(evaluation: Evaluation) -> bytes:
 # Jobs: in full, as entries of lists, and as they are submitted.
 
 NO_JOB: Final = "Job must be specified"
-NO_JOB_ID: Final = "Job ID hasn't been provided"
 
 
 def encode_job(job: Job) -> bytes:
@@ -481,8 +479,4 @@ def job_from(sent: object, *, namespace: str, region: str) -> tuple[Job, str]:
         raise RequestError(NO_JOB)
     if not isinstance(sent, dict):
         raise RequestError("request body at Job: expected an object")
-    job, warnings = read_keys(sent)
-    if job.get("ID") is None:
-        raise RequestError(NO_JOB_ID)
-    job["Region"] = job.get("Region") or region
-    return complete_job(job, namespace=namespace), warnings
+    return job_with_warnings(sent, namespace=namespace, region=region)

@@ -47,8 +47,8 @@ from nodestate.errors import RequestError, ResponseError, TextError
 from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobSummary, JobType
-from nodestate.model.job_keys import read_keys
-from nodestate.model.job_rules import complete_job, job_faults, refuse_submission
+from nodestate.model.job_keys import job_with_warnings, read_keys
+from nodestate.model.job_rules import job_faults, refuse_submission
 from nodestate.model.rollout import GroupRollout
 from nodestate.model.text import format_duration
 from nodestate.planning.job_diff import (
@@ -632,9 +632,9 @@ def _rollout_lines(name: str, rollout: GroupRollout) -> Iterator[str]:
 )
 def _validate(session: Session) -> int:
     """Judge a job file by the rules that the servers of this release have."""
-    sent, warnings = read_keys(read_job(session, session.one_argument("file")))
+    sent = read_job(session, session.one_argument("file"))
     try:
-        job = complete_job(sent)
+        job, warnings = job_with_warnings(sent)
     except RequestError as error:
         raise CommandError(f"Job validation errors:\n{error}") from error
     faults = refuse_submission(job) or job_faults(job)

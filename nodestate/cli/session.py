@@ -310,17 +310,17 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         """
         from nodestate import client  # noqa: PLC0415  large, and not every command asks
 
-        address = self._setting("address", "ADDR", client.DEFAULT_ADDRESS)
+        address = self.setting("address", "ADDR", client.DEFAULT_ADDRESS)
         with failing("Error initializing client"):
             return client.Client(
                 address,
-                token=self._setting("token", "TOKEN"),
-                region=self._setting("region", "REGION"),
-                namespace=self._setting("namespace", "NAMESPACE"),
+                token=self.setting("token", "TOKEN"),
+                region=self.setting("region", "REGION"),
+                namespace=self.setting("namespace", "NAMESPACE"),
                 retries=client.ONCE,
                 accept_gzip=True,
-                tls=self._tls() if "https://" in address.lower() else None,
-                tls_server_name=self._setting("tls_server_name", "TLS_SERVER_NAME"),
+                tls=self.tls() if "https://" in address.lower() else None,
+                tls_server_name=self.setting("tls_server_name", "TLS_SERVER_NAME"),
             )
 
     async def asked(self, doing: str, ask: Callable[["Client"], Awaitable[T]]) -> T:
@@ -337,21 +337,21 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
             self.console.output(as_json(body))
         return bool(self.args.json)
 
-    def _tls(self) -> ssl.SSLContext:
+    def tls(self) -> ssl.SSLContext:
         return client_context(
-            ca_cert=self._setting("ca_cert", "CACERT"),
-            ca_path=self._setting("ca_path", "CAPATH"),
-            client_cert=self._setting("client_cert", "CLIENT_CERT"),
-            client_key=self._setting("client_key", "CLIENT_KEY"),
+            ca_cert=self.setting("ca_cert", "CACERT"),
+            ca_path=self.setting("ca_path", "CAPATH"),
+            client_cert=self.setting("client_cert", "CLIENT_CERT"),
+            client_key=self.setting("client_key", "CLIENT_KEY"),
             skip_verify=self._is_set("tls_skip_verify", "SKIP_VERIFY"),
         )
 
     def _is_set(self, flag: str, variable: str) -> bool:
         """Say so of a switch, whose variable is read as Go reads it."""
         is_given = bool(getattr(self.args, flag, False))
-        return is_given or self._setting("", variable) in TRUE_WORDS
+        return is_given or self.setting("", variable) in TRUE_WORDS
 
-    def _setting(self, flag: str, variable: str, default: str = "") -> str:
+    def setting(self, flag: str, variable: str, default: str = "") -> str:
         """Prefer the flag, then our own variable, then Nomad's."""
         return (
             getattr(self.args, flag, "")
