@@ -88,6 +88,8 @@ async def scale_job(call: Call) -> Reply:
         raise RequestError(NO_GROUP)
     if sent.error and sent.count is not None:
         raise RequestError(COUNT_AND_ERROR)
+    if not isinstance(sent.meta, dict | None):
+        raise RequestError("request body at Meta: expected an object")
     if (size := len(encode(sent))) > META_BYTES_MAX:
         raise RequestError(
             f"the scaling event has {size} bytes, at most {META_BYTES_MAX} are allowed "

@@ -99,7 +99,7 @@ class ScaleSent(Handwritten, frozen=True, kw_only=True):
     target: dict[str, str] | None = None
     message: str = ""
     error: bool = False
-    meta: dict[str, Opaque] | None = None
+    meta: Opaque = None
     job_modify_index: int = 0
 
 
