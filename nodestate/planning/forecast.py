@@ -102,11 +102,12 @@ def _deployment(
     canaries, placed, limit = changes.canaries, changes.placed, update.max_parallel
     replaced, retired = changes.updated + changes.deferred, 0
     if canaries:
-        # Once promoted they count: the group may then have too many, or still too few.
+        # Once promoted, each takes the place of an old one, or else of a missing one.
         staying = changes.ignored + changes.updated_in_place + changes.migrated
-        surplus = staying + canaries - group.count
-        placed, retired = max(-surplus, 0), max(surplus, 0)
-        replaced = max(replaced - retired, 0)
+        superseded = min(canaries, replaced)
+        surplus = staying + canaries - superseded - group.count
+        placed, retired = max(-surplus, 0), superseded + max(surplus, 0)
+        replaced -= superseded
     # New names are all placed in the first round, and use up its limit.
     rounds = bool(canaries) + _rounds(min(placed, limit) + replaced, limit)
     promotion = "Promote {} once healthy"
