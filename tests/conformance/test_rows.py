@@ -3,6 +3,7 @@
 import ast
 import tomllib
 from collections.abc import Iterable, Iterator
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -23,12 +24,16 @@ def shown_in(paths: Iterable[Path], whole: str, line: str) -> Iterator[str]:
                 taken = {whole: call.args, line: call.args[:1]}
                 named = taken.get(ast.unparse(call.func), [])
                 for argument in named:
-                    yield str(ast.literal_eval(argument)).partition(":")[0]
+                    if isinstance(argument, ast.Constant):
+                        yield str(argument.value).partition(":")[0]
 
 
+@cache
 def shown_rows(checklist: str) -> set[str]:
     if checklist == "nodes_api":
-        return {*shown_in(FOLDER.glob("test_*.py"), "rows", "case")}
+        # The marks also carry the ids of deviations and of cases, which no list has.
+        paths = FOLDER.parent.rglob("test_*.py")
+        return {*shown_in(paths, "rows", "case")} & listed_rows(checklist)
     everywhere = FOLDER.parent.rglob("test_*.py")
     return {*shown_in(everywhere, "pytest.mark.row", "example_of")}
 
