@@ -1,6 +1,7 @@
 """A cluster in virtual time, and what is the same for all clusters and quicker here."""
 
 import asyncio
+import socket
 import time
 import urllib.request
 from contextlib import suppress
@@ -130,3 +131,7 @@ def test_what_cannot_go_on_fails_and_real_time_is_back(tool, text):
         tool(cluster)
 
     assert (time.sleep, time.time, asyncio.run) == real
+
+
+def test_loading_the_servers_code_leaves_the_socket_module_working():
+    assert socket.inet_ntop(socket.AF_INET, bytes([127, 0, 0, 1])) == "127.0.0.1"

@@ -1,0 +1,82 @@
+"""Another system as its TOML file describes it, and what its adapter has to do."""
+
+import runpy
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+from string import Template
+from typing import Annotated, Final, Protocol
+
+import msgspec
+
+from cluster.up import ClusterError
+
+PORTS: Final = {"client": 7001, "peer": 7002, "peer_listen": 7003}
+"""The same for all: each server has its own address, in the storm's own network."""
+
+
+class Registers(Protocol):
+    """An adapter: it asks one server, once.
+
+    `OSError` or `aiohttp.ClientError` means that the outcome is unknown. It may also have
+    `swap(key, old, new) -> bool`, and `role() -> (role, term)`.
+    """
+
+    async def read(self, key: str) -> str | None: ...
+
+    async def write(self, key: str, value: str) -> None: ...
+
+
+class System(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The keys of the file."""
+
+    adapter: str
+    command: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]
+    servers: Annotated[int, msgspec.Meta(ge=1, le=9)] = 3
+    member: str = "${peer}"
+    version: tuple[str, ...] = ()
+
+    def command_of(self, number: int, *, here: Path, data: Path) -> list[str]:
+        numbers = range(1, self.servers + 1)
+        members = ",".join(
+            Template(self.member).substitute(addresses(one)) for one in numbers
+        )
+        words = {**addresses(number), "members": members, "here": here, "data": data}
+        return [Template(word).substitute(words) for word in self.command]
+
+
+def addresses(number: int) -> dict[str, str]:
+    """Return a server's name and addresses, by the names that a command has for them."""
+    host = f"127.0.0.{10 + number}"
+    found = {"name": f"server{number}", "host": host}
+    for name, port in PORTS.items():
+        found |= {name: f"{host}:{port}", f"{name}_port": str(port)}
+    return found
+
+
+def read_system(path: Path) -> System:
+    try:
+        system = msgspec.toml.decode(path.read_bytes(), type=System)
+        command = system.command_of(1, here=path.resolve().parent, data=Path())
+    except KeyError as error:
+        known = ", ".join([*addresses(1), "members", "here", "data"])
+        raise ClusterError(
+            f"{path}: no placeholder {error}; there are {known}"
+        ) from None
+    except (OSError, ValueError, msgspec.MsgspecError) as error:
+        raise ClusterError(f"{path}: {error}") from error
+    for program in (command[0], *system.version[:1]):
+        if shutil.which(program) is None:
+            raise ClusterError(
+                f"{path}: {program} is not installed, or not on the PATH"
+            )
+    if not (path.parent / system.adapter).is_file():
+        raise ClusterError(f"{path}: there is no adapter {system.adapter} beside it")
+    return system
+
+
+def load_adapter(path: Path) -> Callable[..., Registers]:
+    adapter: Callable[..., Registers] | None = runpy.run_path(str(path)).get("Adapter")
+    if adapter is None or not (hasattr(adapter, "read") and hasattr(adapter, "write")):
+        raise ClusterError(f"{path}: needs a class Adapter with read and write")
+    return adapter
