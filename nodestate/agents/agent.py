@@ -250,7 +250,7 @@ class NodeAgent:
             machine = known.pop(assignment.id, None)
             if machine is None:
                 machine = self._start_work(assignment, self._work_changed.set)
-            else:
+            elif assignment is not machine.assignment:
                 machine.advance(now_ns)
                 machine.see(assignment, now_ns)
             self.machines[assignment.id] = machine

@@ -8,11 +8,12 @@
 The clients are opened and closed by the fleet, which takes as many connections as there
 are nodes, and a few more: every node holds one to watch with.
 Each client is to ask one server `ONCE`: the fleet knows itself whom to ask next.
+With `rpc` the nodes speak Nomad's RPC, and the clients are asked only to purge.
 """
 
 import asyncio
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from types import TracebackType
 from typing import Final, Self
@@ -21,7 +22,8 @@ from nodestate.agents.agent import NodeAgent, Tally
 from nodestate.agents.fates import Behaviour, draw
 from nodestate.agents.identities import FleetSpec, identities
 from nodestate.agents.links import HttpLink, Link
-from nodestate.agents.servers import Servers
+from nodestate.agents.rpc import RpcLink
+from nodestate.agents.servers import Servers, may_pass
 from nodestate.agents.simulated import TaskMachine
 from nodestate.client import Client
 from nodestate.clock import Clock, IdSource
@@ -31,7 +33,8 @@ from nodestate.model.node import NodeStatus, Record
 from nodestate.wire.nodes import NodeRegistered
 
 REGISTRATIONS_PER_CALL_MAX: Final = 500
-GOODBYES_AT_ONCE_MAX: Final = 16
+CALLS_AT_ONCE_MAX: Final = 16
+"""Of those that are made for every node, one by one."""
 CONNECTIONS_SPARE: Final = 64
 """What a client needs for everything but the watches."""
 
@@ -72,12 +75,16 @@ class AgentFleet:
         clock: Clock,
         ids: IdSource,
         latency_s: float = 0.0,
+        rpc: Sequence[RpcLink] = (),
+        is_batched: bool = True,
     ) -> None:
         self.spec = spec
         self._clients = clients
         self._tally = Tally()
         self._clock = clock
-        links: list[Link] = [HttpLink(client) for client in clients]
+        self._rpc = rpc
+        self._is_one_by_one = bool(rpc) or not is_batched  # RPC has no batches
+        links: Sequence[Link] = rpc or [HttpLink(client) for client in clients]
         self._servers = Servers(links, clock=clock, ids=ids, latency_s=latency_s)
         # For what is asked of many nodes at once, or as their operator.
         self._api = Servers(
@@ -110,7 +117,14 @@ class AgentFleet:
             for client in self._clients:
                 client.allow_connections(connections_needed(self.spec))
                 await self._opened.enter_async_context(client)
-            accepted = await self._register(NodeStatus.READY)
+            for link in self._rpc:
+                self._opened.push_async_callback(link.close)
+            if self._is_one_by_one:
+                accepted = await self._for_each(
+                    lambda one: one.register(NodeStatus.READY)
+                )
+            else:
+                accepted = await self._register(NodeStatus.READY)
             # Not entered before: it would have to be left with the error of the above.
             self._tasks = await self._opened.enter_async_context(asyncio.TaskGroup())
         except BaseException:
@@ -187,12 +201,15 @@ class AgentFleet:
     async def leave(self) -> None:
         """Stop all nodes and mark them down, as agents that are shut down do."""
         self._stop()
-        await self._register(NodeStatus.DOWN)
+        if self._is_one_by_one:
+            await self._for_each(NodeAgent.leave)
+        else:
+            await self._register(NodeStatus.DOWN)
 
     async def purge(self) -> int:
         """Stop all nodes and remove them; return how many were there to be removed."""
         self._stop()
-        places = asyncio.Semaphore(GOODBYES_AT_ONCE_MAX)
+        places = asyncio.Semaphore(CALLS_AT_ONCE_MAX)
 
         async def purge_one(agent: NodeAgent) -> bool:
             async with places:
@@ -213,6 +230,32 @@ class AgentFleet:
         except NodestateError:
             return False
         return True
+
+    async def _for_each(
+        self, call: Callable[[NodeAgent], Awaitable[None]]
+    ) -> list[NodeAgent]:
+        """Make a call for each node; return the accepted ones."""
+        waiting = iter(self.agents)
+        accepted: list[NodeAgent] = []
+        errors: list[NodestateError] = []
+
+        async def go_through() -> None:
+            for agent in waiting:
+                try:
+                    await call(agent)
+                except NodestateError as error:
+                    errors.append(error)
+                    if may_pass(error):
+                        return  # no server answers: the other nodes need not try
+                    self._servers.note(error)
+                else:
+                    accepted.append(agent)
+
+        await asyncio.gather(*(go_through() for _ in range(CALLS_AT_ONCE_MAX)))
+        self._refused_count = len(self.agents) - len(accepted)
+        if errors and not accepted:
+            raise errors[0]
+        return accepted
 
     async def _register(self, status: NodeStatus) -> list[NodeAgent]:
         """Register all nodes, many in one call; return those that were accepted."""

@@ -28,7 +28,8 @@ class Link(Protocol):
     ) -> tuple[int, list[Assignment]]:
         """Wait for a change after `index`; return the new index and all allocations.
 
-        The node destroys whichever of `known` is left out.
+        The node destroys whichever of `known` is left out. One that has not changed may
+        be returned as it is.
         """
 
     async def report(self, node: Identity, reports: Sequence[Report]) -> None:

@@ -40,7 +40,7 @@ class Work(ABC):
         self._health_ns: tuple[int, int] | None = None
         self._judged_from_ns = now_ns
         self._updated_ns = 0
-        self._is_unknown = False
+        self._reconnected_index = -1
         self._revision = 0
         self._reported_revision = 0
 
@@ -80,13 +80,13 @@ class Work(ABC):
             self._judged_from_ns = self._updated_ns = now_ns
         self.assignment = assignment
         self._health_ns = self._health_limits_ns()
-        is_unknown = assignment.client_status == UNKNOWN
-        if is_unknown and not self._is_unknown:
+        index = assignment.alloc_modify_index
+        if assignment.client_status == UNKNOWN and index != self._reconnected_index:
+            self._reconnected_index = index
             self._change_tasks(
                 lambda task: noted(task, now_ns, "Reconnected", "Client reconnected")
             )
             self._revision += 1
-        self._is_unknown = is_unknown
         if assignment.client_status != self.client_status and not self.is_unreported:
             # The servers gave it up while the node was away, or restored a snapshot.
             self._revision += 1

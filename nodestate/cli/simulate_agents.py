@@ -14,6 +14,7 @@ import uvloop
 from nodestate.agents.fates import Behaviour, Span
 from nodestate.agents.fleet import AgentFleet, FleetCounts, connections_needed
 from nodestate.agents.identities import NODES_MAX, FleetSpec
+from nodestate.agents.rpc import RpcLink
 from nodestate.cli.session import (
     EXIT_FAILED,
     EXIT_OK,
@@ -102,6 +103,10 @@ def _declare_course(flags: Flags) -> None:
 def _declare(flags: Flags) -> None:
     flags.value("nodes", "<count>", "how many nodes", default=10, kind=int)
     flags.value("seed", "<text>", "what ids and all chance follow from", default="0")
+    flags.value(
+        "rpc", "<addresses>", "speak Nomad's RPC to these ports: host:port,host:port"
+    )
+    flags.switch("rpc-tls", "with TLS, by -ca-cert, -client-cert and -client-key")
     _declare_nodes(flags)
     _declare_work(flags)
     _declare_course(flags)
@@ -116,6 +121,7 @@ def _declare(flags: Flags) -> None:
 def _simulate(session: Session) -> int:
     """Check what is asked for, and do it on the loop that servers run on."""
     _check(session)
+    rpc = _rpc_links(session)
     fleet = AgentFleet(
         client_for_each_server(session),
         _spec(session),
@@ -123,8 +129,9 @@ def _simulate(session: Session) -> int:
         clock=session.clock,
         ids=session.ids,
         latency_s=session.args.latency / NANOSECONDS,
+        rpc=rpc,
     )
-    allow_open_files(connections_needed(fleet.spec) + FILES_SPARE)
+    allow_open_files(connections_needed(fleet.spec) * max(len(rpc), 1) + FILES_SPARE)
     return uvloop.run(_run(session, fleet))
 
 
@@ -250,18 +257,24 @@ def _say(session: Session, text: str) -> None:
 
 def client_for_each_server(session: Session) -> list[Client]:
     """Return a client for each server: an address may be a list of them."""
-    known = session.environment
-    text = (
-        session.args.address
-        or known.get("NODESTATE_ADDR")
-        or known.get("NOMAD_ADDR")
-        or DEFAULT_ADDRESS
-    )
+    text = session.setting("address", "ADDR", DEFAULT_ADDRESS)
     clients: list[Client] = []
     for address in _names(text) or (text,):
         args = argparse.Namespace(**{**vars(session.args), "address": address})
         clients.append(msgspec.structs.replace(session, args=args).client())
     return clients
+
+
+def _rpc_links(session: Session) -> list[RpcLink]:
+    args = session.args
+    if args.rpc is None:
+        return []
+    with failing("Error initializing client"):
+        tls = session.tls() if args.rpc_tls else None
+        region = session.setting("region", "REGION", "global")
+        return [
+            RpcLink(one.strip(), tls=tls, region=region) for one in args.rpc.split(",")
+        ]
 
 
 def _spec(session: Session) -> FleetSpec:
@@ -315,6 +328,7 @@ def _check(session: Session) -> None:
             args.lose > 0 or (args.lose_after == 0 and args.lose_for is None),
             "-lose-after and -lose-for need -lose",
         ),
+        (args.rpc is not None or not args.rpc_tls, "-rpc-tls needs -rpc"),
         (not (args.leave and args.purge), "Either -leave or -purge, not both"),
     )
     for is_kept, text in rules:

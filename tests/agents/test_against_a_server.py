@@ -11,8 +11,10 @@ import pytest
 from nodestate.agents.fates import Behaviour
 from nodestate.agents.fleet import AgentFleet
 from nodestate.agents.identities import FleetSpec
+from nodestate.agents.rpc import RpcLink
 from nodestate.client import ONCE, Client
 from nodestate.clock import SystemClock, SystemIdSource
+from nodestate.processes import take_free_ports
 from tests.real_server import RealServer, running_server
 
 COUNT = 6
@@ -48,13 +50,14 @@ JOB = {
 }
 
 
-def fleet_for(server: RealServer) -> AgentFleet:
+def fleet_for(server: RealServer, rpc: str) -> AgentFleet:
     return AgentFleet(
         [Client(f"http://{server.address}", retries=ONCE)],
         FleetSpec(node_count=4),
         Behaviour(speed=20.0),
         clock=SystemClock(),
         ids=SystemIdSource(),
+        rpc=[RpcLink(rpc)] if rpc else [],
     )
 
 
@@ -86,9 +89,14 @@ def healthy(listed: list[dict[str, Any]]) -> list[dict[str, Any]]:
 
 
 @pytest.mark.slow
-async def test_work_runs_moves_when_a_node_drains_and_is_taken_up_again(tmp_path: Path):
-    with running_server(tmp_path) as server:
-        async with fleet_for(server) as fleet:
+@pytest.mark.parametrize("protocol", ["http", "rpc"])
+async def test_work_runs_moves_when_a_node_drains_and_is_taken_up_again(
+    tmp_path: Path, protocol: str
+):
+    address = f"127.0.0.1:{take_free_ports(1)[0]}"
+    rpc = address if protocol == "rpc" else ""
+    with running_server(tmp_path, rpc=address) as server:
+        async with fleet_for(server, rpc) as fleet:
             await asyncio.to_thread(server.put, "/v1/jobs", {"Job": JOB})
             listed = await until(server, lambda all_: len(healthy(all_)) == COUNT)
             ((node_id, moving_count),) = Counter(
@@ -109,7 +117,7 @@ async def test_work_runs_moves_when_a_node_drains_and_is_taken_up_again(tmp_path
             assert fleet.counts().errors == 0
 
         # The same nodes, from nothing but the seed and what the server knows.
-        async with fleet_for(server) as fleet:
+        async with fleet_for(server, rpc) as fleet:
             for _ in range(round(SETTLED_S / POLL_S)):
                 if fleet.counts().allocations["running"] == COUNT:
                     break
@@ -119,3 +127,7 @@ async def test_work_runs_moves_when_a_node_drains_and_is_taken_up_again(tmp_path
             assert counts.allocations["running"] == COUNT
             assert counts.allocations_reported == 0
             assert await allocations(server) == listed
+
+            await fleet.leave()
+            nodes = await asyncio.to_thread(server.get, "/v1/nodes")
+            assert {node["Status"] for node in nodes.json} == {"down"}

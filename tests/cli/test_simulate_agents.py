@@ -232,8 +232,8 @@ def test_flags_say_what_nodes_are_and_how_work_goes():
 
 
 def test_an_address_may_be_a_list_of_servers():
-    by_variable = simulate_agents._clients(parsed())
-    by_flag = simulate_agents._clients(parsed("-address=http://c:3"))
+    by_variable = simulate_agents.client_for_each_server(parsed())
+    by_flag = simulate_agents.client_for_each_server(parsed("-address=http://c:3"))
 
     assert [one.addresses for one in by_variable] == [("http://a:1",), ("http://b:2",)]
     assert [one.addresses for one in by_flag] == [("http://c:3",)]
@@ -276,3 +276,11 @@ def test_a_time_that_is_none_is_named(word, text):
 
     assert ran.code == 2
     assert text in ran.err
+
+
+def test_rpc_takes_a_list_of_ports():
+    session = parsed("-rpc", "127.0.0.1:1, 127.0.0.1:2")
+
+    links = simulate_agents._rpc_links(session)
+
+    assert [link._address for link in links] == ["127.0.0.1:1", "127.0.0.1:2"]

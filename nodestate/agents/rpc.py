@@ -1,0 +1,159 @@
+"""Nomad's RPC for simulated nodes: the calls of Nomad's agent, a connection for each node.
+
+Every list of allocations is believed: it is the server's duty to be sure of it. Unlike
+Nomad's agent a node keeps to the addresses that it was given, so relays can stand between.
+"""
+
+import asyncio
+import ssl
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from typing import Final, TypeVar
+
+import msgspec
+
+from nodestate.agents.assignments import Assignment, Report
+from nodestate.agents.identities import Identity
+from nodestate.agents.links import WATCH_S
+from nodestate.client_tls import reason_of
+from nodestate.errors import (
+    ConfigError,
+    FrameError,
+    OutcomeUnknownError,
+    ResponseError,
+    RpcError,
+    UnreachableError,
+)
+from nodestate.model.encoding import from_json_value
+from nodestate.model.node import NodeStatus, Record
+from nodestate.model.text import NANOSECONDS, Timestamp
+from nodestate.rpc.client import RpcClient
+from nodestate.rpc.codec import Message
+from nodestate.settings import split_address
+from nodestate.wire.nodes import NodeWritten
+
+CONNECT_S_MAX: Final = 5.0
+CALL_S_MAX: Final = 10.0
+"""How long a reply may take, after the wait of a blocking call."""
+
+_REFUSALS: Final = {
+    "node not found": 404,
+    "Permission denied": 403,
+    "does not match": 403,
+    "No path to region": 400,
+    "for client registration": 400,
+    "node pool": 400,
+}
+"""RPC errors are only texts. With any other one, the next server is tried."""
+
+T = TypeVar("T")
+
+
+class _Listed(Record, frozen=True, kw_only=True):
+    index: int
+    allocs: dict[str, int] | None = None
+
+
+class _Pulled(Record, frozen=True, kw_only=True):
+    allocs: list[Assignment] | None = None
+
+
+class RpcLink:
+    """A `Link` to a server's port for agents, at `host:port`."""
+
+    def __init__(
+        self, address: str, *, tls: ssl.SSLContext | None = None, region: str = "global"
+    ) -> None:
+        try:
+            split_address(address)
+        except ValueError:
+            raise ConfigError(f'RPC address "{address}" is not host:port') from None
+        self._address = address
+        self._tls = tls
+        self._region = region
+        self._clients: dict[str, RpcClient] = {}
+        self._connecting: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)
+
+    async def close(self) -> None:
+        while self._clients:
+            _, client = self._clients.popitem()
+            client.close()
+            await client.connection.closed.wait()
+
+    async def register(self, node: Identity, status: str, now_ns: int) -> NodeWritten:
+        record = node.registration(status)
+        for driver in record["Drivers"].values():
+            driver["UpdateTime"] = Timestamp(now_ns)
+        return await self._call(node, "Node.Register", {"Node": record}, NodeWritten)
+
+    async def heartbeat(self, node: Identity, status: str) -> NodeWritten:
+        body = {"NodeID": node.node_id, "Status": status or NodeStatus.READY}
+        return await self._call(node, "Node.UpdateStatus", body, NodeWritten)
+
+    async def assignments(
+        self, node: Identity, index: int, known: Mapping[str, Assignment]
+    ) -> tuple[int, list[Assignment]]:
+        body: Message = {
+            "NodeID": node.node_id,
+            "SecretID": node.secret_id,
+            "MinQueryIndex": index,
+            "MaxQueryTime": int(WATCH_S * NANOSECONDS) if index else 0,
+            "AllowStale": index > 0,
+        }
+        listed = await self._call(node, "Node.GetClientAllocs", body, _Listed)
+        indexes = listed.allocs or {}
+        current = [
+            one
+            for id_, one in known.items()
+            if one.alloc_modify_index == indexes.get(id_)
+        ]
+        if changed := sorted(indexes.keys() - {one.id for one in current}):
+            newest = max(indexes[id_] for id_ in changed)
+            body = {
+                "AllocIDs": changed,
+                "MinQueryIndex": newest - 1,
+                "AllowStale": True,
+            }
+            pulled = await self._call(node, "Alloc.GetAllocs", body, _Pulled)
+            current += pulled.allocs or ()
+        if len(current) != len(indexes):
+            raise ResponseError(503, "an allocation was listed, and then not sent")
+        return listed.index, current
+
+    async def report(self, node: Identity, reports: Sequence[Report]) -> None:
+        await self._call(node, "Node.UpdateAlloc", {"Alloc": reports}, Record)
+
+    async def _call(
+        self, node: Identity, method: str, body: Message, kind: type[T]
+    ) -> T:
+        client = await self._client_of(node)
+        body = {**body, "Region": self._region, "AuthToken": node.secret_id}
+        wait_s = body.get("MaxQueryTime", 0) / NANOSECONDS
+        try:
+            async with asyncio.timeout(CALL_S_MAX + wait_s):
+                reply = await client.call(method, body)
+            return msgspec.convert(reply, kind, dec_hook=from_json_value)
+        except RpcError as error:
+            found = (status for text, status in _REFUSALS.items() if text in str(error))
+            raise ResponseError(next(found, 503), str(error)) from error
+        except (OSError, FrameError, msgspec.ValidationError) as error:
+            client.close()
+            reason = str(error) or "no reply in time"
+            raise OutcomeUnknownError(
+                f"{method} at {self._address}: {reason}"
+            ) from error
+
+    async def _client_of(self, node: Identity) -> RpcClient:
+        async with self._connecting[node.node_id]:
+            client = self._clients.get(node.node_id)
+            if client is None or client.connection.closed.is_set():
+                try:
+                    async with asyncio.timeout(CONNECT_S_MAX):
+                        client = await RpcClient.connect(
+                            self._address, tls=self._tls, region=self._region
+                        )
+                except OSError as error:
+                    reason = reason_of(error) or "no connection in time"
+                    raise UnreachableError(f"{self._address}: {reason}") from error
+                self._clients[node.node_id] = client
+            return client

@@ -1,0 +1,60 @@
+"""Simulated nodes at a real server's port for agents."""
+
+import asyncio
+
+import pytest
+
+from nodestate.agents.fleet import AgentFleet
+from nodestate.agents.identities import FleetSpec, identities
+from nodestate.agents.rpc import RpcLink
+from nodestate.client import Client
+from nodestate.clock import SystemClock, SystemIdSource
+from nodestate.errors import (
+    ConfigError,
+    OutcomeUnknownError,
+    ResponseError,
+    UnreachableError,
+)
+from nodestate.processes import take_free_ports
+from tests.real_server import running_server
+
+(NODE,) = identities(FleetSpec(node_count=1))
+
+
+def test_an_address_is_host_and_port():
+    with pytest.raises(ConfigError, match="host:port"):
+        RpcLink("http://127.0.0.1:1")
+
+
+async def test_a_cut_call_has_an_unknown_outcome_and_the_next_one_dials_again():
+    async def hang_up(reader, writer):
+        await reader.readuntil(b"Node.UpdateStatus")
+        writer.close()
+
+    async with await asyncio.start_server(
+        hang_up, "127.0.0.1", *take_free_ports(1)
+    ) as server:
+        link = RpcLink(f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
+        with pytest.raises(OutcomeUnknownError):
+            await link.heartbeat(NODE, "")
+
+    with pytest.raises(UnreachableError):
+        await link.heartbeat(NODE, "")
+
+
+@pytest.mark.slow
+async def test_refusals_are_told_from_servers_that_cannot_answer(tmp_path):
+    address = f"127.0.0.1:{take_free_ports(1)[0]}"
+    link = RpcLink(address)
+    with running_server(tmp_path, rpc=address) as server:
+        with pytest.raises(ResponseError, match="404"):
+            await link.heartbeat(NODE, "")
+        fleet = AgentFleet(
+            [Client(f"http://{server.address}")],
+            FleetSpec(node_count=2, node_pool="all"),
+            clock=SystemClock(),
+            ids=SystemIdSource(),
+            rpc=[link],
+        )
+        with pytest.raises(ResponseError, match='node pool "all"'):
+            await fleet.__aenter__()
