@@ -1,0 +1,30 @@
+"""A headless Chromium that reaches only this machine, for tests and measurements."""
+
+import contextlib
+import shutil
+from collections.abc import Iterator
+from typing import Final
+
+from playwright.sync_api import Browser, sync_playwright
+
+CHROMIUM: Final = shutil.which("chromium") or shutil.which("chromium-browser")
+NO_CHROMIUM: Final = "needs chromium on PATH"
+FLAGS: Final = (
+    "--disable-background-networking",
+    "--disable-component-update",
+    "--disable-gpu",
+    "--disable-quic",
+    "--disable-sync",
+    "--no-first-run",
+    "--no-proxy-server",
+    "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1, EXCLUDE localhost",
+)
+
+
+@contextlib.contextmanager
+def running_browser() -> Iterator[Browser]:
+    """Start it with an empty profile. Meanwhile this thread can run no event loop."""
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
+        with contextlib.closing(browser):
+            yield browser

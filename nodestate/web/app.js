@@ -1,0 +1,150 @@
+// The page's frame, and where it starts.
+//
+//   live/    the copy of the cluster's state and how it is kept current; draws nothing
+//   map/     the picture of the fleet: layout, painting, pointer and keys
+//   views/   one module for each view or panel; they read live/ and keep only form state
+//
+// The whole tree is rendered again after each change (live/redraw.js).
+import { clock } from "./format.js";
+import { html, render, useErrorBoundary } from "./html.js";
+import { onRedraw, redraw } from "./live/redraw.js";
+import { isLeaderless, startSampling } from "./live/servers.js";
+import { may, session, startSession } from "./live/session.js";
+import { link, route, startRouting } from "./route.js";
+import { startTheme, toggleTheme } from "./theme.js";
+import { accessLabel, AccessView } from "./views/access.js";
+import { Toast } from "./views/actions.js";
+import { AllocationView } from "./views/allocation.js";
+import { FleetView } from "./views/fleet.js";
+import { HistoryView } from "./views/history.js";
+import { JobsView } from "./views/jobs.js";
+import { KeyHelp, onShortcut } from "./views/keys.js";
+import { Blank } from "./views/parts.js";
+import { Search } from "./views/search.js";
+import { ServersBadge, ServersView } from "./views/servers.js";
+
+/** A failover that takes less than this is not worth a warning. */
+const LOST_NOTICE_MS = 2000;
+const SECTIONS = new Map([
+  ["clients", { title: "Fleet", View: FleetView }],
+  ["jobs", { title: "Jobs", View: JobsView }],
+  ["servers", { title: "Servers", View: ServersView }],
+  ["history", { title: "History", View: HistoryView }],
+  ["allocations", { title: "Allocation", View: AllocationView }],
+  ["settings", { title: "Access", View: AccessView }],
+]);
+const TABS = ["clients", "jobs", "servers", "history"];
+
+const isCutOff = () => session.lostAt > 0 && Date.now() - session.lostAt > LOST_NOTICE_MS;
+
+function App() {
+  return html`
+    <${Header} />
+    <div role="alert"><${Notice} /></div>
+    <main class=${isCutOff() ? "stale" : ""}><${Content} key=${route.section} /></main>
+    <${Toast} />
+  `;
+}
+
+function Header() {
+  const tab = (section, position) => html`
+    <a
+      href=${link(section)}
+      aria-current=${section === route.section && "page"}
+      aria-keyshortcuts=${position + 1}
+    >
+      ${SECTIONS.get(section).title}
+    </a>
+  `;
+  return html`
+    <header class="top">
+      <a class="brand" href="/ui/">
+        <img src="/ui/assets/icon.svg" alt="" />
+        nodestate
+      </a>
+      <nav aria-label="Views">${TABS.map(tab)}</nav>
+      <${Search} />
+      <${ServersBadge} />
+      ${
+        session.phase === "live" &&
+        html`
+          <a class="access cut" href=${link("settings", "tokens")}>${accessLabel()}</a>
+        `
+      }
+      <div class="icons">
+        <button
+          class="icon theme"
+          aria-label="Light or dark"
+          aria-keyshortcuts="t"
+          onClick=${toggleTheme}
+        />
+        <${KeyHelp} />
+      </div>
+    </header>
+  `;
+}
+
+function Notice() {
+  if (isCutOff()) {
+    const cause = session.problem || "no server answers";
+    const text = `Not updated since ${clock(session.lostAt)}: ${cause}. The page keeps trying.`;
+    return html`
+      <p class="notice grave">${text}</p>
+    `;
+  }
+  if (isLeaderless()) {
+    return html`
+      <p class="notice">
+        The servers have no leader. You can look, but not change anything.
+      </p>
+    `;
+  }
+  if (session.phase === "live" && !may.readJobs()) {
+    return html`
+      <p class="notice">
+        Your token may not read jobs: what runs on the nodes is not shown.
+      </p>
+    `;
+  }
+  return null;
+}
+
+function Content() {
+  const [error] = useErrorBoundary((caught) => reportError(caught));
+  if (error)
+    return html`
+      <${Blank} title="This view has failed"><p>${String(error)}</p><//>
+    `;
+  if (session.phase === "loading")
+    return html`
+      <${Blank} title="Reading the fleet…" />
+    `;
+  if (session.phase === "denied")
+    return html`
+      <${AccessView} />
+    `;
+  const section = SECTIONS.get(route.section);
+  return section
+    ? html`
+        <${section.View} />
+      `
+    : html`
+        <${Blank} title="There is no such view" />
+      `;
+}
+
+startTheme();
+startRouting();
+startSession();
+startSampling(() => route.section === "servers");
+addEventListener("keydown", onShortcut);
+onRedraw(() => {
+  document.title = `${SECTIONS.get(route.section)?.title ?? "Not found"} · nodestate`;
+  render(
+    html`
+      <${App} />
+    `,
+    document.getElementById("page"),
+  );
+});
+redraw();

@@ -1,0 +1,144 @@
+// Requests to the cluster. One server is asked until it fails to answer, then the next.
+// Reads are `stale`, so that the fleet can be looked at while there is no leader.
+
+const ANSWER_MS_MAX = 20_000;
+const WRITE_MS_MAX = 15_000;
+const WRITE_RETRY_MS = 400;
+const PAGE_RECORDS = 1000;
+const TOKEN_KEY = "nodestate.token";
+
+const others = document.querySelector("meta[name=other-servers]").content.split(" ");
+const origins = [...new Set([location.origin, ...others.filter(Boolean)])];
+
+/** The server that is asked. `left` ends its streams when the page moves on. */
+let server = { position: 0, left: new AbortController() };
+
+export const currentOrigin = () => origins[server.position];
+export const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
+
+export const token = {
+  get: () => sessionStorage.getItem(TOKEN_KEY) ?? "",
+  set: (secret) => sessionStorage.setItem(TOKEN_KEY, secret),
+};
+
+/** An error answer, or with status 0 no answer at all. */
+export class ApiError extends Error {
+  constructor(status, message) {
+    super(message);
+    this.status = status;
+  }
+}
+
+/** Move on to the next server, unless another failed request has done so already. */
+export function failOver(failed = server) {
+  if (failed !== server) return;
+  server = {
+    position: (failed.position + 1) % origins.length,
+    left: new AbortController(),
+  };
+  failed.left.abort();
+}
+
+/** Send one request, and return the response once its head is there. */
+export async function request(path, query = {}, { headers, ...options } = {}) {
+  const asked = server;
+  const url = new URL(path, currentOrigin());
+  for (const [name, values] of Object.entries(query)) {
+    for (const value of [values].flat()) url.searchParams.append(name, value);
+  }
+  let response;
+  try {
+    response = await fetch(url, {
+      cache: "no-store",
+      signal: AbortSignal.timeout(ANSWER_MS_MAX),
+      headers: {
+        "X-Nodestate-Page": "1",
+        ...(token.get() && { "X-Nomad-Token": token.get() }),
+        ...headers,
+      },
+      ...options,
+    });
+  } catch (error) {
+    if (error.name !== "AbortError") failOver(asked);
+    throw new ApiError(0, "The server does not answer.");
+  }
+  if (response.ok) return response;
+  if (response.status === 503) failOver(asked);
+  throw new ApiError(response.status, (await response.text()).trim());
+}
+
+export async function read(path, query, options) {
+  const response = await request(path, { stale: "", ...query }, options);
+  return response.json();
+}
+
+/** Read a whole list, a page at a time so that no single answer stalls the browser. */
+export async function readList(path, query, convert = (raw) => raw) {
+  const records = [];
+  let next = "";
+  do {
+    const response = await request(path, {
+      stale: "",
+      per_page: PAGE_RECORDS,
+      next_token: next,
+      ...query,
+    });
+    records.push(...(await response.json()).map(convert));
+    next = decodeURIComponent(response.headers.get("X-Nomad-NextToken") ?? "");
+  } while (next);
+  return records;
+}
+
+/** Write at most once: the idempotency key makes it safe to retry through an election. */
+export async function write(path, body, { method = "PUT", query } = {}) {
+  const headers = {
+    "Content-Type": "application/json",
+    "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-"),
+  };
+  const deadline = Date.now() + WRITE_MS_MAX;
+  let mayBeApplied = false;
+  do {
+    try {
+      await request(path, query, { method, headers, body: JSON.stringify(body) });
+      return;
+    } catch (error) {
+      if (![0, 502, 503, 504].includes(error.status)) throw error;
+      mayBeApplied ||= error.status !== 503;
+    }
+    await sleep(WRITE_RETRY_MS);
+  } while (Date.now() < deadline);
+  throw mayBeApplied
+    ? new ApiError(504, "No answer came. Check whether it was done before you try again.")
+    : new ApiError(503, "The servers take no writes at the moment. Nothing was changed.");
+}
+
+/**
+ * Yield the text of an endless answer as it arrives, beginning with "" once it is open.
+ * Throws when `signal` aborts or the page moves to another server.
+ */
+export async function* streamText(path, query, signal) {
+  const done = new AbortController();
+  try {
+    const response = await request(path, query, {
+      signal: AbortSignal.any([signal, done.signal, server.left.signal]),
+    });
+    const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+    for (let piece = { value: "" }; !piece.done; piece = await reader.read()) {
+      yield piece.value;
+    }
+  } finally {
+    done.abort();
+  }
+}
+
+/** Yield the lines of the event stream; a heartbeat is `{}`. */
+export async function* streamEvents(query, signal) {
+  const wanted = { stale: "", details: true, namespace: "*", ...query };
+  let rest = "";
+  for await (const text of streamText("/v1/event/stream", wanted, signal)) {
+    const lines = text.split("\n");
+    lines[0] = rest + lines[0];
+    rest = lines.pop();
+    for (const line of lines) yield JSON.parse(line);
+  }
+}

@@ -1,0 +1,265 @@
+// Keeps the copy of the fleet current: note the index, read the lists, then follow the
+// event stream from that index, on any server. After a gap everything is read again.
+import { ApiError, read, readList, request, sleep, streamEvents, token } from "./api.js";
+import * as store from "./fleet.js";
+import { appendChanges, changesOf, clearHistory, prependChanges } from "./history.js";
+import { redraw, redrawSoon } from "./redraw.js";
+
+const RETRY_MS_MIN = 200;
+const RETRY_MS_MAX = 3000;
+/** The stream has a heartbeat every 30 s. */
+const SILENCE_MS_MAX = 45_000;
+const REFRESH_MS = 30_000;
+const PAST_ENTRIES_MAX = 5000;
+const PAST_SILENCE_MS = 500;
+const ALL = { namespace: "*" };
+
+const { fleet } = store;
+
+export const session = {
+  /** "loading", "live", or "denied" until another token is given. */
+  phase: "loading",
+  /** Since when the stream is broken, and why; 0 while it works. */
+  lostAt: 0,
+  problem: "",
+  /** The answer of /v1/acl/permissions. */
+  permissions: null,
+};
+
+export const may = {
+  readNodes: () => Boolean(session.permissions?.Node),
+  writeNodes: () => session.permissions?.Node === "write",
+  readServerLog: () => Boolean(session.permissions?.Agent),
+  readJobs: () =>
+    Object.keys(session.permissions?.Namespaces ?? {}).some((name) =>
+      may.inNamespace(name, "read-job"),
+    ),
+  inNamespace(name, capability) {
+    const granted = session.permissions?.Namespaces[name];
+    return may.doAnything() || (Array.isArray(granted) && granted.includes(capability));
+  },
+  doAnything: () =>
+    session.permissions?.ACLsEnabled === false || Boolean(session.permissions?.Management),
+};
+
+/** The last entry that the copy has; null when the lists have to be read. */
+let index = null;
+let running = new AbortController();
+let replay = new AbortController();
+let jobsTimer = 0;
+
+export function startSession() {
+  document.addEventListener("visibilitychange", restart);
+  setInterval(() => refresh().catch(retryLater), REFRESH_MS);
+  restart();
+}
+
+export function signIn(secret) {
+  token.set(secret);
+  forget("loading");
+  restart();
+}
+
+function forget(phase) {
+  replay.abort();
+  running.abort();
+  Object.assign(session, { phase, permissions: null, lostAt: 0 });
+  index = null;
+  store.clearFleet();
+  clearHistory();
+  redraw();
+}
+
+// A browser has six connections to a server for all its tabs: a hidden tab holds none.
+function restart() {
+  running.abort();
+  running = new AbortController();
+  if (!document.hidden) run(running.signal);
+  redraw();
+}
+
+async function run(signal) {
+  while (!signal.aborted) {
+    try {
+      await readPermissions(signal);
+      if (index === null) await load(signal);
+      await follow(signal);
+    } catch (error) {
+      if (signal.aborted) return;
+      if (error.status === 403) return forget("denied");
+      session.lostAt ||= Date.now();
+      session.problem = error.status ? error.message : "";
+      redrawSoon();
+    }
+    const lostMs = session.lostAt && Date.now() - session.lostAt;
+    await sleep(Math.min(RETRY_MS_MIN + lostMs / 10, RETRY_MS_MAX));
+  }
+}
+
+async function readPermissions(signal) {
+  const permissions = await read("/v1/acl/permissions");
+  signal.throwIfAborted();
+  const hasChanged = JSON.stringify(permissions) !== JSON.stringify(session.permissions);
+  session.permissions = permissions;
+  if (hasChanged && !may.doAnything()) index = null;
+  if (!may.readNodes() && !may.readJobs()) throw new ApiError(403, "Permission denied");
+}
+
+/** The topics that the token may follow: nodes, jobs and the ones that are given. */
+function topics(...ofJobs) {
+  return [
+    ...(may.readNodes() ? ["Node"] : []),
+    ...(may.readJobs() ? ["Job", "Deployment", ...ofJobs] : []),
+  ];
+}
+
+/** Read a list; one that the token may not read is empty. */
+async function readAllowed(path, query, convert) {
+  try {
+    return await readList(path, query, convert);
+  } catch (error) {
+    if (error.status === 403) return [];
+    throw error;
+  }
+}
+
+async function load(signal) {
+  const head = await request(
+    "/v1/event/stream",
+    { ...ALL, stale: "", topic: topics() },
+    { method: "HEAD" },
+  );
+  const [nodes, allocations, jobs, deployments, failures] = await Promise.all([
+    readAllowed("/v1/nodes", { fields: store.NODE_FIELDS }),
+    readAllowed(
+      "/v1/allocations",
+      { ...ALL, fields: store.ALLOCATION_FIELDS },
+      store.toAllocation,
+    ),
+    readAllowed("/v1/jobs", ALL),
+    readAllowed("/v1/deployments", ALL),
+    readAllowed("/v1/evaluations", { ...ALL, filter: "FailedTGAllocs is not empty" }),
+  ]);
+  signal.throwIfAborted();
+  store.clearFleet();
+  nodes.forEach(store.keepNode);
+  allocations.sort((a, b) => a.index - b.index).forEach(store.keepAllocation);
+  jobs.forEach(store.keepJob);
+  deployments.forEach(store.keepDeployment);
+  for (const evaluation of failures) {
+    const unplaced = fleet.unplaced.get(store.jobKey(evaluation));
+    if (unplaced) unplaced.reason = store.whyUnplaced(evaluation);
+  }
+  index = Number(head.headers.get("X-Nomad-Index"));
+  session.phase = "live";
+  redrawSoon();
+  clearHistory();
+  replay.abort();
+  replay = new AbortController();
+  loadPast(index, replay.signal);
+  await refreshUse();
+}
+
+/** Yield the stream's entries until it ends, or has been silent for `silenceMs()`. */
+async function* entries(query, signal, silenceMs = () => SILENCE_MS_MAX) {
+  const silence = new AbortController();
+  let timer = setTimeout(() => silence.abort(), SILENCE_MS_MAX);
+  try {
+    for await (const entry of streamEvents(
+      query,
+      AbortSignal.any([signal, silence.signal]),
+    )) {
+      clearTimeout(timer);
+      yield entry;
+      timer = setTimeout(() => silence.abort(), silenceMs());
+    }
+  } catch (error) {
+    if (!silence.signal.aborted) throw error;
+  } finally {
+    clearTimeout(timer);
+  }
+}
+
+async function follow(signal) {
+  const query = { topic: topics("Allocation", "Evaluation"), index: index + 1 };
+  for await (const entry of entries(query, signal)) {
+    session.lostAt = 0;
+    redrawSoon();
+    if (entry.Gap) index = null;
+    if (index === null) return;
+    if (!entry.Events) continue;
+    appendChanges(changesOf(entry));
+    entry.Events.forEach(apply);
+    index = Math.max(index, entry.Index);
+  }
+}
+
+function apply({ Topic: topic, Type: type, Payload: payload }) {
+  const raw = payload[topic];
+  if (topic === "Node" && type === "NodeDeregistration") store.dropNode(raw.ID);
+  else if (topic === "Node") store.keepNode(raw);
+  else if (topic === "Allocation") store.keepAllocation(store.toAllocation(raw));
+  else if (topic === "Evaluation") store.keepEvaluation(raw);
+  else if (topic === "Deployment") store.keepDeployment(raw);
+  else if (topic === "Job") store.keepJob(raw);
+  if (type === "JobDeregistered") {
+    // The event does not say whether the job was stopped or purged.
+    clearTimeout(jobsTimer);
+    jobsTimer = setTimeout(() => dropRemovedJobs().catch(retryLater), RETRY_MS_MIN);
+  }
+}
+
+/** Fill the history with what the server still has from before the lists were read. */
+async function loadPast(lastIndex, signal) {
+  const query = { topic: topics(), index: Math.max(0, lastIndex - PAST_ENTRIES_MAX) };
+  // A replay has no end mark. It is over when it falls silent after the newest node.
+  const newest = [...fleet.nodes.values()].reduce(
+    (most, node) => Math.max(most, node.index),
+    0,
+  );
+  let reached = query.index;
+  const silenceMs = () => (reached < newest ? SILENCE_MS_MAX : PAST_SILENCE_MS);
+  const changes = [];
+  try {
+    for await (const entry of entries(query, signal, silenceMs)) {
+      reached = entry.Index ?? reached;
+      if (entry.Index <= lastIndex) changes.push(...changesOf(entry));
+      if (entry.Index >= lastIndex) break;
+    }
+  } catch {
+    return; // half a replay would leave a hole: the history begins now instead
+  }
+  prependChanges(changes);
+  redrawSoon();
+}
+
+// What no event tells of is read again from time to time.
+
+const retryLater = (error) => console.warn("refresh failed, will be retried:", error);
+
+async function refresh() {
+  if (document.hidden || session.phase !== "live" || session.lostAt) return;
+  await readPermissions(running.signal);
+  if (index === null) restart();
+  else await Promise.all([dropRemovedJobs(), refreshUse()]);
+}
+
+async function dropRemovedJobs() {
+  const known = [...fleet.jobs.values()];
+  if (!known.length) return;
+  const listed = new Set(await readList("/v1/jobs", ALL, store.jobKey));
+  for (const job of known) {
+    if (!listed.has(job.key) && fleet.jobs.get(job.key) === job) store.dropJob(job.key);
+  }
+  redrawSoon();
+}
+
+/** A token may not see all allocations: then only the server knows how full nodes are. */
+async function refreshUse() {
+  if (may.doAnything() || !may.readNodes()) return;
+  for (const raw of await readList("/v1/nodes", { fields: "Allocated" })) {
+    const node = fleet.nodes.get(raw.ID);
+    if (node) node.used = { cpu: raw.Allocated.CPU, memory: raw.Allocated.MemoryMB };
+  }
+  redrawSoon();
+}

@@ -1,0 +1,159 @@
+// A drain's preview and its progress are the same picture: a square for each allocation,
+// and what it waits for.
+import { join, plural, sum, when } from "../format.js";
+import { html, useState } from "../html.js";
+import { write } from "../live/api.js";
+import { fleet } from "../live/fleet.js";
+import { ActionForm } from "./actions.js";
+import { Choice, Squares, useRecord } from "./parts.js";
+
+const DEADLINES_NS = {
+  "after 10 min": 600e9,
+  "after 1 h": 3600e9,
+  never: 0,
+  "at once": -1,
+};
+
+/** For each `WaitsFor` of the API, the kind of square and the words; in this order. */
+const WAITS = {
+  room: ["stuck", () => "no room elsewhere"],
+  deadline: ["stuck", () => "at the deadline"],
+  max_parallel: ["queued", (group) => `${group.MaxParallel} at a time`],
+  health: ["queued", () => "once others are healthy"],
+  finish: ["finishing", () => "ends by itself"],
+  last: ["last", () => "last"],
+  ignored: ["staying", () => "stays"],
+};
+
+const movingIn = (group) => group.Moving.length + group.Next.length;
+const stuckIn = (group) =>
+  WAITS[group.WaitsFor]?.[0] === "stuck" ? group.Waiting.length : 0;
+const leavingIn = (group) =>
+  movingIn(group) + (group.WaitsFor === "ignored" ? 0 : group.Waiting.length);
+
+/** The plan is also read every few seconds: jobs that the token cannot see send no event. */
+function usePlan(node, query) {
+  const version = [node.index, fleet.workVersion, Math.floor(Date.now() / 3000)].join();
+  return useRecord(`/v1/node/${node.id}/drain`, query, version).record;
+}
+
+export function DrainProgress({ node }) {
+  return html`
+    <${Plan} plan=${usePlan(node, {})} />
+  `;
+}
+
+export function DrainForm({ node, onClose }) {
+  const [deadline, setDeadline] = useState("after 1 h");
+  const [keepsSystemJobs, setKeepsSystemJobs] = useState(false);
+  const spec = { Deadline: DEADLINES_NS[deadline], IgnoreSystemJobs: keepsSystemJobs };
+  const plan = usePlan(node, {
+    deadline: spec.Deadline,
+    ignore_system_jobs: keepsSystemJobs,
+  });
+  const stuck = sum(plan?.Groups ?? [], stuckIn);
+  return html`
+    <${ActionForm}
+      submit=${stuck ? `Drain anyway, ${stuck} will wait` : `Drain ${node.name}`}
+      reasonHint="kernel upgrade"
+      run=${(reason) => write(`/v1/node/${node.id}/drain`, { DrainSpec: spec, Reason: reason })}
+      done="${node.name} is draining."
+      onClose=${onClose}
+    >
+      <${Plan} plan=${plan} />
+      <${Choice}
+        look="segments"
+        label="Stop what is left"
+        options=${Object.keys(DEADLINES_NS)}
+        value=${deadline}
+        onChoose=${setDeadline}
+      />
+      <label class="checkbox">
+        <input
+          type="checkbox"
+          checked=${keepsSystemJobs}
+          onChange=${(event) => setKeepsSystemJobs(event.target.checked)}
+        />
+        Leave system jobs running
+      </label>
+    <//>
+  `;
+}
+
+export function StopDrainForm({ node, onClose }) {
+  const stop = (reason) =>
+    write(`/v1/node/${node.id}/drain`, {
+      DrainSpec: null,
+      MarkEligible: true,
+      Reason: reason,
+    });
+  return html`
+    <${ActionForm}
+      submit="Stop draining ${node.name}"
+      reasonHint="upgrade postponed"
+      run=${stop}
+      done="${node.name} takes work again."
+      onClose=${onClose}
+    >
+      <p>It takes work again. What has moved does not come back.</p>
+    <//>
+  `;
+}
+
+function Plan({ plan }) {
+  if (!plan)
+    return html`
+      <div class="box dim">Asking what has to move…</div>
+    `;
+  const rank = (group) => Object.keys(WAITS).indexOf(group.WaitsFor);
+  const groups = plan.Groups.filter(
+    (group) => movingIn(group) || group.Waiting.length || group.Drained,
+  ).sort((a, b) => rank(a) - rank(b));
+  const deadline = plan.Draining && plan.Deadline && when(Date.parse(plan.Deadline));
+  return html`
+    <div class="box">
+      <strong aria-live="polite">${summary(plan)}</strong>
+      ${groups.map(
+        (group) => html`
+          <${GroupRow} group=${group} isDraining=${plan.Draining} />
+        `,
+      )}
+      ${
+        deadline &&
+        html`
+          <p class="faint">What is left at ${deadline} is stopped.</p>
+        `
+      }
+    </div>
+  `;
+}
+
+function summary(plan) {
+  const leaving = sum(plan.Groups, leavingIn);
+  const moving = sum(plan.Groups, movingIn);
+  if (!leaving) return plan.Draining ? "Everything has left" : "Nothing has to move";
+  if (plan.Draining) return join([`${leaving} still to go`, moving && `${moving} moving`]);
+  return `${plural(leaving, "allocation")} will leave, ${moving || "none"} at once`;
+}
+
+function GroupRow({ group, isDraining }) {
+  const moving = movingIn(group);
+  const waiting = group.Waiting.length;
+  const [kind, words] = WAITS[group.WaitsFor] ?? ["queued", () => group.WaitsFor];
+  const steps = [
+    moving && `${moving} ${isDraining ? "moving" : "now"}`,
+    waiting && words(group),
+  ];
+  return html`
+    <div class="line">
+      <span class="grow cut">
+        ${group.JobID || "a hidden job"}
+        <span class="faint">${` ${group.TaskGroup}`}</span>
+      </span>
+      <span class="right ${stuckIn(group) ? "is-down" : "dim"}">
+        ${join(steps, ", then ") || "gone"}
+      </span>
+      <${Squares} counts=${{ gone: group.Drained, moving, [kind]: waiting }} />
+    </div>
+  `;
+}

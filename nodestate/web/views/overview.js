@@ -1,0 +1,131 @@
+// What stands beside a view while no record is open: what needs care, and what happens.
+import { join, number, plural, when } from "../format.js";
+import { html } from "../html.js";
+import {
+  allocationsOn,
+  fleet,
+  GROUPINGS,
+  isLive,
+  unplacedCount,
+  unplacedReason,
+} from "../live/fleet.js";
+import { latestLines, past } from "../live/history.js";
+import { may } from "../live/session.js";
+import { jobLink, link, nodeLink } from "../route.js";
+import { awaitsPromotion } from "./deployment.js";
+import { lineLink, LineText } from "./history.js";
+import { Paged, Sign } from "./parts.js";
+
+const FEED_LINES = 25;
+
+export function Overview() {
+  const nodes = Object.groupBy(fleet.nodes.values(), (node) => node.state);
+  const concerns = [
+    nodes.down && downConcern(nodes.down),
+    ...[...fleet.jobs.values()].map(jobConcern),
+    ...(nodes.draining ?? []).map(drainConcern),
+  ].filter(Boolean);
+  const calm = join(
+    [may.readNodes() && "No node is down.", may.readJobs() && "All work has a place."],
+    " ",
+  );
+  const lines = latestLines(FEED_LINES);
+  return html`
+    <aside class="side" aria-label="Overview">
+      <section>
+        <h2>${concerns.length ? "Needs care" : "Nothing needs care"}</h2>
+        <${Paged} items=${concerns} step=${6} row=${concernRow} />
+        ${
+          !concerns.length &&
+          html`
+            <p class="dim">${calm}</p>
+          `
+        }
+      </section>
+      <section>
+        <h2>
+          As it happens
+          <a href=${link("history")}>All changes</a>
+        </h2>
+        ${lines.map(feedRow)}
+        ${
+          !lines.length &&
+          html`
+            <p class="dim">No change since ${when(past.knownSince)}.</p>
+          `
+        }
+      </section>
+    </aside>
+  `;
+}
+
+function downConcern(nodes) {
+  const [first] = nodes;
+  const since = `since ${when(nodes.reduce((at, node) => Math.min(at, node.statusAt), Date.now()))}`;
+  if (nodes.length === 1) {
+    return {
+      sign: "down",
+      title: `${first.name} is down`,
+      note: since,
+      href: nodeLink(first.id),
+    };
+  }
+  // A place that all of them share, and not the whole fleet, hints at the cause.
+  const isShared = (key, among) => among.every((node) => node[key] === first[key]);
+  const place = GROUPINGS.findLast(
+    (key) => isShared(key, nodes) && !isShared(key, [...fleet.nodes.values()]),
+  );
+  return {
+    sign: "down",
+    title: `${number(nodes.length)} nodes are down`,
+    note: join([place && `all in ${place} ${first[place]}`, `the first ${since}`]),
+    href: link("clients", "", { state: "down" }),
+  };
+}
+
+function jobConcern(job) {
+  const concern = (sign, what, note) => ({
+    sign,
+    title: `${job.name}: ${what}`,
+    note,
+    href: jobLink(job.key),
+  });
+  const unplaced = unplacedCount(job);
+  if (unplaced)
+    return concern("down", `${number(unplaced)} without a place`, unplacedReason(job));
+  const deployment = fleet.deployments.get(job.key);
+  if (!deployment || job.isStopped) return null;
+  if (deployment.Status === "failed")
+    return concern("down", "deployment failed", deployment.StatusDescription);
+  return (
+    awaitsPromotion(deployment) &&
+    concern("closed", "canaries are healthy", "waiting to be promoted")
+  );
+}
+
+function drainConcern(node) {
+  const left = allocationsOn(node.id).filter(isLive).length;
+  return {
+    sign: "draining",
+    title: `${node.name} is draining`,
+    note: left > 0 && `${plural(left, "allocation")} still there`,
+    href: nodeLink(node.id),
+  };
+}
+
+const concernRow = ({ sign, title, note, href }) => html`
+  <a key=${href} class="item" href=${href}>
+    <${Sign} of=${sign} />
+    <strong>${title}</strong>
+    <p>${note}</p>
+  </a>
+`;
+
+const feedRow = (line) => html`
+  <a key=${line.key} class="item news" href=${lineLink(line)}>
+    <${Sign} of=${line.sign} />
+    <${LineText} line=${line} />
+    <time>${when(line.at)}</time>
+    <p class="cut">${join([line.who && `by ${line.who}`, line.reason], ": ")}</p>
+  </a>
+`;

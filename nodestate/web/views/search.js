@@ -1,0 +1,140 @@
+// One field that finds nodes, jobs and allocations.
+import { byName, plural, shortId } from "../format.js";
+import { html, useMemo, useRef, useState } from "../html.js";
+import { fleet, nodeMatches } from "../live/fleet.js";
+import { redraw } from "../live/redraw.js";
+import { allocationLink, go, jobLink, link, nodeLink } from "../route.js";
+import { Sign } from "./parts.js";
+
+const RESULTS_OF_A_KIND_MAX = 5;
+const LABEL = "Find a node, job or allocation";
+
+/** The map lights what matches while it is typed. */
+export const search = { typed: "" };
+
+function find(typed) {
+  if (!typed) return [];
+  const text = typed.toLowerCase();
+  const first = (records) =>
+    records
+      .sort((a, b) => a.name.length - b.name.length || byName(a, b))
+      .slice(0, RESULTS_OF_A_KIND_MAX);
+  const nodes = [...fleet.nodes.values()].filter((node) => nodeMatches(node, text));
+  const jobs = [...fleet.jobs.values()].filter((job) =>
+    job.name.toLowerCase().includes(text),
+  );
+  const allocations =
+    text.length < 4
+      ? []
+      : [...fleet.allocations.values()].filter(({ id }) => id.startsWith(text));
+  const results = [
+    ...first(jobs).map(({ name, key, namespace }) => ({
+      name,
+      sign: "job",
+      note: `job in ${namespace}`,
+      href: jobLink(key),
+    })),
+    ...first(nodes).map(({ name, id, state, datacenter }) => ({
+      name,
+      sign: state,
+      note: datacenter,
+      href: nodeLink(id),
+    })),
+    ...first(allocations).map(({ name, id }) => ({
+      name,
+      sign: "job",
+      note: shortId(id),
+      href: allocationLink(id),
+    })),
+  ];
+  if (nodes.length > 1) {
+    results.unshift({
+      name: `Show the ${plural(nodes.length, "node")} with “${typed}”`,
+      sign: "go",
+      href: link("clients", "", { q: typed, state: "" }),
+    });
+  }
+  return results.sort((a, b) => (b.name === typed) - (a.name === typed));
+}
+
+export function Search() {
+  const input = useRef();
+  const [position, setPosition] = useState(0);
+  const typed = search.typed.trim();
+  const results = useMemo(() => find(typed), [typed, fleet.layoutVersion, fleet.jobs.size]);
+
+  function type(text) {
+    search.typed = text;
+    setPosition(0);
+    redraw();
+  }
+
+  function choose(event, result) {
+    event.preventDefault();
+    input.current.blur();
+    go(result.href);
+  }
+
+  function onKeyDown(event) {
+    const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
+    if (step && results.length) {
+      event.preventDefault();
+      setPosition((position + step + results.length) % results.length);
+    } else if (event.key === "Enter" && results[position]) {
+      choose(event, results[position]);
+    } else if (event.key === "Escape") {
+      event.preventDefault();
+      input.current.blur();
+    }
+  }
+
+  const option = (result, own) => html`
+    <li
+      id="result-${own}"
+      role="option"
+      aria-selected=${own === position}
+      onMouseDown=${(event) => choose(event, result)}
+    >
+      <${Sign} of=${result.sign} />
+      <span class="grow cut">${result.name}</span>
+      <span class="dim cut">${result.note}</span>
+    </li>
+  `;
+  return html`
+    <div class="search" role="search">
+      <input
+        ref=${input}
+        value=${search.typed}
+        placeholder=${LABEL}
+        autocomplete="off"
+        spellcheck=${false}
+        role="combobox"
+        aria-label=${LABEL}
+        aria-keyshortcuts="/"
+        aria-controls="results"
+        aria-expanded=${results.length > 0}
+        aria-activedescendant=${results.length ? `result-${position}` : null}
+        onInput=${(event) => type(event.target.value)}
+        onBlur=${() => search.typed && type("")}
+        onKeyDown=${onKeyDown}
+      />
+      <kbd aria-hidden="true">/</kbd>
+      <ul
+        id="results"
+        class="results"
+        role="listbox"
+        aria-label="Results"
+        hidden=${!results.length}
+      >
+        ${results.map(option)}
+      </ul>
+      ${
+        typed &&
+        !results.length &&
+        html`
+          <p class="results dim" role="status">Nothing is called “${typed}”.</p>
+        `
+      }
+    </div>
+  `;
+}

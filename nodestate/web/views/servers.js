@@ -1,0 +1,209 @@
+// The Servers view: do they agree, and who leads? One lane of time for each server.
+import { number, plural, some } from "../format.js";
+import { html } from "../html.js";
+import { currentOrigin } from "../live/api.js";
+import { roleIn, samples } from "../live/servers.js";
+import { may } from "../live/session.js";
+import { link } from "../route.js";
+import { Log } from "./log.js";
+import { Blank } from "./parts.js";
+
+const SPANS_MINUTES = [1, 2, 5];
+/** A sample says nothing about the time before this, when the tab was hidden. */
+const SAMPLE_REACH_MS = 8000;
+/** Autopilot's default for `MaxTrailingLogs`. */
+const TRAILING_ENTRIES_MAX = 250;
+
+export function ServersBadge() {
+  const sample = samples.at(-1);
+  if (!sample?.servers.length) return null;
+  const text = sample.leader ? `${sample.leader} leads` : "no leader";
+  return html`
+    <a class="badge" href=${link("servers")} aria-label=${text}>
+      <span class="roles">
+        ${sample.servers.map(
+          ({ name }) => html`
+            <i class=${roleIn(sample, name)} />
+          `,
+        )}
+      </span>
+      <span class="cut optional">${text}</span>
+    </a>
+  `;
+}
+
+export function ServersView() {
+  const sample = samples.findLast(({ servers }) => servers.length);
+  if (!sample)
+    return html`
+      <${Blank} title="Asking the servers…" />
+    `;
+  const end = samples.at(-1).at;
+  const minutes =
+    SPANS_MINUTES.find((span) => end - span * 60_000 < samples[0].at) ??
+    SPANS_MINUTES.at(-1);
+  const position = (at) => Math.max(0, 100 - (end - at) / (minutes * 600));
+  const slices = samples
+    .map((own, at) => ({
+      sample: own,
+      from: position(
+        Math.max(samples[at - 1]?.at ?? own.at - 1000, own.at - SAMPLE_REACH_MS),
+      ),
+      to: position(own.at),
+    }))
+    .filter(({ to }) => to > 0);
+  const log = html`
+    <h2>Log of ${new URL(currentOrigin()).host}, which this page asks</h2>
+    <${Log}
+      key=${currentOrigin()}
+      label="Log of the server"
+      path="/v1/agent/monitor"
+      query=${{ plain: true }}
+    />
+  `;
+  return html`
+    <div class="stage alone">
+      <header>
+        <h1>${headline(sample)}</h1>
+        <p class="dim">${tolerance(sample)}</p>
+      </header>
+      <div>
+        <${WritesLane} sample=${sample} slices=${slices} />
+        ${sample.servers.map(
+          (server) => html`
+            <${ServerLane} ...${{ server, sample, slices }} />
+          `,
+        )}
+        <div class="lane axis">
+          <p>
+            <span>${minutes} min ago</span>
+            <span>now</span>
+          </p>
+          <p class="legend">
+            ${["leads", "follows", "silent"].map(
+              (role) => html`
+                <i class=${role} />
+                ${role}
+              `,
+            )}
+          </p>
+        </div>
+      </div>
+      ${may.readServerLog() && log}
+    </div>
+  `;
+}
+
+function headline({ servers, leader, commitIndex }) {
+  if (servers.some((server) => server.isInDispute))
+    return "The servers disagree about the state";
+  const silent = servers.filter((server) => !server.answers).map((server) => server.name);
+  if (silent.length)
+    return `${some(silent)} ${silent.length === 1 ? "does" : "do"} not answer`;
+  if (!leader) return "The servers are electing a leader";
+  if (servers.length === 1) return `${leader} is the only server`;
+  const late = servers.find(
+    (server) => commitIndex - server.appliedIndex > TRAILING_ENTRIES_MAX,
+  );
+  return late ? `${late.name} is behind` : `${leader} leads, and the others keep up`;
+}
+
+function tolerance({ servers }) {
+  if (servers.length === 1)
+    return "With three servers, the cluster would survive the loss of one.";
+  const voters = servers.filter((server) => server.isVoter);
+  const spare =
+    voters.filter((server) => server.answers).length - Math.floor(voters.length / 2) - 1;
+  if (spare < 0)
+    return `There is no majority: writes need ${plural(-spare, "more server")}.`;
+  if (spare === 0)
+    return "A majority is left. If one more server fails, nothing can be changed.";
+  return `${plural(spare, "server")} may fail without stopping the cluster.`;
+}
+
+const extent = ({ from, to }) => ({ left: `${from}%`, width: `${to - from}%` });
+
+function Lane({ name, note, figures, children }) {
+  const figure = ([value, label]) => html`
+    <p>
+      <b>${value}</b>
+      ${label}
+    </p>
+  `;
+  return html`
+    <div class="lane">
+      <div>
+        <p class="cut"><strong>${name}</strong></p>
+        <p class="dim">${note}</p>
+      </div>
+      <div class="chart" aria-hidden="true">${children}</div>
+      <div class="figures">${figures.map(figure)}</div>
+    </div>
+  `;
+}
+
+function WritesLane({ sample, slices }) {
+  const peak = Math.max(...slices.map((slice) => slice.sample.writes));
+  const column = (slice) => {
+    const height = `${(100 * slice.sample.writes) / Math.max(peak, 5)}%`;
+    return html`
+      <i class="column" style=${{ ...extent(slice), height }} />
+    `;
+  };
+  const figures = [
+    [number(sample.writes), "now"],
+    [number(peak), "peak"],
+    [number(sample.commitIndex), "commit index"],
+  ];
+  return html`
+    <${Lane} name="Writes" note="entries a second" figures=${figures}>
+      ${slices.map(column)}
+    <//>
+  `;
+}
+
+function ServerLane({ server, sample, slices }) {
+  const stretches = [];
+  for (const { sample: own, from, to } of slices) {
+    const role = roleIn(own, server.name);
+    const last = stretches.at(-1);
+    if (last?.role === role && last.to === from) last.to = to;
+    else stretches.push({ role, from, to });
+  }
+  const note = {
+    leads: `leads, term ${server.term}`,
+    follows: server.isVoter ? "follows" : "catches up, no vote yet",
+    silent: html`
+      <span class="is-down">does not answer</span>
+    `,
+  }[roleIn(sample, server.name)];
+  const figures = [
+    [number(Math.max(0, sample.commitIndex - server.appliedIndex)), "entries behind"],
+    server.syncMs === null
+      ? ["–", "no sync lately"]
+      : [`${number(server.syncMs)} ms`, "a disk sync"],
+    agreement(server),
+  ];
+  return html`
+    <${Lane} name=${server.name} note=${note} figures=${server.answers ? figures : []}>
+      ${stretches.map(
+        (stretch) => html`
+          <i class=${stretch.role} style=${extent(stretch)} />
+        `,
+      )}
+    <//>
+  `;
+}
+
+function agreement({ isInDispute, agreedIndex }) {
+  if (isInDispute)
+    return [
+      html`
+        <span class="is-down">differs</span>
+      `,
+      "from the others",
+    ];
+  return agreedIndex
+    ? ["same state", `at index ${number(agreedIndex)}`]
+    : ["–", "not compared yet"];
+}

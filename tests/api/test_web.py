@@ -1,0 +1,120 @@
+"""How the web page is served, and which origins it may fail over from."""
+
+import re
+from posixpath import dirname, join, normpath
+
+import pytest
+
+from nodestate.api.web import DIRECTORY
+from nodestate.ports import ServerAddress
+from tests.api.conftest import NODE_PATH, Api
+
+OTHER = "http://127.0.0.1:5646"
+FROM_PAGE = {"X-Nodestate-Page": "1"}
+
+
+def add_server(api: Api, http: str = "127.0.0.1:5646") -> None:
+    api.leadership.addresses = (
+        *api.leadership.addresses,
+        ServerAddress("server2", "127.0.0.1:5647", http),
+    )
+
+
+async def close_node(api: Api, headers: dict[str, str]):
+    await api.register()
+    body = {"Eligibility": "ineligible"}
+    return await api.ask("PUT", f"{NODE_PATH}/eligibility", body, headers)
+
+
+@pytest.mark.parametrize("path", ["/", "/ui"])
+async def test_the_redirect_keeps_the_query(api: Api, path):
+    answer = await api.get(f"{path}?q=a%20b")
+
+    assert (answer.status, answer.headers["location"]) == (307, "/ui/?q=a%20b")
+
+
+@pytest.mark.parametrize("path", ["/ui/", "/ui/jobs/a.js@default", "/ui/clients/f747"])
+async def test_every_view_is_served_without_a_token(make_api, path):
+    api: Api = await make_api(acl_enabled=True)
+
+    answer = await api.get(path)
+
+    assert answer.status == 200
+    assert answer.headers["content-type"] == "text/html; charset=utf-8"
+    policy = answer.headers["content-security-policy"]
+    assert "default-src 'none'; script-src 'self';" in policy
+    assert "unsafe" not in policy
+
+
+@pytest.mark.parametrize("name", ["none.js", "../api/web.py", "vendor/README.md", ""])
+async def test_only_the_pages_own_files_are_served(api: Api, name):
+    assert (await api.get(f"/ui/assets/{name}")).status == 404
+
+
+async def test_the_page_cannot_be_written(api: Api):
+    assert (await api.put("/ui/")).status == 405
+
+
+async def test_every_module_that_is_imported_is_served(api: Api):
+    for path in DIRECTORY.rglob("*.js"):
+        folder = dirname(f"/ui/assets/{path.relative_to(DIRECTORY)}")
+        for name in re.findall(r'from ?"(\S+\.js)"', path.read_text("utf-8")):
+            answer = await api.get(normpath(join(folder, name)))
+            assert answer.headers["content-type"].startswith("text/javascript"), name
+
+
+def test_the_page_is_under_250_kb():
+    files = [path for path in DIRECTORY.rglob("*") if path.is_file()]
+
+    assert sum(path.stat().st_size for path in files) < 250_000
+
+
+@pytest.mark.parametrize(
+    ("http", "origin"),
+    [
+        ("127.0.0.1:5646", OTHER),
+        ("Two.example:80", "http://two.example"),
+        ("0.0.0.0:5646", ""),
+        ("[::1]:5646", ""),
+        ('"><b>; script-src *:1', ""),
+    ],
+)
+async def test_the_page_is_told_of_the_other_servers(api: Api, http, origin):
+    add_server(api, http)
+
+    answer = await api.get("/ui/")
+
+    assert f'name="other-servers" content="{origin}"' in answer.text
+    assert f"connect-src 'self' {origin};" in answer.headers["content-security-policy"]
+
+
+@pytest.mark.parametrize("origin", [OTHER, "http://localhost:5646", "http://a.example"])
+async def test_the_page_of_another_server_may_write(make_api, origin):
+    api: Api = await make_api(http_origins_allowed=("http://a.example",))
+    add_server(api)
+
+    preflight = await api.ask("OPTIONS", NODE_PATH, headers={"Origin": origin})
+    written = await close_node(api, {"Origin": origin, **FROM_PAGE})
+
+    for answer in (preflight, written):
+        assert answer.status == 200
+        assert answer.headers["access-control-allow-origin"] == origin
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"Origin": OTHER},
+        {"Origin": "http://127.0.0.1:9999", **FROM_PAGE},
+        {"Origin": "http://localhost", "Referer": "http://localhost/ui/jobs"},
+    ],
+)
+async def test_a_write_needs_a_known_origin_and_the_header(api: Api, headers):
+    add_server(api)
+
+    written = await close_node(api, headers)
+    read = await api.get(NODE_PATH, headers)
+
+    assert written.status == 403
+    assert read.json["SchedulingEligibility"] == "eligible"
+    assert "access-control-allow-origin" not in read.headers
