@@ -1,5 +1,6 @@
 """What holds for all tests."""
 
+import gc
 import os
 
 from hypothesis import HealthCheck, settings
@@ -12,3 +13,12 @@ settings.load_profile("unhurried")
 
 # Hundreds of servers are started, and each would compile all its modules again.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+
+# As in a server. By default the collector takes a quarter of the time to collect tests.
+gc.set_threshold(50_000, 20, 50)
+
+
+def pytest_collection_finish() -> None:
+    """Spare every later garbage collection the walk over all modules and test items."""
+    gc.collect()
+    gc.freeze()

@@ -36,8 +36,15 @@ SETTLE_ROUNDS: Final = 20
 
 async def settle() -> None:
     """Let every task run until it waits for something."""
+    # asyncio has no public way to ask for this. A loop without the queue takes all turns.
+    ready = getattr(asyncio.get_running_loop(), "_ready", True)
+    was_idle = False
     for _ in range(SETTLE_ROUNDS):
         await asyncio.sleep(0)
+        # Twice in a row: what one turn wrote to a socket is only seen by the next.
+        if was_idle and not ready:
+            return
+        was_idle = not ready
 
 
 class FakeTimer:

@@ -2,7 +2,7 @@
 
 import hashlib
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from hypothesis import strategies as st
@@ -158,43 +158,38 @@ drain_strategies = st.builds(
 )
 
 
-@st.composite
-def nodes(draw: st.DrawFn, key: NodeKey = KEYS[0]) -> Node:
-    """Draw a node as an agent sends it, with its computed class."""
-    node: Node = draw(
-        record(
-            partial(Node, id=key),
-            name=words,
-            datacenter=st.sampled_from(("dc1", "dc2")),
-            node_class=words,
-            node_pool=st.sampled_from(("default", "gpu")),
-            http_addr=words,
-            tls_enabled=st.booleans(),
-            attributes=texts(),
-            meta=texts(),
-            links=texts(),
-            drivers=optional(st.dictionaries(words, drivers, max_size=2)),
-            host_volumes=optional(
-                st.dictionaries(words, record(HostVolume, path=words), max_size=2)
-            ),
-            resources=optional(legacy_resources),
-            reserved=optional(legacy_resources),
-            node_resources=optional(resources),
-            reserved_resources=optional(reserved),
-            status=statuses,
-            status_description=words,
-            scheduling_eligibility=st.sampled_from(
-                ("eligible", "ineligible", "", "open")
-            ),
-            drain=st.booleans(),
-            drain_strategy=optional(drain_strategies),
-            events=st.lists(node_events, max_size=2).map(tuple),
-            create_index=counts,
-            modify_index=counts,
-        )
+@cache  # building a strategy costs more than drawing from it
+def nodes(key: NodeKey = KEYS[0]) -> st.SearchStrategy[Node]:
+    """Return nodes as agents send them, with their computed class."""
+    sent = record(
+        partial(Node, id=key),
+        name=words,
+        datacenter=st.sampled_from(("dc1", "dc2")),
+        node_class=words,
+        node_pool=st.sampled_from(("default", "gpu")),
+        http_addr=words,
+        tls_enabled=st.booleans(),
+        attributes=texts(),
+        meta=texts(),
+        links=texts(),
+        drivers=optional(st.dictionaries(words, drivers, max_size=2)),
+        host_volumes=optional(
+            st.dictionaries(words, record(HostVolume, path=words), max_size=2)
+        ),
+        resources=optional(legacy_resources),
+        reserved=optional(legacy_resources),
+        node_resources=optional(resources),
+        reserved_resources=optional(reserved),
+        status=statuses,
+        status_description=words,
+        scheduling_eligibility=st.sampled_from(("eligible", "ineligible", "", "open")),
+        drain=st.booleans(),
+        drain_strategy=optional(drain_strategies),
+        events=st.lists(node_events, max_size=2).map(tuple),
+        create_index=counts,
+        modify_index=counts,
     )
-    computed: Node = replace(node, computed_class=compute_class(node))
-    return computed
+    return sent.map(lambda node: replace(node, computed_class=compute_class(node)))
 
 
 @st.composite
@@ -219,6 +214,7 @@ completed_drains = st.builds(
 )
 
 
+@cache
 def commands() -> st.SearchStrategy[Command]:
     """Return every kind of command but those of restores, on few keys."""
     few_keys = st.lists(keys, max_size=3).map(tuple)
@@ -249,6 +245,7 @@ def commands() -> st.SearchStrategy[Command]:
             mark_eligible=st.booleans(),
             accessor_id=st.sampled_from(("", "token:acls-disabled")),
             meta=texts(),
+            reason=words,
             seed=seeds,
         ),
         command(
@@ -258,6 +255,7 @@ def commands() -> st.SearchStrategy[Command]:
             SetEligibility,
             key=keys,
             eligibility=st.sampled_from(("eligible", "ineligible", "bogus", "")),
+            reason=words,
             seed=seeds,
         ),
         command(EvaluateNode, key=keys, seed=seeds),
