@@ -105,6 +105,7 @@ async def test_another_secret_does_not_register(api: Api):
         ),
         case("N16", {"ID": "1" * 36}, "node ID must have 32 hex digits"),
         case("N29", {"SecretID": "secret"}, "SecretID must be a UUID"),
+        case("N29", {"SecretID": "z" * 36}, "SecretID must be a UUID"),
         case(
             "N31",
             {"NodePool": "a b"},

@@ -76,6 +76,7 @@ async def test_the_list_wakes_on_any_change(api: Api, write):
 @pytest.mark.parametrize(
     "write", [case("B6", go_down), case("B9", emit), case("B16", purge)]
 )
+@rows("B7")
 async def test_a_read_wakes_on_its_nodes_change(api: Api, write):
     index = (await api.register()).index
     written = []
@@ -188,6 +189,9 @@ async def test_without_an_index_to_pass_nothing_waits(api: Api, query):
     ("wait", "seconds"),
     [
         case("B15", "1s", 1),
+        case("B15", "400000%C2%B5s", 0.4),
+        case("B15", "400000us", 0.4),
+        case("B15", "0m0.4s", 0.4),
         case("C53", "1500ms", 1.5),
         case("C53", "0.5s", 0.5),
         case("C53", "0s", 300),

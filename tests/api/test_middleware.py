@@ -95,6 +95,7 @@ async def test_types_are_exact(api: Api):
         case("H7", "pretty", True),
         case("H7", "pretty=1", True),
         case("H7", "pretty=", True),
+        case("H7", "pretty=true", True),
         case("H8", "pretty=0", False),
         case("H9", "pretty=false", False),
     ],
@@ -173,6 +174,8 @@ async def test_a_registration_needs_a_body(api: Api):
         ),
         case("H16", "DELETE", NODE_PATH, "GET, HEAD"),
         case("H16", "PUT", NODE_PATH, "GET, HEAD"),
+        case("H15", "DELETE", f"{NODE_PATH}/drain", "GET, HEAD, POST, PUT"),
+        case("H18", "PROPFIND", NODE_PATH, "GET, HEAD"),
         case("H18", "OPTIONS", "/v1/nodes", "GET, HEAD, POST, PUT"),
         case("H18", "PATCH", "/v1/nodes", "GET, HEAD, POST, PUT"),
         case("H18", "BREW", "/v1/nodes?x=y", "GET, HEAD, POST, PUT"),
@@ -293,7 +296,7 @@ async def test_gzip_is_used_when_it_is_named(api: Api, path):
 
 @pytest.mark.parametrize(
     "value",
-    [case("H25", value) for value in ("gzip;q=0", "gzip; q=0.0", "*", "br", "x")],
+    [case("H25", value) for value in ("gzip;q=0", "gzip; q=0.0", "*", "br", "")],
 )
 async def test_gzip_is_not_used_otherwise(api: Api, value):
     answer = await api.get("/v1/nodes", {"Accept-Encoding": value})
@@ -312,6 +315,7 @@ async def test_gzip_is_not_used_otherwise(api: Api, value):
         case("H29", "index=%2B1", "Invalid index"),
         case("H29", "index=1.5", "Invalid index"),
         case("H29", "index=0x10", "Invalid index"),
+        case("H29", "index=1e3", "Invalid index"),
         case("H29", "index=18446744073709551616", "Invalid index"),
         case("H30", "wait=10", "Invalid wait time"),
         case("H30", "wait=1d", "Invalid wait time"),
@@ -468,6 +472,12 @@ async def test_an_empty_body_is_said_to_be_empty(api: Api, tail, body):
         case("H48", "drain", '{"DrainSpec":{"Deadline":1.5}}'),
         case("H48", "drain", '{"DrainSpec":{"Deadline":1e9}}'),
         case("H48", "drain", "[]"),
+        case("H48", "drain", '{"DrainSpec":{"Deadline":9223372036854775808}}'),
+        case("H48", "drain", '{"DrainSpec":{"Deadline":NaN}}'),
+        case("H48", "drain", '{"MarkEligible":1}'),
+        case("H48", "drain", '{"DrainSpec":null,}'),
+        case("H48", "drain", "{'DrainSpec':null}"),
+        case("H48", "drain", "garbage"),
         case("H48", "eligibility", "5"),
         case("H48", "eligibility", '{"Eligibility":5}'),
         case("H48", "drain", "[" * 100_000),
@@ -490,6 +500,8 @@ async def test_a_malformed_body_changes_nothing(api: Api, tail, body):
     "body",
     [
         case("H46", '{"Eligibility":"ineligible"} trailing }'),
+        case("H46", '{"Eligibility":"ineligible"}{"Eligibility":"eligible"}'),
+        case("H47", ' \n\t{"eligibility" : "ineligible"}'),
         case("H47", '{"ELIGIBILITY":"ineligible","Extra":[1]}'),
         case("H47", '{"Eligibility":"eligible","eligibility":"ineligible"}'),
     ],
@@ -510,6 +522,7 @@ async def test_names_are_written_as_they_are(api: Api):
     assert '"<>&é/\\u2028"' in body
 
 
+@rows("G10")
 async def test_the_order_in_which_a_request_is_judged(api: Api):
     """Spec 1.5: a broken body before a bad id, a bad word before an unknown node."""
     bad_id = await api.put("/v1/node/short/eligibility", "{")

@@ -11,6 +11,7 @@ from tests.api.conftest import (
     NODE_ID,
     NODE_PATH,
     OTHER_ID,
+    SECRET,
     UNKNOWN_ID,
     Api,
 )
@@ -64,6 +65,7 @@ async def test_prefixes(api: Api):
     ("prefix", "text"),
     [
         case("L6", "123", "Input (without hyphens) must be even length"),
+        case("L6", "1234567-", "Input (without hyphens) must be even length"),
         case("L7", "zz", "Invalid UUID: encoding/hex: invalid byte: U+007A 'z'"),
         case("L7", "%C3%A9", "Invalid UUID: encoding/hex: invalid byte: U+00C3 'Ã'"),
         case("L8", "1" * 37, "Invalid UUID length. UUID have 36 characters; got 37"),
@@ -86,6 +88,8 @@ async def test_a_malformed_prefix_is_refused(api: Api, prefix, text):
             NODE_ID,
             NODE_ID.replace("-", ""),
             "----",
+            "",
+            "f7476465-",
         )
     ],
 )
@@ -217,15 +221,18 @@ async def test_a_filter_that_cannot_be_read_is_refused(api: Api, expression):
 
 
 @rows("L17")
-async def test_a_page_size_that_is_none_is_refused(api: Api):
-    answer = await api.get("/v1/nodes?per_page=x")
+@pytest.mark.parametrize("size", ["x", "-1", "1.5", "99999999999"])
+async def test_a_page_size_that_is_none_is_refused(api: Api, size):
+    answer = await api.get(f"/v1/nodes?per_page={size}")
 
     assert answer.status == 400
     assert answer.text == "Expect a number for `per_page` query string parameter"
 
 
 @rows("L21", "L22")
-@pytest.mark.parametrize("word", [case("C79", word) for word in ("true", "True", "1")])
+@pytest.mark.parametrize(
+    "word", [case("C79", word) for word in ("true", "True", "TRUE", "t", "T", "1")]
+)
 async def test_stubs_show_more_when_asked(api: Api, word):
     await api.register(Attributes={"os.name": "debian", "x": "y"})
 
@@ -240,7 +247,10 @@ async def test_stubs_show_more_when_asked(api: Api, word):
 
 
 @rows("L21", "L22")
-@pytest.mark.parametrize("word", [case("C79", word) for word in ("false", "0", "")])
+@pytest.mark.parametrize(
+    "word",
+    [case("C79", word) for word in ("false", "False", "FALSE", "f", "F", "0", "")],
+)
 async def test_stubs_are_short_otherwise(api: Api, word):
     await api.register()
 
@@ -314,6 +324,7 @@ async def test_an_unknown_node_of_a_fresh_cluster_is_not_at_index_0(api: Api):
     ("node_id", "text"),
     [
         case("R8", "12345678", "UUID must be 36 characters"),
+        case("R8", "1" * 37, "UUID must be 36 characters"),
         case("R8", "allocations", "UUID must be 36 characters"),
         case(
             "R10",
@@ -380,21 +391,12 @@ async def test_device_attributes_have_all_five_keys(api: Api):
 # Evaluate and purge
 
 
-@rows("V1")
+@rows("E1", "D20", "P3", "G10", "N15", "V1")
 @pytest.mark.parametrize(
-    "tail",
-    [
-        case(name, tail)
-        for name, tail in (
-            ("E1", "evaluate"),
-            ("D20", "drain"),
-            ("P3", "purge"),
-            ("G10", "eligibility"),
-        )
-    ],
+    "tail", ["evaluate", "drain", "purge", "eligibility", "heartbeat"]
 )
 async def test_a_write_to_a_missing_node_is_404(api: Api, tail):
-    body = {"Eligibility": "eligible", "DrainSpec": None}
+    body = {"Eligibility": "eligible", "DrainSpec": None, "SecretID": SECRET}
 
     answer = await api.put(f"/v1/node/{UNKNOWN_ID}/{tail}", body)
 
@@ -402,22 +404,14 @@ async def test_a_write_to_a_missing_node_is_404(api: Api, tail):
     assert answer.headers["x-nodestate-outcome"] == "none"
 
 
-@rows("V2")
+@rows("E1", "D20", "P4", "G10", "N16", "V2")
 @pytest.mark.parametrize(
-    "tail",
-    [
-        case(name, tail)
-        for name, tail in (
-            ("E1", "evaluate"),
-            ("D20", "drain"),
-            ("P4", "purge"),
-            ("G10", "eligibility"),
-        )
-    ],
+    "tail", ["evaluate", "drain", "purge", "eligibility", "heartbeat"]
 )
 async def test_a_write_to_a_malformed_id_is_400(api: Api, tail):
     answer = await api.put(
-        f"/v1/node/12345678/{tail}", {"Eligibility": "eligible", "DrainSpec": None}
+        f"/v1/node/12345678/{tail}",
+        {"Eligibility": "eligible", "DrainSpec": None, "SecretID": SECRET},
     )
 
     assert (answer.status, answer.text) == (400, f"{LOOKUP}UUID must be 36 characters")

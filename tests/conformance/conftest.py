@@ -1,5 +1,7 @@
 """Servers for the checklist: one that all tests share, and odd ones for a few.
 
+What requests mean is tested in process, in `tests/api`. Here is what needs the whole server
+(its log, timers, drainer and scheduler), and a sample of the rest.
 Tests on the shared one use nodes of their own, with fresh ids, and never count nodes.
 """
 

@@ -16,84 +16,6 @@ def has_ttl(answer: Answer) -> bool:
     return bool(TTL_NS_MIN <= answer.json["HeartbeatTTL"] <= TTL_NS_MAX)
 
 
-@rows("N2")
-def test_another_secret_does_not_register(server):
-    """V31: refused as a permission, and nothing changes."""
-    agent = registered(server)
-    before = server.get(agent.path).body
-    index = server.get("/v1/nodes").index
-    agent.secret = str(uuid.uuid4())
-
-    answer = agent.register(Name="other")
-
-    assert answer.status == 403
-    assert answer.text == "node secret ID does not match. Not registering node."
-    assert server.get(agent.path).body == before
-    assert server.get("/v1/nodes").index == index
-
-
-@pytest.mark.parametrize(
-    ("fields", "text"),
-    [
-        case("N3", {"ID": ""}, "missing node ID for client registration"),
-        case("N3", {"ID": None}, "missing node ID for client registration"),
-        case("N3", {"Datacenter": ""}, "missing datacenter for client registration"),
-        case("N3", {"Name": ""}, "missing node name for client registration"),
-        case("N3", {"Attributes": {}}, "missing attributes for client registration"),
-        case("N3", {"SecretID": ""}, "missing node secret ID for client registration"),
-        case("N3", {"ID": "", "Name": ""}, "missing node ID for client registration"),
-        case("N4", {"Status": "bogus"}, "invalid status for node"),
-        case("N4", {"Status": "disconnected"}, "invalid status for node"),
-        case(
-            "N16",
-            {"ID": "short"},
-            "node lookup failed: index error: UUID must be 36 characters",
-        ),
-    ],
-)
-def test_a_registration_without_what_it_needs_is_refused(server, fields, text):
-    """V3."""
-    index = server.get("/v1/nodes").index
-
-    answer = Agent(server).register(**fields)
-
-    assert (answer.status, answer.text) == (400, text)
-    assert server.get("/v1/nodes").index == index
-
-
-@rows("N3")
-@pytest.mark.parametrize("body", [{}, {"Node": None}])
-def test_a_registration_without_a_node_is_refused(server, body):
-    answer = server.put("/v1/nodes", body)
-
-    assert answer.status == 400
-    assert answer.text == "missing node for client registration"
-
-
-@rows("N29")
-@pytest.mark.parametrize("secret", ["opensesame", "z" * 36])
-def test_a_secret_that_is_no_uuid_is_refused(server, secret):
-    """V17."""
-    agent = Agent(server)
-
-    answer = agent.register(SecretID=secret)
-
-    assert answer.status == 400
-    assert "secret" in answer.text.lower()
-    assert secret not in answer.text
-    assert server.get(agent.path).status == 404
-
-
-@rows("N5", "N6")
-def test_status_and_eligibility_have_defaults(server):
-    node = registered(server, Status="", SchedulingEligibility="").read()
-
-    assert (node["Status"], node["SchedulingEligibility"]) == (
-        "initializing",
-        "eligible",
-    )
-
-
 @rows("N7", "N14")
 def test_registration_and_heartbeat_tell_when_and_whom_to_ask_next(server):
     agent = Agent(server)
@@ -130,28 +52,6 @@ def test_a_heartbeat_brings_a_node_back(server):
     assert (event["Subsystem"], event["CreateIndex"]) == ("Cluster", answer.index)
 
 
-@rows("N13")
-def test_a_heartbeat_that_changes_nothing_writes_nothing(server):
-    agent = registered(server)
-    before = server.get("/v1/nodes")
-
-    answer = agent.heartbeat()
-
-    assert (answer.json["Index"], answer.json["NodeModifyIndex"], answer.index) == (
-        0,
-        0,
-        0,
-    )
-    assert has_ttl(answer)
-    after = server.get("/v1/nodes")
-    assert (after.index, after.body) == (before.index, before.body)
-
-
-@rows("N7")
-def test_a_node_registered_as_down_gets_no_ttl(server):
-    assert Agent(server).register(Status="down").json["HeartbeatTTL"] == 0
-
-
 @pytest.mark.parametrize(
     ("body", "status"),
     [
@@ -177,16 +77,6 @@ def test_a_heartbeat_that_proves_or_says_nothing_right_is_refused(server, body, 
     if status == 403:
         assert answer.text == "node secret ID does not match"
     assert server.get("/v1/nodes").index == before
-
-
-@rows("N15")
-def test_the_secret_may_come_as_the_token(server):
-    agent = registered(server)
-    token = {"X-Nomad-Token": agent.secret}
-
-    answer = server.ask("PUT", f"{agent.path}/heartbeat", {"Status": "ready"}, token)
-
-    assert (answer.status, has_ttl(answer)) == (200, True)
 
 
 @rows("N17")
@@ -234,90 +124,6 @@ def test_a_new_leader_starts_a_timer_for_every_node(tmp_path):
     assert node["Events"][-1]["Message"] == "Node heartbeat missed"
 
 
-@rows("N20")
-def test_a_ready_node_that_registers_again_says_nothing(server):
-    agent = registered(server)
-    first = agent.read()
-
-    answer = agent.register()
-
-    second = agent.read()
-    assert second["ModifyIndex"] == answer.index > first["ModifyIndex"]
-    assert second["CreateIndex"] == first["CreateIndex"]
-    assert second["Events"] == first["Events"]
-
-
-@rows("N21", "N22")
-def test_a_registration_does_not_undo_what_operators_set(server):
-    agent = registered(server, SchedulingEligibility="eligible")
-    agent.set_eligibility("ineligible")
-    before = agent.read()
-
-    agent.register(
-        SchedulingEligibility="eligible",
-        Drain=True,
-        DrainStrategy={"Deadline": 1},
-        Events=[{"Message": "forged"}],
-        CreateIndex=1,
-        ModifyIndex=1,
-        ComputedClass="v1:1",
-        StatusDescription="said",
-        Name="renamed",
-    )
-
-    node = agent.read()
-    kept = ("SchedulingEligibility", "Drain", "DrainStrategy", "Events", "CreateIndex")
-    assert {key: node[key] for key in kept} == {key: before[key] for key in kept}
-    assert node["ComputedClass"] == before["ComputedClass"]
-    assert (node["StatusDescription"], node["Name"]) == ("said", "renamed")
-    assert node["ModifyIndex"] > before["ModifyIndex"]
-
-
-@rows("N23")
-def test_a_drained_node_that_registers_again_stays_closed(server):
-    agent = registered(server)
-    agent.drain({"Deadline": -1}, Meta={"why": "disk"})
-    before = agent.settled()
-
-    agent.register(SchedulingEligibility="eligible")
-
-    node = agent.read()
-    assert node["SchedulingEligibility"] == "ineligible"
-    assert node["LastDrain"] == before["LastDrain"]
-
-
-@rows("NE1", "NE4")
-def test_an_event_is_stored_as_sent_and_moves_the_node(server):
-    """V11."""
-    agent = registered(server)
-    event = {
-        "Message": "disk is slow",
-        "Subsystem": "Driver",
-        "Details": {"device": "sda"},
-        "Timestamp": None,
-    }
-
-    answer = server.put(
-        f"{agent.path}/events", {"SecretID": agent.secret, "NodeEvents": [event]}
-    )
-
-    assert answer.json == {"Index": answer.index}
-    node = agent.read()
-    assert node["Events"][1] == {**event, "CreateIndex": answer.index}
-    assert node["ModifyIndex"] == answer.index == server.get("/v1/nodes").index
-
-
-@rows("NE2", "NE8")
-def test_ten_events_are_kept_the_newest_last(server):
-    agent = registered(server)
-
-    indexes = [agent.emit(f"event {number}").index for number in range(20)]
-
-    events = agent.read()["Events"]
-    assert [event["CreateIndex"] for event in events] == indexes[10:]
-    assert events[-1]["Message"] == "event 19"
-
-
 @rows("NE3")
 def test_the_first_event_has_the_index_of_its_entry(server):
     """V12."""
@@ -328,42 +134,6 @@ def test_the_first_event_has_the_index_of_its_entry(server):
     assert event["CreateIndex"] == node["CreateIndex"]
     assert event["Details"] is None
     assert "." not in event["Timestamp"]
-
-
-@pytest.mark.parametrize(
-    "events",
-    [case("NE5", []), case("NE5", None), case("NE5", {}), case("NE5", [1])],
-)
-def test_events_that_are_none_are_refused(server, events):
-    agent = registered(server)
-    before = server.get("/v1/nodes").index
-    body = {"SecretID": agent.secret, "NodeEvents": events}
-
-    answer = server.put(f"{agent.path}/events", body)
-
-    assert (answer.status, bool(answer.text)) == (400, True)
-    assert server.get("/v1/nodes").index == before
-
-
-@rows("NE5")
-def test_an_empty_list_of_events_is_named(server):
-    agent = registered(server)
-
-    answer = server.put(
-        f"{agent.path}/events", {"SecretID": agent.secret, "NodeEvents": []}
-    )
-
-    assert answer.text.startswith("no node events given")
-
-
-@rows("NE6")
-def test_events_of_an_unknown_node_are_refused(server):
-    before = server.get("/v1/nodes").index
-
-    answer = Agent(server).emit("x")
-
-    assert (answer.status, answer.text) == (404, "node not found")
-    assert server.get("/v1/nodes").index == before
 
 
 @rows("X10")

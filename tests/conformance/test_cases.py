@@ -8,15 +8,13 @@ import socket
 import threading
 import uuid
 from contextlib import ExitStack
-from functools import partial
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 from urllib.parse import quote
 
 import pytest
 
-from tests.compat.comparison import parse_time_ns
 from tests.conformance.agents import HOUR_NS, Agent, read_during, registered
 from tests.real_server import Answer, HttpClient, RealServer, attempts, running_server
 
@@ -86,17 +84,6 @@ def test_registering_again_keeps_what_operators_set(server):
     assert after["ModifyIndex"] > before["ModifyIndex"]
 
 
-def test_a_default_of_closed_counts_once(server):
-    """C06: only the first registration may close a node."""
-    agent = registered(server, SchedulingEligibility="ineligible")
-    assert agent.read()["SchedulingEligibility"] == "ineligible"
-    agent.set_eligibility("eligible")
-
-    agent.register(SchedulingEligibility="ineligible")
-
-    assert agent.read()["SchedulingEligibility"] == "eligible"
-
-
 def test_a_secret_is_in_no_answer_and_no_log_line(server):
     """C07."""
     agent = registered(server)
@@ -133,16 +120,6 @@ def test_a_filter_cannot_guess_a_secret(server):
     assert answer.status == 400 or agent.id not in answer.text
 
 
-def test_a_fresh_cluster_can_be_waited_on(empty_server):
-    """C16."""
-    index = empty_server.get("/v1/nodes").index
-
-    answer = empty_server.get(f"/v1/nodes?index={index}&wait=300ms")
-
-    assert index >= 1
-    assert answer.elapsed_s >= 0.3
-
-
 def test_heartbeats_move_no_index_and_write_no_entry(server):
     """C26."""
     agents = [registered(server) for _ in range(5)]
@@ -171,14 +148,13 @@ def test_heartbeats_move_no_index_and_write_no_entry(server):
         ('Meta.foo == "bar"', [0]),
     ],
 )
-def test_a_key_that_a_node_lacks_is_no_error(empty_server, expression, found):
+def test_a_key_that_a_node_lacks_is_no_error(server, expression, found):
     """C30."""
     agents = [
-        registered(empty_server, Meta=meta)
-        for meta in ({"foo": "bar"}, {"foo": "x"}, {})
+        registered(server, Meta=meta) for meta in ({"foo": "bar"}, {"foo": "x"}, {})
     ]
 
-    assert matching(empty_server, agents, expression) == found
+    assert matching(server, agents, expression) == found
 
 
 @pytest.mark.parametrize(
@@ -239,27 +215,6 @@ def test_a_node_that_goes_down_and_comes_back_stays_closed_after_its_drain(serve
     assert node["LastDrain"]["Status"] == "complete"
 
 
-def test_a_filtered_list_that_is_woken_has_moved_on(server):
-    """C56."""
-    gpu = registered(server, NodeClass="gpu-56")
-    other = registered(server)
-    expression = quote('NodeClass == "gpu-56"')
-    path = f"/v1/nodes?filter={expression}"
-    indexes = [server.get(path).index]
-
-    for number in range(4):
-        word = "eligible" if number % 2 else "ineligible"
-        answer = read_during(
-            server,
-            f"{path}&index={indexes[-1]}&wait=1s",
-            partial(other.set_eligibility, word),
-        )
-        assert [node["ID"] for node in answer.json] == [gpu.id]
-        indexes.append(answer.index)
-
-    assert indexes == sorted({*indexes})
-
-
 def test_the_ttl_grows_with_the_fleet(empty_server):
     """C68: fifty heartbeats a second, whatever the number of nodes."""
     agent = registered(empty_server)
@@ -272,21 +227,6 @@ def test_the_ttl_grows_with_the_fleet(empty_server):
 
     assert 10e9 <= few < 20e9
     assert 20e9 <= many <= 41e9
-
-
-def test_a_cloned_machine_is_refused_until_the_node_is_purged(server):
-    """C70."""
-    agent = registered(server)
-    secret, body = agent.secret, server.get(agent.path).body
-    agent.secret = str(uuid.uuid4())
-
-    refusals = [agent.register(Attributes={"other": "1"}), agent.heartbeat()]
-
-    assert [refusal.status for refusal in refusals] == [403, 403]
-    assert not any(secret in refusal.text for refusal in refusals)
-    assert server.get(agent.path).body == body
-    agent.purge()
-    assert agent.register().status == 200
 
 
 def test_every_kind_of_empty_is_the_right_one(server):
@@ -332,10 +272,10 @@ def test_a_python_client_gets_the_kinds_of_answers_it_expects(server):
     assert server.post(f"{agent.path}/purge").json["EvalIDs"] is None
 
 
-def test_nodes_are_chosen_as_an_autoscaler_does(empty_server):
+def test_nodes_are_chosen_as_an_autoscaler_does(server):
     """C81: a null LastDrain is no match, and never an error."""
     agents = [
-        registered(empty_server, NodeClass="gpu", Status=status)
+        registered(server, NodeClass="gpu", Status=status)
         for status in ("ready", "down", "ready", "ready")
     ]
     agents[2].set_eligibility("ineligible")
@@ -343,76 +283,12 @@ def test_nodes_are_chosen_as_an_autoscaler_does(empty_server):
     agents[3].settled()
 
     def found(expression: str) -> list[int]:
-        return matching(empty_server, agents, expression)
+        return matching(server, agents, expression)
 
     ready = 'Status == "ready" and SchedulingEligibility == "eligible"'
     assert found(f'{ready} and NodeClass == "gpu"') == [0]
     drained = 'LastDrain.Meta["owner"] == "as" and LastDrain.Status == "complete"'
     assert found(drained) == [3]
-
-
-def test_names_are_not_keys(server):
-    """C90."""
-    name = f"db-{uuid.uuid4()}"
-    first = registered(server, Name=name, Status="down")
-    second = registered(server, Name=name)
-    created = second.read()["CreateIndex"]
-    expression = f'Name == "{name}"'
-
-    assert matching(server, [first, second], expression) == [0, 1]
-    second.register(Name=f"{name}-2")
-    assert matching(server, [first, second], expression) == [0]
-    assert second.read()["CreateIndex"] == created
-
-
-def test_the_status_is_as_old_as_the_last_change(server):
-    """C92."""
-    agent = registered(server)
-
-    for number in range(12):
-        agent.set_eligibility("eligible" if number % 2 else "ineligible")
-
-    node = agent.read()
-    events = node["Events"]
-    times = [parse_time_ns(event["Timestamp"]) for event in events]
-    assert len(events) == 10
-    assert times == sorted(times)
-    assert node["StatusUpdatedAt"] == times[-1] // 1_000_000_000
-
-
-def test_a_drain_changes_nothing_else(server):
-    """C93."""
-    fields: dict[str, Any] = {
-        "Meta": {"rack": "r1"},
-        "Links": {"consul": "x"},
-        "Drivers": {"docker": {"Detected": True, "Healthy": True}},
-        "HostVolumes": {"certs": {"Name": "certs", "Path": "/certs"}},
-        "NodeResources": {"Cpu": {"CpuShares": 4000}},
-        "NodePool": "gpu",
-    }
-    agent = registered(server, **fields)
-    before = agent.read()
-
-    agent.drain({"Deadline": HOUR_NS})
-    agent.settled()
-    agent.register(**{**fields, "Meta": {"rack": "r1", "new": "key"}})
-    agent.drain(None, MarkEligible=True)
-
-    after = agent.read()
-    changed = {key for key in before if before[key] != after[key]}
-    allowed = {"LastDrain", "Events", "StatusUpdatedAt", "ModifyIndex"}
-    assert changed - allowed == {"Meta", "ComputedClass"}
-    assert after["Meta"] == {"rack": "r1", "new": "key"}
-
-
-def test_a_drain_that_ends_does_not_lift_a_cordon(server):
-    """C94."""
-    agent = registered(server)
-    agent.set_eligibility("ineligible")
-
-    agent.drain({"Deadline": -1})
-
-    assert agent.settled()["SchedulingEligibility"] == "ineligible"
 
 
 def test_one_reader_too_many_is_told_so(tmp_path):
