@@ -167,7 +167,11 @@ async def test_a_client_that_waits_to_be_asked_is_asked(api: Api):
 
 @pytest.mark.parametrize(
     ("path", "status"),
-    [(f"{NODE_PATH}/evaluate", 200), (f"{NODE_PATH}/purge", 200), ("/v1/none", 404)],
+    [
+        (f"{NODE_PATH}/evaluate", 200),
+        (f"{NODE_PATH}/drain?enable=true", 200),
+        ("/v1/none", 404),
+    ],
 )
 async def test_a_client_that_was_not_asked_for_its_body_is_told_to_connect_anew(
     api: Api, path, status

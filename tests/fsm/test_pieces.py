@@ -58,6 +58,7 @@ def test_a_state_comes_back_as_it_was():
     assert pieces_of(restored) == pieces_of(state)
 
 
+@pytest.mark.slow
 @given(sequences())
 def test_whatever_the_log_made_comes_back(applying):
     state = worked_state()
@@ -238,6 +239,7 @@ def test_an_outcome_without_its_session_is_refused():
         load(pieces)
 
 
+@pytest.mark.slow
 def test_a_piece_cut_anywhere_is_refused():
     pieces = pieces_of(full_state())
 
@@ -247,6 +249,7 @@ def test_a_piece_cut_anywhere_is_refused():
                 load([*pieces[:place], piece[:length], *pieces[place + 1 :]])
 
 
+@pytest.mark.slow
 def test_a_flipped_byte_is_refused_or_read():
     """No other error comes out; that what is read is right is for the file's checksum."""
     pieces = pieces_of(full_state())

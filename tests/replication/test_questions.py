@@ -264,3 +264,17 @@ async def test_the_leader_asks_itself_without_the_wire(desk):
 
     assert answer == b"answer to x"
     assert desk.wire.sent == []
+
+
+async def test_a_server_without_a_leader_answers_for_its_metrics():
+    asker, peer = Desk(), Desk()
+    peer.questions.encode_metrics = lambda: b"figures"
+    asking = asyncio.create_task(
+        asker.questions.ask_metrics("server2", deadline_s=DEADLINE_S)
+    )
+    await asyncio.sleep(0)
+
+    peer.questions.on_question("server1", asker.wire.sent[0][1])
+    asker.questions.on_answer("server2", peer.wire.sent[0][1])
+
+    assert await asking == b"figures"
