@@ -11,11 +11,14 @@ from nodestate.api import (
     agent_proxy,
     agents,
     allocations,
+    deployments,
     drains,
     events,
     jobs,
+    namespaces,
     nodes,
     operator,
+    scaling,
     search,
     status,
     unsupported,
@@ -45,6 +48,9 @@ ROUTES: Final[tuple[Route, ...]] = (
     *agents.ROUTES,
     *allocations.ROUTES,
     *jobs.ROUTES,
+    *deployments.ROUTES,
+    *scaling.ROUTES,
+    *namespaces.ROUTES,
     *events.ROUTES,
     *search.ROUTES,
     *acl.ROUTES,
@@ -140,7 +146,9 @@ class Below:
 class RouteTable:
     """Finds the resource for a path."""
 
-    def __init__(self, routes: tuple[Route, ...] = ROUTES) -> None:
+    def __init__(
+        self, routes: tuple[Route, ...] = (*ROUTES, *jobs.NAMESAKE_ROUTES)
+    ) -> None:
         self._exact: dict[str, Resource] = {}
         below: dict[str, Below] = {}
         for route in routes:

@@ -110,14 +110,26 @@ EXPECTED: Final[Mapping[tuple[str, str], str]] = {
     (READ, "/v1/node/pool/:id/nodes"): "node read, and node pool read",
     (READ, "/v1/node/pool/:id/jobs"): "read-job",
     (READ, "/v1/deployments"): "read-job",
-    (READ, "/v1/deployment/*id"): "read-job",
-    (WRITE, "/v1/deployment/*id"): "submit-job",
+    (READ, "/v1/deployment/:id"): "read-job",
+    (READ, "/v1/deployment/allocations/:id"): "read-job",
+    (READ, "/v1/deployment/progress/:id"): "read-job",
+    (READ, "/v1/job/*id/scale"): "read-job",
+    (READ, "/v1/scaling/policy/:id"): "read-job",
+    (WRITE, "/v1/deployment/:id"): "submit-job",
+    (WRITE, "/v1/deployment/promote/:id"): "submit-job",
+    (WRITE, "/v1/deployment/fail/:id"): "submit-job",
+    (WRITE, "/v1/deployment/pause/:id"): "submit-job",
+    (WRITE, "/v1/deployment/allocation-health/:id"): "submit-job",
+    (WRITE, "/v1/deployment/unblock/:id"): "submit-job",
+    (WRITE, "/v1/job/*id/scale"): "submit-job",
+    (WRITE, "/v1/job/*id/revert"): "submit-job",
+    (WRITE, "/v1/job/*id/stable"): "submit-job",
     (READ, "/v1/volumes"): "read-job",
     (READ, "/v1/plugins"): "any token",
     (READ, "/v1/services"): "any token",
     (READ, "/v1/service/:id"): "read-job",
     (READ, "/v1/vars"): "any token",
-    (READ, "/v1/scaling/policies"): "any token",
+    (READ, "/v1/scaling/policies"): "read-job",
     (READ, "/v1/client/stats"): "node read",
     (READ, "/v1/client/gc"): "node write",
     (READ, "/v1/client/metadata"): "node read",
@@ -223,7 +235,6 @@ def path_of(guarded: Guarded, route: Route) -> str:
         "/v1/acl/role/name/": "nobody",
         "/v1/node/pool/": "default",
         "/v1/namespace/": "default",
-        "/v1/deployment/": uuid(1),
         "/v1/service/": "http",
         "/v1/client/allocation/": f"{guarded.allocation_of('web')}/stats",
         "/v1/client/fs/": f"ls/{guarded.allocation_of('web')}",
@@ -231,7 +242,7 @@ def path_of(guarded: Guarded, route: Route) -> str:
     for mark in (":id", "*id"):
         prefix, found, tail = route.path.partition(mark)
         if found:
-            id_text = ids[prefix].removesuffix("/stats") if tail else ids[prefix]
+            id_text = ids.get(prefix, uuid(1)).removesuffix("/stats") if tail else ids[prefix]
             return f"{prefix}{id_text}{tail}"
     return route.path
 
