@@ -5,7 +5,9 @@ its members. `docs/replication.md` lists its faults, F1 to F22; here the methods
 them raise. Only this module imports PySyncObj.
 """
 
+import _socket
 import pickle  # noqa: TID251  only to undo what importing PySyncObj does to it
+import socket
 from operator import attrgetter
 from typing import Any, Final, NoReturn
 
@@ -15,6 +17,10 @@ from typing_extensions import override
 from nodestate.errors import JournalError
 from nodestate.storage.journal import Journal
 from nodestate.storage.records import Entry
+
+# Importing PySyncObj replaces this, for the whole process, by a function that works on
+# Windows only; psutil, for one, needs it.
+socket.inet_ntop = _socket.inet_ntop
 
 # Entry 1 says who the members are; it is committed from the moment it exists.
 FIRST_COMMIT_INDEX: Final = 1
