@@ -368,10 +368,8 @@ class _GroupLook(NamedTuple):
 
 
 def groups_without_room(state: State, key: JobKey) -> set[str]:
-    """Return the groups of a job for which a blocked evaluation waits, as far as it says."""
-    names: set[str] = set()
-    for blocked in state.evaluations_of(key):
-        if blocked.is_blocked:
-            previous = state.evaluations.get(blocked.previous_eval, blocked)
-            names.update(blocked.failed_tg_allocs or previous.failed_tg_allocs or ())
-    return names
+    """Return the groups of a job for which a blocked evaluation waits."""
+    summary = state.job_summaries.get(key)
+    if summary is None or not any(one.is_blocked for one in state.evaluations_of(key)):
+        return set()
+    return {name for name, numbers in summary.summary.items() if numbers.queued}

@@ -18,7 +18,6 @@ from nodestate.model.allocation import (
     MIGRATING,
     NODE_DOWN,
     RUNNING,
-    UNKNOWN,
     UPDATING,
     Allocation,
 )
@@ -117,7 +116,10 @@ class Rollout:
         return found
 
     def _superseded(self) -> dict[str, Allocation]:
-        """Return the allocations whose name a promoted canary has taken over, by id."""
+        """Return by id what is left over where a promoted canary shares its name.
+
+        That is the old allocation, unless the canary has stopped serving meanwhile.
+        """
         groups = {} if self._deployment is None else self._deployment.task_groups
         promoted_ids = {
             id_
@@ -125,21 +127,20 @@ class Rollout:
             if group.promoted
             for id_ in group.placed_canaries or ()
         }
-        names = {
-            one.name
+        wanted = [
+            one
             for one in self._subject.allocations
-            if one.id in promoted_ids
-            and not (one.is_terminal or one.is_migrating)
-            and one.client_status != UNKNOWN
-            and not self._subject.is_gone(one.node_key)
-        }
-        return {
-            one.id: one
-            for one in self._subject.allocations
-            if one.name in names
-            and one.id not in promoted_ids
-            and not one.is_server_terminal
-        }
+            if not (one.is_server_terminal or one.next_allocation or is_canary(one))
+        ]
+        canaries = {one.name: one for one in wanted if one.id in promoted_ids}
+        superseded: dict[str, Allocation] = {}
+        for one in wanted:
+            canary = canaries.get(one.name, one)
+            if canary is not one:
+                takes_over = one.is_terminal or is_available(self._state, canary)
+                loser = one if takes_over else canary
+                superseded[loser.id] = loser
+        return superseded
 
     def _reconcile_canaries(
         self, canaries: tuple[Allocation, ...], found: Reconciled
@@ -235,15 +236,21 @@ class Rollout:
         """Return the group's replacements and placements for this pass."""
         update, changes = self._updates[group.name], found.changes_of(group.name)
         outdated = [one.previous for one in replacements if one.previous is not None]
-        self._has_work |= bool(replacements or placements)
+        kept = found.kept[group.name]
         if update.canary and (outdated or any(map(self._is_upgrade, placements))):
             self._want_canaries(group, update)
         assert self._deployment is not None
         progress = self._deployment.task_groups[group.name]
+        done_count = sum(
+            self._versions.is_current(one) and is_available(self._state, one)
+            for one in kept
+        )
+        self._has_work |= (
+            bool(replacements or placements) or done_count < progress.desired_total
+        )
         is_running = self._deployment.status == DEPLOYMENT_RUNNING
         chosen: list[Allocation] = []
         if is_running and not progress.is_canarying:
-            kept = found.kept[group.name]
             chosen = self._to_replace(
                 update.max_parallel - len(placements), kept, outdated
             )
@@ -254,7 +261,7 @@ class Rollout:
             )
             changes.placed += len(placements)
         if is_running and progress.is_canarying:
-            canaries = self._canaries(group, found.kept[group.name], outdated)
+            canaries = self._canaries(group, kept, outdated)
             changes.canaries = len(canaries)
             placements = canaries + placements
         changes.deferred = len(

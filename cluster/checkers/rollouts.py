@@ -1,0 +1,98 @@
+"""Checks of rolling updates, entry by entry. They share no counting with the scheduler."""
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from nodestate.fsm.state import State
+from nodestate.model.allocation import RUNNING, UPDATING, Allocation
+from nodestate.model.command import Command, MarkAllocations
+from nodestate.model.deployment import DEPLOYMENT_SUCCESSFUL, update_of
+from nodestate.model.event import AllocationChanged, DeploymentPlanned, Event
+from nodestate.model.job import JobKey
+from nodestate.planning.deployments import DeploymentWaits, view_deployment
+
+ROLLOUTS: Final = "updates and drains leave enough running"
+
+
+def check_entry(
+    before: State, after: State, command: Command, events: Iterable[Event]
+) -> Iterator[str]:
+    """Yield where an update or a drain took too many down, or success was claimed early.
+
+    Crashes and lost nodes may take any number down. But an entry that takes a healthy
+    instance away by choice must leave at most `max_parallel` down or unjudged, whatever
+    the cause: that of `update` for an update, that of `migrate` for a drain.
+    """
+    is_drain = isinstance(command, MarkAllocations) and command.is_paced
+    reduced: dict[tuple[JobKey, str], None] = {}
+    for event in events:
+        if isinstance(event, AllocationChanged):
+            one = event.allocation
+            was_up = one.id in before.allocations and _is_up(
+                before, before.allocations[one.id]
+            )
+            if was_up and (is_drain or one.desired_description == UPDATING):
+                reduced[one.job_key, one.task_group] = None
+        elif isinstance(event, DeploymentPlanned):
+            yield from _check_success(after, event)
+    for key, name in reduced:
+        job = before.job(key)
+        group = None if job is None else job.group(name)
+        if job is None or group is None or update_of(job, group) is None:
+            continue
+        # Before the upgrade there are no deployments; a late plan may be of another version.
+        if not after.deployments_of(key):
+            continue
+        block = group.migrate if is_drain else group.update
+        allowed = 0 if block is None else block.max_parallel
+        # Health as it was before: an in-place update resets it, and the tasks run on.
+        up_count = sum(
+            one.task_group == name
+            and _is_up(before, one)
+            and _stays(after.allocations[one.id])
+            for one in before.allocations_of(key)
+        )
+        if up_count < group.count - allowed:
+            yield f"{job.id}.{name} is left with {up_count} of {group.count}, {allowed} may be down"
+
+
+def _stays(allocation: Allocation) -> bool:
+    return not (allocation.is_terminal or allocation.is_migrating)
+
+
+def _is_up(state: State, allocation: Allocation) -> bool:
+    """Say whether it is a healthy instance; a canary is none until it is promoted."""
+    node, status = state.node(allocation.node_key), allocation.deployment_status
+    return (
+        _stays(allocation)
+        and allocation.client_status == RUNNING
+        and (status is not None and status.healthy is True and not status.canary)
+        and (node is not None and not node.is_silent)
+    )
+
+
+def _check_success(state: State, event: DeploymentPlanned) -> Iterator[str]:
+    deployment = event.deployment
+    if deployment.status != DEPLOYMENT_SUCCESSFUL:
+        return
+    for name, group in deployment.task_groups.items():
+        up_count = sum(
+            one.task_group == name
+            and one.version_key == deployment.version_key
+            and _is_up(state, one)
+            for one in state.allocations_of(deployment.job_key)
+        )
+        if up_count < group.desired_total:
+            yield f"{deployment.job_id}.{name} succeeded with {up_count} of {group.desired_total}"
+
+
+def unfinished_deployments(state: State) -> Iterator[str]:
+    """Yield the active deployments, except those that say they wait for an operator."""
+    for id_ in sorted(state.active_deployment_ids):
+        deployment = state.deployments[id_]
+        waits = {one.waits for one in view_deployment(state, deployment)}
+        is_manual = (
+            DeploymentWaits.PROMOTION in waits and not deployment.is_auto_promoted
+        )
+        if not (is_manual or DeploymentWaits.RESUME in waits):
+            yield f"the deployment of {deployment.job_id} waits for: {', '.join(sorted(waits))}"

@@ -1,0 +1,151 @@
+"""Random stories of rollouts, in which anything may come between a plan and its entry."""
+
+import random
+from collections.abc import Callable
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.checkers.rollouts import check_entry, unfinished_deployments
+from nodestate.fsm import machine
+from nodestate.fsm.snapshot import decode_state, encode_state
+from nodestate.model.command import (
+    ApplyPlan,
+    Command,
+    FailDeployment,
+    PauseDeployment,
+    PromoteDeployment,
+    RevertJob,
+    ScaleJob,
+)
+from nodestate.model.job import Constraint, MigrateStrategy, version_key
+from nodestate.model.node import NodeStatus
+from nodestate.model.outcome import Outcome
+from nodestate.planning.garbage import ANY_AGE, plan_garbage
+from nodestate.planning.plan import Scheduling
+from tests.planning.clusters import JOB, roomy
+from tests.planning.rolling import DEADLINE_S, Rolling, service, with_group
+from tests.planning.works import SECOND_NS
+from tests.steps import finish
+
+NODE_COUNT = 5
+
+
+class Story(Rolling):
+    def __init__(self, seed: int) -> None:
+        super().__init__()
+        self.rng = random.Random(seed)
+        self.is_calm = False
+        self.upgrade()
+        cpu = self.rng.choice((200, 1000))
+        self.add(*(roomy(number, cpu) for number in range(NODE_COUNT)))
+        self.change_job()
+
+    def apply(self, command: Command) -> Outcome:
+        before = self.state.shallow_copy()
+        self.index += 1
+        self.entries.append(command)
+        applied = machine.apply(self.state, self.index, command)
+        assert not list(check_entry(before, self.state, command, applied.events))
+        for id_ in self.state.active_deployment_ids:
+            assert self.deployment.id == id_
+            assert self.deployment.version_key == version_key(self.job)
+        return applied.outcome
+
+    def propose(self, scheduling: Scheduling, command: ApplyPlan) -> None:
+        if not self.is_calm and self.rng.random() < 0.25:
+            self.happen()
+        super().propose(scheduling, command)
+
+    def change_job(self) -> None:
+        choose = self.rng.choice
+        wanted = service(
+            choose("abc"),
+            choose((1, 3, 4, 4, 6)),
+            max_parallel=choose((1, 1, 2)),
+            canary=choose((0, 0, 1, 2)),
+            auto_promote=choose((True, False)),
+            auto_revert=choose((True, False)),
+        )
+        avoided = Constraint(
+            l_target="${node.unique.name}",
+            operand="!=",
+            r_target=choose(("node-0", "node-1")),
+        )
+        migrate = MigrateStrategy(max_parallel=choose((1, 2)))
+        self.register(with_group(wanted, migrate=migrate, constraints=(avoided,)))
+
+    def happen(self) -> None:
+        rng = self.rng
+        number, is_rare = rng.randrange(NODE_COUNT), rng.random() < 0.25
+        live, unjudged = self.live(), self.unjudged()
+        some = rng.sample(live, min(1, len(live)))
+        events: list[Callable[[], object]] = [
+            self.change_job,
+            self.obey,
+            self.obey,
+            self.move,
+            self.collect,
+            lambda: self.judge(*unjudged[:1], is_healthy=not is_rare),
+            lambda: self.fail(*some),
+            lambda: self.drain(number, 0).move(),
+            lambda: self.stop_drain(number, mark_eligible=True),
+            lambda: self.set_status(
+                number, NodeStatus.DOWN if is_rare else NodeStatus.READY
+            ),
+            lambda: self.ask(ScaleJob, group="web", count=rng.randrange(7)),
+            lambda: is_rare and self.ask(RevertJob, version=rng.randrange(4)),
+            lambda: is_rare and self.deregister(is_purge=rng.random() < 0.5),
+        ]
+        if self.state.active_deployment_ids:
+            events += [
+                lambda: self.ask(PromoteDeployment, is_all=True),
+                lambda: self.ask(PauseDeployment, is_paused=is_rare),
+                lambda: is_rare and self.ask(FailDeployment),
+            ]
+        rng.choice(events)()
+        self.now_ns += SECOND_NS
+
+    def collect(self) -> None:
+        command = finish(plan_garbage(self.state, self.now_ns, ANY_AGE))
+        if command is not None:
+            self.apply(replace(command, nodes=()))
+
+    def calm_down(self) -> None:
+        """Make room, and do what deployments say they wait for."""
+        self.is_calm = True
+        self.add(roomy(9, 10_000))
+        for _ in range(6):
+            self.rest()
+            self.wait(10)
+            self.rest()
+            if not self.state.active_deployment_ids:
+                return
+            if self.waits() == "unhealthy":
+                self.wait(DEADLINE_S)
+                continue
+            assert not list(unfinished_deployments(self.state))
+            self.ask(PauseDeployment, is_paused=False)
+            self.ask(PromoteDeployment, is_all=True)
+        raise AssertionError(f"it still waits for {self.waits()}")
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_enough_keeps_running_and_every_deployment_ends(seed):
+    story = Story(seed)
+    for _ in range(story.rng.choice((15, 40, 80))):
+        story.happen()
+        if story.rng.random() < 0.5:
+            story.lead()
+            if story.state.active_deployment_ids:
+                assert story.waits() not in ("", "scheduler")
+    story.state = decode_state(encode_state(story.state))
+
+    story.calm_down()
+
+    names = [one.name for one in story.live()]
+    assert len(names) == len(set(names))
+    assert not story.canaries()
+    job, latest = story.state.job(JOB), story.state.latest_deployment(JOB)
+    if job and not job.stop and latest and latest.status == "successful":
+        assert story.versions() == [job.version] * job.task_groups[0].count
