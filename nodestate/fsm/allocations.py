@@ -6,6 +6,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.fsm.availability import is_broken, is_canary, unavailable_count
+from nodestate.fsm.disconnects import (
+    decide_no_longer_unknown,
+    reconnected,
+    refuse_report,
+)
 from nodestate.fsm.evaluations import Cause, make_evaluation
 from nodestate.fsm.jobs import decide_purge_job
 from nodestate.fsm.nodes import refuse_agent
@@ -18,6 +23,7 @@ from nodestate.model.allocation import (
     FAILED,
     LOST,
     TASK_EVENTS_MAX,
+    UNKNOWN,
     Allocation,
     DeploymentStatus,
     DesiredTransition,
@@ -72,6 +78,7 @@ def is_settled(allocation: Allocation) -> bool:
     return (
         not allocation.is_terminal
         and not allocation.is_migrating
+        and not allocation.is_unknown
         and allocation.deployment_status is not None
         and allocation.deployment_status.healthy is not None
     )
@@ -145,6 +152,7 @@ def decide_report_allocations(
     refused: list[RefusedReport] = []
     for number, report in enumerate(command.reports):
         refusal = refuse_agent(state, report.key, report.secret_sha256)
+        refusal = refusal or refuse_report(state, report.key)
         if refusal is not None:
             refused.append(RefusedReport(number, refusal))
             continue
@@ -158,6 +166,7 @@ def decide_report_allocations(
     cause = Cause(index, command.at_ns, command.seed)
     events: list[Event] = [AllocationReported(item) for item in reported.values()]
     events = with_counters(state, events, index, command.at_ns)
+    events += decide_no_longer_unknown(state, reported, index, command.at_ns)
     return events + _report_evaluations(state, reported, cause), tuple(refused)
 
 
@@ -183,6 +192,8 @@ def _reported(
     )
     if updated == stored:
         return None
+    if stored.client_status == UNKNOWN:
+        updated = reconnected(updated, at_ns)
     return replace(updated, modify_index=index, modify_time=at_ns)
 
 
@@ -242,6 +253,8 @@ def _called_for(state: State, allocation: Allocation, at_ns: int) -> Trigger | N
     if job is None:
         # An orphan: whoever forgot the job did not see it.
         return None if allocation.is_client_terminal else Trigger.JOB_DEREGISTER
+    if state.allocations[allocation.id].is_unknown:
+        return Trigger.RECONNECT
     group = job.group(allocation.task_group)
     if group is None or allocation.client_status != FAILED:
         return None

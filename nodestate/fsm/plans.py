@@ -12,6 +12,7 @@ from typing import Final, TypeVar, assert_never
 from msgspec.structs import replace
 
 from nodestate.fsm.capacity import Room, claim_of, takes_room
+from nodestate.fsm.disconnects import decide_no_longer_unknown
 from nodestate.fsm.evaluations import created_evaluation
 from nodestate.fsm.progress import with_counters
 from nodestate.fsm.rollouts import decide_rollout, is_stale, over_budget
@@ -321,6 +322,9 @@ class _Carrying:
             rollout = replace(rollout, is_complete=rollout.is_complete and is_whole)
             events += decide_rollout(self._state, rollout, self._index, self._at_ns)
         events = with_counters(self._state, events, self._index, self._at_ns)
+        events += decide_no_longer_unknown(
+            self._state, self._changed, self._index, self._at_ns
+        )
         made = [
             EvaluationCreated(created_evaluation(sent, self._index, self._at_ns))
             for sent in self._command.evaluations
@@ -417,7 +421,8 @@ class _Carrying:
         """Tell the allocation that is replaced by which; its agent need not know."""
         id_ = placement.previous_allocation
         previous = self._changed.get(id_) or self._state.allocations.get(id_)
-        if previous is not None:
+        # One that has reconnected since the plan was made may yet be the one that stays.
+        if previous is not None and not previous.is_reconnected:
             self._changed[id_] = replace(
                 previous, next_allocation=placement.id, modify_index=self._index
             )

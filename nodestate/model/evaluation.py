@@ -28,6 +28,8 @@ class Trigger(StrEnum):
     QUEUED_ALLOCS = "queued-allocs"
     MAX_PLAN_ATTEMPTS = "max-plan-attempts"
     FAILED_FOLLOW_UP = "failed-follow-up"
+    MAX_DISCONNECT_TIMEOUT = "max-disconnect-timeout"
+    RECONNECT = "reconnect"
     DEPLOYMENT_WATCHER = "deployment-watcher"
     ROLLING_UPDATE = "rolling-update"
     JOB_SCALING = "job-scaling"

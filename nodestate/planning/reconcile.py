@@ -26,7 +26,13 @@ from nodestate.model.allocation import (
 )
 from nodestate.model.evaluation import Evaluation, Stop
 from nodestate.model.job import Job, JobType, JobVersionKey, ReschedulePolicy, TaskGroup
-from nodestate.model.node import Node, NodeKey, NodeStatus
+from nodestate.model.node import Node, NodeKey
+from nodestate.planning.disconnects import (
+    RECONNECTED,
+    Absence,
+    absence_of,
+    reconnect_losers,
+)
 from nodestate.planning.placement import is_ready
 from nodestate.planning.updates import is_destructive
 
@@ -69,9 +75,14 @@ class Subject(NamedTuple):
         return self.job is None or self.job.stop
 
     def is_gone(self, key: NodeKey) -> bool:
-        """Say whether what is on the node is lost: it is down, or there is none."""
+        """Say whether what is on the node is lost, unless it is `unknown`."""
         node = self.view.node(key)
-        return node is None or node.status is NodeStatus.DOWN
+        return node is None or node.is_silent
+
+    def absence(self, unknown: Allocation) -> Absence:
+        """Return what to do about an unknown allocation."""
+        node, job = self.view.node(unknown.node_key), self.view.job_of(unknown)
+        return absence_of(unknown, node, job, self.evaluation.id, self.now_ns)
 
 
 class Wanted(NamedTuple):
@@ -367,16 +378,18 @@ class _Sets:
     """The allocations of a group, by what is to become of them.
 
     `kept` are those that count, failed ones among them that are not replaced now. `ended`
-    is batch work that was told to stop, and had ended well.
+    is batch work that was told to stop, and had ended well. `away` are unknown ones, which
+    are replaced without being stopped.
     """
 
-    __slots__ = ("ended", "kept", "later", "lost", "migrating", "now")
+    __slots__ = ("away", "ended", "kept", "later", "lost", "migrating", "now")
 
     def __init__(self) -> None:
         self.kept: list[Allocation] = []
         self.ended: list[Allocation] = []
         self.migrating: list[Allocation] = []
         self.lost: list[Allocation] = []
+        self.away: list[Allocation] = []
         self.now: list[Allocation] = []
         self.later: list[_Later] = []
 
@@ -387,6 +400,14 @@ class _Sets:
             if allocation.name not in names:
                 names.add(allocation.name)
                 self.kept.append(allocation)
+
+    def drop(self, allocations: Iterable[Allocation]) -> None:
+        """Count these no more."""
+        ids = {allocation.id for allocation in allocations}
+        self.kept = [one for one in self.kept if one.id not in ids]
+        self.migrating = [one for one in self.migrating if one.id not in ids]
+        self.now = [one for one in self.now if one.id not in ids]
+        self.later = [one for one in self.later if one.allocation.id not in ids]
 
     def taken(self) -> set[int]:
         """Return the numbers of names that are in use."""
@@ -415,6 +436,7 @@ def reconcile_generic(subject: Subject) -> Steps[Reconciled]:
     for group in job.task_groups:
         sets = yield from _classify(subject, job, group, groups[group.name])
         _stop_lost(sets, found, group)
+        _stop_reconnect_losers(subject, sets, found, group, versions)
         _stop_surplus(subject, sets, found, group)
         yield from _update(sets, found, group, versions)
         _place(subject, sets, found, group, job)
@@ -432,6 +454,8 @@ def _classify(
             yield
         if allocation.is_terminal:
             _classify_over(subject, job, group, allocation, sets)
+        elif allocation.is_unknown:
+            _classify_unknown(subject, group, allocation, sets)
         elif allocation.is_migrating:
             sets.migrating.append(allocation)
         elif subject.is_gone(allocation.node_key):
@@ -440,6 +464,18 @@ def _classify(
             sets.kept.append(allocation)
     sets.keep_ended()
     return sets
+
+
+def _classify_unknown(
+    subject: Subject, group: TaskGroup, allocation: Allocation, sets: _Sets
+) -> None:
+    absence = subject.absence(allocation)
+    if absence is Absence.WAIT:
+        sets.kept.append(allocation)
+    elif absence is Absence.REPLACE and allocation.index < group.count:
+        sets.away.append(allocation)
+    else:
+        sets.lost.append(allocation)
 
 
 def _classify_over(
@@ -495,6 +531,21 @@ def _stop_lost(sets: _Sets, found: Reconciled, group: TaskGroup) -> None:
     found.changes_of(group.name).stopped += len(sets.lost)
 
 
+def _stop_reconnect_losers(
+    subject: Subject,
+    sets: _Sets,
+    found: Reconciled,
+    group: TaskGroup,
+    versions: Versions,
+) -> None:
+    counted = (*sets.kept, *sets.migrating, *sets.now)
+    losers = reconnect_losers(group, counted, versions.needs_replacement)
+    if losers:
+        sets.drop(losers)
+        found.stops += [_end(subject, one, RECONNECTED) for one in losers]
+        found.changes_of(group.name).stopped += len(losers)
+
+
 def _stop_surplus(
     subject: Subject, sets: _Sets, found: Reconciled, group: TaskGroup
 ) -> None:
@@ -513,19 +564,15 @@ def _stop_surplus(
     running = [one for one in sets.kept if not one.is_terminal]
     stopped = [*_highest(sets.migrating), *_highest(running)][: surplus - len(dropped)]
     stopped += _highest(sets.now)[: len(sets.now) - max(0, room)]
-    ids = {allocation.id for allocation in (*stopped, *dropped)}
-    sets.kept = [one for one in sets.kept if one.id not in ids]
-    sets.migrating = [one for one in sets.migrating if one.id not in ids]
-    sets.now = [one for one in sets.now if one.id not in ids]
-    sets.later = [one for one in sets.later if one.allocation.id not in ids]
+    sets.drop((*stopped, *dropped))
     found.stops += [_end(subject, allocation) for allocation in stopped]
     found.changes_of(group.name).stopped += len(stopped)
 
 
-def _end(subject: Subject, allocation: Allocation) -> Stop:
+def _end(subject: Subject, allocation: Allocation, text: str = NOT_NEEDED) -> Stop:
     """Return the stop of one that nothing replaces; a marked one's node may be gone."""
     is_lost = not allocation.is_terminal and subject.is_gone(allocation.node_key)
-    return lost_stop(allocation) if is_lost else stop(allocation)
+    return lost_stop(allocation) if is_lost else stop(allocation, text)
 
 
 def _highest(allocations: list[Allocation]) -> list[Allocation]:
@@ -549,7 +596,7 @@ def _update(
     for count, allocation in enumerate(sets.kept):
         if count % STEP_RECORDS == 0:
             yield
-        if versions.is_current(allocation):
+        if versions.is_current(allocation) or allocation.is_unknown:
             changes.ignored += 1
             continue
         wanted = Wanted(
@@ -598,9 +645,9 @@ def _missing(sets: _Sets, group: TaskGroup, job: Job, missing: int) -> list[Want
         return []
     taken = sets.taken()
     wanted: list[Wanted] = []
-    for lost in sorted(sets.lost, key=_by_number):
+    for lost in sorted((*sets.lost, *sets.away), key=_by_number):
         is_free = 0 <= lost.index < group.count and lost.index not in taken
-        if is_free and len(wanted) < missing:
+        if is_free and not lost.next_allocation and len(wanted) < missing:
             taken.add(lost.index)
             wanted.append(Wanted(lost.name, group, lost))
     number = 0
@@ -719,7 +766,10 @@ def _look_at(
     """Say whether the allocation's place stays taken; and write down what it needs."""
     node = subject.view.node(allocation.node_key)
     changes = found.changes_of(group.name)
-    if node is None or node.status is NodeStatus.DOWN:
+    if allocation.is_unknown and subject.absence(allocation) is not Absence.LOST:
+        changes.ignored += 1
+        return True
+    if node is None or node.is_silent or allocation.is_unknown:
         found.stops.append(lost_stop(allocation))
         changes.stopped += 1
         return False
