@@ -369,7 +369,16 @@ class _GroupLook(NamedTuple):
 
 def groups_without_room(state: State, key: JobKey) -> set[str]:
     """Return the groups of a job for which a blocked evaluation waits."""
-    summary = state.job_summaries.get(key)
-    if summary is None or not any(one.is_blocked for one in state.evaluations_of(key)):
-        return set()
-    return {name for name, numbers in summary.summary.items() if numbers.queued}
+    names: set[str] = set()
+    for blocked in state.evaluations_of(key):
+        if not blocked.is_blocked:
+            continue
+        previous = state.evaluations.get(blocked.previous_eval, blocked)
+        failed = blocked.failed_tg_allocs or previous.failed_tg_allocs
+        if failed:
+            names.update(failed)
+        elif key in state.job_summaries:
+            # The evaluation that said why has been garbage collected.
+            groups = state.job_summaries[key].summary
+            names.update(name for name, numbers in groups.items() if numbers.queued)
+    return names
