@@ -17,7 +17,7 @@ from nodestate.cli.terminal import bar, columns, point_in_time
 from nodestate.client import Client, Query
 from nodestate.errors import NodestateError
 from nodestate.model.encoding import encode_json
-from nodestate.model.node import DrainStrategy, Node, NodeStatus
+from nodestate.model.node import DrainStrategy, Node
 from nodestate.model.text import format_duration, format_rfc3339, parse_duration_ns
 from nodestate.wire.nodes import (
     REASON_CHARACTERS_MAX,
@@ -191,8 +191,9 @@ async def _watch_node(
         if strategy is None:
             say(session, f"Drain complete for node {node_id}")
             return
-        if found.value.status is NodeStatus.DOWN:
-            session.console.error(f'{session.now()}: Node "{node_id}" down')
+        if found.value.is_silent:
+            status = found.value.status
+            session.console.error(f'{session.now()}: Node "{node_id}" {status}')
         if last is not None and strategy != last:
             say(session, f'Node "{node_id}" drain updated: {_strategy_text(strategy)}')
         last, index = strategy, found.index

@@ -9,6 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from nodestate.fsm.disconnects import decide_silence
 from nodestate.fsm.evaluations import Cause, decide_node_evaluations
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.settings import refuse_unknown
@@ -357,7 +358,7 @@ def _first_registered(sent: Node, cause: Cause) -> Node:
 def _registered_again(known: Node, sent: Node, cause: Cause) -> Node:
     at_s = cause.at_ns // NANOSECONDS
     events = known.events
-    if known.status is NodeStatus.DOWN and sent.status is not NodeStatus.DOWN:
+    if known.is_silent and not sent.is_silent:
         event = cluster_event(REREGISTERED, at_s * NANOSECONDS, cause.entry_index)
         events = add_node_events(known, event)
     return replace(
@@ -390,6 +391,7 @@ def _chosen_by(node: Node) -> tuple[object, ...]:
         node.attributes,
         node.meta,
         node.host_volumes,
+        node.node_networks,
         None if resources is None else resources.devices or None,
     )
 
@@ -437,7 +439,7 @@ def _decide_status(
         if status is not NodeStatus.DOWN:
             return []
         return [*decide_node_evaluations(state, key, node, cause, node_modify_index=0)]
-    if node.status is NodeStatus.DOWN:
+    if node.is_silent and status is not NodeStatus.DOWN:
         back = cluster_event(BACK_BY_HEARTBEAT, cause.at_ns, cause.entry_index)
         events = events or (back,)
     updated = replace(
@@ -461,14 +463,15 @@ def _decide_status(
 def decide_miss_heartbeats(
     state: State, command: MissHeartbeats, index: int
 ) -> list[Event]:
-    """Mark nodes down; one that is gone or down already is passed over."""
+    """Mark nodes down or disconnected; one that is gone or silent already is passed over."""
     missed = cluster_event(HEARTBEAT_MISSED, command.at_ns, index)
     cause = Cause(index, command.at_ns, command.seed)
     decided: list[Event] = []
     for key in dict.fromkeys(command.keys):
         node = state.node(key)
-        if node is not None and node.status is not NodeStatus.DOWN:
-            decided += _decide_status(state, key, NodeStatus.DOWN, cause, missed)
+        if node is not None and not node.is_silent:
+            status, on_node = decide_silence(state, key, cause)
+            decided += _decide_status(state, key, status, cause, missed) + on_node
     return decided
 
 

@@ -307,7 +307,7 @@ class Heartbeats(LeaderService):
 
     def _is_up(self, key: NodeKey) -> bool:
         node = self._term.view.state().node(key)
-        return node is not None and node.status is not NodeStatus.DOWN
+        return node is not None and not node.is_silent
 
     def _restart_if_up(self, key: NodeKey) -> int:
         """Return the TTL of a node in ns: 0, and no timer, if it is down or gone."""
@@ -370,7 +370,7 @@ class Heartbeats(LeaderService):
         fresh = [
             key
             for key in untimed
-            if nodes[key].status is not NodeStatus.DOWN
+            if not nodes[key].is_silent
             and key not in self._overdue
             and key not in self._proposed
         ]
@@ -387,7 +387,7 @@ def _wanted_status(node: Node, asked: NodeStatus | None) -> NodeStatus:
     """Keep the status unless another is asked for; who is heard of is not down."""
     if asked is not None:
         return asked
-    return NodeStatus.READY if node.status is NodeStatus.DOWN else node.status
+    return NodeStatus.READY if node.is_silent else node.status
 
 
 def _refused(code: RefusalCode, reason: str) -> HeartbeatAnswer:
