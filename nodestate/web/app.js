@@ -88,9 +88,7 @@ function Notice() {
   if (isCutOff()) {
     const cause = session.problem || "no server answers";
     const text = `Not updated since ${clock(session.lostAt)}: ${cause}. The page keeps trying.`;
-    return html`
-      <p class="notice grave">${text}</p>
-    `;
+    return html`<p class="notice grave">${text}</p>`;
   }
   if (isLeaderless()) {
     return html`
@@ -111,26 +109,15 @@ function Notice() {
 
 function Content() {
   const [error] = useErrorBoundary((caught) => reportError(caught));
-  if (error)
-    return html`
-      <${Blank} title="This view has failed"><p>${String(error)}</p><//>
-    `;
-  if (session.phase === "loading")
-    return html`
-      <${Blank} title="Reading the fleet…" />
-    `;
-  if (session.phase === "denied")
-    return html`
-      <${AccessView} />
-    `;
+  if (error) {
+    return html`<${Blank} title="This view has failed"><p>${String(error)}</p><//>`;
+  }
+  if (session.phase === "loading") return html`<${Blank} title="Reading the fleet…" />`;
+  if (session.phase === "denied") return html`<${AccessView} />`;
   const section = SECTIONS.get(route.section);
   return section
-    ? html`
-        <${section.View} />
-      `
-    : html`
-        <${Blank} title="There is no such view" />
-      `;
+    ? html`<${section.View} />`
+    : html`<${Blank} title="There is no such view" />`;
 }
 
 startTheme();
@@ -140,11 +127,6 @@ startSampling(() => route.section === "servers");
 addEventListener("keydown", onShortcut);
 onRedraw(() => {
   document.title = `${SECTIONS.get(route.section)?.title ?? "Not found"} · nodestate`;
-  render(
-    html`
-      <${App} />
-    `,
-    document.getElementById("page"),
-  );
+  render(html`<${App} />`, document.getElementById("page"));
 });
 redraw();

@@ -180,8 +180,9 @@ export function dropJob(key) {
 /** Keep the latest deployment of each job. */
 export function keepDeployment(raw) {
   const known = fleet.deployments.get(jobKey(raw));
-  if (!known || known.CreateIndex <= raw.CreateIndex)
+  if (!known || known.CreateIndex <= raw.CreateIndex) {
     fleet.deployments.set(jobKey(raw), raw);
+  }
 }
 
 /** Take from an evaluation how many allocations found no node, and why. */

@@ -36,12 +36,7 @@ export function FleetMap({ groups, tileWidthMax, ...props }) {
   );
   return html`
     <div class="map" ref=${frame}>
-      ${
-        layout &&
-        html`
-          <${Picture} layout=${layout} ...${props} />
-        `
-      }
+      ${layout && html`<${Picture} layout=${layout} ...${props} />`}
     </div>
   `;
 }
@@ -96,11 +91,7 @@ function Picture({ layout, lookOf, headOf, selectedId }) {
       )}
       <${Pulses} layout=${layout} />
       ${[selected, cursor].map(
-        (tile) =>
-          tile &&
-          html`
-            <i class="ring" style=${boxOf(tile)} />
-          `,
+        (tile) => tile && html`<i class="ring" style=${boxOf(tile)} />`,
       )}
       <div aria-live="polite">
         ${

@@ -53,13 +53,7 @@ export function AccessView() {
       title=${token.get() ? "What this token may do" : "What anyone may do without a token"}
     >
       <${Facts} facts=${rights} />
-      ${
-        token.get()
-          ? signOut
-          : html`
-              <${TokenForm} />
-            `
-      }
+      ${token.get() ? signOut : html`<${TokenForm} />`}
     <//>
   `;
 }

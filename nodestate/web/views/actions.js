@@ -27,18 +27,10 @@ export function Toast() {
     showToast(null);
   }
   const button =
-    toast?.undo &&
-    html`
-      <button aria-keyshortcuts="u" onClick=${undo}>Undo</button>
-    `;
+    toast?.undo && html`<button aria-keyshortcuts="u" onClick=${undo}>Undo</button>`;
   return html`
     <div role="status">
-      ${
-        toast &&
-        html`
-          <p class="toast">${toast.text}${button}</p>
-        `
-      }
+      ${toast && html`<p class="toast">${toast.text}${button}</p>`}
     </div>
   `;
 }
@@ -60,23 +52,12 @@ export function Actions({ actions, ...props }) {
       aria-keyshortcuts=${action.key}
       onClick=${() => setChosen(action)}
     >
-      ${action.label}…${
-        action.key &&
-        html`
-          <kbd aria-hidden="true">${action.key}</kbd>
-        `
-      }
+      ${action.label}…${action.key && html`<kbd aria-hidden="true">${action.key}</kbd>`}
     </button>
   `;
   return html`
     <div class="actions" tabindex="-1" ref=${frame}>
-      ${
-        chosen
-          ? html`
-              <${chosen.Form} ...${props} onClose=${close} />
-            `
-          : actions.map(button)
-      }
+      ${chosen ? html`<${chosen.Form} ...${props} onClose=${close} />` : actions.map(button)}
     </div>
   `;
 }
@@ -124,12 +105,7 @@ export function ActionForm({ submit, reasonHint, run, done, undo, onClose, child
   return html`
     <form ref=${form} onSubmit=${onSubmit}>
       ${children} ${reasonHint && reasonField}
-      ${
-        problem &&
-        html`
-          <p class="is-down" role="alert">${problem}</p>
-        `
-      }
+      ${problem && html`<p class="is-down" role="alert">${problem}</p>`}
       <div class="buttons">
         <button class="button main" aria-disabled=${isBusy}>
           <span class="cut">${submit}</span>

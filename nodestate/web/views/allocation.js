@@ -14,9 +14,7 @@ const REPLACE = { label: "Stop and replace", Form: ReplaceForm };
 
 export function AllocationView() {
   const [id] = route.id.split("/");
-  return html`
-    <${Allocation} key=${id} id=${id} />
-  `;
+  return html`<${Allocation} key=${id} id=${id} />`;
 }
 
 function Allocation({ id }) {
@@ -32,10 +30,7 @@ function Allocation({ id }) {
       <//>
     `;
   }
-  if (!record)
-    return html`
-      <${Blank} title="Reading the allocation…" />
-    `;
+  if (!record) return html`<${Blank} title="Reading the allocation…" />`;
   const allocation = toAllocation(record);
   const health = { true: "healthy", false: "unhealthy" }[record.DeploymentStatus?.Healthy];
   const isWanted = record.DesiredStatus === "run";
@@ -58,9 +53,7 @@ function Allocation({ id }) {
       </a>
     `,
     Reserves: `${number(allocation.cpu)} MHz, ${number(allocation.memory)} MiB`,
-    ID: html`
-      <code>${record.ID}</code>
-    `,
+    ID: html`<code>${record.ID}</code>`,
   };
   const events = taskEvents(record);
   return html`
@@ -83,12 +76,8 @@ function Allocation({ id }) {
         <h2>Task events</h2>
         ${
           events.length
-            ? html`
-                <${Events} events=${events} />
-              `
-            : html`
-                <p class="dim">Its node has reported none.</p>
-              `
+            ? html`<${Events} events=${events} />`
+            : html`<p class="dim">Its node has reported none.</p>`
         }
       </section>
     </aside>
@@ -110,9 +99,7 @@ function taskEvents(record) {
 
 function Output({ record }) {
   if (!["read-logs", "read-fs"].some((right) => may.inNamespace(record.Namespace, right))) {
-    return html`
-      <p class="dim">Your token may not read logs.</p>
-    `;
+    return html`<p class="dim">Your token may not read logs.</p>`;
   }
   const tasks = Object.keys(record.AllocatedResources?.Tasks ?? {});
   const task = tasks.includes(route.params.task) ? route.params.task : tasks[0];

@@ -25,9 +25,7 @@ export function Cards({ groups, lookOf, headOf, resource, selectedId }) {
       <div class="deck">${group.nodes.map(card)}</div>
     </section>
   `;
-  return html`
-    <div class="cards">${groups.map(section)}</div>
-  `;
+  return html`<div class="cards">${groups.map(section)}</div>`;
 }
 
 function Card({ node, look, resource, isSelected }) {

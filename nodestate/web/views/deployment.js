@@ -43,12 +43,7 @@ export function Deployment({ deployment }) {
         ${deployment.StatusDescription}
       </p>
       ${Object.entries(deployment.TaskGroups ?? {}).map(groupProgress)}
-      ${
-        deployment.Status === "running" &&
-        html`
-          <${Waits} deployment=${deployment} />
-        `
-      }
+      ${deployment.Status === "running" && html`<${Waits} deployment=${deployment} />`}
       <${Actions} actions=${mayPromote ? [PROMOTE] : []} deployment=${deployment} />
     </section>
   `;
@@ -61,9 +56,7 @@ function Waits({ deployment: { ID: id, Namespace: namespace, ModifyIndex: index 
     index + fleet.workVersion,
   );
   return record?.WaitsFor.map(
-    (wait) => html`
-      <p class="dim">${wait.TaskGroup}: ${wait.Text}</p>
-    `,
+    (wait) => html`<p class="dim">${wait.TaskGroup} waits for ${wait.Text}</p>`,
   );
 }
 

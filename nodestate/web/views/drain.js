@@ -38,9 +38,7 @@ function usePlan(node, query) {
 }
 
 export function DrainProgress({ node }) {
-  return html`
-    <${Plan} plan=${usePlan(node, {})} />
-  `;
+  return html`<${Plan} plan=${usePlan(node, {})} />`;
 }
 
 export function DrainForm({ node, onClose }) {
@@ -101,10 +99,7 @@ export function StopDrainForm({ node, onClose }) {
 }
 
 function Plan({ plan }) {
-  if (!plan)
-    return html`
-      <div class="box dim">Asking what has to move…</div>
-    `;
+  if (!plan) return html`<div class="box dim">Asking what has to move…</div>`;
   const rank = (group) => Object.keys(WAITS).indexOf(group.WaitsFor);
   const groups = plan.Groups.filter(
     (group) => movingIn(group) || group.Waiting.length || group.Drained,
@@ -114,16 +109,9 @@ function Plan({ plan }) {
     <div class="box">
       <strong aria-live="polite">${summary(plan)}</strong>
       ${groups.map(
-        (group) => html`
-          <${GroupRow} group=${group} isDraining=${plan.Draining} />
-        `,
+        (group) => html`<${GroupRow} group=${group} isDraining=${plan.Draining} />`,
       )}
-      ${
-        deadline &&
-        html`
-          <p class="faint">What is left at ${deadline} is stopped.</p>
-        `
-      }
+      ${deadline && html`<p class="faint">What is left at ${deadline} is stopped.</p>`}
     </div>
   `;
 }

@@ -30,21 +30,10 @@ export function FleetView() {
       <//>
     `;
   }
-  if (!fleet.nodes.size)
-    return html`
-      <${FirstNode} />
-    `;
+  if (!fleet.nodes.size) return html`<${FirstNode} />`;
   return html`
     <${Stage} />
-    ${
-      route.id
-        ? html`
-            <${NodePanel} key=${route.id} id=${route.id} />
-          `
-        : html`
-            <${Overview} />
-          `
-    }
+    ${route.id ? html`<${NodePanel} key=${route.id} id=${route.id} />` : html`<${Overview} />`}
   `;
 }
 
@@ -114,8 +103,9 @@ function headline(counts, at) {
   const all = plural(total, "node");
   const inWords = (states) =>
     join(states.map((state) => counts[state] && `${number(counts[state])} ${state}`));
-  if (at)
+  if (at) {
     return `At ${clock(at)}: ${inWords([...UNUSUAL_STATES, "starting", "ready"]) || "no nodes"}`;
+  }
   const ofAll = (state) =>
     `${number(counts[state])} of ${all} ${counts[state] === 1 ? "is" : "are"} ${state}`;
   const unplaced = sum([...fleet.jobs.values()], unplacedCount);
@@ -173,9 +163,7 @@ function GroupHead({ group, by, stateOf }) {
   const counts = countStates(group.nodes, stateOf);
   const count = (state) =>
     counts[state] > 0 &&
-    html`
-      <span class="count is-${state}">${number(counts[state])} ${state}</span>
-    `;
+    html`<span class="count is-${state}">${number(counts[state])} ${state}</span>`;
   const only = group.isFolded ? null : link("clients", route.id, { [by]: group.name });
   return html`
     <a class="cut" href=${only} title=${only && `Show only ${group.name}`}>${group.name}</a>
@@ -207,12 +195,7 @@ function NodeList({ groups, lookOf, selectedId }) {
   return html`
     <div class="rows nodes">
       <${Paged} items=${nodes} step=${100} row=${row} />
-      ${
-        !nodes.length &&
-        html`
-          <p class="dim">No node matches these filters.</p>
-        `
-      }
+      ${!nodes.length && html`<p class="dim">No node matches these filters.</p>`}
     </div>
   `;
 }

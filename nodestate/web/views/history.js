@@ -38,12 +38,7 @@ export function HistoryView() {
             ${ofDay.map(row)}
           `,
         )}
-        ${
-          !lines.length &&
-          html`
-            <p class="dim">No changes to show.</p>
-          `
-        }
+        ${!lines.length && html`<p class="dim">No changes to show.</p>`}
       </div>
     </div>
   `;

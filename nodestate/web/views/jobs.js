@@ -21,10 +21,7 @@ import { AllocationList, Bar, Blank, Command, Paged, Panel, Sign } from "./parts
 const STOP = { label: "Stop", Form: StopForm };
 
 export function JobsView() {
-  if (!may.readJobs())
-    return html`
-      <${Blank} title="Your token may not read jobs" />
-    `;
+  if (!may.readJobs()) return html`<${Blank} title="Your token may not read jobs" />`;
   if (!fleet.jobs.size) {
     return html`
       <${Blank} title="No job has been registered">
@@ -42,24 +39,14 @@ export function JobsView() {
     <${Panel} key=${route.id} title=${job?.name ?? "No such job"} back=${link("jobs")}>
       ${
         job
-          ? html`
-              <${JobDetails} job=${job} />
-            `
-          : html`
-              <section class="dim">It was purged, or the address is wrong.</section>
-            `
+          ? html`<${JobDetails} job=${job} />`
+          : html`<section class="dim">It was purged, or the address is wrong.</section>`
       }
     <//>
   `;
   return html`
     <${JobList} selected=${job} />
-    ${
-      route.id
-        ? panel
-        : html`
-            <${Overview} />
-          `
-    }
+    ${route.id ? panel : html`<${Overview} />`}
   `;
 }
 
@@ -145,19 +132,8 @@ function JobDetails({ job }) {
       }
       <${Actions} actions=${mayStop ? [STOP] : []} job=${job} extent=${extent} />
     </section>
-    ${
-      deployment &&
-      html`
-        <${Deployment} key=${deployment.ID} deployment=${deployment} />
-      `
-    }
-    ${
-      nodeIds.size > 0 &&
-      may.readNodes() &&
-      html`
-        <${Placement} nodeIds=${nodeIds} />
-      `
-    }
+    ${deployment && html`<${Deployment} key=${deployment.ID} deployment=${deployment} />`}
+    ${nodeIds.size > 0 && may.readNodes() && html`<${Placement} nodeIds=${nodeIds} />`}
     ${list("Allocations", live)} ${list("Ended lately", ended)}
   `;
 }

@@ -69,7 +69,8 @@ async function follow(log, { path, query, repeatsTail }, signal) {
 
 function explain(error) {
   if (!error.status) return "The connection broke. Reconnecting…";
-  if (/no path to node/i.test(error.message))
+  if (/no path to node/i.test(error.message)) {
     return "No agent that serves logs is connected from this node.";
+  }
   return error.message;
 }

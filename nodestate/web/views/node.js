@@ -42,12 +42,8 @@ export function NodePanel({ id }) {
     <${Panel} title=${node?.name ?? "No such node"} back=${link("clients")}>
       ${
         node
-          ? html`
-              <${NodeDetails} node=${node} />
-            `
-          : html`
-              <section class="dim">It was purged, or the address is wrong.</section>
-            `
+          ? html`<${NodeDetails} node=${node} />`
+          : html`<section class="dim">It was purged, or the address is wrong.</section>`
       }
     <//>
   `;
@@ -69,24 +65,9 @@ function NodeDetails({ node }) {
         </strong>
         ${stateSentence(node, allocations)}
       </p>
-      ${
-        cause?.why &&
-        html`
-          <blockquote>${cause.why}</blockquote>
-        `
-      }
-      ${
-        node.state === "draining" &&
-        html`
-          <${DrainProgress} node=${node} />
-        `
-      }
-      ${
-        may.writeNodes() &&
-        html`
-          <${Actions} actions=${ACTIONS[node.state]} node=${node} />
-        `
-      }
+      ${cause?.why && html`<blockquote>${cause.why}</blockquote>`}
+      ${node.state === "draining" && html`<${DrainProgress} node=${node} />`}
+      ${may.writeNodes() && html`<${Actions} actions=${ACTIONS[node.state]} node=${node} />`}
     </section>
     <section>
       <h3>
@@ -98,21 +79,14 @@ function NodeDetails({ node }) {
       </div>
       <${AllocationList}
         allocations=${allocations}
-        noteOf=${({ id }) => html`
-          <code>${shortId(id)}</code>
-        `}
+        noteOf=${({ id }) => html`<code>${shortId(id)}</code>`}
       />
     </section>
     <section>
       <h3>Last changes</h3>
       <${Events} events=${events} />
     </section>
-    ${
-      record &&
-      html`
-        <${NodeFacts} record=${record} />
-      `
-    }
+    ${record && html`<${NodeFacts} record=${record} />`}
   `;
 }
 
@@ -164,9 +138,7 @@ function NodeFacts({ record }) {
     Drivers: join(
       drivers.map(([name, driver]) => (driver.Healthy ? name : `${name} (unhealthy)`)),
     ),
-    ID: html`
-      <code>${record.ID}</code>
-    `,
+    ID: html`<code>${record.ID}</code>`,
   };
   const folded = (name) =>
     Object.keys(record[name] ?? {}).length > 0 &&

@@ -35,12 +35,7 @@ export function Overview() {
       <section>
         <h2>${concerns.length ? "Needs care" : "Nothing needs care"}</h2>
         <${Paged} items=${concerns} step=${6} row=${concernRow} />
-        ${
-          !concerns.length &&
-          html`
-            <p class="dim">${calm}</p>
-          `
-        }
+        ${!concerns.length && html`<p class="dim">${calm}</p>`}
       </section>
       <section>
         <h2>
@@ -48,12 +43,7 @@ export function Overview() {
           <a href=${link("history")}>All changes</a>
         </h2>
         ${lines.map(feedRow)}
-        ${
-          !lines.length &&
-          html`
-            <p class="dim">No change since ${when(past.knownSince)}.</p>
-          `
-        }
+        ${!lines.length && html`<p class="dim">No change since ${when(past.knownSince)}.</p>`}
       </section>
     </aside>
   `;
@@ -91,12 +81,14 @@ function jobConcern(job) {
     href: jobLink(job.key),
   });
   const unplaced = unplacedCount(job);
-  if (unplaced)
+  if (unplaced) {
     return concern("down", `${number(unplaced)} without a place`, unplacedReason(job));
+  }
   const deployment = fleet.deployments.get(job.key);
   if (!deployment || job.isStopped) return null;
-  if (deployment.Status === "failed")
+  if (deployment.Status === "failed") {
     return concern("down", "deployment failed", deployment.StatusDescription);
+  }
   return (
     awaitsPromotion(deployment) &&
     concern("closed", "canaries are healthy", "waiting to be promoted")

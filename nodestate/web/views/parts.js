@@ -137,9 +137,7 @@ export function Paged({ items, step, row }) {
 export function Bar({ parts, total }) {
   const part = ([kind, amount]) =>
     amount > 0 &&
-    html`
-      <i class=${kind} style=${{ width: `${(100 * amount) / total}%` }} />
-    `;
+    html`<i class=${kind} style=${{ width: `${(100 * amount) / total}%` }} />`;
   return html`
     <span class="bar" aria-hidden="true">${Object.entries(parts).map(part)}</span>
   `;
@@ -148,12 +146,7 @@ export function Bar({ parts, total }) {
 /** A square for each allocation: `counts` maps a class to their number. */
 export function Squares({ counts }) {
   const squares = ([kind, count]) =>
-    Array.from(
-      { length: Math.min(count, SQUARES_MAX) },
-      () => html`
-        <i class=${kind} />
-      `,
-    );
+    Array.from({ length: Math.min(count, SQUARES_MAX) }, () => html`<i class=${kind} />`);
   return html`
     <span class="squares" aria-hidden="true">${Object.entries(counts).map(squares)}</span>
   `;
@@ -179,12 +172,7 @@ export function Events({ events }) {
     <li>
       <span>${what}</span>
       <time>${at > 0 && when(at)}</time>
-      ${
-        why &&
-        html`
-          <p class="dim">${why}</p>
-        `
-      }
+      ${why && html`<p class="dim">${why}</p>`}
     </li>
   `;
   return html`
@@ -209,7 +197,5 @@ export function AllocationList({ allocations, noteOf }) {
       <span class="note cut">${noteOf(allocation)}</span>
     </a>
   `;
-  return html`
-    <${Paged} items=${allocations} step=${12} row=${row} />
-  `;
+  return html`<${Paged} items=${allocations} step=${12} row=${row} />`;
 }

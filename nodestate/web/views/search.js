@@ -131,9 +131,7 @@ export function Search() {
       ${
         typed &&
         !results.length &&
-        html`
-          <p class="results dim" role="status">Nothing is called “${typed}”.</p>
-        `
+        html`<p class="results dim" role="status">Nothing is called “${typed}”.</p>`
       }
     </div>
   `;

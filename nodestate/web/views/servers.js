@@ -21,11 +21,7 @@ export function ServersBadge() {
   return html`
     <a class="badge" href=${link("servers")} aria-label=${text}>
       <span class="roles">
-        ${sample.servers.map(
-          ({ name }) => html`
-            <i class=${roleIn(sample, name)} />
-          `,
-        )}
+        ${sample.servers.map(({ name }) => html`<i class=${roleIn(sample, name)} />`)}
       </span>
       <span class="cut optional">${text}</span>
     </a>
@@ -34,10 +30,7 @@ export function ServersBadge() {
 
 export function ServersView() {
   const sample = samples.findLast(({ servers }) => servers.length);
-  if (!sample)
-    return html`
-      <${Blank} title="Asking the servers…" />
-    `;
+  if (!sample) return html`<${Blank} title="Asking the servers…" />`;
   const end = samples.at(-1).at;
   const minutes =
     SPANS_MINUTES.find((span) => end - span * 60_000 < samples[0].at) ??
@@ -70,9 +63,7 @@ export function ServersView() {
       <div>
         <${WritesLane} sample=${sample} slices=${slices} />
         ${sample.servers.map(
-          (server) => html`
-            <${ServerLane} ...${{ server, sample, slices }} />
-          `,
+          (server) => html`<${ServerLane} ...${{ server, sample, slices }} />`,
         )}
         <div class="lane axis">
           <p>
@@ -95,11 +86,13 @@ export function ServersView() {
 }
 
 function headline({ servers, leader, commitIndex }) {
-  if (servers.some((server) => server.isInDispute))
+  if (servers.some((server) => server.isInDispute)) {
     return "The servers disagree about the state";
+  }
   const silent = servers.filter((server) => !server.answers).map((server) => server.name);
-  if (silent.length)
+  if (silent.length) {
     return `${some(silent)} ${silent.length === 1 ? "does" : "do"} not answer`;
+  }
   if (!leader) return "The servers are electing a leader";
   if (servers.length === 1) return `${leader} is the only server`;
   const late = servers.find(
@@ -109,15 +102,18 @@ function headline({ servers, leader, commitIndex }) {
 }
 
 function tolerance({ servers }) {
-  if (servers.length === 1)
+  if (servers.length === 1) {
     return "With three servers, the cluster would survive the loss of one.";
+  }
   const voters = servers.filter((server) => server.isVoter);
   const spare =
     voters.filter((server) => server.answers).length - Math.floor(voters.length / 2) - 1;
-  if (spare < 0)
+  if (spare < 0) {
     return `There is no majority: writes need ${plural(-spare, "more server")}.`;
-  if (spare === 0)
+  }
+  if (spare === 0) {
     return "A majority is left. If one more server fails, nothing can be changed.";
+  }
   return `${plural(spare, "server")} may fail without stopping the cluster.`;
 }
 
@@ -146,9 +142,7 @@ function WritesLane({ sample, slices }) {
   const peak = Math.max(...slices.map((slice) => slice.sample.writes));
   const column = (slice) => {
     const height = `${(100 * slice.sample.writes) / Math.max(peak, 5)}%`;
-    return html`
-      <i class="column" style=${{ ...extent(slice), height }} />
-    `;
+    return html`<i class="column" style=${{ ...extent(slice), height }} />`;
   };
   const figures = [
     [number(sample.writes), "now"],
@@ -173,9 +167,7 @@ function ServerLane({ server, sample, slices }) {
   const note = {
     leads: `leads, term ${server.term}`,
     follows: server.isVoter ? "follows" : "catches up, no vote yet",
-    silent: html`
-      <span class="is-down">does not answer</span>
-    `,
+    silent: html`<span class="is-down">does not answer</span>`,
   }[roleIn(sample, server.name)];
   const figures = [
     [number(Math.max(0, sample.commitIndex - server.appliedIndex)), "entries behind"],
@@ -187,22 +179,14 @@ function ServerLane({ server, sample, slices }) {
   return html`
     <${Lane} name=${server.name} note=${note} figures=${server.answers ? figures : []}>
       ${stretches.map(
-        (stretch) => html`
-          <i class=${stretch.role} style=${extent(stretch)} />
-        `,
+        (stretch) => html`<i class=${stretch.role} style=${extent(stretch)} />`,
       )}
     <//>
   `;
 }
 
 function agreement({ isInDispute, agreedIndex }) {
-  if (isInDispute)
-    return [
-      html`
-        <span class="is-down">differs</span>
-      `,
-      "from the others",
-    ];
+  if (isInDispute) return [html`<span class="is-down">differs</span>`, "from the others"];
   return agreedIndex
     ? ["same state", `at index ${number(agreedIndex)}`]
     : ["–", "not compared yet"];

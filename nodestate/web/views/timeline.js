@@ -39,9 +39,7 @@ export function Timeline({ at, onPoint }) {
 
   function tick({ time, count, sign }) {
     const height = Math.min(24, 5 + 4 * Math.sqrt(count));
-    return html`
-      <i class="tick is-${sign}" style=${{ left: position(time), height }} />
-    `;
+    return html`<i class="tick is-${sign}" style=${{ left: position(time), height }} />`;
   }
   return html`
     <div class="timeline">
@@ -62,12 +60,7 @@ export function Timeline({ at, onPoint }) {
       >
         <i class="known" style=${{ left: position(past.knownSince) }} />
         ${ticksSince(start, spanMs / SLOTS).map(tick)}
-        ${
-          at > 0 &&
-          html`
-            <i class="moment" style=${{ left: position(at) }} />
-          `
-        }
+        ${at > 0 && html`<i class="moment" style=${{ left: position(at) }} />`}
       </div>
       <button class=${at ? "link" : ""} onClick=${() => pin(0)}>now</button>
     </div>

@@ -1,0 +1,361 @@
+"""The web page as its users drive it: a real browser on real servers."""
+
+import re
+from contextlib import AsyncExitStack
+
+import pytest
+from axe_playwright_python.sync_playwright import Axe
+from playwright.sync_api import expect
+
+from cluster.fleet import make_fleet, node_id, secret_id
+from cluster.imagined import Drawn, draw_history
+from cluster.page import to_page
+from cluster.verdicts import Wrong, held, violated
+from nodestate.client import SyncClient
+from nodestate.client.acl import TokenSpec
+from nodestate.processes import take_free_ports
+from nodestate.testing import running_cluster
+from tests.rpc.scripted import scripted_agent
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.xdist_group("browser"),
+    pytest.mark.usefixtures("browser"),
+]
+
+PHONE = {"width": 375, "height": 740}
+DESKTOP = {"width": 1280, "height": 720}
+MARKUP = "<img/src=x/onerror=alert(1)>\"'</script>&amp;%2F?#"
+
+
+@pytest.fixture(scope="module")
+def rpc_address():
+    return f"127.0.0.1:{take_free_ports(1)[0]}"
+
+
+@pytest.fixture(scope="module")
+def shared_server(browser, rpc_address):
+    with running_cluster(settings={"rpc": rpc_address}) as cluster:
+        cluster.checkpoint()
+        yield cluster
+
+
+@pytest.fixture
+def server(shared_server):
+    yield shared_server
+    shared_server.rewind()
+
+
+def job(name="web", *, count=1, cpu=100, command="serve", **group):
+    task = {
+        "Name": "app",
+        "Driver": "exec",
+        "Config": {"command": command},
+        "Resources": {"CPU": cpu},
+    }
+    groups = [{"Name": "main", "Count": count, "Tasks": [task], **group}]
+    return {"ID": name, "TaskGroups": groups}
+
+
+def headline(page):
+    return page.get_by_role("heading", level=1)
+
+
+def details(page):
+    return page.get_by_role("complementary", name="Details")
+
+
+def click(page, role, name):
+    page.get_by_role(role, name=name).first.click()
+
+
+def enter(page, text):
+    page.keyboard.insert_text(text)
+    page.keyboard.press("Enter")
+
+
+def assert_accessible(page):
+    # Preloading would fetch the style sheet, for checks that do not apply here.
+    found = Axe().run(page, options={"resultTypes": ["violations"], "preload": False})
+    impacts = {violation["impact"] for violation in found.response["violations"]}
+    assert not impacts & {"serious", "critical"}, found.generate_report()
+    assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+
+
+# The fleet
+
+
+def test_a_node_is_seen_from_joining_to_being_purged(server, page):
+    page.goto(server.url)
+    command = page.get_by_text(f"nodestate node agent -address {server.url}")
+    expect(command).to_be_visible()
+    expect(page.get_by_role("link", name="Open to anyone")).to_be_visible()
+
+    node = server.add_node(Name="web1")
+    expect(headline(page)).to_have_text("The one node is ready")
+    server.set_status(node.id, "down")
+    click(page, "link", "web1 is down")
+    click(page, "button", "Purge…")
+    enter(page, "scrapped")
+
+    expect(command).to_be_visible()
+    click(page, "link", "History")
+    expect(page.get_by_role("link", name="web1 purged")).to_contain_text("scrapped")
+
+
+def test_a_node_is_found_closed_and_opened_with_the_keyboard_alone(server, page):
+    server.client.agents.register_batch(make_fleet(range(30)))
+    page.goto(server.url)
+    expect(headline(page)).to_have_text("All 30 nodes are ready")
+
+    page.keyboard.press("/")
+    enter(page, "worker-00007")
+    page.keyboard.press("c")
+    enter(page, "disk swap")
+    expect(details(page).get_by_role("blockquote")).to_have_text("disk swap")
+    closed = server.client.nodes.read(node_id(7))
+    assert closed.scheduling_eligibility == "ineligible"
+    assert closed.events[-1].details["reason"] == "disk swap"
+
+    # With this filter, the arrow keys pass over all other tiles.
+    page.keyboard.press("Escape")
+    page.get_by_role("button", name="1 closed").press("Enter")
+    page.get_by_role("application").press("ArrowRight")
+    page.keyboard.press("Enter")
+    expect(details(page)).to_contain_text("worker-00007")
+    page.keyboard.press("o")
+    enter(page, "disk is back")
+    expect(headline(page)).to_have_text("All 30 nodes are ready")
+    expect(details(page).locator("form")).to_be_hidden()
+    page.keyboard.press("Escape")
+    expect(page.get_by_role("application")).to_be_focused()
+
+
+def test_the_map_fits_and_its_filters_are_in_the_address(server, page):
+    for first in (0, 400, 800):  # more than one page of the list
+        server.client.agents.register_batch(make_fleet(range(first, first + 400)))
+    server.client.nodes.set_eligibility(node_id(47), "ineligible")
+    page.goto(server.url)
+    expect(headline(page)).to_have_text("1,199 of 1,200 nodes are ready, 1 closed")
+
+    for grouping in ("pool", "class", "rack"):
+        click(page, "button", grouping)
+        expect(page.get_by_role("application")).to_be_in_viewport(ratio=1)
+    click(page, "link", "r07")
+    click(page, "button", "1 closed")
+    click(page, "button", "list")
+    page.reload()
+
+    expect(page.get_by_role("button", name="29 ready")).to_be_visible()
+    expect(page.locator(".rows > a")).to_have_text([re.compile("worker-00047")])
+
+
+def test_one_can_look_back_to_before_the_page_was_opened(server, page):
+    server.client.agents.register_batch(make_fleet(range(9)))
+    page.goto(server.url)
+    canvas = page.get_by_role("application")
+    picture = "canvas => canvas.toDataURL()"
+    before, moment = canvas.evaluate(picture), page.evaluate("Date.now() - 1")
+    server.client.agents.heartbeat(node_id(3), secret_id(3), "down")
+
+    page.goto(f"{server.url}/ui/clients?at={moment}")
+
+    expect(headline(page)).to_have_text(re.compile(r"At [\d:]+: 9 ready"))
+    assert canvas.evaluate(picture) == before
+    page.get_by_role("slider").press("End")
+    expect(headline(page)).to_have_text("1 of 9 nodes is down")
+    assert canvas.evaluate(picture) != before
+
+
+def test_after_a_restored_snapshot_the_fleet_is_read_again(server, page):
+    server.add_node()
+    page.goto(server.url)
+    expect(headline(page)).to_have_text("The one node is ready")
+
+    server.rewind()
+
+    expect(headline(page)).to_contain_text("No machine has joined yet")
+
+
+# Failing servers
+
+
+def test_a_drain_is_previewed_and_followed_while_the_leader_dies(page):
+    with running_cluster(3) as cluster:
+        (drained,) = cluster.run_agents(1, speed=100).node_ids
+        cluster.client.jobs.register(job(count=3))
+        leader = cluster.leader()
+        page.goto(f"{leader}/ui/clients/{drained}")
+
+        click(page, "button", "Drain…")
+        expect(details(page)).to_contain_text("3 allocations will leave, 1 at once")
+        assert not cluster.client.nodes.read(drained).drain
+        enter(page, "new kernel")
+        expect(details(page)).to_contain_text("no room elsewhere")
+
+        next(one for one in cluster.processes if one.files.url == leader).kill()
+        cluster.run_agents(1, speed=100)
+        expect(details(page)).to_contain_text("Drain complete")
+        expect(details(page)).to_contain_text("Nothing runs here")
+        click(page, "button", "Open…")
+        enter(page, "rebooted")
+        expect(headline(page)).to_have_text("All 2 nodes are ready")
+        click(page, "link", "Servers")
+        expect(headline(page)).to_have_text(re.compile(r"server\d does not answer"))
+        expect(page.get_by_text("leads, term")).to_be_visible()
+
+
+def test_a_write_whose_answer_is_lost_is_done_once(server, page):
+    node = server.add_node(Name="web1")
+    server.set_status(node.id, "down")
+    page.route("**/purge", lambda route: (route.fetch(), route.abort()), times=1)
+    page.goto(f"{server.url}/ui/clients/{node.id}")
+
+    click(page, "button", "Purge…")
+    enter(page, "scrapped")
+
+    # A second purge would have been refused: there is no such node.
+    expect(page.get_by_role("status")).to_have_text("web1 is purged.")
+
+
+# Jobs
+
+
+def test_a_job_says_why_it_waits_and_its_canary_is_promoted(server, page):
+    server.run_agents(1, speed=100)
+    update = {"Canary": 1, "MaxParallel": 2}
+    server.client.jobs.register(job(count=2, cpu=2500, Update=update))
+    page.goto(f"{server.url}/ui/jobs/web?namespace=default")
+    expect(details(page)).to_contain_text("1 without a place: not enough cpu on 1 node")
+    server.run_agents(1, speed=100)
+    expect(details(page)).to_contain_text("Deployment completed successfully")
+    expect(headline(page)).to_have_text("All work of 1 job has a place")
+
+    server.client.jobs.register(job(count=2, command="new", Update=update))
+    expect(details(page)).to_contain_text("1 of 1 canaries healthy")
+    click(page, "button", "Promote…")
+    click(page, "button", "Promote version 1")
+    expect(details(page)).to_contain_text("2 of 2 healthy")
+
+    click(page, "button", "Stop…")
+    click(page, "button", "Stop web")
+    expect(details(page)).to_contain_text("Stopped. Nothing of it runs.")
+    server.client.jobs.stop("web", purge=True)
+    expect(headline(page)).to_have_text("No job has been registered")
+
+
+def test_a_log_is_read_as_it_is_written(server, rpc_address, page):
+    run, stack = server.client.run, AsyncExitStack()
+    server.client.agents.register_batch(make_fleet([0]))
+    server.client.jobs.register(job())
+    connecting = scripted_agent(rpc_address, node_id(0), secret_id(0))
+    agent = run(stack.enter_async_context(connecting))
+    try:
+        run(agent.call("Node.UpdateStatus", Status="ready"))
+        agent.streams["FileSystem.Logs"] = [{"Payload": b"\x1b[32mup\x1b[0m caf\xc3"}]
+        page.goto(f"{server.url}/ui/jobs/web@default")
+
+        click(page, "link", "web.main[0]")
+        expect(page.get_by_role("log")).to_have_text("up caf")
+        stream = run(agent.open_streams.get())
+        run(stream.send({"Payload": b"\xa9 " + MARKUP.encode()}))
+        expect(page.get_by_role("log")).to_have_text(f"up café {MARKUP}")
+
+        click(page, "button", "stderr")
+        expect(page.get_by_role("log")).to_have_text("up caf")
+        assert [asked["LogType"] for _, asked in agent.asked] == ["stdout", "stderr"]
+        assert run(stream.receive()) is None
+    finally:
+        run(stack.aclose())
+
+
+# Access
+
+
+def test_a_token_is_asked_for_and_offered_only_what_it_may_do(page):
+    def sign_in(secret):
+        page.get_by_label("Secret ID").fill(secret)
+        page.keyboard.press("Enter")
+
+    with running_cluster(settings={"acl_enabled": True}) as cluster:
+        root = cluster.client.acl.bootstrap()
+        with SyncClient(cluster.url, token=root.secret_id) as client:
+            client.agents.register_batch(make_fleet([0]))
+            client.jobs.register(job(cpu=2000))
+            tokens = {}
+            for name, level in (("rita", "read"), ("walt", "write")):
+                client.acl.put_policy(name, f'node {{ policy = "{level}" }}')
+                spec = TokenSpec(name=name, type="client", policies=[name])
+                tokens[name] = client.acl.create_token(spec)
+            page.goto(f"{cluster.url}/ui/clients/{node_id(0)}")
+            expect(headline(page)).to_have_text("This cluster asks for a token")
+            sign_in(secret_id(9))
+            expect(headline(page)).to_contain_text("This token is unknown")
+
+            sign_in(tokens["rita"].secret_id)
+            expect(details(page)).to_contain_text("2 of 37.9 GHz")
+            expect(page.get_by_role("alert")).to_contain_text("may not read jobs")
+            page.keyboard.press("c")
+            expect(details(page).get_by_role("button")).to_have_count(0)
+            assert page.evaluate("[localStorage.length, document.cookie]") == [0, ""]
+
+            client.acl.delete_token(tokens["rita"].accessor_id)
+            sign_in(tokens["walt"].secret_id)
+            click(page, "button", "Close…")
+            enter(page, "fan")
+            expect(page.get_by_role("blockquote")).to_have_text("by walt: fan")
+
+            click(page, "link", "walt")
+            click(page, "button", "Sign out")
+            expect(headline(page)).to_have_text("This cluster asks for a token")
+
+
+# Looks
+
+
+@pytest.mark.parametrize(
+    ("viewport", "scheme", "others"), [(DESKTOP, "light", 0), (PHONE, "dark", 20)]
+)
+def test_every_view_is_accessible_and_markup_stays_text(
+    server, page, viewport, scheme, others
+):
+    def check(text=MARKUP):
+        expect(page.get_by_role("main")).to_contain_text(text)
+        expect(page.locator("main img, main script")).to_have_count(0)
+        assert_accessible(page)
+
+    node = server.add_node(Name=MARKUP, NodeClass=MARKUP, Meta={"rack": MARKUP})
+    server.client.jobs.register(job(MARKUP))
+    page.set_viewport_size(viewport)
+    page.emulate_media(color_scheme=scheme)
+    page.goto(f"{server.url}/ui/jobs")
+    page.locator(".rows > a").click()
+    check("1 allocation on 1 node")
+    click(page, "link", ".main[0]")
+    check("No agent that serves logs")
+
+    server.client.nodes.set_eligibility(node.id, "ineligible", reason=MARKUP)
+    server.client.agents.register_batch(make_fleet(range(others + 1)))
+    server.client.agents.heartbeat(node_id(0), secret_id(0), "down")
+    click(page, "link", "Fleet")
+    check("went down")
+    page.get_by_role("combobox").fill("<img")
+    page.get_by_role("option").last.click()
+    click(page, "button", "Drain…")
+    check("1 allocation will leave")
+    click(page, "link", "History")
+    check()
+    click(page, "link", "Servers")
+    check("is the only server")
+
+
+def test_the_labs_report_is_accessible_on_a_phone(page):
+    history = draw_history(1, Drawn(200))
+    wrong = Wrong(what="a stale read", op=history.operations[9].op)
+    page.set_viewport_size(PHONE)
+
+    page.set_content(to_page(history, [held("a", 1), violated("b", [wrong], 1)]))
+    click(page, "button", "Show it in the timeline")
+
+    expect(page.locator("canvas")).to_be_focused()
+    assert_accessible(page)
