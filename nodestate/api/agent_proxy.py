@@ -186,7 +186,7 @@ async def _optional_body(call: Call, kind: type[T]) -> T:
 def _expect_audit(call: Call) -> None:
     """Hold a change that Nomad asks for by GET to `audit_enforced`, like a write."""
     if call.request.method == "HEAD":
-        raise ProblemError(wrong_method(b"GET"))
+        raise RequestError("HEAD changes nothing: ask with GET")
     if call.services.audit and (problem := call.services.audit.problem()):
         raise ProblemError(problem)
 

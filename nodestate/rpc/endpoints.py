@@ -271,6 +271,8 @@ async def who_am_i(call: RpcCall) -> Message:
         "ExpirationTime": token.expiration_time if token.expiration_time.ns else None,
         "Name": token.name,
         "Policies": names,
+        # What the agent has just sent: it asks for the policies with this one.
+        "SecretID": call.token(),
         "Type": token.type,
     }
     return {"Identity": {"ACLToken": shown}}

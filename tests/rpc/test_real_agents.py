@@ -213,11 +213,9 @@ def reach(url, allocation):
             assert following.stdout.readline() == "signalled\n"
         finally:
             following.kill()
-    script = "cat; seq 200000 > local/numbers; exit 3"
-    assert (
-        nomad(url, "alloc", "exec", id_, "sh", "-c", script, typed="hi", exits=3)
-        == "hi"
-    )
+    script = "cat; seq 200000 > $NOMAD_TASK_DIR/numbers; exit 3"
+    echoed = nomad(url, "alloc", "exec", id_, "sh", "-c", script, typed="hi", exits=3)
+    assert echoed == "hi", echoed
     assert "serve.py" in nomad(url, "alloc", "fs", id_, "app/local")
     numbers = nomad(url, "alloc", "fs", id_, "app/local/numbers").split()
     assert numbers == [str(n + 1) for n in range(200_000)]
