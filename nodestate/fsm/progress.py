@@ -59,7 +59,9 @@ def with_counters(
         deployment = written.get(id_) or state.deployments.get(id_)
         if deployment is None or name not in deployment.task_groups:
             continue
-        group = _counted(deployment, state.allocations.get(allocation.id), allocation)
+        group = _counted(
+            deployment, state.allocations.get(allocation.id), allocation, at_ns
+        )
         if group != deployment.task_groups[name]:
             groups = deployment.task_groups | {name: group}
             written[id_] = changed_deployment(
@@ -75,7 +77,7 @@ def with_counters(
 
 
 def _counted(
-    deployment: Deployment, before: Allocation | None, after: Allocation
+    deployment: Deployment, before: Allocation | None, after: Allocation, at_ns: int
 ) -> DeploymentGroup:
     group = deployment.task_groups[after.task_group]
     if before is None or before.deployment_id != deployment.id:
@@ -85,7 +87,7 @@ def _counted(
             group = replace(group, placed_canaries=canaries)
         if group.require_progress_by.ns:
             return group
-        return with_new_deadline(group, after.modify_time)
+        return with_new_deadline(group, at_ns)
     was, now = health_of(before), health_of(after)
     group = replace(
         group,
@@ -97,13 +99,15 @@ def _counted(
     has_left = deployment.is_active and is_done(before) and not is_done(after)
     if has_left or (now and not was):
         # The server's time: an agent's clock may be ahead or behind.
-        return with_new_deadline(group, after.modify_time)
+        return with_new_deadline(group, at_ns)
     return group
 
 
 def is_done(allocation: Allocation) -> bool:
-    """Say whether it counts as progress: it was found healthy, and has not ended."""
-    return allocation.is_healthy and not allocation.is_terminal
+    """Say whether it counts as progress: it was found healthy, and is not ended or replaced."""
+    return allocation.is_healthy and not (
+        allocation.is_terminal or allocation.next_allocation
+    )
 
 
 def available_counts(state: State, deployment: Deployment) -> Counter[str]:

@@ -109,6 +109,10 @@ def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress
             waits = DeploymentWaits.NOTHING
         else:
             needed = [one for one in current if is_canary(one) == progress.is_canarying]
+            # An old allocation on a disconnected node cannot be updated until it is back.
+            needed += [
+                one for one in allocations if one.is_unknown and one not in needed
+            ]
             waits, awaited = _awaited(state, group, needed)
         found.append(
             GroupProgress(

@@ -5,6 +5,7 @@ from nodestate.fsm.state import State
 from nodestate.model.command import Command, Restoring
 from nodestate.model.outcome import IdempotencyKey, Origin, Request
 from tests.fsm.acls import acl_commands
+from tests.fsm.deploying import deployment_commands
 from tests.fsm.entries import N1, N2, drain, evaluate, register, registration
 from tests.fsm.pooling import pool_commands
 from tests.fsm.test_golden import commands
@@ -24,6 +25,8 @@ def full_state() -> State:
     for made in acl_commands(log):
         log.apply(made)
     for made in pool_commands(log):
+        log.apply(made)
+    for made in deployment_commands(log):
         log.apply(made)
     requests: list[tuple[Command, str, str]] = [
         (register(registration(N1), registration(N2)), "", "boot"),

@@ -74,6 +74,9 @@ CHANGES = {
     "acl_bootstrap": lambda state: state.acl_bootstrap.popitem(),
     "node_pools": lambda state: state.node_pools.popitem(),
     "settings": lambda state: state.settings.popitem(),
+    "deployments": lambda state: state.deployments.popitem(),
+    "scaling_policies": lambda state: state.scaling_policies.popitem(),
+    "scaling_events": lambda state: state.scaling_events.popitem(),
 }
 
 

@@ -11,11 +11,14 @@ from nodestate.model.command import (
     BootstrapACL,
     Command,
     CompletedDrain,
+    DeploymentCommand,
     DeregisterJob,
     EvaluateJob,
     PurgeNodes,
     RegisterJob,
     RegisterNodes,
+    RevertJob,
+    ScaleJob,
     UpsertRoles,
     UpsertTokens,
 )
@@ -291,7 +294,8 @@ def test_an_unknown_command_stops_the_server():
 
 def test_every_command_has_one_way_in():
     """Those that are decided and followed, and those with a way of their own."""
-    of_jobs = {RegisterJob, DeregisterJob, EvaluateJob}
+    of_jobs = {RegisterJob, DeregisterJob, EvaluateJob, ScaleJob, RevertJob}
+    of_jobs |= set(DeploymentCommand.__subclasses__())
     with_ids = {UpsertTokens, BootstrapACL, UpsertRoles}
     assert {*machine._APPLY, *machine.DECIDE} == set(get_args(Command))
     assert machine._APPLY.keys() & machine.DECIDE.keys() == of_jobs | with_ids

@@ -27,6 +27,7 @@ SERVICES = {
     "timers",
     "missed",
     "drainer",
+    "deployments",
     "garbage",
     "restores",
     "version",

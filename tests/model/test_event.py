@@ -7,6 +7,7 @@ import pytest
 
 from nodestate.model.acl import ACLBootstrap, ACLPolicy, ACLRole, ACLToken
 from nodestate.model.allocation import Allocation, AllocMetric, TaskEvent, TaskState
+from nodestate.model.deployment import Deployment, ScalingEvent
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.event import (
@@ -17,17 +18,25 @@ from nodestate.model.event import (
     ACLRoleUpserted,
     ACLTokenDeleted,
     ACLTokenUpserted,
+    AllocationHealthSet,
     AllocationMarked,
     AllocationPlaced,
+    AllocationPromoted,
     AllocationRemoved,
     AllocationReported,
     AllocationUpdated,
+    DeploymentCounted,
+    DeploymentPlanned,
+    DeploymentPromoted,
+    DeploymentRemoved,
+    DeploymentStatusUpdated,
     EvaluationCreated,
     EvaluationRemoved,
     EvaluationUpdated,
     Event,
     JobPurged,
     JobRegistered,
+    JobStabilityUpdated,
     JobStatusUpdated,
     JobStopped,
     JobSummaryUpdated,
@@ -39,10 +48,13 @@ from nodestate.model.event import (
     NodePurged,
     NodeRegistered,
     NodeStatusUpdated,
+    ScalingEventAdded,
+    ScalingPolicyRemoved,
+    ScalingPolicyUpserted,
     SettingUpdated,
     StateRestored,
 )
-from nodestate.model.job import GroupSummary, Job, JobSummary, TaskGroup
+from nodestate.model.job import GroupSummary, Job, JobSummary, Scaling, TaskGroup
 from nodestate.model.node import Node, NodeKey, NodePool
 from nodestate.model.settings import StateVersion
 from nodestate.secret import Secret
@@ -84,6 +96,17 @@ EVENTS: dict[str, Event] = {
     "acl.role_deleted": ACLRoleDeleted(ACLRole(id="r")),
     "node_pool.upserted": NodePoolUpserted(NodePool(name="p")),
     "node_pool.deleted": NodePoolDeleted(NodePool(name="p")),
+    "job.stability_updated": JobStabilityUpdated(Job(stable=True)),
+    "allocation.promoted": AllocationPromoted(Allocation(id="a")),
+    "allocation.health_set": AllocationHealthSet(Allocation(id="a")),
+    "deployment.planned": DeploymentPlanned(Deployment(id="d")),
+    "deployment.counted": DeploymentCounted(Deployment(id="d")),
+    "deployment.status_updated": DeploymentStatusUpdated(Deployment(id="d"), 0),
+    "deployment.promoted": DeploymentPromoted(Deployment(id="d")),
+    "deployment.removed": DeploymentRemoved(Deployment(id="d")),
+    "scaling.policy_upserted": ScalingPolicyUpserted(Scaling(id="p")),
+    "scaling.policy_removed": ScalingPolicyRemoved(Scaling(id="p")),
+    "scaling.event_added": ScalingEventAdded(Job().key, "g", ScalingEvent(count=0)),
     "setting.updated": SettingUpdated(StateVersion(number=1)),
 }
 

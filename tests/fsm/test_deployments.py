@@ -1,0 +1,313 @@
+"""Deployments' deadlines, failures and reverts; operators' commands; scaling; garbage."""
+
+import msgspec
+import pytest
+from msgspec.structs import replace
+
+from nodestate.fsm import machine
+from nodestate.fsm.snapshot import encode_pieces, encode_state
+from nodestate.fsm.state import SECOND_RELEASE_TABLES
+from nodestate.model.command import (
+    AdvanceDeployments,
+    FailDeployment,
+    PauseDeployment,
+    PromoteDeployment,
+    RaiseVersion,
+    RevertJob,
+    ScaleJob,
+    SetAllocationHealth,
+    SetJobStability,
+)
+from nodestate.model.deployment import (
+    FAILED_DEADLINE,
+    FAILED_UNHEALTHY,
+    NEEDS_PROMOTION,
+)
+from nodestate.model.first_release import FIELD_COUNTS
+from nodestate.model.job import Scaling
+from nodestate.model.outcome import NOT_YET, Accepted, RefusalCode, Refused
+from nodestate.planning.garbage import ANY_AGE, plan_garbage
+from tests.fsm.test_restores import restoring
+from tests.planning.clusters import JOB
+from tests.planning.rolling import (
+    DEADLINE_S,
+    Rolling,
+    running,
+    service,
+    updating,
+    with_group,
+)
+from tests.planning.works import NEVER, SECOND_NS
+from tests.steps import finish
+
+
+@pytest.mark.row("DP40")
+def test_each_healthy_allocation_starts_the_progress_deadline_again():
+    cluster = updating()
+    cluster.wait(DEADLINE_S - 1)
+
+    cluster.obey()
+    assert (
+        cluster.progress.require_progress_by.ns
+        == cluster.now_ns + DEADLINE_S * SECOND_NS
+    )
+
+    cluster.wait(DEADLINE_S - 1)
+    assert cluster.deployment.is_active
+    cluster.wait(1)
+    assert cluster.deployment.status_description == FAILED_DEADLINE
+
+
+@pytest.mark.row("DP44", "W21")
+def test_a_pause_stops_the_deadline_and_a_resume_restores_the_description():
+    cluster = updating(canary=1)
+    cluster.ask(PauseDeployment, is_paused=True)
+    cluster.wait(2 * DEADLINE_S)
+    assert cluster.deployment.status == "paused"
+
+    cluster.ask(PauseDeployment, is_paused=False)
+    cluster.wait(DEADLINE_S - 1)
+
+    assert cluster.deployment.status_description == NEEDS_PROMOTION
+
+
+@pytest.mark.parametrize(
+    "new",
+    [
+        service("new", progress_deadline=0),
+        with_group(service("new"), reschedule_policy=NEVER),
+    ],
+)
+def test_an_allocation_without_a_second_chance_fails_the_deployment(new):
+    cluster = running(service())
+    cluster.register(new).lead().fail(*cluster.unjudged())
+
+    cluster.wait(10)
+
+    assert cluster.deployment.status_description == FAILED_UNHEALTHY
+    assert cluster.versions() == [0] * 3
+
+
+@pytest.mark.row("W23")
+def test_a_failed_deployment_stays_failed_when_all_becomes_healthy():
+    cluster = updating(count=1)
+    cluster.ask(FailDeployment)
+    cluster.rest().entries.clear()
+
+    cluster.register(service("new", 1)).rest()
+
+    assert (cluster.deployment.status, cluster.progress.healthy_allocs) == ("failed", 1)
+    assert [type(one).__name__ for one in cluster.entries] == [
+        "RegisterJob",
+        "UpdateEvaluations",
+    ]
+
+
+@pytest.mark.row("W24")
+def test_an_operator_can_overrule_an_unhealthy_verdict():
+    cluster = updating(health_check="manual")
+    (new,) = cluster.unjudged()
+    assert cluster.waits() == "manual_health"
+    cluster.judge(new, is_healthy=False)
+
+    cluster.ask(SetAllocationHealth, healthy_ids=(new.id,))
+
+    assert (cluster.progress.healthy_allocs, cluster.progress.unhealthy_allocs) == (
+        1,
+        0,
+    )
+
+
+@pytest.mark.row("DP82", "W26", "W28")
+@pytest.mark.parametrize(
+    "ask",
+    [
+        lambda cluster: cluster.ask(PauseDeployment, is_paused=True),
+        lambda cluster: cluster.ask(PromoteDeployment, is_all=True),
+        lambda cluster: cluster.ask(FailDeployment),
+        lambda cluster: cluster.ask(
+            SetAllocationHealth, unhealthy_ids=(cluster.canaries()[0].id,)
+        ),
+        lambda cluster: cluster.ask(AdvanceDeployments, ids=(cluster.deployment.id,)),
+        lambda cluster: cluster.ask(SetJobStability, version=1, is_stable=True),
+        lambda cluster: cluster.ask(RevertJob, version=0, prior_version=1),
+    ],
+    ids=["pause", "promote", "fail", "health", "advance", "stable", "revert"],
+)
+def test_asking_a_second_time_changes_nothing(ask):
+    cluster = updating(canary=2, auto_promote=True, auto_revert=True).obey()
+    assert ask(cluster).index
+    once = encode_state(cluster.state)
+
+    ask(cluster)
+
+    assert encode_state(cluster.state) == once
+
+
+# Reverting
+
+
+def test_a_rollback_that_fails_is_not_rolled_back():
+    cluster = updating(auto_revert=True)
+
+    outcome = cluster.ask(FailDeployment)
+    assert isinstance(outcome, Accepted)
+    assert outcome.reverted_job_version == 0
+    cluster.lead()
+    cluster.wait(DEADLINE_S)
+
+    assert cluster.job.version == 2
+    assert (
+        "not rolling back to stable job version 2"
+        in cluster.deployment.status_description
+    )
+
+
+def test_a_late_deadline_does_not_revert_a_newer_version():
+    cluster = updating(auto_revert=True)
+    cluster.now_ns += DEADLINE_S * SECOND_NS
+
+    cluster.register(service("fixed"))
+    cluster.ask(AdvanceDeployments, ids=(cluster.deployment.id,))
+
+    assert (cluster.job.version, cluster.deployment.status) == (2, "cancelled")
+
+
+def test_a_revert_to_a_version_without_an_update_block_is_paced():
+    cluster = running(replace(service(), explicit_update=msgspec.UNSET))
+    cluster.register(service("new")).rest()
+
+    cluster.ask(RevertJob, version=0)
+    cluster.lead()
+
+    assert cluster.versions() == [2, 1, 1, 1]
+
+
+@pytest.mark.row("W25")
+@pytest.mark.parametrize(
+    ("kind", "fields"),
+    [(RevertJob, {"version": 0}), (ScaleJob, {"group": "web", "count": 5})],
+)
+def test_a_reverted_or_scaled_version_is_stable_only_once_it_has_run(kind, fields):
+    cluster = updating()
+    cluster.rest()
+
+    cluster.ask(kind, **fields)
+    before = cluster.job
+    cluster.rest()
+
+    assert (before.version, before.stable, cluster.job.stable) == (2, False, True)
+
+
+@pytest.mark.row("W30")
+def test_marking_an_old_version_leaves_the_current_one():
+    cluster = updating()
+    current = cluster.rest().state.jobs[JOB]
+
+    cluster.ask(SetJobStability, version=0, is_stable=False)
+
+    assert cluster.job == replace(current, modify_index=cluster.index)
+    assert [one.stable for one in cluster.state.history_of(current)] == [True, False]
+
+
+@pytest.mark.row("DP71")
+def test_the_only_stable_version_is_kept():
+    cluster = running(service(count=0))
+    cluster.ask(SetJobStability, version=0, is_stable=True)
+
+    for number in range(7):
+        cluster.register(service(f"try {number}", 0))
+
+    assert [one.version for one in cluster.state.versions_of(JOB)] == [7, 6, 5, 4, 3, 0]
+
+
+# Scaling
+
+
+def test_a_policy_changes_only_with_its_block_or_a_stop():
+    cluster = running(with_group(service(), scaling=Scaling(min=1, max=5)))
+    policies = cluster.state.scaling_policies
+    (policy,) = policies.values()
+
+    cluster.ask(ScaleJob, group="web", count=5)
+    cluster.register(cluster.job)
+    assert (cluster.job.version, policies) == (1, {policy.id: policy})
+
+    cluster.deregister()
+    assert policies[policy.id] == replace(
+        policy, enabled=False, modify_index=cluster.index
+    )
+
+    cluster.register(service())
+    assert not policies
+
+
+@pytest.mark.parametrize(
+    ("fields", "reason"),
+    [
+        ({"count": -1}, "can't be negative"),
+        ({"count": 50_001}, "job_max_count"),
+        ({"count": 5, "enforced_index": 1}, "conflicting job modify index"),
+    ],
+)
+def test_a_refused_scaling_leaves_no_event(fields, reason):
+    cluster = running(service())
+
+    outcome = cluster.ask(ScaleJob, group="web", **fields)
+
+    assert isinstance(outcome, Refused)
+    assert reason in outcome.reason
+    assert not cluster.state.scaling_events
+
+
+# Garbage, restores and upgrades
+
+
+def collect(cluster: Rolling) -> list[int]:
+    """Collect garbage, and return the job versions that still have a deployment."""
+    while command := finish(plan_garbage(cluster.state, cluster.now_ns, ANY_AGE)):
+        assert cluster.accept(command).index
+    return sorted(one.job_version for one in cluster.state.deployments.values())
+
+
+def test_a_deployment_is_collected_once_it_is_outdated_and_nothing_of_it_runs():
+    cluster = updating(canary=1)
+    cluster.ask(FailDeployment)
+    cluster.rest()
+    assert collect(cluster) == [0, 1]
+
+    cluster.register(with_group(service("newer"), scaling=Scaling(max=9))).rest()
+    assert collect(cluster) == [2]
+
+    cluster.ask(ScaleJob, group="web", message="idle")
+    cluster.deregister().rest()
+    assert collect(cluster) == []
+    assert (cluster.state.scaling_policies, cluster.state.scaling_events) == ({}, {})
+
+
+def test_a_rollout_goes_on_after_a_restore_into_a_younger_cluster():
+    saved = updating().obey().state
+    cluster = Rolling(index=0)
+
+    for command in restoring(saved):
+        cluster.accept(command)
+    cluster.index += 100  # other seeds than the saved cluster has used
+    cluster.rest()
+
+    assert (cluster.deployment.status, cluster.versions()) == ("successful", [1] * 4)
+
+
+def test_until_the_upgrade_is_complete_nothing_shows_that_old_servers_do_not_know():
+    cluster = Rolling()
+    cluster.ask(RaiseVersion, version=3)
+    for command in restoring(cluster.state):
+        cluster.accept(command)
+
+    head = msgspec.msgpack.decode(next(encode_pieces(cluster.state)))
+    refused = machine.check(
+        cluster.state, ScaleJob(at_ns=1, key=JOB, group="web", seed=b"")
+    )
+
+    assert head["fields"] == FIELD_COUNTS
+    assert {*head["indexes"], *head["counts"]}.isdisjoint(SECOND_RELEASE_TABLES)
+    assert refused == Refused(RefusalCode.CONFLICT, NOT_YET)

@@ -1,0 +1,117 @@
+"""The deployment watcher and the scheduler together, under leaders that come and go."""
+
+import pytest
+
+from nodestate.leader.drainer import IDLE_S_MAX
+from nodestate.model.command import Command
+from nodestate.model.deployment import FAILED_DEADLINE
+from nodestate.model.job import Job
+from nodestate.model.outcome import Outcome
+from nodestate.settings import ServerConfig
+from tests.fakes import settle
+from tests.leader.worlds import World
+from tests.planning.clusters import roomy
+from tests.planning.rolling import Rolling, service
+from tests.planning.test_rollouts import system
+from tests.planning.works import SECOND_NS
+
+pytestmark = pytest.mark.usefixtures("services")
+
+
+@pytest.fixture
+def world() -> World:
+    return World(
+        ServerConfig(heartbeat_ttl_s_min=86_400, failover_heartbeat_ttl_s=86_400)
+    )
+
+
+class Led(Rolling):
+    """Operators and agents of a cluster whose leader runs the real services."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world.replica.state(), now_ns=world.clock.now_ns())
+        self.world = world
+
+    def apply(self, command: Command) -> Outcome:
+        self.index += 1
+        return self.world.replica.apply(command)
+
+    async def step(self, seconds: float) -> None:
+        await self.world.clock.step(seconds)
+        self.now_ns = self.world.clock.now_ns()
+
+    async def start(self, first: Job) -> "Led":
+        self.upgrade()
+        self.add(*map(roomy, range(5))).register(first)
+        await self.step(1)
+        await self.obey().step(1)
+        return self
+
+    async def change_leader(self) -> None:
+        self.world.leadership.lose()
+        await settle()
+        self.world.leadership.gain()
+        await settle()
+
+
+@pytest.mark.row("DP80")
+@pytest.mark.parametrize("leader_changes", [0, 2])
+async def test_each_step_has_one_evaluation_however_often_the_leader_changes(
+    world, leader_changes
+):
+    cluster = await Led(world).start(service())
+    before = len(cluster.evaluations())
+    cluster.register(service("new", canary=1, auto_promote=True))
+
+    for _ in range(5):
+        for _ in range(leader_changes):
+            await cluster.change_leader()
+        await cluster.step(1)
+        assert cluster.serving() >= 3
+        cluster.obey()
+
+    assert (cluster.deployment.status, cluster.versions()) == ("successful", [1] * 4)
+    assert len(cluster.evaluations()) == before + 5
+
+
+@pytest.mark.row("DP80")
+async def test_a_new_leader_keeps_the_deadline_and_reverts_once(world):
+    cluster = await Led(world).start(service())
+    cluster.register(service("new", auto_revert=True, progress_deadline=20 * SECOND_NS))
+    await cluster.step(10)
+    id_ = cluster.deployment.id
+
+    await cluster.change_leader()
+    await cluster.step(9)
+    assert cluster.job.version == 1
+    await cluster.step(2)
+    await cluster.change_leader()
+    await cluster.step(1)
+
+    assert cluster.state.deployments[id_].status_description.startswith(FAILED_DEADLINE)
+    assert cluster.versions() == [2] * 4
+
+
+@pytest.mark.row("DP81")
+async def test_nothing_is_written_while_a_deployment_waits(world):
+    cluster = await Led(world).start(service())
+    cluster.register(service("new", canary=1))
+    await cluster.step(1)
+    await cluster.obey().step(1)
+    written = world.replica.applied_index()
+
+    await cluster.step(2 * IDLE_S_MAX)
+
+    assert (cluster.waits(), world.replica.applied_index()) == ("promotion", written)
+
+
+async def test_a_system_job_takes_a_step_after_each_stagger(world):
+    cluster = await Led(world).start(system("old"))
+    cluster.register(system("new"))
+    counts = []
+
+    for _ in range(3):
+        await cluster.step(3)
+        counts.append(sum(cluster.versions()))
+
+    assert counts == [2, 4, 5]
