@@ -145,10 +145,10 @@ def test_a_piece_that_comes_twice_is_refused(place):
         load(pieces)
 
 
-@pytest.mark.parametrize("place", range(1, 17))
+@pytest.mark.parametrize("place", range(1, 20))
 def test_pieces_in_another_order_are_refused(place):
     pieces = pieces_of(full_state())
-    assert len(pieces) == 18
+    assert len(pieces) == 21
     pieces[place], pieces[place + 1] = pieces[place + 1], pieces[place]
 
     with pytest.raises(SnapshotError):
@@ -167,9 +167,9 @@ def test_keys_out_of_order_are_refused():
 def test_a_table_with_fewer_records_than_it_says_is_refused():
     pieces = pieces_of(full_state())
     counts = msgspec.msgpack.decode(pieces[0])["counts"]
-    pieces[0] = changed(pieces[0], counts={**counts, "jobs": 5})
+    pieces[0] = changed(pieces[0], counts={**counts, "jobs": 6})
 
-    with pytest.raises(SnapshotError, match="table jobs has 4 records, expected 5"):
+    with pytest.raises(SnapshotError, match="table jobs has 5 records, expected 6"):
         load(pieces)
 
 
