@@ -49,9 +49,11 @@ _STILL_WANTED: Final = ("", NODE_DOWN, MIGRATING)
 
 
 def needs_rollout(state: State, job: Job, subject: Subject) -> bool:
-    """Say whether the job has deployments, or an earlier version has left canaries."""
+    """Say whether the job has deployments, or an earlier version may have left canaries."""
     return state.version >= SECOND_RELEASE_VERSION and (
-        has_deployments(job) or any(map(is_canary, subject.allocations))
+        has_deployments(job)
+        or state.deployments_by_job.count(job.key) > 0
+        or any(map(is_canary, subject.allocations))
     )
 
 
@@ -120,19 +122,27 @@ class Rollout:
 
         That is the old allocation, unless the canary has stopped serving meanwhile.
         """
-        groups = {} if self._deployment is None else self._deployment.task_groups
+        # Of all deployments: a newer version may have come right after the promotion.
         promoted_ids = {
             id_
-            for group in groups.values()
+            for deployment in self._state.deployments_of(self._job.key)
+            for group in deployment.task_groups.values()
             if group.promoted
             for id_ in group.placed_canaries or ()
         }
+        if not promoted_ids:
+            return {}
         wanted = [
             one
             for one in self._subject.allocations
             if not (one.is_server_terminal or one.next_allocation or is_canary(one))
         ]
-        canaries = {one.name: one for one in wanted if one.id in promoted_ids}
+        # For one that was disconnected, the group's `disconnect` block decides.
+        canaries = {
+            one.name: one
+            for one in in_order(wanted)
+            if one.id in promoted_ids and not one.alloc_states
+        }
         superseded: dict[str, Allocation] = {}
         for one in wanted:
             canary = canaries.get(one.name, one)

@@ -13,6 +13,7 @@ from nodestate.model.command import (
     ApplyPlan,
     Command,
     FailDeployment,
+    MissHeartbeats,
     PauseDeployment,
     PromoteDeployment,
     RevertJob,
@@ -73,7 +74,14 @@ class Story(Rolling):
             r_target=choose(("node-0", "node-1")),
         )
         migrate = MigrateStrategy(max_parallel=choose((1, 2)))
-        self.register(with_group(wanted, migrate=migrate, constraints=(avoided,)))
+        self.register(
+            with_group(
+                wanted,
+                migrate=migrate,
+                constraints=(avoided,),
+                max_client_disconnect=choose((None, 20 * SECOND_NS)),
+            )
+        )
 
     def happen(self) -> None:
         rng = self.rng
@@ -93,6 +101,8 @@ class Story(Rolling):
             lambda: self.set_status(
                 number, NodeStatus.DOWN if is_rare else NodeStatus.READY
             ),
+            lambda: self.ask(MissHeartbeats, keys=(self.key(number),)),
+            lambda: self.reconnect(number),
             lambda: self.ask(ScaleJob, group="web", count=rng.randrange(7)),
             lambda: is_rare and self.ask(RevertJob, version=rng.randrange(4)),
             lambda: is_rare and self.deregister(is_purge=rng.random() < 0.5),
@@ -106,6 +116,13 @@ class Story(Rolling):
         rng.choice(events)()
         self.now_ns += SECOND_NS
 
+    def reconnect(self, number: int) -> None:
+        self.set_status(number, NodeStatus.INITIALIZING)
+        unknown = [one for one in self.on(number) if one.is_unknown]
+        self.report(*unknown, client_status="running").set_status(
+            number, NodeStatus.READY
+        )
+
     def collect(self) -> None:
         command = finish(plan_garbage(self.state, self.now_ns, ANY_AGE))
         if command is not None:
@@ -114,6 +131,8 @@ class Story(Rolling):
     def calm_down(self) -> None:
         """Make room, and do what deployments say they wait for."""
         self.is_calm = True
+        for number in range(NODE_COUNT):
+            self.reconnect(number)
         self.add(roomy(9, 10_000))
         for _ in range(6):
             self.rest()

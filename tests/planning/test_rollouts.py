@@ -240,6 +240,15 @@ def test_healthy_canaries_wait_for_promotion_and_then_take_over_their_names():
     assert cluster.instances()[0].id == canary.id
 
 
+def test_a_version_right_after_a_promotion_leaves_each_name_once():
+    cluster = updating(canary=1).obey()
+    cluster.ask(PromoteDeployment, is_all=True)
+
+    cluster.register(service("newer")).rest()
+
+    assert [one.index for one in cluster.instances()] == [0, 1, 2, 3]
+
+
 @pytest.mark.row("DP23")
 def test_an_unhealthy_canary_prevents_automatic_promotion():
     cluster = updating(canary=2, auto_promote=True)
