@@ -91,7 +91,7 @@ class Fit(NamedTuple):
     score: Score = Score(0.0)
     total: float = 0.0
     part_count: int = 1
-    resources: AllocatedResources = AllocatedResources()
+    networks: Networks | None = None
     spread_values: tuple[str | None, ...] = ()
 
 
@@ -164,18 +164,15 @@ class Fits:
         dimension = dimension or room.shortfall()
         if dimension is not None:
             return Fit(dimension=dimension)
-        resources = needs.without_networks
+        networks = None
         if needs.networks:
             networks = assign_networks(room, needs, self._context.chance)
             if isinstance(networks, str):
                 return Fit(dimension=networks)
-            shared = networks.get(None)
-            ports = allocated_ports(node, shared[0]) if shared else None
-            resources = needs.resources(networks, ports)
         score = self._score(key, room, check)
         total, part_count = score.added_up()
         values = needs.spreads.values_of(node)
-        return Fit(None, None, score, total, part_count, resources, values)
+        return Fit(None, None, score, total, part_count, networks, values)
 
     def _score(self, key: NodeKey, room: Room, check: NodeCheck) -> Score:
         needs = self.needs
@@ -305,10 +302,15 @@ class Search:
 
     def _take(self, candidate: Candidate) -> Selected:
         key = candidate.key
-        resources = self._fits.known[key].resources
-        name = self._fits.needs.group.name
-        self._context.occupancy.place(key, name, resources)
-        return Selected(key, self._context.state.nodes[key], candidate.total, resources)
+        node, needs = self._context.state.nodes[key], self._fits.needs
+        networks = self._fits.known[key].networks
+        resources = needs.without_networks
+        if networks is not None:
+            shared = networks.get(None)
+            ports = allocated_ports(node, shared[0]) if shared else None
+            resources = needs.resources(networks, ports)
+        self._context.occupancy.place(key, needs.group.name, resources)
+        return Selected(key, node, candidate.total, resources)
 
     def _shown(self, candidate: Candidate) -> NodeScore:
         needs = self._fits.needs

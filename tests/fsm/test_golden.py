@@ -53,6 +53,7 @@ from nodestate.model.node import (
 )
 from nodestate.model.text import Timestamp
 from tests.fsm.acls import acl_commands
+from tests.fsm.deploying import deployment_commands
 from tests.fsm.entries import (
     N1,
     N2,
@@ -328,7 +329,9 @@ def applied(log: Working) -> Iterator[Command]:
     for command in commands():
         log.apply(command)
         yield command
-    for command in chain(work(log), acl_commands(log), pool_commands(log)):
+    for command in chain(
+        work(log), acl_commands(log), pool_commands(log), deployment_commands(log)
+    ):
         log.apply(command)
         yield command
 

@@ -5,12 +5,14 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from nodestate.model.job import Job
+from nodestate.model.job import Job, Scaling
 from nodestate.model.job_rules import complete_job
 from nodestate.model.node import Node, NodeAddress, NodeNetwork
+from nodestate.planning.job_diff import compare_jobs
 from nodestate.planning.updates import is_destructive
 from tests.planning import fleets
 from tests.planning.clusters import Cluster, roomy
+from tests.steps import finish
 
 INSIDE, OUTSIDE = "10.0.0.1", "192.0.2.1"
 HTTP = {"Label": "http"}
@@ -185,3 +187,19 @@ def test_what_an_agent_reads_only_at_the_start_is_destructive(change, expected):
     group = {"Networks": [{"DynamicPorts": [HTTP]}]}
 
     assert is_destructive(job(**group), job(**group | change), "g") is expected
+
+
+def test_a_diff_shows_the_new_blocks_but_not_what_the_servers_set():
+    (group,) = job().task_groups
+    stamped = replace(group, scaling=Scaling(id="a", min=1, max=9, create_index=4))
+    old = replace(job(), task_groups=(stamped,), explicit_update=True)
+    new = job(Scaling={"Max": 9}, Tasks=[task(Lifecycle={"Hook": "poststop"})])
+
+    diff = finish(compare_jobs(old, new))
+
+    (of_group,) = diff.task_groups or ()
+    (of_task,) = of_group.tasks or ()
+    assert diff.fields is of_group.objects is of_group.fields is None
+    assert [(one.name, one.type) for one in of_task.objects or ()] == [
+        ("Lifecycle", "Added")
+    ]

@@ -1,0 +1,254 @@
+"""A node misses its heartbeat while it runs a group with `max_client_disconnect`."""
+
+import random
+from typing import Any
+
+import pytest
+
+from nodestate.model.allocation import Allocation
+from nodestate.model.command import MarkAllocations, MissHeartbeats
+from nodestate.model.job import Job
+from nodestate.model.job_rules import complete_job
+from nodestate.model.node import NodeStatus
+from nodestate.planning.plan import Scheduling
+from tests.planning.clusters import JOB, Cluster, roomy
+from tests.planning.rolling import Rolling
+from tests.planning.works import SECOND_NS
+from tests.steps import finish
+
+HOUR_NS = 3600 * SECOND_NS
+
+
+def job(
+    kind: str = "service",
+    user: str = "",
+    count: int = 1,
+    update: Any = None,
+    **block: Any,
+) -> Job:
+    group = {
+        "Name": "g",
+        "Count": count,
+        "Update": update,
+        "Tasks": [{"Name": "app", "Driver": "exec", "User": user}],
+    }
+    if block:
+        group["Disconnect"] = {"LostAfter": HOUR_NS, **block}
+    else:
+        group["MaxClientDisconnect"] = HOUR_NS
+    return complete_job({"ID": "job", "Type": kind, "TaskGroups": [group]})
+
+
+class Flaky(Rolling):
+    """A cluster whose nodes go away and come back."""
+
+    def miss(self, number: int) -> Cluster:
+        keys = (self.key(number),)
+        self.accept(MissHeartbeats(at_ns=self.now_ns, keys=keys, seed=self._seed()))
+        return self
+
+    def back(self, number: int, status: str = "running") -> Cluster:
+        self.set_status(number, NodeStatus.READY)
+        unknown = [one for one in self.on(number) if one.is_unknown]
+        return self.report(*unknown, client_status=status)
+
+    @property
+    def original(self) -> Allocation:
+        return min(self.state.allocations.values(), key=lambda one: one.create_index)
+
+    @property
+    def status(self) -> str:
+        return self.state.nodes[self.key(1)].status
+
+    def statuses(self) -> list[str]:
+        """Return the client statuses of all allocations, the oldest first."""
+        found = sorted(
+            self.state.allocations.values(), key=lambda one: one.create_index
+        )
+        return [one.client_status for one in found]
+
+
+def running(wanted: Job) -> Flaky:
+    """The job runs on node 1; node 2 came later."""
+    cluster = Flaky()
+    cluster.upgrade()
+    cluster.add(roomy(1)).register(wanted).rest().add(roomy(2)).rest()
+    return cluster
+
+
+def disconnected(wanted: Job) -> Flaky:
+    cluster = running(wanted)
+    cluster.miss(1).rest()
+    return cluster
+
+
+def test_an_unknown_allocation_is_replaced_but_not_stopped():
+    cluster = disconnected(job())
+
+    assert (cluster.status, cluster.statuses()) == (
+        "disconnected",
+        ["unknown", "running"],
+    )
+    assert cluster.original.desired_status == "run"
+    assert cluster.on(2)[0].previous_allocation == cluster.original.id
+    summary = cluster.state.job_summaries[JOB].summary["g"]
+    assert (summary.unknown, summary.running) == (1, 1)
+
+
+@pytest.mark.parametrize("kind", ["service", "batch", "system"])
+def test_when_its_time_is_up_it_is_lost_and_the_node_is_down(kind):
+    cluster = disconnected(job(kind))
+    cluster.now_ns += HOUR_NS - 1
+    cluster.register(job(kind)).rest()
+    assert cluster.statuses() == ["unknown", "running"]
+
+    cluster.now_ns += 1
+    cluster.rest()
+
+    assert (cluster.status, cluster.statuses()) == ("down", ["lost", "running"])
+
+
+def test_other_jobs_on_a_disconnected_node_are_lost_at_once():
+    cluster = running(job())
+    groups = [{"Name": "g", "Tasks": [{"Name": "t", "Driver": "exec"}]}]
+    cluster.register(complete_job({"ID": "other", "TaskGroups": groups})).rest()
+
+    cluster.miss(1).rest()
+
+    assert cluster.statuses() == ["unknown", "lost", "running", "running"]
+
+
+@pytest.mark.parametrize(
+    ("wanted", "status", "expected"),
+    [
+        (job(), "running", ["running", "complete"]),
+        (job(), "failed", ["failed", "running"]),
+        (job("batch"), "complete", ["complete", "complete"]),
+        (job("system"), "running", ["running", "running"]),
+        (job(Reconcile="keep_original"), "pending", ["running", "complete"]),
+        (job(Reconcile="longest_running"), "pending", ["complete", "running"]),
+        (job(Reconcile="keep_replacement"), "running", ["complete", "running"]),
+    ],
+)
+def test_after_a_reconnect_one_stays_and_nothing_waits(wanted, status, expected):
+    cluster = disconnected(wanted)
+
+    cluster.back(1, status).rest()
+
+    assert cluster.statuses() == expected
+    assert [one.value for one in cluster.original.alloc_states or ()] == [
+        "unknown",
+        status,
+    ]
+    assert cluster.evaluations("pending") == []
+
+
+def test_a_replacement_with_newer_tasks_stays():
+    cluster = disconnected(job(Reconcile="keep_original"))
+    cluster.register(job(user="new", Reconcile="keep_original")).rest()
+
+    cluster.back(1).rest()
+
+    assert cluster.statuses() == ["complete", "complete", "running"]
+
+
+def test_a_report_before_the_heartbeat_changes_nothing():
+    cluster = disconnected(job())
+
+    cluster.report(cluster.original, client_status="running").rest()
+
+    assert cluster.statuses() == ["unknown", "running"]
+
+
+def test_a_node_that_is_back_gets_no_second_copy_before_it_reports():
+    cluster = running(job())
+    cluster.purge(2)
+
+    cluster.miss(1).rest().set_status(1, NodeStatus.READY).rest()
+
+    assert cluster.statuses() == ["unknown"]
+
+
+def test_one_that_reconnects_while_its_replacement_is_planned_can_still_be_updated():
+    cluster = running(job())
+    scheduling = Scheduling(cluster.miss(1).pending()[0])
+    plan = finish(
+        scheduling.look(cluster.state.shallow_copy(), cluster.index, cluster.now_ns)
+    )
+    assert plan is not None
+
+    cluster.back(1).propose(scheduling, plan)
+    cluster.rest().register(job(user="new")).rest()
+
+    assert [one.job_version for one in cluster.live()] == [1]
+
+
+def test_without_replace_it_stays_unknown_until_an_operator_stops_it():
+    cluster = disconnected(job(Replace=False))
+    cluster.now_ns += 2 * HOUR_NS
+    cluster.register(job(user="new", Replace=False)).rest()
+    assert cluster.statuses() == ["unknown"]
+
+    ids = (cluster.original.id,)
+    cluster.accept(MarkAllocations(at_ns=cluster.now_ns, ids=ids, seed=b"stop"))
+    cluster.rest()
+
+    assert (cluster.status, cluster.statuses()) == ("down", ["lost", "running"])
+
+
+@pytest.mark.parametrize(
+    "act",
+    [
+        Cluster.deregister,
+        lambda cluster: cluster.register(job(count=0)),
+        lambda cluster: cluster.purge(1),
+        lambda cluster: cluster.set_status(1, NodeStatus.DOWN),
+        lambda cluster: cluster.drain(1),
+    ],
+)
+def test_one_that_is_not_wanted_there_any_more_is_lost_and_nothing_waits(act):
+    cluster = disconnected(job())
+
+    act(cluster).rest()
+
+    assert cluster.original.client_status == "lost"
+    assert cluster.evaluations("pending") == []
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_whatever_happens_each_instance_runs_once_in_the_end(seed):
+    chance = random.Random(seed)
+    block: Any = chance.choice(
+        [{}, {"Replace": False}, {"Reconcile": "keep_replacement"}]
+    )
+    block["update"] = chance.choice(
+        [None, {"MaxParallel": 1}, {"Canary": 1, "AutoPromote": True}]
+    )
+    cluster = running(job(count=3, **block))
+    cluster.add(roomy(3))
+    for _ in range(40):
+        number = chance.randint(1, 3)
+        match chance.randrange(9):
+            case 0 | 1:
+                cluster.miss(number)
+            case 2:
+                cluster.back(number, chance.choice(["running", "running", "failed"]))
+            case 3:
+                cluster.set_status(number, NodeStatus.READY)
+            case 4:
+                cluster.register(job("service", chance.choice("ab"), number, **block))
+            case 5:
+                cluster.now_ns += HOUR_NS // 2
+            case _:
+                cluster.rest()
+
+    for number in (1, 2, 3):
+        cluster.back(number).rest()
+    cluster.register(job(user="last", count=3, **block)).rest()
+
+    version = cluster.state.jobs[JOB].version
+    found = sorted(
+        (one.index, one.job_version, one.client_status) for one in cluster.live()
+    )
+    assert found == [(index, version, "running") for index in range(3)]
+    assert cluster.evaluations("failed") == []
