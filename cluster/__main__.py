@@ -9,7 +9,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from cluster.arguments import above_zero
+from cluster.arguments import above_zero, count
 from cluster.bench import command as bench
 from cluster.bench.against import run_against
 from cluster.down import run_down
@@ -19,6 +19,7 @@ from cluster.flaws.museum import (
     run_museum,
 )
 from cluster.flaws.mutants import add_mutants_arguments, run_mutants
+from cluster.foreign.storm import add_foreign_arguments, run_foreign
 from cluster.operate import (
     run_cut,
     run_heal,
@@ -124,6 +125,7 @@ def _parser() -> argparse.ArgumentParser:
     _add_running(add)
     _add_breaking(add)
     add_storm_arguments(add("storm", run_storm, "real servers, every fault, a verdict"))
+    add_foreign_arguments(add("foreign", run_foreign, "a storm on another system"))
     add("doctor", lambda _: run_doctor(), "say which faults this machine allows")
     add_run_arguments(add("run", run_scenarios, "simulated scenarios, each judged"))
     add_replay_arguments(add("replay", replay, "play a scenario's file, simulated"))
@@ -239,10 +241,10 @@ def _add_soak(soak: argparse.ArgumentParser) -> None:
     soak.add_argument("--minutes", type=above_zero, default=30.0, help="default: 30")
     soak.add_argument("--seed", type=int, help="default: one that is drawn and printed")
     soak.add_argument("--servers", type=int, choices=(1, 3, 5), default=3)
-    soak.add_argument("--clients", type=int, default=8, help="default: 8")
+    soak.add_argument("--clients", type=count, default=8, help="default: 8")
     soak.add_argument(
         "--snapshot-entries",
-        type=int,
+        type=count,
         default=3000,
         metavar="N",
         help="entries from one snapshot to the next; default: 3000",

@@ -37,6 +37,8 @@ ABSENT: Final = "absent"
 """The state of a node that is not there."""
 ALL_NODES: Final = ""
 """Stands for a node where the whole list was read or watched."""
+LAB_WORKS: Final = "the lab works"
+"""The promise of a remark that is about the lab: no server is to blame for it."""
 NO_COMMAND: Final = msgspec.Raw()
 _COUNT_BITS: Final = 32
 _MARK_BYTES: Final = 8
@@ -65,6 +67,8 @@ class Verb(StrEnum):
     UNDRAIN = "undrain"
     CANCEL_DRAIN = "cancel drain"
     PURGE = "purge"
+    WRITE = "write"  # this and the next: of another system's register
+    SWAP = "swap"
     MISS = "miss"
     END_DRAIN = "end drain"
     OTHER = "other"
@@ -106,6 +110,8 @@ class Run(Record, frozen=True, kw_only=True, tag="run"):
     began_at: str = ""
     duration_ns: int = 0
     healed_ns: int = 0
+    fault_kinds_min: int = 0
+    """With fewer kinds of faults that took effect, the run is inconclusive."""
 
 
 class Operation(Record, frozen=True, kw_only=True, tag="operation"):
@@ -216,6 +222,8 @@ class Entry(Record, frozen=True, kw_only=True, tag="entry"):
     op: str = ""
     changes: tuple[Change, ...] = ()
     command: msgspec.Raw = NO_COMMAND
+    leaves_nothing: bool = False
+    """It purged the last node: a log can be judged from here without what was before."""
 
 
 class Remark(Record, frozen=True, kw_only=True, tag="remark"):
@@ -300,9 +308,9 @@ def find_gap(entries: Sequence[Entry]) -> str:
     """Say what is missing of a log, "" if nothing is."""
     if not entries:
         return "there is no log to judge by"
-    if entries[0].index != 1:
+    if entries[0].index != 1 and not entries[0].leaves_nothing:
         return f"the log begins at {entries[0].index}, what was before it is gone"
-    if entries[-1].index != len(entries):
+    if entries[-1].index - entries[0].index + 1 != len(entries):
         return f"the log has {len(entries)} of {entries[-1].index} entries"
     return ""
 

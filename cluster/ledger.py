@@ -10,7 +10,8 @@ from typing import Final
 
 import msgspec
 
-from cluster.faults.catalogue import CATALOGUE, Engine
+from cluster.faults.catalogue import CATALOGUE
+from cluster.stage import Engine
 
 WIDTH: Final = 90
 
@@ -32,7 +33,7 @@ def ledger(
     engine: Engine, fired: Mapping[str, int], observed: Mapping[str, int]
 ) -> Iterator[LedgerLine]:
     """Yield a line for each kind of the catalogue, in its order."""
-    for fault in CATALOGUE.values():
+    for fault in sorted(CATALOGUE.values(), key=lambda one: one.number):
         if fault.number == 0:
             continue
         yield LedgerLine(

@@ -153,7 +153,7 @@ class _Repetitions:
 
     def __init__(self, *, is_whole: bool) -> None:
         self._is_there: dict[str, bool] = {}
-        self._is_there_before = not is_whole
+        self._is_whole = is_whole
         self._floors: dict[str, int] = {}
         self._sent: set[tuple[str, int]] = set()
         self._keys: set[tuple[str, str]] = set()
@@ -163,7 +163,8 @@ class _Repetitions:
             return True
         floor = max(self._floors.get(found.boot_id, 1), found.floor)
         sent = found.boot_id, found.sequence
-        is_forgotten = found.boot_id not in self._floors and found.floor > 1
+        is_first = found.boot_id not in self._floors
+        is_forgotten = self._is_whole and is_first and found.floor > 1
         if is_forgotten or sent in self._sent or found.sequence < floor:
             return False
         self._floors[found.boot_id] = floor
@@ -185,7 +186,7 @@ class _Repetitions:
         """Say whether an agent speaks of a node that is gone: that uses up no key."""
         return any(
             change.verb in _OF_AGENTS
-            and not self._is_there.get(change.node, self._is_there_before)
+            and not self._is_there.get(change.node, not self._is_whole)
             for change in found.changes
         )
 

@@ -17,7 +17,7 @@ from cluster.checkers.growth import memory_mib
 from cluster.down import find_keeper, find_servers, wait_until
 from cluster.probe import ServerAnswer, ask_all, open_session
 from cluster.real.behind import LinkFile, read_links, write_links
-from cluster.real.watcher import DOWN, Standing, ask_standing
+from cluster.real.servers import DOWN, Standing, ask_standing
 from cluster.up import EXIT_FAILED, EXIT_OK, ClusterError, start_request
 from nodestate.processes import STOP_S, ServerFiles
 

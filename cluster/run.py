@@ -19,19 +19,19 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 import structlog
+from msgspec.structs import replace
 
 from cluster.arguments import above_zero, count, server_counts
 from cluster.checkers.raft import Trace, Violation
-from cluster.faults.catalogue import Engine
-from cluster.history import Remark, write_history
+from cluster.generator import DURATION_MS, SCENARIOS, draw_scenario
+from cluster.history import History, write_history
 from cluster.ledger import describe, ledger
 from cluster.reporting import report
 from cluster.scenario import Scenario, ScenarioError, encode_scenario, read_scenario
 from cluster.shrink import PLAYS_MAX, shrink
 from cluster.simulation import storm
-from cluster.simulation.draw import DURATION_MS, SCENARIOS, draw_scenario
-from cluster.simulation.recorder import Recorder
-from cluster.simulation.storm import Verdict
+from cluster.simulation.storm import Played
+from cluster.stage import Engine
 from cluster.up import EXIT_FAILED, ClusterError
 from nodestate.processes import tied_group
 
@@ -67,10 +67,10 @@ class _Tally:
         self.started_at_s = time.perf_counter()
         self.scenario_count = 0
         self.counts: Counter[str] = Counter()
-        self.failed: list[Verdict] = []
+        self.failed: list[Played] = []
         self.fingerprints: list[str] = []
 
-    def add(self, verdict: Verdict) -> None:
+    def add(self, verdict: Played) -> None:
         self.scenario_count += 1
         self.counts.update(verdict.counts)
         self.counts["entries"] += verdict.entry_count
@@ -226,29 +226,21 @@ def replay(arguments: argparse.Namespace) -> int:
         )
     print(encode_scenario(scenario))
     trace: Trace | None = [] if arguments.trace else None
-    recorder = Recorder(scenario, replay=f"scripts/lab replay {path}")
-    verdict = play_one(scenario, trace, recorder.look)
+    histories: list[History] = []
+    verdict = play_one(scenario, trace, histories.append)
     for at_s, server_id, what in trace or ():
         print(f"{at_s * 1000:10.3f} ms  {server_id:8s} {what[:300]}", file=sys.stderr)
     for violation in verdict.violations:
         print(f"violated: {violation.promise}: {violation.text}")
     if not verdict.violations:
         print("all promises were kept")
-    if arguments.report is not None:
-        _write_report(recorder, verdict, arguments.report)
+    if arguments.report is not None and histories:
+        (history,) = histories
+        history.run = replace(history.run, replay=f"scripts/lab replay {path}")
+        arguments.report.mkdir(parents=True, exist_ok=True)
+        write_history(arguments.report / "history.jsonl", history.records())
+        report(history, arguments.report)
     return EXIT_FAILED if verdict.violations else 0
-
-
-def _write_report(recorder: Recorder, verdict: Verdict, directory: Path) -> None:
-    """Write the history, with what only the simulation can judge as remarks."""
-    history = recorder.history()
-    history.remarks += [
-        Remark(at_ns=0, promise=one.promise, text=one.text)
-        for one in verdict.violations
-    ]
-    directory.mkdir(parents=True, exist_ok=True)
-    write_history(directory / "history.jsonl", history.records())
-    report(history, directory)
 
 
 def be_quiet() -> None:
@@ -260,14 +252,14 @@ def be_quiet() -> None:
 def play_one(
     scenario: Scenario,
     trace: Trace | None = None,
-    look: Callable[[storm.Storm], None] = lambda _: None,
-) -> Verdict:
+    keep: Callable[[History], None] = lambda _: None,
+) -> Played:
     """Play a scenario; one that cannot be played to its end has failed, too."""
     try:
-        return storm.play(scenario, trace, look)
+        return storm.play(scenario, trace, keep)
     except Exception as error:  # noqa: BLE001  what stops a simulation is a finding
         violation = Violation("the simulation ends", repr(error))
-        return Verdict(scenario.seed, (violation,), {}, 0, 0)
+        return Played(scenario.seed, (violation,), {}, 0, 0)
 
 
 def play_seeds(
@@ -275,7 +267,7 @@ def play_seeds(
     server_count: int,
     kinds: str,
     duration_ms: int = DURATION_MS,
-) -> list[Verdict]:
+) -> list[Played]:
     """Play the scenarios of some seeds, without stopping for the garbage collector.
 
     It runs once after them, and looks at nothing that was there before.
@@ -294,7 +286,7 @@ def play_seeds(
         gc.unfreeze()
 
 
-def _verdicts(options: _Options) -> Generator[Verdict, None, None]:
+def _verdicts(options: _Options) -> Generator[Played, None, None]:
     """Yield verdicts as they come, until seeds or time are used up."""
     chunks = _chunks(options)
     end_s = float("inf")
@@ -311,7 +303,7 @@ def _verdicts(options: _Options) -> Generator[Verdict, None, None]:
 
 def _played_by_workers(
     chunks: Iterator[_Chunk], worker_count: int, end_s: float
-) -> Iterator[Verdict]:
+) -> Iterator[Played]:
     """Yield verdicts of processes that end with whoever asks, or with Ctrl-C."""
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(
@@ -320,7 +312,7 @@ def _played_by_workers(
         initializer=os.setpgid,
         initargs=(0, tied_group()),
     ) as pool:
-        pending: set[Future[list[Verdict]]] = set()
+        pending: set[Future[list[Played]]] = set()
         try:
             while True:
                 while len(pending) < 2 * worker_count:
@@ -354,7 +346,7 @@ def _chunks(options: _Options) -> Iterator[_Chunk]:
         left = None if left is None else left - count
 
 
-def _explain(verdict: Verdict, options: _Options) -> None:
+def _explain(verdict: Played, options: _Options) -> None:
     """Print a failure with its shortest form, and write that to a file."""
     be_quiet()
     promise = verdict.violations[0].promise
@@ -388,7 +380,7 @@ def _size(scenario: Scenario) -> int:
     return len(scenario.steps) + len(scenario.operations)
 
 
-def _scenario_of(verdict: Verdict, options: _Options) -> Scenario:
+def _scenario_of(verdict: Played, options: _Options) -> Scenario:
     counts = options.server_counts or (0,)
     number = (verdict.seed - options.first_seed) // CHUNK_SEEDS
     server_count = counts[number % len(counts)] or None

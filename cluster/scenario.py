@@ -9,7 +9,7 @@
       { at_ms = 900, fault = "isolate", target = "follower", until = "snapshot_needed" },
     ]
 
-A step names a fault of the catalogue (`faults.py`), whom it is done to, and what else that
+A step names a fault of the catalogue (`cluster.faults`), whom it is done to, and what else that
 fault may be told. Clients do what `workload` says, drawn from the seed, and what is listed
 under `operations` to the letter. Reading is strict: an error names the key that is wrong.
 """
@@ -24,8 +24,9 @@ from typing import Annotated, Any, Final
 import msgspec
 from msgspec import Meta
 
-from cluster.faults.catalogue import CATALOGUE, CONDITIONS, TARGETS, Engine, Fault
-from cluster.simulation.operations import ClientStep, Operation
+from cluster.faults.catalogue import CATALOGUE, CONDITIONS, FaultKind, Value
+from cluster.simulation.operations import Operation
+from cluster.stage import TARGETS, Engine
 from nodestate.settings import ServerConfig
 
 DURATION_MS_MAX: Final = 24 * 3_600_000
@@ -33,7 +34,6 @@ STEPS_MAX: Final = 10_000
 _WIDTH: Final = 88
 _INDENT: Final = "  "
 
-Value = int | float | bool | str
 Time = Annotated[int, Meta(ge=0, le=DURATION_MS_MAX)]
 Percent = Annotated[int, Meta(ge=0, le=100)]
 
@@ -45,7 +45,7 @@ class ScenarioError(Exception):
 class Step(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """One fault, in virtual or real milliseconds from the start.
 
-    `target` is a server's name or one of `faults.TARGETS`. What can be taken back is after
+    `target` is a server's name or one of `stage.TARGETS`. What can be taken back is after
     `for_ms`, or as soon as `until` is true; without either, when the scenario ends.
     `parameters` has only those that were given; `value` knows the others.
     """
@@ -113,6 +113,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     `settings` are those of `nodestate.settings`, the same for every server, and may be below
     what an operator is allowed. With `has_jobs` nodes have agents, and jobs to run.
+    A storm in which fewer than `fault_kinds_min` kinds of faults took effect is inconclusive.
     """
 
     name: str
@@ -121,16 +122,13 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     duration_ms: Time = 4000
     quiet_ms: Time = 0
     has_jobs: bool = False
+    fault_kinds_min: Annotated[int, Meta(ge=0)] = 0
     exhibit: Exhibit | None = None
     settings: dict[str, Value] = {}
     surroundings: Surroundings = Surroundings()
     workload: Workload | None = None
     steps: Annotated[tuple[Step, ...], Meta(max_length=STEPS_MAX)] = ()
     operations: tuple[Operation, ...] = ()
-
-    def client_steps(self) -> Sequence[ClientStep]:
-        """Return what clients are to do, without the agents and operators of nodes."""
-        return [one for one in self.operations if isinstance(one, ClientStep)]
 
     def impossible(self, engine: Engine) -> dict[str, str]:
         """Return the faults that an engine has not, each with the reason."""
@@ -212,11 +210,14 @@ def _complaints_of(step: Step, names: Sequence[str]) -> Iterator[tuple[str, str]
         yield "until", _unknown(step.until, CONDITIONS)
     for name, value in step.parameters.items():
         complaint = _complaint_about(fault, name, value)
+        known = {"other": [*names, *TARGETS], "member": names, "to": names}.get(name)
+        if known and value and value not in known:
+            complaint = complaint or _unknown(str(value), known)
         if complaint:
             yield name, complaint
 
 
-def _complaint_about(fault: Fault, name: str, value: Value) -> str:
+def _complaint_about(fault: FaultKind, name: str, value: Value) -> str:
     known = {parameter.name: parameter for parameter in fault.parameters}
     if name not in known:
         return f"for {fault.name!r}, {_unknown(name, known)}"

@@ -5,8 +5,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from cluster.generator import operations_of
 from cluster.scenario import Scenario, Step, Surroundings
-from cluster.simulation.draw import operations_of
 
 PLAYS_MAX: Final = 600
 

@@ -12,6 +12,7 @@ import shlex
 import shutil
 import signal
 import sys
+import tomllib
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
@@ -22,6 +23,7 @@ from cluster.ending import call_at_end
 from cluster.probe import ask_server, open_session, wait_for_leader
 from cluster.real import behind
 from nodestate.processes import ServerFiles, ServerProcess, is_port_free, stop_all
+from nodestate.texts import read_text
 
 SERVING_S: Final = 60.0
 WATCH_S: Final = 0.25
@@ -70,13 +72,22 @@ def hold_lock(servers: Sequence[ServerFiles]) -> Iterator[None]:
         file.truncate(0)
 
 
+def _rpc_of(files: ServerFiles) -> str:
+    """Return where a server listens for Nomad's agents, "" if it does not."""
+    return str(tomllib.loads(read_text(files.config_path)).get("rpc", ""))
+
+
 def check_ports(servers: Sequence[ServerFiles]) -> None:
     """Raise `ClusterError` naming every port that somebody else has."""
     taken = [
         f"{address} ({use} of {files.name})"
         for files in servers
-        for use, address in (("HTTP", files.http), ("peers", files.peer))
-        if not is_port_free(address)
+        for use, address in (
+            ("HTTP", files.http),
+            ("peers", files.peer),
+            ("agents", _rpc_of(files)),
+        )
+        if address and not is_port_free(address)
     ]
     if taken:
         raise ClusterError(
@@ -198,6 +209,9 @@ def _greeting(servers: Sequence[ServerFiles], leader: ServerFiles) -> str:
     for files in servers:
         role = "leads" if files.name == leader.name else "follows"
         lines.append(f"  {files.url}  {files.name} {role}")
+    lines.append(f"the page: {first.url}/ui/")
+    if listening := list(filter(None, map(_rpc_of, servers))):
+        lines.append(f"Nomad's agents connect with -servers={','.join(listening)}")
     lines += [
         "try, in another terminal:",
         f"  {program} node register -name first -address {first.url}",

@@ -20,6 +20,7 @@ from typing import Final
 import msgspec
 
 from cluster.bench.acl import measure_acls
+from cluster.bench.agents import measure_agents
 from cluster.bench.cluster import (
     BATCH_NODES,
     SERVING_S,
@@ -73,7 +74,8 @@ SCALE: Final = "scale"
 WORK: Final = "work"
 ACLS: Final = "acls"
 EVENTS: Final = "events"
-PARTS: Final = (START, LOADS, ROLLING, SCALE, WORK, ACLS, EVENTS)
+AGENTS: Final = "agents"
+PARTS: Final = (START, LOADS, ROLLING, SCALE, WORK, ACLS, EVENTS, AGENTS)
 
 
 class Pace(msgspec.Struct, frozen=True):
@@ -161,6 +163,7 @@ def run_bench(
         (WORK, measure_work),
         (ACLS, measure_acls),
         (EVENTS, measure_events),
+        (AGENTS, measure_agents),
     ):
         if part in parts:
             print(part, flush=True)

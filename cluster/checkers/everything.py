@@ -3,11 +3,12 @@
 from cluster.checkers.bodies import check_bodies
 from cluster.checkers.linearizability import check_by_search
 from cluster.checkers.log import check_by_log
+from cluster.checkers.registers import ENGINE as REGISTERS, check_registers
 from cluster.checkers.replay import check_work
 from cluster.checkers.servers import check_faults, check_progress, check_replicas
 from cluster.checkers.watches import check_watches
-from cluster.history import History, Operation, Remark, Watch
-from cluster.verdicts import Verdict, Wrong, violated
+from cluster.history import LAB_WORKS, History, Operation, Remark, Watch
+from cluster.verdicts import Verdict, Wrong, inconclusive, violated
 
 
 def check_history(history: History) -> list[Verdict]:
@@ -15,6 +16,8 @@ def check_history(history: History) -> list[Verdict]:
 
     Where there is no log, the search alone judges operations.
     """
+    if history.run.engine == REGISTERS:
+        return check_registers(history) + _repeat_remarks(history.remarks)
     verdicts = check_by_log(history) if history.entries else []
     answers: list[Operation | Watch] = [*history.operations, *history.watches]
     shown = [one for one in answers if one.digest]
@@ -26,18 +29,21 @@ def check_history(history: History) -> list[Verdict]:
         verdicts += check_watches(history)
     verdicts += check_work(history)
     verdicts += check_replicas(history)
-    if history.faults:
-        verdicts += [check_progress(history), check_faults(history.faults)]
+    kinds_min = history.run.fault_kinds_min
+    if history.faults or kinds_min:
+        verdicts += [check_progress(history), check_faults(history.faults, kinds_min)]
     return verdicts + _repeat_remarks(history.remarks)
 
 
 def _repeat_remarks(remarks: list[Remark]) -> list[Verdict]:
-    """Return what the driver saw itself, as verdicts."""
+    """Return what the driver saw itself, as verdicts; its own failures prove nothing."""
     found: dict[str, list[Wrong]] = {}
     for remark in remarks:
         wrong = Wrong(what=remark.text, at_ns=remark.at_ns)
         found.setdefault(remark.promise, []).append(wrong)
     return [
-        violated(promise, wrong, len(wrong), "remarks")
+        inconclusive(promise, wrong[0].what, len(wrong), "failures")
+        if promise == LAB_WORKS
+        else violated(promise, wrong, len(wrong), "remarks")
         for promise, wrong in found.items()
     ]

@@ -8,10 +8,15 @@ from typing import Final
 import msgspec
 from typing_extensions import override
 
+from cluster.verdicts import Verdict, Wrong, judge
+
 PROC: Final = Path("/proc")
 MIB: Final = 1 << 20
 BLOCK_BYTES: Final = 512
 """What `st_blocks` counts, whatever the file system's own blocks are."""
+FLAT: Final = "memory and disk are flat"
+JUDGED_S: Final = 60.0
+"""A shorter trend says more about when the last snapshot was."""
 GROWTH_MAX: Final = 1.25
 """How many times the first third the last third may be,"""
 ALLOWANCE_MIB: Final = 8.0
@@ -82,6 +87,12 @@ def find_trends(samples: Sequence[Sample]) -> Iterator[Trend]:
             f"memory (PSS){what}", [(s.at_s, s.memory_mib) for s in chosen]
         )
         yield from _trend(f"disk{what}", [(s.at_s, s.disk_mib) for s in chosen])
+
+
+def check_growth(trends: Sequence[Trend]) -> Verdict:
+    long = [trend for trend in trends if trend.seconds >= JUDGED_S]
+    found = [Wrong(what=f"not flat: {trend}") for trend in long if not trend.is_flat]
+    return judge(FLAT, found, len(long), "trends of a minute")
 
 
 def _trend(what: str, points: Sequence[tuple[float, float]]) -> Iterator[Trend]:

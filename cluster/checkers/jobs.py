@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from cluster.checkers.raft import Violation
-from cluster.simulation.checkers import Replayed
+from cluster.checkers.reference import Replayed
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import (

@@ -143,6 +143,9 @@ class Search:
         known, unknown = self._split(until, without)
         return find_order(known, unknown, steps_max)
 
+    def _table(self, operation: Operation, answer: Answer) -> Transitions:
+        return _transitions(operation.verb, answer, operation.seen, self._spontaneous)
+
     def _split(
         self, until: int | None, without: Collection[int]
     ) -> tuple[list[tuple[int, int, Transitions]], list[tuple[int, Transitions]]]:
@@ -154,7 +157,7 @@ class Search:
             if number in without:
                 continue
             answer = one.answer if number < count else Answer.UNKNOWN
-            table = _transitions(one.verb, answer, one.seen, self._spontaneous)
+            table = self._table(one, answer)
             if answer is not Answer.UNKNOWN:
                 known.append((one.called_ns, one.returned_ns, table))
             elif one.verb is not Verb.READ and one.called_ns <= end_ns:

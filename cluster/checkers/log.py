@@ -8,7 +8,7 @@ This proves more than that some order exists: it proves this one, over all nodes
 """
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from operator import attrgetter
 from typing import Final
 
@@ -79,9 +79,10 @@ class Replay:
     it was told; `nameless` are the entries that name no operation.
     """
 
-    def __init__(self, entries: Iterable[Entry]) -> None:
+    def __init__(self, entries: Sequence[Entry]) -> None:
         # An empty list is of index 1, since one asks with 0 not to wait.
-        self.nodes = {ALL_NODES: Versions(list_state(0), since=1)}
+        since = entries[0].index if entries else 1
+        self.nodes = {ALL_NODES: Versions(list_state(0), since=since)}
         self.told: dict[str, tuple[int, int, Answer]] = {}
         self.nameless: dict[int, Entry] = {}
         nodes, told, table = self.nodes, self.told, self.nodes[ALL_NODES]

@@ -36,13 +36,9 @@ COMMIT: Final = "committed only on a majority's disks"
 DURABLE: Final = "durable before it is told"
 MEMORY: Final = "nothing told is forgotten"
 EXACTLY_ONCE: Final = "exactly once"
-NO_LOSS: Final = "no acknowledged write lost"
-NOT_SENT: Final = "what was not sent is not applied"
-LINEARIZABLE: Final = "linearizable"
 FRESH: Final = "nothing is older than it is said to be"
 WATCHERS: Final = "watchers miss nothing"
 ENDINGS: Final = "every waiter ends"
-PROGRESS: Final = "progress after healing"
 NO_SURPRISE: Final = "servers stop for good reasons only"
 
 OP: Final = "op"
@@ -71,10 +67,10 @@ class Judge:
         self.leaders: dict[int, str] = {}
         self.counts: dict[str, int] = {}
         self.applied_count = 0
-        self.on_leading: Callable[[str], None] = _tell_nobody
-        self.on_message: Callable[[str, str, Message], None] = _ignore
-        self.on_change: Callable[[int, Sequence[Event]], None] = _let_pass
-        self.has_snapshot: Callable[[str, int], bool] = _has_none
+        self.on_role: Callable[[str, bool, int], None] = lambda *_: None
+        self.on_message: Callable[[str, str, Message], None] = lambda *_: None
+        self.on_change: Callable[[int, Sequence[Event]], None] = lambda *_: None
+        self.has_snapshot: Callable[[str, int], bool] = lambda *_: False
         self._log: dict[tuple[int, int], tuple[int, bytes]] = {}
         self._committed: dict[int, int] = {1: 1}
         self._commit_index = 1
@@ -118,6 +114,10 @@ class Judge:
     def count(self, what: str) -> None:
         """Take note that something worth counting happened."""
         self.counts[what] = self.counts.get(what, 0) + 1
+
+    def life(self, server_id: str) -> int:
+        """Return how many data directories a server has had."""
+        return len(self._logs_of(server_id))
 
     def forget(self, server_id: str) -> None:
         """Expect nothing any more of a server that has another data directory now."""
@@ -202,9 +202,11 @@ class Judge:
     ) -> None:
         """Look for a new leader, and at what is committed."""
         is_leader, term = engine.is_leader(), engine.term()
-        if is_leader and seen.led_term != term:
-            seen.led_term = term
-            self._on_leader(server_id, term, journal)
+        if seen.role != (is_leader, term):
+            seen.role = is_leader, term
+            if is_leader:
+                self._on_leader(server_id, term, journal)
+            self.on_role(server_id, is_leader, term)
         commit_index = engine.commit_index()
         if commit_index > seen.commit_index:
             seen.commit_index = commit_index
@@ -235,7 +237,6 @@ class Judge:
                 LEADER_COMPLETENESS,
                 f"{server_id} leads in term {term} without committed entry {index}",
             )
-        self.on_leading(server_id)
 
     def watch_commits(self, server_id: str, engine: Engine, journal: Journal) -> None:
         """Look at each commit of a leader, which may be its last deed as such."""
@@ -419,28 +420,11 @@ class Judge:
 class Seen:
     """What was seen of one start of a server."""
 
-    __slots__ = ("commit_index", "led_term")
+    __slots__ = ("commit_index", "role")
 
     def __init__(self) -> None:
         self.commit_index = 1
-        self.led_term = 0
-
-
-def _tell_nobody(server_id: str) -> None:
-    del server_id
-
-
-def _ignore(server_id: str, peer_id: str, message: Message) -> None:
-    del server_id, peer_id, message
-
-
-def _let_pass(index: int, events: Sequence[Event]) -> None:
-    del index, events
-
-
-def _has_none(server_id: str, index: int) -> bool:
-    del server_id, index
-    return False
+        self.role = False, 0
 
 
 def _told_term(message: Message) -> int:

@@ -19,9 +19,9 @@ from cluster.checkers.jobs import (
     WorkJudge,
     left_behind,
 )
+from cluster.checkers.reference import Reference
 from cluster.checkers.settled import REST, unfinished
 from cluster.history import NO_COMMAND, Entry, History, find_gap
-from cluster.simulation.checkers import Reference
 from cluster.verdicts import Verdict, Wrong, inconclusive, judge
 from nodestate.fsm.state import State
 from nodestate.model.command import Command, RegisterJob

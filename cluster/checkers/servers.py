@@ -20,6 +20,7 @@ EFFECT: Final = "faults took effect"
 SAMPLES_MIN: Final = 10
 SETTLE_NS: Final = 5_000_000_000
 """How long after the last fault clients may still be turned away."""
+REMEDIES: Final = ("start", "heal")
 LEADER: Final = "leader"
 
 
@@ -119,15 +120,19 @@ def check_progress(history: History) -> Verdict:
     return judge(PROGRESS, [], len(done), "writes")
 
 
-def check_faults(faults: Sequence[Fault]) -> Verdict:
+def check_faults(faults: Sequence[Fault], kinds_min: int = 0) -> Verdict:
     """Count the faults that showed somewhere: without any, nothing was put to the test.
 
     Kinds that did not show are named; they count as not done, and prove nothing.
     """
-    done = [one for one in faults if not one.skipped]
+    done = [one for one in faults if not one.skipped and one.kind not in REMEDIES]
     seen = [one for one in done if one.observed]
     unseen = sorted({one.kind for one in done} - {one.kind for one in seen})
     reason = f"nothing showed these: {', '.join(unseen)}" if unseen else ""
+    kind_count = len({one.kind for one in seen})
+    if kind_count < kinds_min:
+        reason = f"only {kind_count} kinds did, and {kinds_min} are needed: run longer"
+        return inconclusive(EFFECT, reason, len(seen), "faults")
     if done and not seen:
         return inconclusive(EFFECT, reason, 0, "faults")
     return replace(held(EFFECT, len(seen), "faults"), reason=reason)

@@ -12,7 +12,6 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from cluster.checkers.log import Replay, Versions
-from cluster.faults.catalogue import LINKS
 from cluster.history import ABSENT, Answer, Fault, History, ServerState, Watch, find_gap
 from cluster.verdicts import Verdict, Wrong, inconclusive, judge
 
@@ -31,7 +30,6 @@ ALONE_NS: Final = 4_000_000_000
 WAIT_SHARE: Final = 17 / 16
 """A wait is drawn out by up to a sixteenth, so that not all end together."""
 ISOLATING: Final = frozenset({"isolate", "strand"})
-_OF_LINKS: Final = frozenset(fault.name for fault in LINKS)
 ONE_WAY: Final = "is_one_way=True"
 _UNIT: Final = "answers"
 
@@ -227,8 +225,7 @@ def waits_on_cut_off(
 ) -> Iterator[CutOff]:
     """Yield the watches that should have ended while their server was cut off.
 
-    Only where nothing else was done to it meanwhile, nor to any links: a fault that ends may
-    heal those of another.
+    Only where nothing else was done to it meanwhile.
     """
     done = [one for one in faults if not one.skipped]
     for fault in done:
@@ -256,8 +253,7 @@ def _interferes(other: Fault, fault: Fault) -> bool:
     is_meanwhile = other.began_ns < fault.ended_ns and other.ended_ns > fault.began_ns
     if other is fault or not is_meanwhile:
         return False
-    is_near = not other.targets or not set(other.targets).isdisjoint(fault.targets)
-    return is_near or other.kind in _OF_LINKS
+    return not other.targets or not set(other.targets).isdisjoint(fault.targets)
 
 
 def told_nothing(waits: Iterable[CutOff]) -> Iterator[Wrong]:

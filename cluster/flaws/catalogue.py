@@ -5,10 +5,10 @@ from contextlib import ExitStack, contextmanager
 from typing import Any, Final, NamedTuple
 from unittest import mock
 
+from cluster.generator import draw_scenario
 from cluster.run import play_one
 from cluster.scenario import Scenario
-from cluster.simulation.draw import draw_scenario
-from cluster.simulation.storm import Verdict
+from cluster.simulation.storm import Played
 from nodestate.clock import Clock
 
 SERVERS: Final = 3
@@ -86,7 +86,7 @@ def broken(name: str) -> Iterator[None]:
         yield
 
 
-def play_broken(name: str, scenario: Scenario) -> Verdict:
+def play_broken(name: str, scenario: Scenario) -> Played:
     """Play a scenario on a build that has the flaw."""
     with broken(name):
         return play_one(scenario)

@@ -4,18 +4,18 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from cluster.checkers.log import LINEARIZABLE
 from cluster.checkers.raft import (
     COMMIT,
     DURABLE,
     ELECTION_SAFETY,
     FRESH,
     LEADER_COMPLETENESS,
-    LINEARIZABLE,
     LOG_MATCHING,
     MEMORY,
-    PROGRESS,
     STATE_MACHINE_SAFETY,
 )
+from cluster.checkers.servers import PROGRESS
 from cluster.flaws.catalogue import Patches, flaw
 from nodestate.raft import rules
 from nodestate.raft.core import Engine
@@ -47,6 +47,19 @@ def _send_at_once(patch: Patches, *kinds: type) -> None:
 def acknowledges_before_sync(patch: Patches) -> None:
     """A follower's word leaves before its entries are durable."""
     _send_at_once(patch, AppendReply)
+
+
+@flaw(DURABLE, "crashes", 10)
+def acknowledges_before_the_last_sync(patch: Patches) -> None:
+    """An acknowledgement waits for all changes but the last to be synced."""
+    post = Outbox.post
+
+    def mutant(self: Any, peer_id: str, message: Any, *, position: int) -> None:
+        post(
+            self, peer_id, message, position=position - isinstance(message, AppendReply)
+        )
+
+    patch.put(Outbox, "post", mutant)
 
 
 @flaw(DURABLE, "crashes", 10)
@@ -279,3 +292,15 @@ def shares_a_round_that_has_begun(patch: Patches) -> None:
         return index
 
     patch.put(SharedRounds, "join", mutant)
+
+
+@flaw(LINEARIZABLE, "all", 1000)
+def answers_a_consistent_read_late(patch: Patches) -> None:
+    """A follower that does not catch up in time answers with what it has."""
+    wait_until_applied = Replica.wait_until_applied
+
+    async def mutant(self: Any, index: int, *, deadline_s: float) -> bool:
+        await wait_until_applied(self, index, deadline_s=deadline_s)
+        return True
+
+    patch.put(Replica, "wait_until_applied", mutant)

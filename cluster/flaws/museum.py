@@ -17,7 +17,7 @@ from cluster.faults.catalogue import CATALOGUE
 from cluster.flaws import FLAWS, play_broken
 from cluster.run import be_quiet, play_one
 from cluster.scenario import Exhibit, Scenario, read_scenario
-from cluster.simulation.storm import Verdict
+from cluster.simulation.storm import Played
 from cluster.up import EXIT_FAILED, ClusterError
 
 PIECES: Final = Path(__file__).parent.parent / "scenarios" / "museum"
@@ -45,8 +45,8 @@ class Showing(NamedTuple):
     """A piece played twice with one seed: with the flaw, and without."""
 
     seed: int
-    broken: Verdict
-    whole: Verdict
+    broken: Played
+    whole: Played
 
     def is_as_it_should_be(self, violated: str) -> bool:
         """Say whether the one broke that promise, and the other none."""
@@ -79,7 +79,7 @@ def show(piece: Piece) -> Showing:
     return Showing(scenario.seed, broken, play_one(scenario))
 
 
-def _of(verdict: Verdict, promise: str) -> list[Violation]:
+def _of(verdict: Played, promise: str) -> list[Violation]:
     return [one for one in verdict.violations if one.promise == promise]
 
 

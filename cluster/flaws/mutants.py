@@ -23,7 +23,6 @@ from cluster.run import be_quiet
 from cluster.up import EXIT_FAILED, EXIT_OK
 from nodestate.processes import tied_group
 
-CAUGHT_SHARE_MIN: Final = 0.95
 CHECKOUT: Final = Path(__file__).parent.parent.parent
 BY_HAND: Final = "tests/simulation/test_mutants.py::test_a_directed_schedule_finds_it"
 MISSED: Final = "missed"
@@ -48,7 +47,7 @@ def add_mutants_arguments(mutants: argparse.ArgumentParser) -> None:
 
 
 def run_mutants(arguments: argparse.Namespace) -> int:
-    """Look for every flaw, and return 1 if too many are missed."""
+    """Look for every flaw, and return 1 if any is missed."""
     found = []
     names = arguments.only or list(FLAWS)
     for one in _look_for_all(names, arguments.first, arguments.workers):
@@ -62,7 +61,7 @@ def run_mutants(arguments: argparse.Namespace) -> int:
     ways = ", ".join(f"{count} by {way}" for way, count in counts.most_common())
     print(f"{len(found) - missed_count} of {len(found)} flaws are caught", end=" ")
     print(f"({share:.0%}): {ways or 'none'}")
-    return EXIT_OK if share >= CAUGHT_SHARE_MIN else EXIT_FAILED
+    return EXIT_FAILED if missed_count else EXIT_OK
 
 
 def _look_for_all(

@@ -5,7 +5,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.checkers.raft import LINEARIZABLE, STATE_MACHINE_SAFETY
+from cluster.checkers.linearizability import SOME_ORDER
+from cluster.checkers.raft import STATE_MACHINE_SAFETY
 from cluster.flaws.catalogue import Patches, flaw
 from nodestate.fsm import machine, nodes, rules
 from nodestate.fsm.state import State
@@ -15,7 +16,7 @@ from nodestate.model.node import ELIGIBLE, INELIGIBLE
 _DECIDE: Any = rules.DECIDE
 
 
-@flaw(LINEARIZABLE, "all", 100)
+@flaw(SOME_ORDER, "all", 100)
 def opens_nodes_that_drain(patch: Patches) -> None:
     """A node that drains can be opened for new work."""
     decide = _DECIDE[SetEligibility]
@@ -31,7 +32,7 @@ def opens_nodes_that_drain(patch: Patches) -> None:
     patch.put_entry(_DECIDE, SetEligibility, mutant)
 
 
-@flaw(LINEARIZABLE, "all", 100)
+@flaw(SOME_ORDER, "all", 100)
 def opens_nodes_that_register_again(patch: Patches) -> None:
     """An agent that starts again undoes what an operator had closed."""
     register_again = nodes._registered_again
@@ -43,7 +44,7 @@ def opens_nodes_that_register_again(patch: Patches) -> None:
     patch.put(nodes, "_registered_again", mutant)
 
 
-@flaw(LINEARIZABLE, "all", 100)
+@flaw(SOME_ORDER, "all", 100)
 def leaves_nodes_closed_behind_a_drain(patch: Patches) -> None:
     """A drain is taken back, and the node stays closed though it was to be opened."""
     decide = _DECIDE[SetDrain]
@@ -54,7 +55,7 @@ def leaves_nodes_closed_behind_a_drain(patch: Patches) -> None:
     patch.put_entry(_DECIDE, SetDrain, mutant)
 
 
-@flaw(LINEARIZABLE, "all", 100)
+@flaw(SOME_ORDER, "all", 100)
 def drains_open_nodes(patch: Patches) -> None:
     """A node that drains still takes new work."""
     decide = _DECIDE[SetDrain]
@@ -70,13 +71,13 @@ def drains_open_nodes(patch: Patches) -> None:
     patch.put_entry(_DECIDE, SetDrain, mutant)
 
 
-@flaw(LINEARIZABLE, "all", 100)
+@flaw(SOME_ORDER, "all", 100)
 def misses_nobody(patch: Patches) -> None:
     """A node whose heartbeat was missed stays as it was."""
     patch.put_entry(_DECIDE, MissHeartbeats, lambda *_: [])
 
 
-@flaw(LINEARIZABLE, "all", 100)
+@flaw(SOME_ORDER, "all", 100)
 def closes_nodes_that_are_missed(patch: Patches) -> None:
     """A heartbeat that is missed closes the node, which nobody opens again."""
     decide = _DECIDE[MissHeartbeats]

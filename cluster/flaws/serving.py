@@ -5,14 +5,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.checkers.raft import (
-    ENDINGS,
-    EXACTLY_ONCE,
-    LINEARIZABLE,
-    NO_LOSS,
-    NOT_SENT,
-    WATCHERS,
-)
+from cluster.checkers.log import LINEARIZABLE, NO_LOSS, NOT_SENT
+from cluster.checkers.raft import ENDINGS, EXACTLY_ONCE, WATCHERS
 from cluster.checkers.watches import CUT_OFF
 from cluster.flaws.catalogue import Patches, WallClock, flaw
 from nodestate.calls import waiting
@@ -191,3 +185,17 @@ def lets_the_index_go_back(patch: Patches) -> None:
 
     table: Any = rules.EVOLVE
     patch.put_entry(table, NodePurged, mutant)
+
+
+@flaw(WATCHERS, "all", 100)
+def forgets_the_second_watcher(patch: Patches) -> None:
+    """Of two who wait for one node, the second is forgotten when the first leaves."""
+    discard = Watch.discard
+
+    def mutant(self: Any, waiter: Any, keys: Any) -> None:
+        for key in keys:
+            if len(key) == 2 and key[0] == NODES:
+                self._waiters[key] = {}
+        discard(self, waiter, keys)
+
+    patch.put(Watch, "discard", mutant)

@@ -48,6 +48,31 @@ def takes_a_lost_end_for_a_torn_one(patch: Patches) -> None:
     patch.put(journal, "_check_durable", lambda *_: None)
 
 
+@flaw(MEMORY, "disks", 200)
+def overlooks_lost_sectors(patch: Patches) -> None:
+    """Nothing notes how far the journal is durable, so its last sectors can vanish."""
+    patch.put(journal, "encode_durable", lambda _: records.encode_durable(0))
+
+
+@flaw(DURABLE, "links", 200)
+def trusts_one_more_after_a_truncation(patch: Patches) -> None:
+    """The entry that replaces a truncated one counts as durable, as that one was."""
+    truncate, durable_index = Journal.truncate_from, Journal.durable_index
+
+    def truncate_and_remember(self: Any, index: int) -> None:
+        if index <= durable_index(self):
+            self.truncated_index = index
+        truncate(self, index)
+
+    def mutant(self: Any) -> int:
+        index = durable_index(self)
+        is_next = getattr(self, "truncated_index", 0) == index + 1 <= self.last_index()
+        return index + bool(is_next)
+
+    patch.put(Journal, "truncate_from", truncate_and_remember)
+    patch.put(Journal, "durable_index", mutant)
+
+
 class _Forgiving:
     """A file whose errors nobody hears of."""
 

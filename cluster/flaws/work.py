@@ -8,11 +8,12 @@ from msgspec.structs import replace
 from cluster.checkers.jobs import DRAINS, ONCE, PACING, PLACEMENT
 from cluster.checkers.settled import REST
 from cluster.flaws.catalogue import Patches, WallClock, flaw
+from cluster.generator import WORK
 from cluster.simulation.agents import BEATS
-from cluster.simulation.draw import WORK
 from cluster.simulation.work import QUIET
 from nodestate.clock import in_slices
 from nodestate.fsm import allocations as fsm_allocations, plans
+from nodestate.fsm.snapshot import StateLoader
 from nodestate.leader.drainer import Drainer
 from nodestate.leader.heartbeats import Heartbeats
 from nodestate.leader.scheduler import BlockedEvaluations, EvaluationBroker
@@ -133,3 +134,16 @@ def writes_every_heartbeat(patch: Patches) -> None:
     """A heartbeat is an entry of the log, though it changes nothing."""
     # Nothing is answered at once, and so all of them are proposed.
     patch.put(Heartbeats, "renew", lambda *_: None)
+
+
+@flaw(REST, WORK, 0)
+def forgets_who_drains_in_a_snapshot(patch: Patches) -> None:
+    """A state out of a snapshot does not know which nodes drain."""
+    finish = StateLoader.finish
+
+    def mutant(self: Any) -> Any:
+        state = finish(self)
+        state.draining_keys.clear()
+        return state
+
+    patch.put(StateLoader, "finish", mutant)

@@ -1,4 +1,4 @@
-"""A wall clock that can be moved, and can run fast or slow."""
+"""A wall clock that can be moved."""
 
 import time
 
@@ -15,24 +15,14 @@ class LabClock(SystemClock):
 
     def __init__(self, orders: OrderFile) -> None:
         self._orders = orders
-        self._percent = 100
-        self._since_ns = time.monotonic_ns()
-        self._gained_ns = 0
         self._offset_ms = 0
 
     @override
     def now_ns(self) -> int:
         """Return the time that this server takes it to be."""
         orders = self._orders.read()
-        now_ns = time.monotonic_ns()
-        drifted_ns = (now_ns - self._since_ns) * (self._percent - 100) // 100
-        if orders.clock_percent != self._percent:
-            self._gained_ns += drifted_ns
-            drifted_ns = 0
-            self._percent, self._since_ns = orders.clock_percent, now_ns
-            self._orders.note_effect(CLOCK_ORDER)
         if orders.clock_offset_ms != self._offset_ms:
             self._offset_ms = orders.clock_offset_ms
             self._orders.note_effect(CLOCK_ORDER)
         moved_ns = orders.clock_offset_ms * 1_000_000
-        return time.time_ns() + moved_ns + self._gained_ns + drifted_ns
+        return time.time_ns() + moved_ns

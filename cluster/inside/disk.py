@@ -6,15 +6,12 @@ import signal
 import threading
 import time
 from collections import Counter
-from typing import Any, Final
+from typing import Any
 
 from typing_extensions import override
 
-from cluster.inside.orders import Action, DiskOrder, Effect, OrderFile
+from cluster.inside.orders import JOURNAL, Action, DiskOrder, Effect, OrderFile
 from cluster.inside.power_loss import Shadow
-
-JOURNAL: Final = "journal-"
-"""How the names of the files begin that hold the log."""
 
 
 class LabCalls:

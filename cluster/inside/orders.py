@@ -14,6 +14,11 @@ ORDERS_VARIABLE: Final = "LAB_ORDERS"
 """The environment variable that names the file of orders."""
 
 
+JOURNAL: Final = "journal-"
+SNAPSHOT: Final = "snapshot-"
+"""How the names of a server's files begin."""
+
+
 class Action(StrEnum):
     """What a server does with its disk."""
 
@@ -48,16 +53,16 @@ class DiskOrder(msgspec.Struct, frozen=True, kw_only=True):
     skip: int = 0
     times: int = 0
     only_growth: bool = False
+    has_power_loss: bool = False
+    """Whether a server that is killed loses what it had not synced."""
+    place: int = 0
+    """Where a simulated write is torn; a real one is in its middle."""
 
 
 class Orders(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that is not as usual; the clock runs at `clock_percent` of its speed.
-
-    What the clock gained or lost is kept when its speed changes again.
-    """
+    """Everything that is not as usual."""
 
     clock_offset_ms: int = 0
-    clock_percent: int = 100
     disk: tuple[DiskOrder, ...] = ()
 
 

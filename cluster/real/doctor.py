@@ -12,7 +12,8 @@ from typing import Final
 
 import msgspec
 
-from cluster.faults.catalogue import CATALOGUE, RUNGS, Engine
+from cluster.faults.catalogue import CATALOGUE, RUNGS
+from cluster.stage import Engine
 
 TRIAL_S: Final = 10.0
 NAMESPACES: Final = ("unshare", "--user", "--map-root-user", "--net", "--mount")
@@ -56,8 +57,8 @@ class Health(msgspec.Struct, frozen=True):
         """Return the faults that real servers cannot have here, each with the reason."""
         reasons = {}
         for fault in CATALOGUE.values():
-            if Engine.REAL not in fault.engines() or fault.rung is None:
-                reasons[fault.name] = fault.absent or "not on real servers"
+            if Engine.REAL not in fault.engines():
+                reasons[fault.name] = fault.absent
             elif self.reason_against(fault.rung):
                 reasons[fault.name] = self.reason_against(fault.rung)
         return reasons
@@ -112,18 +113,16 @@ def to_text(health: Health) -> str:
 
 
 def _lines(health: Health) -> Iterator[str]:
-    for rung in RUNGS:
-        findings = [one for one in health.findings if one.rung == rung.number]
+    for rung, needs in enumerate(RUNGS):
+        findings = [one for one in health.findings if one.rung == rung]
         if not findings:
             continue
         names = [
             fault.name
             for fault in CATALOGUE.values()
-            if fault.number
-            and fault.rung == rung.number
-            and Engine.REAL in fault.engines()
+            if fault.number and fault.rung == rung and Engine.REAL in fault.engines()
         ]
-        yield f"rung {rung.number}: {rung.needs}"
+        yield f"rung {rung}: {needs}"
         for finding in findings:
             yield f"  {'yes' if finding.is_fine else 'NO '}  {finding.what}" + (
                 f": {finding.problem}" if finding.problem else ""

@@ -14,15 +14,18 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
+from cluster.clients import Clients
 from cluster.fleet import make_node
 from cluster.history import Answer, HistoryWriter, Operation, Run, Verb
 from cluster.probe import open_session
-from cluster.real.clients import Clients, Target
+from cluster.real.run import HISTORY_NAME
+from cluster.real.sender import HttpSender
 from cluster.scenario import Workload
 from cluster.up import ClusterError
 
 NODES_MAX: Final = 50
-HISTORY_NAME: Final = "history.jsonl"
+OPERATORS: Final = (Verb.OPEN, Verb.CLOSE, Verb.DRAIN, Verb.UNDRAIN, Verb.CANCEL_DRAIN)
+"""What there is by HTTP on any server; agents do the rest by other ways."""
 
 
 async def drive(
@@ -43,21 +46,17 @@ async def drive(
     with HistoryWriter(path) as writer:
         async with open_session() as session:
             nodes = await _find_nodes(session, addresses[0], workload.nodes)
-        for operation in _before(nodes):
-            writer.write(operation)
-        clients = Clients(
-            [Target(address, address) for address in addresses],
-            workload,
-            seed=seed,
-            note=writer.write,
-            now=lambda: time.monotonic_ns() - began_ns,
-            nodes=[node["ID"] for node in nodes],
-        )
-        stop = asyncio.Event()
-        async with asyncio.TaskGroup() as group:
-            group.create_task(clients.run(stop))
-            await asyncio.sleep(seconds)
-            stop.set()
+            for operation in _before(nodes):
+                writer.write(operation)
+            clients = Clients(
+                HttpSender(session, {address: address for address in addresses}),
+                addresses,
+                note=writer.write,
+                now=lambda: time.monotonic_ns() - began_ns,
+            )
+            stop, ids = asyncio.Event(), [node["ID"] for node in nodes]
+            asyncio.get_running_loop().call_later(seconds, stop.set)
+            await clients.run(workload, stop, seed=seed, nodes=ids, verbs=OPERATORS)
         writer.write(
             Run(
                 engine="foreign",

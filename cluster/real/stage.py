@@ -1,484 +1,465 @@
-"""Plays a scenario on real servers, and writes the history that it is judged by.
-
-Faults come at their times and may overlap, but for those that a cluster withstands only
-while it is whole: they wait until it is, and nothing else happens meanwhile. In the end
-everything is healed, clients go on for a moment, and all servers must show the same.
-"""
+"""Processes of this machine as a stage: behind relays, and under orders of the lab."""
 
 import asyncio
-import os
-import platform
+import io
+import math
 import time
-from collections.abc import Callable, Iterable, Sequence
-from datetime import UTC, datetime
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from random import Random
+from typing import Final
 
 import aiohttp
+import msgspec
 from msgspec.structs import replace
+from typing_extensions import override
 
-from cluster.faults.catalogue import CATALOGUE, LEADER
-from cluster.history import (
-    AnyRecord,
-    Fault,
-    HistoryWriter,
-    Remark,
-    Run,
-    ServerState,
-)
-from cluster.inside.orders import FLAW_VARIABLE
-from cluster.logs import LogError, read_logs
-from cluster.probe import ask_all, open_session
-from cluster.real.act import SERVING_S, Act, Doing, Scene
-from cluster.real.clients import Clients, Target, node_number
-from cluster.real.draw import LONELY, NOT_ALONE
-from cluster.real.faults_disks import DISK_FAULTS
-from cluster.real.faults_links import LINK_FAULTS
-from cluster.real.faults_members import MEMBER_FAULTS, needs_snapshot
-from cluster.real.faults_processes import PROCESS_FAULTS
-from cluster.real.packets import Packets
-from cluster.real.site import Member, Site
-from cluster.real.watcher import Watcher
-from cluster.real.work import Work
-from cluster.scenario import Scenario, Step, Workload
-from nodestate import __version__
-from nodestate.processes import Setting
+from cluster.clients import Clients
+from cluster.history import LAB_WORKS, AnyRecord, ServerState
+from cluster.inside.clock import CLOCK_ORDER
+from cluster.inside.orders import DiskOrder, Orders
+from cluster.inside.power_loss import lose_power
+from cluster.probe import open_session
+from cluster.real.doctor import BOOT_CLOCK
+from cluster.real.packets import Loss, Packets
+from cluster.real.sender import HttpSender
+from cluster.real.servers import DOWN, Member, Standing, ask_standing
+from cluster.stage import LEADER, WHOLE_S, Count, Engine, Errand, Harm, LogRange, Stage
+from nodestate.processes import Setting, lay_out, stop_all
+from nodestate.testing.relay import Links, Relay
+from nodestate.testing.simulated.network import Direction, Hindrance
 
-DOING: Final[dict[str, Doing]] = {
-    **PROCESS_FAULTS,
-    **LINK_FAULTS,
-    **DISK_FAULTS,
-    **MEMBER_FAULTS,
-}
-"""What real servers can suffer, by the name in the catalogue."""
-AT_ONCE: Final = frozenset(
-    {
-        *(
-            "restart",
-            "rolling_restart",
-            "shift_boot_clock",
-            "break",
-            "linger",
-            "garble",
-        ),
-        *("flip_bit", "cut_file", "lose_file", "misdirect", "wipe"),
-        *("starve", "cut_snapshot", "add", "transfer", "save_snapshot", "flood"),
-    }
-)
-"""What has an end of its own; all else lasts as long as a step says, or to the end."""
-HISTORY_NAME: Final = "history.jsonl"
-AGAIN_MS: Final = 3000
-"""How long a fault lasts at least that is done again, since nothing showed it."""
-ALL_DONE: Final = "faults are done as said"
-ALONE: Final = "a server that is alone has nobody to recover from"
-NOBODY: Final = "so few servers have no such part"
-CALM_S: Final = 1.0
-"""How long clients go on at least once all is healed."""
-GUARD_S: Final = 0.1
-UNTIL_S: Final = 30.0
 NO_END: Final = "servers go on"
-NOBODY_WAITS: Final = "who has gone is waited for no more"
-LEVEL_S: Final = 10.0
-"""How long nodes may go on changing once nobody writes any more."""
-LET_GO_S: Final = 10.0
-"""How long a server may take to notice that the last watcher has hung up."""
+NO_SILENT_LOSS: Final = "a damaged disk is refused, or has lost nothing"
+LOOK_S: Final = 0.2
+STOP_S: Final = 10.0
+ENDING_S: Final = 10.0
+"""How long a process may take to end by a fault that is over already."""
+LAG_MAX: Final = 50
+"""How many entries a server may be behind and still be called level."""
+BOOT_CLOCK_S: Final = 1_000_000
+"""Added to every shift, since a monotonic clock cannot be below zero."""
+ERRAND_TRIES: Final = {"add": 40, "save_snapshot": 5}
 WAITERS: Final = "nodestate_api_waiters"
-NO_WORK: Final = Workload(clients=0, watchers=0)
-"""What clients draw where a scenario lists what they do, and says no more."""
-ONE_LOG: Final = "servers have one log"
-ONE_STATE: Final = "servers end up level"
-# Elections within a second or so; no agent sends heartbeats, and no node goes down by
-# itself; snapshots and comparisons of states every few hundred entries.
-SETTINGS: Final[dict[str, Setting]] = {
-    "election_timeout_s_min": 0.5,
-    "election_timeout_s_max": 1.0,
-    "propose_timeout_s": 2.0,
-    "heartbeat_ttl_s_min": 86_400.0,
-    "failover_heartbeat_ttl_s": 86_400.0,
-    "snapshot_entries": 400,
-    "snapshot_tail_entries": 100,
-    "segment_bytes": 64 << 10,
-    "digest_entries": 100,
-    "log_format": "json",
-}
 
 
-async def waiters(
-    session: aiohttp.ClientSession, members: Sequence[Member]
-) -> dict[str, float]:
-    """Return the servers that have blocking reads parked, and how many."""
-    left = {}
-    for member in members:
-        async with session.get(f"{member.url}/v1/metrics") as reply:
-            gauges = (await reply.json())["Gauges"]
-        (count,) = (one["Value"] for one in gauges if one["Name"] == WAITERS)
-        if count:
-            left[member.name] = count
-    return left
+class RealStage(Stage):
+    """A cluster in a directory; `record` is given the history as it happens.
 
-
-class Shown(NamedTuple):
-    """What a server answers who asks for all nodes."""
-
-    status: int
-    version: str
-    body: bytes
-
-
-def is_changing(shown: Iterable[Shown]) -> bool:
-    """Say whether answers differ since something changed from one to the next.
-
-    Servers end drains by themselves, also when all clients have gone.
+    With `packets`, what servers send each other goes through a network of packets.
     """
-    different = set(shown)
-    return 1 < len(different) == len({one.version for one in different})
-
-
-class Stage:
-    """One run of one scenario."""
 
     def __init__(
         self,
-        scenario: Scenario,
         directory: Path,
         *,
+        count: int,
+        settings: Mapping[str, Setting],
+        seed: int = 0,
         packets: Packets | None = None,
-        tell: Callable[[Fault], None] = lambda _: None,
     ) -> None:
-        """Prepare it; `directory` is there and empty, and has all that comes of it.
-
-        `tell` hears of each fault that is over.
-        """
-        self._tell = tell
-        self._scenario = scenario
-        self._directory = directory
+        self.engine = Engine.REAL
+        self.directory = directory
+        self.rng = Random(f"{seed}/acts")  # noqa: S311  no secrets
+        laid_out = lay_out(directory, count=count, settings=settings)
+        self.members = {
+            files.name: Member(files, number, directory)
+            for number, files in enumerate(laid_out, 1)
+        }
+        self.names = list(self.members)
+        self.urls = {files.name: files.url for files in laid_out}
+        self.record: Callable[[AnyRecord], None] = lambda _: None
+        self.began_ns = time.monotonic_ns()
+        self._links = Links(seed)
         self._packets = packets
-        self._site = Site(
-            directory,
-            count=scenario.servers,
-            settings={**SETTINGS, **scenario.settings},
-            seed=scenario.seed,
-            packets=packets,
-        )
-        self._history = HistoryWriter(directory / HISTORY_NAME)
-        self._began_ns = 0
-        self._healed_ns = 0
-        self._shown: set[str] = set()
-        self._unseen: dict[str, Step] = {}
-        self.stop = asyncio.Event()
-        """Set it to end early: everything is healed and judged all the same."""
+        self._hindrances: list[Hindrance] = []
 
-    async def play(self) -> Path:
-        """Play it, and return the file with the history; no server is left running."""
-        try:
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Start relays and servers, which may not serve yet; leave nothing running."""
+        async with AsyncExitStack() as stack:
             if self._packets is not None:
                 self._packets.start()
-            await self._site.start()
-            async with open_session() as session:
-                await self._run(session)
-            await self._site.stop()
-            self._write_log()
-        finally:
-            await self._site.stop()
-            if self._packets is not None:
-                self._packets.close()
-            self._history.close()
-        return self._directory / HISTORY_NAME
+                stack.callback(self._packets.close)
+            for member in self.members.values():
+                for relay in self._relays_of(member):
+                    await relay.start()
+                    stack.push_async_callback(relay.close)
+            # On a thread: servers need the relays to take leave of each other.
+            processes = [member.process for member in self.members.values()]
+            stack.push_async_callback(asyncio.to_thread, stop_all, processes)
+            self.heal()
+            self._session = await stack.enter_async_context(open_session())
+            sender = HttpSender(self._session, self.urls)
+            self.clients = Clients(sender, self.names, note=self.note, now=self.now)
+            watching = asyncio.create_task(self._watch())
+            stack.push_async_callback(asyncio.wait, [watching])
+            stack.callback(watching.cancel)
+            yield
 
-    def pids(self) -> list[int]:
-        """Return the latest process of each server, running or not."""
-        return [member.process.pid for member in self._site.members]
+    def _relays_of(self, member: Member) -> Iterator[Relay]:
+        def to_peer(sender: str) -> tuple[str, str | None]:
+            known = self.members.get(sender)
+            if self._packets is None or known is None:
+                return f"{member.host}:{member.peer_port}", None
+            return f"{self._packets.beyond(member.host)}:{member.peer_port}", known.host
 
+        relay = partial(Relay, self._links, member.name)
+        yield relay(front=member.files.peer, via=to_peer, has_messages=True)
+        to_http = (member.direct_http, None)
+        yield relay(front=member.files.http, via=lambda _: to_http, has_messages=False)
+
+    def heal(self) -> None:
+        """Take back what faults have left, and start who is down."""
+        self.heal_links()
+        for name, member in self.members.items():
+            member.order(Orders())
+            self.start(name)
+
+    @override
     def now(self) -> int:
-        """Return the nanoseconds since servers were ready, 0 before."""
-        return time.monotonic_ns() - self._began_ns if self._began_ns else 0
+        return time.monotonic_ns() - self.began_ns
 
-    async def _run(self, session: aiohttp.ClientSession) -> None:
-        watcher = Watcher(self._site, note=self._note_state, now=self.now)
-        listed = self._scenario.client_steps()
-        workload = self._scenario.workload or (NO_WORK if listed else Workload())
-        count = max([workload.nodes, *(node_number(one.node) + 1 for one in listed)])
-        clients = Clients(
-            [Target(files.name, files.url) for files in self._site.files],
-            replace(workload, nodes=count),
-            seed=self._scenario.seed,
-            note=self._history.write,
-            now=self.now,
+    @override
+    def note(self, record: AnyRecord) -> None:
+        self.record(record)
+
+    # Looking
+
+    async def _watch(self) -> None:
+        """Write down how servers stand, and start those that end by themselves."""
+        while True:
+            try:
+                await asyncio.gather(self._look_at_all(), asyncio.sleep(LOOK_S))
+                for name, member in self.members.items():
+                    if member.excuse_count or member.process.is_running:
+                        continue
+                    if time.monotonic() > member.excused_until_s:
+                        code, log = member.process.exit_code, member.process.log_tail()
+                        self.remark(NO_END, f"{name} ended with {code}:\n{log}")
+                    self.start(name)
+            except Exception as error:  # noqa: BLE001  it makes the run inconclusive
+                self.remark(LAB_WORKS, repr(error))
+                await asyncio.sleep(LOOK_S)
+
+    async def _look_at_all(self) -> None:
+        await asyncio.gather(*map(self._look, self.members.values()))
+
+    async def _look(self, member: Member) -> None:
+        pid = member.process.pid
+        standing = await ask_standing(self._session, member.url)
+        if member.process.pid != pid or not member.process.is_running:
+            standing = Standing()
+        member.standing = standing
+        self.note(
+            ServerState(
+                server=member.name,
+                at_ns=self.now(),
+                role=standing.role,
+                term=standing.term,
+                commit_index=standing.commit_index,
+                applied_index=standing.applied_index,
+                digest_index=standing.digest_index,
+                digest=standing.digest,
+                memory_mib=member.memory_mib(),
+                life=member.life,
+            )
         )
-        work = Work([files.url for files in self._site.files], seed=self._scenario.seed)
-        scene = Scene(self._site, watcher, session, self._scenario.seed)
-        clients.list_steps(listed, lambda name: scene.find(name)[0].name)
-        watching = asyncio.create_task(watcher.run(session))
-        guarding = asyncio.create_task(self._guard())
-        try:
-            if not await watcher.wait_until(watcher.is_whole, within_s=SERVING_S):
-                raise TimeoutError(f"no cluster formed within {SERVING_S:g} s")
-            self._began_ns = time.monotonic_ns()
-            self._write_run()
-            done = asyncio.Event()
-            async with asyncio.TaskGroup() as group:
-                group.create_task(clients.run(done))
-                if self._scenario.has_jobs:
-                    group.create_task(work.run(done))
-                await self._play_steps(scene)
-                await self._calm(scene)
-                if self._scenario.has_jobs:
-                    await work.come_to_rest()
-                done.set()
-            await self._compare(session)
-            await self._count_waiters(session)
-            self._write_run()
-        finally:
-            for task in (watching, guarding):
-                task.cancel()
-            await asyncio.gather(watching, guarding, return_exceptions=True)
 
-    # Faults
+    async def request(
+        self, name: str, method: str, path: str, body: bytes | None = None
+    ) -> bytes | None:
+        """Ask over a new connection, past all relays; `None` unless the answer is 200."""
+        url = self.members[name].url + path
+        with suppress(aiohttp.ClientError, TimeoutError):
+            async with (
+                open_session() as session,
+                session.request(method, url, data=body and io.BytesIO(body)) as answer,
+            ):
+                return await answer.read() if answer.status == 200 else None
+        return None
 
-    async def _play_steps(self, scene: Scene) -> None:
-        """Do all steps in their order, each at its time or later."""
-        running: set[asyncio.Task[None]] = set()
-        late_s = 0.0
-        end_s = self._scenario.duration_ms / 1000
-        for step in sorted(self._scenario.steps, key=lambda step: step.at_ms):
-            at_s = step.at_ms / 1000 + late_s
-            if await self._is_over(at_s) or self.now() / 1e9 > end_s:
-                break
-            if step.fault in LONELY and not _is_open(step):
-                await self._end_all(running)
-                await scene.watcher.wait_until(
-                    scene.watcher.is_whole, within_s=SERVING_S
-                )
-                await self._end_all({asyncio.create_task(self._perform(scene, step))})
-                # What was to come meanwhile comes later, and not all at once.
-                planned_s = (step.at_ms + step.for_ms) / 1000
-                late_s = max(late_s, self.now() / 1e9 - planned_s)
-            else:
-                running.add(asyncio.create_task(self._perform(scene, step)))
-        await self._is_over(end_s)
-        await self._end_all(running)
-        await self._repeat_unseen(scene)
+    @override
+    def leader(self) -> str | None:
+        leading = [
+            (member.standing.term, name)
+            for name, member in self.members.items()
+            if member.standing.role == LEADER
+        ]
+        return max(leading)[1] if leading else None
 
-    async def _end_all(self, running: set[asyncio.Task[None]]) -> None:
-        """Wait until all faults are over; one that the lab failed to do is a verdict, too."""
-        for outcome in await asyncio.gather(*running, return_exceptions=True):
-            if isinstance(outcome, BaseException):
-                self._remark(ALL_DONE, f"{outcome!r}")
-        running.clear()
+    @override
+    def is_running(self, name: str) -> bool:
+        return self.members[name].process.is_running
 
-    async def _repeat_unseen(self, scene: Scene) -> None:
-        """Do once more, and alone, what other faults had left nothing to do."""
-        for step in tuple(self._unseen.values()):
-            if self.stop.is_set():
-                return
-            await scene.watcher.wait_until(scene.watcher.is_whole, within_s=SERVING_S)
-            lasts_ms = max(step.for_ms, AGAIN_MS)
-            again = self._perform(scene, replace(step, for_ms=lasts_ms))
-            await self._end_all({asyncio.create_task(again)})
-
-    async def _is_over(self, at_s: float) -> bool:
-        """Wait for a moment of the scenario, and say whether it was ended before."""
-        try:
-            async with asyncio.timeout(max(0.0, at_s - self.now() / 1e9)):
-                await self.stop.wait()
-        except TimeoutError:
+    @override
+    def is_whole(self) -> bool:
+        leader = self.leader()
+        if leader is None:
             return False
+        standings = [member.standing for member in self.members.values()]
+        floor = max(max(one.commit_index for one in standings) - LAG_MAX, 1)
+        voters = self.members[leader].standing.members.count("Suffrage:Voter")
+        return voters == len(standings) and all(
+            one.role != DOWN and one.applied_index >= floor for one in standings
+        )
+
+    @override
+    def log_range(self, name: str) -> LogRange:
+        said = self.members[name].standing
+        return LogRange(said.first_index, said.last_index, said.applied_index)
+
+    @override
+    async def waiter_count(self, name: str) -> int:
+        body = await self.request(name, "GET", "/v1/metrics")
+        if body is None:
+            return 0
+        gauges = msgspec.json.decode(body)["Gauges"]
+        (count,) = (one["Value"] for one in gauges if one["Name"] == WAITERS)
+        return int(count)
+
+    # Processes
+
+    @override
+    @contextmanager
+    def excused(self, name: str) -> Iterator[None]:
+        member = self.members[name]
+        member.excuse_count += 1
+        try:
+            yield
+        finally:
+            member.excuse_count -= 1
+            member.excused_until_s = time.monotonic() + ENDING_S
+            self.start(name)
+
+    @override
+    def start(self, name: str, *, boot_ms: int = 0) -> None:
+        prefix = (*BOOT_CLOCK, str(max(BOOT_CLOCK_S + boot_ms // 1000, 0)))
+        if not self.is_running(name):
+            self.members[name].start(prefix if boot_ms else ())
+
+    @override
+    async def stop(self, name: str) -> bool:
+        process = self.members[name].process
+        pid, was_running = process.pid, process.is_running
+        process.terminate()
+        if not await self.wait_until(
+            lambda: process.pid != pid or not process.is_running, STOP_S
+        ):
+            process.kill()
+        return was_running and process.exit_code == 0
+
+    @override
+    def kill(
+        self, name: str, *, has_power_loss: bool = False, callbacks: int = 0
+    ) -> str:
+        member, was_running = self.members[name], self.is_running(name)
+        member.process.kill()
+        member.standing = Standing()
+        if has_power_loss:
+            undone = lose_power(member.files.data_dir, member.shadow, self.rng)
+            return f"{name} lost {undone} unsynced writes" if undone else ""
+        return f"{name} was killed" if was_running else ""
+
+    @override
+    @asynccontextmanager
+    async def killing_as_leader(
+        self, name: str, *, has_power_loss: bool
+    ) -> AsyncIterator[Count]:
+        logged = self.members[name].follow_log()
+        asking = asyncio.create_task(self.administer(name, "transfer", name))
+        leads = await self.wait_until(lambda: "leadership gained" in logged(), STOP_S)
+        if leads:
+            self.kill(name, has_power_loss=has_power_loss)
+        await asking
+        yield lambda: leads
+
+    @override
+    @contextmanager
+    def paused(self, name: str) -> Iterator[Count]:
+        member = self.members[name]
+        if member.process.is_running:
+            member.process.freeze()
+        try:
+            yield member.is_frozen
+        finally:
+            if member.process.is_running:
+                member.process.thaw()
+
+    @override
+    def move_clock(self, name: str, by_ms: int) -> Count:
+        member = self.members[name]
+        before = member.effect_count(CLOCK_ORDER)
+        offset_ms = member.orders.clock_offset_ms + by_ms
+        member.order(replace(member.orders, clock_offset_ms=offset_ms))
+        return lambda: member.effect_count(CLOCK_ORDER) > before
+
+    @override
+    async def administer(self, name: str, errand: Errand, member: str = "") -> bool:
+        files = self.members[member or name].files
+        whom = f"?id={member}" if member else ""
+        method, path = {
+            "add": ("PUT", f"raft/peer{whom}&address={files.peer}&http={files.http}"),
+            "remove": ("DELETE", f"raft/peer{whom}"),
+            "transfer": ("PUT", f"raft/transfer-leadership{whom}"),
+            "save_snapshot": ("GET", "snapshot?stale"),
+        }[errand]
+        for attempt in range(ERRAND_TRIES.get(errand, 1)):
+            await asyncio.sleep(min(attempt, 1))
+            # A server that was removed cannot pass the request on.
+            asked = (self.leader() or name) if errand == "add" else name
+            if await self.request(asked, method, f"/v1/operator/{path}") is not None:
+                await self._look_at_all()
+                return True
+        return False
+
+    # Links
+
+    @override
+    @contextmanager
+    def hindered(self, hindrance: Hindrance) -> Iterator[Count]:
+        directions = hindrance.directions
+        if hindrance.loss:
+            with self.lossy(directions, Loss(lost=hindrance.loss)) as count:
+                yield count
+            return
+        self._hindrances.append(hindrance)
+        self._set_links(directions)
+        try:
+            yield self._affected(directions)
+        finally:
+            self._hindrances = [one for one in self._hindrances if one is not hindrance]
+            self._set_links(directions)
+
+    def _set_links(self, directions: Sequence[Direction]) -> None:
+        """Make links as bad as all hindrances together: one that ends heals no other."""
+        for direction in directions:
+            link = self._links.link(*direction)
+            mine = [one for one in self._hindrances if direction in one.directions]
+            if any(one.is_cut for one in mine):
+                link.hold()
+            else:
+                link.heal()
+            link.is_refused = any(one.is_refusing for one in mine)
+            link.delay_s = sum(one.extra_s for one in mine)
+            link.jitter_s = sum(one.jitter_s for one in mine)
+            rates = (one.bytes_per_s for one in mine if one.bytes_per_s < math.inf)
+            link.bytes_per_s = int(min(rates, default=0))
+
+    def _affected(self, directions: Sequence[Direction]) -> Count:
+        links = [self._links.link(*direction) for direction in directions]
+        before = sum(link.affected_count for link in links)
+        return lambda: sum(link.affected_count for link in links) - before
+
+    @contextmanager
+    def lossy(self, directions: Sequence[Direction], loss: Loss) -> Iterator[Count]:
+        packets = self._packets
+        assert packets is not None, "faults of packets are skipped without them"
+        hosts = [(self.members[a].host, self.members[b].host) for a, b in directions]
+        before = packets.affected_count
+        for pair in hosts:
+            packets.harm(*pair, loss)
+        yield lambda: packets.affected_count - before
+        for pair in hosts:
+            packets.harm(*pair, Loss())
+
+    @override
+    def heal_links(self) -> None:
+        self._hindrances.clear()
+        self._links.heal()
+        if self._packets is not None:
+            self._packets.heal()
+
+    @override
+    def reset(self, one: str, other: str) -> int:
+        count = self._affected([(one, other)])
+        self._links.link(one, other).break_connections()
+        self._links.link(other, one).break_connections()
+        return count()
+
+    @override
+    async def linger(self, sender: str, receiver: str, lag_s: float) -> int:
+        with self.hindered(Hindrance([(sender, receiver)], extra_s=lag_s)) as count:
+            await asyncio.sleep(lag_s)
+            self._links.link(sender, receiver).hang_up_on_sender()
+            return count()
+
+    @override
+    @contextmanager
+    def cutting_snapshot(self, name: str, pieces: int) -> Iterator[Count]:
+        links = [self._links.link(other, name) for other in self.names if other != name]
+        goals = [(link, link.chunk_count + pieces) for link in links]
+        for link in links:
+            link.cut_at_chunk = pieces
+        yield lambda: any(link.chunk_count >= goal for link, goal in goals)
+        for link in links:
+            link.cut_at_chunk = 0
+
+    @override
+    async def dial(self, name: str, sent: bytes) -> bool:
+        member = self.members[name]
+        with suppress(OSError):
+            reader, writer = await asyncio.open_connection(
+                member.host, member.peer_port
+            )
+            try:
+                writer.write(sent)
+                with suppress(ConnectionError):
+                    await asyncio.wait_for(reader.read(), STOP_S)
+                return True
+            finally:
+                writer.close()
+        return False
+
+    # Disks
+
+    @override
+    @contextmanager
+    def ordered(self, name: str, order: DiskOrder) -> Iterator[Count]:
+        member = self.members[name]
+        count = partial(member.effect_count, order.order_id)
+        member.order(replace(member.orders, disk=(*member.orders.disk, order)))
+        try:
+            yield count
+        finally:
+            kept = tuple(one for one in member.orders.disk if one is not order)
+            member.order(replace(member.orders, disk=kept))
+        if order.has_power_loss and count():
+            self.kill(name, has_power_loss=True)
+
+    @override
+    async def wipe(self, name: str) -> bool:
+        await self.stop(name)
+        self.members[name].keep_log()
+        self.members[name].forget_everything()
         return True
 
-    async def _perform(self, scene: Scene, step: Step) -> None:
-        """Do one fault, take it back, and write down what showed that it was there."""
-        if not CATALOGUE[step.fault].number:
-            self._remedy(step)
-            return
-        doing = DOING.get(step.fault)
-        reason = "" if doing else CATALOGUE[step.fault].absent
-        if self._scenario.servers == 1 and step.fault in NOT_ALONE:
-            reason = ALONE
-        if doing is None or reason:
-            self._skip(step, reason)
-            return
-        if step.target == LEADER:
-            await scene.watcher.wait_until(
-                lambda: scene.watcher.leader() is not None, within_s=SERVING_S
+    @override
+    async def damage(self, name: str, harm: Harm) -> str:
+        member = self.members[name]
+        # Cut off, so that its log is the same before and after unless the disk lost some.
+        cut = [way for one in self.names for way in ((name, one), (one, name))]
+        with self.excused(name), self.hindered(Hindrance(cut, is_cut=True)):
+            await self._look(member)
+            had = member.standing.last_index
+            await asyncio.sleep(LOOK_S)
+            was_clean = await self.stop(name)
+            member.keep_log()
+            file = member.harm(harm)
+            if not file:
+                return ""
+            self.start(name)
+            await self.wait_until(
+                lambda: member.standing.last_index or not self.is_running(name), WHOLE_S
             )
-        act = Act(scene, step)
-        if not act.targets:
-            self._skip(step, NOBODY)
-            return
-        # Another fault may have it down: nothing can be done to what is not there.
-        await scene.watcher.wait_until(
-            lambda: any(member.process.is_running for member in act.targets),
-            within_s=SERVING_S,
-        )
-        began_ns = self.now()
-        async with doing(act):
-            await self._last(act)
-        fault = Fault(
-            kind=step.fault,
-            targets=tuple(member.name for member in act.targets),
-            began_ns=began_ns,
-            ended_ns=self.now(),
-            details=step.describe_parameters(),
-            observed=act.evidence(),
-        )
-        self._note(fault)
-        self._tell(fault)
-        if fault.observed:
-            self._shown.add(step.fault)
-            self._unseen.pop(step.fault, None)
-        elif step.fault not in self._shown:
-            self._unseen[step.fault] = step
-
-    def _remedy(self, step: Step) -> None:
-        """Take back what others do, while they go on."""
-        began_ns = self.now()
-        if step.fault == "heal":
-            names = [
-                f"{link.sender}>{link.receiver}" for link in self._site.links.held()
-            ]
-            self._site.heal_links()
-        else:
-            names = list(self._site.start_all())
-        fault = Fault(
-            kind=step.fault,
-            began_ns=began_ns,
-            ended_ns=self.now(),
-            observed=f"for {', '.join(names)}" if names else "",
-        )
-        self._note(fault)
-        self._tell(fault)
-
-    def _skip(self, step: Step, reason: str) -> None:
-        self._note(Fault(kind=step.fault, began_ns=self.now(), skipped=reason))
-
-    async def _last(self, act: Act) -> None:
-        """Return when a fault has lasted for long enough."""
-        if _is_open(act.step):
-            await self._is_over(self._scenario.duration_ms / 1000)
-            return
-        if not act.step.until:
-            await self._is_over(self.now() / 1e9 + act.seconds)
-            return
-        conditions = {
-            "leader_changed": lambda: act.watcher.leader() not in {None, act.leader},
-            "caught_up": lambda: (
-                act.standing(act.target).applied_index >= act.watcher.commit_index()
-            ),
-            "snapshot_needed": lambda: needs_snapshot(act, act.target),
-        }
-        await act.watcher.wait_until(
-            conditions[act.step.until], within_s=act.seconds or UNTIL_S
-        )
-
-    # The end
-
-    async def _calm(self, scene: Scene) -> None:
-        """Heal everything, wait until all is well, and let clients see that it is."""
-        self._site.heal()
-        if not await scene.watcher.wait_until(
-            scene.watcher.is_whole, within_s=SERVING_S
-        ):
-            text = f"not whole {SERVING_S:g} s after all was healed: "
-            self._remark(ONE_STATE, text + repr(scene.watcher.standings))
-        self._healed_ns = self.now()
-        await asyncio.sleep(max(CALM_S, self._scenario.quiet_ms / 1000))
-
-    async def _compare(self, session: aiohttp.ClientSession) -> None:
-        """Read everything on every server: the same bytes at the same index."""
-        answers = await ask_all(session, self._site.files)
-        for member, answer in zip(self._site.members, answers, strict=True):
-            if not answer.is_serving:
-                self._remark(ONE_STATE, f"{member.name} {answer.problem}")
-        until_s = time.monotonic() + LEVEL_S
-        shown = await self._lists(session)
-        while is_changing(shown.values()) and time.monotonic() < until_s:
-            await asyncio.sleep(GUARD_S)
-            shown = await self._lists(session)
-        if len(set(shown.values())) > 1:
-            facts = {name: (one.status, one.version) for name, one in shown.items()}
-            self._remark(ONE_STATE, f"servers show different nodes: {facts}")
-
-    async def _lists(self, session: aiohttp.ClientSession) -> dict[str, Shown]:
-        """Return what each server shows, one asked after the other."""
-        shown = {}
-        for member in self._site.members:
-            url = f"{member.url}/v1/nodes?consistent"
-            async with session.get(url) as reply:
-                index = reply.headers.get("X-Nomad-Index", "")
-                shown[member.name] = Shown(reply.status, index, await reply.read())
-        return shown
-
-    async def _count_waiters(self, session: aiohttp.ClientSession) -> None:
-        """Have all servers let go of their watchers, who are gone by now."""
-        until_s = time.monotonic() + LET_GO_S
-        while left := await waiters(session, self._site.members):
-            if time.monotonic() > until_s:
-                self._remark(NOBODY_WAITS, f"still counted as waiting: {left}")
-                return
-            await asyncio.sleep(GUARD_S)
-
-    async def _guard(self) -> None:
-        """Start servers that end by themselves, and say so: nothing was done to them."""
-        while True:
-            await asyncio.sleep(GUARD_S)
-            for member in self._site.members:
-                if not member.excuses and not member.process.is_running:
-                    self._remark(NO_END, _obituary(member))
-                    member.start()
-
-    # Writing
-
-    def _note_state(self, state: ServerState) -> None:
-        """Write down how a server stands, once there is a cluster."""
-        if self._began_ns:
-            self._note(state)
-
-    def _note(self, record: AnyRecord) -> None:
-        self._history.write(record)
-
-    def _remark(self, promise: str, text: str) -> None:
-        self._note(Remark(at_ns=self.now(), promise=promise, text=text))
-
-    def _write_log(self) -> None:
-        """Add what servers have in their logs, which is what really happened."""
-        try:
-            entries = read_logs(self._site.logs())
-        except LogError as error:
-            self._remark(ONE_LOG, str(error))
-            return
-        for entry in entries:
-            self._note(entry)
-
-    def _write_run(self) -> None:
-        name = self._scenario.name
-        replay = f"scripts/lab storm --scenario {self._directory}/scenario.toml"
-        flaw = os.environ.get(FLAW_VARIABLE)
-        if flaw:
-            name, replay = f"{name}, broken by {flaw}", f"{replay} --flaw {flaw}"
-        self._note(
-            Run(
-                engine="real",
-                seed=self._scenario.seed,
-                scenario=name,
-                servers=self._site.names,
-                replay=replay,
-                versions={
-                    "nodestate": __version__,
-                    "python": platform.python_version(),
-                    "system": platform.release(),
-                },
-                began_at=datetime.now(UTC).isoformat(timespec="seconds"),
-                duration_ns=self.now(),
-                healed_ns=self._healed_ns,
-            )
-        )
-
-
-def _is_open(step: Step) -> bool:
-    """Say whether a fault lasts until the scenario ends."""
-    return not (step.for_ms or step.until or step.fault in AT_ONCE)
-
-
-def _obituary(member: Member) -> str:
-    code = member.process.exit_code
-    return f"{member.name} ended by itself with {code}:\n{member.process.log_tail()}"
+            has = member.standing.last_index
+            if was_clean and 0 < has < had:
+                text = f"{name} had {had} entries, and started with {has}"
+                self.remark(NO_SILENT_LOSS, f"{text} after damage to {file}")
+            if self.is_running(name):
+                return f"{name} started with {file} damaged"
+            # An operator would replace it by an empty one.
+            member.forget_everything()
+            return f"{name} refused to start with {file} damaged"

@@ -3,7 +3,6 @@
 import argparse
 import asyncio
 import os
-import re
 import secrets
 import shutil
 import sys
@@ -16,18 +15,18 @@ from typing import Final
 from msgspec.structs import replace
 
 from cluster.arguments import above_zero, count
+from cluster.clients import WEIGHTS
 from cluster.ending import call_at_end
-from cluster.faults.catalogue import Engine
 from cluster.flaws import FLAWS
+from cluster.generator import draw_storm
 from cluster.history import Fault, History, read_history
 from cluster.inside.orders import FLAW_VARIABLE
 from cluster.ledger import describe, ledger
-from cluster.real.clients import WEIGHTS
 from cluster.real.doctor import NAMESPACES, Health, examine
-from cluster.real.draw import draw_storm
 from cluster.real.foreign import drive
 from cluster.real.packets import Packets
-from cluster.real.stage import Stage
+from cluster.real.run import play_real, stage_for
+from cluster.real.sender import NODE
 from cluster.reporting import report
 from cluster.scenario import (
     Scenario,
@@ -37,6 +36,7 @@ from cluster.scenario import (
     read_scenario,
 )
 from cluster.simulation.operations import ClientStep, Follow, Operation, Write
+from cluster.stage import Engine
 from cluster.up import ClusterError
 from cluster.verdicts import Result, overall
 
@@ -44,10 +44,8 @@ INSIDE_VARIABLE: Final = "LAB_NETWORK"
 """Set in a process that has been given a network of its own."""
 NODES_PER_CLIENT: Final = 3
 """So that few clients meet at one node, as the search for an order would like it."""
-WATCHERS: Final = 6
-"""Two for each of three servers, as a rule."""
-LINE_LENGTH_MAX: Final = 160
-NODE: Final = re.compile("n[0-9]{1,4}")
+WATCHERS: Final = 10
+"""Two for the list, and two for each of four nodes."""
 SCENARIO_NAME: Final = "scenario.toml"
 PACKETS_RUNG: Final = 2
 
@@ -104,8 +102,9 @@ def run_storm(options: argparse.Namespace) -> int:
     seconds = scenario.duration_ms / 1000
     print(f"{scenario.name}: {seconds:g} s, then judged; {directory}", flush=True)
     packets = Packets(scenario.seed) if INSIDE_VARIABLE in os.environ else None
-    stage = Stage(scenario, directory, packets=packets, tell=_tell)
-    history = read_history(asyncio.run(_play(stage)))
+    stage = stage_for(scenario, directory, packets)
+    playing = play_real(stage, scenario, health.skipped(), call_at_end)
+    history = read_history(asyncio.run(playing))
     print(to_ledger(history.faults, health.skipped()))
     return _judge(history, directory)
 
@@ -126,16 +125,6 @@ def _run_foreign(options: argparse.Namespace) -> int:
 def _judge(history: History, directory: Path) -> int:
     verdicts = report(history, directory)
     return 1 if overall(verdicts) is Result.VIOLATED else 0
-
-
-def _tell(fault: Fault) -> None:
-    """Print a fault that is over."""
-    seconds = (fault.ended_ns - fault.began_ns) / 1e9
-    whom = ",".join(fault.targets)
-    effect = fault.observed.partition("\n")[0] or "no effect was seen"
-    at_s = fault.began_ns / 1e9
-    line = f"{at_s:6.1f} s  {fault.kind:17} {whom} for {seconds:.1f} s: {effect}"
-    print(line[:LINE_LENGTH_MAX], flush=True)
 
 
 def _scenario(options: argparse.Namespace, health: Health) -> Scenario:
@@ -195,12 +184,6 @@ def _directory(options: argparse.Namespace) -> Path:
     if any(directory.iterdir()):
         raise ClusterError(f"{directory} is not empty")
     return directory
-
-
-async def _play(stage: Stage) -> Path:
-    """Play to the end; Ctrl-C brings that forward, and so does a terminal that closes."""
-    call_at_end(stage.stop.set)
-    return await stage.play()
 
 
 def to_ledger(faults: Sequence[Fault], skipped: Mapping[str, str]) -> str:

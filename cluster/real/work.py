@@ -28,7 +28,9 @@ from nodestate.wire.work import Allocation
 
 DATACENTER: Final = "work"
 """No other node is there: what else clients do to nodes is none of this work's business."""
-NODES: Final = 6
+NODES: Final = 7
+PINNED: Final = "pinned"
+"""A job that keeps the last node draining until the end, through every fault."""
 SPARES: Final = 2
 """Nodes that are never drained nor closed, so that there is always room."""
 NODE_CPU_MHZ: Final = 4000
@@ -68,7 +70,7 @@ class Work:
         )
         self._draw = random.Random(f"{seed}/work")  # noqa: S311  no secrets
         self._operator = Client(addresses)
-        self._has_begun = asyncio.Event()
+        self.has_begun = asyncio.Event()
         self._is_calm = asyncio.Event()
         self._nodes: Sequence[str] = ()
 
@@ -86,7 +88,8 @@ class Work:
             await self._ask(self._spread())
             for job in KINDS:
                 await self._ask(self._run_job(job))
-            self._has_begun.set()
+            await self._ask(self._pin())
+            self.has_begun.set()
             while not self._is_calm.is_set():
                 await self._ask(self._errand())
                 await asyncio.sleep(self._draw.uniform(*PAUSE_S))
@@ -95,7 +98,6 @@ class Work:
     async def come_to_rest(self) -> None:
         """Ask for nothing more, and return when all is done, or has taken too long."""
         self._is_calm.set()
-        await self._has_begun.wait()
         give_up_at_s = time.monotonic() + REST_S_MAX
         rested = 0
         while rested < LOOKS and time.monotonic() < give_up_at_s:
@@ -115,6 +117,11 @@ class Work:
         nodes = await client.nodes.list(_LATEST)
         evaluations = await client.evaluations.list(_LATEST)
         allocations = await client.allocations.list(_LATEST)
+        if any(
+            one.job_id == PINNED and one.desired_status == "run" for one in allocations
+        ):
+            await client.jobs.stop(PINNED)
+            return False
         return (
             not any(node.drain for node in nodes if node.datacenter == DATACENTER)
             and all(one.status != EVAL_PENDING for one in evaluations)
@@ -140,8 +147,19 @@ class Work:
         settings = SchedulerConfiguration(scheduler_algorithm=SPREAD)
         return self._operator.operator.set_scheduler_configuration(settings)
 
+    async def _pin(self) -> None:
+        """Drain a node whose work may run nowhere else."""
+        node, job = self._nodes[-1], make_job(PINNED, count=4)
+        only_here = {"LTarget": "${node.unique.id}", "Operand": "=", "RTarget": node}
+        await self._operator.jobs.register({**job, "Constraints": [only_here]})
+        for _ in range(int(REST_S_MAX / LOOK_S)):
+            if len(await self._operator.jobs.allocations(PINNED)):
+                break
+            await asyncio.sleep(LOOK_S)
+        await self._operator.nodes.drain(node, DrainSpec(deadline=0))
+
     def _node(self) -> str:
-        return self._draw.choice(self._nodes[SPARES:])
+        return self._draw.choice(self._nodes[SPARES:-1])
 
     def _run_job(self, name: str) -> Awaitable[object]:
         count = 1 if name == "logs" else self._draw.randint(1, COUNT_MAX)
@@ -171,7 +189,7 @@ def _has_settled(allocation: Allocation) -> bool:
     """Say whether its agent has nothing left to do."""
     if allocation.client_status in _OVER:
         return True
-    kind, health = KINDS[allocation.job_id], allocation.deployment_status
+    kind, health = KINDS.get(allocation.job_id, "service"), allocation.deployment_status
     is_well = kind != "service" or (health is not None and health.healthy is True)
     is_wanted = allocation.desired_status == "run" and kind != "batch"
     return allocation.client_status == RUNNING and is_wanted and is_well
@@ -179,7 +197,7 @@ def _has_settled(allocation: Allocation) -> bool:
 
 def make_job(name: str, *, count: int) -> dict[str, Any]:
     """Return a job of one group that runs so many times, two of them moved at once."""
-    kind = KINDS[name]
+    kind = KINDS.get(name, "service")
     group: dict[str, Any] = {
         "Name": name,
         "Count": count,

@@ -15,8 +15,8 @@ import msgspec
 
 from cluster.simulation.operations import AgentStep, Enlist, FailTask, Hush, Perish
 from cluster.simulation.orders import DATACENTER
+from cluster.simulation.sender import SECRET, DirectSender
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
-from cluster.simulation.workload import SECRET, Workload
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.model.allocation import (
     COMPLETE,
@@ -80,10 +80,10 @@ _ANSWER: Final[msgspec.msgpack.Decoder[Answer]] = msgpack_decoder(Answer)  # typ
 class Fleet:
     """The agents of one simulation."""
 
-    def __init__(self, cluster: SimulatedCluster, workload: Workload) -> None:
+    def __init__(self, cluster: SimulatedCluster, sender: DirectSender) -> None:
         self.agents: dict[NodeKey, Agent] = {}
         self.cluster = cluster
-        self.workload = workload
+        self.sender = sender
         self._tasks: list[asyncio.Task[None]] = []
         self._is_over = False
         self._missed_index = 0
@@ -301,7 +301,7 @@ class Agent:
     async def _ask(
         self, what: str, server: SimulatedServer, asked: Coroutine[Any, Any, T]
     ) -> T:
-        return await self._fleet.workload.ask_once(what, server, asked)
+        return await self._fleet.sender.ask_once(what, server, asked)
 
     # What it runs
 

@@ -8,7 +8,6 @@ import random
 from collections.abc import Callable
 from typing import Final
 
-from cluster.faults.catalogue import LEADER
 from cluster.simulation.operations import (
     DrainNode,
     Enlist,
@@ -23,6 +22,7 @@ from cluster.simulation.operations import (
     StopJob,
     UndrainNode,
 )
+from cluster.stage import LEADER
 from nodestate.model.job import JobType
 
 DURATION_MS: Final = 12_000

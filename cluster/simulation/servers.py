@@ -5,16 +5,16 @@ import math
 import random
 from collections.abc import Callable, Mapping, Sequence
 from contextvars import copy_context
+from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import Any, Final
 
 from typing_extensions import override
 
 from cluster.checkers.raft import STATE_MACHINE_SAFETY, Judge, Seen
-from cluster.simulation.checkers import table_index
 from nodestate.calls.caller import WaiterCounts
 from nodestate.errors import SnapshotError
-from nodestate.fsm.state import State
+from nodestate.fsm.state import NODES, State
 from nodestate.leader.services import LeaderServices
 from nodestate.model.event import Event, NodeChanged
 from nodestate.model.node import NodeKey
@@ -43,8 +43,20 @@ from nodestate.watch import Watch
 
 FIRST_PORT: Final = 4001
 
-Parked = tuple[NodeKey | None, int, float]
-"""A blocking read: of which node, behind which index, since when."""
+
+@dataclass(eq=False)
+class Parked:
+    """A blocking read of a node or of all; `due_s` is since when it has an answer."""
+
+    key: NodeKey | None
+    index: int
+    due_s: float = math.inf
+
+
+def table_index(state: State, key: NodeKey | None) -> int:
+    """Return the index that a blocking read of a node, or of all, compares with."""
+    node = None if key is None else state.node(key)
+    return state.table_index(NODES) if node is None else node.modify_index
 
 
 class WatchedReplica(Replica):
@@ -151,8 +163,8 @@ def _next_due_s(engine: Any) -> float:
 class SimulatedServer:
     """One start of a server.
 
-    `services` is as much of the HTTP room's as blocking reads need; `waiting` says, by
-    operation, for which key, behind which index and since when one is parked.
+    `services` is as much of the HTTP room's as blocking reads need; `parked` has those
+    that wait.
     """
 
     def __init__(
@@ -199,9 +211,7 @@ class SimulatedServer:
             waiters=WaiterCounts(config),
             is_stopping=False,
         )
-        self.waiting: dict[int, Parked] = {}
-        self._due: dict[Parked, float] = {}
-        self._changes: dict[NodeKey | None, list[tuple[int, float]]] = {}
+        self.parked: list[Parked] = []
         self.proposer = LogProposer(
             self.replica,
             config=config,
@@ -232,28 +242,15 @@ class SimulatedServer:
             )
 
     def _on_applied(self, index: int, events: Sequence[Event]) -> None:
-        now_s = self.process.active_s()
-        for event in events:
-            if isinstance(event, NodeChanged):
-                self._changes.setdefault(event.key, []).append((index, now_s))
-                self._changes.setdefault(None, []).append((index, now_s))
-
-    def possible_since(self, key: NodeKey | None, index: int, since_s: float) -> float:
-        """Return from when on a read of that key, parked `since_s`, had an answer.
-
-        A change that no entry brought here came with a snapshot.
-        """
-        for changed_at, at_s in self._changes.get(key, ()):
-            if changed_at > index:
-                return max(at_s, since_s)
-        return self._due.get((key, index, since_s), self.process.active_s())
+        keys = {event.key for event in events if isinstance(event, NodeChanged)}
+        for read in self.parked if keys else ():
+            if index > read.index and (read.key is None or read.key in keys):
+                read.due_s = min(read.due_s, self.process.active_s())
 
     def _on_adopted(self, state: State) -> None:
-        """Take note of which parked reads have an answer now."""
-        for parked in self.waiting.values():
-            key, index, _ = parked
-            if table_index(state, key) > index:
-                self._due[parked] = self.process.active_s()
+        for read in self.parked:
+            if table_index(state, read.key) > read.index:
+                read.due_s = min(read.due_s, self.process.active_s())
 
     async def start(self) -> None:
         """Start it, in its own process; raises what keeps it from starting.
@@ -323,15 +320,16 @@ class SimulatedCluster:
         self.servers: dict[str, SimulatedServer] = {}
         self.clock_offsets_ns = dict.fromkeys(names, 0)
         self.boot_offsets_s = dict.fromkeys(names, 0.0)
-        self.on_failure: Callable[[SimulatedServer, BaseException], None] = _keep_quiet
+        self.on_failure: Callable[[SimulatedServer, BaseException], None] = lambda *_: (
+            None
+        )
         # What the lab does must not stop with the server that it does it to.
         self.context = copy_context()
         self._crash_rng = _generator(self.rng.random())
 
-    @property
-    def watcher(self) -> Judge:
-        """Return the judge."""
-        return self.judge
+    def running(self, name: str) -> SimulatedServer | None:
+        server = self.servers.get(name)
+        return server if server is not None and server.is_running else None
 
     async def start(self, name: str) -> SimulatedServer:
         """Start a server, for the first time or again."""
@@ -394,10 +392,6 @@ class SimulatedCluster:
             for name, server in self.servers.items()
             if server.spawner.error is not None
         ]
-
-
-def _keep_quiet(server: SimulatedServer, error: BaseException) -> None:
-    del server, error
 
 
 def _generator(seed: float) -> random.Random:

@@ -18,15 +18,14 @@ from cluster.simulation.operations import (
     WorkStep,
 )
 from cluster.simulation.orders import order_of
-from cluster.simulation.servers import SimulatedCluster
-from cluster.simulation.workload import Workload
+from cluster.simulation.sender import DEADLINE_S
+from cluster.simulation.stage import SimulatedStage
 from nodestate.errors import NodestateError
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import IdempotencyKey
 
 QUIET: Final = "a quiet cluster writes nothing"
 
-DEADLINE_S: Final = 1.5
 SPARES: Final = ("spare1", "spare2")
 SPARE_CPU: Final = 50_000
 REST_S_MAX: Final = 450.0
@@ -38,14 +37,14 @@ BREATH_S: Final = 2.0
 class Work:
     """What a scenario asks for beyond nodes, and what becomes of it."""
 
-    def __init__(
-        self, cluster: SimulatedCluster, workload: Workload, *, quiet_s: float
-    ) -> None:
-        self.fleet = Fleet(cluster, workload)
+    def __init__(self, stage: SimulatedStage, *, quiet_s: float) -> None:
+        cluster, sender = stage.cluster, stage.sender
+        self._stage = stage
+        self.fleet = Fleet(cluster, sender)
         self.judge = WorkJudge()
         self._quiet_s = quiet_s
         self._cluster = cluster
-        self._workload = workload
+        self._sender = sender
         self._orders: list[asyncio.Task[None]] = []
 
     def take(self, step: WorkStep) -> None:
@@ -57,7 +56,8 @@ class Work:
         self._orders.append(loop.create_task(self._order(step), context=context))
 
     async def _order(self, step: OrderStep) -> None:
-        server = self._workload.find(step.server)
+        names = self._stage.find(step.server)
+        server = self._cluster.running(names[0]) if names else None
         if server is None:
             return
         kind = step.__struct_config__.tag
@@ -69,7 +69,7 @@ class Work:
             idempotency=IdempotencyKey(op, op.encode()),
         )
         try:
-            await self._workload.ask_once(op, server, proposing)
+            await self._sender.ask_once(op, server, proposing)
         except NodestateError:
             self._cluster.judge.count(f"{kind} in vain")
         else:

@@ -7,9 +7,10 @@ from contextlib import asynccontextmanager
 from typing import Final
 
 from cluster.checkers.everything import check_history
+from cluster.clients import Clients
 from cluster.history import Answer, Fault, History, Operation, Verb, Watch
 from cluster.logs import read_logs
-from cluster.real.clients import Clients, Target
+from cluster.real.sender import HttpSender
 from cluster.scenario import Workload
 from cluster.verdicts import Result
 from nodestate.processes import stop_all
@@ -28,9 +29,8 @@ class Asking:
         self.write_count = 0
         began_ns = time.monotonic_ns()
         self.clients = Clients(
-            [Target(files.name, files.url) for files in cluster.servers],
-            WORKLOAD,
-            seed=1,
+            HttpSender(cluster.session, {one.name: one.url for one in cluster.servers}),
+            [files.name for files in cluster.servers],
             note=self._note,
             now=lambda: time.monotonic_ns() - began_ns,
         )
@@ -54,7 +54,7 @@ async def asking(cluster: RunningCluster) -> AsyncIterator[Asking]:
     """
     asked, done = Asking(cluster), asyncio.Event()
     async with asyncio.TaskGroup() as group:
-        group.create_task(asked.clients.run(done))
+        group.create_task(asked.clients.run(WORKLOAD, done, seed=1))
         yield asked
         done.set()
     await check_servers_agree(cluster)

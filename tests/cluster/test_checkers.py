@@ -1,12 +1,14 @@
 """Every part of a history is judged that is there."""
 
+import pytest
+
 from cluster.checkers.everything import check_history
 from cluster.checkers.linearizability import SOME_ORDER
 from cluster.checkers.log import PROMISES
 from cluster.checkers.servers import EFFECT
-from cluster.history import Fault, Remark
-from cluster.imagined import Drawn, draw_history
+from cluster.history import LAB_WORKS, Fault, Remark, Run
 from cluster.verdicts import Result, overall
+from tests.cluster.histories import Drawn, draw_history
 
 DRAWN = Drawn(200)
 
@@ -40,3 +42,24 @@ def test_faults_are_held_to_it_that_they_were_any():
     verdicts = {one.promise: one.result for one in check_history(history)}
 
     assert verdicts[EFFECT] is Result.INCONCLUSIVE
+
+
+@pytest.mark.parametrize(
+    ("count", "result"),
+    [(0, Result.INCONCLUSIVE), (9, Result.INCONCLUSIVE), (10, Result.HELD)],
+)
+def test_a_storm_holds_only_with_ten_kinds_of_faults_that_took_effect(count, result):
+    history = draw_history(1, DRAWN)
+    history.run = Run(engine="real", healed_ns=1, fault_kinds_min=10)
+    kinds = [f"kind{number}" for number in range(count)] * 2 + ["start"]
+    history.faults += [Fault(kind=kind, began_ns=1, observed="yes") for kind in kinds]
+    history.faults.append(Fault(kind="unseen", began_ns=1))
+
+    assert overall(check_history(history)) is result
+
+
+def test_a_failure_of_the_lab_is_not_blamed_on_the_servers():
+    history = draw_history(1, DRAWN)
+    history.remarks.append(Remark(at_ns=1, promise=LAB_WORKS, text="OSError()"))
+
+    assert overall(check_history(history)) is Result.INCONCLUSIVE

@@ -1,7 +1,8 @@
 """The ledger hides no kind of fault that was not tried."""
 
-from cluster.faults.catalogue import CATALOGUE, Engine
+from cluster.faults.catalogue import CATALOGUE
 from cluster.ledger import LedgerLine, describe, describe_line, ledger
+from cluster.stage import Engine
 
 
 def test_every_kind_has_its_line_with_counts_or_a_reason():

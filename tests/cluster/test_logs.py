@@ -6,9 +6,11 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from cluster.clients import WEIGHTS
 from cluster.fleet import node_id
 from cluster.history import NO_COMMAND, Change, Entry, Verb
 from cluster.logs import Found, LogError, merge_logs, parse_journal, to_entries
+from cluster.simulation.sender import command_of
 from nodestate.model.command import (
     Command,
     CompletedDrain,
@@ -17,14 +19,15 @@ from nodestate.model.command import (
     MissHeartbeats,
 )
 from nodestate.model.encoding import encode_json
+from nodestate.model.node_id import node_key
 from nodestate.model.outcome import IdempotencyKey, Origin
 from nodestate.raft.entries import NOOP_BODY, encode_command
 from nodestate.replication.inspection import read_entries
 from nodestate.storage import records
 from nodestate.testing.simulated.disk import MemoryDisk
-from tests.cluster.test_expected import KEY, to_command
-from tests.cluster.test_node_model import WRITES
 from tests.replication.journals import written
+
+KEY = node_key(node_id(1))
 
 
 async def journal_of(*bodies: bytes) -> list[Found]:
@@ -43,7 +46,7 @@ def body_of(command: Command, sequence: int, *, key: str = "", floor: int = 1) -
 
 
 async def test_every_write_is_read_back_as_what_was_asked():
-    commands = [to_command(write, 1) for write in WRITES.values()]
+    commands = [command_of("op", verb, KEY, at_ns=1) for verb in WEIGHTS]
     bodies = [
         body_of(command, at, key=f"op{at}") for at, command in enumerate(commands, 1)
     ]
@@ -52,7 +55,7 @@ async def test_every_write_is_read_back_as_what_was_asked():
 
     assert [replace(entry, command=NO_COMMAND) for entry in entries] == [
         Entry(index=at, term=1, op=f"op{at}", changes=(Change(verb, node_id(1)),))
-        for at, verb in enumerate(WRITES, 1)
+        for at, verb in enumerate(WEIGHTS, 1)
     ]
     kinds = [msgspec.json.decode(entry.command)["type"] for entry in entries]
     assert kinds == [command.__struct_config__.tag for command in commands]

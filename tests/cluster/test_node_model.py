@@ -3,47 +3,33 @@
 from hypothesis import given, strategies as st
 
 from cluster.checkers.node_model import STATES, STEPS
-from cluster.expected import Kind, Write
-from cluster.history import ABSENT, Answer, Verb, node_state
-from tests.cluster.test_expected import KEY, Machine, refusal_status
-
-WRITES = {
-    Verb.REGISTER: Write(Kind.REGISTER, 1),
-    Verb.READY: Write(Kind.STATUS, 1, "ready"),
-    Verb.DOWN: Write(Kind.STATUS, 1, "down"),
-    Verb.EVENT: Write(Kind.EVENT, 1, "hello"),
-    Verb.OPEN: Write(Kind.ELIGIBILITY, 1, "eligible"),
-    Verb.CLOSE: Write(Kind.ELIGIBILITY, 1, "ineligible"),
-    Verb.DRAIN: Write(Kind.DRAIN, 1),
-    Verb.UNDRAIN: Write(Kind.UNDRAIN, 1),
-    Verb.PURGE: Write(Kind.PURGE, 1),
-}
-ANSWERS = {404: Answer.ABSENT, 409: Answer.DRAINING}
+from cluster.clients import WEIGHTS
+from cluster.history import ABSENT, Answer, Verb
+from cluster.simulation.sender import _ANSWERS, command_of, state_of
+from nodestate.fsm.machine import apply
+from nodestate.fsm.state import State
+from nodestate.model.command import CompletedDrain, CompleteDrains
+from nodestate.model.outcome import Accepted
 
 
-def state_of(machine: Machine) -> str:
-    node = machine.state.node(KEY)
-    if node is None:
-        return ABSENT
-    return node_state(node.status, node.scheduling_eligibility, drains=node.is_draining)
-
-
-@given(st.lists(st.sampled_from([*WRITES, Verb.END_DRAIN]), max_size=30))
+@given(st.lists(st.sampled_from([*WEIGHTS, Verb.MISS, Verb.END_DRAIN]), max_size=30))
 def test_it_does_and_answers_what_the_state_machine_does(verbs):
-    machine, state = Machine(), ABSENT
-    for verb in verbs:
-        status = refusal_status(machine)
-        after, answer, is_change = STEPS[verb][state]
+    state, expected = State(), ABSENT
+    for index, verb in enumerate(verbs, 1):
+        node = state.node("n1")
         if verb is Verb.END_DRAIN:
-            machine.end_drain()
+            drain = CompletedDrain("n1", node.modify_index if node else 0)
+            command = CompleteDrains(at_ns=index, drains=(drain,))
         else:
-            accepted = machine.write(WRITES[verb])
-            told = ANSWERS[status] if accepted is None else Answer.DONE
-            assert told is answer
-            assert bool(accepted and accepted.index) is is_change
-        state = after
+            command = command_of(f"op{index}", verb, "n1", at_ns=index)
 
-        assert state == state_of(machine)
+        outcome = apply(state, index, command).outcome
+
+        expected, answer, is_change = STEPS[verb][expected]
+        is_done = isinstance(outcome, Accepted)
+        assert (Answer.DONE if is_done else _ANSWERS[outcome.code]) is answer
+        assert bool(is_done and outcome.index) is is_change
+        assert state_of(state.node("n1")) == expected
 
 
 def test_every_verb_has_a_step_from_every_state():

@@ -2,7 +2,7 @@
 
 from cluster.operate import to_table
 from cluster.probe import ServerAnswer
-from cluster.real.watcher import Standing
+from cluster.real.servers import Standing
 from nodestate.processes import lay_out
 
 

@@ -10,7 +10,7 @@ from cluster.__main__ import main
 from cluster.checkers.raft import Violation
 from cluster.scenario import Scenario, Step, encode_scenario, read_scenario
 from cluster.simulation import storm
-from cluster.simulation.storm import Verdict
+from cluster.simulation.storm import Played
 
 
 @pytest.fixture(autouse=True)
@@ -35,11 +35,11 @@ def test_a_failure_is_named_shrunk_and_can_be_played_again(
 ):
     """Here a scenario fails if it kills anybody."""
 
-    def play(scenario: Scenario, *_: object) -> Verdict:
+    def play(scenario: Scenario, *_: object) -> Played:
         violations: tuple[Violation, ...] = ()
         if any(step.fault == "kill" for step in scenario.steps):
             violations = (Violation("nobody dies", "somebody did"),)
-        return Verdict(scenario.seed, violations, {}, 0, 0)
+        return Played(scenario.seed, violations, {}, 0, 0)
 
     monkeypatch.setattr(run, "play_one", play)
     arguments = ["--seeds", "20", "--workers", "1", "--scenario", "crashes"]
@@ -124,7 +124,7 @@ def test_a_run_stops_at_the_third_failure_and_saves_before_it_shortens(
         raise KeyboardInterrupt
 
     wrong = (Violation("nothing", "is right"),)
-    monkeypatch.setattr(run, "play_one", lambda one: Verdict(one.seed, wrong, {}, 0, 0))
+    monkeypatch.setattr(run, "play_one", lambda one: Played(one.seed, wrong, {}, 0, 0))
     monkeypatch.setattr(run, "shrink", interrupt)
 
     assert main(["run", "--seeds", "1000", "--workers", "1"]) == 130

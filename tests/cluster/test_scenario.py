@@ -3,7 +3,7 @@
 import pytest
 from hypothesis import given, strategies as st
 
-from cluster.faults.catalogue import CATALOGUE, CONDITIONS, TARGETS, Engine
+from cluster.faults.catalogue import CATALOGUE, CONDITIONS
 from cluster.scenario import (
     Exhibit,
     Scenario,
@@ -16,6 +16,7 @@ from cluster.scenario import (
     read_scenario,
 )
 from cluster.simulation.operations import Follow, Read, RunJob, Write
+from cluster.stage import TARGETS, Engine
 
 WHOLE = Scenario(
     name="all that can be said",

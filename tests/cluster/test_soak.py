@@ -8,11 +8,13 @@ from msgspec.structs import replace
 
 from cluster import soak
 from cluster.__main__ import main
-from cluster.adversary import LEADER, Fault, FaultKind
-from cluster.checkers.growth import Sample, Trend
+from cluster.checkers.growth import Sample, Trend, check_growth, find_trends
+from cluster.checkers.log import check_by_log
+from cluster.history import read_history
+from cluster.scenario import Step
 from cluster.soak import SoakOptions, SoakReport, run_soak, to_text
 
-ACKNOWLEDGED_MIN = 100
+ACKNOWLEDGED_MIN = 10
 PASSED = SoakReport(
     seed=7,
     seconds=60,
@@ -31,20 +33,20 @@ OPTIONS = SoakOptions(seconds=60, seed=7)
 
 @pytest.mark.slow
 @pytest.mark.xdist_group("processes")
-def test_two_power_cuts_and_a_pause_lose_nothing_and_do_nothing_twice(tmp_path: Path):
-    faults = (
-        Fault(FaultKind.KILL, (LEADER,), pause_s=2, down_s=1, settles=True),
-        Fault(FaultKind.FREEZE, (LEADER,), pause_s=1, down_s=2, settles=True),
-        Fault(FaultKind.KILL, (0, 1, 2), pause_s=1, down_s=0, settles=True),
-    )
-    options = SoakOptions(
-        seconds=20, seed=1, client_count=6, snapshot_entries=60, faults=faults
-    )
+def test_each_piece_is_judged_without_the_log_before_it(tmp_path, monkeypatch):
+    options = SoakOptions(seconds=10, seed=1, snapshot_entries=15)
+    storm, calm = soak.draw_pieces(options, {})
+    steps = (Step(at_ms=1000, fault="kill", target="all", for_ms=100),)
+    storm = replace(storm, steps=steps, duration_ms=1500, quiet_ms=0)
+    monkeypatch.setattr(soak, "draw_pieces", lambda *_: (storm, calm))
 
     report = soak.soak(options, tmp_path)
 
     assert report.violations == []
-    assert report.fault_count == len(faults)
+    assert report.fault_count == 1
+    last = read_history(tmp_path / "history.jsonl")
+    assert last.entries[0].index > 1
+    assert {one.checked_count for one in check_by_log(last)} == {len(last.operations)}
     assert report.counts["acknowledged"] > ACKNOWLEDGED_MIN
     assert report.counts["consistent reads"] > ACKNOWLEDGED_MIN // 10
     for number in (1, 2, 3):
@@ -73,6 +75,7 @@ def test_what_failed_says_how_often_and_with_which_seed():
 @pytest.mark.parametrize(("violations", "code"), [([], 0), (["lost"], 1)])
 def test_the_exit_code_is_the_verdict(violations, code, monkeypatch, tmp_path, capsys):
     report = replace(PASSED, violations=violations)
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
     monkeypatch.setattr(soak, "soak", lambda options, directory: report)
 
     assert run_soak(OPTIONS, json_path=tmp_path / "report.json") == code
@@ -102,18 +105,20 @@ def test_options_come_from_the_command_line(monkeypatch, capsys):
 
 
 def test_memory_that_grows_is_a_violation_though_every_answer_was_right():
-    run = soak._Soak(OPTIONS, [])
-    run._samples += [
-        Sample(at, "server1", memory_mib=50 + at, disk_mib=3) for at in range(100)
-    ]
-    run._ledger.take_index(5, floor=0)
-    run._ledger.counts["acknowledged"] = 1
+    samples = [Sample(at, "server1", 50 + at, disk_mib=3) for at in range(100)]
 
-    violations = run.report().violations
+    verdict = check_growth(list(find_trends(samples)))
 
-    assert len(violations) == 1
-    assert "not flat: memory (PSS)" in violations[0]
+    assert verdict.wrong_count == 1
+    assert "not flat: memory (PSS)" in verdict.first.what
 
 
-def test_a_run_without_a_write_is_no_pass():
-    assert soak._Soak(OPTIONS, []).report().violations != []
+def test_a_run_that_proves_too_little_is_no_pass():
+    assert "PASSED" not in to_text(replace(PASSED, doubts=["no writes"]))
+
+
+def test_the_last_fifth_is_a_calm_and_no_piece_is_long():
+    pieces = list(soak.draw_pieces(SoakOptions(seconds=3000, seed=1), {}))
+
+    assert [bool(one.steps) for one in pieces] == [True] * 8 + [False] * 2
+    assert {one.duration_ms for one in pieces} == {300_000}

@@ -8,8 +8,9 @@ from typing import NamedTuple
 import pytest
 from msgspec.structs import replace
 
+from cluster.simulation.sender import registration
 from cluster.simulation.servers import SimulatedCluster
-from cluster.simulation.storm import SETTINGS, registration
+from cluster.simulation.storm import SETTINGS
 from nodestate.errors import NoLeaderError
 from nodestate.fsm.state import State
 from nodestate.model.command import EvaluateNode, SetEligibility

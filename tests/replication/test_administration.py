@@ -6,8 +6,9 @@ from contextlib import asynccontextmanager
 import msgspec
 import pytest
 
+from cluster.simulation.sender import registration
 from cluster.simulation.servers import SimulatedCluster
-from cluster.simulation.storm import SETTINGS, registration
+from cluster.simulation.storm import SETTINGS
 from nodestate.errors import NoLeaderError, RequestError
 from nodestate.model.command import RaiseVersion, UpdateSetting
 from nodestate.model.node import NodeKey

@@ -5,8 +5,9 @@ from functools import partial
 
 import pytest
 
+from cluster.simulation.sender import registration
 from cluster.simulation.servers import SimulatedCluster
-from cluster.simulation.storm import SETTINGS, registration
+from cluster.simulation.storm import SETTINGS
 from nodestate.errors import (
     NoLeaderError,
     OutcomeUnknownError,

@@ -6,8 +6,9 @@ from contextlib import asynccontextmanager, suppress
 import msgspec
 import pytest
 
+from cluster.simulation.sender import registration
 from cluster.simulation.servers import SimulatedCluster
-from cluster.simulation.storm import SETTINGS, registration
+from cluster.simulation.storm import SETTINGS
 from nodestate.errors import (
     ConfigError,
     FormationError,
@@ -72,7 +73,7 @@ def test_three_empty_servers_form_one_cluster():
             await until(lambda: all(s.replica.is_caught_up() for s in servers(cluster)))
             first = {s.replica._journal.entry(1) for s in servers(cluster)}
             assert len(first) == 1
-            assert not cluster.watcher.violations
+            assert not cluster.judge.violations
 
     loop.run(main())
 

@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import pytest
 
-from cluster.simulation.storm import registration
+from cluster.simulation.sender import registration
 from nodestate.errors import CorruptRecordError, JournalError, SnapshotError
 from nodestate.fsm.state import State
 from nodestate.model.node import NodeKey

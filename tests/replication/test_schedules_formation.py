@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from cluster.simulation.storm import registration
+from cluster.simulation.sender import registration
 from nodestate.model.node import NodeKey
 from nodestate.ports import ServerAddress
 from nodestate.settings import ServerConfig, ServerEntry

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from cluster.simulation.storm import registration
+from cluster.simulation.sender import registration
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted
@@ -145,7 +145,7 @@ def test_two_of_three_disks_hang_and_nothing_but_writes_waits(is_leader_among_th
             assert cluster.loop.time() - began_s >= HANG_S
             assert leader.replica.status().term == status.term
             assert leader.replica.status().is_leader
-            assert not cluster.watcher.violations
+            assert not cluster.judge.violations
 
     loop.run(main())
 
@@ -195,7 +195,7 @@ def test_writes_beyond_that_wait_for_their_turn_and_are_applied_once(monkeypatch
             )
             assert all(isinstance(outcome, Accepted) for outcome in outcomes)
             assert len({outcome.index for outcome in outcomes}) == 6
-            assert not cluster.watcher.violations
+            assert not cluster.judge.violations
 
     loop.run(main())
 
@@ -214,7 +214,7 @@ def test_disks_slower_than_an_election_timeout_still_let_somebody_win(sync_s):
             await until(lambda: cluster.leader() is not None, 4 * sync_s + 2.0)
 
             assert cluster.leader().replica.status().term == term + 1
-            assert not cluster.watcher.violations
+            assert not cluster.judge.violations
 
     loop.run(main())
 

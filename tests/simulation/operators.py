@@ -4,8 +4,9 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 
+from cluster.simulation.sender import registration
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
-from cluster.simulation.storm import SETTINGS, registration
+from cluster.simulation.storm import SETTINGS
 from nodestate.errors import NodestateError
 from nodestate.model.node import NodeKey
 from nodestate.ports import ServerAddress

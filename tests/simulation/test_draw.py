@@ -2,11 +2,11 @@
 
 from hypothesis import given, strategies as st
 
-from cluster.faults.catalogue import CATALOGUE, Engine
+from cluster.faults.catalogue import CATALOGUE
+from cluster.generator import SCENARIOS, draw_scenario, operations_of
 from cluster.scenario import Scenario, Workload, decode_scenario, encode_scenario
-from cluster.simulation import injector
-from cluster.simulation.draw import FAULTS, SCENARIOS, draw_scenario, operations_of
 from cluster.simulation.operations import Write
+from cluster.stage import Engine
 
 SEEDS = st.integers(0, 1_000_000)
 
@@ -27,7 +27,7 @@ def test_a_drawn_scenario_survives_its_file(seed, server_count):
 def test_lasting_damage_is_kept_to_a_minority(seed, server_count):
     scenario = draw_scenario(seed, server_count)
 
-    lasting = {"flip_bit", "misdirect", "cut_file", "lose_file", "wipe"}
+    lasting = {"flip_bit", "misdirect", "cut_file", "lose_file", "lose_sectors", "wipe"}
     damaged = {step.target for step in scenario.steps if step.fault in lasting}
     damaged |= {
         step.value("member") for step in scenario.steps if step.fault == "remove"
@@ -45,15 +45,11 @@ def test_steps_come_in_their_order_and_operations_have_their_own_numbers(seed):
     assert len(numbers) == len(set(numbers))
 
 
-def test_every_scenario_is_made_of_known_faults():
-    for name, kinds in SCENARIOS.items():
-        # Disks that hang hold up everything: among the others they would hide them.
-        assert name == "hangs" or set(kinds) <= set(FAULTS)
+def test_all_that_the_simulation_has_is_drawn_and_nothing_else():
+    drawn = {step.fault for seed in range(300) for step in draw_scenario(seed).steps}
 
-
-def test_only_what_the_simulation_has_is_drawn():
-    for seed in range(300):
-        assert draw_scenario(seed).impossible(Engine.SIM) == {}
+    simulated = {name for name, one in CATALOGUE.items() if Engine.SIM in one.engines()}
+    assert drawn == simulated - {"heal", "strand"}
 
 
 def test_a_workload_is_drawn_from_the_seed_beside_what_is_listed():
@@ -69,11 +65,3 @@ def test_a_workload_is_drawn_from_the_seed_beside_what_is_listed():
     assert len(operations) == 1 + 40 + 3
     assert operations == operations_of(scenario)
     assert len({one.op for one in operations if isinstance(one, Write)}) > 1
-
-
-def test_every_simulated_fault_has_who_does_it():
-    simulated = {
-        name for name, fault in CATALOGUE.items() if Engine.SIM in fault.engines()
-    }
-
-    assert simulated == {*injector.FAULTS, "start", "heal"}

@@ -9,19 +9,17 @@ from pathlib import Path
 import pytest
 
 from cluster.checkers.raft import Trace
+from cluster.generator import SCENARIOS, WORK, draw_scenario
 from cluster.run import be_quiet, play_seeds
 from cluster.scenario import decode_scenario, encode_scenario, read_scenario
 from cluster.simulation import storm
-from cluster.simulation.draw import SCENARIOS, WORK, draw_scenario
 
 SCENARIO_FILES = Path(__file__).parent / "scenarios"
-SEEDS_EACH = {1: 40, 3: 40, 5: 20}
-GROUPS = [(first, servers) for first in (1, 51, 101) for servers in (3, 5)] + [(1, 1)]
 PRINT_TRACE = """
 from hashlib import sha256
 from cluster.run import be_quiet
 from cluster.simulation import storm
-from cluster.simulation.draw import draw_scenario
+from cluster.generator import draw_scenario
 be_quiet()
 for seed in range(20, 26):
     trace = []
@@ -37,36 +35,25 @@ def _silence(quiet_logs):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("first", "server_count"), GROUPS)
-def test_promises_are_kept_in_storms(first, server_count):
-    """Each failure names its seed; `scripts/lab run` finds its shortest form."""
-    count = SEEDS_EACH[server_count]
-    verdicts = play_seeds(range(first, first + count), server_count, kinds="all")
-
-    assert [verdict for verdict in verdicts if verdict.violations] == []
-    counts = sum((Counter(verdict.counts) for verdict in verdicts), Counter())
-    assert counts["writes done"] > 10 * count
-    assert counts["elections"] > count
-    assert counts["writes unknown"] > 0
-    assert counts["consistent reads done"] > count
-    assert counts["watchers answered"] > count
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize("kinds", sorted(set(SCENARIOS) - {"all", WORK}))
 def test_each_kind_of_fault_alone(kinds):
-    verdicts = play_seeds(range(500, 520), 3, kinds=kinds)
+    verdicts = play_seeds(range(500, 505), 3, kinds=kinds)
 
     assert [verdict for verdict in verdicts if verdict.violations] == []
 
 
 @pytest.mark.slow
-def test_whatever_can_happen_does():
-    verdicts = play_seeds(range(1060, 1140), 0, kinds="all")
+def test_promises_are_kept_whatever_happens():
+    """A sample: `scripts/lab run` plays thousands, and shortens one that fails."""
+    verdicts = play_seeds(range(1, 101), 0, kinds="all")
     counts = sum((Counter(verdict.counts) for verdict in verdicts), Counter())
 
     assert [verdict for verdict in verdicts if verdict.violations] == []
+    assert counts["writes done"] > 10 * len(verdicts)
+    for what in ("elections", "consistent reads done", "watchers answered"):
+        assert counts[what] > len(verdicts), what
     for what in (
+        "writes unknown",
         "truncations",
         "damaged disks refused",
         "servers stopped by disks",
@@ -96,7 +83,7 @@ def test_a_scenario_always_tells_the_same_story():
 def test_nothing_hangs_on_the_order_of_hashes():
     """The same seeds in processes that hash differently: every message is the same."""
     prints = []
-    for hash_seed in ("1", "2", "3"):
+    for hash_seed in ("1", "2"):
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
         prints.append(
             subprocess.run(

@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.checkers.raft import Trace
+from cluster.generator import WORK, draw_scenario
 from cluster.run import play_one, play_seeds
 from cluster.scenario import Scenario, decode_scenario, encode_scenario
 from cluster.simulation import storm
-from cluster.simulation.draw import WORK, draw_scenario
 from cluster.simulation.operations import (
     DrainNode,
     Enlist,

@@ -13,7 +13,7 @@ from cluster.checkers.jobs import (
     WorkJudge,
     left_behind,
 )
-from cluster.simulation.checkers import Replayed
+from cluster.checkers.reference import Replayed
 from nodestate.fsm import machine
 from nodestate.model.allocation import DesiredTransition
 from nodestate.model.command import (

@@ -8,7 +8,7 @@ from cluster.inside.orders import OrderFile, Orders
 HOUR_NS = 3_600_000_000_000
 
 
-def test_a_clock_is_moved_and_its_drift_is_kept(tmp_path):
+def test_a_clock_is_moved_and_moved_back(tmp_path):
     orders = OrderFile(tmp_path / "server1.orders")
     clock = LabClock(OrderFile(tmp_path / "server1.orders"))
     assert abs(clock.now_ns() - time.time_ns()) < HOUR_NS
@@ -16,15 +16,6 @@ def test_a_clock_is_moved_and_its_drift_is_kept(tmp_path):
     orders.write(Orders(clock_offset_ms=-24 * 3_600_000))
     assert abs(clock.now_ns() - time.time_ns() + 24 * HOUR_NS) < HOUR_NS
 
-    orders.write(Orders(clock_percent=1_000_000_000))
-    clock.now_ns()
-    began_ns = time.monotonic_ns()
-    while time.monotonic_ns() < began_ns + 1_000_000:
-        pass
     orders.write(Orders())
-    gained_ns = clock.now_ns() - time.time_ns()
-
-    # A millisecond at ten million times the speed.
-    assert gained_ns > 2 * HOUR_NS
-    assert abs(clock.now_ns() - time.time_ns() - gained_ns) < HOUR_NS
-    assert orders.effect_count(CLOCK_ORDER) == 4
+    assert abs(clock.now_ns() - time.time_ns()) < HOUR_NS
+    assert orders.effect_count(CLOCK_ORDER) == 2

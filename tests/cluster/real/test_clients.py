@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 
+from cluster.clients import WEIGHTS
 from cluster.history import (
     ALL_NODES,
     Answer,
@@ -10,7 +11,7 @@ from cluster.history import (
     list_state,
     node_mark,
 )
-from cluster.real.clients import WEIGHTS, to_answer, to_request, to_seen
+from cluster.real.sender import to_answer, to_request, to_seen
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,8 @@
 """What a machine allows, and what is skipped where it does not."""
 
-from cluster.faults.catalogue import CATALOGUE, Engine
+from cluster.faults.catalogue import CATALOGUE
 from cluster.real.doctor import Finding, Health, examine, to_text
+from cluster.stage import Engine
 
 
 def test_a_machine_that_allows_nothing_skips_what_needs_more_than_python():

@@ -2,10 +2,10 @@
 
 import pytest
 
-from cluster.faults.catalogue import CATALOGUE, Engine
-from cluster.real.draw import NOT_ALONE, draw_storm
-from cluster.real.stage import DOING
+from cluster.faults.catalogue import CATALOGUE
+from cluster.generator import draw_storm
 from cluster.scenario import Workload, decode_scenario, encode_scenario
+from cluster.stage import Engine
 
 REAL = {
     name
@@ -19,10 +19,6 @@ def storm(seed: int, *, seconds: float = 600, servers: int = 3, skipped=NOT_REAL
     return draw_storm(
         seed, seconds=seconds, servers=servers, workload=Workload(), skipped=skipped
     )
-
-
-def test_every_fault_of_real_servers_can_be_done():
-    assert DOING.keys() == REAL
 
 
 @pytest.mark.parametrize("seed", range(5))
@@ -44,7 +40,8 @@ def test_a_server_alone_keeps_the_only_copy_of_its_data():
     drawn = storm(1, servers=1)
 
     kinds = {step.fault for step in drawn.steps}
-    assert kinds == REAL - NOT_ALONE - {"ring"}
+    assert kinds == {name for name in REAL if CATALOGUE[name].servers_min == 1}
+    assert len(kinds) > drawn.fault_kinds_min == 10
     assert kinds.isdisjoint({"wipe", "flip_bit", "remove"})
 
 

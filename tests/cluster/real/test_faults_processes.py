@@ -8,15 +8,14 @@ from pathlib import Path
 
 import pytest
 
+from cluster.faults.catalogue import CATALOGUE, Act
+from cluster.faults.machine import count_calls
 from cluster.inside.orders import OrderFile
-from cluster.probe import open_session
-from cluster.real.act import Act, Scene
-from cluster.real.faults_processes import count_calls
-from cluster.real.site import Member, Site
-from cluster.real.stage import DOING
-from cluster.real.watcher import Watcher
+from cluster.real.servers import Member
+from cluster.real.stage import RealStage
 from cluster.scenario import Step
 from nodestate.processes import stop_all
+from nodestate.testing.simulated.network import Hindrance
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
 
@@ -26,58 +25,62 @@ NEVER = 100_000_000
 
 
 @pytest.fixture
-def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
-    monkeypatch.setattr(Member, "start", lambda self: self.process.start(command=LOOP))
-    made = Site(tmp_path, count=1, settings={})
-    made.members[0].start()
+def stage(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[RealStage]:
+    monkeypatch.setattr(
+        Member, "start", lambda self, *_: self.process.start(command=LOOP)
+    )
+    made = RealStage(tmp_path, count=1, settings={})
+    made.members["server1"].start()
     yield made
-    stop_all([member.process for member in made.members])
+    stop_all([member.process for member in made.members.values()])
 
 
-async def evidence(site: Site, step: Step, *, is_hit: bool, is_killed: bool) -> str:
+async def evidence(
+    stage: RealStage, step: Step, *, is_hit: bool, is_killed: bool
+) -> str:
     """Do a fault, and return what it saw of its own effect and of another's."""
-    watcher = Watcher(site, note=lambda _: None, now=lambda: 0)
-    (member,) = site.members
-    async with open_session() as session:
-        act = Act(Scene(site, watcher, session, seed=1), step)
-        async with DOING[step.fault](act):
-            if is_hit:
-                orders = OrderFile(site.directory / f"{member.name}.orders")
-                orders.note_effect(act.name)
-            if is_killed:
-                member.kill()
+    (member,) = stage.members.values()
+    act = Act(stage, "act", stage.names)
+    async with act, CATALOGUE[step.fault].do(act, **step.parameters):
+        if is_hit:
+            orders = OrderFile(stage.directory / f"{member.name}.orders")
+            orders.note_effect(member.orders.disk[0].order_id)
+        if is_killed:
+            stage.kill(member.name)
     assert member.process.is_running
     return act.evidence()
 
 
 @pytest.mark.parametrize("fault", ["kill_when", "tear_write"])
-async def test_who_dies_in_a_call_is_known_by_the_order(site, fault):
+async def test_who_dies_in_a_call_is_known_by_the_order(stage, fault):
     step = Step(at_ms=0, fault=fault)
 
-    assert await evidence(site, step, is_hit=False, is_killed=True) == ""
-    assert "died" in await evidence(site, step, is_hit=True, is_killed=True)
+    assert await evidence(stage, step, is_hit=False, is_killed=True) == ""
+    assert "died" in await evidence(stage, step, is_hit=True, is_killed=True)
 
 
 @pytest.mark.skipif(shutil.which("strace") is None, reason="needs strace")
 @pytest.mark.parametrize(("count", "is_killed"), [(3, False), (NEVER, True)])
-async def test_who_is_killed_at_a_call_is_known_by_their_number(site, count, is_killed):
+async def test_who_is_killed_at_a_call_is_known_by_their_number(
+    stage, count, is_killed
+):
     parameters = {"call": "wait4", "count": count}
     step = Step(at_ms=0, fault="kill_at_call", parameters=parameters)
 
-    seen = await evidence(site, step, is_hit=False, is_killed=is_killed)
+    seen = await evidence(stage, step, is_hit=False, is_killed=is_killed)
 
     assert bool(seen) is not is_killed
 
 
-async def test_who_is_killed_was_not_restarted(site, monkeypatch):
+async def test_who_is_killed_was_not_restarted(stage, monkeypatch):
     """The one who asks it to stop finds it dead."""
-    process = site.members[0].process
+    process = stage.members["server1"].process
     monkeypatch.setattr(
         process, "terminate", lambda: os.kill(process.pid, signal.SIGKILL)
     )
 
     step = Step(at_ms=0, fault="restart")
-    assert await evidence(site, step, is_hit=False, is_killed=False) == ""
+    assert await evidence(stage, step, is_hit=False, is_killed=False) == ""
 
 
 def test_calls_are_counted_by_thread(tmp_path):
@@ -94,3 +97,31 @@ def test_calls_are_counted_by_thread(tmp_path):
     assert count_calls(trace, "fdatasync") == 2
     assert count_calls(trace, "fsync") == 0
     assert count_calls(tmp_path / "none", "fsync") == 0
+
+
+@pytest.mark.parametrize("is_started", [False, True])
+@pytest.mark.parametrize(
+    "fault", ["limit_files", "limit_memory", "pause", "slow_process", "slow_disk"]
+)
+async def test_a_fault_ends_well_though_another_has_killed_its_server(
+    stage, fault, is_started
+):
+    act = Act(stage, "act", stage.names)
+
+    with stage.excused("server1"):
+        async with act, CATALOGUE[fault].do(act):
+            stage.kill("server1")
+            if is_started:
+                stage.start("server1")
+
+    assert stage.is_running("server1")
+
+
+def test_a_fault_that_ends_does_not_heal_the_link_of_another(stage):
+    link = stage._links.link("a", "b")
+
+    with stage.hindered(Hindrance([("a", "b")], is_cut=True)):
+        with stage.hindered(Hindrance([("a", "b")], extra_s=1)):
+            assert (link.is_held, link.delay_s) == (True, 1)
+        assert (link.is_held, link.delay_s) == (True, 0)
+    assert link.is_plain

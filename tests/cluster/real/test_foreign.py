@@ -6,8 +6,7 @@ import pytest
 
 from cluster.checkers.everything import check_history
 from cluster.history import Answer, read_history
-from cluster.real.clients import OPERATORS
-from cluster.real.foreign import drive
+from cluster.real.foreign import OPERATORS, drive
 from cluster.scenario import Workload
 from cluster.up import ClusterError
 from cluster.verdicts import Result

@@ -1,23 +1,20 @@
 """A short storm on real processes: faults take effect, and nobody is left behind."""
 
-import asyncio
-import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
 
+from cluster.checkers.everything import check_history
 from cluster.checkers.replay import check_work
+from cluster.faults.catalogue import CATALOGUE, Act
 from cluster.fleet import node_id
-from cluster.history import Answer, Verb, read_history
-from cluster.probe import open_session, wait_for_leader
-from cluster.real.act import Act
-from cluster.real.site import Site
-from cluster.real.stage import ALONE, DOING, NOBODY, Shown, Stage, is_changing, waiters
+from cluster.history import LAB_WORKS, Answer, History, Verb, read_history
+from cluster.play import NOBODY, TOO_FEW
+from cluster.real.run import play_real, stage_for
 from cluster.scenario import Scenario, Step, decode_scenario
 from cluster.simulation.operations import Follow, Read, Write
 from cluster.verdicts import Result
-from tests.cluster.running import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
 
@@ -34,10 +31,15 @@ steps = [
 """
 
 
-async def test_a_short_storm(tmp_path):
-    stage = Stage(decode_scenario(SCENARIO), tmp_path)
+async def play(scenario: Scenario, directory) -> History:
+    stage = stage_for(scenario, directory)
+    history = read_history(await play_real(stage, scenario, {}))
+    assert not any(map(stage.is_running, stage.names))
+    return history
 
-    history = read_history(await stage.play())
+
+async def test_a_short_storm(tmp_path):
+    history = await play(decode_scenario(SCENARIO), tmp_path)
 
     assert history.remarks == []
     assert [fault.kind for fault in history.faults if not fault.observed] == []
@@ -46,9 +48,7 @@ async def test_a_short_storm(tmp_path):
     assert len(done) > 20
     assert {one.result for one in check_work(history)} == {Result.HELD}
     assert history.run.healed_ns > 0
-    for pid in stage.pids():
-        with pytest.raises(ProcessLookupError):
-            os.kill(pid, 0)
+    assert [str(one) for one in check_history(history) if one.first] == []
 
 
 async def test_what_cannot_be_done_is_skipped_or_remarked_and_the_rest_goes_on(
@@ -59,23 +59,26 @@ async def test_what_cannot_be_done_is_skipped_or_remarked_and_the_rest_goes_on(
         raise LookupError(act.name)
         yield
 
-    monkeypatch.setitem(DOING, "rolling_restart", broken)
+    monkeypatch.setitem(CATALOGUE, "flood", CATALOGUE["flood"]._replace(do=broken))
     steps = (
         Step(at_ms=0, fault="wipe"),
-        Step(at_ms=0, fault="rolling_restart"),
+        Step(at_ms=0, fault="flood"),
         Step(at_ms=1, fault="kill", target="minority", for_ms=100),
-        Step(at_ms=2, fault="pause", for_ms=100),
+        Step(at_ms=2, fault="park_watchers", for_ms=400, parameters={"count": 4}),
     )
     scenario = Scenario(name="alone", servers=1, duration_ms=500, steps=steps)
 
-    history = read_history(await Stage(scenario, tmp_path).play())
+    history = await play(scenario, tmp_path)
 
-    assert [(one.kind, one.skipped) for one in history.faults] == [
-        ("wipe", ALONE),
+    assert [(one.kind, one.skipped) for one in history.faults if one.kind != "flood"][
+        :3
+    ] == [
+        ("wipe", TOO_FEW),
         ("kill", NOBODY),
-        ("pause", ""),
+        ("park_watchers", ""),
     ]
-    assert [one.text for one in history.remarks] == ["LookupError('rolling_restart-1')"]
+    assert {one.promise for one in history.remarks} == {LAB_WORKS}
+    assert any("queries waited" in one.observed for one in history.faults)
 
 
 async def test_a_scenario_is_played_to_the_letter(tmp_path):
@@ -96,10 +99,10 @@ async def test_a_scenario_is_played_to_the_letter(tmp_path):
         name="open", duration_ms=1500, steps=steps, operations=operations
     )
 
-    history = read_history(await Stage(scenario, tmp_path).play())
+    history = await play(scenario, tmp_path)
 
     assert history.remarks == []
-    asked = sorted(history.operations, key=lambda one: one.called_ns)
+    asked = sorted(history.operations, key=lambda one: one.called_ns)[:3]
     assert [(one.client, one.verb, one.server) for one in asked] == [
         ("op1", Verb.REGISTER, "server1"),
         ("op3", Verb.CLOSE, "server1"),
@@ -108,40 +111,9 @@ async def test_a_scenario_is_played_to_the_letter(tmp_path):
     assert {one.node for one in asked} == {node_id(1)}
     assert asked[2].called_ns >= 1_600_000_000
     assert {one.client for one in history.watches} == {"op2"}
-    faults = {fault.kind: fault for fault in history.faults}
+    faults = {fault.kind: fault for fault in reversed(history.faults)}
     assert faults.keys() == {step.fault for step in steps}
     for kind in ("pause", "kill", "isolate"):
         assert faults[kind].ended_ns >= 1_500_000_000
     assert faults["start"].observed == "for server2"
-    assert "server3>server1" in faults["heal"].observed
     assert faults["heal"].ended_ns < 1_500_000_000
-
-
-def test_only_what_is_of_one_index_has_to_be_the_same():
-    before, after = Shown(200, "7", b"a"), Shown(200, "8", b"b")
-
-    assert is_changing([before, after, after])
-    assert not is_changing([after, after])
-    assert not is_changing([after, before, after._replace(body=b"c")])
-
-
-async def test_a_parked_read_is_counted_until_its_client_has_gone(tmp_path):
-    site = Site(tmp_path, count=1, settings={}, seed=1)
-    await site.start()
-    try:
-        async with open_session() as session:
-            await wait_for_leader(session, site.files, within_s=30.0)
-
-            async def has_waiters() -> bool:
-                return bool(await waiters(session, site.members))
-
-            async def has_none() -> bool:
-                return not await has_waiters()
-
-            url = f"{site.members[0].url}/v1/nodes?index=1000000&wait=60s"
-            reading = asyncio.create_task(session.get(url))
-            await wait_until(has_waiters)
-            reading.cancel()
-            await wait_until(has_none)
-    finally:
-        await site.stop()

@@ -2,10 +2,11 @@
 
 import pytest
 
-from cluster.faults.catalogue import CATALOGUE, FOLLOWER, LEADER, Engine
+from cluster.faults.catalogue import CATALOGUE, Value
+from cluster.generator import SETTINGS
 from cluster.run import play_one
-from cluster.scenario import Scenario, Step, Surroundings, Value, Workload
-from cluster.simulation.draw import SETTINGS
+from cluster.scenario import Scenario, Step, Surroundings, Workload
+from cluster.stage import FOLLOWER, LEADER, Engine
 
 SIMULATED = [
     name

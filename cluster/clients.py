@@ -1,0 +1,275 @@
+"""Clients that ask a cluster for all sorts of things and write down what they are told.
+
+They judge nothing, and know servers only through a `Sender`: HTTP for real ones, the
+functions behind the API for simulated ones.
+"""
+
+import asyncio
+import itertools
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from random import Random
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+
+from cluster.history import ALL_NODES, Answer, Operation, Verb, Watch
+from cluster.simulation.operations import ClientStep, Follow, Read, Write
+
+if TYPE_CHECKING:
+    from cluster.scenario import Workload
+
+ATTEMPTS_MAX: Final = 4
+RETRY_S: Final = 0.1
+WATCH_MS: Final = 2000
+IMPATIENT_MS: Final = 150
+LIST_SHARE: Final = 0.1
+STALE_SHARE: Final = 0.3
+AVOIDED_NS: Final = 1_000_000_000
+"""For how long clients prefer other servers than one that has failed them."""
+VISITS: Final = 0.05
+"""How often one of them asks such a server all the same."""
+WEIGHTS: Final = {
+    Verb.EVENT: 30,
+    Verb.OPEN: 12,
+    Verb.CLOSE: 12,
+    Verb.READY: 8,
+    Verb.DOWN: 8,
+    Verb.REGISTER: 12,
+    Verb.DRAIN: 6,
+    Verb.UNDRAIN: 4,
+    Verb.CANCEL_DRAIN: 4,
+    Verb.PURGE: 4,
+}
+KEYLESS: Final = (Verb.READY, Verb.DOWN, Verb.MISS)
+"""Writes without an idempotency key: they are never sent twice."""
+UNANSWERED: Final = (Answer.FAILED, Answer.UNKNOWN)
+
+
+class Request(NamedTuple):
+    """One request about a node such as `n3`; a read with an `after_index` blocks."""
+
+    op: str
+    verb: Verb
+    node: str
+    is_stale: bool = False
+    after_index: int = 0
+    wait_ms: int = 0
+
+
+class Reply(NamedTuple):
+    """What came of one request, in the words of a history."""
+
+    answer: Answer
+    at_index: int = 0
+    seen: str = ""
+    digest: str = ""
+    knows_leader: bool = True
+    last_contact_ms: int = 0
+
+
+class Sender(Protocol):
+    """How clients reach servers."""
+
+    def node_id(self, node: str) -> str:
+        """Return the id that servers know a node of a scenario by."""
+
+    async def send(self, server: str, request: Request) -> Reply:
+        """Send a request once; whatever goes wrong is a reply, too."""
+
+
+class Clients:
+    """All clients of one run; `now` gives the nanoseconds since it began."""
+
+    def __init__(
+        self,
+        sender: Sender,
+        servers: Sequence[str],
+        *,
+        note: Callable[[Operation | Watch], None],
+        now: Callable[[], int],
+    ) -> None:
+        self.sender = sender
+        self._servers = servers
+        self._note = note
+        self._now = now
+        self._avoided_until_ns: dict[str, int] = {}
+
+    async def ask(
+        self, request: Request, servers: Iterable[str], client: str = ""
+    ) -> Answer:
+        """Ask one server after the other under the same key, until one answers."""
+        called_ns = self._now()
+        attempts: list[tuple[str, Reply]] = []
+        for server in servers:
+            if attempts:
+                await asyncio.sleep(RETRY_S)
+            attempts.append((server, await self._send(server, request)))
+            if attempts[-1][1].answer not in UNANSWERED or request.verb in KEYLESS:
+                break
+        server, reply = attempts[-1]
+        answer = reply.answer
+        # An event of a node that is gone uses up no key: an earlier attempt that is
+        # still on its way may be applied later.
+        is_key_unused = answer is Answer.FAILED or (
+            answer is Answer.ABSENT and request.verb is Verb.EVENT
+        )
+        if is_key_unused and any(one.answer is Answer.UNKNOWN for _, one in attempts):
+            answer = Answer.UNKNOWN
+        self._note(
+            Operation(
+                op=request.op,
+                client=client or request.op,
+                verb=request.verb,
+                node=self.sender.node_id(request.node),
+                called_ns=called_ns,
+                returned_ns=self._now(),
+                answer=answer,
+                index=reply.at_index,
+                seen=reply.seen,
+                digest=reply.digest,
+                server=server,
+                is_stale=request.is_stale,
+                attempts=len(attempts),
+            )
+        )
+        return answer
+
+    async def _follow(
+        self, request: Request, server: str, goes_on: Callable[[], bool]
+    ) -> int:
+        """Watch for as long as a server answers; return the last index that it showed."""
+        while goes_on():
+            called_ns = self._now()
+            reply = await self._send(server, request)
+            self._note(
+                Watch(
+                    client=request.op,
+                    node=self.sender.node_id(request.node),
+                    server=server,
+                    asked_index=request.after_index,
+                    wait_ms=request.wait_ms,
+                    called_ns=called_ns,
+                    returned_ns=self._now(),
+                    answer=reply.answer,
+                    index=reply.at_index,
+                    seen=reply.seen,
+                    digest=reply.digest,
+                    is_stale=request.is_stale,
+                    knows_leader=reply.knows_leader,
+                    last_contact_ms=reply.last_contact_ms,
+                )
+            )
+            if reply.answer is not Answer.DONE:
+                break
+            if reply.at_index > request.after_index:
+                request = request._replace(after_index=reply.at_index)
+        return request.after_index
+
+    async def _send(self, server: str, request: Request) -> Reply:
+        reply = await self.sender.send(server, request)
+        if reply.answer in UNANSWERED:
+            self._avoided_until_ns[server] = self._now() + AVOIDED_NS
+        return reply
+
+    async def take(self, step: ClientStep, server: str) -> None:
+        """Do what a scenario lists; a `Follow` lasts until it is cancelled."""
+        op = f"op{step.op}"
+        match step:
+            case Read():
+                is_stale = not step.is_consistent
+                await self.ask(Request(op, Verb.READ, step.node, is_stale), [server])
+            case Write():
+                first = self._servers.index(server)
+                last = first + (ATTEMPTS_MAX if step.is_retried else 1)
+                servers = itertools.islice(itertools.cycle(self._servers), first, last)
+                await self.ask(Request(op, Verb(step.verb), step.node), servers)
+            case Follow():
+                request = Request(op, Verb.READ, step.node, True, 1, step.wait_ms)
+                await self._follow(request, server, lambda: True)
+
+    async def run(
+        self,
+        workload: "Workload",
+        stop: asyncio.Event,
+        *,
+        seed: int,
+        nodes: Sequence[str] = (),
+        verbs: Sequence[Verb] = tuple(WEIGHTS),
+    ) -> None:
+        """Ask for what the seed draws until told to stop, and end what was begun."""
+        nodes = nodes or [f"n{number}" for number in range(workload.nodes)]
+        weights = [WEIGHTS[verb] for verb in verbs]
+        pause_s = workload.clients / max(workload.operations_per_s, 0.001)
+
+        async def keep_asking(client: str) -> None:
+            rng = Random(f"{seed}/{client}")  # noqa: S311  no secrets
+            for count in itertools.count(1):
+                if await is_set(stop, rng.uniform(0, 2 * pause_s)):
+                    return
+                op, node = f"{seed}-{client}-{count}", rng.choice(nodes)
+                if rng.random() * 100 < workload.read_percent:
+                    node = ALL_NODES if rng.random() < LIST_SHARE else node
+                    request = Request(op, Verb.READ, node, rng.random() < STALE_SHARE)
+                    await self.ask(request, [self._choose(rng)], client)
+                else:
+                    request = Request(op, rng.choices(verbs, weights)[0], node)
+                    servers = self._attempts(rng, workload.retry_percent)
+                    await self.ask(request, servers, client)
+
+        async with asyncio.TaskGroup() as group:
+            for number in range(workload.clients):
+                group.create_task(keep_asking(f"c{number + 1}"))
+            for number in range(0, workload.watchers, 2):
+                node = nodes[number // 2 % len(nodes)] if number else ALL_NODES
+                rng = Random(f"{seed}/w{number}")  # noqa: S311  no secrets
+                is_pair = number + 1 < workload.watchers
+                group.create_task(self._watch(number + 1, node, is_pair, rng, stop))
+
+    async def _watch(
+        self, number: int, node: str, is_pair: bool, rng: Random, stop: asyncio.Event
+    ) -> None:
+        """Follow a node from server to server.
+
+        A second watcher waits for the same on the same server, and gives up sooner: so one
+        leaves while the other still waits.
+        """
+        server = self._choose(rng)
+
+        async def accompany() -> None:
+            request = Request(f"w{number + 1}", Verb.READ, node, False, 1, IMPATIENT_MS)
+            here = server
+            await self._follow(
+                request, here, lambda: server == here and not stop.is_set()
+            )
+
+        async def keep_company() -> None:
+            while is_pair and not await is_set(stop, RETRY_S):
+                await accompany()
+
+        async with asyncio.TaskGroup() as group:
+            group.create_task(keep_company())
+            index = 1
+            while not await is_set(stop, RETRY_S):
+                request = Request(f"w{number}", Verb.READ, node, False, index, WATCH_MS)
+                index = await self._follow(request, server, lambda: not stop.is_set())
+                server = self._choose(rng)
+
+    def _attempts(self, rng: Random, retry_percent: int) -> Iterator[str]:
+        for _ in range(ATTEMPTS_MAX):
+            yield self._choose(rng)
+            if rng.random() * 100 >= retry_percent:
+                return
+
+    def _choose(self, rng: Random) -> str:
+        """Choose a server, as a rule one that has answered lately."""
+        now_ns, avoided = self._now(), self._avoided_until_ns
+        good = [one for one in self._servers if avoided.get(one, 0) < now_ns]
+        return rng.choice(good if good and rng.random() > VISITS else self._servers)
+
+
+async def is_set(event: asyncio.Event, within_s: float | None) -> bool:
+    """Wait for an event, and say whether it came in time."""
+    try:
+        async with asyncio.timeout(within_s):
+            await event.wait()
+    except TimeoutError:
+        return False
+    return True

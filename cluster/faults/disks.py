@@ -1,0 +1,180 @@
+"""Faults of disks: what fails while a server runs, and damage that it finds at its start.
+
+`place` chooses a file, and a bit, byte or block in it, modulo what there is.
+"""
+
+import errno
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import ExitStack
+from typing import Any, Final, Literal
+
+from cluster.faults.catalogue import Act, fault
+from cluster.faults.processes import allow_to_die
+from cluster.inside.orders import JOURNAL, Action, DiskOrder, Effect
+
+SECTOR_BYTES: Final = 512
+HANGING_MS: Final = 30_000
+"""How long a sync takes under which the power goes."""
+HANGING_S: Final = 0.3
+"""How long real servers go on with such a sync: they must acknowledge nothing meanwhile."""
+
+
+def _order(act: Act, action: Action, effect: Effect, **how: Any) -> None:
+    order_id = f"{act.name}-{action}"
+    order = DiskOrder(order_id=order_id, action=action, effect=effect, **how)
+    what = "died in a write" if effect is Effect.TEAR else "met it"
+    if effect is not Effect.DELAY:
+        act.excuse(*act.targets)
+    for name in act.targets:
+        act.keep(act.stage.ordered(name, order), f"{name} {what}")
+
+
+@fault(23)
+async def fill_disk(act: Act) -> AsyncIterator[None]:
+    """Leave no room on a disk."""
+    _order(act, Action.WRITE, Effect.FAIL, errno=errno.ENOSPC, only_growth=True)
+    yield
+
+
+@fault(25)
+async def fail_disk(
+    act: Act, *, action: Literal["write", "sync", "create", "remove"] = "sync"
+) -> AsyncIterator[None]:
+    """Let a kind of disk operation fail."""
+    _order(act, Action(action), Effect.FAIL, errno=errno.EIO)
+    yield
+
+
+@fault(26)
+async def slow_disk(act: Act, *, by_ms: int = 100) -> AsyncIterator[None]:
+    """Let each sync take longer."""
+    _order(act, Action.SYNC, Effect.DELAY, delay_ms=by_ms)
+    yield
+
+
+@fault(27)
+async def read_only(act: Act) -> AsyncIterator[None]:
+    """Let a disk be mounted read-only."""
+    for action in Action:
+        _order(act, action, Effect.FAIL, errno=errno.EROFS)
+    yield
+
+
+@fault(28)
+async def power_loss(act: Act, *, callbacks: int = 0) -> AsyncIterator[None]:
+    """End a server, and lose any part of what it had not synced."""
+    stage = act.stage
+    hanging = DiskOrder(
+        order_id=act.name,
+        action=Action.SYNC,
+        effect=Effect.DELAY,
+        delay_ms=HANGING_MS,
+        file=JOURNAL,
+    )
+    act.excuse(*act.targets)
+    with ExitStack() as orders:
+        for name in act.targets:
+            orders.enter_context(stage.ordered(name, hanging))
+        await stage.allow(lambda: False, HANGING_S)
+        for name in act.targets:
+            act.see(stage.kill(name, has_power_loss=True, callbacks=callbacks))
+    yield
+
+
+@fault(29)
+async def tear_write(act: Act, *, place: int = 0) -> AsyncIterator[None]:
+    """End a server in a write, of which the first bytes are on disk."""
+    _order(act, Action.WRITE, Effect.TEAR, file=JOURNAL, place=place)
+    yield
+    await allow_to_die(act)
+
+
+def _used_bytes(content: bytes) -> int:
+    """Leave out the zeros that a journal's file is preallocated with."""
+    return len(content.rstrip(b"\0"))
+
+
+async def _damage(
+    act: Act, place: int, change: Callable[[bytes, int], bytes | None]
+) -> None:
+    """Change the file that `place` chooses, or the next one that can be changed so."""
+
+    def harm(files: Mapping[str, bytes]) -> tuple[str, bytes | None] | None:
+        names = [name for name in sorted(files) if _used_bytes(files[name])]
+        for number in range(place, place + len(names)):
+            name = names[number % len(names)]
+            left = change(files[name], place // len(names))
+            if left != files[name]:
+                return name, left
+        return None
+
+    for name in act.targets:
+        act.see(await act.stage.damage(name, harm))
+
+
+@fault(30, is_brief=True, is_lonely=True, servers_min=2)
+async def flip_bit(act: Act, *, place: int = 0) -> AsyncIterator[None]:
+    """Stop a server, let one bit of one file rot, start it again."""
+
+    def flip(content: bytes, at: int) -> bytes:
+        changed = bytearray(content)
+        changed[at // 8 % _used_bytes(content)] ^= 1 << at % 8
+        return bytes(changed)
+
+    await _damage(act, place, flip)
+    yield
+
+
+@fault(30, is_brief=True, is_lonely=True, servers_min=2)
+async def cut_file(act: Act, *, place: int = 0) -> AsyncIterator[None]:
+    """Stop a server, cut one file short, start it again."""
+    await _damage(act, place, lambda content, at: content[: at % _used_bytes(content)])
+    yield
+
+
+@fault(30, is_brief=True, is_lonely=True, servers_min=2)
+async def lose_sectors(act: Act, *, count: int = 1) -> AsyncIterator[None]:
+    """Stop a server, blank the last sectors of its journal, start it again."""
+
+    def harm(files: Mapping[str, bytes]) -> tuple[str, bytes] | None:
+        for name, content in sorted(files.items(), reverse=True):
+            if name.startswith(JOURNAL) and _used_bytes(content):
+                kept = max((_used_bytes(content) - 1) // SECTOR_BYTES + 1 - count, 0)
+                return name, content[: kept * SECTOR_BYTES].ljust(len(content), b"\0")
+        return None
+
+    for name in act.targets:
+        act.see(await act.stage.damage(name, harm))
+    yield
+
+
+@fault(31, is_brief=True, is_lonely=True, servers_min=2)
+async def lose_file(act: Act, *, place: int = 0) -> AsyncIterator[None]:
+    """Stop a server, remove one file, start it again."""
+    await _damage(act, place, lambda *_: None)
+    yield
+
+
+@fault(31, is_brief=True, is_lonely=True, servers_min=2)
+async def wipe(act: Act) -> AsyncIterator[None]:
+    """Stop a server and empty its directory."""
+    act.excuse(*act.targets)
+    for name in act.targets:
+        act.see(f"{name} was emptied", await act.stage.wipe(name))
+    yield
+
+
+@fault(32, is_brief=True, is_lonely=True, servers_min=2)
+async def misdirect(act: Act, *, place: int = 0) -> AsyncIterator[None]:
+    """Stop a server, let one block lie where another was, start it again."""
+
+    def repeat_sector(content: bytes, at: int) -> bytes:
+        sectors = _used_bytes(content) // SECTOR_BYTES
+        if not sectors:
+            return content
+        end = (at % sectors + 1) * SECTOR_BYTES
+        sector = content[end - SECTOR_BYTES : end]
+        return (content[:end] + sector + content[end + SECTOR_BYTES :])[: len(content)]
+
+    await _damage(act, place, repeat_sector)
+    yield

@@ -1,0 +1,122 @@
+"""Faults of membership and snapshots, and crowds of clients."""
+
+import asyncio
+from collections.abc import AsyncIterator
+from typing import Final
+
+from cluster.clients import Request
+from cluster.faults.catalogue import Act, fault
+from cluster.faults.links import isolated, reset
+from cluster.history import Answer, Verb
+
+STARVED_S: Final = 2.0
+SENT_S: Final = 10.0
+FLOODED_NODES: Final = tuple(f"n{900_000 + number}" for number in range(10))
+"""No other client writes to these."""
+PARKED: Final = Request("parked", Verb.READ, "n1", True, 1 << 40, 120_000)
+
+
+@fault(34, is_lonely=True, servers_min=2, until="snapshot_needed")
+async def starve(act: Act) -> AsyncIterator[None]:
+    """Isolate a follower until the others have no log for it any more."""
+    with isolated(act, act.targets, what=""):
+        yield
+        act.see(f"{act.target} needs a snapshot", await _is_left_behind(act))
+
+
+async def _is_left_behind(act: Act) -> bool:
+    is_behind = await act.stage.allow(lambda: act.stage.needs_snapshot(act.target))
+    # What is still on its way could make up for the log that is gone.
+    reset(act)
+    return is_behind
+
+
+@fault(35, is_lonely=True, servers_min=2)
+async def cut_snapshot(act: Act, *, pieces: int = 1) -> AsyncIterator[None]:
+    """Break the connection over which a snapshot is sent, after some pieces.
+
+    A single target is starved first, so that it needs one.
+    """
+    stage = act.stage
+    if len(act.targets) == 1:
+        with isolated(act, act.targets, what=""):
+            await stage.wait_until(lambda: stage.needs_snapshot(act.target), STARVED_S)
+            await _is_left_behind(act)
+    cuts = [
+        act.keep(stage.cutting_snapshot(name, pieces), f"{name}'s snapshot was cut")
+        for name in act.targets
+    ]
+    yield
+    await stage.allow(lambda: any(count() for count in cuts), SENT_S)
+
+
+def _another(act: Act) -> str:
+    return next(name for name in act.stage.names if name != act.target)
+
+
+@fault(36, is_lonely=True, servers_min=2)
+async def remove(act: Act, *, member: str = "") -> AsyncIterator[None]:
+    """Have the target take a member out of the cluster, and in again in the end."""
+    member = member or _another(act)
+    is_done = await act.stage.administer(act.target, "remove", member)
+    act.see(f"{member} was removed", is_done)
+    yield
+    await act.stage.administer(act.target, "add", member)
+
+
+@fault(36, is_brief=True, is_lonely=True, servers_min=2)
+async def add(act: Act, *, member: str = "") -> AsyncIterator[None]:
+    """Have the target take a member into the cluster.
+
+    If none is named, one is removed first, and comes back with an empty disk.
+    """
+    stage = act.stage
+    if not member:
+        member = _another(act)
+        await stage.administer(act.target, "remove", member)
+        with stage.excused(member):
+            await stage.wipe(member)
+    act.see(f"{member} was added", await stage.administer(act.target, "add", member))
+    yield
+
+
+@fault(36, is_brief=True, servers_min=2)
+async def transfer(act: Act, *, to: str = "") -> AsyncIterator[None]:
+    """Have the target hand leadership over, if nobody is named to whoever is best."""
+    is_done = await act.stage.administer(act.target, "transfer", to)
+    act.see("leadership was handed over", is_done)
+    yield
+
+
+@fault(36, is_brief=True)
+async def save_snapshot(act: Act) -> AsyncIterator[None]:
+    """Have the target write a snapshot now."""
+    for name in act.targets:
+        act.see(f"{name} wrote one", await act.stage.administer(name, "save_snapshot"))
+    yield
+
+
+@fault(38, is_brief=True)
+async def flood(act: Act, *, count: int = 200) -> AsyncIterator[None]:
+    """Propose many commands at once."""
+    stage = act.stage
+    requests = [
+        Request(f"op-{act.name}-{number}", Verb.REGISTER, node)
+        for number, node in enumerate(stage.rng.choices(FLOODED_NODES, k=count))
+    ]
+    answers = await asyncio.gather(
+        *(stage.clients.ask(one, [act.target], "flood") for one in requests)
+    )
+    act.see("a write was done", answers.count(Answer.DONE))
+    yield
+
+
+@fault(40)
+async def park_watchers(act: Act, *, count: int = 200) -> AsyncIterator[None]:
+    """Park many blocking queries, and drop them all at the end."""
+    send = act.stage.clients.sender.send
+    for _ in range(count):
+        act.callback(asyncio.create_task(send(act.target, PARKED)).cancel)
+    yield
+    waiting = await act.stage.waiter_count(act.target)
+    act.see(f"{waiting} queries waited", waiting > count // 2)

@@ -1,0 +1,388 @@
+"""Scenarios drawn from seeds: short ones for the simulation, long storms for real servers.
+
+A simulated scenario has some kinds of faults and not others, at rates of its own, so that
+what one kind hides another shows (swarm testing). Real time is too dear for that: a storm
+deals all kinds like cards. Neither asks for more than was promised: damage that outlives a
+restart is kept to a fixed minority of simulated disks, and to one real disk at a time.
+"""
+
+import random
+from collections.abc import Iterator, Mapping, Sequence, Set
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from cluster.faults.catalogue import CATALOGUE, Value
+from cluster.history import ALL_NODES, Verb
+from cluster.scenario import Scenario, Step, Surroundings, Workload
+from cluster.simulation import draw_work
+from cluster.simulation.operations import Follow, Operation, Read, Write
+from cluster.stage import FOLLOWER, LEADER
+
+DURATION_MS: Final = 4000
+SERVER_COUNTS: Final = (3, 3, 3, 5, 1)
+DOWN_MS: Final = 1200
+WORK: Final = "work"
+VERBS: Final = (
+    "register",
+    "down",
+    "close",
+    "open",
+    "drain",
+    "undrain",
+    "purge",
+    "miss",
+)
+FIRST_DRAWN_OP: Final = 20_000
+"""Lower numbers are for operations that a scenario lists."""
+SETTINGS: Final = {
+    "raft_heartbeat_s": 0.2,
+    "election_timeout_s_min": 0.6,
+    "election_timeout_s_max": 1.2,
+}
+
+
+ENDLESS_SHARE: Final = 0.1
+"""How many simulated faults last until the scenario ends."""
+HOUR_MS: Final = 3_600_000
+LASTS_MS: Final = (50, 300, 900, 1500)
+
+Choices = Mapping[str, Sequence[Value]]
+_EITHER: Final = (False, True)
+_ANYWHERE: Final[Choices] = {"place": range(1 << 30)}
+_ONE: Final = (LEADER, LEADER, FOLLOWER, FOLLOWER)
+_SOME: Final = (*_ONE, "minority", "majority", "all")
+CHOICES: Final[Mapping[str, Choices]] = {
+    "kill": {"target": _SOME, "callbacks": range(60)},
+    "pause": {"target": _SOME},
+    "rolling_restart": {"target": ("all",), "every_ms": (100, 400)},
+    "crash_loop": {"every_ms": (100, 400)},
+    "kill_when": {
+        "moment": ("syncing", "leading", "snapshotting"),
+        "has_power_loss": (False, True, True),
+    },
+    "slow_process": {"target": _SOME, "percent": (5, 20, 50)},
+    "jump_clock": {
+        "target": _SOME,
+        "by_ms": (-24 * HOUR_MS, -HOUR_MS, -500, 500, HOUR_MS, 24 * HOUR_MS),
+    },
+    "drift_clock": {"target": _SOME, "percent": (50, 90, 110, 300)},
+    "shift_boot_clock": {"by_ms": (-1_000_000, 1_000_000)},
+    "isolate": {"target": _SOME[:-1], "is_one_way": (False, False, True)},
+    "cut": {"is_both_ways": _EITHER},
+    "slow": {"by_ms": (20, 100, 400), "jitter_ms": (0, 0, 200)},
+    "lose": {"percent": (2, 10, 40)},
+    "limit_bandwidth": {"bytes_per_s": (2_000, 20_000)},
+    "flap": {"every_ms": (50, 250, 900), "for_ms": (600, 1800, 3000)},
+    "chase_leader": {
+        "target": ("all",),
+        "every_ms": (50, 250, 900),
+        "for_ms": (600, 1800, 3000),
+    },
+    "linger": {"lag_ms": (10, 60, 300)},
+    "garble": {"kind": ("noise", "half", "giant"), "place": range(1000)},
+    "fail_disk": {"action": ("write", "sync", "create")},
+    "slow_disk": {"target": _SOME, "by_ms": (10, 80, 400, 3000)},
+    "power_loss": {"target": _SOME, "callbacks": range(60)},
+    "tear_write": {"place": range(4096)},
+    "lose_sectors": {"count": (2, 8)},
+    **dict.fromkeys(("flip_bit", "cut_file", "lose_file", "misdirect"), _ANYWHERE),
+    "wipe": {"for_ms": LASTS_MS},
+    "starve": {"target": (FOLLOWER,), "for_ms": (2500,)},
+    "cut_snapshot": {"target": (FOLLOWER,), "pieces": (1, 1, 2, 4), "for_ms": (1500,)},
+    "flood": {"count": (10, 60)},
+    "lose_answers": {"target": _SOME},
+    "park_watchers": {"count": (30,)},
+}
+"""What each kind is told, whom it is done to and for how long, where that is not as usual."""
+REAL_CHOICES: Final[Mapping[str, Choices]] = {
+    "kill_when": {"target": (FOLLOWER,)},  # the leader cannot begin to lead
+    "bridge": {"target": (FOLLOWER,)},  # followers have nothing to say to each other
+    "strand": {"target": (LEADER,), "for_ms": range(6000, 8000)},
+    "limit_bandwidth": {"bytes_per_s": (20_000,)},
+    "cut_snapshot": {"pieces": (1,)},
+    "flood": {"count": (200,)},
+    "park_watchers": {"count": (200,)},
+}
+"""Where real servers, with their greater load, need something else."""
+VARIANTS: Final[Mapping[str, tuple[str, Choices]]] = {
+    "power_off": ("power_loss", {"target": ("all",), "callbacks": (0,)}),
+    "kill_syncing": ("kill_when", {"moment": ("syncing",)}),
+    "kill_leading": ("kill_when", {"moment": ("leading",)}),
+    "kill_snapshotting": ("kill_when", {"moment": ("snapshotting",)}),
+    "hang_disks": (
+        "slow_disk",
+        {"by_ms": (400, 1500, 4000), "for_ms": range(200, 4200)},
+    ),
+}
+"""Narrower choices for a kind, which are drawn under a name of their own."""
+
+_KILLS: Final = "kill|power_loss kill_syncing kill_leading kill_snapshotting power_off"
+_RESTARTS: Final = "restart|rolling_restart|crash_loop|shift_boot_clock"
+_LINKS: Final = (
+    "cut isolate ring|bridge flap|chase_leader slow lose|limit_bandwidth"
+    " break|break|refuse linger"
+)
+_DAMAGE: Final = "flip_bit|misdirect|cut_file|lose_file|lose_sectors"
+_DISKS: Final = (
+    f"slow_disk fail_disk|fail_disk|read_only fill_disk tear_write {_DAMAGE}"
+)
+_MEMBERS: Final = "wipe transfer remove starve cut_snapshot"
+SCENARIOS: Final = {
+    "all": f"{_KILLS} {_RESTARTS} {_LINKS} {_DISKS} {_MEMBERS} pause slow_process garble"
+    " jump_clock drift_clock save_snapshot cut_clients|lose_answers flood|park_watchers",
+    "crashes": f"{_KILLS} {_RESTARTS} tear_write",
+    "links": f"{_LINKS} pause",
+    "clocks": f"jump_clock drift_clock isolate pause {_RESTARTS}",
+    "disks": f"{_DISKS} kill_syncing",
+    "hangs": "hang_disks hang_disks kill|power_loss kill_leading power_off transfer"
+    f" isolate cut pause {_RESTARTS}",
+    "members": f"{_MEMBERS} kill|power_loss kill_leading kill_snapshotting isolate",
+    "calm": "",
+    WORK: f"{_KILLS} pause cut isolate break|refuse slow slow_disk transfer save_snapshot",
+}
+"""The kinds that a simulated scenario may have; those joined by `|` are drawn as one."""
+_TRAPS: Final = ("kill_when", "tear_write", "fail_disk", "read_only", "fill_disk")
+"""These wait for their moment: they are left on, and a `start` comes later."""
+
+STORM_GAP_MS: Final = (300, 2000)
+STORM_LASTS_MS: Final = range(400, 2500)
+STORM_QUIET_MS: Final = 8000
+"""How long clients go on in the end: whoever is not served then has a reason to complain."""
+STORM_KINDS_MIN: Final = 10
+
+
+def names_of(server_count: int) -> list[str]:
+    return [f"server{number + 1}" for number in range(server_count)]
+
+
+def _draw_step(
+    rng: random.Random, name: str, at_ms: int, lasts_ms: Sequence[int], more: Choices
+) -> Step:
+    fault, narrower = VARIANTS.get(name, (name, {}))
+    usual: Choices = {
+        "target": _ONE,
+        "for_ms": (0,) if CATALOGUE[fault].is_brief else lasts_ms,
+    }
+    choices = {**usual, **CHOICES.get(fault, {}), **narrower, **more}
+    told = {key: rng.choice(values) for key, values in choices.items()}
+    target, for_ms = str(told.pop("target")), int(told.pop("for_ms"))
+    return Step(at_ms=at_ms, fault=fault, target=target, for_ms=for_ms, parameters=told)
+
+
+def draw_storm(
+    seed: int, *, seconds: float, servers: int, workload: Workload, skipped: Set[str]
+) -> Scenario:
+    """Return a storm for real servers, without the kinds that are to be skipped."""
+    rng = random.Random(f"{seed}/storm")  # noqa: S311  no secrets
+    kinds = sorted(
+        name
+        for name, kind in CATALOGUE.items()
+        if kind.number and kind.servers_min <= servers and name not in skipped
+    )
+    steps: list[Step] = []
+    at_ms, end_ms = STORM_GAP_MS[1], int(seconds * 1000)
+    for name in _deal(rng, kinds):
+        if at_ms + STORM_LASTS_MS[0] >= end_ms:
+            break
+        more = REAL_CHOICES.get(name, {})
+        steps.append(_draw_step(rng, name, at_ms, STORM_LASTS_MS, more))
+        at_ms += rng.randint(*STORM_GAP_MS)
+    return Scenario(
+        name=f"storm {seed}",
+        seed=seed,
+        servers=servers,
+        duration_ms=end_ms,
+        quiet_ms=STORM_QUIET_MS,
+        has_jobs=True,
+        fault_kinds_min=STORM_KINDS_MIN,
+        workload=workload,
+        steps=tuple(steps),
+    )
+
+
+def _deal(rng: random.Random, kinds: Sequence[str]) -> Iterator[str]:
+    """Yield kinds without end: none comes again before all have been there."""
+    while kinds:
+        yield from rng.sample(kinds, len(kinds))
+
+
+def draw_scenario(
+    seed: int,
+    server_count: int | None = None,
+    kinds: str = "all",
+    duration_ms: int = DURATION_MS,
+) -> Scenario:
+    """Return the scenario of a seed, on as many servers as asked or as it draws.
+
+    In a longer one more happens; one with jobs has a length of its own.
+    """
+    rng = random.Random(f"schedule {seed}")  # noqa: S311  it has to be repeatable
+    drawn_count = rng.choice(SERVER_COUNTS)
+    count = server_count or drawn_count
+    has_jobs = kinds == WORK
+    duration_ms = draw_work.DURATION_MS if has_jobs else duration_ms
+    names = names_of(count)
+    lengths = 1 if has_jobs else max(duration_ms // DURATION_MS, 1)
+    steps = list(_draw_faults(rng, names, kinds, duration_ms, lengths))
+    operations = (
+        draw_work.draw_work(rng, names)
+        if has_jobs
+        else _draw_operations(rng, names, duration_ms)
+    )
+    return Scenario(
+        name=f"{kinds} {seed}",
+        seed=seed,
+        servers=count,
+        duration_ms=duration_ms,
+        surroundings=Surroundings(
+            delay_ms_max=rng.choice((1.0, 4.0, 20.0, 60.0)),
+            sync_ms_max=rng.choice((1.0, 3.0, 15.0, 40.0)),
+            # Deadlines and delays of work are told by wall clocks.
+            clock_offset_ms_max=rng.choice(
+                (0, 0, 1000, 1000 if has_jobs else 3_600_000)
+            ),
+            chunk_bytes=rng.choice((300, 1000, 256 << 10)),
+        ),
+        has_jobs=has_jobs,
+        quiet_ms=rng.choice(draw_work.QUIET_MS) if has_jobs else 0,
+        settings={
+            **(draw_work.SETTINGS if has_jobs else SETTINGS),
+            "segment_bytes": rng.choice((4096, 8192, 65536)),
+            "snapshot_entries": rng.choice((6, 12, 25, 100_000)),
+            "snapshot_tail_entries": rng.choice((0, 3, 10)),
+            "digest_entries": rng.choice((4, 16, 1000)),
+        },
+        steps=tuple(sorted(steps, key=lambda step: step.at_ms)),
+        operations=tuple(sorted(operations, key=lambda one: one.at_ms)),
+    )
+
+
+def _draw_faults(
+    rng: random.Random, names: Sequence[str], kinds: str, duration_ms: int, lengths: int
+) -> Iterator[Step]:
+    fragile = rng.sample(names, (len(names) - 1) // 2)
+    lasting = (*_DAMAGE.split("|"), "wipe", "remove")
+
+    def is_possible(name: str) -> bool:
+        if name in lasting:
+            return bool(fragile)
+        return name in VARIANTS or CATALOGUE[name].servers_min <= len(names)
+
+    families = [
+        family
+        for joined in SCENARIOS[kinds].split()
+        if (family := list(filter(is_possible, joined.split("|"))))
+    ]
+    chosen = rng.sample(families, min(len(families), rng.randrange(1, 7)))
+    weights = [rng.random() + 0.1 for _ in chosen]
+    for _ in range(rng.choice((2, 5, 8, 12)) * lengths if chosen else 0):
+        name = rng.choice(rng.choices(chosen, weights)[0])
+        more: Choices = {}
+        if name in lasting:
+            more = {"member" if name == "remove" else "target": fragile}
+        elif name == "transfer":
+            more = {"to": ("", *names)}
+        elif name in {"cut", "slow", "break", "refuse", "linger"}:
+            one, other = rng.sample(names, 2)
+            more = {"target": (one,), "other": (other,)}
+        at_ms = rng.randrange(100, max(duration_ms - 300, 101))
+        step = _draw_step(rng, name, at_ms, LASTS_MS, more)
+        later_ms = at_ms + 20 + rng.randrange(DOWN_MS)
+        if step.target in _ONE and (rng.random() < 0.4 or len(names) == 1):
+            # A name hits also while nobody leads.
+            step = replace(step, target=rng.choice(names))
+        if step.fault in _TRAPS:
+            yield replace(step, for_ms=0)
+            yield Step(at_ms=later_ms, fault="start")
+        elif step.fault == "remove":
+            yield replace(step, for_ms=0)
+            yield replace(step, at_ms=later_ms, fault="add", for_ms=0)
+        else:
+            yield replace(step, for_ms=0) if rng.random() < ENDLESS_SHARE else step
+
+
+def _draw_operations(
+    rng: random.Random, names: Sequence[str], duration_ms: int
+) -> list[Operation]:
+    """Draw what clients do; few nodes, so that they get into each other's way."""
+    nodes = [f"n{number}" for number in range(rng.choice((1, 2, 4)))]
+    count = rng.choice((20, 40, 60)) * duration_ms // DURATION_MS
+    read_share, retried_share = rng.choice((0.1, 0.3, 0.5)), rng.choice((0.0, 0.5, 1.0))
+    clients = _Clients(rng, names, nodes, read_share, retried_share)
+    operations = [clients.ask(op, duration_ms) for op in range(1, count + 1)]
+    operations += clients.watch(rng.randrange(4), duration_ms // 2)
+    return operations
+
+
+class _Clients(NamedTuple):
+    """What clients do as a rule."""
+
+    rng: random.Random
+    servers: Sequence[str]
+    nodes: Sequence[str]
+    read_share: float
+    retried_share: float
+
+    def ask(self, op: int, duration_ms: int) -> Operation:
+        """Draw a read or a write."""
+        rng, at_ms = self.rng, self.rng.randrange(duration_ms)
+        server, node = rng.choice(self.servers), rng.choice(self.nodes)
+        if rng.random() < self.read_share:
+            is_consistent = rng.random() < 0.8
+            return Read(
+                at_ms=at_ms,
+                op=op,
+                server=server,
+                node=node,
+                is_consistent=is_consistent,
+            )
+        verb = rng.choice((*VERBS, "register", "register", "close", "open"))
+        # Its services do not ask again: the next leader has services of its own.
+        is_retried = rng.random() < self.retried_share and verb != Verb.MISS
+        return Write(
+            at_ms=at_ms,
+            op=op,
+            server=LEADER if verb == Verb.MISS else server,
+            verb=verb,
+            node=node,
+            is_retried=is_retried,
+        )
+
+    def watch(self, count: int, begin_ms_max: int) -> list[Operation]:
+        """Draw who watches: two by two the same on the same server."""
+        rng, nodes = self.rng, (*self.nodes, ALL_NODES)
+        places = [(rng.choice(self.servers), rng.choice(nodes)) for _ in range(count)]
+        return [
+            Follow(
+                at_ms=rng.randrange(begin_ms_max),
+                op=1000 + number,
+                server=places[number // 2][0],
+                node=places[number // 2][1],
+                wait_ms=rng.choice((150, 1000, 10_000)),
+            )
+            for number in range(count)
+        ]
+
+
+def operations_of(scenario: Scenario) -> list[Operation]:
+    """Return what clients do in a scenario: what it lists, and what it has drawn."""
+    return [*scenario.operations, *_drawn_operations(scenario)]
+
+
+def _drawn_operations(scenario: Scenario) -> list[Operation]:
+    workload = scenario.workload
+    if workload is None:
+        return []
+    duration_ms = max(scenario.duration_ms, 2)
+    clients = _Clients(
+        random.Random(f"workload {scenario.seed}"),  # noqa: S311  as above
+        names_of(scenario.servers),
+        [f"n{number}" for number in range(workload.nodes)],
+        workload.read_percent / 100,
+        workload.retry_percent / 100,
+    )
+    count = round(workload.operations_per_s * duration_ms / 1000)
+    first = FIRST_DRAWN_OP
+    operations = [clients.ask(first + number, duration_ms) for number in range(count)]
+    return operations + clients.watch(workload.watchers, duration_ms // 2)

@@ -1,0 +1,194 @@
+"""Plays the steps of a scenario on a stage, simulated or real.
+
+Faults come at their times and overlap. On real servers those that a cluster withstands only
+while it is whole wait until it is, and everything after them comes later.
+"""
+
+import asyncio
+import math
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from typing import Any, Final
+
+from msgspec.structs import replace
+
+from cluster.clients import is_set
+from cluster.faults.catalogue import CATALOGUE, Act
+from cluster.history import LAB_WORKS, Fault
+from cluster.scenario import Scenario, Step
+from cluster.simulation.operations import ClientStep, Follow, Operation, WorkStep
+from cluster.stage import LEADER, Engine, Stage
+
+AGAIN_MS: Final = 3000
+"""How long a fault lasts at least that is done again, since nothing showed it."""
+UNTIL_S: Final = 30.0
+"""How long a fault waits for its condition if it has no `for_ms`."""
+TARGET_S: Final = 10.0
+TOO_FEW: Final = "there are too few servers for it"
+NOBODY: Final = "no such server runs"
+NOT_WHOLE: Final = "the cluster is not whole"
+
+
+class Player:
+    """Plays one scenario; `skipped` are the kinds that cannot be done here, and why."""
+
+    def __init__(
+        self, stage: Stage, scenario: Scenario, skipped: Mapping[str, str]
+    ) -> None:
+        self._stage = stage
+        self._scenario = scenario
+        self._skipped = skipped
+        self.is_stopped = False
+        self._over = asyncio.Event()
+        self._act_count = 0
+        self._faults: list[tuple[Step, asyncio.Task[None]]] = []
+        self._clients: list[tuple[ClientStep, asyncio.Task[None]]] = []
+        self._shown: set[str] = set()
+
+    def stop(self) -> None:
+        """Bring the end forward."""
+        self.is_stopped = True
+        self._over.set()
+
+    async def play(
+        self,
+        operations: Sequence[Operation],
+        take_work: Callable[[WorkStep], None] = lambda _: None,
+    ) -> None:
+        """Do all steps and operations, and return when every fault is taken back."""
+        stage, scenario, loop = self._stage, self._scenario, asyncio.get_running_loop()
+        steps: list[Step | Operation] = [*scenario.steps, *operations]
+        steps.sort(key=lambda one: one.at_ms)
+        began_s, late_s = loop.time(), 0.0
+        end_s = max([scenario.duration_ms, *(one.at_ms for one in steps)]) / 1000
+        for step in steps:
+            at_s = step.at_ms / 1000 + late_s
+            if at_s > end_s or await is_set(self._over, began_s + at_s - loop.time()):
+                break
+            if isinstance(step, ClientStep):
+                for server in stage.find(step.server)[:1]:
+                    asking = stage.clients.take(step, server)
+                    self._clients.append((step, self._begin(asking)))
+            elif not isinstance(step, Step):
+                take_work(step)
+            elif self._is_lonely(step):
+                await self._perform_alone(step)
+                late_s = loop.time() - began_s - step.at_ms / 1000
+            else:
+                self._faults.append((step, self._begin(self._perform(step))))
+        await is_set(self._over, began_s + end_s - loop.time())
+        self._over.set()
+        await _ended([task for _, task in self._faults])
+
+    async def repeat_unseen(self) -> None:
+        """Do once more, and alone, the kinds that other faults had left nothing to do."""
+        self._over.clear()
+        for kind, step in {step.fault: step for step, _ in self._faults}.items():
+            if CATALOGUE[kind].number and not (kind in self._shown or self.is_stopped):
+                for_ms = max(step.for_ms, AGAIN_MS)
+                await self._perform_alone(replace(step, for_ms=for_ms))
+
+    async def end_clients(self) -> None:
+        """Return when every operation has ended; watchers give up."""
+        await _ended([task for one, task in self._clients if type(one) is not Follow])
+        for _, task in self._clients:
+            task.cancel()
+        await _ended([task for _, task in self._clients])
+
+    def _begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        def check(task: asyncio.Task[None]) -> None:
+            if not task.cancelled() and task.exception() is not None:
+                self._stage.remark(LAB_WORKS, repr(task.exception()))
+
+        task = asyncio.create_task(work)
+        task.add_done_callback(check)
+        return task
+
+    def _is_lonely(self, step: Step) -> bool:
+        is_real = self._stage.engine is Engine.REAL
+        return is_real and CATALOGUE[step.fault].is_lonely and not _is_open(step)
+
+    async def _perform_alone(self, step: Step) -> None:
+        stage = self._stage
+        await _ended([task for one, task in self._faults if not _is_open(one)])
+        if not await stage.allow(stage.is_whole):
+            self._skip(step, NOT_WHOLE)
+            return
+        await _ended([self._begin(self._perform(step))])
+        await stage.allow(stage.is_whole)
+
+    async def _perform(self, step: Step) -> None:
+        """Do one fault, take it back, and write down what showed that it was there."""
+        stage, kind = self._stage, CATALOGUE[step.fault]
+        if kind.do is None or step.fault in self._skipped:
+            self._skip(step, self._skipped.get(step.fault, kind.absent))
+            return
+        if len(stage.names) < kind.servers_min:
+            self._skip(step, TOO_FEW)
+            return
+        if step.target == LEADER:
+            await stage.allow(stage.leader, TARGET_S)
+        targets = stage.find(step.target)
+        if targets and kind.number and step.fault != "wipe":
+            await stage.allow(lambda: any(map(stage.is_running, targets)), TARGET_S)
+            targets = [name for name in targets if stage.is_running(name)]
+        if not targets:
+            self._skip(step, NOBODY)
+            return
+        self._act_count += 1
+        name = f"{step.fault}-{self._scenario.seed}-{self._act_count}"
+        act = Act(stage, name, targets, is_timed=not _is_open(step))
+        began_ns, leader = stage.now(), stage.leader()
+        try:
+            async with act, kind.do(act, **step.parameters):
+                await self._last(step, targets, leader)
+        finally:
+            stage.note(
+                Fault(
+                    kind=step.fault,
+                    targets=tuple(targets),
+                    began_ns=began_ns,
+                    ended_ns=stage.now(),
+                    details=step.describe_parameters(),
+                    observed=act.evidence(),
+                )
+            )
+        if act.evidence():
+            self._shown.add(step.fault)
+
+    def _skip(self, step: Step, reason: str) -> None:
+        now_ns = self._stage.now()
+        self._shown.add(step.fault)
+        self._stage.note(Fault(kind=step.fault, began_ns=now_ns, skipped=reason))
+
+    async def _last(self, step: Step, targets: list[str], led: str | None) -> None:
+        """Return when a fault has lasted for long enough."""
+        stage, for_s = self._stage, step.for_ms / 1000
+        until = step.until or CATALOGUE[step.fault].until
+        if not until:
+            await is_set(self._over, None if _is_open(step) else for_s)
+            return
+
+        def has_caught_up(name: str) -> bool:
+            leader = stage.leader()
+            goal = math.inf if leader is None else stage.log_range(leader).applied
+            return stage.log_range(name).applied >= goal
+
+        conditions: dict[str, Callable[[], bool]] = {
+            "leader_changed": lambda: stage.leader() not in {None, led},
+            "caught_up": lambda: all(map(has_caught_up, targets)),
+            "snapshot_needed": lambda: all(map(stage.needs_snapshot, targets)),
+        }
+        await stage.wait_until(
+            lambda: self._over.is_set() or conditions[until](), for_s or UNTIL_S
+        )
+
+
+async def _ended(tasks: Sequence[asyncio.Task[None]]) -> None:
+    if tasks:
+        await asyncio.wait(tasks)
+
+
+def _is_open(step: Step) -> bool:
+    """Say whether a fault lasts until the scenario ends."""
+    kind = CATALOGUE[step.fault]
+    return not (step.for_ms or step.until or kind.until or kind.is_brief)

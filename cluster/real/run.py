@@ -1,0 +1,213 @@
+"""One scenario on real servers: faults, a calm, and the history that it is judged by."""
+
+import asyncio
+import os
+import platform
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Final
+
+from msgspec.structs import replace
+
+from cluster.clients import ATTEMPTS_MAX, Request
+from cluster.history import (
+    ALL_NODES,
+    LAB_WORKS,
+    Answer,
+    AnyRecord,
+    Entry,
+    Fault,
+    HistoryWriter,
+    Run,
+    Verb,
+)
+from cluster.inside.orders import FLAW_VARIABLE
+from cluster.logs import LogError, read_logs
+from cluster.play import Player
+from cluster.real.packets import Packets
+from cluster.real.servers import LOGS_NAME
+from cluster.real.stage import LOOK_S, RealStage
+from cluster.real.work import Work
+from cluster.scenario import Scenario, Workload
+from cluster.stage import WHOLE_S
+from cluster.up import ClusterError
+from nodestate import __version__
+from nodestate.processes import Setting
+
+HISTORY_NAME: Final = "history.jsonl"
+LINE_LENGTH_MAX: Final = 160
+CALM_S: Final = 1.0
+"""How long clients go on at least once all is healed."""
+LET_GO_S: Final = 10.0
+"""How long a server may take to notice that the last watcher has hung up."""
+NOBODY_WAITS: Final = "who has gone is waited for no more"
+ONE_LOG: Final = "servers have one log"
+ONE_STATE: Final = "servers end up level"
+# Elections within a second or so; no agent sends heartbeats, and no node goes down by
+# itself; snapshots and comparisons of states every few hundred entries.
+SETTINGS: Final[dict[str, Setting]] = {
+    "election_timeout_s_min": 0.5,
+    "election_timeout_s_max": 1.0,
+    "propose_timeout_s": 2.0,
+    "heartbeat_ttl_s_min": 86_400.0,
+    "failover_heartbeat_ttl_s": 86_400.0,
+    "snapshot_entries": 400,
+    "snapshot_tail_entries": 100,
+    "segment_bytes": 64 << 10,
+    "digest_entries": 100,
+    "log_format": "json",
+}
+
+
+def stage_for(
+    scenario: Scenario, directory: Path, packets: Packets | None = None
+) -> RealStage:
+    return RealStage(
+        directory,
+        count=scenario.servers,
+        settings={**SETTINGS, **scenario.settings},
+        seed=scenario.seed,
+        packets=packets,
+    )
+
+
+async def play_real(
+    stage: RealStage,
+    scenario: Scenario,
+    skipped: Mapping[str, str],
+    on_end: Callable[[Callable[[], None]], None] = lambda _: None,
+) -> Path:
+    """Start the servers, play, stop them, and return the file with the history.
+
+    `on_end` is given what brings the end forward; all is healed and written all the same.
+    """
+    player = Player(stage, scenario, skipped)
+    on_end(player.stop)
+    with ExitStack() as stack:
+        async with stage.running():
+            await wait_for_cluster(stage)
+            path = stack.enter_context(recording(stage))
+            await storm_and_calm(stage, scenario, player)
+        for entry in await log_of(stage):
+            stage.note(entry)
+    return path
+
+
+async def wait_for_cluster(stage: RealStage) -> None:
+    if not await stage.allow(stage.is_whole):
+        log = stage.members[stage.names[0]].process.log_tail()
+        raise ClusterError(f"no cluster formed within {WHOLE_S:g} s:\n{log}")
+
+
+@contextmanager
+def recording(stage: RealStage) -> Iterator[Path]:
+    """Write a history that begins now, and print each fault when it is over."""
+    path = stage.directory / HISTORY_NAME
+    with HistoryWriter(path) as writer:
+
+        def record(one: AnyRecord) -> None:
+            writer.write(one)
+            if isinstance(one, Fault) and not one.skipped:
+                _tell(one)
+
+        stage.record, stage.began_ns = record, time.monotonic_ns()
+        try:
+            yield path
+        finally:
+            stage.record = lambda _: None
+
+
+def _tell(fault: Fault) -> None:
+    """Print a fault that is over."""
+    seconds = (fault.ended_ns - fault.began_ns) / 1e9
+    whom = ",".join(fault.targets)
+    effect = fault.observed.partition("\n")[0] or "no effect was seen"
+    at_s = fault.began_ns / 1e9
+    line = f"{at_s:6.1f} s  {fault.kind:17} {whom} for {seconds:.1f} s: {effect}"
+    print(line[:LINE_LENGTH_MAX], flush=True)
+
+
+async def storm_and_calm(stage: RealStage, scenario: Scenario, player: Player) -> None:
+    """Play the steps while clients ask, heal everything, and let clients see that."""
+    run = _describe(stage, scenario)
+    stage.note(run)
+    work = Work(list(stage.urls.values()), seed=scenario.seed)
+    done = asyncio.Event()
+    try:
+        async with asyncio.TaskGroup() as group:
+            if scenario.has_jobs:
+                group.create_task(work.run(done))
+                await work.has_begun.wait()
+            if scenario.workload or not scenario.operations:
+                workload = scenario.workload or Workload()
+                group.create_task(stage.clients.run(workload, done, seed=scenario.seed))
+            await player.play(scenario.operations)
+            await player.repeat_unseen()
+            stage.heal()
+            if not await stage.allow(stage.is_whole):
+                said = {name: one.standing for name, one in stage.members.items()}
+                stage.remark(
+                    ONE_STATE, f"not whole {WHOLE_S:g} s after healing: {said}"
+                )
+            healed_ns = stage.now()
+            await asyncio.sleep(max(CALM_S, scenario.quiet_ms / 1000))
+            if scenario.has_jobs:
+                await work.come_to_rest()
+            done.set()
+            await player.end_clients()
+        await asyncio.gather(*(_look_at_last(stage, name) for name in stage.names))
+        run = replace(run, healed_ns=healed_ns)
+    except* Exception as errors:  # noqa: BLE001  it makes the run inconclusive
+        player.stop()
+        stage.remark(LAB_WORKS, repr(errors.exceptions[0]))
+    stage.note(replace(run, duration_ns=stage.now()))
+
+
+async def _look_at_last(stage: RealStage, name: str) -> None:
+    """Read all nodes for the checkers to compare, and see that no watcher is left."""
+    request = Request(f"last-{name}", Verb.READ, ALL_NODES)
+    if await stage.clients.ask(request, [name] * ATTEMPTS_MAX) is not Answer.DONE:
+        stage.remark(ONE_STATE, f"{name} does not show its nodes")
+    until_s = time.monotonic() + LET_GO_S
+    while count := await stage.waiter_count(name):
+        if time.monotonic() > until_s:
+            stage.remark(NOBODY_WAITS, f"{name} still counts {count} as waiting")
+            return
+        await asyncio.sleep(LOOK_S)
+
+
+async def log_of(stage: RealStage) -> list[Entry]:
+    """Return what servers have, and ever had, in their logs: what really happened."""
+    for member in stage.members.values():
+        member.keep_log()
+    kept = sorted((stage.directory / LOGS_NAME).iterdir())
+    try:
+        return await asyncio.to_thread(read_logs, kept)
+    except LogError as error:
+        stage.remark(ONE_LOG, str(error))
+        return []
+
+
+def _describe(stage: RealStage, scenario: Scenario) -> Run:
+    name = scenario.name
+    replay = f"scripts/lab storm --scenario {stage.directory}/scenario.toml"
+    flaw = os.environ.get(FLAW_VARIABLE)
+    if flaw:
+        name, replay = f"{name}, broken by {flaw}", f"{replay} --flaw {flaw}"
+    return Run(
+        engine="real",
+        seed=scenario.seed,
+        scenario=name,
+        servers=tuple(stage.names),
+        replay=replay,
+        versions={
+            "nodestate": __version__,
+            "python": platform.python_version(),
+            "system": platform.release(),
+        },
+        began_at=datetime.now(UTC).isoformat(timespec="seconds"),
+        fault_kinds_min=scenario.fault_kinds_min,
+    )

@@ -1,0 +1,173 @@
+"""Requests to real servers, over HTTP.
+
+Any Nomad-shaped server will do: without the headers of ours, an error leaves open whether
+something was done.
+"""
+
+import re
+from collections.abc import Mapping
+from hashlib import sha256
+from typing import Any, Final
+
+import aiohttp
+import msgspec
+
+from cluster.clients import KEYLESS, Reply, Request
+from cluster.fleet import make_node, node_id, secret_id
+from cluster.history import (
+    ABSENT,
+    ALL_NODES,
+    Answer,
+    Verb,
+    list_state,
+    node_mark,
+    node_state,
+)
+from nodestate.model.node import ELIGIBLE, INELIGIBLE
+
+KEY_HEADER: Final = "Idempotency-Key"
+OUTCOME_HEADER: Final = "X-Nodestate-Outcome"
+WHILE_DRAINING: Final = b"while it is draining"
+"""Nomad says so in words, with a status that means many things."""
+ASK_S: Final = 5.0
+DRAIN_NS: Final = 3_600_000_000_000
+DIGEST_LENGTH: Final = 16
+NODE: Final = re.compile("n([0-9]{1,7})")
+"""How a scenario names a node of `cluster.fleet`; anything else is a node's own id."""
+
+
+class _Row(msgspec.Struct, gc=False):
+    """A node in a list, as far as a list is judged."""
+
+    node: str = msgspec.field(name="ID")
+    status: str = msgspec.field(name="Status")
+    eligibility: str = msgspec.field(name="SchedulingEligibility")
+    drains: bool = msgspec.field(name="Drain")
+    modify_index: int = msgspec.field(name="ModifyIndex")
+
+    @property
+    def mark(self) -> int:
+        state = node_state(self.status, self.eligibility, drains=self.drains)
+        return node_mark(self.node, state, self.modify_index)
+
+
+class HttpSender:
+    """Sends to servers whose `urls` it has by their names."""
+
+    def __init__(self, session: aiohttp.ClientSession, urls: Mapping[str, str]) -> None:
+        self._session = session
+        self._urls = urls
+
+    def node_id(self, node: str) -> str:
+        return node_id(_number(node)) if NODE.fullmatch(node) else node
+
+    async def send(self, server: str, request: Request) -> Reply:
+        node, verb = self.node_id(request.node), request.verb
+        body, headers = None, {}
+        if verb is Verb.READ:
+            path = (f"/v1/node/{node}" if node else "/v1/nodes") + _query(request)
+        else:
+            path, body = to_request(verb, node, _number(request.node), request.op)
+            headers = {} if verb in KEYLESS else {KEY_HEADER: request.op}
+        try:
+            async with self._session.request(
+                # Not PUT, which aiohttp may send again by itself.
+                "GET" if body is None else "POST",
+                self._urls[server] + path,
+                json=body,
+                headers=headers,
+                timeout=aiohttp.ClientTimeout(total=ASK_S + request.wait_ms / 1000),
+            ) as reply:
+                content = await reply.read()
+        except (aiohttp.ClientError, TimeoutError) as error:
+            was_sent = not isinstance(error, aiohttp.ClientConnectorError)
+            return Reply(Answer.UNKNOWN if was_sent else Answer.FAILED)
+        index = int(reply.headers.get("X-Nomad-Index", 0))
+        answer = to_answer(reply.status, reply.headers.get(OUTCOME_HEADER, ""), content)
+        if verb is not Verb.READ:
+            return Reply(answer, index)
+        return Reply(
+            # That there is no such node is an answer to a read, not a refusal.
+            Answer.DONE if answer is Answer.ABSENT else answer,
+            index,
+            to_seen(node, answer, content),
+            sha256(content).hexdigest()[:DIGEST_LENGTH] if reply.status == 200 else "",
+            reply.headers.get("X-Nomad-KnownLeader", "true") == "true",
+            int(reply.headers.get("X-Nomad-LastContact", 0)),
+        )
+
+
+def _number(node: str) -> int:
+    found = NODE.fullmatch(node)
+    return int(found[1]) if found else 0
+
+
+def _query(read: Request) -> str:
+    if not read.after_index:
+        return "" if read.is_stale else "?consistent"
+    stale = "&stale" if read.is_stale else ""
+    return f"?index={read.after_index}&wait={read.wait_ms}ms{stale}"
+
+
+def to_answer(status: int, outcome: str, text: bytes = b"") -> Answer:
+    """Return what a status, `X-Nodestate-Outcome` and the text of an error say."""
+    if status != 200 and WHILE_DRAINING in text:
+        return Answer.DRAINING
+    match status:
+        case 200:
+            return Answer.DONE
+        case 404:
+            return Answer.ABSENT
+        case _ if status < 500 and status != 429:
+            return Answer.REFUSED
+        case _:
+            return Answer.FAILED if outcome == "none" else Answer.UNKNOWN
+
+
+def to_request(
+    verb: Verb, node: str, number: int, word: str
+) -> tuple[str, dict[str, Any]]:
+    """Return the path and the body of a write to a node.
+
+    `number` is the node's, if it is one of `cluster.fleet`; `word` an event's message.
+    """
+    path = f"/v1/node/{node}"
+    secret = {"SecretID": secret_id(number)}
+    match verb:
+        case Verb.REGISTER:
+            return "/v1/nodes", {"Node": make_node(number)}
+        case Verb.READY | Verb.DOWN:
+            return f"{path}/heartbeat", {**secret, "Status": verb.value}
+        case Verb.EVENT:
+            event = {"Message": word, "Subsystem": "Lab"}
+            return f"{path}/events", {**secret, "NodeEvents": [event]}
+        case Verb.OPEN:
+            return f"{path}/eligibility", {"Eligibility": ELIGIBLE}
+        case Verb.CLOSE:
+            return f"{path}/eligibility", {"Eligibility": INELIGIBLE}
+        case Verb.DRAIN:
+            return f"{path}/drain", {"DrainSpec": {"Deadline": DRAIN_NS}}
+        case Verb.UNDRAIN | Verb.CANCEL_DRAIN:
+            marks = {"MarkEligible": verb is Verb.UNDRAIN}
+            return f"{path}/drain", {"DrainSpec": None, **marks}
+        case Verb.PURGE:
+            return f"{path}/purge", {}
+        case _:
+            raise ValueError(f"no client asks for {verb!r}")
+
+
+def to_seen(node: str, answer: Answer, body: bytes) -> str:
+    """Return the state of a node, or of the list, as an answer shows it."""
+    if answer is Answer.ABSENT:
+        return ABSENT
+    if answer is not Answer.DONE:
+        return ""
+    if node == ALL_NODES:
+        rows = msgspec.json.decode(body, type=list[_Row])
+        return list_state(sum(row.mark for row in rows))
+    shown = msgspec.json.decode(body)
+    return node_state(
+        shown["Status"],
+        shown["SchedulingEligibility"],
+        drains=shown["DrainStrategy"] is not None,
+    )

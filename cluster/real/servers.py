@@ -1,0 +1,193 @@
+"""One real server whose every surface the lab can reach, and what it says of itself.
+
+Each server has an address that others know, where a relay stands, and one at which it
+listens; a file of orders for its disk and clock; and a directory that can be damaged while
+it is down.
+"""
+
+import shutil
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+import aiohttp
+import msgspec
+import psutil
+
+from cluster.checkers.growth import memory_mib
+from cluster.inside.network import LISTEN_VARIABLE
+from cluster.inside.orders import ORDERS_VARIABLE, OrderFile, Orders
+from cluster.inside.power_loss import archive_of
+from cluster.stage import Harm
+from nodestate.processes import (
+    ServerFiles,
+    ServerProcess,
+    take_free_ports,
+)
+
+CHECKOUT: Final = Path(__file__).parent.parent.parent
+LOGS_NAME: Final = "logs"
+ASK_S: Final = 1.0
+DOWN: Final = "down"
+LOOPBACK: Final = "127.0.0.1"
+
+
+class Standing(msgspec.Struct, frozen=True, kw_only=True):
+    """What a server said of itself last."""
+
+    role: str = DOWN
+    term: int = 0
+    commit_index: int = 0
+    applied_index: int = 0
+    first_index: int = 0
+    last_index: int = 0
+    snapshot_index: int = 0
+    members: str = ""
+    digest_index: int = 0
+    digest: str = ""
+
+
+async def ask_standing(session: aiohttp.ClientSession, url: str) -> Standing:
+    """Ask a server how it stands; one that does not answer is down."""
+    timeout = aiohttp.ClientTimeout(total=ASK_S)
+    try:
+        async with session.get(f"{url}/v1/agent/self", timeout=timeout) as answer:
+            if answer.status != 200:
+                return Standing()
+            raft: dict[str, Any] = (await answer.json())["stats"]["raft"]
+    except (aiohttp.ClientError, TimeoutError, KeyError, ValueError):
+        return Standing()
+    return Standing(
+        role=raft["state"].lower(),
+        term=int(raft["term"]),
+        commit_index=int(raft["commit_index"]),
+        applied_index=int(raft["applied_index"]),
+        first_index=int(raft.get("first_log_index", 0)),
+        last_index=int(raft["last_log_index"]),
+        snapshot_index=int(raft["last_snapshot_index"]),
+        members=raft.get("latest_configuration", ""),
+        digest_index=int(raft.get("digest_index", 0)),
+        digest=raft.get("digest", ""),
+    )
+
+
+class Member:
+    """One server with all that surrounds it."""
+
+    def __init__(self, files: ServerFiles, number: int, directory: Path) -> None:
+        peer_port, http_port = take_free_ports(2)
+        self.name = files.name
+        self.host = f"127.0.0.{number + 1}"
+        """Where it listens for its peers: no other server does there."""
+        self.files = files
+        self.process = ServerProcess(files)
+        self.peer_port = peer_port
+        self.direct_http = f"{LOOPBACK}:{http_port}"
+        """Where the lab itself asks, past all relays."""
+        self.standing = Standing()
+        self.excuse_count = 0
+        """How many faults let it be down."""
+        self.excused_until_s = 0.0
+        self.shadow = directory / f"{files.name}.shadow"
+        self._directory = directory
+        self._order_file = OrderFile(directory / f"{files.name}.orders")
+        self.orders = Orders()
+        self.life = 1
+        """Which data directory it has; a new one knows nothing of those before."""
+
+    @property
+    def url(self) -> str:
+        """Return its HTTP API, past all relays."""
+        return f"http://{self.direct_http}"
+
+    def start(self, prefix: Sequence[str] = ()) -> None:
+        """Start it in surroundings that obey the lab; `prefix` runs its command."""
+        self.standing, self.excused_until_s = Standing(), 0.0
+        python, *_, flag, config = self.files.command
+        self.process.start(
+            {
+                "PYTHONPATH": str(CHECKOUT),
+                "NODESTATE_HTTP": self.direct_http,
+                LISTEN_VARIABLE: f"{self.host}:{self.peer_port}",
+                ORDERS_VARIABLE: str(self._directory / f"{self.name}.orders"),
+            },
+            command=(
+                *prefix,
+                python,
+                *("-m", "cluster.inside", "agent", flag, config),
+            ),
+        )
+
+    def is_frozen(self) -> bool:
+        with suppress(psutil.Error):
+            return psutil.Process(self.process.pid).status() == psutil.STATUS_STOPPED
+        return False
+
+    def open_file_count(self) -> int:
+        with suppress(psutil.Error):
+            return psutil.Process(self.process.pid).num_fds()
+        return 0
+
+    def memory_mib(self) -> float:
+        """Return its memory, 0 unless it answers."""
+        if self.standing.role != DOWN:
+            with suppress(OSError, StopIteration):
+                return round(memory_mib(self.process.pid), 1)
+        return 0.0
+
+    def follow_log(self) -> Callable[[], str]:
+        """Return what reads all that it has logged from now on."""
+        position = self.files.log_path.stat().st_size
+
+        def read() -> str:
+            with self.files.log_path.open("rb") as log:
+                log.seek(position)
+                return log.read().decode(errors="replace")
+
+        return read
+
+    def harm(self, harm: Harm) -> str:
+        """Change one of its files while it is down; return which, "" if none."""
+        paths = [one for one in self.files.data_dir.iterdir() if one.name != "lock"]
+        harmed = harm({path.name: path.read_bytes() for path in paths})
+        if harmed is None:
+            return ""
+        name, left = harmed
+        if left is None:
+            (self.files.data_dir / name).unlink()
+        else:
+            (self.files.data_dir / name).write_bytes(left)
+        return name
+
+    # Surroundings
+
+    def order(self, orders: Orders) -> None:
+        """Tell its surroundings what to do from now on."""
+        self.orders = orders
+        self._order_file.write(orders)
+
+    def effect_count(self, order_id: str) -> int:
+        """Return how often an order has had an effect."""
+        return self._order_file.effect_count(order_id)
+
+    # Its log, for the judge
+
+    def keep_log(self) -> None:
+        """Put the log aside as it is now: what is done to the disk next may destroy it."""
+        log = self._directory / LOGS_NAME / f"{self.name}-{self.life}"
+        log.mkdir(parents=True, exist_ok=True)
+        # A server that runs may move a file to the archive meanwhile.
+        archive = archive_of(self.shadow)
+        for directory in (archive, self.files.data_dir):
+            for file in directory.glob("journal-*.log"):
+                try:
+                    shutil.copyfile(file, log / file.name)
+                except FileNotFoundError:
+                    shutil.copyfile(archive / file.name, log / file.name)
+
+    def forget_everything(self) -> None:
+        """Empty its directory: it comes back as a server that never was."""
+        for directory in (self.files.data_dir, self.shadow, archive_of(self.shadow)):
+            shutil.rmtree(directory, ignore_errors=True)
+        self.life += 1

@@ -1,0 +1,298 @@
+"""Requests to simulated servers: through the functions that are behind the HTTP API.
+
+A client learns what it would over a socket: an answer, an error, or that the connection
+broke. What only shows from inside is judged on the way: that every call ends, that a
+consistent read lacks nothing, and that a blocking read is woken at once.
+"""
+
+import asyncio
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, TypeVar
+from zlib import crc32
+
+from cluster.checkers.log import LINEARIZABLE
+from cluster.checkers.raft import ENDINGS, WATCHERS
+from cluster.clients import Reply, Request
+from cluster.history import ABSENT, Answer, Verb, list_state, node_mark, node_state
+from cluster.simulation.servers import (
+    Parked,
+    SimulatedCluster,
+    SimulatedServer,
+    table_index,
+)
+from nodestate.api import call as api_call
+from nodestate.calls import waiting
+from nodestate.calls.options import ReadOptions
+from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.fsm.state import NODES, State
+from nodestate.model.command import (
+    Command,
+    EmitNodeEvents,
+    MissHeartbeats,
+    PurgeNodes,
+    RegisterNodes,
+    Registration,
+    SetDrain,
+    SetEligibility,
+    UpdateNodeStatus,
+)
+from nodestate.model.encoding import MSGPACK
+from nodestate.model.node import (
+    ELIGIBLE,
+    INELIGIBLE,
+    DrainStrategy,
+    Node,
+    NodeEvent,
+    NodeKey,
+    NodeStatus,
+)
+from nodestate.model.outcome import Accepted, IdempotencyKey, RefusalCode
+from nodestate.testing.relay import CLIENTS
+from nodestate.testing.simulated.loop import START_NS, Process
+from nodestate.watch import WatchKey, record_key, table_key
+
+T = TypeVar("T")
+
+SECRET: Final = bytes(32)
+DEADLINE_S: Final = 1.5
+GRACE_S: Final = 0.1
+LATE_S_MAX: Final = 0.05
+"""A woken reader answers at once; this leaves room for a loop that is busy."""
+_BROKEN: Final = "the connection broke"
+_KNOWS_LEADER: Final = b"X-Nomad-KnownLeader: true"
+_ANSWERS: Final = {
+    RefusalCode.NOT_FOUND: Answer.ABSENT,
+    RefusalCode.CONFLICT: Answer.DRAINING,
+}
+
+
+class DirectSender:
+    """Runs each request in the process of its server."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster = cluster
+        self._judge = cluster.judge
+
+    def node_id(self, node: str) -> str:
+        return node
+
+    async def send(self, server: str, request: Request) -> Reply:
+        asked = self._cluster.running(server)
+        if asked is None:
+            return Reply(Answer.FAILED)
+        try:
+            if request.after_index:
+                return await self._watch(asked, request)
+            serve = self._read if request.verb is Verb.READ else _write
+            return await self.ask_once(request.op, asked, serve(asked, request))
+        except NoLeaderError:
+            return Reply(Answer.FAILED)
+        except OutcomeUnknownError:
+            return Reply(Answer.UNKNOWN)
+
+    async def ask_once(
+        self, what: str, server: SimulatedServer, asked: Coroutine[Any, Any, T]
+    ) -> T:
+        """Return what a server answers; unknown if it dies, wrong if it never does."""
+        process, name, network = server.process, server.server_id, self._cluster.network
+        if network.is_cut(CLIENTS, name):
+            asked.close()
+            raise NoLeaderError(_BROKEN)
+        task = process.spawn(asked)
+        give_up_at_s = process.active_s() + DEADLINE_S + GRACE_S
+        while not (task.done() or process.is_dead):
+            remaining_s = give_up_at_s - process.active_s()
+            if remaining_s <= 0:
+                self._judge.blame(ENDINGS, f"{what} on {name} has no end")
+                break
+            await _wait_for_one(task, process, max(remaining_s, 0.001))
+        if not task.done() or network.is_cut(name, CLIENTS):
+            raise OutcomeUnknownError(_BROKEN)
+        return task.result()
+
+    async def _read(self, server: SimulatedServer, request: Request) -> Reply:
+        if not request.is_stale:
+            newest = max(self._judge.entries, default=0)
+            await server.replica.wait_until_linearizable(deadline_s=DEADLINE_S)
+            applied = server.replica.applied_index()
+            if applied < newest:
+                self._judge.blame(
+                    LINEARIZABLE,
+                    f"{request.op} read {server.server_id} at {applied},"
+                    f" and {newest} was applied elsewhere before it was called",
+                )
+        return _show(server.replica.state(), request.node)
+
+    async def _watch(self, server: SimulatedServer, request: Request) -> Reply:
+        task = server.process.spawn(self._block(server, request))
+        try:
+            await _wait_for_one(task, server.process, None)
+            return task.result() if task.done() else Reply(Answer.UNKNOWN)
+        finally:
+            task.cancel()
+
+    async def _block(self, server: SimulatedServer, request: Request) -> Reply:
+        call: Any = _BlockingCall(server)
+        key, index = NodeKey(request.node) or None, request.after_index
+        watched = table_key(NODES) if key is None else record_key(NODES, key)
+        options = ReadOptions(index=index, wait_s=request.wait_ms / 1000, is_stale=True)
+        read = Parked(key, index)
+        server.parked.append(read)
+        try:
+            await waiting.wait_until_past(
+                call, options, watched, lambda state: table_index(state, key)
+            )
+        finally:
+            server.parked.remove(read)
+            late_s = server.process.active_s() - read.due_s
+            if late_s > LATE_S_MAX:
+                self._judge.blame(
+                    WATCHERS,
+                    f"{request.op} on {server.server_id}, watching {key or 'all nodes'}"
+                    f" behind {index}, slept {late_s:.3f} s",
+                )
+        headers = api_call.contact_lines(call.services, options)
+        reply = _show(server.replica.state(), request.node)
+        return reply._replace(knows_leader=_KNOWS_LEADER in headers)
+
+
+async def _write(server: SimulatedServer, request: Request) -> Reply:
+    op, proposer = request.op, server.proposer
+    command = command_of(op, request.verb, request.node, at_ns=server.clock.now_ns())
+    if request.verb is Verb.MISS:
+        term = server.replica.status().term
+        asked = proposer.propose_as_leader(command, term=term, deadline_s=DEADLINE_S)
+    else:
+        key = IdempotencyKey(op, op.encode())
+        asked = proposer.propose(command, deadline_s=DEADLINE_S, idempotency=key)
+    outcome = await asked
+    if isinstance(outcome, Accepted):
+        return Reply(Answer.DONE, outcome.index)
+    return Reply(_ANSWERS.get(outcome.code, Answer.REFUSED))
+
+
+def _show(state: State, name: str) -> Reply:
+    """Return what a read of a node, or of the list, is answered."""
+    index = max(table_index(state, NodeKey(name) or None), 1)
+    if not name:
+        nodes = state.nodes.items()
+        marks = (node_mark(key, state_of(one), one.modify_index) for key, one in nodes)
+        return Reply(Answer.DONE, index, list_state(sum(marks)))
+    node = state.node(NodeKey(name))
+    digest = "" if node is None else f"{crc32(MSGPACK.encode(node)):x}"
+    return Reply(Answer.DONE, index, state_of(node), digest)
+
+
+def state_of(node: Node | None) -> str:
+    """Return a node's state as histories have it."""
+    if node is None:
+        return ABSENT
+    return node_state(node.status, node.scheduling_eligibility, drains=node.is_draining)
+
+
+async def _wait_for_one(
+    task: asyncio.Task[Any], process: Process, timeout_s: float | None
+) -> None:
+    """Return when the task is done, or its process gone, or the time over."""
+    ends: list[asyncio.Future[Any]] = [task, process.gone]
+    await asyncio.wait(ends, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+
+
+class _BlockingCall:
+    """As much of a request as a blocking read looks at."""
+
+    def __init__(self, server: SimulatedServer) -> None:
+        self.services = server.services
+
+    def address(self) -> str:
+        """Return where it comes from."""
+        return "127.0.0.1"
+
+    def is_gone(self) -> bool:
+        """Say that it never goes."""
+        return False
+
+    def call_when_gone(self, callback: Callable[[], None] | None) -> None:
+        """Never call it."""
+
+    def permit_again(self) -> None:
+        """Permit it: there are no ACLs here."""
+
+    def permit_if_changed(self) -> None:
+        """Permit it as well."""
+
+    def rights_keys(self) -> tuple[WatchKey, ...]:
+        """Return nothing to watch for them."""
+        return ()
+
+    def index_of(self, index: int) -> int:
+        """Return the index of a read: no rights can change what is shown."""
+        return max(index, 1)
+
+
+def command_of(op: str, verb: str, node: str, *, at_ns: int) -> Command:
+    """Return the command of an operation: the same bytes for the same operation."""
+    key, seed, asked_by = NodeKey(node), op.encode().rjust(16)[-16:], op
+    match verb:
+        case "register":
+            return registration(key, seed=seed, asked_by=asked_by, at_ns=at_ns)
+        case "event":
+            events = (NodeEvent(message=op, subsystem="Lab"),)
+            return EmitNodeEvents(
+                at_ns=at_ns,
+                asked_by=asked_by,
+                key=key,
+                secret_sha256=SECRET,
+                events=events,
+            )
+        case "ready" | "down":
+            return UpdateNodeStatus(
+                at_ns=at_ns,
+                asked_by=asked_by,
+                key=key,
+                status=NodeStatus(verb),
+                secret_sha256=SECRET,
+                seed=seed,
+            )
+        case "miss":
+            return MissHeartbeats(
+                at_ns=at_ns, asked_by=asked_by, keys=(key,), seed=seed
+            )
+        case "open" | "close":
+            return SetEligibility(
+                at_ns=at_ns,
+                asked_by=asked_by,
+                key=key,
+                eligibility=ELIGIBLE if verb == "open" else INELIGIBLE,
+                seed=seed,
+            )
+        case "drain" | "undrain" | "cancel drain":
+            return SetDrain(
+                at_ns=at_ns,
+                asked_by=asked_by,
+                key=key,
+                strategy=DrainStrategy(deadline=-1) if verb == "drain" else None,
+                mark_eligible=verb == "undrain",
+                seed=seed,
+            )
+        case "purge":
+            return PurgeNodes(at_ns=at_ns, asked_by=asked_by, keys=(key,), seed=seed)
+        case other:
+            raise AssertionError(f"no such verb: {other}")
+
+
+def registration(
+    key: NodeKey,
+    *,
+    at_ns: int = START_NS,
+    seed: bytes = bytes(16),
+    asked_by: str = "anonymous",
+) -> Command:
+    """Return a command that registers a node of that id."""
+    node = Node(id=key, name=key, datacenter="dc1", status=NodeStatus.READY)
+    return RegisterNodes(
+        at_ns=at_ns,
+        asked_by=asked_by,
+        registrations=(Registration(key, node, SECRET),),
+        seed=seed,
+    )
