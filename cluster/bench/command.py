@@ -45,6 +45,7 @@ from cluster.bench.load import (
     run_client,
     run_for_a_time,
 )
+from cluster.bench.page import measure_page
 from cluster.bench.report import YARDSTICK, Figure
 from cluster.bench.rolling import measure_rolling
 from cluster.bench.scale import measure_scale
@@ -75,7 +76,8 @@ WORK: Final = "work"
 ACLS: Final = "acls"
 EVENTS: Final = "events"
 AGENTS: Final = "agents"
-PARTS: Final = (START, LOADS, ROLLING, SCALE, WORK, ACLS, EVENTS, AGENTS)
+PAGE: Final = "page"
+PARTS: Final = (START, LOADS, ROLLING, SCALE, WORK, ACLS, EVENTS, AGENTS, PAGE)
 
 
 class Pace(msgspec.Struct, frozen=True):
@@ -164,6 +166,7 @@ def run_bench(
         (ACLS, measure_acls),
         (EVENTS, measure_events),
         (AGENTS, measure_agents),
+        (PAGE, measure_page),
     ):
         if part in parts:
             print(part, flush=True)

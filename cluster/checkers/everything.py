@@ -1,7 +1,7 @@
 """All verdicts on a history, whichever engine wrote it."""
 
 from cluster.checkers.bodies import check_bodies
-from cluster.checkers.linearizability import check_by_search
+from cluster.checkers.linearizability import STEPS_MAX, check_by_search
 from cluster.checkers.log import check_by_log
 from cluster.checkers.registers import ENGINE as REGISTERS, check_registers
 from cluster.checkers.replay import check_work
@@ -11,7 +11,7 @@ from cluster.history import LAB_WORKS, History, Operation, Remark, Watch
 from cluster.verdicts import Verdict, Wrong, inconclusive, violated
 
 
-def check_history(history: History) -> list[Verdict]:
+def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdict]:
     """Judge a run: operations, watchers, work, servers, and whether the faults were any.
 
     Where there is no log, the search alone judges operations.
@@ -24,7 +24,7 @@ def check_history(history: History) -> list[Verdict]:
     if shown and history.entries:
         # Other servers may count changes that ours do not, or leave out some.
         verdicts.append(check_bodies(shown))
-    verdicts.append(check_by_search(history))
+    verdicts.append(check_by_search(history, steps_max=steps_max))
     if history.watches:
         verdicts += check_watches(history)
     verdicts += check_work(history)

@@ -25,7 +25,7 @@ from nodestate.planning import drains
 def drains_without_pacing(patch: Patches) -> None:
     """A group lets go whatever is on a node that drains."""
     for module in (fsm_allocations, drains):
-        patch.put(module, "group_budget", lambda *_: 1_000_000)
+        patch.put(module, "movable", lambda *arguments: arguments[-1])
 
 
 @flaw(PACING, WORK, 0)

@@ -29,7 +29,7 @@ TOPICS: Final = ((), ("Node",))
 """What each of the clients asks for."""
 LOOK_S: Final = 0.05
 STAY_S: Final = (0.2, 3.0)
-CATCH_UP_S: Final = 1.0
+CATCH_UP_S: Final = 0.4
 DEADLINE_S: Final = 1.5
 _HEARTBEAT: Final = b"{}"
 

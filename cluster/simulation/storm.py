@@ -39,6 +39,8 @@ from nodestate.raft.entries import Envelope
 from nodestate.replication import snapshot_transfer
 from nodestate.testing.simulated import loop
 
+SEARCH_STEPS_MAX: Final = 50_000
+"""The search is a second opinion here: it may cost about as much as the scenario."""
 SETTLE_S_MAX: Final = 20.0
 SEGMENT_BYTES: Final = 64 << 10
 """A new file of the journal is as large as that, which costs more than what is in it."""
@@ -118,12 +120,16 @@ async def _play(
         healed_ns=healed_ns,
     )
     keep(history)
+    verdicts = check_history(history, steps_max=SEARCH_STEPS_MAX)
+    judge.counts["searches undecided"] = sum(
+        "undecided" in one.reason for one in verdicts
+    )
     # Remarks come first: they were seen from inside, nearest to the cause. A failure of the
     # lab is among them, since a seed repeats it like any other.
     violations = [Violation(one.promise, one.text) for one in history.remarks]
     violations += [
         Violation(verdict.promise, verdict.first.what)
-        for verdict in check_history(history)
+        for verdict in verdicts
         if verdict.first is not None
     ]
     counts = Counter(_happenings(history)) + Counter(judge.counts) + work.judge.counts
