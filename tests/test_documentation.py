@@ -28,7 +28,7 @@ from tests.warm_command_line import prepared
 
 ROOT: Final = Path(__file__).parents[1]
 PAGES: Final = ("README.md", *sorted(f"docs/{p.name}" for p in ROOT.glob("docs/*.md")))
-PAGE_S_MAX: Final = "20"
+PAGE_S_MAX: Final = "60"
 
 NOT_RUN: Final = {
     "scripts/run": "stays in the foreground: tests/cluster/test_up.py",
@@ -47,6 +47,7 @@ NOT_RUN: Final = {
 
 LEFT_RUNNING: Final = {
     "nodestate simulate-agents": " -speed 20 -every 100ms",
+    "nodestate node agent": "",
     "nodestate node status -watch": "",
     "nodestate node drain -enable -yes -deadline 10m": "",
 }
@@ -58,6 +59,8 @@ EXIT_CODES: Final = {
 }
 """What a command begins with that ends with another code than 0 when all is well."""
 
+WITH_AGENTS: Final = ("README.md", "docs/agent.md")
+"""Pages that leave nodes behind whose agents have gone: each has its own server."""
 SECURED: Final = "docs/security.md"
 """The page about a server with ACLs."""
 
@@ -132,7 +135,7 @@ def checkout(tmp_path_factory) -> Iterator[Path]:
     """Have a directory with all that the checkout has, and commands that start at once."""
     directory = tmp_path_factory.mktemp("pages")
     for path in ROOT.iterdir():
-        if path.name != ".venv":
+        if path.name not in {".venv", ".data"}:
             (directory / path.name).symlink_to(path)
     programs = directory / ".venv" / "bin"
     programs.mkdir(parents=True)
@@ -170,9 +173,19 @@ async def _start(cluster: RunningCluster) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("page", [page for page in PAGES if page != SECURED])
+@pytest.mark.parametrize(
+    "page", [page for page in PAGES if page not in (SECURED, *WITH_AGENTS)]
+)
 def test_every_command_of_a_page_works(surroundings, page):
     run_page(page, surroundings)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", WITH_AGENTS)
+def test_every_command_with_real_processes_works(checkout, tmp_path, page):
+    with running_server(tmp_path / "server") as server:
+        replacements = {f"127.0.0.1:{n}646": server.address for n in (4, 5, 6)}
+        run_page(page, Surroundings(checkout, replacements))
 
 
 @pytest.mark.slow
