@@ -3,7 +3,7 @@
 from cluster.checkers.rollouts import ROLLOUTS
 from cluster.checkers.settled import REST
 from cluster.flaws.catalogue import Patches, flaw
-from cluster.simulation.draw import WORK
+from cluster.generator import WORK
 from nodestate.fsm import deployments, plans
 from nodestate.planning.rollouts import Rollout
 
