@@ -19,6 +19,8 @@ together, and so do a token and its secret; the same entries give the same bytes
 (`snapshot.encode_state`) on every server, and a state read back from its bytes is the state
 that was written.
 
+A deployment never outlives its job, and an active one is of the job's current version.
+
 A saved state is restored by entries, too (`restores`): then no table's records need have
 been made by this log, but their indexes are as if they had.
 

@@ -9,6 +9,7 @@ from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS
 from nodestate.leader.drainer import IDLE_S_MAX, REST_SHARE
 from nodestate.leader.term import LeaderService
 from nodestate.model.command import SERVER, AdvanceDeployments
+from nodestate.model.deployment import DEPLOYMENT_FAILED
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.deployments import plan_deployments
@@ -60,4 +61,12 @@ class DeploymentWatcher(LeaderService):
             seed=term.ids.new_seed(),
         )
         outcome = await self.try_to_propose(command, "deployments not advanced")
+        for deployment in map(term.view.state().deployments.get, ids):
+            if deployment is not None and deployment.status == DEPLOYMENT_FAILED:
+                self._logger.warning(
+                    "deployment failed",
+                    deployment_id=deployment.id,
+                    job_id=deployment.job_id,
+                    reason=deployment.status_description,
+                )
         return isinstance(outcome, Accepted)

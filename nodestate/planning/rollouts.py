@@ -31,6 +31,7 @@ from nodestate.model.deployment import (
 )
 from nodestate.model.evaluation import DeploymentPlan, Evaluation, Trigger
 from nodestate.model.job import Job, JobType, TaskGroup, UpdateStrategy, version_key
+from nodestate.model.job_rules import JOB_COUNT_MAX
 from nodestate.model.settings import SECOND_RELEASE_VERSION
 from nodestate.planning.reconcile import (
     Reconciled,
@@ -247,7 +248,7 @@ class Rollout:
         update, changes = self._updates[group.name], found.changes_of(group.name)
         outdated = [one.previous for one in replacements if one.previous is not None]
         kept = found.kept[group.name]
-        if update.canary and (outdated or any(map(self._is_upgrade, placements))):
+        if update.canary > 0 and (outdated or any(map(self._is_upgrade, placements))):
             self._want_canaries(group, update)
         assert self._deployment is not None
         progress = self._deployment.task_groups[group.name]
@@ -271,7 +272,7 @@ class Rollout:
             )
             changes.placed += len(placements)
         if is_running and progress.is_canarying:
-            canaries = self._canaries(group, kept, outdated)
+            canaries = self._canaries(group, progress.desired_canaries, kept, outdated)
             changes.canaries = len(canaries)
             placements = canaries + placements
         changes.deferred = len(
@@ -294,12 +295,19 @@ class Rollout:
         assert deployment is not None
         progress = deployment.task_groups[group.name]
         if deployment.is_active and not progress.promoted:
-            progress = replace(progress, desired_canaries=update.canary)
+            # The first release stored update blocks without validating them.
+            progress = replace(
+                progress, desired_canaries=min(update.canary, JOB_COUNT_MAX)
+            )
             groups = deployment.task_groups | {group.name: progress}
             self._deployment = replace(deployment, task_groups=groups)
 
     def _canaries(
-        self, group: TaskGroup, kept: list[Allocation], outdated: list[Allocation]
+        self,
+        group: TaskGroup,
+        desired_count: int,
+        kept: list[Allocation],
+        outdated: list[Allocation],
     ) -> list[Wanted]:
         """Return the canaries to place; new ones are named after outdated allocations first."""
         wanted = [
@@ -314,7 +322,7 @@ class Rollout:
             sorted(one.index for one in outdated),
             (number for number in count() if number not in used),
         )
-        while len(taken) < self._updates[group.name].canary:
+        while len(taken) < desired_count:
             name = f"{self._job.id}.{group.name}[{next(numbers)}]"
             if name not in taken:
                 taken.add(name)
