@@ -376,6 +376,7 @@ def encode_allocation_stub(
             task_states=states,
             deployment_status=allocation.deployment_status,
             followup_eval_id=allocation.followup_eval_id,
+            next_allocation=allocation.next_allocation,
             reschedule_tracker=allocation.reschedule_tracker,
             preempted_allocations=allocation.preempted_allocations,
             preempted_by_allocation=allocation.preempted_by_allocation,

@@ -174,6 +174,7 @@ class AllocationStub(Record, frozen=True, kw_only=True):
     task_states: dict[str, TaskState] | None
     deployment_status: DeploymentStatus | None
     followup_eval_id: str
+    next_allocation: str
     reschedule_tracker: RescheduleTracker | None
     preempted_allocations: tuple[str, ...] | None
     preempted_by_allocation: str

@@ -17,6 +17,7 @@ from tests.api.conftest import (
     ApiFactory,
     node_body,
 )
+from tests.api.leading import service
 from tests.api.test_restores import snapshot_of
 from tests.api.working import add_node, job_body, report, schedule, submit
 
@@ -131,6 +132,7 @@ async def fill(api: Api) -> None:
     await submit(api, Constraints=[in_dc1])
     schedule(api)
     report(api, "running")
+    await submit(api, **service(count=1, scaling={"Max": 5}) | {"ID": "rolled"})
     await submit(api, Priority=60, Meta={"a": "b"})
     await submit(
         api, "greedy", TaskGroups=[{**job_body()["TaskGroups"][0], "Count": 99}]
@@ -191,6 +193,9 @@ def particular_requests(state: State, allocation: str) -> list[Asked]:
             }
         ],
     }
+    (deployment,) = state.deployments
+    (judged,) = state.allocations_in(state.deployments[deployment])
+    named = {"DeploymentID": deployment}
     autopilot = {"LastContactThreshold": "1s", "MaxTrailingLogs": 250}
     return [
         Asked("nodes.register", body=NODE_SENT),
@@ -231,9 +236,23 @@ def particular_requests(state: State, allocation: str) -> list[Asked]:
         Asked("node_pools.write", body={"Name": "gpu"}),
         Asked("node_pool.write", "gpu", {"Name": "gpu"}),
         Asked("node_pool.delete", "gpu"),
-        Asked("deployment.read", f"allocations/{OTHER_ID}"),
-        Asked("deployment.read", OTHER_ID),
-        Asked("deployment.write", f"fail/{OTHER_ID}"),
+        Asked("deployment.read", deployment),
+        Asked("deployment.allocations", deployment),
+        Asked("deployment.progress", deployment),
+        Asked("deployment.write", deployment),
+        Asked("deployment.unblock", deployment, named),
+        Asked("deployment.pause", deployment, {**named, "Pause": True}),
+        Asked("deployment.promote", deployment, {**named, "All": True}),
+        Asked("deployment.allocation_health", deployment, {**named, "HealthyAllocationIDs": [judged.id]}),
+        Asked("deployment.fail", deployment),
+        Asked("job.deployment", "rolled"),
+        Asked("job.deployments", "rolled"),
+        Asked("job.scale", "rolled", {"Target": {"Group": "grp"}, "Count": 2, "Meta": {"a": 1}}),
+        Asked("job.scale_status", "rolled"),
+        Asked("job.stable", "rolled", {"JobID": "rolled", "Stable": True}),
+        Asked("job.revert", "rolled", {"JobID": "rolled", "JobVersion": 0}),
+        Asked("job.plan", "rolled", {"Job": service("2") | {"ID": "rolled"}}),
+        Asked("scaling_policy.read", *state.scaling_policies),
         Asked("client.allocation_write", f"{allocation}/restart"),
         Asked("client.allocation_gc", allocation),
         Asked("client.allocation_exec", allocation),

@@ -48,6 +48,13 @@ OF_WORK: dict[str, tuple[str, dict[str, Any] | None]] = {
     "jobs.register": ("/v1/jobs", {"Job": job_body(Priority=60)}),
     "job.register": ("/v1/job/web", {"Job": job_body(Priority=60)}),
     "job.evaluate": ("/v1/job/web/evaluate", None),
+    "job.revert": ("/v1/job/web/revert", {"JobID": "web", "JobVersion": 0}),
+    "job.stable": ("/v1/job/web/stable", {"JobID": "web", "Stable": True}),
+    "job.scale": ("/v1/job/web/scale", {"Target": {"Group": "grp"}}),
+    "deployment.fail": ("/v1/deployment/fail/:id", {}),
+    "deployment.pause": ("/v1/deployment/pause/:id", {"Pause": True}),
+    "deployment.promote": ("/v1/deployment/promote/:id", {"All": True}),
+    "deployment.allocation_health": ("/v1/deployment/allocation-health/:id", {}),
     "allocation.stop": ("/v1/allocation/:id/stop", None),
     "node.report_allocations": (f"{NODE_PATH}/allocations", None),
 }
@@ -58,6 +65,8 @@ NOT_LOGGED = {
     "agent.join",
     "agent.set_servers",
     "client.allocation_write",
+    "client.metadata_apply",
+    "deployment.unblock",
     "deployment.write",
     "job.plan",
     "job.validate",
@@ -210,9 +219,14 @@ async def test_another_request_under_the_key_is_refused(api, name):
 async def test_work_that_is_asked_for_again_is_done_once(api, name):
     await add_node(api)
     await submit(api)
+    await submit(api, Update={"MaxParallel": 1, "AutoRevert": True})
     schedule(api)
     (id_,) = api.replica.state().allocations
     path, body = OF_WORK[name]
+    if name.startswith("deployment."):
+        body = {**body, "HealthyAllocationIDs": [id_]}
+        (id_,) = api.replica.state().deployments
+        body["DeploymentID"] = id_
     path = path.replace(":id", id_)
     if name == "node.report_allocations":
         reported = [{"ID": id_, "ClientStatus": "running"}]

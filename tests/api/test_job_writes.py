@@ -547,9 +547,6 @@ async def test_what_is_no_job_can_not_be_checked(api: Api, path, body, text):
 @pytest.mark.parametrize(
     ("action", "body"),
     [
-        ("scale", {"Count": 3, "Target": {"Group": "grp"}}),
-        ("revert", {"JobID": "web", "JobVersion": 0}),
-        ("stable", {"JobID": "web", "JobVersion": 0, "Stable": True}),
         ("dispatch", {"JobID": "web"}),
         ("periodic/force", None),
         ("versions/first/tag", {"Version": 0}),

@@ -70,7 +70,6 @@ async def test_a_job_that_is_unknown_has_nothing(api: Api, tail, status, body):
 @pytest.mark.parametrize(
     ("part", "status", "text"),
     [
-        ("scale", 501, "scaling is not supported"),
         ("actions", 501, "actions of jobs are not supported"),
         ("submission?version=0", 404, "job source not found"),
         ("bogus", 404, "no such path: /v1/job/team/web/bogus"),

@@ -45,7 +45,7 @@ def leads_to(path: str, method: str = "GET") -> tuple[str | None, str]:
         ("/v1/node/pools", "node_pools.list", ""),
         ("/v1/node/pool/gpu", "node_pool.read", "gpu"),
         ("/v1/node/pool/gpu/nodes", "node_pool.nodes", "gpu"),
-        ("/v1/deployment/allocations/abc", "deployment.read", "allocations/abc"),
+        ("/v1/deployment/allocations/abc", "deployment.allocations", "abc"),
         ("/v1/client/fs/ls/abc", "client.fs", "ls/abc"),
         ("/v1/client/allocation/abc/stats", "client.allocation_read", "abc/stats"),
     ],

@@ -17,14 +17,23 @@ import pytest
 from multidict import CIMultiDict
 
 from nodestate.api.call import Call
+from nodestate.api.shapes import job_from
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.model.acl import MANAGEMENT, RoleLink
 from nodestate.model.command import (
     AddRestorePiece,
+    AdvanceDeployments,
     BeginRestore,
     Command,
     DeleteNodePools,
+    FailDeployment,
     FinishRestore,
+    PauseDeployment,
+    PromoteDeployment,
+    RevertJob,
+    ScaleJob,
+    SetAllocationHealth,
+    SetJobStability,
     UpdateSetting,
     UpsertNodePools,
 )
@@ -32,6 +41,8 @@ from nodestate.model.job import JobKey
 from nodestate.model.node import NodePool, NodeStatus
 from nodestate.model.settings import SchedulerSettings
 from tests.api.conftest import Api, ApiFactory
+from tests.api.leading import service
+from tests.api.working import schedule
 from tests.fakes import settle
 from tests.fsm import acls, entries, work
 from tests.fsm.entries import N1, N2, START_NS, id_of
@@ -281,17 +292,22 @@ class World(work.Working):
         self.accept(FinishRestore(at_ns=START_NS, restore_id="r"))
 
 
+async def begin(make_api: ApiFactory, kind: type[World], seed: int) -> World:
+    limits = {"watchers_max": 1000, "watchers_per_client_max": 1000}
+    api = await make_api(acl_enabled=True, **limits)
+    world = kind(api, Random(seed))
+    world.accept(acls.put_policies(reader=RULES[0]))
+    manager = acls.new_token(1, type=MANAGEMENT, policies=None)
+    world.accept(acls.put_tokens(manager, acls.new_token(2)))
+    return world
+
+
 @pytest.mark.parametrize("seed", range(3))
 async def test_no_index_goes_back_and_every_change_ends_a_wait(
     make_api: ApiFactory, seed: int
 ):
-    limits = {"watchers_max": 1000, "watchers_per_client_max": 1000}
-    api = await make_api(acl_enabled=True, **limits)
-    random = Random(seed)
-    world = World(api, random)
-    world.accept(acls.put_policies(reader=RULES[0]))
-    manager = acls.new_token(1, type=MANAGEMENT, policies=None)
-    world.accept(acls.put_tokens(manager, acls.new_token(2)))
+    world = await begin(make_api, World, seed)
+    api, random = world.api, world.random
     clients = [Client(api, path, who) for path in PATHS for who in (MANAGER, READER)]
 
     for step in range(STEPS):
@@ -308,5 +324,94 @@ async def test_no_index_goes_back_and_every_change_ends_a_wait(
             await client.look()
 
     for client in clients:
+        if client.waiting is not None:
+            client.waiting.cancel()
+
+
+class DeployingWorld(World):
+    """The same with the real scheduler, and jobs that are deployed and scaled."""
+
+    def about_nodes(self) -> Iterator[Callable[[], Any]]:
+        attributes = {"driver.raw_exec": "1"}
+        node = entries.registration(N1, node_resources=work.ROOM, attributes=attributes)
+        for _ in range(6):
+            yield lambda: entries.register(node)
+        yield lambda: entries.status(NodeStatus.DOWN, N1)
+        yield lambda: entries.purge(N1)
+
+    def about_work(self) -> Iterator[Callable[[], Any]]:
+        choice, now = self.random.choice, {"at_ns": START_NS, "seed": b""}
+        key, number, flag = choice(JOBS), choice((0, 1, 2)), choice((True, False))
+        sent = service(
+            choice("12"),
+            2,
+            choice((None, {"Min": 0, "Max": 3 + number})),
+            Canary=number,
+            AutoRevert=flag,
+        )
+        job, _ = job_from(sent, namespace=key[0], region="global")
+        for _ in range(2):
+            yield lambda: work.register_job(job)
+        yield lambda: work.stop_job(key, is_purge=flag)
+        yield lambda: ScaleJob(key=key, group="grp", count=number or None, **now)
+        yield lambda: RevertJob(key=key, version=number, **now)
+        yield lambda: SetJobStability(
+            key=key, version=number, is_stable=flag, at_ns=START_NS
+        )
+        yield lambda: work.replace(
+            work.collect(*self.state.allocations),
+            deployment_ids=tuple(self.state.deployments),
+        )
+        latest = self.state.latest_deployment(key)
+        if latest is None:
+            return
+        ids = tuple(one.id for one in self.state.allocations_in(latest))
+        yield lambda: PauseDeployment(id=latest.id, is_paused=flag, **now)
+        yield lambda: PromoteDeployment(id=latest.id, is_all=True, **now)
+        yield lambda: FailDeployment(id=latest.id, **now)
+        yield lambda: AdvanceDeployments(ids=(latest.id,), **now)
+        yield lambda: SetAllocationHealth(id=latest.id, healthy_ids=ids, **now)
+        for status in ("running", "running", "complete"):
+            yield lambda status=status: work.report(work.reported(choice(ids), status))
+
+    def paths(self) -> Iterator[str]:
+        """Yield the reads of deployments and scaling, and of each such record there is."""
+        for kind in ("deployments", "scaling/policies"):
+            yield from (f"/v1/{kind}", f"/v1/{kind}?namespace=*")
+        for namespace, id_ in JOBS:
+            for part in ("versions", "deployments", "deployment", "scale"):
+                yield f"/v1/job/{id_}/{part}?namespace={namespace}"
+        for id_ in self.state.deployments:
+            for part in ("", "allocations/", "progress/"):
+                yield f"/v1/deployment/{part}{id_}"
+        yield from (f"/v1/scaling/policy/{id_}" for id_ in self.state.scaling_policies)
+        yield from (f"/v1/allocation/{id_}" for id_ in self.state.allocation_ids[:1])
+
+
+@pytest.mark.parametrize("seed", range(2))
+async def test_the_same_holds_for_deployments_and_scaling(make_api, seed):
+    world = await begin(make_api, DeployingWorld, seed)
+    clients: dict[tuple[str, str], Client] = {}
+    asking: list[Client] = []
+
+    for _ in range(STEPS):
+        if world.random.random() < 0.3:
+            schedule(world.api)
+        else:
+            world.step()
+        await settle()
+        # Those of the step before: they wait by now, also for what has gone since.
+        for client in asking:
+            await client.look()
+        wanted = [(path, who) for path in world.paths() for who in (MANAGER, READER)]
+        for key in set(wanted) - clients.keys():
+            clients[key] = Client(world.api, *key)
+        asking = [clients[key] for key in world.random.sample(wanted, ASKING)]
+        for client in asking:
+            client.ask()
+        await settle()
+
+    assert any(b'"Reason":"health"' in one.answer[1] for one in clients.values())
+    for client in clients.values():
         if client.waiting is not None:
             client.waiting.cancel()

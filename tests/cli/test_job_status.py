@@ -39,6 +39,7 @@ def served(scripted):
     scripted.on("/v1/job/web/summary", Answer(SUMMARY))
     scripted.on("/v1/job/web/evaluations", Answer([evaluation()]))
     scripted.on("/v1/job/web/allocations", Answer([allocation()]))
+    scripted.on("/v1/job/web/deployment", Answer("null"))
     return scripted
 
 

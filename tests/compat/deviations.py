@@ -1,6 +1,6 @@
 """The list of differences that are meant, and how each changes what is expected.
 
-An entry of `deviations.toml` names a file, the steps (or a kind of steps), a reason, and
+An entry of `deviations*.toml` names files, the steps (or a kind of steps), a reason, and
 what is expected instead. A step that differs without an entry fails, and so does an entry
 that makes no difference to a step it names, or to any step of its kind: a list that may
 contain anything proves nothing.
@@ -15,7 +15,6 @@ from typing import Any, Final
 
 from tests.compat.comparison import Expected
 
-DEVIATIONS_PATH: Final = Path(__file__).with_name("deviations.toml")
 ERROR_HEADERS: Final = {
     "content-type": "text/plain; charset=utf-8",
     "vary": "Accept-Encoding",
@@ -27,6 +26,7 @@ _CHANGES: Final = {
     *("status", "text", "text_pattern", "headers"),
     *("json", "set", "like_step", "as_get", "form", "elapsed", "events_last", "rule"),
     *("last_drain", "adds_secret", "drop_headers", "events_total", "event_indexes"),
+    *("having", "where", "drop", "add", "put", "is_gone", "is_later", "only"),
 }
 
 
@@ -45,8 +45,10 @@ class Deviation:
 def load_deviations() -> list[Deviation]:
     """Return the entries in the order in which they are applied."""
     return [
-        _read(entry)
-        for entry in tomllib.loads(DEVIATIONS_PATH.read_text())["deviation"]
+        _read({**entry, "file": file})
+        for path in sorted(Path(__file__).parent.glob("deviations*.toml"))
+        for entry in tomllib.loads(path.read_text())["deviation"]
+        for file in entry["file"].split()
     ]
 
 
@@ -81,18 +83,14 @@ class DeviationList:
             expected = changed
         return expected
 
-    def asks_for_secret(self, step: int) -> bool:
-        """Say whether an agent's call carries the node's SecretID at this step."""
-        for number, entry in self._of(step):
-            if "adds_secret" in entry.change:
-                self._used.add((number, step))
-                return True
-        return False
+    def says(self, word: str, step: int) -> bool:
+        """Say whether an entry for this step has a word that the player acts on.
 
-    def is_head_of_get(self, step: int) -> bool:
-        """Say whether the answer has to be the GET's, without its body."""
+        `adds_secret`: an agent's call carries the node's SecretID. `as_get`: the answer is
+        the GET's without its body. `is_later`: what is reported has not happened yet.
+        """
         for number, entry in self._of(step):
-            if "as_get" in entry.change:
+            if word in entry.change:
                 self._used.add((number, step))
                 return True
         return False
@@ -117,6 +115,8 @@ def _is_of(kind: str, expected: Expected) -> bool:
     if kind == "node":
         nodes = expected.json if isinstance(expected.json, list) else [expected.json]
         return any(isinstance(node, dict) and "NodeClass" in node for node in nodes)
+    if kind == "any":
+        return True
     if kind == "full work":
         return any(_full_work(expected))
     if kind == "job":
@@ -178,6 +178,11 @@ def _changed(
         expected = replace(expected, json=json.loads(change["json"]), text=None)
     if "set" in change:
         expected = _with_values(change["set"], expected)
+    if "only" in change:
+        kept = [one for one in expected.json if change["only"].items() <= one.items()]
+        expected = replace(expected, json=kept)
+    if "having" in change or "where" in change:
+        expected = replace(expected, json=_with_objects_changed(expected.json, change))
     if "rule" in change:
         expected = RULES[change["rule"]](expected, change)
     return expected
@@ -199,6 +204,40 @@ def _with_values(values: dict[str, str], expected: Expected) -> Expected:
         for parent, key in _targets(copy, path.split("/")):
             parent[key] = copy[text[1:]] if text[0] == "=" else json.loads(text)
     return replace(expected, json=copy)
+
+
+def _with_objects_changed(value: Any, change: dict[str, Any]) -> Any:
+    """Change each object, however deep, `having` a key or with the values of `where`.
+
+    It loses the keys of `drop`, gets those of `add` that it lacks, and those of `put` in any
+    case; with `is_gone` it leaves its list. Values are written as JSON.
+    """
+    if isinstance(value, list):
+        return [
+            _with_objects_changed(one, change)
+            for one in value
+            if not ("is_gone" in change and _is_meant(one, change))
+        ]
+    if not isinstance(value, dict):
+        return value
+    changed = {key: _with_objects_changed(one, change) for key, one in value.items()}
+    if not _is_meant(value, change):
+        return changed
+    for key in change.get("drop", ()):
+        changed.pop(key, None)
+    return (
+        json.loads(change.get("add", "{}"))
+        | changed
+        | json.loads(change.get("put", "{}"))
+    )
+
+
+def _is_meant(value: Any, change: dict[str, Any]) -> bool:
+    return (
+        isinstance(value, dict)
+        and ("having" not in change or change["having"] in value)
+        and change.get("where", {}).items() <= value.items()
+    )
 
 
 def _targets(value: Any, path: list[str]) -> Iterator[tuple[Any, Any]]:

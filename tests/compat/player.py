@@ -120,7 +120,7 @@ class Player:
     ) -> Callable[[], Answer]:
         if "rpc" in step:
             is_register = step["rpc"] == "Node.Register"
-            add_secret = is_register or self._deviations.asks_for_secret(number)
+            add_secret = is_register or self._deviations.says("adds_secret", number)
             body: object
             method, path, body = agent_request(step, secrets if add_secret else {})
         else:
@@ -142,7 +142,7 @@ class Player:
         answer: Answer,
         indexes: IndexMap,
     ) -> list[str]:
-        if self._deviations.is_head_of_get(number):
+        if self._deviations.says("as_get", number):
             return head_differences(answer, self._server.get(step["path"]))
         expected = self._deviations.apply(
             number, recorded_answer(step), self._effective

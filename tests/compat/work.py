@@ -57,7 +57,7 @@ class WorkPlayer:
             if step.get("rpc") == "Node.UpdateAlloc":
                 if self._steps[number - 1].get("rpc") != "Node.UpdateAlloc":
                     self._agents.report_all()
-                self._deviations.asks_for_secret(number)
+                self._deviations.says("adds_secret", number)
                 continue
             found = self._play(number, step)
             problems += [f"04-work {number} ({step['why']}): {one}" for one in found]
@@ -84,7 +84,9 @@ class WorkPlayer:
             step = self._steps[REGISTERED[node_id or _id_of(step)]]
             return agent_request(step, self._secrets)
         if "rpc" in step:
-            secrets = self._secrets if self._deviations.asks_for_secret(number) else {}
+            secrets = (
+                self._secrets if self._deviations.says("adds_secret", number) else {}
+            )
             method, path, body = agent_request(
                 {**step, "request": {**step["request"], "NodeID": node_id}}, secrets
             )

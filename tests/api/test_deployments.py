@@ -1,0 +1,170 @@
+"""Deployments and scaling over HTTP, beyond what the recordings show."""
+
+import asyncio
+
+import pytest
+
+from nodestate.api.deployments import _WAITS
+from nodestate.planning.deployments import DeploymentWaits
+from tests.api.conftest import UNKNOWN_ID
+from tests.api.leading import BROKEN, running_site, service
+from tests.api.working import still_waits, submit
+
+GROUP = {"Target": {"Group": "grp"}}
+
+
+@pytest.fixture
+async def site():
+    async with running_site() as running:
+        yield running
+
+
+async def waits_of(site, id_):
+    return (await site.api.get(f"/v1/deployment/progress/{id_}")).json["WaitsFor"]
+
+
+@pytest.mark.row("DP76")
+async def test_health_wakes_the_reader_of_a_deployment_and_running_does_not(site):
+    path = f"/v1/deployment/{await site.begin(service(count=1))}"
+    (allocation,) = site.api.replica.state().allocations
+    index = (await site.api.get(path)).index
+    reading = asyncio.create_task(site.api.get(f"{path}?index={index}"))
+    await site.api.until_waiting()
+
+    await site.report({"ID": allocation, "ClientStatus": "running"})
+    await still_waits(site.api)
+    await site.round()
+
+    assert (await reading).json["TaskGroups"]["grp"]["HealthyAllocs"] == 1
+
+
+@pytest.mark.parametrize("reverse", ["false", "true"])
+async def test_pages_of_deployments_are_in_the_order_of_creation(site, reverse):
+    made = [await site.begin(service(release)) for release in "12345"]
+    listed, token = [], ""
+    for _ in range(3):
+        query = f"per_page=2&reverse={reverse}&next_token={token}"
+        page = await site.api.get(f"/v1/deployments?{query}")
+        listed += [one["ID"] for one in page.json]
+        token = page.headers.get("x-nomad-nexttoken")
+
+    assert (listed, token) == (made[::-1] if reverse == "true" else made, None)
+
+
+async def test_a_deployment_names_the_allocations_that_it_waits_for(site):
+    id_ = await site.begin(service(count=5))
+    (waits,) = await waits_of(site, id_)
+
+    assert (waits["Reason"], len(waits["AllocationIDs"])) == ("health", 5)
+    assert waits["Text"].startswith(f"allocations {waits['AllocationIDs'][0][:8]} on")
+    assert waits["Text"].endswith("on alpha and 2 more to become healthy")
+    await site.come_to_rest()
+    assert await waits_of(site, id_) == []
+
+
+@pytest.mark.parametrize(
+    ("job", "reason"),
+    [
+        (service("2", Canary=1), "promotion"),
+        (service(BROKEN), "reschedule"),
+        (service(count=60), "room"),
+    ],
+)
+async def test_a_deployment_that_stands_still_says_why(site, job, reason):
+    await site.deploy(service())
+
+    (waits,) = await waits_of(site, await site.deploy(job))
+
+    assert waits["Reason"] == reason
+
+
+def test_every_reason_has_a_text():
+    assert set(_WAITS) == set(DeploymentWaits) - {DeploymentWaits.NOTHING}
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "words"),
+    [
+        ("deployment/pause/{}", {"Paused": True}, "expected Pause"),
+        ("deployment/promote/{}", {"Groups": "grp"}, "expected a list"),
+        ("deployment/promote/{}", {"Groups": ["g" * 20_000]}, "at most"),
+        ("deployment/allocation-health/{}", {"HealthyAllocationIDs": ["x"]}, "UUID"),
+        ("job/web/revert", {"JobID": "web", "Version": 1}, "expected JobVersion"),
+        ("job/web/scale", {**GROUP, "Cuont": 1}, "expected Count"),
+        ("job/web/scale", {**GROUP, "Count": 1 << 70}, "Count"),
+        ("job/web/scale", {**GROUP, "Meta": [1]}, "expected an object"),
+        ("job/web/scale", {**GROUP, "Meta": {"a": "b" * 70_000}}, "META_BYTES_MAX"),
+    ],
+)
+async def test_bad_input_is_refused_and_writes_nothing(site, path, body, words):
+    id_ = await site.begin(service())
+    before = site.api.replica.applied_index()
+    named = {"DeploymentID": id_} if "{}" in path else {}
+
+    answer = await site.api.put(f"/v1/{path.format(id_)}", body | named)
+
+    assert (answer.status, site.api.replica.applied_index()) == (400, before)
+    assert words in answer.text
+
+
+async def test_a_write_without_an_action_is_told_which_there_are(api):
+    answer = await api.put(f"/v1/deployment/{UNKNOWN_ID}")
+
+    assert answer.status == 404
+    assert "promote/" in answer.text
+
+
+@pytest.mark.parametrize("id_", ["web/scale", "web/revert", "web/stable"])
+async def test_a_job_whose_id_ends_like_an_action_is_read_and_stopped(api, id_):
+    await submit(api)
+    await submit(api, id_)
+
+    assert (await api.get(f"/v1/job/{id_}")).json["ID"] == id_
+    await api.ask("DELETE", f"/v1/job/{id_}?purge=true")
+    assert [job["ID"] for job in (await api.get("/v1/jobs")).json] == ["web"]
+
+
+@pytest.mark.row("DP66")
+async def test_the_newest_twenty_scaling_events_are_kept(api):
+    await submit(api)
+    for number in range(21):
+        await api.put("/v1/job/web/scale", {**GROUP, "Meta": {"n": number}})
+
+    events = (await api.get("/v1/job/web/scale")).json["TaskGroups"]["grp"]["Events"]
+
+    assert [one["Meta"]["n"] for one in events] == [*range(20, 0, -1)]
+
+
+async def test_canaries_are_not_in_the_scale_status(site):
+    await site.deploy(service())
+    await site.deploy(service("2", Canary=2))
+
+    group = (await site.api.get("/v1/job/web/scale")).json["TaskGroups"]["grp"]
+
+    assert (group["Placed"], group["Running"], group["Healthy"]) == (3, 3, 3)
+
+
+async def test_scaling_policies_are_listed_by_page_and_by_namespace(api):
+    groups = service(scaling={"Max": 5})["TaskGroups"]
+    for id_, namespace in (("a", "default"), ("b", "default"), ("c", "team")):
+        await submit(api, id_, Namespace=namespace, TaskGroups=groups)
+    path = "/v1/scaling/policies?namespace=*&per_page=2"
+
+    first = await api.get(path)
+    rest = await api.get(f"{path}&next_token={first.headers['x-nomad-nexttoken']}")
+    of_team = await api.get("/v1/scaling/policies?namespace=team")
+
+    assert sorted(one["Target"]["Job"] for one in first.json + rest.json) == [*"abc"]
+    assert [one["Target"]["Job"] for one in of_team.json] == ["c"]
+
+
+@pytest.mark.parametrize(
+    ("action", "body"), [("scale", {**GROUP, "Count": 2}), ("revert", {"JobID": "web"})]
+)
+async def test_a_cluster_closed_to_jobs_neither_scales_nor_reverts(api, action, body):
+    await submit(api)
+    await submit(api, Priority=60)
+    closed = {"RejectJobRegistration": True}
+    await api.put("/v1/operator/scheduler/configuration", closed)
+
+    assert (await api.put(f"/v1/job/web/{action}", body)).status == 403

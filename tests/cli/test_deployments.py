@@ -1,0 +1,173 @@
+"""The commands about deployments and versions, against a real leader."""
+
+import asyncio
+import json
+
+import pytest
+
+from nodestate.cli.deployments import RETRIES_MAX
+from tests.api.leading import BROKEN, running_site, service
+from tests.cli.conftest import StoppedClock, run_command
+from tests.scripted_server import Answer
+
+SUCCESS = "successful: Deployment completed successfully\n"
+
+
+@pytest.fixture
+async def site():
+    """Have version 0 of `web` run."""
+    async with running_site() as running:
+        await running.deploy(service())
+        yield running
+
+
+async def typing(site, line, job=None):
+    return await site.serving(
+        asyncio.to_thread(
+            run_command,
+            line.split(),
+            environment={"NODESTATE_ADDR": site.url},
+            typed=json.dumps(job),
+        )
+    )
+
+
+def words(ran):
+    return " ".join(ran.out.split())
+
+
+async def test_run_follows_the_deployment_to_its_end(site):
+    ran = await typing(site, "job run -", service("2"))
+
+    assert ran.code == 0
+    assert "of 3 healthy, waits for allocation" in ran.out
+    assert ran.out.endswith(SUCCESS)
+
+
+async def test_run_follows_the_rollback_and_fails_all_the_same(site):
+    job = service(BROKEN, AutoRevert=True, ProgressDeadline=0)
+
+    ran = await typing(site, "job run -", job)
+
+    assert ran.code == 1
+    assert "rolling back to job version 0\n==> Monitoring deployment" in ran.out
+    assert ran.out.endswith(SUCCESS)
+
+
+async def test_the_failure_of_an_earlier_version_does_not_fail_this_one(site):
+    await site.deploy(service(BROKEN, ProgressDeadline=0))
+
+    ran = await typing(site, "job run -", service("2", MaxParallel=0))
+
+    assert (ran.code, "Monitoring deployment" in ran.out) == (0, False)
+
+
+async def test_plan_lists_the_steps(site):
+    ran = await typing(site, "job plan -", service("2", Canary=1))
+
+    assert 'Rollout of task group "grp":\n1. Start 1 allocation as canary' in ran.out
+    assert "4. Replace 2 allocations, 1 at a time" in ran.out
+    assert "This takes at least 30s." in ran.out
+
+
+@pytest.mark.parametrize("line", ["deployment status {}", "job status web"])
+async def test_status_says_what_to_do_next(site, line):
+    id_ = (await site.deploy(service("2", Canary=1)))[:8]
+
+    ran = await typing(site, line.format(id_))
+
+    assert "Unhealthy Progress Deadline grp false 3 1 1 1 0" in words(ran)
+    assert f"nodestate deployment promote {id_}" in ran.out
+
+
+@pytest.mark.parametrize(
+    "line", ["deployment promote {}", "job promote -group grp web"]
+)
+async def test_promote_follows_the_rest(site, line):
+    id_ = await site.deploy(service("2", Canary=1))
+
+    ran = await typing(site, line.format(id_[:8]))
+
+    assert (ran.code, ran.out.endswith(SUCCESS)) == (0, True)
+
+
+async def test_a_deployment_is_paused_listed_and_resumed(site):
+    id_ = (await site.begin(service("2")))[:8]
+
+    await typing(site, f"deployment pause {id_}")
+    listed = await typing(site, "deployment list")
+    resumed = await typing(site, f"deployment resume {id_}")
+
+    assert f"Description {id_} web 1 paused" in words(listed)
+    assert resumed.out.endswith(SUCCESS)
+
+
+async def test_fail_follows_the_rollback(site):
+    id_ = await site.begin(service("2", AutoRevert=True))
+
+    ran = await typing(site, f"deployment fail {id_}")
+
+    assert (ran.code, ran.out.endswith(SUCCESS)) == (0, True)
+    assert "Auto-reverted to job version 0." in ran.out
+
+
+async def test_history_shows_what_scaling_and_reverting_did(site):
+    for line in ("job scale web 5", "job revert web 0"):
+        assert (await typing(site, line)).out.endswith(SUCCESS)
+
+    ran = await typing(site, "job history -p -version 2 web")
+
+    assert words(ran).startswith("Version = 2 Stable = true")
+    assert 'Count: "5" => "3"' in ran.out
+
+
+async def test_run_can_preserve_counts(site):
+    await typing(site, "job run -detach -preserve-counts -", service("2", count=9))
+
+    ran = await typing(site, "job history -json web")
+
+    assert [job["TaskGroups"][0]["Count"] for job in json.loads(ran.out)] == [3, 3]
+
+
+@pytest.mark.parametrize(
+    ("line", "complaint"),
+    [
+        ("job scale web", "two or three arguments"),
+        ("job scale web many", 'whole number, not "many"'),
+        ("job scale web other 2", 'task group "other"'),
+        ("job revert web 9", "at version 9 not found"),
+        ("job history -version 9 web", "has no version 9: it has 0"),
+        ("job promote -group gpr web", 'no task group "gpr": it has grp'),
+        ("job promote web", "can't promote terminal deployment"),
+        ("deployment fail ffffff", "No deployment(s) with prefix"),
+    ],
+)
+async def test_a_mistake_is_named(site, line, complaint):
+    ran = await typing(site, line)
+
+    assert (ran.code, ran.out) == (1, "")
+    assert complaint in ran.err
+
+
+@pytest.mark.parametrize("line", ["deployment fail", "job promote", "alloc stop"])
+async def test_an_empty_variable_in_a_script_matches_nothing(run, line):
+    ran = await run(*line.split(), "")
+
+    assert ran.err in {
+        "Identifier must contain at least two characters.\n",
+        "The job's id is empty\n",
+    }
+
+
+@pytest.mark.parametrize(("failures", "code"), [(2, 0), (RETRIES_MAX, 1)])
+async def test_the_monitor_waits_for_a_leader_but_not_for_ever(
+    scripted, run, monkeypatch, failures, code
+):
+    monkeypatch.setattr(StoppedClock, "sleep", lambda *_: asyncio.sleep(0))
+    done = {"ID": "abcd", "Status": "successful"}
+    leaderless = [Answer("No cluster leader", 503)] * failures
+    scripted.on("/v1/deployments", Answer([done]))
+    scripted.on("/v1/deployment/abcd", *leaderless, Answer(done))
+    scripted.on("/v1/deployment/progress/abcd", Answer({"Deployment": done}))
+
+    assert (await run("deployment", "status", "-monitor", "abcd")).code == code
