@@ -130,6 +130,14 @@ class MetricsSummary(msgspec.Struct, frozen=True, rename="pascal"):
     samples: list[SampleSummary]
 
 
+class ServerMetrics(msgspec.Struct, frozen=True, rename="pascal", kw_only=True):
+    """A member of the cluster; without `metrics` if it did not answer."""
+
+    name: str
+    voter: bool = False
+    metrics: MetricsSummary | None = None
+
+
 class MetricsRegistry:
     """Every metric of one server; `ports.Metrics` says what it promises."""
 

@@ -47,13 +47,13 @@ from nodestate.errors import (
 )
 from nodestate.fsm.state import ACL_TOKENS
 from nodestate.logs import LISTENERS_MAX, Listener
-from nodestate.metrics import PROMETHEUS_CONTENT_TYPE, MetricsSummary
+from nodestate.metrics import PROMETHEUS_CONTENT_TYPE, MetricsSummary, ServerMetrics
 from nodestate.model.node import Record
 from nodestate.model.text import NANOSECONDS, format_duration
 from nodestate.ports import LeadershipStatus, Role, ServerAddress
 from nodestate.settings import ServerConfig, split_address
 from nodestate.watch import Waiter, table_key
-from nodestate.wire.operator import LogFrame, Member, Members, PartHealth, ServerMetrics
+from nodestate.wire.operator import LogFrame, Member, Members, PartHealth
 
 # Servers and their health: what clients ask before they ask about nodes.
 

@@ -19,6 +19,7 @@ from nodestate.client.transport import (
     written_out,
 )
 from nodestate.errors import ResponseError
+from nodestate.metrics import ServerMetrics
 from nodestate.model.node import NodePool, Record
 from nodestate.wire.nodes import NodeStub
 from nodestate.wire.operator import (
@@ -34,7 +35,6 @@ from nodestate.wire.operator import (
     RaftConfiguration,
     SchedulerConfigurationSet,
     SearchAnswer,
-    ServerMetrics,
 )
 from nodestate.wire.work import JobStub, Namespace
 

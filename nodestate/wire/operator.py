@@ -4,7 +4,6 @@ from typing import Annotated, ClassVar
 
 import msgspec
 
-from nodestate.metrics import MetricsSummary
 from nodestate.model.node import Record
 from nodestate.model.settings import BINPACK, FIRST_INDEX, MAX_TRAILING_LOGS
 from nodestate.model.text import NO_TIME, Timestamp
@@ -239,11 +238,3 @@ class FuzzyAnswer(Record, frozen=True, kw_only=True):
     index: int = 0
     last_contact: int = 0
     known_leader: bool = False
-
-
-class ServerMetrics(Record, frozen=True, kw_only=True):
-    """A member of the cluster; without `metrics` if it did not answer."""
-
-    name: str
-    voter: bool = False
-    metrics: MetricsSummary | None = None
