@@ -15,7 +15,7 @@ from nodestate.calls.problems import (
     problem_of,
 )
 from nodestate.calls.waiting import is_fresh
-from nodestate.errors import FrameError, NodestateError, RequestError
+from nodestate.errors import FrameError, NodestateError, NoLeaderError, RequestError
 from nodestate.model.command import AGENT_PREFIX, ANONYMOUS
 from nodestate.rpc.call import RpcCall
 from nodestate.rpc.codec import CALLS, STREAMING, Message, MessageStream, encode
@@ -138,6 +138,9 @@ class RpcServer:
 
     def _admit(self, body: Message, *, is_write: bool) -> None:
         backend = self._backend
+        if backend.is_stopping:
+            # Waits end at once now, and the agent would ask again without a pause.
+            raise NoLeaderError(NO_LEADER)
         if body.get("Region") not in (None, "", backend.config.region):
             raise RequestError(NO_SUCH_REGION)
         if is_write and backend.audit and (problem := backend.audit.problem()):

@@ -8,9 +8,13 @@ import pytest
 from nodestate.errors import RpcError
 from nodestate.model.text import Timestamp
 from nodestate.ports import ServerAddress
+from nodestate.processes import take_free_ports
 from nodestate.rpc.endpoints import ENDPOINTS
+from nodestate.testing import running_cluster
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, TTL_NS, UNKNOWN_ID
 from tests.api.guarding import KINDS, OTHER_SECRET, guard
+from tests.rpc.box import until
+from tests.rpc.scripted import scripted_agent
 
 
 async def blocked(served, agent):
@@ -216,3 +220,26 @@ async def test_writes_and_refusals_are_audited_without_secrets(serve, tmp_path):
         ("Node.GetClientAllocs", "anonymous", 403),
     ]
     assert SECRET not in path.read_text()
+
+
+async def test_a_server_that_stops_sends_its_agents_on(served):
+    agent = await served.join()
+    served.api.services.stop()
+
+    with pytest.raises(RpcError, match="No cluster leader"):
+        await agent.call("Node.GetClientAllocs", MinQueryIndex=1)
+
+
+@pytest.mark.slow
+async def test_an_agent_at_rest_writes_no_entry():
+    address = f"127.0.0.1:{take_free_ports(1)[0]}"
+    with running_cluster(settings={"rpc": address}) as cluster:
+        until(lambda: "state version raised" in cluster.processes[0].log_text())
+        before = cluster.add_node(ID=NODE_ID, SecretID=SECRET).create_index
+        async with scripted_agent(address) as agent:
+            for _ in range(20):
+                beat = await agent.call("Node.UpdateStatus", Status="ready")
+                await agent.call("Node.GetClientAllocs")
+
+        assert beat["Index"] == 0
+        assert cluster.add_node().create_index == before + 1
