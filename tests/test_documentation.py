@@ -173,20 +173,15 @@ async def _start(cluster: RunningCluster) -> None:
 
 
 @pytest.mark.slow
-<<<<<<< ours
 @pytest.mark.parametrize(
     "page", [page for page in PAGES if page not in (SECURED, *WITH_AGENTS)]
 )
-=======
 @pytest.mark.xdist_group("documentation")
-@pytest.mark.parametrize("page", [page for page in PAGES if page != SECURED])
->>>>>>> theirs
 def test_every_command_of_a_page_works(surroundings, page):
     run_page(page, surroundings)
 
 
 @pytest.mark.slow
-<<<<<<< ours
 @pytest.mark.parametrize("page", WITH_AGENTS)
 def test_every_command_with_real_processes_works(checkout, tmp_path, page):
     with running_server(tmp_path / "server") as server:
@@ -195,9 +190,6 @@ def test_every_command_with_real_processes_works(checkout, tmp_path, page):
 
 
 @pytest.mark.slow
-=======
-@pytest.mark.xdist_group("documentation")
->>>>>>> theirs
 def test_every_command_about_security_works(checkout, tmp_path):
     with running_server(tmp_path / "server", acl_enabled=True) as server:
         replacements = {
