@@ -1,8 +1,8 @@
 """What the web page costs with 5,000 nodes that change 200 times a second.
 
-The page asks one follower while a plain event stream reads from the other, so both do
-the same work otherwise. Frames are timed by the processor time of the page's main
-thread, which other programs on the machine do not inflate, and by the clock.
+The page asks one follower while one event stream, with details, reads from the other:
+both do the same work otherwise. Frames are timed by the processor time of the page's
+main thread, which other programs on the machine do not inflate, and by the clock.
 """
 
 import asyncio
@@ -106,7 +106,7 @@ async def _change(
 
         async def read() -> None:
             _, index = get(streaming, "/v1/nodes?per_page=1")
-            url = f"{streaming.url}/v1/event/stream?index={index + 1}"
+            url = f"{streaming.url}/v1/event/stream?details=true&index={index + 1}"
             async with session.get(url) as stream:
                 while await stream.content.readany():
                     pass

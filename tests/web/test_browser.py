@@ -8,13 +8,13 @@ from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect
 
 from cluster.fleet import make_fleet, node_id, secret_id
-from cluster.imagined import Drawn, draw_history
 from cluster.page import to_page
 from cluster.verdicts import Wrong, held, violated
 from nodestate.client import SyncClient
 from nodestate.client.acl import TokenSpec
 from nodestate.processes import take_free_ports
 from nodestate.testing import running_cluster
+from tests.cluster.histories import Drawn, draw_history
 from tests.rpc.scripted import scripted_agent
 
 pytestmark = [
@@ -242,6 +242,21 @@ def test_a_job_says_why_it_waits_and_its_canary_is_promoted(server, page):
     expect(details(page)).to_contain_text("Stopped. Nothing of it runs.")
     server.client.jobs.stop("web", purge=True)
     expect(headline(page)).to_have_text("No job has been registered")
+
+
+def test_a_failed_allocation_needs_care_until_it_is_replaced(server, page):
+    server.client.agents.register_batch(make_fleet([0]))
+    server.client.jobs.register(job(ReschedulePolicy={"Delay": 3600 * 10**9}))
+    page.goto(f"{server.url}/ui/jobs")
+    expect(page.get_by_text("1 starting")).to_be_visible()
+    (allocation,) = server.client.nodes.allocations(node_id(0))
+
+    report = {"ID": allocation.id, "ClientStatus": "failed"}
+    server.client.agents.report(node_id(0), secret_id(0), [report])
+    expect(page.get_by_role("link", name="web: 1 failed")).to_be_visible()
+
+    server.client.jobs.evaluate("web", force_reschedule=True)
+    expect(page.get_by_text("Nothing needs care")).to_be_visible()
 
 
 def test_a_log_is_read_as_it_is_written(server, rpc_address, page):

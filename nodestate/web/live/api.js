@@ -67,7 +67,11 @@ export async function request(path, query = {}, { headers, ...options } = {}) {
   throw new ApiError(response.status, (await response.text()).trim());
 }
 
-export async function read(path, query, options) {
+/** Gives a request up when it takes too long, or the page moves to another server. */
+const patience = () =>
+  AbortSignal.any([AbortSignal.timeout(ANSWER_MS_MAX), server.left.signal]);
+
+export async function read(path, query, options = { signal: patience() }) {
   const response = await request(path, { stale: "", ...query }, options);
   return response.json();
 }
@@ -99,7 +103,12 @@ export async function write(path, body, { method = "PUT", query } = {}) {
   let mayBeApplied = false;
   do {
     try {
-      await request(path, query, { method, headers, body: JSON.stringify(body) });
+      await request(path, query, {
+        method,
+        headers,
+        body: JSON.stringify(body),
+        signal: patience(),
+      });
       return;
     } catch (error) {
       if (![0, 502, 503, 504].includes(error.status)) throw error;

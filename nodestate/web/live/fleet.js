@@ -93,7 +93,7 @@ export function nodeMatches(node, text) {
 // Allocations
 
 export const ALLOCATION_FIELDS =
-  "Name,Namespace,NodeID,JobID,ClientStatus,ModifyIndex,Allocated";
+  "Name,Namespace,NodeID,JobID,ClientStatus,DesiredStatus,CreateIndex,ModifyIndex,Allocated";
 
 export const isLive = ({ status }) => !["complete", "failed", "lost"].includes(status);
 export const hasFailed = ({ status }) => status === "failed" || status === "lost";
@@ -109,6 +109,8 @@ export function toAllocation(raw) {
     jobId: raw.JobID,
     jobKey: jobKey(raw),
     status: raw.ClientStatus,
+    isWanted: raw.DesiredStatus === "run",
+    createIndex: raw.CreateIndex,
     index: raw.ModifyIndex,
     cpu: raw.Allocated?.CPU ?? sum(tasks, cpuOf),
     memory: raw.Allocated?.MemoryMB ?? sum(tasks, memoryOf),
@@ -197,6 +199,18 @@ export const unplacedCount = (job) =>
   job.isStopped ? 0 : (fleet.unplaced.get(job.key)?.count ?? 0);
 export const unplacedReason = (job) =>
   fleet.unplaced.get(job.key).reason || "waiting for the scheduler";
+
+/** How many of a job's allocations have failed and have no replacement. */
+export function failedCount(job) {
+  const isFailure = ({ status, isWanted }) => isWanted && status === "failed";
+  const allocations = allocationsOf(job.key);
+  if (job.isStopped || !allocations.some(isFailure)) return 0;
+  // A replacement has the same name; those of system jobs differ only by their nodes.
+  const slotOf = ({ name, nodeId }) => (job.type.startsWith("sys") ? name + nodeId : name);
+  allocations.sort((a, b) => a.createIndex - b.createIndex);
+  const latest = new Map(allocations.map((allocation) => [slotOf(allocation), allocation]));
+  return [...latest.values()].filter(isFailure).length;
+}
 
 export function whyUnplaced(evaluation) {
   const [metrics] = Object.values(evaluation.FailedTGAllocs ?? {});

@@ -33,6 +33,8 @@ const STYLES = {
   lit: { ground: "ink", text: "ground" },
 };
 const DIMMED_ALPHA = 0.2;
+/** A lower tile shows its use as a shade: levels of a pixel or two look like noise. */
+const LEVEL_HEIGHT_MIN = 12;
 const SIGN_WIDTH_MIN = 8;
 const NAME_WIDTH_MIN = 72;
 const SECOND_LINE_HEIGHT_MIN = 50;
@@ -79,7 +81,12 @@ export class Painter {
     pen.globalAlpha = look.isDimmed ? DIMMED_ALPHA : 1;
     this.#fill(style.ground, x, y, width, height, radius);
     const filled = Math.ceil(height * look.share);
-    if (style.fill && filled) {
+    if (style.fill && filled && height < LEVEL_HEIGHT_MIN) {
+      const alpha = pen.globalAlpha;
+      pen.globalAlpha = alpha * look.share;
+      this.#fill(style.fill, x, y, width, height, radius);
+      pen.globalAlpha = alpha;
+    } else if (style.fill && filled) {
       const top = Math.max(0, radius - (height - filled));
       this.#fill(
         style.fill,

@@ -33,7 +33,7 @@ function Allocation({ id }) {
   if (!record) return html`<${Blank} title="Reading the allocation…" />`;
   const allocation = toAllocation(record);
   const health = { true: "healthy", false: "unhealthy" }[record.DeploymentStatus?.Healthy];
-  const isWanted = record.DesiredStatus === "run";
+  const { isWanted } = allocation;
   const status = join([
     capitalize(allocation.status),
     isLive(allocation) && (isWanted ? health : "stopping"),

@@ -5,7 +5,7 @@ import { allocationsOn, isLive } from "../live/fleet.js";
 import { allocationLink, nodeLink } from "../route.js";
 import { Sign } from "./parts.js";
 
-export const CARDS_MAX = 6;
+export const CARDS_MAX = 5;
 const JOBS_MAX = 6;
 const BLOCKS_MAX = 4;
 
@@ -55,7 +55,7 @@ function Card({ node, look, resource, isSelected }) {
   return html`
     <div class="card ${look.state}" inert=${look.isDimmed} aria-current=${isSelected}>
       <a class="card-head" href=${nodeLink(node.id)}>
-        <strong class="cut">${node.name}</strong>
+        <strong>${node.name}</strong>
         <span class="is-${look.state}">
           <${Sign} of=${look.state} />
           ${look.state}

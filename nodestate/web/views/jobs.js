@@ -4,6 +4,7 @@ import { html, useMemo } from "../html.js";
 import { currentOrigin, write } from "../live/api.js";
 import {
   allocationsOf,
+  failedCount,
   fleet,
   isLive,
   unplacedCount,
@@ -51,14 +52,16 @@ export function JobsView() {
 }
 
 function JobList({ selected }) {
-  const jobs = [...fleet.jobs.values()].sort(
-    (a, b) =>
-      unplacedCount(b) - unplacedCount(a) || a.isStopped - b.isStopped || byName(a, b),
+  const all = [...fleet.jobs.values()].sort(
+    (a, b) => a.isStopped - b.isStopped || byName(a, b),
   );
-  const waiting = jobs.filter(unplacedCount).map((job) => job.name);
-  const headline = waiting.length
-    ? `${some(waiting)} ${waiting.length === 1 ? "has" : "have"} work without a place`
-    : `All work of ${plural(jobs.length, "job")} has a place`;
+  const [waiting, failing] = [all.filter(unplacedCount), all.filter(failedCount)];
+  const jobs = [...new Set([...waiting, ...failing, ...all])];
+  const have = (troubled) =>
+    `${some(troubled.map((job) => job.name))} ${troubled.length === 1 ? "has" : "have"}`;
+  let headline = `All work of ${plural(jobs.length, "job")} has a place`;
+  if (waiting.length) headline = `${have(waiting)} work without a place`;
+  else if (failing.length) headline = `${have(failing)} failed allocations`;
   const row = (job) => html`
     <${JobRow} key=${job.key} job=${job} isSelected=${job === selected} />
   `;
@@ -74,20 +77,26 @@ function JobRow({ job, isSelected }) {
   const live = allocationsOf(job.key).filter(isLive);
   const running = live.filter(({ status }) => status === "running").length;
   const unplaced = unplacedCount(job);
-  const wanted = live.length + unplaced;
-  const note = unplaced
-    ? unplacedReason(job)
-    : deploymentNote(fleet.deployments.get(job.key));
+  const failed = failedCount(job);
+  const starting = live.filter(({ status }) => status === "pending").length;
+  const wanted = live.length + unplaced + failed;
+  const note =
+    (unplaced && unplacedReason(job)) ||
+    deploymentNote(fleet.deployments.get(job.key)) ||
+    join([
+      failed && `${number(failed)} failed`,
+      starting && `${number(starting)} starting`,
+    ]);
   const idle = job.isStopped ? "stopped" : "nothing runs";
   return html`
     <a href=${jobLink(job.key)} aria-current=${isSelected}>
-      <${Sign} of=${unplaced ? "down" : "ready"} />
+      <${Sign} of=${unplaced || failed ? "down" : "ready"} />
       <strong class="cut">${job.name}</strong>
       <span class="dim cut optional">
         ${join([job.type, job.namespace !== "default" && job.namespace, note], " · ")}
       </span>
       <${Bar}
-        parts=${{ running, moving: live.length - running, failed: unplaced }}
+        parts=${{ running, moving: starting, failed: unplaced + failed }}
         total=${wanted}
       />
       <span class="dim right">

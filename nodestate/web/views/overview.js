@@ -3,6 +3,7 @@ import { join, number, plural, when } from "../format.js";
 import { html } from "../html.js";
 import {
   allocationsOn,
+  failedCount,
   fleet,
   GROUPINGS,
   isLive,
@@ -10,17 +11,20 @@ import {
   unplacedReason,
 } from "../live/fleet.js";
 import { latestLines, past } from "../live/history.js";
+import { samples } from "../live/servers.js";
 import { may } from "../live/session.js";
 import { jobLink, link, nodeLink } from "../route.js";
 import { awaitsPromotion } from "./deployment.js";
 import { lineLink, LineText } from "./history.js";
 import { Paged, Sign } from "./parts.js";
+import { serverTrouble } from "./servers.js";
 
 const FEED_LINES = 25;
 
 export function Overview() {
   const nodes = Object.groupBy(fleet.nodes.values(), (node) => node.state);
   const concerns = [
+    serverConcern(samples.at(-1)?.servers ?? []),
     nodes.down && downConcern(nodes.down),
     ...[...fleet.jobs.values()].map(jobConcern),
     ...(nodes.draining ?? []).map(drainConcern),
@@ -47,6 +51,11 @@ export function Overview() {
       </section>
     </aside>
   `;
+}
+
+function serverConcern(servers) {
+  const title = serverTrouble(servers);
+  return title && { sign: "down", title, href: link("servers") };
 }
 
 function downConcern(nodes) {
@@ -84,6 +93,8 @@ function jobConcern(job) {
   if (unplaced) {
     return concern("down", `${number(unplaced)} without a place`, unplacedReason(job));
   }
+  const failed = failedCount(job);
+  if (failed) return concern("down", `${number(failed)} failed`, "not replaced yet");
   const deployment = fleet.deployments.get(job.key);
   if (!deployment || job.isStopped) return null;
   if (deployment.Status === "failed") {

@@ -57,7 +57,7 @@ export function ServersView() {
   return html`
     <div class="stage alone">
       <header>
-        <h1>${headline(sample)}</h1>
+        <h1>${serverTrouble(sample.servers) || headline(sample)}</h1>
         <p class="dim">${tolerance(sample)}</p>
       </header>
       <div>
@@ -85,7 +85,7 @@ export function ServersView() {
   `;
 }
 
-function headline({ servers, leader, commitIndex }) {
+export function serverTrouble(servers) {
   if (servers.some((server) => server.isInDispute)) {
     return "The servers disagree about the state";
   }
@@ -93,6 +93,10 @@ function headline({ servers, leader, commitIndex }) {
   if (silent.length) {
     return `${some(silent)} ${silent.length === 1 ? "does" : "do"} not answer`;
   }
+  return "";
+}
+
+function headline({ servers, leader, commitIndex }) {
   if (!leader) return "The servers are electing a leader";
   if (servers.length === 1) return `${leader} is the only server`;
   const late = servers.find(
