@@ -54,6 +54,7 @@ STUB_KEYS = [
     "TaskStates",
     "DeploymentStatus",
     "FollowupEvalID",
+    "NextAllocation",
     "RescheduleTracker",
     "PreemptedAllocations",
     "PreemptedByAllocation",
@@ -64,6 +65,7 @@ STUB_KEYS = [
 ]
 FULL_KEYS = [
     "AllocModifyIndex",
+    "AllocStates",
     "AllocatedResources",
     "ClientDescription",
     "ClientStatus",
@@ -84,6 +86,7 @@ FULL_KEYS = [
     "ModifyTime",
     "Name",
     "Namespace",
+    "NetworkStatus",
     "NextAllocation",
     "NodeID",
     "NodeName",

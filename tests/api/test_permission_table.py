@@ -242,7 +242,7 @@ def path_of(guarded: Guarded, route: Route) -> str:
     for mark in (":id", "*id"):
         prefix, found, tail = route.path.partition(mark)
         if found:
-            id_text = ids.get(prefix, uuid(1)).removesuffix("/stats") if tail else ids[prefix]
+            id_text = ids.get(prefix, uuid(1)).removesuffix("/stats" if tail else "")
             return f"{prefix}{id_text}{tail}"
     return route.path
 

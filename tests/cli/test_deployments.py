@@ -66,6 +66,7 @@ async def test_plan_lists_the_steps(site):
     ran = await typing(site, "job plan -", service("2", Canary=1))
 
     assert 'Rollout of task group "grp":\n1. Start 1 allocation as canary' in ran.out
+    assert "(1 canary, 3 ignore)" in ran.out
     assert "4. Replace 2 allocations, 1 at a time" in ran.out
     assert "This takes at least 30s." in ran.out
 

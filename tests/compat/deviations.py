@@ -207,7 +207,7 @@ def _with_values(values: dict[str, str], expected: Expected) -> Expected:
 
 
 def _with_objects_changed(value: Any, change: dict[str, Any]) -> Any:
-    """Change each object, however deep, `having` a key or with the values of `where`.
+    """Change each object, however deep, `having` some keys or with the values of `where`.
 
     It loses the keys of `drop`, gets those of `add` that it lacks, and those of `put` in any
     case; with `is_gone` it leaves its list. Values are written as JSON.
@@ -225,17 +225,23 @@ def _with_objects_changed(value: Any, change: dict[str, Any]) -> Any:
         return changed
     for key in change.get("drop", ()):
         changed.pop(key, None)
-    return (
-        json.loads(change.get("add", "{}"))
-        | changed
-        | json.loads(change.get("put", "{}"))
-    )
+    added = _with_defaults(changed, json.loads(change.get("add", "{}")))
+    return added | json.loads(change.get("put", "{}"))
+
+
+def _with_defaults(value: dict[str, Any], defaults: dict[str, Any]) -> dict[str, Any]:
+    inner = {
+        key: _with_defaults(value[key], one)
+        for key, one in defaults.items()
+        if isinstance(one, dict)
+    }
+    return defaults | value | inner
 
 
 def _is_meant(value: Any, change: dict[str, Any]) -> bool:
     return (
         isinstance(value, dict)
-        and ("having" not in change or change["having"] in value)
+        and set(change.get("having", "").split()) <= value.keys()
         and change.get("where", {}).items() <= value.items()
     )
 
@@ -335,7 +341,7 @@ def _every_key(expected: Expected, change: dict[str, Any]) -> Expected:
 
 
 def _no_deployments(expected: Expected, change: dict[str, Any]) -> Expected:
-    """V42: nothing is deployed, so no version of a job becomes stable."""
+    """V42: without an update block nothing is deployed, and no version becomes stable."""
     copy = replace(expected, json=json.loads(json.dumps(expected.json)))
     for record in _full_work(copy):
         record["DeploymentID"] = ""

@@ -46,6 +46,9 @@ def _normal_object(value: dict[str, Any], key: str) -> dict[str, Any]:
             group: dict.fromkeys(numbers, "<number>")
             for group, numbers in value.items()
         }
+    if "JobType" in value and "NextAllocation" in value:
+        # These recordings have none in lists; those of deployments compare it exactly.
+        value = {**value, "NextAllocation": "<id, if any>"}
     if "NodeClass" in value:
         attributes = value.get("Attributes") or {}
         value = {
