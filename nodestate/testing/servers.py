@@ -5,7 +5,7 @@ on the event loop of the proxies.
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Sequence, Sized
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass
 from typing import Final
@@ -142,7 +142,7 @@ class Servers:
             one for one in self._processes if one.is_running and self._is_spared(one)
         ]
 
-    def _is_majority(self, processes: Sequence[ServerProcess]) -> bool:
+    def _is_majority(self, processes: Sized) -> bool:
         return 2 * len(processes) > len(self._processes)
 
     def _switch(self, process: ServerProcess) -> None:
@@ -160,29 +160,44 @@ class Servers:
             self.turn_client()
 
     async def _until_serving(
-        self, processes: Sequence[ServerProcess], *, must_catch_up: bool = False
+        self, expected: Sequence[ServerProcess], *, must_catch_up: bool = False
     ) -> None:
-        """Wait until they agree that one of them leads, if they are enough for that."""
-        if not self._is_majority(processes):
-            return
-        by_peer = {process.files.peer: process for process in processes}
-        async with AsyncExitStack() as opened, asyncio.timeout(READY_S_MAX):
-            clients = [
-                await opened.enter_async_context(Client(self._urls[one], retries=ONCE))
-                for one in processes
-            ]
-            while (leader := await _common_leader(clients)) not in by_peer:
-                for process in processes:
-                    if not process.is_running:
+        """Wait until the healthy ones agree that one of them leads, if they are enough.
+
+        Raises `RuntimeError` if one of the `expected` ends by itself.
+        """
+        loop = asyncio.get_running_loop()
+        end_s = loop.time() + READY_S_MAX
+        async with AsyncExitStack() as opened:
+            clients = {
+                process: await opened.enter_async_context(Client(url, retries=ONCE))
+                for process, url in self._urls.items()
+            }
+            while True:
+                # Anew in each round: a fault may end meanwhile, and its server be elected.
+                healthy = {one.files.peer: one for one in self._healthy()}
+                for process in expected:
+                    if self._is_spared(process) and not process.is_running:
                         raise RuntimeError(f"a server has ended:\n{process.log_tail()}")
+                if not self._is_majority(healthy):
+                    return
+                leader = await _common_leader(
+                    [clients[one] for one in healthy.values()]
+                )
+                if leader in healthy:
+                    break
+                if loop.time() > end_s:
+                    raise TimeoutError(
+                        f"the servers have no leader after {READY_S_MAX:g} s"
+                    )
                 await asyncio.sleep(self._poll_s)
-            self._leader = by_peer[leader]
-            for process, client in zip(processes, clients, strict=True):
+            self._leader = healthy[leader]
+            for process in healthy.values():
                 if process in self._proxies:
                     await self._proxies[process].listen()
                 if must_catch_up:
                     with suppress(NodestateError):  # with ACLs it is refused
-                        await client.nodes.list(CONSISTENT, per_page=1)
+                        await clients[process].nodes.list(CONSISTENT, per_page=1)
 
 
 async def _common_leader(clients: Sequence[Client]) -> str:

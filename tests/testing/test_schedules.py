@@ -101,3 +101,10 @@ def test_bad_arguments_are_refused():
         At(1, "kill", times=2)
     with pytest.raises(TypeError, match="parentheses"):
         given_faults(asks_once)
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_the_leader_is_found_though_a_server_comes_back_during_the_election(seed):
+    steps = [At(1, "kill", seconds=0.01), At(1, "isolate")]
+
+    given_faults(replay=steps, virtual_time=True, seed=seed)(asks_once)()
