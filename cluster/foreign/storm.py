@@ -49,7 +49,8 @@ CHECKOUT: Final = Path(__file__).parents[2]
 RUNS: Final = Path(".data/lab")
 CLIENT_COUNT: Final = 6
 OPERATIONS_PER_KEY: Final = 100
-"""Then the next key is used: the search grows quickly with a key's unknown outcomes."""
+UNKNOWN_WEIGHT: Final = 15
+"""A write of unknown outcome counts as so many: each may double the search for its key."""
 THINK_S_MAX: Final = 0.04
 ANSWER_S_MAX: Final = 1.0
 RECOVERY_S_MAX: Final = 60.0
@@ -185,6 +186,7 @@ class ForeignStorm:
         self._history = History()
         self._began_ns = time.monotonic_ns()
         self._operation_count = 0
+        self._weight = 0
         self._is_over = False
 
     async def play(self, versions: dict[str, str]) -> History:
@@ -293,11 +295,12 @@ class ForeignStorm:
         draw = random.Random(f"{self._plan.seed}/{client}")  # noqa: S311
         change = Verb.SWAP if hasattr(server.registers, "swap") else Verb.WRITE
         while not self._is_over:
-            key = f"key{self._operation_count // OPERATIONS_PER_KEY}"
+            key = f"key{self._weight // OPERATIONS_PER_KEY}"
             verb = draw.choice((Verb.READ, Verb.READ, Verb.WRITE, change))
             is_answered = await self._ask(
                 client, server, verb, key, *draw.sample(VALUES, 2)
             )
+            self._weight += 1 if is_answered or verb is Verb.READ else UNKNOWN_WEIGHT
             await asyncio.sleep(draw.random() * THINK_S_MAX if is_answered else LOOK_S)
 
     async def _read_last(self, server: ForeignServer, key: str) -> None:
