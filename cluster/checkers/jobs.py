@@ -11,6 +11,8 @@ from typing import Final
 
 from cluster.checkers.raft import Violation
 from cluster.checkers.reference import Replayed
+from cluster.checkers.rollouts import ROLLOUTS, check_entry
+from nodestate.fsm.availability import is_canary
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import (
@@ -61,6 +63,10 @@ class WorkJudge:
         for check in (_judge_placements, _judge_names, _judge_finality, _judge_records):
             self._note(replayed, check(replayed, changes))
         self._note(replayed, _judge_nodes(replayed))
+        faults = check_entry(
+            replayed.before, replayed.after, replayed.command, replayed.events
+        )
+        self._note(replayed, ((ROLLOUTS, text) for text in faults))
         if isinstance(replayed.command, MarkAllocations) and replayed.command.is_drain:
             self._note(replayed, _judge_marks(replayed, changes))
         if isinstance(replayed.command, CompleteDrains):
@@ -163,7 +169,7 @@ def _is_alike(one: Allocation, other: Allocation) -> bool:
     is_same_job = one.job_create_index == other.job_create_index
     if one.job_type is JobType.SYSTEM:
         return is_same_job and one.node_key == other.node_key
-    return is_same_job and one.name == other.name
+    return is_same_job and one.name == other.name and is_canary(one) == is_canary(other)
 
 
 def _judge_finality(
@@ -236,7 +242,7 @@ def _judge_marks(
                 yield PACING, f"{marked.name} moves, and was to be left alone"
             if _unfinished(before, marked.node_key) and not is_forced(strategy, at_ns):
                 yield PACING, f"{marked.name} moves before all others"
-        elif not is_forced(strategy, at_ns):
+        elif not (is_forced(strategy, at_ns) or is_canary(marked)):
             paced[marked.job_key, marked.task_group] = None
     for key, name in paced:
         job = before.job(key)

@@ -20,6 +20,7 @@ from cluster.checkers.jobs import (
     left_behind,
 )
 from cluster.checkers.reference import Reference
+from cluster.checkers.rollouts import ROLLOUTS
 from cluster.checkers.settled import REST, unfinished
 from cluster.history import NO_COMMAND, Entry, History, find_gap
 from cluster.verdicts import Verdict, Wrong, inconclusive, judge
@@ -34,6 +35,7 @@ from nodestate.replication.inspection import REDACTED
 UNITS: Final = {
     DRAINS: ("drains completed", "drains"),
     PACING: ("event allocation.marked", "moves"),
+    ROLLOUTS: ("event allocation.placed", "placements"),
     PLACEMENT: ("event allocation.placed", "placements"),
     ONCE: ("event allocation.placed", "placements"),
     FINALITY: ("event allocation.reported", "reports"),

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Final
 
+from cluster.checkers.rollouts import unfinished_deployments
 from nodestate.fsm.state import State
 from nodestate.model.allocation import RUNNING, Allocation
 from nodestate.model.job import Job, JobKey, JobType, TaskGroup
@@ -23,6 +24,7 @@ def unfinished(
     """
     yield from _open_nodes(state, is_served, nodes)
     yield from _open_evaluations(state)
+    yield from unfinished_deployments(state)
     for allocation in state.allocations.values():
         if is_served(allocation.node_key) and _is_under_way(state, allocation):
             yield f"{allocation.name} on {allocation.node_key} is under way"

@@ -5,7 +5,7 @@ breaks and the kinds of faults that bring it to light. Some re-create public bug
 museum shows; all of them are mutants that the judge has to catch.
 """
 
-from cluster.flaws import consensus, nodes, serving, storage, streams, work
+from cluster.flaws import consensus, nodes, rollouts, serving, storage, streams, work
 from cluster.flaws.catalogue import (
     FLAWS,
     Flaw,
@@ -24,6 +24,7 @@ __all__ = [
     "is_shown",
     "nodes",
     "play_broken",
+    "rollouts",
     "serving",
     "storage",
     "streams",

@@ -39,6 +39,9 @@ SETTINGS: Final = {
     "propose_timeout_s": 2.0,
 }
 NODE_CPU: Final = 1000
+ROLLED: Final = "web"
+UPDATES: Final = ((1, 0), (1, 0), (2, 0), (1, 1), (2, 2))
+"""`max_parallel` and `canary` of the job that has an update block."""
 KINDS: Final = {"api": JobType.SERVICE, "web": JobType.SERVICE, "sums": JobType.BATCH, "logs": JobType.SYSTEM}  # fmt: skip
 
 
@@ -67,6 +70,10 @@ class WorkDrawing:
         for _ in range(self.rng.choice((8, 16, 30))):
             self._at_ms = self.rng.randrange(BEGINNING_MS, DURATION_MS - 500)
             self.rng.choices([kind for kind, _ in kinds], weights)[0](self)
+        if ROLLED in self._jobs:
+            for _ in range(2):
+                self._at_ms = self.rng.randrange(3 * BEGINNING_MS, DURATION_MS - 500)
+                self._run(ROLLED)
 
     def _asked(self) -> tuple[int, str]:
         """Return the number of the next operation, and whom it is asked of."""
@@ -79,6 +86,7 @@ class WorkDrawing:
 
     def _run(self, job: str) -> None:
         op, server = self._asked()
+        update_parallel, canary = self.rng.choice(UPDATES) if job == ROLLED else (0, 0)
         self.steps.append(
             RunJob(
                 at_ms=self._at_ms,
@@ -89,6 +97,8 @@ class WorkDrawing:
                 count=1 if job == "logs" else self.rng.randrange(1, 7),
                 max_parallel=self.rng.choice((1, 1, 2, 3)),
                 cpu=self.rng.choice((50, 100, 300)),
+                update_parallel=update_parallel,
+                canary=canary,
             )
         )
 

@@ -80,7 +80,10 @@ class FailTask(_Operation, frozen=True, kw_only=True, tag="fail_task"):
 
 
 class RunJob(_Operation, frozen=True, kw_only=True, tag="run_job"):
-    """Register a job of one group, or another version of it."""
+    """Register a job of one group, or another version of it.
+
+    With `update_parallel` it has an update block, whose canaries are promoted automatically.
+    """
 
     op: int
     server: str
@@ -89,6 +92,8 @@ class RunJob(_Operation, frozen=True, kw_only=True, tag="run_job"):
     count: int
     max_parallel: int
     cpu: int
+    update_parallel: int = 0
+    canary: int = 0
 
 
 class StopJob(_Operation, frozen=True, kw_only=True, tag="stop_job"):

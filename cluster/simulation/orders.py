@@ -25,6 +25,7 @@ from nodestate.model.job import (
     Resources,
     Task,
     TaskGroup,
+    UpdateStrategy,
 )
 from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy, NodeKey
 
@@ -32,6 +33,8 @@ DATACENTER: Final = "dc1"
 GROUP: Final = "group"
 NS_PER_MS: Final = 1_000_000
 RESCHEDULE_DELAY_NS: Final = 2_000 * NS_PER_MS
+PROGRESS_DEADLINE_NS: Final = 365 * 86_400_000 * NS_PER_MS
+"""Beyond any jump of a clock: every deployment has to succeed."""
 MEMORY_MB: Final = 64
 
 
@@ -99,10 +102,17 @@ def _job(step: RunJob) -> Job:
         resources=Resources(cpu=step.cpu, memory_mb=MEMORY_MB),
     )
     is_replaced = kind is not JobType.SYSTEM
+    update = UpdateStrategy(
+        max_parallel=step.update_parallel,
+        canary=step.canary,
+        auto_promote=step.canary > 0,
+        progress_deadline=PROGRESS_DEADLINE_NS,
+    )
     group = TaskGroup(
         name=GROUP,
         count=step.count,
         tasks=(task,),
+        update=update if step.update_parallel else None,
         migrate=(
             MigrateStrategy(max_parallel=step.max_parallel)
             if kind is JobType.SERVICE

@@ -31,8 +31,18 @@ async def test_a_server_that_is_lost_is_not_well_until_it_has_caught_up(make_clu
             said = await unhealthy(cluster)
             return all(names == expected for names in said.values())
 
+        async def has_failed() -> bool:
+            servers = (await cluster.get(leader, HEALTH)).json["Servers"]
+            return any(
+                one["SerfStatus"] == "failed"
+                for one in servers
+                if one["ID"] == lost.name
+            )
+
         await wait_until(lambda: all_say(set()))
         cluster.processes[lost.name].kill()
+        # It can be unhealthy before it has been silent for an election timeout.
+        await wait_until(has_failed)
         await wait_until(lambda: all_say({lost.name}))
         await cluster.register(leader, 400)
         before = await cluster.get(leader, HEALTH)

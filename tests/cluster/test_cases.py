@@ -5,7 +5,6 @@ The number in a docstring is the case's, as in tests/conformance/test_cases.py.
 
 import uuid
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any, Final
 
 import pytest
@@ -49,19 +48,24 @@ class Member(HttpClient):
         return self.leader() != "" and self.get("/v1/nodes").status == 200
 
 
+@pytest.fixture(scope="module")
+def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Member]]:
+    """Lay out one cluster for all stories; each has nodes of its own."""
+    servers = lay_out(tmp_path_factory.mktemp("three"), settings=SETTINGS)
+    processes = [ServerProcess(files) for files in servers]
+    yield [Member(process) for process in processes]
+    stop_all(processes)
+
+
 @pytest.fixture
-def three(tmp_path: Path) -> Iterator[list[Member]]:
-    """Run three servers that agree on a leader."""
-    members = [
-        Member(ServerProcess(files)) for files in lay_out(tmp_path, settings=SETTINGS)
-    ]
-    try:
-        for member in members:
+def three(members: list[Member]) -> list[Member]:
+    """Start the servers that do not run, and wait until all agree on a leader."""
+    for member in members:
+        if not member.process.is_running:
             member.process.start()
-        wait_until_serving(members)
-        yield members
-    finally:
-        stop_all([member.process for member in members])
+    wait_until_serving(members)
+    wait_until_same(members)
+    return members
 
 
 def wait_until_serving(members: list[Member]) -> None:
@@ -177,6 +181,7 @@ def test_a_stranger_at_the_peer_port_changes_nothing(three):
 def test_an_index_means_the_same_bytes_on_every_server(three):
     """C59: a reader may hop between servers and never sees an index twice otherwise."""
     agent = registered(three[0])
+    wait_until_same(three)
     seen: dict[int, bytes] = {}
 
     for number in range(30):

@@ -31,7 +31,7 @@ from tests.api.everything import (
 from tests.api.working import DRIVERS, ROOM, job_body
 from tests.real_server import RealServer, running_server
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("schemathesis")]
 
 SEED: Final = 4646
 EXAMPLES: Final = {GenerationMode.POSITIVE: 5, GenerationMode.NEGATIVE: 2}

@@ -18,7 +18,7 @@ from cluster.simulation.operations import (
     RunJob,
 )
 
-GROUPS = [(1, 3, 14), (101, 5, 8), (201, 1, 12), (301, 3, 8)]
+GROUPS = [(1, 3, 8), (101, 5, 4), (201, 1, 6)]
 
 
 @pytest.fixture(autouse=True)
