@@ -106,7 +106,10 @@ REAL_CHOICES: Final[Mapping[str, Choices]] = {
 }
 """Where real servers, with their greater load, need something else."""
 VARIANTS: Final[Mapping[str, tuple[str, Choices]]] = {
-    "power_off": ("power_loss", {"target": ("all",), "callbacks": (0,)}),
+    "power_off": (
+        "power_loss",
+        {"target": ("all",), "callbacks": (0,), "for_ms": range(20, 400)},
+    ),
     "kill_syncing": ("kill_when", {"moment": ("syncing",)}),
     "kill_leading": ("kill_when", {"moment": ("leading",)}),
     "kill_snapshotting": ("kill_when", {"moment": ("snapshotting",)}),
@@ -150,6 +153,8 @@ STORM_LASTS_MS: Final = range(400, 2500)
 STORM_QUIET_MS: Final = 8000
 """How long clients go on in the end: whoever is not served then has a reason to complain."""
 STORM_KINDS_MIN: Final = 10
+STORM_FIRST: Final = ("stall_syncs", "lose_sectors", "power_off")
+"""Even a short storm has these: what they bring to light, nothing else shows from outside."""
 
 
 def names_of(server_count: int) -> list[str]:
@@ -203,8 +208,13 @@ def draw_storm(
 
 def _deal(rng: random.Random, kinds: Sequence[str]) -> Iterator[str]:
     """Yield kinds without end: none comes again before all have been there."""
+    first = [one for one in STORM_FIRST if VARIANTS.get(one, (one,))[0] in kinds]
+    rest = [one for one in kinds if one not in first]
     while kinds:
-        yield from rng.sample(kinds, len(kinds))
+        deck = rng.sample(rest, len(rest))
+        for name in first:
+            deck.insert(rng.randrange(STORM_KINDS_MIN), name)
+        yield from deck
 
 
 def draw_scenario(

@@ -197,6 +197,8 @@ class ServerState(Record, frozen=True, kw_only=True, tag="server"):
     digest: str = ""
     memory_mib: float = 0.0
     life: int = 1
+    starved_ns: int = 0
+    """How long it, or else the lab, waited for a processor since the last look."""
 
 
 class Change(msgspec.Struct, frozen=True, gc=False, array_like=True):

@@ -4,12 +4,13 @@ All of it is seen from outside: roles and terms, the digest that each makes of i
 the same indexes, and whether clients were served once all faults were over.
 """
 
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 from msgspec.structs import replace
 
-from cluster.history import Answer, Fault, History, ServerState, Verb
+from cluster.history import Answer, Fault, History, Operation, ServerState, Verb
 from cluster.verdicts import Verdict, Wrong, held, inconclusive, judge, violated
 
 ALIKE: Final = "all servers are in one state"
@@ -20,6 +21,7 @@ EFFECT: Final = "faults took effect"
 SAMPLES_MIN: Final = 10
 SETTLE_NS: Final = 5_000_000_000
 """How long after the last fault clients may still be turned away."""
+ELECTION_NS: Final = 1_000_000_000
 REMEDIES: Final = ("start", "heal")
 LEADER: Final = "leader"
 
@@ -102,7 +104,7 @@ def check_progress(history: History) -> Verdict:
         return inconclusive(PROGRESS, "it was never healed")
     since_ns = healed_ns + SETTLE_NS
     after = [one for one in history.operations if one.called_ns > since_ns]
-    failures = {Answer.FAILED, Answer.UNKNOWN}
+    failed = [one for one in after if one.answer in {Answer.FAILED, Answer.UNKNOWN}]
     found = [
         Wrong(
             what=f"{one.op}: {one.verb} on {one.server} {one.answer}, though all was healed"
@@ -110,14 +112,29 @@ def check_progress(history: History) -> Verdict:
             op=one.op,
             at_ns=one.called_ns,
         )
-        for one in after
-        if one.answer in failures
+        for one in failed
+        if not _was_starved(one, history.servers)
     ]
     if found:
         return violated(PROGRESS, found, len(after))
+    if failed:
+        reason = (
+            f"{len(failed)} failed while this machine was too busy to run the servers"
+        )
+        return inconclusive(PROGRESS, reason, len(after))
     healed = [one for one in history.operations if one.called_ns > healed_ns]
     done = [one for one in healed if one.verb is not Verb.READ and one.index]
     return judge(PROGRESS, [], len(done), "writes")
+
+
+def _was_starved(operation: Operation, servers: Sequence[ServerState]) -> bool:
+    """Say whether a server waited for a processor for most of an operation's time."""
+    since_ns, until_ns = operation.called_ns - ELECTION_NS, operation.returned_ns
+    waited_ns: Counter[str] = Counter()
+    for state in servers:
+        if since_ns < state.at_ns <= until_ns:
+            waited_ns[state.server] += state.starved_ns
+    return 2 * max(waited_ns.values(), default=0) > until_ns - since_ns
 
 
 def check_faults(faults: Sequence[Fault], kinds_min: int = 0) -> Verdict:

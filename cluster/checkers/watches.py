@@ -11,8 +11,19 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from cluster.checkers.log import Replay, Versions
-from cluster.history import ABSENT, Answer, Fault, History, ServerState, Watch, find_gap
+from cluster.history import (
+    ABSENT,
+    NEVER,
+    Answer,
+    Fault,
+    History,
+    ServerState,
+    Watch,
+    find_gap,
+)
 from cluster.verdicts import Verdict, Wrong, inconclusive, judge
 
 FORWARD: Final = "watchers never go back"
@@ -37,7 +48,8 @@ _UNIT: Final = "answers"
 def check_watches(history: History) -> list[Verdict]:
     """Judge every answer to a blocking read."""
     answered = [one for one in history.watches if one.answer is Answer.DONE]
-    calm = Calm(history.faults)
+    servers = {one.server for one in history.watches}
+    calm = {server: Calm(_until_recovered(history, server)) for server in servers}
     verdicts = [
         judge(
             FORWARD,
@@ -47,7 +59,11 @@ def check_watches(history: History) -> list[Verdict]:
             least=WATCHES_MIN,
         )
     ]
-    quiet = [one for one in history.watches if calm.holds(one.called_ns, _end_of(one))]
+    quiet = [
+        one
+        for one in history.watches
+        if calm[one.server].holds(one.called_ns, _end_of(one))
+    ]
     found = list(_woken_in_vain(quiet))
     verdicts.append(judge(IN_VAIN, found, len(quiet), _UNIT, least=WATCHES_MIN))
     cut_off = list(waits_on_cut_off(history.watches, history.faults))
@@ -63,6 +79,26 @@ def check_watches(history: History) -> list[Verdict]:
     found = list(_woken_late(quiet, replay, _by_server(history.servers)))
     verdicts.append(judge(WOKEN, found, len(quiet), _UNIT, least=WATCHES_MIN))
     return verdicts
+
+
+def _until_recovered(history: History, server: str) -> list[Fault]:
+    """Return the faults, each lasting until a server answers for the cluster again.
+
+    Servers that were killed have to start and elect a leader first, however long that takes.
+    """
+    asked = [one for one in history.operations if one.server == server]
+    if not asked:
+        return history.faults
+    served = sorted(
+        (one.called_ns, one.returned_ns)
+        for one in asked
+        if one.answer is Answer.DONE and one.index and not one.is_stale
+    )
+    served.append((NEVER, NEVER))
+    return [
+        replace(one, ended_ns=served[bisect_right(served, (one.ended_ns, 0))][1])
+        for one in history.faults
+    ]
 
 
 class Calm:
@@ -189,15 +225,16 @@ def _woken_late(
 
 
 def _held_up_ns(samples: _Samples | None, watch: Watch) -> int:
-    """Return how long nobody at all heard of that server during a watch.
+    """Return how long that server was not heard of, or had no processor, during a watch.
 
     A machine that is too busy lets everything wait, and the watch may have begun late.
     """
     if samples is None:
         return 0
     first = max(bisect_right(samples.times, watch.called_ns) - 1, 0)
-    during = samples.times[first : bisect_right(samples.times, watch.returned_ns) + 1]
-    return max((after - before for before, after in pairwise(during)), default=0)
+    during = samples.states[first : bisect_right(samples.times, watch.returned_ns) + 1]
+    gaps_ns = [after.at_ns - before.at_ns for before, after in pairwise(during)]
+    return max([*gaps_ns, sum(one.starved_ns for one in during[1:])])
 
 
 def _applied_at(samples: _Samples | None, watch: Watch, index: int) -> int:

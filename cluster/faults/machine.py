@@ -5,19 +5,28 @@ import resource
 import socket
 from collections import Counter
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, cast
+
+import msgspec
 
 from cluster.faults.catalogue import Act, fault
 from cluster.faults.links import both_ways, outward
 from cluster.faults.processes import allow_to_die
+from cluster.fleet import make_node
+from cluster.inside.orders import JOURNAL, Action, DiskOrder, Effect
 from cluster.real.packets import Loss
 from nodestate.settings import split_address
+from nodestate.testing.relay import CLIENTS
+from nodestate.testing.simulated.network import Hindrance
 
 if TYPE_CHECKING:
     from cluster.real.stage import RealStage
 
+SYNCED: Final = "a write waits for the disks of a majority"
+LONE_NODE: Final = 900_100
+SETTLE_S: Final = 0.3
 LARGE_BYTES: Final = 4 << 20
 READ_BUFFER_BYTES: Final = 2048
 _STREAMS: Final = "the simulation has streams, as TCP makes them of packets"
@@ -143,3 +152,38 @@ def count_calls(trace: Path, call: str) -> int:
     lines = (line.split(maxsplit=1) for line in trace.read_text("utf-8").splitlines())
     threads = Counter(pid for pid, said in lines if said.startswith(f"{call}("))
     return max(threads.values(), default=0)
+
+
+@fault(26, is_brief=True, is_lonely=True, absent="its disks are read at every message")
+async def stall_syncs(act: Act, *, by_ms: int = 600) -> AsyncIterator[None]:
+    """Stall the disks of each majority in turn: a lone write has to wait for them.
+
+    Other clients are held up, since a write that shares its sync with others may wait for
+    that by accident.
+    """
+    stage = _real(act)
+    others = Hindrance([(CLIENTS, name) for name in stage.names], is_cut=True)
+    stall = DiskOrder(
+        order_id=act.name,
+        action=Action.SYNC,
+        effect=Effect.DELAY,
+        delay_ms=by_ms,
+        file=JOURNAL,
+    )
+    body = msgspec.json.encode({"Node": make_node(LONE_NODE)})
+    act.enter_context(stage.hindered(others))
+    for first in range(len(stage.names)):
+        majority = [stage.names[first - at] for at in range(len(stage.names) // 2 + 1)]
+        await asyncio.sleep(SETTLE_S)
+        with ExitStack() as orders:
+            for name in majority:
+                orders.enter_context(stage.ordered(name, stall))
+            began_ns = stage.now()
+            asked = stage.leader() or act.target
+            is_done = await stage.request(asked, "POST", "/v1/nodes", body) is not None
+            took_ms = (stage.now() - began_ns) // 1_000_000
+        act.see("a write met stalled disks", is_done)
+        if is_done and took_ms < by_ms:
+            text = f"a write took {took_ms} ms, and a sync {by_ms} ms on {', '.join(majority)}"
+            stage.remark(SYNCED, text)
+    yield

@@ -13,11 +13,13 @@ import random
 import shutil
 import struct
 import subprocess
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
 DEVICE: Final = "lab0"
 PACKET_BYTES_MAX: Final = 65_535
+PACKETS_PER_TURN_MAX: Final = 256
 OVERTAKEN_S: Final = 0.005
 """How much later a packet arrives that others overtake."""
 _TUNSETIFF: Final = 0x400454CA
@@ -52,7 +54,7 @@ class Packets:
 
     def start(self) -> None:
         """Begin to pass packets on, on the running loop."""
-        asyncio.get_running_loop().add_reader(self._device, self._pass_on)
+        asyncio.get_running_loop().add_reader(self._device, self._read)
 
     def close(self) -> None:
         """Take the network away."""
@@ -72,8 +74,13 @@ class Packets:
         """Let all packets through again."""
         self._losses.clear()
 
-    def _pass_on(self) -> None:
-        packet = bytearray(os.read(self._device, PACKET_BYTES_MAX))
+    def _read(self) -> None:
+        # With one packet for each turn of a busy loop, they would queue up for seconds.
+        with suppress(BlockingIOError):
+            for _ in range(PACKETS_PER_TURN_MAX):
+                self._pass_on(bytearray(os.read(self._device, PACKET_BYTES_MAX)))
+
+    def _pass_on(self, packet: bytearray) -> None:
         if packet[0] >> 4 != 4:
             return
         sender = ".".join(map(str, packet[_SOURCE]))

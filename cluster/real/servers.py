@@ -5,6 +5,7 @@ listens; a file of orders for its disk and clock; and a directory that can be da
 it is down.
 """
 
+import os
 import shutil
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -86,6 +87,7 @@ class Member:
         self.direct_http = f"{LOOPBACK}:{http_port}"
         """Where the lab itself asks, past all relays."""
         self.standing = Standing()
+        self._waited_ns: dict[int, int] = {}
         self.excuse_count = 0
         """How many faults let it be down."""
         self.excused_until_s = 0.0
@@ -135,6 +137,16 @@ class Member:
             with suppress(OSError, StopIteration):
                 return round(memory_mib(self.process.pid), 1)
         return 0.0
+
+    def starved_ns(self) -> int:
+        """Return how long it, or the lab with its relays, has lacked a processor lately."""
+        before, self._waited_ns = self._waited_ns, {}
+        for pid in (self.process.pid, os.getpid()):
+            with suppress(OSError):
+                _, waited, _ = Path(f"/proc/{pid}/schedstat").read_bytes().split()
+                self._waited_ns[pid] = int(waited)
+        waits = (now - before.get(pid, now) for pid, now in self._waited_ns.items())
+        return max(waits, default=0)
 
     def follow_log(self) -> Callable[[], str]:
         """Return what reads all that it has logged from now on."""

@@ -165,6 +165,7 @@ class RealStage(Stage):
                 digest=standing.digest,
                 memory_mib=member.memory_mib(),
                 life=member.life,
+                starved_ns=member.starved_ns(),
             )
         )
 
