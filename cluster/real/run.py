@@ -134,7 +134,7 @@ async def storm_and_calm(stage: RealStage, scenario: Scenario, player: Player) -
     """Play the steps while clients ask, heal everything, and let clients see that."""
     run = _describe(stage, scenario)
     stage.note(run)
-    work = Work(list(stage.urls.values()), seed=scenario.seed)
+    work = Work(stage, seed=scenario.seed)
     done = asyncio.Event()
     try:
         async with asyncio.TaskGroup() as group:

@@ -77,13 +77,14 @@ class Member:
     """One server with all that surrounds it."""
 
     def __init__(self, files: ServerFiles, number: int, directory: Path) -> None:
-        peer_port, http_port = take_free_ports(2)
+        peer_port, http_port, *rpc_ports = take_free_ports(4)
         self.name = files.name
         self.host = f"127.0.0.{number + 1}"
         """Where it listens for its peers: no other server does there."""
         self.files = files
         self.process = ServerProcess(files)
         self.peer_port = peer_port
+        self.rpc, self.direct_rpc = (f"{LOOPBACK}:{port}" for port in rpc_ports)
         self.direct_http = f"{LOOPBACK}:{http_port}"
         """Where the lab itself asks, past all relays."""
         self.standing = Standing()
@@ -111,6 +112,7 @@ class Member:
             {
                 "PYTHONPATH": str(CHECKOUT),
                 "NODESTATE_HTTP": self.direct_http,
+                "NODESTATE_RPC": self.direct_rpc,
                 LISTEN_VARIABLE: f"{self.host}:{self.peer_port}",
                 ORDERS_VARIABLE: str(self._directory / f"{self.name}.orders"),
             },

@@ -110,6 +110,8 @@ class RealStage(Stage):
         yield relay(front=member.files.peer, via=to_peer, has_messages=True)
         to_http = (member.direct_http, None)
         yield relay(front=member.files.http, via=lambda _: to_http, has_messages=False)
+        to_rpc = (member.direct_rpc, None)
+        yield relay(front=member.rpc, via=lambda _: to_rpc, has_messages=False)
 
     def heal(self) -> None:
         """Take back what faults have left, and start who is down."""

@@ -9,12 +9,17 @@ import asyncio
 import random
 import time
 from collections.abc import Awaitable, Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from typing import Any, Final
 
+from msgspec.structs import replace
+
+from cluster.real.agents import NO_TASK_DROPPED, Cutter, dropped_tasks
+from cluster.real.stage import RealStage
 from nodestate.agents.fates import Behaviour, Span
 from nodestate.agents.fleet import AgentFleet
 from nodestate.agents.identities import FleetSpec
+from nodestate.agents.rpc import RpcLink
 from nodestate.client import ONCE, Client, Query
 from nodestate.client.operator import SchedulerConfiguration
 from nodestate.clock import SystemClock, SystemIdSource
@@ -28,7 +33,8 @@ from nodestate.wire.work import Allocation
 
 DATACENTER: Final = "work"
 """No other node is there: what else clients do to nodes is none of this work's business."""
-NODES: Final = 7
+RPC_NODES: Final = 4
+HTTP_NODES: Final = 3
 PINNED: Final = "pinned"
 """A job that keeps the last node draining until the end, through every fault."""
 SPARES: Final = 2
@@ -59,10 +65,11 @@ _LATEST: Final = Query(consistent=True)
 class Work:
     """What operators and agents do in one run."""
 
-    def __init__(self, addresses: Sequence[str], *, seed: int) -> None:
-        self._addresses = addresses
+    def __init__(self, stage: RealStage, *, seed: int) -> None:
+        self._stage = stage
+        self._addresses = addresses = list(stage.urls.values())
         self._spec = FleetSpec(
-            node_count=NODES,
+            node_count=HTTP_NODES,
             seed=f"{seed}/work",
             name_prefix=DATACENTER,
             datacenters=(DATACENTER,),
@@ -72,19 +79,25 @@ class Work:
         self._operator = Client(addresses)
         self.has_begun = asyncio.Event()
         self._is_calm = asyncio.Event()
+        self._cutter = Cutter(seed, self._is_calm)
         self._nodes: Sequence[str] = ()
 
     async def run(self, done: asyncio.Event) -> None:
         """Work until told that all is done."""
-        fleet = AgentFleet(
-            [Client(address, retries=ONCE) for address in self._addresses],
-            self._spec,
-            BEHAVIOUR,
-            clock=SystemClock(),
-            ids=SystemIdSource(),
-        )
-        async with self._operator, fleet:
-            self._nodes = [agent.node_id for agent in fleet.agents]
+        async with self._operator, AsyncExitStack() as stack:
+            enter, cutter = stack.enter_async_context, self._cutter
+            members = self._stage.members.values()
+            links = [await enter(cutter.link_to(one.rpc)) for one in members]
+            seed = f"{self._spec.seed}/rpc"
+            spec = replace(
+                self._spec, node_count=RPC_NODES, seed=seed, name_prefix="rpc"
+            )
+            fleets = [
+                await enter(self._fleet(spec, links)),
+                await enter(self._fleet(self._spec, ())),
+            ]
+            agents = [agent for fleet in fleets for agent in fleet.agents]
+            self._nodes = [agent.node_id for agent in agents]
             await self._ask(self._spread())
             for job in KINDS:
                 await self._ask(self._run_job(job))
@@ -94,6 +107,19 @@ class Work:
                 await self._ask(self._errand())
                 await asyncio.sleep(self._draw.uniform(*PAUSE_S))
             await done.wait()
+        dropped = list(dropped_tasks(agents))
+        for text in dropped:
+            self._stage.remark(NO_TASK_DROPPED, text)
+        print(
+            f"agents: {len(dropped)} tasks dropped; {cutter.cut_count} RPC messages cut,"
+            f" {cutter.leaderless_count} reads refused for lack of a leader"
+        )
+
+    def _fleet(self, spec: FleetSpec, rpc: Sequence[RpcLink]) -> AgentFleet:
+        clients = [Client(address, retries=ONCE) for address in self._addresses]
+        return AgentFleet(
+            clients, spec, BEHAVIOUR, clock=SystemClock(), ids=SystemIdSource(), rpc=rpc
+        )
 
     async def come_to_rest(self) -> None:
         """Ask for nothing more, and return when all is done, or has taken too long."""

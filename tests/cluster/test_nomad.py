@@ -87,7 +87,57 @@ WORK: Final = """
 1    job status web                                  No job(s) with prefix or ID "web"
 """
 
+DEPLOYMENTS: Final = """
+0    job run shop.hcl                                Deployment completed successfully
+0    scaling policy list                             true horizontal Namespace:default
+0    scaling policy info {policy}                    Max = 4
+1    job plan -var=release=2 shop.hcl                (1 canary, 1 ignore)
+0    job run -detach -var=release=2 shop.hcl         registration successful
+0    deployment status {canary}                      requires manual promotion
+1    job scale shop 3                                blocked due to active deployment
+0    deployment pause {canary}                       paused
+0    deployment list                                 shop 1 paused
+0    deployment resume -detach {canary}              resumed
+0    job promote shop                                Deployment completed successfully
+0    job history -p shop                             Version = 1 Stable = true
+0    job scale shop 2                                Deployment completed successfully
+0    job scaling-events shop                         app 2 1
+0    job run -detach -preserve-counts shop.hcl       registration successful
+0    deployment fail -detach {second}                Auto-reverted to job version 2
+0    job deployments shop                            rolling back to job version 2
+0    job revert shop 1                               Deployment completed successfully
+0    job status shop                                 Latest Deployment
+"""
+
 FILES: Final = {
+    "shop.hcl": """
+variable "release" {
+  default = "1"
+}
+
+job "shop" {
+  group "app" {
+    update {
+      canary           = 1
+      auto_revert      = true
+      min_healthy_time = "10ms"
+    }
+
+    scaling {
+      min = 1
+      max = 4
+    }
+
+    task "app" {
+      driver = "raw_exec"
+
+      config {
+        command = "/opt/shop-${var.release}"
+      }
+    }
+  }
+}
+""",
     "gpu.hcl": """
 node_pool "gpu" {
   meta {
@@ -158,6 +208,7 @@ def differences(directory: Path) -> Iterator[str]:
         yield from terminal.differences(ACCESS)
         cluster.run_agents(3)
         yield from terminal.differences(WORK)
+        yield from terminal.differences(DEPLOYMENTS)
 
 
 class Terminal:
@@ -205,10 +256,22 @@ class Terminal:
         return self._found[name[1]]
 
 
+def awaiting_promotion(client: SyncClient) -> str:
+    """Return the id of the deployment whose canary is healthy, once there is one."""
+    return next(
+        one.id
+        for one in client.jobs.deployment.watch("shop")
+        if one and one.is_active and one.task_groups["app"].healthy_allocs
+    )
+
+
 LOOK_UPS: Final[Mapping[str, Callable[[SyncClient], str]]] = {
     "node": lambda client: client.nodes.list()[0].id,
     "busy": lambda client: client.allocations.list()[0].node_id,
     "alloc": lambda client: client.allocations.list()[0].id,
+    "policy": lambda client: client.scaling_policies.list()[0].id,
+    "canary": awaiting_promotion,
+    "second": awaiting_promotion,
     "eval": lambda client: client.evaluations.list()[0].id,
 }
 """What a command names in braces."""
