@@ -283,6 +283,7 @@ _UPDATE_WORDS: Final = {
     "stopped": "destroy",
     "updated_in_place": "in-place update",
     "updated": "create/destroy update",
+    "canaries": "canary",
 }
 
 
