@@ -52,7 +52,7 @@ from nodestate.fsm.deployments import find_active
 from nodestate.fsm.keys import job_allocations_key, job_evaluations_key
 from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS, State
 from nodestate.model.command import (
-    DeploymentCommand,
+    Command,
     FailDeployment,
     PauseDeployment,
     PromoteDeployment,
@@ -209,7 +209,7 @@ async def _permitted_id(
     return id_
 
 
-async def _propose(call: Call, make: Callable[..., DeploymentCommand]) -> Reply:
+async def _propose(call: Call, make: Callable[..., Command]) -> Reply:
     services = call.services
     accepted = await call.propose(
         make(at_ns=services.clock.now_ns(), seed=services.ids.new_seed())

@@ -8,12 +8,14 @@ import msgspec
 from nodestate.cli.session import MORE_OF_ID, CommandError, Session, failing
 from nodestate.cli.terminal import columns, point_in_time, short_id, yes_no
 from nodestate.client import Client, Read
+from nodestate.model.deployment import Deployment
+from nodestate.model.evaluation import Evaluation
 from nodestate.model.node import Node
 from nodestate.model.node_id import typed_digits
 from nodestate.wire.nodes import NodeStub
-from nodestate.wire.work import JobStub
+from nodestate.wire.work import Allocation, JobStub
 
-T = TypeVar("T")
+T = TypeVar("T", Allocation, Evaluation, Deployment)
 
 # From what a person typed to one node.
 
@@ -211,12 +213,14 @@ async def find_by_id(
     """Return the one record that `ask` lists for the prefix; `table` shows several."""
     if len(text.replace("-", "")) <= 1:
         raise CommandError("Identifier must contain at least two characters.")
-    prefix = searchable(text)
     with failing(f"Error querying {noun}"):
-        matching = await ask(prefix)
+        listed = await ask(searchable(text))
+    # The server has not seen an odd last digit.
+    digits = typed_digits(text) or ""
+    matching = [one for one in listed if one.id.replace("-", "").startswith(digits)]
     if not matching:
         raise CommandError(
-            f'No {noun}(s) with prefix or id "{prefix}" found',
+            f'No {noun}(s) with prefix or id "{text}" found',
             hint=f"'nodestate {listed_by}' lists them",
         )
     if len(matching) > 1:

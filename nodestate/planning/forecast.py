@@ -12,6 +12,7 @@ from nodestate.fsm.state import State
 from nodestate.model.deployment import update_of
 from nodestate.model.job import Job, JobType, TaskGroup, UpdateStrategy
 from nodestate.model.rollout import GroupRollout, RolloutAction, RolloutStep
+from nodestate.model.settings import SECOND_RELEASE_VERSION
 from nodestate.model.text import format_duration
 from nodestate.planning.plan import DryRun, dry_run
 from nodestate.planning.reconcile import Changes, Steps
@@ -40,7 +41,7 @@ def forecast(
             first.changes.get(group.name, Changes()),
             update_of(job, group),
         )
-        if update is None:
+        if update is None or state.version < SECOND_RELEASE_VERSION:
             rollout = _without_deployment(job, changes)
         else:
             rollout = _deployment(state, job, group, update, changes)
@@ -52,6 +53,8 @@ def forecast(
             risks.append(
                 "A drain is moving this group too: the update may wait for it."
             )
+        if update is not None and state.version < SECOND_RELEASE_VERSION:
+            risks.append("Update blocks are ignored until every server is upgraded.")
         if state.scheduler.pause_eval_broker:
             risks.append(
                 "The scheduler is paused: nothing happens until it is resumed."

@@ -168,3 +168,22 @@ async def test_a_cluster_closed_to_jobs_neither_scales_nor_reverts(api, action, 
     await api.put("/v1/operator/scheduler/configuration", closed)
 
     assert (await api.put(f"/v1/job/web/{action}", body)).status == 403
+
+
+async def test_scaling_keeps_to_the_limits_of_a_registration(api):
+    await submit(api)
+
+    answer = await api.put("/v1/job/web/scale", {**GROUP, "Count": 50_001})
+
+    assert answer.status == 400
+
+
+async def test_an_allocation_reads_the_same_when_its_version_becomes_stable(site):
+    await site.begin(service(count=1))
+    (id_,) = site.api.replica.state().allocations
+    before = await site.api.get(f"/v1/allocation/{id_}")
+
+    await site.api.put("/v1/job/web/stable", {"JobID": "web", "Stable": True})
+
+    after = await site.api.get(f"/v1/allocation/{id_}")
+    assert (after.index, after.body) == (before.index, before.body)

@@ -2,9 +2,10 @@
 
 import pytest
 
+from nodestate.model.settings import VERSION, StateVersion
 from tests.api.conftest import NODE_PATH, OTHER_ID
-from tests.api.leading import running_site, service
-from tests.api.working import add_node, group_body, job_body
+from tests.api.leading import Site, running_site, service
+from tests.api.working import add_node, group_body, job_body, schedule, submit
 
 MIN_HEALTHY_NS = 10_000_000_000
 
@@ -113,3 +114,15 @@ async def test_a_system_job_is_paced_by_its_stagger(site):
         "Replace 2 allocations, 1 every 10s"
     ]
     assert rollout["DurationMin"] == MIN_HEALTHY_NS
+
+
+async def test_no_steps_are_promised_while_a_server_is_of_the_first_release(api):
+    await add_node(api)
+    await submit(api)
+    schedule(api)
+    api.replica.state().settings[VERSION] = StateVersion(number=3)
+
+    rollout = await rollout_of(Site(api), service("2", Canary=1))
+
+    assert [one["Text"] for one in rollout["Steps"]] == ["Replace 1 allocation at once"]
+    assert "until every server is upgraded" in rollout["Risks"][-1]

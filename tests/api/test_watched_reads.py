@@ -411,7 +411,7 @@ async def test_the_same_holds_for_deployments_and_scaling(make_api, seed):
             client.ask()
         await settle()
 
-    assert any(b'"Reason":"health"' in one.answer[1] for one in clients.values())
+    assert any(b"PlacedAllocs" in one.answer[1] for one in clients.values())
     for client in clients.values():
         if client.waiting is not None:
             client.waiting.cancel()

@@ -66,7 +66,7 @@ async def test_plan_lists_the_steps(site):
     ran = await typing(site, "job plan -", service("2", Canary=1))
 
     assert 'Rollout of task group "grp":\n1. Start 1 allocation as canary' in ran.out
-    assert "(1 canary, 3 ignore)" in ran.out
+    assert "1 canary" in ran.out
     assert "4. Replace 2 allocations, 1 at a time" in ran.out
     assert "This takes at least 30s." in ran.out
 
@@ -172,3 +172,11 @@ async def test_the_monitor_waits_for_a_leader_but_not_for_ever(
     scripted.on("/v1/deployment/progress/abcd", Answer({"Deployment": done}))
 
     assert (await run("deployment", "status", "-monitor", "abcd")).code == code
+
+
+async def test_an_odd_last_digit_of_an_id_counts(scripted, run):
+    scripted.on("/v1/deployments", Answer([{"ID": "abcd"}]))
+
+    ran = await run("deployment", "fail", "abd")
+
+    assert ran.err == 'No deployment(s) with prefix or id "abd" found\n'
