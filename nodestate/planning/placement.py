@@ -164,11 +164,10 @@ class Fits:
         dimension = dimension or room.shortfall()
         if dimension is not None:
             return Fit(dimension=dimension)
-        networks = None
-        if needs.networks:
-            networks = assign_networks(room, needs, self._context.chance)
-            if isinstance(networks, str):
-                return Fit(dimension=networks)
+        chance = self._context.chance
+        networks = assign_networks(room, needs, chance) if needs.networks else None
+        if isinstance(networks, str):
+            return Fit(dimension=networks)
         score = self._score(key, room, check)
         total, part_count = score.added_up()
         values = needs.spreads.values_of(node)
