@@ -100,6 +100,7 @@ REAL_CHOICES: Final[Mapping[str, Choices]] = {
     "bridge": {"target": (FOLLOWER,)},  # followers have nothing to say to each other
     "strand": {"target": (LEADER,), "for_ms": range(6000, 8000)},
     "limit_bandwidth": {"bytes_per_s": (20_000,)},
+    "starve": {"sync_ms": (2500,)},
     "cut_snapshot": {"pieces": (1,)},
     "flood": {"count": (200,)},
     "park_watchers": {"count": (200,)},
@@ -153,7 +154,7 @@ STORM_LASTS_MS: Final = range(400, 2500)
 STORM_QUIET_MS: Final = 8000
 """How long clients go on in the end: whoever is not served then has a reason to complain."""
 STORM_KINDS_MIN: Final = 10
-STORM_FIRST: Final = ("stall_syncs", "lose_sectors", "power_off")
+STORM_FIRST: Final = ("stall_syncs", "starve", "lose_sectors", "power_off")
 """Even a short storm has these: what they bring to light, nothing else shows from outside."""
 
 

@@ -7,7 +7,8 @@ from typing import Final
 from cluster.clients import Request
 from cluster.faults.catalogue import Act, fault
 from cluster.faults.links import isolated, reset
-from cluster.history import Answer, Verb
+from cluster.history import ALL_NODES, Answer, Verb
+from cluster.inside.orders import Action, DiskOrder, Effect
 
 STARVED_S: Final = 2.0
 SENT_S: Final = 10.0
@@ -17,11 +18,22 @@ PARKED: Final = Request("parked", Verb.READ, "n1", True, 1 << 40, 120_000)
 
 
 @fault(34, is_lonely=True, servers_min=2, until="snapshot_needed")
-async def starve(act: Act) -> AsyncIterator[None]:
-    """Isolate a follower until the others have no log for it any more."""
+async def starve(act: Act, *, sync_ms: int = 0) -> AsyncIterator[None]:
+    """Isolate a follower until the others have no log for it any more.
+
+    With `sync_ms` it comes back on so slow a disk, and is asked for consistent reads while
+    it reaches the leader and cannot catch up.
+    """
     with isolated(act, act.targets, what=""):
         yield
         act.see(f"{act.target} needs a snapshot", await _is_left_behind(act))
+    if sync_ms:
+        slow = DiskOrder(
+            order_id=act.name, action=Action.SYNC, effect=Effect.DELAY, delay_ms=sync_ms
+        )
+        act.enter_context(act.stage.ordered(act.target, slow))
+        read = Request(f"op-{act.name}", Verb.READ, ALL_NODES)
+        await act.stage.clients.ask(read, [act.target] * 2, "starve")
 
 
 async def _is_left_behind(act: Act) -> bool:
