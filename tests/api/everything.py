@@ -7,6 +7,7 @@ from urllib.parse import quote
 
 from nodestate.api.openapi import READS, Operation, Route
 from nodestate.api.routes import ROUTES
+from nodestate.errors import NoPathError
 from nodestate.fsm.state import State
 from tests.api.conftest import (
     NODE_ID,
@@ -256,6 +257,7 @@ def particular_requests(state: State, allocation: str) -> list[Asked]:
         Asked("client.allocation_write", f"{allocation}/restart"),
         Asked("client.allocation_gc", allocation),
         Asked("client.allocation_exec", allocation),
+        Asked("client.fs", f"ls/{allocation}"),
         Asked("client.fs", f"readat/{allocation}"),
         Asked("client.fs", f"logs/{allocation}", query={"type": "stdout"}, without=("type",)),
         Asked("client.metadata_apply", body={"NodeID": NODE_ID, "Meta": {"a": "b"}}),
@@ -300,6 +302,16 @@ async def acl_requests(guarded: Api) -> list[Asked]:
     ]
 
 
+class QuietAgents:
+    """Agents that reply to calls with nothing, and open no streams."""
+
+    async def call(self, key, method, body):
+        return {}
+
+    async def open(self, key, method, body):
+        raise NoPathError
+
+
 async def ask_everything(
     make_api: ApiFactory,
     parameters: Callable[[Asked], Mapping[str, str]] = lambda _: {},
@@ -314,6 +326,7 @@ async def ask_everything(
             yield Told(asked, method, await api.ask(method, path, asked.body, named))
 
     api, guarded = await make_api(), await make_api(acl_enabled=True)
+    api.services.agents = QuietAgents()
     await fill(api)
     for asked in requests(api):
         async for told in ask(api, asked):
