@@ -196,6 +196,30 @@ class DiskResources(Record, frozen=True, kw_only=True):
     disk_mb: int = 0
 
 
+class Core(Record, frozen=True, kw_only=True):
+    """A processor core: its socket, its NUMA node, and its speeds in MHz."""
+
+    id: int = 0
+    socket_id: int = 0
+    node_id: int = 0
+    disable: bool = False
+    base_speed: int = 0
+    max_speed: int = 0
+    guess_speed: int = 0
+
+
+class Topology(Record, frozen=True, kw_only=True):
+    """The cores of a machine."""
+
+    cores: list[Core] | None = None
+
+
+class Processors(Record, frozen=True, kw_only=True):
+    """What agents from 1.7 on say of their cores: kept and shown, not scheduled by."""
+
+    topology: Topology | None = None
+
+
 class NodeResources(Record, frozen=True, kw_only=True):
     """What the node has. A bound of 0 for dynamic ports stands for Nomad's default."""
 
@@ -207,6 +231,7 @@ class NodeResources(Record, frozen=True, kw_only=True):
     node_networks: list[NodeNetwork] | None = None
     min_dynamic_port: int = 0
     max_dynamic_port: int = 0
+    processors: Processors | None = None
 
 
 class ReservedNetworks(Record, frozen=True, kw_only=True):

@@ -135,7 +135,7 @@ def _fields(row: Any, names: tuple[str, ...]) -> Any:
 # these defaults, so an old entry that gave one a value fails.
 INNER_DEFAULTS = (
     ("HostNetwork", "default"), ("Hostname", ""), ("DNS", None), ("NodeNetworks", None),
-    ("MinDynamicPort", 0), ("MaxDynamicPort", 0),
+    ("MinDynamicPort", 0), ("MaxDynamicPort", 0), ("Processors", None),
 )  # fmt: skip
 
 

@@ -11,7 +11,7 @@ from nodestate.ports import ServerAddress
 from nodestate.processes import take_free_ports
 from nodestate.rpc.endpoints import ENDPOINTS
 from nodestate.testing import running_cluster
-from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, TTL_NS, UNKNOWN_ID
+from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, TTL_NS, UNKNOWN_ID, node_body
 from tests.api.guarding import KINDS, OTHER_SECRET, guard
 from tests.rpc.box import until
 from tests.rpc.scripted import scripted_agent
@@ -243,3 +243,13 @@ async def test_an_agent_at_rest_writes_no_entry():
 
         assert beat["Index"] == 0
         assert cluster.add_node().create_index == before + 1
+
+
+async def test_the_topology_of_a_newer_agent_is_kept(served):
+    topology = {"Cores": [{"ID": 3, "SocketID": 1}], "Distances": [b"\x0a"]}
+    node = node_body(NodeResources={"Processors": {"Topology": topology}})
+    await (await served.connect()).call("Node.Register", Node=node)
+
+    resources = (await served.api.read())["NodeResources"]
+    (core,) = resources["Processors"]["Topology"]["Cores"]
+    assert (core["ID"], core["SocketID"]) == (3, 1)
