@@ -66,6 +66,7 @@ from nodestate.model.job import (
     JobSummary,
     JobType,
     TaskGroup,
+    version_key,
 )
 from nodestate.model.job_rules import JOB_COUNT_MAX
 from nodestate.model.outcome import JOB_NOT_FOUND, RefusalCode, Refused
@@ -331,7 +332,9 @@ def evolve_job_stability(state: State, event: JobStabilityUpdated) -> None:
     version, job = event.job, state.jobs[event.job.key]
     is_stable = version.stable if version.version == job.version else job.stable
     state.put_job(replace(job, stable=is_stable, modify_index=version.modify_index))
-    state.put_job_version(version)
+    # Allocations show the kept version: it keeps the status of its registration.
+    kept = state.job_versions.get(version_key(version), version)
+    state.put_job_version(replace(version, status=kept.status))
     state.prune_versions(job.key)
 
 
