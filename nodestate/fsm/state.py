@@ -373,23 +373,27 @@ class State:
         """
         if record is None:
             return max(self.indexes[table], 1)
-        # Later tables have index 0 in a state that was restored before they existed.
-        restored_index = min(self.indexes[table], *_first_indexes(self.indexes))
-        return max(record.modify_index, restored_index)
+        return max(record.modify_index, self._restored_index(table))
 
-    def node_allocations_index(self, key: NodeKey) -> int:
+    def _restored_index(self, table: str) -> int:
+        # Later tables have index 0 in a state that was restored before they existed.
+        return int(min(self.indexes[table], *_first_indexes(self.indexes)))
+
+    def node_allocations_index(self, key: NodeKey, *, with_reports: bool = True) -> int:
         """Return the index of a node's allocations: it never goes back.
 
-        The removal of any allocation counts, be it this node's or not.
+        The removal of any allocation counts, be it this node's or not. Without reports,
+        only what servers changed counts: all that is news to the node's agent.
         """
         ids = self.allocations_by_node.group(key)
         if not ids:
             return self.record_index(ALLOCATIONS, None)
         latest = max(
-            (self.allocations[id_] for id_ in ids), key=lambda one: one.modify_index
+            one.modify_index if with_reports else one.alloc_modify_index
+            for one in map(self.allocations.__getitem__, ids)
         )
         removed_index = self.indexes.get(REMOVED_ALLOCATIONS, 0)
-        return max(self.record_index(ALLOCATIONS, latest), removed_index)
+        return max(latest, self._restored_index(ALLOCATIONS), removed_index)
 
     def nodes_under(self, prefix: str) -> Iterator[Node]:
         """Yield the nodes whose key starts with `prefix`, in order; all for `""`."""

@@ -37,10 +37,10 @@ class RpcCall(Caller):
         self._stream = stream
         self._is_write = is_write
         super().__init__(
-            backend, self._text("NodeID"), NO_QUERY, backend.clock.monotonic_s()
+            backend, self.text("NodeID"), NO_QUERY, backend.clock.monotonic_s()
         )
 
-    def _text(self, key: str) -> str:
+    def text(self, key: str) -> str:
         value = self.body.get(key)
         return value if isinstance(value, str) else ""
 
@@ -77,7 +77,7 @@ class RpcCall(Caller):
 
     @override
     def token(self) -> str:
-        return self._text("SecretID") or self._text("AuthToken")
+        return self.text("SecretID") or self.text("AuthToken")
 
     @override
     def is_reading(self) -> bool:

@@ -45,8 +45,6 @@ class Arguments(Record, frozen=True, kw_only=True):
 
     min_query_index: int = 0
     max_query_time: int = 0
-    status: str = ""
-    alloc_id: str = ""
     alloc_ids: list[str] | None = None
     drain_strategy: DrainStrategy | None = None
     meta: dict[str, str] | None = None
@@ -79,7 +77,7 @@ async def register(call: RpcCall) -> Message:
 
 
 async def update_status(call: RpcCall) -> Message:
-    sent = HeartbeatSent(status=fit(call.body, Arguments).status)
+    sent = HeartbeatSent(status=call.text("Status"))
     written = await agents.heartbeat(call, sent)
     call.note_proven(call.token())
     return _node_reply(call, written)
@@ -156,7 +154,11 @@ async def get_node(call: RpcCall) -> Message:
 
 
 async def _read(
-    call: RpcCall, watched: WatchKey, index: Callable[[State], int]
+    call: RpcCall,
+    watched: WatchKey,
+    index: Callable[[State], int],
+    *,
+    is_confirmed: bool = True,
 ) -> tuple[State, Message]:
     """Block as asked; return a state that the leader has confirmed, and the common fields.
 
@@ -173,7 +175,10 @@ async def _read(
         )
         await wait_until_past(call, options, watched, index)
         call.restart_clock()
-    await make_fresh(call)
+    # At the index that it asked with, the agent is told what it knows already.
+    is_news = index(call.services.view.state()) != sent.min_query_index
+    if is_news and is_confirmed:
+        await make_fresh(call)
     state = call.services.view.state()
     return state, {"Index": call.index_of(index(state)), "KnownLeader": True}
 
@@ -181,17 +186,23 @@ async def _read(
 async def get_client_allocs(call: RpcCall) -> Message:
     key = await call.authenticate()
     state, reply = await _read(
-        call, node_allocations_key(key), lambda state: state.node_allocations_index(key)
+        call,
+        node_allocations_key(key),
+        lambda state: state.node_allocations_index(key, with_reports=False),
     )
     listed = {one.id: one.alloc_modify_index for one in state.allocations_on(key)}
     return {**reply, "Allocs": listed}
 
 
 async def get_allocs(call: RpcCall) -> Message:
+    """Read what was listed. If one is missing here, the agent only asks again."""
     wanted = set(fit(call.body, Arguments).alloc_ids or ())
     key = await call.authenticate()
     state, reply = await _read(
-        call, table_key(ALLOCATIONS), lambda state: state.table_index(ALLOCATIONS)
+        call,
+        table_key(ALLOCATIONS),
+        lambda state: state.table_index(ALLOCATIONS),
+        is_confirmed=False,
     )
     found = [
         _whole(state, one) for one in state.allocations_on(key) if one.id in wanted
@@ -201,7 +212,7 @@ async def get_allocs(call: RpcCall) -> Message:
 
 async def get_alloc(call: RpcCall) -> Message:
     """Read an allocation of any node: its successor waits until it has ended."""
-    id_ = fit(call.body, Arguments).alloc_id
+    id_ = call.text("AllocID")
     await call.authenticate()
     state, reply = await _read(
         call,

@@ -91,7 +91,7 @@ async def test_work_is_listed_pulled_and_reported(served):
     assert pulled["Allocs"][0]["Job"]["ID"] == "web"
     shown = (await served.api.get(f"/v1/allocation/{id_}")).json
     assert shown["TaskStates"]["app"]["StartedAt"] == "1970-01-01T00:00:01Z"
-    assert (await agent.call("Node.GetClientAllocs"))["Allocs"] == listed
+    assert await agent.call("Node.GetClientAllocs") == await waiting
 
 
 async def test_a_server_that_lags_lists_what_it_has_yet_to_apply(served):
