@@ -72,6 +72,8 @@ def measure_page(*, is_quick: bool) -> Iterator[Figure]:
             system = browser.new_browser_cdp_session().send("SystemInfo.getProcessInfo")
             tabs = [one for one in system["processInfo"] if one["type"] == "renderer"]
             tab_mib = memory_mib(max(tabs, key=lambda one: one["cpuTime"])["id"])
+            page.request_gc()
+            heap = page.context.new_cdp_session(page).send("Runtime.getHeapUsage")
 
             browser.start_tracing(page=page, categories=["devtools.timeline"])
             page.evaluate(EVERY_FRAME)
@@ -85,6 +87,7 @@ def measure_page(*, is_quick: bool) -> Iterator[Figure]:
         ("shown", f"until {NODES:,} nodes are shown", shown_ms, "ms"),
         ("changes", "changes made", rate, "/s"),
         ("memory", "memory of its tab, PSS", tab_mib, "MB"),
+        ("heap", "live JavaScript objects in that", heap["usedSize"] / 2**20, "MB"),
         ("server", "processor time a second of its server", page_ms, "ms"),
         ("stream", "the same with one event stream instead", stream_ms, "ms"),
     ):

@@ -29,9 +29,11 @@ export function when(at) {
   return day(at) === day(Date.now()) ? minute : `${day(at)} ${minute}`;
 }
 
-/** "web", "web and api", "web and 4 more". */
+/** "web", "web and api", "web and 4 more": of an array or a set. */
 export function some(names) {
-  return names.length > 2
-    ? `${names[0]} and ${number(names.length - 1)} more`
-    : names.join(" and ");
+  const [first, second] = names;
+  const count = names.size ?? names.length;
+  return count > 2
+    ? `${first} and ${number(count - 1)} more`
+    : join([first, second], " and ");
 }

@@ -165,6 +165,8 @@ def test_one_can_look_back_to_before_the_page_was_opened(server, page):
     page.get_by_role("slider").press("End")
     expect(headline(page)).to_have_text("1 of 9 nodes is down")
     assert canvas.evaluate(picture) != before
+    click(page, "link", "and 8 more joined")
+    expect(page.locator(".rows > a")).to_have_count(9)
 
 
 def test_after_a_restored_snapshot_the_fleet_is_read_again(server, page):
@@ -298,8 +300,12 @@ def test_a_token_is_asked_for_and_offered_only_what_it_may_do(page):
             client.agents.register_batch(make_fleet([0]))
             client.jobs.register(job(cpu=2000))
             tokens = {}
-            for name, level in (("rita", "read"), ("walt", "write")):
-                client.acl.put_policy(name, f'node {{ policy = "{level}" }}')
+            for name, rules in (
+                ("rita", 'node { policy = "read" }'),
+                ("walt", 'node { policy = "write" }'),
+                ("jo", 'namespace "default" { policy = "read" }'),
+            ):
+                client.acl.put_policy(name, rules)
                 spec = TokenSpec(name=name, type="client", policies=[name])
                 tokens[name] = client.acl.create_token(spec)
             page.goto(f"{cluster.url}/ui/clients/{node_id(0)}")
@@ -322,7 +328,13 @@ def test_a_token_is_asked_for_and_offered_only_what_it_may_do(page):
 
             click(page, "link", "walt")
             click(page, "button", "Sign out")
-            expect(headline(page)).to_have_text("This cluster asks for a token")
+            sign_in(tokens["jo"].secret_id)
+            click(page, "link", "Show the jobs")
+            page.locator(".rows > a").click()
+            expect(details(page)).to_contain_text("1 allocation on 1 node")
+            expect(details(page).get_by_role("button")).to_have_count(0)
+            click(page, "link", "web.main[0]")
+            expect(page.get_by_text("Your token may not read logs.")).to_be_visible()
 
 
 # Looks

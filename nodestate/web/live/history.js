@@ -3,8 +3,8 @@
 import { shortId } from "../format.js";
 import { fleet, jobKey, stateOf } from "./fleet.js";
 
-const CHANGES_MAX = 30_000;
-const CHANGES_DROPPED_AT_ONCE = 1000;
+const CHANGES_MAX = 20_000;
+const CHANGES_DROPPED_AT_ONCE = 4000;
 /** The same change to many records within this time is one line. */
 const LINE_MS = 60_000;
 
@@ -23,22 +23,29 @@ const DEPLOYMENT_VERBS = {
 /** No change of a node after `knownSince` is missing. */
 export const past = { changes: [], knownSince: Date.now() };
 
-export function clearHistory() {
-  past.changes = [];
-  past.knownSince = Date.now();
-}
+/** The same in lines: each is its latest change, with the `names` and `count` of all. */
+let lines = new Map();
+
+export const clearHistory = () => replaceChanges([]);
 
 export function appendChanges(changes) {
-  for (const change of changes) past.changes.push(change);
-  if (past.changes.length <= CHANGES_MAX) return;
-  past.changes = past.changes.slice(CHANGES_DROPPED_AT_ONCE - CHANGES_MAX);
-  past.knownSince = past.changes[0].at;
+  for (const change of changes) {
+    past.changes.push(change);
+    addToLine(lines, lineKey(change), change);
+  }
+  if (past.changes.length > CHANGES_MAX) {
+    replaceChanges(past.changes.slice(CHANGES_DROPPED_AT_ONCE - CHANGES_MAX));
+  }
 }
 
 export function prependChanges(changes) {
-  if (!changes.length) return;
-  past.changes = changes.concat(past.changes).slice(-CHANGES_MAX);
-  past.knownSince = past.changes[0].at;
+  if (changes.length) replaceChanges(changes.concat(past.changes).slice(-CHANGES_MAX));
+}
+
+function replaceChanges(changes) {
+  past.changes = changes;
+  past.knownSince = changes[0]?.at ?? Date.now();
+  lines = toLines(changes, lineKey);
 }
 
 /** What is worth telling of an entry. Call it before the entry is applied to the fleet. */
@@ -49,11 +56,7 @@ export function changesOf({ Details: details, Events: events }) {
   return events
     .map(describe)
     .filter(Boolean)
-    .map((what) => {
-      const change = { at, who, reason: details.Reason, ...what };
-      change.line = [Math.floor(at / LINE_MS), change.verb, who, change.reason].join();
-      return change;
-    });
+    .map((what) => ({ at, who, reason: details.Reason, ...what }));
 }
 
 /** The name of a token; nothing for servers, agents and requests without a token. */
@@ -109,21 +112,32 @@ function describeNode(raw, type, previous) {
   return { ...change, verb: to === "ready" ? "became ready" : "restarted" };
 }
 
-/** The newest lines: each is its latest change, with the `names` and `count` of all. */
-export function latestLines(limit, { isWanted = () => true, isPerRecord = false } = {}) {
-  const lines = new Map();
-  for (const change of past.changes.toReversed()) {
-    if (!isWanted(change)) continue;
-    const key = isPerRecord ? change.line + change.id : change.line;
-    if (!lines.has(key)) {
-      if (lines.size === limit) break;
-      lines.set(key, { ...change, key, names: new Set(), count: 0 });
-    }
-    const line = lines.get(key);
-    line.names.add(change.name);
-    line.count++;
-  }
-  return [...lines.values()];
+const lineKey = ({ at, verb, who, reason }) =>
+  [Math.floor(at / LINE_MS), verb, who, reason].join();
+
+function addToLine(byKey, key, change) {
+  const line = byKey.get(key) ?? { key, names: new Set(), count: 0 };
+  Object.assign(line, change);
+  line.names.add(change.name);
+  line.count++;
+  byKey.delete(key); // so that it moves to the end
+  byKey.set(key, line);
+}
+
+function toLines(changes, keyOf) {
+  const byKey = new Map();
+  for (const change of changes) addToLine(byKey, keyOf(change), change);
+  return byKey;
+}
+
+const newest = (byKey, limit) => [...byKey.values()].slice(-limit).reverse();
+
+export const latestLines = (limit) => newest(lines, limit);
+
+/** The latest changes that match, with a line for each node or job. */
+export function matchingLines(limit, matches) {
+  const keyOf = (change) => lineKey(change) + change.id;
+  return newest(toLines(past.changes.filter(matches), keyOf), limit);
 }
 
 /** Return a function that gives a node's state at that time; "absent" before it joined. */

@@ -15,10 +15,11 @@ export function accessLabel() {
 export function AccessView() {
   const { permissions } = session;
   if (session.phase === "denied") {
+    const title = token.get()
+      ? "This token is unknown, expired or may read nothing"
+      : "This cluster asks for a token";
     return html`
-      <${Blank}
-        title=${token.get() ? "This token is unknown, expired or may read nothing" : "This cluster asks for a token"}
-      >
+      <${Blank} title=${title}>
         <p>It needs node:read for the fleet, and read-job for what runs on it.</p>
         <${TokenForm} />
       <//>

@@ -1,7 +1,7 @@
 // The History view: who changed what, and why, as far back as the server's events reach.
 import { clock, day, join, plural, some, when } from "../format.js";
 import { html } from "../html.js";
-import { latestLines, past } from "../live/history.js";
+import { latestLines, matchingLines, past } from "../live/history.js";
 import { jobLink, link, nodeLink, route, setParams } from "../route.js";
 import { Sign } from "./parts.js";
 
@@ -11,8 +11,8 @@ export function HistoryView() {
   const typed = route.params.q ?? "";
   const text = typed.trim().toLowerCase();
   const matches = ({ name, verb, who, reason }) =>
-    !text || join([name, verb, who, reason], " ").toLowerCase().includes(text);
-  const lines = latestLines(LINES_MAX, { isWanted: matches, isPerRecord: Boolean(text) });
+    join([name, verb, who, reason], " ").toLowerCase().includes(text);
+  const lines = text ? matchingLines(LINES_MAX, matches) : latestLines(LINES_MAX);
   const days = [...Map.groupBy(lines, (line) => day(line.at))];
   const extent =
     lines.length === LINES_MAX
@@ -65,7 +65,7 @@ export function LineText({ line: { topic, names, verb, count } }) {
     topic === "Allocation" ? `: ${plural(count, "allocation")} ${verb}` : ` ${verb}`;
   return html`
     <span>
-      <strong>${some([...names])}</strong>
+      <strong>${some(names)}</strong>
       ${what}
     </span>
   `;

@@ -60,7 +60,8 @@ function serverConcern(servers) {
 
 function downConcern(nodes) {
   const [first] = nodes;
-  const since = `since ${when(nodes.reduce((at, node) => Math.min(at, node.statusAt), Date.now()))}`;
+  const earliest = nodes.reduce((at, node) => Math.min(at, node.statusAt), Date.now());
+  const since = `since ${when(earliest)}`;
   if (nodes.length === 1) {
     return {
       sign: "down",
