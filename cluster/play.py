@@ -62,7 +62,12 @@ class Player:
         end_s = max([scenario.duration_ms, *(one.at_ms for one in steps)]) / 1000
         for step in steps:
             at_s = step.at_ms / 1000 + late_s
-            if at_s > end_s or await is_set(self._over, began_s + at_s - loop.time()):
+            if at_s > end_s:
+                break
+            wait_s = began_s + at_s - loop.time()
+            # A plain sleep is cheaper, and most steps of a simulation are close together.
+            await (asyncio.sleep(wait_s) if wait_s < 1 else is_set(self._over, wait_s))
+            if self.is_stopped:
                 break
             if isinstance(step, ClientStep):
                 for server in stage.find(step.server)[:1]:

@@ -73,7 +73,7 @@ class Judge:
         self.has_snapshot: Callable[[str, int], bool] = lambda *_: False
         self._log: dict[tuple[int, int], tuple[int, bytes]] = {}
         self._committed: dict[int, int] = {1: 1}
-        self._commit_index = 1
+        self.commit_index = 1
         self._commits: list[tuple[float, int]] = [(0.0, 1)]
         self._commit_by_term: dict[int, int] = {}
         self._tables: dict[int, tuple[int, ...]] = {}
@@ -271,11 +271,11 @@ class Judge:
                 f"{server_id} commits {commit_index} in term {term},"
                 f" durable on {count} of {len(voters)}",
             )
-        first = max(self._commit_index + 1, journal.first_index())
+        first = max(self.commit_index + 1, journal.first_index())
         for index in range(first, commit_index + 1):
             self._committed.setdefault(index, journal.term_at(index))
-        if commit_index > self._commit_index:
-            self._commit_index = commit_index
+        if commit_index > self.commit_index:
+            self.commit_index = commit_index
             self._commits.append((asyncio.get_running_loop().time(), commit_index))
         self._commit_by_term[term] = commit_index
 

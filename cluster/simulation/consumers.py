@@ -58,10 +58,10 @@ class Consumer:
         self._cluster = cluster
         self._rng = rng
         self._connection: object = None
+        self._listening: asyncio.Task[None] | None = None
 
     async def follow(self) -> None:
         """Go from server to server, until it is over."""
-        loop = self._cluster.loop
         while not self.is_over:
             server = self._choose()
             if server is None:
@@ -70,20 +70,19 @@ class Consumer:
             call = _call(server, self.topics, self._next_index)
             self._connection = call
             listening = server.process.spawn(self._listen(server, call))
-            is_calm, leaves_at_s = (
-                self.is_calm,
-                loop.time() + self._rng.uniform(*STAY_S),
-            )
-            while not (listening.done() or server.process.is_dead or self.is_over):
-                await asyncio.sleep(LOOK_S)
-                if self.is_calm != is_calm:
-                    break
-                if loop.time() > leaves_at_s and not self.is_calm:
-                    break
+            self._listening = listening
+            stay_s = None if self.is_calm else self._rng.uniform(*STAY_S)
+            await server.wait_for(listening, stay_s)
             self._connection = None
             if listening.done():
                 self._check(listening)
             listening.cancel()
+            await asyncio.sleep(LOOK_S)
+
+    def leave(self) -> None:
+        """Hang up on the server that it is with."""
+        if self._listening is not None:
+            self._listening.cancel()
 
     def _choose(self) -> SimulatedServer | None:
         if self.is_calm:
@@ -147,9 +146,11 @@ class Consumers:
         """Let them hear from the leader what they have not heard yet, and end."""
         for consumer in self._consumers:
             consumer.is_calm = True
+            consumer.leave()
         await asyncio.sleep(CATCH_UP_S)
         for consumer in self._consumers:
             consumer.is_over = True
+            consumer.leave()
         for task in self._tasks:
             await task
 

@@ -5,7 +5,6 @@ broke. What only shows from inside is judged on the way: that every call ends, t
 consistent read lacks nothing, and that a blocking read is woken at once.
 """
 
-import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any, Final, TypeVar
 from zlib import crc32
@@ -48,7 +47,7 @@ from nodestate.model.node import (
 )
 from nodestate.model.outcome import Accepted, IdempotencyKey, RefusalCode
 from nodestate.testing.relay import CLIENTS
-from nodestate.testing.simulated.loop import START_NS, Process
+from nodestate.testing.simulated.loop import START_NS
 from nodestate.watch import WatchKey, record_key, table_key
 
 T = TypeVar("T")
@@ -105,7 +104,7 @@ class DirectSender:
             if remaining_s <= 0:
                 self._judge.blame(ENDINGS, f"{what} on {name} has no end")
                 break
-            await _wait_for_one(task, process, max(remaining_s, 0.001))
+            await server.wait_for(task, max(remaining_s, 0.001))
         if not task.done() or network.is_cut(name, CLIENTS):
             raise OutcomeUnknownError(_BROKEN)
         return task.result()
@@ -126,7 +125,7 @@ class DirectSender:
     async def _watch(self, server: SimulatedServer, request: Request) -> Reply:
         task = server.process.spawn(self._block(server, request))
         try:
-            await _wait_for_one(task, server.process, None)
+            await server.wait_for(task, None)
             return task.result() if task.done() else Reply(Answer.UNKNOWN)
         finally:
             task.cancel()
@@ -188,14 +187,6 @@ def state_of(node: Node | None) -> str:
     if node is None:
         return ABSENT
     return node_state(node.status, node.scheduling_eligibility, drains=node.is_draining)
-
-
-async def _wait_for_one(
-    task: asyncio.Task[Any], process: Process, timeout_s: float | None
-) -> None:
-    """Return when the task is done, or its process gone, or the time over."""
-    ends: list[asyncio.Future[Any]] = [task, process.gone]
-    await asyncio.wait(ends, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
 
 
 class _BlockingCall:

@@ -121,6 +121,8 @@ class WatchedReplica(Replica):
         super()._tick(engine)
         assert self._journal is not None
         self.judge.on_tick(self._server_id, engine, self._journal, self.seen)
+        if engine.applied_index() >= self.judge.commit_index:
+            return
         age_s = engine.state_age_s()
         if age_s is not None:
             # A leader that is cut off does not know it for as long as that.
@@ -252,14 +254,33 @@ class SimulatedServer:
             if table_index(state, read.key) > read.index:
                 read.due_s = min(read.due_s, self.process.active_s())
 
+    async def wait_for(self, task: asyncio.Task[Any], within_s: float | None) -> None:
+        """Return when one of its tasks is done, it is killed, or the time is over.
+
+        This is `asyncio.wait` at a fraction of its cost: every request comes through here.
+        """
+        loop, gone = task.get_loop(), self.process.gone
+        ended = loop.create_future()
+
+        def end(_: object = None) -> None:
+            if not ended.done():
+                ended.set_result(None)
+
+        task.add_done_callback(end)
+        gone.add_done_callback(end)
+        timer = None if within_s is None else loop.call_later(within_s, end)
+        await ended
+        gone.remove_done_callback(end)
+        if timer is not None:
+            timer.cancel()
+
     async def start(self) -> None:
         """Start it, in its own process; raises what keeps it from starting.
 
         Returns, too, if it is killed meanwhile.
         """
         starting = self.process.spawn(self._start())
-        ends: list[asyncio.Future[None]] = [starting, self.process.gone]
-        await asyncio.wait(ends, return_when=asyncio.FIRST_COMPLETED)
+        await self.wait_for(starting, None)
         if starting.done():
             starting.result()
 

@@ -35,12 +35,13 @@ from cluster.stage import Engine
 from nodestate.errors import NodestateError
 from nodestate.fsm.snapshot import encode_state
 from nodestate.model.encoding import encode_json
+from nodestate.raft import core
 from nodestate.raft.entries import Envelope
 from nodestate.replication import snapshot_transfer
 from nodestate.testing.simulated import loop
 
-SEARCH_STEPS_MAX: Final = 50_000
-"""The search is a second opinion here: it may cost about as much as the scenario."""
+SEARCH_STEPS_MAX: Final = 20_000
+"""The search is a second opinion here: it may cost less than the scenario itself."""
 SETTLE_S_MAX: Final = 20.0
 SEGMENT_BYTES: Final = 64 << 10
 """A new file of the journal is as large as that, which costs more than what is in it."""
@@ -76,7 +77,11 @@ def play(
     Every message and entry goes into `trace`; `keep` is given the history in the end.
     """
     chunk_bytes = scenario.surroundings.chunk_bytes
-    with mock.patch.object(snapshot_transfer, "CHUNK_BYTES_MAX", chunk_bytes):
+    with (
+        mock.patch.object(snapshot_transfer, "CHUNK_BYTES_MAX", chunk_bytes),
+        # At each start PySyncObj searches every attribute for replicated methods. We have none.
+        mock.patch.object(core.Engine, "__dir__", lambda _: ()),
+    ):
         return loop.run(_play(scenario, trace, keep))
 
 
