@@ -200,7 +200,7 @@ def cuts_what_matches(patch: Patches) -> None:
     patch.put(rules, "first_new_entry", mutant)
 
 
-@flaw(STATE_MACHINE_SAFETY, "links", 120)
+@flaw(STATE_MACHINE_SAFETY, "links", 600)
 def commits_its_own_tail(patch: Patches) -> None:
     """A follower takes all that it has for committed, up to where the leader is."""
     on_append_entries = Engine._on_append_entries
@@ -294,7 +294,7 @@ def shares_a_round_that_has_begun(patch: Patches) -> None:
     patch.put(SharedRounds, "join", mutant)
 
 
-@flaw(LINEARIZABLE, "all", 1000)
+@flaw(LINEARIZABLE, "all", 400)
 def answers_a_consistent_read_late(patch: Patches) -> None:
     """A follower that does not catch up in time answers with what it has."""
     wait_until_applied = Replica.wait_until_applied

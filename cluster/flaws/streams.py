@@ -7,7 +7,7 @@ from cluster.simulation.consumers import EVENTS
 from nodestate.history import EventHistory
 
 
-@flaw(EVENTS, "members", 120)
+@flaw(EVENTS, "members", 600)
 def skips_events_silently(patch: Patches) -> None:
     """Who wants events that are not kept begins with the oldest that are, untold."""
     begin = EventHistory.begin

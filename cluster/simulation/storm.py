@@ -80,7 +80,7 @@ def play(
     with (
         mock.patch.object(snapshot_transfer, "CHUNK_BYTES_MAX", chunk_bytes),
         # At each start PySyncObj searches every attribute for replicated methods. We have none.
-        mock.patch.object(core.Engine, "__dir__", lambda _: ()),
+        mock.patch.object(core.Engine, "__dir__", list),
     ):
         return loop.run(_play(scenario, trace, keep))
 
