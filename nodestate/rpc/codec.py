@@ -28,7 +28,10 @@ VALUE_BYTES: Final = 128
 """About how much memory a decoded value takes, though it may be one byte on the wire."""
 SCANNER_BYTES: Final = 48 << 10
 """How much an unpacker takes; so there is one only while a message is incomplete."""
+FLAT_BYTES_MAX: Final = 512
+"""Headers, heartbeats and reads are small flat maps, which msgspec reads faster."""
 
+_FLAT: Final = msgspec.msgpack.Decoder(dict[str, str | int | bool | None])
 _TIME: Final = struct.Struct(">BqIh")
 """Go's: version 1, seconds since the year 1, nanoseconds, the zone's offset (-1 is UTC)."""
 _UNIX_EPOCH_S: Final = 62_135_596_800
@@ -60,6 +63,13 @@ def _refuse_extension(*_: object) -> NoReturn:
 
 def decode(data: bytes | bytearray, *, keeps_bytes: bool = False) -> tuple[Any, int]:
     """Return one value, and of how many it is made; `keeps_bytes` decodes keys only."""
+    if len(data) <= FLAT_BYTES_MAX and not keeps_bytes:
+        try:
+            flat = _FLAT.decode(data)
+        except (msgspec.DecodeError, UnicodeDecodeError):
+            pass  # it has parts, or a time
+        else:
+            return flat, len(flat)
     value_count = 0
     convert = bytes if keeps_bytes else _text
 

@@ -189,8 +189,10 @@ class Stream:
             if state.has_ended and not state.is_reset:
                 return b""
             await self._wait_for_change()
+        window = state.receive_window
         data = self.connection.session.read(state, bytes_max)
-        self.connection.flush()
+        if state.receive_window > window:
+            self.connection.flush()
         return data
 
     async def write(self, data: bytes) -> None:

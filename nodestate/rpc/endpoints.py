@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from nodestate.acl.permissions import policy_names
 from nodestate.calls import agents
 from nodestate.calls.authorization import make_fresh
-from nodestate.calls.decoding import check_sizes, fit
+from nodestate.calls.decoding import TEXT_CHARACTERS_MAX, check_sizes, fit
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.permissions import ANY_TOKEN, NODE_WRITE
 from nodestate.calls.problems import NO_LEADER
@@ -22,7 +22,7 @@ from nodestate.model.node import DrainStrategy, NodeStatus, Record
 from nodestate.model.settings import SECOND_RELEASE_VERSION
 from nodestate.model.text import NANOSECONDS
 from nodestate.rpc.call import RpcCall
-from nodestate.rpc.codec import Message
+from nodestate.rpc.codec import Message, encode
 from nodestate.watch import WatchKey, record_key, table_key
 from nodestate.wire.agent_allocation import for_agent
 from nodestate.wire.nodes import (
@@ -35,7 +35,7 @@ from nodestate.wire.nodes import (
 from nodestate.wire.work import ReportSent
 
 REPORT_CHARACTERS_MAX: Final = 2048
-"""Longer texts in a report are cut."""
+"""Longer texts are cut, in a report that is large enough to be refused."""
 REPORT_DEPTH_MAX: Final = 8
 """How deep in a report its texts stand: the details of a task's event."""
 
@@ -237,7 +237,9 @@ async def update_alloc(call: RpcCall) -> Message:
     message would hide all allocations of its node.
     """
     await call.authenticate()
-    sent = fit(_clipped(call.body, REPORT_DEPTH_MAX), ReportSent)
+    is_short = len(encode(call.body)) <= TEXT_CHARACTERS_MAX
+    body = call.body if is_short else _clipped(call.body, REPORT_DEPTH_MAX)
+    sent = fit(body, ReportSent)
     usable = [one for one in sent.alloc or () if one.client_status in agents.REPORTABLE]
     index, step = 0, agents.ALLOCATIONS_PER_REPORT_MAX
     for start in range(0, len(usable), step):

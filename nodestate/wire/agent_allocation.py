@@ -5,10 +5,12 @@ or a task's `LogConfig`, and one value that does not fit its Go type makes it re
 allocation of the reply. So nothing that a user wrote goes out unchecked.
 """
 
+from functools import lru_cache
 from typing import Any, Final
 
 import msgspec
 from msgspec.structs import replace
+from typing_extensions import override
 
 from nodestate.model.agent_support import why_unsupported
 from nodestate.model.allocation import (
@@ -17,7 +19,7 @@ from nodestate.model.allocation import (
     legacy_sum,
     legacy_tasks,
 )
-from nodestate.model.job import Job, Task, TaskGroup
+from nodestate.model.job import Job, Task, TaskGroup, version_key
 from nodestate.model.task_blocks import (
     artifacts_of,
     mounts_of,
@@ -26,6 +28,8 @@ from nodestate.model.task_blocks import (
 )
 
 INT64_MAX: Final = 2**63 - 1
+JOBS_KEPT_MAX: Final = 64
+"""The allocations of a group are pulled at about the same time, and share its job."""
 
 _NOT_IN_NOMAD: Final = (
     "JobType", "JobPriority", "NodeKey", "JobCreateIndex", "JobVersion", "JobModifyIndex",
@@ -38,7 +42,36 @@ def for_agent(allocation: Allocation, job: Job) -> dict[str, Any]:
     Times stay `Timestamp`s, for the codec. Of the job's groups only its own is sent.
     """
     resources = allocation.allocated_resources
-    group = job.group(allocation.task_group)
+    sent: dict[str, Any] = _plain(allocation)
+    for name in _NOT_IN_NOMAD:
+        del sent[name]
+    sent["Job"] = _job(_Same(job), allocation.task_group)
+    sent["Resources"] = _plain(legacy_sum(resources))
+    sent["Resources"]["MemoryMaxMB"] = sent["Resources"]["MemoryMB"]
+    sent["SharedResources"] = _plain(legacy_shared(resources))
+    sent["TaskResources"] = _plain(legacy_tasks(resources))
+    return sent
+
+
+class _Same:
+    """A job as the key of a cache: a record with maps in it has no hash."""
+
+    def __init__(self, job: Job) -> None:
+        self.job = job
+
+    @override
+    def __hash__(self) -> int:
+        return hash(version_key(self.job))
+
+    @override
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _Same) and other.job is self.job
+
+
+@lru_cache(maxsize=JOBS_KEPT_MAX)
+def _job(key: _Same, group_name: str) -> dict[str, Any]:
+    job = key.job
+    group = job.group(group_name)
     groups: tuple[TaskGroup, ...] = ()
     # The scheduler places no unsupported group here. If one is here all the same, it is
     # left out: the agent then reports this allocation as failed, and runs its others.
@@ -52,16 +85,9 @@ def for_agent(allocation: Allocation, job: Job) -> dict[str, Any]:
         spreads=None,
         explicit_update=msgspec.UNSET,
     )
-    sent: dict[str, Any] = _plain(allocation)
-    for name in _NOT_IN_NOMAD:
-        del sent[name]
-    sent["Job"] = _plain(job)
-    for each in sent["Job"]["TaskGroups"]:
+    sent: dict[str, Any] = _plain(job)
+    for each in sent["TaskGroups"]:
         each["Consul"] = {"Namespace": ""}
-    sent["Resources"] = _plain(legacy_sum(resources))
-    sent["Resources"]["MemoryMaxMB"] = sent["Resources"]["MemoryMB"]
-    sent["SharedResources"] = _plain(legacy_shared(resources))
-    sent["TaskResources"] = _plain(legacy_tasks(resources))
     return sent
 
 
