@@ -1,16 +1,24 @@
 """Another system's servers as processes, with relays and packets between them."""
 
+import socket
+import struct
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
+from typing import Final
 
-import psutil
-
-from cluster.foreign.system import Registers, System, addresses
+from cluster.foreign.system import PORTS, Registers, System, addresses
 from cluster.real.packets import Packets
 from nodestate.processes import ServerFiles, ServerProcess
 from nodestate.testing.relay import CLIENTS, Links, Relay
+
+_NETLINK_SOCK_DIAG: Final = 4
+_SOCK_DIAG_BY_FAMILY: Final = 20
+_NLM_F_REQUEST: Final = 1
+_ANY: Final = -1
+_HEADER: Final = struct.Struct("=IHH8x")
+_INODE: Final = struct.Struct("=68xI")
 
 
 class ForeignServer:
@@ -53,6 +61,14 @@ class ForeignServer:
         if self.process.is_running:
             self.process.kill()
 
+    def has_open(self, link: str) -> bool:
+        with suppress(OSError):  # it has ended
+            for descriptor in Path(f"/proc/{self.process.pid}/fd").iterdir():
+                with suppress(FileNotFoundError):
+                    if descriptor.readlink().name == link:
+                        return True
+        return False
+
 
 class ForeignSite:
     """All servers. Only for a network namespace of its own, whose routes it changes."""
@@ -77,7 +93,7 @@ class ForeignSite:
                     front=server.files.peer,
                     via=partial(self._way_to, server),
                     has_messages=False,
-                    sender_at=self._owner_of,
+                    sender_at=partial(self._owner_of, server),
                 )
                 await relay.start()
                 ending.push_async_callback(relay.close)
@@ -89,12 +105,32 @@ class ForeignSite:
         hosts = {one.name: one.host for one in self.servers}
         return self.packets.beyond(server.peer_listen), hosts.get(sender)
 
-    def _owner_of(self, address: tuple[str, int]) -> str:
+    def _owner_of(self, dialled: ForeignServer, address: tuple[str, int]) -> str:
         """Return whose process has the socket: that works for any protocol."""
+        link = f"socket:[{_inode(address, (dialled.host, PORTS['peer']))}]"
         for server in self.servers:
-            if server.process.is_running:
-                with suppress(psutil.Error):
-                    sockets = psutil.Process(server.process.pid).net_connections("tcp")
-                    if any(one.laddr[1:] == address[1:] for one in sockets):
-                        return server.name
+            if server.process.is_running and server.has_open(link):
+                return server.name
         return CLIENTS
+
+
+def _inode(near: tuple[str, int], far: tuple[str, int]) -> int | None:
+    """Look up one TCP socket, see sock_diag(7); `None` if it is gone.
+
+    psutil reads all of /proc/net/tcp, which can take 40 ms. The peers of a server that is
+    down dial so often that the relays would then have no time for anything else.
+    """
+    request = struct.pack("=BBxxi", socket.AF_INET, socket.IPPROTO_TCP, _ANY)
+    hosts = socket.inet_aton(near[0]), socket.inet_aton(far[0])
+    request += struct.pack("!HH16s16s4xq", near[1], far[1], *hosts, _ANY)
+    header = _HEADER.pack(
+        _HEADER.size + len(request), _SOCK_DIAG_BY_FAMILY, _NLM_F_REQUEST
+    )
+    with socket.socket(
+        socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG
+    ) as diag:
+        diag.send(header + request)
+        answer = diag.recv(4096)
+    if _HEADER.unpack_from(answer)[1] != _SOCK_DIAG_BY_FAMILY:
+        return None
+    return int(_INODE.unpack_from(answer, _HEADER.size)[0])

@@ -54,8 +54,10 @@ UNKNOWN_WEIGHT: Final = 15
 THINK_S_MAX: Final = 0.04
 ANSWER_S_MAX: Final = 1.0
 RECOVERY_S_MAX: Final = 60.0
+LATE_S_MAX: Final = 3.0
+"""If our own event loop was later than that in all, a slow recovery may be our fault."""
 LOOK_S: Final = 0.2
-LAST_READS_MAX: Final = 3
+LAST_READS_MAX: Final = 10
 STAYS_UP: Final = "no server ends by itself"
 _NO_ANSWER: Final = (OSError, aiohttp.ClientError)
 
@@ -174,7 +176,10 @@ def _storm(plan: Plan) -> History:
             async with site.running():
                 return await ForeignStorm(site, plan).play(versions)
 
-    return asyncio.run(play())
+    try:
+        return asyncio.run(play())
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
 
 
 class ForeignStorm:
@@ -267,8 +272,9 @@ class ForeignStorm:
             )
 
     async def _until_serving(self) -> Remark | None:
-        """Wait until each server takes a write; say what is wrong if one does not."""
+        """Wait until each server writes and reads; say what is wrong if one does not."""
         end_s = time.monotonic() + RECOVERY_S_MAX
+        late_s = 0.0
         waiting = list(self._site.servers)
         while waiting:
             for server in self._site.servers:
@@ -279,12 +285,19 @@ class ForeignStorm:
             try:
                 async with asyncio.timeout(ANSWER_S_MAX):
                     await waiting[-1].registers.write("probe", VALUES[0])
+                    await waiting[-1].registers.read("probe")
                 waiting.pop()
             except _NO_ANSWER as error:
                 if time.monotonic() > end_s:
-                    what = f"took no write for {RECOVERY_S_MAX:g} s ({str(error) or 'timeout'})"
+                    if late_s > LATE_S_MAX:
+                        raise ClusterError(
+                            "no verdict: this machine is too busy for the relays"
+                        ) from error
+                    what = f"did not serve for {RECOVERY_S_MAX:g} s ({str(error) or 'timeout'})"
                     return self._remark(PROGRESS, waiting[-1], what)
+                due_s = time.monotonic() + LOOK_S
                 await asyncio.sleep(LOOK_S)
+                late_s += time.monotonic() - due_s
         return None
 
     def _remark(self, promise: str, server: ForeignServer, what: str) -> Remark:
