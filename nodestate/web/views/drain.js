@@ -104,6 +104,7 @@ function Plan({ plan }) {
   const groups = plan.Groups.filter(
     (group) => movingIn(group) || group.Waiting.length || group.Drained,
   ).sort((a, b) => rank(a) - rank(b));
+  const isUnchecked = !plan.Draining && groups.some(leavingIn);
   const deadline = plan.Draining && plan.Deadline && when(Date.parse(plan.Deadline));
   return html`
     <div class="box">
@@ -111,6 +112,7 @@ function Plan({ plan }) {
       ${groups.map(
         (group) => html`<${GroupRow} group=${group} isDraining=${plan.Draining} />`,
       )}
+      ${isUnchecked && html`<p class="faint">Room on other nodes is not checked.</p>`}
       ${deadline && html`<p class="faint">What is left at ${deadline} is stopped.</p>`}
     </div>
   `;

@@ -74,7 +74,7 @@ function JobList({ selected }) {
 }
 
 function JobRow({ job, isSelected }) {
-  const live = allocationsOf(job.key).filter(isLive);
+  const live = allocationsOf(job.key).filter((one) => isLive(one) && one.isWanted);
   const running = live.filter(({ status }) => status === "running").length;
   const unplaced = unplacedCount(job);
   const failed = failedCount(job);
