@@ -183,8 +183,12 @@ async def _optional_body(call: Call, kind: type[T]) -> T:
     return decode_body(body, kind) if body.strip() else kind()
 
 
-def _expect_audit(call: Call) -> None:
-    """Hold a change that Nomad asks for by GET to `audit_enforced`, like a write."""
+def _check_as_write(call: Call) -> None:
+    """Hold a change that Nomad asks for by GET to the rules of a write."""
+    headers = call.request.headers
+    # A link or a picture on any page would do it; a WebSocket's origin is checked before.
+    if "Sec-Fetch-Site" in headers and "Upgrade" not in headers:
+        raise ProblemError(Problem(403, "a browser may change nothing by GET"))
     if call.request.method == "HEAD":
         raise RequestError("HEAD changes nothing: ask with GET")
     if call.services.audit and (problem := call.services.audit.problem()):
@@ -211,7 +215,7 @@ async def read_stats(call: Call) -> Reply:
 
 async def collect_garbage(call: Call) -> Reply:
     key = await _node(call)
-    _expect_audit(call)
+    _check_as_write(call)
     await _ask(call, key, "Allocations.GarbageCollectAll")
     return call.json(None)
 
@@ -330,7 +334,7 @@ async def _signal(call: Call, allocation: Allocation) -> Reply:
 
 async def collect_allocation(call: Call) -> Reply:
     allocation = await _allocation(call, call.id_text, GC_ALLOCATION)
-    _expect_audit(call)
+    _check_as_write(call)
     await _ask(call, allocation, "Allocations.GarbageCollect")
     return call.json(None)
 
@@ -345,7 +349,7 @@ async def execute(call: Call) -> Reply:
         raise RequestError(f'unknown task name "{name[:SHOWN_MAX]}"')
     if drivers[name] not in ISOLATING_DRIVERS:
         await _allocation(call, call.id_text, ALLOC_NODE_EXEC)
-    _expect_audit(call)
+    _check_as_write(call)
     has_tty = read_word_flag(call.query, "tty")
     command = agent_exec.parse_command(_text(call, "command"))
     socket = agent_exec.new_socket(call)

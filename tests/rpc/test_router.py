@@ -117,6 +117,10 @@ async def test_a_page_of_another_site_runs_no_command(site):
         await site.http.ws_connect(
             EXEC.format(site.allocation), origin="https://other.example"
         )
+    linked = await site.api.get(
+        f"/v1/client/gc?node_id={NODE_ID}", {"Sec-Fetch-Site": "cross-site"}
+    )
+    assert linked.status == 403
     assert site.agent.asked == []
 
 
