@@ -228,6 +228,7 @@ def check(state: State, command: Command) -> Refused | None:
             nodes.decide_register(state, registration, cause)
     elif isinstance(command, Restoring):
         restores.decide_step(state, command)
+        return restores.refuse_newer(state, command)
     elif isinstance(command, ReportAllocations):
         decided, _ = allocations.decide_report_allocations(state, command, index)
         decide_job_summaries(state, decided, index)

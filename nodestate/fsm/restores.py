@@ -17,7 +17,7 @@ from typing import Final, assert_never
 from msgspec.structs import replace
 
 from nodestate.errors import SnapshotError
-from nodestate.fsm.snapshot import StateLoader
+from nodestate.fsm.snapshot import StateLoader, has_newer_tables
 from nodestate.fsm.state import BOOTSTRAP_KEY, SECOND_RELEASE_TABLES, State
 from nodestate.model.command import (
     AbandonRestore,
@@ -36,6 +36,7 @@ RESTORE_ID_LENGTH_MAX: Final = 64
 
 UNDER_WAY: Final = "another restore is under way"
 UNKNOWN: Final = "no such restore is under way: it was finished, abandoned or dropped"
+TOO_NEW: Final = "the snapshot is of a newer release: upgrade every server first"
 
 _UNKNOWN: Final = Refused(RefusalCode.NOT_FOUND, UNKNOWN)
 
@@ -103,6 +104,17 @@ def drop_if_late(state: State, index: int) -> None:
     restore = state.restore
     if restore is not None and index - restore.begun_index > RESTORE_ENTRIES_MAX:
         state.restore = None
+
+
+def refuse_newer(state: State, command: Restoring) -> Refused | None:
+    """Keep a snapshot out of the log that old servers would refuse and new ones restore."""
+    is_too_new = (
+        state.version == PERMITS_VERSION
+        and isinstance(command, AddRestorePiece)
+        and command.number == 0
+        and has_newer_tables(command.piece)
+    )
+    return Refused(RefusalCode.CONFLICT, TOO_NEW) if is_too_new else None
 
 
 def decide_step(state: State, command: Restoring) -> Refused | None:

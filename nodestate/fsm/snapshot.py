@@ -956,6 +956,14 @@ def _head_of(state: State) -> _Head:
     return _Head(version=PIECES_VERSION, indexes=indexes, counts=counts, fields=fields)
 
 
+def has_newer_tables(head: bytes) -> bool:
+    """Say whether a first piece names tables that the first release does not know."""
+    try:
+        return not _HEAD.decode(head).counts.keys().isdisjoint(SECOND_RELEASE_TABLES)
+    except (msgspec.MsgspecError, ValueError, RecursionError):
+        return False  # every release refuses it alike
+
+
 def _encode_piece(table: Table, writer: "NodePacker | _ItemWriter") -> bytes:
     return MSGPACK.encode(_Piece(table.name, msgspec.Raw(writer.take())))
 

@@ -311,3 +311,14 @@ def test_until_the_upgrade_is_complete_nothing_shows_that_old_servers_do_not_kno
     assert head["fields"] == FIELD_COUNTS
     assert {*head["indexes"], *head["counts"]}.isdisjoint(SECOND_RELEASE_TABLES)
     assert refused == Refused(RefusalCode.CONFLICT, NOT_YET)
+
+
+@pytest.mark.parametrize(("version", "is_refused"), [(3, False), (4, True)])
+def test_no_snapshot_is_restored_that_old_servers_would_refuse(version, is_refused):
+    saved, cluster = Rolling(), Rolling()
+    saved.ask(RaiseVersion, version=version)
+    cluster.ask(RaiseVersion, version=3)
+    begin, head, *_ = restoring(saved.state)
+    cluster.accept(begin)
+
+    assert isinstance(machine.check(cluster.state, head), Refused) is is_refused
