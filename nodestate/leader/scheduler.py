@@ -28,6 +28,7 @@ from nodestate.model.command import (
     EvaluationChange,
     UpdateEvaluations,
 )
+from nodestate.model.deployment import has_deployments
 from nodestate.model.evaluation import (
     EVAL_BLOCKED,
     EVAL_CANCELED,
@@ -343,19 +344,25 @@ class EvaluationBroker:
         self._pass_time()
         self._held(eval_id, token).due_s = None
 
-    def take_superseded(self, job_key: JobKey) -> list[Evaluation]:
+    def take_superseded(
+        self, job_key: JobKey, *, is_deployed: bool = False
+    ) -> list[Evaluation]:
         """Take out what waits in vain: a later one of the job waits behind it.
 
         Whoever looks at a job looks at all of it, so that the newest alone is enough.
-        One that was made for a time of its own is asked for by name, and stays.
+        One that was made for a time of its own is asked for by name, and stays. So does
+        a change of a job with deployments: its client learns from it which one to follow.
         """
+        staying = {Trigger.ROLLING_UPDATE}
+        if is_deployed:
+            staying |= {Trigger.JOB_REGISTER, Trigger.JOB_SCALING}
         waiting = self._waiting.get(job_key, [])
         taken = [
             entry
             for entry in sorted(waiting)[:-1]
             if self._evaluations[entry[1]].status == EVAL_PENDING
             and not self._evaluations[entry[1]].wait_until.ns
-            and self._evaluations[entry[1]].triggered_by != Trigger.ROLLING_UPDATE
+            and self._evaluations[entry[1]].triggered_by not in staying
         ]
         if not taken:
             return []
@@ -641,7 +648,10 @@ class Scheduler(LeaderService):
         ending = await self._schedule(stored, delivery)
         status = ending.changes[0].evaluation.status if ending.changes else EVAL_BLOCKED
         self._metrics.evaluations.add(label=status)
-        superseded = self._broker.take_superseded(stored.job_key)
+        job = self._term.view.state().job(stored.job_key)
+        superseded = self._broker.take_superseded(
+            stored.job_key, is_deployed=job is not None and has_deployments(job)
+        )
         self._ack(delivery)
         if ending.blocked is not None:
             self._block(ending.blocked)
