@@ -54,6 +54,7 @@ from nodestate.fsm.state import ALLOCATIONS, JOBS, SCALING_POLICIES, State
 from nodestate.model.allocation import RUNNING, Allocation
 from nodestate.model.command import ScaleJob
 from nodestate.model.deployment import ScalingHistory
+from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import Job, JobKey, Scaling
 from nodestate.model.node_id import record_id, record_id_prefix
 from nodestate.model.outcome import JOB_NOT_FOUND
@@ -90,6 +91,10 @@ async def scale_job(call: Call) -> Reply:
         raise RequestError(COUNT_AND_ERROR)
     if not isinstance(sent.meta, dict | None):
         raise RequestError("request body at Meta: expected an object")
+    try:
+        MSGPACK.encode(sent.meta)
+    except OverflowError as error:
+        raise RequestError("request body at Meta: a number is out of range") from error
     if (size := len(encode(sent))) > META_BYTES_MAX:
         raise RequestError(
             f"the scaling event has {size} bytes, at most {META_BYTES_MAX} are allowed "

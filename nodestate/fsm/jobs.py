@@ -71,6 +71,7 @@ from nodestate.model.job import (
 from nodestate.model.job_rules import JOB_COUNT_MAX
 from nodestate.model.outcome import JOB_NOT_FOUND, RefusalCode, Refused
 
+_TOO_MANY: Final = f"total count was greater than job_max_count: {{}} > {JOB_COUNT_MAX}"
 _NOT_SPECIFIED: Final = {
     "status": JobStatus.PENDING,
     "status_description": "",
@@ -111,6 +112,8 @@ def decide_register_job(
         return sent
     if command.keeps_counts and known is not None:
         sent = _with_counts_of(known, sent)
+        if (total := sum(one.count for one in sent.task_groups)) > JOB_COUNT_MAX:
+            return Refused(RefusalCode.INVALID, _TOO_MANY.format(total))
     cause = Cause(index, command.at_ns, command.seed)
     return _register(state, sent, cause, command.eval_priority)
 
@@ -400,7 +403,7 @@ def _scaling_faults(
         yield f"group count was greater than scaling policy maximum: {count} > {bounds.max}"
     total = count + sum(one.count for one in job.task_groups if one is not group)
     if total > JOB_COUNT_MAX:
-        yield f"total count was greater than job_max_count: {total} > {JOB_COUNT_MAX}"
+        yield _TOO_MANY.format(total)
     deployment = state.latest_deployment(job.key)
     if deployment is not None and deployment.is_active:
         yield "job scaling blocked due to active deployment"

@@ -187,3 +187,22 @@ async def test_an_allocation_reads_the_same_when_its_version_becomes_stable(site
 
     after = await site.api.get(f"/v1/allocation/{id_}")
     assert (after.index, after.body) == (before.index, before.body)
+
+
+async def test_a_number_too_large_to_store_is_refused_in_a_scaling_event(api):
+    await submit(api)
+
+    answer = await api.put("/v1/job/web/scale", {**GROUP, "Meta": {"load": 2**64}})
+
+    assert answer.status == 400
+
+
+async def test_preserved_counts_keep_to_the_limit_of_a_job(api):
+    (group,) = service(count=30_000)["TaskGroups"]
+    await submit(api, TaskGroups=[group])
+    job = service(count=1)
+    job["TaskGroups"].append(group | {"Name": "other"})
+
+    answer = await api.put("/v1/jobs", {"Job": job, "PreserveCounts": True})
+
+    assert (answer.status, "job_max_count" in answer.text) == (400, True)
