@@ -110,8 +110,9 @@ def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress
         else:
             needed = [one for one in current if is_canary(one) == progress.is_canarying]
             # An old allocation on a disconnected node cannot be updated until it is back.
+            ids = {one.id for one in needed}
             needed += [
-                one for one in allocations if one.is_unknown and one not in needed
+                one for one in allocations if one.is_unknown and one.id not in ids
             ]
             waits, awaited = _awaited(state, group, needed)
         found.append(
