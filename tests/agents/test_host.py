@@ -304,3 +304,15 @@ def test_a_damaged_identity_is_not_replaced(tmp_path):
         open_directory(tmp_path, IDS).__enter__()
 
     assert (tmp_path / "node.json").read_text() == "{"
+
+
+def test_a_loop_of_links_is_no_data_directory(tmp_path):
+    (tmp_path / "loop").symlink_to("loop")
+
+    with pytest.raises(ConfigError, match="data directory"):
+        open_directory(tmp_path / "loop", IDS).__enter__()
+
+
+def test_a_flag_that_is_not_utf8_is_refused(tmp_path):
+    with pytest.raises(ConfigError, match="not UTF-8"):
+        Facts(HostSpec(meta={"rack": "\udcff"}), tmp_path)

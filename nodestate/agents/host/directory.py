@@ -44,7 +44,7 @@ class DataDirectory:
 @contextmanager
 def open_directory(path: Path, ids: IdSource) -> Iterator[DataDirectory]:
     """Create or open it, for one agent at a time; `ConfigError` says why not."""
-    path = path.resolve()
+    path = Path(os.path.realpath(path))  # `resolve` raises at a loop of links
     with ExitStack() as opened:
         try:
             # Tasks of other users have to pass through, and need not list.

@@ -55,6 +55,10 @@ class Facts:
     """
 
     def __init__(self, spec: HostSpec, data_dir: Path) -> None:
+        try:
+            msgspec.json.encode(spec)
+        except UnicodeEncodeError as error:
+            raise ConfigError(f"{error.object!a} is not UTF-8") from None
         self._spec = spec
         self._data_dir = data_dir
         self._core_mhz = _core_mhz()
@@ -143,8 +147,8 @@ def _system() -> dict[str, str]:
 def _core_mhz() -> int:
     # Where there is no answer psutil lacks the function, returns None, or raises.
     with suppress(AttributeError, OSError, RuntimeError):
-        speed = psutil.cpu_freq()
-        return round(speed.max or speed.current) or ASSUMED_MHZ
+        if speed := psutil.cpu_freq():
+            return round(speed.max or speed.current) or ASSUMED_MHZ
     return ASSUMED_MHZ
 
 
