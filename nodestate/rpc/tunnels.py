@@ -112,6 +112,9 @@ class Tunnels:
             async with asyncio.timeout(POLL_S):
                 response = await self._carry_out(request)
         except TimeoutError:
+            if request.action == "write" and request.tunnel_id in self._streams:
+                # Or the next write would go on after a gap, and nobody be told.
+                self._close(request.tunnel_id)
             response = Response("quiet" if request.action == "read" else "broken")
         except ConnectionError:
             response = Response("broken")

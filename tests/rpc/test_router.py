@@ -1,5 +1,7 @@
 """From HTTP to an agent: over its own connection, and through the server that has it."""
 
+import asyncio
+
 import aiohttp
 import pytest
 
@@ -153,6 +155,22 @@ async def test_tunnels_have_a_limit_and_end_when_nobody_asks(served, monkeypatch
     assert "TUNNELS_MAX" in (await served.api.get(STATS)).text
     await served.api.clock.step(tunnels.UNUSED_S_MAX)
     assert (await served.api.get(STATS)).status == 200
+
+
+async def test_a_tunnel_that_has_lost_input_takes_no_more(served, monkeypatch):
+    agent = await served.join()
+    agent.streams["Allocations.Exec"] = []
+    key = NODE_ID.replace("-", "")
+    stream = await served.router_of_peer.open(key, "Allocations.Exec", {})
+    at_agent = await agent.open_streams.get()
+    monkeypatch.setattr(tunnels, "POLL_S", 0)
+
+    with pytest.raises(ConnectionError):  # the command reads nothing
+        await stream.send({"Stdin": {"Data": bytes(1 << 20)}})
+    with pytest.raises(ConnectionError, match="within a message"):
+        await asyncio.wait_for(at_agent.receive(), 10)
+    with pytest.raises(ConnectionError):
+        await stream.receive_payload()
 
 
 @pytest.fixture
