@@ -124,7 +124,7 @@ def draw_pieces(options: SoakOptions, skipped: Mapping[str, str]) -> Iterator[Sc
     )
     settings: dict[str, Any] = {
         "snapshot_entries": entries,
-        "snapshot_tail_entries": entries // 3,
+        "snapshot_tail_entries": min(entries // 3, 100),
         "segment_bytes": 256 << 10,
     }
     seed = options.seed

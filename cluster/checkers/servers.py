@@ -34,7 +34,11 @@ def check_replicas(history: History) -> list[Verdict]:
     # The simulation compares whole states, and has no digests of them.
     digests = [one for one in servers if one.digest]
     return [
-        *([_check_digests(digests)] if digests else []),
+        *(
+            [_check_digests(digests)]
+            if digests and len(history.run.servers) != 1
+            else []
+        ),
         judge(
             ELECTION, list(_rivals(servers)), len(servers), "looks", least=SAMPLES_MIN
         ),

@@ -9,8 +9,11 @@ from cluster.faults.catalogue import Act, fault
 from cluster.faults.links import isolated, reset
 from cluster.history import ALL_NODES, Answer, Verb
 from cluster.inside.orders import Action, DiskOrder, Effect
+from cluster.stage import Engine
 
 STARVED_S: Final = 2.0
+SNAPSHOTS_MAX: Final = 15
+"""How often a real leader is asked to shorten its log, rather than wait until it does."""
 SENT_S: Final = 10.0
 FLOODED_NODES: Final = tuple(f"n{900_000 + number}" for number in range(10))
 """No other client writes to these."""
@@ -37,7 +40,12 @@ async def starve(act: Act, *, sync_ms: int = 0) -> AsyncIterator[None]:
 
 
 async def _is_left_behind(act: Act) -> bool:
-    is_behind = await act.stage.allow(lambda: act.stage.needs_snapshot(act.target))
+    stage = act.stage
+    for _ in range(SNAPSHOTS_MAX if stage.engine is Engine.REAL else 0):
+        if await stage.allow(lambda: stage.needs_snapshot(act.target), STARVED_S):
+            break
+        await stage.administer(stage.leader() or act.target, "save_snapshot")
+    is_behind = stage.needs_snapshot(act.target)
     # What is still on its way could make up for the log that is gone.
     reset(act)
     return is_behind
