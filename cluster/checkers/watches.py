@@ -234,7 +234,10 @@ def _held_up_ns(samples: _Samples | None, watch: Watch) -> int:
     first = max(bisect_right(samples.times, watch.called_ns) - 1, 0)
     during = samples.states[first : bisect_right(samples.times, watch.returned_ns) + 1]
     gaps_ns = [after.at_ns - before.at_ns for before, after in pairwise(during)]
-    return max([*gaps_ns, sum(one.starved_ns for one in during[1:])])
+    if watch.answer is not Answer.DONE or len({one.term for one in during}) > 1:
+        # Starved servers lose their leader, and a read then waits for the next one.
+        gaps_ns.append(sum(one.starved_ns for one in during[1:]))
+    return max(gaps_ns, default=0)
 
 
 def _applied_at(samples: _Samples | None, watch: Watch, index: int) -> int:
