@@ -105,9 +105,14 @@ class SimulatedStage(Stage):
 
     @override
     def is_whole(self) -> bool:
-        replicas = [server.replica for server in self.members()]
-        indexes = {replica.applied_index() for replica in replicas}
-        return len(indexes) == 1 and all(one.is_caught_up() for one in replicas)
+        leader = self.cluster.leader()
+        return leader is not None and all(
+            one.replica.applied_index() == leader.replica.applied_index()
+            and one.replica.is_caught_up()
+            # An emptied server follows the log before the leader listens to it again.
+            and (one is leader or leader.replica.peers.is_members_word(one.server_id))
+            for one in self.members()
+        )
 
     @override
     def log_range(self, name: str) -> LogRange:
