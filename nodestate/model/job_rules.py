@@ -940,6 +940,14 @@ def _fill_migration(group: Sent, for_all: Sent | None, kind: str) -> None:
 def _fill_update(group: Sent, for_all: Sent | None, kind: str) -> None:
     """Fill in a block; one of zeros, as a job without one is shown with, asks for nothing."""
     own = group.get("Update")
+    if for_all and (for_all.get("HealthCheck"), for_all.get("HealthyDeadline")) == (
+        "",
+        0,
+    ):
+        # A job is shown with zeros for what only its groups have, and is sent back so.
+        for_all = {
+            name: one for name, one in for_all.items() if one or name == "MaxParallel"
+        }
     if for_all is None and kind == JobType.SERVICE:
         group["Update"] = _filled(own, UPDATE)
     elif own is not None or any((for_all or {}).values()):

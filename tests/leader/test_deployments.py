@@ -3,7 +3,7 @@
 import pytest
 
 from nodestate.leader.drainer import IDLE_S_MAX
-from nodestate.model.command import Command
+from nodestate.model.command import Command, EvaluateNode, RegisterJob
 from nodestate.model.deployment import FAILED_DEADLINE
 from nodestate.model.job import Job
 from nodestate.model.outcome import Outcome
@@ -11,7 +11,7 @@ from nodestate.settings import ServerConfig
 from tests.fakes import settle
 from tests.leader.worlds import World
 from tests.planning.clusters import roomy
-from tests.planning.rolling import Rolling, service
+from tests.planning.rolling import Rolling, home, service
 from tests.planning.test_rollouts import system
 from tests.planning.works import SECOND_NS
 
@@ -115,3 +115,15 @@ async def test_a_system_job_takes_a_step_after_each_stagger(world):
         counts.append(sum(cluster.versions()))
 
     assert counts == [2, 4, 5]
+
+
+async def test_a_registration_among_other_evaluations_names_its_deployment(world):
+    cluster = await Led(world).start(service())
+    busy = home(cluster.live()[0])
+
+    cluster.ask(EvaluateNode, key=cluster.key(busy))
+    (id_,) = cluster.ask(RegisterJob, job=service("new")).eval_ids
+    cluster.ask(EvaluateNode, key=cluster.key(busy))
+    await cluster.step(1)
+
+    assert cluster.state.evaluations[id_].deployment_id == cluster.deployment.id

@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -299,3 +300,10 @@ def with_keys_of(shown: Any, made: Any) -> Any:
     if isinstance(shown, list):
         return [with_keys_of(*pair) for pair in zip(shown, made, strict=True)]
     return made
+
+
+@pytest.mark.parametrize("own", [{}, {"Update": {"Canary": 1}}])
+def test_a_group_added_to_a_job_that_was_read_gets_the_default_update(own):
+    shown = msgspec.to_builtins(complete().update)
+
+    assert group_of(complete(Update=shown, group=own)) == group_of(complete(group=own))
