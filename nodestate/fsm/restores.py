@@ -27,7 +27,11 @@ from nodestate.model.command import (
     Restoring,
 )
 from nodestate.model.outcome import RefusalCode, Refused
-from nodestate.model.settings import PERMITS_VERSION, SECOND_RELEASE_VERSION
+from nodestate.model.settings import (
+    PERMITS_VERSION,
+    SECOND_RELEASE_VERSION,
+    StateVersion,
+)
 
 RESTORE_ENTRIES_MAX: Final = 200_000
 """After so many entries a restore that is not finished is dropped."""
@@ -218,6 +222,12 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
         _keep_bootstrap(state, restored, index)
     # A server of the first release has no index to move for tables that it does not know.
     knows_all = max(state.version, restored.version) >= SECOND_RELEASE_VERSION
+    if knows_all:
+        offsets = state.agent_index_offset, restored.agent_index_offset
+        restored.settings[StateVersion.kind] = replace(
+            restored.settings.get(StateVersion.kind, StateVersion(create_index=index)),
+            agent_index_offset=max(command.at_ns // 1000, *offsets),
+        )
     for name in RESTORED:
         setattr(state, name, getattr(restored, name))
     for table in state.indexes:

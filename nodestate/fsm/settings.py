@@ -36,12 +36,8 @@ def decide_raise_version(
     before = state.version
     if command.version <= before:
         return []
-    known = state.settings.get(StateVersion.kind)
-    version = StateVersion(
-        number=command.version,
-        create_index=index if known is None else known.create_index,
-        modify_index=index,
-    )
+    known = state.settings.get(StateVersion.kind, StateVersion(create_index=index))
+    version = replace(known, number=command.version, modify_index=index)
     events: list[Event] = [SettingUpdated(version)]
     if before < NODE_POOLS_VERSION <= command.version:
         events += _pools_in_use(state, index)

@@ -517,6 +517,19 @@ class State:
         return setting.number if isinstance(setting, StateVersion) else 0
 
     @property
+    def agent_index_offset(self) -> int:
+        """Return what is added to the indexes of reads by Nomad's agents.
+
+        They ignore whatever is not above the indexes that they have seen, also after a
+        restart, and a state may be restored into a shorter log. This is the time of the
+        last restore in microseconds, which grows faster than any log; 0 without one.
+        """
+        setting = self.settings.get(StateVersion.kind)
+        if not isinstance(setting, StateVersion):
+            return 0
+        return setting.agent_index_offset or 0
+
+    @property
     def autopilot(self) -> AutopilotSettings:
         """Return how autopilot is set."""
         setting = self.settings.get(AutopilotSettings.kind)

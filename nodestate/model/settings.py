@@ -2,6 +2,8 @@
 
 from typing import ClassVar, Final
 
+from msgspec import UNSET, UnsetType
+
 from nodestate.model.node import Record
 
 NODE_POOLS_VERSION: Final = 1
@@ -41,6 +43,8 @@ class StateVersion(Record, frozen=True, kw_only=True, tag=VERSION):
     number: int = 0
     create_index: int = 0
     modify_index: int = 0
+    agent_index_offset: int | UnsetType = UNSET
+    """Set by a restore: see `State.agent_index_offset`."""
 
 
 class AutopilotSettings(Record, frozen=True, kw_only=True, tag=AUTOPILOT):

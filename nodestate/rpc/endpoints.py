@@ -156,7 +156,7 @@ async def get_node(call: RpcCall) -> Message:
 async def _read(
     call: RpcCall,
     watched: WatchKey,
-    index: Callable[[State], int],
+    log_index: Callable[[State], int],
     *,
     is_confirmed: bool = True,
 ) -> tuple[State, Message]:
@@ -165,6 +165,10 @@ async def _read(
     `AllowStale` is ignored. Agents act on what is absent: they kill an allocation that is not
     listed, and start one whose predecessor is not found.
     """
+
+    def index(state: State) -> int:
+        return log_index(state) + state.agent_index_offset
+
     sent, config = fit(call.body, Arguments), call.services.config
     if sent.min_query_index > 0:
         wait_s = (
@@ -190,7 +194,10 @@ async def get_client_allocs(call: RpcCall) -> Message:
         node_allocations_key(key),
         lambda state: state.node_allocations_index(key, with_reports=False),
     )
-    listed = {one.id: one.alloc_modify_index for one in state.allocations_on(key)}
+    offset = state.agent_index_offset
+    listed = {
+        one.id: one.alloc_modify_index + offset for one in state.allocations_on(key)
+    }
     return {**reply, "Allocs": listed}
 
 
@@ -227,7 +234,8 @@ async def get_alloc(call: RpcCall) -> Message:
 def _whole(state: State, allocation: Allocation) -> Message:
     job = state.job_of(allocation)
     assert job is not None, "an allocation without its job crashes the agent"
-    return for_agent(allocation, job)
+    index = allocation.alloc_modify_index + state.agent_index_offset
+    return for_agent(replace(allocation, alloc_modify_index=index), job)
 
 
 async def update_alloc(call: RpcCall) -> Message:

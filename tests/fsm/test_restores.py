@@ -21,6 +21,7 @@ from nodestate.model.command import (
 )
 from nodestate.model.event import StateRestored
 from nodestate.model.outcome import Accepted, Origin, RefusalCode, Refused, Request
+from nodestate.model.settings import SECOND_RELEASE_VERSION, VERSION
 from tests.fsm.entries import N1, N2, START_NS, drain, key, register, registration
 from tests.fsm.invariants import FIRST_INDEX, worked_state
 from tests.fsm.pooling import raise_version
@@ -67,6 +68,14 @@ def adding(pieces: list[bytes]) -> list[Command]:
 def restoring(state: State) -> list[Command]:
     pieces = pieces_of(state)
     return [begin(pieces), *adding(pieces), finish()]
+
+
+def set_offset(saved: State) -> None:
+    """Make the one change to a record that its restore makes."""
+    if saved.version >= SECOND_RELEASE_VERSION:
+        saved.settings[VERSION] = replace(
+            saved.settings[VERSION], agent_index_offset=START_NS // 1000
+        )
 
 
 class Replica:
@@ -124,6 +133,7 @@ def test_the_saved_state_takes_the_place_of_what_was_there():
 
     assert applied.outcome == Accepted(index=replica.index, node_count=len(saved.nodes))
     assert applied.events == (StateRestored("r"),)
+    set_offset(saved)
     for name in RESTORED:
         assert getattr(replica.state, name) == getattr(saved, name), name
     assert set(replica.state.indexes.values()) == {replica.index}
@@ -197,6 +207,7 @@ def test_whatever_was_saved_goes_on_as_it_would_have(applying, following):
     replica = Replica(index=FIRST_INDEX + len(applying))
     replica.accept(*restoring(saved))
     saved.indexes = dict(replica.state.indexes)
+    set_offset(saved)
     assert encode_state(replica.state) == encode_state(saved)
 
     for index, command in enumerate(following, replica.index + 1):

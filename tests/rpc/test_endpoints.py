@@ -6,6 +6,7 @@ import json
 import pytest
 
 from nodestate.errors import RpcError
+from nodestate.model.settings import LATEST_VERSION, VERSION, StateVersion
 from nodestate.model.text import Timestamp
 from nodestate.ports import ServerAddress
 from nodestate.processes import take_free_ports
@@ -13,6 +14,8 @@ from nodestate.rpc.endpoints import ENDPOINTS
 from nodestate.testing import running_cluster
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, TTL_NS, UNKNOWN_ID, node_body
 from tests.api.guarding import KINDS, OTHER_SECRET, guard
+from tests.fsm.pooling import raise_version
+from tests.fsm.test_restores import restoring
 from tests.rpc.box import until
 from tests.rpc.scripted import scripted_agent
 
@@ -112,6 +115,29 @@ async def test_a_server_that_loses_the_cluster_ends_waits_with_an_error(served):
 
     with pytest.raises(RpcError, match="No cluster leader"):
         await asyncio.wait_for(waiting, 20)
+
+
+@pytest.mark.parametrize("saved_version", [3, LATEST_VERSION])
+async def test_indexes_rise_over_a_restore_into_a_shorter_log(serve, saved_version):
+    old, new = await serve(), await serve()
+    for _ in range(30):
+        await old.api.register()
+    agent, id_ = await old.join(), await old.place()
+    before = await agent.call("Node.GetClientAllocs")
+    saved = old.api.replica.state()
+    saved.settings[VERSION] = StateVersion(number=saved_version)
+    for command in (*restoring(saved), raise_version(LATEST_VERSION)):
+        new.api.replica.apply(command)
+
+    agent = await new.connect()
+    after = await agent.call("Node.GetClientAllocs")
+    listed = after["Allocs"][id_]
+    assert after["Index"] > before["Index"]
+    assert listed > before["Allocs"][id_]
+    pulled = await agent.call(
+        "Alloc.GetAllocs", AllocIDs=[id_], MinQueryIndex=listed - 1
+    )
+    assert pulled["Allocs"][0]["AllocModifyIndex"] == listed
 
 
 async def test_a_wait_ends_with_its_stream(served):
