@@ -120,6 +120,12 @@ class Proxy:
             self._own(asyncio.create_task(self._probe()))
 
     async def close(self) -> None:
+        if isinstance(self._listener, asyncio.Server):
+            # asyncio leaks a socket that it accepted in the turns before the close.
+            for listening in self._listener.sockets:
+                asyncio.get_running_loop().remove_reader(listening.fileno())
+            for _ in range(4):
+                await asyncio.sleep(0)
         if self._listener is not None:
             self._listener.close()
             self._listener = None
