@@ -3,6 +3,8 @@
 import gc
 import os
 
+import pytest
+import structlog
 from hypothesis import HealthCheck, settings
 
 # How fast a machine is, and what else it does, says nothing about the code.
@@ -22,3 +24,10 @@ def pytest_collection_finish() -> None:
     """Spare every later garbage collection the walk over all modules and test items."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(autouse=True, scope="module")
+def default_logging():
+    """The lab and commands configure logging for the whole process."""
+    yield
+    structlog.reset_defaults()

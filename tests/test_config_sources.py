@@ -33,6 +33,10 @@ NEEDED_BESIDE = {
     "http_tls_client_ca": ["http_tls_cert", "http_tls_key"],
     "http_tls_verify_client": ["http_tls_client_ca", "http_tls_cert", "http_tls_key"],
     "audit_enforced": ["audit_file"],
+    "rpc_advertise": ["rpc"],
+    "rpc_tls_cert": ["rpc", "rpc_tls_key", "rpc_tls_ca"],
+    "rpc_tls_key": ["rpc", "rpc_tls_cert", "rpc_tls_ca"],
+    "rpc_tls_ca": ["rpc", "rpc_tls_cert", "rpc_tls_key"],
 }
 
 
@@ -76,6 +80,8 @@ def test_every_setting_can_be_set_by_the_environment(setting):
         "http_response_headers": '{"X-Cluster": "blue"}',
         "http": "0.0.0.0:80",
         "peer": "[::1]:4647",
+        "rpc": "0.0.0.0:4648",
+        "rpc_advertise": "nodes.example:4648",
         "log_level": "debug",
         "log_format": "json",
         "read_consistency": "consistent",
@@ -99,7 +105,7 @@ def test_every_setting_can_be_set_by_the_environment(setting):
     if text is None:
         text = default + "x" if isinstance(default, str) else str(default - 1)
 
-    beside = dict.fromkeys(NEEDED_BESIDE.get(setting, ()), "file")
+    beside = {one: samples.get(one, "file") for one in NEEDED_BESIDE.get(setting, ())}
     environment = {environment_name(name): value for name, value in beside.items()}
 
     config = load_config(None, {environment_name(setting): text, **environment}, {})

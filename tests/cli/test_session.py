@@ -48,7 +48,7 @@ def test_a_flag_beats_our_variable_and_that_beats_nomads(flag, environment, expe
     session = make_session(**environment)
     session.args.address = flag
 
-    assert session._setting("address", "ADDR", DEFAULT_ADDRESS) == expected
+    assert session.setting("address", "ADDR", DEFAULT_ADDRESS) == expected
 
 
 async def test_an_address_that_cannot_be_used_is_the_commands_error():

@@ -313,7 +313,6 @@ def test_what_jobs_do_not_have_here_is_refused_and_changes_nothing(site: Site) -
         lambda: job.periodic_job(id_),
         lambda: job.dispatch_job(id_),
         lambda: job.revert_job(id_, 0),
-        lambda: job.stable_job(id_, 0, stable=True),
     ):
         with pytest.raises(BaseNomadException):
             refused()

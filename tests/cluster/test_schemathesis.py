@@ -298,7 +298,9 @@ def test_every_request_is_answered_as_the_document_says(world: World, operation:
 
 
 def test_most_operations_have_done_something(world: World):
-    assert len(world.succeeded) > 0.8 * len(world.asked)
+    # No agent is connected here: tests/rpc asks those.
+    possible = [one for one in world.asked if "/v1/client/" not in one]
+    assert len(world.succeeded) > 0.8 * len(possible)
 
 
 def test_the_server_is_well_after_all_this(world: World):
