@@ -20,8 +20,8 @@ from cluster.history import (
     Verb,
     Watch,
 )
+from cluster.imagined import Drawn, draw_history
 from cluster.verdicts import Result, overall
-from tests.cluster.histories import Drawn, draw_history
 
 DRAWN = Drawn(200)
 

@@ -9,9 +9,9 @@ from msgspec.structs import replace
 
 from cluster import page
 from cluster.history import ABSENT, NEVER, Answer, Fault, History, Run, Verb
+from cluster.imagined import Drawn, draw_history
 from cluster.page import to_page
 from cluster.verdicts import Wrong, held, inconclusive, violated
-from tests.cluster.histories import Drawn, draw_history
 from tests.cluster.told import told
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from cluster.__main__ import main
 from cluster.history import AnyRecord, write_history
-from tests.cluster.histories import Drawn, draw_history
+from cluster.imagined import Drawn, draw_history
 
 
 def write_run(directory: Path, *, is_lost: bool = False) -> None:

@@ -19,8 +19,8 @@ from cluster.history import (
     Operation,
     Verb,
 )
+from cluster.imagined import Drawn, draw_history
 from cluster.verdicts import Result
-from tests.cluster.histories import Drawn, draw_history
 from tests.cluster.told import told
 
 seeds = st.integers(0, 1 << 32)

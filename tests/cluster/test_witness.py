@@ -26,8 +26,8 @@ from cluster.history import (
     list_state,
     node_mark,
 )
+from cluster.imagined import Drawn, draw_history
 from cluster.verdicts import Result, overall
-from tests.cluster.histories import Drawn, draw_history
 from tests.cluster.told import told
 
 DRAWN = Drawn(OPERATIONS_MIN, node_count=3, drain_end_share=0.3, unknown_share=0)

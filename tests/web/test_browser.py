@@ -8,13 +8,13 @@ from axe_playwright_python.sync_playwright import Axe
 from playwright.sync_api import expect
 
 from cluster.fleet import make_fleet, node_id, secret_id
+from cluster.imagined import Drawn, draw_history
 from cluster.page import to_page
 from cluster.verdicts import Wrong, held, violated
 from nodestate.client import SyncClient
 from nodestate.client.acl import TokenSpec
 from nodestate.processes import take_free_ports
 from nodestate.testing import running_cluster
-from tests.cluster.histories import Drawn, draw_history
 from tests.rpc.scripted import scripted_agent
 
 pytestmark = [

@@ -62,7 +62,7 @@ def draw_history(seed: int, drawn: Drawn) -> History:
 
 class _Drawing:
     def __init__(self, seed: int, drawn: Drawn) -> None:
-        self._random = random.Random(seed)
+        self._random = random.Random(seed)  # noqa: S311  no secret
         self._drawn = drawn
         self._states: dict[str, tuple[str, int]] = {}
         self._table_index = 1
