@@ -27,37 +27,21 @@ from nodestate.model.command import (
 from nodestate.model.job import Job, JobType
 from nodestate.model.node import DrainStrategy, Node, NodeEvent, NodeKey, NodeStatus
 from nodestate.model.outcome import Accepted, Refused
+from tests.build import (
+    SECOND_NS,
+    id_of,  # noqa: F401
+    key,
+    node,
+)
 
 START_NS = 1_700_000_000_123_456_789
-SECOND_NS = 1_000_000_000
 SECRET = b"s" * 32
 OTHER_SECRET = b"o" * 32
 SEED = bytes(range(16))
 FIRST_INDEX = 1000
 
 
-def key(number: int) -> NodeKey:
-    return NodeKey(f"{number:032x}")
-
-
 N1, N2, N3 = key(1), key(2), key(3)
-
-
-def id_of(node_key: NodeKey) -> str:
-    text = str(node_key)
-    return f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}"
-
-
-def node(node_key: NodeKey = N1, **fields: Any) -> Node:
-    """A node as its agent sends it."""
-    sent = Node(
-        id=id_of(node_key),
-        name=f"node-{node_key[-1]}",
-        datacenter="dc1",
-        attributes={"kernel.name": "linux"},
-        status=NodeStatus.READY,
-    )
-    return replace(sent, **fields)
 
 
 def registration(

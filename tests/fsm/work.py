@@ -8,8 +8,6 @@ from msgspec.structs import replace
 from nodestate.fsm.machine import Applied
 from nodestate.model.allocation import (
     AllocatedResources,
-    AllocatedShared,
-    AllocatedTask,
     Allocation,
     AllocMetric,
     DeploymentStatus,
@@ -34,25 +32,24 @@ from nodestate.model.command import (
 )
 from nodestate.model.evaluation import Evaluation, Placement, Plan, PlanResult, Stop
 from nodestate.model.job import (
-    EphemeralDisk,
     Job,
     JobKey,
     JobSummary,
-    MigrateStrategy,
     ReschedulePolicy,
-    Resources,
-    Task,
-    TaskGroup,
     version_key,
 )
 from nodestate.model.node import (
-    CpuResources,
-    DiskResources,
-    MemoryResources,
     NodeKey,
-    NodeResources,
 )
 from nodestate.model.outcome import Accepted
+from tests.build import (
+    SECOND_NS,
+    UNLIMITED,  # noqa: F401
+    allocated,
+    group,
+    job,
+    node_resources,
+)
 from tests.fsm.entries import (
     N1,
     N2,
@@ -66,34 +63,8 @@ from tests.fsm.entries import (
 )
 
 WEB = JobKey(("default", "web"))
-SECOND_NS = 1_000_000_000
 LIMITED = ReschedulePolicy(attempts=1, interval=60 * SECOND_NS, delay=SECOND_NS)
-UNLIMITED = ReschedulePolicy(delay=SECOND_NS, unlimited=True)
-ROOM = NodeResources(
-    cpu=CpuResources(cpu_shares=1000),
-    memory=MemoryResources(memory_mb=1000),
-    disk=DiskResources(disk_mb=1000),
-)
-
-
-def group(name: str = "g", **fields: Any) -> TaskGroup:
-    task = Task(name="t", driver="exec", resources=Resources(cpu=100, memory_mb=64))
-    known = TaskGroup(
-        name=name,
-        count=2,
-        tasks=(task,),
-        migrate=MigrateStrategy(max_parallel=1),
-        reschedule_policy=UNLIMITED,
-        ephemeral_disk=EphemeralDisk(size_mb=10),
-    )
-    return replace(known, **fields)
-
-
-def job(id_: str = "web", *groups: TaskGroup, **fields: Any) -> Job:
-    known = Job(
-        id=id_, name=id_, datacenters=("dc1",), task_groups=groups or (group(),)
-    )
-    return replace(known, **fields)
+ROOM = node_resources((1000, 1000, 1000))
 
 
 def register_job(sent: Job | None = None, **fields: Any) -> RegisterJob:
@@ -109,12 +80,7 @@ def evaluate_job(of: JobKey = WEB, *, is_forced: bool = False) -> EvaluateJob:
 
 
 def resources(cpu: int = 100, **fields: Any) -> AllocatedResources:
-    task = AllocatedTask(
-        cpu=CpuResources(cpu_shares=cpu), memory=MemoryResources(memory_mb=64)
-    )
-    return AllocatedResources(
-        tasks={"t": replace(task, **fields)}, shared=AllocatedShared(disk_mb=10)
-    )
+    return allocated((cpu, 64, 10), **fields)
 
 
 def placement(id_: str, node_key: NodeKey = N1, **fields: Any) -> Placement:
