@@ -9,18 +9,14 @@ import json
 import os
 import socket
 import time
-from collections.abc import Iterator, Mapping
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
-from pathlib import Path
-from types import TracebackType
-from typing import Any, Final, Self
 
 from nodestate.processes import ServerFiles, ServerProcess
 
-START_S: Final = 30.0
-POLL_S: Final = 0.02
-ANSWER_S: Final = 30.0
+START_S = 30.0
+POLL_S = 0.02
+ANSWER_S = 30.0
 
 
 @dataclass(frozen=True)
@@ -33,33 +29,27 @@ class Answer:
     elapsed_s: float
 
     @property
-    def text(self) -> str:
+    def text(self):
         return self.body.decode()
 
     @property
-    def json(self) -> Any:
+    def json(self):
         return json.loads(self.body)
 
     @property
-    def index(self) -> int:
+    def index(self):
         return int(self.headers["x-nomad-index"])
 
 
 class HttpClient:
     """Sends exactly what it is told to one address, on a fresh connection each time."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address):
         self.address = address
         host, _, port = address.rpartition(":")
         self._endpoint = (host, int(port))
 
-    def ask(
-        self,
-        method: str,
-        path: str,
-        body: object = None,
-        headers: Mapping[str, str] | None = None,
-    ) -> Answer:
+    def ask(self, method, path, body=None, headers=None):
         """Send one request; a body that is no text and no bytes goes as JSON."""
         connection = http.client.HTTPConnection(*self._endpoint, timeout=ANSWER_S)
         with closing(connection):
@@ -80,16 +70,16 @@ class HttpClient:
                 elapsed_s=time.monotonic() - started,
             )
 
-    def get(self, path: str, headers: Mapping[str, str] | None = None) -> Answer:
+    def get(self, path, headers=None):
         return self.ask("GET", path, headers=headers)
 
-    def put(self, path: str, body: object = None) -> Answer:
+    def put(self, path, body=None):
         return self.ask("PUT", path, body)
 
-    def post(self, path: str, body: object = None) -> Answer:
+    def post(self, path, body=None):
         return self.ask("POST", path, body)
 
-    def exchange_bytes(self, sent: bytes, *, quiet_s: float = 5.0) -> bytes:
+    def exchange_bytes(self, sent, *, quiet_s=5.0):
         """Send bytes as they are; return what comes until the end, or until it is quiet."""
         with socket.create_connection(self._endpoint, timeout=quiet_s) as connection:
             received = bytearray()
@@ -103,7 +93,7 @@ class HttpClient:
             return bytes(received)
 
 
-def encode_body(body: object) -> bytes | None:
+def encode_body(body):
     """Return the bytes of a body: text as it stands, everything else as JSON."""
     if body is None or isinstance(body, bytes):
         return body
@@ -113,7 +103,7 @@ def encode_body(body: object) -> bytes | None:
 class RealServer(HttpClient):
     """A running process; `settings` are lines of its configuration file."""
 
-    def __init__(self, directory: Path, **settings: object) -> None:
+    def __init__(self, directory, **settings):
         directory.mkdir(parents=True, exist_ok=True)
         files = ServerFiles(
             name="server1",
@@ -141,40 +131,35 @@ class RealServer(HttpClient):
             self.stop()
             raise
 
-    def __enter__(self) -> Self:
+    def __enter__(self):
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, kind, error, traceback):
         self.stop()
 
-    def stop(self) -> int:
+    def stop(self):
         """End the process and return its exit code."""
         return self._process.stop()
 
-    def kill(self) -> None:
+    def kill(self):
         """End the process as a power cut does: it gets to finish nothing."""
         self._process.kill()
 
-    def log(self) -> str:
+    def log(self):
         """Return what the process wrote."""
         return self._process.log_text()
 
-    def is_running(self) -> bool:
+    def is_running(self):
         return self._process.is_running
 
-    def wait_until_serving(self) -> Self:
+    def wait_until_serving(self):
         """Return once there is a leader."""
         for _ in attempts(START_S):
             if self.get("/v1/status/leader").body not in (b"", b'""'):
                 return self
         raise AssertionError(f"no leader after {START_S} s:\n{self.log()}")
 
-    def _wait_for_address(self) -> str:
+    def _wait_for_address(self):
         for _ in attempts(START_S):
             for line in self.log().splitlines():
                 if '"server started"' in line:
@@ -184,7 +169,7 @@ class RealServer(HttpClient):
         raise AssertionError(f"not started after {START_S} s:\n{self.log()}")
 
 
-DEFAULTS: Final[dict[str, object]] = {
+DEFAULTS = {
     "name": "server1",
     "http": "127.0.0.1:0",
     "peer": "127.0.0.1:0",
@@ -196,13 +181,13 @@ DEFAULTS: Final[dict[str, object]] = {
 
 
 @contextmanager
-def running_server(directory: Path, **settings: object) -> Iterator[RealServer]:
+def running_server(directory, **settings):
     """Run a server that has a leader for as long as the block lasts."""
     with RealServer(directory, **settings) as server:
         yield server.wait_until_serving()
 
 
-def write_config(settings: Mapping[str, object]) -> str:
+def write_config(settings):
     """Return the file's text; JSON's scalars, lists and quoting are TOML's as well."""
     lines = [
         f"{name} = {_toml(value)}"
@@ -220,18 +205,18 @@ def write_config(settings: Mapping[str, object]) -> str:
     return "\n".join(lines) + "\n"
 
 
-def _is_table_list(value: object) -> bool:
+def _is_table_list(value):
     return isinstance(value, list) and bool(value) and isinstance(value[0], dict)
 
 
-def _toml(value: object) -> str:
+def _toml(value):
     if isinstance(value, dict):
         pairs = ", ".join(f"{json.dumps(k)} = {_toml(v)}" for k, v in value.items())
         return f"{{ {pairs} }}"
     return json.dumps(value)
 
 
-def attempts(limit_s: float) -> Iterator[None]:
+def attempts(limit_s):
     """Come round until the time is up, with a short pause between."""
     end = time.monotonic() + limit_s
     while time.monotonic() < end:

@@ -1,13 +1,11 @@
 """Tokens, policies and roles as a server sends them."""
 
-from typing import Any, Final
-
-ACCESSOR: Final = "3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04"
-SECRET: Final = "b7e6d2a1-4c3f-4a58-9e07-62d1f0c8a935"
-ROLE_ID: Final = "5e0c4c5a-8d2b-4a63-9c3f-0f6d2b1a7e44"
+ACCESSOR = "3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04"
+SECRET = "b7e6d2a1-4c3f-4a58-9e07-62d1f0c8a935"
+ROLE_ID = "5e0c4c5a-8d2b-4a63-9c3f-0f6d2b1a7e44"
 
 
-def token(**fields: Any) -> dict[str, Any]:
+def token(**fields):
     return {
         "AccessorID": ACCESSOR,
         "SecretID": SECRET,
@@ -23,11 +21,11 @@ def token(**fields: Any) -> dict[str, Any]:
     }
 
 
-def stub(**fields: Any) -> dict[str, Any]:
+def stub(**fields):
     return {key: value for key, value in token(**fields).items() if key != "SecretID"}
 
 
-def policy(**fields: Any) -> dict[str, Any]:
+def policy(**fields):
     return {
         "Name": "reader",
         "Description": "May read nodes",
@@ -39,7 +37,7 @@ def policy(**fields: Any) -> dict[str, Any]:
     }
 
 
-def role(**fields: Any) -> dict[str, Any]:
+def role(**fields):
     return {
         "ID": ROLE_ID,
         "Name": "r",

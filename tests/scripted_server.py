@@ -1,8 +1,6 @@
 """A real HTTP server with scripted answers, in the shape that Nomad gives them."""
 
 import contextlib
-import ssl
-from collections.abc import AsyncIterator
 from typing import Any
 
 import msgspec
@@ -31,7 +29,7 @@ class Asked(msgspec.Struct, frozen=True):
     body: Any
 
 
-def _as_sent(raw: bytes) -> Any:
+def _as_sent(raw):
     """Return a body as JSON, as bytes if it is none, or `None` if there is none."""
     try:
         return msgspec.json.decode(raw) if raw else None
@@ -42,32 +40,32 @@ def _as_sent(raw: bytes) -> Any:
 class ScriptedServer:
     """Answers each path with what it was told, in order; the last answer stays."""
 
-    def __init__(self) -> None:
-        self.asked: list[Asked] = []
-        self._script: dict[str, list[Answer]] = {}
+    def __init__(self):
+        self.asked = []
+        self._script = {}
         self.address = ""
 
-    def on(self, path: str, *answers: Answer) -> None:
+    def on(self, path, *answers):
         self._script[path] = list(answers)
 
-    def script(self, path: str) -> list[Answer]:
+    def script(self, path):
         """Return what is still to be answered at a path."""
         return list(self._script[path])
 
-    def add_nodes(self, *nodes: dict[str, Any]) -> None:
+    def add_nodes(self, *nodes):
         """Serve these nodes in the list and one by one."""
         self.on("/v1/nodes", Answer(list(nodes)))
         for node in nodes:
             self.on(f"/v1/node/{node['ID']}", Answer(node))
             self.on(f"/v1/node/{node['ID']}/allocations", Answer([]))
 
-    def bodies(self, path: str) -> list[Any]:
+    def bodies(self, path):
         return [asked.body for asked in self.asked if asked.path == path]
 
-    def queries(self, path: str) -> list[dict[str, str]]:
+    def queries(self, path):
         return [asked.query for asked in self.asked if asked.path == path]
 
-    async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def handle(self, request):
         raw = await request.read()
         self.asked.append(
             Asked(
@@ -96,9 +94,7 @@ class ScriptedServer:
 
 
 @contextlib.asynccontextmanager
-async def scripted_server(
-    tls: ssl.SSLContext | None = None,
-) -> AsyncIterator[ScriptedServer]:
+async def scripted_server(tls=None):
     """Serve a script on a free port, by HTTPS with `tls`."""
     script = ScriptedServer()
     runner = web.ServerRunner(web.Server(script.handle))
@@ -112,7 +108,7 @@ async def scripted_server(
         await runner.cleanup()
 
 
-def node(**fields: Any) -> dict[str, Any]:
+def node(**fields):
     """Return a node as a server sends it, and as a stub too."""
     return {
         "ID": NODE_ID,

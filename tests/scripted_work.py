@@ -1,15 +1,13 @@
 """Jobs, evaluations and allocations as a server sends them, and where it serves them."""
 
-from typing import Any
-
-from tests.scripted_server import NODE_ID, Answer, ScriptedServer
+from tests.scripted_server import NODE_ID, Answer
 
 EVAL_ID = "e1b2c3d4-0000-4000-8000-000000000001"
 BLOCKED_ID = "e1b2c3d4-0000-4000-8000-000000000002"
 ALLOC_ID = "a1b2c3d4-0000-4000-8000-000000000001"
 NEW_ALLOC_ID = "a1b2c3d4-0000-4000-8000-000000000002"
 AT_NS = 1_700_000_000_000_000_000 - 90_000_000_000
-METRIC: dict[str, Any] = {
+METRIC = {
     "NodesEvaluated": 5,
     "NodesFiltered": 2,
     "NodesAvailable": {"dc1": 5, "dc2": 0},
@@ -33,7 +31,7 @@ WHY = [
 ]
 
 
-def job_stub(**fields: Any) -> dict[str, Any]:
+def job_stub(**fields):
     return {
         "ID": "web",
         "Name": "web",
@@ -50,7 +48,7 @@ def job_stub(**fields: Any) -> dict[str, Any]:
     }
 
 
-def job(**fields: Any) -> dict[str, Any]:
+def job(**fields):
     return {
         "ID": "web",
         "Name": "web",
@@ -68,7 +66,7 @@ def job(**fields: Any) -> dict[str, Any]:
     }
 
 
-def evaluation(**fields: Any) -> dict[str, Any]:
+def evaluation(**fields):
     return {
         "ID": EVAL_ID,
         "Namespace": "default",
@@ -93,7 +91,7 @@ def evaluation(**fields: Any) -> dict[str, Any]:
     }
 
 
-def allocation(**fields: Any) -> dict[str, Any]:
+def allocation(**fields):
     """Return an allocation as the lists have it."""
     return {
         "ID": ALLOC_ID,
@@ -119,7 +117,7 @@ def allocation(**fields: Any) -> dict[str, Any]:
     }
 
 
-def full_allocation(**fields: Any) -> dict[str, Any]:
+def full_allocation(**fields):
     return {
         **allocation(),
         "Job": {"Type": "service", "Version": 3},
@@ -170,9 +168,7 @@ def full_allocation(**fields: Any) -> dict[str, Any]:
     }
 
 
-def add_evaluation(
-    scripted: ScriptedServer, *evaluations: dict[str, Any], **answers: Any
-) -> None:
+def add_evaluation(scripted, *evaluations, **answers):
     """Serve an evaluation as it is at each look, and its allocations."""
     id_ = evaluations[0]["ID"]
     scripted.on(
@@ -183,7 +179,7 @@ def add_evaluation(
     scripted.on(f"/v1/evaluation/{id_}/allocations", *(Answer(look) for look in looks))
 
 
-def group_drain(**fields: Any) -> dict[str, Any]:
+def group_drain(**fields):
     """Return how a group on a draining node does."""
     return {
         "Namespace": "default",
@@ -202,7 +198,7 @@ def group_drain(**fields: Any) -> dict[str, Any]:
     }
 
 
-def drain_view(*groups: dict[str, Any], **fields: Any) -> dict[str, Any]:
+def drain_view(*groups, **fields):
     """Return what a drain does, or would do."""
     return {
         "Draining": True,

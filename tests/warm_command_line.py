@@ -12,12 +12,10 @@ import signal
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Final
 
-REQUEST_BYTES_MAX: Final = 1 << 18
-_CALLER: Final = """#!{python} -IS
+REQUEST_BYTES_MAX = 1 << 18
+_CALLER = """#!{python} -IS
 import os, socket, sys
 with socket.socket(socket.AF_UNIX) as caller:
     caller.connect({path!r})
@@ -30,7 +28,7 @@ with socket.socket(socket.AF_UNIX) as caller:
 
 
 @contextlib.contextmanager
-def prepared(program: Path) -> Iterator[None]:
+def prepared(program):
     """Write the program, and have the process that it calls for as long as this lasts."""
     path = program.with_suffix(".socket")
     program.write_text(_CALLER.format(python=sys.executable, path=str(path)))
@@ -42,12 +40,11 @@ def prepared(program: Path) -> Iterator[None]:
         stdout=subprocess.PIPE,
         process_group=0,
     ) as waiting:
-        assert waiting.stdout is not None
         waiting.stdout.readline()
         yield
 
 
-def serve(path: str) -> None:
+def serve(path):
     """Answer calls until the input ends, and with it all calls that have not."""
     # What is to be ready before the first call.
     from nodestate.cli.main import all_commands, main  # noqa: PLC0415
@@ -69,7 +66,7 @@ def serve(path: str) -> None:
                     os._exit(_answer(caller, main))
 
 
-def _answer(caller: socket.socket, main: Callable[[list[str]], int]) -> int:
+def _answer(caller, main):
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     message, files, _, _ = socket.recv_fds(caller, REQUEST_BYTES_MAX, 3)
     while piece := caller.recv(REQUEST_BYTES_MAX):

@@ -2,7 +2,6 @@
 
 import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 from msgspec import UNSET
@@ -31,12 +30,12 @@ RECORDED = json.loads(
 )
 
 
-def shown(answer: object) -> Any:
+def shown(answer):
     return json.loads(encode_json(answer))
 
 
 @pytest.fixture
-def state() -> State:
+def state():
     return Log(
         put_policies(reader=NODE_READ),
         put_roles(role()),

@@ -3,7 +3,6 @@
 import json
 import re
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -55,7 +54,7 @@ def test_what_a_real_server_refused_is_refused_with_its_words(told):
     assert leading.count("*") == 1
 
 
-def check(body: dict[str, Any]) -> None:
+def check(body):
     if "Rules" in body:
         check_policy(ACLPolicy(name=body["Name"], rules=body["Rules"]))
         return
@@ -67,7 +66,7 @@ def check(body: dict[str, Any]) -> None:
     )
 
 
-def problems(error: pytest.ExceptionInfo[RequestError]) -> list[str]:
+def problems(error):
     head, *lines = str(error.value).splitlines()
     listed = [line.removeprefix("\t* ") for line in lines if line]
     noun = "error" if len(listed) == 1 else "errors"
@@ -150,10 +149,7 @@ def test_what_is_wrong_with_a_tokens_end_is_told_with_the_rest():
     with pytest.raises(RequestError) as error:
         check_token(token, "expired already")
 
-    assert problems(error) == [
-        "client token missing policies",
-        "expired already",
-    ]
+    assert problems(error) == ["client token missing policies", "expired already"]
 
 
 def test_a_token_may_name_what_does_not_exist():

@@ -2,7 +2,6 @@
 
 import json
 import time
-from typing import Any
 
 import pytest
 from hypothesis import given, strategies as st
@@ -13,13 +12,11 @@ from nodestate.acl.hcl import (
     TEXT_WORDS_MAX,
     parse_rules_text,
 )
-from nodestate.acl.policies import Array, Body, Other, Value
+from nodestate.acl.policies import Array, Body, Other
 from nodestate.errors import RequestError
 
-Plain = list[tuple[str, Any]]
 
-
-def plain(value: Value) -> Any:
+def plain(value):
     """Bodies as lists of pairs, arrays as lists behind a star: nothing is merged."""
     if isinstance(value, Body):
         return [(item.key, plain(item.value)) for item in value.items]
@@ -28,7 +25,7 @@ def plain(value: Value) -> Any:
     return value
 
 
-NODE: Plain = [("node", [("policy", "read")])]
+NODE = [("node", [("policy", "read")])]
 
 
 @pytest.mark.parametrize(
@@ -135,10 +132,7 @@ def test_an_item_says_where_it_stands():
         ('{"a":{}', "line 1, column 8: found the end, expected"),
         ("{a:1}", "line 1, column 2: found 'a:1}', expected"),
         ("{'a':1}", "line 1, column 2: found"),
-        (
-            "\x00",
-            "line 1, column 1: found '\\x00', expected a name or a text",
-        ),
+        ("\x00", "line 1, column 1: found '\\x00', expected a name or a text"),
     ],
 )
 def test_what_cannot_be_read_is_refused_with_its_place(text, reason):
@@ -152,7 +146,7 @@ def test_what_cannot_be_read_is_refused_with_its_place(text, reason):
 # Bounds
 
 
-def nested(depth: int) -> str:
+def nested(depth):
     return "a {" * (depth - 1) + "}" * (depth - 1)
 
 
@@ -182,7 +176,7 @@ def test_the_length_has_a_bound():
         parse_rules_text("#" + "é" * (TEXT_BYTES_MAX // 2) + "#")
 
 
-def read_or_refused(text: str) -> Body | str:
+def read_or_refused(text):
     try:
         return parse_rules_text(text)
     except RequestError as refused:
@@ -238,7 +232,7 @@ json_values = st.recursive(
 )
 
 
-def from_json(value: object) -> Any:
+def from_json(value):
     if isinstance(value, dict):
         return [(key, from_json(inner)) for key, inner in value.items()]
     if isinstance(value, list):

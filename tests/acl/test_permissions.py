@@ -1,8 +1,6 @@
 """What policies put together allow: the table of capabilities, merging, the closest glob."""
 
-from collections.abc import Callable
 from itertools import permutations
-from typing import Any
 
 import pytest
 from hypothesis import given, strategies as st
@@ -32,7 +30,7 @@ from nodestate.acl.policies import (
 from tests.conformance.rows import case, rows
 
 
-def permissions(*rules: str) -> Permissions:
+def permissions(*rules):
     return Permissions(parse_policy(text) for text in rules)
 
 
@@ -78,7 +76,7 @@ def test_a_capability_is_allowed_where_it_is_listed_and_nowhere_else(
 
 
 LEVELS = ("agent", "node", "operator", "quota", "plugin")
-QUESTIONS: dict[str, dict[str, set[str]]] = {
+QUESTIONS = {
     **{
         block: {
             f"allows_{block}_read": {"read", "write"},
@@ -86,10 +84,7 @@ QUESTIONS: dict[str, dict[str, set[str]]] = {
         }
         for block in ("agent", "node", "operator", "quota")
     },
-    "plugin": {
-        "allows_plugin_list": {"list", "read"},
-        "allows_plugin_read": {"read"},
-    },
+    "plugin": {"allows_plugin_list": {"list", "read"}, "allows_plugin_read": {"read"}},
 }
 ALL_QUESTIONS = [name for asked in QUESTIONS.values() for name in asked]
 
@@ -117,7 +112,7 @@ OPERATOR_WRITE = 'operator { policy = "write" }'
 NS_READ = 'namespace "default" { policy = "read" }'
 NS_WRITE = 'namespace "default" { policy = "write" }'
 NS_LIST = 'namespace "default" { capabilities = ["list-jobs"] }'
-TOKENS: dict[str, Permissions] = {
+TOKENS = {
     "anonymous": NOTHING,
     "node-read": permissions(NODE_READ),
     "node-write": permissions(NODE_WRITE),
@@ -131,8 +126,7 @@ TOKENS: dict[str, Permissions] = {
     "ns-list": permissions(NS_LIST),
     "management": MANAGEMENT,
 }
-Question = Callable[[Permissions], bool]
-RIGHTS: dict[str, tuple[Question, set[str]]] = {
+RIGHTS = {
     "node:read": (lambda p: p.allows_node_read, {"node-read", "node-write"}),
     "node:write": (lambda p: p.allows_node_write, {"node-write"}),
     "agent:read": (lambda p: p.allows_agent_read, {"agent-read", "agent-write"}),
@@ -207,7 +201,7 @@ def test_each_endpoint_is_open_to_those_of_the_table(endpoint, token):
 
 def test_management_may_do_everything_and_nothing_nothing():
     questions = [name for name in dir(Permissions) if name.startswith("allows_")]
-    asked: dict[str, tuple[Any, ...]] = {
+    asked = {
         "allows_namespace": ("x", READ_JOB),
         "allows_any_in_namespace": ("x",),
         "allows_some_namespace": (READ_JOB,),
@@ -403,7 +397,7 @@ some_policies = st.lists(
 NAMES = ("a", "ab", "b", "abb", "")
 
 
-def answers(asked: Permissions) -> dict[str, bool]:
+def answers(asked):
     told = {name: getattr(asked, name) for name in ALL_QUESTIONS}
     told["allows_snapshot_save"] = asked.allows_snapshot_save
     for name in NAMES:

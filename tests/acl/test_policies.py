@@ -2,7 +2,6 @@
 
 import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 from hypothesis import given, strategies as st
@@ -50,11 +49,11 @@ EXAMPLE_ARRAYS = """
 """
 
 
-def granted(*capabilities: str) -> tuple[Any, ...]:
+def granted(*capabilities):
     return capabilities
 
 
-def with_path(path: str, *capabilities: str) -> Rule:
+def with_path(path, *capabilities):
     return Rule("x", variables=(Rule(path, capabilities=granted(*capabilities)),))
 
 
@@ -384,7 +383,6 @@ words = st.sampled_from(
 
 @given(st.lists(words, max_size=25).map(" ".join))
 def test_any_rules_are_read_or_refused_in_nomads_words(rules):
-    told: object
     try:
         told = parse_policy(rules)
     except RequestError as refused:

@@ -17,9 +17,8 @@ from nodestate.acl.permissions import (
     nodes_with_secret,
     policy_names,
 )
-from nodestate.acl.policies import READ_JOB, Policy, parse_policy
+from nodestate.acl.policies import READ_JOB, parse_policy
 from nodestate.fsm.snapshot import decode_state, encode_state
-from nodestate.fsm.state import State
 from nodestate.model.acl import ANONYMOUS_TOKEN, ACLPolicy, RoleLink
 from nodestate.model.command import TokenWrite
 from nodestate.model.text import Timestamp
@@ -62,11 +61,14 @@ NOW_NS = START_NS
 
 
 @pytest.fixture
-def log() -> Log:
+def log():
     return Log(put_policies(reader=NODE_READ), put_tokens(new_token()))
 
 
-def resolved(state: State, secret: str = secret_of(1), resolver=None) -> Identity:
+FIRST_SECRET = secret_of(1)
+
+
+def resolved(state, secret=FIRST_SECRET, resolver=None):
     found = (resolver or Resolver()).resolve(state, secret, NOW_NS)
     assert isinstance(found, Identity), found
     return found
@@ -206,9 +208,9 @@ def test_a_policy_that_cannot_be_read_may_have_been_a_deny(log):
 
 
 def test_what_was_worked_out_is_kept_while_it_holds(log, monkeypatch):
-    read: list[str] = []
+    read = []
 
-    def parse(rules: str) -> Policy:
+    def parse(rules):
         read.append(rules)
         return parse_policy(rules)
 

@@ -1,7 +1,5 @@
 """Allocations as a node reads them."""
 
-from typing import Any
-
 import msgspec
 
 from nodestate.agents.assignments import Assignment
@@ -12,12 +10,7 @@ NODE_ID = "f7476465-4d6e-c0de-26d0-e383c49be941"
 ALLOCATION_ID = "11111111-2222-4333-8444-555555555555"
 
 
-def allocation_json(
-    kind: str = "service",
-    tasks: tuple[str, ...] = ("web",),
-    group: dict[str, Any] | None = None,
-    **fields: Any,
-) -> dict[str, Any]:
+def allocation_json(kind="service", tasks=("web",), group=None, **fields):
     """Return an allocation as a server sends it; `fields` are Nomad's."""
     described = {
         "Name": "grp",
@@ -49,7 +42,7 @@ def allocation_json(
     }
 
 
-def assigned(*args: Any, **fields: Any) -> Assignment:
+def assigned(*args, **fields):
     """Return the same as a node decodes it."""
     sent = msgspec.json.encode(allocation_json(*args, **fields))
     return msgspec.json.decode(sent, type=Assignment, dec_hook=from_json_value)

@@ -1,20 +1,16 @@
 """A cluster that keeps what agents tell it, without a socket."""
 
 import asyncio
-from collections.abc import Sequence
-from types import TracebackType
-from typing import Any, Self, cast
 
 import msgspec
 
-from nodestate.agents.assignments import Assignment, Report
-from nodestate.client import NOW, Client, Query, Read, Reading
-from nodestate.errors import NodestateError, ResponseError, UnreachableError
+from nodestate.agents.assignments import Assignment
+from nodestate.client import NOW, Read, Reading
+from nodestate.errors import ResponseError, UnreachableError
 from nodestate.model.encoding import from_json_value
 from nodestate.wire.nodes import NodeRegistered, NodesRegistered, NodeWritten
 from nodestate.wire.work import AllocationsReported
 from tests.agents.assigned import allocation_json
-from tests.fakes import FakeClock
 
 TTL_S = 10
 
@@ -22,19 +18,19 @@ TTL_S = 10
 class FakeCluster:
     """Nodes, their allocations, and who watches; the TTL is always 10 s."""
 
-    def __init__(self, clock: FakeClock) -> None:
+    def __init__(self, clock):
         self.clock = clock
         self.index = 1
-        self.secrets: dict[str, str] = {}
-        self.statuses: dict[str, str] = {}
-        self.heartbeats: list[tuple[float, str, str]] = []
-        self.batches: list[int] = []
-        self.reports: list[list[Report]] = []
-        self.reports_at_s: list[float] = []
-        self.allocations: dict[str, dict[str, Assignment]] = {}
+        self.secrets = {}
+        self.statuses = {}
+        self.heartbeats = []
+        self.batches = []
+        self.reports = []
+        self.reports_at_s = []
+        self.allocations = {}
         self._changed = asyncio.Event()
 
-    def add(self, node_id: str, name: str = "a", kind: str = "batch", **fields: Any):
+    def add(self, node_id, name="a", kind="batch", **fields):
         """Place an allocation."""
         sent = allocation_json(kind, **{"ID": name, "NodeID": node_id, **fields})
         assignment = msgspec.json.decode(
@@ -42,29 +38,29 @@ class FakeCluster:
         )
         self.put(node_id, assignment)
 
-    def put(self, node_id: str, assignment: Assignment) -> None:
+    def put(self, node_id, assignment):
         """Change an allocation, and wake whoever watches."""
         self.allocations.setdefault(node_id, {})[assignment.id] = assignment
         self.change()
 
-    def update(self, node_id: str, name: str = "a", **fields: Any) -> None:
+    def update(self, node_id, name="a", **fields):
         known = self.allocations[node_id][name]
         self.put(node_id, msgspec.structs.replace(known, **fields))
 
-    def change(self) -> None:
+    def change(self):
         self.index += 1
         self._changed.set()
         self._changed = asyncio.Event()
 
-    def status_of(self, node_id: str, name: str = "a") -> str:
+    def status_of(self, node_id, name="a"):
         return self.allocations[node_id][name].client_status
 
-    def last_report(self, name: str) -> Report:
+    def last_report(self, name):
         """Return what was last said of an allocation."""
         said = [one for batch in self.reports for one in batch if one.id == name]
         return said[-1]
 
-    async def wait_past(self, index: int, wait_s: float) -> None:
+    async def wait_past(self, index, wait_s):
         timer = self.clock.call_later(wait_s, self._changed.set)
         while self.index <= index:
             await self._changed.wait()
@@ -76,43 +72,36 @@ class FakeCluster:
 class FakeClient:
     """One server of the cluster. `error` is what it raises instead of an answer."""
 
-    def __init__(self, cluster: FakeCluster) -> None:
+    def __init__(self, cluster):
         self.cluster = cluster
-        self.error: NodestateError | None = None
+        self.error = None
         self.asked_count = 0
         self.is_open = False
         self.connection_count = 100
         self.agents = self
         self.nodes = self
 
-    def allow_connections(self, count: int) -> None:
+    def allow_connections(self, count):
         self.connection_count = max(self.connection_count, count)
 
-    async def __aenter__(self) -> Self:
+    async def __aenter__(self):
         self.is_open = True
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, kind, error, traceback):
         self.is_open = False
 
-    async def register_batch(self, nodes: Sequence[dict[str, Any]]) -> NodesRegistered:
+    async def register_batch(self, nodes):
         self._ask()
         self.cluster.batches.append(len(nodes))
         results = tuple(self._registered(node) for node in nodes)
         return NodesRegistered(index=2, results=results)
 
-    async def register(self, node: dict[str, Any]) -> NodeWritten:
+    async def register(self, node):
         self._ask()
         return self._registered(node)
 
-    async def heartbeat(
-        self, node_id: str, secret_id: str, status: str = ""
-    ) -> NodeWritten:
+    async def heartbeat(self, node_id, secret_id, status=""):
         self._ask()
         self._check(node_id, secret_id)
         now_s = self.cluster.clock.monotonic_s()
@@ -120,10 +109,8 @@ class FakeClient:
         self.cluster.statuses[node_id] = status or "ready"
         return NodeWritten(heartbeat_ttl=TTL_S * 1_000_000_000)
 
-    def allocations(
-        self, node_id: str, secret_id: str, kind: type[Any], query: Query = NOW
-    ) -> Reading[list[Any]]:
-        async def ask(query: Query) -> Read[list[Any]]:
+    def allocations(self, node_id, secret_id, kind, query=NOW):
+        async def ask(query):
             self._ask()
             if query.index:
                 await self.cluster.wait_past(query.index, query.wait_s)
@@ -137,9 +124,7 @@ class FakeClient:
 
         return Reading(ask, query, 1)
 
-    async def report(
-        self, node_id: str, secret_id: str, reports: Sequence[Report]
-    ) -> AllocationsReported:
+    async def report(self, node_id, secret_id, reports):
         self._ask()
         self._check(node_id, secret_id)
         self.cluster.reports.append(list(reports))
@@ -154,13 +139,13 @@ class FakeClient:
             )
         return AllocationsReported(index=self.cluster.index)
 
-    async def purge(self, node_id: str) -> NodeWritten:
+    async def purge(self, node_id):
         self._ask()
         if self.cluster.secrets.pop(node_id, None) is None:
             raise ResponseError(404, "node not found")
         return NodeWritten()
 
-    def _registered(self, node: dict[str, Any]) -> NodeRegistered:
+    def _registered(self, node):
         node_id = node["ID"]
         known = self.cluster.secrets.setdefault(node_id, node["SecretID"])
         if known != node["SecretID"]:
@@ -168,22 +153,22 @@ class FakeClient:
         self.cluster.statuses[node_id] = node["Status"]
         return NodeRegistered(id=node_id, heartbeat_ttl=TTL_S * 1_000_000_000)
 
-    def _check(self, node_id: str, secret_id: str) -> None:
+    def _check(self, node_id, secret_id):
         if node_id not in self.cluster.secrets:
             raise ResponseError(404, "node not found")
         if self.cluster.secrets[node_id] != secret_id:
             raise ResponseError(403, "node secret ID does not match")
 
-    def _ask(self) -> None:
+    def _ask(self):
         self.asked_count += 1
         if self.error is not None:
             raise self.error
 
 
-def as_clients(*fakes: FakeClient) -> list[Client]:
+def as_clients(*fakes):
     """Hand them out as what they stand in for."""
-    return [cast(Client, fake) for fake in fakes]
+    return list(fakes)
 
 
-def unreachable() -> UnreachableError:
+def unreachable():
     return UnreachableError("no connection")

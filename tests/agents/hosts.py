@@ -1,9 +1,6 @@
 """Tasks that are shell scripts, and waiting for what real processes do."""
 
 import asyncio
-from collections.abc import Callable
-from pathlib import Path
-from typing import Any
 
 import psutil
 
@@ -22,12 +19,12 @@ NODE = {
 WITH_A_CHILD = "sleep 300 & echo $PPID $$ $! >pids; exec sleep 300"
 
 
-def script(text: str, name: str = "web", **fields: Any) -> dict[str, Any]:
+def script(text, name="web", **fields):
     config = {"command": "/bin/sh", "args": ["-c", text]}
     return {"Name": name, "Driver": "raw_exec", "Config": config, **fields}
 
 
-async def until(look: Callable[[], Any]) -> Any:
+async def until(look):
     async with asyncio.timeout(30):
         while True:
             if found := look():
@@ -35,10 +32,10 @@ async def until(look: Callable[[], Any]) -> Any:
             await asyncio.sleep(0.02)
 
 
-async def take_pids(path: Path) -> list[psutil.Process]:
+async def take_pids(path):
     """Return the processes that a task has written down, and remove the file."""
 
-    def take() -> list[psutil.Process]:
+    def take():
         if not (path.exists() and (text := path.read_text())):
             return []
         path.unlink()
@@ -47,7 +44,7 @@ async def take_pids(path: Path) -> list[psutil.Process]:
     return await until(take)
 
 
-def is_alive(process: psutil.Process) -> bool:
+def is_alive(process):
     try:
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:

@@ -2,9 +2,6 @@
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
-from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -15,7 +12,7 @@ from nodestate.agents.rpc import RpcLink
 from nodestate.client import ONCE, Client
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.processes import take_free_ports
-from tests.real_server import RealServer, running_server
+from tests.real_server import running_server
 
 COUNT = 6
 SETTLED_S = 30.0
@@ -50,7 +47,7 @@ JOB = {
 }
 
 
-def fleet_for(server: RealServer, rpc: str) -> AgentFleet:
+def fleet_for(server, rpc):
     return AgentFleet(
         [Client(f"http://{server.address}", retries=ONCE)],
         FleetSpec(node_count=4),
@@ -61,15 +58,12 @@ def fleet_for(server: RealServer, rpc: str) -> AgentFleet:
     )
 
 
-async def allocations(server: RealServer) -> list[dict[str, Any]]:
+async def allocations(server):
     answer = await asyncio.to_thread(server.get, "/v1/job/web/allocations")
-    listed: list[dict[str, Any]] = answer.json
-    return listed
+    return answer.json
 
 
-async def until(
-    server: RealServer, condition: Callable[[list[dict[str, Any]]], bool]
-) -> list[dict[str, Any]]:
+async def until(server, condition):
     """Return the job's allocations as soon as they are as asked for."""
     listed = []
     for _ in range(round(SETTLED_S / POLL_S)):
@@ -79,7 +73,7 @@ async def until(
     raise AssertionError(f"not within {SETTLED_S} s: {listed}")
 
 
-def healthy(listed: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def healthy(listed):
     return [
         one
         for one in listed
@@ -91,7 +85,7 @@ def healthy(listed: list[dict[str, Any]]) -> list[dict[str, Any]]:
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", ["http", "rpc"])
 async def test_work_runs_moves_when_a_node_drains_and_is_taken_up_again(
-    tmp_path: Path, protocol: str
+    tmp_path, protocol
 ):
     address = f"127.0.0.1:{take_free_ports(1)[0]}"
     rpc = address if protocol == "rpc" else ""

@@ -1,21 +1,14 @@
 import contextlib
 import itertools
-from collections.abc import AsyncIterator
 
 import pytest
 
-from nodestate.agents.agent import REPORTS_PER_CALL_MAX, NodeAgent
+from nodestate.agents.agent import REPORTS_PER_CALL_MAX
 from nodestate.agents.fates import Behaviour, Span
 from nodestate.agents.fleet import AgentFleet
 from nodestate.agents.identities import FleetSpec
 from nodestate.errors import ResponseError
-from tests.agents.cluster import (
-    TTL_S,
-    FakeClient,
-    FakeCluster,
-    as_clients,
-    unreachable,
-)
+from tests.agents.cluster import TTL_S, FakeClient, FakeCluster, as_clients, unreachable
 from tests.fakes import FakeClock, SequentialIds, settle
 
 SECOND = 1_000_000_000
@@ -29,14 +22,14 @@ STEADY = Behaviour(
 class World:
     """One node and its cluster."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.clock = FakeClock()
         self.cluster = FakeCluster(self.clock)
         self.client = FakeClient(self.cluster)
         self.fleet = self.make_fleet()
         self.node_id = self.agent.node_id
 
-    def make_fleet(self) -> AgentFleet:
+    def make_fleet(self):
         return AgentFleet(
             as_clients(self.client),
             FleetSpec(node_count=1),
@@ -46,14 +39,14 @@ class World:
         )
 
     @property
-    def agent(self) -> NodeAgent:
+    def agent(self):
         return self.fleet.agents[0]
 
-    def status(self, name: str = "a") -> str:
+    def status(self, name="a"):
         return self.cluster.status_of(self.node_id, name)
 
     @contextlib.asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
+    async def running(self):
         async with self.fleet:
             await settle()
             yield
@@ -108,7 +101,6 @@ async def test_a_service_is_reported_healthy():
         await world.clock.step(30)
 
     health = world.cluster.last_report("a").deployment_status
-    assert health is not None
     assert health.healthy is True
 
 

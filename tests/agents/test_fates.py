@@ -7,11 +7,11 @@ SECOND = 1_000_000_000
 BEHAVIOUR = Behaviour(failure_rate=0.2, crash_rate=0.3, exit_codes=(1, 137))
 
 
-def origins(count: int) -> list[Origin]:
+def origins(count):
     return [Origin("seed", "node", str(number)) for number in range(count)]
 
 
-def fate(origin: Origin, behaviour=BEHAVIOUR, *, life: int = 0, is_batch: bool = False):
+def fate(origin, behaviour=BEHAVIOUR, *, life=0, is_batch=False):
     return draw_fate(behaviour, origin, life=life, is_batch=is_batch)
 
 

@@ -1,6 +1,5 @@
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator
 
 import pytest
 
@@ -23,7 +22,7 @@ QUICK = Behaviour(start=Span(SECOND, SECOND), run=Span(SECOND, SECOND))
 class World:
     """A fleet, and the cluster it talks to."""
 
-    def __init__(self, node_count: int = 4, server_count: int = 1) -> None:
+    def __init__(self, node_count=4, server_count=1):
         self.clock = FakeClock()
         self.cluster = FakeCluster(self.clock)
         self.clients = [FakeClient(self.cluster) for _ in range(server_count)]
@@ -37,7 +36,7 @@ class World:
         )
 
     @contextlib.asynccontextmanager
-    async def running(self) -> AsyncIterator[AgentFleet]:
+    async def running(self):
         async with self.fleet:
             await settle()
             yield self.fleet

@@ -71,7 +71,5 @@ def test_a_server_accepts_theregistration_of():
     node = registration_of(decoded).node
 
     assert node.status == "ready"
-    assert node.node_resources is not None
     assert node.node_resources.cpu.cpu_shares == 4000
-    assert node.drivers is not None
     assert node.drivers["exec"].healthy

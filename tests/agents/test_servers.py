@@ -11,7 +11,7 @@ from tests.fakes import FakeClock, SequentialIds
 class World:
     """Three servers, and a question for them."""
 
-    def __init__(self, latency_s: float = 0.0) -> None:
+    def __init__(self, latency_s=0.0):
         self.clock = FakeClock()
         cluster = FakeCluster(self.clock)
         cluster.secrets["n"] = "s"
@@ -23,12 +23,12 @@ class World:
             latency_s=latency_s,
         )
 
-    def ask(self, number: int = 0) -> "asyncio.Task[object]":
+    def ask(self, number=0):
         return asyncio.create_task(
             self.servers.ask(number, lambda client: client.agents.heartbeat("n", "s"))
         )
 
-    def asked(self) -> list[int]:
+    def asked(self):
         return [client.asked_count for client in self.clients]
 
 

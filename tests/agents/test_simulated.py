@@ -19,17 +19,17 @@ FAILING = replace(STEADY, failure_rate=1.0, exit_codes=(3,))
 CRASHING = replace(STEADY, crash_rate=1.0)
 
 
-def machine(*args, behaviour=STEADY, now=0, **fields) -> TaskMachine:
+def machine(*args, behaviour=STEADY, now=0, **fields):
     return TaskMachine(
         assigned(*args, **fields), behaviour, "seed", START + now * SECOND
     )
 
 
-def at(seconds: float) -> int:
+def at(seconds):
     return START + round(seconds * SECOND)
 
 
-def steps(work: TaskMachine, until: float) -> list[tuple[float, str]]:
+def steps(work, until):
     """Return the client status after each step, and when it was due."""
     seen = []
     while work.due_at_ns is not None and work.due_at_ns <= at(until):
@@ -39,7 +39,7 @@ def steps(work: TaskMachine, until: float) -> list[tuple[float, str]]:
     return seen
 
 
-def as_stored(work: TaskMachine, **fields):
+def as_stored(work, **fields):
     """Return the allocation as the servers have it after the report."""
     report, revision = work.report()
     work.confirm(revision)
@@ -68,7 +68,6 @@ def test_a_service_starts_becomes_healthy_and_goes_on():
 
     assert steps(work, 1000) == [(1, "running"), (11, "running")]
     report, _ = work.report()
-    assert report.deployment_status is not None
     assert report.deployment_status.healthy is True
     assert report.deployment_status.timestamp.ns == at(11)
     assert work.due_at_ns is None
@@ -99,7 +98,6 @@ def test_what_fails_is_restarted_as_often_as_its_policy_says():
     assert report.task_states["web"].failed
     assert report.task_states["web"].restarts == 2
     lines = report.task_states["web"].events
-    assert lines is not None
     assert lines[-2].exit_code == 3
 
 
@@ -127,7 +125,6 @@ def test_a_failed_service_was_not_healthy():
 
     assert steps(work, 1000)[-1] == (48, "failed")
     report, _ = work.report()
-    assert report.deployment_status is not None
     assert report.deployment_status.healthy is False
 
 
@@ -141,7 +138,6 @@ def test_a_crash_starts_the_time_to_be_healthy_again():
         (32, "running"),
     ]
     report, _ = work.report()
-    assert report.deployment_status is not None
     assert report.deployment_status.healthy is True
 
 
@@ -151,7 +147,6 @@ def test_what_is_not_healthy_by_its_deadline_is_unhealthy():
 
     assert steps(work, 1000) == [(1, "running"), (20, "running")]
     report, _ = work.report()
-    assert report.deployment_status is not None
     assert report.deployment_status.healthy is False
 
 
@@ -192,10 +187,7 @@ def test_what_is_told_to_stop_is_complete_once_it_has_stopped(desired):
     report, _ = work.report()
     lines = report.task_states["web"].events
     assert lines is not None
-    assert [line.type for line in lines][-2:] == [
-        "Killing",
-        "Killed",
-    ]
+    assert [line.type for line in lines][-2:] == ["Killing", "Killed"]
 
 
 def test_a_stop_said_twice_is_not_put_off():

@@ -1,14 +1,14 @@
 from nodestate.agents import tasks
-from nodestate.model.allocation import TASK_EVENTS_MAX, TaskEvent, TaskState
+from nodestate.model.allocation import TASK_EVENTS_MAX
 from nodestate.model.text import Timestamp
 
 
-def lines(task: TaskState) -> tuple[TaskEvent, ...]:
+def lines(task):
     assert task.events is not None
     return task.events
 
 
-def types(task: TaskState) -> list[str]:
+def types(task):
     return [line.type for line in lines(task)]
 
 

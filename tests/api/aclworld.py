@@ -1,15 +1,10 @@
 """An API with ACLs on that was bootstrapped, and how to ask it as somebody."""
 
-from collections.abc import Mapping
-from typing import Any, Final
-
-from tests.api.conftest import Answer, Api
-
-NODE_READ: Final = 'node { policy = "read" }'
-UNKNOWN_SECRET: Final = "11111111-2222-3333-4444-555555555555"
+NODE_READ = 'node { policy = "read" }'
+UNKNOWN_SECRET = "11111111-2222-3333-4444-555555555555"
 
 
-def as_who(secret: str, **more: str) -> dict[str, str]:
+def as_who(secret, **more):
     """Return the headers of somebody's request."""
     headers = {"X-Nomad-Token": secret} if secret else {}
     return headers | {name.replace("_", "-"): text for name, text in more.items()}
@@ -18,57 +13,46 @@ def as_who(secret: str, **more: str) -> dict[str, str]:
 class Acls:
     """An API, and the secret of its management token."""
 
-    def __init__(self, api: Api, bootstrapped: Mapping[str, Any]) -> None:
+    def __init__(self, api, bootstrapped):
         self.api = api
-        self.secret: str = bootstrapped["SecretID"]
-        self.accessor: str = bootstrapped["AccessorID"]
+        self.secret = bootstrapped["SecretID"]
+        self.accessor = bootstrapped["AccessorID"]
 
-    async def get(self, path: str, secret: str | None = None) -> Answer:
+    async def get(self, path, secret=None):
         return await self.ask("GET", path, secret=secret)
 
-    async def put(
-        self, path: str, body: object = None, secret: str | None = None, **more: str
-    ) -> Answer:
+    async def put(self, path, body=None, secret=None, **more):
         return await self.ask("PUT", path, body, secret, **more)
 
-    async def delete(self, path: str, secret: str | None = None) -> Answer:
+    async def delete(self, path, secret=None):
         return await self.ask("DELETE", path, secret=secret)
 
-    async def ask(
-        self,
-        method: str,
-        path: str,
-        body: object = None,
-        secret: str | None = None,
-        **more: str,
-    ) -> Answer:
+    async def ask(self, method, path, body=None, secret=None, **more):
         """Ask as the manager, unless another secret is given; an empty one is none."""
         headers = as_who(self.secret if secret is None else secret, **more)
         return await self.api.ask(method, path, body, headers)
 
-    async def policy(self, name: str, rules: str = NODE_READ, **fields: str) -> Answer:
+    async def policy(self, name, rules=NODE_READ, **fields):
         body = {"Name": name, "Rules": rules, **fields}
         answer = await self.put(f"/v1/acl/policy/{name}", body)
         assert answer.status == 200, answer.text
         return answer
 
-    async def token(self, *policies: str, **fields: Any) -> dict[str, Any]:
+    async def token(self, *policies, **fields):
         """Make a token of a client, and return it."""
         body = {"Name": "t", "Type": "client", "Policies": list(policies), **fields}
         answer = await self.put("/v1/acl/token", body)
         assert answer.status == 200, answer.text
-        made: dict[str, Any] = answer.json
-        return made
+        return answer.json
 
-    async def role(self, name: str, *policies: str) -> dict[str, Any]:
+    async def role(self, name, *policies):
         body = {"Name": name, "Policies": [{"Name": policy} for policy in policies]}
         answer = await self.put("/v1/acl/role", body)
         assert answer.status == 200, answer.text
-        made: dict[str, Any] = answer.json
-        return made
+        return answer.json
 
 
-async def bootstrapped(api: Api) -> Acls:
+async def bootstrapped(api):
     """Bootstrap, and return how to go on."""
     answer = await api.put("/v1/acl/bootstrap")
     assert answer.status == 200, answer.text

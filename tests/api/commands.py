@@ -5,10 +5,10 @@ reads, with the types that its decoder takes: one of another type fails the whol
 and a `null` where it takes none crashes it.
 """
 
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 OLD, NEW = "0.10.9", "2.0.5"
-BOTH: Final = (OLD, NEW)
+BOTH = (OLD, NEW)
 
 
 class Step(NamedTuple):
@@ -35,13 +35,13 @@ class Tool(NamedTuple):
     steps: tuple[Step, ...]
 
 
-STUB: Final = (
+STUB = (
     "*.ID:str! *.Datacenter:str *.Name:str *.NodeClass:str *.Drain:bool "
     "*.SchedulingEligibility:str *.Status:str *.CreateIndex:int! *.Address:str "
     "*.Version:str *.NodePool:str"
 )
-PREFIX: Final = Step("GET", "/v1/nodes?prefix={prefix}", STUB)
-NODE: Final = (
+PREFIX = Step("GET", "/v1/nodes?prefix={prefix}", STUB)
+NODE = (
     "ID:str! Name:str NodeClass:str Datacenter:str Drain:bool Status:str "
     "SchedulingEligibility:str DrainStrategy:map Drivers:map Events:list "
     "Events.*.Timestamp:time Events.*.Subsystem:str Events.*.Message:str "
@@ -49,13 +49,13 @@ NODE: Final = (
     "Attributes.*:str Meta:map Links:map StatusUpdatedAt:int TLSEnabled:bool "
     "CreateIndex:int! ModifyIndex:int! "
 )
-READ_OLD: Final = Step(
+READ_OLD = Step(
     "GET",
     "/v1/node/{node}",
     NODE + "Resources.CPU:int! Resources.MemoryMB:int! Resources.DiskMB:int! "
     "Resources.IOPS:int! Reserved:map",
 )
-READ_NEW: Final = Step(
+READ_NEW = Step(
     "GET",
     "/v1/node/{node}",
     NODE + "NodeResources.Cpu.CpuShares:int! NodeResources.Memory.MemoryMB:int! "
@@ -63,7 +63,7 @@ READ_NEW: Final = Step(
     "ReservedResources.Memory.MemoryMB:int! ReservedResources.Disk.DiskMB:int! "
     "ReservedResources.Networks.ReservedHostPorts:str NodePool:str",
 )
-ALLOCATIONS: Final = Step(
+ALLOCATIONS = Step(
     "GET",
     "/v1/node/{node}/allocations",
     "*.ID:str! *.NodeID:str! *.TaskGroup:str *.Job.Version:int! *.Job.Type:str! "
@@ -71,52 +71,52 @@ ALLOCATIONS: Final = Step(
     "*.EvalID:str *.TaskStates:map *.Resources.CPU:int! *.Resources.MemoryMB:int! "
     "*.Resources.DiskMB:int! *.DesiredTransition:map",
 )
-NODE_STATS: Final = Step(
+NODE_STATS = Step(
     "GET", "/v1/client/stats?node_id={node}", status=404, text="No path to node"
 )
-ALLOCATION_STATS: Final = Step(
+ALLOCATION_STATS = Step(
     "GET", "/v1/client/allocation/{alloc}/stats", status=404, text="No path to node"
 )
-SELF: Final = Step(
+SELF = Step(
     "GET",
     "/v1/agent/self",
     "config.Datacenter:str! config.Region:str! config.Version.Version:str! "
     "member.Name:str! member.Tags.*:str! stats.*.*:str! stats.nomad.server:str! "
     "stats.nomad.leader:str! stats.raft.applied_index:str! stats.raft.num_peers:str!",
 )
-WRITTEN: Final = "NodeModifyIndex:int EvalIDs:list EvalCreateIndex:int Index:int"
-HOUR_NS: Final = 3_600_000_000_000
-EVALUATION: Final = (
+WRITTEN = "NodeModifyIndex:int EvalIDs:list EvalCreateIndex:int Index:int"
+HOUR_NS = 3_600_000_000_000
+EVALUATION = (
     "ID:str! Status:str! Type:str TriggeredBy:str JobID:str Priority:int "
     "StatusDescription:str FailedTGAllocs:map"
 )
 
 
-def each(fields: str) -> str:
+def each(fields):
     """Return the fields of every element of a list."""
     return " ".join(f"*.{field}" for field in fields.split())
 
 
-def drain(spec: Any, **more: Any) -> Step:
+def drain(spec, **more):
     body = {"NodeID": "{node}", "DrainSpec": spec, "MarkEligible": True, **more}
     return Step("PUT", "/v1/node/{node}/drain", WRITTEN, body)
 
 
-DRAIN_SPEC: Final = {"Deadline": HOUR_NS, "IgnoreSystemJobs": False}
-AUTOPILOT: Final = (
+DRAIN_SPEC = {"Deadline": HOUR_NS, "IgnoreSystemJobs": False}
+AUTOPILOT = (
     "CleanupDeadServers:bool LastContactThreshold:str! MaxTrailingLogs:int "
     "ServerStabilizationTime:str! EnableRedundancyZones:bool "
     "DisableUpgradeMigration:bool EnableCustomUpgrades:bool ModifyIndex:int!"
 )
-SCHEDULER: Final = (
+SCHEDULER = (
     "SchedulerConfig.SchedulerAlgorithm:str! SchedulerConfig.PreemptionConfig.*:bool! "
     "SchedulerConfig.MemoryOversubscriptionEnabled:bool! "
     "SchedulerConfig.RejectJobRegistration:bool! SchedulerConfig.PauseEvalBroker:bool! "
     "SchedulerConfig.CreateIndex:int! SchedulerConfig.ModifyIndex:int!"
 )
-POOL: Final = "Name:str! Description:str Meta:map SchedulerConfiguration:map"
+POOL = "Name:str! Description:str Meta:map SchedulerConfiguration:map"
 
-TOOLS: Final = (
+TOOLS = (
     Tool("node status", BOTH, (Step("GET", "/v1/nodes", STUB),)),
     Tool("node status -allocs", BOTH, (Step("GET", "/v1/nodes", STUB), ALLOCATIONS)),
     Tool(

@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -21,7 +21,6 @@ from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import (
     Accepted,
-    Answer as LeaderAnswer,
     CollectedAnswer,
     CollectNow,
     Heartbeat,
@@ -53,7 +52,7 @@ UNKNOWN_ID = "11111111-2222-3333-4444-555555555555"
 SECRET = "6f8d9c11-0000-4000-8000-000000000001"
 NODE_PATH = f"/v1/node/{NODE_ID}"
 TTL_NS = 12_000_000_000
-QUESTION = msgpack_decoder(Question)  # type: ignore[arg-type, var-annotated]
+QUESTION = msgpack_decoder(Question)
 
 
 @dataclass(frozen=True)
@@ -65,28 +64,22 @@ class Answer:
     body: bytes
 
     @property
-    def text(self) -> str:
+    def text(self):
         return self.body.decode()
 
     @property
-    def json(self) -> Any:
+    def json(self):
         return json.loads(self.body)
 
     @property
-    def index(self) -> int:
+    def index(self):
         return int(self.headers["x-nomad-index"])
 
-    def nomad_headers(self) -> set[str]:
+    def nomad_headers(self):
         return {name for name in self.headers if name.startswith("x-nomad-")}
 
 
-def request_bytes(
-    method: str,
-    path: str,
-    body: object = None,
-    headers: Mapping[str, str] | None = None,
-    version: str = "1.1",
-) -> bytes:
+def request_bytes(method, path, body=None, headers=None, version="1.1"):
     """Return a request as it goes over the wire; text as it stands, objects as JSON."""
     lines = [f"{method} {path} HTTP/{version}", "Host: localhost"]
     lines += [f"{name}: {text}" for name, text in (headers or {}).items()]
@@ -98,7 +91,7 @@ def request_bytes(
     return "\r\n".join(lines).encode("latin-1") + b"\r\n\r\n" + content
 
 
-async def read_answer(reader: asyncio.StreamReader, *, is_head: bool = False) -> Answer:
+async def read_answer(reader, *, is_head=False):
     """Read one answer, and no byte more; of one without an end the first piece."""
     head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
     status_line, *lines = head.rstrip("\r\n").split("\r\n")
@@ -116,7 +109,7 @@ async def read_answer(reader: asyncio.StreamReader, *, is_head: bool = False) ->
 class CountingClock(FakeClock):
     """Says how often somebody asked to be woken."""
 
-    def timer_count(self) -> int:
+    def timer_count(self):
         return self._timer_count
 
 
@@ -142,28 +135,20 @@ class Api:
     reset_index: int = 0
     """What is in the leader's reset file."""
 
-    async def ask(
-        self,
-        method: str,
-        path: str,
-        body: object = None,
-        headers: Mapping[str, str] | None = None,
-    ) -> Answer:
+    async def ask(self, method, path, body=None, headers=None):
         """Send one request on a connection of its own."""
         async with self.connected() as (reader, writer):
             writer.write(request_bytes(method, path, body, headers))
             return await read_answer(reader, is_head=method == "HEAD")
 
-    async def get(self, path: str, headers: Mapping[str, str] | None = None) -> Answer:
+    async def get(self, path, headers=None):
         return await self.ask("GET", path, headers=headers)
 
-    async def put(self, path: str, body: object = None) -> Answer:
+    async def put(self, path, body=None):
         return await self.ask("PUT", path, body)
 
     @asynccontextmanager
-    async def connected(
-        self, *, limit: int = 1 << 26
-    ) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+    async def connected(self, *, limit=1 << 26):
         reader, writer = await asyncio.open_connection(
             "127.0.0.1", self.port, limit=limit
         )
@@ -172,42 +157,36 @@ class Api:
         finally:
             writer.close()
 
-    async def register(self, node_id: str = NODE_ID, **fields: Any) -> Answer:
+    async def register(self, node_id=NODE_ID, **fields):
         answer = await self.put("/v1/nodes", {"Node": node_body(node_id, **fields)})
         assert answer.status == 200, answer.text
         return answer
 
-    async def read(self, node_id: str = NODE_ID) -> dict[str, Any]:
-        node: dict[str, Any] = (await self.get(f"/v1/node/{node_id}")).json
-        return node
+    async def read(self, node_id=NODE_ID):
+        return (await self.get(f"/v1/node/{node_id}")).json
 
-    def gauge(self, name: str) -> float:
+    def gauge(self, name):
         gauges = self.metrics.summary(self.clock.now_ns()).gauges
         return next(gauge.value for gauge in gauges if gauge.name == name)
 
-    async def until(self, is_true: Callable[[], bool]) -> None:
+    async def until(self, is_true):
         """Let the loop run until something has come true."""
         async with asyncio.timeout(10):
             while not is_true():
                 await settle()
 
-    async def until_waiting(self, count: int = 1) -> None:
+    async def until_waiting(self, count=1):
         """Let the loop run until so many readers wait."""
         await self.until(lambda: self.gauge("nodestate_api_waiters") == count)
 
-    async def read_during(
-        self,
-        path: str,
-        write: Callable[[], Awaitable[object]],
-        headers: Mapping[str, str] | None = None,
-    ) -> Answer:
+    async def read_during(self, path, write, headers=None):
         """Return what a blocking read answers while which a write is made."""
         reading = asyncio.create_task(self.get(path, headers))
         await self.until_waiting()
         await write()
         return await reading
 
-    async def read_while_time_passes(self, path: str, seconds: float) -> Answer:
+    async def read_while_time_passes(self, path, seconds):
         """Return what a request answers that needs time to pass."""
         timers_before = self.clock.timer_count()
         reading = asyncio.create_task(self.get(path))
@@ -215,7 +194,7 @@ class Api:
         await self.pass_time(reading, seconds)
         return await reading
 
-    async def pass_time(self, task: asyncio.Task[Any], seconds: float) -> None:
+    async def pass_time(self, task, seconds):
         """Step through that much time, or until the task is done."""
         for _ in range(int(seconds / 0.05) + 1):
             if task.done():
@@ -223,7 +202,7 @@ class Api:
             await self.clock.step(0.05)
 
 
-def node_body(node_id: str = NODE_ID, **fields: Any) -> dict[str, Any]:
+def node_body(node_id=NODE_ID, **fields):
     """Return a node as an agent sends it; `None` leaves a field out."""
     node = {
         "ID": node_id,
@@ -238,15 +217,12 @@ def node_body(node_id: str = NODE_ID, **fields: Any) -> dict[str, Any]:
 
 
 @pytest.fixture(autouse=True)
-def row() -> None:
+def row():
     """Take what `rows` says, which is there to be read in the test's id."""
 
 
-ApiFactory = Callable[..., Awaitable[Api]]
-
-
 @asynccontextmanager
-async def running_api(**settings: Any) -> AsyncIterator[Api]:
+async def running_api(**settings):
     """Serve over the fakes on a free port, as the leader, from an empty state."""
     replica, leadership = FakeReplica(), FakeLeadership()
     # As of every cluster that is more than a moment old.
@@ -254,7 +230,7 @@ async def running_api(**settings: Any) -> AsyncIterator[Api]:
     proposer, leader_calls = FakeProposer(replica, leadership), FakeLeaderCalls()
     admin, disk = FakeAdmin(replica, leadership), MemoryDisk()
     clock, ids, metrics = CountingClock(), SequentialIds(), MetricsRegistry()
-    logs: list[Mapping[str, Any]] = []
+    logs = []
     feed = LogFeed()
     services = Services(
         Dependencies(
@@ -304,28 +280,28 @@ async def running_api(**settings: Any) -> AsyncIterator[Api]:
 
 
 @pytest.fixture
-async def make_api() -> AsyncIterator[ApiFactory]:
+async def make_api():
     """Return how to start an API with settings of one's own."""
     async with AsyncExitStack() as stack:
         yield lambda **settings: stack.enter_async_context(running_api(**settings))
 
 
 @pytest.fixture
-async def api(make_api: ApiFactory) -> Api:
+async def api(make_api):
     """An API over an empty state, on the leader."""
     return await make_api()
 
 
 @pytest.fixture
-async def guarded(make_api: ApiFactory) -> Api:
+async def guarded(make_api):
     """An API over an empty state where ACLs are on."""
     return await make_api(acl_enabled=True)
 
 
-def logger_into(logs: list[Mapping[str, Any]]) -> Any:
+def logger_into(logs):
     """Return a logger that keeps its lines."""
 
-    def keep(_: object, __: str, event: Any) -> Any:
+    def keep(_, __, event):
         logs.append(dict(event))
         raise structlog.DropEvent
 
@@ -337,11 +313,10 @@ def logger_into(logs: list[Mapping[str, Any]]) -> Any:
     )
 
 
-async def answer_as_leader(api: Api, asked: bytes) -> bytes:
+async def answer_as_leader(api, asked):
     """Answer as the heartbeat service does, with one TTL for all."""
     question = QUESTION.decode(asked)
     api.questions.append(question)
-    answer: LeaderAnswer
     match question:
         case StartTimers(keys):
             answer = TimersAnswer((TTL_NS,) * len(keys))
@@ -356,7 +331,7 @@ async def answer_as_leader(api: Api, asked: bytes) -> bytes:
     return MSGPACK.encode(answer)
 
 
-def heartbeat_answer(api: Api, asked: Heartbeat) -> HeartbeatAnswer:
+def heartbeat_answer(api, asked):
     node = api.replica.state().node(asked.key)
     kept = NodeStatus.READY if node is None else node.status
     command = UpdateNodeStatus(

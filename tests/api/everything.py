@@ -1,30 +1,21 @@
 """One request to each route, in a world in which each has something to answer."""
 
 import re
-from collections.abc import AsyncIterator, Callable, Mapping
-from typing import Final, NamedTuple
+from collections.abc import Mapping
+from typing import NamedTuple
 from urllib.parse import quote
 
-from nodestate.api.openapi import READS, Operation, Route
+from nodestate.api.openapi import READS
 from nodestate.api.routes import ROUTES
 from nodestate.errors import NoPathError
-from nodestate.fsm.state import State
-from tests.api.conftest import (
-    NODE_ID,
-    OTHER_ID,
-    SECRET,
-    Answer,
-    Api,
-    ApiFactory,
-    node_body,
-)
+from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, Answer, node_body
 from tests.api.leading import service
 from tests.api.test_restores import snapshot_of
 from tests.api.working import add_node, job_body, report, schedule, submit
 
-ROUTE: Final[Mapping[str, Route]] = {route.name: route for route in ROUTES}
+ROUTE = {route.name: route for route in ROUTES}
 
-VALUES: Final[Mapping[str, str]] = {
+VALUES = {
     "eval_priority": "80",
     "address": "127.0.0.1:4647",
     "cas": "1",
@@ -71,16 +62,16 @@ class Asked(NamedTuple):
     without: tuple[str, ...] = ()
 
     @property
-    def operation(self) -> Operation:
+    def operation(self):
         return ROUTE[self.name].operation
 
-    def path(self, parameters: Mapping[str, str]) -> str:
+    def path(self, parameters):
         path = ROUTE[self.name].path
         path = path.replace(":id", self.id).replace("*id", quote(self.id))
         pairs = {**self.query, **parameters}.items()
         return path + "?" + "&".join(f"{name}={quote(text)}" for name, text in pairs)
 
-    def all_parameters(self) -> dict[str, str]:
+    def all_parameters(self):
         return {
             one.name: VALUES.get(one.name, "true")
             for one in self.operation.parameters
@@ -96,15 +87,13 @@ class Told(NamedTuple):
     answer: Answer
 
 
-NODE_SENT: Final = {
-    "Node": node_body(OTHER_ID, Name="beta", DrainStrategy=None),
-}
-EVENTS: Final = [{"Message": "restarted", "Subsystem": "agent", "Details": {"a": "b"}}]
+NODE_SENT = {"Node": node_body(OTHER_ID, Name="beta", DrainStrategy=None)}
+EVENTS = [{"Message": "restarted", "Subsystem": "agent", "Details": {"a": "b"}}]
 
 
-MANAGER: Final = "9184ec35-65d4-9258-61e3-0c066d0a45c5"
-BOOTSTRAP: Final = {"BootstrapSecret": MANAGER}
-RULES: Final = """
+MANAGER = "9184ec35-65d4-9258-61e3-0c066d0a45c5"
+BOOTSTRAP = {"BootstrapSecret": MANAGER}
+RULES = """
 namespace "default" { policy = "read" capabilities = ["submit-job"] }
 node_pool "p*" { policy = "write" }
 agent { policy = "read" }
@@ -114,9 +103,9 @@ quota { policy = "read" }
 plugin { policy = "list" }
 host_volume "v" { policy = "write" }
 """
-POLICY: Final = {"Name": "p", "Description": "what it is for", "Rules": RULES}
-ROLE: Final = {"Name": "r", "Policies": [{"Name": "p"}]}
-TOKEN: Final = {
+POLICY = {"Name": "p", "Description": "what it is for", "Rules": RULES}
+ROLE = {"Name": "r", "Policies": [{"Name": "p"}]}
+TOKEN = {
     "Name": "t",
     "Type": "client",
     "Policies": ["p"],
@@ -125,7 +114,7 @@ TOKEN: Final = {
 }
 
 
-async def fill(api: Api) -> None:
+async def fill(api):
     """Make a node, a job of two versions, and what comes of them."""
     api.admin.snapshot_bytes = b"a snapshot"
     await add_node(api)
@@ -141,7 +130,7 @@ async def fill(api: Api) -> None:
     schedule(api)
 
 
-def requests(api: Api) -> list[Asked]:
+def requests(api):
     """Return one request for each route that is not about ACLs; what is deleted goes last."""
     state = api.replica.state()
     allocation = next(iter(state.allocations))
@@ -178,7 +167,7 @@ def requests(api: Api) -> list[Asked]:
     ]
 
 
-def particular_requests(state: State, allocation: str) -> list[Asked]:
+def particular_requests(state, allocation):
     """Return those that change something, and reads that take more than an id."""
     job = {"Job": job_body()}
     reported = {
@@ -269,7 +258,7 @@ def particular_requests(state: State, allocation: str) -> list[Asked]:
     ]  # fmt: skip
 
 
-async def acl_requests(guarded: Api) -> list[Asked]:
+async def acl_requests(guarded):
     """Return one request for each route about ACLs; the first makes them, once."""
     await guarded.put("/v1/acl/bootstrap", BOOTSTRAP)
     headers = {"X-Nomad-Token": MANAGER}
@@ -312,15 +301,11 @@ class QuietAgents:
         raise NoPathError
 
 
-async def ask_everything(
-    make_api: ApiFactory,
-    parameters: Callable[[Asked], Mapping[str, str]] = lambda _: {},
-    **headers: str,
-) -> AsyncIterator[Told]:
+async def ask_everything(make_api, parameters=lambda _: {}, **headers):
     """Yield the answer to each request by each method of its route."""
     named = {name.replace("_", "-"): text for name, text in headers.items()}
 
-    async def ask(api: Api, asked: Asked) -> AsyncIterator[Told]:
+    async def ask(api, asked):
         for method in ROUTE[asked.name].methods:
             path = asked.path(parameters(asked))
             yield Told(asked, method, await api.ask(method, path, asked.body, named))

@@ -1,23 +1,13 @@
 """An API with ACLs on, with work on its nodes, and a token of every kind."""
 
 import asyncio
-from collections.abc import Mapping
-from typing import Any, Final
 
 from nodestate.model.acl import MANAGEMENT
-from nodestate.model.command import Command, RegisterJob
+from nodestate.model.command import RegisterJob
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import Timestamp
-from tests.api.conftest import (
-    NODE_ID,
-    NODE_PATH,
-    OTHER_ID,
-    SECRET,
-    Answer,
-    Api,
-    node_body,
-)
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, node_body
 from tests.api.working import DRIVERS, ROOM, job_body, schedule
 from tests.fsm.acls import (
     delete_tokens,
@@ -28,7 +18,7 @@ from tests.fsm.acls import (
     uuid,
 )
 
-READS_ALL: Final = """
+READS_ALL = """
 namespace "*" { policy = "read" }
 node { policy = "read" }
 agent { policy = "read" }
@@ -36,11 +26,11 @@ operator { policy = "read" }
 host_volume "*" { policy = "read" }
 node_pool "*" { policy = "read" }
 """
-WRITES_ALL: Final = READS_ALL.replace("read", "write")
-DENIES_ALL: Final = READS_ALL.replace("read", "deny")
+WRITES_ALL = READS_ALL.replace("read", "write")
+DENIES_ALL = READS_ALL.replace("read", "deny")
 
-OTHER_SECRET: Final = "6f8d9c11-0000-4000-8000-000000000002"
-KINDS: Final[Mapping[str, str]] = {
+OTHER_SECRET = "6f8d9c11-0000-4000-8000-000000000002"
+KINDS = {
     "none": "",
     "malformed": "nonsense",
     "unknown": "11111111-2222-3333-4444-555555555555",
@@ -55,7 +45,7 @@ KINDS: Final[Mapping[str, str]] = {
     "other agent": OTHER_SECRET,
 }
 """What is shown by each kind of caller."""
-FREE_NUMBER: Final = 20
+FREE_NUMBER = 20
 """From here on no token has the number."""
 
 KEY, OTHER_KEY = node_key(NODE_ID), node_key(OTHER_ID)
@@ -71,17 +61,17 @@ IN_TEAM = 'namespace "team" { policy = "read" }'
 class Guarded:
     """The API, and how to ask it as somebody."""
 
-    def __init__(self, api: Api) -> None:
+    def __init__(self, api):
         self.api = api
         self._number = FREE_NUMBER
 
-    def apply(self, command: Command) -> Accepted:
+    def apply(self, command):
         """Do what some other server was asked to do."""
         outcome = self.api.replica.apply(command)
         assert isinstance(outcome, Accepted), outcome
         return outcome
 
-    def may(self, **rules: str) -> str:
+    def may(self, **rules):
         """Return the secret of a new token with policies of its own."""
         self._number += 1
         names = {f"{name}-{self._number}": text for name, text in rules.items()}
@@ -90,22 +80,18 @@ class Guarded:
         self.apply(put_tokens(token))
         return secret_of(self._number)
 
-    async def ask(
-        self, method: str, path: str, secret: str, body: object = None, **more: str
-    ) -> Answer:
+    async def ask(self, method, path, secret, body=None, **more):
         headers = {"X-Nomad-Token": secret} if secret else {}
         headers |= {name.replace("_", "-"): text for name, text in more.items()}
         return await self.api.ask(method, path, body, headers)
 
-    async def get(self, path: str, secret: str) -> Answer:
+    async def get(self, path, secret):
         return await self.ask("GET", path, secret)
 
-    async def put(
-        self, path: str, secret: str, body: object = None, **more: str
-    ) -> Answer:
+    async def put(self, path, secret, body=None, **more):
         return await self.ask("PUT", path, secret, body, **more)
 
-    async def run_job(self, id_: str, namespace: str = "default") -> None:
+    async def run_job(self, id_, namespace="default"):
         """Have a job of a namespace run on the nodes that there are."""
         body = {"Job": job_body(id_, Namespace=namespace)}
         path = f"/v1/jobs?namespace={namespace}"
@@ -114,19 +100,19 @@ class Guarded:
         assert isinstance(self.api.proposer.commands[-1], RegisterJob)
         schedule(self.api)
 
-    def busy_node(self) -> tuple[str, str]:
+    def busy_node(self):
         """Return the id and the SecretID of the node that the first job runs on."""
         found = self.api.replica.state().allocations[self.allocation_of("web")]
         is_first = found.node_id == NODE_ID
         return (NODE_ID, SECRET) if is_first else (OTHER_ID, OTHER_SECRET)
 
-    def allocation_of(self, job_id: str) -> str:
+    def allocation_of(self, job_id):
         """Return the id of a job's allocation."""
         found = self.api.replica.state().allocations.values()
         return next(one.id for one in found if one.job_id == job_id)
 
 
-async def guard(api: Api) -> Guarded:
+async def guard(api):
     """Make tokens of all kinds, two nodes, and a job in each of two namespaces."""
     guarded = Guarded(api)
     guarded.apply(
@@ -145,7 +131,7 @@ async def guard(api: Api) -> Guarded:
     )
     guarded.apply(delete_tokens(uuid(2)))
     for node_id, secret in ((NODE_ID, SECRET), (OTHER_ID, OTHER_SECRET)):
-        fields: dict[str, Any] = {"NodeResources": ROOM, "Drivers": DRIVERS}
+        fields = {"NodeResources": ROOM, "Drivers": DRIVERS}
         body = {"Node": node_body(node_id, SecretID=secret, **fields)}
         answer = await guarded.put("/v1/nodes", KINDS["management"], body)
         assert answer.status == 200, answer.text
@@ -154,17 +140,11 @@ async def guard(api: Api) -> Guarded:
     return guarded
 
 
-def told(answer: Any) -> tuple[int, str]:
+def told(answer):
     return answer.status, answer.text
 
 
-async def put_while(
-    guarded: Guarded,
-    secret: str,
-    *changes: Any,
-    path: str = f"{NODE_PATH}/drain",
-    body: object = DRAIN,
-) -> Any:
+async def put_while(guarded, secret, *changes, path=f"{NODE_PATH}/drain", body=DRAIN):
     """Change something, and have more happen between the permission and the log."""
     api = guarded.api
     api.proposer.gate.clear()
@@ -176,5 +156,5 @@ async def put_while(
     return await asking
 
 
-def registration(node_id: str = NEW_NODE, secret: str = SECRET) -> dict[str, Any]:
+def registration(node_id=NEW_NODE, secret=SECRET):
     return {"Node": node_body(node_id, SecretID=secret)}

@@ -2,28 +2,23 @@
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable
-from typing import Any, Final, TypeVar
 
 from nodestate.leader.services import SERVICE_FAILED, LeaderServices
-from nodestate.model.allocation import Allocation
 from nodestate.model.settings import LATEST_VERSION
 from nodestate.settings import ServerConfig
-from tests.api.conftest import NODE_PATH, SECRET, Api, logger_into, running_api
+from tests.api.conftest import NODE_PATH, SECRET, logger_into, running_api
 from tests.api.working import add_node, group_body, job_body
 from tests.fakes import FakeMetrics, settle
 
-T = TypeVar("T")
-
-ROUND_S: Final = 2.0
+ROUND_S = 2.0
 """Time in which the leader has acted on whatever was reported."""
-ROUNDS_MAX: Final = 50
-BROKEN: Final = "broken"
+ROUNDS_MAX = 50
+BROKEN = "broken"
 """The release of a service that fails as soon as it starts."""
 
 
 @contextlib.asynccontextmanager
-async def leading_api(**settings: Any) -> AsyncIterator[Api]:
+async def leading_api(**settings):
     """Serve with scheduler, drainer and deployment watcher; no node misses a heartbeat."""
     settings = {"heartbeat_grace_s": 3600, **settings}
     async with running_api(**settings) as api:
@@ -50,9 +45,7 @@ async def leading_api(**settings: Any) -> AsyncIterator[Api]:
         assert not [line for line in api.logs if line["event"] == SERVICE_FAILED]
 
 
-def service(
-    release: str = "1", count: int = 3, scaling: object = None, **update: Any
-) -> dict[str, Any]:
+def service(release="1", count=3, scaling=None, **update):
     """Return the job `web` with an update block; another release replaces its tasks."""
     group = group_body(Count=count, Update={"MaxParallel": 1, **update})
     group["Tasks"][0]["Env"] = {"RELEASE": release}
@@ -64,27 +57,27 @@ def service(
 class Site:
     """A leader and one node, whose agent reports when the test says so."""
 
-    def __init__(self, api: Api) -> None:
+    def __init__(self, api):
         self.api = api
         self.url = f"http://127.0.0.1:{api.port}"
 
-    async def begin(self, job: dict[str, Any]) -> str:
+    async def begin(self, job):
         """Register a job and have it scheduled once; return its deployment's id."""
         answer = await self.api.put("/v1/jobs", {"Job": job})
         assert answer.status == 200, answer.text
         await self.api.clock.step(ROUND_S)
         return str((await self.deployment())["ID"])
 
-    async def deploy(self, job: dict[str, Any]) -> str:
+    async def deploy(self, job):
         """Do the same, and let the deployment go as far as it can by itself."""
         id_ = await self.begin(job)
         await self.come_to_rest()
         return id_
 
-    async def deployment(self) -> Any:
+    async def deployment(self):
         return (await self.api.get("/v1/job/web/deployment")).json
 
-    async def come_to_rest(self) -> None:
+    async def come_to_rest(self):
         for _ in range(ROUNDS_MAX):
             before = self.api.replica.applied_index()
             await self.round()
@@ -92,19 +85,19 @@ class Site:
                 return
         raise AssertionError("the leader never stops writing")
 
-    async def round(self) -> None:
+    async def round(self):
         """Report what is new, and let the leader act on it."""
         allocations = self.api.replica.state().allocations.values()
         if news := [*filter(None, map(self._news_of, allocations))]:
             await self.report(*news)
         await self.api.clock.step(ROUND_S)
 
-    async def report(self, *allocations: dict[str, Any]) -> None:
+    async def report(self, *allocations):
         body = {"SecretID": SECRET, "Alloc": allocations}
         answer = await self.api.put(f"{NODE_PATH}/allocations", body)
         assert answer.status == 200, answer.text
 
-    async def serving(self, user: Awaitable[T]) -> T:
+    async def serving(self, user):
         """Return what a user's program does; time passes whenever it waits for news."""
         task = asyncio.ensure_future(user)
         for _ in range(ROUNDS_MAX):
@@ -117,7 +110,7 @@ class Site:
         task.cancel()
         raise AssertionError("the program waits for ever")
 
-    def _news_of(self, allocation: Allocation) -> dict[str, Any] | None:
+    def _news_of(self, allocation):
         if allocation.is_client_terminal:
             return None
         if allocation.is_server_terminal:
@@ -135,7 +128,7 @@ class Site:
 
 
 @contextlib.asynccontextmanager
-async def running_site() -> AsyncIterator[Site]:
+async def running_site():
     async with leading_api() as api:
         await add_node(api)
         yield Site(api)

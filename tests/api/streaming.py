@@ -1,11 +1,9 @@
 """A stream as a client has it: lines out of the chunks of a connection."""
 
 import json
-from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
-from typing import Any
 
-from tests.api.conftest import Api, request_bytes
+from tests.api.conftest import request_bytes
 
 PATH = "/v1/event/stream"
 
@@ -13,27 +11,27 @@ PATH = "/v1/event/stream"
 class Stream:
     """The lines of one stream; `status` and `headers` are those of the answer."""
 
-    def __init__(self, reader: Any, writer: Any) -> None:
+    def __init__(self, reader, writer):
         self._reader = reader
         self._writer = writer
         self._buffer = b""
         self.status = 0
-        self.headers: dict[str, str] = {}
+        self.headers = {}
         self.is_chunked = False
 
-    async def open(self) -> None:
+    async def open(self):
         head = (await self._reader.readuntil(b"\r\n\r\n")).decode()
         status_line, *lines = head.rstrip("\r\n").split("\r\n")
         self.status = int(status_line.split()[1])
         self.headers = dict(line.lower().split(": ", 1) for line in lines)
         self.is_chunked = self.headers.get("transfer-encoding") == "chunked"
 
-    def sleep(self) -> None:
+    def sleep(self):
         """Take nothing from the connection until the next line is asked for."""
         self._writer.transport.pause_reading()
         self._reader._paused = True
 
-    async def raw_line(self) -> bytes:
+    async def raw_line(self):
         """Return the next line as it is; nothing if the stream was ended in order."""
         while b"\n" not in self._buffer:
             if not self.is_chunked:
@@ -47,30 +45,23 @@ class Stream:
         line, _, self._buffer = self._buffer.partition(b"\n")
         return line
 
-    async def line(self) -> Any:
+    async def line(self):
         return json.loads(await self.raw_line())
 
-    async def events(self) -> list[dict[str, Any]]:
+    async def events(self):
         """Return the events of the next line that has some."""
         while not (line := await self.line()).get("Events"):
             assert line == {}, line
         assert {event["Index"] for event in line["Events"]} == {line["Index"]}
-        found: list[dict[str, Any]] = line["Events"]
-        return found
+        return line["Events"]
 
-    async def is_over(self) -> bool:
+    async def is_over(self):
         """Say whether it ended here, and the connection with it."""
         return await self.raw_line() == b"" and await self._reader.read() == b""
 
 
 @asynccontextmanager
-async def streaming(
-    api: Api,
-    query: str = "",
-    headers: Mapping[str, str] | None = None,
-    version: str = "1.1",
-    path: str = PATH,
-) -> AsyncIterator[Stream]:
+async def streaming(api, query="", headers=None, version="1.1", path=PATH):
     """Open a stream, and close it in the end."""
     async with api.connected() as (reader, writer):
         path = f"{path}?{query}" if query else path

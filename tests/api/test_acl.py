@@ -4,7 +4,6 @@ from nodestate.acl.permissions import NOTHING, Identity
 from nodestate.api.call import token_now, written
 from nodestate.model.acl import ANONYMOUS_TOKEN
 from tests.api.aclworld import bootstrapped
-from tests.api.conftest import Api
 from tests.fsm.acls import A1, new_token, put_tokens, token
 from tests.fsm.entries import Log
 
@@ -31,11 +30,11 @@ def test_a_write_with_nothing_to_show_is_an_index():
     )
 
 
-async def test_changes_of_acls_move_the_index_of_nothing_else(guarded: Api):
+async def test_changes_of_acls_move_the_index_of_nothing_else(guarded):
     """5.5: each table has an index of its own."""
     acls = await bootstrapped(guarded)
 
-    async def indexes() -> dict[str, int]:
+    async def indexes():
         paths = ("nodes", "allocations", "acl/policies", "acl/tokens", "acl/roles")
         return {path: (await acls.get(f"/v1/{path}")).index for path in paths}
 

@@ -1,25 +1,23 @@
 """The first management token: once, and again where an operator says so."""
 
 import asyncio
-from typing import Any
 
 import pytest
 
 from nodestate.model.outcome import ReadResetFile
 from tests.api.aclworld import bootstrapped
-from tests.api.conftest import Answer, Api
 
 PATH = "/v1/acl/bootstrap"
 CHOSEN = "0f6c2f60-5c1f-4a1e-9d9f-1a2b3c4d5e6f"
 
 
-def done(index: int) -> str:
+def done(index):
     return f"ACL bootstrap already done (reset index: {index})"
 
 
 @pytest.mark.parametrize("method", ["PUT", "POST"])
 @pytest.mark.parametrize("body", [None, "", "{}", "null", '{"BootstrapSecret": ""}'])
-async def test_the_first_one_gets_a_management_token(guarded: Api, method, body):
+async def test_the_first_one_gets_a_management_token(guarded, method, body):
     answer = await guarded.ask(method, PATH, body)
 
     token = answer.json
@@ -33,7 +31,7 @@ async def test_the_first_one_gets_a_management_token(guarded: Api, method, body)
     assert own.json == token
 
 
-async def test_the_second_one_is_told_how_to_reset_and_is_not_in_the_log(guarded: Api):
+async def test_the_second_one_is_told_how_to_reset_and_is_not_in_the_log(guarded):
     first = await guarded.put(PATH)
     written = guarded.replica.applied_index()
 
@@ -44,14 +42,12 @@ async def test_the_second_one_is_told_how_to_reset_and_is_not_in_the_log(guarded
     assert guarded.replica.applied_index() == written
 
 
-async def all_at_once(
-    api: Api, monkeypatch: pytest.MonkeyPatch, headers: dict[str, str]
-) -> list[Answer]:
+async def all_at_once(api, monkeypatch, headers):
     """Return what three are answered of whom none had been heard when the others asked."""
     proposed = []
     propose = api.proposer.propose
 
-    def count(command: Any, **options: Any) -> Any:
+    def count(command, **options):
         proposed.append(command)
         return propose(command, **options)
 
@@ -74,7 +70,7 @@ async def all_at_once(
         pytest.param({"Idempotency-Key": "1"}, id="with a key that others have too"),
     ],
 )
-async def test_of_many_at_once_one_gets_a_token(guarded: Api, monkeypatch, headers):
+async def test_of_many_at_once_one_gets_a_token(guarded, monkeypatch, headers):
     answers = await all_at_once(guarded, monkeypatch, headers)
 
     assert [answer.status for answer in answers] == [200, 400, 400]
@@ -82,7 +78,7 @@ async def test_of_many_at_once_one_gets_a_token(guarded: Api, monkeypatch, heade
     assert len(guarded.replica.state().acl_tokens) == 1
 
 
-async def test_a_reset_makes_another_and_older_ones_stay_good(guarded: Api):
+async def test_a_reset_makes_another_and_older_ones_stay_good(guarded):
     first = await bootstrapped(guarded)
     index = guarded.replica.applied_index()
 
@@ -108,7 +104,7 @@ async def test_a_reset_makes_another_and_older_ones_stay_good(guarded: Api):
     assert guarded.questions.count(ReadResetFile()) == 3
 
 
-async def test_the_secret_may_be_chosen(guarded: Api):
+async def test_the_secret_may_be_chosen(guarded):
     answer = await guarded.put(PATH, {"BootstrapSecret": CHOSEN.upper()})
 
     assert answer.json["SecretID"] == CHOSEN
@@ -124,7 +120,7 @@ async def test_the_secret_may_be_chosen(guarded: Api):
         ("[]", "failed to decode request body: "),
     ],
 )
-async def test_what_is_no_secret_is_refused_and_not_shown(guarded: Api, body, text):
+async def test_what_is_no_secret_is_refused_and_not_shown(guarded, body, text):
     answer = await guarded.put(PATH, body)
 
     assert answer.status == 400
@@ -133,7 +129,7 @@ async def test_what_is_no_secret_is_refused_and_not_shown(guarded: Api, body, te
     assert not guarded.replica.state().acl_tokens
 
 
-async def test_a_key_is_no_way_to_the_token_of_another(guarded: Api):
+async def test_a_key_is_no_way_to_the_token_of_another(guarded):
     key = {"Idempotency-Key": "1"}
     first = await guarded.ask("PUT", PATH, headers=key)
 
@@ -142,7 +138,7 @@ async def test_a_key_is_no_way_to_the_token_of_another(guarded: Api):
     assert (again.status, again.text) == (400, done(first.index))
 
 
-async def test_who_knows_the_secret_may_ask_again_with_the_same_key(guarded: Api):
+async def test_who_knows_the_secret_may_ask_again_with_the_same_key(guarded):
     body, key = {"BootstrapSecret": CHOSEN}, {"Idempotency-Key": "1"}
     first = await guarded.ask("PUT", PATH, body, key)
 
@@ -154,7 +150,7 @@ async def test_who_knows_the_secret_may_ask_again_with_the_same_key(guarded: Api
     assert (without.status, without.text) == (400, done(first.index))
 
 
-async def test_without_a_leader_nothing_comes_of_it(guarded: Api):
+async def test_without_a_leader_nothing_comes_of_it(guarded):
     guarded.leadership.lose(leader_id=None)
 
     asking = asyncio.create_task(guarded.put(PATH))
@@ -167,11 +163,11 @@ async def test_without_a_leader_nothing_comes_of_it(guarded: Api):
 
 
 @pytest.mark.parametrize("method", ["GET", "DELETE", "HEAD", "PATCH"])
-async def test_it_is_a_write(guarded: Api, method):
+async def test_it_is_a_write(guarded, method):
     assert (await guarded.ask(method, PATH)).status == 405
 
 
-async def test_without_acls_there_is_nothing_to_bootstrap(api: Api):
+async def test_without_acls_there_is_nothing_to_bootstrap(api):
     answer = await api.put(PATH)
 
     assert (answer.status, answer.text) == (400, "ACL support disabled")

@@ -6,8 +6,7 @@ from pathlib import Path
 import pytest
 
 from nodestate.fsm.state import ACL_POLICIES
-from tests.api.aclworld import NODE_READ, UNKNOWN_SECRET, Acls, bootstrapped
-from tests.api.conftest import Api
+from tests.api.aclworld import NODE_READ, UNKNOWN_SECRET, bootstrapped
 from tests.conformance.rows import rows
 
 RECORDED = json.loads(
@@ -17,15 +16,15 @@ READ_HEADERS = {"x-nomad-index", "x-nomad-knownleader", "x-nomad-lastcontact"}
 
 
 @pytest.fixture
-async def acls(guarded: Api) -> Acls:
+async def acls(guarded):
     return await bootstrapped(guarded)
 
 
-def table_index(acls: Acls) -> int:
+def table_index(acls):
     return acls.api.replica.state().table_index(ACL_POLICIES)
 
 
-async def names_for(acls: Acls, secret: str) -> list[str]:
+async def names_for(acls, secret):
     answer = await acls.get("/v1/acl/policies", secret)
     assert answer.status == 200
     return [policy["Name"] for policy in answer.json]
@@ -35,7 +34,7 @@ async def names_for(acls: Acls, secret: str) -> list[str]:
 
 
 @pytest.mark.parametrize("method", ["PUT", "POST"])
-async def test_a_policy_is_written_and_the_answer_is_only_an_index(acls: Acls, method):
+async def test_a_policy_is_written_and_the_answer_is_only_an_index(acls, method):
     body = {"Name": "p", "Description": "d", "Rules": NODE_READ, "RulesJSON": {"a": 1}}
 
     answer = await acls.ask(method, "/v1/acl/policy/p", body)
@@ -48,13 +47,13 @@ async def test_a_policy_is_written_and_the_answer_is_only_an_index(acls: Acls, m
     assert policy.modify_index == answer.index == table_index(acls)
 
 
-async def test_a_byte_order_mark_is_no_part_of_the_rules(acls: Acls):
+async def test_a_byte_order_mark_is_no_part_of_the_rules(acls):
     assert (await acls.policy("p", rules=f"\ufeff{NODE_READ}")).status == 200
 
     assert acls.api.replica.state().acl_policies["p"].rules == NODE_READ
 
 
-async def test_a_policy_is_replaced_whole(acls: Acls):
+async def test_a_policy_is_replaced_whole(acls):
     first = await acls.policy("p", Description="d")
     second = await acls.policy("p", rules="")
 
@@ -64,7 +63,7 @@ async def test_a_policy_is_replaced_whole(acls: Acls):
     assert (read["Description"], read["Rules"]) == ("", "")
 
 
-async def test_every_write_says_who_made_it(acls: Acls):
+async def test_every_write_says_who_made_it(acls):
     await acls.policy("p")
     await acls.delete("/v1/acl/policy/p")
 
@@ -85,7 +84,7 @@ async def test_every_write_says_who_made_it(acls: Acls):
         ("p", {"Name": "p", "JobACL": {"Namespace": "a"}}, "JobACL is not supported"),
     ],
 )  # fmt: skip
-async def test_what_cannot_be_a_policy_is_refused(acls: Acls, name, body, text):
+async def test_what_cannot_be_a_policy_is_refused(acls, name, body, text):
     written = acls.api.replica.applied_index()
 
     answer = await acls.put(f"/v1/acl/policy/{name}", body)
@@ -96,14 +95,14 @@ async def test_what_cannot_be_a_policy_is_refused(acls: Acls, name, body, text):
     assert acls.api.replica.applied_index() == written
 
 
-async def test_a_policy_for_no_job_is_one_for_tokens(acls: Acls):
+async def test_a_policy_for_no_job_is_one_for_tokens(acls):
     body = {"Name": "p", "JobACL": None}
 
     assert (await acls.put("/v1/acl/policy/p", body)).status == 200
 
 
 @rows("ACL-9.10")
-async def test_rules_may_be_empty_and_unknown_ones_are_refused(acls: Acls):
+async def test_rules_may_be_empty_and_unknown_ones_are_refused(acls):
     empty = await acls.put("/v1/acl/policy/x", {"Name": "x", "Rules": ""})
     foo = await acls.put("/v1/acl/policy/x", {"Name": "x", "Rules": "foo {}"})
 
@@ -111,7 +110,7 @@ async def test_rules_may_be_empty_and_unknown_ones_are_refused(acls: Acls):
     assert (foo.status, foo.text[:16]) == (400, "policy 0 invalid")
 
 
-async def test_a_policy_is_deleted_whether_it_is_there_or_not(acls: Acls):
+async def test_a_policy_is_deleted_whether_it_is_there_or_not(acls):
     await acls.policy("p")
 
     for name in ("p", "p", "none"):
@@ -122,7 +121,7 @@ async def test_a_policy_is_deleted_whether_it_is_there_or_not(acls: Acls):
     assert not acls.api.replica.state().acl_policies
 
 
-async def test_a_name_that_no_policy_has_is_not_deleted(acls: Acls):
+async def test_a_name_that_no_policy_has_is_not_deleted(acls):
     for name in ("a%20b", "%ff", "a" * 129):
         answer = await acls.delete(f"/v1/acl/policy/{name}")
         assert (answer.status, answer.text[:12]) == (400, "invalid name")
@@ -130,7 +129,7 @@ async def test_a_name_that_no_policy_has_is_not_deleted(acls: Acls):
 
 @pytest.mark.parametrize("method", ["GET", "PUT", "DELETE"])
 @pytest.mark.parametrize("path", ["/v1/acl/policy/", "/v1/acl/policy"])
-async def test_a_name_is_needed(acls: Acls, method, path):
+async def test_a_name_is_needed(acls, method, path):
     answer = await acls.ask(method, path)
 
     assert (answer.status, answer.text) == (400, "Missing Policy Name")
@@ -139,7 +138,7 @@ async def test_a_name_is_needed(acls: Acls, method, path):
 # Read
 
 
-async def test_a_policy_is_read_with_what_was_understood(acls: Acls):
+async def test_a_policy_is_read_with_what_was_understood(acls):
     told = RECORDED["read"]
     body = {key: told[key] for key in ("Name", "Description", "Rules")}
     written = await acls.put(f"/v1/acl/policy/{told['Name']}", body)
@@ -152,7 +151,7 @@ async def test_a_policy_is_read_with_what_was_understood(acls: Acls):
     assert answer.nomad_headers() == READ_HEADERS
 
 
-async def test_a_policy_that_is_not_there_is_404_with_the_tables_index(acls: Acls):
+async def test_a_policy_that_is_not_there_is_404_with_the_tables_index(acls):
     await acls.policy("p")
 
     answer = await acls.get("/v1/acl/policy/none")
@@ -162,7 +161,7 @@ async def test_a_policy_that_is_not_there_is_404_with_the_tables_index(acls: Acl
     assert answer.nomad_headers() == READ_HEADERS
 
 
-async def test_who_has_a_policy_may_read_it_and_learns_of_no_other(acls: Acls):
+async def test_who_has_a_policy_may_read_it_and_learns_of_no_other(acls):
     await acls.policy("own")
     await acls.policy("other")
     secret = (await acls.token("own", "missing"))["SecretID"]
@@ -183,7 +182,7 @@ async def test_who_has_a_policy_may_read_it_and_learns_of_no_other(acls: Acls):
     assert (await acls.get("/v1/acl/policy/other", "")).text == "Permission denied"
 
 
-async def test_policies_of_a_role_are_the_tokens(acls: Acls):
+async def test_policies_of_a_role_are_the_tokens(acls):
     await acls.policy("own")
     role = await acls.role("r", "own")
     secret = (await acls.token(Roles=[{"ID": role["ID"]}]))["SecretID"]
@@ -194,7 +193,7 @@ async def test_policies_of_a_role_are_the_tokens(acls: Acls):
     assert [policy["Name"] for policy in own.json] == ["own"]
 
 
-async def test_the_list_has_stubs_by_name(acls: Acls):
+async def test_the_list_has_stubs_by_name(acls):
     for name in ("b", "a", "c"):
         await acls.policy(name, Description=name)
 
@@ -211,7 +210,7 @@ async def test_the_list_has_stubs_by_name(acls: Acls):
     assert pretty.body.startswith(b"[\n    {\n")
 
 
-async def test_who_sees_which_policies(acls: Acls):
+async def test_who_sees_which_policies(acls):
     for name in ("a", "b"):
         await acls.policy(name)
     secret = (await acls.token("a", "missing"))["SecretID"]
@@ -226,7 +225,7 @@ async def test_who_sees_which_policies(acls: Acls):
     assert await names_for(acls, secret) == ["a"]
 
 
-async def test_the_list_of_none_is_never_at_index_0(guarded: Api):
+async def test_the_list_of_none_is_never_at_index_0(guarded):
     answer = await guarded.get("/v1/acl/policies")
 
     assert (answer.status, answer.body, answer.index) == (200, b"[]", 1)
@@ -236,12 +235,12 @@ async def test_the_list_of_none_is_never_at_index_0(guarded: Api):
 # Waiting
 
 
-async def test_a_list_waits_for_any_write_of_a_policy(acls: Acls):
+async def test_a_list_waits_for_any_write_of_a_policy(acls):
     await acls.policy("a")
     headers = {"X-Nomad-Token": acls.secret}
     path = f"/v1/acl/policies?index={table_index(acls)}"
 
-    async def write() -> None:
+    async def write():
         await acls.token("a")  # another table
         assert acls.api.gauge("nodestate_api_waiters") == 1
         await acls.policy("b")
@@ -252,11 +251,11 @@ async def test_a_list_waits_for_any_write_of_a_policy(acls: Acls):
     assert answer.index == table_index(acls)
 
 
-async def test_a_policy_waits_for_its_own_write(acls: Acls):
+async def test_a_policy_waits_for_its_own_write(acls):
     first = await acls.policy("a")
     path = f"/v1/acl/policy/a?index={first.index}"
 
-    async def write() -> None:
+    async def write():
         await acls.policy("b")
         assert acls.api.gauge("nodestate_api_waiters") == 1
         await acls.policy("a", Description="new")
@@ -266,13 +265,13 @@ async def test_a_policy_waits_for_its_own_write(acls: Acls):
     assert answer.json["Description"] == "new"
 
 
-async def test_a_policy_that_was_taken_away_meanwhile_is_not_shown(acls: Acls):
+async def test_a_policy_that_was_taken_away_meanwhile_is_not_shown(acls):
     await acls.policy("a")
     token = await acls.token("a")
     index = (await acls.get("/v1/acl/policy/a", token["SecretID"])).index
     path = f"/v1/acl/policy/a?index={index}"
 
-    async def write() -> None:
+    async def write():
         accessor = token["AccessorID"]
         body = {"AccessorID": accessor, "Type": "client", "Policies": ["b"]}
         assert (await acls.put(f"/v1/acl/token/{accessor}", body)).status == 200
@@ -295,7 +294,7 @@ async def test_a_policy_that_was_taken_away_meanwhile_is_not_shown(acls: Acls):
         ("DELETE", "/v1/acl/policy/p"),
     ],
 )
-async def test_without_acls_there_are_none(api: Api, method, path):
+async def test_without_acls_there_are_none(api, method, path):
     headers = {"X-Nomad-Token": "nonsense"}
 
     answer = await api.ask(method, path, {"Name": "p"}, headers)
@@ -313,7 +312,7 @@ async def test_without_acls_there_are_none(api: Api, method, path):
     ],
 )
 @pytest.mark.parametrize("method", ["PUT", "DELETE"])
-async def test_only_managers_write(acls: Acls, method, who, text):
+async def test_only_managers_write(acls, method, who, text):
     client = await acls.token("a")
     secrets = {
         "nobody": "",

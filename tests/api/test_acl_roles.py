@@ -1,35 +1,32 @@
 """Roles over HTTP: made, listed, read, changed, deleted, and by whom."""
 
-from typing import Any
-
 import pytest
 
 from nodestate.fsm.state import ACL_ROLES
-from tests.api.aclworld import Acls, bootstrapped
-from tests.api.conftest import Api
+from tests.api.aclworld import bootstrapped
 
 UNKNOWN = "11111111-2222-3333-4444-555555555555"
 ROLE = "/v1/acl/role"
 
 
 @pytest.fixture
-async def acls(guarded: Api) -> Acls:
+async def acls(guarded):
     acls = await bootstrapped(guarded)
     for name in ("p", "q"):
         await acls.policy(name)
     return acls
 
 
-def table_index(acls: Acls) -> int:
+def table_index(acls):
     return acls.api.replica.state().table_index(ACL_ROLES)
 
 
-def body(**fields: Any) -> dict[str, Any]:
+def body(**fields):
     return {"Name": "r", "Policies": [{"Name": "p"}], **fields}
 
 
 @pytest.mark.parametrize("method", ["PUT", "POST"])
-async def test_a_new_role_is_answered_in_full(acls: Acls, method):
+async def test_a_new_role_is_answered_in_full(acls, method):
     answer = await acls.ask(method, ROLE, body(Description="d"))
 
     role = answer.json
@@ -57,7 +54,7 @@ async def test_a_new_role_is_answered_in_full(acls: Acls, method):
         ({"Policies": ["p"]}, "request body at Policies[0]: found a text"),
     ],
 )
-async def test_what_cannot_be_a_role_is_refused(acls: Acls, sent, text):
+async def test_what_cannot_be_a_role_is_refused(acls, sent, text):
     await acls.role("taken", "p")
 
     answer = await acls.put(ROLE, body(**sent))
@@ -66,7 +63,7 @@ async def test_what_cannot_be_a_role_is_refused(acls: Acls, sent, text):
     assert len(acls.api.replica.state().acl_roles) == 1
 
 
-async def test_a_role_is_changed_whole(acls: Acls):
+async def test_a_role_is_changed_whole(acls):
     role = await acls.role("r", "p")
     sent = body(ID=role["ID"], Name="s", Policies=[{"Name": "q"}])
 
@@ -80,7 +77,7 @@ async def test_a_role_is_changed_whole(acls: Acls):
     assert (await acls.get(f"{ROLE}/name/s")).json == changed
 
 
-async def test_body_and_path_are_of_one_role(acls: Acls):
+async def test_body_and_path_are_of_one_role(acls):
     role = await acls.role("r", "p")
 
     for sent in ({}, {"ID": UNKNOWN}):
@@ -91,7 +88,7 @@ async def test_body_and_path_are_of_one_role(acls: Acls):
         )
 
 
-async def test_a_role_is_deleted_once(acls: Acls):
+async def test_a_role_is_deleted_once(acls):
     role = await acls.role("r", "p")
 
     gone = await acls.delete(f"{ROLE}/{role['ID']}")
@@ -102,11 +99,11 @@ async def test_a_role_is_deleted_once(acls: Acls):
     assert (await acls.delete(f"{ROLE}/x")).status == 400
 
 
-async def test_who_sees_which_roles(acls: Acls):
+async def test_who_sees_which_roles(acls):
     own, other = await acls.role("own", "p"), await acls.role("other", "q")
     secret = (await acls.token(Roles=[{"Name": "own"}]))["SecretID"]
 
-    async def names(secret: str) -> set[str]:
+    async def names(secret):
         return {one["Name"] for one in (await acls.get("/v1/acl/roles", secret)).json}
 
     assert await names(acls.secret) == {"own", "other"}
@@ -123,7 +120,7 @@ async def test_who_sees_which_roles(acls: Acls):
         assert answer.index == table_index(acls)
 
 
-async def test_the_list_is_by_id_and_takes_a_prefix(acls: Acls):
+async def test_the_list_is_by_id_and_takes_a_prefix(acls):
     roles = [await acls.role(name, "p") for name in ("a", "b", "c")]
     ids = sorted(role["ID"] for role in roles)
 
@@ -136,11 +133,11 @@ async def test_the_list_is_by_id_and_takes_a_prefix(acls: Acls):
 
 
 @pytest.mark.parametrize("path", ["roles", "role/{}", "role/name/r"])
-async def test_reads_wait_for_a_change(acls: Acls, path):
+async def test_reads_wait_for_a_change(acls, path):
     role = await acls.role("r", "p")
     target = f"/v1/acl/{path.format(role['ID'])}?index={table_index(acls)}"
 
-    async def write() -> None:
+    async def write():
         await acls.token("p")
         assert acls.api.gauge("nodestate_api_waiters") == 1
         await acls.put(f"{ROLE}/{role['ID']}", body(ID=role["ID"], Description="new"))
@@ -151,7 +148,7 @@ async def test_reads_wait_for_a_change(acls: Acls, path):
     assert answer.index == table_index(acls)
 
 
-async def test_a_key_gives_the_same_role(acls: Acls):
+async def test_a_key_gives_the_same_role(acls):
     first = await acls.put(ROLE, body(), Idempotency_Key="k")
     again = await acls.put(ROLE, body(), Idempotency_Key="k")
     await acls.delete(f"{ROLE}/{first.json['ID']}")
@@ -172,7 +169,7 @@ async def test_a_key_gives_the_same_role(acls: Acls):
         ("GET", f"{ROLE}/a/b", 404, "no such path: /v1/acl/role/a/b"),
     ],
 )
-async def test_wrong_methods_and_paths(acls: Acls, method, path, status, text):
+async def test_wrong_methods_and_paths(acls, method, path, status, text):
     answer = await acls.ask(method, path, body())
 
     assert (answer.status, answer.text) == (status, text)
@@ -182,7 +179,7 @@ async def test_wrong_methods_and_paths(acls: Acls, method, path, status, text):
     ("method", "path"),
     [("PUT", ROLE), ("PUT", f"{ROLE}/{UNKNOWN}"), ("DELETE", f"{ROLE}/{UNKNOWN}")],
 )
-async def test_only_managers_write(acls: Acls, method, path):
+async def test_only_managers_write(acls, method, path):
     for secret in ("", (await acls.token("p"))["SecretID"]):
         answer = await acls.ask(method, path, "{", secret)
         assert (answer.status, answer.text) == (403, "Permission denied")
@@ -199,7 +196,7 @@ async def test_only_managers_write(acls: Acls, method, path):
         ("DELETE", f"{ROLE}/{UNKNOWN}"),
     ],
 )
-async def test_without_acls_there_are_none(api: Api, method, path):
+async def test_without_acls_there_are_none(api, method, path):
     answer = await api.ask(method, path, body())
 
     assert (answer.status, answer.text) == (400, "ACL support disabled")

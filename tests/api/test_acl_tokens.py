@@ -1,14 +1,11 @@
 """Tokens over HTTP: made, listed, read, changed, deleted, and by whom."""
 
-from typing import Any
-
 import pytest
 
 from nodestate.fsm.state import ACL_TOKENS
 from nodestate.model.command import UpsertTokens
 from nodestate.model.encoding import MSGPACK
-from tests.api.aclworld import UNKNOWN_SECRET, Acls, bootstrapped
-from tests.api.conftest import Answer, Api
+from tests.api.aclworld import UNKNOWN_SECRET, bootstrapped
 from tests.conformance.rows import rows
 
 UNKNOWN = "11111111-2222-3333-4444-555555555555"
@@ -19,21 +16,21 @@ HOUR_NS = 3600 * 1_000_000_000
 
 
 @pytest.fixture
-async def acls(guarded: Api) -> Acls:
+async def acls(guarded):
     acls = await bootstrapped(guarded)
     await acls.policy("reader")
     return acls
 
 
-def table_index(acls: Acls) -> int:
+def table_index(acls):
     return acls.api.replica.state().table_index(ACL_TOKENS)
 
 
-def body(**fields: Any) -> dict[str, Any]:
+def body(**fields):
     return {"Name": "n", "Type": "client", "Policies": ["reader"], **fields}
 
 
-def complaint(*texts: str) -> str:
+def complaint(*texts):
     noun = "error" if len(texts) == 1 else "errors"
     lines = "".join(f"\t* {text}\n" for text in texts)
     return f"token 0 invalid: {len(texts)} {noun} occurred:\n{lines}\n"
@@ -43,7 +40,7 @@ def complaint(*texts: str) -> str:
 
 
 @pytest.mark.parametrize("method", ["PUT", "POST"])
-async def test_a_new_token_is_answered_in_full(acls: Acls, method):
+async def test_a_new_token_is_answered_in_full(acls, method):
     answer = await acls.ask(method, TOKEN, body(Name="reader", Policies=["node-read"]))
 
     token = answer.json
@@ -60,7 +57,7 @@ async def test_a_new_token_is_answered_in_full(acls: Acls, method):
     assert len({token["AccessorID"], token["SecretID"], acls.secret}) == 3
 
 
-async def test_a_token_works_at_once_and_names_what_may_come_to_be(acls: Acls):
+async def test_a_token_works_at_once_and_names_what_may_come_to_be(acls):
     token = await acls.token("missing")
 
     own = await acls.get("/v1/acl/token/self", token["SecretID"])
@@ -68,7 +65,7 @@ async def test_a_token_works_at_once_and_names_what_may_come_to_be(acls: Acls):
     assert own.json == token
 
 
-async def test_go_clients_send_a_token_whole(acls: Acls):
+async def test_go_clients_send_a_token_whole(acls):
     sent = body(
         AccessorID="",
         SecretID="",
@@ -127,7 +124,7 @@ async def test_go_clients_send_a_token_whole(acls: Acls):
         ({"AccessorID": "x"}, "token lookup failed: index error: UUID must be 36"),
     ],
 )
-async def test_what_cannot_be_a_token_is_refused(acls: Acls, sent, text):
+async def test_what_cannot_be_a_token_is_refused(acls, sent, text):
     answer = await acls.put(TOKEN, body(**sent))
 
     assert (answer.status, answer.text[: len(text)]) == (400, text)
@@ -135,13 +132,13 @@ async def test_what_cannot_be_a_token_is_refused(acls: Acls, sent, text):
     assert len(acls.api.replica.state().acl_tokens) == 1
 
 
-async def test_an_accessor_that_there_is_not_is_404(acls: Acls):
+async def test_an_accessor_that_there_is_not_is_404(acls):
     answer = await acls.put(TOKEN, body(AccessorID=UNKNOWN))
 
     assert (answer.status, answer.text) == (404, f"cannot find token {UNKNOWN}")
 
 
-async def test_a_token_may_be_brought_along_whole(acls: Acls):
+async def test_a_token_may_be_brought_along_whole(acls):
     brought = body(AccessorID=UNKNOWN, SecretID=CHOSEN.upper())
 
     made = await acls.put(TOKEN, brought)
@@ -157,7 +154,7 @@ async def test_a_token_may_be_brought_along_whole(acls: Acls):
     assert (await acls.get("/v1/acl/token/self", CHOSEN)).json == made.json
 
 
-async def test_a_token_with_roles_and_an_end_says_so(acls: Acls):
+async def test_a_token_with_roles_and_an_end_says_so(acls):
     role = await acls.role("r", "reader")
     by_name = body(Policies=None, Roles=[{"Name": "r"}], ExpirationTTL="1h")
     by_id = body(Roles=[{"ID": role["ID"]}], ExpirationTTL=HOUR_NS)
@@ -169,7 +166,7 @@ async def test_a_token_with_roles_and_an_end_says_so(acls: Acls):
         assert token["ExpirationTime"] == "2023-11-14T23:13:20Z"
 
 
-async def test_an_expired_token_is_as_good_as_none(acls: Acls):
+async def test_an_expired_token_is_as_good_as_none(acls):
     token = await acls.token("reader", ExpirationTTL="1m")
     acls.api.clock.suspend(61)
 
@@ -182,7 +179,7 @@ async def test_an_expired_token_is_as_good_as_none(acls: Acls):
     assert (await acls.get(path)).json == token
 
 
-async def test_asking_again_with_the_same_key_gives_the_same_token(acls: Acls):
+async def test_asking_again_with_the_same_key_gives_the_same_token(acls):
     first = await acls.put(TOKEN, body(), Idempotency_Key="k")
     again = await acls.put(TOKEN, body(), Idempotency_Key="k")
     other = await acls.put(TOKEN, body(Name="o"), Idempotency_Key="k")
@@ -193,7 +190,7 @@ async def test_asking_again_with_the_same_key_gives_the_same_token(acls: Acls):
     assert len(acls.api.replica.state().acl_tokens) == 2
 
 
-async def test_what_is_kept_for_a_key_has_no_secret(acls: Acls):
+async def test_what_is_kept_for_a_key_has_no_secret(acls):
     token = (await acls.put(TOKEN, body(), Idempotency_Key="k")).json
     state = acls.api.replica.state()
 
@@ -212,7 +209,7 @@ async def test_what_is_kept_for_a_key_has_no_secret(acls: Acls):
     assert token["SecretID"].encode() not in kept
 
 
-async def test_a_key_of_a_token_that_is_gone_makes_no_other(acls: Acls):
+async def test_a_key_of_a_token_that_is_gone_makes_no_other(acls):
     made = (await acls.put(TOKEN, body(), Idempotency_Key="k")).json
     await acls.delete(f"{TOKEN}/{made['AccessorID']}")
 
@@ -221,7 +218,7 @@ async def test_a_key_of_a_token_that_is_gone_makes_no_other(acls: Acls):
     assert (again.status, again.text) == (404, "ACL token not found")
 
 
-async def test_a_command_shows_no_secret(acls: Acls):
+async def test_a_command_shows_no_secret(acls):
     token = await acls.token("reader")
     command = acls.api.proposer.commands[-1]
 
@@ -233,12 +230,12 @@ async def test_a_command_shows_no_secret(acls: Acls):
 # Changed
 
 
-async def change(acls: Acls, token: dict[str, Any], **fields: Any) -> Answer:
+async def change(acls, token, **fields):
     accessor = token["AccessorID"]
     return await acls.put(f"{TOKEN}/{accessor}", body(AccessorID=accessor, **fields))
 
 
-async def test_a_change_keeps_what_the_server_has_made(acls: Acls):
+async def test_a_change_keeps_what_the_server_has_made(acls):
     token = await acls.token("reader")
     acls.api.clock.suspend(100)
 
@@ -255,7 +252,7 @@ async def test_a_change_keeps_what_the_server_has_made(acls: Acls):
     assert changed["ModifyIndex"] > token["ModifyIndex"]
 
 
-async def test_a_change_does_not_bring_back_what_was_deleted(acls: Acls):
+async def test_a_change_does_not_bring_back_what_was_deleted(acls):
     token = await acls.token("reader")
     path = f"{TOKEN}/{token['AccessorID']}"
     await acls.delete(path)
@@ -267,7 +264,7 @@ async def test_a_change_does_not_bring_back_what_was_deleted(acls: Acls):
     assert (await acls.get(f"{TOKEN}/self", token["SecretID"])).status == 403
 
 
-async def test_a_token_may_become_a_manager_and_be_changed_without_a_path(acls: Acls):
+async def test_a_token_may_become_a_manager_and_be_changed_without_a_path(acls):
     token = await acls.token("reader")
     sent = {"AccessorID": token["AccessorID"], "Type": "management"}
 
@@ -289,7 +286,7 @@ async def test_a_token_may_become_a_manager_and_be_changed_without_a_path(acls: 
         ({"Type": "x"}, complaint("token type must be client or management")),
     ],
 )
-async def test_some_of_it_cannot_be_changed(acls: Acls, fields, text):
+async def test_some_of_it_cannot_be_changed(acls, fields, text):
     token = await acls.token("reader", ExpirationTTL="1h")
     accessor = token["AccessorID"]
 
@@ -301,7 +298,7 @@ async def test_some_of_it_cannot_be_changed(acls: Acls, fields, text):
     assert (await acls.get(f"{TOKEN}/{accessor}")).json == token
 
 
-async def test_an_end_may_be_sent_as_it_was_read(acls: Acls):
+async def test_an_end_may_be_sent_as_it_was_read(acls):
     token = await acls.token("reader", ExpirationTTL="1h")
 
     answer = await acls.put(f"{TOKEN}/{token['AccessorID']}", token)
@@ -314,7 +311,7 @@ async def test_an_end_may_be_sent_as_it_was_read(acls: Acls):
 
 
 @rows("ACL-9.5")
-async def test_a_deleted_token_is_refused_at_once(acls: Acls):
+async def test_a_deleted_token_is_refused_at_once(acls):
     token = await acls.token("reader")
 
     answer = await acls.delete(f"{TOKEN}/{token['AccessorID']}")
@@ -333,7 +330,7 @@ async def test_a_deleted_token_is_refused_at_once(acls: Acls):
         ("anonymous", "token lookup failed: index error: UUID must be 36 characters"),
     ],
 )
-async def test_what_is_not_there_cannot_be_deleted(acls: Acls, accessor, text):
+async def test_what_is_not_there_cannot_be_deleted(acls, accessor, text):
     answer = await acls.delete(f"{TOKEN}/{accessor}")
 
     assert (answer.status, answer.text) == (400, text)
@@ -343,7 +340,7 @@ async def test_what_is_not_there_cannot_be_deleted(acls: Acls, accessor, text):
 
 
 @rows("ACL-9.7")
-async def test_the_list_has_stubs_by_accessor_without_a_secret(acls: Acls):
+async def test_the_list_has_stubs_by_accessor_without_a_secret(acls):
     tokens = [await acls.token("reader", Name=f"t{n}") for n in range(5)]
 
     answer = await acls.get("/v1/acl/tokens")
@@ -359,12 +356,12 @@ async def test_the_list_has_stubs_by_accessor_without_a_secret(acls: Acls):
         assert token["SecretID"] not in answer.text
 
 
-async def test_some_can_be_asked_for(acls: Acls):
+async def test_some_can_be_asked_for(acls):
     for name in ("a", "b"):
         await acls.token("reader", Name=name)
     worldwide = await acls.token("reader", Name="g", Global=True)
 
-    async def names(query: str) -> list[str]:
+    async def names(query):
         answer = await acls.get(f"/v1/acl/tokens?{query}")
         assert answer.status == 200, answer.text
         return [stub["Name"] for stub in answer.json]
@@ -383,7 +380,7 @@ async def test_some_can_be_asked_for(acls: Acls):
     ]
 
 
-async def test_pages_are_parts_of_the_list(acls: Acls):
+async def test_pages_are_parts_of_the_list(acls):
     for _ in range(4):
         await acls.token("reader")
     for flag in ("", "&reverse=true"):
@@ -411,16 +408,16 @@ async def test_pages_are_parts_of_the_list(acls: Acls):
         ('filter=Secret=="a"', "failed to create result paginator: failed to read filter expression: no field is called 'Secret'"),
     ],
 )  # fmt: skip
-async def test_what_makes_no_sense_is_refused(acls: Acls, query, text):
+async def test_what_makes_no_sense_is_refused(acls, query, text):
     answer = await acls.get(f"/v1/acl/tokens?{query}")
 
     assert (answer.status, answer.text[: len(text)]) == (400, text)
 
 
-async def test_a_list_waits_for_its_tokens(acls: Acls):
+async def test_a_list_waits_for_its_tokens(acls):
     path = f"/v1/acl/tokens?index={table_index(acls)}"
 
-    async def write() -> None:
+    async def write():
         await acls.policy("other")
         assert acls.api.gauge("nodestate_api_waiters") == 1
         await acls.token("reader")
@@ -431,7 +428,7 @@ async def test_a_list_waits_for_its_tokens(acls: Acls):
     assert answer.index == table_index(acls)
 
 
-async def test_a_token_is_read_by_managers_and_by_its_holder(acls: Acls):
+async def test_a_token_is_read_by_managers_and_by_its_holder(acls):
     own, other = await acls.token("reader"), await acls.token("reader")
     path = f"{TOKEN}/{own['AccessorID']}"
 
@@ -447,7 +444,7 @@ async def test_a_token_is_read_by_managers_and_by_its_holder(acls: Acls):
         assert (answer.status, answer.text) == (403, "Permission denied")
 
 
-async def test_only_managers_learn_that_there_is_none(acls: Acls):
+async def test_only_managers_learn_that_there_is_none(acls):
     secret = (await acls.token("reader"))["SecretID"]
     for accessor, status, text in (
         (UNKNOWN, 404, "ACL token not found"),
@@ -461,12 +458,12 @@ async def test_only_managers_learn_that_there_is_none(acls: Acls):
     assert missing.index == table_index(acls)
 
 
-async def test_a_read_of_one_waits_for_its_change_and_then_asks_who_may(acls: Acls):
+async def test_a_read_of_one_waits_for_its_change_and_then_asks_who_may(acls):
     own = await acls.token("reader")
     path = f"{TOKEN}/{own['AccessorID']}?index={own['ModifyIndex']}"
     headers = {"X-Nomad-Token": own["SecretID"]}
 
-    async def edit() -> None:
+    async def edit():
         await acls.token("reader")
         assert acls.api.gauge("nodestate_api_waiters") == 1
         await change(acls, own, Name="new")
@@ -476,7 +473,7 @@ async def test_a_read_of_one_waits_for_its_change_and_then_asks_who_may(acls: Ac
 
     path = f"{TOKEN}/{own['AccessorID']}?index={changed.index}"
 
-    async def remove() -> None:
+    async def remove():
         await acls.delete(f"{TOKEN}/{own['AccessorID']}")
 
     removed = await acls.api.read_during(path, remove, headers)
@@ -487,7 +484,7 @@ async def test_a_read_of_one_waits_for_its_change_and_then_asks_who_may(acls: Ac
 
 
 @rows("ACL-9.8")
-async def test_only_a_secret_is_a_token(acls: Acls):
+async def test_only_a_secret_is_a_token(acls):
     own = await acls.token("reader")
 
     for secret in (own["AccessorID"], UNKNOWN_SECRET, "bogus", own["SecretID"][1:]):
@@ -495,7 +492,7 @@ async def test_only_a_secret_is_a_token(acls: Acls):
         assert (answer.status, answer.text) == (403, "ACL token not found")
 
 
-async def test_who_has_no_token_is_anonymous(acls: Acls):
+async def test_who_has_no_token_is_anonymous(acls):
     answer = await acls.get("/v1/acl/token/self", "")
 
     assert answer.json["AccessorID"] == "anonymous"
@@ -503,7 +500,7 @@ async def test_who_has_no_token_is_anonymous(acls: Acls):
     assert answer.index >= table_index(acls)
 
 
-async def test_ones_own_is_answered_at_once_and_bearers_are_taken(acls: Acls):
+async def test_ones_own_is_answered_at_once_and_bearers_are_taken(acls):
     headers = {"Authorization": f"Bearer {acls.secret}"}
 
     answer = await acls.api.get("/v1/acl/token/self?index=9999", headers)
@@ -512,7 +509,7 @@ async def test_ones_own_is_answered_at_once_and_bearers_are_taken(acls: Acls):
     assert answer.index == answer.json["ModifyIndex"]
 
 
-async def test_without_acls_ones_own_says_so(api: Api):
+async def test_without_acls_ones_own_says_so(api):
     answer = await api.get("/v1/acl/token/self", {"X-Nomad-Token": "nonsense"})
 
     token = answer.json
@@ -535,7 +532,7 @@ async def test_without_acls_ones_own_says_so(api: Api):
         ("DELETE", f"{TOKEN}/{UNKNOWN}"),
     ],
 )
-async def test_without_acls_there_are_none(api: Api, method, path):
+async def test_without_acls_there_are_none(api, method, path):
     answer = await api.ask(method, path, body(AccessorID=UNKNOWN))
 
     assert (answer.status, answer.text) == (400, "ACL support disabled")
@@ -554,7 +551,7 @@ async def test_without_acls_there_are_none(api: Api, method, path):
         ("DELETE", f"{TOKEN}/", 400),
     ],
 )
-async def test_wrong_methods_and_no_accessor(acls: Acls, method, path, status):
+async def test_wrong_methods_and_no_accessor(acls, method, path, status):
     answer = await acls.ask(method, path, body())
 
     text = "Invalid method" if status == 405 else "Missing Token Accessor"
@@ -571,7 +568,7 @@ async def test_wrong_methods_and_no_accessor(acls: Acls, method, path, status):
         ("DELETE", f"{TOKEN}/{UNKNOWN}"),
     ],
 )
-async def test_only_managers_may(acls: Acls, method, path, secret):
+async def test_only_managers_may(acls, method, path, secret):
     if secret == "client":
         secret = (await acls.token("reader"))["SecretID"]
     written = acls.api.replica.applied_index()

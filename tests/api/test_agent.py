@@ -2,7 +2,6 @@
 
 import asyncio
 import hashlib
-from typing import Any
 
 import msgspec
 import pytest
@@ -21,7 +20,6 @@ from tests.api.conftest import (
     SECRET,
     TTL_NS,
     UNKNOWN_ID,
-    Api,
     node_body,
 )
 from tests.conformance.rows import case, rows
@@ -32,7 +30,7 @@ SHORTEST_NS = 10_000_000_000
 
 
 @rows("N1", "N7", "N14")
-async def test_a_registration_is_answered(api: Api):
+async def test_a_registration_is_answered(api):
     answer = await api.register()
 
     assert answer.json == {
@@ -57,7 +55,7 @@ async def test_a_registration_is_answered(api: Api):
     assert api.questions == [StartTimers((KEY,))]
 
 
-async def test_only_the_digest_of_the_secret_goes_on(api: Api):
+async def test_only_the_digest_of_the_secret_goes_on(api):
     await api.register()
 
     (command,) = api.proposer.commands
@@ -70,7 +68,7 @@ async def test_only_the_digest_of_the_secret_goes_on(api: Api):
 
 
 @rows("N2")
-async def test_another_secret_does_not_register(api: Api):
+async def test_another_secret_does_not_register(api):
     await api.register()
     before = (await api.get(NODE_PATH)).body
 
@@ -118,7 +116,7 @@ async def test_another_secret_does_not_register(api: Api):
         ),
     ],
 )
-async def test_a_registration_without_what_it_needs_is_refused(api: Api, fields, text):
+async def test_a_registration_without_what_it_needs_is_refused(api, fields, text):
     answer = await api.put("/v1/nodes", {"Node": node_body(**fields)})
 
     assert (answer.status, answer.text) == (400, text)
@@ -127,17 +125,14 @@ async def test_a_registration_without_what_it_needs_is_refused(api: Api, fields,
 
 
 @pytest.mark.parametrize("body", [case("N3", {}), case("N3", {"Node": None})])
-async def test_a_registration_without_a_node_is_refused(api: Api, body):
+async def test_a_registration_without_a_node_is_refused(api, body):
     answer = await api.put("/v1/nodes", body)
 
-    assert (answer.status, answer.text) == (
-        400,
-        "missing node for client registration",
-    )
+    assert (answer.status, answer.text) == (400, "missing node for client registration")
 
 
 @rows("N5", "N6")
-async def test_status_eligibility_and_pool_have_defaults(api: Api):
+async def test_status_eligibility_and_pool_have_defaults(api):
     await api.register(Status="", SchedulingEligibility="", NodePool="")
 
     node = await api.read()
@@ -148,7 +143,7 @@ async def test_status_eligibility_and_pool_have_defaults(api: Api):
 
 
 @rows("N21", "N22")
-async def test_what_is_not_the_agents_to_say_is_not_taken(api: Api):
+async def test_what_is_not_the_agents_to_say_is_not_taken(api):
     await api.register()
     before = await api.read()
 
@@ -176,7 +171,7 @@ async def test_what_is_not_the_agents_to_say_is_not_taken(api: Api):
 @pytest.mark.parametrize(
     "fields", [{"Drain": True}, {"DrainStrategy": {"Deadline": 5}}]
 )
-async def test_a_node_that_comes_draining_is_closed(api: Api, fields):
+async def test_a_node_that_comes_draining_is_closed(api, fields):
     await api.register(**fields)
 
     node = await api.read()
@@ -187,7 +182,7 @@ async def test_a_node_that_comes_draining_is_closed(api: Api, fields):
 
 
 @rows("N7")
-async def test_a_node_registered_as_down_gets_no_ttl(api: Api):
+async def test_a_node_registered_as_down_gets_no_ttl(api):
     answer = await api.register(Status="down")
 
     assert answer.json["HeartbeatTTL"] == 0
@@ -196,7 +191,7 @@ async def test_a_node_registered_as_down_gets_no_ttl(api: Api):
 
 @pytest.mark.parametrize("error", [NoLeaderError("x"), OutcomeUnknownError("x")])
 async def test_a_registration_without_the_leaders_word_gets_the_shortest_ttl(
-    api: Api, error
+    api, error
 ):
     api.leader_calls.errors.append(error)
 
@@ -206,7 +201,7 @@ async def test_a_registration_without_the_leaders_word_gets_the_shortest_ttl(
 
 
 @rows("V6")
-async def test_an_unknown_outcome_is_said_to_be(api: Api):
+async def test_an_unknown_outcome_is_said_to_be(api):
     api.proposer.errors.append(OutcomeUnknownError("x"))
 
     answer = await api.put("/v1/nodes", {"Node": node_body()})
@@ -217,7 +212,7 @@ async def test_an_unknown_outcome_is_said_to_be(api: Api):
     assert answer.headers["x-nodestate-outcome"] == "unknown"
 
 
-async def test_a_batch_is_accepted_node_by_node(api: Api):
+async def test_a_batch_is_accepted_node_by_node(api):
     await api.register(OTHER_ID)
     nodes = [
         node_body(Status="down"),
@@ -247,7 +242,7 @@ async def test_a_batch_is_accepted_node_by_node(api: Api):
     assert len(api.proposer.commands) == 2
 
 
-async def test_a_batch_of_which_nothing_is_right_writes_nothing(api: Api):
+async def test_a_batch_of_which_nothing_is_right_writes_nothing(api):
     answer = await api.put("/v1/nodes", {"Nodes": [node_body(Name="")]})
 
     assert (answer.status, answer.index, answer.json["Index"]) == (200, 0, 0)
@@ -265,7 +260,7 @@ async def test_a_batch_has_a_limit(make_api, count, status):
     assert ("batch_nodes_max" in answer.text) is (status == 413)
 
 
-async def test_one_node_or_many_but_not_both(api: Api):
+async def test_one_node_or_many_but_not_both(api):
     answer = await api.put("/v1/nodes", {"Node": node_body(), "Nodes": []})
 
     assert answer.status == 400
@@ -275,7 +270,7 @@ async def test_one_node_or_many_but_not_both(api: Api):
 
 
 @rows("N13")
-async def test_a_heartbeat_that_changes_nothing_is_at_index_0(api: Api):
+async def test_a_heartbeat_that_changes_nothing_is_at_index_0(api):
     await api.register()
     before = (await api.get("/v1/nodes")).body
 
@@ -295,7 +290,7 @@ async def test_a_heartbeat_that_changes_nothing_is_at_index_0(api: Api):
 
 
 @rows("N8")
-async def test_a_changed_status_is_written(api: Api):
+async def test_a_changed_status_is_written(api):
     await api.register()
     body = {"SecretID": SECRET, "Status": "initializing"}
 
@@ -320,7 +315,7 @@ async def test_a_changed_status_is_written(api: Api):
         case("V31", {"SecretID": OTHER_SECRET}, 403, "node secret ID does not match"),
     ],
 )
-async def test_a_heartbeat_that_proves_nothing_is_refused(api: Api, body, status, text):
+async def test_a_heartbeat_that_proves_nothing_is_refused(api, body, status, text):
     await api.register()
     before = (await api.get(NODE_PATH)).body
 
@@ -338,7 +333,7 @@ async def test_a_heartbeat_that_proves_nothing_is_refused(api: Api, body, status
         case("V22", {"Authorization": f"Bearer {SECRET}"}),
     ],
 )
-async def test_the_secret_may_come_as_the_token(api: Api, headers):
+async def test_the_secret_may_come_as_the_token(api, headers):
     await api.register()
 
     answer = await api.ask("POST", f"{NODE_PATH}/heartbeat", {}, headers)
@@ -347,13 +342,13 @@ async def test_the_secret_may_come_as_the_token(api: Api, headers):
 
 
 @rows("N15")
-async def test_a_heartbeat_of_an_unknown_node_is_404(api: Api):
+async def test_a_heartbeat_of_an_unknown_node_is_404(api):
     answer = await api.put(f"/v1/node/{UNKNOWN_ID}/heartbeat", {"SecretID": SECRET})
 
     assert (answer.status, answer.text) == (404, "node not found")
 
 
-async def test_a_heartbeat_waits_for_a_leader_that_is_not_ready_yet(api: Api):
+async def test_a_heartbeat_waits_for_a_leader_that_is_not_ready_yet(api):
     await api.register()
     api.leader_calls.errors += [NoLeaderError("x"), NoLeaderError("x")]
     timers = api.clock.timer_count()
@@ -372,11 +367,11 @@ async def test_a_heartbeat_waits_for_a_leader_that_is_not_ready_yet(api: Api):
     [case("V5", False, 503, "none"), case("V6", True, 504, "unknown")],
 )
 async def test_a_leader_that_cannot_say_is_not_believed(
-    api: Api, may_apply, status, outcome
+    api, may_apply, status, outcome
 ):
     await api.register()
 
-    async def answer(_: bytes) -> bytes:
+    async def answer(_):
         return MSGPACK.encode(NotAnswered("x", may_apply=may_apply))
 
     api.leader_calls.answer_with(answer)
@@ -392,11 +387,11 @@ async def test_a_leader_that_cannot_say_is_not_believed(
     assert (refused.status, refused.headers["x-nodestate-outcome"]) == (status, outcome)
 
 
-def entries(count: int) -> dict[str, str]:
+def entries(count):
     return {f"key{number}": "" for number in range(count)}
 
 
-def padded(byte_count: int) -> dict[str, Any]:
+def padded(byte_count):
     """Return fields of a node that has so many bytes of JSON."""
     texts = {f"{number:02}": "a" * 16_000 for number in range(32)}
     measured = msgspec.json.encode(fit(node_body(Meta={**texts, "last": ""}), NodeSent))
@@ -436,7 +431,7 @@ def padded(byte_count: int) -> dict[str, Any]:
         (padded, "", 524_288),
     ],
 )
-async def test_what_an_agent_sends_of_its_node_has_a_size(api: Api, make, where, limit):
+async def test_what_an_agent_sends_of_its_node_has_a_size(api, make, where, limit):
     """Answers repeat it: a node's name for each allocation that is on it."""
     within = await api.put("/v1/nodes", {"Node": node_body(**make(limit))})
     beyond = await api.put("/v1/nodes", {"Node": node_body(**make(limit + 1))})
@@ -447,7 +442,7 @@ async def test_what_an_agent_sends_of_its_node_has_a_size(api: Api, make, where,
     assert len(api.proposer.commands) == 1
 
 
-async def test_one_node_that_is_too_large_leaves_the_others_of_its_batch(api: Api):
+async def test_one_node_that_is_too_large_leaves_the_others_of_its_batch(api):
     nodes = [node_body(), node_body(OTHER_ID, Name="a" * 257)]
 
     answer = await api.put("/v1/nodes", {"Nodes": nodes})
@@ -462,7 +457,7 @@ async def test_one_node_that_is_too_large_leaves_the_others_of_its_batch(api: Ap
 
 
 @rows("NE1", "NE3", "NE4")
-async def test_an_event_is_stored_as_sent(api: Api):
+async def test_an_event_is_stored_as_sent(api):
     await api.register()
     event = {
         "Message": "disk is slow",
@@ -494,7 +489,7 @@ async def test_an_event_is_stored_as_sent(api: Api):
         ),
     ],
 )
-async def test_events_that_are_none_are_refused(api: Api, events, text):
+async def test_events_that_are_none_are_refused(api, events, text):
     await api.register()
 
     answer = await api.put(
@@ -505,7 +500,7 @@ async def test_events_that_are_none_are_refused(api: Api, events, text):
 
 
 @pytest.mark.parametrize(("count", "status"), [(1000, 200), (1001, 413)])
-async def test_events_have_a_limit(api: Api, count, status):
+async def test_events_have_a_limit(api, count, status):
     await api.register()
 
     answer = await api.put(
@@ -524,7 +519,7 @@ async def test_events_have_a_limit(api: Api, count, status):
         (lambda size: {"Details": entries(size)}, ".Details", 1000),
     ],
 )
-async def test_an_event_has_a_size(api: Api, make, where, limit):
+async def test_an_event_has_a_size(api, make, where, limit):
     await api.register()
 
     within, beyond = [
@@ -546,7 +541,7 @@ async def test_an_event_has_a_size(api: Api, make, where, limit):
         case("V31", NODE_ID, "", 400),
     ],
 )
-async def test_events_without_proof_are_refused(api: Api, node_id, secret, status):
+async def test_events_without_proof_are_refused(api, node_id, secret, status):
     await api.register()
     body = {"SecretID": secret, "NodeEvents": [{"Message": "x"}]}
 

@@ -1,21 +1,11 @@
 """What agents report of their allocations: the rules of who may say what."""
 
-from typing import Any
-
 import pytest
 
 from nodestate.calls import agents as agent_calls
 from nodestate.fsm.state import ALLOCATIONS
 from nodestate.model.allocation import TASK_EVENTS_MAX
-from tests.api.conftest import (
-    NODE_ID,
-    NODE_PATH,
-    OTHER_ID,
-    SECRET,
-    UNKNOWN_ID,
-    Answer,
-    Api,
-)
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
 from tests.api.working import add_node, evaluations, group_body, schedule, submit
 
 PATH = f"{NODE_PATH}/allocations"
@@ -23,7 +13,7 @@ NEVER = {"Attempts": 0, "Unlimited": False}
 
 
 @pytest.fixture
-async def working(api: Api) -> Api:
+async def working(api):
     """A node that runs two allocations of `web`, as far as the servers know."""
     await add_node(api)
     await submit(api, TaskGroups=[group_body(Count=2)])
@@ -31,32 +21,31 @@ async def working(api: Api) -> Api:
     return api
 
 
-def placed(api: Api) -> list[str]:
+def placed(api):
     return sorted(api.replica.state().allocations)
 
 
-def said(id_: str, status: str = "running", **fields: Any) -> dict[str, Any]:
+def said(id_, status="running", **fields):
     return {"ID": id_, "ClientStatus": status, **fields}
 
 
-async def send(api: Api, *allocations: Any, **fields: Any) -> Answer:
+async def send(api, *allocations, **fields):
     body = {"SecretID": SECRET, "Alloc": list(allocations), **fields}
     return await api.put(PATH, body)
 
 
-async def reported(api: Api, *allocations: Any) -> Answer:
+async def reported(api, *allocations):
     answer = await send(api, *allocations)
     assert answer.status == 200, answer.text
     return answer
 
 
-async def shown(api: Api, id_: str) -> dict[str, Any]:
-    one: dict[str, Any] = (await api.get(f"/v1/allocation/{id_}")).json
-    return one
+async def shown(api, id_):
+    return (await api.get(f"/v1/allocation/{id_}")).json
 
 
 @pytest.mark.row("AL1")
-async def test_what_an_agent_says_is_written_and_moves_one_index(working: Api):
+async def test_what_an_agent_says_is_written_and_moves_one_index(working):
     id_, other = placed(working)
     before = await shown(working, id_)
     state = {"State": "running", "StartedAt": "2026-01-02T03:04:05Z", "Restarts": 2}
@@ -78,7 +67,7 @@ async def test_what_an_agent_says_is_written_and_moves_one_index(working: Api):
 
 
 @pytest.mark.row("AL2")
-async def test_what_else_an_agent_says_is_passed_over(working: Api):
+async def test_what_else_an_agent_says_is_passed_over(working):
     id_, _ = placed(working)
     before = await shown(working, id_)
 
@@ -99,7 +88,7 @@ async def test_what_else_an_agent_says_is_passed_over(working: Api):
     assert changed == {"ClientStatus", "ModifyIndex"} | (changed & {"ModifyTime"})
 
 
-async def test_many_are_reported_in_one_entry(working: Api):
+async def test_many_are_reported_in_one_entry(working):
     before = working.replica.applied_index()
 
     answer = await reported(working, *(said(id_) for id_ in placed(working)))
@@ -111,7 +100,7 @@ async def test_many_are_reported_in_one_entry(working: Api):
 
 
 @pytest.mark.row("AL3")
-async def test_two_that_failed_have_their_job_looked_at_once(working: Api):
+async def test_two_that_failed_have_their_job_looked_at_once(working):
     answer = await reported(working, *(said(id_, "failed") for id_ in placed(working)))
 
     made = evaluations(working)[-1]
@@ -122,7 +111,7 @@ async def test_two_that_failed_have_their_job_looked_at_once(working: Api):
 @pytest.mark.row("AL9")
 @pytest.mark.row("AL10")
 @pytest.mark.row("AL11")
-async def test_health_is_kept_with_the_index_at_which_it_changed(working: Api):
+async def test_health_is_kept_with_the_index_at_which_it_changed(working):
     id_, _ = placed(working)
     healthy = {"Healthy": True, "Timestamp": "2026-01-02T03:04:05Z", "ModifyIndex": 77}
 
@@ -142,7 +131,7 @@ async def test_health_is_kept_with_the_index_at_which_it_changed(working: Api):
     }
 
 
-async def test_what_is_no_news_has_no_index_and_wakes_nobody(working: Api):
+async def test_what_is_no_news_has_no_index_and_wakes_nobody(working):
     id_, _ = placed(working)
     await reported(working, said(id_))
     index = working.replica.state().table_index(ALLOCATIONS)
@@ -154,7 +143,7 @@ async def test_what_is_no_news_has_no_index_and_wakes_nobody(working: Api):
 
 
 @pytest.mark.row("AL12")
-async def test_one_that_is_unknown_is_passed_over(working: Api):
+async def test_one_that_is_unknown_is_passed_over(working):
     id_, _ = placed(working)
 
     answer = await send(working, said(UNKNOWN_ID), said(id_.upper()))
@@ -163,7 +152,7 @@ async def test_one_that_is_unknown_is_passed_over(working: Api):
     assert (await shown(working, id_))["ClientStatus"] == "running"
 
 
-async def test_one_of_another_node_is_passed_over(working: Api):
+async def test_one_of_another_node_is_passed_over(working):
     await add_node(working, OTHER_ID)
     id_, _ = placed(working)
     body = {"SecretID": SECRET, "Alloc": [said(id_)]}
@@ -174,7 +163,7 @@ async def test_one_of_another_node_is_passed_over(working: Api):
     assert (await shown(working, id_))["ClientStatus"] == "pending"
 
 
-async def test_of_a_long_history_the_newest_lines_are_kept_and_logged(working: Api):
+async def test_of_a_long_history_the_newest_lines_are_kept_and_logged(working):
     id_, _ = placed(working)
     events = [{"Type": "Started", "Time": number} for number in range(50)]
 
@@ -184,7 +173,7 @@ async def test_of_a_long_history_the_newest_lines_are_kept_and_logged(working: A
 
     kept = (await shown(working, id_))["TaskStates"]["app"]["Events"]
     assert [one["Time"] for one in kept] == list(range(50 - TASK_EVENTS_MAX, 50))
-    command: Any = working.proposer.commands[-1]
+    command = working.proposer.commands[-1]
     assert len(command.reports[0].allocations[0].task_states["app"].events) == 10
 
 
@@ -193,14 +182,14 @@ async def test_of_a_long_history_the_newest_lines_are_kept_and_logged(working: A
 
 @pytest.mark.row("AL6")
 @pytest.mark.parametrize("body", [{}, {"Alloc": []}, {"Alloc": None}])
-async def test_a_report_is_about_something(working: Api, body):
+async def test_a_report_is_about_something(working, body):
     answer = await working.put(PATH, {"SecretID": SECRET, **body})
 
     assert (answer.status, answer.text) == (400, "must update at least one allocation")
 
 
 @pytest.mark.row("AL7")
-async def test_evaluations_are_not_an_agents_to_make(working: Api):
+async def test_evaluations_are_not_an_agents_to_make(working):
     answer = await send(working, said(placed(working)[0]), Evals=[{"ID": "x"}])
 
     assert (answer.status, answer.text) == (400, "evals field must not be set")
@@ -224,7 +213,7 @@ async def test_evaluations_are_not_an_agents_to_make(working: Api):
     ],
 )
 async def test_a_malformed_one_is_refused_and_with_it_the_report(
-    working: Api, allocation, text
+    working, allocation, text
 ):
     id_, _ = placed(working)
 
@@ -245,9 +234,7 @@ async def test_a_malformed_one_is_refused_and_with_it_the_report(
         ("f747", SECRET, 400, "node lookup failed: index error: UUID must be 36 char"),
     ],
 )
-async def test_only_the_node_itself_may_report(
-    working: Api, node_id, secret, status, text
-):
+async def test_only_the_node_itself_may_report(working, node_id, secret, status, text):
     id_, _ = placed(working)
 
     answer = await working.put(
@@ -260,7 +247,7 @@ async def test_only_the_node_itself_may_report(
     assert (await shown(working, id_))["ClientStatus"] == "pending"
 
 
-async def test_the_secret_may_be_the_token(working: Api):
+async def test_the_secret_may_be_the_token(working):
     id_, _ = placed(working)
 
     answer = await working.ask(
@@ -278,7 +265,7 @@ async def test_the_secret_may_be_the_token(working: Api):
         ("TASKS_PER_ALLOCATION_MAX", "the number of TaskStates is over its limit of 1"),
     ],
 )
-async def test_a_report_has_limits(working: Api, monkeypatch, limit, text):
+async def test_a_report_has_limits(working, monkeypatch, limit, text):
     monkeypatch.setattr(agent_calls, limit, 1)
     states = {"a": {"State": "running"}, "b": {"State": "running"}}
     first, second = placed(working)
@@ -291,7 +278,7 @@ async def test_a_report_has_limits(working: Api, monkeypatch, limit, text):
     assert (answer.status, answer.text[: len(text)]) == (413, text)
 
 
-def in_event(**fields: Any) -> dict[str, Any]:
+def in_event(**fields):
     return {"TaskStates": {"web": {"Events": [fields]}}}
 
 
@@ -315,9 +302,7 @@ def in_event(**fields: Any) -> dict[str, Any]:
     ],
     ids=["description", "task", "message", "entries"],
 )
-async def test_what_is_said_of_an_allocation_has_a_size(
-    working: Api, make, where, limit
-):
+async def test_what_is_said_of_an_allocation_has_a_size(working, make, where, limit):
     id_ = placed(working)[0]
 
     within = await send(working, said(id_, **make("a" * limit)))
@@ -327,7 +312,7 @@ async def test_what_is_said_of_an_allocation_has_a_size(
     assert f"request body at Alloc[0].{where}: found {limit + 1} " in beyond.text
 
 
-async def test_an_allocation_has_a_size_as_a_whole(working: Api):
+async def test_an_allocation_has_a_size_as_a_whole(working):
     states = {f"t{number}": {"Events": [{}] * 10} for number in range(200)}
 
     answer = await send(working, said(placed(working)[0], TaskStates=states))

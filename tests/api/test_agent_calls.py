@@ -1,10 +1,6 @@
 """What agents ask for, asked by another protocol than HTTP."""
 
-from collections.abc import Callable
-from typing import Any
-
 import pytest
-from typing_extensions import override
 
 from nodestate.api.request import decode_body
 from nodestate.calls import agents as agent_calls
@@ -14,44 +10,38 @@ from nodestate.calls.problems import ProblemError
 from nodestate.model.encoding import encode_json
 from nodestate.wire.nodes import HeartbeatSent, NodeSent
 from nodestate.wire.work import AllocationSent, ReportSent
-from tests.api.conftest import NODE_ID, SECRET, TTL_NS, Api, node_body
+from tests.api.conftest import NODE_ID, SECRET, TTL_NS, node_body
 from tests.api.working import DRIVERS, ROOM, schedule, submit
 
 
 class Agent(Caller):
     """An agent on a connection that is there as long as the test."""
 
-    def __init__(self, api: Api, secret: str = SECRET) -> None:
-        middleware: Any = api.server.request_handler.__self__  # type: ignore[attr-defined]
+    def __init__(self, api, secret=SECRET):
+        middleware = api.server.request_handler.__self__
         super().__init__(middleware._services, NODE_ID, {}, api.clock.monotonic_s())
         self.secret = secret
 
-    @override
-    def token(self) -> str:
+    def token(self):
         return self.secret
 
-    @override
-    def is_reading(self) -> bool:
+    def is_reading(self):
         return False
 
-    @override
-    def has_certificate(self) -> bool:
+    def has_certificate(self):
         return True
 
-    @override
-    def address(self) -> str:
+    def address(self):
         return "127.0.0.1"
 
-    @override
-    def is_gone(self) -> bool:
+    def is_gone(self):
         return False
 
-    @override
-    def call_when_gone(self, callback: Callable[[], None] | None) -> None:
+    def call_when_gone(self, callback):
         pass
 
 
-async def test_a_node_is_registered_kept_alive_and_told_of_its_work(api: Api):
+async def test_a_node_is_registered_kept_alive_and_told_of_its_work(api):
     sent = decode_body(
         encode_json(node_body(NODE_ID, NodeResources=ROOM, Drivers=DRIVERS)), NodeSent
     )
@@ -71,7 +61,7 @@ async def test_a_node_is_registered_kept_alive_and_told_of_its_work(api: Api):
     assert state.allocations[allocation.id].client_status == "running"
 
 
-async def test_a_stranger_is_refused(api: Api):
+async def test_a_stranger_is_refused(api):
     await api.register()
     stranger = Agent(api, "11111111-0000-4000-8000-000000000001")
 

@@ -4,7 +4,6 @@ import pytest
 
 from nodestate import __version__
 from nodestate.ports import ServerAddress
-from tests.api.conftest import Api, ApiFactory
 
 THREE = (
     ServerAddress("server1", "10.0.0.1:4647", "10.0.0.1:4646"),
@@ -15,7 +14,7 @@ SELF = "/v1/agent/self"
 
 
 @pytest.fixture
-async def three(api: Api) -> Api:
+async def three(api):
     api.leadership.addresses = THREE
     return api
 
@@ -23,14 +22,14 @@ async def three(api: Api) -> Api:
 # Itself
 
 
-async def test_there_are_three_parts_and_no_index(three: Api):
+async def test_there_are_three_parts_and_no_index(three):
     answer = await three.get(SELF)
 
     assert set(answer.json) == {"config", "member", "stats"}
     assert answer.nomad_headers() == set()
 
 
-async def test_all_stats_are_texts(three: Api):
+async def test_all_stats_are_texts(three):
     """One number among them, and the whole answer is lost to typed clients."""
     stats = (await three.get(SELF)).json["stats"]
 
@@ -40,7 +39,7 @@ async def test_all_stats_are_texts(three: Api):
         assert all(isinstance(text, str) for text in part.values())
 
 
-async def test_no_node_runs_here(three: Api):
+async def test_no_node_runs_here(three):
     """By that `nomad node status -self` knows."""
     answer = (await three.get(SELF)).json
 
@@ -48,7 +47,7 @@ async def test_no_node_runs_here(three: Api):
     assert answer["config"]["Client"] == {"Enabled": False}
 
 
-async def test_what_is_configured_is_under_nomads_names(make_api: ApiFactory):
+async def test_what_is_configured_is_under_nomads_names(make_api):
     api = await make_api(
         name="server2",
         datacenter="dc9",
@@ -81,7 +80,7 @@ async def test_what_is_configured_is_under_nomads_names(make_api: ApiFactory):
     assert config["TLSConfig"]["KeyFile"] == "<redacted>"
 
 
-async def test_the_member_is_the_one_in_the_list(three: Api):
+async def test_the_member_is_the_one_in_the_list(three):
     member = (await three.get(SELF)).json["member"]
     members = (await three.get("/v1/agent/members")).json["Members"]
 
@@ -89,7 +88,7 @@ async def test_the_member_is_the_one_in_the_list(three: Api):
     assert member["Name"] == "server1.global"
 
 
-async def test_a_leader_says_so(three: Api):
+async def test_a_leader_says_so(three):
     await three.register()
     applied = three.replica.applied_index()
 
@@ -114,7 +113,7 @@ async def test_a_leader_says_so(three: Api):
     )
 
 
-async def test_a_follower_says_so(three: Api):
+async def test_a_follower_says_so(three):
     three.leadership.lose("server2")
     three.leadership.last_contact_s = 0.25
     three.admin.learners = {"server3"}
@@ -129,7 +128,7 @@ async def test_a_follower_says_so(three: Api):
     assert "Suffrage:Nonvoter ID:server3" in stats["raft"]["latest_configuration"]
 
 
-async def test_without_a_leader_the_server_still_describes_itself(three: Api):
+async def test_without_a_leader_the_server_still_describes_itself(three):
     three.leadership.lose(None)
 
     answer = await three.get(SELF)
@@ -139,14 +138,14 @@ async def test_without_a_leader_the_server_still_describes_itself(three: Api):
     assert answer.json["stats"]["nomad"]["leader_addr"] == ""
 
 
-async def test_another_region_is_elsewhere(api: Api):
+async def test_another_region_is_elsewhere(api):
     assert (await api.get(f"{SELF}?region=mars")).status == 400
 
 
 # What agents are told
 
 
-async def test_the_servers_are_listed_by_address(three: Api):
+async def test_the_servers_are_listed_by_address(three):
     three.leadership.addresses = THREE[::-1]
 
     answer = await three.get("/v1/agent/servers")
@@ -155,14 +154,14 @@ async def test_the_servers_are_listed_by_address(three: Api):
 
 
 @pytest.mark.parametrize("method", ["PUT", "POST"])
-async def test_there_is_no_agent_that_could_be_told_its_servers(api: Api, method):
+async def test_there_is_no_agent_that_could_be_told_its_servers(api, method):
     answer = await api.ask(method, "/v1/agent/servers?address=10.0.0.9:4647")
 
     assert (answer.status, answer.text) == (501, "Invalid method")
 
 
 @pytest.mark.parametrize("method", ["PUT", "POST"])
-async def test_who_joins_a_member_is_told_that_it_is_one(three: Api, method):
+async def test_who_joins_a_member_is_told_that_it_is_one(three, method):
     answer = await three.ask(
         method, "/v1/agent/join?address=10.0.0.2:4647&address=10.0.0.1:4647"
     )
@@ -170,7 +169,7 @@ async def test_who_joins_a_member_is_told_that_it_is_one(three: Api, method):
     assert (answer.status, answer.json) == (200, {"num_joined": 2, "error": ""})
 
 
-async def test_who_joins_another_is_told_how_one_is_added(three: Api):
+async def test_who_joins_another_is_told_how_one_is_added(three):
     before = three.admin.membership()
 
     answer = await three.put("/v1/agent/join?address=10.0.0.2:4647&address=nope")
@@ -184,26 +183,26 @@ async def test_who_joins_another_is_told_how_one_is_added(three: Api):
 
 
 @pytest.mark.parametrize("query", ["", "?address="])
-async def test_a_join_needs_an_address(api: Api, query):
+async def test_a_join_needs_an_address(api, query):
     answer = await api.put(f"/v1/agent/join{query}")
 
     assert (answer.status, answer.text) == (400, "missing address to join")
 
 
-async def test_a_join_has_a_limit(api: Api):
+async def test_a_join_has_a_limit(api):
     query = "&".join(f"address=10.0.0.9:{port}" for port in range(1, 102))
 
     assert (await api.put(f"/v1/agent/join?{query}")).status == 400
 
 
-async def test_who_is_not_there_has_left(three: Api):
+async def test_who_is_not_there_has_left(three):
     answer = await three.put("/v1/agent/force-leave?node=nobody.global")
 
     assert (answer.status, answer.body) == (200, b"")
 
 
 @pytest.mark.parametrize("name", ["server2", "server2.global"])
-async def test_a_member_does_not_leave_by_force(three: Api, name):
+async def test_a_member_does_not_leave_by_force(three, name):
     answer = await three.ask("POST", f"/v1/agent/force-leave?node={name}")
 
     assert answer.status == 409
@@ -211,7 +210,7 @@ async def test_a_member_does_not_leave_by_force(three: Api, name):
     assert len(three.leadership.addresses) == 3
 
 
-async def test_a_force_leave_needs_a_name(api: Api):
+async def test_a_force_leave_needs_a_name(api):
     answer = await api.put("/v1/agent/force-leave")
 
     assert (answer.status, answer.text) == (400, "missing node to force leave")

@@ -1,7 +1,6 @@
 """Allocations as they are sent: every key there, the old forms derived, the job whole."""
 
 import json
-from typing import Any
 
 import msgspec
 import pytest
@@ -103,11 +102,11 @@ FULL_KEYS = [
 STARTED = {"web": TaskState(state="running", events=(TaskEvent(type="Started"),))}
 
 
-def network(label: str) -> NetworkResource:
+def network(label):
     return NetworkResource(ip="10.0.0.1", reserved_ports=[Port(label=label, value=80)])
 
 
-def allocation(**fields: Any) -> Allocation:
+def allocation(**fields):
     known = Allocation(
         id="a1",
         job_id="web",
@@ -123,11 +122,8 @@ def allocation(**fields: Any) -> Allocation:
     return replace(known, **fields)
 
 
-def full(one: Allocation, job: Job | None = None) -> dict[str, Any]:
-    shown: dict[str, Any] = json.loads(
-        encode_allocation(one, encode_job_of_allocation(job))
-    )
-    return shown
+def full(one, job=None):
+    return json.loads(encode_allocation(one, encode_job_of_allocation(job)))
 
 
 def test_the_full_one_has_every_key_and_no_other():

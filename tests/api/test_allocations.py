@@ -1,14 +1,12 @@
 """Allocations over HTTP: all, one, those of a node or an evaluation; and stopping one."""
 
-from typing import Any
-
 import pytest
 
 from nodestate.fsm.state import ALLOCATIONS
 from nodestate.model.allocation import RUNNING
 from nodestate.model.command import CollectGarbage, DeregisterJob
 from nodestate.model.job import JobKey
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, UNKNOWN_ID, Api
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, UNKNOWN_ID
 from tests.api.working import (
     add_node,
     evaluations,
@@ -24,7 +22,7 @@ NODE_LIST = f"{NODE_PATH}/allocations"
 
 
 @pytest.fixture
-async def working(api: Api) -> Api:
+async def working(api):
     """A node that runs two allocations of `web`, as far as the servers know."""
     await add_node(api)
     await submit(api, TaskGroups=[group(2)])
@@ -32,29 +30,29 @@ async def working(api: Api) -> Api:
     return api
 
 
-def group(count: int, **fields: Any) -> dict[str, Any]:
+def group(count, **fields):
     task = {"Name": "app", "Driver": "raw_exec", "Config": {"command": "/bin/sleep"}}
     return {"Name": "grp", "Count": count, "Tasks": [task], **fields}
 
 
-def placed(api: Api) -> list[str]:
+def placed(api):
     return sorted(api.replica.state().allocations)
 
 
-def table_index(api: Api) -> int:
+def table_index(api):
     return api.replica.state().table_index(ALLOCATIONS)
 
 
-async def submit_and_schedule(api: Api, id_: str) -> None:
+async def submit_and_schedule(api, id_):
     await submit(api, id_)
     schedule(api)
 
 
-def collect(api: Api, *ids: str) -> None:
+def collect(api, *ids):
     api.replica.apply(CollectGarbage(at_ns=api.clock.now_ns(), allocation_ids=ids))
 
 
-def purge_job(api: Api, id_: str = "web") -> None:
+def purge_job(api, id_="web"):
     command = DeregisterJob(
         at_ns=api.clock.now_ns(),
         key=JobKey(("default", id_)),
@@ -68,7 +66,7 @@ def purge_job(api: Api, id_: str = "web") -> None:
 # The list
 
 
-async def test_the_list_has_an_entry_for_each_by_id(working: Api):
+async def test_the_list_has_an_entry_for_each_by_id(working):
     answer = await working.get("/v1/allocations")
 
     assert answer.status == 200
@@ -77,13 +75,13 @@ async def test_the_list_has_an_entry_for_each_by_id(working: Api):
     assert "Job" not in answer.json[0]
 
 
-async def test_the_list_of_nothing_is_never_at_index_0(api: Api):
+async def test_the_list_of_nothing_is_never_at_index_0(api):
     answer = await api.get("/v1/allocations")
 
     assert (answer.body, answer.index) == (b"[]", 1)
 
 
-async def test_the_list_waits_for_any_allocation(working: Api):
+async def test_the_list_waits_for_any_allocation(working):
     path = f"/v1/allocations?index={table_index(working)}"
 
     answer = await working.read_during(path, lambda: submit_and_schedule(working, "b"))
@@ -92,7 +90,7 @@ async def test_the_list_waits_for_any_allocation(working: Api):
     assert answer.index == table_index(working)
 
 
-async def test_a_prefix_is_part_of_the_list_and_waits_for_its_own(working: Api):
+async def test_a_prefix_is_part_of_the_list_and_waits_for_its_own(working):
     first, second = placed(working)
     prefix = first.replace("-", "")[:10]
     path = f"/v1/allocations?prefix={prefix.upper()}&index={table_index(working)}"
@@ -104,7 +102,7 @@ async def test_a_prefix_is_part_of_the_list_and_waits_for_its_own(working: Api):
     assert first[:10] != second[:10]
 
 
-async def report_one(api: Api, id_: str) -> None:
+async def report_one(api, id_):
     answer = await api.put(
         NODE_LIST,
         {
@@ -115,7 +113,7 @@ async def report_one(api: Api, id_: str) -> None:
     assert answer.status == 200, answer.text
 
 
-async def test_a_change_elsewhere_does_not_end_the_wait_of_a_prefix(working: Api):
+async def test_a_change_elsewhere_does_not_end_the_wait_of_a_prefix(working):
     first, second = placed(working)
     prefix = first.replace("-", "")[:10]
     index = table_index(working)
@@ -128,7 +126,7 @@ async def test_a_change_elsewhere_does_not_end_the_wait_of_a_prefix(working: Api
     assert answer.index == table_index(working) > index
 
 
-async def other_and_time(api: Api, id_: str) -> None:
+async def other_and_time(api, id_):
     await report_one(api, id_)
     await still_waits(api)
     for _ in range(30):
@@ -152,13 +150,13 @@ async def other_and_time(api: Api, id_: str) -> None:
         ("index=x", "Invalid index"),
     ],
 )
-async def test_what_cannot_be_asked_of_the_list_is_said(api: Api, query, text):
+async def test_what_cannot_be_asked_of_the_list_is_said(api, query, text):
     answer = await api.get(f"/v1/allocations?{query}")
 
     assert (answer.status, answer.text[: len(text)]) == (400, text)
 
 
-async def test_pages_filters_and_more_fields(working: Api):
+async def test_pages_filters_and_more_fields(working):
     first, second = placed(working)
 
     page = await working.get("/v1/allocations?per_page=1")
@@ -176,7 +174,7 @@ async def test_pages_filters_and_more_fields(working: Api):
     assert less.json[0]["TaskStates"] is None
 
 
-async def test_each_namespace_has_a_list_and_all_have_one(working: Api):
+async def test_each_namespace_has_a_list_and_all_have_one(working):
     sent = {"Job": job_body("other", Namespace="dev")}
     assert (await working.put("/v1/jobs?namespace=dev", sent)).status == 200
     schedule(working)
@@ -194,7 +192,7 @@ async def test_each_namespace_has_a_list_and_all_have_one(working: Api):
     }
 
 
-async def test_lists_are_indented_for_people(working: Api):
+async def test_lists_are_indented_for_people(working):
     answer = await working.get("/v1/allocations?pretty")
 
     assert answer.body.startswith(b"[\n    {\n        ")
@@ -204,7 +202,7 @@ async def test_lists_are_indented_for_people(working: Api):
 # One
 
 
-async def test_one_is_read_in_full_at_its_own_index(working: Api):
+async def test_one_is_read_in_full_at_its_own_index(working):
     id_, _ = placed(working)
     await submit_and_schedule(working, "later")
 
@@ -216,7 +214,7 @@ async def test_one_is_read_in_full_at_its_own_index(working: Api):
     assert answer.index == answer.json["ModifyIndex"] < table_index(working)
 
 
-async def test_one_that_is_unknown_has_the_tables_index(working: Api):
+async def test_one_that_is_unknown_has_the_tables_index(working):
     answer = await working.get(f"/v1/allocation/{UNKNOWN_ID}")
 
     assert (answer.status, answer.text) == (404, "alloc not found")
@@ -236,18 +234,18 @@ async def test_one_that_is_unknown_has_the_tables_index(working: Api):
         ("evaluation/", "missing evaluation ID"),
     ],
 )
-async def test_an_id_that_is_none_is_refused(api: Api, path, text):
+async def test_an_id_that_is_none_is_refused(api, path, text):
     answer = await api.get(f"/v1/{path}")
 
     assert (answer.status, answer.text[: len(text)]) == (400, text)
 
 
-async def test_one_waits_for_itself_alone(working: Api):
+async def test_one_waits_for_itself_alone(working):
     first, second = placed(working)
     index = (await working.get(f"/v1/allocation/{first}")).index
     await submit_and_schedule(working, "later")
 
-    async def write() -> None:
+    async def write():
         await report_one(working, second)
         await still_waits(working)
         await report_one(working, first)
@@ -261,7 +259,7 @@ async def test_one_waits_for_itself_alone(working: Api):
 # Those of an evaluation
 
 
-async def test_those_that_an_evaluation_made_are_entries_by_id(working: Api):
+async def test_those_that_an_evaluation_made_are_entries_by_id(working):
     (evaluation,) = evaluations(working)
     await submit_and_schedule(working, "other")
 
@@ -274,11 +272,11 @@ async def test_those_that_an_evaluation_made_are_entries_by_id(working: Api):
     assert (none.status, none.body) == (200, b"[]")
 
 
-async def test_those_of_an_evaluation_wait_for_their_own(working: Api):
+async def test_those_of_an_evaluation_wait_for_their_own(working):
     (evaluation,) = evaluations(working)
     path = f"/v1/evaluation/{evaluation.id}/allocations?index={table_index(working)}"
 
-    async def write() -> None:
+    async def write():
         await submit_and_schedule(working, "other")
         await still_waits(working)
         await report_one(working, placed_of(working, "web")[0])
@@ -288,7 +286,7 @@ async def test_those_of_an_evaluation_wait_for_their_own(working: Api):
     assert len(answer.json) == 2
 
 
-def placed_of(api: Api, job_id: str) -> list[str]:
+def placed_of(api, job_id):
     found = api.replica.state().allocations.values()
     return sorted(one.id for one in found if one.job_id == job_id)
 
@@ -297,7 +295,7 @@ def placed_of(api: Api, job_id: str) -> list[str]:
 
 
 @rows("A4")
-async def test_the_list_of_a_node_is_empty_and_never_at_index_0(api: Api):
+async def test_the_list_of_a_node_is_empty_and_never_at_index_0(api):
     await api.register()
 
     answer = await api.get(NODE_LIST)
@@ -306,7 +304,7 @@ async def test_the_list_of_a_node_is_empty_and_never_at_index_0(api: Api):
 
 
 @pytest.mark.row("AL16")
-async def test_a_node_that_is_unknown_has_none_at_the_tables_index(working: Api):
+async def test_a_node_that_is_unknown_has_none_at_the_tables_index(working):
     answer = await working.get(f"/v1/node/{UNKNOWN_ID}/allocations")
 
     assert (answer.status, answer.body) == (200, b"[]")
@@ -314,13 +312,13 @@ async def test_a_node_that_is_unknown_has_none_at_the_tables_index(working: Api)
 
 
 @pytest.mark.row("AL16")
-async def test_those_of_a_purged_node_are_still_listed(working: Api):
+async def test_those_of_a_purged_node_are_still_listed(working):
     await working.put(f"{NODE_PATH}/purge")
 
     assert len((await working.get(NODE_LIST)).json) == 2
 
 
-async def test_those_of_a_node_are_in_full_with_their_job(working: Api):
+async def test_those_of_a_node_are_in_full_with_their_job(working):
     answer = await working.get(NODE_LIST)
 
     one = answer.json[0]
@@ -331,7 +329,7 @@ async def test_those_of_a_node_are_in_full_with_their_job(working: Api):
     assert one["NodeID"] == NODE_ID
 
 
-async def test_their_index_is_that_of_the_latest_of_them(working: Api):
+async def test_their_index_is_that_of_the_latest_of_them(working):
     before = (await working.get(NODE_LIST)).index
     await add_node(working, OTHER_ID)
     await submit(working, "sys", Type="system", TaskGroups=[group(1)])
@@ -341,7 +339,7 @@ async def test_their_index_is_that_of_the_latest_of_them(working: Api):
     assert listed.index == max(one["ModifyIndex"] for one in listed.json) > before
 
 
-async def test_their_index_is_not_moved_by_what_happens_elsewhere(working: Api):
+async def test_their_index_is_not_moved_by_what_happens_elsewhere(working):
     before = (await working.get(NODE_LIST)).index
     await add_node(working, OTHER_ID)
     await working.put(f"{NODE_PATH}/eligibility", {"Eligibility": "ineligible"})
@@ -351,7 +349,7 @@ async def test_their_index_is_not_moved_by_what_happens_elsewhere(working: Api):
 
 
 @pytest.mark.row("AL17")
-async def test_what_is_over_comes_last(working: Api):
+async def test_what_is_over_comes_last(working):
     await working.put(f"/v1/allocation/{placed(working)[0]}/stop")
     schedule(working)
 
@@ -363,7 +361,7 @@ async def test_what_is_over_comes_last(working: Api):
 
 
 @pytest.mark.row("AL14")
-async def test_those_of_a_node_wait_for_one_that_is_placed(working: Api):
+async def test_those_of_a_node_wait_for_one_that_is_placed(working):
     index = (await working.get(NODE_LIST)).index
 
     answer = await working.read_during(
@@ -376,7 +374,7 @@ async def test_those_of_a_node_wait_for_one_that_is_placed(working: Api):
 
 @pytest.mark.row("AL15")
 @pytest.mark.row("AL18")
-async def test_those_of_a_node_wait_for_what_its_agent_says(working: Api):
+async def test_those_of_a_node_wait_for_what_its_agent_says(working):
     index = (await working.get(NODE_LIST)).index
     id_, _ = placed(working)
 
@@ -390,11 +388,11 @@ async def test_those_of_a_node_wait_for_what_its_agent_says(working: Api):
     assert answer.index == changed["ModifyIndex"] > index
 
 
-async def test_those_of_a_node_do_not_wait_for_another_nodes(working: Api):
+async def test_those_of_a_node_do_not_wait_for_another_nodes(working):
     index = (await working.get(NODE_LIST)).index
     await add_node(working, OTHER_ID)
 
-    async def write() -> None:
+    async def write():
         await working.put(f"{NODE_PATH}/eligibility", {"Eligibility": "ineligible"})
         await submit_and_schedule(working, "other")
         await still_waits(working)
@@ -403,13 +401,13 @@ async def test_those_of_a_node_do_not_wait_for_another_nodes(working: Api):
     await working.read_during(f"{NODE_LIST}?index={index}", write)
 
 
-async def test_that_one_is_gone_ends_the_wait_at_the_tables_index(working: Api):
+async def test_that_one_is_gone_ends_the_wait_at_the_tables_index(working):
     purge_job(working)
     report(working, "complete")
     first, second = placed(working)
     index = (await working.get(NODE_LIST)).index
 
-    async def remove() -> None:
+    async def remove():
         collect(working, first)
 
     answer = await working.read_during(f"{NODE_LIST}?index={index}", remove)
@@ -422,7 +420,7 @@ async def test_that_one_is_gone_ends_the_wait_at_the_tables_index(working: Api):
 @pytest.mark.parametrize(
     "node_id", [case("A2", "foobarbaz"), case("A3", "nope"), case("A6", "1")]
 )
-async def test_a_malformed_id_of_a_node_is_refused(api: Api, node_id):
+async def test_a_malformed_id_of_a_node_is_refused(api, node_id):
     answer = await api.get(f"/v1/node/{node_id}/allocations")
 
     assert answer.status == 400
@@ -433,7 +431,7 @@ async def test_a_malformed_id_of_a_node_is_refused(api: Api, node_id):
 
 
 @pytest.mark.row("AL20")
-async def test_one_is_marked_and_its_job_looked_at_in_one_entry(working: Api):
+async def test_one_is_marked_and_its_job_looked_at_in_one_entry(working):
     id_, other = placed(working)
 
     answer = await working.put(f"/v1/allocation/{id_}/stop")
@@ -458,7 +456,7 @@ async def test_one_is_marked_and_its_job_looked_at_in_one_entry(working: Api):
     assert successor["DesiredStatus"] == "run"
 
 
-async def test_one_that_is_over_is_left_alone(working: Api):
+async def test_one_that_is_over_is_left_alone(working):
     id_, _ = placed(working)
     await working.put(f"/v1/allocation/{id_}/stop")
     schedule(working)
@@ -468,14 +466,14 @@ async def test_one_that_is_over_is_left_alone(working: Api):
     assert (answer.status, answer.json) == (200, {"EvalID": "", "Index": 0})
 
 
-async def test_one_that_is_unknown_cannot_be_stopped(working: Api):
+async def test_one_that_is_unknown_cannot_be_stopped(working):
     answer = await working.put(f"/v1/allocation/{UNKNOWN_ID}/stop", "{}")
 
     assert (answer.status, answer.text) == (404, "alloc not found")
     assert answer.headers["x-nodestate-outcome"] == "none"
 
 
-async def test_stopping_is_a_write(working: Api):
+async def test_stopping_is_a_write(working):
     answer = await working.get(f"/v1/allocation/{UNKNOWN_ID}/stop")
 
     assert (answer.status, answer.headers["allow"]) == (405, "POST, PUT")

@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-from typing import Any, Final
 
 import pytest
 from hypothesis import HealthCheck, given, settings, strategies as st
@@ -12,19 +11,18 @@ from tests.api.conftest import (
     NODE_ID,
     NODE_PATH,
     SECRET,
-    Api,
     node_body,
     request_bytes,
     running_api,
 )
 
-METHODS: Final = ("GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "PATCH")
-PARAMETERS: Final = (
+METHODS = ("GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "PATCH")
+PARAMETERS = (
     *("index", "wait", "prefix", "filter", "per_page", "next_token", "stale", "os"),
     *("consistent", "pretty", "resources", "region", "enable", "format", "type"),
     *("id", "address", "http"),
 )
-BODIES: Final[tuple[dict[str, Any], ...]] = (
+BODIES = (
     {"Node": node_body()},
     {"Nodes": [node_body()]},
     {"SecretID": SECRET, "Status": "ready"},
@@ -32,7 +30,7 @@ BODIES: Final[tuple[dict[str, Any], ...]] = (
     {"DrainSpec": {"Deadline": 1}, "Meta": {"a": "b"}},
     {"Eligibility": "eligible"},
 )
-KEYS: Final = sorted({key for body in BODIES for key in body} | {*node_body()})
+KEYS = sorted({key for body in BODIES for key in body} | {*node_body()})
 
 paths = st.sampled_from(
     [route.path.replace(":id", NODE_ID) for route in ROUTES] + ["/", "/v1/node//drain"]
@@ -55,7 +53,7 @@ values = st.recursive(
 
 
 @st.composite
-def spoilt(draw: st.DrawFn) -> bytes:
+def spoilt(draw):
     """Draw a valid body of which one part was replaced."""
     body = json.loads(json.dumps(draw(st.sampled_from(BODIES))))
     holder = body
@@ -80,20 +78,17 @@ bodies = (
 
 
 @st.composite
-def requests(draw: st.DrawFn) -> bytes:
+def requests(draw):
     path = draw(paths) + quoted(draw(st.just("") | st.text(max_size=8)))
     pairs = draw(st.lists(st.tuples(st.sampled_from(PARAMETERS), texts), max_size=3))
     query = "&".join(f"{name}={quoted(text)}" for name, text in pairs)
     body = draw(bodies)
     return request_bytes(
-        draw(st.sampled_from(METHODS)),
-        f"{path}?{query}",
-        body,
-        {"Connection": "close"},
+        draw(st.sampled_from(METHODS)), f"{path}?{query}", body, {"Connection": "close"}
     )
 
 
-def quoted(text: str) -> str:
+def quoted(text):
     return "".join(
         chr(byte) if 33 <= byte < 127 and byte not in b"#?&" else f"%{byte:02X}"
         for byte in text.encode("utf-8", "surrogatepass")
@@ -111,7 +106,7 @@ def test_whatever_is_sent_is_never_a_5xx_and_changes_only_with_a_200(sent):
     asyncio.run(send_and_judge(sent))
 
 
-async def send_and_judge(sent: bytes) -> None:
+async def send_and_judge(sent):
     """Judge one request on an API of its own, whose waits are short."""
     async with running_api(
         blocking_wait_s_default=0.001, blocking_wait_s_max=0.001
@@ -120,7 +115,7 @@ async def send_and_judge(sent: bytes) -> None:
         await judge(api, sent)
 
 
-async def judge(api: Api, sent: bytes) -> None:
+async def judge(api, sent):
     before = await state_of(api)
     async with api.connected() as (reader, writer):
         writer.write(sent)
@@ -140,7 +135,7 @@ async def judge(api: Api, sent: bytes) -> None:
     assert [line for line in api.logs if line["level"] == "error"] == []
 
 
-async def read_answer_or_head(reader: asyncio.StreamReader) -> bytes:
+async def read_answer_or_head(reader):
     """Return what comes until the end; of events, which have none, what comes first."""
     received = b""
     while b"Transfer-Encoding: chunked" not in received:
@@ -151,12 +146,12 @@ async def read_answer_or_head(reader: asyncio.StreamReader) -> bytes:
     return received
 
 
-async def tick(api: Api) -> None:
+async def tick(api):
     """Let time pass for reads that wait."""
     while True:
         await api.clock.step(0.01)
 
 
-async def state_of(api: Api) -> tuple[bytes, int]:
+async def state_of(api):
     answer = await api.get("/v1/nodes?stale")
     return answer.body + (await api.get(f"{NODE_PATH}?stale")).body, answer.index

@@ -4,9 +4,6 @@ import asyncio
 import errno
 import json
 import threading
-from collections.abc import Callable, Sequence
-from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -15,7 +12,7 @@ from nodestate.calls.audit import AuditFile, AuditLog, Entry, key_digest
 from nodestate.errors import ConfigError
 from nodestate.metrics import MetricsRegistry
 from nodestate.settings import ServerConfig
-from tests.api.conftest import NODE_PATH, SECRET, Api, ApiFactory, logger_into
+from tests.api.conftest import NODE_PATH, SECRET, logger_into
 from tests.fakes import FakeClock, settle
 
 INELIGIBLE = {"Eligibility": "ineligible"}
@@ -24,13 +21,13 @@ INELIGIBLE = {"Eligibility": "ineligible"}
 class Disk:
     """Stands before the real file: full, or not answering, when a test says so."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+    def __init__(self, monkeypatch):
         self.is_full = False
         self.answers = threading.Event()
         self.answers.set()
         really_append = AuditFile.append
 
-        def append(file: AuditFile, lines: Sequence[bytes]) -> int:
+        def append(file, lines):
             assert self.answers.wait(10)
             if self.is_full:
                 raise OSError(errno.ENOSPC, "No space left on device")
@@ -40,17 +37,17 @@ class Disk:
 
 
 @pytest.fixture
-def disk(monkeypatch: pytest.MonkeyPatch) -> Disk:
+def disk(monkeypatch):
     return Disk(monkeypatch)
 
 
 class Log:
     """A log alone, and what it was handed."""
 
-    def __init__(self, path: Path, **settings: Any) -> None:
+    def __init__(self, path, **settings):
         self.path = path
         self.clock, self.metrics = FakeClock(), MetricsRegistry()
-        self.said: list[Any] = []
+        self.said = []
         self.audit = AuditLog(
             ServerConfig(audit_file=str(path), **settings),
             clock=self.clock,
@@ -58,8 +55,8 @@ class Log:
             logger=logger_into(self.said),
         )
 
-    def take(self, **fields: Any) -> None:
-        plain: dict[str, Any] = {
+    def take(self, **fields):
+        plain = {
             **dict.fromkeys(("who", "source", "method", "route", "id"), "x"),
             **dict.fromkeys(("namespace", "idempotency_key", "request_id"), ""),
             "status": 200,
@@ -67,10 +64,10 @@ class Log:
         }
         self.audit.take(Entry(**{**plain, **fields}))
 
-    def lines(self) -> list[dict[str, Any]]:
+    def lines(self):
         return [json.loads(line) for line in self.path.read_bytes().splitlines()]
 
-    def counted(self, name: str) -> float:
+    def counted(self, name):
         text = self.metrics.to_prometheus()
         return next(
             float(line.split(" ")[1])
@@ -101,7 +98,7 @@ async def test_what_callers_write_has_a_length(tmp_path):
     assert log.lines()[0]["request_id"] == "?" * 256
 
 
-async def test_a_full_disk_is_said_once_and_nothing_is_lost(tmp_path, disk: Disk):
+async def test_a_full_disk_is_said_once_and_nothing_is_lost(tmp_path, disk):
     log = Log(tmp_path / "audit.jsonl")
     disk.is_full = True
 
@@ -125,7 +122,7 @@ async def test_a_full_disk_is_said_once_and_nothing_is_lost(tmp_path, disk: Disk
     assert log.counted("lost_total") == 0
 
 
-async def test_lines_that_wait_have_a_limit(tmp_path, disk: Disk, monkeypatch):
+async def test_lines_that_wait_have_a_limit(tmp_path, disk, monkeypatch):
     monkeypatch.setattr(audit, "LINES_MAX", 5)
     log = Log(tmp_path / "audit.jsonl")
     disk.answers.clear()
@@ -139,9 +136,7 @@ async def test_lines_that_wait_have_a_limit(tmp_path, disk: Disk, monkeypatch):
     assert [line["index"] for line in log.lines()] == [0, 1, 2, 3, 4]
 
 
-async def test_a_disk_that_hangs_is_waited_for_so_long(
-    tmp_path, disk: Disk, monkeypatch
-):
+async def test_a_disk_that_hangs_is_waited_for_so_long(tmp_path, disk, monkeypatch):
     monkeypatch.setattr(audit, "WRITE_S_MAX", 0.02)
     log = Log(tmp_path / "audit.jsonl", audit_enforced=True)
     disk.answers.clear()
@@ -158,7 +153,7 @@ async def test_a_disk_that_hangs_is_waited_for_so_long(
 
 @pytest.mark.parametrize("is_enforced", [False, True])
 async def test_what_cannot_be_written_down_is_done_or_not(
-    make_api: ApiFactory, tmp_path, disk: Disk, is_enforced
+    make_api, tmp_path, disk, is_enforced
 ):
     api = await make_api(
         audit_file=str(tmp_path / "audit.jsonl"), audit_enforced=is_enforced
@@ -183,7 +178,7 @@ async def test_what_cannot_be_written_down_is_done_or_not(
     assert (await close_node(api)) == 200
 
 
-async def close_node(api: Api) -> int:
+async def close_node(api):
     answer = await api.put(f"{NODE_PATH}/eligibility", INELIGIBLE)
     if answer.status == 503:
         assert "(audit_enforced)" in answer.text
@@ -203,7 +198,7 @@ def test_a_key_is_told_from_others_and_not_shown():
     assert "secret" not in key_digest("secret")
 
 
-async def until(is_true: Callable[[], bool]) -> None:
+async def until(is_true):
     """Let the loop run until something has come true, on a thread as may be."""
     async with asyncio.timeout(10):
         while not is_true():

@@ -1,14 +1,11 @@
 """ACLs over HTTP: who is asked, when, and what becomes of it."""
 
 import asyncio
-import ssl
 
 import aiohttp
 import pytest
 
-from nodestate.model.command import (
-    ANONYMOUS,
-)
+from nodestate.model.command import ANONYMOUS
 from nodestate.tls import http_context
 from tests.api.conftest import (
     NODE_ID,
@@ -16,7 +13,6 @@ from tests.api.conftest import (
     OTHER_ID,
     SECRET,
     UNKNOWN_ID,
-    ApiFactory,
     read_answer,
     request_bytes,
 )
@@ -30,7 +26,6 @@ from tests.api.guarding import (
     READER,
     READS_ALL,
     WRITER,
-    Guarded,
     guard,
     registration,
     told,
@@ -38,16 +33,11 @@ from tests.api.guarding import (
 from tests.api.test_listener import config, trusting
 from tests.api.test_restores import snapshot_of
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
-from tests.fsm.acls import (
-    change_token,
-    delete_tokens,
-    put_policies,
-    uuid,
-)
+from tests.fsm.acls import change_token, delete_tokens, put_policies, uuid
 
 
 @pytest.fixture
-async def guarded(make_api: ApiFactory) -> Guarded:
+async def guarded(make_api):
     return await guard(await make_api(acl_enabled=True))
 
 
@@ -285,7 +275,7 @@ async def test_the_life_of_a_token_is_within_what_is_set(make_api):
         )
     )
 
-    async def made(ttl: str) -> int:
+    async def made(ttl):
         body = {"Type": "client", "Policies": ["reading"], "ExpirationTTL": ttl}
         return (await guarded.put("/v1/acl/token", KINDS["management"], body)).status
 
@@ -313,7 +303,7 @@ async def test_a_certificate_does_for_a_node_that_is_new(guarded, tmp_path):
     )
     port = listener.sockets[0].getsockname()[1]
 
-    async def register(context: ssl.SSLContext) -> int:
+    async def register(context):
         connector = aiohttp.TCPConnector(ssl=context, force_close=True)
         async with (
             aiohttp.ClientSession(connector=connector) as session,

@@ -1,7 +1,6 @@
 """What ACLs permit while tokens, policies and records change."""
 
 import asyncio
-from typing import Any
 
 import pytest
 
@@ -10,7 +9,7 @@ from nodestate.errors import NoLeaderError
 from nodestate.model.acl import CLIENT
 from nodestate.model.command import PurgeNodes, RegisterNodes, Registration, SetDrain
 from nodestate.model.text import Timestamp
-from tests.api.conftest import NODE_PATH, SECRET, Answer, ApiFactory
+from tests.api.conftest import NODE_PATH, SECRET
 from tests.api.guarding import (
     DENIED,
     DRAIN,
@@ -21,7 +20,6 @@ from tests.api.guarding import (
     READER,
     READS_ALL,
     WRITER,
-    Guarded,
     guard,
     put_while,
     told,
@@ -39,7 +37,7 @@ from tests.fsm.acls import (
 
 
 @pytest.fixture
-async def guarded(make_api: ApiFactory) -> Guarded:
+async def guarded(make_api):
     return await guard(await make_api(acl_enabled=True))
 
 
@@ -57,7 +55,6 @@ async def guarded(make_api: ApiFactory) -> Guarded:
 async def test_what_is_taken_away_meanwhile_permits_nothing(guarded, change, expected):
     assert told(await put_while(guarded, WRITER, change)) == expected
     node = guarded.api.replica.state().node(KEY)
-    assert node is not None
     assert not node.drain
 
 
@@ -77,7 +74,6 @@ async def test_what_is_still_permitted_is_done_once(guarded, secret, change):
     assert answer.status == 200
     drains = [one for one in guarded.api.proposer.commands if isinstance(one, SetDrain)]
     outcomes = guarded.api.replica.state().node(KEY)
-    assert outcomes is not None
     assert outcomes.modify_index == answer.index
     assert len({one.at_ns for one in drains}) == 1
 
@@ -85,18 +81,18 @@ async def test_what_is_still_permitted_is_done_once(guarded, secret, change):
 # Where this server lags behind
 
 
-def lagging(guarded: Guarded, *commands: Any) -> None:
+def lagging(guarded, *commands):
     """Let what was done elsewhere come to be known here once the leader is asked."""
     replica = guarded.api.replica
     wait = replica.wait_until_linearizable
 
-    async def catch_up(*, deadline_s: float) -> int:
+    async def catch_up(*, deadline_s):
         for command in commands:
             guarded.apply(command)
-        replica.wait_until_linearizable = wait  # type: ignore[method-assign]
+        replica.wait_until_linearizable = wait
         return await wait(deadline_s=deadline_s)
 
-    replica.wait_until_linearizable = catch_up  # type: ignore[method-assign]
+    replica.wait_until_linearizable = catch_up
 
 
 NEW = put_tokens(new_token(9, policies=("writing",)))
@@ -155,7 +151,6 @@ async def test_nor_what_an_agent_does_whose_node_is_another_by_now(guarded):
 
     assert told(answer) == NOT_FOUND
     node = guarded.api.replica.state().node(KEY)
-    assert node is not None
     assert not node.drain
 
 
@@ -181,12 +176,11 @@ async def test_nor_when_the_leader_first_does_not_answer(guarded, method, path):
     replica = guarded.api.replica
     catch_up, is_lost = replica.wait_until_linearizable, [True]
 
-    async def lose_the_first(*, deadline_s: float) -> int:
+    async def lose_the_first(*, deadline_s):
         if is_lost:
             is_lost.clear()
             raise NoLeaderError("No cluster leader")
-        index: int = await catch_up(deadline_s=deadline_s)
-        return index
+        return await catch_up(deadline_s=deadline_s)
 
     replica.wait_until_linearizable = lose_the_first
     asking = asyncio.create_task(guarded.ask(method, path, KINDS["management"]))
@@ -223,7 +217,7 @@ async def test_nonsense_costs_the_leader_nothing(guarded):
 # Where the answer is from a later state than the one that permitted it
 
 
-async def after_a_wait(guarded: Guarded, path: str, secret: str, change: Any) -> Answer:
+async def after_a_wait(guarded, path, secret, change):
     """Ask a server that was cut off, and have the change come with its recovery."""
     api = guarded.api
     api.replica.caught_up = False

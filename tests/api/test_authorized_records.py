@@ -2,17 +2,11 @@
 
 import asyncio
 import re
-from typing import Any
 
 import pytest
 
-from nodestate.api.openapi import Route
 from nodestate.api.routes import ROUTES
-from nodestate.model.command import (
-    PurgeNodes,
-    RegisterNodes,
-    Registration,
-)
+from nodestate.model.command import PurgeNodes, RegisterNodes, Registration
 from nodestate.model.node_id import node_key
 from tests.api.conftest import (
     NODE_ID,
@@ -20,7 +14,6 @@ from tests.api.conftest import (
     OTHER_ID,
     SECRET,
     UNKNOWN_ID,
-    ApiFactory,
     node_body,
     read_answer,
     request_bytes,
@@ -37,24 +30,17 @@ from tests.api.guarding import (
     OTHER_SECRET,
     READER,
     WRITER,
-    Guarded,
     guard,
     put_while,
     registration,
     told,
 )
 from tests.api.working import group_body, job_body
-from tests.fsm.acls import (
-    new_token,
-    put_policies,
-    put_tokens,
-    secret_of,
-    uuid,
-)
+from tests.fsm.acls import new_token, put_policies, put_tokens, secret_of, uuid
 
 
 @pytest.fixture
-async def guarded(make_api: ApiFactory) -> Guarded:
+async def guarded(make_api):
     return await guard(await make_api(acl_enabled=True))
 
 
@@ -167,7 +153,7 @@ async def test_what_may_not_be_seen_is_as_if_it_were_not_there(guarded):
     }
     secrets = ("", KINDS["deny"], guarded.may(team=IN_TEAM))
 
-    async def answers(route: Route, method: str, secret: str) -> set[tuple[int, str]]:
+    async def answers(route, method, secret):
         found = set()
         for id_ in known_and_unknown[route.name.partition(".")[0]]:
             path = re.sub("[:*]id", id_, route.path)
@@ -233,7 +219,6 @@ async def test_an_agent_drains_itself_and_no_other(guarded):
 
     assert told(other) == NOT_FOUND
     node = guarded.api.replica.state().node(OTHER_KEY)
-    assert node is not None
     assert not node.drain
 
 
@@ -266,7 +251,7 @@ async def test_lists_of_all_namespaces_show_those_that_may_be_read(guarded):
 async def test_a_job_is_sent_to_the_namespace_that_it_names_by_who_may(guarded, path):
     secret = guarded.may(team='namespace "team" { policy = "write" }')
 
-    async def sent(namespace: str | None, query: str = "") -> tuple[int, str]:
+    async def sent(namespace, query=""):
         body = {"Job": job_body("new", Namespace=namespace)}
         answer = await guarded.put(f"/v1/{path}{query}", secret, body)
         return answer.status, answer.text if answer.status == 403 else ""
@@ -365,7 +350,7 @@ async def test_an_allocation_is_stopped_by_who_may_in_its_namespace(guarded):
     hidden = guarded.allocation_of("web")
     seen = guarded.allocation_of("team-web")
 
-    async def stop(id_: str, secret: str) -> Any:
+    async def stop(id_, secret):
         return await guarded.put(f"/v1/allocation/{id_}/stop", secret)
 
     assert told(await stop(hidden, READER)) == DENIED
@@ -425,7 +410,7 @@ SUBMITTING = {
 
 async def test_what_submit_job_allows_can_be_allowed_by_itself(guarded):
     """Words of Nomad 2.0."""
-    allowed: dict[str, set[str]] = {}
+    allowed = {}
     for word in (*SUBMITTING, "submit-job", "read-job"):
         rules = f'namespace "default" {{ capabilities = ["{word}"] }}'
         secret = guarded.may(rules=rules)
@@ -534,7 +519,6 @@ async def test_an_agent_does_not_end_the_drain_of_its_node(guarded, body):
     assert told(await guarded.put(f"{NODE_PATH}/drain", SECRET, body)) == DENIED
 
     node = guarded.api.replica.state().node(KEY)
-    assert node is not None
     assert node.is_draining
 
 
@@ -559,7 +543,6 @@ async def test_an_agent_whose_node_was_replaced_does_not_drain_the_new_one(guard
 
     assert answer.status == 403
     node = replica.state().node(KEY)
-    assert node is not None
     assert not node.is_draining
 
 

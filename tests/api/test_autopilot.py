@@ -8,7 +8,6 @@ import pytest
 from nodestate.calls.caller import VERSION_S_MAX
 from nodestate.errors import NoLeaderError
 from nodestate.ports import ServerAddress
-from tests.api.conftest import Api, ApiFactory
 
 CONFIGURATION = "/v1/operator/autopilot/configuration"
 HEALTH = "/v1/operator/autopilot/health"
@@ -19,7 +18,7 @@ THREE = tuple(
 
 
 @pytest.fixture
-async def three(api: Api) -> Api:
+async def three(api):
     api.leadership.addresses = THREE
     return api
 
@@ -27,7 +26,7 @@ async def three(api: Api) -> Api:
 # Configuration
 
 
-async def test_the_configuration_says_what_is_so(make_api: ApiFactory):
+async def test_the_configuration_says_what_is_so(make_api):
     api = await make_api(election_timeout_s_min=1.5)
 
     answer = await api.get(CONFIGURATION)
@@ -47,7 +46,7 @@ async def test_the_configuration_says_what_is_so(make_api: ApiFactory):
 
 
 @pytest.mark.parametrize("query", ["", "?cas=1"])
-async def test_what_was_read_can_be_written_back(api: Api, query):
+async def test_what_was_read_can_be_written_back(api, query):
     read = (await api.get(CONFIGURATION)).json
 
     answer = await api.put(f"{CONFIGURATION}{query}", read)
@@ -57,7 +56,7 @@ async def test_what_was_read_can_be_written_back(api: Api, query):
     assert now == read | {"ModifyIndex": answer.index}
 
 
-async def test_the_settings_are_written_whole(api: Api):
+async def test_the_settings_are_written_whole(api):
     sent = {
         "CleanupDeadServers": True,
         "LastContactThreshold": "1500ms",
@@ -77,13 +76,13 @@ async def test_the_settings_are_written_whole(api: Api):
     assert (now["LastContactThreshold"], now["ServerStabilizationTime"]) == ("1s", "0s")
 
 
-async def test_a_duration_is_never_rounded_to_nothing(api: Api):
+async def test_a_duration_is_never_rounded_to_nothing(api):
     await api.put(CONFIGURATION, {"LastContactThreshold": "10us"})
 
     assert (await api.get(CONFIGURATION)).json["LastContactThreshold"] == "1ms"
 
 
-async def test_of_another_index_nothing_is_written(api: Api):
+async def test_of_another_index_nothing_is_written(api):
     answer = await api.put(f"{CONFIGURATION}?cas=7", {"MaxTrailingLogs": 9})
 
     assert (answer.status, answer.body, answer.index) == (200, b"false", 1)
@@ -93,7 +92,7 @@ async def test_of_another_index_nothing_is_written(api: Api):
 @pytest.mark.parametrize(
     "name", ["EnableRedundancyZones", "DisableUpgradeMigration", "EnableCustomUpgrades"]
 )
-async def test_what_cannot_be_set_is_refused_by_name(api: Api, name):
+async def test_what_cannot_be_set_is_refused_by_name(api, name):
     answer = await api.put(CONFIGURATION, {name: True})
 
     assert answer.status == 501
@@ -103,7 +102,7 @@ async def test_what_cannot_be_set_is_refused_by_name(api: Api, name):
     assert answer.headers["x-nodestate-outcome"] == "none"
 
 
-async def test_nothing_is_set_before_every_server_knows_of_it(api: Api):
+async def test_nothing_is_set_before_every_server_knows_of_it(api):
     api.replica.state().settings.clear()
     asking = asyncio.create_task(api.put(CONFIGURATION, {}))
     await api.until(lambda: api.clock.timer_count() > 0)
@@ -128,16 +127,14 @@ async def test_nothing_is_set_before_every_server_knows_of_it(api: Api):
         ("?cas=x", {}, "Error parsing cas value: "),
     ],
 )
-async def test_what_cannot_be_read_is_refused_in_nomads_words(
-    api: Api, query, body, text
-):
+async def test_what_cannot_be_read_is_refused_in_nomads_words(api, query, body, text):
     answer = await api.put(f"{CONFIGURATION}{query}", body)
 
     assert answer.status == 400
     assert answer.text.startswith(text)
 
 
-async def test_a_body_has_a_limit_of_its_own(make_api: ApiFactory):
+async def test_a_body_has_a_limit_of_its_own(make_api):
     api = await make_api(body_bytes_max=1024)
 
     answer = await api.put(CONFIGURATION, json.dumps({"a": "x" * 2000}))
@@ -145,7 +142,7 @@ async def test_a_body_has_a_limit_of_its_own(make_api: ApiFactory):
     assert answer.status == 413
 
 
-async def test_only_put_writes_it(api: Api):
+async def test_only_put_writes_it(api):
     answer = await api.ask("POST", CONFIGURATION, {})
 
     assert (answer.status, answer.headers["allow"]) == (405, "GET, HEAD, PUT")
@@ -154,7 +151,7 @@ async def test_only_put_writes_it(api: Api):
 # Health
 
 
-async def test_a_cluster_in_which_all_are_well(three: Api):
+async def test_a_cluster_in_which_all_are_well(three):
     answer = await three.get(HEALTH)
 
     assert answer.status == 200
@@ -193,7 +190,7 @@ async def test_a_cluster_in_which_all_are_well(three: Api):
     ],
 )
 async def test_one_that_is_not_well_makes_it_429(
-    three: Api, unhealthy, learners, tolerance, status
+    three, unhealthy, learners, tolerance, status
 ):
     three.admin.unhealthy = unhealthy
     three.admin.learners = learners
@@ -214,7 +211,7 @@ async def test_one_that_is_not_well_makes_it_429(
     )
 
 
-async def test_whoever_leads_next_is_asked_again(three: Api):
+async def test_whoever_leads_next_is_asked_again(three):
     three.admin.errors = [NoLeaderError("gone"), NoLeaderError("gone")]
     asking = asyncio.create_task(three.get(HEALTH))
     await three.until(lambda: three.clock.timer_count() > 0)
@@ -224,7 +221,7 @@ async def test_whoever_leads_next_is_asked_again(three: Api):
     assert (await asking).status == 200
 
 
-async def test_without_a_leader_nobody_knows(three: Api):
+async def test_without_a_leader_nobody_knows(three):
     three.leadership.lose(None)
     asking = asyncio.create_task(three.get(HEALTH))
     await three.until(lambda: three.clock.timer_count() > 0)

@@ -8,46 +8,38 @@ from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.keys import node_allocations_key
 from nodestate.fsm.state import ALLOCATIONS
 from nodestate.model.node_id import node_key
-from tests.api.conftest import (
-    NODE_ID,
-    NODE_PATH,
-    OTHER_ID,
-    SECRET,
-    UNKNOWN_ID,
-    Answer,
-    Api,
-)
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
 from tests.conformance.rows import case, rows
 
 OTHER_PATH = f"/v1/node/{OTHER_ID}"
 
 
-async def close(api: Api, path: str = NODE_PATH) -> int:
+async def close(api, path=NODE_PATH):
     answer = await api.put(f"{path}/eligibility", {"Eligibility": "ineligible"})
     assert answer.status == 200
     return answer.index
 
 
-async def emit(api: Api) -> int:
+async def emit(api):
     body = {"SecretID": SECRET, "NodeEvents": [{"Message": "x"}]}
     return (await api.put(f"{NODE_PATH}/events", body)).index
 
 
-async def go_down(api: Api) -> int:
+async def go_down(api):
     body = {"SecretID": SECRET, "Status": "down"}
     return (await api.put(f"{NODE_PATH}/heartbeat", body)).index
 
 
-async def drain(api: Api) -> int:
+async def drain(api):
     return (await api.put(f"{NODE_PATH}/drain", {"DrainSpec": {}})).index
 
 
-async def purge(api: Api) -> int:
+async def purge(api):
     return (await api.put(f"{NODE_PATH}/purge")).index
 
 
 @rows("B1", "C16")
-async def test_the_list_wakes_on_a_new_node(api: Api):
+async def test_the_list_wakes_on_a_new_node(api):
     index = (await api.get("/v1/nodes")).index
 
     answer = await api.read_during(f"/v1/nodes?index={index}", api.register)
@@ -60,11 +52,11 @@ async def test_the_list_wakes_on_a_new_node(api: Api):
     "write",
     [case("B2", drain), case("B3", go_down), case("B4", purge), case("B10", emit)],
 )
-async def test_the_list_wakes_on_any_change(api: Api, write):
+async def test_the_list_wakes_on_any_change(api, write):
     index = (await api.register()).index
     written = []
 
-    async def act() -> None:
+    async def act():
         written.append(await write(api))
 
     answer = await api.read_during(f"/v1/nodes?index={index}", act)
@@ -77,11 +69,11 @@ async def test_the_list_wakes_on_any_change(api: Api, write):
     "write", [case("B6", go_down), case("B9", emit), case("B16", purge)]
 )
 @rows("B7")
-async def test_a_read_wakes_on_its_nodes_change(api: Api, write):
+async def test_a_read_wakes_on_its_nodes_change(api, write):
     index = (await api.register()).index
     written = []
 
-    async def act() -> None:
+    async def act():
         written.append(await write(api))
 
     answer = await api.read_during(f"{NODE_PATH}?index={index}", act)
@@ -95,7 +87,7 @@ async def test_a_read_wakes_on_its_nodes_change(api: Api, write):
 
 
 @rows("B5", "C57")
-async def test_a_read_wakes_when_its_node_arrives(api: Api):
+async def test_a_read_wakes_when_its_node_arrives(api):
     index = (await api.register(OTHER_ID)).index
 
     answer = await api.read_during(f"{NODE_PATH}?index={index}", api.register)
@@ -104,7 +96,7 @@ async def test_a_read_wakes_when_its_node_arrives(api: Api):
 
 
 @rows("B8")
-async def test_a_read_does_not_wake_on_another_nodes_change(api: Api):
+async def test_a_read_does_not_wake_on_another_nodes_change(api):
     await api.register(OTHER_ID)
     index = (await api.register()).index
     reading = asyncio.create_task(api.get(f"{NODE_PATH}?index={index}&wait=1s"))
@@ -119,7 +111,7 @@ async def test_a_read_does_not_wake_on_another_nodes_change(api: Api):
 
 
 @rows("B11", "V46")
-async def test_a_prefix_list_wakes_on_its_own_nodes_alone(api: Api):
+async def test_a_prefix_list_wakes_on_its_own_nodes_alone(api):
     await api.register(OTHER_ID)
     index = (await api.register()).index
     path = f"/v1/nodes?prefix={NODE_ID[:8]}&index={index}&wait=1s"
@@ -139,7 +131,7 @@ async def test_a_prefix_list_wakes_on_its_own_nodes_alone(api: Api):
 
 
 @rows("C56")
-async def test_a_filtered_list_that_is_woken_has_moved_on(api: Api):
+async def test_a_filtered_list_that_is_woken_has_moved_on(api):
     await api.register(OTHER_ID)
     index = (await api.register()).index
     path = f"/v1/nodes?filter=Name+==+alpha&per_page=1&index={index}"
@@ -150,7 +142,7 @@ async def test_a_filtered_list_that_is_woken_has_moved_on(api: Api):
 
 
 @rows("B12")
-async def test_a_wait_for_a_missing_node_ends_in_404(api: Api):
+async def test_a_wait_for_a_missing_node_ends_in_404(api):
     index = (await api.register()).index
 
     answer = await api.read_while_time_passes(
@@ -161,7 +153,7 @@ async def test_a_wait_for_a_missing_node_ends_in_404(api: Api):
 
 
 @rows("B13")
-async def test_an_index_from_the_future_waits_and_shows_what_is(api: Api):
+async def test_an_index_from_the_future_waits_and_shows_what_is(api):
     index = (await api.register()).index
     reading = asyncio.create_task(api.get(f"/v1/nodes?index={index + 1000}&wait=1s"))
     await api.until_waiting()
@@ -179,7 +171,7 @@ async def test_an_index_from_the_future_waits_and_shows_what_is(api: Api):
     "query",
     [case("B14", query) for query in ("index=0&wait=10s", "wait=10s", "index=1")],
 )
-async def test_without_an_index_to_pass_nothing_waits(api: Api, query):
+async def test_without_an_index_to_pass_nothing_waits(api, query):
     await api.register()
 
     assert (await api.get(f"/v1/nodes?{query}")).status == 200
@@ -200,7 +192,7 @@ async def test_without_an_index_to_pass_nothing_waits(api: Api, query):
         case("C53", "", 300),
     ],
 )
-async def test_a_wait_lasts_as_asked_and_a_little_longer(api: Api, wait, seconds):
+async def test_a_wait_lasts_as_asked_and_a_little_longer(api, wait, seconds):
     """The fake jitter is a half, of at most a sixteenth of the wait."""
     index = (await api.register()).index
     reading = asyncio.create_task(api.get(f"/v1/nodes?index={index}&wait={wait}"))
@@ -214,7 +206,7 @@ async def test_a_wait_lasts_as_asked_and_a_little_longer(api: Api, wait, seconds
 
 
 @rows("C05")
-async def test_a_change_between_waking_and_reading_is_not_lost(api: Api):
+async def test_a_change_between_waking_and_reading_is_not_lost(api):
     """Woken by one write, the reader sees that one or a later one, and its body."""
     index = (await api.register()).index
     reading = asyncio.create_task(api.get(f"{NODE_PATH}?index={index}"))
@@ -226,8 +218,8 @@ async def test_a_change_between_waking_and_reading_is_not_lost(api: Api):
     assert answer.index == answer.json["ModifyIndex"] > index
 
 
-async def test_allocations_of_a_node_wait_for_their_own_key(api: Api):
-    async def touch() -> None:
+async def test_allocations_of_a_node_wait_for_their_own_key(api):
+    async def touch():
         api.replica.state().indexes[ALLOCATIONS] = 77
         api.replica.watch.wake([node_allocations_key(node_key(NODE_ID))])
 
@@ -253,7 +245,7 @@ async def test_one_reader_too_many_is_told_so(make_api):
     assert [answer.status for answer in await asyncio.gather(*waiting)] == [200, 200]
 
 
-async def test_a_reader_that_goes_away_is_forgotten(api: Api):
+async def test_a_reader_that_goes_away_is_forgotten(api):
     index = (await api.register()).index
     async with api.connected() as (_, writer):
         writer.write(
@@ -266,7 +258,7 @@ async def test_a_reader_that_goes_away_is_forgotten(api: Api):
     assert api.replica.watch.waiter_count() == 0
 
 
-async def test_a_server_that_stops_answers_who_waits(api: Api):
+async def test_a_server_that_stops_answers_who_waits(api):
     index = (await api.register()).index
     reading = asyncio.create_task(api.get(f"/v1/nodes?index={index}"))
     await api.until_waiting()
@@ -297,7 +289,7 @@ async def test_a_thousand_readers_of_one_list_share_one_encoding(make_api):
 # Where a server is cut off, or stands still, while somebody waits
 
 
-async def cut_off(api: Api, query: str = "") -> asyncio.Task[Answer]:
+async def cut_off(api, query=""):
     """Return a read whose wait has ended since no leader is heard."""
     index = (await api.register()).index
     path = f"{NODE_PATH}?index={index}&wait=60s{query}"
@@ -308,7 +300,7 @@ async def cut_off(api: Api, query: str = "") -> asyncio.Task[Answer]:
     return reading
 
 
-async def test_who_waited_is_not_shown_what_is_long_overtaken(api: Api):
+async def test_who_waited_is_not_shown_what_is_long_overtaken(api):
     reading = await cut_off(api)
     assert not reading.done()
     index = await close(api)
@@ -320,7 +312,7 @@ async def test_who_waited_is_not_shown_what_is_long_overtaken(api: Api):
     assert (answer.status, answer.index) == (200, index)
 
 
-async def test_who_waited_is_refused_if_no_leader_is_heard_again(api: Api):
+async def test_who_waited_is_refused_if_no_leader_is_heard_again(api):
     reading = await cut_off(api)
 
     await api.pass_time(reading, 10)
@@ -328,7 +320,7 @@ async def test_who_waited_is_refused_if_no_leader_is_heard_again(api: Api):
     assert (await reading).status == 503
 
 
-async def test_who_waited_for_what_may_be_stale_gets_it(api: Api):
+async def test_who_waited_for_what_may_be_stale_gets_it(api):
     assert (await (await cut_off(api, "&stale"))).status == 200
 
 
@@ -337,7 +329,7 @@ async def test_who_waited_for_what_may_be_stale_gets_it(api: Api):
 KNOWN_NOW = ("true", "0")
 
 
-def contact(answer: Answer) -> tuple[str, str]:
+def contact(answer):
     """Return what an answer says of the leader."""
     headers = answer.headers
     return headers["x-nomad-knownleader"], headers["x-nomad-lastcontact"]
@@ -346,9 +338,7 @@ def contact(answer: Answer) -> tuple[str, str]:
 @pytest.mark.parametrize(
     "path", ["/v1/nodes", "/v1/nodes?os=true", NODE_PATH, f"{NODE_PATH}/allocations"]
 )
-async def test_a_consistent_read_asks_once_and_is_as_fresh_as_the_leaders(
-    api: Api, path
-):
+async def test_a_consistent_read_asks_once_and_is_as_fresh_as_the_leaders(api, path):
     await api.register()
     api.leadership.lose("server2")
     api.leadership.last_contact_s = 3.5
@@ -362,7 +352,7 @@ async def test_a_consistent_read_asks_once_and_is_as_fresh_as_the_leaders(
     assert len(api.replica.linearizable_deadlines_s) == 1
 
 
-async def test_a_consistent_read_needs_no_contact_of_its_own(api: Api):
+async def test_a_consistent_read_needs_no_contact_of_its_own(api):
     """A server whose leader was silent for too long refuses plain reads only."""
     await api.register()
     api.leadership.last_contact_s = 60.0
@@ -370,7 +360,7 @@ async def test_a_consistent_read_needs_no_contact_of_its_own(api: Api):
     assert (await api.get("/v1/nodes?consistent")).status == 200
 
 
-async def test_a_consistent_read_shows_what_was_applied_while_it_asked(api: Api):
+async def test_a_consistent_read_shows_what_was_applied_while_it_asked(api):
     await api.register()
     api.replica.read_gate.clear()
     reading = asyncio.create_task(api.get(f"{NODE_PATH}?consistent"))
@@ -385,7 +375,7 @@ async def test_a_consistent_read_shows_what_was_applied_while_it_asked(api: Api)
 
 
 @pytest.mark.parametrize("error", [NoLeaderError("x"), OutcomeUnknownError("x")])
-async def test_a_consistent_read_that_cannot_be_known_has_no_leader(api: Api, error):
+async def test_a_consistent_read_that_cannot_be_known_has_no_leader(api, error):
     await api.register()
     api.replica.read_errors.append(error)
 
@@ -395,7 +385,7 @@ async def test_a_consistent_read_that_cannot_be_known_has_no_leader(api: Api, er
     assert "x-nodestate-outcome" not in answer.headers
 
 
-async def test_a_consistent_read_that_need_not_wait_asks_once(api: Api):
+async def test_a_consistent_read_that_need_not_wait_asks_once(api):
     index = (await api.register()).index
 
     answer = await api.get(f"/v1/nodes?consistent&index={index - 1}")
@@ -404,7 +394,7 @@ async def test_a_consistent_read_that_need_not_wait_asks_once(api: Api):
     assert len(api.replica.linearizable_deadlines_s) == 1
 
 
-async def test_a_consistent_read_that_was_woken_asks_again(api: Api):
+async def test_a_consistent_read_that_was_woken_asks_again(api):
     """What was written between its waking and its answer is in the answer."""
     index = (await api.register()).index
     path = f"{NODE_PATH}?consistent&index={index}"
@@ -422,7 +412,7 @@ async def test_a_consistent_read_that_was_woken_asks_again(api: Api):
     assert contact(answer) == KNOWN_NOW
 
 
-async def test_a_consistent_read_whose_wait_ran_out_has_time_to_ask_again(api: Api):
+async def test_a_consistent_read_whose_wait_ran_out_has_time_to_ask_again(api):
     index = (await api.register()).index
     path = f"/v1/nodes?consistent&index={index}&wait=60s"
     reading = asyncio.create_task(api.get(path))
@@ -434,7 +424,7 @@ async def test_a_consistent_read_whose_wait_ran_out_has_time_to_ask_again(api: A
     assert api.replica.linearizable_deadlines_s == [4.0, 4.0]
 
 
-async def test_a_consistent_wait_that_loses_its_leader_ends_without_an_answer(api: Api):
+async def test_a_consistent_wait_that_loses_its_leader_ends_without_an_answer(api):
     index = (await api.register()).index
     path = f"/v1/nodes?consistent&index={index}&wait=1s"
     reading = asyncio.create_task(api.get(path))

@@ -68,7 +68,7 @@ class Sent(Record, frozen=True, kw_only=True):
     meta: dict[str, str] | None = None
 
 
-def refusal(body: bytes, kind: type = Sent) -> str:
+def refusal(body, kind=Sent):
     with pytest.raises(RequestError) as refused:
         decode_body(body, kind)
     text = str(refused.value)
@@ -196,7 +196,7 @@ def refusal(body: bytes, kind: type = Sent) -> str:
         ),
     ],
 )
-def test_is_taken(body: bytes, expected: Sent) -> None:
+def test_is_taken(body, expected):
     decoded = decode_body(body, Sent)
     assert decoded == expected
     encode_json(decoded).decode("utf-8")
@@ -206,7 +206,7 @@ def test_is_taken(body: bytes, expected: Sent) -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b" ", b"\r\n\t "])
-def test_no_body_is_said_to_be_empty(body: bytes) -> None:
+def test_no_body_is_said_to_be_empty(body):
     assert refusal(body) == "Request body is empty"
 
 
@@ -224,7 +224,7 @@ def test_no_body_is_said_to_be_empty(body: bytes) -> None:
         b'{"Specs":[{},',
     ],
 )
-def test_a_cut_body_is_said_to_end(body: bytes) -> None:
+def test_a_cut_body_is_said_to_end(body):
     assert " end" in refusal(body)
 
 
@@ -258,7 +258,7 @@ def test_a_cut_body_is_said_to_end(body: bytes) -> None:
         pytest.param(b"false", id="a boolean"),
     ],
 )
-def test_is_refused(body: bytes) -> None:
+def test_is_refused(body):
     assert "expected" in refusal(body)
 
 
@@ -293,7 +293,7 @@ def test_is_refused(body: bytes) -> None:
         (b'{"Meta":{"a":{}}}', "Meta.a"),
     ],
 )
-def test_a_misfit_is_located(body: bytes, where: str) -> None:
+def test_a_misfit_is_located(body, where):
     text = refusal(body)
     assert f" {where}:" in text
     assert "found" in text
@@ -340,9 +340,7 @@ def test_a_misfit_is_located(body: bytes, where: str) -> None:
         ),
     ],
 )
-def test_a_misspelt_key_does_not_mean_that_it_was_left_out(
-    kind: type, sent: dict[str, Any], key: str, meant: str
-) -> None:
+def test_a_misspelt_key_does_not_mean_that_it_was_left_out(kind, sent, key, meant):
     text = refusal(json.dumps(sent).encode(), kind)
 
     assert f'found a key that nobody knows, "{key}", expected {meant}' in text
@@ -365,31 +363,31 @@ def test_a_misspelt_key_does_not_mean_that_it_was_left_out(
         (AutopilotSent, ["MinQuorum", "CreateIndex", "ModifyIndex"]),
     ],
 )
-def test_keys_of_nomads_own_tools_are_passed_over(kind: type, keys: list[str]) -> None:
+def test_keys_of_nomads_own_tools_are_passed_over(kind, keys):
     assert decode_body(json.dumps(dict.fromkeys(keys)).encode(), kind) == kind()
 
 
-def test_keys_that_nobody_knows_are_counted() -> None:
+def test_keys_that_nobody_knows_are_counted():
     body = json.dumps({f"x{number}": 0 for number in range(UNKNOWN_KEYS_MAX + 1)})
 
     assert "UNKNOWN_KEYS_MAX" in refusal(body.encode(), HeartbeatSent)
 
 
-def test_of_a_repeated_key_only_the_last_one_counts() -> None:
+def test_of_a_repeated_key_only_the_last_one_counts():
     assert decode_body(b'{"Count":"x","Count":1}', Sent) == Sent(count=1)
     assert "Count" in refusal(b'{"Count":1,"Count":"x"}')
 
 
-def test_a_refusal_shows_no_value() -> None:
+def test_a_refusal_shows_no_value():
     assert "5f3c" not in refusal(b'{"Count":"5f3c"}')
 
 
-def test_a_refusal_is_short_whatever_was_sent() -> None:
+def test_a_refusal_is_short_whatever_was_sent():
     key = "k" * 100_000
     assert len(refusal(json.dumps({"ByName": {key: 1}}).encode())) < 500
 
 
-def test_of_two_keys_that_differ_in_case_the_exact_one_is_meant() -> None:
+def test_of_two_keys_that_differ_in_case_the_exact_one_is_meant():
     class Twins(msgspec.Struct, frozen=True):
         upper: int = msgspec.field(name="KEY", default=0)
         lower: int = msgspec.field(name="key", default=0)
@@ -399,7 +397,7 @@ def test_of_two_keys_that_differ_in_case_the_exact_one_is_meant() -> None:
     assert decode_body(b'{"Key":1}', Twins) == Twins(upper=1)
 
 
-def test_a_long_number_that_nobody_reads_does_no_harm() -> None:
+def test_a_long_number_that_nobody_reads_does_no_harm():
     assert decode_body(b'{"x":%b}' % (b"9" * 4000), Sent) == Sent()
 
 
@@ -407,14 +405,14 @@ def test_a_long_number_that_nobody_reads_does_no_harm() -> None:
 
 
 @pytest.mark.parametrize("opening", [b"[", b'{"a":', b'{"DrainSpec":', b'[{"a":['])
-def test_deep_nesting_is_refused(opening: bytes) -> None:
+def test_deep_nesting_is_refused(opening):
     assert "nested" in refusal(opening * 50_000)
 
 
 @pytest.mark.parametrize(
     "number", [b"9" * BODY_BYTES_MAX, b"-" + b"9" * 5000, b"1." + b"9" * 100_000]
 )
-def test_a_number_of_many_digits_is_refused(number: bytes) -> None:
+def test_a_number_of_many_digits_is_refused(number):
     refusal(b'{"Count":%b}' % number)
 
 
@@ -430,7 +428,7 @@ def test_a_number_of_many_digits_is_refused(number: bytes) -> None:
         if name.endswith("Sent")
     ],
 )
-def test_every_request_can_be_left_empty(kind: type[Any]) -> None:
+def test_every_request_can_be_left_empty(kind):
     assert decode_body(b"{}", kind) == kind()
 
 
@@ -460,7 +458,7 @@ _JSON_VALUES = st.recursive(
 
 @pytest.mark.slow
 @given(st.binary() | _JSON_VALUES.map(lambda value: json.dumps(value).encode()))
-def test_anything_gives_a_value_or_a_refusal(body: bytes) -> None:
+def test_anything_gives_a_value_or_a_refusal(body):
     try:
         decoded = decode_body(body, Sent)
     except RequestError as error:
@@ -477,7 +475,7 @@ def test_anything_gives_a_value_or_a_refusal(body: bytes) -> None:
 
 
 @given(st.binary(max_size=4), st.integers(0, 60))
-def test_a_damaged_body_gives_a_value_or_a_refusal(junk: bytes, place: int) -> None:
+def test_a_damaged_body_gives_a_value_or_a_refusal(junk, place):
     body = b'{"DrainSpec":{"Deadline":-1},"Meta":{"a":"\\u00e9"},"At":null}'
     try:
         decoded = decode_body(body[:place] + junk + body[place:], Sent)
@@ -493,11 +491,11 @@ _TIMES = st.integers(0, 4 * 10**18).map(Timestamp)
 _MAPS = st.none() | st.dictionaries(_TEXTS, _TEXTS, min_size=1, max_size=3)
 
 
-def _records(kind: type, **fields: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
+def _records(kind, **fields):
     return st.builds(kind, **fields)
 
 
-def _maybe_list(inner: st.SearchStrategy[Any]) -> st.SearchStrategy[Any]:
+def _maybe_list(inner):
     return st.none() | st.lists(inner, max_size=2)
 
 
@@ -597,14 +595,14 @@ _RECORDS = st.one_of(
 
 @pytest.mark.slow
 @given(_RECORDS)
-def test_what_we_send_we_take(record: Any) -> None:
+def test_what_we_send_we_take(record):
     assert decode_body(encode_json(record), type(record)) == record
 
 
 @pytest.mark.slow
 @given(_DEVICES)
-def test_what_we_send_we_take_in_any_case(record: DeviceResource) -> None:
-    def lowered(value: Any) -> Any:
+def test_what_we_send_we_take_in_any_case(record):
+    def lowered(value):
         if isinstance(value, dict):
             return {key.lower(): lowered(part) for key, part in value.items()}
         if isinstance(value, list):

@@ -12,11 +12,11 @@ from nodestate.api.replies import Body
 class Made:
     """Makes lists when it is told to, and counts them."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.count = 0
         self.gate = asyncio.Event()
 
-    async def __call__(self) -> tuple[bytes, Body]:
+    async def __call__(self):
         self.count += 1
         number = self.count
         await self.gate.wait()

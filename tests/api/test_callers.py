@@ -1,12 +1,10 @@
 """Who sent a request, known whether it is permitted or not."""
 
 from types import SimpleNamespace
-from typing import Final, cast
 
 import pytest
 
 from nodestate.acl.permissions import Resolver
-from nodestate.api.call import Call
 from nodestate.calls.caller import caller_of, client_of
 from nodestate.fsm.state import State
 from nodestate.model.acl import MANAGEMENT, ACLToken, secret_digest
@@ -16,13 +14,13 @@ from nodestate.secret import Secret
 from tests.api.conftest import NODE_ID, SECRET
 from tests.fakes import FakeClock
 
-ADDRESS: Final = "10.0.0.1"
-TOKEN: Final = "11111111-2222-3333-4444-555555555555"
-ACCESSOR: Final = "22222222-2222-3333-4444-555555555555"
-NO_TOKEN: Final = "99999999-2222-3333-4444-555555555555"
+ADDRESS = "10.0.0.1"
+TOKEN = "11111111-2222-3333-4444-555555555555"
+ACCESSOR = "22222222-2222-3333-4444-555555555555"
+NO_TOKEN = "99999999-2222-3333-4444-555555555555"
 
 
-def sent_with(secret: str, *, acl_enabled: bool = True) -> Call:
+def sent_with(secret, *, acl_enabled=True):
     """Return as much of a call as is looked at, where there are a token and a node."""
     state = State()
     state.acl_tokens[ACCESSOR] = ACLToken(accessor_id=ACCESSOR, type=MANAGEMENT)
@@ -36,12 +34,9 @@ def sent_with(secret: str, *, acl_enabled: bool = True) -> Call:
         resolver=Resolver(),
         clock=FakeClock(),
     )
-    call = SimpleNamespace(
-        services=services,
-        token=lambda: secret,
-        address=lambda: ADDRESS,
+    return SimpleNamespace(
+        services=services, token=lambda: secret, address=lambda: ADDRESS
     )
-    return cast(Call, call)
 
 
 @pytest.mark.parametrize(

@@ -4,13 +4,13 @@ import asyncio
 
 import pytest
 
-from tests.api.conftest import NODE_PATH, Api
+from tests.api.conftest import NODE_PATH
 from tests.conformance.rows import rows
 
 CLOSED = {"Eligibility": "ineligible"}
 
 
-async def test_a_write_waits_for_a_leader_that_comes(api: Api):
+async def test_a_write_waits_for_a_leader_that_comes(api):
     await api.register()
     api.leadership.lose(None)
     writing = asyncio.create_task(api.put(f"{NODE_PATH}/eligibility", CLOSED))
@@ -48,7 +48,7 @@ async def test_one_write_too_many_is_told_so(make_api):
         ({"Authorization": "Basic 6f8d9c11-0000-4000-8000-000000000001"}, 400),
     ],
 )
-async def test_a_token_comes_by_either_header(api: Api, headers, status):
+async def test_a_token_comes_by_either_header(api, headers, status):
     await api.register()
 
     answer = await api.ask("PUT", f"{NODE_PATH}/heartbeat", {}, headers)
@@ -57,7 +57,7 @@ async def test_a_token_comes_by_either_header(api: Api, headers, status):
 
 
 @rows("X10")
-async def test_without_acls_any_token_is_accepted(api: Api):
+async def test_without_acls_any_token_is_accepted(api):
     await api.register()
 
     for token in ("bogus", "", "11111111-2222-3333-4444-555555555555"):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.api.conftest import NODE_ID, UNKNOWN_ID, Api, ApiFactory
+from tests.api.conftest import NODE_ID, UNKNOWN_ID
 from tests.api.guarding import KINDS, guard
 from tests.api.working import add_node, schedule, submit
 
@@ -10,7 +10,7 @@ NO_PATH = (404, "No path to node")
 
 
 @pytest.fixture
-async def working(api: Api) -> Api:
+async def working(api):
     await add_node(api)
     await submit(api)
     schedule(api)
@@ -53,10 +53,7 @@ async def test_of_allocations(working, method, path):
     unknown = await working.ask(method, f"/v1/client/{path.format(UNKNOWN_ID)}")
 
     assert (known.status, known.text) == NO_PATH
-    assert (unknown.status, unknown.text) == (
-        404,
-        f'Unknown allocation "{UNKNOWN_ID}"',
-    )
+    assert (unknown.status, unknown.text) == (404, f'Unknown allocation "{UNKNOWN_ID}"')
 
 
 @pytest.mark.parametrize("path", ["fs/bogus/x", "allocation/x/bogus", "allocation/x"])
@@ -73,7 +70,7 @@ async def test_an_allocation_has_to_be_named(working, path):
     assert (answer.status, answer.text) == (400, "missing allocation ID")
 
 
-async def test_what_may_not_be_seen_is_as_if_not_there(make_api: ApiFactory):
+async def test_what_may_not_be_seen_is_as_if_not_there(make_api):
     guarded = await guard(await make_api(acl_enabled=True))
     allocation = guarded.allocation_of("web")
     path = f"/v1/client/allocation/{allocation}/stats"

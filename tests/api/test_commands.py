@@ -2,19 +2,15 @@
 
 import asyncio
 import json
-from collections.abc import Iterator
 from hashlib import sha256
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
-from typing_extensions import override
 
-from nodestate.model.command import Command, ReportAllocations
-from nodestate.model.outcome import Outcome
+from nodestate.model.command import ReportAllocations
 from nodestate.ports import ServerAddress
-from tests.api.commands import TOOLS, Step, Tool, drain
-from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, Answer, Api
+from tests.api.commands import TOOLS, drain
+from tests.api.conftest import NODE_ID, OTHER_ID, SECRET
 from tests.api.working import add_node, schedule, submit
 from tests.planning.clusters import Cluster
 
@@ -23,25 +19,17 @@ DIGEST = sha256(SECRET.encode()).digest()
 REQUESTS_MAX = 20
 """Of a loop that waits: one that does not wait makes thousands."""
 
-TYPES: dict[str, type | tuple[type, ...]] = {
-    "str": str,
-    "int": int,
-    "bool": bool,
-    "map": dict,
-    "list": list,
-    "time": str,
-}
+TYPES = {"str": str, "int": int, "bool": bool, "map": dict, "list": list, "time": str}
 
 
 class Moving(Cluster):
     """The leader and the agents behind an API: entries wake whoever waits."""
 
-    def __init__(self, api: Api) -> None:
+    def __init__(self, api):
         super().__init__(state=api.replica.state(), now_ns=api.clock.now_ns())
         self._replica = api.replica
 
-    @override
-    def apply(self, command: Command) -> Outcome:
+    def apply(self, command):
         if isinstance(command, ReportAllocations):
             own = [replace(one, secret_sha256=DIGEST) for one in command.reports]
             command = replace(command, reports=tuple(own))
@@ -52,7 +40,7 @@ class Moving(Cluster):
 
 
 @pytest.fixture(params=["leader", "follower"])
-async def busy(api: Api, request: pytest.FixtureRequest) -> Api:
+async def busy(api, request):
     """A node without resources beside one that runs a job, asked of either server."""
     await add_node(api)
     await api.register("0a1b2c3d-0000-4000-8000-000000000000", Name="bare")
@@ -65,7 +53,7 @@ async def busy(api: Api, request: pytest.FixtureRequest) -> Api:
     return api
 
 
-def places(api: Api) -> dict[str, str]:
+def places(api):
     """Return what the words in braces stand for."""
     (allocation,) = api.replica.state().allocations.values()
     return {
@@ -76,7 +64,7 @@ def places(api: Api) -> dict[str, str]:
     }
 
 
-def filled(value: Any, words: dict[str, str]) -> Any:
+def filled(value, words):
     """Put what there is in the place of each word, in texts however deep."""
     text = json.dumps(value)
     for word, meant in words.items():
@@ -84,7 +72,7 @@ def filled(value: Any, words: dict[str, str]) -> Any:
     return json.loads(text)
 
 
-def found(value: Any, path: list[str]) -> Iterator[Any]:
+def found(value, path):
     """Yield what stands at a path; nothing where something on the way is null."""
     if not path or path == [""]:
         yield value
@@ -98,7 +86,7 @@ def found(value: Any, path: list[str]) -> Iterator[Any]:
                 yield from found(each, rest)
 
 
-def misfits(shown: Any, reads: str) -> Iterator[str]:
+def misfits(shown, reads):
     """Yield each field that the command could not read."""
     for field in reads.split():
         path, _, named = field.rpartition(":")
@@ -113,7 +101,7 @@ def misfits(shown: Any, reads: str) -> Iterator[str]:
                 yield f"{path} is {value!r}"
 
 
-async def play(api: Api, step: Step) -> Answer:
+async def play(api, step):
     words = places(api)
     path, body = filled(step.path, words), filled(step.body, words)
     answer = await api.ask(step.method, path, body)
@@ -129,12 +117,12 @@ async def play(api: Api, step: Step) -> Answer:
 @pytest.mark.parametrize(
     "tool", TOOLS, ids=lambda tool: f"{tool.command} of {' and '.join(tool.versions)}"
 )
-async def test_a_command_reads_what_it_asks_for(busy: Api, tool: Tool):
+async def test_a_command_reads_what_it_asks_for(busy, tool):
     for step in tool.steps:
         await play(busy, step)
 
 
-async def test_a_node_without_resources_crashes_no_command(busy: Api):
+async def test_a_node_without_resources_crashes_no_command(busy):
     node_id = "0a1b2c3d-0000-4000-8000-000000000000"
     for tool in TOOLS:
         if tool.command.startswith("node status"):
@@ -144,7 +132,7 @@ async def test_a_node_without_resources_crashes_no_command(busy: Api):
                     assert list(misfits(answer.json, step.reads)) == []
 
 
-async def test_the_leader_is_one_of_the_members(busy: Api):
+async def test_the_leader_is_one_of_the_members(busy):
     """`server members` marks the row whose address and port are the leader's."""
     leader = (await busy.get("/v1/status/leader")).json
     members = (await busy.get("/v1/agent/members")).json["Members"]
@@ -156,9 +144,9 @@ async def test_the_leader_is_one_of_the_members(busy: Api):
 # Monitors
 
 
-async def follow_node(api: Api, index: int) -> list[bool]:
+async def follow_node(api, index):
     """Wait as the monitor does until the drain is over; return whether it was, each time."""
-    is_draining: list[bool] = []
+    is_draining = []
     while len(is_draining) < REQUESTS_MAX:
         answer = await api.get(f"/v1/node/{NODE_ID}?index={index}&stale=")
         index = answer.index
@@ -170,7 +158,7 @@ async def follow_node(api: Api, index: int) -> list[bool]:
     raise AssertionError("it asks without waiting")
 
 
-async def follow_allocations(api: Api) -> int:
+async def follow_allocations(api):
     """Wait as the monitor does until nothing runs; return how often it asked."""
     query = "stale="
     for count in range(1, REQUESTS_MAX):
@@ -186,7 +174,7 @@ async def follow_allocations(api: Api) -> int:
 
 
 @pytest.mark.parametrize("is_late", [False, True], ids=["-enable", "-monitor"])
-async def test_a_monitor_ends_with_the_drain(busy: Api, is_late):
+async def test_a_monitor_ends_with_the_drain(busy, is_late):
     """Both of its loops do; `-monitor` begins at the index of a read, not of the write."""
     await add_node(busy, OTHER_ID)
     begun = await play(busy, drain({"Deadline": 3_600_000_000_000}))
@@ -203,7 +191,7 @@ async def test_a_monitor_ends_with_the_drain(busy: Api, is_late):
     assert allocations.result() > 1
 
 
-async def test_a_monitor_ends_when_there_is_nothing_to_drain(busy: Api):
+async def test_a_monitor_ends_when_there_is_nothing_to_drain(busy):
     """The drain may be over before the monitor first asks."""
     await busy.ask("DELETE", "/v1/job/web?purge=true")
     Moving(busy).rest()
@@ -215,6 +203,6 @@ async def test_a_monitor_ends_when_there_is_nothing_to_drain(busy: Api):
         assert await follow_allocations(busy) == 1
 
 
-async def play_drain_of_idle_node(api: Api) -> Answer:
+async def play_drain_of_idle_node(api):
     body = {"DrainSpec": {"Deadline": 3_600_000_000_000}}
     return await api.put(f"/v1/node/{NODE_ID}/drain", body)

@@ -4,12 +4,11 @@ import asyncio
 from contextlib import suppress
 
 import pytest
-from typing_extensions import override
 
 from nodestate.api import connections, request as api_request
 from nodestate.api.connections import Connection
 from nodestate.calls.sockets import address_of
-from tests.api.conftest import NODE_PATH, Api, node_body, read_answer, request_bytes
+from tests.api.conftest import NODE_PATH, node_body, read_answer, request_bytes
 from tests.conformance.rows import rows
 from tests.fakes import settle
 
@@ -17,7 +16,7 @@ PUT = b"PUT %b HTTP/1.1\r\nHost: localhost\r\n%b\r\n"
 CLOSED = b'{"Eligibility":"ineligible"}'
 
 
-async def exchange(api: Api, *parts: bytes) -> bytes:
+async def exchange(api, *parts):
     """Send bytes and return all that comes until the server hangs up."""
     async with api.connected() as (reader, writer):
         for part in parts:
@@ -27,7 +26,7 @@ async def exchange(api: Api, *parts: bytes) -> bytes:
             return await reader.read()
 
 
-async def test_requests_in_a_row_are_answered_in_order(api: Api):
+async def test_requests_in_a_row_are_answered_in_order(api):
     await api.register()
     paths = ["/v1/nodes", NODE_PATH, "/v1/bogus", "/v1/status/leader"] * 5
 
@@ -38,10 +37,10 @@ async def test_requests_in_a_row_are_answered_in_order(api: Api):
     assert [answer.status for answer in answers] == [200, 200, 404, 200] * 5
 
 
-async def test_many_requests_in_a_row_hold_up_nobody_else(api: Api):
+async def test_many_requests_in_a_row_hold_up_nobody_else(api):
     turns = 0
 
-    def take_turn() -> None:
+    def take_turn():
         nonlocal turns
         turns += 1
         asyncio.get_running_loop().call_soon(take_turn)
@@ -56,7 +55,7 @@ async def test_many_requests_in_a_row_hold_up_nobody_else(api: Api):
     assert turns >= 400
 
 
-async def test_a_body_that_nobody_reads_is_not_the_next_request(api: Api):
+async def test_a_body_that_nobody_reads_is_not_the_next_request(api):
     await api.register()
 
     async with api.connected() as (reader, writer):
@@ -70,7 +69,7 @@ async def test_a_body_that_nobody_reads_is_not_the_next_request(api: Api):
     assert answers[1].json == ["global"]
 
 
-async def test_a_server_that_ends_answers_whoever_is_connected(api: Api):
+async def test_a_server_that_ends_answers_whoever_is_connected(api):
     """Idle or new: a request that meets a closed connection is one of unknown outcome."""
     await api.register()
     async with api.connected() as idle, api.connected() as new:
@@ -87,7 +86,7 @@ async def test_a_server_that_ends_answers_whoever_is_connected(api: Api):
         await ending
 
 
-async def test_a_client_that_asks_nothing_does_not_keep_a_server_from_ending(api: Api):
+async def test_a_client_that_asks_nothing_does_not_keep_a_server_from_ending(api):
     async with api.connected() as (reader, _), asyncio.timeout(10):
         await api.until(lambda: api.server.connection_count == 1)
         await api.server.shutdown(timeout=1)
@@ -104,7 +103,7 @@ async def test_a_client_that_asks_nothing_does_not_keep_a_server_from_ending(api
     ],
 )
 async def test_a_connection_is_kept_as_the_client_wishes(
-    api: Api, version, connection, is_kept, said
+    api, version, connection, is_kept, said
 ):
     headers = {} if connection is None else {"Connection": connection}
 
@@ -120,7 +119,7 @@ async def test_a_connection_is_kept_as_the_client_wishes(
             assert await reader.read() == b""
 
 
-async def test_a_body_in_chunks_is_a_body(api: Api):
+async def test_a_body_in_chunks_is_a_body(api):
     await api.register()
     head = PUT % (
         f"{NODE_PATH}/eligibility".encode(),
@@ -141,7 +140,7 @@ async def test_a_body_in_chunks_is_a_body(api: Api):
     assert (await api.read())["SchedulingEligibility"] == "ineligible"
 
 
-async def test_chunks_that_are_none_are_refused(api: Api):
+async def test_chunks_that_are_none_are_refused(api):
     await api.register()
     head = PUT % (
         f"{NODE_PATH}/eligibility".encode(),
@@ -153,7 +152,7 @@ async def test_chunks_that_are_none_are_refused(api: Api):
     assert received.startswith(b"HTTP/1.1 400 ")
 
 
-async def test_a_client_that_waits_to_be_asked_is_asked(api: Api):
+async def test_a_client_that_waits_to_be_asked_is_asked(api):
     await api.register()
     lines = b"Expect: 100-continue\r\nContent-Length: %d\r\n" % len(CLOSED)
 
@@ -174,7 +173,7 @@ async def test_a_client_that_waits_to_be_asked_is_asked(api: Api):
     ],
 )
 async def test_a_client_that_was_not_asked_for_its_body_is_told_to_connect_anew(
-    api: Api, path, status
+    api, path, status
 ):
     """It may leave the body out: then its next request would be taken for it."""
     await api.register()
@@ -187,7 +186,7 @@ async def test_a_client_that_was_not_asked_for_its_body_is_told_to_connect_anew(
     assert (answer.status, answer.headers.get("connection")) == (status, "close")
 
 
-async def test_a_client_that_sends_its_body_unasked_keeps_its_connection(api: Api):
+async def test_a_client_that_sends_its_body_unasked_keeps_its_connection(api):
     await api.register()
     lines = b"Expect: 100-continue\r\nContent-Length: 2\r\n"
 
@@ -199,7 +198,7 @@ async def test_a_client_that_sends_its_body_unasked_keeps_its_connection(api: Ap
 
 
 @pytest.mark.parametrize("encoding", ["gzip", "deflate", "br"])
-async def test_an_encoded_body_is_refused(api: Api, encoding):
+async def test_an_encoded_body_is_refused(api, encoding):
     answer = await api.ask(
         "PUT", "/v1/nodes", {"Node": node_body()}, {"Content-Encoding": encoding}
     )
@@ -208,7 +207,7 @@ async def test_an_encoded_body_is_refused(api: Api, encoding):
     assert answer.headers["connection"] == "close"
 
 
-async def test_identity_is_no_encoding(api: Api):
+async def test_identity_is_no_encoding(api):
     body = {"Node": node_body()}
 
     answer = await api.ask("PUT", "/v1/nodes", body, {"Content-Encoding": "identity"})
@@ -329,7 +328,7 @@ async def test_a_connection_too_many_that_says_nothing_is_ended(make_api, monkey
                 assert await reader.read() == b""
 
 
-async def test_a_write_whose_client_goes_away_is_still_done(api: Api):
+async def test_a_write_whose_client_goes_away_is_still_done(api):
     await api.register()
     api.proposer.gate.clear()
     async with api.connected() as (_, writer):
@@ -343,7 +342,7 @@ async def test_a_write_whose_client_goes_away_is_still_done(api: Api):
     assert (await api.read())["SchedulingEligibility"] == "ineligible"
 
 
-async def test_a_request_comes_in_any_pieces(api: Api):
+async def test_a_request_comes_in_any_pieces(api):
     request = request_bytes("GET", "/v1/nodes")
 
     async with api.connected() as (reader, writer):
@@ -430,7 +429,7 @@ async def test_time_for_headers_is_not_time_between_requests(make_api):
         assert (await read_answer(reader)).status == 200
 
 
-def timers_of(api: Api) -> int:
+def timers_of(api):
     """Return how many connections wait for the rest of headers."""
     return sum(
         isinstance(one, Connection) and one._head_timer is not None
@@ -465,7 +464,7 @@ async def test_headers_together_have_a_limit(make_api):
 
 
 @pytest.mark.parametrize(("count", "status"), [(127, 200), (128, 431), (5000, 431)])
-async def test_headers_have_a_limit_on_how_many(api: Api, count, status):
+async def test_headers_have_a_limit_on_how_many(api, count, status):
     lines = b"".join(b"X-%d: a\r\n" % number for number in range(count))
 
     async with api.connected() as (reader, writer):
@@ -475,7 +474,7 @@ async def test_headers_have_a_limit_on_how_many(api: Api, count, status):
         assert status == 200 or answer.text == "more than 128 headers"
 
 
-async def test_requests_sent_far_ahead_are_all_answered(api: Api):
+async def test_requests_sent_far_ahead_are_all_answered(api):
     count = 500
 
     async with api.connected() as (reader, writer):
@@ -522,8 +521,7 @@ async def test_one_connection_too_many_of_an_address_is_told_so(make_api):
 )
 def test_whom_a_connection_is_counted_for(name, address):
     class Transport(asyncio.BaseTransport):
-        @override
-        def get_extra_info(self, what: str, default: object = None) -> object:
+        def get_extra_info(self, what, default=None):
             assert what == "peername"
             return name
 
@@ -558,7 +556,7 @@ SMUGGLED = b"GET /v1/regions HTTP/1.1\r\nHost: localhost\r\n\r\n"
         (b"Transfer-Encoding: chunked\r\n", b"1\r\naX0\r\n\r\n"),
     ],
 )
-async def test_no_request_hides_in_the_frame_of_another(api: Api, lines, body):
+async def test_no_request_hides_in_the_frame_of_another(api, lines, body):
     """What two programs may read in two ways is refused, and ends the connection."""
     head = PUT % (f"{NODE_PATH}/eligibility".encode(), lines)
 
@@ -569,9 +567,7 @@ async def test_no_request_hides_in_the_frame_of_another(api: Api, lines, body):
     assert api.proposer.commands == []
 
 
-async def test_an_upgrade_that_there_is_none_of_leaves_the_connection_as_it_is(
-    api: Api,
-):
+async def test_an_upgrade_that_there_is_none_of_leaves_the_connection_as_it_is(api):
     """Some clients offer HTTP/2 in the first request of every connection."""
     headers = {
         "Connection": "Upgrade, HTTP2-Settings",

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.api.guarding import KINDS, Guarded, guard
+from tests.api.guarding import KINDS, guard
 from tests.api.leading import service
 from tests.api.working import schedule
 
@@ -34,14 +34,14 @@ CALLS = {
 GRANTS = sorted({"list-jobs"}.union(*CALLS.values()))
 
 
-async def register(guarded: Guarded, job: dict) -> None:
+async def register(guarded, job):
     answer = await guarded.put(f"/v1/jobs{IN_TEAM}", KINDS["management"], {"Job": job})
     assert answer.status == 200, answer.text
     schedule(guarded.api)
 
 
 @pytest.fixture
-async def guarded(make_api) -> Guarded:
+async def guarded(make_api):
     return await guard(await make_api(acl_enabled=True))
 
 

@@ -33,7 +33,7 @@ def test_there_is_room_until_so_many_are_open(monkeypatch):
 
 
 def test_without_any_left_there_is_no_room(monkeypatch):
-    def fail(path: str, flags: int) -> int:
+    def fail(path, flags):
         raise OSError(errno.EMFILE, "too many")
 
     with monkeypatch.context() as patched:

@@ -1,13 +1,11 @@
 """What a drain does or would do, over HTTP."""
 
-from typing import Any
-
 import pytest
 
 from nodestate.api.drains import UNRELATED_S
 from nodestate.model.command import CollectGarbage
 from nodestate.model.node_id import node_key
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID, Api
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
 from tests.api.working import add_node, group_body, schedule, still_waits, submit
 from tests.fakes import START_NS
 
@@ -16,7 +14,7 @@ DRAIN = f"{NODE_PATH}/drain"
 
 
 @pytest.fixture
-async def working(api: Api) -> Api:
+async def working(api):
     """A node that runs two of `web`, one of them healthy, a batch and a system job."""
     await add_node(api)
     await submit(api, TaskGroups=[group_body(Count=2)])
@@ -28,39 +26,38 @@ async def working(api: Api) -> Api:
     return api
 
 
-def ids_of(api: Api, job_id: str) -> list[str]:
+def ids_of(api, job_id):
     found = api.replica.state().allocations.values()
     mine = [one for one in found if one.job_id == job_id]
     return [one.id for one in sorted(mine, key=lambda one: (one.create_index, one.id))]
 
 
-async def report(api: Api, id_: str, status: str = "running", **fields: Any) -> None:
+async def report(api, id_, status="running", **fields):
     sent = [{"ID": id_, "ClientStatus": status, **fields}]
     body = {"SecretID": SECRET, "Alloc": sent}
     assert (await api.put(f"{NODE_PATH}/allocations", body)).status == 200
 
 
-async def report_healthy(api: Api, job_id: str = "web") -> None:
+async def report_healthy(api, job_id="web"):
     for id_ in ids_of(api, job_id):
         await report(api, id_, DeploymentStatus={"Healthy": True})
 
 
-async def view(api: Api, query: str = "") -> dict[str, Any]:
+async def view(api, query=""):
     answer = await api.get(DRAIN + query)
     assert answer.status == 200, answer.text
-    shown: dict[str, Any] = answer.json
-    return shown
+    return answer.json
 
 
-def groups(shown: dict[str, Any]) -> dict[str, dict[str, Any]]:
+def groups(shown):
     return {group["JobID"]: group for group in shown["Groups"]}
 
 
-async def drain(api: Api, **spec: Any) -> None:
+async def drain(api, **spec):
     assert (await api.put(DRAIN, {"DrainSpec": spec})).status == 200
 
 
-async def test_it_says_of_a_node_what_a_drain_would_do(working: Api):
+async def test_it_says_of_a_node_what_a_drain_would_do(working):
     await report_healthy(working)
     web = ids_of(working, "web")
 
@@ -98,7 +95,7 @@ async def test_it_says_of_a_node_what_a_drain_would_do(working: Api):
     assert working.replica.state().draining_keys == {}
 
 
-async def test_it_says_of_a_drain_what_it_waits_for(working: Api):
+async def test_it_says_of_a_drain_what_it_waits_for(working):
     await drain(working, Deadline=HOUR)
 
     shown = await view(working)
@@ -110,7 +107,7 @@ async def test_it_says_of_a_drain_what_it_waits_for(working: Api):
 
 
 @pytest.mark.parametrize("text", ["1h", "3600000000000", "3600s", "3600000000000ns"])
-async def test_a_deadline_that_is_asked_for_counts_from_now(working: Api, text):
+async def test_a_deadline_that_is_asked_for_counts_from_now(working, text):
     shown = await view(working, f"?deadline={text}")
 
     assert working.clock.now_ns() == START_NS
@@ -119,7 +116,7 @@ async def test_a_deadline_that_is_asked_for_counts_from_now(working: Api, text):
 
 
 @pytest.mark.parametrize("text", ["-1s", "-1000000000"])
-async def test_a_drain_may_be_asked_for_that_is_forced_at_once(working: Api, text):
+async def test_a_drain_may_be_asked_for_that_is_forced_at_once(working, text):
     shown = await view(working, f"?deadline={text}")
 
     assert (shown["Forced"], shown["Deadline"]) == (True, None)
@@ -128,13 +125,13 @@ async def test_a_drain_may_be_asked_for_that_is_forced_at_once(working: Api, tex
 
 
 @pytest.mark.parametrize("text", ["0", "0s"])
-async def test_a_drain_may_be_asked_for_that_is_never_forced(working: Api, text):
+async def test_a_drain_may_be_asked_for_that_is_never_forced(working, text):
     await drain(working, Deadline=HOUR)
 
     assert (await view(working, f"?deadline={text}"))["Deadline"] is None
 
 
-async def test_system_jobs_may_be_asked_to_stay(working: Api):
+async def test_system_jobs_may_be_asked_to_stay(working):
     await drain(working, Deadline=HOUR, IgnoreSystemJobs=True)
 
     as_it_is = await view(working)
@@ -149,7 +146,7 @@ async def test_system_jobs_may_be_asked_to_stay(working: Api):
     assert (await view(working, "?ignore_system_jobs"))["IgnoreSystemJobs"] is True
 
 
-async def test_a_node_with_nothing_is_done(api: Api):
+async def test_a_node_with_nothing_is_done(api):
     await add_node(api)
 
     shown = await view(api)
@@ -172,7 +169,7 @@ async def test_a_node_with_nothing_is_done(api: Api):
         (f"{DRAIN}?ignore_system_jobs=maybe", 400, "Expect `true` or `false`"),
     ],
 )
-async def test_what_cannot_be_asked_is_said(working: Api, path, status, text):
+async def test_what_cannot_be_asked_is_said(working, path, status, text):
     answer = await working.get(path)
 
     assert (answer.status, answer.text[: len(text)]) == (status, text)
@@ -181,11 +178,11 @@ async def test_what_cannot_be_asked_is_said(working: Api, path, status, text):
 # Waiting
 
 
-async def index_of(api: Api) -> int:
+async def index_of(api):
     return (await api.get(DRAIN)).index
 
 
-async def test_its_index_is_that_of_the_latest_change_to_what_it_shows(working: Api):
+async def test_its_index_is_that_of_the_latest_change_to_what_it_shows(working):
     await report_healthy(working)
     web = (await working.get(f"/v1/allocation/{ids_of(working, 'web')[-1]}")).index
     assert await index_of(working) == web
@@ -194,15 +191,12 @@ async def test_its_index_is_that_of_the_latest_change_to_what_it_shows(working: 
     assert await index_of(working) == working.replica.applied_index() > web
 
 
-async def test_it_waits_for_the_node_and_its_allocations_and_those_of_its_jobs(
-    working: Api,
-):
-    async def read_after(write: Any) -> dict[str, Any]:
+async def test_it_waits_for_the_node_and_its_allocations_and_those_of_its_jobs(working):
+    async def read_after(write):
         index = await index_of(working)
         answer = await working.read_during(f"{DRAIN}?index={index}", write)
         assert answer.index > index
-        shown: dict[str, Any] = answer.json
-        return shown
+        return answer.json
 
     shown = await read_after(lambda: report_healthy(working))
     assert groups(shown)["web"]["Settled"] >= 1
@@ -213,14 +207,14 @@ async def test_it_waits_for_the_node_and_its_allocations_and_those_of_its_jobs(
     shown = await read_after(lambda: submit(working, TaskGroups=sent))
     assert groups(shown)["web"]["Wanted"] == 3
 
-    async def place() -> None:
+    async def place():
         schedule(working)
 
     path = f"{DRAIN}?index={await index_of(working)}"
     await working.read_during(path, place)
 
 
-async def test_it_waits_for_those_of_its_jobs_on_other_nodes(working: Api):
+async def test_it_waits_for_those_of_its_jobs_on_other_nodes(working):
     await submit(working, TaskGroups=[group_body(Count=3)])
     schedule(working)
     state = working.replica.state()
@@ -228,7 +222,7 @@ async def test_it_waits_for_those_of_its_jobs_on_other_nodes(working: Api):
     assert elsewhere.job_id in {"web", "sys"}
     sent = [{"ID": elsewhere.id, "ClientStatus": "running"}]
 
-    async def write() -> None:
+    async def write():
         path = f"/v1/node/{OTHER_ID}/allocations"
         await working.put(path, {"SecretID": SECRET, "Alloc": sent})
 
@@ -238,7 +232,7 @@ async def test_it_waits_for_those_of_its_jobs_on_other_nodes(working: Api):
     assert answer.index == working.replica.applied_index() > index
 
 
-async def test_it_waits_for_its_jobs_to_be_looked_at(working: Api):
+async def test_it_waits_for_its_jobs_to_be_looked_at(working):
     index = await index_of(working)
 
     answer = await working.read_during(
@@ -248,17 +242,17 @@ async def test_it_waits_for_its_jobs_to_be_looked_at(working: Api):
     assert answer.index == working.replica.applied_index() > index
 
 
-def remove(api: Api, job_id: str) -> None:
+def remove(api, job_id):
     at_ns, ids = api.clock.now_ns(), tuple(ids_of(api, job_id))
     api.replica.apply(CollectGarbage(at_ns=at_ns, allocation_ids=ids))
 
 
-async def test_its_index_does_not_go_back_with_what_is_removed(working: Api):
+async def test_its_index_does_not_go_back_with_what_is_removed(working):
     for id_ in ids_of(working, "web"):
         await report(working, id_, "complete")
     index = await index_of(working)
 
-    async def write() -> None:
+    async def write():
         remove(working, "web")
 
     answer = await working.read_during(f"{DRAIN}?index={index}", write)
@@ -267,7 +261,7 @@ async def test_its_index_does_not_go_back_with_what_is_removed(working: Api):
     assert answer.index == working.replica.applied_index() > index
 
 
-async def test_what_was_removed_between_two_reads_shows_a_moment_later(working: Api):
+async def test_what_was_removed_between_two_reads_shows_a_moment_later(working):
     for id_ in ids_of(working, "web"):
         await report(working, id_, "complete")
     index = await index_of(working)
@@ -281,7 +275,7 @@ async def test_what_was_removed_between_two_reads_shows_a_moment_later(working: 
     assert answer.index > index
 
 
-async def test_what_was_changed_between_two_reads_shows_at_once(working: Api):
+async def test_what_was_changed_between_two_reads_shows_at_once(working):
     index = await index_of(working)
     await report_healthy(working)
 
@@ -290,11 +284,11 @@ async def test_what_was_changed_between_two_reads_shows_at_once(working: Api):
     assert answer.index > index
 
 
-async def test_it_does_not_wait_for_what_does_not_concern_it(working: Api):
+async def test_it_does_not_wait_for_what_does_not_concern_it(working):
     await report_healthy(working)
     path = f"{DRAIN}?index={await index_of(working)}"
 
-    async def write() -> None:
+    async def write():
         eligibility = {"Eligibility": "ineligible"}
         await working.put(f"/v1/node/{OTHER_ID}/eligibility", eligibility)
         await submit(working, "new", Datacenters=["none"])
@@ -307,7 +301,7 @@ async def test_it_does_not_wait_for_what_does_not_concern_it(working: Api):
     assert (answer.status, answer.text) == (404, "node not found")
 
 
-async def test_what_ended_before_the_drain_is_not_counted_as_drained(working: Api):
+async def test_what_ended_before_the_drain_is_not_counted_as_drained(working):
     earlier, later = ids_of(working, "web")
     await report(working, earlier, "complete")
     await drain(working)

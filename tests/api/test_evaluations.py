@@ -3,7 +3,7 @@
 import pytest
 
 from nodestate.fsm.state import EVALUATIONS
-from tests.api.conftest import UNKNOWN_ID, Api
+from tests.api.conftest import UNKNOWN_ID
 from tests.api.working import (
     add_node,
     evaluations,
@@ -15,7 +15,7 @@ from tests.api.working import (
 
 
 @pytest.fixture
-async def working(api: Api) -> Api:
+async def working(api):
     """Two jobs that were looked at, and one that fits nowhere."""
     await add_node(api)
     for id_ in ("web", "api", "big"):
@@ -24,17 +24,17 @@ async def working(api: Api) -> Api:
     return api
 
 
-def table_index(api: Api) -> int:
+def table_index(api):
     return api.replica.state().table_index(EVALUATIONS)
 
 
-def all_ids(api: Api) -> list[str]:
+def all_ids(api):
     """Return the ids in the order of creation."""
     known = api.replica.state().evaluations.values()
     return [one.id for one in sorted(known, key=lambda one: (one.create_index, one.id))]
 
 
-async def test_the_list_has_all_in_full_by_creation(working: Api):
+async def test_the_list_has_all_in_full_by_creation(working):
     answer = await working.get("/v1/evaluations")
 
     assert [one["ID"] for one in answer.json] == all_ids(working)
@@ -44,13 +44,13 @@ async def test_the_list_has_all_in_full_by_creation(working: Api):
     assert answer.index == table_index(working)
 
 
-async def test_the_list_of_nothing_is_never_at_index_0(api: Api):
+async def test_the_list_of_nothing_is_never_at_index_0(api):
     answer = await api.get("/v1/evaluations")
 
     assert (answer.body, answer.index) == (b"[]", 1)
 
 
-async def test_the_list_waits_for_any(working: Api):
+async def test_the_list_waits_for_any(working):
     path = f"/v1/evaluations?index={table_index(working)}"
 
     answer = await working.read_during(path, lambda: submit(working, "more"))
@@ -71,14 +71,14 @@ async def test_the_list_waits_for_any(working: Api):
         ("namespace=none", []),
     ],
 )
-async def test_some_can_be_asked_for(working: Api, query, jobs):
+async def test_some_can_be_asked_for(working, query, jobs):
     answer = await working.get(f"/v1/evaluations?{query}")
 
     assert answer.status == 200
     assert [one["JobID"] for one in answer.json] == jobs
 
 
-async def test_a_prefix_and_pages_are_parts_of_the_list(working: Api):
+async def test_a_prefix_and_pages_are_parts_of_the_list(working):
     first, second, *_ = ids = all_ids(working)
     prefix = first.replace("-", "")[:10]
 
@@ -96,7 +96,7 @@ async def test_a_prefix_and_pages_are_parts_of_the_list(working: Api):
 
 
 @pytest.mark.parametrize("reverse", ["", "&reverse=true"])
-async def test_pages_go_on_though_the_next_one_was_removed(working: Api, reverse):
+async def test_pages_go_on_though_the_next_one_was_removed(working, reverse):
     ids = all_ids(working)[:: -1 if reverse else 1]
     whole = await working.get(f"/v1/evaluations?{reverse}")
     first = await working.get(f"/v1/evaluations?per_page=1{reverse}")
@@ -111,14 +111,14 @@ async def test_pages_go_on_though_the_next_one_was_removed(working: Api, reverse
     assert [one["ID"] for one in first.json + rest.json] == [ids[0], *ids[2:]]
 
 
-async def test_a_prefix_takes_the_id_of_any_token(working: Api):
+async def test_a_prefix_takes_the_id_of_any_token(working):
     id_ = all_ids(working)[0]
     path = f"/v1/evaluations?prefix={id_[:8]}&next_token=7.{id_}"
 
     assert [one["ID"] for one in (await working.get(path)).json] == [id_]
 
 
-async def test_an_id_as_token_goes_on_by_id(working: Api):
+async def test_an_id_as_token_goes_on_by_id(working):
     by_id = sorted(all_ids(working))
 
     page = await working.get(f"/v1/evaluations?per_page=1&next_token={by_id[1]}")
@@ -127,13 +127,13 @@ async def test_an_id_as_token_goes_on_by_id(working: Api):
     assert page.headers["x-nomad-nexttoken"] == by_id[2]
 
 
-async def test_a_prefix_waits_for_its_own(working: Api):
+async def test_a_prefix_waits_for_its_own(working):
     state = working.replica.state()
     (blocked,) = state.blocked_evaluations()
     prefix = blocked.id.replace("-", "")[:10]
     path = f"/v1/evaluations?prefix={prefix}&index={table_index(working)}"
 
-    async def write() -> None:
+    async def write():
         await submit(working, "more")
         await still_waits(working)
         # With room found, what waits for it is over.
@@ -145,7 +145,7 @@ async def test_a_prefix_waits_for_its_own(working: Api):
     assert [one["Status"] for one in answer.json] == ["canceled"]
 
 
-async def test_namespaces_have_lists_of_their_own_and_all_have_one(working: Api):
+async def test_namespaces_have_lists_of_their_own_and_all_have_one(working):
     sent = {"Job": job_body("other", Namespace="dev")}
     assert (await working.put("/v1/jobs?namespace=dev", sent)).status == 200
 
@@ -168,7 +168,7 @@ async def test_namespaces_have_lists_of_their_own_and_all_have_one(working: Api)
         ("namespace=a_b", "invalid namespace"),
     ],
 )
-async def test_what_cannot_be_asked_of_the_list_is_said(api: Api, query, text):
+async def test_what_cannot_be_asked_of_the_list_is_said(api, query, text):
     answer = await api.get(f"/v1/evaluations?{query}")
 
     assert (answer.status, answer.text[: len(text)]) == (400, text)
@@ -177,7 +177,7 @@ async def test_what_cannot_be_asked_of_the_list_is_said(api: Api, query, text):
 # One
 
 
-async def test_one_is_read_at_its_own_index(working: Api):
+async def test_one_is_read_at_its_own_index(working):
     (evaluation,) = evaluations(working, "web")
 
     answer = await working.get(f"/v1/evaluation/{evaluation.id.upper()}")
@@ -189,27 +189,27 @@ async def test_one_is_read_at_its_own_index(working: Api):
     assert pretty.body.startswith(b"{\n    ")
 
 
-async def test_one_that_is_unknown_has_the_tables_index(working: Api):
+async def test_one_that_is_unknown_has_the_tables_index(working):
     answer = await working.get(f"/v1/evaluation/{UNKNOWN_ID}")
 
     assert (answer.status, answer.text) == (404, "eval not found")
     assert answer.index == table_index(working)
 
 
-async def test_an_id_that_is_none_is_refused(api: Api):
+async def test_an_id_that_is_none_is_refused(api):
     answer = await api.get("/v1/evaluation/f747")
 
     assert answer.status == 400
     assert answer.text == "eval lookup failed: index error: UUID must be 36 characters"
 
 
-async def test_one_waits_for_itself_alone(working: Api):
+async def test_one_waits_for_itself_alone(working):
     await submit(working, "late")
     evaluation = evaluations(working, "late")[-1]
     index = evaluation.modify_index
     await submit(working, "later")
 
-    async def write() -> None:
+    async def write():
         await submit(working, "more")
         await still_waits(working)
         schedule(working)
@@ -222,7 +222,7 @@ async def test_one_waits_for_itself_alone(working: Api):
     assert answer.index == answer.json["ModifyIndex"] > index
 
 
-async def test_one_that_is_not_there_yet_is_waited_for(api: Api):
+async def test_one_that_is_not_there_yet_is_waited_for(api):
     answer = await api.read_while_time_passes(
         f"/v1/evaluation/{UNKNOWN_ID}?index=100&wait=1s", 2.0
     )

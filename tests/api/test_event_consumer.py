@@ -1,7 +1,6 @@
 """A stream on its way: heartbeats, gaps, and every reason for which a server ends it."""
 
 import asyncio
-from typing import Any
 
 import msgspec
 import pytest
@@ -18,9 +17,9 @@ from nodestate.api.events import (
 from nodestate.history import Recorded, StoredEvents
 from nodestate.model.event import StateRestored
 from nodestate.model.text import Timestamp
-from tests.api.conftest import NODE_ID, Api, node_body
-from tests.api.guarding import KINDS, Guarded, guard
-from tests.api.streaming import Stream, streaming
+from tests.api.conftest import NODE_ID, node_body
+from tests.api.guarding import KINDS, guard
+from tests.api.streaming import streaming
 from tests.fsm.acls import (
     change_token,
     delete_tokens,
@@ -34,7 +33,7 @@ from tests.fsm.acls import (
 TOPIC = "topic=Node"
 
 
-async def last_line(stream: Stream) -> Any:
+async def last_line(stream):
     """Return the line that says why a stream ends, after which there is nothing."""
     while not (line := await stream.line()).get("Error"):
         pass
@@ -44,7 +43,7 @@ async def last_line(stream: Stream) -> Any:
     return line
 
 
-def ended(api: Api, reason: str) -> float:
+def ended(api, reason):
     """Return how many streams were ended for a reason."""
     text = api.metrics.to_prometheus()
     name = f'nodestate_api_event_streams_ended_total{{reason="{reason}"}} '
@@ -179,7 +178,7 @@ async def test_what_another_version_wrote_down_is_a_gap(api):
 
 
 @pytest.fixture
-async def guarded(make_api) -> Guarded:
+async def guarded(make_api):
     return await guard(await make_api(acl_enabled=True))
 
 

@@ -26,7 +26,7 @@ NODES = select(("Node",), "default")
 EVERYTHING = select((), "*")
 
 
-def keys_of(line: bytes) -> list[str]:
+def keys_of(line):
     return [event["Key"] for event in json.loads(line)["Events"]]
 
 

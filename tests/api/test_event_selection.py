@@ -9,7 +9,7 @@ from nodestate.errors import RequestError
 from nodestate.fsm.state import State
 
 
-def outlined(topic: str, key: str, namespace: str = "", *filters: str) -> Outline:
+def outlined(topic, key, namespace="", *filters):
     return Outline(topic, "", key, namespace, filters, lambda: b"{}")
 
 

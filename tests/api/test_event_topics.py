@@ -1,7 +1,7 @@
 """What followed from an entry, as consumers are told: the words are Nomad's."""
 
 import json
-from typing import Any, get_args
+from typing import get_args
 
 import pytest
 
@@ -65,7 +65,7 @@ DEPLOYMENT = Deployment(id="d1", namespace="team", job_id="web")
 TOKEN = ACLToken(accessor_id="t1", name="for tests")
 SECRET = "6f8d9c11-0000-4000-8000-000000000001"
 
-TOLD: list[tuple[Any, str, str]] = [
+TOLD = [
     (NodeRegistered(KEY, NODE, b"digest"), "Node", "NodeRegistration"),
     (NodePurged(KEY, NODE), "Node", "NodeDeregistration"),
     (NodeEligibilityUpdated(KEY, NODE), "Node", "NodeEligibility"),
@@ -162,7 +162,6 @@ def test_a_consequence_has_the_type_of_what_the_entry_was_about(changed, topic):
         (AllocationRemoved(ALLOCATION), "EvaluationUpdated"),
     ):
         outlined = outline(changed, leading)
-        assert outlined is not None
         assert (outlined.topic, outlined.type) == (topic, expected)
 
 

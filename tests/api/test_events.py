@@ -59,11 +59,10 @@ async def test_a_batch_is_one_line(api):
 async def test_it_begins_with_the_index_that_is_asked_for(api):
     indexes = [(await api.register()).index for _ in range(5)]
 
-    async def first_after(query: str) -> int:
+    async def first_after(query):
         async with streaming(api, f"{TOPIC}&{query}") as stream:
             (event,) = await stream.events()
-            index: int = event["Index"]
-            return index
+            return event["Index"]
 
     assert await first_after("index=0") == indexes[0]
     assert await first_after("") == indexes[0]
@@ -97,7 +96,7 @@ async def test_an_index_that_is_on_its_way_here_is_waited_for(api):
     index = (await api.register()).index
     api.replica.read_gate.clear()
 
-    async def first_line() -> bytes:
+    async def first_line():
         async with streaming(api, f"index={index + 3}") as stream:
             return await stream.raw_line()
 

@@ -2,19 +2,19 @@
 
 import pytest
 
-from tests.api.conftest import NODE_ID, OTHER_ID, Api
+from tests.api.conftest import NODE_ID, OTHER_ID
 from tests.api.working import ROOM, add_node, report, schedule, submit
 
 
 @pytest.fixture
-async def busy(api: Api) -> Api:
+async def busy(api):
     await add_node(api)
     await submit(api)
     schedule(api)
     return api
 
 
-async def test_each_key_has_the_value_that_other_answers_have(busy: Api):
+async def test_each_key_has_the_value_that_other_answers_have(busy):
     node = (await busy.get("/v1/nodes")).json[0] | await busy.read()
     (allocation,) = (await busy.get("/v1/allocations?resources=true")).json
 
@@ -24,7 +24,7 @@ async def test_each_key_has_the_value_that_other_answers_have(busy: Api):
             assert answer.json == [{"ID": whole["ID"], key: value}]
 
 
-async def test_capacity_and_single_keys_of_maps(api: Api):
+async def test_capacity_and_single_keys_of_maps(api):
     await api.register(
         Meta={"rack": "r1", "row": "2"},
         NodeResources=ROOM,
@@ -42,7 +42,7 @@ async def test_capacity_and_single_keys_of_maps(api: Api):
     ]
 
 
-async def test_a_wait_for_allocated_ends_when_an_allocation_does(busy: Api):
+async def test_a_wait_for_allocated_ends_when_an_allocation_does(busy):
     path = "/v1/nodes?fields=Allocated"
     before = await busy.get(path)
     (allocation,) = (await busy.get("/v1/allocations?fields=Allocated")).json
@@ -59,7 +59,7 @@ async def test_a_wait_for_allocated_ends_when_an_allocation_does(busy: Api):
 
 
 @pytest.mark.parametrize("field", ["Name", "Allocated"])
-async def test_filters_and_pages_work_as_without(busy: Api, field):
+async def test_filters_and_pages_work_as_without(busy, field):
     await busy.register(OTHER_ID, Name="beta")
     path = f"/v1/nodes?fields={field}"
 
@@ -71,7 +71,7 @@ async def test_filters_and_pages_work_as_without(busy: Api, field):
 
 
 @pytest.mark.parametrize("table", ["nodes", "allocations"])
-async def test_unknown_fields_and_too_many_are_refused(api: Api, table):
+async def test_unknown_fields_and_too_many_are_refused(api, table):
     unknown = await api.get(f"/v1/{table}?fields=Nmae")
     many = await api.get(f"/v1/{table}?fields={'ID,' * 64}ID")
 

@@ -1,27 +1,24 @@
 """Search by a part of a name: what is found, where, and in which order."""
 
-from typing import Any
-
 import pytest
 from hypothesis import given, strategies as st
 
 from nodestate.api.search import FUZZY_MATCHES_MAX, Best
-from tests.api.conftest import NODE_ID, OTHER_ID, Answer, Api, ApiFactory
+from tests.api.conftest import NODE_ID, OTHER_ID
 from tests.api.guarding import guard
 from tests.api.working import add_node, schedule, submit
 
 PATH = "/v1/search/fuzzy"
 
 
-async def search(api: Api, text: str, context: str = "all") -> Answer:
+async def search(api, text, context="all"):
     return await api.put(PATH, {"Text": text, "Context": context})
 
 
-async def matches(api: Api, text: str, context: str = "all") -> dict[str, Any]:
+async def matches(api, text, context="all"):
     answer = await search(api, text, context)
     assert answer.status == 200, answer.text
-    found: dict[str, Any] = answer.json["Matches"]
-    return found
+    return answer.json["Matches"]
 
 
 async def test_nodes_are_found_by_their_names(api):
@@ -113,7 +110,7 @@ async def test_another_kind_is_refused(api):
     assert (await search(api, "abc", "bogus")).status == 400
 
 
-async def test_everybody_finds_what_they_may_see(make_api: ApiFactory):
+async def test_everybody_finds_what_they_may_see(make_api):
     guarded = await guard(await make_api(acl_enabled=True))
     nodes = guarded.may(nodes='node { policy = "read" }')
     team = guarded.may(team='namespace "team" { policy = "read" }')
@@ -130,7 +127,7 @@ async def test_everybody_finds_what_they_may_see(make_api: ApiFactory):
 # The best
 
 
-def names(best: Best) -> list[str]:
+def names(best):
     return [match.id for match in best.matches()]
 
 

@@ -1,8 +1,6 @@
 """What stands before every route, and what is written down of what passes it."""
 
 import json
-from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -12,9 +10,6 @@ from tests.api.conftest import (
     NODE_ID,
     NODE_PATH,
     SECRET,
-    Answer,
-    Api,
-    ApiFactory,
     node_body,
     read_answer,
     request_bytes,
@@ -25,7 +20,7 @@ INELIGIBLE = {"Eligibility": "ineligible"}
 KEY = "one-key-of-mine"
 
 
-async def written(api: Api, path: Path, count: int) -> list[dict[str, Any]]:
+async def written(api, path, count):
     """Return the lines of an audit log once there are so many."""
 
     await api.until(lambda: len(lines_in(path)) >= count)
@@ -34,14 +29,14 @@ async def written(api: Api, path: Path, count: int) -> list[dict[str, Any]]:
     return lines
 
 
-def lines_in(path: Path) -> list[dict[str, Any]]:
+def lines_in(path):
     return [json.loads(line) for line in path.read_bytes().splitlines()]
 
 
 @pytest.mark.parametrize(
     ("count", "status"), [(PARAMETERS_MAX, 200), (PARAMETERS_MAX + 1, 400), (5000, 400)]
 )
-async def test_parameters_have_a_limit(api: Api, count, status):
+async def test_parameters_have_a_limit(api, count, status):
     query = "&".join(["a"] * count)
 
     answer = await api.get(f"/v1/nodes?{query}")
@@ -54,12 +49,7 @@ async def test_parameters_have_a_limit(api: Api, count, status):
 @pytest.mark.parametrize(
     "path",
     [
-        *(
-            "/v1/../v1/nodes",
-            "/v1/./nodes",
-            "/../v1/nodes",
-            "/v1/nodes/..",
-        ),
+        *("/v1/../v1/nodes", "/v1/./nodes", "/../v1/nodes", "/v1/nodes/.."),
         *("/v1/%2e%2e/nodes", "/v1/nodes%00", "/%2e/v1/nodes"),
         *("/v1/node/%2e%2e", "/v1/node/..%2fnodes", f"/v1/node/x%00{NODE_ID}"),
         *(
@@ -76,7 +66,7 @@ async def test_parameters_have_a_limit(api: Api, count, status):
     ],
 )
 @pytest.mark.parametrize("method", ["GET", "PUT"])
-async def test_a_path_leads_where_it_says_or_nowhere(api: Api, path, method):
+async def test_a_path_leads_where_it_says_or_nowhere(api, path, method):
     await api.register()
     before = len(api.proposer.commands)
 
@@ -103,9 +93,7 @@ async def test_a_path_leads_where_it_says_or_nowhere(api: Api, path, method):
     ],
 )
 @pytest.mark.parametrize("path", ["/v1/nodes", "/v1/jobs", "/v1/allocations"])
-async def test_a_parameter_that_asks_too_much_is_refused_in_few_words(
-    api: Api, path, query
-):
+async def test_a_parameter_that_asks_too_much_is_refused_in_few_words(api, path, query):
     answer = await api.get(f"{path}?{query}")
 
     # An expression may be shown, and has a length.
@@ -114,7 +102,7 @@ async def test_a_parameter_that_asks_too_much_is_refused_in_few_words(
         assert (answer.status, answer.json) == (200, [])
 
 
-async def test_a_write_has_its_line(make_api: ApiFactory, tmp_path):
+async def test_a_write_has_its_line(make_api, tmp_path):
     path = tmp_path / "audit.jsonl"
     api = await make_api(audit_file=str(path))
     headers = {"Idempotency-Key": KEY, "X-Request-Id": "r1"}
@@ -158,9 +146,7 @@ async def test_a_write_has_its_line(make_api: ApiFactory, tmp_path):
     assert KEY not in path.read_text()
 
 
-async def test_all_requests_have_one_if_that_is_asked_for(
-    make_api: ApiFactory, tmp_path
-):
+async def test_all_requests_have_one_if_that_is_asked_for(make_api, tmp_path):
     path = tmp_path / "audit.jsonl"
     api = await make_api(audit_file=str(path), audit_requests="all")
 
@@ -180,7 +166,7 @@ async def test_all_requests_have_one_if_that_is_asked_for(
     assert lines[2]["who"] == f"client:{NODE_ID}"
 
 
-async def test_with_acls_it_says_who(make_api: ApiFactory, tmp_path):
+async def test_with_acls_it_says_who(make_api, tmp_path):
     path = tmp_path / "audit.jsonl"
     api = await make_api(acl_enabled=True, audit_file=str(path), audit_requests="all")
     acls = await bootstrapped(api)
@@ -188,7 +174,7 @@ async def test_with_acls_it_says_who(make_api: ApiFactory, tmp_path):
     token = await acls.token("reader")
     await acls.put("/v1/nodes", {"Node": node_body()})
 
-    answers: list[Answer] = [
+    answers = [
         await acls.get("/v1/nodes", token["SecretID"]),
         await acls.put(f"{NODE_PATH}/eligibility", INELIGIBLE, token["SecretID"]),
         await acls.get("/v1/nodes", UNKNOWN_SECRET),
@@ -215,9 +201,7 @@ async def test_with_acls_it_says_who(make_api: ApiFactory, tmp_path):
         assert secret not in text
 
 
-async def test_reads_that_show_secrets_of_others_have_a_line(
-    make_api: ApiFactory, tmp_path
-):
+async def test_reads_that_show_secrets_of_others_have_a_line(make_api, tmp_path):
     path = tmp_path / "audit.jsonl"
     api = await make_api(acl_enabled=True, audit_file=str(path))
     acls = await bootstrapped(api)
@@ -232,7 +216,7 @@ async def test_reads_that_show_secrets_of_others_have_a_line(
     ]
 
 
-async def test_a_secret_in_the_path_is_not_written_down(make_api: ApiFactory, tmp_path):
+async def test_a_secret_in_the_path_is_not_written_down(make_api, tmp_path):
     path = tmp_path / "audit.jsonl"
     api = await make_api(acl_enabled=True, audit_file=str(path), audit_requests="all")
     acls = await bootstrapped(api)
@@ -250,7 +234,7 @@ async def test_a_secret_in_the_path_is_not_written_down(make_api: ApiFactory, tm
         assert secret not in path.read_text().lower()
 
 
-async def test_bytes_that_are_no_text_have_a_line_too(make_api: ApiFactory, tmp_path):
+async def test_bytes_that_are_no_text_have_a_line_too(make_api, tmp_path):
     path = tmp_path / "audit.jsonl"
     api = await make_api(audit_file=str(path))
 
@@ -261,7 +245,7 @@ async def test_bytes_that_are_no_text_have_a_line_too(make_api: ApiFactory, tmp_
     assert line["status"] == 400
 
 
-async def test_tokens_that_are_none_are_limited_by_address(make_api: ApiFactory):
+async def test_tokens_that_are_none_are_limited_by_address(make_api):
     api = await make_api(acl_enabled=True, requests_per_second_max=2)
     acls = await bootstrapped(api)
 
@@ -275,9 +259,7 @@ async def test_tokens_that_are_none_are_limited_by_address(make_api: ApiFactory)
     assert (await acls.get("/v1/nodes")).status == 200
 
 
-async def test_where_it_is_enforced_an_answer_waits_for_its_line(
-    make_api: ApiFactory, tmp_path
-):
+async def test_where_it_is_enforced_an_answer_waits_for_its_line(make_api, tmp_path):
     path = tmp_path / "audit.jsonl"
     api = await make_api(audit_file=str(path), audit_enforced=True)
 
@@ -287,7 +269,7 @@ async def test_where_it_is_enforced_an_answer_waits_for_its_line(
 
 
 async def test_an_answer_that_was_sent_is_written_down_before_the_end(
-    make_api: ApiFactory, tmp_path
+    make_api, tmp_path
 ):
     path = tmp_path / "audit.jsonl"
     api = await make_api(audit_file=str(path))

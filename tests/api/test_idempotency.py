@@ -1,7 +1,6 @@
 """A write with a key: asked again it is answered again, and does nothing more."""
 
 import re
-from typing import Any
 
 import pytest
 from hypothesis import given, strategies as st
@@ -44,7 +43,7 @@ LOGGED = {
     "node.events": (f"{NODE_PATH}/events", {"SecretID": SECRET, "NodeEvents": LINES}),
 }
 # And those that need a job, and work of it that runs on the node.
-OF_WORK: dict[str, tuple[str, dict[str, Any] | None]] = {
+OF_WORK = {
     "jobs.register": ("/v1/jobs", {"Job": job_body(Priority=60)}),
     "job.register": ("/v1/job/web", {"Job": job_body(Priority=60)}),
     "job.evaluate": ("/v1/job/web/evaluate", None),

@@ -8,7 +8,6 @@ from nodestate.api.call import next_page_line
 from nodestate.api.jobs import parse_token
 from nodestate.api.lists import JobRow
 from nodestate.model.job import Job, JobKey
-from tests.api.conftest import Answer, Api
 from tests.api.guarding import KINDS, guard
 from tests.api.working import add_node, job_body, report, schedule, submit
 
@@ -19,26 +18,26 @@ STUB = {
 }  # fmt: skip
 
 
-async def in_namespace(api: Api, namespace: str, id_: str) -> Answer:
+async def in_namespace(api, namespace, id_):
     body = job_body(id_, Namespace=namespace)
     answer = await api.put(f"/v1/jobs?namespace={namespace}", {"Job": body})
     assert answer.status == 200, answer.text
     return answer
 
 
-async def ids(api: Api, query: str = "") -> list[str]:
+async def ids(api, query=""):
     answer = await api.get(f"/v1/jobs?{query}")
     assert answer.status == 200, answer.text
     return [stub["ID"] for stub in answer.json]
 
 
-async def test_a_fresh_cluster_has_no_jobs_and_is_never_at_index_0(api: Api):
+async def test_a_fresh_cluster_has_no_jobs_and_is_never_at_index_0(api):
     answer = await api.get("/v1/jobs")
 
     assert (answer.status, answer.body, answer.index) == (200, b"[]", 1)
 
 
-async def test_the_list_has_a_stub_for_each_job_by_id(api: Api):
+async def test_the_list_has_a_stub_for_each_job_by_id(api):
     for id_ in ("b", "a/c"):
         await submit(api, id_)
     index = (await submit(api, "B", Type="batch")).index
@@ -53,7 +52,7 @@ async def test_the_list_has_a_stub_for_each_job_by_id(api: Api):
     assert stub["JobSummary"]["Children"] == {"Pending": 0, "Running": 0, "Dead": 0}
 
 
-async def test_meta_is_shown_if_it_is_asked_for(api: Api):
+async def test_meta_is_shown_if_it_is_asked_for(api):
     await submit(api, "a", Meta={"owner": "me"})
     await submit(api, "b")
 
@@ -113,14 +112,14 @@ async def test_a_filter_sees_of_a_job_what_its_caller_may_see(
         ("%FF", []),
     ],
 )
-async def test_a_prefix_is_a_plain_one(api: Api, prefix, expected):
+async def test_a_prefix_is_a_plain_one(api, prefix, expected):
     for id_ in ("web", "web-2", "web-1", "api"):
         await submit(api, id_)
 
     assert await ids(api, f"prefix={prefix}") == expected
 
 
-async def test_a_list_is_of_one_namespace_or_of_all(api: Api):
+async def test_a_list_is_of_one_namespace_or_of_all(api):
     await submit(api, "b")
     await in_namespace(api, "team", "a")
 
@@ -145,7 +144,7 @@ async def test_a_list_is_of_one_namespace_or_of_all(api: Api):
         ("Stop == true", []),
     ],
 )
-async def test_a_filter_looks_at_jobs_own_fields(api: Api, filter_, expected):
+async def test_a_filter_looks_at_jobs_own_fields(api, filter_, expected):
     await submit(api, "one", Priority=70)
     await submit(api, "two", Type="batch", Meta={"owner": "as"})
 
@@ -153,7 +152,7 @@ async def test_a_filter_looks_at_jobs_own_fields(api: Api, filter_, expected):
     assert await ids(api, f"filter={quoted}") == expected
 
 
-async def test_a_filter_that_makes_no_sense_is_refused(api: Api):
+async def test_a_filter_that_makes_no_sense_is_refused(api):
     answer = await api.get("/v1/jobs?filter=NodeClass%20==%201")
 
     assert answer.status == 400
@@ -161,12 +160,12 @@ async def test_a_filter_that_makes_no_sense_is_refused(api: Api):
 
 
 @pytest.mark.parametrize("per_page", [1, 2, 3])
-async def test_pages_lead_through_all_namespaces(api: Api, per_page):
+async def test_pages_lead_through_all_namespaces(api, per_page):
     expected = ["a.b", "x%y", "é/z", "a.b"]
     for id_ in expected[:3]:
         await submit(api, id_)
     await in_namespace(api, "team", "a.b")
-    seen: list[str] = []
+    seen = []
     query = f"/v1/jobs?namespace=*&per_page={per_page}"
     token = ""
     for _ in expected:
@@ -180,7 +179,7 @@ async def test_pages_lead_through_all_namespaces(api: Api, per_page):
     assert seen == expected
 
 
-async def test_pages_lead_back_from_the_last_to_the_first(api: Api):
+async def test_pages_lead_back_from_the_last_to_the_first(api):
     for id_ in ("a", "web-1", "web-2", "web-3", "x"):
         await submit(api, id_)
     await in_namespace(api, "team", "web-4")
@@ -195,9 +194,9 @@ async def test_pages_lead_back_from_the_last_to_the_first(api: Api):
     assert await ids(api, "reverse=true&namespace=*&per_page=2") == ["web-4", "x"]
 
 
-async def test_a_short_page_copies_no_more_than_it_has(api: Api):
+async def test_a_short_page_copies_no_more_than_it_has(api):
     class Uncopied(dict[JobKey, Job]):
-        def copy(self) -> dict[JobKey, Job]:
+        def copy(self):
             raise AssertionError("all jobs are copied")
 
     state = api.replica.state()
@@ -209,7 +208,7 @@ async def test_a_short_page_copies_no_more_than_it_has(api: Api):
     assert (await ids(api, "per_page=100&next_token=default.100"))[0] == "100"
 
 
-async def test_a_page_goes_on_though_its_first_job_has_gone(api: Api):
+async def test_a_page_goes_on_though_its_first_job_has_gone(api):
     for id_ in ("a", "b", "c"):
         await submit(api, id_)
     answer = await api.get("/v1/jobs?per_page=1")
@@ -222,7 +221,7 @@ async def test_a_page_goes_on_though_its_first_job_has_gone(api: Api):
 @pytest.mark.parametrize(
     "query", ["per_page=x", "per_page=-1", "next_token=" + "a" * 1025]
 )
-async def test_pages_that_make_no_sense_are_refused(api: Api, query):
+async def test_pages_that_make_no_sense_are_refused(api, query):
     assert (await api.get(f"/v1/jobs?{query}")).status == 400
 
 
@@ -237,10 +236,10 @@ def test_tokens_say_where_a_page_begins(key):
     assert parse_token(token) == key
 
 
-async def test_a_list_waits_for_any_job_of_its_own(api: Api):
+async def test_a_list_waits_for_any_job_of_its_own(api):
     index = (await submit(api)).index
 
-    async def write() -> None:
+    async def write():
         await in_namespace(api, "team", "web")
         await api.until_waiting()
         await submit(api, "other")
@@ -253,7 +252,7 @@ async def test_a_list_waits_for_any_job_of_its_own(api: Api):
 
 
 @pytest.mark.parametrize("query", ["prefix=we", "namespace=*", "namespace=*&prefix=z"])
-async def test_lists_of_all_kinds_wait(api: Api, query):
+async def test_lists_of_all_kinds_wait(api, query):
     index = (await submit(api, "other")).index
 
     answer = await api.read_during(
@@ -263,14 +262,14 @@ async def test_lists_of_all_kinds_wait(api: Api, query):
     assert answer.index == index + 1
 
 
-async def test_a_stub_is_encoded_once_for_each_version(api: Api, monkeypatch):
+async def test_a_stub_is_encoded_once_for_each_version(api, monkeypatch):
     await submit(api, "a")
     await submit(api, "b")
     await api.get("/v1/jobs")
-    encoded: list[str] = []
+    encoded = []
 
-    def encode(job: object, summary: object, **_: object) -> bytes:
-        encoded.append(job.id)  # type: ignore[attr-defined]
+    def encode(job, summary, **_):
+        encoded.append(job.id)
         return b'{"ID":"x"}'
 
     monkeypatch.setattr("nodestate.api.lists.encode_job_stub", encode)
@@ -281,7 +280,7 @@ async def test_a_stub_is_encoded_once_for_each_version(api: Api, monkeypatch):
     assert encoded == ["b"]
 
 
-async def test_a_stub_shows_the_numbers_of_the_moment(api: Api):
+async def test_a_stub_shows_the_numbers_of_the_moment(api):
     await add_node(api)
     await submit(api)
     schedule(api)
@@ -295,7 +294,7 @@ async def test_a_stub_shows_the_numbers_of_the_moment(api: Api):
     assert running["JobSummary"]["Summary"]["grp"]["Running"] == 1
 
 
-async def test_a_list_is_pretty_and_has_a_head(api: Api):
+async def test_a_list_is_pretty_and_has_a_head(api):
     await submit(api)
 
     plain, pretty = await api.get("/v1/jobs"), await api.get("/v1/jobs?pretty")

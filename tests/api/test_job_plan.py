@@ -1,17 +1,15 @@
 """What registering a job would do, and that asking does none of it."""
 
 import asyncio
-from typing import Any
 
 import pytest
 
 from nodestate.api.jobs import DRY_RUNS_MAX
-from nodestate.fsm.state import State
 from nodestate.model.command import UpdateNodeStatus
 from nodestate.model.node import NodeStatus
 from nodestate.model.node_id import node_key
 from nodestate.planning.plan import dry_run
-from tests.api.conftest import NODE_ID, Answer, Api
+from tests.api.conftest import NODE_ID
 from tests.api.working import add_node, group_body, job_body, schedule, submit
 
 NOTHING = {
@@ -27,20 +25,20 @@ NOTHING = {
 COMMAND = {"Name": "app", "Driver": "raw_exec", "Config": {"command": "/bin/true"}}
 
 
-async def plan(api: Api, *groups: object, diff: bool = False, **fields: Any) -> Answer:
+async def plan(api, *groups, diff=False, **fields):
     job = job_body(TaskGroups=groups or [group_body(Count=2)], **fields)
     answer = await api.put("/v1/job/web/plan", {"Job": job, "Diff": diff})
     assert answer.status == 200, answer.text
     return answer
 
 
-def updates(answer: Answer, name: str = "grp") -> dict[str, int]:
+def updates(answer, name="grp"):
     found = answer.json["Annotations"]["DesiredTGUpdates"][name]
     assert found.keys() == NOTHING.keys()
     return {word: count for word, count in found.items() if count}
 
 
-async def test_a_new_job_would_be_placed(api: Api):
+async def test_a_new_job_would_be_placed(api):
     await add_node(api)
     before = api.replica.applied_index()
 
@@ -56,7 +54,7 @@ async def test_a_new_job_would_be_placed(api: Api):
     assert not api.replica.state().allocations
 
 
-async def test_what_finds_no_room_says_why(api: Api):
+async def test_what_finds_no_room_says_why(api):
     await add_node(api)
     task = {**COMMAND, "Resources": {"CPU": 99_999, "MemoryMB": 64}}
 
@@ -76,7 +74,7 @@ async def test_what_finds_no_room_says_why(api: Api):
         (group_body(Count=2, Tasks=[COMMAND]), {"DestructiveUpdate": 2}, "Edited"),
     ],
 )
-async def test_what_would_become_of_what_runs(api: Api, group, expected, type_):
+async def test_what_would_become_of_what_runs(api, group, expected, type_):
     await add_node(api)
     index = (await submit(api, TaskGroups=[group_body(Count=2)])).index
     schedule(api)
@@ -92,17 +90,17 @@ async def test_what_would_become_of_what_runs(api: Api, group, expected, type_):
     assert (await api.get("/v1/job/web")).body == before
 
 
-async def test_what_happens_meanwhile_is_not_in_it(api: Api, monkeypatch):
+async def test_what_happens_meanwhile_is_not_in_it(api, monkeypatch):
     """The plan is of one moment, though others have their turn while it is made."""
 
-    def interrupted(state: State, *rest: Any):
+    def interrupted(state, *rest):
         yield
         api.replica.apply(UpdateNodeStatus(**down))
         return (yield from dry_run(state, *rest))
 
     await add_node(api)
     key = node_key(NODE_ID)
-    down: dict[str, Any] = {
+    down = {
         "key": key,
         "status": NodeStatus.DOWN,
         "secret_sha256": api.replica.state().node_secrets[key],
@@ -117,7 +115,7 @@ async def test_what_happens_meanwhile_is_not_in_it(api: Api, monkeypatch):
     assert answer.json["FailedTGAllocs"] is None
 
 
-async def test_a_diff_is_there_only_if_asked_for(api: Api):
+async def test_a_diff_is_there_only_if_asked_for(api):
     assert (await plan(api)).json["Diff"] is None
 
 
@@ -133,7 +131,7 @@ async def test_a_diff_is_there_only_if_asked_for(api: Api):
     ],
 )
 async def test_what_can_not_be_registered_can_not_be_planned(
-    api: Api, path, body, status, text
+    api, path, body, status, text
 ):
     await submit(api)
     name, _, query = path.partition("?")
@@ -143,18 +141,16 @@ async def test_what_can_not_be_registered_can_not_be_planned(
     assert text in answer.text
 
 
-async def test_others_have_their_turn_and_there_are_not_too_many(
-    api: Api, monkeypatch: pytest.MonkeyPatch
-):
+async def test_others_have_their_turn_and_there_are_not_too_many(api, monkeypatch):
     """Dry runs that take long hold up neither reads nor each other, up to a limit."""
     is_held = True
 
-    def slow(*arguments: object):
+    def slow(*arguments):
         while is_held:
             yield
-        return (yield from dry_run(*arguments))  # type: ignore[arg-type]
+        return (yield from dry_run(*arguments))
 
-    async def give_way(*_: object) -> None:
+    async def give_way(*_):
         await asyncio.sleep(0)
 
     monkeypatch.setattr("nodestate.api.jobs.dry_run", slow)

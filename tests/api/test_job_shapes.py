@@ -1,7 +1,6 @@
 """Jobs as they are sent and received."""
 
 import json
-from typing import Any
 
 import pytest
 from hypothesis import given, strategies as st
@@ -11,7 +10,7 @@ from nodestate.errors import RequestError
 from nodestate.model.job import Job, JobSummary
 from nodestate.model.job_rules import complete_job
 
-FULL: dict[str, Any] = {
+FULL = {
     "ID": "web",
     "Datacenters": ["dc1"],
     "Constraints": [{"LTarget": "${node.class}", "Operand": "=", "RTarget": "x"}],
@@ -36,11 +35,11 @@ FULL: dict[str, Any] = {
 }
 
 
-def from_(sent: object) -> Job:
+def from_(sent):
     return job_from(sent, namespace="default", region="global")[0]
 
 
-def respelled(value: Any, spell: Any, *, opaque: bool = False) -> Any:
+def respelled(value, spell, *, opaque=False):
     """Return it with the keys of records spelt otherwise; maps and opaque parts as is."""
     if isinstance(value, list):
         return [respelled(each, spell, opaque=opaque) for each in value]
@@ -55,8 +54,8 @@ def respelled(value: Any, spell: Any, *, opaque: bool = False) -> Any:
 
 
 @given(st.randoms(use_true_random=False))
-def test_keys_may_be_spelt_in_any_case(random: Any):
-    def spell(key: str) -> str:
+def test_keys_may_be_spelt_in_any_case(random):
+    def spell(key):
         return "".join(random.choice((one.upper(), one.lower())) for one in key)
 
     assert from_(respelled(FULL, spell)) == complete_job(FULL)

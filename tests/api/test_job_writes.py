@@ -1,11 +1,8 @@
 """Changing jobs: registration, stop, purge, evaluation, and what is wrong with a job."""
 
-from typing import Any
-
 import pytest
 
 from nodestate.model.command import EvaluateJob, RegisterJob
-from tests.api.conftest import Api
 from tests.api.working import (
     add_node,
     evaluations,
@@ -21,7 +18,7 @@ WRITTEN = {
 }  # fmt: skip
 
 
-async def refused(api: Api, body: object, path: str = "/v1/jobs") -> str:
+async def refused(api, body, path="/v1/jobs"):
     """Return the text with which a registration is refused; nothing has changed."""
     before = len(api.proposer.commands)
     answer = await api.put(path, body)
@@ -38,7 +35,7 @@ async def refused(api: Api, body: object, path: str = "/v1/jobs") -> str:
 @pytest.mark.row("JB1")
 @pytest.mark.parametrize("method", ["PUT", "POST"])
 @pytest.mark.parametrize("path", ["/v1/jobs", "/v1/job/web"])
-async def test_a_job_is_registered_with_an_evaluation(api: Api, method, path):
+async def test_a_job_is_registered_with_an_evaluation(api, method, path):
     body = {"Job": job_body(Type="batch", Priority=70)}
     answer = await api.ask(method, path, body)
 
@@ -54,7 +51,7 @@ async def test_a_job_is_registered_with_an_evaluation(api: Api, method, path):
 
 
 @pytest.mark.row("JB2")
-async def test_a_job_that_wants_something_else_is_a_new_version(api: Api):
+async def test_a_job_that_wants_something_else_is_a_new_version(api):
     first = await submit(api)
     second = await submit(api, Priority=60)
 
@@ -64,7 +61,7 @@ async def test_a_job_that_wants_something_else_is_a_new_version(api: Api):
 
 
 @pytest.mark.row("JB3")
-async def test_the_same_job_is_looked_at_again(api: Api):
+async def test_the_same_job_is_looked_at_again(api):
     first = await submit(api)
     again = await submit(api)
 
@@ -74,7 +71,7 @@ async def test_the_same_job_is_looked_at_again(api: Api):
     assert (await api.get("/v1/job/web")).json["Version"] == 0
 
 
-async def test_a_job_that_is_read_may_be_sent_back_as_it_is(api: Api):
+async def test_a_job_that_is_read_may_be_sent_back_as_it_is(api):
     first = await submit(api)
     read = (await api.get("/v1/job/web")).json
 
@@ -85,7 +82,7 @@ async def test_a_job_that_is_read_may_be_sent_back_as_it_is(api: Api):
     assert again.json["JobModifyIndex"] == first.index
 
 
-async def test_groups_may_keep_their_counts(api: Api):
+async def test_groups_may_keep_their_counts(api):
     """Who deploys a new version need not undo what an autoscaler has done."""
     await submit(api, TaskGroups=[group_body(Count=7)])
     groups = [group_body(Count=2), {**group_body(Count=3), "Name": "new"}]
@@ -97,7 +94,7 @@ async def test_groups_may_keep_their_counts(api: Api):
     assert [group["Count"] for group in job["TaskGroups"]] == [7, 3]
 
 
-async def test_an_evaluation_may_have_a_priority_of_its_own(api: Api):
+async def test_an_evaluation_may_have_a_priority_of_its_own(api):
     await api.put("/v1/jobs", {"Job": job_body(), "EvalPriority": 80})
     await api.ask("DELETE", "/v1/job/web?eval_priority=90")
     await api.ask("DELETE", "/v1/job/web?eval_priority=0")
@@ -107,7 +104,7 @@ async def test_an_evaluation_may_have_a_priority_of_its_own(api: Api):
 
 
 @pytest.mark.parametrize("priority", ["101", "-1", "x", "9" * 5000])
-async def test_a_priority_of_an_evaluation_out_of_range_is_refused(api: Api, priority):
+async def test_a_priority_of_an_evaluation_out_of_range_is_refused(api, priority):
     await submit(api)
 
     answer = await api.ask("DELETE", f"/v1/job/web?eval_priority={priority}")
@@ -120,7 +117,7 @@ async def test_a_priority_of_an_evaluation_out_of_range_is_refused(api: Api, pri
 
 @pytest.mark.row("JB4")
 @pytest.mark.parametrize("priority", [101, -1])
-async def test_a_priority_out_of_range_is_refused(api: Api, priority):
+async def test_a_priority_out_of_range_is_refused(api, priority):
     text = await refused(api, {"Job": job_body(Priority=priority)})
 
     assert text == ("1 error occurred:\n\t* job priority must be between [1, 100]\n\n")
@@ -139,10 +136,7 @@ async def test_a_priority_out_of_range_is_refused(api: Api, priority):
             "{",
             "request body at line 1, column 2: found the end, expected a key in double",
         ),
-        (
-            {"Job": {"ID": "x"}},
-            "1 error occurred:\n\t* Missing job task groups\n\n",
-        ),
+        ({"Job": {"ID": "x"}}, "1 error occurred:\n\t* Missing job task groups\n\n"),
         (
             {"Job": job_body("x y", TaskGroups=[])},
             "2 errors occurred:\n\t* Job ID contains a space\n\t* Missing job task groups\n\n",
@@ -177,13 +171,13 @@ async def test_a_priority_out_of_range_is_refused(api: Api, priority):
         ({"Job": job_body(Priority=2**64)}, "Job: a number is out of range"),
     ],
 )
-async def test_what_is_no_job_is_refused(api: Api, body, text):
+async def test_what_is_no_job_is_refused(api, body, text):
     assert text in await refused(api, body)
 
 
 @pytest.mark.row("JB17")
 @pytest.mark.parametrize("kind", ["batch", "system"])
-async def test_only_services_may_say_how_they_move(api: Api, kind):
+async def test_only_services_may_say_how_they_move(api, kind):
     groups = [group_body(Migrate={"MaxParallel": 1})]
     text = await refused(api, {"Job": job_body(Type=kind, TaskGroups=groups)})
 
@@ -191,7 +185,7 @@ async def test_only_services_may_say_how_they_move(api: Api, kind):
 
 
 @pytest.mark.row("JB16")
-async def test_a_service_that_does_not_say_how_it_moves_is_told(api: Api):
+async def test_a_service_that_does_not_say_how_it_moves_is_told(api):
     await submit(api)
 
     (group,) = (await api.get("/v1/job/web")).json["TaskGroups"]
@@ -203,7 +197,7 @@ async def test_a_service_that_does_not_say_how_it_moves_is_told(api: Api):
     }
 
 
-async def test_the_path_and_the_body_are_of_one_job(api: Api):
+async def test_the_path_and_the_body_are_of_one_job(api):
     text = await refused(api, {"Job": job_body()}, "/v1/job/other")
 
     assert text == "Job ID does not match name"
@@ -220,7 +214,7 @@ async def test_the_path_and_the_body_are_of_one_job(api: Api):
     ],
 )
 async def test_the_request_names_the_namespace_or_else_the_job(
-    api: Api, query, named, expected
+    api, query, named, expected
 ):
     await add_node(api)
     body = {"Job": job_body(Namespace=named), "Diff": True}
@@ -244,7 +238,7 @@ async def test_the_region_is_ours_if_a_job_names_none(make_api):
     assert await refused(api, {}, "/v1/jobs?region=venus") == "No path to region"
 
 
-async def test_keys_are_taken_in_any_case_as_in_all_bodies(api: Api):
+async def test_keys_are_taken_in_any_case_as_in_all_bodies(api):
     job = {
         "id": "web",
         "datacenters": ["dc1"],
@@ -271,7 +265,7 @@ async def test_keys_are_taken_in_any_case_as_in_all_bodies(api: Api):
     assert group["Volumes"]["data"]["Source"] == "d"
 
 
-async def test_tokens_for_others_never_enter_the_log(api: Api):
+async def test_tokens_for_others_never_enter_the_log(api):
     await submit(api, VaultToken="secret", ConsulToken="secret")
 
     (command,) = api.proposer.commands
@@ -296,9 +290,7 @@ async def test_tokens_for_others_never_enter_the_log(api: Api):
         ("other", 7, "Enforcing job modify index 7: job does not exist"),
     ],
 )
-async def test_a_job_that_is_not_as_it_was_stays_as_it_is(
-    api: Api, job_id, index, text
-):
+async def test_a_job_that_is_not_as_it_was_stays_as_it_is(api, job_id, index, text):
     await submit(api)
     before = work_of(api)
     body = {
@@ -312,13 +304,13 @@ async def test_a_job_that_is_not_as_it_was_stays_as_it_is(
     assert work_of(api) == before
 
 
-def work_of(api: Api) -> dict[str, Any]:
+def work_of(api):
     """Return the jobs and evaluations that there are."""
     state = api.replica.state()
     return {"jobs": dict(state.jobs), "evaluations": dict(state.evaluations)}
 
 
-async def test_a_job_that_is_as_it_was_is_changed(api: Api):
+async def test_a_job_that_is_as_it_was_is_changed(api):
     body = {"Job": job_body(), "EnforceIndex": True, "JobModifyIndex": 0}
     first = await api.put("/v1/jobs", body)
     body = {"Job": job_body(Priority=60), "EnforceIndex": True, "JobModifyIndex": 10}
@@ -329,7 +321,7 @@ async def test_a_job_that_is_as_it_was_is_changed(api: Api):
 
 
 @pytest.mark.row("JB6")
-async def test_a_job_keeps_its_type(api: Api):
+async def test_a_job_keeps_its_type(api):
     await submit(api)
     answer = await api.put("/v1/jobs", {"Job": job_body(Type="batch")})
 
@@ -337,7 +329,7 @@ async def test_a_job_keeps_its_type(api: Api):
     assert (answer.status, answer.text) == (400, text)
 
 
-async def test_the_same_key_registers_once(api: Api):
+async def test_the_same_key_registers_once(api):
     headers = {"Idempotency-Key": "once"}
     body = {"Job": job_body()}
     first = await api.ask("PUT", "/v1/jobs", body, headers)
@@ -361,7 +353,7 @@ async def test_a_body_has_its_limit(make_api):
 
 
 @pytest.mark.row("JB7")
-async def test_a_job_that_is_stopped_is_still_there(api: Api):
+async def test_a_job_that_is_stopped_is_still_there(api):
     await submit(api, Type="batch", Priority=70)
     answer = await api.ask("DELETE", "/v1/job/web")
 
@@ -378,7 +370,7 @@ async def test_a_job_that_is_stopped_is_still_there(api: Api):
 
 @pytest.mark.row("JB9")
 @pytest.mark.parametrize("query", ["", "?purge=true"])
-async def test_a_job_that_is_unknown_is_gone_already(api: Api, query):
+async def test_a_job_that_is_unknown_is_gone_already(api, query):
     answer = await api.ask("DELETE", f"/v1/job/none{query}")
 
     assert answer.status == 200
@@ -394,7 +386,7 @@ async def test_a_job_that_is_unknown_is_gone_already(api: Api, query):
 
 
 @pytest.mark.row("JB8")
-async def test_a_job_that_is_purged_is_gone(api: Api):
+async def test_a_job_that_is_purged_is_gone(api):
     await submit(api)
     answer = await api.ask("DELETE", "/v1/job/web?purge=true")
 
@@ -404,7 +396,7 @@ async def test_a_job_that_is_purged_is_gone(api: Api):
     assert evaluations(api)[-1].triggered_by == "job-deregister"
 
 
-async def test_a_flag_that_is_no_word_stops_nothing(api: Api):
+async def test_a_flag_that_is_no_word_stops_nothing(api):
     await submit(api)
     answer = await api.ask("DELETE", "/v1/job/web?purge=maybe")
 
@@ -421,7 +413,7 @@ async def test_a_flag_that_is_no_word_stops_nothing(api: Api):
 @pytest.mark.parametrize(
     "body", [None, {"JobID": "web"}, {"JobID": "web", "EvalOptions": {}}]
 )
-async def test_a_job_is_looked_at_again_when_asked(api: Api, body):
+async def test_a_job_is_looked_at_again_when_asked(api, body):
     await submit(api)
     answer = await api.put("/v1/job/web/evaluate", body)
 
@@ -436,7 +428,7 @@ async def test_a_job_is_looked_at_again_when_asked(api: Api, body):
 
 
 @pytest.mark.row("JB15")
-async def test_what_failed_is_replaced_whatever_its_policy_says(api: Api):
+async def test_what_failed_is_replaced_whatever_its_policy_says(api):
     await add_node(api)
     never = {"Attempts": 0, "Interval": 86_400_000_000_000, "Unlimited": False}
     await submit(api, TaskGroups=[group_body(ReschedulePolicy=never)])
@@ -469,7 +461,7 @@ async def test_what_failed_is_replaced_whatever_its_policy_says(api: Api):
         ("web", {"JobID": 1}, 400, "request body at JobID: found a whole number"),
     ],
 )
-async def test_what_can_not_be_evaluated(api: Api, path, body, status, text):
+async def test_what_can_not_be_evaluated(api, path, body, status, text):
     await submit(api)
     answer = await api.put(f"/v1/job/{path}/evaluate", body)
 
@@ -478,7 +470,7 @@ async def test_what_can_not_be_evaluated(api: Api, path, body, status, text):
     assert len(evaluations(api)) == 1
 
 
-async def test_the_namespace_of_a_write_is_that_of_its_parameter(api: Api):
+async def test_the_namespace_of_a_write_is_that_of_its_parameter(api):
     await submit(api)
     for method, path in (("PUT", "/v1/job/web/evaluate"), ("DELETE", "/v1/job/web")):
         answer = await api.ask(method, f"{path}?namespace=team")
@@ -492,7 +484,7 @@ async def test_the_namespace_of_a_write_is_that_of_its_parameter(api: Api):
 # Checking
 
 
-async def test_what_is_wrong_with_a_job_is_an_answer_and_no_error(api: Api):
+async def test_what_is_wrong_with_a_job_is_an_answer_and_no_error(api):
     job = {"ID": "x", "Datacenters": ["dc1", ""]}
     answer = await api.put("/v1/validate/job", {"Job": job})
 
@@ -506,7 +498,7 @@ async def test_what_is_wrong_with_a_job_is_an_answer_and_no_error(api: Api):
     }
 
 
-async def test_a_misspelt_key_is_named_whatever_is_done_with_the_job(api: Api):
+async def test_a_misspelt_key_is_named_whatever_is_done_with_the_job(api):
     body = {"Job": job_body(TaskGroups=[group_body(Cuont=3)])}
     expected = "1 warning:\n\n* Job.TaskGroups[0].Cuont is unknown: did you mean Count?"
 
@@ -515,14 +507,14 @@ async def test_a_misspelt_key_is_named_whatever_is_done_with_the_job(api: Api):
         assert (answer.status, answer.json["Warnings"]) == (200, expected), path
 
 
-async def test_a_job_with_nothing_wrong_is_left_alone(api: Api):
+async def test_a_job_with_nothing_wrong_is_left_alone(api):
     answer = await api.put("/v1/validate/job", {"Job": job_body()})
 
     assert (answer.json["Error"], answer.json["ValidationErrors"]) == ("", None)
     assert not api.proposer.commands
 
 
-async def test_a_job_that_nobody_may_submit_is_wrong_too(api: Api):
+async def test_a_job_that_nobody_may_submit_is_wrong_too(api):
     answer = await api.put("/v1/validate/job", {"Job": job_body(Type="_core")})
 
     assert answer.json["Error"] == "job type cannot be core"
@@ -537,7 +529,7 @@ async def test_a_job_that_nobody_may_submit_is_wrong_too(api: Api):
         ("?namespace=a%20b", {"Job": job_body()}, "invalid namespace"),
     ],
 )
-async def test_what_is_no_job_can_not_be_checked(api: Api, path, body, text):
+async def test_what_is_no_job_can_not_be_checked(api, path, body, text):
     answer = await api.put(f"/v1/validate/job{path}", body)
 
     assert answer.status == 400
@@ -552,7 +544,7 @@ async def test_what_is_no_job_can_not_be_checked(api: Api, path, body, text):
         ("versions/first/tag", {"Version": 0}),
     ],
 )
-async def test_what_is_not_done_to_jobs_here_is_named(api: Api, action, body):
+async def test_what_is_not_done_to_jobs_here_is_named(api, action, body):
     await submit(api)
 
     answer = await api.put(f"/v1/job/web/{action}", body)
@@ -561,7 +553,7 @@ async def test_what_is_not_done_to_jobs_here_is_named(api: Api, action, body):
     assert answer.text.startswith(f"{action} is not supported")
 
 
-async def test_a_job_may_be_called_like_an_action(api: Api):
+async def test_a_job_may_be_called_like_an_action(api):
     await submit(api, "web/scale")
     await api.put("/v1/job/scale", {"Job": job_body("scale")})
 
@@ -569,7 +561,7 @@ async def test_a_job_may_be_called_like_an_action(api: Api):
         assert (await api.get(f"/v1/job/{id_}")).json["ID"] == id_
 
 
-async def test_hcl_is_not_parsed_and_says_what_to_send(api: Api):
+async def test_hcl_is_not_parsed_and_says_what_to_send(api):
     answer = await api.put("/v1/jobs/parse", {"JobHCL": "job {}"})
 
     assert answer.status == 501

@@ -1,10 +1,8 @@
 """Reading jobs: one, its numbers, its versions, and what there is of it."""
 
-from typing import Any
-
 import pytest
 
-from tests.api.conftest import NODE_ID, Api
+from tests.api.conftest import NODE_ID
 from tests.api.working import (
     add_node,
     evaluations,
@@ -18,22 +16,19 @@ from tests.api.working import (
 READS = ("", "/allocations", "/evaluations", "/summary", "/versions")
 
 
-async def purge(api: Api, job_id: str = "web") -> None:
+async def purge(api, job_id="web"):
     answer = await api.ask("DELETE", f"/v1/job/{job_id}?purge=true")
     assert answer.status == 200, answer.text
 
 
-async def allocations(api: Api, query: str = "") -> list[dict[str, Any]]:
-    listed: list[dict[str, Any]] = (
-        await api.get(f"/v1/job/web/allocations{query}")
-    ).json
-    return listed
+async def allocations(api, query=""):
+    return (await api.get(f"/v1/job/web/allocations{query}")).json
 
 
 # One job
 
 
-async def test_a_job_is_read_in_full_at_its_own_index(api: Api):
+async def test_a_job_is_read_in_full_at_its_own_index(api):
     await submit(api)
     await submit(api, "other")
     answer = await api.get("/v1/job/web")
@@ -60,7 +55,7 @@ async def test_a_job_is_read_in_full_at_its_own_index(api: Api):
         ("/deployment", 200, "null"),
     ],
 )
-async def test_a_job_that_is_unknown_has_nothing(api: Api, tail, status, body):
+async def test_a_job_that_is_unknown_has_nothing(api, tail, status, body):
     fresh = await api.get(f"/v1/job/none{tail}")
 
     assert (fresh.status, fresh.text, fresh.index) == (status, body, 1)
@@ -76,7 +71,7 @@ async def test_a_job_that_is_unknown_has_nothing(api: Api, tail, status, body):
     ],
 )
 async def test_what_a_job_does_not_have_is_not_taken_for_the_job(
-    api: Api, part, status, text
+    api, part, status, text
 ):
     """An autoscaler that reads `job not found` forgets the job."""
     await submit(api, "team/web")
@@ -87,21 +82,21 @@ async def test_what_a_job_does_not_have_is_not_taken_for_the_job(
     assert (gone.status, gone.text) == (404, "job not found")
 
 
-async def test_a_job_may_be_called_like_a_part_of_another(api: Api):
+async def test_a_job_may_be_called_like_a_part_of_another(api):
     await submit(api)
     await submit(api, "web/scale")
 
     assert (await api.get("/v1/job/web/scale")).json["ID"] == "web/scale"
 
 
-async def test_the_index_of_a_job_that_is_unknown_is_the_tables(api: Api):
+async def test_the_index_of_a_job_that_is_unknown_is_the_tables(api):
     index = (await submit(api)).index
 
     assert (await api.get("/v1/job/none")).index == index
 
 
 @pytest.mark.parametrize("path", ["team/web", "team%2Fweb", "team%2fweb"])
-async def test_ids_may_hold_slashes_escaped_or_not(api: Api, path):
+async def test_ids_may_hold_slashes_escaped_or_not(api, path):
     await submit(api, "team/web")
 
     assert (await api.get(f"/v1/job/{path}")).json["ID"] == "team/web"
@@ -109,7 +104,7 @@ async def test_ids_may_hold_slashes_escaped_or_not(api: Api, path):
         assert (await api.get(f"/v1/job/{path}{tail}")).status == 200
 
 
-async def test_ids_may_hold_anything_that_is_escaped(api: Api):
+async def test_ids_may_hold_anything_that_is_escaped(api):
     await submit(api, "a?b%c#d/é")
 
     path = "/v1/job/a%3Fb%25c%23d%2F%C3%A9"
@@ -117,21 +112,21 @@ async def test_ids_may_hold_anything_that_is_escaped(api: Api):
     assert (await api.get(f"{path}/summary")).status == 200
 
 
-async def test_an_id_that_is_no_text_names_no_job(api: Api):
+async def test_an_id_that_is_no_text_names_no_job(api):
     answer = await api.get("/v1/job/%FF")
 
     assert (answer.status, answer.text) == (400, "job ID is not valid Unicode")
 
 
 @pytest.mark.parametrize("path", ["/v1/job", "/v1/job/", "/v1/job//summary"])
-async def test_a_path_lacks_its_id(api: Api, path):
+async def test_a_path_lacks_its_id(api, path):
     answer = await api.get(path)
 
     assert (answer.status, answer.text) == (400, "missing job ID")
 
 
 @pytest.mark.parametrize("tail", READS)
-async def test_jobs_of_other_namespaces_are_others(api: Api, tail):
+async def test_jobs_of_other_namespaces_are_others(api, tail):
     body = job_body(Namespace="team", Priority=70)
     await api.put("/v1/jobs?namespace=team", {"Job": body})
 
@@ -144,7 +139,7 @@ async def test_jobs_of_other_namespaces_are_others(api: Api, tail):
 
 @pytest.mark.parametrize("name", ["*", "a%20b", "a%2A"])
 @pytest.mark.parametrize("tail", READS)
-async def test_a_namespace_is_one_with_a_name(api: Api, tail, name):
+async def test_a_namespace_is_one_with_a_name(api, tail, name):
     answer = await api.get(f"/v1/job/web{tail}?namespace={name}")
 
     assert answer.status == 400
@@ -152,7 +147,7 @@ async def test_a_namespace_is_one_with_a_name(api: Api, tail, name):
 
 
 @pytest.mark.parametrize("tail", READS)
-async def test_reads_are_pretty_and_have_heads(api: Api, tail):
+async def test_reads_are_pretty_and_have_heads(api, tail):
     await add_node(api)
     await submit(api)
     schedule(api)
@@ -168,7 +163,7 @@ async def test_reads_are_pretty_and_have_heads(api: Api, tail):
     assert packed.headers["content-encoding"] == "gzip"
 
 
-async def test_a_job_is_encoded_once_for_each_version(api: Api, monkeypatch):
+async def test_a_job_is_encoded_once_for_each_version(api, monkeypatch):
     await submit(api)
     first = await api.get("/v1/job/web")
     monkeypatch.setattr("nodestate.api.jobs.encode_job", lambda _: b"again")
@@ -181,10 +176,10 @@ async def test_a_job_is_encoded_once_for_each_version(api: Api, monkeypatch):
 # Waiting
 
 
-async def test_a_read_of_a_job_waits_for_that_job(api: Api):
+async def test_a_read_of_a_job_waits_for_that_job(api):
     index = (await submit(api)).index
 
-    async def write() -> None:
+    async def write():
         await submit(api, "other")
         await submit(api, Priority=60)
 
@@ -194,7 +189,7 @@ async def test_a_read_of_a_job_waits_for_that_job(api: Api):
     assert answer.index == index + 2
 
 
-async def test_what_moves_the_table_alone_does_not_end_a_wait(api: Api):
+async def test_what_moves_the_table_alone_does_not_end_a_wait(api):
     index = (await submit(api)).index
     await submit(api, "other")
 
@@ -205,7 +200,7 @@ async def test_what_moves_the_table_alone_does_not_end_a_wait(api: Api):
     assert answer.json["Priority"] == 60
 
 
-async def test_a_read_of_a_job_waits_for_it_to_come_and_to_go(api: Api):
+async def test_a_read_of_a_job_waits_for_it_to_come_and_to_go(api):
     came = await api.read_during("/v1/job/web?index=1", lambda: submit(api))
     assert (came.status, came.json["ID"]) == (200, "web")
 
@@ -217,13 +212,13 @@ async def test_a_read_of_a_job_waits_for_it_to_come_and_to_go(api: Api):
     )
 
 
-async def test_a_summary_waits_for_other_numbers(api: Api):
+async def test_a_summary_waits_for_other_numbers(api):
     await add_node(api)
     await submit(api)
     schedule(api)
     index = (await api.get("/v1/job/web/summary")).index
 
-    async def write() -> None:
+    async def write():
         report(api, "running")
 
     answer = await api.read_during(f"/v1/job/web/summary?index={index}", write)
@@ -233,14 +228,14 @@ async def test_a_summary_waits_for_other_numbers(api: Api):
 
 
 @pytest.mark.parametrize("tail", ["allocations", "evaluations"])
-async def test_what_there_is_of_a_job_waits_for_that_alone(api: Api, tail):
+async def test_what_there_is_of_a_job_waits_for_that_alone(api, tail):
     await add_node(api)
     await submit(api)
     schedule(api)
     index = (await api.get(f"/v1/job/web/{tail}")).index
-    seen: list[int] = []
+    seen = []
 
-    async def write() -> None:
+    async def write():
         await submit(api, "other")
         schedule(api)
         await api.until_waiting()
@@ -255,7 +250,7 @@ async def test_what_there_is_of_a_job_waits_for_that_alone(api: Api, tail):
     assert len(answer.json) in {1, 2}
 
 
-async def test_a_wait_that_nothing_ends_runs_out(api: Api):
+async def test_a_wait_that_nothing_ends_runs_out(api):
     path = "/v1/job/web/deployments?index=1&wait=2s"
     answer = await api.read_while_time_passes(path, 3)
 
@@ -266,7 +261,7 @@ async def test_a_wait_that_nothing_ends_runs_out(api: Api):
 
 
 @pytest.mark.row("JB8")
-async def test_what_a_purged_job_ran_is_told_to_stop_and_still_listed(api: Api):
+async def test_what_a_purged_job_ran_is_told_to_stop_and_still_listed(api):
     await add_node(api)
     await submit(api, Type="system")
     schedule(api)
@@ -283,7 +278,7 @@ async def test_what_a_purged_job_ran_is_told_to_stop_and_still_listed(api: Api):
 
 
 @pytest.mark.row("JB10")
-async def test_allocations_are_those_of_the_job_that_is_there_now(api: Api):
+async def test_allocations_are_those_of_the_job_that_is_there_now(api):
     await add_node(api)
     await submit(api)
     schedule(api)
@@ -302,14 +297,14 @@ async def test_allocations_are_those_of_the_job_that_is_there_now(api: Api):
     assert await allocations(api, "?all=0") == [new]
 
 
-async def test_a_flag_that_is_no_word_is_refused(api: Api):
+async def test_a_flag_that_is_no_word_is_refused(api):
     answer = await api.get("/v1/job/web/allocations?all=maybe")
 
     assert answer.status == 400
     assert answer.text.startswith('Failed to parse value of "all" (maybe) as a bool')
 
 
-async def test_evaluations_are_in_full_by_status_then_id(api: Api):
+async def test_evaluations_are_in_full_by_status_then_id(api):
     await submit(api)
     schedule(api)  # there is no node: one waits for room
     for _ in range(3):
@@ -332,7 +327,7 @@ async def test_evaluations_are_in_full_by_status_then_id(api: Api):
 
 
 @pytest.mark.row("JB18")
-async def test_a_summary_counts_what_is_placed_and_what_becomes_of_it(api: Api):
+async def test_a_summary_counts_what_is_placed_and_what_becomes_of_it(api):
     await add_node(api)
     await submit(api)
     seen = []
@@ -350,7 +345,7 @@ async def test_a_summary_counts_what_is_placed_and_what_becomes_of_it(api: Api):
 # Versions
 
 
-async def test_versions_are_listed_the_newest_first(api: Api):
+async def test_versions_are_listed_the_newest_first(api):
     for priority in (50, 60, 70):
         await submit(api, Priority=priority)
 
@@ -362,7 +357,7 @@ async def test_versions_are_listed_the_newest_first(api: Api):
     assert answer["KnownLeader"] is True
 
 
-async def test_versions_say_what_each_changed(api: Api):
+async def test_versions_say_what_each_changed(api):
     await submit(api)
     await submit(api, TaskGroups=[group_body(), group_body(Name="second")])
     await submit(api, Priority=60)
@@ -378,7 +373,7 @@ async def test_versions_say_what_each_changed(api: Api):
     ]
 
 
-async def test_versions_of_an_earlier_job_of_the_id_are_not_shown(api: Api):
+async def test_versions_of_an_earlier_job_of_the_id_are_not_shown(api):
     await add_node(api)
     await submit(api)
     schedule(api)

@@ -40,12 +40,12 @@ class AskedSent(Record, frozen=True, kw_only=True):
     inner: Inner | None = None
 
 
-def sent(kind: Any) -> tuple[dict[str, Any], dict[str, Any]]:
+def sent(kind):
     schemas = JsonSchemas(are_received=False)
     return schemas.of(kind), schemas.components
 
 
-def received(kind: Any) -> tuple[dict[str, Any], dict[str, Any]]:
+def received(kind):
     schemas = JsonSchemas(are_received=True)
     return schemas.of(kind), schemas.components
 

@@ -5,10 +5,10 @@ from nodestate.model.job import Job, JobSummary
 
 
 def test_what_is_encoded_is_encoded_once_for_the_same_records():
-    cache: RecordCache[str] = RecordCache()
+    cache = RecordCache()
     one, summary, calls = Job(id="a"), JobSummary(), []
 
-    def encode() -> bytes:
+    def encode():
         calls.append(1)
         return b"x%d" % len(calls)
 
@@ -22,12 +22,12 @@ def test_what_is_encoded_is_encoded_once_for_the_same_records():
 
 
 def test_the_oldest_go_once_there_is_no_room():
-    cache: RecordCache[int] = RecordCache(bytes_max=10)
+    cache = RecordCache(bytes_max=10)
     records = [Job(id=str(number)) for number in range(4)]
-    encoded: list[int] = []
+    encoded = []
 
-    def body(number: int) -> bytes:
-        def encode() -> bytes:
+    def body(number):
+        def encode():
             encoded.append(number)
             return b"12345"
 
@@ -40,7 +40,7 @@ def test_the_oldest_go_once_there_is_no_room():
 
 
 def test_one_that_has_no_room_at_all_is_kept_until_the_next():
-    cache: RecordCache[int] = RecordCache(bytes_max=1)
+    cache = RecordCache(bytes_max=1)
     record = Job()
 
     first = cache.body(1, lambda: b"12345", record)

@@ -5,20 +5,16 @@ import contextlib
 import errno
 import socket
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
-from typing import Any
 
 import aiohttp
 import pytest
 import uvloop
-from aiohttp import web
 
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.replies import JSON_TYPE, Body, Reply, send
 from nodestate.api.server import HttpListener
 from nodestate.calls import sockets
-from nodestate.certificates import Authority
 from nodestate.client_tls import client_context
 from nodestate.errors import ConfigError
 from nodestate.settings import ServerConfig
@@ -29,17 +25,17 @@ ENDED_S_MAX = 5.0
 ANSWER_S_MAX = 10.0
 
 
-async def answer(request: web.BaseRequest) -> Any:
+async def answer(request):
     """Answer as the API does: `/large` in slices, everything else at once."""
     body = LARGE if request.path == "/large" else request.scheme.encode()
     return await send(request, Reply(200, JSON_TYPE, Body(body)), now_s=0)
 
 
-async def nothing_left() -> None:
+async def nothing_left():
     """Have nothing to do once the last connection has ended."""
 
 
-def make_server(*, connections_max: int = 10, **settings: Any) -> ConnectionServer:
+def make_server(*, connections_max=10, **settings):
     return ConnectionServer(
         answer,
         ServerConfig(connections_max=connections_max, **settings),
@@ -50,9 +46,7 @@ def make_server(*, connections_max: int = 10, **settings: Any) -> ConnectionServ
 
 
 @contextlib.asynccontextmanager
-async def listening(
-    config: ServerConfig, server: ConnectionServer | None = None
-) -> AsyncIterator[tuple[HttpListener, str]]:
+async def listening(config, server=None):
     server = server or make_server()
     listener = HttpListener(server, config)
     address = await listener.start()
@@ -63,26 +57,26 @@ async def listening(
         await server.shutdown(ENDED_S_MAX)
 
 
-def on_uvloop(test: Callable[[], Awaitable[None]]) -> None:
-    async def run() -> None:
+def on_uvloop(test):
+    async def run():
         await test()
 
     uvloop.run(run())
 
 
-def config(directory: Path, authority: Authority, **others: Any) -> ServerConfig:
+def config(directory, authority, **others):
     certificate, key = write_pair(directory, "http", server_pair(authority))
     return ServerConfig(
         http="127.0.0.1:0", http_tls_cert=certificate, http_tls_key=key, **others
     )
 
 
-def trusting(directory: Path, authority: Authority, **others: Any) -> ssl.SSLContext:
+def trusting(directory, authority, **others):
     path = write_authority(directory, authority, stem="trusted")
     return client_context(ca_cert=path, **others)
 
 
-async def fetch(url: str, context: ssl.SSLContext | bool = True) -> bytes:
+async def fetch(url, context=True):
     connector = aiohttp.TCPConnector(ssl=context, force_close=True)
     async with (
         aiohttp.ClientSession(
@@ -94,7 +88,7 @@ async def fetch(url: str, context: ssl.SSLContext | bool = True) -> bytes:
 
 
 def test_without_a_certificate_it_is_plain_http():
-    async def test() -> None:
+    async def test():
         async with listening(ServerConfig(http="127.0.0.1:0")) as (_, address):
             assert await fetch(f"http://{address}/") == b"http"
 
@@ -104,7 +98,7 @@ def test_without_a_certificate_it_is_plain_http():
 def test_with_one_it_is_https_and_nothing_else(tmp_path):
     ca = make_authority()
 
-    async def test() -> None:
+    async def test():
         async with listening(config(tmp_path, ca)) as (_, address):
             url = f"https://{address}/"
             assert await fetch(url, trusting(tmp_path, ca)) == b"https"
@@ -122,7 +116,7 @@ def test_a_large_answer_arrives_whole_even_at_a_slow_reader(tmp_path, version):
     context = trusting(tmp_path, ca)
     context.minimum_version = context.maximum_version = version
 
-    async def test() -> None:
+    async def test():
         async with listening(config(tmp_path, ca)) as (_, address):
             host, _, port = address.rpartition(":")
             # A small limit: what is not read is not taken from the socket either.
@@ -144,7 +138,7 @@ def test_a_large_answer_arrives_whole_even_at_a_slow_reader(tmp_path, version):
 
 
 def test_half_a_request_that_is_there_before_its_connection_is_given_up():
-    async def test() -> None:
+    async def test():
         server = make_server(http_head_s_max=0.05, http_idle_s_max=60)
         async with listening(ServerConfig(http="127.0.0.1:0"), server) as (_, address):
             host, _, port = address.rpartition(":")
@@ -162,7 +156,7 @@ def test_half_a_request_that_is_there_before_its_connection_is_given_up():
 def test_half_a_handshake_is_given_up(tmp_path, monkeypatch):
     monkeypatch.setattr("nodestate.api.server.TLS_HANDSHAKE_S_MAX", 0.05)
 
-    async def test() -> None:
+    async def test():
         async with listening(config(tmp_path, make_authority())) as (_, address):
             host, _, port = address.rpartition(":")
             reader, writer = await asyncio.open_connection(host, int(port))
@@ -178,7 +172,7 @@ def test_half_a_handshake_is_given_up(tmp_path, monkeypatch):
 def test_one_connection_too_many_is_told_so_over_tls_as_well(tmp_path):
     ca = make_authority()
 
-    async def test() -> None:
+    async def test():
         server = make_server(connections_max=1)
         async with listening(config(tmp_path, ca), server) as (_, address):
             host, _, port = address.rpartition(":")
@@ -199,7 +193,7 @@ def test_one_connection_too_many_is_told_so_over_tls_as_well(tmp_path):
 def test_one_too_many_of_an_address_is_told_so_over_tls_as_well(tmp_path):
     ca = make_authority()
 
-    async def test() -> None:
+    async def test():
         server = make_server(connections_per_address_max=1)
         async with listening(config(tmp_path, ca), server) as (_, address):
             host, _, port = address.rpartition(":")
@@ -222,7 +216,7 @@ def test_one_too_many_of_an_address_is_told_so_over_tls_as_well(tmp_path):
 
 
 def test_of_many_who_come_at_once_no_more_are_served_than_may_be():
-    async def test() -> None:
+    async def test():
         server = make_server(connections_max=1)
         async with listening(ServerConfig(http="127.0.0.1:0"), server) as (_, address):
             host, _, port = address.rpartition(":")
@@ -239,7 +233,7 @@ def test_of_many_who_come_at_once_no_more_are_served_than_may_be():
 
 
 def test_of_many_who_come_at_once_as_many_stay_as_there_is_room_for(monkeypatch):
-    async def test() -> None:
+    async def test():
         server = make_server(connections_max=100)
         async with listening(ServerConfig(http="127.0.0.1:0"), server) as (_, address):
             host, _, port = address.rpartition(":")
@@ -272,15 +266,13 @@ def test_without_room_for_a_client_it_is_sent_away_and_others_stay(
     settings = config(tmp_path, ca) if has_tls else ServerConfig(http="127.0.0.1:0")
     context = trusting(tmp_path, ca) if has_tls else None
 
-    async def is_served(
-        reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> bool:
+    async def is_served(reader, writer):
         writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
         head = await reader.readuntil(b"\r\n\r\n")
         await reader.readexactly(len(b"https" if has_tls else b"http"))
         return b" 200 " in head
 
-    async def test() -> None:
+    async def test():
         async with listening(settings) as (_, address):
             host, _, port = address.rpartition(":")
             early = await asyncio.open_connection(host, int(port), ssl=context)
@@ -307,12 +299,12 @@ def test_a_client_that_must_show_a_certificate_gets_nothing_without(tmp_path):
         http_tls_verify_client=True,
     )
 
-    def client(authority: Authority) -> ssl.SSLContext:
+    def client(authority):
         pair = server_pair(authority, is_server=False, dns_names=("client.global",))
         certificate, key = write_pair(tmp_path, "client", pair)
         return trusting(tmp_path, ca, client_cert=certificate, client_key=key)
 
-    async def test() -> None:
+    async def test():
         async with listening(settings) as (_, address):
             url = f"https://{address}/"
             assert await fetch(url, client(ca)) == b"https"
@@ -326,7 +318,7 @@ def test_a_client_that_must_show_a_certificate_gets_nothing_without(tmp_path):
 def test_a_new_certificate_is_for_new_connections_and_nobody_is_turned_away(tmp_path):
     old, new = make_authority(), make_authority()
 
-    async def test() -> None:
+    async def test():
         async with listening(config(tmp_path, old)) as (listener, address):
             url = f"https://{address}/"
             connector = aiohttp.TCPConnector(ssl=trusting(tmp_path, old))
@@ -353,10 +345,10 @@ def test_a_certificate_that_cannot_be_used_changes_nothing(tmp_path):
     ca = make_authority()
     settings = config(tmp_path, ca)
 
-    def spoil() -> None:
+    def spoil():
         Path(settings.http_tls_cert).write_bytes(b"nonsense")
 
-    async def test() -> None:
+    async def test():
         async with listening(settings) as (listener, address):
             spoil()
             with pytest.raises(ConfigError, match="http_tls_cert"):
@@ -370,10 +362,10 @@ def test_a_certificate_that_cannot_be_used_changes_nothing(tmp_path):
 def test_a_reload_without_a_descriptor_to_spare_changes_nothing(tmp_path, monkeypatch):
     old, new = make_authority(), make_authority()
 
-    def fail(_: int) -> int:
+    def fail(_):
         raise OSError(errno.EMFILE, "too many")
 
-    async def test() -> None:
+    async def test():
         async with listening(config(tmp_path, old)) as (listener, address):
             ended = listener.expires_at_s()
             config(tmp_path, new)
@@ -389,7 +381,7 @@ def test_a_reload_without_a_descriptor_to_spare_changes_nothing(tmp_path, monkey
 
 
 def test_after_closing_nobody_listens_not_even_after_a_reload():
-    async def test() -> None:
+    async def test():
         async with listening(ServerConfig(http="127.0.0.1:0")) as (listener, address):
             await listener.reload()
             assert await fetch(f"http://{address}/") == b"http"
@@ -401,7 +393,7 @@ def test_after_closing_nobody_listens_not_even_after_a_reload():
 
 
 def test_a_port_in_use_is_an_error_with_the_address():
-    async def test() -> None:
+    async def test():
         async with listening(ServerConfig(http="127.0.0.1:0")) as (_, address):
             second = HttpListener(make_server(), ServerConfig(http=address))
             with pytest.raises(ConfigError, match=f"{address}: Address already in use"):

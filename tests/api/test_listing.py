@@ -16,9 +16,9 @@ JOBS = [Job(id=str(number), priority=number % 2) for number in range(SLICE_NODES
 
 
 @pytest.mark.parametrize("per_page", [0, 1, SLICE_NODES, SLICE_NODES + 6])
-async def test_pages_lead_through_the_whole_list(per_page: int):
-    seen: list[Job] = []
-    rest: list[Job] = JOBS
+async def test_pages_lead_through_the_whole_list(per_page):
+    seen = []
+    rest = JOBS
     while rest:
         page, following = await cut_page(
             FakeClock(), rest, per_page=per_page, wanted=None
@@ -73,7 +73,7 @@ async def test_a_shared_list_shows_callers_only_what_they_may_see(
     guarded = await guard(await make_api(acl_enabled=True))
     in_team = guarded.may(team=IN_TEAM)
 
-    async def seen(caller: str) -> set[str]:
+    async def seen(caller):
         answer = await guarded.get(f"/v1/{path}?namespace=*&per_page=9", caller)
         return {entry[key] for entry in answer.json}
 

@@ -1,10 +1,9 @@
 """The two forms in which measures are sent."""
 
 from nodestate.ports import ServerAddress
-from tests.api.conftest import Api
 
 
-async def test_the_default_is_nomads_json(api: Api):
+async def test_the_default_is_nomads_json(api):
     answer = await api.get("/v1/metrics")
 
     assert answer.status == 200
@@ -13,7 +12,7 @@ async def test_the_default_is_nomads_json(api: Api):
     assert answer.nomad_headers() == set()
 
 
-async def test_prometheus_gets_its_text(api: Api):
+async def test_prometheus_gets_its_text(api):
     answer = await api.get("/v1/metrics?format=prometheus")
 
     assert answer.headers["content-type"].startswith("text/plain; version=0.0.4")
@@ -21,7 +20,7 @@ async def test_prometheus_gets_its_text(api: Api):
     assert "nodestate_api_connections 1" in answer.text
 
 
-async def test_any_server_has_the_metrics_of_those_that_answer(api: Api):
+async def test_any_server_has_the_metrics_of_those_that_answer(api):
     api.leadership.addresses += (
         ServerAddress("server2", "127.0.0.1:5647", "127.0.0.1:5646"),
         ServerAddress("server3", "127.0.0.1:6647", "127.0.0.1:6646"),

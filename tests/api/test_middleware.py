@@ -11,7 +11,6 @@ from tests.api.conftest import (
     NODE_PATH,
     SECRET,
     UNKNOWN_ID,
-    Api,
     node_body,
     read_answer,
     request_bytes,
@@ -24,7 +23,7 @@ READS = ("/v1/nodes", NODE_PATH, f"{NODE_PATH}/allocations")
 
 
 @pytest.mark.parametrize("path", [case("H1", path) for path in READS])
-async def test_reads_carry_three_headers(api: Api, path: str):
+async def test_reads_carry_three_headers(api, path):
     await api.register()
 
     answer = await api.get(path)
@@ -36,7 +35,7 @@ async def test_reads_carry_three_headers(api: Api, path: str):
 
 
 @rows("H2")
-async def test_writes_carry_the_index_alone(api: Api):
+async def test_writes_carry_the_index_alone(api):
     await api.register()
     secret = {"SecretID": SECRET}
 
@@ -63,7 +62,7 @@ async def test_writes_carry_the_index_alone(api: Api):
         case("H38", None, "9223372036854"),
     ],
 )
-async def test_the_last_contact_is_in_whole_milliseconds(api: Api, contact_s, shown):
+async def test_the_last_contact_is_in_whole_milliseconds(api, contact_s, shown):
     api.leadership.lose()
     api.leadership.last_contact_s = contact_s
 
@@ -73,7 +72,7 @@ async def test_the_last_contact_is_in_whole_milliseconds(api: Api, contact_s, sh
 
 
 @rows("H5", "H38")
-async def test_an_unknown_leader_is_said_to_be(api: Api):
+async def test_an_unknown_leader_is_said_to_be(api):
     api.leadership.lose(None)
 
     answer = await api.get("/v1/nodes?stale")
@@ -83,7 +82,7 @@ async def test_an_unknown_leader_is_said_to_be(api: Api):
 
 
 @rows("H6")
-async def test_types_are_exact(api: Api):
+async def test_types_are_exact(api):
     assert (await api.get("/v1/nodes")).headers["content-type"] == "application/json"
     text = (await api.get("/v1/x")).headers["content-type"]
     assert text == "text/plain; charset=utf-8"
@@ -101,9 +100,7 @@ async def test_types_are_exact(api: Api):
     ],
 )
 @pytest.mark.parametrize("path", ["/v1/nodes", NODE_PATH, "/v1/status/peers"])
-async def test_pretty_is_four_spaces_and_a_final_newline(
-    api: Api, path, query, is_pretty
-):
+async def test_pretty_is_four_spaces_and_a_final_newline(api, path, query, is_pretty):
     await api.register()
 
     body = (await api.get(f"{path}?{query}")).text
@@ -114,7 +111,7 @@ async def test_pretty_is_four_spaces_and_a_final_newline(
 
 
 @rows("H7")
-async def test_an_empty_list_is_pretty_too(api: Api):
+async def test_an_empty_list_is_pretty_too(api):
     assert (await api.get("/v1/nodes?pretty")).body == b"[]\n"
 
 
@@ -150,7 +147,7 @@ async def test_an_unknown_route_is_named_and_has_no_extras(make_api, path):
 
 
 @rows("H13")
-async def test_whoever_comes_to_the_front_door_is_shown_the_way(api: Api):
+async def test_whoever_comes_to_the_front_door_is_shown_the_way(api):
     answer = await api.get("/")
 
     assert (answer.status, answer.headers["location"]) == (307, "/ui/")
@@ -158,7 +155,7 @@ async def test_whoever_comes_to_the_front_door_is_shown_the_way(api: Api):
 
 
 @rows("H14")
-async def test_a_registration_needs_a_body(api: Api):
+async def test_a_registration_needs_a_body(api):
     for method in ("PUT", "POST"):
         answer = await api.ask(method, "/v1/nodes")
         assert (answer.status, answer.text) == (400, "Request body is empty")
@@ -183,7 +180,7 @@ async def test_a_registration_needs_a_body(api: Api):
         case("V19", "POST", "/v1/status/leader", "GET, HEAD"),
     ],
 )
-async def test_a_wrong_method_is_told_the_right_ones(api: Api, method, path, allowed):
+async def test_a_wrong_method_is_told_the_right_ones(api, method, path, allowed):
     answer = await api.ask(method, path, "{}")
 
     assert (answer.status, answer.text) == (405, "Invalid method")
@@ -192,7 +189,7 @@ async def test_a_wrong_method_is_told_the_right_ones(api: Api, method, path, all
 
 
 @pytest.mark.parametrize("path", [case("H17", path) for path in (*READS, "/v1/node/x")])
-async def test_head_is_the_get_without_its_body(api: Api, path):
+async def test_head_is_the_get_without_its_body(api, path):
     await api.register()
 
     head, get = await api.ask("HEAD", path), await api.get(path)
@@ -202,7 +199,7 @@ async def test_head_is_the_get_without_its_body(api: Api, path):
 
 
 @rows("H17")
-async def test_a_head_leaves_nothing_behind_on_the_connection(api: Api):
+async def test_a_head_leaves_nothing_behind_on_the_connection(api):
     async with api.connected() as (reader, writer):
         writer.write(
             request_bytes("HEAD", "/v1/nodes") + request_bytes("GET", "/v1/nodes")
@@ -212,7 +209,7 @@ async def test_a_head_leaves_nothing_behind_on_the_connection(api: Api):
 
 
 @rows("H18")
-async def test_an_origin_changes_nothing(api: Api):
+async def test_an_origin_changes_nothing(api):
     answer = await api.get("/v1/nodes", {"Origin": "http://elsewhere.example"})
 
     assert answer.status == 200
@@ -227,7 +224,7 @@ async def test_an_origin_changes_nothing(api: Api):
         case("V20", f"{NODE_PATH}/allocations"),
     ],
 )
-async def test_one_trailing_slash_is_forgiven(api: Api, path):
+async def test_one_trailing_slash_is_forgiven(api, path):
     await api.register()
 
     with_slash, without = await api.get(f"{path}/"), await api.get(path)
@@ -248,7 +245,7 @@ async def test_one_trailing_slash_is_forgiven(api: Api, path):
         case("V52", "GET", "//v1/x", "/v1/x"),
     ],
 )
-async def test_doubled_slashes_are_one(api: Api, method, path, clean_path):
+async def test_doubled_slashes_are_one(api, method, path, clean_path):
     await api.register()
 
     answer, clean = [await api.ask(method, one, "{}") for one in (path, clean_path)]
@@ -258,7 +255,7 @@ async def test_doubled_slashes_are_one(api: Api, method, path, clean_path):
 
 
 @rows("V52")
-async def test_escaped_slashes_stay_in_an_id(api: Api):
+async def test_escaped_slashes_stay_in_an_id(api):
     answer = await api.get("/v1/job//a%2F%2Fb")
 
     assert (answer.status, answer.text) == (404, "job not found")
@@ -278,14 +275,14 @@ async def test_escaped_slashes_stay_in_an_id(api: Api):
         case("H23", "GET", "/v1/node//allocations"),
     ],
 )
-async def test_a_missing_id_is_named(api: Api, method, path):
+async def test_a_missing_id_is_named(api, method, path):
     answer = await api.ask(method, path, "{}")
 
     assert (answer.status, answer.text) == (400, "missing node ID")
 
 
 @pytest.mark.parametrize("path", [case("H24", path) for path in ("/v1/nodes", "/v1/x")])
-async def test_gzip_is_used_when_it_is_named(api: Api, path):
+async def test_gzip_is_used_when_it_is_named(api, path):
     answer = await api.get(path, {"Accept-Encoding": "deflate, gzip;q=0.5"})
     plain = await api.get(path)
 
@@ -298,7 +295,7 @@ async def test_gzip_is_used_when_it_is_named(api: Api, path):
     "value",
     [case("H25", value) for value in ("gzip;q=0", "gzip; q=0.0", "*", "br", "")],
 )
-async def test_gzip_is_not_used_otherwise(api: Api, value):
+async def test_gzip_is_not_used_otherwise(api, value):
     answer = await api.get("/v1/nodes", {"Accept-Encoding": value})
 
     assert "content-encoding" not in answer.headers
@@ -323,7 +320,7 @@ async def test_gzip_is_not_used_otherwise(api: Api, value):
     ],
 )
 @pytest.mark.parametrize("path", READS)
-async def test_a_bad_parameter_is_refused_on_every_read(api: Api, path, query, text):
+async def test_a_bad_parameter_is_refused_on_every_read(api, path, query, text):
     answer = await api.get(f"{path}?{query}")
 
     assert (answer.status, answer.text) == (400, text)
@@ -333,7 +330,7 @@ async def test_a_bad_parameter_is_refused_on_every_read(api: Api, path, query, t
 @pytest.mark.parametrize(
     "name", [case("V14", "stale"), case("V14", "consistent"), case("V14", "pretty")]
 )
-async def test_a_flag_that_is_no_boolean_is_refused(api: Api, name):
+async def test_a_flag_that_is_no_boolean_is_refused(api, name):
     answer = await api.get(f"/v1/nodes?{name}=maybe")
 
     assert answer.status == 400
@@ -360,12 +357,12 @@ async def test_a_flag_that_is_no_boolean_is_refused(api: Api, name):
         case("Q2", "index=0&index=foo"),
     ],
 )
-async def test_a_good_parameter_is_answered_at_once(api: Api, query):
+async def test_a_good_parameter_is_answered_at_once(api, query):
     assert (await api.get(f"/v1/nodes?{query}")).status == 200
 
 
 @rows("H35")
-async def test_a_write_for_another_region_is_refused(api: Api):
+async def test_a_write_for_another_region_is_refused(api):
     await api.register()
 
     answer = await api.put(
@@ -379,7 +376,7 @@ async def test_a_write_for_another_region_is_refused(api: Api):
 @pytest.mark.parametrize(
     "query", [case("H37", ""), case("H37", "?stale=false"), case("H37", "?consistent")]
 )
-async def test_without_a_leader_a_read_is_refused_in_the_end(api: Api, query):
+async def test_without_a_leader_a_read_is_refused_in_the_end(api, query):
     api.leadership.lose(None)
     reading = asyncio.create_task(api.get(f"/v1/nodes{query}"))
     if query != "?consistent":
@@ -397,7 +394,7 @@ async def test_without_a_leader_a_read_is_refused_in_the_end(api: Api, query):
 
 
 @rows("V27")
-async def test_a_read_waits_for_a_leader_that_comes(api: Api):
+async def test_a_read_waits_for_a_leader_that_comes(api):
     api.leadership.lose(None)
     reading = asyncio.create_task(api.get("/v1/nodes"))
     await api.until(lambda: api.clock.timer_count() > 0)
@@ -417,7 +414,7 @@ async def test_a_read_waits_for_a_leader_that_comes(api: Api):
     ],
 )
 async def test_a_read_is_as_old_as_the_setting_allows(
-    api: Api, contact_s, is_caught_up, status
+    api, contact_s, is_caught_up, status
 ):
     api.leadership.lose(None)
     api.leadership.last_contact_s = contact_s
@@ -431,7 +428,7 @@ async def test_a_read_is_as_old_as_the_setting_allows(
 
 
 @pytest.mark.parametrize("tail", [case("H39", tail) for tail in WRITES])
-async def test_without_a_leader_a_write_is_refused_and_not_done(api: Api, tail):
+async def test_without_a_leader_a_write_is_refused_and_not_done(api, tail):
     await api.register()
     before = await api.get(f"{NODE_PATH}?stale")
     api.leadership.lose(None)
@@ -456,7 +453,7 @@ async def test_without_a_leader_a_write_is_refused_and_not_done(api: Api, tail):
 
 @pytest.mark.parametrize("tail", [case("H44", "drain"), case("H44", "eligibility")])
 @pytest.mark.parametrize("body", [None, "", " \n"])
-async def test_an_empty_body_is_said_to_be_empty(api: Api, tail, body):
+async def test_an_empty_body_is_said_to_be_empty(api, tail, body):
     answer = await api.put(f"{NODE_PATH}/{tail}", body)
 
     assert (answer.status, answer.text) == (400, "Request body is empty")
@@ -484,7 +481,7 @@ async def test_an_empty_body_is_said_to_be_empty(api: Api, tail, body):
         case("H48", "drain", '{"DrainSpec":{"Deadline":' + "9" * 5000 + "}}"),
     ],
 )
-async def test_a_malformed_body_changes_nothing(api: Api, tail, body):
+async def test_a_malformed_body_changes_nothing(api, tail, body):
     await api.register()
     before = await api.get(NODE_PATH)
 
@@ -506,7 +503,7 @@ async def test_a_malformed_body_changes_nothing(api: Api, tail, body):
         case("H47", '{"Eligibility":"eligible","eligibility":"ineligible"}'),
     ],
 )
-async def test_a_body_is_read_as_leniently_as_nomad_reads_it(api: Api, body):
+async def test_a_body_is_read_as_leniently_as_nomad_reads_it(api, body):
     await api.register()
 
     assert (await api.put(f"{NODE_PATH}/eligibility", body)).status == 200
@@ -514,7 +511,7 @@ async def test_a_body_is_read_as_leniently_as_nomad_reads_it(api: Api, body):
 
 
 @rows("H49")
-async def test_names_are_written_as_they_are(api: Api):
+async def test_names_are_written_as_they_are(api):
     await api.register(Name="<>&é/\u2028")
 
     body = (await api.get(NODE_PATH)).text
@@ -523,7 +520,7 @@ async def test_names_are_written_as_they_are(api: Api):
 
 
 @rows("G10")
-async def test_the_order_in_which_a_request_is_judged(api: Api):
+async def test_the_order_in_which_a_request_is_judged(api):
     """Spec 1.5: a broken body before a bad id, a bad word before an unknown node."""
     bad_id = await api.put("/v1/node/short/eligibility", "{")
     bad_word = await api.put(f"/v1/node/{UNKNOWN_ID}/eligibility", {"Eligibility": "x"})
@@ -537,7 +534,7 @@ async def test_the_order_in_which_a_request_is_judged(api: Api):
     assert bad_index.text == "Invalid index"
 
 
-async def test_a_defect_is_logged_and_shows_nothing_of_itself(api: Api):
+async def test_a_defect_is_logged_and_shows_nothing_of_itself(api):
     await api.register()
     api.proposer.errors.append(ZeroDivisionError("inside"))
 
@@ -561,7 +558,7 @@ async def test_a_request_id_comes_back_and_is_logged(make_api):
     assert api.logs[-1]["request_id"]
 
 
-async def test_requests_are_measured_by_route_and_status(api: Api):
+async def test_requests_are_measured_by_route_and_status(api):
     await api.get("/v1/nodes")
     await api.get(f"/v1/node/{UNKNOWN_ID}")
     await api.get("/v1/bogus")
@@ -574,7 +571,7 @@ async def test_requests_are_measured_by_route_and_status(api: Api):
     assert NODE_ID not in text
 
 
-async def test_whole_addresses_and_escapes_lead_to_the_same_place(api: Api):
+async def test_whole_addresses_and_escapes_lead_to_the_same_place(api):
     await api.register()
     body = (await api.get(NODE_PATH)).body
 

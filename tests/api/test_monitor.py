@@ -5,7 +5,6 @@ import base64
 import io
 import json
 import logging
-from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 
 import pytest
@@ -14,9 +13,9 @@ import structlog
 from nodestate.api.status import FRAME_BYTES_MAX, NOT_PERMITTED, TOO_SLOW
 from nodestate.logs import LISTENERS_MAX, WAITING_BYTES_MAX, configure_logging
 from nodestate.ports import ServerAddress
-from tests.api.conftest import NODE_ID, UNKNOWN_ID, Api
+from tests.api.conftest import NODE_ID, UNKNOWN_ID
 from tests.api.guarding import FREE_NUMBER, guard
-from tests.api.streaming import Stream, streaming
+from tests.api.streaming import streaming
 from tests.fsm.acls import delete_tokens, uuid
 
 PATH = "/v1/agent/monitor"
@@ -24,7 +23,7 @@ PLAIN = "plain=true"
 
 
 @pytest.fixture(autouse=True)
-def _logging(api: Api) -> Iterator[None]:
+def _logging(api):
     """Log as a server does, with the API's feed."""
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
@@ -36,14 +35,12 @@ def _logging(api: Api) -> Iterator[None]:
 
 
 @asynccontextmanager
-async def monitoring(
-    api: Api, query: str = "", **more: object
-) -> AsyncIterator[Stream]:
-    async with streaming(api, query, path=PATH, **more) as stream:  # type: ignore[arg-type]
+async def monitoring(api, query="", **more):
+    async with streaming(api, query, path=PATH, **more) as stream:
         yield stream
 
 
-async def next_line(api: Api, stream: Stream) -> bytes:
+async def next_line(api, stream):
     """Return the next line that is no heartbeat, however long that takes."""
     line = b"{}"
     async with asyncio.timeout(10):
@@ -54,7 +51,7 @@ async def next_line(api: Api, stream: Stream) -> bytes:
     return line
 
 
-async def test_frames_have_the_text_and_where_it_begins(api: Api):
+async def test_frames_have_the_text_and_where_it_begins(api):
     log = structlog.get_logger()
     async with monitoring(api) as stream:
         assert stream.headers["content-type"] == "application/json"
@@ -74,7 +71,7 @@ async def test_frames_have_the_text_and_where_it_begins(api: Api):
     assert (first["File"], first["FileEvent"]) == ("", "log")
 
 
-async def test_a_heartbeat_comes_again_and_again(api: Api):
+async def test_a_heartbeat_comes_again_and_again(api):
     async with monitoring(api) as stream:
         assert await stream.raw_line() == b"{}"
         reading = asyncio.create_task(stream.raw_line())
@@ -83,7 +80,7 @@ async def test_a_heartbeat_comes_again_and_again(api: Api):
             assert await reading == b"{}"
 
 
-async def test_plain_text_has_no_frames(api: Api):
+async def test_plain_text_has_no_frames(api):
     async with monitoring(api, f"{PLAIN}&log_json=true&log_level=DEBUG") as stream:
         assert stream.headers["content-type"].startswith("text/plain")
         structlog.get_logger().debug("chatter", n=1)
@@ -109,7 +106,7 @@ async def test_plain_text_has_no_frames(api: Api):
         ("region=moon", 400, None),
     ],
 )
-async def test_what_it_cannot_tell_it_refuses(api: Api, query, status, text):
+async def test_what_it_cannot_tell_it_refuses(api, query, status, text):
     api.leadership.addresses = (
         *api.leadership.addresses,
         ServerAddress("server2", "10.0.0.2:4647", "10.0.0.2:4646"),
@@ -123,12 +120,12 @@ async def test_what_it_cannot_tell_it_refuses(api: Api, query, status, text):
 
 
 @pytest.mark.parametrize("name", ["leader", "server1", "server1.global"])
-async def test_a_server_may_be_named(api: Api, name):
+async def test_a_server_may_be_named(api, name):
     async with monitoring(api, f"server_id={name}") as stream:
         assert stream.status == 200
 
 
-async def test_there_are_only_so_many(api: Api):
+async def test_there_are_only_so_many(api):
     listeners = [await _open(api) for _ in range(LISTENERS_MAX)]
 
     answer = await api.get(PATH)
@@ -139,13 +136,13 @@ async def test_there_are_only_so_many(api: Api):
         await listener.__aexit__(None, None, None)
 
 
-async def _open(api: Api):
+async def _open(api):
     monitor = monitoring(api)
     await monitor.__aenter__()
     return monitor
 
 
-async def test_who_reads_too_slowly_is_told_so_and_cut_off(api: Api):
+async def test_who_reads_too_slowly_is_told_so_and_cut_off(api):
     async with monitoring(api, PLAIN) as stream:
         for _ in range(3):
             structlog.get_logger().info("x" * (WAITING_BYTES_MAX // 2))
@@ -166,7 +163,7 @@ async def test_who_may_not_read_it_any_more_is_told_so_and_cut_off(make_api):
         assert await stream.is_over()
 
 
-async def test_who_listens_for_debugging_hears_of_each_request(api: Api):
+async def test_who_listens_for_debugging_hears_of_each_request(api):
     """Though the server itself writes none of it down, and else does not make it."""
     await api.get("/v1/regions")
     assert api.logs == []

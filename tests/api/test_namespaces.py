@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.api.conftest import Answer, Api, ApiFactory
 from tests.api.guarding import KINDS, guard
 from tests.api.working import job_body, submit
 
@@ -10,14 +9,14 @@ LIST = "/v1/namespaces"
 ONE = "/v1/namespace"
 
 
-async def submit_in(api: Api, namespace: str, id_: str = "web") -> Answer:
+async def submit_in(api, namespace, id_="web"):
     body = {"Job": job_body(id_, Namespace=namespace)}
     answer = await api.put(f"/v1/jobs?namespace={namespace}", body)
     assert answer.status == 200, answer.text
     return answer
 
 
-async def names(api: Api, query: str = "") -> list[str]:
+async def names(api, query=""):
     listed = (await api.get(LIST + query)).json
     return [one["Name"] for one in listed]
 
@@ -94,9 +93,7 @@ async def test_none_is_written(api, method, path):
     assert await names(api) == ["default"]
 
 
-async def test_everybody_sees_those_in_which_they_may_do_anything(
-    make_api: ApiFactory,
-):
+async def test_everybody_sees_those_in_which_they_may_do_anything(make_api):
     guarded = await guard(await make_api(acl_enabled=True))
     secret = guarded.may(team='namespace "team" { policy = "read" }')
 

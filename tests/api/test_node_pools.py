@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.api.conftest import NODE_ID, OTHER_ID, Api, ApiFactory
+from tests.api.conftest import NODE_ID, OTHER_ID
 from tests.api.guarding import guard
 from tests.api.working import job_body, submit
 from tests.fsm.pooling import raise_version
@@ -13,14 +13,14 @@ LIST = "/v1/node/pools"
 ONE = "/v1/node/pool"
 
 
-async def ids(api: Api, path: str) -> list[str]:
+async def ids(api, path):
     answer = await api.get(path)
     assert answer.status == 200, answer.text
     return [one["ID"] for one in answer.json]
 
 
 @pytest.fixture
-async def pooled(api: Api) -> Api:
+async def pooled(api):
     """Two nodes, one of them in a pool of its own."""
     await api.register(NODE_ID, NodePool="gpu")
     await api.register(OTHER_ID)
@@ -235,7 +235,7 @@ async def test_a_path_without_a_name_says_so(api):
     assert (await api.get(f"{ONE}/")).text == "missing node pool name"
 
 
-async def test_everybody_sees_the_pools_that_they_may_read(make_api: ApiFactory):
+async def test_everybody_sees_the_pools_that_they_may_read(make_api):
     guarded = await guard(await make_api(acl_enabled=True))
     nodes = 'node { policy = "read" }'
     secret = guarded.may(mine=f'{nodes}\nnode_pool "def*" {{ policy = "read" }}')
@@ -248,7 +248,7 @@ async def test_everybody_sees_the_pools_that_they_may_read(make_api: ApiFactory)
     assert (await guarded.get(f"{ONE}/all/nodes", secret)).status == 403
 
 
-async def test_the_jobs_of_a_pool_are_those_that_may_be_read(make_api: ApiFactory):
+async def test_the_jobs_of_a_pool_are_those_that_may_be_read(make_api):
     guarded = await guard(await make_api(acl_enabled=True))
     pools = 'node_pool "*" { policy = "read" }'
     rules = f'{pools}\nnamespace "team" {{ capabilities = ["read-job"] }}'
@@ -259,7 +259,7 @@ async def test_the_jobs_of_a_pool_are_those_that_may_be_read(make_api: ApiFactor
     assert [one["ID"] for one in listed.json] == ["team-web"]
 
 
-async def test_a_pool_is_written_by_whom_its_rules_let(make_api: ApiFactory):
+async def test_a_pool_is_written_by_whom_its_rules_let(make_api):
     guarded = await guard(await make_api(acl_enabled=True))
     rules = 'node_pool "team-*" { capabilities = ["write", "read"] }'
     secret = guarded.may(mine=rules)

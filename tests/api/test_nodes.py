@@ -1,27 +1,19 @@
 """Listing, reading and changing nodes: the rows L, R, E, D, P, G, as changed on purpose."""
 
-from typing import Any
 from urllib.parse import quote
 from uuid import UUID
 
 import pytest
 
 from nodestate.model.node import Node, NodeKey
-from tests.api.conftest import (
-    NODE_ID,
-    NODE_PATH,
-    OTHER_ID,
-    SECRET,
-    UNKNOWN_ID,
-    Api,
-)
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
 from tests.conformance.rows import case, rows
 
 ZEROS = {"EvalCreateIndex": 0, "EvalIDs": None, "Index": 0, "NodeModifyIndex": 0}
 LOOKUP = "node lookup failed: index error: "
 
 
-async def ids(api: Api, query: str) -> list[str]:
+async def ids(api, query):
     answer = await api.get(f"/v1/nodes?{query}")
     assert answer.status == 200, answer.text
     return [stub["ID"] for stub in answer.json]
@@ -31,14 +23,14 @@ async def ids(api: Api, query: str) -> list[str]:
 
 
 @rows("L1")
-async def test_a_fresh_cluster_is_empty_and_never_at_index_0(api: Api):
+async def test_a_fresh_cluster_is_empty_and_never_at_index_0(api):
     answer = await api.get("/v1/nodes")
 
     assert (answer.status, answer.body, answer.index) == (200, b"[]", 1)
 
 
 @rows("L2", "L12")
-async def test_the_list_has_every_node_by_the_bytes_of_its_id(api: Api):
+async def test_the_list_has_every_node_by_the_bytes_of_its_id(api):
     for start in ("ffffffff", "0000000a", "AAAAAAAA", "99999999"):
         await api.register(start + NODE_ID[8:])
 
@@ -48,7 +40,7 @@ async def test_the_list_has_every_node_by_the_bytes_of_its_id(api: Api):
 
 
 @rows("L3", "L4", "L5", "L11")
-async def test_prefixes(api: Api):
+async def test_prefixes(api):
     await api.register("11110000" + NODE_ID[8:])
     await api.register("11220000" + NODE_ID[8:])
     index = (await api.register(OTHER_ID)).index
@@ -72,7 +64,7 @@ async def test_prefixes(api: Api):
         case("L9", "------", 'UUID should have maximum of 4 "-"; got 6'),
     ],
 )
-async def test_a_malformed_prefix_is_refused(api: Api, prefix, text):
+async def test_a_malformed_prefix_is_refused(api, prefix, text):
     answer = await api.get(f"/v1/nodes?prefix={prefix}")
 
     assert (answer.status, answer.text) == (400, LOOKUP + text)
@@ -93,7 +85,7 @@ async def test_a_malformed_prefix_is_refused(api: Api, prefix, text):
         )
     ],
 )
-async def test_hyphens_and_case_do_not_matter(api: Api, prefix):
+async def test_hyphens_and_case_do_not_matter(api, prefix):
     await api.register()
 
     assert await ids(api, f"prefix={prefix}") == [NODE_ID]
@@ -108,19 +100,16 @@ async def test_hyphens_and_case_do_not_matter(api: Api, prefix):
         case("L13", "", ""),
     ],
 )
-async def test_the_address_is_the_host_of_the_http_address(
-    api: Api, http_addr, address
-):
+async def test_the_address_is_the_host_of_the_http_address(api, http_addr, address):
     await api.register(HTTPAddr=http_addr)
 
     assert (await api.get("/v1/nodes")).json[0]["Address"] == address
 
 
 @rows("L14", "L15", "L16")
-async def test_a_stub_has_its_keys_and_no_others(api: Api):
+async def test_a_stub_has_its_keys_and_no_others(api):
     await api.register(
-        Attributes={"nomad.version": "1.2.3"},
-        Drivers={"docker": {"Detected": True}},
+        Attributes={"nomad.version": "1.2.3"}, Drivers={"docker": {"Detected": True}}
     )
     await api.put(f"{NODE_PATH}/drain", {"DrainSpec": {}, "Meta": {"a": "b"}})
 
@@ -137,7 +126,7 @@ async def test_a_stub_has_its_keys_and_no_others(api: Api):
 
 
 @pytest.fixture
-async def six(api: Api) -> list[str]:
+async def six(api):
     """Register six nodes, half of them in another state each way."""
     registered = []
     for number in range(6):
@@ -152,8 +141,8 @@ async def six(api: Api) -> list[str]:
 
 
 @rows("L17")
-async def test_pages_follow_their_tokens(api: Api, six):
-    pages: list[list[str]] = []
+async def test_pages_follow_their_tokens(api, six):
+    pages = []
     token = ""
     while not pages or token:
         answer = await api.get(f"/v1/nodes?per_page=2&next_token={token}")
@@ -164,7 +153,7 @@ async def test_pages_follow_their_tokens(api: Api, six):
 
 
 @rows("L17")
-async def test_a_page_goes_on_behind_a_slice_of_work(api: Api):
+async def test_a_page_goes_on_behind_a_slice_of_work(api):
     """Reading is cut into slices; the page must not show where."""
     everyone = [f"{number:08x}{NODE_ID[8:]}" for number in range(300)]
     for start in range(0, 300, 100):
@@ -182,7 +171,7 @@ async def test_a_page_goes_on_behind_a_slice_of_work(api: Api):
     assert await ids(api, "pretty") == everyone
 
 
-NODE: dict[str, Any] = {
+NODE = {
     "SecretID": "6f8d9c11-0000-4000-8000-000000000001",
     "Datacenter": "dc1",
     "Name": "n",
@@ -198,12 +187,12 @@ NODE: dict[str, Any] = {
         case("L19", 'Status != "ready"', [0, 1, 2]),
     ],
 )
-async def test_a_filter_looks_at_the_record(api: Api, six, expression, found):
+async def test_a_filter_looks_at_the_record(api, six, expression, found):
     assert await ids(api, f"filter={quote(expression)}") == [six[n] for n in found]
 
 
 @rows("L19")
-async def test_a_page_is_full_of_matches(api: Api, six):
+async def test_a_page_is_full_of_matches(api, six):
     expression = quote('Status != "ready"')
 
     answer = await api.get(f"/v1/nodes?filter={expression}&per_page=2")
@@ -213,7 +202,7 @@ async def test_a_page_is_full_of_matches(api: Api, six):
 
 
 @pytest.mark.parametrize("expression", [case("L18", "Bogus ==x"), case("L18", "(")])
-async def test_a_filter_that_cannot_be_read_is_refused(api: Api, expression):
+async def test_a_filter_that_cannot_be_read_is_refused(api, expression):
     answer = await api.get(f"/v1/nodes?filter={quote(expression)}")
 
     assert answer.status == 400
@@ -222,7 +211,7 @@ async def test_a_filter_that_cannot_be_read_is_refused(api: Api, expression):
 
 @rows("L17")
 @pytest.mark.parametrize("size", ["x", "-1", "1.5", "99999999999"])
-async def test_a_page_size_that_is_none_is_refused(api: Api, size):
+async def test_a_page_size_that_is_none_is_refused(api, size):
     answer = await api.get(f"/v1/nodes?per_page={size}")
 
     assert answer.status == 400
@@ -233,7 +222,7 @@ async def test_a_page_size_that_is_none_is_refused(api: Api, size):
 @pytest.mark.parametrize(
     "word", [case("C79", word) for word in ("true", "True", "TRUE", "t", "T", "1")]
 )
-async def test_stubs_show_more_when_asked(api: Api, word):
+async def test_stubs_show_more_when_asked(api, word):
     await api.register(Attributes={"os.name": "debian", "x": "y"})
 
     (with_os,) = (await api.get(f"/v1/nodes?os={word}")).json
@@ -251,7 +240,7 @@ async def test_stubs_show_more_when_asked(api: Api, word):
     "word",
     [case("C79", word) for word in ("false", "False", "FALSE", "f", "F", "0", "")],
 )
-async def test_stubs_are_short_otherwise(api: Api, word):
+async def test_stubs_are_short_otherwise(api, word):
     await api.register()
 
     (stub,) = (await api.get(f"/v1/nodes?os={word}&resources={word}")).json
@@ -260,18 +249,18 @@ async def test_stubs_are_short_otherwise(api: Api, word):
 
 
 @pytest.mark.parametrize("name", [case("C79", "os"), case("C79", "resources")])
-async def test_a_field_flag_that_is_no_boolean_is_refused(api: Api, name):
+async def test_a_field_flag_that_is_no_boolean_is_refused(api, name):
     answer = await api.get(f"/v1/nodes?{name}=maybe")
 
     assert answer.status == 400
     assert f'"{name}" (maybe) as a bool' in answer.text
 
 
-async def test_reverse_and_unknown_parameters_change_nothing(api: Api, six):
+async def test_reverse_and_unknown_parameters_change_nothing(api, six):
     assert await ids(api, "reverse=true&_filter=x") == six
 
 
-async def test_one_changed_node_costs_one_encoding(api: Api, six):
+async def test_one_changed_node_costs_one_encoding(api, six):
     """The list shows the change, and the entries of the others are the same bytes."""
     before = (await api.get("/v1/nodes")).json
 
@@ -288,7 +277,7 @@ async def test_one_changed_node_costs_one_encoding(api: Api, six):
 
 
 @rows("R1", "R2", "R3", "R4", "R5")
-async def test_a_node_is_read_as_registered(api: Api):
+async def test_a_node_is_read_as_registered(api):
     written = await api.register()
 
     answer = await api.get(NODE_PATH)
@@ -303,7 +292,7 @@ async def test_a_node_is_read_as_registered(api: Api):
 
 
 @rows("R6")
-async def test_an_unknown_node_is_not_found_at_the_tables_index(api: Api):
+async def test_an_unknown_node_is_not_found_at_the_tables_index(api):
     index = (await api.register()).index
 
     answer = await api.get(f"/v1/node/{UNKNOWN_ID}")
@@ -314,7 +303,7 @@ async def test_an_unknown_node_is_not_found_at_the_tables_index(api: Api):
 
 
 @rows("R7")
-async def test_an_unknown_node_of_a_fresh_cluster_is_not_at_index_0(api: Api):
+async def test_an_unknown_node_of_a_fresh_cluster_is_not_at_index_0(api):
     answer = await api.get(f"/v1/node/{UNKNOWN_ID}")
 
     assert (answer.status, answer.index) == (404, 1)
@@ -338,7 +327,7 @@ async def test_an_unknown_node_of_a_fresh_cluster_is_not_at_index_0(api: Api):
         ),
     ],
 )
-async def test_a_malformed_id_is_refused(api: Api, node_id, text):
+async def test_a_malformed_id_is_refused(api, node_id, text):
     answer = await api.get(f"/v1/node/{node_id}")
 
     assert (answer.status, answer.text) == (400, LOOKUP + text)
@@ -346,7 +335,7 @@ async def test_a_malformed_id_is_refused(api: Api, node_id, text):
 
 
 @rows("R9")
-async def test_an_id_may_be_written_otherwise(api: Api):
+async def test_an_id_may_be_written_otherwise(api):
     await api.register()
 
     for other in (NODE_ID.upper(), f"{NODE_ID.replace('-', '')}----"):
@@ -354,7 +343,7 @@ async def test_an_id_may_be_written_otherwise(api: Api):
 
 
 @rows("R12", "V33", "V53")
-async def test_what_was_not_registered_is_null_or_zero(api: Api):
+async def test_what_was_not_registered_is_null_or_zero(api):
     await api.register()
 
     node = await api.read()
@@ -367,7 +356,7 @@ async def test_what_was_not_registered_is_null_or_zero(api: Api):
 
 
 @rows("R13", "V40")
-async def test_empty_maps_are_null(api: Api):
+async def test_empty_maps_are_null(api):
     await api.register(Meta={}, Links={}, Drivers={"java": {"Attributes": {}}})
 
     node, (stub,) = await api.read(), (await api.get("/v1/nodes")).json
@@ -378,7 +367,7 @@ async def test_empty_maps_are_null(api: Api):
 
 
 @rows("R14")
-async def test_device_attributes_have_all_five_keys(api: Api):
+async def test_device_attributes_have_all_five_keys(api):
     device = {"Vendor": "v", "Attributes": {"mem": {"Int": 4, "Unit": "MiB"}}}
     await api.register(NodeResources={"Devices": [device]})
 
@@ -395,7 +384,7 @@ async def test_device_attributes_have_all_five_keys(api: Api):
 @pytest.mark.parametrize(
     "tail", ["evaluate", "drain", "purge", "eligibility", "heartbeat"]
 )
-async def test_a_write_to_a_missing_node_is_404(api: Api, tail):
+async def test_a_write_to_a_missing_node_is_404(api, tail):
     body = {"Eligibility": "eligible", "DrainSpec": None, "SecretID": SECRET}
 
     answer = await api.put(f"/v1/node/{UNKNOWN_ID}/{tail}", body)
@@ -408,7 +397,7 @@ async def test_a_write_to_a_missing_node_is_404(api: Api, tail):
 @pytest.mark.parametrize(
     "tail", ["evaluate", "drain", "purge", "eligibility", "heartbeat"]
 )
-async def test_a_write_to_a_malformed_id_is_400(api: Api, tail):
+async def test_a_write_to_a_malformed_id_is_400(api, tail):
     answer = await api.put(
         f"/v1/node/12345678/{tail}",
         {"Eligibility": "eligible", "DrainSpec": None, "SecretID": SECRET},
@@ -420,7 +409,7 @@ async def test_a_write_to_a_malformed_id_is_400(api: Api, tail):
 
 @rows("E2", "E7")
 @pytest.mark.parametrize("body", [case("E9", None), case("E9", "garbage")])
-async def test_nothing_to_evaluate_writes_nothing(api: Api, body):
+async def test_nothing_to_evaluate_writes_nothing(api, body):
     await api.register()
 
     answer = await api.put(f"{NODE_PATH}/evaluate", body)
@@ -445,7 +434,7 @@ async def test_nothing_to_evaluate_writes_nothing(api: Api, body):
 
 
 @rows("P1", "P2", "P5")
-async def test_a_purged_node_is_gone(api: Api):
+async def test_a_purged_node_is_gone(api):
     await api.register()
 
     answer = await api.put(f"{NODE_PATH}/purge")
@@ -473,7 +462,7 @@ async def test_a_purged_node_is_gone(api: Api):
 @pytest.mark.parametrize(
     "deadline", [case("D1", 10_000_000_000), case("D13", 0), case("D13", -1)]
 )
-async def test_a_drain_starts(api: Api, deadline):
+async def test_a_drain_starts(api, deadline):
     await api.register()
 
     answer = await api.put(
@@ -498,7 +487,7 @@ async def test_a_drain_starts(api: Api, deadline):
 
 
 @pytest.mark.parametrize(("length", "status"), [(65_528, 200), (65_529, 400)])
-async def test_what_is_remembered_of_a_drain_has_a_size(api: Api, length, status):
+async def test_what_is_remembered_of_a_drain_has_a_size(api, length, status):
     await api.register()
     body = {"DrainSpec": {}, "Meta": {"a": "x" * length}}
 
@@ -513,7 +502,7 @@ async def test_what_is_remembered_of_a_drain_has_a_size(api: Api, length, status
 
 
 @rows("D5")
-async def test_a_repeated_drain_is_an_update(api: Api):
+async def test_a_repeated_drain_is_an_update(api):
     await api.register()
 
     for _ in range(2):
@@ -526,7 +515,7 @@ async def test_a_repeated_drain_is_an_update(api: Api):
 @pytest.mark.parametrize(
     "body", [case("D6", '{"DrainSpec":null}'), case("D14", "null"), case("D10", "{}")]
 )
-async def test_a_drain_stops_and_the_node_stays_closed(api: Api, body):
+async def test_a_drain_stops_and_the_node_stays_closed(api, body):
     await api.register()
     await api.put(f"{NODE_PATH}/drain", {"DrainSpec": {}})
 
@@ -538,7 +527,7 @@ async def test_a_drain_stops_and_the_node_stays_closed(api: Api, body):
 
 
 @rows("D11", "D12")
-async def test_mark_eligible_opens_when_stopping_alone(api: Api):
+async def test_mark_eligible_opens_when_stopping_alone(api):
     await api.register()
 
     await api.put(f"{NODE_PATH}/drain", {"DrainSpec": {}, "MarkEligible": True})
@@ -547,7 +536,7 @@ async def test_mark_eligible_opens_when_stopping_alone(api: Api):
     assert (await api.read())["SchedulingEligibility"] == "eligible"
 
 
-async def test_a_misspelt_spec_does_not_end_a_drain(api: Api):
+async def test_a_misspelt_spec_does_not_end_a_drain(api):
     await api.register()
     await api.put(f"{NODE_PATH}/drain", {"DrainSpec": {}})
 
@@ -560,7 +549,7 @@ async def test_a_misspelt_spec_does_not_end_a_drain(api: Api):
 @rows("V15")
 @pytest.mark.parametrize("tail", [case("D15", "drain"), case("G9", "eligibility")])
 @pytest.mark.parametrize("other", [OTHER_ID, "short"])
-async def test_a_body_for_another_node_is_refused(api: Api, tail, other):
+async def test_a_body_for_another_node_is_refused(api, tail, other):
     await api.register()
     before = (await api.get(NODE_PATH)).body
     body = {"NodeID": other, "DrainSpec": {}, "Eligibility": "ineligible"}
@@ -572,7 +561,7 @@ async def test_a_body_for_another_node_is_refused(api: Api, tail, other):
 
 
 @rows("D15")
-async def test_a_body_for_the_same_node_is_fine(api: Api):
+async def test_a_body_for_the_same_node_is_fine(api):
     await api.register()
     body = {"NodeID": NODE_ID.upper(), "Eligibility": "ineligible"}
 
@@ -586,7 +575,7 @@ async def test_a_body_for_the_same_node_is_fine(api: Api):
         *(case("D17", word, False) for word in ("false", "False", "0", "f")),
     ],
 )
-async def test_the_old_parameter_needs_no_body(api: Api, word, drains):
+async def test_the_old_parameter_needs_no_body(api, word, drains):
     await api.register()
     await api.put(f"{NODE_PATH}/eligibility", {"Eligibility": "ineligible"})
 
@@ -607,7 +596,7 @@ async def test_the_old_parameter_needs_no_body(api: Api, word, drains):
         case("D19", "", "Request body is empty"),
     ],
 )
-async def test_an_old_parameter_that_is_no_boolean_is_refused(api: Api, word, text):
+async def test_an_old_parameter_that_is_no_boolean_is_refused(api, word, text):
     await api.register()
 
     answer = await api.put(f"{NODE_PATH}/drain?enable={word}")
@@ -619,7 +608,7 @@ async def test_an_old_parameter_that_is_no_boolean_is_refused(api: Api, word, te
 
 
 @rows("G1", "G2", "G7", "V9")
-async def test_a_node_is_closed_and_opened(api: Api):
+async def test_a_node_is_closed_and_opened(api):
     await api.register()
 
     for word in ("ineligible", "eligible"):
@@ -648,7 +637,7 @@ async def test_a_node_is_closed_and_opened(api: Api):
         case("G4", "null", '""'),
     ],
 )
-async def test_a_word_that_is_none_is_refused(api: Api, body, word):
+async def test_a_word_that_is_none_is_refused(api, body, word):
     await api.register()
 
     answer = await api.put(f"{NODE_PATH}/eligibility", body)
@@ -658,7 +647,7 @@ async def test_a_word_that_is_none_is_refused(api: Api, body, word):
 
 
 @rows("G5", "V4")
-async def test_a_draining_node_stays_closed(api: Api):
+async def test_a_draining_node_stays_closed(api):
     await api.register()
     await api.put(f"{NODE_PATH}/drain", {"DrainSpec": {}})
 
@@ -672,7 +661,7 @@ async def test_a_draining_node_stays_closed(api: Api):
 
 
 @rows("G6")
-async def test_an_unchanged_word_writes_nothing(api: Api):
+async def test_an_unchanged_word_writes_nothing(api):
     await api.register()
     before = (await api.get(NODE_PATH)).body
 
@@ -683,7 +672,7 @@ async def test_an_unchanged_word_writes_nothing(api: Api):
 
 
 @rows("G8")
-async def test_a_node_event_in_the_body_is_refused(api: Api):
+async def test_a_node_event_in_the_body_is_refused(api):
     await api.register()
     body = {"Eligibility": "ineligible", "NodeEvent": {}}
 
@@ -692,9 +681,9 @@ async def test_a_node_event_in_the_body_is_refused(api: Api):
     assert (answer.status, answer.text) == (400, "node event must not be set")
 
 
-async def test_a_short_page_copies_no_more_than_it_has(api: Api):
+async def test_a_short_page_copies_no_more_than_it_has(api):
     class Uncopied(dict[NodeKey, Node]):
-        def copy(self) -> dict[NodeKey, Node]:
+        def copy(self):
             raise AssertionError("all nodes are copied")
 
     state = api.replica.state()

@@ -3,39 +3,36 @@
 The recorded answers of Nomad 1.6.3 are the judge: in all of them these are objects.
 """
 
-from collections.abc import Iterator, Mapping
-from typing import Any, Final
-
 import pytest
 
-from tests.api.conftest import NODE_ID, OTHER_ID, Api, ApiFactory
+from tests.api.conftest import NODE_ID, OTHER_ID
 from tests.api.everything import ROUTE, Asked, ask_everything
 from tests.api.working import add_node, group_body, schedule, submit
 
-JOB: Final = (
+JOB = (
     "Update",
     "TaskGroups[].EphemeralDisk",
     "TaskGroups[].RestartPolicy",
     "TaskGroups[].Tasks[].LogConfig",
     "TaskGroups[].Tasks[].Resources",
 )
-ROOM: Final = ("Cpu", "Disk", "Memory")
-ALLOCATED: Final = (
+ROOM = ("Cpu", "Disk", "Memory")
+ALLOCATED = (
     "AllocatedResources",
     "AllocatedResources.Shared",
     "AllocatedResources.Tasks.*.Cpu",
     "AllocatedResources.Tasks.*.Memory",
 )
-ALLOCATION: Final = (
+ALLOCATION = (
     *("Job", "Metrics", "Resources", "SharedResources", *ALLOCATED),
     *(f"Job.{path}" for path in JOB),
 )
-NODE_ROOM: Final = (
+NODE_ROOM = (
     *("NodeResources", *(f"NodeResources.{what}" for what in ROOM)),
     *("ReservedResources", *(f"ReservedResources.{what}" for what in ROOM)),
     "ReservedResources.Networks",
 )
-OBJECTS: Final[Mapping[str, tuple[str, ...]]] = {
+OBJECTS = {
     "acl.policy_read": ("RulesJSON",),
     "allocation.read": ALLOCATION,
     "allocations.list": ("[].DesiredTransition",),
@@ -51,14 +48,14 @@ OBJECTS: Final[Mapping[str, tuple[str, ...]]] = {
     "node_pool.jobs": ("[].JobSummary",),
 }
 """Where the answers of each route have an object, whatever else they have."""
-WITH_RESOURCES: Final = {
+WITH_RESOURCES = {
     "allocations.list": tuple(f"[].{path}" for path in ALLOCATED),
     "nodes.list": tuple(f"[].{path}" for path in NODE_ROOM),
 }
 """Where they have one more with `resources=true`."""
 
 
-def found_at(value: Any, path: str) -> Iterator[Any]:
+def found_at(value, path):
     """Yield what stands at a path: `[]` is each of a list, `*` each of a map."""
     step, _, rest = path.replace("[]", ".[]").lstrip(".").partition(".")
     if not step:
@@ -77,7 +74,7 @@ def found_at(value: Any, path: str) -> Iterator[Any]:
             yield from found_at(one, rest)
 
 
-def nulls(answer: Any, paths: tuple[str, ...]) -> set[str]:
+def nulls(answer, paths):
     """Return the paths at which something else than an object stands."""
     return {
         path
@@ -86,7 +83,7 @@ def nulls(answer: Any, paths: tuple[str, ...]) -> set[str]:
     }
 
 
-async def test_no_record_has_a_null_where_nomad_sends_an_object(make_api: ApiFactory):
+async def test_no_record_has_a_null_where_nomad_sends_an_object(make_api):
     found = {
         (told.asked.name, path)
         async for told in ask_everything(make_api)
@@ -99,7 +96,7 @@ async def test_no_record_has_a_null_where_nomad_sends_an_object(make_api: ApiFac
 
 
 @pytest.mark.parametrize("type_", ["service", "batch", "system"])
-async def test_the_barest_records_have_none_either(api: Api, type_: str):
+async def test_the_barest_records_have_none_either(api, type_):
     await add_node(api)
     await submit(api, Type=type_, TaskGroups=[group_body()])
     schedule(api)

@@ -3,17 +3,15 @@
 import asyncio
 import json
 from collections import defaultdict
-from collections.abc import Mapping
 from functools import cache
-from typing import Any
 
 import jsonschema_rs
 import pytest
 import schemathesis
 
-from nodestate.api.openapi import ID, LONG_ID, NEVER, READS, Route, describe
+from nodestate.api.openapi import ID, LONG_ID, NEVER, READS, describe
 from nodestate.api.routes import ROUTES
-from tests.api.conftest import UNKNOWN_ID, Answer, Api, ApiFactory
+from tests.api.conftest import UNKNOWN_ID
 from tests.api.everything import Asked, Told, ask_everything
 
 DOCUMENT = describe(ROUTES)
@@ -21,30 +19,28 @@ COMPONENTS = DOCUMENT["components"]
 PATH = "/v1/openapi.json"
 
 
-def operation_of(name: str, method: str) -> dict[str, Any]:
+def operation_of(name, method):
     """Return what the document has for a method of a route."""
     route = next(route for route in ROUTES if route.name == name)
     path = route.path.replace(":id", "{id}").replace("*id", "{id}")
-    operation: dict[str, Any] = DOCUMENT["paths"][path][method.lower()]
-    return operation
+    return DOCUMENT["paths"][path][method.lower()]
 
 
-def resolved(part: dict[str, Any]) -> dict[str, Any]:
+def resolved(part):
     """Return what a part of the document says or refers to."""
     if "$ref" not in part:
         return part
     _, _, kind, name = part["$ref"].split("/")
-    found: dict[str, Any] = COMPONENTS[kind][name]
-    return found
+    return COMPONENTS[kind][name]
 
 
 @cache
-def validator_of(schema: str) -> jsonschema_rs.Validator:
+def validator_of(schema):
     whole = {**json.loads(schema), "components": COMPONENTS}
     return jsonschema_rs.Draft202012Validator(whole, validate_formats=True)
 
 
-def faults_of(schema: Mapping[str, Any], value: Any) -> list[str]:
+def faults_of(schema, value):
     """Return what is wrong with a value, in words."""
     validator = validator_of(json.dumps(schema, sort_keys=True))
     return [
@@ -53,7 +49,7 @@ def faults_of(schema: Mapping[str, Any], value: Any) -> list[str]:
     ]
 
 
-def judge(told: Told) -> list[str]:
+def judge(told):
     """Return in what an answer is not as the document says."""
     name, method, answer = told.asked.name, told.method, told.answer
     responses = operation_of(name, method)["responses"]
@@ -63,8 +59,8 @@ def judge(told: Told) -> list[str]:
     return [*_header_faults(response, answer), *_body_faults(response, answer)]
 
 
-def _header_faults(response: Mapping[str, Any], answer: Answer) -> list[str]:
-    faults: list[str] = []
+def _header_faults(response, answer):
+    faults = []
     headers = {
         name.lower(): resolved(header)
         for name, header in response.get("headers", {}).items()
@@ -84,7 +80,7 @@ def _header_faults(response: Mapping[str, Any], answer: Answer) -> list[str]:
     return [*faults, *(f"unknown {name}" for name in sorted(unknown))]
 
 
-def _body_faults(response: Mapping[str, Any], answer: Answer) -> list[str]:
+def _body_faults(response, answer):
     content = response.get("content", {})
     if not answer.body:
         return [] if not content else [f"nothing in place of {list(content)}"]
@@ -126,7 +122,7 @@ def test_operations_have_ids_of_their_own_after_their_routes():
 
 
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.name)
-def test_each_operation_says_what_it_needs(route: Route):
+def test_each_operation_says_what_it_needs(route):
     for method in route.methods:
         operation = operation_of(route.name, method)
         assert operation["x-nodestate-need"] == route.need.name
@@ -134,7 +130,7 @@ def test_each_operation_says_what_it_needs(route: Route):
 
 
 @pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.name)
-def test_a_path_with_an_id_says_so_and_no_other(route: Route):
+def test_a_path_with_an_id_says_so_and_no_other(route):
     for method in route.methods:
         in_path = [
             parameter
@@ -159,7 +155,7 @@ def test_all_that_is_referred_to_is_there_and_nothing_else():
             assert f'"#/components/{kind}/{name}"' in text, name
 
 
-async def test_it_is_served_as_it_is_described(api: Api):
+async def test_it_is_served_as_it_is_described(api):
     answer = await api.get(PATH)
 
     assert answer.status == 200
@@ -168,9 +164,9 @@ async def test_it_is_served_as_it_is_described(api: Api):
     assert (await api.get(f"{PATH}?pretty")).json == DOCUMENT
 
 
-async def test_what_handlers_answer_is_as_the_document_says(make_api: ApiFactory):
-    faults: dict[str, list[str]] = defaultdict(list)
-    succeeded: set[str] = set()
+async def test_what_handlers_answer_is_as_the_document_says(make_api):
+    faults = defaultdict(list)
+    succeeded = set()
 
     async for told in ask_everything(make_api):
         faults[told.asked.name] += judge(told)
@@ -183,8 +179,8 @@ async def test_what_handlers_answer_is_as_the_document_says(make_api: ApiFactory
     }
 
 
-async def test_with_all_parameters_too(make_api: ApiFactory):
-    faults: dict[str, list[str]] = defaultdict(list)
+async def test_with_all_parameters_too(make_api):
+    faults = defaultdict(list)
 
     async for told in ask_everything(make_api, lambda asked: asked.all_parameters()):
         faults[told.asked.name] += judge(told)
@@ -192,8 +188,8 @@ async def test_with_all_parameters_too(make_api: ApiFactory):
     assert {name: found for name, found in faults.items() if found} == {}
 
 
-async def test_errors_are_as_the_document_says(make_api: ApiFactory):
-    faults: dict[str, list[str]] = defaultdict(list)
+async def test_errors_are_as_the_document_says(make_api):
+    faults = defaultdict(list)
 
     async for told in ask_everything(make_api, lambda _: {"index": "x", "region": "y"}):
         faults[told.asked.name] += judge(told)
@@ -201,7 +197,7 @@ async def test_errors_are_as_the_document_says(make_api: ApiFactory):
     assert {name: found for name, found in faults.items() if found} == {}
 
 
-async def test_the_index_of_what_is_not_there_is_as_the_document_says(api: Api):
+async def test_the_index_of_what_is_not_there_is_as_the_document_says(api):
     for route in ROUTES:
         if not ("id" in route.path and route.methods is READS):
             continue
@@ -211,7 +207,7 @@ async def test_the_index_of_what_is_not_there_is_as_the_document_says(api: Api):
             assert judge(told) == []
 
 
-async def test_prometheus_text_and_poor_health_are_in_the_document_too(api: Api):
+async def test_prometheus_text_and_poor_health_are_in_the_document_too(api):
     text = await api.get("/v1/metrics?format=prometheus")
     assert judge(Told(Asked("metrics"), "GET", text)) == []
 
@@ -230,9 +226,7 @@ async def test_prometheus_text_and_poor_health_are_in_the_document_too(api: Api)
     ],
     ids=str,
 )
-async def test_without_a_leader_errors_are_as_the_document_says(
-    api: Api, method: str, asked: Asked
-):
+async def test_without_a_leader_errors_are_as_the_document_says(api, method, asked):
     api.leadership.leader_id, api.leadership.last_contact_s = None, None
     timers_before = api.clock.timer_count()
     asking = asyncio.create_task(api.ask(method, asked.path({})))

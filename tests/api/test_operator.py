@@ -15,7 +15,7 @@ from nodestate.errors import (
     SnapshotError,
 )
 from nodestate.ports import ServerAddress
-from tests.api.conftest import Answer, Api, request_bytes
+from tests.api.conftest import request_bytes
 
 CONFIGURATION = "/v1/operator/raft/configuration"
 PEER = "/v1/operator/raft/peer"
@@ -25,7 +25,7 @@ ADDED = f"{PEER}?id=server4&address=10.0.0.4:4647&http=10.0.0.4:4646"
 
 
 @pytest.fixture
-async def three(api: Api) -> Api:
+async def three(api):
     """Three servers of which this one leads, and a fourth without a vote."""
     api.leadership.addresses = (
         ServerAddress("server1", "10.0.0.1:4647", "10.0.0.1:4646"),
@@ -36,18 +36,18 @@ async def three(api: Api) -> Api:
     return api
 
 
-def ids(api: Api) -> list[str]:
+def ids(api):
     return [server.server_id for server in api.leadership.addresses]
 
 
-async def delete(api: Api, query: str) -> Answer:
+async def delete(api, query):
     return await api.ask("DELETE", f"{PEER}?{query}")
 
 
 # Members
 
 
-async def test_the_configuration_lists_the_members_as_nomad_does(three: Api):
+async def test_the_configuration_lists_the_members_as_nomad_does(three):
     three.admin.learners.add("server3")
 
     answer = await three.get(CONFIGURATION)
@@ -85,7 +85,7 @@ async def test_the_configuration_lists_the_members_as_nomad_does(three: Api):
     assert answer.nomad_headers() == set()
 
 
-async def test_without_a_leader_the_configuration_must_be_asked_for_stale(three: Api):
+async def test_without_a_leader_the_configuration_must_be_asked_for_stale(three):
     three.leadership.lose(None)
 
     refused, stale = (
@@ -98,7 +98,7 @@ async def test_without_a_leader_the_configuration_must_be_asked_for_stale(three:
 
 
 @pytest.mark.parametrize("query", ["id=server2", "address=10.0.0.2:4647"])
-async def test_a_peer_is_removed_by_id_or_address(three: Api, query):
+async def test_a_peer_is_removed_by_id_or_address(three, query):
     answer = await delete(three, query)
 
     assert (answer.status, answer.body) == (200, b"")
@@ -119,7 +119,7 @@ async def test_a_peer_is_removed_by_id_or_address(three: Api, query):
         ("id=server2&region=elsewhere", 400, "No path to region"),
     ],
 )
-async def test_a_peer_must_be_named_once_and_be_one(three: Api, query, status, text):
+async def test_a_peer_must_be_named_once_and_be_one(three, query, status, text):
     answer = await delete(three, query)
 
     assert answer.status == status
@@ -128,7 +128,7 @@ async def test_a_peer_must_be_named_once_and_be_one(three: Api, query, status, t
     assert len(ids(three)) == 3
 
 
-async def test_whoever_is_asked_knows_a_member_that_was_just_added(three: Api):
+async def test_whoever_is_asked_knows_a_member_that_was_just_added(three):
     """A server that lags behind waits until it has what the leader had."""
     three.leadership.lose("server2")
     three.replica.read_gate.clear()
@@ -143,7 +143,7 @@ async def test_whoever_is_asked_knows_a_member_that_was_just_added(three: Api):
 
 
 @pytest.mark.parametrize("method", ["PUT", "POST"])
-async def test_a_peer_is_added_without_a_vote(three: Api, method):
+async def test_a_peer_is_added_without_a_vote(three, method):
     answer = await three.ask(method, ADDED)
 
     assert (answer.status, answer.json) == (200, {"Index": 8})
@@ -169,7 +169,7 @@ async def test_a_peer_is_added_without_a_vote(three: Api, method):
         ("id=a&address=h:65536&http=h:2", 'address "h:65536": the port must be'),
     ],
 )
-async def test_an_added_peer_needs_a_name_and_two_addresses(three: Api, query, part):
+async def test_an_added_peer_needs_a_name_and_two_addresses(three, query, part):
     answer = await three.put(f"{PEER}?{query}")
 
     assert answer.status == 400
@@ -188,9 +188,7 @@ async def test_an_added_peer_needs_a_name_and_two_addresses(three: Api, query, p
     ("method", "path"),
     [("DELETE", f"{PEER}?id=server2"), ("PUT", ADDED), ("PUT", TRANSFER)],
 )
-async def test_what_became_of_a_change_is_said(
-    three: Api, method, path, error, expected
-):
+async def test_what_became_of_a_change_is_said(three, method, path, error, expected):
     three.admin.errors.append(error)
 
     answer = await three.ask(method, path)
@@ -203,7 +201,7 @@ async def test_what_became_of_a_change_is_said(
     ("method", "path"),
     [("DELETE", f"{PEER}?id=server2"), ("PUT", ADDED), ("PUT", TRANSFER)],
 )
-async def test_a_change_that_was_not_made_is_tried_again(three: Api, method, path):
+async def test_a_change_that_was_not_made_is_tried_again(three, method, path):
     """A new leader takes a moment until it may change the members."""
     three.admin.errors += [NoLeaderError("x"), NoLeaderError("x")]
     asking = asyncio.create_task(three.ask(method, path))
@@ -214,7 +212,7 @@ async def test_a_change_that_was_not_made_is_tried_again(three: Api, method, pat
     assert (await asking).status == 200
 
 
-async def test_a_change_without_a_leader_ends(three: Api):
+async def test_a_change_without_a_leader_ends(three):
     three.admin.errors += [NoLeaderError("x")] * 1000
     asking = asyncio.create_task(delete(three, "id=server2"))
     await three.until(lambda: three.clock.timer_count() > 0)
@@ -228,7 +226,7 @@ async def test_a_change_without_a_leader_ends(three: Api):
     assert len(ids(three)) == 3
 
 
-async def test_other_methods_of_a_peer_are_named(three: Api):
+async def test_other_methods_of_a_peer_are_named(three):
     answer = await three.get(PEER)
 
     assert (answer.status, answer.headers["allow"]) == (405, "DELETE, POST, PUT")
@@ -250,7 +248,7 @@ SERVER3 = {"Address": "[::1]:5647", "ID": "server3"}
         ("", SERVER2),
     ],
 )
-async def test_leadership_goes_to_whom_it_is_given(three: Api, query, leader):
+async def test_leadership_goes_to_whom_it_is_given(three, query, leader):
     answer = await three.put(f"{TRANSFER}{query}")
 
     assert answer.status == 200
@@ -258,7 +256,7 @@ async def test_leadership_goes_to_whom_it_is_given(three: Api, query, leader):
     assert three.leadership.leader_id == leader["ID"]
 
 
-async def test_giving_leadership_to_the_leader_changes_nothing(three: Api):
+async def test_giving_leadership_to_the_leader_changes_nothing(three):
     term = three.leadership.term
 
     answer = await three.put(f"{TRANSFER}?id=server1")
@@ -271,7 +269,7 @@ async def test_giving_leadership_to_the_leader_changes_nothing(three: Api):
     ("query", "status"),
     [("?id=x", 404), ("?id=server1&address=10.0.0.1:4647", 400), ("?id=server3", 400)],
 )
-async def test_leadership_goes_to_one_voter_only(three: Api, query, status):
+async def test_leadership_goes_to_one_voter_only(three, query, status):
     three.admin.learners.add("server3")
 
     assert (await three.put(f"{TRANSFER}{query}")).status == status
@@ -283,12 +281,12 @@ async def test_leadership_goes_to_one_voter_only(three: Api, query, status):
 SLICE = replies.WRITE_SLICE_BYTES
 
 
-def digest_of(content: bytes) -> str:
+def digest_of(content):
     return f"sha-256={base64.b64encode(hashlib.sha256(content).digest()).decode()}"
 
 
 @pytest.mark.parametrize("length", [0, 1, SLICE - 1, SLICE, SLICE + 1, 3 * SLICE + 7])
-async def test_a_snapshot_is_sent_whole_with_its_digest(api: Api, length):
+async def test_a_snapshot_is_sent_whole_with_its_digest(api, length):
     index = (await api.register()).index
     content = api.admin.snapshot_bytes = bytes(i % 251 for i in range(length))
 
@@ -304,7 +302,7 @@ async def test_a_snapshot_is_sent_whole_with_its_digest(api: Api, length):
     assert answer.headers["x-nomad-lastcontact"] == "0"
 
 
-async def test_a_snapshot_is_the_last_answer_of_its_connection(api: Api):
+async def test_a_snapshot_is_the_last_answer_of_its_connection(api):
     content = api.admin.snapshot_bytes = b"x" * (SLICE + 1)
     received = []
     for method in ("HEAD", "GET"):
@@ -316,9 +314,7 @@ async def test_a_snapshot_is_the_last_answer_of_its_connection(api: Api):
     assert received[1] == received[0] + content
 
 
-async def test_a_snapshot_of_a_server_without_a_leader_must_be_asked_for_stale(
-    api: Api,
-):
+async def test_a_snapshot_of_a_server_without_a_leader_must_be_asked_for_stale(api):
     api.admin.snapshot_bytes = b"x"
     api.leadership.lose("server2")
     api.leadership.last_contact_s = 9.0
@@ -331,7 +327,7 @@ async def test_a_snapshot_of_a_server_without_a_leader_must_be_asked_for_stale(
     assert stale.headers["x-nomad-lastcontact"] == "9000"
 
 
-async def test_one_snapshot_is_made_at_a_time(api: Api):
+async def test_one_snapshot_is_made_at_a_time(api):
     api.admin.gate.clear()
     making = asyncio.create_task(api.get(SNAPSHOT))
     await api.until(lambda: len(api.replica.linearizable_deadlines_s) == 1)
@@ -346,7 +342,7 @@ async def test_one_snapshot_is_made_at_a_time(api: Api):
 
 
 @pytest.mark.parametrize("when", ["errors", "read_errors"])
-async def test_a_snapshot_that_cannot_be_made_says_why(api: Api, when):
+async def test_a_snapshot_that_cannot_be_made_says_why(api, when):
     api.admin.snapshot_bytes = b"x"
     getattr(api.admin, when).append(SnapshotError("the disk is full"))
 
@@ -356,7 +352,7 @@ async def test_a_snapshot_that_cannot_be_made_says_why(api: Api, when):
     assert (await api.get(SNAPSHOT)).status == 200
 
 
-async def test_a_snapshot_that_is_shorter_than_it_was_is_an_error(api: Api):
+async def test_a_snapshot_that_is_shorter_than_it_was_is_an_error(api):
     api.admin.snapshot_bytes = b"x" * (SLICE + 1)
     read_snapshot = api.admin.read_snapshot
 
@@ -365,12 +361,12 @@ async def test_a_snapshot_that_is_shorter_than_it_was_is_an_error(api: Api):
         api.admin.snapshot_bytes = b"x" * SLICE
         return piece
 
-    api.admin.read_snapshot = read_shortened  # type: ignore[method-assign]
+    api.admin.read_snapshot = read_shortened
 
     assert (await api.get(SNAPSHOT)).text.endswith(f"ends at byte {SLICE}")
 
 
-async def test_a_snapshot_that_breaks_off_ends_the_connection(api: Api):
+async def test_a_snapshot_that_breaks_off_ends_the_connection(api):
     """The head promised more, so whoever reads it sees that it is not all."""
     content = api.admin.snapshot_bytes = b"x" * (2 * SLICE)
     reads = 0
@@ -383,7 +379,7 @@ async def test_a_snapshot_that_breaks_off_ends_the_connection(api: Api):
             raise SnapshotError("it is gone")
         return await read_snapshot(*where)
 
-    api.admin.read_snapshot = read_once_more  # type: ignore[method-assign]
+    api.admin.read_snapshot = read_once_more
     async with api.connected() as (reader, writer):
         writer.write(request_bytes("GET", SNAPSHOT))
         head = await reader.readuntil(b"\r\n\r\n")

@@ -1,31 +1,26 @@
 """Pages of others: which requests they can have sent, and who notices nothing."""
 
 from types import SimpleNamespace
-from typing import Any, cast
 
 import pytest
-from aiohttp import web
 from multidict import CIMultiDict, CIMultiDictProxy
 
 from nodestate.api import middleware
 from nodestate.api.middleware import OriginCheck
 from nodestate.settings import ServerConfig, ServerEntry
-from tests.api.conftest import NODE_PATH, Api, request_bytes
+from tests.api.conftest import NODE_PATH, request_bytes
 
 WRITES = ("PUT", "POST", "DELETE", "PATCH", "BREW")
 INELIGIBLE = {"Eligibility": "ineligible"}
 
 
-def asked(method: str = "GET", **headers: str) -> web.BaseRequest:
+def asked(method="GET", **headers):
     """Return as much of a request as is looked at."""
     lines = {name.replace("_", "-"): text for name, text in headers.items()}
-    request = SimpleNamespace(
-        method=method, headers=CIMultiDictProxy(CIMultiDict(lines))
-    )
-    return cast(web.BaseRequest, request)
+    return SimpleNamespace(method=method, headers=CIMultiDictProxy(CIMultiDict(lines)))
 
 
-def check(**settings: Any) -> OriginCheck:
+def check(**settings):
     return OriginCheck(ServerConfig(**settings))
 
 
@@ -64,7 +59,6 @@ def test_who_asks_by_an_address_or_a_known_name_is_answered(host):
 def test_a_page_whose_name_leads_here_is_refused(host, method):
     problem = check().problem_with(asked(method, Host=host))
 
-    assert problem is not None
     assert (problem.status, problem.closes) == (403, True)
     assert "http_hosts_allowed" in problem.text
 
@@ -72,7 +66,6 @@ def test_a_page_whose_name_leads_here_is_refused(host, method):
 def test_what_is_shown_of_a_host_is_short_and_plain():
     problem = check().problem_with(asked(Host="é\x1b" + "a" * 10_000))
 
-    assert problem is not None
     assert problem.text.isascii()
     assert problem.text.isprintable()
     assert len(problem.text) < 200
@@ -126,7 +119,6 @@ def test_a_page_of_another_origin_may_not_write(http, headers, method):
 
     problem = check(http=http).problem_with(request)
 
-    assert problem is not None
     assert problem.status == 403
     assert "http_origins_allowed" in problem.text
 
@@ -172,9 +164,7 @@ def test_who_cannot_change_anything_is_not_asked_where_from(method):
 
 @pytest.mark.parametrize("acl_enabled", [False, True])
 async def test_a_write_of_another_page_changes_nothing(make_api, acl_enabled):
-    api: Api = await make_api(
-        acl_enabled=acl_enabled, http_response_headers={"foo": "bar"}
-    )
+    api = await make_api(acl_enabled=acl_enabled, http_response_headers={"foo": "bar"})
     headers = {"Origin": "https://evil.example", "Content-Type": "text/plain"}
 
     answer = await api.ask("PUT", f"{NODE_PATH}/eligibility", INELIGIBLE, headers)
@@ -191,7 +181,7 @@ async def test_a_write_of_another_page_changes_nothing(make_api, acl_enabled):
 async def test_a_page_reads_nothing_under_a_name_of_its_own(
     make_api, path, acl_enabled
 ):
-    api: Api = await make_api(acl_enabled=acl_enabled)
+    api = await make_api(acl_enabled=acl_enabled)
     sent = request_bytes("GET", path).replace(b"localhost", b"evil.example:4646")
 
     async with api.connected() as (reader, writer):

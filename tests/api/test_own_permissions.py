@@ -1,6 +1,5 @@
 """`GET /v1/acl/permissions`."""
 
-from tests.api.conftest import Api
 from tests.api.guarding import guard
 
 PATH = "/v1/acl/permissions"
@@ -14,7 +13,7 @@ node_pool "def*" { policy = "read" }
 """
 
 
-async def test_globs_and_denials_are_resolved(guarded: Api):
+async def test_globs_and_denials_are_resolved(guarded):
     world = await guard(guarded)
 
     shown = (await world.get(PATH, world.may(some=RULES))).json
@@ -24,7 +23,7 @@ async def test_globs_and_denials_are_resolved(guarded: Api):
     assert shown["NodePools"] == {"default": ["read"]}
 
 
-async def test_without_a_token_no_name_is_given_away(guarded: Api):
+async def test_without_a_token_no_name_is_given_away(guarded):
     await guard(guarded)
 
     shown = (await guarded.get(PATH)).json
@@ -32,7 +31,7 @@ async def test_without_a_token_no_name_is_given_away(guarded: Api):
     assert {key for key in shown if shown[key]} == {"ACLsEnabled", "AccessorID", "Name"}
 
 
-async def test_without_acls_everything_is_allowed(api: Api):
+async def test_without_acls_everything_is_allowed(api):
     shown = (await api.get(PATH)).json
 
     assert (shown["ACLsEnabled"], shown["Management"]) == (False, True)

@@ -4,24 +4,21 @@ The expectations are written from what Nomad documents for each endpoint, by met
 path, and know nothing of the needs in the table of routes.
 """
 
-from collections.abc import Mapping
-from typing import Final
-
 import pytest
 
-from nodestate.api.openapi import DELETES, PUTS, READS, WRITES, Route
+from nodestate.api.openapi import DELETES, PUTS, READS, WRITES
 from nodestate.api.routes import ROUTES
-from tests.api.conftest import NODE_ID, SECRET, Answer, ApiFactory, node_body
-from tests.api.guarding import KINDS, Guarded, guard
+from tests.api.conftest import NODE_ID, SECRET, node_body
+from tests.api.guarding import KINDS, guard
 from tests.fsm.acls import uuid
 
-READING: Final = frozenset({"read", "write", "management"})
-WRITING: Final = frozenset({"write", "management"})
-AGENTS: Final = frozenset({"own agent", "other agent"})
-NO_TOKENS: Final = frozenset({"malformed", "unknown", "accessor", "expired", "deleted"})
-VALID: Final = frozenset(KINDS) - NO_TOKENS - AGENTS
+READING = frozenset({"read", "write", "management"})
+WRITING = frozenset({"write", "management"})
+AGENTS = frozenset({"own agent", "other agent"})
+NO_TOKENS = frozenset({"malformed", "unknown", "accessor", "expired", "deleted"})
+VALID = frozenset(KINDS) - NO_TOKENS - AGENTS
 
-LETS_THROUGH: Final[Mapping[str, frozenset[str]]] = {
+LETS_THROUGH = {
     "open": frozenset(KINDS),
     "the node's secret in the body": frozenset(KINDS),
     "any token": VALID,
@@ -55,7 +52,7 @@ LETS_THROUGH: Final[Mapping[str, frozenset[str]]] = {
 """Which of `KINDS` may pass, by what an endpoint takes."""
 
 READ, WRITE, DELETE = "read", "write", "delete"
-EXPECTED: Final[Mapping[tuple[str, str], str]] = {
+EXPECTED = {
     (READ, "/v1/nodes"): "node read",
     (WRITE, "/v1/nodes"): "the node's secret in the body",
     (READ, "/v1/node/:id"): "node read, or any node's secret",
@@ -198,8 +195,8 @@ EXPECTED: Final[Mapping[tuple[str, str], str]] = {
 }
 """What each endpoint takes. A path that is not served yet may be here already."""
 
-_SORT: Final = {READS: READ, WRITES: WRITE, PUTS: WRITE, DELETES: DELETE}
-_PROOF: Final = {
+_SORT = {READS: READ, WRITES: WRITE, PUTS: WRITE, DELETES: DELETE}
+_PROOF = {
     "SecretID": SECRET,
     "Node": node_body(),
     "NodeEvents": [{"Message": "m"}],
@@ -208,18 +205,18 @@ _PROOF: Final = {
 }
 
 
-def what_it_takes(route: Route) -> str:
+def what_it_takes(route):
     key = _SORT[route.methods], route.path
     assert key in EXPECTED, f"say in EXPECTED what {key} takes"
     return EXPECTED[key]
 
 
 @pytest.fixture
-async def guarded(make_api: ApiFactory) -> Guarded:
+async def guarded(make_api):
     return await guard(await make_api(acl_enabled=True))
 
 
-def path_of(guarded: Guarded, route: Route) -> str:
+def path_of(guarded, route):
     """Return a path that leads to something, where there is something of the kind."""
     evaluations = guarded.api.replica.state().evaluations.values()
     ids = {
@@ -247,13 +244,13 @@ def path_of(guarded: Guarded, route: Route) -> str:
     return route.path
 
 
-def refusal_of(kind: str) -> str:
+def refusal_of(kind):
     """Return what is said to who may not."""
     is_known = kind in VALID or kind == "expired"
     return "Permission denied" if is_known else "ACL token not found"
 
 
-def verdict(answer: Answer) -> str:
+def verdict(answer):
     return answer.text if answer.status == 403 else "let through"
 
 

@@ -10,15 +10,15 @@ from nodestate.api.connections import BURST_S, RequestRates
 from nodestate.calls.caller import WaiterCounts
 from nodestate.calls.problems import ProblemError
 from nodestate.settings import ServerConfig
-from tests.api.conftest import NODE_PATH, Api, read_answer, request_bytes
+from tests.api.conftest import NODE_PATH, read_answer, request_bytes
 from tests.fakes import FakeClock
 
 
-def limited(clock: FakeClock, rate: float) -> RequestRates:
+def limited(clock, rate):
     return RequestRates(ServerConfig(requests_per_second_max=rate), clock)
 
 
-def accepted(limit: RequestRates, client: str = "a") -> bool:
+def accepted(limit, client="a"):
     return limit.judge_client(client) is None
 
 
@@ -69,7 +69,6 @@ def test_who_waits_as_long_as_said_is_answered():
     assert accepted(limit)
 
     problem = limit.judge_client("a")
-    assert problem is not None
     seconds = int(problem.headers.removeprefix(b"Retry-After: "))
     assert 1 <= seconds <= math.ceil(1 / 0.3)
     clock.pause(seconds)
@@ -113,7 +112,7 @@ def test_blocking_queries_are_counted_in_and_out():
 
 
 async def test_too_many_requests_are_told_the_setting(make_api):
-    api: Api = await make_api(
+    api = await make_api(
         requests_per_second_max=1, http_response_headers={"foo": "bar"}
     )
 
@@ -130,7 +129,7 @@ async def test_too_many_requests_are_told_the_setting(make_api):
 
 
 async def test_a_write_that_comes_too_fast_is_not_done(make_api):
-    api: Api = await make_api(requests_per_second_max=0.1)
+    api = await make_api(requests_per_second_max=0.1)
     await api.get("/v1/nodes")
 
     answer = await api.put(f"{NODE_PATH}/evaluate")
@@ -140,7 +139,7 @@ async def test_a_write_that_comes_too_fast_is_not_done(make_api):
 
 
 async def test_a_connection_has_a_limit_of_its_own(make_api):
-    api: Api = await make_api(connection_requests_per_second_max=1)
+    api = await make_api(connection_requests_per_second_max=1)
 
     async with api.connected() as (reader, writer):
         writer.write(request_bytes("GET", "/v1/nodes") * 3)
@@ -152,7 +151,7 @@ async def test_a_connection_has_a_limit_of_its_own(make_api):
 
 
 async def test_one_client_cannot_take_all_blocking_queries(make_api):
-    api: Api = await make_api(watchers_per_client_max=1)
+    api = await make_api(watchers_per_client_max=1)
     await api.register()
     index = (await api.get("/v1/nodes")).index
     path = f"/v1/nodes?index={index}"

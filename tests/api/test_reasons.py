@@ -6,7 +6,7 @@ from nodestate.history import decode_entry, encode_entry
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.text import format_rfc3339
-from tests.api.conftest import NODE_PATH, Api
+from tests.api.conftest import NODE_PATH
 from tests.api.guarding import DRAIN, READER, guard
 from tests.api.streaming import streaming
 from tests.fsm.acls import delete_tokens, new_token, put_tokens, secret_of, uuid
@@ -25,7 +25,7 @@ async def line_at(api, index, details="true", headers=None):
 
 
 @each_change
-async def test_the_stream_has_details_only_if_asked(api: Api, action, body):
+async def test_the_stream_has_details_only_if_asked(api, action, body):
     registered = await api.register()
     done = await api.put(f"{NODE_PATH}/{action}", {**body, "Reason": '<new> "disk"'})
 
@@ -48,7 +48,7 @@ async def test_the_stream_has_details_only_if_asked(api: Api, action, body):
 
 @each_change
 @pytest.mark.parametrize("reason", ["x" * 513, 7], ids=["long", "number"])
-async def test_a_bad_reason_changes_nothing(api: Api, action, body, reason):
+async def test_a_bad_reason_changes_nothing(api, action, body, reason):
     registered = await api.register()
 
     answer = await api.put(f"{NODE_PATH}/{action}", {**body, "Reason": reason})
@@ -58,7 +58,7 @@ async def test_a_bad_reason_changes_nothing(api: Api, action, body, reason):
     assert api.replica.applied_index() == registered.index
 
 
-async def test_the_name_of_a_token_outlives_it(guarded: Api):
+async def test_the_name_of_a_token_outlives_it(guarded):
     world = await guard(guarded)
     world.apply(put_tokens(new_token(30, name="oncall", policies=("writing",))))
     body = {**CLOSE, "Reason": "fan"}
@@ -77,9 +77,7 @@ async def test_the_name_of_a_token_outlives_it(guarded: Api):
     assert line["Details"]["ActorName"] == "oncall"
 
 
-async def test_a_drain_keeps_its_reasons_beside_its_meta_and_the_next_has_its_own(
-    api: Api,
-):
+async def test_a_drain_keeps_its_reasons_beside_its_meta_and_the_next_has_its_own(api):
     await api.register()
     path = f"{NODE_PATH}/drain"
     await api.put(path, {**DRAIN, "Meta": {"ticket": "7"}, "Reason": "a"})
@@ -96,7 +94,7 @@ async def test_a_drain_keeps_its_reasons_beside_its_meta_and_the_next_has_its_ow
     ]
 
 
-async def test_the_message_of_the_nomad_command_is_a_reason_in_the_stream(api: Api):
+async def test_the_message_of_the_nomad_command_is_a_reason_in_the_stream(api):
     await api.register()
     done = await api.put(f"{NODE_PATH}/drain", {**DRAIN, "Meta": {"message": "fan"}})
 
@@ -119,7 +117,7 @@ async def test_during_an_upgrade_a_reason_does_not_enter_the_state(
     assert tables[0] == tables[1]
 
 
-async def test_details_are_stored_and_entries_without_them_are_read(api: Api):
+async def test_details_are_stored_and_entries_without_them_are_read(api):
     await api.register()
     done = await api.put(f"{NODE_PATH}/eligibility", {**CLOSE, "Reason": "fan"})
     history = api.replica.history

@@ -5,15 +5,12 @@ import gzip
 from contextlib import AsyncExitStack, suppress
 
 import pytest
-from typing_extensions import override
 
 from nodestate.api import connections, replies
 from nodestate.api.replies import Body, Unsent, accepts_gzip
 from nodestate.fsm.state import NODES
 from nodestate.model.node import HostVolume, Node, NodeKey
-from tests.api.conftest import NODE_ID, Api, node_body, read_answer, request_bytes
-
-Stream = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+from tests.api.conftest import NODE_ID, node_body, read_answer, request_bytes
 
 
 @pytest.mark.parametrize(
@@ -59,7 +56,7 @@ async def test_one_who_goes_away_does_not_take_the_bytes_from_the_others():
     assert gzip.decompress(await staying) == body.plain
 
 
-async def large_list(api: Api) -> bytes:
+async def large_list(api):
     """Register so many nodes that their list is several slices long."""
     for start in range(0, 500, 100):
         nodes = [
@@ -73,7 +70,7 @@ async def large_list(api: Api) -> bytes:
 
 
 @pytest.mark.slow
-async def test_a_large_list_arrives_whole_and_leaves_the_connection_usable(api: Api):
+async def test_a_large_list_arrives_whole_and_leaves_the_connection_usable(api):
     body = await large_list(api)
 
     async with api.connected() as (reader, writer):
@@ -90,7 +87,7 @@ async def test_a_large_list_arrives_whole_and_leaves_the_connection_usable(api: 
 
 
 @pytest.mark.slow
-async def test_a_reader_that_takes_nothing_is_cut_off(api: Api, monkeypatch):
+async def test_a_reader_that_takes_nothing_is_cut_off(api, monkeypatch):
     await large_list(api)
     monkeypatch.setattr(connections, "WRITE_S_MAX", 0.05)
     requests = request_bytes("GET", "/v1/nodes") * 30
@@ -108,8 +105,7 @@ class Reader(asyncio.Transport):
 
     is_gone = False
 
-    @override
-    def abort(self) -> None:
+    def abort(self):
         self.is_gone = True
 
 
@@ -148,7 +144,7 @@ def test_one_answer_over_the_limit_is_sent_all_the_same():
     assert not reader.is_gone
 
 
-def put_large_nodes(api: Api) -> None:
+def put_large_nodes(api):
     """Have nodes whose list is larger than what sockets take: 12 MiB."""
     state = api.replica.state()
     for number in range(12):
@@ -158,14 +154,14 @@ def put_large_nodes(api: Api) -> None:
     state.indexes[NODES] += 1
 
 
-async def ask_and_take_nothing(api: Api, stack: AsyncExitStack, path: str) -> Stream:
+async def ask_and_take_nothing(api, stack, path):
     reader, writer = await stack.enter_async_context(api.connected(limit=1024))
     writer.write(request_bytes("GET", path))
     assert await reader.readline() == b"HTTP/1.1 200 OK\r\n"
     return reader, writer
 
 
-async def test_many_readers_of_one_list_that_take_nothing_keep_it_once(api: Api):
+async def test_many_readers_of_one_list_that_take_nothing_keep_it_once(api):
     put_large_nodes(api)
 
     async with AsyncExitStack() as stack:

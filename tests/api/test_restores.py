@@ -10,7 +10,6 @@ import pytest
 from nodestate.api import operator, request
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.snapshot import encode_pieces
-from nodestate.fsm.state import State
 from nodestate.model.command import (
     AbandonRestore,
     AddRestorePiece,
@@ -19,28 +18,28 @@ from nodestate.model.command import (
     Restoring,
 )
 from nodestate.storage.snapshots import SnapshotEncoder, SnapshotMeta
-from tests.api.conftest import NODE_PATH, OTHER_ID, Answer, Api, read_answer
+from tests.api.conftest import NODE_PATH, OTHER_ID, read_answer
 
 SNAPSHOT = "/v1/operator/snapshot"
 
 
-def file_of(pieces: list[bytes]) -> bytes:
+def file_of(pieces):
     encoder = SnapshotEncoder()
     opening = encoder.opening(SnapshotMeta(index=70, term=3))
     frames = [encoder.frame([piece]) for piece in pieces]
     return b"".join([opening, *frames, encoder.footer()])
 
 
-def snapshot_of(state: State) -> bytes:
+def snapshot_of(state):
     return file_of([piece for piece in encode_pieces(state.shallow_copy()) if piece])
 
 
-def digest_of(content: bytes) -> str:
+def digest_of(content):
     return f"sha-256={base64.b64encode(hashlib.sha256(content).digest()).decode()}"
 
 
 @pytest.fixture
-async def saved(api: Api) -> bytes:
+async def saved(api):
     """A snapshot with one node; since then another one has come."""
     await api.register()
     content = snapshot_of(api.replica.state())
@@ -48,22 +47,22 @@ async def saved(api: Api) -> bytes:
     return content
 
 
-def steps(api: Api) -> list[Restoring]:
+def steps(api):
     """Return the entries of restores."""
     return [one for one in api.proposer.commands if isinstance(one, Restoring)]
 
 
-async def restore(api: Api, content: bytes, query: str = "", **headers: str) -> Answer:
+async def restore(api, content, query="", **headers):
     named = {name.replace("_", "-"): text for name, text in headers.items()}
     return await api.ask("PUT", SNAPSHOT + query, content, named)
 
 
-async def node_count(api: Api) -> int:
+async def node_count(api):
     return len((await api.get("/v1/nodes")).json)
 
 
 @pytest.mark.parametrize("method", ["PUT", "POST"])
-async def test_a_snapshot_takes_the_place_of_the_state(api: Api, saved, method):
+async def test_a_snapshot_takes_the_place_of_the_state(api, saved, method):
     before = await node_count(api)
     headers = {"Digest": digest_of(saved)}
 
@@ -78,7 +77,7 @@ async def test_a_snapshot_takes_the_place_of_the_state(api: Api, saved, method):
     assert api.disk.staged_bytes == 0
 
 
-async def test_who_waits_for_one_node_sees_the_other_state(api: Api, saved):
+async def test_who_waits_for_one_node_sees_the_other_state(api, saved):
     closed = {"Eligibility": "ineligible"}
     assert (await api.put(f"{NODE_PATH}/eligibility", closed)).status == 200
     index = (await api.get(NODE_PATH)).index
@@ -91,9 +90,7 @@ async def test_who_waits_for_one_node_sees_the_other_state(api: Api, saved):
     assert answer.json["SchedulingEligibility"] == "eligible"
 
 
-async def test_who_asks_after_a_restore_does_not_wait_for_what_it_undid(
-    api: Api, saved
-):
+async def test_who_asks_after_a_restore_does_not_wait_for_what_it_undid(api, saved):
     closed = {"Eligibility": "ineligible"}
     assert (await api.put(f"{NODE_PATH}/eligibility", closed)).status == 200
     index = (await api.get(NODE_PATH)).index
@@ -105,7 +102,7 @@ async def test_who_asks_after_a_restore_does_not_wait_for_what_it_undid(
     assert answer.json["SchedulingEligibility"] == "eligible"
 
 
-async def test_who_waits_for_the_list_sees_the_other_state(api: Api, saved):
+async def test_who_waits_for_the_list_sees_the_other_state(api, saved):
     index = (await api.get("/v1/nodes")).index
 
     answer = await api.read_during(
@@ -127,7 +124,7 @@ async def test_who_waits_for_the_list_sees_the_other_state(api: Api, saved):
         (lambda content: content, {"Digest": "sha-256=!"}, operator.MALFORMED_DIGEST),
     ],
 )
-async def test_what_is_no_snapshot_enters_no_log(api: Api, saved, spoil, headers, part):
+async def test_what_is_no_snapshot_enters_no_log(api, saved, spoil, headers, part):
     answer = await restore(api, spoil(saved), **headers)
 
     assert answer.status == 400
@@ -137,7 +134,7 @@ async def test_what_is_no_snapshot_enters_no_log(api: Api, saved, spoil, headers
     assert api.disk.staged_bytes == 0
 
 
-async def test_a_body_over_the_limit_is_refused(api: Api, saved, monkeypatch):
+async def test_a_body_over_the_limit_is_refused(api, saved, monkeypatch):
     monkeypatch.setattr(operator, "UPLOAD_BYTES_MAX", len(saved) - 1)
 
     answer = await restore(api, saved)
@@ -147,7 +144,7 @@ async def test_a_body_over_the_limit_is_refused(api: Api, saved, monkeypatch):
     assert steps(api) == []
 
 
-async def test_pieces_that_are_no_state_change_nothing(api: Api):
+async def test_pieces_that_are_no_state_change_nothing(api):
     """Right in every checksum, and refused by the state machine: then it is forgotten."""
     await api.register()
     pieces = [piece for piece in encode_pieces(api.replica.state()) if piece]
@@ -159,7 +156,7 @@ async def test_pieces_that_are_no_state_change_nothing(api: Api):
     assert api.replica.state().restore is None
 
 
-async def test_a_full_disk_is_said_and_changes_nothing(api: Api, saved):
+async def test_a_full_disk_is_said_and_changes_nothing(api, saved):
     api.disk.bytes_free = 10
 
     full = await restore(api, saved)
@@ -182,7 +179,7 @@ async def test_a_full_disk_is_said_and_changes_nothing(api: Api, saved):
     ],
 )
 async def test_an_entry_that_is_lost_before_the_last_changes_nothing(
-    api: Api, saved, step, error, text
+    api, saved, step, error, text
 ):
     fail_at(api, step, error)
 
@@ -195,7 +192,7 @@ async def test_an_entry_that_is_lost_before_the_last_changes_nothing(
     assert api.replica.state().restore is None
 
 
-async def test_a_last_entry_that_is_lost_may_still_be_applied(api: Api, saved):
+async def test_a_last_entry_that_is_lost_may_still_be_applied(api, saved):
     pieces = sum(1 for piece in encode_pieces(api.replica.state()) if piece)
     fail_at(api, pieces + 1, OutcomeUnknownError("x"))
 
@@ -206,7 +203,7 @@ async def test_a_last_entry_that_is_lost_may_still_be_applied(api: Api, saved):
     assert not isinstance(steps(api)[-1], AbandonRestore)
 
 
-def fail_at(api: Api, step: int, error: Exception) -> None:
+def fail_at(api, step, error):
     """Have the proposal of that number fail once."""
     propose = api.proposer.propose
     count = 0
@@ -218,19 +215,17 @@ def fail_at(api: Api, step: int, error: Exception) -> None:
             raise error
         return await propose(command, **how)
 
-    api.proposer.propose = failing  # type: ignore[method-assign]
+    api.proposer.propose = failing
 
 
-async def begin_another(api: Api) -> None:
+async def begin_another(api):
     command = BeginRestore(
         restore_id="another", byte_count=1, sha256=b"s" * 32, at_ns=1
     )
     await api.proposer.propose(command, deadline_s=1.0)
 
 
-async def test_a_second_restore_is_refused_unless_the_first_is_given_up(
-    api: Api, saved
-):
+async def test_a_second_restore_is_refused_unless_the_first_is_given_up(api, saved):
     await begin_another(api)
 
     refused = await restore(api, saved)
@@ -242,7 +237,7 @@ async def test_a_second_restore_is_refused_unless_the_first_is_given_up(
     assert await node_count(api) == 1
 
 
-async def test_one_server_takes_one_at_a_time(api: Api, saved):
+async def test_one_server_takes_one_at_a_time(api, saved):
     api.proposer.gate.clear()
     first = asyncio.create_task(restore(api, saved))
     await api.until(lambda: api.disk.staged_bytes > 0)
@@ -256,7 +251,7 @@ async def test_one_server_takes_one_at_a_time(api: Api, saved):
     assert (await restore(api, saved)).status == 200
 
 
-async def test_the_same_restore_again_does_not_undo_what_came_since(api: Api, saved):
+async def test_the_same_restore_again_does_not_undo_what_came_since(api, saved):
     first = await restore(api, saved, Idempotency_Key="k")
     await api.register(OTHER_ID)
 
@@ -270,7 +265,7 @@ async def test_the_same_restore_again_does_not_undo_what_came_since(api: Api, sa
     assert api.replica.state().restore is None
 
 
-async def test_a_long_restore_has_the_time_of_a_request_for_each_entry(api: Api, saved):
+async def test_a_long_restore_has_the_time_of_a_request_for_each_entry(api, saved):
     deadlines = []
     propose = api.proposer.propose
 
@@ -279,7 +274,7 @@ async def test_a_long_restore_has_the_time_of_a_request_for_each_entry(api: Api,
         await api.clock.sleep(3.0)
         return await propose(command, deadline_s=deadline_s, **how)
 
-    api.proposer.propose = slow  # type: ignore[method-assign]
+    api.proposer.propose = slow
     restoring = asyncio.create_task(restore(api, saved))
     await api.until(lambda: len(deadlines) == 1)
 
@@ -289,7 +284,7 @@ async def test_a_long_restore_has_the_time_of_a_request_for_each_entry(api: Api,
     assert set(deadlines) == {4.0}
 
 
-async def send_chunk(writer: asyncio.StreamWriter, piece: bytes) -> None:
+async def send_chunk(writer, piece):
     writer.write(b"%x\r\n%b\r\n" % (len(piece), piece))
     await writer.drain()
 
@@ -299,7 +294,7 @@ HEAD = (
 ).encode()
 
 
-async def test_a_body_that_comes_in_chunks_is_taken(api: Api, saved):
+async def test_a_body_that_comes_in_chunks_is_taken(api, saved):
     async with api.connected() as (reader, writer):
         writer.write(HEAD)
         for start in range(0, len(saved), 100):
@@ -310,7 +305,7 @@ async def test_a_body_that_comes_in_chunks_is_taken(api: Api, saved):
 
 
 async def test_a_body_that_does_not_say_how_long_it_is_has_its_limit(
-    api: Api, saved, monkeypatch
+    api, saved, monkeypatch
 ):
     monkeypatch.setattr(operator, "UPLOAD_BYTES_MAX", len(saved) - 1)
     async with api.connected() as (reader, writer):
@@ -321,7 +316,7 @@ async def test_a_body_that_does_not_say_how_long_it_is_has_its_limit(
     assert api.disk.staged_bytes == 0
 
 
-async def test_a_body_that_stops_coming_is_given_up(api: Api, saved, monkeypatch):
+async def test_a_body_that_stops_coming_is_given_up(api, saved, monkeypatch):
     monkeypatch.setattr(request, "BODY_S_MAX", 0.05)
     async with api.connected() as (reader, writer):
         writer.write(HEAD)
@@ -332,5 +327,5 @@ async def test_a_body_that_stops_coming_is_given_up(api: Api, saved, monkeypatch
     assert (await restore(api, saved)).status == 200
 
 
-async def test_a_body_that_is_encoded_is_refused(api: Api, saved):
+async def test_a_body_that_is_encoded_is_refused(api, saved):
     assert (await restore(api, saved, Content_Encoding="gzip")).status == 415

@@ -2,9 +2,7 @@
 
 import pytest
 
-from nodestate.api.call import Call
 from nodestate.api.openapi import NOTHING, READS, WRITES, Operation, Route
-from nodestate.api.replies import Reply
 from nodestate.api.routes import ROUTES, RouteTable
 from nodestate.calls.permissions import (
     MANAGEMENT,
@@ -18,7 +16,7 @@ from nodestate.calls.permissions import (
 TABLE = RouteTable()
 
 
-def leads_to(path: str, method: str = "GET") -> tuple[str | None, str]:
+def leads_to(path, method="GET"):
     place = TABLE.find(path)
     route = None if place.resource is None else place.resource.by_method.get(method)
     return (None if route is None else route.name), place.id_text
@@ -78,7 +76,7 @@ def test_other_paths_lead_nowhere(path):
     assert (place.resource, place.missing) == (None, "")
 
 
-async def answer(call: Call) -> Reply:
+async def answer(call):
     raise AssertionError("only the way to it is looked at")
 
 
@@ -115,7 +113,6 @@ LONG = RouteTable(
 def test_long_ids_end_where_a_known_tail_begins(path, name, id_text):
     place = LONG.find(path)
 
-    assert place.resource is not None
     assert place.resource.by_method["GET"].name == name
     assert place.id_text == id_text
 
@@ -202,5 +199,4 @@ def test_what_concerns_the_cluster_takes_an_operator(route):
 def test_what_is_allowed_is_sorted():
     resource = TABLE.find("/v1/nodes").resource
 
-    assert resource is not None
     assert resource.allowed == b"GET, HEAD, POST, PUT"

@@ -3,13 +3,12 @@
 import pytest
 
 from nodestate.api.jobs import REGISTRATION_DISABLED
-from tests.api.conftest import Api
 from tests.api.working import submit
 
 PATH = "/v1/operator/scheduler/configuration"
 
 
-async def test_it_packs_and_preempts_nobody(api: Api):
+async def test_it_packs_and_preempts_nobody(api):
     answer = await api.get(PATH)
 
     assert answer.json == {
@@ -34,7 +33,7 @@ async def test_it_packs_and_preempts_nobody(api: Api):
 
 
 @pytest.mark.parametrize("method", ["PUT", "POST"])
-async def test_what_was_read_can_be_written_back(api: Api, method):
+async def test_what_was_read_can_be_written_back(api, method):
     read = (await api.get(PATH)).json["SchedulerConfig"]
 
     answer = await api.ask(method, PATH, read)
@@ -47,7 +46,7 @@ async def test_what_was_read_can_be_written_back(api: Api, method):
     assert now == read | {"ModifyIndex": answer.index}
 
 
-async def test_a_write_says_all_there_is_to_say(api: Api):
+async def test_a_write_says_all_there_is_to_say(api):
     await api.put(PATH, {"SchedulerAlgorithm": "spread", "PauseEvalBroker": True})
     await api.put(PATH, {"SchedulerAlgorithm": "spread"})
 
@@ -55,7 +54,7 @@ async def test_a_write_says_all_there_is_to_say(api: Api):
     assert (now["SchedulerAlgorithm"], now["PauseEvalBroker"]) == ("spread", False)
 
 
-async def test_a_write_may_hold_only_for_what_was_read(api: Api):
+async def test_a_write_may_hold_only_for_what_was_read(api):
     first = await api.put(f"{PATH}?cas=1", {"SchedulerAlgorithm": "spread"})
     late = await api.put(f"{PATH}?cas=1", {})
 
@@ -83,14 +82,14 @@ async def test_a_write_may_hold_only_for_what_was_read(api: Api):
         ({"SchedulerAlgorithm": "luck"}, 400, 'invalid scheduler algorithm: "luck"'),
     ],
 )
-async def test_what_cannot_be_set_is_refused_by_name(api: Api, sent, status, text):
+async def test_what_cannot_be_set_is_refused_by_name(api, sent, status, text):
     answer = await api.put(PATH, sent)
 
     assert (answer.status, answer.text) == (status, text)
     assert (await api.get(PATH)).json["Index"] == 1
 
 
-async def test_a_cluster_can_be_closed_to_new_jobs(api: Api):
+async def test_a_cluster_can_be_closed_to_new_jobs(api):
     await api.put(PATH, {"RejectJobRegistration": True})
 
     with pytest.raises(AssertionError, match=REGISTRATION_DISABLED):

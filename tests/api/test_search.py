@@ -3,24 +3,24 @@
 import pytest
 
 from nodestate.api.search import MATCHES_MAX
-from tests.api.conftest import NODE_ID, OTHER_ID, Answer, Api, ApiFactory
-from tests.api.guarding import KINDS, Guarded, guard
+from tests.api.conftest import NODE_ID, OTHER_ID
+from tests.api.guarding import KINDS, guard
 from tests.api.working import add_node, evaluations, schedule, submit
 
 PATH = "/v1/search"
 RECORDED = {"allocs", "jobs", "nodes", "evals", "deployment"}
 
 
-async def search(api: Api, prefix: str, context: str, query: str = "") -> Answer:
+async def search(api, prefix, context, query=""):
     return await api.put(PATH + query, {"Prefix": prefix, "Context": context})
 
 
-async def found(api: Api, prefix: str, context: str, query: str = "") -> list[str]:
+async def found(api, prefix, context, query=""):
     """Return what was found of the one kind that was looked for."""
     answer = await search(api, prefix, context, query)
     assert answer.status == 200, answer.text
     assert set(answer.json["Matches"]) == set(answer.json["Truncations"]) == {context}
-    matches: list[str] | None = answer.json["Matches"][context]
+    matches = answer.json["Matches"][context]
     return matches or []
 
 
@@ -187,11 +187,11 @@ async def test_it_is_asked_by_put_and_post_alone(api):
 
 
 @pytest.fixture
-async def guarded(make_api: ApiFactory) -> Guarded:
+async def guarded(make_api):
     return await guard(await make_api(acl_enabled=True))
 
 
-async def kinds_of(guarded: Guarded, secret: str, context: str = "all") -> set[str]:
+async def kinds_of(guarded, secret, context="all"):
     body = {"Prefix": "", "Context": context}
     answer = await guarded.ask("PUT", PATH, secret, body)
     assert answer.status == 200, answer.text

@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from nodestate.ports import ServerAddress
-from tests.api.conftest import Api
 
 THREE = (
     ServerAddress("server1", "10.0.0.1:4647", "10.0.0.1:4646"),
@@ -17,12 +16,12 @@ NO_LEADER = {"server": {"ok": False, "message": "no leader"}}
 
 
 @pytest.fixture
-async def three(api: Api) -> Api:
+async def three(api):
     api.leadership.addresses = THREE
     return api
 
 
-async def test_the_leader_and_the_peers_are_their_peer_addresses(three: Api):
+async def test_the_leader_and_the_peers_are_their_peer_addresses(three):
     three.leadership.lose("server2")
 
     leader = await three.get("/v1/status/leader")
@@ -33,7 +32,7 @@ async def test_the_leader_and_the_peers_are_their_peer_addresses(three: Api):
     assert leader.nomad_headers() == peers.nomad_headers() == set()
 
 
-async def test_without_a_leader_there_is_none_to_name(api: Api):
+async def test_without_a_leader_there_is_none_to_name(api):
     api.leadership.lose(None)
     asking = asyncio.create_task(api.get("/v1/status/leader"))
     await api.until(lambda: api.clock.timer_count() > 0)
@@ -61,7 +60,7 @@ async def test_without_a_leader_there_is_none_to_name(api: Api):
     ],
 )
 async def test_health_is_json_at_any_status(
-    api: Api, leader_id, contact_s, query, status, expected
+    api, leader_id, contact_s, query, status, expected
 ):
     api.leadership.leader_id = leader_id
     api.leadership.last_contact_s = contact_s
@@ -72,7 +71,7 @@ async def test_health_is_json_at_any_status(
     assert answer.headers["content-type"] == "application/json"
 
 
-async def test_a_server_that_is_no_member_is_not_well(three: Api):
+async def test_a_server_that_is_no_member_is_not_well(three):
     """Removed, or not added yet: that it hears of no leader only follows from that."""
     three.leadership.server_id = "server4"
     three.leadership.leader_id = None
@@ -84,7 +83,7 @@ async def test_a_server_that_is_no_member_is_not_well(three: Api):
     assert answer.json == {"server": {"ok": False, "message": message}}
 
 
-async def test_a_server_that_knows_of_no_cluster_says_so(api: Api):
+async def test_a_server_that_knows_of_no_cluster_says_so(api):
     """It waits for the others, or to be added: neither shows which."""
     api.leadership.addresses = ()
     api.leadership.leader_id = None
@@ -96,7 +95,7 @@ async def test_a_server_that_knows_of_no_cluster_says_so(api: Api):
     assert answer.json == {"server": {"ok": False, "message": message}}
 
 
-async def test_servers_that_disagree_are_not_well(api: Api):
+async def test_servers_that_disagree_are_not_well(api):
     api.admin.in_dispute = True
 
     answer = await api.get("/v1/agent/health")
@@ -106,7 +105,7 @@ async def test_servers_that_disagree_are_not_well(api: Api):
     assert answer.json == {"server": {"ok": False, "message": message}}
 
 
-async def test_who_is_removed_is_listed_no_more(three: Api):
+async def test_who_is_removed_is_listed_no_more(three):
     await three.ask("DELETE", "/v1/operator/raft/peer?id=server3")
 
     peers = await three.get("/v1/status/peers")
@@ -119,11 +118,11 @@ async def test_who_is_removed_is_listed_no_more(three: Api):
     ]
 
 
-async def test_a_health_of_something_else_is_refused(api: Api):
+async def test_a_health_of_something_else_is_refused(api):
     assert (await api.get("/v1/agent/health?type=x")).status == 400
 
 
-async def test_members_lead_to_the_leaders_address(three: Api):
+async def test_members_lead_to_the_leaders_address(three):
     answer = await three.get("/v1/agent/members")
 
     listed = answer.json
@@ -145,7 +144,7 @@ async def test_members_lead_to_the_leaders_address(three: Api):
     assert {member["Tags"]["expect"] for member in members} == {"3"}
 
 
-async def test_a_member_that_is_not_reached_has_failed(three: Api):
+async def test_a_member_that_is_not_reached_has_failed(three):
     three.admin.unreached = {"server2"}
 
     members = (await three.get("/v1/agent/members")).json["Members"]
@@ -153,7 +152,7 @@ async def test_a_member_that_is_not_reached_has_failed(three: Api):
     assert [one["Status"] for one in members] == ["alive", "failed", "alive"]
 
 
-async def test_a_server_alone_expects_nobody(api: Api):
+async def test_a_server_alone_expects_nobody(api):
     """The tags say so as Nomad's do."""
     (member,) = (await api.get("/v1/agent/members")).json["Members"]
 
@@ -161,5 +160,5 @@ async def test_a_server_alone_expects_nobody(api: Api):
     assert "expect" not in member["Tags"]
 
 
-async def test_there_is_one_region(api: Api):
+async def test_there_is_one_region(api):
     assert (await api.get("/v1/regions")).json == ["global"]

@@ -7,13 +7,12 @@ import pytest
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import CollectNow, NotAnswered
-from tests.api.conftest import Answer, Api
 
 COLLECT = "/v1/system/gc"
 RECONCILE = "/v1/system/reconcile/summaries"
 
 
-async def patient(api: Api, seconds: float = 5) -> asyncio.Task[Answer]:
+async def patient(api, seconds=5):
     """Ask, and let time pass until there is an answer."""
     timers = api.clock.timer_count()
     asking = asyncio.create_task(api.put(COLLECT))
@@ -22,7 +21,7 @@ async def patient(api: Api, seconds: float = 5) -> asyncio.Task[Answer]:
     return asking
 
 
-async def test_the_leader_is_asked_to_collect_garbage(api: Api):
+async def test_the_leader_is_asked_to_collect_garbage(api):
     answer = await api.put(COLLECT)
 
     assert (answer.status, answer.body) == (200, b"")
@@ -31,7 +30,7 @@ async def test_the_leader_is_asked_to_collect_garbage(api: Api):
 
 
 @pytest.mark.parametrize("error", [NoLeaderError("x"), OutcomeUnknownError("x")])
-async def test_whoever_leads_next_is_asked_again(api: Api, error):
+async def test_whoever_leads_next_is_asked_again(api, error):
     api.leader_calls.errors += [error, error]
 
     answer = await (await patient(api))
@@ -44,9 +43,9 @@ async def test_whoever_leads_next_is_asked_again(api: Api, error):
     ("may_apply", "status", "outcome"), [(False, 503, "none"), (True, 504, "unknown")]
 )
 async def test_who_asks_in_vain_is_told_what_may_still_happen(
-    api: Api, may_apply, status, outcome
+    api, may_apply, status, outcome
 ):
-    async def answer(_: bytes) -> bytes:
+    async def answer(_):
         return MSGPACK.encode(NotAnswered("x", may_apply=may_apply))
 
     api.leader_calls.answer_with(answer)
@@ -55,7 +54,7 @@ async def test_who_asks_in_vain_is_told_what_may_still_happen(
     assert (refused.status, refused.headers["x-nodestate-outcome"]) == (status, outcome)
 
 
-async def test_summaries_are_always_right(api: Api):
+async def test_summaries_are_always_right(api):
     written = api.replica.applied_index()
 
     answer = await api.put(RECONCILE)
@@ -66,5 +65,5 @@ async def test_summaries_are_always_right(api: Api):
 
 
 @pytest.mark.parametrize("path", [COLLECT, RECONCILE])
-async def test_neither_is_to_be_read(api: Api, path):
+async def test_neither_is_to_be_read(api, path):
     assert (await api.get(path)).status == 405

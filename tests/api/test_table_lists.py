@@ -2,11 +2,9 @@
 
 import asyncio
 import random
-from typing import Any
 
 import msgspec
 from hypothesis import given, settings, strategies as st
-from typing_extensions import override
 
 from nodestate.api import lists as api_lists
 from nodestate.api.lists import Lists, Selection, Table, TableLists, jobs_table
@@ -16,11 +14,11 @@ from nodestate.model.job import Job, JobSummary
 from tests.fakes import FakeClock
 
 
-def id_of(number: int) -> str:
+def id_of(number):
     return f"{number:08x}-0000-0000-0000-000000000000"
 
 
-def state_of(*numbers: int, index: int = 5, **fields: Any) -> State:
+def state_of(*numbers, index=5, **fields):
     state = State()
     for number in numbers:
         state.put_evaluation(Evaluation(id=id_of(number), **fields))
@@ -31,24 +29,24 @@ def state_of(*numbers: int, index: int = 5, **fields: Any) -> State:
 class Encoder:
     """Encodes as little as can be, and counts."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.count = 0
 
-    def __call__(self, evaluation: Evaluation) -> bytes:
+    def __call__(self, evaluation):
         self.count += 1
         return msgspec.json.encode([evaluation.id, evaluation.status])
 
 
-def by_id(state: State) -> Table:
+def by_id(state):
     index = state.table_index(EVALUATIONS)
     return Table(index, state.evaluations, state.evaluation_ids)
 
 
-def fresh_lists(encode: Any = None) -> TableLists[Evaluation]:
+def fresh_lists(encode=None):
     return TableLists(EVALUATIONS, by_id, encode or Encoder(), FakeClock())
 
 
-def ids_in(body: bytes) -> list[str]:
+def ids_in(body):
     return [id_ for id_, _ in msgspec.json.decode(body)]
 
 
@@ -114,7 +112,7 @@ async def test_so_many_lists_are_kept(monkeypatch):
 async def test_one_that_fails_is_made_by_another_who_waits():
     is_broken = True
 
-    def encode(evaluation: Evaluation) -> bytes:
+    def encode(evaluation):
         nonlocal is_broken
         if is_broken:
             is_broken = False
@@ -146,7 +144,7 @@ async def test_one_whose_maker_goes_away_is_made_by_another():
 def test_ids_stay_sorted_whatever_comes_and_goes(tables):
     """Also where the order of the table says nothing, as after a restore."""
 
-    async def play() -> None:
+    async def play():
         lists = fresh_lists()
         for index, numbers in enumerate(tables):
             order = list(numbers)
@@ -161,8 +159,7 @@ def test_ids_stay_sorted_whatever_comes_and_goes(tables):
 class SlowClock(FakeClock):
     """Each look at it takes longer than a slice may."""
 
-    @override
-    def monotonic_s(self) -> float:
+    def monotonic_s(self):
         self._elapsed_ns += 10_000_000
         return super().monotonic_s()
 
@@ -183,7 +180,7 @@ async def test_a_list_is_of_one_moment_though_others_have_their_turn():
 
 async def test_a_short_page_copies_no_more_than_it_has():
     class Uncopied(dict[str, Evaluation]):
-        def copy(self) -> dict[str, Evaluation]:
+        def copy(self):
             raise AssertionError("all are copied")
 
     state = state_of(*range(1000))
@@ -211,7 +208,7 @@ async def test_a_job_is_encoded_again_if_its_summary_has_changed():
 # Parts of a list
 
 
-async def page_of(state: State, **fields: Any) -> tuple[list[str], str]:
+async def page_of(state, **fields):
     selection = Selection("*", **fields)
     _, page = await fresh_lists().page(state, selection)
     return [one.id for one in page.records], selection.token_of(page.following)
@@ -230,7 +227,7 @@ async def test_pages_are_full_and_name_the_next_one():
 
 async def test_pages_lead_back_from_the_last_to_the_first():
     state = state_of(*range(300))
-    found: list[str] = []
+    found = []
     token = ""
 
     while len(found) < 300:
@@ -250,9 +247,7 @@ async def test_only_what_is_wanted_is_counted():
     wanted = {id_of(number) for number in range(0, 1000, 10)}
 
     found = await page_of(
-        state_of(*range(1000)),
-        per_page=60,
-        is_wanted=lambda one: one.id in wanted,
+        state_of(*range(1000)), per_page=60, is_wanted=lambda one: one.id in wanted
     )
 
     assert found == ([id_of(number) for number in range(0, 600, 10)], id_of(600))

@@ -7,11 +7,9 @@ ended once everything has run is one that was not woken.
 
 import asyncio
 import re
-from collections.abc import Callable, Iterator
 from hashlib import sha256
 from random import Random
 from types import SimpleNamespace
-from typing import Any, Final
 
 import pytest
 from multidict import CIMultiDict
@@ -24,7 +22,6 @@ from nodestate.model.command import (
     AddRestorePiece,
     AdvanceDeployments,
     BeginRestore,
-    Command,
     DeleteNodePools,
     FailDeployment,
     FinishRestore,
@@ -40,7 +37,6 @@ from nodestate.model.command import (
 from nodestate.model.job import JobKey
 from nodestate.model.node import NodePool, NodeStatus
 from nodestate.model.settings import SchedulerSettings
-from tests.api.conftest import Api, ApiFactory
 from tests.api.leading import service
 from tests.api.working import schedule
 from tests.fakes import settle
@@ -48,18 +44,16 @@ from tests.fsm import acls, entries, work
 from tests.fsm.entries import N1, N2, START_NS, id_of
 
 MANAGER, READER = acls.secret_of(1), acls.secret_of(2)
-JOBS: Final = JobKey(("default", "web")), JobKey(("team", "web"))
-RULES: Final = (
+JOBS = JobKey(("default", "web")), JobKey(("team", "web"))
+RULES = (
     'namespace "default" { policy = "read" } node { policy = "read" }',
     'namespace "*" { policy = "read" } node { policy = "read" } node_pool "*" { policy = "read" }',
     'namespace "team" { policy = "read" } node { policy = "read" }',
     'node { policy = "read" }',
     'namespace "default" { capabilities = ["list-jobs"] }',
 )
-ALLOCATIONS: Final = tuple(
-    f"{number:08x}-a110-4000-8000-000000000000" for number in range(4)
-)
-PATHS: Final = (
+ALLOCATIONS = tuple(f"{number:08x}-a110-4000-8000-000000000000" for number in range(4))
+PATHS = (
     "/v1/nodes",
     "/v1/nodes?prefix=0000",
     "/v1/jobs",
@@ -107,28 +101,28 @@ PATHS: Final = (
 )
 
 
-STEPS: Final = 250
-ASKING: Final = 12
+STEPS = 250
+ASKING = 12
 """How many clients ask, or look whether they were answered, after each command."""
 
 
 class Client:
     """Reads one path again and again, each time with the index of its last answer."""
 
-    def __init__(self, api: Api, path: str, secret: str) -> None:
+    def __init__(self, api, path, secret):
         self.api = api
         self.path = path
         self.secret = secret
         self.index = 0
-        self.answer: tuple[int, bytes] = (0, b"")
-        self.waiting: asyncio.Task[tuple[int, int, bytes]] | None = None
+        self.answer = (0, b"")
+        self.waiting = None
         self.connection = api.server()
 
-    async def read(self, index: int = 0) -> tuple[int, int, bytes]:
+    async def read(self, index=0):
         """Return status, index and body; an error has no index."""
         joint = "&" if "?" in self.path else "?"
         path = f"{self.path}{joint}index={index}" if index else self.path
-        request: Any = SimpleNamespace(
+        request = SimpleNamespace(
             method="GET",
             raw_path=path,
             path=path,
@@ -136,7 +130,7 @@ class Client:
             transport=SimpleNamespace(get_extra_info=lambda _: None),
             protocol=self.connection,
         )
-        middleware: Any = self.api.server.request_handler.__self__  # type: ignore[attr-defined]
+        middleware = self.api.server.request_handler.__self__
         target = middleware._resolve(request)
         route = target.place.resource.by_method["GET"]
         call = Call(
@@ -150,12 +144,12 @@ class Client:
         told = re.search(rb"X-Nomad-Index: (\d+)", reply.headers)
         return reply.status, int(told[1]) if told else 0, bytes(reply.body.plain)
 
-    def ask(self) -> None:
+    def ask(self):
         """Begin to wait for what is newer than the last answer."""
         if self.waiting is None:
             self.waiting = asyncio.create_task(self.read(self.index))
 
-    async def look(self) -> None:
+    async def look(self):
         """Take an answer that has come; where none has, none may be due."""
         waiting = self.waiting
         if waiting is None:
@@ -181,13 +175,13 @@ class Client:
 class World(work.Working):
     """Applies commands of all kinds to the state of an API, chosen by chance."""
 
-    def __init__(self, api: Api, random: Random) -> None:
+    def __init__(self, api, random):
         super().__init__(state=api.replica.state())
         self.api = api
         self.random = random
-        self.saved: list[bytes] = []
+        self.saved = []
 
-    def apply(self, command: Command) -> Any:
+    def apply(self, command):
         """Apply through the API's replica, which wakes who waits."""
         self.index = self.api.replica.applied_index() + 1
         if "seed" in command.__struct_fields__:
@@ -195,7 +189,7 @@ class World(work.Working):
             command = work.replace(command, seed=seed)
         return SimpleNamespace(outcome=self.api.replica.apply(command))
 
-    def step(self) -> None:
+    def step(self):
         """Apply one command, or those of a restore."""
         about = self.random.choices(
             (self.about_nodes, self.about_work, self.about_rights, self.restore),
@@ -210,7 +204,7 @@ class World(work.Working):
             return  # there is nothing that it could be about
         self.apply(command)
 
-    def about_nodes(self) -> Iterator[Callable[[], Any]]:
+    def about_nodes(self):
         key = self.random.choice((N1, N2))
         word = self.random.choice((NodeStatus.READY, NodeStatus.DOWN))
         eligible = self.random.choice(("eligible", "ineligible"))
@@ -230,7 +224,7 @@ class World(work.Working):
         yield lambda: DeleteNodePools(at_ns=START_NS, names=("gpu",))
         yield lambda: UpdateSetting(at_ns=START_NS, setting=SchedulerSettings())
 
-    def about_work(self) -> Iterator[Callable[[], Any]]:
+    def about_work(self):
         state, random = self.state, self.random
         of, key = random.choice(JOBS), random.choice((N1, N2))
         sent = work.job(of[1], namespace=of[0], priority=random.randrange(1, 9))
@@ -253,7 +247,7 @@ class World(work.Working):
             told = work.reported(known.id, random.choice(("running", "complete")))
             yield lambda told=told, key=known.node_key: work.report(told, node_key=key)
 
-    def about_rights(self) -> Iterator[Callable[[], Any]]:
+    def about_rights(self):
         rules = self.random.choice(RULES)
         name = self.random.choice(("reader", "other"))
         for _ in range(3):
@@ -268,7 +262,7 @@ class World(work.Working):
         yield lambda: acls.change_token(2, policies=("reader",), roles=(link,))
         yield lambda: acls.delete_tokens(acls.A2)
 
-    def restore(self) -> None:
+    def restore(self):
         """Bring an earlier state back; mostly, remember one."""
         if not self.saved or self.random.random() < 0.3:
             self.saved = [
@@ -292,7 +286,7 @@ class World(work.Working):
         self.accept(FinishRestore(at_ns=START_NS, restore_id="r"))
 
 
-async def begin(make_api: ApiFactory, kind: type[World], seed: int) -> World:
+async def begin(make_api, kind, seed):
     limits = {"watchers_max": 1000, "watchers_per_client_max": 1000}
     api = await make_api(acl_enabled=True, **limits)
     world = kind(api, Random(seed))
@@ -303,9 +297,7 @@ async def begin(make_api: ApiFactory, kind: type[World], seed: int) -> World:
 
 
 @pytest.mark.parametrize("seed", range(3))
-async def test_no_index_goes_back_and_every_change_ends_a_wait(
-    make_api: ApiFactory, seed: int
-):
+async def test_no_index_goes_back_and_every_change_ends_a_wait(make_api, seed):
     world = await begin(make_api, World, seed)
     api, random = world.api, world.random
     clients = [Client(api, path, who) for path in PATHS for who in (MANAGER, READER)]
@@ -331,7 +323,7 @@ async def test_no_index_goes_back_and_every_change_ends_a_wait(
 class DeployingWorld(World):
     """The same with the real scheduler, and jobs that are deployed and scaled."""
 
-    def about_nodes(self) -> Iterator[Callable[[], Any]]:
+    def about_nodes(self):
         attributes = {"driver.raw_exec": "1"}
         node = entries.registration(N1, node_resources=work.ROOM, attributes=attributes)
         for _ in range(6):
@@ -339,7 +331,7 @@ class DeployingWorld(World):
         yield lambda: entries.status(NodeStatus.DOWN, N1)
         yield lambda: entries.purge(N1)
 
-    def about_work(self) -> Iterator[Callable[[], Any]]:
+    def about_work(self):
         choice, now = self.random.choice, {"at_ns": START_NS, "seed": b""}
         key, number, flag = choice(JOBS), choice((0, 1, 2)), choice((True, False))
         sent = service(
@@ -374,7 +366,7 @@ class DeployingWorld(World):
         for status in ("running", "running", "complete"):
             yield lambda status=status: work.report(work.reported(choice(ids), status))
 
-    def paths(self) -> Iterator[str]:
+    def paths(self):
         """Yield the reads of deployments and scaling, and of each such record there is."""
         for kind in ("deployments", "scaling/policies"):
             yield from (f"/v1/{kind}", f"/v1/{kind}?namespace=*")
@@ -391,8 +383,8 @@ class DeployingWorld(World):
 @pytest.mark.parametrize("seed", range(2))
 async def test_the_same_holds_for_deployments_and_scaling(make_api, seed):
     world = await begin(make_api, DeployingWorld, seed)
-    clients: dict[tuple[str, str], Client] = {}
-    asking: list[Client] = []
+    clients = {}
+    asking = []
 
     for _ in range(STEPS):
         if world.random.random() < 0.3:

@@ -7,27 +7,27 @@ import pytest
 
 from nodestate.api.web import DIRECTORY
 from nodestate.ports import ServerAddress
-from tests.api.conftest import NODE_PATH, Api
+from tests.api.conftest import NODE_PATH
 
 OTHER = "http://127.0.0.1:5646"
 FROM_PAGE = {"X-Nodestate-Page": "1"}
 
 
-def add_server(api: Api, http: str = "127.0.0.1:5646") -> None:
+def add_server(api, http="127.0.0.1:5646"):
     api.leadership.addresses = (
         *api.leadership.addresses,
         ServerAddress("server2", "127.0.0.1:5647", http),
     )
 
 
-async def close_node(api: Api, headers: dict[str, str]):
+async def close_node(api, headers):
     await api.register()
     body = {"Eligibility": "ineligible"}
     return await api.ask("PUT", f"{NODE_PATH}/eligibility", body, headers)
 
 
 @pytest.mark.parametrize("path", ["/", "/ui"])
-async def test_the_redirect_keeps_the_query(api: Api, path):
+async def test_the_redirect_keeps_the_query(api, path):
     answer = await api.get(f"{path}?q=a%20b")
 
     assert (answer.status, answer.headers["location"]) == (307, "/ui/?q=a%20b")
@@ -35,7 +35,7 @@ async def test_the_redirect_keeps_the_query(api: Api, path):
 
 @pytest.mark.parametrize("path", ["/ui/", "/ui/jobs/a.js@default", "/ui/clients/f747"])
 async def test_every_view_is_served_without_a_token(make_api, path):
-    api: Api = await make_api(acl_enabled=True)
+    api = await make_api(acl_enabled=True)
 
     answer = await api.get(path)
 
@@ -47,15 +47,15 @@ async def test_every_view_is_served_without_a_token(make_api, path):
 
 
 @pytest.mark.parametrize("name", ["none.js", "../api/web.py", "vendor/README.md", ""])
-async def test_only_the_pages_own_files_are_served(api: Api, name):
+async def test_only_the_pages_own_files_are_served(api, name):
     assert (await api.get(f"/ui/assets/{name}")).status == 404
 
 
-async def test_the_page_cannot_be_written(api: Api):
+async def test_the_page_cannot_be_written(api):
     assert (await api.put("/ui/")).status == 405
 
 
-async def test_every_module_that_is_imported_is_served(api: Api):
+async def test_every_module_that_is_imported_is_served(api):
     for path in DIRECTORY.rglob("*.js"):
         folder = dirname(f"/ui/assets/{path.relative_to(DIRECTORY)}")
         for name in re.findall(r'from ?"(\S+\.js)"', path.read_text("utf-8")):
@@ -79,7 +79,7 @@ def test_the_page_is_under_250_kb():
         ('"><b>; script-src *:1', ""),
     ],
 )
-async def test_the_page_is_told_of_the_other_servers(api: Api, http, origin):
+async def test_the_page_is_told_of_the_other_servers(api, http, origin):
     add_server(api, http)
 
     answer = await api.get("/ui/")
@@ -90,7 +90,7 @@ async def test_the_page_is_told_of_the_other_servers(api: Api, http, origin):
 
 @pytest.mark.parametrize("origin", [OTHER, "http://localhost:5646", "http://a.example"])
 async def test_the_page_of_another_server_may_write(make_api, origin):
-    api: Api = await make_api(http_origins_allowed=("http://a.example",))
+    api = await make_api(http_origins_allowed=("http://a.example",))
     add_server(api)
 
     preflight = await api.ask("OPTIONS", NODE_PATH, headers={"Origin": origin})
@@ -109,7 +109,7 @@ async def test_the_page_of_another_server_may_write(make_api, origin):
         {"Origin": "http://localhost", "Referer": "http://localhost/ui/jobs"},
     ],
 )
-async def test_a_write_needs_a_known_origin_and_the_header(api: Api, headers):
+async def test_a_write_needs_a_known_origin_and_the_header(api, headers):
     add_server(api)
 
     written = await close_node(api, headers)

@@ -2,7 +2,6 @@
 
 import json
 
-import pytest
 from msgspec.structs import replace
 
 from nodestate.api import lists
@@ -16,7 +15,7 @@ JOB = Job(id="web", create_index=5, version=2, meta={"which": "this"})
 ALLOCATION = Allocation(id="a", job_id="web", job_create_index=5, job_version=2)
 
 
-def state_of(*jobs: Job) -> State:
+def state_of(*jobs):
     state = State()
     for job in jobs:
         state.put_job_version(job)
@@ -45,10 +44,8 @@ def test_it_is_encoded_once_for_as_long_as_it_is_the_same_record():
     assert json.loads(changed.plain)["ClientStatus"] == RUNNING
 
 
-def test_a_job_is_encoded_once_for_all_its_allocations(
-    monkeypatch: pytest.MonkeyPatch,
-):
-    encoded: list[Job] = []
+def test_a_job_is_encoded_once_for_all_its_allocations(monkeypatch):
+    encoded = []
     original = encode_job_of_allocation
 
     def encode(job):

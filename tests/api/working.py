@@ -1,20 +1,18 @@
 """Jobs over HTTP, with a scheduler that runs whenever a test says so."""
 
 import hashlib
-from typing import Any
 
 from nodestate.model.allocation import ReportedAllocation
 from nodestate.model.command import (
     SERVER,
     AgentReport,
-    ApplyPlan,
     ReportAllocations,
     UpdateEvaluations,
 )
-from nodestate.model.evaluation import EVAL_PENDING, Evaluation
+from nodestate.model.evaluation import EVAL_PENDING
 from nodestate.model.outcome import Accepted
 from nodestate.planning.plan import Scheduling
-from tests.api.conftest import NODE_ID, SECRET, Answer, Api
+from tests.api.conftest import NODE_ID, SECRET
 from tests.fakes import settle
 from tests.steps import finish
 
@@ -26,42 +24,37 @@ ROOM = {
 DRIVERS = {"raw_exec": {"Detected": True, "Healthy": True}}
 
 
-def job_body(id_: str = "web", **fields: Any) -> dict[str, Any]:
+def job_body(id_="web", **fields):
     """Return a job as its author sends it; `None` leaves a field out."""
-    job = {
-        "ID": id_,
-        "Datacenters": ["dc1"],
-        "TaskGroups": [group_body()],
-        **fields,
-    }
+    job = {"ID": id_, "Datacenters": ["dc1"], "TaskGroups": [group_body()], **fields}
     return {key: value for key, value in job.items() if value is not None}
 
 
-def group_body(**fields: Any) -> dict[str, Any]:
+def group_body(**fields):
     task = {"Name": "app", "Driver": "raw_exec", "Config": {"command": "/bin/sleep"}}
     return {"Name": "grp", "Tasks": [task], **fields}
 
 
-async def submit(api: Api, id_: str = "web", **fields: Any) -> Answer:
+async def submit(api, id_="web", **fields):
     """Register a job, which is expected to go well."""
     answer = await api.put("/v1/jobs", {"Job": job_body(id_, **fields)})
     assert answer.status == 200, answer.text
     return answer
 
 
-async def add_node(api: Api, node_id: str = NODE_ID) -> None:
+async def add_node(api, node_id=NODE_ID):
     """Register a node on which jobs can run."""
     await api.register(node_id, NodeResources=ROOM, Drivers=DRIVERS)
 
 
-def evaluations(api: Api, job_id: str = "web") -> list[Evaluation]:
+def evaluations(api, job_id="web"):
     """Return a job's evaluations, the newest last."""
     found = api.replica.state().evaluations.values()
     mine = [one for one in found if one.job_id == job_id]
     return sorted(mine, key=lambda one: one.create_index)
 
 
-def schedule(api: Api) -> None:
+def schedule(api):
     """Look at all evaluations that are due, as the leader does."""
     while True:
         found = api.replica.state().evaluations.values()
@@ -71,7 +64,7 @@ def schedule(api: Api) -> None:
         _look_at(api, min(pending, key=lambda one: one.create_index))
 
 
-def _look_at(api: Api, evaluation: Evaluation) -> None:
+def _look_at(api, evaluation):
     replica, now_ns = api.replica, api.clock.now_ns()
     scheduling = Scheduling(evaluation)
     while scheduling.is_open:
@@ -85,13 +78,13 @@ def _look_at(api: Api, evaluation: Evaluation) -> None:
     )
 
 
-def _carry_out(api: Api, command: ApplyPlan) -> Any:
+def _carry_out(api, command):
     outcome = api.replica.apply(command)
     assert isinstance(outcome, Accepted), outcome
     return outcome.plan
 
 
-def report(api: Api, status: str) -> None:
+def report(api, status):
     """Have the agent report all allocations that are not over as being in a state."""
     state = api.replica.state()
     reports = tuple(
@@ -111,7 +104,7 @@ def report(api: Api, status: str) -> None:
     assert not outcome.refused_reports
 
 
-async def still_waits(api: Api) -> None:
+async def still_waits(api):
     """Let whoever was woken have its turn: the one reader waits all the same."""
     await settle()
     assert api.gauge("nodestate_api_waiters") == 1

@@ -12,9 +12,7 @@ from nodestate.calls.audit import AuditFile
 LINES = [b"line %03d\n" % number for number in range(100)]  # 9 bytes each
 
 
-def opened(
-    path: Path, bytes_max: int = 1 << 20, files_max: int = 3, *, is_synced: bool = False
-) -> AuditFile:
+def opened(path, bytes_max=1 << 20, files_max=3, *, is_synced=False):
     return AuditFile(
         path, bytes_max=bytes_max, files_max=files_max, is_synced=is_synced
     )
@@ -88,7 +86,7 @@ def test_what_a_full_disk_took_half_of_is_taken_back(tmp_path, monkeypatch):
     really_write = os.write
     room = [4]
 
-    def write(descriptor: int, content: bytes) -> int:
+    def write(descriptor, content):
         if not room:
             raise OSError(errno.ENOSPC, "No space left on device")
         return really_write(descriptor, bytes(content[: room.pop()]))
@@ -121,7 +119,7 @@ def test_lines_before_a_failure_are_not_written_twice(tmp_path, monkeypatch):
     assert path.read_bytes() == LINES[2]
 
 
-def fail(*_: object) -> None:
+def fail(*_):
     raise OSError(errno.EROFS, "Read-only file system")
 
 

@@ -24,7 +24,7 @@ class Whole(Record, frozen=True, kw_only=True):
     config: Any = None
 
 
-def refusal(value: object) -> str:
+def refusal(value):
     with pytest.raises(RequestError) as refused:
         fit(value, Whole)
     return str(refused.value)

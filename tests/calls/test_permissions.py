@@ -11,7 +11,7 @@ NEEDS = [value for value in vars(permissions).values() if isinstance(value, Need
 LOOKING = [need for need in NEEDS if need.is_met is not None]
 
 
-def is_met(need: Need, rules: str, **query: str) -> bool:
+def is_met(need, rules, **query):
     assert need.is_met is not None
     return need.is_met(Permissions([parse_policy(rules)]), query)
 

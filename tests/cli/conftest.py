@@ -2,8 +2,6 @@
 
 import asyncio
 import io
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
-from typing import Any
 
 import msgspec
 import pytest
@@ -11,11 +9,9 @@ import pytest
 from nodestate.cli.main import execute
 from nodestate.cli.session import Session
 from nodestate.cli.terminal import Console
-from tests.scripted_server import ScriptedServer, scripted_server
+from tests.scripted_server import scripted_server
 
 NOW_NS = 1_700_000_000_000_000_000  # 2023-11-14T22:13:20Z
-
-Run = Callable[..., Awaitable["Ran"]]
 
 
 class Ran(msgspec.Struct, frozen=True):
@@ -30,49 +26,43 @@ class Ran(msgspec.Struct, frozen=True):
 class StoppedClock:
     """Always the same time."""
 
-    def now_ns(self) -> int:
+    def now_ns(self):
         return NOW_NS
 
-    def monotonic_s(self) -> float:
+    def monotonic_s(self):
         return 0.0
 
-    async def sleep(self, seconds: float) -> None:
+    async def sleep(self, seconds):
         raise AssertionError("nothing in a command sleeps")
 
-    def call_later(self, seconds: float, callback: Callable[[], None]) -> Any:
+    def call_later(self, seconds, callback):
         raise AssertionError("nothing in a command sets a timer")
 
 
 class CountingIds:
     """Ids that can be told apart and foretold."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self._count = 0
 
-    def new_id(self) -> str:
+    def new_id(self):
         self._count += 1
         return f"00000000-0000-4000-8000-{self._count:012d}"
 
-    def new_seed(self) -> bytes:
+    def new_seed(self):
         return bytes(16)
 
-    def jitter(self) -> float:
+    def jitter(self):
         return 0.0
 
 
-def typed_in(text: str | bytes) -> io.TextIOWrapper:
+def typed_in(text):
     """Return what a command reads from, with this in it."""
     content = text.encode() if isinstance(text, str) else text
     return io.TextIOWrapper(io.BytesIO(content), encoding="utf-8")
 
 
-def run_command(
-    words: list[str],
-    *,
-    environment: Mapping[str, str] | None = None,
-    typed: str | bytes = "",
-    has_colour: bool = False,
-) -> Ran:
+def run_command(words, *, environment=None, typed="", has_colour=False):
     out, err = io.StringIO(), io.StringIO()
     session = Session(
         console=Console(out, err, typed_in(typed), has_colour=has_colour),
@@ -88,22 +78,17 @@ def run_command(
 
 
 @pytest.fixture
-async def scripted() -> AsyncIterator[ScriptedServer]:
+async def scripted():
     """Serve a script on a free port."""
     async with scripted_server() as script:
         yield script
 
 
 @pytest.fixture
-def run(scripted: ScriptedServer) -> Run:
+def run(scripted):
     """Run a command against the scripted server, off the loop that serves it."""
 
-    async def run_it(
-        *words: str,
-        environment: Mapping[str, str] | None = None,
-        typed: str | bytes = "",
-        has_colour: bool = False,
-    ) -> Ran:
+    async def run_it(*words, environment=None, typed="", has_colour=False):
         known = {"NODESTATE_ADDR": scripted.address, **(environment or {})}
         return await asyncio.to_thread(
             run_command,

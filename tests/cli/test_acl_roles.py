@@ -38,8 +38,7 @@ async def test_a_role_is_made_as_the_flags_say(scripted, run):
 
 
 @pytest.mark.parametrize(
-    ("words", "path"),
-    [([ROLE_ID], PATH), (["-by-name", "r"], "/v1/acl/role/name/r")],
+    ("words", "path"), [([ROLE_ID], PATH), (["-by-name", "r"], "/v1/acl/role/name/r")]
 )
 async def test_a_role_is_shown(scripted, run, words, path):
     scripted.on(path, Answer(role()))

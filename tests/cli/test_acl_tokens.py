@@ -39,7 +39,7 @@ ID                                    Name
 """
 
 
-def manager() -> dict[str, object]:
+def manager():
     return token(Name="Bootstrap Token", Type="management", Policies=None, Global=True)
 
 

@@ -7,17 +7,17 @@ import pytest
 from nodestate.cli import agent
 from nodestate.errors import ConfigError
 from nodestate.settings import SECRET_SETTINGS, SETTINGS, ServerConfig
-from tests.cli.conftest import Ran, run_command
+from tests.cli.conftest import run_command
 
 
 class FakeServer:
     """Takes down what it is run with, and whether its directory was there."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.config = ServerConfig()
         self.had_directory = False
 
-    def run(self, config: ServerConfig) -> int:
+    def run(self, config):
         self.config = config
         self.had_directory = Path(config.data_dir).is_dir()
         if config.http.endswith(":81"):
@@ -32,7 +32,7 @@ def server(monkeypatch):
     return fake
 
 
-def agent_run(*words: str, **environment: str) -> Ran:
+def agent_run(*words, **environment):
     return run_command(["agent", *words], environment=environment)
 
 

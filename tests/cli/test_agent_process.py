@@ -52,7 +52,7 @@ def dev_server(tmp_path):
 def command(dev_server, capsys):
     _, address = dev_server
 
-    def run(*words: str) -> str:
+    def run(*words):
         code = main([*words, "-address", address])
         captured = capsys.readouterr()
         assert code == 0, captured.err

@@ -15,7 +15,7 @@ from tests.scripted_server import NODE_ID, Answer
 UNREACHABLE = {"NODESTATE_ADDR": "http://127.0.0.1:1"}
 
 
-def offered(*words: str) -> list[str]:
+def offered(*words):
     ran = run_command(["__complete", *words], environment=UNREACHABLE)
     assert (ran.code, ran.err) == (0, "")
     return [line.partition("\t")[0] for line in ran.out.splitlines()]

@@ -5,7 +5,6 @@ import os
 
 import msgspec
 import pytest
-from typing_extensions import override
 
 from nodestate.cli import terminal as console_module
 from nodestate.cli.terminal import Console, bar, cut, wants_colour
@@ -14,8 +13,7 @@ from nodestate.cli.terminal import Console, bar, cut, wants_colour
 class Terminal(io.StringIO):
     """Text that goes to a terminal."""
 
-    @override
-    def isatty(self) -> bool:
+    def isatty(self):
         return True
 
 
@@ -95,7 +93,7 @@ def test_a_screen_shows_what_fits_and_gives_the_terminal_back(narrow):
     out = Terminal()
     console = Console(out, io.StringIO(), io.StringIO())
 
-    def draw_until_interrupted() -> None:
+    def draw_until_interrupted():
         with console.screen() as screen:
             screen.draw(["a", "b" * 30, "c", "d"])
             raise KeyboardInterrupt

@@ -1,7 +1,5 @@
 """The monitor of a drain: what is said, and when it lets go."""
 
-from typing import Any
-
 import pytest
 
 from nodestate.cli.drains import DEADLINE_NS_DEFAULT
@@ -21,7 +19,7 @@ STRATEGY = {
 DRAINING = node(Drain=True, DrainStrategy=STRATEGY)
 
 
-def allocation(**fields: Any) -> dict[str, Any]:
+def allocation(**fields):
     return {
         "ID": "a1",
         "Job": {"Type": "service", "Version": 0},

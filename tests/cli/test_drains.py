@@ -139,10 +139,7 @@ async def test_yes_is_not_asked(served, run):
             "The -plan flag cannot be used with the '-monitor' or '-disable' "
             f"flags\n{HELP}",
         ),
-        (
-            ["-enable"],
-            f"Node ID must be specified if -self isn't being used\n{HELP}",
-        ),
+        (["-enable"], f"Node ID must be specified if -self isn't being used\n{HELP}"),
         (
             ["-enable", "-self", NODE_ID],
             f"Node ID must be specified if -self isn't being used\n{HELP}",

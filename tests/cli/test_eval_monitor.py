@@ -78,8 +78,7 @@ async def test_verbose_shows_full_ids(scripted, follow):
 
 async def test_what_has_no_place_is_said_with_reasons(scripted, follow):
     add_evaluation(
-        scripted,
-        evaluation(FailedTGAllocs={"cache": METRIC}, BlockedEval=BLOCKED_ID),
+        scripted, evaluation(FailedTGAllocs={"cache": METRIC}, BlockedEval=BLOCKED_ID)
     )
 
     ran = await follow()

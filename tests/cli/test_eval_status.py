@@ -5,14 +5,7 @@ import textwrap
 import pytest
 
 from tests.scripted_server import NODE_ID, Answer
-from tests.scripted_work import (
-    BLOCKED_ID,
-    EVAL_ID,
-    METRIC,
-    WHY,
-    allocation,
-    evaluation,
-)
+from tests.scripted_work import BLOCKED_ID, EVAL_ID, METRIC, WHY, allocation, evaluation
 
 
 @pytest.fixture

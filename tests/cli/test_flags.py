@@ -5,7 +5,7 @@ import pytest
 from nodestate.cli.session import Flags, HelpWantedError, UsageError
 
 
-def flags() -> Flags:
+def flags():
     made = Flags("node try", "Try flags.", "nodestate node try -m x")
     made.switch("enable", "turn it on")
     made.value("m", "<text>", "a message")

@@ -23,10 +23,7 @@ async def test_the_job_may_stand_alone_or_under_its_key(run, tmp_path, text):
         ('{"Job": 1}', "a job is a JSON object, alone or as the key Job of one"),
         ("{}", "the job has no ID"),
         ('{"Job": {"ID": 7}}', "the job has no ID"),
-        (
-            "{",
-            "line 1, column 2: found the end, expected a key in double quotes",
-        ),
+        ("{", "line 1, column 2: found the end, expected a key in double quotes"),
         (
             '// the shop\n{"ID": "web"}',
             "line 1, column 1: found a comment, which JSON does not have, "

@@ -139,10 +139,7 @@ async def test_what_waits_for_room_is_shown_with_reasons(served, run):
 
 @pytest.mark.parametrize(
     "evaluations",
-    [
-        [evaluation(FailedTGAllocs={"cache": METRIC})],
-        [evaluation(Status="blocked")],
-    ],
+    [[evaluation(FailedTGAllocs={"cache": METRIC})], [evaluation(Status="blocked")]],
     ids=["over", "reasons not known"],
 )
 async def test_a_failure_that_is_over_is_not_shown(served, run, evaluations):

@@ -13,7 +13,7 @@ from nodestate.cli.main import loading
 LOADED = "import json, sys; print(json.dumps([name for name in sys.modules if sys.modules[name]]))"
 
 
-def loaded_by(code: str) -> set[str]:
+def loaded_by(code):
     """Return the modules that a new process has loaded after some code."""
     ran = subprocess.run(
         [sys.executable, "-c", f"{code}\n{LOADED}"],

@@ -20,7 +20,7 @@ from tests.cli.conftest import CountingIds, StoppedClock, typed_in
 from tests.scripted_server import NODE_ID, OTHER_ID, Answer, node
 
 
-def make_session(*arguments: str, typed: str = "", **flags: bool) -> Session:
+def make_session(*arguments, typed="", **flags):
     args = argparse.Namespace(arguments=list(arguments), yes=flags.get("yes", False))
     args.self = flags.get("is_self", False)
     return Session(
@@ -98,10 +98,7 @@ def test_only_an_exact_y_goes_on(typed, code):
 
 
 def test_a_whole_id_and_a_yes_flag_need_no_confirmation():
-    for session, named in (
-        (make_session(), NODE_ID),
-        (make_session(yes=True), "f7"),
-    ):
+    for session, named in ((make_session(), NODE_ID), (make_session(yes=True), "f7")):
         assert confirm(session, named, NODE_ID, doing="x", cancelled="y") is None
 
 

@@ -8,7 +8,7 @@ from tests.scripted_server import Answer
 PATH = "/v1/agent/monitor"
 
 
-def frame(data: bytes) -> bytes:
+def frame(data):
     shown = {"Offset": 0, "Data": base64.b64encode(data).decode(), "FileEvent": "log"}
     return json.dumps(shown).encode() + b"\n"
 

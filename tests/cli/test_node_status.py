@@ -1,7 +1,5 @@
 """`node status`: the table, one node, and what is said when there is none."""
 
-from typing import Any
-
 import msgspec
 import pytest
 
@@ -9,7 +7,7 @@ from tests.cli.conftest import NOW_NS
 from tests.scripted_server import NODE_ID, OTHER_ID, Answer, node
 
 HELP = "For additional help try 'nodestate node status -help'"
-DRAINING: dict[str, Any] = {
+DRAINING = {
     "Drain": True,
     "SchedulingEligibility": "ineligible",
     "DrainStrategy": {
@@ -19,7 +17,7 @@ DRAINING: dict[str, Any] = {
         "StartedAt": "2023-11-14T22:13:20.5Z",
     },
 }
-ALLOCATION: dict[str, Any] = {
+ALLOCATION = {
     "ID": "a1b2c3d4-0000-4000-8000-000000000001",
     "EvalID": "e1b2c3d4-0000-4000-8000-000000000001",
     "NodeID": NODE_ID,

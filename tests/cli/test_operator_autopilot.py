@@ -19,7 +19,7 @@ SETTINGS = {
 }
 
 
-def server(number: int, *, healthy: bool = True) -> dict[str, object]:
+def server(number, *, healthy=True):
     return {
         "ID": f"server{number}",
         "Address": f"10.0.0.{number}:4647",

@@ -1,9 +1,7 @@
 """`operator journal`."""
 
 import json
-from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from pathlib import Path
 
 import pytest
 
@@ -11,14 +9,14 @@ from nodestate.raft.entries import NOOP_BODY
 from nodestate.storage.disk import LOCK_NAME, SystemDisk
 from nodestate.storage.journal import segment_name
 from nodestate.testing.simulated.disk import MemoryDisk
-from tests.cli.conftest import Ran, run_command
+from tests.cli.conftest import run_command
 from tests.replication.journals import entries, written
 
 FIRST = segment_name(1)
 
 
 @pytest.fixture
-async def directory(tmp_path: Path) -> Path:
+async def directory(tmp_path):
     """A server's, which was stopped after three entries."""
     made = MemoryDisk()
     await written(made, entries(1, 3, body=NOOP_BODY))
@@ -28,13 +26,13 @@ async def directory(tmp_path: Path) -> Path:
     return tmp_path / "data"
 
 
-def run_journal(*arguments: str) -> Ran:
+def run_journal(*arguments):
     return run_command(["operator", "journal", *arguments])
 
 
 @contextmanager
-def unchanged(directory: Path) -> Iterator[None]:
-    def contents() -> dict[str, bytes]:
+def unchanged(directory):
+    def contents():
         return {file.name: file.read_bytes() for file in directory.iterdir()}
 
     before = contents()

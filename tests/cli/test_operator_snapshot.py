@@ -18,11 +18,11 @@ SNAPSHOT = "/v1/operator/snapshot"
 CONTENT = bytes(range(256)) * 3000
 
 
-def digest_of(content: bytes) -> str:
+def digest_of(content):
     return f"sha-256={base64.b64encode(hashlib.sha256(content).digest()).decode()}"
 
 
-def answer(content: bytes = CONTENT, digest: str | None = None) -> Answer:
+def answer(content=CONTENT, digest=None):
     headers = {"Digest": digest_of(content) if digest is None else digest}
     return Answer(content, headers=headers)
 
@@ -125,7 +125,7 @@ async def test_what_is_not_right_leaves_the_older_file_as_it_was(
 async def test_a_file_that_is_not_on_disk_takes_no_ones_place(
     scripted, run, tmp_path, monkeypatch
 ):
-    def fail(descriptor: int) -> None:
+    def fail(descriptor):
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     scripted.on(SNAPSHOT, answer())

@@ -1,12 +1,11 @@
 """`node register` and `node heartbeat`."""
 
 import platform
-from typing import Any
 
 import msgspec
 import pytest
 
-from tests.scripted_server import NODE_ID, Answer, ScriptedServer
+from tests.scripted_server import NODE_ID, Answer
 
 SECRET = "11111111-1111-4111-8111-111111111111"
 FIRST_ID = "00000000-0000-4000-8000-000000000001"
@@ -22,7 +21,7 @@ def served(scripted):
     return scripted
 
 
-def sent(served: ScriptedServer) -> Any:
+def sent(served):
     return served.bodies("/v1/nodes")[0]["Node"]
 
 
@@ -76,11 +75,7 @@ async def test_without_flags_this_machine_is_registered(served, run):
     ("words", "environment", "expected"),
     [
         ([], {"NODESTATE_SECRET_ID": "from-environment"}, "from-environment"),
-        (
-            ["-secret-id", SECRET],
-            {"NODESTATE_SECRET_ID": "from-environment"},
-            SECRET,
-        ),
+        (["-secret-id", SECRET], {"NODESTATE_SECRET_ID": "from-environment"}, SECRET),
     ],
 )
 async def test_a_given_secret_is_not_shown(served, run, words, environment, expected):
@@ -174,10 +169,7 @@ async def test_registration_takes_no_arguments(served, run):
 
 @pytest.mark.parametrize(
     ("words", "environment"),
-    [
-        (["-secret-id", SECRET], {}),
-        ([], {"NODESTATE_SECRET_ID": SECRET}),
-    ],
+    [(["-secret-id", SECRET], {}), ([], {"NODESTATE_SECRET_ID": SECRET})],
 )
 async def test_a_heartbeat(served, run, words, environment):
     ran = await run("node", "heartbeat", *words, NODE_ID, environment=environment)

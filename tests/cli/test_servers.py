@@ -1,14 +1,12 @@
 """`server members`."""
 
-from typing import Any
-
 import msgspec
 import pytest
 
 from tests.scripted_server import Answer
 
 
-def member(number: int, **fields: Any) -> dict[str, Any]:
+def member(number, **fields):
     return {
         "Name": f"server{number}.global",
         "Addr": "127.0.0.1",

@@ -19,7 +19,7 @@ from nodestate.errors import NoLeaderError, OutcomeUnknownError, ResponseError
 from tests.cli.conftest import CountingIds, StoppedClock, typed_in
 
 
-def make_session(typed: str = "", **environment: str) -> Session:
+def make_session(typed="", **environment):
     return Session(
         console=Console(io.StringIO(), io.StringIO(), typed_in(typed)),
         environment=environment,

@@ -4,8 +4,6 @@ import json
 import os
 import signal
 import sys
-from collections.abc import AsyncIterator, Mapping
-from typing import Any
 
 import pytest
 from aiohttp import web
@@ -25,15 +23,15 @@ SECOND = 1_000_000_000
 class Cluster:
     """Answers as a server without work does, and keeps what it was asked."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.address = ""
-        self.registered: list[list[dict[str, Any]]] = []
-        self.purged: list[str] = []
+        self.registered = []
+        self.purged = []
         self.watched = asyncio.Event()
         self.refuses = False
         self.is_without_leader = False
 
-    async def handle(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def handle(self, request):
         if request.path == "/v1/nodes":
             return await self._register(request)
         if request.path.endswith("/purge"):
@@ -46,7 +44,7 @@ class Cluster:
             return web.json_response([], headers={"X-Nomad-Index": "5"})
         return web.json_response({"HeartbeatTTL": 60 * SECOND})
 
-    async def _register(self, request: web.BaseRequest) -> web.StreamResponse:
+    async def _register(self, request):
         if self.is_without_leader:
             self.is_without_leader = False
             return web.Response(status=503, text="No cluster leader")
@@ -61,7 +59,7 @@ class Cluster:
 
 
 @pytest.fixture
-async def cluster() -> AsyncIterator[Cluster]:
+async def cluster():
     """Serve a cluster of one on a free port."""
     cluster = Cluster()
     runner = web.ServerRunner(web.Server(cluster.handle), shutdown_timeout=0.1)
@@ -73,7 +71,7 @@ async def cluster() -> AsyncIterator[Cluster]:
     await runner.cleanup()
 
 
-def run_here(*words: str, environment: Mapping[str, str] | None = None) -> Ran:
+def run_here(*words, environment=None):
     out, err = io.StringIO(), io.StringIO()
     session = Session(
         console=Console(out, err, io.StringIO()),
@@ -85,7 +83,7 @@ def run_here(*words: str, environment: Mapping[str, str] | None = None) -> Ran:
     return Ran(code, out.getvalue(), err.getvalue())
 
 
-async def run(cluster: Cluster, *words: str) -> Ran:
+async def run(cluster, *words):
     environment = {"NOMAD_ADDR": cluster.address}
     return await asyncio.to_thread(run_here, *words, environment=environment)
 
@@ -181,7 +179,7 @@ async def test_a_fleet_that_is_told_to_stop_ends_well(cluster):
     assert json.loads(out)["NodesUp"] == 2
 
 
-def parsed(*words: str) -> Session:
+def parsed(*words):
     flags = Flags("simulate-agents", "", "")
     command = all_commands()["simulate-agents"]
     command.declare(flags)

@@ -1,7 +1,5 @@
 """Snapshot files that are read without a server."""
 
-from pathlib import Path
-
 import pytest
 from msgspec.structs import replace
 
@@ -28,11 +26,11 @@ META = SnapshotMeta(
 )
 
 
-def snapshot_bytes(state: State, meta: SnapshotMeta = META) -> bytes:
+def snapshot_bytes(state, meta=META):
     return file_bytes([piece for piece in encode_pieces(state) if piece], meta)
 
 
-def file_bytes(pieces: list[bytes], meta: SnapshotMeta = META) -> bytes:
+def file_bytes(pieces, meta=META):
     encoder = SnapshotEncoder()
     opening = encoder.opening(meta)
     frames = [encoder.frame([piece]) for piece in pieces]
@@ -40,7 +38,7 @@ def file_bytes(pieces: list[bytes], meta: SnapshotMeta = META) -> bytes:
 
 
 @pytest.fixture
-def path(tmp_path: Path) -> Path:
+def path(tmp_path):
     path = tmp_path / "backup.snap"
     path.write_bytes(snapshot_bytes(full_state()))
     return path

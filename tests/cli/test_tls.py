@@ -27,7 +27,7 @@ def _in_an_empty_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
 
-def run(words: str) -> Ran:
+def run(words):
     """Run with the real clock: what is made is put to use."""
     out, err = io.StringIO(), io.StringIO()
     session = Session(
@@ -40,20 +40,20 @@ def run(words: str) -> Ran:
     return Ran(code, out.getvalue(), err.getvalue())
 
 
-def good(words: str) -> list[str]:
+def good(words):
     ran = run(words)
     assert (ran.code, ran.err) == (0, "")
     return ran.out.splitlines()
 
 
-def names_in(path: str) -> tuple[list[str], list[str]]:
+def names_in(path):
     certificate = x509.load_pem_x509_certificate(Path(path).read_bytes())
     names = certificate.extensions.get_extension_for_class(ALTERNATIVE).value
     addresses = names.get_values_for_type(x509.IPAddress)
     return names.get_values_for_type(x509.DNSName), [str(each) for each in addresses]
 
 
-def mode_of(path: str) -> int:
+def mode_of(path):
     return stat.S_IMODE(Path(path).stat().st_mode)
 
 

@@ -5,7 +5,6 @@ import io
 
 import msgspec
 import pytest
-from typing_extensions import override
 
 from nodestate.cli import watching
 from nodestate.cli.session import CommandError
@@ -21,18 +20,18 @@ LIMIT_S = 5.0
 class Watched:
     """Something with an index, which a test moves on."""
 
-    def __init__(self, text: str) -> None:
+    def __init__(self, text):
         self.text = text
         self.index = 1
-        self.error: Exception | None = None
+        self.error = None
         self.changed = asyncio.Event()
 
-    def change(self, text: str = "", error: Exception | None = None) -> None:
+    def change(self, text="", error=None):
         self.text, self.error = text or self.text, error
         self.index += 1
         self.changed.set()
 
-    async def wait(self, index: int) -> int:
+    async def wait(self, index):
         while index >= self.index:
             self.changed.clear()
             await self.changed.wait()
@@ -40,7 +39,7 @@ class Watched:
             raise self.error
         return self.index
 
-    async def show(self, session) -> None:
+    async def show(self, session):
         session.console.output(self.text)
 
 
@@ -55,26 +54,24 @@ class Output(io.StringIO):
 
     is_terminal = False
 
-    def __init__(self) -> None:
+    def __init__(self):
         super().__init__()
         self._written = asyncio.Event()
 
-    @override
-    def isatty(self) -> bool:
+    def isatty(self):
         return self.is_terminal
 
-    @override
-    def write(self, text: str) -> int:
+    def write(self, text):
         self._written.set()
         return super().write(text)
 
-    async def until(self, text: str) -> None:
+    async def until(self, text):
         while text not in self.getvalue():
             self._written.clear()
             await self._written.wait()
 
 
-async def watched_until(watched, steps, *, is_terminal=False, json=False) -> str:
+async def watched_until(watched, steps, *, is_terminal=False, json=False):
     """Watch, and take each step once the text before it is there; then interrupt."""
     out = Output()
     out.is_terminal = is_terminal

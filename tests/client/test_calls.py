@@ -3,9 +3,7 @@
 import pytest
 
 from nodestate.client import Client
-from nodestate.errors import (
-    ResponseError,
-)
+from nodestate.errors import ResponseError
 from tests.scripted_server import Answer
 
 

@@ -4,7 +4,6 @@ import asyncio
 import gc
 import json
 from contextlib import asynccontextmanager
-from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
@@ -17,7 +16,7 @@ from nodestate.wire.events import GapShown
 AT_ONCE = Retries(rounds=2, deadline_s=5)
 
 
-def line(index: int, *keys: str, **more: Any) -> dict[str, Any]:
+def line(index, *keys, **more):
     events = [
         {
             "Topic": "Node",
@@ -31,7 +30,7 @@ def line(index: int, *keys: str, **more: Any) -> dict[str, Any]:
     return {"Index": index, "Events": events, **more}
 
 
-def gap(wanted: int, following: int) -> dict[str, Any]:
+def gap(wanted, following):
     told = {"WantedIndex": wanted, "NextIndex": following}
     return {"Index": following - 1, "Events": [], "Gap": told}
 
@@ -39,14 +38,12 @@ def gap(wanted: int, following: int) -> dict[str, Any]:
 class Server:
     """Sends one list of lines after the other, one for each stream; then it hangs."""
 
-    def __init__(self, *streams: list[dict[str, Any]] | int) -> None:
+    def __init__(self, *streams):
         self.streams = list(streams)
-        self.queries: list[dict[str, list[str]]] = []
+        self.queries = []
         self.address = ""
 
-    async def answer(
-        self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
+    async def answer(self, reader, writer):
         method, target, *_ = (await reader.readuntil(b"\r\n\r\n")).decode().split()
         self.queries.append(parse_qs(urlsplit(target).query))
         if method == "HEAD":
@@ -61,12 +58,12 @@ class Server:
             writer.write(b"HTTP/1.1 200 OK\r\n\r\n" + body)
         writer.close()
 
-    def indexes(self) -> list[int]:
+    def indexes(self):
         return [int(query["index"][0]) for query in self.queries]
 
 
 @asynccontextmanager
-async def serving(*servers: Server):
+async def serving(*servers):
     listeners = []
     for server in servers:
         listener = await asyncio.start_server(server.answer, "127.0.0.1", 0)
@@ -80,7 +77,7 @@ async def serving(*servers: Server):
         listener.close()
 
 
-async def take(stream: Any, count: int) -> list[Any]:
+async def take(stream, count):
     async with asyncio.timeout(10):
         return [await anext(stream) for _ in range(count)]
 
@@ -180,9 +177,7 @@ async def test_one_can_begin_with_now():
 async def test_who_breaks_off_a_loop_lets_go_of_its_connection():
     hung_up = asyncio.Event()
 
-    async def tell_one(
-        reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
+    async def tell_one(reader, writer):
         await reader.readuntil(b"\r\n\r\n")
         told = json.dumps(line(7, "n1")).encode()
         writer.write(b"HTTP/1.1 200 OK\r\n\r\n" + told + b"\n")
@@ -205,7 +200,7 @@ async def test_who_breaks_off_a_loop_lets_go_of_its_connection():
 
 @pytest.mark.parametrize("is_kept", [True, False])
 def test_a_loop_ends_in_silence_with_a_stream_that_was_broken_off(caplog, is_kept):
-    async def hear_one() -> Any:
+    async def hear_one():
         async with serving(Server([{}, line(7, "n1"), line(8, "n1")])) as client:
             stream = client.events.stream()
             kept = stream if is_kept else None

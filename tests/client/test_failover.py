@@ -85,7 +85,7 @@ class World:
         self.clock = FakeClock()
         self.connections = FakeConnections(self.clock, *results)
         self.calls = Calls(
-            self.connections,  # type: ignore[arg-type]
+            self.connections,
             servers,
             Retries(**retries),
             clock=self.clock,
@@ -194,7 +194,7 @@ async def test_a_stream_begins_at_a_server_that_has_one():
         without.on("/v1/operator/snapshot", Answer("No cluster leader", 503))
         having.on("/v1/operator/snapshot", Answer(b"x"))
         async with Client([without.address, having.address]) as client:
-            pieces: list[bytes] = []
+            pieces = []
             with pytest.raises(ResponseError, match="no digest"):
                 await client.operator.save_snapshot(pieces.append)
 

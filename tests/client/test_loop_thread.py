@@ -120,7 +120,7 @@ def test_wherever_a_call_is_interrupted_the_next_one_is_answered(loop):
 
     before = sys.gettrace()
     for place in itertools.count(1):
-        written: list[bool] = []
+        written = []
         passed_count = 0
 
         def interrupt(frame, event, _, place=place):

@@ -18,7 +18,6 @@ async def test_a_read_returns_the_record_and_how_fresh_it_is(scripted, client):
 
     assert (read.index, read.known_leader, read.last_contact_ms) == (77, True, 12)
     assert read.value.status is NodeStatus.READY
-    assert read.value.drivers is not None
     assert read.value.drivers["exec"].update_time == Timestamp(
         1_699_999_200_500_000_000
     )

@@ -6,11 +6,7 @@ import hashlib
 import pytest
 
 from nodestate.client import ONCE, Client
-from nodestate.errors import (
-    OutcomeUnknownError,
-    ResponseError,
-    UnreachableError,
-)
+from nodestate.errors import OutcomeUnknownError, ResponseError, UnreachableError
 from tests.scripted_server import Answer
 
 PEER = "/v1/operator/raft/peer"
@@ -38,7 +34,7 @@ async def test_a_snapshot_arrives_in_pieces_and_is_checked(scripted, client):
     digest = base64.b64encode(hashlib.sha256(content).digest()).decode()
     wrong, right = {"Digest": digest}, {"Digest": f"sha-256={digest}"}
     scripted.on(SNAPSHOT, Answer(content, headers=wrong))
-    pieces: list[bytes] = []
+    pieces = []
 
     with pytest.raises(ResponseError, match="not what the server says"):
         await client.operator.save_snapshot(pieces.append)

@@ -45,7 +45,7 @@ def test_no_part_of_a_path_leaves_its_place():
 
 def test_a_record_in_the_place_of_its_id_is_refused():
     with pytest.raises(TypeError, match="expected an id or a name, found a Reply"):
-        path_of("node", Reply(200, {}, b""))  # type: ignore[arg-type]
+        path_of("node", Reply(200, {}, b""))
 
 
 def test_what_says_nothing_is_not_written_out():

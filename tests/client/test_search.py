@@ -1,14 +1,12 @@
 """The client for what is asked of any server: each call against a server's own HTTP side."""
 
-from collections.abc import AsyncIterator
-
 import pytest
 
 from nodestate.client import ONCE, Client, Query
 from nodestate.errors import ResponseError
 from nodestate.ports import ServerAddress
 from nodestate.wire.operator import Match
-from tests.api.conftest import NODE_ID, OTHER_ID, Api, running_api
+from tests.api.conftest import NODE_ID, OTHER_ID, running_api
 from tests.api.working import job_body, submit
 from tests.scripted_server import Answer, scripted_server
 
@@ -19,14 +17,14 @@ THREE = tuple(
 
 
 @pytest.fixture
-async def api() -> AsyncIterator[Api]:
+async def api():
     async with running_api() as api:
         api.leadership.addresses = THREE
         yield api
 
 
 @pytest.fixture
-async def client(api: Api) -> AsyncIterator[Client]:
+async def client(api):
     async with Client(f"http://127.0.0.1:{api.port}", retries=ONCE) as client:
         yield client
 

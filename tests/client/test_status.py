@@ -2,9 +2,7 @@
 
 import pytest
 
-from nodestate.errors import (
-    ResponseError,
-)
+from nodestate.errors import ResponseError
 from nodestate.wire.operator import PartHealth
 from tests.scripted_server import Answer
 
@@ -30,7 +28,6 @@ async def test_members_and_metrics(scripted, client):
 
     listed = await client.status.members()
     assert listed.server_dc == "dc1"
-    assert listed.members is not None
     assert listed.members[0].tags == {"port": "4647"}
     assert await client.status.agent() == {"stats": {}}
     assert await client.status.metrics() == {"Gauges": []}

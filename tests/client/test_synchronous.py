@@ -5,7 +5,6 @@ import gc
 import inspect
 import subprocess
 import sys
-from collections.abc import AsyncIterator
 
 import pytest
 
@@ -93,7 +92,7 @@ def test_a_watch_goes_on_after_an_error(scripted):
 
 
 def test_an_iterator_that_ends_ends():
-    async def count() -> AsyncIterator[int]:
+    async def count():
         yield 1
         yield 2
 

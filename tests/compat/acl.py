@@ -7,43 +7,39 @@ headers and paths that are sent, and in answers that come back.
 
 import json
 import re
-from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any, Final
 
-from tests.compat.comparison import Expected, compare, parse_time_ns
-from tests.compat.deviations import DeviationList
+from tests.compat.comparison import compare, parse_time_ns
 from tests.compat.mapping import IndexMap
 from tests.compat.player import agent_request, read_steps, recorded_answer
-from tests.real_server import Answer, HttpClient
 
-STORY: Final = "06-acl"
-MADE: Final = ("AccessorID", "SecretID", "CreateTime")
+STORY = "06-acl"
+MADE = ("AccessorID", "SecretID", "CreateTime")
 """What the server makes of a token that is written."""
-_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 
 
 class AclPlayer:
     """One server's story."""
 
-    def __init__(self, server: HttpClient, deviations: DeviationList) -> None:
+    def __init__(self, server, deviations):
         self._server = server
         self._deviations = deviations
         self._steps = read_steps(STORY)
         self._indexes = IndexMap()
-        self._ours: dict[str, str] = {}
-        self._effective: list[Expected | None] = [None] * len(self._steps)
+        self._ours = {}
+        self._effective = [None] * len(self._steps)
         self._manager = ""
 
-    def play(self) -> list[str]:
+    def play(self):
         """Play all steps; return what differs, a line each."""
-        problems: list[str] = []
+        problems = []
         for number, step in enumerate(self._steps):
             found = self._play(number, step)
             problems += [f"{STORY} {number} ({step['why']}): {one}" for one in found]
         return problems + list(self._deviations.unused())
 
-    def _play(self, number: int, step: dict[str, Any]) -> list[str]:
+    def _play(self, number, step):
         expected = self._deviations.apply(
             number, recorded_answer(step), self._effective
         )
@@ -62,7 +58,7 @@ class AclPlayer:
             return [*_about_the_agent(expected, answer)]
         return self._judge(expected, answer)
 
-    def _register(self, step: dict[str, Any], expected: Expected) -> list[str]:
+    def _register(self, step, expected):
         """V41: a node is new to the cluster with a token that allows it, or not at all."""
         method, path, body = agent_request(step, {})
         refused = self._server.ask(method, path, body)
@@ -72,7 +68,7 @@ class AclPlayer:
         answer = self._server.ask(method, path, body, headers)
         return self._judge(expected, answer)
 
-    def _judge(self, expected: Expected, answer: Answer) -> list[str]:
+    def _judge(self, expected, answer):
         if isinstance(expected.json, dict) and answer.status == 200:
             problem = self._bind(expected.json, answer.json)
             if problem:
@@ -92,7 +88,7 @@ class AclPlayer:
         recorded = replace(answer, body=self._as_recorded(answer.text).encode())
         return problems + list(compare(expected, recorded, self._indexes))
 
-    def _bind(self, wanted: dict[str, Any], found: dict[str, Any]) -> str:
+    def _bind(self, wanted, found):
         """Take what a new token is made of; return what is wrong with it."""
         if "SecretID" not in wanted or "AccessorID" not in wanted:
             return ""
@@ -113,18 +109,18 @@ class AclPlayer:
             self._ours[recorded] = ours
         return ""
 
-    def _as_ours(self, text: str) -> str:
+    def _as_ours(self, text):
         for recorded, ours in self._ours.items():
             text = text.replace(recorded, ours)
         return text
 
-    def _as_recorded(self, text: str) -> str:
+    def _as_recorded(self, text):
         for recorded, ours in self._ours.items():
             text = text.replace(ours, recorded)
         return text
 
 
-def _about_the_agent(expected: Expected, answer: Answer) -> Iterator[str]:
+def _about_the_agent(expected, answer):
     """V49: what clients read of a server is there, and all of it is of the recorded kind."""
     yield from compare(expected, answer, IndexMap())
     if answer.status != 200:
@@ -135,7 +131,7 @@ def _about_the_agent(expected: Expected, answer: Answer) -> Iterator[str]:
     yield from _of_another_kind(expected.json, found, "")
 
 
-def _of_another_kind(wanted: Any, found: Any, where: str) -> Iterator[str]:
+def _of_another_kind(wanted, found, where):
     """Yield what is of another type than was recorded; there may be more, and less."""
     if isinstance(wanted, dict) and isinstance(found, dict):
         for key in wanted.keys() & found.keys():

@@ -8,17 +8,14 @@ indexes, times, TTLs and addresses are compared by what must hold for them.
 import json
 import re
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Any
 
-from tests.compat.mapping import IndexMap
-from tests.real_server import Answer
-
-COMPARED_HEADERS: Final = ("x-nomad-", "x-nodestate-")
-COMPARED_HEADER_NAMES: Final = {"content-type", "vary", "allow", "location"}
-INDEX_KEYS: Final = {
+COMPARED_HEADERS = ("x-nomad-", "x-nodestate-")
+COMPARED_HEADER_NAMES = {"content-type", "vary", "allow", "location"}
+INDEX_KEYS = {
     "CreateIndex",
     "EvalCreateIndex",
     "Index",
@@ -26,24 +23,24 @@ INDEX_KEYS: Final = {
     "ModifyIndex",
     "NodeModifyIndex",
 }
-TIME_KEYS: Final = {"ForceDeadline", "StartedAt", "Timestamp", "UpdatedAt"}
-ADDRESS_KEYS: Final = {"LeaderRPCAddr", "RPCAdvertiseAddr"}
-PEER_PLACES: Final = {"", "/0"}
+TIME_KEYS = {"ForceDeadline", "StartedAt", "Timestamp", "UpdatedAt"}
+ADDRESS_KEYS = {"LeaderRPCAddr", "RPCAdvertiseAddr"}
+PEER_PLACES = {"", "/0"}
 """Where an answer that is no object has the peer address of a server."""
-PORT_KEYS: Final = {"Port", "port"}
-ANYTHING: Final = "*"
+PORT_KEYS = {"Port", "port"}
+ANYTHING = "*"
 """Of a header: that it is there is all that is asked of it."""
-TTL_NS_MIN: Final = 10_000_000_000
-TTL_NS_MAX: Final = 20_000_000_000
-RECENT_S: Final = 600
-AT_ONCE_S: Final = 0.2
-LATE_S: Final = 0.5
+TTL_NS_MIN = 10_000_000_000
+TTL_NS_MAX = 20_000_000_000
+RECENT_S = 600
+AT_ONCE_S = 0.2
+LATE_S = 0.5
 """What a busy machine may add to any measured time."""
 
-_RFC3339: Final = re.compile(
+_RFC3339 = re.compile(
     r"(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d{0,8}[1-9]))?Z", re.ASCII
 )
-_ADDRESS: Final = re.compile(r"[^:\s]+:\d{1,5}|\[[0-9a-f:]+\]:\d{1,5}")
+_ADDRESS = re.compile(r"[^:\s]+:\d{1,5}|\[[0-9a-f:]+\]:\d{1,5}")
 
 
 @dataclass(frozen=True)
@@ -64,9 +61,7 @@ class Expected:
     """How many events there are in all, where not all are compared."""
 
 
-def compare(
-    expected: Expected, answer: Answer, indexes: IndexMap, wait_s: float = 0.0
-) -> Iterator[str]:
+def compare(expected, answer, indexes, wait_s=0.0):
     """Yield what differs."""
     if answer.status != expected.status:
         yield f"status {answer.status}, expected {expected.status}: {answer.body[:300]!r}"
@@ -84,9 +79,7 @@ def compare(
         yield from _compare_body(expected, answer.json, indexes)
 
 
-def _compare_headers(
-    expected: Expected, answer: Answer, indexes: IndexMap
-) -> Iterator[str]:
+def _compare_headers(expected, answer, indexes):
     found = {
         name: value
         for name, value in answer.headers.items()
@@ -110,9 +103,7 @@ def _compare_headers(
             yield f"header {name}: {found[name]}, expected {wanted}"
 
 
-def _compare_index_header(
-    wanted: str, found: str, indexes: IndexMap, *, is_write: bool
-) -> Iterator[str]:
+def _compare_index_header(wanted, found, indexes, *, is_write):
     if not (found.isascii() and found.isdigit()):
         yield f"header x-nomad-index: {found!r} is no number"
     elif wanted.startswith(">="):
@@ -125,9 +116,7 @@ def _compare_index_header(
         )
 
 
-def _compare_index(
-    recorded: int, found: int, where: str, indexes: IndexMap, *, is_write: bool
-) -> Iterator[str]:
+def _compare_index(recorded, found, where, indexes, *, is_write):
     """Zero means that nothing was written, and is exact both ways."""
     if recorded == 0 or found == 0:
         if recorded != found:
@@ -138,7 +127,7 @@ def _compare_index(
         yield f"{where}: {problem}"
 
 
-def _compare_elapsed(expected: str, elapsed_s: float, wait_s: float) -> Iterator[str]:
+def _compare_elapsed(expected, elapsed_s, wait_s):
     low, high = {
         "": (0.0, float("inf")),
         "at once": (0.0, AT_ONCE_S),
@@ -149,7 +138,7 @@ def _compare_elapsed(expected: str, elapsed_s: float, wait_s: float) -> Iterator
         yield f"took {elapsed_s:.3f} s, expected {expected} ({low} to {high} s)"
 
 
-def _compare_form(form: str, answer: Answer) -> Iterator[str]:
+def _compare_form(form, answer):
     """Compact is without spaces and final newline, pretty has four spaces and one."""
     value = answer.json
     if form == "pretty":
@@ -160,7 +149,7 @@ def _compare_form(form: str, answer: Answer) -> Iterator[str]:
         yield f"body is not {form} JSON: {answer.body[:80]!r}"
 
 
-def _compare_body(expected: Expected, found: Any, indexes: IndexMap) -> Iterator[str]:
+def _compare_body(expected, found, indexes):
     wanted = expected.json
     if expected.events_last:
         events = found.get("Events") or []
@@ -175,9 +164,7 @@ def _compare_body(expected: Expected, found: Any, indexes: IndexMap) -> Iterator
     yield from compare_value(wanted, found, "", indexes)
 
 
-def compare_value(
-    wanted: Any, found: Any, where: str, indexes: IndexMap
-) -> Iterator[str]:
+def compare_value(wanted, found, where, indexes):
     """Yield what differs between two JSON values, with where it is."""
     mask = _mask(wanted, where)
     if type(wanted) is not type(found):
@@ -198,16 +185,14 @@ def compare_value(
         yield f"{where}: {found!r}, expected {wanted!r}"
 
 
-def _mask(wanted: Any, where: str) -> Callable[[Any, Any], bool] | None:
+def _mask(wanted, where):
     """Return what must hold in place of equality, `None` if nothing may differ."""
     if isinstance(wanted, str) and where in PEER_PLACES:
         return _is_like_peer
     return MASKS.get(where.rpartition("/")[2])
 
 
-def _compare_objects(
-    wanted: dict[str, Any], found: dict[str, Any], where: str, indexes: IndexMap
-) -> Iterator[str]:
+def _compare_objects(wanted, found, where, indexes):
     for key in sorted(wanted.keys() - found.keys()):
         yield f"{where}/{key} is missing"
     for key in sorted(found.keys() - wanted.keys()):
@@ -222,7 +207,7 @@ def _compare_objects(
             yield f"{where}: ForceDeadline is not StartedAt + Deadline: {found}"
 
 
-def parse_time_ns(text: str) -> int:
+def parse_time_ns(text):
     """Return Unix nanoseconds of an RFC 3339 time in UTC, written as Go writes it."""
     match = _RFC3339.fullmatch(text)
     if match is None:
@@ -231,7 +216,7 @@ def parse_time_ns(text: str) -> int:
     return int(seconds) * 1_000_000_000 + int((match[2] or "").ljust(9, "0"))
 
 
-def _is_like_time(wanted: Any, found: Any) -> bool:
+def _is_like_time(wanted, found):
     """Null is null; whole seconds stay whole; a fraction may happen to be zero."""
     if wanted is None:
         return found is None
@@ -239,45 +224,45 @@ def _is_like_time(wanted: Any, found: Any) -> bool:
     return match is not None and ("." in wanted or match[2] is None)
 
 
-def _is_like_address(wanted: Any, found: Any) -> bool:
+def _is_like_address(wanted, found):
     if not wanted:
         return bool(wanted == found)
     return _ADDRESS.fullmatch(found) is not None
 
 
-def _is_like_peer(wanted: Any, found: Any) -> bool:
+def _is_like_peer(wanted, found):
     """Only the port of a server may differ; everything else is compared exactly."""
     if isinstance(wanted, str) and _ADDRESS.fullmatch(wanted):
         return bool(wanted.rpartition(":")[0] == found.rpartition(":")[0])
     return bool(wanted == found)
 
 
-def _is_like_port(wanted: Any, found: Any) -> bool:
+def _is_like_port(wanted, found):
     """A server that is alone has port 0 for its peers: any free one will do."""
     return str(found).isdigit() and int(found) < 1 << 16
 
 
-def _is_version(wanted: Any, found: Any) -> bool:
+def _is_version(wanted, found):
     return re.fullmatch(r"\d+\.\d+\.\d+.*", found) is not None
 
 
-def _is_like_ttl(wanted: Any, found: Any) -> bool:
+def _is_like_ttl(wanted, found):
     return bool(found == 0 if wanted == 0 else TTL_NS_MIN <= found <= TTL_NS_MAX)
 
 
-def _is_recent(wanted: Any, found: Any) -> bool:
+def _is_recent(wanted, found):
     return bool(abs(time.time() - found) < RECENT_S)
 
 
-def _is_like_id(wanted: Any, found: Any) -> bool:
+def _is_like_id(wanted, found):
     return bool(wanted) is bool(found) and len(wanted) == len(found)
 
 
-def _is_as_many(wanted: Any, found: Any) -> bool:
+def _is_as_many(wanted, found):
     return wanted is found is None or len(wanted) == len(found) == len({*found})
 
 
-MASKS: Final[dict[str, Callable[[Any, Any], bool]]] = {
+MASKS = {
     **dict.fromkeys(TIME_KEYS, _is_like_time),
     **dict.fromkeys(ADDRESS_KEYS, _is_like_address),
     **dict.fromkeys(PORT_KEYS, _is_like_port),

@@ -8,21 +8,15 @@ contain anything proves nothing.
 
 import json
 import tomllib
-from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
-from tests.compat.comparison import Expected
-
-ERROR_HEADERS: Final = {
-    "content-type": "text/plain; charset=utf-8",
-    "vary": "Accept-Encoding",
-}
-DEADLINE_REACHED: Final = {"deadline_reached": "true"}
-EVENTS_MAX: Final = 10
-_HEAD: Final = {"id", "file", "steps", "kind", "reason"}
-_CHANGES: Final = {
+ERROR_HEADERS = {"content-type": "text/plain; charset=utf-8", "vary": "Accept-Encoding"}
+DEADLINE_REACHED = {"deadline_reached": "true"}
+EVENTS_MAX = 10
+_HEAD = {"id", "file", "steps", "kind", "reason"}
+_CHANGES = {
     *("status", "text", "text_pattern", "headers"),
     *("json", "set", "like_step", "as_get", "form", "elapsed", "events_last", "rule"),
     *("last_drain", "adds_secret", "drop_headers", "events_total", "event_indexes"),
@@ -42,7 +36,7 @@ class Deviation:
     change: dict[str, Any]
 
 
-def load_deviations() -> list[Deviation]:
+def load_deviations():
     """Return the entries in the order in which they are applied."""
     return [
         _read({**entry, "file": file})
@@ -52,7 +46,7 @@ def load_deviations() -> list[Deviation]:
     ]
 
 
-def _read(entry: dict[str, Any]) -> Deviation:
+def _read(entry):
     unknown = entry.keys() - _HEAD - _CHANGES
     steps, kind = tuple(entry.get("steps", ())), entry.get("kind", "")
     if unknown or not entry["reason"] or bool(steps) == bool(kind):
@@ -66,13 +60,11 @@ def _read(entry: dict[str, Any]) -> Deviation:
 class DeviationList:
     """The entries of one file, and which of them made a difference where."""
 
-    def __init__(self, file: str, entries: list[Deviation]) -> None:
+    def __init__(self, file, entries):
         self._entries = [entry for entry in entries if entry.file == file]
-        self._used: set[tuple[int, int]] = set()
+        self._used = set()
 
-    def apply(
-        self, step: int, expected: Expected, recorded: list[Expected | None]
-    ) -> Expected:
+    def apply(self, step, expected, recorded):
         """Return what is expected of the step, its deviations taken into account."""
         for number, entry in enumerate(self._entries):
             if step not in entry.steps and not _is_of(entry.kind, expected):
@@ -83,7 +75,7 @@ class DeviationList:
             expected = changed
         return expected
 
-    def says(self, word: str, step: int) -> bool:
+    def says(self, word, step):
         """Say whether an entry for this step has a word that the player acts on.
 
         `adds_secret`: an agent's call carries the node's SecretID. `as_get`: the answer is
@@ -95,7 +87,7 @@ class DeviationList:
                 return True
         return False
 
-    def unused(self) -> Iterator[str]:
+    def unused(self):
         """Yield the entries that made no difference to a step that they name."""
         for number, entry in enumerate(self._entries):
             for step in entry.steps:
@@ -104,13 +96,13 @@ class DeviationList:
             if entry.kind and number not in {used for used, _ in self._used}:
                 yield f"{entry.file}: {entry.name} made no difference"
 
-    def _of(self, step: int) -> Iterator[tuple[int, Deviation]]:
+    def _of(self, step):
         for number, entry in enumerate(self._entries):
             if step in entry.steps:
                 yield number, entry
 
 
-def _is_of(kind: str, expected: Expected) -> bool:
+def _is_of(kind, expected):
     """Say whether an answer is of a kind of which every step is meant."""
     if kind == "node":
         nodes = expected.json if isinstance(expected.json, list) else [expected.json]
@@ -128,7 +120,7 @@ def _is_of(kind: str, expected: Expected) -> bool:
     return False
 
 
-def _full_work(expected: Expected) -> Iterator[dict[str, Any]]:
+def _full_work(expected):
     """Yield the full allocations and evaluations of an answer."""
     shown = expected.json if isinstance(expected.json, list) else [expected.json]
     for record in shown:
@@ -138,7 +130,7 @@ def _full_work(expected: Expected) -> Iterator[dict[str, Any]]:
             yield record
 
 
-def _jobs(value: Any) -> Iterator[dict[str, Any]]:
+def _jobs(value):
     """Yield the jobs in an answer: whole ones, also inside of allocations, and listed ones."""
     if isinstance(value, list):
         for element in value:
@@ -150,13 +142,11 @@ def _jobs(value: Any) -> Iterator[dict[str, Any]]:
             yield from _jobs(value["Job"])
 
 
-def _is_evaluation(record: dict[str, Any]) -> bool:
+def _is_evaluation(record):
     return "TriggeredBy" in record
 
 
-def _changed(
-    change: dict[str, Any], expected: Expected, recorded: list[Expected | None]
-) -> Expected:
+def _changed(change, expected, recorded):
     """Apply one entry's changes, the coarse ones first."""
     if "like_step" in change:
         like = recorded[change["like_step"]]
@@ -188,7 +178,7 @@ def _changed(
     return expected
 
 
-def _with_status(status: int, expected: Expected) -> Expected:
+def _with_status(status, expected):
     """An error that takes the place of a success has an error's headers and no JSON."""
     if status >= 400 > expected.status:
         return replace(
@@ -197,7 +187,7 @@ def _with_status(status: int, expected: Expected) -> Expected:
     return replace(expected, status=status)
 
 
-def _with_values(values: dict[str, str], expected: Expected) -> Expected:
+def _with_values(values, expected):
     """Put values at paths; `=Key` takes the value of the answer's own `Key`."""
     copy = json.loads(json.dumps(expected.json))
     for path, text in values.items():
@@ -206,7 +196,7 @@ def _with_values(values: dict[str, str], expected: Expected) -> Expected:
     return replace(expected, json=copy)
 
 
-def _with_objects_changed(value: Any, change: dict[str, Any]) -> Any:
+def _with_objects_changed(value, change):
     """Change each object, however deep, `having` some keys or with the values of `where`.
 
     It loses the keys of `drop`, gets those of `add` that it lacks, and those of `put` in any
@@ -229,7 +219,7 @@ def _with_objects_changed(value: Any, change: dict[str, Any]) -> Any:
     return added | json.loads(change.get("put", "{}"))
 
 
-def _with_defaults(value: dict[str, Any], defaults: dict[str, Any]) -> dict[str, Any]:
+def _with_defaults(value, defaults):
     inner = {
         key: _with_defaults(value[key], one)
         for key, one in defaults.items()
@@ -238,7 +228,7 @@ def _with_defaults(value: dict[str, Any], defaults: dict[str, Any]) -> dict[str,
     return defaults | value | inner
 
 
-def _is_meant(value: Any, change: dict[str, Any]) -> bool:
+def _is_meant(value, change):
     return (
         isinstance(value, dict)
         and set(change.get("having", "").split()) <= value.keys()
@@ -246,7 +236,7 @@ def _is_meant(value: Any, change: dict[str, Any]) -> bool:
     )
 
 
-def _targets(value: Any, path: list[str]) -> Iterator[tuple[Any, Any]]:
+def _targets(value, path):
     """Yield container and key of what a path means; `*` is every element of a list.
 
     `Key=value` is every element of a list whose `Key` has that value.
@@ -264,11 +254,11 @@ def _targets(value: Any, path: list[str]) -> Iterator[tuple[Any, Any]]:
             yield from _targets(element, rest)
 
 
-def _with_later_fields(expected: Expected, change: dict[str, Any]) -> Expected:
+def _with_later_fields(expected, change):
     """V34: what later versions show of a node, in the record and in the list."""
     last_drains = change.get("last_drain", {})
 
-    def add(node: dict[str, Any]) -> dict[str, Any]:
+    def add(node):
         last_drain = json.loads(last_drains.get(node["ID"], "null"))
         added = {"LastDrain": last_drain, "NodePool": "default"}
         return {"HostVolumes": None, **node, **added}
@@ -278,7 +268,7 @@ def _with_later_fields(expected: Expected, change: dict[str, Any]) -> Expected:
     return replace(expected, json=add(expected.json))
 
 
-def _with_reserved(expected: Expected, change: dict[str, Any]) -> Expected:
+def _with_reserved(expected, change):
     """V53: what a node keeps for itself is there in the old form, too."""
     node = expected.json
     if isinstance(node, list) or node["Reserved"] is not None:
@@ -295,7 +285,7 @@ def _with_reserved(expected: Expected, change: dict[str, Any]) -> Expected:
     return replace(expected, json={**node, "Reserved": reserved})
 
 
-def _with_later_job_fields(expected: Expected, change: dict[str, Any]) -> Expected:
+def _with_later_job_fields(expected, change):
     """V34: what later versions show of a job."""
     copy = replace(expected, json=json.loads(json.dumps(expected.json)))
     for job in _jobs(copy.json):
@@ -303,7 +293,7 @@ def _with_later_job_fields(expected: Expected, change: dict[str, Any]) -> Expect
     return copy
 
 
-def _completed_once(expected: Expected, change: dict[str, Any]) -> Expected:
+def _completed_once(expected, change):
     """V39: without the second completions the list goes further back, to ten in all."""
     node = expected.json
     kept = [event for event in node["Events"] if event["Details"] != DEADLINE_REACHED]
@@ -320,7 +310,7 @@ def _completed_once(expected: Expected, change: dict[str, Any]) -> Expected:
     )
 
 
-def _without_events(expected: Expected, change: dict[str, Any]) -> Expected:
+def _without_events(expected, change):
     """Leave out the events of a write that does not happen here."""
     node = expected.json
     kept = [
@@ -331,7 +321,7 @@ def _without_events(expected: Expected, change: dict[str, Any]) -> Expected:
     return replace(expected, json={**node, "Events": kept})
 
 
-def _every_key(expected: Expected, change: dict[str, Any]) -> Expected:
+def _every_key(expected, change):
     """V35: what has no value is there all the same."""
     copy = replace(expected, json=json.loads(json.dumps(expected.json)))
     for record in _full_work(copy):
@@ -340,7 +330,7 @@ def _every_key(expected: Expected, change: dict[str, Any]) -> Expected:
     return copy
 
 
-def _no_deployments(expected: Expected, change: dict[str, Any]) -> Expected:
+def _no_deployments(expected, change):
     """V42: without an update block nothing is deployed, and no version becomes stable."""
     copy = replace(expected, json=json.loads(json.dumps(expected.json)))
     for record in _full_work(copy):
@@ -350,7 +340,7 @@ def _no_deployments(expected: Expected, change: dict[str, Any]) -> Expected:
     return copy
 
 
-def _job_as_registered(expected: Expected, change: dict[str, Any]) -> Expected:
+def _job_as_registered(expected, change):
     """Show the job of an allocation as it was when its version was registered."""
     copy = replace(expected, json=json.loads(json.dumps(expected.json)))
     for record in _full_work(copy):
@@ -359,7 +349,7 @@ def _job_as_registered(expected: Expected, change: dict[str, Any]) -> Expected:
     return copy
 
 
-ALLOCATION_ZEROS: Final = {
+ALLOCATION_ZEROS = {
     **dict.fromkeys(("ClientDescription", "DeploymentID", "DesiredDescription"), ""),
     **dict.fromkeys(("FollowupEvalID", "NextAllocation", "NodeName"), ""),
     **dict.fromkeys(("PreemptedByAllocation", "PreviousAllocation"), ""),
@@ -367,7 +357,7 @@ ALLOCATION_ZEROS: Final = {
     **dict.fromkeys(("RescheduleTracker", "TaskStates")),
     "DesiredTransition": {"ForceReschedule": None, "Migrate": None, "Reschedule": None},
 }
-EVALUATION_ZEROS: Final = {
+EVALUATION_ZEROS = {
     **dict.fromkeys(("BlockedEval", "DeploymentID", "NextEval", "NodeID"), ""),
     **dict.fromkeys(("PreviousEval", "QuotaLimitReached", "StatusDescription"), ""),
     **dict.fromkeys(("JobModifyIndex", "NodeModifyIndex", "SnapshotIndex", "Wait"), 0),
@@ -376,7 +366,7 @@ EVALUATION_ZEROS: Final = {
     "WaitUntil": None,
 }
 
-RULES: Final = {
+RULES = {
     "every_key": _every_key,
     "job_as_registered": _job_as_registered,
     "no_deployments": _no_deployments,

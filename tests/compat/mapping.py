@@ -8,11 +8,11 @@ for the same index of ours, their order is the same, and two writes never share 
 class IndexMap:
     """Grows with every answer; says what is wrong with a pair instead of taking it."""
 
-    def __init__(self) -> None:
-        self._ours: dict[int, int] = {}
-        self._writes: set[int] = set()
+    def __init__(self):
+        self._ours = {}
+        self._writes = set()
 
-    def bind(self, recorded: int, ours: int, *, is_write: bool = False) -> str | None:
+    def bind(self, recorded, ours, *, is_write=False):
         """Take a pair into account; return what contradicts it, `None` if nothing."""
         known = self._ours.setdefault(recorded, ours)
         if known != ours:
@@ -27,7 +27,7 @@ class IndexMap:
                 )
         return None
 
-    def translate(self, recorded: int) -> int:
+    def translate(self, recorded):
         """Return ours for a recorded index; one that no answer had stays as it is.
 
         An index one below a known one is meant as such: "anything older than that".
@@ -38,9 +38,7 @@ class IndexMap:
             return self._ours[recorded + 1] - 1
         return recorded
 
-    def _keeps_order(
-        self, recorded: int, ours: int, other_recorded: int, other_ours: int
-    ) -> bool:
+    def _keeps_order(self, recorded, ours, other_recorded, other_ours):
         if recorded > other_recorded:
             recorded, ours, other_recorded, other_ours = (
                 other_recorded,

@@ -7,21 +7,17 @@ kinds of records a list has, and each of these kinds whole.
 
 import json
 import re
-from collections.abc import Iterator
-from typing import Any, Final
 
-from tests.real_server import Answer
-
-_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-_TIME: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z")
-_NUMBER_IN_NAME: Final = re.compile(r"\[\d+\]$")
-TIMES: Final = {"CreateTime", "ModifyTime", "SubmitTime", "AllocationTime"}
-ADDRESSES: Final = {"LeaderRPCAddr", "RPCAdvertiseAddr"}
-NODE_IDENTITY: Final = {"Name", "HTTPAddr", "Address", "StatusUpdatedAt", "LastDrain"}
-JUDGED: Final = "<as a node was judged>"
+_ID = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_TIME = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?Z")
+_NUMBER_IN_NAME = re.compile(r"\[\d+\]$")
+TIMES = {"CreateTime", "ModifyTime", "SubmitTime", "AllocationTime"}
+ADDRESSES = {"LeaderRPCAddr", "RPCAdvertiseAddr"}
+NODE_IDENTITY = {"Name", "HTTPAddr", "Address", "StatusUpdatedAt", "LastDrain"}
+JUDGED = "<as a node was judged>"
 
 
-def normal(value: Any, key: str = "") -> Any:
+def normal(value, key=""):
     """Return a value without what is a run's own."""
     if isinstance(value, dict):
         return _normal_object(value, key)
@@ -37,7 +33,7 @@ def normal(value: Any, key: str = "") -> Any:
     return value
 
 
-def _normal_object(value: dict[str, Any], key: str) -> dict[str, Any]:
+def _normal_object(value, key):
     if key in {"Metrics", "FailedTGAllocs"}:
         return {name: _judged(part) for name, part in value.items()}
     if key == "Summary":
@@ -60,14 +56,14 @@ def _normal_object(value: dict[str, Any], key: str) -> dict[str, Any]:
     return {name: normal(part, name) for name, part in value.items()}
 
 
-def _judged(value: Any) -> Any:
+def _judged(value):
     """Keep the keys of a metric and what is `null`: its numbers are a run's own."""
     if isinstance(value, dict) and "NodesEvaluated" in value:
         return {name: _judged(part) for name, part in value.items()}
     return value if value is None else JUDGED
 
 
-def _normal_text(text: str, key: str) -> str:
+def _normal_text(text, key):
     if key == "NodeName" or key in ADDRESSES:
         return text and f"<{key}>"
     if key == "PreviousAllocation" and (not text or _ID.fullmatch(text)):
@@ -79,17 +75,17 @@ def _normal_text(text: str, key: str) -> str:
     return _NUMBER_IN_NAME.sub("[*]", text) if key == "Name" else text
 
 
-def _is_list_of_records(value: list[Any]) -> bool:
+def _is_list_of_records(value):
     return all(isinstance(part, dict) and "ModifyIndex" in part for part in value)
 
 
-def _kinds(parts: list[Any]) -> list[Any]:
+def _kinds(parts):
     """Return each kind of record once."""
     texts = {json.dumps(part, sort_keys=True) for part in parts}
     return [json.loads(text) for text in sorted(texts)]
 
 
-def differences(wanted: Any, found: Any, where: str = "") -> Iterator[str]:
+def differences(wanted, found, where=""):
     """Yield what differs between two values in normal form."""
     if isinstance(wanted, dict) and isinstance(found, dict):
         for key in sorted(wanted.keys() | found.keys()):
@@ -105,7 +101,7 @@ def differences(wanted: Any, found: Any, where: str = "") -> Iterator[str]:
         yield f"{where}: {found!r}, expected {wanted!r}"
 
 
-def _list_differences(wanted: list[Any], found: list[Any], where: str) -> Iterator[str]:
+def _list_differences(wanted, found, where):
     missing = [part for part in wanted if part not in found]
     unexpected = [part for part in found if part not in wanted]
     for part, other in zip(missing, unexpected, strict=False):
@@ -118,14 +114,14 @@ def _list_differences(wanted: list[Any], found: list[Any], where: str) -> Iterat
         yield f"{where}: another order: {found!r}, expected {wanted!r}"
 
 
-def _shown(part: Any) -> str:
+def _shown(part):
     return json.dumps(part, sort_keys=True)[:600]
 
 
 # Indexes
 
 
-def index_problems(answer: Answer) -> Iterator[str]:
+def index_problems(answer):
     """Yield what does not hold between the indexes of one answer."""
     if "x-nomad-index" not in answer.headers:
         return
@@ -146,7 +142,7 @@ def index_problems(answer: Answer) -> Iterator[str]:
         yield from _record_problems(value)
 
 
-def _record_problems(record: dict[str, Any]) -> Iterator[str]:
+def _record_problems(record):
     created, modified = record.get("CreateIndex", 0), record.get("ModifyIndex", 0)
     changed = record.get("AllocModifyIndex", modified)
     if not created <= changed <= modified:

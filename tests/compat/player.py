@@ -9,22 +9,18 @@ import json
 import re
 import threading
 import time
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final
 
 from tests.compat.comparison import Expected, compare
-from tests.compat.deviations import DeviationList
-from tests.compat.mapping import IndexMap
 from tests.compat.normal import differences, index_problems, normal
-from tests.real_server import Answer, HttpClient, attempts
+from tests.real_server import attempts
 
-RECORDINGS: Final = Path(__file__).with_name("recordings")
-STARTED_BEFORE_S: Final = 0.5
-SETTLED_S: Final = 15.0
-_INDEX: Final = re.compile(r"(?<=[?&]index=)\d+(?=&|$)")
-_WAIT: Final = re.compile(r"[?&]wait=([\d.]+)(ms|s)")
+RECORDINGS = Path(__file__).with_name("recordings")
+STARTED_BEFORE_S = 0.5
+SETTLED_S = 15.0
+_INDEX = re.compile(r"(?<=[?&]index=)\d+(?=&|$)")
+_WAIT = re.compile(r"[?&]wait=([\d.]+)(ms|s)")
 
 
 @dataclass(frozen=True)
@@ -44,18 +40,16 @@ class Story:
 class Player:
     """One server's story: its map of indexes lives as long as the server does."""
 
-    def __init__(self, server: HttpClient, deviations: DeviationList) -> None:
+    def __init__(self, server, deviations):
         self._server = server
         self._deviations = deviations
-        self._effective: list[Expected | None] = []
+        self._effective = []
 
-    def play(
-        self, story: Story, indexes: IndexMap, secrets: dict[str, str]
-    ) -> list[str]:
+    def play(self, story, indexes, secrets):
         """Play all steps; return what differs, a line each, with file and step."""
         steps = read_steps(story.name)
         self._effective = [None] * len(steps)
-        problems: list[str] = []
+        problems = []
         for number, step in enumerate(steps):
             if (
                 number in story.skipped
@@ -80,20 +74,13 @@ class Player:
         return problems + list(self._deviations.unused())
 
     @staticmethod
-    def _is_waiting(number: int, steps: list[dict[str, Any]]) -> bool:
+    def _is_waiting(number, steps):
         """Say whether a step is a read that waits for the write listed before it."""
         if number >= len(steps) or not steps[number].get("blocking"):
             return False
         return is_write(steps[number - 1])
 
-    def _exchange(
-        self,
-        story: Story,
-        played: list[int],
-        steps: list[dict[str, Any]],
-        indexes: IndexMap,
-        secrets: dict[str, str],
-    ) -> list[Answer]:
+    def _exchange(self, story, played, steps, indexes, secrets):
         """Send a step's request; with a waiting read beside it, start that one first."""
         sends = [
             self._prepare(number, steps[number], indexes, secrets) for number in played
@@ -102,7 +89,7 @@ class Player:
             self._settle(steps[played[0]]["path"])
         if len(sends) == 1:
             return [sends[0]()]
-        waited: list[Answer] = []
+        waited = []
         reader = threading.Thread(target=lambda: waited.append(sends[1]()))
         reader.start()
         # The recording's own pause: the read has to be waiting when the write comes.
@@ -111,17 +98,10 @@ class Player:
         reader.join()
         return [written, *waited]
 
-    def _prepare(
-        self,
-        number: int,
-        step: dict[str, Any],
-        indexes: IndexMap,
-        secrets: dict[str, str],
-    ) -> Callable[[], Answer]:
+    def _prepare(self, number, step, indexes, secrets):
         if "rpc" in step:
             is_register = step["rpc"] == "Node.Register"
             add_secret = is_register or self._deviations.says("adds_secret", number)
-            body: object
             method, path, body = agent_request(step, secrets if add_secret else {})
         else:
             method = step["method"]
@@ -129,19 +109,12 @@ class Player:
             path = _INDEX.sub(lambda m: str(indexes.translate(int(m[0]))), step["path"])
         return lambda: self._server.ask(method, path, body)
 
-    def _settle(self, path: str) -> None:
+    def _settle(self, path):
         for _ in attempts(SETTLED_S):
             if not self._server.get(path).json["Drain"]:
                 return
 
-    def _judge(
-        self,
-        story: Story,
-        number: int,
-        step: dict[str, Any],
-        answer: Answer,
-        indexes: IndexMap,
-    ) -> list[str]:
+    def _judge(self, story, number, step, answer, indexes):
         if self._deviations.says("as_get", number):
             return head_differences(answer, self._server.get(step["path"]))
         expected = self._deviations.apply(
@@ -158,22 +131,17 @@ class Player:
         return list(compare(expected, answer, indexes, wait_s(step)))
 
 
-def read_steps(name: str) -> list[dict[str, Any]]:
+def read_steps(name):
     """Return the steps of a recording."""
-    steps: list[dict[str, Any]] = json.loads((RECORDINGS / f"{name}.json").read_text())[
-        "steps"
-    ]
-    return steps
+    return json.loads((RECORDINGS / f"{name}.json").read_text())["steps"]
 
 
-def is_write(step: dict[str, Any]) -> bool:
+def is_write(step):
     """Say whether a step asks for a change."""
     return "rpc" in step or step.get("method") in {"PUT", "POST", "DELETE"}
 
 
-def agent_request(
-    step: dict[str, Any], secrets: dict[str, str]
-) -> tuple[str, str, dict[str, Any]]:
+def agent_request(step, secrets):
     """Return an agent's call as HTTP; `secrets` remembers the last one of each node.
 
     The secret of an unknown node is any: the node is what is missing.
@@ -197,7 +165,7 @@ def agent_request(
     return "PUT", f"/v1/node/{key}/{tail}", rest
 
 
-def recorded_answer(step: dict[str, Any]) -> Expected:
+def recorded_answer(step):
     """Return what was recorded, an agent's call as the HTTP answer it is here."""
     if "rpc" in step:
         return _recorded_call(step)
@@ -214,7 +182,7 @@ def recorded_answer(step: dict[str, Any]) -> Expected:
     )
 
 
-def _recorded_call(step: dict[str, Any]) -> Expected:
+def _recorded_call(step):
     vary = {"vary": "Accept-Encoding"}
     if step["error"] is not None:
         content_type = {"content-type": "text/plain; charset=utf-8"}
@@ -233,7 +201,7 @@ def _recorded_call(step: dict[str, Any]) -> Expected:
     )
 
 
-def _recorded_elapsed(step: dict[str, Any]) -> str:
+def _recorded_elapsed(step):
     if "elapsed_s" not in step:
         return ""
     if wait_s(step) and step["elapsed_s"] >= wait_s(step):
@@ -241,7 +209,7 @@ def _recorded_elapsed(step: dict[str, Any]) -> str:
     return "woken" if step.get("blocking") else "at once"
 
 
-def wait_s(step: dict[str, Any]) -> float:
+def wait_s(step):
     """Return how long a read asks to wait, 0 if it does not say."""
     match = _WAIT.search(step.get("path", ""))
     if match is None:
@@ -249,7 +217,7 @@ def wait_s(step: dict[str, Any]) -> float:
     return float(match[1]) / (1000 if match[2] == "ms" else 1)
 
 
-def still_draining(expected: Expected) -> Expected:
+def still_draining(expected):
     """Return what a read sees between a drain and its completion, one entry earlier."""
     node = expected.json
     *events, completed = node["Events"]
@@ -275,7 +243,7 @@ def still_draining(expected: Expected) -> Expected:
     )
 
 
-def head_differences(answer: Answer, get: Answer) -> list[str]:
+def head_differences(answer, get):
     """Return how a HEAD differs from its GET without the body."""
     headers = [
         {name: value for name, value in each.headers.items() if name != "date"}

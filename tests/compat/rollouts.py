@@ -10,21 +10,17 @@ import asyncio
 import json
 import re
 from collections import defaultdict
-from collections.abc import Iterator
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any
 
 import msgspec
 
 from nodestate.fsm.state import ALLOCATIONS
-from nodestate.model.command import ApplyPlan, Command
+from nodestate.model.command import ApplyPlan
 from nodestate.model.node_id import node_key
-from nodestate.model.outcome import Outcome
-from tests.api.conftest import Api
-from tests.api.streaming import Stream, streaming
+from tests.api.streaming import streaming
 from tests.compat.comparison import Expected, compare, parse_time_ns
-from tests.compat.deviations import DeviationList
 from tests.compat.mapping import IndexMap
 from tests.compat.normal import TIMES, differences
 from tests.compat.player import agent_request, read_steps, recorded_answer, wait_s
@@ -33,41 +29,41 @@ from tests.real_server import Answer
 
 Step = dict[str, Any]
 
-DEADLINE_SLACK_NS: Final = 1_000_000_000
+DEADLINE_SLACK_NS = 1_000_000_000
 """How far a progress deadline may be from the recorded one."""
-ANSWER_S_MAX: Final = 10
-TICK_S: Final = 0.25
-RENAMED: Final = {"85c3795d-45a4-5e3d-02f6-dcde9e5bc9ad": "can.grp[1]"}
+ANSWER_S_MAX = 10
+TICK_S = 0.25
+RENAMED = {"85c3795d-45a4-5e3d-02f6-dcde9e5bc9ad": "can.grp[1]"}
 """A drained canary's successor keeps its name here (W32)."""
-BETA_DOWN: Final = "time: beta's next heartbeat is missed"
-_ID: Final = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-_INDEX: Final = re.compile(r"(?<=[?&]index=)\d+")
-_PREFIX: Final = re.compile(r'(?:(?<=prefix=)|(?<="Prefix": "))[0-9a-f]+')
-_TIMES: Final = {*TIMES, "Time", "Timestamp", "RescheduleTime", "WaitUntil"}
+BETA_DOWN = "time: beta's next heartbeat is missed"
+_ID = re.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
+_INDEX = re.compile(r"(?<=[?&]index=)\d+")
+_PREFIX = re.compile(r'(?:(?<=prefix=)|(?<="Prefix": "))[0-9a-f]+')
+_TIMES = {*TIMES, "Time", "Timestamp", "RescheduleTime", "WaitUntil"}
 
 
 class RolloutPlayer:
     """One recording on one server."""
 
-    def __init__(self, api: Api, name: str, deviations: DeviationList) -> None:
+    def __init__(self, api, name, deviations):
         self._api = api
         self._name = name
         self._steps = read_steps(name)
         self._deviations = deviations
-        self._secrets: dict[str, str] = {}
+        self._secrets = {}
         self._ours = {ALPHA: ALPHA, BETA: BETA}
         self._records = [*_records_in(self._steps)]
-        self._indexes: dict[str, str] = {}
+        self._indexes = {}
         self._unplaced = _allocations_by_name(self._steps)
-        self._early: list[Step] = []
+        self._early = []
         self._propose = api.proposer.propose
         api.proposer.propose = self._propose_as_recorded
 
-    async def play(self) -> list[str]:
+    async def play(self):
         """Play all steps; return what differs, a line each."""
         await self._begin()
-        problems: list[str] = []
-        waiting: dict[int, asyncio.Task[Answer]] = {}
+        problems = []
+        waiting = {}
         async with AsyncExitStack() as stack:
             for number, step in enumerate(self._steps):
                 following = self._steps[number + 1 : number + 2] or [{}]
@@ -96,7 +92,7 @@ class RolloutPlayer:
                 problems += [f"{where}: {one}" for one in found]
         return problems + list(self._deviations.unused())
 
-    async def _begin(self) -> None:
+    async def _begin(self):
         """Set the wall clock to the recording's, and register its two nodes."""
         clock = self._api.clock
         first_ns = min(
@@ -109,14 +105,14 @@ class RolloutPlayer:
             step["request"]["Node"]["Attributes"]["os.signals"] = "SIGKILL"
             await self._api.ask(*agent_request(step, self._secrets))
 
-    async def _propose_as_recorded(self, command: Command, **options: Any) -> Outcome:
+    async def _propose_as_recorded(self, command, **options):
         if isinstance(command, ApplyPlan):
             placements = tuple(map(self._as_recorded, command.plan.placements))
             plan = msgspec.structs.replace(command.plan, placements=placements)
             command = msgspec.structs.replace(command, plan=plan)
         return await self._propose(command, **options)
 
-    def _as_recorded(self, placement: Any) -> Any:
+    def _as_recorded(self, placement):
         """Take a placement for the next recorded allocation of its name."""
         candidates = self._unplaced[placement.name]
         for id_, node_id in candidates.items():
@@ -130,19 +126,19 @@ class RolloutPlayer:
 
     # Asking
 
-    async def _wait_until(self, at_s: float) -> None:
+    async def _wait_until(self, at_s):
         clock = self._api.clock
         while self._early and clock.monotonic_s() + TICK_S < at_s:
             await clock.step(TICK_S)
             await self._send_reports()
         await clock.step(max(at_s - clock.monotonic_s(), 0))
 
-    async def _lose_beta(self, at_s: float) -> None:
+    async def _lose_beta(self, at_s):
         await self._wait_until(at_s)
         body = {"SecretID": self._secrets[BETA], "Status": "down"}
         await self._api.put(f"/v1/node/{BETA}/heartbeat", body)
 
-    async def _report(self, number: int, step: Step) -> list[str]:
+    async def _report(self, number, step):
         """Send a report; one about what has not happened here yet is held until it has."""
         await self._wait_until(step["at_s"])
         self._early += step["request"]["Alloc"]
@@ -152,8 +148,8 @@ class RolloutPlayer:
             return [f"not placed or not stopped yet: {early}"]
         return []
 
-    async def _send_reports(self) -> None:
-        due: dict[str, dict[str, Step]] = defaultdict(dict)
+    async def _send_reports(self):
+        due = defaultdict(dict)
         allocations = self._api.replica.state().allocations
         for one in [*self._early]:
             ours = allocations.get(self._ours.get(one["ID"], ""))
@@ -165,7 +161,7 @@ class RolloutPlayer:
             answer = await self._api.put(f"/v1/node/{node_id}/allocations", body)
             assert answer.status == 200, answer.text
 
-    async def _ask_on_time(self, step: Step) -> Answer:
+    async def _ask_on_time(self, step):
         await self._wait_until(step["at_s"] - wait_s(step))
         asking = asyncio.create_task(self._ask(step))
         if wait_s(step):
@@ -175,17 +171,17 @@ class RolloutPlayer:
             await self._api.clock.step(0.05)  # the collector pauses between batches
         return await asking
 
-    async def _ask(self, step: Step) -> Answer:
+    async def _ask(self, step):
         path, body = self._translated([step["path"], step.get("body")])
         path = _INDEX.sub(lambda found: self._indexes[found[0]], path)
         async with asyncio.timeout(ANSWER_S_MAX):
             answer = await self._api.ask(step["method"], path, body)
         return Answer(answer.status, answer.headers, answer.body, elapsed_s=0.0)
 
-    def _translated(self, value: Any) -> Any:
+    def _translated(self, value):
         """Return a recorded value with our ids, and our beginnings of ids."""
 
-        def ours(found: re.Match[str]) -> str:
+        def ours(found):
             known = (new for old, new in self._ours.items() if old.startswith(found[0]))
             return next(known, found[0])[: len(found[0])]
 
@@ -193,7 +189,7 @@ class RolloutPlayer:
 
     # Judging
 
-    def _judge(self, number: int, step: Step, answer: Answer) -> Iterator[str]:
+    def _judge(self, number, step, answer):
         self._learn_ids()
         expected = self._deviations.apply(number, recorded_answer(step), [])
         headers = dict(expected.headers)
@@ -213,7 +209,7 @@ class RolloutPlayer:
             yield from differences(self._masked(recorded), self._masked(answer.json))
             yield from _deadline_differences(recorded, answer.json)
 
-    def _learn_ids(self) -> None:
+    def _learn_ids(self):
         """Find our deployments and scaling policies in the place of recorded ones."""
         state = self._api.replica.state()
         made = {
@@ -228,7 +224,7 @@ class RolloutPlayer:
             elif "Target" in one and state.scaling_policies:
                 self._ours.setdefault(one["ID"], *state.scaling_policies)
 
-    def _masked(self, value: Any) -> Any:
+    def _masked(self, value):
         """Return a value in normal form, without the ids that cannot be paired."""
         known = set(self._ours.values())
         text = _ID.sub(
@@ -236,7 +232,7 @@ class RolloutPlayer:
         )
         return _normal(json.loads(text))
 
-    async def _judge_stream(self, number: int, step: Step, stream: Stream) -> list[str]:
+    async def _judge_stream(self, number, step, stream):
         """Compare which topics and types each entry has.
 
         Not how often: Nomad's plans stop again what was stopped long ago.
@@ -252,22 +248,22 @@ class RolloutPlayer:
         return [*differences(expected.json, _kinds_by_entry(lines))]
 
 
-def _allocations_by_name(steps: list[Step]) -> dict[str, dict[str, str]]:
+def _allocations_by_name(steps):
     """Return id and node of the allocations of each name, as they were first reported."""
     names = _names_by_id(steps) | RENAMED
-    found: dict[str, dict[str, str]] = defaultdict(dict)
+    found = defaultdict(dict)
     for step in steps:
         for one in step["request"]["Alloc"] if "rpc" in step else ():
             found[names[one["ID"]]].setdefault(one["ID"], one["NodeID"])
     return found
 
 
-def _names_by_id(steps: list[Step]) -> dict[str, str]:
+def _names_by_id(steps):
     """Work out names: a report has ids, and its `why` has the names in another order."""
     possible = {
         one["ID"]: {one["Name"]} for one in _records_in(steps) if "NodeName" in one
     }
-    unlike: dict[str, set[str]] = defaultdict(set)
+    unlike = defaultdict(set)
     for step in steps:
         for status in (
             ("pending", "running", "complete", "failed") if "rpc" in step else ()
@@ -290,24 +286,24 @@ def _names_by_id(steps: list[Step]) -> dict[str, str]:
     return named
 
 
-def _records_in(steps: list[Step]) -> Iterator[Step]:
+def _records_in(steps):
     for step in steps:
         shown = step.get("json") or []
         yield from shown if isinstance(shown, list) else [shown]
 
 
-def _is_woken(step: Step) -> bool:
+def _is_woken(step):
     """Say whether a step is a blocking query that the step before it ended."""
     return 0 < step.get("elapsed_s", 0) < wait_s(step)
 
 
-def _stream_opened_before(steps: list[Step], number: int) -> Step | None:
+def _stream_opened_before(steps, number):
     """Return the stream that was open during this request and the reports after it."""
     following = next((one for one in steps[number + 1 :] if "rpc" not in one), {})
     return following if following.get("stream") and "rpc" not in steps[number] else None
 
 
-def _kinds_by_entry(lines: list[list[Step]]) -> list[list[Step]]:
+def _kinds_by_entry(lines):
     entries = defaultdict(set)
     for event in (event for line in lines for event in line):
         entries[event["Index"]].add((event["Topic"], event["Type"]))
@@ -317,7 +313,7 @@ def _kinds_by_entry(lines: list[list[Step]]) -> list[list[Step]]:
     ]
 
 
-def _normal(value: Any, key: str = "") -> Any:
+def _normal(value, key=""):
     """Return a value without what differs from run to run."""
     if key == "Rollout":
         return "*"
@@ -332,16 +328,16 @@ def _normal(value: Any, key: str = "") -> Any:
     return f"<{key}>" if value and (is_own or key == "RequireProgressBy") else value
 
 
-def _in_order(records: list[Step]) -> list[Step]:
+def _in_order(records):
     """Sort records; how many evaluations the watcher makes depends on milliseconds."""
-    kept: list[Step] = []
+    kept = []
     for one in records:
         if one.get("TriggeredBy") != "deployment-watcher" or one not in kept:
             kept.append(one)
     return sorted(kept, key=lambda one: (one["ID"], json.dumps(one, sort_keys=True)))
 
 
-def _deadline_differences(recorded: Any, found: Any) -> Iterator[str]:
+def _deadline_differences(recorded, found):
     if not all(
         isinstance(one, dict) and "IsMultiregion" in one for one in (recorded, found)
     ):

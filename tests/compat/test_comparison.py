@@ -17,7 +17,7 @@ HEADERS = {
 EXPECTED = Expected(status=200, headers=HEADERS, json={"Name": "a", "Links": None})
 
 
-def answer(body: object = None, **changed: str) -> Answer:
+def answer(body=None, **changed):
     headers = {**HEADERS, **{k.replace("_", "-"): v for k, v in changed.items()}}
     content = {"Name": "a", "Links": None} if body is None else body
     return Answer(
@@ -25,7 +25,7 @@ def answer(body: object = None, **changed: str) -> Answer:
     )
 
 
-def problems(expected: Expected, found: Answer) -> list[str]:
+def problems(expected, found):
     return list(compare(expected, found, IndexMap()))
 
 
@@ -49,14 +49,14 @@ def test_the_recorded_answer_passes():
         replace(answer(), headers={"content-type": "application/json"}),
     ],
 )
-def test_a_difference_is_found(found: Answer) -> None:
+def test_a_difference_is_found(found):
     assert problems(EXPECTED, found) != []
 
 
 def test_whole_seconds_stay_whole_and_null_stays_null():
     whole, exact = "2026-11-24T23:20:53Z", "2026-11-24T23:20:53.18Z"
 
-    def differs(wanted: object, found: object) -> bool:
+    def differs(wanted, found):
         event = {"Timestamp": wanted}, {"Timestamp": found}
         return bool(list(compare_value(*event, "", IndexMap())))
 
@@ -87,7 +87,7 @@ def test_nanoseconds_are_read_as_they_are_written():
 def test_a_wait_that_ran_out_took_its_time():
     expected = replace(EXPECTED, elapsed="ran out")
 
-    def took(elapsed_s: float) -> list[str]:
+    def took(elapsed_s):
         found = replace(answer(), elapsed_s=elapsed_s)
         return list(compare(expected, found, IndexMap(), wait_s=2.0))
 

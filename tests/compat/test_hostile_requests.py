@@ -6,19 +6,17 @@ and from bytes that are no requests at all. What must not happen is the same for
 
 import json
 import re
-from collections.abc import Iterator
-from typing import Any, Final
 
 import pytest
 from hypothesis import HealthCheck, Phase, given, settings, strategies as st
 
-from tests.real_server import HttpClient, RealServer, running_server
+from tests.real_server import running_server
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("one server")]
 
-NODE_ID: Final = "f7476465-4d6e-c0de-26d0-e383c49be941"
-SECRET: Final = "6f8d9c11-0000-4000-8000-000000000001"
-NODE: Final[dict[str, Any]] = {
+NODE_ID = "f7476465-4d6e-c0de-26d0-e383c49be941"
+SECRET = "6f8d9c11-0000-4000-8000-000000000001"
+NODE = {
     "ID": NODE_ID,
     "SecretID": SECRET,
     "Datacenter": "dc1",
@@ -26,8 +24,8 @@ NODE: Final[dict[str, Any]] = {
     "Attributes": {"kernel.name": "linux"},
     "Status": "ready",
 }
-AGENT: Final = {"SecretID": SECRET}
-WRITES: Final[tuple[tuple[str, dict[str, Any]], ...]] = (
+AGENT = {"SecretID": SECRET}
+WRITES = (
     ("/v1/nodes", {"Node": NODE}),
     ("/v1/nodes", {"Nodes": [NODE]}),
     ("heartbeat", {**AGENT, "Status": "ready"}),
@@ -39,14 +37,14 @@ WRITES: Final[tuple[tuple[str, dict[str, Any]], ...]] = (
     ("evaluate", {}),
     ("purge", {}),
 )
-NODE_PATH: Final = f"/v1/node/{NODE_ID}"
-READS: Final = (
+NODE_PATH = f"/v1/node/{NODE_ID}"
+READS = (
     *("/v1/nodes", NODE_PATH, f"{NODE_PATH}/allocations"),
     *("/v1/status/leader", "/v1/status/peers", "/v1/agent/health"),
     *("/v1/agent/members", "/v1/agent/self", "/v1/metrics"),
     *("/", "/v1/", "/v1/node//drain", f"{NODE_PATH}/bogus"),
 )
-METHODS: Final = (
+METHODS = (
     "GET",
     "GET",
     "GET",
@@ -58,12 +56,12 @@ METHODS: Final = (
     "PATCH",
     "BREW",
 )
-PARAMETERS: Final = (
+PARAMETERS = (
     *("index", "wait", "prefix", "filter", "per_page", "next_token", "stale"),
     *("consistent", "pretty", "resources", "os", "region", "namespace", "enable"),
     *("reverse", "format"),
 )
-WORDS: Final = (
+WORDS = (
     *("", "0", "1", "-1", "1s", "true", "maybe", "global", "zz", "f7", "----", "null"),
     *(
         'Name == "x"',
@@ -74,7 +72,7 @@ WORDS: Final = (
         "18446744073709551615",
     ),
 )
-HEADERS: Final = (
+HEADERS = (
     *("Accept-Encoding", "Content-Type", "Content-Encoding", "X-Nomad-Token"),
     *("Authorization", "If-None-Match", "Expect", "Range", "Cookie", "Connection"),
 )
@@ -100,7 +98,7 @@ values = st.recursive(
 
 
 @st.composite
-def spoilt(draw: st.DrawFn, body: dict[str, Any]) -> bytes:
+def spoilt(draw, body):
     """Draw a body with one value in it replaced by another."""
     copy = json.loads(json.dumps(body))
     places = list(places_in(copy))
@@ -110,7 +108,7 @@ def spoilt(draw: st.DrawFn, body: dict[str, Any]) -> bytes:
     return json.dumps(copy).encode("utf-8", "surrogatepass")
 
 
-def places_in(value: Any) -> Iterator[tuple[Any, Any]]:
+def places_in(value):
     """Yield every container with every key in it."""
     keys = range(len(value)) if isinstance(value, list) else list(value)
     for key in keys:
@@ -132,7 +130,7 @@ header_texts = st.sampled_from(
 
 
 @st.composite
-def requests(draw: st.DrawFn) -> bytes:
+def requests(draw):
     """Draw the bytes of one request that is well framed, whatever it asks."""
     tail, valid = draw(st.sampled_from(WRITES))
     method = draw(st.sampled_from(("PUT", "POST")))
@@ -168,7 +166,7 @@ def requests(draw: st.DrawFn) -> bytes:
     return b"\r\n".join(lines) + b"\r\n\r\n" + body
 
 
-def quoted(text: str) -> bytes:
+def quoted(text):
     """Percent-encode what cannot stand in a request line; leave the rest as it is."""
     return "".join(
         chr(byte) if 33 <= byte < 127 and byte not in b"&#%?" else f"%{byte:02X}"
@@ -177,7 +175,7 @@ def quoted(text: str) -> bytes:
 
 
 @pytest.fixture(scope="module")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealServer]:
+def server(tmp_path_factory):
     """Run a server on which no wait lasts, and no drain or timer writes by itself."""
     with running_server(
         tmp_path_factory.mktemp("hostile"),
@@ -188,7 +186,7 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealServer]:
         yield server
 
 
-def state_of(server: HttpClient) -> tuple[int, bytes, bytes]:
+def state_of(server):
     """Return what the server has, once no drain is under way and the node is there."""
     while True:
         if server.get(NODE_PATH).status == 404:
@@ -198,11 +196,11 @@ def state_of(server: HttpClient) -> tuple[int, bytes, bytes]:
             return nodes.index, nodes.body, server.get(NODE_PATH).body
 
 
-def statuses_in(received: bytes) -> list[int]:
+def statuses_in(received):
     return [int(code) for code in re.findall(rb"HTTP/1\.[01] (\d{3})", received)]
 
 
-def judge(server: RealServer, sent: bytes, quiet_s: float = 5.0) -> None:
+def judge(server, sent, quiet_s=5.0):
     before = state_of(server)
 
     statuses = statuses_in(server.exchange_bytes(sent, quiet_s=quiet_s))
@@ -213,9 +211,9 @@ def judge(server: RealServer, sent: bytes, quiet_s: float = 5.0) -> None:
 
 
 # How long to listen for an answer that cannot come, and for one that may.
-NEVER_ANSWERED_S: Final = 0.03
-PERHAPS_ANSWERED_S: Final = 0.5
-QUICK: Final = settings(
+NEVER_ANSWERED_S = 0.03
+PERHAPS_ANSWERED_S = 0.5
+QUICK = settings(
     max_examples=300,
     deadline=None,
     phases=[Phase.explicit, Phase.generate, Phase.shrink],
@@ -226,33 +224,29 @@ QUICK: Final = settings(
 @QUICK
 @given(sent=requests())
 def test_no_request_is_the_servers_fault_or_changes_what_it_was_not_allowed_to(
-    server: RealServer, sent: bytes
-) -> None:
+    server, sent
+):
     judge(server, sent)
 
 
 @settings(QUICK, max_examples=100)
 @given(sent=st.binary(max_size=400))
-def test_bytes_that_are_no_request_change_nothing(
-    server: RealServer, sent: bytes
-) -> None:
+def test_bytes_that_are_no_request_change_nothing(server, sent):
     judge(server, sent, NEVER_ANSWERED_S)
 
 
 @settings(QUICK, max_examples=100)
 @given(valid=requests(), place=st.integers(0, 400), piece=st.binary(max_size=8))
 def test_a_request_with_a_piece_replaced_changes_nothing_without_a_200(
-    server: RealServer, valid: bytes, place: int, piece: bytes
-) -> None:
+    server, valid, place, piece
+):
     judge(
         server, valid[:place] + piece + valid[place + len(piece) :], PERHAPS_ANSWERED_S
     )
 
 
 @pytest.mark.parametrize("length", [1, 2, 3, 5, 8, 13, 21, 34, 55, 89, 131])
-def test_a_request_cut_off_anywhere_changes_nothing(
-    server: RealServer, length: int
-) -> None:
+def test_a_request_cut_off_anywhere_changes_nothing(server, length):
     body = json.dumps({"Eligibility": "ineligible"}).encode()
     path = f"/v1/node/{NODE_ID}/eligibility"
     head = (
@@ -265,7 +259,7 @@ def test_a_request_cut_off_anywhere_changes_nothing(
     judge(server, sent[:-length] if length < len(body) else sent[:-1], NEVER_ANSWERED_S)
 
 
-def test_the_server_is_none_the_worse(server: RealServer) -> None:
+def test_the_server_is_none_the_worse(server):
     """Runs last: the process lives, and serves what it always did."""
     server.put("/v1/nodes", {"Node": NODE})
 

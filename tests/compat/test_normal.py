@@ -1,7 +1,5 @@
 """What the form for comparing two runs keeps, and what it leaves out."""
 
-from typing import Any
-
 import pytest
 
 from tests.compat.normal import differences, normal
@@ -10,7 +8,7 @@ ID = "f7476465-4d6e-c0de-26d0-e383c49be941"
 OTHER = "f7470000-1111-2222-3333-444444444444"
 
 
-def allocation(**fields: Any) -> dict[str, Any]:
+def allocation(**fields):
     return {
         "ID": ID,
         "Name": "web.grp[1]",
@@ -23,7 +21,7 @@ def allocation(**fields: Any) -> dict[str, Any]:
     }
 
 
-def found(wanted: Any, other: Any) -> list[str]:
+def found(wanted, other):
     return [*differences(normal(wanted), normal(other))]
 
 

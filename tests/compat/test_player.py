@@ -1,10 +1,6 @@
 """The player played against an echo: a server that answers what was recorded."""
 
 import json
-from collections.abc import Mapping
-from typing import Any
-
-from typing_extensions import override
 
 from tests.compat.deviations import Deviation, DeviationList
 from tests.compat.mapping import IndexMap
@@ -15,19 +11,12 @@ from tests.real_server import Answer, HttpClient
 class Echo(HttpClient):
     """Answers the recorded steps in their order, whatever it is asked."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name):
         super().__init__("echo:0")
         self._steps = read_steps(name)
-        self.asked: list[tuple[str, str, Any]] = []
+        self.asked = []
 
-    @override
-    def ask(
-        self,
-        method: str,
-        path: str,
-        body: object = None,
-        headers: Mapping[str, str] | None = None,
-    ) -> Answer:
+    def ask(self, method, path, body=None, headers=None):
         expected = recorded_answer(self._steps[len(self.asked)])
         self.asked.append((method, path, body))
         text = expected.text
@@ -38,7 +27,7 @@ class Echo(HttpClient):
         return Answer(expected.status, dict(expected.headers), text.encode(), 0.0)
 
 
-def play(name: str, *entries: Deviation) -> tuple[Echo, list[str]]:
+def play(name, *entries):
     echo = Echo(name)
     player = Player(echo, DeviationList(name, list(entries)))
     problems = player.play(Story(name), IndexMap(), {})

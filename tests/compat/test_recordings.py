@@ -1,8 +1,5 @@
 """What a real Nomad answered, step for step, against a real server process."""
 
-from pathlib import Path
-from typing import Final
-
 import pytest
 
 from tests.compat.acl import AclPlayer
@@ -10,11 +7,11 @@ from tests.compat.deviations import DeviationList, load_deviations
 from tests.compat.mapping import IndexMap
 from tests.compat.player import Player, Story, agent_request, read_steps
 from tests.compat.work import WorkPlayer, begin_with_work
-from tests.real_server import HttpClient, running_server
+from tests.real_server import running_server
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("one server")]
 
-NODES: Final = (
+NODES = (
     Story("01-nodes"),
     Story("02-eligibility"),
     Story(
@@ -23,15 +20,15 @@ NODES: Final = (
         may_be_early=frozenset({1}),
     ),
 )
-BLOCKING: Final = Story("05-blocking", of_work=frozenset({37, 39}))
+BLOCKING = Story("05-blocking", of_work=frozenset({37, 39}))
 
 # What is left out asks for the caller's token where there are no ACLs.
-STATUS: Final = Story("07-status", skipped=frozenset({11}))
-TWO_NODES: Final = (0, 87)
+STATUS = Story("07-status", skipped=frozenset({11}))
+TWO_NODES = (0, 87)
 """The steps of 04 that register what 07 looks for."""
 
 
-def test_nodes_eligibility_and_drains_are_answered_as_recorded(tmp_path: Path) -> None:
+def test_nodes_eligibility_and_drains_are_answered_as_recorded(tmp_path):
     """The three stories are one server's, each going on where the one before ended."""
     with running_server(tmp_path) as server:
         problems = play(server, NODES, secrets={})
@@ -39,7 +36,7 @@ def test_nodes_eligibility_and_drains_are_answered_as_recorded(tmp_path: Path) -
     assert problems == []
 
 
-def test_work_is_answered_as_recorded(tmp_path: Path) -> None:
+def test_work_is_answered_as_recorded(tmp_path):
     """Jobs, drains that move what runs, forced and not, nodes that go and come back."""
     with running_server(tmp_path, heartbeat_grace_s=3600) as server:
         player = WorkPlayer(server, DeviationList("04-work", load_deviations()))
@@ -48,7 +45,7 @@ def test_work_is_answered_as_recorded(tmp_path: Path) -> None:
     assert problems == []
 
 
-def test_blocking_queries_are_answered_as_recorded(tmp_path: Path) -> None:
+def test_blocking_queries_are_answered_as_recorded(tmp_path):
     """The story begins with two nodes that are eligible, and some work."""
     with running_server(tmp_path, heartbeat_grace_s=3600) as server:
         secrets = begin_with_work(server)
@@ -57,7 +54,7 @@ def test_blocking_queries_are_answered_as_recorded(tmp_path: Path) -> None:
     assert problems == []
 
 
-def test_acls_are_answered_as_recorded(tmp_path: Path) -> None:
+def test_acls_are_answered_as_recorded(tmp_path):
     """Who may do what with which token, and what each is told."""
     with running_server(tmp_path, acl_enabled=True) as server:
         player = AclPlayer(server, DeviationList("06-acl", load_deviations()))
@@ -66,7 +63,7 @@ def test_acls_are_answered_as_recorded(tmp_path: Path) -> None:
     assert problems == []
 
 
-def test_servers_settings_and_search_are_answered_as_recorded(tmp_path: Path) -> None:
+def test_servers_settings_and_search_are_answered_as_recorded(tmp_path):
     """The story looks for two nodes, and asks a server that is called s1."""
     work = read_steps("04-work")
     with running_server(tmp_path, name="s1") as server:
@@ -77,9 +74,7 @@ def test_servers_settings_and_search_are_answered_as_recorded(tmp_path: Path) ->
     assert problems == []
 
 
-def play(
-    server: HttpClient, stories: tuple[Story, ...], secrets: dict[str, str]
-) -> list[str]:
+def play(server, stories, secrets):
     indexes = IndexMap()
     entries = load_deviations()
     problems = []

@@ -7,7 +7,7 @@ from tests.compat.deviations import DeviationList, load_deviations
 from tests.compat.rollouts import RolloutPlayer
 
 
-async def differences_from(recording: str) -> list[str]:
+async def differences_from(recording):
     deviations = DeviationList(recording, load_deviations())
     async with leading_api() as api:
         return await RolloutPlayer(api, recording, deviations).play()

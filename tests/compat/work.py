@@ -5,52 +5,49 @@ that runs what the recorded one ran. What agents report is not played step by st
 report what there is to report wherever the recorded ones did.
 """
 
-from collections.abc import Callable, Iterator
 from dataclasses import replace
-from typing import Any, Final
 
-from tests.compat.comparison import Expected, compare
-from tests.compat.deviations import DeviationList
+from tests.compat.comparison import compare
 from tests.compat.mapping import IndexMap
 from tests.compat.normal import differences, index_problems, normal
 from tests.compat.player import agent_request, read_steps, recorded_answer
-from tests.real_server import Answer, HttpClient, attempts
+from tests.real_server import attempts
 
-ALPHA: Final = "f7476465-4d6e-c0de-26d0-e383c49be941"
-BETA: Final = "f7470000-1111-2222-3333-444444444444"
-GAMMA: Final = "0a1b2c3d-5555-6666-7777-888888888888"
-REGISTERED: Final = {ALPHA: 0, BETA: 2, GAMMA: 4}
+ALPHA = "f7476465-4d6e-c0de-26d0-e383c49be941"
+BETA = "f7470000-1111-2222-3333-444444444444"
+GAMMA = "0a1b2c3d-5555-6666-7777-888888888888"
+REGISTERED = {ALPHA: 0, BETA: 2, GAMMA: 4}
 """The step at which each node is registered."""
-COUNTS: Final = {8: 3, 9: 1, 10: 1, 11: 3, 18: 3, 37: 4, 44: 3, 45: 1, 99: 2, 111: 0}
+COUNTS = {8: 3, 9: 1, 10: 1, 11: 3, 18: 3, 37: 4, 44: 3, 45: 1, 99: 2, 111: 0}
 """How many records lists have, wherever allocations land."""
-AT_ONCE: Final = frozenset({65})
+AT_ONCE = frozenset({65})
 """Reads of what passes; all others are of what will be and stay so."""
-COMES_TRUE_S: Final = 15.0
-QUIET_S: Final = 1.0
+COMES_TRUE_S = 15.0
+QUIET_S = 1.0
 """How long agents with nothing to report wait for more to do."""
 
 
 class WorkPlayer:
     """One server's story."""
 
-    def __init__(self, server: HttpClient, deviations: DeviationList) -> None:
+    def __init__(self, server, deviations):
         self._server = server
         self._deviations = deviations
         self._steps = read_steps("04-work")
-        self._secrets: dict[str, str] = {}
+        self._secrets = {}
         self._agents = WorkAgents(server, self._secrets)
-        self._roles: list[tuple[range, str, Callable[[], str]]] = [
+        self._roles = [
             (range(24, 39), BETA, lambda: self._node_of("web")),
             (range(47, 63), ALPHA, lambda: self._node_of("bat")),
             (range(64, 82), GAMMA, lambda: self._node_of("bat")),
             (range(83, 89), BETA, lambda: self._node_of("bat")),
         ]
-        self._players: dict[int, str] = {}
-        self._past: set[str] = set()
+        self._players = {}
+        self._past = set()
 
-    def play(self) -> list[str]:
+    def play(self):
         """Play all steps; return what differs, a line each."""
-        problems: list[str] = []
+        problems = []
         for number, step in enumerate(self._steps):
             if "note" in step:
                 continue
@@ -63,7 +60,7 @@ class WorkPlayer:
             problems += [f"04-work {number} ({step['why']}): {one}" for one in found]
         return problems + list(self._deviations.unused())
 
-    def _play(self, number: int, step: dict[str, Any]) -> list[str]:
+    def _play(self, number, step):
         recorded_id, node_id = self._role(number)
         expected = self._deviations.apply(number, recorded_answer(step), [])
         method, path, body = self._request(number, step, recorded_id, node_id)
@@ -77,9 +74,7 @@ class WorkPlayer:
                     break
         return problems
 
-    def _request(
-        self, number: int, step: dict[str, Any], recorded_id: str, node_id: str
-    ) -> tuple[str, str, Any]:
+    def _request(self, number, step, recorded_id, node_id):
         if step.get("rpc") == "Node.Register":
             step = self._steps[REGISTERED[node_id or _id_of(step)]]
             return agent_request(step, self._secrets)
@@ -96,7 +91,7 @@ class WorkPlayer:
         )
         return step["method"], path, step.get("body")
 
-    def _judge(self, number: int, expected: Expected, answer: Answer) -> Iterator[str]:
+    def _judge(self, number, expected, answer):
         is_json = expected.text is None and expected.text_pattern is None
         headers = dict(expected.headers)
         if headers.get("x-nomad-index", "0") != "0":
@@ -118,7 +113,7 @@ class WorkPlayer:
 
     # Roles
 
-    def _without_past(self, found: Any, wanted: Any) -> Any:
+    def _without_past(self, found, wanted):
         """Leave out what a node had behind it when it took its role over."""
         if isinstance(found, dict) and "Events" in found:
             first, *events = found["Events"]
@@ -128,13 +123,13 @@ class WorkPlayer:
             return [one for one in found if one.get("ID") not in self._past]
         return found
 
-    def _take_role(self, node_id: str) -> str:
+    def _take_role(self, node_id):
         listed = self._server.get(f"/v1/node/{node_id}/allocations").json
         over = {one["ID"] for one in listed if one["ClientStatus"] == "complete"}
         self._past = over
         return node_id
 
-    def _role(self, number: int) -> tuple[str, str]:
+    def _role(self, number):
         """Return the node that the recorded step is about, and ours in its place."""
         for place, (steps, recorded_id, choose) in enumerate(self._roles):
             if number in steps:
@@ -144,7 +139,7 @@ class WorkPlayer:
         self._past = set()
         return "", ""
 
-    def _node_of(self, job_id: str) -> str:
+    def _node_of(self, job_id):
         listed = self._server.get(f"/v1/job/{job_id}/allocations").json
         wanted = [one["NodeID"] for one in listed if one["DesiredStatus"] == "run"]
         return BETA if BETA in wanted and job_id == "web" else str(wanted[0])
@@ -153,11 +148,11 @@ class WorkPlayer:
 class WorkAgents:
     """The agents of the story's nodes; `secrets` has what each proves itself by."""
 
-    def __init__(self, server: HttpClient, secrets: dict[str, str]) -> None:
+    def __init__(self, server, secrets):
         self._server = server
         self._secrets = secrets
 
-    def report_all(self) -> None:
+    def report_all(self):
         """Report what there is to report until nothing more comes of it."""
         is_quiet = False
         while not is_quiet:
@@ -167,7 +162,7 @@ class WorkAgents:
                     is_quiet = False
                     break
 
-    def report_until(self, node_id: str, count: int, *, is_healthy: bool) -> None:
+    def report_until(self, node_id, count, *, is_healthy):
         """Report of a node until so many allocations have been reported."""
         for _ in attempts(COMES_TRUE_S):
             count -= self.report(node_id, is_healthy=is_healthy)
@@ -175,7 +170,7 @@ class WorkAgents:
                 return
         raise AssertionError(f"{count} more allocations were to come on {node_id}")
 
-    def report(self, node_id: str, *, is_healthy: bool = True) -> int:
+    def report(self, node_id, *, is_healthy=True):
         """Report what is new on a node, if it is there and up; return how much that is."""
         node = self._server.get(f"/v1/node/{node_id}")
         if node.status != 200 or node.json["Status"] == "down":
@@ -193,13 +188,11 @@ class WorkAgents:
         return len(sent)
 
 
-def _id_of(step: dict[str, Any]) -> str:
+def _id_of(step):
     return str(step["request"]["Node"]["ID"])
 
 
-def _news_of(
-    allocation: dict[str, Any], *, is_healthy: bool
-) -> Iterator[dict[str, Any]]:
+def _news_of(allocation, *, is_healthy):
     """Yield what a recorded agent would report of an allocation."""
     status = allocation["ClientStatus"]
     if allocation["DesiredStatus"] == "run" and status == "pending":
@@ -211,7 +204,7 @@ def _news_of(
         yield _report_of(allocation, "complete", "dead")
 
 
-def _report_of(allocation: dict[str, Any], status: str, state: str) -> dict[str, Any]:
+def _report_of(allocation, status, state):
     return {
         "ID": allocation["ID"],
         "ClientStatus": status,
@@ -222,14 +215,14 @@ def _report_of(allocation: dict[str, Any], status: str, state: str) -> dict[str,
 # What the story of blocking queries begins with
 
 
-def begin_with_work(server: HttpClient) -> dict[str, str]:
+def begin_with_work(server):
     """Do what leaves no choice where allocations land; return the nodes' secrets.
 
     After it alpha runs `sys` and `bat`, and `web`, which is gone and was not reported
     to have stopped; beta came last and runs `sys`; `big` waits for room.
     """
     steps = read_steps("04-work")
-    secrets: dict[str, str] = {}
+    secrets = {}
     agents = WorkAgents(server, secrets)
     server.ask(*agent_request(steps[0], secrets))
     for step in (39, 40, 6, 98):
@@ -242,7 +235,7 @@ def begin_with_work(server: HttpClient) -> dict[str, str]:
     return secrets
 
 
-def _wait_for(server: HttpClient, job_id: str, desired: str, count: int) -> None:
+def _wait_for(server, job_id, desired, count):
     path = f"/v1/job/{job_id}/allocations?all=true"
     for _ in attempts(COMES_TRUE_S):
         listed = server.get(path).json

@@ -5,7 +5,6 @@ What requests mean is tested in process, in `tests/api`. Here is what needs the 
 Tests on the shared one use nodes of their own, with fresh ids, and never count nodes.
 """
 
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -14,7 +13,7 @@ from nodestate.processes import take_free_ports
 from tests.real_server import RealServer, running_server
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(items):
     """Everything in this folder needs a real process, and most of it the same one."""
     folder = Path(__file__).parent
     for item in items:
@@ -24,12 +23,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 
 @pytest.fixture(autouse=True)
-def row() -> None:
+def row():
     """Take what `rows` says, which is there to be read in the test's id."""
 
 
 @pytest.fixture(scope="session")
-def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealServer]:
+def server(tmp_path_factory):
     """Run one server that leads, with ACLs off and one response header configured."""
     directory = tmp_path_factory.mktemp("server")
     with running_server(directory, http_response_headers={"foo": "bar"}) as server:
@@ -37,14 +36,14 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealServer]:
 
 
 @pytest.fixture
-def empty_server(tmp_path: Path) -> Iterator[RealServer]:
+def empty_server(tmp_path):
     """Run a server on which nothing has happened yet."""
     with running_server(tmp_path) as server:
         yield server
 
 
 @pytest.fixture(scope="session")
-def restless_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealServer]:
+def restless_server(tmp_path_factory):
     """Run a server whose nodes are down a second after their last heartbeat."""
     with running_server(
         tmp_path_factory.mktemp("restless"),
@@ -56,7 +55,7 @@ def restless_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealSe
 
 
 @pytest.fixture(scope="session")
-def leaderless_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RealServer]:
+def leaderless_server(tmp_path_factory):
     """Run one of three servers, whose two peers never come."""
     (port,) = take_free_ports(1)
     # Nothing listens at the others' ports: connecting is refused at once.

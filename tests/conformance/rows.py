@@ -6,26 +6,24 @@ parametrised one; both put the ids of the rows into the test's id. Rows of sched
 rows that both lists have mean different things. `test_rows.py` finds all in the source.
 """
 
-from typing import Any
-
 import pytest
 
 
-def rows(*ids: str) -> pytest.MarkDecorator:
+def rows(*ids):
     """Say which rows a test covers; the `row` fixture of the folder takes them."""
     return pytest.mark.parametrize(
         "row", [pytest.param(None, id="-".join(ids))], indirect=True
     )
 
 
-def case(row: str, *values: Any) -> Any:
+def case(row, *values):
     """Return one line of a table that covers a row."""
     # A function's own text has an address in it, and ids must be the same in each run.
     shown = getattr(values[0], "__name__", values[0])
     return pytest.param(*values, id=f"{row}:{shown}"[:60])
 
 
-def example_of(row: str, *values: Any) -> Any:
+def example_of(row, *values):
     """Return one line of a table that shows a row of scheduling, with its id.
 
     What follows a colon tells the lines of one row apart.

@@ -6,13 +6,13 @@ import pytest
 
 from tests.conformance.agents import Agent, registered
 from tests.conformance.rows import case, rows
-from tests.real_server import Answer, running_server
+from tests.real_server import running_server
 
 TTL_NS_MIN = 10_000_000_000
 TTL_NS_MAX = 20_000_000_000
 
 
-def has_ttl(answer: Answer) -> bool:
+def has_ttl(answer):
     return bool(TTL_NS_MIN <= answer.json["HeartbeatTTL"] <= TTL_NS_MAX)
 
 

@@ -2,22 +2,21 @@
 
 from tests.conformance.agents import Agent, read_during, registered
 from tests.conformance.rows import rows
-from tests.real_server import Answer, RealServer
 
 WAIT_S = 0.4
 LATE_S = 0.5
 UNTIL_WOKEN = "wait=10s"
 
 
-def ran_out(answer: Answer, wait_s: float = WAIT_S) -> bool:
+def ran_out(answer, wait_s=WAIT_S):
     return wait_s <= answer.elapsed_s <= wait_s * 17 / 16 + LATE_S
 
 
-def woke(answer: Answer) -> bool:
+def woke(answer):
     return answer.elapsed_s < 5
 
 
-def table_index(server: RealServer) -> int:
+def table_index(server):
     return server.get("/v1/nodes").index
 
 

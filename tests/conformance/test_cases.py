@@ -9,21 +9,19 @@ import threading
 import uuid
 from contextlib import ExitStack
 from itertools import pairwise
-from pathlib import Path
-from typing import Final
 from urllib.parse import quote
 
 import pytest
 
 from tests.conformance.agents import HOUR_NS, Agent, read_during, registered
-from tests.real_server import Answer, HttpClient, RealServer, attempts, running_server
+from tests.real_server import attempts, running_server
 
-TOGGLES: Final = 200
-HEARTBEATS: Final = 10
-RELEASED_S: Final = 2.0
+TOGGLES = 200
+HEARTBEATS = 10
+RELEASED_S = 2.0
 
 
-def matching(server: HttpClient, agents: list[Agent], expression: str) -> list[int]:
+def matching(server, agents, expression):
     """Return the positions of those of the agents whose nodes a filter finds."""
     answer = server.get(f"/v1/nodes?filter={quote(expression)}")
     assert answer.status == 200, answer.text
@@ -34,10 +32,10 @@ def matching(server: HttpClient, agents: list[Agent], expression: str) -> list[i
 def test_the_same_index_is_the_same_body_and_no_wake_up_is_lost(server):
     """C05."""
     agent = registered(server)
-    seen: list[Answer] = [server.get(agent.path)]
+    seen = [server.get(agent.path)]
     last = threading.Event()
 
-    def follow() -> None:
+    def follow():
         while not last.is_set() or seen[-1].index < newest:
             seen.append(server.get(f"{agent.path}?index={seen[-1].index}&wait=2s"))
 
@@ -282,7 +280,7 @@ def test_nodes_are_chosen_as_an_autoscaler_does(server):
     agents[3].drain({"Deadline": HOUR_NS}, Meta={"owner": "as"})
     agents[3].settled()
 
-    def found(expression: str) -> list[int]:
+    def found(expression):
         return matching(server, agents, expression)
 
     ready = 'Status == "ready" and SchedulingEligibility == "eligible"'
@@ -306,7 +304,7 @@ def test_one_reader_too_many_is_told_so(tmp_path):
         assert until(server, path.replace("60s", "50ms"), 200).status == 200
 
 
-def waiting_reader(server: RealServer, path: str) -> socket.socket:
+def waiting_reader(server, path):
     """Ask, and do not read the answer."""
     host, _, port = server.address.rpartition(":")
     connection = socket.create_connection((host, int(port)))
@@ -314,7 +312,7 @@ def waiting_reader(server: RealServer, path: str) -> socket.socket:
     return connection
 
 
-def until(server: HttpClient, path: str, status: int) -> Answer:
+def until(server, path, status):
     """Return the first answer with a status; others may come before for a moment."""
     answer = server.get(path)
     for _ in attempts(RELEASED_S):
@@ -348,7 +346,7 @@ def test_every_acknowledged_write_survives_a_power_cut(tmp_path, is_torn):
         assert ("journal tail cut" in server.log()) is is_torn
 
 
-def append_half_a_record(directory: Path) -> None:
+def append_half_a_record(directory):
     """Repeat what was written last, behind it, as far as a power cut let it get."""
     newest = max(directory.rglob("journal-*.log"))
     written = newest.read_bytes().rstrip(b"\x00")

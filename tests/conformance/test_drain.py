@@ -6,9 +6,8 @@ from urllib.parse import quote
 import pytest
 
 from tests.compat.comparison import parse_time_ns
-from tests.conformance.agents import HOUR_NS, Agent, registered
+from tests.conformance.agents import HOUR_NS, registered
 from tests.conformance.rows import rows
-from tests.real_server import Answer, RealServer
 
 SET = "Node drain strategy set"
 COMPLETE = "Node drain complete"
@@ -17,7 +16,7 @@ OPENED = "Node marked as eligible for scheduling"
 ZEROS = {"EvalCreateIndex": 0, "EvalIDs": None, "Index": 0, "NodeModifyIndex": 0}
 
 
-def started_drain(server: RealServer, spec: object) -> tuple[Agent, Answer]:
+def started_drain(server, spec):
     """Return a new node's agent, and the answer to the drain that it has begun."""
     agent = registered(server)
     return agent, agent.drain(spec)

@@ -6,11 +6,10 @@ import pytest
 
 from tests.conformance.agents import HOUR_NS, Agent, registered
 from tests.conformance.rows import rows
-from tests.real_server import RealServer
 
 
 @pytest.fixture(scope="module")
-def agent(server: RealServer) -> Agent:
+def agent(server):
     return registered(server)
 
 

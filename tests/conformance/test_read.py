@@ -1,13 +1,11 @@
 """Sections 12.3 and 12.13: one node, read and classified."""
 
 import time
-from typing import Any
 
 import pytest
 
 from tests.conformance.agents import Agent, registered
 from tests.conformance.rows import case, rows
-from tests.real_server import RealServer
 
 DEVICE = {
     "Vendor": "v",
@@ -20,7 +18,7 @@ DEVICE = {
         "f": {"Float": 1.5, "Unit": "GHz"},
     },
 }
-CLASSED: dict[str, Any] = {
+CLASSED = {
     "Datacenter": "dc1",
     "NodeClass": "linux-medium-pci",
     "Attributes": {
@@ -61,7 +59,7 @@ def test_the_status_is_as_old_as_the_registration(server):
     assert started <= node["StatusUpdatedAt"] <= time.time()
 
 
-def classed(server: RealServer, **fields: Any) -> str:
+def classed(server, **fields):
     changed = {**CLASSED, **fields}
     return str(registered(server, **changed).read()["ComputedClass"])
 

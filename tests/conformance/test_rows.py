@@ -2,7 +2,6 @@
 
 import ast
 import tomllib
-from collections.abc import Iterable, Iterator
 from functools import cache
 from pathlib import Path
 
@@ -12,7 +11,7 @@ FOLDER = Path(__file__).parent
 CHECKLISTS = tomllib.loads((FOLDER / "rows.toml").read_text())
 
 
-def shown_in(paths: Iterable[Path], whole: str, line: str) -> Iterator[str]:
+def shown_in(paths, whole, line):
     """Yield the rows that files show: all arguments of `whole`, the first of `line`."""
     for path in paths:
         text = path.read_text()
@@ -29,7 +28,7 @@ def shown_in(paths: Iterable[Path], whole: str, line: str) -> Iterator[str]:
 
 
 @cache
-def shown_rows(checklist: str) -> set[str]:
+def shown_rows(checklist):
     if checklist == "nodes_api":
         # The marks also carry the ids of deviations and of cases, which no list has.
         paths = FOLDER.parent.rglob("test_*.py")
@@ -38,7 +37,7 @@ def shown_rows(checklist: str) -> set[str]:
     return {*shown_in(everywhere, "pytest.mark.row", "example_of")}
 
 
-def listed_rows(checklist: str) -> set[str]:
+def listed_rows(checklist):
     """Return the ids of all rows: `["1-3", "5b"]` of RC is RC1, RC2, RC3 and RC5b."""
     return {
         f"{section}{number}"
@@ -48,7 +47,7 @@ def listed_rows(checklist: str) -> set[str]:
     }
 
 
-def expanded(part: str) -> list[str]:
+def expanded(part):
     first, dash, last = part.partition("-")
     return (
         [str(number) for number in range(int(first), int(last) + 1)] if dash else [part]

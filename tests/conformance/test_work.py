@@ -8,13 +8,12 @@ import pytest
 from tests.conformance.agents import read_during
 from tests.conformance.rows import case, rows
 from tests.conformance.works import Site
-from tests.real_server import RealServer
 
 COMPLETE = "Node drain complete"
 
 
 @pytest.fixture
-def site(server: RealServer) -> Site:
+def site(server):
     site = Site(server)
     assert site.register().status == 200
     return site

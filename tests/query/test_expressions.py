@@ -11,9 +11,7 @@ from nodestate.query.expressions import (
 from nodestate.query.filters import AllOf, AnyOf, Each, Match, Negated, Operator
 
 
-def match(
-    path: str, operator: Operator, value: str = "", *, negated: bool = False
-) -> Match:
+def match(path, operator, value="", *, negated=False):
     return Match(tuple(path.split("|")), operator, value, negated)
 
 

@@ -22,7 +22,7 @@ from nodestate.query.filters import (
 )
 
 
-def matching(text: str, nodes: dict[str, Node]) -> set[str]:
+def matching(text, nodes):
     found = compile_filter(text)
     return {name for name, node in nodes.items() if found.matches(node)}
 
