@@ -9,9 +9,12 @@ import pytest
 from nodestate.cli.main import execute
 from nodestate.cli.session import Session
 from nodestate.cli.terminal import Console
+from nodestate.processes import take_free_ports
 from tests.scripted_server import scripted_server
 
 NOW_NS = 1_700_000_000_000_000_000  # 2023-11-14T22:13:20Z
+NO_SERVER = f"http://127.0.0.1:{take_free_ports(1)[0]}"
+"""A port that is reserved for this run, and at which nothing listens."""
 
 
 class Ran(msgspec.Struct, frozen=True):
@@ -66,7 +69,7 @@ def run_command(words, *, environment=None, typed="", has_colour=False):
     out, err = io.StringIO(), io.StringIO()
     session = Session(
         console=Console(out, err, typed_in(typed), has_colour=has_colour),
-        environment=environment or {},
+        environment={"NOMAD_ADDR": NO_SERVER, **(environment or {})},
         clock=StoppedClock(),
         ids=CountingIds(),
     )

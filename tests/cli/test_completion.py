@@ -12,11 +12,9 @@ from nodestate.cli.completion import SCRIPTS, joined
 from tests.cli.conftest import run_command
 from tests.scripted_server import NODE_ID, Answer
 
-UNREACHABLE = {"NODESTATE_ADDR": "http://127.0.0.1:1"}
-
 
 def offered(*words):
-    ran = run_command(["__complete", *words], environment=UNREACHABLE)
+    ran = run_command(["__complete", *words])
     assert (ran.code, ran.err) == (0, "")
     return [line.partition("\t")[0] for line in ran.out.splitlines()]
 

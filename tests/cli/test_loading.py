@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from nodestate.cli.main import loading
+from tests.cli.conftest import NO_SERVER
 
 LOADED = "import json, sys; print(json.dumps([name for name in sys.modules if sys.modules[name]]))"
 
@@ -36,7 +37,7 @@ def test_a_command_that_asks_nobody_loads_no_client():
 def test_a_command_that_asks_a_server_loads_only_what_it_needs():
     loaded = loaded_by(
         "from nodestate.cli.main import main\n"
-        "main(['node', 'status', '-address', 'http://127.0.0.1:1'])"
+        f"main(['node', 'status', '-address', '{NO_SERVER}'])"
     )
 
     assert "aiohttp" in loaded

@@ -17,7 +17,7 @@ from nodestate.cli import main as main_module
 from nodestate.cli.main import all_commands, main
 from nodestate.cli.session import Flags
 from nodestate.cli.terminal import open_streams
-from tests.cli.conftest import run_command
+from tests.cli.conftest import NO_SERVER, run_command
 from tests.scripted_server import NODE_ID, Answer, node
 
 COMMANDS = all_commands()
@@ -156,8 +156,8 @@ def test_an_unknown_flag_is_a_usage_error(command):
 @pytest.mark.parametrize(
     ("flags", "environment"),
     [
-        (["-address", "ADDRESS"], {"NODESTATE_ADDR": "http://127.0.0.1:1"}),
-        ([], {"NODESTATE_ADDR": "ADDRESS", "NOMAD_ADDR": "http://127.0.0.1:1"}),
+        (["-address", "ADDRESS"], {"NODESTATE_ADDR": NO_SERVER}),
+        ([], {"NODESTATE_ADDR": "ADDRESS", "NOMAD_ADDR": NO_SERVER}),
         ([], {"NOMAD_ADDR": "ADDRESS", "NODESTATE_ADDR": ""}),
     ],
 )
@@ -224,11 +224,11 @@ def test_an_address_that_is_none_is_named():
 
 
 def test_a_server_that_is_not_there_is_named():
-    ran = run_command(["node", "status", "-address", "http://127.0.0.1:1"])
+    ran = run_command(["node", "status", "-address", NO_SERVER])
 
     assert ran.code == 1
     assert ran.err == (
-        "Error querying node status: no connection to http://127.0.0.1:1: "
+        f"Error querying node status: no connection to {NO_SERVER}: "
         "Connection refused\n"
     )
     assert "'nodestate agent -dev' starts a server" in ran.hint

@@ -57,17 +57,15 @@ def restless_server(tmp_path_factory):
 @pytest.fixture(scope="session")
 def leaderless_server(tmp_path_factory):
     """Run one of three servers, whose two peers never come."""
-    (port,) = take_free_ports(1)
-    # Nothing listens at the others' ports: connecting is refused at once.
+    addresses = (f"127.0.0.1:{port}" for port in take_free_ports(6))
     servers = [
-        {"name": "server1", "peer": f"127.0.0.1:{port}", "http": "127.0.0.1:5"},
-        {"name": "server2", "peer": "127.0.0.1:1", "http": "127.0.0.1:2"},
-        {"name": "server3", "peer": "127.0.0.1:3", "http": "127.0.0.1:4"},
+        {"name": f"server{number}", "peer": next(addresses), "http": next(addresses)}
+        for number in (1, 2, 3)
     ]
     with RealServer(
         tmp_path_factory.mktemp("leaderless"),
         servers=servers,
-        peer=f"127.0.0.1:{port}",
+        peer=servers[0]["peer"],
         propose_timeout_s=0.5,
         read_staleness_max_s=0.5,
     ) as server:
