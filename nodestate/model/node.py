@@ -405,6 +405,7 @@ def _hash_bytes(content: bytes) -> int:
     return value
 
 
+@lru_cache(maxsize=4096)
 def _pair(first: int, second: int) -> int:
     return _hash_bytes(struct.pack("<QQ", first, second))
 

@@ -9,9 +9,13 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from nodestate.fsm.state import State
-from nodestate.model.deployment import update_of
+from nodestate.model.deployment import (
+    GroupRollout,
+    RolloutAction,
+    RolloutStep,
+    update_of,
+)
 from nodestate.model.job import Job, JobType, TaskGroup, UpdateStrategy
-from nodestate.model.rollout import GroupRollout, RolloutAction, RolloutStep
 from nodestate.model.settings import SECOND_RELEASE_VERSION
 from nodestate.model.text import format_duration
 from nodestate.planning.plan import DryRun, dry_run

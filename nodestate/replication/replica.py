@@ -17,7 +17,7 @@ import structlog
 from nodestate.clock import Clock, IdSource, Timer
 from nodestate.errors import NodestateError
 from nodestate.fsm import machine, requests
-from nodestate.fsm.snapshot import Digester
+from nodestate.fsm.digests import Digester
 from nodestate.fsm.state import State
 from nodestate.history import EventHistory, attribution_of
 from nodestate.model.event import Event

@@ -14,9 +14,9 @@ from nodestate.model.allocation import (
     RescheduleTracker,
     TaskState,
 )
+from nodestate.model.deployment import GroupRollout
 from nodestate.model.job import Job, JobSummary, Opaque
 from nodestate.model.node import LegacyResources, NetworkResource, Record
-from nodestate.model.rollout import GroupRollout
 from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.planning.job_diff import JobDiff
 from nodestate.wire import MAY_BE_ABSENT, Handwritten

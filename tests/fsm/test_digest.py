@@ -7,18 +7,17 @@ from hypothesis import given, strategies as st
 from msgspec.structs import replace
 
 from nodestate.fsm import machine
-from nodestate.fsm.snapshot import (
+from nodestate.fsm.digests import (
     FORM,
     RECORDS_PER_STEP,
-    TABLES,
     Digester,
     Digests,
-    decode_state,
     digest_of_all,
-    encode_state,
     table_digests,
 )
+from nodestate.fsm.snapshot import decode_state, encode_state
 from nodestate.fsm.state import State
+from nodestate.fsm.tables import TABLES
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job
 from tests.fsm.entries import N1, N2, N3, key, node
@@ -139,7 +138,7 @@ class CountingSha:
 @pytest.fixture
 def sums(monkeypatch):
     counting = CountingSha(sha256)
-    monkeypatch.setattr("nodestate.fsm.snapshot.sha256", counting)
+    monkeypatch.setattr("nodestate.fsm.digests.sha256", counting)
     return counting
 
 

@@ -9,9 +9,9 @@ from msgspec import NODEFAULT, Raw, msgpack
 from msgspec.structs import replace
 
 from nodestate.errors import SnapshotError
-from nodestate.fsm import snapshot
+from nodestate.fsm import packing
 from nodestate.fsm.nodes import canonical
-from nodestate.fsm.snapshot import NodePacker, NodeUnpacker
+from nodestate.fsm.packing import NodePacker, NodeUnpacker
 from nodestate.model.node import (
     Driver,
     NetworkResource,
@@ -143,7 +143,7 @@ def test_the_order_of_a_map_does_not_show():
 
 
 def test_parts_are_forgotten_when_there_are_too_many(monkeypatch):
-    monkeypatch.setattr(snapshot, "PARTS_MAX", 5)
+    monkeypatch.setattr(packing, "PARTS_MAX", 5)
     packer, unpacker = NodePacker(), NodeUnpacker()
 
     for number in range(20):

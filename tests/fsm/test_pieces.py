@@ -8,13 +8,13 @@ from msgspec.structs import replace
 from nodestate.errors import SnapshotError
 from nodestate.fsm import machine, snapshot as pieces_module
 from nodestate.fsm.snapshot import (
-    FIELDS,
     RECORDS_PER_PIECE,
     StateLoader,
     encode_pieces,
     encode_state,
 )
 from nodestate.fsm.state import State
+from nodestate.fsm.tables import FIELDS
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.settings import LATEST_VERSION, StateVersion

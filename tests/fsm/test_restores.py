@@ -7,9 +7,10 @@ from hypothesis import given, strategies as st
 from msgspec.structs import replace
 
 from nodestate.fsm import machine, restores
+from nodestate.fsm.digests import table_digests
 from nodestate.fsm.machine import EVERYTHING, Applied
 from nodestate.fsm.restores import RESTORED, UNDER_WAY, UNKNOWN
-from nodestate.fsm.snapshot import encode_pieces, encode_state, table_digests
+from nodestate.fsm.snapshot import encode_pieces, encode_state
 from nodestate.fsm.state import BOOTSTRAP_KEY, State
 from nodestate.model.acl import ACLBootstrap
 from nodestate.model.command import (

@@ -5,8 +5,8 @@ import random
 import pytest
 
 from nodestate.errors import SnapshotError
-from nodestate.fsm.snapshot import RUN_KEYS, TABLES, in_order
 from nodestate.fsm.state import State
+from nodestate.fsm.tables import RUN_KEYS, TABLES, in_order
 from tests.fsm.states import full_state
 
 # What can be made again from the tables.

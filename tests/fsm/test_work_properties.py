@@ -11,8 +11,9 @@ from msgspec.structs import replace
 from nodestate.fsm import machine
 from nodestate.fsm.capacity import room_left
 from nodestate.fsm.keys import evaluation_allocations_key, keys_of
-from nodestate.fsm.snapshot import TABLES, decode_state, encode_state
+from nodestate.fsm.snapshot import decode_state, encode_state
 from nodestate.fsm.state import State
+from nodestate.fsm.tables import TABLES
 from nodestate.model.allocation import (
     Allocation,
     DeploymentStatus,

@@ -14,7 +14,8 @@ from typing_extensions import override
 
 from nodestate.errors import OutcomeUnknownError
 from nodestate.fsm import machine
-from nodestate.fsm.snapshot import decode_state, encode_state, table_digests
+from nodestate.fsm.digests import table_digests
+from nodestate.fsm.snapshot import decode_state, encode_state
 from nodestate.fsm.state import State
 from nodestate.leader import heartbeats, services as leader_services
 from nodestate.leader.scheduler import Delivery, Scheduler

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from nodestate.fsm.snapshot import FIELDS
+from nodestate.fsm.tables import FIELDS
 from nodestate.model.allocation import NetworkStatus, ReportedAllocation
 from nodestate.model.command import RegisterJob
 from nodestate.model.first_release import FIELD_COUNTS, without_newer_fields
