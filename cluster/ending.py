@@ -1,4 +1,4 @@
-"""What ends a command of the lab early: Ctrl-C, `kill`, and a terminal that is closed.
+"""How commands of the lab end: exit codes, errors, Ctrl-C, `kill`, a closed terminal.
 
 Servers do not end with the command that started them, so it has to come to its own end.
 """
@@ -13,10 +13,16 @@ from functools import partial
 from types import FrameType
 from typing import Final
 
+EXIT_OK: Final = 0
+EXIT_FAILED: Final = 1
 _OUTPUTS: Final = ("stdout", "stderr")
 
 
-def call_at_end(call: Callable[[], None]) -> None:
+class ClusterError(Exception):
+    """Why a command cannot go on; the text is printed for the user."""
+
+
+def call_at_end(call: Callable[[], object]) -> None:
     """Have the running loop call something, each time that this process is told to end."""
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM):

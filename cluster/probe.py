@@ -66,23 +66,6 @@ async def ask_server(
     return ServerAnswer(leader, "" if leader else "knows no leader")
 
 
-async def ask_all(
-    session: aiohttp.ClientSession, servers: Sequence[ServerFiles]
-) -> list[ServerAnswer]:
-    """Ask all servers at once."""
-    return await asyncio.gather(*(ask_server(session, files) for files in servers))
-
-
-def agreed_leader(
-    servers: Sequence[ServerFiles], answers: Sequence[ServerAnswer]
-) -> ServerFiles | None:
-    """Return the leader if every server serves and all name the same one."""
-    leaders = {answer.leader for answer in answers}
-    if len(leaders) != 1 or not all(answer.is_serving for answer in answers):
-        return None
-    return next((files for files in servers if files.peer in leaders), None)
-
-
 async def wait_for_leader(
     session: aiohttp.ClientSession,
     servers: Sequence[ServerFiles],
@@ -99,20 +82,16 @@ async def wait_for_leader(
     end = loop.time() + within_s
     while True:
         check()
-        answers = await ask_all(session, servers)
-        leader = agreed_leader(servers, answers)
-        if leader is not None:
-            return leader
+        answers = await asyncio.gather(*(ask_server(session, one) for one in servers))
+        for files in servers:
+            if set(answers) == {ServerAnswer(files.peer)}:
+                return files
         if loop.time() > end:
-            raise TimeoutError(_complaint(servers, answers, within_s))
+            said = "; ".join(
+                f"{files.name}: {answer.problem or f'follows {answer.leader}'}"
+                for files, answer in zip(servers, answers, strict=True)
+            )
+            raise TimeoutError(
+                f"no leader on all servers within {within_s:g} s ({said})"
+            )
         await asyncio.sleep(POLL_S)
-
-
-def _complaint(
-    servers: Sequence[ServerFiles], answers: Sequence[ServerAnswer], within_s: float
-) -> str:
-    said = "; ".join(
-        f"{files.name}: {answer.problem or f'follows {answer.leader}'}"
-        for files, answer in zip(servers, answers, strict=True)
-    )
-    return f"no leader on all servers within {within_s:g} s ({said})"

@@ -23,16 +23,15 @@ from msgspec.structs import replace
 
 from cluster.arguments import above_zero, count, server_counts
 from cluster.checkers.raft import Trace, Violation
+from cluster.ending import EXIT_FAILED, ClusterError
 from cluster.generator import DURATION_MS, SCENARIOS, draw_scenario
 from cluster.history import History, write_history
-from cluster.ledger import describe, ledger
-from cluster.reporting import report
+from cluster.report import fault_table, report
 from cluster.scenario import Scenario, ScenarioError, encode_scenario, read_scenario
 from cluster.shrink import PLAYS_MAX, shrink
 from cluster.simulation import storm
 from cluster.simulation.storm import Played
 from cluster.stage import Engine
-from cluster.up import EXIT_FAILED, ClusterError
 from nodestate.processes import tied_group
 
 SEEDS: Final = 1000
@@ -83,7 +82,7 @@ class _Tally:
         fired = _behind("fault ", self.counts)
         observed = _behind("observed ", self.counts)
         print("faults:")
-        print(describe(ledger(Engine.SIM, fired, observed)))
+        print(fault_table(Engine.SIM, fired, observed))
         print("and what else there was:")
         for name, number in sorted(self.counts.items()):
             if not name.startswith(("fault ", "observed ")):

@@ -29,7 +29,7 @@ from cluster.checkers.growth import (
     find_trends,
 )
 from cluster.clients import UNANSWERED, Request
-from cluster.ending import call_at_end
+from cluster.ending import ClusterError, call_at_end
 from cluster.fleet import node_id, secret_id
 from cluster.generator import draw_storm
 from cluster.history import ALL_NODES, LAB_WORKS, Answer, Verb, read_history
@@ -47,7 +47,6 @@ from cluster.real.sender import KEY_HEADER
 from cluster.real.servers import LOGS_NAME
 from cluster.real.storm import NODES_PER_CLIENT, SCENARIO_NAME, WATCHERS
 from cluster.scenario import Scenario, Workload, encode_scenario
-from cluster.up import ClusterError
 from cluster.verdicts import Result, Verdict, overall
 from nodestate.client import Client, Query
 from nodestate.errors import NodestateError

@@ -35,8 +35,8 @@ from cluster.bench.load import (
     run_for_a_time,
 )
 from cluster.bench.report import Figure
+from cluster.ending import ClusterError
 from cluster.fleet import make_fleet
-from cluster.up import ClusterError
 
 THIS: Final = "this"
 OTHER: Final = "against"

@@ -13,12 +13,12 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from cluster.checkers.raft import Violation
+from cluster.ending import EXIT_FAILED, ClusterError
 from cluster.faults.catalogue import CATALOGUE
 from cluster.flaws import FLAWS, play_broken
 from cluster.run import be_quiet, play_one
 from cluster.scenario import Exhibit, Scenario, read_scenario
 from cluster.simulation.storm import Played
-from cluster.up import EXIT_FAILED, ClusterError
 
 PIECES: Final = Path(__file__).parent.parent / "scenarios" / "museum"
 DIRECTED: Final = Path(__file__).parent.parent / "scenarios" / "directed"

@@ -17,10 +17,10 @@ from concurrent.futures import ProcessPoolExecutor, as_completed
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from cluster.ending import EXIT_FAILED, EXIT_OK
 from cluster.flaws import FLAWS, find, is_shown
 from cluster.flaws.museum import read_directed, read_pieces, show
 from cluster.run import be_quiet
-from cluster.up import EXIT_FAILED, EXIT_OK
 from nodestate.processes import tied_group
 
 CHECKOUT: Final = Path(__file__).parent.parent.parent

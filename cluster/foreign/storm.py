@@ -23,7 +23,7 @@ import msgspec
 from cluster.arguments import above_zero
 from cluster.checkers.registers import ENGINE, SWAPPED_TO, VALUES
 from cluster.checkers.servers import LEADER, PROGRESS
-from cluster.ending import interrupted_at_end
+from cluster.ending import EXIT_FAILED, ClusterError, interrupted_at_end
 from cluster.foreign.faults import FAULTS
 from cluster.foreign.site import ForeignServer, ForeignSite
 from cluster.foreign.system import load_adapter, read_system
@@ -41,8 +41,7 @@ from cluster.history import (
     write_history,
 )
 from cluster.real.doctor import NAMESPACES, examine
-from cluster.reporting import report
-from cluster.up import EXIT_FAILED, ClusterError
+from cluster.report import report
 from cluster.verdicts import Result, overall
 
 CHECKOUT: Final = Path(__file__).parents[2]

@@ -9,7 +9,7 @@ from typing import Annotated, Final, Protocol
 
 import msgspec
 
-from cluster.up import ClusterError
+from cluster.ending import ClusterError
 
 PORTS: Final = {"client": 7001, "peer": 7002, "peer_listen": 7003}
 """The same for all: each server has its own address, in the storm's own network."""

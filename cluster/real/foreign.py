@@ -15,13 +15,13 @@ import aiohttp
 import msgspec
 
 from cluster.clients import Clients
+from cluster.ending import ClusterError
 from cluster.fleet import make_node
 from cluster.history import Answer, HistoryWriter, Operation, Run, Verb
 from cluster.probe import open_session
 from cluster.real.run import HISTORY_NAME
 from cluster.real.sender import HttpSender
 from cluster.scenario import Workload
-from cluster.up import ClusterError
 
 NODES_MAX: Final = 50
 OPERATORS: Final = (Verb.OPEN, Verb.CLOSE, Verb.DRAIN, Verb.UNDRAIN, Verb.CANCEL_DRAIN)

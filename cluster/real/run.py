@@ -13,6 +13,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from cluster.clients import ATTEMPTS_MAX, Request
+from cluster.ending import ClusterError
 from cluster.history import (
     ALL_NODES,
     LAB_WORKS,
@@ -33,7 +34,6 @@ from cluster.real.stage import LOOK_S, RealStage
 from cluster.real.work import Work
 from cluster.scenario import Scenario, Workload
 from cluster.stage import WHOLE_S
-from cluster.up import ClusterError
 from nodestate import __version__
 from nodestate.processes import Setting
 

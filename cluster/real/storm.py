@@ -12,22 +12,19 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from msgspec.structs import replace
-
 from cluster.arguments import above_zero, count
 from cluster.clients import WEIGHTS
-from cluster.ending import call_at_end
+from cluster.ending import ClusterError, call_at_end
 from cluster.flaws import FLAWS
 from cluster.generator import draw_storm
 from cluster.history import Fault, History, read_history
 from cluster.inside.orders import FLAW_VARIABLE
-from cluster.ledger import describe, ledger
 from cluster.real.doctor import NAMESPACES, Health, examine
 from cluster.real.foreign import drive
 from cluster.real.packets import Packets
 from cluster.real.run import play_real, stage_for
 from cluster.real.sender import NODE
-from cluster.reporting import report
+from cluster.report import fault_table, report
 from cluster.scenario import (
     Scenario,
     ScenarioError,
@@ -37,7 +34,6 @@ from cluster.scenario import (
 )
 from cluster.simulation.operations import ClientStep, Follow, Operation, Write
 from cluster.stage import Engine
-from cluster.up import ClusterError
 from cluster.verdicts import Result, overall
 
 INSIDE_VARIABLE: Final = "LAB_NETWORK"
@@ -190,7 +186,4 @@ def to_ledger(faults: Sequence[Fault], skipped: Mapping[str, str]) -> str:
     """Return for each kind how often it was done and had an effect, or why it was not."""
     done = Counter(fault.kind for fault in faults if not fault.skipped)
     noticed = Counter(fault.kind for fault in faults if fault.observed)
-    return describe(
-        replace(line, absent=skipped.get(line.fault, ""))
-        for line in ledger(Engine.REAL, done, noticed)
-    )
+    return fault_table(Engine.REAL, done, noticed, skipped)

@@ -7,10 +7,12 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from cluster import page
+from cluster import report
+from cluster.faults.catalogue import CATALOGUE
 from cluster.history import ABSENT, NEVER, Answer, Fault, History, Run, Verb
 from cluster.imagined import Drawn, draw_history
-from cluster.page import to_page
+from cluster.report import to_page
+from cluster.stage import Engine
 from cluster.verdicts import Wrong, held, inconclusive, violated
 from tests.cluster.told import told
 
@@ -78,7 +80,7 @@ def test_what_never_ended_is_drawn_until_its_client_went_on():
 
 
 def test_of_a_long_run_all_that_is_named_is_drawn(monkeypatch):
-    monkeypatch.setattr(page, "OPERATIONS_SHOWN_MAX", 100)
+    monkeypatch.setattr(report, "OPERATIONS_SHOWN_MAX", 100)
     history = draw_history(1, Drawn(1000))
     named = history.operations[501].op
     history.operations[501] = replace(history.operations[501], seen="x")
@@ -87,3 +89,20 @@ def test_of_a_long_run_all_that_is_named_is_drawn(monkeypatch):
 
     assert named in data["operations"]["op"]
     assert len(data["operations"]["op"]) <= 101
+
+
+def test_a_placeholder_in_a_text_stays_as_it_is():
+    history = History(run=Run(engine="real", scenario="{{data}}"))
+
+    assert "{{data}}" in to_page(history, [])
+
+
+def test_the_table_of_faults_hides_no_kind():
+    text = report.fault_table(Engine.SIM, {"kill": 3}, {"kill": 2}, {"cut": "no knife"})
+    listed, untried = " ".join(text.split()).split("not done this time:")
+
+    assert all(kind.name in text for kind in CATALOGUE.values() if kind.number)
+    assert "1 kill 3 done 2 noticed" in listed
+    assert "orphan none: a server never forks" in listed
+    assert "cut none: no knife" in listed
+    assert "pause" in untried

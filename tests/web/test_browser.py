@@ -9,7 +9,7 @@ from playwright.sync_api import expect
 
 from cluster.fleet import make_fleet, node_id, secret_id
 from cluster.imagined import Drawn, draw_history
-from cluster.page import to_page
+from cluster.report import to_page
 from cluster.verdicts import Wrong, held, violated
 from nodestate.client import SyncClient
 from nodestate.client.acl import TokenSpec

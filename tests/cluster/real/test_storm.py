@@ -3,10 +3,10 @@
 import pytest
 from msgspec.structs import replace
 
+from cluster.ending import ClusterError
 from cluster.history import Fault
 from cluster.real.storm import is_playable, read_playable, to_ledger
 from cluster.simulation.operations import Follow, Write
-from cluster.up import ClusterError
 
 
 def test_only_what_showed_is_noticed():

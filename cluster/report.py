@@ -1,12 +1,15 @@
-"""The report of a run: one HTML file that needs nothing else.
+"""The report of a run: verdicts and faults as text, and one self-contained HTML page.
 
-Words and tables are written here, so that they can be read without scripts; the script in
-`page.html` draws the timeline from the data that is put beside it. Of a long run only so
-many operations are drawn, but all that are slow, wrong or without an answer.
+Text and tables of the page are written here, so that it can be read without scripts. The
+script in `report.html` draws the timeline from embedded data; of a long run, a sample.
 """
 
+import argparse
 import html
 import itertools
+import math
+import re
+import textwrap
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
@@ -14,12 +17,25 @@ from typing import Any, Final
 
 import msgspec
 
-from cluster.history import NEVER, Answer, Fault, History, Operation, Verb
-from cluster.verdicts import Result, Verdict, overall
+from cluster.checkers.everything import check_history
+from cluster.ending import EXIT_FAILED, EXIT_OK, ClusterError
+from cluster.faults.catalogue import CATALOGUE
+from cluster.history import (
+    NEVER,
+    Answer,
+    Fault,
+    History,
+    HistoryError,
+    Operation,
+    Verb,
+    read_history,
+)
+from cluster.stage import Engine
+from cluster.verdicts import Result, Verdict, overall, to_text
 
-TEMPLATE: Final = Path(__file__).with_name("page.html")
+TEMPLATE: Final = Path(__file__).with_name("report.html")
 OPERATIONS_SHOWN_MAX: Final = 100_000
-SLOW_NS: Final = 100_000_000
+TEXT_WIDTH: Final = 90
 HEADLINES: Final = {
     Result.HELD: "Every promise held",
     Result.VIOLATED: "Violated",
@@ -29,8 +45,62 @@ MARKS: Final = {Result.HELD: "✓", Result.VIOLATED: "✗", Result.INCONCLUSIVE:
 _WORST_FIRST: Final = (Result.VIOLATED, Result.INCONCLUSIVE, Result.HELD)
 
 
+def add_report_arguments(command: argparse.ArgumentParser) -> None:
+    meaning = "where a run left its history (*.jsonl)"
+    command.add_argument("directory", type=Path, metavar="DIR", help=meaning)
+
+
+def run_report(options: argparse.Namespace) -> int:
+    """Judge a run again; the exit code is 1 if anything is violated."""
+    path: Path = options.directory
+    found = list(path.glob("*.jsonl")) if path.is_dir() else [path]
+    if len(found) != 1:
+        raise ClusterError(f"{path} has {len(found)} histories (*.jsonl), expected one")
+    try:
+        history = read_history(found[0])
+    except (OSError, HistoryError) as error:
+        raise ClusterError(f"cannot read the history: {error}") from error
+    verdicts = report(history, found[0].parent)
+    return EXIT_FAILED if overall(verdicts) is Result.VIOLATED else EXIT_OK
+
+
+def report(history: History, directory: Path) -> list[Verdict]:
+    """Judge a history, print the verdicts, and write the page into a directory."""
+    verdicts = check_history(history)
+    page = directory / TEMPLATE.name
+    page.write_text(to_page(history, verdicts), "utf-8")
+    print(f"{to_text(verdicts)}\nreport: {page}")
+    return verdicts
+
+
+def fault_table(
+    engine: Engine,
+    done: Mapping[str, int],
+    noticed: Mapping[str, int],
+    skipped: Mapping[str, str] | None = None,
+) -> str:
+    """Say of every kind of fault how often it was done and took effect, or why not."""
+    lines, untried = [], []
+    kinds = [kind for kind in CATALOGUE.values() if kind.number]
+    for kind in sorted(kinds, key=lambda one: one.number):
+        name, start = kind.name, f"  {kind.number:3}  {kind.name:17}"
+        reason = (skipped or {}).get(name) if engine in kind.engines() else kind.absent
+        if reason:
+            lines.append(f"{start}  none: {reason}")
+        elif count := done.get(name):
+            lines.append(f"{start} {count:8,} done {noticed.get(name, 0):8,} noticed")
+        else:
+            untried.append(name)
+    if untried:
+        text = f"  not done this time: {', '.join(untried)}"
+        lines += textwrap.wrap(text, TEXT_WIDTH, subsequent_indent="    ")
+    return "\n".join(lines)
+
+
+# The page
+
+
 def to_page(history: History, verdicts: Sequence[Verdict]) -> str:
-    """Return the whole page."""
     result = overall(verdicts)
     ordered = sorted(verdicts, key=lambda one: _WORST_FIRST.index(one.result))
     first = next((one for one in ordered if one.first is not None), None)
@@ -43,14 +113,14 @@ def to_page(history: History, verdicts: Sequence[Verdict]) -> str:
         "culprit": "" if first is None else _culprit(first, history),
         "replay": _replay(history),
         "verdicts": "".join(map(_verdict_row, ordered)),
-        "faults": _ledger(history.faults),
+        "faults": _fault_rows(history.faults),
         "versions": _versions(history),
         "data": _embedded(_timeline(history, verdicts)),
     }
-    page = TEMPLATE.read_text("utf-8")
-    for name, text in parts.items():
-        page = page.replace(f"{{{{{name}}}}}", text)
-    return page
+    # In one pass: a server's log may itself contain something like `{{data}}`.
+    return re.sub(
+        r"{{(\w+)}}", lambda name: parts[name[1]], TEMPLATE.read_text("utf-8")
+    )
 
 
 def _name_of(history: History) -> str:
@@ -155,7 +225,7 @@ def _verdict_row(verdict: Verdict) -> str:
     )
 
 
-def _ledger(faults: Sequence[Fault]) -> str:
+def _fault_rows(faults: Sequence[Fault]) -> str:
     """Return a row for each kind of fault: how often it was done, seen, or skipped."""
     rows = []
     by_kind = sorted(faults, key=lambda one: one.kind)
@@ -196,7 +266,7 @@ def _embedded(data: object) -> str:
 def _end_ns(history: History) -> int:
     """Return when the last thing happened."""
     moments = [history.run.duration_ns, history.run.healed_ns]
-    moments += [_last_ns(one) for one in history.operations]
+    moments += [max(op.called_ns, _closed(op.returned_ns)) for op in history.operations]
     moments += [one.at_ns for one in history.servers[-1:]]
     moments += [max(one.began_ns, _closed(one.ended_ns)) for one in history.faults]
     return max(moments)
@@ -204,10 +274,6 @@ def _end_ns(history: History) -> int:
 
 def _closed(moment_ns: int) -> int:
     return 0 if moment_ns >= NEVER else moment_ns
-
-
-def _last_ns(operation: Operation) -> int:
-    return max(operation.called_ns, _closed(operation.returned_ns))
 
 
 def _timeline(history: History, verdicts: Sequence[Verdict]) -> dict[str, Any]:
@@ -241,18 +307,10 @@ def _timeline(history: History, verdicts: Sequence[Verdict]) -> dict[str, Any]:
 
 
 def _choose(operations: Sequence[Operation], named: set[str]) -> list[Operation]:
-    """Return what is drawn: all that is remarkable, and of the rest every so-manieth."""
-    if len(operations) <= OPERATIONS_SHOWN_MAX:
-        return sorted(operations, key=lambda one: one.called_ns)
-    step = len(operations) // OPERATIONS_SHOWN_MAX + 1
+    """Return an even sample in the order of calls, with all that verdicts name."""
+    step = math.ceil(len(operations) / OPERATIONS_SHOWN_MAX)
     ordered = sorted(operations, key=lambda one: one.called_ns)
-    return [
-        one
-        for number, one in enumerate(ordered)
-        if number % step == 0
-        or one.op in named
-        or (one.returned_ns - one.called_ns > SLOW_NS and number % (2 * step) == 0)
-    ]
+    return [one for at, one in enumerate(ordered) if at % step == 0 or one.op in named]
 
 
 def _columns(operations: Sequence[Operation], end_ns: int) -> dict[str, Any]:
@@ -265,7 +323,8 @@ def _columns(operations: Sequence[Operation], end_ns: int) -> dict[str, Any]:
     }
     for name in ("client", "verb", "node", "server", "answer", "seen"):
         values = [getattr(one, name) for one in operations]
-        texts = {text: number for number, text in enumerate(_in_order(values))}
+        ordered = sorted(set(values), key=lambda text: (len(text), text))  # c2, c10
+        texts = {text: number for number, text in enumerate(ordered)}
         columns[name] = [texts[value] for value in values]
         columns[f"{name}s"] = list(texts)
     columns["kind"] = [_kind_of(one) for one in operations]
@@ -284,22 +343,11 @@ def _durations_ms(operations: Sequence[Operation], end_ns: int) -> list[float]:
     return durations[::-1]
 
 
-def _in_order(values: Iterable[str]) -> list[str]:
-    """Return each text once: `c2` before `c10`."""
-    return sorted(set(values), key=lambda text: (len(text), text))
-
-
 def _kind_of(operation: Operation) -> int:
     """Return how it is drawn: 0 read, 1 write, 2 refused, 3 failed, 4 unknown."""
-    match operation.answer:
-        case Answer.UNKNOWN:
-            return 4
-        case Answer.FAILED:
-            return 3
-        case Answer.DONE:
-            return 0 if operation.verb is Verb.READ else 1
-        case _:
-            return 2
+    if operation.answer is Answer.DONE:
+        return 0 if operation.verb is Verb.READ else 1
+    return {Answer.FAILED: 3, Answer.UNKNOWN: 4}.get(operation.answer, 2)
 
 
 def _roles(history: History, end_ns: int) -> Mapping[str, list[list[Any]]]:

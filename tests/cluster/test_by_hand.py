@@ -1,0 +1,182 @@
+"""`scripts/lab up` in a process of its own, and what a second terminal does to it."""
+
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from cluster.__main__ import main
+from cluster.by_hand import LocalCluster, to_table
+from cluster.fleet import make_node
+from cluster.real.servers import CHECKOUT, Standing
+from nodestate.client import SyncClient
+from nodestate.processes import ServerProcess, lay_out, tied_group
+from nodestate.settings import split_address
+from nodestate.testing import QUICK
+
+DONE_S = 60.0
+POLL_S = 0.1
+
+
+def wait_for(condition: Callable[[], object]) -> None:
+    end_s = time.monotonic() + DONE_S
+    while not condition():
+        assert time.monotonic() < end_s
+        time.sleep(POLL_S)
+
+
+class Terminal(ExitStack):
+    """A cluster on free ports, and the commands for it."""
+
+    def __init__(self, count: int, capsys: pytest.CaptureFixture[str]) -> None:
+        super().__init__()
+        self.servers = lay_out(Path.cwd(), count=count, settings=QUICK)
+        self.pids = LocalCluster([files.config_path for files in self.servers]).pids
+        self.output = Path("up.txt").read_text
+        self._configs = [f"--config={files.config_path}" for files in self.servers]
+        self._capsys = capsys
+
+    def do(self, *command: str, code: int | None = 0) -> str:
+        returned = main([*command, *self._configs])
+        said = "".join(self._capsys.readouterr())
+        assert code in {None, returned}, said
+        return said
+
+    def up(self, *flags: str) -> subprocess.Popen[bytes]:
+        """Run `up` in the background until it is ready, or has ended."""
+        with Path("up.txt").open("wb") as output:
+            up = subprocess.Popen(
+                [sys.executable, "-m", "cluster", "up", *self._configs, *flags],
+                env={**os.environ, "PYTHONPATH": str(CHECKOUT)},
+                stdout=output,
+                stderr=output,
+                process_group=tied_group(),
+            )
+        self.callback(self.enter_context(up).terminate)
+        wait_for(lambda: "\nready\n" in self.output() or up.poll() is not None)
+        return up
+
+    def leader(self) -> str:
+        rows = [line.split() for line in self.do("status", code=None).splitlines()]
+        leading = [(int(row[2]), row[0]) for row in rows if row[1:2] == ["leads"]]
+        return max(leading)[1] if leading else ""
+
+    def is_well(self) -> bool:
+        said = self.do("status", code=None)
+        return said.count("follows") == 2 and len(said.splitlines()) == 4
+
+
+@pytest.fixture
+def terminal(request, tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    with Terminal(getattr(request, "param", 1), capsys) as made:
+        yield made
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("terminal", [3], indirect=True)
+def test_a_cluster_is_cut_killed_and_healed_and_ctrl_c_stops_all(terminal):
+    do = terminal.do
+    assert "--links" in do("cut", "server1", "server2", code=1)
+    assert "no server runs" in do("heal", code=1)
+    up = terminal.up("--links")
+    assert "no server is called 'server9'" in do("kill", "server9", code=1)
+    assert f"already running, kept up by process {up.pid}" in do("up", code=1)
+
+    deposed = terminal.leader() or "server1"
+    for other in set(terminal.pids()) - {deposed}:
+        do("cut", deposed, other)
+    wait_for(lambda: terminal.leader() not in {"", deposed})
+    do("heal")
+    wait_for(terminal.is_well)
+
+    do("kill", "server2")
+    wait_for(lambda: "scripts/lab restart server2 --config=" in terminal.output())
+    assert "server2 was killed by SIGKILL" in terminal.output()
+    assert "server2: does not answer" in do("status", code=1)
+    assert "started server2" in do("heal")
+    wait_for(lambda: "server2 serves again" in terminal.output())
+
+    do("pause", "server3")
+    up.send_signal(signal.SIGINT)
+
+    assert up.wait(DONE_S) == 0
+    assert terminal.output().splitlines().count("ready") == 1
+    assert terminal.pids() == {}
+    for files in terminal.servers:
+        assert files.url in terminal.output()
+        assert "server stopped" in files.log_path.read_text().splitlines()[-1]
+
+
+@pytest.mark.slow
+def test_data_outlives_a_killed_keeper_unless_it_is_to_be_fresh(terminal):
+    with SyncClient(terminal.servers[0].url) as client:
+        up = terminal.up()
+        client.agents.register(make_node(1))
+        up.kill()
+        up.wait()
+        wait_for(lambda: not terminal.pids())
+
+        up = terminal.up()
+        assert len(client.nodes.list()) == 1
+        assert terminal.do("down") == "stopped\n"
+        assert up.wait(DONE_S) == 0
+
+        terminal.up("--fresh")
+        assert client.nodes.list() == []
+    assert "leads" in terminal.do("status")
+    assert "started server1" in terminal.do("restart", "leader")
+
+
+@pytest.mark.slow
+def test_a_server_that_does_not_start_is_reported_with_its_log(terminal):
+    path = terminal.servers[0].config_path
+    path.write_text("propose_timeout_s = 99\n" + path.read_text())
+
+    assert terminal.up().wait(DONE_S) == 1
+    assert "server1 ended" in terminal.output()
+    assert "propose_timeout_s" in terminal.output()
+
+
+@pytest.mark.slow
+def test_down_also_stops_a_server_that_was_started_by_hand(terminal):
+    server = ServerProcess(terminal.servers[0])
+    server.start()
+    terminal.callback(server.kill)
+    wait_for(lambda: "leads" in terminal.do("status", code=None))
+
+    assert "not started by `scripts/run`" in terminal.do("restart", "server1", code=1)
+    assert "left behind" in terminal.do("down")
+    assert server.wait(within_s=DONE_S) == 0
+
+
+@pytest.mark.parametrize("use", ["http", "peer"])
+def test_a_port_in_use_is_named(terminal, use):
+    address = getattr(terminal.servers[0], use)
+    with socket.create_server(split_address(address)):
+        assert f"port in use: {address}" in terminal.do("up", code=1)
+
+
+def test_the_table_says_how_far_each_server_is(tmp_path):
+    standings = [
+        Standing(role="leader", term=7, commit_index=20, applied_index=20),
+        Standing(role="follower", applied_index=10, digest_index=5, digest="ab"),
+        Standing(),
+    ]
+
+    table = to_table(lay_out(tmp_path), standings, {"server1": os.getpid()})
+
+    assert [" ".join(line.split()[:7]) for line in table.splitlines()] == [
+        "SERVER ROLE TERM COMMIT APPLIED LAG DIGEST",
+        "server1 leads 7 20 20 0 -",
+        "server2 follows 0 0 10 10 ab@5",
+        "server3 down - - - - -",
+    ]
+    assert table.count("MiB") == 1
