@@ -15,9 +15,10 @@ from cluster.bench.against import run_against
 from cluster.ending import EXIT_FAILED, ClusterError, interrupted_at_end
 from cluster.flaws.museum import (
     add_museum_arguments,
+    add_mutants_arguments,
     run_museum,
+    run_mutants,
 )
-from cluster.flaws.mutants import add_mutants_arguments, run_mutants
 from cluster.foreign.storm import add_foreign_arguments, run_foreign
 from cluster.real.doctor import run_doctor
 from cluster.real.storm import add_storm_arguments, run_storm

@@ -27,8 +27,7 @@ import psutil
 
 from cluster.checkers.growth import memory_mib
 from cluster.ending import EXIT_FAILED, EXIT_OK, ClusterError, call_at_end
-from cluster.inside.network import LISTEN_VARIABLE
-from cluster.inside.orders import ORDERS_VARIABLE
+from cluster.inside.orders import LISTEN_VARIABLE, ORDERS_VARIABLE
 from cluster.probe import POLL_S, ask_server, open_session, wait_for_leader
 from cluster.real.servers import CHECKOUT, DOWN, Standing, ask_standing
 from cluster.stage import FOLLOWER, LEADER

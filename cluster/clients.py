@@ -7,11 +7,12 @@ functions behind the API for simulated ones.
 import asyncio
 import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 from cluster.history import ALL_NODES, Answer, Operation, Verb, Watch
-from cluster.simulation.operations import ClientStep, Follow, Read, Write
+from cluster.operations import ClientStep, Follow, Read, Write
 
 if TYPE_CHECKING:
     from cluster.scenario import Workload
@@ -233,16 +234,13 @@ class Clients:
         """
         server = self._choose(rng)
 
-        async def accompany() -> None:
-            request = Request(f"w{number + 1}", Verb.READ, node, False, 1, IMPATIENT_MS)
-            here = server
-            await self._follow(
-                request, here, lambda: server == here and not stop.is_set()
-            )
+        def is_on(here: str) -> bool:
+            return server == here and not stop.is_set()
 
         async def keep_company() -> None:
+            request = Request(f"w{number + 1}", Verb.READ, node, False, 1, IMPATIENT_MS)
             while is_pair and not await is_set(stop, RETRY_S):
-                await accompany()
+                await self._follow(request, server, partial(is_on, server))
 
         async with asyncio.TaskGroup() as group:
             group.create_task(keep_company())

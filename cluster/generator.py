@@ -6,17 +6,18 @@ deals all kinds like cards. Neither asks for more than was promised: damage that
 restart is kept to a fixed minority of simulated disks, and to one real disk at a time.
 """
 
+import itertools
 import random
 from collections.abc import Iterator, Mapping, Sequence, Set
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
+from cluster import operations as ops
 from cluster.faults.catalogue import CATALOGUE, Value
 from cluster.history import ALL_NODES, Verb
+from cluster.operations import Operation
 from cluster.scenario import Scenario, Step, Surroundings, Workload
-from cluster.simulation import draw_work
-from cluster.simulation.operations import Follow, Operation, Read, Write
 from cluster.stage import FOLLOWER, LEADER
 
 DURATION_MS: Final = 4000
@@ -158,6 +159,25 @@ STORM_KINDS_MIN: Final = 10
 STORM_FIRST: Final = ("stall_syncs", "starve", "lose_sectors", "power_off")
 """Even a short storm has these: what they bring to light, nothing else shows from outside."""
 
+WORK_DURATION_MS: Final = 12_000
+WORK_BEGINNING_MS: Final = 1_500
+WORK_QUIET_MS: Final = (8_000, 8_000, 8_000, 70_000)
+"""How long nothing may be written: sometimes longer than any loop of the leader's sleeps."""
+WORK_SETTINGS: Final = {
+    "raft_heartbeat_s": 0.25,
+    "election_timeout_s_min": 0.75,
+    "election_timeout_s_max": 1.5,
+    "heartbeat_ttl_s_min": 1.5,
+    "heartbeat_grace_s": 2.0,
+    "failover_heartbeat_ttl_s": 3.0,
+    "propose_timeout_s": 2.0,
+}
+JOBS: Final = {"api": "service", "web": "service", "sums": "batch", "logs": "system"}
+ROLLED: Final = "web"
+UPDATES: Final = ((1, 0), (1, 0), (2, 0), (1, 1), (2, 2))
+"""`max_parallel` and `canary` of the job that has an update block."""
+DRAIN_DEADLINES_MS: Final = (0, 0, 800, 3000, 60_000, -1)
+
 
 def names_of(server_count: int) -> list[str]:
     return [f"server{number + 1}" for number in range(server_count)]
@@ -233,12 +253,12 @@ def draw_scenario(
     drawn_count = rng.choice(SERVER_COUNTS)
     count = server_count or drawn_count
     has_jobs = kinds == WORK
-    duration_ms = draw_work.DURATION_MS if has_jobs else duration_ms
+    duration_ms = WORK_DURATION_MS if has_jobs else duration_ms
     names = names_of(count)
     lengths = 1 if has_jobs else max(duration_ms // DURATION_MS, 1)
     steps = list(_draw_faults(rng, names, kinds, duration_ms, lengths))
     operations = (
-        draw_work.draw_work(rng, names)
+        list(_draw_work(rng, names))
         if has_jobs
         else _draw_operations(rng, names, duration_ms)
     )
@@ -257,9 +277,9 @@ def draw_scenario(
             chunk_bytes=rng.choice((300, 1000, 256 << 10)),
         ),
         has_jobs=has_jobs,
-        quiet_ms=rng.choice(draw_work.QUIET_MS) if has_jobs else 0,
+        quiet_ms=rng.choice(WORK_QUIET_MS) if has_jobs else 0,
         settings={
-            **(draw_work.SETTINGS if has_jobs else SETTINGS),
+            **(WORK_SETTINGS if has_jobs else SETTINGS),
             "segment_bytes": rng.choice((4096, 8192, 65536)),
             "snapshot_entries": rng.choice((6, 12, 25, 100_000)),
             "snapshot_tail_entries": rng.choice((0, 3, 10)),
@@ -342,7 +362,7 @@ class _Clients(NamedTuple):
         server, node = rng.choice(self.servers), rng.choice(self.nodes)
         if rng.random() < self.read_share:
             is_consistent = rng.random() < 0.8
-            return Read(
+            return ops.Read(
                 at_ms=at_ms,
                 op=op,
                 server=server,
@@ -352,7 +372,7 @@ class _Clients(NamedTuple):
         verb = rng.choice((*VERBS, "register", "register", "close", "open"))
         # Its services do not ask again: the next leader has services of its own.
         is_retried = rng.random() < self.retried_share and verb != Verb.MISS
-        return Write(
+        return ops.Write(
             at_ms=at_ms,
             op=op,
             server=LEADER if verb == Verb.MISS else server,
@@ -366,7 +386,7 @@ class _Clients(NamedTuple):
         rng, nodes = self.rng, (*self.nodes, ALL_NODES)
         places = [(rng.choice(self.servers), rng.choice(nodes)) for _ in range(count)]
         return [
-            Follow(
+            ops.Follow(
                 at_ms=rng.randrange(begin_ms_max),
                 op=1000 + number,
                 server=places[number // 2][0],
@@ -378,14 +398,10 @@ class _Clients(NamedTuple):
 
 
 def operations_of(scenario: Scenario) -> list[Operation]:
-    """Return what clients do in a scenario: what it lists, and what it has drawn."""
-    return [*scenario.operations, *_drawn_operations(scenario)]
-
-
-def _drawn_operations(scenario: Scenario) -> list[Operation]:
+    """Return the operations that a scenario lists, and those drawn for its workload."""
     workload = scenario.workload
     if workload is None:
-        return []
+        return list(scenario.operations)
     duration_ms = max(scenario.duration_ms, 2)
     clients = _Clients(
         random.Random(f"workload {scenario.seed}"),  # noqa: S311  as above
@@ -395,6 +411,76 @@ def _drawn_operations(scenario: Scenario) -> list[Operation]:
         workload.retry_percent / 100,
     )
     count = round(workload.operations_per_s * duration_ms / 1000)
-    first = FIRST_DRAWN_OP
-    operations = [clients.ask(first + number, duration_ms) for number in range(count)]
-    return operations + clients.watch(workload.watchers, duration_ms // 2)
+    drawn = [clients.ask(FIRST_DRAWN_OP + at, duration_ms) for at in range(count)]
+    drawn += clients.watch(workload.watchers, duration_ms // 2)
+    return [*scenario.operations, *drawn]
+
+
+def _draw_work(rng: random.Random, servers: Sequence[str]) -> Iterator[Operation]:
+    """Draw what agents and operators do.
+
+    A few small nodes and a few jobs, so that drains, updates and failures meet each other,
+    and there is sometimes no room.
+    """
+    nodes = [f"n{number}" for number in range(1, rng.randrange(3, 7))]
+    jobs = rng.sample(sorted(JOBS), rng.randrange(1, 5))
+    numbers = itertools.count(1)
+
+    def request(at_ms: int) -> dict[str, Any]:
+        server = LEADER if rng.random() < 0.3 else rng.choice(servers)
+        return {"at_ms": at_ms, "op": next(numbers), "server": server}
+
+    def run_job(at_ms: int, job: str) -> Operation:
+        common = request(at_ms)
+        update_parallel, canary = rng.choice(UPDATES) if job == ROLLED else (0, 0)
+        return ops.RunJob(
+            **common,
+            job=job,
+            kind=JOBS[job],
+            count=1 if job == "logs" else rng.randrange(1, 7),
+            max_parallel=rng.choice((1, 1, 2, 3)),
+            cpu=rng.choice((50, 100, 300)),
+            update_parallel=update_parallel,
+            canary=canary,
+        )
+
+    for node in nodes:
+        yield ops.Enlist(
+            at_ms=rng.randrange(100, WORK_BEGINNING_MS), node=node, cpu=1000
+        )
+    for job in jobs:
+        yield run_job(rng.randrange(500, 2 * WORK_BEGINNING_MS), job)
+    # Each kind with its weight and its fields: their choices, or how often they are true.
+    drain = {
+        "node": nodes,
+        "deadline_ms": DRAIN_DEADLINES_MS,
+        "ignore_system_jobs": 0.3,
+    }
+    kinds: list[tuple[type[Operation], float, dict[str, Any]]] = [
+        (ops.DrainNode, 4.0, drain),
+        (ops.RunJob, 2.0, {}),
+        (ops.StopJob, 0.5, {"job": jobs, "is_purge": 0.5}),
+        (ops.UndrainNode, 1.0, {"mark_eligible": 0.6, "node": nodes}),
+        (ops.OpenNode, 1.5, {"is_open": 0.7, "node": nodes}),
+        (ops.EvaluateNode, 0.5, {"node": nodes}),
+        (ops.PurgeNode, 0.5, {"node": nodes}),
+        (ops.Hush, 1.0, {"for_ms": (500, 2500, 8000), "node": nodes}),
+        (ops.Perish, 0.4, {"node": nodes}),
+        (ops.FailTask, 1.0, {"node": nodes}),
+    ]
+    kinds = rng.sample(kinds, rng.randrange(3, len(kinds) + 1))
+    weights = [weight * (0.5 + rng.random()) for _, weight, _ in kinds]
+    last_ms = WORK_DURATION_MS - 500
+    for _ in range(rng.choice((8, 16, 30))):
+        at_ms = rng.randrange(WORK_BEGINNING_MS, last_ms)
+        kind, _, fields = rng.choices(kinds, weights)[0]
+        if kind is ops.RunJob:
+            yield run_job(at_ms, rng.choice(jobs))
+            continue
+        values = request(at_ms) if issubclass(kind, ops.OrderStep) else {"at_ms": at_ms}
+        for name, one in fields.items():
+            is_share = isinstance(one, float)
+            values[name] = rng.random() < one if is_share else rng.choice(one)
+        yield kind(**values)
+    for _ in range(2 if ROLLED in jobs else 0):
+        yield run_job(rng.randrange(3 * WORK_BEGINNING_MS, last_ms), ROLLED)

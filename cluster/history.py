@@ -24,7 +24,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from enum import StrEnum
 from hashlib import blake2b
 from pathlib import Path
-from types import TracebackType
 from typing import Final
 
 import msgspec
@@ -318,47 +317,19 @@ def find_gap(entries: Sequence[Entry]) -> str:
 
 
 class HistoryWriter:
-    """Writes records to a file as they come, a bounded buffer at a time.
-
-    Writing blocks for as long as the system takes for `BUFFER_BYTES`. Use it in a `with`
-    statement, or call `close`.
-    """
+    """Writes records to a file as they come; use it in a `with` statement."""
 
     def __init__(self, path: Path) -> None:
-        self._file = path.open("wb", buffering=0)
-        self._buffer = bytearray()
+        self._file = path.open("wb", buffering=BUFFER_BYTES)
 
     def __enter__(self) -> "HistoryWriter":
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
-        self.close()
+    def __exit__(self, *_: object) -> None:
+        self._file.close()
 
     def write(self, record: AnyRecord) -> None:
-        """Add a record."""
-        _encoder.encode_into(record, self._buffer, -1)
-        self._buffer += b"\n"
-        if len(self._buffer) >= BUFFER_BYTES:
-            self.flush()
-
-    def flush(self) -> None:
-        """Hand over to the system what is held back."""
-        view = memoryview(self._buffer)
-        while view:
-            view = view[self._file.write(view) :]
-        view.release()
-        self._buffer = bytearray()
-
-    def close(self) -> None:
-        """Write the rest and close the file; harmless if that was done."""
-        if not self._file.closed:
-            self.flush()
-            self._file.close()
+        self._file.write(_encoder.encode(record) + b"\n")
 
 
 def write_history(path: Path, records: Iterable[AnyRecord]) -> None:

@@ -5,10 +5,11 @@ histories; whatever the state machine passes over as a repetition changes nothin
 either.
 """
 
+import itertools
 import subprocess
 import sys
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -99,7 +100,10 @@ def merge_logs(logs: Iterable[Sequence[Found]]) -> list[Found]:
     ranked = sorted(
         parts, key=lambda part: (part[-1].term, part[-1].index), reverse=True
     )
-    _check_matching(ranked)
+    known: dict[tuple[int, int], Found] = {}
+    for found in itertools.chain(*ranked):
+        if (other := known.setdefault((found.index, found.term), found)) != found:
+            raise LogError(f"two servers differ: {other} and {found}")
     if not ranked:
         return []
     merged = list(ranked[0])
@@ -126,129 +130,73 @@ def _reaches_before(log: Sequence[Found], first: Found) -> bool:
     return 0 < position < len(log) and log[position] == first
 
 
-def _check_matching(logs: Iterable[Sequence[Found]]) -> None:
-    known: dict[tuple[int, int], Found] = {}
-    for log in logs:
-        for found in log:
-            other = known.setdefault((found.index, found.term), found)
-            if other != found:
-                raise LogError(f"two servers differ: {other} and {found}")
-
-
 def to_entries(log: Sequence[Found]) -> list[Entry]:
     """Return the entries of a log; a repeated request changes nothing."""
-    repetitions = _Repetitions(is_whole=bool(log) and log[0].index == 1)
+    is_whole = bool(log) and log[0].index == 1
+    exists: dict[str, bool] = {}
+    floors: dict[str, int] = {}
+    proposals: set[tuple[str, int]] = set()
+    keys: set[tuple[str, str]] = set()
+
+    def is_new(found: Found) -> bool:
+        if not found.boot_id or not found.floor:
+            return True
+        floor = max(floors.get(found.boot_id, 1), found.floor)
+        proposal, key = (found.boot_id, found.sequence), (found.caller, found.op)
+        is_forgotten = is_whole and found.boot_id not in floors and found.floor > 1
+        if is_forgotten or proposal in proposals or found.sequence < floor:
+            return False
+        floors[found.boot_id] = floor
+        proposals.add(proposal)
+        if found.op and key in keys:
+            return False
+        # An agent that speaks of a node that is gone uses up no key.
+        nodes = (one.node for one in found.changes if one.verb in _OF_AGENTS)
+        if all(exists.get(node, not is_whole) for node in nodes):
+            keys.add(key)
+        return True
+
     entries = []
     for found in log:
         entry = Entry(index=found.index, term=found.term, op=found.op)
-        if repetitions.is_new(found):
-            repetitions.note(found)
+        if is_new(found):
             entry = replace(entry, changes=found.changes, command=found.command)
+        for change in entry.changes:
+            if change.verb in {Verb.REGISTER, Verb.PURGE}:
+                exists[change.node] = change.verb is Verb.REGISTER
         entries.append(entry)
     return entries
 
 
-class _Repetitions:
-    """What servers and clients have asked already: the state machine counts it once."""
-
-    def __init__(self, *, is_whole: bool) -> None:
-        self._is_there: dict[str, bool] = {}
-        self._is_whole = is_whole
-        self._floors: dict[str, int] = {}
-        self._sent: set[tuple[str, int]] = set()
-        self._keys: set[tuple[str, str]] = set()
-
-    def is_new(self, found: Found) -> bool:
-        if not found.boot_id or not found.floor:
-            return True
-        floor = max(self._floors.get(found.boot_id, 1), found.floor)
-        sent = found.boot_id, found.sequence
-        is_first = found.boot_id not in self._floors
-        is_forgotten = self._is_whole and is_first and found.floor > 1
-        if is_forgotten or sent in self._sent or found.sequence < floor:
-            return False
-        self._floors[found.boot_id] = floor
-        self._sent.add(sent)
-        key = found.caller, found.op
-        if found.op and key in self._keys:
-            return False
-        if not self._is_refused_agent(found):
-            self._keys.add(key)
-        return True
-
-    def note(self, found: Found) -> None:
-        """Take down which nodes there are after an entry that is new."""
-        for change in found.changes:
-            if change.verb in {Verb.REGISTER, Verb.PURGE}:
-                self._is_there[change.node] = change.verb is Verb.REGISTER
-
-    def _is_refused_agent(self, found: Found) -> bool:
-        """Say whether an agent speaks of a node that is gone: that uses up no key."""
-        return any(
-            change.verb in _OF_AGENTS
-            and not self._is_there.get(change.node, not self._is_whole)
-            for change in found.changes
-        )
+def changes_of(command: Mapping[str, Any]) -> list[Change]:
+    """Return what a command, as JSON, does to each node that it names."""
+    match command:
+        case {"type": "node.register", "registrations": registrations}:
+            return [_change(Verb.REGISTER, one["key"]) for one in registrations]
+        case {"type": "node.status", "key": key, "status": status}:
+            return [_change(_STATUS_VERBS.get(status, Verb.OTHER), key)]
+        case {"type": "node.miss_heartbeat", "keys": keys}:
+            return [_change(Verb.MISS, key) for key in keys]
+        case {"type": "node.events", "key": key}:
+            return [_change(Verb.EVENT, key)]
+        case {"type": "node.drain", "key": key, "strategy": None}:
+            opens = command.get("mark_eligible", False)
+            return [_change(Verb.UNDRAIN if opens else Verb.CANCEL_DRAIN, key)]
+        case {"type": "node.drain", "key": key}:
+            return [_change(Verb.DRAIN, key)]
+        case {"type": "node.drain_complete", "drains": drains}:
+            return [
+                _change(Verb.END_DRAIN, one["key"], one["modify_index"])
+                for one in drains
+            ]
+        case {"type": "node.eligibility", "key": key, "eligibility": eligibility}:
+            return [_change(Verb.OPEN if eligibility == ELIGIBLE else Verb.CLOSE, key)]
+        case {"type": "node.purge", "keys": keys}:
+            return [_change(Verb.PURGE, key) for key in keys]
+        case _:
+            return []
 
 
-def changes_of(command: Mapping[str, Any]) -> Iterator[Change]:
-    """Yield what a command, as JSON, does to each node that it names."""
-    read = _READERS.get(command["type"])
-    if read is not None:
-        yield from read(command)
-
-
-def _registrations(command: Mapping[str, Any]) -> Iterator[Change]:
-    for one in command["registrations"]:
-        yield Change(Verb.REGISTER, _node_id(one["key"]))
-
-
-def _status(command: Mapping[str, Any]) -> Iterator[Change]:
-    verb = _STATUS_VERBS.get(command["status"], Verb.OTHER)
-    yield Change(verb, _node_id(command["key"]))
-
-
-def _eligibility(command: Mapping[str, Any]) -> Iterator[Change]:
-    is_opening = command["eligibility"] == ELIGIBLE
-    yield Change(Verb.OPEN if is_opening else Verb.CLOSE, _node_id(command["key"]))
-
-
-def _drain(command: Mapping[str, Any]) -> Iterator[Change]:
-    verb = Verb.DRAIN
-    if command["strategy"] is None:
-        opens = command.get("mark_eligible", False)
-        verb = Verb.UNDRAIN if opens else Verb.CANCEL_DRAIN
-    yield Change(verb, _node_id(command["key"]))
-
-
-def _ended_drains(command: Mapping[str, Any]) -> Iterator[Change]:
-    for drain in command["drains"]:
-        yield Change(Verb.END_DRAIN, _node_id(drain["key"]), drain["modify_index"])
-
-
-def _events(command: Mapping[str, Any]) -> Iterator[Change]:
-    yield Change(Verb.EVENT, _node_id(command["key"]))
-
-
-def _each_key(verb: Verb) -> Callable[[Mapping[str, Any]], Iterator[Change]]:
-    def read(command: Mapping[str, Any]) -> Iterator[Change]:
-        return (Change(verb, _node_id(key)) for key in command["keys"])
-
-    return read
-
-
-_READERS: Final[Mapping[str, Callable[[Mapping[str, Any]], Iterator[Change]]]] = {
-    "node.register": _registrations,
-    "node.status": _status,
-    "node.miss_heartbeat": _each_key(Verb.MISS),
-    "node.events": _events,
-    "node.drain": _drain,
-    "node.drain_complete": _ended_drains,
-    "node.eligibility": _eligibility,
-    "node.purge": _each_key(Verb.PURGE),
-}
-
-
-def _node_id(key: str) -> str:
-    """Return a node's id as clients send it; simulated ones have short names."""
-    return str(uuid.UUID(key)) if len(key) == 32 else key
+def _change(verb: Verb, key: str, modify_index: int = 0) -> Change:
+    """Name the node by its id as clients send it; simulated ones have short names."""
+    return Change(verb, str(uuid.UUID(key)) if len(key) == 32 else key, modify_index)

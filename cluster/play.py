@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from cluster.clients import is_set
 from cluster.faults.catalogue import CATALOGUE, Act
 from cluster.history import LAB_WORKS, Fault
+from cluster.operations import ClientStep, Follow, Operation, WorkStep
 from cluster.scenario import Scenario, Step
-from cluster.simulation.operations import ClientStep, Follow, Operation, WorkStep
 from cluster.stage import LEADER, Engine, Stage
 
 AGAIN_MS: Final = 3000

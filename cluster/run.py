@@ -7,16 +7,18 @@ which is also written to a file that `replay` plays again.
 import argparse
 import contextlib
 import gc
+import itertools
 import logging
 import multiprocessing
 import os
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Generator, Iterator, Mapping, Sequence
-from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
+from collections.abc import Callable, Generator, Iterator, Sequence
+from concurrent.futures import FIRST_COMPLETED, ProcessPoolExecutor, wait
+from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, TypeVar
 
 import structlog
 from msgspec.structs import replace
@@ -24,6 +26,7 @@ from msgspec.structs import replace
 from cluster.arguments import above_zero, count, server_counts
 from cluster.checkers.raft import Trace, Violation
 from cluster.ending import EXIT_FAILED, ClusterError
+from cluster.faults.catalogue import CATALOGUE
 from cluster.generator import DURATION_MS, SCENARIOS, draw_scenario
 from cluster.history import History, write_history
 from cluster.report import fault_table, report
@@ -42,82 +45,10 @@ WORK_PLAYS_MAX: Final = 150
 """How often a scenario of work is played to shorten it: one takes seconds."""
 PROGRESS_S: Final = 5.0
 
-_Chunk = tuple[range, int, str, int]
-
-
-class _Options(NamedTuple):
-    """What was asked for; `minutes` and `seed_count` are limits, each if there is one."""
-
-    first_seed: int
-    seed_count: int | None
-    minutes: float | None
-    server_counts: tuple[int, ...]
-    kinds: str
-    worker_count: int
-    directory: Path
-    duration_ms: int
-    fingerprints: Path | None
-
-
-class _Tally:
-    """What came of the scenarios so far."""
-
-    def __init__(self) -> None:
-        self.started_at_s = time.perf_counter()
-        self.scenario_count = 0
-        self.counts: Counter[str] = Counter()
-        self.failed: list[Played] = []
-        self.fingerprints: list[str] = []
-
-    def add(self, verdict: Played) -> None:
-        self.scenario_count += 1
-        self.counts.update(verdict.counts)
-        self.counts["entries"] += verdict.entry_count
-        self.fingerprints.append(f"{verdict.seed:9} {verdict.fingerprint}\n")
-        if verdict.violations:
-            self.failed.append(verdict)
-
-    def print_counts(self) -> None:
-        """Print the ledger of faults, and how often all else happened."""
-        fired = _behind("fault ", self.counts)
-        observed = _behind("observed ", self.counts)
-        print("faults:")
-        print(fault_table(Engine.SIM, fired, observed))
-        print("and what else there was:")
-        for name, number in sorted(self.counts.items()):
-            if not name.startswith(("fault ", "observed ")):
-                print(f"  {number:9d}  {name}")
-
-    def conclusion(self) -> str:
-        """Return the verdict on all of them."""
-        if self.failed:
-            return f"in all: violated, in {len(self.failed)} of {self.scenario_count}"
-        if not self.scenario_count:
-            return "in all: nothing was played"
-        return f"in all: every promise held, in {self.scenario_count} scenarios"
-
-    def progress(self) -> str:
-        elapsed_s = time.perf_counter() - self.started_at_s
-        per_minute = self.scenario_count / max(elapsed_s, 0.001) * 60
-        return (
-            f"{self.scenario_count} scenarios, {per_minute:.0f} a minute,"
-            f" {self.counts['elections']} elections,"
-            f" {self.counts['writes done']} writes,"
-            f" {self.counts['drains completed']} drains, {len(self.failed)} failed"
-        )
-
-
-def _behind(prefix: str, counts: Mapping[str, int]) -> dict[str, int]:
-    """Return the counts whose names begin so, without that."""
-    return {
-        name.removeprefix(prefix): count
-        for name, count in counts.items()
-        if name.startswith(prefix)
-    }
+T = TypeVar("T")
 
 
 def add_run_arguments(run: argparse.ArgumentParser) -> None:
-    """Say what can be asked for."""
     run.add_argument("--seeds", type=count, metavar="N", help="how many; default: 1000")
     run.add_argument("--first", type=int, default=1, metavar="S", help="default: 1")
     run.add_argument("--minutes", type=above_zero, help="stop after that many")
@@ -150,57 +81,60 @@ def add_run_arguments(run: argparse.ArgumentParser) -> None:
     )
 
 
-def run_scenarios(arguments: argparse.Namespace) -> int:
-    """Do what was asked, and return the exit code: 1 if any promise was broken."""
-    seed_count = arguments.seeds
-    if seed_count is None and arguments.minutes is None:
-        seed_count = SEEDS
-    return _play_all(
-        _Options(
-            first_seed=arguments.first,
-            seed_count=seed_count,
-            minutes=arguments.minutes,
-            server_counts=arguments.servers,
-            kinds=arguments.scenario,
-            worker_count=arguments.workers,
-            directory=Path.cwd(),
-            duration_ms=round(arguments.seconds * 1000),
-            fingerprints=arguments.fingerprints,
+def run_scenarios(options: argparse.Namespace) -> int:
+    """Play seeds, shorten those that fail, and return 1 if any did."""
+    began_s = said_at_s = time.perf_counter()
+    counts: Counter[str] = Counter()
+    failed: list[tuple[Scenario, Played]] = []
+    fingerprints: list[str] = []
+
+    def progress() -> str:
+        per_minute = len(fingerprints) / (time.perf_counter() - began_s) * 60
+        return (
+            f"{len(fingerprints)} scenarios, {per_minute:.0f} a minute,"
+            f" {counts['elections']} elections, {counts['writes done']} writes,"
+            f" {counts['drains completed']} drains, {len(failed)} failed"
         )
-    )
 
-
-def _play_all(options: _Options) -> int:
-    tally = _Tally()
-    said_at_s = tally.started_at_s
+    chunks = in_workers(_chunks(options), options.workers)
     # Ctrl-C brings the end forward.
-    with (
-        contextlib.suppress(KeyboardInterrupt),
-        contextlib.closing(_verdicts(options)) as verdicts,
-    ):
-        for verdict in verdicts:
-            tally.add(verdict)
-            if verdict.violations:
-                path = _save(_scenario_of(verdict, options), options)
-                print(f"seed {verdict.seed} failed: saved as {path}", flush=True)
-            if len(tally.failed) == FAILURES_MAX:
+    with contextlib.suppress(KeyboardInterrupt), contextlib.closing(chunks):
+        for played in itertools.chain.from_iterable(chunks):
+            counts.update(played.counts, entries=played.entry_count)
+            fingerprints.append(f"{played.seed:9} {played.fingerprint}\n")
+            if played.violations:
+                scenario = draw_scenario(played.seed, *_shape(played.seed, options))
+                failed.append((scenario, played))
+                path = _save(scenario)
+                print(f"seed {played.seed} failed: saved as {path}", flush=True)
+            if len(failed) == FAILURES_MAX:
                 print(f"stopped after {FAILURES_MAX} failures")
                 break
             if time.perf_counter() - said_at_s > PROGRESS_S:
                 said_at_s = time.perf_counter()
-                print(tally.progress(), file=sys.stderr, flush=True)
-    print(tally.progress())
+                print(progress(), file=sys.stderr, flush=True)
+    print(progress())
     if options.fingerprints is not None:
-        options.fingerprints.write_text("".join(sorted(tally.fingerprints)))
-    tally.print_counts()
-    for verdict in tally.failed:
-        _explain(verdict, options)
-    print(tally.conclusion())
-    return EXIT_FAILED if tally.failed else 0
+        options.fingerprints.write_text("".join(sorted(fingerprints)))
+    fired = {kind: counts.pop(f"fault {kind}", 0) for kind in CATALOGUE}
+    observed = {kind: counts.pop(f"observed {kind}", 0) for kind in CATALOGUE}
+    print("faults:")
+    print(fault_table(Engine.SIM, fired, observed))
+    print("and what else there was:")
+    for name, number in sorted(counts.items()):
+        print(f"  {number:9d}  {name}")
+    for scenario, played in failed:
+        _explain(scenario, played)
+    if failed:
+        print(f"in all: violated, in {len(failed)} of {len(fingerprints)}")
+    elif fingerprints:
+        print(f"in all: every promise held, in {len(fingerprints)} scenarios")
+    else:
+        print("in all: nothing was played")
+    return EXIT_FAILED if failed else 0
 
 
 def add_replay_arguments(again: argparse.ArgumentParser) -> None:
-    """Say what can be asked for."""
     again.add_argument("scenario", type=Path, metavar="FILE")
     again.add_argument(
         "--trace", action="store_true", help="every message and entry on standard error"
@@ -214,10 +148,7 @@ def replay(arguments: argparse.Namespace) -> int:
     """Play a scenario from a file, with a trace if asked for, and say what came of it."""
     path: Path = arguments.scenario
     be_quiet()
-    try:
-        scenario = read_scenario(path)
-    except (OSError, ScenarioError) as error:
-        raise ClusterError(f"cannot play that: {error}") from error
+    scenario = load_scenario(path)
     for fault, reason in scenario.impossible(Engine.SIM).items():
         raise ClusterError(
             f"{path}: no simulation has {fault!r}: {reason}; "
@@ -240,6 +171,14 @@ def replay(arguments: argparse.Namespace) -> int:
         write_history(arguments.report / "history.jsonl", history.records())
         report(history, arguments.report)
     return EXIT_FAILED if verdict.violations else 0
+
+
+def load_scenario(path: Path) -> Scenario:
+    """Read the file that a command was given; raises `ClusterError`."""
+    try:
+        return read_scenario(path)
+    except (OSError, ScenarioError) as error:
+        raise ClusterError(f"cannot play that: {error}") from error
 
 
 def be_quiet() -> None:
@@ -276,7 +215,7 @@ def play_seeds(
     gc.freeze()
     try:
         return [
-            play_one(draw_scenario(seed, server_count or None, kinds, duration_ms))
+            play_one(draw_scenario(seed, server_count, kinds, duration_ms))
             for seed in seeds
         ]
     finally:
@@ -285,74 +224,57 @@ def play_seeds(
         gc.unfreeze()
 
 
-def _verdicts(options: _Options) -> Generator[Played, None, None]:
-    """Yield verdicts as they come, until seeds or time are used up."""
-    chunks = _chunks(options)
-    end_s = float("inf")
-    if options.minutes is not None:
-        end_s = time.perf_counter() + options.minutes * 60
-    if options.worker_count == 1:
-        for batch in chunks:
-            if time.perf_counter() > end_s:
-                return
-            yield from play_seeds(*batch)
-    else:
-        yield from _played_by_workers(chunks, options.worker_count, end_s)
+def in_workers(
+    calls: Iterator[Callable[[], T]], worker_count: int
+) -> Generator[T, None, None]:
+    """Yield results as they come, from processes that end with the caller or with Ctrl-C.
 
-
-def _played_by_workers(
-    chunks: Iterator[_Chunk], worker_count: int, end_s: float
-) -> Iterator[Played]:
-    """Yield verdicts of processes that end with whoever asks, or with Ctrl-C."""
+    A single worker is this process.
+    """
+    if worker_count == 1:
+        yield from (call() for call in calls)
+        return
     context = multiprocessing.get_context("spawn")
     with ProcessPoolExecutor(
-        worker_count,
-        mp_context=context,
-        initializer=os.setpgid,
-        initargs=(0, tied_group()),
+        worker_count, context, initializer=os.setpgid, initargs=(0, tied_group())
     ) as pool:
-        pending: set[Future[list[Played]]] = set()
         try:
-            while True:
-                while len(pending) < 2 * worker_count:
-                    chunk = next(chunks, None) if time.perf_counter() < end_s else None
-                    if chunk is None:
-                        break
-                    pending.add(pool.submit(play_seeds, *chunk))
-                if not pending:
-                    return
+            pending = set(map(pool.submit, itertools.islice(calls, 2 * worker_count)))
+            while pending:
                 done, pending = wait(pending, return_when=FIRST_COMPLETED)
-                for future in done:
-                    yield from future.result()
+                pending.update(map(pool.submit, itertools.islice(calls, len(done))))
+                yield from (future.result() for future in done)
         except (KeyboardInterrupt, GeneratorExit):
             for worker in multiprocessing.active_children():
                 worker.terminate()
             raise
 
 
-def _chunks(options: _Options) -> Iterator[_Chunk]:
-    """Yield seeds with a number of servers, 0 to let the seed draw it."""
-    seed, left = options.first_seed, options.seed_count
-    number = 0
-    while left is None or left > 0:
-        count = CHUNK_SEEDS if left is None else min(CHUNK_SEEDS, left)
-        counts = options.server_counts or (0,)
-        server_count = counts[number % len(counts)]
-        seeds = range(seed, seed + count)
-        yield seeds, server_count, options.kinds, options.duration_ms
-        seed += count
-        number += 1
-        left = None if left is None else left - count
+def _chunks(options: argparse.Namespace) -> Iterator[Callable[[], list[Played]]]:
+    """Yield calls that play some seeds each, until seeds or time are used up."""
+    end = options.first + (options.seeds or (sys.maxsize if options.minutes else SEEDS))
+    began_s = time.perf_counter()
+    for first in range(options.first, end, CHUNK_SEEDS):
+        if options.minutes and time.perf_counter() - began_s > options.minutes * 60:
+            return
+        seeds = range(first, min(first + CHUNK_SEEDS, end))
+        yield partial(play_seeds, seeds, *_shape(first, options))
 
 
-def _explain(verdict: Played, options: _Options) -> None:
+def _shape(seed: int, options: argparse.Namespace) -> tuple[int, str, int]:
+    """Return a seed's number of servers (0 lets it draw one), kinds of faults and length."""
+    sizes = options.servers or (0,)
+    size = sizes[(seed - options.first) // CHUNK_SEEDS % len(sizes)]
+    return size, options.scenario, round(options.seconds * 1000)
+
+
+def _explain(scenario: Scenario, verdict: Played) -> None:
     """Print a failure with its shortest form, and write that to a file."""
     be_quiet()
     promise = verdict.violations[0].promise
     print(f"\nseed {verdict.seed} violated: {promise}")
     for violation in verdict.violations[:5]:
         print(f"  {violation.promise}: {violation.text}")
-    scenario = _scenario_of(verdict, options)
 
     plays_max = WORK_PLAYS_MAX if scenario.has_jobs else PLAYS_MAX
     play_count, size, said_at_s = 0, _size(scenario), time.perf_counter()
@@ -369,7 +291,7 @@ def _explain(verdict: Played, options: _Options) -> None:
         return does_fail
 
     shortest = shrink(scenario, fails, plays_max=plays_max)
-    path = _save(shortest, options)
+    path = _save(shortest)
     print(f"shortest form, {_size(shortest)} of {_size(scenario)} steps:")
     print(encode_scenario(shortest))
     print(f"play it again: scripts/lab replay {path}")
@@ -379,14 +301,7 @@ def _size(scenario: Scenario) -> int:
     return len(scenario.steps) + len(scenario.operations)
 
 
-def _scenario_of(verdict: Played, options: _Options) -> Scenario:
-    counts = options.server_counts or (0,)
-    number = (verdict.seed - options.first_seed) // CHUNK_SEEDS
-    server_count = counts[number % len(counts)] or None
-    return draw_scenario(verdict.seed, server_count, options.kinds, options.duration_ms)
-
-
-def _save(scenario: Scenario, options: _Options) -> Path:
-    path = options.directory / f"scenario-{scenario.seed}.toml"
+def _save(scenario: Scenario) -> Path:
+    path = Path.cwd() / f"scenario-{scenario.seed}.toml"
     path.write_text(encode_scenario(scenario), "utf-8")
     return path

@@ -25,7 +25,7 @@ import msgspec
 from msgspec import Meta
 
 from cluster.faults.catalogue import CATALOGUE, CONDITIONS, FaultKind, Value
-from cluster.simulation.operations import Operation
+from cluster.operations import Operation
 from cluster.stage import TARGETS, Engine
 from nodestate.settings import ServerConfig
 
@@ -150,24 +150,26 @@ def decode_scenario(text: str) -> Scenario:
         content = tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise ScenarioError(f"no TOML: {error}") from error
-    content["steps"] = [
-        _with_parameters(number, step)
-        for number, step in enumerate(_tables(content, "steps"))
-    ]
+    steps = content.get("steps", [])
+    if not isinstance(steps, list):
+        raise ScenarioError("steps: not a list of tables")
+    content["steps"] = [_with_parameters(at, step) for at, step in enumerate(steps)]
     try:
         scenario = msgspec.convert(content, Scenario)
     except msgspec.ValidationError as error:
-        raise ScenarioError(_in_our_words(str(error))) from error
-    for complaint in _complaints(scenario):
-        raise ScenarioError(complaint)
+        # The key comes first; msgspec says "Expected … - at `$.steps[2].at_ms`".
+        what, _, where = str(error).partition(" - at `$")
+        key = where.rstrip("`").removeprefix(".")
+        raise ScenarioError(f"{key}: {what}" if key else what) from error
+    settings = ServerConfig.__struct_fields__
+    for name in scenario.settings:
+        if name not in settings:
+            raise ScenarioError(f"settings.{name}: {_unknown(name, settings)}")
+    names = [f"server{number + 1}" for number in range(scenario.servers)]
+    for number, step in enumerate(scenario.steps):
+        for key, what in _complaints_of(step, names):
+            raise ScenarioError(f"steps[{number}].{key}: {what}")
     return scenario
-
-
-def _tables(content: Mapping[str, Any], key: str) -> Sequence[Any]:
-    tables = content.get(key, [])
-    if not isinstance(tables, list):
-        raise ScenarioError(f"{key}: not a list of tables")
-    return tables
 
 
 def _with_parameters(number: int, step: Any) -> Any:
@@ -179,24 +181,6 @@ def _with_parameters(number: int, step: Any) -> Any:
         raise ScenarioError(f"steps[{number}].parameters: say them beside the fault")
     own = {name: step[name] for name in step if name not in common}
     return {**common, "parameters": own}
-
-
-def _in_our_words(text: str) -> str:
-    """Put the key of a complaint first: `Expected … - at `$.steps[2].at_ms``."""
-    what, _, where = text.partition(" - at `$")
-    key = where.rstrip("`").removeprefix(".")
-    return f"{key}: {what}" if key else what
-
-
-def _complaints(scenario: Scenario) -> Iterator[str]:
-    """Yield what is wrong beyond types and bounds."""
-    for name in scenario.settings:
-        if name not in ServerConfig.__struct_fields__:
-            yield f"settings.{name}: {_unknown(name, ServerConfig.__struct_fields__)}"
-    names = [f"server{number + 1}" for number in range(scenario.servers)]
-    for number, step in enumerate(scenario.steps):
-        for key, what in _complaints_of(step, names):
-            yield f"steps[{number}].{key}: {what}"
 
 
 def _complaints_of(step: Step, names: Sequence[str]) -> Iterator[tuple[str, str]]:
@@ -240,45 +224,30 @@ def _unknown(name: str, known: Mapping[str, Any] | Sequence[str]) -> str:
 
 def encode_scenario(scenario: Scenario) -> str:
     """Return a scenario as TOML that reads back as the same; defaults are left out."""
-    content = _without_defaults(scenario)
-    if scenario.steps:
-        content["steps"] = [_flat(step) for step in content["steps"]]
-    tables = {key: content.pop(key) for key in ("exhibit",) if key in content}
+    content = _plain(scenario)
+    exhibit = content.pop("exhibit", None)
     lines = [f"{key} = {_value(value)}" for key, value in content.items()]
-    for name, table in tables.items():
-        lines += ["", f"[{name}]"]
-        lines += [f"{key} = {_value(value)}" for key, value in table.items()]
+    if exhibit:
+        lines += ["", "[exhibit]"]
+        lines += [f"{key} = {_value(value)}" for key, value in exhibit.items()]
     return "\n".join(lines) + "\n"
 
 
-def _without_defaults(struct: msgspec.Struct) -> dict[str, Any]:
-    """Return the fields that say something, nested ones likewise."""
-    tag = struct.__struct_config__.tag
-    content: dict[str, Any] = {}
-    for field in msgspec.structs.fields(struct):
-        value = getattr(struct, field.name)
-        if field.default_factory is not msgspec.NODEFAULT:
-            is_default = value == field.default_factory()
-        else:
-            is_default = value == field.default
-        if not is_default:
-            content[field.name] = _plain(value)
-    if tag is not None:
-        content = {"at_ms": content.pop("at_ms"), "do": tag, **content}
-    return content
-
-
 def _plain(value: Any) -> Any:
-    if isinstance(value, msgspec.Struct):
-        return _without_defaults(value)
+    """Return structs as tables without their defaults, a step's parameters among its keys."""
     if isinstance(value, tuple):
         return [_plain(one) for one in value]
-    return value
-
-
-def _flat(step: dict[str, Any]) -> dict[str, Any]:
-    own = step.pop("parameters", {})
-    return {**step, **own}
+    if not isinstance(value, msgspec.Struct):
+        return value
+    table = {
+        field.name: _plain(getattr(value, field.name))
+        for field in msgspec.structs.fields(value)
+        if getattr(value, field.name) not in (field.default, {})
+    }
+    if tag := value.__struct_config__.tag:
+        table = {"at_ms": table["at_ms"], "do": tag, **table}
+    table.update(table.pop("parameters", {}))
+    return table
 
 
 def _value(value: Any) -> str:

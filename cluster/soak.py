@@ -45,8 +45,8 @@ from cluster.real.run import (
 )
 from cluster.real.sender import KEY_HEADER
 from cluster.real.servers import LOGS_NAME
-from cluster.real.storm import NODES_PER_CLIENT, SCENARIO_NAME, WATCHERS
-from cluster.scenario import Scenario, Workload, encode_scenario
+from cluster.real.storm import SCENARIO_NAME, workload_of
+from cluster.scenario import Scenario, encode_scenario
 from cluster.verdicts import Result, Verdict, overall
 from nodestate.client import Client, Query
 from nodestate.errors import NodestateError
@@ -65,7 +65,7 @@ NO_PACKETS: Final = dict.fromkeys(("lose", "double", "overtake"), "only in `stor
 
 
 class SoakOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """What to do."""
+    """How long a soak is, and on what."""
 
     seconds: float
     seed: int
@@ -74,14 +74,9 @@ class SoakOptions(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_entries: int = 3000
 
 
-class SoakReport(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of it."""
+class SoakReport(SoakOptions, frozen=True, kw_only=True):
+    """The options of a soak, and what came of it."""
 
-    seed: int
-    seconds: float
-    server_count: int
-    client_count: int
-    snapshot_entries: int
     fault_count: int
     last_index: int
     counts: dict[str, int]
@@ -115,12 +110,7 @@ def soak(options: SoakOptions, directory: Path) -> SoakReport:
 
 def draw_pieces(options: SoakOptions, skipped: Mapping[str, str]) -> Iterator[Scenario]:
     clients, entries = options.client_count, options.snapshot_entries
-    workload = Workload(
-        clients=clients,
-        operations_per_s=clients * CLIENT_OPERATIONS_PER_S,
-        nodes=clients * NODES_PER_CLIENT,
-        watchers=WATCHERS,
-    )
+    workload = workload_of(clients, clients * CLIENT_OPERATIONS_PER_S)
     settings: dict[str, Any] = {
         "snapshot_entries": entries,
         "snapshot_tail_entries": min(entries // 3, 100),

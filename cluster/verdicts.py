@@ -37,7 +37,7 @@ class Wrong(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     at_ns: int = 0
 
 
-class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class Verdict(msgspec.Struct, frozen=True, omit_defaults=True):
     """What one checker says. Make it with `judge`, `held`, `violated` or `inconclusive`.
 
     `checked_count` is how many things were looked at, `unit` what they are. `first` is
@@ -68,9 +68,7 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 def held(promise: str, checked_count: int, unit: str = "operations") -> Verdict:
     """Return that nothing speaks against the promise."""
-    return Verdict(
-        promise=promise, result=Result.HELD, checked_count=checked_count, unit=unit
-    )
+    return Verdict(promise, Result.HELD, checked_count, unit)
 
 
 def violated(
@@ -79,10 +77,10 @@ def violated(
     """Return what is wrong, the first one first."""
     assert found, "a violation has something that is wrong"
     return Verdict(
-        promise=promise,
-        result=Result.VIOLATED,
-        checked_count=checked_count,
-        unit=unit,
+        promise,
+        Result.VIOLATED,
+        checked_count,
+        unit,
         first=found[0],
         others=tuple(found[1 : 1 + SHOWN_MAX]),
         wrong_count=len(found),
@@ -93,13 +91,7 @@ def inconclusive(
     promise: str, reason: str, checked_count: int = 0, unit: str = "operations"
 ) -> Verdict:
     """Return that nobody can tell, and why."""
-    return Verdict(
-        promise=promise,
-        result=Result.INCONCLUSIVE,
-        checked_count=checked_count,
-        unit=unit,
-        reason=reason,
-    )
+    return Verdict(promise, Result.INCONCLUSIVE, checked_count, unit, reason)
 
 
 def judge(

@@ -1,10 +1,9 @@
 """All verdicts on a history, whichever engine wrote it."""
 
-from cluster.checkers.bodies import check_bodies
+from cluster.checkers.jobs import check_work
 from cluster.checkers.linearizability import STEPS_MAX, check_by_search
-from cluster.checkers.log import check_by_log
+from cluster.checkers.log import check_bodies, check_by_log
 from cluster.checkers.registers import ENGINE as REGISTERS, check_registers
-from cluster.checkers.replay import check_work
 from cluster.checkers.servers import check_faults, check_progress, check_replicas
 from cluster.checkers.watches import check_watches
 from cluster.history import LAB_WORKS, History, Operation, Remark, Watch

@@ -1,26 +1,32 @@
-"""What is judged of work: each entry of the log, looked at between two states.
+"""Verdicts on jobs and drains: the log is replayed, and each entry checked on the way.
 
-The log is applied once more by itself, and what the leader's services had written is held
-to what was promised of drains, placements and allocations. This knows nothing of how
-they plan: it only counts what there was before an entry and what there is after it.
+This knows nothing of how the leader plans. It compares the state before an entry with the
+state after it, and demands in the end that nothing is left to do.
 """
 
-from collections import Counter
-from collections.abc import Callable, Iterator
-from typing import Final
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Final, NamedTuple
+
+import msgspec
 
 from cluster.checkers.raft import Violation
-from cluster.checkers.reference import Replayed
-from cluster.checkers.rollouts import ROLLOUTS, check_entry
+from cluster.checkers.rollouts import ROLLOUTS, check_entry, unfinished_deployments
+from cluster.history import NO_COMMAND, Entry, History, find_gap
+from cluster.verdicts import Verdict, Wrong, inconclusive, judge
+from nodestate.fsm import machine
 from nodestate.fsm.availability import is_canary
 from nodestate.fsm.state import State
-from nodestate.model.allocation import Allocation
+from nodestate.model.allocation import RUNNING, Allocation
 from nodestate.model.command import (
+    Command,
     CompleteDrains,
     MarkAllocations,
+    RegisterJob,
     SetDrain,
     SetEligibility,
 )
+from nodestate.model.encoding import from_json_value
 from nodestate.model.event import (
     AllocationMarked,
     AllocationPlaced,
@@ -31,18 +37,36 @@ from nodestate.model.event import (
     NodeDrainUpdated,
     NodePurged,
 )
-from nodestate.model.job import JobKey, JobType
+from nodestate.model.job import Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import ELIGIBLE, DrainStrategy, Node, NodeKey, NodeStatus
+from nodestate.model.outcome import Origin
+from nodestate.raft.entries import Body, Envelope
+from nodestate.replication.inspection import REDACTED
 
 DRAINS: Final = "drains end when the work is gone"
 PACING: Final = "drains move no more than they may"
 PLACEMENT: Final = "work is placed where it may be"
 ONCE: Final = "work is placed once"
 FINALITY: Final = "what has ended stays so"
+REST: Final = "work comes to rest"
 RECORDS: Final = "records of work agree"
 
 _Changed = AllocationPlaced | AllocationUpdated | AllocationMarked | AllocationReported
 GroupKey = tuple[JobKey, str]
+
+
+Findings = Iterator[tuple[str, str]]
+"""Broken promises, each with what showed it."""
+
+
+class Replayed(NamedTuple):
+    """One entry: the command, the state before and after it, and what it led to."""
+
+    at_index: int
+    command: Command
+    before: State
+    after: State
+    events: tuple[Event, ...]
 
 
 class WorkJudge:
@@ -58,52 +82,38 @@ class WorkJudge:
         self.counts: Counter[str] = Counter()
 
     def observe(self, replayed: Replayed) -> None:
-        """Look at one entry."""
-        changes = [one for one in replayed.events if isinstance(one, _Changed)]
-        for check in (_judge_placements, _judge_names, _judge_finality, _judge_records):
-            self._note(replayed, check(replayed, changes))
-        self._note(replayed, _judge_nodes(replayed))
-        faults = check_entry(
-            replayed.before, replayed.after, replayed.command, replayed.events
-        )
-        self._note(replayed, ((ROLLOUTS, text) for text in faults))
-        if isinstance(replayed.command, MarkAllocations) and replayed.command.is_drain:
-            self._note(replayed, _judge_marks(replayed, changes))
-        if isinstance(replayed.command, CompleteDrains):
-            self._note(replayed, _judge_completions(replayed))
-        for event in replayed.events:
+        index, command, before, after, events = replayed
+        changes = [one for one in events if isinstance(one, _Changed)]
+        found = [
+            *_judge_placements(replayed, changes),
+            *_judge_records(replayed, changes),
+            *_judge_nodes(replayed),
+            *((ROLLOUTS, text) for text in check_entry(before, after, command, events)),
+        ]
+        if isinstance(command, MarkAllocations) and command.is_drain:
+            found += _judge_marks(replayed, changes)
+        if isinstance(command, CompleteDrains):
+            found += _judge_completions(replayed)
+        self.violations += [Violation(one, f"{index}: {text}") for one, text in found]
+        for event in events:
             self.counts[f"event {event.__struct_config__.tag}"] += 1
-            self._follow_drains(replayed, event)
-
-    def _note(self, replayed: Replayed, found: Iterator[tuple[str, str]]) -> None:
-        for promise, text in found:
-            self.violations.append(Violation(promise, f"{replayed.at_index}: {text}"))
-
-    def _follow_drains(self, replayed: Replayed, event: Event) -> None:
-        match event:
-            case NodeDrainUpdated():
-                known = replayed.before.node(event.key)
-                if known is None or known.drain_strategy is None:
+            match event, command:
+                case NodeDrainUpdated(key=key), CompleteDrains():
+                    if strategy := _drain_of(before, key):
+                        self.drained[key] = strategy.ignore_system_jobs
+                        self.counts["drains completed"] += 1
+                case (NodeDrainUpdated(key=key), SetDrain()) | (NodePurged(key=key), _):
+                    self.drained.pop(key, None)
+                case _, SetEligibility(key=key):
+                    self.drained.pop(key, None)
+                case _:
                     pass
-                elif isinstance(replayed.command, CompleteDrains):
-                    ignores = known.drain_strategy.ignore_system_jobs
-                    self.drained[event.key] = ignores
-                    self.counts["drains completed"] += 1
-                if isinstance(replayed.command, SetDrain):
-                    self.drained.pop(event.key, None)
-            case NodePurged():
-                self.drained.pop(event.key, None)
-            case _:
-                if isinstance(replayed.command, SetEligibility):
-                    self.drained.pop(replayed.command.key, None)
 
 
 # Placements
 
 
-def _judge_placements(
-    replayed: Replayed, changes: list[_Changed]
-) -> Iterator[tuple[str, str]]:
+def _judge_placements(replayed: Replayed, changes: list[_Changed]) -> Findings:
     before, after = replayed.before, replayed.after
     touched: dict[NodeKey, None] = {}
     for event in changes:
@@ -117,12 +127,14 @@ def _judge_placements(
         previous = before.allocations.get(placed.previous_allocation)
         if previous is not None and previous.next_allocation:
             yield ONCE, f"{placed.name} is a second successor of {previous.id}"
-    for key in touched:
-        node = after.node(key)
-        used = sum(
-            _cpu(one) for one in after.allocations_on(key) if not one.is_terminal
+        live = (
+            one for one in after.allocations_of(placed.job_key) if not one.is_terminal
         )
-        room = 0 if node is None or node.node_resources is None else _room(node)
+        if (count := sum(_is_alike(one, placed) for one in live)) > 1:
+            yield ONCE, f"{placed.name} is there {count} times"
+    for key in touched:
+        used = _cpu(one for one in after.allocations_on(key) if not one.is_terminal)
+        room = _room(after.node(key))
         if used > room:
             yield PLACEMENT, f"{key} has room for {room} and {used} on it"
 
@@ -138,59 +150,32 @@ def _why_not(node: Node | None) -> str:
     return "" if node.scheduling_eligibility == ELIGIBLE else "which is closed"
 
 
-def _room(node: Node) -> int:
-    assert node.node_resources is not None
-    return node.node_resources.cpu.cpu_shares
+def _room(node: Node | None) -> int:
+    return node.node_resources.cpu.cpu_shares if node and node.node_resources else 0
 
 
-def _cpu(allocation: Allocation) -> int:
-    tasks = allocation.allocated_resources.tasks.values()
+def _cpu(allocations: Iterable[Allocation]) -> int:
+    tasks = (t for one in allocations for t in one.allocated_resources.tasks.values())
     return sum(task.cpu.cpu_shares for task in tasks)
 
 
-def _judge_names(
-    replayed: Replayed, changes: list[_Changed]
-) -> Iterator[tuple[str, str]]:
-    """Demand that what was placed has its name, or of a system job its node, alone."""
-    for event in changes:
-        if not isinstance(event, AllocationPlaced):
-            continue
-        placed = event.allocation
-        alike = [
-            one.id
-            for one in replayed.after.allocations_of(placed.job_key)
-            if not one.is_terminal and _is_alike(one, placed)
-        ]
-        if len(alike) > 1:
-            yield ONCE, f"{placed.name} is there {len(alike)} times"
-
-
 def _is_alike(one: Allocation, other: Allocation) -> bool:
+    """Say whether two have the same name, or of a system job the same node."""
     is_same_job = one.job_create_index == other.job_create_index
     if one.job_type is JobType.SYSTEM:
         return is_same_job and one.node_key == other.node_key
     return is_same_job and one.name == other.name and is_canary(one) == is_canary(other)
 
 
-def _judge_finality(
-    replayed: Replayed, changes: list[_Changed]
-) -> Iterator[tuple[str, str]]:
-    for event in changes:
-        after = event.allocation
-        before = replayed.before.allocations.get(after.id)
-        if before is None:
-            continue
-        if before.is_server_terminal and not after.is_server_terminal:
-            yield FINALITY, f"{after.name} was told to stop and is wanted again"
-        if before.is_client_terminal and not after.is_client_terminal:
-            yield FINALITY, f"{after.name} was over and is {after.client_status}"
-
-
-def _judge_records(
-    replayed: Replayed, changes: list[_Changed]
-) -> Iterator[tuple[str, str]]:
-    """Demand that indexes never fall, and that who follows each other both know."""
+def _judge_records(replayed: Replayed, changes: list[_Changed]) -> Findings:
+    """Demand that ends are final, indexes never fall, and successors link both ways."""
     before, after = replayed.before.allocations, replayed.after.allocations
+    for new in (event.allocation for event in changes):
+        old = before.get(new.id, new)
+        if old.is_server_terminal and not new.is_server_terminal:
+            yield FINALITY, f"{new.name} was told to stop and is wanted again"
+        if old.is_client_terminal and not new.is_client_terminal:
+            yield FINALITY, f"{new.name} was over and is {new.client_status}"
     for id_ in dict.fromkeys(event.allocation.id for event in changes):
         one = after.get(id_)
         if one is None:
@@ -210,7 +195,12 @@ def _judge_records(
 # Drains
 
 
-def _judge_nodes(replayed: Replayed) -> Iterator[tuple[str, str]]:
+def _drain_of(state: State, key: NodeKey) -> DrainStrategy | None:
+    node = state.node(key)
+    return None if node is None else node.drain_strategy
+
+
+def _judge_nodes(replayed: Replayed) -> Findings:
     """Demand that a node drains if and only if it says how, and is closed meanwhile."""
     for event in replayed.events:
         if not isinstance(event, NodeChanged):
@@ -226,21 +216,20 @@ def _judge_nodes(replayed: Replayed) -> Iterator[tuple[str, str]]:
             )
 
 
-def _judge_marks(
-    replayed: Replayed, changes: list[_Changed]
-) -> Iterator[tuple[str, str]]:
+def _judge_marks(replayed: Replayed, changes: list[_Changed]) -> Findings:
     before, at_ns = replayed.before, replayed.command.at_ns
     paced: dict[GroupKey, None] = {}
     for event in changes:
         marked = event.allocation
-        node = before.node(marked.node_key)
-        strategy = None if node is None else node.drain_strategy
+        strategy = _drain_of(before, marked.node_key)
         if strategy is None:
             yield PACING, f"{marked.name} moves, and {marked.node_key} does not drain"
         elif marked.job_type is JobType.SYSTEM:
             if strategy.ignore_system_jobs:
                 yield PACING, f"{marked.name} moves, and was to be left alone"
-            if _unfinished(before, marked.node_key) and not is_forced(strategy, at_ns):
+            if _drain_blockers(before, marked.node_key) and not is_forced(
+                strategy, at_ns
+            ):
                 yield PACING, f"{marked.name} moves before all others"
         elif not (is_forced(strategy, at_ns) or is_canary(marked)):
             paced[marked.job_key, marked.task_group] = None
@@ -251,8 +240,9 @@ def _judge_marks(
             yield PACING, f"{key[1]} moves, and nothing says how many at once"
             continue
         stay = sum(
-            one.task_group == name and _is_up(one)
+            one.is_healthy and not (one.is_terminal or one.is_migrating)
             for one in replayed.after.allocations_of(key)
+            if one.task_group == name
         )
         if stay < group.count - group.migrate.max_parallel:
             yield (
@@ -262,15 +252,6 @@ def _judge_marks(
             )
 
 
-def _is_up(allocation: Allocation) -> bool:
-    """Say whether it runs, stays, and is known to be well."""
-    return (
-        not allocation.is_terminal
-        and not allocation.is_migrating
-        and allocation.is_healthy
-    )
-
-
 def is_forced(strategy: DrainStrategy, at_ns: int) -> bool:
     """Say whether a drain need not wait for anything any more."""
     if strategy.deadline < 0:
@@ -278,7 +259,7 @@ def is_forced(strategy: DrainStrategy, at_ns: int) -> bool:
     return 0 < strategy.force_deadline.ns <= at_ns
 
 
-def _unfinished(state: State, key: NodeKey) -> list[Allocation]:
+def _drain_blockers(state: State, key: NodeKey) -> list[Allocation]:
     """Return what holds a node's drain up."""
     return [
         one
@@ -287,17 +268,16 @@ def _unfinished(state: State, key: NodeKey) -> list[Allocation]:
     ]
 
 
-def _judge_completions(replayed: Replayed) -> Iterator[tuple[str, str]]:
+def _judge_completions(replayed: Replayed) -> Findings:
     before = replayed.before
     for event in replayed.events:
         if not isinstance(event, NodeDrainUpdated):
             continue
-        node = before.node(event.key)
-        strategy = None if node is None else node.drain_strategy
+        strategy = _drain_of(before, event.key)
         if strategy is None:
             yield DRAINS, f"the drain of {event.key} ends, and there was none"
             continue
-        held_up_by = _unfinished(before, event.key)
+        held_up_by = _drain_blockers(before, event.key)
         if held_up_by and not is_forced(strategy, replayed.command.at_ns):
             names = ", ".join(one.name for one in held_up_by)
             yield DRAINS, f"the drain of {event.key} ends before {names}"
@@ -324,3 +304,167 @@ def left_behind(
             is_ignored = one.job_type is JobType.SYSTEM and ignores_system
             if not (one.is_client_terminal or is_ignored):
                 yield f"{one.name} is still on {key}, whose drain is over"
+
+
+# What is left to do
+
+
+IsServed = Callable[[NodeKey], bool]
+"""Whether a node's agent lives."""
+
+
+def unfinished(
+    state: State, is_served: IsServed, nodes: Collection[NodeKey]
+) -> Iterator[str]:
+    """Yield what keeps a cluster from being at rest where there is room for all work.
+
+    `nodes` are those that work may be on.
+    """
+    for name in nodes:
+        node = state.nodes[name]
+        if node.drain_strategy is not None:
+            yield f"{name} drains"
+        expected = NodeStatus.READY if is_served(name) else NodeStatus.DOWN
+        if node.status is not expected:
+            yield f"{name} is {node.status}, not {expected}"
+    for one in state.evaluations.values():
+        # System jobs may wait for nodes that are full; for all others there is room.
+        if not (one.is_terminal or (one.is_blocked and one.type is JobType.SYSTEM)):
+            yield f"evaluation {one.id} of {one.job_id} is {one.status}"
+    yield from unfinished_deployments(state)
+    for allocation in state.allocations.values():
+        if is_served(allocation.node_key) and _is_under_way(state, allocation):
+            yield f"{allocation.name} on {allocation.node_key} is under way"
+    for key, job in state.jobs.items():
+        if not job.stop:
+            yield from _missing(state, key, job, nodes)
+
+
+def _is_under_way(state: State, allocation: Allocation) -> bool:
+    """Say whether an agent, or the leader, has something to do about it."""
+    if allocation.is_client_terminal:
+        return False
+    job = state.job(allocation.job_key)
+    is_wanted = job is not None and not job.stop
+    is_on = not allocation.is_server_terminal and not allocation.is_migrating
+    if allocation.job_type is JobType.BATCH:
+        return True
+    return not (is_wanted and is_on and allocation.client_status == RUNNING)
+
+
+def _missing(
+    state: State, key: JobKey, job: Job, nodes: Iterable[NodeKey]
+) -> Iterator[str]:
+    for group in job.task_groups:
+        mine = [
+            one for one in state.allocations_of(key) if one.task_group == group.name
+        ]
+        live = [one for one in mine if not one.is_terminal]
+        match job.type:
+            case JobType.SERVICE:
+                healthy = sum(one.is_healthy for one in live)
+                if not len(live) == healthy == group.count:
+                    yield f"{job.id} has {healthy} of {group.count}, {len(live)} live"
+            case JobType.BATCH:
+                done = {
+                    one.index
+                    for one in mine
+                    if one.job_create_index == job.create_index
+                    and one.is_client_terminal
+                    and one.is_successful
+                }
+                if len(done) < group.count:
+                    yield f"{job.id} has done {sorted(done)} of {group.count}"
+            case JobType.SYSTEM:
+                for node in nodes:
+                    count = sum(one.node_key == node for one in live)
+                    if count > 1 or (not count and _fits(state, node, group)):
+                        yield f"{job.id} is {count} times on {node}"
+
+
+def _fits(state: State, key: NodeKey, group: TaskGroup) -> bool:
+    node, wanted = state.nodes[key], sum(task.resources.cpu for task in group.tasks)
+    used = _cpu(one for one in state.allocations_on(key) if not one.is_client_terminal)
+    return not _why_not(node) and used + wanted <= _room(node)
+
+
+# Replaying a log, of simulated or of real servers
+
+
+class Reference:
+    """The state that a log leads to, and the events of each entry."""
+
+    def __init__(
+        self, bodies: Mapping[int, Body], observer: WorkJudge | None = None
+    ) -> None:
+        self.state = state = State()
+        self.events: dict[int, Sequence[Event]] = {}
+        for index, body in sorted(bodies.items()):
+            if not isinstance(body, Envelope):
+                continue
+            before = state if observer is None else state.shallow_copy()
+            events = machine.apply(state, index, body.command, body.request()).events
+            self.events[index] = events
+            if observer is not None:
+                observer.observe(Replayed(index, body.command, before, state, events))
+
+
+UNITS: Final = {
+    DRAINS: ("drains completed", "drains"),
+    PACING: ("event allocation.marked", "moves"),
+    ROLLOUTS: ("event allocation.placed", "placements"),
+    PLACEMENT: ("event allocation.placed", "placements"),
+    ONCE: ("event allocation.placed", "placements"),
+    FINALITY: ("event allocation.reported", "reports"),
+    RECORDS: ("event allocation.placed", "placements"),
+}
+"""For each promise what is counted, and what that is called."""
+_SECRET: Final = msgspec.json.encode(REDACTED)
+_ANY_SECRET: Final = b'"AAAA"'
+"""Stands for each secret, as text and as bytes: nobody in the lab has a wrong one."""
+_decoder: Final = msgspec.json.Decoder(Command, dec_hook=from_json_value)
+
+
+def check_work(history: History) -> list[Verdict]:
+    """Judge what became of jobs and drains; nothing where there were no jobs."""
+    bodies = {
+        entry.index: _envelope(entry)
+        for entry in history.entries
+        if entry.command != NO_COMMAND
+    }
+    if not any(isinstance(body.command, RegisterJob) for body in bodies.values()):
+        return []
+    gap = find_gap(history.entries)
+    if gap:
+        return [inconclusive(promise, gap) for promise in (*UNITS, REST)]
+    observer = WorkJudge()
+    state = Reference(bodies, observer).state
+    found: dict[str, list[Wrong]] = defaultdict(list)
+    for violation in observer.violations:
+        found[violation.promise].append(Wrong(what=violation.text))
+    if history.run.healed_ns:
+        for text in left_behind(state, observer.drained, lambda _: True):
+            found[DRAINS].append(Wrong(what=text))
+    verdicts = [
+        judge(promise, found[promise], observer.counts[counted], unit)
+        for promise, (counted, unit) in UNITS.items()
+    ]
+    return [*verdicts, _check_rest(history, state)]
+
+
+def _envelope(entry: Entry) -> Envelope:
+    """Return an entry's body, as one that nobody has asked for before."""
+    text = bytes(entry.command).replace(_SECRET, _ANY_SECRET)
+    return Envelope(Origin("", "", entry.index), _decoder.decode(text))
+
+
+def _check_rest(history: History, state: State) -> Verdict:
+    """Demand that in the end nothing was left to do on the nodes that jobs may be on."""
+    if not history.run.healed_ns:
+        return inconclusive(REST, "it was never healed")
+    datacenters = {name for job in state.jobs.values() for name in job.datacenters}
+    nodes: list[NodeKey] = [
+        key for key, node in state.nodes.items() if node.datacenter in datacenters
+    ]
+    found = [Wrong(what=text) for text in unfinished(state, lambda _: True, nodes)]
+    return judge(REST, found, len(state.allocations), "allocations")

@@ -10,7 +10,7 @@ It is quick while few clients use one node at a time: up to six are no trouble.
 
 import functools
 import random
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from cluster.checkers.node_model import STATES, STEPS
@@ -96,7 +96,10 @@ def _transitions(
     """
     possible = {}
     for state in STATES:
-        for before in _becoming(state, spontaneous):
+        reachable = [state]
+        for unasked in spontaneous:
+            reachable += [STEPS[unasked][one].after for one in reachable]
+        for before in reachable:
             after, told, _ = STEPS[verb][before]
             if answer is Answer.UNKNOWN:
                 # What changes nothing explains nothing: it need not have happened.
@@ -109,14 +112,6 @@ def _transitions(
                 possible[state] = after
                 break
     return possible
-
-
-def _becoming(state: str, spontaneous: tuple[Verb, ...]) -> Iterator[str]:
-    """Yield a state, and what servers may have made of it."""
-    states = [state]
-    for verb in spontaneous:
-        states += [STEPS[verb][one].after for one in states]
-    yield from dict.fromkeys(states)
 
 
 class Search:
@@ -140,20 +135,11 @@ class Search:
         With `until` only so many operations have returned; those called by then may have
         happened. Those of `without` never took place.
         """
-        known, unknown = self._split(until, without)
-        return find_order(known, unknown, steps_max)
-
-    def _table(self, operation: Operation, answer: Answer) -> Transitions:
-        return _transitions(operation.verb, answer, operation.seen, self._spontaneous)
-
-    def _split(
-        self, until: int | None, without: Collection[int]
-    ) -> tuple[list[tuple[int, int, Transitions]], list[tuple[int, Transitions]]]:
-        """Return what must be explained, and what may have happened since its call."""
         count = len(self._operations) if until is None else until
         end_ns = NEVER if until is None else self._operations[until - 1].returned_ns
         known, unknown = [], []
-        for number, one in enumerate(self._operations):
+        by_call = sorted(enumerate(self._operations), key=lambda one: one[1].called_ns)
+        for number, one in by_call:
             if number in without:
                 continue
             answer = one.answer if number < count else Answer.UNKNOWN
@@ -162,9 +148,10 @@ class Search:
                 known.append((one.called_ns, one.returned_ns, table))
             elif one.verb is not Verb.READ and one.called_ns <= end_ns:
                 unknown.append((one.called_ns, table))
-        return sorted(known, key=lambda one: one[0]), sorted(
-            unknown, key=lambda one: one[0]
-        )
+        return find_order(known, unknown, steps_max)
+
+    def _table(self, operation: Operation, answer: Answer) -> Transitions:
+        return _transitions(operation.verb, answer, operation.seen, self._spontaneous)
 
     def explain(self, *, steps_max: int = STEPS_MAX) -> Wrong:
         """Return the first operation that no order explains, and what it contradicts.
@@ -223,7 +210,10 @@ def find_order(  # noqa: PLR0915  one loop; calls would take most of its time
     if its call is before the first return that is left; then both leave the list. Where
     nothing known can, one of unknown outcome may, that was called by then.
     """
-    moments = _moments(known)
+    # Of the calls and returns at one moment, the calls come first.
+    moments = [(one[0], False, number) for number, one in enumerate(known)]
+    moments += [(one[1], True, number) for number, one in enumerate(known)]
+    moments.sort()
     end = len(moments) + 1
     after, before = list(range(1, end + 2)), list(range(-1, end + 1))
     returns = {
@@ -289,15 +279,6 @@ def find_order(  # noqa: PLR0915  one loop; calls would take most of its time
                 mark ^= marks[len(known) + candidate]
                 candidate += 1
     return True
-
-
-def _moments(
-    known: Sequence[tuple[int, int, Transitions]],
-) -> list[tuple[int, bool, int]]:
-    """Return calls and returns by time; of those at one moment the calls come first."""
-    calls = [(one[0], False, number) for number, one in enumerate(known)]
-    returns = [(one[1], True, number) for number, one in enumerate(known)]
-    return sorted(calls + returns)
 
 
 def _twins(unknown: Sequence[tuple[int, Transitions]]) -> list[int]:

@@ -1,4 +1,4 @@
-"""The log as the witness: its order must explain every answer that a client got.
+"""Verdicts by the log: its order must explain every answer that a client got.
 
 Nothing is searched for. The log is replayed on the model of a node, and each answer is
 compared with what that says at the answer's own index. And the order of the log must be
@@ -22,6 +22,7 @@ from cluster.history import (
     History,
     Operation,
     Verb,
+    Watch,
     find_gap,
     list_state,
     node_mark,
@@ -32,6 +33,7 @@ NO_LOSS: Final = "no acknowledged write lost"
 TRUTH: Final = "answers are what the log says"
 LINEARIZABLE: Final = "linearizable"
 NOT_SENT: Final = "what was not sent is not applied"
+ONE_BODY: Final = "the same index shows the same"
 PROMISES: Final = (NO_LOSS, TRUTH, LINEARIZABLE, NOT_SENT)
 OPERATIONS_MIN: Final = 100
 """A run with fewer operations in which nothing is wrong has shown nothing."""
@@ -53,11 +55,11 @@ def check_by_log(history: History) -> list[Verdict]:
     gap = find_gap(history.entries)
     if gap:
         return [inconclusive(promise, gap) for promise in PROMISES]
-    court = _Court(Replay(history.entries))
-    court.hear(sorted(history.operations, key=attrgetter("returned_ns")))
+    check = _OrderCheck(Replay(history.entries))
+    check.run(sorted(history.operations, key=attrgetter("returned_ns")))
     return [
         judge(promise, found, len(history.operations), least=OPERATIONS_MIN)
-        for promise, found in court.wrong.items()
+        for promise, found in check.wrong.items()
     ]
 
 
@@ -117,8 +119,8 @@ class Replay:
                 told[entry.op] = index, told_index, answer
 
 
-class _Court:
-    """Hears one operation after another, in the order in which they returned.
+class _OrderCheck:
+    """Checks one operation after another, in the order in which they returned.
 
     `ends` has when they did, and `newest` the highest entry that any of them had shown by
     then: whatever is called later may not be before that.
@@ -129,16 +131,16 @@ class _Court:
         self._replay = replay
         self._ends: list[int] = []
         self._newest = [0]
-        self._heard: list[Operation] = []
+        self._checked: list[Operation] = []
         self._nothing = Versions()
 
-    def hear(self, operations: Sequence[Operation]) -> None:
+    def run(self, operations: Sequence[Operation]) -> None:
         """Judge all operations; they are sorted by their return.
 
         Each has a place in the log between two entries, `first` and `last`. A write is at
         its own entry: there `last` is the one before, as nobody can have seen it yet.
         """
-        told, heard = self._replay.told, self._heard
+        told, checked = self._replay.told, self._checked
         ends, newest = self._ends, self._newest
         for operation in operations:
             answer, index = operation.answer, operation.index
@@ -158,7 +160,7 @@ class _Court:
             if newest[bisect_left(ends, operation.called_ns)] > last:
                 self._blame_order(operation, last)
             if answer is not _UNKNOWN:
-                heard.append(operation)
+                checked.append(operation)
                 ends.append(operation.returned_ns)
                 newest.append(max(newest[-1], first))
 
@@ -224,9 +226,10 @@ class _Court:
     def _blame(
         self, promise: str, operation: Operation, what: str, *contradicts: str
     ) -> None:
+        node, server = operation.node or "the list", operation.server or "a server"
         self.wrong[promise].append(
             Wrong(
-                what=f"{describe(operation)} {what}",
+                what=f"{operation.op}: {operation.verb} {node} on {server} {what}",
                 op=operation.op,
                 contradicts=contradicts,
                 at_ns=operation.returned_ns,
@@ -244,7 +247,7 @@ class _Court:
     def _blame_order(self, operation: Operation, last: int) -> None:
         """Name who had shown first what the operation does not know of."""
         position = bisect_right(self._newest, last)
-        earlier = self._heard[position - 1]
+        earlier = self._checked[position - 1]
         what = (
             f"must have been before entry {last + 1}, but {earlier.op}, at"
             f" {self._newest[position]}, had returned before it was called"
@@ -252,9 +255,23 @@ class _Court:
         self._blame(LINEARIZABLE, operation, what, earlier.op, f"entry {last + 1}")
 
 
-def describe(operation: Operation) -> str:
-    """Return who asked what, and where."""
-    node = operation.node or "the list"
-    return (
-        f"{operation.op}: {operation.verb} {node} on {operation.server or 'a server'}"
-    )
+def check_bodies(shown: Sequence[Operation | Watch]) -> Verdict:
+    """Demand one body for each index on every server: the model knows only a part of it."""
+    first: dict[tuple[str, int], Operation | Watch] = {}
+    found: list[Wrong] = []
+    for one in sorted(shown, key=lambda one: one.returned_ns):
+        other = first.setdefault((one.node, one.index), one)
+        if one.digest != other.digest:
+            name, earlier = _name(one), _name(other)
+            what = (
+                f"{name} was shown {one.node or 'the list'} of {one.index} on"
+                f" {one.server} unlike {earlier} on {other.server}"
+            )
+            found.append(
+                Wrong(what=what, op=name, contradicts=(earlier,), at_ns=one.returned_ns)
+            )
+    return judge(ONE_BODY, found, len(shown) - len(first), "comparisons")
+
+
+def _name(one: Operation | Watch) -> str:
+    return one.op if isinstance(one, Operation) else one.client

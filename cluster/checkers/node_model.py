@@ -6,7 +6,7 @@ documentation and not from the state machine, which a test compares it with.
 
 import itertools
 from collections.abc import Mapping
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from cluster.history import ABSENT, Answer, Verb, node_state
 from nodestate.model.node import ELIGIBLE, INELIGIBLE, NodeStatus
@@ -52,34 +52,23 @@ def _step(verb: Verb, state: str) -> Step:
         return Step(ABSENT, Answer.DONE, True)
     if verb is Verb.OPEN and node.drains:
         return Step(state, Answer.DRAINING, False)
-    after = _changed(verb, node).state
+    after = node._replace(**_CHANGES.get(verb, {})).state
     return Step(after, Answer.DONE, after != state or verb in _ALWAYS_WRITTEN)
 
 
 _ALWAYS_WRITTEN: Final = {Verb.EVENT, Verb.DRAIN, Verb.UNDRAIN, Verb.CANCEL_DRAIN}
 """What modifies a node even where it leaves it as it was."""
-
-
-def _changed(verb: Verb, node: _Node) -> _Node:
-    match verb:
-        case Verb.READY:
-            return node._replace(status=NodeStatus.READY)
-        case Verb.DOWN | Verb.MISS:
-            return node._replace(status=NodeStatus.DOWN)
-        case Verb.OPEN:
-            return node._replace(eligibility=ELIGIBLE)
-        case Verb.CLOSE:
-            return node._replace(eligibility=INELIGIBLE)
-        case Verb.DRAIN:
-            return node._replace(eligibility=INELIGIBLE, drains=True)
-        case Verb.UNDRAIN:
-            return node._replace(eligibility=ELIGIBLE, drains=False)
-        case Verb.CANCEL_DRAIN | Verb.END_DRAIN:
-            return node._replace(drains=False)
-        case _:
-            return node
-
-
+_CHANGES: Final[Mapping[Verb, Mapping[str, Any]]] = {
+    Verb.READY: {"status": NodeStatus.READY},
+    Verb.DOWN: {"status": NodeStatus.DOWN},
+    Verb.MISS: {"status": NodeStatus.DOWN},
+    Verb.OPEN: {"eligibility": ELIGIBLE},
+    Verb.CLOSE: {"eligibility": INELIGIBLE},
+    Verb.DRAIN: {"eligibility": INELIGIBLE, "drains": True},
+    Verb.UNDRAIN: {"eligibility": ELIGIBLE, "drains": False},
+    Verb.CANCEL_DRAIN: {"drains": False},
+    Verb.END_DRAIN: {"drains": False},
+}
 STEPS: Final[Mapping[Verb, Mapping[str, Step]]] = {
     verb: {state: _step(verb, state) for state in STATES} for verb in Verb
 }

@@ -5,13 +5,14 @@ to others; whether an entry is durable is read from the disks, not asked of the 
 """
 
 import asyncio
+import re
 from bisect import bisect_right
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 import msgspec
 
-from cluster.checkers.durability import DurableLog
 from nodestate.fsm.state import State
 from nodestate.model.event import Event
 from nodestate.raft.core import Engine
@@ -25,8 +26,12 @@ from nodestate.raft.messages import (
     VoteReply,
 )
 from nodestate.raft.rules import quorum_size
+from nodestate.storage import records
 from nodestate.storage.journal import Journal
-from nodestate.storage.records import Entry
+from nodestate.storage.records import Entry, Fault, HardState, Kind
+
+_SEGMENT: Final = re.compile(r"journal-(\d{8})\.log")
+
 
 ELECTION_SAFETY: Final = "election safety"
 LOG_MATCHING: Final = "log matching"
@@ -55,6 +60,67 @@ class Violation(msgspec.Struct, frozen=True):
     text: str
 
 
+class DurableLog:
+    """One disk's log and hard state, read record by record as its syncs make them so.
+
+    `terms` has the term of each durable entry; what a snapshot replaced stays known.
+    `first_terms` has the lowest term of an entry that ever was durable at an index.
+    `base_index` is that of the last snapshot mark.
+    """
+
+    def __init__(self) -> None:
+        self.terms: dict[int, int] = {}
+        self.first_terms: dict[int, int] = {}
+        self.last_index = 0
+        self.base_index = 0
+        self.hard_state = HardState(0, None)
+        self._number = 0
+        self._offset = 0
+
+    def holds(self, index: int, term: int) -> bool:
+        """Say whether the disk has that entry, in the log or under a snapshot."""
+        return self.terms.get(index) == term or index <= self.base_index
+
+    def on_sync(self, name: str, durable: bytearray) -> None:
+        """Take what one file holds now; files that are no segment do not matter."""
+        match = _SEGMENT.fullmatch(name)
+        if match is None:
+            return
+        number = int(match[1])
+        if number < self._number:
+            return
+        offset = self._offset if number == self._number else 0
+        while True:
+            record = records.decode_record(durable, offset, number)  # type: ignore[arg-type]  # a bytearray does, too
+            if isinstance(record, Fault) or record.kind == Kind.SYNCED:
+                return
+            self._take(record.kind, bytes(record.payload))
+            # One that is made ahead, or made blank again, is not begun yet.
+            self._number, self._offset = number, record.end
+            offset = record.end
+
+    def _take(self, kind: int, payload: bytes) -> None:
+        if kind == Kind.ENTRY:
+            entry = records.decode_entry(payload)
+            self.terms[entry.index] = entry.term
+            self.first_terms.setdefault(entry.index, entry.term)
+            self.last_index = entry.index
+        elif kind == Kind.TRUNCATE:
+            self._cut(records.decode_truncation(payload) - 1)
+        elif kind == Kind.HARD_STATE:
+            self.hard_state = records.decode_hard_state(payload)
+        elif kind == Kind.SNAPSHOT:
+            base = records.decode_snapshot_mark(payload)
+            self._cut(base.index)
+            self.terms[base.index] = base.term
+            self.last_index = self.base_index = base.index
+
+    def _cut(self, last_index: int) -> None:
+        for index in range(last_index + 1, self.last_index + 1):
+            self.terms.pop(index, None)
+        self.last_index = min(self.last_index, last_index)
+
+
 class Judge:
     """Watches every server of one cluster, over all their starts."""
 
@@ -65,8 +131,8 @@ class Judge:
         self.bodies: dict[int, Body] = {}
         self.effects: dict[str, int] = {}
         self.leaders: dict[int, str] = {}
-        self.counts: dict[str, int] = {}
-        self.applied_count = 0
+        self.counts: Counter[str] = Counter()
+        self.trace: Trace | None = None
         self.on_role: Callable[[str, bool, int], None] = lambda *_: None
         self.on_message: Callable[[str, str, Message], None] = lambda *_: None
         self.on_change: Callable[[int, Sequence[Event]], None] = lambda *_: None
@@ -82,38 +148,15 @@ class Judge:
         self._votes: dict[tuple[str, int], str] = {}
 
     def blame(self, promise: str, text: str) -> None:
-        """Take note of a violation."""
         self.violations.append(Violation(promise, text))
 
-    def trace_into(self, trace: Trace, time_s: Callable[[], float]) -> None:
-        """Write down every message, start and entry with its time from here on."""
-        on_send, on_entry_begins, on_start = (
-            self.on_send,
-            self.on_entry_begins,
-            self.on_start,
-        )
-
-        def traced_send(
-            server_id: str, peer_id: str, message: Message, journal: Journal
-        ) -> None:
-            trace.append((time_s(), server_id, f"to {peer_id}: {message!r}"))
-            on_send(server_id, peer_id, message, journal)
-
-        def traced_entry(server_id: str, entry: Entry) -> None:
-            trace.append((time_s(), server_id, f"applies {entry!r}"))
-            on_entry_begins(server_id, entry)
-
-        def traced_start(server_id: str, journal: Journal) -> None:
-            trace.append((time_s(), server_id, "starts"))
-            on_start(server_id, journal)
-
-        instance: Any = self
-        instance.on_send, instance.on_entry_begins = traced_send, traced_entry
-        instance.on_start = traced_start
+    def _trace(self, server_id: str, template: str, *values: object) -> None:
+        if self.trace is not None:
+            now_s = asyncio.get_running_loop().time()
+            self.trace.append((now_s, server_id, template.format(*values)))
 
     def count(self, what: str) -> None:
-        """Take note that something worth counting happened."""
-        self.counts[what] = self.counts.get(what, 0) + 1
+        self.counts[what] += 1
 
     def life(self, server_id: str) -> int:
         """Return how many data directories a server has had."""
@@ -132,6 +175,7 @@ class Judge:
 
     def on_start(self, server_id: str, journal: Journal) -> None:
         """Compare what a server found on its disk with what it told and what was there."""
+        self._trace(server_id, "starts")
         durable = self.durable[server_id]
         term, voted_for = journal.term(), journal.voted_for()
         if max(term, journal.last_term()) < self._told_terms[server_id]:
@@ -148,26 +192,16 @@ class Judge:
                 f"{server_id} has {journal.last_index()} entries of"
                 f" {durable.last_index} that its disk had",
             )
-        self._note_log(server_id, journal)
         self._watch_journal(server_id, journal)
 
-    def _note_log(self, server_id: str, journal: Journal) -> None:
-        first = journal.first_index()
-        previous_term = journal.term_at(first - 1)
-        for index in range(first, journal.last_index() + 1):
-            entry = journal.entry(index)
-            self._note_entry(server_id, entry, previous_term)
-            previous_term = entry.term
-
     def _watch_journal(self, server_id: str, journal: Journal) -> None:
+        """Check the entries that a log has, and every later change of it."""
         append, truncate = journal.append, journal.truncate_from
 
         def watched_append(entries: Sequence[Entry]) -> None:
             previous_term = journal.last_term()
             append(entries)
-            for entry in entries:
-                self._note_entry(server_id, entry, previous_term)
-                previous_term = entry.term
+            self._check_matching(server_id, entries, previous_term)
 
         def watched_truncate(index: int) -> None:
             if index <= journal.last_index():
@@ -176,24 +210,27 @@ class Judge:
                     self.blame(LOG_MATCHING, f"{server_id} cuts committed {index}")
             truncate(index)
 
+        first = journal.first_index()
+        found = [journal.entry(at) for at in range(first, journal.last_index() + 1)]
+        self._check_matching(server_id, found, journal.term_at(first - 1))
         instance: Any = journal
         instance.append, instance.truncate_from = watched_append, watched_truncate
 
-    def _note_entry(self, server_id: str, entry: Entry, previous_term: int) -> None:
-        mine = (previous_term, entry.body)
-        known = self._log.setdefault((entry.index, entry.term), mine)
-        if known != mine and entry.index == 1 and self._is_nothing_formed():
-            # The founder lost its power with entry 1 not durable, and so told to nobody.
-            self._log[entry.index, entry.term] = mine
-        elif known != mine:
-            self.blame(
-                LOG_MATCHING,
-                f"{server_id} holds another entry {entry.index} of term {entry.term}",
-            )
-
-    def _is_nothing_formed(self) -> bool:
-        logs = (log for server_id in self.durable for log in self._logs_of(server_id))
-        return all(log.last_index == 0 for log in logs)
+    def _check_matching(
+        self, server_id: str, entries: Sequence[Entry], previous_term: int
+    ) -> None:
+        for entry in entries:
+            index, term, mine = entry.index, entry.term, (previous_term, entry.body)
+            previous_term = term
+            if self._log.setdefault((index, term), mine) == mine:
+                continue
+            logs = (log for one in self.durable for log in self._logs_of(one))
+            if index == 1 and all(log.last_index == 0 for log in logs):
+                # The founder lost its power with entry 1 not durable, and so told to nobody.
+                self._log[index, term] = mine
+            else:
+                text = f"{server_id} holds another entry {index} of term {term}"
+                self.blame(LOG_MATCHING, text)
 
     # After each tick
 
@@ -210,7 +247,10 @@ class Judge:
         commit_index = engine.commit_index()
         if commit_index > seen.commit_index:
             seen.commit_index = commit_index
-            self._check_commit(server_id, commit_index, journal)
+            expected = self._committed.get(commit_index)
+            if expected is None or not _holds(journal, commit_index, expected):
+                text = f"{server_id} takes {commit_index} for committed, and it is not"
+                self.blame(STATE_MACHINE_SAFETY, text)
 
     def check_age(self, server_id: str, applied_index: int, age_s: float) -> None:
         """Hold a server to having applied all that was committed so long ago."""
@@ -282,21 +322,11 @@ class Judge:
     def _logs_of(self, server_id: str) -> list[DurableLog]:
         return [self.durable[server_id], *self._wiped.get(server_id, ())]
 
-    def _check_commit(
-        self, server_id: str, commit_index: int, journal: Journal
-    ) -> None:
-        expected = self._committed.get(commit_index)
-        if expected is None or not _holds(journal, commit_index, expected):
-            self.blame(
-                STATE_MACHINE_SAFETY,
-                f"{server_id} takes {commit_index} for committed, and it is not",
-            )
-
     # After each entry
 
     def on_entry_begins(self, server_id: str, entry: Entry) -> None:
         """Compare an entry that is about to be applied with what others applied."""
-        self.applied_count += 1
+        self._trace(server_id, "applies {!r}", entry)
         known = self.entries.setdefault(entry.index, entry)
         if known != entry:
             self.blame(
@@ -343,6 +373,7 @@ class Judge:
         self, server_id: str, peer_id: str, message: Message, journal: Journal
     ) -> None:
         """Hold a server to it that what it says is durable, and that it votes once."""
+        self._trace(server_id, "to {}: {!r}", peer_id, message)
         self.on_message(server_id, peer_id, message)
         match message:
             case AppendReply(is_success=True):
@@ -357,7 +388,12 @@ class Judge:
                 pass
         term = _told_term(message)
         if term > self._told_terms[server_id]:
-            self._check_term(server_id, term)
+            self._told_terms[server_id] = term
+            log = self.durable[server_id]
+            if max(log.hard_state.term, log.terms.get(log.last_index, 0)) < term:
+                self.blame(
+                    DURABLE, f"{server_id} tells term {term} before it is durable"
+                )
 
     def _check_ack(
         self, server_id: str, message: AppendReply, journal: Journal
@@ -409,22 +445,12 @@ class Judge:
                 DURABLE, f"{server_id} votes in term {term} before it is durable"
             )
 
-    def _check_term(self, server_id: str, term: int) -> None:
-        self._told_terms[server_id] = term
-        durable = self.durable[server_id]
-        known = max(durable.hard_state.term, durable.terms.get(durable.last_index, 0))
-        if known < term:
-            self.blame(DURABLE, f"{server_id} tells term {term} before it is durable")
 
+class Seen(msgspec.Struct):
+    """What was last seen of one start of a server: `role` is whether it leads, and its term."""
 
-class Seen:
-    """What was seen of one start of a server."""
-
-    __slots__ = ("commit_index", "role")
-
-    def __init__(self) -> None:
-        self.commit_index = 1
-        self.role = False, 0
+    commit_index: int = 1
+    role: tuple[bool, int] = (False, 0)
 
 
 def _told_term(message: Message) -> int:

@@ -33,23 +33,12 @@ def check_replicas(history: History) -> list[Verdict]:
         return []
     # The simulation compares whole states, and has no digests of them.
     digests = [one for one in servers if one.digest]
-    return [
-        *(
-            [_check_digests(digests)]
-            if digests and len(history.run.servers) != 1
-            else []
-        ),
-        judge(
-            ELECTION, list(_rivals(servers)), len(servers), "looks", least=SAMPLES_MIN
-        ),
-        judge(
-            MEMORY,
-            list(_forgotten_terms(servers)),
-            len(servers),
-            "looks",
-            least=SAMPLES_MIN,
-        ),
-    ]
+    is_compared = digests and len(history.run.servers) != 1
+    verdicts = [_check_digests(digests)] if is_compared else []
+    for promise, find in ((ELECTION, _rivals), (MEMORY, _forgotten_terms)):
+        found = list(find(servers))
+        verdicts.append(judge(promise, found, len(servers), "looks", least=SAMPLES_MIN))
+    return verdicts
 
 
 def _check_digests(servers: Sequence[ServerState]) -> Verdict:

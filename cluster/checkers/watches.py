@@ -7,8 +7,10 @@ up a server, or the way to it, is no fault of its own.
 """
 
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import pairwise
+from itertools import accumulate, pairwise
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -50,34 +52,28 @@ def check_watches(history: History) -> list[Verdict]:
     answered = [one for one in history.watches if one.answer is Answer.DONE]
     servers = {one.server for one in history.watches}
     calm = {server: Calm(_until_recovered(history, server)) for server in servers}
-    verdicts = [
-        judge(
-            FORWARD,
-            list(_steps_back(answered)),
-            len(answered),
-            _UNIT,
-            least=WATCHES_MIN,
-        )
-    ]
     quiet = [
         one
         for one in history.watches
         if calm[one.server].holds(one.called_ns, _end_of(one))
     ]
-    found = list(_woken_in_vain(quiet))
-    verdicts.append(judge(IN_VAIN, found, len(quiet), _UNIT, least=WATCHES_MIN))
-    cut_off = list(waits_on_cut_off(history.watches, history.faults))
-    if cut_off:
-        found = list(told_nothing(cut_off))
-        verdicts.append(judge(CUT_OFF, found, len(cut_off), _UNIT))
-    gap = find_gap(history.entries)
-    if gap:
+
+    def verdict(promise: str, found: Iterable[Wrong], among: list[Watch]) -> Verdict:
+        return judge(promise, list(found), len(among), _UNIT, least=WATCHES_MIN)
+
+    verdicts = [
+        verdict(FORWARD, _steps_back(answered), answered),
+        verdict(IN_VAIN, _woken_in_vain(quiet), quiet),
+    ]
+    if cut_off := list(waits_on_cut_off(history.watches, history.faults)):
+        verdicts.append(
+            judge(CUT_OFF, list(told_nothing(cut_off)), len(cut_off), _UNIT)
+        )
+    if gap := find_gap(history.entries):
         return verdicts + [inconclusive(one, gap, 0, _UNIT) for one in (SHOWN, WOKEN)]
     replay = Replay(history.entries)
-    found = list(_shown_wrongly(answered, replay))
-    verdicts.append(judge(SHOWN, found, len(answered), _UNIT, least=WATCHES_MIN))
-    found = list(_woken_late(quiet, replay, _by_server(history.servers)))
-    verdicts.append(judge(WOKEN, found, len(quiet), _UNIT, least=WATCHES_MIN))
+    verdicts.append(verdict(SHOWN, _shown_wrongly(answered, replay), answered))
+    verdicts.append(verdict(WOKEN, _woken_late(quiet, replay, history.servers), quiet))
     return verdicts
 
 
@@ -108,11 +104,7 @@ class Calm:
         done = [one for one in faults if not one.skipped]
         spans = sorted((one.began_ns, one.ended_ns + LATE_NS) for one in done)
         self._begins = [begin for begin, _ in spans]
-        self._ends = []
-        latest = 0
-        for _, end in spans:
-            latest = max(latest, end)
-            self._ends.append(latest)
+        self._ends = list(accumulate((end for _, end in spans), max))
 
     def holds(self, from_ns: int, to_ns: int) -> bool:
         """Say whether it was calm all that time."""
@@ -188,69 +180,39 @@ def _shown_wrongly(watches: Sequence[Watch], replay: Replay) -> Iterator[Wrong]:
             yield _wrong(watch, what, f"entry {since}")
 
 
-class _Samples(NamedTuple):
-    """What one server said of itself, in the order of time."""
-
-    times: list[int]
-    states: list[ServerState]
-
-
-def _by_server(servers: Sequence[ServerState]) -> dict[str, _Samples]:
-    samples: dict[str, _Samples] = {}
-    for state in servers:
-        mine = samples.setdefault(state.server, _Samples([], []))
-        mine.times.append(state.at_ns)
-        mine.states.append(state)
-    return samples
-
-
 def _woken_late(
-    watches: Sequence[Watch], replay: Replay, samples: dict[str, _Samples]
+    watches: Sequence[Watch], replay: Replay, servers: Sequence[ServerState]
 ) -> Iterator[Wrong]:
     """Yield watches that waited on though there was something to tell."""
-    nothing = Versions()
+    nothing, time_of = Versions(), attrgetter("at_ns")
+    samples = defaultdict(list)
+    for state in servers:
+        samples[state.server].append(state)
     for watch in watches:
-        due_ns = _over_ns(watch)
-        why = "its wait was over"
+        states = samples[watch.server]
+        first = bisect_right(states, watch.called_ns, key=time_of)
+        last = bisect_right(states, watch.returned_ns, key=time_of)
+        due_ns, why = _over_ns(watch), "its wait was over"
         indexes = replay.nodes.get(watch.node, nothing).indexes
         later = bisect_right(indexes, watch.asked_index)
-        if later < len(indexes):
-            changed_at = indexes[later]
-            known_ns = _applied_at(samples.get(watch.server), watch, changed_at)
-            if known_ns < due_ns:
-                due_ns, why = known_ns, f"it had applied {changed_at}"
-        late_ns = watch.returned_ns - due_ns
-        if late_ns > LATE_NS + _held_up_ns(samples.get(watch.server), watch):
+        for state in states[first:last] if later < len(indexes) else ():
+            if state.applied_index >= indexes[later] and state.at_ns < due_ns:
+                due_ns, why = state.at_ns, f"it had applied {indexes[later]}"
+        held_up_ns = _held_up_ns(states[max(first - 1, 0) : last + 1], watch)
+        if watch.returned_ns - due_ns > LATE_NS + held_up_ns:
             yield _wrong(watch, f"had no answer within {LATE_NS / 1e9:g} s after {why}")
 
 
-def _held_up_ns(samples: _Samples | None, watch: Watch) -> int:
-    """Return how long that server was not heard of, or had no processor, during a watch.
+def _held_up_ns(during: Sequence[ServerState], watch: Watch) -> int:
+    """Return how long its server was not heard of, or had no processor, during a watch.
 
     A machine that is too busy lets everything wait, and the watch may have begun late.
     """
-    if samples is None:
-        return 0
-    first = max(bisect_right(samples.times, watch.called_ns) - 1, 0)
-    during = samples.states[first : bisect_right(samples.times, watch.returned_ns) + 1]
     gaps_ns = [after.at_ns - before.at_ns for before, after in pairwise(during)]
     if watch.answer is not Answer.DONE or len({one.term for one in during}) > 1:
         # Starved servers lose their leader, and a read then waits for the next one.
         gaps_ns.append(sum(one.starved_ns for one in during[1:]))
     return max(gaps_ns, default=0)
-
-
-def _applied_at(samples: _Samples | None, watch: Watch, index: int) -> int:
-    """Return when that server is known to have applied an entry, during a watch."""
-    if samples is None:
-        return watch.returned_ns
-    first = bisect_right(samples.times, watch.called_ns)
-    for at in range(first, len(samples.times)):
-        if samples.times[at] >= watch.returned_ns:
-            break
-        if samples.states[at].applied_index >= index:
-            return samples.times[at]
-    return watch.returned_ns
 
 
 class CutOff(NamedTuple):

@@ -5,28 +5,7 @@ breaks and the kinds of faults that bring it to light. Some re-create public bug
 museum shows; all of them are mutants that the judge has to catch.
 """
 
-from cluster.flaws import consensus, nodes, rollouts, serving, storage, streams, work
-from cluster.flaws.catalogue import (
-    FLAWS,
-    Flaw,
-    broken,
-    find,
-    is_shown,
-    play_broken,
-)
+from cluster.flaws import answers, raft, storage, work  # noqa: F401  they fill FLAWS
+from cluster.flaws.catalogue import FLAWS, broken, find, is_shown, play_broken
 
-__all__ = [
-    "FLAWS",
-    "Flaw",
-    "broken",
-    "consensus",
-    "find",
-    "is_shown",
-    "nodes",
-    "play_broken",
-    "rollouts",
-    "serving",
-    "storage",
-    "streams",
-    "work",
-]
+__all__ = ["FLAWS", "broken", "find", "is_shown", "play_broken"]

@@ -1,6 +1,7 @@
 """The list of flaws, and how to play scenarios with one of them."""
 
-from collections.abc import Callable, Iterator, MutableMapping
+import functools
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final, NamedTuple
 from unittest import mock
@@ -14,19 +15,15 @@ from nodestate.clock import Clock
 SERVERS: Final = 3
 
 
-class Patches:
-    """Puts other things in place of what is there, until it is closed."""
+class Patches(ExitStack):
+    """Replacements that last until it is closed."""
 
-    def __init__(self, stack: ExitStack) -> None:
-        self._stack = stack
-
-    def put(self, owner: object, name: str, new: object) -> None:
-        """Replace an attribute of a class or module."""
-        self._stack.enter_context(mock.patch.object(owner, name, new))
-
-    def put_entry(self, table: MutableMapping[Any, Any], key: object, new: Any) -> None:
-        """Replace an entry of a table."""
-        self._stack.enter_context(mock.patch.dict(table, {key: new}))
+    def put(self, owner: Any, name: Any, new: object) -> None:
+        """Replace an attribute of a class or module, or an entry of a table."""
+        if isinstance(owner, dict):
+            self.enter_context(mock.patch.dict(owner, {name: new}))
+        else:
+            self.enter_context(mock.patch.object(owner, name, new))
 
 
 class WallClock:
@@ -78,11 +75,25 @@ def flaw(
     return register
 
 
+def instead_of(owner: Any, name: Any) -> Callable[[Callable[..., Any]], Break]:
+    """Make a flaw of one function's replacement, whose first argument is the real one."""
+
+    def decorate(mutant: Callable[..., Any]) -> Break:
+        @functools.wraps(mutant)
+        def break_it(patch: Patches) -> None:
+            real = owner[name] if isinstance(owner, dict) else getattr(owner, name)
+            patch.put(owner, name, lambda *args, **more: mutant(real, *args, **more))
+
+        return break_it
+
+    return decorate
+
+
 @contextmanager
 def broken(name: str) -> Iterator[None]:
     """Have that flaw in everything that is simulated meanwhile."""
-    with ExitStack() as stack:
-        FLAWS[name].break_it(Patches(stack))
+    with Patches() as patch:
+        FLAWS[name].break_it(patch)
         yield
 
 

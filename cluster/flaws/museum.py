@@ -5,20 +5,26 @@ the bug on our own build; the same scenario must break a promise with it, and no
 """
 
 import argparse
+import subprocess
+import sys
 import textwrap
+import time
+from collections import Counter
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from cluster.checkers.raft import Violation
-from cluster.ending import EXIT_FAILED, ClusterError
+from cluster.ending import EXIT_FAILED, EXIT_OK, ClusterError
 from cluster.faults.catalogue import CATALOGUE
-from cluster.flaws import FLAWS, play_broken
-from cluster.run import be_quiet, play_one
+from cluster.flaws import FLAWS, find, is_shown, play_broken
+from cluster.run import be_quiet, in_workers, play_one
 from cluster.scenario import Exhibit, Scenario, read_scenario
 from cluster.simulation.storm import Played
+from nodestate.processes import tied_group
 
 PIECES: Final = Path(__file__).parent.parent / "scenarios" / "museum"
 DIRECTED: Final = Path(__file__).parent.parent / "scenarios" / "directed"
@@ -87,7 +93,6 @@ def _of(verdict: Played, promise: str) -> list[Violation]:
 
 
 def add_museum_arguments(museum: argparse.ArgumentParser) -> None:
-    """Say what can be asked for."""
     museum.add_argument(
         "piece",
         type=int,
@@ -105,19 +110,14 @@ def run_museum(arguments: argparse.Namespace) -> int:
     if arguments.all:
         return _show_all(list(pieces.values()))
     if arguments.piece is None:
-        _print_catalogue(list(pieces.values()))
+        print("Bugs that others have met in public, and how each would look here.\n")
+        for number, piece in pieces.items():
+            print(f"{number:4}  {piece.exhibit.title}")
+        print("\nSee one: scripts/lab museum 1")
         return 0
     if arguments.piece not in pieces:
         raise ClusterError(f"no piece {arguments.piece}: there are 1 to {max(pieces)}")
     return _guide(pieces[arguments.piece])
-
-
-def _print_catalogue(pieces: list[Piece]) -> None:
-    print("Bugs that others have met in public, and how each would look here.\n")
-    for number, scenario in pieces:
-        assert scenario.exhibit is not None
-        print(f"{number:4}  {scenario.exhibit.title}")
-    print("\nSee one: scripts/lab museum 1")
 
 
 def _guide(piece: Piece) -> int:
@@ -127,8 +127,11 @@ def _guide(piece: Piece) -> int:
     for paragraph in exhibit.story.strip().split("\n\n"):
         print(textwrap.fill(" ".join(paragraph.split()), WIDTH), end="\n\n")
     print(f"The flaw, in our own build: {FLAWS[exhibit.flaw].meaning}\n")
-    for line in _course_of(piece.scenario):
-        print(line)
+    servers, requests = piece.scenario.servers, len(piece.scenario.operations)
+    print(f"What happens ({servers} servers, requests of clients: {requests}):")
+    for step in piece.scenario.steps:
+        target = f" ({step.target})" if step.target else ""
+        print(f"{step.at_ms:6} ms  {CATALOGUE[step.fault].meaning}{target}")
     showing = show(piece)
     print(f"\nWith the flaw, this promise is broken: {exhibit.violated}.")
     for violation in _of(showing.broken, exhibit.violated)[:VIOLATIONS_SHOWN]:
@@ -136,20 +139,12 @@ def _guide(piece: Piece) -> int:
     if showing.is_as_it_should_be(exhibit.violated):
         print("Without it, the same happens, and all promises are kept.")
         return 0
-    print("So it should be, and is not: this piece needs a restorer.")
+    print(
+        "That was expected, but this piece is not red with its flaw and green without."
+    )
     for violation in showing.whole.violations:
         print(f"  without the flaw: {violation.promise}: {violation.text}")
     return EXIT_FAILED
-
-
-def _course_of(scenario: Scenario) -> Iterator[str]:
-    """Yield what happens in a scenario, a line for each fault."""
-    requests = len(scenario.operations)
-    yield f"What happens ({scenario.servers} servers, requests of clients: {requests}):"
-    for step in scenario.steps:
-        meaning = CATALOGUE[step.fault].meaning
-        target = f" ({step.target})" if step.target else ""
-        yield f"{step.at_ms:6} ms  {meaning}{target}"
 
 
 def _show_all(pieces: list[Piece]) -> int:
@@ -162,3 +157,83 @@ def _show_all(pieces: list[Piece]) -> int:
         print(f"{piece.number:4}  {verdict:14} {exhibit.title}", flush=True)
     print(f"{len(pieces) - wrong} of {len(pieces)} pieces are as they should be")
     return EXIT_FAILED if wrong else 0
+
+
+# `scripts/lab mutants`: whether every flaw is caught, and by what
+
+
+CHECKOUT: Final = Path(__file__).parent.parent.parent
+BY_HAND: Final = "tests/simulation/test_mutants.py::test_a_directed_schedule_finds_it"
+MISSED: Final = "missed"
+
+
+class Looked(NamedTuple):
+    """What came of looking for one flaw: what has caught it, and how long that took."""
+
+    name: str
+    caught_by: str
+    details: str
+    seconds: float
+
+
+def add_mutants_arguments(mutants: argparse.ArgumentParser) -> None:
+    mutants.add_argument("--first", type=int, default=1, metavar="S", help="default: 1")
+    mutants.add_argument(
+        "--only", action="append", choices=sorted(FLAWS), metavar="NAME"
+    )
+    mutants.add_argument("--workers", type=int, default=2, help="processes; default: 2")
+
+
+def run_mutants(arguments: argparse.Namespace) -> int:
+    """Look for every flaw, and return 1 if any is missed."""
+    found = []
+    # What takes long begins first, so that no process is left with it at the end.
+    names = sorted(arguments.only or FLAWS, key=lambda name: -FLAWS[name].seeds)
+    calls = (partial(look_for, name, arguments.first) for name in names)
+    for one in in_workers(calls, min(arguments.workers, len(names))):
+        found.append(one)
+        violated = FLAWS[one.name].violated
+        how = f"{one.caught_by}{one.details}"
+        print(f"{how:>24}  {one.name}: {violated} ({one.seconds:.1f} s)", flush=True)
+    counts = Counter(one.caught_by for one in found)
+    missed_count = counts.pop(MISSED, 0)
+    share = 1 - missed_count / len(found)
+    ways = ", ".join(f"{count} by {way}" for way, count in counts.most_common())
+    print(f"{len(found) - missed_count} of {len(found)} flaws are caught", end=" ")
+    print(f"({share:.0%}): {ways or 'none'}")
+    return EXIT_FAILED if missed_count else EXIT_OK
+
+
+def look_for(name: str, first_seed: int) -> Looked:
+    """Try a directed scenario, drawn ones, the museum, and last a schedule of the tests."""
+    be_quiet()
+    began_s = time.perf_counter()
+    caught_by, details = _catch(name, first_seed)
+    return Looked(name, caught_by, details, time.perf_counter() - began_s)
+
+
+def _catch(name: str, first_seed: int) -> tuple[str, str]:
+    directed = read_directed().get(name)
+    if directed is not None and is_shown(name, directed):
+        return "a directed scenario", ""
+    scenario = find(name, first_seed)
+    if scenario is not None:
+        return "chance", f", {scenario.seed - first_seed + 1} played"
+    for piece in read_pieces():
+        if piece.exhibit.flaw == name:
+            is_caught = show(piece).is_as_it_should_be(piece.exhibit.violated)
+            return ("the museum", f", {piece.number}") if is_caught else (MISSED, "")
+    return ("a schedule by hand", "") if _has_schedule(name) else (MISSED, "")
+
+
+def _has_schedule(name: str) -> bool:
+    """Run the test that plays a schedule against the flaw; it fails if there is none."""
+    command = [sys.executable, "-m", "pytest", "-q", f"{BY_HAND}[{name}]"]
+    run = subprocess.run(
+        command,
+        cwd=CHECKOUT,
+        capture_output=True,
+        check=False,
+        process_group=tied_group(),
+    )
+    return run.returncode == 0

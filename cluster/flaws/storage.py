@@ -10,7 +10,7 @@ from cluster.checkers.raft import (
     NO_SURPRISE,
     STATE_MACHINE_SAFETY,
 )
-from cluster.flaws.catalogue import Patches, flaw
+from cluster.flaws.catalogue import Patches, flaw, instead_of
 from nodestate.errors import JournalError, SnapshotError
 from nodestate.fsm.snapshot import StateLoader
 from nodestate.fsm.state import State
@@ -90,101 +90,81 @@ class _Forgiving:
 
 
 @flaw(DURABLE, "disks", 100)
-def goes_on_after_a_failed_sync(patch: Patches) -> None:
+@instead_of(Journal, "_write_round")
+async def goes_on_after_a_failed_sync(real: Any, self: Any) -> None:
     """A sync that failed is taken for one that did not."""
-    write_round = Journal._write_round
-
-    async def mutant(self: Any) -> None:
-        if self._file is not None and not isinstance(self._file, _Forgiving):
-            self._file = _Forgiving(self._file)
-        await write_round(self)
-
-    patch.put(Journal, "_write_round", mutant)
+    if self._file is not None and not isinstance(self._file, _Forgiving):
+        self._file = _Forgiving(self._file)
+    await real(self)
 
 
 # Snapshots
 
 
 @flaw(DURABLE, "members", 60)
-def installs_before_verifying(patch: Patches) -> None:
+@instead_of(SnapshotReceiver, "_add")
+async def installs_before_verifying(
+    real: Any, self: Any, leader_id: str, chunk: Any
+) -> Any:
     """A snapshot is acknowledged when its last piece is here, whatever it is worth."""
-    add = SnapshotReceiver._add
-
-    async def mutant(self: Any, leader_id: str, chunk: Any) -> Any:
-        received = await add(self, leader_id, chunk)
-        if received is not None:
-            self._answer_installed(leader_id, chunk)
-        return received
-
-    patch.put(SnapshotReceiver, "_add", mutant)
+    received = await real(self, leader_id, chunk)
+    if received is not None:
+        self._answer_installed(leader_id, chunk)
+    return received
 
 
 @flaw(NO_SURPRISE, "crashes", 200)
-def lets_go_before_the_snapshot_is_there(patch: Patches) -> None:
+@instead_of(Compactor, "_write")
+async def lets_go_before_the_snapshot_is_there(
+    real: Any, self: Any, captured: Any, *arguments: Any
+) -> None:
     """The log is shortened first, and then the snapshot written that covers it."""
-    write = Compactor._write
-
-    async def mutant(self: Any, captured: Any, *arguments: Any) -> None:
-        await self._journal.compact(captured.meta.index + 1)
-        await write(self, captured, *arguments)
-
-    patch.put(Compactor, "_write", mutant)
+    await self._journal.compact(captured.meta.index + 1)
+    await real(self, captured, *arguments)
 
 
 @flaw(STATE_MACHINE_SAFETY, "disks", 300)
-def starts_empty_without_its_snapshot(patch: Patches) -> None:
+@instead_of(SnapshotStore, "load_now")
+def starts_empty_without_its_snapshot(real: Any, self: Any, info: Any) -> Any:
     """A snapshot that cannot be read is an empty state."""
-    load = SnapshotStore.load_now
-
-    def mutant(self: Any, info: Any) -> State:
-        try:
-            return load(self, info)
-        except SnapshotError:
-            return State()
-
-    patch.put(SnapshotStore, "load_now", mutant)
+    try:
+        return real(self, info)
+    except SnapshotError:
+        return State()
 
 
 @flaw(STATE_MACHINE_SAFETY, "members")
-def loads_all_but_the_last_node(patch: Patches) -> None:
+@instead_of(StateLoader, "finish")
+def loads_all_but_the_last_node(real: Any, self: Any) -> Any:
     """Reading a snapshot ends one record too early."""
-    finish = StateLoader.finish
-
-    def mutant(self: Any) -> State:
-        state = finish(self)
-        if state.nodes:
-            state.remove_node(max(state.nodes))
-        return state
-
-    patch.put(StateLoader, "finish", mutant)
+    state = real(self)
+    if state.nodes:
+        state.remove_node(max(state.nodes))
+    return state
 
 
 @flaw(STATE_MACHINE_SAFETY, "crashes", 200)
-def skips_what_follows_its_snapshot(patch: Patches) -> None:
+@instead_of(Replica, "_take_part")
+def skips_what_follows_its_snapshot(
+    real: Any, self: Any, known: Any, *, applied_index: int
+) -> None:
     """A server that starts from a snapshot goes on one entry too late."""
-    take_part = Replica._take_part
-
-    def mutant(self: Any, known: Any, *, applied_index: int) -> None:
-        is_behind = 0 < applied_index < self._journal.last_index()
-        take_part(self, known, applied_index=applied_index + is_behind)
-
-    patch.put(Replica, "_take_part", mutant)
+    is_behind = 0 < applied_index < self._journal.last_index()
+    real(self, known, applied_index=applied_index + is_behind)
 
 
 @flaw(STATE_MACHINE_SAFETY, "crashes", 100)
-def repeats_the_last_entry_of_its_snapshot(patch: Patches) -> None:
+@instead_of(Replica, "_take_part")
+def repeats_the_last_entry_of_its_snapshot(
+    real: Any, self: Any, known: Any, *, applied_index: int
+) -> None:
     """A server that starts from a snapshot applies its last entry once more.
 
     The state stays as it should be, since that remembers each request; the judge sees
     the entry.
     """
-    take_part = Replica._take_part
-
-    def mutant(self: Any, known: Any, *, applied_index: int) -> None:
-        is_there = self._journal.first_index() <= applied_index
-        take_part(self, known, applied_index=applied_index - is_there)
-
-    patch.put(Replica, "_take_part", mutant)
+    is_there = self._journal.first_index() <= applied_index
+    real(self, known, applied_index=applied_index - is_there)
 
 
 @flaw(STATE_MACHINE_SAFETY, seeds=0)

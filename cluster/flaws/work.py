@@ -1,24 +1,117 @@
-"""Flaws of work: drains, plans, evaluations and heartbeats."""
+"""Flaws of nodes and of the work on them."""
 
+import asyncio
 import dataclasses
 from typing import Any
 
 from msgspec.structs import replace
 
-from cluster.checkers.jobs import DRAINS, ONCE, PACING, PLACEMENT
-from cluster.checkers.settled import REST
-from cluster.flaws.catalogue import Patches, WallClock, flaw
+from cluster.checkers.jobs import DRAINS, ONCE, PACING, PLACEMENT, REST
+from cluster.checkers.linearizability import SOME_ORDER
+from cluster.checkers.raft import STATE_MACHINE_SAFETY
+from cluster.checkers.rollouts import ROLLOUTS
+from cluster.flaws.catalogue import Patches, WallClock, flaw, instead_of
 from cluster.generator import WORK
-from cluster.simulation.agents import BEATS
-from cluster.simulation.work import QUIET
+from cluster.simulation.jobs import BEATS, QUIET
 from nodestate.clock import in_slices
-from nodestate.fsm import allocations as fsm_allocations, plans
+from nodestate.fsm import (
+    allocations as fsm_allocations,
+    deployments,
+    machine,
+    nodes,
+    plans,
+    rules,
+)
 from nodestate.fsm.snapshot import StateLoader
+from nodestate.fsm.state import State
 from nodestate.leader.drainer import Drainer
 from nodestate.leader.heartbeats import Heartbeats
 from nodestate.leader.scheduler import BlockedEvaluations, EvaluationBroker
+from nodestate.model.command import MissHeartbeats, SetDrain, SetEligibility
 from nodestate.model.job import JobType
+from nodestate.model.node import ELIGIBLE, INELIGIBLE
 from nodestate.planning import drains
+from nodestate.planning.rollouts import Rollout
+
+
+@flaw(SOME_ORDER, "all", 100)
+@instead_of(rules.DECIDE, SetEligibility)
+def opens_nodes_that_drain(
+    real: Any, state: State, command: SetEligibility, index: int
+) -> Any:
+    """A node that drains can be opened for new work."""
+    node = state.node(command.key)
+    if node is None or not node.is_draining:
+        return real(state, command, index)
+    blind = state.shallow_copy()
+    blind.nodes[command.key] = replace(node, drain=False, drain_strategy=None)
+    return real(blind, command, index)
+
+
+@flaw(SOME_ORDER, "all", 100)
+@instead_of(nodes, "_registered_again")
+def opens_nodes_that_register_again(real: Any, known: Any, sent: Any, when: Any) -> Any:
+    """An agent that starts again undoes what an operator had closed."""
+    node = real(known, sent, when)
+    return replace(node, scheduling_eligibility=ELIGIBLE)
+
+
+@flaw(SOME_ORDER, "all", 100)
+@instead_of(rules.DECIDE, SetDrain)
+def leaves_nodes_closed_behind_a_drain(
+    real: Any, state: State, command: SetDrain, index: int
+) -> Any:
+    """A drain is taken back, and the node stays closed though it was to be opened."""
+    return real(state, replace(command, mark_eligible=False), index)
+
+
+@flaw(SOME_ORDER, "all", 100)
+@instead_of(rules.DECIDE, SetDrain)
+def drains_open_nodes(real: Any, state: State, command: SetDrain, index: int) -> Any:
+    """A node that drains still takes new work."""
+    decided = real(state, command, index)
+    if command.strategy is None or not isinstance(decided, list):
+        return decided
+    first = decided[0]
+    node = replace(first.node, scheduling_eligibility=ELIGIBLE)
+    return [replace(first, node=node), *decided[1:]]
+
+
+@flaw(SOME_ORDER, "all", 100)
+def misses_nobody(patch: Patches) -> None:
+    """A node whose heartbeat was missed stays as it was."""
+    patch.put(rules.DECIDE, MissHeartbeats, lambda *_: [])
+
+
+@flaw(SOME_ORDER, "all", 100)
+@instead_of(rules.DECIDE, MissHeartbeats)
+def closes_nodes_that_are_missed(
+    real: Any, state: State, command: MissHeartbeats, index: int
+) -> Any:
+    """A heartbeat that is missed closes the node, which nobody opens again."""
+    return [
+        replace(event, node=replace(event.node, scheduling_eligibility=INELIGIBLE))
+        if hasattr(event, "node")
+        else event
+        for event in real(state, command, index)
+    ]
+
+
+# What differs from server to server
+
+
+@flaw(STATE_MACHINE_SAFETY, "all")
+@instead_of(machine, "apply")
+def reads_the_clock_while_it_applies(
+    real: Any, state: Any, index: int, command: Any, request: Any = None
+) -> Any:
+    """What an entry leads to depends on when a server gets to it."""
+    now_ns = round(asyncio.get_running_loop().time() * 1e9)
+    at_ns = command.at_ns + now_ns
+    return real(state, index, replace(command, at_ns=at_ns), request)
+
+
+# Drains, plans, evaluations and heartbeats
 
 
 @flaw(PACING, WORK, 40)
@@ -66,18 +159,14 @@ def forgets_drains_of_earlier_leaders(patch: Patches) -> None:
 
 
 @flaw(ONCE, WORK, 0)
-def carries_out_old_plans(patch: Patches) -> None:
+@instead_of(plans, "decide_apply_plan")
+def carries_out_old_plans(real: Any, state: Any, command: Any, index: int) -> Any:
     """A plan counts though its evaluation has been planned for since."""
-    decide = plans.decide_apply_plan
-
-    def mutant(state: Any, command: Any, index: int) -> Any:
-        evaluation = state.evaluations.get(command.plan.eval_id)
-        if evaluation is not None:
-            plan = replace(command.plan, eval_modify_index=evaluation.modify_index)
-            command = replace(command, plan=plan)
-        return decide(state, command, index)
-
-    patch.put(plans, "decide_apply_plan", mutant)
+    evaluation = state.evaluations.get(command.plan.eval_id)
+    if evaluation is not None:
+        plan = replace(command.plan, eval_modify_index=evaluation.modify_index)
+        command = replace(command, plan=plan)
+    return real(state, command, index)
 
 
 @flaw(PLACEMENT, WORK, 50)
@@ -115,18 +204,16 @@ def expects_everybody_at_once_after_an_election(patch: Patches) -> None:
 
 
 @flaw(REST, WORK, 0)
-def misses_heartbeats_by_the_wall_clock(patch: Patches) -> None:
+@instead_of(Heartbeats, "__init__")
+def misses_heartbeats_by_the_wall_clock(
+    real: Any, self: Any, term: Any, metrics: Any
+) -> None:
     """A node's time is over when the wall clock says so, which may go back.
 
     Where it goes forward nobody is marked down: that looks as if the server had stood
     still, and every node has a fresh period.
     """
-    begin = Heartbeats.__init__
-
-    def mutant(self: Any, term: Any, metrics: Any) -> None:
-        begin(self, dataclasses.replace(term, clock=WallClock(term.clock)), metrics)
-
-    patch.put(Heartbeats, "__init__", mutant)
+    real(self, dataclasses.replace(term, clock=WallClock(term.clock)), metrics)
 
 
 @flaw(QUIET, WORK, 20)
@@ -137,13 +224,25 @@ def writes_every_heartbeat(patch: Patches) -> None:
 
 
 @flaw(REST, WORK, 0)
-def forgets_who_drains_in_a_snapshot(patch: Patches) -> None:
+@instead_of(StateLoader, "finish")
+def forgets_who_drains_in_a_snapshot(real: Any, self: Any) -> Any:
     """A state out of a snapshot does not know which nodes drain."""
-    finish = StateLoader.finish
+    state = real(self)
+    state.draining_keys.clear()
+    return state
 
-    def mutant(self: Any) -> Any:
-        state = finish(self)
-        state.draining_keys.clear()
-        return state
 
-    patch.put(StateLoader, "finish", mutant)
+# Rolling updates
+
+
+@flaw(ROLLOUTS, WORK, 60)
+def updates_without_counting_what_is_down(patch: Patches) -> None:
+    """An update replaces `max_parallel` at each look, though others are still starting."""
+    patch.put(Rollout, "_to_replace", lambda _, limit, __, old: old[: max(1, limit)])
+    patch.put(plans, "over_budget", lambda *_: [])
+
+
+@flaw(REST, WORK, 60)
+def ignores_health_reports(patch: Patches) -> None:
+    """No evaluation follows when an allocation of a deployment becomes healthy."""
+    patch.put(deployments, "_has_unseen_health", lambda *_: False)

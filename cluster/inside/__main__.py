@@ -6,10 +6,8 @@ from contextlib import AbstractContextManager, nullcontext
 from pathlib import Path
 from unittest.mock import patch
 
-from cluster.inside.clock import LabClock
-from cluster.inside.disk import LabCalls, LabPath
-from cluster.inside.network import LabNetwork
 from cluster.inside.orders import FLAW_VARIABLE, ORDERS_VARIABLE, OrderFile
+from cluster.inside.ports import LabCalls, LabClock, LabNetwork, LabPath
 from cluster.inside.power_loss import Shadow
 from nodestate import portable, server
 from nodestate.cli.main import main

@@ -14,6 +14,9 @@ ORDERS_VARIABLE: Final = "LAB_ORDERS"
 """The environment variable that names the file of orders."""
 
 
+LISTEN_VARIABLE: Final = "LAB_PEER_LISTEN"
+"""The environment variable with the `host:port` that is not the one others know."""
+CLOCK_ORDER: Final = "clock"
 JOURNAL: Final = "journal-"
 SNAPSHOT: Final = "snapshot-"
 """How the names of a server's files begin."""

@@ -28,10 +28,10 @@ from cluster.history import (
 from cluster.inside.orders import FLAW_VARIABLE
 from cluster.logs import LogError, read_logs
 from cluster.play import Player
+from cluster.real.jobs import Work
 from cluster.real.packets import Packets
 from cluster.real.servers import LOGS_NAME
 from cluster.real.stage import LOOK_S, RealStage
-from cluster.real.work import Work
 from cluster.scenario import Scenario, Workload
 from cluster.stage import WHOLE_S
 from nodestate import __version__

@@ -18,8 +18,7 @@ from typing_extensions import override
 
 from cluster.clients import Clients
 from cluster.history import LAB_WORKS, AnyRecord, ServerState
-from cluster.inside.clock import CLOCK_ORDER
-from cluster.inside.orders import DiskOrder, Orders
+from cluster.inside.orders import CLOCK_ORDER, DiskOrder, Orders
 from cluster.inside.power_loss import lose_power
 from cluster.probe import open_session
 from cluster.real.doctor import BOOT_CLOCK

@@ -7,32 +7,41 @@ import secrets
 import shutil
 import sys
 import tempfile
+import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
+
+import aiohttp
+import msgspec
 
 from cluster.arguments import above_zero, count
-from cluster.clients import WEIGHTS
+from cluster.clients import WEIGHTS, Clients
 from cluster.ending import ClusterError, call_at_end
 from cluster.flaws import FLAWS
+from cluster.fleet import make_node
 from cluster.generator import draw_storm
-from cluster.history import Fault, History, read_history
-from cluster.inside.orders import FLAW_VARIABLE
-from cluster.real.doctor import NAMESPACES, Health, examine
-from cluster.real.foreign import drive
-from cluster.real.packets import Packets
-from cluster.real.run import play_real, stage_for
-from cluster.real.sender import NODE
-from cluster.report import fault_table, report
-from cluster.scenario import (
-    Scenario,
-    ScenarioError,
-    Workload,
-    encode_scenario,
-    read_scenario,
+from cluster.history import (
+    Answer,
+    Fault,
+    History,
+    HistoryWriter,
+    Operation,
+    Run,
+    Verb,
+    read_history,
 )
-from cluster.simulation.operations import ClientStep, Follow, Operation, Write
+from cluster.inside.orders import FLAW_VARIABLE
+from cluster.operations import ClientStep, Follow, WorkStep, Write
+from cluster.probe import open_session
+from cluster.real.doctor import NAMESPACES, examine
+from cluster.real.packets import Packets
+from cluster.real.run import HISTORY_NAME, play_real, stage_for
+from cluster.real.sender import NODE, HttpSender
+from cluster.report import fault_table, report
+from cluster.run import load_scenario
+from cluster.scenario import Scenario, Workload, encode_scenario
 from cluster.stage import Engine
 from cluster.verdicts import Result, overall
 
@@ -47,7 +56,6 @@ PACKETS_RUNG: Final = 2
 
 
 def add_storm_arguments(storm: argparse.ArgumentParser) -> None:
-    """Say what the command takes."""
     storm.add_argument("--minutes", type=above_zero, default=1.0, help="default: 1")
     storm.add_argument(
         "--seed", type=int, help="default: one that is drawn and printed"
@@ -80,8 +88,15 @@ def add_storm_arguments(storm: argparse.ArgumentParser) -> None:
 
 def run_storm(options: argparse.Namespace) -> int:
     """Play a storm, judge it, and return the exit code."""
+    seed = secrets.randbelow(1_000_000) if options.seed is None else options.seed
+    seconds, workload = options.minutes * 60, workload_of(options.clients, options.rate)
     if options.address:
-        return _run_foreign(options)
+        urls, directory = (
+            [one.rstrip("/") for one in options.address],
+            _directory(options),
+        )
+        driving = drive(urls, workload, seed=seed, seconds=seconds, directory=directory)
+        return _judge(read_history(asyncio.run(driving)), directory)
     health = examine()
     if not health.reason_against(PACKETS_RUNG) and INSIDE_VARIABLE not in os.environ:
         # Nothing is open yet: the same command again, with a network of its own.
@@ -90,7 +105,13 @@ def run_storm(options: argparse.Namespace) -> int:
         assert program is not None
         python = (sys.executable, "-m", "cluster", *sys.argv[1:])
         os.execv(program, [*NAMESPACES, *python])  # noqa: S606  no shell is wanted
-    scenario = _scenario(options, health)
+    if options.scenario is not None:
+        scenario = read_playable(options.scenario)
+    else:
+        servers, skipped = options.servers, health.skipped().keys()
+        scenario = draw_storm(
+            seed, seconds=seconds, servers=servers, workload=workload, skipped=skipped
+        )
     if options.flaw is not None:
         os.environ[FLAW_VARIABLE] = options.flaw
     directory = _directory(options)
@@ -105,42 +126,21 @@ def run_storm(options: argparse.Namespace) -> int:
     return _judge(history, directory)
 
 
-def _run_foreign(options: argparse.Namespace) -> int:
-    """Ask servers that are not ours to start or to break, and judge what they said."""
-    directory = _directory(options)
-    driving = drive(
-        [address.rstrip("/") for address in options.address],
-        _workload(options),
-        seed=_seed(options),
-        seconds=options.minutes * 60,
-        directory=directory,
-    )
-    return _judge(read_history(asyncio.run(driving)), directory)
-
-
 def _judge(history: History, directory: Path) -> int:
     verdicts = report(history, directory)
     return 1 if overall(verdicts) is Result.VIOLATED else 0
 
 
-def _scenario(options: argparse.Namespace, health: Health) -> Scenario:
-    if options.scenario is not None:
-        return read_playable(options.scenario)
-    return draw_storm(
-        _seed(options),
-        seconds=options.minutes * 60,
-        servers=options.servers,
-        workload=_workload(options),
-        skipped=health.skipped().keys(),
+def workload_of(clients: int, rate: float) -> Workload:
+    nodes = clients * NODES_PER_CLIENT
+    return Workload(
+        clients=clients, operations_per_s=rate, nodes=nodes, watchers=WATCHERS
     )
 
 
 def read_playable(path: Path) -> Scenario:
     """Read a scenario for real servers; raises `ClusterError` if they cannot play it."""
-    try:
-        scenario = read_scenario(path)
-    except (OSError, ScenarioError) as error:
-        raise ClusterError(f"cannot play that: {error}") from error
+    scenario = load_scenario(path)
     for operation in scenario.operations:
         if not is_playable(operation):
             raise ClusterError(
@@ -150,26 +150,13 @@ def read_playable(path: Path) -> Scenario:
     return scenario
 
 
-def is_playable(operation: Operation) -> bool:
+def is_playable(operation: ClientStep | WorkStep) -> bool:
     """Say whether a client can ask for it by HTTP, of a node such as `n3`."""
     if not isinstance(operation, ClientStep):
         return False
     is_known = not isinstance(operation, Write) or operation.verb in set(WEIGHTS)
     is_list = isinstance(operation, Follow) and not operation.node
     return is_known and (is_list or NODE.fullmatch(operation.node) is not None)
-
-
-def _seed(options: argparse.Namespace) -> int:
-    return secrets.randbelow(1_000_000) if options.seed is None else int(options.seed)
-
-
-def _workload(options: argparse.Namespace) -> Workload:
-    return Workload(
-        clients=options.clients,
-        operations_per_s=options.rate,
-        nodes=options.clients * NODES_PER_CLIENT,
-        watchers=WATCHERS,
-    )
 
 
 def _directory(options: argparse.Namespace) -> Path:
@@ -187,3 +174,103 @@ def to_ledger(faults: Sequence[Fault], skipped: Mapping[str, str]) -> str:
     done = Counter(fault.kind for fault in faults if not fault.skipped)
     noticed = Counter(fault.kind for fault in faults if fault.observed)
     return fault_table(Engine.REAL, done, noticed, skipped)
+
+
+# `--address`: servers that we neither start nor break. Their log cannot be read, so the
+# search for an order judges operations, and watchers are held to what needs no log.
+
+
+NODES_MAX: Final = 50
+OPERATORS: Final = (Verb.OPEN, Verb.CLOSE, Verb.DRAIN, Verb.UNDRAIN, Verb.CANCEL_DRAIN)
+"""What there is by HTTP on any server; agents do the rest by other ways."""
+
+
+async def drive(
+    addresses: Sequence[str],
+    workload: Workload,
+    *,
+    seed: int,
+    seconds: float,
+    directory: Path,
+) -> Path:
+    """Ask servers for so long, and return the file with the history.
+
+    Nodes that are there are opened, closed and drained. Where there are none, ours are
+    registered, if the server takes that by HTTP. Raises `ClusterError` if it does not.
+    """
+    began_ns = time.monotonic_ns()
+    path = directory / HISTORY_NAME
+    with HistoryWriter(path) as writer:
+        async with open_session() as session:
+            nodes = await _find_nodes(session, addresses[0], workload.nodes)
+            for operation in _before(nodes):
+                writer.write(operation)
+            clients = Clients(
+                HttpSender(session, {address: address for address in addresses}),
+                addresses,
+                note=writer.write,
+                now=lambda: time.monotonic_ns() - began_ns,
+            )
+            stop, ids = asyncio.Event(), [node["ID"] for node in nodes]
+            asyncio.get_running_loop().call_later(seconds, stop.set)
+            await clients.run(workload, stop, seed=seed, nodes=ids, verbs=OPERATORS)
+        writer.write(
+            Run(
+                engine="foreign",
+                seed=seed,
+                scenario="clients alone",
+                servers=tuple(addresses),
+                duration_ns=time.monotonic_ns() - began_ns,
+                healed_ns=1,
+            )
+        )
+    return path
+
+
+async def _find_nodes(
+    session: aiohttp.ClientSession, address: str, count: int
+) -> list[dict[str, Any]]:
+    """Return nodes to ask about, registered if there are none."""
+    url = f"{address}/v1/nodes"
+
+    async def listed() -> list[dict[str, Any]]:
+        async with session.get(url, raise_for_status=True) as reply:
+            return msgspec.json.decode(await reply.read(), type=list[dict[str, Any]])
+
+    try:
+        if not await listed():
+            for number in range(min(count, NODES_MAX)):
+                async with session.post(url, json={"Node": make_node(number)}) as reply:
+                    await reply.read()
+        nodes = await listed()
+    except (aiohttp.ClientError, TimeoutError, msgspec.DecodeError) as error:
+        raise ClusterError(f"{address} does not list its nodes: {error!r}") from error
+    if not nodes:
+        raise ClusterError(f"{address} has no nodes, and takes none by HTTP")
+    return nodes[:NODES_MAX]
+
+
+def _before(nodes: Sequence[dict[str, Any]]) -> list[Operation]:
+    """Return what led to the nodes as they are, as far as judges need to know."""
+    operations = []
+    for node in nodes:
+        verbs = [Verb.REGISTER]
+        if node["Status"] == "down":
+            verbs.append(Verb.DOWN)
+        if node["SchedulingEligibility"] == "ineligible":
+            verbs.append(Verb.CLOSE)
+        if node["Drain"]:
+            verbs.append(Verb.DRAIN)
+        operations += [
+            Operation(
+                op=f"before-{node['ID']}-{verb}",
+                client="before",
+                verb=verb,
+                node=node["ID"],
+                called_ns=2 * number,
+                returned_ns=2 * number + 1,
+                answer=Answer.DONE,
+            )
+            for number, verb in enumerate(verbs)
+        ]
+    return operations

@@ -8,16 +8,16 @@ and reports whatever the state does not show yet, so that nothing hangs on one r
 import asyncio
 import math
 import random
-from collections.abc import Coroutine, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
-from cluster.simulation.operations import AgentStep, Enlist, FailTask, Hush, Perish
-from cluster.simulation.orders import DATACENTER
-from cluster.simulation.sender import SECRET, DirectSender
+from cluster.operations import AgentStep, FailTask, Hush, Perish
+from cluster.simulation.sender import SECRET, registration
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
+from cluster.simulation.stage import SimulatedStage
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.model import node as nodes
 from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
@@ -29,27 +29,10 @@ from nodestate.model.allocation import (
     ReportedAllocation,
     TaskState,
 )
-from nodestate.model.command import (
-    AgentReport,
-    Command,
-    MissHeartbeats,
-    RegisterNodes,
-    Registration,
-    ReportAllocations,
-)
+from nodestate.model.command import AgentReport, Command, ReportAllocations
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
-from nodestate.model.event import Event, NodeStatusUpdated
 from nodestate.model.job import JobType
-from nodestate.model.node import (
-    CpuResources,
-    DiskResources,
-    Driver,
-    MemoryResources,
-    Node,
-    NodeKey,
-    NodeResources,
-    NodeStatus,
-)
+from nodestate.model.node import NodeKey, NodeStatus
 from nodestate.model.outcome import (
     Accepted,
     Answer,
@@ -61,12 +44,8 @@ from nodestate.model.outcome import (
 from nodestate.model.text import Timestamp
 from nodestate.testing.simulated.loop import START_NS
 
-T = TypeVar("T")
-
-BEATS: Final = "nobody is marked down who beats"
 PASS_S: Final = 0.25
 DEADLINE_S: Final = 1.0
-AGENT: Final = "agent"
 START_S_MAX: Final = 0.3
 HEALTHY_S_MAX: Final = 0.5
 STOP_S_MAX: Final = 0.6
@@ -77,84 +56,7 @@ PLENTY: Final = 100_000
 _ANSWER: Final[msgspec.msgpack.Decoder[Answer]] = msgpack_decoder(Answer)  # type: ignore[arg-type]
 
 
-class Fleet:
-    """The agents of one simulation."""
-
-    def __init__(self, cluster: SimulatedCluster, sender: DirectSender) -> None:
-        self.agents: dict[NodeKey, Agent] = {}
-        self.cluster = cluster
-        self.sender = sender
-        self._tasks: list[asyncio.Task[None]] = []
-        self._is_over = False
-        self._missed_index = 0
-        cluster.judge.on_change = self._on_change
-
-    def _on_change(self, index: int, events: Sequence[Event]) -> None:
-        """Hold the leader to the TTLs that it gave, when a node is first marked down."""
-        command = getattr(self.cluster.judge.body_at(index), "command", None)
-        if not isinstance(command, MissHeartbeats) or index <= self._missed_index:
-            return
-        self._missed_index = index
-        for event in events:
-            if not isinstance(event, NodeStatusUpdated):
-                continue
-            agent = self.agents.get(event.key)
-            left_s = 0.0 if agent is None else agent.heard_until_s - self.now_s()
-            if left_s > 0:
-                self.cluster.judge.blame(
-                    BEATS,
-                    f"{event.key} is down at {index}, and had {left_s:.1f} s left",
-                )
-
-    def take(self, step: AgentStep) -> None:
-        """Do what a scenario says of an agent; nothing, if there is none."""
-        key = NodeKey(step.node)
-        if isinstance(step, Enlist):
-            self.enlist(key, step.cpu)
-            return
-        agent = self.agents.get(key)
-        if agent is None:
-            return
-        match step:
-            case Hush():
-                agent.silent_until_s = self.now_s() + step.for_ms / 1000
-            case Perish():
-                agent.is_gone = True
-            case FailTask():
-                agent.fail_one(self.now_s())
-
-    def enlist(self, key: NodeKey, cpu: int) -> None:
-        """Start a node's agent, unless there is one."""
-        if key in self.agents:
-            return
-        seed = self.cluster.rng.random()
-        agent = self.agents[key] = Agent(self, key, cpu, seed)
-        loop, context = self.cluster.loop, self.cluster.context.copy()
-        self._tasks.append(loop.create_task(self._live(agent), context=context))
-
-    async def _live(self, agent: "Agent") -> None:
-        while not (self._is_over or agent.is_gone):
-            await asyncio.sleep(PASS_S * (0.5 + agent.rng.random()))
-            if self.now_s() >= agent.silent_until_s and not agent.is_gone:
-                await agent.make_pass()
-
-    def calm_down(self) -> None:
-        """Let every agent that lives speak again."""
-        for agent in self.agents.values():
-            agent.silent_until_s = 0.0
-
-    async def finish(self) -> None:
-        """Return when all have ended."""
-        self._is_over = True
-        for task in self._tasks:
-            await task
-
-    def now_s(self) -> float:
-        """Return the virtual time."""
-        return self.cluster.loop.time()
-
-
-class Run(msgspec.Struct, gc=False, kw_only=True):
+class TaskRun(msgspec.Struct, gc=False, kw_only=True):
     """What an agent runs of an allocation, by the virtual time in seconds.
 
     It ends by itself at `ends_s` if nothing stops it before. One that does not `may_fail`
@@ -168,103 +70,100 @@ class Run(msgspec.Struct, gc=False, kw_only=True):
     may_fail: bool = True
 
     def status(self, now_s: float) -> str:
-        """Return how it does."""
         if now_s >= self.ends_s:
             return FAILED if self.is_failing else COMPLETE
         return RUNNING if now_s >= self.begins_s else PENDING
 
     def is_healthy(self, now_s: float) -> bool:
-        """Say whether its health is known, and good."""
         return self.healthy_s <= now_s < self.ends_s
 
     def stop(self, at_s: float) -> None:
-        """Have it over by then."""
         if at_s < self.ends_s:
             self.ends_s, self.is_failing = at_s, False
 
 
 class Agent:
-    """One node's agent. `silent_until_s` is when it speaks again.
+    """One node's agent, which starts at once.
 
-    `heard_until_s` is for how long it need not speak, by the last TTL that it was given.
+    `heard_until_s` is when the last TTL that it was given ends.
     """
 
-    def __init__(self, fleet: Fleet, key: NodeKey, cpu: int, seed: float) -> None:
-        self.key = key
-        self.cpu = cpu
-        self.rng = random.Random(seed)  # noqa: S311  it has to be repeatable
+    def __init__(self, stage: SimulatedStage, key: NodeKey, cpu: int) -> None:
         self.is_gone = False
+        self.is_stopping = False
         self.silent_until_s = 0.0
         self.heard_until_s = 0.0
-        self._fleet = fleet
+        self._key = key
+        self._cpu = cpu
+        self._rng = random.Random(stage.rng.random())  # noqa: S311  it has to be repeatable
+        self._ask = stage.sender.ask_once
+        self._now_s = stage.cluster.loop.time
         self._is_registered = False
-        self._runs: dict[str, Run] = {}
+        self._runs: dict[str, TaskRun] = {}
         self._stopping: set[str] = set()
         self._beats_at_s = 0.0
         self._seen_index = 0
-        self._server_id = ""
+        self.task = stage.cluster.spawn(self._live(stage.cluster))
 
-    def fail_one(self, now_s: float) -> None:
-        """Let what runs for longest fail now."""
-        for run in self._runs.values():
-            if run.may_fail and run.status(now_s) == RUNNING:
-                run.ends_s, run.is_failing = now_s, True
-                return
+    def take(self, step: AgentStep) -> None:
+        now_s = self._now_s()
+        if isinstance(step, Hush):
+            self.silent_until_s = now_s + step.for_ms / 1000
+        elif isinstance(step, Perish):
+            self.is_gone = True
+        elif isinstance(step, FailTask):
+            for run in self._runs.values():
+                if run.may_fail and run.status(now_s) == RUNNING:
+                    run.ends_s, run.is_failing = now_s, True
+                    break
 
-    async def make_pass(self) -> None:
-        """Say what there is to say to one server; to another the next time if it fails."""
-        server = self._server()
-        if server is None:
-            return
-        try:
-            if not self._is_registered:
-                await self._register(server)
-            elif self._fleet.now_s() >= self._beats_at_s:
-                await self._beat(server)
-            else:
-                await self._work(server)
-        except (NoLeaderError, OutcomeUnknownError):
-            self._server_id = ""
+    async def _live(self, cluster: SimulatedCluster) -> None:
+        """Send one request a pass, to the same server until that fails."""
+        name = ""
+        while not (self.is_stopping or self.is_gone):
+            await asyncio.sleep(PASS_S * (0.5 + self._rng.random()))
+            running = cluster.running_servers()
+            if self._now_s() < self.silent_until_s or not running or self.is_gone:
+                continue
+            server = cluster.running(name) or self._rng.choice(running)
+            name = server.server_id
+            try:
+                if not self._is_registered:
+                    await self._register(server)
+                elif self._now_s() >= self._beats_at_s:
+                    await self._beat(server)
+                elif server.replica.applied_index() >= self._seen_index:
+                    await self._report(server)
+            except (NoLeaderError, OutcomeUnknownError):
+                name = ""
 
-    def _server(self) -> SimulatedServer | None:
-        running = [
-            one for one in self._fleet.cluster.servers.values() if one.is_running
-        ]
-        for server in running:
-            if server.server_id == self._server_id:
-                return server
-        if not running:
-            return None
-        server = self.rng.choice(running)
-        self._server_id = server.server_id
-        return server
+    def _origin(self, server: SimulatedServer) -> dict[str, Any]:
+        seed = self._rng.randbytes(16)
+        return {"at_ns": server.clock.now_ns(), "asked_by": "agent", "seed": seed}
 
-    # What it says
+    async def _propose(self, server: SimulatedServer, command: Command) -> Outcome:
+        proposing = server.proposer.propose(command, deadline_s=DEADLINE_S)
+        return await self._ask("agent's write", server, proposing)
 
     async def _register(self, server: SimulatedServer) -> None:
-        registration = Registration(self.key, _node(self.key, self.cpu), SECRET)
-        outcome = await self._propose(
-            server,
-            RegisterNodes(
-                at_ns=server.clock.now_ns(),
-                asked_by=AGENT,
-                registrations=(registration,),
-                seed=self.rng.randbytes(16),
+        command = registration(
+            self._key,
+            **self._origin(server),
+            drivers={"exec": nodes.Driver(detected=True, healthy=True)},
+            node_resources=nodes.NodeResources(
+                cpu=nodes.CpuResources(cpu_shares=self._cpu),
+                memory=nodes.MemoryResources(memory_mb=PLENTY),
+                disk=nodes.DiskResources(disk_mb=PLENTY),
             ),
         )
-        self._is_registered = isinstance(outcome, Accepted)
+        self._is_registered = isinstance(await self._propose(server, command), Accepted)
         self._beats_at_s = 0.0
 
     async def _beat(self, server: SimulatedServer) -> None:
+        asked_at_s, origin = self._now_s(), self._origin(server)
         question = Heartbeat(
-            key=self.key,
-            status=NodeStatus.READY,
-            secret_sha256=SECRET,
-            at_ns=server.clock.now_ns(),
-            asked_by=AGENT,
-            seed=self.rng.randbytes(16),
+            key=self._key, status=NodeStatus.READY, secret_sha256=SECRET, **origin
         )
-        asked_at_s = self._fleet.now_s()
         asking = server.replica.questions.ask_leader(
             MSGPACK.encode(question), deadline_s=DEADLINE_S
         )
@@ -272,102 +171,52 @@ class Agent:
         if not isinstance(answer, HeartbeatAnswer):
             raise NoLeaderError("not answered")
         if isinstance(answer.outcome, Refused):
-            # It was purged: whatever it runs is nobody's any more.
+            # The node was purged: what it runs belongs to nobody.
             self._is_registered = False
             self._runs.clear()
             return
-        self._beats_at_s = self._fleet.now_s() + answer.ttl_ns / 2e9
+        self._beats_at_s = self._now_s() + answer.ttl_ns / 2e9
         self.heard_until_s = asked_at_s + answer.ttl_ns / 1e9
 
-    async def _work(self, server: SimulatedServer) -> None:
-        now_s = self._fleet.now_s()
-        told = [told for one in self._look(server) for told in self._tell(one, now_s)]
-        if not told:
-            return
-        command = ReportAllocations(
-            at_ns=server.clock.now_ns(),
-            asked_by=AGENT,
-            reports=(AgentReport(self.key, SECRET, tuple(told)),),
-            seed=self.rng.randbytes(16),
-        )
-        outcome = await self._propose(server, command)
-        if isinstance(outcome, Accepted):
-            self._seen_index = max(self._seen_index, outcome.index)
+    async def _report(self, server: SimulatedServer) -> None:
+        self._seen_index = server.replica.applied_index()
+        allocations = server.replica.state().allocations_on(self._key)
+        if news := tuple(filter(None, map(self._advance, allocations))):
+            reports = (AgentReport(self._key, SECRET, news),)
+            command = ReportAllocations(**self._origin(server), reports=reports)
+            outcome = await self._propose(server, command)
+            if isinstance(outcome, Accepted):
+                self._seen_index = max(self._seen_index, outcome.index)
 
-    async def _propose(self, server: SimulatedServer, command: Command) -> Outcome:
-        proposing = server.proposer.propose(command, deadline_s=DEADLINE_S)
-        return await self._ask("agent's write", server, proposing)
-
-    async def _ask(
-        self, what: str, server: SimulatedServer, asked: Coroutine[Any, Any, T]
-    ) -> T:
-        return await self._fleet.sender.ask_once(what, server, asked)
-
-    # What it runs
-
-    def _look(self, server: SimulatedServer) -> list[Allocation]:
-        """Return what is on the node; nothing, where the state is older than one before."""
-        index = server.replica.applied_index()
-        if index < self._seen_index:
-            return []
-        self._seen_index = index
-        return server.replica.state().allocations_on(self.key)
-
-    def _tell(self, allocation: Allocation, now_s: float) -> list[ReportedAllocation]:
-        """Run or stop an allocation as it is wanted; return what is new about it."""
+    def _advance(self, allocation: Allocation) -> ReportedAllocation | None:
+        """Start or stop an allocation as wanted; return what the state does not show yet."""
+        now_s, draw, known = self._now_s(), self._rng.random, allocation.client_status
+        is_batch = allocation.job_type is JobType.BATCH
         run = self._runs.get(allocation.id)
         if run is None:
-            if allocation.client_status in (COMPLETE, FAILED, LOST):
-                return []
-            run = self._runs[allocation.id] = self._begin(allocation, now_s)
+            if known in (COMPLETE, FAILED, LOST):
+                return None
+            begins_s = now_s + draw() * START_S_MAX
+            run = self._runs[allocation.id] = TaskRun(
+                begins_s=begins_s,
+                ends_s=begins_s + draw() * BATCH_S_MAX if is_batch else math.inf,
+                healthy_s=begins_s + draw() * HEALTHY_S_MAX,
+                may_fail=allocation.job_type is not JobType.SYSTEM,
+            )
         if allocation.is_server_terminal and allocation.id not in self._stopping:
             self._stopping.add(allocation.id)
-            run.stop(now_s + self.rng.random() * STOP_S_MAX)
-        return _news(allocation, run, now_s)
-
-    def _begin(self, allocation: Allocation, now_s: float) -> Run:
-        begins_s = now_s + self.rng.random() * START_S_MAX
-        is_batch = allocation.job_type is JobType.BATCH
-        lasts_s = self.rng.random() * BATCH_S_MAX if is_batch else math.inf
-        return Run(
-            begins_s=begins_s,
-            healthy_s=begins_s + self.rng.random() * HEALTHY_S_MAX,
-            ends_s=begins_s + lasts_s,
-            may_fail=allocation.job_type is not JobType.SYSTEM,
-        )
-
-
-def _news(allocation: Allocation, run: Run, now_s: float) -> list[ReportedAllocation]:
-    """Return what an agent has to say of an allocation; nothing, if the state shows it."""
-    status, known = run.status(now_s), allocation.client_status
-    is_over = status in (COMPLETE, FAILED)
-    if known in (COMPLETE, FAILED) or (known == LOST and not is_over):
-        return []
-    is_healthy = run.is_healthy(now_s) and allocation.job_type is not JobType.BATCH
-    if status == known and (allocation.is_healthy or not is_healthy):
-        return []
-    finished_at = Timestamp(START_NS + round(min(run.ends_s, now_s) * 1e9))
-    dead = TaskState(state="dead", failed=status == FAILED, finished_at=finished_at)
-    return [
-        ReportedAllocation(
+            run.stop(now_s + draw() * STOP_S_MAX)
+        status, is_healthy = run.status(now_s), run.is_healthy(now_s) and not is_batch
+        is_over = status in (COMPLETE, FAILED)
+        if known in (COMPLETE, FAILED) or (known == LOST and not is_over):
+            return None
+        if status == known and (allocation.is_healthy or not is_healthy):
+            return None
+        finished_at = Timestamp(START_NS + round(min(run.ends_s, now_s) * 1e9))
+        dead = TaskState(state="dead", failed=status == FAILED, finished_at=finished_at)
+        return ReportedAllocation(
             id=allocation.id,
             client_status=status,
             task_states={"task": dead} if is_over else None,
             deployment_status=DeploymentStatus(healthy=True) if is_healthy else None,
         )
-    ]
-
-
-def _node(key: NodeKey, cpu: int) -> Node:
-    return Node(
-        id=key,
-        name=key,
-        datacenter=DATACENTER,
-        status=NodeStatus.READY,
-        drivers={"exec": Driver(detected=True, healthy=True)},
-        node_resources=NodeResources(
-            cpu=CpuResources(cpu_shares=cpu),
-            memory=MemoryResources(memory_mb=PLENTY),
-            disk=DiskResources(disk_mb=PLENTY),
-        ),
-    )

@@ -15,6 +15,7 @@ from typing import Any, Final
 import msgspec
 
 from cluster.checkers.raft import NO_SURPRISE, Violation
+from cluster.simulation.sender import DEADLINE_S, call_to
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from nodestate.api import events
 from nodestate.api.event_lines import NOTHING, EventLines, select
@@ -30,7 +31,6 @@ TOPICS: Final = ((), ("Node",))
 LOOK_S: Final = 0.05
 STAY_S: Final = (0.2, 3.0)
 CATCH_UP_S: Final = 0.4
-DEADLINE_S: Final = 1.5
 _HEARTBEAT: Final = b"{}"
 
 
@@ -61,34 +61,31 @@ class Consumer:
         self._listening: asyncio.Task[None] | None = None
 
     async def follow(self) -> None:
-        """Go from server to server, until it is over."""
+        """Go from server to server; once all is calm, stay with the leader."""
         while not self.is_over:
-            server = self._choose()
-            if server is None:
-                await asyncio.sleep(LOOK_S)
-                continue
-            call = _call(server, self.topics, self._next_index)
-            self._connection = call
-            listening = server.process.spawn(self._listen(server, call))
-            self._listening = listening
-            stay_s = None if self.is_calm else self._rng.uniform(*STAY_S)
-            await server.wait_for(listening, stay_s)
-            self._connection = None
-            if listening.done():
-                self._check(listening)
-            listening.cancel()
+            if self.is_calm:
+                server = self._cluster.leader()
+            else:
+                running = self._cluster.running_servers()
+                server = self._rng.choice(running) if running else None
+            if server is not None:
+                await self._visit(server)
             await asyncio.sleep(LOOK_S)
 
     def leave(self) -> None:
-        """Hang up on the server that it is with."""
         if self._listening is not None:
             self._listening.cancel()
 
-    def _choose(self) -> SimulatedServer | None:
-        if self.is_calm:
-            return self._cluster.leader()
-        servers = [one for one in self._cluster.servers.values() if one.is_running]
-        return self._rng.choice(servers) if servers else None
+    async def _visit(self, server: SimulatedServer) -> None:
+        self._connection = call = _call(server, self.topics, self._next_index)
+        self._listening = task = server.process.spawn(self._listen(server, call))
+        stay_s = None if self.is_calm else self._rng.uniform(*STAY_S)
+        await server.wait_for(task, stay_s)
+        self._connection = None
+        error = task.exception() if task.done() and not task.cancelled() else None
+        if error is not None and not isinstance(error, NoLeaderError):
+            self._cluster.judge.blame(NO_SURPRISE, f"a consumer was told {error!r}")
+        task.cancel()
 
     async def _listen(self, server: SimulatedServer, call: Any) -> None:
         """Take what a server sends for as long as the connection is this one."""
@@ -117,30 +114,15 @@ class Consumer:
         self.told.append(Told(server_id, line, index, self._next_index, is_gap))
         self._cluster.judge.count("event gaps told" if is_gap else "event lines told")
 
-    def _check(self, listening: asyncio.Task[None]) -> None:
-        error = None if listening.cancelled() else listening.exception()
-        if error is not None and not isinstance(error, NoLeaderError):
-            self._cluster.judge.blame(NO_SURPRISE, f"a consumer was told {error!r}")
-
 
 class Consumers:
-    """The clients of one storm."""
+    """The consumers of one scenario, which start at once."""
 
     def __init__(self, cluster: SimulatedCluster, seed: int) -> None:
         # Draws of their own, so that a storm is the same with them and without.
         rng = random.Random(f"{seed}/consumers")  # noqa: S311  it has to be repeatable
-        self._cluster = cluster
         self._consumers = [Consumer(cluster, topics, rng) for topics in TOPICS]
-        self._tasks: list[asyncio.Task[None]] = []
-
-    def start(self) -> None:
-        """Let them begin."""
-        for consumer in self._consumers:
-            context = self._cluster.context.copy()
-            following = consumer.follow()
-            self._tasks.append(
-                self._cluster.loop.create_task(following, context=context)
-            )
+        self._tasks = [cluster.spawn(one.follow()) for one in self._consumers]
 
     async def finish(self) -> None:
         """Let them hear from the leader what they have not heard yet, and end."""
@@ -202,12 +184,6 @@ def judge_told(told: Sequence[Told], expected: Mapping[int, bytes]) -> Iterator[
 
 def _call(server: SimulatedServer, topics: tuple[str, ...], index: int) -> Any:
     """Return as much of a call as the handler of event streams looks at."""
-    services = SimpleNamespace(
-        **vars(server.services),
-        event_lines=EventLines(),
-        streams_ended=SimpleNamespace(add=lambda *_: None),
-        stream_count=0,
-    )
     started_at_s = server.clock.monotonic_s()
 
     def remaining_s() -> float:
@@ -216,14 +192,13 @@ def _call(server: SimulatedServer, topics: tuple[str, ...], index: int) -> Any:
 
     connection = SimpleNamespace(address="client", on_lost=None)
     wanted = "&".join(["namespace=*", *(f"topic={topic}" for topic in topics)])
-    return SimpleNamespace(
-        services=services,
+    return call_to(
+        server,
+        connection.address,
         query={"index": str(index), "namespace": "*"},
         request=SimpleNamespace(raw_path=f"/v1/event/stream?{wanted}", transport=True),
         connection=lambda: connection,
-        address=lambda: connection.address,
         identity=lambda: WITHOUT_ACLS,
-        permit_again=lambda: None,
         remaining_s=remaining_s,
         is_out_of_time=lambda: remaining_s() <= 0.001,
     )

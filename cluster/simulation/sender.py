@@ -5,7 +5,8 @@ broke. What only shows from inside is judged on the way: that every call ends, t
 consistent read lacks nothing, and that a blocking read is woken at once.
 """
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Coroutine
+from types import SimpleNamespace
 from typing import Any, Final, TypeVar
 from zlib import crc32
 
@@ -24,17 +25,8 @@ from nodestate.calls import waiting
 from nodestate.calls.options import ReadOptions
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.state import NODES, State
-from nodestate.model.command import (
-    Command,
-    EmitNodeEvents,
-    MissHeartbeats,
-    PurgeNodes,
-    RegisterNodes,
-    Registration,
-    SetDrain,
-    SetEligibility,
-    UpdateNodeStatus,
-)
+from nodestate.model import command as commands
+from nodestate.model.command import Command
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.node import (
     ELIGIBLE,
@@ -48,10 +40,11 @@ from nodestate.model.node import (
 from nodestate.model.outcome import Accepted, IdempotencyKey, RefusalCode
 from nodestate.testing.relay import CLIENTS
 from nodestate.testing.simulated.loop import START_NS
-from nodestate.watch import WatchKey, record_key, table_key
+from nodestate.watch import record_key, table_key
 
 T = TypeVar("T")
 
+DATACENTER: Final = "dc1"
 SECRET: Final = bytes(32)
 DEADLINE_S: Final = 1.5
 GRACE_S: Final = 0.1
@@ -131,7 +124,7 @@ class DirectSender:
             task.cancel()
 
     async def _block(self, server: SimulatedServer, request: Request) -> Reply:
-        call: Any = _BlockingCall(server)
+        call = call_to(server)
         key, index = NodeKey(request.node) or None, request.after_index
         watched = table_key(NODES) if key is None else record_key(NODES, key)
         options = ReadOptions(index=index, wait_s=request.wait_ms / 1000, is_stale=True)
@@ -189,85 +182,34 @@ def state_of(node: Node | None) -> str:
     return node_state(node.status, node.scheduling_eligibility, drains=node.is_draining)
 
 
-class _BlockingCall:
-    """As much of a request as a blocking read looks at."""
-
-    def __init__(self, server: SimulatedServer) -> None:
-        self.services = server.services
-
-    def address(self) -> str:
-        """Return where it comes from."""
-        return "127.0.0.1"
-
-    def is_gone(self) -> bool:
-        """Say that it never goes."""
-        return False
-
-    def call_when_gone(self, callback: Callable[[], None] | None) -> None:
-        """Never call it."""
-
-    def permit_again(self) -> None:
-        """Permit it: there are no ACLs here."""
-
-    def permit_if_changed(self) -> None:
-        """Permit it as well."""
-
-    def rights_keys(self) -> tuple[WatchKey, ...]:
-        """Return nothing to watch for them."""
-        return ()
-
-    def index_of(self, index: int) -> int:
-        """Return the index of a read: no rights can change what is shown."""
-        return max(index, 1)
-
-
 def command_of(op: str, verb: str, node: str, *, at_ns: int) -> Command:
     """Return the command of an operation: the same bytes for the same operation."""
-    key, seed, asked_by = NodeKey(node), op.encode().rjust(16)[-16:], op
+    key, seed = NodeKey(node), op.encode().rjust(16)[-16:]
+    origin: dict[str, Any] = {"at_ns": at_ns, "asked_by": op}
+    agent = {**origin, "key": key, "secret_sha256": SECRET}
+    common = {**origin, "seed": seed}
     match verb:
         case "register":
-            return registration(key, seed=seed, asked_by=asked_by, at_ns=at_ns)
+            return registration(key, **common)
         case "event":
             events = (NodeEvent(message=op, subsystem="Lab"),)
-            return EmitNodeEvents(
-                at_ns=at_ns,
-                asked_by=asked_by,
-                key=key,
-                secret_sha256=SECRET,
-                events=events,
-            )
+            return commands.EmitNodeEvents(**agent, events=events)
         case "ready" | "down":
-            return UpdateNodeStatus(
-                at_ns=at_ns,
-                asked_by=asked_by,
-                key=key,
-                status=NodeStatus(verb),
-                secret_sha256=SECRET,
-                seed=seed,
+            return commands.UpdateNodeStatus(
+                **agent, status=NodeStatus(verb), seed=seed
             )
         case "miss":
-            return MissHeartbeats(
-                at_ns=at_ns, asked_by=asked_by, keys=(key,), seed=seed
-            )
+            return commands.MissHeartbeats(**common, keys=(key,))
         case "open" | "close":
-            return SetEligibility(
-                at_ns=at_ns,
-                asked_by=asked_by,
-                key=key,
-                eligibility=ELIGIBLE if verb == "open" else INELIGIBLE,
-                seed=seed,
-            )
+            eligibility = ELIGIBLE if verb == "open" else INELIGIBLE
+            return commands.SetEligibility(**common, key=key, eligibility=eligibility)
         case "drain" | "undrain" | "cancel drain":
-            return SetDrain(
-                at_ns=at_ns,
-                asked_by=asked_by,
-                key=key,
-                strategy=DrainStrategy(deadline=-1) if verb == "drain" else None,
-                mark_eligible=verb == "undrain",
-                seed=seed,
+            strategy = DrainStrategy(deadline=-1) if verb == "drain" else None
+            return commands.SetDrain(
+                **common, key=key, strategy=strategy, mark_eligible=verb == "undrain"
             )
         case "purge":
-            return PurgeNodes(at_ns=at_ns, asked_by=asked_by, keys=(key,), seed=seed)
+            return commands.PurgeNodes(**common, keys=(key,))
         case other:
             raise AssertionError(f"no such verb: {other}")
 
@@ -278,12 +220,28 @@ def registration(
     at_ns: int = START_NS,
     seed: bytes = bytes(16),
     asked_by: str = "anonymous",
+    **fields: Any,
 ) -> Command:
-    """Return a command that registers a node of that id."""
-    node = Node(id=key, name=key, datacenter="dc1", status=NodeStatus.READY)
-    return RegisterNodes(
-        at_ns=at_ns,
-        asked_by=asked_by,
-        registrations=(Registration(key, node, SECRET),),
-        seed=seed,
+    """Return a command that registers a ready node with that id and those fields."""
+    node = Node(
+        id=key, name=key, datacenter=DATACENTER, status=NodeStatus.READY, **fields
+    )
+    registrations = (commands.Registration(key, node, SECRET),)
+    return commands.RegisterNodes(
+        at_ns=at_ns, asked_by=asked_by, registrations=registrations, seed=seed
+    )
+
+
+def call_to(server: SimulatedServer, address: str = "127.0.0.1", **more: Any) -> Any:
+    """Return as much of an API call as waiting needs: no ACLs, a client that stays."""
+    return SimpleNamespace(
+        services=server.services,
+        address=lambda: address,
+        is_gone=lambda: False,
+        call_when_gone=lambda _: None,
+        permit_again=lambda: None,
+        permit_if_changed=lambda: None,
+        rights_keys=tuple,
+        index_of=lambda index: max(index, 1),
+        **more,
     )

@@ -3,7 +3,7 @@
 import asyncio
 import math
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass
 from types import SimpleNamespace
@@ -12,6 +12,7 @@ from typing import Any, Final
 from typing_extensions import override
 
 from cluster.checkers.raft import STATE_MACHINE_SAFETY, Judge, Seen
+from nodestate.api.event_lines import EventLines
 from nodestate.calls.caller import WaiterCounts
 from nodestate.errors import SnapshotError
 from nodestate.fsm.state import NODES, State
@@ -165,8 +166,8 @@ def _next_due_s(engine: Any) -> float:
 class SimulatedServer:
     """One start of a server.
 
-    `services` is as much of the HTTP room's as blocking reads need; `parked` has those
-    that wait.
+    `services` is as much of the API's services as blocking reads and event streams need;
+    `parked` has the reads that wait.
     """
 
     def __init__(
@@ -212,6 +213,9 @@ class SimulatedServer:
             waiting_count=0,
             waiters=WaiterCounts(config),
             is_stopping=False,
+            event_lines=EventLines(),
+            streams_ended=SimpleNamespace(add=lambda *_: None),
+            stream_count=0,
         )
         self.parked: list[Parked] = []
         self.proposer = LogProposer(
@@ -275,16 +279,6 @@ class SimulatedServer:
             timer.cancel()
 
     async def start(self) -> None:
-        """Start it, in its own process; raises what keeps it from starting.
-
-        Returns, too, if it is killed meanwhile.
-        """
-        starting = self.process.spawn(self._start())
-        await self.wait_for(starting, None)
-        if starting.done():
-            starting.result()
-
-    async def _start(self) -> None:
         await self.replica.start()
         self.replica.started()
         self.spawner.spawn(self.administration.run(), name="administration")
@@ -348,16 +342,26 @@ class SimulatedCluster:
         self.context = copy_context()
         self._crash_rng = _generator(self.rng.random())
 
+    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start a task that belongs to no server."""
+        return self.loop.create_task(work, context=self.context.copy())
+
+    def running_servers(self) -> list[SimulatedServer]:
+        return [one for one in self.servers.values() if one.is_running]
+
     def running(self, name: str) -> SimulatedServer | None:
         server = self.servers.get(name)
         return server if server is not None and server.is_running else None
 
     async def start(self, name: str) -> SimulatedServer:
-        """Start a server, for the first time or again."""
+        """Start a server; raises what keeps it from starting, returns if it is killed."""
         rng = _generator(self.rng.random())
         server = SimulatedServer(self, name, rng)
         self.servers[name] = server
-        await server.start()
+        starting = server.process.spawn(server.start())
+        await server.wait_for(starting, None)
+        if starting.done():
+            starting.result()
         return server
 
     async def kill(self, name: str, *, with_power_loss: bool) -> None:

@@ -10,6 +10,7 @@ from unittest import mock
 import msgspec
 
 from cluster.checkers.everything import check_history
+from cluster.checkers.jobs import Reference
 from cluster.checkers.raft import (
     NO_SURPRISE,
     STATE_MACHINE_SAFETY,
@@ -18,7 +19,6 @@ from cluster.checkers.raft import (
     Trace,
     Violation,
 )
-from cluster.checkers.reference import Reference
 from cluster.checkers.servers import PROGRESS
 from cluster.clients import UNANSWERED, Request
 from cluster.generator import operations_of
@@ -27,10 +27,10 @@ from cluster.logs import Found, changes_of, to_entries
 from cluster.play import Player
 from cluster.scenario import Scenario
 from cluster.simulation.consumers import Consumers
+from cluster.simulation.jobs import SimulatedWork
 from cluster.simulation.sender import DEADLINE_S
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.simulation.stage import SimulatedStage
-from cluster.simulation.work import Work
 from cluster.stage import Engine
 from nodestate.errors import NodestateError
 from nodestate.fsm.snapshot import encode_state
@@ -90,20 +90,18 @@ async def _play(
 ) -> Played:
     cluster = _cluster_of(scenario)
     stage, judge = SimulatedStage(cluster), cluster.judge
-    if trace is not None:
-        judge.trace_into(trace, cluster.loop.time)
-    work = Work(stage, quiet_s=scenario.quiet_ms / 1000)
-    consumers = Consumers(cluster, scenario.seed)
+    judge.trace = trace
+    work = SimulatedWork(stage)
     player = Player(stage, scenario, scenario.impossible(Engine.SIM))
 
     await stage.start_all()
-    consumers.start()
+    consumers = Consumers(cluster, scenario.seed)
     await player.play(operations_of(scenario), work.take)
     await stage.calm_down()
     healed_ns = stage.now()
     await _demand_progress(stage)
     if scenario.has_jobs and not judge.violations:
-        await work.come_to_rest()
+        await work.come_to_rest(scenario.quiet_ms / 1000)
     await work.finish()
     await player.end_clients()
     await consumers.finish()
@@ -137,7 +135,7 @@ async def _play(
         for verdict in verdicts
         if verdict.first is not None
     ]
-    counts = Counter(_happenings(history)) + Counter(judge.counts) + work.judge.counts
+    counts = Counter(_happenings(history)) + judge.counts + work.judge.counts
     return Played(
         seed=scenario.seed,
         violations=tuple(dict.fromkeys(violations)),

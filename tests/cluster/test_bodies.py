@@ -2,7 +2,7 @@
 
 from msgspec.structs import replace
 
-from cluster.checkers.bodies import check_bodies
+from cluster.checkers.log import check_bodies
 from cluster.history import ALL_NODES, Answer, Verb, Watch
 from cluster.verdicts import Result
 from tests.cluster.told import told

@@ -3,8 +3,8 @@
 import pytest
 
 from cluster.__main__ import main
-from cluster.flaws import FLAWS, mutants
-from cluster.flaws.mutants import look_for
+from cluster.flaws import FLAWS, museum
+from cluster.flaws.museum import look_for
 
 
 def test_a_flaw_that_chance_finds_is_caught(capsys):
@@ -16,9 +16,9 @@ def test_a_flaw_that_chance_finds_is_caught(capsys):
 
 
 def test_a_flaw_that_is_missed_is_said_to_be(capsys, monkeypatch):
-    monkeypatch.setattr(mutants, "find", lambda *_: None)
-    monkeypatch.setattr(mutants, "read_pieces", lambda: iter(()))
-    monkeypatch.setattr(mutants, "_has_schedule", lambda _: False)
+    monkeypatch.setattr(museum, "find", lambda *_: None)
+    monkeypatch.setattr(museum, "read_pieces", lambda: iter(()))
+    monkeypatch.setattr(museum, "_has_schedule", lambda _: False)
 
     assert main(["mutants", "--only", "waits_for_ever"]) == 1
 

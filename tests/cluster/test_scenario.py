@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from cluster.faults.catalogue import CATALOGUE, CONDITIONS
+from cluster.operations import Follow, Read, RunJob, Write
 from cluster.scenario import (
     Exhibit,
     Scenario,
@@ -15,7 +16,6 @@ from cluster.scenario import (
     encode_scenario,
     read_scenario,
 )
-from cluster.simulation.operations import Follow, Read, RunJob, Write
 from cluster.stage import TARGETS, Engine
 
 WHOLE = Scenario(

@@ -4,7 +4,7 @@ import math
 
 import pytest
 
-from cluster.simulation.agents import Run
+from cluster.simulation.agents import TaskRun
 
 
 @pytest.mark.parametrize(
@@ -17,13 +17,13 @@ from cluster.simulation.agents import Run
     ],
 )
 def test_a_run_begins_is_well_and_ends(now_s, status, is_healthy):
-    run = Run(begins_s=1.0, healthy_s=2.0, ends_s=5.0)
+    run = TaskRun(begins_s=1.0, healthy_s=2.0, ends_s=5.0)
 
     assert (run.status(now_s), run.is_healthy(now_s)) == (status, is_healthy)
 
 
 def test_a_run_that_is_stopped_ends_well():
-    run = Run(begins_s=1.0, healthy_s=2.0, ends_s=math.inf)
+    run = TaskRun(begins_s=1.0, healthy_s=2.0, ends_s=math.inf)
 
     run.stop(3.0)
 
@@ -31,7 +31,7 @@ def test_a_run_that_is_stopped_ends_well():
 
 
 def test_what_has_ended_by_itself_is_not_stopped_later():
-    run = Run(begins_s=1.0, healthy_s=2.0, ends_s=2.0, is_failing=True)
+    run = TaskRun(begins_s=1.0, healthy_s=2.0, ends_s=2.0, is_failing=True)
 
     run.stop(3.0)
 

@@ -4,8 +4,8 @@ from hypothesis import given, strategies as st
 
 from cluster.faults.catalogue import CATALOGUE
 from cluster.generator import SCENARIOS, draw_scenario, operations_of
+from cluster.operations import Write
 from cluster.scenario import Scenario, Workload, decode_scenario, encode_scenario
-from cluster.simulation.operations import Write
 from cluster.stage import Engine
 
 SEEDS = st.integers(0, 1_000_000)

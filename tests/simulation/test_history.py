@@ -2,9 +2,8 @@
 
 import pytest
 
-from cluster.checkers.bodies import ONE_BODY
 from cluster.checkers.everything import check_history
-from cluster.checkers.log import PROMISES, TRUTH
+from cluster.checkers.log import ONE_BODY, PROMISES, TRUTH
 from cluster.checkers.watches import SHOWN
 from cluster.history import LAB_WORKS
 from cluster.scenario import Scenario, Step, Workload

@@ -10,10 +10,10 @@ from msgspec.structs import replace
 
 from cluster.flaws import FLAWS, broken, find, is_shown
 from cluster.flaws.museum import read_directed, read_pieces
+from cluster.operations import Write
 from cluster.run import play_one
 from cluster.scenario import Scenario, Step
-from cluster.simulation.agents import BEATS
-from cluster.simulation.operations import Write
+from cluster.simulation.jobs import BEATS
 from nodestate.leader import heartbeats
 from tests.fsm import test_plans
 from tests.fsm.work import WorkLog, register_job

@@ -2,9 +2,9 @@
 
 from hypothesis import given, strategies as st
 
+from cluster.operations import Read
 from cluster.scenario import Scenario, Step, Surroundings, Workload
 from cluster.shrink import shrink
-from cluster.simulation.operations import Read
 
 
 def scenario_of(count: int) -> Scenario:

@@ -7,16 +7,10 @@ from msgspec.structs import replace
 
 from cluster.checkers.raft import Trace
 from cluster.generator import WORK, draw_scenario
+from cluster.operations import DrainNode, Enlist, Operation, Perish, RunJob
 from cluster.run import play_one, play_seeds
 from cluster.scenario import Scenario, decode_scenario, encode_scenario
 from cluster.simulation import storm
-from cluster.simulation.operations import (
-    DrainNode,
-    Enlist,
-    Operation,
-    Perish,
-    RunJob,
-)
 
 GROUPS = [(1, 3, 8), (101, 5, 4), (201, 1, 6)]
 

@@ -10,10 +10,10 @@ from cluster.checkers.jobs import (
     PACING,
     PLACEMENT,
     RECORDS,
+    Replayed,
     WorkJudge,
     left_behind,
 )
-from cluster.checkers.reference import Replayed
 from nodestate.fsm import machine
 from nodestate.model.allocation import DesiredTransition
 from nodestate.model.command import (

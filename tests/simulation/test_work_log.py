@@ -3,9 +3,7 @@
 import msgspec
 import pytest
 
-from cluster.checkers.jobs import DRAINS
-from cluster.checkers.replay import UNITS, check_work
-from cluster.checkers.settled import REST
+from cluster.checkers.jobs import DRAINS, REST, UNITS, check_work
 from cluster.history import Entry, History, Run
 from cluster.verdicts import Result
 from nodestate.model.command import Command, CompletedDrain, CompleteDrains

@@ -2,8 +2,8 @@
 
 import time
 
-from cluster.inside.clock import CLOCK_ORDER, LabClock
 from cluster.inside.orders import OrderFile, Orders
+from cluster.inside.ports import CLOCK_ORDER, LabClock
 
 HOUR_NS = 3_600_000_000_000
 

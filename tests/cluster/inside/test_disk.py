@@ -6,9 +6,9 @@ import random
 import pytest
 from typing_extensions import override
 
-from cluster.inside import disk as lab
-from cluster.inside.disk import LabCalls, LabPath
+from cluster.inside import ports as lab
 from cluster.inside.orders import Action, DiskOrder, Effect, OrderFile, Orders
+from cluster.inside.ports import LabCalls, LabPath
 from cluster.inside.power_loss import PAGE_BYTES, Shadow, lose_power
 from nodestate import portable
 from nodestate.errors import JournalError

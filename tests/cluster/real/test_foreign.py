@@ -7,7 +7,7 @@ import pytest
 from cluster.checkers.everything import check_history
 from cluster.ending import ClusterError
 from cluster.history import Answer, read_history
-from cluster.real.foreign import OPERATORS, drive
+from cluster.real.storm import OPERATORS, drive
 from cluster.scenario import Workload
 from cluster.verdicts import Result
 from tests.cluster.running import RunningCluster

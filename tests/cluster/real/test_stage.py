@@ -6,14 +6,14 @@ from contextlib import asynccontextmanager
 import pytest
 
 from cluster.checkers.everything import check_history
-from cluster.checkers.replay import check_work
+from cluster.checkers.jobs import check_work
 from cluster.faults.catalogue import CATALOGUE, Act
 from cluster.fleet import node_id
 from cluster.history import LAB_WORKS, Answer, History, Verb, read_history
+from cluster.operations import Follow, Read, Write
 from cluster.play import NOBODY, TOO_FEW
 from cluster.real.run import play_real, stage_for
 from cluster.scenario import Scenario, Step, decode_scenario
-from cluster.simulation.operations import Follow, Read, Write
 from cluster.verdicts import Result
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]

@@ -5,8 +5,8 @@ from msgspec.structs import replace
 
 from cluster.ending import ClusterError
 from cluster.history import Fault
+from cluster.operations import Follow, Write
 from cluster.real.storm import is_playable, read_playable, to_ledger
-from cluster.simulation.operations import Follow, Write
 
 
 def test_only_what_showed_is_noticed():

@@ -8,11 +8,13 @@ from msgspec.structs import replace
 from cluster.checkers.log import LINEARIZABLE, NO_LOSS, NOT_SENT
 from cluster.checkers.raft import ENDINGS, EXACTLY_ONCE, WATCHERS
 from cluster.checkers.watches import CUT_OFF
-from cluster.flaws.catalogue import Patches, WallClock, flaw
+from cluster.flaws.catalogue import Patches, WallClock, flaw, instead_of
+from cluster.simulation.consumers import EVENTS
 from nodestate.calls import waiting
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
-from nodestate.fsm import keys, machine, rules
+from nodestate.fsm import machine, rules
 from nodestate.fsm.state import NODES
+from nodestate.history import EventHistory
 from nodestate.model.event import NodePurged
 from nodestate.model.outcome import Accepted
 from nodestate.replication.attempts import AttemptBook, Resolved
@@ -33,43 +35,37 @@ def forgets_requests(patch: Patches) -> None:
 
 
 @flaw(NOT_SENT, "crashes")
-def says_not_sent_of_what_was(patch: Patches) -> None:
+@instead_of(LogProposer, "propose")
+async def says_not_sent_of_what_was(
+    real: Any, self: Any, *arguments: Any, **more: Any
+) -> Any:
     """Whoever cannot know what became of a write is told that nothing did."""
-    propose = LogProposer.propose
-
-    async def mutant(self: Any, *arguments: Any, **more: Any) -> Any:
-        try:
-            return await propose(self, *arguments, **more)
-        except OutcomeUnknownError as error:
-            raise NoLeaderError("no leader") from error
-
-    patch.put(LogProposer, "propose", mutant)
+    try:
+        return await real(self, *arguments, **more)
+    except OutcomeUnknownError as error:
+        raise NoLeaderError("no leader") from error
 
 
 @flaw(NO_LOSS, "links")
-def takes_unknown_for_done(patch: Patches) -> None:
+@instead_of(LogProposer, "propose")
+async def takes_unknown_for_done(
+    real: Any, self: Any, *arguments: Any, **more: Any
+) -> Any:
     """A write whose time is over is called done."""
-    propose = LogProposer.propose
-
-    async def mutant(self: Any, *arguments: Any, **more: Any) -> Any:
-        try:
-            return await propose(self, *arguments, **more)
-        except OutcomeUnknownError:
-            return Accepted()
-
-    patch.put(LogProposer, "propose", mutant)
+    try:
+        return await real(self, *arguments, **more)
+    except OutcomeUnknownError:
+        return Accepted()
 
 
 @flaw(NO_LOSS, "crashes", 200)
-def answers_before_anybody_else_has_it(patch: Patches) -> None:
+@instead_of(AttemptBook, "place")
+def answers_before_anybody_else_has_it(
+    real: Any, self: Any, attempt: Any, index: int, term: int
+) -> None:
     """A write is done once it is in the leader's own log."""
-    place = AttemptBook.place
-
-    def mutant(self: Any, attempt: Any, index: int, term: int) -> None:
-        place(self, attempt, index, term)
-        attempt.end(Resolved(index, Accepted(index=index)))
-
-    patch.put(AttemptBook, "place", mutant)
+    real(self, attempt, index, term)
+    attempt.end(Resolved(index, Accepted(index=index)))
 
 
 @flaw(ENDINGS, "links")
@@ -79,43 +75,35 @@ def waits_for_ever(patch: Patches) -> None:
 
 
 @flaw(ENDINGS, "clocks", 100)
-def ends_proposals_by_the_wall_clock(patch: Patches) -> None:
+@instead_of(LogProposer, "__init__")
+def ends_proposals_by_the_wall_clock(
+    real: Any, self: Any, replica: Any, *, clock: Any, **more: Any
+) -> None:
     """A proposal's time is over when the wall clock says so, which may go back."""
-    begin = LogProposer.__init__
-
-    def mutant(self: Any, replica: Any, *, clock: Any, **more: Any) -> None:
-        begin(self, replica, clock=WallClock(clock), **more)
-
-    patch.put(LogProposer, "__init__", mutant)
+    real(self, replica, clock=WallClock(clock), **more)
 
 
 @flaw(NO_LOSS, "crashes", 100)
-def numbers_requests_anew_at_a_start(patch: Patches) -> None:
+@instead_of(AttemptBook, "__init__")
+def numbers_requests_anew_at_a_start(
+    real: Any, self: Any, server_id: str, _: str
+) -> None:
     """A server that starts again cannot tell its requests from those before."""
-    begin = AttemptBook.__init__
-
-    def mutant(self: Any, server_id: str, _: str) -> None:
-        begin(self, server_id, "always the same")
-
-    patch.put(AttemptBook, "__init__", mutant)
+    real(self, server_id, "always the same")
 
 
 # Readers
 
 
 @flaw(CUT_OFF, "links", 0)
-def names_a_leader_that_is_out_of_reach(patch: Patches) -> None:
+@instead_of(StatusCache, "_compute")
+def names_a_leader_that_is_out_of_reach(real: Any, self: Any, engine: Any) -> Any:
     """A server that hears from nobody says who led last."""
-    found = StatusCache._compute
-
-    def mutant(self: Any, engine: Any) -> Any:
-        status = found(self, engine)
-        if status.leader_id is None:
-            return replace(status, leader_id=getattr(self, "led_last", None))
-        self.led_last = status.leader_id
-        return status
-
-    patch.put(StatusCache, "_compute", mutant)
+    status = real(self, engine)
+    if status.leader_id is None:
+        return replace(status, leader_id=getattr(self, "led_last", None))
+    self.led_last = status.leader_id
+    return status
 
 
 @flaw(LINEARIZABLE, "all", 100)
@@ -150,14 +138,10 @@ def sleeps_through_snapshots(patch: Patches) -> None:
 
 
 @flaw(WATCHERS, "all", 100)
-def forgets_who_watches_what_goes(patch: Patches) -> None:
+@instead_of(machine, "keys_of")
+def forgets_who_watches_what_goes(real: Any, event: Any) -> Any:
     """The end of a node wakes nobody who watches it."""
-    keys_of = keys.keys_of
-
-    def mutant(event: Any) -> Any:
-        return () if isinstance(event, NodePurged) else keys_of(event)
-
-    patch.put(machine, "keys_of", mutant)
+    return () if isinstance(event, NodePurged) else real(event)
 
 
 @flaw(WATCHERS, "all", 200)
@@ -173,29 +157,37 @@ def wakes_one_of_many(patch: Patches) -> None:
 
 
 @flaw(WATCHERS, "all", 100)
-def lets_the_index_go_back(patch: Patches) -> None:
+@instead_of(rules.EVOLVE, NodePurged)
+def lets_the_index_go_back(real: Any, state: Any, event: Any) -> None:
     """Without the newest node, the list has the index of the newest that is left."""
-    evolve = rules.EVOLVE[NodePurged]
-
-    def mutant(state: Any, event: Any) -> None:
-        evolve(state, event)
-        state.indexes[NODES] = max(
-            (node.modify_index for node in state.nodes.values()), default=1
-        )
-
-    table: Any = rules.EVOLVE
-    patch.put_entry(table, NodePurged, mutant)
+    real(state, event)
+    state.indexes[NODES] = max(
+        (node.modify_index for node in state.nodes.values()), default=1
+    )
 
 
 @flaw(WATCHERS, "all", 100)
-def forgets_the_second_watcher(patch: Patches) -> None:
+@instead_of(Watch, "discard")
+def forgets_the_second_watcher(real: Any, self: Any, waiter: Any, keys: Any) -> None:
     """Of two who wait for one node, the second is forgotten when the first leaves."""
-    discard = Watch.discard
+    for key in keys:
+        if len(key) == 2 and key[0] == NODES:
+            self._waiters[key] = {}
+    real(self, waiter, keys)
 
-    def mutant(self: Any, waiter: Any, keys: Any) -> None:
-        for key in keys:
-            if len(key) == 2 and key[0] == NODES:
-                self._waiters[key] = {}
-        discard(self, waiter, keys)
 
-    patch.put(Watch, "discard", mutant)
+# Event streams
+
+
+@flaw(EVENTS, "members", 600)
+@instead_of(EventHistory, "begin")
+def skips_events_silently(real: Any, self: Any, wanted_index: int, **known: Any) -> Any:
+    """Who wants events that are not kept begins with the oldest that are, untold."""
+    next_index, _ = real(self, wanted_index, **known)
+    return next_index, None
+
+
+@flaw(EVENTS, "members", 120)
+def remembers_over_snapshots(patch: Patches) -> None:
+    """A history goes on as if a state from elsewhere had brought its events."""
+    patch.put(EventHistory, "skip_to", lambda *_: None)

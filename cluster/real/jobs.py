@@ -2,32 +2,35 @@
 
 Operators ask for what the seed draws, and agents do as agents do, through the same relays as
 all clients. Nobody writes down what they are told: what came of it is in the log, where
-`cluster.checkers.replay` judges it.
+`cluster.checkers.jobs` judges it.
 """
 
 import asyncio
 import random
 import time
-from collections.abc import Awaitable, Sequence
-from contextlib import AsyncExitStack, suppress
+from collections.abc import AsyncIterator, Awaitable, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from typing import Any, Final
 
 from msgspec.structs import replace
+from typing_extensions import override
 
-from cluster.real.agents import NO_TASK_DROPPED, Cutter, dropped_tasks
+from cluster.generator import JOBS
 from cluster.real.stage import RealStage
+from nodestate.agents.assignments import Assignment
 from nodestate.agents.fates import Behaviour, Span
 from nodestate.agents.fleet import AgentFleet
-from nodestate.agents.identities import FleetSpec
+from nodestate.agents.identities import FleetSpec, Identity
 from nodestate.agents.rpc import RpcLink
 from nodestate.client import ONCE, Client, Query
 from nodestate.client.operator import SchedulerConfiguration
 from nodestate.clock import SystemClock, SystemIdSource
-from nodestate.errors import NodestateError
+from nodestate.errors import NodestateError, ResponseError
 from nodestate.model.allocation import RUNNING
 from nodestate.model.evaluation import EVAL_PENDING
 from nodestate.model.node import ELIGIBLE
 from nodestate.model.settings import SPREAD
+from nodestate.settings import split_address
 from nodestate.wire.nodes import DrainSpec
 from nodestate.wire.work import Allocation
 
@@ -51,7 +54,8 @@ LOOKS: Final = 3
 MS: Final = 1_000_000
 DEADLINES_MS: Final = (0, 0, 1_000, 60_000, -1)
 """Of a drain: none, soon, late, and at once."""
-KINDS: Final = {"api": "service", "web": "service", "sums": "batch", "logs": "system"}
+ERRANDS: Final = {"drain": 4, "open": 5, "run job": 2, "undrain": 1, "stop job": 1}
+"""What operators ask for, by weight."""
 BEHAVIOUR: Final = Behaviour(
     start=Span(0, 300 * MS),
     run=Span(500 * MS, 2000 * MS),
@@ -98,8 +102,10 @@ class Work:
             ]
             agents = [agent for fleet in fleets for agent in fleet.agents]
             self._nodes = [agent.node_id for agent in agents]
-            await self._ask(self._spread())
-            for job in KINDS:
+            # Work on all nodes, so that every drain finds some.
+            spread = SchedulerConfiguration(scheduler_algorithm=SPREAD)
+            await self._ask(self._operator.operator.set_scheduler_configuration(spread))
+            for job in JOBS:
                 await self._ask(self._run_job(job))
             await self._ask(self._pin())
             self.has_begun.set()
@@ -107,8 +113,11 @@ class Work:
                 await self._ask(self._errand())
                 await asyncio.sleep(self._draw.uniform(*PAUSE_S))
             await done.wait()
-        dropped = list(dropped_tasks(agents))
-        for text in dropped:
+        # An agent kills what a server's list leaves out. Nothing in the lab removes a live
+        # allocation, so each such kill is a server that answered from an old state.
+        dropped = [(agent.identity, one) for agent in agents for one in agent.dropped]
+        for node, one in dropped:
+            text = f"{node.name} was sent a list without {one.name} ({one.id})"
             self._stage.remark(NO_TASK_DROPPED, text)
         print(
             f"agents: {len(dropped)} tasks dropped; {cutter.cut_count} RPC messages cut,"
@@ -157,21 +166,20 @@ class Work:
     # What operators ask for
 
     def _errand(self) -> Awaitable[object]:
-        """Return one of them, drawn."""
-        weights = {
-            self._drain: 4,
-            self._open: 5,
-            self._change_job: 2,
-            self._undrain: 1,
-            self._stop_job: 1,
-        }
-        (errand,) = self._draw.choices(list(weights), list(weights.values()))
-        return errand()
-
-    def _spread(self) -> Awaitable[object]:
-        """Have work on all nodes, so that every drain finds some."""
-        settings = SchedulerConfiguration(scheduler_algorithm=SPREAD)
-        return self._operator.operator.set_scheduler_configuration(settings)
+        draw, nodes = self._draw, self._operator.nodes
+        (errand,) = draw.choices(list(ERRANDS), list(ERRANDS.values()))
+        if errand == "run job":
+            return self._run_job(draw.choice(sorted(JOBS)))
+        if errand == "stop job":
+            return self._operator.jobs.stop(draw.choice(sorted(JOBS)))
+        spec = None
+        if errand == "drain":
+            deadline = draw.choice(DEADLINES_MS) * MS
+            spec = DrainSpec(deadline=deadline, ignore_system_jobs=draw.random() < 0.3)
+        node = draw.choice(self._nodes[SPARES:-1])
+        if errand == "open":
+            return nodes.set_eligibility(node, ELIGIBLE)
+        return nodes.drain(node, spec, mark_eligible=errand == "undrain")
 
     async def _pin(self) -> None:
         """Drain a node whose work may run nowhere else."""
@@ -184,38 +192,16 @@ class Work:
             await asyncio.sleep(LOOK_S)
         await self._operator.nodes.drain(node, DrainSpec(deadline=0))
 
-    def _node(self) -> str:
-        return self._draw.choice(self._nodes[SPARES:-1])
-
     def _run_job(self, name: str) -> Awaitable[object]:
         count = 1 if name == "logs" else self._draw.randint(1, COUNT_MAX)
         return self._operator.jobs.register(make_job(name, count=count))
-
-    def _change_job(self) -> Awaitable[object]:
-        return self._run_job(self._draw.choice(sorted(KINDS)))
-
-    def _stop_job(self) -> Awaitable[object]:
-        return self._operator.jobs.stop(self._draw.choice(sorted(KINDS)))
-
-    def _drain(self) -> Awaitable[object]:
-        spec = DrainSpec(
-            deadline=self._draw.choice(DEADLINES_MS) * MS,
-            ignore_system_jobs=self._draw.random() < 0.3,
-        )
-        return self._operator.nodes.drain(self._node(), spec)
-
-    def _undrain(self) -> Awaitable[object]:
-        return self._operator.nodes.drain(self._node(), None, mark_eligible=True)
-
-    def _open(self) -> Awaitable[object]:
-        return self._operator.nodes.set_eligibility(self._node(), ELIGIBLE)
 
 
 def _has_settled(allocation: Allocation) -> bool:
     """Say whether its agent has nothing left to do."""
     if allocation.client_status in _OVER:
         return True
-    kind, health = KINDS.get(allocation.job_id, "service"), allocation.deployment_status
+    kind, health = JOBS.get(allocation.job_id, "service"), allocation.deployment_status
     is_well = kind != "service" or (health is not None and health.healthy is True)
     is_wanted = allocation.desired_status == "run" and kind != "batch"
     return allocation.client_status == RUNNING and is_wanted and is_well
@@ -223,7 +209,7 @@ def _has_settled(allocation: Allocation) -> bool:
 
 def make_job(name: str, *, count: int) -> dict[str, Any]:
     """Return a job of one group that runs so many times, two of them moved at once."""
-    kind = KINDS.get(name, "service")
+    kind = JOBS.get(name, "service")
     group: dict[str, Any] = {
         "Name": name,
         "Count": count,
@@ -245,3 +231,95 @@ def make_job(name: str, *, count: int) -> dict[str, Any]:
         "Datacenters": [DATACENTER],
         "TaskGroups": [group],
     }
+
+
+# Faults for agents that speak RPC
+
+
+NO_TASK_DROPPED: Final = "no running task is dropped wrongly"
+CUT_AFTER_BYTES_MAX: Final = 24 << 10
+CUT_AFTER_S: Final = (0.5, 4.0)
+RESTART_SHARE: Final = 0.5
+
+
+class Cutter:
+    """Cuts each connection at a drawn byte of either direction, or at a drawn time.
+
+    `cut_count` counts the former, `leaderless_count` the reads that a server refused.
+    """
+
+    def __init__(self, seed: int, is_calm: asyncio.Event) -> None:
+        self.draw = random.Random(f"{seed}/cuts")  # noqa: S311  no secrets
+        self.cut_count = 0
+        self.leaderless_count = 0
+        self._is_calm = is_calm
+
+    @asynccontextmanager
+    async def link_to(self, address: str) -> AsyncIterator[RpcLink]:
+        """Give a link whose connections go through the cutter."""
+        relays: set[asyncio.Task[None]] = set()
+
+        def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            relay = asyncio.create_task(self._relay(address, reader, writer))
+            relays.add(relay)
+            relay.add_done_callback(relays.discard)
+            relay.add_done_callback(lambda _: writer.close())
+
+        server = await asyncio.start_server(accept, "127.0.0.1", 0)
+        try:
+            yield _RestartingLink(
+                f"127.0.0.1:{server.sockets[0].getsockname()[1]}", self
+            )
+        finally:
+            server.close()
+            for relay in relays:
+                relay.cancel()
+            await asyncio.gather(*relays, return_exceptions=True)
+
+    async def _relay(
+        self, address: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
+    ) -> None:
+        life_s = None if self._is_calm.is_set() else self.draw.uniform(*CUT_AFTER_S)
+        with suppress(OSError):
+            replies, calls = await asyncio.open_connection(*split_address(address))
+            with closing(calls):
+                async with asyncio.timeout(life_s):
+                    await asyncio.gather(
+                        self._copy(reader, calls), self._copy(replies, writer)
+                    )
+
+    async def _copy(
+        self, source: asyncio.StreamReader, sink: asyncio.StreamWriter
+    ) -> None:
+        left = self.draw.randrange(CUT_AFTER_BYTES_MAX)
+        with closing(sink), suppress(OSError):
+            while data := await source.read(CUT_AFTER_BYTES_MAX):
+                if len(data) > left and not self._is_calm.is_set():
+                    sink.write(data[:left])
+                    self.cut_count += 1
+                    return
+                left -= len(data)
+                sink.write(data)
+                await sink.drain()
+
+
+class _RestartingLink(RpcLink):
+    """Often asks without an index, as Nomad's agent does after a restart with its tasks.
+
+    With an index, a server that is behind would only wait.
+    """
+
+    def __init__(self, address: str, cutter: Cutter) -> None:
+        super().__init__(address)
+        self._cutter = cutter
+
+    @override
+    async def assignments(
+        self, node: Identity, index: int, known: Mapping[str, Assignment]
+    ) -> tuple[int, list[Assignment]]:
+        is_restarted = self._cutter.draw.random() < RESTART_SHARE
+        try:
+            return await super().assignments(node, 0 if is_restarted else index, known)
+        except ResponseError as error:
+            self._cutter.leaderless_count += "No cluster leader" in error.text
+            raise

@@ -19,38 +19,39 @@ class _Operation(
     at_ms: int
 
 
-# Clients
-
-
-class Write(_Operation, frozen=True, kw_only=True, tag="write"):
-    """Have a server propose a command of operation `op` about one node."""
+class _Request(_Operation, frozen=True, kw_only=True):
+    """An operation that is sent to a server; `op` numbers it within the scenario."""
 
     op: int
     server: str
+
+
+# Clients
+
+
+class Write(_Request, frozen=True, kw_only=True, tag="write"):
+    """Have a server propose a command of operation `op` about one node."""
+
     verb: str
     node: str
     is_retried: bool = False
 
 
-class Read(_Operation, frozen=True, kw_only=True, tag="read"):
+class Read(_Request, frozen=True, kw_only=True, tag="read"):
     """Read one node on a server."""
 
-    op: int
-    server: str
     node: str
     is_consistent: bool = True
 
 
-class Follow(_Operation, frozen=True, kw_only=True, tag="follow"):
+class Follow(_Request, frozen=True, kw_only=True, tag="follow"):
     """Watch one node, or all for "", on a server by blocking reads, until it is gone."""
 
-    op: int
-    server: str
     node: str
     wait_ms: int
 
 
-# Work, and the agents of nodes. Whoever asks asks once, on one server.
+# Agents and operators. An operator's request is sent once, to one server.
 
 
 class Enlist(_Operation, frozen=True, kw_only=True, tag="enlist"):
@@ -79,14 +80,12 @@ class FailTask(_Operation, frozen=True, kw_only=True, tag="fail_task"):
     node: str
 
 
-class RunJob(_Operation, frozen=True, kw_only=True, tag="run_job"):
+class RunJob(_Request, frozen=True, kw_only=True, tag="run_job"):
     """Register a job of one group, or another version of it.
 
     With `update_parallel` it has an update block, whose canaries are promoted automatically.
     """
 
-    op: int
-    server: str
     job: str
     kind: str
     count: int
@@ -96,56 +95,44 @@ class RunJob(_Operation, frozen=True, kw_only=True, tag="run_job"):
     canary: int = 0
 
 
-class StopJob(_Operation, frozen=True, kw_only=True, tag="stop_job"):
+class StopJob(_Request, frozen=True, kw_only=True, tag="stop_job"):
     """Stop a job, or forget it."""
 
-    op: int
-    server: str
     job: str
     is_purge: bool = False
 
 
-class DrainNode(_Operation, frozen=True, kw_only=True, tag="drain_node"):
+class DrainNode(_Request, frozen=True, kw_only=True, tag="drain_node"):
     """Drain a node; the deadline is -1 to force it at once, 0 for none."""
 
-    op: int
-    server: str
     node: str
     deadline_ms: int
     ignore_system_jobs: bool = False
 
 
-class UndrainNode(_Operation, frozen=True, kw_only=True, tag="undrain_node"):
+class UndrainNode(_Request, frozen=True, kw_only=True, tag="undrain_node"):
     """Stop a node's drain."""
 
-    op: int
-    server: str
     node: str
     mark_eligible: bool = False
 
 
-class OpenNode(_Operation, frozen=True, kw_only=True, tag="open_node"):
+class OpenNode(_Request, frozen=True, kw_only=True, tag="open_node"):
     """Open a node for placements, or close it."""
 
-    op: int
-    server: str
     node: str
     is_open: bool
 
 
-class EvaluateNode(_Operation, frozen=True, kw_only=True, tag="evaluate_node"):
+class EvaluateNode(_Request, frozen=True, kw_only=True, tag="evaluate_node"):
     """Have all looked at that concerns a node."""
 
-    op: int
-    server: str
     node: str
 
 
-class PurgeNode(_Operation, frozen=True, kw_only=True, tag="purge_node"):
+class PurgeNode(_Request, frozen=True, kw_only=True, tag="purge_node"):
     """Forget a node; its agent, if it lives, registers it again."""
 
-    op: int
-    server: str
     node: str
 
 

@@ -16,7 +16,7 @@ from cluster.checkers.raft import (
     STATE_MACHINE_SAFETY,
 )
 from cluster.checkers.servers import PROGRESS
-from cluster.flaws.catalogue import Patches, flaw
+from cluster.flaws.catalogue import Patches, flaw, instead_of
 from nodestate.raft import rules
 from nodestate.raft.core import Engine
 from nodestate.raft.followers import Progress
@@ -50,16 +50,12 @@ def acknowledges_before_sync(patch: Patches) -> None:
 
 
 @flaw(DURABLE, "crashes", 10)
-def acknowledges_before_the_last_sync(patch: Patches) -> None:
+@instead_of(Outbox, "post")
+def acknowledges_before_the_last_sync(
+    real: Any, self: Any, peer_id: str, message: Any, *, position: int
+) -> None:
     """An acknowledgement waits for all changes but the last to be synced."""
-    post = Outbox.post
-
-    def mutant(self: Any, peer_id: str, message: Any, *, position: int) -> None:
-        post(
-            self, peer_id, message, position=position - isinstance(message, AppendReply)
-        )
-
-    patch.put(Outbox, "post", mutant)
+    real(self, peer_id, message, position=position - isinstance(message, AppendReply))
 
 
 @flaw(DURABLE, "crashes", 10)
@@ -69,63 +65,45 @@ def votes_before_sync(patch: Patches) -> None:
 
 
 @flaw(COMMIT, "disks", 20)
-def counts_itself_before_sync(patch: Patches) -> None:
+@instead_of(Engine, "_of_voters")
+def counts_itself_before_sync(real: Any, self: Any, own: float, others: Any) -> Any:
     """The leader counts what it has only in memory."""
-    of_voters = Engine._of_voters
-
-    def mutant(self: Any, own: float, others: Any) -> list[float]:
-        if own == self._journal.durable_index():
-            own = self._journal.last_index()
-        return of_voters(self, own, others)
-
-    patch.put(Engine, "_of_voters", mutant)
+    if own == self._journal.durable_index():
+        own = self._journal.last_index()
+    return real(self, own, others)
 
 
 @flaw(MEMORY, "crashes")
-def forgets_votes_at_a_restart(patch: Patches) -> None:
+@instead_of(Journal, "open")
+def forgets_votes_at_a_restart(real: Any, *arguments: Any, **more: Any) -> Any:
     """A server that starts knows no vote, and no term but its last entry's."""
-    open_journal = Journal.open
-
-    def mutant(*arguments: Any, **more: Any) -> Journal:
-        journal: Any = open_journal(*arguments, **more)
-        journal._hard_state = HardState(journal.last_term(), None)
-        return journal  # type: ignore[no-any-return]  # `Any` lets us write into it
-
-    patch.put(Journal, "open", mutant)
+    journal: Any = real(*arguments, **more)
+    journal._hard_state = HardState(journal.last_term(), None)
+    return journal
 
 
 @flaw(ELECTION_SAFETY, "links")
-def votes_for_everybody(patch: Patches) -> None:
+@instead_of(rules, "may_grant_vote")
+def votes_for_everybody(real: Any, request: Any, voter: Any) -> Any:
     """A vote that was given in a term is given again in it, to another."""
-    may_grant = rules.may_grant_vote
-
-    def mutant(request: Any, voter: Any) -> bool:
-        return may_grant(request, voter._replace(voted_for=None))
-
-    patch.put(rules, "may_grant_vote", mutant)
+    return real(request, voter._replace(voted_for=None))
 
 
 @flaw(FRESH, "links")
-def takes_what_it_reads_for_news(patch: Patches) -> None:
+@instead_of(Engine, "_note_contact")
+def takes_what_it_reads_for_news(real: Any, self: Any, message: AppendEntries) -> None:
     """What waited while a follower stood still counts as sent when it is read."""
-    note_contact = Engine._note_contact
-
-    def mutant(self: Any, message: AppendEntries) -> None:
-        note_contact(self, replace(message, heard_sequence=None))
-
-    patch.put(Engine, "_note_contact", mutant)
+    real(self, replace(message, heard_sequence=None))
 
 
 @flaw(FRESH, seeds=0)
-def takes_an_old_answer_for_news(patch: Patches) -> None:
+@instead_of(Progress, "on_answer")
+def takes_an_old_answer_for_news(
+    real: Any, self: Any, sequence: int, now_s: float
+) -> None:
     """What waited while a leader stood still counts as asked for when it is read."""
-    on_answer = Progress.on_answer
-
-    def mutant(self: Any, sequence: int, now_s: float) -> None:
-        on_answer(self, sequence, now_s)
-        self.contact.at_s = now_s
-
-    patch.put(Progress, "on_answer", mutant)
+    real(self, sequence, now_s)
+    self.contact.at_s = now_s
 
 
 @flaw(LEADER_COMPLETENESS, "all", 500)
@@ -148,30 +126,26 @@ def takes_half_for_a_majority(patch: Patches) -> None:
 
 
 @flaw(LEADER_COMPLETENESS, seeds=0)
-def counts_votes_of_emptied_servers(patch: Patches) -> None:
+@instead_of(Replica, "on_message")
+def counts_votes_of_emptied_servers(
+    real: Any, self: Any, peer_id: str, message: Any
+) -> None:
     """A server whose directory was emptied votes as if it had forgotten nothing."""
-    on_message = Replica.on_message
-
-    def mutant(self: Any, peer_id: str, message: Any) -> None:
-        if isinstance(message, VoteReply) and self.engine is not None:
-            self.engine.deliver(peer_id, message)
-        else:
-            on_message(self, peer_id, message)
-
-    patch.put(Replica, "on_message", mutant)
+    if isinstance(message, VoteReply) and self.engine is not None:
+        self.engine.deliver(peer_id, message)
+    else:
+        real(self, peer_id, message)
 
 
 @flaw(LOG_MATCHING, seeds=0)
-def takes_acks_of_any_term(patch: Patches) -> None:
+@instead_of(Engine, "_on_append_reply")
+def takes_acks_of_any_term(
+    real: Any, self: Any, peer_id: str, message: AppendReply
+) -> None:
     """An acknowledgement of an earlier term counts like one of this term."""
-    on_append_reply = Engine._on_append_reply
-
-    def mutant(self: Any, peer_id: str, message: AppendReply) -> None:
-        if message.term < self.term():
-            message = replace(message, term=self.term())
-        on_append_reply(self, peer_id, message)
-
-    patch.put(Engine, "_on_append_reply", mutant)
+    if message.term < self.term():
+        message = replace(message, term=self.term())
+    real(self, peer_id, message)
 
 
 @flaw(LEADER_COMPLETENESS, seeds=0)
@@ -201,17 +175,13 @@ def cuts_what_matches(patch: Patches) -> None:
 
 
 @flaw(STATE_MACHINE_SAFETY, "links", 600)
-def commits_its_own_tail(patch: Patches) -> None:
+@instead_of(Engine, "_on_append_entries")
+def commits_its_own_tail(real: Any, self: Any, leader: Any, message: Any) -> None:
     """A follower takes all that it has for committed, up to where the leader is."""
-    on_append_entries = Engine._on_append_entries
-
-    def mutant(self: Any, leader: Any, message: Any) -> None:
-        on_append_entries(self, leader, message)
-        known = min(message.commit_index, self._journal.last_index())
-        if message.term == self.term():
-            self._commit_index = max(self._commit_index, known)
-
-    patch.put(Engine, "_on_append_entries", mutant)
+    real(self, leader, message)
+    known = min(message.commit_index, self._journal.last_index())
+    if message.term == self.term():
+        self._commit_index = max(self._commit_index, known)
 
 
 @flaw(LOG_MATCHING, "links", 0)
@@ -225,15 +195,13 @@ def appends_behind_anything(patch: Patches) -> None:
 
 
 @flaw(STATE_MACHINE_SAFETY, "crashes")
-def believes_its_log_at_a_start(patch: Patches) -> None:
+@instead_of(Engine, "__init__")
+def believes_its_log_at_a_start(
+    real: Any, self: Any, *arguments: Any, **more: Any
+) -> None:
     """A server that starts takes its whole log for committed."""
-    begin = Engine.__init__
-
-    def mutant(self: Any, *arguments: Any, **more: Any) -> None:
-        begin(self, *arguments, **more)
-        self._commit_index = self._journal.last_index()
-
-    patch.put(Engine, "__init__", mutant)
+    real(self, *arguments, **more)
+    self._commit_index = self._journal.last_index()
 
 
 @flaw(PROGRESS, "members")
@@ -256,19 +224,15 @@ def never_looks_further_back(patch: Patches) -> None:
 
 
 @flaw(LINEARIZABLE, "crashes", 100)
-def reads_before_its_own_entry(patch: Patches) -> None:
+@instead_of(Engine, "begin_read")
+def reads_before_its_own_entry(real: Any, self: Any, done: Any) -> None:
     """A new leader answers reads before an entry of its own term is committed."""
-    begin_read = Engine.begin_read
-
-    def mutant(self: Any, done: Any) -> None:
-        is_ready = self.is_ready_to_lead
-        self.is_ready_to_lead = self.is_leader
-        try:
-            begin_read(self, done)
-        finally:
-            self.is_ready_to_lead = is_ready
-
-    patch.put(Engine, "begin_read", mutant)
+    is_ready = self.is_ready_to_lead
+    self.is_ready_to_lead = self.is_leader
+    try:
+        real(self, done)
+    finally:
+        self.is_ready_to_lead = is_ready
 
 
 @flaw(LINEARIZABLE, "links", 200)
@@ -279,28 +243,22 @@ def reads_without_asking_anybody(patch: Patches) -> None:
 
 
 @flaw(LINEARIZABLE, "all", 200)
-def shares_a_round_that_has_begun(patch: Patches) -> None:
+@instead_of(SharedRounds, "join")
+async def shares_a_round_that_has_begun(real: Any, self: Any, *arguments: Any) -> Any:
     """A read takes the word that was asked for before it came."""
-    join = SharedRounds.join
-
-    async def mutant(self: Any, *arguments: Any) -> int:
-        last: int | None = getattr(self, "last_index", None)
-        if self._is_running and last is not None:
-            return last
-        index = await join(self, *arguments)
-        self.last_index = index
-        return index
-
-    patch.put(SharedRounds, "join", mutant)
+    last: int | None = getattr(self, "last_index", None)
+    if self._is_running and last is not None:
+        return last
+    index = await real(self, *arguments)
+    self.last_index = index
+    return index
 
 
 @flaw(LINEARIZABLE, "all", 400)
-def answers_a_consistent_read_late(patch: Patches) -> None:
+@instead_of(Replica, "wait_until_applied")
+async def answers_a_consistent_read_late(
+    real: Any, self: Any, index: int, *, deadline_s: float
+) -> Any:
     """A follower that does not catch up in time answers with what it has."""
-    wait_until_applied = Replica.wait_until_applied
-
-    async def mutant(self: Any, index: int, *, deadline_s: float) -> bool:
-        await wait_until_applied(self, index, deadline_s=deadline_s)
-        return True
-
-    patch.put(Replica, "wait_until_applied", mutant)
+    await real(self, index, deadline_s=deadline_s)
+    return True

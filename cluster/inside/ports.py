@@ -1,4 +1,4 @@
-"""System calls of a server's disk that fail, take long or are the last ones, as ordered."""
+"""A real server's disk, clock and network, which obey the lab's orders."""
 
 import os
 import pathlib
@@ -6,12 +6,25 @@ import signal
 import threading
 import time
 from collections import Counter
+from collections.abc import Callable
 from typing import Any
 
 from typing_extensions import override
 
-from cluster.inside.orders import JOURNAL, Action, DiskOrder, Effect, OrderFile
+from cluster.inside.orders import (
+    CLOCK_ORDER,
+    JOURNAL,
+    LISTEN_VARIABLE,
+    Action,
+    DiskOrder,
+    Effect,
+    OrderFile,
+)
 from cluster.inside.power_loss import Shadow
+from nodestate.clock import SystemClock
+from nodestate.ports import ConnectionHandler
+from nodestate.replication.network import SystemListener, SystemNetwork
+from nodestate.settings import split_address
 
 
 class LabCalls:
@@ -140,3 +153,35 @@ def die() -> None:
     """End this process as a power cut does."""
     os.kill(os.getpid(), signal.SIGKILL)
     signal.pause()
+
+
+class LabClock(SystemClock):
+    """The system's clock, but for what the orders say of the wall clock."""
+
+    def __init__(self, orders: OrderFile) -> None:
+        self._orders = orders
+        self._offset_ms = 0
+
+    @override
+    def now_ns(self) -> int:
+        """Return the time that this server takes it to be."""
+        orders = self._orders.read()
+        if orders.clock_offset_ms != self._offset_ms:
+            self._offset_ms = orders.clock_offset_ms
+            self._orders.note_effect(CLOCK_ORDER)
+        moved_ns = orders.clock_offset_ms * 1_000_000
+        return time.time_ns() + moved_ns
+
+
+class LabNetwork(SystemNetwork):
+    """Listens behind a relay."""
+
+    @override
+    async def listen(
+        self, host: str, port: int, accept: Callable[[], ConnectionHandler]
+    ) -> SystemListener:
+        """Listen where the lab says."""
+        address = os.environ.get(LISTEN_VARIABLE)
+        if address is not None:
+            host, port = split_address(address)
+        return await super().listen(host, port, accept)
