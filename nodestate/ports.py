@@ -36,7 +36,8 @@ class LeadershipStatus(msgspec.Struct, frozen=True):
     `leader_id` is `None` on a leader, too, while another one may have been elected.
     `last_contact_s` is how old the state of this server may be: since then it may not have
     heard of, or not have applied, what the leader committed. It is 0.0 on a leader that
-    reaches a majority, and `None` where there was no contact yet.
+    reaches a majority, and `None` where there was no contact yet. `is_removed` says that
+    peers refuse this server as no member, which its own log may never have learnt.
     """
 
     server_id: str
@@ -46,6 +47,7 @@ class LeadershipStatus(msgspec.Struct, frozen=True):
     last_contact_s: float | None
     commit_index: int
     applied_index: int
+    is_removed: bool = False
 
     @property
     def is_leader(self) -> bool:

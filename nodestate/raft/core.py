@@ -813,6 +813,10 @@ class Engine(DisarmedSyncObj):
         index, term = self._append(entries.encode_configuration(configuration))
         self._configurations.append(index, configuration)
         self._serve_members(are_leaving_kept=True)
+        # Send it to everyone now. A follower that owes an answer would get it with its next
+        # batch, and one that is being removed gets no more once the others have committed.
+        self._heartbeat_due_at_s = self._clock.monotonic_s()
+        self._wake()
         self._members_changed()
         return index, term
 

@@ -275,6 +275,11 @@ class Peers:
         log = self._logger.debug if is_beginning else self._logger.warning
         log("connection refused by peer", peer=peer_id, reason=reason)
 
+    def is_refused_as_no_member(self) -> bool:
+        """Say whether a member's last answer was that this server is none."""
+        refusals = self._last_refusals
+        return any(refusals.get(one.server_id) == NO_MEMBER for one in self.servers)
+
     def on_connected(self, peer_id: str) -> None:
         """Take note that messages can be sent to the peer."""
         self._last_refusals.pop(peer_id, None)

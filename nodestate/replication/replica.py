@@ -74,8 +74,14 @@ STATUS_S_MAX: Final = 0.01
 class StatusCache:
     """The server's status, computed at most once in `STATUS_S_MAX`: every read asks for it."""
 
-    def __init__(self, server_id: str, clock: Clock) -> None:
+    def __init__(
+        self,
+        server_id: str,
+        clock: Clock,
+        is_refused: Callable[[], bool] = lambda: False,
+    ) -> None:
         self._server_id = server_id
+        self._is_refused = is_refused
         self._clock = clock
         self._status: LeadershipStatus | None = None
         self._until_s = 0.0
@@ -112,6 +118,7 @@ class StatusCache:
             last_contact_s=engine.state_age_s(),
             commit_index=engine.commit_index(),
             applied_index=engine.applied_index(),
+            is_removed=engine.leader_id() is None and self._is_refused(),
         )
 
 
@@ -262,7 +269,9 @@ class Replica:
         )
         self._event_file = EventFile(disk, clock, self.history, logger)
         self._on_applied: list[AppliedCallback] = []
-        self._status = StatusCache(config.name, clock)
+        self._status = StatusCache(
+            config.name, clock, self.peers.is_refused_as_no_member
+        )
         self._last_view: View | None = None
         self._is_caught_up = False
         self._applied_bytes = 0  # since the last tick
