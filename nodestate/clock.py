@@ -74,6 +74,28 @@ class SystemClock:
         return asyncio.get_running_loop().call_later(seconds, callback)
 
 
+class Wakeup:
+    """An `asyncio.Event` for a single waiter, for loops that wake up with every write."""
+
+    __slots__ = ("_future", "is_set")
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self._future: asyncio.Future[None] | None = None
+
+    def set(self) -> None:
+        if not self.is_set:
+            self.is_set = True
+            if self._future is not None and not self._future.done():
+                self._future.set_result(None)
+
+    def next(self) -> asyncio.Future[None]:
+        """Return a future that the next `set` completes."""
+        self.is_set = False
+        self._future = asyncio.Future()
+        return self._future
+
+
 SEED_BYTES: Final = 16
 SEEDS_DRAWN: Final = 256
 

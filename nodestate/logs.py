@@ -79,12 +79,8 @@ class LogFeed:
             False: _renderer(_for_people(is_terminal=False)),
             True: _renderer(_as_json()),
         }
-        self._has_debug = False
-
-    @property
-    def has_debug(self) -> bool:
-        """Say whether somebody wants lines for debugging, such as one for each request."""
-        return self._has_debug
+        self.has_debug = False
+        """Whether somebody follows debug lines, such as the one for each request."""
 
     @property
     def listener_count(self) -> int:
@@ -102,7 +98,7 @@ class LogFeed:
     def _set(self, listeners: tuple[Listener, ...]) -> None:
         # Replaced as a whole: another thread may be going through them.
         self._listeners = listeners
-        self._has_debug = any(one.level <= logging.DEBUG for one in listeners)
+        self.has_debug = any(one.level <= logging.DEBUG for one in listeners)
 
     def hand_on(self, _: WrappedLogger, __: str, event: EventDict) -> EventDict:
         """Give a line to those who want it: a processor that changes nothing."""

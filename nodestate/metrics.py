@@ -63,15 +63,6 @@ class _Durations:
         self.largest = 0.0
         self.squares = 0.0
 
-    def observe(self, seconds: float) -> None:
-        """Take one duration into account."""
-        self.buckets[bisect_left(BUCKETS_S, seconds)] += 1
-        self.count += 1
-        self.sum += seconds
-        self.squares += seconds * seconds
-        self.smallest = min(self.smallest, seconds)
-        self.largest = max(self.largest, seconds)
-
 
 class _Timing:
     """How long something takes, by label."""
@@ -87,7 +78,14 @@ class _Timing:
         if series is None:
             assert len(self.series) < LABELS_MAX, "labels come from a closed set"
             series = self.series[label] = _Durations()
-        series.observe(seconds)
+        series.buckets[bisect_left(BUCKETS_S, seconds)] += 1
+        series.count += 1
+        series.sum += seconds
+        series.squares += seconds * seconds
+        if seconds < series.smallest:
+            series.smallest = seconds
+        if seconds > series.largest:
+            series.largest = seconds
 
 
 class _Declared(msgspec.Struct, frozen=True):

@@ -7,9 +7,14 @@ import pytest
 import structlog
 from hypothesis import HealthCheck, settings
 
-# How fast a machine is, and what else it does, says nothing about the code.
+# How fast a machine is, and what else it does, says nothing about the code. Every
+# run draws the same examples.
 settings.register_profile(
-    "unhurried", deadline=None, suppress_health_check=[HealthCheck.too_slow]
+    "unhurried",
+    deadline=None,
+    derandomize=True,
+    database=None,
+    suppress_health_check=[HealthCheck.too_slow],
 )
 settings.load_profile("unhurried")
 

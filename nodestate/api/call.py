@@ -126,7 +126,7 @@ class Call(Caller):
         started_at_s: float,
     ) -> None:
         query = api_request.parse_query(query_text) if query_text else NO_QUERY
-        super().__init__(services, id_text, query, started_at_s)
+        Caller.__init__(self, services, id_text, query, started_at_s)
         self.request = request
         self._is_plain = not query_text or query_text in STALE_QUERIES
         self._content = b""
@@ -309,7 +309,7 @@ class Call(Caller):
     ) -> Reply:
         """Return an answer of JSON that is encoded already; a `Body` may be shared."""
         body = encoded if isinstance(encoded, Body) else Body(encoded)
-        if self.is_pretty():
+        if self.query and self.is_pretty():
             body = Body(prettify(body.plain))
         return Reply(status, JSON_TYPE + headers, body)
 

@@ -306,8 +306,7 @@ def decode_body(body: bytes, kind: type[T]) -> T:
 
 
 def _parse(body: bytes) -> Any:
-    part_count = body.count(b",") + body.count(b"{") + body.count(b"[")
-    if part_count > PARTS_MAX:
+    if len(body) > PARTS_MAX and sum(map(body.count, b",{[")) > PARTS_MAX:
         raise too_large("the number of values in the body", "PARTS_MAX", PARTS_MAX)
     try:
         return _STRICT.decode(body)

@@ -62,7 +62,6 @@ from nodestate.model.outcome import (
     Accepted,
     Answer,
     IdempotencyKey,
-    Outcome,
     Question,
     RefusalCode,
     Refused,
@@ -440,16 +439,25 @@ class Caller(ABC):
         try:
             if refuse_unknown(services.view.state(), command) is not None:
                 await self._wait_until_known(command)
-            outcome = await self._propose_signed(command)
-            while _is_outdated(outcome) and not self.is_out_of_time():
+            while True:
+                if self._need is not None:
+                    command = msgspec.structs.replace(
+                        command, asked_by=self.asked_by(), permit=self._permit
+                    )
+                outcome = await services.proposer.propose(
+                    command,
+                    deadline_s=self.remaining_s(),
+                    idempotency=self.idempotency(),
+                )
+                self.is_replayed = outcome.is_replayed
+                if not isinstance(outcome, Refused):
+                    return outcome
+                is_outdated = outcome.code is RefusalCode.OUTDATED_PERMIT
+                if not is_outdated or self.is_out_of_time():
+                    raise refused(outcome)
                 self.permit_again()
-                outcome = await self._propose_signed(command)
         finally:
             services.writing_count -= 1
-        self.is_replayed = outcome.is_replayed
-        if isinstance(outcome, Refused):
-            raise refused(outcome)
-        return outcome
 
     async def _wait_until_known(self, command: Command) -> None:
         """Return once the log takes such a command, or soon: then it says why it does not.
@@ -464,24 +472,11 @@ class Caller(ABC):
         ):
             await services.clock.sleep(LEADER_POLL_S)
 
-    async def _propose_signed(self, command: Command) -> Outcome:
-        if self._need is not None:
-            command = msgspec.structs.replace(
-                command, asked_by=self.asked_by(), permit=self._permit
-            )
-        return await self.services.proposer.propose(
-            command, deadline_s=self.remaining_s(), idempotency=self.idempotency()
-        )
-
     def has_used_key(self) -> bool:
         """Say whether something was asked under the same key before."""
         used = self.idempotency()
         known = self.services.view.state().idempotency_keys
         return used is not None and (self.asked_by(), used.key) in known
-
-
-def _is_outdated(outcome: Outcome) -> bool:
-    return isinstance(outcome, Refused) and outcome.code is RefusalCode.OUTDATED_PERMIT
 
 
 @lru_cache(maxsize=NODE_KEYS_KEPT_MAX)

@@ -89,17 +89,18 @@ def apply(
     A `request` that was applied before is not applied again: its first outcome comes
     back, and nothing changes.
     """
-    restores.drop_if_late(state, index)
+    if state.restore is not None:
+        restores.drop_if_late(state, index)
     if request is None or request.floor == 0:
         return _apply_command(state, index, command)
     known = requests.decide_request(state, request)
     if known is not None:
         return Applied(known, (), (), is_repeat=True)
-    if acl.is_outdated(state, command):
+    if command.permit is not None and acl.is_outdated(state, command):
         # Whoever asks it again, with a permit of now, asks for the first time.
         applied = Applied(acl.OUTDATED, (), ())
     elif request.idempotency is None:
-        applied = _apply_command(state, index, command)
+        applied = _APPLY.get(type(command), _apply_decided)(state, index, command)
     else:
         applied = _apply_under_key(state, index, command, request.idempotency)
     requests.evolve_request_answered(state, request, applied.outcome, index)
@@ -128,6 +129,8 @@ def _apply_decided(state: State, index: int, command: Command) -> Applied:
     decided = DECIDE[type(command)](state, command, index)
     if isinstance(decided, Refused):
         return Applied(decided, (), ())
+    if not decided:
+        return Applied(Accepted(node_count=len(state.nodes)), (), ())
     if len(decided) == 1 and isinstance(event := decided[0], NodeChanged):
         # Most entries. Nothing follows from it for jobs, so there is nothing to gather.
         state.indexes[event.table] = index
@@ -220,7 +223,9 @@ def check(state: State, command: Command) -> Refused | None:
     decide = DECIDE.get(type(command))
     if decide is not None:
         found = decide(state, command, index)
-        if not isinstance(found, Refused):
+        if isinstance(found, Refused) or not found:
+            return None
+        if len(found) > 1 or not isinstance(found[0], NodeChanged):
             decide_job_summaries(state, found, index)
     elif isinstance(command, RegisterNodes):
         cause = Cause(index, command.at_ns, command.seed)

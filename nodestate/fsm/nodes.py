@@ -514,21 +514,22 @@ def decide_set_eligibility(
     state: State, command: SetEligibility, index: int
 ) -> list[Event] | Refused:
     """Refuse to reopen a draining node: the drain closed it and must end first."""
-    node = state.node(command.key)
+    node, wanted = state.nodes.get(command.key), command.eligibility
     if node is None:
         return UNKNOWN_NODE
-    if command.eligibility not in (ELIGIBLE, INELIGIBLE):
+    is_opening = wanted == ELIGIBLE
+    if not is_opening and wanted != INELIGIBLE:
         return Refused(RefusalCode.INVALID, INVALID_ELIGIBILITY)
-    is_opening = command.eligibility == ELIGIBLE
-    if node.is_draining and is_opening:
+    if is_opening and node.drain_strategy is not None:
         return Refused(RefusalCode.CONFLICT, ELIGIBLE_WHILE_DRAINING)
-    if node.scheduling_eligibility == command.eligibility:
+    if node.scheduling_eligibility == wanted:
         return []
     message = MARKED_ELIGIBLE if is_opening else MARKED_INELIGIBLE
-    event = cluster_event(message, command.at_ns, index, reason_details(state, command))
+    details = reason_details(state, command) if command.reason else None
+    event = cluster_event(message, command.at_ns, index, details)
     updated = replace(
         node,
-        scheduling_eligibility=command.eligibility,
+        scheduling_eligibility=wanted,
         status_updated_at=command.at_ns // NANOSECONDS,
         events=add_node_events(node, event),
         modify_index=index,

@@ -555,9 +555,9 @@ class State:
         if key not in self.nodes:
             insort(self.node_keys, key)
         self.nodes[key] = node
-        if node.is_draining:
+        if node.drain_strategy is not None:
             self.draining_keys[key] = None
-        else:
+        elif self.draining_keys:
             self.draining_keys.pop(key, None)
 
     def remove_node(self, key: NodeKey) -> None:

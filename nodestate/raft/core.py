@@ -231,7 +231,7 @@ class Engine(DisarmedSyncObj):
         """Handle what has arrived, then do all that is due."""
         while self._inbox:
             self._on_message(*self._inbox.popleft())
-        if self.is_leader():
+        if self._state == LEADER:
             self._lead()
         else:
             self._count_votes()
@@ -274,7 +274,8 @@ class Engine(DisarmedSyncObj):
     def on_durable(self) -> None:
         """Send what waited for the disk, and count what is durable."""
         self._outbox.release()
-        self._wake()
+        if self._state != FOLLOWER or self._disk_awaited_since_s is not None:
+            self._wake()
 
     def post(self, peer_id: str, message: EngineMessage) -> None:
         """Send a message that shows our term or vote, once those are durable (F6)."""
@@ -510,7 +511,7 @@ class Engine(DisarmedSyncObj):
         if too much is not committed, and RequestError if the body is too large; then
         nothing was appended.
         """
-        if not self.is_leader() or self._transfer is not None:
+        if self._state != LEADER or self._transfer is not None:
             raise NoLeaderError(NO_LEADER)
         if self._uncommitted_bytes >= UNCOMMITTED_BYTES_MAX:
             raise TooBusyError(TOO_MUCH_UNCOMMITTED)
@@ -536,6 +537,9 @@ class Engine(DisarmedSyncObj):
         if is_heartbeat_due:
             self._heartbeat_due_at_s = now + self._timeouts.heartbeat_s
         is_round, self._is_round_due = self._is_round_due, False
+        is_for_all = is_heartbeat_due or is_round
+        if not is_for_all and self._followers.have_all(self._commit_index):
+            return
         leader = LeaderState(self._term, self._commit_index, self.surely_leads(), now)
         self._followers.send(
             leader, is_heartbeat_due=is_heartbeat_due, is_round=is_round
@@ -618,7 +622,8 @@ class Engine(DisarmedSyncObj):
             self._logger.error("message from leader malformed", peer=leader_id)
             return
         self._follow_leader(leader_id, message.term)
-        self._note_contact(message)
+        if not message.is_commit_only:
+            self._note_contact(message)
         if self._contact_commit_index is None:
             self._contact_commit_index = message.commit_index
         journal = self._journal
@@ -637,14 +642,16 @@ class Engine(DisarmedSyncObj):
             )
             self._reply(leader_id, message, verified_index=None, hint=hint)
             return
-        self._store(message)
+        if message.entries:
+            self._store(message)
         verified_index = message.prev_index + len(message.entries)
         self._commit_index = rules.follower_commit_index(
             message.commit_index,
             verified_index=verified_index,
             commit_index=self._commit_index,
         )
-        self._reply(leader_id, message, verified_index=verified_index)
+        if not message.is_commit_only:
+            self._reply(leader_id, message, verified_index=verified_index)
 
     def _store(self, message: AppendEntries) -> None:
         """Append what is new; cut only at a real conflict, never what is committed (F1)."""
@@ -670,7 +677,8 @@ class Engine(DisarmedSyncObj):
             is_changed = self._configurations.truncate_from(first)
         self._journal.append(new_entries)
         for entry in new_entries:
-            is_changed |= self._note_configuration(entry)
+            if entry.body[:1] == entries.CONFIGURATION_MARK:
+                is_changed |= self._note_configuration(entry)
         if is_changed:
             self._members_changed()
 
@@ -939,6 +947,10 @@ class Engine(DisarmedSyncObj):
 
     # What the replica asks
 
+    def leadership(self) -> tuple[int, int, str | None, bool]:
+        """Return a value that differs whenever role, term, leader or readiness does."""
+        return self._state, self._term, self._leader_id, self.is_ready_to_lead()
+
     def role(self) -> Role:
         """Return what this server is at the moment."""
         return _ROLES[self._state]
@@ -965,7 +977,7 @@ class Engine(DisarmedSyncObj):
 
     def is_ready_to_lead(self) -> bool:
         """Say whether it leads and has applied an entry of its own term (F11)."""
-        return self.is_leader() and self._applied_index >= self._noop_index
+        return self._state == LEADER and self._applied_index >= self._noop_index
 
     def surely_leads(self) -> bool:
         """Say whether it has committed an entry of its term, and no other can lead yet.

@@ -85,7 +85,7 @@ def decode_body(body: bytes) -> Body:
     """Return what a body holds; raises JournalError if that cannot be known."""
     if not body:
         raise JournalError("entry without a kind")
-    kind, payload = body[0], memoryview(body)[1:]
+    kind, payload = body[0], body[1:]
     try:
         if kind == COMMAND:
             return _envelope_decoder.decode(payload)

@@ -92,13 +92,15 @@ class Progress:
 
     def may_send(self, last_index: int) -> bool:
         """Say whether to send entries now."""
+        waiting_count = last_index - self.next_index + 1
+        if (
+            waiting_count < GATHERED_ENTRIES_MIN
+            and 0 < self._in_flight_bytes < SMALL_BYTES
+        ):
+            return False
         if self.is_probing or self.is_installing:
             return self.has_room()
-        waiting_count = last_index - self.next_index + 1
         if waiting_count <= 0:
-            return False
-        is_little_in_flight = 0 < self._in_flight_bytes < SMALL_BYTES
-        if is_little_in_flight and waiting_count < GATHERED_ENTRIES_MIN:
             return False
         return len(self._in_flight) < IN_FLIGHT_MESSAGES_MAX and self.has_room()
 
@@ -278,6 +280,14 @@ class Followers:
                 return True
         return False
 
+    def have_all(self, commit_index: int) -> bool:
+        """Say whether every follower was sent the whole log and this commit index."""
+        last_index = self._journal.last_index()
+        for progress in self._progress.values():
+            if not progress.has_all(last_index, commit_index):
+                return False
+        return True
+
     def send(
         self, leader: LeaderState, *, is_heartbeat_due: bool, is_round: bool
     ) -> None:
@@ -305,6 +315,9 @@ class Followers:
             is_due = is_heartbeat_due or progress.lacks_commit(
                 leader.commit_index, last_index
             )
+            if is_due and not is_heartbeat_due and progress.next_index > last_index:
+                self._send_commit(peer_id, progress, leader)
+                continue
             while is_due or progress.may_send(last_index):
                 if not self._send_entries(peer_id, progress, leader):
                     break
@@ -326,9 +339,27 @@ class Followers:
             self._last_sequence,
             last_sent_index=first - 1 + len(batch),
             commit_index=leader.commit_index,
-            byte_count=sum(len(entry.body) for entry in batch),
+            byte_count=sum([len(entry.body) for entry in batch]),
         )
         return True
+
+    def _send_commit(
+        self, peer_id: str, progress: Progress, leader: LeaderState
+    ) -> None:
+        """Send the commit index to a follower that was sent the whole log."""
+        self._last_sequence += 1
+        message = AppendEntries(
+            leader.term,
+            self._journal.last_index(),
+            self._journal.last_term(),
+            leader.commit_index,
+            self._last_sequence,
+            entries=(),
+            heard_sequence=0,
+            is_commit_only=True,
+        )
+        if self._send(peer_id, message):
+            progress.sent_commit_index = leader.commit_index
 
     def _send_empty(
         self, peer_id: str, progress: Progress, leader: LeaderState

@@ -89,6 +89,9 @@ class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False
     """Ask for a vote, or, before that, whether one would be given.
 
     `incarnation` is the candidate's, "" from a release that does not say so.
+
+    `is_commit_only` marks a message that is sent just to move the commit index. A follower
+    whose log matches need not answer it.
     """
 
     term: Natural
@@ -123,6 +126,7 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=Fal
     sequence: Natural
     entries: tuple[Entry, ...]
     heard_sequence: Natural | None = None
+    is_commit_only: bool = False
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):

@@ -8,7 +8,6 @@ them raise. Only this module imports PySyncObj.
 import _socket
 import pickle  # noqa: TID251  only to undo what importing PySyncObj does to it
 import socket
-from operator import attrgetter
 from typing import Any, Final, NoReturn
 
 import pysyncobj
@@ -119,17 +118,17 @@ class _NoPoller:
         """Return at once."""
 
 
-def _named(name: str) -> Any:
-    """Return a property that reads and writes a private attribute of the base.
-
-    Only for those that the base's constructor sets before it reads every attribute.
-    """
-    private = f"_SyncObj__{name}"
-
-    def write(self: object, value: object) -> None:
-        setattr(self, private, value)
-
-    return property(attrgetter(private), write)
+_PRIVATE_NAMES: Final = {
+    "_state": "raftState",
+    "_term": "raftCurrentTerm",
+    "_voted_for": "votedForNodeId",
+    "_leader_id": "raftLeader",
+    "_commit_index": "raftCommitIndex",
+    "_applied_index": "raftLastApplied",
+    "_noop_index": "noopIDx",
+    "_election_due_at_s": "raftElectionDeadline",
+}
+"""Our name and the base's for each attribute; both lead to one slot."""
 
 
 class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
@@ -138,14 +137,16 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
     This class has the base's name, so that `__x` here is the base's own `__x`.
     """
 
-    _state: int = _named("raftState")
-    _term: int = _named("raftCurrentTerm")
-    _voted_for: str | None = _named("votedForNodeId")
-    _leader_id: str | None = _named("raftLeader")
-    _commit_index: int = _named("raftCommitIndex")
-    _applied_index: int = _named("raftLastApplied")
-    _noop_index: int = _named("noopIDx")
-    _election_due_at_s: float = _named("raftElectionDeadline")
+    __slots__ = tuple(_PRIVATE_NAMES)
+
+    _state: int
+    _term: int
+    _voted_for: str | None
+    _leader_id: str | None
+    _commit_index: int
+    _applied_index: int
+    _noop_index: int
+    _election_due_at_s: float
 
     def __init__(self, server_id: str, journal_view: JournalView) -> None:
         super().__init__(
@@ -265,5 +266,8 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
     def destroy(self) -> None:
         """Do nothing: journal and transport are closed by their owner."""
 
+
+for _name, _private in _PRIVATE_NAMES.items():
+    setattr(_SyncObj, f"_SyncObj__{_private}", getattr(_SyncObj, _name))
 
 DisarmedSyncObj = _SyncObj

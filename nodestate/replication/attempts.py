@@ -154,7 +154,7 @@ class AttemptBook:
         """Begin an attempt; `close` must follow before the next one."""
         assert pending.attempt is None, "one attempt at a time"
         self._last_attempt_id += 1
-        ending: asyncio.Future[Ending] = asyncio.get_running_loop().create_future()
+        ending: asyncio.Future[Ending] = asyncio.Future()
         attempt = Attempt(self._last_attempt_id, pending, give_up_at_s, is_only, ending)
         pending.attempt = attempt
         self._by_id[attempt.attempt_id] = attempt
@@ -287,8 +287,6 @@ class Appender:
         """
         engine = self._engine
         if engine is None:
-            return False
-        if engine.is_transferring():
             return False
         if engine.is_leader():
             return self._append(engine, attempt, body)

@@ -7,7 +7,6 @@ applies an id once.
 """
 
 import asyncio
-from collections.abc import Callable
 from typing import Final
 
 from nodestate.clock import TIMER_GRAIN_S, Clock, IdSource, Timer
@@ -35,13 +34,12 @@ from nodestate.settings import ServerConfig
 
 FORGOTTEN: Final = "request id is no longer remembered: too much was asked meanwhile"
 UNKNOWN: Final = "outcome unknown: not applied before the deadline"
+_NO_LEADER: Final = NotAppended(NO_LEADER)
 RETRY_S_MIN: Final = 0.01
 RETRY_S_MAX: Final = 0.1
 EXPIRY_S_MIN: Final = 0.05
 """Deadlines are checked together, no more often than this: a timer for each proposal would
 cost as much as sending it."""
-
-Encode = Callable[[Pending], bytes]
 
 
 class LogProposer:
@@ -81,38 +79,35 @@ class LogProposer:
         idempotency: IdempotencyKey | None = None,
     ) -> Outcome:
         """Return once `command` is applied here, on this server."""
-        refused = self._check(command)
-        if refused is not None:
-            return refused
-        command = self._readable_by_all(command)
-
-        def encode(pending: Pending) -> bytes:
-            return _encode(pending, command, idempotency)
-
-        return _outcome_of(await self._carry_out(encode, deadline_s=deadline_s))
+        checked = self._checked(command)
+        if isinstance(checked, Refused):
+            return checked
+        resolved = await self._carry_out(checked, idempotency, deadline_s)
+        assert resolved.outcome is not None, "a command has an outcome"
+        return resolved.outcome
 
     async def propose_as_leader(
         self, command: Command, *, term: int, deadline_s: float
     ) -> Outcome:
         """Propose a command only if this server leads in `term`, and try only once."""
-        refused = self._check(command)
-        if refused is not None:
-            return refused
-        command = self._readable_by_all(command)
+        checked = self._checked(command)
+        if isinstance(checked, Refused):
+            return checked
         self._enter()
         started_at_s = self._clock.monotonic_s()
         book = self._replica.attempts
         pending = book.begin()
         attempt = book.open(pending, started_at_s + deadline_s, is_only=True)
         try:
-            body = _encode(pending, command, None)
+            body = _encode(pending, checked, None)
             self._replica.appender.append_as_leader(attempt, body, term=term)
             match await self._ending_of(attempt):
                 case Resolved(is_stale=True):
                     book.renew(pending.origin, self._ids.new_id())
                     raise NoLeaderError(FORGOTTEN)
-                case Resolved() as resolved:
-                    return _outcome_of(resolved)
+                case Resolved(outcome=outcome):
+                    assert outcome is not None, "a command has an outcome"
+                    return outcome
                 case NotAppended(reason):
                     raise not_taken(reason)
                 case MaybeAppended() | Expired():
@@ -124,25 +119,28 @@ class LogProposer:
 
     async def barrier(self, *, deadline_s: float) -> int:
         """Commit an entry that changes nothing, and return its index once applied here."""
+        return (await self._carry_out(None, None, deadline_s)).at_index
 
-        def encode(pending: Pending) -> bytes:
-            return entries.encode_barrier(pending.origin)
-
-        return (await self._carry_out(encode, deadline_s=deadline_s)).at_index
-
-    def _check(self, command: Command) -> Refused | None:
+    def _checked(self, command: Command) -> Command | Refused:
+        """Return the command as it may enter the log, or why it may not."""
+        state = self._replica.state()
         # A command that makes the state machine raise must fail here, where it costs one
         # request: as an entry of the log it would stop every server.
-        return machine.check(self._replica.state(), command)
+        refused = machine.check(state, command)
+        if refused is not None:
+            return refused
+        if state.version < SECOND_RELEASE_VERSION:
+            # A server of the first release would drop these fields, and there may be one.
+            return without_newer_fields(command)
+        return command
 
-    def _readable_by_all(self, command: Command) -> Command:
-        """Drop what a server of the first release would drop, while there may be one."""
-        if self._replica.state().version >= SECOND_RELEASE_VERSION:
-            return command
-        return without_newer_fields(command)
-
-    async def _carry_out(self, encode: Encode, *, deadline_s: float) -> Resolved:
-        """Try until it is applied here or the time is over.
+    async def _carry_out(
+        self,
+        command: Command | None,
+        idempotency: IdempotencyKey | None,
+        deadline_s: float,
+    ) -> Resolved:
+        """Try until it is applied here or the time is over; `None` is a barrier.
 
         Every attempt appends the same bytes: the state machine applies an id once, however
         often it is in the log.
@@ -153,14 +151,14 @@ class LogProposer:
         book = self._replica.attempts
         pending = book.begin()
         try:
-            body, reason = encode(pending), NO_LEADER
+            body, reason = _encode(pending, command, idempotency), NO_LEADER
             while True:
                 if self._clock.monotonic_s() >= give_up_at_s:
                     if pending.may_be_applied:
                         raise OutcomeUnknownError(UNKNOWN)
                     # Every attempt so far has certainly left nothing in the log.
                     raise not_taken(reason)
-                ending: Ending = NotAppended(NO_LEADER)
+                ending: Ending = _NO_LEADER
                 attempt = book.open(pending, give_up_at_s)
                 try:
                     if self._replica.appender.submit(attempt, body):
@@ -191,7 +189,7 @@ class LogProposer:
                 book.finish(pending)
                 book.renew(pending.origin, self._ids.new_id())
                 pending = book.begin()
-                body, reason = encode(pending), NO_LEADER
+                body, reason = _encode(pending, command, idempotency), NO_LEADER
         finally:
             book.finish(pending)
             self._leave(started_at_s)
@@ -233,13 +231,10 @@ class LogProposer:
 
 
 def _encode(
-    pending: Pending, command: Command, idempotency: IdempotencyKey | None
+    pending: Pending, command: Command | None, idempotency: IdempotencyKey | None
 ) -> bytes:
+    if command is None:
+        return entries.encode_barrier(pending.origin)
     return entries.encode_command(
         pending.origin, command, floor=pending.floor, idempotency=idempotency
     )
-
-
-def _outcome_of(resolved: Resolved) -> Outcome:
-    assert resolved.outcome is not None, "a command has an outcome"
-    return resolved.outcome

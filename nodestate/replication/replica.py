@@ -11,17 +11,16 @@ import heapq
 from collections.abc import Callable, Sequence
 from typing import Final
 
-import msgspec
 import structlog
 
-from nodestate.clock import Clock, IdSource, Timer
+from nodestate.clock import Clock, IdSource, Timer, Wakeup
 from nodestate.errors import NodestateError
 from nodestate.fsm import machine, requests
 from nodestate.fsm.digests import Digester
 from nodestate.fsm.state import State
 from nodestate.history import EventHistory, attribution_of
 from nodestate.model.event import Event
-from nodestate.model.outcome import Origin
+from nodestate.model.outcome import Origin, Request
 from nodestate.ports import (
     Disk,
     LeadershipStatus,
@@ -205,15 +204,6 @@ _COUNTED: Final = (AppendReply, VoteReply, SnapshotReply, StateDigest)
 """Votes, acknowledgements and digests: they count only if they come from a member."""
 
 
-class View(msgspec.Struct, frozen=True, gc=False):
-    """What `on_change` callbacks are told of; only a tick changes it."""
-
-    role: Role
-    term: int
-    leader_id: str | None
-    is_ready_to_lead: bool
-
-
 class Replica:
     """One server's part in the cluster, and its copy of the state."""
 
@@ -262,7 +252,7 @@ class Replica:
         self._reads = Reads(self, clock=clock, spawner=spawner)
         self._applied_waiters = AppliedWaiters(clock)
         self._change_waiters = ChangeWaiters(clock)
-        self._touched: dict[WatchKey, None] = {}
+        self._touched: list[WatchKey] = []
         self._on_change: list[Callable[[], None]] = []
         self.history = EventHistory(
             config.event_history_max, config.event_history_bytes_max
@@ -272,10 +262,11 @@ class Replica:
         self._status = StatusCache(
             config.name, clock, self.peers.is_refused_as_no_member
         )
-        self._last_view: View | None = None
+        self._leadership: object = None
+        self._leader_id: str | None = ""  # as last logged
         self._is_caught_up = False
         self._applied_bytes = 0  # since the last tick
-        self._woken = asyncio.Event()
+        self._woken = Wakeup()
         self._timer: Timer | None = None
         self._failure: NodestateError | None = None
         self._declare(metrics)
@@ -344,13 +335,14 @@ class Replica:
         """Tick whenever something has happened, and a few times per heartbeat."""
         self._set_timer()
         while True:
-            await self._woken.wait()
-            self._woken.clear()
+            if not self._woken.is_set:
+                await self._woken.next()
+            self._woken.is_set = False
             if self._failure is not None:
                 raise self._failure
             if self.engine is not None:
                 self._tick(self.engine)
-            if self._woken.is_set():
+            if self._woken.is_set:
                 # Let other tasks run, however much is to be applied.
                 await asyncio.sleep(0)
 
@@ -366,37 +358,39 @@ class Replica:
     def _tick(self, engine: Engine) -> None:
         applied_before = engine.applied_index()
         engine.tick()
-        view = View(
-            engine.role(), engine.term(), engine.leader_id(), engine.is_ready_to_lead()
-        )
-        if view != self._last_view:
+        leadership = engine.leadership()
+        has_changed = leadership != self._leadership
+        if has_changed:
+            self._leadership = leadership
             self._status.forget()
-        if engine.applied_index() > applied_before:
+        entry_count = engine.applied_index() - applied_before
+        if entry_count:
             self._tell_applied(engine)
-            entry_count = engine.applied_index() - applied_before
             byte_count, self._applied_bytes = self._applied_bytes, 0
             self.snapshots.on_applied(entry_count, byte_count)
         if not self._is_caught_up:
             # Asked at every tick: after a snapshot there may be nothing left to apply.
             self._is_caught_up = engine.is_caught_up()
-        if view != self._last_view:
-            self._note_change(engine, view)
+        if has_changed:
+            self._note_change(engine)
 
     def _tell_applied(self, engine: Engine) -> None:
-        self._watch.wake(self._touched)
+        self._watch.wake(dict.fromkeys(self._touched))
         self._touched.clear()
         self._applied_waiters.wake(engine.applied_index())
 
-    def _note_change(self, engine: Engine, view: View) -> None:
-        before, self._last_view = self._last_view, view
+    def _note_change(self, engine: Engine) -> None:
         if engine.is_leader():
             self.snapshots.on_elected()
         else:
             self.snapshots.on_deposed()
-        if before is None or before.leader_id != view.leader_id:
+        if engine.leader_id() != self._leader_id:
+            self._leader_id = engine.leader_id()
             self._leader_changes.add()
-            self._logger.info("leader changed", leader=view.leader_id, term=view.term)
-            self.attempts.on_leader_changed(view.leader_id)
+            self._logger.info(
+                "leader changed", leader=self._leader_id, term=engine.term()
+            )
+            self.attempts.on_leader_changed(self._leader_id)
         self._change_waiters.wake()
         for callback in self._on_change:
             callback()
@@ -429,22 +423,22 @@ class Replica:
             raise
 
     def _apply_command(self, entry: Entry, envelope: Envelope) -> None:
-        index = entry.index
-        is_timed = index % ENTRIES_PER_TIMING == 0
-        started_s = self._clock.monotonic_s() if is_timed else 0.0
-        applied = machine.apply(
-            self._state, index, envelope.command, envelope.request()
-        )
-        if is_timed:
+        index, state, command = entry.index, self._state, envelope.command
+        request = Request(envelope.origin, envelope.floor, envelope.idempotency)
+        if index % ENTRIES_PER_TIMING:
+            applied = machine.apply(state, index, command, request)
+        else:
+            started_s = self._clock.monotonic_s()
+            applied = machine.apply(state, index, command, request)
             self._apply_timing.observe(self._clock.monotonic_s() - started_s)
-        for key in applied.keys:
-            self._touched[key] = None
+        self._touched += applied.keys
         if applied.events:
-            attribution = attribution_of(self._state, envelope.command)
+            attribution = attribution_of(state, command)
             self.history.add(index, applied.events, len(entry.body), attribution)
             for callback in self._on_applied:
                 callback(index, applied.events)
-        self.attempts.resolve(envelope.origin, Resolved(index, applied.outcome))
+        if envelope.origin.server_id == self._server_id:
+            self.attempts.resolve(envelope.origin, Resolved(index, applied.outcome))
 
     def on_applied(self, callback: AppliedCallback) -> None:
         """Call back with the index and events of each entry that had any.

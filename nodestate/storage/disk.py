@@ -12,6 +12,7 @@ import stat
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
@@ -20,6 +21,7 @@ import structlog
 from nodestate.errors import JournalError, system_reason
 from nodestate.portable import forget_cached, sync_all, sync_data
 from nodestate.ports import DiskFile
+from nodestate.storage.writer import WriterThread
 
 log = structlog.get_logger(__name__)
 
@@ -46,7 +48,7 @@ class SystemDisk:
     def __init__(self, path: Path) -> None:
         self._path = path
         self._lock: int | None = None
-        self._writer = ThreadPoolExecutor(1, "journal-writer")
+        self._writer = WriterThread()
         self._maker = ThreadPoolExecutor(1, "journal-maker")
         self._snapshot_writer = ThreadPoolExecutor(1, "snapshot-writer")
         self._staged_count = 0
@@ -195,7 +197,7 @@ class SystemDisk:
 class SystemFile:
     """A file whose writes and syncs happen on the writer thread, one after another."""
 
-    def __init__(self, path: Path, descriptor: int, writer: ThreadPoolExecutor) -> None:
+    def __init__(self, path: Path, descriptor: int, writer: WriterThread) -> None:
         self._path = path
         self._descriptor = descriptor
         self._writer = writer
@@ -225,26 +227,26 @@ class SystemFile:
         All on the writer thread, in one call. After an error the file cannot be written any
         more: what is on disk is unknown.
         """
-        await asyncio.get_running_loop().run_in_executor(
-            self._writer, self._write, offset, data, trailer, note
-        )
+        await self._writer.run(partial(self._write, offset, data, trailer, note))
 
     def write_and_sync_now(
         self, offset: int, data: bytes, *, trailer: bytes = b""
     ) -> None:
         """Do the same, blocking the event loop."""
-        self._writer.submit(self._write, offset, data, trailer).result()
+        self._writer.run_now(partial(self._write, offset, data, trailer))
 
     def overwrite_start(self, data: bytes) -> None:
         """Overwrite the first bytes, on the calling thread."""
-        with _as_journal_error("write", self._path):
+        try:
             _write_all(self._descriptor, data, 0)
+        except OSError as error:
+            raise _journal_error("write", self._path, error) from error
 
     def close(self) -> None:
         """Close the file once the writer thread is done with it."""
         if not self._is_closed:
             self._is_closed = True
-            self._writer.submit(os.close, self._descriptor).result()
+            self._writer.run_now(partial(os.close, self._descriptor))
 
     def _write(
         self,
@@ -257,10 +259,12 @@ class SystemFile:
             raise JournalError(f"{self._path} has failed before and is not tried again")
         # Any exception below leaves this set.
         self._has_failed = True
-        with _as_journal_error("write", self._path):
+        try:
             _write_all(self._descriptor, data, offset)
             sync_data(self._descriptor)
             _write_all(self._descriptor, trailer, offset + len(data))
+        except OSError as error:
+            raise _journal_error("write", self._path, error) from error
         if note is not None:
             file, content = note
             file.overwrite_start(content)
@@ -395,8 +399,11 @@ def _as_journal_error(action: str, path: Path) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        reason = system_reason(error)
-        raise JournalError(f"cannot {action} {path}: {reason}") from error
+        raise _journal_error(action, path, error) from error
+
+
+def _journal_error(action: str, path: Path, error: OSError) -> JournalError:
+    return JournalError(f"cannot {action} {path}: {system_reason(error)}")
 
 
 def _unfinished(path: Path) -> Path:

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple, Never, Self
 import msgspec
 import structlog
 
-from nodestate.clock import Clock, Timer
+from nodestate.clock import Clock, Timer, Wakeup
 from nodestate.errors import CorruptRecordError, JournalError
 from nodestate.ports import Disk, DiskFile, Metrics
 from nodestate.storage.records import (
@@ -522,7 +522,7 @@ class Journal:
         self._durable_position = recovered.position
         self._buffer: deque[Entry | _Change] = deque()
         self._buffered_bytes = 0
-        self._arrived = asyncio.Event()
+        self._arrived = Wakeup()
         self._segments = deque(recovered.segments)
         # Older segments can be spared once the header of this one is durable.
         self._sparing_number = 0 if recovered.is_old_format else recovered.number
@@ -613,7 +613,7 @@ class Journal:
         """Return the term of the entry at `index`, which must be there or be the base."""
         if index == self._base.index:
             return self._base.term
-        return self.entry(index).term
+        return self._entries[self._offset_of(index)].term
 
     def entries_from(self, index: int, bytes_max: int) -> tuple[Entry, ...]:
         """Return entries from `index` on: as many as fit, at least one if there is one.
@@ -635,15 +635,16 @@ class Journal:
     def append(self, entries: Sequence[Entry]) -> None:
         """Add entries that follow the last one; all of them or, if one cannot be, none."""
         self._check_usable()
-        index, term, added_bytes = self.last_index(), self.last_term(), 0
+        last = self._entries[-1] if self._entries else self._base
+        added_bytes = 0
         for entry in entries:
-            assert entry.index == index + 1, (entry.index, index)
-            assert entry.term >= term, (entry.term, term)
+            assert entry.index == last.index + 1, (entry.index, last.index)
+            assert entry.term >= last.term, (entry.term, last.term)
             record_bytes = ENTRY_OVERHEAD_BYTES + len(entry.body)
             if record_bytes > PAYLOAD_BYTES_MAX:
                 raise JournalError(f"entry of {len(entry.body)} bytes is too large")
-            index, term = entry.index, entry.term
             added_bytes += record_bytes
+            last = entry
         first_position = self._position + 1
         self._position += len(entries)
         self._entries.extend(entries)
@@ -752,8 +753,7 @@ class Journal:
                     await self._write_round()
                     on_durable()
                 else:
-                    self._arrived.clear()
-                    await self._arrived.wait()
+                    await self._arrived.next()
         except JournalError as error:
             self._failure = str(error)
             raise
@@ -835,7 +835,7 @@ class Journal:
         )
 
     def _offset_of(self, index: int) -> int:
-        offset = index - self.first_index()
+        offset = index - self._base.index - 1
         assert 0 <= offset < len(self._entries), index
         return offset
 
@@ -910,28 +910,38 @@ class Journal:
         if start == 0:
             parts.append(self._encode_header(synced))
             self._offset += len(parts[0])
-        while self._buffer and self._offset - start < ROUND_BYTES_MAX:
-            record_bytes = self._next_bytes()
-            if not self._fits(self._offset + record_bytes):
-                break
-            change = self._buffer.popleft()
-            position += 1
+        buffer, number = self._buffer, self._number
+        first_offset = offset = self._offset
+        round_end = start + ROUND_BYTES_MAX
+        file_end = self._file_bytes - RECORD_BYTES_MIN  # room for the closing mark
+        while buffer and offset < round_end:
+            change = buffer[0]
             if isinstance(change, Entry):
-                head = encode_entry_head(
-                    change, position, synced, self._number, self._offset
+                end = offset + ENTRY_OVERHEAD_BYTES + len(change.body)
+                if end > file_end:
+                    break
+                position += 1
+                parts.append(
+                    encode_entry_head(change, position, synced, number, offset)
                 )
-                parts += (head, change.body)
+                parts.append(change.body)
                 self._written_log_end = change
-                highest_index = max(highest_index, change.index)
+                if change.index > highest_index:
+                    highest_index = change.index
             else:
+                end = offset + RECORD_BYTES_MIN + len(change.payload)
+                if end > file_end:
+                    break
+                position += 1
                 kind, payload, self._written_log_end = change
                 parts.append(self._encode(kind, payload, position, synced))
                 if kind is Kind.HARD_STATE:
                     self._written_hard_state = decode_hard_state(payload)
                 elif kind is Kind.SNAPSHOT:
                     highest_index = max(highest_index, change.log_end.index)
-            self._offset += record_bytes
-            self._buffered_bytes -= record_bytes
+            buffer.popleft()
+            self._offset = offset = end
+        self._buffered_bytes -= offset - first_offset
         assert position > synced
         self._segments[-1].highest_index = highest_index
         mark = self._encode(Kind.SYNCED, b"", position, position)

@@ -14,6 +14,7 @@ def test_a_server_that_still_owes_an_acknowledgement_is_sent_its_removal():
             leader = cluster.leader()
             gone = next(one for one in cluster.servers.values() if one is not leader)
             gone.replica.engine.on_durable = lambda: None  # as with a slow disk
+            leader.replica.engine._heartbeat_due_at_s += 0.2  # none comes in between
             await leader.proposer.propose(registration(KEY), deadline_s=3.0)
 
             await leader.administration.remove_server(gone.server_id, deadline_s=3.0)

@@ -1,0 +1,71 @@
+"""The thread that writes and syncs the journal.
+
+It is no `ThreadPoolExecutor`, whose locks and chained futures cost more processor time than
+a small write and its sync.
+"""
+
+import asyncio
+import weakref
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import suppress
+from queue import SimpleQueue
+from threading import Thread
+
+Work = Callable[[], None]
+_Result = asyncio.Future[None] | Future[None]
+_Queue = SimpleQueue[tuple[Work, _Result] | None]
+
+
+class WriterThread:
+    """Runs work in the order given, also if whoever waits for it is cancelled."""
+
+    def __init__(self) -> None:
+        self._queue: _Queue = SimpleQueue()
+        self._thread = Thread(
+            target=_serve, args=(self._queue,), name="journal-writer", daemon=True
+        )
+        self._thread.start()
+        self._stop = weakref.finalize(self, self._queue.put, None)
+
+    def run(self, work: Work) -> asyncio.Future[None]:
+        assert self._stop.alive, "the disk is closed"
+        result: asyncio.Future[None] = asyncio.Future()
+        self._queue.put((work, result))
+        return result
+
+    def run_now(self, work: Work) -> None:
+        """Block until the work is done."""
+        assert self._stop.alive, "the disk is closed"
+        result: Future[None] = Future()
+        self._queue.put((work, result))
+        result.result()
+
+    def shutdown(self) -> None:
+        """Wait for all work, and end the thread."""
+        self._stop()
+        self._thread.join()
+
+
+def _serve(queue: _Queue) -> None:
+    for work, result in iter(queue.get, None):
+        failure = None
+        try:
+            work()
+        except Exception as error:  # noqa: BLE001  raised where the result is awaited
+            failure = error
+        del work  # it holds the written bytes, and its file
+        if isinstance(result, Future):
+            _finish(result, failure)
+        else:
+            with suppress(RuntimeError):  # the loop is closed: nobody waits
+                result.get_loop().call_soon_threadsafe(_finish, result, failure)
+
+
+def _finish(result: _Result, failure: Exception | None) -> None:
+    if result.cancelled():
+        return
+    if failure is None:
+        result.set_result(None)
+    else:
+        result.set_exception(failure)
