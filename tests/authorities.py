@@ -3,14 +3,12 @@
 import contextlib
 import ssl
 import time
-from pathlib import Path
-from typing import Any
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
-from nodestate.certificates import Authority, Pair, Subject, new_authority, validity_of
+from nodestate.certificates import Pair, Subject, new_authority, validity_of
 from nodestate.settings import peer_dns_name
 
 DAY_NS = 86_400_000_000_000
@@ -18,20 +16,20 @@ VERSION_3, VERSION_2 = b"\xa0\x03\x02\x01\x02", b"\xa0\x03\x02\x01\x01"
 """How a certificate says of which version of X.509 it is."""
 
 
-def make_authority() -> Authority:
+def make_authority():
     return new_authority(validity_of(time.time_ns(), 1))
 
 
 def server_pair(
-    authority: Authority,
-    name: str = "server1",
+    authority,
+    name="server1",
     *,
-    region: str = "global",
-    days_ago: float = 0,
-    days: int = 1,
-    dns_names: tuple[str, ...] | None = None,
-    is_server: bool = True,
-) -> Pair:
+    region="global",
+    days_ago=0,
+    days=1,
+    dns_names=None,
+    is_server=True,
+):
     """A certificate of so many days, which may be over; by default as `tls cert create`."""
     if dns_names is None:
         dns_names = (peer_dns_name(name, region), "localhost")
@@ -43,7 +41,7 @@ def server_pair(
     )
 
 
-def altered(authority: Authority, pair: Pair, old: bytes, new: bytes) -> Pair:
+def altered(authority, pair, old, new):
     """The certificate with other bytes in it, as no library would make it, and signed.
 
     The authority must be a derived one: all signatures of Ed25519 have one length.
@@ -60,26 +58,26 @@ def altered(authority: Authority, pair: Pair, old: bytes, new: bytes) -> Pair:
     return Pair(ssl.DER_cert_to_PEM_cert(content).encode(), pair.key_pem)
 
 
-def write_secret(path: Path, content: bytes, mode: int = 0o600) -> str:
+def write_secret(path, content, mode=0o600):
     path.write_bytes(content)
     path.chmod(mode)
     return str(path)
 
 
-def write_pair(directory: Path, stem: str, pair: Pair) -> tuple[str, str]:
+def write_pair(directory, stem, pair):
     """Return the paths of certificate and key."""
     certificate = directory / f"{stem}.pem"
     certificate.write_bytes(pair.certificate_pem)
     return str(certificate), write_secret(directory / f"{stem}-key.pem", pair.key_pem)
 
 
-def write_authority(directory: Path, *authorities: Authority, stem: str = "ca") -> str:
+def write_authority(directory, *authorities, stem="ca"):
     path = directory / f"{stem}.pem"
     path.write_bytes(b"".join(each.pair.certificate_pem for each in authorities))
     return str(path)
 
 
-def peer_settings(directory: Path, pair: Pair, *trusted: Authority) -> dict[str, Any]:
+def peer_settings(directory, pair, *trusted):
     """Write what a server needs for its peers, and return the settings."""
     directory.mkdir(exist_ok=True)
     certificate, key = write_pair(directory, "peer", pair)
@@ -90,9 +88,7 @@ def peer_settings(directory: Path, pair: Pair, *trusted: Authority) -> dict[str,
     }
 
 
-def shake_hands(
-    accepting: ssl.SSLContext, dialling: ssl.SSLContext
-) -> tuple[ssl.SSLObject, ssl.SSLObject]:
+def shake_hands(accepting, dialling):
     """Do the whole handshake in memory; `ssl.SSLError` of whichever end refuses."""
     to_dialling, to_accepting = ssl.MemoryBIO(), ssl.MemoryBIO()
     client = dialling.wrap_bio(to_dialling, to_accepting)

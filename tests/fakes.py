@@ -7,16 +7,13 @@ time. `FakeReplica` holds a state and applies through the real state machine;
 
 import asyncio
 import heapq
-from collections.abc import Awaitable, Callable, Sequence
-from typing import Final
 
 from nodestate.errors import NoLeaderError, RequestError
 from nodestate.fsm import machine
 from nodestate.fsm.state import State
 from nodestate.history import EventHistory, attribution_of
-from nodestate.model.command import Command
 from nodestate.model.encoding import MSGPACK
-from nodestate.model.outcome import IdempotencyKey, Origin, Outcome, Request
+from nodestate.model.outcome import Origin, Request
 from nodestate.ports import (
     LeadershipStatus,
     LogEnds,
@@ -29,12 +26,12 @@ from nodestate.ports import (
 )
 from nodestate.watch import Watch
 
-START_NS: Final = 1_700_000_000_000_000_000
-SETTLE_ROUNDS: Final = 20
+START_NS = 1_700_000_000_000_000_000
+SETTLE_ROUNDS = 20
 """Turns of the loop after which whatever could run without time passing has run."""
 
 
-async def settle() -> None:
+async def settle():
     """Let every task run until it waits for something."""
     # asyncio has no public way to ask for this. A loop without the queue takes all turns.
     ready = getattr(asyncio.get_running_loop(), "_ready", True)
@@ -50,11 +47,11 @@ async def settle() -> None:
 class FakeTimer:
     """A callback that the fake clock will run, unless it is called off."""
 
-    def __init__(self, callback: Callable[[], None]) -> None:
+    def __init__(self, callback):
         self.callback = callback
         self.is_cancelled = False
 
-    def cancel(self) -> None:
+    def cancel(self):
         self.is_cancelled = True
 
 
@@ -66,21 +63,21 @@ class FakeClock:
     came due runs late, with the next `step`.
     """
 
-    def __init__(self, now_ns: int = START_NS, *, began_s: float = 0.0) -> None:
+    def __init__(self, now_ns=START_NS, *, began_s=0.0):
         """`began_s` is what the monotonic clock shows first: any number, as it may."""
         self._began_s = began_s
         self._elapsed_ns = 0
         self._now_ns = now_ns
-        self._timers: list[tuple[int, int, FakeTimer]] = []
+        self._timers = []
         self._timer_count = 0
 
-    def now_ns(self) -> int:
+    def now_ns(self):
         return self._now_ns
 
-    def monotonic_s(self) -> float:
+    def monotonic_s(self):
         return self._began_s + self._elapsed_ns / 1e9
 
-    async def sleep(self, seconds: float) -> None:
+    async def sleep(self, seconds):
         if seconds <= 0:
             await asyncio.sleep(0)
             return
@@ -91,14 +88,14 @@ class FakeClock:
         finally:
             timer.cancel()
 
-    def call_later(self, seconds: float, callback: Callable[[], None]) -> FakeTimer:
+    def call_later(self, seconds, callback):
         timer = FakeTimer(callback)
         self._timer_count += 1
         due_ns = self._elapsed_ns + max(round(seconds * 1e9), 0)
         heapq.heappush(self._timers, (due_ns, self._timer_count, timer))
         return timer
 
-    async def step(self, seconds: float) -> None:
+    async def step(self, seconds):
         """Let that much time pass, and everything run that it makes run."""
         await settle()
         until_ns = self._elapsed_ns + round(seconds * 1e9)
@@ -111,19 +108,19 @@ class FakeClock:
         self._pass(until_ns - self._elapsed_ns)
         await settle()
 
-    def pause(self, seconds: float) -> None:
+    def pause(self, seconds):
         """Let time pass while nothing runs: SIGSTOP."""
         self._pass(round(seconds * 1e9))
 
-    def set_back(self, seconds: float) -> None:
+    def set_back(self, seconds):
         """Move the wall clock alone, as a correction of the machine's time does."""
         self._now_ns -= round(seconds * 1e9)
 
-    def suspend(self, seconds: float) -> None:
+    def suspend(self, seconds):
         """Let wall time pass while the monotonic clock stands: a laptop asleep."""
         self._now_ns += round(seconds * 1e9)
 
-    def _pass(self, duration_ns: int) -> None:
+    def _pass(self, duration_ns):
         if duration_ns > 0:
             self._elapsed_ns += duration_ns
             self._now_ns += duration_ns
@@ -132,38 +129,36 @@ class FakeClock:
 class SequentialIds:
     """Ids, seeds and jitter in a fixed order; `jitter_value` is what every jitter is."""
 
-    def __init__(self, jitter_value: float = 0.5) -> None:
+    def __init__(self, jitter_value=0.5):
         self._count = 0
         self.jitter_value = jitter_value
 
-    def new_id(self) -> str:
+    def new_id(self):
         self._count += 1
         return f"00000000-0000-4000-8000-{self._count:012x}"
 
-    def new_seed(self) -> bytes:
+    def new_seed(self):
         self._count += 1
         return self._count.to_bytes(16, "big")
 
-    def jitter(self) -> float:
+    def jitter(self):
         return self.jitter_value
 
 
 class FakeLeadership:
     """Leadership that a test gives and takes."""
 
-    def __init__(self, *, is_leader: bool = True, term: int = 1) -> None:
+    def __init__(self, *, is_leader=True, term=1):
         self.server_id = "server1"
-        self.leader_id: str | None = "server1" if is_leader else None
+        self.leader_id = "server1" if is_leader else None
         self.term = term
         self.is_ready = is_leader
-        self.last_contact_s: float | None = 0.0 if is_leader else None
-        self.addresses: Sequence[ServerAddress] = (
-            ServerAddress("server1", "127.0.0.1:4647", "127.0.0.1:4646"),
-        )
-        self.applied_index: Callable[[], int] = lambda: 0
-        self._callbacks: list[Callable[[], None]] = []
+        self.last_contact_s = 0.0 if is_leader else None
+        self.addresses = (ServerAddress("server1", "127.0.0.1:4647", "127.0.0.1:4646"),)
+        self.applied_index = lambda: 0
+        self._callbacks = []
 
-    def status(self) -> LeadershipStatus:
+    def status(self):
         is_leader = self.leader_id == self.server_id
         return LeadershipStatus(
             server_id=self.server_id,
@@ -175,28 +170,28 @@ class FakeLeadership:
             applied_index=self.applied_index(),
         )
 
-    def servers(self) -> Sequence[ServerAddress]:
+    def servers(self):
         return self.addresses
 
-    def is_ready_to_lead(self) -> bool:
+    def is_ready_to_lead(self):
         return self.is_ready and self.leader_id == self.server_id
 
-    def on_change(self, callback: Callable[[], None]) -> None:
+    def on_change(self, callback):
         self._callbacks.append(callback)
 
-    def gain(self, *, is_ready: bool = True) -> None:
+    def gain(self, *, is_ready=True):
         """Win an election, in the next term."""
         self._become(leader_id=self.server_id, term=self.term + 1, is_ready=is_ready)
 
-    def make_ready(self) -> None:
+    def make_ready(self):
         """Have the first entry of the own term applied."""
         self._become(leader_id=self.leader_id, term=self.term, is_ready=True)
 
-    def lose(self, leader_id: str | None = "server2") -> None:
+    def lose(self, leader_id="server2"):
         """Be followed by another leader, or by none."""
         self._become(leader_id=leader_id, term=self.term + 1, is_ready=False)
 
-    def _become(self, *, leader_id: str | None, term: int, is_ready: bool) -> None:
+    def _become(self, *, leader_id, term, is_ready):
         self.leader_id = leader_id
         self.term = term
         self.is_ready = is_ready
@@ -212,31 +207,31 @@ class FakeReplica:
     is clear they wait for it. `linearizable_deadlines_s` has an entry for each of them.
     """
 
-    def __init__(self, watch: Watch | None = None, first_index: int = 10) -> None:
+    def __init__(self, watch=None, first_index=10):
         self.watch = watch or Watch()
         self.history = EventHistory(events_max=1000, bytes_max=1 << 20)
-        self.leadership: FakeLeadership | None = None
+        self.leadership = None
         self.caught_up = True
-        self.read_errors: list[Exception] = []
+        self.read_errors = []
         self.read_gate = asyncio.Event()
         self.read_gate.set()
-        self.linearizable_deadlines_s: list[float] = []
+        self.linearizable_deadlines_s = []
         self._state = State()
         self._index = first_index - 1
 
-    def state(self) -> State:
+    def state(self):
         return self._state
 
-    def applied_index(self) -> int:
+    def applied_index(self):
         return self._index
 
-    def is_caught_up(self) -> bool:
+    def is_caught_up(self):
         return self.caught_up
 
-    async def wait_until_applied(self, index: int, *, deadline_s: float) -> bool:
+    async def wait_until_applied(self, index, *, deadline_s):
         return self._index >= index
 
-    async def wait_until_linearizable(self, *, deadline_s: float) -> int:
+    async def wait_until_linearizable(self, *, deadline_s):
         assert deadline_s > 0
         self.linearizable_deadlines_s.append(deadline_s)
         await self.read_gate.wait()
@@ -246,7 +241,7 @@ class FakeReplica:
             raise NoLeaderError("No cluster leader")
         return self._index
 
-    def apply(self, command: Command, request: Request | None = None) -> Outcome:
+    def apply(self, command, request=None):
         """Apply as the next entry, and wake whoever waits for what it touched."""
         self._index += 1
         applied = machine.apply(self._state, self._index, command, request)
@@ -265,26 +260,18 @@ class FakeProposer:
     caller's key in `keys`.
     """
 
-    def __init__(
-        self, replica: FakeReplica, leadership: FakeLeadership | None = None
-    ) -> None:
+    def __init__(self, replica, leadership=None):
         self.replica = replica
         self.leadership = leadership or FakeLeadership()
         self.leadership.applied_index = replica.applied_index
         replica.leadership = self.leadership
-        self.commands: list[Command] = []
-        self.errors: list[Exception] = []
-        self.keys: list[IdempotencyKey | None] = []
+        self.commands = []
+        self.errors = []
+        self.keys = []
         self.gate = asyncio.Event()
         self.gate.set()
 
-    async def propose(
-        self,
-        command: Command,
-        *,
-        deadline_s: float,
-        idempotency: IdempotencyKey | None = None,
-    ) -> Outcome:
+    async def propose(self, command, *, deadline_s, idempotency=None):
         assert deadline_s > 0
         await self.gate.wait()
         if self.errors:
@@ -301,16 +288,14 @@ class FakeProposer:
         self.keys.append(idempotency)
         return outcome
 
-    async def propose_as_leader(
-        self, command: Command, *, term: int, deadline_s: float
-    ) -> Outcome:
+    async def propose_as_leader(self, command, *, term, deadline_s):
         await self.gate.wait()
         status = self.leadership.status()
         if not status.is_leader or status.term != term:
             raise NoLeaderError("this server no longer leads")
         return await self.propose(command, deadline_s=deadline_s)
 
-    async def barrier(self, *, deadline_s: float) -> int:
+    async def barrier(self, *, deadline_s):
         if self.errors:
             raise self.errors.pop(0)
         if self.leadership.leader_id is None:
@@ -321,22 +306,22 @@ class FakeProposer:
 class FakeLeaderCalls:
     """Questions to a leader that is this very process."""
 
-    def __init__(self) -> None:
-        self.errors: list[Exception] = []
-        self.peer_metrics: dict[str, bytes] = {}
-        self._answer: Callable[[bytes], Awaitable[bytes]] | None = None
+    def __init__(self):
+        self.errors = []
+        self.peer_metrics = {}
+        self._answer = None
 
-    async def ask_leader(self, question: bytes, *, deadline_s: float) -> bytes:
+    async def ask_leader(self, question, *, deadline_s):
         if self.errors:
             raise self.errors.pop(0)
         if self._answer is None:
             raise NoLeaderError("No cluster leader")
         return await self._answer(question)
 
-    def answer_with(self, answer: Callable[[bytes], Awaitable[bytes]]) -> None:
+    def answer_with(self, answer):
         self._answer = answer
 
-    async def ask_metrics(self, peer_id: str, *, deadline_s: float) -> bytes:
+    async def ask_metrics(self, peer_id, *, deadline_s):
         if peer_id not in self.peer_metrics:
             raise NoLeaderError("No cluster leader")
         return self.peer_metrics[peer_id]
@@ -350,21 +335,21 @@ class FakeAdmin:
     read. While `gate` is clear, saving one waits for it.
     """
 
-    def __init__(self, replica: FakeReplica, leadership: FakeLeadership) -> None:
+    def __init__(self, replica, leadership):
         self.replica = replica
         self.leadership = leadership
         self.index = 1
-        self.learners: set[str] = set()
-        self.unhealthy: set[str] = set()
-        self.unreached: set[str] = set()
+        self.learners = set()
+        self.unhealthy = set()
+        self.unreached = set()
         self.in_dispute = False
-        self.errors: list[Exception] = []
-        self.read_errors: list[Exception] = []
+        self.errors = []
+        self.read_errors = []
         self.snapshot_bytes = b""
         self.gate = asyncio.Event()
         self.gate.set()
 
-    def membership(self) -> Membership:
+    def membership(self):
         leader_id = self.leadership.leader_id
         return Membership(
             index=self.index,
@@ -382,12 +367,12 @@ class FakeAdmin:
             ),
         )
 
-    def log_ends(self) -> LogEnds:
+    def log_ends(self):
         return LogEnds(
             last_index=self.replica.applied_index(), last_term=self.leadership.term
         )
 
-    async def health(self, *, deadline_s: float) -> tuple[MemberHealth, ...]:
+    async def health(self, *, deadline_s):
         self._check(deadline_s)
         return tuple(
             MemberHealth(
@@ -404,7 +389,7 @@ class FakeAdmin:
             for member in self.membership().members
         )
 
-    async def add_server(self, server: ServerAddress, *, deadline_s: float) -> int:
+    async def add_server(self, server, *, deadline_s):
         self._check(deadline_s)
         others = self._without(server.server_id)
         if len(others) == len(self.leadership.addresses):
@@ -412,7 +397,7 @@ class FakeAdmin:
         servers = sorted([*others, server], key=lambda one: one.server_id)
         return self._change(servers)
 
-    async def remove_server(self, server_id: str, *, deadline_s: float) -> int:
+    async def remove_server(self, server_id, *, deadline_s):
         self._check(deadline_s)
         others = self._without(server_id)
         if len(others) == len(self.leadership.addresses):
@@ -420,9 +405,7 @@ class FakeAdmin:
         self.learners.discard(server_id)
         return self._change(others)
 
-    async def transfer_leadership(
-        self, server_id: str | None, *, deadline_s: float
-    ) -> str:
+    async def transfer_leadership(self, server_id, *, deadline_s):
         self._check(deadline_s)
         leader_id = self.leadership.leader_id
         voters = [one.server_id for one in self.membership().members if one.is_voter]
@@ -433,7 +416,7 @@ class FakeAdmin:
         self.leadership.lose(chosen)
         return chosen
 
-    async def save_snapshot(self, *, deadline_s: float) -> SavedSnapshot:
+    async def save_snapshot(self, *, deadline_s):
         await self.gate.wait()
         self._check(deadline_s)
         index = self.replica.applied_index()
@@ -444,25 +427,23 @@ class FakeAdmin:
             byte_count=len(self.snapshot_bytes),
         )
 
-    async def read_snapshot(
-        self, snapshot: SavedSnapshot, offset: int, length: int
-    ) -> bytes:
+    async def read_snapshot(self, snapshot, offset, length):
         if self.read_errors:
             raise self.read_errors.pop(0)
         return self.snapshot_bytes[offset : offset + length]
 
-    def _check(self, deadline_s: float) -> None:
+    def _check(self, deadline_s):
         assert deadline_s > 0
         if self.errors:
             raise self.errors.pop(0)
         if self.leadership.leader_id is None:
             raise NoLeaderError("No cluster leader")
 
-    def _without(self, server_id: str) -> list[ServerAddress]:
+    def _without(self, server_id):
         servers = self.leadership.addresses
         return [server for server in servers if server.server_id != server_id]
 
-    def _change(self, servers: Sequence[ServerAddress]) -> int:
+    def _change(self, servers):
         self.leadership.addresses = servers
         self.index += 1
         return self.index
@@ -471,45 +452,45 @@ class FakeAdmin:
 class FakeCounter:
     """Counts by label."""
 
-    def __init__(self) -> None:
-        self.counts: dict[str, float] = {}
+    def __init__(self):
+        self.counts = {}
 
-    def add(self, amount: float = 1.0, label: str = "") -> None:
+    def add(self, amount=1.0, label=""):
         self.counts[label] = self.counts.get(label, 0.0) + amount
 
 
 class FakeTiming:
     """Keeps every duration, by label."""
 
-    def __init__(self) -> None:
-        self.seconds: dict[str, list[float]] = {}
+    def __init__(self):
+        self.seconds = {}
 
-    def observe(self, seconds: float, label: str = "") -> None:
+    def observe(self, seconds, label=""):
         self.seconds.setdefault(label, []).append(seconds)
 
 
 class FakeMetrics:
     """Keeps what is declared, to be looked at by name."""
 
-    def __init__(self) -> None:
-        self.counters: dict[str, FakeCounter] = {}
-        self.timings: dict[str, FakeTiming] = {}
-        self.gauges: dict[str, Callable[[], float]] = {}
+    def __init__(self):
+        self.counters = {}
+        self.timings = {}
+        self.gauges = {}
 
-    def counter(self, name: str, description: str, label: str = "") -> FakeCounter:
+    def counter(self, name, description, label=""):
         assert name.endswith("_total"), name
         assert name not in self.counters, name
         return self.counters.setdefault(name, FakeCounter())
 
-    def timing(self, name: str, description: str, label: str = "") -> FakeTiming:
+    def timing(self, name, description, label=""):
         assert name.endswith("_seconds"), name
         assert name not in self.timings, name
         return self.timings.setdefault(name, FakeTiming())
 
-    def gauge(self, name: str, description: str, read: Callable[[], float]) -> None:
+    def gauge(self, name, description, read):
         assert name not in self.gauges, name
         self.gauges[name] = read
 
-    def count(self, name: str, label: str = "") -> float:
+    def count(self, name, label=""):
         """Return a counter's value."""
         return self.counters[name].counts.get(label, 0.0)

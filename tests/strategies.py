@@ -1,15 +1,12 @@
 """Nodes and commands for property tests: few keys, so that commands meet each other."""
 
 import hashlib
-from collections.abc import Callable
 from functools import cache, partial
-from typing import Any
 
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from nodestate.model.command import (
-    Command,
     CompletedDrain,
     CompleteDrains,
     DeleteNodePools,
@@ -76,23 +73,23 @@ durations_ns = st.sampled_from((0, -1, 1, HOUR_NS, -HOUR_NS, INTEGER_MIN, INTEGE
 asked_by = st.sampled_from(("anonymous", "server", "5d7bc1a5-accessor"))
 
 
-def optional(strategy: st.SearchStrategy) -> st.SearchStrategy:
+def optional(strategy):
     """Return the strategy with `None` among its values."""
     return st.none() | strategy
 
 
-def texts(key: st.SearchStrategy[str] | None = None) -> st.SearchStrategy:
+def texts(key=None):
     """Return maps of texts, unset, empty or of a few entries."""
     names = key or st.sampled_from(("arch", "kernel.name", "unique.name", "z", ""))
     return optional(st.dictionaries(names, words, max_size=3))
 
 
-def record(kind: Callable[..., Any], **fields: st.SearchStrategy) -> st.SearchStrategy:
+def record(kind, **fields):
     """Return records of which any field may be left at its default."""
     return st.fixed_dictionaries({}, optional=fields).map(lambda given: kind(**given))
 
 
-def few(strategy: st.SearchStrategy) -> st.SearchStrategy:
+def few(strategy):
     return optional(st.lists(strategy, max_size=2))
 
 
@@ -159,7 +156,7 @@ drain_strategies = st.builds(
 
 
 @cache  # building a strategy costs more than drawing from it
-def nodes(key: NodeKey = KEYS[0]) -> st.SearchStrategy[Node]:
+def nodes(key=KEYS[0]):
     """Return nodes as agents send them, with their computed class."""
     sent = record(
         partial(Node, id=key),
@@ -193,13 +190,13 @@ def nodes(key: NodeKey = KEYS[0]) -> st.SearchStrategy[Node]:
 
 
 @st.composite
-def registrations(draw: st.DrawFn) -> Registration:
+def registrations(draw):
     """Draw one of a node that other commands may mean as well."""
     key = draw(keys)
     return Registration(key, draw(nodes(key)), draw(secrets))
 
 
-def command(kind: type, **fields: st.SearchStrategy) -> st.SearchStrategy:
+def command(kind, **fields):
     return st.builds(kind, at_ns=times_ns, asked_by=asked_by, **fields)
 
 
@@ -215,7 +212,7 @@ completed_drains = st.builds(
 
 
 @cache
-def commands() -> st.SearchStrategy[Command]:
+def commands():
     """Return every kind of command but those of restores, on few keys."""
     few_keys = st.lists(keys, max_size=3).map(tuple)
     registering = command(
@@ -276,8 +273,6 @@ def commands() -> st.SearchStrategy[Command]:
     return st.one_of(registering, registering, *others)
 
 
-def sequences(
-    *, min_size: int = 6, max_size: int = 25
-) -> st.SearchStrategy[list[Command]]:
+def sequences(*, min_size=6, max_size=25):
     """Return what may stand in a log, one after the other."""
     return st.lists(commands(), min_size=min_size, max_size=max_size)

@@ -3,7 +3,6 @@
 import ssl
 import time
 from datetime import timedelta
-from pathlib import Path
 
 import pytest
 from cryptography import x509
@@ -15,8 +14,6 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from nodestate.certificates import (
-    Authority,
-    Pair,
     Subject,
     derived_authority,
     new_authority,
@@ -38,11 +35,11 @@ NOW_NS = 1_800_000_000_999_999_999
 NAMES = x509.SubjectAlternativeName
 
 
-def certificate_of(pair: Pair) -> x509.Certificate:
+def certificate_of(pair):
     return x509.load_pem_x509_certificate(pair.certificate_pem)
 
 
-def dns_names(pair: Pair) -> list[str]:
+def dns_names(pair):
     found = certificate_of(pair).extensions.get_extension_for_class(NAMES)
     return found.value.get_values_for_type(x509.DNSName)
 
@@ -52,7 +49,9 @@ def test_a_cluster_key_gives_one_authority_for_ever():
 
     assert authority.pair.certificate_pem == derived_authority(KEY).pair.certificate_pem
     # Servers of different releases meet: this text may never change.
-    assert certificate_of(authority.pair).public_key().public_bytes_raw().hex() == (  # type: ignore[union-attr]  # Ed25519
+    assert certificate_of(
+        authority.pair
+    ).public_key().public_bytes_raw().hex() == (  # Ed25519
         "042c5929e92ecbe2e08facde182ffe91d9f6eb5903ee5a9d474aa99692a8b578"
     )
 
@@ -112,9 +111,7 @@ def test_only_a_server_may_be_dialled(is_server):
     assert names == ({"1", "2"} if is_server else {"2"})
 
 
-def strict_contexts(
-    directory: Path, authority: Authority, pair: Pair
-) -> list[ssl.SSLContext]:
+def strict_contexts(directory, authority, pair):
     """Return both ends' contexts, which hold certificates to the letter of X.509."""
     certificate, key = write_pair(directory, "cert", pair)
     contexts = [

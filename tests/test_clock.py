@@ -27,7 +27,7 @@ def test_monotonic_time_goes_on_while_the_machine_sleeps():
 async def test_a_timer_runs_unless_it_is_called_off():
     clock = SystemClock()
     called = asyncio.Event()
-    off: list[str] = []
+    off = []
 
     clock.call_later(0.0, called.set)
     clock.call_later(0.0, lambda: off.append("ran")).cancel()

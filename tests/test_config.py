@@ -69,7 +69,7 @@ def test_the_page_of_settings_lists_exactly_these():
     assert rows == [row_of(setting) for setting in SETTINGS]
 
 
-def row_of(setting: str) -> str:
+def row_of(setting):
     default = getattr(ServerConfig(), setting)
     words = setting.split("_")
     unit = "seconds" if "s" in words else "bytes" if "bytes" in words else ""

@@ -1,7 +1,5 @@
 """Which settings do not go together, and how that is said."""
 
-from typing import Any
-
 import pytest
 
 from nodestate.acl.rules import EXPIRY_NS_MAX, EXPIRY_NS_MIN
@@ -11,12 +9,12 @@ from nodestate.model.text import NANOSECONDS
 from nodestate.secret import Secret, new_cluster_key
 from nodestate.settings import ServerConfig, ServerEntry
 
-PEER: dict[str, Any] = {"peer_tls_cert": "c", "peer_tls_key": "k", "peer_tls_ca": "a"}
-HTTP: dict[str, Any] = {"http_tls_cert": "c", "http_tls_key": "k"}
+PEER = {"peer_tls_cert": "c", "peer_tls_key": "k", "peer_tls_ca": "a"}
+HTTP = {"http_tls_cert": "c", "http_tls_key": "k"}
 KEY = Secret(new_cluster_key())
 
 
-def servers(count: int, **last: str) -> tuple[ServerEntry, ...]:
+def servers(count, **last):
     """Return the servers of a cluster, of which the last one differs."""
     entries = [
         {"name": f"s{n}", "peer": f"127.0.0.1:{n}7", "http": f"127.0.0.1:{n}6"}
@@ -25,13 +23,13 @@ def servers(count: int, **last: str) -> tuple[ServerEntry, ...]:
     return tuple(ServerEntry(**entry) for entry in [*entries[:-1], entries[-1] | last])
 
 
-def config(**settings: object) -> ServerConfig:
+def config(**settings):
     """Return the configuration of the first server."""
     own = {"name": "s1", "peer": "127.0.0.1:17", "http": "127.0.0.1:16"}
-    return ServerConfig(**{**own, **settings})  # type: ignore[arg-type]  # as sent
+    return ServerConfig(**{**own, **settings})  # as sent
 
 
-def complaint(**settings: object) -> str:
+def complaint(**settings):
     with pytest.raises(ConfigError) as caught:
         check_config(config(**settings))
     return str(caught.value)
@@ -230,11 +228,7 @@ def test_certificates_and_keys_that_go_together(settings, has_peer_tls, has_http
 @pytest.mark.parametrize(
     ("settings", "setting", "rule"),
     [
-        (
-            {"audit_enforced": True},
-            "audit_enforced",
-            "is of no use without audit_file",
-        ),
+        ({"audit_enforced": True}, "audit_enforced", "is of no use without audit_file"),
         (
             {"peer_tls_cert": "c"},
             "peer_tls_cert",
@@ -245,11 +239,7 @@ def test_certificates_and_keys_that_go_together(settings, has_peer_tls, has_http
             "peer_tls_key",
             "is of no use without peer_tls_cert",
         ),
-        (
-            {"http_tls_key": "k"},
-            "http_tls_key",
-            "is of no use without http_tls_cert",
-        ),
+        ({"http_tls_key": "k"}, "http_tls_key", "is of no use without http_tls_cert"),
         (
             {**PEER, "cluster_key_file": "f"},
             "cluster_key_file",

@@ -40,23 +40,19 @@ NEEDED_BESIDE = {
 }
 
 
-def write(directory: Path, text: str) -> Path:
+def write(directory, text):
     path = directory / "server.toml"
     path.write_text(text)
     return path
 
 
-def complaint(
-    path: Path | None = None,
-    environment: dict[str, str] | None = None,
-    overrides: dict[str, object] | None = None,
-) -> str:
+def complaint(path=None, environment=None, overrides=None):
     with pytest.raises(ConfigError) as caught:
         load_config(path, environment or {}, overrides or {})
     return str(caught.value)
 
 
-def cluster(servers: list[dict[str, str]], **others: str) -> dict[str, str]:
+def cluster(servers, **others):
     return {"NODESTATE_SERVERS": json.dumps(servers), "NODESTATE_NAME": "s1"} | others
 
 

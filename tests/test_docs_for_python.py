@@ -5,7 +5,6 @@ import asyncio
 import inspect
 import re
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -19,12 +18,12 @@ DOCS = Path(__file__).parent.parent / "docs"
 ADDRESS = "http://127.0.0.1:4646"
 
 
-def examples(page: str, language: str = "python") -> list[str]:
+def examples(page, language="python"):
     text = (DOCS / page).read_text(encoding="utf-8")
     return re.findall(rf"^```{language}\n(.*?)^```$", text, re.DOTALL | re.MULTILINE)
 
 
-def play(example: str, names: dict[str, Any]) -> None:
+def play(example, names):
     """Run an example as if it were typed, with `await` wherever it stands."""
     code = compile(example, "example", "exec", ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
     if code.co_flags & inspect.CO_COROUTINE:
@@ -36,7 +35,7 @@ def play(example: str, names: dict[str, Any]) -> None:
 def test_the_examples_of_the_client_run(monkeypatch, capsys):
     """Each one has what the ones before it have defined."""
     monkeypatch.delenv("NOMAD_ADDR", raising=False)
-    names: dict[str, Any] = {"__name__": "example"}
+    names = {"__name__": "example"}
     with running_cluster() as cluster:
         for example in examples("python.md"):
             if not cluster.client.nodes.list():

@@ -11,10 +11,9 @@ import re
 import shlex
 import subprocess
 import sys
-from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 import pytest
 
@@ -26,11 +25,11 @@ from tests.cluster.running import RunningCluster
 from tests.real_server import running_server
 from tests.warm_command_line import prepared
 
-ROOT: Final = Path(__file__).parents[1]
-PAGES: Final = ("README.md", *sorted(f"docs/{p.name}" for p in ROOT.glob("docs/*.md")))
-PAGE_S_MAX: Final = "60"
+ROOT = Path(__file__).parents[1]
+PAGES = ("README.md", *sorted(f"docs/{p.name}" for p in ROOT.glob("docs/*.md")))
+PAGE_S_MAX = "60"
 
-NOT_RUN: Final = {
+NOT_RUN = {
     "scripts/run": "stays in the foreground: tests/cluster/test_up.py",
     "scripts/lab": "minutes, or fixed ports: tests/cluster",
     "nodestate agent": "this test's servers stand for it: tests/cli/test_agent_process.py",
@@ -45,7 +44,7 @@ NOT_RUN: Final = {
 }
 """What a command begins with that is not run here, and why, or what runs it."""
 
-LEFT_RUNNING: Final = {
+LEFT_RUNNING = {
     "nodestate simulate-agents": " -speed 20 -every 100ms",
     "nodestate node agent": "",
     "nodestate node status -watch": "",
@@ -53,18 +52,15 @@ LEFT_RUNNING: Final = {
 }
 """What a reader has in another terminal, with what is added so that it is quick."""
 
-EXIT_CODES: Final = {
-    "nodestate job plan": 1,
-    "nodestate acl bootstrap                #": 1,
-}
+EXIT_CODES = {"nodestate job plan": 1, "nodestate acl bootstrap                #": 1}
 """What a command begins with that ends with another code than 0 when all is well."""
 
-WITH_AGENTS: Final = ("README.md", "docs/agent.md")
+WITH_AGENTS = ("README.md", "docs/agent.md")
 """Pages that leave nodes behind whose agents have gone: each has its own server."""
-SECURED: Final = "docs/security.md"
+SECURED = "docs/security.md"
 """The page about a server with ACLs."""
 
-_BLOCK: Final = re.compile(r"^```(sh|console)\n(.*?)^```", re.MULTILINE | re.DOTALL)
+_BLOCK = re.compile(r"^```(sh|console)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 
 
 class Surroundings(NamedTuple):
@@ -75,9 +71,9 @@ class Surroundings(NamedTuple):
 
 
 @cache
-def commands_of(page: str) -> list[str]:
+def commands_of(page):
     """Return the commands of a page, each with the lines that belong to it."""
-    commands: list[str] = []
+    commands = []
     for kind, block in _BLOCK.findall((ROOT / page).read_text(encoding="utf-8")):
         lines = block.splitlines()
         if kind == "console":
@@ -86,9 +82,9 @@ def commands_of(page: str) -> list[str]:
     return commands
 
 
-def _whole(lines: list[str]) -> Iterator[str]:
+def _whole(lines):
     """Put lines together until bash takes them for whole commands."""
-    begun: list[str] = []
+    begun = []
     for line in lines:
         begun.append(line)
         text = "\n".join(begun)
@@ -103,7 +99,7 @@ def _whole(lines: list[str]) -> Iterator[str]:
     assert not "".join(begun).strip(), f"no whole command: {begun}"
 
 
-def script_of(page: str, surroundings: Surroundings) -> str:
+def script_of(page, surroundings):
     """Return the page as one script, which stops at the first command that fails."""
     lines = ["set -o pipefail", "trap 'kill $(jobs -p) 2>/dev/null' EXIT"]
     for command in commands_of(page):
@@ -131,7 +127,7 @@ def script_of(page: str, surroundings: Surroundings) -> str:
 
 
 @pytest.fixture(scope="module")
-def checkout(tmp_path_factory) -> Iterator[Path]:
+def checkout(tmp_path_factory):
     """Have a directory with all that the checkout has, and commands that start at once."""
     directory = tmp_path_factory.mktemp("pages")
     for path in ROOT.iterdir():
@@ -148,7 +144,7 @@ def checkout(tmp_path_factory) -> Iterator[Path]:
 
 
 @pytest.fixture(scope="module")
-def surroundings(checkout, tmp_path_factory) -> Iterator[Surroundings]:
+def surroundings(checkout, tmp_path_factory):
     """Have three servers, with some nodes."""
     cluster = RunningCluster(tmp_path_factory.mktemp("cluster"), count=3, settings={})
     try:
@@ -167,7 +163,7 @@ def surroundings(checkout, tmp_path_factory) -> Iterator[Surroundings]:
         cluster.destroy()
 
 
-async def _start(cluster: RunningCluster) -> None:
+async def _start(cluster):
     async with cluster:
         await cluster.register(cluster.servers[0], 3)
 
@@ -201,7 +197,7 @@ def test_every_command_about_security_works(checkout, tmp_path):
         run_page(SECURED, Surroundings(checkout, replacements))
 
 
-def run_page(page: str, surroundings: Surroundings) -> None:
+def run_page(page, surroundings):
     programs = surroundings.directory / ".venv" / "bin"
     environment = {
         name: value
@@ -243,7 +239,7 @@ def test_what_is_not_run_is_spelt_right():
                 parse(shlex.split(re.split(r"\s\d?>", command)[0], comments=True))
 
 
-def parse(words: list[str]) -> None:
+def parse(words):
     if words[0] == "nodestate":
         name = next(
             name

@@ -32,16 +32,14 @@ KEY = NodeKey("a" * 32)
 PURGED = NodePurged(KEY, Node(name="alpha"))
 
 
-def history_of(
-    *indexes: int, events_max: int = 100, bytes_max: int = 1 << 20
-) -> EventHistory:
+def history_of(*indexes, events_max=100, bytes_max=1 << 20):
     history = EventHistory(events_max, bytes_max)
     for index in indexes:
         history.add(index, (PURGED,), 100)
     return history
 
 
-def indexes_from(history: EventHistory, index: int) -> list[int]:
+def indexes_from(history, index):
     """Return what a consumer is given that wants all from an index on."""
     found = []
     while (entry := history.next_entry(index)) is not None:
@@ -156,7 +154,7 @@ def test_what_nobody_wanted_is_no_loss():
     for index in (4, 5, 6, 7):
         history.add(index, (JobRegistered(Job()),), 100)
 
-    def begin(wanted_index: int, kind: type) -> tuple[int, Gap | None]:
+    def begin(wanted_index, kind):
         return history.begin(
             wanted_index, applied_index=7, kinds=[kind], changed_index=7
         )

@@ -8,22 +8,19 @@ import re
 import msgspec
 import pytest
 import structlog
-from typing_extensions import override
 
 from nodestate.logs import WAITING_BYTES_MAX, Listener, LogFeed, configure_logging
 
 
 class Terminal(io.StringIO):
-    @override
-    def isatty(self) -> bool:
+    def isatty(self):
         return True
 
 
 class Disk(io.StringIO):
     is_full = False
 
-    @override
-    def write(self, text: str) -> int:
+    def write(self, text):
         if self.is_full:
             raise OSError(errno.ENOSPC, "no space left")
         return super().write(text)
@@ -39,7 +36,7 @@ def _as_it_was():
     root.setLevel(level)
 
 
-def lines(stream: io.StringIO) -> list[dict[str, object]]:
+def lines(stream):
     return [msgspec.json.decode(line) for line in stream.getvalue().splitlines()]
 
 
@@ -175,7 +172,7 @@ def test_what_libraries_log_comes_out_in_the_same_form():
 # Listening
 
 
-def listening(level: str, *, is_json: bool = True) -> tuple[LogFeed, Listener]:
+def listening(level, *, is_json=True):
     """Return a listener to a server that writes down little."""
     feed, listener = LogFeed(), Listener(level, is_json=is_json)
     configure_logging("warning", "json", io.StringIO(), feed)
@@ -183,7 +180,7 @@ def listening(level: str, *, is_json: bool = True) -> tuple[LogFeed, Listener]:
     return feed, listener
 
 
-def heard(listener: Listener) -> list[str]:
+def heard(listener):
     taken = listener.take().splitlines()
     return [msgspec.json.decode(line)["event"] for line in taken]
 

@@ -21,7 +21,7 @@ NOW_NS = 1_000_000_000_000_000_000
 
 
 @pytest.fixture
-def registry() -> MetricsRegistry:
+def registry():
     return MetricsRegistry()
 
 
@@ -224,5 +224,4 @@ async def test_a_late_event_loop_is_measured(registry):
     text = registry.to_prometheus()
     assert "nodestate_process_loop_lag_seconds_count 2\n" in text
     longest = re.search(r"\nnodestate_process_loop_lag_longest_seconds (\S+)", text)
-    assert longest is not None
     assert float(longest[1]) == pytest.approx(0.5)

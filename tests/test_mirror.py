@@ -5,7 +5,7 @@ from pathlib import Path
 ROOT = Path(__file__).parent.parent
 
 
-def packages() -> set[str]:
+def packages():
     return {path.parent.name for path in (ROOT / "nodestate").glob("*/__init__.py")}
 
 

@@ -2,7 +2,6 @@
 
 import os
 import re
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -25,7 +24,7 @@ SCRIPT_LINES_MAX = 60
 FORBIDDEN_MARKS = ("TO" + "DO", "FIX" + "ME", "X" + "XX")
 
 
-def sources(*folders: str) -> Iterator[Path]:
+def sources(*folders):
     for folder in folders:
         yield from (ROOT / folder).rglob("*.py")
 

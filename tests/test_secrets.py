@@ -8,10 +8,7 @@ was ever made or sent.
 import json
 import subprocess
 import sys
-from collections.abc import Iterator
 from dataclasses import dataclass, field
-from pathlib import Path
-from typing import Any, Final
 
 import pytest
 
@@ -21,20 +18,20 @@ from tests.real_server import Answer, RealServer
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("one server")]
 
-NODE_ID: Final = "f7476465-4d6e-c0de-26d0-e383c49be941"
-OTHER_ID: Final = "12345678-aaaa-bbbb-cccc-0123456789ab"
-NODE_SECRET: Final = "6f8d9c11-0000-4000-8000-000000000001"
-OTHER_SECRET: Final = "6f8d9c11-0000-4000-8000-000000000002"
-STREAM: Final = "/v1/event/stream"
-APART: Final = (STREAM, "/v1/agent/monitor", "/v1/operator/snapshot")
+NODE_ID = "f7476465-4d6e-c0de-26d0-e383c49be941"
+OTHER_ID = "12345678-aaaa-bbbb-cccc-0123456789ab"
+NODE_SECRET = "6f8d9c11-0000-4000-8000-000000000001"
+OTHER_SECRET = "6f8d9c11-0000-4000-8000-000000000002"
+STREAM = "/v1/event/stream"
+APART = (STREAM, "/v1/agent/monitor", "/v1/operator/snapshot")
 """Two have no end (`read_events`, and the log, which is searched itself); the other sends all
 there is to who may have that."""
-GUESSED: Final = "0badc0de-0000-4000-8000-00000000dead"
-BROUGHT: Final = "b40c6471-0000-4000-8000-00000000beef"
-BROUGHT_ACCESSOR: Final = "b40c6471-0000-4000-8000-00000000acce"
-UNKNOWN: Final = "11111111-2222-3333-4444-555555555555"
-TOKEN: Final = "/v1/acl/token"
-ASKED: Final[tuple[str, ...]] = ("GET", "PUT", "DELETE")
+GUESSED = "0badc0de-0000-4000-8000-00000000dead"
+BROUGHT = "b40c6471-0000-4000-8000-00000000beef"
+BROUGHT_ACCESSOR = "b40c6471-0000-4000-8000-00000000acce"
+UNKNOWN = "11111111-2222-3333-4444-555555555555"
+TOKEN = "/v1/acl/token"
+ASKED = ("GET", "PUT", "DELETE")
 """POST is the same as PUT, and HEAD has what GET has without the body."""
 
 
@@ -47,15 +44,15 @@ class Heard:
     secret: str
     answer: Answer
 
-    def whole(self) -> str:
+    def whole(self):
         headers = "".join(f"{k}: {v}\n" for k, v in self.answer.headers.items())
         return headers + self.answer.body.decode(errors="replace")
 
-    def may_show(self, managers: set[str]) -> str:
+    def may_show(self, managers):
         """Return the secret that may be in this answer, nothing for most."""
         if self.answer.status != 200 or "/v1/acl/" not in self.path:
             return ""
-        shown: str = ""
+        shown = ""
         is_one = self.path.startswith(("/v1/acl/bootstrap", TOKEN))
         if is_one and "/v1/acl/tokens" not in self.path and self.answer.body:
             shown = self.answer.json.get("SecretID", "")
@@ -75,9 +72,7 @@ class World:
     managers: set[str] = field(default_factory=set)
     heard: list[Heard] = field(default_factory=list)
 
-    def ask(
-        self, method: str, path: str, body: object = None, secret: str = "", **more: str
-    ) -> Answer:
+    def ask(self, method, path, body=None, secret="", **more):
         headers = {name.replace("_", "-"): text for name, text in more.items()}
         if secret:
             headers["X-Nomad-Token"] = secret
@@ -85,17 +80,17 @@ class World:
         self.heard.append(Heard(method, path, secret, answer))
         return answer
 
-    def made(self, answer: Answer) -> dict[str, Any]:
+    def made(self, answer):
         """Take note of a new token."""
         assert answer.status == 200, answer.text
-        token: dict[str, Any] = answer.json
+        token = answer.json
         self.secrets.add(token["SecretID"])
         if token["Type"] == "management":
             self.managers.add(token["SecretID"])
         return token
 
 
-def node(node_id: str, secret: str) -> dict[str, Any]:
+def node(node_id, secret):
     return {
         "Node": {
             "ID": node_id,
@@ -108,7 +103,7 @@ def node(node_id: str, secret: str) -> dict[str, Any]:
     }
 
 
-def test_secrets_are_shown_to_who_may_have_them_and_to_nobody_else(tmp_path: Path):
+def test_secrets_are_shown_to_who_may_have_them_and_to_nobody_else(tmp_path):
     key = new_cluster_key()
     key_file = tmp_path / "key"
     key_file.write_text(key)
@@ -161,7 +156,7 @@ def test_secrets_are_shown_to_who_may_have_them_and_to_nobody_else(tmp_path: Pat
     assert sum(bool(one.may_show(world.managers)) for one in world.heard) >= 10
 
 
-def test_what_is_only_compared_is_not_kept(tmp_path: Path):
+def test_what_is_only_compared_is_not_kept(tmp_path):
     """A node's SecretID is on no disk, nor is a secret that was only guessed."""
     with RealServer(tmp_path, acl_enabled=True) as server:
         world = World(server.wait_until_serving())
@@ -183,10 +178,10 @@ def test_what_is_only_compared_is_not_kept(tmp_path: Path):
     assert len(world.managers) == 2
 
 
-def bootstrap(world: World) -> str:
+def bootstrap(world):
     """Bootstrap, and try to do it again in every way; return the manager's secret."""
     path = "/v1/acl/bootstrap"
-    refused: tuple[object, ...] = (
+    refused = (
         {"BootstrapSecret": GUESSED[:-1]},
         {"BootstrapSecret": [GUESSED]},
         f'{{"BootstrapSecret": "{GUESSED}',
@@ -200,7 +195,7 @@ def bootstrap(world: World) -> str:
     return str(manager)
 
 
-def write_tokens(world: World, manager: str) -> str:
+def write_tokens(world, manager):
     """Make, change, retry, expire and delete tokens; return the secret of a client."""
     rules = 'node { policy = "read" }'
     policy = {"Name": "reader", "Rules": rules}
@@ -236,7 +231,7 @@ def write_tokens(world: World, manager: str) -> str:
     return str(client["SecretID"])
 
 
-def speak_as_agents(world: World, manager: str) -> None:
+def speak_as_agents(world, manager):
     """Register nodes and have their agents speak, with their secret and with others."""
     for node_id, secret in ((NODE_ID, NODE_SECRET), (OTHER_ID, OTHER_SECRET)):
         assert world.ask("PUT", "/v1/nodes", node(node_id, secret)).status == 403
@@ -257,7 +252,7 @@ def speak_as_agents(world: World, manager: str) -> None:
             world.ask("GET", path, secret=secret)
 
 
-def walk(world: World, manager: str, client: str) -> None:
+def walk(world, manager, client):
     """Ask for everything that there is, as everybody, with bodies and without."""
     callers = (manager, client, "", GUESSED, NODE_SECRET)
     odd = "?pretty&index=0&prefix=zz&token={0}&filter=Name==%22{0}%22&next_token={0}"
@@ -280,7 +275,7 @@ def walk(world: World, manager: str, client: str) -> None:
             world.ask(method, path.replace(client, UNKNOWN), secret=client)
 
 
-def read_events(world: World, manager: str) -> None:
+def read_events(world, manager):
     """Take in all events that there have been."""
     path = f"{STREAM}?namespace=*"
     asked = (
@@ -292,7 +287,7 @@ def read_events(world: World, manager: str) -> None:
     world.heard.append(Heard("GET", path, manager, Answer(200, {}, heard, 0.0)))
 
 
-def paths_of(path: str) -> Iterator[str]:
+def paths_of(path):
     """Yield paths for a route: of what is there, and of what is not."""
     mark = ":id" if ":id" in path else "*id"
     if mark not in path:
@@ -307,7 +302,7 @@ def paths_of(path: str) -> Iterator[str]:
         yield path.replace(mark, id_)
 
 
-def leaks(world: World) -> Iterator[str]:
+def leaks(world):
     """Yield the answers that show what they must not."""
     for one in world.heard:
         whole, allowed = one.whole(), one.may_show(world.managers)
@@ -317,7 +312,7 @@ def leaks(world: World) -> Iterator[str]:
                 yield f"{one.method} {one.path} shows {secret} {count} times: {whole}"
 
 
-def command(*words: str) -> str:
+def command(*words):
     """Return what a command of the program writes."""
     ran = subprocess.run(
         [sys.executable, "-m", "nodestate", *words],
@@ -332,7 +327,7 @@ def command(*words: str) -> str:
 
 def test_the_search_finds_what_is_there():
     """The search itself, tried on an answer that shows a secret to whom it should not."""
-    world = World(server=None, managers={"manager"})  # type: ignore[arg-type]
+    world = World(server=None, managers={"manager"})
     body = json.dumps({"SecretID": BROUGHT}).encode()
     answer = Answer(200, {}, body, 0.0)
     path = f"{TOKEN}/{UNKNOWN}"

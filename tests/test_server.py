@@ -47,9 +47,9 @@ NODE = {
 
 
 class RunningServer:
-    def __init__(self, config) -> None:
+    def __init__(self, config):
         self.stop, self.reload = asyncio.Event(), asyncio.Event()
-        self.address: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        self.address = asyncio.get_running_loop().create_future()
         self.task = asyncio.create_task(
             server.serve(
                 config,
@@ -60,7 +60,7 @@ class RunningServer:
             )
         )
 
-    async def end(self) -> None:
+    async def end(self):
         self.stop.set()
         await asyncio.wait_for(self.task, STARTED_S_MAX)
 
@@ -170,7 +170,7 @@ async def test_a_server_that_is_told_to_stop_gives_up_the_snapshot_it_writes(
 async def test_a_reload_that_fails_is_logged_and_the_server_goes_on(
     tmp_path, monkeypatch
 ):
-    tried: asyncio.Queue[str] = asyncio.Queue()
+    tried = asyncio.Queue()
 
     async def fail(_):
         tried.put_nowait("reload")
@@ -302,9 +302,9 @@ async def test_a_spawner_whose_server_ends_begins_nothing():
 
 
 async def test_the_spawner_ends_what_it_started_and_begins_nothing_more():
-    ended: list[str] = []
+    ended = []
 
-    async def wait_for_ever(name: str) -> None:
+    async def wait_for_ever(name):
         try:
             await asyncio.Event().wait()
         finally:

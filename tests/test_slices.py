@@ -1,7 +1,6 @@
 """Long work leaves others their turn."""
 
 import asyncio
-from collections.abc import Generator
 
 import pytest
 
@@ -9,20 +8,18 @@ from nodestate.clock import SLICE_S_MAX, SLICE_STEPS_MAX, in_slices, take_turn
 from tests.fakes import FakeClock
 
 
-def steps(
-    clock: FakeClock, count: int, took_s: float = 0
-) -> Generator[None, None, str]:
+def steps(clock, count, took_s=0):
     for _ in range(count):
         clock.pause(took_s)
         yield
     return "done"
 
 
-async def turns(clock: FakeClock, count: int, took_s: float = 0) -> int:
+async def turns(clock, count, took_s=0):
     """Return how many turns another task has while the work goes on."""
     had = 0
 
-    async def other() -> None:
+    async def other():
         nonlocal had
         while True:
             had += 1
@@ -35,8 +32,7 @@ async def turns(clock: FakeClock, count: int, took_s: float = 0) -> int:
 
 
 @pytest.mark.parametrize(
-    ("count", "had"),
-    [(0, 0), (1, 0), (SLICE_STEPS_MAX - 1, 0), (SLICE_STEPS_MAX, 1)],
+    ("count", "had"), [(0, 0), (1, 0), (SLICE_STEPS_MAX - 1, 0), (SLICE_STEPS_MAX, 1)]
 )
 async def test_a_slice_has_so_many_steps(count, had):
     assert await turns(FakeClock(), count) == had
@@ -49,14 +45,14 @@ async def test_a_slice_takes_so_long():
 async def test_a_hundred_long_works_hold_up_others_for_a_slice_or_two():
     clock, done, most = FakeClock(), 0, 0
 
-    def work() -> Generator[None, None, None]:
+    def work():
         nonlocal done
         for _ in range(5):
             clock.pause(SLICE_S_MAX)
             done += 1
             yield
 
-    async def begin() -> None:
+    async def begin():
         await take_turn(clock)
         await in_slices(work(), clock)
 

@@ -35,18 +35,18 @@ from tests.authorities import (
 KEY, OTHER_KEY = new_cluster_key(), new_cluster_key()
 
 
-def keyed(*keys: str, name: str = "server1", region: str = "global") -> PeerTls:
+def keyed(*keys, name="server1", region="global"):
     return PeerTls(
         ServerConfig(name=name, region=region, cluster_keys=Secret(" ".join(keys)))
     )
 
 
-def certified(directory, pair, *trusted, name="server1", region="global") -> PeerTls:
+def certified(directory, pair, *trusted, name="server1", region="global"):
     settings = peer_settings(directory, pair, *trusted)
     return PeerTls(ServerConfig(name=name, region=region, **settings))
 
 
-def meet(accepting: PeerTls, dialling: PeerTls) -> tuple[str, str]:
+def meet(accepting, dialling):
     """Return who each end says the other is."""
     server, client = shake_hands(
         accepting.contexts.accepting, dialling.contexts.dialling
@@ -150,8 +150,8 @@ def test_a_group_may_read_a_key_that_only_root_can_change(tmp_path, monkeypatch)
     path = write_secret(tmp_path / "key", KEY.encode(), 0o640)
     real = os.fstat
 
-    def owned_by(user: int):
-        def fstat(descriptor: int) -> os.stat_result:
+    def owned_by(user):
+        def fstat(descriptor):
             status = list(real(descriptor))
             status[4] = user
             return os.stat_result(status)
@@ -366,7 +366,7 @@ def test_a_reload_can_be_undone(tmp_path):
 # Clients
 
 
-def http_settings(directory, authority, **others) -> ServerConfig:
+def http_settings(directory, authority, **others):
     certificate, key = write_pair(directory, "http", server_pair(authority))
     return ServerConfig(http_tls_cert=certificate, http_tls_key=key, **others)
 
@@ -412,7 +412,7 @@ def test_a_clients_certificate_is_asked_for_and_checked(tmp_path, is_required):
     accepting = http_context(settings)
     assert accepting is not None
 
-    def client(authority) -> ssl.SSLContext:
+    def client(authority):
         pair = server_pair(authority, is_server=False, dns_names=("client.global",))
         certificate, key = write_pair(tmp_path, "client", pair)
         return client_context(client_cert=certificate, client_key=key, skip_verify=True)

@@ -3,10 +3,10 @@
 import asyncio
 from contextlib import ExitStack
 
-from nodestate.watch import Waiter, Watch, prefix_key, record_key, table_key
+from nodestate.watch import Watch, prefix_key, record_key, table_key
 
 
-async def wait_briefly(waiter: Waiter) -> bool:
+async def wait_briefly(waiter):
     return await waiter.wait(0.0)
 
 
@@ -90,7 +90,7 @@ async def test_leaving_leaves_nothing_behind():
 async def test_a_cancelled_wait_leaves_the_books_in_order():
     watch = Watch()
 
-    async def read() -> None:
+    async def read():
         with watch.waiter(table_key("t")) as waiter:
             await waiter.wait(60.0)
 

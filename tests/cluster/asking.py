@@ -2,28 +2,26 @@
 
 import asyncio
 import time
-from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from typing import Final
 
 from cluster.checkers.everything import check_history
 from cluster.clients import Clients
-from cluster.history import Answer, Fault, History, Operation, Verb, Watch
+from cluster.history import Answer, Fault, History, Operation, Verb
 from cluster.logs import read_logs
 from cluster.real.sender import HttpSender
 from cluster.scenario import Workload
 from cluster.verdicts import Result
 from nodestate.processes import stop_all
-from tests.cluster.running import RunningCluster, wait_until
+from tests.cluster.running import wait_until
 
-WRITES_BETWEEN: Final = 100
-WORKLOAD: Final = Workload(clients=9, operations_per_s=300, nodes=27, watchers=3)
+WRITES_BETWEEN = 100
+WORKLOAD = Workload(clients=9, operations_per_s=300, nodes=27, watchers=3)
 
 
 class Asking:
     """What clients have asked so far, and were told."""
 
-    def __init__(self, cluster: RunningCluster) -> None:
+    def __init__(self, cluster):
         # Whatever the test does may hold answers up: it is never calm.
         self.history = History(faults=[Fault(kind="test", began_ns=0)])
         self.write_count = 0
@@ -35,19 +33,19 @@ class Asking:
             now=lambda: time.monotonic_ns() - began_ns,
         )
 
-    def _note(self, told: Operation | Watch) -> None:
+    def _note(self, told):
         self.history.add(told)
         is_write = isinstance(told, Operation) and told.verb is not Verb.READ
         self.write_count += is_write and told.answer is Answer.DONE
 
-    async def go_on(self) -> None:
+    async def go_on(self):
         """Return once some more writes are acknowledged: the cluster goes on."""
         goal = self.write_count + WRITES_BETWEEN
         await wait_until(lambda: self.write_count >= goal)
 
 
 @asynccontextmanager
-async def asking(cluster: RunningCluster) -> AsyncIterator[Asking]:
+async def asking(cluster):
     """Have clients ask meanwhile; then all servers must show the same, and are stopped.
 
     Every answer must be what their log says.
@@ -68,7 +66,7 @@ async def asking(cluster: RunningCluster) -> AsyncIterator[Asking]:
     assert wrong == []
 
 
-async def check_servers_agree(cluster: RunningCluster) -> None:
+async def check_servers_agree(cluster):
     """Compare the whole list, byte for byte and index for index."""
     await cluster.settle()
     first, *others = [await cluster.get(f, "/v1/nodes") for f in cluster.servers]

@@ -1,20 +1,16 @@
 """Real clusters for tests: on free ports, in a temporary directory, gone afterwards."""
 
-from collections.abc import Callable, Iterator
-from pathlib import Path
-
 import pytest
 
-from nodestate.processes import Setting
 from tests.cluster.running import RunningCluster
 
 
 @pytest.fixture
-def make_cluster(tmp_path: Path) -> Iterator[Callable[..., RunningCluster]]:
+def make_cluster(tmp_path):
     """Give a function that lays out a cluster; nothing runs until it is started."""
-    made: list[RunningCluster] = []
+    made = []
 
-    def make(*, count: int = 3, **settings: Setting) -> RunningCluster:
+    def make(*, count=3, **settings):
         directory = tmp_path / f"cluster{len(made) + 1}"
         directory.mkdir()
         made.append(RunningCluster(directory, count=count, settings=settings))

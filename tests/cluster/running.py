@@ -2,27 +2,18 @@
 
 import asyncio
 import json
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from pathlib import Path
-from typing import Any, Final
 
 import aiohttp
 import msgspec
 
 from cluster.fleet import make_node, node_id, secret_id
 from cluster.probe import ask_server, wait_for_leader
-from nodestate.processes import (
-    ServerFiles,
-    ServerProcess,
-    Setting,
-    lay_out,
-    stop_all,
-)
+from nodestate.processes import ServerProcess, lay_out, stop_all
 
-SERVING_S: Final = 40.0
-POLL_S: Final = 0.02
+SERVING_S = 40.0
+POLL_S = 0.02
 # Elections within a second or so, and journals that take no time to make.
-QUICK: Final[Mapping[str, Setting]] = {
+QUICK = {
     "raft_heartbeat_s": 0.1,
     "election_timeout_s_min": 0.5,
     "election_timeout_s_max": 1.0,
@@ -30,10 +21,7 @@ QUICK: Final[Mapping[str, Setting]] = {
     "log_format": "json",
 }
 # No agent sends heartbeats, and no node goes down while a test takes its time.
-LONG_TTL: Final[Mapping[str, Setting]] = {
-    "heartbeat_ttl_s_min": 3600.0,
-    "failover_heartbeat_ttl_s": 3600.0,
-}
+LONG_TTL = {"heartbeat_ttl_s_min": 3600.0, "failover_heartbeat_ttl_s": 3600.0}
 
 
 class Answer(msgspec.Struct, frozen=True):
@@ -44,23 +32,21 @@ class Answer(msgspec.Struct, frozen=True):
     index: int
 
     @property
-    def json(self) -> Any:
+    def json(self):
         return json.loads(self.body)
 
 
 class RunningCluster:
     """The servers of one test, and one session to ask them all."""
 
-    def __init__(
-        self, directory: Path, *, count: int, settings: Mapping[str, Setting]
-    ) -> None:
+    def __init__(self, directory, *, count, settings):
         self.servers = lay_out(
             directory, count=count, settings={**QUICK, **LONG_TTL, **settings}
         )
         self.processes = {files.name: ServerProcess(files) for files in self.servers}
-        self._session: aiohttp.ClientSession | None = None
+        self._session = None
 
-    async def __aenter__(self) -> "RunningCluster":
+    async def __aenter__(self):
         """Start all servers and wait until they serve."""
         self._session = aiohttp.ClientSession(
             connector=aiohttp.TCPConnector(limit=0),
@@ -74,39 +60,37 @@ class RunningCluster:
             raise
         return self
 
-    async def __aexit__(self, *_: object) -> None:
+    async def __aexit__(self, *_):
         """Hang up; the fixture stops the servers."""
         await self.session.close()
 
     @property
-    def session(self) -> aiohttp.ClientSession:
+    def session(self):
         assert self._session is not None
         return self._session
 
     @property
-    def running(self) -> list[ServerFiles]:
+    def running(self):
         return [
             files for files in self.servers if self.processes[files.name].is_running
         ]
 
-    def start_all(self) -> None:
+    def start_all(self):
         for process in self.processes.values():
             if not process.is_running:
                 process.start()
 
-    def destroy(self) -> None:
+    def destroy(self):
         for process in self.processes.values():
             if process.is_running:
                 process.thaw()
         stop_all(list(self.processes.values()))
 
-    async def wait_for_leader(
-        self, servers: Sequence[ServerFiles] | None = None
-    ) -> ServerFiles:
+    async def wait_for_leader(self, servers=None):
         """Return the leader that these servers, or all of them, agree on."""
         awaited = self.servers if servers is None else servers
 
-        def check() -> None:
+        def check():
             for files in awaited:
                 process = self.processes[files.name]
                 assert process.is_running, f"has ended:\n{process.log_tail()}"
@@ -115,46 +99,44 @@ class RunningCluster:
             self.session, awaited, within_s=SERVING_S, check=check
         )
 
-    async def is_serving(self, files: ServerFiles) -> bool:
+    async def is_serving(self, files):
         return (await ask_server(self.session, files)).is_serving
 
-    async def get(self, files: ServerFiles, path: str) -> Answer:
+    async def get(self, files, path):
         async with self.session.get(files.url + path) as answer:
             body = await answer.read()
             index = int(answer.headers.get("X-Nomad-Index", "0"))
             return Answer(answer.status, body, index)
 
-    async def put(self, files: ServerFiles, path: str, body: object) -> Answer:
+    async def put(self, files, path, body):
         async with self.session.post(files.url + path, json=body) as answer:
             text = await answer.read()
             index = int(answer.headers.get("X-Nomad-Index", "0"))
             return Answer(answer.status, text, index)
 
-    async def register(self, files: ServerFiles, count: int) -> list[str]:
+    async def register(self, files, count):
         """Register a fleet in one entry, and return the ids."""
         nodes = [make_node(number) for number in range(count)]
         answer = await self.put(files, "/v1/nodes", {"Nodes": nodes})
         assert answer.status == 200, answer.body
         return [node_id(number) for number in range(count)]
 
-    async def heartbeat(self, files: ServerFiles, number: int) -> Answer:
+    async def heartbeat(self, files, number):
         body = {"SecretID": secret_id(number), "Status": "ready"}
         return await self.put(files, f"/v1/node/{node_id(number)}/heartbeat", body)
 
-    async def set_eligibility(self, files: ServerFiles, node: str, word: str) -> Answer:
+    async def set_eligibility(self, files, node, word):
         path = f"/v1/node/{node}/eligibility"
         return await self.put(files, path, {"Eligibility": word})
 
-    async def settle(self) -> None:
+    async def settle(self):
         """Bring every running server up to every write acknowledged so far."""
         for files in self.running:
             answer = await self.get(files, "/v1/nodes?consistent&per_page=1")
             assert answer.status == 200, answer.body
 
 
-async def wait_until(
-    condition: Callable[[], bool | Awaitable[bool]], *, within_s: float = SERVING_S
-) -> None:
+async def wait_until(condition, *, within_s=SERVING_S):
     """Return once the condition holds; fail if it does not in time."""
     async with asyncio.timeout(within_s):
         while True:
@@ -164,7 +146,7 @@ async def wait_until(
             await asyncio.sleep(POLL_S)
 
 
-def log_lines(process: ServerProcess, event: str) -> list[dict[str, Any]]:
+def log_lines(process, event):
     """Return a server's log lines of one kind."""
     lines = [
         json.loads(line)

@@ -2,14 +2,11 @@
 
 import asyncio
 import json
-from collections.abc import AsyncIterator, Callable
-from typing import Any
 
 import pytest
 
 from cluster.fleet import make_node, node_id
-from nodestate.processes import ServerFiles
-from tests.cluster.running import Answer, RunningCluster
+from tests.cluster.running import Answer
 from tests.conformance.rows import rows
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
@@ -19,27 +16,18 @@ BOOTSTRAP = "/v1/acl/bootstrap"
 
 
 @pytest.fixture(autouse=True)
-def row() -> None:
+def row():
     """Take what `rows` says, which is there to be read in the test's id."""
 
 
 @pytest.fixture
-async def guarded(
-    make_cluster: Callable[..., RunningCluster],
-) -> AsyncIterator[RunningCluster]:
+async def guarded(make_cluster):
     """Three servers with ACLs on."""
     async with make_cluster(acl_enabled=True) as cluster:
         yield cluster
 
 
-async def ask(
-    cluster: RunningCluster,
-    files: ServerFiles,
-    method: str,
-    path: str,
-    secret: str = "",
-    body: object = None,
-) -> Answer:
+async def ask(cluster, files, method, path, secret="", body=None):
     headers = {"X-Nomad-Token": secret} if secret else {}
     async with cluster.session.request(
         method, files.url + path, json=body, headers=headers
@@ -48,13 +36,7 @@ async def ask(
         return Answer(answer.status, await answer.read(), index)
 
 
-async def everywhere(
-    cluster: RunningCluster,
-    method: str,
-    path: str,
-    secret: str = "",
-    body: object = None,
-) -> list[Answer]:
+async def everywhere(cluster, method, path, secret="", body=None):
     """Ask all servers at the same time."""
     asked = [
         ask(cluster, files, method, path, secret, body) for files in cluster.servers
@@ -63,9 +45,7 @@ async def everywhere(
 
 
 @rows("ACL-9.1", "ACL-9.5", "ACL-9.6", "ACL-9.9")
-async def test_who_may_do_what_is_one_thing_on_all_servers(
-    guarded: RunningCluster,
-) -> None:
+async def test_who_may_do_what_is_one_thing_on_all_servers(guarded):
     manager = await check_bootstrap(guarded)
     first, second, third = guarded.servers
     policy = {"Name": "p", "Rules": 'node { policy = "write" }'}
@@ -83,7 +63,7 @@ async def test_who_may_do_what_is_one_thing_on_all_servers(
     await check_reset(guarded, manager)
 
 
-async def check_bootstrap(cluster: RunningCluster) -> str:
+async def check_bootstrap(cluster):
     answers = await everywhere(cluster, "PUT", BOOTSTRAP)
     good = [answer for answer in answers if answer.status == 200]
     bad = [answer for answer in answers if answer.status == 400]
@@ -94,9 +74,7 @@ async def check_bootstrap(cluster: RunningCluster) -> str:
     return str(good[0].json["SecretID"])
 
 
-async def check_token_is_one(
-    cluster: RunningCluster, manager: str, token: dict[str, Any]
-) -> None:
+async def check_token_is_one(cluster, manager, token):
     path = f"{TOKEN}/{token['AccessorID']}?consistent"
     read = await everywhere(cluster, "GET", path, manager)
 
@@ -104,9 +82,7 @@ async def check_token_is_one(
     assert read[0].json == token
 
 
-async def check_policy_counts_at_once(
-    cluster: RunningCluster, manager: str, secret: str
-) -> None:
+async def check_policy_counts_at_once(cluster, manager, secret):
     """A drain is refused by every server once a policy allows no more than reading."""
     drain = f"/v1/node/{node_id(0)}/drain"
     stop = {"DrainSpec": None}
@@ -123,9 +99,7 @@ async def check_policy_counts_at_once(
     assert [answer.status for answer in reads] == [200] * 3
 
 
-async def check_deletion_counts_at_once(
-    cluster: RunningCluster, manager: str, token: dict[str, Any]
-) -> None:
+async def check_deletion_counts_at_once(cluster, manager, token):
     path = f"{TOKEN}/{token['AccessorID']}"
     deleted = await ask(cluster, cluster.servers[1], "DELETE", path, manager)
     reads = await everywhere(cluster, "GET", "/v1/nodes?consistent", token["SecretID"])
@@ -136,7 +110,7 @@ async def check_deletion_counts_at_once(
     }
 
 
-async def check_reset(cluster: RunningCluster, manager: str) -> None:
+async def check_reset(cluster, manager):
     """Only the leader's file counts, whichever server is asked."""
     leader = await cluster.wait_for_leader()
     followers = [files for files in cluster.servers if files.name != leader.name]

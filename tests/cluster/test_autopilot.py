@@ -2,14 +2,14 @@
 
 import pytest
 
-from tests.cluster.running import RunningCluster, wait_until
+from tests.cluster.running import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
 
 HEALTH = "/v1/operator/autopilot/health"
 
 
-async def unhealthy(cluster: RunningCluster) -> dict[str, set[str]]:
+async def unhealthy(cluster):
     """Return who is not well, as each running server has it; the status fits to it."""
     found = {}
     for files in cluster.running:
@@ -27,11 +27,11 @@ async def test_a_server_that_is_lost_is_not_well_until_it_has_caught_up(make_clu
         leader = await cluster.wait_for_leader()
         lost = next(files for files in cluster.servers if files is not leader)
 
-        async def all_say(expected: set[str]) -> bool:
+        async def all_say(expected):
             said = await unhealthy(cluster)
             return all(names == expected for names in said.values())
 
-        async def has_failed() -> bool:
+        async def has_failed():
             servers = (await cluster.get(leader, HEALTH)).json["Servers"]
             return any(
                 one["SerfStatus"] == "failed"

@@ -4,8 +4,6 @@ The number in a docstring is the case's, as in tests/conformance/test_cases.py.
 """
 
 import uuid
-from collections.abc import Iterator
-from typing import Any, Final
 
 import pytest
 
@@ -15,7 +13,7 @@ from tests.real_server import HttpClient, attempts
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
 
-SETTINGS: Final[dict[str, str | float]] = {
+SETTINGS = {
     "election_timeout_s_min": 0.8,
     "election_timeout_s_max": 1.6,
     "raft_heartbeat_s": 0.1,
@@ -25,18 +23,18 @@ SETTINGS: Final[dict[str, str | float]] = {
     "log_format": "json",
     "segment_bytes": 1 << 20,
 }
-SERVING_S: Final = 30.0
-SAME_S: Final = 10.0
+SERVING_S = 30.0
+SAME_S = 10.0
 
 
 class Member(HttpClient):
     """One server of the three: its process, and the way to ask it."""
 
-    def __init__(self, process: ServerProcess) -> None:
+    def __init__(self, process):
         super().__init__(process.files.http)
         self.process = process
 
-    def leader(self) -> str:
+    def leader(self):
         """Return the address of whom it takes for the leader; empty if it does not say."""
         try:
             answer = self.get("/v1/status/leader")
@@ -44,12 +42,12 @@ class Member(HttpClient):
         except OSError:
             return ""
 
-    def is_serving(self) -> bool:
+    def is_serving(self):
         return self.leader() != "" and self.get("/v1/nodes").status == 200
 
 
 @pytest.fixture(scope="module")
-def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Member]]:
+def members(tmp_path_factory):
     """Lay out one cluster for all stories; each has nodes of its own."""
     servers = lay_out(tmp_path_factory.mktemp("three"), settings=SETTINGS)
     processes = [ServerProcess(files) for files in servers]
@@ -58,7 +56,7 @@ def members(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Member]]:
 
 
 @pytest.fixture
-def three(members: list[Member]) -> list[Member]:
+def three(members):
     """Start the servers that do not run, and wait until all agree on a leader."""
     for member in members:
         if not member.process.is_running:
@@ -68,7 +66,7 @@ def three(members: list[Member]) -> list[Member]:
     return members
 
 
-def wait_until_serving(members: list[Member]) -> None:
+def wait_until_serving(members):
     for _ in attempts(SERVING_S):
         leaders = {member.leader() for member in members}
         if len(leaders) == 1 and all(member.is_serving() for member in members):
@@ -77,18 +75,18 @@ def wait_until_serving(members: list[Member]) -> None:
     raise AssertionError(f"the servers do not agree:\n{logs}")
 
 
-def leader_and_followers(members: list[Member]) -> tuple[Member, list[Member]]:
+def leader_and_followers(members):
     address = members[0].leader()
     leader = next(m for m in members if m.process.files.peer == address)
     return leader, [member for member in members if member is not leader]
 
 
-def states_of(members: list[Member]) -> set[tuple[int, bytes]]:
+def states_of(members):
     answers = [member.get("/v1/nodes?stale") for member in members]
     return {(answer.index, answer.body) for answer in answers}
 
 
-def wait_until_same(members: list[Member]) -> None:
+def wait_until_same(members):
     for _ in attempts(SAME_S):
         if len(states_of(members)) == 1:
             return
@@ -182,7 +180,7 @@ def test_an_index_means_the_same_bytes_on_every_server(three):
     """C59: a reader may hop between servers and never sees an index twice otherwise."""
     agent = registered(three[0])
     wait_until_same(three)
-    seen: dict[int, bytes] = {}
+    seen = {}
 
     for number in range(30):
         word = "eligible" if number % 2 else "ineligible"
@@ -207,7 +205,7 @@ def test_a_follower_waits_until_it_has_caught_up(three):
             assert answer.elapsed_s < 4
 
 
-def agent_at(member: Member, agent: Agent) -> Agent:
+def agent_at(member, agent):
     """Return the same agent, speaking to another server."""
     moved = Agent(member, agent.id)
     moved.secret = agent.secret
@@ -222,7 +220,7 @@ def test_a_consistent_read_sees_every_write_acknowledged_before_it(three):
         word = "eligible" if number % 2 else "ineligible"
         index = agent_at(three[number % 3], agent).set_eligibility(word).index
         for member in three:
-            node: dict[str, Any] = member.get(f"{agent.path}?consistent").json
+            node = member.get(f"{agent.path}?consistent").json
             assert node["ModifyIndex"] >= index
             assert node["SchedulingEligibility"] == word
 

@@ -1,29 +1,27 @@
 """What a server makes of a data directory that is not as it left it."""
 
 import os
-from collections.abc import Callable
-from pathlib import Path
 
 import pytest
 
-from nodestate.processes import ServerFiles, ServerProcess
-from tests.cluster.running import SERVING_S, RunningCluster, log_lines
+from nodestate.processes import ServerProcess
+from tests.cluster.running import SERVING_S, log_lines
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
 
 
-def used_bytes(path: Path) -> int:
+def used_bytes(path):
     """Return how much of a preallocated segment holds records."""
     return len(path.read_bytes().rstrip(b"\0"))
 
 
-def segment_in_use(files: ServerFiles) -> Path:
+def segment_in_use(files):
     """Return the last segment that anything was written to."""
     segments = sorted(files.data_dir.glob("journal-*.log"))
     return [path for path in segments if used_bytes(path)][-1]
 
 
-def flip_byte(path: Path, offset: int) -> None:
+def flip_byte(path, offset):
     with path.open("r+b") as file:
         file.seek(offset)
         (byte,) = file.read(1)
@@ -31,7 +29,7 @@ def flip_byte(path: Path, offset: int) -> None:
         file.write(bytes([byte ^ 0xFF]))
 
 
-def lose_the_end(path: Path, lost_bytes: int) -> None:
+def lose_the_end(path, lost_bytes):
     """Overwrite the last records with zeros, as a disk does that lost sectors."""
     start = used_bytes(path) - lost_bytes
     with path.open("r+b") as file:
@@ -39,9 +37,7 @@ def lose_the_end(path: Path, lost_bytes: int) -> None:
         file.write(bytes(lost_bytes))
 
 
-async def follower_with_a_log(
-    cluster: RunningCluster,
-) -> tuple[ServerProcess, list[str]]:
+async def follower_with_a_log(cluster):
     """Write something, and return a follower that is stopped, and the ids written."""
     leader = await cluster.wait_for_leader()
     nodes = await cluster.register(leader, 5)
@@ -54,15 +50,13 @@ async def follower_with_a_log(
     return process, nodes
 
 
-async def check_the_others_go_on(cluster: RunningCluster, node: str) -> None:
+async def check_the_others_go_on(cluster, node):
     leader = await cluster.wait_for_leader(cluster.running)
     answer = await cluster.set_eligibility(leader, node, "eligible")
     assert answer.status == 200, answer.body
 
 
-async def test_a_directory_that_has_lost_its_log_alone_is_refused(
-    make_cluster: Callable[..., RunningCluster],
-) -> None:
+async def test_a_directory_that_has_lost_its_log_alone_is_refused(make_cluster):
     async with make_cluster() as cluster:
         process, nodes = await follower_with_a_log(cluster)
         for path in process.files.data_dir.iterdir():
@@ -76,9 +70,7 @@ async def test_a_directory_that_has_lost_its_log_alone_is_refused(
         await check_the_others_go_on(cluster, nodes[0])
 
 
-async def test_a_torn_tail_is_cut_and_the_server_serves(
-    make_cluster: Callable[..., RunningCluster],
-) -> None:
+async def test_a_torn_tail_is_cut_and_the_server_serves(make_cluster):
     async with make_cluster() as cluster:
         process, _ = await follower_with_a_log(cluster)
         segment = segment_in_use(process.files)
@@ -95,9 +87,7 @@ async def test_a_torn_tail_is_cut_and_the_server_serves(
         assert all((o.index, o.body) == (first.index, first.body) for o in others)
 
 
-async def test_a_flipped_byte_in_the_middle_is_fatal_and_says_what_to_do(
-    make_cluster: Callable[..., RunningCluster],
-) -> None:
+async def test_a_flipped_byte_in_the_middle_is_fatal_and_says_what_to_do(make_cluster):
     async with make_cluster() as cluster:
         process, nodes = await follower_with_a_log(cluster)
         segment = segment_in_use(process.files)
@@ -117,9 +107,7 @@ async def test_a_flipped_byte_in_the_middle_is_fatal_and_says_what_to_do(
         await check_the_others_go_on(cluster, nodes[0])
 
 
-async def test_a_second_process_on_one_directory_is_refused(
-    make_cluster: Callable[..., RunningCluster],
-) -> None:
+async def test_a_second_process_on_one_directory_is_refused(make_cluster):
     async with make_cluster(count=1) as cluster:
         (files,) = cluster.servers
         second = ServerProcess(files)
@@ -132,9 +120,7 @@ async def test_a_second_process_on_one_directory_is_refused(
 
 
 @pytest.mark.parametrize("stop", [ServerProcess.stop, ServerProcess.kill])
-async def test_a_lost_end_of_the_journal_is_fatal(
-    make_cluster: Callable[..., RunningCluster], stop: Callable[[ServerProcess], None]
-) -> None:
+async def test_a_lost_end_of_the_journal_is_fatal(make_cluster, stop):
     """A disk that loses its newest sectors loses what shows that they were written."""
     async with make_cluster() as cluster:
         process, nodes = await follower_with_a_log(cluster)
@@ -152,8 +138,8 @@ async def test_a_lost_end_of_the_journal_is_fatal(
 
 
 async def test_what_only_a_damaged_server_and_the_old_leader_have_is_not_lost(
-    make_cluster: Callable[..., RunningCluster],
-) -> None:
+    make_cluster,
+):
     async with make_cluster() as cluster:
         leader = await cluster.wait_for_leader()
         nodes = await cluster.register(leader, 5)

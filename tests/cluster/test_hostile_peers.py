@@ -3,13 +3,11 @@
 import asyncio
 import random
 import struct
-from collections.abc import Callable
 
 import pytest
 
-from nodestate.processes import ServerFiles
 from nodestate.settings import split_address
-from tests.cluster.running import RunningCluster, log_lines
+from tests.cluster.running import log_lines
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
 
@@ -18,7 +16,7 @@ SEED = 20_260_115
 PICKLE = b"cposix\nsystem\n(S'touch hostile-bytes-were-run'\ntR."
 
 
-def hostile_messages() -> list[bytes]:
+def hostile_messages():
     generator = random.Random(SEED)
     noise = [generator.randbytes(length) for length in (1, 7, 64, 4096, 100_000)]
     return [
@@ -33,7 +31,7 @@ def hostile_messages() -> list[bytes]:
     ]
 
 
-async def send(address: str, message: bytes) -> None:
+async def send(address, message):
     """Send all of it, or as much as is taken, and wait until the server hangs up."""
     host, port = split_address(address)
     reader, writer = await asyncio.open_connection(host, port)
@@ -51,14 +49,12 @@ async def send(address: str, message: bytes) -> None:
         writer.close()
 
 
-def refusals(cluster: RunningCluster, files: ServerFiles) -> int:
+def refusals(cluster, files):
     """Return how many lines a server has about connections that it did not want."""
     return len(log_lines(cluster.processes[files.name], "peer connection refused"))
 
 
-async def test_arbitrary_bytes_change_nothing_and_are_logged_once(
-    make_cluster: Callable[..., RunningCluster],
-) -> None:
+async def test_arbitrary_bytes_change_nothing_and_are_logged_once(make_cluster):
     async with make_cluster() as cluster:
         leader = await cluster.wait_for_leader()
         await cluster.register(leader, 5)
@@ -81,9 +77,7 @@ async def test_arbitrary_bytes_change_nothing_and_are_logged_once(
         assert not list(leader.directory.rglob("hostile-bytes-were-run"))
 
 
-async def test_strangers_who_come_all_at_once_end_no_server(
-    make_cluster: Callable[..., RunningCluster],
-) -> None:
+async def test_strangers_who_come_all_at_once_end_no_server(make_cluster):
     async with make_cluster() as cluster:
         leader = await cluster.wait_for_leader()
 

@@ -8,28 +8,24 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Final
 
 import pytest
 
 from cluster.real.doctor import NAMESPACES, examine
-from nodestate.client import SyncClient
 from nodestate.testing import running_cluster
-from nodestate.testing.cluster import Cluster
 
-ROOT: Final = Path(__file__).parent.parent.parent
-PLACE: Final = ROOT / ".data" / "nomad"
-NOMAD: Final = PLACE / "bin" / "nomad"
+ROOT = Path(__file__).parent.parent.parent
+PLACE = ROOT / ".data" / "nomad"
+NOMAD = PLACE / "bin" / "nomad"
 # Later versions are not under an open-source licence.
-INSTALL: Final = (
+INSTALL = (
     f"micromamba create -y -p {PLACE.relative_to(ROOT)}"
     " -c conda-forge --override-channels nomad=1.6.3"
 )
-COMMAND_S_MAX: Final = 30.0
+COMMAND_S_MAX = 30.0
 
-ACCESS: Final = """
+ACCESS = """
 1    node status                                     Permission denied
 0    acl bootstrap                                   Type = management
 1    acl bootstrap                                   ACL bootstrap already done
@@ -44,7 +40,7 @@ ACCESS: Final = """
 """
 """What each ends with, what is typed after `nomad`, and words of what it prints."""
 
-WORK: Final = """
+WORK = """
 0    server members                                  alive true 3
 0    operator raft list-peers                        follower true 3
 
@@ -87,7 +83,7 @@ WORK: Final = """
 1    job status web                                  No job(s) with prefix or ID "web"
 """
 
-DEPLOYMENTS: Final = """
+DEPLOYMENTS = """
 0    job run shop.hcl                                Deployment completed successfully
 0    scaling policy list                             true horizontal Namespace:default
 0    scaling policy info {policy}                    Max = 4
@@ -109,7 +105,7 @@ DEPLOYMENTS: Final = """
 0    job status shop                                 Latest Deployment
 """
 
-FILES: Final = {
+FILES = {
     "shop.hcl": """
 variable "release" {
   default = "1"
@@ -182,7 +178,7 @@ job "web" {
 @pytest.mark.slow
 @pytest.mark.xdist_group("processes")
 @pytest.mark.skipif(not NOMAD.exists(), reason=f"needs Nomad 1.6.3: {INSTALL}")
-def test_commands_end_and_say_what_they_do_with_nomad(tmp_path: Path) -> None:
+def test_commands_end_and_say_what_they_do_with_nomad(tmp_path):
     if reason := examine().reason_against(2):
         pytest.skip(reason)
     in_a_box = 'ip link set lo up && exec "$@"'
@@ -199,7 +195,7 @@ def test_commands_end_and_say_what_they_do_with_nomad(tmp_path: Path) -> None:
     assert (ran.returncode, ran.stdout) == (0, ""), ran.stderr
 
 
-def differences(directory: Path) -> Iterator[str]:
+def differences(directory):
     """Type all commands, and yield what is not as it should be."""
     for name, text in FILES.items():
         (directory / name).write_text(text)
@@ -217,13 +213,13 @@ class Terminal:
     What a name in braces was found to be, it stays: what runs there moves.
     """
 
-    def __init__(self, cluster: Cluster, directory: Path) -> None:
+    def __init__(self, cluster, directory):
         self._client = cluster.client
         self._directory = directory
-        self._found: dict[str, str] = {}
+        self._found = {}
         self._environment = {"PATH": os.defpath, "NOMAD_ADDR": cluster.url}
 
-    def differences(self, commands: str) -> Iterator[str]:
+    def differences(self, commands):
         for line in filter(None, commands.splitlines()):
             code, command, words = re.split(r"\s{2,}", line)
             command = re.sub(r"{(\w+)}", self._look_up, command)
@@ -237,7 +233,7 @@ class Terminal:
             if secret := re.search(r"Secret ID\s+= (\S+)", ran.stdout):
                 self._environment.setdefault("NOMAD_TOKEN", secret[1])
 
-    def _type(self, command: str) -> subprocess.CompletedProcess[str]:
+    def _type(self, command):
         return subprocess.run(
             [NOMAD, *command.split()],
             cwd=self._directory,
@@ -250,13 +246,13 @@ class Terminal:
             check=False,
         )
 
-    def _look_up(self, name: re.Match[str]) -> str:
+    def _look_up(self, name):
         if name[1] not in self._found:
             self._found[name[1]] = LOOK_UPS[name[1]](self._client)
         return self._found[name[1]]
 
 
-def awaiting_promotion(client: SyncClient) -> str:
+def awaiting_promotion(client):
     """Return the id of the deployment whose canary is healthy, once there is one."""
     return next(
         one.id
@@ -265,7 +261,7 @@ def awaiting_promotion(client: SyncClient) -> str:
     )
 
 
-LOOK_UPS: Final[Mapping[str, Callable[[SyncClient], str]]] = {
+LOOK_UPS = {
     "node": lambda client: client.nodes.list()[0].id,
     "busy": lambda client: client.allocations.list()[0].node_id,
     "alloc": lambda client: client.allocations.list()[0].id,

@@ -1,29 +1,24 @@
 """What operators ask of real servers: who is a member, who leads, and a copy of it all."""
 
-from collections.abc import Callable
-from pathlib import Path
-
 import pytest
 
 from nodestate.cli.snapshot_files import read_snapshot_file
 from nodestate.client import ONCE, Client
-from nodestate.processes import ServerFiles, take_free_ports
-from tests.cluster.running import RunningCluster, wait_until
+from nodestate.processes import take_free_ports
+from tests.cluster.running import wait_until
 from tests.real_server import RealServer
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
 
 
-async def voters(files: ServerFiles) -> dict[str, bool]:
+async def voters(files):
     """Return who is a member, as one server is sure of it, and has a vote."""
     async with Client(files.url, retries=ONCE) as client:
         listed = await client.operator.raft_configuration()
     return {server.id: server.voter for server in listed.servers}
 
 
-async def test_members_come_and_go_whichever_server_is_asked(
-    make_cluster: Callable[..., RunningCluster],
-) -> None:
+async def test_members_come_and_go_whichever_server_is_asked(make_cluster):
     async with make_cluster() as cluster:
         leader = await cluster.wait_for_leader()
         gone, other = (one for one in cluster.servers if one is not leader)
@@ -39,7 +34,7 @@ async def test_members_come_and_go_whichever_server_is_asked(
             f"{one.name}.global" for one in (leader, other)
         }
 
-        async def says_so() -> bool:
+        async def says_so():
             async with Client(gone.url, retries=ONCE) as client:
                 return "not a member" in (await client.status.health()).message
 
@@ -47,7 +42,7 @@ async def test_members_come_and_go_whichever_server_is_asked(
         async with Client(other.url, retries=ONCE) as client:
             await client.operator.add_peer(gone.name, address=gone.peer, http=gone.http)
 
-        async def votes_again() -> bool:
+        async def votes_again():
             return (await voters(other)).get(gone.name, False)
 
         await wait_until(votes_again)
@@ -56,8 +51,8 @@ async def test_members_come_and_go_whichever_server_is_asked(
 
 
 async def test_a_server_joins_a_cluster_that_does_not_have_it_in_its_settings(
-    make_cluster: Callable[..., RunningCluster], tmp_path: Path
-) -> None:
+    make_cluster, tmp_path
+):
     async with make_cluster(count=1) as cluster:
         (first,) = cluster.servers
         await cluster.register(first, 10)
@@ -67,7 +62,7 @@ async def test_a_server_joins_a_cluster_that_does_not_have_it_in_its_settings(
             async with Client(first.url, retries=ONCE) as client:
                 await client.operator.add_peer("late", address=peer, http=http)
 
-            async def votes() -> bool:
+            async def votes():
                 return (await voters(first)).get("late", False)
 
             await wait_until(votes)
@@ -75,9 +70,7 @@ async def test_a_server_joins_a_cluster_that_does_not_have_it_in_its_settings(
             assert "operator raft add-peer -peer-id late" in late.log()
 
 
-async def test_leadership_goes_where_it_is_sent(
-    make_cluster: Callable[..., RunningCluster],
-) -> None:
+async def test_leadership_goes_where_it_is_sent(make_cluster):
     async with make_cluster() as cluster:
         leader = await cluster.wait_for_leader()
         asked, wanted = (one for one in cluster.servers if one is not leader)
@@ -89,8 +82,8 @@ async def test_leadership_goes_where_it_is_sent(
 
 
 async def test_a_snapshot_has_every_write_acknowledged_before_it(
-    make_cluster: Callable[..., RunningCluster], tmp_path: Path
-) -> None:
+    make_cluster, tmp_path
+):
     """Asked of a server that leads nothing, right after a write to the leader."""
     async with make_cluster() as cluster:
         leader = await cluster.wait_for_leader()
@@ -107,9 +100,7 @@ async def test_a_snapshot_has_every_write_acknowledged_before_it(
             assert len(found.state.nodes) == 10 * (number + 1)
 
 
-async def test_a_snapshot_is_restored_on_every_server(
-    make_cluster: Callable[..., RunningCluster], tmp_path: Path
-) -> None:
+async def test_a_snapshot_is_restored_on_every_server(make_cluster, tmp_path):
     """Into another cluster, whose log is shorter and whose nodes are others."""
     path = tmp_path / "backup.snap"
     async with make_cluster(count=1) as cluster:

@@ -1,12 +1,10 @@
 """A leader whose process was stopped for a while takes nobody for dead."""
 
 import asyncio
-from collections.abc import Callable
 
 import pytest
 
-from nodestate.processes import ServerFiles
-from tests.cluster.running import Answer, RunningCluster, wait_until
+from tests.cluster.running import wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
 
@@ -28,20 +26,20 @@ SHORT_TTL = {
 class Agents:
     """The agents of all nodes: each sends heartbeats to whichever server takes them."""
 
-    def __init__(self, cluster: RunningCluster) -> None:
+    def __init__(self, cluster):
         self._cluster = cluster
         self._stop = asyncio.Event()
         self.accepted_count = 0
 
-    async def run(self) -> None:
+    async def run(self):
         while not self._stop.is_set():
             await asyncio.gather(*(self._send(number) for number in range(NODE_COUNT)))
             await asyncio.sleep(AGENT_PAUSE_S)
 
-    def stop(self) -> None:
+    def stop(self):
         self._stop.set()
 
-    async def _send(self, number: int) -> None:
+    async def _send(self, number):
         for files in self._cluster.servers:
             try:
                 async with asyncio.timeout(AGENT_ASK_S):
@@ -54,9 +52,7 @@ class Agents:
 
 
 @pytest.mark.parametrize("server_count", [1, 3])
-async def test_a_frozen_leader_marks_no_node_down(
-    server_count: int, make_cluster: Callable[..., RunningCluster]
-) -> None:
+async def test_a_frozen_leader_marks_no_node_down(server_count, make_cluster):
     async with make_cluster(count=server_count, **SHORT_TTL) as cluster:
         leader = await cluster.wait_for_leader()
         nodes = await cluster.register(leader, NODE_COUNT)
@@ -80,9 +76,7 @@ async def test_a_frozen_leader_marks_no_node_down(
         await wait_until(lambda: all_down(cluster, leader))
 
 
-async def missed(
-    cluster: RunningCluster, files: ServerFiles, nodes: list[str]
-) -> list[str]:
+async def missed(cluster, files, nodes):
     """Return the nodes of which a heartbeat was ever missed, or that are not ready."""
     found = []
     for node in nodes:
@@ -93,6 +87,6 @@ async def missed(
     return found
 
 
-async def all_down(cluster: RunningCluster, files: ServerFiles) -> bool:
-    answer: Answer = await cluster.get(files, "/v1/nodes")
+async def all_down(cluster, files):
+    answer = await cluster.get(files, "/v1/nodes")
     return {stub["Status"] for stub in answer.json} == {"down"}

@@ -5,8 +5,6 @@ Every call is made twice, to the leader and to a server that follows.
 
 import asyncio
 import time
-from collections.abc import Callable, Iterator
-from typing import Any, Final
 
 import nomad
 import pytest
@@ -17,15 +15,14 @@ from nomad.api.exceptions import (
 )
 
 from cluster.fleet import make_node, node_id, secret_id
-from nodestate.processes import ServerFiles
 from tests.cluster.running import POLL_S, SERVING_S, RunningCluster
 from tests.real_server import HttpClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("python-nomad")]
 
-UNKNOWN: Final = "11111111-2222-3333-4444-555555555555"
-SECOND_NS: Final = 1_000_000_000
-ANSWER_S: Final = 10.0
+UNKNOWN = "11111111-2222-3333-4444-555555555555"
+SECOND_NS = 1_000_000_000
+ANSWER_S = 10.0
 
 
 class Site:
@@ -34,24 +31,24 @@ class Site:
     `number` is of this server alone, so that what is made here has names of its own.
     """
 
-    def __init__(self, running: RunningCluster, asked: ServerFiles) -> None:
+    def __init__(self, running, asked):
         self.asked = asked
         self.number = running.servers.index(asked)
         self.addresses = [files.peer for files in running.servers]
         self.names = [files.name for files in running.servers]
         self.nomad = nomad.Nomad(address=asked.url, timeout=ANSWER_S)
 
-    def add_node(self, number: int, **fields: Any) -> str:
+    def add_node(self, number, **fields):
         """Register a node in a datacenter where nothing else is, and return its id."""
         number = self.of_its_own(number)
         node = {**make_node(number), "Datacenter": f"dc-{number}", **fields}
         self._put("/v1/nodes", {"Node": node})
         return node_id(number)
 
-    def of_its_own(self, number: int) -> int:
+    def of_its_own(self, number):
         return number + 100 * self.number
 
-    def job(self, number: int, **fields: Any) -> dict[str, Any]:
+    def job(self, number, **fields):
         """Return a job that runs on that node, as the package is given it."""
         number = self.of_its_own(number)
         task = {"Name": "app", "Driver": "exec", "Config": {"command": "/bin/sleep"}}
@@ -65,7 +62,7 @@ class Site:
         }
         return {"Job": job}
 
-    def run(self, number: int, **fields: Any) -> tuple[str, dict[str, Any]]:
+    def run(self, number, **fields):
         """Have a job run on a node of its own; return the job's id and its allocation."""
         node = self.add_node(number)
         job = self.job(number, **fields)
@@ -74,7 +71,7 @@ class Site:
         self.report(number, placed[0]["ID"], "running")
         return job["Job"]["ID"], placed[0]
 
-    def report(self, number: int, allocation: str, status: str) -> None:
+    def report(self, number, allocation, status):
         """Say how an allocation does, as the node's agent does."""
         number = self.of_its_own(number)
         report = {"ID": allocation, "ClientStatus": status}
@@ -83,12 +80,12 @@ class Site:
             {"SecretID": secret_id(number), "Alloc": [report]},
         )
 
-    def _put(self, path: str, body: object) -> None:
+    def _put(self, path, body):
         answer = HttpClient(self.asked.http).put(path, body)
         assert answer.status == 200, answer.text
 
 
-def until(find: Callable[[], Any]) -> Any:
+def until(find):
     """Return what is found, once it is."""
     give_up_at_s = time.monotonic() + SERVING_S
     while True:
@@ -100,12 +97,12 @@ def until(find: Callable[[], Any]) -> Any:
 
 
 @pytest.fixture(scope="module")
-def sites(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Site]]:
+def sites(tmp_path_factory):
     """Three servers, and how to ask the leader and a follower."""
     directory = tmp_path_factory.mktemp("python-nomad")
     running = RunningCluster(directory, count=3, settings={})
 
-    async def start() -> ServerFiles:
+    async def start():
         async with running:
             return await running.wait_for_leader()
 
@@ -118,11 +115,7 @@ def sites(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Site]]
 
 
 @pytest.fixture(params=["leader", "follower"])
-def site(
-    request: pytest.FixtureRequest,
-    sites: dict[str, Site],
-    monkeypatch: pytest.MonkeyPatch,
-) -> Site:
+def site(request, sites, monkeypatch):
     for name in ("ADDR", "NAMESPACE", "TOKEN", "REGION", "CLIENT_CERT", "CLIENT_KEY"):
         monkeypatch.delenv(f"NOMAD_{name}", raising=False)
     return sites[request.param]
@@ -131,7 +124,7 @@ def site(
 # Nodes
 
 
-def test_nodes(site: Site) -> None:
+def test_nodes(site):
     id_ = site.add_node(1, NodeClass="lone")
     site.add_node(2)
     nodes = site.nomad.nodes
@@ -154,7 +147,7 @@ def test_nodes(site: Site) -> None:
     assert "NodeResources" not in nodes.get_nodes(resources=False)[0]
 
 
-def test_nodes_page_by_page(site: Site) -> None:
+def test_nodes_page_by_page(site):
     site.add_node(3)
     site.add_node(33)
     everything = [one["ID"] for one in site.nomad.nodes]
@@ -166,7 +159,7 @@ def test_nodes_page_by_page(site: Site) -> None:
     assert [one["ID"] for one in rest] == everything[1:]
 
 
-def test_one_node(site: Site) -> None:
+def test_one_node(site):
     id_ = site.add_node(4)
     node = site.nomad.node
 
@@ -183,7 +176,7 @@ def test_one_node(site: Site) -> None:
     assert node.evaluate_node(id_)["EvalIDs"] is None
 
 
-def test_a_node_is_closed_and_opened(site: Site) -> None:
+def test_a_node_is_closed_and_opened(site):
     id_ = site.add_node(5)
     node = site.nomad.node
 
@@ -196,7 +189,7 @@ def test_a_node_is_closed_and_opened(site: Site) -> None:
     assert node[id_]["SchedulingEligibility"] == "ineligible"
 
 
-def test_a_node_is_drained_in_the_old_way(site: Site) -> None:
+def test_a_node_is_drained_in_the_old_way(site):
     job_id, allocation = site.run(6)
     node, id_ = site.nomad.node, allocation["NodeID"]
 
@@ -215,7 +208,7 @@ def test_a_node_is_drained_in_the_old_way(site: Site) -> None:
     assert site.nomad.job[job_id]["Status"]
 
 
-def test_a_node_is_drained_with_a_spec(site: Site) -> None:
+def test_a_node_is_drained_with_a_spec(site):
     _, allocation = site.run(7)
     node, id_ = site.nomad.node, allocation["NodeID"]
 
@@ -231,7 +224,7 @@ def test_a_node_is_drained_with_a_spec(site: Site) -> None:
     assert node[id_]["SchedulingEligibility"] == "eligible"
 
 
-def test_a_node_is_purged(site: Site) -> None:
+def test_a_node_is_purged(site):
     id_ = site.add_node(8)
 
     purged = site.nomad.node.purge_node(id_)
@@ -245,7 +238,7 @@ def test_a_node_is_purged(site: Site) -> None:
 # Work
 
 
-def test_jobs(site: Site) -> None:
+def test_jobs(site):
     jobs, body = site.nomad.jobs, site.job(10)
     id_ = body["Job"]["ID"]
 
@@ -268,7 +261,7 @@ def test_jobs(site: Site) -> None:
         jobs.parse('job "web" {}')
 
 
-def test_one_job(site: Site) -> None:
+def test_one_job(site):
     id_, allocation = site.run(11)
     job, body = site.nomad.job, site.job(11, Priority=60)
 
@@ -291,7 +284,7 @@ def test_one_job(site: Site) -> None:
     assert job.evaluate_job(id_)["EvalID"]
 
 
-def test_a_job_is_stopped_and_purged(site: Site) -> None:
+def test_a_job_is_stopped_and_purged(site):
     body = site.job(12)
     id_ = body["Job"]["ID"]
     site.nomad.jobs.register_job(body)
@@ -303,7 +296,7 @@ def test_a_job_is_stopped_and_purged(site: Site) -> None:
     assert id_ not in site.nomad.job
 
 
-def test_what_jobs_do_not_have_here_is_refused_and_changes_nothing(site: Site) -> None:
+def test_what_jobs_do_not_have_here_is_refused_and_changes_nothing(site):
     body = site.job(13)
     id_, job = body["Job"]["ID"], site.nomad.job
     site.nomad.jobs.register_job(body)
@@ -320,7 +313,7 @@ def test_what_jobs_do_not_have_here_is_refused_and_changes_nothing(site: Site) -
     assert [one["ID"] for one in site.nomad.jobs] == before
 
 
-def test_allocations(site: Site) -> None:
+def test_allocations(site):
     _, placed = site.run(14)
     id_ = placed["ID"]
     allocations, allocation = site.nomad.allocations, site.nomad.allocation
@@ -344,7 +337,7 @@ def test_allocations(site: Site) -> None:
     until(lambda: allocation[id_]["DesiredStatus"] == "stop")
 
 
-def test_evaluations(site: Site) -> None:
+def test_evaluations(site):
     job_id, placed = site.run(15)
     id_ = placed["EvalID"]
     evaluations, evaluation = site.nomad.evaluations, site.nomad.evaluation
@@ -367,7 +360,7 @@ def test_evaluations(site: Site) -> None:
 # Servers
 
 
-def test_status(site: Site) -> None:
+def test_status(site):
     leader, peers = site.nomad.status.leader, site.nomad.status.peers
     address = leader.get_leader()
 
@@ -383,7 +376,7 @@ def test_status(site: Site) -> None:
         peers["10.9.9.9:4647"]
 
 
-def test_regions(site: Site) -> None:
+def test_regions(site):
     regions = site.nomad.regions
 
     assert regions.get_regions() == list(regions) == ["global"]
@@ -395,7 +388,7 @@ def test_regions(site: Site) -> None:
         regions["mars"]
 
 
-def test_the_agent(site: Site) -> None:
+def test_the_agent(site):
     agent = site.nomad.agent
     described = agent.get_agent()
     members = agent.get_members()
@@ -424,7 +417,7 @@ def test_the_agent(site: Site) -> None:
         agent.update_servers(site.addresses[0])
 
 
-def test_the_operator(site: Site) -> None:
+def test_the_operator(site):
     operator = site.nomad.operator
     servers = operator.get_configuration()["Servers"]
     assert sorted(one["Address"] for one in servers) == sorted(site.addresses)
@@ -437,7 +430,7 @@ def test_the_operator(site: Site) -> None:
         operator.delete_peer("10.9.9.9:4647")
 
 
-def test_a_peer_is_removed(site: Site) -> None:
+def test_a_peer_is_removed(site):
     """One that was only just added, and never was there."""
     operator = site.nomad.operator
     query = "id=server9&address=127.0.0.1:9&http=127.0.0.1:10"
@@ -450,7 +443,7 @@ def test_a_peer_is_removed(site: Site) -> None:
     assert len(operator.get_configuration()["Servers"]) == 3
 
 
-def test_search(site: Site) -> None:
+def test_search(site):
     job_id, placed = site.run(20)
     id_ = placed["NodeID"]
     search = site.nomad.search
@@ -473,12 +466,12 @@ def test_search(site: Site) -> None:
     assert {"ID": job_id, "Scope": ["default", job_id]} in of_jobs
 
 
-def test_the_system(site: Site) -> None:
+def test_the_system(site):
     assert site.nomad.system.initiate_garbage_collection() is True
     assert site.nomad.system.reconcile_summaries() is True
 
 
-def test_metrics(site: Site) -> None:
+def test_metrics(site):
     metrics = site.nomad.metrics.get_metrics()
 
     assert {"Counters", "Gauges", "Points", "Samples", "Timestamp"} <= set(metrics)
@@ -490,7 +483,7 @@ def test_metrics(site: Site) -> None:
 # What is not here, and answered so that one goes on
 
 
-def test_what_only_an_agent_could_answer(site: Site) -> None:
+def test_what_only_an_agent_could_answer(site):
     _, placed = site.run(21)
     client = site.nomad.client
 
@@ -508,7 +501,7 @@ def test_what_only_an_agent_could_answer(site: Site) -> None:
             refused()
 
 
-def test_deployments(site: Site) -> None:
+def test_deployments(site):
     deployments, deployment = site.nomad.deployments, site.nomad.deployment
 
     assert deployments.get_deployments() == list(deployments) == []
@@ -522,7 +515,7 @@ def test_deployments(site: Site) -> None:
         deployment.fail_deployment(UNKNOWN)
 
 
-def test_namespaces(site: Site) -> None:
+def test_namespaces(site):
     name = f"team-{site.number}"
     of_team = site.job(22, Namespace=name)
     in_team = nomad.Nomad(address=site.asked.url, namespace=name, timeout=ANSWER_S)
@@ -544,7 +537,7 @@ def test_namespaces(site: Site) -> None:
         namespace.delete_namespace(name)
 
 
-def test_an_answer_of_another_region_is_refused(site: Site) -> None:
+def test_an_answer_of_another_region_is_refused(site):
     elsewhere = nomad.Nomad(address=site.asked.url, region="mars", timeout=ANSWER_S)
 
     with pytest.raises(BadRequestNomadException, match="No path to region"):

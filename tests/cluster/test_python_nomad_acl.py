@@ -1,8 +1,5 @@
 """python-nomad's ACLs and events, against three servers that want a token for everything."""
 
-from collections.abc import Iterator
-from typing import Any, Final
-
 import nomad
 import pytest
 from nomad.api.exceptions import (
@@ -14,12 +11,11 @@ from nomad.api.exceptions import (
 from cluster.fleet import make_node, node_id
 from nodestate.client import SyncClient
 from nodestate.testing import running_cluster
-from nodestate.testing.cluster import Cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("python-nomad")]
 
-ANSWER_S: Final = 10.0
-READER: Final = {
+ANSWER_S = 10.0
+READER = {
     "Name": "reader",
     "Description": "may look",
     "Rules": 'node { policy = "read" }',
@@ -27,13 +23,13 @@ READER: Final = {
 
 
 @pytest.fixture(scope="module")
-def cluster() -> Iterator[Cluster]:
+def cluster():
     with running_cluster(3, settings={"acl_enabled": True}) as cluster:
         yield cluster
 
 
 @pytest.fixture(scope="module")
-def manager(cluster: Cluster) -> dict[str, Any]:
+def manager(cluster):
     """The first token, which the package makes."""
     made = nomad.Nomad(address=cluster.url, timeout=ANSWER_S).acl.generate_bootstrap()
     assert isinstance(made, dict)
@@ -41,17 +37,17 @@ def manager(cluster: Cluster) -> dict[str, Any]:
 
 
 @pytest.fixture(autouse=True)
-def plain_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+def plain_environment(monkeypatch):
     for name in ("ADDR", "NAMESPACE", "TOKEN", "REGION", "CLIENT_CERT", "CLIENT_KEY"):
         monkeypatch.delenv(f"NOMAD_{name}", raising=False)
 
 
 @pytest.fixture(params=[0, 1, 2])
-def asked(request: pytest.FixtureRequest, cluster: Cluster, manager: Any) -> Any:
+def asked(request, cluster, manager):
     """Return how to ask one of the servers as a given token: the leader is among them."""
     url = cluster.urls[request.param]
 
-    def ask(secret: str = manager["SecretID"]) -> nomad.Nomad:
+    def ask(secret=manager["SecretID"]):
         return nomad.Nomad(address=url, token=secret, timeout=ANSWER_S)
 
     return ask

@@ -6,42 +6,32 @@ ids in paths are known ones most of the time, and a body is a good one in which 
 fields are what was drawn. The seed is fixed; more examples are a matter of `EXAMPLES`.
 """
 
-from collections.abc import Iterator, Mapping
-from typing import Any, Final, cast
-
 import pytest
 import requests
 import schemathesis
 from hypothesis import HealthCheck, Phase, given, seed, settings, strategies as st
-from schemathesis import APIOperation, Case, GenerationMode, Response
+from schemathesis import GenerationMode
 from schemathesis.checks import CHECKS
 
 from nodestate.api.openapi import describe
 from nodestate.api.routes import ROUTES
 from nodestate.calls.problems import NO_LEADER, OUTCOME_UNKNOWN
 from tests.api.conftest import NODE_ID, SECRET, node_body
-from tests.api.everything import (
-    BOOTSTRAP,
-    EVENTS,
-    MANAGER,
-    POLICY,
-    ROLE,
-    TOKEN,
-)
+from tests.api.everything import BOOTSTRAP, EVENTS, MANAGER, POLICY, ROLE, TOKEN
 from tests.api.working import DRIVERS, ROOM, job_body
-from tests.real_server import RealServer, running_server
+from tests.real_server import running_server
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("schemathesis")]
 
-SEED: Final = 4646
-EXAMPLES: Final = {GenerationMode.POSITIVE: 5, GenerationMode.NEGATIVE: 2}
-EXAMPLES_OF_OTHER_SPELLING: Final = 1
-ANSWER_S: Final = 15.0
-FIELDS_DRAWN_MAX: Final = 3
+SEED = 4646
+EXAMPLES = {GenerationMode.POSITIVE: 5, GenerationMode.NEGATIVE: 2}
+EXAMPLES_OF_OTHER_SPELLING = 1
+ANSWER_S = 15.0
+FIELDS_DRAWN_MAX = 3
 
-DOCUMENT: Final = describe(ROUTES)
-SCHEMA: Final = schemathesis.openapi.from_dict(DOCUMENT)
-CHECKED: Final[list[Any]] = [
+DOCUMENT = describe(ROUTES)
+SCHEMA = schemathesis.openapi.from_dict(DOCUMENT)
+CHECKED = [
     CHECKS.get_one(name)
     for name in (
         "status_code_conformance",
@@ -50,13 +40,13 @@ CHECKED: Final[list[Any]] = [
         "response_schema_conformance",
     )
 ]
-HEALTH: Final = "/v1/agent/health"
-ENDLESS: Final = {"GET /v1/event/stream", "GET /v1/agent/monitor"}
+HEALTH = "/v1/agent/health"
+ENDLESS = {"GET /v1/event/stream", "GET /v1/agent/monitor"}
 """Their answers would be waited for; `tests/api` has them in front of a judge too."""
-OVERLOADED: Final = {503: NO_LEADER, 504: OUTCOME_UNKNOWN}
+OVERLOADED = {503: NO_LEADER, 504: OUTCOME_UNKNOWN}
 """What a server may say that gets no time, as in a full run of the tests."""
 
-GOOD_VALUES: Final = {
+GOOD_VALUES = {
     "address": st.just("127.0.0.1:1"),
     "deadline": st.just("1h"),
     "filter": st.sampled_from(("CreateIndex != 0", "ModifyIndex == 1")),
@@ -70,32 +60,32 @@ GOOD_VALUES: Final = {
 }
 """Parameters of which hardly anything that is drawn means something."""
 
-NODE: Final = {"Node": node_body(NodeResources=ROOM, Drivers=DRIVERS)}
-JOB: Final = {"Job": job_body()}
+NODE = {"Node": node_body(NodeResources=ROOM, Drivers=DRIVERS)}
+JOB = {"Job": job_body()}
 """Where each is put when it is gone."""
 
 
 class World:
     """A server, and what there is on it."""
 
-    def __init__(self, server: RealServer) -> None:
+    def __init__(self, server):
         self.server = server
         self.session = requests.Session()
         self.url = f"http://{server.address}"
         self.put("/v1/acl/bootstrap", BOOTSTRAP)
         self.session.headers["X-Nomad-Token"] = MANAGER
-        self.ids: dict[str, str] = {}
-        self.asked: set[str] = set()
-        self.succeeded: set[str] = set()
+        self.ids = {}
+        self.asked = set()
+        self.succeeded = set()
         self.refill()
         self.snapshot = self.session.get(f"{self.url}/v1/operator/snapshot").content
 
-    def put(self, path: str, body: Any) -> Any:
+    def put(self, path, body):
         answer = self.session.put(f"{self.url}{path}", json=body, timeout=ANSWER_S)
         assert answer.status_code == 200, answer.text
         return answer.json() if answer.content else None
 
-    def refill(self) -> None:
+    def refill(self):
         """Put back what has been taken away, and look up what things are called."""
         self.put("/v1/nodes", NODE)
         self.put(
@@ -124,12 +114,12 @@ class World:
             },
         }
 
-    def list(self, path: str) -> list[dict[str, Any]]:
+    def list(self, path):
         answer = self.session.get(f"{self.url}{path}", timeout=ANSWER_S)
         assert answer.status_code == 200, answer.text
-        return cast("list[dict[str, Any]]", answer.json())
+        return answer.json()
 
-    def count(self, label: str, response: Response) -> None:
+    def count(self, label, response):
         """Remember which operations have been tried, and which have done something."""
         method, path = label.split()
         if "200" in DOCUMENT["paths"][path][method.lower()]["responses"]:
@@ -137,16 +127,16 @@ class World:
         if response.status_code == 200:
             self.succeeded.add(label)
 
-    def known_id(self, path: str) -> str:
+    def known_id(self, path):
         """Return an id that is good where a path has one."""
         kind = path.partition("/{id}")[0].rpartition("/")[2]
         return self.ids.get(kind, NODE_ID)
 
-    def good_body(self, name: str) -> Any:
+    def good_body(self, name):
         """Return a body that is good, `None` where anything is."""
         role, token = self.ids["role"], self.ids["token"]
         agents = {"SecretID": SECRET}
-        bodies: dict[str, Any] = {
+        bodies = {
             "nodes.register": NODE,
             "node.drain": {"DrainSpec": {"Deadline": 10**9}},
             "node.eligibility": {"Eligibility": "eligible"},
@@ -173,7 +163,7 @@ class World:
 
 
 @pytest.fixture(scope="module")
-def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
+def world(tmp_path_factory):
     directory = tmp_path_factory.mktemp("described")
     waits = {"blocking_wait_s_default": 0.02, "blocking_wait_s_max": 0.02}
     with running_server(directory, acl_enabled=True, **waits) as server:
@@ -183,11 +173,11 @@ def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
 class Grounding:
     """How far a drawn request is changed into one that gets somewhere."""
 
-    def __init__(self, world: World, draw: st.DataObject) -> None:
+    def __init__(self, world, draw):
         self._world = world
         self._draw = draw
 
-    def apply(self, case: Case[Any]) -> None:
+    def apply(self, case):
         if self._draw.draw(_MOSTLY):
             if case.path_parameters:
                 case.path_parameters["id"] = self._world.known_id(case.path)
@@ -202,7 +192,7 @@ class Grounding:
             case.headers.pop("Idempotency-Key", None)
         self._ground_body(case)
 
-    def _ground_body(self, case: Case[Any]) -> None:
+    def _ground_body(self, case):
         name = _route_name(case.operation)
         if name == "operator.restore_snapshot":
             if self._draw.draw(st.booleans()):
@@ -212,7 +202,7 @@ class Grounding:
         if isinstance(case.body, dict) and good is not None:
             case.body = self._mix(good, case.body)
 
-    def _mix(self, good: Any, drawn: Any) -> Any:
+    def _mix(self, good, drawn):
         """Return what is good with some fields as they were drawn, at every level."""
         match good, drawn:
             case dict(), dict():
@@ -228,37 +218,37 @@ class Grounding:
             case _:
                 return drawn
 
-    def _some_of(self, drawn: Mapping[str, Any]) -> set[str]:
+    def _some_of(self, drawn):
         if not drawn:
             return set()
         names = st.sets(st.sampled_from(sorted(drawn)), max_size=FIELDS_DRAWN_MAX)
         return self._draw.draw(names)
 
 
-_MOSTLY: Final = st.sampled_from((True, True, True, False))
+_MOSTLY = st.sampled_from((True, True, True, False))
 
 
-def _route_name(operation: APIOperation[Any, Any, Any, Any]) -> str:
+def _route_name(operation):
     described = DOCUMENT["paths"][operation.path][operation.method.lower()]
     return str(described["operationId"]).removesuffix(".post").removesuffix(".head")
 
 
-def operations() -> list[Any]:
+def operations():
     """Return the operations; those last that take away what others need."""
-    found = [cast("Any", result).ok() for result in SCHEMA.get_all_operations()]
+    found = [result.ok() for result in SCHEMA.get_all_operations()]
     found = [one for one in found if one.label not in ENDLESS]
     found.sort(key=lambda one: (one.method.upper() == "DELETE", "peer" in one.path))
     return [pytest.param(one, id=one.label) for one in found]
 
 
-def example_counts(operation: Any) -> Mapping[GenerationMode, int]:
+def example_counts(operation):
     """Return how many of which kind; what is spelt in two ways is tried in one of them."""
     if operation.method.upper() in {"HEAD", "POST"}:
         return {GenerationMode.POSITIVE: EXAMPLES_OF_OTHER_SPELLING}
     return EXAMPLES
 
 
-def check_no_defect(case: Case[Any], response: Response) -> None:
+def check_no_defect(case, response):
     """Fail for a defect of the server's: health says 500 of itself, and nothing else does.
 
     That something is not there (501) is no defect where the document has it.
@@ -271,7 +261,7 @@ def check_no_defect(case: Case[Any], response: Response) -> None:
 
 
 @pytest.mark.parametrize("operation", operations())
-def test_every_request_is_answered_as_the_document_says(world: World, operation: Any):
+def test_every_request_is_answered_as_the_document_says(world, operation):
     if operation.method.upper() not in {"GET", "HEAD"}:
         world.refill()
     for mode, count in example_counts(operation).items():
@@ -285,7 +275,7 @@ def test_every_request_is_answered_as_the_document_says(world: World, operation:
             suppress_health_check=list(HealthCheck),
         )
         @given(case=operation.as_strategy(generation_mode=mode), data=st.data())
-        def ask(case: Case[Any], data: st.DataObject) -> None:
+        def ask(case, data):
             Grounding(world, data).apply(case)
             response = case.call(
                 base_url=world.url, session=world.session, timeout=ANSWER_S
@@ -297,13 +287,13 @@ def test_every_request_is_answered_as_the_document_says(world: World, operation:
         ask()
 
 
-def test_most_operations_have_done_something(world: World):
+def test_most_operations_have_done_something(world):
     # No agent is connected here: tests/rpc asks those.
     possible = [one for one in world.asked if "/v1/client/" not in one]
     assert len(world.succeeded) > 0.8 * len(possible)
 
 
-def test_the_server_is_well_after_all_this(world: World):
+def test_the_server_is_well_after_all_this(world):
     assert world.server.is_running()
     assert world.list("/v1/nodes") is not None
     assert world.session.get(f"{world.url}/v1/agent/health").status_code == 200

@@ -2,11 +2,8 @@
 
 import asyncio
 import time
-from collections.abc import Callable
 
 import pytest
-
-from tests.cluster.running import RunningCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
 
@@ -14,9 +11,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
 STOP_S_MAX = 1.5
 
 
-async def test_idle_connections_and_watchers_do_not_hold_up_a_stop(
-    make_cluster: Callable[..., RunningCluster],
-):
+async def test_idle_connections_and_watchers_do_not_hold_up_a_stop(make_cluster):
     async with make_cluster(count=1) as cluster:
         (files,) = cluster.servers
         process = cluster.processes[files.name]

@@ -1,20 +1,15 @@
 """No acknowledged write is lost, whichever processes are killed, and no index goes back."""
 
-from collections.abc import Callable
-
 import pytest
 
-from tests.cluster.asking import Asking, asking
-from tests.cluster.running import RunningCluster
+from tests.cluster.asking import asking
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
 
 LEADER_KILLS = 3
 
 
-async def test_no_acknowledged_write_is_lost(
-    make_cluster: Callable[..., RunningCluster],
-) -> None:
+async def test_no_acknowledged_write_is_lost(make_cluster):
     async with make_cluster() as cluster, asking(cluster) as asked:
         for _ in range(LEADER_KILLS):
             await asked.go_on()
@@ -24,7 +19,7 @@ async def test_no_acknowledged_write_is_lost(
         await asked.go_on()
 
 
-async def kill_leader(cluster: RunningCluster, asked: Asking) -> None:
+async def kill_leader(cluster, asked):
     """Kill whoever leads, see the others go on, and start it again."""
     leader = await cluster.wait_for_leader()
     cluster.processes[leader.name].kill()
@@ -34,7 +29,7 @@ async def kill_leader(cluster: RunningCluster, asked: Asking) -> None:
     await cluster.wait_for_leader()
 
 
-async def kill_all(cluster: RunningCluster) -> None:
+async def kill_all(cluster):
     """Kill all servers in the middle of what they do, and start them again."""
     for process in cluster.processes.values():
         process.kill()

@@ -7,15 +7,11 @@ import signal
 import ssl
 import subprocess
 import sys
-from collections.abc import Callable
-from pathlib import Path
 
 import aiohttp
 import pytest
 
-from nodestate.certificates import Authority
 from nodestate.client_tls import client_context
-from nodestate.processes import ServerFiles
 from nodestate.raft.messages import PROTOCOL_VERSION, Hello, encode_frame
 from nodestate.secret import Secret, new_cluster_key
 from nodestate.settings import ServerConfig, split_address
@@ -28,27 +24,27 @@ from tests.authorities import (
     write_pair,
     write_secret,
 )
-from tests.cluster.asking import Asking, asking, check_servers_agree
-from tests.cluster.running import RunningCluster, log_lines, wait_until
+from tests.cluster.asking import asking, check_servers_agree
+from tests.cluster.running import log_lines, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
 
-MakeCluster = Callable[..., RunningCluster]
 
-
-def reloads(cluster: RunningCluster, files: ServerFiles) -> int:
+def reloads(cluster, files):
     return len(log_lines(cluster.processes[files.name], "certificates reloaded"))
 
 
-async def reload_all(cluster: RunningCluster) -> None:
+async def reload_all(cluster):
     """Have every server read its keys and certificates again, one after another."""
     for files in cluster.servers:
         before = reloads(cluster, files)
         os.kill(cluster.processes[files.name].pid, signal.SIGHUP)
-        await wait_until(lambda f=files, n=before: reloads(cluster, f) > n)  # type: ignore[misc]  # mypy infers no lambda with defaults
+        await wait_until(
+            lambda f=files, n=before: reloads(cluster, f) > n
+        )  # mypy infers no lambda with defaults
 
 
-async def restart_leader(cluster: RunningCluster, asked: Asking) -> None:
+async def restart_leader(cluster, asked):
     """Restart who leads: its connections, in both directions, begin anew."""
     leader = await cluster.wait_for_leader()
     cluster.processes[leader.name].stop()
@@ -57,7 +53,7 @@ async def restart_leader(cluster: RunningCluster, asked: Asking) -> None:
     await asked.go_on()
 
 
-async def is_let_through(files: ServerFiles, context: ssl.SSLContext) -> bool:
+async def is_let_through(files, context):
     """Say whether a stranger with this context gets a word in as server9."""
     host, port = split_address(files.peer)
     heard = b""
@@ -72,20 +68,18 @@ async def is_let_through(files: ServerFiles, context: ssl.SSLContext) -> bool:
     return heard != b""
 
 
-def stranger(key: str) -> ssl.SSLContext:
+def stranger(key):
     config = ServerConfig(name="server9", cluster_keys=Secret(key))
     context = PeerTls(config).contexts.dialling
     context.verify_mode = ssl.CERT_NONE
     return context
 
 
-async def test_keys_are_exchanged_while_writes_go_on(
-    make_cluster: MakeCluster, tmp_path: Path
-) -> None:
+async def test_keys_are_exchanged_while_writes_go_on(make_cluster, tmp_path):
     old, new = new_cluster_key(), new_cluster_key()
     path = tmp_path / "cluster-key"
 
-    def set_keys(*keys: str) -> None:
+    def set_keys(*keys):
         write_secret(path, "\n".join(keys).encode())
 
     set_keys(old)
@@ -103,7 +97,7 @@ async def test_keys_are_exchanged_while_writes_go_on(
             assert await is_let_through(files, stranger(new))
 
 
-async def test_keys_are_exchanged_by_restarts_alone(make_cluster: MakeCluster) -> None:
+async def test_keys_are_exchanged_by_restarts_alone(make_cluster):
     old, new = new_cluster_key(), new_cluster_key()
     cluster = make_cluster()
     for process in cluster.processes.values():
@@ -123,23 +117,21 @@ async def test_keys_are_exchanged_by_restarts_alone(make_cluster: MakeCluster) -
             assert new not in text
 
 
-def configure(files: ServerFiles, settings: dict[str, str]) -> None:
+def configure(files, settings):
     """Add settings to one server's configuration."""
     lines = [f'{name} = "{value}"' for name, value in settings.items()]
     old = files.config_path.read_text()
     files.config_path.write_text("\n".join([*lines, old]))
 
 
-def certify(files: ServerFiles, by: Authority, *trusted: Authority) -> dict[str, str]:
+def certify(files, by, *trusted):
     """Give a server a new certificate, and the authorities that it is to trust."""
     return peer_settings(
         files.directory / f"tls-{files.name}", server_pair(by, files.name), *trusted
     )
 
 
-async def test_certificates_are_exchanged_while_writes_go_on(
-    make_cluster: MakeCluster,
-) -> None:
+async def test_certificates_are_exchanged_while_writes_go_on(make_cluster):
     old, new = make_authority(), make_authority()
     cluster = make_cluster()
     for files in cluster.servers:
@@ -154,9 +146,7 @@ async def test_certificates_are_exchanged_while_writes_go_on(
         await restart_leader(cluster, asked)
 
 
-async def test_a_certificate_that_cannot_be_used_leaves_the_old_one(
-    make_cluster: MakeCluster,
-) -> None:
+async def test_a_certificate_that_cannot_be_used_leaves_the_old_one(make_cluster):
     authority = make_authority()
     cluster = make_cluster()
     for files in cluster.servers:
@@ -181,18 +171,14 @@ async def test_a_certificate_that_cannot_be_used_leaves_the_old_one(
         assert "PRIVATE" not in process.log_text()
 
 
-async def test_a_reload_without_anything_to_reload_ends_no_server(
-    make_cluster: MakeCluster,
-) -> None:
+async def test_a_reload_without_anything_to_reload_ends_no_server(make_cluster):
     async with make_cluster(count=1) as cluster:
         await reload_all(cluster)
 
         assert await cluster.is_serving(cluster.servers[0])
 
 
-async def test_a_cluster_with_tls_leaves_strangers_outside(
-    make_cluster: MakeCluster, tmp_path: Path
-) -> None:
+async def test_a_cluster_with_tls_leaves_strangers_outside(make_cluster, tmp_path):
     key = new_cluster_key()
     path = write_secret(tmp_path / "key", key.encode())
     async with make_cluster(cluster_key_file=path) as cluster:
@@ -213,7 +199,7 @@ async def test_a_cluster_with_tls_leaves_strangers_outside(
         assert min(counts) >= 3
 
 
-async def refused_count(cluster: RunningCluster, files: ServerFiles) -> float:
+async def refused_count(cluster, files):
     answer = await cluster.get(files, "/v1/metrics?format=prometheus")
     name = "nodestate_replication_tls_refused_total"
     for line in answer.body.decode().splitlines():
@@ -222,9 +208,7 @@ async def refused_count(cluster: RunningCluster, files: ServerFiles) -> float:
     raise AssertionError(f"{name} is no metric")
 
 
-async def test_clients_and_commands_are_served_over_tls(
-    make_cluster: MakeCluster, tmp_path: Path
-) -> None:
+async def test_clients_and_commands_are_served_over_tls(make_cluster, tmp_path):
     authority = make_authority()
     ca = write_authority(tmp_path, authority)
     certificate, key = write_pair(tmp_path, "http", server_pair(authority))
@@ -247,7 +231,7 @@ async def test_clients_and_commands_are_served_over_tls(
     connector = aiohttp.TCPConnector(ssl=context)
     async with aiohttp.ClientSession(connector=connector) as session:
 
-        async def is_serving() -> bool:
+        async def is_serving():
             try:
                 async with session.get(f"{files.url}/v1/agent/health") as answer:
                     return answer.status == 200
@@ -281,9 +265,7 @@ async def test_clients_and_commands_are_served_over_tls(
     assert server_members({}, files.url, *flags).returncode == 0
 
 
-def server_members(
-    environment: dict[str, str], address: str = "", *flags: str
-) -> subprocess.CompletedProcess[str]:
+def server_members(environment, address="", *flags):
     words = ["-m", "nodestate", "server", "members", *flags]
     words += ["-address", address] if address else []
     return subprocess.run(

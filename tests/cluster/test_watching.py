@@ -1,22 +1,15 @@
 """A watch on one server sees what happens through another, whoever is killed."""
 
 import asyncio
-from collections.abc import Callable
-from typing import Any
 
 import pytest
-
-from nodestate.processes import ServerFiles
-from tests.cluster.running import RunningCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
 
 DRAIN = {"DrainSpec": {"Deadline": 3_600_000_000_000}}
 
 
-async def watch_until_drained(
-    cluster: RunningCluster, files: ServerFiles, node: str
-) -> list[dict[str, Any]]:
+async def watch_until_drained(cluster, files, node):
     """Follow a node by blocking queries on one server until a drain of it is over."""
     seen = []
     index = 0
@@ -32,9 +25,7 @@ async def watch_until_drained(
             return seen
 
 
-async def test_a_drain_through_one_server_wakes_the_watchers_of_another(
-    make_cluster: Callable[..., RunningCluster],
-) -> None:
+async def test_a_drain_through_one_server_wakes_the_watchers_of_another(make_cluster):
     async with make_cluster() as cluster:
         leader = await cluster.wait_for_leader()
         watched, asked = [f for f in cluster.servers if f.name != leader.name]
@@ -52,15 +43,13 @@ async def test_a_drain_through_one_server_wakes_the_watchers_of_another(
         assert messages[:2] == ["Node registered", "Node drain strategy set"]
 
 
-async def test_drains_and_watches_go_on_when_the_leader_is_killed(
-    make_cluster: Callable[..., RunningCluster],
-) -> None:
+async def test_drains_and_watches_go_on_when_the_leader_is_killed(make_cluster):
     async with make_cluster() as cluster:
         leader = await cluster.wait_for_leader()
         watched, asked = [f for f in cluster.servers if f.name != leader.name]
         nodes = await cluster.register(leader, 100)
         drained, last = nodes[:50], nodes[99]
-        acknowledged: list[tuple[str, int]] = []
+        acknowledged = []
         async with asyncio.TaskGroup() as group:
             watch = group.create_task(watch_until_drained(cluster, watched, last))
             for number, node in enumerate(drained):

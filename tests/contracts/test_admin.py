@@ -1,7 +1,6 @@
 """What operators may ask of a cluster: the fake that other tests trust, and the real one."""
 
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 import pytest
@@ -9,7 +8,7 @@ import pytest
 from cluster.simulation.servers import SimulatedCluster
 from cluster.simulation.storm import SETTINGS
 from nodestate.errors import RequestError
-from nodestate.ports import ClusterAdmin, Member, ServerAddress, StateView
+from nodestate.ports import ClusterAdmin, ServerAddress, StateView
 from nodestate.testing.simulated import loop
 from tests.fakes import FakeAdmin, FakeLeadership, FakeReplica
 
@@ -25,7 +24,7 @@ class Server(NamedTuple):
 
 
 @asynccontextmanager
-async def fake_server() -> AsyncIterator[Server]:
+async def fake_server():
     replica, leadership = FakeReplica(), FakeLeadership()
     admin = FakeAdmin(replica, leadership)
     admin.snapshot_bytes = b"whatever"
@@ -33,7 +32,7 @@ async def fake_server() -> AsyncIterator[Server]:
 
 
 @asynccontextmanager
-async def real_server() -> AsyncIterator[Server]:
+async def real_server():
     cluster = SimulatedCluster(1, 1, SETTINGS)
     server = await cluster.start("server1")
     while not server.replica.is_ready_to_lead():
@@ -42,31 +41,27 @@ async def real_server() -> AsyncIterator[Server]:
     await cluster.stop()
 
 
-Start = Callable[[], AbstractAsyncContextManager[Server]]
-
-
 @pytest.fixture(params=[fake_server, real_server])
-def start(request) -> Start:
-    chosen: Start = request.param
-    return chosen
+def start(request):
+    return request.param
 
 
-def play(start: Start, story: Callable[[Server], Awaitable[None]]) -> None:
+def play(start, story):
     """Run a story in virtual time."""
 
-    async def main() -> None:
+    async def main():
         async with start() as server:
             await story(server)
 
     loop.run(main())
 
 
-def members(server: Server) -> dict[str, Member]:
+def members(server):
     return {member.server_id: member for member in server.admin.membership().members}
 
 
 def test_a_server_alone_is_its_own_leader(start):
-    async def story(server: Server) -> None:
+    async def story(server):
         (member,) = members(server).values()
 
         assert (member.server_id, member.is_voter, member.is_leader) == (
@@ -80,7 +75,7 @@ def test_a_server_alone_is_its_own_leader(start):
 
 
 def test_who_is_added_has_no_vote_and_its_addresses_can_change(start):
-    async def story(server: Server) -> None:
+    async def story(server):
         before = server.admin.membership().index
         moved = ServerAddress(NEWCOMER.server_id, "127.0.0.8:4647", "127.0.0.8:4646")
 
@@ -101,7 +96,7 @@ def test_who_is_added_has_no_vote_and_its_addresses_can_change(start):
 
 
 def test_who_is_removed_is_a_member_no_more(start):
-    async def story(server: Server) -> None:
+    async def story(server):
         added = await server.admin.add_server(NEWCOMER, deadline_s=DEADLINE_S)
 
         index = await server.admin.remove_server("server9", deadline_s=DEADLINE_S)
@@ -115,7 +110,7 @@ def test_who_is_removed_is_a_member_no_more(start):
 
 
 def test_leadership_goes_to_voters_only(start):
-    async def story(server: Server) -> None:
+    async def story(server):
         await server.admin.add_server(NEWCOMER, deadline_s=DEADLINE_S)
 
         for server_id in ("server9", "nobody", None):
@@ -128,7 +123,7 @@ def test_leadership_goes_to_voters_only(start):
 
 
 def test_a_snapshot_is_read_in_pieces(start):
-    async def story(server: Server) -> None:
+    async def story(server):
         saved = await server.admin.save_snapshot(deadline_s=DEADLINE_S)
 
         pieces = [
@@ -144,7 +139,7 @@ def test_a_snapshot_is_read_in_pieces(start):
 
 
 def test_a_linearizable_read_is_as_of_what_is_applied(start):
-    async def story(server: Server) -> None:
+    async def story(server):
         index = await server.view.wait_until_linearizable(deadline_s=DEADLINE_S)
 
         assert 0 < index <= server.view.applied_index()
@@ -153,7 +148,7 @@ def test_a_linearizable_read_is_as_of_what_is_applied(start):
 
 
 def test_a_server_alone_is_well_and_knows_where_its_log_ends(start):
-    async def story(server: Server) -> None:
+    async def story(server):
         ends = server.admin.log_ends()
         (one,) = await server.admin.health(deadline_s=DEADLINE_S)
 

@@ -1,8 +1,7 @@
 """What every proposer and view promise: the fake that other tests trust, and the log."""
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import asynccontextmanager
 from typing import NamedTuple
 
 import pytest
@@ -12,14 +11,12 @@ from cluster.simulation.sender import registration
 from cluster.simulation.servers import SimulatedCluster
 from cluster.simulation.storm import SETTINGS
 from nodestate.errors import NoLeaderError
-from nodestate.fsm.state import State
 from nodestate.model.command import EvaluateNode, SetEligibility
 from nodestate.model.node import ELIGIBLE, INELIGIBLE, NodeKey
 from nodestate.model.outcome import (
     KEY_REUSED,
     Accepted,
     IdempotencyKey,
-    Outcome,
     RefusalCode,
     Refused,
 )
@@ -43,14 +40,14 @@ class Server(NamedTuple):
 
 
 @asynccontextmanager
-async def fake_server() -> AsyncIterator[Server]:
+async def fake_server():
     replica = FakeReplica()
     proposer = FakeProposer(replica)
     yield Server(proposer, replica, proposer.leadership, replica.watch)
 
 
 @asynccontextmanager
-async def real_server() -> AsyncIterator[Server]:
+async def real_server():
     cluster = SimulatedCluster(1, 1, SETTINGS)
     server = await cluster.start("server1")
     is_changed = asyncio.Event()
@@ -62,19 +59,15 @@ async def real_server() -> AsyncIterator[Server]:
     await cluster.stop()
 
 
-Start = Callable[[], AbstractAsyncContextManager[Server]]
-
-
 @pytest.fixture(params=[fake_server, real_server])
-def start(request) -> Start:
-    chosen: Start = request.param
-    return chosen
+def start(request):
+    return request.param
 
 
-def play(start: Start, story: Callable[[Server], Awaitable[None]]) -> None:
+def play(start, story):
     """Run a story on a server that has one node, in virtual time."""
 
-    async def main() -> None:
+    async def main():
         async with start() as server:
             accepted = await server.proposer.propose(
                 registration(KEY), deadline_s=DEADLINE_S
@@ -85,17 +78,17 @@ def play(start: Start, story: Callable[[Server], Awaitable[None]]) -> None:
     loop.run(main())
 
 
-def records(state: State) -> tuple[object, ...]:
+def records(state):
     """Return what a command may change, and not what is remembered of requests."""
     return dict(state.nodes), dict(state.evaluations), dict(state.indexes)
 
 
-def eligibility(word: str) -> SetEligibility:
+def eligibility(word):
     return SetEligibility(key=KEY, eligibility=word, at_ns=1, seed=SEED)
 
 
 def test_what_was_accepted_is_in_the_state_at_its_index(start):
-    async def story(server: Server) -> None:
+    async def story(server):
         before = server.view.applied_index()
 
         outcome = await server.proposer.propose(
@@ -104,7 +97,6 @@ def test_what_was_accepted_is_in_the_state_at_its_index(start):
 
         node = server.view.state().node(KEY)
         assert isinstance(outcome, Accepted)
-        assert node is not None
         assert node.scheduling_eligibility == INELIGIBLE
         assert before < outcome.index == node.modify_index
         assert outcome.index <= server.view.applied_index()
@@ -113,7 +105,7 @@ def test_what_was_accepted_is_in_the_state_at_its_index(start):
 
 
 def test_a_refusal_is_a_value_and_changes_nothing(start):
-    async def story(server: Server) -> None:
+    async def story(server):
         before = records(server.view.state())
         command = EvaluateNode(key=NodeKey("nobody"), at_ns=1, seed=SEED)
 
@@ -126,7 +118,7 @@ def test_a_refusal_is_a_value_and_changes_nothing(start):
 
 
 def test_what_changes_nothing_has_index_0(start):
-    async def story(server: Server) -> None:
+    async def story(server):
         outcome = await server.proposer.propose(
             eligibility(ELIGIBLE), deadline_s=DEADLINE_S
         )
@@ -138,8 +130,8 @@ def test_what_changes_nothing_has_index_0(start):
 
 
 def test_the_same_key_gets_the_first_outcome_and_another_request_none(start):
-    async def story(server: Server) -> None:
-        def propose(word: str, fingerprint: bytes) -> Awaitable[Outcome]:
+    async def story(server):
+        def propose(word, fingerprint):
             key = IdempotencyKey("k", fingerprint)
             return server.proposer.propose(
                 eligibility(word), deadline_s=DEADLINE_S, idempotency=key
@@ -160,7 +152,7 @@ def test_the_same_key_gets_the_first_outcome_and_another_request_none(start):
 
 
 def test_whoever_waits_for_the_record_is_woken(start):
-    async def story(server: Server) -> None:
+    async def story(server):
         with server.watch.waiter(record_key("nodes", KEY)) as waiter:
             await server.proposer.propose(
                 eligibility(INELIGIBLE), deadline_s=DEADLINE_S
@@ -172,7 +164,7 @@ def test_whoever_waits_for_the_record_is_woken(start):
 
 
 def test_a_leader_of_another_term_proposes_nothing(start):
-    async def story(server: Server) -> None:
+    async def story(server):
         before = records(server.view.state())
         term = server.leadership.status().term
 
@@ -187,7 +179,7 @@ def test_a_leader_of_another_term_proposes_nothing(start):
 
 
 def test_the_leader_of_the_term_proposes(start):
-    async def story(server: Server) -> None:
+    async def story(server):
         outcome = await server.proposer.propose_as_leader(
             eligibility(INELIGIBLE),
             term=server.leadership.status().term,
@@ -201,7 +193,7 @@ def test_the_leader_of_the_term_proposes(start):
 
 
 def test_a_barrier_is_past_every_write_before_it(start):
-    async def story(server: Server) -> None:
+    async def story(server):
         outcome = await server.proposer.propose(
             eligibility(INELIGIBLE), deadline_s=DEADLINE_S
         )
@@ -215,7 +207,7 @@ def test_a_barrier_is_past_every_write_before_it(start):
 
 
 def test_what_is_applied_need_not_be_waited_for(start):
-    async def story(server: Server) -> None:
+    async def story(server):
         index = server.view.applied_index()
 
         assert server.view.is_caught_up()
@@ -226,7 +218,7 @@ def test_what_is_applied_need_not_be_waited_for(start):
 
 
 def test_the_status_is_that_of_a_leader_heard_of_now(start):
-    async def story(server: Server) -> None:
+    async def story(server):
         status = server.leadership.status()
 
         assert status.is_leader

@@ -1,8 +1,5 @@
 """Policies, tokens and roles, and a log that goes through every command about them."""
 
-from collections.abc import Iterator
-from typing import Any
-
 from nodestate.model.acl import (
     CLIENT,
     MANAGEMENT,
@@ -14,7 +11,6 @@ from nodestate.model.acl import (
 )
 from nodestate.model.command import (
     BootstrapACL,
-    Command,
     DeletePolicies,
     DeleteRoles,
     DeleteTokens,
@@ -27,18 +23,18 @@ from nodestate.model.command import (
 )
 from nodestate.model.text import Timestamp
 from nodestate.secret import Secret
-from tests.fsm.entries import SECOND_NS, START_NS, Log
+from tests.fsm.entries import SECOND_NS, START_NS
 
 NODE_READ = 'node { policy = "read" }'
 NODE_WRITE = 'node { policy = "write" }'
 NODE_DENY = 'node { policy = "deny" }'
 
 
-def uuid(number: int) -> str:
+def uuid(number):
     return f"{number:08x}-0000-4000-8000-000000000000"
 
 
-def secret_of(number: int) -> str:
+def secret_of(number):
     """The secret of the token with the accessor `uuid(number)`."""
     return f"{number:08x}-5ec2-4000-8000-000000000000"
 
@@ -46,17 +42,17 @@ def secret_of(number: int) -> str:
 A1, A2, A3, R1, R2 = uuid(1), uuid(2), uuid(3), uuid(11), uuid(12)
 
 
-def put_policies(**rules: str) -> UpsertPolicies:
+def put_policies(**rules):
     policies = tuple(ACLPolicy(name=name, rules=text) for name, text in rules.items())
     return UpsertPolicies(at_ns=START_NS, policies=policies)
 
 
-def delete_policies(*names: str) -> DeletePolicies:
+def delete_policies(*names):
     return DeletePolicies(at_ns=START_NS, names=names)
 
 
-def token(number: int = 1, **fields: Any) -> ACLToken:
-    sent: dict[str, Any] = {
+def token(number=1, **fields):
+    sent = {
         "accessor_id": uuid(number),
         "name": f"token-{number}",
         "type": CLIENT,
@@ -66,27 +62,27 @@ def token(number: int = 1, **fields: Any) -> ACLToken:
     return ACLToken(**(sent | fields))
 
 
-def new_token(number: int = 1, **fields: Any) -> TokenWrite:
+def new_token(number=1, **fields):
     return TokenWrite(token(number, **fields), Secret(secret_of(number)))
 
 
-def put_tokens(*writes: TokenWrite) -> UpsertTokens:
+def put_tokens(*writes):
     return UpsertTokens(at_ns=START_NS, tokens=writes)
 
 
-def change_token(number: int = 1, **fields: Any) -> UpsertTokens:
+def change_token(number=1, **fields):
     return put_tokens(TokenWrite(token(number, **fields)))
 
 
-def delete_tokens(*accessor_ids: str) -> DeleteTokens:
+def delete_tokens(*accessor_ids):
     return DeleteTokens(at_ns=START_NS, accessor_ids=accessor_ids)
 
 
-def expire(*accessor_ids: str, at_ns: int = START_NS) -> ExpireTokens:
+def expire(*accessor_ids, at_ns=START_NS):
     return ExpireTokens(at_ns=at_ns, accessor_ids=accessor_ids)
 
 
-def bootstrap(number: int = 100, *, reset_index: int = 0) -> BootstrapACL:
+def bootstrap(number=100, *, reset_index=0):
     return BootstrapACL(
         at_ns=START_NS,
         accessor_id=uuid(number),
@@ -95,8 +91,8 @@ def bootstrap(number: int = 100, *, reset_index: int = 0) -> BootstrapACL:
     )
 
 
-def role(number: int = 11, *policies: str, **fields: Any) -> ACLRole:
-    sent: dict[str, Any] = {
+def role(number=11, *policies, **fields):
+    sent = {
         "id": uuid(number),
         "name": f"role-{number}",
         "policies": tuple(PolicyLink(name=name) for name in policies or ("reader",)),
@@ -104,16 +100,16 @@ def role(number: int = 11, *policies: str, **fields: Any) -> ACLRole:
     return ACLRole(**(sent | fields))
 
 
-def put_roles(*roles: ACLRole, is_new: bool = True) -> UpsertRoles:
+def put_roles(*roles, is_new=True):
     writes = tuple(RoleWrite(each, is_new=is_new) for each in roles)
     return UpsertRoles(at_ns=START_NS, roles=writes)
 
 
-def delete_roles(*ids: str) -> DeleteRoles:
+def delete_roles(*ids):
     return DeleteRoles(at_ns=START_NS, ids=ids)
 
 
-def acl_commands(log: Log) -> Iterator[Command]:
+def acl_commands(log):
     """Yield every kind of command about ACLs, accepted, refused and without effect."""
     yield bootstrap()
     yield bootstrap(101)

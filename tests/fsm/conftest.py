@@ -4,5 +4,5 @@ import pytest
 
 
 @pytest.fixture(autouse=True)
-def row() -> None:
+def row():
     """Take the ids of the rows that a test covers; they are there to be read."""

@@ -1,18 +1,12 @@
 """Commands and nodes with everything filled in, and a log that applies them to a state."""
 
-from collections.abc import Sequence
-from typing import Any
-
 from msgspec.structs import replace
 
 from nodestate.fsm import machine
-from nodestate.fsm.machine import Applied
 from nodestate.fsm.snapshot import encode_state
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import (
-    Command,
-    CompletedDrain,
     CompleteDrains,
     EmitNodeEvents,
     EvaluateNode,
@@ -25,7 +19,7 @@ from nodestate.model.command import (
     UpdateNodeStatus,
 )
 from nodestate.model.job import Job, JobType
-from nodestate.model.node import DrainStrategy, Node, NodeEvent, NodeKey, NodeStatus
+from nodestate.model.node import DrainStrategy, NodeEvent
 from nodestate.model.outcome import Accepted, Refused
 from tests.build import (
     SECOND_NS,
@@ -44,37 +38,27 @@ FIRST_INDEX = 1000
 N1, N2, N3 = key(1), key(2), key(3)
 
 
-def registration(
-    node_key: NodeKey = N1, *, secret: bytes = SECRET, **fields: Any
-) -> Registration:
+def registration(node_key=N1, *, secret=SECRET, **fields):
     return Registration(node_key, node(node_key, **fields), secret)
 
 
-def register(*registrations: Registration, at_ns: int = START_NS) -> RegisterNodes:
+def register(*registrations, at_ns=START_NS):
     return RegisterNodes(
         at_ns=at_ns, registrations=registrations or (registration(),), seed=SEED
     )
 
 
-def status(
-    word: NodeStatus,
-    node_key: NodeKey = N1,
-    *,
-    secret: bytes = SECRET,
-    at_ns: int = START_NS,
-) -> UpdateNodeStatus:
+def status(word, node_key=N1, *, secret=SECRET, at_ns=START_NS):
     return UpdateNodeStatus(
         at_ns=at_ns, key=node_key, status=word, secret_sha256=secret, seed=SEED
     )
 
 
-def miss(*keys: NodeKey, at_ns: int = START_NS) -> MissHeartbeats:
+def miss(*keys, at_ns=START_NS):
     return MissHeartbeats(at_ns=at_ns, keys=keys or (N1,), seed=SEED)
 
 
-def emit(
-    *messages: str, node_key: NodeKey = N1, secret: bytes = SECRET
-) -> EmitNodeEvents:
+def emit(*messages, node_key=N1, secret=SECRET):
     events = tuple(NodeEvent(message=message) for message in messages)
     return EmitNodeEvents(
         at_ns=START_NS, key=node_key, secret_sha256=secret, events=events
@@ -82,24 +66,18 @@ def emit(
 
 
 def drain(
-    deadline: int = 3600 * SECOND_NS,
+    deadline=3600 * SECOND_NS,
     *,
-    node_key: NodeKey = N1,
-    at_ns: int = START_NS,
-    is_system_ignored: bool = False,
-    **fields: Any,
-) -> SetDrain:
+    node_key=N1,
+    at_ns=START_NS,
+    is_system_ignored=False,
+    **fields,
+):
     strategy = DrainStrategy(deadline=deadline, ignore_system_jobs=is_system_ignored)
     return SetDrain(at_ns=at_ns, key=node_key, strategy=strategy, seed=SEED, **fields)
 
 
-def stop_drain(
-    *,
-    mark_eligible: bool = False,
-    node_key: NodeKey = N1,
-    at_ns: int = START_NS,
-    **fields: Any,
-) -> SetDrain:
+def stop_drain(*, mark_eligible=False, node_key=N1, at_ns=START_NS, **fields):
     return SetDrain(
         at_ns=at_ns,
         key=node_key,
@@ -110,35 +88,33 @@ def stop_drain(
     )
 
 
-def complete(*drains: CompletedDrain, at_ns: int = START_NS) -> CompleteDrains:
+def complete(*drains, at_ns=START_NS):
     return CompleteDrains(at_ns=at_ns, drains=drains)
 
 
-def eligibility(
-    word: str, node_key: NodeKey = N1, *, at_ns: int = START_NS
-) -> SetEligibility:
+def eligibility(word, node_key=N1, *, at_ns=START_NS):
     return SetEligibility(at_ns=at_ns, key=node_key, eligibility=word, seed=SEED)
 
 
-def evaluate(node_key: NodeKey = N1) -> EvaluateNode:
+def evaluate(node_key=N1):
     return EvaluateNode(at_ns=START_NS, key=node_key, seed=SEED)
 
 
-def purge(*keys: NodeKey) -> PurgeNodes:
+def purge(*keys):
     return PurgeNodes(at_ns=START_NS, keys=keys or (N1,), seed=SEED)
 
 
 class Log:
     """A state, and the entries applied to it, one index after the other."""
 
-    def __init__(self, *commands: Command, state: State | None = None) -> None:
+    def __init__(self, *commands, state=None):
         self.state = state or State()
         self.index = FIRST_INDEX - 1
-        self.last_command: Command | None = None
+        self.last_command = None
         for command in commands:
             assert isinstance(self.apply(command).outcome, Accepted)
 
-    def apply(self, command: Command) -> Applied:
+    def apply(self, command):
         """Apply as the next entry; each has a seed of its own."""
         self.index += 1
         if "seed" in command.__struct_fields__:
@@ -146,12 +122,12 @@ class Log:
         self.last_command = command
         return machine.apply(self.state, self.index, command)
 
-    def accept(self, command: Command) -> Accepted:
+    def accept(self, command):
         outcome = self.apply(command).outcome
         assert isinstance(outcome, Accepted), outcome
         return outcome
 
-    def refuse(self, command: Command) -> Refused:
+    def refuse(self, command):
         """Apply a command that must be refused, and must leave every byte alone."""
         before = encode_state(self.state)
         applied = self.apply(command)
@@ -161,19 +137,19 @@ class Log:
         assert encode_state(self.state) == before
         return applied.outcome
 
-    def node(self, node_key: NodeKey = N1) -> Node:
+    def node(self, node_key=N1):
         return self.state.nodes[node_key]
 
-    def messages(self, node_key: NodeKey = N1) -> list[str]:
+    def messages(self, node_key=N1):
         return [event.message for event in self.node(node_key).events]
 
-    def put_system_job(self, job_id: str = "logs", **fields: Any) -> None:
+    def put_system_job(self, job_id="logs", **fields):
         job = Job(id=job_id, type=JobType.SYSTEM, priority=70, datacenters=("dc1",))
         self.state.put_job(replace(job, **fields))
 
-    def put_allocation(self, allocation_id: str = "a1", **fields: Any) -> None:
+    def put_allocation(self, allocation_id="a1", **fields):
         allocation = Allocation(id=allocation_id, job_id="web", node_key=N1)
         self.state.put_allocation(replace(allocation, **fields))
 
-    def evaluated_jobs(self, eval_ids: Sequence[str]) -> list[str]:
+    def evaluated_jobs(self, eval_ids):
         return [self.state.evaluations[eval_id].job_id for eval_id in eval_ids]

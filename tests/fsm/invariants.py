@@ -1,11 +1,6 @@
 """What holds after every entry, whatever the entries are."""
 
-from collections.abc import Iterable, Sequence
-
-import msgspec
-
 from nodestate.fsm import machine
-from nodestate.fsm.machine import Applied
 from nodestate.fsm.snapshot import encode_state
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, JOBS, NODES, State
 from nodestate.model.allocation import Allocation
@@ -14,15 +9,15 @@ from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.event import EvaluationCreated
 from nodestate.model.job import Job, JobType
 from nodestate.model.node import INELIGIBLE, NODE_EVENTS_MAX, Node, NodeStatus
-from nodestate.model.outcome import Accepted, Refused, RegistrationResult
+from nodestate.model.outcome import Refused
 from tests.strategies import KEYS, NOW_NS, SECRETS
 
 FIRST_INDEX = 10
 # mypy knows no type of which a union is a value.
-COMMANDS: msgspec.msgpack.Decoder[Command] = msgpack_decoder(Command)  # type: ignore[arg-type]
+COMMANDS = msgpack_decoder(Command)
 
 
-def worked_state() -> State:
+def worked_state():
     """Return a state with three nodes of those that the strategies use, and their work."""
     state = State()
     for job in (
@@ -60,7 +55,7 @@ def worked_state() -> State:
     return state
 
 
-def as_stored(commands: Iterable[Command]) -> list[Command]:
+def as_stored(commands):
     """Return the commands as they come out of the log."""
     return [COMMANDS.decode(MSGPACK.encode(command)) for command in commands]
 
@@ -68,13 +63,13 @@ def as_stored(commands: Iterable[Command]) -> list[Command]:
 class Before:
     """What a state was before an entry."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state):
         self.content = encode_state(state)
         self.indexes = dict(state.indexes)
         self.nodes = dict(state.nodes)
 
 
-def check(before: Before, state: State, index: int, applied: Applied) -> None:
+def check(before, state, index, applied):
     """Assert what must hold between a state, an entry and the state that followed."""
     outcome = applied.outcome
     is_changed = encode_state(state) != before.content
@@ -93,7 +88,7 @@ def check(before: Before, state: State, index: int, applied: Applied) -> None:
         _check_node(before.nodes.get(key), node, index)
 
 
-def _check_told(outcome: Accepted, applied: Applied, state: State) -> None:
+def _check_told(outcome, applied, state):
     made = [
         event.evaluation.id
         for event in applied.events
@@ -108,9 +103,7 @@ def _check_told(outcome: Accepted, applied: Applied, state: State) -> None:
     _check_registrations(outcome.registrations, outcome)
 
 
-def _check_registrations(
-    results: Sequence[RegistrationResult], outcome: Accepted
-) -> None:
+def _check_registrations(results, outcome):
     for result in results:
         if result.refused is None:
             assert result.node_modify_index == outcome.index > 0
@@ -121,7 +114,7 @@ def _check_registrations(
         assert made == list(outcome.eval_ids)
 
 
-def _check_tables(state: State) -> None:
+def _check_tables(state):
     assert state.node_keys == sorted(state.nodes)
     assert state.job_keys == sorted(state.jobs)
     assert state.allocation_ids == sorted(state.allocations)
@@ -141,7 +134,7 @@ def _check_tables(state: State) -> None:
         assert 0 < node.create_index <= node.modify_index <= state.indexes[NODES]
 
 
-def _check_node(was: Node | None, node: Node, index: int) -> None:
+def _check_node(was, node, index):
     # The index says which version it is: the same index, the same bytes.
     if was is not None and was.modify_index == node.modify_index:
         assert MSGPACK.encode(was) == MSGPACK.encode(node)

@@ -1,10 +1,6 @@
 """Node pools, settings, and a log that goes through every command about them."""
 
-from collections.abc import Iterator
-from typing import Any
-
 from nodestate.model.command import (
-    Command,
     DeleteNodePools,
     RaiseVersion,
     UpdateSetting,
@@ -15,31 +11,30 @@ from nodestate.model.settings import (
     FIRST_INDEX,
     LATEST_VERSION,
     AutopilotSettings,
-    ChosenSetting,
     SchedulerSettings,
 )
-from tests.fsm.entries import N3, START_NS, Log, register, registration
+from tests.fsm.entries import N3, START_NS, register, registration
 from tests.fsm.work import job, register_job
 
 
-def raise_version(version: int = LATEST_VERSION) -> RaiseVersion:
+def raise_version(version=LATEST_VERSION):
     return RaiseVersion(at_ns=START_NS, version=version)
 
 
-def update_setting(setting: ChosenSetting, **fields: Any) -> UpdateSetting:
+def update_setting(setting, **fields):
     return UpdateSetting(at_ns=START_NS, setting=setting, **fields)
 
 
-def put_pools(*names: str, **fields: Any) -> UpsertNodePools:
+def put_pools(*names, **fields):
     pools = tuple(NodePool(name=name, **fields) for name in names)
     return UpsertNodePools(at_ns=START_NS, pools=pools)
 
 
-def delete_pools(*names: str) -> DeleteNodePools:
+def delete_pools(*names):
     return DeleteNodePools(at_ns=START_NS, names=names)
 
 
-def pool_commands(_: Log) -> Iterator[Command]:
+def pool_commands(_):
     """Yield every kind of command about pools and settings, with effect and without."""
     yield put_pools("early")
     yield update_setting(AutopilotSettings(cleanup_dead_servers=True))

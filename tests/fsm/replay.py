@@ -14,15 +14,15 @@ from nodestate.model.command import Command
 from nodestate.model.encoding import msgpack_decoder
 from tests.fsm.invariants import FIRST_INDEX, worked_state
 
-COMMANDS: msgspec.msgpack.Decoder[Command] = msgpack_decoder(Command)  # type: ignore[arg-type]
+COMMANDS = msgpack_decoder(Command)
 
 
-def digests(logs: list[list[bytes]]) -> list[str]:
+def digests(logs):
     """Return what each log leads to."""
     return [digest_of(log) for log in logs]
 
 
-def digest_of(log: list[bytes]) -> str:
+def digest_of(log):
     state = worked_state()
     for index, content in enumerate(log, FIRST_INDEX):
         machine.apply(state, index, COMMANDS.decode(content))

@@ -1,8 +1,7 @@
 """A state with a record in every table, every field of a node among them."""
 
 from nodestate.fsm import machine
-from nodestate.fsm.state import State
-from nodestate.model.command import Command, Restoring
+from nodestate.model.command import Restoring
 from nodestate.model.outcome import IdempotencyKey, Origin, Request
 from tests.fsm.acls import acl_commands
 from tests.fsm.deploying import deployment_commands
@@ -12,7 +11,7 @@ from tests.fsm.test_golden import commands
 from tests.fsm.work import Working, work
 
 
-def full_state() -> State:
+def full_state():
     """Return a state made by entries alone, but for jobs and allocations."""
     log = Working()
     log.put_system_job()
@@ -28,7 +27,7 @@ def full_state() -> State:
         log.apply(made)
     for made in deployment_commands(log):
         log.apply(made)
-    requests: list[tuple[Command, str, str]] = [
+    requests = [
         (register(registration(N1), registration(N2)), "", "boot"),
         (drain(node_key=N2), "key", "boot"),
         (evaluate(N1), "another", "later"),
@@ -38,6 +37,6 @@ def full_state() -> State:
     return log.state
 
 
-def _request(sequence: int, key: str, boot_id: str) -> Request:
+def _request(sequence, key, boot_id):
     idempotency = IdempotencyKey(key, b"f" * 32) if key else None
     return Request(Origin("A", boot_id, sequence), 1, idempotency)

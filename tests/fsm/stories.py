@@ -8,15 +8,12 @@ the state, for which there are no commands yet. `#` begins a comment.
 
 import hashlib
 import shlex
-from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
-from typing import Final
 
 from nodestate.fsm import machine
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import (
-    Command,
     CompletedDrain,
     CompleteDrains,
     EmitNodeEvents,
@@ -29,14 +26,14 @@ from nodestate.model.command import (
     SetEligibility,
     UpdateNodeStatus,
 )
-from nodestate.model.event import EvaluationCreated, Event, StateRestored
+from nodestate.model.event import EvaluationCreated, StateRestored
 from nodestate.model.job import Job, JobType
 from nodestate.model.node import DrainStrategy, Node, NodeEvent, NodeKey, NodeStatus
 from nodestate.model.outcome import Refused
 
-START_NS: Final = 1_700_000_000_000_000_000
-SECOND_NS: Final = 1_000_000_000
-DEADLINES: Final = {"1h": 3600 * SECOND_NS, "2h": 7200 * SECOND_NS, "none": 0, "force": -1}  # fmt: skip
+START_NS = 1_700_000_000_000_000_000
+SECOND_NS = 1_000_000_000
+DEADLINES = {"1h": 3600 * SECOND_NS, "2h": 7200 * SECOND_NS, "none": 0, "force": -1}  # fmt: skip
 
 
 @dataclass
@@ -48,7 +45,7 @@ class Line:
     values: dict[str, str] = field(default_factory=dict)
 
     @classmethod
-    def parse(cls, text: str) -> "Line":
+    def parse(cls, text):
         line = cls(text)
         for part in shlex.split(text):
             name, equals, value = part.partition("=")
@@ -58,31 +55,31 @@ class Line:
                 line.words.append(part)
         return line
 
-    def node_keys(self) -> tuple[NodeKey, ...]:
+    def node_keys(self):
         return tuple(key_of(name) for name in self.values["id"].split(","))
 
-    def secret(self) -> bytes:
+    def secret(self):
         return hashlib.sha256(self.values.get("secret", "own").encode()).digest()
 
 
-def key_of(name: str) -> NodeKey:
+def key_of(name):
     """Return the key of a node that a history calls n1, n2, …."""
     return NodeKey(f"{int(name.removeprefix('n')):032x}")
 
 
-def name_of(key: NodeKey) -> str:
+def name_of(key):
     return f"n{int(key, 16)}"
 
 
 class Story:
     """A history as it is played, line by line; each failure names its line."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.state = State()
         self.index = 0
-        self.followed: list[str] | None = None
+        self.followed = None
 
-    def play(self, text: str) -> None:
+    def play(self, text):
         for number, line in enumerate(text.splitlines(), 1):
             told = line.partition("#")[0].strip()
             if told:
@@ -92,7 +89,7 @@ class Story:
                     raise AssertionError(f"line {number}: {told}\n{error}") from error
         assert self.followed is None, "the last entry has no `->`"
 
-    def _play_line(self, told: str) -> None:
+    def _play_line(self, told):
         sign, _, rest = told.partition(" ")
         if sign.isdigit():
             assert self.followed is None, "the entry before has no `->`"
@@ -107,7 +104,7 @@ class Story:
             assert sign == "=", f"no such sign: {sign}"
             self._compare(Line.parse(rest))
 
-    def _apply(self, index: int, line: Line) -> None:
+    def _apply(self, index, line):
         assert index > self.index, "indexes go up"
         self.index = index
         command = COMMANDS[line.words.pop(0)](line, START_NS + index * SECOND_NS)
@@ -120,7 +117,7 @@ class Story:
         followed += [f"refused {refused.code}" for refused in refusals]
         self.followed = followed or ["nothing"]
 
-    def _put(self, line: Line) -> None:
+    def _put(self, line):
         kind, name = line.words
         if kind == "job":
             job_type = JobType(line.values["type"])
@@ -132,7 +129,7 @@ class Story:
                 Allocation(id=name, job_id=line.values["job"], node_key=node_key)
             )
 
-    def _compare(self, line: Line) -> None:
+    def _compare(self, line):
         subject, *words = line.words
         if subject in self.state.indexes:
             assert words == [str(self.state.table_index(subject))]
@@ -149,7 +146,7 @@ class Story:
         assert told == line.values, f"{subject}: {told}"
 
 
-def facts_of(node: Node) -> dict[str, str]:
+def facts_of(node):
     return {
         "name": node.name,
         "status": node.status,
@@ -163,7 +160,7 @@ def facts_of(node: Node) -> dict[str, str]:
     }
 
 
-def event_name(event: Event) -> str:
+def event_name(event):
     tag = event.__struct_config__.tag
     if isinstance(event, EvaluationCreated):
         return f"{tag} {event.evaluation.job_id}"
@@ -176,11 +173,11 @@ def event_name(event: Event) -> str:
 # Commands
 
 
-def seed_of(at_ns: int) -> bytes:
+def seed_of(at_ns):
     return at_ns.to_bytes(16, "big")
 
 
-def registrations_of(line: Line) -> Iterator[Registration]:
+def registrations_of(line):
     for key in line.node_keys():
         node = Node(
             id=f"{key[:8]}-{key[8:12]}-{key[12:16]}-{key[16:20]}-{key[20:]}",
@@ -193,12 +190,12 @@ def registrations_of(line: Line) -> Iterator[Registration]:
         yield Registration(key, node, line.secret())
 
 
-def register(line: Line, at_ns: int) -> Command:
+def register(line, at_ns):
     registrations = tuple(registrations_of(line))
     return RegisterNodes(at_ns=at_ns, registrations=registrations, seed=seed_of(at_ns))
 
 
-def status(line: Line, at_ns: int) -> Command:
+def status(line, at_ns):
     (key,) = line.node_keys()
     return UpdateNodeStatus(
         at_ns=at_ns,
@@ -209,11 +206,11 @@ def status(line: Line, at_ns: int) -> Command:
     )
 
 
-def miss_heartbeat(line: Line, at_ns: int) -> Command:
+def miss_heartbeat(line, at_ns):
     return MissHeartbeats(at_ns=at_ns, keys=line.node_keys(), seed=seed_of(at_ns))
 
 
-def emit(line: Line, at_ns: int) -> Command:
+def emit(line, at_ns):
     (key,) = line.node_keys()
     messages = line.values["line"].split(",")
     return EmitNodeEvents(
@@ -224,7 +221,7 @@ def emit(line: Line, at_ns: int) -> Command:
     )
 
 
-def drain(line: Line, at_ns: int) -> Command:
+def drain(line, at_ns):
     (key,) = line.node_keys()
     strategy = None
     if "stop" not in line.words:
@@ -239,28 +236,28 @@ def drain(line: Line, at_ns: int) -> Command:
     )
 
 
-def complete(line: Line, at_ns: int) -> Command:
+def complete(line, at_ns):
     seen = int(line.values["seen"])
     drains = tuple(CompletedDrain(key, seen) for key in line.node_keys())
     return CompleteDrains(at_ns=at_ns, drains=drains)
 
 
-def eligibility(line: Line, at_ns: int) -> Command:
+def eligibility(line, at_ns):
     (key,) = line.node_keys()
     (word,) = line.words
     return SetEligibility(at_ns=at_ns, key=key, eligibility=word, seed=seed_of(at_ns))
 
 
-def evaluate(line: Line, at_ns: int) -> Command:
+def evaluate(line, at_ns):
     (key,) = line.node_keys()
     return EvaluateNode(at_ns=at_ns, key=key, seed=seed_of(at_ns))
 
 
-def purge(line: Line, at_ns: int) -> Command:
+def purge(line, at_ns):
     return PurgeNodes(at_ns=at_ns, keys=line.node_keys(), seed=seed_of(at_ns))
 
 
-COMMANDS: Final[dict[str, Callable[[Line, int], Command]]] = {
+COMMANDS = {
     "node.register": register,
     "node.status": status,
     "node.miss_heartbeat": miss_heartbeat,

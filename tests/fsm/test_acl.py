@@ -1,7 +1,5 @@
 """Policies, tokens and roles in the state: who may have which, and what is written."""
 
-from typing import Any
-
 import pytest
 from msgspec.structs import replace
 
@@ -63,7 +61,7 @@ from tests.fsm.entries import START_NS, Log
 
 
 @pytest.fixture
-def log() -> Log:
+def log():
     """A log with a policy, a role and two tokens."""
     return Log(
         put_policies(reader=NODE_READ),
@@ -83,10 +81,7 @@ def test_a_policy_is_written_with_its_hash_and_its_indexes():
     written = log.state.acl_policies["reader"]
     sent = ACLPolicy(name="reader", rules=NODE_READ)
     assert written == replace(
-        sent,
-        hash=policy_hash(sent),
-        create_index=log.index,
-        modify_index=log.index,
+        sent, hash=policy_hash(sent), create_index=log.index, modify_index=log.index
     )
     assert applied.events == (ACLPolicyUpserted(written),)
     assert applied.outcome == Accepted(index=log.index)
@@ -189,11 +184,7 @@ def test_nothing_is_none():
             RefusalCode.INVALID,
             f"cannot toggle global mode of {A1}",
         ),
-        (
-            change_token(2),
-            RefusalCode.INVALID,
-            f"cannot toggle global mode of {A2}",
-        ),
+        (change_token(2), RefusalCode.INVALID, f"cannot toggle global mode of {A2}"),
         (
             change_token(expiration_ttl="1h0m0s"),
             RefusalCode.INVALID,
@@ -214,11 +205,7 @@ def test_nothing_is_none():
             RefusalCode.INVALID,
             f"cannot find role {R2}",
         ),
-        (
-            put_tokens(new_token(1)),
-            RefusalCode.CONFLICT,
-            f"token {A1} already exists",
-        ),
+        (put_tokens(new_token(1)), RefusalCode.CONFLICT, f"token {A1} already exists"),
         (
             put_tokens(TokenWrite(token(3), Secret(secret_of(1)))),
             RefusalCode.CONFLICT,
@@ -273,10 +260,7 @@ def test_a_token_links_to_roles_by_id_or_by_name_each_once(log):
 
 
 def test_what_a_token_was_told_of_its_end_may_be_said_again(log):
-    ends: dict[str, Any] = {
-        "expiration_time": Timestamp(START_NS + 9),
-        "expiration_ttl": "9ns",
-    }
+    ends = {"expiration_time": Timestamp(START_NS + 9), "expiration_ttl": "9ns"}
     log.accept(put_tokens(new_token(3, **ends)))
 
     log.accept(change_token(3, name="b", **ends))

@@ -15,7 +15,7 @@ from nodestate.fsm.snapshot import (
 )
 from nodestate.fsm.state import State
 from nodestate.model.acl import ACLPolicy, RoleLink
-from nodestate.model.command import Command, TokenWrite
+from nodestate.model.command import TokenWrite
 from nodestate.model.encoding import MSGPACK, encode_json
 from nodestate.model.event import ACLPolicyUpserted
 from nodestate.model.text import Timestamp
@@ -48,7 +48,7 @@ from tests.fsm.invariants import Before, as_stored, check
 
 
 @pytest.fixture
-def log() -> Log:
+def log():
     """A log with a policy, a role and two tokens."""
     return Log(
         put_policies(reader=NODE_READ),
@@ -57,7 +57,7 @@ def log() -> Log:
     )
 
 
-def story() -> list[Command]:
+def story():
     """Return every kind of command, as one log has them."""
     log = Log()
     commands = []
@@ -131,7 +131,7 @@ def test_whatever_is_asked_the_tables_fit_each_other(commands):
         assert state.acl_token_of(secret.reveal()) is state.acl_tokens[accessor_id]
 
 
-def load(pieces: list[bytes]) -> State:
+def load(pieces):
     loader = StateLoader()
     for piece in pieces:
         loader.feed(piece)

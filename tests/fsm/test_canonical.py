@@ -1,7 +1,5 @@
 """The one form in which a node is stored."""
 
-from typing import Any
-
 import pytest
 from hypothesis import given
 from msgspec.structs import replace
@@ -28,7 +26,7 @@ STRATEGY = DrainStrategy(deadline=5)
 DEVICE = DeviceResource(name="m", attributes={"b": DeviceAttribute(bool_=True)})
 
 
-def read_back(sent: Node) -> Node:
+def read_back(sent):
     return msgpack_decoder(Node).decode(MSGPACK.encode(sent))
 
 
@@ -97,7 +95,7 @@ def test_a_drain_has_a_strategy_and_closes_the_node(
 
 
 def test_what_nodes_have_in_common_is_kept_once():
-    fields: dict[str, Any] = {
+    fields = {
         "datacenter": "a datacenter",
         "node_class": "a class",
         "node_pool": "a pool",
@@ -111,7 +109,6 @@ def test_what_nodes_have_in_common_is_kept_once():
     for name in ("datacenter", "node_class", "node_pool", "computed_class"):
         assert getattr(one, name) is getattr(other, name)
     assert one.attributes is not None
-    assert other.attributes is not None
     assert one.attributes["a kernel"] is other.attributes["a kernel"]
     assert one.drivers is not None
     assert other.drivers is not None

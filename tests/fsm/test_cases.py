@@ -3,8 +3,6 @@
 The numbers are those of the collection of public reports that the cases are drawn from.
 """
 
-from typing import Any
-
 import pytest
 
 from nodestate.fsm.snapshot import encode_state
@@ -13,10 +11,8 @@ from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import JobType
 from nodestate.model.node import (
     CpuResources,
-    DrainStrategy,
     Driver,
     HostVolume,
-    LastDrain,
     NodeResources,
     NodeStatus,
 )
@@ -47,7 +43,7 @@ STUCK = "stuck"
 WHY = {"why": "disk"}
 
 
-def drained_log() -> Log:
+def drained_log():
     """A log with a node that drains and has one allocation that does not go away."""
     log = Log(register())
     log.put_allocation(STUCK, client_status="running")
@@ -55,19 +51,19 @@ def drained_log() -> Log:
     return log
 
 
-def strategy_of(log: Log) -> DrainStrategy:
+def strategy_of(log):
     strategy = log.node().drain_strategy
     assert strategy is not None
     return strategy
 
 
-def last_drain_of(log: Log) -> LastDrain:
+def last_drain_of(log):
     last_drain = log.node().last_drain
     assert last_drain is not None
     return last_drain
 
 
-def run_drainer(log: Log) -> None:
+def run_drainer(log):
     """Do as the leader does."""
     plan = finish(plan_drains(log.state, START_NS))
     for command in drain_commands(plan, START_NS, lambda: SEED):
@@ -210,7 +206,7 @@ def test_c43_a_node_that_goes_down_finishes_its_drain():
 
 def test_c46_one_evaluation_for_each_job_concerned_and_none_for_others():
     log = Log(register())
-    work: tuple[tuple[str, str, str, dict[str, Any]], ...] = (
+    work = (
         ("w1", "web", "running", {}),
         ("w2", "web", "running", {}),
         ("w3", "web", "complete", {"desired_status": "stop"}),
@@ -294,7 +290,7 @@ def test_c92_ten_lines_are_kept_and_the_time_moves():
 
 
 def test_c93_a_drain_changes_nothing_else():
-    fields: dict[str, Any] = {
+    fields = {
         "meta": {"rack": "1"},
         "links": {"consul": "x"},
         "drivers": {"exec": Driver(detected=True)},

@@ -22,11 +22,11 @@ from tests.fsm.work import (
 FAILED = {"g": AllocMetric(nodes_evaluated=1)}
 
 
-def numbers(log: WorkLog, name: str = "g") -> GroupSummary:
+def numbers(log, name="g"):
     return log.summary().summary[name]
 
 
-def placed() -> WorkLog:
+def placed():
     log = WorkLog(register_job())
     log.place(placement("a-1"), placement("a-2", N2))
     return log

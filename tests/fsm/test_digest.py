@@ -11,7 +11,6 @@ from nodestate.fsm.digests import (
     FORM,
     RECORDS_PER_STEP,
     Digester,
-    Digests,
     digest_of_all,
     table_digests,
 )
@@ -26,7 +25,7 @@ from tests.fsm.states import full_state
 from tests.strategies import sequences
 
 
-def digest_with(digester: Digester, state: State) -> tuple[Digests, int]:
+def digest_with(digester, state):
     """Return the digests, and in how many steps they were made."""
     steps = digester.steps(state)
     count = 0
@@ -38,7 +37,7 @@ def digest_with(digester: Digester, state: State) -> tuple[Digests, int]:
         count += 1
 
 
-def differing(one: Digests, other: Digests) -> list[str]:
+def differing(one, other):
     return [name for (name, a), (_, b) in zip(one, other, strict=True) if a != b]
 
 

@@ -31,11 +31,11 @@ LATER_NS = START_NS + 30 * SECOND_NS
 INT64_MAX = 2**63 - 1
 
 
-def whole_seconds(at_ns: int) -> Timestamp:
+def whole_seconds(at_ns):
     return Timestamp(at_ns // SECOND_NS * SECOND_NS)
 
 
-def ended(log: Log, **fields: bool) -> CompletedDrain:
+def ended(log, **fields):
     """What a drainer says that has just looked at the node."""
     return CompletedDrain(N1, log.node().modify_index, **fields)
 
@@ -101,9 +101,7 @@ def test_only_a_deadline_ahead_is_a_point_in_time(deadline, force_deadline):
     log = Log(register(), drain(deadline))
 
     assert log.node().drain_strategy == DrainStrategy(
-        deadline=deadline,
-        force_deadline=force_deadline,
-        started_at=Timestamp(START_NS),
+        deadline=deadline, force_deadline=force_deadline, started_at=Timestamp(START_NS)
     )
     # Even the latest one can be written down.
     encode_state(log.state)
@@ -141,7 +139,6 @@ def test_times_of_the_command_are_not_taken():
     log = Log(register(), replace(drain(), strategy=claimed))
 
     strategy = log.node().drain_strategy
-    assert strategy is not None
     assert strategy.started_at == Timestamp(START_NS)
     assert strategy.force_deadline == Timestamp(START_NS + 5)
 
@@ -157,7 +154,6 @@ def test_a_change_keeps_the_start_and_counts_the_deadline_anew():
     log.accept(drain(20 * SECOND_NS, at_ns=LATER_NS))
 
     strategy = log.node().drain_strategy
-    assert strategy is not None
     assert strategy.started_at == Timestamp(START_NS)
     assert strategy.force_deadline == Timestamp(LATER_NS + 20 * SECOND_NS)
     assert strategy.deadline == 20 * SECOND_NS
@@ -251,7 +247,6 @@ def test_who_stopped_it_is_written_down():
     log.accept(stop_drain(accessor_id="second", meta={"b": "2"}))
 
     last_drain = log.node().last_drain
-    assert last_drain is not None
     assert last_drain.accessor_id == "second"
     assert last_drain.meta == {"b": "2"}
 

@@ -25,15 +25,15 @@ CAUSE = Cause(entry_index=77, at_ns=START_NS, seed=SEED)
 WEB = JobKey(("default", "web"))
 
 
-def decide(state: State) -> list[Evaluation]:
+def decide(state):
     decided = decide_node_evaluations(state, N1, node(), CAUSE, node_modify_index=5)
     return [event.evaluation for event in decided]
 
 
-def with_allocation(**fields: object) -> State:
+def with_allocation(**fields):
     state = State()
     state.put_allocation(
-        Allocation(**{"id": "a1", "job_id": "web", "node_key": N1, **fields})  # type: ignore[arg-type]
+        Allocation(**{"id": "a1", "job_id": "web", "node_key": N1, **fields})
     )
     return state
 

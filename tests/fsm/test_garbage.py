@@ -1,7 +1,5 @@
 """What is removed, and what is still of use."""
 
-from typing import Any
-
 import pytest
 
 from nodestate.model.allocation import AllocMetric
@@ -24,23 +22,23 @@ from tests.fsm.work import (
 )
 
 
-def worked(**fields: Any) -> WorkLog:
+def worked(**fields):
     """One allocation that its agent has ended, one that runs; all evaluations over."""
     log = WorkLog(register_job(job(**fields)))
     log.place(placement("a-1"), placement("a-2", N2))
     return log
 
 
-def end_all(log: WorkLog) -> None:
+def end_all(log):
     log.accept(report(reported("a-1", "complete")))
     log.accept(report(reported("a-2", "complete"), node_key=N2))
 
 
-def seen_job(log: WorkLog) -> tuple[SeenJob, ...]:
+def seen_job(log):
     return (SeenJob(WEB, log.job().modify_index),)
 
 
-def removed(log: WorkLog, *ids: str, **fields: Any) -> set[str]:
+def removed(log, *ids, **fields):
     before = {*log.state.allocations, *log.state.evaluations}
     log.accept(collect(*ids, **fields))
     return before - {*log.state.allocations, *log.state.evaluations}
@@ -164,7 +162,7 @@ def test_a_job_of_use_stays(case):
 # Nodes
 
 
-def seen_node(log: WorkLog) -> tuple[SeenNode, ...]:
+def seen_node(log):
     return (SeenNode(N1, log.node().modify_index),)
 
 

@@ -9,11 +9,10 @@ guarded (design of the log), never the file. A release adds one, and touches no 
 """
 
 import json
-from collections.abc import Iterator
 from hashlib import sha256
 from itertools import chain
 from pathlib import Path
-from typing import Any, get_args
+from typing import get_args
 
 import msgspec
 import pytest
@@ -81,12 +80,12 @@ from tests.fsm.work import Working, work
 FOLDER = Path(__file__).parent / "golden"
 RELEASES = sorted(FOLDER.glob("*.json"))
 # mypy knows no type of which a union is a value.
-COMMANDS: msgspec.msgpack.Decoder[Command] = msgpack_decoder(Command)  # type: ignore[arg-type]
+COMMANDS = msgpack_decoder(Command)
 
 
 # Records that have more fields since: what a release wrote of them, in its order. The new
 # fields have defaults in all that its entries make, or a test of them would be here.
-FIELDS_THEN: dict[str, dict[str, tuple[str, ...]]] = {
+FIELDS_THEN = {
     "0.1.0": {
         "nodes": ("ID", "Name", "Datacenter", "NodeClass", "NodePool", "HTTPAddr",
                   "TLSEnabled", "Attributes", "Meta", "Links", "Drivers", "HostVolumes",
@@ -109,7 +108,7 @@ FIELDS_THEN: dict[str, dict[str, tuple[str, ...]]] = {
 INDEXES_THEN = {"0.1.0": ("nodes", "allocations", "evaluations", "jobs")}
 
 
-def as_written_by(release: str, image: bytes) -> bytes:
+def as_written_by(release, image):
     """Return a state's bytes without the fields that the release did not have."""
     tables = msgspec.msgpack.decode(image)
     for table, names in FIELDS_THEN.get(release, {}).items():
@@ -123,7 +122,7 @@ def as_written_by(release: str, image: bytes) -> bytes:
     return msgspec.msgpack.encode(tables)
 
 
-def _fields(row: Any, names: tuple[str, ...]) -> Any:
+def _fields(row, names):
     """Return a record with these fields alone; a node stands beside its key."""
     if isinstance(row, list):
         key, record = row
@@ -139,7 +138,7 @@ INNER_DEFAULTS = (
 )  # fmt: skip
 
 
-def _without_defaults(value: Any) -> Any:
+def _without_defaults(value):
     if isinstance(value, list):
         return [_without_defaults(each) for each in value]
     if not isinstance(value, dict):
@@ -210,13 +209,13 @@ DEVICE = DeviceResource(
         "ecc": DeviceAttribute(bool_=False),
     },
 )
-AMOUNTS: dict[str, Any] = {
+AMOUNTS = {
     "cpu": CpuResources(cpu_shares=4000),
     "memory": MemoryResources(memory_mb=8192),
     "disk": DiskResources(disk_mb=100_000),
 }
 # Every field that an agent sends has a value of its own.
-WHOLE: dict[str, Any] = {
+WHOLE = {
     "name": "whole",
     "node_class": "m",
     "node_pool": "gpu",
@@ -259,13 +258,10 @@ LINE = NodeEvent(
 )
 
 
-def commands() -> list[Command]:
+def commands():
     """Return every kind of command, accepted, refused and without effect."""
-    closed: dict[str, Any] = {"scheduling_eligibility": "ineligible"}
-    draining: dict[str, Any] = {
-        "drain": True,
-        "drain_strategy": DrainStrategy(deadline=5),
-    }
+    closed = {"scheduling_eligibility": "ineligible"}
+    draining = {"drain": True, "drain_strategy": DrainStrategy(deadline=5)}
     return [
         register(registration(N1, **WHOLE), registration(N2, **closed)),
         register(registration(N3, status=NodeStatus.INITIALIZING, meta={})),
@@ -304,7 +300,7 @@ def commands() -> list[Command]:
     ]
 
 
-def restoring(restore_id: str) -> list[Command]:
+def restoring(restore_id):
     """Return what restores a state of one node."""
     log = Log(register(registration(N2, **WHOLE)))
     pieces = [piece for piece in encode_pieces(log.state) if piece]
@@ -324,7 +320,7 @@ def restoring(restore_id: str) -> list[Command]:
     return [begin, *adding, FinishRestore(at_ns=START_NS, restore_id=restore_id)]
 
 
-def applied(log: Working) -> Iterator[Command]:
+def applied(log):
     """Apply every kind of command, and yield each."""
     for command in commands():
         log.apply(command)
@@ -336,7 +332,7 @@ def applied(log: Working) -> Iterator[Command]:
         yield command
 
 
-def write_release(name: str) -> None:
+def write_release(name):
     """Write down what this code makes of the commands; never over an older file."""
     path = FOLDER / f"{name}.json"
     log = Working()

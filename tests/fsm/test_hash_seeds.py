@@ -9,7 +9,6 @@ import msgspec
 import pytest
 from hypothesis import HealthCheck, given, settings
 
-from nodestate.model.command import Command
 from nodestate.model.encoding import MSGPACK
 from tests.fsm.replay import digests
 from tests.strategies import sequences
@@ -18,9 +17,9 @@ ROOT = Path(__file__).parent.parent.parent
 LOG_COUNT = 100
 
 
-def drawn_logs() -> list[list[bytes]]:
+def drawn_logs():
     """Draw logs by the strategies: the same ones in every run."""
-    logs: list[list[bytes]] = []
+    logs = []
 
     @settings(
         max_examples=LOG_COUNT,
@@ -29,14 +28,14 @@ def drawn_logs() -> list[list[bytes]]:
         suppress_health_check=[HealthCheck.too_slow],
     )
     @given(sequences(min_size=5))
-    def draw(commands: list[Command]) -> None:
+    def draw(commands):
         logs.append([MSGPACK.encode(command) for command in commands])
 
     draw()
     return logs
 
 
-def replayed(path: Path, *, hash_seed: int) -> list[str]:
+def replayed(path, *, hash_seed):
     result = subprocess.run(
         [sys.executable, "-m", "tests.fsm.replay", str(path)],
         cwd=ROOT,

@@ -5,8 +5,8 @@ import pytest
 from nodestate.fsm.state import GroupIndex
 
 
-def index(*pairs: tuple[str, int]) -> GroupIndex[str, int]:
-    made: GroupIndex[str, int] = GroupIndex()
+def index(*pairs):
+    made = GroupIndex()
     for key, member in pairs:
         made.add(key, member)
     return made

@@ -180,7 +180,6 @@ def test_a_purged_job_comes_back_as_another():
 
     assert (log.job().create_index, log.job().version) == (log.index, 0)
     former = log.state.job_of(log.alloc("a-1"))
-    assert former is not None
     assert former.create_index < log.index
     assert log.summary().summary["g"].starting == 0
 
@@ -218,7 +217,6 @@ def test_versions_are_kept_while_they_are_recent_or_run():
     kept = [each.version for each in log.state.versions_of(WEB)]
     assert kept == [*range(log.job().version, log.job().version - JOB_VERSIONS_MAX, -1), 0]  # fmt: skip
     ran = log.state.job_of(log.alloc("a-1"))
-    assert ran is not None
     assert ran.version == 0
 
 

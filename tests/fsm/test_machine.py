@@ -71,7 +71,7 @@ NODE_EVENTS = (
     NodeEligibilityUpdated,
     NodePurged,
 )
-COMMANDS: dict[str, Command] = {
+COMMANDS = {
     "register": register(registration(status=NodeStatus.DOWN)),
     "status": status(NodeStatus.DOWN),
     "miss": miss(),
@@ -97,7 +97,7 @@ ON_DRAINING = {
 }
 
 
-def draining_log() -> Log:
+def draining_log():
     log = Log()
     log.put_system_job()
     log.state.indexes["jobs"] = 1
@@ -144,7 +144,7 @@ def test_the_keys_are_those_of_tables_and_records_written(name):
 
     applied = log.apply(COMMANDS[name])
 
-    expected: dict[tuple[str, ...], None] = {}
+    expected = {}
     for event in applied.events:
         if isinstance(event, EvaluationCreated):
             expected |= {("evaluations",): None, ("evaluations", event.evaluation.id): None}  # fmt: skip
@@ -190,7 +190,7 @@ def test_checking_a_command_writes_nothing(name):
 def test_checking_finds_what_would_stop_every_server():
     """A proposer checks for this alone: better one answer of 500 than no cluster."""
     broken = State()
-    broken.nodes = None  # type: ignore[assignment]
+    broken.nodes = None
 
     for command in COMMANDS.values():
         with pytest.raises(AttributeError):
@@ -289,7 +289,7 @@ def test_an_empty_purge_changes_nothing():
 def test_an_unknown_command_stops_the_server():
     """Passed over on one server and applied on another, it would part their states."""
     with pytest.raises(KeyError):
-        machine.apply(State(), 1, object())  # type: ignore[arg-type]
+        machine.apply(State(), 1, object())
 
 
 def test_every_command_has_one_way_in():

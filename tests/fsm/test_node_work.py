@@ -1,7 +1,5 @@
 """What a change of a node asks of schedulers, and plans that meet it (EV, PL, DR)."""
 
-from typing import Any
-
 import pytest
 from msgspec.structs import replace
 
@@ -254,7 +252,7 @@ def test_a_drain_marks_what_it_does_not_ignore(kind, is_system_ignored, is_marke
 # Plans
 
 
-def filled(**fields: Any) -> WorkLog:
+def filled(**fields):
     """A log whose first node has room for 100 MHz more, and a job to be placed."""
     log = WorkLog(register_job(job("web", group(count=3))))
     log.place(placement("a-1", resources=resources(900), **fields))

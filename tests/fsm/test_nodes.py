@@ -1,7 +1,5 @@
 """Nodes: registration, status, history, eligibility, evaluation, purge."""
 
-from typing import Any
-
 import pytest
 from msgspec.structs import replace
 
@@ -74,7 +72,7 @@ LATER_S = LATER_NS // SECOND_NS
 @rows("N1", "N22", "NE3")
 def test_a_new_node_is_stored_as_sent():
     log = Log()
-    sent: dict[str, Any] = {
+    sent = {
         "status_description": "fresh",
         "scheduling_eligibility": "ineligible",
         "drain": True,
@@ -104,7 +102,7 @@ def test_a_new_node_is_stored_as_sent():
 
 
 def test_history_indexes_and_last_drain_are_not_an_agents_to_say():
-    claimed: dict[str, Any] = {
+    claimed = {
         "events": (NodeEvent(message="I was here"),),
         "create_index": 3,
         "modify_index": 4,

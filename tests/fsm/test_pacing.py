@@ -1,7 +1,5 @@
 """How many allocations of a group may move at once."""
 
-from typing import Any
-
 import pytest
 
 from nodestate.fsm.allocations import group_budget, is_forced, is_unfinished
@@ -15,12 +13,12 @@ HEALTHY = DeploymentStatus(healthy=True)
 MARKED = DesiredTransition(migrate=True)
 
 
-def allocation(**fields: Any) -> Allocation:
-    known: dict[str, Any] = {"task_group": "g", "deployment_status": HEALTHY}
+def allocation(**fields):
+    known = {"task_group": "g", "deployment_status": HEALTHY}
     return Allocation(**{**known, **fields})
 
 
-def budget(*allocations: Allocation, count: int = 4, max_parallel: int = 2) -> int:
+def budget(*allocations, count=4, max_parallel=2):
     migrate = MigrateStrategy(max_parallel=max_parallel)
     return group_budget(group(count=count, migrate=migrate), allocations)
 

@@ -1,7 +1,5 @@
 """Nodes taken apart and put together again."""
 
-from typing import Any
-
 import msgspec
 import pytest
 from hypothesis import given, strategies as st
@@ -12,23 +10,14 @@ from nodestate.errors import SnapshotError
 from nodestate.fsm import packing
 from nodestate.fsm.nodes import canonical
 from nodestate.fsm.packing import NodePacker, NodeUnpacker
-from nodestate.model.node import (
-    Driver,
-    NetworkResource,
-    Node,
-    NodeEvent,
-    NodeKey,
-    NodeResources,
-)
+from nodestate.model.node import Driver, NetworkResource, Node, NodeEvent, NodeResources
 from nodestate.model.text import Timestamp
 from tests import strategies
 from tests.fsm.entries import key, node
 from tests.fsm.test_golden import WHOLE
 
-Batch = list[tuple[NodeKey, Node]]
 
-
-def through(*batches: Batch) -> list[Batch]:
+def through(*batches):
     packer, unpacker = NodePacker(), NodeUnpacker()
     return [unpacker.decode(Raw(packer.encode(batch))) for batch in batches]
 
@@ -60,7 +49,7 @@ DRIVER = Driver(
 EVENT = NodeEvent(message="m", subsystem="s", details={"a": "b"}, timestamp=Timestamp(1), create_index=5)  # fmt: skip
 
 
-def without_one(record: Any) -> list[Any]:
+def without_one(record):
     """Return a record for each of its fields, with that one at its default."""
     return [
         replace(record, **{field.name: field.default})
@@ -84,7 +73,7 @@ def test_nodes_that_differ_in_one_field_stay_apart():
     assert through(batch) == [batch]
 
 
-def alike(number: int) -> Node:
+def alike(number):
     """One of many nodes that differ as the nodes of a fleet do."""
     resources = NodeResources(networks=[NetworkResource(ip=f"10.0.0.{number}")])
     return canonical(
@@ -110,10 +99,8 @@ def test_what_nodes_have_in_common_is_written_once_and_shared():
     one, other = (unpacker.decode(Raw(piece))[0][1] for piece in (first, second))
     assert one.meta is other.meta
     assert one.drivers is not None
-    assert other.drivers is not None
     assert one.drivers["exec"].attributes is other.drivers["exec"].attributes
     assert one.drivers["exec"].update_time == Timestamp(1)
-    assert one.attributes is not None
     assert one.attributes["unique.hostname"] == "n1"
     assert one.node_class is other.node_class
 

@@ -1,15 +1,12 @@
 """Permits: what was allowed a moment ago may not be so where it is applied."""
 
-from typing import Any
-
 import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm import acl, machine
-from nodestate.fsm.machine import Applied
 from nodestate.fsm.state import State
 from nodestate.model.acl import MANAGEMENT
-from nodestate.model.command import ANONYMOUS, Command, Permit, Registration
+from nodestate.model.command import ANONYMOUS, Command, Permit
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.outcome import Accepted, IdempotencyKey, Origin, Request
 from tests.fsm.acls import (
@@ -36,7 +33,7 @@ AGENT = f"client:{id_of(N1)}"
 class Replica:
     """A state with a node, two tokens and their policy; each entry is a request."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.state = State()
         self.index = 10
         self.apply(register())
@@ -45,19 +42,19 @@ class Replica:
             put_tokens(new_token(1), new_token(2, type=MANAGEMENT, policies=None))
         )
 
-    def apply(self, command: Any, key: IdempotencyKey | None = None) -> Applied:
+    def apply(self, command, key=None):
         self.index += 1
         sequence = self.index - 10
         request = Request(Origin("server1", "boot", sequence), sequence, key)
         return machine.apply(self.state, self.index, command, request)
 
-    def permitted(self, accessor_id: str) -> Any:
+    def permitted(self, accessor_id):
         permit = acl.permit_of(self.state, accessor_id)
         return replace(drain(), asked_by=accessor_id, permit=permit)
 
 
 @pytest.fixture
-def replica() -> Replica:
+def replica():
     return Replica()
 
 
@@ -146,7 +143,7 @@ def test_what_a_key_was_told_is_for_who_is_still_permitted(replica):
 
 
 def test_commands_from_before_permits_are_read_as_without_one():
-    decoder = msgpack_decoder(Command)  # type: ignore[arg-type, var-annotated]
+    decoder = msgpack_decoder(Command)
     old, new = drain(), replace(drain(), permit=Permit(3, 4))
 
     assert b"permit" not in MSGPACK.encode(old)
@@ -158,7 +155,7 @@ def test_a_node_that_must_be_known_is_not_added():
     state = State()
     known = replace(registration(), is_known=True)
 
-    def result(index: int, one: Registration) -> Any:
+    def result(index, one):
         outcome = machine.apply(state, index, register(one)).outcome
         assert isinstance(outcome, Accepted)
         return outcome.registrations[0].refused

@@ -25,18 +25,18 @@ from tests.fsm.work import WEB, WorkLog, placement, register_job, stop_job
 from tests.strategies import sequences
 
 
-def pieces_of(state: State) -> list[bytes]:
+def pieces_of(state):
     return [piece for piece in encode_pieces(state) if piece]
 
 
-def load(pieces: list[bytes]) -> State:
+def load(pieces):
     loader = StateLoader()
     for piece in pieces:
         loader.feed(piece)
     return loader.finish()
 
 
-def wide_state() -> State:
+def wide_state():
     """A state whose nodes take three pieces."""
     state = State()
     for number in range(2 * RECORDS_PER_PIECE + 1):
@@ -44,7 +44,7 @@ def wide_state() -> State:
     return state
 
 
-def changed(piece: bytes, **fields: object) -> bytes:
+def changed(piece, **fields):
     return msgspec.msgpack.encode({**msgspec.msgpack.decode(piece), **fields})
 
 

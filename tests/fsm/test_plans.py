@@ -1,7 +1,5 @@
 """Plans: what of them is carried out, and the records that makes (PL)."""
 
-from typing import Any
-
 import pytest
 from msgspec.structs import replace
 
@@ -60,7 +58,7 @@ def log():
     return WorkLog(register_job(job("web", group(count=3))))
 
 
-def full(log: WorkLog, **fields: Any) -> None:
+def full(log, **fields):
     """Fill N1 with one allocation, and have the job looked at again."""
     log.place(placement("a-1", resources=BIG, **fields))
     log.accept(evaluate_job())
@@ -341,7 +339,7 @@ def test_an_agents_word_is_not_lost(log):
 # Nodes that take nothing
 
 
-def rejected(log: WorkLog, *parts: Any, **fields: Any) -> tuple[RejectedNode, ...]:
+def rejected(log, *parts, **fields):
     result = log.carry_out(*parts, **fields)
     assert bool(result.rejected) == bool(result.refresh_index)
     return result.rejected

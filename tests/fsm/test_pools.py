@@ -1,7 +1,5 @@
 """Node pools in the state: what makes them, what keeps them, and which jobs they take."""
 
-from typing import Any
-
 import pytest
 
 from nodestate.fsm.state import NODE_POOLS, NODES
@@ -15,15 +13,15 @@ from tests.fsm.work import WEB, job, register_job, stop_job
 
 
 @pytest.fixture
-def log() -> Log:
+def log():
     return Log(raise_version())
 
 
-def pool_names(log: Log) -> list[str]:
+def pool_names(log):
     return [pool.name for pool in log.state.all_node_pools()]
 
 
-def in_pool(pool: str, **fields: Any) -> Any:
+def in_pool(pool, **fields):
     return register_job(job("web", node_pool=pool, **fields))
 
 
@@ -61,10 +59,7 @@ def test_what_is_always_there_is_not_written(log, name):
 
 def test_the_first_node_in_a_pool_makes_it(log):
     applied = log.apply(
-        register(
-            registration(N1, node_pool="gpu"),
-            registration(N2, node_pool="gpu"),
-        )
+        register(registration(N1, node_pool="gpu"), registration(N2, node_pool="gpu"))
     )
 
     assert [type(event) for event in applied.events] == [

@@ -1,46 +1,37 @@
 """What holds for every sequence of commands."""
 
-from collections.abc import Mapping, Sequence
-from typing import TypeVar
-
 import pytest
 from hypothesis import given, settings, strategies as st
 
 from nodestate.fsm import machine
-from nodestate.fsm.keys import WatchKey
-from nodestate.fsm.machine import Applied
 from nodestate.fsm.snapshot import decode_state, digest, encode_state
-from nodestate.fsm.state import EVALUATIONS, NODES, State
-from nodestate.model.command import Command, RegisterNodes, Registration
+from nodestate.fsm.state import EVALUATIONS, NODES
+from nodestate.model.command import RegisterNodes
 from nodestate.model.outcome import Accepted
 from nodestate.planning.drains import drain_commands, plan_drains
 from tests.fsm.invariants import FIRST_INDEX, Before, as_stored, check, worked_state
 from tests.steps import finish
 from tests.strategies import NOW_NS, commands, registrations, sequences
 
-Key = TypeVar("Key", bound=str)
-
 pytestmark = pytest.mark.slow
 
 
-def apply_all(
-    state: State, applying: Sequence[Command], *, first_index: int = FIRST_INDEX
-) -> State:
+def apply_all(state, applying, *, first_index=FIRST_INDEX):
     for index, command in enumerate(applying, first_index):
         machine.apply(state, index, command)
     return state
 
 
-def registering(*batch: Registration) -> RegisterNodes:
+def registering(*batch):
     return RegisterNodes(at_ns=NOW_NS, registrations=batch, seed=bytes(16))
 
 
-def accepted(applied: Applied) -> Accepted:
+def accepted(applied):
     assert isinstance(applied.outcome, Accepted)
     return applied.outcome
 
 
-def planned_drains(state: State) -> tuple[Command, ...]:
+def planned_drains(state):
     """What the leader would propose now."""
     plan = finish(plan_drains(state, NOW_NS))
     return tuple(drain_commands(plan, NOW_NS, lambda: bytes(16)))
@@ -71,9 +62,7 @@ def test_the_keys_are_those_of_what_has_changed(applying):
 
         applied = machine.apply(state, index, command)
 
-        changed: set[WatchKey] = {
-            (table,) for table in changed_keys(indexes, state.indexes)
-        }
+        changed = {(table,) for table in changed_keys(indexes, state.indexes)}
         changed |= {(NODES, key) for key in changed_keys(nodes, state.nodes)}
         changed |= {
             (EVALUATIONS, key) for key in changed_keys(evaluations, state.evaluations)
@@ -81,7 +70,7 @@ def test_the_keys_are_those_of_what_has_changed(applying):
         assert changed <= set(applied.keys)
 
 
-def changed_keys(before: Mapping[Key, object], after: Mapping[Key, object]) -> set[Key]:
+def changed_keys(before, after):
     """Return the keys whose record came, went or was replaced."""
     return {
         key

@@ -17,7 +17,6 @@ from nodestate.model.command import (
     AbandonRestore,
     AddRestorePiece,
     BeginRestore,
-    Command,
     FinishRestore,
 )
 from nodestate.model.event import StateRestored
@@ -33,11 +32,11 @@ from tests.strategies import sequences
 KEPT = {"sessions", "idempotency_keys", "idempotency_order"}
 
 
-def pieces_of(state: State) -> list[bytes]:
+def pieces_of(state):
     return [piece for piece in encode_pieces(state) if piece]
 
 
-def begin(pieces: list[bytes], restore_id: str = "r", **fields: object) -> BeginRestore:
+def begin(pieces, restore_id="r", **fields):
     content = b"".join(pieces)
     command = BeginRestore(
         at_ns=START_NS,
@@ -48,30 +47,30 @@ def begin(pieces: list[bytes], restore_id: str = "r", **fields: object) -> Begin
     return replace(command, **fields)
 
 
-def add(number: int, piece: bytes, restore_id: str = "r") -> AddRestorePiece:
+def add(number, piece, restore_id="r"):
     return AddRestorePiece(
         at_ns=START_NS, restore_id=restore_id, number=number, piece=piece
     )
 
 
-def finish(restore_id: str = "r") -> FinishRestore:
+def finish(restore_id="r"):
     return FinishRestore(at_ns=START_NS, restore_id=restore_id)
 
 
-def abandon(restore_id: str = "r") -> AbandonRestore:
+def abandon(restore_id="r"):
     return AbandonRestore(at_ns=START_NS, restore_id=restore_id)
 
 
-def adding(pieces: list[bytes]) -> list[Command]:
+def adding(pieces):
     return [add(number, piece) for number, piece in enumerate(pieces)]
 
 
-def restoring(state: State) -> list[Command]:
+def restoring(state):
     pieces = pieces_of(state)
     return [begin(pieces), *adding(pieces), finish()]
 
 
-def set_offset(saved: State) -> None:
+def set_offset(saved):
     """Make the one change to a record that its restore makes."""
     if saved.version >= SECOND_RELEASE_VERSION:
         saved.settings[VERSION] = replace(
@@ -82,11 +81,11 @@ def set_offset(saved: State) -> None:
 class Replica:
     """A state with two nodes, and the index of its last entry."""
 
-    def __init__(self, state: State | None = None, index: int = 0) -> None:
+    def __init__(self, state=None, index=0):
         self.state = state or State()
         self.index = index
 
-    def apply(self, *commands: Command) -> Applied:
+    def apply(self, *commands):
         """Apply each, and return what the last one did."""
         applied = None
         for command in commands:
@@ -96,12 +95,12 @@ class Replica:
         assert applied is not None
         return applied
 
-    def accept(self, *commands: Command) -> Accepted:
+    def accept(self, *commands):
         outcome = self.apply(*commands).outcome
         assert isinstance(outcome, Accepted)
         return outcome
 
-    def refuse(self, command: Command) -> Refused:
+    def refuse(self, command):
         """Apply what must change no table."""
         before = encode_state(self.state)
         applied = self.apply(command)
@@ -112,7 +111,7 @@ class Replica:
 
 
 @pytest.fixture
-def replica() -> Replica:
+def replica():
     replica = Replica()
     replica.accept(register(registration(N1), registration(key(7))))
     return replica

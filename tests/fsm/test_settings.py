@@ -30,9 +30,7 @@ def test_the_version_is_raised_by_an_entry():
 
     assert log.state.version == LATEST_VERSION
     assert log.state.settings[VERSION] == StateVersion(
-        number=LATEST_VERSION,
-        create_index=accepted.index,
-        modify_index=accepted.index,
+        number=LATEST_VERSION, create_index=accepted.index, modify_index=accepted.index
     )
     assert log.state.indexes[SETTINGS] == accepted.index
 
@@ -63,8 +61,7 @@ def test_with_the_version_come_the_pools_that_nodes_are_in():
 
 
 @pytest.mark.parametrize(
-    "command",
-    [update_setting(AutopilotSettings()), put_pools("gpu")],
+    "command", [update_setting(AutopilotSettings()), put_pools("gpu")]
 )
 def test_what_some_server_may_not_know_must_not_enter_the_log(command):
     """A server of an older release stops when it is to apply what it does not know."""

@@ -16,7 +16,6 @@ from nodestate.model.node import (
     HostVolume,
     LegacyResources,
     NetworkResource,
-    Node,
     NodeResources,
     NodeStatus,
     Port,
@@ -41,7 +40,7 @@ from tests.fsm.entries import (
 )
 
 
-def full_node() -> Node:
+def full_node():
     """A node with something in every kind of field."""
     return node(
         N1,
@@ -64,7 +63,7 @@ def full_node() -> Node:
     )  # fmt: skip
 
 
-def full_log() -> Log:
+def full_log():
     log = Log()
     log.put_system_job()
     log.put_allocation()
@@ -82,7 +81,7 @@ def full_log() -> Log:
     return log
 
 
-def small_log() -> Log:
+def small_log():
     """A log with a record in every table, small enough to be damaged at every byte."""
     log = Log(register())
     log.put_system_job()

@@ -17,7 +17,7 @@ from tests.fsm.work import WEB, resources
 KEYS = [NodeKey(f"{start}{number:028x}") for start in ("11aa", "11ab", "22aa") for number in (1, 2)]  # fmt: skip
 
 
-def state_with(*keys: NodeKey) -> State:
+def state_with(*keys):
     state = State()
     for node_key in keys:
         state.put_node(node_key, node(node_key))

@@ -15,7 +15,6 @@ from nodestate.fsm.snapshot import decode_state, encode_state
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import TABLES
 from nodestate.model.allocation import (
-    Allocation,
     DeploymentStatus,
     DesiredTransition,
     ReportedAllocation,
@@ -24,7 +23,6 @@ from nodestate.model.command import (
     AgentReport,
     ApplyPlan,
     CollectGarbage,
-    Command,
     DeregisterJob,
     EvaluateJob,
     EvaluationChange,
@@ -58,25 +56,24 @@ JOBS = (("web", JobType.SERVICE), ("sum", JobType.BATCH), ("log", JobType.SYSTEM
 GROUPS = ("g", "h")
 
 Draw = Callable[[st.SearchStrategy[Any]], Any]
-Step = Callable[["Player", Draw], Command | None]
 
 
 class Player:
     """A state, and steps drawn for it as it is by then."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.state = State()
         self.index = FIRST_INDEX
-        self.commands: list[Command] = []
+        self.commands = []
         self.has_collected = False
         self.apply(_register_nodes(NODES))
         for named in JOBS:
             self.apply(_register(named))
 
-    def seed(self) -> bytes:
+    def seed(self):
         return self.index.to_bytes(16, "big")
 
-    def apply(self, command: Command) -> None:
+    def apply(self, command):
         """Apply, and hold what followed to what must hold."""
         self.index += 1
         self.commands.append(command)
@@ -93,7 +90,7 @@ class Player:
         check_state(self.state)
         check_numbers(self.state, are_lost_counted=not self.has_collected)
 
-    def open_evaluations(self) -> list[Evaluation]:
+    def open_evaluations(self):
         return [
             item for _, item in sorted(self.state.evaluations.items())
             if not item.is_terminal
@@ -103,7 +100,7 @@ class Player:
 class Seen:
     """What a state was before an entry."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state):
         self.content = encode_state(state)
         self.indexes = dict(state.indexes)
         self.allocations = dict(state.allocations)
@@ -111,7 +108,7 @@ class Seen:
         self.nodes = dict(state.nodes)
         self.copy = state.shallow_copy()
 
-    def check(self, state: State, index: int, applied: machine.Applied) -> None:
+    def check(self, state, index, applied):
         assert encode_state(self.copy) == self.content, "a copy stays as it was"
         for table, was in self.indexes.items():
             assert state.indexes[table] in (was, index)
@@ -135,9 +132,7 @@ class Seen:
             self._check_evaluation(state, id_, index, applied)
         self._check_placed(state, applied)
 
-    def _check_allocation(
-        self, state: State, id_: str, index: int, applied: machine.Applied
-    ) -> None:
+    def _check_allocation(self, state, id_, index, applied):
         was, now = self.allocations.get(id_), state.allocations.get(id_)
         if was is now:
             return
@@ -154,9 +149,7 @@ class Seen:
         if was.client_status in ("complete", "failed"):
             assert now.client_status in ("complete", "failed")
 
-    def _check_evaluation(
-        self, state: State, id_: str, index: int, applied: machine.Applied
-    ) -> None:
+    def _check_evaluation(self, state, id_, index, applied):
         was, now = self.evaluations.get(id_), state.evaluations.get(id_)
         if was is now:
             return
@@ -166,7 +159,7 @@ class Seen:
         if now is not None:
             assert now.modify_index == index
 
-    def _check_placed(self, state: State, applied: machine.Applied) -> None:
+    def _check_placed(self, state, applied):
         placed = [
             event.allocation
             for event in applied.events
@@ -193,7 +186,7 @@ class Seen:
             assert room_left(found, beside).shortfall() is None
 
 
-def check_state(state: State) -> None:
+def check_state(state):
     """Hold a state to itself: indexes, statuses, versions and links."""
     again = decode_state(encode_state(state))
     for name in State.__slots__:
@@ -218,7 +211,7 @@ def check_state(state: State) -> None:
         assert evaluation.modify_index <= state.indexes["evaluations"]
 
 
-def check_links(state: State, allocation: Allocation) -> None:
+def check_links(state, allocation):
     successor = state.allocations.get(allocation.next_allocation)
     if successor is not None:
         assert successor.previous_allocation == allocation.id
@@ -227,7 +220,7 @@ def check_links(state: State, allocation: Allocation) -> None:
         assert former.next_allocation == allocation.id
 
 
-def expected_status(state: State, job: Job) -> JobStatus:
+def expected_status(state, job):
     if job.type is JobType.SYSTEM:
         return JobStatus.DEAD if job.stop else JobStatus.RUNNING
     allocations = state.allocations_of(job.key)
@@ -239,11 +232,11 @@ def expected_status(state: State, job: Job) -> JobStatus:
     return JobStatus.DEAD
 
 
-def check_numbers(state: State, *, are_lost_counted: bool) -> None:
+def check_numbers(state, *, are_lost_counted):
     """Count the work of each job again; what was removed stays counted as lost."""
     for job_key, summary in state.job_summaries.items():
         job = state.jobs[job_key]
-        counted: Counter[tuple[str, str]] = Counter(
+        counted = Counter(
             (item.task_group, item.client_status)
             for item in state.allocations_of(job_key)
             if item.job_create_index == job.create_index
@@ -261,16 +254,14 @@ def check_numbers(state: State, *, are_lost_counted: bool) -> None:
 # Steps
 
 
-def _register_nodes(keys: tuple[Any, ...]) -> RegisterNodes:
+def _register_nodes(keys):
     registrations = tuple(
         Registration(each, node(each, node_resources=ROOM), SECRET) for each in keys
     )
     return RegisterNodes(at_ns=1, registrations=registrations, seed=bytes(16))
 
 
-def _register(
-    named: tuple[str, JobType], count: int = 2, name: str = "g"
-) -> RegisterJob:
+def _register(named, count=2, name="g"):
     id_, kind = named
     sent = Job(
         id=id_,
@@ -282,21 +273,21 @@ def _register(
     return RegisterJob(at_ns=1, job=sent, seed=id_.encode() * 6)
 
 
-def register_nodes(player: Player, draw: Draw) -> Command:
+def register_nodes(player, draw):
     return replace(_register_nodes((draw(st.sampled_from(NODES)),)), seed=player.seed())
 
 
-def register_job(player: Player, draw: Draw) -> Command:
+def register_job(player, draw):
     named = draw(st.sampled_from(JOBS))
     made = _register(named, draw(st.integers(1, 3)), draw(st.sampled_from(GROUPS)))
     return replace(made, seed=player.seed())
 
 
-def drawn_job_key(draw: Draw) -> JobKey:
+def drawn_job_key(draw):
     return JobKey(("default", draw(st.sampled_from(JOBS))[0]))
 
 
-def deregister_job(player: Player, draw: Draw) -> Command:
+def deregister_job(player, draw):
     return DeregisterJob(
         at_ns=1,
         key=drawn_job_key(draw),
@@ -305,7 +296,7 @@ def deregister_job(player: Player, draw: Draw) -> Command:
     )
 
 
-def evaluate_job(player: Player, draw: Draw) -> Command:
+def evaluate_job(player, draw):
     return EvaluateJob(
         at_ns=1,
         key=drawn_job_key(draw),
@@ -314,7 +305,7 @@ def evaluate_job(player: Player, draw: Draw) -> Command:
     )
 
 
-def apply_plan(player: Player, draw: Draw) -> Command | None:
+def apply_plan(player, draw):
     evaluations = player.open_evaluations()
     if not evaluations:
         return None
@@ -365,7 +356,7 @@ def apply_plan(player: Player, draw: Draw) -> Command | None:
     return ApplyPlan(at_ns=player.index, plan=plan, evaluations=made)
 
 
-def update_evaluations(player: Player, draw: Draw) -> Command | None:
+def update_evaluations(player, draw):
     evaluations = player.open_evaluations()
     if not evaluations:
         return None
@@ -386,14 +377,14 @@ def update_evaluations(player: Player, draw: Draw) -> Command | None:
     )
 
 
-def drawn_ids(player: Player, draw: Draw) -> tuple[str, ...]:
+def drawn_ids(player, draw):
     ids = sorted(player.state.allocations)
     if not ids:
         return ()
     return tuple(draw(st.lists(st.sampled_from(ids), max_size=3)))
 
 
-def report(player: Player, draw: Draw) -> Command:
+def report(player, draw):
     node_key = draw(st.sampled_from(NODES))
     health = st.none() | st.builds(DeploymentStatus, healthy=st.none() | st.booleans())
     statuses = st.sampled_from(("pending", "running", "complete", "failed", "lost"))
@@ -404,11 +395,11 @@ def report(player: Player, draw: Draw) -> Command:
     return ReportAllocations(at_ns=player.index, reports=reports, seed=player.seed())
 
 
-def _reported(id_: str, status: str, health: DeploymentStatus | None) -> Any:
+def _reported(id_, status, health):
     return ReportedAllocation(id=id_, client_status=status, deployment_status=health)
 
 
-def mark(player: Player, draw: Draw) -> Command:
+def mark(player, draw):
     return MarkAllocations(
         at_ns=1,
         ids=drawn_ids(player, draw),
@@ -419,7 +410,7 @@ def mark(player: Player, draw: Draw) -> Command:
     )
 
 
-def set_status(player: Player, draw: Draw) -> Command:
+def set_status(player, draw):
     return UpdateNodeStatus(
         at_ns=1,
         key=draw(st.sampled_from(NODES)),
@@ -429,7 +420,7 @@ def set_status(player: Player, draw: Draw) -> Command:
     )
 
 
-def set_drain(player: Player, draw: Draw) -> Command:
+def set_drain(player, draw):
     strategy = draw(st.none() | st.just(DrainStrategy(deadline=0)))
     return SetDrain(
         at_ns=1,
@@ -440,7 +431,7 @@ def set_drain(player: Player, draw: Draw) -> Command:
     )
 
 
-def set_eligibility(player: Player, draw: Draw) -> Command:
+def set_eligibility(player, draw):
     return SetEligibility(
         at_ns=1,
         key=draw(st.sampled_from(NODES)),
@@ -449,11 +440,11 @@ def set_eligibility(player: Player, draw: Draw) -> Command:
     )
 
 
-def purge(player: Player, draw: Draw) -> Command:
+def purge(player, draw):
     return PurgeNodes(at_ns=1, keys=(draw(st.sampled_from(NODES)),), seed=player.seed())
 
 
-def collect(player: Player, draw: Draw) -> Command:
+def collect(player, draw):
     """Collect whatever there is: what is of use must stay of itself."""
     state = player.state
     is_asked = st.booleans()
@@ -474,7 +465,7 @@ def collect(player: Player, draw: Draw) -> Command:
     )
 
 
-STEPS: tuple[Step, ...] = (
+STEPS = (
     apply_plan, apply_plan, apply_plan, apply_plan, report, report, report, mark,
     update_evaluations, update_evaluations, register_job, register_job, evaluate_job,
     deregister_job, register_nodes, set_status, set_drain, set_eligibility, purge,

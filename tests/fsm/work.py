@@ -1,14 +1,8 @@
 """Jobs, plans and reports with everything filled in, and a log that keeps them going."""
 
-from collections.abc import Iterator
-from typing import Any
-
 from msgspec.structs import replace
 
-from nodestate.fsm.machine import Applied
 from nodestate.model.allocation import (
-    AllocatedResources,
-    Allocation,
     AllocMetric,
     DeploymentStatus,
     DesiredTransition,
@@ -19,28 +13,16 @@ from nodestate.model.command import (
     AgentReport,
     ApplyPlan,
     CollectGarbage,
-    Command,
     DeregisterJob,
     EvaluateJob,
     EvaluationChange,
     MarkAllocations,
     RegisterJob,
     ReportAllocations,
-    SeenJob,
-    SeenNode,
     UpdateEvaluations,
 )
-from nodestate.model.evaluation import Evaluation, Placement, Plan, PlanResult, Stop
-from nodestate.model.job import (
-    Job,
-    JobKey,
-    JobSummary,
-    ReschedulePolicy,
-    version_key,
-)
-from nodestate.model.node import (
-    NodeKey,
-)
+from nodestate.model.evaluation import Placement, Plan, Stop
+from nodestate.model.job import JobKey, ReschedulePolicy, version_key
 from nodestate.model.outcome import Accepted
 from tests.build import (
     SECOND_NS,
@@ -67,23 +49,23 @@ LIMITED = ReschedulePolicy(attempts=1, interval=60 * SECOND_NS, delay=SECOND_NS)
 ROOM = node_resources((1000, 1000, 1000))
 
 
-def register_job(sent: Job | None = None, **fields: Any) -> RegisterJob:
+def register_job(sent=None, **fields):
     return RegisterJob(at_ns=START_NS, job=sent or job(), seed=SEED, **fields)
 
 
-def stop_job(of: JobKey = WEB, *, is_purge: bool = False) -> DeregisterJob:
+def stop_job(of=WEB, *, is_purge=False):
     return DeregisterJob(at_ns=START_NS, key=of, seed=SEED, is_purge=is_purge)
 
 
-def evaluate_job(of: JobKey = WEB, *, is_forced: bool = False) -> EvaluateJob:
+def evaluate_job(of=WEB, *, is_forced=False):
     return EvaluateJob(at_ns=START_NS, key=of, seed=SEED, force_reschedule=is_forced)
 
 
-def resources(cpu: int = 100, **fields: Any) -> AllocatedResources:
+def resources(cpu=100, **fields):
     return allocated((cpu, 64, 10), **fields)
 
 
-def placement(id_: str, node_key: NodeKey = N1, **fields: Any) -> Placement:
+def placement(id_, node_key=N1, **fields):
     known = Placement(
         id=id_,
         name=f"web.g[{id_[-1]}]",
@@ -94,30 +76,25 @@ def placement(id_: str, node_key: NodeKey = N1, **fields: Any) -> Placement:
     return replace(known, **fields)
 
 
-def stop(id_: str, node_key: NodeKey = N1, **fields: Any) -> Stop:
+def stop(id_, node_key=N1, **fields):
     return replace(Stop(id=id_, node_key=node_key, description="enough"), **fields)
 
 
-def reported(id_: str, client_status: str = "running", **fields: Any) -> Any:
+def reported(id_, client_status="running", **fields):
     return ReportedAllocation(id=id_, client_status=client_status, **fields)
 
 
-def report(
-    *items: ReportedAllocation,
-    node_key: NodeKey = N1,
-    secret: bytes = SECRET,
-    at_ns: int = START_NS,
-) -> ReportAllocations:
+def report(*items, node_key=N1, secret=SECRET, at_ns=START_NS):
     reports = (AgentReport(node_key, secret, items),)
     return ReportAllocations(at_ns=at_ns, reports=reports, seed=SEED)
 
 
-def healthy(id_: str, node_key: NodeKey = N1) -> ReportAllocations:
+def healthy(id_, node_key=N1):
     status = DeploymentStatus(healthy=True)
     return report(reported(id_, deployment_status=status), node_key=node_key)
 
 
-def mark(*ids: str, **fields: Any) -> MarkAllocations:
+def mark(*ids, **fields):
     return replace(
         MarkAllocations(
             at_ns=START_NS,
@@ -129,12 +106,7 @@ def mark(*ids: str, **fields: Any) -> MarkAllocations:
     )
 
 
-def collect(
-    *ids: str,
-    evaluations: tuple[str, ...] = (),
-    jobs: tuple[SeenJob, ...] = (),
-    nodes: tuple[SeenNode, ...] = (),
-) -> CollectGarbage:
+def collect(*ids, evaluations=(), jobs=(), nodes=()):
     return CollectGarbage(
         at_ns=START_NS,
         jobs=jobs,
@@ -147,21 +119,21 @@ def collect(
 class Working(Log):
     """A log, and what schedulers would do, in short."""
 
-    def job(self, of: JobKey = WEB) -> Job:
+    def job(self, of=WEB):
         return self.state.jobs[of]
 
-    def alloc(self, id_: str) -> Allocation:
+    def alloc(self, id_):
         return self.state.allocations[id_]
 
-    def summary(self, of: JobKey = WEB) -> JobSummary:
+    def summary(self, of=WEB):
         return self.state.job_summaries[of]
 
-    def evaluation(self, of: JobKey = WEB) -> Evaluation:
+    def evaluation(self, of=WEB):
         """Return the job's newest evaluation that is not over."""
         found = [item for item in self.state.evaluations_of(of) if not item.is_terminal]
         return max(found, key=lambda item: (item.create_index, item.id))
 
-    def plan(self, *parts: Any, of: JobKey = WEB, **fields: Any) -> ApplyPlan:
+    def plan(self, *parts, of=WEB, **fields):
         """Return a plan of the job's newest evaluation, for its newest version."""
         evaluation = self.evaluation(of)
         found = self.state.job(of)
@@ -175,31 +147,31 @@ class Working(Log):
         )
         return ApplyPlan(at_ns=START_NS, plan=replace(plan, **fields))
 
-    def carry_out(self, *parts: Any, of: JobKey = WEB, **fields: Any) -> PlanResult:
+    def carry_out(self, *parts, of=WEB, **fields):
         """Apply such a plan."""
         outcome = self.accept(self.plan(*parts, of=of, **fields))
         assert outcome.plan is not None
         return outcome.plan
 
-    def end(self, *, of: JobKey = WEB, **fields: Any) -> Accepted:
+    def end(self, *, of=WEB, **fields):
         """Have the job's newest evaluation end."""
         return self.accept(self.ending(of=of, **fields))
 
-    def ending(self, *, of: JobKey = WEB, **fields: Any) -> UpdateEvaluations:
+    def ending(self, *, of=WEB, **fields):
         evaluation = self.evaluation(of)
         ended = replace(evaluation, **{"status": "complete", **fields})
         change = EvaluationChange(ended, evaluation.modify_index)
         return UpdateEvaluations(at_ns=START_NS, changes=(change,))
 
-    def place(self, *placements: Placement, of: JobKey = WEB) -> None:
+    def place(self, *placements, of=WEB):
         """Place, and let the evaluation end."""
         result = self.carry_out(*placements, of=of)
         assert not result.dropped, result
         self.end(of=of)
 
-    def followed(self, command: Command) -> list[str]:
+    def followed(self, command):
         """Apply, and return the tags of what followed."""
-        applied: Applied = self.apply(command)
+        applied = self.apply(command)
         assert isinstance(applied.outcome, Accepted), applied.outcome
         return [str(event.__struct_config__.tag) for event in applied.events]
 
@@ -207,7 +179,7 @@ class Working(Log):
 class WorkLog(Working):
     """Such a log with two nodes that have room."""
 
-    def __init__(self, *commands: Command) -> None:
+    def __init__(self, *commands):
         super().__init__(
             register(
                 registration(N1, node_resources=ROOM),
@@ -222,7 +194,7 @@ W1, W2 = key(11), key(12)
 FAILED_TASK = {"t": TaskState(state="dead", failed=True)}
 
 
-def work(log: Working) -> Iterator[Command]:
+def work(log):
     """Yield every kind of command about work; each must be applied before the next."""
     yield register(
         registration(W1, node_resources=ROOM), registration(W2, node_resources=ROOM)

@@ -5,7 +5,6 @@ import io
 import pickle
 import re
 from pathlib import Path
-from typing import Any
 
 import pysyncobj
 import pytest
@@ -71,7 +70,7 @@ def test_pickle_is_poisoned(name):
 
 
 def test_the_standard_pickle_is_as_it_was():
-    unpickler: Any = pickle._Unpickler
+    unpickler = pickle._Unpickler
 
     assert unpickler.dispatch[pickle.BINSTRING[0]] is unpickler.load_binstring
     short = unpickler.dispatch[pickle.SHORT_BINSTRING[0]]

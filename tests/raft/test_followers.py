@@ -1,7 +1,5 @@
 """What a leader sends to whom; the schedules play at all of it together."""
 
-from typing import Any
-
 from nodestate.raft.followers import Followers, LeaderState
 from nodestate.raft.messages import AppendReply
 from nodestate.storage.records import Entry
@@ -10,9 +8,9 @@ from tests.replication.fakes import MemoryJournal
 
 class Sent:
     def __init__(self, journal):
-        self.messages: list[Any] = []
-        self.needed: list[str] = []
-        self.down: set[str] = set()
+        self.messages = []
+        self.needed = []
+        self.down = set()
         self.followers = Followers(
             journal, self._send, lambda peer: peer not in self.down, self.needed.append
         )

@@ -16,7 +16,6 @@ from nodestate.raft.messages import (
     AppendReply,
     Formation,
     Hello,
-    Message,
     Proposal,
     ProposalReply,
     Question,
@@ -33,7 +32,7 @@ from nodestate.storage.records import Entry
 
 BIG = (1 << 63) - 1
 FORMATION = Formation("cluster", (("server1", "a"), ("server2", "b")))
-MESSAGES: list[Message] = [
+MESSAGES = [
     RequestVote(1, 2, 3, is_pre_vote=True, is_transfer=True),
     RequestVote(BIG, 0, 0),
     VoteReply(1, is_granted=True, is_pre_vote=False),
@@ -50,7 +49,7 @@ MESSAGES: list[Message] = [
 STREAM = b"".join(map(encode_frame, MESSAGES))
 
 
-def frame(body: bytes) -> bytes:
+def frame(body):
     return len(body).to_bytes(LENGTH_BYTES, "big") + body
 
 
@@ -83,7 +82,7 @@ def test_the_handshake_survives_the_round_trip(formation):
 @pytest.mark.parametrize("size", [1, 2, 3, 5, 7, 64])
 def test_pieces_of_any_size_give_the_same_messages(size):
     reader = message_reader()
-    messages: list[Message] = []
+    messages = []
 
     for start in range(0, len(STREAM), size):
         messages += reader.feed(STREAM[start : start + size])
@@ -95,7 +94,7 @@ def test_pieces_of_any_size_give_the_same_messages(size):
 @given(cuts=st.lists(st.integers(0, len(STREAM)), max_size=8))
 def test_any_cuts_give_the_same_messages(cuts):
     reader = message_reader()
-    messages: list[Message] = []
+    messages = []
     edges = [0, *sorted(cuts), len(STREAM)]
 
     for start, end in pairwise(edges):
@@ -147,7 +146,7 @@ def test_a_large_frame_that_trickles_in_is_not_copied_again_and_again():
     message = Proposal(1, bytes(4 << 20))
     data = encode_frame(message)
     reader = message_reader()
-    messages: list[Message] = []
+    messages = []
 
     for start in range(0, len(data), 64):
         # Quadratic copying would move over a hundred gigabytes here.

@@ -12,7 +12,7 @@ class Mark:
 
 def test_a_message_leaves_when_its_position_is_durable():
     mark = Mark()
-    sent: list[tuple[str, int]] = []
+    sent = []
 
     def send(peer_id, message):
         sent.append((peer_id, message.term))

@@ -2,14 +2,12 @@
 
 import random
 from collections import defaultdict, deque
-from collections.abc import Callable, Sequence
-from typing import Any, cast
 
 from nodestate.raft.core import Beginning, Engine, Surroundings, Timeouts
 from nodestate.raft.members import ConfigurationLog, initial_configuration
-from nodestate.raft.messages import Formation, Message, SnapshotChunk, SnapshotReply
+from nodestate.raft.messages import Formation
 from nodestate.replication.formation import first_entry
-from nodestate.storage.records import Entry, LogBase
+from nodestate.storage.records import LogBase
 
 TIMEOUTS = Timeouts(heartbeat_s=0.1, election_s_min=1.0, election_s_max=2.0)
 
@@ -17,49 +15,49 @@ TIMEOUTS = Timeouts(heartbeat_s=0.1, election_s_min=1.0, election_s_max=2.0)
 class MemoryJournal:
     """A journal that is durable up to where a test synced it; a crash loses the rest."""
 
-    def __init__(self) -> None:
-        self._entries: list[Entry] = []
+    def __init__(self):
+        self._entries = []
         self._base = LogBase(0, 0)
         self._term = 0
-        self._voted_for: str | None = None
+        self._voted_for = None
         self._position = 0
         self._durable_position = 0
         self._durable_index = 0
-        self._durable: tuple[list[Entry], int, str | None] = ([], 0, None)
+        self._durable = ([], 0, None)
 
-    def term(self) -> int:
+    def term(self):
         return self._term
 
-    def voted_for(self) -> str | None:
+    def voted_for(self):
         return self._voted_for
 
-    def base_index(self) -> int:
+    def base_index(self):
         return self._base.index
 
-    def first_index(self) -> int:
+    def first_index(self):
         return self._base.index + 1
 
-    def last_index(self) -> int:
+    def last_index(self):
         return self._base.index + len(self._entries)
 
-    def last_term(self) -> int:
+    def last_term(self):
         return self._entries[-1].term if self._entries else self._base.term
 
-    def entry(self, index: int) -> Entry:
+    def entry(self, index):
         offset = index - self._base.index - 1
         assert 0 <= offset < len(self._entries), index
         return self._entries[offset]
 
-    def term_at(self, index: int) -> int:
+    def term_at(self, index):
         if index == self._base.index:
             return self._base.term
         return self.entry(index).term
 
-    def entries_between(self, first: int, last: int) -> list[Entry]:
+    def entries_between(self, first, last):
         return [self.entry(index) for index in range(first, last + 1)]
 
-    def entries_from(self, index: int, bytes_max: int) -> tuple[Entry, ...]:
-        taken: list[Entry] = []
+    def entries_from(self, index, bytes_max):
+        taken = []
         for entry in self._entries[index - self._base.index - 1 :]:
             bytes_max -= len(entry.body)
             if taken and bytes_max < 0:
@@ -67,50 +65,50 @@ class MemoryJournal:
             taken.append(entry)
         return tuple(taken)
 
-    def append(self, entries: Sequence[Entry]) -> None:
+    def append(self, entries):
         for entry in entries:
             assert entry.index == self.last_index() + 1
             self._entries.append(entry)
             self._position += 1
 
-    def truncate_from(self, index: int) -> None:
+    def truncate_from(self, index):
         assert index > self._base.index
         del self._entries[index - self._base.index - 1 :]
         self._position += 1
         self._durable_index = min(self._durable_index, index - 1)
 
-    def shorten(self, keep_from: int) -> None:
+    def shorten(self, keep_from):
         """Let go of the entries before `keep_from`, as after a snapshot."""
         base = LogBase(keep_from - 1, self.term_at(keep_from - 1))
         del self._entries[: keep_from - 1 - self._base.index]
         self._base = base
 
-    def reset_to(self, base: LogBase) -> None:
+    def reset_to(self, base):
         """Begin behind a snapshot, with none of the entries."""
         self._entries.clear()
         self._base = base
         self._position += 1
 
-    def set_hard_state(self, term: int, voted_for: str | None) -> None:
+    def set_hard_state(self, term, voted_for):
         self._term, self._voted_for = term, voted_for
         self._position += 1
 
-    def position(self) -> int:
+    def position(self):
         return self._position
 
-    def durable_position(self) -> int:
+    def durable_position(self):
         return self._durable_position
 
-    def durable_index(self) -> int:
+    def durable_index(self):
         return max(self._durable_index, self._base.index)
 
-    def sync(self) -> None:
+    def sync(self):
         """Make all of it durable."""
         self._durable_position = self._position
         self._durable_index = self.last_index()
         self._durable = (list(self._entries), self._term, self._voted_for)
 
-    def after_crash(self) -> "MemoryJournal":
+    def after_crash(self):
         """Return what a restart finds."""
         journal = MemoryJournal()
         entries, term, voted_for = self._durable
@@ -124,52 +122,52 @@ class MemoryJournal:
 class HandClock:
     """Time that stands still until it is moved."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.now_s = -1000.0  # from some fixed point, whichever
 
-    def now_ns(self) -> int:
+    def now_ns(self):
         return int(self.now_s * 1e9)
 
-    def monotonic_s(self) -> float:
+    def monotonic_s(self):
         return self.now_s
 
-    async def sleep(self, seconds: float) -> None:
+    async def sleep(self, seconds):
         raise AssertionError("the engine does not sleep")
 
-    def call_later(self, seconds: float, callback: Callable[[], None]) -> Any:
+    def call_later(self, seconds, callback):
         raise AssertionError("the engine sets no timers")
 
 
 class NamedIds:
     """Ids in order, and jitter that differs from server to server."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name):
         self._count = 0
         self._random = random.Random(name)
 
-    def new_id(self) -> str:
+    def new_id(self):
         self._count += 1
         return f"id{self._count}"
 
-    def new_seed(self) -> bytes:
+    def new_seed(self):
         return bytes(16)
 
-    def jitter(self) -> float:
+    def jitter(self):
         return self._random.random()
 
 
 class HandServer:
     """One engine with its journal, and what it applied."""
 
-    def __init__(self, cluster: "HandCluster", name: str, journal: MemoryJournal):
+    def __init__(self, cluster, name, journal):
         self.cluster = cluster
         self.name = name
         self.journal = journal
-        self.applied: list[Entry] = []
+        self.applied = []
         self.logger = RecordingLogger()
-        self.needed_snapshots: list[str] = []
-        self.chunks: list[tuple[str, SnapshotChunk]] = []
-        self.snapshot_replies: list[tuple[str, SnapshotReply]] = []
+        self.needed_snapshots = []
+        self.chunks = []
+        self.snapshot_replies = []
         self.engine = Engine(
             Beginning(
                 name,
@@ -187,69 +185,68 @@ class HandServer:
                 installs=self,
                 clock=cluster.clock,
                 ids=NamedIds(name),
-                logger=cast(Any, self.logger),
+                logger=self.logger,
             ),
         )
 
-    def _send(self, peer: str, message: Message) -> bool:
+    def _send(self, peer, message):
         if (self.name, peer) not in self.cluster.up:
             return False
         self.cluster.links[self.name, peer].append(message)
         return True
 
-    def _apply(self, entry: Entry) -> None:
+    def _apply(self, entry):
         self.applied.append(entry)
 
-    def need_snapshot(self, peer_id: str) -> None:
+    def need_snapshot(self, peer_id):
         self.needed_snapshots.append(peer_id)
 
-    def on_chunk(self, leader_id: str, chunk: SnapshotChunk) -> None:
+    def on_chunk(self, leader_id, chunk):
         self.chunks.append((leader_id, chunk))
 
-    def on_snapshot_reply(self, peer_id: str, reply: SnapshotReply) -> None:
+    def on_snapshot_reply(self, peer_id, reply):
         self.snapshot_replies.append((peer_id, reply))
 
-    def bodies(self) -> list[bytes]:
+    def bodies(self):
         """Return what was applied, without entry 1 and the no-ops."""
         return [entry.body for entry in self.applied if entry.body[0] == 0]
 
-    def terms(self) -> list[int]:
+    def terms(self):
         """Return the terms of the log, from entry 1 on."""
         return [
             self.journal.term_at(index)
             for index in range(1, self.journal.last_index() + 1)
         ]
 
-    def tick(self) -> None:
+    def tick(self):
         self.engine.tick()
 
-    def sync(self) -> None:
+    def sync(self):
         """Let the disk catch up."""
         self.journal.sync()
         self.engine.on_durable()
 
-    def step(self) -> None:
+    def step(self):
         """Tick, sync, and tick again."""
         self.tick()
         self.sync()
         self.tick()
 
-    def propose(self, name: str, size: int = 0) -> int:
+    def propose(self, name, size=0):
         return self.engine.propose(b"\x00" + name.encode() + b"x" * size)[0]
 
-    def match_index(self, peer: str) -> int:
+    def match_index(self, peer):
         follower = self.engine.follower(peer)
-        assert follower is not None
         return follower[0]
 
 
 class RecordingLogger:
     """Keeps the names of the lines."""
 
-    def __init__(self) -> None:
-        self.lines: list[str] = []
+    def __init__(self):
+        self.lines = []
 
-    def info(self, event: str, **_: object) -> None:
+    def info(self, event, **_):
         self.lines.append(event)
 
     warning = error = critical = debug = info
@@ -258,14 +255,14 @@ class RecordingLogger:
 class HandCluster:
     """Servers and the links between them; each link keeps its order."""
 
-    def __init__(self, names: str = "ABC") -> None:
+    def __init__(self, names="ABC"):
         self.names = list(names)
         self.clock = HandClock()
-        self.up: set[tuple[str, str]] = set()
-        self.links: dict[tuple[str, str], deque[Any]] = defaultdict(deque)
+        self.up = set()
+        self.links = defaultdict(deque)
         members = tuple((name, "i" + name) for name in self.names)
         self.formation = formation = Formation("c", members)
-        self.servers: dict[str, HandServer] = {}
+        self.servers = {}
         for name in self.names:
             journal = MemoryJournal()
             journal.append([first_entry(formation)])
@@ -277,30 +274,30 @@ class HandCluster:
                 if name < other:
                     self.connect(name, other)
 
-    def __getitem__(self, name: str) -> HandServer:
+    def __getitem__(self, name):
         return self.servers[name]
 
-    def connect(self, name: str, other: str) -> None:
+    def connect(self, name, other):
         for pair in ((name, other), (other, name)):
             self.up.add(pair)
             if pair[0] in self.servers:
                 self.servers[pair[0]].engine.on_connected(pair[1])
 
-    def disconnect(self, name: str, other: str) -> None:
+    def disconnect(self, name, other):
         for pair in ((name, other), (other, name)):
             self.up.discard(pair)
             self.links[pair].clear()
             if pair[0] in self.servers:
                 self.servers[pair[0]].engine.on_disconnected(pair[1])
 
-    def kill(self, name: str) -> None:
+    def kill(self, name):
         """Kill a server: what it did not sync is gone."""
         for other in self.names:
             if other != name:
                 self.disconnect(name, other)
         self.killed = self.servers.pop(name)
 
-    def add(self, name: str) -> HandServer:
+    def add(self, name):
         """Start a server that the cluster was not formed with: it knows of it, no more."""
         journal = MemoryJournal()
         journal.append([first_entry(self.formation)])
@@ -308,17 +305,17 @@ class HandCluster:
         self.names.append(name)
         return self.restart(name, journal)
 
-    def restart(self, name: str, journal: MemoryJournal) -> HandServer:
+    def restart(self, name, journal):
         self.servers[name] = HandServer(self, name, journal)
         for other in self.servers:
             if other != name:
                 self.connect(name, other)
         return self.servers[name]
 
-    def waiting(self, sender: str, receiver: str) -> list[Any]:
+    def waiting(self, sender, receiver):
         return list(self.links[sender, receiver])
 
-    def deliver(self, sender: str, receiver: str, count: int | None = None) -> int:
+    def deliver(self, sender, receiver, count=None):
         """Deliver the oldest messages of a link; the receiver acts, and syncs."""
         server = self.servers[receiver]
         link = self.links[sender, receiver]
@@ -329,25 +326,25 @@ class HandCluster:
         server.step()
         return delivered
 
-    def drop(self, sender: str, receiver: str) -> int:
+    def drop(self, sender, receiver):
         """Lose what is on a link, the connection with it."""
         count = len(self.links[sender, receiver])
         self.links[sender, receiver].clear()
         return count
 
-    def beat(self, leader: HandServer) -> None:
+    def beat(self, leader):
         """Let a leader's next heartbeat be due."""
         self.clock.now_s += TIMEOUTS.heartbeat_s
         leader.step()
 
-    def elect(self, name: str) -> HandServer:
+    def elect(self, name):
         """Let a server win an election, and settle."""
         self.servers[name].engine.campaign_at_once()
         self.settle()
         assert self.servers[name].engine.is_leader()
         return self.servers[name]
 
-    def settle(self, rounds: int = 12) -> None:
+    def settle(self, rounds=12):
         """Let everything run until nothing is on its way any more."""
         for _ in range(rounds):
             for server in self.servers.values():

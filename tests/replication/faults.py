@@ -8,7 +8,7 @@ That the package does behave so is shown on the package itself (`STOCK`).
 import asyncio
 import struct
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 import pytest
@@ -28,13 +28,13 @@ class Evidence(NamedTuple):
     ends_with: tuple[type[BaseException], ...] = ()
 
 
-_JOURNAL: Final = "test_journal"
-_LOG: Final = "test_schedules_log"
-_VOTES: Final = "test_schedules_votes"
-_MEMBERS: Final = "test_schedules_members"
-_OTHERS: Final = "test_schedules_faults"
+_JOURNAL = "test_journal"
+_LOG = "test_schedules_log"
+_VOTES = "test_schedules_votes"
+_MEMBERS = "test_schedules_members"
+_OTHERS = "test_schedules_faults"
 
-FAULTS: Final[dict[str, tuple[Evidence, ...]]] = {
+FAULTS = {
     "F1": (
         Evidence(
             f"{_LOG}::test_pipelined_batches_are_sent_once_and_never_cut",
@@ -157,8 +157,7 @@ FAULTS: Final[dict[str, tuple[Evidence, ...]]] = {
             log.call_every_leader_ready,
         ),
         Evidence(
-            f"{_VOTES}::test_a_leader_without_a_majority_steps_down",
-            log.lead_for_ever,
+            f"{_VOTES}::test_a_leader_without_a_majority_steps_down", log.lead_for_ever
         ),
         Evidence(
             f"{_MEMBERS}::test_a_leader_that_is_cut_off_confirms_no_read",
@@ -327,7 +326,7 @@ FAULTS: Final[dict[str, tuple[Evidence, ...]]] = {
     ),
 }
 
-STOCK: Final[dict[str, dict[str, Any]]] = {
+STOCK = {
     "F1": {"cut": 3, "acknowledged": 9, "lost": ["v6", "v7", "v8"]},
     "F2": {"told": [["lost", "SUCCESS"]], "on the leader": False},
     "F3": {"counted": True, "lost": ["new0", "new1", "new2", "new3", "new4"]},
@@ -378,7 +377,7 @@ STOCK: Final[dict[str, dict[str, Any]]] = {
 }
 """What the stock package itself does in `stock_schedules.py`: every line of it is wrong."""
 
-SCHEDULES: Final[dict[str, str]] = {
+SCHEDULES = {
     "a1": f"{_LOG}::test_pipelined_batches_are_sent_once_and_never_cut",
     "a3": f"{_LOG}::test_a_diverging_follower_catches_up_behind_many_batches",
     "b1": f"{_LOG}::test_an_acknowledgement_of_an_earlier_term_counts_for_nothing",

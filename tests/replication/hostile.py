@@ -1,16 +1,12 @@
 """Pickles that tell when somebody runs them, for everywhere that bytes come in."""
 
 import pickle
-from collections.abc import Callable
-from typing import Any
 
-from typing_extensions import override
-
-SPRUNG: list[str] = []
+SPRUNG = []
 """What was run: nothing, if all is well."""
 
 
-def spring(by: str) -> str:
+def spring(by):
     """Take note that a pickle was run."""
     SPRUNG.append(by)
     return by
@@ -19,16 +15,15 @@ def spring(by: str) -> str:
 class Trap:
     """Unpickling it calls `spring`."""
 
-    @override
-    def __reduce__(self) -> tuple[Callable[[str], str], tuple[str]]:
+    def __reduce__(self):
         return spring, ("a pickle",)
 
 
-def pickles() -> list[bytes]:
+def pickles():
     """Return the trap in every protocol there is."""
     return [pickle.dumps(Trap(), at) for at in range(pickle.HIGHEST_PROTOCOL + 1)]
 
 
-def unpickle(data: Any) -> Any:
+def unpickle(data):
     """Run what is a pickle, as the stock package does with all that it reads."""
     return pickle.loads(bytes(data))

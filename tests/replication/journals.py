@@ -4,15 +4,13 @@ import asyncio
 import base64
 import struct
 import zlib
-from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 import pytest
 
 from nodestate.errors import CorruptRecordError
-from nodestate.ports import Disk
 from nodestate.storage.journal import DURABLE_FILE, Journal, recover
-from nodestate.storage.records import Entry, LogBase
+from nodestate.storage.records import Entry
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.fakes import FakeClock, FakeMetrics
 
@@ -38,14 +36,12 @@ OLD_JOURNAL = {
 }
 
 
-def encode_entry(entry: Entry) -> bytes:
+def encode_entry(entry):
     """Return the payload of an entry's record."""
     return struct.pack("<QQ", entry.index, entry.term) + entry.body
 
 
-def open_journal(
-    disk: Disk, segment_bytes: int = SEGMENT_BYTES, snapshot: LogBase | None = None
-) -> Journal:
+def open_journal(disk, segment_bytes=SEGMENT_BYTES, snapshot=None):
     return Journal.open(
         disk,
         snapshot=snapshot,
@@ -55,7 +51,7 @@ def open_journal(
     )
 
 
-def old_journal() -> MemoryDisk:
+def old_journal():
     """Return a disk with three segments as the first release left them.
 
     In the first, term 2 with a vote for server1, and entries 1 to 6 of term 2; in the
@@ -68,20 +64,18 @@ def old_journal() -> MemoryDisk:
     return disk
 
 
-def entries(
-    first: int, count: int, *, term: int = 1, body: bytes = b"b"
-) -> list[Entry]:
+def entries(first, count, *, term=1, body=b"b"):
     return [Entry(body, index, term) for index in range(first, first + count)]
 
 
-def contents(journal: Journal) -> tuple[int, str | None, tuple[Entry, ...]]:
+def contents(journal):
     """Return everything that a journal is there to keep."""
     kept = journal.entries_from(journal.first_index(), 1 << 40)
     return journal.term(), journal.voted_for(), kept
 
 
 @asynccontextmanager
-async def writing(journal: Journal) -> AsyncIterator[asyncio.Task[None]]:
+async def writing(journal):
     """Run the journal's writer; an error of its own is left in the task."""
     task = asyncio.create_task(journal.run(lambda: None))
     try:
@@ -94,7 +88,7 @@ async def writing(journal: Journal) -> AsyncIterator[asyncio.Task[None]]:
 TURNS_MAX = 1000
 
 
-async def flush(journal: Journal, position: int | None = None) -> None:
+async def flush(journal, position=None):
     """Return when that change, or the last one, is durable."""
     wanted = journal.position() if position is None else position
     for _ in range(TURNS_MAX):
@@ -104,7 +98,7 @@ async def flush(journal: Journal, position: int | None = None) -> None:
     raise AssertionError(f"position {wanted} did not become durable")
 
 
-async def written(disk: MemoryDisk, *rounds: list[Entry]) -> None:
+async def written(disk, *rounds):
     """Have a journal with one sync for each round of entries, and stop its server."""
     journal = open_journal(disk)
     async with writing(journal):
@@ -115,22 +109,22 @@ async def written(disk: MemoryDisk, *rounds: list[Entry]) -> None:
     disk.kill()
 
 
-def segment_names(disk: MemoryDisk) -> list[str]:
+def segment_names(disk):
     return [name for name in disk.names() if name != DURABLE_FILE]
 
 
-def file_contents(disk: MemoryDisk) -> dict[str, bytes | None]:
+def file_contents(disk):
     return {name: disk.read_file(name) for name in disk.names()}
 
 
-def with_files(files: dict[str, bytes | None]) -> MemoryDisk:
+def with_files(files):
     disk = MemoryDisk()
     for name, data in files.items():
         disk.put_file(name, data or b"")
     return disk
 
 
-def refuses(disk: MemoryDisk, snapshot: LogBase | None = None) -> str:
+def refuses(disk, snapshot=None):
     """Return the text of the refusal, which must not have changed a byte."""
     before = file_contents(disk)
     with pytest.raises(CorruptRecordError) as error:

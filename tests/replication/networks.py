@@ -1,12 +1,9 @@
 """A network in memory, and servers' transports on it, for the tests of this room."""
 
 import asyncio
-from collections.abc import Callable, Coroutine
-from typing import Any
 
 from nodestate.errors import ConfigError
-from nodestate.ports import Connection, ConnectionHandler
-from nodestate.raft.messages import PROTOCOL_VERSION, Hello, Message, Refusal, Welcome
+from nodestate.raft.messages import PROTOCOL_VERSION, Hello, Refusal, Welcome
 
 HOST = "127.0.0.1"
 
@@ -14,38 +11,38 @@ HOST = "127.0.0.1"
 class MemoryConnection:
     """One end: bytes reach the other end's handler in a later turn of the loop."""
 
-    def __init__(self, handler: ConnectionHandler) -> None:
+    def __init__(self, handler):
         self.handler = handler
-        self.other: MemoryConnection | None = None
-        self.writes: list[bytes] = []
+        self.other = None
+        self.writes = []
         self.buffered = 0
         self.is_closed = False
-        self.certified_name: str | None = None
+        self.certified_name = None
 
-    def write(self, data: bytes) -> None:
+    def write(self, data):
         if self.is_closed:
             return
         self.writes.append(data)
         if self.other is not None:
             asyncio.get_running_loop().call_soon(self.other.arrive, data)
 
-    def arrive(self, data: bytes) -> None:
+    def arrive(self, data):
         if not self.is_closed:
             self.handler.on_bytes(data)
 
-    def buffered_bytes(self) -> int:
+    def buffered_bytes(self):
         return self.buffered
 
-    def remote_host(self) -> str:
+    def remote_host(self):
         return HOST
 
-    def peer_name(self) -> str | None:
+    def peer_name(self):
         return self.certified_name
 
-    def close(self) -> None:
+    def close(self):
         self.abort()
 
-    def abort(self) -> None:
+    def abort(self):
         loop = asyncio.get_running_loop()
         for end in (self, self.other):
             if end is not None and not end.is_closed:
@@ -56,43 +53,39 @@ class MemoryConnection:
                 else:
                     loop.call_soon(end.lose)
 
-    def lose(self) -> None:
+    def lose(self):
         if not self.is_closed:
             self.is_closed = True
             self.handler.on_lost()
 
 
 class MemoryListener:
-    def __init__(self, network: "MemoryNetwork", port: int) -> None:
+    def __init__(self, network, port):
         self._network = network
         self._port = port
 
-    def port(self) -> int:
+    def port(self):
         return self._port
 
-    async def close(self) -> None:
+    async def close(self):
         self._network.accepts.pop(self._port, None)
 
 
 class MemoryNetwork:
     """Who listens where; `dials` counts attempts by port, also those that fail."""
 
-    def __init__(self) -> None:
-        self.accepts: dict[int, Callable[[], ConnectionHandler]] = {}
-        self.dials: dict[int, int] = {}
-        self.connections: list[MemoryConnection] = []
+    def __init__(self):
+        self.accepts = {}
+        self.dials = {}
+        self.connections = []
 
-    async def listen(
-        self, host: str, port: int, accept: Callable[[], ConnectionHandler]
-    ) -> MemoryListener:
+    async def listen(self, host, port, accept):
         if port in self.accepts:
             raise ConfigError(f"cannot listen at {host}:{port}")
         self.accepts[port] = accept
         return MemoryListener(self, port)
 
-    async def connect(
-        self, host: str, port: int, handler: ConnectionHandler, *, deadline_s: float
-    ) -> Connection:
+    async def connect(self, host, port, handler, *, deadline_s):
         self.dials[port] = self.dials.get(port, 0) + 1
         await asyncio.sleep(0)
         if port not in self.accepts:
@@ -109,36 +102,35 @@ class MemoryNetwork:
 class Stranger:
     """A connection handler that only records: somebody who is no server of ours."""
 
-    def __init__(self) -> None:
-        self.connection: Connection | None = None
+    def __init__(self):
+        self.connection = None
         self.received = b""
         self.was_lost = False
 
-    def on_made(self, connection: Connection) -> None:
+    def on_made(self, connection):
         self.connection = connection
 
-    def on_bytes(self, data: bytes) -> None:
+    def on_bytes(self, data):
         self.received += data
 
-    def on_lost(self) -> None:
+    def on_lost(self):
         self.was_lost = True
 
-    def say(self, data: bytes) -> None:
-        assert self.connection is not None
+    def say(self, data):
         self.connection.write(data)
 
 
 class Greeter:
     """A handshake that takes everyone, unless a test says otherwise."""
 
-    def __init__(self, server_id: str) -> None:
+    def __init__(self, server_id):
         self.server_id = server_id
         self.refusal = ""
         self.dislike = ""
-        self.refused: list[tuple[str, str]] = []
-        self.hellos: list[Hello] = []
+        self.refused = []
+        self.hellos = []
 
-    def hello(self, called_id: str) -> Hello:
+    def hello(self, called_id):
         return Hello(
             PROTOCOL_VERSION,
             self.server_id,
@@ -147,40 +139,40 @@ class Greeter:
             called_id=called_id,
         )
 
-    def judge_hello(self, hello: Hello) -> Welcome | Refusal:
+    def judge_hello(self, hello):
         self.hellos.append(hello)
         if self.refusal:
             return Refusal(self.refusal)
         return Welcome(self.server_id, f"{self.server_id}-1", None)
 
-    def judge_welcome(self, _: Welcome) -> str:
+    def judge_welcome(self, _):
         return self.dislike
 
-    def was_refused(self, peer_id: str, reason: str) -> None:
+    def was_refused(self, peer_id, reason):
         self.refused.append((peer_id, reason))
 
 
 class Inbox:
     """A receiver that keeps what it is told, in order."""
 
-    def __init__(self) -> None:
-        self.messages: list[tuple[str, Message]] = []
-        self.changes: list[tuple[str, str]] = []
-        self.error: Exception | None = None
-        self.then: Callable[[], None] = lambda: None
+    def __init__(self):
+        self.messages = []
+        self.changes = []
+        self.error = None
+        self.then = lambda: None
         """Called after each thing that was noted."""
 
-    def on_message(self, peer_id: str, message: Message) -> None:
+    def on_message(self, peer_id, message):
         if self.error is not None:
             raise self.error
         self.messages.append((peer_id, message))
         self.then()
 
-    def on_connected(self, peer_id: str) -> None:
+    def on_connected(self, peer_id):
         self.changes.append(("connected", peer_id))
         self.then()
 
-    def on_disconnected(self, peer_id: str) -> None:
+    def on_disconnected(self, peer_id):
         self.changes.append(("disconnected", peer_id))
         self.then()
 
@@ -188,17 +180,17 @@ class Inbox:
 class TaskList:
     """A spawner whose tasks a test can look at and end."""
 
-    def __init__(self) -> None:
-        self.tasks: list[asyncio.Task[None]] = []
+    def __init__(self):
+        self.tasks = []
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None], *, name: str) -> None:
+    def spawn(self, coroutine, *, name):
         self.tasks.append(asyncio.create_task(coroutine, name=name))
 
-    def errors(self) -> list[BaseException]:
+    def errors(self):
         found = [task.exception() for task in self.tasks if task.done()]
         return [error for error in found if error is not None]
 
-    async def end(self) -> None:
+    async def end(self):
         for task in self.tasks:
             task.cancel()
         if self.tasks:

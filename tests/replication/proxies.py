@@ -1,16 +1,12 @@
 """A relay between two servers that does to the bytes what a test tells it."""
 
 import asyncio
-from collections.abc import Callable
-from typing import Final
 
-HOST: Final = "127.0.0.1"
-HEADER_BYTES: Final = 5
-
-Edit = Callable[[bytes], list[bytes]]
+HOST = "127.0.0.1"
+HEADER_BYTES = 5
 
 
-def cut_records(data: bytes) -> tuple[list[bytes], bytes]:
+def cut_records(data):
     """Return the whole records of TLS, and what is left."""
     records = []
     while len(data) >= HEADER_BYTES:
@@ -29,34 +25,29 @@ class Proxy:
     its records ends the connection there.
     """
 
-    def __init__(self, port: int) -> None:
+    def __init__(self, port):
         self._target = port
-        self._server: asyncio.Server | None = None
-        self._tasks: set[asyncio.Task[None]] = set()
-        self.edit: Edit = lambda record: [record]
+        self._server = None
+        self._tasks = set()
+        self.edit = lambda record: [record]
         self.recorded = b""
 
-    async def start(self) -> int:
+    async def start(self):
         self._server = await asyncio.start_server(self._serve, HOST, 0)
         return int(self._server.sockets[0].getsockname()[1])
 
-    async def close(self) -> None:
-        assert self._server is not None
+    async def close(self):
         self._server.close()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
-    async def _serve(
-        self, near: asyncio.StreamReader, to_near: asyncio.StreamWriter
-    ) -> None:
+    async def _serve(self, near, to_near):
         far, to_far = await asyncio.open_connection(HOST, self._target)
         for pass_on in (self._edited(near, to_far), _unedited(far, to_near)):
             self._tasks.add(asyncio.create_task(pass_on))
 
-    async def _edited(
-        self, source: asyncio.StreamReader, sink: asyncio.StreamWriter
-    ) -> None:
+    async def _edited(self, source, sink):
         rest = b""
         try:
             while data := await source.read(1 << 16):
@@ -74,7 +65,7 @@ class Proxy:
             sink.close()
 
 
-async def _unedited(source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
+async def _unedited(source, sink):
     try:
         while data := await source.read(1 << 16):
             sink.write(data)

@@ -3,9 +3,6 @@
 Each function puts one fault back, for a test that must fail with it (`faults.py`).
 """
 
-from collections.abc import Callable
-from typing import Any
-
 import msgspec
 import pytest
 
@@ -13,23 +10,18 @@ from nodestate.raft import rules
 from nodestate.raft.core import Engine
 from nodestate.raft.followers import Followers, Progress
 from nodestate.raft.members import Configuration
-from nodestate.raft.messages import (
-    AppendEntries,
-    AppendReply,
-    Outbox,
-    SnapshotReply,
-)
+from nodestate.raft.messages import AppendEntries, Outbox
 from nodestate.raft.rules import ConflictHint
 from nodestate.storage import journal as journals
 
 CHUNK_BYTES = 65536
 
 
-def after(kind: type, name: str, more: Callable[..., None]) -> Callable[..., Any]:
+def after(kind, name, more):
     """Return the method of that name with something done after it."""
     ours = getattr(kind, name)
 
-    def method(self: Any, *arguments: Any) -> Any:
+    def method(self, *arguments):
         result = ours(self, *arguments)
         more(self, *arguments)
         return result
@@ -40,10 +32,10 @@ def after(kind: type, name: str, more: Callable[..., None]) -> Callable[..., Any
 # Entries and acknowledgements
 
 
-def cut_what_matches(patch: pytest.MonkeyPatch) -> None:
+def cut_what_matches(patch):
     """Delete whatever is behind the place of a message, the same or not (F1)."""
 
-    def store(self: Any, message: AppendEntries) -> None:
+    def store(self, message):
         first = message.prev_index + 1
         if message.entries:
             if first <= self._journal.last_index():
@@ -53,19 +45,19 @@ def cut_what_matches(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Engine, "_store", store)
 
 
-def send_again_what_is_on_its_way(patch: pytest.MonkeyPatch) -> None:
+def send_again_what_is_on_its_way(patch):
     """Go back with every acknowledgement to what follows it (F1)."""
 
-    def turn_back(self: Any, match_index: int) -> None:
+    def turn_back(self, match_index):
         self.next_index = match_index + 1
 
     patch.setattr(Progress, "on_match", after(Progress, "on_match", turn_back))
 
 
-def commit_own_tail_on_a_chunk(patch: pytest.MonkeyPatch) -> None:
+def commit_own_tail_on_a_chunk(patch):
     """Commit up to the end of the own log when a piece of a snapshot comes (F2)."""
 
-    def commit(self: Any, _: object, message: Any) -> None:
+    def commit(self, _, message):
         _commit(self, message.index)
 
     patch.setattr(
@@ -73,10 +65,10 @@ def commit_own_tail_on_a_chunk(patch: pytest.MonkeyPatch) -> None:
     )
 
 
-def commit_own_tail_on_a_sign_of_life(patch: pytest.MonkeyPatch) -> None:
+def commit_own_tail_on_a_sign_of_life(patch):
     """Do so with what a leader sends while there is no snapshot yet (F2)."""
 
-    def commit(self: Any, _: object, message: AppendEntries) -> None:
+    def commit(self, _, message):
         if message.prev_index == 0:
             _commit(self, message.commit_index)
 
@@ -85,36 +77,36 @@ def commit_own_tail_on_a_sign_of_life(patch: pytest.MonkeyPatch) -> None:
     )
 
 
-def _commit(engine: Any, leader_commit_index: int) -> None:
+def _commit(engine, leader_commit_index):
     known = min(leader_commit_index, engine._journal.last_index())
     engine._commit_index = max(engine.commit_index(), known)
 
 
-def count_acknowledgements_of_any_term(patch: pytest.MonkeyPatch) -> None:
+def count_acknowledgements_of_any_term(patch):
     """Count what was said to whoever led then (F3)."""
 
-    def take(self: Any, peer_id: str, message: AppendReply) -> None:
+    def take(self, peer_id, message):
         self._followers.on_reply(peer_id, message, self._clock.monotonic_s())
 
     patch.setattr(Engine, "_on_append_reply", take)
 
 
-def step_forward_again(patch: pytest.MonkeyPatch) -> None:
+def step_forward_again(patch):
     """Send on while the place is looked for, and let each answer set it anew (F15).
 
     Whoever lacks what later messages follow answers with the end of its own log.
     """
 
-    def may_send(self: Any, last_index: int) -> bool:
+    def may_send(self, last_index):
         return bool(not self.is_installing and self.next_index <= last_index)
 
-    def on_sent(self: Any, _: int, *, last_sent_index: int, **__: int) -> None:
+    def on_sent(self, _, *, last_sent_index, **__):
         self.next_index = last_sent_index + 1
 
-    def on_rejection(self: Any, _: int, hint: ConflictHint, *__: object) -> None:
+    def on_rejection(self, _, hint, *__):
         self.next_index = hint.from_index
 
-    def step_back_by_one(prev_index: int, *, last_index: int, **_: Any) -> ConflictHint:
+    def step_back_by_one(prev_index, *, last_index, **_):
         return ConflictHint(min(prev_index, last_index + 1), 0)
 
     patch.setattr(Progress, "may_send", may_send)
@@ -126,11 +118,11 @@ def step_forward_again(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(rules, "conflict_hint", step_back_by_one)
 
 
-def cut_entries_into_chunks(patch: pytest.MonkeyPatch) -> None:
+def cut_entries_into_chunks(patch):
     """Send an entry in pieces, the last one found by the length before encoding (F21)."""
     deliver = Engine.deliver
 
-    def deliver_in_chunks(self: Any, peer_id: str, message: Any) -> None:
+    def deliver_in_chunks(self, peer_id, message):
         entries = message.entries if isinstance(message, AppendEntries) else ()
         for entry in entries:
             encoded, received = msgspec.msgpack.encode(entry), b""
@@ -147,19 +139,19 @@ def cut_entries_into_chunks(patch: pytest.MonkeyPatch) -> None:
 # The disk
 
 
-def acknowledge_at_once(patch: pytest.MonkeyPatch) -> None:
+def acknowledge_at_once(patch):
     """Promise what is in memory (F5, F6)."""
 
-    def post(self: Any, peer_id: str, message: Any, *, position: int) -> None:
+    def post(self, peer_id, message, *, position):
         self._send(peer_id, message)
 
     patch.setattr(Outbox, "post", post)
 
 
-def count_what_is_not_synced(patch: pytest.MonkeyPatch) -> None:
+def count_what_is_not_synced(patch):
     """Let a leader count its own log as it is in memory (F5)."""
 
-    def advance(self: Any) -> None:
+    def advance(self):
         held = self._of_voters(
             self._journal.last_index(), lambda progress: progress.match_index
         )
@@ -168,28 +160,28 @@ def count_what_is_not_synced(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Engine, "_advance_commit", advance)
 
 
-def forget_the_vote(patch: pytest.MonkeyPatch) -> None:
+def forget_the_vote(patch):
     """Start with no vote given in the term, as with an empty file of it (F6)."""
 
-    def forget(self: Any) -> None:
+    def forget(self):
         self._voted_for = None
 
     patch.setattr(Engine, "_load_hard_state", after(Engine, "_load_hard_state", forget))
 
 
-def keep_the_commit_index(patch: pytest.MonkeyPatch) -> None:
+def keep_the_commit_index(patch):
     """Believe at the start what was written of it before, whatever the log has (F19)."""
-    kept: dict[str, int] = {}
+    kept = {}
 
-    def keep(self: Any, *_: object) -> None:
+    def keep(self, *_):
         kept[self._server_id] = self.commit_index()
 
-    def believe(self: Any) -> None:
+    def believe(self):
         _commit(self, 0)
         commit_index = kept.get(self._server_id, 1)
         self._commit_index = max(self.commit_index(), commit_index)
 
-    def apply(self: Any) -> None:
+    def apply(self):
         last_index = min(self.commit_index(), self._journal.last_index())
         for index in range(self.applied_index() + 1, last_index + 1):
             self._apply(self._journal.entry(index))
@@ -204,15 +196,15 @@ def keep_the_commit_index(patch: pytest.MonkeyPatch) -> None:
     )
 
 
-def clear_a_log_that_is_longer(patch: pytest.MonkeyPatch) -> None:
+def clear_a_log_that_is_longer(patch):
     """Throw the log away where it does not begin with the snapshot's end (F4)."""
     patch.setattr(journals.Journal, "_holds", lambda self, entry: False)
 
 
-def apply_twice_behind_the_unknown(patch: pytest.MonkeyPatch) -> None:
+def apply_twice_behind_the_unknown(patch):
     """Pass over what is not known, without counting it (F9)."""
 
-    def apply(self: Any) -> None:
+    def apply(self):
         for index in range(self.applied_index() + 1, self.commit_index() + 1):
             entry = self._journal.entry(index)
             if entry.body[0] > 3:
@@ -226,34 +218,34 @@ def apply_twice_behind_the_unknown(patch: pytest.MonkeyPatch) -> None:
 # Leading
 
 
-def call_every_leader_ready(patch: pytest.MonkeyPatch) -> None:
+def call_every_leader_ready(patch):
     """Ask for no entry of the own term (F11)."""
     patch.setattr(Engine, "is_ready_to_lead", Engine.is_leader)
     patch.setattr(Engine, "is_caught_up", lambda self: True)
 
 
-def lead_for_ever(patch: pytest.MonkeyPatch) -> None:
+def lead_for_ever(patch):
     """Lead on for half a minute without hearing from anyone (F11)."""
 
-    def has_lost(now_s: float, heard_at_s: Any, *, timeout_s: float) -> bool:
+    def has_lost(now_s, heard_at_s, *, timeout_s):
         return now_s - rules.majority_heard_at_s(heard_at_s) > 30.0
 
     patch.setattr(rules, "has_lost_majority", has_lost)
 
 
-def read_without_asking(patch: pytest.MonkeyPatch) -> None:
+def read_without_asking(patch):
     """Confirm every read without a word of the others (F11)."""
     patch.setattr(rules, "has_confirmed", lambda sequences, sequence: True)
 
 
-def count_votes_by_number(patch: pytest.MonkeyPatch) -> None:
+def count_votes_by_number(patch):
     """Add one for each vote that comes, whoever gave it (F12)."""
 
-    def take(self: Any, peer_id: str, message: Any) -> None:
+    def take(self, peer_id, message):
         self._votes.add(f"{peer_id}, vote {len(self._votes)}")
         self._count_votes()
 
-    def has_majority(self: Any, votes: set[str]) -> bool:
+    def has_majority(self, votes):
         voters = self.configuration().voters()
         return len(votes) >= rules.quorum_size(len(voters))
 
@@ -261,10 +253,10 @@ def count_votes_by_number(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Engine, "_has_majority", has_majority)
 
 
-def believe_every_acknowledgement(patch: pytest.MonkeyPatch) -> None:
+def believe_every_acknowledgement(patch):
     """Take any number for what a follower has (F12)."""
 
-    def take(self: Any, peer_id: str, reply: AppendReply, now_s: float) -> bool:
+    def take(self, peer_id, reply, now_s):
         progress = self.get(peer_id)
         progress.on_answer(reply.sequence, now_s)
         if reply.is_success:
@@ -277,40 +269,40 @@ def believe_every_acknowledgement(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Followers, "on_reply", take)
 
 
-def stand_without_asking(patch: pytest.MonkeyPatch) -> None:
+def stand_without_asking(patch):
     """Begin a term as soon as no leader was heard of for a while (F18)."""
     patch.setattr(Engine, "_stand", lambda self: self._campaign(is_transfer=False))
 
 
-def hear_every_candidate(patch: pytest.MonkeyPatch) -> None:
+def hear_every_candidate(patch):
     """Follow any higher term, though a leader is well (F18)."""
     patch.setattr(rules, "is_disruptive", lambda request, voter: False)
 
 
-def tell_old_leaders_nothing(patch: pytest.MonkeyPatch) -> None:
+def tell_old_leaders_nothing(patch):
     """Drop a message of an old term without an answer (F18)."""
     ours = Engine._on_append_entries
 
-    def hear(self: Any, leader: Any, message: AppendEntries) -> None:
+    def hear(self, leader, message):
         if message.term >= self.term():
             ours(self, leader, message)
 
     patch.setattr(Engine, "_on_append_entries", hear)
 
 
-def take_who_installs_for_dead(patch: pytest.MonkeyPatch) -> None:
+def take_who_installs_for_dead(patch):
     """Hear nothing from a follower while it takes a snapshot (F20)."""
 
-    def take(self: Any, peer_id: str, message: SnapshotReply) -> None:
+    def take(self, peer_id, message):
         self._installs.on_snapshot_reply(peer_id, message)
 
     patch.setattr(Engine, "_on_snapshot_reply", take)
 
 
-def send_without_bounds(patch: pytest.MonkeyPatch) -> None:
+def send_without_bounds(patch):
     """Send all there is, whatever is still on its way (F20)."""
 
-    def may_send(self: Any, last_index: int) -> bool:
+    def may_send(self, last_index):
         return bool(self.next_index <= last_index)
 
     patch.setattr(Progress, "may_send", may_send)
@@ -319,21 +311,21 @@ def send_without_bounds(patch: pytest.MonkeyPatch) -> None:
 # Members
 
 
-def count_whoever_is_added(patch: pytest.MonkeyPatch) -> None:
+def count_whoever_is_added(patch):
     """Have no learners: a member counts from the moment that it is one (F22)."""
     patch.setattr(Configuration, "voters", Configuration.ids)
 
 
-def ignore_changes_in_the_log(patch: pytest.MonkeyPatch) -> None:
+def ignore_changes_in_the_log(patch):
     """Start with the members that were committed (F22)."""
     patch.setattr(Engine, "_read_configurations", lambda self: None)
 
 
-def remember_what_was_cut(patch: pytest.MonkeyPatch) -> None:
+def remember_what_was_cut(patch):
     """Keep members whose entry another leader has cut (F22)."""
     store = Engine._store
 
-    def keep(self: Any, message: AppendEntries) -> None:
+    def keep(self, message):
         with pytest.MonkeyPatch.context() as within:
             kind = type(self._configurations)
             within.setattr(kind, "truncate_from", lambda self, index: False)
@@ -342,6 +334,6 @@ def remember_what_was_cut(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Engine, "_store", keep)
 
 
-def never_resign(patch: pytest.MonkeyPatch) -> None:
+def never_resign(patch):
     """Let a leader lead on that is a member no more (F22)."""
     patch.setattr(Engine, "_resign", lambda self: None)

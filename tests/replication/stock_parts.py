@@ -9,10 +9,8 @@ import os
 import pickle
 import struct
 from types import SimpleNamespace
-from typing import Any
 
 import pysyncobj
-import pytest
 
 from nodestate.errors import FormationError, JournalError, NodestateError, SnapshotError
 from nodestate.fsm import requests
@@ -37,10 +35,10 @@ from tests.replication import hostile
 # Files
 
 
-def write_the_log_anew(patch: pytest.MonkeyPatch) -> None:
+def write_the_log_anew(patch):
     """Clear the log, then add what is to be kept, one entry after the other (F4)."""
 
-    async def compact(self: Any, keep_from: int) -> None:
+    async def compact(self, keep_from):
         kept = self.entries_from(keep_from, 1 << 40)
         self._base = LogBase(keep_from - 1, self.term_at(keep_from - 1))
         self._entries.clear()
@@ -53,12 +51,10 @@ def write_the_log_anew(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Journal, "compact", compact)
 
 
-def never_sync(patch: pytest.MonkeyPatch) -> None:
+def never_sync(patch):
     """Leave it to the system when to write (F5)."""
 
-    async def write(
-        self: Any, offset: int, data: bytes, *, trailer: bytes = b"", note: Any = None
-    ) -> None:
+    async def write(self, offset, data, *, trailer=b"", note=None):
         self._write(offset, data)
         await self._disk.delay()
         self._write(offset + len(data), trailer)
@@ -66,22 +62,22 @@ def never_sync(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(MemoryFile, "write_and_sync", write)
 
 
-def ask_for_no_checksum(patch: pytest.MonkeyPatch) -> None:
+def ask_for_no_checksum(patch):
     """Take any bytes of the right form for a record (F5)."""
     patch.setattr(records, "zlib", SimpleNamespace(crc32=lambda *_: 0))
 
 
-def take_damage_for_the_end(patch: pytest.MonkeyPatch) -> None:
+def take_damage_for_the_end(patch):
     """Go on with what can be read: no term, no vote, no entries behind it (F6)."""
     patch.setattr(journal, "_check_segment", lambda *_: None)
     patch.setattr(journal, "_check_durable", lambda *_: None)
 
 
-def take_a_lost_log_for_none(patch: pytest.MonkeyPatch) -> None:
+def take_a_lost_log_for_none(patch):
     """Begin anew where the log and the vote are gone (F6)."""
     load = formation.load_identity
 
-    def load_any(*arguments: Any, has_log: bool) -> Any:
+    def load_any(*arguments, has_log):
         try:
             return load(*arguments, has_log=has_log)
         except FormationError:
@@ -90,16 +86,16 @@ def take_a_lost_log_for_none(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(replicas, "load_identity", load_any)
 
 
-def count_in_32_bits(patch: pytest.MonkeyPatch) -> None:
+def count_in_32_bits(patch):
     """Have no room for a position beyond 4 Gi (F16)."""
     patch.setattr(records, "_HEADER", struct.Struct("<4sIIBII"))
     patch.setattr(records, "_CHECKED", struct.Struct("<QQIBII"))
 
 
-def make_files_without_room(patch: pytest.MonkeyPatch) -> None:
+def make_files_without_room(patch):
     """Make a file as long as wanted without asking for the room (F16)."""
 
-    def allocate(path: Any, bytes_allocated: int) -> int:
+    def allocate(path, bytes_allocated):
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT)
         os.truncate(descriptor, bytes_allocated)
         return descriptor
@@ -110,13 +106,11 @@ def make_files_without_room(patch: pytest.MonkeyPatch) -> None:
 # Snapshots
 
 
-def acknowledge_what_failed(patch: pytest.MonkeyPatch) -> None:
+def acknowledge_what_failed(patch):
     """Say that a snapshot is installed, whatever became of it (F7)."""
     answer = SnapshotReceiver._answer
 
-    def say_yes(
-        self: Any, leader_id: str, chunk: Any, count: int, **facts: Any
-    ) -> None:
+    def say_yes(self, leader_id, chunk, count, **facts):
         if facts.get("reason"):
             count, facts = chunk.total_bytes, {"is_installed": True}
         answer(self, leader_id, chunk, count, **facts)
@@ -124,11 +118,11 @@ def acknowledge_what_failed(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SnapshotReceiver, "_answer", say_yes)
 
 
-def take_received_for_installed(patch: pytest.MonkeyPatch) -> None:
+def take_received_for_installed(patch):
     """Count a snapshot for a follower that has all of its bytes (F7)."""
     judge = SnapshotSender._judge
 
-    def believe(self: Any, sending: Any, reply: Any) -> bool:
+    def believe(self, sending, reply):
         if reply.received_bytes == sending.info.byte_count:
             self._on_installed(sending.peer_id, sending.info.index)
         return judge(self, sending, reply)
@@ -136,17 +130,17 @@ def take_received_for_installed(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SnapshotSender, "_judge", believe)
 
 
-def begin_empty(patch: pytest.MonkeyPatch) -> None:
+def begin_empty(patch):
     """Serve an empty state where the snapshot cannot be read (F8)."""
     load, newest = SnapshotStore.load_now, SnapshotStore.newest
 
-    def load_or_begin(self: Any, info: Any) -> State:
+    def load_or_begin(self, info):
         try:
             return load(self, info)
         except SnapshotError:
             return State()
 
-    def newest_or_none(self: Any) -> Any:
+    def newest_or_none(self):
         try:
             return newest(self)
         except SnapshotError:
@@ -156,13 +150,13 @@ def begin_empty(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SnapshotStore, "newest", newest_or_none)
 
 
-def begin_without_what_is_gone(patch: pytest.MonkeyPatch) -> None:
+def begin_without_what_is_gone(patch):
     """Begin with an empty log and state where the log does not begin at its start (F8)."""
 
-    def present(names: Any, _: object) -> list[int]:
+    def present(names, _):
         return journal.present_segments(names)
 
-    def begin_anew(self: Any, snapshot: LogBase | None) -> str:
+    def begin_anew(self, snapshot):
         self.base = LogBase(0, 0)
         self.entries.clear()
         self.positions.clear()
@@ -173,50 +167,50 @@ def begin_without_what_is_gone(patch: pytest.MonkeyPatch) -> None:
     take_a_lost_log_for_none(patch)
 
 
-def load_dumps_as_stock_does(patch: pytest.MonkeyPatch) -> None:
+def load_dumps_as_stock_does(patch):
     """Take any failure to load a dump for success (F7, F8)."""
     patch.delattr(DisarmedSyncObj, "_SyncObj__loadDumpFile")
 
 
-def try_again_at_once(patch: pytest.MonkeyPatch) -> None:
+def try_again_at_once(patch):
     """Say nothing of a snapshot that failed, and try again with every entry (F17)."""
     patch.setattr(Compactor, "_put_off", lambda self, error: None)
 
 
-def name_before_verifying(patch: pytest.MonkeyPatch) -> None:
+def name_before_verifying(patch):
     """Give a snapshot its name before it was read back (F17)."""
 
-    async def scan(self: Any, read: Any, wanted: Any, use: Any = None) -> Any:
+    async def scan(self, read, wanted, use=None):
         return wanted
 
     patch.setattr(SnapshotStore, "_scan", scan)
 
 
-def shorten_before_it_is_durable(patch: pytest.MonkeyPatch) -> None:
+def shorten_before_it_is_durable(patch):
     """Let go of the log when a snapshot is begun (F4)."""
     write = Compactor._write
 
-    async def let_go_and_write(self: Any, captured: Any, *arguments: Any) -> None:
+    async def let_go_and_write(self, captured, *arguments):
         await self._let_go(captured.meta.index)
         await write(self, captured, *arguments)
 
     patch.setattr(Compactor, "_write", let_go_and_write)
 
 
-def keep_no_tail(patch: pytest.MonkeyPatch) -> None:
+def keep_no_tail(patch):
     """Let go of everything that a snapshot covers (F20)."""
 
-    async def let_go(self: Any, index: int) -> None:
+    async def let_go(self, index):
         await self._journal.compact(index + 1)
 
     patch.setattr(Compactor, "_let_go", let_go)
 
 
-def install_in_silence(patch: pytest.MonkeyPatch) -> None:
+def install_in_silence(patch):
     """Answer nothing while a snapshot is verified and loaded (F20)."""
     on_chunk = SnapshotReceiver.on_chunk
 
-    def hear(self: Any, leader_id: str, chunk: Any) -> None:
+    def hear(self, leader_id, chunk):
         if not self._is_finishing(leader_id, chunk):
             on_chunk(self, leader_id, chunk)
 
@@ -226,35 +220,35 @@ def install_in_silence(patch: pytest.MonkeyPatch) -> None:
 # Connections
 
 
-def arm_pickle(patch: pytest.MonkeyPatch) -> None:
+def arm_pickle(patch):
     """Let the stock package read pickles (F10)."""
     for module in (pysyncobj.pickle, pysyncobj.journal):
         if hasattr(module, "loads"):
             patch.setattr(module, "loads", pickle.loads)
 
 
-def unpickle_what_comes_in(patch: pytest.MonkeyPatch) -> None:
+def unpickle_what_comes_in(patch):
     """Run what a stranger says first, and what is in an entry (F10)."""
 
-    def decode(body: bytes) -> Any:
+    def decode(body):
         return hostile.unpickle(body[1:])
 
     patch.setattr(entries, "decode_body", decode)
     patch.setattr(FrameReader, "_decode", lambda self, body: hostile.unpickle(body))
 
 
-def listen_to_old_connections(patch: pytest.MonkeyPatch) -> None:
+def listen_to_old_connections(patch):
     """Forget a peer's older connection instead of ending it (F12)."""
     judge = Transport.judge
 
-    def forget_and_judge(self: Any, link: Any, hello: Any) -> Any:
+    def forget_and_judge(self, link, hello):
         self._incoming.pop(hello.server_id, None)
         return judge(self, link, hello)
 
     patch.setattr(Transport, "judge", forget_and_judge)
 
 
-def buffer_without_end(patch: pytest.MonkeyPatch) -> None:
+def buffer_without_end(patch):
     """Keep in memory whatever the other side does not take (F20)."""
     patch.setattr(transport, "WRITE_BUFFER_BYTES_MAX", 1 << 62)
 
@@ -262,27 +256,27 @@ def buffer_without_end(patch: pytest.MonkeyPatch) -> None:
 # Proposals and applying
 
 
-def wait_on_a_lost_connection(patch: pytest.MonkeyPatch) -> None:
+def wait_on_a_lost_connection(patch):
     """Wait on for an answer whose connection is gone (F13)."""
     patch.setattr(AttemptBook, "on_disconnected", lambda self, peer_id: None)
 
 
-def wait_for_what_was_not_sent(patch: pytest.MonkeyPatch) -> None:
+def wait_for_what_was_not_sent(patch):
     """Wait for an answer to what could not be sent (F13)."""
     submit = Appender.submit
 
-    def pretend(self: Any, attempt: Attempt, body: bytes) -> bool:
+    def pretend(self, attempt, body):
         submit(self, attempt, body)
         return True
 
     patch.setattr(Appender, "submit", pretend)
 
 
-def believe_replies_alone(patch: pytest.MonkeyPatch) -> None:
+def believe_replies_alone(patch):
     """Know an own entry only by the place that the leader named (F13)."""
     resolve = AttemptBook.resolve
 
-    def resolve_if_placed(self: Any, origin: Any, resolved: Any) -> None:
+    def resolve_if_placed(self, origin, resolved):
         pending = self._pending.get(origin.sequence)
         attempt = None if pending is None else pending.attempt
         if attempt is None or attempt.index > 0:
@@ -291,31 +285,31 @@ def believe_replies_alone(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(AttemptBook, "resolve", resolve_if_placed)
 
 
-def apply_repeats(patch: pytest.MonkeyPatch) -> None:
+def apply_repeats(patch):
     """Know no request again (F13)."""
     patch.setattr(requests, "decide_request", lambda state, request: None)
 
 
-def forget_who_waits_at_a_snapshot(patch: pytest.MonkeyPatch) -> None:
+def forget_who_waits_at_a_snapshot(patch):
     """Resolve nobody whose entry came with a snapshot (F13)."""
     patch.setattr(AttemptBook, "on_installed", lambda self, index, find: None)
 
 
-def take_members_from_anybody(patch: pytest.MonkeyPatch) -> None:
+def take_members_from_anybody(patch):
     """Append what a peer proposes, if it is of any kind at all (F22)."""
     patch.setattr(entries, "check_proposed", entries.decode_body)
 
 
-def fail_with_the_caller(patch: pytest.MonkeyPatch) -> None:
+def fail_with_the_caller(patch):
     """Let a caller that has gone break the applying of its entry (F9)."""
     patch.setattr(Attempt, "end", lambda self, ending: self.ending.set_result(ending))
 
 
-def pass_over_what_fails(patch: pytest.MonkeyPatch) -> None:
+def pass_over_what_fails(patch):
     """Go on behind an entry that cannot be applied (F9)."""
     apply = Replica._apply
 
-    def apply_or_pass(self: Any, entry: Any) -> None:
+    def apply_or_pass(self, entry):
         try:
             apply(self, entry)
         except JournalError:
@@ -324,11 +318,11 @@ def pass_over_what_fails(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Replica, "_apply", apply_or_pass)
 
 
-def try_for_ever(patch: pytest.MonkeyPatch) -> None:
+def try_for_ever(patch):
     """Log what a tick raises, and tick again (F14)."""
     tick = Replica._tick
 
-    def tick_in_vain(self: Any, engine: Any) -> None:
+    def tick_in_vain(self, engine):
         try:
             tick(self, engine)
         except NodestateError:
@@ -337,6 +331,6 @@ def try_for_ever(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Replica, "_tick", tick_in_vain)
 
 
-def find_out_in_the_log(patch: pytest.MonkeyPatch) -> None:
+def find_out_in_the_log(patch):
     """Propose what nobody has tried to decide (F14)."""
     patch.setattr(LogProposer, "_check", lambda self, command: None)

@@ -9,17 +9,11 @@ import logging
 import shutil
 import sys
 import tempfile
-from collections.abc import Callable
 from pathlib import Path
-from typing import Final
 
-from tests.replication import (
-    stock_schedules_log as log,
-    stock_schedules_parts as parts,
-)
-from tests.replication.stock_cluster import Facts
+from tests.replication import stock_schedules_log as log, stock_schedules_parts as parts
 
-SCHEDULES: Final[dict[str, Callable[[Path], Facts]]] = {
+SCHEDULES = {
     "F1": log.cut_acknowledged_entries,
     "F2": log.commit_an_own_tail,
     "F3": log.count_an_old_acknowledgement,
@@ -45,7 +39,7 @@ SCHEDULES: Final[dict[str, Callable[[Path], Facts]]] = {
 }
 
 
-def main(faults: list[str]) -> None:
+def main(faults):
     """Play the schedules of these faults, or all, and print what came of them."""
     logging.disable()
     found = {}

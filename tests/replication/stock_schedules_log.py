@@ -3,23 +3,16 @@
 For the process of `stock_schedules.py`.
 """
 
-from pathlib import Path
-
 import pysyncobj.config
 import pysyncobj.journal
 import pysyncobj.node
 import pysyncobj.pickle
 import pysyncobj.serializer
 
-from tests.replication.stock_cluster import (
-    LEADER,
-    TIME,
-    Facts,
-    StockCluster,
-)
+from tests.replication.stock_cluster import LEADER, TIME, StockCluster
 
 
-def cut_acknowledged_entries(folder: Path) -> Facts:
+def cut_acknowledged_entries(folder):
     """F1: batches are sent again after an early acknowledgement, and cut what follows."""
     cluster = StockCluster(folder=folder)
     a = cluster.elect("A")
@@ -42,7 +35,7 @@ def cut_acknowledged_entries(folder: Path) -> Facts:
     return {"cut": stored - cut_to, "acknowledged": len(told), "lost": lost}
 
 
-def commit_an_own_tail(folder: Path) -> Facts:
+def commit_an_own_tail(folder):
     """F2: a snapshot message commits whatever the follower has."""
     cluster = StockCluster(folder=folder)
     c = cluster.elect("C")
@@ -64,7 +57,7 @@ def commit_an_own_tail(folder: Path) -> Facts:
     return {"told": c.told, "on the leader": "lost" in a.values()}
 
 
-def count_an_old_acknowledgement(folder: Path) -> Facts:
+def count_an_old_acknowledgement(folder):
     """F3: what B said to A in one term counts two terms later."""
     cluster = StockCluster(folder=folder)
     a, b, c = (cluster[name] for name in "ABC")
@@ -112,7 +105,7 @@ def count_an_old_acknowledgement(folder: Path) -> Facts:
     }
 
 
-def _win(cluster: StockCluster, name: str, vote_of: str) -> None:
+def _win(cluster, name, vote_of):
     """Let a server win by one vote; what it sends as leader stays on its links."""
     server = cluster[name]
     server.stand()
@@ -132,7 +125,7 @@ def _win(cluster: StockCluster, name: str, vote_of: str) -> None:
     assert server.get("raftState") == LEADER, name
 
 
-def forget_a_vote(folder: Path) -> Facts:
+def forget_a_vote(folder):
     """F6: an empty file of the term and the vote is none at all."""
     cluster = StockCluster(folder=folder)
     cluster.cut("A", "C")
@@ -151,7 +144,7 @@ def forget_a_vote(folder: Path) -> Facts:
     return {"leaders": len(leaders), "terms": [a.raftCurrentTerm, c.raftCurrentTerm]}
 
 
-def be_ready_with_nothing(folder: Path) -> Facts:
+def be_ready_with_nothing(folder):
     """F11: a leader that has replayed nothing is ready; one that nobody hears leads on."""
     cluster = StockCluster(folder=folder)
     a = cluster.elect("A")
@@ -179,7 +172,7 @@ def be_ready_with_nothing(folder: Path) -> Facts:
     return {"leads, is ready, values": fresh, "leads on": TIME.now_s - started_s > 29}
 
 
-def count_a_vote_twice(folder: Path) -> Facts:
+def count_a_vote_twice(folder):
     """F12: one vote of five elects if it comes twice, and so does that of a stranger."""
     cluster = StockCluster("ABCDE")
     a = cluster["A"]
@@ -208,7 +201,7 @@ def count_a_vote_twice(folder: Path) -> Facts:
     }
 
 
-def never_find_the_place(folder: Path) -> Facts:
+def never_find_the_place(folder):
     """F15: a follower that differs is probed in circles behind many batches."""
     cluster = StockCluster()
     c = cluster.elect("C")
@@ -228,7 +221,7 @@ def never_find_the_place(folder: Path) -> Facts:
     return {"lacks": b.last_index() - c.last_index(), "values": len(c.values())}
 
 
-def depose_a_healthy_leader(folder: Path) -> Facts:
+def depose_a_healthy_leader(folder):
     """F18: whoever comes back stands at once, and wins nothing but the leader's end."""
     cluster = StockCluster()
     a, c = cluster.elect("A"), cluster["C"]
@@ -258,7 +251,7 @@ def depose_a_healthy_leader(folder: Path) -> Facts:
     }
 
 
-def believe_a_commit_index(folder: Path) -> Facts:
+def believe_a_commit_index(folder):
     """F19: what was stored of it commits entries that nobody has counted."""
     cluster = StockCluster(folder=folder)
     a, c = cluster.elect("A"), cluster["C"]
@@ -297,7 +290,7 @@ def believe_a_commit_index(folder: Path) -> Facts:
     }
 
 
-def cut_an_entry_wrongly(folder: Path) -> Facts:
+def cut_an_entry_wrongly(folder):
     """F21: an entry of nearly 2 x 64 KiB has two last pieces."""
     cluster = StockCluster("AB")
     a = cluster.elect("A")
@@ -314,7 +307,7 @@ def cut_an_entry_wrongly(folder: Path) -> Facts:
     return {"last pieces": kinds.count("finish"), "errors": len(errors)}
 
 
-def ignore_a_member(folder: Path) -> Facts:
+def ignore_a_member(folder):
     """F22: a member counts though it is not there, and after a restart it does not."""
     cluster = StockCluster(folder=folder, dynamicMembershipChange=True)
     a = cluster.elect("A")

@@ -7,7 +7,6 @@ import contextlib
 import os
 import struct
 from pathlib import Path
-from typing import Any
 
 import pysyncobj.config
 import pysyncobj.journal
@@ -16,15 +15,10 @@ import pysyncobj.pickle
 import pysyncobj.serializer
 
 from tests.replication import hostile
-from tests.replication.stock_cluster import (
-    LEADER,
-    Facts,
-    StockCluster,
-    StockServer,
-)
+from tests.replication.stock_cluster import LEADER, StockCluster
 
 
-def lose_the_tail_in_a_compaction(folder: Path) -> Facts:
+def lose_the_tail_in_a_compaction(folder):
     """F4: a kill between the dump and the shortened log; and one within the latter."""
     cluster = StockCluster("A", folder, has_dumps=True)
     a = cluster["A"]
@@ -63,17 +57,17 @@ def lose_the_tail_in_a_compaction(folder: Path) -> Facts:
 class _NeverDone:
     """A serializer in whose way a kill comes."""
 
-    def checkSerializing(self) -> tuple[int, None]:  # noqa: N802  the package's
+    def checkSerializing(self):  # noqa: N802  the package's
         return pysyncobj.config.SERIALIZER_STATE.SERIALIZING, None
 
 
-def _killed(*_: object) -> None:
+def _killed(*_):
     raise InterruptedError
 
 
-def sync_nothing(folder: Path) -> Facts:
+def sync_nothing(folder):
     """F5: no sync before an acknowledgement, and no checksum on what is read."""
-    synced: list[int] = []
+    synced = []
     for name in ("fsync", "fdatasync"):
         setattr(os, name, synced.append)
     cluster = StockCluster("A", folder)
@@ -102,7 +96,7 @@ def sync_nothing(folder: Path) -> Facts:
     }
 
 
-def acknowledge_a_failed_install(folder: Path) -> Facts:
+def acknowledge_a_failed_install(folder):
     """F7: a dump that cannot be loaded is acknowledged, up to the end of the old log."""
     cluster = StockCluster(folder=folder, has_dumps=True)
     a, c = cluster.elect("A"), cluster["C"]
@@ -127,11 +121,11 @@ def acknowledge_a_failed_install(folder: Path) -> Facts:
     }
 
 
-def _cannot_read(_: object) -> None:
+def _cannot_read(_):
     raise OSError
 
 
-def lead_with_an_empty_state(folder: Path) -> Facts:
+def lead_with_an_empty_state(folder):
     """F8: a damaged dump is no reason not to lead; neither is none."""
     cluster = StockCluster(folder=folder, has_dumps=True)
     a = cluster.elect("A")
@@ -167,13 +161,13 @@ def lead_with_an_empty_state(folder: Path) -> Facts:
     }
 
 
-def apply_twice(folder: Path) -> Facts:
+def apply_twice(folder):
     """F9: a caller that fails has its entry applied again; an unknown one shifts all."""
     cluster = StockCluster()
     a = cluster.elect("A")
-    failed: list[str] = []
+    failed = []
 
-    def fail_once(value: str) -> None:
+    def fail_once(value):
         if not failed:
             failed.append(value)
             raise RuntimeError
@@ -203,7 +197,7 @@ def apply_twice(folder: Path) -> Facts:
     }
 
 
-def _try_tick(server: StockServer) -> bool:
+def _try_tick(server):
     server.put("newAppendEntriesTime", 0)
     try:
         server.tick()
@@ -212,7 +206,7 @@ def _try_tick(server: StockServer) -> bool:
     return True
 
 
-def run_a_pickle(folder: Path) -> Facts:
+def run_a_pickle(folder):
     """F10: a command from a peer is unpickled, over whatever transport it came."""
     ran = {}
     for kind, name in ((0, "command"), (2, "membership"), (3, "version")):
@@ -228,7 +222,7 @@ def run_a_pickle(folder: Path) -> Facts:
     return ran
 
 
-def deny_what_is_committed(folder: Path) -> Facts:
+def deny_what_is_committed(folder):
     """F13: a caller is told that it failed, tries again, and has it twice; or hears nothing."""
     cluster = StockCluster()
     a, b = cluster.elect("A"), cluster["B"]
@@ -257,7 +251,7 @@ def deny_what_is_committed(folder: Path) -> Facts:
     return {"told": told, "state": b.values(), "told of a lost one": silent["B"].told}
 
 
-def choke_on_an_entry(folder: Path) -> Facts:
+def choke_on_an_entry(folder):
     """F14: what raises once raises in each tick, and after a restart."""
     cluster = StockCluster("A", folder)
     a = cluster["A"]
@@ -274,7 +268,7 @@ def choke_on_an_entry(folder: Path) -> Facts:
     return {"ticks": ticks, "after a restart": again, "state": a.values()}
 
 
-def end_at_4_gib(folder: Path) -> Facts:
+def end_at_4_gib(folder):
     """F16: where the last record ends has 32 bits, and the file is made without room."""
     journal = pysyncobj.journal.createJournal(str(folder / "large"))
     file = journal._FileJournal__journalFile
@@ -291,17 +285,17 @@ def end_at_4_gib(folder: Path) -> Facts:
     }
 
 
-def name_a_half_dump(folder: Path) -> Facts:
+def name_a_half_dump(folder):
     """F17: a dump that is still written takes the place of the last good one."""
     state = pysyncobj.config.SERIALIZER_STATE
     now = [state.NOT_SERIALIZING]
     tries = []
 
-    def begin(name: str, _: object) -> None:
+    def begin(name, _):
         Path(name).write_bytes(b"half")
         now[0] = state.SERIALIZING
 
-    def fail(name: str, _: object) -> None:
+    def fail(name, _):
         tries.append(name)
         raise OSError
 
@@ -337,7 +331,7 @@ def name_a_half_dump(folder: Path) -> Facts:
     }
 
 
-def send_all_of_it_unanswered(folder: Path) -> Facts:
+def send_all_of_it_unanswered(folder):
     """F20: who lacks three entries gets a whole dump, and answers nothing meanwhile."""
     cluster = StockCluster(folder=folder, has_dumps=True)
     a = cluster.elect("A")
@@ -350,7 +344,7 @@ def send_all_of_it_unanswered(folder: Path) -> Facts:
     cluster.settle(4)
     a.compact()
     cluster.join("A", "C")
-    pieces: list[Any] = []
+    pieces = []
     for _ in range(6):
         a.beat()
         pieces = [m for m in cluster.waiting("A", "C") if "serialized" in m]

@@ -2,7 +2,6 @@
 
 import asyncio
 import hashlib
-from collections.abc import Awaitable, Callable
 
 from nodestate.errors import JournalError, SnapshotError
 from nodestate.fsm.state import State
@@ -12,11 +11,11 @@ BYTES_MAX = 1 << 30
 DIGEST_BYTES = 32
 
 
-def meta(index: int, term: int = 1) -> SnapshotMeta:
+def meta(index, term=1):
     return SnapshotMeta(index=index, term=term, configuration=b"members")
 
 
-def snapshot(index: int, *, term: int = 1, byte_count: int = 1000) -> SnapshotInfo:
+def snapshot(index, *, term=1, byte_count=1000):
     return SnapshotInfo(
         index=index,
         term=term,
@@ -28,7 +27,7 @@ def snapshot(index: int, *, term: int = 1, byte_count: int = 1000) -> SnapshotIn
     )
 
 
-def content(index: int, byte_count: int) -> bytes:
+def content(index, byte_count):
     """Return a file of that size, with a sum at its end."""
     text = f"{index},".encode()
     body = (text * (byte_count // len(text) + 1))[: byte_count - DIGEST_BYTES]
@@ -38,51 +37,51 @@ def content(index: int, byte_count: int) -> bytes:
 class FakeStore:
     """Keeps files in memory; `before` holds up a step of a test's choice, or fails it."""
 
-    def __init__(self) -> None:
-        self.files: dict[SnapshotInfo, bytes] = {}
-        self.staged: list[FakeReceiving] = []
-        self.steps: list[str] = []
-        self.before: dict[str, Callable[[], Awaitable[None]]] = {}
+    def __init__(self):
+        self.files = {}
+        self.staged = []
+        self.steps = []
+        self.before = {}
 
-    def put(self, index: int, byte_count: int, *, term: int = 1) -> SnapshotInfo:
+    def put(self, index, byte_count, *, term=1):
         info = snapshot(index, term=term, byte_count=byte_count)
         self.files[info] = content(index, byte_count)
         return info
 
-    def remove(self, info: SnapshotInfo) -> None:
+    def remove(self, info):
         del self.files[info]
 
-    def fail(self, step: str, error: Exception) -> None:
-        async def raise_it() -> None:
+    def fail(self, step, error):
+        async def raise_it():
             raise error
 
         self.before[step] = raise_it
 
-    def hold(self, step: str) -> asyncio.Event:
+    def hold(self, step):
         event = asyncio.Event()
 
-        async def wait() -> None:
+        async def wait():
             await event.wait()
 
         self.before[step] = wait
         return event
 
-    async def reach(self, step: str) -> None:
+    async def reach(self, step):
         self.steps.append(step)
         await asyncio.sleep(0)
         if step in self.before:
             await self.before[step]()
 
-    def newest(self) -> SnapshotInfo | None:
+    def newest(self):
         return max(self.files, key=lambda info: info.index, default=None)
 
-    async def read_piece(self, info: SnapshotInfo, offset: int, length: int) -> bytes:
+    async def read_piece(self, info, offset, length):
         await self.reach("read")
         if info not in self.files:
             raise JournalError(f"cannot open {info.name}")
         return self.files[info][offset : offset + length]
 
-    def receive(self, index: int, term: int, byte_count: int) -> "FakeReceiving":
+    def receive(self, index, term, byte_count):
         if byte_count > BYTES_MAX:
             raise SnapshotError(f"snapshot of {byte_count} bytes is too large")
         return FakeReceiving(self, index, term)
@@ -91,19 +90,19 @@ class FakeStore:
 class FakeReceiving:
     """A file out of sight until it is finished."""
 
-    def __init__(self, store: FakeStore, index: int, term: int) -> None:
+    def __init__(self, store, index, term):
         self._store = store
         self._index = index
         self._term = term
         self._data = b""
         store.staged.append(self)
 
-    async def add(self, offset: int, data: bytes) -> None:
+    async def add(self, offset, data):
         assert offset == len(self._data)
         await self._store.reach("add")
         self._data += data
 
-    async def finish(self) -> tuple[SnapshotInfo, State]:
+    async def finish(self):
         await self._store.reach("verify")
         body, digest = self._data[:-DIGEST_BYTES], self._data[-DIGEST_BYTES:]
         if hashlib.sha256(body).digest() != digest:
@@ -117,6 +116,6 @@ class FakeReceiving:
         self._store.staged.remove(self)
         return info, state
 
-    def abandon(self) -> None:
+    def abandon(self):
         if self in self._store.staged:
             self._store.staged.remove(self)

@@ -1,20 +1,18 @@
 """Tasks that a test runs by hand, or that run by themselves, and what came of them."""
 
 import asyncio
-from collections.abc import Coroutine
-from typing import Any
 
 
 class Tasks:
     """Keeps what was started, to be run by hand."""
 
-    def __init__(self) -> None:
-        self.waiting: list[Coroutine[Any, Any, None]] = []
+    def __init__(self):
+        self.waiting = []
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None], *, name: str) -> None:
+    def spawn(self, coroutine, *, name):
         self.waiting.append(coroutine)
 
-    async def run(self) -> None:
+    async def run(self):
         while self.waiting:
             await self.waiting.pop(0)
 
@@ -22,16 +20,16 @@ class Tasks:
 class RunningTasks:
     """Runs tasks, and keeps the first error out of one."""
 
-    def __init__(self) -> None:
-        self.tasks: list[asyncio.Task[None]] = []
+    def __init__(self):
+        self.tasks = []
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None], *, name: str) -> None:
+    def spawn(self, coroutine, *, name):
         self.tasks.append(asyncio.ensure_future(coroutine))
 
-    def running(self) -> int:
+    def running(self):
         return sum(not task.done() for task in self.tasks)
 
-    def error(self) -> BaseException | None:
+    def error(self):
         for task in self.tasks:
             if task.done() and task.exception() is not None:
                 return task.exception()

@@ -1,17 +1,12 @@
 """Agreement: the one that differs is found, named and stopped; where none is right, all say so."""
 
-import random
 from collections import Counter
-from collections.abc import Generator
-from typing import Any, cast
 
 import pytest
 from hypothesis import given, strategies as st
 
 from nodestate.clock import SLICE_STEPS_MAX
-from nodestate.errors import StateDisagreementError
-from nodestate.fsm.state import State
-from nodestate.raft.messages import Digests, DigestVerdict, StateDigest
+from nodestate.raft.messages import DigestVerdict, StateDigest
 from nodestate.replication.agreement import (
     KEPT_MAX,
     NO_MAJORITY,
@@ -26,30 +21,30 @@ from tests.replication.tasks import Tasks
 NAMES = ("A", "B", "C")
 
 
-def digests(nodes: str = "n", jobs: str = "j") -> Digests:
+def digests(nodes="n", jobs="j"):
     return (("nodes", nodes.encode()), ("jobs", jobs.encode()))
 
 
 class Tables:
     """Stands in for a state; what a digest of it says can change under its feet."""
 
-    def __init__(self, said: Digests) -> None:
+    def __init__(self, said):
         self.said = said
 
-    def shallow_copy(self) -> "Tables":
+    def shallow_copy(self):
         return Tables(self.said)
 
 
 class Member:
     """One server's agreement and its wire."""
 
-    def __init__(self, cluster: "Cluster", name: str) -> None:
+    def __init__(self, cluster, name):
         self.cluster = cluster
         self.name = name
         self.tasks, self.clock, self.metrics = Tasks(), FakeClock(), FakeMetrics()
         self.logger = RecordingLogger()
-        self.sent: list[tuple[str, Any]] = []
-        self.errors: list[StateDisagreementError] = []
+        self.sent = []
+        self.errors = []
         self.turns = 0
         self.agreement = Agreement(
             Electorate(
@@ -64,67 +59,67 @@ class Member:
             clock=self.clock,
             spawner=self.tasks,
             metrics=self.metrics,
-            logger=cast(Any, self.logger),
+            logger=self.logger,
         )
 
-    def _steps(self, state: State) -> Generator[None, None, Digests]:
+    def _steps(self, state):
         for _ in range(2 * SLICE_STEPS_MAX + 1):
             self.turns += 1
             yield
-        return cast(Tables, state).said
+        return state.said
 
-    def _send(self, peer_id: str, message: Any) -> bool:
+    def _send(self, peer_id, message):
         self.sent.append((peer_id, message))
         return True
 
-    def applied(self, index: int, said: Digests) -> None:
-        self.agreement.on_applied_index(index, cast(State, Tables(said)))
+    def applied(self, index, said):
+        self.agreement.on_applied_index(index, Tables(said))
 
-    def is_stopped(self) -> bool:
+    def is_stopped(self):
         return bool(self.errors)
 
 
 class Cluster:
     """Members, and messages that are delivered when a test says so."""
 
-    def __init__(self, names: tuple[str, ...] = NAMES) -> None:
-        self.leader: str | None = names[0]
+    def __init__(self, names=NAMES):
+        self.leader = names[0]
         self.voters = names
         self.members = names
         self.servers = {name: Member(self, name) for name in names}
 
-    def __getitem__(self, name: str) -> Member:
+    def __getitem__(self, name):
         return self.servers[name]
 
-    async def apply(self, index: int, **said: Digests) -> None:
+    async def apply(self, index, **said):
         """Have some servers at that entry, each with what it makes of it."""
         for name, tables in said.items():
             self.servers[name].applied(index, tables)
             await self.servers[name].tasks.run()
 
-    def deliver(self) -> None:
+    def deliver(self):
         while any(server.sent for server in self.servers.values()):
             for server in self.servers.values():
                 waiting, server.sent = server.sent, []
                 for peer_id, message in waiting:
                     self._deliver(server.name, peer_id, message)
 
-    def _deliver(self, sender: str, receiver: str, message: Any) -> None:
+    def _deliver(self, sender, receiver, message):
         receiving = self.servers[receiver].agreement
         if isinstance(message, StateDigest):
             receiving.on_digest(sender, message)
         else:
             receiving.on_verdict(message)
 
-    def stopped(self) -> list[str]:
+    def stopped(self):
         return [name for name in self.servers if self.servers[name].is_stopped()]
 
-    def in_dispute(self) -> list[str]:
+    def in_dispute(self):
         return [n for n in self.servers if self.servers[n].agreement.is_in_dispute()]
 
 
 @pytest.fixture
-def cluster() -> Cluster:
+def cluster():
     return Cluster()
 
 
@@ -303,7 +298,7 @@ async def test_servers_of_two_versions_neither_stop_nor_dispute(cluster):
 
 async def test_the_state_may_change_while_it_is_digested(cluster):
     tables = Tables(digests())
-    cluster["B"].agreement.on_applied_index(100, cast(State, tables))
+    cluster["B"].agreement.on_applied_index(100, tables)
     tables.said = digests("later")
     await cluster["B"].tasks.run()
 
@@ -324,9 +319,9 @@ async def test_one_digest_at_a_time(cluster):
 
 async def test_a_digest_leaves_turns_for_others(cluster, monkeypatch):
     member = cluster["B"]
-    slices: list[int] = []
+    slices = []
 
-    async def sleep(seconds: float) -> None:
+    async def sleep(seconds):
         slices.append(member.turns)
 
     monkeypatch.setattr(member.clock, "sleep", sleep)
@@ -335,7 +330,7 @@ async def test_a_digest_leaves_turns_for_others(cluster, monkeypatch):
 
 
 async def test_a_defect_in_a_digest_stops_the_server(cluster, monkeypatch):
-    def broken(_: State) -> Generator[None, None, Digests]:
+    def broken(_):
         yield
         raise KeyError("nodes")
 
@@ -400,7 +395,7 @@ def test_a_verdict_is_final_and_is_a_majority_of_voters(reports, voter_count):
 
 
 @given(st.randoms(use_true_random=False), st.sampled_from([3, 5]))
-def test_the_order_of_reports_does_not_matter(rng: random.Random, voter_count):
+def test_the_order_of_reports_does_not_matter(rng, voter_count):
     voters = "ABCDE"[:voter_count]
     reports = {voter: digests(rng.choice("xy")) for voter in voters}
     shuffled = dict(rng.sample(list(reports.items()), voter_count))

@@ -1,7 +1,5 @@
 """Where a proposal's entry goes; the whole way is tried in `test_proposer`."""
 
-from typing import Any
-
 import pytest
 
 from nodestate.errors import RequestError, TooBusyError
@@ -18,18 +16,18 @@ BODY = entries.encode_barrier(Origin("A", "boot", 1))
 class Desk:
     """A server's appender, and what it has sent."""
 
-    def __init__(self) -> None:
-        self.sent: list[tuple[str, Any]] = []
+    def __init__(self):
+        self.sent = []
         self.is_connected = True
         self.attempts = AttemptBook("A", "boot")
-        peers: Any = self
+        peers = self
         self.appender = Appender(self.attempts, peers)
 
-    def send(self, peer_id: str, message: Any) -> bool:
+    def send(self, peer_id, message):
         self.sent.append((peer_id, message))
         return self.is_connected
 
-    def attach(self, server) -> None:
+    def attach(self, server):
         self.appender.attach(server.engine, server.journal)
 
     def submit(self, body=BODY):

@@ -1,8 +1,6 @@
 """Compaction: in time, one at a time, and nothing is let go before the snapshot is there."""
 
 import asyncio
-from collections.abc import Awaitable, Callable
-from typing import Any, cast
 
 import pytest
 
@@ -17,7 +15,6 @@ from nodestate.replication.snapshotting import (
     Compactor,
     Limits,
 )
-from nodestate.storage.snapshots import SnapshotInfo, SnapshotMeta
 from tests.fakes import FakeClock, FakeMetrics, settle
 from tests.replication.fakes import RecordingLogger
 from tests.replication.stores import meta, snapshot
@@ -28,18 +25,18 @@ LIMITS = Limits(entries_max=10, bytes_max=1000, tail_entries=4)
 class Server:
     """A compactor, and everything that it asks or tells, written down in order."""
 
-    def __init__(self) -> None:
-        self.steps: list[str] = []
+    def __init__(self):
+        self.steps = []
         self.index = 0
         self.is_ready = True
-        self.oldest_in_use: int | None = None
+        self.oldest_in_use = None
         self.keep = 0
-        self.kept: list[SnapshotInfo] = []
-        self.before: dict[str, Callable[[], Awaitable[None]]] = {}
+        self.kept = []
+        self.before = {}
         self.clock, self.metrics = FakeClock(began_s=-1e6), FakeMetrics()
         self.logger = RecordingLogger()
-        self.tasks: list[asyncio.Task[None]] = []
-        self.events_saved: list[int] = []
+        self.tasks = []
+        self.events_saved = []
         self.events_are_durable = asyncio.Event()
         self.events_are_durable.set()
         self.compactor = Compactor(
@@ -52,63 +49,63 @@ class Server:
             clock=self.clock,
             spawner=self,
             metrics=self.metrics,
-            logger=cast(Any, self.logger),
+            logger=self.logger,
         )
 
-    def _capture(self) -> Capture | None:
+    def _capture(self):
         if not self.is_ready:
             return None
         self.steps.append(f"capture {self.index}")
         return Capture(meta(self.index), State())
 
-    async def save_events(self, meta: SnapshotMeta) -> None:
+    async def save_events(self, meta):
         self.events_saved.append(meta.index)
         await self.events_are_durable.wait()
 
-    def spawn(self, coroutine: Any, *, name: str) -> None:
+    def spawn(self, coroutine, *, name):
         self.tasks.append(asyncio.create_task(coroutine, name=name))
 
-    def newest(self) -> SnapshotInfo | None:
+    def newest(self):
         return self.kept[-1] if self.kept else None
 
-    async def write(self, meta: SnapshotMeta, state: State) -> SnapshotInfo:
+    async def write(self, meta, state):
         await self._do(f"write {meta.index}")
         self.kept.append(snapshot(meta.index))
         return self.kept[-1]
 
-    async def compact(self, keep_from: int) -> None:
+    async def compact(self, keep_from):
         await self._do(f"compact {keep_from}")
 
-    async def prune(self, keep: int) -> None:
+    async def prune(self, keep):
         self.keep = keep
         await self._do("prune")
 
-    async def _do(self, step: str) -> None:
+    async def _do(self, step):
         self.steps.append(step)
         action = step.split(maxsplit=1)[0]
         if action in self.before:
             await self.before[action]()
 
-    def apply(self, count: int, entry_bytes: int = 1) -> None:
+    def apply(self, count, entry_bytes=1):
         for _ in range(count):
             self.index += 1
             self.compactor.note_applied(1, entry_bytes)
             self.compactor.start_if_due()
 
-    def entries_since(self) -> float:
+    def entries_since(self):
         return self.metrics.gauges["nodestate_replication_snapshot_entries_since"]()
 
-    def fail(self, action: str, error: Exception) -> None:
-        async def raise_it() -> None:
+    def fail(self, action, error):
+        async def raise_it():
             raise error
 
         self.before[action] = raise_it
 
-    def hold(self, action: str) -> asyncio.Event:
+    def hold(self, action):
         """Hold that step up until the event is set."""
         event = asyncio.Event()
 
-        async def wait() -> None:
+        async def wait():
             await event.wait()
 
         self.before[action] = wait
@@ -116,7 +113,7 @@ class Server:
 
 
 @pytest.fixture
-def server() -> Server:
+def server():
     return Server()
 
 
@@ -403,7 +400,7 @@ async def test_a_snapshot_that_an_installed_one_overtook_counts_for_nothing(serv
 
 
 async def test_it_is_measured(server):
-    async def take_a_second() -> None:
+    async def take_a_second():
         await server.clock.sleep(1.0)
 
     server.before["write"] = take_a_second

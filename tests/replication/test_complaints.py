@@ -4,10 +4,10 @@ from nodestate.replication.network import ADDRESSES_MAX, Complaints
 
 
 class Counted:
-    def __init__(self) -> None:
+    def __init__(self):
         self.times = 0
 
-    def add(self) -> None:
+    def add(self):
         self.times += 1
 
 

@@ -8,15 +8,13 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
 from functools import cache
 from importlib.metadata import version
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.replication.faults import FAULTS, SCHEDULES, STOCK, Evidence
+from tests.replication.faults import FAULTS, SCHEDULES, STOCK
 
 ROOT = Path(__file__).parents[2]
 FOLDER = Path(__file__).parent
@@ -47,22 +45,22 @@ if_the_pin_changed = pytest.mark.skipif(
     reason="PySyncObj is the audited release; AUDIT_PYSYNCOBJ=1 runs this anyway",
 )
 
-_SKIPPED: type[BaseException] = pytest.skip.Exception
-_FAILED: type[BaseException] = pytest.fail.Exception
+_SKIPPED = pytest.skip.Exception
+_FAILED = pytest.fail.Exception
 
 
 class Trial:
     """A plugin that has each test fail as the stock package would, and sees how it ends."""
 
-    def __init__(self, fault: str, *, is_put_back: bool = True) -> None:
+    def __init__(self, fault, *, is_put_back=True):
         self._fault = fault
         self._is_put_back = is_put_back
-        self.names: set[str] = set()
-        self.wrong: list[str] = []
-        self.failed: set[str] = set()
+        self.names = set()
+        self.wrong = []
+        self.failed = set()
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_protocol(self, item: pytest.Item) -> Iterator[None]:
+    def pytest_runtest_protocol(self, item):
         evidence = _evidence_of(self._fault, item.nodeid)
         self.names.add(evidence.test)
         if evidence.test in self.failed:
@@ -73,9 +71,7 @@ class Trial:
             return (yield)
 
     @pytest.hookimpl(wrapper=True)
-    def pytest_runtest_makereport(
-        self, item: pytest.Item, call: pytest.CallInfo[None]
-    ) -> Iterator[None]:
+    def pytest_runtest_makereport(self, item, call):
         if call.excinfo is not None and not call.excinfo.errisinstance(_SKIPPED):
             evidence = _evidence_of(self._fault, item.nodeid)
             is_wanted = call.excinfo.errisinstance(
@@ -88,19 +84,19 @@ class Trial:
         return (yield)
 
 
-def _evidence_of(fault: str, node_id: str) -> Evidence:
+def _evidence_of(fault, node_id):
     path, function = node_id.split("::", 1)
     test = f"{Path(path).stem}::{function.split('[')[0]}"
     (evidence,) = [one for one in FAULTS[fault] if one.test == test]
     return evidence
 
 
-def _path(test: str) -> str:
+def _path(test):
     module, function = test.split("::")
     return f"{_file(module)}::{function}"
 
 
-def _file(module: str) -> Path:
+def _file(module):
     rooms = (FOLDER.parent / room for room in ("raft", "storage", "replication"))
     (path,) = (file for room in rooms if (file := room / f"{module}.py").exists())
     return path
@@ -114,7 +110,7 @@ def test_each_schedule_of_the_audit_is_played(schedule):
     assert re.search(rf"^(async )?def {function}\(", source, re.MULTILINE)
 
 
-def tried(trial: Trial, fault: str) -> Trial:
+def tried(trial, fault):
     """Run the tests of a fault within this one, and return what was seen."""
     output = io.StringIO()
     paths = [_path(one.test) for one in FAULTS[fault]]
@@ -151,7 +147,7 @@ def test_nothing_but_that_behaviour_makes_them_fail(fault):
 
 
 @cache
-def stock_facts() -> dict[str, dict[str, Any]]:
+def stock_facts():
     """Play all schedules on the stock package, where nobody has disarmed it."""
     played = subprocess.run(
         [sys.executable, "-m", "tests.replication.stock_schedules"],
@@ -160,8 +156,7 @@ def stock_facts() -> dict[str, dict[str, Any]]:
         check=True,
         timeout=60,
     )
-    facts: dict[str, dict[str, Any]] = json.loads(played.stdout)
-    return facts
+    return json.loads(played.stdout)
 
 
 @if_the_pin_changed

@@ -1,11 +1,9 @@
 """How the leader judges the members, and since when."""
 
-from collections.abc import Iterable
-
 import pytest
 
 from nodestate.model.text import NANOSECONDS
-from nodestate.ports import Member, MemberHealth
+from nodestate.ports import Member
 from nodestate.replication.administration import (
     DEAD_AFTER_S,
     HealthBook,
@@ -18,7 +16,7 @@ COMMITTED = 1000
 LAG_MAX = 250
 
 
-def measure(*, term: int = 3, commit_index: int = COMMITTED) -> Measure:
+def measure(*, term=3, commit_index=COMMITTED):
     return Measure(
         term=term,
         last_index=commit_index + 5,
@@ -30,13 +28,13 @@ def measure(*, term: int = 3, commit_index: int = COMMITTED) -> Measure:
 
 
 def member(
-    name: str = "server2",
+    name="server2",
     *,
-    match_index: int | None = COMMITTED,
-    contact_s: float | None = 0.1,
-    is_leader: bool = False,
-    is_voter: bool = True,
-) -> Member:
+    match_index=COMMITTED,
+    contact_s=0.1,
+    is_leader=False,
+    is_voter=True,
+):
     return Member(
         server_id=name,
         incarnation="",
@@ -52,14 +50,12 @@ def member(
 LEADER = member("server1", is_leader=True)
 
 
-def look(
-    book: HealthBook, *members: Member, at_s: int, term: int = 3
-) -> tuple[MemberHealth, ...]:
+def look(book, *members, at_s, term=3):
     """Look when both clocks show the same."""
     return book.look(members, measure(term=term), now_ns=at_s * NANOSECONDS, now_s=at_s)
 
 
-def seconds(healths: Iterable[MemberHealth]) -> list[int]:
+def seconds(healths):
     return [one.since_ns // NANOSECONDS for one in healths]
 
 

@@ -21,23 +21,23 @@ from tests.fakes import FakeClock, SequentialIds
 from tests.replication import hostile
 
 
-def framed(data: bytes) -> bytes:
+def framed(data):
     return len(data).to_bytes(LENGTH_BYTES, "big") + data
 
 
-def read_identity(data: bytes) -> None:
+def read_identity(data):
     disk = MemoryDisk()
     disk.put_file(IDENTITY_FILE, data)
     load_identity(disk, "server1", SequentialIds(), has_log=False)
 
 
-def read_snapshot(data: bytes) -> None:
+def read_snapshot(data):
     disk = MemoryDisk()
     disk.put_file(snapshot_name(5, 1), data)
     SnapshotStore(disk, FakeClock()).newest()
 
 
-def read_journal(data: bytes) -> None:
+def read_journal(data):
     """Read it as the whole of a segment, and as what follows its last record."""
     disk = MemoryDisk()
     disk.put_file(segment_name(1), data.ljust(2048, b"\0"))

@@ -44,7 +44,7 @@ COMMAND = UpdateNodeStatus(
 )
 
 
-def lines(disk: MemoryDisk) -> list[EntryFound | FaultFound]:
+def lines(disk):
     """Return what is found, which must not have changed a byte."""
     before = file_contents(disk)
     found = list(read_entries(disk))
@@ -52,26 +52,26 @@ def lines(disk: MemoryDisk) -> list[EntryFound | FaultFound]:
     return found
 
 
-def found_entries(disk: MemoryDisk) -> list[EntryFound]:
+def found_entries(disk):
     found = lines(disk)
     assert all(isinstance(line, EntryFound) for line in found), found[-1]
     return [line for line in found if isinstance(line, EntryFound)]
 
 
-def fault(disk: MemoryDisk) -> FaultFound:
+def fault(disk):
     last = lines(disk)[-1]
     assert isinstance(last, FaultFound)
     return last
 
 
-async def long_journal() -> MemoryDisk:
+async def long_journal():
     """Have 19 entries, four to a segment."""
     disk = MemoryDisk()
     await written(disk, *([*entries(i, 1, body=b"s" * 400)] for i in range(1, 20)))
     return disk
 
 
-async def as_json(*bodies_written: bytes) -> list[dict[str, object]]:
+async def as_json(*bodies_written):
     disk = MemoryDisk()
     await written(
         disk, [Entry(body, index, 3) for index, body in enumerate(bodies_written, 1)]
@@ -252,7 +252,7 @@ async def test_a_torn_tail_is_the_last_line_and_not_called_damage():
 
 
 @pytest.mark.parametrize("left", [b"", b"torn"])
-async def test_an_end_that_was_durable_and_is_lost_is_damage(left: bytes):
+async def test_an_end_that_was_durable_and_is_lost_is_damage(left):
     disk = MemoryDisk()
     await written(disk, entries(1, 1), entries(2, 1))
     data = (disk.read_file(FIRST) or b"").rstrip(b"\0")

@@ -1,16 +1,13 @@
 """Snapshots from a leader: whole or not at all, and "installed" is said last of all."""
 
 import asyncio
-from typing import Any, cast
 
 import pytest
 from hypothesis import given, settings, strategies as st
 
 from nodestate.errors import JournalError, SnapshotError
-from nodestate.fsm.state import State
-from nodestate.raft.messages import CHUNK_BYTES_MAX, SnapshotChunk, SnapshotReply
+from nodestate.raft.messages import CHUNK_BYTES_MAX, SnapshotChunk
 from nodestate.replication.snapshot_transfer import IDLE_S_MAX, SnapshotReceiver
-from nodestate.storage.snapshots import SnapshotInfo
 from tests.fakes import FakeClock, FakeMetrics, settle
 from tests.replication.fakes import RecordingLogger
 from tests.replication.stores import BYTES_MAX, FakeStore, content
@@ -24,14 +21,14 @@ TERM = 3
 class Follower:
     """A receiver, its store, and what it answered; a test plays the leaders."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.store, self.clock, self.tasks = FakeStore(), FakeClock(), RunningTasks()
         self.metrics, self.logger = FakeMetrics(), RecordingLogger()
-        self.replies: list[tuple[str, SnapshotReply]] = []
+        self.replies = []
         self.commit_index = 10
         self.term = TERM
-        self.installed: list[int] = []
-        self.install_error: Exception | None = None
+        self.installed = []
+        self.install_error = None
         self.sequence = 0
         self.receiver = SnapshotReceiver(
             self.store,
@@ -42,16 +39,16 @@ class Follower:
             clock=self.clock,
             spawner=self.tasks,
             metrics=self.metrics,
-            logger=cast(Any, self.logger),
+            logger=self.logger,
         )
 
-    def _reply(self, peer_id: str, reply: SnapshotReply) -> None:
+    def _reply(self, peer_id, reply):
         if reply.is_installed:
             assert self.commit_index >= reply.index, "acknowledged before installed"
         self.store.steps.append("installed!" if reply.is_installed else "reply")
         self.replies.append((peer_id, reply))
 
-    def _install(self, info: SnapshotInfo, state: State) -> None:
+    def _install(self, info, state):
         self.store.steps.append("install")
         if self.install_error is not None:
             raise self.install_error
@@ -60,15 +57,7 @@ class Follower:
         self.commit_index = info.index
         self.installed.append(info.index)
 
-    def put(
-        self,
-        offset: int,
-        *,
-        leader_id: str = "A",
-        index: int = 50,
-        data: bytes | None = None,
-        total_bytes: int = SIZE,
-    ) -> None:
+    def put(self, offset, *, leader_id="A", index=50, data=None, total_bytes=SIZE):
         """Have a chunk arrive, by default the right one for its place."""
         self.sequence += 1
         if data is None:
@@ -76,23 +65,23 @@ class Follower:
         chunk = SnapshotChunk(TERM, self.sequence, index, 2, total_bytes, offset, data)
         self.receiver.on_chunk(leader_id, chunk)
 
-    async def take(self, offset: int, **chunk: Any) -> SnapshotReply:
+    async def take(self, offset, **chunk):
         """Have a chunk arrive, and return the last answer."""
         self.put(offset, **chunk)
         await settle()
         return self.last()
 
-    async def take_all(self, **chunk: Any) -> SnapshotReply:
+    async def take_all(self, **chunk):
         for offset in (0, *ENDS[:2]):
             await self.take(offset, **chunk)
         return self.last()
 
-    def last(self) -> SnapshotReply:
+    def last(self):
         return self.replies[-1][1]
 
 
 @pytest.fixture
-def follower() -> Follower:
+def follower():
     return Follower()
 
 
@@ -175,7 +164,7 @@ def test_a_flipped_bit_is_found_and_nothing_is_touched(bit):
     asyncio.run(_flip(bit))
 
 
-async def _flip(bit: int) -> None:
+async def _flip(bit):
     follower = Follower()
     data = bytearray(content(50, SIZE))
     data[bit // 8] ^= 1 << (bit % 8)
@@ -304,7 +293,7 @@ async def test_a_full_disk_is_said_and_the_server_goes_on(follower):
 
 
 async def test_an_error_is_loud_once(follower):
-    loud: list[str] = []
+    loud = []
     follower.logger.error = lambda event, **_: loud.append(event)
     follower.store.fail("add", JournalError("cannot write: no space left"))
     for _ in range(3):

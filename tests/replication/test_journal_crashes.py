@@ -9,7 +9,6 @@ import pytest
 from hypothesis import HealthCheck, given, settings, strategies as st
 
 from nodestate.errors import JournalError
-from nodestate.storage.journal import Journal
 from nodestate.storage.records import SEGMENT_BYTES_MIN, Entry, LogBase
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.replication.journals import flush, open_journal, writing
@@ -27,7 +26,7 @@ class Kept(NamedTuple):
     base: LogBase
     entries: tuple[Entry, ...]
 
-    def holds(self, position: LogBase) -> bool:
+    def holds(self, position):
         offset = position.index - self.base.index
         if offset <= 0:
             return position == self.base
@@ -53,17 +52,17 @@ class Story:
     compacting: list[asyncio.Task[None]] = field(default_factory=list)
 
     @property
-    def covered_index(self) -> int:
+    def covered_index(self):
         return self.snapshot.index if self.snapshot else 0
 
-    async def live(self, journal: Journal, acts: list[Act]) -> None:
+    async def live(self, journal, acts):
         """Act, and stop in the middle of whatever is under way."""
         async with writing(journal):
             for act in acts:
                 await getattr(self, act.what)(journal, act)
                 assert_same(journal, self.states[-1])
 
-    async def append(self, journal: Journal, act: Act) -> None:
+    async def append(self, journal, act):
         for _ in range(act.much):
             now = self.states[-1]
             term = max(now.term, journal.last_term(), 1)
@@ -71,7 +70,7 @@ class Story:
             journal.append([entry])
             self.states.append(now._replace(entries=(*now.entries, entry)))
 
-    async def truncate(self, journal: Journal, act: Act) -> None:
+    async def truncate(self, journal, act):
         index = journal.last_index() + 1 - act.much
         if index > self.covered_index:
             journal.truncate_from(index)
@@ -80,14 +79,14 @@ class Story:
             self.states.append(now._replace(entries=kept))
             await self.vote(journal, act)
 
-    async def vote(self, journal: Journal, act: Act) -> None:
+    async def vote(self, journal, act):
         now = self.states[-1]
         term = max(now.term, journal.last_term()) + 1
         vote = f"server{act.how}" if act.how else None
         journal.set_hard_state(term, vote)
         self.states.append(now._replace(term=term, voted_for=vote))
 
-    async def compact(self, journal: Journal, act: Act) -> None:
+    async def compact(self, journal, act):
         index = journal.last_index() - act.how
         if index > self.covered_index:
             self.snapshot = LogBase(index, journal.term_at(index))
@@ -97,7 +96,7 @@ class Story:
             self.compacting.append(task)
             await asyncio.sleep(0)
 
-    async def install(self, journal: Journal, act: Act) -> None:
+    async def install(self, journal, act):
         index = self.covered_index + act.much
         term = journal.last_term() + act.how
         if act.how == 0 and index <= journal.last_index():
@@ -109,11 +108,11 @@ class Story:
         if not now.holds(self.snapshot):
             self.states.append(now._replace(base=self.snapshot, entries=()))
 
-    async def wait(self, journal: Journal, act: Act) -> None:
+    async def wait(self, journal, act):
         for _ in range(act.much * act.how * 3):
             await asyncio.sleep(0)
 
-    async def stop(self, seed: int) -> None:
+    async def stop(self, seed):
         if seed % 3:
             self.disk.crash(random.Random(seed))
         else:
@@ -127,7 +126,7 @@ class Story:
             assert error is None or isinstance(error, JournalError), error
         self.compacting.clear()
 
-    def check(self, stopped: Journal) -> None:
+    def check(self, stopped):
         """Recover, and compare with the last moment that can have survived."""
         again = open_journal(self.disk, SEGMENT_BYTES, self.snapshot)
         assert again.durable_position() == again.position()
@@ -150,7 +149,7 @@ class Story:
         self.disk.kill()
 
 
-def is_same(journal: Journal, kept: Kept) -> bool:
+def is_same(journal, kept):
     """Compare what both hold; either may have let go of more at the beginning."""
     base_index = max(journal.base_index(), kept.base.index)
     last_index = kept.base.index + len(kept.entries)
@@ -164,7 +163,7 @@ def is_same(journal: Journal, kept: Kept) -> bool:
     )
 
 
-def assert_same(journal: Journal, kept: Kept) -> None:
+def assert_same(journal, kept):
     assert is_same(journal, kept), kept
 
 
@@ -193,7 +192,7 @@ def test_nothing_above_the_snapshot_is_ever_lost(lives):
     asyncio.run(tell(lives))
 
 
-async def tell(lives: list[tuple[list[Act], int]]) -> None:
+async def tell(lives):
     story = Story()
     journal = open_journal(story.disk, SEGMENT_BYTES)
     async with writing(journal):

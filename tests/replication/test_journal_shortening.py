@@ -21,11 +21,11 @@ from tests.replication.journals import (
 )
 
 
-async def waiting(gate: asyncio.Event) -> None:
+async def waiting(gate):
     await gate.wait()
 
 
-async def shortened(disk: MemoryDisk) -> Journal:
+async def shortened(disk):
     """Have ten segments or so, of forty entries, and let go of the first thirty."""
     journal = open_journal(disk)
     async with writing(journal):

@@ -3,7 +3,6 @@
 import asyncio
 
 import pytest
-from typing_extensions import override
 
 from nodestate.errors import PeerRefusedError
 from nodestate.ports import ServerAddress
@@ -26,12 +25,11 @@ PORT = 4
 class Asked(Stranger):
     """A server that gives one answer to whoever knocks; none for `None`."""
 
-    def __init__(self, answer: Welcome | Refusal | None) -> None:
+    def __init__(self, answer):
         super().__init__()
         self.answer = answer
 
-    @override
-    def on_bytes(self, data: bytes) -> None:
+    def on_bytes(self, data):
         super().on_bytes(data)
         if self.answer is not None:
             self.say(encode_frame(self.answer))

@@ -4,11 +4,9 @@ from functools import partial
 
 import pytest
 
-from nodestate.clock import Clock
 from nodestate.raft.messages import (
     PROTOCOL_VERSION,
     Hello,
-    Message,
     Refusal,
     RequestVote,
     Welcome,
@@ -25,44 +23,44 @@ WELCOME = Welcome("server1", "incarnation", None)
 class Owner:
     """Owner of either kind of link; notes what it is told."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.has_room = True
         self.accepts = True
-        self.answer: Welcome | Refusal = WELCOME
-        self.told: list[object] = []
+        self.answer = WELCOME
+        self.told = []
 
-    def take_answer(self, link: Outgoing, answer: Welcome | Refusal) -> bool:
+    def take_answer(self, link, answer):
         self.told.append(answer)
         return self.accepts
 
-    def take_end(self, link: Outgoing, reason: str) -> None:
+    def take_end(self, link, reason):
         self.told.append(reason)
 
-    def admit(self, link: Incoming) -> bool:
+    def admit(self, link):
         return self.has_room
 
-    def judge(self, link: Incoming, hello: Hello) -> Welcome | Refusal:
+    def judge(self, link, hello):
         self.told.append(hello)
         return self.answer
 
-    def deliver(self, peer_id: str, message: Message) -> None:
+    def deliver(self, peer_id, message):
         self.told.append((peer_id, message))
 
-    def complain(self, link: Incoming, reason: str) -> None:
+    def complain(self, link, reason):
         self.told.append(reason)
 
-    def forget(self, link: Incoming) -> None:
+    def forget(self, link):
         self.told.append("forgotten")
 
 
-def dialled(owner: Owner) -> tuple[Outgoing, MemoryConnection]:
+def dialled(owner):
     link = Outgoing("server1", partial(Greeter("server2").hello, "server1"), owner)
     connection = MemoryConnection(link)
     link.on_made(connection)
     return link, connection
 
 
-def accepted(owner: Owner, clock: Clock) -> tuple[Incoming, MemoryConnection]:
+def accepted(owner, clock):
     link = Incoming(owner, clock)
     connection = MemoryConnection(link)
     connection.other = MemoryConnection(Stranger())

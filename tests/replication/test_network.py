@@ -4,7 +4,6 @@ import socket
 import pytest
 
 from nodestate.errors import ConfigError
-from nodestate.ports import Connection
 from nodestate.replication.network import SystemNetwork
 
 LOOPBACK = "127.0.0.1"
@@ -14,25 +13,25 @@ DEADLINE_S = 5.0
 class Recorder:
     """A handler that keeps what it is told, and lets a test wait for it."""
 
-    def __init__(self) -> None:
-        self.connection: Connection | None = None
+    def __init__(self):
+        self.connection = None
         self.received = b""
         self.lost_count = 0
         self.changed = asyncio.Event()
 
-    def on_made(self, connection: Connection) -> None:
+    def on_made(self, connection):
         self.connection = connection
         self.changed.set()
 
-    def on_bytes(self, data: bytes) -> None:
+    def on_bytes(self, data):
         self.received += data
         self.changed.set()
 
-    def on_lost(self) -> None:
+    def on_lost(self):
         self.lost_count += 1
         self.changed.set()
 
-    async def until(self, length: int = 0, lost_count: int = 0) -> None:
+    async def until(self, length=0, lost_count=0):
         async with asyncio.timeout(DEADLINE_S):
             while (
                 self.connection is None
@@ -43,7 +42,7 @@ class Recorder:
                 await self.changed.wait()
 
 
-async def connected() -> tuple[Recorder, Recorder, Connection]:
+async def connected():
     network, accepted, dialled = SystemNetwork(), Recorder(), Recorder()
     listener = await network.listen(LOOPBACK, 0, lambda: accepted)
     connection = await network.connect(
@@ -100,7 +99,7 @@ async def test_aborting_is_heard_on_both_sides_once():
 
 async def test_small_writes_are_not_held_back():
     accepted, _, connection = await connected()
-    transport = connection._transport  # type: ignore[attr-defined]  # the real one's
+    transport = connection._transport  # the real one's
     raw = transport.get_extra_info("socket")
 
     assert raw.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY) == 1

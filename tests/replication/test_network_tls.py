@@ -7,23 +7,16 @@ import asyncio
 import contextlib
 import socket
 import ssl
-from collections.abc import AsyncIterator
 
 import pytest
 import pytest_asyncio
 import uvloop
-from typing_extensions import override
 
 from nodestate.client_tls import client_context
 from nodestate.errors import PeerRefusedError
-from nodestate.ports import Connection, ConnectionHandler
 from nodestate.raft.messages import PROTOCOL_VERSION, Hello, encode_frame
 from nodestate.replication import network as network_module
-from nodestate.replication.network import (
-    TLS_HANDSHAKES_MAX,
-    SystemListener,
-    SystemNetwork,
-)
+from nodestate.replication.network import TLS_HANDSHAKES_MAX, SystemNetwork
 from nodestate.secret import Secret, new_cluster_key
 from nodestate.settings import ServerConfig, peer_dns_name
 from nodestate.tls import PeerTls
@@ -34,7 +27,7 @@ from tests.replication.test_network import DEADLINE_S, Recorder
 KEY, OTHER_KEY = new_cluster_key(), new_cluster_key()
 
 
-def keyed(name: str, *keys: str) -> PeerTls:
+def keyed(name, *keys):
     return PeerTls(
         ServerConfig(name=name, cluster_keys=Secret(" ".join(keys or [KEY])))
     )
@@ -43,32 +36,31 @@ def keyed(name: str, *keys: str) -> PeerTls:
 class Site:
     """A server's network that listens: who was let through, how many were refused."""
 
-    def __init__(self, tls: PeerTls) -> None:
-        self.accepted: list[Recorder] = []
+    def __init__(self, tls):
+        self.accepted = []
         self.refused_count = 0
         self.changed = asyncio.Event()
         self.network = SystemNetwork(tls, count_refused=self._count)
-        self.listener: SystemListener | None = None
+        self.listener = None
 
-    async def start(self) -> int:
+    async def start(self):
         self.listener = await self.network.listen(HOST, 0, self._accept)
         return self.port
 
     @property
-    def port(self) -> int:
-        assert self.listener is not None
+    def port(self):
         return self.listener.port()
 
-    def _accept(self) -> ConnectionHandler:
+    def _accept(self):
         self.accepted.append(Recorder())
         self.changed.set()
         return self.accepted[-1]
 
-    def _count(self) -> None:
+    def _count(self):
         self.refused_count += 1
         self.changed.set()
 
-    async def until(self, *, accepted: int = 0, refused: int = 0) -> None:
+    async def until(self, *, accepted=0, refused=0):
         async with asyncio.timeout(DEADLINE_S):
             while len(self.accepted) < accepted or self.refused_count < refused:
                 self.changed.clear()
@@ -76,15 +68,14 @@ class Site:
 
 
 @pytest_asyncio.fixture
-async def site() -> AsyncIterator[Site]:
+async def site():
     site = Site(keyed("server1"))
     await site.start()
     yield site
     await end(site)
 
 
-async def end(site: Site) -> None:
-    assert site.listener is not None
+async def end(site):
     await site.listener.close()
     for recorder in site.accepted:
         if recorder.connection is not None and not recorder.lost_count:
@@ -92,7 +83,7 @@ async def end(site: Site) -> None:
             await recorder.until(lost_count=1)
 
 
-async def dial(port: int, tls: PeerTls | None = None) -> tuple[Recorder, Connection]:
+async def dial(port, tls=None):
     recorder = Recorder()
     connection = await SystemNetwork(tls or keyed("server2")).connect(
         HOST, port, recorder, deadline_s=DEADLINE_S
@@ -100,7 +91,7 @@ async def dial(port: int, tls: PeerTls | None = None) -> tuple[Recorder, Connect
     return recorder, connection
 
 
-async def assert_a_peer_still_gets_through(site: Site) -> None:
+async def assert_a_peer_still_gets_through(site):
     count = len(site.accepted)
     dialled, connection = await dial(site.port, keyed("server3"))
     connection.write(b"still here")
@@ -119,7 +110,6 @@ async def test_both_ends_know_who_the_other_is(site):
 
     connection.write(b"question")
     await accepted.until(8)
-    assert accepted.connection is not None
     accepted.connection.write(b"answer")
     await dialled.until(6)
 
@@ -166,7 +156,7 @@ def test_large_frames_arrive_whole_and_what_waits_is_known(run):
     frame = bytes(range(256)) * (32 << 10)  # 8 MiB
     count = 4
 
-    async def converse() -> tuple[int, int, bool]:
+    async def converse():
         site = Site(keyed("server1"))
         dialled, connection = await dial(await site.start())
         await site.until(accepted=1)
@@ -193,7 +183,7 @@ def test_large_frames_arrive_whole_and_what_waits_is_known(run):
 
 
 @pytest_asyncio.fixture
-async def proxy(site: Site) -> AsyncIterator[Proxy]:
+async def proxy(site):
     proxy = Proxy(site.port)
     yield proxy
     await proxy.close()
@@ -202,12 +192,12 @@ async def proxy(site: Site) -> AsyncIterator[Proxy]:
 class Tampering:
     """What is done to the second of three records."""
 
-    def __init__(self, name: str) -> None:
+    def __init__(self, name):
         self._name = name
         self._held = b""
         self._count = 0
 
-    def __call__(self, record: bytes) -> list[bytes]:
+    def __call__(self, record):
         self._count += 1
         if self._count == 1:
             self._held = record
@@ -286,7 +276,7 @@ async def test_a_handshake_that_is_changed_on_the_way_comes_to_nothing(
 ):
     count = 0
 
-    def edit(record: bytes) -> list[bytes]:
+    def edit(record):
         nonlocal count
         count += 1
         if count - 1 == record_number:
@@ -307,9 +297,7 @@ async def test_a_handshake_that_is_changed_on_the_way_comes_to_nothing(
 
 async def test_a_connection_that_leads_back_is_refused():
     class Mirror(Recorder):
-        @override
-        def on_bytes(self, data: bytes) -> None:
-            assert self.connection is not None
+        def on_bytes(self, data):
             self.connection.write(data)
 
     mirror = Mirror()
@@ -325,7 +313,7 @@ async def test_a_connection_that_leads_back_is_refused():
 # Strangers
 
 
-async def knock(port: int, context: ssl.SSLContext) -> bytes:
+async def knock(port, context):
     """Shake hands, say something, and return what is answered before the end."""
     try:
         reader, writer = await asyncio.open_connection(
@@ -337,9 +325,7 @@ async def knock(port: int, context: ssl.SSLContext) -> bytes:
     return await heard_until_the_end(reader, writer)
 
 
-async def heard_until_the_end(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-) -> bytes:
+async def heard_until_the_end(reader, writer):
     heard = b""
     with contextlib.suppress(OSError):
         heard = await reader.read()
@@ -349,7 +335,7 @@ async def heard_until_the_end(
     return heard
 
 
-def stranger(tmp_path, kind: str) -> ssl.SSLContext:
+def stranger(tmp_path, kind):
     ca, other = make_authority(), make_authority()
     pairs = {
         "of another authority": server_pair(other, "server2"),
@@ -425,7 +411,7 @@ async def test_a_server_with_another_key_is_refused_by_either_end(site):
 async def test_a_certificate_that_is_not_taken_is_told_to_who_showed_it():
     # It trusts our key, too, so that only we have something to object to.
     site = Site(keyed("server1", KEY))
-    lines: list[int] = []
+    lines = []
     recorder = Recorder()
     dialling = SystemNetwork(
         keyed("server2", OTHER_KEY, KEY), count_refused=lambda: lines.append(1)
@@ -480,7 +466,6 @@ async def test_a_server_with_tls_does_not_settle_for_less():
     listener = await SystemNetwork().listen(HOST, 0, lambda: plain)
     dialling = asyncio.create_task(dial(listener.port()))
     await plain.until(100)
-    assert plain.connection is not None
     plain.connection.write(b"\x00\x00\x00\x05hello")
 
     with pytest.raises(ConnectionError, match="wrong version number"):
@@ -493,14 +478,14 @@ async def test_a_server_with_tls_does_not_settle_for_less():
 # Half open
 
 
-async def silent(port: int) -> socket.socket:
+async def silent(port):
     caller = socket.socket()
     caller.setblocking(False)
     await asyncio.get_running_loop().sock_connect(caller, (HOST, port))
     return caller
 
 
-async def heard(caller: socket.socket) -> bytes:
+async def heard(caller):
     """Return the first byte, or nothing if it is the end that comes."""
     async with asyncio.timeout(DEADLINE_S):
         return await asyncio.get_running_loop().sock_recv(caller, 1)
@@ -548,7 +533,7 @@ async def test_a_flood_of_half_open_connections_keeps_no_peer_out(site, monkeypa
 async def test_a_flood_costs_the_address_that_it_comes_from(site, monkeypatch):
     monkeypatch.setattr(network_module, "TLS_HANDSHAKE_S_MAX", 600)
 
-    def from_address(host: str) -> socket.socket:
+    def from_address(host):
         caller = socket.socket()
         caller.bind((host, 0))
         caller.setblocking(False)
@@ -572,7 +557,6 @@ async def test_a_listener_that_closes_ends_what_is_half_open(site, monkeypatch):
     dialled, connection = await dial(site.port)
     await site.until(accepted=1)
 
-    assert site.listener is not None
     await site.listener.close()
 
     assert await heard(caller) == b""
@@ -596,8 +580,7 @@ async def test_dialling_who_says_nothing_ends_in_time():
 
 async def test_dialling_who_hangs_up_is_an_os_error():
     class Rude(Recorder):
-        @override
-        def on_made(self, connection: Connection) -> None:
+        def on_made(self, connection):
             connection.abort()
 
     listener = await SystemNetwork().listen(HOST, 0, Rude)

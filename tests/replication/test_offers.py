@@ -1,12 +1,11 @@
 """Snapshots on their way: chunk by chunk, no faster than may be, and not for ever."""
 
 import asyncio
-from typing import Any, cast
 
 import pytest
 
 from nodestate.errors import JournalError
-from nodestate.raft.messages import CHUNK_BYTES_MAX, SnapshotChunk, SnapshotReply
+from nodestate.raft.messages import CHUNK_BYTES_MAX, SnapshotReply
 from nodestate.replication.snapshot_transfer import (
     ATTEMPTS_MAX,
     BACKOFF_S_MAX,
@@ -30,13 +29,13 @@ TERM = 3
 class Leader:
     """A sender, its store, and what it sent; a test plays the peers."""
 
-    def __init__(self, bytes_per_s_max: int = FAST) -> None:
+    def __init__(self, bytes_per_s_max=FAST):
         self.store, self.tasks = FakeStore(), RunningTasks()
         self.clock = FakeClock(began_s=-1e6)
         self.metrics, self.logger = FakeMetrics(), RecordingLogger()
-        self.chunks: list[SnapshotChunk] = []
-        self.peers: list[str] = []
-        self.installed: list[tuple[str, int]] = []
+        self.chunks = []
+        self.peers = []
+        self.installed = []
         self.is_up = True
         self.sender = SnapshotSender(
             self.store,
@@ -46,28 +45,22 @@ class Leader:
             clock=self.clock,
             spawner=self.tasks,
             metrics=self.metrics,
-            logger=cast(Any, self.logger),
+            logger=self.logger,
         )
 
-    def _send(self, peer_id: str, message: Any) -> bool:
+    def _send(self, peer_id, message):
         if self.is_up:
             self.peers.append(peer_id)
             self.chunks.append(message)
         return self.is_up
 
-    async def offer(self, peer_id: str = "B", term: int = TERM) -> None:
+    async def offer(self, peer_id="B", term=TERM):
         self.sender.offer(peer_id, term)
         await settle()
 
     async def answer(
-        self,
-        received_bytes: int,
-        *,
-        to: int = -1,
-        peer_id: str = "B",
-        is_installed: bool = False,
-        reason: str = "",
-    ) -> None:
+        self, received_bytes, *, to=-1, peer_id="B", is_installed=False, reason=""
+    ):
         chunk = self.chunks[to]
         self.sender.on_reply(
             peer_id,
@@ -77,15 +70,15 @@ class Leader:
         )
         await settle()
 
-    def offsets(self) -> list[int]:
+    def offsets(self):
         return [chunk.offset for chunk in self.chunks]
 
-    def is_sending(self) -> bool:
+    def is_sending(self):
         return self.tasks.running() > 0
 
 
 @pytest.fixture
-def leader() -> Leader:
+def leader():
     leader = Leader()
     leader.store.put(50, SIZE, term=2)
     return leader
@@ -296,7 +289,7 @@ async def test_stopped_in_the_middle_of_a_read_it_sends_nothing(leader):
 async def test_stopped_in_the_middle_of_a_read_that_fails_it_blames_nobody(leader):
     reading = asyncio.Event()
 
-    async def fail() -> None:
+    async def fail():
         await reading.wait()
         raise JournalError("the disk is gone")
 

@@ -1,7 +1,6 @@
 """Who is let in, where members are by the log and by their own word, and who has to go."""
 
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 import structlog
@@ -69,8 +68,8 @@ class Engine:
         self.members = Configuration(members)
         self.index = 5
         self.leader = "B"
-        self.followed: set[str] = set()
-        self.contact_s: float | None = 0.0
+        self.followed = set()
+        self.contact_s = 0.0
         self.commit = 10
 
     def configuration(self):
@@ -109,10 +108,10 @@ class Server:
         self.clock = FakeClock()
         self.network = MemoryNetwork()
         self.tasks = TaskList()
-        self.formed: list[Formation] = []
+        self.formed = []
         self.is_caught_up = True
         self.disk = disk or MemoryDisk()
-        self.engine: Any = None
+        self.engine = None
         self.peers = Peers(
             config_of(*(names or ("A", "B")), **settings),
             disk=self.disk,
@@ -472,7 +471,6 @@ async def test_a_server_that_was_removed_is_hung_up_on_after_a_while():
     server.peers.forget_strangers()
     await server.clock.step(FAREWELL_S / 2)
     server.peers.forget_strangers()
-    assert server.peers._transport is not None
     assert "D" in server.peers._transport.peer_ids()
 
     await server.clock.step(FAREWELL_S)
@@ -486,7 +484,7 @@ async def test_a_server_that_is_alone_listens_to_nobody():
     await server.start(member("A"))
 
     assert server.network.accepts == {}
-    assert not server.peers.send("B", SimpleNamespace())  # type: ignore[arg-type]
+    assert not server.peers.send("B", SimpleNamespace())
     assert not server.peers.is_connected("B")
     await server.stop()
 

@@ -234,7 +234,7 @@ def test_a_leaders_refusal_is_tried_again():
             follower = await follower_of(cluster)
             leader = cluster.leader()
             real = leader.replica.appender.on_proposal
-            refusals: list[object] = []
+            refusals = []
 
             def refuse_once(peer_id, proposal):
                 if refusals:

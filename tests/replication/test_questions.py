@@ -1,8 +1,6 @@
 """Questions to the leader: each is answered, certainly not taken, or unknown; never lost."""
 
 import asyncio
-from collections.abc import Coroutine
-from typing import Any
 
 import pytest
 
@@ -23,11 +21,11 @@ DEADLINE_S = 2.0
 class Wire:
     """Keeps what is sent, while it is up."""
 
-    def __init__(self) -> None:
-        self.sent: list[tuple[str, Any]] = []
+    def __init__(self):
+        self.sent = []
         self.is_up = True
 
-    def send(self, peer_id: str, message: Any) -> bool:
+    def send(self, peer_id, message):
         if self.is_up:
             self.sent.append((peer_id, message))
         return self.is_up
@@ -36,13 +34,13 @@ class Wire:
 class Tasks:
     """Keeps what was started, to be run by hand."""
 
-    def __init__(self) -> None:
-        self.waiting: list[Coroutine[Any, Any, None]] = []
+    def __init__(self):
+        self.waiting = []
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None], *, name: str) -> None:
+    def spawn(self, coroutine, *, name):
         self.waiting.append(coroutine)
 
-    async def run(self) -> None:
+    async def run(self):
         while self.waiting:
             await self.waiting.pop()
 
@@ -50,45 +48,45 @@ class Tasks:
 class Engine:
     """Knows who leads; this is server1."""
 
-    def __init__(self, leader_id: str | None) -> None:
+    def __init__(self, leader_id):
         self._leader_id = leader_id
 
-    def leader_id(self) -> str | None:
+    def leader_id(self):
         return self._leader_id
 
-    def is_leader(self) -> bool:
+    def is_leader(self):
         return self._leader_id == "server1"
 
 
 class Desk:
     """One server's questions, with a wire, a clock and tasks of its own."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.wire, self.clock, self.tasks = Wire(), FakeClock(), Tasks()
         self.questions = Questions(
             send=self.wire.send, clock=self.clock, spawner=self.tasks
         )
 
-    def follow(self, leader_id: str | None) -> None:
-        engine: Any = Engine(leader_id)
+    def follow(self, leader_id):
+        engine = Engine(leader_id)
         self.questions.attach(engine)
 
-    def ask(self) -> asyncio.Task[bytes]:
+    def ask(self):
         return asyncio.ensure_future(
             self.questions.ask("server2", b"who?", deadline_s=DEADLINE_S)
         )
 
 
 @pytest.fixture
-def desk() -> Desk:
+def desk():
     return Desk()
 
 
-async def echo(body: bytes) -> bytes:
+async def echo(body):
     return b"answer to " + body
 
 
-async def asked(desk: Desk) -> tuple[asyncio.Task[bytes], int]:
+async def asked(desk):
     """Ask, and return the task and the id that the question went out under."""
     task = desk.ask()
     await asyncio.sleep(0)
@@ -206,7 +204,7 @@ async def test_what_needs_no_waiting_is_answered_at_once(desk):
 
 
 async def test_leadership_lost_on_the_way_is_said(desk):
-    async def lose(body: bytes) -> bytes:
+    async def lose(body):
         raise NoLeaderError("lost it")
 
     desk.questions.answer_with(lose)
@@ -221,7 +219,7 @@ async def test_leadership_lost_on_the_way_is_said(desk):
 async def test_what_may_have_had_an_effect_is_not_called_refused(desk, error):
     """And ends no server, whatever it is."""
 
-    async def fail(body: bytes) -> bytes:
+    async def fail(body):
         raise error
 
     desk.questions.answer_with(fail)

@@ -1,7 +1,6 @@
 """Rounds that many reads share, and none that began too late for it."""
 
 import asyncio
-from typing import Any
 
 import pytest
 
@@ -117,7 +116,7 @@ class Follower:
         self.answers = []
         self.applied = 0
         self.waits = 0
-        replica: Any = self
+        replica = self
         self.reads = Reads(replica, clock=self.clock, spawner=TaskList())
         self.engine = self
 

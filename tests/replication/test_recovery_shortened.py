@@ -35,7 +35,7 @@ from tests.replication.journals import (
 FIRST, SECOND, THIRD = (segment_name(number) for number in (1, 2, 3))
 
 
-async def long_journal() -> MemoryDisk:
+async def long_journal():
     """Have 19 entries of term 1, four to a segment."""
     disk = MemoryDisk()
     await written(disk, *([*entries(i, 1, body=b"s" * 400)] for i in range(1, 20)))
@@ -278,7 +278,7 @@ def test_a_first_version_segment_that_begins_above_the_snapshot_is_refused():
     assert "needs a snapshot up to index 13" in refuses(disk, LogBase(12, 3))
 
 
-def first_version_segment(number: int, *changes: tuple[Kind, bytes]) -> MemoryDisk:
+def first_version_segment(number, *changes):
     """Have one segment of the first version, whose changes follow position 50."""
     header = struct.pack("<IQQQB", 1, number, SEGMENT_BYTES, 7, 1) + b"server2"
     data = b""

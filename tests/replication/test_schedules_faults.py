@@ -5,7 +5,6 @@ Each is named with the letter that the audit of the stock package gave it.
 
 import asyncio
 import random
-from typing import Any, cast
 
 import pytest
 
@@ -20,7 +19,7 @@ from nodestate.raft.messages import SnapshotReply
 from nodestate.replication.snapshotting import Capture, Compactor, Limits
 from nodestate.storage.journal import recover, segment_name
 from nodestate.storage.records import RECORD_BYTES_MIN, LogBase
-from nodestate.storage.snapshots import SnapshotMeta, SnapshotStore
+from nodestate.storage.snapshots import SnapshotStore
 from nodestate.testing.simulated import loop
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.fakes import FakeClock, FakeMetrics, settle
@@ -203,7 +202,7 @@ SNAPSHOT_INDEX = 10
 LAST_INDEX = 40
 
 
-async def filled_journal(disk: MemoryDisk):
+async def filled_journal(disk):
     """Return a journal in several segments, with a term and a vote, all durable."""
     journal = open_journal(disk)
     async with writing(journal):
@@ -286,7 +285,7 @@ async def test_a_vote_that_cannot_be_read_stops_the_start():
     assert recover(disk).hard_state == (7, "C")
 
 
-async def one_server_with_a_snapshot(cluster) -> str:
+async def one_server_with_a_snapshot(cluster):
     """Let a server write a snapshot and shorten its log; return the snapshot's name."""
     server = await leader_of(cluster)
     for number in range(30):
@@ -375,7 +374,7 @@ def test_what_a_follower_says_of_a_snapshot_vouches_for_no_entry():
     assert a.match_index("C") == snapshot_index
 
 
-async def save_no_events(_: SnapshotMeta) -> None:
+async def save_no_events(_):
     """There are none here."""
 
 
@@ -384,8 +383,8 @@ async def test_a_follower_a_little_behind_needs_no_snapshot():
     disk, tail = MemoryDisk(), 8
     journal = open_journal(await filled_journal(disk))
     tasks = RunningTasks()
-    needed: list[str] = []
-    sent: list[Any] = []
+    needed = []
+    sent = []
     compactor = Compactor(
         Limits(entries_max=1000, bytes_max=1 << 30, tail_entries=tail),
         capture=lambda: Capture(meta(LAST_INDEX, 3), State()),
@@ -396,21 +395,20 @@ async def test_a_follower_a_little_behind_needs_no_snapshot():
         clock=FakeClock(),
         spawner=tasks,
         metrics=FakeMetrics(),
-        logger=cast(Any, RecordingLogger()),
+        logger=RecordingLogger(),
     )
     segment_count = journal.segment_count()
 
     assert (await compactor.write_now()).index == LAST_INDEX
     await settle()
 
-    def send(_: str, message: Any) -> bool:
+    def send(_, message):
         sent.append(message)
         return True
 
     followers = Followers(journal, send, lambda _: True, needed.append)
     followers.set_members({"C": "iC"}, 0.0)
     behind = followers.get("C")
-    assert behind is not None
     behind.next_index = LAST_INDEX - tail + 2
     leader = LeaderState(term=3, commit_index=LAST_INDEX, is_sure=True, now_s=0.0)
     followers.send(leader, is_heartbeat_due=False, is_round=False)
@@ -446,7 +444,7 @@ def test_a_proposal_that_could_not_be_sent_is_not_waited_for():
     loop.run(main())
 
 
-async def write_until_the_log_is_shortened(cluster, server) -> None:
+async def write_until_the_log_is_shortened(cluster, server):
     for number in range(60):
         await server.proposer.propose(
             registration(NodeKey(f"other{number}")), deadline_s=2.0

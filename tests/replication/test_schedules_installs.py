@@ -7,19 +7,15 @@ leader's state was; and once nothing goes wrong any more, it gets there.
 import asyncio
 import errno
 import random
-from collections.abc import Callable, Coroutine
-from typing import Any, cast
 
 import msgspec
 import pytest
 
-from nodestate.clock import Timer
 from nodestate.fsm.snapshot import digest
 from nodestate.fsm.state import State
-from nodestate.raft.messages import SnapshotChunk, SnapshotReply
 from nodestate.replication import snapshot_transfer
 from nodestate.replication.snapshot_transfer import SnapshotReceiver, SnapshotSender
-from nodestate.storage.snapshots import SnapshotInfo, SnapshotMeta, SnapshotStore
+from nodestate.storage.snapshots import SnapshotMeta, SnapshotStore
 from nodestate.testing.simulated.disk import MemoryDisk
 from nodestate.testing.simulated.loop import run
 from tests.fakes import FakeMetrics
@@ -35,7 +31,7 @@ SEEDS = 40
 OLD, NEW, NEWEST = 100, 200, 300
 
 
-def state_at(index: int) -> State:
+def state_at(index):
     state = State()
     for number in range(index // 4):
         serial = f"{index}-{number}"
@@ -44,37 +40,37 @@ def state_at(index: int) -> State:
     return state
 
 
-def meta(index: int) -> SnapshotMeta:
+def meta(index):
     return SnapshotMeta(index=index, term=2, configuration=b"m", cluster_id="c")
 
 
 class Process:
     """One start of a server: its time and its tasks end with it."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.is_dead = False
-        self.tasks: list[asyncio.Task[None]] = []
+        self.tasks = []
 
-    def monotonic_s(self) -> float:
+    def monotonic_s(self):
         return asyncio.get_running_loop().time()
 
-    def now_ns(self) -> int:
+    def now_ns(self):
         return round(self.monotonic_s() * 1e9)
 
-    async def sleep(self, seconds: float) -> None:
+    async def sleep(self, seconds):
         await asyncio.sleep(seconds)
 
-    def call_later(self, seconds: float, callback: Callable[[], None]) -> Timer:
+    def call_later(self, seconds, callback):
         return asyncio.get_running_loop().call_later(seconds, self._run, callback)
 
-    def _run(self, callback: Callable[[], None]) -> None:
+    def _run(self, callback):
         if not self.is_dead:
             callback()
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None], *, name: str) -> None:
+    def spawn(self, coroutine, *, name):
         self.tasks.append(asyncio.ensure_future(coroutine))
 
-    async def die(self) -> None:
+    async def die(self):
         self.is_dead = True
         for task in self.tasks:
             task.cancel()
@@ -86,23 +82,23 @@ class Process:
 
 
 class Leader:
-    def __init__(self, world: "World", name: str, disk: MemoryDisk) -> None:
+    def __init__(self, world, name, disk):
         self.name, self.disk, self.process = name, disk, Process()
         self.store = SnapshotStore(disk, self.process)
         self.sender = SnapshotSender(
             self.store,
-            send=lambda _, chunk: world.send_chunk(self, cast(SnapshotChunk, chunk)),
+            send=lambda _, chunk: world.send_chunk(self, chunk),
             on_installed=lambda _, index: world.on_installed(index),
             bytes_per_s_max=1 << 20,
             clock=self.process,
             spawner=self.process,
             metrics=FakeMetrics(),
-            logger=cast(Any, RecordingLogger()),
+            logger=RecordingLogger(),
         )
 
 
 class Follower:
-    def __init__(self, world: "World", disk: MemoryDisk) -> None:
+    def __init__(self, world, disk):
         self.world, self.disk, self.process = world, disk, Process()
         self.store = SnapshotStore(disk, self.process)
         newest = self.store.newest()
@@ -117,13 +113,13 @@ class Follower:
             clock=self.process,
             spawner=self.process,
             metrics=FakeMetrics(),
-            logger=cast(Any, RecordingLogger()),
+            logger=RecordingLogger(),
         )
 
-    def _install(self, info: SnapshotInfo, state: State) -> None:
+    def _install(self, info, state):
         self.commit_index, self.state = info.index, state
 
-    def _reply(self, leader: str, reply: SnapshotReply) -> None:
+    def _reply(self, leader, reply):
         if reply.is_installed:
             assert self.commit_index >= reply.index
             assert digest(self.state) == self.world.digests[self.commit_index]
@@ -134,7 +130,7 @@ class Follower:
 class World:
     """Two that may lead, one that follows, and the links between them."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed):
         self.rng = random.Random(seed)
         self.digests = {i: digest(state_at(i)) for i in (OLD, NEW, NEWEST)}
         self.acknowledged_index = 0
@@ -143,20 +139,20 @@ class World:
         self.connection = 0
         self.damage_count = 0
 
-    async def start(self) -> None:
+    async def start(self):
         self.leaders = [Leader(self, name, self.new_disk()) for name in "AC"]
         for leader in self.leaders:
             await leader.store.write(meta(OLD), state_at(OLD))
         self.leading = self.leaders[0]
         self.follower = Follower(self, self.new_disk())
 
-    def new_disk(self) -> MemoryDisk:
-        async def delay() -> None:
+    def new_disk(self):
+        async def delay():
             await asyncio.sleep(self.rng.uniform(0, 0.3))
 
         return MemoryDisk(delay=delay)
 
-    def send_chunk(self, leader: Leader, chunk: SnapshotChunk) -> bool:
+    def send_chunk(self, leader, chunk):
         if not self.is_up or leader is not self.leading:
             return False
         if self.damage_count > 0 and chunk.data:
@@ -167,15 +163,15 @@ class World:
         self._later(lambda: self.follower.receiver.on_chunk(leader.name, chunk))
         return True
 
-    def send_reply(self, leader_name: str, reply: SnapshotReply) -> None:
+    def send_reply(self, leader_name, reply):
         if self.is_up and leader_name == self.leading.name:
             self._later(lambda: self.leading.sender.on_reply("B", reply))
 
-    def _later(self, deliver: Callable[[], None]) -> None:
+    def _later(self, deliver):
         """Deliver while the connection is the same; sometimes so late that it is tried again."""
         connection = self.connection
 
-        def arrive() -> None:
+        def arrive():
             if connection == self.connection:
                 deliver()
 
@@ -184,15 +180,15 @@ class World:
         )
         asyncio.get_running_loop().call_later(delay_s, arrive)
 
-    def on_installed(self, index: int) -> None:
+    def on_installed(self, index):
         assert self.acknowledged_index >= index
         self.installed_index = index
 
-    def lacks_something(self) -> bool:
+    def lacks_something(self):
         newest = self.leading.store.newest()
         return newest is not None and self.follower.commit_index < newest.index
 
-    async def run_engine(self) -> None:
+    async def run_engine(self):
         while True:
             if self.is_up and self.lacks_something():
                 self.leading.sender.offer("B", TERM)
@@ -202,19 +198,19 @@ class World:
                     if task.done() and not task.cancelled():
                         task.result()
 
-    def processes(self) -> list[Process]:
+    def processes(self):
         return [self.follower.process, *(leader.process for leader in self.leaders)]
 
     # Faults
 
-    async def lose_connection(self) -> None:
+    async def lose_connection(self):
         self.connection += 1
         self.leading.sender.on_disconnected("B")
         self.is_up = False
         await asyncio.sleep(self.rng.uniform(0, 5))
         self.is_up = True
 
-    async def crash_follower(self) -> None:
+    async def crash_follower(self):
         self.connection += 1
         self.leading.sender.on_disconnected("B")
         disk = self.follower.disk
@@ -232,7 +228,7 @@ class World:
                 digest(self.follower.state) == self.digests[self.follower.commit_index]
             )
 
-    async def restart_leader(self) -> None:
+    async def restart_leader(self):
         self.connection += 1
         at = self.leaders.index(self.leading)
         self.leading.disk.kill()
@@ -242,11 +238,11 @@ class World:
             self, self.leading.name, self.leading.disk
         )
 
-    async def change_leader(self) -> None:
+    async def change_leader(self):
         self.leading.sender.stop()
         self.leading = self.leaders[1 - self.leaders.index(self.leading)]
 
-    async def write_newer(self) -> None:
+    async def write_newer(self):
         newest = self.leading.store.newest()
         assert newest is not None
         if newest.index < NEWEST:
@@ -254,19 +250,19 @@ class World:
             await self.leading.store.write(meta(index), state_at(index))
             await self.leading.store.prune(1)
 
-    async def fill_disk(self) -> None:
+    async def fill_disk(self):
         disk = self.follower.disk
         disk.failing["write"] = errno.ENOSPC
         await asyncio.sleep(self.rng.uniform(0, 5))
         disk.failing.clear()
 
-    async def damage_chunk(self) -> None:
+    async def damage_chunk(self):
         self.damage_count += 1
 
-    async def let_go(self) -> None:
+    async def let_go(self):
         self.follower.receiver.abandon()
 
-    def faults(self) -> list[Callable[[], Coroutine[Any, Any, None]]]:
+    def faults(self):
         return [
             self.lose_connection,
             self.crash_follower,
@@ -279,7 +275,7 @@ class World:
         ]
 
 
-async def play(seed: int) -> None:
+async def play(seed):
     world = World(seed)
     await world.start()
     engine = asyncio.ensure_future(world.run_engine())
@@ -294,7 +290,6 @@ async def play(seed: int) -> None:
             break
         await asyncio.sleep(1.0)
     newest = world.leading.store.newest()
-    assert newest is not None
     assert world.follower.commit_index >= newest.index, "never got there"
     assert digest(world.follower.state) == world.digests[world.follower.commit_index]
     # The answer is on its way; what it promised outlives the power cut at this moment.

@@ -435,7 +435,7 @@ def test_the_best_successor_is_one_that_was_heard_of_and_has_most():
 
 
 def begin_read(server):
-    found: list[int | None] = []
+    found = []
     server.engine.begin_read(found.append)
     return found
 
@@ -552,7 +552,6 @@ def test_a_follower_behind_the_log_is_left_to_a_snapshot_and_kept_alive():
     assert c.journal.last_index() < a.journal.base_index()
     assert c.engine.leader_id() == "A"
     follower = a.engine.follower("C")
-    assert follower is not None
     assert follower[1] < TIMEOUTS.election_s_min
 
 
@@ -596,7 +595,6 @@ def test_who_takes_a_snapshot_is_alive_to_its_leader():
     a.tick()
 
     follower = a.engine.follower("B")
-    assert follower is not None
     assert follower[1] == 0.0
     assert a.snapshot_replies
 

@@ -72,7 +72,7 @@ def test_reads_are_confirmed_while_disks_hang():
     committed = a.engine.commit_index()
     a.propose("v")
     beat_without_disks(cluster, a, "BC", 3)
-    confirmed: list[int | None] = []
+    confirmed = []
 
     a.engine.begin_read(confirmed.append)
     a.step()

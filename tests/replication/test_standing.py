@@ -1,7 +1,5 @@
 """What is found out once a moment, and again when something may have changed."""
 
-from typing import Any
-
 from nodestate.ports import Role
 from nodestate.replication.replica import STATUS_S_MAX, StatusCache
 from tests.fakes import FakeClock
@@ -10,7 +8,7 @@ from tests.fakes import FakeClock
 class Engine:
     def __init__(self):
         self.looks = 0
-        self.leader: str | None = "B"
+        self.leader = "B"
         self.is_leading = False
         self.is_sure = True
 
@@ -42,7 +40,7 @@ class Engine:
 
 def standing():
     clock, engine = FakeClock(), Engine()
-    stand_in: Any = engine
+    stand_in = engine
     return StatusCache("A", clock), clock, engine, stand_in
 
 

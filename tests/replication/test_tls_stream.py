@@ -18,7 +18,7 @@ EU = PeerTls(ServerConfig(name="server2", region="eu", cluster_keys=Secret(KEY))
 HEADER_BYTES = 5
 
 
-def pair() -> tuple[TlsStream, TlsStream]:
+def pair():
     """Two ends that know each other: the one that accepted, the one that dialled."""
     accepted = TlsStream(ONE, is_accepting=True)
     dialled = TlsStream(TWO, is_accepting=False)
@@ -31,7 +31,7 @@ def pair() -> tuple[TlsStream, TlsStream]:
     return accepted, dialled
 
 
-def records(sealed: bytes) -> list[bytes]:
+def records(sealed):
     """Cut what is sent into the records of TLS."""
     found = []
     while sealed:
@@ -93,7 +93,7 @@ def test_a_changed_byte_ends_it_and_nothing_after_is_delivered(data):
     assert b"after" not in received
 
 
-def tampered(name: str, sent: list[bytes]) -> list[bytes]:
+def tampered(name, sent):
     one, two, three = sent
     return {
         "repeated": [one, one, two, three],
@@ -125,7 +125,7 @@ def tampered(name: str, sent: list[bytes]) -> list[bytes]:
 def test_records_out_of_their_place_are_refused(name, delivered):
     accepted, dialled = pair()
     sent = [dialled.seal(text) for text in (b"1", b"2", b"3")]
-    received: list[bytes] = []
+    received = []
 
     with pytest.raises(PeerRefusedError, match="TLS: "):
         received.extend(map(accepted.feed, tampered(name, sent)))

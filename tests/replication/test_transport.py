@@ -1,13 +1,10 @@
 import asyncio
-from collections.abc import AsyncIterator
 from itertools import pairwise
 
 import pytest
 import pytest_asyncio
-from typing_extensions import override
 
 from nodestate.errors import FrameError
-from nodestate.ports import Network
 from nodestate.raft.messages import (
     FRAME_BYTES_MAX,
     PROTOCOL_VERSION,
@@ -50,12 +47,7 @@ REFUSED = "nodestate_replication_connections_refused_total"
 class Server:
     """A transport with everything it was given."""
 
-    def __init__(
-        self,
-        network: Network,
-        server_id: str,
-        *peer_ids: str,
-    ) -> None:
+    def __init__(self, network, server_id, *peer_ids):
         self.server_id = server_id
         self.clock = FakeClock()
         self.greeter = Greeter(server_id)
@@ -75,17 +67,17 @@ class Server:
             metrics=self.metrics,
         )
 
-    def refused_count(self) -> float:
+    def refused_count(self):
         return self.metrics.counters[REFUSED].counts.get("", 0)
 
 
 @pytest.fixture
-def network() -> MemoryNetwork:
+def network():
     return MemoryNetwork()
 
 
 @pytest_asyncio.fixture
-async def pair(network: MemoryNetwork) -> AsyncIterator[tuple[Server, Server]]:
+async def pair(network):
     """Two servers that are connected."""
     one = Server(network, "server1", "server1", "server2")
     two = Server(network, "server2", "server1", "server2")
@@ -101,7 +93,7 @@ async def pair(network: MemoryNetwork) -> AsyncIterator[tuple[Server, Server]]:
 
 
 @pytest_asyncio.fixture
-async def lone(network: MemoryNetwork) -> AsyncIterator[Server]:
+async def lone(network):
     """A server whose peers are not there."""
     server = Server(network, "server1", "server1", "server2", "server3")
     await server.transport.start()
@@ -111,22 +103,19 @@ async def lone(network: MemoryNetwork) -> AsyncIterator[Server]:
     await server.tasks.end()
 
 
-def vote(term: int) -> RequestVote:
+def vote(term):
     return RequestVote(term, 0, 0)
 
 
-def hello_of(server_id: str, protocol: int = PROTOCOL_VERSION) -> bytes:
+def hello_of(server_id, protocol=PROTOCOL_VERSION):
     return encode_frame(Hello(protocol, server_id, "incarnation", None))
 
 
-async def stranger(
-    network: MemoryNetwork, *said: bytes, certified_name: str | None = None
-) -> Stranger:
+async def stranger(network, *said, certified_name=None):
     """Dial server1, perhaps with a server's certificate, and say something."""
     caller = Stranger()
     await network.connect(HOST, PORTS["server1"], caller, deadline_s=1)
     accepted = network.connections[-1].other
-    assert accepted is not None
     accepted.certified_name = certified_name
     for data in said:
         caller.say(data)
@@ -148,7 +137,7 @@ async def test_messages_reach_the_peer_in_order_and_with_their_sender(pair):
     assert one.inbox.changes == [("connected", "server2")]
 
 
-def hello_of_one() -> bytes:
+def hello_of_one():
     return encode_frame(Greeter("server1").hello("server2"))
 
 
@@ -183,7 +172,7 @@ async def test_a_peer_that_does_not_keep_up_is_sent_nothing_more(pair, network):
 
 
 async def test_dialling_backs_off_to_a_limit(lone, network):
-    def dials() -> int:
+    def dials():
         return int(network.dials[PORTS["server2"]])
 
     assert dials() == 1
@@ -582,12 +571,11 @@ async def test_a_peer_that_moved_is_dialled_elsewhere(lone, network):
 class DeadEnds(MemoryNetwork):
     """A network on which nothing comes back, not even a refusal."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         super().__init__()
         self.clock = FakeClock()
-        self.dialled_at_s: list[float] = []
+        self.dialled_at_s = []
 
-    @override
     async def connect(self, host, port, handler, *, deadline_s):
         self.dialled_at_s.append(self.clock.monotonic_s())
         await self.clock.sleep(deadline_s)

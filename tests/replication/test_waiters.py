@@ -3,7 +3,6 @@
 import asyncio
 
 import pytest
-from typing_extensions import override
 
 from nodestate.replication.replica import AppliedWaiters, ChangeWaiters
 from tests.fakes import FakeClock, settle
@@ -56,12 +55,10 @@ class CountedIndex(int):
 
     compared_count = 0
 
-    @override
     def __eq__(self, other):
         CountedIndex.compared_count += 1
         return int(self) == int(other)
 
-    @override
     def __lt__(self, other):
         CountedIndex.compared_count += 1
         return int(self) < int(other)

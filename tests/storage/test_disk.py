@@ -4,14 +4,12 @@ import os
 import random
 import stat
 import threading
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from structlog.testing import capture_logs
 
 from nodestate.errors import JournalError
-from nodestate.ports import Disk
 from nodestate.storage.disk import ZEROS_BYTES, SystemDisk
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.replication.journals import contents, entries, open_journal
@@ -26,7 +24,7 @@ def system_disk(tmp_path):
 
 
 @pytest.fixture(params=["real", "simulated"])
-def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Disk]:
+def disk(request, tmp_path):
     """Both disks keep the same promises."""
     if request.param == "simulated":
         yield MemoryDisk()
@@ -216,7 +214,7 @@ async def test_a_piece_of_a_file_is_read(disk):
 
 
 async def test_what_is_computed_aside_comes_back_with_its_errors(disk):
-    def fail() -> None:
+    def fail():
         raise JournalError("odd")
 
     assert await disk.compute(lambda: 42) == 42
@@ -238,7 +236,7 @@ async def test_a_snapshot_does_not_hold_up_the_journal(system_disk):
 
 
 async def test_a_staged_file_on_a_full_disk_leaves_nothing(system_disk, monkeypatch):
-    def fail(descriptor: int, data: bytes, offset: int) -> int:
+    def fail(descriptor, data, offset):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     staged = system_disk.stage_file("snapshot")
@@ -255,7 +253,7 @@ async def test_a_staged_file_on_a_full_disk_leaves_nothing(system_disk, monkeypa
     assert await left_unfinished(system_disk) == []
 
 
-async def left_unfinished(disk: SystemDisk) -> list[str]:
+async def left_unfinished(disk):
     await disk.compute(lambda: None)
     return [file.name for file in disk._path.glob("*.tmp")]
 
@@ -283,7 +281,7 @@ def test_only_the_owner_may_look(system_disk, tmp_path):
         assert stat.S_IMODE(file.stat().st_mode) == 0o600, file
 
 
-def locked_once(directory: Path) -> list[str]:
+def locked_once(directory):
     """Lock a directory, let go of it, and return what was logged."""
     disk = SystemDisk(directory)
     with capture_logs() as lines:
@@ -292,7 +290,7 @@ def locked_once(directory: Path) -> list[str]:
     return [line["event"] for line in lines]
 
 
-def mode_of(path: Path) -> int:
+def mode_of(path):
     return stat.S_IMODE(path.stat().st_mode)
 
 
@@ -375,7 +373,7 @@ def test_a_directory_that_cannot_be_is_an_error_with_its_name(tmp_path):
 async def test_a_failed_write_is_never_tried_again(system_disk, monkeypatch):
     file = system_disk.create_file("segment", 10)
 
-    def fail(descriptor: int) -> None:
+    def fail(descriptor):
         raise OSError(errno.EIO, os.strerror(errno.EIO))
 
     with monkeypatch.context() as patched:
@@ -388,7 +386,7 @@ async def test_a_failed_write_is_never_tried_again(system_disk, monkeypatch):
 
 
 async def test_a_full_disk_leaves_no_file_behind(system_disk, monkeypatch):
-    def fail(descriptor: int, data: bytes, offset: int) -> int:
+    def fail(descriptor, data, offset):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
     monkeypatch.setattr(os, "pwrite", fail)
@@ -435,14 +433,14 @@ async def test_closing_waits_for_the_write_in_flight(system_disk):
     assert (system_disk.read_file("segment") or b"")[-1:] == b"x"
 
 
-async def staged(disk: Disk, *pieces: bytes) -> None:
+async def staged(disk, *pieces):
     file = disk.stage_file("snapshot")
     for piece in pieces:
         await file.append(piece)
     await file.finish()
 
 
-async def crash_after(turns: int, disk: MemoryDisk, seed: int) -> None:
+async def crash_after(turns, disk, seed):
     """Cut the power while a file is staged, at that await."""
     writing = asyncio.ensure_future(staged(disk, b"new", b"er"))
     for _ in range(turns):
@@ -489,7 +487,7 @@ async def test_a_simulated_disk_has_room_again_for_what_was_given_up():
     assert disk.bytes_free == 10
 
 
-def open_file_count() -> int:
+def open_file_count():
     return len(list(Path("/proc/self/fd").iterdir()))
 
 

@@ -1,7 +1,6 @@
 """The history on disk: whole over a restart, bounded, and never a reason not to start."""
 
 import errno
-from typing import Any, cast
 
 import pytest
 
@@ -18,34 +17,34 @@ from tests.replication.fakes import RecordingLogger
 class Start:
     """One start of a server: a history and its file."""
 
-    def __init__(self, disk: MemoryDisk, *indexes: int) -> None:
+    def __init__(self, disk, *indexes):
         self.history = EventHistory(1000, bytes_max=1 << 20)
         self.logger = RecordingLogger()
-        self.file = EventFile(disk, FakeClock(), self.history, cast(Any, self.logger))
+        self.file = EventFile(disk, FakeClock(), self.history, self.logger)
         for index in indexes:
             self.add(index)
 
-    def add(self, index: int) -> None:
+    def add(self, index):
         node = Node(name=f"node-{index}", attributes={"text": "x" * 100})
         purged = NodePurged(NodeKey(f"{index:032x}"), node)
         self.history.add(index, (purged,), 100)
 
-    def indexes(self) -> list[int]:
+    def indexes(self):
         return [entry.index for entry in self.history.up_to(1 << 60)]
 
 
-def at(index: int, cluster_id: str = "c") -> SnapshotMeta:
+def at(index, cluster_id="c"):
     return SnapshotMeta(index=index, term=1, cluster_id=cluster_id)
 
 
-def restarted(disk: MemoryDisk, snapshot: SnapshotMeta) -> Start:
+def restarted(disk, snapshot):
     start = Start(disk)
     start.file.load_now(snapshot)
     return start
 
 
 @pytest.fixture
-def disk() -> MemoryDisk:
+def disk():
     return MemoryDisk()
 
 

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 import pytest
 
 from nodestate.errors import JournalError
-from nodestate.storage.journal import ROUND_BYTES_MAX, Journal
+from nodestate.storage.journal import ROUND_BYTES_MAX
 from nodestate.storage.records import (
     ENTRY_OVERHEAD_BYTES,
     PAYLOAD_BYTES_MAX,
@@ -126,13 +126,13 @@ async def test_what_arrives_during_a_sync_goes_into_the_next():
     assert disk.sync_count == 3
 
 
-async def _wait(gate: asyncio.Event) -> None:
+async def _wait(gate):
     await gate.wait()
 
 
 async def test_durable_is_told_on_the_loop_after_each_sync():
     journal = open_journal(MemoryDisk())
-    seen: list[int] = []
+    seen = []
     task = asyncio.create_task(
         journal.run(lambda: seen.append(journal.durable_position()))
     )
@@ -151,9 +151,9 @@ async def test_a_sync_in_flight_does_not_vouch_for_what_replaced_its_entries():
     gate.set()
     disk = MemoryDisk(delay=lambda: _wait(gate))
     journal = open_journal(disk, segment_bytes=1 << 16)
-    seen: list[tuple[int, int]] = []
+    seen = []
 
-    def take_note() -> None:
+    def take_note():
         seen.append((journal.durable_position(), journal.durable_index()))
 
     writer = asyncio.create_task(journal.run(take_note))
@@ -419,7 +419,7 @@ class Story:
         default_factory=lambda: [(0, None, ())]
     )
 
-    def change(self, journal: Journal) -> None:
+    def change(self, journal):
         action = self.rng.random()
         term, vote, log = self.states[-1]
         if action < 0.15:
@@ -438,11 +438,11 @@ class Story:
                 journal.append([entry])
                 self.states.append((term, vote, log))
 
-    def forget_after(self, position: int) -> None:
+    def forget_after(self, position):
         del self.states[position + 1 :]
 
 
-async def live(journal: Journal, story: Story) -> None:
+async def live(journal, story):
     """Change the journal for a while, with syncs at any time or none at all."""
     async with writing(journal):
         for _ in range(story.rng.randint(1, 25)):

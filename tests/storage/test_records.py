@@ -33,7 +33,7 @@ NUMBER = 3
 HEADER = encode_segment(Segment(NUMBER, 4096, HardState(1, "server1"), LogBase(0, 0)))
 
 
-def build(*changes: tuple[Kind, bytes, int], start: int = 0) -> bytes:
+def build(*changes, start=0):
     """Lay down a header and changes of (kind, payload, synced), from position 1."""
     data = encode_record(
         Kind.SEGMENT, HEADER, position=start, synced=start, number=NUMBER, offset=0
@@ -52,7 +52,7 @@ def build(*changes: tuple[Kind, bytes, int], start: int = 0) -> bytes:
     return data
 
 
-def entry(index: int, body: bytes = b"body") -> bytes:
+def entry(index, body=b"body"):
     return encode_entry(Entry(body, index, 1))
 
 

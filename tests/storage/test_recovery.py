@@ -289,7 +289,7 @@ def test_other_files_are_left_alone():
     assert disk.names() == [DURABLE_FILE, "identity", "journal-1.log"]
 
 
-async def two_moments() -> tuple[dict[str, bytes | None], dict[str, bytes | None]]:
+async def two_moments():
     """Return the files of a journal in its second segment, and those of a server killed later."""
     disk = MemoryDisk()
     journal = open_journal(disk, segment_bytes=8192)
@@ -306,7 +306,7 @@ async def two_moments() -> tuple[dict[str, bytes | None], dict[str, bytes | None
 @pytest.mark.parametrize("lost_bytes", [200, 1024, 4096, 8192])
 @pytest.mark.parametrize("how", ["zeroed", "cut off", "as it was"])
 async def test_a_lost_end_is_damage_though_nothing_in_the_journal_shows_it(
-    how: str, lost_bytes: int
+    how, lost_bytes
 ):
     older, files = await two_moments()
     data, old = files[SECOND] or b"", older[SECOND] or b""
@@ -323,7 +323,7 @@ async def test_a_lost_end_is_damage_though_nothing_in_the_journal_shows_it(
 
 
 @pytest.mark.parametrize("kept", [(FIRST,), ()])
-async def test_a_journal_without_its_last_segments_is_damaged(kept: tuple[str, ...]):
+async def test_a_journal_without_its_last_segments_is_damaged(kept):
     _, files = await two_moments()
 
     text = refuses(with_files({n: files[n] for n in (*kept, DURABLE_FILE)}))

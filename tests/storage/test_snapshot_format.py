@@ -26,7 +26,7 @@ META = SnapshotMeta(index=7, term=3, configuration=b"members", configuration_ind
 FRAMES = [[b"head", b"x" * 100], [], [b"tail"]]
 
 
-def written(frames: list[list[bytes]] = FRAMES) -> bytes:
+def written(frames=FRAMES):
     encoder = SnapshotEncoder()
     parts = [encoder.opening(META), *map(encoder.frame, frames), encoder.footer()]
     content = b"".join(parts)
@@ -34,7 +34,7 @@ def written(frames: list[list[bytes]] = FRAMES) -> bytes:
     return content
 
 
-def scan(content: bytes, size: int = 1 << 20) -> tuple[SnapshotMeta, list[list[bytes]]]:
+def scan(content, size=1 << 20):
     scanner = SnapshotScanner()
     payloads = []
     for offset in range(0, len(content), size):
@@ -133,7 +133,7 @@ def test_a_newer_format_is_refused(monkeypatch):
         decode_opening(content)  # fmt: skip
 
 
-def opening_with(header: bytes) -> bytes:
+def opening_with(header):
     return struct.pack("<8sIII", b"nodesnap", 1, len(header), crc32(header)) + header
 
 

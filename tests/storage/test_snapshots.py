@@ -4,23 +4,18 @@ import asyncio
 import errno
 import gc
 import random
-from collections.abc import Awaitable, Callable, Iterator
-from pathlib import Path
 
 import pytest
 import zstandard
-from typing_extensions import override
 
 from nodestate.errors import JournalError, SnapshotError
 from nodestate.fsm.snapshot import encode_state
 from nodestate.fsm.state import State
-from nodestate.ports import Disk
 from nodestate.storage import snapshots
 from nodestate.storage.disk import SystemDisk
 from nodestate.storage.snapshots import (
     FRAME_BYTES_MAX,
     SnapshotEncoder,
-    SnapshotInfo,
     SnapshotMeta,
     SnapshotStore,
     decode_frame,
@@ -36,7 +31,7 @@ SEGMENT = "journal-00000001.log"
 
 
 @pytest.fixture(params=["real", "simulated"])
-def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Disk]:
+def disk(request, tmp_path):
     if request.param == "simulated":
         yield MemoryDisk()
         return
@@ -46,11 +41,11 @@ def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Disk]:
     disk.close()
 
 
-def store_on(disk: Disk) -> SnapshotStore:
+def store_on(disk):
     return SnapshotStore(disk, FakeClock())
 
 
-def meta(index: int = 10, term: int = 2) -> SnapshotMeta:
+def meta(index=10, term=2):
     return SnapshotMeta(
         index=index,
         term=term,
@@ -60,18 +55,18 @@ def meta(index: int = 10, term: int = 2) -> SnapshotMeta:
     )
 
 
-def wide_state(node_count: int = 300) -> State:
+def wide_state(node_count=300):
     state = State()
     for number in range(node_count):
         state.put_node(key(number), node(key(number), meta={"serial": str(number)}))
     return state
 
 
-def has_same_content(one: State, other: State) -> bool:
+def has_same_content(one, other):
     return encode_state(one) == encode_state(other)
 
 
-async def send(store: SnapshotStore, content: bytes, *, index: int = 10, term: int = 2, size: int = 100) -> SnapshotInfo:  # fmt: skip
+async def send(store, content, *, index = 10, term = 2, size = 100) :  # fmt: skip
     """Let a store receive a file in slices."""
     receiving = store.receive(index, term, len(content))
     try:
@@ -140,7 +135,6 @@ async def test_the_newest_is_the_one_that_ends_last(disk):
 
     for each in (store, store_on(disk)):
         newest = each.newest()
-        assert newest is not None
         assert (newest.index, newest.term) == (100, 10)
 
 
@@ -157,19 +151,17 @@ async def test_a_snapshot_that_is_there_is_not_written_again(disk):
 class CountingClock(FakeClock):
     """A clock on which every look takes a while."""
 
-    def __init__(self, look_s: float) -> None:
+    def __init__(self, look_s):
         super().__init__()
         self.look_s = look_s
         self.now_s = 0.0
-        self.sleeps: list[float] = []
+        self.sleeps = []
 
-    @override
-    def monotonic_s(self) -> float:
+    def monotonic_s(self):
         self.now_s += self.look_s
         return self.now_s
 
-    @override
-    async def sleep(self, seconds: float) -> None:
+    async def sleep(self, seconds):
         self.sleeps.append(seconds)
         await super().sleep(seconds)
 
@@ -193,9 +185,7 @@ async def test_a_frame_of_a_release_without_a_bound_is_read(monkeypatch, load):
     store = store_on(MemoryDisk())
     info = await store.write(meta(), full_state())
 
-    def as_if_larger(
-        payload: bytes, *, bytes_max: int = FRAME_BYTES_MAX
-    ) -> list[bytes]:
+    def as_if_larger(payload, *, bytes_max=FRAME_BYTES_MAX):
         """Have the frame be twice as large as one that is written today may be."""
         scale = 2 * FRAME_BYTES_MAX // zstandard.frame_content_size(payload)
         return decode_frame(payload, bytes_max=bytes_max // scale)
@@ -227,7 +217,7 @@ def test_the_collector_is_off_while_loading_and_on_again_after(monkeypatch):
     info = asyncio.run(store.write(meta(), full_state()))
     seen = []
 
-    def noting(payload: bytes, **limits: int) -> list[bytes]:
+    def noting(payload, **limits):
         seen.append(gc.isenabled())
         return decode_frame(payload, **limits)
 
@@ -278,11 +268,10 @@ LOADS = [
     lambda store, info: store.load(info),
     lambda store, info: asyncio.to_thread(store.load_now, info),
 ]
-Load = Callable[[SnapshotStore, SnapshotInfo], Awaitable[State]]
 
 
 @pytest.mark.parametrize("load", LOADS, ids=["sliced", "at once"])
-async def test_a_damaged_file_is_refused_with_its_name_and_what_to_do(load: Load):
+async def test_a_damaged_file_is_refused_with_its_name_and_what_to_do(load):
     disk = MemoryDisk()
     store = store_on(disk)
     info = await store.write(meta(), full_state())
@@ -324,7 +313,7 @@ async def test_a_file_under_the_name_of_another_is_refused():
 
 
 @pytest.mark.parametrize("load", LOADS, ids=["sliced", "at once"])
-async def test_a_file_that_is_gone_is_an_error(load: Load):
+async def test_a_file_that_is_gone_is_an_error(load):
     disk = MemoryDisk()
     store = store_on(disk)
     info = await store.write(meta(), State())
@@ -376,11 +365,11 @@ async def test_what_the_disk_has_not_kept_as_written_gets_no_name(monkeypatch):
     store = store_on(disk)
     stage_file = disk.stage_file
 
-    def rotting(name: str):
+    def rotting(name):
         file = stage_file(name)
         real = file.append
 
-        async def append(data: bytes) -> None:
+        async def append(data):
             await real(data)
             file._data[20] ^= 1
 
@@ -437,7 +426,7 @@ async def test_a_cancelled_writing_leaves_nothing():
 # Received
 
 
-async def written(state: State) -> bytes:
+async def written(state):
     disk = MemoryDisk()
     info = await store_on(disk).write(meta(), state)
     return disk.read_file(info.name) or b""

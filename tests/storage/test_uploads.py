@@ -6,11 +6,9 @@ import hashlib
 import msgspec
 import pytest
 from msgspec.structs import replace
-from typing_extensions import override
 
 from nodestate.errors import RequestError, SnapshotError
 from nodestate.fsm.snapshot import encode_pieces
-from nodestate.fsm.state import State
 from nodestate.model.job import TaskGroup
 from nodestate.model.node import NodeKey
 from nodestate.ports import UploadedSnapshot
@@ -21,14 +19,14 @@ from nodestate.storage.snapshots import (
     SnapshotMeta,
     _find_misfit,
 )
-from nodestate.testing.simulated.disk import MemoryDisk, StagedMemoryFile
+from nodestate.testing.simulated.disk import MemoryDisk
 from tests.fsm.states import full_state
 
 META = SnapshotMeta(index=70, term=3)
 PIECES = [piece for piece in encode_pieces(full_state()) if piece]
 
 
-def file_of(pieces: list[bytes]) -> bytes:
+def file_of(pieces):
     encoder = SnapshotEncoder()
     opening = encoder.opening(META)
     frames = [encoder.frame(pieces[n : n + 2]) for n in range(0, len(pieces), 2)]
@@ -38,7 +36,7 @@ def file_of(pieces: list[bytes]) -> bytes:
 FILE = file_of(PIECES)
 
 
-async def upload_of(content: bytes, disk: MemoryDisk, size: int = 100) -> DiskUpload:
+async def upload_of(content, disk, size=100):
     upload = DiskUpload(disk)
     for offset in range(0, len(content), size):
         await upload.add(content[offset : offset + size])
@@ -70,7 +68,7 @@ async def test_what_only_a_server_at_rest_could_read_is_refused():
     """How deep it may nest hangs on what else is being done, and all have to agree."""
     head = msgspec.msgpack.decode(PIECES[0])
 
-    def nested(depth: int) -> bytes:
+    def nested(depth):
         lists = msgspec.Raw(b"\x91" * depth + b"\xc0")
         return file_of(
             [msgspec.msgpack.encode({**head, "unknown": lists}), *PIECES[1:]]
@@ -81,7 +79,7 @@ async def test_what_only_a_server_at_rest_could_read_is_refused():
         await upload_of(nested(700), MemoryDisk(), 1000)
 
 
-def with_job(**fields: object) -> State:
+def with_job(**fields):
     state = full_state()
     state.put_job(replace(next(iter(state.jobs.values())), **fields))
     return state
@@ -152,8 +150,7 @@ async def test_nothing_is_left_of_it():
 
 async def test_what_the_disk_has_lost_since_is_missed():
     class Disk(MemoryDisk):
-        @override
-        def stage_file(self, name: str) -> StagedMemoryFile:
+        def stage_file(self, name):
             self.staged = super().stage_file(name)
             return self.staged
 
