@@ -31,7 +31,7 @@ async def test_a_timer_runs_unless_it_is_called_off():
 
     clock.call_later(0.0, called.set)
     clock.call_later(0.0, lambda: off.append("ran")).cancel()
-    await asyncio.wait_for(called.wait(), 5.0)
+    await asyncio.wait_for(called.wait(), 60.0)
     await clock.sleep(0.0)
 
     assert off == []

@@ -12,7 +12,7 @@ from nodestate.testing import running_cluster
 from tests.test_pytest_plugin import run
 
 pytest_plugins = ["pytester"]
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("real")]
+pytestmark = pytest.mark.slow
 
 DOCS = Path(__file__).parent.parent / "docs"
 ADDRESS = "http://127.0.0.1:4646"

@@ -21,13 +21,13 @@ from cluster import __main__ as lab
 from nodestate.cli.main import all_commands
 from nodestate.cli.session import Flags
 from nodestate.processes import take_free_ports
-from tests.cluster.running import RunningCluster
+from tests.cluster.running import STEADY, RunningCluster
 from tests.real_server import running_server
 from tests.warm_command_line import prepared
 
 ROOT = Path(__file__).parents[1]
 PAGES = ("README.md", *sorted(f"docs/{p.name}" for p in ROOT.glob("docs/*.md")))
-PAGE_S_MAX = "60"
+PAGE_S_MAX = "180"
 
 NOT_RUN = {
     "scripts/run": "stays in the foreground: tests/cluster/test_up.py",
@@ -166,6 +166,7 @@ def surroundings(checkout, tmp_path_factory):
 async def _start(cluster):
     async with cluster:
         await cluster.register(cluster.servers[0], 3)
+        await cluster.settle()
 
 
 @pytest.mark.slow
@@ -180,14 +181,14 @@ def test_every_command_of_a_page_works(surroundings, page):
 @pytest.mark.slow
 @pytest.mark.parametrize("page", WITH_AGENTS)
 def test_every_command_with_real_processes_works(checkout, tmp_path, page):
-    with running_server(tmp_path / "server") as server:
+    with running_server(tmp_path / "server", **STEADY) as server:
         replacements = {f"127.0.0.1:{n}646": server.address for n in (4, 5, 6)}
         run_page(page, Surroundings(checkout, replacements))
 
 
 @pytest.mark.slow
 def test_every_command_about_security_works(checkout, tmp_path):
-    with running_server(tmp_path / "server", acl_enabled=True) as server:
+    with running_server(tmp_path / "server", acl_enabled=True, **STEADY) as server:
         replacements = {
             "127.0.0.1:4646": server.address,
             "/etc/nodestate": str(tmp_path),

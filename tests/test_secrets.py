@@ -14,9 +14,10 @@ import pytest
 
 from nodestate.api.routes import ROUTES
 from nodestate.secret import new_cluster_key
+from tests.build import node_body
 from tests.real_server import Answer, RealServer
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("one server")]
+pytestmark = pytest.mark.slow
 
 NODE_ID = "f7476465-4d6e-c0de-26d0-e383c49be941"
 OTHER_ID = "12345678-aaaa-bbbb-cccc-0123456789ab"
@@ -91,16 +92,7 @@ class World:
 
 
 def node(node_id, secret):
-    return {
-        "Node": {
-            "ID": node_id,
-            "SecretID": secret,
-            "Datacenter": "dc1",
-            "Name": "alpha",
-            "Attributes": {"kernel.name": "linux"},
-            "Status": "ready",
-        }
-    }
+    return {"Node": node_body(node_id, SecretID=secret)}
 
 
 def test_secrets_are_shown_to_who_may_have_them_and_to_nobody_else(tmp_path):
@@ -281,7 +273,10 @@ def read_events(world, manager):
     asked = (
         f"GET {path} HTTP/1.1\r\nHost: localhost\r\nX-Nomad-Token: {manager}\r\n\r\n"
     )
-    heard = world.server.exchange_bytes(asked.encode(), quiet_s=0.5)
+    for quiet_s in (0.5, 2, 10):
+        heard = world.server.exchange_bytes(asked.encode(), quiet_s=quiet_s)
+        if b"NodeRegistration" in heard:
+            break
     for kind in (b"NodeRegistration", b"ACLTokenUpserted", b"ACLPolicyUpserted"):
         assert kind in heard
     world.heard.append(Heard("GET", path, manager, Answer(200, {}, heard, 0.0)))

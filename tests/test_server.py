@@ -20,8 +20,10 @@ from nodestate.logs import LogFeed
 from nodestate.processes import lay_out
 from nodestate.settings import ServerConfig
 from nodestate.storage import disk
+from tests.build import NODE_ID, node_body
+from tests.cluster.running import STEADY
 
-STARTED_S_MAX = 30.0
+STARTED_S_MAX = 60.0
 MEASURED = (
     "nodestate_replication_has_leader",
     "nodestate_replication_is_leader",
@@ -36,14 +38,6 @@ MEASURED = (
     "nodestate_leader_heartbeats_expected",
     "nodestate_leader_heartbeats_missed_total",
 )
-NODE_ID = "11111111-aaaa-4aaa-8aaa-000000000001"
-NODE = {
-    "ID": NODE_ID,
-    "SecretID": "22222222-aaaa-4aaa-8aaa-000000000001",
-    "Name": "one",
-    "Datacenter": "dc1",
-    "Attributes": {"kernel.name": "linux"},
-}
 
 
 class RunningServer:
@@ -59,6 +53,9 @@ class RunningServer:
                 reload=self.reload,
             )
         )
+
+    async def url(self):
+        return f"http://{await asyncio.wait_for(self.address, STARTED_S_MAX)}"
 
     async def end(self):
         self.stop.set()
@@ -82,15 +79,13 @@ def quick_config(tmp_path, **overrides):
 async def test_a_server_serves_what_it_was_told_and_again_after_a_restart(tmp_path):
     config = quick_config(tmp_path)
     running = RunningServer(config)
-    address = await asyncio.wait_for(asyncio.shield(running.address), STARTED_S_MAX)
-    async with Client(f"http://{address}") as client:
-        await client.agents.register(NODE)
+    async with Client(await running.url()) as client:
+        await client.agents.register(node_body())
         before = await client.nodes.read(NODE_ID).answer()
     await running.end()
 
     running = RunningServer(config)
-    address = await asyncio.wait_for(asyncio.shield(running.address), STARTED_S_MAX)
-    async with Client(f"http://{address}") as client:
+    async with Client(await running.url()) as client:
         after = await client.nodes.read(NODE_ID).answer()
     await running.end()
 
@@ -101,7 +96,7 @@ async def test_a_server_serves_what_it_was_told_and_again_after_a_restart(tmp_pa
 @pytest.mark.slow
 async def test_a_leader_whose_disk_fails_ends(tmp_path, monkeypatch):
     """It has followers, but nothing runs any more that could hand over to them."""
-    files = lay_out(tmp_path, settings={**QUICK, "propose_timeout_s": 0.1})
+    files = lay_out(tmp_path, settings={**QUICK, **STEADY, "propose_timeout_s": 1.0})
     configs = [
         load_config(one.config_path, {}, {"data_dir": str(tmp_path / one.name)})
         for one in files
@@ -155,10 +150,9 @@ async def test_a_server_that_is_told_to_stop_gives_up_the_snapshot_it_writes(
     monkeypatch.setattr(disk.StagedSystemFile, "_append", append_slowly)
     monkeypatch.setattr(disk.SystemDisk, "close", close_at_last)
     running = RunningServer(quick_config(tmp_path, snapshot_entries=10))
-    address = await asyncio.wait_for(asyncio.shield(running.address), STARTED_S_MAX)
-    async with Client(f"http://{address}") as client:
+    async with Client(await running.url()) as client:
         for number in range(10):
-            await client.agents.register({**NODE, "Name": f"name-{number}"})
+            await client.agents.register(node_body(Name=f"name-{number}"))
         await asyncio.wait_for(is_writing.wait(), STARTED_S_MAX)
 
     await running.end()
@@ -179,7 +173,7 @@ async def test_a_reload_that_fails_is_logged_and_the_server_goes_on(
     monkeypatch.setattr(HttpListener, "reload", fail)
     with structlog.testing.capture_logs() as lines:
         running = RunningServer(quick_config(tmp_path))
-        await asyncio.wait_for(asyncio.shield(running.address), STARTED_S_MAX)
+        await running.url()
         for _ in range(2):
             running.reload.set()
             await asyncio.wait_for(tried.get(), STARTED_S_MAX)
@@ -192,8 +186,7 @@ async def test_a_reload_that_fails_is_logged_and_the_server_goes_on(
 @pytest.mark.slow
 async def test_what_an_operator_would_miss_is_measured(tmp_path):
     running = RunningServer(quick_config(tmp_path))
-    address = await asyncio.wait_for(asyncio.shield(running.address), STARTED_S_MAX)
-    async with Client(f"http://{address}") as client:
+    async with Client(await running.url()) as client:
         await client.nodes.list().answer()
         shown = await client.status.metrics_text()
     await running.end()
@@ -218,7 +211,7 @@ async def test_a_port_in_use_is_named(tmp_path):
 @pytest.mark.slow
 async def test_a_data_directory_has_one_server(tmp_path):
     running = RunningServer(quick_config(tmp_path))
-    await asyncio.wait_for(asyncio.shield(running.address), STARTED_S_MAX)
+    await running.url()
     second = RunningServer(quick_config(tmp_path))
 
     with pytest.raises(ExceptionGroup) as raised:

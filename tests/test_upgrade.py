@@ -12,13 +12,16 @@ from nodestate.model.settings import LATEST_VERSION
 from nodestate.processes import ServerProcess, lay_out
 from nodestate.testing import QUICK
 from nodestate.testing.cluster import Cluster
-from tests.api.working import DRIVERS, ROOM, group_body, job_body
+from tests.api.working import DRIVERS, ROOM
+from tests.build import group_body, job_body
+from tests.cluster.running import STEADY, kill_all
 from tests.rpc.box import until
 
 ROOT = Path(__file__).parents[1]
 RELEASES = ("ed888dc",)
 SETTINGS = {
     **QUICK,
+    **STEADY,
     # A server that was away needs a snapshot, and states are compared all the time.
     "snapshot_entries": 10,
     "snapshot_tail_entries": 1,
@@ -51,6 +54,7 @@ def cluster(released, tmp_path):
             cluster.start()
             yield cluster
         finally:
+            kill_all(cluster.processes)
             cluster.stop()
 
 

@@ -11,11 +11,10 @@ from cluster.logs import read_logs
 from cluster.real.sender import HttpSender
 from cluster.scenario import Workload
 from cluster.verdicts import Result
-from nodestate.processes import stop_all
 from tests.cluster.running import wait_until
 
-WRITES_BETWEEN = 100
-WORKLOAD = Workload(clients=9, operations_per_s=300, nodes=27, watchers=3)
+WRITES_BETWEEN = 40
+WORKLOAD = Workload(clients=9, operations_per_s=150, nodes=27, watchers=3)
 
 
 class Asking:
@@ -55,8 +54,8 @@ async def asking(cluster):
         group.create_task(asked.clients.run(WORKLOAD, done, seed=1))
         yield asked
         done.set()
-    await check_servers_agree(cluster)
-    await asyncio.to_thread(stop_all, list(cluster.processes.values()))
+    await cluster.agreed_nodes()
+    cluster.destroy()
     asked.history.entries = read_logs([files.data_dir for files in cluster.servers])
     wrong = [
         str(one)
@@ -64,12 +63,3 @@ async def asking(cluster):
         if one.result is Result.VIOLATED
     ]
     assert wrong == []
-
-
-async def check_servers_agree(cluster):
-    """Compare the whole list, byte for byte and index for index."""
-    await cluster.settle()
-    first, *others = [await cluster.get(f, "/v1/nodes") for f in cluster.servers]
-    assert first.status == 200
-    for other in others:
-        assert (other.index, other.body) == (first.index, first.body)

@@ -1,6 +1,11 @@
-"""A real cluster as tests see it: its processes, its files, and its answers."""
+"""A real cluster as tests see it: its processes, its files, and its answers.
+
+By default it is `STEADY`, and a test may rely on who leads. A test that kills or freezes
+the leader passes `QUICK`, and must then expect an election at any moment.
+"""
 
 import asyncio
+import inspect
 import json
 
 import aiohttp
@@ -8,9 +13,9 @@ import msgspec
 
 from cluster.fleet import make_node, node_id, secret_id
 from cluster.probe import ask_server, wait_for_leader
-from nodestate.processes import ServerProcess, lay_out, stop_all
+from nodestate.processes import ServerProcess, lay_out
 
-SERVING_S = 40.0
+SERVING_S = 90.0
 POLL_S = 0.02
 # Elections within a second or so, and journals that take no time to make.
 QUICK = {
@@ -19,6 +24,15 @@ QUICK = {
     "election_timeout_s_max": 1.0,
     "segment_bytes": 1 << 20,
     "log_format": "json",
+}
+# A busy machine deposes no leader and fails no request. The first election and the
+# handover of a leader that is stopped wait for no timeout.
+STEADY = {
+    "raft_heartbeat_s": 0.1,
+    "election_timeout_s_min": 10.0,
+    "election_timeout_s_max": 15.0,
+    "propose_timeout_s": 40.0,
+    "read_staleness_max_s": 40.0,
 }
 # No agent sends heartbeats, and no node goes down while a test takes its time.
 LONG_TTL = {"heartbeat_ttl_s_min": 3600.0, "failover_heartbeat_ttl_s": 3600.0}
@@ -41,7 +55,7 @@ class RunningCluster:
 
     def __init__(self, directory, *, count, settings):
         self.servers = lay_out(
-            directory, count=count, settings={**QUICK, **LONG_TTL, **settings}
+            directory, count=count, settings=QUICK | STEADY | LONG_TTL | settings
         )
         self.processes = {files.name: ServerProcess(files) for files in self.servers}
         self._session = None
@@ -81,10 +95,12 @@ class RunningCluster:
                 process.start()
 
     def destroy(self):
-        for process in self.processes.values():
-            if process.is_running:
-                process.thaw()
-        stop_all(list(self.processes.values()))
+        kill_all(self.processes.values())
+
+    async def roles(self):
+        """Return the leader, and then the followers."""
+        leader = await self.wait_for_leader()
+        return leader, *(one for one in self.servers if one is not leader)
 
     async def wait_for_leader(self, servers=None):
         """Return the leader that these servers, or all of them, agree on."""
@@ -117,8 +133,7 @@ class RunningCluster:
     async def register(self, files, count):
         """Register a fleet in one entry, and return the ids."""
         nodes = [make_node(number) for number in range(count)]
-        answer = await self.put(files, "/v1/nodes", {"Nodes": nodes})
-        assert answer.status == 200, answer.body
+        await served(lambda: self.put(files, "/v1/nodes", {"Nodes": nodes}))
         return [node_id(number) for number in range(count)]
 
     async def heartbeat(self, files, number):
@@ -127,22 +142,51 @@ class RunningCluster:
 
     async def set_eligibility(self, files, node, word):
         path = f"/v1/node/{node}/eligibility"
-        return await self.put(files, path, {"Eligibility": word})
+        return await served(lambda: self.put(files, path, {"Eligibility": word}))
 
     async def settle(self):
         """Bring every running server up to every write acknowledged so far."""
         for files in self.running:
-            answer = await self.get(files, "/v1/nodes?consistent&per_page=1")
-            assert answer.status == 200, answer.body
+            await self.read(files, "/v1/nodes?consistent&per_page=1")
+
+    async def read(self, files, path):
+        return await served(lambda: self.get(files, path))
+
+    async def agreed_nodes(self):
+        """Return the list of nodes, which all servers show byte for byte at one index."""
+
+        async def at_one_index():
+            lists = [await self.read(f, "/v1/nodes?consistent") for f in self.running]
+            return len({one.index for one in lists}) == 1 and lists
+
+        first, *others = await wait_until(at_one_index)
+        assert all(other == first for other in others)
+        return first
 
 
-async def wait_until(condition, *, within_s=SERVING_S):
-    """Return once the condition holds; fail if it does not in time."""
+def kill_all(processes):
+    """Quicker than a stop, at which a leader waits for a successor that stops too."""
+    for process in processes:
+        if process.is_running:
+            process.kill()
+
+
+async def served(ask):
+    """Return an answer that must be 200; ask again if an election came in between."""
+    async with asyncio.timeout(SERVING_S):
+        while (answer := await ask()).status in {503, 504}:  # noqa: ASYNC110
+            await asyncio.sleep(POLL_S)
+    assert answer.status == 200, answer.body
+    return answer
+
+
+async def wait_until(find, *, within_s=SERVING_S):
+    """Return what `find` does, once that is true; fail if it is not in time."""
     async with asyncio.timeout(within_s):
         while True:
-            held = condition()
-            if held if isinstance(held, bool) else await held:
-                return
+            found = find()
+            if found := await found if inspect.isawaitable(found) else found:
+                return found
             await asyncio.sleep(POLL_S)
 
 

@@ -9,7 +9,7 @@ from cluster.fleet import make_node, node_id
 from tests.cluster.running import Answer
 from tests.conformance.rows import rows
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.slow
 
 TOKEN = "/v1/acl/token"
 BOOTSTRAP = "/v1/acl/bootstrap"

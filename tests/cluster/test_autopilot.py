@@ -2,59 +2,46 @@
 
 import pytest
 
-from tests.cluster.running import wait_until
+from tests.cluster.running import QUICK, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
-
-HEALTH = "/v1/operator/autopilot/health"
+pytestmark = pytest.mark.slow
 
 
-async def unhealthy(cluster):
-    """Return who is not well, as each running server has it; the status fits to it."""
-    found = {}
+async def health_without(cluster, *lost):
+    """Return the servers by id, once each server has said that just these have failed."""
+
+    async def says_so(files):
+        answer = await cluster.get(files, "/v1/operator/autopilot/health")
+        if answer.status in {503, 504}:
+            return None
+        servers = {one["ID"]: one for one in answer.json["Servers"]}
+        unwell = {name for name, one in servers.items() if not one["Healthy"]}
+        failed = {name for name in servers if servers[name]["SerfStatus"] == "failed"}
+        assert answer.status == (429 if unwell else 200)
+        assert answer.json["Healthy"] is (not unwell)
+        assert answer.json["FailureTolerance"] == (0 if unwell else 1)
+        ends = {
+            (s["LastTerm"], s["LastIndex"]) for s in servers.values() if s["Healthy"]
+        }
+        return unwell == failed == set(lost) and len(ends) == 1 and servers
+
     for files in cluster.running:
-        answer = await cluster.get(files, HEALTH)
-        lost = {one["ID"] for one in answer.json["Servers"] if not one["Healthy"]}
-        assert answer.status == (429 if lost else 200)
-        assert answer.json["Healthy"] is (not lost)
-        assert answer.json["FailureTolerance"] == (0 if lost else 1)
-        found[files.name] = lost
-    return found
+        servers = await wait_until(lambda files=files: says_so(files))
+    return servers
 
 
 async def test_a_server_that_is_lost_is_not_well_until_it_has_caught_up(make_cluster):
-    async with make_cluster() as cluster:
-        leader = await cluster.wait_for_leader()
-        lost = next(files for files in cluster.servers if files is not leader)
+    async with make_cluster(**QUICK) as cluster:
+        await health_without(cluster)
+        leader, lost, _ = await cluster.roles()
 
-        async def all_say(expected):
-            said = await unhealthy(cluster)
-            return all(names == expected for names in said.values())
-
-        async def has_failed():
-            servers = (await cluster.get(leader, HEALTH)).json["Servers"]
-            return any(
-                one["SerfStatus"] == "failed"
-                for one in servers
-                if one["ID"] == lost.name
-            )
-
-        await wait_until(lambda: all_say(set()))
         cluster.processes[lost.name].kill()
-        # It can be unhealthy before it has been silent for an election timeout.
-        await wait_until(has_failed)
-        await wait_until(lambda: all_say({lost.name}))
         await cluster.register(leader, 400)
-        before = await cluster.get(leader, HEALTH)
+        then = (await health_without(cluster, lost.name))[lost.name]
         cluster.start_all()
         await cluster.wait_for_leader()
-        await wait_until(lambda: all_say(set()))
+        now = (await health_without(cluster))[lost.name]
 
-        after = await cluster.get(leader, HEALTH)
-        (then,) = [one for one in before.json["Servers"] if one["ID"] == lost.name]
-        (now,) = [one for one in after.json["Servers"] if one["ID"] == lost.name]
-        assert then["SerfStatus"] == "failed"
         assert now["SerfStatus"] == "alive"
         assert now["StableSince"] > then["StableSince"]
         assert now["LastIndex"] > then["LastIndex"]
-        assert now["LastTerm"] == after.json["Servers"][0]["LastTerm"]

@@ -1,13 +1,11 @@
 """What a server makes of a data directory that is not as it left it."""
 
-import os
-
 import pytest
 
 from nodestate.processes import ServerProcess
-from tests.cluster.running import SERVING_S, log_lines
+from tests.cluster.running import QUICK, SERVING_S, log_lines
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.slow
 
 
 def used_bytes(path):
@@ -37,74 +35,56 @@ def lose_the_end(path, lost_bytes):
         file.write(bytes(lost_bytes))
 
 
-async def follower_with_a_log(cluster):
-    """Write something, and return a follower that is stopped, and the ids written."""
-    leader = await cluster.wait_for_leader()
-    nodes = await cluster.register(leader, 5)
-    for node in nodes:
-        await cluster.set_eligibility(leader, node, "ineligible")
-    await cluster.settle()
-    follower = next(f for f in cluster.servers if f.name != leader.name)
-    process = cluster.processes[follower.name]
-    process.stop()
-    return process, nodes
+def last_words(process):
+    """Start a server that must refuse to, and return what it says."""
+    process.files.log_path.unlink()
+    process.start()
+    assert process.wait(within_s=SERVING_S) == 1
+    return process.log_text()
 
 
-async def check_the_others_go_on(cluster, node):
-    leader = await cluster.wait_for_leader(cluster.running)
-    answer = await cluster.set_eligibility(leader, node, "eligible")
-    assert answer.status == 200, answer.body
-
-
-async def test_a_directory_that_has_lost_its_log_alone_is_refused(make_cluster):
+async def test_a_torn_tail_is_cut_and_any_other_damage_is_fatal(make_cluster):
     async with make_cluster() as cluster:
-        process, nodes = await follower_with_a_log(cluster)
-        for path in process.files.data_dir.iterdir():
-            if path.name != "identity":
-                path.unlink()
+        leader, follower, _ = await cluster.roles()
+        process = cluster.processes[follower.name]
+        nodes = await cluster.register(leader, 5)
+        for node in nodes:
+            await cluster.set_eligibility(leader, node, "ineligible")
+        await cluster.settle()
+        process.stop()
+        segment = segment_in_use(follower)
+        whole = segment.read_bytes()
 
-        process.start()
+        flip_byte(segment, used_bytes(segment) // 2)
+        evidence = segment.read_bytes()
+        said = last_words(process)
+        assert all(one in said for one in (segment.name, "byte", "replace this server"))
+        assert segment.read_bytes() == evidence
 
-        assert process.wait(within_s=SERVING_S) == 1
-        assert "its log is gone" in process.log_tail()
-        await check_the_others_go_on(cluster, nodes[0])
+        segment.write_bytes(whole)
+        lose_the_end(segment, 1024)
+        assert "replace this server" in last_words(process)
 
-
-async def test_a_torn_tail_is_cut_and_the_server_serves(make_cluster):
-    async with make_cluster() as cluster:
-        process, _ = await follower_with_a_log(cluster)
-        segment = segment_in_use(process.files)
+        segment.write_bytes(whole)
         with segment.open("r+b") as file:
-            file.seek(used_bytes(segment))
-            file.write(os.urandom(100))
-
+            file.seek(used_bytes(segment) + 16)  # the last record may end in zeros
+            file.write(b"torn" * 25)
         process.start()
         await cluster.wait_for_leader()
-        await cluster.settle()
-
+        await cluster.agreed_nodes()
         assert len(log_lines(process, "journal tail cut")) == 1
-        first, *others = [await cluster.get(f, "/v1/nodes") for f in cluster.servers]
-        assert all((o.index, o.body) == (first.index, first.body) for o in others)
 
+        process.kill()
+        lose_the_end(segment_in_use(follower), 1024)
+        assert "replace this server" in last_words(process)
 
-async def test_a_flipped_byte_in_the_middle_is_fatal_and_says_what_to_do(make_cluster):
-    async with make_cluster() as cluster:
-        process, nodes = await follower_with_a_log(cluster)
-        segment = segment_in_use(process.files)
-        before = segment.read_bytes()
-        flip_byte(segment, used_bytes(segment) // 2)
-        damaged = segment.read_bytes()
+        for path in follower.data_dir.iterdir():
+            if path.name != "identity":
+                path.unlink()
+        assert "its log is gone" in last_words(process)
 
-        process.start()
-
-        assert process.wait(within_s=SERVING_S) == 1
-        text = process.log_tail()
-        assert segment.name in text
-        assert "byte" in text
-        assert "replace this server" in text
-        # It leaves the evidence as it was found.
-        assert segment.read_bytes() == damaged != before
-        await check_the_others_go_on(cluster, nodes[0])
+        # The others go on.
+        await cluster.set_eligibility(leader, nodes[0], "eligible")
 
 
 async def test_a_second_process_on_one_directory_is_refused(make_cluster):
@@ -119,35 +99,15 @@ async def test_a_second_process_on_one_directory_is_refused(make_cluster):
         assert await cluster.is_serving(files)
 
 
-@pytest.mark.parametrize("stop", [ServerProcess.stop, ServerProcess.kill])
-async def test_a_lost_end_of_the_journal_is_fatal(make_cluster, stop):
-    """A disk that loses its newest sectors loses what shows that they were written."""
-    async with make_cluster() as cluster:
-        process, nodes = await follower_with_a_log(cluster)
-        process.start()
-        await cluster.wait_for_leader()
-        await cluster.settle()
-        stop(process)
-        lose_the_end(segment_in_use(process.files), 1024)
-
-        process.start()
-
-        assert process.wait(within_s=SERVING_S) == 1
-        assert "replace this server" in process.log_tail()
-        await check_the_others_go_on(cluster, nodes[0])
-
-
 async def test_what_only_a_damaged_server_and_the_old_leader_have_is_not_lost(
     make_cluster,
 ):
-    async with make_cluster() as cluster:
-        leader = await cluster.wait_for_leader()
+    async with make_cluster(**QUICK) as cluster:
+        leader, damaged, behind = await cluster.roles()
         nodes = await cluster.register(leader, 5)
         await cluster.settle()
-        damaged, behind = (f for f in cluster.servers if f.name != leader.name)
         cluster.processes[behind.name].freeze()
-        written = await cluster.set_eligibility(leader, nodes[0], "ineligible")
-        assert written.status == 200, written.body
+        await cluster.set_eligibility(leader, nodes[0], "ineligible")
         # Killed while it is frozen, or it would still read what was sent to it.
         cluster.processes[behind.name].kill()
         for files in (leader, damaged):
@@ -165,5 +125,5 @@ async def test_what_only_a_damaged_server_and_the_old_leader_have_is_not_lost(
         await cluster.settle()
 
         for files in (leader, behind):
-            node = (await cluster.get(files, f"/v1/node/{nodes[0]}")).json
+            node = (await cluster.read(files, f"/v1/node/{nodes[0]}")).json
             assert node["SchedulingEligibility"] == "ineligible"

@@ -7,9 +7,9 @@ import struct
 import pytest
 
 from nodestate.settings import split_address
-from tests.cluster.running import log_lines
+from tests.cluster.running import SERVING_S, log_lines
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.slow
 
 SEED = 20_260_115
 # What `pickle` runs when it reads it: os.system, without its name in this file.
@@ -22,6 +22,8 @@ def hostile_messages():
     return [
         b"",
         *noise,
+        bytes(64),
+        b"\xff" * 4096,
         b"GET / HTTP/1.1\r\nHost: peer\r\n\r\n",
         PICKLE,
         struct.pack(">I", len(PICKLE)) + PICKLE,
@@ -40,7 +42,7 @@ async def send(address, message):
         if writer.can_write_eof():
             writer.write_eof()
         await writer.drain()
-        async with asyncio.timeout(20):
+        async with asyncio.timeout(SERVING_S):
             while await reader.read(1 << 16):
                 pass
     except OSError:
@@ -76,11 +78,9 @@ async def test_arbitrary_bytes_change_nothing_and_are_logged_once(make_cluster):
         assert all(now - then <= 2 for then, now in zip(earlier, later, strict=True))
         assert not list(leader.directory.rglob("hostile-bytes-were-run"))
 
-
-async def test_strangers_who_come_all_at_once_end_no_server(make_cluster):
-    async with make_cluster() as cluster:
-        leader = await cluster.wait_for_leader()
-
+        # And all at once.
         await asyncio.gather(*(send(leader.peer, m) for m in 10 * hostile_messages()))
 
         assert await cluster.wait_for_leader() == leader
+        await cluster.register(leader, 6)
+        assert len((await cluster.agreed_nodes()).json) == 6

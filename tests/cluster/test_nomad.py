@@ -14,6 +14,7 @@ import pytest
 
 from cluster.real.doctor import NAMESPACES, examine
 from nodestate.testing import running_cluster
+from tests.cluster.running import STEADY
 
 ROOT = Path(__file__).parent.parent.parent
 PLACE = ROOT / ".data" / "nomad"
@@ -23,7 +24,7 @@ INSTALL = (
     f"micromamba create -y -p {PLACE.relative_to(ROOT)}"
     " -c conda-forge --override-channels nomad=1.6.3"
 )
-COMMAND_S_MAX = 30.0
+COMMAND_S_MAX = 90.0
 
 ACCESS = """
 1    node status                                     Permission denied
@@ -176,7 +177,6 @@ job "web" {
 
 
 @pytest.mark.slow
-@pytest.mark.xdist_group("processes")
 @pytest.mark.skipif(not NOMAD.exists(), reason=f"needs Nomad 1.6.3: {INSTALL}")
 def test_commands_end_and_say_what_they_do_with_nomad(tmp_path):
     if reason := examine().reason_against(2):
@@ -199,7 +199,7 @@ def differences(directory):
     """Type all commands, and yield what is not as it should be."""
     for name, text in FILES.items():
         (directory / name).write_text(text)
-    with running_cluster(3, settings={"acl_enabled": True}) as cluster:
+    with running_cluster(3, settings={**STEADY, "acl_enabled": True}) as cluster:
         terminal = Terminal(cluster, directory)
         yield from terminal.differences(ACCESS)
         cluster.run_agents(3)
@@ -252,6 +252,14 @@ class Terminal:
         return self._found[name[1]]
 
 
+def busy_node(client):
+    return next(
+        listed[0].node_id
+        for listed in client.allocations.watch()
+        if listed and listed[0].client_status == "running"
+    )
+
+
 def awaiting_promotion(client):
     """Return the id of the deployment whose canary is healthy, once there is one."""
     return next(
@@ -263,12 +271,12 @@ def awaiting_promotion(client):
 
 LOOK_UPS = {
     "node": lambda client: client.nodes.list()[0].id,
-    "busy": lambda client: client.allocations.list()[0].node_id,
+    "busy": busy_node,
     "alloc": lambda client: client.allocations.list()[0].id,
     "policy": lambda client: client.scaling_policies.list()[0].id,
     "canary": awaiting_promotion,
     "second": awaiting_promotion,
-    "eval": lambda client: client.evaluations.list()[0].id,
+    "eval": lambda client: client.allocations.list()[0].eval_id,
 }
 """What a command names in braces."""
 

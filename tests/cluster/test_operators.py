@@ -8,7 +8,7 @@ from nodestate.processes import take_free_ports
 from tests.cluster.running import wait_until
 from tests.real_server import RealServer
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.slow
 
 
 async def voters(files):
@@ -20,8 +20,7 @@ async def voters(files):
 
 async def test_members_come_and_go_whichever_server_is_asked(make_cluster):
     async with make_cluster() as cluster:
-        leader = await cluster.wait_for_leader()
-        gone, other = (one for one in cluster.servers if one is not leader)
+        leader, gone, other = await cluster.roles()
         await cluster.register(leader, 10)
         async with Client(other.url, retries=ONCE) as client:
             await client.operator.remove_peer(server_id=gone.name)
@@ -72,8 +71,7 @@ async def test_a_server_joins_a_cluster_that_does_not_have_it_in_its_settings(
 
 async def test_leadership_goes_where_it_is_sent(make_cluster):
     async with make_cluster() as cluster:
-        leader = await cluster.wait_for_leader()
-        asked, wanted = (one for one in cluster.servers if one is not leader)
+        leader, asked, wanted = await cluster.roles()
         async with Client(asked.url, retries=ONCE) as client:
             done = await client.operator.transfer_leadership(server_id=wanted.name)
 
@@ -86,8 +84,7 @@ async def test_a_snapshot_has_every_write_acknowledged_before_it(
 ):
     """Asked of a server that leads nothing, right after a write to the leader."""
     async with make_cluster() as cluster:
-        leader = await cluster.wait_for_leader()
-        follower = next(one for one in cluster.servers if one is not leader)
+        leader, follower, _ = await cluster.roles()
         for number in range(5):
             await cluster.register(leader, 10 * (number + 1))
             path = tmp_path / f"{number}.snap"
@@ -113,8 +110,7 @@ async def test_a_snapshot_is_restored_on_every_server(make_cluster, tmp_path):
             async with Client(alone.url, retries=ONCE) as client:
                 await client.operator.save_snapshot(file.write)
     async with make_cluster() as cluster:
-        leader = await cluster.wait_for_leader()
-        follower = next(one for one in cluster.servers if one is not leader)
+        leader, follower, _ = await cluster.roles()
         await cluster.register(leader, 300)
         async with Client(follower.url, retries=ONCE) as client:
             index = await client.operator.restore_snapshot(path)
@@ -127,8 +123,7 @@ async def test_a_snapshot_is_restored_on_every_server(make_cluster, tmp_path):
             ]
             assert answer.index == index
         assert (await cluster.heartbeat(leader, 199)).status == 200
-        for process in cluster.processes.values():
-            process.kill()
+        cluster.destroy()
         cluster.start_all()
         await cluster.wait_for_leader()
         answer = await cluster.get(follower, "/v1/nodes?consistent")

@@ -15,6 +15,7 @@ from nomad.api.exceptions import (
 )
 
 from cluster.fleet import make_node, node_id, secret_id
+from nodestate.processes import take_free_ports
 from tests.cluster.running import POLL_S, SERVING_S, RunningCluster
 from tests.real_server import HttpClient
 
@@ -22,7 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("python-nomad")]
 
 UNKNOWN = "11111111-2222-3333-4444-555555555555"
 SECOND_NS = 1_000_000_000
-ANSWER_S = 10.0
+ANSWER_S = SERVING_S
 
 
 class Site:
@@ -318,7 +319,7 @@ def test_allocations(site):
     id_ = placed["ID"]
     allocations, allocation = site.nomad.allocations, site.nomad.allocation
 
-    assert len(allocations) == len(list(allocations)) >= 1
+    assert until(lambda: len(allocations) == len(list(allocations)) >= 1)
     (found,) = allocations.get_allocations(prefix=id_[:8], resources=True)
     assert found["ID"] == id_
     assert found["ClientStatus"] == "running"
@@ -347,7 +348,7 @@ def test_evaluations(site):
     assert evaluations[id_]["JobID"] == job_id
     with pytest.raises(KeyError):
         evaluations[UNKNOWN]
-    assert len(evaluations) == len(list(evaluations)) >= 1
+    assert until(lambda: len(evaluations) == len(list(evaluations)) >= 1)
     assert [one["ID"] for one in evaluations.get_evaluations(prefix=id_[:8])] == [id_]
     assert evaluation.get_evaluation(id_)["ID"] == evaluation[id_]["ID"] == id_
     assert [one["ID"] for one in evaluation.get_allocations(id_)] == [placed["ID"]]
@@ -433,12 +434,13 @@ def test_the_operator(site):
 def test_a_peer_is_removed(site):
     """One that was only just added, and never was there."""
     operator = site.nomad.operator
-    query = "id=server9&address=127.0.0.1:9&http=127.0.0.1:10"
+    peer, http = (f"127.0.0.1:{port}" for port in take_free_ports(2))
+    query = f"id=server9&address={peer}&http={http}"
     added = HttpClient(site.asked.http).put(f"/v1/operator/raft/peer?{query}")
     assert added.status == 200, added.text
     assert len(operator.get_configuration()["Servers"]) == 4
 
-    assert operator.delete_peer("127.0.0.1:9") is True
+    assert operator.delete_peer(peer) is True
 
     assert len(operator.get_configuration()["Servers"]) == 3
 

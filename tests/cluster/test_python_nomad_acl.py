@@ -11,10 +11,11 @@ from nomad.api.exceptions import (
 from cluster.fleet import make_node, node_id
 from nodestate.client import SyncClient
 from nodestate.testing import running_cluster
+from tests.cluster.running import SERVING_S, STEADY, kill_all
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("python-nomad")]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("python-nomad-acl")]
 
-ANSWER_S = 10.0
+ANSWER_S = SERVING_S
 READER = {
     "Name": "reader",
     "Description": "may look",
@@ -24,8 +25,9 @@ READER = {
 
 @pytest.fixture(scope="module")
 def cluster():
-    with running_cluster(3, settings={"acl_enabled": True}) as cluster:
+    with running_cluster(3, settings={**STEADY, "acl_enabled": True}) as cluster:
         yield cluster
+        kill_all(cluster.processes)
 
 
 @pytest.fixture(scope="module")

@@ -16,9 +16,11 @@ from schemathesis.checks import CHECKS
 from nodestate.api.openapi import describe
 from nodestate.api.routes import ROUTES
 from nodestate.calls.problems import NO_LEADER, OUTCOME_UNKNOWN
-from tests.api.conftest import NODE_ID, SECRET, node_body
+from nodestate.processes import take_free_ports
 from tests.api.everything import BOOTSTRAP, EVENTS, MANAGER, POLICY, ROLE, TOKEN
-from tests.api.working import DRIVERS, ROOM, job_body
+from tests.api.working import DRIVERS, ROOM
+from tests.build import NODE_ID, SECRET_ID, job_body, node_body
+from tests.cluster.running import STEADY
 from tests.real_server import running_server
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("schemathesis")]
@@ -26,7 +28,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("schemathesis")]
 SEED = 4646
 EXAMPLES = {GenerationMode.POSITIVE: 5, GenerationMode.NEGATIVE: 2}
 EXAMPLES_OF_OTHER_SPELLING = 1
-ANSWER_S = 15.0
+ANSWER_S = 60.0
 FIELDS_DRAWN_MAX = 3
 
 DOCUMENT = describe(ROUTES)
@@ -47,10 +49,8 @@ OVERLOADED = {503: NO_LEADER, 504: OUTCOME_UNKNOWN}
 """What a server may say that gets no time, as in a full run of the tests."""
 
 GOOD_VALUES = {
-    "address": st.just("127.0.0.1:1"),
     "deadline": st.just("1h"),
     "filter": st.sampled_from(("CreateIndex != 0", "ModifyIndex == 1")),
-    "http": st.just("127.0.0.1:2"),
     "id": st.sampled_from(("server1", "server9")),
     "namespace": st.just("default"),
     "node": st.just("server1"),
@@ -75,6 +75,7 @@ class World:
         self.put("/v1/acl/bootstrap", BOOTSTRAP)
         self.session.headers["X-Nomad-Token"] = MANAGER
         self.ids = {}
+        self.ports = dict(zip(("address", "http"), take_free_ports(2), strict=True))
         self.asked = set()
         self.succeeded = set()
         self.refill()
@@ -89,7 +90,7 @@ class World:
         """Put back what has been taken away, and look up what things are called."""
         self.put("/v1/nodes", NODE)
         self.put(
-            f"/v1/node/{NODE_ID}/heartbeat", {"SecretID": SECRET, "Status": "ready"}
+            f"/v1/node/{NODE_ID}/heartbeat", {"SecretID": SECRET_ID, "Status": "ready"}
         )
         self.put("/v1/jobs", JOB)
         self.put(f"/v1/acl/policy/{POLICY['Name']}", POLICY)
@@ -135,7 +136,7 @@ class World:
     def good_body(self, name):
         """Return a body that is good, `None` where anything is."""
         role, token = self.ids["role"], self.ids["token"]
-        agents = {"SecretID": SECRET}
+        agents = {"SecretID": SECRET_ID}
         bodies = {
             "nodes.register": NODE,
             "node.drain": {"DrainSpec": {"Deadline": 10**9}},
@@ -166,7 +167,7 @@ class World:
 def world(tmp_path_factory):
     directory = tmp_path_factory.mktemp("described")
     waits = {"blocking_wait_s_default": 0.02, "blocking_wait_s_max": 0.02}
-    with running_server(directory, acl_enabled=True, **waits) as server:
+    with running_server(directory, acl_enabled=True, **STEADY, **waits) as server:
         yield World(server)
 
 
@@ -178,6 +179,10 @@ class Grounding:
         self._draw = draw
 
     def apply(self, case):
+        # The server dials a new peer: never at an address that was drawn.
+        for name, port in self._world.ports.items():
+            if name in case.query:
+                case.query[name] = f"127.0.0.1:{port}"
         if self._draw.draw(_MOSTLY):
             if case.path_parameters:
                 case.path_parameters["id"] = self._world.known_id(case.path)

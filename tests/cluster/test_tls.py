@@ -24,10 +24,10 @@ from tests.authorities import (
     write_pair,
     write_secret,
 )
-from tests.cluster.asking import asking, check_servers_agree
+from tests.cluster.asking import asking
 from tests.cluster.running import log_lines, wait_until
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
+pytestmark = pytest.mark.slow
 
 
 def reloads(cluster, files):
@@ -194,7 +194,7 @@ async def test_a_cluster_with_tls_leaves_strangers_outside(make_cluster, tmp_pat
             assert not await is_let_through(files, stranger(new_cluster_key()))
             assert not await is_let_through(files, client_context(skip_verify=True))
 
-        await check_servers_agree(cluster)
+        await cluster.agreed_nodes()
         counts = [await refused_count(cluster, files) for files in cluster.servers]
         assert min(counts) >= 3
 

@@ -4,7 +4,9 @@ import asyncio
 
 import pytest
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("processes")]
+from tests.cluster.running import QUICK, served
+
+pytestmark = pytest.mark.slow
 
 DRAIN = {"DrainSpec": {"Deadline": 3_600_000_000_000}}
 
@@ -14,9 +16,7 @@ async def watch_until_drained(cluster, files, node):
     seen = []
     index = 0
     while True:
-        answer = await cluster.get(files, f"/v1/node/{node}?index={index}&wait=20s")
-        if answer.status != 200:
-            continue
+        answer = await cluster.read(files, f"/v1/node/{node}?index={index}&wait=20s")
         assert answer.index >= index
         index = answer.index
         seen.append(answer.json)
@@ -27,9 +27,9 @@ async def watch_until_drained(cluster, files, node):
 
 async def test_a_drain_through_one_server_wakes_the_watchers_of_another(make_cluster):
     async with make_cluster() as cluster:
-        leader = await cluster.wait_for_leader()
-        watched, asked = [f for f in cluster.servers if f.name != leader.name]
+        leader, watched, asked = await cluster.roles()
         nodes = await cluster.register(leader, 100)
+        await cluster.settle()
         async with asyncio.TaskGroup() as group:
             watch = group.create_task(watch_until_drained(cluster, watched, nodes[42]))
             answer = await cluster.put(asked, f"/v1/node/{nodes[42]}/drain", DRAIN)
@@ -44,10 +44,10 @@ async def test_a_drain_through_one_server_wakes_the_watchers_of_another(make_clu
 
 
 async def test_drains_and_watches_go_on_when_the_leader_is_killed(make_cluster):
-    async with make_cluster() as cluster:
-        leader = await cluster.wait_for_leader()
-        watched, asked = [f for f in cluster.servers if f.name != leader.name]
+    async with make_cluster(**QUICK) as cluster:
+        leader, watched, asked = await cluster.roles()
         nodes = await cluster.register(leader, 100)
+        await cluster.settle()
         drained, last = nodes[:50], nodes[99]
         acknowledged = []
         async with asyncio.TaskGroup() as group:
@@ -59,8 +59,7 @@ async def test_drains_and_watches_go_on_when_the_leader_is_killed(make_cluster):
                 if answer.status == 200:
                     acknowledged.append((node, answer.index))
             await cluster.wait_for_leader(cluster.running)
-            answer = await cluster.put(asked, f"/v1/node/{last}/drain", DRAIN)
-            assert answer.status == 200, answer.body
+            await served(lambda: cluster.put(asked, f"/v1/node/{last}/drain", DRAIN))
 
         await cluster.settle()
 
@@ -68,5 +67,5 @@ async def test_drains_and_watches_go_on_when_the_leader_is_killed(make_cluster):
         assert len(acknowledged) >= len(drained) // 2
         for files in (watched, asked):
             for node, index in acknowledged:
-                record = (await cluster.get(files, f"/v1/node/{node}")).json
+                record = (await cluster.read(files, f"/v1/node/{node}")).json
                 assert index in [event["CreateIndex"] for event in record["Events"]]
