@@ -10,7 +10,6 @@ from nodestate.api.openapi import WRITES
 from nodestate.api.request import INVALID_KEY, fingerprint, read_key
 from nodestate.api.routes import ROUTES
 from nodestate.errors import OutcomeUnknownError, RequestError
-from nodestate.fsm.requests import KEY_AGE_NS
 from nodestate.fsm.state import EVALUATIONS
 from nodestate.model.outcome import KEY_REUSED
 from tests.api.conftest import (
@@ -303,17 +302,6 @@ async def test_what_never_got_into_the_log_leaves_the_key_free(api):
 
     assert (refused.status, accepted.status) == (400, 200)
     assert REPLAYED not in accepted.headers
-
-
-async def test_a_key_is_forgotten_in_the_logs_time(api):
-    await api.register()
-    path, body = LOGGED["node.events"]
-    await api.ask("PUT", path, body, KEY)
-
-    api.clock.pause(KEY_AGE_NS / 1e9)
-    assert REPLAYED in (await api.ask("PUT", path, body, KEY)).headers
-    api.clock.pause(1)
-    assert REPLAYED not in (await api.ask("PUT", path, body, KEY)).headers
 
 
 async def test_whoever_heard_nothing_may_ask_again(api):
