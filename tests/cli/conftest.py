@@ -2,6 +2,7 @@
 
 import asyncio
 import io
+import re
 
 import msgspec
 import pytest
@@ -65,15 +66,12 @@ def typed_in(text):
     return io.TextIOWrapper(io.BytesIO(content), encoding="utf-8")
 
 
-def run_command(words, *, environment=None, typed="", has_colour=False):
+def run_command(words, *, typed="", has_colour=False, environment=None, **ports):
     out, err = io.StringIO(), io.StringIO()
-    session = Session(
-        console=Console(out, err, typed_in(typed), has_colour=has_colour),
-        environment={"NOMAD_ADDR": NO_SERVER, **(environment or {})},
-        clock=StoppedClock(),
-        ids=CountingIds(),
-    )
-    code = execute(words, session)
+    console = Console(out, err, typed_in(typed), has_colour=has_colour)
+    ports = {"clock": StoppedClock(), "ids": CountingIds(), **ports}
+    environment = {"NOMAD_ADDR": NO_SERVER, **(environment or {})}
+    code = execute(words, Session(console=console, environment=environment, **ports))
     complaint, has_hint, hint = err.getvalue().rpartition("Hint: ")
     if not has_hint:
         complaint, hint = hint, ""
@@ -89,16 +87,21 @@ async def scripted():
 
 @pytest.fixture
 def run(scripted):
-    """Run a command against the scripted server, off the loop that serves it."""
+    """Run a command against the scripted server: `line` is split at spaces, `words` not."""
 
-    async def run_it(*words, environment=None, typed="", has_colour=False):
-        known = {"NODESTATE_ADDR": scripted.address, **(environment or {})}
-        return await asyncio.to_thread(
-            run_command,
-            list(words),
-            environment=known,
-            typed=typed,
-            has_colour=has_colour,
-        )
+    async def run_it(line, *words, environment=None, **options):
+        options["environment"] = {
+            "NODESTATE_ADDR": scripted.address,
+            **(environment or {}),
+        }
+        return await asyncio.to_thread(run_command, [*line.split(), *words], **options)
 
     return run_it
+
+
+def cells(text):
+    """Return the lines of a screen with `|` between columns, whatever their widths."""
+    return [
+        re.sub(" +=", " =", line) if " = " in line else re.sub("  +", "|", line)
+        for line in text.splitlines()
+    ]

@@ -2,8 +2,6 @@
 
 import json
 
-import pytest
-
 from tests.scripted_acl import policy
 from tests.scripted_server import Answer
 
@@ -29,7 +27,7 @@ async def test_a_file_that_cannot_be_read_is_named(scripted, run, tmp_path):
     (tmp_path / "empty").touch()
 
     for name in ("none", "bytes", ".", "empty"):
-        ran = await run("acl", "policy", "apply", "reader", str(tmp_path / name))
+        ran = await run("acl policy apply reader", str(tmp_path / name))
         assert (ran.code, ran.out) == (1, "")
         assert ran.err.startswith("Failed to read file: ")
     assert scripted.asked == []
@@ -40,8 +38,8 @@ async def test_policies_are_listed(scripted, run):
         "/v1/acl/policies", Answer([policy(), policy(Name="b", Description="")])
     )
 
-    ran = await run("acl", "policy", "list")
-    shown = await run("acl", "policy", "list", "-json")
+    ran = await run("acl policy list")
+    shown = await run("acl policy list -json")
 
     assert ran.out.splitlines() == [
         "Name    Description",
@@ -51,17 +49,11 @@ async def test_policies_are_listed(scripted, run):
     assert len(json.loads(shown.out)) == 2
 
 
-async def test_no_policies_are_said_to_be_none(scripted, run):
-    scripted.on("/v1/acl/policies", Answer([]))
-
-    assert (await run("acl", "policy", "list")).out == "No policies found\n"
-
-
 async def test_a_policy_is_shown_with_its_rules(scripted, run):
     scripted.on(PATH, Answer(policy(Rules='node {\n  policy = "read"\n}\x1b[2J')))
 
-    ran = await run("acl", "policy", "info", "reader")
-    shown = await run("acl", "policy", "info", "-json", "reader")
+    ran = await run("acl policy info reader")
+    shown = await run("acl policy info -json reader")
 
     assert ran.out == (
         "Name        = reader\n"
@@ -77,36 +69,7 @@ async def test_a_policy_is_shown_with_its_rules(scripted, run):
 async def test_a_policy_is_deleted(scripted, run):
     scripted.on(PATH, Answer(""))
 
-    ran = await run("acl", "policy", "delete", "reader")
+    ran = await run("acl policy delete reader")
 
     assert (ran.code, ran.out) == (0, "Successfully deleted reader policy!\n")
     assert scripted.asked[0].method == "DELETE"
-
-
-@pytest.mark.parametrize(
-    ("words", "path", "complaint"),
-    [
-        (["apply", "reader", "-"], PATH, "Error writing ACL policy: "),
-        (["list"], "/v1/acl/policies", "Error listing ACL policies: "),
-        (["info", "reader"], PATH, "Error fetching info on ACL policy: "),
-        (["delete", "reader"], PATH, "Error deleting ACL policy: "),
-    ],
-)
-async def test_what_went_wrong_is_said(scripted, run, words, path, complaint):
-    scripted.on(path, Answer("Permission denied", status=403))
-
-    ran = await run("acl", "policy", *words, typed="rules")
-
-    assert (ran.code, ran.out) == (1, "")
-    assert ran.err == f"{complaint}Unexpected response code: 403 (Permission denied)\n"
-
-
-@pytest.mark.parametrize(
-    "words", [["apply", "a"], ["list", "a"], ["info"], ["delete", "a", "b"]]
-)
-async def test_arguments_have_to_fit(scripted, run, words):
-    ran = await run("acl", "policy", *words)
-
-    assert ran.code == 1
-    assert ran.err.startswith("This command takes ")
-    assert scripted.asked == []

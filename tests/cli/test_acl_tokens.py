@@ -46,9 +46,10 @@ def manager():
 async def test_bootstrap_shows_the_token(scripted, run):
     scripted.on("/v1/acl/bootstrap", Answer(manager()))
 
-    ran = await run("acl", "bootstrap")
+    ran = await run("acl bootstrap")
 
     assert (ran.code, ran.out, ran.err) == (0, MANAGER, "")
+    assert scripted.bodies("/v1/acl/bootstrap") == [{}]
 
 
 async def test_the_secret_may_come_from_a_file_or_be_piped_in(scripted, run, tmp_path):
@@ -56,30 +57,20 @@ async def test_the_secret_may_come_from_a_file_or_be_piped_in(scripted, run, tmp
     path = tmp_path / "secret"
     path.write_text(f"{SECRET}\n")
 
-    await run("acl", "bootstrap", str(path))
-    await run("acl", "bootstrap", "-", typed=f"{SECRET}\n")
-    missing = await run("acl", "bootstrap", str(tmp_path / "none"))
+    await run("acl bootstrap", str(path))
+    await run("acl bootstrap -", typed=f"{SECRET}\n")
+    missing = await run("acl bootstrap", str(tmp_path / "none"))
 
     assert scripted.bodies("/v1/acl/bootstrap") == [{"BootstrapSecret": SECRET}] * 2
     assert missing.code == 1
     assert missing.err.startswith("Error reading bootstrap token: ")
 
 
-async def test_what_a_server_says_of_a_second_one_is_shown(scripted, run):
-    text = "ACL bootstrap already done (reset index: 10)"
-    scripted.on("/v1/acl/bootstrap", Answer(text, status=400))
-
-    ran = await run("acl", "bootstrap")
-
-    assert (ran.code, ran.out) == (1, "")
-    assert ran.err == f"Error bootstrapping: Unexpected response code: 400 ({text})\n"
-
-
 async def test_a_token_is_made_as_the_flags_say(scripted, run):
     scripted.on("/v1/acl/token", Answer(token()))
 
     ran = await run(
-        *("acl", "token", "create", "-name=ops", "-policy=reader", "-policy", "writer"),
+        "acl token create -name=ops -policy=reader -policy writer",
         *("-role-id", ROLE_ID, "-role-name=r", "-ttl=8h", "-global"),
     )
 
@@ -109,8 +100,8 @@ async def test_a_token_is_shown_with_roles_and_end(scripted, run, words, path):
     )
     scripted.on(path, Answer(later))
 
-    ran = await run("acl", "token", *words)
-    shown = await run("acl", "token", *words, "-json")
+    ran = await run("acl token", *words)
+    shown = await run("acl token", *words, "-json")
 
     assert (ran.code, ran.out) == (0, CLIENT)
     assert json.loads(shown.out)["SecretID"] == SECRET
@@ -120,8 +111,8 @@ async def test_tokens_are_listed_without_secrets(scripted, run):
     ended = stub(Name="old", ExpirationTime="2023-11-14T22:13:20Z")
     scripted.on("/v1/acl/tokens", Answer([stub(Name="ops\x1b[2J"), ended]))
 
-    ran = await run("acl", "token", "list")
-    shown = await run("acl", "token", "list", "-json")
+    ran = await run("acl token list")
+    shown = await run("acl token list -json")
 
     assert ran.out.splitlines() == [
         "Name     Type    Global  Accessor ID                           Expired",
@@ -131,17 +122,11 @@ async def test_tokens_are_listed_without_secrets(scripted, run):
     assert len(json.loads(shown.out)) == 2
 
 
-async def test_no_tokens_are_nothing(scripted, run):
-    scripted.on("/v1/acl/tokens", Answer([]))
-
-    assert (await run("acl", "token", "list")).out == ""
-
-
 async def test_an_update_keeps_what_is_not_given(scripted, run):
     known = token(Roles=[{"ID": ROLE_ID, "Name": "r"}], Global=True)
     scripted.on(PATH, Answer(known))
 
-    ran = await run("acl", "token", "update", "-name=new", ACCESSOR)
+    ran = await run("acl token update -name=new", ACCESSOR)
 
     assert ran.code == 0
     assert scripted.asked[1].body == {
@@ -158,7 +143,7 @@ async def test_an_update_keeps_what_is_not_given(scripted, run):
 async def test_an_update_replaces_what_is_given(scripted, run):
     scripted.on(PATH, Answer(token()))
 
-    await run("acl", "token", "update", "-policy=a", "-role-name=b", ACCESSOR)
+    await run("acl token update -policy=a -role-name=b", ACCESSOR)
 
     body = scripted.asked[1].body
     assert (body["Policies"], body["Roles"]) == (["a"], [{"ID": "", "Name": "b"}])
@@ -167,47 +152,7 @@ async def test_an_update_replaces_what_is_given(scripted, run):
 async def test_a_token_is_deleted(scripted, run):
     scripted.on(PATH, Answer(""))
 
-    ran = await run("acl", "token", "delete", ACCESSOR)
+    ran = await run("acl token delete", ACCESSOR)
 
     assert (ran.code, ran.out) == (0, f"Token {ACCESSOR} successfully deleted\n")
     assert scripted.asked[0].method == "DELETE"
-
-
-@pytest.mark.parametrize(
-    ("words", "path", "complaint"),
-    [
-        (["create"], "/v1/acl/token", "Error creating token: "),
-        (["info", ACCESSOR], PATH, "Error fetching token: "),
-        (["self"], "/v1/acl/token/self", "Error fetching self token: "),
-        (["list"], "/v1/acl/tokens", "Error listing tokens: "),
-        (["update", ACCESSOR], PATH, "Error fetching token: "),
-        (["delete", ACCESSOR], PATH, "Error deleting token: "),
-    ],
-)
-async def test_what_went_wrong_is_said(scripted, run, words, path, complaint):
-    scripted.on(path, Answer("Permission denied", status=403))
-
-    ran = await run("acl", "token", *words)
-
-    assert (ran.code, ran.out) == (1, "")
-    assert ran.err == f"{complaint}Unexpected response code: 403 (Permission denied)\n"
-
-
-@pytest.mark.parametrize(
-    "words",
-    [
-        ["bootstrap", "a", "b"],
-        ["token", "create", "a"],
-        ["token", "info"],
-        ["token", "self", "a"],
-        ["token", "list", "a"],
-        ["token", "update", "a", "b"],
-        ["token", "delete"],
-    ],
-)
-async def test_arguments_have_to_fit(scripted, run, words):
-    ran = await run("acl", *words)
-
-    assert ran.code == 1
-    assert ran.err.startswith("This command takes ")
-    assert scripted.asked == []

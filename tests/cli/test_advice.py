@@ -56,7 +56,7 @@ async def test_the_right_that_is_missing_is_named(scripted, run):
     headers = {"X-Nodestate-Need": "node:read"}
     scripted.on("/v1/nodes", Answer("Permission denied", 403, headers=headers))
 
-    ran = await run("node", "status")
+    ran = await run("node status")
 
     assert ran.hint.startswith("this takes node:read; -token or NODESTATE_TOKEN")
 

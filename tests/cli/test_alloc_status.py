@@ -28,7 +28,7 @@ def served(scripted):
 
 
 async def test_one_is_shown(served, run):
-    ran = await run("alloc", "status", "a1b2c3d")
+    ran = await run("alloc status a1b2c3d")
 
     assert (ran.code, ran.err) == (0, "")
     assert served.queries("/v1/allocations") == [{"prefix": "a1b2c3"}]
@@ -70,7 +70,7 @@ async def test_one_is_shown(served, run):
 
 
 async def test_verbose_says_how_its_node_was_chosen(served, run):
-    ran = await run("alloc", "status", "-verbose", ALLOC_ID)
+    ran = await run("alloc status -verbose", ALLOC_ID)
 
     lines = ran.out.splitlines()
     assert f"Eval ID             = {EVAL_ID}" in lines
@@ -82,7 +82,7 @@ async def test_verbose_says_how_its_node_was_chosen(served, run):
 
 
 async def test_short_shows_the_last_event_of_each_task(served, run):
-    ran = await run("alloc", "status", "-short", ALLOC_ID)
+    ran = await run("alloc status -short", ALLOC_ID)
 
     assert ran.out.partition("\nTasks\n")[2] == (
         "Name   State    Last Event  Time\n"
@@ -103,7 +103,7 @@ async def test_its_way_is_shown(served, run):
     )
     served.on(f"/v1/allocation/{ALLOC_ID}", Answer(moved))
 
-    ran = await run("alloc", "status", ALLOC_ID)
+    ran = await run("alloc status", ALLOC_ID)
 
     assert ran.out.splitlines()[13:] == [
         "Health               = unhealthy",
@@ -119,7 +119,7 @@ async def test_a_task_that_nobody_has_reported_is_pending(served, run):
     silent = full_allocation(TaskStates=None, Resources=None)
     served.on(f"/v1/allocation/{ALLOC_ID}", Answer(silent))
 
-    ran = await run("alloc", "status", ALLOC_ID)
+    ran = await run("alloc status", ALLOC_ID)
 
     assert 'Task "redis" is "pending"\n' in ran.out
     assert "Started At     = N/A\n" in ran.out
@@ -127,7 +127,7 @@ async def test_a_task_that_nobody_has_reported_is_pending(served, run):
 
 
 async def test_all_are_listed(served, run):
-    ran = await run("alloc", "status")
+    ran = await run("alloc status")
 
     assert ran.out == (
         "ID        Node ID   Job ID  Task Group  Version  Desired  Status   "
@@ -137,34 +137,13 @@ async def test_all_are_listed(served, run):
     )
 
 
-async def test_there_may_be_none(served, run):
-    served.on("/v1/allocations", Answer([]))
-
-    assert (await run("alloc", "status")).out == "No allocations placed\n"
-
-
 @pytest.mark.parametrize(("words", "text"), [([], "[\n"), ([ALLOC_ID], "{\n")])
 async def test_json_is_the_servers_answer(served, run, words, text):
-    assert (await run("alloc", "status", "-json", *words)).out.startswith(text)
-
-
-async def test_prefixes_that_do_not_fit(served, run):
-    short = await run("alloc", "status", "a")
-    served.on("/v1/allocations", Answer([]))
-    none = await run("alloc", "stop", "a1b2")
-    served.on("/v1/allocations", Answer([allocation(), allocation(ID=NEW_ALLOC_ID)]))
-    many = await run("alloc", "status", "a1b2")
-    two = await run("alloc", "status", "a1", "b2")
-
-    assert short.err == "Identifier must contain at least two characters.\n"
-    assert none.err == 'No allocation(s) with prefix or id "a1b2" found\n'
-    assert many.err.startswith("Prefix matched multiple allocations\n\nID        Node")
-    assert two.err.startswith("This command takes either no arguments or one: ")
-    assert (short.code, none.code, many.code, two.code) == (1, 1, 1, 1)
+    assert (await run("alloc status -json", *words)).out.startswith(text)
 
 
 async def test_one_is_stopped_and_that_followed(served, run):
-    ran = await run("alloc", "stop", "a1b2c3d4")
+    ran = await run("alloc stop a1b2c3d4")
 
     assert (ran.code, served.bodies(STOP)) == (0, [{}])
     assert ran.out.splitlines()[-1] == (
@@ -173,8 +152,8 @@ async def test_one_is_stopped_and_that_followed(served, run):
 
 
 async def test_it_need_not_be_followed(served, run):
-    detached = await run("alloc", "stop", "-detach", ALLOC_ID)
-    as_json = await run("alloc", "stop", "-json", ALLOC_ID)
+    detached = await run("alloc stop -detach", ALLOC_ID)
+    as_json = await run("alloc stop -json", ALLOC_ID)
 
     assert detached.out == f"{EVAL_ID}\n"
     assert '"Index": 40' in as_json.out

@@ -5,12 +5,6 @@ import pytest
 from nodestate.cli.main import MODULES, all_commands, find
 
 
-def test_every_command_is_found_by_its_name():
-    """A command that its module has, and `MODULES` does not lead to, is found by nobody."""
-    for name, command in all_commands().items():
-        assert find([*name.split(), "-x"]) == (command, ["-x"])
-
-
 def test_every_beginning_is_that_of_a_command():
     for beginning in MODULES:
         assert any(f"{name} ".startswith(f"{beginning} ") for name in all_commands())

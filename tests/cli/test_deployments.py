@@ -171,12 +171,12 @@ async def test_the_monitor_waits_for_a_leader_but_not_for_ever(
     scripted.on("/v1/deployment/abcd", *leaderless, Answer(done))
     scripted.on("/v1/deployment/progress/abcd", Answer({"Deployment": done}))
 
-    assert (await run("deployment", "status", "-monitor", "abcd")).code == code
+    assert (await run("deployment status -monitor abcd")).code == code
 
 
 async def test_an_odd_last_digit_of_an_id_counts(scripted, run):
     scripted.on("/v1/deployments", Answer([{"ID": "abcd"}]))
 
-    ran = await run("deployment", "fail", "abd")
+    ran = await run("deployment fail abd")
 
     assert ran.err == 'No deployment(s) with prefix or id "abd" found\n'

@@ -49,9 +49,8 @@ async def test_a_drain_is_watched_to_its_end(served, run):
         ),
         Answer(node(), index=60),
     )
-    served.on(ALLOCATIONS, Answer([]))
 
-    ran = await run("node", "drain", "-enable", NODE_ID)
+    ran = await run("node drain -enable", NODE_ID)
 
     assert ran.code == 0
     lines = ran.out.splitlines()
@@ -84,7 +83,7 @@ async def test_allocations_are_reported_as_they_go(served, run):
         ),
     )
 
-    ran = await run("node", "drain", "-enable", NODE_ID)
+    ran = await run("node drain -enable", NODE_ID)
 
     assert [line.removeprefix(f"{AT}: ") for line in ran.out.splitlines()[3:]] == [
         'Alloc "a1" marked for migration',
@@ -110,7 +109,7 @@ async def test_system_allocations_are_awaited_unless_ignored(served, run, words,
         Answer([]),
     )
 
-    ran = await run("node", "drain", "-enable", *words, NODE_ID)
+    ran = await run("node drain -enable", *words, NODE_ID)
 
     assert ran.code == 0
     assert len(served.queries(ALLOCATIONS)) == asked
@@ -118,9 +117,8 @@ async def test_system_allocations_are_awaited_unless_ignored(served, run, words,
 
 async def test_an_error_ends_the_monitor(served, run):
     served.on(NODE, Answer(node()), Answer("node not found", 404))
-    served.on(ALLOCATIONS, Answer([]))
 
-    ran = await run("node", "drain", "-enable", NODE_ID)
+    ran = await run("node drain -enable", NODE_ID)
 
     assert ran.code == 1
     assert ran.err == (
@@ -130,9 +128,8 @@ async def test_an_error_ends_the_monitor(served, run):
 
 async def test_monitoring_changes_nothing(served, run):
     served.on(NODE, Answer(DRAINING, index=50), Answer(node(), index=51))
-    served.on(ALLOCATIONS, Answer([]))
 
-    ran = await run("node", "drain", "-monitor", NODE_ID)
+    ran = await run("node drain -monitor", NODE_ID)
 
     lines = ran.out.splitlines()
     assert lines[0] == (
@@ -144,43 +141,27 @@ async def test_monitoring_changes_nothing(served, run):
 
 
 async def test_there_may_be_nothing_to_monitor(served, run):
-    ran = await run("node", "drain", "-monitor", NODE_ID)
+    ran = await run("node drain -monitor", NODE_ID)
 
     assert (ran.code, ran.out, ran.err) == (0, "", "No drain strategy set\n")
 
 
 async def test_what_is_waited_for_is_said_whenever_it_changes(served, run):
     system = group_drain(JobID="logs", TaskGroup="log", JobType="system")
+    last = {**system, "Waiting": ["a4"], "WaitsFor": "last"}
+    first = group_drain(Moving=["a1"], Waiting=["a2", "a3"])
+    second = group_drain(Moving=["a2"], Waiting=["a3"], WaitsFor="health")
     served.on(
         DRAIN,
         Answer({"Index": 50, "NodeModifyIndex": 50}),
-        Answer(
-            drain_view(
-                group_drain(Moving=["a1"], Waiting=["a2", "a3"]),
-                {**system, "Waiting": ["a4"], "WaitsFor": "last"},
-            ),
-            index=50,
-        ),
-        Answer(
-            drain_view(
-                group_drain(Moving=["a2"], Waiting=["a3"], WaitsFor="health"),
-                {**system, "Waiting": ["a4"], "WaitsFor": "last"},
-            ),
-            index=53,
-        ),
-        Answer(
-            drain_view(
-                group_drain(Next=["a3"], Waiting=["a9"]),
-                {**system, "Waiting": ["a4"], "WaitsFor": "last"},
-            ),
-            index=54,
-        ),
+        Answer(drain_view(first, last), index=50),
+        Answer(drain_view(second, last), index=53),
+        Answer(drain_view(group_drain(Next=["a3"], Waiting=["a9"]), last), index=54),
         Answer(drain_view({**system, "Moving": ["a4"]}), index=55),
         Answer(drain_view({**system, "Moving": ["a4"]}, Draining=False), index=56),
     )
-    served.on(ALLOCATIONS, Answer([]))
 
-    ran = await run("node", "drain", "-enable", NODE_ID)
+    ran = await run("node drain -enable", NODE_ID)
 
     lines = [line.removeprefix(f"{AT}: ") for line in ran.out.splitlines()]
     assert [line for line in lines if line.startswith("In ")] == [
@@ -199,9 +180,8 @@ async def test_what_is_waited_for_is_said_whenever_it_changes(served, run):
 
 async def test_a_server_that_has_no_view_of_drains_is_asked_once(served, run):
     served.on(DRAIN, Answer({"Index": 50}), Answer("Invalid method", 405))
-    served.on(ALLOCATIONS, Answer([]))
 
-    ran = await run("node", "drain", "-enable", NODE_ID)
+    ran = await run("node drain -enable", NODE_ID)
 
     assert ran.code == 0
     assert len(served.queries(DRAIN)) == 2

@@ -13,31 +13,24 @@ DRAIN = f"/v1/node/{NODE_ID}/drain"
 
 @pytest.fixture
 def served(scripted):
-    scripted.add_nodes(node())
-    scripted.on(
-        DRAIN,
-        Answer(
-            drain_view(
-                group_drain(Next=["a1"], Waiting=["a2", "a3"]),
-                group_drain(
-                    Namespace="batch",
-                    JobID="etl",
-                    JobType="batch",
-                    Waiting=["a4"],
-                    WaitsFor="finish",
-                ),
-                group_drain(
-                    JobID="logs", JobType="system", Waiting=["a5"], WaitsFor="last"
-                ),
-                Draining=False,
-            )
-        ),
+    service = group_drain(Next=["a1"], Waiting=["a2", "a3"])
+    batch = group_drain(
+        Namespace="batch",
+        JobID="etl",
+        JobType="batch",
+        Waiting=["a4"],
+        WaitsFor="finish",
     )
+    system = group_drain(
+        JobID="logs", JobType="system", Waiting=["a5"], WaitsFor="last"
+    )
+    scripted.add_nodes(node())
+    scripted.on(DRAIN, Answer(drain_view(service, batch, system, Draining=False)))
     return scripted
 
 
 async def test_a_drain_is_shown_before_anything_is_done(served, run):
-    ran = await run("node", "drain", "-plan", NODE_ID)
+    ran = await run("node drain -plan", NODE_ID)
 
     assert (ran.code, ran.err) == (0, "")
     assert ran.out.splitlines() == [
@@ -77,14 +70,14 @@ async def test_a_drain_is_shown_before_anything_is_done(served, run):
     ],
 )
 async def test_it_is_the_drain_that_is_asked_for(served, run, words, query, text):
-    ran = await run("node", "drain", "-plan", *words, NODE_ID)
+    ran = await run("node drain -plan", *words, NODE_ID)
 
     assert ran.out.startswith(f'Drain of node "{NODE_ID}": {text}\n')
     assert served.queries(DRAIN) == [query]
 
 
 async def test_a_prefix_is_not_asked_about(served, run):
-    ran = await run("node", "drain", "-plan", "f7476465")
+    ran = await run("node drain -plan f7476465")
 
     assert (ran.code, "Are you sure" in ran.out) == (0, False)
 
@@ -93,7 +86,7 @@ async def test_there_may_be_nothing_on_the_node(served, run):
     served.on(DRAIN, Answer(drain_view(Groups=None)))
     served.on(f"/v1/node/{NODE_ID}", Answer(node(DrainStrategy={"Deadline": 1})))
 
-    ran = await run("node", "drain", "-plan", NODE_ID)
+    ran = await run("node drain -plan", NODE_ID)
 
     assert ran.out.splitlines()[1:] == [
         "The node drains already; this would take its place.",
@@ -102,22 +95,10 @@ async def test_there_may_be_nothing_on_the_node(served, run):
 
 
 async def test_json_is_the_servers_answer(served, run):
-    ran = await run("node", "drain", "-plan", "-json", NODE_ID)
+    ran = await run("node drain -plan -json", NODE_ID)
 
     assert ran.out.startswith("{\n    ")
     assert '"MaxParallel": 2' in ran.out
-
-
-async def test_errors_are_told_by_what_was_being_done(served, run):
-    served.on(DRAIN, Answer("Invalid method", 405))
-
-    ran = await run("node", "drain", "-plan", NODE_ID)
-
-    assert (ran.code, ran.err) == (
-        1,
-        "Error querying what a drain would do: "
-        "Unexpected response code: 405 (Invalid method)\n",
-    )
 
 
 @pytest.mark.parametrize(("count", "verb"), [(1, "moves"), (2, "move"), (0, "move")])

@@ -25,7 +25,7 @@ def follow(scripted, run):
         # The first look is what finds the evaluation.
         path = f"/v1/evaluation/{EVAL_ID}"
         scripted.on(path, scripted.script(path)[0], *scripted.script(path))
-        return await run("eval", "status", "-monitor", *words, EVAL_ID)
+        return await run("eval status -monitor", *words, EVAL_ID)
 
     return follow_it
 

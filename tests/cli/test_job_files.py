@@ -7,12 +7,13 @@ from tests.scripted_server import Answer
 
 
 @pytest.mark.parametrize("text", ['{"ID": "web"}', '{"Job": {"ID": "web"}}'])
-async def test_the_job_may_stand_alone_or_under_its_key(run, tmp_path, text):
+async def test_the_job_may_stand_alone_or_under_its_key(scripted, run, tmp_path, text):
     path = tmp_path / "job.json"
     path.write_text(text)
 
-    ran = await run("job", "run", "-output", str(path))
+    ran = await run("job run -output", str(path))
 
+    assert scripted.asked == []
     assert ran.out == '{\n    "Job": {\n        "ID": "web"\n    }\n}\n'
 
 
@@ -39,14 +40,14 @@ async def test_what_is_no_job_is_said(run, tmp_path, text, reason, is_piped):
     path.write_text(text)
     named = "-" if is_piped else str(path)
 
-    ran = await run("job", "run", named, typed=text)
+    ran = await run("job run", named, typed=text)
 
     assert (ran.code, ran.out) == (1, "")
     assert ran.err == f"Error getting job struct: {named}: {reason}\n"
 
 
 async def test_a_file_that_is_not_there_is_named(run, tmp_path):
-    ran = await run("job", "run", str(tmp_path / "none.json"))
+    ran = await run("job run", str(tmp_path / "none.json"))
 
     assert ran.err.endswith("none.json: cannot be read: No such file or directory\n")
 
@@ -65,6 +66,6 @@ async def test_a_file_that_is_not_there_is_named(run, tmp_path):
 async def test_the_jobs_own_namespace_wins(scripted, run, text, query):
     scripted.on("/v1/jobs", Answer({"EvalID": ""}))
 
-    await run("job", "run", "-namespace", "flag", "-", typed=text)
+    await run("job run -namespace flag -", typed=text)
 
     assert scripted.queries("/v1/jobs") == [query]

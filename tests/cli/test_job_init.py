@@ -10,19 +10,19 @@ import pytest
 async def test_the_examples_are_sound(run, tmp_path, kind, short):
     path = tmp_path / "job.json"
 
-    ran = await run("job", "init", "-type", kind, *short, str(path))
+    ran = await run("job init -type", kind, *short, str(path))
 
     assert (ran.code, ran.err) == (0, "")
     assert f"nodestate job run {path}\n" in ran.out
     assert json.loads(path.read_text())["Job"]["Type"] == kind
-    validated = await run("job", "validate", str(path))
+    validated = await run("job validate", str(path))
     assert (validated.code, validated.out) == (0, "Job validation successful\n")
 
 
 async def test_without_a_name_the_file_is_called_example(run, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
 
-    assert (await run("job", "init")).code == 0
+    assert (await run("job init")).code == 0
     assert json.loads((tmp_path / "example.json").read_text())["Job"]["ID"] == "web"
 
 
@@ -42,7 +42,7 @@ async def test_nothing_is_written_over(run, tmp_path, words, text):
     path = tmp_path / "job.json"
     path.write_text("mine")
 
-    ran = await run("job", "init", *(word.format(file=path) for word in words))
+    ran = await run("job init", *(word.format(file=path) for word in words))
 
     assert (ran.code, ran.out) == (1, "")
     assert ran.err.startswith(text.format(file=path))

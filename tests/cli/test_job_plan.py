@@ -37,7 +37,7 @@ def plan(index=7, **fields):
 async def test_nothing_to_do_is_0(scripted, run, path):
     scripted.on("/v1/job/web/plan", plan())
 
-    ran = await run("job", "plan", path)
+    ran = await run("job plan", path)
 
     assert (ran.code, ran.err) == (0, "")
     assert ran.out.splitlines()[:8] == [
@@ -60,13 +60,13 @@ async def test_nothing_to_do_is_0(scripted, run, path):
 async def test_changes_are_1(scripted, run, path, kind):
     scripted.on("/v1/job/web/plan", plan(updates={kind: 1}))
 
-    assert (await run("job", "plan", path)).code == 1
+    assert (await run("job plan", path)).code == 1
 
 
 async def test_a_change_in_place_is_0(scripted, run, path):
     scripted.on("/v1/job/web/plan", plan(updates={"InPlaceUpdate": 1}))
 
-    ran = await run("job", "plan", path)
+    ran = await run("job plan", path)
 
     assert ran.code == 0
     assert 'Task Group: "cache" (1 in-place update)' in ran.out
@@ -91,7 +91,7 @@ async def test_a_new_job_and_what_has_no_place(scripted, run, path):
         ),
     )
 
-    ran = await run("job", "plan", path)
+    ran = await run("job plan", path)
 
     assert ran.out.splitlines()[:14] == [
         '+ Job: "web"',
@@ -110,27 +110,18 @@ async def test_a_new_job_and_what_has_no_place(scripted, run, path):
 async def test_json_is_the_servers_answer(scripted, run, path):
     scripted.on("/v1/job/web/plan", plan())
 
-    ran = await run("job", "plan", "-json", path)
+    ran = await run("job plan -json", path)
 
     assert msgspec.json.decode(ran.out)["JobModifyIndex"] == 7
 
 
 @pytest.mark.parametrize("words", [["none.json"], ["a", "b"], []])
 async def test_errors_are_255(scripted, run, words):
-    assert (await run("job", "plan", *words)).code == 255
-
-
-async def test_an_error_of_the_server_is_255(scripted, run, path):
-    scripted.on("/v1/job/web/plan", Answer("no", 500))
-
-    ran = await run("job", "plan", path)
-
-    assert (ran.code, ran.out) == (255, "")
-    assert ran.err == "Error during plan: Unexpected response code: 500 (no)\n"
+    assert (await run("job plan", *words)).code == 255
 
 
 async def test_a_job_is_checked_without_a_server(scripted, run, path):
-    ran = await run("job", "validate", path)
+    ran = await run("job validate", path)
 
     assert (ran.code, ran.out) == (0, "Job validation successful\n")
     assert scripted.asked == []
@@ -138,7 +129,7 @@ async def test_a_job_is_checked_without_a_server(scripted, run, path):
 
 async def test_a_misspelt_key_is_named_without_a_server(run):
     job = {**JOB, "Prioritty": 3}
-    ran = await run("job", "validate", "-", typed=msgspec.json.encode(job).decode())
+    ran = await run("job validate -", typed=msgspec.json.encode(job).decode())
 
     assert ran.code == 0
     assert "Job.Prioritty is unknown: did you mean Priority?" in ran.out
@@ -159,7 +150,7 @@ async def test_a_misspelt_key_is_named_without_a_server(run):
 )
 async def test_all_that_is_wrong_is_said(run, fields, text):
     ran = await run(
-        "job", "validate", "-", typed=msgspec.json.encode({**JOB, **fields}).decode()
+        "job validate -", typed=msgspec.json.encode({**JOB, **fields}).decode()
     )
 
     assert (ran.code, ran.out, ran.err) == (1, "", text)

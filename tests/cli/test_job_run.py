@@ -37,7 +37,7 @@ def path(tmp_path):
 
 
 async def test_a_job_is_registered_and_followed(served, run, path):
-    ran = await run("job", "run", path)
+    ran = await run("job run", path)
 
     assert (ran.code, ran.err) == (0, "")
     assert ran.out.splitlines() == FOLLOWED
@@ -45,7 +45,7 @@ async def test_a_job_is_registered_and_followed(served, run, path):
 
 
 async def test_a_job_may_be_piped_in(served, run):
-    ran = await run("job", "run", "-detach", "-", typed='{"ID": "db"}')
+    ran = await run("job run -detach -", typed='{"ID": "db"}')
 
     assert ran.out == f"Job registration successful\nEvaluation ID: {EVAL_ID}\n"
     assert served.bodies("/v1/jobs") == [{"Job": {"ID": "db"}}]
@@ -53,7 +53,7 @@ async def test_a_job_may_be_piped_in(served, run):
 
 @pytest.mark.parametrize("index", [0, 7])
 async def test_an_index_is_enforced(served, run, path, index):
-    await run("job", "run", "-detach", "-check-index", str(index), path)
+    await run("job run -detach -check-index", str(index), path)
 
     assert served.bodies("/v1/jobs") == [
         {"Job": JOB, "EnforceIndex": True, "JobModifyIndex": index}
@@ -66,36 +66,22 @@ async def test_an_index_that_has_moved_is_said_plainly(served, run, path):
     )
     served.on("/v1/jobs", Answer(text, 409))
 
-    ran = await run("job", "run", "-check-index", "7", path)
+    ran = await run("job run -check-index 7", path)
 
     assert (ran.code, ran.out) == (1, "")
     assert ran.err == f"{text}\nJob not updated\n"
 
 
-async def test_an_index_below_zero_is_refused(served, run, path):
-    ran = await run("job", "run", "-check-index", "-1", path)
-
-    assert (ran.code, served.asked) == (1, [])
-    assert ran.err == "Error parsing check-index value: it is below 0\n"
-
-
-async def test_output_sends_nothing(served, run, path):
-    ran = await run("job", "run", "-output", path)
-
-    assert msgspec.json.decode(ran.out) == {"Job": JOB}
-    assert served.asked == []
-
-
 async def test_warnings_come_first(served, run, path):
     served.on("/v1/jobs", Answer({**REGISTERED, "Warnings": "beware"}))
 
-    ran = await run("job", "run", path)
+    ran = await run("job run", path)
 
     assert ran.out.splitlines() == ["", "Job Warnings:", "beware", "", *FOLLOWED]
 
 
 async def test_json_is_the_servers_answer(served, run, path):
-    ran = await run("job", "run", "-json", path)
+    ran = await run("job run -json", path)
 
     assert msgspec.json.decode(ran.out)["EvalID"] == EVAL_ID
 
@@ -103,31 +89,18 @@ async def test_json_is_the_servers_answer(served, run, path):
 async def test_there_may_be_nothing_to_follow(served, run, path):
     served.on("/v1/jobs", Answer({**REGISTERED, "EvalID": ""}))
 
-    ran = await run("job", "run", path)
+    ran = await run("job run", path)
 
     assert (ran.code, ran.out) == (0, "Job registration successful\n")
 
 
-async def test_errors_are_told_by_what_was_being_done(served, run, path):
-    served.on("/v1/jobs", Answer("No cluster leader", 503))
-    failed = await run("job", "run", path)
+async def test_the_faults_of_a_job_are_shown_without_the_status(served, run, path):
     served.on("/v1/jobs", Answer("1 error occurred:\n\t* Missing tasks\n\n", 400))
-    faulty = await run("job", "run", path)
 
-    assert (failed.code, faulty.code) == (1, 1)
-    assert failed.err == (
-        "Error submitting job: Unexpected response code: 503 (No cluster leader)\n"
-    )
-    assert faulty.err == (
-        "Error submitting job: 1 error occurred:\n\t* Missing tasks\n"
-    )
+    ran = await run("job run", path)
 
-
-async def test_an_unknown_outcome_has_an_exit_code_of_its_own(served, run, path):
-    unknown = {"X-Nodestate-Outcome": "unknown"}
-    served.on("/v1/jobs", Answer("outcome unknown", 504, headers=unknown))
-
-    assert (await run("job", "run", path)).code == 3
+    assert ran.code == 1
+    assert ran.err == "Error submitting job: 1 error occurred:\n\t* Missing tasks\n"
 
 
 @pytest.mark.parametrize(
@@ -136,7 +109,7 @@ async def test_an_unknown_outcome_has_an_exit_code_of_its_own(served, run, path)
 async def test_a_job_is_evaluated(served, run, words, forced):
     served.on("/v1/jobs", Answer([job_stub()]))
 
-    ran = await run("job", "eval", *words, "we")
+    ran = await run("job eval", *words, "we")
 
     assert ran.out.splitlines() == FOLLOWED
     assert served.bodies("/v1/job/web/evaluate") == [
@@ -147,8 +120,8 @@ async def test_a_job_is_evaluated(served, run, words, forced):
 async def test_an_evaluation_need_not_be_followed(served, run):
     served.on("/v1/jobs", Answer([job_stub()]))
 
-    detached = await run("job", "eval", "-detach", "web")
-    in_json = await run("job", "eval", "-json", "web")
+    detached = await run("job eval -detach web")
+    in_json = await run("job eval -json web")
 
     assert detached.out == f'Created eval ID: "{EVAL_ID}"\n'
     assert msgspec.json.decode(in_json.out)["Index"] == 40

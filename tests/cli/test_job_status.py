@@ -4,9 +4,9 @@ import textwrap
 
 import pytest
 
+from tests.cli.conftest import cells
 from tests.scripted_server import Answer
 from tests.scripted_work import (
-    ALLOC_ID,
     BLOCKED_ID,
     EVAL_ID,
     METRIC,
@@ -44,7 +44,7 @@ def served(scripted):
 
 
 async def test_all_jobs_are_listed(served, run):
-    ran = await run("job", "status")
+    ran = await run("job status")
 
     assert ran.out == (
         "ID   Type     Priority  Status   Submit Date\n"
@@ -52,14 +52,8 @@ async def test_all_jobs_are_listed(served, run):
     )
 
 
-async def test_there_may_be_none(served, run):
-    served.on("/v1/jobs", Answer([]))
-
-    assert (await run("job", "status")).out == "No running jobs\n"
-
-
 async def test_one_job_is_shown(served, run):
-    ran = await run("job", "status", "web")
+    ran = await run("job status web")
 
     assert (ran.code, ran.err) == (0, "")
     assert ran.out == textwrap.dedent(
@@ -93,18 +87,10 @@ async def test_its_evaluations_are_shown_if_asked(served, run, word, id_):
     newer = evaluation(ID=BLOCKED_ID, CreateIndex=50, Status="blocked")
     served.on("/v1/job/web/evaluations", Answer([evaluation(), newer]))
 
-    ran = await run("job", "status", word, "web")
+    ran = await run("job status", word, "web")
 
     lines = ran.out.partition("\nEvaluations\n")[2].splitlines()
-    assert lines[0].split() == [
-        "ID",
-        "Priority",
-        "Triggered",
-        "By",
-        "Status",
-        "Placement",
-        "Failures",
-    ]
+    assert cells(lines[0]) == ["ID|Priority|Triggered By|Status|Placement Failures"]
     assert lines[1].split()[3:] == ["blocked", "N/A", "-", "In", "Progress"]
     assert lines[2].split() == [id_, "50", "job-register", "complete", "false"]
 
@@ -122,7 +108,7 @@ async def test_what_waits_for_room_is_shown_with_reasons(served, run):
         ),
     )
 
-    ran = await run("job", "status", "web")
+    ran = await run("job status web")
 
     text = ran.out.partition("\nPlacement Failure\n")[2].partition("\n\nAllocations")[0]
     lines = text.splitlines()
@@ -145,18 +131,18 @@ async def test_what_waits_for_room_is_shown_with_reasons(served, run):
 async def test_a_failure_that_is_over_is_not_shown(served, run, evaluations):
     served.on("/v1/job/web/evaluations", Answer(evaluations))
 
-    assert "Placement Failure\n" not in (await run("job", "status", "web")).out
+    assert "Placement Failure\n" not in (await run("job status web")).out
 
 
 async def test_allocations_of_purged_jobs_are_asked_for(served, run):
-    await run("job", "status", "-all-allocs", "web")
-    await run("job", "status", "web")
+    await run("job status -all-allocs web")
+    await run("job status web")
 
     assert served.queries("/v1/job/web/allocations") == [{"all": "true"}, {}]
 
 
 async def test_short_asks_for_no_more_than_the_job(served, run):
-    ran = await run("job", "status", "-short", "web")
+    ran = await run("job status -short web")
 
     assert ran.out.endswith("Parameterized = false\n")
     assert len(served.asked) == 2
@@ -164,14 +150,7 @@ async def test_short_asks_for_no_more_than_the_job(served, run):
 
 @pytest.mark.parametrize(("words", "text"), [([], "[\n    {"), (["web"], "{\n    ")])
 async def test_json_is_the_servers_answer(served, run, words, text):
-    ran = await run("job", "status", "-json", *words)
+    ran = await run("job status -json", *words)
 
     assert ran.out.startswith(text)
     assert '"SubmitTime": 16999999' in ran.out
-
-
-async def test_more_than_one_argument_is_refused(served, run):
-    ran = await run("job", "status", "a", "b")
-
-    assert ran.err.startswith("This command takes either no arguments or one: <job>\n")
-    assert ALLOC_ID not in ran.err

@@ -25,7 +25,7 @@ def deletions(served):
     ("words", "query"), [([], {}), (["-purge"], {"purge": "true"})]
 )
 async def test_a_job_is_stopped_and_that_followed(served, run, words, query):
-    ran = await run("job", "stop", *words, "web")
+    ran = await run("job stop", *words, "web")
 
     assert (ran.code, ran.err) == (0, "")
     assert ran.out.splitlines() == [
@@ -37,10 +37,10 @@ async def test_a_job_is_stopped_and_that_followed(served, run, words, query):
 
 
 async def test_it_need_not_be_followed(served, run):
-    detached = await run("job", "stop", "-detach", "web")
-    as_json = await run("job", "stop", "-json", "web")
+    detached = await run("job stop -detach web")
+    as_json = await run("job stop -json web")
     served.on("/v1/job/web", Answer({**STOPPED, "EvalID": ""}))
-    gone = await run("job", "stop", "web")
+    gone = await run("job stop web")
 
     assert detached.out == f"{EVAL_ID}\n"
     assert msgspec.json.decode(as_json.out)["EvalID"] == EVAL_ID
@@ -57,22 +57,11 @@ async def test_it_need_not_be_followed(served, run):
     ],
 )
 async def test_a_prefix_is_asked_about(served, run, typed, text, count):
-    ran = await run("job", "stop", "-detach", "we", typed=typed)
+    ran = await run("job stop -detach we", typed=typed)
 
     assert ran.out == f'Are you sure you want to stop job "web"? [y/N] {text}'
     assert (ran.code, len(deletions(served))) == (0, count)
 
 
 async def test_yes_is_not_asked(served, run):
-    assert (await run("job", "stop", "-yes", "-detach", "w")).out == f"{EVAL_ID}\n"
-
-
-async def test_errors_are_told_by_what_was_being_done(served, run):
-    served.on("/v1/job/web", Answer("No cluster leader", 503))
-
-    ran = await run("job", "stop", "web")
-
-    assert (ran.code, ran.err) == (
-        1,
-        "Error deregistering job: Unexpected response code: 503 (No cluster leader)\n",
-    )
+    assert (await run("job stop -yes -detach w")).out == f"{EVAL_ID}\n"

@@ -14,7 +14,7 @@ import pytest
 
 from nodestate import __version__
 from nodestate.cli import main as main_module
-from nodestate.cli.main import all_commands, main
+from nodestate.cli.main import all_commands, find, main
 from nodestate.cli.session import Flags
 from nodestate.cli.terminal import open_streams
 from tests.cli.conftest import NO_SERVER, run_command
@@ -43,17 +43,10 @@ def test_help_lists_all_commands(words):
     assert max(map(len, ran.out.splitlines())) <= 80
 
 
-def test_a_noun_lists_its_commands():
-    ran = run_command(["node", "-h"])
-
-    assert ran.code == 0
-    assert "node drain" in ran.out
-    assert "server members" not in ran.out
-
-
 @pytest.mark.parametrize(
     ("words", "shown", "hidden"),
     [
+        (["node", "-h"], "node drain", "server members"),
         (["operator", "-h"], "operator snapshot save", "node drain"),
         (["operator", "raft", "-h"], "operator raft list-peers", "operator snapshot"),
     ],
@@ -132,24 +125,22 @@ def test_help_may_come_first():
     )
 
 
-@pytest.mark.parametrize("command", COMMANDS)
-@pytest.mark.parametrize("flag", ["-h", "-help", "--help"])
-def test_every_command_has_help_with_an_example_of_itself(command, flag):
-    ran = run_command([*command.split(), flag])
+@pytest.mark.parametrize("name", COMMANDS)
+def test_every_command_has_help_with_an_example_of_itself(name):
+    command, words = COMMANDS[name], name.split()
+    flags = Flags(name, command.synopsis, command.example)
+    command.declare(flags)
 
-    assert (ran.code, ran.err) == (0, "")
-    assert ran.out.startswith(f"usage: nodestate {command} [options]")
-    assert f"example:\n  nodestate {command}" in ran.out
+    flags.parse(shlex.split(command.example)[1 + len(words) :])
+    helped, wrong = run_command([*words, "-h"]), run_command([*words, "-frobnicate"])
 
-
-@pytest.mark.parametrize("command", COMMANDS)
-def test_an_unknown_flag_is_a_usage_error(command):
-    ran = run_command([*command.split(), "-frobnicate"])
-
-    assert (ran.code, ran.out) == (2, "")
-    assert ran.err == (
+    assert find([*words, "-x"]) == (command, ["-x"])
+    assert (helped.code, helped.err, wrong.code, wrong.out) == (0, "", 2, "")
+    assert helped.out.startswith(f"usage: nodestate {name} [options]")
+    assert f"example:\n  nodestate {name}" in helped.out
+    assert wrong.err == (
         "flag provided but not defined: -frobnicate\n"
-        f"For additional help try 'nodestate {command} -help'\n"
+        f"For additional help try 'nodestate {name} -help'\n"
     )
 
 
@@ -171,7 +162,7 @@ async def test_flags_win_over_our_variables_and_those_over_nomads(
         for name, value in environment.items()
     }
 
-    ran = await run("node", "status", *flags, environment=environment)
+    ran = await run("node status", *flags, environment=environment)
 
     assert ran.code == 0, ran.err
 
@@ -188,7 +179,7 @@ async def test_flags_win_over_our_variables_and_those_over_nomads(
 async def test_the_token_is_sent(scripted, run, flags, environment, token):
     scripted.on("/v1/nodes", Answer([]))
 
-    await run("node", "status", *flags, environment=environment)
+    await run("node status", *flags, environment=environment)
 
     assert scripted.asked[0].headers.get("X-Nomad-Token") == token
 
@@ -208,7 +199,7 @@ async def test_region_and_namespace_are_sent_when_set(
 ):
     scripted.on("/v1/nodes", Answer([]))
 
-    await run("node", "status", *flags, environment=environment)
+    await run("node status", *flags, environment=environment)
 
     assert scripted.asked[0].query == query
 
@@ -311,12 +302,3 @@ def test_a_full_disk_is_named(monkeypatch, capfd):
         monkeypatch.setattr("sys.stdout", stdout)
         assert main(["version"]) == 1
     assert "No space left on device" in capfd.readouterr().err
-
-
-@pytest.mark.parametrize("command", COMMANDS.values(), ids=lambda each: each.words)
-def test_every_example_parses(command):
-    words = shlex.split(command.example)[1 + len(command.words.split()) :]
-    flags = Flags(command.words, command.synopsis, command.example)
-    command.declare(flags)
-
-    flags.parse(words)

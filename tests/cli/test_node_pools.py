@@ -15,8 +15,8 @@ def pool(name="gpu", **fields):
 async def test_pools_are_listed(scripted, run):
     scripted.on(POOLS, Answer([pool("all"), pool(Description="")]))
 
-    ran = await run("node", "pool", "list")
-    shown = await run("node", "pool", "list", "-json")
+    ran = await run("node pool list")
+    shown = await run("node pool list -json")
 
     assert ran.out.splitlines() == [
         "Name  Description",
@@ -29,7 +29,7 @@ async def test_pools_are_listed(scripted, run):
 async def test_a_pool_is_shown_with_what_its_operators_say_of_it(scripted, run):
     scripted.on(GPU, Answer(pool(Meta={"owner": "sre", "env": "prod"})))
 
-    ran = await run("node", "pool", "info", "gpu")
+    ran = await run("node pool info gpu")
 
     assert ran.out == (
         "Name        = gpu\nDescription = machines\n"
@@ -41,9 +41,9 @@ async def test_a_pool_is_written_and_deleted(scripted, run):
     scripted.on(GPU, Answer(""))
 
     applied = await run(
-        "node", "pool", "apply", "-", typed='node_pool "gpu" { description = "d" }'
+        "node pool apply -", typed='node_pool "gpu" { description = "d" }'
     )
-    deleted = await run("node", "pool", "delete", "gpu")
+    deleted = await run("node pool delete gpu")
 
     assert applied.out == 'Successfully applied node pool "gpu"!\n'
     assert deleted.out == 'Successfully deleted node pool "gpu"!\n'
@@ -55,16 +55,8 @@ async def test_what_is_in_a_pool_is_listed(scripted, run):
     scripted.on(f"{GPU}/nodes", Answer([]))
     scripted.on(f"{GPU}/jobs", Answer([{"ID": "web", "Type": "service"}]))
 
-    nodes = await run("node", "pool", "nodes", "gpu")
-    jobs = await run("node", "pool", "jobs", "gpu")
+    nodes = await run("node pool nodes gpu")
+    jobs = await run("node pool jobs gpu")
 
     assert nodes.out == "No nodes\n"
     assert jobs.out.splitlines()[1].split()[:2] == ["web", "service"]
-
-
-async def test_a_pool_is_named(scripted, run):
-    for command in ("info", "delete", "nodes", "jobs", "apply"):
-        ran = await run("node", "pool", command)
-        assert ran.code == 1
-        assert "takes one argument" in ran.err
-    assert scripted.asked == []

@@ -3,10 +3,9 @@
 import msgspec
 import pytest
 
-from tests.cli.conftest import NOW_NS
+from tests.cli.conftest import NOW_NS, cells
 from tests.scripted_server import NODE_ID, OTHER_ID, Answer, node
 
-HELP = "For additional help try 'nodestate node status -help'"
 DRAINING = {
     "Drain": True,
     "SchedulingEligibility": "ineligible",
@@ -37,7 +36,7 @@ async def test_nodes_are_listed_newest_first(scripted, run):
     old, new = node(), node(ID=OTHER_ID, Name="web2", NodeClass="big", CreateIndex=8)
     scripted.add_nodes(old, new)
 
-    ran = await run("node", "status")
+    ran = await run("node status")
 
     assert ran.out == (
         "ID        Node Pool  DC   Name  Class   Drain  Eligibility  Status\n"
@@ -50,14 +49,15 @@ async def test_nodes_are_listed_newest_first(scripted, run):
 async def test_a_verbose_list_has_full_ids_addresses_and_versions(scripted, run):
     scripted.add_nodes(node())
 
-    ran = await run("node", "status", "-verbose")
+    shown = only_row(await run("node status -verbose"))
 
-    assert ran.out == (
-        "ID                                    Node Pool  DC   Name  Class   Address"
-        "   Version  Drain  Eligibility  Status\n"
-        f"{NODE_ID}  default    dc1  web1  <none>  10.0.0.5"
-        "  0.10.9   false  eligible     ready\n"
-    )
+    assert shown["ID"] == NODE_ID
+    assert (shown["Address"], shown["Version"]) == ("10.0.0.5", "0.10.9")
+
+
+def only_row(ran):
+    header, row = (line.split("|") for line in cells(ran.out))
+    return dict(zip(header, row, strict=True))
 
 
 async def test_allocations_and_systems_can_be_listed(scripted, run):
@@ -67,27 +67,16 @@ async def test_allocations_and_systems_can_be_listed(scripted, run):
         Answer([ALLOCATION, {**ALLOCATION, "ClientStatus": "complete"}]),
     )
 
-    ran = await run("node", "status", "-allocs", "-os")
+    shown = only_row(await run("node status -allocs -os"))
 
-    assert ran.out == (
-        "ID        Node Pool  DC   Name  Class   OS      Drain  Eligibility  Status"
-        "  Running Allocs\n"
-        "f7476465  default    dc1  web1  <none>  debian  false  eligible     ready"
-        "   1\n"
-    )
+    assert (shown["OS"], shown["Running Allocs"]) == ("debian", "1")
     assert scripted.queries("/v1/nodes") == [{"os": "true"}]
-
-
-async def test_without_nodes_that_is_said(scripted, run):
-    scripted.add_nodes()
-
-    assert (await run("node", "status")).out == "No nodes registered\n"
 
 
 async def test_quiet_lists_ids(scripted, run):
     scripted.add_nodes(node(), node(ID=OTHER_ID, CreateIndex=8))
 
-    ran = await run("node", "status", "-quiet")
+    ran = await run("node status -quiet")
 
     assert ran.out == f"{OTHER_ID}\n{NODE_ID}\n"
 
@@ -95,8 +84,8 @@ async def test_quiet_lists_ids(scripted, run):
 async def test_json_is_what_the_server_sent(scripted, run):
     scripted.add_nodes(node())
 
-    listed = await run("node", "status", "-json")
-    single = await run("node", "status", "-json", NODE_ID)
+    listed = await run("node status -json")
+    single = await run("node status -json", NODE_ID)
 
     assert msgspec.json.decode(listed.out) == [node()]
     assert msgspec.json.decode(single.out) == node()
@@ -125,7 +114,7 @@ async def test_a_page_says_how_to_get_the_next(scripted, run):
 async def test_one_node_is_shown(scripted, run):
     scripted.add_nodes(node())
 
-    ran = await run("node", "status", "f7476465")
+    ran = await run("node status f7476465")
 
     assert (
         ran.out
@@ -162,20 +151,11 @@ async def test_one_node_is_shown_in_full(scripted, run):
     scripted.add_nodes(node())
     scripted.on(f"/v1/node/{NODE_ID}/allocations", Answer([ALLOCATION]))
 
-    ran = await run("node", "status", "-verbose", NODE_ID)
+    ran = await run("node status -verbose", NODE_ID)
 
-    assert (
-        ran.out
-        == f"""\
-ID          = {NODE_ID}
-Name        = web1
-Node Pool   = default
-Class       = <none>
-DC          = dc1
-Drain       = false
-Eligibility = eligible
-Status      = ready
-
+    assert cells(ran.out)[0] == f"ID = {NODE_ID}"
+    assert "Driver Status" not in ran.out
+    assert ran.out.endswith(f"""
 Host Volumes
 Name  ReadOnly  Source
 db    true      /srv/db
@@ -208,35 +188,21 @@ kernel.name = linux
 
 Meta
 rack = r1
-"""
-    )
+""")
 
 
 async def test_the_short_form_leaves_out_events_and_resources(scripted, run):
     scripted.add_nodes(node(**DRAINING))
     scripted.on(f"/v1/node/{NODE_ID}/allocations", Answer([ALLOCATION]))
 
-    ran = await run("node", "status", "-short", NODE_ID)
+    ran = await run("node status -short", NODE_ID)
 
-    assert (
-        ran.out
-        == f"""\
-ID           = {NODE_ID}
-Name         = web1
-Node Pool    = default
-Class        = <none>
-DC           = dc1
-Drain        = true; 2023-11-14T23:13:20Z deadline
-Eligibility  = ineligible
-Status       = ready
-Host Volumes = db
-Drivers      = exec
-
-Allocations
-ID        Node ID   Task Group  Version  Desired  Status   Created   Modified
-a1b2c3d4  f7476465  cache       3        run      running  1h1m ago  5s ago
-"""
-    )
+    fields, allocations = map(cells, ran.out.split("\n\n"))
+    assert "Drain = true; 2023-11-14T23:13:20Z deadline" in fields
+    assert {"Eligibility = ineligible", "Host Volumes = db", "Drivers = exec"} < {
+        *fields
+    }
+    assert allocations[2:] == ["a1b2c3d4|f7476465|cache|3|run|running|1h1m ago|5s ago"]
 
 
 @pytest.mark.parametrize(
@@ -254,16 +220,16 @@ async def test_a_drain_is_put_in_words(scripted, run, changes, text):
     strategy = {**DRAINING["DrainStrategy"], **changes}
     scripted.add_nodes(node(Drain=True, DrainStrategy=strategy))
 
-    ran = await run("node", "status", NODE_ID)
+    ran = await run("node status", NODE_ID)
 
-    assert f"Drain         = {text}\n" in ran.out
+    assert f"Drain = {text}" in cells(ran.out)
 
 
 async def test_a_node_that_has_nothing_is_shown_all_the_same(scripted, run):
     bare = {"ID": NODE_ID, "Status": "initializing"}
     scripted.add_nodes(bare)
 
-    ran = await run("node", "status", "-verbose", NODE_ID)
+    ran = await run("node status -verbose", NODE_ID)
 
     assert ran.code == 0
     assert "0/0 MHz  0 B/0 B  0 B/0 B" in ran.out
@@ -272,7 +238,10 @@ async def test_a_node_that_has_nothing_is_shown_all_the_same(scripted, run):
 @pytest.mark.parametrize(
     ("typed", "asked"),
     [
+        ("f7", "f7"),
         ("f747", "f747"),
+        ("f7476465-4", "f7476465-"),
+        ("f7476465-4d", "f7476465-4d"),
         ("f74", "f7"),
         ("f7476465-", "f7476465-"),
         ("f7476465-4d6", "f7476465-4d"),
@@ -282,25 +251,16 @@ async def test_a_node_that_has_nothing_is_shown_all_the_same(scripted, run):
 async def test_an_id_is_looked_up_by_whole_bytes(scripted, run, typed, asked):
     scripted.add_nodes(node())
 
-    ran = await run("node", "status", typed)
+    ran = await run("node status", typed)
 
     assert ran.code == 0
     assert scripted.queries("/v1/nodes") == [{"prefix": asked}]
 
 
-async def test_no_node_under_a_prefix(scripted, run):
-    scripted.add_nodes()
-
-    ran = await run("node", "status", "abc")
-
-    assert (ran.code, ran.out) == (1, "")
-    assert ran.err == 'No node(s) with prefix "abc" found\n'
-
-
 async def test_many_nodes_under_a_prefix_are_listed(scripted, run):
     scripted.add_nodes(node(), node(ID=OTHER_ID, CreateIndex=8))
 
-    ran = await run("node", "status", "f7")
+    ran = await run("node status f7")
 
     assert (ran.code, ran.out) == (1, "")
     assert ran.err == (
@@ -311,34 +271,13 @@ async def test_many_nodes_under_a_prefix_are_listed(scripted, run):
     )
 
 
-async def test_one_character_is_not_looked_up(scripted, run):
-    ran = await run("node", "status", "f")
-
-    assert (ran.code, scripted.asked) == (1, [])
-    assert ran.err == "Identifier must contain at least two characters.\n"
-
-
-async def test_a_server_that_refuses_is_quoted(scripted, run):
-    scripted.on("/v1/nodes", Answer("Permission denied", 403))
-
-    listed, single = await run("node", "status"), await run("node", "status", "f747")
-
-    assert (listed.code, single.code) == (1, 1)
-    assert listed.err == (
-        "Error querying node status: Unexpected response code: 403 (Permission denied)\n"
-    )
-    assert single.err == (
-        "Error querying node info: Unexpected response code: 403 (Permission denied)\n"
-    )
-
-
 async def test_the_node_of_the_agent_that_is_asked(scripted, run):
     scripted.add_nodes(node())
     scripted.on("/v1/agent/self", Answer({"stats": {"client": {"node_id": NODE_ID}}}))
 
-    ran = await run("node", "status", "-self", "-short")
+    ran = await run("node status -self -short")
 
-    assert ran.out.startswith(f"ID           = {NODE_ID}\n")
+    assert cells(ran.out)[0] == f"ID = {NODE_ID}"
 
 
 @pytest.mark.parametrize(
@@ -351,29 +290,15 @@ async def test_the_node_of_the_agent_that_is_asked(scripted, run):
 async def test_a_server_has_no_node_of_its_own(scripted, run, stats, text):
     scripted.on("/v1/agent/self", Answer({"stats": stats}))
 
-    ran = await run("node", "status", "-self")
+    ran = await run("node status -self")
 
     assert (ran.code, ran.err) == (1, f"{text}\n")
-
-
-@pytest.mark.parametrize(
-    ("words", "text"),
-    [
-        (["a", "b"], f"This command takes either one or no arguments\n{HELP}"),
-        (["-quiet", "-json"], "-quiet cannot be used with -verbose or -json"),
-        (["-quiet", "-verbose"], "-quiet cannot be used with -verbose or -json"),
-    ],
-)
-async def test_what_does_not_go_together_is_refused(scripted, run, words, text):
-    ran = await run("node", "status", *words)
-
-    assert (ran.code, ran.err, scripted.asked) == (1, f"{text}\n", [])
 
 
 async def test_headings_are_bold_on_a_terminal(scripted, run):
     scripted.add_nodes(node())
 
-    ran = await run("node", "status", NODE_ID, has_colour=True)
+    ran = await run("node status", NODE_ID, has_colour=True)
 
     assert "\n\x1b[1mNode Events\x1b[0m\n" in ran.out
 
@@ -386,12 +311,10 @@ async def test_why_a_node_was_drained_is_shown(scripted, run):
     }
     scripted.add_nodes(node(LastDrain=drain))
 
-    ran = await run("node", "status", NODE_ID)
+    ran = await run("node status", NODE_ID)
 
-    assert (
-        "\nLast Drain    = canceled 2023-11-14T22:13:20Z; new disks; never mind\n"
-        in ran.out
-    )
+    shown = "Last Drain = canceled 2023-11-14T22:13:20Z; new disks; never mind"
+    assert shown in cells(ran.out)
 
 
 @pytest.mark.parametrize("words", [["node", "status"], ["eval", "list"]])

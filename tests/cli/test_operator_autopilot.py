@@ -36,7 +36,7 @@ def server(number, *, healthy=True):
 async def test_the_settings_are_shown(scripted, run):
     scripted.on(CONFIGURATION, Answer(SETTINGS))
 
-    ran = await run("operator", "autopilot", "get-config")
+    ran = await run("operator autopilot get-config")
 
     assert (ran.code, ran.err) == (0, "")
     assert ran.out == (
@@ -52,7 +52,7 @@ async def test_what_a_flag_names_is_changed_and_the_rest_is_written_back(scripte
     scripted.on(CONFIGURATION, Answer(SETTINGS), Answer(True))
 
     ran = await run(
-        *("operator", "autopilot", "set-config"),
+        "operator autopilot set-config",
         *("-cleanup-dead-servers=false", "-max-trailing-logs", "9"),
     )
 
@@ -66,7 +66,7 @@ async def test_what_a_flag_names_is_changed_and_the_rest_is_written_back(scripte
 async def test_settings_that_have_changed_meanwhile_are_left_alone(scripted, run):
     scripted.on(CONFIGURATION, Answer(SETTINGS), Answer(False))
 
-    ran = await run("operator", "autopilot", "set-config", "-cleanup-dead-servers")
+    ran = await run("operator autopilot set-config -cleanup-dead-servers")
 
     assert (ran.code, ran.out) == (1, "")
     assert ran.err.startswith("Configuration could not be atomically updated")
@@ -85,7 +85,7 @@ async def test_how_the_servers_do(scripted, run, healthy, status, code):
     }
     scripted.on(HEALTH, Answer(shown, status=status))
 
-    ran = await run("operator", "autopilot", "health")
+    ran = await run("operator autopilot health")
 
     word = "true" if healthy else "false"
     assert (ran.code, ran.err) == (code, "")

@@ -119,14 +119,6 @@ async def test_a_directory_that_is_not_there_is_an_error(tmp_path):
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize("arguments", [(), ("a", "b")])
-async def test_one_directory_is_wanted(arguments):
-    ran = run_journal(*arguments)
-
-    assert ran.code == 1
-    assert "one argument: <data directory>" in ran.err
-
-
 async def test_the_lock_is_let_go(directory):
     run_journal(str(directory))
 

@@ -21,8 +21,8 @@ SHOWN = Answer({"SchedulerConfig": SETTINGS, "Index": 7})
 async def test_the_settings_are_shown(scripted, run):
     scripted.on(PATH, SHOWN)
 
-    ran = await run("operator", "scheduler", "get-config")
-    as_json = await run("operator", "scheduler", "get-config", "-json")
+    ran = await run("operator scheduler get-config")
+    as_json = await run("operator scheduler get-config -json")
 
     assert (ran.code, ran.err) == (0, "")
     assert ran.out == (
@@ -41,7 +41,7 @@ async def test_what_a_flag_names_is_changed(scripted, run, flags, cas):
     scripted.on(PATH, SHOWN, Answer({"Updated": True, "Index": 8}))
 
     ran = await run(
-        *("operator", "scheduler", "set-config", "-scheduler-algorithm", "spread"),
+        "operator scheduler set-config -scheduler-algorithm spread",
         *("-reject-job-registration=false", *flags),
     )
 
@@ -55,7 +55,7 @@ async def test_what_a_flag_names_is_changed(scripted, run, flags, cas):
 async def test_settings_that_have_changed_meanwhile_are_left_alone(scripted, run):
     scripted.on(PATH, SHOWN, Answer({"Updated": False, "Index": 8}))
 
-    ran = await run("operator", "scheduler", "set-config", "-pause-eval-broker")
+    ran = await run("operator scheduler set-config -pause-eval-broker")
 
     assert (ran.code, ran.out) == (1, "")
     assert ran.err.startswith("Configuration could not be atomically updated")

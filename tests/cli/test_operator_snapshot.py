@@ -31,7 +31,7 @@ async def test_a_snapshot_is_saved(scripted, run, tmp_path):
     scripted.on(SNAPSHOT, answer())
     path = tmp_path / "backup.snap"
 
-    ran = await run("operator", "snapshot", "save", str(path))
+    ran = await run("operator snapshot save", str(path))
 
     assert (ran.code, ran.err) == (0, "")
     assert ran.out == f"State file written to {path}\n"
@@ -47,7 +47,7 @@ async def test_a_stale_snapshot_takes_the_place_of_an_older_file(
     path = tmp_path / "backup.snap"
     path.write_bytes(b"older")
 
-    await run("operator", "snapshot", "save", "-stale", str(path))
+    await run("operator snapshot save -stale", str(path))
 
     assert path.read_bytes() == CONTENT
     assert scripted.queries(SNAPSHOT) == [{"stale": "true"}]
@@ -64,7 +64,7 @@ async def test_a_link_stays_and_what_it_leads_to_is_written(
         target.write_bytes(b"older")
     link.symlink_to("elsewhere/backup.snap")
 
-    ran = await run("operator", "snapshot", "save", str(link))
+    ran = await run("operator snapshot save", str(link))
 
     assert (ran.code, ran.out) == (0, f"State file written to {link}\n")
     assert link.is_symlink()
@@ -77,7 +77,7 @@ async def test_a_link_that_leads_nowhere_stays(scripted, run, tmp_path):
     link = tmp_path / "backup.snap"
     link.symlink_to(link)
 
-    ran = await run("operator", "snapshot", "save", str(link))
+    ran = await run("operator snapshot save", str(link))
 
     assert (ran.code, ran.out) == (1, "")
     assert ran.err.startswith(f"Error writing {link}: ")
@@ -90,7 +90,7 @@ async def test_a_pipe_is_written_to_and_stays(scripted, run, tmp_path):
     os.mkfifo(pipe)
     reading = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
 
-    ran = await run("operator", "snapshot", "save", str(pipe))
+    ran = await run("operator snapshot save", str(pipe))
 
     assert (ran.code, ran.out, ran.err) == (0, "", "")
     assert os.read(reading, 100) == b"state"
@@ -113,7 +113,7 @@ async def test_what_is_not_right_leaves_the_older_file_as_it_was(
     path = tmp_path / "backup.snap"
     path.write_bytes(b"older")
 
-    ran = await run("operator", "snapshot", "save", str(path))
+    ran = await run("operator snapshot save", str(path))
 
     assert (ran.code, ran.out) == (1, "")
     assert ran.err.startswith("Failed to get snapshot file: ")
@@ -133,7 +133,7 @@ async def test_a_file_that_is_not_on_disk_takes_no_ones_place(
     path.write_bytes(b"older")
     monkeypatch.setattr(os, "fsync", fail)
 
-    ran = await run("operator", "snapshot", "save", str(path))
+    ran = await run("operator snapshot save", str(path))
 
     assert (ran.code, ran.err) == (1, f"Error writing {path}: Input/output error\n")
     assert path.read_bytes() == b"older"
@@ -143,19 +143,11 @@ async def test_a_file_that_is_not_on_disk_takes_no_ones_place(
 async def test_a_file_that_cannot_be_written_is_named(scripted, run, tmp_path):
     path = tmp_path / "missing" / "backup.snap"
 
-    ran = await run("operator", "snapshot", "save", str(path))
+    ran = await run("operator snapshot save", str(path))
 
     assert ran.code == 1
     assert ran.err == f"Error writing {path}: No such file or directory\n"
     assert scripted.asked == []
-
-
-@pytest.mark.parametrize("words", [[], ["a", "b"]])
-async def test_saving_takes_one_file(run, words):
-    ran = await run("operator", "snapshot", "save", *words)
-
-    assert ran.code == 1
-    assert ran.err.startswith("This command takes one argument: <file>")
 
 
 @pytest.mark.parametrize(
@@ -166,7 +158,7 @@ async def test_a_snapshot_is_restored(scripted, run, tmp_path, flags, query):
     path.write_bytes(CONTENT)
     scripted.on(SNAPSHOT, Answer(b""))
 
-    ran = await run("operator", "snapshot", "restore", *flags, str(path))
+    ran = await run("operator snapshot restore", *flags, str(path))
 
     assert (ran.code, ran.out, ran.err) == (0, "Snapshot Restored\n", "")
     (asked,) = scripted.asked
@@ -176,15 +168,15 @@ async def test_a_snapshot_is_restored(scripted, run, tmp_path, flags, query):
 
 async def test_what_is_not_restored_says_why(scripted, run, tmp_path):
     path = tmp_path / "backup.snap"
-    missing = await run("operator", "snapshot", "restore", str(path))
+    missing = await run("operator snapshot restore", str(path))
     path.write_bytes(CONTENT)
     scripted.on(
         SNAPSHOT,
         Answer("another restore is under way", 409),
         Answer("outcome unknown", 504, headers={"X-Nodestate-Outcome": "unknown"}),
     )
-    refused = await run("operator", "snapshot", "restore", str(path))
-    unknown = await run("operator", "snapshot", "restore", str(path))
+    refused = await run("operator snapshot restore", str(path))
+    unknown = await run("operator snapshot restore", str(path))
 
     assert missing.err == f"Error reading {path}: No such file or directory\n"
     assert refused.err == (

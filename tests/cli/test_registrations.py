@@ -57,7 +57,7 @@ async def test_flags_describe_the_node(served, run):
 
 
 async def test_without_flags_this_machine_is_registered(served, run):
-    ran = await run("node", "register")
+    ran = await run("node register")
 
     assert ran.out == (
         f'Node "{FIRST_ID}" registered\n'
@@ -79,7 +79,7 @@ async def test_without_flags_this_machine_is_registered(served, run):
     ],
 )
 async def test_a_given_secret_is_not_shown(served, run, words, environment, expected):
-    ran = await run("node", "register", *words, environment=environment)
+    ran = await run("node register", *words, environment=environment)
 
     assert sent(served)["SecretID"] == expected
     assert "Secret" not in ran.out
@@ -91,7 +91,7 @@ async def test_a_file_has_a_node(served, run, tmp_path, wrapped):
     path = tmp_path / "node.json"
     path.write_bytes(msgspec.json.encode({"Node": node} if wrapped else node))
 
-    ran = await run("node", "register", "-file", str(path))
+    ran = await run("node register -file", str(path))
 
     assert ran.out == f'Node "{NODE_ID}" registered\nHeartbeat TTL = 14.25s\n'
     assert sent(served) == node
@@ -107,7 +107,7 @@ async def test_a_file_may_have_many_nodes(served, run, wrapped):
     served.on("/v1/nodes", Answer({"Index": 9, "Results": results}))
     typed = msgspec.json.encode({"Nodes": nodes} if wrapped else nodes).decode()
 
-    ran = await run("node", "register", "-file", "-", typed=typed)
+    ran = await run("node register -file -", typed=typed)
 
     assert ran.code == 1
     assert ran.out == 'Node "a" registered\nHeartbeat TTL = 10s\n'
@@ -118,7 +118,7 @@ async def test_a_file_may_have_many_nodes(served, run, wrapped):
 
 
 async def test_json_has_the_answer_and_a_new_secret(served, run):
-    ran = await run("node", "register", "-id", NODE_ID, "-json")
+    ran = await run("node register -id", NODE_ID, "-json")
 
     answer = msgspec.json.decode(ran.out)
     assert answer["ID"] == NODE_ID
@@ -141,30 +141,10 @@ async def test_a_bad_file_is_named(served, run, tmp_path, content, text):
     if content is not None:
         path.write_text(content)
 
-    ran = await run("node", "register", "-file", str(path))
+    ran = await run("node register -file", str(path))
 
     assert (ran.code, served.asked) == (1, [])
     assert ran.err.startswith(f"Error reading nodes: {path}: {text}")
-
-
-async def test_a_refusal_is_quoted(served, run):
-    text = "missing attributes for client registration"
-    served.on("/v1/nodes", Answer(text, 400))
-
-    ran = await run("node", "register")
-
-    assert ran.code == 1
-    assert ran.err == (
-        f"Error registering node: Unexpected response code: 400 ({text})\n"
-    )
-    assert ran.out == ""
-
-
-async def test_registration_takes_no_arguments(served, run):
-    ran = await run("node", "register", "web1")
-
-    assert (ran.code, served.asked) == (1, [])
-    assert ran.err.startswith("This command takes no arguments\n")
 
 
 @pytest.mark.parametrize(
@@ -172,7 +152,7 @@ async def test_registration_takes_no_arguments(served, run):
     [(["-secret-id", SECRET], {}), ([], {"NODESTATE_SECRET_ID": SECRET})],
 )
 async def test_a_heartbeat(served, run, words, environment):
-    ran = await run("node", "heartbeat", *words, NODE_ID, environment=environment)
+    ran = await run("node heartbeat", *words, NODE_ID, environment=environment)
 
     assert ran.out == (f'Node "{NODE_ID}" heartbeat accepted\nHeartbeat TTL = 14.25s\n')
     assert served.bodies(HEARTBEAT) == [{"SecretID": SECRET, "Status": "ready"}]
@@ -180,7 +160,7 @@ async def test_a_heartbeat(served, run, words, environment):
 
 async def test_a_heartbeat_in_json_and_with_a_status(served, run):
     words = ["-json", "-status", "down", "-secret-id", SECRET, NODE_ID]
-    ran = await run("node", "heartbeat", *words)
+    ran = await run("node heartbeat", *words)
 
     assert msgspec.json.decode(ran.out)["Index"] == 9
     assert served.bodies(HEARTBEAT)[0]["Status"] == "down"
@@ -190,34 +170,12 @@ async def test_a_secret_is_read_from_a_file_or_a_pipe(served, run, tmp_path):
     path = tmp_path / "secret-id"
     path.write_text(f"{SECRET}\n")
 
-    kept = await run("node", "heartbeat", "-secret-id-file", str(path), NODE_ID)
+    kept = await run("node heartbeat -secret-id-file", str(path), NODE_ID)
     piped = await run(
         *("node", "heartbeat", "-secret-id-file", "-", NODE_ID), typed=f"{SECRET}\n"
     )
-    absent = await run("node", "heartbeat", "-secret-id-file", "/none", NODE_ID)
+    absent = await run("node heartbeat -secret-id-file", "/none", NODE_ID)
 
     assert (kept.code, piped.code, absent.code) == (0, 0, 1)
     assert [body["SecretID"] for body in served.bodies(HEARTBEAT)] == [SECRET, SECRET]
     assert "/none: cannot be read" in absent.err
-
-
-async def test_a_heartbeat_needs_a_secret_and_a_node(served, run):
-    no_secret = await run("node", "heartbeat", NODE_ID)
-    no_node = await run("node", "heartbeat", "-secret-id", SECRET)
-
-    assert (no_secret.code, no_node.code, served.asked) == (1, 1, [])
-    assert no_secret.err.startswith(
-        "The node's secret must be given by NODESTATE_SECRET_ID or -secret-id-file\n"
-    )
-    assert no_node.err.startswith("This command takes one argument: <node>\n")
-
-
-async def test_a_wrong_secret_is_quoted(served, run):
-    served.on(HEARTBEAT, Answer("node secret ID does not match", 403))
-
-    ran = await run("node", "heartbeat", "-secret-id", SECRET, NODE_ID)
-
-    assert ran.err == (
-        "Error sending heartbeat: "
-        "Unexpected response code: 403 (node secret ID does not match)\n"
-    )

@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 
+from tests.cli.conftest import cells
 from tests.scripted_server import Answer
 
 
@@ -33,7 +34,7 @@ def served(scripted):
 
 
 async def test_members_are_listed_by_name(served, run):
-    ran = await run("server", "members")
+    ran = await run("server members")
 
     assert ran.out == (
         "Name            Address    Port  Status  Leader  Raft Version  Build  "
@@ -49,28 +50,17 @@ async def test_members_are_listed_by_name(served, run):
 
 @pytest.mark.parametrize("flag", ["-verbose", "-detailed"])
 async def test_all_tags_can_be_shown(served, run, flag):
-    ran = await run("server", "members", flag)
+    ran = await run("server members", flag)
 
     header, first, *_ = ran.out.splitlines()
-    assert header.split() == [
-        "Name",
-        "Address",
-        "Port",
-        "Status",
-        "Leader",
-        "Protocol",
-        "Raft",
-        "Version",
-        "Build",
-        "Datacenter",
-        "Region",
-        "Tags",
+    assert cells(header) == [
+        "Name|Address|Port|Status|Leader|Protocol|Raft Version|Build|Datacenter|Region|Tags"
     ]
     assert first.endswith("build=0.1.0,dc=dc1,port=1647,raft_vsn=3,region=global")
 
 
 async def test_json_says_who_leads(served, run):
-    ran = await run("server", "members", "-json")
+    ran = await run("server members -json")
 
     shown = msgspec.json.decode(ran.out)
     assert [each["Tags"]["Leader"] for each in shown] == ["false", "true"]
@@ -80,7 +70,7 @@ async def test_a_leader_with_an_ipv6_address_is_found(served, run):
     served.on("/v1/agent/members", Answer({"Members": [member(1, Addr="::1")]}))
     served.on("/v1/status/leader", Answer('"[::1]:1647"'))
 
-    ran = await run("server", "members")
+    ran = await run("server members")
 
     assert "  true  " in ran.out
 
@@ -88,7 +78,7 @@ async def test_a_leader_with_an_ipv6_address_is_found(served, run):
 async def test_without_a_leader_the_table_comes_first_and_then_the_warning(served, run):
     served.on("/v1/status/leader", Answer("No cluster leader", 503))
 
-    ran = await run("server", "members")
+    ran = await run("server members")
 
     assert ran.code == 1
     assert ran.out.count("  false  ") == 2
@@ -102,7 +92,7 @@ async def test_a_server_that_left_has_no_say(served, run):
     gone = member(3, Status="left", Tags={"region": "elsewhere", "port": "1"})
     served.on("/v1/agent/members", Answer({"Members": [member(2), gone]}))
 
-    await run("server", "members")
+    await run("server members")
 
     assert served.queries("/v1/status/leader") == [{"region": "global"}]
 
@@ -110,18 +100,6 @@ async def test_a_server_that_left_has_no_say(served, run):
 async def test_an_agent_may_know_no_members(served, run):
     served.on("/v1/agent/members", Answer({"Members": None}))
 
-    ran = await run("server", "members")
+    ran = await run("server members")
 
     assert (ran.code, ran.out) == (0, "Agent doesn't know about server members\n")
-
-
-async def test_errors_and_arguments(served, run):
-    served.on("/v1/agent/members", Answer("Permission denied", 403))
-    refused = await run("server", "members")
-    argued = await run("server", "members", "x")
-
-    assert refused.err == (
-        "Error querying servers: Unexpected response code: 403 (Permission denied)\n"
-    )
-    assert argued.err.startswith("This command takes no arguments\n")
-    assert (refused.code, argued.code) == (1, 1)

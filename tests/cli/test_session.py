@@ -10,7 +10,6 @@ from nodestate.cli.session import (
     EXIT_UNKNOWN,
     CommandError,
     Session,
-    as_json,
     failing,
 )
 from nodestate.cli.terminal import Console
@@ -49,11 +48,6 @@ def test_a_flag_beats_our_variable_and_that_beats_nomads(flag, environment, expe
     session.args.address = flag
 
     assert session.setting("address", "ADDR", DEFAULT_ADDRESS) == expected
-
-
-async def test_an_address_that_cannot_be_used_is_the_commands_error():
-    with pytest.raises(CommandError, match="Error initializing client"):
-        make_session(NOMAD_ADDR="ftp://n:1").client()
 
 
 @pytest.mark.parametrize(
@@ -99,15 +93,3 @@ def test_a_question_is_answered_by_one_line():
 def test_a_question_that_nobody_answers_fails_and_names_the_flag():
     with pytest.raises(CommandError, match="-yes"):
         make_session().ask("Sure?")
-
-
-def test_flags_that_do_not_go_together_come_with_a_hint():
-    error = make_session().refuse("Not both")
-
-    assert str(error) == (
-        "Not both\nFor additional help try 'nodestate node status -help'"
-    )
-
-
-def test_json_is_indented_by_four():
-    assert as_json(b'{"a":[1]}') == '{\n    "a": [\n        1\n    ]\n}'

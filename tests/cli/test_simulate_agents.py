@@ -11,11 +11,11 @@ from aiohttp import web
 from nodestate.agents.fates import Behaviour, Span
 from nodestate.agents.identities import FleetSpec, identities
 from nodestate.cli import simulate_agents
-from nodestate.cli.main import all_commands, execute
+from nodestate.cli.main import all_commands
 from nodestate.cli.session import CommandError, Flags, Session
 from nodestate.cli.terminal import Console
 from nodestate.clock import SystemClock, SystemIdSource
-from tests.cli.conftest import Ran
+from tests.cli.conftest import run_command
 
 SECOND = 1_000_000_000
 
@@ -71,16 +71,13 @@ async def cluster():
     await runner.cleanup()
 
 
-def run_here(*words, environment=None):
-    out, err = io.StringIO(), io.StringIO()
-    session = Session(
-        console=Console(out, err, io.StringIO()),
-        environment=environment or {},
+def run_here(*words, **options):
+    return run_command(
+        ["simulate-agents", *words],
         clock=SystemClock(),
         ids=SystemIdSource(),
+        **options,
     )
-    code = execute(["simulate-agents", *words], session)
-    return Ran(code, out.getvalue(), err.getvalue())
 
 
 async def run(cluster, *words):

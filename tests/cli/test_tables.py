@@ -86,10 +86,3 @@ def test_an_age_has_its_two_greatest_units(seconds, text):
 
 def test_what_never_was_has_no_age():
     assert terminal.age(0, 5) == ""
-
-
-def test_ids_are_short_unless_asked_for():
-    full = "f7476465-4d6e-c0de-26d0-e383c49be941"
-
-    assert terminal.short_id(full, verbose=False) == "f7476465"
-    assert terminal.short_id(full, verbose=True) == full

@@ -1,6 +1,5 @@
 """`tls`: what is written, what is never overwritten, and that servers can use it."""
 
-import io
 import stat
 import time
 from pathlib import Path
@@ -8,16 +7,13 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from nodestate.cli.main import execute
-from nodestate.cli.session import Session
-from nodestate.cli.terminal import Console
 from nodestate.client_tls import client_context
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.secret import parse_cluster_keys
 from nodestate.settings import ServerConfig
 from nodestate.tls import PeerTls, http_context
 from tests.authorities import shake_hands
-from tests.cli.conftest import Ran
+from tests.cli.conftest import Ran, run_command
 
 ALTERNATIVE = x509.SubjectAlternativeName
 
@@ -29,15 +25,9 @@ def _in_an_empty_directory(tmp_path, monkeypatch):
 
 def run(words):
     """Run with the real clock: what is made is put to use."""
-    out, err = io.StringIO(), io.StringIO()
-    session = Session(
-        console=Console(out, err, io.StringIO()),
-        environment={},
-        clock=SystemClock(),
-        ids=SystemIdSource(),
+    return run_command(
+        ["tls", *words.split()], clock=SystemClock(), ids=SystemIdSource()
     )
-    code = execute(["tls", *words.split()], session)
-    return Ran(code, out.getvalue(), err.getvalue())
 
 
 def good(words):

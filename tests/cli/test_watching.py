@@ -11,6 +11,7 @@ from nodestate.cli.session import CommandError
 from nodestate.cli.terminal import Console
 from nodestate.cli.watching import news, watch
 from nodestate.errors import UnreachableError
+from tests.cli.conftest import cells
 from tests.cli.test_session import make_session
 from tests.scripted_server import NODE_ID, Answer, node
 
@@ -168,9 +169,9 @@ async def test_one_node_is_watched_with_its_allocations(scripted, run):
     allocations = f"/v1/node/{NODE_ID}/allocations"
     scripted.on(allocations, Answer([]), Answer([]), Answer("gone", 404))
 
-    ran = await run("node", "status", "-watch", "-short", NODE_ID)
+    ran = await run("node status -watch -short", NODE_ID)
 
-    assert (ran.code, ran.out.splitlines()[0]) == (1, f"ID           = {NODE_ID}")
+    assert (ran.code, cells(ran.out)[0]) == (1, f"ID = {NODE_ID}")
 
 
 async def test_one_job_is_watched_with_its_allocations(scripted, run):
@@ -180,9 +181,9 @@ async def test_one_job_is_watched_with_its_allocations(scripted, run):
     scripted.on("/v1/job/web/deployment", Answer("null"))
     scripted.on("/v1/job/web/allocations", Answer([]), Answer("gone", 404))
 
-    ran = await run("job", "status", "-watch", "-short", "web")
+    ran = await run("job status -watch -short web")
 
-    assert (ran.code, ran.out.splitlines()[0]) == (1, "ID            = web")
+    assert (ran.code, cells(ran.out)[0]) == (1, "ID = web")
 
 
 async def test_a_watch_that_cannot_begin_says_why():

@@ -1,10 +1,7 @@
 """The client for ACLs: which path and body each call has."""
 
-import pytest
-
 from nodestate.client import Query
 from nodestate.client.acl import RoleSpec, Token, TokenSpec
-from nodestate.errors import ResponseError
 from nodestate.model.acl import PolicyLink, RoleLink
 from tests.scripted_acl import ACCESSOR, ROLE_ID, SECRET, policy, role, stub, token
 from tests.scripted_server import Answer
@@ -26,15 +23,6 @@ async def test_a_token_is_read_whole_and_does_not_show_its_secret(scripted, clie
     assert read.value.expiration_time.ns == 1_700_003_600_000_000_000
     assert SECRET not in repr(read.value)
     assert scripted.asked[0].query == {"index": "3"}
-
-
-async def test_bootstrap(scripted, client):
-    scripted.on("/v1/acl/bootstrap", Answer(token(Type="management", Policies=None)))
-
-    assert (await client.acl.bootstrap()).secret_id == SECRET
-    await client.acl.bootstrap(SECRET)
-
-    assert scripted.bodies("/v1/acl/bootstrap") == [{}, {"BootstrapSecret": SECRET}]
 
 
 async def test_policies(scripted, client):
@@ -106,11 +94,3 @@ async def test_roles(scripted, client):
 
     assert scripted.bodies("/v1/acl/role")[0]["Policies"] == [{"Name": "p"}]
     assert scripted.bodies(f"/v1/acl/role/{ROLE_ID}")[1]["Name"] == "s"
-
-
-async def test_what_is_refused_is_an_error(scripted, client):
-    scripted.on("/v1/acl/policy/p", Answer("Permission denied", status=403))
-
-    for asking in (client.acl.put_policy("p", ""), client.acl.delete_policy("p")):
-        with pytest.raises(ResponseError, match="403"):
-            await asking

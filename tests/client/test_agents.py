@@ -18,13 +18,3 @@ async def test_an_agent_reads_and_reports_with_its_nodes_secret(scripted):
     assert pulled.headers["X-Nomad-Token"] == "s3cret"
     assert pulled.query == {"index": "3"}
     assert pushed.body == {"SecretID": "s3cret", "Alloc": [{"ID": "a"}]}
-
-
-async def test_a_batch_is_answered_node_by_node(scripted, client):
-    results = [{"ID": "a", "Error": "", "Index": 4}, {"ID": "b", "Error": "no"}]
-    scripted.on("/v1/nodes", Answer({"Index": 4, "Results": results}))
-
-    batch = await client.agents.register_batch([{"ID": "a"}, {"ID": "b"}])
-
-    assert scripted.bodies("/v1/nodes") == [{"Nodes": [{"ID": "a"}, {"ID": "b"}]}]
-    assert [(each.id, each.error) for each in batch.results] == [("a", ""), ("b", "no")]

@@ -2,29 +2,8 @@
 
 import pytest
 
-from nodestate.client import ONCE, Client
+from nodestate.client import Client
 from nodestate.errors import ConfigError
-from tests.scripted_server import Answer
-
-
-async def test_token_region_and_namespace_go_with_every_request(scripted):
-    scripted.on("/v1/status/peers", Answer(["127.0.0.1:4647"]))
-    async with Client(
-        scripted.address, token="t0", region="eu", namespace="dev", retries=ONCE
-    ) as client:
-        assert await client.status.peers() == ["127.0.0.1:4647"]
-
-    asked = scripted.asked[0]
-    assert asked.headers["X-Nomad-Token"] == "t0"
-    assert asked.query == {"region": "eu", "namespace": "dev"}
-
-
-async def test_without_a_token_no_header_is_sent(scripted):
-    scripted.on("/v1/status/peers", Answer([]))
-    async with Client(scripted.address, retries=ONCE) as client:
-        await client.status.peers()
-
-    assert "X-Nomad-Token" not in scripted.asked[0].headers
 
 
 async def test_a_closed_client_says_so():

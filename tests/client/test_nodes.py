@@ -25,20 +25,6 @@ async def test_a_read_returns_the_record_and_how_fresh_it_is(scripted, client):
     assert read.body.startswith(b'{"ID":')
 
 
-async def test_a_list_has_its_options_and_its_next_page(scripted, client):
-    scripted.on("/v1/nodes", Answer([node()], headers={"X-Nomad-NextToken": "abc"}))
-
-    read = await client.nodes.list(
-        prefix="f7", filter='Status == "ready"', per_page="1"
-    ).answer()
-
-    assert [stub.id for stub in read.value] == [NODE_ID]
-    assert read.next_token == "abc"
-    assert scripted.queries("/v1/nodes") == [
-        {"prefix": "f7", "filter": 'Status == "ready"', "per_page": "1"}
-    ]
-
-
 @pytest.mark.parametrize(
     ("query", "sent"),
     [

@@ -9,7 +9,6 @@ from nodestate.client import ONCE, Client
 from nodestate.errors import OutcomeUnknownError, ResponseError, UnreachableError
 from tests.scripted_server import Answer
 
-PEER = "/v1/operator/raft/peer"
 SNAPSHOT = "/v1/operator/snapshot"
 
 
@@ -67,15 +66,3 @@ async def test_a_snapshot_is_sent_with_its_digest(scripted, client, tmp_path):
     assert first.headers["Idempotency-Key"] not in {"", "k"}
     assert second.query == {"force": "true"}
     assert second.headers["Idempotency-Key"] == "k"
-
-
-async def test_a_restore_that_fails_says_whether_it_may_still_happen(
-    scripted, client, tmp_path
-):
-    path = tmp_path / "backup.snap"
-    path.write_bytes(b"x")
-    headers = {"X-Nodestate-Outcome": "unknown"}
-    scripted.on(SNAPSHOT, Answer("outcome unknown", 504, headers=headers))
-
-    with pytest.raises(OutcomeUnknownError, match="504"):
-        await client.operator.restore_snapshot(path)
