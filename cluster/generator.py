@@ -348,7 +348,7 @@ def _draw_operations(
 
 
 class _Clients(NamedTuple):
-    """What clients do as a rule."""
+    """Draws the operations of simulated clients."""
 
     rng: random.Random
     servers: Sequence[str]
@@ -382,7 +382,7 @@ class _Clients(NamedTuple):
         )
 
     def watch(self, count: int, begin_ms_max: int) -> list[Operation]:
-        """Draw who watches: two by two the same on the same server."""
+        """Draw watchers in pairs that share a node and a server."""
         rng, nodes = self.rng, (*self.nodes, ALL_NODES)
         places = [(rng.choice(self.servers), rng.choice(nodes)) for _ in range(count)]
         return [

@@ -90,7 +90,7 @@ class Answer(StrEnum):
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
-    """What every line is."""
+    """One line of a history."""
 
 
 class Run(Record, frozen=True, kw_only=True, tag="run"):
@@ -333,7 +333,6 @@ class HistoryWriter:
 
 
 def write_history(path: Path, records: Iterable[AnyRecord]) -> None:
-    """Write a history whose records are all there."""
     with HistoryWriter(path) as writer:
         for record in records:
             writer.write(record)

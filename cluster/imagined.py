@@ -7,15 +7,15 @@ and its return, and of some the client never hears.
 
 import heapq
 import random
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
 from cluster.checkers.node_model import STEPS
 from cluster.history import (
     ABSENT,
     ALL_NODES,
-    NEVER,
     Answer,
     Change,
     Entry,
@@ -57,111 +57,78 @@ class Drawn(NamedTuple):
 
 def draw_history(seed: int, drawn: Drawn) -> History:
     """Return a history in which every promise is kept; the same one for the same seed."""
-    return _Drawing(seed, drawn).draw()
+    rng = random.Random(seed)  # noqa: S311  no secret
+    run = Run(engine="imagined", seed=seed, servers=("server1",))
+    history = History(run=run, entries=[Entry(index=1, term=1)])
+    server, numbers = (
+        _PerfectServer(history.entries),
+        iter(range(drawn.operation_count)),
+    )
 
+    def latency_ns() -> int:
+        return 1 + int(rng.expovariate(1 / LATENCY_NS))
 
-class _Drawing:
-    def __init__(self, seed: int, drawn: Drawn) -> None:
-        self._random = random.Random(seed)  # noqa: S311  no secret
-        self._drawn = drawn
-        self._states: dict[str, tuple[str, int]] = {}
-        self._table_index = 1
-        self._verbs = list(VERBS)
-        self._weights = list(VERBS.values())
-        run = Run(engine="imagined", seed=seed, servers=("server1",))
-        self._history = History(run=run, entries=[Entry(index=1, term=1)])
-
-    def draw(self) -> History:
-        """Let every client call, take effect and return, in the order of time."""
-        drawn, history = self._drawn, self._history
-        moments: list[tuple[int, int, Operation, bool]] = []
-        clients = drawn.node_count * drawn.clients_per_node
-        for number in range(min(clients, drawn.operation_count)):
-            self._call(moments, number, number, number)
-        count = len(moments)
-        while moments:
-            now, number, operation, has_happened = heapq.heappop(moments)
-            if has_happened:
-                history.operations.append(operation)
-                if count < drawn.operation_count:
-                    self._call(moments, count, number % clients, now + 1)
-                    count += 1
-                continue
-            told = self._happen(operation)
-            then = now + self._latency_ns()
-            if self._random.random() < drawn.unknown_share:
-                told = msgspec.structs.replace(operation, returned_ns=NEVER)
-            else:
-                told = msgspec.structs.replace(told, returned_ns=then)
-            heapq.heappush(moments, (then, number, told, True))
-        return history
-
-    def _latency_ns(self) -> int:
-        return 1 + int(self._random.expovariate(1 / LATENCY_NS))
-
-    def _call(
-        self,
-        moments: list[tuple[int, int, Operation, bool]],
-        number: int,
-        client: int,
-        now: int,
-    ) -> None:
-        (verb,) = self._random.choices(self._verbs, self._weights)
-        node = f"n{client // self._drawn.clients_per_node}"
-        if verb is Verb.READ and self._random.random() < 0.1:
-            node = ALL_NODES
-        operation = Operation(
-            op=f"op{number}",
-            client=f"c{client}",
-            verb=verb,
-            node=node,
-            called_ns=now,
-            server="server1",
-        )
-        # Clients keep their number: it says who calls next.
-        moment = now + self._latency_ns(), client, operation, False
-        heapq.heappush(moments, moment)
-
-    def _happen(self, operation: Operation) -> Operation:
-        """Do what is asked, all at once, and return the operation with its answer."""
-        node = operation.node
-        state, modified_at = self._states.get(node, (ABSENT, 0))
-        if operation.verb is Verb.READ:
-            index = self._table_index if state == ABSENT else modified_at
-            return msgspec.structs.replace(
-                operation,
-                answer=Answer.DONE,
-                index=index,
-                seen=state if node else self._list(),
+    def live(client: int) -> Iterator[int]:
+        """Be one client, which yields the times that it waits for."""
+        now = client
+        for number in numbers:
+            (verb,) = rng.choices(list(VERBS), list(VERBS.values()))
+            is_list = verb is Verb.READ and rng.random() < 0.1
+            asked = Operation(
+                op=f"op{number}",
+                client=f"c{client}",
+                verb=verb,
+                node=ALL_NODES if is_list else f"n{client // drawn.clients_per_node}",
+                called_ns=now,
+                server="server1",
             )
-        step = STEPS[operation.verb][state]
-        index = self._append(operation.op, Change(operation.verb, node))
-        if step.is_change:
-            self._write(node, step.after, index)
-        ends = self._random.random() < self._drawn.drain_end_share
-        if ends and step.after.endswith("draining"):
-            self._end_drain(node)
-        return msgspec.structs.replace(
-            operation, answer=step.answer, index=index if step.is_change else 0
-        )
+            yield (now := now + latency_ns())
+            told = server.answer(asked)
+            if verb is not Verb.READ and rng.random() < drawn.drain_end_share:
+                server.end_drain(asked.node)
+            now += latency_ns()
+            is_lost = rng.random() < drawn.unknown_share
+            yield now
+            history.operations.append(
+                asked if is_lost else replace(told, returned_ns=now)
+            )
+            now += 1
 
-    def _list(self) -> str:
-        return list_state(
-            sum(node_mark(node, *at) for node, at in self._states.items())
-        )
+    # Merging resumes the client whose time comes first.
+    for _ in heapq.merge(*map(live, range(drawn.node_count * drawn.clients_per_node))):
+        pass
+    return history
 
-    def _end_drain(self, node: str) -> None:
-        state, modified_at = self._states[node]
-        index = self._append("", Change(Verb.END_DRAIN, node, modified_at))
-        self._write(node, STEPS[Verb.END_DRAIN][state].after, index)
 
-    def _append(self, op: str, change: Change) -> int:
-        index = len(self._history.entries) + 1
-        self._history.entries.append(
-            Entry(index=index, term=1, op=op, changes=(change,))
-        )
-        return index
+class _PerfectServer:
+    """Does at once what the model of a node says, and appends it to a log."""
 
-    def _write(self, node: str, state: str, index: int) -> None:
-        self._states[node] = state, index
-        self._table_index = index
+    def __init__(self, log: list[Entry]) -> None:
+        self._log = log
+        self._nodes: dict[str, tuple[str, int]] = {}
+        self._table_index = 1
+
+    def answer(self, asked: Operation) -> Operation:
+        if asked.verb is not Verb.READ:
+            answer, index = self._apply(asked.op, Change(asked.verb, asked.node))
+            return replace(asked, answer=answer, index=index)
+        seen, modified_at = self._nodes.get(asked.node, (ABSENT, 0))
+        index = self._table_index if seen == ABSENT else modified_at
+        if asked.node == ALL_NODES:
+            marks = (node_mark(node, *at) for node, at in self._nodes.items())
+            seen = list_state(sum(marks))
+        return replace(asked, answer=Answer.DONE, index=index, seen=seen)
+
+    def end_drain(self, node: str) -> None:
+        state, modified_at = self._nodes.get(node, (ABSENT, 0))
+        if state.endswith("draining"):
+            self._apply("", Change(Verb.END_DRAIN, node, modified_at))
+
+    def _apply(self, op: str, change: Change) -> tuple[Answer, int]:
+        index = len(self._log) + 1
+        self._log.append(Entry(index=index, term=1, op=op, changes=(change,)))
+        state, _ = self._nodes.get(change.node, (ABSENT, 0))
+        after, answer, is_change = STEPS[change.verb][state]
+        if is_change:
+            self._nodes[change.node], self._table_index = (after, index), index
+        return answer, index if is_change else 0

@@ -45,7 +45,7 @@ class Player:
         self._shown: set[str] = set()
 
     def stop(self) -> None:
-        """Bring the end forward."""
+        """End the scenario early."""
         self.is_stopped = True
         self._over.set()
 

@@ -47,7 +47,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
     `target` is a server's name or one of `stage.TARGETS`. What can be taken back is after
     `for_ms`, or as soon as `until` is true; without either, when the scenario ends.
-    `parameters` has only those that were given; `value` knows the others.
+    `parameters` has only those that were given; the fault's function has the defaults.
     """
 
     at_ms: Time
@@ -56,12 +56,6 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     for_ms: Time = 0
     until: str = ""
     parameters: dict[str, Value] = {}
-
-    def value(self, name: str) -> Any:
-        """Return a parameter of the fault, given or not."""
-        known = CATALOGUE[self.fault].parameters
-        default = next(one.default for one in known if one.name == name)
-        return self.parameters.get(name, default)
 
     def describe_parameters(self) -> str:
         """Return those that were given, as histories have them."""

@@ -135,7 +135,7 @@ def draw_pieces(options: SoakOptions, skipped: Mapping[str, str]) -> Iterator[Sc
 
 
 class _Soak:
-    """One run."""
+    """One soak: its servers, and the samples and counts of all pieces."""
 
     def __init__(self, options: SoakOptions, directory: Path) -> None:
         self._options = options

@@ -33,7 +33,7 @@ Harm = Callable[[Mapping[str, bytes]], tuple[str, bytes | None] | None]
 
 
 class Engine(StrEnum):
-    """Who plays a scenario."""
+    """Where a scenario is played."""
 
     SIM = "sim"
     REAL = "real"

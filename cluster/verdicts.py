@@ -67,7 +67,6 @@ class Verdict(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def held(promise: str, checked_count: int, unit: str = "operations") -> Verdict:
-    """Return that nothing speaks against the promise."""
     return Verdict(promise, Result.HELD, checked_count, unit)
 
 

@@ -2,6 +2,8 @@
 
 import statistics
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from operator import attrgetter
 from pathlib import Path
 from typing import Final
 
@@ -64,15 +66,11 @@ def memory_mib(pid: int, kind: str = "Pss") -> float:
 
 def disk_mib(directory: Path) -> float:
     """Return what a directory's files take; those that go away meanwhile are nothing."""
-    return sum(_file_bytes(path) for path in directory.rglob("*")) / MIB
-
-
-def _file_bytes(path: Path) -> int:
-    try:
-        status = path.lstat()
-    except FileNotFoundError:
-        return 0
-    return status.st_blocks * BLOCK_BYTES
+    blocks = 0
+    for path in directory.rglob("*"):
+        with suppress(FileNotFoundError):
+            blocks += path.lstat().st_blocks
+    return blocks * BLOCK_BYTES / MIB
 
 
 def find_trends(samples: Sequence[Sample]) -> Iterator[Trend]:
@@ -82,27 +80,20 @@ def find_trends(samples: Sequence[Sample]) -> Iterator[Trend]:
     calm is for that.
     """
     calm = [sample for sample in samples if sample.is_calm]
-    for what, chosen in (("", samples), (" in the calm", calm)):
-        yield from _trend(
-            f"memory (PSS){what}", [(s.at_s, s.memory_mib) for s in chosen]
-        )
-        yield from _trend(f"disk{what}", [(s.at_s, s.disk_mib) for s in chosen])
+    for when, chosen in (("", samples), (" in the calm", calm)):
+        times = {one.at_s for one in chosen}
+        if len(times) < 2:
+            continue
+        start, end = min(times), max(times)
+        first = [one for one in chosen if one.at_s <= start + (end - start) / 3]
+        last = [one for one in chosen if one.at_s >= end - (end - start) / 3]
+        for what, field in (("memory (PSS)", "memory_mib"), ("disk", "disk_mib")):
+            mib = attrgetter(field)
+            means = statistics.fmean(map(mib, first)), statistics.fmean(map(mib, last))
+            yield Trend(what + when, *means, seconds=end - start)
 
 
 def check_growth(trends: Sequence[Trend]) -> Verdict:
     long = [trend for trend in trends if trend.seconds >= JUDGED_S]
     found = [Wrong(what=f"not flat: {trend}") for trend in long if not trend.is_flat]
     return judge(FLAT, found, len(long), "trends of a minute")
-
-
-def _trend(what: str, points: Sequence[tuple[float, float]]) -> Iterator[Trend]:
-    """Yield one trend, or none where a third has no samples."""
-    if not points:
-        return
-    start, end = min(at for at, _ in points), max(at for at, _ in points)
-    third = (end - start) / 3
-    first = [value for at, value in points if at <= start + third]
-    last = [value for at, value in points if at >= end - third]
-    if third > 0 and first and last:
-        means = statistics.fmean(first), statistics.fmean(last)
-        yield Trend(what, *means, seconds=end - start)

@@ -70,10 +70,10 @@ class Replayed(NamedTuple):
 
 
 class WorkJudge:
-    """Looks at every entry; `drained` has the nodes whose last drain was completed.
+    """Checks every entry of a log.
 
-    Of each it says whether system jobs were to be left alone, for as long as the node is
-    closed.
+    `drained` has the nodes that are still closed after a completed drain, each with
+    whether that drain ignored system jobs.
     """
 
     def __init__(self) -> None:

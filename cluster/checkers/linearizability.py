@@ -43,9 +43,13 @@ Transitions = Mapping[str, str]
 
 def check_by_search(history: History, *, steps_max: int = STEPS_MAX) -> Verdict:
     """Search an order for the operations on each node."""
+    spontaneous: tuple[Verb, ...] = _UNSEEN
+    if not find_gap(history.entries):
+        # A whole log says what servers did by themselves.
+        seen = {change.verb for entry in history.entries for change in entry.changes}
+        spontaneous = tuple(verb for verb in _SPONTANEOUS if verb in seen)
     found: list[Wrong] = []
     checked_count = undecided_count = 0
-    spontaneous = _seen_spontaneous(history)
     nodes = by_node(history.operations)
     for operations in nodes.values():
         search = Search(operations, spontaneous)
@@ -61,15 +65,6 @@ def check_by_search(history: History, *, steps_max: int = STEPS_MAX) -> Verdict:
         return inconclusive(SOME_ORDER, reason, checked_count)
     found.sort(key=lambda one: one.at_ns)
     return judge(SOME_ORDER, found, checked_count, least=OPERATIONS_MIN)
-
-
-def _seen_spontaneous(history: History) -> tuple[Verb, ...]:
-    """Return what servers did by themselves; all that may be where no log can say."""
-    if find_gap(history.entries):
-        return _UNSEEN
-    changes = (change for entry in history.entries for change in entry.changes)
-    seen = {change.verb for change in changes}
-    return tuple(verb for verb in _SPONTANEOUS if verb in seen)
 
 
 def by_node(operations: Sequence[Operation]) -> dict[str, list[Operation]]:

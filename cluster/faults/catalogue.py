@@ -10,7 +10,7 @@ from contextlib import (
     AsyncExitStack,
     asynccontextmanager,
 )
-from typing import Final, NamedTuple, get_args
+from typing import Any, Final, NamedTuple, get_args
 
 from cluster.stage import Count, Engine, Stage
 
@@ -72,17 +72,8 @@ CATALOGUE: Final = {
 """Every kind of fault by its name; filled by the modules of this package."""
 
 
-def fault(
-    number: int,
-    *,
-    rung: int = 0,
-    absent: str = "",
-    is_brief: bool = False,
-    is_lonely: bool = False,
-    servers_min: int = 1,
-    until: str = "",
-) -> Callable[[Doing], Doing]:
-    """Enter a function in the catalogue; see `FaultKind`."""
+def fault(number: int, **traits: Any) -> Callable[[Doing], Doing]:
+    """Enter a function in the catalogue; `traits` are fields of `FaultKind`."""
 
     def register(doing: Doing) -> Doing:
         name = doing.__name__.rstrip("_")
@@ -94,12 +85,7 @@ def fault(
             meaning[:1].lower() + meaning[1:],
             asynccontextmanager(doing),
             tuple(Parameter(p.name, p.default, get_args(p.annotation)) for p in told),
-            rung,
-            absent,
-            is_brief,
-            is_lonely,
-            servers_min,
-            until,
+            **traits,
         )
         return doing
 

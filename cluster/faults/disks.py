@@ -19,6 +19,13 @@ HANGING_S: Final = 0.3
 """How long real servers go on with such a sync: they must acknowledge nothing meanwhile."""
 
 
+def slow_syncs(act: Act, by_ms: int, file: str = "") -> DiskOrder:
+    action, effect = Action.SYNC, Effect.DELAY
+    return DiskOrder(
+        order_id=act.name, action=action, effect=effect, delay_ms=by_ms, file=file
+    )
+
+
 def _order(act: Act, action: Action, effect: Effect, **how: Any) -> None:
     order_id = f"{act.name}-{action}"
     order = DiskOrder(order_id=order_id, action=action, effect=effect, **how)
@@ -64,13 +71,7 @@ async def read_only(act: Act) -> AsyncIterator[None]:
 async def power_loss(act: Act, *, callbacks: int = 0) -> AsyncIterator[None]:
     """End a server, and lose any part of what it had not synced."""
     stage = act.stage
-    hanging = DiskOrder(
-        order_id=act.name,
-        action=Action.SYNC,
-        effect=Effect.DELAY,
-        delay_ms=HANGING_MS,
-        file=JOURNAL,
-    )
+    hanging = slow_syncs(act, HANGING_MS, JOURNAL)
     act.excuse(*act.targets)
     with ExitStack() as orders:
         for name in act.targets:

@@ -12,10 +12,11 @@ from typing import TYPE_CHECKING, Final, cast
 import msgspec
 
 from cluster.faults.catalogue import Act, fault
+from cluster.faults.disks import slow_syncs
 from cluster.faults.links import both_ways, outward
 from cluster.faults.processes import allow_to_die
 from cluster.fleet import make_node
-from cluster.inside.orders import JOURNAL, Action, DiskOrder, Effect
+from cluster.inside.orders import JOURNAL
 from cluster.real.packets import Loss
 from nodestate.settings import split_address
 from nodestate.testing.relay import CLIENTS
@@ -163,13 +164,7 @@ async def stall_syncs(act: Act, *, by_ms: int = 600) -> AsyncIterator[None]:
     """
     stage = _real(act)
     others = Hindrance([(CLIENTS, name) for name in stage.names], is_cut=True)
-    stall = DiskOrder(
-        order_id=act.name,
-        action=Action.SYNC,
-        effect=Effect.DELAY,
-        delay_ms=by_ms,
-        file=JOURNAL,
-    )
+    stall = slow_syncs(act, by_ms, JOURNAL)
     body = msgspec.json.encode({"Node": make_node(LONE_NODE)})
     act.enter_context(stage.hindered(others))
     for first in range(len(stage.names)):

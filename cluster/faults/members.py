@@ -6,9 +6,9 @@ from typing import Final
 
 from cluster.clients import Request
 from cluster.faults.catalogue import Act, fault
+from cluster.faults.disks import slow_syncs
 from cluster.faults.links import isolated, reset
 from cluster.history import ALL_NODES, Answer, Verb
-from cluster.inside.orders import Action, DiskOrder, Effect
 from cluster.stage import Engine
 
 STARVED_S: Final = 2.0
@@ -31,9 +31,7 @@ async def starve(act: Act, *, sync_ms: int = 0) -> AsyncIterator[None]:
         yield
         act.see(f"{act.target} needs a snapshot", await _is_left_behind(act))
     if sync_ms:
-        slow = DiskOrder(
-            order_id=act.name, action=Action.SYNC, effect=Effect.DELAY, delay_ms=sync_ms
-        )
+        slow = slow_syncs(act, sync_ms)
         act.enter_context(act.stage.ordered(act.target, slow))
         read = Request(f"op-{act.name}", Verb.READ, ALL_NODES)
         await act.stage.clients.ask(read, [act.target] * 2, "starve")

@@ -42,7 +42,6 @@ class Piece(NamedTuple):
 
     @property
     def exhibit(self) -> Exhibit:
-        """Return its texts, and which flaw it shows."""
         assert self.scenario.exhibit is not None
         return self.scenario.exhibit
 
@@ -60,7 +59,6 @@ class Showing(NamedTuple):
 
 
 def read_pieces(directory: Path = PIECES) -> Iterator[Piece]:
-    """Yield the pieces of the museum in their order."""
     for path in sorted(directory.glob("[0-9]*.toml")):
         yield Piece(int(path.name.partition("-")[0]), read_scenario(path))
 

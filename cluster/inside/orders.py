@@ -1,7 +1,5 @@
 """What a server's surroundings are told to do, and what they say has happened."""
 
-import os
-import threading
 from enum import StrEnum
 from pathlib import Path
 from typing import Final
@@ -9,7 +7,7 @@ from typing import Final
 import msgspec
 
 FLAW_VARIABLE: Final = "LAB_FLAW"
-"""The one that names a rule to be switched off, see `cluster.flaws`."""
+"""The environment variable that names a rule to be switched off, see `cluster.flaws`."""
 ORDERS_VARIABLE: Final = "LAB_ORDERS"
 """The environment variable that names the file of orders."""
 
@@ -32,7 +30,7 @@ class Action(StrEnum):
 
 
 class Effect(StrEnum):
-    """What becomes of it."""
+    """What an order does to a disk action."""
 
     FAIL = "fail"
     DELAY = "delay"
@@ -44,7 +42,7 @@ class Effect(StrEnum):
 class DiskOrder(msgspec.Struct, frozen=True, kw_only=True):
     """What happens to an action on the files whose names begin with `file`.
 
-    With `only_growth` a write within a file goes well: its room is there. The first `skip` of them go well; then `times` are affected, all of them for 0.
+    With `only_growth` a write within a file goes well: its room is there.
     """
 
     order_id: str
@@ -53,8 +51,6 @@ class DiskOrder(msgspec.Struct, frozen=True, kw_only=True):
     file: str = ""
     errno: int = 0
     delay_ms: int = 0
-    skip: int = 0
-    times: int = 0
     only_growth: bool = False
     has_power_loss: bool = False
     """Whether a server that is killed loses what it had not synced."""
@@ -63,7 +59,7 @@ class DiskOrder(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Orders(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that is not as usual."""
+    """The faults that are in force for one server."""
 
     clock_offset_ms: int = 0
     disk: tuple[DiskOrder, ...] = ()
@@ -77,10 +73,9 @@ class OrderFile:
         self._seen: tuple[int, int] | None = None
         self._orders = Orders()
         self._effects_path = path.with_suffix(".effects")
-        self._lock = threading.Lock()
 
     def write(self, orders: Orders) -> None:
-        """Put all orders there at once."""
+        """Replace the orders atomically."""
         unfinished = self._path.with_suffix(".new")
         unfinished.write_bytes(msgspec.json.encode(orders))
         unfinished.replace(self._path)
@@ -99,17 +94,10 @@ class OrderFile:
 
     def note_effect(self, order_id: str) -> None:
         """Say that an order has had an effect; written at once, as the end may be near."""
-        line = f"{order_id}\n".encode()
-        with self._lock:
-            flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
-            descriptor = os.open(self._effects_path, flags, 0o600)
-            try:
-                os.write(descriptor, line)
-            finally:
-                os.close(descriptor)
+        with self._effects_path.open("ab", buffering=0) as effects:
+            effects.write(f"{order_id}\n".encode())
 
     def effect_count(self, order_id: str) -> int:
-        """Return how often an order has had an effect so far."""
         if not self._effects_path.exists():
             return 0
         return self._effects_path.read_text("ascii").split("\n").count(order_id)

@@ -3,9 +3,7 @@
 import os
 import pathlib
 import signal
-import threading
 import time
-from collections import Counter
 from collections.abc import Callable
 from typing import Any
 
@@ -16,7 +14,6 @@ from cluster.inside.orders import (
     JOURNAL,
     LISTEN_VARIABLE,
     Action,
-    DiskOrder,
     Effect,
     OrderFile,
 )
@@ -35,16 +32,13 @@ class LabCalls:
         self.shadow = shadow
         self._names: dict[int, str] = {}
         self._directories: set[int] = set()
-        self._counts: Counter[str] = Counter()
-        self._lock = threading.Lock()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(os, name)
 
     def open(self, path: pathlib.Path, flags: int, mode: int = 0o777) -> int:
-        """Open a file, and remember what it is called."""
         if flags & os.O_CREAT:
-            self.meet(Action.CREATE, path.name)
+            self.obey(Action.CREATE, path.name)
         descriptor = os.open(path, flags, mode)
         if flags & os.O_DIRECTORY:
             self._directories.add(descriptor)
@@ -53,30 +47,26 @@ class LabCalls:
         return descriptor
 
     def close(self, descriptor: int) -> None:
-        """Close it."""
         self._directories.discard(descriptor)
         self._names.pop(descriptor, None)
         os.close(descriptor)
 
     def rename(self, name: str, new_name: str) -> None:
-        """Know a file by another name from now on."""
         for descriptor, known in tuple(self._names.items()):
             if known == name:
                 self._names[descriptor] = new_name
         self.shadow.rename(name, new_name)
 
     def pwrite(self, descriptor: int, data: Any, offset: int) -> int:
-        """Write, unless the orders say otherwise."""
         name = self._names.get(descriptor, "")
         self.shadow.before_write(descriptor, name, offset, len(data))
         grows = offset + len(data) > os.fstat(descriptor).st_size
-        if self.meet(Action.WRITE, name, grows=grows) is Effect.TEAR:
+        if self.obey(Action.WRITE, name, grows=grows) is Effect.TEAR:
             os.pwrite(descriptor, data[: len(data) // 2], offset)
             die()
         return os.pwrite(descriptor, data, offset)
 
     def fdatasync(self, descriptor: int) -> None:
-        """Sync, unless the orders say otherwise."""
         self._sync(descriptor, os.fdatasync)
 
     def fsync(self, descriptor: int) -> None:
@@ -85,30 +75,28 @@ class LabCalls:
 
     def _sync(self, descriptor: int, sync: Any) -> None:
         name = self._names.get(descriptor, "")
-        self.meet(Action.SYNC, name)
+        self.obey(Action.SYNC, name)
         sync(descriptor)
         if descriptor in self._directories:
             self.shadow.after_directory_sync()
         else:
             self.shadow.after_sync(name)
 
-    def meet(self, action: Action, name: str, *, grows: bool = True) -> Effect | None:
-        """Do to an action what is ordered; `OSError` if it is to fail."""
+    def obey(self, action: Action, name: str, *, grows: bool = True) -> Effect | None:
+        """Carry out the first order for an action; a torn write is left to the caller."""
         for order in self._orders.read().disk:
-            if order.only_growth and not grows:
+            is_meant = order.action is action and name.startswith(order.file)
+            if not is_meant or (order.only_growth and not grows):
                 continue
-            if order.action is action and name.startswith(order.file):
-                if not self._is_due(order):
-                    continue
-                self._orders.note_effect(order.order_id)
-                return _suffer(order, name)
+            self._orders.note_effect(order.order_id)
+            if order.effect is Effect.FAIL:
+                raise OSError(order.errno, os.strerror(order.errno), name)
+            if order.effect is Effect.DELAY:
+                time.sleep(order.delay_ms / 1000)  # as a call to a slow disk blocks
+            if order.effect is Effect.KILL:
+                die()
+            return order.effect
         return None
-
-    def _is_due(self, order: DiskOrder) -> bool:
-        with self._lock:
-            self._counts[order.order_id] += 1
-            number = self._counts[order.order_id] - order.skip
-        return number > 0 and (not order.times or number <= order.times)
 
 
 class LabPath(pathlib.PosixPath):
@@ -128,25 +116,11 @@ class LabPath(pathlib.PosixPath):
 
     @override
     def unlink(self, missing_ok: bool = False) -> None:
-        """Remove, unless the orders say otherwise."""
-        self.calls.meet(Action.REMOVE, self.name)
+        self.calls.obey(Action.REMOVE, self.name)
         self.calls.shadow.before_remove(self)
         if self.name.startswith(JOURNAL):
             self.calls.shadow.archive(self)
         super().unlink(missing_ok=missing_ok)
-
-
-def _suffer(order: DiskOrder, name: str) -> Effect:
-    match order.effect:
-        case Effect.FAIL:
-            raise OSError(order.errno, os.strerror(order.errno), name)
-        case Effect.DELAY:
-            time.sleep(order.delay_ms / 1000)  # as a call to a slow disk blocks
-        case Effect.KILL:
-            die()
-        case Effect.TEAR:
-            pass
-    return order.effect
 
 
 def die() -> None:
@@ -164,7 +138,6 @@ class LabClock(SystemClock):
 
     @override
     def now_ns(self) -> int:
-        """Return the time that this server takes it to be."""
         orders = self._orders.read()
         if orders.clock_offset_ms != self._offset_ms:
             self._offset_ms = orders.clock_offset_ms
@@ -180,7 +153,6 @@ class LabNetwork(SystemNetwork):
     async def listen(
         self, host: str, port: int, accept: Callable[[], ConnectionHandler]
     ) -> SystemListener:
-        """Listen where the lab says."""
         address = os.environ.get(LISTEN_VARIABLE)
         if address is not None:
             host, port = split_address(address)

@@ -23,11 +23,10 @@ _UNDO: Final = ".undo"
 
 
 class Undo(msgspec.Struct, frozen=True, array_like=True):
-    """What was at a place before it was written to, and how long the file was."""
+    """What was at a place before it was written to."""
 
     offset: int
     length: int
-    file_bytes: int
     before: bytes
 
 
@@ -46,12 +45,7 @@ class Shadow:
         self, descriptor: int, name: str, offset: int, length: int
     ) -> None:
         """Note what is there now."""
-        undo = Undo(
-            offset,
-            length,
-            os.fstat(descriptor).st_size,
-            os.pread(descriptor, length, offset),
-        )
+        undo = Undo(offset, length, os.pread(descriptor, length, offset))
         encoded = msgspec.msgpack.encode(undo)
         with (self._path / f"{name}{_UNDO}").open("ab", buffering=0) as notes:
             notes.write(len(encoded).to_bytes(4, "big") + encoded)
@@ -64,7 +58,6 @@ class Shadow:
             (self._path / f"{name}{_UNDO}").unlink(missing_ok=True)
 
     def rename(self, name: str, new_name: str) -> None:
-        """Know a file by another name from now on."""
         if name in self._unsynced:
             self._unsynced.discard(name)
             self._unsynced.add(new_name)
@@ -93,7 +86,7 @@ class Shadow:
             kept.hardlink_to(path)
 
     def after_directory_sync(self) -> None:
-        """Forget what names meant before."""
+        """Drop the notes of renames and removals, which are durable now."""
         for suffix in (_OLD, _NEW):
             for kept in self._path.glob(f"*{suffix}"):
                 kept.unlink(missing_ok=True)
@@ -122,14 +115,9 @@ def lose_power(data_dir: Path, shadow: Path, draw: random.Random) -> int:
         if draw.random() < 0.5:
             (data_dir / created.name.removesuffix(_NEW)).unlink(missing_ok=True)
             undone_count += 1
-    clear(shadow)
+    for left in shadow.glob("*"):
+        left.unlink(missing_ok=True)
     return undone_count
-
-
-def clear(shadow: Path) -> None:
-    """Forget everything: the system has had the time to write it all."""
-    for kept in shadow.glob("*"):
-        kept.unlink(missing_ok=True)
 
 
 def _undo_writes(path: Path, notes: bytes, draw: random.Random) -> int:

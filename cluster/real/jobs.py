@@ -143,7 +143,7 @@ class Work:
                 rested = 0
 
     async def _ask(self, errand: Awaitable[object]) -> None:
-        """Have a server do it, or not: that is for the judge to know."""
+        """Send a request and ignore its failure: the log says what came of it."""
         with suppress(NodestateError):
             await errand
 

@@ -149,7 +149,6 @@ class Consumers:
 def expected_lines(
     happened: Mapping[int, Sequence[Event]], topics: tuple[str, ...]
 ) -> dict[int, bytes]:
-    """Return the lines that a client is to be sent, by index."""
     lines, selection = EventLines(), select(topics, "*")
     found = {
         index: lines.line(Recorded(index, following), selection, None)

@@ -75,13 +75,12 @@ class WatchedReplica(Replica):
         self.on_applied(judge.on_events)
 
     def started(self) -> None:
-        """Be judged by what was found on disk."""
+        """Have the judge check what was found on disk."""
         assert self._journal is not None
         self.seen.commit_index = max(1, self.applied_index())
         self.judge.on_start(self._server_id, self._journal)
 
     def log_range(self) -> tuple[int, int]:
-        """Return the first and the last index of the log."""
         assert self._journal is not None
         return self._journal.first_index(), self._journal.last_index()
 
@@ -369,7 +368,7 @@ class SimulatedCluster:
         self.kill_now(name, has_power_loss=with_power_loss)
 
     def kill_now(self, name: str, *, has_power_loss: bool) -> None:
-        """Do so between two callbacks."""
+        """Kill a server at once, between two callbacks."""
         server = self.servers.pop(name)
         server.is_running = False
         server.process.kill()

@@ -1,4 +1,4 @@
-"""One scenario played: steps as they come, then a calm, then the verdict."""
+"""Plays one scenario in virtual time, heals the cluster, and judges the run."""
 
 import asyncio
 from collections import Counter

@@ -65,17 +65,6 @@ def test_the_ledger_has_every_kind_of_fault(capsys):
     assert re.search(r"^ +7  limit_files +none: simulated servers", out, re.MULTILINE)
 
 
-def test_two_runs_of_the_same_seeds_have_the_same_fingerprints(tmp_path):
-    arguments = ["run", "--seeds", "3", "--workers", "1", "--seconds", "1"]
-
-    for name in ("one", "other"):
-        assert main([*arguments, "--fingerprints", str(tmp_path / name)]) == 0
-
-    lines = (tmp_path / "one").read_text().splitlines()
-    assert lines == (tmp_path / "other").read_text().splitlines()
-    assert len({line.split()[1] for line in lines}) == 3
-
-
 def test_a_scenario_is_played_again_with_its_trace(capsys, tmp_path):
     path = tmp_path / "one.toml"
     path.write_text(encode_scenario(Scenario(name="short", duration_ms=1500)))
@@ -132,3 +121,15 @@ def test_a_run_stops_at_the_third_failure_and_saves_before_it_shortens(
     saved = [read_scenario(path) for path in sorted(tmp_path.iterdir())]
     assert saved == [run.draw_scenario(seed) for seed in (1, 2, 3)]
     assert "stopped after 3 failures" in capsys.readouterr().out
+
+
+@pytest.mark.slow
+def test_workers_play_the_same_as_one_process(tmp_path, monkeypatch):
+    monkeypatch.setattr(run, "CHUNK_SEEDS", 1)
+    arguments = ["run", "--seeds", "7", "--servers", "1,3", "--seconds", "1"]
+    for workers in "12":
+        assert main([*arguments, "--workers", workers, "--fingerprints", workers]) == 0
+
+    lines = (tmp_path / "1").read_text().splitlines()
+    assert lines == (tmp_path / "2").read_text().splitlines()
+    assert len({line.split()[1] for line in lines}) == 7

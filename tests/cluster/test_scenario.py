@@ -67,12 +67,6 @@ def test_any_text_reads_back_as_it_was_written(name, story):
     assert decode_scenario(encode_scenario(scenario)) == scenario
 
 
-def test_a_parameter_that_was_not_given_has_its_default():
-    step = Step(at_ms=0, fault="slow", parameters={"by_ms": 7})
-
-    assert (step.value("by_ms"), step.value("jitter_ms")) == (7, 0)
-
-
 @pytest.mark.parametrize(
     ("text", "complaint"),
     [

@@ -6,7 +6,7 @@ import structlog
 from cluster.run import be_quiet
 
 
-@pytest.fixture
+@pytest.fixture(autouse=True)
 def quiet_logs():
     """Log nothing, and put the configuration back."""
     be_quiet()

@@ -40,11 +40,6 @@ TOLD: dict[str, dict[str, Value]] = {
 }
 
 
-@pytest.fixture(autouse=True)
-def _silence(quiet_logs):
-    """A storm logs a thousand lines; what they cost is not what is tested."""
-
-
 def scenario_with(name: str, *, for_ms: int = 0, until: str = "") -> Scenario:
     step = Step(
         at_ms=1000,

@@ -53,7 +53,7 @@ BY_HAND = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(BY_CHANCE - set(DIRECTED)))
-def test_chance_finds_it(quiet_logs, name):
+def test_chance_finds_it(name):
     assert find(name, FIRST_SEEDS.get(name, 1)) is not None, (
         f"not found in {FLAWS[name].seeds} scenarios"
     )
@@ -61,7 +61,7 @@ def test_chance_finds_it(quiet_logs, name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", sorted(DIRECTED))
-def test_a_directed_scenario_finds_it(quiet_logs, name):
+def test_a_directed_scenario_finds_it(name):
     assert play_one(DIRECTED[name]).violations == ()
     assert is_shown(name, DIRECTED[name])
 
@@ -83,9 +83,7 @@ def test_every_mutant_is_caught_somewhere():
     assert len(FLAWS) >= 60
 
 
-def test_an_entry_that_is_repeated_changes_nothing_as_long_as_requests_are_known(
-    quiet_logs,
-):
+def test_an_entry_that_is_repeated_changes_nothing_as_long_as_requests_are_known():
     """Either rule alone keeps the state right; the judge sees the entry all the same."""
     scenario = Scenario(
         name="a snapshot that ends with a drain",
@@ -113,7 +111,7 @@ def test_an_entry_that_is_repeated_changes_nothing_as_long_as_requests_are_known
 
 
 @pytest.mark.slow
-def test_a_clock_that_goes_forward_looks_like_a_standstill(quiet_logs, monkeypatch):
+def test_a_clock_that_goes_forward_looks_like_a_standstill(monkeypatch):
     """So even by the wall clock nobody is marked down who beats, unless both rules go."""
     name = "misses_heartbeats_by_the_wall_clock"
     scenario = DIRECTED[name]

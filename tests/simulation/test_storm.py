@@ -8,11 +8,25 @@ from pathlib import Path
 
 import pytest
 
+from cluster.checkers.everything import check_history
+from cluster.checkers.log import ONE_BODY, PROMISES, TRUTH
 from cluster.checkers.raft import Trace
+from cluster.checkers.watches import SHOWN
 from cluster.generator import SCENARIOS, WORK, draw_scenario
-from cluster.run import be_quiet, play_seeds
-from cluster.scenario import decode_scenario, encode_scenario, read_scenario
-from cluster.simulation import storm
+from cluster.history import LAB_WORKS
+from cluster.run import play_seeds
+from cluster.scenario import (
+    Scenario,
+    Step,
+    Workload,
+    decode_scenario,
+    encode_scenario,
+    read_scenario,
+)
+from cluster.simulation import sender, storm
+from cluster.simulation.stage import SimulatedStage
+from cluster.simulation.storm import play
+from cluster.verdicts import Result
 
 SCENARIO_FILES = Path(__file__).parent / "scenarios"
 PRINT_TRACE = """
@@ -27,11 +41,6 @@ for seed in range(20, 26):
     storm.play(draw_scenario(seed, 3, scenario), trace)
     print(seed, len(trace), sha256(repr(trace).encode()).hexdigest())
 """
-
-
-@pytest.fixture(autouse=True)
-def _silence(quiet_logs):
-    """A storm logs a thousand lines; what they cost is not what is tested."""
 
 
 @pytest.mark.slow
@@ -67,8 +76,9 @@ def test_promises_are_kept_whatever_happens():
         assert counts[what] > 0, what
 
 
-def test_a_scenario_always_tells_the_same_story():
-    scenario = draw_scenario(5)
+@pytest.mark.parametrize(("seed", "kinds"), [(5, "all"), (3, WORK)])
+def test_a_scenario_always_tells_the_same_story(seed, kinds):
+    scenario = draw_scenario(seed, 3, kinds)
     one: Trace = []
     other: Trace = []
 
@@ -100,10 +110,7 @@ def test_nothing_hangs_on_the_order_of_hashes():
 
 
 def test_a_scenario_without_faults_is_kept_too():
-    be_quiet()
-    scenario = draw_scenario(7, 3, "calm")
-
-    verdict = storm.play(scenario)
+    verdict = storm.play(draw_scenario(7, 3, "calm"))
 
     assert verdict.violations == ()
     assert verdict.counts["writes done"] > 0
@@ -115,3 +122,53 @@ def test_a_scenario_without_faults_is_kept_too():
 def test_what_once_failed_does_not_fail_again(path):
     """The shortest scenarios of faults that were found; each file's name says which."""
     assert storm.play(read_scenario(path)).violations == ()
+
+
+# A simulated run is a history like any other
+
+
+SCENARIO = Scenario(
+    name="a leader dies",
+    duration_ms=3000,
+    workload=Workload(operations_per_s=60, clients=6),
+    steps=(Step(at_ms=1000, fault="kill", target="server1", for_ms=500),),
+)
+
+
+@pytest.mark.slow
+def test_what_is_recorded_is_the_same_run_and_holds():
+    kept = []
+
+    verdict = play(SCENARIO, keep=kept.append)
+
+    assert verdict == play(SCENARIO)
+    (history,) = kept
+    (fault,) = history.faults
+    assert (fault.kind, fault.targets) == ("kill", ("server1",))
+    assert fault.ended_ns - fault.began_ns == pytest.approx(5e8, abs=100)
+    assert {state.role for state in history.servers} == {"leader", "follower"}
+    results = {one.promise: one.result for one in check_history(history)}
+    assert {results[promise] for promise in PROMISES} == {Result.HELD}
+
+
+def broken_promises() -> set[str]:
+    return {one.promise for one in play(SCENARIO).violations}
+
+
+def test_what_readers_and_watchers_are_shown_is_held_against_the_log(monkeypatch):
+    monkeypatch.setattr(sender, "state_of", lambda _: "ready eligible")
+
+    assert broken_promises() >= {TRUTH, SHOWN}
+
+
+def test_a_node_that_differs_in_anything_at_one_index_is_found(monkeypatch):
+    sums = iter(range(10_000))
+    monkeypatch.setattr(sender, "crc32", lambda _: next(sums))
+
+    assert broken_promises() == {ONE_BODY}
+
+
+def test_a_fault_that_the_lab_fails_to_do_fails_the_scenario(monkeypatch):
+    monkeypatch.setattr(SimulatedStage, "kill", None)
+
+    assert broken_promises() == {LAB_WORKS}

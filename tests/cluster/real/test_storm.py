@@ -1,12 +1,18 @@
 """The ledger of a storm: what showed no effect is not counted, and what is skipped is said."""
 
+from collections.abc import Callable
+
 import pytest
 from msgspec.structs import replace
 
+from cluster.checkers.everything import check_history
 from cluster.ending import ClusterError
-from cluster.history import Fault
+from cluster.history import Answer, Fault, read_history
 from cluster.operations import Follow, Write
-from cluster.real.storm import is_playable, read_playable, to_ledger
+from cluster.real.storm import OPERATORS, drive, is_playable, read_playable, to_ledger
+from cluster.scenario import Workload
+from cluster.verdicts import Result
+from tests.cluster.running import RunningCluster
 
 
 def test_only_what_showed_is_noticed():
@@ -47,3 +53,34 @@ def test_clients_can_do_what_has_a_path_and_a_node():
     assert is_playable(Follow(at_ms=1, op=1, server="leader", node="", wait_ms=9))
     assert not is_playable(replace(write, verb="miss"))
     assert not is_playable(replace(write, node="web"))
+
+
+# `--address`
+
+
+WORKLOAD = Workload(clients=4, operations_per_s=200, nodes=6, watchers=2)
+
+
+@pytest.mark.slow
+@pytest.mark.xdist_group("processes")
+async def test_any_server_is_held_to_the_same_promises(
+    make_cluster: Callable[..., RunningCluster], tmp_path
+):
+    async with make_cluster(count=1) as cluster:
+        path = await drive(
+            [cluster.servers[0].url], WORKLOAD, seed=1, seconds=1.5, directory=tmp_path
+        )
+
+    history = read_history(path)
+    asked = [one for one in history.operations if one.client != "before"]
+    assert {one.verb for one in asked} == {*OPERATORS, "read"}
+    assert sum(one.answer is Answer.DONE for one in asked) > 10
+    verdicts = check_history(history)
+    assert [one for one in verdicts if one.result is Result.VIOLATED] == []
+
+
+async def test_an_address_where_nobody_answers_is_named(tmp_path):
+    with pytest.raises(ClusterError, match="does not list its nodes"):
+        await drive(
+            ["http://127.0.0.1:1"], WORKLOAD, seed=1, seconds=1, directory=tmp_path
+        )

@@ -12,6 +12,7 @@ from cluster.checkers.log import (
     NOT_SENT,
     OPERATIONS_MIN,
     TRUTH,
+    check_bodies,
     check_by_log,
 )
 from cluster.history import (
@@ -23,6 +24,7 @@ from cluster.history import (
     Entry,
     History,
     Verb,
+    Watch,
     list_state,
     node_mark,
 )
@@ -243,3 +245,38 @@ def test_a_run_with_hardly_any_operations_is_inconclusive(seed):
     drawn = DRAWN._replace(operation_count=OPERATIONS_MIN - 1)
 
     assert overall(check_by_log(draw_history(seed, drawn))) is Result.INCONCLUSIVE
+
+
+# One index has one body
+
+
+READ = told(Verb.READ, 1, 2, node=ALL_NODES, index=7, digest="a", server="server1")
+WATCH = Watch(
+    client="w1",
+    node=ALL_NODES,
+    server="server2",
+    asked_index=6,
+    wait_ms=9,
+    called_ns=1,
+    returned_ns=3,
+    answer=Answer.DONE,
+    index=7,
+    digest="a",
+)
+
+
+def test_the_same_body_at_the_same_index_holds():
+    later = replace(READ, index=8, digest="b")
+
+    assert check_bodies([READ, WATCH, later]).result is Result.HELD
+
+
+def test_another_body_at_the_same_index_is_found():
+    verdict = check_bodies([replace(WATCH, digest="b"), READ])
+
+    assert verdict.first is not None
+    assert (verdict.first.op, verdict.first.contradicts) == ("w1", ("op1",))
+
+
+def test_answers_with_nothing_to_compare_say_nothing():
+    assert check_bodies([READ]).result is Result.INCONCLUSIVE

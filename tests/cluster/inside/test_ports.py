@@ -1,14 +1,16 @@
-"""The service's own disk, on system calls that obey the lab, and what a power cut leaves."""
+"""A server's disk and clock obey the lab, and a power cut takes what was not synced."""
 
 import errno
 import random
+import shutil
+import time
 
 import pytest
 from typing_extensions import override
 
 from cluster.inside import ports as lab
 from cluster.inside.orders import Action, DiskOrder, Effect, OrderFile, Orders
-from cluster.inside.ports import LabCalls, LabPath
+from cluster.inside.ports import CLOCK_ORDER, LabCalls, LabClock, LabPath
 from cluster.inside.power_loss import PAGE_BYTES, Shadow, lose_power
 from nodestate import portable
 from nodestate.errors import JournalError
@@ -67,16 +69,12 @@ def test_an_action_fails_when_it_is_told_to(orders, data, action):
     assert orders.effect_count("one") == 1
 
 
-def test_only_some_files_and_some_times_are_affected(orders, data):
-    orders.write(order(Action.SYNC, Effect.FAIL, errno=5, file="jour", skip=1, times=1))
+def test_only_the_files_that_an_order_names_are_affected(orders, data):
+    orders.write(order(Action.SYNC, Effect.FAIL, errno=5, file="jour"))
+
     data.replace_file("other", b"1")
-    journal = data.create_file("journal", 0)
-
     with pytest.raises(JournalError):
-        journal.write_and_sync_now(0, b"2")
-    data.replace_file("journal", b"3")
-
-    journal.close()
+        data.replace_file("journal", b"2")
 
 
 def test_a_write_is_torn(orders, data, monkeypatch):
@@ -107,21 +105,13 @@ def test_a_power_cut_takes_what_was_not_synced_and_nothing_else(tmp_path, orders
     journal = tmp_path / "data" / "journal"
     written = journal.read_bytes()
 
-    lose_power(tmp_path / "data", copy(tmp_path / "shadow"), Coin(NEVER))
+    notes = shutil.copytree(tmp_path / "shadow", tmp_path / "copy")  # they are used up
+    lose_power(tmp_path / "data", notes, Coin(NEVER))
     assert journal.read_bytes() == written
 
     assert lose_power(tmp_path / "data", tmp_path / "shadow", Coin(ALWAYS)) == 2
     assert journal.read_bytes() == b"a" * PAGE_BYTES + bytes(2 * PAGE_BYTES)
     assert list((tmp_path / "shadow").iterdir()) == []
-
-
-def copy(directory):
-    """Return a copy of the notes, which are used up when the power goes."""
-    copied = directory.with_name("copied")
-    copied.mkdir()
-    for path in directory.iterdir():
-        (copied / path.name).write_bytes(path.read_bytes())
-    return copied
 
 
 def test_a_power_cut_undoes_names_until_the_directory_is_synced(
@@ -152,3 +142,42 @@ def test_what_a_killed_server_left_unsynced_is_safe_once_the_next_one_syncs(
     Shadow(tmp_path / "shadow").after_sync("journal")
 
     assert lose_power(tmp_path / "data", tmp_path / "shadow", Coin(ALWAYS)) == 0
+
+
+HOUR_NS = 3_600_000_000_000
+
+
+def test_a_clock_is_moved_and_moved_back(tmp_path):
+    orders = OrderFile(tmp_path / "server1.orders")
+    clock = LabClock(OrderFile(tmp_path / "server1.orders"))
+    assert abs(clock.now_ns() - time.time_ns()) < HOUR_NS
+
+    orders.write(Orders(clock_offset_ms=-24 * 3_600_000))
+    assert abs(clock.now_ns() - time.time_ns() + 24 * HOUR_NS) < HOUR_NS
+
+    orders.write(Orders())
+    assert abs(clock.now_ns() - time.time_ns()) < HOUR_NS
+    assert orders.effect_count(CLOCK_ORDER) == 2
+
+
+def test_orders_are_read_again_when_they_change(tmp_path):
+    outside, inside = (OrderFile(tmp_path / "server1.orders") for _ in range(2))
+    assert inside.read() == Orders()
+
+    orders = Orders(
+        clock_offset_ms=5,
+        disk=(DiskOrder(order_id="1", action=Action.SYNC, effect=Effect.KILL),),
+    )
+    outside.write(orders)
+
+    assert inside.read() == orders
+
+
+def test_effects_are_counted_by_order(tmp_path):
+    outside, inside = (OrderFile(tmp_path / "server1.orders") for _ in range(2))
+    assert outside.effect_count("1") == 0
+
+    for order_id in ("1", "11", "1"):
+        inside.note_effect(order_id)
+
+    assert outside.effect_count("1") == 2

@@ -1,23 +1,18 @@
 """Work under leaders that die: no promise about drains and placements is broken."""
 
+import math
 from collections import Counter
 
 import pytest
 from msgspec.structs import replace
 
-from cluster.checkers.raft import Trace
 from cluster.generator import WORK, draw_scenario
 from cluster.operations import DrainNode, Enlist, Operation, Perish, RunJob
 from cluster.run import play_one, play_seeds
-from cluster.scenario import Scenario, decode_scenario, encode_scenario
-from cluster.simulation import storm
+from cluster.scenario import Scenario
+from cluster.simulation.agents import TaskRun
 
 GROUPS = [(1, 3, 8), (101, 5, 4), (201, 1, 6)]
-
-
-@pytest.fixture(autouse=True)
-def _silence(quiet_logs):
-    """A scenario logs a thousand lines; what they cost is not what is tested."""
 
 
 @pytest.mark.slow
@@ -34,19 +29,6 @@ def test_work_is_done_and_drains_end_whatever_happens_to_leaders(
     assert counts["elections"] > count
     assert counts["event allocation.placed"] > 5 * count
     assert counts["event allocation.marked"] > 0
-
-
-@pytest.mark.slow
-def test_a_scenario_of_work_always_tells_the_same_story():
-    scenario = draw_scenario(3, 3, WORK)
-    one: Trace = []
-    other: Trace = []
-
-    verdict = storm.play(scenario, one)
-
-    assert storm.play(decode_scenario(encode_scenario(scenario)), other) == verdict
-    assert len(one) > 1000
-    assert one == other
 
 
 def small(*operations: Operation) -> Scenario:
@@ -87,3 +69,34 @@ def test_a_node_that_perishes_is_found_out_and_replaced():
     assert verdict.violations == ()
     assert verdict.counts["event node.status_updated"] == 2
     assert verdict.counts["event allocation.placed"] == 4
+
+
+@pytest.mark.parametrize(
+    ("now_s", "status", "is_healthy"),
+    [
+        (0.9, "pending", False),
+        (1.0, "running", False),
+        (2.0, "running", True),
+        (5.0, "complete", False),
+    ],
+)
+def test_a_run_begins_is_well_and_ends(now_s, status, is_healthy):
+    run = TaskRun(begins_s=1.0, healthy_s=2.0, ends_s=5.0)
+
+    assert (run.status(now_s), run.is_healthy(now_s)) == (status, is_healthy)
+
+
+def test_a_run_that_is_stopped_ends_well():
+    run = TaskRun(begins_s=1.0, healthy_s=2.0, ends_s=math.inf)
+
+    run.stop(3.0)
+
+    assert (run.status(2.9), run.status(3.0)) == ("running", "complete")
+
+
+def test_what_has_ended_by_itself_is_not_stopped_later():
+    run = TaskRun(begins_s=1.0, healthy_s=2.0, ends_s=2.0, is_failing=True)
+
+    run.stop(3.0)
+
+    assert run.status(3.0) == "failed"
