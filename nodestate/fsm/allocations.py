@@ -15,6 +15,7 @@ from nodestate.fsm.evaluations import Cause, make_evaluation
 from nodestate.fsm.jobs import decide_purge_job
 from nodestate.fsm.nodes import refuse_agent
 from nodestate.fsm.progress import with_counters
+from nodestate.fsm.requests import decide_expire_keys
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.state import ALLOCATIONS, REMOVED_ALLOCATIONS, State
 from nodestate.model.allocation import (
@@ -406,7 +407,7 @@ _NOBODY: Final = frozenset[JobKey]()
 
 @decides(CollectGarbage)
 def decide_collect_garbage(
-    state: State, command: CollectGarbage, _: int
+    state: State, command: CollectGarbage, index: int
 ) -> list[Event]:
     """Remove jobs, then what is left of them and of others, then nodes."""
     jobs = [
@@ -442,6 +443,7 @@ def decide_collect_garbage(
         *(AllocationRemoved(allocation) for allocation in allocations),
         *(EvaluationRemoved(evaluation) for evaluation in evaluations),
         *(NodePurged(key, state.nodes[key]) for key in node_keys),
+        *decide_expire_keys(state, command.expired_keys_index, index),
     ]
 
 

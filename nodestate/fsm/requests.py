@@ -1,11 +1,8 @@
-"""Requests that were answered, so that the same one again gets its first outcome.
+"""Deduplication: a repeated request gets its first outcome and is not applied again.
 
-Two tables, read with `decide_*` and written with `evolve_*` as all others. `sessions`
-(Raft thesis, section 6.3) has what each server has proposed since it started, as far as
-it may still wait for it. `idempotency_keys` has the keys that callers gave. Both are
-bounded by the log alone: by how much was asked since, and by the times in commands.
-
-What may have been forgotten is refused, and never applied again.
+`sessions` (Raft thesis, section 6.3) holds each server's proposals while it may retry them;
+a proposal that may have been forgotten is refused. `idempotency_keys` holds callers' keys
+until `KEYS_MAX` newer ones have come, or the leader expires them (`KeyExpiry`).
 """
 
 from typing import Final
@@ -14,6 +11,7 @@ from msgspec.structs import replace
 
 from nodestate.fsm.state import State
 from nodestate.model.command import Command, ReportAllocations
+from nodestate.model.event import SettingUpdated
 from nodestate.model.outcome import (
     KEY_REUSED,
     STALE_REQUEST,
@@ -28,6 +26,7 @@ from nodestate.model.outcome import (
     Request,
     Session,
 )
+from nodestate.model.settings import SECOND_RELEASE_VERSION, StateVersion
 
 OUTCOMES_MAX: Final = 100_000
 """Outcomes kept of one session. A proposer does not get further ahead of what it waits
@@ -118,7 +117,7 @@ def decide_key(state: State, key: IdempotencyKey, command: Command) -> Outcome |
     `None` if the key is new, or its time is over.
     """
     kept = state.idempotency_keys.get((command.asked_by, key.key))
-    if kept is None or _is_over(kept, _log_time_ns(state, command)):
+    if kept is None or _is_expired(state, kept, _log_time_ns(state, command)):
         return None
     if kept.fingerprint != key.fingerprint:
         return _REUSED
@@ -145,39 +144,54 @@ def evolve_key_used(
 ) -> None:
     """Keep what a key's first request was told, and drop keys over age and number."""
     at_ns = _log_time_ns(state, command)
-    total = _latest_total(state) + _weight(outcome)
+    total = 1 if (latest := latest_key(state)) is None else latest.total + 1
+    if isinstance(outcome, Accepted):
+        total += len(outcome.registrations) + len(outcome.eval_ids)
     while (oldest := state.oldest_idempotency_key()) is not None:
-        if not _is_over(oldest, at_ns) and total - oldest.total < KEYS_MAX:
+        if not _is_expired(state, oldest, at_ns) and total - oldest.total < KEYS_MAX:
             break
         state.drop_oldest_idempotency_key()
     kept = KeptKey(key.fingerprint, index, outcome, at_ns, total)
     state.put_idempotency_key((command.asked_by, key.key), kept)
 
 
-def _latest(state: State) -> KeptKey | None:
+def latest_key(state: State) -> KeptKey | None:
+    """Return the record of the newest idempotency key."""
     order = state.idempotency_order
     return state.idempotency_keys[order[-1]] if order else None
 
 
-def _latest_total(state: State) -> int:
-    latest = _latest(state)
-    return 0 if latest is None else latest.total
-
-
 def _log_time_ns(state: State, command: Command) -> int:
-    """Return the latest time that a request with a key came at, this one included.
-
-    Servers' clocks differ, and time goes backwards between them; this does not.
-    """
-    latest = _latest(state)
+    """Return the latest timestamp of any request with a key, this one included."""
+    latest = latest_key(state)
     return command.at_ns if latest is None else max(command.at_ns, latest.at_ns)
 
 
-def _is_over(kept: KeptKey, at_ns: int) -> bool:
+def _is_expired(state: State, kept: KeptKey, at_ns: int) -> bool:
+    version = state.settings.get(StateVersion.kind)
+    if isinstance(version, StateVersion) and version.number >= SECOND_RELEASE_VERSION:
+        # Not by `at_ns`: one server whose clock is a day ahead would expire every key.
+        return kept.index <= (version.expired_keys_index or 0)
     return at_ns - kept.at_ns > KEY_AGE_NS
 
 
-def _weight(outcome: Outcome) -> int:
-    if isinstance(outcome, Accepted):
-        return 1 + len(outcome.registrations) + len(outcome.eval_ids)
-    return 1
+def expired_keys_index(state: State) -> int:
+    """Return the index up to which the leader has expired keys, 0 if it never has."""
+    version = state.settings.get(StateVersion.kind)
+    return (version.expired_keys_index or 0) if isinstance(version, StateVersion) else 0
+
+
+def decide_expire_keys(
+    state: State, up_to_index: int, index: int
+) -> list[SettingUpdated]:
+    """Mark keys as expired; the next write with a new key drops them."""
+    if state.version < SECOND_RELEASE_VERSION or up_to_index <= expired_keys_index(
+        state
+    ):
+        return []
+    known = state.settings[StateVersion.kind]
+    return [
+        SettingUpdated(
+            replace(known, expired_keys_index=up_to_index, modify_index=index)
+        )
+    ]

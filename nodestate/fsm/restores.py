@@ -14,9 +14,11 @@ state is restored: else one may refuse what others accept, and is found out by i
 from hashlib import sha256
 from typing import Final, assert_never
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.errors import SnapshotError
+from nodestate.fsm.requests import expired_keys_index
 from nodestate.fsm.snapshot import StateLoader, has_newer_tables
 from nodestate.fsm.state import BOOTSTRAP_KEY, SECOND_RELEASE_TABLES, State
 from nodestate.model.command import (
@@ -227,6 +229,8 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
         restored.settings[StateVersion.kind] = replace(
             restored.settings.get(StateVersion.kind, StateVersion(create_index=index)),
             agent_index_offset=max(command.at_ns // 1000, *offsets),
+            # The keys stay, and the snapshot's indexes may be another cluster's.
+            expired_keys_index=expired_keys_index(state) or UNSET,
         )
     for name in RESTORED:
         setattr(state, name, getattr(restored, name))

@@ -27,6 +27,8 @@ REST_S_MAX: Final = 5.0
 class DeploymentWatcher(LeaderService):
     """The active deployments of one term."""
 
+    _is_idle = True
+
     @override
     def watched(self) -> tuple[WatchKey, ...]:
         if self._term.view.state().active_deployment_ids:
@@ -36,10 +38,13 @@ class DeploymentWatcher(LeaderService):
     @override
     async def look(self) -> float | None:
         clock, state = self._term.clock, self._term.view.state()
-        if not state.active_deployment_ids:
+        if self._is_idle:
+            self.trust_clock()  # new deadlines are set by the clock as it is now
+        self._is_idle = not state.active_deployment_ids
+        if self._is_idle:
             return IDLE_S_MAX
         began_s = clock.monotonic_s()
-        due = await in_slices(plan_deployments(state, clock.now_ns()), clock)
+        due = await in_slices(plan_deployments(state, self.trusted_now_ns()), clock)
         took_s = clock.monotonic_s() - began_s
         for ids in in_batches(due.ids, DEPLOYMENTS_PER_COMMAND_MAX):
             if not await self._advance(ids):
@@ -49,13 +54,13 @@ class DeploymentWatcher(LeaderService):
             return 0.0
         if due.next_deadline_ns is None:
             return IDLE_S_MAX
-        left_ns = max(0, due.next_deadline_ns - clock.now_ns())
+        left_ns = max(0, due.next_deadline_ns - self.trusted_now_ns())
         return min(IDLE_S_MAX, left_ns / NANOSECONDS)
 
     async def _advance(self, ids: tuple[str, ...]) -> bool:
         term = self._term
         command = AdvanceDeployments(
-            at_ns=term.clock.now_ns(),
+            at_ns=self.trusted_now_ns(),
             asked_by=SERVER,
             ids=ids,
             seed=term.ids.new_seed(),

@@ -6,6 +6,7 @@ writes nothing.
 """
 
 import asyncio
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Final
@@ -16,6 +17,7 @@ from typing_extensions import override
 from nodestate.acl.rules import expired_accessors
 from nodestate.clock import in_slices
 from nodestate.errors import JournalError, NoLeaderError, OutcomeUnknownError
+from nodestate.fsm.requests import KEY_AGE_NS, expired_keys_index, latest_key
 from nodestate.fsm.restores import StagedRestore
 from nodestate.fsm.state import SETTINGS, State
 from nodestate.leader.term import LeaderService, LeaderTerm
@@ -34,7 +36,7 @@ from nodestate.model.outcome import (
     Refused,
     ResetFileAnswer,
 )
-from nodestate.model.settings import LATEST_VERSION
+from nodestate.model.settings import LATEST_VERSION, SECOND_RELEASE_VERSION
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.garbage import ANY_AGE, Ages, plan_garbage
 from nodestate.ports import Metrics
@@ -170,7 +172,9 @@ class GarbageCollector(LeaderService):
         clock = self._term.clock
         began_s = clock.monotonic_s()
         state = self._term.view.state()
-        command = await in_slices(plan_garbage(state, clock.now_ns(), ages), clock)
+        command = await in_slices(
+            plan_garbage(state, self.trusted_now_ns(), ages), clock
+        )
         if command is None:
             return False
         outcome = await self._term.propose(replace(command, asked_by=asked_by))
@@ -230,7 +234,7 @@ class TokenExpiry(LeaderService):
 
     async def _remove_some(self) -> bool:
         """Say whether there were any, so that there may be more."""
-        now_ns = self._term.clock.now_ns()
+        now_ns = self.trusted_now_ns()
         accessor_ids = expired_accessors(self._term.view.state(), now_ns)
         if not accessor_ids:
             return False
@@ -243,6 +247,39 @@ class TokenExpiry(LeaderService):
             return False
         self._metrics.expired_tokens.add(len(accessor_ids))
         return outcome.index != 0
+
+
+KEY_SAMPLES: Final = 24
+"""How often the newest idempotency key is noted within `KEY_AGE_NS`."""
+
+
+class KeyExpiry(LeaderService):
+    """Expires the idempotency keys that this leader has known for a day.
+
+    It counts timer intervals and reads no wall clock: a key that expires early lets a
+    retried write be applied twice. A new leader starts counting again.
+    """
+
+    def __init__(self, term: LeaderTerm) -> None:
+        super().__init__(term)
+        self._indexes = deque([0] * KEY_SAMPLES)
+
+    @override
+    async def look(self) -> float:
+        state = self._term.view.state()
+        latest = latest_key(state)
+        self._indexes.append(0 if latest is None else latest.index)
+        index = self._indexes.popleft()
+        if state.version >= SECOND_RELEASE_VERSION and index > expired_keys_index(
+            state
+        ):
+            command = CollectGarbage(
+                at_ns=self._term.clock.now_ns(),
+                asked_by=SERVER,
+                expired_keys_index=index,
+            )
+            await self.try_to_propose(command, "idempotency keys not expired")
+        return KEY_AGE_NS / NANOSECONDS / KEY_SAMPLES
 
 
 LOOK_S: Final = 10.0

@@ -14,6 +14,7 @@ from nodestate.leader.heartbeats import HeartbeatMetrics, Heartbeats
 from nodestate.leader.housekeeping import (
     GarbageCollector,
     GarbageMetrics,
+    KeyExpiry,
     ResetFile,
     RestoreExpiry,
     TokenExpiry,
@@ -177,6 +178,7 @@ class LeaderServices:
                     "deployments": DeploymentWatcher(term).run,
                     "garbage": collector.run,
                     "expiry": expiry.run,
+                    "keys": KeyExpiry(term).run,
                     "restores": restores.run,
                     "version": versions.run,
                     "evaluations": scheduler.run,

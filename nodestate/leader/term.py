@@ -9,12 +9,16 @@ from nodestate.clock import Clock, IdSource
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.model.command import Command
 from nodestate.model.outcome import Outcome
+from nodestate.model.text import NANOSECONDS
 from nodestate.ports import Proposer, StateView
 from nodestate.settings import ServerConfig
 from nodestate.watch import Waiter, Watch, WatchKey
 
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 5.0
+CLOCK_JUMP_NS_MIN: Final = 60 * NANOSECONDS
+CLOCK_DISTRUST_S: Final = 3600.0
+"""For how long a forward jump of the wall clock is ignored."""
 
 
 @dataclass(frozen=True, kw_only=True, slots=True)
@@ -58,6 +62,26 @@ class LeaderService:
         self._logger = term.logger
         self._failure_count = 0
         self._waiter: Waiter | None = None
+        self.trust_clock()
+
+    def trust_clock(self) -> None:
+        """Take the wall clock as right; `trusted_now_ns` measures jumps from here."""
+        self._trusted = self._term.clock.now_ns(), self._term.clock.monotonic_s()
+
+    def trusted_now_ns(self) -> int:
+        """Return the wall time, without a forward jump of the last `CLOCK_DISTRUST_S`.
+
+        For what may happen late but cannot be undone: removing records, failing
+        deployments. A jump that lasts is taken for a correction of the clock.
+        """
+        now_ns, now_s = self._term.clock.now_ns(), self._term.clock.monotonic_s()
+        then_ns, then_s = self._trusted
+        expected_ns = then_ns + round((now_s - then_s) * NANOSECONDS)
+        has_jumped = now_ns - expected_ns > CLOCK_JUMP_NS_MIN
+        if has_jumped and now_s - then_s < CLOCK_DISTRUST_S:
+            return expected_ns
+        self._trusted = now_ns, now_s
+        return now_ns
 
     def first_look_s(self) -> float:
         """Return after how many seconds of the term the first look is due."""

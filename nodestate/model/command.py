@@ -444,6 +444,13 @@ class CollectGarbage(_Command, frozen=True, kw_only=True, tag="garbage.collect")
     evaluation_ids: tuple[str, ...] = ()
     nodes: tuple[SeenNode, ...] = ()
     deployment_ids: tuple[str, ...] = ()
+    expired_keys_index: int = 0
+    """Expire the idempotency keys first used at or before this index."""
+
+    @property
+    @override
+    def version_needed(self) -> int:
+        return SECOND_RELEASE_VERSION if self.expired_keys_index else self.since
 
 
 class UpsertPolicies(_Command, frozen=True, kw_only=True, tag="acl.policy.upsert"):

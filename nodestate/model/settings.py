@@ -14,8 +14,8 @@ PERMITS_VERSION: Final = 3
 """From this version of the state on what agents change has a permit as well, a restore
 opens no bootstrap, and an agent whose secret is wrong uses up no idempotency key."""
 SECOND_RELEASE_VERSION: Final = 4
-"""From this version of the state on there are deployments and scaling, and the datacenters
-of a job may be patterns."""
+"""From this version of the state on there are deployments and scaling, a job's
+datacenters may be patterns, and only the leader expires idempotency keys."""
 LATEST_VERSION: Final = 4
 """The newest version of the state that this code knows."""
 
@@ -45,6 +45,8 @@ class StateVersion(Record, frozen=True, kw_only=True, tag=VERSION):
     modify_index: int = 0
     agent_index_offset: int | UnsetType = UNSET
     """Set by a restore: see `State.agent_index_offset`."""
+    expired_keys_index: int | UnsetType = UNSET
+    """Idempotency keys first used at or before this index have expired."""
 
 
 class AutopilotSettings(Record, frozen=True, kw_only=True, tag=AUTOPILOT):

@@ -1,5 +1,6 @@
 """Requests: the same one again is answered as at first, and is never applied twice."""
 
+from hashlib import sha256
 from typing import Any
 
 import pytest
@@ -8,9 +9,17 @@ from msgspec.structs import replace
 
 from nodestate.fsm import machine, requests
 from nodestate.fsm.machine import Applied
-from nodestate.fsm.snapshot import decode_state, encode_state
+from nodestate.fsm.snapshot import decode_state, encode_pieces, encode_state
 from nodestate.fsm.state import State
-from nodestate.model.command import Command, RegisterNodes
+from nodestate.model.command import (
+    AddRestorePiece,
+    BeginRestore,
+    CollectGarbage,
+    Command,
+    FinishRestore,
+    RaiseVersion,
+    RegisterNodes,
+)
 from nodestate.model.outcome import (
     KEY_REUSED,
     STALE_REQUEST,
@@ -319,7 +328,53 @@ def test_a_stale_id_does_not_use_its_key():
     assert not replica.key(1).is_repeat
 
 
-def test_a_key_is_over_by_the_times_in_the_log():
+@pytest.mark.parametrize("hours", [25, -25, 100_000])
+def test_no_servers_clock_expires_a_key(hours):
+    replica, wrong_ns = Replica(), START_NS + hours * HOUR_NS
+    replica.apply(request(1), RaiseVersion(at_ns=START_NS, version=4))
+    replica.key(2, "first", at_ns=wrong_ns)
+    replica.key(3)
+    replica.key(4, "other", at_ns=wrong_ns + 25 * HOUR_NS)
+
+    assert replica.key(5).is_repeat
+    assert replica.key(6, "first", at_ns=wrong_ns).is_repeat
+
+
+def test_the_leader_expires_keys_by_index_and_a_late_entry_revives_none():
+    replica = Replica()
+    replica.apply(request(1), RaiseVersion(at_ns=START_NS, version=4))
+    old = replica.key(2, "old").outcome.index
+    replica.key(3, "young")
+    for sequence, index in ((4, old), (5, old - 1)):
+        replica.apply(
+            request(sequence), CollectGarbage(at_ns=0, expired_keys_index=index)
+        )
+
+    assert replica.key(6, "young").is_repeat
+    assert not replica.key(7, "old").is_repeat
+    assert replica.key(8, "old").is_repeat
+
+
+def test_a_restored_snapshot_of_another_cluster_expires_no_key():
+    replica, other = Replica(), Replica()
+    for one in (replica, other):
+        one.apply(None, RaiseVersion(at_ns=START_NS, version=4))
+    other.apply(None, CollectGarbage(at_ns=0, expired_keys_index=1000))
+    replica.key(1)
+    pieces = list(filter(None, encode_pieces(other.state)))
+    whole, ids = b"".join(pieces), {"at_ns": 0, "restore_id": "r"}
+
+    replica.apply(
+        None, BeginRestore(**ids, byte_count=len(whole), sha256=sha256(whole).digest())
+    )
+    for number, piece in enumerate(pieces):
+        replica.apply(None, AddRestorePiece(**ids, number=number, piece=piece))
+
+    assert replica.apply(None, FinishRestore(**ids)).events
+    assert replica.key(2).is_repeat
+
+
+def test_before_version_4_a_key_expires_by_the_times_in_the_log():
     replica = Replica()
     replica.key(1)
 

@@ -75,3 +75,14 @@ async def test_what_fails_is_left_for_the_next_time(world, services, error):
 
     await world.clock.step(PASSES_S + 0.1)
     assert not world.replica.state().acl_tokens
+
+
+async def test_a_clock_that_jumps_ahead_is_believed_only_after_an_hour(world, services):
+    add_tokens(world, 1, after_s=20 * 3600)
+    world.clock.suspend(86_400)
+    await world.clock.step(3 * PASSES_S)
+    assert world.replica.state().acl_tokens
+
+    world.clock.pause(3600)
+    await world.clock.step(PASSES_S)
+    assert not world.replica.state().acl_tokens

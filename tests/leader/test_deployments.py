@@ -127,3 +127,17 @@ async def test_a_registration_among_other_evaluations_names_its_deployment(world
     await cluster.step(1)
 
     assert cluster.state.evaluations[id_].deployment_id == cluster.deployment.id
+
+
+async def test_a_clock_that_jumps_ahead_fails_no_deployment_and_collects_nothing(world):
+    cluster = await Led(world).start(service())
+    cluster.register(service("new", auto_revert=True))
+    await cluster.step(1)
+    cluster.obey()
+    known = set(cluster.state.allocations)
+
+    world.clock.suspend(86_400)
+    await cluster.step(world.config.gc_interval_s + 1)
+
+    assert (cluster.deployment.status, cluster.job.version) == ("running", 1)
+    assert known <= set(cluster.state.allocations)
