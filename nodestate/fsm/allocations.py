@@ -23,6 +23,7 @@ from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
     LOST,
+    STILL_WANTED,
     TASK_EVENTS_MAX,
     UNKNOWN,
     Allocation,
@@ -39,7 +40,7 @@ from nodestate.model.command import (
     SeenJob,
     SeenNode,
 )
-from nodestate.model.deployment import update_of
+from nodestate.model.deployment import DEPLOYMENT_SUCCESSFUL, has_deployments, update_of
 from nodestate.model.evaluation import Trigger
 from nodestate.model.event import (
     AllocationChanged,
@@ -483,13 +484,26 @@ def is_allocation_spent(
     job = None if key in removed_jobs else state.job(key)
     if job is None or job.create_index != allocation.job_create_index:
         return True
-    if allocation.job_type is JobType.BATCH:
+    if allocation.job_type is JobType.BATCH or _awaits_repair(state, job, allocation):
         return False
     return (
         allocation.is_server_terminal
         or allocation.client_status == COMPLETE
         or bool(allocation.next_allocation)
     )
+
+
+def _awaits_repair(state: State, job: Job, ended: Allocation) -> bool:
+    """Say whether an unfinished deployment may still need it, to place its replacement.
+
+    One that is paused, failed or has canaries places an instance only for such a record.
+    """
+    if ended.next_allocation or ended.desired_description not in STILL_WANTED:
+        return False
+    latest = state.latest_deployment(job.key)
+    if latest is None or latest.status == DEPLOYMENT_SUCCESSFUL:
+        return False
+    return has_deployments(job) and not (job.stop or is_canary(ended))
 
 
 def _is_off_its_node(state: State, allocation: Allocation) -> bool:

@@ -5,7 +5,7 @@ The leader plans by these rules, and the state machine checks them again when it
 the entry, since a drain and an update may both have been planned from the same state.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
 from nodestate.model.allocation import FAILED, RUNNING, Allocation
@@ -40,26 +40,31 @@ def is_broken(allocation: Allocation) -> bool:
     return allocation.client_status == FAILED or health_of(allocation) is False
 
 
-def is_serving(allocation: Allocation) -> bool:
-    """Say whether it runs, is healthy, and is not about to stop or move."""
-    return (
-        allocation.client_status == RUNNING
-        and allocation.is_healthy
-        and not allocation.is_server_terminal
-        and not allocation.is_migrating
-    )
-
-
 def is_available(view: NodeView, allocation: Allocation) -> bool:
-    """Say whether it serves, on a node that is up."""
-    if not is_serving(allocation):
+    """Say whether it is healthy, runs on a node that is up, and is not to stop or move."""
+    return allocation.is_healthy and _keeps_running(view, allocation)
+
+
+def is_serving(view: NodeView, allocation: Allocation) -> bool:
+    """Say whether it is available, or would be had an in-place update not reset its health."""
+    health = health_of(allocation)
+    is_healthy = allocation.was_healthy is True if health is None else health
+    return is_healthy and _keeps_running(view, allocation)
+
+
+def _keeps_running(view: NodeView, allocation: Allocation) -> bool:
+    is_leaving = allocation.is_server_terminal or allocation.is_migrating
+    if is_leaving or allocation.client_status != RUNNING:
         return False
     node = view.node(allocation.node_key)
     return node is not None and node.status in _UP
 
 
 def unavailable_count(
-    view: NodeView, group: TaskGroup, allocations: Iterable[Allocation]
+    view: NodeView,
+    group: TaskGroup,
+    allocations: Iterable[Allocation],
+    is_up: Callable[[NodeView, Allocation], bool] = is_available,
 ) -> int:
     """Return how many of the group's instances do not serve; canaries are no instances.
 
@@ -71,5 +76,5 @@ def unavailable_count(
         for one in allocations
         if one.task_group == group.name and not one.is_terminal and not is_canary(one)
     ]
-    available = sum(is_available(view, one) for one in members)
+    available = sum(is_up(view, one) for one in members)
     return max(group.count - available, sum(one.is_migrating for one in members))

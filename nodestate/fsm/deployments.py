@@ -3,26 +3,28 @@
 Plans create and complete deployments (`plans`), and a new job version cancels them (`jobs`).
 """
 
-from collections import Counter
 from collections.abc import Iterable
 from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.fsm.availability import health_of, is_available, is_broken, is_canary
+from nodestate.fsm.availability import health_of, is_canary
 from nodestate.fsm.evaluations import Cause, make_evaluation
 from nodestate.fsm.jobs import decide_version, is_same_spec, reverted_to
 from nodestate.fsm.progress import (
-    available_counts,
+    Census,
+    census_of,
     changed_deployment,
-    is_done,
-    needed_allocations,
     with_counters,
     with_new_deadline,
 )
 from nodestate.fsm.rules import decides, evolves
-from nodestate.fsm.state import ALLOCATIONS, State
-from nodestate.model.allocation import Allocation, DeploymentStatus, has_attempts_left
+from nodestate.fsm.state import State
+from nodestate.model.allocation import (
+    Allocation,
+    DeploymentStatus,
+    has_attempts_left,
+)
 from nodestate.model.command import (
     AdvanceDeployments,
     FailDeployment,
@@ -130,15 +132,17 @@ def decide_promote(
     names = sorted(chosen if command.is_all else chosen & set(command.groups))
     if names and all(found.task_groups[name].promoted for name in names):
         return []
-    return _promote(state, found, names, Cause(index, command.at_ns, command.seed))
+    return _promote(
+        state, census_of(state, found), names, Cause(index, command.at_ns, command.seed)
+    )
 
 
 def _promote(
-    state: State, deployment: Deployment, names: list[str], cause: Cause
+    state: State, census: Census, names: list[str], cause: Cause
 ) -> list[Event] | Refused:
     index, at_ns = cause.entry_index, cause.at_ns
+    deployment, counts = census.deployment, census.available
     groups = dict(deployment.task_groups)
-    counts = available_counts(state, deployment)
     faults = [
         f'Task group "{name}" has {counts[name]}/{groups[name].desired_canaries} '
         "healthy allocations"
@@ -272,25 +276,21 @@ def decide_advance(
         event
         for id_ in dict.fromkeys(command.ids)
         if id_ in state.active_deployment_ids
-        for event in next_step(state, state.deployments[id_], cause)
+        for event in next_step(state, census_of(state, state.deployments[id_]), cause)
     ]
 
 
-def next_step(state: State, deployment: Deployment, cause: Cause) -> list[Event]:
+def next_step(state: State, census: Census, cause: Cause) -> list[Event]:
     """Return what is due for an active deployment: failure, promotion or an evaluation."""
-    broken = [
-        one
-        for one in needed_allocations(state, deployment)
-        if is_broken(one) and not one.is_server_terminal
-    ]
+    deployment, broken = census.deployment, census.broken
     hopeless = [one.task_group for one in broken if _is_fatal(state, deployment, one)]
     if hopeless:
         return _fail(state, deployment, FAILED_UNHEALTHY, hopeless, cause)
-    deadlines = progress_deadlines(state, deployment)
+    deadlines = census.deadlines()
     if any(due_ns <= cause.at_ns for due_ns in deadlines.values()):
         return _fail(state, deployment, FAILED_DEADLINE, deadlines, cause)
     if deployment.status == DEPLOYMENT_RUNNING and deployment.is_auto_promoted:
-        promoted = _promote(state, deployment, sorted(deployment.task_groups), cause)
+        promoted = _promote(state, census, sorted(deployment.task_groups), cause)
         if not isinstance(promoted, Refused):
             return promoted
     marks = [
@@ -304,7 +304,7 @@ def next_step(state: State, deployment: Deployment, cause: Cause) -> list[Event]
         for one in broken
         if not one.desired_transition.reschedule
     ]
-    if marks or _has_unseen_health(state, deployment):
+    if marks or _has_unseen_health(state, deployment, census.changed_index):
         return [*marks, _evaluation(deployment, cause)]
     return []
 
@@ -317,35 +317,15 @@ def _is_fatal(state: State, deployment: Deployment, broken: Allocation) -> bool:
     return not has_attempts_left(group.reschedule_policy, broken, broken.modify_time)
 
 
-def progress_deadlines(state: State, deployment: Deployment) -> dict[str, int]:
-    """Return when the deployment fails, in ns, for each group that lacks healthy allocations."""
-    if deployment.status != DEPLOYMENT_RUNNING:
-        return {}
-    counts = Counter(
-        one.task_group for one in needed_allocations(state, deployment) if is_done(one)
-    )
-    return {
-        name: group.require_progress_by.ns
-        for name, group in deployment.task_groups.items()
-        if group.require_progress_by.ns and counts[name] < group.needed_count
-    }
-
-
-def _has_unseen_health(state: State, deployment: Deployment) -> bool:
-    """Say whether an allocation became available since a scheduler last looked at the job."""
+def _has_unseen_health(state: State, deployment: Deployment, index: int) -> bool:
+    """Say whether no evaluation of the job has seen this index, and none is about to."""
     seen_index = 0
     for evaluation in state.evaluations_of(deployment.job_key):
         if evaluation.status == EVAL_PENDING and not evaluation.is_delayed:
             return False
         if evaluation.status != EVAL_CANCELED:
             seen_index = max(seen_index, evaluation.snapshot_index)
-    return any(
-        one.task_group in deployment.task_groups
-        and is_available(state, one)
-        # Not the record's own index: a restore makes those incomparable.
-        and state.record_index(ALLOCATIONS, one) > seen_index
-        for one in state.allocations_of(deployment.job_key)
-    )
+    return index > seen_index
 
 
 @evolves(

@@ -11,6 +11,7 @@ from typing import Final, TypeVar, assert_never
 
 from msgspec.structs import replace
 
+from nodestate.fsm.availability import health_of
 from nodestate.fsm.capacity import Room, claim_of, takes_room
 from nodestate.fsm.disconnects import decide_no_longer_unknown
 from nodestate.fsm.evaluations import created_evaluation
@@ -363,8 +364,12 @@ class _Carrying:
         deployment_id = self._deployment_id(stored.task_group)
         if deployment_id and deployment_id != stored.deployment_id:
             # Its agent judges its health anew.
+            health = health_of(stored)
             stored = replace(
-                stored, deployment_id=deployment_id, deployment_status=None
+                stored,
+                deployment_id=deployment_id,
+                deployment_status=None,
+                was_healthy=stored.was_healthy if health is None else health,
             )
         return replace(
             stored,

@@ -1,13 +1,14 @@
 """A deployment's counters and deadlines, which follow from changes of its allocations."""
 
 from collections import Counter
-from typing import Any
+from collections.abc import Iterable
+from typing import Any, Self
 
 from msgspec.structs import replace
 
-from nodestate.fsm.availability import health_of, is_available, is_canary
-from nodestate.fsm.state import State
-from nodestate.model.allocation import Allocation
+from nodestate.fsm.availability import health_of, is_available, is_broken, is_canary
+from nodestate.fsm.state import ALLOCATIONS, State
+from nodestate.model.allocation import COMPLETE, Allocation
 from nodestate.model.deployment import DEPLOYMENT_RUNNING, Deployment, DeploymentGroup
 from nodestate.model.encoding import TIME_NS_MAX
 from nodestate.model.event import (
@@ -110,29 +111,65 @@ def is_done(allocation: Allocation) -> bool:
     )
 
 
-def available_counts(state: State, deployment: Deployment) -> Counter[str]:
-    """Return by group how many allocations count towards `needed_count` right now."""
-    return Counter(
-        one.task_group
-        for one in needed_allocations(state, deployment)
-        if is_available(state, one)
-    )
+class Census:
+    """What the watcher needs to know of a deployment's allocations, counted in parts.
+
+    `changed_index` is the last index at which one became available or complete, either of
+    which gives the scheduler something to do.
+    """
+
+    def __init__(self, deployment: Deployment) -> None:
+        self.deployment = deployment
+        self.broken: list[Allocation] = []
+        self.done: Counter[str] = Counter()
+        self.available: Counter[str] = Counter()
+        self.changed_index = 0
+
+    def add(self, state: State, allocations: Iterable[Allocation]) -> Self:
+        """Count some allocations of the deployment's job."""
+        deployment = self.deployment
+        # No deadline ends a paused deployment whose allocations keep completing.
+        is_running = deployment.status == DEPLOYMENT_RUNNING
+        for one in allocations:
+            group = deployment.task_groups.get(one.task_group)
+            if group is None or one.is_server_terminal:
+                continue
+            is_up = is_available(state, one)
+            is_gap = (
+                is_running and one.client_status == COMPLETE and not one.next_allocation
+            )
+            if (is_up or is_gap) and one.modify_index > self.changed_index:
+                # Not the record's own index: a restore makes those incomparable.
+                self.changed_index = state.record_index(ALLOCATIONS, one)
+            if (
+                one.deployment_id == deployment.id
+                and is_canary(one) == group.is_canarying
+            ):
+                self.done[one.task_group] += is_done(one)
+                self.available[one.task_group] += is_up
+                if is_broken(one):
+                    self.broken.append(one)
+        return self
+
+    def deadlines(self) -> dict[str, int]:
+        """Return when the deployment fails, in ns, by group that lacks healthy allocations."""
+        if self.deployment.status != DEPLOYMENT_RUNNING:
+            return {}
+        return {
+            name: group.require_progress_by.ns
+            for name, group in self.deployment.task_groups.items()
+            if group.require_progress_by.ns and self.done[name] < group.needed_count
+        }
 
 
-def needed_allocations(state: State, deployment: Deployment) -> list[Allocation]:
-    """Return the deployment's allocations; of a group that is canarying, its canaries."""
-    groups = deployment.task_groups
-    return [
-        one
-        for one in state.allocations_in(deployment)
-        if one.task_group in groups
-        and is_canary(one) == groups[one.task_group].is_canarying
-    ]
+def census_of(state: State, deployment: Deployment) -> Census:
+    """Count all allocations at once."""
+    return Census(deployment).add(state, state.allocations_of(deployment.job_key))
 
 
 def is_rolled_out(state: State, deployment: Deployment) -> bool:
     """Say whether every group is promoted and has all its allocations available."""
-    counts = available_counts(state, deployment)
+    counts = census_of(state, deployment).available
     return all(
         not group.is_canarying and counts[name] >= group.desired_total
         for name, group in deployment.task_groups.items()

@@ -4,11 +4,11 @@ from collections import defaultdict
 
 from msgspec.structs import replace
 
-from nodestate.fsm.availability import is_available, unavailable_count
+from nodestate.fsm.availability import is_available, is_serving, unavailable_count
 from nodestate.fsm.jobs import decide_stability
 from nodestate.fsm.progress import changed_deployment, is_rolled_out
 from nodestate.fsm.state import State
-from nodestate.model.allocation import UPDATING
+from nodestate.model.allocation import UPDATING, Allocation
 from nodestate.model.deployment import (
     DEPLOYMENT_SUCCESSFUL,
     IS_SUCCESSFUL,
@@ -48,11 +48,11 @@ def over_budget(state: State, rollout: DeploymentPlan, stops: list[Stop]) -> lis
 
     A drain's mark, a failure or a lost node may have come between the plan and its entry.
     """
-    updated: defaultdict[str, list[str]] = defaultdict(list)
+    updated: defaultdict[str, list[Allocation]] = defaultdict(list)
     for stop in stops:
         allocation = state.allocations[stop.id]
-        if stop.description == UPDATING and is_available(state, allocation):
-            updated[allocation.task_group].append(stop.id)
+        if stop.description == UPDATING and is_serving(state, allocation):
+            updated[allocation.task_group].append(allocation)
     if not updated:
         return []
     job = state.jobs[rollout.deployment.job_key]
@@ -61,8 +61,12 @@ def over_budget(state: State, rollout: DeploymentPlan, stops: list[Stop]) -> lis
     ids: list[str] = []
     for group in job.task_groups:
         if group.name in updated and (update := update_of(job, group)) is not None:
-            budget = update.max_parallel - unavailable_count(state, group, left)
-            ids += updated[group.name][max(0, budget) :]
+            # After an in-place update, allocations serve without being available. They may
+            # be replaced, but do not make up for an available one that is.
+            for is_up in (is_available, is_serving):
+                down_count = unavailable_count(state, group, left, is_up)
+                taken = [one.id for one in updated[group.name] if is_up(state, one)]
+                ids += taken[max(0, update.max_parallel - down_count) :]
     return ids
 
 

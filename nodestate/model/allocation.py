@@ -52,6 +52,8 @@ UPDATING: Final = "alloc is being updated due to job update"
 NODE_DOWN: Final = "alloc is lost since its node is down"
 NODE_TAINTED: Final = "alloc not needed as node is tainted"
 RESCHEDULED: Final = "alloc was rescheduled because it failed"
+STILL_WANTED: Final = ("", NODE_DOWN, MIGRATING)
+"""Desired descriptions of ended allocations whose instance the job still wants."""
 
 TASK_EVENTS_MAX: Final = 10
 """How many lines of a task's history are kept, the newest ones."""
@@ -121,6 +123,8 @@ class AllocMetric(Record, frozen=True, kw_only=True):
     score_meta_data: tuple[NodeScore, ...] | None = None
     allocation_time: int = 0
     coalesced_failures: int = 0
+    nodes_in_pool: int | msgspec.UnsetType = msgspec.UNSET
+    """The ready nodes in the job's pool and datacenters; unset before state version 4."""
 
 
 # Reported by its agent
@@ -266,6 +270,8 @@ class Allocation(Record, frozen=True, kw_only=True):
     modify_time: int = 0
     network_status: NetworkStatus | None = None
     alloc_states: tuple[AllocState, ...] | None = None
+    was_healthy: bool | msgspec.UnsetType = msgspec.UNSET
+    """Its last known health before an in-place update reset `deployment_status`."""
 
     @property
     def job_key(self) -> JobKey:

@@ -4,15 +4,15 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from nodestate.fsm.availability import health_of, is_available, is_broken, is_canary
-from nodestate.fsm.deployments import next_step, progress_deadlines
+from nodestate.fsm.deployments import next_step
 from nodestate.fsm.evaluations import Cause
-from nodestate.fsm.progress import available_counts
+from nodestate.fsm.progress import Census, census_of
 from nodestate.fsm.state import State
 from nodestate.model.allocation import FAILED, Allocation
 from nodestate.model.deployment import DEPLOYMENT_PAUSED, Deployment
 from nodestate.model.job import TaskGroup
 from nodestate.planning.drains import groups_without_room
-from nodestate.planning.reconcile import Steps, in_order
+from nodestate.planning.reconcile import STEP_RECORDS, Steps, in_order
 
 
 class DueDeployments(NamedTuple):
@@ -30,11 +30,20 @@ def plan_deployments(state: State, now_ns: int) -> Steps[DueDeployments]:
         yield
         if id_ not in state.active_deployment_ids:
             continue  # it ended while others had their turn
-        deployment = state.deployments[id_]
-        if next_step(state, deployment, Cause(0, now_ns, b"")):
+        census = Census(state.deployments[id_])
+        members = list(state.allocations_by_job.group(census.deployment.job_key))
+        for start in range(0, len(members), STEP_RECORDS):
+            part = members[start : start + STEP_RECORDS]
+            census.add(state, filter(None, map(state.allocations.get, part)))
+            yield
+        # The census may be stale by now. That is safe: the state machine counts again, and
+        # every change wakes the watcher.
+        if id_ not in state.active_deployment_ids:
+            continue
+        if next_step(state, census, Cause(0, now_ns, b"")):
             ids.append(id_)
         else:
-            deadlines += progress_deadlines(state, deployment).values()
+            deadlines += census.deadlines().values()
     return DueDeployments(tuple(ids), min(deadlines, default=None))
 
 
@@ -78,8 +87,8 @@ def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress
     if not deployment.is_active:
         return ()
     job = state.jobs[deployment.job_key]
-    counts = available_counts(state, deployment)
-    deadlines = progress_deadlines(state, deployment)
+    census = census_of(state, deployment)
+    counts, deadlines = census.available, census.deadlines()
     without_room = groups_without_room(state, job.key)
     members: dict[str, list[Allocation]] = {}
     for one in in_order(state.allocations_of(job.key)):

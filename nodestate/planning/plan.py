@@ -717,6 +717,7 @@ def _shortened(failed: dict[str, AllocMetric]) -> dict[str, AllocMetric]:
 def _numbers_of(metric: AllocMetric) -> AllocMetric:
     return AllocMetric(
         nodes_evaluated=metric.nodes_evaluated,
+        nodes_in_pool=metric.nodes_in_pool,
         nodes_filtered=metric.nodes_filtered,
         nodes_exhausted=metric.nodes_exhausted,
         coalesced_failures=metric.coalesced_failures,

@@ -741,6 +741,7 @@ class SearchRecord:
             nodes_evaluated=self.evaluated_count,
             nodes_filtered=self._filtered_count,
             nodes_available=nodes_available,
+            nodes_in_pool=sum(nodes_available.values()),
             class_filtered=_or_none(self._class_filtered),
             constraint_filtered=_or_none(self._constraint_filtered),
             nodes_exhausted=self._exhausted_count,

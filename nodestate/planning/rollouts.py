@@ -6,18 +6,16 @@ beforehand, and afterwards cuts its result down to what the update blocks allow.
 
 from collections import defaultdict
 from itertools import chain, count
-from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.fsm.availability import is_available, is_broken, is_canary
+from nodestate.fsm.availability import is_available, is_broken, is_canary, is_serving
 from nodestate.fsm.progress import is_rolled_out
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     FAILED,
-    MIGRATING,
-    NODE_DOWN,
     RUNNING,
+    STILL_WANTED,
     UPDATING,
     Allocation,
 )
@@ -44,9 +42,6 @@ from nodestate.planning.reconcile import (
     stop,
     stop_all,
 )
-
-_STILL_WANTED: Final = ("", NODE_DOWN, MIGRATING)
-"""Desired descriptions of ended allocations whose instance the job still wants."""
 
 
 def needs_rollout(state: State, job: Job, subject: Subject) -> bool:
@@ -353,22 +348,22 @@ class Rollout:
         if any(map(is_broken, new_down)):
             return []
         chosen: list[Allocation] = []
-        for one in sorted(candidates.values(), key=self._worth):
+        for one in sorted(candidates.values(), key=self._replacement_order):
             # A broken one need not wait for the health of those updated in place.
             if len(chosen) + len(new_down if is_broken(one) else down) >= limit:
                 break
             chosen.append(one)
         return chosen
 
-    def _worth(self, allocation: Allocation) -> tuple[int, int, int]:
+    def _replacement_order(self, allocation: Allocation) -> tuple[int, int, int]:
         """Order: broken, not running, not judged (the youngest first), serving; by number."""
         if is_broken(allocation):
             return 0, 0, allocation.index
         if allocation.client_status != RUNNING:
             return 1, 0, allocation.index
-        if not is_available(self._state, allocation):
+        if not is_serving(self._state, allocation):
             return 2, -allocation.create_index, allocation.index
-        return 3, 0, allocation.index
+        return 3, is_available(self._state, allocation), allocation.index
 
     def _only_repairs(
         self, placements: list[Wanted], *, is_canarying: bool
@@ -392,7 +387,7 @@ class Rollout:
                 continue
             if (
                 wanted.previous is None
-                and previous.desired_description not in _STILL_WANTED
+                and previous.desired_description not in STILL_WANTED
             ):
                 continue
             repair = wanted._replace(previous=previous)

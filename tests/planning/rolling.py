@@ -14,6 +14,7 @@ from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import Outcome
 from nodestate.model.settings import LATEST_VERSION
 from nodestate.planning.deployments import plan_deployments, view_deployment
+from nodestate.planning.garbage import ANY_AGE, plan_garbage
 from tests.planning.clusters import JOB, Cluster, roomy
 from tests.planning.works import SECOND_NS, group, job, with_command
 from tests.steps import finish
@@ -67,6 +68,11 @@ class Rolling(Cluster):
         return self.report(
             *allocations, client_status="running", deployment_status=status
         )
+
+    def collect(self) -> None:
+        command = finish(plan_garbage(self.state, self.now_ns, ANY_AGE))
+        if command is not None:
+            self.apply(replace(command, nodes=()))
 
     def wait(self, seconds: int) -> None:
         self.now_ns += seconds * SECOND_NS

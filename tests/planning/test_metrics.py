@@ -15,6 +15,7 @@ def test_a_search_is_told_in_numbers():
     assert record.metric({"dc1": 5}, [score]) == AllocMetric(
         nodes_evaluated=5,
         nodes_filtered=2,
+        nodes_in_pool=5,
         nodes_available={"dc1": 5},
         class_filtered={"large": 1},
         constraint_filtered={"distinct_hosts": 1, "missing drivers": 1},
@@ -27,7 +28,9 @@ def test_a_search_is_told_in_numbers():
 
 def test_what_did_not_happen_is_null():
     """As a real server shows it."""
-    assert SearchRecord().metric({}, []) == AllocMetric(nodes_available={})
+    assert SearchRecord().metric({}, []) == AllocMetric(
+        nodes_available={}, nodes_in_pool=0
+    )
 
 
 def test_reasons_are_sorted():

@@ -4,7 +4,6 @@ import random
 from collections.abc import Callable
 
 import pytest
-from msgspec.structs import replace
 
 from cluster.checkers.rollouts import check_entry, unfinished_deployments
 from nodestate.fsm import machine
@@ -22,12 +21,10 @@ from nodestate.model.command import (
 from nodestate.model.job import Constraint, MigrateStrategy, version_key
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import Outcome
-from nodestate.planning.garbage import ANY_AGE, plan_garbage
 from nodestate.planning.plan import Scheduling
 from tests.planning.clusters import JOB, roomy
 from tests.planning.rolling import DEADLINE_S, Rolling, service, with_group
 from tests.planning.works import SECOND_NS
-from tests.steps import finish
 
 NODE_COUNT = 5
 
@@ -96,6 +93,11 @@ class Story(Rolling):
             self.collect,
             lambda: self.judge(*unjudged[:1], is_healthy=not is_rare),
             lambda: self.fail(*some),
+            lambda: self.report(*unjudged, client_status="running"),
+            lambda: (
+                self.state.active_deployment_ids
+                and self.report(*some, client_status="complete")
+            ),
             lambda: self.drain(number, 0).move(),
             lambda: self.stop_drain(number, mark_eligible=True),
             lambda: self.set_status(
@@ -122,11 +124,6 @@ class Story(Rolling):
         self.report(*unknown, client_status="running").set_status(
             number, NodeStatus.READY
         )
-
-    def collect(self) -> None:
-        command = finish(plan_garbage(self.state, self.now_ns, ANY_AGE))
-        if command is not None:
-            self.apply(replace(command, nodes=()))
 
     def calm_down(self) -> None:
         """Make room, and do what deployments say they wait for."""

@@ -14,6 +14,7 @@ from nodestate.model.deployment import NEEDS_AUTO_PROMOTION, NEEDS_PROMOTION, NE
 from nodestate.model.job import Constraint, Job, JobType, UpdateStrategy
 from nodestate.model.node import NodeStatus
 from nodestate.planning import plan
+from nodestate.planning.deployments import plan_deployments
 from nodestate.planning.plan import Scheduling, dry_run
 from tests.planning.clusters import Cluster, roomy
 from tests.planning.rolling import (
@@ -140,7 +141,75 @@ def test_a_dry_run_counts_the_first_step_and_what_is_left():
     assert (changes.updated, changes.deferred, changes.ignored) == (1, 3, 3)
 
 
+@pytest.mark.parametrize("canary", [0, 1])
+@pytest.mark.parametrize("which", [Rolling.unjudged, Rolling.instances])
+def test_an_allocation_that_reports_complete_is_replaced_at_once(which, canary):
+    cluster = updating(canary=canary)
+    cluster.report(which(cluster)[-1], client_status="complete").lead()
+
+    assert len(cluster.live()) == 4 + canary
+
+
+@pytest.mark.parametrize("priorities", [[60], [60, 70]])
+def test_after_an_in_place_update_what_never_served_is_still_replaced_first(priorities):
+    cluster = running(service(count=0))
+    cluster.register(service()).lead()
+    *serving, starting = cluster.instances()
+    cluster.judge(*serving).report(starting, client_status="running")
+    for priority in priorities:
+        cluster.register(replace(service(), priority=priority)).lead()
+
+    cluster.register(service("new")).lead()
+
+    assert [one.id for one in cluster.instances()[:3]] == [one.id for one in serving]
+    assert cluster.instances()[3].previous_allocation == starting.id
+
+
+def test_after_an_in_place_update_a_step_is_dropped_if_a_failure_overtakes_it():
+    cluster = running(service())
+    cluster.register(replace(service(), priority=60)).lead().register(service("new"))
+    scheduling = Scheduling(cluster.pending()[0])
+    command = finish(scheduling.look(cluster.state, cluster.index, cluster.now_ns))
+
+    cluster.fail(cluster.instances()[3]).propose(scheduling, command)
+
+    assert cluster.versions() == [1, 1, 1]
+
+
+def test_the_watcher_pauses_within_a_large_deployment_and_survives_its_purge():
+    cluster = running(service(count=0), cpu=100_000)
+    cluster.register(service(count=300)).lead()
+    assert len(list(plan_deployments(cluster.state, cluster.now_ns))) > 2
+
+    steps = plan_deployments(cluster.state, cluster.now_ns + DEADLINE_S * SECOND_NS)
+    next(steps), next(steps)
+    cluster.deregister(is_purge=True)
+    assert finish(steps).ids == ()
+
+
 # Drains and lost nodes
+
+
+@pytest.mark.parametrize(
+    "hold",
+    [
+        lambda cluster: cluster.ask(PauseDeployment, is_paused=True),
+        lambda cluster: cluster.ask(FailDeployment),
+        lambda cluster: cluster.register(service("newer", canary=1)),
+    ],
+    ids=["paused", "failed", "canaries"],
+)
+def test_a_lost_allocation_is_not_collected_before_it_is_replaced(hold):
+    cluster = running(service(), node_count=4, cpu=100)
+    cluster.register(service("new")).lead()
+    hold(cluster)
+    lost = cluster.instances()[3]
+    cluster.set_status(home(lost), NodeStatus.DOWN).rest().collect()
+
+    cluster.add(roomy(9)).rest().collect()
+
+    assert len(cluster.instances()) == 4
+    assert lost.id not in cluster.state.allocations
 
 
 def test_a_drain_waits_for_an_update():
