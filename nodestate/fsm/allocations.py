@@ -6,6 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.fsm.availability import is_broken, is_canary, unavailable_count
+from nodestate.fsm.deployments import with_counters
 from nodestate.fsm.disconnects import (
     decide_no_longer_unknown,
     reconnected,
@@ -14,7 +15,6 @@ from nodestate.fsm.disconnects import (
 from nodestate.fsm.evaluations import Cause, make_evaluation
 from nodestate.fsm.jobs import decide_purge_job
 from nodestate.fsm.nodes import refuse_agent
-from nodestate.fsm.progress import with_counters
 from nodestate.fsm.requests import decide_expire_keys
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.state import ALLOCATIONS, REMOVED_ALLOCATIONS, State

@@ -1,26 +1,34 @@
-"""Deployments: pause, resume, promote, fail and revert, for operators and for the leader.
+"""Deployments: their counters, operators' commands, the watcher's steps, and plans.
 
-Plans create and complete deployments (`plans`), and a new job version cancels them (`jobs`).
+A plan creates and completes a deployment; a new job version cancels it (`jobs`).
 """
 
+from collections import Counter, defaultdict
 from collections.abc import Iterable
-from typing import Final
+from typing import Final, Self
 
 from msgspec.structs import replace
 
-from nodestate.fsm.availability import health_of, is_canary
+from nodestate.fsm.availability import (
+    health_of,
+    is_available,
+    is_broken,
+    is_canary,
+    is_serving,
+    unavailable_count,
+)
 from nodestate.fsm.evaluations import Cause, make_evaluation
-from nodestate.fsm.jobs import decide_version, is_same_spec, reverted_to
-from nodestate.fsm.progress import (
-    Census,
-    census_of,
-    changed_deployment,
-    with_counters,
-    with_new_deadline,
+from nodestate.fsm.jobs import (
+    decide_stability,
+    decide_version,
+    is_same_spec,
+    reverted_to,
 )
 from nodestate.fsm.rules import decides, evolves
-from nodestate.fsm.state import State
+from nodestate.fsm.state import ALLOCATIONS, State
 from nodestate.model.allocation import (
+    COMPLETE,
+    UPDATING,
     Allocation,
     DeploymentStatus,
     has_attempts_left,
@@ -36,18 +44,30 @@ from nodestate.model.deployment import (
     DEPLOYMENT_FAILED,
     DEPLOYMENT_PAUSED,
     DEPLOYMENT_RUNNING,
+    DEPLOYMENT_SUCCESSFUL,
     FAILED_BY_OPERATOR,
     FAILED_DEADLINE,
     FAILED_UNHEALTHY,
     IS_PAUSED,
+    IS_SUCCESSFUL,
     NO_STABLE_VERSION,
     ROLLING_BACK,
     SAME_SPECIFICATION,
     Deployment,
     DeploymentGroup,
+    changed_deployment,
+    update_of,
+    with_new_deadline,
 )
-from nodestate.model.evaluation import EVAL_CANCELED, EVAL_PENDING, Trigger
+from nodestate.model.evaluation import (
+    EVAL_CANCELED,
+    EVAL_PENDING,
+    DeploymentPlan,
+    Stop,
+    Trigger,
+)
 from nodestate.model.event import (
+    AllocationChanged,
     AllocationHealthSet,
     AllocationMarked,
     AllocationPromoted,
@@ -60,7 +80,7 @@ from nodestate.model.event import (
     EvaluationCreated,
     Event,
 )
-from nodestate.model.job import JobType
+from nodestate.model.job import JobType, version_key
 from nodestate.model.job_rules import listed
 from nodestate.model.outcome import DEPLOYMENT_NOT_FOUND, RefusalCode, Refused
 from nodestate.model.text import Timestamp
@@ -87,6 +107,150 @@ def _evaluation(deployment: Deployment, cause: Cause) -> EvaluationCreated:
 def _extended(group: DeploymentGroup, at_ns: int) -> DeploymentGroup:
     """Start the progress deadline again, if it has started at all."""
     return with_new_deadline(group, at_ns) if group.require_progress_by.ns else group
+
+
+# Counters and deadlines, which follow from changes of allocations
+
+
+def with_counters(
+    state: State, events: list[Event], index: int, at_ns: int
+) -> list[Event]:
+    """Return an entry's events, with its allocations counted in their deployments.
+
+    Each allocation and each deployment is in at most one of the events, before and after.
+    """
+    written = {
+        event.deployment.id: event.deployment
+        for event in events
+        if isinstance(event, DeploymentChanged)
+    }
+    if not written and not state.deployments:
+        return events
+    for event in events:
+        if not isinstance(event, AllocationChanged):
+            continue
+        allocation = event.allocation
+        id_, name = allocation.deployment_id, allocation.task_group
+        deployment = written.get(id_) or state.deployments.get(id_)
+        if deployment is None or name not in deployment.task_groups:
+            continue
+        group = _counted(
+            deployment, state.allocations.get(allocation.id), allocation, at_ns
+        )
+        if group != deployment.task_groups[name]:
+            groups = deployment.task_groups | {name: group}
+            written[id_] = changed_deployment(
+                deployment, index, at_ns, task_groups=groups
+            )
+    merged = [
+        replace(event, deployment=written.pop(event.deployment.id))
+        if isinstance(event, DeploymentChanged)
+        else event
+        for event in events
+    ]
+    return [*merged, *map(DeploymentCounted, written.values())]
+
+
+def _counted(
+    deployment: Deployment, before: Allocation | None, after: Allocation, at_ns: int
+) -> DeploymentGroup:
+    group = deployment.task_groups[after.task_group]
+    if before is None or before.deployment_id != deployment.id:
+        group = replace(group, placed_allocs=group.placed_allocs + 1)
+        if is_canary(after):
+            canaries = (*(group.placed_canaries or ()), after.id)
+            group = replace(group, placed_canaries=canaries)
+        if group.require_progress_by.ns:
+            return group
+        return with_new_deadline(group, at_ns)
+    was, now = health_of(before), health_of(after)
+    group = replace(
+        group,
+        healthy_allocs=group.healthy_allocs + (now is True) - (was is True),
+        unhealthy_allocs=group.unhealthy_allocs + (now is False) - (was is False),
+    )
+    # A healthy canary may be drained or lost long after the deadline, while it waits for
+    # promotion. Its replacement needs time of its own.
+    has_left = deployment.is_active and is_done(before) and not is_done(after)
+    if has_left or (now and not was):
+        # The server's time: an agent's clock may be ahead or behind.
+        return with_new_deadline(group, at_ns)
+    return group
+
+
+def is_done(allocation: Allocation) -> bool:
+    """Say whether it counts as progress: it was found healthy, and is not ended or replaced."""
+    return allocation.is_healthy and not (
+        allocation.is_terminal or allocation.next_allocation
+    )
+
+
+class Census:
+    """What the watcher needs to know of a deployment's allocations, counted in parts.
+
+    `changed_index` is the last index at which one became available or complete, either of
+    which gives the scheduler something to do.
+    """
+
+    def __init__(self, deployment: Deployment) -> None:
+        self.deployment = deployment
+        self.broken: list[Allocation] = []
+        self.done: Counter[str] = Counter()
+        self.available: Counter[str] = Counter()
+        self.changed_index = 0
+
+    def add(self, state: State, allocations: Iterable[Allocation]) -> Self:
+        """Count some allocations of the deployment's job."""
+        deployment = self.deployment
+        # No deadline ends a paused deployment whose allocations keep completing.
+        is_running = deployment.status == DEPLOYMENT_RUNNING
+        for one in allocations:
+            group = deployment.task_groups.get(one.task_group)
+            if group is None or one.is_server_terminal:
+                continue
+            is_up = is_available(state, one)
+            is_gap = (
+                is_running and one.client_status == COMPLETE and not one.next_allocation
+            )
+            if (is_up or is_gap) and one.modify_index > self.changed_index:
+                # Not the record's own index: a restore makes those incomparable.
+                self.changed_index = state.record_index(ALLOCATIONS, one)
+            if (
+                one.deployment_id == deployment.id
+                and is_canary(one) == group.is_canarying
+            ):
+                self.done[one.task_group] += is_done(one)
+                self.available[one.task_group] += is_up
+                if is_broken(one):
+                    self.broken.append(one)
+        return self
+
+    def deadlines(self) -> dict[str, int]:
+        """Return when the deployment fails, in ns, by group that lacks healthy allocations."""
+        if self.deployment.status != DEPLOYMENT_RUNNING:
+            return {}
+        return {
+            name: group.require_progress_by.ns
+            for name, group in self.deployment.task_groups.items()
+            if group.require_progress_by.ns and self.done[name] < group.needed_count
+        }
+
+
+def census_of(state: State, deployment: Deployment) -> Census:
+    """Count all allocations at once."""
+    return Census(deployment).add(state, state.allocations_of(deployment.job_key))
+
+
+def is_rolled_out(state: State, deployment: Deployment) -> bool:
+    """Say whether every group is promoted and has all its allocations available."""
+    counts = census_of(state, deployment).available
+    return all(
+        not group.is_canarying and counts[name] >= group.desired_total
+        for name, group in deployment.task_groups.items()
+    )
+
+
+# Pausing
 
 
 @decides(PauseDeployment)
@@ -340,3 +504,90 @@ def evolve_deployment_written(state: State, event: DeploymentChanged) -> None:
 def evolve_deployment_removed(state: State, event: DeploymentRemoved) -> None:
     """Remove the deployment."""
     state.remove_deployment(event.deployment.id)
+
+
+# A plan's part about a deployment, checked against the newest state
+
+
+def is_stale(state: State, rollout: DeploymentPlan) -> bool:
+    """Say whether the job, or its deployment's status or promotion, changed since the plan."""
+    seen = rollout.deployment
+    job = state.job(seen.job_key)
+    if job is None or version_key(job) != seen.version_key:
+        return True
+    stored = state.deployments.get(seen.id)
+    if stored is not None:
+        return _phase(stored) != _phase(seen)
+    latest = state.latest_deployment(job.key)
+    is_begun = (
+        latest is not None
+        and latest.version_key == seen.version_key
+        and latest.status != DEPLOYMENT_SUCCESSFUL
+    )
+    return is_begun or not rollout.is_changed
+
+
+def _phase(deployment: Deployment) -> tuple[str, dict[str, bool]]:
+    groups = deployment.task_groups
+    return deployment.status, {name: group.promoted for name, group in groups.items()}
+
+
+def over_budget(state: State, rollout: DeploymentPlan, stops: list[Stop]) -> list[str]:
+    """Return the destructive updates that would now take too many of a group down.
+
+    A drain's mark, a failure or a lost node may have come between the plan and its entry.
+    """
+    updated: defaultdict[str, list[Allocation]] = defaultdict(list)
+    for stop in stops:
+        allocation = state.allocations[stop.id]
+        if stop.description == UPDATING and is_serving(state, allocation):
+            updated[allocation.task_group].append(allocation)
+    if not updated:
+        return []
+    job = state.jobs[rollout.deployment.job_key]
+    stopped = {stop.id for stop in stops if stop.description != UPDATING}
+    left = [one for one in state.allocations_of(job.key) if one.id not in stopped]
+    ids: list[str] = []
+    for group in job.task_groups:
+        if group.name in updated and (update := update_of(job, group)) is not None:
+            # After an in-place update, allocations serve without being available. They may
+            # be replaced, but do not make up for an available one that is.
+            for is_up in (is_available, is_serving):
+                down_count = unavailable_count(state, group, left, is_up)
+                taken = [one.id for one in updated[group.name] if is_up(state, one)]
+                ids += taken[max(0, update.max_parallel - down_count) :]
+    return ids
+
+
+def decide_rollout(
+    state: State, rollout: DeploymentPlan, index: int, at_ns: int
+) -> list[Event]:
+    """Create the deployment, give it canaries, or complete it and make its version stable."""
+    planned = rollout.deployment
+    stored = state.deployments.get(planned.id)
+    if stored is None:
+        made = replace(planned, create_index=index, create_time=at_ns)
+        return [DeploymentPlanned(changed_deployment(made, index, at_ns))]
+    if rollout.is_changed:
+        groups = {
+            name: replace(
+                group, desired_canaries=planned.task_groups[name].desired_canaries
+            )
+            for name, group in stored.task_groups.items()
+        }
+        return [
+            DeploymentPlanned(
+                changed_deployment(stored, index, at_ns, task_groups=groups)
+            )
+        ]
+    if not (rollout.is_complete and is_rolled_out(state, stored)):
+        return []
+    done = changed_deployment(
+        stored,
+        index,
+        at_ns,
+        status=DEPLOYMENT_SUCCESSFUL,
+        status_description=IS_SUCCESSFUL,
+    )
+    job = state.jobs[stored.job_key]
+    return [DeploymentPlanned(done), *decide_stability(job, index, is_stable=True)]

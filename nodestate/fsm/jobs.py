@@ -8,7 +8,6 @@ from msgspec.structs import asdict, replace
 
 from nodestate.fsm.evaluations import Cause, decide_job_evaluation
 from nodestate.fsm.nodes import place_in_pool
-from nodestate.fsm.progress import changed_deployment
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.scaling import decide_policies, with_policy_ids, without_policy_ids
 from nodestate.fsm.state import State
@@ -35,6 +34,7 @@ from nodestate.model.deployment import (
     JOB_STOPPED,
     NEWER_JOB,
     ScalingEvent,
+    changed_deployment,
     has_deployments,
 )
 from nodestate.model.encoding import MSGPACK

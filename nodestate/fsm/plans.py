@@ -13,10 +13,14 @@ from msgspec.structs import replace
 
 from nodestate.fsm.availability import health_of
 from nodestate.fsm.capacity import Room, claim_of, takes_room
+from nodestate.fsm.deployments import (
+    decide_rollout,
+    is_stale,
+    over_budget,
+    with_counters,
+)
 from nodestate.fsm.disconnects import decide_no_longer_unknown
 from nodestate.fsm.evaluations import created_evaluation
-from nodestate.fsm.progress import with_counters
-from nodestate.fsm.rollouts import decide_rollout, is_stale, over_budget
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.model.allocation import (
     LOST,

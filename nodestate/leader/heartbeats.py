@@ -9,14 +9,18 @@ import hmac
 from collections.abc import Collection, Iterable, KeysView
 from itertools import islice
 from math import ceil, floor
-from typing import Final
+from typing import Final, NamedTuple
 
 from typing_extensions import override
 
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.state import NODES, State
 from nodestate.leader.term import LeaderService, LeaderTerm
-from nodestate.model.command import SERVER, MissHeartbeats, UpdateNodeStatus
+from nodestate.model.command import (
+    SERVER,
+    MissHeartbeats,
+    UpdateNodeStatus,
+)
 from nodestate.model.node import Node, NodeKey, NodeStatus
 from nodestate.model.node_id import hyphenated
 from nodestate.model.outcome import (
@@ -31,13 +35,43 @@ from nodestate.model.outcome import (
     StartTimers,
     TimersAnswer,
 )
-from nodestate.planning.garbage import (
-    HeartbeatRules,
-    first_silence_s_max,
-    silence_s_max,
-    ttl_s,
-)
 from nodestate.ports import Metrics
+
+# TTLs, as Nomad computes them
+
+_RATE_MIN: Final = 1 / 86_400
+
+
+class HeartbeatRules(NamedTuple):
+    """The settings that the arithmetic needs, in seconds and per second."""
+
+    ttl_s_min: float
+    per_second_max: float
+    grace_s: float
+    failover_ttl_s: float
+
+
+def base_ttl_s(timer_count: int, rules: HeartbeatRules) -> float:
+    """Return the shortest TTL at which all nodes together keep within the rate."""
+    if rules.per_second_max <= _RATE_MIN:
+        return rules.ttl_s_min
+    return max(rules.ttl_s_min, timer_count / rules.per_second_max)
+
+
+def ttl_s(timer_count: int, rules: HeartbeatRules, *, jitter: float) -> float:
+    """Return a TTL for one node; `jitter`, from 0 up to 1, spreads them to twice the base."""
+    return base_ttl_s(timer_count, rules) * (1 + jitter)
+
+
+def silence_s_max(ttl: float, rules: HeartbeatRules) -> float:
+    """Return after how long a silent node counts as down."""
+    return ttl + rules.grace_s
+
+
+def first_silence_s_max(rules: HeartbeatRules) -> float:
+    """Return the same for a node that a new leader has not heard of yet."""
+    return rules.failover_ttl_s + rules.grace_s
+
 
 TICK_S: Final = 0.25
 """A timer fires up to this much late, and never early."""

@@ -1,10 +1,12 @@
 """Deployments, which roll out one version of a service job, and a job's scaling events."""
 
 from enum import StrEnum
-from typing import Final
+from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
+from nodestate.model.encoding import TIME_NS_MAX
 from nodestate.model.job import (
     DEFAULT_NAMESPACE,
     Job,
@@ -146,6 +148,24 @@ class Deployment(Record, frozen=True, kw_only=True):
             return NEEDS_AUTO_PROMOTION
         is_canarying = any(one.is_canarying for one in self.task_groups.values())
         return NEEDS_PROMOTION if is_canarying else IS_RUNNING
+
+
+def changed_deployment(
+    deployment: Deployment, index: int, at_ns: int, **fields: Any
+) -> Deployment:
+    """Return the deployment as an entry writes it, with a description that fits."""
+    written = replace(deployment, modify_index=index, modify_time=at_ns, **fields)
+    if written.status == DEPLOYMENT_RUNNING:
+        return replace(written, status_description=written.running_description)
+    return written
+
+
+def with_new_deadline(group: DeploymentGroup, at_ns: int) -> DeploymentGroup:
+    """Return the group with a whole progress deadline from now on, if it has one."""
+    if group.progress_deadline <= 0:
+        return group
+    due_ns = max(group.require_progress_by.ns, at_ns + group.progress_deadline)
+    return replace(group, require_progress_by=Timestamp(min(due_ns, TIME_NS_MAX)))
 
 
 class ScalingEvent(Record, frozen=True, kw_only=True):

@@ -4,9 +4,8 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from nodestate.fsm.availability import health_of, is_available, is_broken, is_canary
-from nodestate.fsm.deployments import next_step
+from nodestate.fsm.deployments import Census, census_of, next_step
 from nodestate.fsm.evaluations import Cause
-from nodestate.fsm.progress import Census, census_of
 from nodestate.fsm.state import State
 from nodestate.model.allocation import FAILED, Allocation
 from nodestate.model.deployment import DEPLOYMENT_PAUSED, Deployment

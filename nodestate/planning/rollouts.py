@@ -10,7 +10,7 @@ from itertools import chain, count
 from msgspec.structs import replace
 
 from nodestate.fsm.availability import is_available, is_broken, is_canary, is_serving
-from nodestate.fsm.progress import is_rolled_out
+from nodestate.fsm.deployments import is_rolled_out
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     FAILED,

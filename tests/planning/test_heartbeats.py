@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodestate.planning.garbage import (
+from nodestate.leader.heartbeats import (
     HeartbeatRules,
     base_ttl_s,
     first_silence_s_max,
