@@ -10,8 +10,9 @@ from typing import Any, Final
 
 import msgspec
 
-from nodestate.fsm.snapshot import TABLES, StateLoader
+from nodestate.fsm.snapshot import StateLoader
 from nodestate.fsm.state import State
+from nodestate.fsm.tables import TABLES
 from nodestate.model.text import nomad_name
 from nodestate.raft.members import MemberEntry, decode_image
 from nodestate.storage.snapshots import (

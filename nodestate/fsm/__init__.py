@@ -1,32 +1,21 @@
-"""The state machine: from an entry of the log to the state that follows, pure and total.
+"""The state machine: applies log entries to the state, deterministically.
 
-`machine.apply` is the only way in. A function marked `@decides(Command)` says what follows
-from a command: a refusal, or events that carry the finished records. One marked
-`@evolves(Event)` then writes those and cannot refuse, so that no change is left half done.
-To add a command: its class in `model/command.py`, and its function here, in the file of
-what it changes.
+`machine.apply` is the only way in. A function marked `@decides(Command)` returns a refusal,
+or events that carry the finished records. A function marked `@evolves(Event)` writes them
+and cannot refuse, so no change is left half done. A change and its evaluations are one
+entry; Nomad writes two, and a crash between them loses the second.
 
-This package knows no clock, no randomness, no disk and no network. Who may do what is asked
-before; only that the right asked for is still as it was is looked at again (`acl`). What
-could differ between servers is in the command: the time, the digest of a secret, the
-seed that the ids of evaluations are derived from. Nothing here depends on the order in
-which a map happens to be walked.
+This package uses no clock, randomness, disk or network, and does not depend on the order of
+sets. Whatever could differ between servers is in the command: the time, a secret's digest,
+the seed for ids. Permission is checked before a command is proposed; `acl` only checks that
+token and policies have not changed since.
 
-What holds after every entry: a table's index is that of the last entry that changed it,
-and no record's `modify_index` is above it; a refused command has changed nothing; a node
-that drains is closed to placements; a node and the digest of its secret come and go
-together, and so do a token and its secret; the same entries give the same bytes
-(`snapshot.encode_state`) on every server, and a state read back from its bytes is the state
-that was written.
+After every entry: a table's index is that of the last entry that changed it, and no
+record's `modify_index` is higher, even after a restore. A refused command has changed
+nothing. A draining node is ineligible. A node or token exists exactly when its secret does.
+A deployment never outlives its job, and an active one is of the job's current version. All
+servers encode the state to the same bytes (`snapshot`), and compare them by `digests`.
 
-A deployment never outlives its job, and an active one is of the job's current version.
-
-A saved state is restored by entries, too (`restores`): then no table's records need have
-been made by this log, but their indexes are as if they had.
-
-Old entries have their old effects for ever. A new rule for them holds from an entry on that
-raises the state's version (`settings`), which the leader proposes once every member knows it.
-
-A change and the evaluations that it makes are one entry (Nomad makes two, and a crash
-between them loses the second).
+Old entries keep their effects. A new rule starts at the entry that raises the state's
+version (`settings`), which the leader proposes once every server knows that version.
 """

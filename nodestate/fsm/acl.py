@@ -1,10 +1,8 @@
-"""Policies, tokens and roles: what follows from commands about them, and writing it.
+"""ACL policies, tokens and roles.
 
-What a record may say by itself is checked before it is proposed (`nodestate.acl.rules`);
-here is looked at what only the state can tell. The rules of a policy are a text here: what
-it grants is for each server to read, so that a better parser makes no other state.
-
-A new token comes with its accessor, its secret and its time, a changed one keeps them.
+Records are validated before they are proposed (`nodestate.acl.rules`); only checks that
+need the state are made here. A policy's rules stay text, which each server parses itself,
+so a change of the parser cannot make replicas differ.
 """
 
 from collections.abc import Iterable
@@ -89,7 +87,6 @@ def written_ids(events: Iterable[Event]) -> tuple[str, ...]:
 def decide_upsert_policies(
     state: State, command: UpsertPolicies, index: int
 ) -> list[Event]:
-    """Write policies, new ones and others."""
     return [
         ACLPolicyUpserted(_policy(state.acl_policies.get(policy.name), policy, index))
         for policy in command.policies
@@ -165,17 +162,13 @@ def _new_token(
         return Refused(
             RefusalCode.CONFLICT, f"token {token.accessor_id} already exists"
         )
-    if _is_in_use(state, secret):
+    if secret_digest(secret.reveal()) in state.accessors_by_secret:
         return _SECRET_IN_USE
     return replace(token, create_index=index)
 
 
-def _is_in_use(state: State, secret: Secret) -> bool:
-    return secret_digest(secret.reveal()) in state.accessors_by_secret
-
-
 def _changed_token(known: ACLToken | None, token: ACLToken) -> ACLToken | Refused:
-    """Return what a token becomes; what cannot be changed may be left out, or the same."""
+    """Return the updated token; immutable fields must be omitted or unchanged."""
     accessor_id = token.accessor_id
     if known is None:
         return Refused(RefusalCode.NOT_FOUND, f"cannot find token {accessor_id}")
@@ -223,7 +216,6 @@ def decide_delete_tokens(
 
 @decides(ExpireTokens)
 def decide_expire_tokens(state: State, command: ExpireTokens, _: int) -> list[Event]:
-    """Remove those whose time is over."""
     events: list[Event] = []
     for accessor_id in dict.fromkeys(command.accessor_ids):
         token = state.acl_tokens.get(accessor_id)
@@ -239,7 +231,7 @@ def decide_expire_tokens(state: State, command: ExpireTokens, _: int) -> list[Ev
 def decide_bootstrap(
     state: State, command: BootstrapACL, index: int
 ) -> list[Event] | Refused:
-    """Make the first management token. Of two who ask at once, one is refused here."""
+    """Create the first management token; of two concurrent requests one is refused."""
     known = state.acl_bootstrap.get(BOOTSTRAP_KEY)
     if known is not None and command.reset_index != known.modify_index:
         if command.reset_index == 0:
@@ -328,19 +320,16 @@ def _invalid(reason: str) -> Refused:
 
 @evolves(ACLPolicyUpserted)
 def evolve_policy_upserted(state: State, event: ACLPolicyUpserted) -> None:
-    """Write the policy."""
     state.acl_policies[event.policy.name] = event.policy
 
 
 @evolves(ACLPolicyDeleted)
 def evolve_policy_deleted(state: State, event: ACLPolicyDeleted) -> None:
-    """Remove the policy, if there is one."""
     state.acl_policies.pop(event.name, None)
 
 
 @evolves(ACLTokenUpserted)
 def evolve_token_upserted(state: State, event: ACLTokenUpserted) -> None:
-    """Write the token, a new one with its secret."""
     state.acl_tokens[event.token.accessor_id] = event.token
     if event.secret is not None:
         state.put_acl_secret(event.token.accessor_id, event.secret)
@@ -348,51 +337,48 @@ def evolve_token_upserted(state: State, event: ACLTokenUpserted) -> None:
 
 @evolves(ACLTokenDeleted)
 def evolve_token_deleted(state: State, event: ACLTokenDeleted) -> None:
-    """Remove the token and its secret."""
     state.remove_acl_token(event.token.accessor_id)
 
 
 @evolves(ACLBootstrapped)
 def evolve_bootstrapped(state: State, event: ACLBootstrapped) -> None:
-    """Remember the first management token."""
     state.acl_bootstrap[BOOTSTRAP_KEY] = event.bootstrap
 
 
 @evolves(ACLRoleUpserted)
 def evolve_role_upserted(state: State, event: ACLRoleUpserted) -> None:
-    """Write the role."""
     state.put_acl_role(event.role)
 
 
 @evolves(ACLRoleDeleted)
 def evolve_role_deleted(state: State, event: ACLRoleDeleted) -> None:
-    """Remove the role."""
     state.remove_acl_role(event.role.id)
 
 
-# Permits: a command is refused if what permitted it has changed on its way.
+# Permits
 #
-# A server permits what its own replica allows, and that may lag behind, or be overtaken
-# while the command is on its way. So a command says from what its permission followed, and
-# whoever proposed it must look again if that is another by now.
+# A server checks permission on its own replica, which may be out of date by the time the
+# command is applied. So the command carries the ACL indexes that the check saw. If they
+# have moved, it is refused and the proposer checks again.
 
 OUTDATED: Final = Refused(RefusalCode.OUTDATED_PERMIT, OUTDATED_PERMIT)
 
 
 def knows_permit(state: State, accessor_id: str) -> bool:
-    """Say whether every server can tell what such a caller's change was permitted by."""
+    """Say whether every server can check this caller's permits."""
     return state.version >= PERMITS_VERSION or not accessor_id.startswith(AGENT_PREFIX)
 
 
 def permit_of(state: State, accessor_id: str) -> Permit:
-    """Return from what it follows now what a token may do, or who shows none.
+    """Return the current ACL indexes that a caller's permissions depend on.
 
-    A management token needs no policy, so that policies may change under it. Nor does a
-    node's agent: it may do what it does for as long as the node is the one whose SecretID
-    it has shown.
+    Management tokens and agents do not depend on policies. An agent's permit holds until
+    its node is purged.
     """
     if accessor_id.startswith(AGENT_PREFIX):
-        return Permit(_first_index(state, accessor_id.removeprefix(AGENT_PREFIX)), 0)
+        return Permit(
+            _node_create_index(state, accessor_id.removeprefix(AGENT_PREFIX)), 0
+        )
     token = state.acl_tokens.get(accessor_id)
     token_index = 0 if token is None else token.modify_index
     if token is not None and token.is_management:
@@ -401,8 +387,8 @@ def permit_of(state: State, accessor_id: str) -> Permit:
     return Permit(token_index, max(indexes[ACL_POLICIES], indexes[ACL_ROLES]))
 
 
-def _first_index(state: State, node_id: str) -> int:
-    """Return where a node was registered first, 0 if there is none of that id."""
+def _node_create_index(state: State, node_id: str) -> int:
+    """Return the node's `create_index`, 0 if there is no such node."""
     try:
         node = state.node(node_key(node_id))
     except RequestError:
@@ -411,6 +397,6 @@ def _first_index(state: State, node_id: str) -> int:
 
 
 def is_outdated(state: State, command: Command) -> bool:
-    """Say whether what permitted a command is not so any more."""
+    """Say whether the caller's token or the policies changed since the permission check."""
     permit = command.permit
     return permit is not None and permit != permit_of(state, command.asked_by)

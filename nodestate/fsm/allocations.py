@@ -67,10 +67,10 @@ from nodestate.model.outcome import (
 )
 from nodestate.model.settings import SECOND_RELEASE_VERSION
 
-# How many allocations of a group a drain may move at once, as things stand.
+# Drain limits
 #
-# The drainer plans by it, and the state machine holds it to it: a mark that was planned
-# from an older view, or by a leader that is none any more, must not move one too many.
+# The drainer plans by these rules, and the state machine checks them again: a stale mark,
+# or a deposed leader's, must not move one allocation too many.
 
 NO_BUDGET: Final = 0
 
@@ -127,7 +127,7 @@ def deadline_ns(strategy: DrainStrategy) -> int | None:
 
 
 def is_forced(strategy: DrainStrategy, at_ns: int) -> bool:
-    """Say whether a drain waits for nothing any more."""
+    """Say whether the drain's deadline has passed."""
     deadline = deadline_ns(strategy)
     return deadline is not None and at_ns >= deadline
 
@@ -149,7 +149,7 @@ _ENDED_BY_AGENT: Final = frozenset({COMPLETE, FAILED})
 def decide_report_allocations(
     state: State, command: ReportAllocations, index: int
 ) -> tuple[list[Event], tuple[RefusedReport, ...]]:
-    """Take down what is new in the reports; each agent speaks for its own node only."""
+    """Record what changed; an agent may report only allocations on its own node."""
     reported: dict[str, Allocation] = {}
     refused: list[RefusedReport] = []
     for number, report in enumerate(command.reports):
@@ -175,10 +175,9 @@ def decide_report_allocations(
 def _reported(
     stored: Allocation, sent: ReportedAllocation, index: int, at_ns: int
 ) -> Allocation | None:
-    """Return the allocation as its agent now says it is, `None` if that is nothing new.
+    """Return the allocation after the report, `None` if nothing changes.
 
-    What has ended stays so: only one that was given up as lost may still turn out to be
-    complete or failed.
+    A client-terminal allocation can only become complete or failed.
     """
     if sent.client_status not in _REPORTABLE:
         return None
@@ -217,7 +216,7 @@ def _bounded(state: TaskState) -> TaskState:
 def _health(
     stored: Allocation, sent: ReportedAllocation, index: int
 ) -> DeploymentStatus | None:
-    """Return the health as it is now known: to say nothing of it takes nothing back."""
+    """Return the new deployment status; a report without health keeps the known one."""
     told, known = sent.deployment_status, stored.deployment_status
     if told is None:
         return known
@@ -238,7 +237,7 @@ def _report_evaluations(
     """Return one evaluation per job that a report calls for, sorted by job."""
     wanted: dict[JobKey, EvaluationCreated] = {}
     for allocation in reported.values():
-        trigger = _called_for(state, allocation, cause.at_ns)
+        trigger = _trigger_of(state, allocation, cause.at_ns)
         if trigger is not None:
             kind = (allocation.job_type, allocation.job_priority)
             wanted.setdefault(
@@ -248,12 +247,12 @@ def _report_evaluations(
     return [wanted[key] for key in sorted(wanted)]
 
 
-def _called_for(state: State, allocation: Allocation, at_ns: int) -> Trigger | None:
+def _trigger_of(state: State, allocation: Allocation, at_ns: int) -> Trigger | None:
     if allocation.is_server_terminal:
         return None
     job = state.job(allocation.job_key)
     if job is None:
-        # An orphan: whoever forgot the job did not see it.
+        # The job was purged, and its last evaluation missed this allocation.
         return None if allocation.is_client_terminal else Trigger.JOB_DEREGISTER
     if state.allocations[allocation.id].is_unknown:
         return Trigger.RECONNECT
@@ -274,7 +273,7 @@ def _called_for(state: State, allocation: Allocation, at_ns: int) -> Trigger | N
 def decide_mark_allocations(
     state: State, command: MarkAllocations, index: int
 ) -> list[Event] | Refused:
-    """Mark what may be marked now, and have each job looked at once, sorted by job."""
+    """Mark allocations, and create one evaluation per job, sorted by job."""
     found = [
         state.allocations[id_]
         for id_ in dict.fromkeys(command.ids)
@@ -283,7 +282,7 @@ def decide_mark_allocations(
     if not found and command.ids and not command.is_drain:
         return Refused(RefusalCode.NOT_FOUND, ALLOCATION_NOT_FOUND)
     if command.is_drain:
-        found = _let_go(state, found, command)
+        found = _drainable(state, found, command)
     cause = Cause(index, command.at_ns, command.seed)
     trigger = Trigger.NODE_DRAIN if command.is_drain else Trigger.ALLOC_STOP
     marked: list[Event] = []
@@ -310,13 +309,13 @@ def decide_mark_allocations(
     return [*marked, *(wanted[key] for key in sorted(wanted))]
 
 
-def _let_go(
+def _drainable(
     state: State, allocations: list[Allocation], command: MarkAllocations
 ) -> list[Allocation]:
-    """Return what drains that go on now want gone, and what may go at this moment.
+    """Return those of the allocations that the current drains may move now.
 
-    A drain that was to be forced may have been given more time since it was looked at:
-    then it waits as any other does.
+    A drain that was planned as forced may have got a later deadline since; then it is
+    paced.
     """
     unpaced: list[Allocation] = []
     paced: list[Allocation] = []
@@ -332,12 +331,14 @@ def _let_go(
             paced.append(allocation)
         else:
             unpaced.append(allocation)
-    last = [one for one in paced if _comes_last(state, one, command)]
-    let_go = {one.id for one in (*unpaced, *last, *_paced(state, paced))}
-    return [one for one in allocations if one.id in let_go]
+    last = [one for one in paced if _is_system_due(state, one, command)]
+    drainable_ids = {one.id for one in (*unpaced, *last, *_paced(state, paced))}
+    return [one for one in allocations if one.id in drainable_ids]
 
 
-def _comes_last(state: State, allocation: Allocation, command: MarkAllocations) -> bool:
+def _is_system_due(
+    state: State, allocation: Allocation, command: MarkAllocations
+) -> bool:
     """Say whether it is a system allocation, and nothing else is left on its node."""
     if command.is_paced or allocation.job_type is not JobType.SYSTEM:
         return False
@@ -345,7 +346,7 @@ def _comes_last(state: State, allocation: Allocation, command: MarkAllocations) 
 
 
 def _paced(state: State, allocations: list[Allocation]) -> list[Allocation]:
-    """Return those that their groups let go now, the first ones of each group."""
+    """Return the first allocations of each group, as far as its `migrate` limit allows."""
     candidates: dict[tuple[JobKey, str], list[Allocation]] = {}
     for one in allocations:
         if not (one.is_terminal or one.is_migrating):
@@ -359,7 +360,6 @@ def _paced(state: State, allocations: list[Allocation]) -> list[Allocation]:
 
 
 def _merged(known: DesiredTransition, more: DesiredTransition) -> DesiredTransition:
-    """Return both: a flag that is not set leaves the other alone."""
     return DesiredTransition(
         migrate=known.migrate if more.migrate is None else more.migrate,
         reschedule=known.reschedule if more.reschedule is None else more.reschedule,
@@ -380,7 +380,6 @@ def _merged(known: DesiredTransition, more: DesiredTransition) -> DesiredTransit
     AllocationHealthSet,
 )
 def evolve_allocation_written(state: State, event: AllocationChanged) -> None:
-    """Write the allocation; a version of its job that nobody runs any more may go."""
     known = state.allocations.get(event.allocation.id)
     state.put_allocation(event.allocation)
     if known is not None and not state.allocations_by_version.count(known.version_key):
@@ -389,7 +388,6 @@ def evolve_allocation_written(state: State, event: AllocationChanged) -> None:
 
 @evolves(AllocationRemoved)
 def evolve_allocation_removed(state: State, event: AllocationRemoved) -> None:
-    """Remove the allocation; with the last one that ran a version, that may go."""
     version = event.allocation.version_key
     state.remove_allocation(event.allocation.id)
     if not state.allocations_by_version.count(version):
@@ -400,17 +398,17 @@ def evolve_allocation_removed(state: State, event: AllocationRemoved) -> None:
 
 # Garbage collection
 #
-# The leader says what is old enough; whether it is of use to anybody is looked at here,
-# again, since the leader saw the state earlier.
+# The leader decides what is old enough. Whether a record is still needed is checked again
+# here, since the leader saw an earlier state.
 
-_NOBODY: Final = frozenset[JobKey]()
+_NO_JOBS: Final = frozenset[JobKey]()
 
 
 @decides(CollectGarbage)
 def decide_collect_garbage(
     state: State, command: CollectGarbage, index: int
 ) -> list[Event]:
-    """Remove jobs, then what is left of them and of others, then nodes."""
+    """Remove jobs, deployments, allocations, evaluations and nodes; expire keys."""
     jobs = [
         state.jobs[seen.key]
         for seen in dict.fromkeys(command.jobs)
@@ -449,7 +447,7 @@ def decide_collect_garbage(
 
 
 def is_job_over(state: State, job: Job) -> bool:
-    """Say whether nothing will ever come of a job: batch jobs end, others are stopped."""
+    """Say whether it is a stopped or batch job with no live allocation or evaluation."""
     work = state.work_of(job.key)
     return (
         job.status is JobStatus.DEAD
@@ -460,7 +458,7 @@ def is_job_over(state: State, job: Job) -> bool:
 
 
 def is_seen_job_over(state: State, seen: SeenJob) -> bool:
-    """Say whether it is still the job that was seen, and over."""
+    """Say whether the job is unchanged since the leader saw it, and over."""
     job = state.job(seen.key)
     return (
         job is not None
@@ -470,7 +468,7 @@ def is_seen_job_over(state: State, seen: SeenJob) -> bool:
 
 
 def is_allocation_spent(
-    state: State, id_: str, removed_jobs: frozenset[JobKey] = _NOBODY
+    state: State, id_: str, removed_jobs: frozenset[JobKey] = _NO_JOBS
 ) -> bool:
     """Say whether nobody needs the allocation any more.
 
@@ -507,7 +505,7 @@ def _awaits_repair(state: State, job: Job, ended: Allocation) -> bool:
 
 
 def _is_off_its_node(state: State, allocation: Allocation) -> bool:
-    """Say whether its agent has ended it, or has been told to and is not there."""
+    """Say whether it is client-terminal, or stopped on a node that is down or gone."""
     if allocation.is_client_terminal:
         return True
     node = state.node(allocation.node_key)
@@ -518,7 +516,7 @@ def _is_off_its_node(state: State, allocation: Allocation) -> bool:
 def is_evaluation_spent(
     state: State, id_: str, removed_allocations: frozenset[str] = frozenset()
 ) -> bool:
-    """Say whether an evaluation is over, and no allocation that stays is its work."""
+    """Say whether an evaluation is terminal, and none of its allocations remains."""
     evaluation = state.evaluations.get(id_)
     if evaluation is None or not evaluation.is_terminal:
         return False
@@ -543,7 +541,7 @@ def is_deployment_spent(state: State, id_: str) -> bool:
 
 
 def is_seen_node_gone(state: State, seen: SeenNode) -> bool:
-    """Say whether it is the node that was seen, down, with nothing live on it."""
+    """Say whether the node is unchanged, down, and without live allocations."""
     node = state.node(seen.key)
     return (
         node is not None

@@ -1,7 +1,7 @@
-"""How much room a node has left: CPU, memory, disk, ports and bandwidth.
+"""A node's free capacity: CPU, memory, disk, ports and bandwidth.
 
-Schedulers choose nodes by it, and the state machine checks their plans by it. Numbers are
-whole, so that every server agrees. What a node reserves counts as taken from the start.
+The scheduler chooses nodes by it, and the state machine checks plans by it. Amounts are
+integers, so that all servers agree. Reserved resources count as taken.
 """
 
 from collections.abc import Iterable, Sequence
@@ -39,7 +39,6 @@ class Claim(NamedTuple):
 
 
 def claim_of(resources: AllocatedResources) -> Claim:
-    """Return what an allocation with these resources takes of its node."""
     cpu = memory_mb = 0
     shared = resources.shared
     networks = shared.networks or []
@@ -71,12 +70,12 @@ def by_address(
 
 
 def takes_room(allocation: Allocation) -> bool:
-    """Say whether it still takes what it has: until its agent has reported it over."""
+    """Say whether it holds its resources, which it does until it is client-terminal."""
     return not allocation.is_client_terminal
 
 
 class Totals(NamedTuple):
-    """What a node has for allocations, without what it keeps for itself."""
+    """A node's resources minus the reserved ones."""
 
     cpu: int
     memory_mb: int
@@ -85,7 +84,7 @@ class Totals(NamedTuple):
 
 
 def totals_of(node: Node) -> Totals:
-    """Return what a node has for allocations; the older form counts without the newer."""
+    """Return the allocatable resources, from the legacy fields if the new ones are unset."""
     cpu, memory_mb, disk_mb, networks = _all_of(node)
     kept = node.reserved_resources
     if kept is not None:
@@ -187,11 +186,10 @@ class Room:
             self._change_networks(tuple(node.reserved.networks or ()), 1)
 
     def add(self, claim: Claim) -> None:
-        """Take what an allocation takes, whether or not there is room for it."""
+        """Take the resources, even if they do not fit."""
         self._change(claim, 1)
 
     def remove(self, claim: Claim) -> None:
-        """Give it back."""
         self._change(claim, -1)
 
     def _change(self, claim: Claim, sign: int) -> None:
@@ -228,17 +226,16 @@ class Room:
         return value in self._kept_ports
 
     def is_port_used(self, address: str, value: int) -> bool:
-        """Say whether somebody, or the node itself, has the port."""
+        """Say whether the port is allocated or reserved."""
         return self._is_kept(address, value) or bool(
             self._port_counts.get((address, value))
         )
 
     def free_mbits(self, device: str) -> int:
-        """Return what is left of a device's bandwidth."""
         return self._free_mbits.get(device, 0)
 
     def shortfall_of(self, cpu: int, memory_mb: int, disk_mb: int) -> str | None:
-        """Return what there is too little of for that much more, `None` if it fits."""
+        """Return the resource that this much more would exhaust, `None` if it fits."""
         if cpu > self.free_cpu:
             return CPU
         if memory_mb > self.free_memory_mb:
@@ -248,7 +245,7 @@ class Room:
         return None
 
     def shortfall(self) -> str | None:
-        """Return what there is too little of for all that is here, `None` if it fits."""
+        """Return the resource that is overcommitted, `None` if everything fits."""
         short = self.shortfall_of(0, 0, 0)
         if short is not None:
             return short
@@ -260,7 +257,7 @@ class Room:
 
 
 def room_left(node: Node, allocations: Iterable[Allocation]) -> Room:
-    """Return what these allocations leave of a node; those that are over take nothing."""
+    """Return the node's free capacity; client-terminal allocations take none."""
     room = Room(node)
     for allocation in allocations:
         if takes_room(allocation):

@@ -202,7 +202,7 @@ class Census:
     def add(self, state: State, allocations: Iterable[Allocation]) -> Self:
         """Count some allocations of the deployment's job."""
         deployment = self.deployment
-        # No deadline ends a paused deployment whose allocations keep completing.
+        # Not while paused: no deadline would end a loop of completing and replacing.
         is_running = deployment.status == DEPLOYMENT_RUNNING
         for one in allocations:
             group = deployment.task_groups.get(one.task_group)
@@ -496,13 +496,11 @@ def _has_unseen_health(state: State, deployment: Deployment, index: int) -> bool
     DeploymentPlanned, DeploymentCounted, DeploymentStatusUpdated, DeploymentPromoted
 )
 def evolve_deployment_written(state: State, event: DeploymentChanged) -> None:
-    """Write the deployment."""
     state.put_deployment(event.deployment)
 
 
 @evolves(DeploymentRemoved)
 def evolve_deployment_removed(state: State, event: DeploymentRemoved) -> None:
-    """Remove the deployment."""
     state.remove_deployment(event.deployment.id)
 
 

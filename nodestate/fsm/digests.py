@@ -23,8 +23,7 @@ Digests = tuple[tuple[str, bytes], ...]
 """Each table's name and digest, in the order of the list of tables."""
 
 FORM: Final = "form-" + sha256(MSGPACK.encode(FIELDS)).hexdigest()[:16]
-"""What records look like in this version: where that differs, equal states have other
-digests, and say nothing about each other."""
+"""Identifies this release's record layout. Digests of two layouts are not comparable."""
 
 
 class _Columns(NamedTuple):
@@ -36,16 +35,16 @@ class _Columns(NamedTuple):
 
 
 class Digester:
-    """Digests one server's state, again and again."""
+    """Computes digests, and caches those of unchanged records between runs."""
 
     def __init__(self) -> None:
         self._remembered: dict[str, _Columns] = {}
 
     def steps(self, state: State) -> Generator[None, None, Digests]:
-        """Return the digests of all tables; yields wherever others may have their turn.
+        """Return the digests of all tables, yielding between steps.
 
-        The state must not change meanwhile: hand in a `shallow_copy`. `FORM` is the name
-        of the first digest, so that those of two forms are not compared.
+        The state must not change meanwhile: pass a `shallow_copy`. The first name is
+        `FORM`.
         """
         digests: list[tuple[str, bytes]] = [(FORM, b"")]
         for table in TABLES:
@@ -77,7 +76,7 @@ class Digester:
 
 
 def table_digests(state: State) -> Digests:
-    """Return the digests of all tables at once, holding up whoever waits."""
+    """Return the digests of all tables without yielding."""
     steps = Digester().steps(state)
     while True:
         try:
@@ -88,17 +87,16 @@ def table_digests(state: State) -> Digests:
 
 
 def digest_of_all(digests: Digests) -> bytes:
-    """Return one digest for all tables."""
     return sha256(MSGPACK.encode(digests)).digest()
 
 
 def _span(
     before: list[Any], keys: list[Any], position: int, *, is_sorted: bool
 ) -> range:
-    """Return where in a table these keys may be, the next ones after `position`.
+    """Return the range of the last run's keys in which these keys may be.
 
-    That is -1 at first. A table that is not sorted loses records at its front and gains
-    them at its end: if it has lost the first one, it has lost them all.
+    `position` is the end of the previous range, -1 at first. An unsorted table is a queue:
+    if its first key is new, all are.
     """
     if is_sorted:
         start = bisect_left(before, keys[0], max(position, 0))
@@ -113,7 +111,7 @@ def _span(
 def _digests(
     before: _Columns, span: range, keys: list[Any], records: list[Any]
 ) -> bytes:
-    """Return the digests of records; of those that are the same, the ones of last time."""
+    """Return the records' digests, reusing those of unchanged records."""
     start, stop = span.start, span.stop
     if keys == before.keys[start:stop] and all(
         map(is_, records, before.records[start:stop])

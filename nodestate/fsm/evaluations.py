@@ -1,4 +1,4 @@
-"""Evaluations: which ones a change calls for, and what schedulers make of them."""
+"""Evaluations: creating them for changes of nodes and jobs, and updating them."""
 
 import hashlib
 from typing import Final
@@ -96,7 +96,7 @@ def decide_job_evaluation(
     job_modify_index: int = 0,
     priority: int = 0,
 ) -> EvaluationCreated:
-    """Return the evaluation that has a scheduler look at the job, with its priority or this."""
+    """Create an evaluation of the job; `priority` 0 stands for the job's."""
     return make_evaluation(
         job.key,
         (job.type, priority or job.priority),
@@ -114,7 +114,7 @@ def make_evaluation(
     *,
     job_modify_index: int = 0,
 ) -> EvaluationCreated:
-    """Return the evaluation of a job of that type and priority, be it there or not."""
+    """Create an evaluation; `kind` is the type and priority of the job, which may be gone."""
     return EvaluationCreated(
         Evaluation(
             id=derived_id(cause.seed, _NO_NODE, job_key),
@@ -136,7 +136,7 @@ def make_evaluation(
 def decide_update_evaluations(
     state: State, command: UpdateEvaluations, index: int
 ) -> list[Event] | Refused:
-    """Take each change that was made from the newest record; pass over all others."""
+    """Apply the changes, and skip those whose evaluation has changed since."""
     updates = _Updates(state, index, command.at_ns)
     for change in command.changes:
         if not updates.take(change) and command.is_atomic:
@@ -155,13 +155,17 @@ class _Updates:
         self.events: list[Event] = []
 
     def take(self, change: EvaluationChange) -> bool:
-        """Take a change; say whether it holds."""
+        """Add a change; return `False` if it is stale."""
         evaluation = change.evaluation
-        stored = self._stored(evaluation.id)
+        stored = self._written.get(evaluation.id) or self._state.evaluations.get(
+            evaluation.id
+        )
         if stored is None:
             if change.modify_index:
                 return False
-            self._write(self._first(evaluation), is_new=True)
+            self._write(
+                created_evaluation(evaluation, self._index, self._at_ns), is_new=True
+            )
         else:
             if stored.is_terminal or stored.modify_index != change.modify_index:
                 return False
@@ -169,12 +173,6 @@ class _Updates:
         if evaluation.status == EVAL_COMPLETE and not evaluation.failed_tg_allocs:
             self._cancel_blocked(evaluation)
         return True
-
-    def _stored(self, id_: str) -> Evaluation | None:
-        return self._written.get(id_) or self._state.evaluations.get(id_)
-
-    def _first(self, evaluation: Evaluation) -> Evaluation:
-        return created_evaluation(evaluation, self._index, self._at_ns)
 
     def _next(self, stored: Evaluation, evaluation: Evaluation) -> Evaluation:
         return replace(
@@ -192,7 +190,7 @@ class _Updates:
         )
 
     def _cancel_blocked(self, successful: Evaluation) -> None:
-        """End those that wait for room for the job: there is nothing left to place."""
+        """Cancel the job's blocked evaluations: nothing is left to place."""
         for evaluation in self._of_job(successful.job_key):
             if evaluation.is_blocked and evaluation.id != successful.id:
                 canceled = replace(
@@ -228,11 +226,9 @@ def created_evaluation(evaluation: Evaluation, index: int, at_ns: int) -> Evalua
 
 @evolves(EvaluationCreated, EvaluationUpdated)
 def evolve_evaluation_written(state: State, event: EvaluationChanged) -> None:
-    """Write the evaluation."""
     state.put_evaluation(event.evaluation)
 
 
 @evolves(EvaluationRemoved)
 def evolve_evaluation_removed(state: State, event: EvaluationRemoved) -> None:
-    """Remove the evaluation."""
     state.remove_evaluation(event.evaluation.id)

@@ -72,7 +72,7 @@ from nodestate.model.job_rules import JOB_COUNT_MAX
 from nodestate.model.outcome import JOB_NOT_FOUND, RefusalCode, Refused
 
 _TOO_MANY: Final = f"total count was greater than job_max_count: {{}} > {JOB_COUNT_MAX}"
-_NOT_SPECIFIED: Final = {
+_SERVER_FIELDS: Final = {
     "status": JobStatus.PENDING,
     "status_description": "",
     "stable": False,
@@ -83,16 +83,16 @@ _NOT_SPECIFIED: Final = {
     "job_modify_index": 0,
     "explicit_update": UNSET,
 }
-"""What of a record is not its author's to say."""
+"""Fields that the servers set, with the values used to compare specifications."""
 
 
 def is_same_spec(one: Job, other: Job) -> bool:
-    """Say whether two records want the same; `1`, `1.0` and `true` are not the same."""
+    """Compare two specifications; `1`, `1.0` and `true` all differ."""
     return _specification(one) == _specification(other)
 
 
 def _specification(job: Job) -> bytes:
-    return MSGPACK.encode(replace(without_policy_ids(job), **_NOT_SPECIFIED))
+    return MSGPACK.encode(replace(without_policy_ids(job), **_SERVER_FIELDS))
 
 
 # Registration
@@ -102,7 +102,7 @@ def _specification(job: Job) -> bytes:
 def decide_register_job(
     state: State, command: RegisterJob, index: int
 ) -> list[Event] | Refused:
-    """Make a version of the job if it wants something else, and an evaluation anyway."""
+    """Create an evaluation, and a new version if the specification changed."""
     known = state.job(command.job.key)
     refused = _refuse_registration(known, command)
     if refused is not None:
@@ -217,7 +217,7 @@ def _registered(known: Job | None, sent: Job, index: int, at_ns: int) -> Job:
 def decide_deregister_job(
     state: State, command: DeregisterJob, index: int
 ) -> list[Event]:
-    """Stop the job in a new version, or forget it; one that is unknown stays that."""
+    """Stop the job in a new version, or purge it; an unknown job is not an error."""
     known = state.job(command.key)
     if known is None:
         return []
@@ -416,7 +416,7 @@ def _scaling_faults(
 def decide_evaluate_job(
     state: State, command: EvaluateJob, index: int
 ) -> list[Event] | Refused:
-    """Have the job looked at; if asked to, let failed allocations be replaced at once."""
+    """Create an evaluation; `force_reschedule` also marks the failed allocations."""
     job = state.job(command.key)
     if job is None:
         return Refused(RefusalCode.NOT_FOUND, JOB_NOT_FOUND)
@@ -445,7 +445,7 @@ def _may_be_forced(job: Job, allocation: Allocation) -> bool:
 
 
 def forced_to_reschedule(allocation: Allocation, index: int) -> Allocation:
-    """Return the allocation with the mark that its replacement waits for nothing."""
+    """Return the allocation marked for an immediate reschedule."""
     transition = allocation.desired_transition
     return replace(
         allocation,
@@ -460,7 +460,6 @@ def forced_to_reschedule(allocation: Allocation, index: int) -> Allocation:
 
 @evolves(JobRegistered, JobStopped)
 def evolve_job_version(state: State, event: JobChanged) -> None:
-    """Write the job, and keep this version of it."""
     state.put_job(event.job)
     state.put_job_version(event.job)
     state.prune_versions(event.job.key)
@@ -468,26 +467,23 @@ def evolve_job_version(state: State, event: JobChanged) -> None:
 
 @evolves(JobPurged)
 def evolve_job_purged(state: State, event: JobPurged) -> None:
-    """Remove the job and its numbers; versions that allocations run stay."""
+    """Remove the job and its summary; versions that allocations run stay."""
     state.remove_job(event.job.key)
     state.prune_versions(event.job.key)
 
 
 @evolves(JobStatusUpdated)
 def evolve_job_status(state: State, event: JobStatusUpdated) -> None:
-    """Write the job, which wants what it wanted."""
     state.put_job(event.job)
 
 
 @evolves(JobSummaryUpdated)
 def evolve_job_summary(state: State, event: JobSummaryUpdated) -> None:
-    """Write the job's numbers."""
     summary = event.summary
     state.job_summaries[JobKey((summary.namespace, summary.job_id))] = summary
 
 
-# A job's summary and status follow from its allocations and evaluations. They are worked out
-# from what an entry changes of those, never by counting all of them again.
+# Job summaries and statuses, updated incrementally from an entry's events
 
 _BINS: Final = {
     PENDING: "starting",
@@ -503,13 +499,12 @@ _NEVER_COUNTED_DOWN: Final = frozenset({"complete", "failed"})
 
 
 class _JobCounts:
-    """The numbers and the status that a job has after an entry."""
+    """A job's summary and status after an entry."""
 
     def __init__(self, state: State, key: JobKey, index: int) -> None:
         self._index = index
         self._stored = state.job_summaries.get(key)
-        # Every job has numbers from its registration on. One without is from a state of
-        # before jobs could be registered, and its entries leave it as it is.
+        # A job without a summary predates job registration, and is left as it is.
         self.job = None if self._stored is None else state.jobs.get(key)
         work = state.work_of(key)
         self.live_count = work.live_allocations
@@ -521,34 +516,34 @@ class _JobCounts:
             }
 
     def take_job(self, job: Job) -> None:
-        """Take a new version: each group has numbers, also one that has just come."""
+        """Switch to a new version; new groups start with zero counts."""
         self.job = job
         for group in job.task_groups:
             self._bins.setdefault(group.name, asdict(GroupSummary()))
 
     def forget_job(self) -> None:
-        """Count no more: the job was purged, and its numbers with it."""
         self.job = None
 
     def count_allocation(
         self, before: Allocation | None, after: Allocation | None
     ) -> None:
-        """Count what became of an allocation."""
         self.live_count += _live(after) - _live(before)
         bins = self._bins_of(before if after is None else after)
         if bins is None:
             return
         if after is None:
-            _forget(bins, before)
+            # Uncount an allocation that was collected before its agent reported its end.
+            if before is not None and (not before.is_client_terminal):
+                _decrement(bins, before.client_status)
         elif before is None:
             bins["queued"] = max(0, bins["queued"] - 1)
-            _put_in(bins, after.client_status)
+            _increment(bins, after.client_status)
         elif before.client_status != after.client_status:
-            _take_out(bins, before.client_status)
-            _put_in(bins, after.client_status)
+            _decrement(bins, before.client_status)
+            _increment(bins, after.client_status)
 
     def _bins_of(self, allocation: Allocation | None) -> dict[str, int] | None:
-        """Return the numbers that it counts in; those of a former job count nowhere."""
+        """Return its group's counts, `None` if it belongs to a purged job."""
         if allocation is None or self.job is None:
             return None
         if allocation.job_create_index != self.job.create_index:
@@ -558,19 +553,26 @@ class _JobCounts:
     def count_evaluation(
         self, before: Evaluation | None, after: Evaluation | None
     ) -> None:
-        """Count what became of an evaluation, and what it says is still wanted."""
+        """Update the number of open evaluations, and the queued counts."""
         self.open_count += _open(after) - _open(before)
-        if after is None or self.job is None or _is_only_seen(before, after):
+        if after is None or self.job is None or _is_only_touched(before, after):
             return
         for group, count in (after.queued_allocations or {}).items():
             if group in self._bins:
                 self._bins[group]["queued"] = count
 
     def events(self) -> Iterable[Event]:
-        """Yield what changes of the job: numbers, then status."""
         if self.job is None:
             return
-        summary = self._summary(self.job)
+        summary = JobSummary(
+            job_id=self.job.id,
+            namespace=self.job.namespace,
+            summary={group: GroupSummary(**bins) for group, bins in self._bins.items()},
+            create_index=self._index
+            if self._stored is None
+            else self._stored.create_index,
+            modify_index=self._index,
+        )
         if self._stored is None or summary.summary != self._stored.summary:
             yield JobSummaryUpdated(summary)
         status = self._status(self.job)
@@ -579,23 +581,12 @@ class _JobCounts:
                 replace(self.job, status=status, modify_index=self._index)
             )
 
-    def _summary(self, job: Job) -> JobSummary:
-        return JobSummary(
-            job_id=job.id,
-            namespace=job.namespace,
-            summary={group: GroupSummary(**bins) for group, bins in self._bins.items()},
-            create_index=(
-                self._index if self._stored is None else self._stored.create_index
-            ),
-            modify_index=self._index,
-        )
-
     def _status(self, job: Job) -> JobStatus:
         if job.type is JobType.SYSTEM:
             return JobStatus.DEAD if job.stop else JobStatus.RUNNING
         if self.live_count:
             return JobStatus.RUNNING
-        # It has or had work, or it would not be looked at: no job is without from the start.
+        # Registration creates an evaluation, so a new job is never dead.
         return JobStatus.PENDING if self.open_count else JobStatus.DEAD
 
 
@@ -607,33 +598,27 @@ def _open(evaluation: Evaluation | None) -> int:
     return 0 if evaluation is None or evaluation.is_terminal else 1
 
 
-def _is_only_seen(before: Evaluation | None, after: Evaluation) -> bool:
-    """Say whether a plan moved its index, and nothing has become of it yet."""
+def _is_only_touched(before: Evaluation | None, after: Evaluation) -> bool:
+    """Say whether only its index and time changed, as when a plan is applied."""
     return before is not None and after == replace(
         before, modify_index=after.modify_index, modify_time=after.modify_time
     )
 
 
-def _forget(bins: dict[str, int], removed: Allocation | None) -> None:
-    """Count out one that never ended: its node went, and nobody will say it is over."""
-    if removed is not None and not removed.is_client_terminal:
-        _take_out(bins, removed.client_status)
-
-
-def _put_in(bins: dict[str, int], client_status: str) -> None:
+def _increment(bins: dict[str, int], client_status: str) -> None:
     name = _BINS.get(client_status)
     if name is not None:
         bins[name] += 1
 
 
-def _take_out(bins: dict[str, int], client_status: str) -> None:
+def _decrement(bins: dict[str, int], client_status: str) -> None:
     name = _BINS.get(client_status)
     if name is not None and name not in _NEVER_COUNTED_DOWN:
         bins[name] = max(0, bins[name] - 1)
 
 
 class _JobChanges:
-    """The jobs whose work an entry changes, and that work as the events so far leave it."""
+    """Gathers an entry's changes of allocations and evaluations by job."""
 
     def __init__(self, state: State, index: int) -> None:
         self._state = state
@@ -643,7 +628,6 @@ class _JobChanges:
         self._evaluations: dict[str, Evaluation | None] = {}
 
     def take(self, event: Event) -> None:
-        """Take one event into account, in its turn."""
         if isinstance(event, AllocationChanged):
             self._take_allocation(
                 event.allocation, is_removed=isinstance(event, AllocationRemoved)
@@ -690,7 +674,7 @@ def _latest(
 def decide_job_summaries(
     state: State, events: Sequence[Event], index: int
 ) -> list[Event]:
-    """Return what follows for the jobs whose work the events change."""
+    """Return the changes of job summaries and statuses that follow from the events."""
     if all(isinstance(event, NodeChanged) for event in events):
         return []
     changes = _JobChanges(state, index)

@@ -33,14 +33,14 @@ from nodestate.model.node import (
 from nodestate.model.text import NO_TIME, Timestamp
 
 PARTS_MAX: Final = 1 << 14
-"""How many parts are remembered at least; a node adds a dozen at most."""
+"""With more parts than this, the dictionary is reset before the next piece."""
 
 _Ref = Annotated[int, msgspec.Meta(ge=0)]
 """The number of a part of one kind, from 1 in the order of their writing; 0 is none."""
 
 
 class _Parts(msgspec.Struct, array_like=True, gc=False):
-    """Parts by kind: `frames` are nodes without all that has a place of its own."""
+    """Parts by kind; a frame is a node without the fields that `_Packed` has."""
 
     frames: list[Node]
     texts: list[dict[str, str]]
@@ -86,7 +86,7 @@ class _Packed(msgspec.Struct, array_like=True, gc=False):
 
 
 class _NodesPiece(msgspec.Struct, array_like=True, gc=False):
-    """Some nodes, and the parts that they bring in; `is_fresh` forgets those before."""
+    """Some nodes and their new parts; `is_fresh` resets the dictionary first."""
 
     is_fresh: bool
     new: _Parts
@@ -95,19 +95,19 @@ class _NodesPiece(msgspec.Struct, array_like=True, gc=False):
 
 _NODES_DECODER: Final = msgpack_decoder(_NodesPiece)
 _KINDS: Final = _Parts.__struct_fields__
-_P: Final = len(UNIQUE_PREFIX)
+_PREFIX_LENGTH: Final = len(UNIQUE_PREFIX)
 _NOT_OF_FRAME: Final = {*_Packed.__struct_fields__, "attributes", "events"}
 
 
-def _makeup(kind: type[msgspec.Struct], *without: str) -> Callable[[Any], Any]:
-    """Return what gives all of a record but these fields, as a key to look it up by."""
+def _key_function(kind: type[msgspec.Struct], *without: str) -> Callable[[Any], Any]:
+    """Return a function that makes a lookup key of a record's other fields."""
     return attrgetter(*(name for name in kind.__struct_fields__ if name not in without))
 
 
-_frame_makeup: Final = _makeup(Node, *_NOT_OF_FRAME)
-_driver_makeup: Final = _makeup(Driver, "attributes", "update_time")
-_resources_makeup: Final = _makeup(NodeResources, "networks")
-_event_makeup: Final = _makeup(NodeEvent, "timestamp", "create_index")
+_frame_key: Final = _key_function(Node, *_NOT_OF_FRAME)
+_driver_key: Final = _key_function(Driver, "attributes", "update_time")
+_resources_key: Final = _key_function(NodeResources, "networks")
+_event_key: Final = _key_function(NodeEvent, "timestamp", "create_index")
 _FRAME_BLANKS: Final = {
     field.name: field.default
     for field in msgspec.structs.fields(Node)
@@ -118,19 +118,18 @@ _FRAME_BLANKS: Final = {
 class NodePacker:
     """Writes the nodes of one snapshot, in pieces.
 
-    What a part is called is decided by its bytes. Encoding each to find it among those
-    that are known would be most of the work, so that they are also known by what they
-    are made of.
+    Parts are numbered by their encoded bytes. Encoding each one would be most of the work,
+    so they are first looked up by a tuple of their fields.
     """
 
     def __init__(self) -> None:
         self._known: dict[str, dict[bytes, int]] = {}
-        self._by_makeup: dict[str, dict[Any, int]] = {}
+        self._by_key: dict[str, dict[Any, int]] = {}
         self._new: dict[str, list[msgspec.Raw]] = {}
         self._nodes: list[msgspec.Raw] = []
         self._is_fresh = False
         self._byte_count = 0
-        self._forget()
+        self._reset()
 
     def encode(self, items: Iterable[tuple[NodeKey, Node]]) -> bytes:
         """Return these nodes as the next piece."""
@@ -141,25 +140,24 @@ class NodePacker:
     def add(self, item: tuple[NodeKey, Node]) -> int:
         """Put a node into the next piece, and return how many bytes that has by now."""
         if not self._nodes:
-            self._is_fresh = sum(map(len, self._by_makeup.values())) > PARTS_MAX
+            self._is_fresh = sum(map(len, self._by_key.values())) > PARTS_MAX
             if self._is_fresh:
-                self._forget()
+                self._reset()
         node = MSGPACK.encode(self._pack(*item))
         self._nodes.append(msgspec.Raw(node))
         self._byte_count += len(node)
         return self._byte_count
 
     def take(self) -> bytes:
-        """Return the piece."""
         parts = tuple(self._new.values())
         piece = MSGPACK.encode((self._is_fresh, parts, self._nodes))
         self._new = {kind: [] for kind in _KINDS}
         self._nodes, self._byte_count = [], 0
         return piece
 
-    def _forget(self) -> None:
+    def _reset(self) -> None:
         self._known = {kind: {} for kind in _KINDS}
-        self._by_makeup = {kind: {} for kind in _KINDS}
+        self._by_key = {kind: {} for kind in _KINDS}
         self._new = {kind: [] for kind in _KINDS}
 
     def _pack(self, key: NodeKey, node: Node) -> tuple[Any, ...]:
@@ -181,7 +179,9 @@ class NodePacker:
             driver_times,
             networks,
             [self._event(event) for event in node.events],
-            self._ref("frames", _frame_makeup(node), lambda: _frame(node)),
+            self._ref(
+                "frames", _frame_key(node), lambda: replace(node, **_FRAME_BLANKS)
+            ),
             attributes,
             self._texts(node.meta),
             self._texts(node.links),
@@ -198,12 +198,18 @@ class NodePacker:
     ) -> tuple[int, dict[str, str] | None]:
         if attributes is None:
             return 0, None
-        common = [item for item in attributes.items() if item[0][:_P] != UNIQUE_PREFIX]
+        common = [
+            item
+            for item in attributes.items()
+            if item[0][:_PREFIX_LENGTH] != UNIQUE_PREFIX
+        ]
         ref = self._ref("texts", tuple(common), lambda: dict(common)) if common else 0
         if len(common) == len(attributes):
             return ref, None
         return ref, {
-            key: text for key, text in attributes.items() if key[:_P] == UNIQUE_PREFIX
+            key: text
+            for key, text in attributes.items()
+            if key[:_PREFIX_LENGTH] == UNIQUE_PREFIX
         }
 
     def _texts(self, texts: dict[str, str] | None) -> int:
@@ -214,13 +220,13 @@ class NodePacker:
     def _drivers(self, drivers: dict[str, Driver] | None) -> tuple[int, list[int]]:
         if drivers is None:
             return 0, []
-        makeup = tuple(
+        lookup_key = tuple(
             [
-                (name, _driver_makeup(driver), tuple((driver.attributes or {}).items()))
+                (name, _driver_key(driver), tuple((driver.attributes or {}).items()))
                 for name, driver in drivers.items()
             ]
         )
-        ref = self._ref("drivers", makeup, lambda: _timeless(drivers))
+        ref = self._ref("drivers", lookup_key, lambda: _without_times(drivers))
         return ref, [drivers[name].update_time.ns for name in sorted(drivers)]
 
     def _resources(
@@ -230,7 +236,7 @@ class NodePacker:
             return 0, None
         ref = self._ref(
             "resources",
-            _resources_makeup(resources),
+            _resources_key(resources),
             lambda: replace(resources, networks=None),
         )
         return ref, resources.networks
@@ -238,7 +244,7 @@ class NodePacker:
     def _event(self, event: NodeEvent) -> tuple[int, int, int]:
         ref = self._ref(
             "events",
-            _event_makeup(event),
+            _event_key(event),
             lambda: replace(event, timestamp=NO_TIME, create_index=0),
         )
         return ref, event.timestamp.ns, event.create_index
@@ -246,15 +252,15 @@ class NodePacker:
     def _plain(self, kind: str, part: Any) -> int:
         return 0 if part is None else self._ref(kind, part, lambda: part)
 
-    def _ref(self, kind: str, makeup: Any, make: Callable[[], Any]) -> int:
+    def _ref(self, kind: str, lookup_key: Any, make: Callable[[], Any]) -> int:
         """Return the part's number; give it one, and write it, if it is new."""
-        by_makeup = self._by_makeup[kind]
+        by_key = self._by_key[kind]
         try:
-            number = by_makeup.get(makeup)
+            number = by_key.get(lookup_key)
         except TypeError:  # there is a map or a list in it, which no table can look up
             return self._number(kind, make())
         if number is None:
-            number = by_makeup[makeup] = self._number(kind, make())
+            number = by_key[lookup_key] = self._number(kind, make())
         return number
 
     def _number(self, kind: str, part: Any) -> int:
@@ -273,7 +279,7 @@ class NodeUnpacker:
 
     def __init__(self) -> None:
         self._known: dict[str, list[Any]] = {}
-        self._forget()
+        self._reset()
 
     def decode(self, content: msgspec.Raw) -> list[tuple[NodeKey, Node]]:
         """Return the nodes of the next piece.
@@ -282,15 +288,15 @@ class NodeUnpacker:
         """
         piece = _NODES_DECODER.decode(content)
         if piece.is_fresh:
-            self._forget()
+            self._reset()
         self._learn(piece.new)
         try:
             return [(packed.key, self._unpack(packed)) for packed in piece.nodes]
         except (IndexError, TypeError, ValueError) as error:
             raise SnapshotError(f"a node lacks a part of it: {error}") from error
 
-    def _forget(self) -> None:
-        """Have no parts but the one that is none."""
+    def _reset(self) -> None:
+        """Reset the dictionary; number 0 stands for `None`."""
         self._known = {kind: [None] for kind in _KINDS}
 
     def _learn(self, new: _Parts) -> None:
@@ -319,7 +325,7 @@ class NodeUnpacker:
             attributes=_joined(texts[packed.attributes], packed.unique),
             meta=texts[packed.meta],
             links=texts[packed.links],
-            drivers=_timed(known["drivers"][packed.drivers], packed.driver_times),
+            drivers=_with_times(known["drivers"][packed.drivers], packed.driver_times),
             host_volumes=known["volumes"][packed.host_volumes],
             resources=known["legacy"][packed.resources],
             reserved=known["legacy"][packed.reserved],
@@ -339,10 +345,6 @@ class NodeUnpacker:
         )
 
 
-def _frame(node: Node) -> Node:
-    return replace(node, **_FRAME_BLANKS)
-
-
 def _shared_frame(frame: Node) -> Node:
     return replace(
         frame,
@@ -357,7 +359,7 @@ def _shared_frame(frame: Node) -> Node:
 def _joined(
     common: dict[str, str] | None, unique: dict[str, str] | None
 ) -> dict[str, str] | None:
-    """Return both in one map, in the order of its keys as any map that was read."""
+    """Merge the attributes, sorted by key like every decoded map."""
     if unique is None:
         return common
     own = {intern(key): text for key, text in unique.items()}
@@ -369,13 +371,13 @@ def _joined(
     return attributes
 
 
-def _timeless(drivers: dict[str, Driver]) -> dict[str, Driver]:
+def _without_times(drivers: dict[str, Driver]) -> dict[str, Driver]:
     return {
         name: replace(driver, update_time=NO_TIME) for name, driver in drivers.items()
     }
 
 
-def _timed(
+def _with_times(
     drivers: dict[str, Driver] | None, times: Sequence[int]
 ) -> dict[str, Driver] | None:
     if drivers is None:

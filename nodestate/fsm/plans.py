@@ -1,8 +1,7 @@
 """Applying a scheduler's plan, as far as it still fits.
 
-Schedulers plan on states that may be old, so each plan is checked again here, where nothing
-can come between the check and the change. A node that cannot take all that the plan has for
-it takes nothing of it.
+A plan may come from an old state, so it is checked again here. If a node cannot take its
+whole share of the plan, all of that share is dropped.
 """
 
 from collections import defaultdict
@@ -63,7 +62,7 @@ P = TypeVar("P", bound=Stop | Placement | InPlaceUpdate | Annotation)
 def decide_apply_plan(
     state: State, command: ApplyPlan, index: int
 ) -> tuple[list[Event], PlanResult] | Refused:
-    """Carry out what fits; refuse a plan whose evaluation has moved on since."""
+    """Apply what fits; refuse the plan if its evaluation has changed since."""
     plan = command.plan
     evaluation = state.evaluations.get(plan.eval_id)
     if (
@@ -83,16 +82,15 @@ def decide_apply_plan(
     check.settle()
     if plan.is_all_at_once and check.dropped:
         check.drop_everything()
-    return _Carrying(state, check, command, index).carry_out(evaluation)
+    return _PlanEvents(state, check, command, index).carry_out(evaluation)
 
 
 class _Check:
-    """Which parts of a plan hold.
+    """Decides which parts of a plan are applied.
 
-    `dropped` has those that do not, of which the scheduler must think again. What has
-    come about in another way, such as the stop of an allocation that is over, is passed
-    over: `stops`, `updates` and `annotations` have the parts that there is something to
-    do for.
+    `dropped` has the ids that the scheduler must plan again. Parts that are no longer
+    needed, such as the stop of a stopped allocation, are simply left out of `stops`,
+    `updates` and `annotations`.
     """
 
     def __init__(self, state: State, plan: Plan) -> None:
@@ -118,7 +116,7 @@ class _Check:
             self.dropped.update(dict.fromkeys(part.id for part in self.updates))
 
     def _is_wanted(self, plan: Plan) -> bool:
-        """Say whether the job is still the one of which the plan runs a version."""
+        """Say whether the plan's job has been neither stopped nor purged."""
         if plan.version is None or self.job is None:
             return False
         job = self._state.job(plan.job_key)
@@ -154,9 +152,9 @@ class _Check:
         )
 
     def _is_new(self, placement: Placement, known: set[str]) -> bool:
-        """Say whether it is there only once, and replaces what nothing else does.
+        """Say whether its id is unused, and nothing else replaces its predecessor.
 
-        `known` has the ids of the placements before it, and of what those replace.
+        `known` has the ids of the plan's earlier placements and of their predecessors.
         """
         if placement.id in self._state.allocations or placement.id in known:
             return False
@@ -170,8 +168,8 @@ class _Check:
     # Node by node
 
     def settle(self) -> None:
-        """Drop what does not fit, and what makes no sense without that, until all does."""
-        self._drop_halves()
+        """Drop what does not fit and what depends on it, until the rest fits."""
+        self._drop_unpaired()
         is_settled = False
         while not is_settled:
             is_settled = True
@@ -180,7 +178,7 @@ class _Check:
                 if reason:
                     self.rejected[key] = reason
                     self.dropped.update(dict.fromkeys(part.id for part in parts))
-                    self._drop_halves()
+                    self._drop_unpaired()
                     is_settled = False
 
     def _by_node(self) -> Iterable[tuple[NodeKey, list[Part]]]:
@@ -193,10 +191,9 @@ class _Check:
         return sorted(parts.items())
 
     def left(self, parts: Iterable[P]) -> list[P]:
-        """Return those of the parts that were not dropped."""
         return [part for part in parts if part.id not in self.dropped]
 
-    def _drop_halves(self) -> None:
+    def _drop_unpaired(self) -> None:
         """Drop a stop without its placement, and a placement without its stop."""
         for stop in self.stops:
             if stop.only_with and {stop.id, stop.only_with} & self.dropped.keys():
@@ -204,7 +201,6 @@ class _Check:
                 self.dropped[stop.only_with] = None
 
     def drop_everything(self) -> None:
-        """Drop all that there is something to do for."""
         for _, parts in self._by_node():
             self.dropped.update(dict.fromkeys(part.id for part in parts))
 
@@ -225,10 +221,9 @@ class _Check:
         return self._shortfall(node, key, parts)
 
     def _shortfall(self, node: Node, key: NodeKey, parts: list[Part]) -> str:
-        """Return what the node would have too little of, `""` if all of it fits.
+        """Return the resource that the parts would exhaust, `""` if they fit.
 
-        What is on the node is summed up already. That is enough as long as nobody, here
-        or in the plan, has networks.
+        The state's usage totals suffice unless networks are involved.
         """
         cpu, memory_mb, disk_mb, networked = self._state.usage_of(key)
         for part in parts:
@@ -243,7 +238,7 @@ class _Check:
         return Room(node).shortfall_of(cpu, memory_mb, disk_mb) or ""
 
     def _changes(self, part: Part) -> Iterator[tuple[int, AllocatedResources]]:
-        """Yield what a part gives back of the node, and what it takes."""
+        """Yield the resources that a part frees (-1) and takes (1)."""
         if isinstance(part, Stop | InPlaceUpdate):
             stored = self._state.allocations[part.id]
             if takes_room(stored):
@@ -273,8 +268,8 @@ def _refuse_placements(node: Node) -> str:
     return ""
 
 
-class _Carrying:
-    """The records that the parts which hold make."""
+class _PlanEvents:
+    """Builds the events for the parts that passed the check."""
 
     def __init__(
         self, state: State, check: _Check, command: ApplyPlan, index: int
@@ -289,7 +284,6 @@ class _Carrying:
         self._placed: list[Allocation] = []
 
     def carry_out(self, evaluation: Evaluation) -> tuple[list[Event], PlanResult]:
-        """Return what follows, and what became of the plan."""
         check = self._check
         stops = check.left(check.stops)
         updates = check.left(check.updates)
@@ -427,7 +421,7 @@ class _Carrying:
         self._link_back(placement)
 
     def _link_back(self, placement: Placement) -> None:
-        """Tell the allocation that is replaced by which; its agent need not know."""
+        """Set the predecessor's `next_allocation`, without waking its agent."""
         id_ = placement.previous_allocation
         previous = self._changed.get(id_) or self._state.allocations.get(id_)
         # One that has reconnected since the plan was made may yet be the one that stays.

@@ -29,14 +29,14 @@ from nodestate.model.outcome import (
 from nodestate.model.settings import SECOND_RELEASE_VERSION, StateVersion
 
 OUTCOMES_MAX: Final = 100_000
-"""Outcomes kept of one session. A proposer does not get further ahead of what it waits
-for, so that nothing that is waited for is forgotten."""
+"""Outcomes kept per session. A proposer never runs further ahead of its oldest open
+proposal, so no awaited outcome is dropped."""
 SESSIONS_MAX: Final = 64
 SESSION_ENTRIES_MIN: Final = 100_000
-"""For so many entries a session is kept whatever their number: longer than a proposer
-waits for anything."""
+"""A session used within this many entries is kept, even beyond `SESSIONS_MAX`. That is
+longer than any proposer waits."""
 KEYS_MAX: Final = 50_000
-"""Keys kept; a batch counts for as many as it has registrations and evaluations more."""
+"""The total weight of kept keys: 1 each, plus 1 per registration and evaluation."""
 KEY_AGE_NS: Final = 24 * 3600 * 1_000_000_000
 
 _STALE: Final = Refused(RefusalCode.STALE_REQUEST, STALE_REQUEST)
@@ -47,17 +47,17 @@ _REUSED: Final = Refused(RefusalCode.KEY_REUSED, KEY_REUSED)
 
 
 def find_remembered(state: State, origin: Origin) -> Remembered | None:
-    """Return what a proposal was told, `None` if that is not or no longer known."""
+    """Return a proposal's outcome, `None` if it is unknown or forgotten."""
     session = state.sessions.get((origin.server_id, origin.boot_id))
     return None if session is None else session.outcomes.get(origin.sequence)
 
 
 def decide_request(state: State, request: Request) -> Outcome | None:
-    """Return the outcome of a request that must not be applied now, `None` of a new one."""
+    """Return the outcome of a repeated or stale request, `None` for a new one."""
     origin = request.origin
     session = state.sessions.get((origin.server_id, origin.boot_id))
     if session is None:
-        # Whoever has forgotten sequences was there before, and may have been forgotten.
+        # A floor above 1 means that the session existed and was dropped.
         is_new = request.floor == 1 <= origin.sequence
         return None if is_new else _STALE
     remembered = session.outcomes.get(origin.sequence)
@@ -71,7 +71,7 @@ def decide_request(state: State, request: Request) -> Outcome | None:
 def evolve_request_answered(
     state: State, request: Request, outcome: Outcome, index: int
 ) -> None:
-    """Remember what a new request was told, and forget what nobody waits for."""
+    """Store a new request's outcome, and drop those below its floor."""
     origin = request.origin
     session = state.sessions.get((origin.server_id, origin.boot_id))
     if session is None:
@@ -82,7 +82,7 @@ def evolve_request_answered(
     session.last_index = index
     session.outcomes[origin.sequence] = Remembered(index, outcome)
     if len(session.outcomes) > OUTCOMES_MAX:
-        # Many at a time, so that finding out which is not done for each.
+        # Many at once, so as not to sort for every entry.
         oldest = sorted(session.outcomes)[: OUTCOMES_MAX // 8]
         _forget_below(session, oldest[-1] + 1)
 
@@ -112,9 +112,9 @@ def _forget_sessions(state: State, index: int) -> None:
 
 
 def decide_key(state: State, key: IdempotencyKey, command: Command) -> Outcome | None:
-    """Return what the key's first request was told, or that this is another request.
+    """Return the key's first outcome, or a refusal if the request differs.
 
-    `None` if the key is new, or its time is over.
+    `None` if the key is new or has expired.
     """
     kept = state.idempotency_keys.get((command.asked_by, key.key))
     if kept is None or _is_expired(state, kept, _log_time_ns(state, command)):
@@ -125,9 +125,9 @@ def decide_key(state: State, key: IdempotencyKey, command: Command) -> Outcome |
 
 
 def uses_up_key(command: Command, outcome: Outcome) -> bool:
-    """Say whether a request's outcome is kept: not an agent's whose secret was wrong.
+    """Say whether the key is stored: not for an agent with a wrong secret.
 
-    Anybody may ask what agents do, and must not make others' keys forgotten by it.
+    Agents' endpoints need no token, so anybody could otherwise push out others' keys.
     """
     if not command.is_of_agent:
         return True
@@ -142,7 +142,7 @@ def uses_up_key(command: Command, outcome: Outcome) -> bool:
 def evolve_key_used(
     state: State, key: IdempotencyKey, command: Command, outcome: Outcome, index: int
 ) -> None:
-    """Keep what a key's first request was told, and drop keys over age and number."""
+    """Store a new key's outcome, and drop expired and surplus keys."""
     at_ns = _log_time_ns(state, command)
     total = 1 if (latest := latest_key(state)) is None else latest.total + 1
     if isinstance(outcome, Accepted):

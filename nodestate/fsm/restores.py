@@ -1,14 +1,10 @@
-"""Restoring a saved state through the log, so that every server does, or none.
+"""Restoring a snapshot through the log, so that all servers do it or none.
 
-The pieces of a snapshot come as entries, and are put together beside the tables. The
-last entry swaps the tables for what was put together, in one step. What requests were
-told is kept: it belongs to the log that goes on, not to the state that is restored.
+The pieces arrive as entries and are staged beside the state; the last entry swaps the
+tables. Sessions and idempotency keys stay, since they belong to the log.
 
-A restore under way is in no snapshot: a server that starts again finds its entries in
-the log. So that the log can become shorter again, one that takes too long is dropped.
-
-What makes a state is for the code to say, so all servers must be of one version while a
-state is restored: else one may refuse what others accept, and is found out by its digest.
+A staged restore is in no snapshot, so the log cannot be compacted until it ends. All
+servers must run the same release meanwhile, or one may refuse what the others accept.
 """
 
 from hashlib import sha256
@@ -88,11 +84,11 @@ RESTORED: Final = (
     "node_pools",
     "settings",
 )
-"""What of a state is swapped."""
+"""The attributes of `State` that a restore replaces."""
 
 
 class StagedRestore:
-    """What has come so far. It changes in place, and only with entries."""
+    """The pieces received so far; changed in place, and only by entries."""
 
     def __init__(self, command: BeginRestore, index: int) -> None:
         self.restore_id = command.restore_id
@@ -106,7 +102,7 @@ class StagedRestore:
 
 
 def drop_if_late(state: State, index: int) -> None:
-    """Let go of a restore that has taken too long; for every entry, before it is decided."""
+    """Drop a restore that has taken too many entries; called before every entry."""
     restore = state.restore
     if restore is not None and index - restore.begun_index > RESTORE_ENTRIES_MAX:
         state.restore = None
@@ -124,7 +120,7 @@ def refuse_newer(state: State, command: Restoring) -> Refused | None:
 
 
 def decide_step(state: State, command: Restoring) -> Refused | None:
-    """Refuse what cannot be the next step; `None` of one that can."""
+    """Return the refusal of a step that cannot come next, else `None`."""
     match command:
         case BeginRestore():
             return _decide_begin(state, command)
@@ -141,11 +137,7 @@ def decide_step(state: State, command: Restoring) -> Refused | None:
 
 
 def evolve_step(state: State, command: Restoring, index: int) -> Refused | None:
-    """Take a step that was not refused.
-
-    Pieces that do not make a state are found out by putting them together: then the
-    restore is dropped, and that is a refusal all the same.
-    """
+    """Apply a step; if the pieces turn out invalid, drop the restore and refuse."""
     try:
         match command:
             case BeginRestore():
@@ -193,7 +185,7 @@ def _decide_add_piece(state: State, command: AddRestorePiece) -> Refused | None:
 
 
 def _add_piece(state: State, command: AddRestorePiece, index: int) -> None:
-    """Put it to the others: `SnapshotError` if it does not fit."""
+    """Load a piece; `SnapshotError` if it is invalid."""
     restore = _find(state, command.restore_id)
     assert restore is not None
     restore.loader.feed(command.piece, index_max=index)
@@ -241,10 +233,9 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
 
 
 def _keep_bootstrap(state: State, restored: State, index: int) -> None:
-    """Let nobody make a first token who could not before, or could once.
+    """Keep ACLs bootstrapped if either state was.
 
-    A reset names the index of the bootstrap that it undoes. Were that an old one again, so
-    would be a reset that is long over.
+    The record gets a new index, or an old reset file would become valid again.
     """
     tables = restored.acl_bootstrap, state.acl_bootstrap
     known = next((one[BOOTSTRAP_KEY] for one in tables if BOOTSTRAP_KEY in one), None)

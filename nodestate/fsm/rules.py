@@ -1,8 +1,4 @@
-"""Which function decides a command, and which one writes an event: they say so themselves.
-
-@decides(PurgeNodes)
-def decide_purge(state, command, index): ...
-"""
+"""Decorators that register the function for each command and each event."""
 
 from collections.abc import Callable, Sequence
 from typing import Any, Final, TypeVar
@@ -21,7 +17,7 @@ EVOLVE: Final[dict[type, Evolve[Any]]] = {}
 
 
 def decides(command: type[C]) -> Callable[[Decide[C]], Decide[C]]:
-    """Have a function say what follows from a command at an index; it changes nothing."""
+    """Register the function that turns a command into events; it must not write."""
 
     def enter(decide: Decide[C]) -> Decide[C]:
         DECIDE[command] = decide
@@ -31,7 +27,7 @@ def decides(command: type[C]) -> Callable[[Decide[C]], Decide[C]]:
 
 
 def evolves(*events: type[E]) -> Callable[[Evolve[E]], Evolve[E]]:
-    """Have a function write what such events say; the table's index is written for it."""
+    """Register the function that writes these events; the caller sets the table's index."""
 
     def enter(evolve: Evolve[E]) -> Evolve[E]:
         EVOLVE.update(dict.fromkeys(events, evolve))

@@ -88,13 +88,11 @@ def _policies_of(job: Job | None) -> dict[str, Scaling]:
 
 @evolves(ScalingPolicyUpserted)
 def evolve_policy_upserted(state: State, event: ScalingPolicyUpserted) -> None:
-    """Write the policy."""
     state.scaling_policies[event.policy.id] = event.policy
 
 
 @evolves(ScalingPolicyRemoved)
 def evolve_policy_removed(state: State, event: ScalingPolicyRemoved) -> None:
-    """Remove the policy."""
     del state.scaling_policies[event.policy.id]
 
 

@@ -1,8 +1,7 @@
-"""Settings of the cluster, among them the version of the state.
+"""Cluster settings, and raising the state's version.
 
-Raising that is where a newer rule begins to hold, so here is made up for what the older
-one left out. It is also what newer commands wait for: a server that does not know one
-stops when it is to apply it, so none may enter the log before every server knows it.
+A server stops at a command that it does not know, so a new command is kept out of the log
+until the version says that every server knows it.
 """
 
 from typing import Final
@@ -32,7 +31,7 @@ def refuse_unknown(state: State, command: Command) -> Refused | None:
 def decide_raise_version(
     state: State, command: RaiseVersion, index: int
 ) -> list[Event]:
-    """Raise the version, and make what is there by its rules; never go back."""
+    """Raise the version, never lower it, and create the records that it needs."""
     before = state.version
     if command.version <= before:
         return []
@@ -56,7 +55,7 @@ def _pools_in_use(state: State, index: int) -> list[NodePoolUpserted]:
 def decide_update_setting(
     state: State, command: UpdateSetting, index: int
 ) -> list[Event] | Refused:
-    """Write a setting, unless it has changed since whoever asks has read it."""
+    """Write a setting; a failed check-and-set changes nothing."""
     refused = refuse_unknown(state, command)
     if refused is not None:
         return refused
@@ -70,5 +69,4 @@ def decide_update_setting(
 
 @evolves(SettingUpdated)
 def evolve_setting_updated(state: State, event: SettingUpdated) -> None:
-    """Write the setting in the place of its kind."""
     state.settings[event.setting.kind] = event.setting

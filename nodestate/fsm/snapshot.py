@@ -69,10 +69,9 @@ class _KeyRow(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Image(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a snapshot holds, each table sorted by key; keys of requests as they came.
+    """A whole state; tables are sorted by key, idempotency keys by age.
 
-    Tables that came later are left out while they are empty: then the bytes are those
-    that an older server writes.
+    Newer tables are omitted while empty, so the bytes equal those of an older server.
     """
 
     version: int
@@ -145,7 +144,7 @@ def decode_state(content: bytes) -> State:
     try:
         image = _DECODER.decode(content)
     except (msgspec.MsgspecError, ValueError) as error:
-        # msgspec lets a text that is no UTF-8 through as Python's own error.
+        # For invalid UTF-8 msgspec raises Python's own error.
         raise SnapshotError(f"snapshot cannot be read: {error}") from error
     if image.version != FORMAT_VERSION:
         raise SnapshotError(
@@ -204,20 +203,17 @@ def digest(state: State) -> str:
     return hashlib.sha256(encode_state(state)).hexdigest()
 
 
-# A snapshot is written and read in pieces, so that others have their turn meanwhile.
+# Snapshots in pieces, so that the event loop is not blocked
 #
-# The first piece says what follows. Each of the others has some records of one table, in
-# order. The same state makes the same pieces on every server of one version.
-#
-# A server reads what older ones wrote, and refuses what it would read only in part: a
-# format, a table or a field that it does not know.
+# The first piece is a header. Each further one has some records of one table, in order. A
+# server reads older snapshots, and refuses any with an unknown format, table or field.
 
 PIECES_VERSION: Final = 1
 RECORDS_PER_PIECE: Final = 64
 """Few enough that a piece takes 3 ms at most, to write or to read."""
 
 PIECE_BYTES: Final = 1 << 20
-"""A piece that has as much takes no more records: one may have a megabyte alone."""
+"""A piece is closed at this size; a single record may be that large."""
 
 NEWER: Final = "it was written by a newer version of nodestate"
 
@@ -236,7 +232,7 @@ class _Head(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class _Piece(msgspec.Struct, frozen=True, array_like=True):
-    """Records of one table; nodes packed, of others keys and records."""
+    """Records of one table: packed nodes, or pairs of key and record."""
 
     table: str
     records: msgspec.Raw
@@ -259,9 +255,9 @@ _ITEMS: Final[dict[str, msgspec.msgpack.Decoder[list[Item]]]] = {
 
 
 def encode_pieces(state: State) -> Iterator[bytes]:
-    """Yield the pieces; an empty one is none, and only a place to pause.
+    """Yield the pieces, and `b""` where the caller may pause.
 
-    The state must not change meanwhile: hand in a `shallow_copy`.
+    The state must not change meanwhile: pass a `shallow_copy`.
     """
     yield MSGPACK.encode(_head_of(state))
     for table in TABLES:
@@ -306,7 +302,7 @@ def _encode_piece(table: Table, writer: "NodePacker | _ItemWriter") -> bytes:
 
 
 class _ItemWriter:
-    """Writes the records of any other table than that of nodes, as they are."""
+    """Encodes a piece of any table but nodes."""
 
     def __init__(self) -> None:
         self._items: list[msgspec.Raw] = []
@@ -320,17 +316,13 @@ class _ItemWriter:
         return self._byte_count
 
     def take(self) -> bytes:
-        """Return the piece."""
         piece = MSGPACK.encode(self._items)
         self._items, self._byte_count = [], 0
         return piece
 
 
 class StateLoader:
-    """Puts a state together from its pieces, fed in order.
-
-    After a `SnapshotError` nothing of it is of use.
-    """
+    """Builds a state from its pieces, fed in order; unusable after a `SnapshotError`."""
 
     def __init__(self) -> None:
         self._state = State()
@@ -340,9 +332,9 @@ class StateLoader:
         self._nodes = NodeUnpacker()
 
     def feed(self, piece: bytes, *, index_max: int | None = None) -> None:
-        """Take the next piece; `SnapshotError` if it is not what can come next.
+        """Load the next piece; `SnapshotError` if it is invalid or out of order.
 
-        Records that say that they changed after `index_max` then say that they did there.
+        Indexes in records are capped at `index_max`.
         """
         try:
             if self._head is None:
@@ -352,7 +344,7 @@ class StateLoader:
         except RecursionError:
             raise SnapshotError("a piece is nested too deeply") from None
         except (msgspec.MsgspecError, ValueError) as error:
-            # msgspec lets a text that is no UTF-8 through as Python's own error.
+            # For invalid UTF-8 msgspec raises Python's own error.
             raise SnapshotError(f"a piece cannot be read: {error}") from error
 
     def finish(self) -> State:
@@ -416,14 +408,14 @@ class StateLoader:
 
 
 def _capped(record: Any, index_max: int) -> Any:
-    """Return a record none of whose indexes is beyond that one."""
+    """Return the record with its indexes capped at `index_max`."""
     changed: dict[str, Any] = {
         name: index_max
         for name in _INDEX_FIELDS
         if getattr(record, name, 0) > index_max
     }
     if isinstance(record, Job):
-        # Which job it is among those that had its id: versions are found by it.
+        # It is part of the key of the job's versions.
         changed.pop("create_index", None)
     if isinstance(record, Node):
         events = tuple(_capped(event, index_max) for event in record.events)

@@ -46,10 +46,10 @@ from nodestate.model.settings import Setting
 from nodestate.secret import Secret
 
 RUN_KEYS: Final = 1024
-"""How many keys are sorted at once: a whole table may take longer than others can wait."""
+"""Keys sorted in one step: sorting a whole table would block the event loop."""
 
 Item = tuple[Any, Any]
-"""A record behind its key."""
+"""A key and its record."""
 
 
 class _Ordered(Protocol):
@@ -61,10 +61,9 @@ K = TypeVar("K", bound=_Ordered)
 
 @dataclass(frozen=True, slots=True)
 class Table:
-    """One table, which the state has under the same name.
+    """How to list and load the attribute `name` of the state.
 
-    `put` writes some records behind all that the table has. Where the keys ascend,
-    `is_sorted` holds a snapshot to it.
+    `put` appends records. With `is_sorted` a snapshot's keys must ascend.
     """
 
     name: str
@@ -76,23 +75,19 @@ class Table:
     is_sorted: bool = True
 
     def items(self, state: State) -> Iterator[Item | None]:
-        """Yield the records, and `None` where others may have their turn.
-
-        Their order depends on nothing but the table.
-        """
+        """Yield the records in a deterministic order, and `None` where the caller may pause."""
         if self.listed is not None:
             return self.listed(state)
         return _sorted_items(getattr(state, self.name))
 
     def count(self, state: State) -> int:
-        """Return how many records there are."""
         if self.counted is not None:
             return self.counted(state)
         return len(getattr(state, self.name))
 
 
 def in_order(keys: Iterable[K]) -> Iterator[K | None]:
-    """Yield the keys sorted, and before that `None` after each part of the work."""
+    """Yield `None` after each step of sorting, then the sorted keys."""
     runs: list[list[K]] = []
     rest = iter(keys)
     while run := sorted(islice(rest, RUN_KEYS)):
@@ -111,7 +106,7 @@ def _node_items(state: State) -> Iterator[Item]:
 
 
 def _put_nodes(state: State, items: list[Item]) -> None:
-    """Append them, which takes no search for each one's place."""
+    """Append the nodes, which arrive sorted."""
     state.nodes.update(items)
     state.node_keys += [key for key, _ in items]
     state.draining_keys |= {key: None for key, node in items if node.is_draining}

@@ -15,13 +15,13 @@ from nodestate.watch import WatchKey, table_key
 
 REST_S_MIN: Final = 0.02
 REST_SHARE: Final = 20
-"""A rest is this many times as long as the pass before it: passes take 5 % of the time."""
+"""The pause after a pass, as a multiple of its duration: passes take 5 % of the time."""
 IDLE_S_MAX: Final = 60.0
 """A pass is made at least this often, whatever happens."""
 
 
 class DrainMetrics:
-    """What is counted, over all terms."""
+    """The drainer's counters, kept across terms."""
 
     def __init__(self, metrics: Metrics) -> None:
         self.marked = metrics.counter(
@@ -53,7 +53,7 @@ class Drainer(LeaderService):
         for command in drain_commands(plan, clock.now_ns(), self._term.ids.new_seed):
             if not await self._propose(command):
                 return None
-        # Many changes in a row are looked at together.
+        # Batch the changes that arrive meanwhile into the next pass.
         await clock.sleep(max(REST_S_MIN, REST_SHARE * took_s))
         if not plan.is_empty:
             return 0.0
@@ -76,7 +76,7 @@ class Drainer(LeaderService):
             self._logger.error("drains refused", reason=outcome.reason)
             return False
         if outcome.index == 0:
-            # Everything changed between plan and entry, and is planned for again.
+            # The whole command was stale: plan again.
             return False
         if isinstance(command, MarkAllocations):
             self._metrics.marked.add(len(command.ids))

@@ -1,8 +1,7 @@
-"""Marks nodes down that are not heard of in time.
+"""Marks nodes down whose heartbeat is overdue.
 
-The timers live in the leader's memory alone. A new leader gives every node that is not
-down a full fresh period, and so does one whose own process stood still: an election or a
-pause says nothing about the nodes.
+The timers exist only in the leader's memory. After an election, or a pause of this process,
+every node that is up gets a full grace period: neither says anything about nodes.
 """
 
 import hmac
@@ -78,11 +77,10 @@ TICK_S: Final = 0.25
 
 
 class NodeTimers:
-    """A timer for each node: a wheel of buckets, one for each tick.
+    """A timer wheel on the monotonic clock, with one timer per node.
 
-    Starting and stopping one takes the same time whatever the number of nodes: they are
-    restarted far more often than one of them fires. Points in time are seconds of a clock
-    that never goes back.
+    Starting and stopping take constant time: timers are restarted far more often than they
+    fire.
     """
 
     def __init__(self, now_s: float) -> None:
@@ -116,7 +114,6 @@ class NodeTimers:
         self._buckets.setdefault(tick, {}).update(dict.fromkeys(keys))
 
     def stop(self, key: NodeKey) -> None:
-        """Stop a timer; harmless without one."""
         tick = self._due_ticks.pop(key, None)
         if tick is None:
             return
@@ -160,9 +157,9 @@ class NodeTimers:
 
 
 STANDSTILL_S_MAX: Final = 1.0
-"""A process that did not look at its timers for longer has stood still."""
+"""A longer gap between two ticks means that the process was paused."""
 FOLLOW_S: Final = 1.0
-"""How often, at most, the timers are compared with the nodes that there are."""
+"""The minimum interval between two comparisons of the timers with the node table."""
 IDLE_S_MAX: Final = 60.0
 MISSED_BATCH_MAX: Final = 512
 """Nodes marked down by one entry of the log."""
@@ -170,7 +167,7 @@ LOGGED_KEYS_MAX: Final = 10
 
 
 class HeartbeatMetrics:
-    """What is counted, over all terms."""
+    """The heartbeat counters, kept across terms."""
 
     def __init__(self, metrics: Metrics) -> None:
         self.received = metrics.counter(
@@ -201,24 +198,24 @@ class Heartbeats(LeaderService):
         self._seen_s = term.clock.monotonic_s()
         self._seen_at_ns = term.clock.now_ns()
         self._timers = NodeTimers(self._seen_s)
-        # Nodes whose time is up: found (one that has a timer again is dropped before it
-        # is proposed), and proposed but not known to be decided.
+        # Nodes whose timer has fired, and those in a proposal whose outcome is not known
+        # yet. An overdue node that has a timer again is not proposed.
         self._overdue: dict[NodeKey, None] = {}
         self._proposed: dict[NodeKey, None] = {}
         self._followed_index = -1
         self._followed_s = self._seen_s - FOLLOW_S
-        self._follow_table()
+        self._sync_timers()
 
     def timer_count(self) -> int:
-        """Return how many nodes are expected to be heard of."""
+        """Return the number of nodes with a timer."""
         return len(self._timers)
 
     async def watch_timers(self) -> None:
-        """Look at the timers for ever."""
+        """Collect the expired timers on every tick, until cancelled."""
         while True:
             await self._term.clock.sleep(TICK_S)
-            self._notice_standstill()
-            self._follow_table()
+            self._detect_pause()
+            self._sync_timers()
             for key in self._timers.take_due(self._seen_s):
                 self._overdue[key] = None
             if self._overdue:
@@ -226,9 +223,9 @@ class Heartbeats(LeaderService):
 
     @override
     async def look(self) -> float | None:
-        """Have nodes marked down whose time is up, many in one entry."""
-        # It may have been a while since they were found.
-        self._notice_standstill()
+        """Mark a batch of overdue nodes down."""
+        # The process may have been paused since their timers fired.
+        self._detect_pause()
         batch = self._take_batch()
         if not batch:
             return IDLE_S_MAX
@@ -244,10 +241,10 @@ class Heartbeats(LeaderService):
         return 0.0
 
     def renew(self, question: Heartbeat) -> HeartbeatAnswer | None:
-        """Restart a node's timer; `None`, and nothing done, if there is more to do."""
+        """Restart a node's timer; `None`, with nothing done, if `heartbeat` must handle it."""
         state = self._term.view.state()
         node = state.node(question.key)
-        if node is None or not _is_of_agent(state, question):
+        if node is None or not _has_secret(state, question):
             return None
         status = _wanted_status(node, question.status)
         if status is not node.status or status is NodeStatus.DOWN:
@@ -255,7 +252,7 @@ class Heartbeats(LeaderService):
         if question.key in self._proposed:
             # It may yet be marked down, and must be written ready after that.
             return None
-        self._notice_standstill()
+        self._detect_pause()
         self._metrics.received.add()
         accepted = Accepted(node_count=len(state.nodes))
         return HeartbeatAnswer(accepted, self._restart(question.key))
@@ -265,19 +262,19 @@ class Heartbeats(LeaderService):
         renewed = self.renew(question)
         if renewed is not None:
             return renewed
-        self._notice_standstill()
+        self._detect_pause()
         self._metrics.received.add()
         state = self._term.view.state()
         node = state.node(question.key)
         if node is None:
             return _refused(RefusalCode.NOT_FOUND, NODE_NOT_FOUND)
-        if not _is_of_agent(state, question):
+        if not _has_secret(state, question):
             return _refused(RefusalCode.FORBIDDEN, NODE_SECRET_MISMATCH)
         return await self._write_status(question, _wanted_status(node, question.status))
 
     def start_timers(self, question: StartTimers) -> TimersAnswer:
         """Start the timers of nodes that have just registered."""
-        self._notice_standstill()
+        self._detect_pause()
         return TimersAnswer(tuple(self._restart_if_up(key) for key in question.keys))
 
     async def _write_status(
@@ -299,7 +296,7 @@ class Heartbeats(LeaderService):
             return NotAnswered(str(error), may_apply=True)
         if isinstance(outcome, Refused):
             return HeartbeatAnswer(outcome, ttl_ns=0)
-        # Whatever was proposed before stands before it in the log.
+        # An earlier proposal to mark it down precedes this entry in the log.
         self._proposed.pop(question.key, None)
         return HeartbeatAnswer(outcome, self._restart_if_up(question.key))
 
@@ -333,7 +330,7 @@ class Heartbeats(LeaderService):
             self._proposed.pop(key, None)
 
     def _take_batch(self) -> list[NodeKey]:
-        """Take out of the overdue nodes those to propose next, by what is true now."""
+        """Remove a batch of overdue nodes; return those still up and without a timer."""
         taken = list(islice(self._overdue, MISSED_BATCH_MAX))
         for key in taken:
             del self._overdue[key]
@@ -357,20 +354,16 @@ class Heartbeats(LeaderService):
         return round(ttl * 1e9)
 
     def _fresh_period_s(self) -> float:
-        """Return what is long enough for a node of which nothing is known.
-
-        At least the longest TTL that an earlier leader can have given to it.
-        """
+        """Return the grace period: at least the longest TTL that a leader may have given."""
         node_count = len(self._term.view.state().nodes)
         longest = silence_s_max(ttl_s(node_count, self._rules, jitter=1.0), self._rules)
         return max(first_silence_s_max(self._rules), longest)
 
-    def _notice_standstill(self) -> None:
-        """Give every node a fresh period if this process stood still until now.
+    def _detect_pause(self) -> None:
+        """Give every node a grace period if this process was paused; call before using timers.
 
-        Then the heartbeats of meanwhile wait in the sockets, or their senders have given
-        up for a while. Both clocks are asked: not every system has a monotonic one that goes
-        on while the machine sleeps. Whoever looks at timers calls this before.
+        Heartbeats may then be waiting in the sockets. Both clocks are compared, because on
+        some systems the monotonic one stops while the machine sleeps.
         """
         now_s, now_ns = self._term.clock.monotonic_s(), self._term.clock.now_ns()
         gap_s = max(now_s - self._seen_s, (now_ns - self._seen_at_ns) / 1e9)
@@ -389,14 +382,14 @@ class Heartbeats(LeaderService):
             timer_count=len(self._timers),
         )
 
-    def _follow_table(self) -> None:
-        """Let nodes have timers, or none, whose registration or purge nobody told us."""
+    def _sync_timers(self) -> None:
+        """Start and stop timers for registrations and purges that nobody announced."""
         state = self._term.view.state()
         index = state.table_index(NODES)
         if index == self._followed_index or self._seen_s < self._followed_s + FOLLOW_S:
             return
         self._followed_index, self._followed_s = index, self._seen_s
-        # Views of dictionaries: this goes through every node there is.
+        # Plain dict lookups, since this visits every node.
         nodes, timed = state.nodes, self._timers.keys()
         for key in [key for key in timed if key not in nodes]:
             self._timers.stop(key)
@@ -411,14 +404,14 @@ class Heartbeats(LeaderService):
         self._timers.start_many(fresh, self._seen_s + self._fresh_period_s())
 
 
-def _is_of_agent(state: State, question: Heartbeat) -> bool:
-    """Say whether whoever sends it knows the node's SecretID."""
+def _has_secret(state: State, question: Heartbeat) -> bool:
+    """Say whether the sender knows the node's SecretID."""
     secret = state.node_secrets.get(question.key, b"")
     return hmac.compare_digest(secret, question.secret_sha256)
 
 
 def _wanted_status(node: Node, asked: NodeStatus | None) -> NodeStatus:
-    """Keep the status unless another is asked for; who is heard of is not down."""
+    """Return the requested status; without one, a silent node becomes ready."""
     if asked is not None:
         return asked
     return NodeStatus.READY if node.is_silent else node.status

@@ -1,8 +1,6 @@
-"""What a leader does every now and then: remove what is over, and raise the state's version.
+"""The leader's periodic work: garbage collection, expiry, and raising the state's version.
 
-A pass looks for something to do and proposes a batch, until there is none left. Whether it
-is still right is said again where the entry is applied, and a pass that finds nothing
-writes nothing.
+A pass proposes batches until none is left, and writes nothing if it finds nothing.
 """
 
 import asyncio
@@ -43,22 +41,22 @@ from nodestate.ports import Metrics
 from nodestate.watch import WatchKey, table_key
 
 REST_S_MIN: Final = 0.02
-"""Between two batches; or as long as the first one took, if that is longer."""
+"""The minimum pause between two batches; a slow batch is followed by an equal pause."""
 ANSWER_S_MAX: Final = 2.0
-"""How long who asks for a pass waits for its end; it goes on without them."""
+"""How long a forced collection is waited for; the pass continues after that."""
 DEMANDS_MAX: Final = 64
 TOO_MANY: Final = "too many garbage collections asked for at once"
 TERM_OVER: Final = "this server no longer leads"
 
 KINDS: Final = ("jobs", "allocations", "evaluations", "nodes", "deployments")
-"""What there is to remove, as logs and metrics name it."""
+"""The kinds of garbage, as logs and metrics name them."""
 
 _NOT_YET: Final = CollectedAnswer(is_whole=False)
 
 
 @dataclass(slots=True)
-class _Demand:
-    """Somebody waits for a pass that begins after they asked."""
+class _ForcedCollection:
+    """A caller that waits for the next forced collection."""
 
     asked_by: str
     answer: CollectedAnswer | NotAnswered = _NOT_YET
@@ -70,7 +68,7 @@ class _Demand:
 
 
 class GarbageMetrics:
-    """What is counted, over all terms."""
+    """The garbage counters, kept across terms."""
 
     def __init__(self, metrics: Metrics) -> None:
         self.passes = metrics.counter(
@@ -89,12 +87,12 @@ class GarbageMetrics:
 
 
 class GarbageCollector(LeaderService):
-    """Removes what is over and old enough: every few minutes, and at once when asked."""
+    """Collects garbage every `gc_interval_s`, and on request."""
 
     def __init__(self, term: LeaderTerm, metrics: GarbageMetrics) -> None:
         super().__init__(term)
         self._metrics = metrics
-        self._demands: list[_Demand] = []
+        self._demands: list[_ForcedCollection] = []
         self._due_s = term.clock.monotonic_s() + term.config.gc_interval_s
 
     @override
@@ -103,7 +101,6 @@ class GarbageCollector(LeaderService):
 
     @override
     async def look(self) -> float:
-        """Make a pass because it is time for one, or because somebody asks."""
         clock = self._term.clock
         if self._demands:
             await self._serve()
@@ -121,10 +118,10 @@ class GarbageCollector(LeaderService):
                 demand.settle(NotAnswered(TERM_OVER, may_apply=False))
 
     async def collect_now(self, question: CollectNow) -> CollectedAnswer | NotAnswered:
-        """Have a pass made, and say whether it came to its end while the caller waits."""
+        """Force a collection, and wait up to `ANSWER_S_MAX` for its end."""
         if len(self._demands) >= DEMANDS_MAX:
             return NotAnswered(TOO_MANY, may_apply=False)
-        demand = _Demand(question.asked_by)
+        demand = _ForcedCollection(question.asked_by)
         self._demands.append(demand)
         self.wake()
         clock = self._term.clock
@@ -136,7 +133,7 @@ class GarbageCollector(LeaderService):
         return demand.answer
 
     async def _serve(self) -> None:
-        """Make one pass for all who ask."""
+        """Run one forced collection for all waiting callers."""
         demands, self._demands = self._demands, []
         answer: CollectedAnswer | NotAnswered = NotAnswered(TERM_OVER, may_apply=True)
         try:
@@ -168,7 +165,7 @@ class GarbageCollector(LeaderService):
     async def _remove_batch(
         self, ages: Ages, asked_by: str, counts: dict[str, int]
     ) -> bool:
-        """Say whether there was something, and there may be more."""
+        """Remove one batch; say whether to try another."""
         clock = self._term.clock
         began_s = clock.monotonic_s()
         state = self._term.view.state()
@@ -185,7 +182,7 @@ class GarbageCollector(LeaderService):
             counts[kind] += count
             self._metrics.collected.add(count, label=kind)
         await clock.sleep(max(REST_S_MIN, clock.monotonic_s() - began_s))
-        # Where all of it had a use again meanwhile, it is left to the next pass.
+        # If nothing could be removed after all, leave it to the next pass.
         return outcome.index != 0
 
 
@@ -211,11 +208,11 @@ def _removed(state: State, command: CollectGarbage) -> tuple[int, ...]:
 
 
 REST_S: Final = 0.02
-"""Between two entries, so that others have their turn."""
+"""The pause between two batches of expired tokens."""
 
 
 class TokenExpiry(LeaderService):
-    """Removes tokens whose time is over, every few minutes: they allow nothing already."""
+    """Removes expired tokens every `gc_interval_s`; they are already rejected before."""
 
     def __init__(self, term: LeaderTerm, metrics: GarbageMetrics) -> None:
         super().__init__(term)
@@ -227,13 +224,13 @@ class TokenExpiry(LeaderService):
 
     @override
     async def look(self) -> float:
-        """Remove all that there are; what fails is left for the next time."""
+        """Remove all expired tokens; what fails is left for the next pass."""
         while await self._remove_some():
             await self._term.clock.sleep(REST_S)
         return self._term.config.gc_interval_s
 
     async def _remove_some(self) -> bool:
-        """Say whether there were any, so that there may be more."""
+        """Remove one batch; say whether to try another."""
         now_ns = self.trusted_now_ns()
         accessor_ids = expired_accessors(self._term.view.state(), now_ns)
         if not accessor_ids:
@@ -284,16 +281,14 @@ class KeyExpiry(LeaderService):
 
 LOOK_S: Final = 10.0
 SILENT_LOOKS_MAX: Final = 9
-"""After so many in a row without a new piece it is given up. Together they are longer than
-the longest `propose_timeout_s`, within which whoever still restores adds the next one."""
+"""Checks without a new piece before a restore is abandoned. Together they exceed the
+longest `propose_timeout_s`, within which a live restore adds a piece."""
 
 
 class RestoreExpiry(LeaderService):
-    """Abandons restores that nobody goes on with.
+    """Abandons stalled restores, which block snapshots and log compaction.
 
-    While a restore is under way no server can write a snapshot, and no log becomes shorter.
-    The server that began it may have ended. Looks are counted and not seconds: while this
-    process stands still, nobody can add a piece.
+    It counts checks, not seconds: no piece can be added while this process is paused.
     """
 
     def __init__(self, term: LeaderTerm) -> None:
@@ -307,7 +302,6 @@ class RestoreExpiry(LeaderService):
 
     @override
     async def look(self) -> float:
-        """Give a restore up that has got no further for too long."""
         restore = self._term.view.state().restore
         if not isinstance(restore, StagedRestore):
             self._seen = None
@@ -339,7 +333,7 @@ class RestoreExpiry(LeaderService):
 
 LOOK_S_MIN: Final = 0.2
 LOOK_S_MAX: Final = 1.0
-"""How long at most until it shows that everyone knows a newer version: writes wait for it."""
+"""The longest interval between version checks: some writes wait for the new version."""
 
 
 class VersionRaiser(LeaderService):
@@ -360,11 +354,7 @@ class VersionRaiser(LeaderService):
 
     @override
     async def look(self) -> float:
-        """Raise the version if that can be done.
-
-        In the first seconds of a cluster, when its servers come to know each other, it is
-        looked more often.
-        """
+        """Raise the version if possible; check more often at first, while peers connect."""
         version = min(self._known_version(), LATEST_VERSION)
         if self._term.view.state().version < version:
             command = RaiseVersion(
@@ -380,21 +370,20 @@ class VersionRaiser(LeaderService):
 
 RESET_FILE: Final = "acl-bootstrap-reset"
 DIGITS_MAX: Final = 20
-"""Of a number: no index has more."""
+"""The digits of the largest index."""
 
 ReadFile = Callable[[str], bytes | None]
 
 
 def no_file(_: str) -> None:
-    """Find nothing: for a server without a directory that anybody writes to."""
+    """Read no file: for a server without a data directory."""
 
 
 class ResetFile:
-    """The file with which an operator lets ACLs be bootstrapped once more.
+    """The file with which an operator allows another ACL bootstrap.
 
-    Who has lost every management token writes the number that a bootstrap complains of
-    into `acl-bootstrap-reset` in the leader's data directory. It may be there at any time,
-    and is read anew for each bootstrap.
+    After losing every management token, write the reset index from the bootstrap error into
+    `acl-bootstrap-reset` in the leader's data directory. It is read for each bootstrap.
     """
 
     def __init__(self, read_file: ReadFile) -> None:
@@ -405,13 +394,13 @@ class ResetFile:
         try:
             content = self._read_file(RESET_FILE)
         except JournalError:
-            # Not ours, and so no reason to stop: whatever is there, it is no number.
+            # An unreadable file of the operator's is no reason to stop the server.
             content = None
         return ResetFileAnswer(parse_reset_index(content))
 
 
 def parse_reset_index(content: bytes | None) -> int:
-    """Return the number that a file holds, 0 of one that holds none."""
+    """Return the number in the file's content, 0 if it is not a number."""
     digits = (content or b"").strip()
     if len(digits) > DIGITS_MAX or not digits.isdigit():
         return 0

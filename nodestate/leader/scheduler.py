@@ -1,12 +1,8 @@
-"""Has evaluations looked at, and what they come to written.
+"""The evaluation broker, blocked evaluations, and the scheduler's workers.
 
-One task follows the state: it hands new evaluations to the broker, has those that wait
-for room looked at again when there may be some, and ends those that were delivered too
-often. A few others each take an evaluation at a time, plan in slices, and propose. A plan
-is checked where it is applied, so that they need not know of each other.
-
-All of it is made anew from the state by each leader, and nothing is written while
-nothing happens.
+One task feeds new and unblocked evaluations to the broker. Each worker takes one, plans in
+slices, and proposes. Plans are checked when applied, so workers need no coordination. Every
+leader rebuilds all this from the state.
 """
 
 import asyncio
@@ -48,15 +44,14 @@ from nodestate.ports import Metrics
 from nodestate.watch import WatchKey, table_key
 
 _Place = tuple[JobKey, str]
-"""What has one evaluation waiting: a job, and of a system job the node it waits for."""
+"""What has at most one blocked evaluation: a job, and for a system job a node id."""
 
 
 class BlockedEvaluations:
-    """The evaluations that wait for room.
+    """The evaluations that wait for capacity.
 
-    Each was looked at in the state of some index, with too little room, and is looked at
-    again once there may be more since that index. Comparing indexes misses nothing that
-    changes between the look and the wait.
+    One is unblocked when capacity may have been freed after its `snapshot_index`. Comparing
+    indexes also catches changes between planning and blocking.
     """
 
     def __init__(self) -> None:
@@ -69,40 +64,38 @@ class BlockedEvaluations:
         return any(one.id == eval_id for one in self._waiting.values())
 
     def seen_index(self) -> int:
-        """Return the lowest index that one of them has seen, 0 if none waits."""
+        """Return the lowest `snapshot_index`, 0 if nothing is blocked."""
         return min((one.snapshot_index for one in self._waiting.values()), default=0)
 
     def block(self, evaluation: Evaluation) -> Evaluation | None:
-        """Have an evaluation wait; return the one that need not any more, if there is one.
+        """Track an evaluation; return the duplicate that gives way, if any.
 
-        Of two for one place the one that knows more stays, the newcomer if they know the
-        same.
+        Of two for one place, the one with the later index stays; on a tie, the new one.
         """
         place = evaluation.job_key, evaluation.node_id
         known = self._waiting.get(place)
         if known is None or known.id == evaluation.id:
             self._waiting[place] = evaluation
             return None
-        if _age(evaluation) < _age(known):
+        if _latest_index(evaluation) < _latest_index(known):
             return evaluation
         self._waiting[place] = evaluation
         return known
 
     def untrack(self, eval_ids: Iterable[str]) -> None:
-        """Forget evaluations that wait no more."""
         gone = set(eval_ids)
         self._waiting = {
             place: one for place, one in self._waiting.items() if one.id not in gone
         }
 
     def waiting(self) -> list[Evaluation]:
-        """Return all that wait, the oldest first."""
+        """Return all blocked evaluations, the oldest first."""
         return sorted(self._waiting.values(), key=_order)
 
     def unblock(self, vacancies: Vacancies) -> list[Evaluation]:
-        """Take out those that are worth another look, the oldest first.
+        """Remove and return those for which capacity may have been freed, the oldest first.
 
-        A system job's waits for its own node, any other for whichever has room.
+        A system job's evaluation waits for its own node only.
         """
         return self._take(
             one
@@ -111,7 +104,7 @@ class BlockedEvaluations:
         )
 
     def unblock_failed(self) -> list[Evaluation]:
-        """Take out those that found room and lost it to others again and again."""
+        """Remove and return those that were blocked by repeated plan conflicts."""
         return self._take(
             one
             for one in self._waiting.values()
@@ -124,7 +117,7 @@ class BlockedEvaluations:
         return taken
 
 
-def _age(evaluation: Evaluation) -> int:
+def _latest_index(evaluation: Evaluation) -> int:
     return max(evaluation.create_index, evaluation.snapshot_index)
 
 
@@ -151,11 +144,11 @@ TOKEN_MISMATCH: Final = "Token does not match for Evaluation ID"  # noqa: S105  
 
 
 class DeliveryError(NodestateError):
-    """What is said of a delivery is not so: unknown, over, or somebody else's."""
+    """The evaluation is not outstanding, or the token does not match."""
 
 
 class Delivery(NamedTuple):
-    """An evaluation in somebody's hands; the token proves whose."""
+    """A dequeued evaluation, and the token needed to ack or nack it."""
 
     evaluation: Evaluation
     token: str
@@ -163,7 +156,7 @@ class Delivery(NamedTuple):
 
 @dataclass(slots=True)
 class _Outstanding:
-    """A delivery; `due_s` is when it is taken back, `None` while its time stands still."""
+    """An unacknowledged delivery; it times out at `due_s`, which is `None` while paused."""
 
     evaluation: Evaluation
     token: str
@@ -176,12 +169,11 @@ _Ready = tuple[int, int, str]
 
 
 class EvaluationBroker:
-    """A queue of evaluations: which one a scheduler looks at next.
+    """A priority queue of evaluations, with at most one ready or outstanding per job.
 
-    Of one job at most one evaluation is ready or being looked at; later ones wait for it.
-    Whoever takes one has to say in good time that it is done (`ack`) or that it was in vain
-    (`nack`). What is neither is delivered again, and what has been delivered too often goes
-    to `FAILED_QUEUE`. There are no timers here: time passes when somebody asks.
+    A worker answers a delivery with `ack` or `nack`. After a nack or a timeout it is
+    delivered again, and after `DELIVERIES_MAX` it goes to `FAILED_QUEUE`. There are no
+    timers: calls check the clock.
     """
 
     def __init__(self, clock: Clock, ids: IdSource) -> None:
@@ -197,26 +189,23 @@ class EvaluationBroker:
         self._scheduled: list[tuple[int, int, str]] = []  # by the wall clock
 
     def __len__(self) -> int:
-        """Return how many evaluations are known, whatever they wait for."""
         return len(self._evaluations)
 
     def __contains__(self, eval_id: str) -> bool:
-        """Say whether the evaluation is known."""
         return eval_id in self._evaluations
 
     def ready_count(self) -> int:
-        """Return how many could be taken now."""
+        """Return how many could be dequeued now."""
         return sum(
             len(queue) for name, queue in self._ready.items() if name != FAILED_QUEUE
         )
 
-    # Coming
+    # Enqueueing
 
     def enqueue(self, evaluation: Evaluation, *, token: str = "") -> None:
-        """Take an evaluation in; one that is known already stays as it is.
+        """Add an evaluation, unless it is known already.
 
-        Unless `token` says that the caller has it in hand: then it comes again after its
-        `ack`, and is dropped with a `nack`.
+        With the `token` of its outstanding delivery, it is enqueued again after the `ack`.
         """
         known = self._outstanding.get(evaluation.id)
         if evaluation.id in self._evaluations:
@@ -253,14 +242,11 @@ class EvaluationBroker:
         entry = (-evaluation.priority, evaluation.create_index, evaluation.id)
         heapq.heappush(self._ready.setdefault(queue, []), entry)
 
-    # Going
+    # Delivery
 
     def dequeue(self, queues: Sequence[str] = QUEUES) -> Delivery | None:
-        """Take the evaluation that is to be looked at next, `None` if there is none.
-
-        Of several queues with something of the same priority, chance decides.
-        """
-        self._pass_time()
+        """Deliver the evaluation with the highest priority; ties between queues are random."""
+        self._handle_due()
         heads = [
             (self._ready[name][0][0], name) for name in queues if self._ready.get(name)
         ]
@@ -278,11 +264,11 @@ class EvaluationBroker:
         return delivery
 
     def ack(self, eval_id: str, token: str) -> None:
-        """Let go of an evaluation that is done; the next one of its job has its turn.
+        """Finish a delivery, and admit the job's next evaluation.
 
-        Raises `DeliveryError` if it is not in the hands of whoever has the token.
+        Raises `DeliveryError` if it is not outstanding under this token.
         """
-        outstanding = self._take_back(eval_id, token)
+        outstanding = self._end_delivery(eval_id, token)
         self._forget(outstanding.evaluation)
         if outstanding.requeued is not None:
             self.enqueue(outstanding.requeued)
@@ -302,13 +288,10 @@ class EvaluationBroker:
             self._admit(self._evaluations[next_id])
 
     def nack(self, eval_id: str, token: str) -> None:
-        """Have an evaluation delivered again after a while, or not once too often.
+        """Redeliver after a delay; the job's later ones keep waiting. Errors as for `ack`."""
+        self._redeliver(self._end_delivery(eval_id, token).evaluation)
 
-        Its job's later ones keep waiting for it. Errors as for `ack`.
-        """
-        self._return(self._take_back(eval_id, token).evaluation)
-
-    def _return(self, evaluation: Evaluation) -> None:
+    def _redeliver(self, evaluation: Evaluation) -> None:
         count = self._delivery_counts.get(evaluation.id, 0)
         if count >= DELIVERIES_MAX:
             self._make_ready(FAILED_QUEUE, evaluation)
@@ -317,8 +300,8 @@ class EvaluationBroker:
         else:
             self._park(evaluation, LATER_DELAY_S * (count - 1))
 
-    def _take_back(self, eval_id: str, token: str) -> _Outstanding:
-        self._pass_time()
+    def _end_delivery(self, eval_id: str, token: str) -> _Outstanding:
+        self._handle_due()
         outstanding = self._held(eval_id, token)
         del self._outstanding[eval_id]
         return outstanding
@@ -331,27 +314,27 @@ class EvaluationBroker:
             raise DeliveryError(TOKEN_MISMATCH)
         return outstanding
 
-    # Being looked at
+    # Outstanding deliveries
 
     def reset(self, eval_id: str, token: str) -> None:
-        """Give whoever has it the whole time again. Errors as for `ack`."""
-        self._pass_time()
+        """Restart the nack timeout. Errors as for `ack`."""
+        self._handle_due()
         due_s = self._clock.monotonic_s() + NACK_TIMEOUT_S
         self._held(eval_id, token).due_s = due_s
 
     def pause(self, eval_id: str, token: str) -> None:
-        """Let its time stand still until `reset`: others are at work on it."""
-        self._pass_time()
+        """Suspend the nack timeout until `reset`."""
+        self._handle_due()
         self._held(eval_id, token).due_s = None
 
     def take_superseded(
         self, job_key: JobKey, *, is_deployed: bool = False
     ) -> list[Evaluation]:
-        """Take out what waits in vain: a later one of the job waits behind it.
+        """Remove and return a job's waiting evaluations, but for the newest.
 
-        Whoever looks at a job looks at all of it, so that the newest alone is enough.
-        One that was made for a time of its own is asked for by name, and stays. So does
-        a change of a job with deployments: its client learns from it which one to follow.
+        Each evaluation covers the whole job, so the newest is enough. Delayed ones stay,
+        since allocations refer to them. So do registrations and scalings of a job with
+        deployments: their clients learn from them which deployment to follow.
         """
         staying = {Trigger.ROLLING_UPDATE}
         if is_deployed:
@@ -374,7 +357,7 @@ class EvaluationBroker:
     # Time
 
     def seconds_until_due(self) -> float | None:
-        """Return after how long time alone will change something, `None` for never."""
+        """Return the time until the next timeout or delay ends, `None` if there is none."""
         now_s, now_ns = self._clock.monotonic_s(), self._clock.now_ns()
         due = [
             one.due_s - now_s
@@ -387,8 +370,8 @@ class EvaluationBroker:
             due.append((self._scheduled[0][0] - now_ns) / NANOSECONDS)
         return max(0.0, min(due)) if due else None
 
-    def _pass_time(self) -> None:
-        """Let what came due since the last time happen."""
+    def _handle_due(self) -> None:
+        """Handle the timeouts and delays that have ended."""
         now_s, now_ns = self._clock.monotonic_s(), self._clock.now_ns()
         late = [
             one
@@ -397,7 +380,7 @@ class EvaluationBroker:
         ]
         for outstanding in late:
             del self._outstanding[outstanding.evaluation.id]
-            self._return(outstanding.evaluation)
+            self._redeliver(outstanding.evaluation)
         while self._parked and self._parked[0][0] <= now_s:
             *_, eval_id = heapq.heappop(self._parked)
             self._admit(self._evaluations[eval_id])
@@ -407,9 +390,9 @@ class EvaluationBroker:
 
 
 WORKERS: Final = 4
-"""How many evaluations are looked at at a time: while one waits for the log, others plan."""
+"""Concurrent evaluations: while one waits for the log, others plan."""
 FOLLOW_REST_S: Final = 0.25
-"""How long many changes that may have made room are gathered."""
+"""How long capacity changes are batched before evaluations are unblocked."""
 UNBLOCK_FAILED_S: Final = 60.0
 IDLE_S_MAX: Final = 60.0
 FAILED_FOLLOW_UP_S: Final = 60.0
@@ -420,7 +403,7 @@ SUPERSEDED: Final = "canceled after more recent eval was processed"
 
 
 class SchedulerMetrics:
-    """What is counted, over all terms."""
+    """The scheduler's counters, kept across terms."""
 
     def __init__(self, metrics: Metrics) -> None:
         self.evaluations = metrics.counter(
@@ -438,7 +421,7 @@ class SchedulerMetrics:
 
 
 class _StaleError(Exception):
-    """The evaluation has changed under whoever looked at it."""
+    """The evaluation changed while a worker was processing it."""
 
 
 class Scheduler(LeaderService):
@@ -458,11 +441,10 @@ class Scheduler(LeaderService):
         self._ready = ReadyNodes()
 
     def evaluation_count(self) -> int:
-        """Return how many evaluations are known that are not over and not blocked."""
+        """Return the number of evaluations in the broker."""
         return len(self._broker)
 
     def blocked_count(self) -> int:
-        """Return how many evaluations wait for room."""
         return len(self._blocked)
 
     # Following the state
@@ -480,12 +462,12 @@ class Scheduler(LeaderService):
         had_blocked = len(self._blocked) > 0
         self._take_new()
         is_done = await self._end_failed()
-        await self._find_room()
+        await self._unblock()
         if not is_done:
             return None
         self._is_ready.set()
         if len(self._blocked) and not had_blocked:
-            # Somebody needs room now, so that more is watched.
+            # Run again, now also watching nodes and allocations.
             return 0.0
         now_s = self._term.clock.monotonic_s()
         rest_s = min(IDLE_S_MAX, max(0.0, self._unblock_at_s - now_s))
@@ -496,13 +478,13 @@ class Scheduler(LeaderService):
     async def rest(self, rest_s: float) -> None:
         await super().rest(rest_s)
         if len(self._blocked):
-            await self._gather()
+            await self._batch_capacity_changes()
 
     def _take_new(self) -> None:
-        """Take in the evaluations that have been made since the last time.
+        """Add the evaluations created since the last call.
 
-        A table keeps its records in the order in which they came; only one that has just
-        been loaded, with a snapshot, is in another.
+        The table is in creation order, except after a snapshot was loaded; then all are
+        scanned.
         """
         state = self._term.view.state()
         is_first = state.evaluations is not self._followed
@@ -519,8 +501,8 @@ class Scheduler(LeaderService):
             self._take_in(evaluation, is_first=is_first)
 
     def _take_in(self, evaluation: Evaluation, *, is_first: bool) -> None:
-        # Whatever waits is looked at once by each new leader: its predecessor may have
-        # found that there is room, and not come to it.
+        # A new leader runs each blocked evaluation once: its predecessor may have unblocked
+        # it without finishing it.
         if evaluation.is_blocked and not is_first:
             self._block(evaluation)
         else:
@@ -533,8 +515,8 @@ class Scheduler(LeaderService):
                 self._broker.enqueue(duplicate)
         self._room_index = -1
 
-    async def _find_room(self) -> None:
-        """Have those that wait looked at again if there may be room for them."""
+    async def _unblock(self) -> None:
+        """Unblock the evaluations for which capacity may have been freed."""
         self._blocked.untrack(
             one.id for one in self._blocked.waiting() if self._stored(one) is None
         )
@@ -546,7 +528,7 @@ class Scheduler(LeaderService):
         index = max(state.table_index(NODES), state.table_index(ALLOCATIONS))
         if not len(self._blocked) or index <= self._room_index:
             return
-        # Said before the search: who comes to wait during it has another one made.
+        # Set before the search, so that `_block` can reset it meanwhile.
         self._room_index = index
         work = find_vacancies(state, self._blocked.seen_index())
         vacancies = await in_slices(work, self._term.clock)
@@ -559,7 +541,7 @@ class Scheduler(LeaderService):
                 self._broker.enqueue(stored)
 
     async def _end_failed(self) -> bool:
-        """End what has been delivered too often, and have it looked at later."""
+        """Fail evaluations at their delivery limit, each with a delayed follow-up."""
         while (delivery := self._broker.dequeue((FAILED_QUEUE,))) is not None:
             stored = self._stored(delivery.evaluation)
             if stored is not None and not await self._fail(stored):
@@ -596,8 +578,8 @@ class Scheduler(LeaderService):
             return False
         return True
 
-    async def _gather(self) -> None:
-        """Let changes that may have made room gather; new evaluations need not wait."""
+    async def _batch_capacity_changes(self) -> None:
+        """Wait up to 250 ms for more capacity changes, unless a new evaluation arrives."""
         until_s = self._term.clock.monotonic_s() + FOLLOW_REST_S
         state = self._term.view.state()
         index = state.table_index(EVALUATIONS)
@@ -606,10 +588,10 @@ class Scheduler(LeaderService):
                 return
             await self._term.clock.sleep(FOLLOW_REST_S / 10)
 
-    # Looking at evaluations
+    # Workers
 
     async def work(self) -> None:
-        """Look at one evaluation after the other, for ever, unless operators have it paused."""
+        """Process evaluations until cancelled, except while the broker is paused."""
         while True:
             is_paused = self._term.view.state().scheduler.pause_eval_broker
             delivery = None if is_paused else self._broker.dequeue()
@@ -618,7 +600,7 @@ class Scheduler(LeaderService):
                 await self._is_ready.wait()
                 continue
             try:
-                await self._look_at(delivery)
+                await self._process(delivery)
             except (NoLeaderError, OutcomeUnknownError, _StaleError) as error:
                 self._logger.warning(
                     "evaluation not ended",
@@ -632,10 +614,10 @@ class Scheduler(LeaderService):
                     "evaluation failed", eval_id=delivery.evaluation.id
                 )
                 self._nack(delivery)
-            # A look may have had to wait for nothing, and the next one neither.
+            # Yield to the event loop: an evaluation may finish without ever waiting.
             await self._term.clock.sleep(0)
 
-    async def _look_at(self, delivery: Delivery) -> None:
+    async def _process(self, delivery: Delivery) -> None:
         stored = self._stored(delivery.evaluation)
         if stored is None:
             self._ack(delivery)
@@ -659,10 +641,10 @@ class Scheduler(LeaderService):
         await self._cancel(superseded)
 
     async def _schedule(self, stored: Evaluation, delivery: Delivery) -> Ending:
-        """Plan until there is nothing left to plan, and write what it has come to."""
+        """Propose plans until none is needed, then write the evaluation's result."""
         scheduling = Scheduling(stored, self._ready)
         while scheduling.is_open:
-            # A look at much takes as long as it takes: begun again it would never end.
+            # No timeout while planning: a large job would be redelivered for ever.
             self._broker.pause(stored.id, delivery.token)
             index, state = self._newest()
             work = scheduling.look(state, index, self._term.clock.now_ns())
@@ -676,7 +658,7 @@ class Scheduler(LeaderService):
         return ending
 
     def _is_duplicate(self, stored: Evaluation) -> bool:
-        """Say whether an evaluation that waited need not: another one of its job does."""
+        """Say whether it is blocked, and a newer blocked one has the same job and node."""
         return stored.is_blocked and any(
             one.id != stored.id
             and one.is_blocked
@@ -700,14 +682,14 @@ class Scheduler(LeaderService):
         scheduling.take(outcome.plan)
 
     async def _cancel(self, superseded: list[Evaluation]) -> None:
-        """End evaluations that have waited in vain, with one entry for many."""
+        """Cancel superseded evaluations, in batches."""
         for batch in in_batches(
             self._cancellations(superseded), CHANGES_PER_COMMAND_MAX
         ):
             try:
                 await self._write(batch, is_atomic=False)
             except (NoLeaderError, OutcomeUnknownError) as error:
-                # They are over if the entry comes after all; if not, they are looked at.
+                # Enqueue them again; workers skip them if the entry is applied after all.
                 self._logger.warning("evaluations not canceled", error=str(error))
                 self._enqueue_all([one.evaluation for one in batch])
             else:
@@ -724,15 +706,15 @@ class Scheduler(LeaderService):
                 )
                 yield EvaluationChange(ended, stored.modify_index)
 
-    # What both need
+    # Shared by the feeding task and the workers
 
     def _stored(self, evaluation: Evaluation) -> Evaluation | None:
-        """Return an evaluation as it is now, `None` if it is over or gone."""
+        """Return the current record, `None` if it is terminal or gone."""
         stored = self._term.view.state().evaluations.get(evaluation.id)
         return None if stored is None or stored.is_terminal else stored
 
     def _newest(self) -> tuple[int, State]:
-        """Return a state that stays as it is, and the index of its last entry."""
+        """Return the applied index, and a copy of the state at that index."""
         index = self._term.view.applied_index()
         if self._snapshot is None or self._snapshot[0] != index:
             self._snapshot = index, self._term.view.state().shallow_copy()
@@ -764,6 +746,6 @@ class Scheduler(LeaderService):
         try:
             settle(delivery.evaluation.id, delivery.token)
         except DeliveryError as error:
-            # It took so long that it was taken back; what it wrote counts all the same.
+            # The delivery timed out; what the worker wrote still counts.
             self._logger.warning("delivery is over", error=str(error))
         self._is_ready.set()

@@ -40,7 +40,7 @@ from nodestate.watch import Watch
 SERVICE_FAILED: Final = "leader service failed"
 NOT_LEADER: Final = "failed to reset heartbeat since server is not leader"
 
-# mypy knows no type of which a union is a value.
+# mypy does not accept a union as a `type[T]`.
 _QUESTION: Final[msgspec.msgpack.Decoder[Question]] = msgpack_decoder(Question)  # type: ignore[arg-type]
 
 
@@ -62,9 +62,10 @@ class LeaderServices:
         known_version: Callable[[], int],
         read_file: Callable[[str], bytes | None] = no_file,
     ) -> None:
-        """Ask `known_version` which state every member knows the rules of.
+        """Set up the services without starting them.
 
-        `read_file` is for what an operator puts into the data directory.
+        `known_version` returns the highest state version that all members know. `read_file`
+        reads an operator's file from the data directory.
         """
         self._config = config
         self._known_version = known_version
@@ -112,7 +113,7 @@ class LeaderServices:
                 await self._is_changed.wait()
 
     def answer_at_once(self, question: bytes) -> bytes | None:
-        """Answer what needs no waiting, as most heartbeats; the rest is for `answer`."""
+        """Answer without waiting, as for most heartbeats; `None` if `answer` is needed."""
         heartbeats = self._heartbeats
         if heartbeats is None or not self._is_term_on():
             return None
@@ -188,7 +189,7 @@ class LeaderServices:
                     },
                 }
                 tasks = [
-                    group.create_task(_keep_up(term, name, run), name=name)
+                    group.create_task(_supervise(term, name, run), name=name)
                     for name, run in services.items()
                 ]
                 await self._wait_until_over()
@@ -220,13 +221,13 @@ class LeaderServices:
         return self._heartbeats.timer_count() if self._heartbeats is not None else 0
 
 
-async def _keep_up(
+async def _supervise(
     term: LeaderTerm, name: str, run: Callable[[], Awaitable[None]]
 ) -> None:
-    """Run a service until it is cancelled, again and again if it fails.
+    """Run a service until it is cancelled, and restart it after an exception.
 
-    What it fails over is in the state: to end for it would be to end every server, one
-    after the other, as each comes to lead.
+    The cause is probably in the state, so stopping would bring down each new leader in
+    turn.
     """
     failure_count = 0
     while True:

@@ -23,7 +23,7 @@ CLOCK_DISTRUST_S: Final = 3600.0
 
 @dataclass(frozen=True, kw_only=True, slots=True)
 class LeaderTerm:
-    """One term in which this server leads, and the means to use it."""
+    """One term of leadership, and the dependencies of its services."""
 
     number: int
     config: ServerConfig
@@ -44,17 +44,16 @@ class LeaderTerm:
         )
 
     async def pause(self, failure_count: int) -> None:
-        """Wait after the so-manieth failure in a row: longer each time, within bounds."""
+        """Back off exponentially, with jitter, after `failure_count` failures in a row."""
         doublings = min(failure_count - 1, 16)  # far past the longest pause
         longest_s = min(PAUSE_S_MIN * 2**doublings, PAUSE_S_MAX)
         await self.clock.sleep(longest_s * (1 + self.ids.jitter()) / 2)
 
 
 class LeaderService:
-    """Looks at what there is to do, does it, and waits; for one term.
+    """A loop for one term: `look` for work, then wait for a change or a timeout.
 
-    Each look goes by the state as it is then, so that nothing depends on having seen every
-    change, and a new leader just goes on.
+    Each pass reads the current state, so no change has to be observed as it happens.
     """
 
     def __init__(self, term: LeaderTerm) -> None:
@@ -84,25 +83,21 @@ class LeaderService:
         return now_ns
 
     def first_look_s(self) -> float:
-        """Return after how many seconds of the term the first look is due."""
+        """Return the delay before the first pass."""
         return 0.0
 
     def watched(self) -> tuple[WatchKey, ...]:
-        """Return the keys that call for another look when they are touched."""
+        """Return the keys whose change starts another pass."""
         return ()
 
     async def look(self) -> float | None:
-        """Do what there is to do, and return in how many seconds to look again, if not woken.
-
-        `None` says that it failed: the next look comes after a pause, a longer one each time.
-        """
+        """Do one pass; return the seconds until the next, or `None` to retry with back-off."""
         raise NotImplementedError
 
     async def run(self) -> None:
-        """Look again and again, for ever."""
         first_rest_s = self.first_look_s()
         while True:
-            # Whatever changes from here on is seen by this look, or calls for the next one.
+            # Watch before reading, so that no change is missed.
             with self._term.watch.waiter(*self.watched()) as self._waiter:
                 rest_s, first_rest_s = first_rest_s or await self.look(), 0.0
                 if rest_s is None:
@@ -114,7 +109,7 @@ class LeaderService:
                     await self.rest(rest_s)
 
     async def rest(self, rest_s: float) -> None:
-        """Wait until woken, at most for so long."""
+        """Wait until woken, at most `rest_s`."""
         assert self._waiter is not None
         timer = self._term.clock.call_later(rest_s, self.wake)
         try:
@@ -123,14 +118,14 @@ class LeaderService:
             timer.cancel()
 
     def wake(self) -> None:
-        """Have it look again now."""
+        """Start the next pass now."""
         if self._waiter is not None:
             self._waiter.wake()
 
     async def try_to_propose(
         self, command: Command, failure: str, **details: object
     ) -> Outcome | None:
-        """Propose; if that fails, log `failure` and return `None`: a later look does it."""
+        """Propose; on failure log `failure` and return `None`, for a later pass to retry."""
         try:
             return await self._term.propose(command)
         except (NoLeaderError, OutcomeUnknownError) as error:

@@ -1,18 +1,16 @@
-"""The data that everything else is about: records, commands, events and outcomes.
+"""Records, commands, events and outcomes, and the rules for a valid job.
 
-A record is a frozen struct, declared once, in snake_case; `text.nomad_name` gives each
-field the spelling that Nomad's JSON has, and what the API sends for a record is the
-record itself. Records are `gc=False`: they are trees without cycles, and a collector that
-walks a hundred thousand of them stalls the loop.
+A record is a frozen struct with snake_case fields; `text.nomad_name` gives each field its
+name in Nomad's JSON. Records are `gc=False`: they have no cycles, and a garbage collector
+that walks a hundred thousand of them stalls the event loop.
 
-This package has data and no behaviour. A record may have properties that look at nothing
-but itself. It knows neither the state nor how anything here is stored or sent.
+Nothing here knows the state, or how records are stored and sent.
 
-Three unions hang together: a `Command` is what was asked for and what enters the log; the
-`Event`s are what followed from it; an `Outcome` is what whoever asked is told. Commands
-and events are written to disk by their tag, so a tag and the meaning of a field are for
-ever: new fields have defaults that mean what old entries meant.
+A `Command` is a request that enters the log, `Event`s are the changes that follow from it,
+and an `Outcome` is the answer to the caller. Commands and events are stored by their tag,
+so a tag and the meaning of a field never change. A new field has a default that means what
+old entries meant.
 
-Points in time are Unix nanoseconds (`Timestamp` where they are sent), durations are
-nanoseconds, nothing stored is a float.
+Times are Unix nanoseconds (`Timestamp` where they are sent as text), and durations are
+nanoseconds.
 """

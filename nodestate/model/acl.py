@@ -1,12 +1,8 @@
-"""The records of ACLs: policies, tokens, roles, and that ACLs were bootstrapped.
+"""ACL records: policies, tokens, roles and the bootstrap. Hashes are the same as Nomad's.
 
-A token's SecretID is in none of them. It is kept beside the tokens, since Nomad's clients
-read it back (`GET /v1/acl/token/:accessor`), so that what is listed, sent as an event or
-written down by mistake is a token without its secret. Wherever it has to go, it goes as a
-`nodestate.secret.Secret`: MessagePack (the log, snapshots) has it, JSON and `repr` do not.
-
-Hashes are Nomad's: equal on two clusters for equal fields, and different when one of them
-has been changed.
+A token's SecretID is stored beside the token, so that no list, event or log line can leak
+it. It is kept at all because Nomad's clients read it back. It travels as a `Secret`, which
+MessagePack (log, snapshots) reveals, and JSON and `repr` do not.
 """
 
 import re
@@ -23,7 +19,7 @@ CLIENT: Final = "client"
 MANAGEMENT: Final = "management"
 
 ANONYMOUS_POLICY: Final = "anonymous"
-"""The policy of whoever shows no token; otherwise one like any other."""
+"""The policy for requests without a token."""
 BOOTSTRAP_NAME: Final = "Bootstrap Token"
 
 HASH_BYTES: Final = 32
@@ -57,10 +53,10 @@ class PolicyLink(Record, frozen=True, kw_only=True):
 
 
 class ACLToken(Record, frozen=True, kw_only=True):
-    """A token without its secret, under its `accessor_id`: a UUID in lower case.
+    """A token without its secret; `accessor_id` is a lower-case UUID.
 
-    `policies` and `roles` are `None` where there are none. `expiration_ttl` is what was
-    asked for, as Go writes a duration, and `expiration_time` is what counts.
+    `policies` and `roles` are `None` if empty. `expiration_ttl` is the requested duration
+    in Go's format; only `expiration_time` is enforced.
     """
 
     accessor_id: str = ""
@@ -78,11 +74,9 @@ class ACLToken(Record, frozen=True, kw_only=True):
 
     @property
     def is_management(self) -> bool:
-        """Say whether it may do everything."""
         return self.type == MANAGEMENT
 
     def is_expired(self, at_ns: int) -> bool:
-        """Say whether its time is over."""
         return 0 < self.expiration_time.ns <= at_ns
 
 
@@ -99,7 +93,7 @@ class ACLRole(Record, frozen=True, kw_only=True):
 
 
 class ACLBootstrap(Record, frozen=True, kw_only=True):
-    """That there is a first token. `modify_index` is what a reset has to name."""
+    """Records that ACLs were bootstrapped. A reset has to name its `modify_index`."""
 
     accessor_id: str = ""
     create_index: int = 0
@@ -112,20 +106,18 @@ ANONYMOUS_TOKEN: Final = ACLToken(
     type=CLIENT,
     policies=(ANONYMOUS_POLICY,),
 )
-"""Who shows no token; stored and listed nowhere."""
+"""Stands for requests without a token; never stored or listed."""
 ACLS_DISABLED_TOKEN: Final = ACLToken(
     accessor_id="acls-disabled", name="ACLs disabled token", type=CLIENT
 )
-"""Who asks where ACLs are off."""
+"""Stands for all requests while ACLs are off."""
 
 
 def policy_hash(policy: ACLPolicy) -> bytes:
-    """Return the hash of what a user wrote."""
     return _hash((policy.name, policy.description, policy.rules))
 
 
 def token_hash(token: ACLToken) -> bytes:
-    """Return the hash of what a user wrote; the secret has no part in it."""
     return _hash(
         (
             token.name,
@@ -138,7 +130,6 @@ def token_hash(token: ACLToken) -> bytes:
 
 
 def role_hash(role: ACLRole) -> bytes:
-    """Return the hash of what a user wrote."""
     return _hash((role.name, role.description, *(link.name for link in role.policies)))
 
 
@@ -147,15 +138,11 @@ def _hash(texts: Iterable[str]) -> bytes:
 
 
 def canonical_uuid(text: str) -> str | None:
-    """Return a UUID in lower case, `None` for a text that is none."""
+    """Return the UUID in lower case, `None` if the text is not a UUID."""
     lowered = text.lower()
     return lowered if _UUID.fullmatch(lowered) else None
 
 
 def secret_digest(secret: str) -> bytes:
-    """Return what a token is found by.
-
-    How long a search takes can then only tell of the digest, which nobody can choose a
-    secret by.
-    """
+    """Return the lookup key of a token: a digest, so that timing reveals no secret."""
     return sha256(secret.encode("utf-8", "surrogateescape")).digest()

@@ -109,14 +109,14 @@ def _reasons(job: Job, group: TaskGroup, task: Task | None) -> Iterator[str]:
     if restart is not None and restart.delay < 0:
         yield "the restart delay is negative"
     for service in services_of(job, group, task):
-        yield from _of_service(service)
+        yield from _validate_service(service)
     if task is not None:
-        yield from _of_task(group, task)
+        yield from _validate_task(group, task)
         for template in templates_of(task):
-            yield from _of_template(template)
+            yield from _validate_template(template)
 
 
-def _of_task(group: TaskGroup, task: Task) -> Iterator[str]:
+def _validate_task(group: TaskGroup, task: Task) -> Iterator[str]:
     if task.vault is not None:
         yield "Vault not enabled but used in the job"
     if task.resources.cores:
@@ -132,7 +132,7 @@ def _of_task(group: TaskGroup, task: Task) -> Iterator[str]:
             yield f'it mounts the undefined volume "{mount.volume}"'
 
 
-def _of_service(service: JobService) -> Iterator[str]:
+def _validate_service(service: JobService) -> Iterator[str]:
     if service.connect is not None:
         yield "Consul Connect is not supported"
     types = _CHECK_TYPES.get(service.provider)
@@ -146,7 +146,7 @@ def _of_service(service: JobService) -> Iterator[str]:
             yield "the interval and the timeout of a check must be at least 1s"
 
 
-def _of_template(template: Template) -> Iterator[str]:
+def _validate_template(template: Template) -> Iterator[str]:
     if not (template.dest_path and (template.source_path or template.embedded_tmpl)):
         yield "a template needs a destination, and a source or data"
     if template.change_mode not in ("noop", "restart", "signal", "script"):

@@ -1,8 +1,7 @@
 """An allocation: a task group of a job, placed on a node.
 
-The job itself is not in the record: `version_key` says which version of it the allocation
-runs, and the state has that for as long as there is one (`State.job_of`). The old forms
-of its resources are derived where they are shown (`resources`).
+The record does not contain the job. `version_key` names the job version that it runs, and
+the state keeps that version as long as the allocation exists (`State.job_of`).
 """
 
 from collections.abc import Callable
@@ -63,7 +62,7 @@ TASK_EVENTS_MAX: Final = 10
 
 
 class AllocatedTask(Record, frozen=True, kw_only=True):
-    """What one task has of the node; networks with the ports that were chosen."""
+    """The resources allocated to one task, with the chosen ports."""
 
     cpu: CpuResources = CpuResources()
     memory: MemoryResources = MemoryResources()
@@ -89,7 +88,7 @@ class AllocatedShared(Record, frozen=True, kw_only=True):
 
 
 class AllocatedResources(Record, frozen=True, kw_only=True):
-    """What an allocation has of its node, by task, and shared."""
+    """The resources of an allocation: those of each task, and the shared ones."""
 
     tasks: dict[str, AllocatedTask] = msgspec.field(default_factory=dict)
     shared: AllocatedShared = AllocatedShared()
@@ -100,7 +99,7 @@ class AllocatedResources(Record, frozen=True, kw_only=True):
 
 
 class NodeScore(Record, frozen=True, kw_only=True):
-    """How a node was judged: the parts, and their mean."""
+    """The scores of one node, and their mean."""
 
     node_id: str = ""
     scores: dict[str, float] = msgspec.field(default_factory=dict)
@@ -108,7 +107,7 @@ class NodeScore(Record, frozen=True, kw_only=True):
 
 
 class AllocMetric(Record, frozen=True, kw_only=True):
-    """What the search for a node went through; `allocation_time` is in ns."""
+    """Metrics of the search for a node; `allocation_time` is in ns."""
 
     nodes_evaluated: int = 0
     nodes_filtered: int = 0
@@ -160,7 +159,7 @@ class TaskEvent(Record, frozen=True, kw_only=True):
 
 
 class TaskState(Record, frozen=True, kw_only=True):
-    """How one task does: `pending`, `running` or `dead`."""
+    """The state of one task: `pending`, `running` or `dead`."""
 
     state: str = PENDING
     failed: bool = False
@@ -172,7 +171,6 @@ class TaskState(Record, frozen=True, kw_only=True):
 
     @property
     def is_successful(self) -> bool:
-        """Say whether it has ended, and well."""
         return self.state == "dead" and not self.failed
 
 
@@ -193,7 +191,7 @@ class NetworkStatus(Record, frozen=True, kw_only=True):
     dns: DNSConfig | None = None
 
 
-# Wanted by the servers
+# Set by the servers
 
 
 class AllocState(Record, frozen=True, kw_only=True):
@@ -205,7 +203,7 @@ class AllocState(Record, frozen=True, kw_only=True):
 
 
 class DesiredTransition(Record, frozen=True, kw_only=True):
-    """What a scheduler is to do with it; an unset flag says nothing."""
+    """Flags that ask the scheduler to migrate or reschedule an allocation."""
 
     migrate: bool | None = None
     reschedule: bool | None = None
@@ -275,34 +273,31 @@ class Allocation(Record, frozen=True, kw_only=True):
 
     @property
     def job_key(self) -> JobKey:
-        """Return what its job is known by."""
         return JobKey((self.namespace, self.job_id))
 
     @property
     def version_key(self) -> JobVersionKey:
-        """Return which version of its job it runs."""
         return JobVersionKey(
             self.namespace, self.job_id, self.job_create_index, self.job_version
         )
 
     @property
     def is_client_terminal(self) -> bool:
-        """Say whether the agent has reported it over, or its node is lost."""
+        """Say whether it is complete, failed or lost."""
         return self.client_status in CLIENT_TERMINAL
 
     @property
     def is_server_terminal(self) -> bool:
-        """Say whether the servers want it over; that is final."""
+        """Say whether the servers have told it to stop; that is final."""
         return self.desired_status in SERVER_TERMINAL
 
     @property
     def is_terminal(self) -> bool:
-        """Say whether either side has ended it."""
         return self.is_server_terminal or self.is_client_terminal
 
     @property
     def is_finished(self) -> bool:
-        """Say whether nothing more can come of it; a batch one ends with its agent."""
+        """Say whether it is client-terminal and, unless it is batch, server-terminal too."""
         if self.job_type is JobType.BATCH:
             return self.is_client_terminal
         return self.is_client_terminal and self.desired_status in SERVER_TERMINAL
@@ -319,19 +314,17 @@ class Allocation(Record, frozen=True, kw_only=True):
 
     @property
     def is_migrating(self) -> bool:
-        """Say whether it is marked to move."""
         return self.desired_transition.migrate is True
 
     @property
     def is_healthy(self) -> bool:
-        """Say whether its agent has found it healthy."""
         return self.deployment_status is not None and (
             self.deployment_status.healthy is True
         )
 
     @property
     def is_successful(self) -> bool:
-        """Say whether all of its tasks have ended, and well."""
+        """Say whether all its tasks have ended without failure."""
         states = self.task_states
         if not states:
             return self.client_status == COMPLETE
@@ -351,7 +344,7 @@ class ReportedAllocation(
     kw_only=True,
     omit_defaults=True,
 ):
-    """What an agent says of one allocation; it may say nothing else."""
+    """The fields of an allocation that its agent may report."""
 
     id: str
     client_status: str
@@ -361,9 +354,7 @@ class ReportedAllocation(
     network_status: NetworkStatus | None = None
 
 
-# The resources of an allocation, summed up, and in the forms of before Nomad 0.9.
-#
-# The record has the new form; both are shown.
+# Totals, and the resource formats from before Nomad 0.9, which the API still shows
 
 
 def total_cpu(resources: AllocatedResources) -> int:
@@ -422,26 +413,20 @@ def legacy_shared(resources: AllocatedResources) -> LegacyResources:
 
 def legacy_tasks(resources: AllocatedResources) -> dict[str, LegacyResources]:
     """Return `TaskResources` of an allocation."""
-    return {name: _legacy_task(task) for name, task in resources.tasks.items()}
-
-
-def _legacy_task(task: AllocatedTask) -> LegacyResources:
-    return LegacyResources(
-        cpu=task.cpu.cpu_shares,
-        memory_mb=task.memory.memory_mb,
-        networks=task.networks,
-    )
-
-
-# Whether a failure that was just reported calls for a scheduler at all.
-#
-# When the replacement is due, and whether there is one, is the scheduler's to find out.
+    return {
+        name: LegacyResources(
+            cpu=task.cpu.cpu_shares,
+            memory_mb=task.memory.memory_mb,
+            networks=task.networks,
+        )
+        for name, task in resources.tasks.items()
+    }
 
 
 def has_attempts_left(
     policy: ReschedulePolicy | None, allocation: Allocation, now_ns: int
 ) -> bool:
-    """Say whether the policy lets the allocation be replaced once more, as of `now_ns`."""
+    """Say whether the policy allows another reschedule; the scheduler decides when."""
     if policy is None:
         return False
     if policy.unlimited:

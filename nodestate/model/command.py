@@ -34,17 +34,16 @@ from nodestate.secret import Secret
 
 ANONYMOUS = "anonymous"
 AGENT_PREFIX = "client:"
-"""Before a node's id: its agent, which has shown its SecretID in place of a token."""
+"""With a node's id, the `asked_by` of an agent that showed its SecretID."""
 SERVER = "server"
 
 
 class Permit(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """From what it followed that a caller may do this: as of which indexes.
+    """The ACL indexes at which a caller's permission was checked.
 
-    `token_index` is that of the token, 0 for who has none, and for a node's agent that of
-    its node's first registration; `rules_index` is that of policies and roles. A server
-    that lags behind, or that was asked a moment before the token was taken away, can so
-    permit nothing that the log forbids.
+    `token_index` is the token's `modify_index`, 0 without a token, and the node's
+    `create_index` for an agent. `rules_index` is the index of policies and roles. If either
+    has moved the command is refused, so a lagging server cannot allow what was revoked.
     """
 
     token_index: int
@@ -52,14 +51,14 @@ class Permit(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class _Command(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
-    """What all commands carry: when it was asked, by whom, and why that was permitted.
+    """The fields of every command.
 
-    `asked_by` is a token's accessor, `anonymous`, `client:` and a node's id, or `server`.
-    Without a `permit` nobody had to be asked.
+    `asked_by` is a token's accessor, `anonymous`, `client:` with a node's id, or `server`.
+    There is no `permit` if no permission was needed.
     """
 
     since: ClassVar[int] = 0
-    """The version of the state from which on every server knows this command."""
+    """The state version that introduced this command."""
     is_of_agent: ClassVar[bool] = False
     """Whether a node's agent asks for it, with a secret that is checked when it is applied."""
 
@@ -69,15 +68,15 @@ class _Command(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
 
     @property
     def version_needed(self) -> int:
-        """Return from which version on every server knows all that this one says."""
+        """Return the lowest state version that knows the command and all fields it sets."""
         return self.since
 
 
 class Registration(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """One node as its agent sent it, checked, with its computed class.
+    """One node as its agent sent it, validated, with its computed class.
 
-    `secret_sha256` is the digest of the SecretID, which itself never enters the log. One
-    that `is_known` is of a node that is there already: nobody permitted a new one.
+    `secret_sha256` is the digest of the SecretID, which never enters the log. With
+    `is_known` the caller may only register an existing node again.
     """
 
     key: NodeKey
@@ -99,7 +98,7 @@ class RegisterNodes(_Command, frozen=True, kw_only=True, tag="node.register"):
 
 
 class UpdateNodeStatus(_Command, frozen=True, kw_only=True, tag="node.status"):
-    """Set a node's status on its agent's word."""
+    """Set a node's status as its agent reports it."""
 
     is_of_agent: ClassVar[bool] = True
 
@@ -110,14 +109,14 @@ class UpdateNodeStatus(_Command, frozen=True, kw_only=True, tag="node.status"):
 
 
 class MissHeartbeats(_Command, frozen=True, kw_only=True, tag="node.miss_heartbeat"):
-    """Mark nodes down that were not heard of in time; unknown and down ones are passed over."""
+    """Mark nodes down whose heartbeat is overdue; unknown and down nodes are skipped."""
 
     keys: tuple[NodeKey, ...]
     seed: bytes
 
 
 class EmitNodeEvents(_Command, frozen=True, kw_only=True, tag="node.events"):
-    """Add lines to a node's history on its agent's word."""
+    """Add node events that its agent reports."""
 
     is_of_agent: ClassVar[bool] = True
 
@@ -171,7 +170,7 @@ class SetEligibility(_Command, frozen=True, kw_only=True, tag="node.eligibility"
 
 
 class EvaluateNode(_Command, frozen=True, kw_only=True, tag="node.evaluate"):
-    """Make evaluations for whatever concerns a node."""
+    """Create an evaluation for each job that concerns a node."""
 
     key: NodeKey
     seed: bytes
@@ -186,10 +185,7 @@ class PurgeNodes(_Command, frozen=True, kw_only=True, tag="node.purge"):
 
 
 class BeginRestore(_Command, frozen=True, kw_only=True, tag="restore.begin"):
-    """Announce a whole state that is to take the place of this one.
-
-    `byte_count` and `sha256` are those of all its pieces, one behind the other.
-    """
+    """Start restoring a snapshot; `byte_count` and `sha256` cover all its pieces."""
 
     restore_id: str
     byte_count: int
@@ -205,23 +201,23 @@ class AddRestorePiece(_Command, frozen=True, kw_only=True, tag="restore.piece"):
 
 
 class FinishRestore(_Command, frozen=True, kw_only=True, tag="restore.finish"):
-    """Have the announced state take the place of this one, all of it at once."""
+    """Replace the state with the restored one, atomically."""
 
     restore_id: str
 
 
 class AbandonRestore(_Command, frozen=True, kw_only=True, tag="restore.abandon"):
-    """Forget the announced state."""
+    """Discard a restore that is in progress."""
 
     restore_id: str
 
 
 class RegisterJob(_Command, frozen=True, kw_only=True, tag="job.register"):
-    """Register a job, whole and valid, and have it looked at.
+    """Register a validated job, and create an evaluation.
 
-    With `is_index_enforced` the job's `job_modify_index` must be `enforced_index`; 0 is a
-    job that must not be there yet. With `keeps_counts` groups that are there already keep
-    theirs. An `eval_priority` of 0 is the job's.
+    With `is_index_enforced` the job's `job_modify_index` must be `enforced_index`; 0 means
+    that the job must not exist. With `keeps_counts` existing groups keep their counts. An
+    `eval_priority` of 0 stands for the job's priority.
     """
 
     job: Job
@@ -246,7 +242,7 @@ class RegisterJob(_Command, frozen=True, kw_only=True, tag="job.register"):
 
 
 class DeregisterJob(_Command, frozen=True, kw_only=True, tag="job.deregister"):
-    """Stop a job, or forget it, and have it looked at. An `eval_priority` of 0 is the job's."""
+    """Stop or purge a job, and create an evaluation; `eval_priority` 0 is the job's."""
 
     key: JobKey
     seed: bytes
@@ -260,7 +256,7 @@ class DeregisterJob(_Command, frozen=True, kw_only=True, tag="job.deregister"):
 
 
 class EvaluateJob(_Command, frozen=True, kw_only=True, tag="job.evaluate"):
-    """Have a job looked at; with `force_reschedule` its failed allocations are replaced."""
+    """Create an evaluation; with `force_reschedule` failed allocations are replaced."""
 
     key: JobKey
     seed: bytes
@@ -365,7 +361,7 @@ class AgentReport(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
 
 class ReportAllocations(_Command, frozen=True, kw_only=True, tag="allocation.report"):
-    """Take down what agents report, each agent's report accepted or refused on its own."""
+    """Record agents' reports; each report is accepted or refused on its own."""
 
     is_of_agent: ClassVar[bool] = True
 
@@ -374,12 +370,12 @@ class ReportAllocations(_Command, frozen=True, kw_only=True, tag="allocation.rep
 
 
 class MarkAllocations(_Command, frozen=True, kw_only=True, tag="allocation.mark"):
-    """Tell schedulers what to do with allocations, and have their jobs looked at.
+    """Set the desired transition of allocations, and create evaluations for their jobs.
 
-    `is_drain` marks hold only where the node still drains. With `is_paced`, or where the
-    drain's deadline is not over, they also keep to what the group's `migrate` lets move
-    at once, as things stand when they are applied, and to it that system jobs go last.
-    Without `is_drain` an operator asks, and it holds for whatever still runs.
+    With `is_drain` only allocations on nodes that still drain are marked. If `is_paced`, or
+    before the drain's deadline, the groups' `migrate` limits are checked again when this is
+    applied, and system jobs go last. Without `is_drain` every live allocation in `ids` is
+    marked.
     """
 
     ids: tuple[str, ...]
@@ -390,7 +386,7 @@ class MarkAllocations(_Command, frozen=True, kw_only=True, tag="allocation.mark"
 
 
 class ApplyPlan(_Command, frozen=True, kw_only=True, tag="plan.apply"):
-    """Carry out what of a plan still fits, and keep the evaluations it calls for later."""
+    """Apply the parts of a plan that still fit, and create its follow-up evaluations."""
 
     plan: Plan
     evaluations: tuple[Evaluation, ...] = ()
@@ -402,10 +398,10 @@ class ApplyPlan(_Command, frozen=True, kw_only=True, tag="plan.apply"):
 
 
 class EvaluationChange(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """An evaluation as it is to be.
+    """A new or updated evaluation.
 
-    `modify_index` is that of the record it takes the place of, 0 for a new one: where
-    the record has changed since, or is over, this change is passed over.
+    `modify_index` is that of the record it replaces, 0 for a new one. The change is skipped
+    if the record has changed since, or is terminal.
     """
 
     evaluation: Evaluation
@@ -413,31 +409,28 @@ class EvaluationChange(msgspec.Struct, frozen=True, gc=False, omit_defaults=True
 
 
 class UpdateEvaluations(_Command, frozen=True, kw_only=True, tag="evaluation.update"):
-    """Write what became of evaluations, and those that follow from them.
-
-    With `is_atomic` all of the changes hold or none.
-    """
+    """Create and update evaluations; with `is_atomic`, all or none."""
 
     changes: tuple[EvaluationChange, ...]
     is_atomic: bool = False
 
 
 class SeenJob(msgspec.Struct, frozen=True, gc=False):
-    """A job as it was seen: one that has changed since is passed over."""
+    """A job to collect, unless it has changed since `modify_index`."""
 
     key: JobKey
     modify_index: int
 
 
 class SeenNode(msgspec.Struct, frozen=True, gc=False):
-    """A node as it was seen: one that has changed since is passed over."""
+    """A node to collect, unless it has changed since `modify_index`."""
 
     key: NodeKey
     modify_index: int
 
 
 class CollectGarbage(_Command, frozen=True, kw_only=True, tag="garbage.collect"):
-    """Remove what is over. Whatever is still of use when this is applied stays."""
+    """Remove ended records; those that are in use when this is applied stay."""
 
     jobs: tuple[SeenJob, ...] = ()
     allocation_ids: tuple[str, ...] = ()
@@ -454,23 +447,23 @@ class CollectGarbage(_Command, frozen=True, kw_only=True, tag="garbage.collect")
 
 
 class UpsertPolicies(_Command, frozen=True, kw_only=True, tag="acl.policy.upsert"):
-    """Write policies, whole and valid; hashes and indexes are set when it is applied."""
+    """Write validated policies; hashes and indexes are set when it is applied."""
 
     policies: tuple[ACLPolicy, ...]
 
 
 class DeletePolicies(_Command, frozen=True, kw_only=True, tag="acl.policy.delete"):
-    """Remove policies; whoever names one that is not there is as content."""
+    """Remove policies; an unknown name is not an error."""
 
     names: tuple[str, ...]
 
 
 class TokenWrite(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """A token as it is to be, valid.
+    """A validated token to create or update.
 
-    A new one comes with its secret, a UUID in lower case. Without, it is a change: of its
-    name, type, policies and roles, and the rest says what the stored one must be. Roles
-    are linked by id or, where that is empty, by name.
+    A new token comes with its secret, a lower-case UUID. An update has none; it changes
+    name, type, policies and roles, and its other fields must match the stored token. Roles
+    are linked by id, or by name if the id is empty.
     """
 
     token: ACLToken
@@ -502,7 +495,7 @@ class BootstrapACL(_Command, frozen=True, kw_only=True, tag="acl.bootstrap"):
 
 
 class RoleWrite(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
-    """A role as it is to be, valid; hashes and indexes are set when it is applied."""
+    """A validated role; hash and indexes are set when it is applied."""
 
     role: ACLRole
     is_new: bool = False
@@ -521,7 +514,7 @@ class DeleteRoles(_Command, frozen=True, kw_only=True, tag="acl.role.delete"):
 
 
 class ExpireTokens(_Command, frozen=True, kw_only=True, tag="acl.token.expire"):
-    """Remove tokens whose time is over at `at_ns`; others among them are passed over."""
+    """Remove those of the tokens that have expired at `at_ns`."""
 
     accessor_ids: tuple[str, ...]
 
@@ -535,7 +528,7 @@ class UpsertNodePools(_Command, frozen=True, kw_only=True, tag="node_pool.upsert
 
 
 class DeleteNodePools(_Command, frozen=True, kw_only=True, tag="node_pool.delete"):
-    """Remove node pools that nothing is in, all or none."""
+    """Remove empty node pools, all or none."""
 
     since: ClassVar[int] = NODE_POOLS_VERSION
 

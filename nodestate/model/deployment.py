@@ -120,12 +120,10 @@ class Deployment(Record, frozen=True, kw_only=True):
 
     @property
     def job_key(self) -> JobKey:
-        """Return the key of its job."""
         return JobKey((self.namespace, self.job_id))
 
     @property
     def version_key(self) -> JobVersionKey:
-        """Return the key of the job version that it rolls out."""
         return JobVersionKey(
             self.namespace, self.job_id, self.job_create_index, self.job_version
         )

@@ -1,6 +1,6 @@
-"""How records become bytes: JSON as Nomad writes it, MessagePack for log and disk.
+"""Encoders: JSON as Nomad writes it, and MessagePack for log and disk.
 
-A `Secret` is itself in MessagePack alone: JSON only says that there is one.
+Only MessagePack contains the value of a `Secret`.
 """
 
 from typing import Any, Final, TypeVar
@@ -14,7 +14,7 @@ T = TypeVar("T")
 
 TIME_NS_MIN: Final = -(2**63)
 TIME_NS_MAX: Final = 2**64 - 1
-"""What MessagePack has room for; the longest deadline from today ends in 2318."""
+"""The range of MessagePack's integers; the longest deadline from today ends in 2318."""
 
 
 def _to_json(value: Any) -> str | None:
@@ -37,7 +37,7 @@ def from_json_value(kind: type, value: Any) -> Any:
 
 
 def _storable(ns: int) -> int:
-    """Refuse what 64 bits of nanoseconds cannot say: before 1677, after 2554."""
+    """Refuse times outside 64 bits of nanoseconds: before 1677, after 2554."""
     if not TIME_NS_MIN <= ns <= TIME_NS_MAX:
         raise ValueError("time out of range")
     return ns
@@ -68,7 +68,6 @@ MSGPACK: Final = msgspec.msgpack.Encoder(enc_hook=_to_msgpack, order="determinis
 
 
 def encode_json(value: object) -> bytes:
-    """Return the compact JSON of a record or an answer."""
     return JSON.encode(value)
 
 

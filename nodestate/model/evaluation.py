@@ -17,7 +17,7 @@ from nodestate.model.text import NO_TIME, Timestamp
 
 
 class Trigger(StrEnum):
-    """Why a scheduler is asked."""
+    """The reason for an evaluation."""
 
     JOB_REGISTER = "job-register"
     JOB_DEREGISTER = "job-deregister"
@@ -82,34 +82,30 @@ class Evaluation(Record, frozen=True, kw_only=True):
 
     @property
     def job_key(self) -> JobKey:
-        """Return what its job is known by."""
         return JobKey((self.namespace, self.job_id))
 
     @property
     def is_terminal(self) -> bool:
-        """Say whether nothing more will come of it."""
         return self.status in EVAL_TERMINAL
 
     @property
     def is_blocked(self) -> bool:
-        """Say whether it waits for room."""
         return self.status == EVAL_BLOCKED
 
     @property
     def is_delayed(self) -> bool:
-        """Say whether it was made to be looked at later, and not at once."""
+        """Say whether it was created with a wait time."""
         return bool(self.wait or self.wait_until.ns)
 
 
-# A plan: what a scheduler wants done about one job, to be checked when it is applied.
+# Plans
 #
-# Each part is checked against the newest state, node by node; what no longer fits is left
-# out (`fsm.plans`). So a plan made from an old view, or by a leader that is none any more,
-# can do no harm.
+# Each part of a plan is checked against the newest state when it is applied, and dropped if
+# it no longer fits (`fsm.plans`). So a stale plan, or a deposed leader's, does no harm.
 
 
 class _Part(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True):
-    """What all parts of a plan are."""
+    """Base of the parts of a plan."""
 
 
 class Placement(_Part, frozen=True, kw_only=True):
@@ -132,7 +128,7 @@ class Placement(_Part, frozen=True, kw_only=True):
 
 
 class InPlaceUpdate(_Part, frozen=True, kw_only=True):
-    """An allocation that goes on where it is, as one of the plan's version of the job."""
+    """An allocation that keeps running, and takes on the plan's job version."""
 
     id: str
     node_key: NodeKey
@@ -175,12 +171,11 @@ class DeploymentPlan(_Part, frozen=True, kw_only=True):
 
 
 class Plan(_Part, frozen=True, kw_only=True):
-    """What an evaluation came to.
+    """The changes that a scheduler proposes for one evaluation.
 
-    `eval_modify_index` is the evaluation's as the scheduler saw it: it moves when a plan
-    is applied or the evaluation is updated, so that of two schedulers at work on the same
-    evaluation only the first one's plan counts. `version` is the version of the job that
-    placements and updates in place run, `None` where there are none.
+    `eval_modify_index` is the evaluation's index as the scheduler saw it. Applying a plan
+    moves it, so of two concurrent plans only the first counts. `version` is the job version
+    of the placements and in-place updates, `None` if there are none.
     """
 
     eval_id: str
@@ -197,7 +192,6 @@ class Plan(_Part, frozen=True, kw_only=True):
 
     @property
     def is_empty(self) -> bool:
-        """Say whether it wants nothing done."""
         rollout = self.rollout
         if rollout is not None and (rollout.is_changed or rollout.is_complete):
             return False
@@ -205,7 +199,7 @@ class Plan(_Part, frozen=True, kw_only=True):
 
 
 class RejectedNode(msgspec.Struct, frozen=True, gc=False):
-    """A node that takes nothing of a plan, and why."""
+    """A node whose share of a plan was dropped, and why."""
 
     key: NodeKey
     reason: str
@@ -214,10 +208,11 @@ class RejectedNode(msgspec.Struct, frozen=True, gc=False):
 class PlanResult(
     msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True
 ):
-    """What became of a plan.
+    """The result of applying a plan.
 
-    `dropped` has the ids of the parts that were not carried out. `refresh_index` is 0 when
-    nothing was dropped; else the scheduler has to look again, at a state at least as new.
+    `dropped` has the ids of the parts that were not applied. If there are any, the
+    scheduler plans again on a state at least as new as `refresh_index`; otherwise that is
+    0.
     """
 
     rejected: tuple[RejectedNode, ...] = ()

@@ -1,9 +1,7 @@
 """Events: every change that can follow from a command.
 
-They are stored by their tag, so that a tag and the meaning of a field are for ever.
-
-An event has all that is needed to write the new records; writing them asks nothing
-again. Node history, the event stream and the watchers are fed by the same events.
+They are stored by their tag, so a tag and the meaning of a field never change. An event
+carries the finished record. The event stream and blocking queries are fed by events.
 """
 
 from typing import ClassVar
@@ -22,13 +20,13 @@ from nodestate.secret import Secret
 
 
 class _Event(msgspec.Struct, frozen=True, gc=False):
-    """A change of one record in one table, both of which have readers that wait."""
+    """A change of one record in one table."""
 
     table: ClassVar[str]
 
     @property
     def record_id(self) -> str | None:
-        """Return what the record is known by in its table, `None` if readers need not."""
+        """Return the record's id for blocking queries, `None` if only its table is watched."""
         return None
 
 
@@ -48,7 +46,7 @@ class _WithPrevious(_Event, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class NodeChanged(_WithPrevious, frozen=True):
-    """Something became of a node; `node` is its record from now on."""
+    """A node changed; `node` is its new record."""
 
     table: ClassVar[str] = "nodes"
 
@@ -62,7 +60,7 @@ class NodeChanged(_WithPrevious, frozen=True):
 
 
 class EvaluationChanged(_Event, frozen=True):
-    """Something became of an evaluation."""
+    """Base of the events about an evaluation."""
 
     table: ClassVar[str] = "evaluations"
 
@@ -75,7 +73,7 @@ class EvaluationChanged(_Event, frozen=True):
 
 
 class AllocationChanged(_Event, frozen=True):
-    """Something became of an allocation."""
+    """Base of the events about an allocation."""
 
     table: ClassVar[str] = "allocations"
 
@@ -88,7 +86,7 @@ class AllocationChanged(_Event, frozen=True):
 
 
 class JobChanged(_Event, frozen=True):
-    """Something became of a job."""
+    """Base of the events about a job."""
 
     table: ClassVar[str] = "jobs"
 
@@ -101,7 +99,7 @@ class JobChanged(_Event, frozen=True):
 
 
 class DeploymentChanged(_Event, frozen=True):
-    """Something became of a deployment."""
+    """Base of the events about a deployment."""
 
     table: ClassVar[str] = "deployments"
 
@@ -114,7 +112,7 @@ class DeploymentChanged(_Event, frozen=True):
 
 
 class ScalingPolicyChanged(_Event, frozen=True):
-    """Something became of a scaling policy."""
+    """Base of the events about a scaling policy."""
 
     table: ClassVar[str] = "scaling_policies"
 
@@ -127,7 +125,7 @@ class ScalingPolicyChanged(_Event, frozen=True):
 
 
 class NodePoolChanged(_Event, frozen=True):
-    """Something became of a node pool."""
+    """Base of the events about a node pool."""
 
     table: ClassVar[str] = "node_pools"
 
@@ -140,7 +138,7 @@ class NodePoolChanged(_Event, frozen=True):
 
 
 class ACLTokenChanged(_Event, frozen=True):
-    """Something became of a token."""
+    """Base of the events about a token."""
 
     table: ClassVar[str] = "acl_tokens"
 
@@ -153,7 +151,7 @@ class ACLTokenChanged(_Event, frozen=True):
 
 
 class ACLRoleChanged(_Event, frozen=True):
-    """Something became of a role."""
+    """Base of the events about a role."""
 
     table: ClassVar[str] = "acl_roles"
 
@@ -192,11 +190,11 @@ class NodePurged(NodeChanged, frozen=True, tag="node.purged"):
 
 
 class EvaluationCreated(EvaluationChanged, frozen=True, tag="evaluation.created"):
-    """A change calls for a scheduler to look at a job."""
+    """An evaluation was created."""
 
 
 class StateRestored(msgspec.Struct, frozen=True, gc=False, tag="state.restored"):
-    """A state from a snapshot took the place of the one that there was."""
+    """The state was replaced by a snapshot."""
 
     restore_id: str
 
@@ -206,11 +204,11 @@ class JobRegistered(JobChanged, frozen=True, tag="job.registered"):
 
 
 class JobStopped(JobChanged, frozen=True, tag="job.stopped"):
-    """A job is no longer wanted; this is its version that says so."""
+    """A job was stopped, in this new version."""
 
 
 class JobPurged(JobChanged, frozen=True, tag="job.purged"):
-    """A job was forgotten; `job` is what it was."""
+    """A job was purged; `job` is its last record."""
 
 
 class JobStatusUpdated(JobChanged, frozen=True, tag="job.status_updated"):
@@ -218,7 +216,7 @@ class JobStatusUpdated(JobChanged, frozen=True, tag="job.status_updated"):
 
 
 class JobSummaryUpdated(_Event, frozen=True, tag="job.summary_updated"):
-    """A job's numbers changed."""
+    """A job's summary changed."""
 
     table: ClassVar[str] = "jobs"
 
@@ -239,23 +237,23 @@ class AllocationUpdated(AllocationChanged, frozen=True, tag="allocation.updated"
 
 
 class AllocationMarked(AllocationChanged, frozen=True, tag="allocation.marked"):
-    """A scheduler is told what to do with an allocation."""
+    """An allocation's desired transition changed."""
 
 
 class AllocationReported(AllocationChanged, frozen=True, tag="allocation.reported"):
-    """An agent said how an allocation does."""
+    """An agent reported an allocation's status."""
 
 
 class AllocationRemoved(AllocationChanged, frozen=True, tag="allocation.removed"):
-    """An allocation that was over was removed; this is what it was."""
+    """An allocation was garbage collected."""
 
 
 class EvaluationUpdated(EvaluationChanged, frozen=True, tag="evaluation.updated"):
-    """Something became of an evaluation."""
+    """An evaluation was updated."""
 
 
 class EvaluationRemoved(EvaluationChanged, frozen=True, tag="evaluation.removed"):
-    """An evaluation that was over was removed; this is what it was."""
+    """An evaluation was garbage collected."""
 
 
 class ACLPolicyUpserted(_Event, frozen=True, tag="acl.policy_upserted"):
@@ -292,7 +290,7 @@ class ACLTokenUpserted(ACLTokenChanged, frozen=True, tag="acl.token_upserted"):
 
 
 class ACLTokenDeleted(ACLTokenChanged, frozen=True, tag="acl.token_deleted"):
-    """A token was removed, or its time was over; this is what it was."""
+    """A token was deleted, or removed after it expired."""
 
 
 class ACLBootstrapped(_Event, frozen=True, tag="acl.bootstrapped"):

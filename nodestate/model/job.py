@@ -1,9 +1,7 @@
-"""A job: what is to run, how often, where, and what becomes of it when that fails.
+"""A job: what to run, how many times, where, and what to do when it fails.
 
-Field names and the meaning of every field are Nomad's. A stored job is whole: what its
-author left out has been filled in (`job_rules`). Unset lists and maps are `None`, as
-in all records; durations are nanoseconds. What this service only keeps and shows again
-is whatever JSON it was (`Opaque`).
+Fields have Nomad's names and meanings. A stored job has all defaults filled in
+(`job_rules`). Unset lists and maps are `None`, and durations are nanoseconds.
 """
 
 from enum import StrEnum
@@ -19,13 +17,13 @@ JobKey = NewType("JobKey", tuple[str, str])
 """Namespace and id."""
 
 Opaque = Any
-"""JSON that is kept and shown again, and otherwise means nothing here."""
+"""JSON that is stored and returned as it was sent."""
 
 DEFAULT_NAMESPACE: Final = "default"
 DATACENTERS_KNOWN_MAX: Final = 4096
-"""For how many datacenters and lists of patterns it is remembered whether they fit."""
+"""The size of the cache of datacenter pattern matches."""
 JOB_VERSIONS_MAX: Final = 6
-"""How many versions of a job are kept; those that allocations run are kept beside."""
+"""Versions kept of each job, plus those that allocations still run."""
 
 
 def job_text(key: JobKey) -> str:
@@ -42,7 +40,7 @@ class JobType(StrEnum):
 
 
 class JobStatus(StrEnum):
-    """What has become of a job."""
+    """The status of a job, derived from its allocations and evaluations."""
 
     PENDING = "pending"
     RUNNING = "running"
@@ -61,7 +59,7 @@ class Constraint(Record, frozen=True, kw_only=True):
 
 
 class Affinity(Record, frozen=True, kw_only=True):
-    """What a node had better satisfy; a negative weight says: had better not."""
+    """A preference for nodes that match; with a negative weight, against them."""
 
     l_target: str = ""
     r_target: str = ""
@@ -77,7 +75,7 @@ class SpreadTarget(Record, frozen=True, kw_only=True):
 
 
 class Spread(Record, frozen=True, kw_only=True):
-    """Over which attribute's values a group is spread."""
+    """Spreads a group's allocations over the values of a node attribute."""
 
     attribute: str = ""
     weight: int = 50
@@ -302,10 +300,11 @@ class TaskGroup(Record, frozen=True, kw_only=True):
 
 
 class Job(Record, frozen=True, kw_only=True):
-    """What is to run. `submit_time` is in ns; `job_modify_index` moves with the spec only.
+    """One version of a job.
 
-    Who writes a job without a `node_pool` means that of most nodes. The default here is
-    what jobs meant that were registered when there were no pools.
+    `submit_time` is in ns, and `job_modify_index` moves only with the specification. A job
+    sent without `node_pool` gets `default`; the field's own default is for jobs stored
+    before there were pools.
     """
 
     id: str = ""
@@ -344,19 +343,18 @@ class Job(Record, frozen=True, kw_only=True):
 
     @property
     def key(self) -> JobKey:
-        """Return what the job is known by."""
         return JobKey((self.namespace, self.id))
 
     @property
     def has_patterns(self) -> bool:
-        """Say whether it is for datacenters that it does not name."""
+        """Say whether one of its datacenters has a wildcard."""
         return any("*" in name for name in self.datacenters)
 
     def is_for(self, node: Node) -> bool:
         """Say whether the node is in the job's pool, and in one of its datacenters."""
         return self.is_in_pool_of(node) and (
             node.datacenter in self.datacenters
-            or _fits_one(node.datacenter, self.datacenters)
+            or _matches_pattern(node.datacenter, self.datacenters)
         )
 
     def is_in_pool_of(self, node: Node) -> bool:
@@ -368,17 +366,16 @@ class Job(Record, frozen=True, kw_only=True):
         return self.type is JobType.SYSTEM and not self.stop and self.is_for(node)
 
     def group(self, name: str) -> TaskGroup | None:
-        """Return the group of that name, `None` if there is none."""
         return next((group for group in self.task_groups if group.name == name), None)
 
 
 @lru_cache(maxsize=DATACENTERS_KNOWN_MAX)
-def _fits_one(datacenter: str, patterns: tuple[str, ...]) -> bool:
+def _matches_pattern(datacenter: str, patterns: tuple[str, ...]) -> bool:
     return any(Glob(one).matches(datacenter) for one in patterns if "*" in one)
 
 
 class JobVersionKey(msgspec.Struct, frozen=True, gc=False, array_like=True, order=True):
-    """Which version of which job: a job that was purged and registered is another one."""
+    """A job version; `create_index` tells a purged job from a new one with its id."""
 
     namespace: str
     job_id: str
@@ -387,16 +384,14 @@ class JobVersionKey(msgspec.Struct, frozen=True, gc=False, array_like=True, orde
 
     @property
     def job_key(self) -> JobKey:
-        """Return what the job is known by."""
         return JobKey((self.namespace, self.job_id))
 
 
 def version_key(job: Job) -> JobVersionKey:
-    """Return the key of this version of the job."""
     return JobVersionKey(job.namespace, job.id, job.create_index, job.version)
 
 
-# Its numbers
+# Job summaries
 
 
 class GroupSummary(Record, frozen=True, kw_only=True):
@@ -412,7 +407,7 @@ class GroupSummary(Record, frozen=True, kw_only=True):
 
 
 class ChildrenSummary(Record, frozen=True, kw_only=True):
-    """The jobs that a job has launched: none, ever."""
+    """Child jobs by status; always zero, as there are no periodic or dispatched jobs."""
 
     pending: int = 0
     running: int = 0
@@ -420,7 +415,7 @@ class ChildrenSummary(Record, frozen=True, kw_only=True):
 
 
 class JobSummary(Record, frozen=True, kw_only=True):
-    """A job in numbers, by group. Complete and failed ones are never counted down."""
+    """A job's allocation counts by group. `complete` and `failed` never decrease."""
 
     job_id: str = ""
     namespace: str = DEFAULT_NAMESPACE

@@ -1,7 +1,7 @@
-"""Reading a job as it was written: keys in any case, and warnings of what has no effect.
+"""Reading a submitted job: keys in any case, and warnings for those without effect.
 
-Like Nomad, this service takes a job with keys that nobody knows, and with wishes that it
-does not fulfil. But it says so: a job with `Cuont` runs, once, and its author wonders.
+Like Nomad, we accept unknown keys. We warn of them, since a job with `Cuont` would
+otherwise run once without a hint why.
 """
 
 from collections.abc import Iterator, Mapping
@@ -27,10 +27,10 @@ from nodestate.model.job_rules import Sent, complete_job, dicts_in, fields_of, l
 from nodestate.model.node import NetworkResource, Port, Record
 
 WARNINGS_MAX: Final = 10
-"""Of a job; how many more there are is said."""
+"""Warnings about keys that are spelled out; further ones are only counted."""
 KEY_SHOWN_MAX: Final = 64
 LIKENESS_MIN: Final = 0.7
-"""How much a key has to be like another to be taken for a misspelling of it."""
+"""The similarity from which an unknown key gets a "did you mean"."""
 
 NO_JOB_ID: Final = "Job ID hasn't been provided"
 NO_IDENTITY: Final = "Workload identities are not signed: tasks run without a token"
@@ -45,19 +45,16 @@ _DEFAULTS: Final[tuple[object, ...]] = (None, "", 0, "default", [])
 
 
 class Key(NamedTuple):
-    """A key, and what stands under it: a block, or blocks by name. Idle ones do nothing."""
+    """A known key, with its block or map of blocks; `is_ignored` ones have no effect."""
 
     name: str
     block: "Block | None" = None
     is_map: bool = False
-    is_idle: bool = False
+    is_ignored: bool = False
 
 
 class Block(msgspec.Struct, frozen=True):
-    """The keys that a block may have, by their names in lower case.
-
-    One that is kept stays as it came: agents read it.
-    """
+    """The known keys of a block, by lower-case name; `is_kept` stores it as it was sent."""
 
     keys: Mapping[str, Key]
     is_kept: bool = False
@@ -68,7 +65,7 @@ def _block(*keys: Key, is_kept: bool = False) -> Block:
 
 
 def _kept(names: str, **blocks: Block) -> Block:
-    """Return a block with these keys; those under which there are others are named apart."""
+    """Return a block that is stored as sent, with plain keys and nested blocks."""
     return _block(
         *map(Key, names.split()),
         *(Key(name, block) for name, block in blocks.items()),
@@ -110,7 +107,7 @@ _KEPT: Final = {
 }
 """The blocks that are kept for agents, by the field that holds them."""
 
-_IDLE: Final[Mapping[type[Record], str]] = {
+_IGNORED: Final[Mapping[type[Record], str]] = {
     Job: "Multiregion ConsulNamespace VaultNamespace UI",
     TaskGroup: "Consul PreventRescheduleOnLost",
     Task: "Actions Consul CSIPluginConfig Identities ScalingPolicies Schedule Secrets",
@@ -120,13 +117,12 @@ _IDLE: Final[Mapping[type[Record], str]] = {
     Port: "IgnoreCollision",
     VolumeRequest: "AccessMode AttachmentMode MountOptions PerAlloc Sticky",
 }
-_OTHERS: Final[Mapping[type[Record], str]] = {
+_SERVER_KEYS: Final[Mapping[type[Record], str]] = {
     Job: "DispatchIdempotencyToken NomadTokenID VersionTag",
 }
-"""Keys that have no field: what a server of Nomad's says of a job, for those who send back
-what they have read; and what is judged by what stands around it."""
+"""Keys that Nomad's servers set. Dropped silently, as clients send back what they read."""
 _FOR_ALL_GROUPS: Final = {"Migrate": MigrateStrategy, "Reschedule": ReschedulePolicy}
-"""What a job may say for all of its groups, beside its own fields."""
+"""Job-level blocks that are defaults for its groups."""
 
 
 @cache
@@ -137,8 +133,8 @@ def _block_of(kind: type[Record]) -> Block:
         else Key(name, _KEPT.get(name))
         for name, inside in fields_of(kind).items()
     ]
-    keys += (Key(name, is_idle=True) for name in _IDLE.get(kind, "").split())
-    keys += map(Key, _OTHERS.get(kind, "").split())
+    keys += (Key(name, is_ignored=True) for name in _IGNORED.get(kind, "").split())
+    keys += map(Key, _SERVER_KEYS.get(kind, "").split())
     if kind is Job:
         keys += (Key(name, _block_of(each)) for name, each in _FOR_ALL_GROUPS.items())
     return _block(*keys)
@@ -151,20 +147,22 @@ def job_with_warnings(
 
     `namespace` and `region` are those of a job that names none.
     """
-    idle = _IdleKeys()
-    read = _read(sent, _block_of(Job), "Job", idle)
+    key_warnings = _KeyWarnings()
+    read = _read(sent, _block_of(Job), "Job", key_warnings)
     if read.get("ID") is None:
         raise RequestError(NO_JOB_ID)
     read["Region"] = read.get("Region") or region
     job = complete_job(read, namespace=namespace)
-    of_job = [*unsupported_groups(job), *_of_updates(job), *_idle_wishes(job)]
-    return job, _text([*idle.warnings(), *of_job[:WARNINGS_MAX]])
+    of_job = [*unsupported_groups(job), *_update_warnings(job), *_feature_warnings(job)]
+    return job, _text([*key_warnings.warnings(), *of_job[:WARNINGS_MAX]])
 
 
 def read_keys(sent: Mapping[str, Any]) -> tuple[Sent, str]:
     """Return a job with its keys as Nomad spells them, and warnings of unknown ones."""
-    idle = _IdleKeys()
-    return _read(sent, _block_of(Job), "Job", idle), _text(idle.warnings())
+    key_warnings = _KeyWarnings()
+    return _read(sent, _block_of(Job), "Job", key_warnings), _text(
+        key_warnings.warnings()
+    )
 
 
 def _text(warnings: list[str]) -> str:
@@ -174,7 +172,7 @@ def _text(warnings: list[str]) -> str:
     return "\n* ".join([f"{head}:\n", *warnings])
 
 
-def _of_updates(job: Job) -> Iterator[str]:
+def _update_warnings(job: Job) -> Iterator[str]:
     updates = [(group, group.update) for group in job.task_groups if group.update]
     for group, update in updates:
         if update.max_parallel > group.count > 1:
@@ -188,8 +186,8 @@ def _of_updates(job: Job) -> Iterator[str]:
         yield NO_AUTO_PROMOTION
 
 
-def _idle_wishes(job: Job) -> Iterator[str]:
-    """Yield what blocks ask for that are kept, shown, and not followed."""
+def _feature_warnings(job: Job) -> Iterator[str]:
+    """Yield a warning for each feature that is stored but not implemented."""
     tasks = [(group, task) for group in job.task_groups for task in group.tasks]
     services = [group.services for group in job.task_groups]
     services += (task.services for _, task in tasks)
@@ -209,78 +207,83 @@ def _idle_wishes(job: Job) -> Iterator[str]:
             )
 
 
-class _IdleKeys:
-    """What is said of keys that do nothing: of so many each, of others how many."""
+class _KeyWarnings:
+    """Collects warnings about unknown and ignored keys, up to `WARNINGS_MAX`."""
 
     def __init__(self) -> None:
         self._texts: list[str] = []
         self._more_count = 0
 
     def add(self, place: str, key: str, block: Block | None = None) -> None:
-        """Say that a key does nothing; `block` is where nobody knows it."""
+        """Warn of an ignored key or, if `block` is given, of a key unknown in that block."""
         if len(self._texts) == WARNINGS_MAX:
             self._more_count += 1
             return
         shown = key if len(key) <= KEY_SHOWN_MAX else f"{key[:KEY_SHOWN_MAX]}..."
         text = f"{place}.{shown} has no effect here"
         if block is not None:
-            meant = _meant(key, block)
+            meant = _closest_key(key, block)
             hint = f"did you mean {meant}?" if meant else "it is ignored"
             text = f"{place}.{shown} is unknown: {hint}"
         self._texts.append(text)
 
     def warnings(self) -> list[str]:
-        """Return what is to be said."""
         if not self._more_count:
             return self._texts
         return [*self._texts, f"{self._more_count} more keys have no effect"]
 
 
-def _meant(key: str, block: Block) -> str:
-    """Return the key for which another is a misspelling, `""` if it is like none."""
+def _closest_key(key: str, block: Block) -> str:
+    """Return the known key closest to a misspelled one, `""` if none is close."""
     typed = key[:KEY_SHOWN_MAX].lower()
     found = get_close_matches(typed, block.keys, n=1, cutoff=LIKENESS_MIN)
     return block.keys[found[0]].name if found else ""
 
 
-def _read(sent: Mapping[str, Any], block: Block, place: str, idle: _IdleKeys) -> Sent:
+def _read(
+    sent: Mapping[str, Any], block: Block, place: str, key_warnings: _KeyWarnings
+) -> Sent:
     read: Sent = {}
     for written, value in sent.items():
         key = block.keys.get(written.lower())
         if key is None:
             if value not in _EMPTY:
-                idle.add(place, written, block)
-        elif key.is_idle:
-            if not _says_nothing(value):
-                idle.add(place, key.name)
+                key_warnings.add(place, written, block)
+        elif key.is_ignored:
+            if not _is_default(value):
+                key_warnings.add(place, key.name)
         elif written == key.name or key.name not in sent:
-            # A key that is written exactly counts, wherever it stands.
+            # Of two spellings of a key, the exact one wins.
             read[key.name] = value
             if key.block is not None:
                 inner = f"{place}.{key.name}"
-                read[key.name] = _read_under(value, key.block, inner, idle, key.is_map)
+                read[key.name] = _read_under(
+                    value, key.block, inner, key_warnings, key.is_map
+                )
     return dict(sent) if block.is_kept else read
 
 
 def _read_under(
-    value: Any, block: Block, place: str, idle: _IdleKeys, is_map: bool
+    value: Any, block: Block, place: str, key_warnings: _KeyWarnings, is_map: bool
 ) -> Any:
     if isinstance(value, list):
         return [
-            _read_under(each, block, f"{place}[{number}]", idle, is_map=False)
+            _read_under(each, block, f"{place}[{number}]", key_warnings, is_map=False)
             for number, each in enumerate(value)
         ]
     if not isinstance(value, dict):
         return value
     if is_map:
         return {
-            name: _read_under(each, block, f"{place}[{name}]", idle, is_map=False)
+            name: _read_under(
+                each, block, f"{place}[{name}]", key_warnings, is_map=False
+            )
             for name, each in value.items()
         }
-    return _read(value, block, place, idle)
+    return _read(value, block, place, key_warnings)
 
 
-def _says_nothing(value: Any) -> bool:
+def _is_default(value: Any) -> bool:
     if isinstance(value, dict):
-        return all(map(_says_nothing, value.values()))
+        return all(map(_is_default, value.values()))
     return value in _DEFAULTS

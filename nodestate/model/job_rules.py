@@ -1,4 +1,4 @@
-"""Filling in what a job leaves out, and checking it: every fault at once, in Nomad's words."""
+"""Validating a job, with all faults at once in Nomad's words, and filling in defaults."""
 
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -34,34 +34,32 @@ from nodestate.model.job import (
     Task,
     TaskGroup,
     UpdateStrategy,
-    VolumeRequest,
 )
 from nodestate.model.node import DEFAULT_NETWORK, DEFAULT_POOL, NetworkResource, Record
 from nodestate.model.text import format_duration
 
 PRIORITY_MAX: Final = 100
 JOB_COUNT_MAX: Final = 50_000
-"""Allocations of one job: a scheduler has each in its hand, wanted or there. Nomad's own."""
+"""Allocations per job, as in Nomad: the scheduler holds all of them in memory."""
 NAME_LENGTH_MAX: Final = 1024
-"""Of names and ids, in characters: the leader writes hundreds of them into one entry, and
-an entry has a limit. Nomad has none here."""
+"""Characters of a name or id: hundreds of them must fit into one log entry. Nomad has no
+such limit."""
 DATACENTERS_MAX: Final = 250
-"""Each node's is looked for among them, and each allocation says how many nodes they have."""
+"""Each node is matched against all of them, and each allocation's metrics list them."""
 GROUPS_MAX: Final = 250
-"""A scheduler asks each node for each of them."""
+"""The scheduler checks every group against every node."""
 TASKS_MAX: Final = 1_000
-"""Of all groups: the job is shown with each of its allocations."""
+"""Tasks per job: the job is sent with each of its allocations."""
 REPEATED_BYTES_MAX: Final = 64 << 10
-"""What each allocation of a group says again: names, networks and ports, as JSON."""
+"""JSON bytes of the names, networks and ports that every allocation of a group repeats."""
 REPEATED_BYTES_OF_JOB_MAX: Final = 256 << 20
-"""And all that are wanted of a job together, since one list shows them all."""
+"""The same for all allocations of a job together, since one list shows them all."""
 PORTS_MAX: Final = 1_000
-"""Of a group: each has to be free on a node, or found there."""
+"""Ports per group: each is checked or searched for on every candidate node."""
 CONDITIONS_MAX: Final = 250
-"""Constraints, affinities and spreads of a job, its groups and its tasks: a scheduler asks
-each node for all of them."""
+"""Constraints, affinities and spreads per job: each is checked against every node."""
 CONDITION_CHARACTERS_MAX: Final = 65_536
-"""What those say altogether."""
+"""Their total length."""
 CPU_MIN: Final = 1
 MEMORY_MIN_MB: Final = 10
 DISK_MIN_MB: Final = 10
@@ -93,7 +91,7 @@ _WITH_BOTH_TARGETS: Final = (
 
 
 def refuse_submission(job: Job) -> str:
-    """Return why nobody may submit such a job, `""` if one may."""
+    """Return why this kind of job cannot be submitted, `""` if it can."""
     if str(job.type) == "_core":
         return CORE
     if job.dispatched:
@@ -106,13 +104,13 @@ def refuse_submission(job: Job) -> str:
 
 
 def job_faults(job: Job) -> str:
-    """Return the text that says all that is wrong with a whole job, `""` if nothing is."""
+    """Return all validation errors as one text, `""` if the job is valid."""
     return listed(faults_of(job))
 
 
 def faults_of(job: Job) -> list[str]:
-    """Return all that is wrong with a whole job, each fault for itself."""
-    return [*_of_job(job), *_of_groups(job)]
+    """Return the validation errors of a job whose defaults are filled in."""
+    return [*_validate_job(job), *_validate_groups(job)]
 
 
 def listed(faults: Sequence[str]) -> str:
@@ -134,39 +132,41 @@ def _nested(head: str, faults: Iterable[str]) -> Iterator[str]:
 # Job
 
 
-def _of_job(job: Job) -> Iterator[str]:
+def _validate_job(job: Job) -> Iterator[str]:
     if not job.region:
         yield "Missing job region"
-    yield from _of_job_id(job)
+    yield from _validate_job_id(job)
     if not job.name:
         yield "Missing job name"
-    yield from _of_length("Job name", job.name)
+    yield from _validate_length("Job name", job.name)
     if not job.namespace:
         yield "Job must be in a namespace"
-    yield from _of_length("Job namespace", job.namespace)
-    yield from _of_type(job)
+    yield from _validate_length("Job namespace", job.namespace)
+    yield from _validate_type(job)
     if not 1 <= job.priority <= PRIORITY_MAX:
         yield f"job priority must be between [1, {PRIORITY_MAX}]"
     if "" in job.datacenters:
         yield "Job datacenter must be non-empty string"
-    yield from _of_number("datacenters", len(job.datacenters), DATACENTERS_MAX)
-    yield from _of_length("Job datacenter", max(job.datacenters, key=len, default=""))
-    yield from _of_constraints(job.constraints)
-    yield from _of_preferences(job, job)
+    yield from _validate_number("datacenters", len(job.datacenters), DATACENTERS_MAX)
+    yield from _validate_length(
+        "Job datacenter", max(job.datacenters, key=len, default="")
+    )
+    yield from _validate_constraints(job.constraints)
+    yield from _validate_preferences(job, job)
     if not job.task_groups:
         yield "Missing job task groups"
-    yield from _of_number("task groups", len(job.task_groups), GROUPS_MAX)
+    yield from _validate_number("task groups", len(job.task_groups), GROUPS_MAX)
     count = sum(max(group.count, 0) for group in job.task_groups)
     count += sum(max(one.update.canary, 0) for one in job.task_groups if one.update)
     if count > JOB_COUNT_MAX:
         yield f"total count was greater than job_max_count: {count} > {JOB_COUNT_MAX}"
     tasks = sum(len(group.tasks) for group in job.task_groups)
-    yield from _of_number("tasks", tasks, TASKS_MAX)
-    yield from _of_repetition(job)
-    yield from _of_conditions(job)
+    yield from _validate_number("tasks", tasks, TASKS_MAX)
+    yield from _validate_allocation_sizes(job)
+    yield from _validate_conditions(job)
 
 
-def _of_repetition(job: Job) -> Iterator[str]:
+def _validate_allocation_sizes(job: Job) -> Iterator[str]:
     """Yield which groups make allocations that are too large, one by one or together."""
     total = 0
     for group in job.task_groups:
@@ -186,8 +186,7 @@ def _of_repetition(job: Job) -> Iterator[str]:
         )
 
 
-def _of_conditions(job: Job) -> Iterator[str]:
-    """Yield what there is too much of in all constraints, affinities and spreads."""
+def _validate_conditions(job: Job) -> Iterator[str]:
     lengths = list(_condition_lengths(job))
     whose = "of the job, its groups and its tasks"
     if len(lengths) > CONDITIONS_MAX:
@@ -217,35 +216,34 @@ def _condition_lengths(job: Job) -> Iterator[int]:
         yield len(spread.attribute) + sum(map(len, values))
 
 
-def _of_job_id(job: Job) -> Iterator[str]:
+def _validate_job_id(job: Job) -> Iterator[str]:
     if not job.id:
         yield "Missing job ID"
     elif " " in job.id:
         yield "Job ID contains a space"
     elif "\0" in job.id:
         yield "Job ID contains a null character"
-    yield from _of_length("Job ID", job.id)
+    yield from _validate_length("Job ID", job.id)
 
 
-def _of_length(what: str, name: str) -> Iterator[str]:
+def _validate_length(what: str, name: str) -> Iterator[str]:
     if len(name) > NAME_LENGTH_MAX:
         yield f"{what} has {len(name)} characters, at most {NAME_LENGTH_MAX} are allowed"
 
 
-def _of_number(what: str, number: int, number_max: int) -> Iterator[str]:
+def _validate_number(what: str, number: int, number_max: int) -> Iterator[str]:
     if number > number_max:
         yield f"Job has {number} {what}, at most {number_max} are allowed"
 
 
-def _of_type(job: Job) -> Iterator[str]:
+def _validate_type(job: Job) -> Iterator[str]:
     if not job.type:
         yield "Missing job type"
     elif job.type not in tuple(JobType):
         yield f'Invalid job type: "{job.type}"'
 
 
-def _of_preferences(job: Job, block: Job | TaskGroup | Task) -> Iterator[str]:
-    """Yield what a system job, which runs everywhere, says of preferences."""
+def _validate_preferences(job: Job, block: Job | TaskGroup | Task) -> Iterator[str]:
     if job.type != JobType.SYSTEM:
         return
     if block.affinities:
@@ -254,7 +252,7 @@ def _of_preferences(job: Job, block: Job | TaskGroup | Task) -> Iterator[str]:
         yield "System jobs may not have a spread block"
 
 
-def _of_groups(job: Job) -> Iterator[str]:
+def _validate_groups(job: Job) -> Iterator[str]:
     numbers: dict[str, int] = {}
     for number, group in enumerate(job.task_groups, 1):
         if not group.name:
@@ -266,52 +264,56 @@ def _of_groups(job: Job) -> Iterator[str]:
             )
         else:
             numbers[group.name] = number
-        yield from _of_length(f"Name of job task group {number}", group.name)
+        yield from _validate_length(f"Name of job task group {number}", group.name)
         if job.type == JobType.SYSTEM and group.count > 1:
             yield (
                 f"Job task group {group.name} has count {group.count}. "
                 "Count cannot exceed 1 with system scheduler"
             )
     for group in job.task_groups:
-        yield from _nested(f"Task group {group.name}", _of_group(job, group))
+        yield from _nested(f"Task group {group.name}", _validate_group(job, group))
 
 
 # Group
 
 
-def _of_group(job: Job, group: TaskGroup) -> Iterator[str]:
+def _validate_group(job: Job, group: TaskGroup) -> Iterator[str]:
     if group.count < 0:
         yield "Task group count can't be negative"
     if not group.tasks:
         yield "Missing tasks for task group"
-    yield from _of_constraints(group.constraints)
-    yield from _of_preferences(job, group)
+    yield from _validate_constraints(group.constraints)
+    yield from _validate_preferences(job, group)
     if group.restart_policy is None:
         yield f"Task Group {group.name} should have a restart policy"
     else:
-        yield from _of_restart(group.restart_policy)
-    yield from _of_rescheduling(job, group)
-    yield from _of_disk(group.ephemeral_disk)
-    yield from _of_movement(job, group)
-    yield from _of_disconnect(job, group)
+        yield from _validate_restart(group.restart_policy)
+    yield from _validate_rescheduling(job, group)
+    if group.ephemeral_disk.size_mb < DISK_MIN_MB:
+        yield f"minimum DiskMB value is {DISK_MIN_MB}; got {group.ephemeral_disk.size_mb}"
+    yield from _validate_update_and_migrate(job, group)
+    yield from _validate_disconnect(job, group)
     if group.scaling is not None:
         yield from _nested(
             "Task group scaling policy",
             (
                 f"Scaling policy invalid: {one}"
-                for one in _of_scaling(group.scaling, group.count)
+                for one in _validate_scaling(group.scaling, group.count)
             ),
         )
-    yield from _of_task_names(group)
-    yield from _of_ports(group)
+    yield from _validate_task_names(group)
+    yield from _validate_ports(group)
     for name, volume in sorted((group.volumes or {}).items()):
-        yield from _of_volume(name, volume)
+        if volume.type != "host":
+            yield f"Volume {name} has unrecognised type {volume.type}"
+        if not volume.source:
+            yield f"Volume {name} has an empty source"
     for task in group.tasks:
-        faults = _of_task(job, task, group.ephemeral_disk)
+        faults = _validate_task(job, task, group.ephemeral_disk)
         yield from _nested(f"Task {task.name}", faults)
 
 
-def _of_restart(policy: RestartPolicy) -> Iterator[str]:
+def _validate_restart(policy: RestartPolicy) -> Iterator[str]:
     if policy.mode not in ("delay", "fail"):
         yield f'Unsupported restart mode: "{policy.mode}"'
         return
@@ -319,17 +321,17 @@ def _of_restart(policy: RestartPolicy) -> Iterator[str]:
         yield f'Restart policy "{policy.mode}" with 0 attempts is ambiguous'
     if policy.interval < RESTART_INTERVAL_MIN_NS:
         yield (
-            f"Interval can not be less than {_time(RESTART_INTERVAL_MIN_NS)} "
-            f"(got {_time(policy.interval)})"
+            f"Interval can not be less than {_duration(RESTART_INTERVAL_MIN_NS)} "
+            f"(got {_duration(policy.interval)})"
         )
     if policy.attempts * policy.delay > policy.interval:
         yield (
             f"Restart policy can't restart the TaskGroup {policy.attempts} times in an "
-            f"interval of {_time(policy.interval)} with a delay of {_time(policy.delay)}"
+            f"interval of {_duration(policy.interval)} with a delay of {_duration(policy.delay)}"
         )
 
 
-def _of_rescheduling(job: Job, group: TaskGroup) -> Iterator[str]:
+def _validate_rescheduling(job: Job, group: TaskGroup) -> Iterator[str]:
     policy = group.reschedule_policy
     if job.type == JobType.SYSTEM:
         if policy is not None:
@@ -337,14 +339,14 @@ def _of_rescheduling(job: Job, group: TaskGroup) -> Iterator[str]:
     elif policy is None:
         yield f"Task Group {group.name} should have a reschedule policy"
     elif policy.attempts > 0 or policy.unlimited:
-        yield from _of_reschedule_policy(policy)
+        yield from _validate_reschedule_policy(policy)
 
 
-def _of_reschedule_policy(policy: ReschedulePolicy) -> Iterator[str]:
+def _validate_reschedule_policy(policy: ReschedulePolicy) -> Iterator[str]:
     if policy.attempts > 0 and policy.unlimited:
         yield (
             f"Reschedule Policy with Attempts = {policy.attempts}, Interval = "
-            f"{_time(policy.interval)}, and Unlimited = true is ambiguous"
+            f"{_duration(policy.interval)}, and Unlimited = true is ambiguous"
         )
     if policy.delay_function not in _DELAY_FUNCTIONS:
         names = " ".join(f'"{name}"' for name in _DELAY_FUNCTIONS)
@@ -354,8 +356,8 @@ def _of_reschedule_policy(policy: ReschedulePolicy) -> Iterator[str]:
         yield _too_short("Delay", RESCHEDULE_DELAY_MIN_NS, policy.delay)
     if policy.delay_function != "constant" and policy.max_delay < policy.delay:
         yield (
-            f"Max Delay cannot be less than Delay {_time(policy.delay)} "
-            f"(got {_time(policy.max_delay)})"
+            f"Max Delay cannot be less than Delay {_duration(policy.delay)} "
+            f"(got {_duration(policy.max_delay)})"
         )
     if policy.unlimited:
         return
@@ -364,17 +366,19 @@ def _of_reschedule_policy(policy: ReschedulePolicy) -> Iterator[str]:
     elif _span_ns(policy) > policy.interval:
         yield (
             f"Reschedule Policy can't have {policy.attempts} attempts in an interval of "
-            f"{_time(policy.interval)} and initial delay {_time(policy.delay)} for the "
+            f"{_duration(policy.interval)} and initial delay {_duration(policy.delay)} for the "
             f'"{policy.delay_function}" delay function'
         )
 
 
 def _too_short(name: str, least_ns: int, found_ns: int) -> str:
-    return f"{name} cannot be less than {_time(least_ns)} (got {_time(found_ns)})"
+    return (
+        f"{name} cannot be less than {_duration(least_ns)} (got {_duration(found_ns)})"
+    )
 
 
 def _span_ns(policy: ReschedulePolicy) -> int:
-    """Return how long all the attempts take; once it is too long, something longer."""
+    """Return how long all attempts take; stops adding once that exceeds the interval."""
     if policy.delay_function == "constant":
         return policy.attempts * policy.delay
     before, delay, span, left = 0, policy.delay, 0, policy.attempts
@@ -388,20 +392,18 @@ def _span_ns(policy: ReschedulePolicy) -> int:
     return span
 
 
-def _of_disk(disk: EphemeralDisk) -> Iterator[str]:
-    if disk.size_mb < DISK_MIN_MB:
-        yield f"minimum DiskMB value is {DISK_MIN_MB}; got {disk.size_mb}"
-
-
-def _of_movement(job: Job, group: TaskGroup) -> Iterator[str]:
+def _validate_update_and_migrate(job: Job, group: TaskGroup) -> Iterator[str]:
     # A block of zeros is how some clients write that there is none.
     if group.update is not None and group.update != UpdateStrategy():
-        faults = [*_of_update(group.update), *_of_update_times(group.update)]
+        faults = [
+            *_validate_update(group.update),
+            *_validate_update_times(group.update),
+        ]
         if faults:
             yield listed(faults)
     if job.type == JobType.SERVICE:
         if group.migrate is not None:
-            yield from _of_migration(group.migrate)
+            yield from _validate_migration(group.migrate)
         return
     if group.update is not None and job.type != JobType.SYSTEM:
         yield f'Job type "{job.type}" does not allow update block'
@@ -409,7 +411,7 @@ def _of_movement(job: Job, group: TaskGroup) -> Iterator[str]:
         yield f'Job type "{job.type}" does not allow migrate block'
 
 
-def _of_update(update: UpdateStrategy) -> Iterator[str]:
+def _validate_update(update: UpdateStrategy) -> Iterator[str]:
     if update.health_check not in (*_HEALTH_CHECKS, "manual"):
         yield f'Invalid health check given: "{update.health_check}"'
     if update.max_parallel < 0:
@@ -420,30 +422,30 @@ def _of_update(update: UpdateStrategy) -> Iterator[str]:
         yield "Auto Promote requires a Canary count greater than zero"
 
 
-def _of_update_times(update: UpdateStrategy) -> Iterator[str]:
+def _validate_update_times(update: UpdateStrategy) -> Iterator[str]:
     least, healthy = update.min_healthy_time, update.healthy_deadline
     progress = update.progress_deadline
     if least < 0:
-        yield f"Minimum healthy time may not be less than zero: {_time(least)}"
+        yield f"Minimum healthy time may not be less than zero: {_duration(least)}"
     if healthy <= 0:
-        yield f"Healthy deadline must be greater than zero: {_time(healthy)}"
+        yield f"Healthy deadline must be greater than zero: {_duration(healthy)}"
     if progress < 0:
-        yield f"Progress deadline must be zero or greater: {_time(progress)}"
+        yield f"Progress deadline must be zero or greater: {_duration(progress)}"
     if least >= healthy:
         yield (
             "Minimum healthy time must be less than healthy deadline: "
-            f"{_time(least)} > {_time(healthy)}"
+            f"{_duration(least)} > {_duration(healthy)}"
         )
     if progress and progress <= healthy:
         yield (
             "Healthy deadline must be less than progress deadline: "
-            f"{_time(healthy)} > {_time(progress)}"
+            f"{_duration(healthy)} > {_duration(progress)}"
         )
     if update.stagger <= 0:
-        yield f"Stagger must be greater than zero: {_time(update.stagger)}"
+        yield f"Stagger must be greater than zero: {_duration(update.stagger)}"
 
 
-def _of_scaling(scaling: Scaling, count: int) -> Iterator[str]:
+def _validate_scaling(scaling: Scaling, count: int) -> Iterator[str]:
     if scaling.type != "horizontal":
         yield f'scaling policy type "{scaling.type}" is not valid'
     if not isinstance(scaling.policy, dict | None):
@@ -460,7 +462,7 @@ def _of_scaling(scaling: Scaling, count: int) -> Iterator[str]:
         yield "task group count must not be less than minimum count in scaling policy"
 
 
-def _of_disconnect(job: Job, group: TaskGroup) -> Iterator[str]:
+def _validate_disconnect(job: Job, group: TaskGroup) -> Iterator[str]:
     has_older = group.max_client_disconnect or group.stop_after_client_disconnect
     if group.disconnect is not None and has_older:
         yield (
@@ -484,7 +486,7 @@ def _of_disconnect(job: Job, group: TaskGroup) -> Iterator[str]:
         yield f'Invalid reconcile option: "{block.reconcile}"'
 
 
-def _of_migration(strategy: MigrateStrategy) -> Iterator[str]:
+def _validate_migration(strategy: MigrateStrategy) -> Iterator[str]:
     if strategy.max_parallel < 0:
         yield f"MaxParallel must be >= 0 but found {strategy.max_parallel}"
     if not strategy.health_check:
@@ -493,14 +495,14 @@ def _of_migration(strategy: MigrateStrategy) -> Iterator[str]:
         yield f'Invalid HealthCheck: "{strategy.health_check}"'
     least, most = strategy.min_healthy_time, strategy.healthy_deadline
     if least < 0:
-        yield f"MinHealthyTime is {_time(least)} and must be >= 0"
+        yield f"MinHealthyTime is {_duration(least)} and must be >= 0"
     if most < 0:
-        yield f"HealthyDeadline is {_time(most)} and must be >= 0"
+        yield f"HealthyDeadline is {_duration(most)} and must be >= 0"
     if least >= most >= 0:
         yield "MinHealthyTime must be less than HealthyDeadline"
 
 
-def _of_task_names(group: TaskGroup) -> Iterator[str]:
+def _validate_task_names(group: TaskGroup) -> Iterator[str]:
     numbers: dict[str, int] = {}
     for number, task in enumerate(group.tasks, 1):
         if not task.name:
@@ -511,12 +513,12 @@ def _of_task_names(group: TaskGroup) -> Iterator[str]:
             )
         else:
             numbers[task.name] = number
-        yield from _of_length(f"Name of task {number}", task.name)
+        yield from _validate_length(f"Name of task {number}", task.name)
     if sum(task.leader for task in group.tasks) > 1:
         yield "Only one task may be marked as leader"
 
 
-def _of_ports(group: TaskGroup) -> Iterator[str]:
+def _validate_ports(group: TaskGroup) -> Iterator[str]:
     labels: dict[str, str] = {}
     values: dict[tuple[str, int], str] = {}
     for who, network in _networks(group):
@@ -545,38 +547,33 @@ def _networks(group: TaskGroup) -> Iterator[tuple[str, NetworkResource]]:
             yield task.name, network
 
 
-def _of_volume(name: str, volume: VolumeRequest) -> Iterator[str]:
-    if volume.type != "host":
-        yield f"Volume {name} has unrecognised type {volume.type}"
-    if not volume.source:
-        yield f"Volume {name} has an empty source"
-
-
 # Task
 
 
-def _of_task(job: Job, task: Task, disk: EphemeralDisk) -> Iterator[str]:
+def _validate_task(job: Job, task: Task, disk: EphemeralDisk) -> Iterator[str]:
     if not task.name:
         yield "Missing task name"
     if "/" in task.name or "\\" in task.name:
         yield "Task name cannot include slashes"
     if not task.driver:
         yield "Missing task driver"
-    yield from _of_resources(task.resources)
-    yield from _of_logs(task, disk)
+    yield from _validate_resources(task.resources)
+    logs_mb = task.log_config.max_files * task.log_config.max_file_size_mb
+    if disk.size_mb <= logs_mb:
+        yield f"log storage ({logs_mb} MB) must be less than requested disk capacity ({disk.size_mb} MB)"
     if task.lifecycle and task.lifecycle.hook not in (PRESTART, POSTSTART, POSTSTOP):
         yield f"Lifecycle validation failed: invalid hook: {task.lifecycle.hook}"
     for number, constraint in enumerate(task.constraints or (), 1):
-        yield from _of_constraint(number, constraint)
+        yield from _validate_constraint(number, constraint)
         if constraint.operand in _DISTINCT:
             yield (
                 f"Constraint {number} has disallowed Operand at task level: "
                 f"{constraint.operand}"
             )
-    yield from _of_preferences(job, task)
+    yield from _validate_preferences(job, task)
 
 
-def _of_resources(resources: Resources) -> Iterator[str]:
+def _validate_resources(resources: Resources) -> Iterator[str]:
     if resources.cpu < CPU_MIN:
         yield f"minimum CPU value is {CPU_MIN}; got {resources.cpu}"
     if resources.memory_mb < MEMORY_MIN_MB:
@@ -596,28 +593,19 @@ def _of_resources(resources: Resources) -> Iterator[str]:
         )
 
 
-def _of_logs(task: Task, disk: EphemeralDisk) -> Iterator[str]:
-    logs_mb = task.log_config.max_files * task.log_config.max_file_size_mb
-    if disk.size_mb <= logs_mb:
-        yield (
-            f"log storage ({logs_mb} MB) must be less than requested disk capacity "
-            f"({disk.size_mb} MB)"
-        )
-
-
 # Constraints
 
 
-def _of_constraints(constraints: Iterable[Constraint] | None) -> Iterator[str]:
+def _validate_constraints(constraints: Iterable[Constraint] | None) -> Iterator[str]:
     for number, constraint in enumerate(constraints or (), 1):
-        yield from _of_constraint(number, constraint)
+        yield from _validate_constraint(number, constraint)
 
 
-def _of_constraint(number: int, constraint: Constraint) -> Iterator[str]:
-    yield from _nested(f"Constraint {number}", _in_constraint(constraint))
+def _validate_constraint(number: int, constraint: Constraint) -> Iterator[str]:
+    yield from _nested(f"Constraint {number}", _validate_operand(constraint))
 
 
-def _in_constraint(constraint: Constraint) -> Iterator[str]:
+def _validate_operand(constraint: Constraint) -> Iterator[str]:
     operand = constraint.operand
     if not operand:
         yield "Missing constraint operand"
@@ -626,19 +614,19 @@ def _in_constraint(constraint: Constraint) -> Iterator[str]:
             yield f'Operator "{operand}" requires an RTarget'
     elif operand == _DISTINCT_PROPERTY:
         if constraint.r_target:
-            yield from _in_count(constraint.r_target)
+            yield from _validate_property_count(constraint.r_target)
     elif operand not in (*_WITHOUT_TARGETS, *_WITHOUT_R_TARGET):
         yield f'Unknown constraint type "{operand}"'
     if operand not in _WITHOUT_TARGETS and not constraint.l_target:
         yield "No LTarget provided but is required by constraint"
 
 
-def _in_count(text: str) -> Iterator[str]:
-    """Yield why a text does not say how many may share a property's value."""
+def _validate_property_count(text: str) -> Iterator[str]:
+    """Validate the count of a `distinct_property` constraint."""
     if not (text.isascii() and text.isdigit()):
         reason = "invalid syntax"
     else:
-        # Only so many digits: a number of thousands of them is none to Python.
+        # Cut short, because `int` refuses thousands of digits.
         count = int(text.lstrip("0")[: _UINT64_DIGITS + 1] or "0")
         if count < 1:
             yield (
@@ -654,16 +642,16 @@ def _in_count(text: str) -> Iterator[str]:
     )
 
 
-def _time(ns: int) -> str:
+def _duration(ns: int) -> str:
     if 0 < abs(ns) < 1_000_000:
         return f"{ns}ns"
     return f"-{format_duration(-ns)}" if ns < 0 else format_duration(ns)
 
 
-# From a job as its author wrote it to one that is whole.
+# Defaults
 #
-# What is absent or `null` gets its default; an explicit zero stays. Where a job says
-# something for all of its groups, a group's own word wins, field by field.
+# An absent or `null` field gets its default; an explicit zero stays. A group's block
+# overrides the job's, field by field.
 
 Sent = dict[str, Any]
 
@@ -711,7 +699,7 @@ RESCHEDULE: Final = {
     ),
 }
 
-_OURS: Final = (
+_SERVER_FIELDS: Final = (
     "Status",
     "StatusDescription",
     "Stable",
@@ -722,18 +710,18 @@ _OURS: Final = (
     "JobModifyIndex",
     "ExplicitUpdate",
 )
-"""What the servers say of a job, whatever its author wrote."""
+"""Fields that the servers set; submitted values are dropped."""
 SCALING_OF_SERVERS: Final = ("ID", "Target", "CreateIndex", "ModifyIndex")
 
 
 def complete_job(sent: Mapping[str, Any], *, namespace: str = "default") -> Job:
-    """Return the job that decoded JSON describes; `RequestError` if it does not fit.
+    """Return the job with its defaults; `RequestError` if a field has the wrong type.
 
-    `namespace` is that of a job which names none. The type may be one that there is not:
-    then it stays as it is, for `faults_of` to say so.
+    `namespace` is used if the job names none. An unknown job type is kept, for `faults_of`
+    to report.
     """
     job = _prune(dict(sent), Job)
-    for name in _OURS:
+    for name in _SERVER_FIELDS:
         job.pop(name, None)
     kind = job.get("Type") or JobType.SERVICE
     if not isinstance(kind, str):
@@ -752,7 +740,7 @@ def complete_job(sent: Mapping[str, Any], *, namespace: str = "default") -> Job:
     return completed
 
 
-_MISFIT: Final = re.compile(r"Expected `(\w+)`, got `(\w+)` - at `\$(.*)`")
+_TYPE_ERROR: Final = re.compile(r"Expected `(\w+)`, got `(\w+)` - at `\$(.*)`")
 _KINDS: Final = {
     "array": "a list",
     "bool": "true or false",
@@ -763,9 +751,9 @@ _KINDS: Final = {
 }
 
 
-def _misfit_text(said: str) -> str:
-    """Return what msgspec says of a job in the words for all that does not fit."""
-    match = _MISFIT.fullmatch(said)
+def _type_error_text(said: str) -> str:
+    """Reword msgspec's validation error like the API's other type errors."""
+    match = _TYPE_ERROR.fullmatch(said)
     if match is None:
         return said.replace("`$", "`Job")
     expected, found, place = match.groups()
@@ -780,7 +768,7 @@ def _converted(job: Sent) -> Job:
         completed = msgspec.convert(job, Job)
         MSGPACK.encode(completed)
     except msgspec.ValidationError as error:
-        raise RequestError(_misfit_text(str(error))) from error
+        raise RequestError(_type_error_text(str(error))) from error
     except OverflowError as error:
         raise RequestError("Job: a number is out of range") from error
     return completed
@@ -789,8 +777,8 @@ def _converted(job: Sent) -> Job:
 # What is absent, null or empty
 
 
-class Inside(NamedTuple):
-    """What a field holds: which kind of record, if any, and whether by name."""
+class FieldType(NamedTuple):
+    """A field's type: its record class if any, and whether it is optional or a map."""
 
     record: type[Record] | None
     may_be_unset: bool
@@ -798,28 +786,28 @@ class Inside(NamedTuple):
 
 
 @cache
-def fields_of(kind: type[Record]) -> dict[str, Inside]:
+def fields_of(kind: type[Record]) -> dict[str, FieldType]:
     """Return what each field of a record holds, by JSON key."""
     info = inspect.type_info(kind)
     assert isinstance(info, inspect.StructType)
-    return {field.encode_name: _inside(field.type) for field in info.fields}
+    return {field.encode_name: _field_type(field.type) for field in info.fields}
 
 
-def _inside(kind: inspect.Type) -> Inside:
+def _field_type(kind: inspect.Type) -> FieldType:
     if isinstance(kind, inspect.UnionType):
-        found = [_inside(each) for each in kind.types]
+        found = [_field_type(each) for each in kind.types]
         return next(
             (each._replace(may_be_unset=True) for each in found if each.record),
-            Inside(None, may_be_unset=True, is_map=False),
+            FieldType(None, may_be_unset=True, is_map=False),
         )
     if isinstance(kind, inspect.StructType):
         assert issubclass(kind.cls, Record)
-        return Inside(kind.cls, may_be_unset=False, is_map=False)
+        return FieldType(kind.cls, may_be_unset=False, is_map=False)
     if isinstance(kind, inspect.DictType):
-        return _inside(kind.value_type)._replace(is_map=True)
+        return _field_type(kind.value_type)._replace(is_map=True)
     if isinstance(kind, inspect.ListType | inspect.VarTupleType):
-        return _inside(kind.item_type)
-    return Inside(None, may_be_unset=False, is_map=False)
+        return _field_type(kind.item_type)
+    return FieldType(None, may_be_unset=False, is_map=False)
 
 
 def _prune(sent: Sent, kind: type[Record]) -> Sent:
@@ -851,7 +839,7 @@ def _pruned(value: Any, record: type[Record], *, is_map: bool) -> Any:
 
 
 def _filled(sent: Any, default: Record) -> Any:
-    """Return a block with what its author left out."""
+    """Return the block with defaults for the fields that are absent."""
     if sent is not None and not isinstance(sent, dict):
         return sent
     return {**_as_sent(default), **(sent or {})}
@@ -866,7 +854,6 @@ def _as_sent(record: Record) -> Sent:
 
 
 def _fill_groups(job: Sent, sent: Mapping[str, Any], kind: str) -> None:
-    """Fill in the groups, and what the job says for all of them."""
     for_all = {name: _without_nulls(sent.get(name)) for name in _FOR_ALL}
     groups = dicts_in(job.get("TaskGroups"))
     has_update = for_all["Update"] is not None or any("Update" in one for one in groups)
@@ -938,13 +925,13 @@ def _fill_migration(group: Sent, for_all: Sent | None, kind: str) -> None:
 
 
 def _fill_update(group: Sent, for_all: Sent | None, kind: str) -> None:
-    """Fill in a block; one of zeros, as a job without one is shown with, asks for nothing."""
+    """Fill in the update block; a job-level block of zeros counts as none."""
     own = group.get("Update")
     if for_all and (for_all.get("HealthCheck"), for_all.get("HealthyDeadline")) == (
         "",
         0,
     ):
-        # A job is shown with zeros for what only its groups have, and is sent back so.
+        # The API shows zeros for the group-only fields, and clients send them back.
         for_all = {
             name: one for name, one in for_all.items() if one or name == "MaxParallel"
         }
@@ -992,7 +979,7 @@ def _fill_networks(holder: Sent) -> None:
 
 
 def dicts_in(value: Any) -> list[Sent]:
-    """Return the maps of a list; what is none is found out when it is converted."""
+    """Return the dicts in a list; conversion reports other items later."""
     if not isinstance(value, list):
         return []
     return [each for each in value if isinstance(each, dict)]

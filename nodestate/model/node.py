@@ -23,17 +23,18 @@ DEFAULT_POOL: Final = "default"
 DEFAULT_NETWORK: Final = "default"
 """The host network of a port that names none."""
 UNIQUE_PREFIX: Final = "unique."
-"""How the key of an attribute begins that says nothing about other nodes."""
+"""The prefix of attributes that are unique to one node."""
 
 
 class Record(msgspec.Struct, frozen=True, gc=False, kw_only=True, rename=nomad_name):
-    """What every record is: immutable, untracked by the collector, Nomad's spelling."""
+    """Base of all records: immutable, not garbage-tracked, with Nomad's JSON names."""
 
 
 class NodeStatus(StrEnum):
-    """Whether the agent of a node is heard of.
+    """A node's status by its heartbeats.
 
-    `disconnected` is `down` for a node with allocations that are allowed to outlast that.
+    `disconnected` replaces `down` while the node has allocations that may outlast a
+    disconnect.
     """
 
     INITIALIZING = "initializing"
@@ -241,7 +242,7 @@ class ReservedNetworks(Record, frozen=True, kw_only=True):
 
 
 class ReservedResources(Record, frozen=True, kw_only=True):
-    """What of the node tasks may not have."""
+    """The resources of a node that are not available to tasks."""
 
     cpu: CpuResources = CpuResources()
     memory: MemoryResources = MemoryResources()
@@ -337,24 +338,23 @@ class Node(Record, frozen=True, kw_only=True):
 
     @property
     def is_draining(self) -> bool:
-        """Say whether a drain is under way."""
         return self.drain_strategy is not None
 
 
-# Node pools: what nodes are divided into, and jobs are placed by.
+# Node pools
 #
 # A node is in one pool. A job names the pool whose nodes may run it, or `all`.
 
 ALL_POOLS: Final = "all"
 """The pool of every node: none registers in it, and jobs may name it."""
 FIRST_INDEX: Final = 1
-"""At which the cluster was formed, and the pools with it that are always there."""
+"""The index at which the cluster was formed, and that of the built-in pools."""
 POOL_DESCRIPTION_MAX: Final = 256
 _NAME: Final = re.compile(r"[a-zA-Z0-9_-]{1,128}")
 
 
 class NodePool(Record, frozen=True, kw_only=True):
-    """A pool. `meta` is whatever its operators want to remember of it."""
+    """A node pool; `meta` is free for operators' use."""
 
     name: str = ""
     description: str = ""
@@ -380,7 +380,6 @@ BUILT_IN_POOLS: Final = {
 
 
 def is_pool_name(text: str) -> bool:
-    """Say whether a pool may have this name."""
     return _NAME.fullmatch(text) is not None
 
 

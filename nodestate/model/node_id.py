@@ -1,7 +1,7 @@
-"""Ids and prefixes of ids: from what a caller wrote to the key of the table.
+"""Parsing ids and id prefixes into table keys.
 
-An id is text that decodes to 16 bytes. Hyphens may stand anywhere and case does not
-matter; the texts of the errors are Nomad's, and begin with what is looked for.
+An id is hex text that decodes to 16 bytes, in any case and with hyphens anywhere. The error
+texts are Nomad's.
 """
 
 from typing import Final
@@ -20,30 +20,27 @@ _HEX_DIGITS: Final = frozenset(b"0123456789abcdefABCDEF")
 
 
 def node_key(text: str) -> NodeKey:
-    """Return the key for an id as a caller wrote it; `RequestError` if it is none."""
+    """Return the key of a node id; `RequestError` if it is malformed."""
     return NodeKey(_id_digits(text, NODE))
 
 
 def node_key_prefix(text: str) -> str:
-    """Return the start of keys that a prefix stands for; `RequestError` if it is none."""
+    """Return the key prefix for an id prefix; `RequestError` if it is malformed."""
     return _prefix_digits(text, NODE)
 
 
 def record_id(text: str, what: str) -> str:
-    """Return the id of an allocation or an evaluation as the record has it."""
+    """Return an id in its stored form; `what` names the kind of record in errors."""
     return hyphenated(_id_digits(text, what))
 
 
 def record_id_prefix(text: str, what: str) -> str:
-    """Return the start of such ids that a prefix stands for."""
+    """Return an id prefix in its stored form."""
     return hyphenated(_prefix_digits(text, what))
 
 
 def typed_digits(text: str) -> str | None:
-    """Return the digits of as much of an id as was typed, `None` if it begins none.
-
-    They may be odd in number: for people who type one after the other.
-    """
+    """Return the hex digits of a partly typed id, even or odd in number; else `None`."""
     digits = text.replace("-", "")
     is_hex = digits.isascii() and _HEX_DIGITS.issuperset(digits.encode("ascii"))
     if not is_hex or len(text) > ID_LENGTH or text.count("-") > HYPHENS_MAX:
@@ -52,7 +49,7 @@ def typed_digits(text: str) -> str | None:
 
 
 def hyphenated(digits: str) -> str:
-    """Return digits as they stand in an id; of more than one has, no id begins so."""
+    """Insert the hyphens of a UUID; too many digits stay as they are, and match no id."""
     if len(digits) > KEY_LENGTH:
         return digits
     parts = [digits[start:end] for start, end in _PARTS if start < len(digits)]

@@ -82,7 +82,7 @@ class RegistrationResult(
 
 
 class RefusedReport(msgspec.Struct, frozen=True, gc=False):
-    """An agent's report that was refused, by its place among those of the entry."""
+    """A refused agent report, by its position in the command."""
 
     number: int
     refused: Refused
@@ -130,19 +130,19 @@ class Accepted(
 Outcome = Accepted | Refused
 
 
-# Who asked for an entry, so that whoever asks twice is answered once.
+# Deduplication
 #
-# Two ids say that two entries are one request: the proposer's own, which all its attempts
-# carry, and the caller's key, which all the caller's requests carry.
+# Two entries are the same request if they have the same `Origin` (a server retried) or the
+# same idempotency key (a client retried).
 
 SessionId = tuple[str, str]
-"""A server's id, and its id since a certain start."""
+"""A server id and a boot id."""
 KeyId = tuple[str, str]
-"""Who asked, as commands have it, and the key: a key is its caller's alone."""
+"""A command's `asked_by` and the key: each caller has its own keys."""
 
 
 class Origin(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """Who proposed an entry: a server, since a certain start, its so-manieth proposal."""
+    """Identifies a proposal: the server, its boot, and a sequence number."""
 
     server_id: str
     boot_id: str
@@ -150,18 +150,17 @@ class Origin(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class IdempotencyKey(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """A caller's name for a request, and a digest of what the request says."""
+    """A caller's key, and a digest of the request."""
 
     key: str
     fingerprint: bytes
 
 
 class Request(msgspec.Struct, frozen=True, gc=False):
-    """Whose request an entry is.
+    """The identity of a log entry's request.
 
-    `floor` is the lowest sequence of this origin that is still waited for: what is below
-    need not be remembered. 0 is an entry from before requests were remembered, which is
-    applied whatever its origin.
+    `floor` is the lowest sequence that its server still waits for; outcomes below it can be
+    forgotten. An entry with floor 0 predates deduplication, and is always applied.
     """
 
     origin: Origin
@@ -170,17 +169,16 @@ class Request(msgspec.Struct, frozen=True, gc=False):
 
 
 class Remembered(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """What a proposal was told, and the index of the entry with which it was."""
+    """The outcome of a proposal, and the index of its entry."""
 
     index: int
     outcome: Outcome
 
 
 class Session(msgspec.Struct, gc=False):
-    """What is remembered of one server since a certain start.
+    """The outcomes of one server's proposals since its boot, from sequence `floor` on.
 
-    `outcomes` has the sequences from `floor` on; every entry adds one, so that this is
-    changed in place, unlike all other records.
+    Unlike other records it is changed in place, because every entry adds to it.
     """
 
     floor: int = 1
@@ -189,10 +187,10 @@ class Session(msgspec.Struct, gc=False):
 
 
 class KeptKey(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The request that a key was first used for, and what it was told.
+    """The first request with an idempotency key, and its outcome.
 
-    `at_ns` is the latest time that the log had seen by then, and `total` how much was
-    kept under all keys up to this one, since there are keys.
+    `at_ns` is the latest timestamp of any key so far. `total` is the running sum of the
+    weights of all keys up to this one, by which the table is bounded.
     """
 
     fingerprint: bytes
@@ -225,13 +223,13 @@ class StartTimers(msgspec.Struct, frozen=True, gc=False, tag="start_timers"):
 
 
 class CollectNow(msgspec.Struct, frozen=True, gc=False, tag="collect_now"):
-    """Remove now what is over, however old it is, for whoever asked."""
+    """Run garbage collection now, regardless of age."""
 
     asked_by: str
 
 
 class ReadResetFile(msgspec.Struct, frozen=True, gc=False, tag="read_reset_file"):
-    """Say what the operator has written into the leader's reset file, for a bootstrap."""
+    """Read the leader's `acl-bootstrap-reset` file."""
 
 
 Question = Heartbeat | StartTimers | CollectNow | ReadResetFile
@@ -251,7 +249,7 @@ class TimersAnswer(msgspec.Struct, frozen=True, gc=False, tag="timers"):
 
 
 class CollectedAnswer(msgspec.Struct, frozen=True, gc=False, tag="collected"):
-    """What is over is removed: all of it, or some so far if there is much of it."""
+    """Garbage was collected; unless `is_whole`, the pass is still running."""
 
     is_whole: bool
 
@@ -263,7 +261,7 @@ class ResetFileAnswer(msgspec.Struct, frozen=True, gc=False, tag="reset_file"):
 
 
 class NotAnswered(msgspec.Struct, frozen=True, gc=False, tag="not_answered"):
-    """The leader could not say: `may_apply` tells whether something may still happen."""
+    """The leader failed to answer; with `may_apply` the request may still take effect."""
 
     reason: str
     may_apply: bool

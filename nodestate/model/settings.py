@@ -1,4 +1,4 @@
-"""Settings of the whole cluster: a record of each kind, in the log like all else."""
+"""Replicated settings of the cluster, and the versions of the state."""
 
 from typing import ClassVar, Final
 
@@ -7,20 +7,20 @@ from msgspec import UNSET, UnsetType
 from nodestate.model.node import Record
 
 NODE_POOLS_VERSION: Final = 1
-"""From this version of the state on there are node pools, and jobs keep to them."""
+"""Adds node pools."""
 SETTINGS_VERSION: Final = 2
-"""From this version of the state on autopilot and the scheduler can be set."""
+"""Adds the autopilot and scheduler settings."""
 PERMITS_VERSION: Final = 3
-"""From this version of the state on what agents change has a permit as well, a restore
-opens no bootstrap, and an agent whose secret is wrong uses up no idempotency key."""
+"""Adds permits to agents' writes. A restore no longer allows another ACL bootstrap, and an
+agent with a wrong secret uses up no idempotency key."""
 SECOND_RELEASE_VERSION: Final = 4
-"""From this version of the state on there are deployments and scaling, a job's
-datacenters may be patterns, and only the leader expires idempotency keys."""
+"""Adds deployments, scaling and datacenter patterns. Only the leader expires idempotency
+keys."""
 LATEST_VERSION: Final = 4
 """The newest version of the state that this code knows."""
 
 FIRST_INDEX: Final = 1
-"""At which the cluster was formed, and with it the settings that nobody has changed."""
+"""The index at which the cluster was formed, and that of unchanged settings."""
 MAX_TRAILING_LOGS: Final = 250
 BINPACK: Final = "binpack"
 SPREAD: Final = "spread"
@@ -31,11 +31,11 @@ SCHEDULER: Final = "scheduler"
 
 
 class StateVersion(Record, frozen=True, kw_only=True, tag=VERSION):
-    """By which rules entries are applied: 0 where there is no such record.
+    """The version of the rules by which entries are applied; 0 without this record.
 
-    What an old command does must not change for whoever replays it, nor while servers of
-    two releases apply it side by side. So new rules hold from that entry on that raises
-    this number, which is proposed once every server knows them.
+    An old command must have the same effect on replay, and on servers of two releases. So
+    new rules start at the entry that raises `number`, which the leader proposes once every
+    server knows them.
     """
 
     kind: ClassVar[str] = VERSION
@@ -67,7 +67,7 @@ class AutopilotSettings(Record, frozen=True, kw_only=True, tag=AUTOPILOT):
 
 
 class SchedulerSettings(Record, frozen=True, kw_only=True, tag=SCHEDULER):
-    """How nodes are chosen, and whether jobs are taken and evaluations looked at."""
+    """The scheduling algorithm, and switches that pause registrations and evaluations."""
 
     kind: ClassVar[str] = SCHEDULER
 
@@ -79,6 +79,6 @@ class SchedulerSettings(Record, frozen=True, kw_only=True, tag=SCHEDULER):
 
 
 ChosenSetting = AutopilotSettings | SchedulerSettings
-"""What operators set; without a record each is what a new one is."""
+"""The settings that operators change; one that was never written has its defaults."""
 Setting = StateVersion | ChosenSetting
 """Each is kept under its `kind`."""

@@ -54,17 +54,14 @@ class Timestamp:
 
     @override
     def __eq__(self, other: object) -> bool:
-        """Equal when they are the same nanosecond."""
         return isinstance(other, Timestamp) and other.ns == self.ns
 
     @override
     def __hash__(self) -> int:
-        """Hash as the integer does."""
         return hash(self.ns)
 
     @override
     def __repr__(self) -> str:
-        """Show the text that would be sent."""
         return f"Timestamp({format_rfc3339(self.ns)!r})"
 
 
@@ -208,11 +205,11 @@ def format_duration(ns: int) -> str:
     return f"{minutes}m{seconds}" if minutes else seconds
 
 
-# Names with stars in them: `dc*` is every name that begins so.
+# Wildcards, as in `dc*`
 
 
 class Glob:
-    """A label with stars: each of them stands for any run of characters, or for none."""
+    """A pattern in which each `*` matches zero or more characters."""
 
     __slots__ = ("_inner", "_prefix", "_suffix", "letter_count")
 
@@ -221,7 +218,6 @@ class Glob:
         self.letter_count = len(label) - label.count("*")
 
     def matches(self, name: str) -> bool:
-        """Say whether the whole name is such a one."""
         if len(name) < self.letter_count:
             return False
         if not (name.startswith(self._prefix) and name.endswith(self._suffix)):

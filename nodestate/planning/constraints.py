@@ -1,8 +1,7 @@
-"""Whether a node meets a constraint or an affinity.
+"""Matching nodes against constraints and affinities.
 
-A target is a text with its place in the node: `${attr.kernel.name}`, `${meta.rack}`,
-`${node.class}`; anything else stands for itself. What a node lacks is `None`, which is
-not the empty text: most operands are then false.
+A target such as `${attr.kernel.name}` or `${node.class}` is read from the node; other text
+is a literal. A missing attribute is `None`, not `""`, and fails most operands.
 """
 
 import re
@@ -14,15 +13,14 @@ import re2  # type: ignore[import-untyped]  # its wheel has no stubs
 
 from nodestate.model.node import UNIQUE_PREFIX, Node
 
-# Versions, and the constraints on them that jobs write: `>= 1.2, < 2`.
+# Version constraints, such as `>= 1.2, < 2`
 #
-# Two orders of one kind of version: `version` keeps pre-releases away from whoever did not
-# ask for one, `semver` takes them as what they are, a little less than the release. What
-# cannot be parsed satisfies nothing. Build metadata is never looked at.
+# With `version` a pre-release only matches a constraint that names one. With `semver` it
+# sorts just below its release. Unparsable text matches nothing; build metadata is ignored.
 
 TEXT_LENGTH_MAX: Final = 256
 DIGITS_MAX: Final = 18
-"""A longer number is no version: Nomad's do not fit 64 bits either."""
+"""Digits per segment: Nomad's must fit into 64 bits."""
 SEGMENTS_MIN: Final = 3
 
 _SEGMENTS: Final = r"v?(?P<segments>[0-9]+(?:\.[0-9]+)*)"
@@ -47,7 +45,7 @@ class Version(NamedTuple):
 
     @property
     def rank(self) -> tuple[tuple[int, ...], int, list[tuple[int, int, str]]]:
-        """Return what orders versions, as SemVer does: a release is above its own."""
+        """Return the sort key; a release comes after its pre-releases."""
         numbers = list(self.segments)
         while len(numbers) > SEGMENTS_MIN and not numbers[-1]:
             numbers.pop()
@@ -63,7 +61,7 @@ def _part_rank(part: str) -> tuple[int, int, str]:
 
 
 def parse_version(text: str, *, is_strict: bool = False) -> Version | None:
-    """Return the version that the text is, `None` if it is none."""
+    """Return the version, `None` if the text cannot be parsed."""
     text = text.strip()
     if len(text) > TEXT_LENGTH_MAX:
         return None
@@ -82,14 +80,14 @@ def parse_version(text: str, *, is_strict: bool = False) -> Version | None:
 
 
 def _may_compare(version: Version, wanted: Version) -> bool:
-    """Say whether the pre-release of one is an answer to the other at all."""
+    """Allow a pre-release only against a pre-release of the same version."""
     if not version.pre_release:
         return True
     return bool(wanted.pre_release) and version.segments == wanted.segments
 
 
 def _is_pessimistic(version: Version, wanted: Version) -> bool:
-    """Say whether it is at least that, and nothing but the last number differs."""
+    """Implement `~>`: at least `wanted`, and only its last segment may differ."""
     if wanted.pre_release and not version.pre_release:
         return False
     if len(version.segments) < len(wanted.segments):
@@ -121,7 +119,7 @@ def _guarded(comparison: _Comparison) -> _Comparison:
     )
 
 
-# Being another version is all that `!=` asks, of a pre-release as well.
+# `!=` also accepts pre-releases.
 _VERSION: Final[dict[str, _Comparison]] = {
     **{operator: _guarded(comparison) for operator, comparison in _SEMVER.items()},
     "!=": _SEMVER["!="],
@@ -130,16 +128,16 @@ _VERSION: Final[dict[str, _Comparison]] = {
 
 
 def version_question(constraint: str) -> Callable[[str], bool]:
-    """Return what says whether a version satisfies every clause of a constraint."""
-    return _question(constraint, _VERSION, is_strict=False)
+    """Return a predicate for versions that satisfy every clause of the constraint."""
+    return _predicate(constraint, _VERSION, is_strict=False)
 
 
 def semver_question(constraint: str) -> Callable[[str], bool]:
-    """Return what says the same by the order of SemVer; there is no `~>` in it."""
-    return _question(constraint, _SEMVER, is_strict=True)
+    """Return such a predicate for strict SemVer, which has no `~>`."""
+    return _predicate(constraint, _SEMVER, is_strict=True)
 
 
-def _question(
+def _predicate(
     constraint: str, comparisons: dict[str, _Comparison], *, is_strict: bool
 ) -> Callable[[str], bool]:
     clauses = _clauses_of(constraint, comparisons, is_strict=is_strict)
@@ -174,14 +172,14 @@ def _clauses_of(
 
 
 PATTERN_BYTES_MAX: Final = 1 << 20
-"""What a compiled pattern may take; one that needs more matches nothing."""
+"""The memory of a compiled pattern; a larger one matches nothing."""
 PATTERNS_KEPT_MAX: Final = 256
-"""So many are remembered for the next who asks; who asks now has its own anyway."""
+"""The size of the cache of compiled patterns."""
 ANSWERS_KEPT_MAX: Final = 64
-"""Of each question: there are few values of most attributes."""
+"""Cached results per predicate: most attributes have few values."""
 
 WEIGHT_PER_STEP: Final = 512
-"""How much is looked at between two pauses, about a millisecond's worth."""
+"""The work between two yields, about a millisecond."""
 CHARACTERS_PER_WEIGHT: Final = 16
 
 DISTINCT_HOSTS: Final = "distinct_hosts"
@@ -203,13 +201,13 @@ _NUMBER: Final = re.compile(
 
 Reader = Callable[[Node], str | None]
 """Reads a target in a node; `None` where the node has no such thing."""
-Question = Callable[[str | None], bool]
-"""Says whether something is true of what a node has, `None` for nothing."""
+Predicate = Callable[[str | None], bool]
+"""A predicate on a node's value, which is `None` if missing."""
 
 
 def target_reader(target: str) -> Reader:
-    """Return what reads a target; the reader of an unknown one finds nothing."""
-    if not _is_read(target):
+    """Return a function that reads the target; an unknown target reads as `None`."""
+    if not _is_interpolated(target):
         return lambda _: target
     field = _NODE_FIELDS.get(target)
     if field is not None:
@@ -223,31 +221,27 @@ def target_reader(target: str) -> Reader:
     return lambda _: None
 
 
-def _is_read(target: str) -> bool:
+def _is_interpolated(target: str) -> bool:
     return target.startswith("${")
 
 
 def is_escaped(*targets: str) -> bool:
-    """Say whether a target tells nodes of one computed class apart (FE23)."""
+    """Say whether a target tells nodes of one computed class apart."""
     prefixes = tuple(place + UNIQUE_PREFIX for place in (_ATTRIBUTE, _META, "${node."))
     return any(target.startswith(prefixes) for target in targets)
 
 
 def holds(operand: str, left: str | None, right: str | None) -> bool:
-    """Say whether the operand is true of the two; an unknown operand never is.
+    """Evaluate `left operand right`; an unknown operand is false.
 
-    `distinct_hosts` and `distinct_property` are true of any node by itself: they are
-    about the other allocations.
+    `distinct_hosts` and `distinct_property` are true here; `ranking.Distinct` checks them.
     """
     return question(operand, right)(left)
 
 
-def question(operand: str, right: str | None) -> Question:
-    """Return what says whether the operand is true of a text and the right one.
-
-    What has to be read or compiled for that is so once, and kept with the question.
-    """
-    if operand in _OPEN_QUESTIONS:
+def question(operand: str, right: str | None) -> Predicate:
+    """Return a predicate on the left side; the right side is parsed only once."""
+    if operand in _DISTINCT_OPERANDS:
         return lambda _: True
     if operand in _NOT_EQUAL:
         return lambda left: left != right
@@ -255,7 +249,7 @@ def question(operand: str, right: str | None) -> Question:
         return lambda left: left is not None
     if operand == "is_not_set":
         return lambda left: left is None
-    ask = _QUESTIONS.get(operand)
+    ask = _PREDICATES.get(operand)
     if ask is None or right is None:
         return lambda _: False
     is_true_of = lru_cache(maxsize=ANSWERS_KEPT_MAX)(ask(right))
@@ -263,14 +257,11 @@ def question(operand: str, right: str | None) -> Question:
 
 
 class Matcher:
-    """Says whether a node satisfies a constraint, or an affinity.
-
-    Its question is made when it is first asked. `weight` is how much it is to ask it.
-    """
+    """Matches nodes against one constraint or affinity; `weight` is the cost per node."""
 
     __slots__ = (
         "_operand",
-        "_question",
+        "_predicate",
         "_read_left",
         "_read_right",
         "_right",
@@ -281,8 +272,10 @@ class Matcher:
         self._operand = operand
         self._right = r_target
         self._read_left = target_reader(l_target)
-        self._read_right = target_reader(r_target) if _is_read(r_target) else None
-        self._question: Question | None = None
+        self._read_right = (
+            target_reader(r_target) if _is_interpolated(r_target) else None
+        )
+        self._predicate: Predicate | None = None
         characters = len(l_target) + len(r_target)
         self.weight = 1 + characters // CHARACTERS_PER_WEIGHT
         if operand == REGEXP:
@@ -290,13 +283,12 @@ class Matcher:
             self.weight = WEIGHT_PER_STEP
 
     def __call__(self, node: Node) -> bool:
-        """Say whether the node does."""
         left = self._read_left(node)
         if self._read_right is not None:
             return holds(self._operand, left, self._read_right(node))
-        if self._question is None:
-            self._question = question(self._operand, self._right)
-        return self._question(left)
+        if self._predicate is None:
+            self._predicate = question(self._operand, self._right)
+        return self._predicate(left)
 
 
 def _order(left: str, right: str) -> int:
@@ -309,13 +301,13 @@ def _order(left: str, right: str) -> int:
 
 
 def _compare(left: float | bytes, right: float | bytes) -> int:
-    # Both are of one kind, which the types cannot say.
+    # Both have the same type, which the annotations cannot express.
     return (left > right) - (left < right)  # type: ignore[operator]
 
 
 @lru_cache(maxsize=PATTERNS_KEPT_MAX)
 def _searcher(pattern: str) -> Callable[[str], object]:
-    """Return what searches a text, in time linear in it; a bad pattern finds nothing."""
+    """Return a linear-time search function; an invalid pattern finds nothing."""
     options = re2.Options()
     options.max_mem = PATTERN_BYTES_MAX
     options.log_errors = False
@@ -325,7 +317,7 @@ def _searcher(pattern: str) -> Callable[[str], object]:
         return lambda _: None
 
 
-def _pattern_question(pattern: str) -> Callable[[str], bool]:
+def _regexp_predicate(pattern: str) -> Callable[[str], bool]:
     search = _searcher(pattern)
     return lambda text: search(text) is not None
 
@@ -334,19 +326,19 @@ def _items(text: str) -> set[str]:
     return {item.strip() for item in text.split(",")}
 
 
-def _all_question(text: str) -> Callable[[str], bool]:
+def _contains_all(text: str) -> Callable[[str], bool]:
     wanted = _items(text)
     return lambda left: wanted <= _items(left)
 
 
-def _any_question(text: str) -> Callable[[str], bool]:
+def _contains_any(text: str) -> Callable[[str], bool]:
     wanted = _items(text)
     return lambda left: not wanted.isdisjoint(_items(left))
 
 
-_OPEN_QUESTIONS: Final = frozenset({DISTINCT_HOSTS, DISTINCT_PROPERTY})
+_DISTINCT_OPERANDS: Final = frozenset({DISTINCT_HOSTS, DISTINCT_PROPERTY})
 _NOT_EQUAL: Final = frozenset({"!=", "not"})
-_QUESTIONS: Final[dict[str, Callable[[str], Callable[[str], bool]]]] = {
+_PREDICATES: Final[dict[str, Callable[[str], Callable[[str], bool]]]] = {
     "=": lambda right: lambda left: left == right,
     "==": lambda right: lambda left: left == right,
     "is": lambda right: lambda left: left == right,
@@ -356,11 +348,11 @@ _QUESTIONS: Final[dict[str, Callable[[str], Callable[[str], bool]]]] = {
     ">=": lambda right: lambda left: _order(left, right) >= 0,
     "version": version_question,
     "semver": semver_question,
-    REGEXP: _pattern_question,
-    "set_contains": _all_question,
-    "set_contains_all": _all_question,
-    "set_contains_any": _any_question,
+    REGEXP: _regexp_predicate,
+    "set_contains": _contains_all,
+    "set_contains_all": _contains_all,
+    "set_contains_any": _contains_any,
 }
 OPERANDS: Final = frozenset(
-    {*_QUESTIONS, *_NOT_EQUAL, *_OPEN_QUESTIONS, "is_set", "is_not_set"}
+    {*_PREDICATES, *_NOT_EQUAL, *_DISTINCT_OPERANDS, "is_set", "is_not_set"}
 )

@@ -1,9 +1,7 @@
-"""Drains: which allocations are to move now, which drains are over, and why others wait.
+"""Drains: which allocations to migrate now, which drains are complete, why others wait.
 
-One pass looks at all draining nodes together: a group moves as one, wherever its
-allocations are. A pass remembers nothing. What it finds is safe to propose late and
-twice: marks hold only where a node still drains, and only as many as a group lets go
-when they are applied; the end of a drain holds only for a node that has not changed.
+A pass covers all draining nodes, because a group's `migrate` limit counts across nodes. Its
+commands are safe to apply late or twice: the state machine checks them again.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -40,12 +38,11 @@ GroupKey = tuple[JobKey, str]
 
 
 class DrainPlan(NamedTuple):
-    """What a pass has found.
+    """The result of one pass.
 
-    `forced_ids` and `system_ids` are allocations to mark whatever their groups say,
-    `paced_ids` those that their groups let go now. `completions` are drains that are
-    over once these are marked. `next_deadline_ns` is when the next drain that is not over
-    has to be forced, `None` if there is none.
+    `forced_ids` and `system_ids` are marked regardless of `migrate` limits, `paced_ids`
+    within them. `completions` are applied after the marks. `next_deadline_ns` is the
+    earliest deadline of the remaining drains.
     """
 
     forced_ids: tuple[str, ...] = ()
@@ -56,19 +53,18 @@ class DrainPlan(NamedTuple):
 
     @property
     def is_empty(self) -> bool:
-        """Say whether there is nothing to propose."""
         return not (
             self.forced_ids or self.paced_ids or self.system_ids or self.completions
         )
 
 
 def plan_drains(state: State, now_ns: int) -> Steps[DrainPlan]:
-    """Return what is to be done about drains now.
+    """Return what to do about drains now.
 
-    Service and batch allocations hold a drain up until they are reported over, or its
-    deadline passes; then all are marked, and the drain ends without waiting for them: in
-    the same plan, or agents that are quick would make it look as if it had not been cut
-    short. System ones are marked last, and the drain ends in the pass after that.
+    A drain waits until its service and batch allocations are client-terminal. Then system
+    allocations are marked, and the next pass completes it. At the deadline one plan marks
+    everything and completes the drain; otherwise quick agents would hide that it was
+    forced.
     """
     survey = _Survey(now_ns)
     for key, node in state.draining_nodes():
@@ -110,18 +106,17 @@ def drain_commands(
 
 
 def in_batches(items: Iterable[T], size_max: int) -> Iterator[tuple[T, ...]]:
-    """Yield the items in their order, so many at a time."""
     rest = iter(items)
     while batch := tuple(islice(rest, size_max)):
         yield batch
 
 
-def _is_to_mark(allocation: Allocation) -> bool:
+def _is_unmarked(allocation: Allocation) -> bool:
     return not (allocation.is_terminal or allocation.is_migrating)
 
 
 class _Survey:
-    """What is on the nodes that drain."""
+    """Sorts the draining nodes into complete, forced and waiting ones."""
 
     def __init__(self, now_ns: int) -> None:
         self._now_ns = now_ns
@@ -133,7 +128,7 @@ class _Survey:
         self.job_keys: dict[JobKey, None] = {}
 
     def take(self, key: NodeKey, node: Node, allocations: list[Allocation]) -> None:
-        """Say what a node needs; one that has to wait is for the groups to look at."""
+        """Add a node; the allocations of a waiting one are paced later, job by job."""
         strategy = node.drain_strategy
         if strategy is None:
             return
@@ -141,7 +136,7 @@ class _Survey:
             allocation.id
             for allocation in allocations
             if allocation.job_type is JobType.SYSTEM
-            and _is_to_mark(allocation)
+            and _is_unmarked(allocation)
             and not strategy.ignore_system_jobs
         ]
         unfinished = [one for one in allocations if is_unfinished(one)]
@@ -151,7 +146,7 @@ class _Survey:
             if not system_ids:
                 self._end(key, node, is_forced=False)
         elif deadline is not None and self._now_ns >= deadline:
-            self.forced_ids += [one.id for one in unfinished if _is_to_mark(one)]
+            self.forced_ids += [one.id for one in unfinished if _is_unmarked(one)]
             self.forced_ids += system_ids
             self._end(key, node, is_forced=True)
         else:
@@ -170,7 +165,7 @@ class _Survey:
 def _paced_ids(
     state: State, job_key: JobKey, open_keys: Iterable[NodeKey]
 ) -> list[str]:
-    """Return the allocations of a job that its groups let go now."""
+    """Return the job's allocations that its `migrate` limits allow to move now."""
     job = state.job(job_key)
     if job is None:
         return []
@@ -183,7 +178,7 @@ def _paced_ids(
             if one.task_group == group.name
             and one.node_key in open_keys
             and one.job_type is not JobType.SYSTEM
-            and _is_to_mark(one)
+            and _is_unmarked(one)
         ]
         if candidates:
             ids += [one.id for one in movable(state, job, group, candidates)]
@@ -194,7 +189,7 @@ def _paced_ids(
 
 
 class Waits(StrEnum):
-    """What allocations of a group wait for that are not told to move yet."""
+    """Why a group's remaining allocations are not migrating yet."""
 
     NOTHING = ""
     MAX_PARALLEL = "max_parallel"
@@ -207,13 +202,12 @@ class Waits(StrEnum):
 
 
 class GroupDrain(NamedTuple):
-    """How the allocations of one group on a draining node do; ids in order of their age.
+    """The progress of one group on a draining node; ids are listed oldest first.
 
-    `moving_ids` are told to move, or to stop, and not over yet; `next_ids` would be told
-    now. `waiting_ids` wait, for `waits`; where that is `FINISH` they end by themselves.
-    `max_parallel`, `wanted_count` and `settled_count` are the group's, on all nodes: how
-    many may move at once, how many are wanted, and how many run and have had their health
-    judged. `finished_count` is how many on this node are over.
+    `moving_ids` are migrating or stopping, `next_ids` would be marked now, and
+    `waiting_ids` wait for `waits`. `finished_count` have ended on this node.
+    `wanted_count`, `max_parallel` and `settled_count` (running, with known health) cover
+    the whole group.
     """
 
     job_key: JobKey
@@ -230,7 +224,7 @@ class GroupDrain(NamedTuple):
 
 
 class DrainView(NamedTuple):
-    """A drain as it is, or as it would be; `deadline_ns` as in `deadline_ns`."""
+    """A current or proposed drain; `deadline_ns` is 0 if forced, `None` if there is none."""
 
     is_draining: bool
     deadline_ns: int | None
@@ -250,10 +244,10 @@ class DrainView(NamedTuple):
 def view_drain(
     state: State, key: NodeKey, now_ns: int, asked: DrainStrategy | None = None
 ) -> DrainView | None:
-    """Return how the node's drain does, or what one as `asked` would do now.
+    """Return the progress of the node's drain, or a preview of the drain `asked`.
 
-    Of what is asked for, `deadline` counts from now. `None` if there is no such node, or
-    it does not drain and nothing is asked for.
+    The deadline of `asked` counts from now. `None` if the node is unknown, or there is no
+    drain to show.
     """
     node = state.node(key)
     strategy = asked or (None if node is None else node.drain_strategy)
@@ -270,7 +264,7 @@ def view_drain(
     is_held_up = any(
         is_unfinished(one) for allocations in groups.values() for one in allocations
     )
-    look = _GroupLook(
+    look = _DrainContext(
         state,
         open_keys=dict.fromkeys((key, *state.draining_keys)),
         ignore_system_jobs=strategy.ignore_system_jobs,
@@ -285,8 +279,8 @@ def view_drain(
     )
 
 
-class _GroupLook(NamedTuple):
-    """What there is to know about a node before its groups are looked at."""
+class _DrainContext(NamedTuple):
+    """The facts about a drain that the views of all its groups need."""
 
     state: State
     open_keys: dict[NodeKey, None]
@@ -297,7 +291,7 @@ class _GroupLook(NamedTuple):
     def view(
         self, job_key: JobKey, group_name: str, allocations: list[Allocation]
     ) -> GroupDrain:
-        """Return how a group does; `allocations` are those on the node."""
+        """Return a group's progress; `allocations` are those on the node."""
         job = self.state.job(job_key)
         group = None if job is None else job.group(group_name)
         everywhere = [
@@ -305,7 +299,7 @@ class _GroupLook(NamedTuple):
             for one in self.state.allocations_of(job_key)
             if one.task_group == group_name
         ]
-        stay = [one.id for one in allocations if _is_to_mark(one)]
+        stay = [one.id for one in allocations if _is_unmarked(one)]
         next_ids, waits = self._next(job, group, allocations[0].job_type, stay)
         waiting = tuple(id_ for id_ in stay if id_ not in next_ids)
         return GroupDrain(
@@ -315,7 +309,7 @@ class _GroupLook(NamedTuple):
             moving_ids=tuple(
                 one.id
                 for one in allocations
-                if not one.is_client_terminal and not _is_to_mark(one)
+                if not one.is_client_terminal and not _is_unmarked(one)
             ),
             next_ids=next_ids,
             waiting_ids=waiting,
@@ -353,16 +347,16 @@ class _GroupLook(NamedTuple):
             return (), Waits.DEADLINE
         paced = _paced_ids(self.state, job.key, self.open_keys)
         next_ids = tuple(id_ for id_ in paced if id_ in stay)
-        return next_ids, self._why(job, group)
+        return next_ids, self._wait_reason(job, group)
 
-    def _why(self, job: Job, group: TaskGroup) -> Waits:
+    def _wait_reason(self, job: Job, group: TaskGroup) -> Waits:
         """Return what keeps a group from moving more at once."""
         if group.name in groups_without_room(self.state, job.key):
             return Waits.ROOM
         is_judged = all(
             is_available(self.state, one) if update_of(job, group) else is_settled(one)
             for one in self.state.allocations_of(job.key)
-            if one.task_group == group.name and _is_to_mark(one)
+            if one.task_group == group.name and _is_unmarked(one)
         )
         return Waits.MAX_PARALLEL if is_judged else Waits.HEALTH
 

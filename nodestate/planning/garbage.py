@@ -1,7 +1,6 @@
-"""Which records are old enough to be removed, and how long a node may be silent.
+"""Finding records that are old enough to be garbage collected.
 
-Whether anybody still needs a record is the state machine's to say (`fsm.allocations`), and
-it says so again when the batch is applied.
+`fsm.allocations` says whether a record is still needed, and checks again on apply.
 """
 
 from collections.abc import Iterable, Iterator
@@ -27,11 +26,10 @@ T = TypeVar("T")
 _HOUR_NS: Final = 3_600 * NANOSECONDS
 RECORDS_PER_COMMAND_MAX: Final = 512
 STEP_RECORDS: Final = 512
-"""How many records are looked at in one step."""
 
 
 class Ages(NamedTuple):
-    """How old what is over must be to go, in ns."""
+    """How long a record is kept after it has ended."""
 
     evaluations_ns: int = _HOUR_NS
     batch_evaluations_ns: int = 24 * _HOUR_NS
@@ -42,7 +40,7 @@ class Ages(NamedTuple):
 DEFAULT_AGES: Final = Ages()
 _ALWAYS_NS: Final = -(1 << 63)
 ANY_AGE: Final = Ages(_ALWAYS_NS, _ALWAYS_NS, _ALWAYS_NS, _ALWAYS_NS)
-"""Whatever is over goes, even if the clock of whoever ended it is ahead."""
+"""Collects regardless of age, even records with a timestamp in the future."""
 
 
 def plan_garbage(
@@ -52,13 +50,12 @@ def plan_garbage(
     *,
     count_max: int = RECORDS_PER_COMMAND_MAX,
 ) -> Steps[CollectGarbage | None]:
-    """Return the command that removes what has gone stale, `None` if nothing has.
+    """Return a command that removes up to `count_max` records, `None` if none is due.
 
-    It removes no more than `count_max` records; there may be more for a next one. Reads
-    the state as it is in each step. Of a job that stays, the newest evaluation stays too:
-    it says since when the job has been over.
+    The state may change between steps. A job that stays keeps its newest evaluation, which
+    tells when the job ended.
     """
-    survey = _Survey(state, now_ns, ages, count_max)
+    survey = _Batch(state, now_ns, ages, count_max)
     yield from survey.take_jobs()
     yield from survey.take_allocations()
     yield from survey.take_evaluations()
@@ -67,8 +64,8 @@ def plan_garbage(
     return survey.command()
 
 
-class _Survey:
-    """What has been found so far."""
+class _Batch:
+    """A batch of garbage being gathered."""
 
     def __init__(self, state: State, now_ns: int, ages: Ages, count_max: int) -> None:
         self._state = state
@@ -101,7 +98,7 @@ class _Survey:
         )
 
     def _in_steps(self, items: Iterable[T]) -> Iterator[T | None]:
-        """Yield items while there is room, and `None` where others may have their turn."""
+        """Yield items until the batch is full, and `None` where the caller may pause."""
         for count, item in enumerate(list(items)):
             if self._room <= 0:
                 return
@@ -110,7 +107,7 @@ class _Survey:
             yield item
 
     def _age_of(self, evaluation: Evaluation) -> int:
-        """Return how old an evaluation must be; what is left of a job goes with others."""
+        """Return the minimum age; the longer one for batch jobs ends with the job."""
         is_batch = evaluation.type is JobType.BATCH
         if is_batch and evaluation.job_key not in self._jobs:
             return self._ages.batch_evaluations_ns

@@ -1,11 +1,8 @@
-"""What a new version of a job changes, in the form in which Nomad shows it.
+"""The diff of two job versions, in Nomad's format.
 
-The job, its groups and their tasks are told apart by name; blocks inside them are objects
-with a name of their kind. A field is shown as text, `""` where it is not set. Of the job,
-its groups and tasks only fields that differ are shown; of a block that was edited the
-others as well, with the type `None`.
-
-A job may have hundreds of thousands of fields, so that others have their turn meanwhile.
+Groups and tasks are matched by name. Fields are shown as text, `""` if unset. An edited
+block also lists its unchanged fields; a job, group or task does not. The comparison yields
+between steps, since a job may have hundreds of thousands of fields.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -28,7 +25,6 @@ FORCES_IN_PLACE: Final = "forces in-place update"
 FORCES_REPLACEMENT: Final = "forces create/destroy update"
 
 STEP_FIELDS: Final = 512
-"""How many fields are looked at in one step."""
 
 _Sent = dict[str, Any]
 
@@ -91,7 +87,7 @@ _NOT_COMPARED: Final = frozenset(
         "ExplicitUpdate",
     }
 )  # fmt: skip
-"""What of a job is the servers' to say, or is shown in its groups."""
+"""Job fields that the servers set, or that are compared per group."""
 
 _BLOCKS: Final = {
     "Affinities": "Affinity",
@@ -136,13 +132,12 @@ _MAPS: Final = frozenset({"Env", "Meta"})
 def compare_jobs(
     old: Job | None, new: Job, changes: Mapping[str, Changes] | None = None
 ) -> Steps[JobDiff]:
-    """Return how the new version differs. Without an old one all is added.
-
-    With the `changes` of a dry run, by group, it is also said what becomes of allocations.
-    """
+    """Return the diff, annotated with the `changes` of a dry run if given."""
     before = {} if old is None else _builtins(old)
     after = _builtins(new)
-    fields, objects = yield from _parts(_without(before), _without(after))
+    fields, objects = yield from _parts(
+        _compared_fields(before), _compared_fields(after)
+    )
     groups = yield from _compare_groups(old, new, changes)
     is_edited = _differs((*fields, *objects, *groups))
     kind = DiffType.EDITED if is_edited else DiffType.NONE
@@ -160,7 +155,7 @@ def _builtins(record: Record) -> _Sent:
     return sent
 
 
-def _without(sent: _Sent) -> _Sent:
+def _compared_fields(sent: _Sent) -> _Sent:
     return {name: value for name, value in sent.items() if name not in _NOT_COMPARED}
 
 
@@ -224,7 +219,7 @@ def _tasks(group: _Sent | None) -> dict[str, _Sent]:
 
 
 def _bare(sent: _Sent | None, inner: str = "") -> _Sent | None:
-    """Return what is shown of something that has its name beside it."""
+    """Return a group or task without its name and its `inner` list."""
     if sent is None:
         return None
     return {key: value for key, value in sent.items() if key not in {"Name", inner}}
@@ -252,13 +247,13 @@ def _compare_tasks(
 def _annotated(
     group: GroupDiff, changes: Changes | None, *, is_replaced: bool
 ) -> GroupDiff:
-    """Say what a change of a group leads to, of its count and of each task."""
+    """Annotate the group's count and tasks with their effect on allocations."""
     forced = {
         DiffType.ADDED: FORCES_CREATE,
         DiffType.DELETED: FORCES_DESTROY,
     }.get(group.type, FORCES_REPLACEMENT if is_replaced else FORCES_IN_PLACE)
     fields = tuple(
-        replace(field, annotations=(_of_count(field),))
+        replace(field, annotations=(_count_annotation(field),))
         if field.name == "Count"
         else field
         for field in group.fields or ()
@@ -271,7 +266,7 @@ def _annotated(
     return replace(group, fields=fields or None, tasks=tasks, updates=updates)
 
 
-def _of_count(field: FieldDiff) -> str:
+def _count_annotation(field: FieldDiff) -> str:
     is_more = int(field.new or 0) > int(field.old or 0)
     return FORCES_CREATE if is_more else FORCES_DESTROY
 
@@ -445,7 +440,7 @@ def _compare_lists(label: str, old: Any, new: Any) -> Steps[list[ObjectDiff]]:
 
 
 def _by_content(blocks: Any) -> dict[bytes, _Sent]:
-    """Return blocks by what they say, in order; of two that say the same there is one."""
+    """Return the blocks by their JSON, in order and without duplicates."""
     several = blocks if isinstance(blocks, list | tuple) else [blocks]
     found = [_block(block) for block in several]
     return {
@@ -456,7 +451,7 @@ def _by_content(blocks: Any) -> dict[bytes, _Sent]:
 
 
 def _block(value: Any) -> _Sent | None:
-    """Return a block; one that is kept as it came need not be an object."""
+    """Return the value as a block; an opaque one need not be an object."""
     if value is None or isinstance(value, dict):
         return value
     return {"Value": value}

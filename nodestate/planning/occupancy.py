@@ -1,9 +1,7 @@
-"""How full the nodes are, as the plan made so far would leave them.
+"""Node usage as the plan so far would leave it; port assignment; seeded randomness.
 
-The state's allocations, without those that the plan stops, and with those that it places.
-Two questions are asked of it, and they count differently: what takes room (until an agent
-has reported it over, but not what this plan stops), and which allocations of the job are
-to stay (those that neither side has ended).
+An allocation takes capacity until it is client-terminal or this plan stops it. For
+anti-affinity, spreads and distinct constraints it counts until it is terminal.
 """
 
 import hashlib
@@ -28,11 +26,11 @@ T = TypeVar("T")
 ALLOCATIONS_PER_STEP: Final = 512
 
 Tally = dict[str, int]
-"""How many allocations are on nodes with a value of some property; only of those."""
+"""Allocation counts by the value of a node property, without zeros."""
 
 
 class Occupancy:
-    """What is where, for the plan of one job."""
+    """Free capacity and the job's allocation counts by node, during one plan."""
 
     __slots__ = (
         "_caches",
@@ -54,7 +52,7 @@ class Occupancy:
         self._job_key = job_key
 
     def prepare(self) -> Generator[None, None, None]:
-        """Count what there is of the job, with pauses; once, before all else."""
+        """Count the job's allocations; call once, first."""
         allocations = self._state.allocations_of(self._job_key)
         for number, allocation in enumerate(allocations, 1):
             if not allocation.is_terminal:
@@ -63,14 +61,14 @@ class Occupancy:
                 yield
 
     def room(self, key: NodeKey) -> Room:
-        """Return what is left of a node that there is."""
+        """Return the free capacity of a node, which must exist."""
         room = self._rooms.get(key)
         if room is None:
             room = self._rooms[key] = self._measured(key)
         return room
 
     def _measured(self, key: NodeKey) -> Room:
-        """Start from what is summed up already, unless somebody has networks."""
+        """Start from the state's usage totals, unless networks are involved."""
         node = self._state.node(key)
         assert node is not None, "a node is measured while it is there"
         room = Room(node)
@@ -88,7 +86,7 @@ class Occupancy:
         return room
 
     def forgets_in(self, cache: dict[NodeKey, T]) -> None:
-        """Have a node's entry taken out of the cache whenever the node changes."""
+        """Register a cache whose entry for a node is dropped when the node's usage changes."""
         self._caches.append(cache)
 
     def count_on(self, key: NodeKey, group_name: str | None = None) -> int:
@@ -125,7 +123,7 @@ class Occupancy:
             tally.pop(value, None)
 
     def stop(self, allocation: Allocation) -> None:
-        """Count an allocation of the state as stopped by the plan; twice is once."""
+        """Count an allocation as stopped by the plan; idempotent."""
         stopped = self._stopped.setdefault(allocation.node_key, {})
         if allocation.id not in stopped:
             stopped[allocation.id] = allocation
@@ -169,18 +167,17 @@ class Occupancy:
             cache.pop(key, None)
 
 
-# Random choices that follow from a seed.
+# Seeded randomness
 #
-# A scheduling run is to be the same again for the same state and evaluation, on every
-# machine and in every version of Python: so the numbers are our own, SplitMix64, and not
-# those of a library that may change.
+# The same state and evaluation must give the same plan on every machine and Python version,
+# so SplitMix64 is written out here.
 
 _MASK: Final = 0xFFFF_FFFF_FFFF_FFFF
 _STEP: Final = 0x9E37_79B9_7F4A_7C15
 
 
 class Chance:
-    """A sequence of numbers that the seed alone decides."""
+    """A seeded pseudo-random number generator."""
 
     __slots__ = ("_state",)
 
@@ -232,14 +229,13 @@ class Walk:
 
 # Networks and ports
 #
-# The choice is made here and travels in the entry; the state machine only checks it. What
-# has no definite answer, the number of a dynamic port, follows from a seed.
+# They are chosen here and travel in the plan; the state machine only checks them.
 
 DYNAMIC_PORT_MIN: Final = 20_000
 DYNAMIC_PORT_MAX: Final = 32_000
 PROBES_MAX: Final = 20
 ADDRESSES_MAX: Final = 256
-"""How far into a network's addresses is looked for a free port."""
+"""How many addresses of a network are tried."""
 CIDRS_KEPT_MAX: Final = 1_024
 LABEL_SHOWN_MAX: Final = 64
 
@@ -253,10 +249,9 @@ NO_DYNAMIC_PORT: Final = "network: dynamic port selection failed"
 def assign_network(
     room: Room, ask: NetworkResource, chance: Chance
 ) -> NetworkResource | str:
-    """Return the network as it is assigned, or why there is none: the last reason met.
+    """Return the network on the first address that fits, else the last failure's reason.
 
-    The first address on which everything fits wins. Nothing is taken: that is for the
-    caller, once it has chosen the node.
+    `room` is not changed.
     """
     if room.node.node_networks:
         return _assign_on_host_networks(room, ask, chance)
@@ -331,7 +326,7 @@ def _addresses(room: Room) -> Iterator[tuple[NetworkResource, str]]:
 
 @lru_cache(maxsize=CIDRS_KEPT_MAX)
 def addresses_of(cidr: str) -> tuple[str, ...]:
-    """Return a network's addresses from its first on; none of a text that is no CIDR."""
+    """Return a network's first addresses; none if the text is not a CIDR."""
     try:
         network = ip_network(cidr, strict=False)
     except ValueError:

@@ -1,19 +1,8 @@
 """Choosing nodes for the groups of one job, in one evaluation.
 
-A `Selection` looks at a state that does not change under it, and at what the plan has
-come to so far: whoever plans tells it what is to stop, and it counts what it places
-itself. What may take long is a generator that yields `None` after each small part of the
-work, so that others can have their turn; what it returns is the result.
-
-    selection = Selection(state, job, seed=(evaluation.id, index))
-    yield from selection.prepare()
-    selection.stop(old)
-    choice = yield from selection.choose(group, penalised={failed_on})
-    if choice.selected is None:
-        failed[group.name] = choice.metrics
-
-The same state, job, seed and questions give the same choices, ports included, on every
-machine.
+A `Selection` works on a state that does not change. Call `prepare` first, `stop` for each
+allocation that the plan stops, and `choose` for each placement. The same state, job, seed
+and calls give the same nodes and ports on every machine.
 """
 
 from collections.abc import Generator, Sequence, Set as AbstractSet
@@ -55,11 +44,11 @@ from nodestate.planning.ranking import (
 
 KNOWN_NODE_WEIGHT: Final = 1
 MEASURED_NODE_WEIGHT: Final = 16
-"""What it costs to look at a node whose fit is known, and at one where it is not."""
+"""The cost of visiting a node with and without a cached fit."""
 
 
 class Selected(NamedTuple):
-    """A chosen node, and what the group gets of it."""
+    """A chosen node, and the resources allocated on it."""
 
     key: NodeKey
     node: Node
@@ -68,22 +57,22 @@ class Selected(NamedTuple):
 
 
 class Choice(NamedTuple):
-    """What a search came to: a node or none, and what it went through."""
+    """The result of a search: a node or none, and the metrics."""
 
     selected: Selected | None
     metrics: AllocMetric
 
     @property
     def is_filtered(self) -> bool:
-        """Say whether nothing was found, and no node that will do was merely full."""
+        """Say whether the search failed on feasibility alone, with no node exhausted."""
         return self.selected is None and not self.metrics.nodes_exhausted
 
 
 class Fit(NamedTuple):
-    """How a group fits on a node, as long as nothing changes on the node.
+    """How a group fits on a node; valid until the node's usage changes.
 
-    `refusal` says why the group may not run there, `dimension` of what there is too
-    little; the rest counts where there is neither. `total` adds up `part_count` parts.
+    `refusal` says why the node is infeasible, and `dimension` which resource is exhausted.
+    Without either, `total` is the sum of `part_count` scores.
     """
 
     refusal: str | None = None
@@ -96,7 +85,7 @@ class Fit(NamedTuple):
 
 
 class NodeCheck(NamedTuple):
-    """What does not depend on what runs where: why a node will not do, or its affinity."""
+    """The part of a fit that is independent of usage: feasibility and affinity."""
 
     refusal: str | None
     affinity: float | None = None
@@ -125,10 +114,7 @@ class Fits:
         context.occupancy.forgets_in(self.known)
 
     def check(self, key: NodeKey) -> Generator[None, None, int]:
-        """Check constraints and affinities on a node, with pauses, before it is looked at.
-
-        Returns what that has cost; the result is remembered.
-        """
+        """Check and cache a node's feasibility and affinity; return the cost."""
         needs, node = self.needs, self._context.state.nodes[key]
         affinity = None
         refusal = yield from refusal_of(needs.requirements, node)
@@ -138,17 +124,15 @@ class Fits:
         return needs.check_weight
 
     def forget(self, key: NodeKey) -> None:
-        """Forget a node, which is not looked at again."""
         self.checks.pop(key, None)
         self.known.pop(key, None)
 
     def forget_all(self) -> None:
-        """Forget all nodes; one that is looked at again is checked again."""
         self.checks.clear()
         self.known.clear()
 
     def measure(self, key: NodeKey, node: Node) -> Fit:
-        """Return how the group fits on the node, which was checked; and remember it."""
+        """Compute and cache the fit; `check` the node first."""
         check = self.checks[key]
         if check.refusal is not None:
             fit = Fit(refusal=check.refusal)
@@ -242,14 +226,14 @@ class Search:
         self.candidates = candidates
 
     def prepare(self) -> Generator[None, None, None]:
-        """Find out how the group is spread now; once, before all else."""
+        """Compute the group's current spread; call once, first."""
         needs = self._fits.needs
         if needs.spreads.is_asked and not needs.is_system:
             scorer = needs.spreads.scorer(self._context.occupancy)
             self._spread_score = yield from scorer
 
     def look(self, key: NodeKey) -> int:
-        """Look at a node that there is, and that was checked; returns what that cost."""
+        """Filter or score a node that was checked; return the cost."""
         node = self._context.state.nodes[key]
         needs = self._fits.needs
         weight = KNOWN_NODE_WEIGHT
@@ -270,7 +254,7 @@ class Search:
         return weight + needs.neighbour_weight
 
     def _weigh(self, key: NodeKey, fit: Fit) -> None:
-        """Add what depends on the search to what the node is worth, and offer it."""
+        """Add reschedule penalty and spread to the score, and offer the candidate."""
         total, part_count = fit.total, fit.part_count
         penalty = spread = None
         if key in self._penalised:
@@ -322,15 +306,15 @@ class Search:
 
 T = TypeVar("T")
 Steps = Generator[None, None, T]
-"""Work in small parts: yields between two of them, returns what came of it."""
+"""A computation that yields between steps, and returns its result."""
 
 SCORE_ALL_NODES_MAX: Final = 100
-"""Up to so many ready nodes every one is scored; beyond that, as many as will do."""
+"""Up to this many ready nodes all are scored; beyond that, a sample."""
 BATCH_LIMIT: Final = 2
 SERVICE_LIMIT_MIN: Final = 2
 SET_ASIDE_MAX: Final = 3
 READY_KEPT_MAX: Final = 16
-"""For how many pools and sets of datacenters the nodes that are ready are remembered."""
+"""Cached lists of ready nodes, one per pool and set of datacenters."""
 
 
 def is_ready(node: Node) -> bool:
@@ -343,7 +327,7 @@ def is_ready(node: Node) -> bool:
 
 
 def sample_limit(job_type: JobType, ready_count: int) -> int:
-    """Return how many candidates are enough where there are many nodes."""
+    """Return how many feasible nodes are scored in a large cluster."""
     if job_type is JobType.BATCH:
         return BATCH_LIMIT
     rounded_up_log2 = (ready_count - 1).bit_length() if ready_count else 0
@@ -358,10 +342,7 @@ class Ready(NamedTuple):
 
 
 class ReadyNodes:
-    """Which nodes are ready, remembered for as long as no node changes.
-
-    Evaluations of one log may share it: each of them need not look at every node then.
-    """
+    """A cache of ready nodes, shared by evaluations until a node changes."""
 
     __slots__ = ("_found", "_index")
 
@@ -370,7 +351,7 @@ class ReadyNodes:
         self._found: dict[tuple[str, ...], Ready] = {}
 
     def find(self, state: State, job: Job) -> Steps[Ready]:
-        """Return the nodes that are ready for the job; nobody changes them."""
+        """Return the job's ready nodes; the result is shared, so do not change it."""
         index = state.table_index(NODES)
         if index != self._index:
             self._index, self._found = index, {}
@@ -378,7 +359,7 @@ class ReadyNodes:
         found = self._found.get(place)
         if found is None:
             found = yield from _look_for_ready(state, job)
-            # Others may have seen a later state meanwhile.
+            # Another evaluation may have moved the cache to a newer state.
             if index == self._index and len(self._found) < READY_KEPT_MAX:
                 self._found[place] = found
         return found
@@ -398,12 +379,12 @@ def _look_for_ready(state: State, job: Job) -> Steps[Ready]:
 
 
 def _datacenters(job: Job) -> dict[str, int]:
-    """Return no nodes for each datacenter that the job names; a pattern is none."""
+    """Return a zero count for each of the job's datacenters that is not a pattern."""
     return {name: 0 for name in job.datacenters if "*" not in name}
 
 
 def _shortfall(room: Room, claim: Claim) -> str | None:
-    """Return what there would be too little of with the claim, as the plan's check does."""
+    """Return the resource that the claim would exhaust, as `fsm.plans` would."""
     room.add(claim)
     shortfall = room.shortfall()
     room.remove(claim)
@@ -411,7 +392,7 @@ def _shortfall(room: Room, claim: Claim) -> str | None:
 
 
 class Selection:
-    """The nodes for one job, and what of them the plan so far has taken."""
+    """Chooses nodes for one job, and tracks what the plan has taken and freed."""
 
     def __init__(
         self,
@@ -435,7 +416,7 @@ class Selection:
         self._walk: Walk | None = None
 
     def prepare(self) -> Steps[None]:
-        """Find the nodes that are ready for the job; once, before all else."""
+        """Find the job's ready nodes; call once, first."""
         yield from self._context.occupancy.prepare()
         yield from self._find_ready()
 
@@ -460,19 +441,19 @@ class Selection:
 
     @property
     def nodes_available(self) -> dict[str, int]:
-        """Return how many of them there are in each of the job's datacenters."""
+        """Return the number of ready nodes by datacenter."""
         return self._context.nodes_available
 
     def stop(self, allocation: Allocation) -> None:
-        """Count an allocation as stopped by the plan: its room is free; twice is once."""
+        """Free the resources of an allocation that the plan stops; idempotent."""
         self._context.occupancy.stop(allocation)
 
     def keep(self, allocation: Allocation) -> None:
-        """Take that back, for one that is not stopped after all."""
+        """Undo `stop`."""
         self._context.occupancy.keep(allocation)
 
     def keep_if_room(self, allocation: Allocation) -> bool:
-        """Take it back unless its node, which is there, has too little room then."""
+        """Undo `stop` unless that overcommits the node, which must exist."""
         self.keep(allocation)
         if self._context.occupancy.room(allocation.node_key).shortfall() is None:
             return True
@@ -486,10 +467,10 @@ class Selection:
         penalised: AbstractSet[NodeKey] = frozenset(),
         preferred: NodeKey | None = None,
     ) -> Steps[Choice]:
-        """Choose a node for one more of the group, and count it as placed there.
+        """Choose a node for one allocation of the group, and take its resources.
 
-        `penalised` are nodes where it failed before. The `preferred` node, if it is ready
-        and will do, is taken without looking further.
+        `penalised` are nodes where it failed before. `preferred` wins if it is ready and
+        fits.
         """
         if preferred is not None and self._may_place_on(preferred):
             choice = yield from self.choose_on(group, preferred)
@@ -498,7 +479,7 @@ class Selection:
         assert self._walk is not None, "the nodes are found before one is chosen"
         fits = yield from self._fits(group)
         if self._latest is not None and self._latest is not fits:
-            # One group comes after the other, and a job may have thousands.
+            # Groups are placed one after the other: keep only one group's cache.
             self._latest.forget_all()
         self._latest = fits
         candidates = self._candidates(fits.needs)
@@ -518,7 +499,7 @@ class Selection:
         return search.settle()
 
     def choose_on(self, group: TaskGroup, key: NodeKey) -> Steps[Choice]:
-        """Place one more of the group on that node, if it will do; the node is there."""
+        """Place one allocation of the group on this existing node, if it fits."""
         fits = yield from self._fits(group)
         if key not in fits.checks:
             yield from fits.check(key)
@@ -533,11 +514,10 @@ class Selection:
     def update(
         self, allocation: Allocation, group: TaskGroup
     ) -> Steps[AllocatedResources | None]:
-        """Count an allocation as going on where it is, as one of the group as it is now.
+        """Try an in-place update, keeping the networks; return the new resources.
 
-        It keeps its networks. Returns its new resources; `None`, with nothing changed, if
-        its node is gone, is in another pool than the job, will not do or has no room, be
-        it for what the networks take.
+        `None`, with nothing changed, if the node is gone, in another pool, infeasible or
+        full.
         """
         key, occupancy = allocation.node_key, self._context.occupancy
         node = self._context.state.node(key)
@@ -568,7 +548,7 @@ class Selection:
             needs = Needs(self._job, group)
             fits = self._groups[group.name] = Fits(self._context, needs)
             for target, group_name in needs.tallied:
-                # Each is counted up the first time that it is asked for.
+                # The first call computes the tally: do it here, where we can yield.
                 self._context.occupancy.tally(target, group_name)
                 yield
         known = fits.needs.group

@@ -1,8 +1,7 @@
-"""Making a plan for an evaluation: what is to stop, to change and to be placed where.
+"""Turning an evaluation into plans, and writing its result.
 
-What the job wants is compared with what there is (`reconcile`), and a node is chosen for
-what is to be placed (`placement`). The same state, index and evaluation give the same
-plan, ids and ports included.
+`reconcile` compares the job with its allocations, and `placement` chooses nodes. The same
+state, index and evaluation give the same plan, ids and ports included.
 """
 
 from collections import Counter
@@ -50,17 +49,17 @@ from nodestate.planning.reconcile import (
 from nodestate.planning.rollouts import Rollout, needs_rollout, stagger_limit
 
 PLACEMENTS_MAX: Final = 256
-"""How many placements, and how many updates in place, one plan has."""
+"""Placements per plan, and in-place updates per plan."""
 STOPS_MAX: Final = 1024
-"""How many stops of what nothing replaces one plan has: an entry holds up all servers while it is applied."""
+"""Stops without a replacement per plan: applying an entry blocks every server."""
 ANNOTATIONS_MAX: Final = 1024
-"""How many that are replaced later one plan has, for the same reason."""
+"""Delayed reschedules per plan, for the same reason."""
 PLAN_BYTES_MAX: Final = 4 << 20
-"""What its placements and updates have, but for the last one: an entry may have 8 MiB."""
+"""A plan is cut once its placements and updates reach this; an entry may have 8 MiB."""
 ALL_AT_ONCE_BYTES_MAX: Final = 7 << 20
-"""What all of a plan may have that must not be cut."""
+"""The size of an `all_at_once` plan, which cannot be cut."""
 STOP_BYTES: Final = 256
-"""More than a stop has."""
+"""An upper bound on the size of one stop."""
 
 TOO_MUCH_AT_ONCE: Final = (
     "the job wants AllAtOnce, and all of it at once is more than a log entry may have"
@@ -72,12 +71,10 @@ _VARIANT: Final = 0x8000
 
 
 class Look(NamedTuple):
-    """What is looked at: a job, as an evaluation asks, in a state that stays as it is.
+    """The input of one scheduling attempt; `state` does not change meanwhile.
 
-    `job` is what is wanted; in a dry run that is not what the state has. `attempt` counts
-    the looks that the evaluation has had. With `is_whole` the plan has all there is to do;
-    else a long one is cut, and the rest is for another look. `ready` remembers nodes from
-    one look to the next.
+    In a dry run `job` differs from the stored one. A long plan is cut and continued in the
+    next attempt, unless `is_whole`. `ready` caches nodes between attempts.
     """
 
     state: State
@@ -90,7 +87,6 @@ class Look(NamedTuple):
     ready: ReadyNodes | None = None
 
     def subject(self) -> Subject:
-        """Return what reconcilers want to know."""
         return Subject(
             evaluation=self.evaluation,
             job=self.job,
@@ -102,13 +98,12 @@ class Look(NamedTuple):
 
 @dataclass(kw_only=True, slots=True)
 class Draft:
-    """A plan, and what it leaves open.
+    """A plan, and what it leaves undone.
 
-    `queued` is how many of each group are wanted now, the plan's own placements among
-    them; `failed` says why some found no node, by group, and `full_keys` on which nodes a
-    system job did not fit. `followers` are the evaluations that the plan counts on.
-    `is_cut` says that there is more to do than the plan has; `failure` that there cannot be
-    a plan, and why: what there is of one is not to be proposed.
+    `queued` counts the wanted placements by group, including the plan's. `failed` says why
+    a group found no node, and `full_keys` where a system job did not fit. `followers` are
+    follow-up evaluations. `is_cut` calls for another plan. With a `failure` the plan must
+    not be proposed.
     """
 
     plan: Plan
@@ -122,18 +117,16 @@ class Draft:
 
     @property
     def is_empty(self) -> bool:
-        """Say whether there is nothing to propose."""
         return self.plan.is_empty and not self.followers
 
 
 class Ids:
-    """New ids that follow from a seed, in the usual form of a random UUID."""
+    """Generates version 4 UUIDs from a seed."""
 
     def __init__(self, *seed: str | int) -> None:
         self._chance = Chance(*seed)
 
     def new_id(self) -> str:
-        """Return the next one."""
         high, middle, low, lowest = (self._chance.below(2**32) for _ in range(4))
         version = middle & 0x0FFF | _VERSION_4
         variant = low >> 16 & 0x3FFF | _VARIANT
@@ -144,7 +137,7 @@ class Ids:
 
 
 def ids_of(look: Look) -> Ids:
-    """Return the ids of what a look makes: another look makes others."""
+    """Return an id generator that differs for each attempt."""
     evaluation = look.evaluation
     return Ids(
         "ids",
@@ -158,19 +151,19 @@ def ids_of(look: Look) -> Ids:
 
 def draft_plan(look: Look) -> Steps[Draft]:
     """Return the plan that gives the job what it wants, as far as there is room."""
-    drafting = _Drafting(look)
+    builder = _PlanBuilder(look)
     job = look.job
     if job is None or job.stop:
         found = yield from reconcile_generic(look.subject())
-        drafting.take_stops(found)
+        builder.take_stops(found)
     else:
-        found = yield from drafting.fill(job)
-    drafting.follow(found)
-    return drafting.draft(found)
+        found = yield from builder.fill(job)
+    builder.follow(found)
+    return builder.draft(found)
 
 
-class _Drafting:
-    """A plan in the making."""
+class _PlanBuilder:
+    """Builds one plan."""
 
     def __init__(self, look: Look) -> None:
         self._look = look
@@ -192,11 +185,7 @@ class _Drafting:
         self._old_selections: dict[int, Selection] = {}
 
     def take_stops(self, found: Reconciled) -> None:
-        """Take down what is to stop.
-
-        Where that is more than one plan has, those go first that nothing replaces, be the
-        rest wanted all at once or not.
-        """
+        """Add the stops; too many without a replacement get a plan of their own first."""
         self.stops += found.stops
         if self._look.is_whole:
             return
@@ -211,7 +200,7 @@ class _Drafting:
             self.stops = alone[:STOPS_MAX]
 
     def fill(self, job: Job) -> Steps[Reconciled]:
-        """Say what is to stop, to change and to be placed where."""
+        """Reconcile the job, and add its stops, updates and placements."""
         look = self._look
         seed = (look.evaluation.id, look.snapshot_index, look.attempt)
         selection = Selection(look.state, job, seed=seed, ready=look.ready)
@@ -293,7 +282,7 @@ class _Drafting:
             yield from self._place(selection, one)
 
     def _is_full(self, count: int) -> bool:
-        """Say whether the plan, with so many placements or updates, is to have no more."""
+        """Say whether the plan, with `count` placements or updates, has reached its limit."""
         if self._look.is_whole:
             return False
         if self._is_all_at_once:
@@ -301,15 +290,15 @@ class _Drafting:
             return self._byte_count + stop_bytes >= ALL_AT_ONCE_BYTES_MAX
         return count >= PLACEMENTS_MAX or self._byte_count >= PLAN_BYTES_MAX
 
-    def _weigh(self, part: Placement | InPlaceUpdate) -> None:
-        """Count the bytes of a part: some say much of why, or have many ports."""
+    def _count_bytes(self, part: Placement | InPlaceUpdate) -> None:
+        """Count a part's bytes: metrics and ports can make it large."""
         if not self._look.is_whole:
             self._byte_count += len(MSGPACK.encode(part))
 
     def _cut(self, selection: Selection, rest: list[Wanted]) -> None:
-        """Leave the rest for another look, and what it replaces as it is until then.
+        """Defer the remaining placements, and the stops of their predecessors.
 
-        Of what is wanted all at once everything is left, but what is lost is said to be.
+        An `all_at_once` plan defers everything but the stops of lost allocations.
         """
         self._is_cut = True
         if self._is_all_at_once:
@@ -319,20 +308,20 @@ class _Drafting:
             self._failure = "" if self.stops else TOO_MUCH_AT_ONCE
             return
         left = {one.previous.id for one in rest if one.previous is not None}
-        self._leave(selection, left)
+        self._defer_stops(selection, left)
 
     def _shorten_stops(self, selection: Selection) -> None:
-        """Leave some for another look where more than one plan has found no other place."""
+        """Defer the stops without a replacement beyond `STOPS_MAX`."""
         if self._look.is_whole:
             return
         replaced = {one.previous_allocation for one in self._placements}
         alone = [one.id for one in self.stops if one.id not in replaced]
         if len(alone) > STOPS_MAX:
             self._is_cut = True
-            self._leave(selection, set(alone[STOPS_MAX:]))
+            self._defer_stops(selection, set(alone[STOPS_MAX:]))
 
-    def _leave(self, selection: Selection, left: set[str]) -> None:
-        """Stop none of these yet, except where the plan has given their room to others."""
+    def _defer_stops(self, selection: Selection, left: set[str]) -> None:
+        """Defer these stops, unless the plan has already used the resources they free."""
         used = {one.node_key for one in self._placements}
         used |= {one.node_key for one in self._updates}
         known = self._look.state.allocations
@@ -359,7 +348,7 @@ class _Drafting:
                     resources=resources,
                 )
                 self._updates.append(updated)
-                self._weigh(updated)
+                self._count_bytes(updated)
                 continue
             found.replacements.append(update.instead)
             changes = found.changes_of(update.group.name)
@@ -398,7 +387,7 @@ class _Drafting:
         )
 
     def _filter(self, wanted: Wanted) -> None:
-        """Leave out a node on which a system job is not to run, and leave it if it does."""
+        """Skip a node that is infeasible for a system job, and stop its old allocation."""
         self._queued[wanted.group.name] -= 1
         changes = self._changes[wanted.group.name]
         if wanted.is_update and wanted.previous is not None:
@@ -428,13 +417,13 @@ class _Drafting:
             keeps_version=wanted.old_job is not None,
         )
         self._placements.append(placement)
-        self._weigh(placement)
+        self._count_bytes(placement)
         if wanted.stop_text and previous is not None:
             alone = stop(previous, wanted.stop_text)
             self.stops.append(replace(alone, only_with=placement.id))
 
     def follow(self, found: Reconciled) -> None:
-        """Have what failed looked at again once it is due."""
+        """Add the follow-up evaluations for delayed reschedules."""
         for follower in found.followers:
             allocations = follower.allocations
             if not self._look.is_whole:
@@ -465,7 +454,6 @@ class _Drafting:
         )
 
     def draft(self, found: Reconciled) -> Draft:
-        """Return what it has come to."""
         look, job = self._look, self._look.job
         is_run = bool(self._placements or self._updates)
         rollout = None
@@ -520,7 +508,7 @@ def _choose(selection: Selection, wanted: Wanted) -> Steps[Choice]:
 
 
 def failed_on(allocation: Allocation) -> frozenset[NodeKey]:
-    """Return the nodes on which it, or what it replaces, has failed."""
+    """Return the nodes on which it or its predecessors have failed."""
     earlier = {key_of_id(event.prev_node_id) for event in events_of(allocation)}
     return frozenset({allocation.node_key, *earlier})
 
@@ -555,16 +543,16 @@ CONFLICTS: Final = "created due to placement conflicts"
 NODE_GONE: Final = "there is no node any more that it could wait for"
 
 FAILED_BYTES_MAX: Final = 2 << 20
-"""How much an evaluation says of groups that failed: an entry may have 8 MiB."""
+"""The size of an evaluation's failure metrics; an entry may have 8 MiB."""
 CANCELED_MAX: Final = 256
-"""How many that wait for nodes which are gone end with one entry; others do with the next."""
+"""Blocked evaluations of removed nodes that one entry cancels."""
 
 
 class Ending(NamedTuple):
-    """What an evaluation has come to.
+    """The result of an evaluation; `changes` are written atomically.
 
-    `changes` are to be written all at once. There are none where an evaluation goes on
-    waiting for room as it did; then it is `blocked`, as of the state it has seen.
+    `blocked` is set if the evaluation stays blocked, with the index it has seen. There may
+    be no changes then.
     """
 
     changes: tuple[EvaluationChange, ...]
@@ -572,10 +560,10 @@ class Ending(NamedTuple):
 
 
 class Scheduling:
-    """One evaluation, from the first look at its job to its end.
+    """Processes one evaluation.
 
-    While it `is_open`, give it the newest state with `look`, propose the plan that this
-    returns, and say with `take` what became of it. Then `end` returns what is to be written.
+    While `is_open`: call `look` with the newest state, propose the plan, and pass the
+    result to `take`. Then `end` returns the changes to write.
     """
 
     def __init__(self, evaluation: Evaluation, ready: ReadyNodes | None = None) -> None:
@@ -584,7 +572,7 @@ class Scheduling:
         self._failure = ""
         self._is_done = False
         self._attempt = 0
-        self._vain_attempts = 0
+        self._failed_attempts = 0
         self._snapshot_index = 0
         self._draft: Draft | None = None
         self._queued: Counter[str] = Counter()
@@ -596,16 +584,13 @@ class Scheduling:
 
     @property
     def is_open(self) -> bool:
-        """Say whether another look is needed."""
+        """Say whether another attempt is needed."""
         return not (self._is_done or self._failure)
 
     def look(
         self, state: State, snapshot_index: int, now_ns: int
     ) -> Steps[ApplyPlan | None]:
-        """Look at the job as it is now; return what is to be proposed, if anything is.
-
-        `snapshot_index` is the index of the last entry that the state has.
-        """
+        """Plan on the state as of `snapshot_index`; return the command, if one is needed."""
         evaluation = state.evaluations.get(self._evaluation.id, self._evaluation)
         self._evaluation = evaluation
         self._snapshot_index = self._snapshot_index or snapshot_index
@@ -623,8 +608,8 @@ class Scheduling:
         self._draft = draft
         self._queued = Counter(draft.queued)
         if draft.failure:
-            # Nothing that others do helps: none is to wait for room.
-            self._failure, self._vain_attempts = draft.failure, 0
+            # More capacity would not help, so no blocked evaluation is created.
+            self._failure, self._failed_attempts = draft.failure, 0
             return None
         if draft.is_empty:
             self._is_done = True
@@ -637,7 +622,7 @@ class Scheduling:
         )
 
     def take(self, result: PlanResult) -> None:
-        """Take down what became of the plan."""
+        """Record the result of the proposed plan."""
         assert self._draft is not None, "a plan is proposed once it is there"
         for follower in self._draft.followers:
             if follower.triggered_by == Trigger.ROLLING_UPDATE:
@@ -655,13 +640,13 @@ class Scheduling:
             or result.stopped_count
             or result.updated_count
         )
-        self._vain_attempts = 0 if is_progress else self._vain_attempts + 1
+        self._failed_attempts = 0 if is_progress else self._failed_attempts + 1
         attempts_max = ATTEMPTS_MAX[self._evaluation.type]
-        if self._vain_attempts >= attempts_max:
+        if self._failed_attempts >= attempts_max:
             self._failure = f"maximum attempts reached ({attempts_max})"
 
     def end(self, state: State, now_ns: int) -> Ending:
-        """Return what is to be written of the evaluation, and of those that follow."""
+        """Return the changes to this evaluation, and its blocked evaluations."""
         assert not self.is_open, "an evaluation is looked at until it is done"
         stored = state.evaluations.get(self._evaluation.id, self._evaluation)
         self._evaluation = stored
@@ -688,7 +673,7 @@ class Scheduling:
 
     def _fail(self, ended: Evaluation, followers: "_Followers") -> Ending:
         failed = replace(ended, status=EVAL_FAILED, status_description=self._failure)
-        if not self._vain_attempts or followers.type is JobType.SYSTEM:
+        if not self._failed_attempts or followers.type is JobType.SYSTEM:
             return Ending((followers.change(failed),))
         blocked = followers.blocked(Trigger.MAX_PLAN_ATTEMPTS, CONFLICTS)
         failed = replace(failed, blocked_eval=blocked.id)
@@ -704,7 +689,7 @@ def _deployment_id(state: State, evaluation: Evaluation) -> str:
 
 
 def _shortened(failed: dict[str, AllocMetric]) -> dict[str, AllocMetric]:
-    """Return why groups failed: of the last ones only numbers, if there is too much."""
+    """Return the failure metrics, reduced to counts beyond `FAILED_BYTES_MAX`."""
     byte_count = 0
     shown: dict[str, AllocMetric] = {}
     for name, metric in failed.items():
@@ -725,7 +710,7 @@ def _numbers_of(metric: AllocMetric) -> AllocMetric:
 
 
 class _Followers:
-    """The evaluations that follow from one that has ended, and those that end with it."""
+    """Creates and cancels a job's blocked evaluations when one evaluation ends."""
 
     def __init__(
         self, state: State, evaluation: Evaluation, snapshot_index: int, now_ns: int
@@ -742,13 +727,13 @@ class _Followers:
         )
 
     def change(self, ended: Evaluation) -> EvaluationChange:
-        """Return what becomes of the evaluation itself."""
+        """Return the change that writes the ending evaluation."""
         return EvaluationChange(ended, self.stored.modify_index)
 
     def blocked(
         self, trigger: Trigger, description: str, node_id: str = ""
     ) -> Evaluation:
-        """Return a new evaluation that waits for room, on whatever node or on one."""
+        """Return a new blocked evaluation, for one node if `node_id` is given."""
         return child_of(
             self.stored,
             self._ids.new_id(),
@@ -763,7 +748,7 @@ class _Followers:
         )
 
     def waiting(self) -> list[Evaluation]:
-        """Return what waits for room already, for the same job."""
+        """Return the job's other blocked evaluations."""
         return [
             one
             for one in self._state.evaluations_of(self.stored.job_key)
@@ -771,9 +756,10 @@ class _Followers:
         ]
 
     def without_nodes(self) -> list[EvaluationChange]:
-        """Return the changes that end those which wait for a node that is gone, or for any.
+        """Cancel a system job's blocked evaluations whose node is gone.
 
-        A system job's wait for one each: what waits for any was for a job of another type.
+        One without a node is left over from a purged job of another type, and is cancelled
+        too.
         """
         gone = [
             one
@@ -791,7 +777,7 @@ class _Followers:
     def superseding(
         self, ended: Evaluation, blocked: Evaluation
     ) -> tuple[EvaluationChange, ...]:
-        """Return the changes after which the one that is new waits alone for its job."""
+        """End the evaluation, and make `blocked` the job's only blocked one."""
         return (
             self.change(ended),
             EvaluationChange(blocked),
@@ -801,8 +787,8 @@ class _Followers:
             ),
         )
 
-    def is_news(self, ended: Evaluation) -> bool:
-        """Say whether other numbers are wanted now than the job's own say."""
+    def has_queued_changed(self, ended: Evaluation) -> bool:
+        """Say whether the queued counts differ from the job summary."""
         summary = self._state.job_summaries.get(ended.job_key)
         groups = {} if summary is None else summary.summary
         return any(
@@ -812,13 +798,12 @@ class _Followers:
         )
 
     def node_id(self, key: NodeKey) -> str:
-        """Return the id of a node as it is shown."""
         node = self._state.node(key)
         return node.id if node is not None else ""
 
 
 def canceled(duplicate: Evaluation) -> Evaluation:
-    """Return an evaluation that need not wait, because another one of its job does."""
+    """Return a duplicate blocked evaluation as cancelled."""
     return replace(
         duplicate,
         status=EVAL_CANCELED,
@@ -842,13 +827,13 @@ def _end_generic(ended: Evaluation, followers: _Followers) -> Ending:
 
 
 def _block_again(ended: Evaluation, followers: _Followers) -> Ending:
-    """Let it wait on; that is written only if other numbers are wanted now."""
-    changes = (followers.change(ended),) if followers.is_news(ended) else ()
+    """Keep it blocked, and write it only if the queued counts changed."""
+    changes = (followers.change(ended),) if followers.has_queued_changed(ended) else ()
     return Ending(changes, blocked=ended)
 
 
 def _end_system(ended: Evaluation, draft: Draft, followers: _Followers) -> Ending:
-    """Have one evaluation wait for each node that is full, and none for one that is gone."""
+    """Leave one blocked evaluation per full node, and none for removed nodes."""
     full_ids = {followers.node_id(key): None for key in draft.full_keys}
     is_waiting_on = ended.is_blocked and ended.node_id in full_ids
     known = {one.node_id for one in followers.waiting()}
@@ -883,7 +868,7 @@ class Placed(NamedTuple):
 
 @dataclass(kw_only=True, slots=True)
 class DryRun:
-    """What would become of a job, were it registered."""
+    """What registering a job would do."""
 
     changes: dict[str, Changes] = field(default_factory=dict)
     failed: dict[str, AllocMetric] = field(default_factory=dict)
@@ -914,16 +899,10 @@ def dry_run(state: State, job: Job, snapshot_index: int, now_ns: int) -> Steps[D
         changes=draft.changes,
         failed=draft.failed,
         queued=draft.queued,
-        placed=tuple(_placed(one) for one in draft.plan.placements),
+        placed=tuple(
+            Placed(one.name, one.task_group, one.node_key, one.previous_allocation)
+            for one in draft.plan.placements
+        ),
         stops=draft.plan.stops,
         updated_ids=tuple(one.id for one in draft.plan.updates),
-    )
-
-
-def _placed(placement: Placement) -> Placed:
-    return Placed(
-        placement.name,
-        placement.task_group,
-        placement.node_key,
-        placement.previous_allocation,
     )

@@ -1,7 +1,7 @@
-"""Scoring nodes for a group: the mean of a few scores, as in Nomad.
+"""Feasibility and scoring of nodes for a group; the final score is a mean, as in Nomad.
 
-The arithmetic is that of IEEE 754 with nothing taken from a C library, so that the same
-view gives the same order on every machine. None of it is stored but for being shown.
+Only basic IEEE 754 operations are used, no C math library, so that every machine ranks
+alike. Scores are stored only to be shown.
 """
 
 from bisect import insort_right
@@ -58,7 +58,7 @@ AFFINITY: Final = "node-affinity"
 SPREAD: Final = "allocation-spread"
 
 CANDIDATES_KEPT_MAX: Final = 5
-"""As many as a metrics object shows."""
+"""The number of nodes listed in an allocation's metrics."""
 PENALTY_SCORE: Final = -1.0
 SPREAD_SCORE_MIN: Final = -1.0
 FIT_MAX: Final = 18.0
@@ -68,7 +68,7 @@ POWERS_KEPT_MAX: Final = 65_536
 
 _LN_10: Final = 2.302585092994046
 _TERMS: Final = 28
-"""So many of the series suffice for full precision up to ten to the power of one."""
+"""Terms of the series that give full precision up to 10**1."""
 
 
 @lru_cache(maxsize=POWERS_KEPT_MAX)
@@ -82,9 +82,9 @@ def _power_of_ten(numerator: int, denominator: int) -> float:
 
 
 def binpack(room: Room, cpu: int, memory_mb: int) -> float:
-    """Return how full the node would be with that much more on it, from 0 to 1.
+    """Return how full the node would be, from 0 to 1; the request must fit.
 
-    There is room for it. A resource that a node has nothing of is full.
+    A resource of which the node has none counts as full.
     """
     totals = room.totals
     total = 0.0
@@ -97,12 +97,12 @@ def binpack(room: Room, cpu: int, memory_mb: int) -> float:
 
 
 def anti_affinity(neighbour_count: int, group_count: int) -> float:
-    """Return what speaks against a node with so many of the group on it."""
+    """Return the penalty for a node that already runs allocations of the group."""
     return -(neighbour_count + 1) / max(group_count, 1)
 
 
 class Score(NamedTuple):
-    """The parts of a node's score. `None` where there is nothing to be said."""
+    """The parts of a node's score; `None` for those that do not apply."""
 
     binpack: float
     anti_affinity: float | None = None
@@ -135,7 +135,7 @@ class Score(NamedTuple):
 
 
 class Affinities:
-    """What a group would rather have, by its own word, its job's and its tasks'."""
+    """The affinities of a group, its job and its tasks."""
 
     __slots__ = ("_weighed", "_weight_sum")
 
@@ -151,19 +151,15 @@ class Affinities:
 
     @property
     def is_asked(self) -> bool:
-        """Say whether there are any."""
         return bool(self._weighed)
 
     @property
     def cost(self) -> int:
-        """Return how much it is to ask a node for all of them."""
+        """Return the cost of checking one node."""
         return sum(is_met.weight for is_met, _ in self._weighed)
 
     def score(self, node: Node) -> Generator[None, None, float | None]:
-        """Return from -1 to 1 how much the node is liked, `None` for neither way.
-
-        There are pauses if there are many.
-        """
+        """Return the affinity score from -1 to 1, `None` instead of 0."""
         liked = cost = 0
         for is_met, weight in self._weighed:
             cost += is_met.weight
@@ -183,18 +179,18 @@ class _Spread(NamedTuple):
 
 
 class Extent(NamedTuple):
-    """How many the value with the fewest has, and that with the most; 0 without any."""
+    """The lowest and highest count in a tally; 0 if it is empty."""
 
     least: int = 0
     most: int = 0
 
 
 SpreadScore = Callable[[tuple[str | None, ...]], float]
-"""Says what speaks for a node with these values, one for each spread."""
+"""Scores a node by its attribute values, one for each spread."""
 
 
 class Spreads:
-    """Over which values a group is spread, its own and its job's."""
+    """The spreads of a group and its job."""
 
     __slots__ = ("_group_count", "_group_name", "_spreads", "_weight_sum")
 
@@ -215,23 +211,19 @@ class Spreads:
 
     @property
     def is_asked(self) -> bool:
-        """Say whether there are any."""
         return bool(self._spreads)
 
     @property
     def targets(self) -> tuple[str, ...]:
-        """Return what of a node says which value it has, spread by spread."""
+        """Return the attribute of each spread."""
         return tuple(spread.target for spread in self._spreads)
 
     def values_of(self, node: Node) -> tuple[str | None, ...]:
-        """Return what the node has of each that the group is spread over."""
+        """Return the node's value for each spread."""
         return tuple(spread.read(node) for spread in self._spreads)
 
     def scorer(self, occupancy: Occupancy) -> Generator[None, None, SpreadScore]:
-        """Return what scores a node's values as things stand, each value only once.
-
-        There is a pause after each spread.
-        """
+        """Return a caching score function for the current allocation counts."""
         parts: list[tuple[_Spread, Tally, Extent]] = []
         for spread in self._spreads:
             tally = occupancy.tally(spread.target, self._group_name)
@@ -277,13 +269,12 @@ def _percents(spread: Spread) -> dict[str, int]:
 
 
 def extent_of(tally: Tally) -> Extent:
-    """Return between which numbers the values of a tally are."""
     counts = tally.values()
     return Extent(min(counts), max(counts)) if tally else Extent()
 
 
 def even_boost(count: int, extent: Extent) -> float:
-    """Return what speaks for a value with so many, where all are to have equally many."""
+    """Return the score of a value with `count` allocations, in an even spread."""
     least, most = extent
     if not most:
         return 0.0
@@ -293,7 +284,7 @@ def even_boost(count: int, extent: Extent) -> float:
 
 
 class Candidate(NamedTuple):
-    """A node with room, what it is worth, and the mean of that."""
+    """A node that fits, its scores, and their mean."""
 
     key: NodeKey
     score: Score
@@ -301,10 +292,10 @@ class Candidate(NamedTuple):
 
 
 class Candidates:
-    """The first so many nodes with room, of which the best few are kept.
+    """The best few of the first `limit` nodes that fit.
 
-    The first poor ones, at 0 or less, are set aside: they count only if there are not
-    enough others.
+    The first `set_aside_max` with a score of 0 or less count only if there are too few
+    others.
     """
 
     __slots__ = ("_best", "_found_count", "_limit", "_set_aside", "_set_aside_max")
@@ -317,7 +308,7 @@ class Candidates:
         self._found_count = 0
 
     def wants(self, total: float) -> bool:
-        """Count one more that is worth that; say whether it is to be kept."""
+        """Count a node with this score; say whether to pass it to `keep`."""
         if total <= 0 and len(self._set_aside) < self._set_aside_max:
             return True
         self._found_count += 1
@@ -325,7 +316,7 @@ class Candidates:
         return len(best) < CANDIDATES_KEPT_MAX or total > best[-1].total
 
     def keep(self, candidate: Candidate) -> None:
-        """Keep one that is wanted."""
+        """Keep a candidate that `wants` accepted."""
         if candidate.total <= 0 and len(self._set_aside) < self._set_aside_max:
             self._set_aside.append(candidate)
         else:
@@ -337,11 +328,10 @@ class Candidates:
 
     @property
     def is_full(self) -> bool:
-        """Say whether no more are needed."""
         return self._found_count >= self._limit
 
     def best_first(self) -> list[Candidate]:
-        """Return the best of those that count; of equals the one seen first is first."""
+        """Return the best candidates; ties go to the one seen first."""
         missing = max(self._limit - self._found_count, 0)
         for candidate in self._set_aside[:missing]:
             self._insert(candidate)
@@ -350,12 +340,11 @@ class Candidates:
         return self._best
 
 
-# Feasibility: whether a group may run on a node at all, room aside.
+# Feasibility: whether a group may run on a node, capacity aside
 #
-# What only the node decides (constraints, drivers, volumes, devices) is asked once per node
-# and evaluation. Nothing is remembered by computed class: two nodes that differ may have
-# one, `driver.docker` and `driver.exec` both on and both off for example, since Nomad's
-# hash of a map loses which value belongs to which key.
+# It is checked once per node and evaluation, and not cached by computed class: Nomad's hash
+# of a map loses which value belongs to which key, so different nodes may share a class (for
+# example `driver.docker` and `driver.exec` both on, or both off).
 
 MISSING_DRIVERS: Final = "missing drivers"
 MISSING_VOLUMES: Final = "missing compatible host volumes"
@@ -369,14 +358,11 @@ _DISTINCT: Final = frozenset({DISTINCT_HOSTS, DISTINCT_PROPERTY})
 
 
 REASON_LENGTH_MAX: Final = 1024
-"""A constraint may have a megabyte, and each evaluation says for each group what failed."""
+"""Reasons quote constraints, which may be huge, and are stored in evaluations."""
 
 
 class Requirement(NamedTuple):
-    """One thing that a node must have, and what is said of a node that has not.
-
-    `weight` is how much it is to ask a node for it.
-    """
+    """A feasibility check, the reason shown if it fails, and its cost per node."""
 
     reason: str
     is_met: Callable[[Node], bool]
@@ -384,7 +370,7 @@ class Requirement(NamedTuple):
 
 
 def requirements_of(job: Job, group: TaskGroup) -> tuple[Requirement, ...]:
-    """Return what the group asks of a node, in the order in which it is asked."""
+    """Return the group's feasibility checks, in the order they are run."""
     return (
         *_constraint_requirements(job.constraints),
         *_driver_requirements(group),
@@ -404,10 +390,7 @@ def requirements_of(job: Job, group: TaskGroup) -> tuple[Requirement, ...]:
 def refusal_of(
     requirements: Iterable[Requirement], node: Node
 ) -> Generator[None, None, str | None]:
-    """Return the first reason why the node will not do, `None` if it will.
-
-    There are pauses if much is required.
-    """
+    """Return the reason of the first failed check, `None` if the node is feasible."""
     weight = 0
     for requirement in requirements:
         weight += requirement.weight
@@ -444,7 +427,7 @@ def _driver_requirements(group: TaskGroup) -> Iterator[Requirement]:
 
 
 def has_driver(node: Node, name: str) -> bool:
-    """Say whether the driver can be used; an agent may only tell by an attribute."""
+    """Say whether the driver is usable; some agents report only an attribute."""
     driver = (node.drivers or {}).get(name)
     if driver is not None:
         return driver.detected and driver.healthy
@@ -469,7 +452,7 @@ def has_volume(node: Node, request: VolumeRequest) -> bool:
 
 
 def _device_requirements(group: TaskGroup) -> Iterator[Requirement]:
-    """Yield what no node has: devices are not placed."""
+    """Fail every node if the group needs devices, which are not supported."""
     if any(task.resources.devices for task in group.tasks):
         yield Requirement(MISSING_DEVICES, lambda _: False)
 
@@ -504,7 +487,7 @@ def _agent_requirements(job: Job, group: TaskGroup) -> Iterator[Requirement]:
         )
 
 
-# What the other allocations of the job decide
+# Constraints that depend on the job's other allocations
 
 
 class _DistinctProperty(NamedTuple):
@@ -516,7 +499,7 @@ class _DistinctProperty(NamedTuple):
 
 
 class Distinct:
-    """Which nodes are ruled out because others of the job are there, or on nodes alike."""
+    """Checks `distinct_hosts` and `distinct_property`."""
 
     __slots__ = ("_group_name", "_is_alone_in_group", "_is_alone_in_job", "_properties")
 
@@ -532,7 +515,6 @@ class Distinct:
 
     @property
     def is_asked(self) -> bool:
-        """Say whether there is anything to look at."""
         return (
             self._is_alone_in_job or self._is_alone_in_group or bool(self._properties)
         )
@@ -588,10 +570,10 @@ Networks = dict[str | None, list[NetworkResource] | None]
 
 
 class Needs:
-    """What a group must have, what it takes, and what it would rather have.
+    """A group's requirements, resources and preferences.
 
-    How much work that is for a node: `check_weight` once, `network_weight` whenever its
-    room is measured, and `neighbour_weight` each time that it is looked at.
+    The costs per node are `check_weight` once, `network_weight` for each capacity check,
+    and `neighbour_weight` for each visit.
     """
 
     __slots__ = (
@@ -637,7 +619,7 @@ class Needs:
 
     @property
     def is_choosy(self) -> bool:
-        """Say whether it likes some nodes better, so that all have to be looked at."""
+        """Say whether it has affinities or spreads, for which all nodes are scored."""
         return self.affinities.is_asked or self.spreads.is_asked
 
     def resources(
@@ -685,7 +667,6 @@ def _on_default_network(ports: list[Port] | None) -> list[Port] | None:
 
 
 def networks_of(allocation: Allocation) -> Networks:
-    """Return the networks that an allocation has."""
     resources = allocation.allocated_resources
     networks: Networks = {None: resources.shared.networks}
     networks |= {name: task.networks for name, task in resources.tasks.items()}
@@ -698,7 +679,7 @@ Counts = dict[str, int]
 
 
 class SearchRecord:
-    """Counts of one search; it describes that search alone."""
+    """Gathers the `AllocMetric` of one search."""
 
     __slots__ = (
         "_class_exhausted",

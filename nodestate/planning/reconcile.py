@@ -1,7 +1,6 @@
-"""Reconciling a job: what it wants, compared with the allocations that there are.
+"""Reconciling: comparing a job with its allocations.
 
-The result says what is to stop, to be updated and to be placed; `placement` finds the nodes.
-A reconciler is a generator that yields whenever others may have their turn.
+The result lists stops, updates and placements; `placement` then chooses the nodes.
 """
 
 from collections import Counter
@@ -39,10 +38,9 @@ from nodestate.planning.updates import is_destructive
 T = TypeVar("T")
 
 Steps = Generator[None, None, T]
-"""Work in steps: `None` after each of them, and in the end the result."""
+"""A computation that yields between steps, and returns its result."""
 
 STEP_RECORDS: Final = 128
-"""How many allocations are looked at in one step."""
 
 
 class WorkView(Protocol):
@@ -56,10 +54,10 @@ class WorkView(Protocol):
 
 
 class Subject(NamedTuple):
-    """What is looked at: an evaluation, its job, all allocations of all its versions.
+    """The reconciler's input: an evaluation, its job, and the allocations of all versions.
 
-    `job` is `None` once it is purged. `now_ns` is one time for the whole look.
-    `held_ids` are failed allocations that their deployment does not let be rescheduled.
+    `job` is `None` once it is purged. `held_ids` are failed allocations that their
+    deployment keeps from being rescheduled.
     """
 
     evaluation: Evaluation
@@ -71,11 +69,11 @@ class Subject(NamedTuple):
 
     @property
     def is_stopped(self) -> bool:
-        """Say whether nothing of the job is to run."""
+        """Say whether the job is stopped or purged."""
         return self.job is None or self.job.stop
 
     def is_gone(self, key: NodeKey) -> bool:
-        """Say whether what is on the node is lost, unless it is `unknown`."""
+        """Say whether the node is down, disconnected or purged."""
         node = self.view.node(key)
         return node is None or node.is_silent
 
@@ -86,12 +84,12 @@ class Subject(NamedTuple):
 
 
 class Wanted(NamedTuple):
-    """An allocation that is to be placed, on `node_key` if that is given.
+    """An allocation to place, on `node_key` if that is given.
 
-    `previous` is the one whose place it takes. `stop_text` says that the previous one is
-    to stop, but only if this one is placed; `is_update` that it still runs, and makes
-    room only then. `is_rescheduling` says that it replaces one that failed.
-    `old_job` is the earlier version that it is to run, of which `group` then is a part.
+    It replaces `previous`, which with a `stop_text` is stopped only if the placement
+    succeeds. `is_update` marks a destructive update, and `is_rescheduling` the replacement
+    of a failed allocation. With `old_job` it runs that earlier version, to which `group`
+    then belongs.
     """
 
     name: str
@@ -106,17 +104,14 @@ class Wanted(NamedTuple):
 
 
 class InPlace(NamedTuple):
-    """An allocation that may go on as one of the new version, if it still fits its node.
-
-    Otherwise it is replaced by what `instead` says.
-    """
+    """An in-place update, and the replacement to make `instead` if it does not fit."""
 
     allocation: Allocation
     group: TaskGroup
     instead: Wanted
 
 
-class _Later(NamedTuple):
+class _DelayedReschedule(NamedTuple):
     due_at_ns: int
     allocation: Allocation
 
@@ -130,7 +125,7 @@ class Follower(NamedTuple):
 
 @dataclass(kw_only=True, slots=True)
 class Changes:
-    """What becomes of a group, in numbers: what a dry run shows."""
+    """The number of a group's allocations by kind of change, as a dry run shows them."""
 
     ignored: int = 0
     placed: int = 0
@@ -145,7 +140,7 @@ class Changes:
 
 @dataclass(kw_only=True, slots=True)
 class Reconciled:
-    """What is wanted: the stops happen whatever becomes of the placements.
+    """The reconciler's result; `stops` happen even if placements fail.
 
     `kept` has by group the allocations that count as instances, outdated ones included.
     """
@@ -154,7 +149,7 @@ class Reconciled:
     updates: list[InPlace] = field(default_factory=list)
     replacements: list[Wanted] = field(default_factory=list)
     placements: list[Wanted] = field(default_factory=list)
-    later: list[_Later] = field(default_factory=list)
+    later: list[_DelayedReschedule] = field(default_factory=list)
     kept: dict[str, list[Allocation]] = field(default_factory=dict)
     changes: dict[str, Changes] = field(default_factory=dict)
 
@@ -167,7 +162,6 @@ class Reconciled:
         )
 
     def changes_of(self, group_name: str) -> Changes:
-        """Return the numbers of a group."""
         return self.changes.setdefault(group_name, Changes())
 
     def queued(self) -> Counter[str]:
@@ -188,7 +182,6 @@ def lost_stop(allocation: Allocation, description: str = NODE_DOWN) -> Stop:
 
 
 def stop(allocation: Allocation, description: str = NOT_NEEDED) -> Stop:
-    """Return the stop of an allocation."""
     return Stop(id=allocation.id, node_key=allocation.node_key, description=description)
 
 
@@ -198,7 +191,7 @@ def in_order(allocations: Iterable[Allocation]) -> list[Allocation]:
 
 
 def sweep_lost(subject: Subject) -> Steps[list[Stop]]:
-    """Return the stops that end what was still stopping when its node went away."""
+    """Mark allocations as lost that were still stopping when their node went down."""
     swept: list[Stop] = []
     for count, allocation in enumerate(subject.allocations):
         if count % STEP_RECORDS == 0:
@@ -225,7 +218,7 @@ def stop_all(
 
 
 class Versions:
-    """Compares what allocations run with what the job is now; once for each version."""
+    """Compares allocations' job versions with the current one, cached by version."""
 
     def __init__(self, job: Job, view: WorkView) -> None:
         self._job = job
@@ -233,7 +226,7 @@ class Versions:
         self._is_destructive: dict[tuple[JobVersionKey, str], bool] = {}
 
     def is_current(self, allocation: Allocation) -> bool:
-        """Say whether the allocation runs the job as it is wanted now."""
+        """Say whether the allocation runs the current job version."""
         job = self._job
         return (
             allocation.job_modify_index == job.job_modify_index
@@ -241,10 +234,7 @@ class Versions:
         )
 
     def needs_replacement(self, allocation: Allocation) -> bool:
-        """Say whether the allocation cannot go over to the job as it is now.
-
-        One of a job that was purged never can: it counts for that one, and has its type.
-        """
+        """Say whether its update is destructive, as it always is if its job was purged."""
         if allocation.job_create_index != self._job.create_index:
             return True
         key = (allocation.version_key, allocation.task_group)
@@ -259,9 +249,9 @@ class Versions:
 # Rescheduling: when a failed allocation is replaced. Times and durations are nanoseconds.
 
 REMEMBERED_EVENTS_MAX: Final = 5
-"""How many earlier replacements are remembered where their number is not limited."""
+"""Earlier reschedule events kept under an unlimited policy."""
 DELAY_NS_MAX: Final = 2**63 - 1
-"""Of a longer one the end could not be written."""
+"""A longer delay would overflow its timestamp."""
 
 
 def events_of(allocation: Allocation) -> tuple[RescheduleEvent, ...]:
@@ -271,9 +261,9 @@ def events_of(allocation: Allocation) -> tuple[RescheduleEvent, ...]:
 
 
 def failed_at_ns(allocation: Allocation) -> int:
-    """Return when its last task ended; if none says so, when it was last written.
+    """Return when its last task ended, but no later than its `modify_time`.
 
-    It never is later than that, whatever its agent's clock says.
+    The agent's clock may be ahead.
     """
     finished = [
         state.finished_at.ns for state in (allocation.task_states or {}).values()
@@ -288,11 +278,7 @@ def next_delay_ns(allocation: Allocation, policy: ReschedulePolicy) -> int:
 
 
 def _delay_ns(allocation: Allocation, policy: ReschedulePolicy) -> int:
-    """Return what the policy says of that.
-
-    A delay that has grown to its limit begins again once an allocation has lived for
-    longer than that.
-    """
+    """Return the back-off, which resets once an allocation outlives `max_delay`."""
     events = events_of(allocation)
     if not events:
         return policy.delay
@@ -327,24 +313,18 @@ def may_reschedule(allocation: Allocation, policy: ReschedulePolicy | None) -> b
         return False
     if policy.unlimited:
         return True
-    attempts = _attempts_since(allocation, policy, failed_at_ns(allocation))
-    is_soon = next_delay_ns(allocation, policy) < policy.interval
-    return attempts < policy.attempts and is_soon
-
-
-def _attempts_since(
-    allocation: Allocation, policy: ReschedulePolicy, until_ns: int
-) -> int:
-    return sum(
-        until_ns - event.reschedule_time < policy.interval
+    attempts = sum(
+        failed_at_ns(allocation) - event.reschedule_time < policy.interval
         for event in events_of(allocation)
     )
+    is_soon = next_delay_ns(allocation, policy) < policy.interval
+    return attempts < policy.attempts and is_soon
 
 
 def tracker_after(
     failed: Allocation, policy: ReschedulePolicy | None, now_ns: int
 ) -> RescheduleTracker:
-    """Return what the replacement of a failed allocation remembers."""
+    """Return the reschedule tracker for the replacement of a failed allocation."""
     events = events_of(failed)
     if policy is not None and not policy.unlimited:
         kept = tuple(
@@ -365,21 +345,20 @@ def tracker_after(
 
 # Service and batch jobs
 #
-# Each group is to have as many allocations as it counts, each under a name of its own with
-# the lowest free number.
+# A group has `count` allocations; a new one takes the lowest free number for its name.
 
 SOON_NS: Final = 1_000_000_000
-"""What is due within this time is done now."""
+"""A reschedule that is due this soon happens now."""
 WINDOW_NS: Final = 5_000_000_000
-"""What is due within this time of the first shares an evaluation with it."""
+"""Reschedules that are due within this window share a follow-up evaluation."""
 
 
-class _Sets:
-    """The allocations of a group, by what is to become of them.
+class _Classified:
+    """A group's allocations, classified.
 
-    `kept` are those that count, failed ones among them that are not replaced now. `ended`
-    is batch work that was told to stop, and had ended well. `away` are unknown ones, which
-    are replaced without being stopped.
+    `kept` count as instances, including failed ones that are not rescheduled `now`. `ended`
+    are stopped batch allocations that had succeeded. `away` are unknown ones, which are
+    replaced without being stopped.
     """
 
     __slots__ = ("away", "ended", "kept", "later", "lost", "migrating", "now")
@@ -391,10 +370,10 @@ class _Sets:
         self.lost: list[Allocation] = []
         self.away: list[Allocation] = []
         self.now: list[Allocation] = []
-        self.later: list[_Later] = []
+        self.later: list[_DelayedReschedule] = []
 
     def keep_ended(self) -> None:
-        """Count what has ended, each name once: it may have been placed again since."""
+        """Keep the `ended` allocations whose name has not been placed again."""
         names = {one.name for one in (*self.kept, *self.migrating, *self.now)}
         for allocation in self.ended:
             if allocation.name not in names:
@@ -402,7 +381,6 @@ class _Sets:
                 self.kept.append(allocation)
 
     def drop(self, allocations: Iterable[Allocation]) -> None:
-        """Count these no more."""
         ids = {allocation.id for allocation in allocations}
         self.kept = [one for one in self.kept if one.id not in ids]
         self.migrating = [one for one in self.migrating if one.id not in ids]
@@ -417,7 +395,7 @@ class _Sets:
 
 
 def reconcile_generic(subject: Subject) -> Steps[Reconciled]:
-    """Return what is to change so that the job has what it wants."""
+    """Reconcile a service or batch job."""
     found = Reconciled(stops=(yield from sweep_lost(subject)))
     job = subject.job
     if job is None or job.stop:
@@ -427,7 +405,7 @@ def reconcile_generic(subject: Subject) -> Steps[Reconciled]:
     unwanted: list[Allocation] = []
     for allocation in in_order(subject.allocations):
         if allocation.job_type is JobType.SYSTEM:
-            # A job that was purged has left it, under the same name on every node.
+            # Left over from a purged system job, with the same name on every node.
             unwanted.append(allocation)
         else:
             groups.get(allocation.task_group, unwanted).append(allocation)
@@ -435,7 +413,8 @@ def reconcile_generic(subject: Subject) -> Steps[Reconciled]:
     versions = Versions(job, subject.view)
     for group in job.task_groups:
         sets = yield from _classify(subject, job, group, groups[group.name])
-        _stop_lost(sets, found, group)
+        found.stops += [lost_stop(allocation) for allocation in sets.lost]
+        found.changes_of(group.name).stopped += len(sets.lost)
         _stop_reconnect_losers(subject, sets, found, group, versions)
         _stop_surplus(subject, sets, found, group)
         yield from _update(sets, found, group, versions)
@@ -447,13 +426,13 @@ def reconcile_generic(subject: Subject) -> Steps[Reconciled]:
 
 def _classify(
     subject: Subject, job: Job, group: TaskGroup, allocations: list[Allocation]
-) -> Steps[_Sets]:
-    sets = _Sets()
+) -> Steps[_Classified]:
+    sets = _Classified()
     for count, allocation in enumerate(allocations):
         if count % STEP_RECORDS == 0:
             yield
         if allocation.is_terminal:
-            _classify_over(subject, job, group, allocation, sets)
+            _classify_terminal(subject, job, group, allocation, sets)
         elif allocation.is_unknown:
             _classify_unknown(subject, group, allocation, sets)
         elif allocation.is_migrating:
@@ -467,7 +446,7 @@ def _classify(
 
 
 def _classify_unknown(
-    subject: Subject, group: TaskGroup, allocation: Allocation, sets: _Sets
+    subject: Subject, group: TaskGroup, allocation: Allocation, sets: _Classified
 ) -> None:
     absence = subject.absence(allocation)
     if absence is Absence.WAIT:
@@ -478,10 +457,14 @@ def _classify_unknown(
         sets.lost.append(allocation)
 
 
-def _classify_over(
-    subject: Subject, job: Job, group: TaskGroup, allocation: Allocation, sets: _Sets
+def _classify_terminal(
+    subject: Subject,
+    job: Job,
+    group: TaskGroup,
+    allocation: Allocation,
+    sets: _Classified,
 ) -> None:
-    """Keep what is over and still counts: finished batch work, failures to live with."""
+    """Keep terminal allocations that still count: finished batch work, and failures."""
     is_batch = job.type is JobType.BATCH
     if allocation.next_allocation or _is_history(allocation, job):
         return
@@ -497,14 +480,14 @@ def _classify_over(
 
 
 def _is_history(allocation: Allocation, job: Job) -> bool:
-    """Say whether it is of a job that was purged, or of work that is wanted anew."""
+    """Say whether it is of a purged job, or of an earlier version of a batch job."""
     if allocation.job_create_index != job.create_index:
         return True
     return job.type is JobType.BATCH and allocation.job_version < job.version
 
 
 def _classify_failed(
-    subject: Subject, group: TaskGroup, allocation: Allocation, sets: _Sets
+    subject: Subject, group: TaskGroup, allocation: Allocation, sets: _Classified
 ) -> None:
     policy = group.reschedule_policy
     if allocation.desired_transition.force_reschedule:
@@ -523,17 +506,12 @@ def _classify_failed(
         return
     sets.kept.append(allocation)
     if not allocation.followup_eval_id:
-        sets.later.append(_Later(due, allocation))
-
-
-def _stop_lost(sets: _Sets, found: Reconciled, group: TaskGroup) -> None:
-    found.stops += [lost_stop(allocation) for allocation in sets.lost]
-    found.changes_of(group.name).stopped += len(sets.lost)
+        sets.later.append(_DelayedReschedule(due, allocation))
 
 
 def _stop_reconnect_losers(
     subject: Subject,
-    sets: _Sets,
+    sets: _Classified,
     found: Reconciled,
     group: TaskGroup,
     versions: Versions,
@@ -542,41 +520,41 @@ def _stop_reconnect_losers(
     losers = reconnect_losers(group, counted, versions.needs_replacement)
     if losers:
         sets.drop(losers)
-        found.stops += [_end(subject, one, RECONNECTED) for one in losers]
+        found.stops += [_stop_or_lose(subject, one, RECONNECTED) for one in losers]
         found.changes_of(group.name).stopped += len(losers)
 
 
 def _stop_surplus(
-    subject: Subject, sets: _Sets, found: Reconciled, group: TaskGroup
+    subject: Subject, sets: _Classified, found: Reconciled, group: TaskGroup
 ) -> None:
-    """Stop what there is too much of: what would move, then the highest numbers.
-
-    Less of it is stopped for each that has failed: such a one is not replaced then.
-    """
+    """Scale down: skip reschedules, then stop migrating ones, then the highest numbers."""
     room = group.count - len(sets.kept) - len(sets.migrating)
     if len(sets.now) <= room:
         return
     surplus = max(0, -room)
-    # What is over cannot be stopped, only not be replaced. It comes first, or the next look
-    # would stop what was placed instead of it.
+    # Terminal ones go first; otherwise the next evaluation would stop their replacements.
     over = [one for one in sets.kept if one.is_terminal]
-    dropped = _highest(over)[:surplus]
+    dropped = _highest_first(over)[:surplus]
     running = [one for one in sets.kept if not one.is_terminal]
-    stopped = [*_highest(sets.migrating), *_highest(running)][: surplus - len(dropped)]
-    stopped += _highest(sets.now)[: len(sets.now) - max(0, room)]
+    stopped = [*_highest_first(sets.migrating), *_highest_first(running)][
+        : surplus - len(dropped)
+    ]
+    stopped += _highest_first(sets.now)[: len(sets.now) - max(0, room)]
     sets.drop((*stopped, *dropped))
-    found.stops += [_end(subject, allocation) for allocation in stopped]
+    found.stops += [_stop_or_lose(subject, allocation) for allocation in stopped]
     found.changes_of(group.name).stopped += len(stopped)
 
 
-def _end(subject: Subject, allocation: Allocation, text: str = NOT_NEEDED) -> Stop:
-    """Return the stop of one that nothing replaces; a marked one's node may be gone."""
+def _stop_or_lose(
+    subject: Subject, allocation: Allocation, text: str = NOT_NEEDED
+) -> Stop:
+    """Return a stop without replacement; as lost if the node is gone."""
     is_lost = not allocation.is_terminal and subject.is_gone(allocation.node_key)
     return lost_stop(allocation) if is_lost else stop(allocation, text)
 
 
-def _highest(allocations: list[Allocation]) -> list[Allocation]:
-    """Return them by number, the highest first; what shares a name with one comes last."""
+def _highest_first(allocations: list[Allocation]) -> list[Allocation]:
+    """Sort by number, the highest first; duplicates of a name come last."""
     seen: set[str] = set()
     first: list[Allocation] = []
     again: list[Allocation] = []
@@ -589,9 +567,9 @@ def _highest(allocations: list[Allocation]) -> list[Allocation]:
 
 
 def _update(
-    sets: _Sets, found: Reconciled, group: TaskGroup, versions: Versions
+    sets: _Classified, found: Reconciled, group: TaskGroup, versions: Versions
 ) -> Steps[None]:
-    """Bring what is kept to the newest version of the job."""
+    """Sort outdated allocations into in-place and destructive updates."""
     changes = found.changes_of(group.name)
     for count, allocation in enumerate(sets.kept):
         if count % STEP_RECORDS == 0:
@@ -613,7 +591,7 @@ def _update(
 
 
 def _place(
-    subject: Subject, sets: _Sets, found: Reconciled, group: TaskGroup, job: Job
+    subject: Subject, sets: _Classified, found: Reconciled, group: TaskGroup, job: Job
 ) -> None:
     """Replace what failed, fill up what is missing, move what is marked."""
     changes = found.changes_of(group.name)
@@ -639,8 +617,10 @@ def _place(
     changes.migrated += len(sets.migrating)
 
 
-def _missing(sets: _Sets, group: TaskGroup, job: Job, missing: int) -> list[Wanted]:
-    """Return as many as are missing: first those that take a lost one's place."""
+def _missing(
+    sets: _Classified, group: TaskGroup, job: Job, missing: int
+) -> list[Wanted]:
+    """Return `missing` placements, replacements of lost allocations first."""
     if not missing:
         return []
     taken = sets.taken()
@@ -662,8 +642,8 @@ def _by_number(allocation: Allocation) -> tuple[int, int, str]:
     return allocation.index, allocation.create_index, allocation.id
 
 
-def _followers(later: list[_Later]) -> list[Follower]:
-    """Gather what is to be replaced later: what is due together has one evaluation."""
+def _followers(later: list[_DelayedReschedule]) -> list[Follower]:
+    """Group delayed reschedules into windows of `WINDOW_NS`."""
     windows: list[tuple[int, list[Allocation]]] = []
     for due, allocation in sorted(
         later, key=lambda one: (one.due_at_ns, one.allocation.id)
@@ -677,7 +657,6 @@ def _followers(later: list[_Later]) -> list[Follower]:
 # System jobs: each ready node has as many allocations as the group counts.
 
 STEP_NODES: Final = 64
-"""How many nodes are looked at in one step."""
 
 _Place = tuple[NodeKey, str]
 """A node and a name on it."""
@@ -686,17 +665,18 @@ _Place = tuple[NodeKey, str]
 def reconcile_system(
     subject: Subject, ready_keys: Iterable[NodeKey]
 ) -> Steps[Reconciled]:
-    """Return what is to change so that every ready node has what the job wants there.
-
-    `ready_keys` are the nodes of the job's pool and datacenters that take placements.
-    """
+    """Reconcile a system job; `ready_keys` are the ready nodes that it targets."""
     found = Reconciled(stops=(yield from sweep_lost(subject)))
     job = subject.job
     allocations = in_order(subject.allocations)
     if job is None or job.stop:
         stop_all(subject, allocations, found)
         return found
-    names = _names(job)
+    names = {
+        f"{job.name}.{group.name}[{number}]": group
+        for group in job.task_groups
+        for number in range(group.count)
+    }
     for group in job.task_groups:
         found.changes_of(group.name)
     places = yield from _compare(subject, job, names, allocations, found)
@@ -712,7 +692,7 @@ def reconcile_system(
 
 
 class _Places(NamedTuple):
-    """Where something runs and goes on, and what has ended where, the last one of each."""
+    """The places with an allocation that stays, and the last ended one of each place."""
 
     taken: set[_Place]
     ended: dict[_Place, Allocation]
@@ -738,7 +718,9 @@ def _compare(
             stop_all(subject, (allocation,), found)
             is_ended = False
         else:
-            is_ended = not _look_at(subject, job, allocation, group, versions, found)
+            is_ended = not _reconcile_on_node(
+                subject, job, allocation, group, versions, found
+            )
             if not is_ended:
                 places.taken.add(place)
         if is_ended:
@@ -746,16 +728,7 @@ def _compare(
     return places
 
 
-def _names(job: Job) -> dict[str, TaskGroup]:
-    """Return the names that every node has to have, each with its group."""
-    return {
-        f"{job.name}.{group.name}[{number}]": group
-        for group in job.task_groups
-        for number in range(group.count)
-    }
-
-
-def _look_at(
+def _reconcile_on_node(
     subject: Subject,
     job: Job,
     allocation: Allocation,
@@ -763,7 +736,7 @@ def _look_at(
     versions: Versions,
     found: Reconciled,
 ) -> bool:
-    """Say whether the allocation's place stays taken; and write down what it needs."""
+    """Reconcile one live system allocation; say whether its place stays taken."""
     node = subject.view.node(allocation.node_key)
     changes = found.changes_of(group.name)
     if allocation.is_unknown and subject.absence(allocation) is not Absence.LOST:
@@ -805,19 +778,18 @@ def _look_at(
     return True
 
 
-# Vacancies: since when there may be more room for evaluations that wait for it.
+# Vacancies: when capacity may have been freed, for blocked evaluations
 #
-# Room comes with a node that is ready, and with an allocation whose agent has reported it
-# over. Both say so in their records, so that nobody has to have seen it happen.
+# Capacity comes with a ready node or an ended allocation. Both show in the records'
+# indexes, so no event has to be observed.
 
 VACANCY_STEP_RECORDS = 1024
-"""How many records are looked at in one step."""
 
 
 class Vacancies(NamedTuple):
-    """The index since which there has been no more room: anywhere, and by node's id.
+    """The last index at which capacity may have been freed: anywhere, and by node id.
 
-    It may be higher than that: other changes of the same record count as well.
+    It may be too high, since any change of such a record counts.
     """
 
     newest_index: int
@@ -825,10 +797,7 @@ class Vacancies(NamedTuple):
 
 
 def find_vacancies(state: State, after_index: int) -> Steps[Vacancies]:
-    """Return where room may have come about by later entries than `after_index`.
-
-    Reads the state as it is in each step; what changes meanwhile may be found or not.
-    """
+    """Return the vacancies after `after_index`; changes during the search may be missed."""
     by_key: dict[NodeKey, int] = {}
     for count, (key, node) in enumerate(list(state.nodes.items())):
         if count % VACANCY_STEP_RECORDS == 0:

@@ -22,34 +22,33 @@ from nodestate.model.task_blocks import (
     default_destination,
 )
 
-# What a task's templates, artifacts and Vault block say, however they were written.
+# Normalising templates, artifacts and Vault blocks
 #
-# They are kept as they came. One client leaves out what another writes as `null` or as the
-# default, and one version of a client knows fields that the next does not; what they mean
-# is the same. Here they are without all that goes without saying, in Nomad's spelling: two
-# that are equal then ask for the same. What is no such block stays as it is.
+# They are stored as sent, and clients differ: one omits what another writes as `null` or as
+# the default. Without defaults and unknown keys, and in Nomad's spelling, blocks that mean
+# the same are equal. Malformed values stay as they are.
 
 Block = dict[str, Any]
 
 
 class _Fields:
-    """The fields that mean something, with what they are by default."""
+    """The known fields of a block, with their defaults."""
 
     def __init__(self, defaults: Mapping[str, Any]) -> None:
         self._defaults = defaults
         # Go reads keys in any case.
         self._names = {name.lower(): name for name in defaults}
 
-    def said(self, sent: Block) -> Block:
-        """Return those that say something else; `null` and what is empty say nothing."""
-        said: Block = {}
+    def non_default(self, sent: Block) -> Block:
+        """Return the known fields that are not default, `null` or empty."""
+        non_default: Block = {}
         for key, value in sent.items():
             name = self._names.get(key.lower())
             if name is None or value is None or value in ([], {}):
                 continue
             if value != self._defaults[name]:
-                said[name] = value
-        return said
+                non_default[name] = value
+        return non_default
 
 
 _TEMPLATE: Final = _Fields(msgspec.to_builtins(Template(uid=-1, gid=-1)))
@@ -74,20 +73,17 @@ _VAULT: Final = _Fields(
 
 
 def terse_templates(sent: Opaque) -> Opaque:
-    """Return what a task's templates say, `None` if it has none."""
     return _each(sent, _terse_template)
 
 
 def terse_artifacts(sent: Opaque) -> Opaque:
-    """Return what a task's artifacts say, `None` if it has none."""
     return _each(sent, _terse_artifact)
 
 
 def terse_vault(sent: Opaque) -> Opaque:
-    """Return what a task's Vault block says, `None` if it has none."""
     if not isinstance(sent, dict):
         return sent
-    vault = _VAULT.said(sent)
+    vault = _VAULT.non_default(sent)
     _drop(vault, "Cluster", "default")
     _fold_signal(vault)
     return vault
@@ -100,17 +96,17 @@ def _each(sent: Opaque, terse: Callable[[Block], Block]) -> Opaque:
 
 
 def _terse_template(sent: Block) -> Block:
-    template = _TEMPLATE.said(sent)
+    template = _TEMPLATE.non_default(sent)
     _fold_signal(template)
     for name, fields in (("ChangeScript", _CHANGE_SCRIPT), ("Wait", _WAIT)):
         part = template.get(name)
         if isinstance(part, dict):
-            template[name] = fields.said(part)
+            template[name] = fields.non_default(part)
     return template
 
 
 def _terse_artifact(sent: Block) -> Block:
-    artifact = _ARTIFACT.said(sent)
+    artifact = _ARTIFACT.non_default(sent)
     source = str(artifact.get("GetterSource", ""))
     place = default_destination(artifact.get("GetterMode"), source)
     _drop(artifact, "RelativeDest", place)
@@ -118,7 +114,7 @@ def _terse_artifact(sent: Block) -> Block:
 
 
 def _fold_signal(block: Block) -> None:
-    """Keep a signal if one is to be sent, in capitals, and if it is not the usual one."""
+    """Keep `ChangeSignal`, in capitals, only if it is used and is not the default."""
     signal = block.pop("ChangeSignal", None)
     if block.get("ChangeMode") == "signal" and isinstance(signal, str):
         block["ChangeSignal"] = signal.upper()
@@ -158,15 +154,14 @@ def is_destructive(old: Job, new: Job, group_name: str) -> bool:
 
 
 class _Meta:
-    """What jobs and groups say to their tasks, in two versions.
+    """The job's and group's `meta` in two versions.
 
-    A job may have thousands of tasks and of such texts, which are not put together for
-    each task: only what differs is looked at.
+    Only changed keys are compared per task: there may be thousands of tasks and keys.
     """
 
     def __init__(self, old: Sequence[_Texts], new: Sequence[_Texts]) -> None:
-        self._old = _together(old)
-        self._new = _together(new)
+        self._old = _merged(old)
+        self._new = _merged(new)
         self._changed: list[str] = []
         if self._old != self._new:
             keys = {**self._old, **self._new}
@@ -175,7 +170,7 @@ class _Meta:
             ]
 
     def differs(self, old: _Texts, new: _Texts) -> bool:
-        """Say whether a task with these texts of its own is told something else."""
+        """Say whether the merged `meta` differs for a task with this `meta` of its own."""
         before, after = old or {}, new or {}
         return any(
             before.get(key, self._old.get(key)) != after.get(key, self._new.get(key))
@@ -183,8 +178,8 @@ class _Meta:
         )
 
 
-def _together(levels: Sequence[_Texts]) -> dict[str, str]:
-    """Return what is said on all levels; the last one has the last word."""
+def _merged(levels: Sequence[_Texts]) -> dict[str, str]:
+    """Merge the maps; later ones win."""
     return {key: text for level in levels for key, text in (level or {}).items()}
 
 
@@ -195,7 +190,7 @@ def is_same(one: Opaque, other: Opaque) -> bool:
     """
     if one != other:
         return False
-    # Mostly they are the same to the letter, which takes no time to find out.
+    # The quick and common case: identical bytes.
     return MSGPACK.encode(one) == MSGPACK.encode(other) or (
         _comparable(one) == _comparable(other)
     )
@@ -214,7 +209,7 @@ def _comparable(value: Opaque) -> Opaque:
             return value
 
 
-def _wishes(
+def _preferences(
     level: Job | TaskGroup | Task,
 ) -> tuple[tuple[Affinity, ...], tuple[Spread, ...]]:
     spreads = () if isinstance(level, Task) else level.spreads or ()
@@ -229,8 +224,8 @@ def _group_facts(job: Job, group: TaskGroup) -> tuple[Any, ...]:
             name: (one.source, one.read_only)
             for name, one in (group.volumes or {}).items()
         },
-        _wishes(job),
-        _wishes(group),
+        _preferences(job),
+        _preferences(group),
     )
 
 
@@ -244,11 +239,11 @@ def _task_facts(group: TaskGroup, task: Task) -> tuple[Any, ...]:
         terse_artifacts(task.artifacts),
         terse_vault(task.vault),
         terse_templates(task.templates),
-        _each(task.volume_mounts, _MOUNT.said),
+        _each(task.volume_mounts, _MOUNT.non_default),
         task.lifecycle,
         task.log_config.disabled,
         restart is not None and restart.render_templates,
-        _wishes(task),
+        _preferences(task),
         resources.cpu,
         resources.memory_mb,
         resources.devices or (),
@@ -257,7 +252,7 @@ def _task_facts(group: TaskGroup, task: Task) -> tuple[Any, ...]:
 
 
 def _networks(networks: list[NetworkResource] | None) -> list[tuple[Any, ...]]:
-    """Return what was asked for: of dynamic ports, whose numbers are given, the labels."""
+    """Return the requested networks, without the numbers of dynamic ports."""
     return [
         (
             network.mode,

@@ -1,5 +1,0 @@
-"""Moved to `deployment`."""
-
-from nodestate.model.deployment import GroupRollout
-
-__all__ = ["GroupRollout"]
