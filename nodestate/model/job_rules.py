@@ -379,7 +379,8 @@ def _too_short(name: str, least_ns: int, found_ns: int) -> str:
 
 def _span_ns(policy: ReschedulePolicy) -> int:
     """Return how long all attempts take; stops adding once that exceeds the interval."""
-    if policy.delay_function == "constant":
+    # A delay of zero or less never reaches `max_delay`: the loop would run `attempts` times.
+    if policy.delay_function == "constant" or policy.delay <= 0:
         return policy.attempts * policy.delay
     before, delay, span, left = 0, policy.delay, 0, policy.attempts
     while left and span <= policy.interval:

@@ -305,6 +305,14 @@ def test_a_task(fields, fault):
     assert of_task(**fields) == in_task(fault, name=fields.get("Name", "t"))
 
 
+@pytest.mark.parametrize("function", ["exponential", "fibonacci"])
+@pytest.mark.parametrize("delay", [0, -1])
+def test_a_delay_that_never_grows_is_refused_without_counting_attempts(function, delay):
+    policy = {"DelayFunction": function, "Attempts": 2**62, "Delay": delay}
+
+    assert "Delay cannot be less than 5s" in of_group(ReschedulePolicy=LIMITED | policy)
+
+
 def test_a_task_without_a_name():
     assert of_task(Name="") == in_group(
         "Task 1 missing name",
