@@ -1,8 +1,7 @@
-"""Certificates: made, issued and written as PEM, with no file in sight.
+"""Create CAs and certificates as PEM, without file I/O.
 
-Two kinds of authority. One is derived from a cluster key: whoever has the key is the
-authority, so each server issues a certificate to itself, and nobody needs to keep one.
-The other is an operator's own, with a certificate and a key to be kept in files.
+A CA is either derived from the cluster key, so that each server can issue its own
+certificate at start-up, or created by an operator and kept in files.
 """
 
 from collections.abc import Sequence
@@ -23,17 +22,17 @@ from nodestate.errors import ConfigError
 from nodestate.settings import peer_dns_name
 
 DERIVATION: Final = b"nodestate peer authority, version 1"
-"""Says what the derived key is for; another text would be another authority."""
+"""HKDF's `info`. Changing it changes every cluster's CA."""
 
-# Whoever has the cluster key can issue a certificate at any time, so an end would keep
-# nobody out, and would cut off a server that runs for long, or whose clock is wrong. A
-# cluster key ends by being exchanged.
+# No expiry: any holder of the cluster key can issue a new certificate, so expiry would
+# only cut off long-running servers and those with a wrong clock. Rotate the key
+# instead.
 _ALWAYS: Final = (
     datetime(2020, 1, 1, tzinfo=UTC),
     datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC),
 )
 _CLOCKS_APART: Final = timedelta(hours=1)
-"""A new certificate is good for machines whose clock is behind, too."""
+"""New certificates are backdated by this, to allow for clock skew."""
 
 _PrivateKey = ed25519.Ed25519PrivateKey | ec.EllipticCurvePrivateKey
 _Validity = tuple[datetime, datetime]
@@ -51,7 +50,7 @@ class Pair(msgspec.Struct, frozen=True):
 
 
 class Subject(msgspec.Struct, frozen=True, kw_only=True):
-    """Whom a certificate is for: a name to read, and those that count."""
+    """A certificate's common name and subject alternative names."""
 
     name: str
     dns_names: Sequence[str] = ()
@@ -60,7 +59,7 @@ class Subject(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Authority:
-    """A CA: what its certificate is, and a key to issue others with."""
+    """A CA's certificate and private key."""
 
     def __init__(self, certificate: x509.Certificate, key: _PrivateKey) -> None:
         self._certificate = certificate
@@ -68,15 +67,15 @@ class Authority:
 
     @property
     def pair(self) -> Pair:
-        """Return what is to be kept of it; only an operator's authority needs to be."""
+        """Return the certificate and key as PEM."""
         return Pair(_pem(self._certificate), _key_pem(self._key))
 
     def issue(self, subject: Subject, validity: _Validity) -> Pair:
-        """Return a certificate with a new key, P-256 as every client takes it."""
+        """Issue a certificate with a new P-256 key, which all clients support."""
         return self._issue(subject, validity, ec.generate_private_key(ec.SECP256R1()))
 
     def issue_to_peer(self, server_name: str, region: str) -> Pair:
-        """Return a certificate that a server shows to its peers, good at any time."""
+        """Issue a server's peer certificate, which never expires."""
         subject = Subject(
             name=server_name, dns_names=(peer_dns_name(server_name, region),)
         )
@@ -112,10 +111,10 @@ class Authority:
 
 
 def derived_authority(cluster_key: bytes) -> Authority:
-    """Return the authority of a cluster key: the same certificate, byte for byte."""
+    """Derive a CA from a cluster key; every server gets identical bytes."""
     derivation = HKDF(hashes.SHA256(), length=32, salt=None, info=DERIVATION)
     key = ed25519.Ed25519PrivateKey.from_private_bytes(derivation.derive(cluster_key))
-    # Two authorities that are accepted at once are told apart by their names.
+    # During key rotation two CAs are trusted, and need distinct names.
     fingerprint = _fingerprint(key)
     builder = _authority_builder(
         f"nodestate cluster {fingerprint[:8].hex()}", key, _ALWAYS
@@ -124,7 +123,7 @@ def derived_authority(cluster_key: bytes) -> Authority:
 
 
 def new_authority(validity: _Validity, *, domains: Sequence[str] = ()) -> Authority:
-    """Return an operator's authority; with `domains` it can vouch for nothing else."""
+    """Create a CA; `domains` become its name constraints."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = f"nodestate CA {_fingerprint(key)[:8].hex()}"
     builder = _authority_builder(name, key, validity)
@@ -137,7 +136,7 @@ def new_authority(validity: _Validity, *, domains: Sequence[str] = ()) -> Author
 
 
 def read_authority(certificate_pem: bytes, key_pem: bytes) -> Authority:
-    """Return an operator's authority as it was kept; `ConfigError` if it is none."""
+    """Load a CA from PEM, or raise `ConfigError`."""
     try:
         certificate = x509.load_pem_x509_certificate(certificate_pem)
         key = serialization.load_pem_private_key(key_pem, None)
@@ -155,7 +154,7 @@ def read_authority(certificate_pem: bytes, key_pem: bytes) -> Authority:
 
 
 def expires_at_s(certificate_pem: bytes) -> float:
-    """Return when the first of the certificates ends, in Unix time; or `ValueError`."""
+    """Return the first certificate's expiry in Unix time, or raise `ValueError`."""
     try:
         certificate = x509.load_pem_x509_certificate(certificate_pem)
     except x509.InvalidVersion as error:
@@ -164,7 +163,7 @@ def expires_at_s(certificate_pem: bytes) -> float:
 
 
 def validity_of(now_ns: int, days: int) -> _Validity:
-    """Return from when and until when a certificate made now is good."""
+    """Return the validity period of a certificate issued now."""
     now = datetime.fromtimestamp(now_ns // 1_000_000_000, UTC)
     return now - _CLOCKS_APART, now + timedelta(days=days)
 

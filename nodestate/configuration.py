@@ -57,7 +57,7 @@ OWN_HEADERS: Final = frozenset(
         *("upgrade", "vary", "x-request-id"),
     }
 )
-"""Headers that say how an answer is to be read: they are not for others to set."""
+"""Headers that the server controls; `http_response_headers` may not set them."""
 OWN_HEADER_PREFIXES: Final = ("x-nomad-", "x-nodestate-")
 
 ADDRESS_CHARACTERS_MAX: Final = 255
@@ -71,7 +71,7 @@ _ROUNDING: Final = 1e-9  # three times 0.1 is a little more than 0.3
 
 
 class _UnfitError(Exception):
-    """What is wrong with one setting, before it is known where it came from."""
+    """An invalid setting; `check_config` adds where it came from."""
 
     def __init__(self, setting: str, value: object, rule: str) -> None:
         super().__init__(f"{shown(setting, value)}: {rule}")
@@ -99,7 +99,7 @@ def check_config(
 
 
 def advice_if_open(config: ServerConfig) -> str:
-    """Return what to do if whoever reaches the HTTP port may change everything."""
+    """Return advice if HTTP is reachable from outside with no authentication."""
     host, port = split_address(config.http)
     if is_loopback(host) or config.acl_enabled or config.http_tls_verify_client:
         return ""
@@ -110,7 +110,7 @@ def advice_if_open(config: ServerConfig) -> str:
 
 
 def warning_about_agents(config: ServerConfig) -> str:
-    """Return what is likely not meant about an agents' port without TLS."""
+    """Return a warning if the agents' port probably needs TLS, else ""."""
     if not config.rpc or config.rpc_tls_cert:
         return ""
     advice = "set rpc_tls_cert, rpc_tls_key and rpc_tls_ca"
@@ -256,7 +256,7 @@ def _check_tls(config: ServerConfig) -> None:
 
 
 def _check_peer_address(config: ServerConfig, setting: str, address: str) -> int:
-    """Where servers do not prove who they are, no stranger may reach them."""
+    """Require loopback unless peers are authenticated; return the port."""
     host, port = _check_address(setting, address)
     if not config.has_peer_tls and not is_loopback(host):
         raise _UnfitError(
@@ -336,8 +336,8 @@ def _check_own_entry(config: ServerConfig) -> None:
         )
 
 
-# A variable of the environment that is no setting is only called a misspelt one if it
-# looks much like one: container platforms put names such as NODESTATE_PORT there.
+# How similar an unknown NODESTATE_ variable must be to a setting to be reported as a
+# typo. Container platforms set unrelated ones, such as NODESTATE_PORT.
 _MISSPELT: Final = 0.8
 
 
@@ -372,10 +372,9 @@ def dev_config(
     environment: Mapping[str, str] | None = None,
     overrides: Mapping[str, object] | None = None,
 ) -> ServerConfig:
-    """Return the configuration of a server alone, for trying things.
+    """Return the configuration of a single development server.
 
-    Port 0 takes a free one, which the server prints. It has nobody to wait for, so it
-    elects itself at once.
+    Port 0 picks a free port, which the server prints.
     """
     alone = {
         "name": "dev",
@@ -386,7 +385,7 @@ def dev_config(
         "raft_heartbeat_s": 0.05,
         "election_timeout_s_min": 0.2,
         "election_timeout_s_max": 0.4,
-        # Little is written, and zeros written ahead would keep a test waiting.
+        # Small segments: preallocating a large one would slow the start.
         "segment_bytes": 1 << 20,
     }
     return load_config(None, environment or {}, {**alone, **(overrides or {})})
@@ -395,7 +394,7 @@ def dev_config(
 def _settings(
     path: Path | None, environment: Mapping[str, str], overrides: Mapping[str, object]
 ) -> Iterator[tuple[str, str, object]]:
-    """Yield source, setting and value as written, the strongest last."""
+    """Yield source, setting and raw value, in ascending precedence."""
     if path is not None:
         for setting, raw in _read_file(path).items():
             _expect_known(str(path), setting)
@@ -443,7 +442,7 @@ def _expect_known(source: str, setting: str) -> None:
 
 
 def _expect_no_secret(source: str, setting: str) -> None:
-    """Others see the flags of a process, and configuration files get copied."""
+    """Refuse a secret here: flags show in `ps`, and config files get copied."""
     if setting in SECRET_SETTINGS:
         raise ConfigError(
             f"{source}: {setting}: a secret is set by {environment_name(setting)} in "

@@ -1,13 +1,13 @@
-"""The whole error tree: what can go wrong, and who is meant to do something about it.
+"""All of nodestate's exceptions.
 
-A refusal by the state machine is not here: it is a value, `model.outcome.Refused`.
+A refusal by the state machine is not one: it is a value, `model.outcome.Refused`.
 """
 
 import os
 
 
 def system_reason(error: OSError) -> str:
-    """Return the system's own words, which asyncio wraps in others."""
+    """Return the plain `strerror` text, without asyncio's additions."""
     code = error.errno or 0
     return os.strerror(code) if code > 0 else error.strerror or str(error)
 
@@ -21,11 +21,11 @@ class RequestError(NodestateError):
 
 
 class TextError(NodestateError):
-    """A text cannot be read as what it should be; says whose, where and why."""
+    """A file or other input cannot be read; the text says where and why."""
 
 
 class PermissionDeniedError(NodestateError):
-    """The caller may not do this; the text is what it takes, and is no secret."""
+    """The caller lacks a permission; the text names it and may be shown."""
 
 
 class NoLeaderError(NodestateError):
@@ -37,13 +37,12 @@ class TooBusyError(NoLeaderError):
 
 
 class OutcomeUnknownError(NodestateError):
-    """Sent, and not heard of again: it may still happen, and only a read can tell.
+    """A write was sent but not answered; it may have been applied, or may still be.
 
-    So can the same request again, if it had an `idempotency_key`.
+    To find out, read, or repeat the request with the same `idempotency_key`.
     """
 
     def __init__(self, text: str, *, idempotency_key: str = "") -> None:
-        """Take what is known; the key is that of the request."""
         super().__init__(text)
         self.idempotency_key = idempotency_key
 
@@ -61,7 +60,7 @@ class SnapshotError(NodestateError):
 
 
 class StateDisagreementError(NodestateError):
-    """The state of this server is not a majority's; it must not go on serving it."""
+    """The local replica differs from the majority's; the server must stop."""
 
 
 class FormationError(NodestateError):
@@ -69,7 +68,7 @@ class FormationError(NodestateError):
 
 
 class FrameError(NodestateError):
-    """Bytes from a peer that are no frame."""
+    """A peer sent a malformed frame."""
 
 
 class RpcError(NodestateError):
@@ -92,7 +91,7 @@ class NoPathError(NodestateError):
 
 
 class PeerRefusedError(NodestateError, ConnectionError):
-    """Who is at the other end of a connection is no server of this cluster."""
+    """The other end failed to authenticate as a server of this cluster."""
 
 
 class ResponseError(NodestateError):
@@ -101,10 +100,7 @@ class ResponseError(NodestateError):
     def __init__(
         self, status: int, text: str, *, outcome: str = "", need: str = ""
     ) -> None:
-        """Keep the parts apart.
-
-        `outcome` is the `X-Nodestate-Outcome` header, `need` is `X-Nodestate-Need`.
-        """
+        """`outcome` and `need` come from `X-Nodestate-Outcome` and `X-Nodestate-Need`."""
         super().__init__(f"Unexpected response code: {status} ({text})")
         self.status = status
         self.text = text
@@ -113,7 +109,7 @@ class ResponseError(NodestateError):
 
 
 class UnreachableError(NodestateError):
-    """A server gave the client no answer, and nothing can have come of the request."""
+    """No server answered, and the request is safe to repeat."""
 
 
 class ConfigError(NodestateError):

@@ -1,4 +1,4 @@
-"""What Linux and macOS do differently: nobody else has to know which of them this is."""
+"""System calls that differ between Linux and macOS."""
 
 import errno
 import fcntl
@@ -12,30 +12,30 @@ from contextlib import contextmanager
 from typing import Final
 
 MACOS_OPEN_FILES_MAX: Final = 10_240
-"""What macOS takes at most for a limit, though it names none."""
+"""The highest limit macOS accepts, though it reports the hard limit as infinite."""
 
 
 def sync_data(descriptor: int) -> None:
-    """Have the content of a file outlive a power cut."""
+    """Make a file's content durable."""
     if not _flush_disk(descriptor):
         getattr(os, "fdatasync", os.fsync)(descriptor)
 
 
 def sync_all(descriptor: int) -> None:
-    """Have a file, or the names in a directory, outlive a power cut."""
+    """Make a file with its metadata, or a directory's entries, durable."""
     if not _flush_disk(descriptor):
         os.fsync(descriptor)
 
 
 def _flush_disk(descriptor: int) -> bool:
-    """Do what `fsync` does elsewhere: that of macOS leaves data in the disk's own cache."""
+    """Use F_FULLFSYNC if possible: macOS's `fsync` leaves the disk cache unflushed."""
     flush: int | None = getattr(fcntl, "F_FULLFSYNC", None)
     if flush is None:
         return False
     try:
         fcntl.fcntl(descriptor, flush)
     except OSError as error:
-        # Not every file system can. Whatever else went wrong, data may be lost.
+        # Not every file system supports it. Any other error may mean lost data.
         if error.errno not in (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY):
             raise
         return False
@@ -43,14 +43,14 @@ def _flush_disk(descriptor: int) -> bool:
 
 
 def forget_cached(descriptor: int) -> None:
-    """Have the next read of a file ask the disk, where the system can be told to."""
+    """Drop a file from the page cache, where the system allows it."""
     if hasattr(os, "posix_fadvise"):
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
 
 @contextmanager
 def readable_file(content: bytes) -> Iterator[str]:
-    """Give a path for what only takes files: in memory, or else readable by us alone."""
+    """Yield a path to `content`: a memory file, or else a private temporary file."""
     if hasattr(os, "memfd_create"):
         descriptor = os.memfd_create("nodestate", os.MFD_CLOEXEC)
         with open(descriptor, "wb") as file:  # noqa: PTH123  a descriptor has no path
@@ -72,7 +72,7 @@ def end_when_silent(
     count: int,
     unacked_ms_max: int,
 ) -> None:
-    """Probe a peer that says nothing, and end the connection if it does not answer."""
+    """Enable TCP keep-alive and a timeout for unacknowledged data."""
     tcp = socket.IPPROTO_TCP
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     for name, value in (
@@ -87,7 +87,7 @@ def end_when_silent(
 
 
 def allow_open_files(wanted: int = sys.maxsize) -> int:
-    """Let this process open so many files, or as many as it may; return how many."""
+    """Raise the open-file limit towards `wanted`, and return the new limit."""
     limit, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if limit == resource.RLIM_INFINITY:
         return sys.maxsize

@@ -28,21 +28,21 @@ from nodestate.texts import read_text
 STOP_S: Final = 10.0
 LOG_TAIL_LINES: Final = 12
 LOG_TAIL_BYTES: Final = 32 << 10
-# Below the range from which the system takes the near end of outgoing connections: a
-# client must not sit on the port of a server that is being restarted.
+# Below the ephemeral range, so that no outgoing connection takes the port of a server
+# that is restarting.
 FREE_PORTS: Final = range(20_000, 32_000)
 FREE_PORT_TRIES: Final = 1000
 CLAIMS: Final = Path(tempfile.gettempdir()) / f"nodestate-ports-{os.getuid()}"
 # The system sends SIGHUP to a group with a stopped process whose parent has ended.
 _KILL_AT_END: Final = "trap '' HUP; read _; kill -KILL 0"
-# Open for as long as this process lives; the system lets go of the locks.
+# Lock files by port, held until this process exits.
 _CLAIMED_PORTS: Final[dict[int, int]] = {}
 
 Setting = str | int | float | bool
 
 
 class ServerFiles(msgspec.Struct, frozen=True):
-    """Where a server is described, keeps its data and is reached."""
+    """A server's addresses, configuration file, data directory and log."""
 
     name: str
     http: str
@@ -60,12 +60,12 @@ class ServerFiles(msgspec.Struct, frozen=True):
 
     @property
     def command(self) -> list[str]:
-        """Return what starts it, when run in `directory`."""
+        """Return the command that starts it from `directory`."""
         config = os.path.relpath(self.config_path, self.directory)
         return [sys.executable, "-m", "nodestate", "agent", "--config", config]
 
     def shown(self, path: Path) -> str:
-        """Return a path as a person in `directory` would type it."""
+        """Return a path relative to `directory`, where possible."""
         if path.is_relative_to(self.directory):
             return str(path.relative_to(self.directory))
         return str(path)
@@ -128,7 +128,7 @@ def _write_config(
     own: dict[str, Setting] = {
         "name": name,
         "data_dir": f"data/{name}",
-        # There is no cluster yet that could know it.
+        # A new cluster: there is no existing one to wait for.
         "formation_wait_s": 0.0,
         **settings,
     }
@@ -141,7 +141,7 @@ def _write_config(
 
 
 def _toml_lines(values: Mapping[str, Setting]) -> Iterable[str]:
-    """TOML writes plain texts, numbers and booleans as JSON does."""
+    """Format scalars, whose JSON form is valid TOML."""
     return (f"{key} = {json.dumps(value)}" for key, value in values.items())
 
 
@@ -150,7 +150,7 @@ def is_port_free(address: str) -> bool:
     host, port = split_address(address)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
-        # As the servers do: connections that linger after a stop are no hindrance.
+        # Ignore connections in TIME_WAIT, as the servers do.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
             probe.bind((host, port))
@@ -160,10 +160,9 @@ def is_port_free(address: str) -> bool:
 
 
 def take_free_ports(count: int) -> list[int]:
-    """Return ports that nobody listens at, and that no other run takes.
+    """Reserve free ports against other runs, until this process exits.
 
-    A server that is down for a while still needs its ports: they are this process's
-    until it ends.
+    A server that is down for a while must get its ports back.
     """
     chosen: list[int] = []
     for _ in range(FREE_PORT_TRIES):
@@ -191,10 +190,10 @@ def _claim_port(port: int) -> bool:
 
 
 class ServerProcess:
-    """One server: at most one process at a time, which can be started again.
+    """A restartable server process.
 
-    `environment` is what it always has; settings in there come before those in its file.
-    It ends when this process does, even if that is killed.
+    Settings in `environment` override its file. It dies with this process, even if that
+    is killed.
     """
 
     def __init__(
@@ -217,7 +216,7 @@ class ServerProcess:
 
     @property
     def exit_code(self) -> int | None:
-        """Return how the process ended, negative by a signal; `None` if it has not."""
+        """Return the exit code, negative for a signal; `None` if it has not exited."""
         return None if self._process is None else self._process.poll()
 
     def start(
@@ -226,9 +225,9 @@ class ServerProcess:
         *,
         command: Sequence[str] = (),
     ) -> None:
-        """Start it, and return at once; what it writes is added to its log file.
+        """Start it without waiting; its output is appended to its log file.
 
-        Another `command` than its files have must be the server's own process, too.
+        A custom `command` must exec the server, so that signals reach it.
         """
         assert not self.is_running, f"{self.files.name} is running"
         self.files.log_path.parent.mkdir(parents=True, exist_ok=True)
@@ -244,7 +243,7 @@ class ServerProcess:
             )
 
     def terminate(self) -> None:
-        """Ask it to stop; harmless if it is gone."""
+        """Send SIGTERM, if it is running."""
         if self.is_running:
             os.kill(self.pid, signal.SIGTERM)
 
@@ -258,17 +257,17 @@ class ServerProcess:
             return self.kill()
 
     def kill(self) -> int:
-        """End it as a power cut would, seen from the process, and return its exit code."""
+        """Send SIGKILL and return the exit code."""
         assert self._process is not None, f"{self.files.name} was never started"
         self._process.kill()
         return self._process.wait()
 
     def freeze(self) -> None:
-        """Stop it in its tracks, as a sleeping laptop does."""
+        """Send SIGSTOP."""
         os.kill(self.pid, signal.SIGSTOP)
 
     def thaw(self) -> None:
-        """Let it go on."""
+        """Send SIGCONT."""
         os.kill(self.pid, signal.SIGCONT)
 
     def wait(self, *, within_s: float) -> int:
@@ -314,7 +313,7 @@ def tied_group() -> int:
 
 
 def stop_all(servers: Sequence[ServerProcess], *, within_s: float = STOP_S) -> None:
-    """Stop all of them side by side; none is left behind."""
+    """Stop all servers in parallel, killing those that miss the deadline."""
     clock = SystemClock()
     end = clock.monotonic_s() + within_s
     for server in servers:

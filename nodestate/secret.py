@@ -1,7 +1,4 @@
-"""Secrets as texts: kept out of whatever is shown, and cluster keys read and made.
-
-No error here has a part of a secret in it.
-"""
+"""The `Secret` wrapper, and cluster keys. No error here quotes a secret."""
 
 import base64
 import binascii
@@ -14,15 +11,15 @@ from nodestate.errors import ConfigError
 
 CLUSTER_KEY_BYTES: Final = 32
 CLUSTER_KEYS_MAX: Final = 2
-"""One to use, and while keys are exchanged one more to accept."""
+"""The active key, and a second one that is accepted during rotation."""
 
 
 class Secret:
-    """A text that only shows itself to who asks for it by `reveal`.
+    """A string that is available only through `reveal`.
 
-    msgspec can neither encode it nor compare it with a text, so that no answer, dump or
-    log line of a whole configuration has it by accident. The log and snapshots, which
-    must have it, are written by an encoder that knows it (`model.encoding.MSGPACK`).
+    Its repr is redacted and msgspec cannot encode it, so it cannot leak into an answer
+    or log line by accident. The Raft log and snapshots use an encoder that knows it
+    (`model.encoding.MSGPACK`).
     """
 
     __slots__ = ("_text",)
@@ -31,7 +28,6 @@ class Secret:
         self._text = text
 
     def reveal(self) -> str:
-        """Return the text."""
         return self._text
 
     def __bool__(self) -> bool:
@@ -56,9 +52,9 @@ def new_cluster_key() -> str:
 
 
 def parse_cluster_keys(text: str) -> tuple[bytes, ...]:
-    """Return the keys of a text, the one to use first; `ConfigError` if it has none.
+    """Parse keys separated by whitespace or commas, or raise `ConfigError`.
 
-    They are divided by line breaks, spaces or commas.
+    The first is the active one.
     """
     words = text.replace(",", " ").split()
     if not 1 <= len(words) <= CLUSTER_KEYS_MAX:

@@ -16,9 +16,9 @@ from nodestate.secret import Secret
 
 ENVIRONMENT_PREFIX: Final = "NODESTATE_"
 SECRET_SETTINGS: Final = frozenset({"cluster_keys"})
-"""Settings that may only stand in the environment, and are never shown."""
+"""Settings that may come only from the environment, and are never shown."""
 NAME_LISTS: Final = frozenset({"http_hosts_allowed", "http_origins_allowed"})
-"""Settings that are lists of words: in the environment and as flags with commas between."""
+"""List settings, which are comma-separated in flags and the environment."""
 
 DEFAULT_READS: Final = "default"
 CONSISTENT_READS: Final = "consistent"
@@ -28,7 +28,7 @@ AUDIT_ALL: Final = "all"
 """What `audit_requests` takes: changes and refusals, or every request."""
 
 PEER_DOMAIN: Final = "peer.nodestate"
-"""Ends the names by which certificates say which server of a region somebody is."""
+"""The suffix of the DNS name that identifies a server in its certificate."""
 
 NAME_RULE: Final = "1 to 63 letters, digits, '.', '_' or '-', a letter or digit first"
 _NAME: Final = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$"
@@ -38,7 +38,7 @@ _TEN_YEARS_S: Final = 3650 * 86_400
 Word = Annotated[str, Meta(min_length=1)]
 
 
-# What each kind of setting takes, and how that is said.
+# Constraints and descriptions for each kind of setting
 
 
 def _number(description: str, ge: float, le: float) -> Meta:
@@ -264,7 +264,7 @@ class ServerConfig(
         float,
         _number("TTL that a new leader starts every node with", ge=0.1, le=86_400),
     ] = 300.0
-    # what is over
+    # garbage collection
     gc_interval_s: Annotated[
         float,
         _number(
@@ -331,7 +331,7 @@ class ServerConfig(
             le=_TEN_YEARS_S,
         ),
     ] = 86_400.0
-    # what every client is held to, and what is written down about it
+    # HTTP limits and the audit log
     http_response_headers: Annotated[
         dict[str, str],
         _other("headers to add to every answer", "a table of header names and texts"),
@@ -470,12 +470,11 @@ class ServerConfig(
 
     @property
     def has_peer_tls(self) -> bool:
-        """Say whether servers prove to each other who they are."""
+        """Say whether servers authenticate each other."""
         return bool(self.peer_tls_cert or self.cluster_key_file or self.cluster_keys)
 
     @property
     def has_http_tls(self) -> bool:
-        """Say whether clients are served by HTTPS."""
         return bool(self.http_tls_cert)
 
 
@@ -483,12 +482,11 @@ SETTINGS: Final = {field.name: field for field in msgspec.structs.fields(ServerC
 
 
 def environment_name(setting: str) -> str:
-    """Return the environment variable of a setting."""
     return ENVIRONMENT_PREFIX + setting.upper()
 
 
 def shown(setting: str, value: object) -> str:
-    """Return a setting and its value as a complaint names them, without secrets."""
+    """Format `setting = value` for an error, with secrets redacted."""
     text = f'"{value}"' if isinstance(value, str) else str(value)
     if setting in SECRET_SETTINGS and value:
         text = "<redacted>"
@@ -516,12 +514,11 @@ def allowed(setting: str) -> str:
 
 
 def is_switch(setting: str) -> bool:
-    """Say whether a setting is either on or off."""
     return isinstance(_about(setting).type, msgspec.inspect.BoolType)
 
 
 def words_of(setting: str) -> tuple[str, ...]:
-    """Return the words that a setting takes, if it takes nothing else."""
+    """Return a setting's choices, if it is an enumeration."""
     return tuple((_about(setting).extra or {}).get("words", ()))
 
 
@@ -531,7 +528,7 @@ def description(setting: str) -> str:
 
 
 def peer_dns_name(server_name: str, region: str) -> str:
-    """Return the name that proves who a server is; `region` must have no dots."""
+    """Return a server's name in certificates; `region` must have no dots."""
     return f"{server_name}.{region}.{PEER_DOMAIN}"
 
 
@@ -552,7 +549,7 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def is_name(text: str) -> bool:
-    """Say whether a server, a region or a datacenter may be called so."""
+    """Say whether this is a valid name for a server, region or datacenter."""
     return re.fullmatch(_NAME.removesuffix("$"), text) is not None
 
 

@@ -1,7 +1,6 @@
-"""Texts as people save them: every file, every input and every body is read by this.
+"""Decode users' files, standard input and request bodies.
 
-A byte-order mark in front is passed over. Texts in another encoding than UTF-8 are refused
-by its name, and what is wrong with a text is said with line and column.
+A byte-order mark is skipped. Only UTF-8 is accepted. Errors give line and column.
 """
 
 import json
@@ -13,7 +12,7 @@ import msgspec
 from nodestate.errors import TextError
 
 FILE_BYTES_MAX: Final = 1 << 20
-"""A server takes no larger body either, unless it is told to."""
+"""The same as a server's default limit for a request body."""
 BYTE_ORDER_MARK: Final = "\ufeff"
 SAVED_AS_UTF16: Final = "is in UTF-16: save it as UTF-8"
 NO_COMMENTS: Final = "a comment, which JSON does not have"
@@ -32,7 +31,7 @@ _EXPECTED: Final = {
 
 
 class Misfit(NamedTuple):
-    """Where a text is not what it should be."""
+    """A syntax error: where, what was found, and what was expected."""
 
     place: str
     found: str
@@ -50,7 +49,7 @@ def read_text(path: Path, *, bytes_max: int = FILE_BYTES_MAX) -> str:
 
 
 def decode_text(content: bytes, name: str, *, bytes_max: int = FILE_BYTES_MAX) -> str:
-    """Return what a person wrote; `name` is what errors call it. Nothing is no text."""
+    """Decode non-empty UTF-8; `name` identifies the input in errors."""
     if len(content) > bytes_max:
         raise TextError(f"{name}: is larger than {bytes_max} bytes")
     if is_utf16(content):
@@ -67,13 +66,13 @@ def decode_text(content: bytes, name: str, *, bytes_max: int = FILE_BYTES_MAX) -
 
 
 def is_utf16(content: bytes) -> bool:
-    """Say so by the byte-order mark, or else by the halves of the first character."""
+    """Detect UTF-16 by its byte-order mark, or a zero in the first two bytes."""
     first = content[:2]
     return first in {b"\xff\xfe", b"\xfe\xff"} or (len(first) == 2 and 0 in first)
 
 
 def decode_json(text: str, name: str) -> Any:
-    """Return a value of JSON that a person wrote; `name` is what errors call it."""
+    """Parse JSON; `name` identifies the input in errors."""
     try:
         return msgspec.json.decode(text)
     except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
@@ -94,7 +93,7 @@ def decode_json(text: str, name: str) -> Any:
 
 
 def json_misfit(error: json.JSONDecodeError) -> Misfit:
-    """Return where a text is no JSON, what was found there and what is expected."""
+    """Translate a JSON syntax error into plain words."""
     text, position = error.doc, error.pos
     if error.msg == "Unterminated string starting at":
         position = len(text)
@@ -117,7 +116,7 @@ def _next_word(text: str, position: int) -> int:
 
 
 def place_of(text: str, position: int) -> str:
-    """Return where a character stands, both counted from 1."""
+    """Return a position as line and column, counted from 1."""
     line = text.count("\n", 0, position) + 1
     column = position - text.rfind("\n", 0, position)
     return f"line {line}, column {column}"

@@ -27,17 +27,14 @@ _AlternativeNames = Sequence[tuple[str, str]]
 
 
 class PeerContexts(NamedTuple):
-    """What a server shows to its peers and asks of them, as either end."""
+    """The TLS contexts for incoming and outgoing peer connections."""
 
     accepting: ssl.SSLContext
     dialling: ssl.SSLContext
 
 
 class PeerTls:
-    """How this server proves itself to its peers, and they to it.
-
-    `contexts` are for new connections; those that there are keep what they began with.
-    """
+    """Mutual TLS between servers. A reload affects new connections only."""
 
     def __init__(self, config: ServerConfig) -> None:
         """Read keys and certificates; `ConfigError` if a peer would not take them."""
@@ -46,9 +43,9 @@ class PeerTls:
         self._expires_at_s = certificate_expires_at_s(config, "peer_tls_cert")
 
     def reload(self) -> Callable[[], None]:
-        """Read them again; if they cannot be used, all stays as it was.
+        """Reload the files, and return a function that undoes it.
 
-        Return what goes back to those of before.
+        On an error nothing changes.
         """
         before = self.contexts, self._expires_at_s
         contexts = _peer_contexts(self._config)
@@ -61,16 +58,16 @@ class PeerTls:
         return go_back
 
     def expires_at_s(self) -> float:
-        """Return the Unix time at which the certificate ends; 0 if it never does."""
+        """Return the certificate's expiry in Unix time; 0 for none."""
         return self._expires_at_s
 
     def peer_name(self, session: ssl.SSLObject) -> str:
-        """Return the server that the other side is; `PeerRefusedError` if it is none."""
+        """Return the authenticated peer's name, or raise `PeerRefusedError`."""
         return _certified_name(session, self._config.region)
 
 
 def http_context(settings: ServerConfig) -> ssl.SSLContext | None:
-    """Return how clients are served; `None` if they are served plain HTTP."""
+    """Return the HTTPS context, or `None` for plain HTTP."""
     if not settings.has_http_tls:
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -85,7 +82,7 @@ def http_context(settings: ServerConfig) -> ssl.SSLContext | None:
 
 
 def rpc_context(settings: ServerConfig) -> ssl.SSLContext | None:
-    """Return how agents are served, each with a certificate; `None` without TLS."""
+    """Return the mutual TLS context for agents, or `None` without TLS."""
     if not settings.rpc_tls_cert:
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
@@ -113,9 +110,9 @@ def _peer_contexts(config: ServerConfig) -> PeerContexts:
         ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER),
         ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT),
     )
-    # Each connection proves who it is anew: nothing is resumed.
+    # No session resumption: every connection is authenticated in full.
     contexts.accepting.num_tickets = 0
-    # Peers are dialled by address; what counts is the server that is certified.
+    # Peers are dialled by address; `_certified_name` checks who they are.
     contexts.dialling.check_hostname = False
     for context in contexts:
         context.minimum_version = ssl.TLSVersion.TLSv1_3
@@ -131,7 +128,7 @@ def _peer_contexts(config: ServerConfig) -> PeerContexts:
 
 
 def _load_derived(contexts: PeerContexts, config: ServerConfig) -> None:
-    """Issue a certificate to this server by its first key; accept those of any."""
+    """Issue this server's certificate from the first key; trust all keys."""
     from nodestate import certificates  # noqa: PLC0415  as above
 
     authorities = [certificates.derived_authority(key) for key in _cluster_keys(config)]
@@ -153,7 +150,7 @@ def _cluster_keys(config: ServerConfig) -> tuple[bytes, ...]:
 
 
 def _rehearse(contexts: PeerContexts, config: ServerConfig) -> None:
-    """Shake hands with ourselves: what that shows, a peer would show much later."""
+    """Handshake with ourselves, to find a bad certificate before a peer does."""
     to_dialling, to_accepting = ssl.MemoryBIO(), ssl.MemoryBIO()
     dialling = contexts.dialling.wrap_bio(to_dialling, to_accepting)
     accepting = contexts.accepting.wrap_bio(to_accepting, to_dialling, server_side=True)
@@ -213,7 +210,7 @@ def _load_own(
 
 
 def _load_pair(context: ssl.SSLContext, certificate_pem: bytes, key_pem: bytes) -> None:
-    """Hand them over in memory: ssl only takes a file, and no disk should have it."""
+    """Load from memory: `ssl` takes only paths, but the key should stay off disk."""
     with readable_file(certificate_pem + b"\n" + key_pem) as path:
         context.load_cert_chain(path, password=no_password)
 
@@ -259,7 +256,7 @@ def _read_file(
 
 
 def _is_readable_by_others(status: os.stat_result) -> bool:
-    """Judge as PostgreSQL does: a group may read what only root can change."""
+    """Apply PostgreSQL's rule: group read is allowed only if root owns the file."""
     harmless = 0o740 if status.st_uid == 0 else 0o700
     return bool(stat.S_IMODE(status.st_mode) & ~harmless)
 

@@ -1,8 +1,8 @@
-"""Permissions: pure functions over policies and a token.
+"""ACLs: pure functions over policies and tokens.
 
-`policies` reads rules (HCL 1 or JSON, by `hcl`), `permissions` goes from a secret and the
-state to what its token may do. `rules` says what a policy, a token or a role may be written
-as, when a token ends, and what is sent of them.
+- `hcl` parses HCL 1 or JSON into a tree, and `policies` turns that into rules;
+- `permissions` resolves a secret to a token and merges its policies;
+- `rules` validates policies, tokens and roles, and shapes them for answers.
 
-Nothing here knows of routes: which permission each needs is said in the route table.
+The package knows no routes: each route's row names the permission it needs.
 """

@@ -1,12 +1,8 @@
-"""HCL 1, and the JSON that it takes for HCL, as far as rules of policies are written in it.
+"""A parser for the subset of HCL 1, and of its JSON form, that policies use.
 
-A text becomes a tree (`policies`). A comment ends where a line does for whoever reads the
-text, also at a carriage return alone: a rule that is seen below a comment is not part of it.
-
-What HCL 1 has beyond that (here-documents, interpolation) no rule can use, and is refused.
-
-The parser keeps its own stack; depth, size and the number of words are bounded while the
-text is read.
+Heredocs and interpolation are not supported. A lone carriage return ends a comment too,
+so a rule that an editor shows below a comment is never swallowed by it. The parser is
+not recursive; size, depth and token count are bounded while parsing.
 """
 
 from collections.abc import Iterable, Sequence
@@ -22,7 +18,7 @@ from nodestate.errors import RequestError
 
 TEXT_BYTES_MAX: Final = 64 << 10
 TEXT_WORDS_MAX: Final = 4096
-"""Words and signs of a text: more would take over 0.1 s to read."""
+"""Most tokens in a text; more would take over 0.1 s to parse."""
 DEPTH_MAX: Final = 12
 _SHOWN_CHARACTERS_MAX: Final = 20
 
@@ -71,14 +67,14 @@ _SHOWN_TERMINALS: Final = {
 
 
 def parse_rules_text(text: str) -> Body:
-    """Return what a text has in it; `RequestError` says what is wrong and where."""
+    """Parse a text; `RequestError` gives the line and column of a fault."""
     byte_count = len(text.encode("utf-8", "surrogatepass"))
     if byte_count > TEXT_BYTES_MAX:
         raise RequestError(
             f"the text has {byte_count} bytes, at most {TEXT_BYTES_MAX} are allowed"
         )
     is_json = text.lstrip().startswith("{")
-    # Fed word by word, so that nothing is built of a text that has too many.
+    # Parse token by token, to stop as soon as there are too many.
     parser = _json_parser() if is_json else _hcl_parser()
     parsing: Any = parser.parse_interactive(text)
     try:
@@ -164,7 +160,7 @@ class _Tree(Transformer[Token, Body]):
         return _item(key, value)
 
     def block(self, *parts: Token | Body) -> Item:
-        """Put a body into one body for each label, from the last one on."""
+        """Nest the body once per label, innermost last."""
         *keys, body = parts
         assert isinstance(body, Body)
         for label in reversed(keys[1:]):
@@ -187,7 +183,7 @@ class _Tree(Transformer[Token, Body]):
         return Other(str(literal))
 
 
-# Made when they are first needed: that takes longer than all else about a start.
+# Built on first use: compiling a grammar would dominate start-up time.
 
 
 @cache
@@ -201,6 +197,6 @@ def _json_parser() -> Lark:
 
 
 def prepare() -> None:
-    """Make the parsers now, so that the first text need not wait for them; on any thread."""
+    """Build the parsers ahead of the first request; safe on any thread."""
     _hcl_parser()
     _json_parser()

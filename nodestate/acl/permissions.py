@@ -1,11 +1,8 @@
-"""What a token may do: the rules of its policies put together, and asked.
+"""Resolve a token, and merge its policies into permissions.
 
-Rules that name the same label add up, and a deny among them is all that is left of them;
-so the order of policies and of blocks does not matter. Of the labels of one name exactly
-one decides: the name itself, or else the glob that leaves the least to its stars.
-
-The names that globs decide are remembered, up to a bound, so that a question costs a look
-into a map.
+Rules with the same label add up and a deny overrides them all, so order never matters.
+Exactly one label applies to a name: the exact match, or else the matching glob with the
+most literal characters. Glob results are cached.
 """
 
 from collections.abc import Iterable
@@ -49,11 +46,11 @@ Capabilities = frozenset[Capability]
 NO_CAPABILITIES: Final[Capabilities] = frozenset()
 
 _STRENGTH: Final = (LIST, READ, WRITE, DENY)
-"""Levels from the weakest on; deny is the strongest, since it overrules the others."""
+"""Levels in ascending precedence."""
 
 
 class Grants:
-    """What is granted by name: of namespaces, of host volumes or of node pools."""
+    """Capabilities by namespace, host volume or node pool."""
 
     __slots__ = ("_by_name", "_exact", "_globs")
 
@@ -68,7 +65,7 @@ class Grants:
             for label, capabilities in merged.items()
         }
         self._exact = {k: v for k, v in granted.items() if "*" not in k}
-        # The one that comes last in the order of their bytes wins among equals.
+        # On a tie, the glob that sorts last wins.
         self._globs = [
             (Glob(label), granted[label])
             for label in sorted(granted, reverse=True)
@@ -77,7 +74,7 @@ class Grants:
         self._by_name: dict[str, Capabilities] = {}
 
     def of(self, name: str) -> Capabilities:
-        """Return what is granted of a name; `deny` stands alone."""
+        """Return the capabilities for a name; `deny` is always the only one."""
         exact = self._exact.get(name)
         if exact is not None:
             return exact
@@ -105,7 +102,7 @@ class Grants:
 
 
 class Permissions:
-    """The answers for one token. `is_management` is that of a token that may do all."""
+    """The merged permissions of one token."""
 
     __slots__ = (
         "_agent",
@@ -137,93 +134,79 @@ class Permissions:
         self._operator = _strongest(each.operator for each in policies)
         self._quota = _strongest(each.quota for each in policies)
         self._plugin = _strongest(each.plugin for each in policies)
-        # A deny among an operator's capabilities leaves nothing of them, nor of a level.
+        # A deny among the operator capabilities also overrides the operator level.
         capabilities = {one for each in policies for one in each.operator_capabilities}
         if DENY in capabilities:
             self._operator = DENY
         self._may_save = SNAPSHOT_SAVE in capabilities and self._operator != DENY
 
     def allows_namespace(self, namespace: str, capability: Capability) -> bool:
-        """Say whether this may be done in the namespace."""
         return self.is_management or capability in self._namespaces.of(namespace)
 
     def allows_any_in_namespace(self, namespace: str) -> bool:
-        """Say whether anything may be done in the namespace."""
         return self.is_management or _grants_any(self._namespaces.of(namespace))
 
     def allows_some_namespace(self, capability: Capability) -> bool:
-        """Say whether there may be a namespace in which this may be done."""
+        """Say whether any namespace rule grants the capability."""
         return self.is_management or any(
             capability in granted for granted in self._namespaces.somewhere()
         )
 
     def allows_host_volume(self, name: str, capability: Capability) -> bool:
-        """Say whether a job may use the volume like this."""
         return self.is_management or capability in self._host_volumes.of(name)
 
     def allows_node_pool(self, name: str, capability: Capability) -> bool:
-        """Say whether this may be done with the pool."""
         return self.is_management or capability in self._node_pools.of(name)
 
     def allows_some_node_pool(self, capability: Capability) -> bool:
-        """Say whether there may be a pool with which this may be done."""
+        """Say whether any node pool rule grants the capability."""
         return self.is_management or any(
             capability in granted for granted in self._node_pools.somewhere()
         )
 
     @property
     def allows_node_read(self) -> bool:
-        """Say whether nodes may be read."""
         return self.is_management or self._node in {READ, WRITE}
 
     @property
     def allows_node_write(self) -> bool:
-        """Say whether nodes may be changed."""
         return self.is_management or self._node == WRITE
 
     @property
     def allows_agent_read(self) -> bool:
-        """Say whether a server may be asked about itself."""
         return self.is_management or self._agent in {READ, WRITE}
 
     @property
     def allows_agent_write(self) -> bool:
-        """Say whether a server may be told what to do."""
         return self.is_management or self._agent == WRITE
 
     @property
     def allows_operator_read(self) -> bool:
-        """Say whether the cluster's settings may be read."""
         return self.is_management or self._operator in {READ, WRITE}
 
     @property
     def allows_operator_write(self) -> bool:
-        """Say whether the cluster's settings may be changed."""
         return self.is_management or self._operator == WRITE
 
     @property
     def allows_snapshot_save(self) -> bool:
-        """Say whether the state may be saved: it has everything in it, secrets as well."""
+        """Note that a snapshot contains every secret."""
         return self.allows_operator_write or self._may_save
 
     @property
     def allows_quota_read(self) -> bool:
-        """Say whether quotas may be read."""
         return self.is_management or self._quota in {READ, WRITE}
 
     @property
     def allows_quota_write(self) -> bool:
-        """Say whether quotas may be changed."""
         return self.is_management or self._quota == WRITE
 
     @property
     def allows_plugin_list(self) -> bool:
-        """Say whether plugins may be listed."""
         return self.is_management or self._plugin in {LIST, READ, WRITE}
 
     @property
     def allows_plugin_read(self) -> bool:
-        """Say whether plugins may be read."""
         return self.is_management or self._plugin in {READ, WRITE}
 
 
@@ -246,28 +229,24 @@ MANAGEMENT: Final = Permissions(is_management=True)
 NOTHING: Final = Permissions()
 
 
-# From a token's secret and the state to who asks, and what they may do.
-#
-# A `Resolver` keeps what it has worked out for as long as the state says the same: a token's
-# record, and the indexes of policies and roles. It keeps no secret but as the state does,
-# and is for one server.
-#
-# A policy that this version cannot read might deny something, so that whoever has it may do
-# nothing until it is written anew.
+# Resolving secrets. Results are cached until the token's record, or the index of
+# policies or roles, changes. The cache holds no copy of a secret. A policy that this
+# release cannot parse might contain a deny, so its tokens are refused until it is
+# rewritten.
 
 TOKENS_KEPT_MAX: Final = 8192
 POLICIES_KEPT_MAX: Final = 8192
 
 
 class Identity(NamedTuple):
-    """Who asks: a token, as it is in the state, and what it may do."""
+    """A caller's token and permissions."""
 
     token: ACLToken
     permissions: Permissions
 
 
 class Unresolved(NamedTuple):
-    """Why there is no telling who asks. `text` may be answered, `reason` may be logged."""
+    """Why a token was refused: `text` is for the caller, `reason` for the log."""
 
     text: str
     reason: str
@@ -280,7 +259,7 @@ _Indexes = tuple[int, int]
 
 
 class _Known(NamedTuple):
-    """What was worked out for a token, and from what."""
+    """A token's resolution, and the versions it was computed from."""
 
     token: ACLToken
     indexes: _Indexes
@@ -288,7 +267,7 @@ class _Known(NamedTuple):
 
 
 class _Shown(msgspec.Struct, frozen=True, gc=False):
-    """What a secret led to: the records that say so, and who has it."""
+    """A secret's resolution, and the records it was computed from."""
 
     accessor_id: str
     secret: Secret
@@ -307,7 +286,7 @@ class Resolver:
         self._policies: dict[str, tuple[ACLPolicy, Policy | RequestError]] = {}
 
     def resolve(self, state: State, secret: str, now_ns: int) -> Identity | Unresolved:
-        """Return who has this secret; who has none is anonymous."""
+        """Resolve a secret; the empty one is the anonymous token."""
         if not secret:
             return self._resolve_known(state, ANONYMOUS_TOKEN)
         shown = self._shown.get(hash(secret))
@@ -318,10 +297,7 @@ class Resolver:
         return EXPIRED if shown.token.is_expired(now_ns) else shown.resolved
 
     def _find(self, state: State, secret: str) -> _Shown | None:
-        """Find a secret by its digest, and remember what it led to.
-
-        The next time a comparison will do, which costs less.
-        """
+        """Look a secret up by its digest, and cache it to avoid hashing again."""
         uuid = canonical_uuid(secret)
         token = None if uuid is None else state.acl_token_of(uuid)
         if token is None:
@@ -365,7 +341,7 @@ class Resolver:
         return Identity(token, Permissions(policies) if policies else NOTHING)
 
     def _policy(self, record: ACLPolicy) -> Policy | RequestError:
-        """Return what a policy grants; its rules are read once."""
+        """Return the parsed policy, cached per record."""
         known = self._policies.get(record.name)
         if known is not None and known[0] is record:
             return known[1]
@@ -381,7 +357,7 @@ class Resolver:
 
 
 def _holds(state: State, shown: _Shown, secret: str) -> bool:
-    """Say whether all that a secret led to is still as it was, and it is this secret."""
+    """Say whether a cache entry is current and belongs to this secret."""
     accessor_id, indexes = shown.accessor_id, state.indexes
     return (
         state.acl_tokens.get(accessor_id) is shown.token
@@ -394,19 +370,16 @@ def _holds(state: State, shown: _Shown, secret: str) -> bool:
 
 
 def nodes_with_secret(state: State, secret: str) -> list[NodeKey]:
-    """Return the nodes that have this as their SecretID: whoever shows it is their agent.
+    """Return the nodes with this SecretID, which identifies their agent.
 
-    To be asked where no token has it. A node's agent may do little, and each route says
-    what (V32 of the deviations); none of it is in a policy.
+    Call only if no token has the secret. An agent's rights are set per route, not by
+    policies.
     """
     return state.nodes_with_secret(secret_digest(secret)) if secret else []
 
 
 def policy_names(state: State, token: ACLToken) -> list[str]:
-    """Return the policies that are in force for a token, sorted: its own, its roles'.
-
-    Those that do not exist are left out.
-    """
+    """Return the sorted names of a token's existing policies, with its roles'."""
     names = set(token.policies or ())
     for link in token.roles or ():
         role = state.acl_roles.get(link.id)
@@ -416,7 +389,7 @@ def policy_names(state: State, token: ACLToken) -> list[str]:
 
 
 def role_links(state: State, token: ACLToken) -> tuple[RoleLink, ...] | None:
-    """Return a token's roles as they are called now; those that are gone are left out."""
+    """Return a token's existing roles, with their current names."""
     roles = [state.acl_roles.get(link.id) for link in token.roles or ()]
     links = tuple(
         RoleLink(id=role.id, name=role.name) for role in roles if role is not None

@@ -1,11 +1,9 @@
-"""From the rules of a policy, as text, to what they grant.
+"""Turn the text of a policy into rules.
 
-A text is taken whole or refused whole. What is not understood is refused, and so is what
-is there twice where only one can hold: a deny that was misspelt, or that another block
-would hide, must not look as if it had been accepted. Blocks with labels may be repeated;
-all of them count (`permissions`).
-
-Errors begin with Nomad's words; behind them they say what was wrong and where.
+A policy is accepted whole or not at all. Unknown keys and duplicate unlabelled blocks
+are refused, so that a misspelt or shadowed deny cannot look accepted. Labelled blocks
+may repeat; `permissions` merges them. Errors begin with Nomad's text and add the
+position.
 """
 
 from collections.abc import Iterable, Iterator
@@ -15,32 +13,28 @@ import msgspec
 
 from nodestate.errors import RequestError
 
-# What a text in HCL or JSON says, as a tree, into which `hcl` parses it.
-#
-# A text becomes a `Body`: its items in the order in which they were written, repeated ones
-# among them. Nothing is merged here, so that whoever reads the items sees every one. A block
-# with labels is a body in a body: `namespace "a" { … }` is as `namespace = { a = { … } }`,
-# and so are both forms of JSON, with and without arrays around objects.
-#
-# Apart from the parser, which a server loads when it serves, and only where ACLs are on.
+# The syntax tree that `hcl` produces. It lives here so that the parser can be imported
+# lazily. Items keep their order and duplicates. A labelled block is a nested body:
+# `namespace "a" { … }` equals `namespace = { a = { … } }`, as do both JSON forms, with
+# and without arrays around objects.
 
 
 class Body(msgspec.Struct, frozen=True):
-    """What is between braces."""
+    """The items between braces."""
 
     items: tuple["Item", ...]
     depth: int
 
 
 class Array(msgspec.Struct, frozen=True):
-    """What is between brackets."""
+    """The values between brackets."""
 
     values: tuple["Value", ...]
     depth: int
 
 
 class Other(msgspec.Struct, frozen=True):
-    """A number, a truth value or a null: no rule has one."""
+    """A number, boolean or null, which no rule accepts."""
 
     text: str
 
@@ -49,7 +43,7 @@ Value = str | Other | Array | Body
 
 
 class Item(msgspec.Struct, frozen=True):
-    """A key and what stands behind it; `line` and `column` count from 1."""
+    """A key and its value; `line` and `column` count from 1."""
 
     key: str
     value: Value
@@ -58,12 +52,10 @@ class Item(msgspec.Struct, frozen=True):
 
     @property
     def place(self) -> str:
-        """Return where it stands, as errors say it."""
         return place(self.line, self.column)
 
 
 def place(line: int, column: int) -> str:
-    """Return how errors say where something stands."""
     return f"line {line}, column {column}"
 
 
@@ -106,7 +98,7 @@ SNAPSHOT_SAVE: Final = Capability("snapshot-save")
 
 LABEL_CHARACTERS_MAX: Final = 128
 BLOCKS_MAX: Final = 512
-"""Rules in one policy: each is looked at for each name that no rule names exactly."""
+"""Most blocks in a policy: matching a name against globs is linear in them."""
 _SHOWN_CHARACTERS_MAX: Final = 128
 _LETTERS: Final = frozenset(
     "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-*"
@@ -117,9 +109,9 @@ _NOT_ONCE: Final = "Invalid or duplicate policy keys: "
 
 
 class Rule(msgspec.Struct, frozen=True):
-    """A block with a label. `capabilities` has those of `policy` behind the listed ones.
+    """A labelled block. `capabilities` includes the expansion of `policy`.
 
-    `variables` has the paths of a namespace; no request here is about what is in them.
+    `variables` holds a namespace's variable paths, which are parsed but never used.
     """
 
     label: str
@@ -129,7 +121,7 @@ class Rule(msgspec.Struct, frozen=True):
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True):
-    """What rules grant; a level that is not there is `None`."""
+    """A parsed policy; the level of an absent block is `None`."""
 
     namespaces: tuple[Rule, ...] = ()
     host_volumes: tuple[Rule, ...] = ()
@@ -147,7 +139,7 @@ NO_RULES: Final = Policy()
 
 
 class _Labelled(NamedTuple):
-    """What blocks with a label may say: shorthands by word, and every capability."""
+    """The labels, shorthands and capabilities that a kind of block allows."""
 
     noun: str
     letters: frozenset[str]
@@ -185,7 +177,7 @@ PARTS_OF_SUBMIT_JOB: Final = (
         " delete-service-registration gc-allocation pause-allocation"
     ),
 )
-"""What later versions of Nomad can allow by itself, and `submit-job` allows all of."""
+"""The finer capabilities of later Nomad versions, all implied by `submit-job`."""
 _NAMESPACE_CAPABILITIES: Final = frozenset(
     {
         *(DENY, *_NAMESPACE_WRITE, *PARTS_OF_SUBMIT_JOB),
@@ -256,10 +248,10 @@ _VARIABLE_CAPABILITIES: Final = frozenset({DENY, LIST, READ, WRITE, "destroy"})
 
 
 def parse_policy(rules: str, *, is_new: bool = False) -> Policy:
-    """Return what the rules of a policy grant; `RequestError` if they cannot be used.
+    """Parse a policy's rules, or raise `RequestError`.
 
-    Of one that is stored already some blocks are taken as they are, which grant nothing
-    here and were not looked into before: else its tokens would lose all their rights.
+    `is_new` also checks blocks that grant nothing here. Earlier releases stored those
+    unchecked, and refusing them now would lock out their tokens.
     """
     if rules == "":
         return NO_RULES
@@ -279,7 +271,7 @@ def parse_policy(rules: str, *, is_new: bool = False) -> Policy:
 
 
 class _Reader:
-    """Gathers what the blocks of one text say."""
+    """Collects the blocks of one policy."""
 
     def __init__(self, *, is_new: bool) -> None:
         self._is_new = is_new
@@ -298,7 +290,7 @@ class _Reader:
         )
 
     def take(self, item: Item) -> bool:
-        """Read one item of the text, and say whether there is such a block."""
+        """Read a top-level item; return false if its key is unknown."""
         if item.key in _LABELLED:
             for body in _bodies(item):
                 for labelled in body.items:
@@ -380,7 +372,7 @@ def _bodies(item: Item) -> Iterator[Body]:
 
 
 def _keys_of(block: Item, body: Body, *allowed: str) -> dict[str, Item]:
-    """Return the items of a block by key: each is known, and there once."""
+    """Return a block's items by key, refusing unknown and duplicate keys."""
     keys: dict[str, Item] = {}
     for item in body.items:
         if item.key not in allowed or item.key in keys:
@@ -402,7 +394,7 @@ def _text(item: Item | None) -> str:
 def _capabilities(
     item: Item | None, noun: str, known: frozenset[str] | None
 ) -> tuple[Capability, ...]:
-    """Return what is listed, each once; every word if none is `known`."""
+    """Return the distinct capabilities listed; `known=None` accepts any."""
     if item is None:
         return ()
     if not isinstance(item.value, Array):

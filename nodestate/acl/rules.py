@@ -1,4 +1,4 @@
-"""Policies, tokens and roles: what they may be written as, when they end, how they are shown."""
+"""Policies, tokens and roles: validation, expiry, and their shapes in answers."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import nsmallest
@@ -24,21 +24,21 @@ from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp, format_duration
 from nodestate.secret import Secret
 
-# What a policy, a token and a role may be written as, looked at before it is proposed.
+# Validation, before a write is proposed
 
 NAME_CHARACTERS_MAX: Final = 256
 DESCRIPTION_CHARACTERS_MAX: Final = 256
 KEY_CHARACTERS_MAX: Final = 128
-"""Of the names that policies and roles go by."""
+"""Longest name of a policy or role."""
 LINKS_MAX: Final = 256
-"""Policies, and roles, of one token or role: each is read when the token is used."""
+"""Most policies, or roles, linked from one token or role."""
 _KEY_LETTERS: Final = frozenset(
     "abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-"
 )
 
 
 def check_policy(policy: ACLPolicy) -> None:
-    """Raise `RequestError` for a policy that cannot be."""
+    """Raise `RequestError` if the policy is invalid."""
     problems: list[str] = []
     if not is_key(policy.name):
         problems.append(invalid_name(policy.name))
@@ -54,7 +54,7 @@ def check_policy(policy: ACLPolicy) -> None:
 
 
 def check_token(token: ACLToken, *expiry_problems: str) -> None:
-    """Raise `RequestError` for a token that cannot be, with what `expiry` found."""
+    """Raise `RequestError` if the token is invalid or has `expiry_problems`."""
     problems: list[str] = []
     if len(token.name) > NAME_CHARACTERS_MAX:
         problems.append("token name too long")
@@ -76,7 +76,7 @@ def check_token(token: ACLToken, *expiry_problems: str) -> None:
 
 
 def check_role(role: ACLRole) -> None:
-    """Raise `RequestError` for a role that cannot be."""
+    """Raise `RequestError` if the role is invalid."""
     problems: list[str] = []
     if not is_key(role.name):
         problems.append(invalid_name(role.name))
@@ -88,12 +88,11 @@ def check_role(role: ACLRole) -> None:
 
 
 def is_key(name: str) -> bool:
-    """Say whether policies and roles may go by this name."""
+    """Say whether this is a valid name for a policy or role."""
     return 0 < len(name) <= KEY_CHARACTERS_MAX and _KEY_LETTERS.issuperset(name)
 
 
 def invalid_name(name: str) -> str:
-    """Return what is wrong with a name that policies and roles cannot have."""
     shown = name[:KEY_CHARACTERS_MAX].encode("utf-8", "backslashreplace").decode()
     return f"invalid name '{shown}'"
 
@@ -117,7 +116,7 @@ def _description_problems(description: str) -> list[str]:
 
 
 def _link_problems(noun: str, names: Sequence[str]) -> list[str]:
-    """Names of what does not exist yet are as good as any, if they can be kept."""
+    """Check only count and form: a link may name what does not exist yet."""
     if len(names) > LINKS_MAX:
         return [f"{len(names)} {noun}, at most {LINKS_MAX} are allowed"]
     if any(len(name) > KEY_CHARACTERS_MAX or not _is_unicode(name) for name in names):
@@ -132,18 +131,18 @@ def _is_unicode(text: str) -> bool:
     return text.isascii() or not any("\ud800" <= one <= "\udfff" for one in text)
 
 
-# When tokens end: what may be asked for, and which of them are over.
+# Token expiry
 
 MINUTE_NS: Final = 60 * 1_000_000_000
 EXPIRY_NS_MIN: Final = MINUTE_NS
 EXPIRY_NS_MAX: Final = 24 * 60 * MINUTE_NS
-"""Nomad's bounds for how far the end of a new token is away."""
+"""Nomad's default bounds for a token's lifetime."""
 EXPIRED_PER_ENTRY_MAX: Final = 500
 """Tokens that one entry removes."""
 
 
 class Expiry(NamedTuple):
-    """The end of a new token, as its record has it, or what was wrong with it."""
+    """A new token's expiration time and TTL, or why they are invalid."""
 
     time: Timestamp = NO_TIME
     ttl: str = ""
@@ -158,7 +157,7 @@ def plan_expiry(
     least_ns: int = EXPIRY_NS_MIN,
     most_ns: int = EXPIRY_NS_MAX,
 ) -> Expiry:
-    """Return the end of a token that is made now; a TTL, where there is one, decides."""
+    """Compute a new token's expiry; a TTL takes precedence over `time`."""
     if ttl_ns < 0:
         shown = f"-{format_duration(-ttl_ns)}"
         return Expiry(
@@ -186,7 +185,7 @@ def _misfit(word: str, bound_ns: int, distance_ns: int) -> str:
 def expired_accessors(
     state: State, now_ns: int, limit: int = EXPIRED_PER_ENTRY_MAX
 ) -> tuple[str, ...]:
-    """Return the accessors of tokens whose time is over, the first ones in their order."""
+    """Return the lowest accessor ids of expired tokens, up to `limit`."""
     return tuple(nsmallest(limit, _expired(state, now_ns)))
 
 
@@ -196,13 +195,9 @@ def _expired(state: State, now_ns: int) -> Iterator[str]:
             yield accessor_id
 
 
-# What is sent of policies and tokens where that is not the record itself.
-#
-# Lists have no secrets and no rules. The one answer with a secret in it is for who may have
-# it, and does not show it when it is written down.
-#
-# What later versions of Nomad know of tokens (roles, an end) is there only where a token has
-# it, so that any other one is sent as Nomad 0.10 sends it.
+# Answers. Lists have no secrets and no rules; only `TokenAnswer` has a secret, and its
+# repr hides it. Roles and expiry are omitted when unset, so that a plain token looks as
+# it does in Nomad 0.10.
 
 
 class TokenStub(Record, frozen=True, kw_only=True):
@@ -222,7 +217,7 @@ class TokenStub(Record, frozen=True, kw_only=True):
 
 
 class TokenAnswer(TokenStub, frozen=True, kw_only=True):
-    """A token by itself, for who may have its secret."""
+    """A token with its secret."""
 
     secret_id: str
     expiration_ttl: str | UnsetType
@@ -251,7 +246,7 @@ class ShownRule(Record, frozen=True, kw_only=True):
 
 
 class ShownPath(Record, frozen=True, kw_only=True):
-    """What may be done with the variables below a path."""
+    """The capabilities for the variables below a path."""
 
     path_spec: str
     capabilities: tuple[Capability, ...] | None
@@ -276,7 +271,7 @@ class ShownLevel(Record, frozen=True, kw_only=True):
 
 
 class ShownRules(Record, frozen=True, kw_only=True):
-    """What rules say; blocks that Nomad 0.10 did not know only where there are any."""
+    """Parsed rules; blocks unknown to Nomad 0.10 are omitted when empty."""
 
     namespaces: tuple[ShownNamespace, ...] | None
     node_pools: tuple[ShownRule, ...] | UnsetType
@@ -290,18 +285,17 @@ class ShownRules(Record, frozen=True, kw_only=True):
 
 
 class PolicyAnswer(ACLPolicy, frozen=True, kw_only=True):
-    """A policy by itself; without `rules_json` if its rules cannot be read any more."""
+    """A policy with its rules; `RulesJSON` is null if they no longer parse."""
 
     rules_json: ShownRules | None = msgspec.field(name="RulesJSON")
 
 
 def token_stub(state: State, token: ACLToken) -> TokenStub:
-    """Return what a list has of a token."""
     return TokenStub(**_shown_token(state, token))
 
 
 def token_answer(state: State, token: ACLToken) -> TokenAnswer:
-    """Return a token with its secret; one that is not stored has none."""
+    """Return a token with its secret, which is empty for a built-in token."""
     secret = state.acl_secrets.get(token.accessor_id, Secret(""))
     return TokenAnswer(
         **_shown_token(state, token),
@@ -319,7 +313,6 @@ def _shown_token(state: State, token: ACLToken) -> dict[str, Any]:
 
 
 def policy_stub(policy: ACLPolicy) -> PolicyStub:
-    """Return what a list has of a policy."""
     return PolicyStub(
         name=policy.name,
         description=policy.description,

@@ -1,7 +1,6 @@
-"""One node, real or simulated: heartbeats, what is assigned to it, and the work itself.
+"""The agent of one node, real or simulated: heartbeats, assignments, work, reports.
 
-Its work goes on whether or not a server hears of it: a node that falls silent is one that
-is cut off, and its tasks run.
+Tasks keep running while the node is silent, as they do during a partition.
 """
 
 import asyncio
@@ -21,24 +20,24 @@ from nodestate.model.node import NodeStatus
 from nodestate.wire.nodes import NodeWritten
 
 WATCH_PAUSE_S: Final = 0.2
-"""Least time between two looks at what is assigned: changes come in swarms."""
+"""Least time between reads of the assignments, since changes come in bursts."""
 REPORT_EVERY_S: Final = 0.2
 REPORTS_PER_CALL_MAX: Final = 64
-"""Reports in one call: with ten lines of history for each task well under 1 MiB."""
+"""Keeps a call well under 1 MiB, at ten events per task."""
 BEAT_PART: Final = 0.75
-"""After which part of its TTL a node is heard: one server may fail to answer meanwhile."""
+"""Heartbeat after this share of the TTL, which leaves time to try a second server."""
 DROPPED_KEPT_MAX: Final = 64
 LATE_S: Final = 2.0
 RETRY_S: Final = 5.0
 TTL_S_MIN: Final = 0.1
 SLEEP_S_MAX: Final = 60.0
-"""A node looks at the wall clock that often, which may have been set."""
+"""Longest sleep, in case the wall clock was changed."""
 
 T = TypeVar("T")
 
 
 class Tally:
-    """What the nodes of a fleet have done, counted together."""
+    """Counters shared by the nodes of a fleet."""
 
     def __init__(self) -> None:
         self.heartbeat_count = 0
@@ -83,21 +82,20 @@ class NodeAgent:
 
     @property
     def node_id(self) -> str:
-        """Return the node's id."""
         return self.identity.node_id
 
     @property
     def has_read(self) -> bool:
-        """Say whether `machines` is what the servers have assigned."""
+        """Say whether the assignments have been read at least once."""
         return self._index > 0
 
     @property
     def overdue_s(self) -> float:
-        """Return for how long its TTL has been over; below 0 while it is heard."""
+        """Return the seconds since the TTL ran out; negative before that."""
         return self._clock.monotonic_s() - self._heard_s - self._ttl_s
 
     async def register(self, status: NodeStatus) -> None:
-        """Send `identity` to the servers; raises what they refuse it with."""
+        """Register the node; raises if the servers refuse it."""
         now_ns = self._clock.now_ns()
         self.registered(
             await self._ask(lambda link: link.register(self.identity, status, now_ns))
@@ -110,36 +108,35 @@ class NodeAgent:
         await self._ask(lambda link: link.heartbeat(self.identity, NodeStatus.DOWN))
 
     def registered(self, written: NodeWritten) -> None:
-        """Take down the TTL that the servers have given with a registration."""
+        """Record the TTL from a registration or heartbeat."""
         self._ttl_s = max(written.heartbeat_ttl / 1e9, TTL_S_MIN)
         self._heard_s = self._clock.monotonic_s()
 
     async def run(self) -> None:
-        """Be the node until cancelled."""
+        """Run until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._work())
             while True:
                 await self._can_speak.wait()
                 self._speaking = group.create_task(self._speak())
-                # Only falling silent ends it: what else it raises ends the group.
+                # Returns when `fall_silent` cancels it; an error ends the task group.
                 await asyncio.wait([self._speaking])
 
     def fall_silent(self) -> None:
-        """Send nothing and hear nothing from now on; the work goes on."""
+        """Stop all communication; tasks keep running."""
         self.is_silent = True
         self._can_speak.clear()
         if self._speaking is not None:
             self._speaking.cancel()
 
     def come_back(self) -> None:
-        """Be heard again."""
         self.is_silent = False
         self._can_speak.set()
 
     # Work
 
     async def _work(self) -> None:
-        """Have every step of the work taken when it is due."""
+        """Advance each allocation whenever a step is due."""
         while True:
             self._work_changed.clear()
             now_ns = self._clock.now_ns()
@@ -164,7 +161,7 @@ class NodeAgent:
         finally:
             timer.cancel()
 
-    # Speaking
+    # Communication with the servers
 
     async def _speak(self) -> None:
         if self.overdue_s > 0 or not self._is_ready:
@@ -176,11 +173,10 @@ class NodeAgent:
             group.create_task(self._report())
 
     async def _rejoin(self) -> None:
-        """Come back as one that may have been given up.
+        """Rejoin after the servers may have marked the node down.
 
-        What is lost must stop before anything new is started here: so the node is ready
-        only once it has seen what the servers want of it, and has told them how its
-        `unknown` allocations do.
+        Lost allocations must stop before new ones start. So the node becomes ready only
+        after reading its assignments and reporting on its `unknown` allocations.
         """
         while not await self._heartbeat(NodeStatus.INITIALIZING):
             await self._servers.pause(RETRY_S)
@@ -192,7 +188,7 @@ class NodeAgent:
         self._is_ready = True
 
     async def _beat(self) -> None:
-        """Send heartbeats, the first at a random time: a fleet starts at once."""
+        """Send heartbeats; the first is jittered to spread out a fleet."""
         due_s = self._clock.monotonic_s() + self._beat_s() * self._ids.jitter()
         while True:
             await self._clock.sleep(due_s - self._clock.monotonic_s())
@@ -207,9 +203,9 @@ class NodeAgent:
         return self._ttl_s * BEAT_PART
 
     async def _heartbeat(self, status: str = "") -> bool:
-        """Say that the node lives, whatever it takes; return whether that was heard.
+        """Send a heartbeat and return whether it succeeded.
 
-        A node that was purged while it was away registers again.
+        A node that was purged registers again.
         """
         try:
             written = await self._ask(
@@ -243,7 +239,7 @@ class NodeAgent:
         self._take(assignments)
 
     def _take(self, assignments: list[Assignment]) -> None:
-        """Start what is new, tell the others, and stop what the servers forgot."""
+        """Start new allocations, update known ones, and stop those not listed."""
         now_ns = self._clock.now_ns()
         known, self.machines = self.machines, {}
         for assignment in assignments:
@@ -261,7 +257,7 @@ class NodeAgent:
         self._work_changed.set()
 
     async def _report(self) -> None:
-        """Tell the servers what has changed, gathered for a moment."""
+        """Report changes in batches."""
         while True:
             await self._has_reports.wait()
             await self._clock.sleep(REPORT_EVERY_S)

@@ -21,7 +21,7 @@ _HEALTH: Final = (10 * _SECOND_NS, 300 * _SECOND_NS)
 
 
 class AssignedJob(Record, frozen=True, kw_only=True):
-    """The job that the allocation is of, in the version that it runs."""
+    """The version of the job that an allocation runs."""
 
     type: str = "service"
     name: str = ""
@@ -52,13 +52,13 @@ class Assignment(Record, frozen=True, kw_only=True):
 
     @property
     def is_wanted(self) -> bool:
-        """Say whether the servers want it to run; one that is given up must stop."""
+        """Say whether it should run: neither stopped nor terminal on the servers."""
         is_stopped = self.desired_status in SERVER_TERMINAL
         return not is_stopped and self.client_status not in CLIENT_TERMINAL
 
     @property
     def is_batch(self) -> bool:
-        """Say whether its tasks are to end by themselves."""
+        """Say whether its tasks are expected to finish."""
         return self.job is not None and self.job.type == "batch"
 
     @property
@@ -79,16 +79,15 @@ class Assignment(Record, frozen=True, kw_only=True):
 
     @property
     def restart_policy(self) -> RestartPolicy:
-        """Return when a failed task is started again."""
         group = self.group
         return (group.restart_policy if group else None) or _NO_RESTART
 
     @property
     def health_ns(self) -> tuple[int, int] | None:
-        """Return after how long running it is healthy, and by when it must be.
+        """Return the minimum healthy time and the healthy deadline.
 
-        `None` if its agent does not judge that: only services are looked at, and not
-        those whose health is set by hand.
+        `None` if the agent does not judge health: for manual checks and non-service
+        jobs.
         """
         group = self.group
         if self.job is None or self.job.type != "service" or group is None:
@@ -102,7 +101,7 @@ class Assignment(Record, frozen=True, kw_only=True):
 
 
 class Report(Record, frozen=True, kw_only=True):
-    """What a node says of one of its allocations, as it is sent."""
+    """A node's status update for one allocation."""
 
     id: str
     node_id: str

@@ -1,8 +1,7 @@
-"""What becomes of work, drawn from a seed.
+"""Seeded start times, run times and failures of simulated tasks.
 
-A draw depends on the seed, the node, the allocation and what is drawn, and on nothing
-else: neither on the order of draws nor on how often one is made. So a simulator that is
-started again draws the same.
+Each draw is a hash of seed, node, allocation and purpose. Order and repetition do not
+matter, so a restarted simulator draws the same values.
 """
 
 import hashlib
@@ -16,19 +15,18 @@ _WHOLE: Final = 1 << 64
 
 
 class Span(msgspec.Struct, frozen=True):
-    """How long something takes: evenly from the least to the most, in ns."""
+    """A uniformly distributed duration, in ns."""
 
     least_ns: int
     most_ns: int
 
 
 class Behaviour(msgspec.Struct, frozen=True, kw_only=True):
-    """How simulated work goes.
+    """Timing and failure rates of simulated tasks.
 
-    `failure_rate` of the allocations fail each time that they are started, until their
-    restarts are used up; `crash_rate` of them fail the first time only. A task that will
-    fail lives for `life`. `healthy_after_ns` stands in for the job's own time if given.
-    Everything, the times in a job included, is `speed` times as fast.
+    A `failure_rate` share of allocations fails on every start, a `crash_rate` share on
+    the first only. A failing task runs for `life`. `healthy_after_ns` overrides the
+    job's minimum healthy time. `speed` divides all durations, the job's included.
     """
 
     start: Span = Span(500 * _MS, 2 * _SECOND)
@@ -47,7 +45,7 @@ class Behaviour(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Origin(msgspec.Struct, frozen=True):
-    """What draws for one allocation hang on."""
+    """The inputs of all draws for one allocation."""
 
     seed: str
     node_id: str
@@ -55,10 +53,10 @@ class Origin(msgspec.Struct, frozen=True):
 
 
 class Fate(msgspec.Struct, frozen=True):
-    """One life of an allocation: how long until it runs, and how it then ends.
+    """One run of an allocation: its start delay, duration and exit code.
 
-    `ends_after_ns` is `None` for one that runs until it is told to stop. Which task ends
-    badly is `task_number`, to be taken modulo the number of tasks.
+    `ends_after_ns` is `None` if it runs until stopped. `task_number`, modulo the number
+    of tasks, picks the task that fails.
     """
 
     start_ns: int
@@ -68,14 +66,14 @@ class Fate(msgspec.Struct, frozen=True):
 
 
 def draw(*names: str) -> int:
-    """Return 64 bits that the names alone decide."""
+    """Hash the names to 64 bits."""
     return int.from_bytes(hashlib.sha256("\0".join(names).encode()).digest()[:8])
 
 
 def draw_fate(
     behaviour: Behaviour, origin: Origin, *, life: int, is_batch: bool
 ) -> Fate:
-    """Return how the allocation fares when it has been started again `life` times."""
+    """Draw the run that follows `life` restarts."""
     start_ns = _within(behaviour, behaviour.start, origin, f"start {life}")
     if _fails(behaviour, origin, life):
         codes = behaviour.exit_codes

@@ -5,10 +5,9 @@
         ...
         fleet.bring_back()
 
-The clients are opened and closed by the fleet, which takes as many connections as there
-are nodes, and a few more: every node holds one to watch with.
-Each client is to ask one server `ONCE`: the fleet knows itself whom to ask next.
-With `rpc` the nodes speak Nomad's RPC, and the clients are asked only to purge.
+The fleet opens and closes the clients. Each node holds one connection for its blocking
+query. Give each client one address and `retries=ONCE`, since the fleet does its own
+failover. With `rpc` the nodes use Nomad's RPC, and the clients serve only for purging.
 """
 
 import asyncio
@@ -34,9 +33,9 @@ from nodestate.wire.nodes import NodeRegistered
 
 REGISTRATIONS_PER_CALL_MAX: Final = 500
 CALLS_AT_ONCE_MAX: Final = 16
-"""Of those that are made for every node, one by one."""
+"""Concurrency of calls that are made once per node."""
 CONNECTIONS_SPARE: Final = 64
-"""What a client needs for everything but the watches."""
+"""Connections needed besides the nodes' blocking queries."""
 
 _COUNTED: Final = (PENDING, RUNNING, COMPLETE, FAILED, LOST)
 _DEFAULT_BEHAVIOUR: Final = Behaviour()
@@ -48,7 +47,7 @@ def connections_needed(spec: FleetSpec) -> int:
 
 
 class FleetCounts(Record, frozen=True, kw_only=True):
-    """How a fleet does: nodes and allocations now, all else since it began."""
+    """Current counts of nodes and allocations, and totals since the start."""
 
     nodes_up: int
     nodes_silent: int
@@ -86,7 +85,7 @@ class AgentFleet:
         self._is_one_by_one = bool(rpc) or not is_batched  # RPC has no batches
         links: Sequence[Link] = rpc or [HttpLink(client) for client in clients]
         self._servers = Servers(links, clock=clock, ids=ids, latency_s=latency_s)
-        # For what is asked of many nodes at once, or as their operator.
+        # For batch registration and purging.
         self._api = Servers(
             clients,
             clock=clock,
@@ -125,7 +124,7 @@ class AgentFleet:
                 )
             else:
                 accepted = await self._register(NodeStatus.READY)
-            # Not entered before: it would have to be left with the error of the above.
+            # Entered last, or it would wrap a registration error in an exception group.
             self._tasks = await self._opened.enter_async_context(asyncio.TaskGroup())
         except BaseException:
             await self._opened.aclose()
@@ -150,7 +149,6 @@ class AgentFleet:
             raise
 
     def counts(self) -> FleetCounts:
-        """Return how the fleet does."""
         silent_count = sum(agent.is_silent for agent in self.agents)
         statuses = Counter(
             machine.client_status
@@ -173,7 +171,7 @@ class AgentFleet:
         )
 
     def lose(self, count: int) -> list[NodeAgent]:
-        """Have that many nodes fall silent, and return them; the seed says which."""
+        """Silence `count` nodes, chosen by the seed, and return them."""
         self._loss_count += 1
         turn = str(self._loss_count)
         heard = [
@@ -188,14 +186,14 @@ class AgentFleet:
         return lost
 
     def bring_back(self, agents: Sequence[NodeAgent] | None = None) -> int:
-        """Have these nodes be heard again, or all; return how many that were not."""
+        """Reconnect these nodes, or all; return how many were silent."""
         silent = [agent for agent in agents or self.agents if agent.is_silent]
         for agent in silent:
             agent.come_back()
         return len(silent)
 
     def set_latency(self, latency_s: float) -> None:
-        """Hold every request up by about so long from now on."""
+        """Delay every further request by about this long."""
         self._servers.latency_s = self._api.latency_s = latency_s
 
     async def leave(self) -> None:
@@ -207,7 +205,7 @@ class AgentFleet:
             await self._register(NodeStatus.DOWN)
 
     async def purge(self) -> int:
-        """Stop all nodes and remove them; return how many were there to be removed."""
+        """Stop and purge all nodes; return how many were purged."""
         self._stop()
         places = asyncio.Semaphore(CALLS_AT_ONCE_MAX)
 

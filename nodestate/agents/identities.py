@@ -1,4 +1,4 @@
-"""Who the nodes are: ids, secrets and registrations, the same ones for the same seed."""
+"""Ids, secrets and registrations of simulated nodes, derived from a seed."""
 
 import hashlib
 import uuid
@@ -12,7 +12,7 @@ NODES_MAX: Final = 50_000
 _MBITS: Final = 1000
 _CPU_CORES: Final = 4
 NOMAD_VERSION: Final = "1.6.3"
-"""The agent that these nodes are like: jobs and exporters look at its version."""
+"""The reported agent version, which constraints and exporters read."""
 
 
 class FleetSpec(msgspec.Struct, frozen=True, kw_only=True):
@@ -37,7 +37,7 @@ class FleetSpec(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
-    """One node: who it is, its secret, and its registration without a status."""
+    """A node's id, secret and registration, without a status."""
 
     number: int
     node_id: str
@@ -46,7 +46,7 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
     node: dict[str, Any]
 
     def registration(self, status: str, now_ns: int = 0) -> dict[str, Any]:
-        """Return what is sent to register it; its drivers were looked at `now_ns`."""
+        """Return the registration body, with `now_ns` as the drivers' update time."""
         seen = {"UpdateTime": format_rfc3339(now_ns)}
         drivers = {name: each | seen for name, each in self.node["Drivers"].items()}
         secret = {"SecretID": self.secret_id, "Status": status}

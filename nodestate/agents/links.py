@@ -1,4 +1,4 @@
-"""What a node asks of one server, and how that is asked over HTTP."""
+"""An agent's calls to one server, and their HTTP implementation."""
 
 from collections.abc import Mapping, Sequence
 from typing import Final, Protocol
@@ -9,7 +9,7 @@ from nodestate.client import Client, Query, Read
 from nodestate.wire.nodes import NodeWritten
 
 WATCH_S: Final = 60.0
-"""How long a watch waits. A server that hangs is left alone no sooner than after that."""
+"""Duration of a blocking query, and so the time it takes to notice a hung server."""
 
 _CONSISTENT: Final = Query(consistent=True)
 
@@ -21,7 +21,7 @@ class Link(Protocol):
         """Register a node, or update its record."""
 
     async def heartbeat(self, node: Identity, status: str) -> NodeWritten:
-        """Say that a node lives; `status` is empty unless it changes."""
+        """Send a heartbeat; `status` is empty unless it changes."""
 
     async def assignments(
         self, node: Identity, index: int, known: Mapping[str, Assignment]
@@ -33,7 +33,7 @@ class Link(Protocol):
         """
 
     async def report(self, node: Identity, reports: Sequence[Report]) -> None:
-        """Say how allocations do."""
+        """Report the status of allocations."""
 
 
 class HttpLink:

@@ -1,8 +1,7 @@
-"""Asking a server, and another one if it does not answer.
+"""Failover between servers, shared by all nodes of a fleet.
 
-Each node has a server of its own, so that a fleet is spread over all of them, and goes to
-the next one while that server rests. A server rests when it could not be reached or had
-no answer: what one node has found out, the others need not find out again.
+Each node prefers one server, which spreads the fleet evenly. After a failure the whole
+fleet backs off from that server, so other nodes need not discover it again.
 """
 
 import asyncio
@@ -20,17 +19,17 @@ from nodestate.errors import (
 REST_S_MIN: Final = 0.5
 REST_S_MAX: Final = 10.0
 REPORTS_AT_ONCE_MAX: Final = 48
-"""Reports under way in one process: more would only open connections, not be faster."""
+"""Concurrent reports per process; more would only open more connections."""
 ATTEMPTS_S_MAX: Final = 60.0
-"""How long one question goes from server to server before it is given up."""
+"""How long one call is retried across servers."""
 
 T = TypeVar("T")
 C = TypeVar("C")
-"""What one server is asked through."""
+"""The client or link for one server."""
 
 
 class _Standing(Generic[C]):
-    """A server, and until when it is left alone."""
+    """A server and its back-off."""
 
     def __init__(self, client: C) -> None:
         self.client = client
@@ -39,11 +38,10 @@ class _Standing(Generic[C]):
 
 
 class Servers(Generic[C]):
-    """The servers of a cluster, as all the nodes of a fleet see them.
+    """A cluster's servers, as a fleet sees them.
 
-    `error_count` counts the questions that a server did not answer, `last_error` says
-    why. Each question is held up by about `latency_s`, as on a slow network. Whoever
-    reports holds `reporting`; heartbeats wait for nobody.
+    `error_count` and `last_error` record failed calls. `latency_s` simulates a slow
+    network. The `reporting` semaphore limits reports only, never heartbeats.
     """
 
     def __init__(
@@ -66,11 +64,10 @@ class Servers(Generic[C]):
         self.last_error = ""
 
     async def ask(self, number: int, question: Callable[[C], Awaitable[T]]) -> T:
-        """Put a question for the node of this number until a server answers it.
+        """Make a call for node `number`, failing over until a server answers.
 
-        Whatever is asked must be harmless when it is asked twice: a server may have done
-        what it did not answer. Raises `ResponseError` for an answer that another server
-        would give as well, and the last failure once `ATTEMPTS_S_MAX` are over.
+        The call must be idempotent: an unanswered one may have been applied. Raises a
+        permanent `ResponseError` at once, and the last failure after `ATTEMPTS_S_MAX`.
         """
         deadline_s = self._clock.monotonic_s() + ATTEMPTS_S_MAX
         while True:
@@ -90,20 +87,20 @@ class Servers(Generic[C]):
                 return answer
 
     def note(self, error: NodestateError) -> None:
-        """Count an answer that a node can do nothing with."""
+        """Count an error."""
         self.error_count += 1
         self.last_error = str(error)
         if self._on_error is not None:
             self._on_error(error)
 
     async def pause(self, seconds: float) -> None:
-        """Wait for that long, more or less, so that nodes do not come back as one."""
+        """Sleep with jitter, so that nodes do not retry in step."""
         await self._clock.sleep(seconds * (0.5 + self._ids.jitter()))
 
     def _server_for(self, number: int) -> _Standing[C]:
-        """Return the node's own server, or else one that does not rest.
+        """Return the node's preferred server, or another during its back-off.
 
-        The nodes of a server that is gone are spread over all the others.
+        A failed server's nodes are spread over all the others.
         """
         now_s = self._clock.monotonic_s()
         round_number, own = divmod(number, len(self._servers))
@@ -134,7 +131,7 @@ class Servers(Generic[C]):
 
 
 def may_pass(error: NodestateError) -> bool:
-    """Say whether a server cannot answer just now: no leader, too much to do."""
+    """Say whether an error is temporary, such as no leader or overload."""
     if isinstance(error, ResponseError):
         return error.status >= 500 or error.status == 429
     return isinstance(error, UnreachableError | OutcomeUnknownError)

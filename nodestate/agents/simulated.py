@@ -1,9 +1,7 @@
-"""Simulated work: an allocation whose tasks are only pretended.
+"""A simulated allocation, as a state machine that is handed the time.
 
-It is told what the servers say and what time it is; it says when it wants to be told the
-time again, and what is to be reported. Every step has the time at which it was due, and
-not the one at which somebody came to look: a machine that is looked at rarely goes
-through the same steps as one that is looked at all the time.
+Each step is stamped with the time it was due, not the time `advance` was called. So the
+steps are the same however often it is polled.
 """
 
 from enum import StrEnum
@@ -47,8 +45,7 @@ class Phase(StrEnum):
 class TaskMachine(Work):
     """A simulated allocation.
 
-    It begins where the servers say that the allocation is, so that a node that has
-    forgotten everything goes on with what it had.
+    It starts from the state the servers have, so a restarted simulator resumes it.
     """
 
     def __init__(
@@ -96,7 +93,7 @@ class TaskMachine(Work):
             else:
                 super().advance(due_ns)
 
-    # Where it begins
+    # Initial state
 
     def _take_up(self, now_ns: int) -> None:
         if self.assignment.client_status in {COMPLETE, FAILED}:
@@ -160,7 +157,7 @@ class TaskMachine(Work):
         self._enter(Phase.RESTARTING, restart_at_ns + start_ns, self._status_of_all())
 
     def _restart_at_ns(self, at_ns: int) -> int | None:
-        """Return when the policy has a failed task started again, `None` for never."""
+        """Return when the restart policy restarts a failed task, or `None`."""
         policy = self.assignment.restart_policy
         scaled_ns = self._behaviour.scaled_ns
         scaled = replace(
@@ -199,7 +196,7 @@ class TaskMachine(Work):
             healthy_ns = behaviour.healthy_after_ns
         return behaviour.scaled_ns(healthy_ns), behaviour.scaled_ns(deadline_ns)
 
-    # Parts
+    # Shared by the steps
 
     def _fate(self) -> Fate:
         return draw_fate(

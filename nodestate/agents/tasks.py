@@ -32,7 +32,7 @@ _USED_UP: Final = "Exceeded allowed attempts"
 
 
 def received(at_ns: int) -> TaskState:
-    """Return a task that its node has just heard of."""
+    """Return the state of a newly received task."""
     line = TaskEvent(
         type=RECEIVED, time=at_ns, display_message="Task received by client"
     )
@@ -40,7 +40,6 @@ def received(at_ns: int) -> TaskState:
 
 
 def started(task: TaskState, at_ns: int) -> TaskState:
-    """Return the task as it runs."""
     line = TaskEvent(type=STARTED, time=at_ns, display_message="Task started by client")
     return replace(
         task, state=RUNNING, started_at=Timestamp(at_ns), events=_with(task, line)
@@ -50,7 +49,7 @@ def started(task: TaskState, at_ns: int) -> TaskState:
 def terminated(
     task: TaskState, at_ns: int, exit_code: int, signal: int = 0
 ) -> TaskState:
-    """Return the task with its process gone; it is dead unless it is started again."""
+    """Record a process's exit; the task is dead unless restarted."""
     line = TaskEvent(
         type=TERMINATED,
         time=at_ns,
@@ -66,7 +65,6 @@ def terminated(
 
 
 def restarting(task: TaskState, at_ns: int, delay_ns: int) -> TaskState:
-    """Return the task as it waits to be started again."""
     line = TaskEvent(
         type=RESTARTING,
         time=at_ns,
@@ -84,7 +82,7 @@ def restarting(task: TaskState, at_ns: int, delay_ns: int) -> TaskState:
 
 
 def given_up(task: TaskState, at_ns: int, attempts: int) -> TaskState:
-    """Return the task that has failed for good."""
+    """Record that the restart policy is exhausted."""
     reason = _USED_UP if attempts else _POLICY_FAILS
     if attempts:
         reason = f'{reason} {attempts} in interval and mode is "fail"'
@@ -99,7 +97,7 @@ def given_up(task: TaskState, at_ns: int, attempts: int) -> TaskState:
 
 
 def sibling_failed(task: TaskState, at_ns: int, sibling: str) -> TaskState:
-    """Return the task as it is stopped because another one of its group has failed."""
+    """Kill a task because another in its group failed."""
     line = TaskEvent(
         type=SIBLING_FAILED,
         time=at_ns,
@@ -110,13 +108,11 @@ def sibling_failed(task: TaskState, at_ns: int, sibling: str) -> TaskState:
 
 
 def killing(task: TaskState, at_ns: int) -> TaskState:
-    """Return the task as it is told to stop."""
     line = TaskEvent(type=KILLING, time=at_ns, display_message="Sent interrupt")
     return replace(task, events=_with(task, line))
 
 
 def killed(task: TaskState, at_ns: int) -> TaskState:
-    """Return the task as it has been stopped."""
     line = TaskEvent(
         type=KILLED, time=at_ns, display_message="Task successfully killed"
     )
@@ -128,7 +124,6 @@ def killed(task: TaskState, at_ns: int) -> TaskState:
 def noted(
     task: TaskState, at_ns: int, kind: str, text: str, *, fails: bool = False
 ) -> TaskState:
-    """Return the task with one more event."""
     text = text[:MESSAGE_CHARACTERS_MAX]
     line = TaskEvent(
         type=kind, time=at_ns, message=text, display_message=text, fails_task=fails

@@ -55,7 +55,7 @@ class Work(ABC):
 
     @abstractmethod
     def _up_since_ns(self) -> int | None:
-        """Return since when all tasks run that should, `None` if one does not."""
+        """Return since when all required tasks have been running, or `None`."""
 
     @property
     def due_at_ns(self) -> int | None:
@@ -73,7 +73,7 @@ class Work(ABC):
         return self._revision != self._reported_revision
 
     def see(self, assignment: Assignment, now_ns: int) -> None:
-        """Take down what the servers say now; stop what they no longer want."""
+        """Apply the servers' latest version, and stop if it is no longer wanted."""
         if assignment.deployment_id != self.assignment.deployment_id:
             # An in-place update: the tasks run on, and are judged anew from now.
             self._health = None
@@ -88,7 +88,8 @@ class Work(ABC):
             )
             self._revision += 1
         if assignment.client_status != self.client_status and not self.is_unreported:
-            # The servers gave it up while the node was away, or restored a snapshot.
+            # The servers marked it lost while the node was away, or restored a
+            # snapshot.
             self._revision += 1
         if not assignment.is_wanted:
             self.stop(now_ns)
@@ -103,7 +104,7 @@ class Work(ABC):
         self._judge(due_ns, is_healthy=is_in_time)
 
     def report(self) -> tuple[Report, int]:
-        """Return what to tell the servers, and the number to confirm it by."""
+        """Return a report, and its revision to pass to `confirm`."""
         report = Report(
             id=self.assignment.id,
             node_id=self.assignment.node_id,
@@ -115,7 +116,7 @@ class Work(ABC):
         return report, self._revision
 
     def confirm(self, revision: int) -> None:
-        """Note that the servers have been told as much."""
+        """Record that the servers have accepted this revision."""
         self._reported_revision = max(self._reported_revision, revision)
 
     def _change_tasks(self, change: Callable[[TaskState], TaskState]) -> None:
@@ -133,7 +134,7 @@ class Work(ABC):
         return not is_judged and self._health_ns is not None
 
     def _health_due_ns(self) -> int | None:
-        """Return when it is known: running without a break for long enough, or too late."""
+        """Return when health is decided: at the minimum healthy time or the deadline."""
         if not self._is_health_open() or self.is_stopping or self.is_over:
             return None
         assert self._health_ns is not None

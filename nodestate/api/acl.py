@@ -1,4 +1,4 @@
-"""Policies, roles and tokens, the first of them too: listed, read, written."""
+"""`/v1/acl/…`: tokens, bootstrap, policies and roles."""
 
 from collections.abc import Callable, Iterable
 from typing import Any, Final
@@ -121,10 +121,8 @@ from nodestate.wire.acl import (
     TokenSent,
 )
 
-# Tokens over HTTP: listed, read, made, changed, deleted.
-#
-# A secret is in the answer for one token, which only a manager or its holder gets, and in
-# nothing else.
+# Tokens. A secret appears only in the answer for a single token, which only its holder
+# or a management token gets.
 
 OTHER_TOKEN: Final = "ACL token accessor does not match request path"  # noqa: S105  a text
 BAD_TTL: Final = (
@@ -132,11 +130,11 @@ BAD_TTL: Final = (
 )
 READ: Final = "acl token"
 WRITE: Final = "token"
-"""What the errors about an accessor that is no UUID begin with."""
+"""Prefixes of the errors for an accessor that is not a UUID."""
 
 
 class TokenFilter(Record, frozen=True, kw_only=True):
-    """What a filter may ask of a token: it has no secret."""
+    """The fields of a token that a filter can see; the secret is not one."""
 
     accessor_id: str
     name: str
@@ -151,7 +149,7 @@ class TokenFilter(Record, frozen=True, kw_only=True):
 
 
 async def _begin_read(call: Call) -> ReadOptions:
-    """Return how to answer, once the state here is fresh enough; only where there are ACLs."""
+    """Require ACLs to be on, wait for a fresh replica, and return the options."""
     options = call.read_options()
     check_enabled(call)
     await wait_until_fresh(call, options)
@@ -159,7 +157,7 @@ async def _begin_read(call: Call) -> ReadOptions:
 
 
 def tokens_index(state: State) -> int:
-    """Return the index of the table, or of roles: tokens are shown with the roles' names."""
+    """Include the roles' index, since tokens show their roles' names."""
     return max(state.table_index(ACL_TOKENS), state.table_index(ACL_ROLES))
 
 
@@ -201,10 +199,10 @@ async def list_tokens(call: Call) -> Reply:
 
 
 async def read_token(call: Call) -> Reply:
-    """Answer `GET /v1/acl/token/:accessor`; only managers learn that there is none.
+    """Answer `GET /v1/acl/token/:accessor`; only management tokens get a 404.
 
-    Nobody is told the secret of another by a server that may not know yet that he is no
-    manager any more, even where a stale answer would do.
+    Reading another's token is always linearizable, even with `?stale`: a lagging server
+    might not know that the caller's rights were revoked.
     """
     options = await _begin_read(call)
     await authorize_if(call, _check_may_read)
@@ -293,15 +291,15 @@ def _granted(
 
 
 def _canonical(text: str) -> str:
-    """Return an accessor as it is kept, or the text where it is none."""
+    """Normalise a UUID; return any other text unchanged."""
     return canonical_uuid(text) or text
 
 
-# Written
+# Write
 
 
 async def create_token(call: Call) -> Reply:
-    """Answer `PUT /v1/acl/token`; with an accessor that there is, a change of that one."""
+    """Answer `PUT /v1/acl/token`; an existing accessor makes it an update."""
     check_enabled(call)
     sent = await call.decoded(TokenSent)
     await call.prepare_write()
@@ -326,9 +324,9 @@ async def _write_token(call: Call, sent: TokenSent) -> Reply:
 
 
 def shown_token(call: Call, accepted: Accepted) -> Reply:
-    """Return the answer to a write of one token, which the outcome only names.
+    """Answer a token write.
 
-    A write that is asked for again finds the token as it is by now.
+    The outcome has only the id, so a replay shows the token's current state.
     """
     state = call.services.view.state()
     (accessor_id,) = accepted.written_ids
@@ -340,7 +338,7 @@ def shown_token(call: Call, accepted: Accepted) -> Reply:
 
 
 def _token_write(call: Call, sent: TokenSent, now_ns: int) -> TokenWrite:
-    """Return what to write, checked; times and random values are made here."""
+    """Validate a token, and settle its times and random values."""
     ttl_ns = _ttl_ns(sent.expiration_ttl)
     token = ACLToken(
         name=sent.name,
@@ -360,8 +358,8 @@ def _token_write(call: Call, sent: TokenSent, now_ns: int) -> TokenWrite:
     is_known = accessor_id in call.services.view.state().acl_tokens
     is_brought = bool(chosen) and sent.type == CLIENT and not call.id_text
     if is_brought and not is_known:
-        # A token that was made elsewhere, with its secret. Not where a change is asked
-        # for: that must not bring back what somebody has deleted meanwhile.
+        # Import a token with its secret. Not on the update route, where that could
+        # resurrect a token that was just deleted.
         return TokenWrite(_new(call, token, accessor_id, sent, ttl_ns), Secret(chosen))
     changed = replace(
         token,
@@ -394,7 +392,7 @@ def _new(
 
 
 def _ttl_ns(sent: Any) -> int:
-    """Return a TTL in nanoseconds, 0 for none: text as Go writes it, or a number."""
+    """Parse a TTL given as a Go duration or as nanoseconds; 0 is none."""
     if sent is None or sent == "":
         return 0
     if isinstance(sent, int) and not isinstance(sent, bool):
@@ -408,7 +406,7 @@ def _ttl_ns(sent: Any) -> int:
 
 
 def _shown_ttl(ttl_ns: int) -> str:
-    """Return a TTL as the stored token has it, to be compared with that."""
+    """Format a TTL like a stored token's, so that the two compare equal."""
     if ttl_ns < 0:
         return f"-{format_duration(-ttl_ns)}"
     return format_duration(ttl_ns) if ttl_ns else ""
@@ -425,13 +423,13 @@ async def delete_token(call: Call) -> Reply:
     return written((await call.propose(command)).index)
 
 
-# The first management token, and another one where an operator has asked for a reset.
+# Bootstrap
 
 INVALID_SECRET: Final = "invalid acl token"  # noqa: S105  a text
 
 
 async def bootstrap(call: Call) -> Reply:
-    """Answer `PUT /v1/acl/bootstrap`, once; who asks again is told how to reset."""
+    """Answer `PUT /v1/acl/bootstrap`; a second attempt gets the reset index."""
     check_enabled(call)
     chosen = await _chosen_secret(call)
     await call.prepare_write()
@@ -445,14 +443,14 @@ async def bootstrap(call: Call) -> Reply:
     )
     accepted = await call.propose(command)
     if call.is_replayed and not chosen:
-        # A key is no secret: whoever guesses the one of the first request, which needed
-        # no token, must not be handed the token that may do everything.
+        # An idempotency key is not a secret, and this route needs no token: guessing
+        # the first request's key must not reveal the management token.
         raise _done(call.services.view.state())
     return shown_token(call, accepted)
 
 
 async def _chosen_secret(call: Call) -> str:
-    """Return the secret of the body, nothing if that leaves it to the server."""
+    """Return the secret in the body, or "" to have one generated."""
     body = await call.body()
     if not body.strip():
         return ""
@@ -469,10 +467,10 @@ async def _chosen_secret(call: Call) -> str:
 
 
 async def _reset_index(call: Call, chosen: str) -> int:
-    """Return what the leader's reset file asks for, 0 where nothing was done yet.
+    """Return the index in the leader's reset file; 0 before the first bootstrap.
 
-    What the log would only refuse is refused here: anybody may ask, and none of it is to
-    be kept. Who shows the secret may be the one who was answered, and has not heard it.
+    Hopeless requests are refused here, so that anonymous callers cannot fill the log. A
+    caller with the bootstrap secret passes: it may be retrying after a lost answer.
     """
     state = call.services.view.state()
     known = state.acl_bootstrap.get(BOOTSTRAP_KEY)
@@ -496,7 +494,7 @@ async def _read_reset_file(call: Call) -> int:
             call.services, ReadResetFile(), deadline_s=call.remaining_s()
         )
     except OutcomeUnknownError:
-        # Nothing was asked to be done.
+        # Only a read failed, so the write's outcome is not in doubt.
         raise NoLeaderError(NO_LEADER) from None
     if isinstance(answer, ResetFileAnswer):
         return answer.reset_index
@@ -509,20 +507,17 @@ def _done(state: State) -> RequestError:
     return RequestError(ACL_BOOTSTRAP_DONE.format(index))
 
 
-# Policies over HTTP: listed, read, written, deleted.
-#
-# Who is no manager sees the policies that are in force for the token, and `anonymous`.
+# Policies. A client token sees only its own policies and `anonymous`.
 
 OTHER_POLICY: Final = "ACL policy name does not match request path"
 NO_JOB_POLICIES: Final = (
     "JobACL is not supported: a policy is for tokens and roles, not for a job's tasks"
 )
 SELF: Final = "self"
-"""In place of a name: what is in force for the caller."""
+"""The name that stands for the caller's own policies."""
 
 
 def policies_index(state: State) -> int:
-    """Return the index of the table."""
     return state.table_index(ACL_POLICIES)
 
 
@@ -533,7 +528,7 @@ async def list_policies(call: Call) -> Reply:
     """Answer `GET /v1/acl/policies`."""
     options = await _begin_read(call)
     prefix = call.query.get("prefix", "")
-    # What a role grants may change as well, but that is no write of a policy.
+    # A changed role can alter this list too, but does not wake the query.
     watched = prefix_key(ACL_POLICIES, prefix) if prefix else table_key(ACL_POLICIES)
     state, headers = await api_call.read(call, options, policies_index, watched)
     visible = visible_names(state, call.identity())
@@ -544,7 +539,6 @@ async def list_policies(call: Call) -> Reply:
 async def _list_policies(
     call: Call, headers: bytes, state: State, names: list[str]
 ) -> Reply:
-    """Return the stubs of these policies, which are there."""
     policies = [state.acl_policies[name] for name in names]
     parts = await encode_parts(
         call.services.clock, policies, lambda policy: encode(policy_stub(policy))
@@ -553,7 +547,7 @@ async def _list_policies(
 
 
 def visible_names(state: State, identity: Identity) -> list[str]:
-    """Return the policies that somebody sees, sorted: all, or those in force."""
+    """Return the sorted names of the policies that the caller may see."""
     if identity.token.is_management:
         return sorted(state.acl_policies)
     token = token_now(state, identity)
@@ -561,7 +555,7 @@ def visible_names(state: State, identity: Identity) -> list[str]:
 
 
 async def read_policy(call: Call) -> Reply:
-    """Answer `GET /v1/acl/policy/:name`, and for `self` what is in force."""
+    """Answer `GET /v1/acl/policy/:name`; `self` lists the caller's policies."""
     options = await _begin_read(call)
     name, services = call.id_text, call.services
     if name == SELF:
@@ -597,7 +591,7 @@ def _check_visible(state: State, identity: Identity, name: str) -> None:
         raise denied()
 
 
-# Written
+# Write
 
 
 async def write_policy(call: Call) -> Reply:
@@ -620,7 +614,7 @@ async def write_policy(call: Call) -> Reply:
 
 
 async def delete_policy(call: Call) -> Reply:
-    """Answer `DELETE /v1/acl/policy/:name`; one that is not there is as good as deleted."""
+    """Answer `DELETE /v1/acl/policy/:name`; a missing policy is no error."""
     check_enabled(call)
     await call.prepare_write()
     name = call.id_text
@@ -633,9 +627,7 @@ async def delete_policy(call: Call) -> Reply:
     return written((await call.propose(command)).index)
 
 
-# Roles over HTTP, as later versions of Nomad have them.
-#
-# Who is no manager sees the roles of the token.
+# Roles. A client token sees only its own.
 
 OTHER_ROLE: Final = "ACL role ID does not match request path"
 INVALID_ID: Final = "invalid ACL role ID: it must be a UUID"
@@ -662,7 +654,7 @@ async def list_roles(call: Call) -> Reply:
 
 
 async def read_role(call: Call) -> Reply:
-    """Answer `GET /v1/acl/role/:id`; only managers learn that there is none."""
+    """Answer `GET /v1/acl/role/:id`; only management tokens get a 404."""
     id_ = _canonical(call.id_text)
     return await _read_role(
         call, lambda state: state.acl_roles.get(id_), record_key(ACL_ROLES, id_)
@@ -710,11 +702,11 @@ def _is_visible(state: State, identity: Identity, id_: str) -> bool:
     return any(link.id == id_ for link in links)
 
 
-# Written
+# Write
 
 
 async def create_role(call: Call) -> Reply:
-    """Answer `PUT /v1/acl/role`; with an id that there is, a change of that one."""
+    """Answer `PUT /v1/acl/role`; an existing id makes it an update."""
     check_enabled(call)
     sent = await call.decoded(RoleSent)
     await call.prepare_write()
@@ -748,7 +740,7 @@ async def _write_role(call: Call, sent: RoleSent) -> Reply:
     (id_,) = accepted.written_ids
     known = services.view.state().acl_roles.get(id_)
     if known is None:
-        # Asked for again, and deleted meanwhile.
+        # A replayed request whose role has since been deleted.
         raise ProblemError(Problem(404, ACL_ROLE_NOT_FOUND))
     return call.json(known, headers=index_line(accepted.index))
 
@@ -765,7 +757,7 @@ async def delete_role(call: Call) -> Reply:
 
 
 def _id_of(text: str) -> str:
-    """Return an id as it is kept, nothing for none."""
+    """Normalise a role id; "" stays ""."""
     if not text:
         return ""
     id_ = canonical_uuid(text)

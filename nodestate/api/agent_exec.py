@@ -61,7 +61,7 @@ def new_socket(call: Call) -> web.WebSocketResponse:
 async def relay(
     call: Call, socket: web.WebSocketResponse, stream: AgentStream, *, has_tty: bool
 ) -> None:
-    """Run until the command has ended, the client has gone, or has lost its right."""
+    """Relay until the command ends, or the client leaves or loses permission."""
     with closing(stream):
         await socket.prepare(call.request)
         output = asyncio.create_task(_send_output(call, socket, stream))
@@ -119,6 +119,6 @@ async def _send_input(
             message["Stdin"] = {"Data": sent.stdin.data, "Close": sent.stdin.close}
         if (size := sent.tty_size) is not None:
             message["TtySize"] = {"Height": size.height, "Width": size.width}
-        # The command may have ended; its output is still to be read, and tells.
+        # The command may have ended; the output task reports that.
         with suppress(ConnectionError):
             await stream.send(message)

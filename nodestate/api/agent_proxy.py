@@ -1,6 +1,7 @@
-"""`/v1/client/…`: what only a node's agent knows or can do, asked of it through any server.
+"""`/v1/client/…`: requests that any server forwards to a node's agent.
 
-Permissions are checked here: an agent checks them only if ACLs are on in its own settings.
+Permissions are checked here, because an agent checks them only if ACLs are on in its
+own configuration.
 """
 
 import asyncio
@@ -93,7 +94,7 @@ T = TypeVar("T", bound=msgspec.Struct)
 
 @asynccontextmanager
 async def _agents(call: Call) -> AsyncIterator[AgentCalls]:
-    """Set the deadline, and turn what fails on the way to an agent into a problem."""
+    """Apply the deadline, and map failures to reach an agent to HTTP errors."""
     if call.services.agents is None:
         raise ProblemError(NO_PATH)
     try:
@@ -117,7 +118,8 @@ async def _arguments(
         fields |= {"AllocID": target.id, "Namespace": target.namespace}
         target = target.node_key
     if config.acl_enabled:
-        # No log refuses this later, if the token was taken away and this server lags.
+        # This call bypasses the log, so nothing else would catch a revoked token that
+        # this server has not seen yet.
         await make_current(call)
         fields["AuthToken"] = call.token()
     return target, {**fields, "NodeID": hyphenated(target)}
@@ -166,14 +168,14 @@ async def _payloads(
 
 
 def _cut_off(call: Call) -> NoReturn:
-    """End the answer without its last chunk, so that half a file is not taken for a whole."""
+    """Abort without the final chunk, so that the client sees the truncation."""
     if call.request.transport is not None:
         call.request.transport.close()
     raise ConnectionResetError("the stream of an agent broke")
 
 
 def _key(text: str) -> NodeKey:
-    """Return the digits of a whole id, nothing of what is none."""
+    """Return the digits of a full id, or "" for anything else."""
     digits = typed_digits(text) or ""
     return NodeKey(digits if len(digits) == KEY_LENGTH else "")
 
@@ -184,9 +186,10 @@ async def _optional_body(call: Call, kind: type[T]) -> T:
 
 
 def _check_as_write(call: Call) -> None:
-    """Hold a change that Nomad asks for by GET to the rules of a write."""
+    """Apply the checks of a write to a GET that changes something."""
     headers = call.request.headers
-    # A link or a picture on any page would do it; a WebSocket's origin is checked before.
+    # Any site could trigger it with a link or image. A WebSocket's origin has been
+    # checked already.
     if "Sec-Fetch-Site" in headers and "Upgrade" not in headers:
         raise ProblemError(Problem(403, "a browser may change nothing by GET"))
     if call.request.method == "HEAD":
@@ -231,7 +234,7 @@ async def apply_metadata(call: Call) -> Reply:
         raise RequestError("missing required Meta object")
     if not all(isinstance(value, str | None) for value in meta.values()):
         raise RequestError("a value of Meta is a text, or null to remove its key")
-    # What is too large would have every later registration of the node refused.
+    # Oversized metadata would make every later registration of the node fail.
     check_sizes(sent, "Node")
     key = await _node(call, sent.node_id)
     return call.json(await _ask(call, key, "NodeMeta.Apply", Meta=meta))
@@ -255,9 +258,9 @@ async def stream_agent_log(
 
 
 async def _allocation(call: Call, id_text: str, *one_of: Capability) -> Allocation:
-    """Return an allocation if the caller has one of the capabilities in its namespace.
+    """Return an allocation if the caller has one of the capabilities for it.
 
-    One that the caller may not even read is answered as one that is not there.
+    One that the caller may not even read is reported as not found.
     """
     if not id_text:
         raise RequestError(MISSING_ID)

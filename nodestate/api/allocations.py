@@ -52,9 +52,7 @@ from nodestate.model.outcome import ALLOCATION_NOT_FOUND, EVALUATION_NOT_FOUND
 from nodestate.query.paging import parse_per_page, parse_record_token
 from nodestate.wire.work import AllocationStopped, AllocationStub, FullAllocation
 
-# Allocations: all of them, one, those of a node or of an evaluation; and stopping one.
-
-# Reading one
+# Allocations: reading one
 
 
 async def read_allocation(call: Call) -> Reply:
@@ -148,7 +146,7 @@ async def list_node_allocations(call: Call) -> Reply:
 
 
 async def stop_allocation(call: Call) -> Reply:
-    """Answer `PUT /v1/allocation/:id/stop`; whatever the body says."""
+    """Answer `PUT /v1/allocation/:id/stop`; the body is ignored."""
     await call.prepare_write()
     id_ = record_id(call.id_text, ALLOCATION)
     await permit_change(
@@ -168,11 +166,11 @@ async def stop_allocation(call: Call) -> Reply:
     return call.json(answer, headers=index_line(accepted.index))
 
 
-# Evaluations: all of them, and one.
+# Evaluations
 
 
 async def read_evaluation(call: Call) -> Reply:
-    """Answer `GET /v1/evaluation/:id`; one that may not be read is as if not there."""
+    """Answer `GET /v1/evaluation/:id`; 404 also if it may not be read."""
     options = await begin_read(call)
     id_ = record_id(call.id_text, EVALUATION)
 
@@ -202,7 +200,7 @@ async def list_evaluations(call: Call) -> Reply:
 
 
 def _wanted(query: Query) -> Callable[[Evaluation], bool] | None:
-    """Return what `filter`, `status` and `job` ask for together, `None` for all."""
+    """Combine `filter`, `status` and `job` into a predicate; `None` matches all."""
     wanted = filter_of(query.get("filter", ""), Evaluation)
     status, job_id = query.get("status", ""), query.get("job", "")
     if not status and not job_id:

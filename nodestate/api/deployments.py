@@ -225,7 +225,7 @@ async def _propose(call: Call, make: Callable[..., Command]) -> Reply:
 
 
 async def fail_deployment(call: Call) -> Reply:
-    """Answer `PUT /v1/deployment/fail/:id`, whatever the body says."""
+    """Answer `PUT /v1/deployment/fail/:id`; the body is ignored."""
     id_ = await _permitted_id(call, FAIL_DEPLOYMENT, None)
     return await _propose(call, partial(FailDeployment, id=id_))
 

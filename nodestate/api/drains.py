@@ -36,9 +36,10 @@ INVALID_DEADLINE: Final = (
 )
 
 UNRELATED_S: Final = 1.0
-"""How long a reader waits whose index is behind, though nothing that is shown is newer.
+"""Longest wait when the index has moved but no record in the view is newer.
 
-Something may have been removed since. It takes milliseconds to make a view of many.
+A record may have been deleted, so the query cannot block in full. Answering at once
+would rebuild the view, at several ms each, on every unrelated write.
 """
 
 
@@ -53,7 +54,7 @@ async def read_drain(call: Call) -> Reply:
         state = services.view.state()
         current_index = _index
         if _index(state) > options.index:
-            # Mostly by what others do, who would have the view made again without end.
+            # Usually because of unrelated writes; see `UNRELATED_S`.
             options = replace(options, wait_s=min(options.wait_s, UNRELATED_S))
             current_index = partial(_latest_change, key=key)
         await wait_until_past(
@@ -104,9 +105,9 @@ async def read_drain(call: Call) -> Reply:
 
 
 def _drain_asked_for(query: Query) -> tuple[int | None, bool | None]:
-    """Return deadline and whether to leave system jobs alone, as far as it is said.
+    """Parse `deadline` and `ignore_system_jobs`; `None` for one not given.
 
-    The deadline is in ns, written as such or with units; a negative one forces at once.
+    The deadline is a duration or nanoseconds; a negative one means force.
     """
     ignores = None
     if "ignore_system_jobs" in query:
@@ -126,10 +127,9 @@ def _job_keys(state: State, key: NodeKey) -> dict[JobKey, None]:
 
 
 def _concerned(state: State, key: NodeKey) -> Iterator[WatchKey]:
-    """Yield the keys of what the view shows, but for the node itself.
+    """Yield the view's watch keys, apart from the node's own.
 
-    Another job comes into it with an allocation on the node, another version of a job
-    with an evaluation.
+    New jobs show up through the node's allocations, new versions through evaluations.
     """
     yield node_allocations_key(key)
     for job in _job_keys(state, key):
@@ -138,17 +138,17 @@ def _concerned(state: State, key: NodeKey) -> Iterator[WatchKey]:
 
 
 def _index(state: State) -> int:
-    """Return the index of all tables that the view looks at, as a list's never 0.
+    """Return the highest index of the tables in the view; never 0.
 
-    What is gone cannot say when it went, and the drains of other nodes count as well: no
-    smaller part of them has an index that moves with every change, and never back.
+    Deletions and other nodes' drains affect the view too, so no narrower index would
+    rise with every change and never fall.
     """
     tables = NODES, ALLOCATIONS, EVALUATIONS
     return max(1, *(state.table_index(table) for table in tables))
 
 
 def _latest_change(state: State, key: NodeKey) -> int:
-    """Return the index of the latest change to what is still there of what is shown."""
+    """Return the highest modify index among the records in the view."""
     node = state.node(key)
     if node is None:
         return _index(state)
@@ -193,7 +193,7 @@ def _group_shown(group: GroupDrain, drained_count: int) -> GroupShown:
 
 
 def _nameless(group: GroupShown) -> GroupShown:
-    """Return a group without what it is called, and ids without letters: their number."""
+    """Blank a group's names and ids, keeping its counts."""
     return replace(
         group,
         namespace="",

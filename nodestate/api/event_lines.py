@@ -1,4 +1,4 @@
-"""The lines of event streams: one for each entry, encoded once for all who want the same."""
+"""Encode log entries as event stream lines, once for all with the same selection."""
 
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
@@ -72,10 +72,8 @@ from nodestate.model.text import Timestamp
 from nodestate.wire import ABSENT
 from nodestate.wire.events import EntryDetails, EventsStreamed, GapShown, StreamedEvent
 
-# What followed from an entry, in the words of Nomad's event stream: topics, types, keys.
-#
-# An event's payload is the record as it was then, as reading it would have shown it; of what
-# was removed, as it was before. A secret is in none of them, since it is in no record.
+# Our events as Nomad's topics, types and keys. The payload is the record after the
+# entry, or before it for a deletion. Records hold no secrets, so payloads do not.
 
 _Kinds = tuple[type, ...]
 
@@ -103,7 +101,7 @@ TABLE_OF_TOPIC: Final[Mapping[str, str]] = {
 
 
 class Outline(NamedTuple):
-    """What a consumer may choose an event by, and how to get the rest of it."""
+    """The fields by which an event is selected, and a lazy encoder of its payload."""
 
     topic: str
     type: str
@@ -115,10 +113,9 @@ class Outline(NamedTuple):
 
 
 def outline(event: Event, leading: Event) -> Outline | None:
-    """Return what an event is called; `None` if consumers do not hear of it.
+    """Describe an event for the stream; `None` if it is not streamed.
 
-    Some changes only follow from others. With Nomad they have the type of what the entry
-    was about: that of its `leading` event.
+    As in Nomad, a side effect takes the type of its entry's first (`leading`) event.
     """
     describe = _DESCRIBED.get(type(event))
     if describe is None:
@@ -130,7 +127,6 @@ def outline(event: Event, leading: Event) -> Outline | None:
 
 
 def encode_event(index: int, outlined: Outline, *, has_details: bool = False) -> bytes:
-    """Return the JSON of an event."""
     return encode(
         StreamedEvent(
             topic=outlined.topic,
@@ -208,7 +204,7 @@ def _filled(*keys: str) -> tuple[str, ...]:
 
 
 _COLLECTED: Final = "EvaluationUpdated"
-"""What it is called that a job is over since the last that was to be done for it is gone."""
+"""The type used when garbage collection of evaluations changes a job's status."""
 _TYPES: Final[Mapping[type, str]] = {
     NodeRegistered: "NodeRegistration",
     NodePurged: "NodeDeregistration",
@@ -288,7 +284,7 @@ KINDS_OF_TOPIC: Final = {topic: kinds for topic, (_, kinds) in _TOPICS.items()}
 """The events of each topic."""
 
 
-# Which events a consumer wants, and what it must be allowed to have them.
+# Selections and the permissions they need
 
 ALL_TOPICS: Final = "*"
 ALL_KEYS: Final = "*"
@@ -303,9 +299,9 @@ Keys = frozenset[str] | None
 
 
 class Selection:
-    """The topics, keys and namespace that somebody asked for; compared by identity.
+    """A consumer's topics, keys and namespace; compared by identity.
 
-    Build one with `select`, so that those who ask for the same share what is encoded.
+    Build it with `select`, so that equal selections share encoded lines.
     """
 
     __slots__ = ("_keys_by_topic", "has_details", "namespace", "topics")
@@ -323,8 +319,7 @@ class Selection:
         }
 
     def wants(self, event: Outline) -> bool:
-        """Say whether this is one of them."""
-        # Nodes and what belongs to ACLs are in no namespace.
+        # Nodes, pools and ACL records have no namespace.
         if event.namespace and self.namespace not in {event.namespace, ALL_NAMESPACES}:
             return False
         keys = self._keys_by_topic[event.topic]
@@ -333,7 +328,7 @@ class Selection:
         return not keys.isdisjoint(event.filter_keys)
 
     def tables(self) -> tuple[str, ...]:
-        """Return the tables whose changes may be among them."""
+        """Return the tables of the selected topics."""
         return tuple(
             table
             for topic, table in TABLE_OF_TOPIC.items()
@@ -341,7 +336,7 @@ class Selection:
         )
 
     def kinds(self) -> tuple[type, ...]:
-        """Return the kinds of events that may be among them."""
+        """Return the event classes of the selected topics."""
         return tuple(
             kind
             for topic, kinds in KINDS_OF_TOPIC.items()
@@ -354,7 +349,7 @@ class Selection:
         return max((state.indexes[table] for table in self.tables()), default=0)
 
     def need(self) -> Need:
-        """Return what a consumer must be allowed: whatever each of its topics takes."""
+        """Return the permission that covers every selected topic."""
         return Need(
             "what its topics take",
             lambda permissions, _: all(
@@ -372,9 +367,9 @@ def _either(one: Keys, other: Keys) -> Keys:
 def select(
     topics: tuple[str, ...], namespace: str, *, has_details: bool = False
 ) -> Selection:
-    """Return the selection for `Topic`, `Topic:*` or `Topic:key`; none is everything.
+    """Parse `Topic`, `Topic:*` or `Topic:key`; no topic selects everything.
 
-    A topic that is none here is silent, as in Nomad: clients ask for those of other versions.
+    As in Nomad, an unknown topic is no error: clients ask for those of other versions.
     """
     found: dict[str, Keys] = {}
     for text in topics or (ALL_TOPICS,):
@@ -396,7 +391,7 @@ def _parse_topic(text: str) -> tuple[str, Keys]:
 
 def _may_read_jobs(permissions: Permissions, namespace: str) -> bool:
     if namespace == ALL_NAMESPACES:
-        # What is in namespaces that may not be read is left out.
+        # Events in unreadable namespaces are filtered out later.
         return permissions.allows_some_namespace(READ_JOB)
     return permissions.allows_namespace(namespace, READ_JOB)
 
@@ -410,24 +405,21 @@ _RIGHTS: Final[Mapping[str, Callable[[Permissions, str], bool]]] = {
     OPERATOR: lambda permissions, _: permissions.allows_operator_read,
     **dict.fromkeys((EVALUATION, ALLOCATION, JOB, DEPLOYMENT, SERVICE), _may_read_jobs),
 }
-"""What each topic takes; all others, and all at once, are for managers."""
+"""The permission for each topic; any other, and `*`, needs a management token."""
 
 
 LINES_KEPT_MAX: Final = 20_000
 LINE_BYTES_MAX: Final = 16 << 20
-"""Lines that are kept, of all streams; what was encoded first goes first."""
+"""Bounds of the line cache that all streams share; the oldest line is evicted."""
 HEARTBEAT: Final = b"{}\n"
 NOTHING: Final = b""
-"""In place of a line: of this entry there is nothing that is wanted."""
+"""The line of an entry with no selected event."""
 
 _Key = tuple[int, Selection, Permissions | None]
 
 
 def gap_line(gap: Gap) -> bytes:
-    """Return the line that tells of a gap.
-
-    Clients that know of none take it for an entry without events.
-    """
+    """Return a gap notice; Nomad's clients read it as an entry without events."""
     shown = GapShown(wanted_index=gap.wanted_index, next_index=gap.next_index)
     return _line(
         EventsStreamed(
@@ -450,23 +442,22 @@ def _line(line: EventsStreamed) -> bytes:
 
 
 class EventLines:
-    """Makes lines, and keeps the newest of them."""
+    """Encodes lines and caches the newest."""
 
     def __init__(self) -> None:
         self._kept: OrderedDict[_Key, bytes] = OrderedDict()
         self._kept_bytes = 0
 
     def __len__(self) -> int:
-        """Return how many are kept."""
         return len(self._kept)
 
     def line(
         self, entry: Recorded, selection: Selection, permissions: Permissions | None
     ) -> bytes:
-        """Return what there is for a selection in an entry, `NOTHING` if nothing is.
+        """Return an entry's line for a selection, or `NOTHING`.
 
-        With `permissions`, only what is in namespaces that may be read. Raises
-        `msgspec.MsgspecError` if the entry was written down by a version that had more.
+        `permissions` limits it to readable namespaces. Raises `msgspec.MsgspecError` if
+        a newer release stored events that this one cannot decode.
         """
         key = (entry.index, selection, permissions)
         line = self._kept.get(key)

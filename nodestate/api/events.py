@@ -1,4 +1,4 @@
-"""`GET /v1/event/stream`: what happens, a line for each entry of the log, as it happens."""
+"""`GET /v1/event/stream`: one line of JSON per log entry."""
 
 from collections.abc import AsyncGenerator, Callable
 from typing import Final
@@ -34,20 +34,18 @@ from nodestate.history import Gap, Recorded
 from nodestate.watch import Waiter, table_key
 from nodestate.wire.events import EventsStreamed
 
-# One event stream: a place in the history, and what goes out from there.
-#
-# A consumer reads on whenever something that it wants has changed, at the pace of its
-# connection. However slow it is, it holds up nobody, and costs no memory but for the piece
-# that is on its way. Once the history has moved on without it, it is told so and cut off.
+# A consumer is a position in the event history, read at its connection's pace. A slow
+# one blocks nobody and buffers only one chunk. If the history drops entries that it
+# still needs, it gets an error line and is disconnected.
 
 HEARTBEAT_S: Final = 30.0
 PIECE_BYTES: Final = 64 << 10
-"""Lines go out together until there is so much of them."""
+"""Lines are batched up to this size."""
 PIECE_ENTRIES_MAX: Final = 64
-"""Entries that are looked at before others have their turn, wanted or not."""
+"""Entries examined, selected or not, before yielding to the event loop."""
 
 ENDED: Final = "subscription closed by server, client should resubscribe"
-"""What Nomad says, and every stream that ends here, before the reason."""
+"""Nomad's text for a closed stream; we append the reason."""
 STOPPING: Final = "the server is stopping"
 CUT_OFF: Final = "the server has lost its leader"
 NOT_PERMITTED: Final = "its token does not permit it any more"
@@ -62,7 +60,7 @@ _ACL_TABLES: Final = (ACL_TOKENS, ACL_POLICIES, ACL_ROLES)
 
 
 class Consumer:
-    """Sends lines to one client; build it when it is permitted, and use `pieces` once."""
+    """One client's stream. Create it after authorization; call `pieces` once."""
 
     def __init__(
         self, call: Call, selection: Selection, wanted_index: int, *, is_stale: bool
@@ -112,7 +110,7 @@ class Consumer:
                 connection.on_lost = None
 
     def last_words(self) -> bytes:
-        """Return what a client is told that leaves lying what it is sent."""
+        """Return the final line for a client that has stopped reading."""
         return self._end(TOO_SLOW)
 
     def _end(self, reason: str) -> bytes:
@@ -135,7 +133,7 @@ class Consumer:
         return ""
 
     def _is_left_behind(self) -> bool:
-        """Say whether the history has let go of something that was still to be sent."""
+        """Say whether the history has dropped a selected entry before it was sent."""
         history = self._history
         if self._next_index > history.missing_index:
             return False
@@ -143,7 +141,7 @@ class Consumer:
         return self._next_index <= lost_index and lost_index > history.skipped_index
 
     def _is_permitted(self) -> bool:
-        """Look at the token again if anything has changed that it depends on."""
+        """Check the token again if it has expired or any ACL table has changed."""
         indexes = self._current_acl_indexes()
         token = self._call.identity().token
         is_expired = token.is_expired(self._services.clock.now_ns())
@@ -163,7 +161,7 @@ class Consumer:
     # What to send
 
     def _next_piece(self) -> bytes:
-        """Return what is to be sent now, nothing if there is nothing."""
+        """Return the next batch of lines, possibly empty."""
         lines = self._due_lines()
         permissions = self._limits()
         byte_count = 0
@@ -178,7 +176,7 @@ class Consumer:
         return lines[0] if len(lines) == 1 else b"".join(lines)
 
     def _due_lines(self) -> list[bytes]:
-        """Return a heartbeat if it is time, and what is to be said of a gap."""
+        """Return any heartbeat or gap notice that is due."""
         lines: list[bytes] = []
         now_s = self._services.clock.monotonic_s()
         if now_s >= self._beat_at_s:
@@ -186,7 +184,7 @@ class Consumer:
             lines.append(HEARTBEAT)
         skipped_index = self._history.skipped_index
         if self._next_index <= skipped_index:
-            # It is nobody's fault that a state from elsewhere took the place of entries.
+            # A snapshot replaced these entries: report a gap, but keep the stream.
             state = self._services.view.state()
             if self._selection.changed_index(state) >= self._next_index:
                 lines.append(gap_line(Gap(self._next_index, skipped_index + 1)))
@@ -197,7 +195,7 @@ class Consumer:
         try:
             return self._services.event_lines.line(entry, self._selection, permissions)
         except msgspec.MsgspecError as error:
-            # A newer version wrote it down: the consumer has a gap there.
+            # Stored by a newer release; report it as a gap.
             self._services.logger.warning(
                 "event history cannot be read", index=entry.index, error=str(error)
             )
@@ -205,12 +203,12 @@ class Consumer:
             return gap_line(Gap(entry.index, entry.index + 1))
 
     def _limits(self) -> Permissions | None:
-        """Return what tells the namespaces apart that may be read, `None` if all may."""
+        """Return the permissions to filter namespaces by, or `None` for no filter."""
         permissions = self._call.identity().permissions
         is_limited = self._selection.namespace == ALL_NAMESPACES and self._has_acls
         return permissions if is_limited and not permissions.is_management else None
 
-    # When to go on
+    # Waiting
 
     async def _wait(self, waiter: Waiter) -> None:
         """Return when something may have changed, or it is time for a heartbeat."""
@@ -226,13 +224,13 @@ class Consumer:
             timer.cancel()
 
 
-# `GET /v1/event/stream`: what happens, a line for each entry of the log, as it happens.
+# The route
 
 NO_CACHE = b"Cache-Control: no-cache\r\n"
 
 
 async def stream_events(call: Call) -> Reply:
-    """Answer `GET /v1/event/stream`; whoever may not have it is refused before a line."""
+    """Answer `GET /v1/event/stream`, checking permission before the first line."""
     query, services = call.query, call.services
     topics = request.values_of(call.request.raw_path.partition("?")[2], "topic")
     selection = select(
@@ -247,7 +245,7 @@ async def stream_events(call: Call) -> Reply:
         await authorize(call, selection.need())
     await wait_until_fresh(call, options)
     if wanted_index > services.view.applied_index() + 1 and not options.is_stale:
-        # Another server may have shown what is still on its way to this one.
+        # The client may have this index from a server that is ahead of this one.
         deadline_s = call.remaining_s()
         await wait_until_linearizable(services, deadline_s=deadline_s)
         call.permit_again()
@@ -271,7 +269,7 @@ def _parse_index(text: str) -> int:
 
 
 def _admit(call: Call) -> Callable[[], None]:
-    """Count one more stream, and return what counts it out; refuse one too many."""
+    """Take a slot under the stream limit; return the function that frees it."""
     services = call.services
     limit = services.config.event_consumers_max
     if services.stream_count >= limit:

@@ -37,7 +37,7 @@ def _amounts(of: Claim | Totals | Usage) -> Amounts:
 
 
 def _taken_from(answer: Callable[[Node], bytes], key: str) -> Callable[[Node], Any]:
-    """Return the getter of a key that answers compute, so that it is computed one way."""
+    """Return a getter that reuses a key computed by the full encoder."""
     return lambda node: _KEYS.decode(answer(node))[key]
 
 

@@ -129,17 +129,15 @@ from nodestate.wire.work import (
     PlanSent,
 )
 
-# Jobs as operators see them: one, its numbers, its versions, and what there is of it.
-
 FIRST_INDEX: Final = 1
-"""At which the cluster was formed, and `default` with it."""
+"""The index at which the cluster, and its `default` namespace, was created."""
 VERSIONS_NOT_FOUND: Final = "job versions not found"
 NOT_UNICODE: Final = "job ID is not valid Unicode"
 _ABSENT_PARTS: Final = {
     "actions": Problem(501, "actions of jobs are not supported"),
     "submission": Problem(404, "job source not found"),
 }
-"""What Nomad has of a job and there is not here; a job's source is never kept."""
+"""Nomad's job endpoints that are unsupported; a job's source is never stored."""
 
 
 def jobs_index(state: State) -> int:
@@ -148,7 +146,7 @@ def jobs_index(state: State) -> int:
 
 
 def namespaces_of(state: State) -> dict[str, int]:
-    """Return the namespaces that there are, sorted, and since which index."""
+    """Return the namespaces in use, sorted, with their create indexes."""
     found: dict[str, int] = {}
     for (name, _), job in state.jobs.items():
         if name not in found or job.create_index < found[name]:
@@ -168,7 +166,7 @@ def key_of(call: Call) -> JobKey:
 
 
 async def _begin(call: Call) -> tuple[JobKey, ReadOptions]:
-    """Judge what is asked, and return once the replica may answer."""
+    """Parse the request, then wait until the replica is fresh enough."""
     options = call.read_options()
     key = key_of(call)
     await wait_until_fresh(call, options)
@@ -179,9 +177,9 @@ async def _begin(call: Call) -> tuple[JobKey, ReadOptions]:
 
 
 def _split(call: Call, key: JobKey) -> tuple[Job | None, str]:
-    """Return the job to which a part of one would belong, and that part.
+    """Read an unknown id `web/x` as job `web` and endpoint `x`, if `web` exists.
 
-    What is asked of a job that is there must not sound as if the job were gone.
+    An unknown endpoint of an existing job must not be answered with "job not found".
     """
     state = call.services.view.state()
     namespace, job_id = key
@@ -227,7 +225,7 @@ async def read_job_summary(call: Call) -> Reply:
 
 
 async def list_job_versions(call: Call) -> Reply:
-    """Answer `GET /v1/job/:id/versions`; with `diffs` what each changed as well."""
+    """Answer `GET /v1/job/:id/versions`."""
     key, options = await _begin(call)
     shows_diffs = request.read_word_flag(call.query, "diffs")
     state, headers = await read(
@@ -253,23 +251,23 @@ async def list_job_versions(call: Call) -> Reply:
 
 
 async def _diffs(versions: tuple[Job, ...], clock: Clock) -> tuple[JobDiff, ...]:
-    """Return what each version changed of the one before, which is the next one here."""
+    """Diff each version against its predecessor; `versions` is newest first."""
     pairs = pairwise(versions)
     diffs = [await in_slices(compare_jobs(old, new), clock) for new, old in pairs]
     return tuple(diffs)
 
 
-# What there is of a job
+# A job's allocations, evaluations and deployments
 
 
 async def list_job_allocations(call: Call) -> Reply:
-    """Answer `GET /v1/job/:id/allocations`, with `all` also those of earlier jobs of the id."""
+    """Answer `GET /v1/job/:id/allocations`; `all` adds those from before a purge."""
     key, options = await _begin(call)
     shows_all = request.read_word_flag(call.query, "all")
 
     def current_index(state: State) -> int:
         job = state.job(key)
-        # With another job of the id, or none, others of them are listed.
+        # Purging or re-creating the job changes which allocations are listed.
         since = jobs_index(state) if job is None else job.create_index
         return max(state.table_index(ALLOCATIONS), 0 if shows_all else since)
 
@@ -329,7 +327,7 @@ async def _read_deployments(call: Call) -> tuple[State, JobKey, bytes]:
     return state, key, headers
 
 
-# The list of jobs: of one namespace or of all, by prefix, by filter, page by page.
+# Listing
 
 TOKEN_CHARACTERS_MAX: Final = 1024
 
@@ -340,7 +338,7 @@ async def list_jobs(call: Call) -> Reply:
 
 
 async def list_jobs_of_pool(call: Call, node_pool: str) -> Reply:
-    """Return the same list, of the jobs that name this pool and may be read."""
+    """List the readable jobs of a node pool."""
     return await _list(call, READ_JOB, node_pool)
 
 
@@ -356,7 +354,7 @@ async def _list(call: Call, capability: Capability, node_pool: str = "") -> Repl
             return False
         if wanted is None:
             return True
-        # Who may only list jobs finds them by what the list shows to all.
+        # Without `read-job`, a filter must not reveal fields that the list omits.
         is_read = call.may(READ_JOB, job.namespace)
         return wanted.matches(job if is_read else listed_part(job))
 
@@ -391,7 +389,7 @@ async def _list(call: Call, capability: Capability, node_pool: str = "") -> Repl
 
 
 def parse_token(text: str) -> JobKey | str:
-    """Return the key that a page begins with: namespace, dot, id; "" for the first page."""
+    """Parse a page token, `namespace.id`; "" is the first page."""
     if not text:
         return ""
     if len(text) > TOKEN_CHARACTERS_MAX:
@@ -403,7 +401,7 @@ def parse_token(text: str) -> JobKey | str:
     return JobKey((namespace, id_))
 
 
-# Jobs changed: registered, checked, stopped, forgotten, looked at again.
+# Writes
 
 OTHER_JOB: Final = "Job ID does not match name"
 NO_ID_IN_BODY: Final = "JobID must be specified"
@@ -422,7 +420,7 @@ NO_HCL: Final = (
 _ABSENT_ACTION: Final = re.compile(
     r".+/(dispatch|periodic/force|versions/[^/]+/tag)", re.DOTALL
 )
-"""What Nomad does to a job and there is not here, as it stands behind the job's id."""
+"""Matches paths of Nomad's job actions that are unsupported."""
 
 
 async def register_job(call: Call) -> Reply:
@@ -456,7 +454,7 @@ def _checked_priority(priority: int) -> int:
 
 
 def _refuse_absent_action(id_text: str) -> None:
-    """Refuse what would be taken for the registration of a job with a longer id."""
+    """Refuse an unsupported action, which would be misread as part of a job id."""
     found = _ABSENT_ACTION.fullmatch(id_text)
     if found is not None:
         text = f"{found[1]} is not supported: a job is changed by registering it again"
@@ -466,10 +464,10 @@ def _refuse_absent_action(id_text: str) -> None:
 async def submitted_job(
     call: Call, sent: object, capability: Capability, other_job: str
 ) -> tuple[Job, str]:
-    """Return the job of a body, whole and valid, and warnings; what is wrong is an error.
+    """Return the validated job with its defaults, and warnings.
 
-    `other_job` is what to say if it is not the one in the path. Tokens that a job may
-    carry are for others, and not kept.
+    `other_job` is the error for an id that differs from the path. Consul and Vault
+    tokens are dropped.
     """
     job, warnings = await _job_where_it_belongs(call, sent, capability)
     if call.id_text and job.id != call.id_text:
@@ -489,10 +487,9 @@ def _faults(call: Call, job: Job) -> list[str]:
 async def _job_where_it_belongs(
     call: Call, sent: object, capability: Capability
 ) -> tuple[Job, str]:
-    """Return the whole job of a body, and warnings, in the namespace that the request names.
+    """Decode a job into the request's namespace; return it with warnings.
 
-    If it names none it is the job's own, and only now can be asked what the caller may
-    do there.
+    Without `?namespace` the job's own applies, so permission can be checked only now.
     """
     namespace = request.read_namespace(call.query)
     job, warnings = job_from(
@@ -511,7 +508,7 @@ async def _job_where_it_belongs(
 
 
 def check_open(call: Call) -> None:
-    """Refuse all but management where operators have closed the cluster to new jobs."""
+    """Enforce `RejectJobRegistration`, which exempts management tokens."""
     if not call.services.view.state().scheduler.reject_job_registration:
         return
     has_acls = call.services.config.acl_enabled
@@ -520,14 +517,14 @@ def check_open(call: Call) -> None:
 
 
 def _check_volumes(call: Call, job: Job) -> None:
-    """Refuse a job that mounts a host's volume as its author may not."""
+    """Refuse a job that mounts a host volume without permission."""
     permissions = call.identity().permissions
     for group in job.task_groups or ():
         for volume in (group.volumes or {}).values():
             wanted = MOUNT_READONLY if volume.read_only else MOUNT_READWRITE
             may_mount = permissions.allows_host_volume(volume.source, wanted)
             if not may_mount and volume.read_only:
-                # Who may write may read.
+                # Read-write permission includes read-only mounts.
                 may_mount = permissions.allows_host_volume(
                     volume.source, MOUNT_READWRITE
                 )
@@ -536,7 +533,7 @@ def _check_volumes(call: Call, job: Job) -> None:
 
 
 async def validate_job(call: Call) -> Reply:
-    """Answer `PUT /v1/validate/job`: what is wrong with a job is no error here."""
+    """Answer `PUT /v1/validate/job`; an invalid job still gets a 200."""
     sent = await call.decoded(JobSent)
     request.check_region(call.query, call.services.config)
     job, warnings = await _job_where_it_belongs(call, sent.job, READ_JOB)
@@ -551,12 +548,12 @@ async def validate_job(call: Call) -> Reply:
 
 
 async def parse_job(_: Call) -> Reply:
-    """Answer `PUT /v1/jobs/parse`: that there is no such thing here."""
+    """Answer `PUT /v1/jobs/parse`, which is unsupported."""
     raise ProblemError(Problem(501, NO_HCL))
 
 
 async def deregister_job(call: Call) -> Reply:
-    """Answer `DELETE /v1/job/:id`; one that is unknown is gone already."""
+    """Answer `DELETE /v1/job/:id`; an unknown job is no error."""
     is_purge = request.read_word_flag(call.query, "purge")
     priority_text = call.query.get("eval_priority", "") or "0"
     if re.fullmatch("-?[0-9]{1,9}", priority_text) is None:
@@ -651,10 +648,10 @@ async def set_stability(call: Call) -> Reply:
     return call.json(StabilityWritten(index=index), headers=index_line(index))
 
 
-# What registering a job would do: planned over a copy of the state, and forgotten.
+# Dry runs, on a copy of the state
 
 DRY_RUNS_MAX: Final = 8
-"""Dry runs at once: each takes as much of the loop as a scheduler, and a copy of tables."""
+"""Concurrent dry runs; each costs a scheduler run and a copy of the tables."""
 
 
 async def plan_job(call: Call) -> Reply:
@@ -703,7 +700,7 @@ async def _plan(call: Call, job: Job, warnings: str, *, shows_diff: bool) -> Rep
 
 
 def _proposed(state: State, job: Job, index: int, now_ns: int) -> Job:
-    """Return the job as its registration would leave it; what refuses it is an error."""
+    """Return the job as registration would store it, or raise the refusal."""
     command = RegisterJob(job=job, at_ns=now_ns, seed=b"")
     decided = decide_register_job(state, command, index)
     if isinstance(decided, Refused):

@@ -1,7 +1,6 @@
-"""Namespaces: `default`, and those that a job is in.
+"""Namespaces are implicit: `default`, and every one that a job is in.
 
-One is there as soon as a job names it, and is gone with what was in it: there is nothing
-to make, to describe or to delete.
+They cannot be created, changed or deleted.
 """
 
 from typing import Final

@@ -1,7 +1,6 @@
-"""What a route says of itself, and the OpenAPI 3.1 document that follows from all of them.
+"""Route descriptions, and the OpenAPI 3.1 document generated from them.
 
-Rows of routes stand beside their handlers, in `ROUTES` of each module; `routes` has them
-all.
+Each module declares its `ROUTES` beside its handlers; `routes` collects them.
 """
 
 from collections.abc import Awaitable, Callable, Iterable
@@ -24,20 +23,18 @@ from nodestate.secret import Secret
 from nodestate.wire import MAY_BE_ABSENT
 from nodestate.wire.nodes import DrainSpec, NodeStub
 
-# JSON Schemas of records and bodies.
-#
-# A record is not the same in both directions. What is sent has every field, but for those
-# that are only there if asked for. What is received may leave out any field, or have `null`
-# for it, and unknown ones are passed over.
+# JSON Schemas. A record has one for each direction. Responses have every field except
+# opt-in ones. Requests may omit any field or set it to `null`, and unknown fields are
+# ignored.
 
 Schema = dict[str, Any]
 
 REFERENCE: Final = "#/components/schemas/"
 INTEGER_MAX: Final = (1 << 63) - 1
 RECEIVED: Final = "Sent"
-"""How the shapes are called that only clients send."""
+"""The suffix of classes that are only request bodies."""
 RECEIVED_RECORD: Final = "Input"
-"""What is put behind the name of a record where a client sends it."""
+"""The suffix added to a record's name for its request schema."""
 
 TEXT: Final[Schema] = {"type": "string"}
 NULL: Final[Schema] = {"type": "null"}
@@ -46,7 +43,7 @@ ANYTHING: Final[Schema] = {}
 
 
 class JsonSchemas:
-    """The schemas of types in one direction; those of records go by name."""
+    """Builds request or response schemas; records become named components."""
 
     def __init__(self, *, are_received: bool) -> None:
         self.components: dict[str, Schema] = {}
@@ -54,7 +51,7 @@ class JsonSchemas:
         self._classes: dict[str, type] = {}
 
     def of(self, kind: object) -> Schema:
-        """Return the schema of a type; what it refers to is in the components then."""
+        """Return a type's schema, adding the records it uses to `components`."""
         return self._of(inspect.type_info(kind))
 
     def _of(self, info: inspect.Type) -> Schema:
@@ -73,7 +70,7 @@ class JsonSchemas:
             case inspect.LiteralType():
                 return {**TEXT, "enum": list(info.values)}
             case inspect.Metadata(type=inspect.UnionType() as inner):
-                # What may be absent is not sent as `null`.
+                # An omittable field is never sent as `null`.
                 return self._union(inner, may_be_null=False)
             case inspect.Metadata(type=inner):
                 return self._of(inner)
@@ -83,7 +80,7 @@ class JsonSchemas:
                 return dict(_SCALARS[type(info)])
 
     def _part(self, info: inspect.Type) -> Schema:
-        """Return the schema of what is in a list or a map, or is a field."""
+        """Return the schema of a field, list item or map value."""
         schema = self._of(info)
         return nullable(schema) if self._are_received else schema
 
@@ -104,7 +101,7 @@ class JsonSchemas:
         return {"$ref": REFERENCE + name}
 
     def name_of(self, cls: type[msgspec.Struct]) -> str:
-        """Return what a record is called in the components."""
+        """Return a record's component name."""
         name = _RELEASED_NAMES.get(cls, cls.__name__)
         if self._are_received and not name.endswith(RECEIVED):
             return name + RECEIVED_RECORD
@@ -131,7 +128,7 @@ class JsonSchemas:
 
 
 def nullable(schema: Schema) -> Schema:
-    """Return the schema of what may also be `null`."""
+    """Extend a schema to allow `null`."""
     kind = schema.get("type")
     if NULL in schema.get("anyOf", ()):
         return schema
@@ -143,7 +140,7 @@ def nullable(schema: Schema) -> Schema:
 
 
 def integer(minimum: int = -INTEGER_MAX - 1, maximum: int = INTEGER_MAX) -> Schema:
-    """Return the schema of a whole number, of 64 bits if nothing else is said."""
+    """Return an integer schema, by default of 64 bits."""
     return {
         "type": "integer",
         "format": "int64",
@@ -164,7 +161,7 @@ def _is_omitted(cls: type[msgspec.Struct], field: msgspec.structs.FieldInfo) -> 
 
 
 def _may_be_absent(kind: object) -> bool:
-    # Asked of the annotation: msgspec's own description leaves this part of it out.
+    # Read from the annotation, because msgspec's type info drops this.
     return msgspec.UnsetType in get_args(kind) or MAY_BE_ABSENT in get_args(kind)
 
 
@@ -186,16 +183,16 @@ _CUSTOM: Final[dict[type, Schema]] = {
 }
 
 
-# Routes, and the words in which they are described.
+# Routes
 
 ID: Final = ":id"
-"""An id without a slash in it: a path that has more parts leads nowhere."""
+"""A path segment for an id without slashes."""
 LONG_ID: Final = "*id"
-"""An id that may hold slashes, escaped or not: all that is not the end of a route."""
+"""An id that may contain slashes, escaped or not, up to the route's suffix."""
 READS: Final = ("GET", "HEAD")
 WRITES: Final = ("POST", "PUT")
 PUTS: Final = ("PUT",)
-"""Of the few that take nothing else in Nomad."""
+"""For the few routes where Nomad accepts no POST."""
 DELETES: Final = ("DELETE",)
 
 
@@ -218,14 +215,14 @@ class Header(msgspec.Struct, frozen=True):
 
 
 class Operation(msgspec.Struct, frozen=True, kw_only=True):
-    """What one route takes and gives.
+    """A route's request and response, for OpenAPI.
 
-    `body` is what a client sends as JSON, `FILE` for bytes, `None` for nothing that is
-    looked at. `answer` is the type that is sent as JSON, or a tuple of such, `NOTHING`
-    for an empty body, `FILE` for bytes, `NEVER` where there is none that is not an error.
-    `errors` are the statuses beside those that any request may get; those of
-    `errors_in_json` have the body of the answer. `has_text` is that the answer may also
-    be plain text.
+    - `body`: the JSON type, `FILE` for bytes, or `None` if the body is ignored.
+    - `answer`: the JSON type or a tuple of alternatives, `NOTHING` for an empty body,
+      `FILE` for bytes, `NEVER` if there is no 200.
+    - `errors`: statuses besides `ANY_REQUEST`.
+    - `errors_in_json`: error statuses whose body is an `answer`.
+    - `has_text`: the answer may also be plain text.
     """
 
     summary: str
@@ -240,15 +237,15 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def takes_key(self) -> bool:
-        """Say whether the `Idempotency-Key` of a request is looked at."""
+        """Say whether the route honours `Idempotency-Key`."""
         return HTTPStatus.UNPROCESSABLE_ENTITY in self.errors
 
 
 class Route(msgspec.Struct, frozen=True):
-    """What is served at a path; `name` is its operation's id, and its label in metrics.
+    """One row of the route table; `name` is its operation id and metrics label.
 
-    Where ACLs are on, `need` is what a caller must be allowed. `missing_id` is what is said
-    of a path that ends where its id should stand, if that is not "missing job ID" or alike.
+    `need` is the permission required with ACLs on. `missing_id` overrides the error for
+    a path without its id.
     """
 
     methods: tuple[str, ...]
@@ -266,12 +263,12 @@ class Route(msgspec.Struct, frozen=True):
 
     @property
     def takes_audit_line(self) -> bool:
-        """Say whether it is only done with a line in the audit log, if that is enforced."""
+        """Say whether an enforced audit log must be writable for this route."""
         return self.is_write and self.audit is Audit.WRITES
 
 
 class _Mark:
-    """What stands for a body that is not JSON, or not there."""
+    """A marker for a body that is absent or not JSON."""
 
 
 FILE: Final = _Mark()
@@ -285,7 +282,6 @@ DURATION: Final = r"^[-+]?(0|(([0-9]+(\.[0-9]*)?|\.[0-9]+)(ns|us|µs|ms|s|m|h))+
 
 
 def flag(name: str, description: str) -> Parameter:
-    """Return a parameter that is on or off."""
     return Parameter(name, description, BOOLEAN)
 
 
@@ -373,11 +369,11 @@ PROPOSING: Final = (409, 422, 503, 504)
 """Of a write that goes through the log."""
 
 
-# The usual kinds of operations; `errors` are statuses beside those of the kind.
+# Common operations; `errors` adds to their usual statuses.
 
 
 def read_of(summary: str, answer: Any, *parameters: Parameter) -> Operation:
-    """Return a read of one thing, or of all there is of it."""
+    """Describe a read without paging."""
     return Operation(
         summary=summary,
         parameters=(*READING, *parameters),
@@ -390,7 +386,7 @@ def read_of(summary: str, answer: Any, *parameters: Parameter) -> Operation:
 def list_of(
     summary: str, answer: Any, *parameters: Parameter, errors: tuple[int, ...] = ()
 ) -> Operation:
-    """Return a list that is cut into pages."""
+    """Describe a paged list."""
     return Operation(
         summary=summary,
         parameters=(*READING, *LISTING, *parameters),
@@ -408,7 +404,7 @@ def write_of(
     is_body_required: bool = True,
     errors: tuple[int, ...] = (),
 ) -> Operation:
-    """Return a write that is one entry of the log."""
+    """Describe a write that goes through the log."""
     with_body = () if body is None else WITH_BODY
     return Operation(
         summary=summary,
@@ -422,14 +418,14 @@ def write_of(
 
 
 def ask(summary: str, answer: Any, *parameters: Parameter) -> Operation:
-    """Return a question about the server itself, whose answer has no index."""
+    """Describe a read whose answer has no index."""
     return Operation(
         summary=summary, parameters=parameters, answer=answer, errors=(503,)
     )
 
 
 def unsupported(summary: str, *parameters: Parameter) -> Operation:
-    """Return what is answered 501, whatever is asked for."""
+    """Describe a route that always answers 501."""
     return Operation(
         summary=summary, parameters=parameters, answer=NEVER, errors=(501,)
     )
@@ -461,18 +457,17 @@ NEED: Final = Header(
     is_certain=False,
 )
 OF_MISSING: Final = tuple(replace(header, is_certain=False) for header in OF_READ)
-"""What a read also says of what is not there, but not of a path that is none."""
+"""Optional on a 404: a missing record has them, an unknown path does not."""
 RETRY: Final = Header(
     "Retry-After", "Seconds after which to ask again.", integer(minimum=0)
 )
 
-# What a body has where its shape only says that it is any JSON.
+# Bodies whose `Job` is typed as raw JSON.
 _JOB: Final = "JobInput"
 _JOB_HOLDERS: Final = ("JobSent", "PlanSent")
 
 
 def describe(routes: Iterable[Route]) -> dict[str, Any]:
-    """Return the document about routes."""
     sent, received = JsonSchemas(are_received=False), JsonSchemas(are_received=True)
     shared = _Shared()
     writer = _Writer(sent, received, shared)
@@ -502,7 +497,7 @@ def describe(routes: Iterable[Route]) -> dict[str, Any]:
 
 
 def _complete(sent: JsonSchemas, received: JsonSchemas) -> None:
-    """Say what is where a shape holds JSON that is decoded or encoded apart."""
+    """Fill in the schemas of fields that are typed as raw JSON."""
     job = received.of(Job)
     properties = received.components[_JOB]["properties"]
     properties["Migrate"] = nullable(received.of(MigrateStrategy))
@@ -516,7 +511,7 @@ def _complete(sent: JsonSchemas, received: JsonSchemas) -> None:
 
 
 class _Shared:
-    """What operations have in common, by kind and name: written once, and referred to."""
+    """Responses, parameters and headers that operations share by `$ref`."""
 
     def __init__(self) -> None:
         self.parts: dict[str, dict[str, Any]] = {
@@ -526,14 +521,14 @@ class _Shared:
         }
 
     def refer(self, kind: str, name: str, written: Schema) -> Schema:
-        """Return where this is to be found; under a name that is taken, itself."""
+        """Return a `$ref`, or the schema itself if its name means something else."""
         if self.parts[kind].setdefault(name, written) != written:
             return written
         return {"$ref": f"#/components/{kind}/{name}"}
 
 
 class _Writer:
-    """Writes operations, from the routes and from what is said of each."""
+    """Builds OpenAPI operations from routes."""
 
     def __init__(
         self, sent: JsonSchemas, received: JsonSchemas, shared: _Shared
@@ -543,7 +538,6 @@ class _Writer:
         self._shared = shared
 
     def operation(self, route: Route, method: str) -> dict[str, Any]:
-        """Return what one method of a path does."""
         about = route.operation
         is_head = method == "HEAD"
         written: dict[str, Any] = {
@@ -628,7 +622,7 @@ def _content(kind: Any, schema_of: Callable[[Any], Schema]) -> dict[str, Any]:
 
 
 def _operation_id(name: str, method: str) -> str:
-    """Return the route's name, with the method where that is the other spelling."""
+    """Return the route's name, suffixed for the aliases HEAD and POST."""
     return f"{name}.{method.lower()}" if method in {"HEAD", "POST"} else name
 
 
@@ -671,7 +665,7 @@ def _query_parameter(parameter: Parameter) -> Schema:
 
 
 def _security(route: Route) -> list[dict[str, list[str]]]:
-    """Return how a caller may say who it is; nobody has to where ACLs are off."""
+    """Return the security schemes; all are optional, since ACLs may be off."""
     if route.need.name == "open":
         return []
     ways: list[dict[str, list[str]]] = [{name: []} for name in _SECURITY_SCHEMES]

@@ -1,8 +1,7 @@
-"""The cluster's own affairs: members, leader, snapshots, settings.
+"""`/v1/operator/…` and `/v1/system/…`: members, snapshots, settings, GC.
 
-The answers about members carry no index, as Nomad's do not: the index of a configuration
-is not one that a blocking query could wait for. What can only be done by the leader is
-sent there by whoever is asked.
+Any server forwards to the leader what only the leader can do. As in Nomad, answers
+about members have no index header, because no blocking query can wait on them.
 """
 
 import base64
@@ -124,10 +123,8 @@ from nodestate.wire.operator import (
     ServerHealth,
 )
 
-# The cluster's own affairs, as its operators ask for them: members, leader, snapshots.
-
 SNAPSHOTS_MAX: Final = 1
-"""Snapshots that are made at once for whoever asks; how many are sent is not limited."""
+"""Snapshots taken at once for downloads; the downloads are not limited."""
 SNAPSHOT_S_MAX: Final = 60.0
 """How long making one may take."""
 WORD_SHOWN_MAX: Final = 128
@@ -199,7 +196,7 @@ async def add_peer(call: Call) -> Reply:
 
 
 async def transfer_leadership(call: Call) -> Reply:
-    """Answer `PUT /v1/operator/raft/transfer-leadership`; without a name to whom fits best."""
+    """Answer `PUT /v1/operator/raft/transfer-leadership`; the target is optional."""
     named = _named_peer(call.query)
     await call.prepare_write()
     member = None if named is None else await _find_member(call, *named)
@@ -223,7 +220,7 @@ async def transfer_leadership(call: Call) -> Reply:
 
 
 def _named_peer(query: Query) -> tuple[str, str] | None:
-    """Return by which parameter a peer is named and how, `None` if none is."""
+    """Return the parameter that names a peer and its value, or `None`."""
     named = [(key, query[key]) for key in ("id", "address") if query.get(key)]
     if len(named) > 1:
         raise RequestError(TWO_PEERS_NAMED)
@@ -231,7 +228,7 @@ def _named_peer(query: Query) -> tuple[str, str] | None:
 
 
 async def _find_member(call: Call, parameter: str, text: str) -> Member:
-    """Return the member that is named; a server that lags behind waits until it knows."""
+    """Find a member, after catching up with the leader."""
     services = call.services
     await wait_until_linearizable(services, deadline_s=call.remaining_s())
     for member in services.admin.membership().members:
@@ -251,7 +248,7 @@ def _peer(services: Services, server_id: str) -> Peer:
 
 
 def _server_sent(query: Query) -> ServerAddress:
-    """Return the server that is to be a member; `RequestError` says what is wrong."""
+    """Validate the name and addresses of a server to add."""
     for name in ("id", "address", "http"):
         if not query.get(name):
             raise RequestError(
@@ -278,10 +275,9 @@ def _unfit(name: str, text: str, rule: str) -> RequestError:
 
 
 async def _administer(call: Call, change: Callable[[float], Awaitable[T]]) -> T:
-    """Return what a change came to, given the seconds that it has.
+    """Run a membership change, retrying while there is no leader.
 
-    As long as nothing came of it, it is tried again: a new leader takes a moment. Where
-    that is unknown, the error says how to find out.
+    `change` gets the remaining seconds. An unknown outcome is never retried.
     """
     while True:
         try:
@@ -299,11 +295,11 @@ async def _administer(call: Call, change: Callable[[float], Awaitable[T]]) -> T:
 
 
 async def save_snapshot(call: Call) -> Reply:
-    """Answer `GET /v1/operator/snapshot`: a file of this server's state as it is now.
+    """Answer `GET /v1/operator/snapshot`.
 
-    Unless it may be stale, the state shows every write acknowledged before the call. With
-    ACLs it has the secrets of all tokens in it, and is never stale.
-    The file is read twice, once for its digest, and never held whole.
+    The read is linearizable unless `?stale`. With ACLs it always is, because the file
+    has every token's secret. The file is streamed twice, first for its digest, and
+    never held in memory.
     """
     services = call.services
     options = call.read_options()
@@ -335,7 +331,7 @@ async def save_snapshot(call: Call) -> Reply:
 async def _pieces_sent(
     services: Services, saved: SavedSnapshot
 ) -> AsyncIterator[bytes]:
-    """Yield the file; past the head of an answer, an error can only end the connection."""
+    """Yield the file; once headers are sent, an error can only abort."""
     try:
         async for piece in _pieces(services, saved):
             yield piece
@@ -364,13 +360,11 @@ async def _pieces(services: Services, saved: SavedSnapshot) -> AsyncIterator[byt
         offset += len(piece)
 
 
-# Restoring a snapshot: received whole and checked, then put into the log piece by piece.
-#
-# Nothing of the state changes before the last entry, and that one changes all of it. What
-# goes wrong before has changed nothing, whatever became of the entries.
+# Restore: the upload is verified, then staged through the log in pieces. Only the final
+# entry changes the state, atomically, so any earlier failure changes nothing.
 
 RESTORES_MAX: Final = 1
-"""Restores that one server takes part in at once; the cluster has one at a time too."""
+"""Concurrent restores on one server; the cluster also allows only one."""
 UPLOAD_BYTES_MAX: Final = 4 << 30
 WRONG_DIGEST: Final = "the body does not have the SHA-256 that Digest says"
 MALFORMED_DIGEST: Final = (
@@ -412,7 +406,7 @@ async def restore_snapshot(call: Call) -> Reply:
 
 
 async def _receive(call: Call, upload: SnapshotUpload) -> None:
-    """Take the body, and hold it to its digest if it has one."""
+    """Receive the body, and verify its digest if one was sent."""
     said = call.request.headers.get("Digest")
     wanted = None if said is None else _decode_digest(said)
     sha256 = hashlib.sha256()
@@ -439,7 +433,7 @@ def _decode_digest(text: str) -> bytes:
 async def _restore(
     call: Call, upload: SnapshotUpload, uploaded: UploadedSnapshot
 ) -> int:
-    """Return the index at which the state took the place of the one that was."""
+    """Stage and finish a restore; return the index of the final entry."""
     services = call.services
     restore_id, at_ns = services.ids.new_id(), services.clock.now_ns()
     try:
@@ -478,13 +472,13 @@ async def _finish(call: Call, restore_id: str, at_ns: int) -> int:
         await _abandon(call, restore_id)
         raise
     if call.is_replayed:
-        # The same request was granted before, and what came since then is not undone.
+        # An earlier request with this key has restored it; do not undo later writes.
         await _abandon(call, restore_id)
     return accepted.index
 
 
 async def _propose(call: Call, command: Restoring) -> None:
-    """Take a step; one that may still happen changes nothing that can be read."""
+    """Propose a staging step; even an unknown outcome changes nothing visible."""
     call.restart_clock()
     command = replace(command, asked_by=call.asked_by())
     try:
@@ -508,24 +502,22 @@ async def _abandon_other(call: Call) -> None:
 
 
 async def _abandon(call: Call, restore_id: str) -> None:
-    """Let the servers forget a restore; if that fails the leader sees to it, later."""
+    """Discard a staged restore; if this fails, the leader does so later."""
     command = AbandonRestore(restore_id=restore_id, at_ns=call.services.clock.now_ns())
     with contextlib.suppress(NodestateError):
         await _propose(call, command)
 
 
-# Settings of the cluster, as operators write them: whole, and only if they are as read.
-#
-# Some that Nomad has do nothing here. Tools read them, and write back what they have read:
-# that is accepted, since it asks for nothing. What would be another value is refused, by
-# name, and never accepted in silence.
+# Cluster settings are written whole, optionally by check-and-set. Some of Nomad's have
+# no effect here. Tools write back what they read, so their fixed values are accepted;
+# any other value is refused by name.
 
 NOT_IMPLEMENTED: Final = 501
 SHOWN_MAX: Final = 64
 
 
 def read_cas(query: Query) -> int | None:
-    """Return the index at which the setting must be for a write, `None` for any."""
+    """Parse `?cas`; `None` makes the write unconditional."""
     text = query.get("cas", "")
     if not text:
         return None
@@ -538,7 +530,7 @@ def read_cas(query: Query) -> int | None:
 async def update_setting(
     call: Call, setting: ChosenSetting, cas: int | None
 ) -> int | None:
-    """Write a setting; return the index of that, `None` if it was not as of `cas`."""
+    """Write a setting and return the index, or `None` if `cas` did not match."""
     accepted = await call.propose(
         UpdateSetting(
             at_ns=call.services.clock.now_ns(),
@@ -551,7 +543,7 @@ async def update_setting(
 
 
 def check_unchanged(what: str, sent: msgspec.Struct, fixed: msgspec.Struct) -> None:
-    """Refuse settings that are not what they are; both are of one shape."""
+    """Refuse with 501 any field in which `sent` differs from `fixed`."""
     path = _first_difference(msgspec.to_builtins(sent), msgspec.to_builtins(fixed))
     if path is None:
         return
@@ -564,7 +556,7 @@ def check_unchanged(what: str, sent: msgspec.Struct, fixed: msgspec.Struct) -> N
 def _first_difference(
     sent: dict[str, Any], fixed: dict[str, Any]
 ) -> tuple[str, Any] | None:
-    """Return the name and the value of the first setting that is another one."""
+    """Return the name and fixed value of the first field that differs."""
     for name, value in fixed.items():
         if isinstance(value, dict):
             inner = _first_difference(sent[name], value)
@@ -575,11 +567,8 @@ def _first_difference(
     return None
 
 
-# Autopilot: what the cluster does about its servers by itself, and how they do.
-#
-# Learners are given their vote as soon as they have caught up, or later if that is set. Dead
-# servers are removed if that is set. What Nomad Enterprise does with zones and upgrades is
-# not here, and cannot be set.
+# Autopilot promotes learners that have caught up, and optionally removes dead servers.
+# Nomad Enterprise's redundancy zones and upgrade migration are unsupported.
 
 UNHEALTHY: Final = 429
 MILLISECOND_NS: Final = 1_000_000
@@ -641,7 +630,7 @@ def _settings_from(sent: AutopilotSent) -> AutopilotSettings:
 
 
 def _parse_ns(text: str) -> int:
-    """Return a duration, in whole milliseconds as it is shown; 0 where it is left out."""
+    """Parse a duration, rounded up to whole milliseconds; "" is 0."""
     try:
         duration_ns = parse_duration_ns(text or "0")
     except ValueError as error:
@@ -663,20 +652,19 @@ async def read_health(call: Call) -> Reply:
 
 
 async def _ask(call: Call) -> tuple[MemberHealth, ...]:
-    """Return what the leader says, whoever it is by the time it answers."""
+    """Ask the leader for the members' health, retrying through an election."""
     services = call.services
     while True:
         try:
             return await services.admin.health(deadline_s=call.remaining_s())
         except (NoLeaderError, OutcomeUnknownError):
-            # Nothing is done, so nothing about it is unknown.
+            # This is a read, so it has no unknown outcome.
             if call.is_out_of_time():
                 raise NoLeaderError("no leader said how the servers do") from None
         await services.clock.sleep(min(LEADER_POLL_S, call.remaining_s()))
 
 
 def summarize(members: tuple[MemberHealth, ...], config: ServerConfig) -> ClusterHealth:
-    """Return the health of a cluster of which this is how its members do."""
     voters = [member for member in members if member.is_voter]
     quorum = len(voters) // 2 + 1
     healthy_count = sum(member.is_healthy for member in voters)
@@ -711,10 +699,7 @@ def _server_health(member: MemberHealth, config: ServerConfig) -> ServerHealth:
     )
 
 
-# How the scheduler is set: how it chooses nodes, and whether it works at all.
-#
-# It stops nothing to make room, and gives no task more memory than it asks for: what Nomad
-# has of that cannot be set.
+# Scheduler settings. Preemption and memory oversubscription are unsupported.
 
 ALGORITHMS: Final = (BINPACK, SPREAD)
 
@@ -767,15 +752,13 @@ async def write_scheduler(call: Call) -> Reply:
     return call.json(answer, headers=index_line(answer.index))
 
 
-# Garbage collection on demand.
-#
-# The answers are empty and have no index, as Nomad's.
+# Garbage collection. As in Nomad, the answers are empty and have no index.
 
 
 async def collect_garbage(call: Call) -> Reply:
-    """Answer `PUT /v1/system/gc`, once it is done or takes longer than one waits.
+    """Answer `PUT /v1/system/gc` when it is done, or at the deadline.
 
-    Whoever leads is asked until it is: nothing is removed twice.
+    Collection is idempotent, so it is retried across leaders.
     """
     await call.prepare_write()
     clock = call.services.clock
@@ -787,7 +770,7 @@ async def collect_garbage(call: Call) -> Reply:
 
 
 async def _ask_once(call: Call) -> NoLeaderError | OutcomeUnknownError | None:
-    """Return why the leader, if there is one, has not done it; `None` if it has."""
+    """Ask the leader to collect; return the error, or `None` on success."""
     question = CollectNow(asked_by=call.asked_by())
     try:
         answer = await ask_leader(
@@ -805,7 +788,7 @@ async def _ask_once(call: Call) -> NoLeaderError | OutcomeUnknownError | None:
 
 
 async def reconcile_summaries(call: Call) -> Reply:
-    """Answer `PUT /v1/system/reconcile/summaries`: every entry leaves them right."""
+    """Answer `PUT /v1/system/reconcile/summaries`; they are always current."""
     await call.prepare_write()
     return Reply(200, b"", Body(b""))
 

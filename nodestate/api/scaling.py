@@ -232,7 +232,7 @@ def _stub(policy: Scaling) -> ScalingPolicyStub:
 
 
 async def read_policy(call: Call) -> Reply:
-    """Answer `GET /v1/scaling/policy/:id`; one that may not be read is as if not there."""
+    """Answer `GET /v1/scaling/policy/:id`; 404 also if it may not be read."""
     options = await begin_read(call)
     id_ = record_id(call.id_text, POLICY)
 

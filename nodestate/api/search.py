@@ -1,4 +1,4 @@
-"""Search by the beginning of a name, or by any part of it."""
+"""`/v1/search`: prefix search and fuzzy search."""
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from heapq import nsmallest
@@ -50,18 +50,18 @@ from nodestate.wire.operator import (
     SearchSent,
 )
 
-# Search by prefix: what begins like this, of one kind or of all that the caller may see.
+# Prefix search
 
 MATCHES_MAX: Final = 20
-"""Of one kind; if there are more, that is said."""
+"""Per context; more are reported as a truncation."""
 ALL_KINDS: Final = "all"
 NO_TABLE: Final = ""
-"""Where what there is none of would be."""
+"""The table of an unsupported context."""
 KIND_SHOWN_MAX: Final = 64
 
 
 class Asked(NamedTuple):
-    """One search: the call it belongs to, what it begins with, and where to look."""
+    """One search request, with the state it runs on."""
 
     call: Call
     state: State
@@ -69,7 +69,7 @@ class Asked(NamedTuple):
     namespace: str
 
     def sees_work(self) -> bool:
-        """Say whether the caller may see any work where it is looked for."""
+        """Say whether the caller has `read-job` in a searched namespace."""
         permissions = self.call.identity().permissions
         if self.namespace == ALL_NAMESPACES:
             return permissions.allows_some_namespace(READ_JOB)
@@ -77,13 +77,14 @@ class Asked(NamedTuple):
 
 
 Found = list[str]
-"""What was found of one kind; one more than is shown if there are more."""
+"""One context's matches, with one extra to signal truncation."""
 
 
 class Kind(NamedTuple):
-    """A kind of thing: in which table it is, who may look for it, and how.
+    """A search context: its table, permission check and finder.
 
-    What is no id finds `None`.
+    `find` returns `None` if the prefix cannot be an id. `is_later` marks contexts newer
+    than Nomad 0.10, which a search of all omits when they are empty.
     """
 
     table: str
@@ -119,7 +120,7 @@ async def search(call: Call) -> Reply:
 
 
 def kinds_wanted(context: str) -> list[str]:
-    """Return the kinds to look for; `RequestError` in Nomad's words for another word."""
+    """Expand `all`; refuse an unknown context with Nomad's text."""
     if context == ALL_KINDS:
         return list(KINDS)
     if context not in KINDS:
@@ -132,7 +133,7 @@ def kinds_wanted(context: str) -> list[str]:
 
 
 async def begin(call: Call, text: str) -> tuple[ReadOptions, Asked]:
-    """Return how to answer, and the search, once the replica may answer."""
+    """Parse the request, then wait until the replica is fresh enough."""
     options = call.read_options()
     namespace = request.read_namespace(call.query, may_be_all=True)
     await wait_until_fresh(call, options)
@@ -140,7 +141,7 @@ async def begin(call: Call, text: str) -> tuple[ReadOptions, Asked]:
 
 
 def allowed(asked: Asked, wanted: list[str]) -> list[str]:
-    """Return the kinds that the caller may look for; the only one must be among them."""
+    """Keep the permitted contexts; refuse a search of a single forbidden one."""
     seen = [name for name in wanted if KINDS[name].is_allowed(asked)]
     if len(wanted) == 1 and not seen:
         raise PermissionDeniedError(f"search {wanted[0]}")
@@ -148,19 +149,18 @@ def allowed(asked: Asked, wanted: list[str]) -> list[str]:
 
 
 def index_of(asked: Asked, names: list[str]) -> int:
-    """Return the latest index of where it is looked; never 0, as that of a read.
+    """Return the highest index of the searched tables; never 0.
 
-    It is taken before anything is found, so that what is shown is at least as new.
+    Call before searching, so that the results are at least this new.
     """
     tables = {KINDS[name].table for name in names}
     return max((asked.state.indexes.get(table, 0) for table in tables), default=0) or 1
 
 
-# How each kind is found
+# Finders
 
 
 async def find_nodes(asked: Asked) -> Found | None:
-    """Find nodes by their ids."""
     digits = typed_digits(asked.prefix)
     if digits is None:
         return None
@@ -169,12 +169,10 @@ async def find_nodes(asked: Asked) -> Found | None:
 
 
 async def find_allocations(asked: Asked) -> Found | None:
-    """Find allocations by their ids."""
     return await _find_listed(asked, asked.call.services.lists.allocations)
 
 
 async def find_evaluations(asked: Asked) -> Found | None:
-    """Find evaluations by their ids."""
     return await _find_listed(asked, asked.call.services.lists.evaluations)
 
 
@@ -193,7 +191,6 @@ async def _find_listed(asked: Asked, lists: TableLists[ListsR]) -> Found | None:
 
 
 async def find_jobs(asked: Asked) -> Found:
-    """Find jobs by the beginning of their ids."""
     keys = list(asked.state.jobs)
     found: list[tuple[str, str]] = []
     pace = Pace(asked.call.services.clock)
@@ -213,12 +210,10 @@ def _is_seen(asked: Asked, namespace: str, id_: str) -> bool:
 
 
 async def find_deployments(asked: Asked) -> Found | None:
-    """Find deployments by their ids."""
     return await _find_listed(asked, asked.call.services.lists.deployments)
 
 
 async def find_namespaces(asked: Asked) -> Found:
-    """Find namespaces by the beginning of their names."""
     permissions = asked.call.identity().permissions
     found = (
         name
@@ -229,7 +224,6 @@ async def find_namespaces(asked: Asked) -> Found:
 
 
 async def find_node_pools(asked: Asked) -> Found:
-    """Find node pools by the beginning of their names."""
     permissions = asked.call.identity().permissions
     found = (
         pool.name
@@ -241,17 +235,15 @@ async def find_node_pools(asked: Asked) -> Found:
 
 
 async def find_nothing(_: Asked) -> Found:
-    """Find nothing of a kind that there is none of."""
     return []
 
 
 def sees_nodes(asked: Asked) -> bool:
-    """Say whether the caller may see nodes."""
     return asked.call.identity().permissions.allows_node_read
 
 
 def is_filtered(_: Asked) -> bool:
-    """Let everybody look for what is shown by name to whom may see it."""
+    """Allow everyone: the finder checks permission for each result."""
     return True
 
 
@@ -267,31 +259,29 @@ KINDS: Final[dict[str, Kind]] = {
     "volumes": Kind(NO_TABLE, Asked.sees_work, find_nothing, is_later=True),
 }
 RECORDED: Final = tuple(name for name, kind in KINDS.items() if not kind.is_later)
-"""The kinds that Nomad 0.10.9 names when it is asked for another."""
+"""The contexts that Nomad 0.10.9 lists in its error message."""
 
 
-# Search by any part of a name, in capitals or not: nodes, jobs and what is in them.
-#
-# What stands nearest to the beginning of a name comes first, then the shorter name. Ids are
-# found by their beginning, as in the other search, where all is searched.
+# Fuzzy search: case-insensitive substrings of names, ranked by position, then length. A
+# search of all contexts also matches id prefixes.
 
 TEXT_MIN: Final = 2
 """Characters; fewer would find nearly everything."""
 TEXT_MAX: Final = 256
 FUZZY_MATCHES_MAX: Final = 100
-"""Of one kind; if there are more, that is said."""
+"""Per context; more are reported as a truncation."""
 _GATHERED_MAX: Final = 1000
-"""So many are held before the best are picked."""
+"""Candidates kept before pruning to the best."""
 BY_PREFIX: Final = ("evals", "deployment")
-"""What has no name but its id, and is only looked for in a search of all."""
+"""Contexts without names, matched by id prefix in a search of all."""
 IN_TASKS: Final = {"image": "images", "command": "commands", "class": "classes"}
-"""What a task's configuration says of what it runs, and what that is called."""
+"""Searchable keys of a task's config, and their result contexts."""
 
 R = TypeVar("R")
 
 
 class Best:
-    """The best of the names that have a text in them."""
+    """Collects the best-ranked names that contain a text."""
 
     def __init__(self, text: str) -> None:
         self._text = text.casefold()
@@ -311,7 +301,7 @@ class Best:
         del self._found[FUZZY_MATCHES_MAX + 1 :]
 
     def matches(self) -> list[Match]:
-        """Return the best, one more than is shown if there are more."""
+        """Return the best matches, with one extra to signal truncation."""
         self._pick()
         return [
             Match(id=name, scope=scope or None) for _, _, name, scope in self._found
@@ -368,11 +358,11 @@ def _most(name: str) -> int:
     return MATCHES_MAX if name in BY_PREFIX else FUZZY_MATCHES_MAX
 
 
-# How each kind is found
+# Finders
 
 
 async def _gather_ids(asked: Asked, name: str, gathered: Gathered) -> None:
-    """Find what has no name by the beginning of its id."""
+    """Match a context by id prefix."""
     found = await KINDS[name].find(asked)
     if found is not None:
         gathered[name] = [Match(id=id_) for id_ in found]
@@ -421,7 +411,7 @@ async def _gather_jobs(asked: Asked, gathered: Gathered) -> None:
 
 
 def _what_runs(task: Task) -> Iterator[tuple[str, str]]:
-    """Yield what the configuration says of what is run, where it says so in text."""
+    """Yield the task's image, command or class, where these are strings."""
     config: Any = task.config
     if not isinstance(config, dict):
         return
@@ -452,7 +442,7 @@ async def _gather_node_pools(asked: Asked, gathered: Gathered) -> None:
 async def _consider_all(
     asked: Asked, records: Iterable[R], consider: Callable[[R], None]
 ) -> None:
-    """Look at all records as they are now, in slices."""
+    """Visit a copy of the records, yielding to the event loop between slices."""
     pace = Pace(asked.call.services.clock)
     listed = list(records)
     for piece in slices(len(listed)):
@@ -474,7 +464,7 @@ _GATHERERS: Final[dict[str, Callable[[Asked, Gathered], Awaitable[None]]]] = {
     "namespaces": _gather_namespaces,
     "node_pools": _gather_node_pools,
 }
-"""What is found by any part of its name."""
+"""The contexts that are matched by substring."""
 
 
 ROUTES: Final = (

@@ -1,6 +1,6 @@
-"""Servers and their health, metrics and logs; and what of Nomad is not served here.
+"""`/v1/status/…`, `/v1/agent/…` and `/v1/metrics`: health, members, logs, metrics.
 
-None of these answers carries an index: they are about servers, not replicated data.
+These answers have no index: they describe servers, not replicated data.
 """
 
 import asyncio
@@ -55,13 +55,11 @@ from nodestate.settings import ServerConfig, split_address
 from nodestate.watch import Waiter, table_key
 from nodestate.wire.operator import LogFrame, Member, Members, PartHealth
 
-# Servers and their health: what clients ask before they ask about nodes.
-
 PROTOCOL: Final = 2  # of Nomad's member list, whose numbers typed clients expect
 RAFT_PROTOCOL: Final = "3"
 ALIVE: Final = "alive"
 FAILED: Final = "failed"
-"""Of a server that the one which was asked does not reach, as in Nomad's gossip."""
+"""The status of a peer that this server cannot reach."""
 OK: Final = "ok"
 NO_LEADER_KNOWN: Final = "no leader"
 IN_DISPUTE: Final = "the servers have different states, and no majority the same"
@@ -102,7 +100,7 @@ async def read_health(call: Call) -> Reply:
 
 
 def _server_health(services: Services) -> PartHealth:
-    """Say what is wrong; the cause before its consequence."""
+    """Report the first problem, checking causes before their consequences."""
     status = services.leadership.status()
     members = services.admin.membership().members
     if not members:
@@ -186,11 +184,9 @@ async def list_regions(call: Call) -> Reply:
     return call.json([call.services.config.region])
 
 
-# The server that is asked, about itself, and what agents of Nomad can be told to do.
-#
-# No node runs in a server: there is no `client` among the stats, by which tools know. Who is
-# a member is in the log, and nobody joins or leaves by gossip: what Nomad does by it is
-# answered with what to do here.
+# `/v1/agent/self` and Nomad's gossip commands. A server runs no node, so its stats have
+# no `client` key. Membership is in the log, so join and force-leave only point to the
+# operator endpoints.
 
 MISSING_ADDRESS: Final = "missing address to join"
 MISSING_NODE: Final = "missing node to force leave"
@@ -198,14 +194,14 @@ ADDRESSES_MAX: Final = 100
 REDACTED: Final = "<redacted>"
 
 Stats = dict[str, dict[str, str]]
-"""Every value is a text: one number among them, and typed clients read none of it."""
+"""All values must be strings, or typed clients fail to decode the answer."""
 
 
 # The configuration that is shown
 
 
 class Version(Record, frozen=True, kw_only=True):
-    """Which version this is, in the parts that Nomad's has."""
+    """The server's version, in Nomad's fields."""
 
     revision: str = ""
     version: str
@@ -214,7 +210,7 @@ class Version(Record, frozen=True, kw_only=True):
 
 
 class ACLConfig(Record, frozen=True, kw_only=True):
-    """Whether tokens are asked for."""
+    """Whether ACLs are enabled."""
 
     enabled: bool
 
@@ -234,7 +230,7 @@ class ClientConfig(Record, frozen=True, kw_only=True):
 
 
 class ServerPart(Record, frozen=True, kw_only=True):
-    """Whether it is a server, and of how many. The grace is in nanoseconds."""
+    """Server settings. The grace is in nanoseconds."""
 
     enabled: bool = True
     bootstrap_expect: int
@@ -242,7 +238,7 @@ class ServerPart(Record, frozen=True, kw_only=True):
 
 
 class TLSConfig(Record, frozen=True, kw_only=True):
-    """What is protected; where keys are kept is not shown."""
+    """TLS settings, with the key's path redacted."""
 
     ca_file: str = msgspec.field(name="CAFile")
     cert_file: str
@@ -271,7 +267,7 @@ class AgentConfig(Record, frozen=True, kw_only=True):
 
 
 class AgentSelf(msgspec.Struct, frozen=True):
-    """A server about itself; the keys are in lower case."""
+    """A server's configuration, membership and statistics."""
 
     config: AgentConfig
     member: Member
@@ -283,7 +279,7 @@ async def read_self(call: Call) -> Reply:
     call.read_options()
     services = call.services
     config, servers = services.config, services.leadership.servers()
-    # Where it is reached, as configured if it is no member.
+    # A server that is not a member shows its configured addresses.
     own = next(
         (server for server in servers if server.server_id == config.name),
         ServerAddress(config.name, config.peer, config.http),
@@ -384,7 +380,7 @@ def _contact(status: LeadershipStatus) -> str:
 
 
 def _describe_members(services: Services) -> str:
-    """Return the members in the words of Nomad's library."""
+    """Format the members as hashicorp/raft prints them."""
     described = [
         f"{{Suffrage:{'Voter' if member.is_voter else 'Nonvoter'} "
         f"ID:{member.server_id} Address:{member.peer_address}}}"
@@ -409,27 +405,27 @@ async def list_servers(call: Call) -> Reply:
 
 
 async def set_servers(call: Call) -> Reply:
-    """Answer `PUT /v1/agent/servers`: only an agent with a node is told its servers."""
+    """Answer `PUT /v1/agent/servers`, which applies to client agents only."""
     check_region(call.query, call.services.config)
     raise ProblemError(Problem(501, INVALID_METHOD))
 
 
 class Joined(msgspec.Struct, frozen=True):
-    """How many of the servers named are in the cluster, and what to do about the others."""
+    """How many of the named servers are members, and a hint for the others."""
 
     num_joined: int
     error: str
 
 
 async def join(call: Call) -> Reply:
-    """Answer `PUT /v1/agent/join`: 200 also if it came to nothing, as Nomad's is.
+    """Answer `PUT /v1/agent/join`; like Nomad, with 200 even on failure.
 
-    Nothing is done: a server is made a member by an operator, who knows its name.
+    It changes nothing: operators add servers with `add-peer`.
     """
     check_region(call.query, call.services.config)
     if not call.query.get("address", ""):
         raise RequestError(MISSING_ADDRESS)
-    # A parameter that is there more than once is looked at once everywhere else.
+    # `call.query` keeps only one value of a repeated parameter.
     addresses = call.request.rel_url.query.getall("address")
     if len(addresses) > ADDRESSES_MAX:
         raise RequestError(f"at most {ADDRESSES_MAX} addresses at once")
@@ -446,7 +442,7 @@ async def join(call: Call) -> Reply:
 
 
 async def force_leave(call: Call) -> Reply:
-    """Answer `PUT /v1/agent/force-leave`: who is not a member has left already."""
+    """Answer `PUT /v1/agent/force-leave`; succeeds only for a non-member."""
     check_region(call.query, call.services.config)
     named = call.query.get("node", "")
     if not named:
@@ -462,7 +458,7 @@ async def force_leave(call: Call) -> Reply:
     return Reply(200, b"", Body(b""))
 
 
-# `GET /v1/agent/monitor`: what this server logs, as it logs it.
+# The log monitor
 
 LEVELS: Final = {
     "trace": "debug",
@@ -472,7 +468,7 @@ LEVELS: Final = {
     "warning": "warning",
     "error": "error",
 }
-"""Nomad's names, and what of ours is the least that they let through."""
+"""Nomad's log levels, mapped to ours."""
 FLUSH_S: Final = 0.2
 HEARTBEAT_S: Final = 1.0
 HEARTBEAT: Final = b"{}\n"
@@ -520,7 +516,7 @@ def _read_option(query: Query, name: str, title: str) -> bool:
 
 
 def _check_target(call: Call) -> None:
-    """Refuse to tell what another one logs: there is no way to it from here."""
+    """Refuse a request for another server's log, which is not forwarded."""
     config, server_id = call.services.config, call.query.get("server_id", "")
     leader_id = call.services.leadership.status().leader_id
     wanted = leader_id if server_id == "leader" else server_id
@@ -537,7 +533,7 @@ def _check_target(call: Call) -> None:
 
 
 class Monitor:
-    """What one client is sent."""
+    """One client's log stream."""
 
     def __init__(self, call: Call, listener: Listener, *, is_plain: bool) -> None:
         self.listener = listener
@@ -550,7 +546,7 @@ class Monitor:
     async def pieces(self) -> AsyncGenerator[bytes, None]:
         """Yield what is logged, until the client has gone or the server ends it."""
         services, connection = self._call.services, self._call.connection()
-        # Of any table: it is to be woken with everyone when the server stops.
+        # Any key will do: all waiters are woken when the server stops.
         with services.watch.waiter(table_key(ACL_TOKENS)) as waiter:
             connection.on_lost = waiter.wake
             try:
@@ -572,7 +568,7 @@ class Monitor:
             timer.cancel()
 
     def _next_piece(self) -> bytes:
-        """Return what is to be sent now, nothing if there is nothing."""
+        """Return the next chunk, possibly empty."""
         text = self.listener.take()
         if self.listener.is_cut_off:
             return self._end(text + TOO_SLOW)
@@ -596,7 +592,7 @@ class Monitor:
         return True
 
     def framed(self, text: bytes) -> bytes:
-        """Return some of the log as the client wants it."""
+        """Wrap log text in JSON frames, unless the client asked for plain."""
         return text if self._is_plain else b"".join(self._frames(text))
 
     def _frames(self, text: bytes) -> Iterator[bytes]:
@@ -642,8 +638,8 @@ async def list_server_metrics(call: Call) -> Reply:
         ]
         return b"", Body(encode(servers))
 
-    # Anybody may ask, and Raft uses the same connections. So all who ask meanwhile share
-    # one round, whatever their prefix: a peer has one question at a time.
+    # This route is open and shares Raft's connections. So concurrent requests share one
+    # round, whatever their prefix, and each peer gets one call at a time.
     shared = await services.lists.shared.at(lambda: 0, ServerMetrics, gather)
     servers = msgspec.json.decode(shared.plain, type=list[ServerMetrics])
     prefix = call.query.get("prefix", "")

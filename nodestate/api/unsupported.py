@@ -1,7 +1,4 @@
-"""Unsupported endpoints of Nomad, answered so that its tools go on.
-
-Lists of what is not here, such as volumes and services, are empty.
-"""
+"""Unsupported lists, such as volumes and services: empty, so Nomad's tools work."""
 
 from typing import Final
 
@@ -22,7 +19,7 @@ from nodestate.calls.waiting import wait_until_fresh, wait_until_past
 from nodestate.watch import table_key
 
 INDEX: Final = 1
-"""That of a table in which nothing was ever written; 0 would make a waiting client spin."""
+"""The index of an empty table; 0 would make a blocking client spin."""
 _NOTHING: Final = table_key("absent")
 
 
@@ -32,7 +29,7 @@ async def list_nothing(call: Call) -> Reply:
 
 
 async def _wait_for_nothing(call: Call) -> bytes:
-    """Return the headers of an answer; a read that waits for a change waits in full."""
+    """Return the read headers, after a blocking query's full wait."""
     options = call.read_options()
     await wait_until_fresh(call, options)
     if options.index:

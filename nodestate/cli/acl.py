@@ -15,7 +15,7 @@ from nodestate.client.acl import RoleSpec, Token, TokenSpec
 from nodestate.model.acl import CLIENT, ACLPolicy, ACLRole, PolicyLink, RoleLink
 from nodestate.model.text import format_rfc3339
 
-# Tokens, policies and roles as a person reads them, in Nomad's words.
+# Output, in Nomad's format.
 
 _ZERO_TIME: Final = "0001-01-01 00:00:00 +0000 UTC"
 _MANAGEMENT: Final = "management"
@@ -28,7 +28,7 @@ def go_time(ns: int) -> str:
 
 
 def show_token(session: Session, token: Token) -> None:
-    """Write a token, with its secret: whoever asked for it may have it."""
+    """Print a token, including its secret."""
     console = session.console
     if session.wrote_json(token):
         return
@@ -54,7 +54,6 @@ def show_token(session: Session, token: Token) -> None:
 
 
 def show_tokens(console: Console, tokens: Sequence[Token], now_ns: int) -> None:
-    """Write a list of tokens, and nothing for none."""
     if not tokens:
         return
     rows = [["Name", "Type", "Global", "Accessor ID", "Expired"]]
@@ -72,7 +71,6 @@ def show_tokens(console: Console, tokens: Sequence[Token], now_ns: int) -> None:
 
 
 def show_policy(session: Session, policy: ACLPolicy) -> None:
-    """Write a policy with its rules."""
     console = session.console
     rows = [
         ("Name", policy.name),
@@ -86,7 +84,7 @@ def show_policy(session: Session, policy: ACLPolicy) -> None:
 
 
 def printable(text: str) -> str:
-    """Let nobody who writes a policy write to the terminal of whoever reads it."""
+    """Replace control characters, so that a policy cannot send terminal escapes."""
     return "".join(
         letter if letter.isprintable() or letter in "\n\t" else "\ufffd"
         for letter in text
@@ -94,7 +92,6 @@ def printable(text: str) -> str:
 
 
 def show_policies(console: Console, policies: Sequence[ACLPolicy]) -> None:
-    """Write a list of policies."""
     if not policies:
         console.output("No policies found")
         return
@@ -104,7 +101,6 @@ def show_policies(console: Console, policies: Sequence[ACLPolicy]) -> None:
 
 
 def show_role(session: Session, role: ACLRole) -> None:
-    """Write a role."""
     if session.wrote_json(role):
         return
     rows = [
@@ -119,7 +115,6 @@ def show_role(session: Session, role: ACLRole) -> None:
 
 
 def show_roles(console: Console, roles: Sequence[ACLRole]) -> None:
-    """Write a list of roles."""
     if not roles:
         console.output("No ACL roles found")
         return
@@ -162,7 +157,7 @@ async def _bootstrap(session: Session) -> None:
 
 
 def _chosen_secret(session: Session) -> str:
-    """Return the secret of a file, nothing where the server is to make one."""
+    """Read the secret from the given file; "" lets the server generate one."""
     arguments = session.args.arguments
     if not arguments:
         return ""

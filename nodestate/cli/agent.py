@@ -1,4 +1,4 @@
-"""`agent` and `version`. The only module here that knows a server."""
+"""`agent` and `version`. The only CLI module that imports the server."""
 
 import tempfile
 from pathlib import Path
@@ -31,8 +31,6 @@ from nodestate.settings import (
     words_of,
 )
 
-# `agent`: run a server. The only module here that knows one.
-
 DEV_PORT_DEFAULT = 4646
 GROUPS = {
     "name": "this server and the others",
@@ -48,7 +46,7 @@ GROUPS = {
     "cluster_key_file": "keys and certificates",
     "rpc": "Nomad's client agents",
 }
-"""The titles in the help, each by the setting that it stands above."""
+"""Headings of the help, keyed by the first setting under each."""
 
 
 def _declare_setting(flags: Flags, setting: str) -> None:
@@ -111,7 +109,7 @@ def _agent(session: Session) -> int:
 
 
 def _check(session: Session, config: ServerConfig) -> int:
-    """Read keys and certificates, too; nothing is written, and nobody is asked."""
+    """Validate keys and certificates too, without writing or connecting."""
     from nodestate import tls  # noqa: PLC0415  large, and only needed here
 
     if config.has_peer_tls:
@@ -129,7 +127,7 @@ def _check(session: Session, config: ServerConfig) -> int:
 
 
 def _run_server(config: ServerConfig) -> int:
-    # For help, completion and errors nothing of a server is needed.
+    # Imported late: help, completion and usage errors do not need the server.
     with loading():
         from nodestate import server  # noqa: PLC0415  see above
 
@@ -143,9 +141,6 @@ def _dev(
     return dev_config(
         port, directory, environment=session.environment, overrides=overrides
     )
-
-
-# `version`: which one this is.
 
 
 @command(

@@ -1,9 +1,8 @@
-"""Completion: what may stand next on a command line, for bash, zsh and fish.
+"""Shell completion for bash, zsh and fish.
 
-`nodestate completion SHELL` prints a few lines for the shell to read. They call the
-hidden command `__complete` with the words that are there, and the last one of these is
-the one to be completed, perhaps empty. So what is offered is what this version takes.
-Ids are asked for at the server that the line or the environment names.
+`nodestate completion SHELL` prints a script that calls the hidden command `__complete`
+with the words typed so far. The last word, possibly empty, is the one to complete. Ids
+come from the server named on the line or in the environment.
 """
 
 import argparse
@@ -27,10 +26,10 @@ from nodestate.errors import NodestateError
 
 HIDDEN_COMMAND: Final = "__complete"
 ANSWER_S_MAX: Final = 1.0
-"""How long a server may take to name ids: somebody waits with a finger on the key."""
+"""Timeout for fetching ids; the user is waiting at the prompt."""
 
 FILES: Final = ":files"
-"""Printed alone: the shell is to offer names of files."""
+"""Tells the shell script to complete file names."""
 
 _KINDS: Final = {
     "node": "nodes",
@@ -42,7 +41,7 @@ _KINDS: Final = {
 _FILE_WORDS: Final = ("file", "dir", "path")
 _PLACE: Final = re.compile(r"<([^>]*)>")
 _PLAIN: Final = re.compile(r"[\w./@%+][\w./@%+-]*", re.ASCII)
-"""What no shell takes for anything but a word: ids of jobs are whatever people chose."""
+"""Ids that are safe to hand to a shell. Job ids can contain any character."""
 
 _BASH: Final = r"""
 _nodestate() {
@@ -85,7 +84,7 @@ SCRIPTS: Final = {"bash": _BASH, "zsh": _ZSH, "fish": _FISH}
 
 
 def joined(words: Sequence[str]) -> list[str]:
-    """Put together what bash takes apart at colons and equals signs."""
+    """Rejoin the words that bash splits at colons and equals signs."""
     whole: list[str] = []
     is_open = False
     for word in words:
@@ -99,7 +98,7 @@ def joined(words: Sequence[str]) -> list[str]:
 
 
 def next_words(commands: Mapping[str, Command], words: Sequence[str]) -> list[str]:
-    """Return how a line goes on that does not name a command yet."""
+    """Complete a command's name."""
     typed, current = list(words[:-1]), words[-1]
     offered: dict[str, str] = {}
     for name, each in commands.items():
@@ -108,14 +107,14 @@ def next_words(commands: Mapping[str, Command], words: Sequence[str]) -> list[st
             continue
         word = parts[len(typed)]
         is_whole = len(parts) == len(typed) + 1
-        # Of several commands below one word, none speaks for the others.
+        # A group of commands has no synopsis of its own.
         text = each.synopsis if is_whole else f"{' '.join(parts[: len(typed) + 1])} …"
         offered.setdefault(word, text)
     return _lines(offered.items(), current)
 
 
 def within(command: Command, words: Sequence[str], session: Session) -> list[str]:
-    """Return how the line of a command goes on; `words` are those behind its name."""
+    """Complete a flag or argument; `words` are those after the command's name."""
     flags = Flags(command.words, command.synopsis, command.example)
     command.declare(flags)
     typed, current = words[:-1], words[-1]
@@ -138,7 +137,6 @@ def within(command: Command, words: Sequence[str], session: Session) -> list[str
 
 
 def _values(wanted: str) -> list[str]:
-    """Return what a value may be, going by its name in the help."""
     if any(word in wanted for word in _FILE_WORDS):
         return [FILES]
     return wanted.strip("<>").split("|") if "|" in wanted else []
@@ -152,7 +150,7 @@ def _parsed(flags: Flags, typed: Sequence[str]) -> argparse.Namespace | None:
 
 
 async def _ids(session: Session, kind: str, begun: str) -> list[str]:
-    """Return the ids that begin like this; none if the server does not say so soon."""
+    """Return the ids with this prefix, or none on an error or timeout."""
     try:
         async with asyncio.timeout(ANSWER_S_MAX), session.client() as client:
             found = await client.search.by_prefix(begun, kind)
@@ -163,7 +161,7 @@ async def _ids(session: Session, kind: str, begun: str) -> list[str]:
 
 
 def _lines(offered: Iterable[tuple[str, str]], begun: str) -> list[str]:
-    """Return those words that go on as begun, each with what it means behind a tab."""
+    """Format the matching words as `word<TAB>description`."""
     return [
         f"{word}\t{text}" if text else word
         for word, text in offered

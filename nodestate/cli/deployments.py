@@ -23,16 +23,16 @@ from nodestate.wire.deployments import DeploymentProgress, DeploymentWritten
 from nodestate.wire.work import JobWritten
 
 LOOK_S: Final = 2.0
-"""The monitor's longest wait: what a deployment waits for can change without it."""
+"""Longest blocking query: the reason for a wait can change without a new index."""
 RETRY_S: Final = 1.0
 RETRIES_MAX: Final = 30
-"""Failed reads in a row after which the monitor gives up: an election takes fewer."""
+"""Consecutive failed reads before the monitor gives up; outlasts an election."""
 ROLLBACK_LOOKS_MAX: Final = 10
-"""Waits for the deployment of a rollback; a version without allocations gets none."""
+"""Polls for a rollback's deployment. A version without allocations never gets one."""
 
 _READING: Final = "Error retrieving deployment"
 
-# Showing
+# Output
 
 
 def _table(session: Session, deployments: Sequence[Deployment]) -> str:
@@ -169,7 +169,7 @@ async def _to_the_end(session: Session, client: Client, id_: str) -> Deployment:
 async def _next_progress(
     session: Session, client: Client, id_: str, index: int
 ) -> tuple[int, DeploymentProgress]:
-    """Wait for a change. A deployment outlives its leader, and so does the monitor."""
+    """Wait for a change, retrying through leader elections."""
     failure_count = 0
     while True:
         try:
@@ -269,7 +269,6 @@ async def _status(session: Session) -> int:
 
 
 def declare_promotion(flags: Flags) -> None:
-    """Declare the flags of the two commands that promote."""
     declare_monitor(flags)
     flags.texts("group", "promote only this group; may be given several times")
 
@@ -307,7 +306,7 @@ async def promote(session: Session, client: Client, deployment: Deployment) -> i
 def _is_all_said(
     session: Session, deployment: Deployment, done: str, written: DeploymentWritten
 ) -> bool:
-    """Say what was done; return whether the command ends here instead of following."""
+    """Print the result; return whether to exit instead of monitoring."""
     if session.wrote_json(written):
         return True
     session.console.output(f'Deployment "{_id(session, deployment)}" {done}')

@@ -27,7 +27,7 @@ from nodestate.wire.nodes import (
 )
 from nodestate.wire.work import Allocation
 
-# What a drain does, or would do: a table before it begins, and lines while it is on.
+# Output: the table of `-plan` and the progress lines.
 
 _DEFAULT: Final = "default"
 
@@ -35,7 +35,6 @@ _DEFAULT: Final = "default"
 async def show_plan(
     session: Session, client: Client, node: Node, spec: DrainSpec
 ) -> None:
-    """Show what a drain as asked for would do now; nothing is changed."""
     with failing("Error querying what a drain would do"):
         read = await client.nodes.drain_view(node.id, spec).answer()
     console = session.console
@@ -96,7 +95,7 @@ def _outlook(view: DrainShown) -> str:
 
 
 def reason(group: GroupShown) -> str:
-    """Return what those that wait wait for; empty if none does."""
+    """Explain why a group's allocations are waiting; "" if none is."""
     at_once = f"{group.max_parallel} moves" if group.max_parallel == 1 else ""
     at_once = at_once or f"{group.max_parallel} move"
     texts = {
@@ -113,10 +112,10 @@ def reason(group: GroupShown) -> str:
 
 
 def progress(view: DrainShown) -> dict[str, str]:
-    """Return a line for each group that is not done, by what it is called.
+    """Return a progress line for each unfinished group, keyed by its label.
 
-    Groups with allocations that are to be told to move are left out: they will be, in a
-    moment, and the line after that is the one to read.
+    Groups about to be marked for migration are skipped: their line would be outdated at
+    once.
     """
     lines = {}
     for group in view.groups or ():
@@ -134,16 +133,13 @@ def _progress_text(group: GroupShown) -> str:
 
 
 def _job(group: GroupShown) -> str:
-    """Return the job's id, and its namespace if that is not the usual one."""
+    """Return `job`, or `job@namespace` outside the default namespace."""
     if group.namespace in ("", _DEFAULT):
         return group.job_id
     return f"{group.job_id}@{group.namespace}"
 
 
-# The monitor of a drain: what becomes of the node, of its allocations, and why it takes.
-#
-# The lines that Nomad's monitor has are Nomad's. What is waited for, per job and group, is
-# from the server's view of the drain, and said whenever it changes.
+# The drain monitor prints Nomad's lines, plus what each group is waiting for.
 
 _SYSTEM: Final = "system"
 _STILL_THERE: Final = frozenset({"pending", "running"})
@@ -151,7 +147,6 @@ _GO_ZERO_TIME: Final = "0001-01-01 00:00:00 +0000 UTC"
 
 
 async def monitor_only(session: Session, client: Client, node: Node, index: int) -> int:
-    """Watch the drain that is under way, if there is one."""
     if node.drain_strategy is None:
         session.console.error("No drain strategy set")
         return 0
@@ -228,9 +223,9 @@ async def _watch_allocations(session: Session, client: Client, node_id: str) -> 
 async def _watch_progress(
     session: Session, client: Client, node_id: str, index: int
 ) -> None:
-    """Say what is waited for whenever that changes, until the drain is over.
+    """Print what the drain is waiting for whenever that changes.
 
-    A server that has no view of drains, as Nomad's have none, is asked once.
+    Ends silently on an error, because Nomad's servers lack this endpoint.
     """
     said: dict[str, str] = {}
     query = Query(index=max(index - 1, 0), stale=True)
@@ -287,7 +282,6 @@ def _strategy_text(strategy: DrainStrategy) -> str:
 
 
 def say(session: Session, text: str) -> None:
-    """Write a line of the monitor, with the time."""
     session.console.output(f"{session.now()}: {text}")
 
 
@@ -429,13 +423,13 @@ def _deadline_ns(session: Session) -> int:
 
 
 def _reason_given(session: Session) -> str:
-    """Return `-m`; a text that is too long for a reason is kept in the meta alone."""
+    """Return `-m`, unless it is too long for a reason; the drain's meta still has it."""
     text: str = session.args.m or ""
     return text if len(text) <= REASON_CHARACTERS_MAX else ""
 
 
 def _meta(session: Session, node: Node) -> dict[str, str]:
-    """Return what is kept with the drain; the end of one keeps what its start said."""
+    """Return the drain's metadata. Cancelling keeps the metadata of the start."""
     args = session.args
     meta: dict[str, str] = {}
     if args.disable and node.last_drain is not None:

@@ -62,7 +62,7 @@ from nodestate.planning.job_diff import (
 from nodestate.texts import decode_json
 from nodestate.wire.work import JobPlanned, JobWritten
 
-# `job init`: an example of a job, to begin with.
+# `job init`
 
 DEFAULT_FILE: Final = "example.json"
 _TYPES: Final = ", ".join(JobType)
@@ -110,7 +110,7 @@ def _init(session: Session) -> None:
     )
 
 
-# Job files: JSON as the API takes it, with `Job` around it or without.
+# Job files: the API's JSON, with or without the `Job` wrapper.
 
 NO_HCL: Final = (
     "job files in HCL are not read here; 'nomad job run -output' turns one into JSON"
@@ -119,11 +119,11 @@ _READING: Final = "Error getting job struct"
 _HCL: Final = re.compile(
     r"(?>\s|(?:#|//)[^\n]*|/\*.*?\*/)*+(?:job|variables?|locals)\b", re.DOTALL
 )
-"""How a job file in Nomad's own language begins, behind any comments."""
+"""Matches the start of an HCL job file, after any comments."""
 
 
 def read_job(session: Session, path: str) -> dict[str, Any]:
-    """Return the job in a file, or in what is piped in if the path is `-`."""
+    """Read a job file; `-` is standard input."""
     with failing(_READING):
         text = session.read_text(path)
         if _HCL.match(text):
@@ -140,7 +140,7 @@ def read_job(session: Session, path: str) -> dict[str, Any]:
 
 
 def client_for(session: Session, job: Mapping[str, Any]) -> Client:
-    """Return a client that asks for the job's own namespace and region, if it has any."""
+    """Return a client for the namespace and region that the job names, if any."""
     named = {
         name.lower(): job[name]
         for name in ("Namespace", "Region")
@@ -154,7 +154,7 @@ def _unusable(path: str, reason: str) -> CommandError:
     return CommandError(f"{_READING}: {path}: {reason}")
 
 
-# `job run` and `job eval`: have a job scheduled, and follow what comes of it.
+# `job run` and `job eval`
 
 _ENFORCING = "Enforcing job modify index"
 
@@ -214,7 +214,7 @@ async def _register(
         if _ENFORCING in error.text:
             raise CommandError(f"{error.text.strip()}\nJob not updated") from error
         if error.status == HTTPStatus.BAD_REQUEST:
-            # A list of faults, one a line, reads badly inside of brackets.
+            # Without the usual parentheses, which garble a multi-line list of errors.
             text = f"Error submitting job: {error.text.strip()}"
             raise CommandError(text) from error
         raise
@@ -250,7 +250,7 @@ async def _eval(session: Session) -> int:
         return await follow(session, client, written.eval_id)
 
 
-# `job status`: all jobs as a table, or one job with what has become of it.
+# `job status`
 
 FAILED_GROUPS_MAX: Final = 5
 """How many groups' failures are shown; the evaluation has the rest."""
@@ -400,7 +400,7 @@ def _newest_first(evaluations: Sequence[Evaluation]) -> list[Evaluation]:
 
 
 def _show_failure(session: Session, evaluations: Sequence[Evaluation]) -> None:
-    """Say what could not be placed, if that is still waited for."""
+    """Print the latest placement failures, if an evaluation is still blocked."""
     if not any(each.is_blocked for each in evaluations):
         return
     failed = [each for each in _newest_first(evaluations) if each.failed_tg_allocs]
@@ -417,7 +417,7 @@ def _show_failure(session: Session, evaluations: Sequence[Evaluation]) -> None:
         )
 
 
-# `job stop`: stop a job, and follow that.
+# `job stop`
 
 
 def _declare_stop(flags: Flags) -> None:
@@ -455,7 +455,7 @@ async def _stop(session: Session) -> int:
     return 0
 
 
-# What a new version of a job changes, as lines: `+` added, `-` gone, `+/-` changed.
+# Job diffs
 
 _MARKERS: Final = {
     DiffType.NONE: "",
@@ -467,7 +467,7 @@ _STEP: Final = "  "
 
 
 def diff_lines(diff: JobDiff, *, verbose: bool) -> Iterator[str]:
-    """Yield the changes of a job; with `verbose` what stays and what is new in full."""
+    """Yield a job's diff; `verbose` includes unchanged fields and new blocks in full."""
     yield f'{_MARKERS[diff.type]}Job: "{diff.id}"'
     if diff.type is DiffType.EDITED or verbose:
         yield from _inside(diff.fields, diff.objects, "", verbose=verbose)
@@ -485,7 +485,7 @@ def _group_lines(group: GroupDiff, *, verbose: bool) -> Iterator[str]:
 
 
 def updates_text(updates: Mapping[str, int]) -> str:
-    """Return how many allocations do what, behind a space; nothing if none does."""
+    """Return a suffix like ` (2 create, 1 ignore)`, or ""."""
     text = ", ".join(f"{count} {kind}" for kind, count in updates.items() if count)
     return f" ({text})" if text else ""
 
@@ -531,7 +531,7 @@ def _notes(annotations: Sequence[str] | None) -> str:
     return f" ({', '.join(annotations)})" if annotations else ""
 
 
-# `job plan` and `job validate`: what would become of a job file, without doing it.
+# `job plan` and `job validate`
 
 EXIT_CHANGES: Final = 1
 EXIT_PLAN_FAILED: Final = 255
@@ -631,7 +631,7 @@ def _rollout_lines(name: str, rollout: GroupRollout) -> Iterator[str]:
     arguments="<file>|-",
 )
 def _validate(session: Session) -> int:
-    """Judge a job file by the rules that the servers of this release have."""
+    """Validate offline, with the same rules as this release's servers."""
     sent = read_job(session, session.one_argument("file"))
     try:
         job, warnings = job_with_warnings(sent)
@@ -647,7 +647,7 @@ def _validate(session: Session) -> int:
     return EXIT_OK
 
 
-# `job history`, `job revert`, `job scale` and `job promote`: from one version to another.
+# `job history`, `job revert`, `job scale` and `job promote`
 
 
 def _declare_history(flags: Flags) -> None:

@@ -1,4 +1,4 @@
-"""From what a person typed to one node, job or other record."""
+"""Resolve a typed id prefix or name to one node, job or other record."""
 
 from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
@@ -17,11 +17,10 @@ from nodestate.wire.work import Allocation, JobStub
 
 T = TypeVar("T", Allocation, Evaluation, Deployment)
 
-# From what a person typed to one node.
+# Nodes
 
 
 def one_node_id(session: Session) -> str:
-    """Return the only argument; raises if there is none or more."""
     arguments = session.args.arguments
     if len(arguments) != 1:
         raise session.refuse("This command takes one argument: <node>")
@@ -29,7 +28,7 @@ def one_node_id(session: Session) -> str:
 
 
 async def named_node(session: Session, client: Client) -> str:
-    """Return what names the node: the argument, or with `-self` the agent's own node."""
+    """Return the argument, or with `-self` the id of the agent's own node."""
     arguments = session.args.arguments
     if session.args.self:
         return await _own_node_id(client)
@@ -60,7 +59,7 @@ async def find_node(
     verbose: bool = True,
     described_as: str = "prefix or id",
 ) -> Read[Node]:
-    """Return the one node whose id begins with `text`, or else is called so."""
+    """Find one node by id prefix or, failing that, by name."""
     if len(text) == 1:
         raise CommandError("Identifier must contain at least two characters.")
     matched, stubs = "Prefix", list[NodeStub]()
@@ -86,7 +85,7 @@ async def find_node(
 
 
 def searchable(text: str) -> str:
-    """Drop the last character where needed: a server looks up whole bytes of an id."""
+    """Drop an odd last digit: servers match id prefixes by whole bytes."""
     digits = len(text) - text.count("-")
     return text[:-1] if digits % 2 else text
 
@@ -139,11 +138,11 @@ def confirm(
     return 1
 
 
-# From what a person typed to one job.
+# Jobs
 
 
 async def find_job_id(client: Client, text: str, *, doing: str) -> str:
-    """Return the id of the one job that is called so, or whose id begins so."""
+    """Find one job by exact id or, failing that, by prefix."""
     text = text.strip()
     if not text:
         raise CommandError("The job's id is empty")
@@ -164,7 +163,6 @@ async def find_job_id(client: Client, text: str, *, doing: str) -> str:
 
 
 def job_table(stubs: Sequence[JobStub]) -> str:
-    """Return jobs as a table, by id."""
     rows = [["ID", "Type", "Priority", "Status", "Submit Date"]]
     rows += [
         [
@@ -180,7 +178,6 @@ def job_table(stubs: Sequence[JobStub]) -> str:
 
 
 def status_text(status: str, *, is_stopped: bool) -> str:
-    """Return what has become of a job, and whether that was wanted."""
     return f"{status} (stopped)" if is_stopped else status
 
 
@@ -199,7 +196,7 @@ def agrees(session: Session, named: str, job_id: str, *, doing: str) -> bool:
     return False
 
 
-# From the start of an id to one allocation, evaluation or deployment.
+# Allocations, evaluations and deployments
 
 
 async def find_by_id(

@@ -31,13 +31,10 @@ from nodestate.cli.session import (
 from nodestate.cli.terminal import Console, open_streams, wants_colour
 from nodestate.clock import SystemClock, SystemIdSource
 
-# Which commands there are, by the modules that have them.
-#
-# Only the module of the command that is wanted is loaded: all of them together would take
-# longer than most commands.
+# The command table. Importing every module would take longer than most commands run.
 
 WORDS_MAX: Final = 3
-"""Words that a command's name has at most."""
+"""Most words in a command's name."""
 
 MODULES: Final = {
     "agent": "agent",
@@ -59,11 +56,11 @@ MODULES: Final = {
     "completion": "completion",
     "version": "agent",
 }
-"""The module of each command, by the most words with which its name begins."""
+"""Command prefix to module; the longest prefix wins."""
 
 
 def find(arguments: Sequence[str]) -> tuple[Command | None, Sequence[str]]:
-    """Return the command that the first words name, if any, and the words behind it."""
+    """Return the command that the first words name, if any, and the remaining words."""
     beginnings = [" ".join(arguments[:length]) for length in range(WORDS_MAX, 0, -1)]
     module = next((MODULES[name] for name in beginnings if name in MODULES), None)
     if module is None:
@@ -91,24 +88,22 @@ def _commands(module: str) -> Mapping[str, Command]:
     return {each.words: each for each in declared if isinstance(each, Command)}
 
 
-# Loading modules without the work in it that no command and no server has a use for.
-#
-# To load what it is made of is most of what a command does, and of what a server does
-# before it serves. All this is for a process of our own: others may want what is left out.
+# Faster imports. These tricks change process-wide state, so only `main` and `agent` use
+# them, never library code.
 
 _AUTHORITIES: Final = "SSL_CERT_FILE"
 
 
 @contextlib.contextmanager
 def loading() -> Iterator[None]:
-    """Import modules in this context, and do nothing else in it."""
+    """Speed up imports. Do nothing but import inside this context."""
     with _no_garbage(), _no_authorities(), _no_module("rich"):
         yield
 
 
 @contextlib.contextmanager
 def _no_garbage() -> Iterator[None]:
-    """Look for none: what is loaded stays, and is not looked at later either."""
+    """Pause garbage collection, then freeze the imported objects."""
     gc.disable()
     try:
         yield
@@ -119,9 +114,9 @@ def _no_garbage() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _no_authorities() -> Iterator[None]:
-    """Have aiohttp read no CA for those who name none: `Session.client` names them.
+    """Keep aiohttp from loading the system's CAs, which doubles its import time.
 
-    It reads all of the system's when it is loaded, which takes as long as the rest of it.
+    `Session.client` passes its own TLS context.
     """
     before = os.environ.get(_AUTHORITIES)
     os.environ[_AUTHORITIES] = os.devnull
@@ -136,9 +131,10 @@ def _no_authorities() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _no_module(name: str) -> Iterator[None]:
-    """Have structlog do without: it wants rich for tracebacks that show variables.
+    """Hide an optional module from importers.
 
-    Ours never do, as there may be secrets in them.
+    structlog imports rich for tracebacks with local variables. We never print those,
+    because they may hold secrets.
     """
     if name in sys.modules:
         yield
@@ -150,16 +146,15 @@ def _no_module(name: str) -> Iterator[None]:
         del sys.modules[name]
 
 
-# Find the command, run it, and turn what it raises into text and an exit code.
+# Running a command
 
 EXIT_INTERRUPTED: Final = 130
 OVERVIEW_WIDTH: Final = 80
 _KEPT: Final = "\N{NO-BREAK SPACE}"
-"""Stands for the spaces at which no line is to end."""
+"""Placeholder for spaces at which `textwrap` must not break."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command of this process, and return its exit code."""
     arguments = list(sys.argv[1:] if argv is None else argv)
     open_streams()
     has_colour = sys.stdout.isatty() and wants_colour(os.environ, arguments)
@@ -179,7 +174,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         cause = _system_error(error)
         if cause is None:
             raise
-        # Keep the interpreter from complaining of what it cannot write, either.
+        # Otherwise the interpreter fails again when it flushes stdout at exit.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         if not isinstance(cause, BrokenPipeError):  # whose reader has seen enough
             session.console.error(f"Error: {cause}")
@@ -187,7 +182,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _system_error(error: Exception) -> OSError | None:
-    """Return what the system refused, if that is what ended one of several tasks."""
+    """Unwrap an `OSError` from nested exception groups."""
     while isinstance(error, ExceptionGroup):
         error = error.exceptions[0]
     return error if isinstance(error, OSError) else None
@@ -239,7 +234,7 @@ def execute(arguments: Sequence[str], session: Session) -> int:
 
 
 def _complete(arguments: Sequence[str], session: Session) -> int:
-    """Write what may stand in place of the last word, a line each."""
+    """Print the completions of the last word, one per line."""
     words = completion.joined(arguments)
     command, rest = find(words[:-1])
     if command is None:
@@ -252,7 +247,7 @@ def _complete(arguments: Sequence[str], session: Session) -> int:
 
 
 def _named_so_far(words: Sequence[str]) -> list[str]:
-    """Return the commands that begin with as many of the words as any does."""
+    """Return the commands that share the longest prefix with `words`."""
     for length in range(len(words), 0, -1):
         noun = " ".join(words[:length])
         listed = [name for name in all_commands() if name.startswith(f"{noun} ")]
@@ -262,7 +257,7 @@ def _named_so_far(words: Sequence[str]) -> list[str]:
 
 
 def _complaint(words: Sequence[str]) -> str:
-    """Say what is wrong with words that name no command."""
+    """Return the error message for an unknown command."""
     command, _ = find(words)
     if command is not None:
         return f"Flags go behind the command: nodestate {command.words} [options]"
@@ -273,7 +268,6 @@ def _complaint(words: Sequence[str]) -> str:
 
 
 def _described(names: Sequence[str]) -> str:
-    """Return a line for each command, with what it does."""
     width = max(map(len, names))
     commands = all_commands()
     return "Commands:\n" + "\n".join(
@@ -282,7 +276,7 @@ def _described(names: Sequence[str]) -> str:
 
 
 def _overview(names: Iterable[str]) -> str:
-    """Return all commands on one screen: a noun, and what can be done with it."""
+    """Return all commands on one screen, grouped by noun."""
     verbs: dict[str, list[str]] = {}
     for name in names:
         noun, _, verb = name.partition(" ")
@@ -322,7 +316,7 @@ def _without_command(arguments: Sequence[str], console: Console) -> int:
     if words and not listed[0].startswith(f"{' '.join(words)} "):
         console.error(_complaint(words))
         if len(listed) == len(commands):
-            # It would leave the screen above a list of all.
+            # The full list would scroll the error off the screen.
             console.error("For a list of all commands try 'nodestate help'")
             return EXIT_USAGE
         console.error("")

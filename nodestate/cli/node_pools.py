@@ -24,7 +24,7 @@ _FORM: Final = 'expected: node_pool "name" { description = "…" meta { key = "v
 
 
 def read_pool(session: Session, path: str) -> NodePool:
-    """Return the pool that a file describes, or what is piped in for `-`."""
+    """Read a pool file; `-` is standard input."""
     with failing("Failed to read file"):
         text = session.read_text(path, bytes_max=TEXT_BYTES_MAX)
     try:

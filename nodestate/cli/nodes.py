@@ -82,7 +82,7 @@ async def _status(session: Session) -> int:
 
 
 async def _watch_nodes(session: Session, client: Client) -> int:
-    # One node a page: the index is that of all of them.
+    # One node is enough: the index covers the whole table.
     waits = [next_index(partial(client.nodes.list, per_page=1))]
     if session.args.allocs:
         waits.append(next_index(client.allocations.list))
@@ -232,7 +232,7 @@ def _drain_text(node: Node) -> str:
 
 
 def _last_drain_text(drain: LastDrain) -> str:
-    """Return how it stands, since when, and the reasons that were given."""
+    """Return the status, its time, and any messages."""
     meta = drain.meta or {}
     reasons = [meta.get("message", ""), meta.get("cancel_message", "")]
     parts = [f"{drain.status} {point_in_time(drain.updated_at.ns)}", *reasons]
@@ -329,7 +329,7 @@ def _resource_table(node: Node, running: list[Allocation]) -> str:
     return columns([["CPU", "Memory", "Disk"], row])
 
 
-# `node register` and `node heartbeat`: what a node's agent does, by hand.
+# `node register` and `node heartbeat`: an agent's calls, made by hand.
 
 SECRET_ID_VARIABLE = "NODESTATE_SECRET_ID"  # noqa: S105  a name
 _REGISTERING = "Error registering node"
@@ -432,7 +432,7 @@ def _this_machine() -> dict[str, str]:
 
 
 def _complete(session: Session, node: dict[str, Any], secret_id: str) -> str:
-    """Give the node a secret if it has none; returns it only if it is a new one."""
+    """Set the node's secret; return it only if it was generated here."""
     if secret_id:
         node["SecretID"] = secret_id
     elif not node.get("SecretID"):

@@ -68,7 +68,7 @@ async def _members(session: Session) -> int:
 
 
 async def _leaders(client: Client, members: list[Member]) -> tuple[dict[str, str], str]:
-    """Return the leader's address of each region, and what could not be found out."""
+    """Return each region's leader address, and the errors of the lookups that failed."""
     regions = {each.tags.get("region", "") for each in members if each.status != _LEFT}
     leaders: dict[str, str] = {}
     complaints = []
@@ -117,7 +117,7 @@ def _json(members: list[Member], leaders: dict[str, str]) -> str:
     return as_json(msgspec.json.encode(shown))
 
 
-# `monitor`: what a server logs, as it logs it.
+# `monitor`
 
 
 def _declare_monitor(flags: Flags) -> None:
@@ -151,7 +151,7 @@ async def _monitor(session: Session) -> None:
                     session.console.output(line.decode(errors="replace"))
 
 
-# `system gc`: remove what is over now, and not in its time.
+# `system`
 
 
 @command(
@@ -179,7 +179,7 @@ async def _reconcile_summaries(session: Session) -> None:
     )
 
 
-# `operator autopilot`: how the servers do, and what is done about them by itself.
+# `operator autopilot`
 
 S = TypeVar("S", bound=msgspec.Struct)
 
@@ -240,7 +240,6 @@ def _declare_autopilot_set(flags: Flags) -> None:
     flags=_declare_autopilot_set,
 )
 async def _set_autopilot(session: Session) -> int:
-    """Change what the flags name; the rest stays, whoever else changes it just now."""
     async with session.client() as client:
         with failing("Error setting Autopilot configuration"):
             before = await client.operator.autopilot_configuration()
@@ -257,7 +256,6 @@ async def _set_autopilot(session: Session) -> int:
     shows_json=True,
 )
 async def _health(session: Session) -> int:
-    """Fail if a server is not well, so that a script can ask."""
     health = await session.asked(
         "Error querying Autopilot health", lambda client: client.operator.health()
     )
@@ -289,7 +287,7 @@ async def _health(session: Session) -> int:
 
 
 def with_flags(settings: S, session: Session) -> S:
-    """Return settings as they are, but for those that a flag names."""
+    """Return the settings with the given flags applied."""
     given = {
         name: value
         for name in asdict(settings)
@@ -299,7 +297,7 @@ def with_flags(settings: S, session: Session) -> S:
 
 
 def report_update(session: Session, *, is_done: bool) -> int:
-    """Say that settings are written, or that others have changed them since."""
+    """Report the result of a check-and-set."""
     if not is_done:
         raise CommandError(CHANGED_MEANWHILE)
     session.console.output("Configuration updated!")
@@ -317,7 +315,7 @@ def report_update(session: Session, *, is_done: bool) -> int:
     arguments="<data directory>",
 )
 def _journal(session: Session) -> None:
-    # Every command loads this module, and only here is a server's disk needed.
+    # Imported late: the module's other commands do not need the storage code.
     from nodestate.replication.inspection import FaultFound, read_entries  # noqa: PLC0415  above
     from nodestate.storage.disk import SystemDisk  # noqa: PLC0415  above
 
@@ -452,7 +450,7 @@ def _named_peer(session: Session) -> tuple[str, str]:
     return server_id, address
 
 
-# `operator scheduler`: how nodes are chosen, and whether the scheduler works at all.
+# `operator scheduler`
 
 
 @command(
@@ -500,7 +498,6 @@ def _declare_scheduler_set(flags: Flags) -> None:
     flags=_declare_scheduler_set,
 )
 async def _set_scheduler(session: Session) -> int:
-    """Change what the flags name; the rest stays, whoever else changes it just now."""
     check_index = session.args.check_index
     async with session.client() as client:
         with failing("Error setting scheduler configuration"):
@@ -534,7 +531,7 @@ async def _save(session: Session) -> None:
             await client.operator.save_snapshot(
                 _counted(session, write), stale=session.args.stale
             )
-    # A pipe may lead to where this would be read as the end of the state.
+    # With /dev/stdout as the target, this line would corrupt the snapshot.
     if path.is_file():
         session.console.output(f"State file written to {path}")
 
@@ -542,7 +539,7 @@ async def _save(session: Session) -> None:
 def _counted(
     session: Session, write: Callable[[bytes], int]
 ) -> Callable[[bytes], None]:
-    """Return the same, showing how much has come."""
+    """Wrap `write` to show the bytes received so far."""
     byte_count = 0
 
     def count(piece: bytes) -> None:
@@ -638,7 +635,6 @@ def _description(found: "SnapshotFile") -> dict[str, object]:
     arguments="<file>",
 )
 def _state(session: Session) -> None:
-    """Write each record as a line of JSON, which other tools can take apart."""
     records = _read(_one_file(session)).records()
     for count, (table, key, record) in enumerate(records, start=1):
         line = encode_json({"Table": table, "Key": key, "Record": record})
@@ -647,7 +643,7 @@ def _state(session: Session) -> None:
 
 
 def _read(path: Path) -> "SnapshotFile":
-    # Every command loads this module, and only here is a server's file format needed.
+    # Imported late: the module's other commands do not need the storage code.
     from nodestate.cli.snapshot_files import read_snapshot_file  # noqa: PLC0415  above
 
     try:
@@ -659,10 +655,9 @@ def _read(path: Path) -> "SnapshotFile":
 
 @contextlib.contextmanager
 def _writing(path: Path) -> Iterator[Callable[[bytes], int]]:
-    """Yield how to write to `path`; a file there is replaced, whole or not at all.
+    """Yield a write function for `path`; a regular file is replaced atomically.
 
-    A link stays, and what it leads to is written. So do pipes and devices, which nothing
-    may take the place of.
+    Symlinks are followed. Pipes and devices are written in place.
     """
     try:
         if _can_be_replaced(path):
@@ -676,7 +671,7 @@ def _writing(path: Path) -> Iterator[Callable[[bytes], int]]:
 
 
 def _can_be_replaced(path: Path) -> bool:
-    """Say whether there is a file or nothing; `OSError` if links lead in a circle."""
+    """Say whether `path` is a regular file or missing; `OSError` on a symlink loop."""
     try:
         return stat.S_ISREG(path.stat().st_mode)
     except FileNotFoundError:

@@ -1,4 +1,4 @@
-"""What every command has: its flags, whom to ask, what to watch, where to write."""
+"""What commands share: flag parsing, the `Session`, `@command`, and hints for errors."""
 
 import argparse
 import contextlib
@@ -23,11 +23,9 @@ from nodestate.errors import (
 from nodestate.model.encoding import encode_json
 from nodestate.texts import FILE_BYTES_MAX, read_text
 
-# Flags as Go takes them: one dash or two, `-flag value` or `-flag=value`.
-#
-# argparse keeps the flags, their types and the help. The arguments are put into its
-# strictest form first, because left alone it reads `-mesage=x` as `-m` with the value
-# `esage=x`, and has no `-switch=false`.
+# Go-style flags: one dash or two, `-flag value` or `-flag=value`. Arguments are
+# normalised before argparse sees them, because it reads `-mesage=x` as `-m esage=x` and
+# has no `-switch=false`.
 
 TRUE_WORDS: Final = frozenset({"1", "t", "T", "TRUE", "true", "True"})
 FALSE_WORDS: Final = frozenset({"0", "f", "F", "FALSE", "false", "False"})
@@ -36,11 +34,11 @@ _HELP: Final = frozenset({"h", "help"})
 
 
 class UsageError(Exception):
-    """The arguments cannot be used; the text says which and why."""
+    """Invalid command-line arguments."""
 
 
 class HelpWantedError(Exception):
-    """The arguments ask for help instead."""
+    """`-help` was given."""
 
 
 class _Parser(argparse.ArgumentParser):
@@ -73,7 +71,7 @@ class Flags:
 
     @contextlib.contextmanager
     def group(self, title: str) -> Iterator[None]:
-        """Show what is declared within it below the command's other flags."""
+        """List the flags declared inside this context under their own heading."""
         self._group = self._parser.add_argument_group(title)
         yield
         self._group = self._parser
@@ -101,7 +99,7 @@ class Flags:
         default: Any = None,
         kind: Callable[[str], Any] = str,
     ) -> None:
-        """Declare a flag with a value; a metavar like `<a|b>` has the words it takes."""
+        """Declare a flag with a value; a metavar like `<a|b>` lists its completions."""
         if default and isinstance(default, str | int | float):
             text = f"{text} (default {default})"
         self._valued[name] = metavar
@@ -132,27 +130,26 @@ class Flags:
         )
 
     def arguments(self, metavar: str) -> None:
-        """Take what is no flag, as a list called `arguments`."""
+        """Collect positional arguments in `args.arguments`."""
         self.places = metavar
         self._parser.usage = f"{self._parser.usage} {metavar}".rstrip()
         self._parser.add_argument("arguments", nargs="*", help=argparse.SUPPRESS)
 
     def help(self) -> str:
-        """Return the help text."""
         return self._parser.format_help().rstrip("\n")
 
     def described(self) -> list[tuple[str, str, str]]:
-        """Return each flag's name without dashes, what its value is, and its use."""
+        """Return name, metavar and help text of each flag."""
         return [
             (name, self._valued.get(name, ""), text)
             for name, text in self._texts.items()
         ]
 
     def value_wanted(self, arguments: Sequence[str]) -> str | None:
-        """Return what the value is called that has to come next, if one has to."""
+        """Return the last flag's metavar, if that flag still needs its value."""
         wanted: str | None = None
         for word in arguments:
-            # What follows a flag with a value is that, dashes or not.
+            # A flag's value may itself start with a dash.
             is_flag = wanted is None and word.startswith("-")
             name = word.removeprefix("-").removeprefix("-")
             wanted = self._valued.get(name) if is_flag else None
@@ -163,7 +160,7 @@ class Flags:
         return self._parser.parse_args(self._strict(arguments))
 
     def _strict(self, arguments: Sequence[str]) -> list[str]:
-        """Return the flags as `-name` or `-name=value`, then the rest behind `--`."""
+        """Normalise to `-name` or `-name=value`, then `--` and the positionals."""
         flags: list[str] = []
         rest: list[str] = []
         remaining = list(arguments)
@@ -202,7 +199,7 @@ class Flags:
         return [*flags, "--", *rest] if rest else flags
 
     def _which_way(self, remaining: list[str]) -> str:
-        """Take the next word if it is yes or no, and this command takes no arguments."""
+        """Consume a following true/false, unless it could be a positional."""
         if not self.places and remaining and remaining[0] in _BOOLEANS:
             return remaining.pop(0)
         return "true"
@@ -224,7 +221,7 @@ def _pair(text: str) -> tuple[str, str]:
     return key, value
 
 
-# What every command is handed: where to write, whom to ask, which server, what time.
+# Sessions and commands
 
 if TYPE_CHECKING:
     from nodestate.client import Client
@@ -235,20 +232,20 @@ EXIT_OK: Final = 0
 EXIT_FAILED: Final = 1
 EXIT_USAGE: Final = 2
 EXIT_UNKNOWN: Final = 3
-"""A write whose outcome nobody knows: it failed, or it did not."""
+"""A write may or may not have been applied."""
 
 
 STANDARD_INPUT: Final = "-"
-"""Stands for what is piped in, where a file could be named."""
+"""The file name that means standard input."""
 
 MORE_OF_ID: Final = "give more of the id; -verbose shows all of it"
-"""What to do when the start of an id is that of several."""
+"""The hint for an ambiguous id prefix."""
 
 
 class CommandError(Exception):
-    """A command cannot go on: the text for a person, and the exit code.
+    """Ends a command with a message and an exit code.
 
-    `hint` says what to do next, where the error that it comes from does not.
+    `hint` suggests a next step; without one, `advice` derives it from the cause.
     """
 
     def __init__(
@@ -270,25 +267,23 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
     args: argparse.Namespace = argparse.Namespace()
 
     def now(self) -> str:
-        """Return the time, as the lines of a monitor begin."""
+        """Return the timestamp that starts a monitor's line."""
         return point_in_time(self.clock.now_ns())
 
     def usage_hint(self) -> str:
-        """Say where help is to be found."""
         return f"For additional help try 'nodestate {self.command} -help'"
 
     def refuse(self, text: str) -> CommandError:
-        """Return the error for flags that do not go together."""
+        """Return an error for invalid usage, with a pointer to `-help`."""
         return CommandError(f"{text}\n{self.usage_hint()}")
 
     def one_argument(self, name: str) -> str:
-        """Return the only argument; raises if there is none or more."""
         if len(self.args.arguments) != 1:
             raise self.refuse(f"This command takes one argument: <{name}>")
         return str(self.args.arguments[0])
 
     def ask(self, question: str) -> str:
-        """Return what a person answers; without anybody there the command fails."""
+        """Prompt the user; fail the command if there is no input."""
         answer = self.console.ask(question)
         if answer is None:
             self.console.output("")
@@ -298,7 +293,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         return answer
 
     def read_text(self, path: str, *, bytes_max: int = FILE_BYTES_MAX) -> str:
-        """Return the text of a file, or for `-` what is piped in; `TextError` if bad."""
+        """Read a file, or standard input for `-`. Raises `TextError`."""
         if path == STANDARD_INPUT:
             return self.console.read_all(bytes_max=bytes_max)
         return read_text(Path(path), bytes_max=bytes_max)
@@ -306,7 +301,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
     def client(self) -> "Client":
         """Return a client for the servers that flags or environment name.
 
-        Each is asked once at most: a person would rather know than wait.
+        Each server is tried once, so that an interactive user sees errors quickly.
         """
         from nodestate import client  # noqa: PLC0415  large, and not every command asks
 
@@ -324,15 +319,15 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
             )
 
     async def asked(self, doing: str, ask: Callable[["Client"], Awaitable[T]]) -> T:
-        """Return a server's answer; an error begins with what was being done."""
+        """Make one request; `doing` is the prefix of its error message."""
         async with self.client() as client:
             with failing(doing):
                 return await ask(client)
 
     def wrote_json(self, answer: object) -> bool:
-        """Write an answer as JSON if that is wanted, and say whether it was."""
+        """With `-json`, print the answer and return true."""
         if self.args.json:
-            # What was read is shown as the server has sent it.
+            # Reads are printed as the server sent them.
             body = getattr(answer, "body", None) or encode_json(answer)
             self.console.output(as_json(body))
         return bool(self.args.json)
@@ -347,7 +342,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def _is_set(self, flag: str, variable: str) -> bool:
-        """Say so of a switch, whose variable is read as Go reads it."""
+        """Read a switch from its flag or its environment variable."""
         is_given = bool(getattr(self.args, flag, False))
         return is_given or self.setting("", variable) in TRUE_WORDS
 
@@ -365,11 +360,11 @@ Run = Callable[[Session], Coroutine[Any, Any, int | None] | int | None]
 
 
 class Command(msgspec.Struct, frozen=True, kw_only=True):
-    """A command: its words, what its help says, its flags, and what it does.
+    """A command's name, help, flags and function.
 
-    `arguments` is how the help calls what is no flag: nothing for a command that refuses
-    it, `None` for one that passes it over. `run` is a coroutine function, or a plain one
-    if it needs no loop; it returns an exit code, or nothing for `EXIT_OK`.
+    `arguments` names the positionals in the help: "" rejects any, `None` ignores them.
+    `run` is a plain or coroutine function that returns an exit code, or `None` for
+    `EXIT_OK`.
     """
 
     words: str
@@ -382,7 +377,6 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
     run: Run
 
     def declare(self, flags: Flags) -> None:
-        """Declare what the command takes."""
         if self.asks_server:
             declare_connection(flags)
         if self.shows_json:
@@ -402,7 +396,7 @@ def command(
     shows_json: bool = False,
     flags: Callable[[Flags], None] | None = None,
 ) -> Callable[[Run], Command]:
-    """Make a command of the function that runs it; its module has it under that name."""
+    """Turn the decorated function into a `Command`, which `main` discovers."""
 
     def made(run: Run) -> Command:
         return Command(
@@ -452,7 +446,7 @@ def declare_connection(flags: Flags) -> None:
 
 @contextlib.contextmanager
 def failing(doing: str) -> Iterator[None]:
-    """Turn what a server or a client complains of into the command's error."""
+    """Turn a `NodestateError` into a `CommandError` prefixed with `doing`."""
     try:
         yield
     except NodestateError as error:
@@ -462,11 +456,11 @@ def failing(doing: str) -> Iterator[None]:
 
 
 def as_json(body: bytes) -> str:
-    """Return JSON for a person: indented by four, as Nomad does."""
+    """Indent JSON by four spaces, as Nomad does."""
     return msgspec.json.format(body, indent=4).decode()
 
 
-# What to do next when a server did not do what it was asked for.
+# Hints printed below errors
 
 NO_SERVER: Final = "'nodestate agent -dev' starts a server here; -address or NODESTATE_ADDR names another"
 NOT_TRUSTED: Final = (
@@ -500,11 +494,11 @@ _LOOKING: Final = {
     "acl": "acl token list",
     "operator": "operator raft list-peers",
 }
-"""Of each noun with writes, the command that shows what became of one."""
+"""For each noun, the command that shows whether a write was applied."""
 
 
 def advice(error: BaseException | None, command: str) -> str:
-    """Return what whoever ran a command can do about an error; empty if that is plain."""
+    """Return a hint for an error, or "" if there is none."""
     match error:
         case UnreachableError():
             return _about_connection(str(error))

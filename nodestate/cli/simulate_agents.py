@@ -1,4 +1,4 @@
-"""`simulate-agents`: many nodes in one process, with work that is only pretended."""
+"""`simulate-agents`: many simulated nodes in one process."""
 
 import argparse
 import asyncio
@@ -31,9 +31,9 @@ from nodestate.portable import allow_open_files
 
 LINE_EVERY_NS: Final = 1 * NANOSECONDS
 LINE_EVERY_NS_ELSEWHERE: Final = 10 * NANOSECONDS
-"""How often a line is written where it goes into a file and not to a person."""
+"""The interval of status lines when the output is not a terminal."""
 PATIENCE_S: Final = 1.0
-"""How long nobody is told that the servers do not take the nodes."""
+"""Delay before registration errors are reported."""
 FILES_SPARE: Final = 128
 
 _DEFAULT: Final = Behaviour()
@@ -119,7 +119,7 @@ def _declare(flags: Flags) -> None:
     flags=_declare,
 )
 def _simulate(session: Session) -> int:
-    """Check what is asked for, and do it on the loop that servers run on."""
+    """Validate the flags, then run the fleet on uvloop."""
     _check(session)
     rpc = _rpc_links(session)
     fleet = AgentFleet(
@@ -162,7 +162,7 @@ async def _run(session: Session, fleet: AgentFleet) -> int:
 
 @contextlib.asynccontextmanager
 async def _meanwhile(*doings: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
-    """Do these as long as the context lasts."""
+    """Run coroutines in the background until the context exits."""
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(doing) for doing in doings]
         yield
@@ -171,7 +171,7 @@ async def _meanwhile(*doings: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
 
 
 async def _say_what_is_awaited(session: Session, fleet: AgentFleet) -> None:
-    """Say what keeps the nodes from being registered, once for each reason."""
+    """Print why registration is failing, once per reason."""
     said = ""
     while True:
         await session.clock.sleep(PATIENCE_S)
@@ -182,7 +182,7 @@ async def _say_what_is_awaited(session: Session, fleet: AgentFleet) -> None:
 
 
 async def _show(session: Session, fleet: AgentFleet) -> None:
-    """Write a line now and then; say once what the last error was."""
+    """Print a periodic status line, and the last error if it is new."""
     usual_ns = LINE_EVERY_NS if sys.stdout.isatty() else LINE_EVERY_NS_ELSEWHERE
     every_ns = session.args.every or usual_ns
     error_count = 0
@@ -210,7 +210,7 @@ async def _lose(session: Session, fleet: AgentFleet) -> None:
 
 
 async def _until_told_to_stop(for_ns: int | None) -> None:
-    """Return after that long, or at a signal; a second one is not waited for."""
+    """Wait for the duration or a signal. A second signal ends the process."""
     told = asyncio.Event()
     loop = asyncio.get_running_loop()
     signals = (signal.SIGINT, signal.SIGTERM)
@@ -230,7 +230,6 @@ async def _until_told_to_stop(for_ns: int | None) -> None:
 
 
 def _line(session: Session, counts: FleetCounts) -> None:
-    """Write how the fleet does."""
     allocations = ", ".join(
         f"{count} {status}"
         for status, count in counts.allocations.items()
@@ -252,11 +251,11 @@ def _say(session: Session, text: str) -> None:
     (console.error if session.args.json else console.output)(text)
 
 
-# What is asked for
+# From flags to a fleet
 
 
 def client_for_each_server(session: Session) -> list[Client]:
-    """Return a client for each server: an address may be a list of them."""
+    """Return one client for each of the comma-separated addresses."""
     text = session.setting("address", "ADDR", DEFAULT_ADDRESS)
     clients: list[Client] = []
     for address in _names(text) or (text,):
@@ -311,7 +310,6 @@ def _behaviour(session: Session) -> Behaviour:
 
 
 def _check(session: Session) -> None:
-    """Refuse what cannot be, before anything is sent."""
     args = session.args
     rates = (args.failure_rate, args.crash_rate)
     rules = (

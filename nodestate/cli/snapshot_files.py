@@ -1,6 +1,6 @@
-"""Snapshot files read without a server: every checksum, every record.
+"""Read snapshot files offline, verifying every checksum and record.
 
-What is read here can be restored: it is put together as a server would do it.
+This uses the server's loader, so a file that reads here can also be restored.
 """
 
 from collections import Counter
@@ -30,7 +30,7 @@ _NAME: Final = msgspec.msgpack.Decoder(str)
 
 
 class TableSummary(msgspec.Struct, frozen=True, rename=nomad_name):
-    """How many records of a table there are, and what they take before compression."""
+    """A table's record count and uncompressed size."""
 
     name: str
     count: int
@@ -38,7 +38,7 @@ class TableSummary(msgspec.Struct, frozen=True, rename=nomad_name):
 
 
 class SnapshotFile(msgspec.Struct, frozen=True, kw_only=True):
-    """A file that was read whole and found right."""
+    """A fully read and verified snapshot."""
 
     meta: SnapshotMeta
     byte_count: int
@@ -47,11 +47,10 @@ class SnapshotFile(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def name(self) -> str:
-        """Return what a server would call the file."""
         return snapshot_name(self.meta.index, self.meta.term)
 
     def members(self) -> tuple[MemberEntry, ...]:
-        """Return the members of the cluster that it is of, none if it does not say."""
+        """Return the cluster's members, if the snapshot records them."""
         if not self.meta.configuration:
             return ()
         return decode_image(self.meta.configuration).configuration.members
@@ -65,7 +64,7 @@ class SnapshotFile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def read_snapshot_file(path: Path) -> SnapshotFile:
-    """Read a file; `SnapshotError` and `OSError` say why that cannot be done."""
+    """Raise `SnapshotError` or `OSError` if the file is damaged or unreadable."""
     scanner, loader = SnapshotScanner(), StateLoader()
     bytes_by_table: Counter[str] = Counter()
     byte_count = piece_count = 0
@@ -75,7 +74,7 @@ def read_snapshot_file(path: Path) -> SnapshotFile:
             for payload in scanner.feed(data):
                 for piece in decode_frame(payload, bytes_max=OWN_FRAME_BYTES_MAX):
                     loader.feed(piece)
-                    # The first one is about the others.
+                    # The first piece is the header.
                     if piece_count > 0:
                         bytes_by_table[_table_of(piece)] += len(piece)
                     piece_count += 1

@@ -1,8 +1,7 @@
-"""The terminal, or the files in its place: colour, one line of progress, a live screen.
+"""Terminal output: colour, a progress line, a live screen, tables.
 
-All that a command writes goes through here, so that what stands below the rest (how far
-long work is) can be taken away before a line and put back after it. Colour, progress and
-the live screen are for terminals alone: files and pipes get plain lines.
+All output goes through `Console`, which escapes control characters and keeps the
+progress line at the bottom. Files and pipes get plain lines only.
 """
 
 import codecs
@@ -23,9 +22,9 @@ from nodestate.texts import decode_text
 
 BAR_WIDTH: Final = 24
 PIPED_ANSWER_S_MAX: Final = 5.0
-"""How long a program at the other end of a pipe has for an answer."""
+"""Timeout of a prompt when standard input is not a terminal."""
 COUNTS_APART: Final = 1000
-"""Lines between two looks at how many there are."""
+"""Lines between updates of the progress counter."""
 _BOLD: Final = "\x1b[1m"
 _PLAIN: Final = "\x1b[0m"
 _RED: Final = "\x1b[31m"
@@ -54,16 +53,16 @@ _COLOURS: Final = {
 _STATUS: Final = re.compile(
     rf"(?:(?<=  )|(?<= = ))({'|'.join(_COLOURS)})(?=  |$)", re.MULTILINE
 )
-"""A status that is all of a cell: words in texts and in JSON are left alone."""
+"""Matches a status only as a whole table cell, not inside prose or JSON."""
 _ESCAPE: Final = re.compile(r"(\x1b\[[0-9;]*m)")
 _UNUSUAL: Final = re.compile(r"[^\t\n\x20-\x7e]")
 _ESCAPING: Final = "nodestate.escaped"
 
 
 def open_streams() -> None:
-    """Make this process's streams take everything, closed ones and ASCII included.
+    """Reopen closed standard streams, and escape what stdout cannot encode.
 
-    Without this the next file or socket would get the number of a closed one.
+    Otherwise the next file or socket would get a closed stream's descriptor.
     """
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
@@ -80,13 +79,13 @@ def _escape_unencodable(error: UnicodeError) -> tuple[str, int]:
 
 
 def _escaped(text: str) -> str:
-    """Return characters as JSON, too, can have them."""
+    """Return the characters as JSON escapes."""
     units = text.encode("utf-16-be", "surrogatepass").hex()
     return re.sub("(....)", r"\\u\1", units)
 
 
 def _printable(text: str) -> str:
-    """Let nobody whose words are shown write to the terminal; JSON stays what it is."""
+    """Escape control characters in users' text; JSON keeps its meaning."""
     return _UNUSUAL.sub(
         lambda found: found[0] if found[0].isprintable() else _escaped(found[0]),
         text.replace("\r\n", "\n"),
@@ -94,7 +93,7 @@ def _printable(text: str) -> str:
 
 
 def wants_colour(environment: Mapping[str, str], arguments: Sequence[str]) -> bool:
-    """Say whether colour is welcome on a terminal; `NO_COLOR` as no-color.org has it."""
+    """Honour `NO_COLOR` (no-color.org), Nomad's variable and `-no-color`."""
     refusals = ("NO_COLOR", "NOMAD_CLI_NO_COLOR")
     is_refused = any(environment.get(name) for name in refusals)
     is_refused = is_refused or environment.get("TERM") == "dumb"
@@ -102,7 +101,7 @@ def wants_colour(environment: Mapping[str, str], arguments: Sequence[str]) -> bo
 
 
 class Console:
-    """Where a command writes, and what is typed."""
+    """A command's standard streams."""
 
     def __init__(
         self, out: TextIO, err: TextIO, source: TextIO, *, has_colour: bool = False
@@ -115,20 +114,18 @@ class Console:
 
     @property
     def is_live(self) -> bool:
-        """Say whether what is written can be drawn anew: a terminal that knows how."""
+        """Say whether the output is a terminal that can be redrawn."""
         return self._out.isatty() and os.environ.get("TERM", "") not in {"", "dumb"}
 
     def output(self, text: str) -> None:
-        """Write what was asked for."""
         text = _printable(text)
         self._above(self._out, _coloured(text) if self._has_colour else text)
 
     def error(self, text: str) -> None:
-        """Write what went wrong."""
         self._above(self._err, _printable(text))
 
     def check_reader(self) -> None:
-        """Raise `BrokenPipeError` if whoever read the output has gone."""
+        """Raise `BrokenPipeError` if the output pipe was closed."""
         with contextlib.suppress(io.UnsupportedOperation):
             poll = select.poll()
             poll.register(self._out.fileno(), 0)
@@ -141,7 +138,7 @@ class Console:
         self._above(self._out, f"\n{bold}")
 
     def ask(self, question: str) -> str | None:
-        """Return a line that a person typed; `None` if there is nobody to answer."""
+        """Prompt for a line; `None` at end of input or on timeout."""
         print(f"{question} ", file=self._out, end="", flush=True)
         if not self._is_answered():
             return None
@@ -149,7 +146,7 @@ class Console:
         return line.decode("utf-8", "replace").strip() if line else None
 
     def _is_answered(self) -> bool:
-        """Wait for a person as long as it takes, and not for a pipe that stays silent."""
+        """Wait for input: without limit on a terminal, briefly on a pipe."""
         with contextlib.suppress(io.UnsupportedOperation):
             if not self._source.isatty():
                 poll = select.poll()
@@ -158,20 +155,17 @@ class Console:
         return True
 
     def read_all(self, *, bytes_max: int) -> str:
-        """Return the text that is piped in; `TextError` if it cannot be used."""
+        """Read standard input as text. Raises `TextError`."""
         content = self._source.buffer.read(bytes_max + 1)
         return decode_text(content, "standard input", bytes_max=bytes_max)
 
     def progress(self, text: str) -> None:
-        """Show how far long work is, below all else, until the next time; "" for nothing.
-
-        It is shown on a terminal only, and is no part of the output.
-        """
+        """Set the progress line on stderr, if that is a terminal; "" clears it."""
         if self._err.isatty():
             self._draw_progress(text)
 
     def count(self, count: int, noun: str) -> None:
-        """Show how many lines of something have been written, where they go elsewhere."""
+        """Show a line counter while the output is redirected."""
         if count % COUNTS_APART == 0 and not self._out.isatty():
             self.progress(f"{count:,} {noun} …")
 
@@ -191,12 +185,12 @@ class Console:
             self._draw_progress(shown)
 
     def recorder(self) -> "Recorder":
-        """Return a console that keeps what is written, with colours for a live screen."""
+        """Return a buffering console, with colours if they will be shown live."""
         return Recorder(has_colour=self._has_colour and self.is_live)
 
     @contextlib.contextmanager
     def screen(self) -> Iterator["Screen"]:
-        """Lend the whole terminal; afterwards it is as it was."""
+        """Switch to the terminal's alternate screen for this context."""
         print(_OTHER_SCREEN, file=self._out, end="", flush=True)
         try:
             yield Screen(self._out)
@@ -205,25 +199,24 @@ class Console:
 
 
 class Recorder(Console):
-    """Keeps what is written."""
+    """A console that buffers its output."""
 
     def __init__(self, *, has_colour: bool) -> None:
         self._kept = io.StringIO()
         super().__init__(self._kept, self._kept, io.StringIO(), has_colour=has_colour)
 
     def text(self) -> str:
-        """Return all of it."""
         return self._kept.getvalue()
 
 
 class Screen:
-    """A terminal that is drawn as a whole, each time over what was there."""
+    """A full-screen view that is redrawn in place."""
 
     def __init__(self, out: TextIO) -> None:
         self._out = out
 
     def draw(self, lines: Sequence[str]) -> None:
-        """Show as much as fits, and how much does not."""
+        """Draw the lines that fit, and count the rest."""
         width, height = shutil.get_terminal_size()
         shown = [cut(line, width) for line in lines]
         if len(shown) > height:
@@ -234,7 +227,7 @@ class Screen:
 
 
 def cut(line: str, width: int) -> str:
-    """Return as much of a line as fits, without counting what sets its colours."""
+    """Truncate a line to `width`, not counting colour codes."""
     kept = []
     for piece in _ESCAPE.split(line):
         is_escape = piece.startswith("\x1b[")
@@ -254,7 +247,7 @@ def _coloured(text: str) -> str:
     return _STATUS.sub(lambda found: f"{_COLOURS[found[1]]}{found[1]}{_PLAIN}", text)
 
 
-# Text for people: columns, key and value, short ids, sizes and points in time.
+# Formatting: tables, ids, sizes and times
 
 NONE: Final = "<none>"
 SHORT_ID: Final = 8
@@ -299,12 +292,12 @@ def _width(text: str) -> int:
 
 
 def pairs(rows: Iterable[tuple[str, str]]) -> str:
-    """Write `key = value` lines with the equals signs below each other."""
+    """Format aligned `key = value` lines."""
     return columns(list(rows), glue=" = ")
 
 
 def _clean(cell: str) -> str:
-    """Let nobody who names a node write to the terminal of whoever lists it."""
+    """Replace control characters, so that a name cannot send terminal escapes."""
     text = "".join(
         letter if letter.isprintable() else "\N{REPLACEMENT CHARACTER}"
         for letter in cell
@@ -313,7 +306,6 @@ def _clean(cell: str) -> str:
 
 
 def short_id(text: str, *, verbose: bool) -> str:
-    """Return the first eight characters of an id, or all of it."""
     return text[: FULL_ID if verbose else SHORT_ID]
 
 
@@ -323,7 +315,7 @@ def yes_no(value: bool) -> str:
 
 
 def size(count: int) -> str:
-    """Write a number of bytes in binary units, with one digit below ten."""
+    """Format bytes in binary units, with one decimal below ten."""
     if count < 10:
         return f"{count} B"
     power = min((count.bit_length() - 1) // 10, len(_UNITS) - 1)
@@ -333,7 +325,7 @@ def size(count: int) -> str:
 
 
 def point_in_time(ns: int) -> str:
-    """Write a point in time in whole seconds of UTC, and nothing for none."""
+    """Format as RFC 3339 in whole UTC seconds; "" for the zero time."""
     if ns < NANOSECONDS:
         return ""
     return format_rfc3339(ns - ns % NANOSECONDS) or ""

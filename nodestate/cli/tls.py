@@ -1,7 +1,7 @@
-"""`tls`: make an authority, certificates and cluster keys, with no other tool.
+"""`tls`: create a CA, certificates and cluster keys.
 
-Files are written into the current directory, like those of Nomad's `nomad tls`; none is
-ever overwritten, and only their owner can read those with a key.
+As with `nomad tls`, files go into the current directory. None is overwritten, and key
+files are readable by their owner only.
 """
 
 import os
@@ -89,7 +89,7 @@ def _create_certificate(session: Session) -> None:
 
 
 def _subject(session: Session) -> tuple["Subject", str]:
-    """Return whom the certificate is for, and how its files are called."""
+    """Return the certificate's subject and the stem of its file names."""
     from nodestate import certificates  # noqa: PLC0415  only needed here, and large
 
     args = session.args
@@ -98,7 +98,7 @@ def _subject(session: Session) -> tuple["Subject", str]:
         raise CommandError(f"-region {args.region}: must have no dots in certificates")
     names = list(args.additional_dnsname)
     _expect_texts("-additional-dnsname", names)
-    # Whoever has such a name is that server to the others.
+    # Such a name would let the holder act as that server towards its peers.
     claimed = [name for name in names if name.endswith(PEER_DOMAIN)]
     if claimed:
         raise CommandError(f"-additional-dnsname {claimed[0]}: is what -server is for")
@@ -163,7 +163,7 @@ def _read(name: str) -> bytes:
 
 
 def _write_pair(session: Session, pair: "Pair", certificate: str, key: str) -> None:
-    """Write both files or none; neither may be there."""
+    """Write certificate and key, unless either file exists."""
     present = [name for name in (certificate, key) if Path(name).exists()]
     if present:
         raise CommandError(f"{present[0]} is there already, and is not overwritten")

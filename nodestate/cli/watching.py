@@ -1,8 +1,7 @@
-"""`-watch`: what a command shows, shown again whenever it has changed.
+"""`-watch`: repeat a command's output whenever it changes.
 
-On a terminal it takes the whole screen, and gives it back at the end. Elsewhere it is
-written once, and after that each line that is new, with the time in front. `-json` writes
-each new answer as a line.
+A terminal is redrawn in full. A file or pipe gets the output once, then each changed
+line with a timestamp. `-json` prints each new answer on one line.
 """
 
 import asyncio
@@ -17,22 +16,22 @@ from nodestate.client import Query, Reading
 from nodestate.errors import NodestateError, ResponseError
 
 DRAWS_APART_S: Final = 0.25
-"""A thousand changes in a second are four pictures."""
+"""Minimum interval between redraws."""
 LOOKS_APART_S: Final = 0.5
-"""How long it takes until a terminal that has another size is drawn anew."""
+"""Interval of redraws without a change, which pick up a resized terminal."""
 RETRY_S: Final = 1.0
 
 _AGE: Final = re.compile(r"\S+ ago")
 _TOO_MANY: Final = 429
 
 Wait = Callable[[int], Awaitable[int]]
-"""Waits until something is newer than an index, and returns the index that it has then."""
+"""Blocks until the index exceeds the given one, and returns the new index."""
 Show = Callable[[Session], Awaitable[object]]
 """Writes to the console of the session that it is given."""
 
 
 def next_index(read: Callable[[Query], Reading[Any]]) -> Wait:
-    """Return the wait for what a read reads."""
+    """Turn a read into a blocking wait for its next index."""
 
     async def wait(index: int) -> int:
         return (await read(Query(index=index, stale=True)).answer()).index
@@ -41,10 +40,9 @@ def next_index(read: Callable[[Query], Reading[Any]]) -> Wait:
 
 
 async def watch(session: Session, show: Show, waits: Sequence[Wait]) -> int:
-    """Show something anew whenever one of the waits ends, until an error ends it.
+    """Call `show` again whenever one of the waits returns; ends only by an error.
 
-    A server that gives no answer for a while is asked again: it may be starting, or have
-    no leader yet.
+    Temporary errors are retried: the server may be restarting or have no leader.
     """
     view = _View(session, show)
     try:
@@ -67,7 +65,7 @@ async def watch(session: Session, show: Show, waits: Sequence[Wait]) -> int:
 
 
 class _View:
-    """What is shown, and whether there is news of it."""
+    """The latest output, and whether it is outdated."""
 
     def __init__(self, session: Session, show: Show) -> None:
         self._session = session
@@ -78,7 +76,7 @@ class _View:
         self._trouble = ""
 
     async def follow(self, wait: Wait, index: int) -> None:
-        """Tell of news whenever a wait has ended with another index."""
+        """Mark the output outdated whenever the index changes."""
         while True:
             try:
                 newer = await wait(index)
@@ -89,18 +87,16 @@ class _View:
                 index = newer
                 self._news.set()
             else:
-                # A server that does not wait is not asked all the time.
+                # Avoid a busy loop if the server does not block.
                 await asyncio.sleep(LOOKS_APART_S)
 
     async def read(self) -> None:
-        """Read all of it."""
         recorder = self._session.console.recorder()
         await self._show(msgspec.structs.replace(self._session, console=recorder))
         self._text, self._as_of = recorder.text(), self._session.now()
         self._trouble = ""
 
     async def draw(self) -> None:
-        """Show it, and again after each change."""
         console = self._session.console
         if self._session.args.json:
             await self._write_json()
@@ -138,7 +134,7 @@ class _View:
             await self._next()
 
     async def _next(self) -> None:
-        """Return when there is something new, or a moment has passed."""
+        """Refresh the output after a change, or return after a short timeout."""
         self._session.console.check_reader()
         try:
             async with asyncio.timeout(LOOKS_APART_S):
@@ -154,7 +150,7 @@ class _View:
             self._news.set()
 
     async def _suffer(self, cause: object, error: Exception) -> None:
-        """Pause if it may pass, and else end."""
+        """Pause after a temporary error; raise a permanent one."""
         is_lasting = not isinstance(cause, NodestateError) or (
             isinstance(cause, ResponseError)
             and cause.status < 500
@@ -169,10 +165,9 @@ class _View:
 
 
 def news(before: str, after: str) -> list[str]:
-    """Return the lines that are new, and those of what is there no more.
+    """Return the new or changed lines, then the removed ones.
 
-    A line belongs to what its first word names. How wide its columns are and how old it
-    says that something is make no new line.
+    A line is identified by its first word. Column widths and ages are ignored.
     """
     known = {_gist(line) for line in before.splitlines()}
     new = [line for line in after.splitlines() if _gist(line) not in {*known, ""}]

@@ -33,11 +33,11 @@ from nodestate.model.evaluation import EVAL_COMPLETE, EVAL_FAILED, Evaluation, T
 from nodestate.model.text import format_duration
 from nodestate.wire.work import Allocation, AllocationResources
 
-# Allocations as tables, and why they could not be placed, for the commands that show them.
+# Allocation tables and placement failures, shared with other commands.
 
 
 def when(session: Session, ns: int) -> str:
-    """Return a point in time: how long ago, or with `-verbose` when."""
+    """Format a time as an age, or with `-verbose` as a timestamp."""
     if session.args.verbose:
         return point_in_time(ns)
     return age(ns, session.clock.now_ns())
@@ -80,7 +80,7 @@ def failure_lines(
 
 
 def metric_lines(metric: AllocMetric, *, indent: str = "") -> Iterator[str]:
-    """Yield why a search found no room, one reason a line."""
+    """Yield the reasons for a placement failure, one per line."""
     for reason in _reasons(metric):
         yield f"{indent}* {reason}"
 
@@ -106,7 +106,7 @@ def _reasons(metric: AllocMetric) -> Iterator[str]:
 
 
 def score_table(metric: AllocMetric, *, verbose: bool) -> str:
-    """Return how the best nodes were judged; empty if nobody says."""
+    """Return the scores of the best nodes, or "" if there are none."""
     scored = metric.score_meta_data or ()
     names = sorted({name for each in scored for name in each.scores})
     rows = [["Node", *names, "final score"]]
@@ -121,13 +121,13 @@ def score_table(metric: AllocMetric, *, verbose: bool) -> str:
     return columns(rows) if scored else ""
 
 
-# Following an evaluation to its end, as `job run` and others do, in Nomad's words.
+# The evaluation monitor, in Nomad's format.
 
 EXIT_NOT_PLACED: Final = 2
-"""The evaluation is over, and not everything that was wanted has a place."""
+"""The evaluation finished with placement failures."""
 
 FOLLOWED_MAX: Final = 32
-"""How many evaluations are followed, each from the one before."""
+"""Longest chain of evaluations to follow."""
 
 _FOLLOWING: Final = "Error reading evaluation"
 _ALLOCATIONS: Final = "Error reading allocations"
@@ -163,7 +163,7 @@ async def follow_evaluations(
         evaluation_id = evaluation.next_eval
         if not evaluation_id:
             return code, evaluation
-        # The rolling update of a system job takes as many as the cluster has nodes.
+        # Not counted: a system job's rolling update can take one per node.
         count += evaluation.triggered_by != Trigger.ROLLING_UPDATE
         wait = format_duration(evaluation.wait) if evaluation.wait else ""
         text = f'Monitoring next evaluation "{_shown(session, evaluation_id)}"'
@@ -200,7 +200,7 @@ def _report(
     evaluation: Evaluation,
     allocations: list[Allocation],
 ) -> _Known:
-    """Say what is new since the last look; return all that is known now."""
+    """Print what changed since `known`, and return the new state."""
     if not known.status:
         cause = f'job "{evaluation.job_id}"'
         if evaluation.node_id:
@@ -308,7 +308,7 @@ async def _list(session: Session, client: Client) -> None:
 
 
 def _table(session: Session, allocations: Sequence[Allocation]) -> str:
-    """Return allocations of whatever jobs."""
+    """Format allocations of several jobs, with a Job ID column."""
     if not allocations:
         return "No allocations placed"
     verbose = session.args.verbose
@@ -332,7 +332,6 @@ def _table(session: Session, allocations: Sequence[Allocation]) -> str:
 
 
 async def _find(session: Session, client: Client, named: str) -> Read[Allocation]:
-    """Return the one allocation whose id begins so."""
     found = await find_by_id(
         named,
         lambda prefix: client.allocations.list(prefix=prefix),
@@ -388,7 +387,7 @@ def _basics(session: Session, allocation: Allocation) -> list[tuple[str, str]]:
 
 
 def _movement(session: Session, allocation: Allocation) -> list[tuple[str, str]]:
-    """Return what it replaces, what replaces it, and how it stands in between."""
+    """Return the rows on deployment, migration and rescheduling."""
     verbose = session.args.verbose
     status, transition = allocation.deployment_status, allocation.desired_transition
     rows = []
@@ -505,7 +504,7 @@ async def _stop(session: Session) -> int:
     return 0
 
 
-# `eval status` and `eval list`: what a scheduler was asked, and what came of it.
+# `eval status` and `eval list`
 
 _READING_EVALUATION: Final = "Error querying evaluation"
 _LISTING_EVALUATIONS: Final = "Error querying evaluations"
@@ -556,7 +555,6 @@ async def _eval_status(session: Session) -> int:
 async def _find_evaluation(
     session: Session, client: Client, named: str
 ) -> Read[Evaluation]:
-    """Return the one evaluation whose id begins so."""
     found = await find_by_id(
         named,
         lambda prefix: client.evaluations.list(prefix=prefix),
@@ -596,7 +594,7 @@ def _evaluation_basics(
 
 
 def failures_text(evaluation: Evaluation) -> str:
-    """Say whether something had no place, once that is known."""
+    """Return the cell of the Placement Failures column."""
     if evaluation.is_blocked or not evaluation.is_terminal:
         return _IN_PROGRESS
     return yes_no(bool(evaluation.failed_tg_allocs))

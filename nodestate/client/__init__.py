@@ -7,16 +7,16 @@
     with SyncClient("http://10.0.0.1:4646") as client:
         print(client.status.leader())
 
-`nodes`, `work` and the others say what to ask; `transport.Calls` decides which server is
-asked, and whether again; `transport.Connections` sends a request once. The rules of asking
-again are in one pure function, `transport.judge`:
+`nodes`, `work` and their siblings build requests, `transport.Calls` chooses the server
+and retries, and `transport.Connections` makes one attempt. `transport.judge` has the
+retry rules:
 
-- a read may be asked again anywhere, at once;
-- a write that was refused for now, or was never sent, may be tried elsewhere;
-- a write of which nobody knows what became is asked again only under its idempotency key,
-  which makes of two requests one. What is still unknown in the end is said to be unknown.
+- a read may be retried on any server;
+- so may a write that was never sent, or was refused as temporarily impossible;
+- a write with an unknown outcome is retried only with its idempotency key. If that does
+  not settle it, `OutcomeUnknownError` is raised.
 
-Nothing here waits without a bound, follows a redirect, or knows a room of a server.
+The client bounds every wait, follows no redirect, and imports nothing of the server.
 """
 
 from nodestate.client.client import Client

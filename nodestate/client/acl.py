@@ -1,4 +1,4 @@
-"""ACLs: who may do what, and by which token."""
+"""ACL policies, tokens and roles."""
 
 from collections.abc import Sequence
 from typing import Unpack
@@ -22,7 +22,7 @@ from nodestate.wire.acl import PermissionsShown
 
 
 class Token(ACLToken, frozen=True, kw_only=True):
-    """A token as it is answered; lists are without the secret."""
+    """A token as servers return it. Lists omit the secret."""
 
     secret_id: str = ""
 
@@ -32,7 +32,7 @@ class Token(ACLToken, frozen=True, kw_only=True):
 
 
 class TokenSpec(msgspec.Struct, frozen=True, kw_only=True, rename=nomad_name):
-    """A token as it is to be; `expiration_ttl` is a duration as Go writes it."""
+    """A token to create or update; `expiration_ttl` is a duration such as `8h`."""
 
     name: str = ""
     type: str = ""
@@ -44,7 +44,7 @@ class TokenSpec(msgspec.Struct, frozen=True, kw_only=True, rename=nomad_name):
 
 
 class RoleSpec(msgspec.Struct, frozen=True, kw_only=True, rename=nomad_name):
-    """A role as it is to be."""
+    """A role to create or update."""
 
     name: str = ""
     description: str = ""
@@ -61,10 +61,10 @@ class Acl(Part):
     """The policies, tokens and roles of a cluster."""
 
     async def bootstrap(self, secret: str = "") -> Token:
-        """Make the first management token, of which the secret may be chosen.
+        """Create the first management token, optionally with a given secret.
 
-        Only with a chosen secret can it be asked for twice: else whoever asks under the
-        same key would be handed the token.
+        Retried only with a given secret. Otherwise anyone who knew the idempotency key
+        could fetch the token.
         """
         body = {"BootstrapSecret": secret} if secret else {}
         repeat = Repeat.KEYED if secret else Repeat.NEVER
@@ -74,7 +74,7 @@ class Acl(Part):
     # Policies
 
     def policies(self, query: Query = NOW, *, prefix: str = "") -> Reading[Policies]:
-        """List the policies that one may see, without their rules."""
+        """List the policies visible to this token, without their rules."""
         path = path_of("acl", "policies")
         return self._calls.read(path, Policies, query, written_out(prefix=prefix))
 
@@ -90,13 +90,13 @@ class Acl(Part):
         description: str = "",
         idempotency_key: str = "",
     ) -> None:
-        """Write a policy, or replace it."""
+        """Create or replace a policy."""
         body = {"Name": name, "Description": description, "Rules": rules}
         path = path_of("acl", "policy", name)
         await self._calls.change(path, body, key=idempotency_key)
 
     async def delete_policy(self, name: str, *, idempotency_key: str = "") -> None:
-        """Remove a policy, if it is there."""
+        """Delete a policy, if it exists."""
         await self._delete("policy", name, idempotency_key)
 
     # Tokens
@@ -123,14 +123,14 @@ class Acl(Part):
     async def create_token(
         self, spec: TokenSpec, *, idempotency_key: str = ""
     ) -> Token:
-        """Make a token."""
+        """Create a token."""
         path = path_of("acl", "token")
         return await self._calls.write(path, spec, Token, idempotency_key)
 
     async def update_token(
         self, spec: TokenSpec, *, idempotency_key: str = ""
     ) -> Token:
-        """Make of the token with this accessor what the spec says."""
+        """Update the token named by `spec.accessor_id`."""
         path = path_of("acl", "token", spec.accessor_id)
         return await self._calls.write(path, spec, Token, idempotency_key)
 
@@ -143,7 +143,7 @@ class Acl(Part):
     # Roles
 
     def roles(self, query: Query = NOW, *, prefix: str = "") -> Reading[Roles]:
-        """List the roles that one may see."""
+        """List the roles visible to this token."""
         path = path_of("acl", "roles")
         return self._calls.read(path, Roles, query, written_out(prefix=prefix))
 
@@ -158,19 +158,19 @@ class Acl(Part):
     async def create_role(
         self, spec: RoleSpec, *, idempotency_key: str = ""
     ) -> ACLRole:
-        """Make a role."""
+        """Create a role."""
         path = path_of("acl", "role")
         return await self._calls.write(path, spec, ACLRole, idempotency_key)
 
     async def update_role(
         self, spec: RoleSpec, *, idempotency_key: str = ""
     ) -> ACLRole:
-        """Make of the role with this id what the spec says."""
+        """Update the role named by `spec.id`."""
         path = path_of("acl", "role", spec.id)
         return await self._calls.write(path, spec, ACLRole, idempotency_key)
 
     async def delete_role(self, role_id: str, *, idempotency_key: str = "") -> None:
-        """Remove a role; tokens that have it keep a link to nothing."""
+        """Delete a role; tokens keep a dangling link to it."""
         await self._delete("role", role_id, idempotency_key)
 
     async def _delete(self, noun: str, name: str, key: str) -> None:

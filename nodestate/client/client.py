@@ -40,15 +40,15 @@ class Client:
         tls: ssl.SSLContext | None = None,
         tls_server_name: str = "",
     ) -> None:
-        """Take addresses as `http://host:port`, in a sequence or with commas between.
+        """Take `http://host:port` addresses, as a sequence or comma-separated.
 
-        The first one is asked for as long as it answers. `ConfigError` if one is none.
-        With `https` a server is checked by `tls`, or else by the system's authorities,
-        and must be `tls_server_name` where that is not the address's host.
+        The first is used until it fails; an invalid one raises `ConfigError`. HTTPS
+        servers are verified with `tls`, by default against the system's CAs.
+        `tls_server_name` overrides the expected host name.
         """
         headers = {"Accept-Encoding": "gzip" if accept_gzip else "identity"}
         if not token.isprintable():
-            # As of a file that was read with its last line end.
+            # Typically a token read from a file with its trailing newline.
             raise ConfigError("token: has a line end or another control character")
         if token:
             headers["X-Nomad-Token"] = token
@@ -83,7 +83,6 @@ class Client:
         self.status = Status(calls)
 
     async def __aenter__(self) -> Self:
-        """Open the connection pool; nothing is sent yet."""
         self._connections.open()
         return self
 
@@ -93,11 +92,10 @@ class Client:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Close all connections."""
         await self._connections.close()
 
     def allow_connections(self, count: int) -> None:
-        """Have room for at least so many; only before the client is opened."""
+        """Raise the connection limit to `count`. Call before opening the client."""
         self._connections.limit = max(self._connections.limit, count)
 
 

@@ -123,7 +123,7 @@ class Deployments(Part):
 
 
 class PolicyListOptions(DeploymentListOptions, total=False):
-    """Which scaling policies to list: those of a job, or whose type begins so."""
+    """Selects scaling policies by job, or by a prefix of their type."""
 
     job: str
     type: str

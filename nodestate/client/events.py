@@ -1,4 +1,4 @@
-"""What happens in a cluster, as it happens, whichever server is there to tell it."""
+"""The event stream, resumed across server failures."""
 
 from collections.abc import AsyncGenerator
 from typing import Any, Final, Self, TypeVar
@@ -19,7 +19,7 @@ from nodestate.model.encoding import from_json_value
 from nodestate.wire.events import EventsStreamed
 
 SILENCE_S_MAX: Final = 75.0
-"""A server says something every 30 seconds."""
+"""Servers send a heartbeat every 30 seconds."""
 LINE_BYTES_MAX: Final = 256 << 20
 _STREAM: Final = path_of("event", "stream")
 
@@ -30,17 +30,17 @@ class Events(Part):
     """The event stream of a cluster."""
 
     async def last_index(self) -> int:
-        """Return how far the log is: what happens from now on comes after that."""
+        """Return the current log index; all future events have a higher one."""
         request = Request(method="HEAD", path=_STREAM, repeat=Repeat.HARMLESS)
         return (await self._calls.send(request)).index()
 
     def stream(
         self, *topics: str, index: int = 0, namespace: str = "", details: bool = False
     ) -> "EventStream":
-        """Yield what happens from an entry on, for 0 from the oldest that is kept.
+        """Yield events from `index` on; 0 starts at the oldest one kept.
 
-        A topic is `Node`, or `Node:` and a key; without any, everything is sent. With
-        `details` each entry says when, who and why, and a node's event its previous state.
+        A topic is `Node` or `Node:<key>`; no topic means all. `details` adds time,
+        caller and reason to each entry, and the previous state to node events.
         """
         return EventStream(
             self._calls, topics, index=index, namespace=namespace, details=details
@@ -48,10 +48,9 @@ class Events(Part):
 
 
 class EventStream:
-    """Yields each entry once, in order, across servers that come and go.
+    """Yields each entry once and in order, failing over between servers.
 
-    An error ends a loop over it and not the stream: a second loop goes on where the first
-    one ended, and so it does after a cancelled one.
+    After an error or cancellation, iterating again resumes at the same position.
     """
 
     def __init__(
@@ -70,15 +69,13 @@ class EventStream:
 
     @property
     def next_index(self) -> int:
-        """Return where it goes on."""
+        """Return the index at which the stream resumes."""
         return self._place.next_index
 
     def __aiter__(self) -> Self:
-        """Return itself."""
         return self
 
     async def __anext__(self) -> EventsStreamed:
-        """Return what happened next, once something has."""
         if self._following is None:
             self._following = self._place.follow()
         try:
@@ -88,17 +85,17 @@ class EventStream:
             raise
 
     async def close(self) -> None:
-        """Let go of the connection; the stream can be gone on with all the same."""
+        """Close the connection; iterating again reconnects."""
         following, self._following = self._following, None
         if following is not None:
             await following.aclose()
 
 
 class _Place:
-    """Where a stream is, and the way on from there.
+    """A stream's position, and the generator that reads on from it.
 
-    It does not know the stream: who breaks off a loop over one has nobody left who knows
-    it, and so its connection is closed at once.
+    Separate from `EventStream` to avoid a reference cycle: breaking out of a loop frees
+    the stream, which closes its connection at once.
     """
 
     def __init__(self, calls: Calls, parameters: dict[str, Any], index: int) -> None:
@@ -108,7 +105,7 @@ class _Place:
         self._gap_count = 0
 
     async def follow(self) -> AsyncGenerator[EventsStreamed, None]:
-        """Go from server to server; what breaks off is gone on with elsewhere."""
+        """Yield entries, moving to the next server when a connection ends."""
         while True:
             has_begun = False
             try:
@@ -123,7 +120,7 @@ class _Place:
                 raise UnreachableError("an event stream ended before it began")
 
     async def _ask_one(self) -> AsyncGenerator[EventsStreamed | None, None]:
-        """Yield what one server says, `None` for what need not be passed on."""
+        """Yield one server's entries, and `None` for lines to skip."""
         request = Request(
             method="GET",
             path=_STREAM,
@@ -146,7 +143,7 @@ class _Place:
             self._calls.move_on(address)
 
     def _may_be_elsewhere(self) -> bool:
-        """Say whether there is a server that was not asked yet for what is missing."""
+        """Count a gap; say whether an untried server might have the entries."""
         self._gap_count += 1
         return self._gap_count < len(self._calls.addresses)
 

@@ -24,8 +24,6 @@ from nodestate.wire.nodes import (
 )
 from nodestate.wire.work import Allocation, AllocationsReported
 
-# Nodes, as their operators see them.
-
 Stubs = list[NodeStub]
 Allocations = list[Allocation]
 Entries = list[dict[str, Any]]
@@ -90,7 +88,7 @@ class Nodes(Part):
     def drain_view(
         self, node_id: str, spec: DrainSpec | None = None, query: Query = NOW
     ) -> Reading[DrainShown]:
-        """Read how a node's drain does, or what one as `spec` would do now."""
+        """Read a drain's progress, or preview a drain with `spec`."""
         options = {}
         if spec is not None:
             options["deadline"] = f"{spec.deadline}ns"
@@ -114,7 +112,7 @@ class Nodes(Part):
         return await self._calls.write(path, body, NodeWritten, idempotency_key)
 
     async def evaluate(self, node_id: str, *, idempotency_key: str = "") -> NodeWritten:
-        """Have whatever concerns a node looked at again."""
+        """Create evaluations for the jobs that concern a node."""
         path = path_of("node", node_id, "evaluate")
         return await self._calls.write(path, {}, NodeWritten, idempotency_key)
 
@@ -127,18 +125,18 @@ class Nodes(Part):
         return await self._calls.write(path, body, NodeWritten, idempotency_key)
 
 
-# What the agent of a node says and asks, with its node's SecretID.
+# Agents' calls, authenticated by the node's SecretID.
 
 T = TypeVar("T")
 
 
 class Agents(Part):
-    """The side of the API that agents are on."""
+    """The calls that a node's agent makes."""
 
     async def register(
         self, node: Mapping[str, object], *, idempotency_key: str = ""
     ) -> NodeWritten:
-        """Register a node: its record as JSON has it, with its `SecretID`."""
+        """Register a node from its JSON record, which includes its `SecretID`."""
         body = {"Node": node}
         return await self._say(path_of("nodes"), body, NodeWritten, idempotency_key)
 
@@ -152,7 +150,7 @@ class Agents(Part):
     async def heartbeat(
         self, node_id: str, secret_id: str, status: str = ""
     ) -> NodeWritten:
-        """Say that a node lives, and in which status if that changes."""
+        """Send a heartbeat, optionally with a new status."""
         body = written_out(SecretID=secret_id, Status=status)
         path = path_of("node", node_id, "heartbeat")
         return await self._calls.question(path, body, NodeWritten)
@@ -165,7 +163,7 @@ class Agents(Part):
         *,
         idempotency_key: str = "",
     ) -> NodeWritten:
-        """Add lines to a node's history."""
+        """Add node events."""
         body = {"SecretID": secret_id, "NodeEvents": events}
         path = path_of("node", node_id, "events")
         return await self._calls.write(path, body, NodeWritten, idempotency_key)
@@ -173,9 +171,9 @@ class Agents(Part):
     def allocations(
         self, node_id: str, secret_id: str, kind: type[T], query: Query = NOW
     ) -> Reading[list[T]]:
-        """Read the allocations of a node in full, each one as a `kind`.
+        """Read a node's full allocations, each decoded as `kind`.
 
-        They are sent as they are: a node's few are read by one, and often.
+        Not compressed: the answer is small, frequent, and has only one reader.
         """
         path = path_of("node", node_id, "allocations")
         headers = {"X-Nomad-Token": secret_id, "Accept-Encoding": "identity"}
@@ -189,15 +187,15 @@ class Agents(Part):
         *,
         idempotency_key: str = "",
     ) -> AllocationsReported:
-        """Say how the allocations of a node do."""
+        """Report the status of a node's allocations."""
         body = {"SecretID": secret_id, "Alloc": allocations}
         path = path_of("node", node_id, "allocations")
         return await self._say(path, body, AllocationsReported, idempotency_key)
 
     async def _say(self, path: str, body: object, kind: type[T], key: str) -> T:
-        """Say how something is, which may be said twice.
+        """Send a write that is safe to repeat, by default without a key.
 
-        So it needs no key; many agents would make those of others be forgotten.
+        Keys from a large fleet would evict those of other clients on the servers.
         """
         repeat = Repeat.KEYED if key else Repeat.HARMLESS
         return (await self._calls.change(path, body, repeat=repeat, key=key)).decoded(

@@ -1,4 +1,4 @@
-"""The servers as their operators see them, and search."""
+"""Operator and status endpoints, search, namespaces and node pools."""
 
 import base64
 import hashlib
@@ -38,11 +38,11 @@ from nodestate.wire.operator import (
 )
 from nodestate.wire.work import JobStub, Namespace
 
-# The servers as their operators see them: members, leadership, health, snapshots.
+# Operator
 
 UNHEALTHY: Final = 429
 STREAM_IDLE_S: Final = 120.0
-"""How long a snapshot may be under way without a byte; making one takes a while."""
+"""Longest silence during a download; the server may first have to take the snapshot."""
 RESTORE_S_MAX: Final = 3600.0
 _PEER: Final = path_of("operator", "raft", "peer")
 _AUTOPILOT: Final = path_of("operator", "autopilot", "configuration")
@@ -69,7 +69,7 @@ class _SchedulerShown(Record, frozen=True, kw_only=True):
 
 
 class SnapshotSent(msgspec.Struct, frozen=True, kw_only=True):
-    """What a server sent: up to which entry, how much, and its SHA-256 in hex."""
+    """A downloaded snapshot's index, size and hex SHA-256."""
 
     index: int
     byte_count: int
@@ -77,15 +77,15 @@ class SnapshotSent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Operator(Part):
-    """What is done with servers, and with the whole of what they keep."""
+    """Membership, cluster settings, garbage collection and snapshots."""
 
     def raft_configuration(self, *, stale: bool = False) -> Reading[RaftConfiguration]:
-        """Return the members; with `stale` as the server knows them, leader or not."""
+        """Return the members; `stale` works without a leader."""
         path = path_of("operator", "raft", "configuration")
         return self._calls.read(path, RaftConfiguration, Query(stale=stale))
 
     async def add_peer(self, server_id: str, *, address: str, http: str) -> int:
-        """Add a server without a vote, or change its addresses; return the index."""
+        """Add a server as a learner, or change its addresses; return the index."""
         reply = await self._calls.change(
             _PEER,
             parameters=written_out(id=server_id, address=address, http=http),
@@ -94,10 +94,10 @@ class Operator(Part):
         return reply.decoded(PeerAdded).index
 
     async def remove_peer(self, *, server_id: str = "", address: str = "") -> None:
-        """Remove a server from the cluster, named by either.
+        """Remove a server, by id or address.
 
-        aiohttp sends a DELETE once more if the connection breaks. That removes nothing
-        else, but the server may say then that there is no such peer: it is gone.
+        aiohttp repeats a DELETE if the connection breaks, so a successful removal can
+        end in an error that there is no such peer.
         """
         parameters = written_out(id=server_id, address=address)
         await self._calls.change(
@@ -107,7 +107,7 @@ class Operator(Part):
     async def transfer_leadership(
         self, *, server_id: str = "", address: str = ""
     ) -> LeadershipTransferred:
-        """Hand leadership to a voter, named by either; to whom fits best for neither."""
+        """Transfer leadership to a voter, by default the most up-to-date one."""
         reply = await self._calls.change(
             path_of("operator", "raft", "transfer-leadership"),
             parameters=written_out(id=server_id, address=address),
@@ -116,7 +116,7 @@ class Operator(Part):
         return reply.decoded(LeadershipTransferred)
 
     def autopilot_configuration(self) -> Reading[AutopilotConfiguration]:
-        """Return what the cluster does about its servers by itself."""
+        """Return the autopilot settings."""
         return self._calls.read(_AUTOPILOT, AutopilotConfiguration)
 
     async def set_autopilot_configuration(
@@ -126,18 +126,18 @@ class Operator(Part):
         return await self._write_settings(_AUTOPILOT, configuration, bool, cas)
 
     async def health(self) -> ClusterHealth:
-        """Return how the servers do; a bad health is an answer, not an error."""
+        """Return the servers' health; an unhealthy cluster raises no error."""
         reply = await self._calls.ask(
             path_of("operator", "autopilot", "health"),
             answers=frozenset({200, UNHEALTHY}),
         )
         if not reply.body.startswith(b"{"):
-            # Too many requests at once, which is said in plain text.
+            # A 429 in plain text comes from a request limit.
             raise reply.error()
         return reply.decoded(ClusterHealth)
 
     async def scheduler_configuration(self) -> SchedulerConfiguration:
-        """Return how the scheduler is set."""
+        """Return the scheduler's settings."""
         reply = await self._calls.ask(_SCHEDULER)
         return reply.decoded(_SchedulerShown).scheduler_config
 
@@ -163,22 +163,22 @@ class Operator(Part):
         return reply.decoded(kind)
 
     async def collect_garbage(self) -> None:
-        """Remove what is over, however old it is."""
+        """Run garbage collection now, ignoring the age thresholds."""
         path = path_of("system", "gc")
         await self._calls.change(path, method="PUT", repeat=Repeat.HARMLESS)
 
     async def reconcile_summaries(self) -> None:
-        """Ask for what is always done already."""
+        """Do nothing, as job summaries are always current; kept for compatibility."""
         path = path_of("system", "reconcile", "summaries")
         await self._calls.change(path, method="PUT", repeat=Repeat.HARMLESS)
 
     async def save_snapshot(
         self, write: Callable[[bytes], object], *, stale: bool = False
     ) -> SnapshotSent:
-        """Hand a snapshot to `write` as it arrives; return what it was.
+        """Download a snapshot, passing each chunk to `write`.
 
-        `ResponseError` if it is not what the server's digest says: what was written is
-        to be thrown away then, as after any other error.
+        Raises `ResponseError` on a digest mismatch. After any error, discard what was
+        written.
         """
         request = Request(
             method="GET",
@@ -208,10 +208,10 @@ class Operator(Part):
     async def restore_snapshot(
         self, path: Path, *, force: bool = False, idempotency_key: str = ""
     ) -> int:
-        """Put a snapshot in place of all that there is; return the index of that.
+        """Replace the cluster's state with a snapshot; return the restore's index.
 
-        With `force` a restore that was begun by another and not ended is given up. The
-        file is read twice, once for its digest; `OSError` if it cannot be.
+        `force` abandons another unfinished restore. The file is read twice, first for
+        its digest; `OSError` if that fails.
         """
         with path.open("rb") as file:
             sha256 = hashlib.file_digest(file, "sha256").digest()
@@ -230,17 +230,17 @@ def _digest_header(sha256: bytes) -> str:
     return f"sha-256={base64.b64encode(sha256).decode()}"
 
 
-# What any server can say about itself and the others.
+# Status
 
 Texts = list[str]
 _HEALTH_ANSWERS: Final = frozenset({200, 500})
 
 SILENCE_S_MAX: Final = 15.0
-"""A server that is watched says something every second."""
+"""The log stream sends a heartbeat every second."""
 
 
 class Status(Part):
-    """The servers of a cluster, and the one that is asked."""
+    """Leader, members, health, logs and metrics."""
 
     def leader(self, region: str = "") -> Reading[str]:
         """Return the leader's peer address, empty if none is known."""
@@ -260,11 +260,11 @@ class Status(Part):
         return self._calls.read(path_of("agent", "members"), Members)
 
     def server_addresses(self) -> Reading[Texts]:
-        """Return where the servers reach each other, sorted."""
+        """Return the servers' peer addresses, sorted."""
         return self._calls.read(path_of("agent", "servers"), Texts)
 
     async def health(self) -> PartHealth:
-        """Return this server's health; a bad one is an answer, not an error."""
+        """Return this server's health; an unhealthy server raises no error."""
         reply = await self._calls.ask(
             path_of("agent", "health"), {"type": "server"}, answers=_HEALTH_ANSWERS
         )
@@ -277,7 +277,7 @@ class Status(Part):
     async def log(
         self, *, level: str = "", is_json: bool = False, server_id: str = ""
     ) -> AsyncGenerator[bytes, None]:
-        """Yield what a server logs, as it logs it, in pieces that may end anywhere."""
+        """Stream a server's log, in chunks that may end mid-line."""
         request = Request(
             method="GET",
             path=path_of("agent", "monitor"),
@@ -298,7 +298,7 @@ class Status(Part):
         return self._calls.read(path_of("metrics"), dict[str, Any])
 
     def server_metrics(self, prefix: str = "") -> Reading[list[ServerMetrics]]:
-        """Return of every server the metrics whose names begin with `prefix`."""
+        """Return every server's metrics whose names begin with `prefix`."""
         path, options = path_of("metrics", "servers"), written_out(prefix=prefix)
         return self._calls.read(path, list[ServerMetrics], NOW, options)
 
@@ -308,7 +308,7 @@ class Status(Part):
         return reply.body.decode()
 
 
-# Finding things by what they are called: search, namespaces, node pools.
+# Search, namespaces and node pools
 
 ALL: Final = "all"
 
@@ -325,7 +325,7 @@ class Search(Part):
     async def by_prefix(
         self, prefix: str, context: str = ALL, *, namespace: str = ""
     ) -> SearchAnswer:
-        """Find ids and names that begin like this."""
+        """Find ids and names by prefix."""
         body = {"Prefix": prefix, "Context": context}
         options = written_out(namespace=namespace)
         path = path_of("search")
@@ -334,7 +334,7 @@ class Search(Part):
     async def fuzzy(
         self, text: str, context: str = ALL, *, namespace: str = ""
     ) -> FuzzyAnswer:
-        """Find names that have this in them."""
+        """Find names that contain `text`."""
         body = {"Text": text, "Context": context}
         options = written_out(namespace=namespace)
         path = path_of("search", "fuzzy")
@@ -342,10 +342,10 @@ class Search(Part):
 
 
 class Namespaces(Part):
-    """The namespaces in which there is anything."""
+    """The namespaces in use."""
 
     def list(self, query: Query = NOW, *, prefix: str = "") -> Reading[Namespaces_]:
-        """List them."""
+        """List node pools."""
         path = path_of("namespaces")
         return self._calls.read(path, Namespaces_, query, written_out(prefix=prefix))
 
@@ -354,12 +354,12 @@ class NodePools(Part):
     """The pools that nodes are divided into."""
 
     def list(self, query: Query = NOW, *, prefix: str = "") -> Reading[Pools]:
-        """List them."""
+        """List node pools."""
         path = path_of("node", "pools")
         return self._calls.read(path, Pools, query, written_out(prefix=prefix))
 
     def read(self, pool: str, query: Query = NOW) -> Reading[NodePool]:
-        """Read one."""
+        """Read one node pool."""
         return self._calls.read(path_of("node", "pool", pool), NodePool, query)
 
     async def put(
@@ -370,7 +370,7 @@ class NodePools(Part):
         meta: Mapping[str, str] | None = None,
         idempotency_key: str = "",
     ) -> None:
-        """Write a pool, or replace what is said of it."""
+        """Create or update a node pool."""
         body = {"Name": pool, "Description": description, "Meta": meta}
         path = path_of("node", "pool", pool)
         await self._calls.change(path, body, key=idempotency_key)

@@ -1,7 +1,7 @@
-"""The client for code without an event loop: the same methods, which return when done.
+"""The blocking client, for code without an event loop.
 
-Each method here is one of the asynchronous client's, with its parameters and its types;
-`_waiting` and its siblings make it wait. A test sees to it that none is missing.
+Each method wraps the asynchronous client's method and keeps its signature. A test
+checks that none is missing.
 """
 
 import asyncio
@@ -33,12 +33,12 @@ from nodestate.client.transport import (
 )
 from nodestate.client.work import Allocations, Evaluations, Jobs
 
-# An event loop in a thread of its own, for those who have none.
+# An event loop in a background thread
 
 T = TypeVar("T")
 
 END_S: Final = 2.0
-"""How long whoever forgot to stop a loop waits for its end."""
+"""Longest wait for a cancellation or for the loop to stop."""
 
 
 async def _nothing() -> None:
@@ -46,10 +46,10 @@ async def _nothing() -> None:
 
 
 class _Call(Generic[T]):
-    """Something that is awaited in a loop, by a thread that may be interrupted anywhere.
+    """An awaitable run on the loop for a thread that may be interrupted at any point.
 
-    A future of `concurrent.futures` could be left locked by that, and the loop would stop
-    at it for ever. The one lock here is only waited at.
+    Not a `concurrent.futures.Future`: a KeyboardInterrupt can leave its lock held,
+    which would block the loop for ever. Here the loop only ever releases a lock.
     """
 
     def __init__(self, awaitable: Awaitable[T]) -> None:
@@ -67,21 +67,20 @@ class _Call(Generic[T]):
         self._ending.acquire()
 
     def result(self) -> T:
-        """Return what came of it; raises what it did."""
         assert self._task is not None
         return self._task.result()
 
     def give_up(self) -> None:
-        """Return once nothing of it goes on, or after a while."""
+        """Cancel the call, and wait up to `END_S` for it to end."""
         if self._loop is None:
             self._forget()
         elif self._task is None or not self._task.done():
-            # Where the loop is closed, all in it has ended.
+            # If the loop is closed, the call has ended already.
             with contextlib.suppress(RuntimeError):
                 self._loop.call_soon_threadsafe(self._cancel)
                 self._ending.acquire(timeout=END_S)
 
-    # In the loop
+    # These run on the loop's thread.
 
     def _begin(self) -> None:
         self._task = asyncio.get_running_loop().create_task(self._outcome())
@@ -101,16 +100,15 @@ class _Call(Generic[T]):
         self._ending.release()
 
     def _forget(self) -> None:
-        """Close what may never have begun."""
+        """Close the coroutine, which may never have started."""
         if asyncio.iscoroutine(self._awaitable):
             self._awaitable.close()
 
 
 class LoopThread:
-    """Runs what is awaited, from any thread but its own; starts when it is first needed.
+    """Runs awaitables for other threads; starts on first use.
 
-    `opening` is run before anything else, and `closing` in the end: that comes with
-    `stop`, or else when nobody has this object any more, or the process ends.
+    `opening` runs first. `closing` runs at `stop`, at garbage collection, or at exit.
     """
 
     def __init__(
@@ -128,11 +126,10 @@ class LoopThread:
 
     @property
     def is_running(self) -> bool:
-        """Say whether it was started, and not stopped since."""
         return self._loop is not None
 
     def start(self) -> None:
-        """Start the thread, which does not keep the process from ending."""
+        """Start the daemon thread."""
         self._expect_own_process()
         with self._changing:
             self._running_loop()
@@ -144,10 +141,10 @@ class LoopThread:
         return self._loop
 
     def _is_of_parent(self) -> bool:
-        """Say whether a fork has copied it: all but the thread.
+        """Say whether this is a forked copy, which has no thread.
 
-        Then it must be left as it is. To close a connection here, or to have it collected,
-        would make the parent deaf to what comes over it.
+        Leave such a copy alone: closing its connections, or letting them be collected,
+        would unregister them from the selector that the parent shares.
         """
         return self._loop is not None and self._process_id != os.getpid()
 
@@ -167,15 +164,15 @@ class LoopThread:
         opening.begin_in(loop)
         opening.wait()
         opening.result()
-        # It must not know this object, or nobody could ever be done with it.
+        # The finalizer must not refer to `self`, or that would never be collected.
         self._end = weakref.finalize(self, _end, loop, thread, self._closing)
         return loop
 
     def run(self, awaitable: Awaitable[T]) -> T:
-        """Return what comes of it.
+        """Run an awaitable and return its result.
 
-        Whoever is interrupted meanwhile, by whatever error, cancels it: nothing of it goes
-        on when that error is raised. `RuntimeError` if `stop` comes first.
+        If the caller is interrupted, the awaitable is cancelled before the exception
+        propagates. Raises `RuntimeError` if `stop` comes first.
         """
         call = _Call(awaitable)
         try:
@@ -193,7 +190,7 @@ class LoopThread:
 
     def _begin(self, call: _Call[T]) -> asyncio.AbstractEventLoop:
         self._expect_own_process()
-        # What is begun before `stop` is cancelled by it, and nothing is begun after.
+        # Under the lock, a call either starts before `stop` cancels it or is refused.
         with self._changing:
             if self._was_stopped and self._loop is None:
                 raise RuntimeError("the client is closed")
@@ -202,9 +199,9 @@ class LoopThread:
             return loop
 
     def stop(self) -> None:
-        """End the loop and the thread; harmless if they have ended.
+        """Stop the loop and its thread; idempotent.
 
-        Whoever waits for something in another thread is told so by an error.
+        Calls in progress on other threads raise `RuntimeError`.
         """
         if self._is_of_parent():
             return
@@ -228,7 +225,7 @@ def _end(
 ) -> None:
     async def finish() -> None:
         try:
-            # Nobody else would tell those who wait for one of them.
+            # Cancel all tasks, or the threads waiting for them would hang.
             others = asyncio.all_tasks() - {asyncio.current_task()}
             for task in others:
                 task.cancel()
@@ -240,7 +237,7 @@ def _end(
             loop.stop()
 
     asyncio.run_coroutine_threadsafe(finish(), loop)
-    # The garbage collector may come by in any thread, and nobody can wait for himself.
+    # The finalizer may run on the loop's own thread, which cannot join itself.
     if threading.current_thread() is not thread:
         thread.join(END_S)
 
@@ -259,7 +256,7 @@ class _SyncPart:
 def _waiting(
     method: Callable[Concatenate[Any, P], Awaitable[T]],
 ) -> Callable[Concatenate[_SyncPart, P], T]:
-    """Return the method that calls this one, waits, and returns what comes of it."""
+    """Wrap an asynchronous method as a blocking one."""
 
     @functools.wraps(method)
     def call(part: _SyncPart, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -271,7 +268,7 @@ def _waiting(
 def _yielding(
     method: Callable[Concatenate[Any, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[_SyncPart, P], Iterator[T]]:
-    """Return the same for a method whose values come one by one."""
+    """Wrap a method that returns an asynchronous iterator."""
 
     @functools.wraps(method)
     def call(part: _SyncPart, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
@@ -300,15 +297,14 @@ class SyncRead(Generic[P, T]):
     def __get__(
         self, part: _SyncPart | None, owner: type[_SyncPart]
     ) -> "SyncRead[P, T]":
-        """Return the method of one client, as Python does with functions."""
+        """Bind to an instance, like a method."""
         return SyncRead(self._method, part)
 
     def __call__(self, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Return the value."""
         return self._loop.run(self._reading(*args, **kwargs))
 
     def answer(self, *args: P.args, **kwargs: P.kwargs) -> Read[T]:
-        """Return the value with the index that it is of, and how fresh the server was."""
+        """Return the value with its index and the server's freshness."""
         return self._loop.run(self._reading(*args, **kwargs).answer())
 
     def watch(self, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
@@ -326,9 +322,9 @@ class SyncRead(Generic[P, T]):
 
 
 class Iterating(Iterator[T]):
-    """Yields what an asynchronous iterator does, each when it is asked for.
+    """A blocking iterator over an asynchronous one.
 
-    It is no generator: that would be over after an error, and a watch is not.
+    Not a generator, because a watch must be resumable after an error.
     """
 
     def __init__(self, loop: LoopThread, values: AsyncIterator[T]) -> None:
@@ -359,7 +355,7 @@ class SyncNodes(_SyncPart):
 
 
 class SyncAgents(_SyncPart):
-    """The side of the API that agents are on."""
+    """The calls that a node's agent makes."""
 
     register = _waiting(Agents.register)
     register_batch = _waiting(Agents.register_batch)
@@ -462,7 +458,7 @@ class SyncAcl(_SyncPart):
 
 
 class SyncOperator(_SyncPart):
-    """What is done with servers, and with the whole of what they keep."""
+    """Membership, cluster settings, garbage collection and snapshots."""
 
     raft_configuration = SyncRead(Operator.raft_configuration)
     add_peer = _waiting(Operator.add_peer)
@@ -480,7 +476,7 @@ class SyncOperator(_SyncPart):
 
 
 class SyncStatus(_SyncPart):
-    """The servers of a cluster, and the one that is asked."""
+    """Leader, members, health, logs and metrics."""
 
     leader = SyncRead(Status.leader)
     peers = SyncRead(Status.peers)
@@ -503,7 +499,7 @@ class SyncSearch(_SyncPart):
 
 
 class SyncNamespaces(_SyncPart):
-    """The namespaces in which there is anything."""
+    """The namespaces in use."""
 
     list = SyncRead(Namespaces.list)
 
@@ -520,12 +516,11 @@ class SyncNodePools(_SyncPart):
 
 
 class SyncClient:
-    """Talks to a cluster, and waits for each answer.
+    """The blocking client; takes the same arguments as `Client`.
 
-    It connects when it is first asked, and lets go with `close`, at the end of a block
-    (`with SyncClient(…) as client:`), or when nobody has it any more.
-
-    `asynchronous` is the client behind it, for what `run` and `iterate` are given.
+    It connects on first use, and disconnects at `close`, at the end of a `with` block,
+    or when garbage-collected. `asynchronous` is the underlying `Client`, for use with
+    `run` and `iterate`.
     """
 
     def __init__(
@@ -540,7 +535,6 @@ class SyncClient:
         tls: ssl.SSLContext | None = None,
         tls_server_name: str = "",
     ) -> None:
-        """Take what the asynchronous client takes."""
         self.asynchronous = client = Client(
             addresses,
             token=token,
@@ -584,15 +578,15 @@ class SyncClient:
         self.close()
 
     def open(self) -> None:
-        """Do what entering the context does; after `close`, begin again."""
+        """Open the client, or reopen it after `close`."""
         self._loop.start()
 
     def close(self) -> None:
-        """Do what leaving the context does; harmless if that was done."""
+        """Close all connections; idempotent."""
         self._loop.stop()
 
     def run(self, awaitable: Awaitable[T]) -> T:
-        """Return what comes of a call of the asynchronous client."""
+        """Run a call of the asynchronous client and return its result."""
         return self._loop.run(awaitable)
 
     def iterate(self, values: AsyncIterator[T]) -> Iterator[T]:

@@ -1,7 +1,4 @@
-"""What all parts of the client ask with: reads, questions and writes, typed.
-
-A request goes to one server after the other until one answers, for as long as it may.
-"""
+"""Requests, connections, retries and failover, shared by all parts of the client."""
 
 import asyncio
 import contextlib
@@ -40,11 +37,11 @@ from nodestate.errors import (
 )
 from nodestate.model.encoding import encode_json, from_json_value
 
-# What is asked of a server and what comes back, with no socket in sight.
+# Requests and replies
 
 DEFAULT_ADDRESS: Final = "http://127.0.0.1:4646"
 REQUEST_TIMEOUT_S: Final = 10.0
-"""For a request that does not wait; longer than a server takes to give up on a write."""
+"""Timeout without a blocking wait; longer than the servers' timeout for a write."""
 BLOCKING_WAIT_S_DEFAULT: Final = 300.0
 ERROR_TEXT_BYTES_MAX: Final = 4096
 _ADDRESS_RULE: Final = f"must be like {DEFAULT_ADDRESS} or http://[::1]:4646"
@@ -55,11 +52,10 @@ T = TypeVar("T")
 
 
 class Query(msgspec.Struct, frozen=True, kw_only=True):
-    """How a read is to be answered.
+    """Blocking and consistency options of a read.
 
-    With an `index` the answer waits until there is a newer one, at most `wait_s` seconds.
-    A `consistent` answer has every write that was acknowledged before; a `stale` one comes
-    from any server, however long it has not heard from a leader.
+    With `index`, the server waits up to `wait_s` seconds for a newer one. `consistent`
+    sees every acknowledged write. `stale` is answered even without a leader.
     """
 
     index: int = 0
@@ -68,7 +64,7 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
     consistent: bool = False
 
     def parameters(self) -> dict[str, str]:
-        """Return what to write into the address."""
+        """Return the URL's query parameters."""
         return written_out(
             index=max(self.index, 0),
             wait=f"{ceil(self.wait_s * 1000)}ms" if self.wait_s > 0 else "",
@@ -77,7 +73,7 @@ class Query(msgspec.Struct, frozen=True, kw_only=True):
         )
 
     def longest_wait_s(self) -> float:
-        """Return how long a server may take to answer because it waits."""
+        """Return how long the server may block, including its jitter."""
         if self.index <= 0:
             return 0.0
         wait_s = self.wait_s or BLOCKING_WAIT_S_DEFAULT
@@ -88,10 +84,10 @@ NOW: Final = Query()
 
 
 class ListOptions(TypedDict, total=False):
-    """What one can ask of every list.
+    """Options that every list accepts.
 
-    `prefix` is how ids begin, `filter` an expression such as `Status == "ready"`. With
-    `per_page` the answer's `next_token` is where the next page begins.
+    `prefix` matches ids; `filter` is an expression such as `Status == "ready"`. With
+    `per_page`, the answer's `next_token` starts the next page.
     """
 
     prefix: str
@@ -102,7 +98,7 @@ class ListOptions(TypedDict, total=False):
 
 
 class Read(msgspec.Struct, Generic[T], frozen=True, kw_only=True):
-    """A value, the index it is of, and how fresh the server is. `body` is as sent."""
+    """A value with its index, the server's freshness, and the raw body."""
 
     value: T
     body: bytes
@@ -113,11 +109,7 @@ class Read(msgspec.Struct, Generic[T], frozen=True, kw_only=True):
 
 
 class Repeat(StrEnum):
-    """What asking twice would do.
-
-    Nothing, as for reads; the same as asking once, if both have the same key; or something
-    that nobody wants.
-    """
+    """Whether a request may be retried: always, with its idempotency key, or never."""
 
     HARMLESS = "harmless"
     KEYED = "keyed"
@@ -125,11 +117,10 @@ class Repeat(StrEnum):
 
 
 class Request(msgspec.Struct, frozen=True, kw_only=True):
-    """One request, whichever server gets it.
+    """A request, not yet bound to a server.
 
-    `answers` are the statuses that are no error, `wait_s` is how long the server may wait
-    on purpose. A parameter may be there several times. A file is sent as it is, from its
-    beginning each time.
+    `answers` are the statuses that count as success; `wait_s` is how long the server
+    may block. A `Path` body is read from its start on every attempt.
     """
 
     method: str
@@ -145,7 +136,7 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Reply(msgspec.Struct, frozen=True):
-    """An answer before anybody has looked at it."""
+    """An undecoded HTTP response."""
 
     status: int
     headers: Mapping[str, str]
@@ -153,27 +144,25 @@ class Reply(msgspec.Struct, frozen=True):
 
     @property
     def outcome(self) -> str:
-        """Return `none` if nothing can come of a write, `unknown` if it may, or nothing."""
+        """Return a failed write's outcome: `none`, `unknown`, or "" if not given."""
         return self.headers.get("X-Nodestate-Outcome", "")
 
     @property
     def is_replayed(self) -> bool:
-        """Say whether an earlier request with the same key was told this."""
+        """Say whether this is the stored answer for the same idempotency key."""
         return self.headers.get("Idempotency-Replayed") == "true"
 
     def index(self) -> int:
-        """Return the index that the answer is of."""
         return int(self.headers.get("X-Nomad-Index", "0"))
 
     def decoded(self, kind: type[T]) -> T:
-        """Return the body as what it is to be; `ResponseError` if it is not."""
+        """Decode the body as `kind`, or raise `ResponseError`."""
         try:
             return msgspec.json.decode(self.body, type=kind, dec_hook=from_json_value)
         except (msgspec.DecodeError, msgspec.ValidationError) as error:
             raise ResponseError(self.status, f"unexpected body: {error}") from error
 
     def error(self) -> ResponseError:
-        """Return the error that this is."""
         text = self.body[:ERROR_TEXT_BYTES_MAX].decode(errors="replace")
         return ResponseError(
             self.status,
@@ -184,9 +173,9 @@ class Reply(msgspec.Struct, frozen=True):
 
 
 def base_address(address: str) -> str:
-    """Return what stands before `/v1`, without a slash; `ConfigError` if it is no address.
+    """Normalise to `http://host:port`, plus a proxy's path prefix if there is one.
 
-    That is `http://host:port`, and a path if a proxy has the API below one.
+    Raises `ConfigError` for an invalid address.
     """
     text = address if "://" in address else f"http://{address}"
     try:
@@ -203,16 +192,16 @@ def base_address(address: str) -> str:
 
 
 def path_of(*parts: str) -> str:
-    """Return the path below `/v1`; no part can leave its place in it."""
+    """Join the parts below `/v1`, percent-encoding each."""
     for part in parts:
         if not isinstance(part, str):
-            # Most often the record itself, of which the id was meant.
+            # Usually a record was passed instead of its id.
             raise TypeError(f"expected an id or a name, found a {type(part).__name__}")
     return "/v1/" + "/".join(quote(part, safe="") for part in parts)
 
 
 def written_out(**values: object) -> dict[str, str]:
-    """Return parameters as an address has them, without those that say nothing."""
+    """Return query parameters as strings, omitting empty, zero and false ones."""
     return {
         name: "true" if value is True else str(value)
         for name, value in values.items()
@@ -220,21 +209,21 @@ def written_out(**values: object) -> dict[str, str]:
     }
 
 
-# One request to one server: sent once, and what it means if no answer comes.
+# One attempt at one server
 
 CONNECT_TIMEOUT_S: Final = 5.0
 CONNECTION_WAIT_S: Final = 10.0
-"""How long to wait for a connection while as many as there may be are in use."""
+"""Longest wait for a free connection in the pool."""
 CONNECTIONS_MAX: Final = 100
 _NOT_SENT: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 _SENT_AGAIN: Final = frozenset({"DELETE", "PUT"})
-"""aiohttp sends these once more by itself when a kept connection breaks."""
+"""aiohttp repeats these by itself when a keep-alive connection breaks."""
 
 
 class Connections:
-    """Open connections to any number of servers; each address is `http://host:port`.
+    """A connection pool for any number of servers.
 
-    `everywhere` are parameters of every request. `limit` may be changed until it is opened.
+    `everywhere` holds parameters for every request. `limit` may change until `open`.
     """
 
     def __init__(
@@ -255,10 +244,10 @@ class Connections:
         self._noting_session: aiohttp.ClientSession | None = None
 
     def open(self) -> None:
-        """Make ready to connect; nothing is sent yet."""
+        """Create the pool without connecting."""
         connector = aiohttp.TCPConnector(limit=self.limit, ssl=self._tls or True)
         self._session = self._new_session(connector)
-        # To take note of what is sent costs a fifth of a request: not for all of them.
+        # Tracing adds a fifth to a request's cost, so only `_SENT_AGAIN` uses it.
         noting = aiohttp.TraceConfig()
         noting.on_request_headers_sent.append(_note_sent)
         self._noting_session = self._new_session(connector, noting)
@@ -280,11 +269,10 @@ class Connections:
                 await session.close()
 
     async def send(self, address: str, request: Request) -> Reply:
-        """Return the answer, whatever it is, and however long it takes to arrive.
+        """Send once and return the response, whatever its status.
 
-        `timeout_s` is for its beginning, and for the pauses in it. Raises
-        `UnreachableError` if nothing can have come of it, `OutcomeUnknownError` if it may
-        have happened all the same.
+        `timeout_s` limits each silence, not the total time. Without a response, raises
+        `OutcomeUnknownError` if a write may have been applied, else `UnreachableError`.
         """
         url = self._url(address, request)
         silence_s = request.timeout_s + request.wait_s
@@ -294,7 +282,7 @@ class Connections:
                 if isinstance(request.body, Path)
                 else contextlib.nullcontext(request.body)
             ) as body:
-                # A server that takes nothing of a body is limited by nothing else.
+                # aiohttp's timeouts do not cover a server that stops reading the body.
                 async with asyncio.timeout(CONNECTION_WAIT_S + silence_s):
                     response = await self._ask(url, request, body, silence_s)
                 async with response:
@@ -306,9 +294,9 @@ class Connections:
     async def stream(
         self, address: str, request: Request, when_broken: Callable[[], None]
     ) -> "Stream":
-        """Return an answer that arrives bit by bit, with `timeout_s` between two bits.
+        """Open a streaming response of any status, or raise `UnreachableError`.
 
-        Any status may come. Raises `UnreachableError` if none does.
+        `timeout_s` limits the silence between chunks.
         """
         url = self._url(address, request)
         try:
@@ -348,7 +336,8 @@ class Connections:
             )
         except _NOT_SENT as error:
             if sent:
-                # Not the second time: what became of the first is not known.
+                # Only aiohttp's retry failed to connect; the first attempt may have
+                # arrived.
                 raise aiohttp.ServerDisconnectedError from error
             raise
 
@@ -367,12 +356,12 @@ async def _note_sent(
 
 
 class Stream:
-    """An answer that arrives bit by bit, to be used as a context.
+    """A context around a streaming response.
 
-    Raises `UnreachableError` when it breaks off, after a call of `when_broken`.
+    If the connection breaks, it calls `when_broken` and raises `UnreachableError`.
 
-    It is no generator: a loop that ends closes all of those at once, and those that use
-    an answer must not find it closed by others.
+    Not an `asynccontextmanager`: a closing loop finalises all generators at once, which
+    would close the response under the generator that reads it.
     """
 
     def __init__(
@@ -386,7 +375,6 @@ class Stream:
         self._when_broken = when_broken
 
     async def __aenter__(self) -> aiohttp.ClientResponse:
-        """Return the answer, of which status and headers are there."""
         return self.response
 
     async def __aexit__(
@@ -395,7 +383,7 @@ class Stream:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        """Let go of the connection, which is closed unless all has arrived."""
+        """Release the connection; it is closed unless the body was fully read."""
         self.response.release()
         if isinstance(error, (TimeoutError, aiohttp.ClientError)):
             self._when_broken()
@@ -406,7 +394,7 @@ class Stream:
 def _failure(
     request: Request, url: URL, error: Exception, silence_s: float
 ) -> NodestateError:
-    """Return what it means that no answer came."""
+    """Return the error for a request that got no response."""
     if isinstance(error, _NOT_SENT):
         return UnreachableError(f"no connection to {url.origin()}: {_reason(error)}")
     reason = "" if isinstance(error, TimeoutError) else str(error)
@@ -425,9 +413,7 @@ def _reason(error: Exception) -> str:
     return system_reason(cause)
 
 
-# Whom to ask, and whether to ask again.
-#
-# What may be asked again is decided by `judge`, which is pure; `Calls` carries it out.
+# Retries: the pure function `judge` decides, `Calls` acts.
 
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 2.0
@@ -435,9 +421,9 @@ _NOT_NOW: Final = frozenset({429, 502, 503, 504})
 
 
 class Retries(msgspec.Struct, frozen=True, kw_only=True):
-    """How long to go on: so many times round the servers, and begin none after that long.
+    """Retry limits: rounds over all servers, and a deadline for starting an attempt.
 
-    There is no pause within a round, and a growing one between two, of random length.
+    Rounds are separated by exponential back-off with jitter.
     """
 
     rounds: int = 8
@@ -445,11 +431,11 @@ class Retries(msgspec.Struct, frozen=True, kw_only=True):
 
 
 ONCE: Final = Retries(rounds=1)
-"""Each server at most once: with one address, what is asked is sent once."""
+"""Try each server at most once."""
 
 
 class Fate(Enum):
-    """What has become of a request, as far as its sender can tell."""
+    """The outcome of an attempt, as far as the client can tell."""
 
     ANSWERED = auto()
     NOT_DONE = auto()
@@ -457,10 +443,10 @@ class Fate(Enum):
 
 
 def judge(request: Request, result: Reply | NodestateError, *, in_doubt: bool) -> Fate:
-    """Say what an answer, or that there is none, means for a request.
+    """Classify one attempt.
 
-    With `in_doubt` an earlier attempt may have been done, or may still be. Then only a
-    success, or a refusal that the server remembers from before, says what became of it.
+    `in_doubt` means that an earlier attempt may have been applied, or may still be.
+    Then only a success or a replayed refusal settles the request.
     """
     if isinstance(result, OutcomeUnknownError):
         return Fate.IN_DOUBT
@@ -475,15 +461,15 @@ def judge(request: Request, result: Reply | NodestateError, *, in_doubt: bool) -
     if result.outcome == "unknown":
         return Fate.IN_DOUBT
     if result.status in _NOT_NOW:
-        # Without the header it was no server of ours: a proxy on the way to one.
+        # Without the header the answer came from a proxy, which may have forwarded it.
         return Fate.NOT_DONE if result.outcome == "none" else Fate.IN_DOUBT
     return Fate.NOT_DONE if in_doubt else Fate.ANSWERED
 
 
-# Reads: once for the value, with all that is known of it, or again whenever it changes.
+# Reads and watches
 
 WATCH_WAIT_S: Final = 60.0
-"""How long a server is asked to wait for a change; then it is asked again."""
+"""Duration of each blocking query of a watch."""
 
 
 class Reading(Coroutine[Any, Any, T]):
@@ -499,20 +485,20 @@ class Reading(Coroutine[Any, Any, T]):
     def __init__(
         self, ask: Callable[[Query], Awaitable[Read[T]]], query: Query, servers: int
     ) -> None:
-        """Take what asks; `servers` is how many there are to be asked."""
+        """Wrap `ask`; `servers` is the number of addresses it fails over between."""
         self._ask = ask
         self._query = query
         self._servers = servers
         self._running: Coroutine[Any, Any, T] | None = None
 
     async def answer(self) -> Read[T]:
-        """Return the value with the index that it is of, and how fresh the server was."""
+        """Return the value with its index and the server's freshness."""
         return await self._ask(self._query)
 
     def watch(self, *, wait_s: float = WATCH_WAIT_S) -> "Watch[T]":
-        """Return an iterator over the value as it is and as it will be.
+        """Iterate over the current value and each later one.
 
-        With an `index` in the query, only over what is newer than that.
+        With an `index` in the query, only over values newer than that.
         """
         return Watch(self._ask, self._query, wait_s=wait_s, servers=self._servers)
 
@@ -548,10 +534,9 @@ class Reading(Coroutine[Any, Any, T]):
 
 
 class Watch(Generic[T]):
-    """Yields a value at once, and then each newer one, for as long as it is asked.
+    """Yields the current value, then each newer one.
 
-    An error ends the loop over it but not the watch: a second loop goes on where the
-    first one ended, without losing or repeating anything. So does a cancelled one.
+    After an error or cancellation, iterating again resumes at the same index.
     """
 
     def __init__(
@@ -562,7 +547,7 @@ class Watch(Generic[T]):
         wait_s: float = WATCH_WAIT_S,
         servers: int = 1,
     ) -> None:
-        """Begin after the query's index; there are `servers` to ask."""
+        """Start after the query's index; `servers` is the number of addresses."""
         self.index = query.index
         self._ask = ask
         self._query = query
@@ -571,11 +556,10 @@ class Watch(Generic[T]):
         self._behind_count = 0
 
     def __aiter__(self) -> Self:
-        """Return itself."""
         return self
 
     async def __anext__(self) -> T:
-        """Return what is newer than the last value, once there is such a thing."""
+        """Block until there is a newer value."""
         while True:
             read = await self._ask(
                 replace(self._query, index=self.index, wait_s=self._wait_s)
@@ -586,9 +570,8 @@ class Watch(Generic[T]):
     def _is_news(self, index: int) -> bool:
         """Say whether an answer is newer than the last, and remember its index.
 
-        An index that went back is a server's that has not caught up, if there are others
-        to ask. Once as many answers in a row are behind as there are servers, the state
-        is another one, and all of it is news.
+        A lower index usually comes from a lagging server. After as many in a row as
+        there are servers, assume that the state was replaced, and start over.
         """
         if index < self.index:
             self._behind_count += 1
@@ -598,16 +581,16 @@ class Watch(Generic[T]):
         self._behind_count = 0
         if index == self.index and index > 0:
             return False
-        # An index of 0 would not be waited for, and the next question be asked at once.
+        # Index 0 does not block, and would make a busy loop.
         self.index = max(index, 1)
         return True
 
 
 class Calls:
-    """Asks the server that answered last, and the next one if it does not answer.
+    """Sends requests to the server that last answered, failing over to the next.
 
-    All parts of the client ask with this: `read`, `question`, `write` and `change` say
-    what, `send` and `stream` whom, and whether once more.
+    `read`, `question`, `write` and `change` build requests; `send` and `stream` choose
+    the server and retry.
     """
 
     def __init__(
@@ -628,7 +611,7 @@ class Calls:
 
     @property
     def address(self) -> str:
-        """Return who is asked next."""
+        """Return the server that gets the next request."""
         return self.addresses[self._turn % len(self.addresses)]
 
     @property
@@ -637,19 +620,20 @@ class Calls:
         return self._retries.rounds * len(self.addresses)
 
     def move_on(self, from_address: str) -> None:
-        """Ask the next server from now on, unless somebody has seen to that already."""
+        """Switch to the next server, unless a concurrent request already has."""
         if from_address == self.address:
             self._turn += 1
 
     async def send(self, request: Request) -> Reply:
-        """Return an answer that is no error.
+        """Send with retries, and return a successful reply.
 
-        Raises `ResponseError` for one that is, `UnreachableError` if nobody answered and
-        nothing happened, `OutcomeUnknownError` if it may have happened, or still may.
+        Raises `ResponseError` for an error status, `UnreachableError` if no server
+        answered and nothing was applied, `OutcomeUnknownError` if a write may have been
+        applied or may still be.
         """
         if request.repeat is Repeat.KEYED and not request.key:
-            # Also for what is sent once: aiohttp repeats some by itself, and whoever is
-            # told that the outcome is unknown finds out with the key.
+            # Even a single attempt needs a key: aiohttp repeats some methods by itself,
+            # and the caller can use the key to resolve an unknown outcome.
             key = self._ids.new_id()
             headers = {**request.headers, "Idempotency-Key": key}
             request = replace(request, key=key, headers=headers)
@@ -684,10 +668,10 @@ class Calls:
         raise OutcomeUnknownError(str(doubt), idempotency_key=request.key) from doubt
 
     async def stream(self, request: Request) -> Stream:
-        """Return an answer that arrives bit by bit, from the first server that has one.
+        """Open a streaming response at the first server that answers.
 
-        Only its beginning is asked for elsewhere. What breaks off later is an
-        `UnreachableError`, and the next request goes to the next server.
+        Only opening is retried. A later break raises `UnreachableError`, and the next
+        request goes to the next server.
         """
         ends_at_s = self._clock.monotonic_s() + self._retries.deadline_s
         last: NodestateError = UnreachableError("no server was asked")
@@ -713,7 +697,7 @@ class Calls:
         raise last
 
     async def _may_go_on(self, attempt: int, ends_at_s: float) -> bool:
-        """Say whether there is time for one more; wait if all servers had their turn."""
+        """Say whether there is time for another attempt; back off after a round."""
         rounds, position = divmod(attempt, len(self.addresses))
         pause_s = 0.0
         if position == 0 and attempt < self.attempts_max:
@@ -734,7 +718,7 @@ class Calls:
         *,
         headers: Mapping[str, str] | None = None,
     ) -> Reading[T]:
-        """Return a read of that path as a `kind`, which is not sent yet."""
+        """Return an unsent read of `path`, decoded as `kind`."""
 
         async def ask(query: Query) -> Read[T]:
             reply = await self.ask(
@@ -763,7 +747,7 @@ class Calls:
         answers: frozenset[int] = OK,
         wait_s: float = 0.0,
     ) -> Reply:
-        """Return the answer to a read as it is; `answers` are the statuses of one."""
+        """GET a raw reply; `answers` are the statuses that count as success."""
         request = Request(
             method="GET",
             path=path,
@@ -782,14 +766,14 @@ class Calls:
         kind: type[T],
         parameters: Mapping[str, str] | None = None,
     ) -> T:
-        """Ask what takes a body to ask, and changes nothing."""
+        """POST a request that is safe to repeat."""
         reply = await self.change(
             path, body, parameters=parameters, repeat=Repeat.HARMLESS
         )
         return reply.decoded(kind)
 
     async def write(self, path: str, body: object, kind: type[T], key: str = "") -> T:
-        """Change something; without a key it is given one."""
+        """POST a write, generating an idempotency key if none is given."""
         return (await self.change(path, body, key=key)).decoded(kind)
 
     async def change(
@@ -804,10 +788,10 @@ class Calls:
         key: str = "",
         timeout_s: float = REQUEST_TIMEOUT_S,
     ) -> Reply:
-        """Change something, and return the answer as it is; a `Path` is sent as a file.
+        """Send a write and return the raw reply; a `Path` is sent as a file.
 
-        aiohttp sends a PUT or a DELETE again by itself when a kept connection breaks:
-        without a key only what may be done twice can be one.
+        aiohttp repeats PUT and DELETE when a keep-alive connection breaks, so these
+        need a key unless they are safe to repeat.
         """
         is_ready = body is None or isinstance(body, Path)
         request = Request(

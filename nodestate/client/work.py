@@ -25,8 +25,6 @@ from nodestate.wire.deployments import (
 )
 from nodestate.wire.work import Allocation, JobPlanned, JobStub, JobVersions, JobWritten
 
-# Jobs.
-
 Stubs = list[JobStub]
 AllocationList = list[Allocation]
 DeploymentList = list[Deployment]
@@ -34,7 +32,7 @@ EvaluationList = list[Evaluation]
 
 
 class JobListOptions(ListOptions, total=False):
-    """Which jobs to list; the namespace `*` is all of them. `meta` adds that to each."""
+    """Selects jobs; the namespace `*` means all. `meta` includes each job's metadata."""
 
     namespace: str
     meta: bool
@@ -58,13 +56,13 @@ class Jobs(Part):
         return self._calls.read(path_of("job", job_id), Job, query)
 
     def summary(self, job_id: str, query: Query = NOW) -> Reading[JobSummary]:
-        """Read a job in numbers."""
+        """Read a job's allocation counts."""
         return self._calls.read(path_of("job", job_id, "summary"), JobSummary, query)
 
     def allocations(
         self, job_id: str, query: Query = NOW, *, all_incarnations: bool = False
     ) -> Reading[AllocationList]:
-        """List a job's allocations, those of purged jobs of the same id too if asked."""
+        """List a job's allocations; `all_incarnations` adds those from before a purge."""
         path = path_of("job", job_id, "allocations")
         options = written_out(all=all_incarnations)
         return self._calls.read(path, AllocationList, query, options)
@@ -103,9 +101,9 @@ class Jobs(Part):
         preserve_counts: bool = False,
         idempotency_key: str = "",
     ) -> JobWritten:
-        """Register a job as JSON has it; only if its index is still the enforced one.
+        """Register a job from its JSON; `enforced_index` makes it a check-and-set.
 
-        With `preserve_counts` the groups that exist already keep their counts.
+        With `preserve_counts`, existing groups keep their counts.
         """
         body: dict[str, object] = {"Job": job}
         if preserve_counts:
@@ -117,7 +115,7 @@ class Jobs(Part):
         )
 
     async def plan(self, job_id: str, job: Mapping[str, object]) -> JobPlanned:
-        """Ask what registering a job would lead to; nothing is changed."""
+        """Preview a registration without changing anything."""
         body = {"Job": job, "Diff": True}
         return await self._calls.question(
             path_of("job", job_id, "plan"), body, JobPlanned
@@ -131,7 +129,7 @@ class Jobs(Part):
         enforced_version: int | None = None,
         idempotency_key: str = "",
     ) -> JobWritten:
-        """Register an earlier version again; only if the job is at the enforced one."""
+        """Revert to an earlier version; `enforced_version` must be the current one."""
         body = RevertSent(
             job_id=job_id, job_version=version, enforce_prior_version=enforced_version
         )
@@ -146,7 +144,7 @@ class Jobs(Part):
         stable: bool = True,
         idempotency_key: str = "",
     ) -> StabilityWritten:
-        """Mark a version as one that a failed deployment may go back to, or not."""
+        """Set whether a version is stable, and so a target for auto-revert."""
         body = StabilitySent(job_id=job_id, job_version=version, stable=stable)
         path = path_of("job", job_id, "stable")
         return await self._calls.write(path, body, StabilityWritten, idempotency_key)
@@ -163,7 +161,7 @@ class Jobs(Part):
         enforced_index: int = 0,
         idempotency_key: str = "",
     ) -> JobWritten:
-        """Change a group's count and record why; without a count, only record that."""
+        """Scale a group; with `count=None`, only record a scaling event."""
         body = ScaleSent(
             count=count,
             target={"Group": group},
@@ -178,7 +176,7 @@ class Jobs(Part):
     async def evaluate(
         self, job_id: str, *, force_reschedule: bool = False, idempotency_key: str = ""
     ) -> JobWritten:
-        """Have a job looked at again, and what has failed for good as well if forced."""
+        """Create an evaluation; `force_reschedule` ignores reschedule limits."""
         options = {"ForceReschedule": force_reschedule}
         body = {"JobID": job_id, "EvalOptions": options}
         path = path_of("job", job_id, "evaluate")
@@ -187,7 +185,7 @@ class Jobs(Part):
     async def stop(
         self, job_id: str, *, purge: bool = False, idempotency_key: str = ""
     ) -> JobWritten:
-        """Stop a job, and forget it if `purge`."""
+        """Stop a job; `purge` also deletes it."""
         reply = await self._calls.change(
             path_of("job", job_id),
             method="DELETE",
@@ -195,9 +193,6 @@ class Jobs(Part):
             key=idempotency_key,
         )
         return reply.decoded(JobWritten)
-
-
-# Allocations: what of a job runs on which node.
 
 
 class Allocations(Part):
@@ -221,12 +216,9 @@ class Allocations(Part):
     async def stop(
         self, allocation_id: str, *, idempotency_key: str = ""
     ) -> JobWritten:
-        """Have an allocation stopped, and replaced elsewhere."""
+        """Stop an allocation and have it replaced."""
         path = path_of("allocation", allocation_id, "stop")
         return await self._calls.write(path, {}, JobWritten, idempotency_key)
-
-
-# Evaluations: what the scheduler was asked, and what came of it.
 
 
 class EvaluationListOptions(JobListOptions, total=False):

@@ -1,7 +1,6 @@
-"""Filter expressions as text: the grammar, and how a text becomes a tree.
+"""The parser of filter expressions, in the language of HashiCorp's go-bexpr.
 
-The language is that of HashiCorp's go-bexpr. The parser keeps its own stack, and depth is
-bounded while the tree grows, so that no nesting can exhaust Python's.
+It is not recursive and bounds the tree's depth, so no input can exhaust the stack.
 """
 
 import re
@@ -165,7 +164,7 @@ def _unquoted(literal: str) -> str:
 
 
 def _pointer(text: str) -> tuple[str, ...]:
-    """Return the path of a JSON pointer (RFC 6901), nothing if it is none."""
+    """Split a JSON pointer (RFC 6901); empty if the text is not one."""
     if not text.startswith("/") or text == "/":
         return ()
     return tuple(
@@ -290,10 +289,10 @@ class _Tree(Transformer[Token, Expression]):
 
 @cache
 def _parser() -> Lark:
-    """Make the parser when it is first needed: every command would wait for it."""
+    """Build the parser on first use, to keep imports fast."""
     return Lark(_GRAMMAR, parser="lalr", transformer=_Tree())
 
 
 def prepare() -> None:
-    """Make the parser now, so that the first expression need not wait; on any thread."""
+    """Build the parser ahead of the first request; safe on any thread."""
     _parser()

@@ -1,15 +1,15 @@
-"""Filter expressions: checked against a type of record, and evaluated.
+"""Type-check filter expressions against a record type, and compile them.
 
-`Status == "ready" and Meta["rack"] matches "^r1"`, as Nomad's `filter` parameter takes it.
-An expression is checked whole before any record is looked at: a field that does not exist, a
-value that cannot be one, a question that makes no sense there.
+An example of Nomad's `filter` parameter: `Status == "ready" and Meta["rack"] matches
+"^r1"`. Unknown fields, mistyped values and unsuitable operators are refused before any
+record is read.
 
-What a record lacks (a key of a map, an object that is `null`) is no error: nothing equals
-it, nothing matches it, nothing is in it, and it is empty; a negated test says the opposite.
+A missing value (an absent map key, a `null` object) is no error: it is empty, and
+equals, matches and contains nothing. Negated tests give the opposite.
 
-What is asked in `any` and `all` looks at a frame: the record, or the frame around, and one
-key and value of what is gone through. One inside another goes through a part of that value,
-so that no expression takes more looks than a record has parts.
+The body of `any` and `all` is evaluated on a frame: (outer frame or record, key,
+value). A nested one may only iterate within that value, which keeps the cost linear in
+the size of the record.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -27,20 +27,17 @@ from nodestate.errors import RequestError
 from nodestate.model.node import Node
 from nodestate.model.text import Timestamp, format_rfc3339
 
-# Where a filter expression looks: a path into a record, checked once.
-#
-# Names and types come from the records of `model.node`, so that a field that is added there
-# can be filtered on without a line here. A path is checked when the expression is compiled:
-# the answer to a misspelt name is the same on an empty cluster and on a full one.
+# Selectors: paths into a record. Names and types come from the record's class, so a new
+# field can be filtered on with no change here.
 
 Read = Callable[[Any], Any]
-"""Returns what a path leads to in a record; `None` where the path ends before."""
+"""Returns the value at a path, or `None` if any step is missing."""
 
 _Step = Callable[[Any], Any]
 
 
 class Kind(StrEnum):
-    """What a path leads to, as a reader of the JSON would say it."""
+    """The JSON type at a path, as error messages name it."""
 
     TEXT = "a text"
     WHOLE_NUMBER = "a whole number"
@@ -52,10 +49,7 @@ class Kind(StrEnum):
 
 
 class Selector(msgspec.Struct, frozen=True):
-    """A checked path: how to read it, and what is found there.
-
-    `item` is what a list or a map has in it.
-    """
+    """A type-checked path. `item` is the element type of a list or map."""
 
     text: str
     kind: Kind
@@ -72,21 +66,18 @@ _SCALARS: Final = {
     inspect.IntType: Kind.WHOLE_NUMBER,
     inspect.FloatType: Kind.NUMBER,
     inspect.BoolType: Kind.BOOLEAN,
-    # What is only kept and shown again is not looked into.
+    # Untyped JSON is opaque to filters.
     inspect.AnyType: Kind.RECORD,
 }
 
 
 def find_selector(path: Sequence[str], record: type[msgspec.Struct] = Node) -> Selector:
-    """Follow a path through records of a type.
-
-    Raises `RequestError`, naming the part that does not fit and what would.
-    """
+    """Resolve a path in a record type; `RequestError` names an invalid part."""
     return select_in(_type_of(record), path)
 
 
 def select_in(found: inspect.Type, path: Sequence[str], *, name: str = "") -> Selector:
-    """Follow a path from a value of a type on; errors call that by its name."""
+    """Resolve a path from a value of type `found`, which errors call `name`."""
     path = (name, *path) if name else path
     steps: list[_Step] = []
     found, is_nullable = _without_null(found)
@@ -207,13 +198,12 @@ def _reader(steps: Sequence[_Step]) -> Read:
     return read
 
 
-# Filter expressions as trees, into which `expressions` parses them.
-#
-# What they mean is in `filters`. Apart from the parser, which a server loads when it serves.
+# The syntax tree that `expressions` produces. It lives here so that the parser can be
+# imported lazily.
 
 
 class Operator(StrEnum):
-    """What a test asks; each can be negated."""
+    """A match operator; each can be negated."""
 
     EQUAL = "=="
     IN = "in"
@@ -223,7 +213,7 @@ class Operator(StrEnum):
 
 
 class Match(msgspec.Struct, frozen=True):
-    """One question about one place in the record; `value` is empty where none is given."""
+    """One test of one path; `value` is empty for unary operators."""
 
     path: tuple[str, ...]
     operator: Operator
@@ -253,10 +243,10 @@ class Negated(msgspec.Struct, frozen=True):
 
 
 class Each(msgspec.Struct, frozen=True):
-    """Whether a part is true of any, or of all, that a list or a map has in it.
+    """`any` or `all` over a list or map.
 
-    `names` are those of the element in the part; of two, `_` for none, the first is its
-    position or key. One alone is an element of a list, or a key of a map.
+    Two `names` bind the position or key, and the value; `_` binds nothing. A single
+    name binds a list's element or a map's key.
     """
 
     path: tuple[str, ...]
@@ -272,12 +262,12 @@ Expression = Match | AllOf | AnyOf | Negated | Each
 PATTERNS_MAX: Final = 8
 """Regular expressions in one filter expression."""
 COLLECTIONS_MAX: Final = 8
-"""How often one filter expression says `any` or `all`."""
+"""Most uses of `any` and `all` in one expression."""
 PATTERN_BYTES_MAX: Final = 1 << 20
-"""Memory that one of them may take, compiled."""
+"""Memory limit of one compiled regular expression."""
 FILTERS_KEPT_MAX: Final = 256
 VALUES_KEPT_MAX: Final = 256
-"""Texts for which a regular expression remembers its answer."""
+"""Cached results per regular expression."""
 
 _TRUE: Final = frozenset({"1", "t", "T", "TRUE", "true", "True"})
 _FALSE: Final = frozenset({"0", "f", "F", "FALSE", "false", "False"})
@@ -287,7 +277,7 @@ _COMPARED: Final = frozenset({Kind.TEXT, Kind.BOOLEAN, Kind.WHOLE_NUMBER, Kind.N
 _Predicate = Callable[[Any], bool]
 _Question = Callable[[Any], bool]
 _Find = Callable[[Sequence[str]], Selector]
-"""Finds a path in what a part of the expression looks at."""
+"""Resolves a path in the current scope."""
 
 
 class Filter:
@@ -300,16 +290,12 @@ class Filter:
         self._predicate = predicate
 
     def matches(self, record: Any) -> bool:
-        """Say whether the expression is true of this record."""
         return self._predicate(record)
 
 
 @lru_cache(maxsize=FILTERS_KEPT_MAX)
 def compile_filter(text: str, record: type[msgspec.Struct] = Node) -> Filter:
-    """Return the filter of such records that a text describes; recent ones are kept.
-
-    Raises `RequestError` saying what is wrong and where.
-    """
+    """Compile a filter for a record type, or raise `RequestError`."""
     from nodestate.query.expressions import parse_expression  # noqa: PLC0415  a large parser
 
     if not text.isprintable() and any("\ud800" <= one <= "\udfff" for one in text):
@@ -349,7 +335,7 @@ def _check_count(count: int, what: str, most: int) -> None:
 
 
 def _predicate(expression: Expression, find: _Find, element: str = "") -> _Predicate:
-    """Return the test of what `find` looks at; in an `any` or `all` of this `element`."""
+    """Compile a subexpression; `element` is the enclosing `any` or `all`'s value."""
     match expression:
         case Match():
             return _match(expression, find)
@@ -403,7 +389,7 @@ def _each(wanted: Each, find: _Find, element: str) -> _Predicate:
 
 
 _AROUND, _KEY, _VALUE = range(3)
-"""Where a frame has what is looked at."""
+"""Positions in a frame."""
 
 
 def _from(selector: Selector, place: int) -> Selector:
@@ -448,7 +434,7 @@ def _match(wanted: Match, find: _Find) -> _Predicate:
 
 
 def _question(selector: Selector, wanted: Match) -> _Question:
-    """Return what to ask of a value that is there."""
+    """Return the test for a value that is not `None`."""
     match wanted.operator:
         case Operator.EQUAL:
             return _equal(selector, wanted.value)

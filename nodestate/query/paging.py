@@ -1,7 +1,7 @@
-"""How many records a page of a list has, and where the next one begins.
+"""Page sizes and page tokens.
 
-A page token is the id of the first record of the next page. It is compared as text, so it
-still works when that record is gone: the page starts at the first one not before it.
+A token is the id of the next page's first record. It is compared as text, so it still
+works after that record is deleted.
 """
 
 from bisect import bisect_left, bisect_right
@@ -17,13 +17,13 @@ TOKEN_CHARACTERS_MAX: Final = 64
 
 
 def parse_per_page(text: str) -> int:
-    """Return how many nodes a page may have; 0, also for an empty text, is no limit."""
+    """Parse `per_page`; 0 or "" means no limit."""
     if not text:
         return 0
     digits = text.removeprefix("+")
     if not (digits.isascii() and digits.isdigit()):
         raise RequestError(BAD_PER_PAGE)
-    # Cut before converting: the time int() takes grows faster than its text.
+    # Check the length first: int() takes quadratic time.
     significant = digits.lstrip("0")
     if (
         len(significant) > len(str(PER_PAGE_MAX))
@@ -34,12 +34,12 @@ def parse_per_page(text: str) -> int:
 
 
 def parse_token(text: str) -> str:
-    """Return a page token in the form of a node's key, nothing for the first page."""
+    """Parse a page token as a node key; "" is the first page."""
     return parse_record_token(text).replace("-", "")
 
 
 def parse_record_token(text: str) -> str:
-    """Return a page token in the form of an id, nothing for the first page."""
+    """Parse a page token as an id; "" is the first page."""
     if len(text) > TOKEN_CHARACTERS_MAX:
         raise RequestError(
             f"`next_token` has {len(text)} characters, at most {TOKEN_CHARACTERS_MAX} "
@@ -55,9 +55,9 @@ def positions_from(
     is_reverse: bool,
     within: range | None = None,
 ) -> range:
-    """Return where in sorted keys a page begins and the list ends, in the list's order.
+    """Return the positions in sorted `keys` from `token` to the end, in list order.
 
-    A `token` of `None` begins with the first, or in reverse with the last. It need not be
+    `None` starts at the first key, or in reverse at the last. The token need not be
     among the keys.
     """
     within = range(len(keys)) if within is None else within

@@ -1,9 +1,9 @@
-"""Members, health and who leads: changed on any server, and by the leader itself.
+"""Membership changes, leadership transfer and autopilot.
 
-A server that comes back with an empty data directory under a member's name is taken
-for a learner, and a learner that has caught up is given its vote: neither needs an
-operator. Nor does the removal of a dead one, where the cluster is set to do it. All else
-is asked for, and done by the leader, one step at a time.
+Any server accepts a request and forwards it to the leader, which makes one change at a
+time. Unasked, the leader demotes a member that returns with an empty data directory,
+promotes learners that have caught up, records new addresses and, if configured, removes
+dead servers.
 """
 
 from collections.abc import Callable, Sequence
@@ -37,10 +37,8 @@ from nodestate.replication.leader_calls import ADMINISTRATION
 from nodestate.replication.replica import Replica
 from nodestate.settings import ServerConfig, is_loopback, split_address
 
-# How the members do, as the leader sees it: heard of lately, and not far behind.
-#
-# Since when that has been so is not in the log: it is what this leader has seen in its term,
-# and begins anew with the next one.
+# Health as the leader sees it: recent contact and little lag. It is not replicated, so
+# `StableSince` starts again with each term.
 
 DEAD_AFTER_S: Final = 600.0
 """How long a member is silent before it may be removed: longer than any restart."""
@@ -49,11 +47,10 @@ VOTERS_KEPT_MIN: Final = 3
 
 
 class Measure(msgspec.Struct, frozen=True):
-    """What the members are held to at a moment: the leader's term and log.
+    """The leader's log position and the thresholds for a healthy member.
 
-    `contact_s_max` is how long a member may be silent, `lag_entries_max` how many committed
-    entries it may lack; `term_at` knows the term of an entry, 0 of one that is no longer
-    in the log.
+    `contact_s_max` is the longest silence, `lag_entries_max` the most committed entries
+    it may lack. `term_at` returns 0 for a compacted entry.
     """
 
     term: int
@@ -65,10 +62,9 @@ class Measure(msgspec.Struct, frozen=True):
 
 
 class _Since(NamedTuple):
-    """How a member has been, and since when: `at_ns` is for people to read.
+    """A member's health, and when that last changed.
 
-    The wall clock may be put back. So how long it has been is told from `at_s`, which is of
-    the clock that never goes back.
+    `at_ns` is wall-clock time, for display. Durations use the monotonic `at_s`.
     """
 
     is_healthy: bool
@@ -77,7 +73,7 @@ class _Since(NamedTuple):
 
 
 class HealthBook:
-    """Since when each member has been as it is, in one term of leadership."""
+    """Tracks when each member's health last changed, within one term."""
 
     def __init__(self) -> None:
         self._term = 0
@@ -86,7 +82,7 @@ class HealthBook:
     def look(
         self, members: Sequence[Member], measure: Measure, *, now_ns: int, now_s: float
     ) -> tuple[MemberHealth, ...]:
-        """Judge the members now, and remember since when each has been well or not."""
+        """Evaluate the members' health and record any change."""
         before = self._since if self._term == measure.term else {}
         self._term, self._since = measure.term, {}
         healths = []
@@ -100,29 +96,25 @@ class HealthBook:
         return tuple(healths)
 
     def well_for_s(self, server_id: str, now_s: float) -> float:
-        """Return how long a member has been well, 0 if it was not when last looked at."""
+        """Return how long a member has been healthy; 0 if it is not."""
         since = self._since.get(server_id)
         return now_s - since.at_s if since is not None and since.is_healthy else 0.0
 
 
 def is_well(member: Member, measure: Measure) -> bool:
-    """Say whether a member could take over at once; the leader has done so already."""
+    """Say whether a member is in contact and caught up; the leader always is."""
     if member.is_leader:
         return True
     if member.contact_s is None or member.contact_s > measure.contact_s_max:
         return False
     match_index = member.match_index or 0
-    # Against what is committed: what is only under way here is no one's lag.
+    # Uncommitted entries do not count as lag.
     is_level = match_index + measure.lag_entries_max >= measure.commit_index
     return match_index > 0 and is_level
 
 
 def find_dead(members: Sequence[Member]) -> str | None:
-    """Return a member that can be taken for dead and is not missed; `None` if none is.
-
-    It has been silent towards this leader for long. A voter is missed where it would leave
-    too few of them.
-    """
+    """Return a long-silent member whose removal leaves enough voters, or `None`."""
     voter_count = sum(member.is_voter for member in members)
     for member in members:
         is_silent = member.contact_s is not None and member.contact_s > DEAD_AFTER_S
@@ -146,15 +138,15 @@ def _describe(member: Member, measure: Measure, since: _Since) -> MemberHealth:
     )
 
 
-# Changing the members and who leads, on any server; and what the leader does by itself.
+# Membership changes
 
 LOOK_S: Final = 0.5
 """How often the leader looks whether a member has to be demoted or promoted."""
 POLL_S: Final = 0.05
 KNOCK_S_MAX: Final = 1.0
-"""How long a new server's answer is waited for; it may as well be started later."""
+"""Timeout for probing a new server, which need not be running yet."""
 PROMOTION_ENTRIES_MAX: Final = 100
-"""A learner that lacks fewer entries than this can be of use with its vote."""
+"""A learner within this many entries of the commit index can be promoted."""
 UNKNOWN: Final = "outcome unknown: the change of members was not committed in time"
 
 
@@ -177,33 +169,33 @@ class Transfer(msgspec.Struct, frozen=True, tag=3, array_like=True):
 
 
 class ReadHealth(msgspec.Struct, frozen=True, tag=4, array_like=True):
-    """Say how the members do."""
+    """Report the members' health."""
 
 
 Errand = AddServer | RemoveServer | Transfer | ReadHealth
 
 
 class Done(msgspec.Struct, frozen=True, tag=1, array_like=True):
-    """It is done: the entry's index, or who leads."""
+    """Success, with the entry's index or the new leader."""
 
     index: int = 0
     leader_id: str = ""
 
 
 class Declined(msgspec.Struct, frozen=True, tag=2, array_like=True):
-    """It cannot be done, and nothing was."""
+    """A refusal; nothing was changed."""
 
     reason: str
 
 
 class Healths(msgspec.Struct, frozen=True, tag=3, array_like=True):
-    """How they do."""
+    """The answer to `ReadHealth`."""
 
     members: tuple[MemberHealth, ...]
 
 
 class _Change(NamedTuple):
-    """What the leader makes of the members by itself, of whom, and why."""
+    """An autopilot change: the member, the new configuration, and the log message."""
 
     server_id: str
     configuration: Configuration
@@ -217,7 +209,7 @@ _answer_decoder: Final[Decoder[Done | Declined | Healths]] = Decoder(
 
 
 class Administration:
-    """`ports.ClusterAdmin` over a replica, and the leader's own care of the members."""
+    """Implements `ports.ClusterAdmin`, and runs autopilot on the leader."""
 
     def __init__(
         self,
@@ -234,7 +226,7 @@ class Administration:
         self._healths = HealthBook()
         replica.questions.answer_with(self._answer, kind=ADMINISTRATION)
 
-    # What `ClusterAdmin` promises
+    # `ClusterAdmin`
 
     def membership(self) -> Membership:
         """Return the members as this server knows them."""
@@ -271,7 +263,7 @@ class Administration:
         return replace(ends, digest_index=index, digest=digest)
 
     async def health(self, *, deadline_s: float) -> tuple[MemberHealth, ...]:
-        """Return how the members do, as the leader sees it now, sorted by id."""
+        """Return the members' health as the leader sees it, sorted by id."""
         answer = await self._ask(ReadHealth(), deadline_s)
         assert isinstance(answer, Healths), answer
         return answer.members
@@ -289,12 +281,12 @@ class Administration:
     async def transfer_leadership(
         self, server_id: str | None, *, deadline_s: float
     ) -> str:
-        """Hand leadership to a voter, the one furthest on for `None`; return who leads."""
+        """Transfer to a voter, by default the most up to date; return the leader."""
         done = await self._do(Transfer(server_id), deadline_s)
         return done.leader_id
 
     async def save_snapshot(self, *, deadline_s: float) -> SavedSnapshot:
-        """Write a snapshot of this server's state now, and return what it is."""
+        """Take a snapshot of this server's state."""
         if self._replica.engine is None:
             raise NoLeaderError(NO_LEADER)
         return await self._replica.snapshots.save(deadline_s=deadline_s)
@@ -302,7 +294,6 @@ class Administration:
     async def read_snapshot(
         self, snapshot: SavedSnapshot, offset: int, length: int
     ) -> bytes:
-        """Return a piece of its file."""
         return await self._replica.snapshots.read(snapshot, offset, length)
 
     async def _do(self, errand: Errand, deadline_s: float) -> Done:
@@ -374,12 +365,12 @@ class Administration:
         return engine
 
     async def _check_address(self, server: ServerAddress) -> None:
-        """Refuse what could never take part; one that is not there yet may still come."""
+        """Refuse an unusable address; a server that is not running yet is fine."""
         address = server.peer_address
         try:
             host, _ = split_address(address)
         except ValueError as error:
-            # Servers of an older release pass it on.
+            # Servers of an older release forward it unchecked.
             raise RequestError(f"address {address!r}: {error}") from error
         if not (self._config.has_peer_tls or is_loopback(host)):
             raise RequestError(
@@ -437,13 +428,10 @@ class Administration:
             await self._replica.wait_for_change(POLL_S)
         return Done(leader_id=engine.leader_id() or server_id)
 
-    # What the leader does by itself
+    # Autopilot
 
     async def retire(self) -> None:
-        """Have another server lead, if this one does: it is about to stop.
-
-        So nobody misses a leader for as long as an election timeout.
-        """
+        """Transfer leadership before shutdown, to save an election timeout."""
         engine = self._replica.engine
         if engine is None or not engine.is_leader():
             return
@@ -451,12 +439,12 @@ class Administration:
         if successor is None:
             return
         engine.begin_transfer(successor)
-        # It ends by itself.
+        # A transfer has its own timeout.
         while engine.is_transferring():
             await self._replica.wait_for_change(POLL_S)
 
     async def run(self) -> None:
-        """Look after the members, for ever."""
+        """Run autopilot until cancelled."""
         while True:
             await self._replica.wait_for_change(LOOK_S)
             engine = self._replica.engine
@@ -487,9 +475,9 @@ class Administration:
             self._logger.info(wanted.reason, member=wanted.server_id)
 
     def _demoted(self, engine: Engine) -> _Change | None:
-        """Return a member that has another data directory than the log knows of.
+        """Demote a member whose data directory is not the one in the log.
 
-        Its votes and acknowledgements were another's: it learns from the beginning.
+        It has lost its votes and acknowledged entries, so it must rejoin as a learner.
         """
         configuration = engine.configuration()
         for member in configuration.members:
@@ -507,9 +495,9 @@ class Administration:
         return None
 
     def _promoted(self, engine: Engine) -> _Change | None:
-        """Return a learner that has caught up, and has been well for long enough.
+        """Promote a learner that has caught up and been healthy for long enough.
 
-        While there are as many voters as there can be it is a spare, and none is returned.
+        At `VOTERS_MAX` voters, learners stay spares.
         """
         configuration = engine.configuration()
         if len(configuration.voters()) >= VOTERS_MAX:
@@ -535,7 +523,7 @@ class Administration:
         return None
 
     def _moved(self, engine: Engine) -> _Change | None:
-        """Return a member that has moved, with its new addresses."""
+        """Record a member's new addresses."""
         configuration = engine.configuration()
         for member in configuration.members:
             moved = self._replica.peers.moved(member)
@@ -545,7 +533,7 @@ class Administration:
         return None
 
     def _buried(self, engine: Engine) -> _Change | None:
-        """Return a member that is dead, if the cluster is set to remove such ones."""
+        """Remove a dead member, if `cleanup_dead_servers` is on."""
         if not self._replica.state().autopilot.cleanup_dead_servers:
             return None
         server_id = find_dead(self.membership().members)

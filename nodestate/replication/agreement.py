@@ -1,12 +1,11 @@
-"""Agreement: every server makes the same state of the same log, or is found out.
+"""Detect replicas that diverge.
 
-Every server digests its tables after the same entries, in slices over a copy, and tells
-the leader. What a majority of voters has is what the log means; a server that has
-something else stops. Where no majority can have the same, nobody knows who is right: all
-say so, and go on.
+At the same indexes, every server hashes a copy of its tables and reports to the leader.
+A server whose digests differ from those of a majority of voters stops. If no majority
+agrees, nobody knows who is right: all report that and keep running.
 
-Digests are facts about one index, whoever leads and in whatever term. A report or a
-verdict that is lost is not sent again: the next index brings the next ones.
+A digest depends only on the index, not on leader or term. Lost reports and verdicts are
+not resent; the next round replaces them.
 """
 
 from collections.abc import Callable, Generator, Mapping, Sequence
@@ -24,16 +23,16 @@ from nodestate.raft.messages import Digests, DigestVerdict, Send, StateDigest
 KEPT_MAX: Final = 8
 """For how many indexes reports, and verdicts, are remembered."""
 SHOWN_LENGTH: Final = 16
-"""So much of a digest is enough for people to compare."""
+"""Hex digits of a digest shown to operators."""
 
 NO_MAJORITY: Final[Digests] = ()
 
 DigestSteps = Callable[[State], Generator[None, None, Digests]]
-"""Digests the tables of a copy; yields often enough for others to have their turn."""
+"""Hashes a copy of the state, yielding often to the event loop."""
 
 
 class Electorate(NamedTuple):
-    """Who leads, who counts and who is told; each as of now. This server is among them."""
+    """The own id, and getters for the current leader, voters and members."""
 
     server_id: str
     leader_id: Callable[[], str | None]
@@ -55,10 +54,9 @@ def first_difference(one: Digests, other: Digests) -> tuple[str, bytes, bytes] |
 
 
 def judge(reports: Mapping[str, Digests], voters: Sequence[str]) -> Digests | None:
-    """Return what a majority of the voters has, `NO_MAJORITY` if none ever can.
+    """Return the majority's digests, or `NO_MAJORITY` if none can form.
 
-    `None` as long as that is open; also where voters of two versions digest different
-    tables, which says nothing about the state.
+    `None` while undecided, or if voters of different releases hash different tables.
     """
     cast = [reports[voter] for voter in voters if voter in reports]
     if not cast:
@@ -77,7 +75,7 @@ def judge(reports: Mapping[str, Digests], voters: Sequence[str]) -> Digests | No
 
 
 class Agreement:
-    """One server's part in it: its own digests, and as leader everybody's."""
+    """Computes this server's digests and, on the leader, compares everyone's."""
 
     def __init__(
         self,
@@ -117,7 +115,7 @@ class Agreement:
         return self._agreed_index
 
     def latest(self) -> tuple[int, str]:
-        """Return the last index that this server has a digest for, and one of all tables."""
+        """Return the last hashed index and a combined digest of all tables."""
         if not self._own:
             return 0, ""
         index = max(self._own)
@@ -125,9 +123,10 @@ class Agreement:
         return index, sha256(digests).hexdigest()[:SHOWN_LENGTH]
 
     def on_applied_index(self, index: int, state: State) -> None:
-        """Digest the state after entry `index`, unless the last digest still runs.
+        """Hash the state after entry `index`, unless a digest is still running.
 
-        For indexes at which every server does; the state may change once this returns.
+        Call at the same indexes on every server. The state is copied before this
+        returns.
         """
         if self._is_digesting:
             self._skipped.add()
@@ -137,9 +136,9 @@ class Agreement:
         self._spawner.spawn(digesting, name="state digest")
 
     def on_digest(self, peer_id: str, report: StateDigest) -> None:
-        """Take a member's report; only the leader has any use for one.
+        """Record a member's report, on the leader only.
 
-        Of one connection, the first for an index counts.
+        Per connection, the first report for an index counts.
         """
         if self._electorate.leader_id() != self._electorate.server_id:
             return
@@ -148,11 +147,11 @@ class Agreement:
         self._take_report(peer_id, report.index, report.digests)
 
     def on_disconnected(self, peer_id: str) -> None:
-        """Forget a peer's reports: who comes back may be another under its name."""
+        """Forget a peer's reports: it may return with another data directory."""
         self._reports.pop(peer_id, None)
 
     def on_verdict(self, verdict: DigestVerdict) -> None:
-        """Take the verdict of whoever leads, and hold the own state to it."""
+        """Compare this server's digests with the leader's verdict."""
         index, digests = verdict.index, verdict.digests
         self._verdicts[index] = digests
         _keep_newest(self._verdicts)
@@ -176,7 +175,7 @@ class Agreement:
         self._own[index] = digests
         _keep_newest(self._own)
         self._report(index, digests)
-        # Others were faster, as a rule: the verdict may be here already.
+        # A majority may have finished first, so the verdict may be here already.
         verdict = self._verdicts.get(index, NO_MAJORITY)
         if verdict != NO_MAJORITY:
             self._compare(index, digests, verdict)
@@ -197,7 +196,7 @@ class Agreement:
         if index not in self._verdicts:
             self._judge(index)
         elif self._verdicts[index] != digests:
-            # It was not connected, perhaps, when the others were told.
+            # It may have been disconnected when the verdict was sent.
             self._tell(server_id, index, self._verdicts[index])
 
     def _judge(self, index: int) -> None:

@@ -1,10 +1,9 @@
-"""Who a data directory is, and how servers become one cluster, once.
+"""The identity of a data directory, and the one-time formation of a cluster.
 
-A data directory has a random incarnation. The first entry of the log lists the servers
-with their incarnations, and only those vote and count: an empty directory under an old
-name has forgotten its votes and its acknowledgements, and could help to elect a
-leader that lacks a committed entry. It may join, as a learner, and be given a vote by the
-log once it has all of it.
+Each directory has a random incarnation. Entry 1 lists the servers with theirs, and only
+those may vote: an empty directory under an old name has lost its votes and
+acknowledgements, and could help elect a leader that lacks a committed entry. It rejoins
+as a learner and is promoted once it has caught up.
 """
 
 import zlib
@@ -31,7 +30,7 @@ _IS_IN_CLUSTER: Final = " is in cluster "
 
 
 class Identity(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A server's name, its data directory's incarnation, and the cluster it is of."""
+    """A server's name, its data directory's incarnation, and its cluster's id."""
 
     server_id: str
     incarnation: str
@@ -54,7 +53,7 @@ class Claim(NamedTuple):
 
 
 def is_of_another_cluster(refusal: str) -> bool:
-    """Say whether a server refused another for this: it will not change its mind."""
+    """Say whether a refusal is for a different cluster, which is permanent."""
     return _IS_IN_CLUSTER in refusal
 
 
@@ -92,9 +91,9 @@ def load_identity(
 
 
 def record_cluster(disk: Disk, identity: Identity, cluster_id: str) -> Identity:
-    """Remember, durably, that the directory has been part of a cluster.
+    """Durably record the directory's cluster.
 
-    Should its log be lost, and not this file, it is not taken for a new one.
+    If the log is lost later, the directory is then not mistaken for a new one.
     """
     if identity.cluster_id == cluster_id:
         return identity
@@ -132,7 +131,7 @@ def first_entry(formation: Formation) -> Entry:
 
 
 def read_first_entry(entry: Entry) -> Formation:
-    """Return the formation in entry 1; raises JournalError if there is another thing."""
+    """Decode entry 1; `JournalError` if it is not a formation."""
     body = entries.decode_body(entry.body)
     if not isinstance(body, Formation):
         raise JournalError(f"entry {entry.index} is no formation")
@@ -140,9 +139,9 @@ def read_first_entry(entry: Entry) -> Formation:
 
 
 class Membership:
-    """The place of this server: unformed until `formation` is set, and then for ever in it.
+    """Which cluster this server belongs to; `formation` is set once and never changes.
 
-    Who the members are by now is in the log; this is about which cluster it is.
+    The current members are in the log, not here.
     """
 
     def __init__(
@@ -153,7 +152,7 @@ class Membership:
         *,
         is_joining: bool = False,
     ) -> None:
-        """One that `is_joining` forms nothing: it is of the first cluster that calls."""
+        """With `is_joining`, form no cluster but join the first one that connects."""
         self.own = own
         self.formation = formation
         self._is_joining = is_joining
@@ -165,9 +164,9 @@ class Membership:
         self.formation = formation
 
     def judge(self, claim: Claim) -> str:
-        """Return "" if a peer may be connected to, else why not.
+        """Return why a peer is refused, or "" to accept it.
 
-        Takes note of what an unformed server has to know to form a cluster.
+        Before formation, also records which peers are empty.
         """
         if claim.server_id == self.own.server_id:
             return f"this is server {claim.server_id!r}"
@@ -195,8 +194,8 @@ class Membership:
         return Formation(cluster_id, tuple(sorted(members.items())), addresses)
 
     def _judge_unformed(self, claim: Claim) -> str:
-        # A cluster that calls this server by its name knows it, though its settings may
-        # be older than that cluster's newest members: it has lost what it had.
+        # A cluster that dials this server by name has it as a member that lost its
+        # data. The caller may be too new to be in this server's settings.
         is_called = (
             claim.formation is not None and claim.called_id == self.own.server_id
         )
@@ -211,7 +210,7 @@ class Membership:
     @staticmethod
     def _judge_formed(claim: Claim, formation: Formation) -> str:
         if claim.formation is None:
-            # One that was there when the cluster formed, and is about to hear of it.
+            # Accept a founding member that has not received entry 1 yet.
             is_founding = (claim.server_id, claim.incarnation) in formation.members
             return "" if is_founding else NOT_MEMBER
         if claim.formation != formation:

@@ -1,7 +1,7 @@
-"""What a stopped server's journal holds, entry by entry, without a change to it.
+"""Read a stopped server's journal, for `operator journal`.
 
-Nothing is decided or repaired here as at a start: damage is shown where it is, and what
-was read before it stays shown.
+Unlike recovery, this repairs nothing: it yields entries up to the first damage, and
+then reports that.
 """
 
 from collections.abc import Iterator
@@ -54,10 +54,10 @@ class JournalFiles(Protocol):
 class EntryFound(
     msgspec.Struct, frozen=True, kw_only=True, rename=nomad_name, omit_defaults=True
 ):
-    """One entry: where it was in the log, and what it says.
+    """One journal entry, decoded for display.
 
-    `position` is the number of the change that brought it. `is_replaced` says that a
-    later change took it out of the log again, and `error` why the body cannot be read.
+    `position` is its record's number in the journal. `is_replaced` means that it was
+    truncated later. `error` says why its body cannot be decoded.
     """
 
     index: int
@@ -71,10 +71,10 @@ class EntryFound(
 
 
 class FaultFound(msgspec.Struct, frozen=True, kw_only=True, rename=nomad_name):
-    """Where reading ends before the journal does, and why.
+    """Where and why reading stopped early.
 
-    What stands there `was_durable` once, so that it is damage that no server starts
-    from; otherwise a crash tore it, and the next start cuts it off.
+    With `was_durable` it is damage, and the server will not start. Otherwise it is a
+    torn tail, which the next start cuts off.
     """
 
     file: str
@@ -114,7 +114,7 @@ def _positions_kept(files: JournalFiles) -> list[int]:
             while kept and kept[-1][0] >= first:
                 kept.pop()
         elif found.kind == Kind.SNAPSHOT:
-            # What it covers is still in the state; what it does not was given up.
+            # Entries up to the snapshot live on in it; later ones were discarded.
             covered_index = decode_snapshot_mark(found.payload).index
             while kept and kept[-1][0] > covered_index:
                 kept.pop()
@@ -138,7 +138,7 @@ def _read_records(files: JournalFiles) -> Iterator[Record | FaultFound]:
         data = files.read_file(name) or b""
         scan = scan_segment(data, number, _position_before(data, number, position))
         if scan.is_blank:
-            # Made ahead, unless another one was made after it.
+            # Only the last segment may be blank: it was preallocated.
             if number != numbers[-1]:
                 torn = _damage(name, 0, "blank, but not the last segment")
             break
@@ -163,7 +163,7 @@ def _read_records(files: JournalFiles) -> Iterator[Record | FaultFound]:
 def _lost_end(
     files: JournalFiles, position: int, name: str, offset: int
 ) -> FaultFound | None:
-    """Say that the journal ends before what is known to have been durable, if so."""
+    """Return a fault if the journal ends before its recorded durable position."""
     durable = decode_durable(files.read_file(DURABLE_FILE) or b"")
     if isinstance(durable, Fault) or durable <= position:
         return None
@@ -174,7 +174,7 @@ def _lost_end(
 
 
 def _position_before(data: bytes, number: int, position: int | None) -> int:
-    """Return the position that a segment follows; the first one says it itself."""
+    """Return the position before a segment; the first has it in its header."""
     if position is not None:
         return position
     record = decode_record(data, 0, number)
@@ -230,7 +230,7 @@ def _describe(entry: Entry, position: int, *, is_replaced: bool) -> EntryFound:
 
 
 def _readable(body: entries.Body) -> Any:
-    """Return what a body says under names, without what is secret."""
+    """Return a body as JSON with field names, and secrets redacted."""
     if isinstance(body, entries.Envelope):
         shown = {
             "Origin": _origin(body),
@@ -275,7 +275,7 @@ def _named(record: msgspec.Struct) -> dict[str, Any]:
 
 
 def redacted(value: Any) -> Any:
-    """Return a value of JSON with every secret in it, or digest of one, left out."""
+    """Redact every secret, and digest of one, in a JSON value."""
     if isinstance(value, list):
         return [redacted(item) for item in value]
     if not isinstance(value, dict):

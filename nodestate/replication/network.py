@@ -1,7 +1,7 @@
-"""The real network: TCP connections on the running event loop, and TLS on top of them.
+"""TCP and TLS between servers.
 
-Only this module touches sockets. It moves bytes and knows no frames. With TLS a handler
-hears of a connection once the other side has proved which server it is.
+This module moves bytes and knows no frames. With TLS, a handler sees a connection only
+after the peer is authenticated.
 """
 
 import asyncio
@@ -21,23 +21,23 @@ from nodestate.ports import Connection, ConnectionHandler
 from nodestate.settings import is_loopback
 from nodestate.tls import PeerTls
 
-# What addresses do wrong: every time counted, and logged seldom enough to be read.
+# Refused connections
 
 log = structlog.get_logger(__name__)
 
 ADDRESSES_MAX: Final = 256
-"""Addresses that are remembered one by one; whoever comes after is one of "others"."""
+"""Addresses counted separately; further ones are counted as "others"."""
 
 
 class Complaints:
-    """The book of one listener: `count` is called for every entry."""
+    """Counts refused connections by address; calls `count` for each."""
 
     def __init__(self, count: Callable[[], None]) -> None:
         self._count = count
         self._counts: dict[str, int] = {}
 
     def note(self, host: str, reason: str) -> None:
-        """Count what an address does wrong; log the first, tenth, hundredth time."""
+        """Count a refusal; log an address's first, tenth, hundredth and so on."""
         self._count()
         if host not in self._counts and len(self._counts) >= ADDRESSES_MAX:
             host = "others"
@@ -49,17 +49,14 @@ class Complaints:
             )
 
 
-# One TLS connection as bytes in and bytes out, with no socket in sight.
-#
-# OpenSSL does all that needs a key; here it is only fed and emptied. Whatever it cannot
-# take (changed, repeated, missing, misplaced or cut records, and peers that cannot prove
-# who they are) is a `PeerRefusedError`, after which nothing is decrypted any more.
+# TLS over memory buffers. Altered, replayed, missing or truncated records, and failed
+# authentication, raise `PeerRefusedError`; nothing is decrypted after that.
 
 READ_BYTES: Final = 64 << 10
 
 
 class TlsStream:
-    """One end; `peer_name` is empty until the other side has proved who it is."""
+    """One end of a TLS connection; `peer_name` is empty until the handshake ends."""
 
     def __init__(self, tls: PeerTls, *, is_accepting: bool) -> None:
         self.peer_name = ""
@@ -82,10 +79,10 @@ class TlsStream:
         return self._outgoing.read()
 
     def feed(self, data: bytes) -> bytes:
-        """Take what arrived, and return what of the other side's words it completes.
+        """Take received bytes and return the plaintext they complete.
 
-        Look at `peer_name`, `has_ended` and `take_outgoing` after it, the last also
-        after a `PeerRefusedError`: it tells the other side why.
+        Check `peer_name`, `has_ended` and `take_outgoing` afterwards. Send the outgoing
+        bytes even after a `PeerRefusedError`: they hold the alert.
         """
         if self.has_ended:
             raise PeerRefusedError("bytes after the end")
@@ -102,7 +99,7 @@ class TlsStream:
             raise
 
     def seal(self, data: bytes) -> bytes:
-        """Return what is to be sent for `data` to arrive; nothing once it has ended."""
+        """Encrypt `data`; returns nothing once the stream has ended."""
         assert self.peer_name, "nobody is there yet"
         if self.has_ended:
             return b""
@@ -112,7 +109,7 @@ class TlsStream:
         return self._outgoing.read()
 
     def take_outgoing(self) -> bytes:
-        """Return what TLS has to say by itself."""
+        """Return pending handshake messages and alerts."""
         return self._outgoing.read()
 
     def _shake_hands(self) -> None:
@@ -143,13 +140,13 @@ UNACKED_MS_MAX: Final = 5000
 BACKLOG_MAX: Final = 128
 TLS_HANDSHAKE_S_MAX: Final = 3.0
 TLS_HANDSHAKES_MAX: Final = 64
-"""Connections that may be waiting for TLS, from whomever."""
+"""Most incoming handshakes in progress, from all addresses."""
 
 
 class SystemNetwork:
-    """TCP, as the machine has it; with `tls` nobody else gets a word in.
+    """Real TCP; with `tls`, only authenticated peers get through.
 
-    `count_refused` is called for each connection that TLS did not let through.
+    `count_refused` is called for each connection that TLS refuses.
     """
 
     def __init__(
@@ -187,14 +184,14 @@ class SystemNetwork:
     async def connect(
         self, host: str, port: int, handler: ConnectionHandler, *, deadline_s: float
     ) -> Connection:
-        """Dial; a deadline that passes is a `TimeoutError`, which is an `OSError`.
+        """Connect, or raise `OSError`.
 
-        So is a `PeerRefusedError`: who answered is no server of this cluster.
+        That includes `TimeoutError`, and `PeerRefusedError` if authentication fails.
         """
         try:
             return await self._connect(host, port, handler, deadline_s)
         except UnicodeError as error:
-            # Not a host name at all, which the loop does not take for a failure to dial.
+            # The loop raises this, not `OSError`, for a malformed host name.
             raise OSError(f"{host!r} is no host name: {error}") from error
 
     async def _connect(
@@ -222,7 +219,6 @@ class SystemListener:
         self._port = int(server.sockets[0].getsockname()[1])
 
     def port(self) -> int:
-        """Return the port that was bound."""
         return self._port
 
     async def close(self) -> None:
@@ -232,7 +228,7 @@ class SystemListener:
 
 
 class SystemConnection:
-    """A TCP connection, seen from one end; with a `stream`, what is sent is sealed."""
+    """One end of a TCP connection, encrypted if it has a `stream`."""
 
     def __init__(
         self, transport: asyncio.Transport, stream: TlsStream | None = None
@@ -254,7 +250,6 @@ class SystemConnection:
         return self._transport.get_write_buffer_size()
 
     def remote_host(self) -> str:
-        """Return the address that the socket gives."""
         return self._remote_host
 
     def peer_name(self) -> str | None:
@@ -262,17 +257,16 @@ class SystemConnection:
         return None if self._stream is None else self._stream.peer_name
 
     def close(self) -> None:
-        """Hang up when all is sent."""
-        # No farewell of TLS: frames have lengths, so what is cut short is seen to be.
+        """Close after flushing the write buffer."""
+        # No close_notify: frames carry their length, so truncation is detected.
         self._transport.close()
 
     def abort(self) -> None:
-        """Hang up now."""
         self._transport.abort()
 
 
 class _Protocol(asyncio.Protocol):
-    """Passes on what the loop reports."""
+    """Forwards a plain connection's events to its handler."""
 
     def __init__(self, handler: ConnectionHandler) -> None:
         self._handler = handler
@@ -294,7 +288,7 @@ class _Protocol(asyncio.Protocol):
 
 
 class _Sealed(asyncio.Protocol):
-    """A connection with TLS: first the handshake, then a handler that is told of it."""
+    """A TLS connection, which gets its handler after the handshake."""
 
     def __init__(self, stream: TlsStream) -> None:
         self._stream = stream
@@ -303,11 +297,9 @@ class _Sealed(asyncio.Protocol):
 
     @property
     def remote_host(self) -> str:
-        """Return the other side's address."""
         return "unknown" if self._transport is None else _remote_host(self._transport)
 
     def abort(self) -> None:
-        """Hang up now."""
         if self._transport is not None:
             self._transport.abort()
 
@@ -327,7 +319,7 @@ class _Sealed(asyncio.Protocol):
             plain = self._stream.feed(data)
         except PeerRefusedError as error:
             self._refuse(str(error))
-            # Not aborted: why it was refused should still arrive.
+            # Close instead of aborting, so that the alert is delivered.
             transport.write(self._stream.take_outgoing())
             transport.close()
             return
@@ -345,16 +337,16 @@ class _Sealed(asyncio.Protocol):
             self._handler.on_lost()
 
     def _introduce(self, connection: SystemConnection) -> ConnectionHandler:
-        """Tell a handler of the other side, which has proved who it is."""
+        """Hand the authenticated connection to a handler, and return that."""
         raise NotImplementedError
 
     def _refuse(self, reason: str) -> None:
-        """Take note of what the other side did wrong."""
+        """Record why the peer was refused."""
         raise NotImplementedError
 
 
 class _Accepted(_Sealed):
-    """The end that was dialled: a stranger until the handshake is over."""
+    """An incoming TLS connection."""
 
     def __init__(
         self,
@@ -389,7 +381,7 @@ class _Accepted(_Sealed):
 
 
 class _Dialled(_Sealed):
-    """The end that dialled: somebody waits for the handshake."""
+    """An outgoing TLS connection."""
 
     def __init__(
         self, stream: TlsStream, handler: ConnectionHandler, complaints: Complaints
@@ -431,15 +423,15 @@ class _Dialled(_Sealed):
     def _fail(self, error: ConnectionError) -> None:
         if not self._made.done():
             self._made.set_exception(error)
-            # Nobody may be waiting any more; then nobody misses it.
+            # Mark it as retrieved, in case the caller has stopped waiting.
             self._made.exception()
 
 
 class _Handshakes:
-    """The connections of one listener on which TLS is not established yet, oldest first.
+    """A listener's unfinished handshakes, oldest first.
 
-    One too many costs the address that has the most of them its oldest, so that a flood
-    from one address takes no place from the others.
+    At the limit, the address with the most loses its oldest, so that a flood from one
+    address cannot crowd out the others.
     """
 
     def __init__(self, complaints: Complaints) -> None:
@@ -447,7 +439,7 @@ class _Handshakes:
         self._timers: dict[_Accepted, asyncio.TimerHandle] = {}
 
     def begin(self, connection: _Accepted) -> None:
-        """Give it some time."""
+        """Track a handshake and start its timeout."""
         if len(self._timers) >= TLS_HANDSHAKES_MAX:
             self._make_room()
         self._timers[connection] = asyncio.get_running_loop().call_later(
@@ -455,7 +447,7 @@ class _Handshakes:
         )
 
     def end(self, connection: _Accepted) -> None:
-        """Take it out of the books; harmless if it is not there."""
+        """Stop tracking a handshake; idempotent."""
         timer = self._timers.pop(connection, None)
         if timer is not None:
             timer.cancel()
@@ -467,7 +459,7 @@ class _Handshakes:
             connection.abort()
 
     def complain(self, connection: _Accepted, reason: str) -> None:
-        """Take note of what the other side did wrong."""
+        """Record why the peer was refused."""
         self.end(connection)
         self._complaints.note(connection.remote_host, reason)
 
@@ -500,7 +492,7 @@ def _set_options(connection: socket.socket) -> None:
 
 
 def _check_loopback(host: str) -> None:
-    """Refuse to be reachable from elsewhere while peers cannot prove who they are."""
+    """Refuse any other address, since peers are not authenticated."""
     if not is_loopback(host):
         raise ConfigError(
             f"peer {host!r}: without a cluster key or certificates the address must be "

@@ -91,7 +91,7 @@ class Compactor:
         self._spawner = spawner
         self._logger = logger
         self._applied = _Applied(0, 0)
-        # As much of it as the newest snapshot covers.
+        # The part of `_applied` that the newest snapshot covers.
         self._covered = _Applied(0, 0)
         # Set from the capture until the log is compacted; done once the snapshot is durable.
         self._under_way: asyncio.Future[SnapshotInfo] | None = None
@@ -250,9 +250,9 @@ NOT_IN_TIME: Final = "the snapshot was not written in time"
 
 
 class Subject(NamedTuple):
-    """The replica whose state the snapshots have.
+    """The replica being snapshotted.
 
-    `adopt` replaces that state by the one of an installed snapshot, which ends at an index.
+    `adopt` replaces its state by that of an installed snapshot, at a given index.
     """
 
     formation: Formation
@@ -318,7 +318,6 @@ class Snapshotting:
         )
 
     def attach(self, subject: Subject) -> None:
-        """Set the replica."""
         self._subject = subject
 
     # Called by the replica
@@ -337,7 +336,7 @@ class Snapshotting:
         self._sender.stop()
 
     def on_disconnected(self, peer_id: str) -> None:
-        """Take what was on its way to a peer for lost."""
+        """Treat the chunks in flight to a peer as lost."""
         self._sender.on_disconnected(peer_id)
 
     # For operators
@@ -387,11 +386,9 @@ class Snapshotting:
         self._sender.offer(peer_id, self._subject.engine.term())
 
     def on_chunk(self, leader_id: str, chunk: SnapshotChunk) -> None:
-        """Take a piece of the leader's snapshot."""
         self._receiver.on_chunk(leader_id, chunk)
 
     def on_snapshot_reply(self, peer_id: str, reply: SnapshotReply) -> None:
-        """Take a follower's answer to a piece."""
         self._sender.on_reply(peer_id, reply)
 
     # Called by sender and receiver, which exist before the replica is set

@@ -60,7 +60,7 @@ _LEVEL: Final = 1
 
 PREAMBLE_BYTES: Final = _PREAMBLE.size
 OPENING_BYTES_MAX: Final = PREAMBLE_BYTES + HEADER_BYTES_MAX
-"""How much of a file contains its header, whatever its size."""
+"""Reading this many bytes always includes the whole header."""
 
 NEWER: Final = "it was written by a newer version of nodestate"
 
@@ -274,7 +274,7 @@ FRAME_BYTES: Final = 256 << 10
 """How much of a state is compressed at once."""
 READ_BYTES: Final = 1 << 20
 SNAPSHOT_BYTES_MAX: Final = 16 << 30
-"""The largest file that is taken from elsewhere."""
+"""The largest snapshot accepted from a peer."""
 FROZEN_NODES_MIN: Final = 10_000
 RELEASED_AT_ONCE: Final = 200
 """How many records are freed before other tasks may run."""
@@ -339,7 +339,7 @@ class SnapshotStore:
         return state
 
     def load_now(self, info: SnapshotInfo) -> State:
-        """Do the same, blocking the event loop: for the start."""
+        """Like `load`, but blocking the event loop; for start-up."""
         with _naming(info.name, ADVICE), _collector_off():
             content = self._disk.read_file(info.name)
             if content is None:
@@ -600,7 +600,7 @@ UPLOAD_NAME: Final = "restore.snap"
 VERSION_MAX: Final = 1 << 62
 """Restored jobs get higher versions later, which must still fit into 63 bits."""
 STACK_SPARED: Final = 400
-"""How many calls of the stack are kept free: a piece is decoded deeper in it when applied."""
+"""Stack frames held back while validating, since applying decodes deeper in the stack."""
 
 
 class DiskUpload:
@@ -651,7 +651,6 @@ class DiskUpload:
             scanner.finish()
 
     def close(self) -> None:
-        """Remove the file."""
         self._staged.abandon()
 
     def _take(self, pieces: list[bytes]) -> None:

@@ -1,4 +1,4 @@
-"""What this machine is, as a node's record. All of it is read locally."""
+"""Fingerprint this machine as a node record, from local sources only."""
 
 import ipaddress
 import platform
@@ -29,7 +29,7 @@ _GO_ARCHITECTURES: Final = {
 
 
 class HostSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """What the operator says about the node; what is empty or 0 is found out."""
+    """The operator's settings for the node; empty and zero values are detected."""
 
     name: str = ""
     datacenter: str = "dc1"

@@ -73,7 +73,7 @@ def kill_leftovers(directory: DataDirectory) -> None:
     """Kill what was left when an agent and its supervisors were killed together."""
     for session in directory.sessions.iterdir():
         if session.name.isdecimal():
-            # The number may be a stranger's by now; the working directory is not.
+            # The session id may have been reused, so check the working directory too.
             _kill_session(int(session.name), directory.allocations)
             session.unlink()
 

@@ -211,7 +211,7 @@ class RawExec(Work):
                 self._tasks[name], now_ns, 128 + signal if signal else code, signal
             )
             if name in self._told_to_stop:
-                # Not dead yet: who stopped it says what it has become.
+                # Not dead yet: `_stop_task` sets the final state.
                 self._set(name, replace(state, state=RUNNING))
                 return
             may_end = _runs_once(spec) or (
@@ -243,7 +243,7 @@ class RawExec(Work):
     # Task states
 
     def _take_up(self, now_ns: int) -> None:
-        """Go on from what an earlier agent has left; none of its processes lives."""
+        """Resume from the task states of an earlier agent, whose processes are gone."""
         known = self._tasks
         with suppress(OSError, msgspec.DecodeError):  # then the servers know best
             known = msgspec.json.decode(

@@ -21,7 +21,7 @@ import psutil
 
 READ_BYTES_MAX: Final = 1 << 16
 LOG_END_S_MAX: Final = 2.0
-"""How long output is waited for after the task's end: a stranger may hold the pipe."""
+"""Longest wait for output after the task exits; another process may hold the pipe."""
 KILL_ROUNDS_MAX: Final = 100
 KILL_ROUND_S: Final = 0.05
 
@@ -79,7 +79,7 @@ class RotatedLog:
 
 
 def kill_all(find: Callable[[], list[psutil.Process]]) -> None:
-    """Kill what is found until nothing is: a process may fork while it is looked for."""
+    """Kill repeatedly until none is left, since a process may fork meanwhile."""
     for _ in range(KILL_ROUNDS_MAX):
         if not (found := find()):
             return
