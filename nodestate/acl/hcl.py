@@ -86,13 +86,13 @@ def parse_rules_text(text: str) -> Body:
                 )
         body: Body = parsing.feed_eof()
     except UnexpectedToken as error:
-        raise RequestError(_misfit(text, error, parsing.accepts())) from error
+        raise RequestError(_syntax_error(text, error, parsing.accepts())) from error
     except UnexpectedCharacters as error:
-        raise RequestError(_misfit(text, error, error.allowed or ())) from error
+        raise RequestError(_syntax_error(text, error, error.allowed or ())) from error
     return body
 
 
-def _misfit(text: str, error: UnexpectedInput, expected: Iterable[str]) -> str:
+def _syntax_error(text: str, error: UnexpectedInput, expected: Iterable[str]) -> str:
     position = error.pos_in_stream
     if isinstance(error, UnexpectedToken) and error.token.type == "$END":
         position = len(text)

@@ -45,7 +45,7 @@ NAMES_KEPT_MAX: Final = 1024
 Capabilities = frozenset[Capability]
 NO_CAPABILITIES: Final[Capabilities] = frozenset()
 
-_STRENGTH: Final = (LIST, READ, WRITE, DENY)
+_PRECEDENCE: Final = (LIST, READ, WRITE, DENY)
 """Levels in ascending precedence."""
 
 
@@ -123,7 +123,7 @@ class Permissions:
         policies = tuple(policies)
         self.is_management = is_management
         self._namespaces = Grants(
-            _with_parts(rule) for each in policies for rule in each.namespaces
+            _expand_submit_job(rule) for each in policies for rule in each.namespaces
         )
         self._host_volumes = Grants(
             rule for each in policies for rule in each.host_volumes
@@ -210,7 +210,7 @@ class Permissions:
         return self.is_management or self._plugin in {READ, WRITE}
 
 
-def _with_parts(rule: Rule) -> Rule:
+def _expand_submit_job(rule: Rule) -> Rule:
     if SUBMIT_JOB not in rule.capabilities:
         return rule
     return replace(rule, capabilities=(*rule.capabilities, *PARTS_OF_SUBMIT_JOB))
@@ -218,7 +218,7 @@ def _with_parts(rule: Rule) -> Rule:
 
 def _strongest(levels: Iterable[str | None]) -> str:
     """Return the level that decides, `""` where there is none."""
-    return max((level for level in levels if level), key=_STRENGTH.index, default="")
+    return max((level for level in levels if level), key=_PRECEDENCE.index, default="")
 
 
 def _grants_any(granted: Capabilities) -> bool:
@@ -258,7 +258,7 @@ EXPIRED: Final = Unresolved(PERMISSION_DENIED, "the token has expired")
 _Indexes = tuple[int, int]
 
 
-class _Known(NamedTuple):
+class _CachedToken(NamedTuple):
     """A token's resolution, and the versions it was computed from."""
 
     token: ACLToken
@@ -266,7 +266,7 @@ class _Known(NamedTuple):
     resolved: Identity | Unresolved
 
 
-class _Shown(msgspec.Struct, frozen=True, gc=False):
+class _CachedSecret(msgspec.Struct, frozen=True, gc=False):
     """A secret's resolution, and the records it was computed from."""
 
     accessor_id: str
@@ -281,8 +281,8 @@ class Resolver:
     """Resolves tokens for one server."""
 
     def __init__(self) -> None:
-        self._shown: dict[int, _Shown] = {}  # by the hash of the secret
-        self._known: dict[str, _Known] = {}
+        self._shown: dict[int, _CachedSecret] = {}  # by the hash of the secret
+        self._known: dict[str, _CachedToken] = {}
         self._policies: dict[str, tuple[ACLPolicy, Policy | RequestError]] = {}
 
     def resolve(self, state: State, secret: str, now_ns: int) -> Identity | Unresolved:
@@ -290,19 +290,19 @@ class Resolver:
         if not secret:
             return self._resolve_known(state, ANONYMOUS_TOKEN)
         shown = self._shown.get(hash(secret))
-        if shown is None or not _holds(state, shown, secret):
+        if shown is None or not _is_current(state, shown, secret):
             shown = self._find(state, secret)
             if shown is None:
                 return NOT_FOUND
         return EXPIRED if shown.token.is_expired(now_ns) else shown.resolved
 
-    def _find(self, state: State, secret: str) -> _Shown | None:
+    def _find(self, state: State, secret: str) -> _CachedSecret | None:
         """Look a secret up by its digest, and cache it to avoid hashing again."""
         uuid = canonical_uuid(secret)
         token = None if uuid is None else state.acl_token_of(uuid)
         if token is None:
             return None
-        shown = _Shown(
+        shown = _CachedSecret(
             token.accessor_id,
             state.acl_secrets[token.accessor_id],
             token,
@@ -324,7 +324,7 @@ class Resolver:
         resolved = self._resolve(state, token)
         if len(self._known) >= TOKENS_KEPT_MAX:
             self._known.clear()
-        self._known[token.accessor_id] = _Known(token, indexes, resolved)
+        self._known[token.accessor_id] = _CachedToken(token, indexes, resolved)
         return resolved
 
     def _resolve(self, state: State, token: ACLToken) -> Identity | Unresolved:
@@ -356,7 +356,7 @@ class Resolver:
         return policy
 
 
-def _holds(state: State, shown: _Shown, secret: str) -> bool:
+def _is_current(state: State, shown: _CachedSecret, secret: str) -> bool:
     """Say whether a cache entry is current and belongs to this secret."""
     accessor_id, indexes = shown.accessor_id, state.indexes
     return (

@@ -105,7 +105,7 @@ _LETTERS: Final = frozenset(
 )
 
 _NOT_PARSED: Final = "Failed to parse ACL Policy: "
-_NOT_ONCE: Final = "Invalid or duplicate policy keys: "
+_BAD_KEYS: Final = "Invalid or duplicate policy keys: "
 
 
 class Rule(msgspec.Struct, frozen=True):
@@ -138,7 +138,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
 NO_RULES: Final = Policy()
 
 
-class _Labelled(NamedTuple):
+class _BlockKind(NamedTuple):
     """The labels, shorthands and capabilities that a kind of block allows."""
 
     noun: str
@@ -187,7 +187,7 @@ _NAMESPACE_CAPABILITIES: Final = frozenset(
     }
 )
 _LABELLED: Final = {
-    "namespace": _Labelled(
+    "namespace": _BlockKind(
         noun="namespace",
         letters=_LETTERS,
         shorthands={
@@ -198,7 +198,7 @@ _LABELLED: Final = {
         },
         capabilities=_NAMESPACE_CAPABILITIES,
     ),
-    "host_volume": _Labelled(
+    "host_volume": _BlockKind(
         noun="host volume",
         letters=_LETTERS | {"_"},
         shorthands={
@@ -208,7 +208,7 @@ _LABELLED: Final = {
         },
         capabilities=frozenset({DENY, MOUNT_READONLY, MOUNT_READWRITE}),
     ),
-    "node_pool": _Labelled(
+    "node_pool": _BlockKind(
         noun="node pool",
         letters=_LETTERS | {"_"},
         shorthands={
@@ -266,7 +266,7 @@ def parse_policy(rules: str, *, is_new: bool = False) -> Policy:
     if reader.block_count == 0:
         raise RequestError(f"Invalid policy: {rules[:_SHOWN_CHARACTERS_MAX]}")
     if unknown:
-        raise RequestError(_NOT_ONCE + _listed(unknown))
+        raise RequestError(_BAD_KEYS + _listed(unknown))
     return reader.policy()
 
 
@@ -306,13 +306,13 @@ class _Reader:
     def _count(self, item: Item) -> None:
         self.block_count += 1
         if self.block_count > BLOCKS_MAX:
-            raise _unusable(item, f"more than {BLOCKS_MAX} blocks, the most allowed")
+            raise _parse_error(item, f"more than {BLOCKS_MAX} blocks, the most allowed")
 
     def _take_rules(self, kind: str, item: Item) -> None:
         noun, letters, shorthands, known, *_ = _LABELLED[kind]
         label, where = item.key, f"'{_shown(item.key)}' ({item.place})"
         if not isinstance(item.value, Body | Array):
-            raise _unusable(item, f"a {noun} has a name, and then a block")
+            raise _parse_error(item, f"a {noun} has a name, and then a block")
         if not 0 < len(label) <= LABEL_CHARACTERS_MAX or not letters.issuperset(label):
             raise RequestError(f"Invalid {noun} name: {where}")
         for body in _bodies(item):
@@ -342,7 +342,7 @@ class _Reader:
     def _take_level(self, item: Item, body: Body) -> None:
         name = item.key
         if name in self._levels:
-            raise RequestError(_NOT_ONCE + _listed([item]))
+            raise RequestError(_BAD_KEYS + _listed([item]))
         extra = ("capabilities",) if name in _LEVEL_CAPABILITIES else ()
         keys = _keys_of(item, body, "policy", *extra)
         policy = _text(keys.get("policy"))
@@ -367,7 +367,7 @@ def _bodies(item: Item) -> Iterator[Body]:
         values = item.value.values
     for value in values:
         if not isinstance(value, Body):
-            raise _unusable(item, f"{_shown(item.key)} is not a block")
+            raise _parse_error(item, f"{_shown(item.key)} is not a block")
         yield value
 
 
@@ -377,7 +377,7 @@ def _keys_of(block: Item, body: Body, *allowed: str) -> dict[str, Item]:
     for item in body.items:
         if item.key not in allowed or item.key in keys:
             raise RequestError(
-                f"{_NOT_ONCE}{_listed([item])} in {_shown(block.key)} ({block.place})"
+                f"{_BAD_KEYS}{_listed([item])} in {_shown(block.key)} ({block.place})"
             )
         keys[item.key] = item
     return keys
@@ -387,7 +387,7 @@ def _text(item: Item | None) -> str:
     if item is None:
         return ""
     if not isinstance(item.value, str):
-        raise _unusable(item, f"{_shown(item.key)} is not a text")
+        raise _parse_error(item, f"{_shown(item.key)} is not a text")
     return item.value
 
 
@@ -398,11 +398,11 @@ def _capabilities(
     if item is None:
         return ()
     if not isinstance(item.value, Array):
-        raise _unusable(item, f"{item.key} is not a list of texts")
+        raise _parse_error(item, f"{item.key} is not a list of texts")
     listed: dict[Capability, None] = {}
     for word in item.value.values:
         if not isinstance(word, str):
-            raise _unusable(item, f"{item.key} is not a list of texts")
+            raise _parse_error(item, f"{item.key} is not a list of texts")
         if known is not None and word not in known:
             raise RequestError(
                 f"Invalid {noun} capability '{_shown(word)}': {item.place}"
@@ -416,7 +416,7 @@ def _variables(item: Item) -> Iterator[Rule]:
     for body in _bodies(item):
         for path in body.items:
             if path.key != "path":
-                raise RequestError(_NOT_ONCE + _listed([path]))
+                raise RequestError(_BAD_KEYS + _listed([path]))
             for paths in _bodies(path):
                 for labelled in paths.items:
                     yield from _paths(labelled)
@@ -424,7 +424,7 @@ def _variables(item: Item) -> Iterator[Rule]:
 
 def _paths(labelled: Item) -> Iterator[Rule]:
     if not isinstance(labelled.value, Body | Array):
-        raise _unusable(labelled, "a path has a name, and then a block")
+        raise _parse_error(labelled, "a path has a name, and then a block")
     for body in _bodies(labelled):
         keys = _keys_of(labelled, body, "capabilities")
         listed = _capabilities(
@@ -435,7 +435,7 @@ def _paths(labelled: Item) -> Iterator[Rule]:
         yield Rule(labelled.key, capabilities=listed)
 
 
-def _unusable(item: Item, reason: str) -> RequestError:
+def _parse_error(item: Item, reason: str) -> RequestError:
     return RequestError(f"{_NOT_PARSED}{item.place}: {reason}")
 
 

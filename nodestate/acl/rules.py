@@ -1,6 +1,6 @@
 """Policies, tokens and roles: validation, expiry, and their shapes in answers."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from heapq import nsmallest
 from typing import Any, Final, NamedTuple
 
@@ -168,13 +168,13 @@ def plan_expiry(
     ends_ns = now_ns + ttl_ns if ttl_ns else time.ns
     distance_ns = ends_ns - now_ns
     if distance_ns < least_ns:
-        return Expiry(problems=(_misfit("less", least_ns, distance_ns),))
+        return Expiry(problems=(_out_of_bounds("less", least_ns, distance_ns),))
     if distance_ns > most_ns:
-        return Expiry(problems=(_misfit("more", most_ns, distance_ns),))
+        return Expiry(problems=(_out_of_bounds("more", most_ns, distance_ns),))
     return Expiry(Timestamp(ends_ns), format_duration(ttl_ns) if ttl_ns else "")
 
 
-def _misfit(word: str, bound_ns: int, distance_ns: int) -> str:
+def _out_of_bounds(word: str, bound_ns: int, distance_ns: int) -> str:
     sign = "-" if distance_ns < 0 else ""
     return (
         f"expiration time cannot be {word} than {format_duration(bound_ns)} in the future "
@@ -186,13 +186,8 @@ def expired_accessors(
     state: State, now_ns: int, limit: int = EXPIRED_PER_ENTRY_MAX
 ) -> tuple[str, ...]:
     """Return the lowest accessor ids of expired tokens, up to `limit`."""
-    return tuple(nsmallest(limit, _expired(state, now_ns)))
-
-
-def _expired(state: State, now_ns: int) -> Iterator[str]:
-    for accessor_id, token in state.acl_tokens.items():
-        if token.is_expired(now_ns):
-            yield accessor_id
+    expired = (id_ for id_, one in state.acl_tokens.items() if one.is_expired(now_ns))
+    return tuple(nsmallest(limit, expired))
 
 
 # Answers. Lists have no secrets and no rules; only `TokenAnswer` has a secret, and its

@@ -76,9 +76,9 @@ class NodeAgent:
         self._heard_s = clock.monotonic_s()
         self._work_changed = asyncio.Event()
         self._has_reports = asyncio.Event()
-        self._can_speak = asyncio.Event()
-        self._can_speak.set()
-        self._speaking: asyncio.Task[None] | None = None
+        self._connected = asyncio.Event()
+        self._connected.set()
+        self._communicating: asyncio.Task[None] | None = None
 
     @property
     def node_id(self) -> str:
@@ -117,21 +117,21 @@ class NodeAgent:
         async with asyncio.TaskGroup() as group:
             group.create_task(self._work())
             while True:
-                await self._can_speak.wait()
-                self._speaking = group.create_task(self._speak())
+                await self._connected.wait()
+                self._communicating = group.create_task(self._communicate())
                 # Returns when `fall_silent` cancels it; an error ends the task group.
-                await asyncio.wait([self._speaking])
+                await asyncio.wait([self._communicating])
 
     def fall_silent(self) -> None:
         """Stop all communication; tasks keep running."""
         self.is_silent = True
-        self._can_speak.clear()
-        if self._speaking is not None:
-            self._speaking.cancel()
+        self._connected.clear()
+        if self._communicating is not None:
+            self._communicating.cancel()
 
     def come_back(self) -> None:
         self.is_silent = False
-        self._can_speak.set()
+        self._connected.set()
 
     # Work
 
@@ -163,12 +163,12 @@ class NodeAgent:
 
     # Communication with the servers
 
-    async def _speak(self) -> None:
+    async def _communicate(self) -> None:
         if self.overdue_s > 0 or not self._is_ready:
             await self._rejoin()
         self._work_changed.set()  # what nobody was told meanwhile is told now
         async with asyncio.TaskGroup() as group:
-            group.create_task(self._beat())
+            group.create_task(self._send_heartbeats())
             group.create_task(self._watch())
             group.create_task(self._report())
 
@@ -187,9 +187,12 @@ class NodeAgent:
             await self._servers.pause(RETRY_S)
         self._is_ready = True
 
-    async def _beat(self) -> None:
+    async def _send_heartbeats(self) -> None:
         """Send heartbeats; the first is jittered to spread out a fleet."""
-        due_s = self._clock.monotonic_s() + self._beat_s() * self._ids.jitter()
+        due_s = (
+            self._clock.monotonic_s()
+            + self._heartbeat_interval_s() * self._ids.jitter()
+        )
         while True:
             await self._clock.sleep(due_s - self._clock.monotonic_s())
             if not await self._heartbeat():
@@ -197,9 +200,9 @@ class NodeAgent:
                 continue
             now_s = self._clock.monotonic_s()
             self._tally.late_heartbeat_count += now_s - due_s > LATE_S
-            due_s = now_s + self._beat_s()
+            due_s = now_s + self._heartbeat_interval_s()
 
-    def _beat_s(self) -> float:
+    def _heartbeat_interval_s(self) -> float:
         return self._ttl_s * BEAT_PART
 
     async def _heartbeat(self, status: str = "") -> bool:
@@ -236,9 +239,9 @@ class NodeAgent:
             lambda link: link.assignments(self.identity, index, known)
         )
         self._tally.read_count += 1
-        self._take(assignments)
+        self._reconcile(assignments)
 
-    def _take(self, assignments: list[Assignment]) -> None:
+    def _reconcile(self, assignments: list[Assignment]) -> None:
         """Start new allocations, update known ones, and stop those not listed."""
         now_ns = self._clock.now_ns()
         known, self.machines = self.machines, {}

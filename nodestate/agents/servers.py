@@ -16,8 +16,8 @@ from nodestate.errors import (
     UnreachableError,
 )
 
-REST_S_MIN: Final = 0.5
-REST_S_MAX: Final = 10.0
+BACKOFF_S_MIN: Final = 0.5
+BACKOFF_S_MAX: Final = 10.0
 REPORTS_AT_ONCE_MAX: Final = 48
 """Concurrent reports per process; more would only open more connections."""
 ATTEMPTS_S_MAX: Final = 60.0
@@ -28,13 +28,13 @@ C = TypeVar("C")
 """The client or link for one server."""
 
 
-class _Standing(Generic[C]):
+class _Server(Generic[C]):
     """A server and its back-off."""
 
     def __init__(self, client: C) -> None:
         self.client = client
-        self.rests_until_s = 0.0
-        self.rest_s = REST_S_MIN
+        self.retry_at_s = 0.0
+        self.backoff_s = BACKOFF_S_MIN
 
 
 class Servers(Generic[C]):
@@ -54,7 +54,7 @@ class Servers(Generic[C]):
         on_error: Callable[[NodestateError], None] | None = None,
     ) -> None:
         assert clients, "a fleet needs a server to talk to"
-        self._servers = [_Standing(client) for client in clients]
+        self._servers = [_Server(client) for client in clients]
         self._clock = clock
         self._ids = ids
         self._on_error = on_error
@@ -71,19 +71,24 @@ class Servers(Generic[C]):
         """
         deadline_s = self._clock.monotonic_s() + ATTEMPTS_S_MAX
         while True:
-            await self._delay()
+            if self.latency_s > 0:
+                await self.pause(self.latency_s)
             server = self._server_for(number)
-            await self._wait_for(server)
+            remaining_s = server.retry_at_s - self._clock.monotonic_s()
+            if remaining_s > 0:
+                await self._clock.sleep(
+                    remaining_s + BACKOFF_S_MIN * self._ids.jitter()
+                )
             try:
                 answer = await question(server.client)
             except (UnreachableError, OutcomeUnknownError, ResponseError) as error:
                 if not may_pass(error):
                     raise
-                self._rest(server, error)
+                self._back_off(server, error)
                 if self._clock.monotonic_s() >= deadline_s:
                     raise
             else:
-                server.rest_s = REST_S_MIN
+                server.backoff_s = BACKOFF_S_MIN
                 return answer
 
     def note(self, error: NodestateError) -> None:
@@ -97,37 +102,28 @@ class Servers(Generic[C]):
         """Sleep with jitter, so that nodes do not retry in step."""
         await self._clock.sleep(seconds * (0.5 + self._ids.jitter()))
 
-    def _server_for(self, number: int) -> _Standing[C]:
+    def _server_for(self, number: int) -> _Server[C]:
         """Return the node's preferred server, or another during its back-off.
 
         A failed server's nodes are spread over all the others.
         """
         now_s = self._clock.monotonic_s()
         round_number, own = divmod(number, len(self._servers))
-        if self._servers[own].rests_until_s <= now_s:
+        if self._servers[own].retry_at_s <= now_s:
             return self._servers[own]
         others = self._servers[own + 1 :] + self._servers[:own]
         first = round_number % max(len(others), 1)
         turns = [*others[first:], *others[:first], self._servers[own]]
-        awake = [server for server in turns if server.rests_until_s <= now_s]
-        return awake[0] if awake else min(turns, key=lambda one: one.rests_until_s)
+        available = [server for server in turns if server.retry_at_s <= now_s]
+        return available[0] if available else min(turns, key=lambda one: one.retry_at_s)
 
-    async def _wait_for(self, server: _Standing[C]) -> None:
-        remaining_s = server.rests_until_s - self._clock.monotonic_s()
-        if remaining_s > 0:
-            await self._clock.sleep(remaining_s + REST_S_MIN * self._ids.jitter())
-
-    async def _delay(self) -> None:
-        if self.latency_s > 0:
-            await self.pause(self.latency_s)
-
-    def _rest(self, server: _Standing[C], error: NodestateError) -> None:
+    def _back_off(self, server: _Server[C], error: NodestateError) -> None:
         self.note(error)
         now_s = self._clock.monotonic_s()
-        if server.rests_until_s > now_s:
+        if server.retry_at_s > now_s:
             return  # others were told the same at the same time
-        server.rests_until_s = now_s + server.rest_s
-        server.rest_s = min(server.rest_s * 2, REST_S_MAX)
+        server.retry_at_s = now_s + server.backoff_s
+        server.backoff_s = min(server.backoff_s * 2, BACKOFF_S_MAX)
 
 
 def may_pass(error: NodestateError) -> bool:

@@ -58,7 +58,7 @@ class TaskMachine(Work):
         self._running_since_ns = 0
         self._restarts = Restarts()
         self.phase = Phase.STARTING
-        self._take_up(now_ns)
+        self._resume(now_ns)
         self.see(assignment, now_ns)
 
     @property
@@ -95,7 +95,7 @@ class TaskMachine(Work):
 
     # Initial state
 
-    def _take_up(self, now_ns: int) -> None:
+    def _resume(self, now_ns: int) -> None:
         if self.assignment.client_status in {COMPLETE, FAILED}:
             self._enter(Phase.OVER, None, self.assignment.client_status)
             return
@@ -112,7 +112,7 @@ class TaskMachine(Work):
         self._running_since_ns = max(
             task.started_at.ns for task in self._tasks.values()
         )
-        self._restarts = Restarts(self._running_since_ns, self._life())
+        self._restarts = Restarts(self._running_since_ns, self._restart_count())
         self._enter(Phase.RUNNING, self._end_of_life(), RUNNING)
 
     # Steps
@@ -124,7 +124,8 @@ class TaskMachine(Work):
             case Phase.RUNNING:
                 self._end(at_ns, self._fate())
             case Phase.STOPPING:
-                self._stop(at_ns)
+                self._change_tasks(lambda task: killed(task, at_ns))
+                self._enter(Phase.OVER, None, COMPLETE)
             case Phase.OVER:
                 raise AssertionError("nothing is due after the end")
         self._revision += 1
@@ -176,10 +177,6 @@ class TaskMachine(Work):
         self._judge(at_ns, is_healthy=False)
         self._enter(Phase.OVER, None, FAILED)
 
-    def _stop(self, at_ns: int) -> None:
-        self._change_tasks(lambda task: killed(task, at_ns))
-        self._enter(Phase.OVER, None, COMPLETE)
-
     # Health
 
     @override
@@ -202,11 +199,11 @@ class TaskMachine(Work):
         return draw_fate(
             self._behaviour,
             self._origin,
-            life=self._life(),
+            life=self._restart_count(),
             is_batch=self.assignment.is_batch,
         )
 
-    def _life(self) -> int:
+    def _restart_count(self) -> int:
         return sum(task.restarts for task in self._tasks.values())
 
     def _end_of_life(self) -> int | None:

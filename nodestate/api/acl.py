@@ -6,7 +6,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.acl import rules, rules as acl_rules
+from nodestate.acl import rules
 from nodestate.acl.permissions import Identity, policy_names
 from nodestate.acl.policies import GRANTABLE, Capability
 from nodestate.acl.rules import (
@@ -352,15 +352,17 @@ def _token_write(call: Call, sent: TokenSent, now_ns: int) -> TokenWrite:
     if not sent.accessor_id:
         secret = Secret(call.services.ids.new_id())
         accessor_id = call.services.ids.new_id()
-        return TokenWrite(_new(call, token, accessor_id, sent, ttl_ns), secret)
+        return TokenWrite(_new_token(call, token, accessor_id, sent, ttl_ns), secret)
     accessor_id = record_id(sent.accessor_id, WRITE)
     chosen = canonical_uuid(sent.secret_id) or ""
     is_known = accessor_id in call.services.view.state().acl_tokens
-    is_brought = bool(chosen) and sent.type == CLIENT and not call.id_text
-    if is_brought and not is_known:
+    is_imported = bool(chosen) and sent.type == CLIENT and not call.id_text
+    if is_imported and not is_known:
         # Import a token with its secret. Not on the update route, where that could
         # resurrect a token that was just deleted.
-        return TokenWrite(_new(call, token, accessor_id, sent, ttl_ns), Secret(chosen))
+        return TokenWrite(
+            _new_token(call, token, accessor_id, sent, ttl_ns), Secret(chosen)
+        )
     changed = replace(
         token,
         accessor_id=accessor_id,
@@ -371,7 +373,7 @@ def _token_write(call: Call, sent: TokenSent, now_ns: int) -> TokenWrite:
     return TokenWrite(changed)
 
 
-def _new(
+def _new_token(
     call: Call, token: ACLToken, accessor_id: str, sent: TokenSent, ttl_ns: int
 ) -> ACLToken:
     config = call.services.config
@@ -445,7 +447,7 @@ async def bootstrap(call: Call) -> Reply:
     if call.is_replayed and not chosen:
         # An idempotency key is not a secret, and this route needs no token: guessing
         # the first request's key must not reveal the management token.
-        raise _done(call.services.view.state())
+        raise _already_bootstrapped(call.services.view.state())
     return shown_token(call, accepted)
 
 
@@ -482,7 +484,7 @@ async def _reset_index(call: Call, chosen: str) -> int:
     if reset_index == known.modify_index or is_holder:
         return reset_index
     if reset_index == 0:
-        raise _done(state)
+        raise _already_bootstrapped(state)
     raise RequestError(
         ACL_BOOTSTRAP_WRONG_RESET.format(reset_index, known.modify_index)
     )
@@ -501,7 +503,7 @@ async def _read_reset_file(call: Call) -> int:
     raise NoLeaderError(NO_LEADER)
 
 
-def _done(state: State) -> RequestError:
+def _already_bootstrapped(state: State) -> RequestError:
     known = state.acl_bootstrap.get(BOOTSTRAP_KEY)
     index = 0 if known is None else known.modify_index
     return RequestError(ACL_BOOTSTRAP_DONE.format(index))
@@ -603,9 +605,9 @@ async def write_policy(call: Call) -> Reply:
         raise RequestError(OTHER_POLICY)
     if sent.job_acl:
         raise RequestError(NO_JOB_POLICIES)
-    rules = sent.rules.removeprefix(BYTE_ORDER_MARK)
-    policy = ACLPolicy(name=sent.name, description=sent.description, rules=rules)
-    acl_rules.check_policy(policy)
+    text = sent.rules.removeprefix(BYTE_ORDER_MARK)
+    policy = ACLPolicy(name=sent.name, description=sent.description, rules=text)
+    rules.check_policy(policy)
     command = UpsertPolicies(
         at_ns=call.services.clock.now_ns(),
         policies=(policy,),
@@ -618,8 +620,8 @@ async def delete_policy(call: Call) -> Reply:
     check_enabled(call)
     await call.prepare_write()
     name = call.id_text
-    if not acl_rules.is_key(name):
-        raise RequestError(acl_rules.invalid_name(name))
+    if not rules.is_key(name):
+        raise RequestError(rules.invalid_name(name))
     command = DeletePolicies(
         at_ns=call.services.clock.now_ns(),
         names=(name,),

@@ -62,7 +62,7 @@ async def read_drain(call: Call) -> Reply:
             options,
             record_key(NODES, key),
             current_index,
-            *_concerned(state, key),
+            *_watch_keys(state, key),
         )
     state = services.view.state()
     headers = api_call.read_headers(call, options, _index(state))
@@ -97,7 +97,7 @@ async def read_drain(call: Call) -> Reply:
         deadline=Timestamp(view.deadline_ns) if view.deadline_ns else NO_TIME,
         ignore_system_jobs=view.ignore_system_jobs,
         groups=tuple(
-            group if call.may(READ_JOB, group.namespace) else _nameless(group)
+            group if call.may(READ_JOB, group.namespace) else _redacted(group)
             for group in groups
         ),
     )
@@ -126,7 +126,7 @@ def _job_keys(state: State, key: NodeKey) -> dict[JobKey, None]:
     return {one.job_key: None for one in state.allocations_on(key)}
 
 
-def _concerned(state: State, key: NodeKey) -> Iterator[WatchKey]:
+def _watch_keys(state: State, key: NodeKey) -> Iterator[WatchKey]:
     """Yield the view's watch keys, apart from the node's own.
 
     New jobs show up through the node's allocations, new versions through evaluations.
@@ -192,7 +192,7 @@ def _group_shown(group: GroupDrain, drained_count: int) -> GroupShown:
     )
 
 
-def _nameless(group: GroupShown) -> GroupShown:
+def _redacted(group: GroupShown) -> GroupShown:
     """Blank a group's names and ids, keeping its counts."""
     return replace(
         group,

@@ -154,13 +154,13 @@ def _pool(event: Any, named: str) -> Outline:
 
 def _evaluation(event: Any, named: str) -> Outline:
     one = event.evaluation
-    keys = _filled(one.job_id, one.deployment_id)
+    keys = _non_empty(one.job_id, one.deployment_id)
     return Outline(EVALUATION, named, one.id, one.namespace, keys, lambda: encode(one))
 
 
 def _allocation(event: Any, named: str) -> Outline:
     one = event.allocation
-    keys = _filled(one.job_id, one.deployment_id)
+    keys = _non_empty(one.job_id, one.deployment_id)
     return Outline(
         ALLOCATION,
         named,
@@ -199,7 +199,7 @@ def _role(event: Any, named: str) -> Outline:
     return Outline(ACL_ROLE, named, role.id, "", (role.name,), lambda: encode(role))
 
 
-def _filled(*keys: str) -> tuple[str, ...]:
+def _non_empty(*keys: str) -> tuple[str, ...]:
     return tuple(key for key in keys if key)
 
 
@@ -314,7 +314,7 @@ class Selection:
         self.namespace = namespace
         of_all = keys_by_topic.get(ALL_TOPICS, frozenset())
         self._keys_by_topic = {
-            topic: _either(keys_by_topic.get(topic, frozenset()), of_all)
+            topic: _union(keys_by_topic.get(topic, frozenset()), of_all)
             for topic in TABLE_OF_TOPIC
         }
 
@@ -359,7 +359,7 @@ class Selection:
         )
 
 
-def _either(one: Keys, other: Keys) -> Keys:
+def _union(one: Keys, other: Keys) -> Keys:
     return None if one is None or other is None else one | other
 
 
@@ -374,7 +374,7 @@ def select(
     found: dict[str, Keys] = {}
     for text in topics or (ALL_TOPICS,):
         topic, keys = _parse_topic(text)
-        found[topic] = _either(found.get(topic, frozenset()), keys)
+        found[topic] = _union(found.get(topic, frozenset()), keys)
     return Selection(found, namespace, has_details=has_details)
 
 

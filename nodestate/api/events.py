@@ -163,7 +163,7 @@ class Consumer:
     def _next_piece(self) -> bytes:
         """Return the next batch of lines, possibly empty."""
         lines = self._due_lines()
-        permissions = self._limits()
+        permissions = self._namespace_filter()
         byte_count = 0
         for _ in range(PIECE_ENTRIES_MAX):
             entry = self._history.next_entry(self._next_index)
@@ -202,7 +202,7 @@ class Consumer:
             self._history.forget_up_to(entry.index)
             return gap_line(Gap(entry.index, entry.index + 1))
 
-    def _limits(self) -> Permissions | None:
+    def _namespace_filter(self) -> Permissions | None:
         """Return the permissions to filter namespaces by, or `None` for no filter."""
         permissions = self._call.identity().permissions
         is_limited = self._selection.namespace == ALL_NAMESPACES and self._has_acls

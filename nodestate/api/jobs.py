@@ -110,7 +110,7 @@ from nodestate.model.outcome import JOB_NOT_FOUND, Refused
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.forecast import forecast
 from nodestate.planning.job_diff import JobDiff, compare_jobs
-from nodestate.planning.plan import DryRun, dry_run
+from nodestate.planning.plan import dry_run
 from nodestate.planning.reconcile import Changes
 from nodestate.query.paging import parse_per_page
 from nodestate.wire import ABSENT
@@ -133,7 +133,7 @@ FIRST_INDEX: Final = 1
 """The index at which the cluster, and its `default` namespace, was created."""
 VERSIONS_NOT_FOUND: Final = "job versions not found"
 NOT_UNICODE: Final = "job ID is not valid Unicode"
-_ABSENT_PARTS: Final = {
+_UNSUPPORTED_READS: Final = {
     "actions": Problem(501, "actions of jobs are not supported"),
     "submission": Problem(404, "job source not found"),
 }
@@ -192,8 +192,8 @@ async def read_job(call: Call) -> Reply:
     """Answer `GET /v1/job/:id`."""
     key, options = await _begin(call)
     owner, part = _split(call, key)
-    if owner is not None and part in _ABSENT_PARTS:
-        raise ProblemError(_ABSENT_PARTS[part])
+    if owner is not None and part in _UNSUPPORTED_READS:
+        raise ProblemError(_UNSUPPORTED_READS[part])
     state, headers = await read(
         call,
         options,
@@ -417,7 +417,7 @@ NO_HCL: Final = (
 )
 
 
-_ABSENT_ACTION: Final = re.compile(
+_UNSUPPORTED_ACTION: Final = re.compile(
     r".+/(dispatch|periodic/force|versions/[^/]+/tag)", re.DOTALL
 )
 """Matches paths of Nomad's job actions that are unsupported."""
@@ -425,7 +425,7 @@ _ABSENT_ACTION: Final = re.compile(
 
 async def register_job(call: Call) -> Reply:
     """Answer `PUT /v1/jobs` and `PUT /v1/job/:id`."""
-    _refuse_absent_action(call.id_text)
+    _refuse_unsupported_action(call.id_text)
     sent = await call.decoded(JobSent)
     await call.prepare_write()
     job, warnings = await submitted_job(call, sent.job, REGISTER_JOB, OTHER_JOB)
@@ -453,9 +453,9 @@ def _checked_priority(priority: int) -> int:
     return priority
 
 
-def _refuse_absent_action(id_text: str) -> None:
+def _refuse_unsupported_action(id_text: str) -> None:
     """Refuse an unsupported action, which would be misread as part of a job id."""
-    found = _ABSENT_ACTION.fullmatch(id_text)
+    found = _UNSUPPORTED_ACTION.fullmatch(id_text)
     if found is not None:
         text = f"{found[1]} is not supported: a job is changed by registering it again"
         raise ProblemError(Problem(501, text))
@@ -469,7 +469,7 @@ async def submitted_job(
     `other_job` is the error for an id that differs from the path. Consul and Vault
     tokens are dropped.
     """
-    job, warnings = await _job_where_it_belongs(call, sent, capability)
+    job, warnings = await _job_in_namespace(call, sent, capability)
     if call.id_text and job.id != call.id_text:
         raise RequestError(other_job)
     if job.region != call.services.config.region:
@@ -484,7 +484,7 @@ def _faults(call: Call, job: Job) -> list[str]:
     return faults_of(job) or refusals_of(job, call.services.view.state().nodes.values())
 
 
-async def _job_where_it_belongs(
+async def _job_in_namespace(
     call: Call, sent: object, capability: Capability
 ) -> tuple[Job, str]:
     """Decode a job into the request's namespace; return it with warnings.
@@ -536,7 +536,7 @@ async def validate_job(call: Call) -> Reply:
     """Answer `PUT /v1/validate/job`; an invalid job still gets a 200."""
     sent = await call.decoded(JobSent)
     request.check_region(call.query, call.services.config)
-    job, warnings = await _job_where_it_belongs(call, sent.job, READ_JOB)
+    job, warnings = await _job_in_namespace(call, sent.job, READ_JOB)
     reason = refuse_submission(job)
     faults = [reason] if reason else _faults(call, job)
     answer = JobValidated(
@@ -688,7 +688,12 @@ async def _plan(call: Call, job: Job, warnings: str, *, shows_diff: bool) -> Rep
     )
     known_index = 0 if known is None else known.job_modify_index
     planned = JobPlanned(
-        annotations=_annotations(found),
+        annotations=PlanAnnotations(
+            desired_tg_updates={
+                name: _updates(changes)
+                for name, changes in sorted(found.changes.items())
+            }
+        ),
         diff=diff,
         failed_tg_allocs=found.failed or None,
         index=known_index,
@@ -709,14 +714,6 @@ def _proposed(state: State, job: Job, index: int, now_ns: int) -> Job:
         if isinstance(event, JobRegistered):
             return event.job
     return state.jobs[job.key]
-
-
-def _annotations(found: DryRun) -> PlanAnnotations:
-    return PlanAnnotations(
-        desired_tg_updates={
-            name: _updates(changes) for name, changes in sorted(found.changes.items())
-        }
-    )
 
 
 def _updates(changes: Changes) -> DesiredUpdates:

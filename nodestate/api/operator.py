@@ -259,18 +259,18 @@ def _server_sent(query: Query) -> ServerAddress:
     try:
         msgspec.convert(server_id, SETTINGS["name"].type)
     except msgspec.ValidationError:
-        raise _unfit("id", server_id, f"must be {allowed('name')}") from None
+        raise _invalid("id", server_id, f"must be {allowed('name')}") from None
     for name, address in (("address", peer), ("http", http)):
         try:
             _, port = split_address(address)
         except ValueError as error:
-            raise _unfit(name, address, str(error)) from None
+            raise _invalid(name, address, str(error)) from None
         if port == 0:
-            raise _unfit(name, address, "port 0 cannot be reached by other servers")
+            raise _invalid(name, address, "port 0 cannot be reached by other servers")
     return ServerAddress(server_id, peer, http)
 
 
-def _unfit(name: str, text: str, rule: str) -> RequestError:
+def _invalid(name: str, text: str, rule: str) -> RequestError:
     return RequestError(f'{name} "{text[:WORD_SHOWN_MAX]}": {rule}')
 
 
@@ -458,10 +458,6 @@ async def _restore(
     except NodestateError:
         await _abandon(call, restore_id)
         raise
-    return await _finish(call, restore_id, at_ns)
-
-
-async def _finish(call: Call, restore_id: str, at_ns: int) -> int:
     call.restart_clock()
     try:
         accepted = await call.propose(FinishRestore(restore_id=restore_id, at_ns=at_ns))
@@ -647,11 +643,11 @@ async def read_health(call: Call) -> Reply:
     """Answer `GET /v1/operator/autopilot/health`: 429 with the same JSON if it is bad."""
     call.read_options()
     await call.wait_for_leader()
-    health = summarize(await _ask(call), call.services.config)
+    health = summarize(await _ask_health(call), call.services.config)
     return call.json(health, status=200 if health.healthy else UNHEALTHY)
 
 
-async def _ask(call: Call) -> tuple[MemberHealth, ...]:
+async def _ask_health(call: Call) -> tuple[MemberHealth, ...]:
     """Ask the leader for the members' health, retrying through an election."""
     services = call.services
     while True:
@@ -762,14 +758,14 @@ async def collect_garbage(call: Call) -> Reply:
     """
     await call.prepare_write()
     clock = call.services.clock
-    while (failure := await _ask_once(call)) is not None:
+    while (failure := await _try_collect(call)) is not None:
         if call.is_out_of_time():
             raise failure
         await clock.sleep(min(LEADER_POLL_S, call.remaining_s()))
     return Reply(200, b"", Body(b""))
 
 
-async def _ask_once(call: Call) -> NoLeaderError | OutcomeUnknownError | None:
+async def _try_collect(call: Call) -> NoLeaderError | OutcomeUnknownError | None:
     """Ask the leader to collect; return the error, or `None` on success."""
     question = CollectNow(asked_by=call.asked_by())
     try:

@@ -54,13 +54,13 @@ from nodestate.wire.operator import (
 
 MATCHES_MAX: Final = 20
 """Per context; more are reported as a truncation."""
-ALL_KINDS: Final = "all"
+ALL_CONTEXTS: Final = "all"
 NO_TABLE: Final = ""
 """The table of an unsupported context."""
-KIND_SHOWN_MAX: Final = 64
+CONTEXT_SHOWN_MAX: Final = 64
 
 
-class Asked(NamedTuple):
+class SearchRequest(NamedTuple):
     """One search request, with the state it runs on."""
 
     call: Call
@@ -68,7 +68,7 @@ class Asked(NamedTuple):
     prefix: str
     namespace: str
 
-    def sees_work(self) -> bool:
+    def may_read_jobs(self) -> bool:
         """Say whether the caller has `read-job` in a searched namespace."""
         permissions = self.call.identity().permissions
         if self.namespace == ALL_NAMESPACES:
@@ -80,7 +80,7 @@ Found = list[str]
 """One context's matches, with one extra to signal truncation."""
 
 
-class Kind(NamedTuple):
+class SearchContext(NamedTuple):
     """A search context: its table, permission check and finder.
 
     `find` returns `None` if the prefix cannot be an id. `is_later` marks contexts newer
@@ -88,21 +88,21 @@ class Kind(NamedTuple):
     """
 
     table: str
-    is_allowed: Callable[[Asked], bool]
-    find: Callable[[Asked], Awaitable[Found | None]]
+    is_allowed: Callable[[SearchRequest], bool]
+    find: Callable[[SearchRequest], Awaitable[Found | None]]
     is_later: bool = False
 
 
 async def search(call: Call) -> Reply:
     """Answer `PUT /v1/search`."""
     sent = await call.decoded(SearchSent)
-    wanted = kinds_wanted(sent.context)
+    wanted = contexts_wanted(sent.context)
     options, asked = await begin(call, sent.prefix)
     seen = allowed(asked, wanted)
     index = index_of(asked, seen)
     found: dict[str, Found] = {}
     for name in seen:
-        kind = KINDS[name]
+        kind = CONTEXTS[name]
         of_kind = await kind.find(asked)
         if of_kind is None or (kind.is_later and not of_kind and len(wanted) > 1):
             continue
@@ -119,48 +119,48 @@ async def search(call: Call) -> Reply:
     return call.json(answer, headers=headers)
 
 
-def kinds_wanted(context: str) -> list[str]:
+def contexts_wanted(context: str) -> list[str]:
     """Expand `all`; refuse an unknown context with Nomad's text."""
-    if context == ALL_KINDS:
-        return list(KINDS)
-    if context not in KINDS:
-        shown = msgspec.json.encode(context[:KIND_SHOWN_MAX]).decode()
+    if context == ALL_CONTEXTS:
+        return list(CONTEXTS)
+    if context not in CONTEXTS:
+        shown = msgspec.json.encode(context[:CONTEXT_SHOWN_MAX]).decode()
         raise RequestError(
-            f"context must be one of [{' '.join(RECORDED)}] or 'all' for all contexts; "
+            f"context must be one of [{' '.join(ORIGINAL_CONTEXTS)}] or 'all' for all contexts; "
             f"got {shown}"
         )
     return [context]
 
 
-async def begin(call: Call, text: str) -> tuple[ReadOptions, Asked]:
+async def begin(call: Call, text: str) -> tuple[ReadOptions, SearchRequest]:
     """Parse the request, then wait until the replica is fresh enough."""
     options = call.read_options()
     namespace = request.read_namespace(call.query, may_be_all=True)
     await wait_until_fresh(call, options)
-    return options, Asked(call, call.services.view.state(), text, namespace)
+    return options, SearchRequest(call, call.services.view.state(), text, namespace)
 
 
-def allowed(asked: Asked, wanted: list[str]) -> list[str]:
+def allowed(asked: SearchRequest, wanted: list[str]) -> list[str]:
     """Keep the permitted contexts; refuse a search of a single forbidden one."""
-    seen = [name for name in wanted if KINDS[name].is_allowed(asked)]
+    seen = [name for name in wanted if CONTEXTS[name].is_allowed(asked)]
     if len(wanted) == 1 and not seen:
         raise PermissionDeniedError(f"search {wanted[0]}")
     return seen
 
 
-def index_of(asked: Asked, names: list[str]) -> int:
+def index_of(asked: SearchRequest, names: list[str]) -> int:
     """Return the highest index of the searched tables; never 0.
 
     Call before searching, so that the results are at least this new.
     """
-    tables = {KINDS[name].table for name in names}
+    tables = {CONTEXTS[name].table for name in names}
     return max((asked.state.indexes.get(table, 0) for table in tables), default=0) or 1
 
 
 # Finders
 
 
-async def find_nodes(asked: Asked) -> Found | None:
+async def find_nodes(asked: SearchRequest) -> Found | None:
     digits = typed_digits(asked.prefix)
     if digits is None:
         return None
@@ -168,15 +168,15 @@ async def find_nodes(asked: Asked) -> Found | None:
     return [node.id for node in found]
 
 
-async def find_allocations(asked: Asked) -> Found | None:
+async def find_allocations(asked: SearchRequest) -> Found | None:
     return await _find_listed(asked, asked.call.services.lists.allocations)
 
 
-async def find_evaluations(asked: Asked) -> Found | None:
+async def find_evaluations(asked: SearchRequest) -> Found | None:
     return await _find_listed(asked, asked.call.services.lists.evaluations)
 
 
-async def _find_listed(asked: Asked, lists: TableLists[ListsR]) -> Found | None:
+async def _find_listed(asked: SearchRequest, lists: TableLists[ListsR]) -> Found | None:
     digits = typed_digits(asked.prefix)
     if digits is None:
         return None
@@ -190,30 +190,26 @@ async def _find_listed(asked: Asked, lists: TableLists[ListsR]) -> Found | None:
     return [one.id for one in page.records]
 
 
-async def find_jobs(asked: Asked) -> Found:
+async def find_jobs(asked: SearchRequest) -> Found:
     keys = list(asked.state.jobs)
     found: list[tuple[str, str]] = []
     pace = Pace(asked.call.services.clock)
     for piece in slices(len(keys)):
-        of_piece = [key for key in keys[piece] if _is_seen(asked, *key)]
+        of_piece = [
+            (namespace, id_)
+            for namespace, id_ in keys[piece]
+            if id_.startswith(asked.prefix) and _is_namespace_searched(asked, namespace)
+        ]
         found = nsmallest(MATCHES_MAX + 1, [*found, *of_piece]) if of_piece else found
         await pace.pause_if_due()
     return [id_ for _, id_ in found]
 
 
-def _is_seen(asked: Asked, namespace: str, id_: str) -> bool:
-    if not id_.startswith(asked.prefix):
-        return False
-    if asked.namespace not in {ALL_NAMESPACES, namespace}:
-        return False
-    return asked.call.may(READ_JOB, namespace)
-
-
-async def find_deployments(asked: Asked) -> Found | None:
+async def find_deployments(asked: SearchRequest) -> Found | None:
     return await _find_listed(asked, asked.call.services.lists.deployments)
 
 
-async def find_namespaces(asked: Asked) -> Found:
+async def find_namespaces(asked: SearchRequest) -> Found:
     permissions = asked.call.identity().permissions
     found = (
         name
@@ -223,7 +219,7 @@ async def find_namespaces(asked: Asked) -> Found:
     return list(islice(found, MATCHES_MAX + 1))
 
 
-async def find_node_pools(asked: Asked) -> Found:
+async def find_node_pools(asked: SearchRequest) -> Found:
     permissions = asked.call.identity().permissions
     found = (
         pool.name
@@ -234,31 +230,39 @@ async def find_node_pools(asked: Asked) -> Found:
     return list(islice(found, MATCHES_MAX + 1))
 
 
-async def find_nothing(_: Asked) -> Found:
+async def find_nothing(_: SearchRequest) -> Found:
     return []
 
 
-def sees_nodes(asked: Asked) -> bool:
+def may_read_nodes(asked: SearchRequest) -> bool:
     return asked.call.identity().permissions.allows_node_read
 
 
-def is_filtered(_: Asked) -> bool:
+def is_filtered(_: SearchRequest) -> bool:
     """Allow everyone: the finder checks permission for each result."""
     return True
 
 
-KINDS: Final[dict[str, Kind]] = {
-    "allocs": Kind(ALLOCATIONS, Asked.sees_work, find_allocations),
-    "jobs": Kind(JOBS, Asked.sees_work, find_jobs),
-    "nodes": Kind(NODES, sees_nodes, find_nodes),
-    "evals": Kind(EVALUATIONS, Asked.sees_work, find_evaluations),
-    "deployment": Kind(DEPLOYMENTS, Asked.sees_work, find_deployments),
-    "namespaces": Kind(JOBS, is_filtered, find_namespaces, is_later=True),
-    "node_pools": Kind(NODE_POOLS, is_filtered, find_node_pools, is_later=True),
-    "plugins": Kind(NO_TABLE, is_filtered, find_nothing, is_later=True),
-    "volumes": Kind(NO_TABLE, Asked.sees_work, find_nothing, is_later=True),
+CONTEXTS: Final[dict[str, SearchContext]] = {
+    "allocs": SearchContext(ALLOCATIONS, SearchRequest.may_read_jobs, find_allocations),
+    "jobs": SearchContext(JOBS, SearchRequest.may_read_jobs, find_jobs),
+    "nodes": SearchContext(NODES, may_read_nodes, find_nodes),
+    "evals": SearchContext(EVALUATIONS, SearchRequest.may_read_jobs, find_evaluations),
+    "deployment": SearchContext(
+        DEPLOYMENTS, SearchRequest.may_read_jobs, find_deployments
+    ),
+    "namespaces": SearchContext(JOBS, is_filtered, find_namespaces, is_later=True),
+    "node_pools": SearchContext(
+        NODE_POOLS, is_filtered, find_node_pools, is_later=True
+    ),
+    "plugins": SearchContext(NO_TABLE, is_filtered, find_nothing, is_later=True),
+    "volumes": SearchContext(
+        NO_TABLE, SearchRequest.may_read_jobs, find_nothing, is_later=True
+    ),
 }
-RECORDED: Final = tuple(name for name, kind in KINDS.items() if not kind.is_later)
+ORIGINAL_CONTEXTS: Final = tuple(
+    name for name, kind in CONTEXTS.items() if not kind.is_later
+)
 """The contexts that Nomad 0.10.9 lists in its error message."""
 
 
@@ -315,32 +319,26 @@ Gathered = dict[str, list[Match]]
 async def fuzzy_search(call: Call) -> Reply:
     """Answer `PUT /v1/search/fuzzy`."""
     sent = await call.decoded(FuzzySent)
-    _check_length(len(sent.text))
-    wanted = kinds_wanted(sent.context)
+    if len(sent.text) < TEXT_MIN:
+        raise RequestError(
+            f"fuzzy search query must be at least {TEXT_MIN} characters, got {len(sent.text)}"
+        )
+    if len(sent.text) > TEXT_MAX:
+        raise RequestError(
+            f"fuzzy search query must be at most {TEXT_MAX} characters, got {len(sent.text)}"
+        )
+    wanted = contexts_wanted(sent.context)
     options, asked = await begin(call, sent.text)
     seen = allowed(asked, wanted)
     index = index_of(asked, seen)
     gathered: Gathered = {}
     for name in seen:
         if name in BY_PREFIX and len(wanted) > 1:
-            await _gather_ids(asked, name, gathered)
+            found = await CONTEXTS[name].find(asked)
+            if found is not None:
+                gathered[name] = [Match(id=id_) for id_ in found]
         elif name in _GATHERERS:
             await _GATHERERS[name](asked, gathered)
-    return _answer(call, options, index, gathered)
-
-
-def _check_length(length: int) -> None:
-    if length < TEXT_MIN:
-        raise RequestError(
-            f"fuzzy search query must be at least {TEXT_MIN} characters, got {length}"
-        )
-    if length > TEXT_MAX:
-        raise RequestError(
-            f"fuzzy search query must be at most {TEXT_MAX} characters, got {length}"
-        )
-
-
-def _answer(call: Call, options: ReadOptions, index: int, gathered: Gathered) -> Reply:
     status = call.services.leadership.status()
     found = {name: one for name, one in gathered.items() if one}
     answer = FuzzyAnswer(
@@ -361,14 +359,7 @@ def _most(name: str) -> int:
 # Finders
 
 
-async def _gather_ids(asked: Asked, name: str, gathered: Gathered) -> None:
-    """Match a context by id prefix."""
-    found = await KINDS[name].find(asked)
-    if found is not None:
-        gathered[name] = [Match(id=id_) for id_ in found]
-
-
-async def _gather_nodes(asked: Asked, gathered: Gathered) -> None:
+async def _gather_nodes(asked: SearchRequest, gathered: Gathered) -> None:
     best = Best(asked.prefix)
 
     def consider(node: Node) -> None:
@@ -378,24 +369,24 @@ async def _gather_nodes(asked: Asked, gathered: Gathered) -> None:
     gathered["nodes"] = best.matches()
 
 
-async def _gather_allocations(asked: Asked, gathered: Gathered) -> None:
+async def _gather_allocations(asked: SearchRequest, gathered: Gathered) -> None:
     best = Best(asked.prefix)
 
     def consider(allocation: Allocation) -> None:
-        if _is_job_seen(asked, allocation.namespace):
+        if _is_namespace_searched(asked, allocation.namespace):
             best.consider(allocation.name, allocation.namespace, allocation.id)
 
     await _consider_all(asked, asked.state.allocations.values(), consider)
     gathered["allocs"] = best.matches()
 
 
-async def _gather_jobs(asked: Asked, gathered: Gathered) -> None:
+async def _gather_jobs(asked: SearchRequest, gathered: Gathered) -> None:
     """Find jobs, their groups and tasks, and what the tasks run."""
     kinds = ("jobs", "groups", "tasks", *IN_TASKS.values())
     best = {kind: Best(asked.prefix) for kind in kinds}
 
     def consider(job: Job) -> None:
-        if not _is_job_seen(asked, job.namespace):
+        if not _is_namespace_searched(asked, job.namespace):
             return
         best["jobs"].consider(job.name, job.namespace, job.id)
         for group in job.task_groups:
@@ -421,7 +412,7 @@ def _what_runs(task: Task) -> Iterator[tuple[str, str]]:
             yield kind, text
 
 
-async def _gather_namespaces(asked: Asked, gathered: Gathered) -> None:
+async def _gather_namespaces(asked: SearchRequest, gathered: Gathered) -> None:
     best = Best(asked.prefix)
     permissions = asked.call.identity().permissions
     for name in namespaces_of(asked.state):
@@ -430,7 +421,7 @@ async def _gather_namespaces(asked: Asked, gathered: Gathered) -> None:
     gathered["namespaces"] = best.matches()
 
 
-async def _gather_node_pools(asked: Asked, gathered: Gathered) -> None:
+async def _gather_node_pools(asked: SearchRequest, gathered: Gathered) -> None:
     best = Best(asked.prefix)
     permissions = asked.call.identity().permissions
     for pool in asked.state.all_node_pools():
@@ -440,7 +431,7 @@ async def _gather_node_pools(asked: Asked, gathered: Gathered) -> None:
 
 
 async def _consider_all(
-    asked: Asked, records: Iterable[R], consider: Callable[[R], None]
+    asked: SearchRequest, records: Iterable[R], consider: Callable[[R], None]
 ) -> None:
     """Visit a copy of the records, yielding to the event loop between slices."""
     pace = Pace(asked.call.services.clock)
@@ -451,13 +442,13 @@ async def _consider_all(
         await pace.pause_if_due()
 
 
-def _is_job_seen(asked: Asked, namespace: str) -> bool:
+def _is_namespace_searched(asked: SearchRequest, namespace: str) -> bool:
     if asked.namespace not in {ALL_NAMESPACES, namespace}:
         return False
     return asked.call.may(READ_JOB, namespace)
 
 
-_GATHERERS: Final[dict[str, Callable[[Asked, Gathered], Awaitable[None]]]] = {
+_GATHERERS: Final[dict[str, Callable[[SearchRequest, Gathered], Awaitable[None]]]] = {
     "nodes": _gather_nodes,
     "allocs": _gather_allocations,
     "jobs": _gather_jobs,

@@ -52,7 +52,7 @@ from nodestate.model.node import Record
 from nodestate.model.text import NANOSECONDS, format_duration
 from nodestate.ports import LeadershipStatus, Role, ServerAddress
 from nodestate.settings import ServerConfig, split_address
-from nodestate.watch import Waiter, table_key
+from nodestate.watch import table_key
 from nodestate.wire.operator import LogFrame, Member, Members, PartHealth
 
 PROTOCOL: Final = 2  # of Nomad's member list, whose numbers typed clients expect
@@ -556,16 +556,13 @@ class Monitor:
                         yield piece
                     if self._is_over or services.is_stopping:
                         return
-                    await self._wait(waiter)
+                    timer = self._call.services.clock.call_later(FLUSH_S, waiter.wake)
+                    try:
+                        await waiter.wait_until_woken()
+                    finally:
+                        timer.cancel()
             finally:
                 connection.on_lost = None
-
-    async def _wait(self, waiter: Waiter) -> None:
-        timer = self._call.services.clock.call_later(FLUSH_S, waiter.wake)
-        try:
-            await waiter.wait_until_woken()
-        finally:
-            timer.cancel()
 
     def _next_piece(self) -> bytes:
         """Return the next chunk, possibly empty."""

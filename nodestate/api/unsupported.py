@@ -25,16 +25,11 @@ _NOTHING: Final = table_key("absent")
 
 async def list_nothing(call: Call) -> Reply:
     """Answer a list of something that is not supported: it is empty."""
-    return call.encoded(b"[]", headers=await _wait_for_nothing(call))
-
-
-async def _wait_for_nothing(call: Call) -> bytes:
-    """Return the read headers, after a blocking query's full wait."""
     options = call.read_options()
     await wait_until_fresh(call, options)
     if options.index:
         await wait_until_past(call, options, _NOTHING, lambda _: INDEX)
-    return api_call.read_headers(call, options, INDEX)
+    return call.encoded(b"[]", headers=api_call.read_headers(call, options, INDEX))
 
 
 _LISTS: Final = (

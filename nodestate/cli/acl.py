@@ -10,21 +10,13 @@ from nodestate.cli.session import (
     command,
     failing,
 )
-from nodestate.cli.terminal import NONE, Console, columns, pairs, yes_no
+from nodestate.cli.terminal import NONE, Console, columns, go_time, pairs, yes_no
 from nodestate.client.acl import RoleSpec, Token, TokenSpec
 from nodestate.model.acl import CLIENT, ACLPolicy, ACLRole, PolicyLink, RoleLink
-from nodestate.model.text import format_rfc3339
 
 # Output, in Nomad's format.
 
-_ZERO_TIME: Final = "0001-01-01 00:00:00 +0000 UTC"
 _MANAGEMENT: Final = "management"
-
-
-def go_time(ns: int) -> str:
-    """Write a point in time as Go prints one: `2006-01-02 15:04:05.999 +0000 UTC`."""
-    text = format_rfc3339(ns)
-    return f"{text[:-1].replace('T', ' ')} +0000 UTC" if text else _ZERO_TIME
 
 
 def show_token(session: Session, token: Token) -> None:

@@ -102,7 +102,10 @@ def _agent(session: Session) -> int:
             config = load_config(path, session.environment, overrides)
             return _check(session, config) if args.check else _run_server(config)
         with tempfile.TemporaryDirectory(prefix="nodestate-dev-") as directory:
-            config = _dev(session, directory, overrides)
+            port = DEV_PORT_DEFAULT if args.port is None else args.port
+            config = dev_config(
+                port, directory, environment=session.environment, overrides=overrides
+            )
             return _check(session, config) if args.check else _run_server(config)
     except ConfigError as error:
         raise CommandError(f"Error in configuration: {error}") from error
@@ -132,15 +135,6 @@ def _run_server(config: ServerConfig) -> int:
         from nodestate import server  # noqa: PLC0415  see above
 
     return server.run(config)
-
-
-def _dev(
-    session: Session, directory: str, overrides: dict[str, object]
-) -> ServerConfig:
-    port = DEV_PORT_DEFAULT if session.args.port is None else session.args.port
-    return dev_config(
-        port, directory, environment=session.environment, overrides=overrides
-    )
 
 
 @command(

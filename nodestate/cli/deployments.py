@@ -22,12 +22,12 @@ from nodestate.model.deployment import DEPLOYMENT_SUCCESSFUL, ROLLING_BACK, Depl
 from nodestate.wire.deployments import DeploymentProgress, DeploymentWritten
 from nodestate.wire.work import JobWritten
 
-LOOK_S: Final = 2.0
+POLL_WAIT_S: Final = 2.0
 """Longest blocking query: the reason for a wait can change without a new index."""
 RETRY_S: Final = 1.0
 RETRIES_MAX: Final = 30
 """Consecutive failed reads before the monitor gives up; outlasts an election."""
-ROLLBACK_LOOKS_MAX: Final = 10
+ROLLBACK_POLLS_MAX: Final = 10
 """Polls for a rollback's deployment. A version without allocations never gets one."""
 
 _READING: Final = "Error retrieving deployment"
@@ -117,7 +117,7 @@ async def follow_change(session: Session, client: Client, written: JobWritten) -
 
 async def _monitor(session: Session, client: Client, deployment_id: str) -> int:
     """Follow a deployment, and its rollback; only its own success is exit code 0."""
-    deployment = await _to_the_end(session, client, deployment_id)
+    deployment = await _follow_deployment(session, client, deployment_id)
     if ROLLING_BACK.format("") in deployment.status_description:
         await _follow_rollback(session, client, deployment)
     return _exit_code(deployment)
@@ -129,18 +129,20 @@ def _exit_code(deployment: Deployment) -> int:
 
 async def _follow_rollback(session: Session, client: Client, failed: Deployment) -> int:
     index = 0
-    for _ in range(ROLLBACK_LOOKS_MAX):
+    for _ in range(ROLLBACK_POLLS_MAX):
         with failing(_READING):
-            query = Query(index=index, wait_s=LOOK_S)
+            query = Query(index=index, wait_s=POLL_WAIT_S)
             latest = await client.jobs.deployment(failed.job_id, query).answer()
         if latest.value is not None and latest.value.id != failed.id:
-            return _exit_code(await _to_the_end(session, client, latest.value.id))
+            return _exit_code(
+                await _follow_deployment(session, client, latest.value.id)
+            )
         index = latest.index
     session.console.output("==> The rollback has made no deployment so far")
     return EXIT_OK
 
 
-async def _to_the_end(session: Session, client: Client, id_: str) -> Deployment:
+async def _follow_deployment(session: Session, client: Client, id_: str) -> Deployment:
     """Write a line whenever a group's numbers, or what it waits for, have changed."""
     console, shown = session.console, short_id(id_, verbose=session.args.verbose)
     console.output(f'==> Monitoring deployment "{shown}"')
@@ -173,7 +175,7 @@ async def _next_progress(
     failure_count = 0
     while True:
         try:
-            query = Query(index=index, wait_s=LOOK_S)
+            query = Query(index=index, wait_s=POLL_WAIT_S)
             changed = await client.deployments.read(id_, query).answer()
             return changed.index, await client.deployments.progress(id_)
         except (UnreachableError, ResponseError) as error:
@@ -298,12 +300,12 @@ async def promote(session: Session, client: Client, deployment: Deployment) -> i
         written = await client.deployments.promote(
             deployment.id, groups=session.args.group or None
         )
-    if _is_all_said(session, deployment, "promoted", written):
+    if _report_and_detach(session, deployment, "promoted", written):
         return EXIT_OK
     return await _monitor(session, client, deployment.id)
 
 
-def _is_all_said(
+def _report_and_detach(
     session: Session, deployment: Deployment, done: str, written: DeploymentWritten
 ) -> bool:
     """Print the result; return whether to exit instead of monitoring."""
@@ -331,7 +333,7 @@ async def _fail(session: Session) -> int:
         done, version = "failed", written.reverted_job_version
         if version is not None:
             done += f". Auto-reverted to job version {version}."
-        if _is_all_said(session, deployment, done, written) or version is None:
+        if _report_and_detach(session, deployment, done, written) or version is None:
             return EXIT_OK
         return await _follow_rollback(session, client, deployment)
 
@@ -366,6 +368,6 @@ async def _resume(session: Session) -> int:
         deployment = await _find(session, client)
         with failing("Error resuming deployment"):
             written = await client.deployments.resume(deployment.id)
-        if _is_all_said(session, deployment, "resumed", written):
+        if _report_and_detach(session, deployment, "resumed", written):
             return EXIT_OK
         return await _monitor(session, client, deployment.id)

@@ -13,12 +13,12 @@ from nodestate.cli.session import (
     command,
     failing,
 )
-from nodestate.cli.terminal import bar, columns, point_in_time
+from nodestate.cli.terminal import bar, columns, go_time, point_in_time
 from nodestate.client import Client, Query
 from nodestate.errors import NodestateError
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import DrainStrategy, Node
-from nodestate.model.text import format_duration, format_rfc3339, parse_duration_ns
+from nodestate.model.text import format_duration, parse_duration_ns
 from nodestate.wire.nodes import (
     REASON_CHARACTERS_MAX,
     DrainShown,
@@ -40,16 +40,16 @@ async def show_plan(
     console = session.console
     if session.wrote_json(read):
         return
-    console.output(f'Drain of node "{node.id}": {_how(spec, read.value)}')
+    console.output(f'Drain of node "{node.id}": {_spec_text(spec, read.value)}')
     if node.drain_strategy is not None:
         console.output("The node drains already; this would take its place.")
     groups = read.value.groups or ()
     if groups:
         console.output(f"\n{_table(groups)}\n")
-    console.output(_outlook(read.value))
+    console.output(_plan_summary(read.value))
 
 
-def _how(spec: DrainSpec, view: DrainShown) -> str:
+def _spec_text(spec: DrainSpec, view: DrainShown) -> str:
     if spec.deadline < 0:
         text = "everything is stopped at once"
     elif spec.deadline == 0:
@@ -79,7 +79,7 @@ def _table(groups: tuple[GroupShown, ...]) -> str:
     return columns(rows)
 
 
-def _outlook(view: DrainShown) -> str:
+def _plan_summary(view: DrainShown) -> str:
     held_up = [
         group
         for group in view.groups or ()
@@ -142,8 +142,7 @@ def _job(group: GroupShown) -> str:
 # The drain monitor prints Nomad's lines, plus what each group is waiting for.
 
 _SYSTEM: Final = "system"
-_STILL_THERE: Final = frozenset({"pending", "running"})
-_GO_ZERO_TIME: Final = "0001-01-01 00:00:00 +0000 UTC"
+_LIVE_STATUSES: Final = frozenset({"pending", "running"})
 
 
 async def monitor_only(session: Session, client: Client, node: Node, index: int) -> int:
@@ -181,7 +180,7 @@ async def _watch_node(
                 node_id, Query(index=index, stale=True)
             ).answer()
         except NodestateError as error:
-            raise _lost(session, f"Error monitoring node: {error}") from error
+            raise _monitor_error(session, f"Error monitoring node: {error}") from error
         strategy = found.value.drain_strategy
         if strategy is None:
             say(session, f"Drain complete for node {node_id}")
@@ -203,7 +202,9 @@ async def _watch_allocations(session: Session, client: Client, node_id: str) -> 
                 node_id, Query(index=index, stale=True)
             ).answer()
         except NodestateError as error:
-            raise _lost(session, f"Error monitoring allocations: {error}") from error
+            raise _monitor_error(
+                session, f"Error monitoring allocations: {error}"
+            ) from error
         index = found.index
         for each in found.value:
             text = _change(known.get(each.id), each)
@@ -266,7 +267,7 @@ def _is_awaited(session: Session, allocation: Allocation) -> bool:
     job_type = allocation.job.type if allocation.job else ""
     if not job_type or (session.args.ignore_system and job_type == _SYSTEM):
         return False
-    return allocation.client_status in _STILL_THERE
+    return allocation.client_status in _LIVE_STATUSES
 
 
 def _strategy_text(strategy: DrainStrategy) -> str:
@@ -275,17 +276,14 @@ def _strategy_text(strategy: DrainStrategy) -> str:
         if strategy.ignore_system_jobs
         else "drain with"
     )
-    text = format_rfc3339(strategy.force_deadline.ns)
-    if text is not None:
-        text = text.replace("T", " ").replace("Z", " +0000 UTC")
-    return f"{what} deadline at {text or _GO_ZERO_TIME}"
+    return f"{what} deadline at {go_time(strategy.force_deadline.ns)}"
 
 
 def say(session: Session, text: str) -> None:
     session.console.output(f"{session.now()}: {text}")
 
 
-def _lost(session: Session, text: str) -> CommandError:
+def _monitor_error(session: Session, text: str) -> CommandError:
     return CommandError(f"{session.now()}: {text}")
 
 
@@ -329,7 +327,7 @@ async def _drain(session: Session) -> int:
         found = await find_node(client, named, doing=_TOGGLING)
         node = found.value
         if session.args.plan:
-            await show_plan(session, client, node, _asked_drain(session, deadline_ns))
+            await show_plan(session, client, node, _drain_spec(session, deadline_ns))
             return EXIT_OK
         if session.args.monitor:
             return await monitor_only(session, client, node, found.index)
@@ -350,7 +348,7 @@ async def _toggle(
     session: Session, client: Client, node: Node, deadline_ns: int
 ) -> None:
     args, console = session.args, session.console
-    spec = _asked_drain(session, deadline_ns) if args.enable else None
+    spec = _drain_spec(session, deadline_ns) if args.enable else None
     with failing("Error updating drain specification"):
         written = await client.nodes.drain(
             node.id,
@@ -371,7 +369,7 @@ async def _toggle(
         await monitor(session, client, node.id, written.index)
 
 
-def _asked_drain(session: Session, deadline_ns: int) -> DrainSpec:
+def _drain_spec(session: Session, deadline_ns: int) -> DrainSpec:
     is_ignored = session.args.ignore_system
     return DrainSpec(deadline=deadline_ns, ignore_system_jobs=is_ignored)
 

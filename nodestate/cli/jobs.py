@@ -340,19 +340,13 @@ async def _show_job(session: Session, client: Client, named: str) -> None:
         console.heading("Evaluations")
         console.output(_evaluation_table(session, evaluations))
     _show_failure(session, evaluations)
-    await _show_latest_deployment(session, client, job_id)
-    console.heading("Allocations")
-    console.output(allocation_table(session, allocations.value))
-
-
-async def _show_latest_deployment(
-    session: Session, client: Client, job_id: str
-) -> None:
     with failing("Error querying latest job deployment"):
         latest = await client.jobs.deployment(job_id)
         if latest is not None:
             session.console.heading("Latest Deployment")
             show_deployment(session, await client.deployments.progress(latest.id))
+    console.heading("Allocations")
+    console.output(allocation_table(session, allocations.value))
 
 
 def _basics(job: Job) -> list[tuple[str, str]]:
@@ -463,14 +457,14 @@ _MARKERS: Final = {
     DiffType.DELETED: "- ",
     DiffType.EDITED: "+/- ",
 }
-_STEP: Final = "  "
+_INDENT: Final = "  "
 
 
 def diff_lines(diff: JobDiff, *, verbose: bool) -> Iterator[str]:
     """Yield a job's diff; `verbose` includes unchanged fields and new blocks in full."""
     yield f'{_MARKERS[diff.type]}Job: "{diff.id}"'
     if diff.type is DiffType.EDITED or verbose:
-        yield from _inside(diff.fields, diff.objects, "", verbose=verbose)
+        yield from _block_lines(diff.fields, diff.objects, "", verbose=verbose)
     for group in diff.task_groups or ():
         yield from _group_lines(group, verbose=verbose)
 
@@ -479,7 +473,7 @@ def _group_lines(group: GroupDiff, *, verbose: bool) -> Iterator[str]:
     text = updates_text(group.updates or {})
     yield f'{_MARKERS[group.type]}Task Group: "{group.name}"{text}'
     if group.type is DiffType.EDITED or verbose:
-        yield from _inside(group.fields, group.objects, _STEP, verbose=verbose)
+        yield from _block_lines(group.fields, group.objects, _INDENT, verbose=verbose)
     for task in group.tasks or ():
         yield from _task_lines(task, verbose=verbose)
 
@@ -491,12 +485,12 @@ def updates_text(updates: Mapping[str, int]) -> str:
 
 
 def _task_lines(task: TaskDiff, *, verbose: bool) -> Iterator[str]:
-    yield f'{_STEP}{_MARKERS[task.type]}Task: "{task.name}"{_notes(task.annotations)}'
+    yield f'{_INDENT}{_MARKERS[task.type]}Task: "{task.name}"{_notes(task.annotations)}'
     if task.type is DiffType.EDITED or verbose:
-        yield from _inside(task.fields, task.objects, _STEP * 2, verbose=verbose)
+        yield from _block_lines(task.fields, task.objects, _INDENT * 2, verbose=verbose)
 
 
-def _inside(
+def _block_lines(
     fields: Sequence[FieldDiff] | None,
     objects: Sequence[ObjectDiff] | None,
     indent: str,
@@ -510,8 +504,8 @@ def _inside(
     for block in objects or ():
         if block.type is not DiffType.NONE or verbose:
             yield f"{indent}{_MARKERS[block.type]}{block.name} {{"
-            yield from _inside(
-                block.fields, block.objects, indent + _STEP, verbose=verbose
+            yield from _block_lines(
+                block.fields, block.objects, indent + _INDENT, verbose=verbose
             )
             yield f"{indent}}}"
 

@@ -21,10 +21,7 @@ T = TypeVar("T", Allocation, Evaluation, Deployment)
 
 
 def one_node_id(session: Session) -> str:
-    arguments = session.args.arguments
-    if len(arguments) != 1:
-        raise session.refuse("This command takes one argument: <node>")
-    return str(arguments[0])
+    return session.one_argument("node")
 
 
 async def named_node(session: Session, client: Client) -> str:
@@ -96,7 +93,7 @@ def newest_first(stubs: Sequence[NodeStub]) -> list[NodeStub]:
 
 
 def stub_table(stubs: Sequence[NodeStub], *, verbose: bool) -> str:
-    """Return the short table of nodes that a prefix matched."""
+    """Return the short table of nodes."""
     rows = [["ID", "DC", "Name", "Class", "Drain", "Eligibility", "Status"]]
     rows += [
         [

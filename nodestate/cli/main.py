@@ -91,18 +91,18 @@ def _commands(module: str) -> Mapping[str, Command]:
 # Faster imports. These tricks change process-wide state, so only `main` and `agent` use
 # them, never library code.
 
-_AUTHORITIES: Final = "SSL_CERT_FILE"
+_CA_VARIABLE: Final = "SSL_CERT_FILE"
 
 
 @contextlib.contextmanager
 def loading() -> Iterator[None]:
     """Speed up imports. Do nothing but import inside this context."""
-    with _no_garbage(), _no_authorities(), _no_module("rich"):
+    with _gc_paused(), _without_system_cas(), _module_hidden("rich"):
         yield
 
 
 @contextlib.contextmanager
-def _no_garbage() -> Iterator[None]:
+def _gc_paused() -> Iterator[None]:
     """Pause garbage collection, then freeze the imported objects."""
     gc.disable()
     try:
@@ -113,24 +113,24 @@ def _no_garbage() -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _no_authorities() -> Iterator[None]:
+def _without_system_cas() -> Iterator[None]:
     """Keep aiohttp from loading the system's CAs, which doubles its import time.
 
     `Session.client` passes its own TLS context.
     """
-    before = os.environ.get(_AUTHORITIES)
-    os.environ[_AUTHORITIES] = os.devnull
+    before = os.environ.get(_CA_VARIABLE)
+    os.environ[_CA_VARIABLE] = os.devnull
     try:
         yield
     finally:
         if before is None:
-            del os.environ[_AUTHORITIES]
+            del os.environ[_CA_VARIABLE]
         else:
-            os.environ[_AUTHORITIES] = before
+            os.environ[_CA_VARIABLE] = before
 
 
 @contextlib.contextmanager
-def _no_module(name: str) -> Iterator[None]:
+def _module_hidden(name: str) -> Iterator[None]:
     """Hide an optional module from importers.
 
     structlog imports rich for tracebacks with local variables. We never print those,
@@ -150,7 +150,7 @@ def _no_module(name: str) -> Iterator[None]:
 
 EXIT_INTERRUPTED: Final = 130
 OVERVIEW_WIDTH: Final = 80
-_KEPT: Final = "\N{NO-BREAK SPACE}"
+_NO_BREAK: Final = "\N{NO-BREAK SPACE}"
 """Placeholder for spaces at which `textwrap` must not break."""
 
 
@@ -246,7 +246,7 @@ def _complete(arguments: Sequence[str], session: Session) -> int:
     return EXIT_OK
 
 
-def _named_so_far(words: Sequence[str]) -> list[str]:
+def _commands_under(words: Sequence[str]) -> list[str]:
     """Return the commands that share the longest prefix with `words`."""
     for length in range(len(words), 0, -1):
         noun = " ".join(words[:length])
@@ -256,7 +256,7 @@ def _named_so_far(words: Sequence[str]) -> list[str]:
     return list(all_commands())
 
 
-def _complaint(words: Sequence[str]) -> str:
+def _unknown_command(words: Sequence[str]) -> str:
     """Return the error message for an unknown command."""
     command, _ = find(words)
     if command is not None:
@@ -267,7 +267,7 @@ def _complaint(words: Sequence[str]) -> str:
     return f"No command is called '{named}'{meant}"
 
 
-def _described(names: Sequence[str]) -> str:
+def _synopses(names: Sequence[str]) -> str:
     width = max(map(len, names))
     commands = all_commands()
     return "Commands:\n" + "\n".join(
@@ -280,7 +280,7 @@ def _overview(names: Iterable[str]) -> str:
     verbs: dict[str, list[str]] = {}
     for name in names:
         noun, _, verb = name.partition(" ")
-        text = verb.replace(" ", _KEPT) or all_commands()[name].synopsis
+        text = verb.replace(" ", _NO_BREAK) or all_commands()[name].synopsis
         verbs.setdefault(noun, []).append(text)
     width = max(map(len, verbs))
     lines = [
@@ -297,7 +297,7 @@ def _overview(names: Iterable[str]) -> str:
         "'nodestate node -help' says what those of a noun do, and -help behind a\n"
         "command which options it has."
     )
-    return "\n".join(["Commands:", *lines, "", hint]).replace(_KEPT, " ")
+    return "\n".join(["Commands:", *lines, "", hint]).replace(_NO_BREAK, " ")
 
 
 def _without_command(arguments: Sequence[str], console: Console) -> int:
@@ -307,14 +307,14 @@ def _without_command(arguments: Sequence[str], console: Console) -> int:
         console.output(f"nodestate v{__version__}")
         return EXIT_OK
     commands = all_commands()
-    listed = _named_so_far(words)
-    text = _overview(commands) if len(listed) == len(commands) else _described(listed)
+    listed = _commands_under(words)
+    text = _overview(commands) if len(listed) == len(commands) else _synopses(listed)
     usage = f"Usage: nodestate <command> [options]\n\n{text}"
     if flags & {"h", "help"} and (not words or len(listed) < len(commands)):
         console.output(usage)
         return EXIT_OK
     if words and not listed[0].startswith(f"{' '.join(words)} "):
-        console.error(_complaint(words))
+        console.error(_unknown_command(words))
         if len(listed) == len(commands):
             # The full list would scroll the error off the screen.
             console.error("For a list of all commands try 'nodestate help'")

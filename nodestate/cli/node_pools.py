@@ -6,14 +6,14 @@ import msgspec
 
 from nodestate.acl.hcl import TEXT_BYTES_MAX, parse_rules_text
 from nodestate.acl.policies import Body, Item
-from nodestate.cli.lookup import job_table
+from nodestate.cli.lookup import job_table, stub_table
 from nodestate.cli.session import (
     CommandError,
     Session,
     command,
     failing,
 )
-from nodestate.cli.terminal import columns, pairs, short_id, yes_no
+from nodestate.cli.terminal import columns, pairs
 from nodestate.errors import RequestError, TextError
 from nodestate.model.node import NodePool
 from nodestate.texts import decode_json
@@ -158,20 +158,8 @@ async def _nodes(session: Session) -> None:
     )
     if session.wrote_json(read):
         return
-    rows = [["ID", "DC", "Name", "Class", "Drain", "Eligibility", "Status"]]
-    rows += [
-        [
-            short_id(node.id, verbose=session.args.verbose),
-            node.datacenter,
-            node.name,
-            node.node_class,
-            yes_no(node.drain),
-            node.scheduling_eligibility,
-            node.status,
-        ]
-        for node in read.value
-    ]
-    session.console.output(columns(rows) if len(rows) > 1 else "No nodes")
+    table = stub_table(read.value, verbose=session.args.verbose)
+    session.console.output(table if read.value else "No nodes")
 
 
 @command(

@@ -182,7 +182,12 @@ async def _show_node(session: Session, client: Client) -> int:
         allocations = await client.nodes.allocations(node.id)
     console.output(pairs(_basics(session, node)))
     if not args.short:
-        _show_details(session, node, allocations)
+        if args.verbose:
+            _show_volumes_and_drivers(session, node)
+        console.heading("Node Events")
+        console.output(_event_table(node.events, verbose=args.verbose))
+        console.heading("Allocated Resources")
+        console.output(_resource_table(node, _running(allocations)))
     console.heading("Allocations")
     console.output(allocation_table(session, allocations))
     if args.verbose:
@@ -256,16 +261,6 @@ def _detected_drivers(node: Node) -> list[str]:
         for name, driver in (node.drivers or {}).items()
         if driver.detected
     )
-
-
-def _show_details(session: Session, node: Node, allocations: list[Allocation]) -> None:
-    console = session.console
-    if session.args.verbose:
-        _show_volumes_and_drivers(session, node)
-    console.heading("Node Events")
-    console.output(_event_table(node.events, verbose=session.args.verbose))
-    console.heading("Allocated Resources")
-    console.output(_resource_table(node, _running(allocations)))
 
 
 def _show_volumes_and_drivers(session: Session, node: Node) -> None:
@@ -362,7 +357,7 @@ def _declare_register(flags: Flags) -> None:
 async def _register(session: Session) -> int:
     nodes, is_batch = _nodes_to_register(session)
     secret_id = _given_secret_id(session)
-    generated = [_complete(session, node, secret_id) for node in nodes]
+    generated = [_ensure_secret(session, node, secret_id) for node in nodes]
     async with session.client() as client:
         with failing(_REGISTERING):
             if is_batch:
@@ -431,7 +426,7 @@ def _this_machine() -> dict[str, str]:
     }
 
 
-def _complete(session: Session, node: dict[str, Any], secret_id: str) -> str:
+def _ensure_secret(session: Session, node: dict[str, Any], secret_id: str) -> str:
     """Set the node's secret; return it only if it was generated here."""
     if secret_id:
         node["SecretID"] = secret_id

@@ -56,7 +56,14 @@ async def _members(session: Session) -> int:
         members = sorted(listed.members, key=lambda member: member.name)
         leaders, complaint = await _leaders(client, members)
     if args.json:
-        console.output(_json(members, leaders))
+        shown = [
+            msgspec.structs.replace(
+                member,
+                tags={**member.tags, "Leader": yes_no(_is_leader(member, leaders))},
+            )
+            for member in members
+        ]
+        console.output(as_json(msgspec.json.encode(shown)))
         return 0
     is_verbose = args.verbose or args.detailed
     console.output(columns(_rows(members, leaders, verbose=is_verbose), empty=""))
@@ -105,16 +112,6 @@ def _rows(
             row.append(",".join(f"{k}={v}" for k, v in sorted(member.tags.items())))
         rows.append(row)
     return rows
-
-
-def _json(members: list[Member], leaders: dict[str, str]) -> str:
-    shown = [
-        msgspec.structs.replace(
-            member, tags={**member.tags, "Leader": yes_no(_is_leader(member, leaders))}
-        )
-        for member in members
-    ]
-    return as_json(msgspec.json.encode(shown))
 
 
 # `monitor`

@@ -157,9 +157,9 @@ class Flags:
 
     def parse(self, arguments: Sequence[str]) -> argparse.Namespace:
         """Return the values by name; raises `UsageError`, `HelpWantedError`."""
-        return self._parser.parse_args(self._strict(arguments))
+        return self._parser.parse_args(self._normalize(arguments))
 
-    def _strict(self, arguments: Sequence[str]) -> list[str]:
+    def _normalize(self, arguments: Sequence[str]) -> list[str]:
         """Normalise to `-name` or `-name=value`, then `--` and the positionals."""
         flags: list[str] = []
         rest: list[str] = []
@@ -180,7 +180,7 @@ class Flags:
                 flags = [flag for flag in flags if flag != f"-{name}"]
                 flags += [f"-{name}"] if is_on else []
             elif name in self._booleans:
-                said = value if has_value else self._which_way(remaining)
+                said = value if has_value else self._take_boolean(remaining)
                 flags.append(
                     f"-{name}={'true' if self._is_on(name, said) else 'false'}"
                 )
@@ -198,7 +198,7 @@ class Flags:
                 )
         return [*flags, "--", *rest] if rest else flags
 
-    def _which_way(self, remaining: list[str]) -> str:
+    def _take_boolean(self, remaining: list[str]) -> str:
         """Consume a following true/false, unless it could be a positional."""
         if not self.places and remaining and remaining[0] in _BOOLEANS:
             return remaining.pop(0)
@@ -485,7 +485,7 @@ NO_ACLS: Final = (
 )
 TOO_BUSY: Final = "try again in a moment; the text says what there is too much of"
 
-_LOOKING: Final = {
+_STATUS_COMMANDS: Final = {
     "node": "node status",
     "job": "job status",
     "deployment": "deployment list",
@@ -501,16 +501,16 @@ def advice(error: BaseException | None, command: str) -> str:
     """Return a hint for an error, or "" if there is none."""
     match error:
         case UnreachableError():
-            return _about_connection(str(error))
+            return _connection_hint(str(error))
         case OutcomeUnknownError():
-            return _look_first(command)
+            return _unknown_outcome_hint(command)
         case ResponseError():
-            return _about_answer(error, command)
+            return _response_hint(error, command)
         case NodestateError() | _:
             return ""
 
 
-def _about_connection(text: str) -> str:
+def _connection_hint(text: str) -> str:
     if "certificate is not valid for" in text:
         return OTHER_NAME
     if "CERTIFICATE" in text.upper():
@@ -522,36 +522,36 @@ def _about_connection(text: str) -> str:
     return NO_SERVER
 
 
-def _about_answer(error: ResponseError, command: str) -> str:
+def _response_hint(error: ResponseError, command: str) -> str:
     if error.outcome == "unknown":
-        return _look_first(command)
+        return _unknown_outcome_hint(command)
     if error.status == 403:
-        return BAD_TOKEN if "token" in error.text else _lacking(error.need)
+        return BAD_TOKEN if "token" in error.text else _permission_hint(error.need)
     if error.status == 503 and "leader" in error.text:
         return NO_LEADER
     if error.status == 429 or error.text.startswith("too m"):
         return TOO_BUSY
     if "UUID" in error.text:
         return (
-            f"an id is wanted, or the start of one: 'nodestate {_looking(command)}' "
+            f"an id is wanted, or the start of one: 'nodestate {_status_command(command)}' "
             "lists them"
         )
     return NO_ACLS if "ACL support disabled" in error.text else ""
 
 
-def _lacking(need: str) -> str:
+def _permission_hint(need: str) -> str:
     what = f"this takes {need}" if need else "the token does not allow this"
     return (
         f"{what}; -token or NODESTATE_TOKEN gives the Secret ID of a token that has it"
     )
 
 
-def _look_first(command: str) -> str:
+def _unknown_outcome_hint(command: str) -> str:
     return (
-        f"look with 'nodestate {_looking(command)}' whether it was done before you "
+        f"look with 'nodestate {_status_command(command)}' whether it was done before you "
         "repeat it"
     )
 
 
-def _looking(command: str) -> str:
-    return _LOOKING.get(command.partition(" ")[0], "node status")
+def _status_command(command: str) -> str:
+    return _STATUS_COMMANDS.get(command.partition(" ")[0], "node status")

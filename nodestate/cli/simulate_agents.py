@@ -5,7 +5,7 @@ import asyncio
 import contextlib
 import signal
 import sys
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Coroutine
 from typing import Any, Final
 
 import msgspec
@@ -81,7 +81,7 @@ def _declare_work(flags: Flags) -> None:
     )
 
 
-def _declare_course(flags: Flags) -> None:
+def _declare_scenario(flags: Flags) -> None:
     flags.value("latency", "<duration>", "hold requests up", default=0, kind=_duration)
     flags.value("lose", "<count>", "have nodes fall silent", default=0, kind=int)
     flags.value("lose-after", "<duration>", "when", default=0, kind=_duration)
@@ -109,7 +109,7 @@ def _declare(flags: Flags) -> None:
     flags.switch("rpc-tls", "with TLS, by -ca-cert, -client-cert and -client-key")
     _declare_nodes(flags)
     _declare_work(flags)
-    _declare_course(flags)
+    _declare_scenario(flags)
 
 
 @command(
@@ -140,12 +140,12 @@ async def _run(session: Session, fleet: AgentFleet) -> int:
     started_s = session.clock.monotonic_s()
     with failing("Error simulating agents"):
         async with contextlib.AsyncExitStack() as begun:
-            awaiting = asyncio.create_task(_say_what_is_awaited(session, fleet))
+            awaiting = asyncio.create_task(_report_registration_errors(session, fleet))
             try:
                 await begun.enter_async_context(fleet)
             finally:
                 awaiting.cancel()
-            async with _meanwhile(_show(session, fleet), _lose(session, fleet)):
+            async with _in_background(_show(session, fleet), _lose(session, fleet)):
                 await _until_told_to_stop(vars(args)["for"])
             counts = fleet.counts()
             if args.leave:
@@ -161,7 +161,7 @@ async def _run(session: Session, fleet: AgentFleet) -> int:
 
 
 @contextlib.asynccontextmanager
-async def _meanwhile(*doings: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
+async def _in_background(*doings: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
     """Run coroutines in the background until the context exits."""
     async with asyncio.TaskGroup() as group:
         tasks = [group.create_task(doing) for doing in doings]
@@ -170,7 +170,7 @@ async def _meanwhile(*doings: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
             task.cancel()
 
 
-async def _say_what_is_awaited(session: Session, fleet: AgentFleet) -> None:
+async def _report_registration_errors(session: Session, fleet: AgentFleet) -> None:
     """Print why registration is failing, once per reason."""
     said = ""
     while True:
@@ -352,7 +352,10 @@ def _names(text: str) -> tuple[str, ...]:
 
 def _duration(text: str) -> int:
     """Return nanoseconds, 0 or more."""
-    duration_ns = _parsed(parse_duration_ns, text)
+    try:
+        duration_ns = parse_duration_ns(text)
+    except ValueError as error:
+        raise argparse.ArgumentTypeError(str(error)) from error
     if duration_ns < 0:
         raise argparse.ArgumentTypeError(f'negative duration "{text}"')
     return duration_ns
@@ -368,10 +371,3 @@ def _span(text: str) -> Span:
             f"{format_duration(most_ns)} is less than {format_duration(least_ns)}"
         )
     return Span(least_ns, most_ns)
-
-
-def _parsed(parse: Callable[[str], int], text: str) -> int:
-    try:
-        return parse(text)
-    except ValueError as error:
-        raise argparse.ArgumentTypeError(str(error)) from error

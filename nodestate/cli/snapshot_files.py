@@ -76,7 +76,8 @@ def read_snapshot_file(path: Path) -> SnapshotFile:
                     loader.feed(piece)
                     # The first piece is the header.
                     if piece_count > 0:
-                        bytes_by_table[_table_of(piece)] += len(piece)
+                        name = _NAME.decode(_PIECE.decode(piece)[0])
+                        bytes_by_table[name] += len(piece)
                     piece_count += 1
     meta, state = scanner.finish(), loader.finish()
     return SnapshotFile(
@@ -88,8 +89,3 @@ def read_snapshot_file(path: Path) -> SnapshotFile:
             for table in TABLES
         ),
     )
-
-
-def _table_of(piece: bytes) -> str:
-    name, *_ = _PIECE.decode(piece)
-    return _NAME.decode(name)

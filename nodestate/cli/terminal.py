@@ -249,6 +249,7 @@ def _coloured(text: str) -> str:
 
 # Formatting: tables, ids, sizes and times
 
+_ZERO_TIME: Final = "0001-01-01 00:00:00 +0000 UTC"
 NONE: Final = "<none>"
 SHORT_ID: Final = 8
 FULL_ID: Final = 36
@@ -329,6 +330,12 @@ def point_in_time(ns: int) -> str:
     if ns < NANOSECONDS:
         return ""
     return format_rfc3339(ns - ns % NANOSECONDS) or ""
+
+
+def go_time(ns: int) -> str:
+    """Write a point in time as Go prints one: `2006-01-02 15:04:05.999 +0000 UTC`."""
+    text = format_rfc3339(ns)
+    return f"{text[:-1].replace('T', ' ')} +0000 UTC" if text else _ZERO_TIME
 
 
 def age(then_ns: int, now_ns: int) -> str:

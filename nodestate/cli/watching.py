@@ -70,10 +70,10 @@ class _View:
     def __init__(self, session: Session, show: Show) -> None:
         self._session = session
         self._show = show
-        self._news = asyncio.Event()
+        self._outdated = asyncio.Event()
         self._text = ""
         self._as_of = ""
-        self._trouble = ""
+        self._last_error = ""
 
     async def follow(self, wait: Wait, index: int) -> None:
         """Mark the output outdated whenever the index changes."""
@@ -81,11 +81,11 @@ class _View:
             try:
                 newer = await wait(index)
             except NodestateError as error:
-                await self._suffer(error, error)
+                await self._retry_or_raise(error, error)
                 continue
-            if newer != index or self._trouble:
+            if newer != index or self._last_error:
                 index = newer
-                self._news.set()
+                self._outdated.set()
             else:
                 # Avoid a busy loop if the server does not block.
                 await asyncio.sleep(LOOKS_APART_S)
@@ -94,7 +94,7 @@ class _View:
         recorder = self._session.console.recorder()
         await self._show(msgspec.structs.replace(self._session, console=recorder))
         self._text, self._as_of = recorder.text(), self._session.now()
-        self._trouble = ""
+        self._last_error = ""
 
     async def draw(self) -> None:
         console = self._session.console
@@ -109,7 +109,9 @@ class _View:
         with self._session.console.screen() as screen:
             while True:
                 state = (
-                    f"no answer: {self._trouble}" if self._trouble else "Ctrl-C ends"
+                    f"no answer: {self._last_error}"
+                    if self._last_error
+                    else "Ctrl-C ends"
                 )
                 title = f"{self._as_of}  nodestate {self._session.command}  ({state})"
                 screen.draw([title, "", *self._text.rstrip("\n").split("\n")])
@@ -138,18 +140,18 @@ class _View:
         self._session.console.check_reader()
         try:
             async with asyncio.timeout(LOOKS_APART_S):
-                await self._news.wait()
+                await self._outdated.wait()
         except TimeoutError:
             return
         await asyncio.sleep(DRAWS_APART_S)
-        self._news.clear()
+        self._outdated.clear()
         try:
             await self.read()
         except CommandError as error:
-            await self._suffer(error.__cause__, error)
-            self._news.set()
+            await self._retry_or_raise(error.__cause__, error)
+            self._outdated.set()
 
-    async def _suffer(self, cause: object, error: Exception) -> None:
+    async def _retry_or_raise(self, cause: object, error: Exception) -> None:
         """Pause after a temporary error; raise a permanent one."""
         is_lasting = not isinstance(cause, NodestateError) or (
             isinstance(cause, ResponseError)
@@ -158,9 +160,9 @@ class _View:
         )
         if is_lasting:
             raise CommandError(str(error)) from error
-        if not self._trouble and not self._session.console.is_live:
+        if not self._last_error and not self._session.console.is_live:
             self._session.console.error(f"{self._session.now()}: {error}; asking again")
-        self._trouble = str(error)
+        self._last_error = str(error)
         await asyncio.sleep(RETRY_S)
 
 
@@ -169,14 +171,14 @@ def news(before: str, after: str) -> list[str]:
 
     A line is identified by its first word. Column widths and ages are ignored.
     """
-    known = {_gist(line) for line in before.splitlines()}
-    new = [line for line in after.splitlines() if _gist(line) not in {*known, ""}]
+    known = {_normalized(line) for line in before.splitlines()}
+    new = [line for line in after.splitlines() if _normalized(line) not in {*known, ""}]
     names = {_name(line) for line in after.splitlines()}
     gone = [line for line in before.splitlines() if _name(line) not in names]
     return [*new, *(f"{line}  (gone)" for line in gone)]
 
 
-def _gist(line: str) -> str:
+def _normalized(line: str) -> str:
     return " ".join(_AGE.sub("", line).split())
 
 

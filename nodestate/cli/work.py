@@ -133,7 +133,7 @@ _FOLLOWING: Final = "Error reading evaluation"
 _ALLOCATIONS: Final = "Error reading allocations"
 
 
-class _Known(msgspec.Struct, frozen=True):
+class _Reported(msgspec.Struct, frozen=True):
     """What has been reported of an evaluation: its status, and its allocations."""
 
     status: str = ""
@@ -158,26 +158,26 @@ async def follow_evaluations(
     """Follow an evaluation and its successors; return the exit code and the last one."""
     count = 0
     while count < FOLLOWED_MAX:
-        evaluation = await _to_the_end(session, client, evaluation_id)
-        code = _conclude(session, evaluation)
+        evaluation = await _follow_evaluation(session, client, evaluation_id)
+        code = _report_result(session, evaluation)
         evaluation_id = evaluation.next_eval
         if not evaluation_id:
             return code, evaluation
         # Not counted: a system job's rolling update can take one per node.
         count += evaluation.triggered_by != Trigger.ROLLING_UPDATE
         wait = format_duration(evaluation.wait) if evaluation.wait else ""
-        text = f'Monitoring next evaluation "{_shown(session, evaluation_id)}"'
+        text = f'Monitoring next evaluation "{_short_id(session, evaluation_id)}"'
         session.console.output(f"    {text}" + (f" in {wait}" if wait else ""))
     raise CommandError(f"More than {FOLLOWED_MAX} evaluations, one after the other")
 
 
-async def _to_the_end(
+async def _follow_evaluation(
     session: Session, client: Client, evaluation_id: str
 ) -> Evaluation:
     """Report one evaluation until it is over; one that is blocked may wait for long."""
     console = session.console
-    console.output(f'==> Monitoring evaluation "{_shown(session, evaluation_id)}"')
-    known, index = _Known(), 0
+    console.output(f'==> Monitoring evaluation "{_short_id(session, evaluation_id)}"')
+    known, index = _Reported(), 0
     while True:
         with failing(_FOLLOWING):
             found = await client.evaluations.read(
@@ -196,27 +196,29 @@ async def _to_the_end(
 
 def _report(
     session: Session,
-    known: _Known,
+    known: _Reported,
     evaluation: Evaluation,
     allocations: list[Allocation],
-) -> _Known:
+) -> _Reported:
     """Print what changed since `known`, and return the new state."""
     if not known.status:
         cause = f'job "{evaluation.job_id}"'
         if evaluation.node_id:
-            cause = f'node "{_shown(session, evaluation.node_id)}"'
+            cause = f'node "{_short_id(session, evaluation.node_id)}"'
         _say(session, f"Evaluation triggered by {cause}")
     for each in newest_first(allocations):
-        text = _news(session, known.allocations.get(each.id), each, evaluation)
+        text = _allocation_change(
+            session, known.allocations.get(each.id), each, evaluation
+        )
         if text:
-            _say(session, f'Allocation "{_shown(session, each.id)}" {text}')
+            _say(session, f'Allocation "{_short_id(session, each.id)}" {text}')
     status = str(evaluation.status)
     if known.status and known.status != status:
         _say(session, f'Evaluation status changed: "{known.status}" -> "{status}"')
-    return _Known(status, {each.id: each for each in allocations})
+    return _Reported(status, {each.id: each for each in allocations})
 
 
-def _news(
+def _allocation_change(
     session: Session,
     before: Allocation | None,
     after: Allocation,
@@ -226,7 +228,7 @@ def _news(
         verb = "created"
         if after.create_index < evaluation.create_index:
             verb = "modified"
-        node_id = _shown(session, after.node_id)
+        node_id = _short_id(session, after.node_id)
         return f'{verb}: node "{node_id}", group "{after.task_group}"'
     if before.client_status != after.client_status:
         more = f" ({after.client_description})" if after.client_description else ""
@@ -236,10 +238,10 @@ def _news(
     return ""
 
 
-def _conclude(session: Session, evaluation: Evaluation) -> int:
+def _report_result(session: Session, evaluation: Evaluation) -> int:
     """Say how it ended; return the exit code."""
     console = session.console
-    text = f'==> Evaluation "{_shown(session, evaluation.id)}" '
+    text = f'==> Evaluation "{_short_id(session, evaluation.id)}" '
     text += f'finished with status "{evaluation.status}"'
     failed = evaluation.failed_tg_allocs
     if not failed:
@@ -250,7 +252,7 @@ def _conclude(session: Session, evaluation: Evaluation) -> int:
     console.output(f"{text} but failed to place all allocations:")
     console.output("\n".join(failure_lines(failed, indent="    ")))
     if evaluation.blocked_eval:
-        blocked = _shown(session, evaluation.blocked_eval)
+        blocked = _short_id(session, evaluation.blocked_eval)
         _say(
             session,
             f'Evaluation "{blocked}" waiting for additional capacity to place remainder',
@@ -258,7 +260,7 @@ def _conclude(session: Session, evaluation: Evaluation) -> int:
     return EXIT_NOT_PLACED
 
 
-def _shown(session: Session, id_: str) -> str:
+def _short_id(session: Session, id_: str) -> str:
     return short_id(id_, verbose=session.args.verbose)
 
 
@@ -297,14 +299,10 @@ async def _status(session: Session) -> None:
             found = await _find(session, client, str(arguments[0]))
             _show(session, found)
         else:
-            await _list(session, client)
-
-
-async def _list(session: Session, client: Client) -> None:
-    with failing(_LISTING):
-        listed = await client.allocations.list().answer()
-    if not session.wrote_json(listed):
-        session.console.output(_table(session, listed.value))
+            with failing(_LISTING):
+                listed = await client.allocations.list().answer()
+            if not session.wrote_json(listed):
+                session.console.output(_table(session, listed.value))
 
 
 def _table(session: Session, allocations: Sequence[Allocation]) -> str:
@@ -380,13 +378,19 @@ def _basics(session: Session, allocation: Allocation) -> list[tuple[str, str]]:
         ("Created", when(session, allocation.create_time)),
         ("Modified", when(session, allocation.modify_time)),
     ]
-    rows += _movement(session, allocation)
+    rows += _rollout_rows(session, allocation)
     if verbose and allocation.metrics is not None:
-        rows += _search(allocation.metrics)
+        rows += [
+            ("Evaluated Nodes", str(allocation.metrics.nodes_evaluated)),
+            ("Filtered Nodes", str(allocation.metrics.nodes_filtered)),
+            ("Exhausted Nodes", str(allocation.metrics.nodes_exhausted)),
+            ("Allocation Time", f"{allocation.metrics.allocation_time / 1000:g}µs"),
+            ("Failures", str(allocation.metrics.coalesced_failures)),
+        ]
     return rows
 
 
-def _movement(session: Session, allocation: Allocation) -> list[tuple[str, str]]:
+def _rollout_rows(session: Session, allocation: Allocation) -> list[tuple[str, str]]:
     """Return the rows on deployment, migration and rescheduling."""
     verbose = session.args.verbose
     status, transition = allocation.deployment_status, allocation.desired_transition
@@ -412,16 +416,6 @@ def _movement(session: Session, allocation: Allocation) -> list[tuple[str, str]]
     if tracker is not None and tracker.events:
         rows.append(("Reschedule Attempts", str(len(tracker.events))))
     return rows
-
-
-def _search(metric: AllocMetric) -> list[tuple[str, str]]:
-    return [
-        ("Evaluated Nodes", str(metric.nodes_evaluated)),
-        ("Filtered Nodes", str(metric.nodes_filtered)),
-        ("Exhausted Nodes", str(metric.nodes_exhausted)),
-        ("Allocation Time", f"{metric.allocation_time / 1000:g}µs"),
-        ("Failures", str(metric.coalesced_failures)),
-    ]
 
 
 def _short_table(states: dict[str, TaskState]) -> str:

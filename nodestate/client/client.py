@@ -6,7 +6,6 @@ from types import TracebackType
 from typing import Self
 
 from nodestate.client.acl import Acl
-from nodestate.client.deployments import Deployments, ScalingPolicies
 from nodestate.client.events import Events
 from nodestate.client.nodes import Agents, Nodes
 from nodestate.client.operator import Namespaces, NodePools, Operator, Search, Status
@@ -19,7 +18,13 @@ from nodestate.client.transport import (
     base_address,
     written_out,
 )
-from nodestate.client.work import Allocations, Evaluations, Jobs
+from nodestate.client.work import (
+    Allocations,
+    Deployments,
+    Evaluations,
+    Jobs,
+    ScalingPolicies,
+)
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.errors import ConfigError
 

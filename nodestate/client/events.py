@@ -64,20 +64,20 @@ class EventStream:
     ) -> None:
         parameters: dict[str, Any] = {"topic": topics}
         parameters |= written_out(namespace=namespace, details=details)
-        self._place = _Place(calls, parameters, index)
+        self._cursor = _Cursor(calls, parameters, index)
         self._following: AsyncGenerator[EventsStreamed, None] | None = None
 
     @property
     def next_index(self) -> int:
         """Return the index at which the stream resumes."""
-        return self._place.next_index
+        return self._cursor.next_index
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> EventsStreamed:
         if self._following is None:
-            self._following = self._place.follow()
+            self._following = self._cursor.follow()
         try:
             return await anext(self._following)
         except BaseException:
@@ -91,7 +91,7 @@ class EventStream:
             await following.aclose()
 
 
-class _Place:
+class _Cursor:
     """A stream's position, and the generator that reads on from it.
 
     Separate from `EventStream` to avoid a reference cycle: breaking out of a loop frees
@@ -109,7 +109,7 @@ class _Place:
         while True:
             has_begun = False
             try:
-                async for happened in self._ask_one():
+                async for happened in self._read_one_server():
                     has_begun = True
                     if happened is not None:
                         yield happened
@@ -119,7 +119,7 @@ class _Place:
             if not has_begun:
                 raise UnreachableError("an event stream ended before it began")
 
-    async def _ask_one(self) -> AsyncGenerator[EventsStreamed | None, None]:
+    async def _read_one_server(self) -> AsyncGenerator[EventsStreamed | None, None]:
         """Yield one server's entries, and `None` for lines to skip."""
         request = Request(
             method="GET",

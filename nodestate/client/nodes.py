@@ -138,14 +138,18 @@ class Agents(Part):
     ) -> NodeWritten:
         """Register a node from its JSON record, which includes its `SecretID`."""
         body = {"Node": node}
-        return await self._say(path_of("nodes"), body, NodeWritten, idempotency_key)
+        return await self._write_repeatable(
+            path_of("nodes"), body, NodeWritten, idempotency_key
+        )
 
     async def register_batch(
         self, nodes: Sequence[Mapping[str, object]], *, idempotency_key: str = ""
     ) -> NodesRegistered:
         """Register up to 500 nodes at once, each accepted or refused on its own."""
         body = {"Nodes": nodes}
-        return await self._say(path_of("nodes"), body, NodesRegistered, idempotency_key)
+        return await self._write_repeatable(
+            path_of("nodes"), body, NodesRegistered, idempotency_key
+        )
 
     async def heartbeat(
         self, node_id: str, secret_id: str, status: str = ""
@@ -190,9 +194,13 @@ class Agents(Part):
         """Report the status of a node's allocations."""
         body = {"SecretID": secret_id, "Alloc": allocations}
         path = path_of("node", node_id, "allocations")
-        return await self._say(path, body, AllocationsReported, idempotency_key)
+        return await self._write_repeatable(
+            path, body, AllocationsReported, idempotency_key
+        )
 
-    async def _say(self, path: str, body: object, kind: type[T], key: str) -> T:
+    async def _write_repeatable(
+        self, path: str, body: object, kind: type[T], key: str
+    ) -> T:
         """Send a write that is safe to repeat, by default without a key.
 
         Keys from a large fleet would evict those of other clients on the servers.

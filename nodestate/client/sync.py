@@ -20,7 +20,6 @@ from typing_extensions import override
 
 from nodestate.client.acl import Acl
 from nodestate.client.client import Client
-from nodestate.client.deployments import Deployments, ScalingPolicies
 from nodestate.client.events import Events
 from nodestate.client.nodes import Agents, Nodes
 from nodestate.client.operator import Namespaces, NodePools, Operator, Search, Status
@@ -31,7 +30,13 @@ from nodestate.client.transport import (
     Reading,
     Retries,
 )
-from nodestate.client.work import Allocations, Evaluations, Jobs
+from nodestate.client.work import (
+    Allocations,
+    Deployments,
+    Evaluations,
+    Jobs,
+    ScalingPolicies,
+)
 
 # An event loop in a background thread
 
@@ -140,7 +145,7 @@ class LoopThread:
             self._loop = self._started()
         return self._loop
 
-    def _is_of_parent(self) -> bool:
+    def _is_forked_copy(self) -> bool:
         """Say whether this is a forked copy, which has no thread.
 
         Leave such a copy alone: closing its connections, or letting them be collected,
@@ -149,7 +154,7 @@ class LoopThread:
         return self._loop is not None and self._process_id != os.getpid()
 
     def _expect_own_process(self) -> None:
-        if self._is_of_parent():
+        if self._is_forked_copy():
             raise RuntimeError(
                 "the client was used before a fork: make another one after it"
             )
@@ -203,7 +208,7 @@ class LoopThread:
 
         Calls in progress on other threads raise `RuntimeError`.
         """
-        if self._is_of_parent():
+        if self._is_forked_copy():
             return
         with self._changing:
             end, self._end = self._end, None
@@ -253,7 +258,7 @@ class _SyncPart:
         self.loop = loop
 
 
-def _waiting(
+def _blocking(
     method: Callable[Concatenate[Any, P], Awaitable[T]],
 ) -> Callable[Concatenate[_SyncPart, P], T]:
     """Wrap an asynchronous method as a blocking one."""
@@ -265,7 +270,7 @@ def _waiting(
     return call
 
 
-def _yielding(
+def _iterating(
     method: Callable[Concatenate[Any, P], AsyncIterator[T]],
 ) -> Callable[Concatenate[_SyncPart, P], Iterator[T]]:
     """Wrap a method that returns an asynchronous iterator."""
@@ -344,24 +349,24 @@ class SyncNodes(_SyncPart):
 
     list = SyncRead(Nodes.list)
     list_fields = SyncRead(Nodes.list_fields)
-    watch = _yielding(Nodes.watch)
+    watch = _iterating(Nodes.watch)
     read = SyncRead(Nodes.read)
     allocations = SyncRead(Nodes.allocations)
-    drain = _waiting(Nodes.drain)
+    drain = _blocking(Nodes.drain)
     drain_view = SyncRead(Nodes.drain_view)
-    set_eligibility = _waiting(Nodes.set_eligibility)
-    evaluate = _waiting(Nodes.evaluate)
-    purge = _waiting(Nodes.purge)
+    set_eligibility = _blocking(Nodes.set_eligibility)
+    evaluate = _blocking(Nodes.evaluate)
+    purge = _blocking(Nodes.purge)
 
 
 class SyncAgents(_SyncPart):
     """The calls that a node's agent makes."""
 
-    register = _waiting(Agents.register)
-    register_batch = _waiting(Agents.register_batch)
-    heartbeat = _waiting(Agents.heartbeat)
-    emit_events = _waiting(Agents.emit_events)
-    report = _waiting(Agents.report)
+    register = _blocking(Agents.register)
+    register_batch = _blocking(Agents.register_batch)
+    heartbeat = _blocking(Agents.heartbeat)
+    emit_events = _blocking(Agents.emit_events)
+    report = _blocking(Agents.report)
     allocations = SyncRead(Agents.allocations)
 
 
@@ -369,7 +374,7 @@ class SyncJobs(_SyncPart):
     """The jobs of a cluster."""
 
     list = SyncRead(Jobs.list)
-    watch = _yielding(Jobs.watch)
+    watch = _iterating(Jobs.watch)
     read = SyncRead(Jobs.read)
     summary = SyncRead(Jobs.summary)
     allocations = SyncRead(Jobs.allocations)
@@ -378,28 +383,28 @@ class SyncJobs(_SyncPart):
     deployments = SyncRead(Jobs.deployments)
     deployment = SyncRead(Jobs.deployment)
     scale_status = SyncRead(Jobs.scale_status)
-    register = _waiting(Jobs.register)
-    plan = _waiting(Jobs.plan)
-    revert = _waiting(Jobs.revert)
-    set_stable = _waiting(Jobs.set_stable)
-    scale = _waiting(Jobs.scale)
-    evaluate = _waiting(Jobs.evaluate)
-    stop = _waiting(Jobs.stop)
+    register = _blocking(Jobs.register)
+    plan = _blocking(Jobs.plan)
+    revert = _blocking(Jobs.revert)
+    set_stable = _blocking(Jobs.set_stable)
+    scale = _blocking(Jobs.scale)
+    evaluate = _blocking(Jobs.evaluate)
+    stop = _blocking(Jobs.stop)
 
 
 class SyncDeployments(_SyncPart):
     """The deployments of a cluster."""
 
     list = SyncRead(Deployments.list)
-    watch = _yielding(Deployments.watch)
+    watch = _iterating(Deployments.watch)
     read = SyncRead(Deployments.read)
     progress = SyncRead(Deployments.progress)
     allocations = SyncRead(Deployments.allocations)
-    promote = _waiting(Deployments.promote)
-    fail = _waiting(Deployments.fail)
-    pause = _waiting(Deployments.pause)
-    resume = _waiting(Deployments.resume)
-    set_health = _waiting(Deployments.set_health)
+    promote = _blocking(Deployments.promote)
+    fail = _blocking(Deployments.fail)
+    pause = _blocking(Deployments.pause)
+    resume = _blocking(Deployments.resume)
+    set_health = _blocking(Deployments.set_health)
 
 
 class SyncScalingPolicies(_SyncPart):
@@ -413,16 +418,16 @@ class SyncAllocations(_SyncPart):
     """The allocations of a cluster."""
 
     list = SyncRead(Allocations.list)
-    watch = _yielding(Allocations.watch)
+    watch = _iterating(Allocations.watch)
     read = SyncRead(Allocations.read)
-    stop = _waiting(Allocations.stop)
+    stop = _blocking(Allocations.stop)
 
 
 class SyncEvaluations(_SyncPart):
     """The evaluations of a cluster."""
 
     list = SyncRead(Evaluations.list)
-    watch = _yielding(Evaluations.watch)
+    watch = _iterating(Evaluations.watch)
     read = SyncRead(Evaluations.read)
     allocations = SyncRead(Evaluations.allocations)
 
@@ -430,49 +435,49 @@ class SyncEvaluations(_SyncPart):
 class SyncEvents(_SyncPart):
     """The event stream of a cluster."""
 
-    last_index = _waiting(Events.last_index)
-    stream = _yielding(Events.stream)
+    last_index = _blocking(Events.last_index)
+    stream = _iterating(Events.stream)
 
 
 class SyncAcl(_SyncPart):
     """The policies, tokens and roles of a cluster."""
 
-    bootstrap = _waiting(Acl.bootstrap)
+    bootstrap = _blocking(Acl.bootstrap)
     policies = SyncRead(Acl.policies)
     policy = SyncRead(Acl.policy)
-    put_policy = _waiting(Acl.put_policy)
-    delete_policy = _waiting(Acl.delete_policy)
+    put_policy = _blocking(Acl.put_policy)
+    delete_policy = _blocking(Acl.delete_policy)
     tokens = SyncRead(Acl.tokens)
     token = SyncRead(Acl.token)
     own_token = SyncRead(Acl.own_token)
     permissions = SyncRead(Acl.permissions)
-    create_token = _waiting(Acl.create_token)
-    update_token = _waiting(Acl.update_token)
-    delete_token = _waiting(Acl.delete_token)
+    create_token = _blocking(Acl.create_token)
+    update_token = _blocking(Acl.update_token)
+    delete_token = _blocking(Acl.delete_token)
     roles = SyncRead(Acl.roles)
     role = SyncRead(Acl.role)
     role_named = SyncRead(Acl.role_named)
-    create_role = _waiting(Acl.create_role)
-    update_role = _waiting(Acl.update_role)
-    delete_role = _waiting(Acl.delete_role)
+    create_role = _blocking(Acl.create_role)
+    update_role = _blocking(Acl.update_role)
+    delete_role = _blocking(Acl.delete_role)
 
 
 class SyncOperator(_SyncPart):
     """Membership, cluster settings, garbage collection and snapshots."""
 
     raft_configuration = SyncRead(Operator.raft_configuration)
-    add_peer = _waiting(Operator.add_peer)
-    remove_peer = _waiting(Operator.remove_peer)
-    transfer_leadership = _waiting(Operator.transfer_leadership)
+    add_peer = _blocking(Operator.add_peer)
+    remove_peer = _blocking(Operator.remove_peer)
+    transfer_leadership = _blocking(Operator.transfer_leadership)
     autopilot_configuration = SyncRead(Operator.autopilot_configuration)
-    set_autopilot_configuration = _waiting(Operator.set_autopilot_configuration)
-    health = _waiting(Operator.health)
-    scheduler_configuration = _waiting(Operator.scheduler_configuration)
-    set_scheduler_configuration = _waiting(Operator.set_scheduler_configuration)
-    collect_garbage = _waiting(Operator.collect_garbage)
-    reconcile_summaries = _waiting(Operator.reconcile_summaries)
-    save_snapshot = _waiting(Operator.save_snapshot)
-    restore_snapshot = _waiting(Operator.restore_snapshot)
+    set_autopilot_configuration = _blocking(Operator.set_autopilot_configuration)
+    health = _blocking(Operator.health)
+    scheduler_configuration = _blocking(Operator.scheduler_configuration)
+    set_scheduler_configuration = _blocking(Operator.set_scheduler_configuration)
+    collect_garbage = _blocking(Operator.collect_garbage)
+    reconcile_summaries = _blocking(Operator.reconcile_summaries)
+    save_snapshot = _blocking(Operator.save_snapshot)
+    restore_snapshot = _blocking(Operator.restore_snapshot)
 
 
 class SyncStatus(_SyncPart):
@@ -483,19 +488,19 @@ class SyncStatus(_SyncPart):
     regions = SyncRead(Status.regions)
     members = SyncRead(Status.members)
     server_addresses = SyncRead(Status.server_addresses)
-    health = _waiting(Status.health)
+    health = _blocking(Status.health)
     agent = SyncRead(Status.agent)
-    log = _yielding(Status.log)
+    log = _iterating(Status.log)
     metrics = SyncRead(Status.metrics)
     server_metrics = SyncRead(Status.server_metrics)
-    metrics_text = _waiting(Status.metrics_text)
+    metrics_text = _blocking(Status.metrics_text)
 
 
 class SyncSearch(_SyncPart):
     """Finds ids and names, of one kind or of all."""
 
-    by_prefix = _waiting(Search.by_prefix)
-    fuzzy = _waiting(Search.fuzzy)
+    by_prefix = _blocking(Search.by_prefix)
+    fuzzy = _blocking(Search.fuzzy)
 
 
 class SyncNamespaces(_SyncPart):
@@ -509,8 +514,8 @@ class SyncNodePools(_SyncPart):
 
     list = SyncRead(NodePools.list)
     read = SyncRead(NodePools.read)
-    put = _waiting(NodePools.put)
-    delete = _waiting(NodePools.delete)
+    put = _blocking(NodePools.put)
+    delete = _blocking(NodePools.delete)
     nodes = SyncRead(NodePools.nodes)
     jobs = SyncRead(NodePools.jobs)
 

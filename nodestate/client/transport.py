@@ -241,16 +241,16 @@ class Connections:
         self._tls = tls
         self._tls_server_name = tls_server_name or None
         self._session: aiohttp.ClientSession | None = None
-        self._noting_session: aiohttp.ClientSession | None = None
+        self._tracing_session: aiohttp.ClientSession | None = None
 
     def open(self) -> None:
         """Create the pool without connecting."""
         connector = aiohttp.TCPConnector(limit=self.limit, ssl=self._tls or True)
         self._session = self._new_session(connector)
         # Tracing adds a fifth to a request's cost, so only `_SENT_AGAIN` uses it.
-        noting = aiohttp.TraceConfig()
-        noting.on_request_headers_sent.append(_note_sent)
-        self._noting_session = self._new_session(connector, noting)
+        tracing = aiohttp.TraceConfig()
+        tracing.on_request_headers_sent.append(_note_sent)
+        self._tracing_session = self._new_session(connector, tracing)
 
     def _new_session(
         self, connector: aiohttp.TCPConnector, *traces: aiohttp.TraceConfig
@@ -264,7 +264,7 @@ class Connections:
 
     async def close(self) -> None:
         """Close all connections; harmless if there are none."""
-        for session in (self._session, self._noting_session):
+        for session in (self._session, self._tracing_session):
             if session is not None:
                 await session.close()
 
@@ -312,8 +312,8 @@ class Connections:
         body: bytes | BinaryIO | None,
         silence_s: float,
     ) -> aiohttp.ClientResponse:
-        is_noted = request.method in _SENT_AGAIN
-        session = self._noting_session if is_noted else self._session
+        is_traced = request.method in _SENT_AGAIN
+        session = self._tracing_session if is_traced else self._session
         if session is None:
             raise RuntimeError(
                 "use the client as a context: `async with Client() as …`"
@@ -417,7 +417,7 @@ def _reason(error: Exception) -> str:
 
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 2.0
-_NOT_NOW: Final = frozenset({429, 502, 503, 504})
+_TEMPORARY_STATUSES: Final = frozenset({429, 502, 503, 504})
 
 
 class Retries(msgspec.Struct, frozen=True, kw_only=True):
@@ -455,12 +455,12 @@ def judge(request: Request, result: Reply | NodestateError, *, in_doubt: bool) -
     if result.status in request.answers:
         return Fate.ANSWERED
     if request.repeat is Repeat.HARMLESS:
-        return Fate.NOT_DONE if result.status in _NOT_NOW else Fate.ANSWERED
+        return Fate.NOT_DONE if result.status in _TEMPORARY_STATUSES else Fate.ANSWERED
     if result.is_replayed:
         return Fate.ANSWERED
     if result.outcome == "unknown":
         return Fate.IN_DOUBT
-    if result.status in _NOT_NOW:
+    if result.status in _TEMPORARY_STATUSES:
         # Without the header the answer came from a proxy, which may have forwarded it.
         return Fate.NOT_DONE if result.outcome == "none" else Fate.IN_DOUBT
     return Fate.NOT_DONE if in_doubt else Fate.ANSWERED
@@ -564,10 +564,10 @@ class Watch(Generic[T]):
             read = await self._ask(
                 replace(self._query, index=self.index, wait_s=self._wait_s)
             )
-            if self._is_news(read.index):
+            if self._is_newer(read.index):
                 return read.value
 
-    def _is_news(self, index: int) -> bool:
+    def _is_newer(self, index: int) -> bool:
         """Say whether an answer is newer than the last, and remember its index.
 
         A lower index usually comes from a lagging server. After as many in a row as
@@ -661,7 +661,7 @@ class Calls:
                 if not request.key:
                     break
             self.move_on(address)
-            if not await self._may_go_on(attempt, ends_at_s):
+            if not await self._back_off(attempt, ends_at_s):
                 break
         if doubt is None:
             raise last
@@ -692,11 +692,11 @@ class Calls:
                 if judge(request, reply, in_doubt=False) is Fate.ANSWERED:
                     raise last
             self.move_on(address)
-            if not await self._may_go_on(attempt, ends_at_s):
+            if not await self._back_off(attempt, ends_at_s):
                 break
         raise last
 
-    async def _may_go_on(self, attempt: int, ends_at_s: float) -> bool:
+    async def _back_off(self, attempt: int, ends_at_s: float) -> bool:
         """Say whether there is time for another attempt; back off after a round."""
         rounds, position = divmod(attempt, len(self.addresses))
         pause_s = 0.0

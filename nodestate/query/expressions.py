@@ -116,11 +116,11 @@ def parse_expression(text: str) -> Expression:
         # The transformer below makes the parser return what `start` returns.
         tree: Expression = _parser().parse(text)  # type: ignore[assignment]
     except UnexpectedInput as error:
-        raise RequestError(_misfit(text, error)) from error
+        raise RequestError(_syntax_error(text, error)) from error
     return tree
 
 
-def _misfit(text: str, error: UnexpectedInput) -> str:
+def _syntax_error(text: str, error: UnexpectedInput) -> str:
     position = error.pos_in_stream
     if isinstance(error, UnexpectedCharacters):
         expected = error.allowed
@@ -192,10 +192,10 @@ def _each(
 ) -> Each:
     if len({*names}) < len(names):
         raise RequestError(f"{names[0]!r} cannot be the name of both key and value")
-    return Each(_path(where), names, part, is_all, _deeper((part,)))
+    return Each(_path(where), names, part, is_all, _checked_depth((part,)))
 
 
-def _deeper(parts: Sequence[Expression]) -> int:
+def _checked_depth(parts: Sequence[Expression]) -> int:
     depth = 1 + max(0 if isinstance(part, Match) else part.depth for part in parts)
     if depth > EXPRESSION_DEPTH_MAX:
         raise RequestError(
@@ -213,16 +213,16 @@ class _Tree(Transformer[Token, Expression]):
         return whole
 
     def any_of(self, *parts: Expression) -> Expression:
-        return parts[0] if len(parts) == 1 else AnyOf(parts, _deeper(parts))
+        return parts[0] if len(parts) == 1 else AnyOf(parts, _checked_depth(parts))
 
     def all_of(self, *parts: Expression) -> Expression:
-        return parts[0] if len(parts) == 1 else AllOf(parts, _deeper(parts))
+        return parts[0] if len(parts) == 1 else AllOf(parts, _checked_depth(parts))
 
     def group(self, whole: Expression) -> Expression:
         return whole
 
     def negated(self, part: Expression) -> Expression:
-        return Negated(part, _deeper((part,)))
+        return Negated(part, _checked_depth((part,)))
 
     def names(self, *names: Token) -> tuple[str, ...]:
         return tuple(map(str, names))

@@ -275,7 +275,7 @@ _FALSE: Final = frozenset({"0", "f", "F", "FALSE", "false", "False"})
 _COMPARED: Final = frozenset({Kind.TEXT, Kind.BOOLEAN, Kind.WHOLE_NUMBER, Kind.NUMBER})
 
 _Predicate = Callable[[Any], bool]
-_Question = Callable[[Any], bool]
+_ValueTest = Callable[[Any], bool]
 _Find = Callable[[Sequence[str]], Selector]
 """Resolves a path in the current scope."""
 
@@ -360,7 +360,7 @@ def _each(wanted: Each, find: _Find, element: str) -> _Predicate:
         )
     over = find(wanted.path)
     if over.item is None:
-        raise RequestError(_senseless(over, "be gone through"))
+        raise RequestError(_type_error(over, "be gone through"))
     is_map = over.kind is Kind.MAP
     key_name, value_name = wanted.names[0], wanted.names[-1]
     if len(wanted.names) == 1:
@@ -373,7 +373,7 @@ def _each(wanted: Each, find: _Find, element: str) -> _Predicate:
         if path[0] == key_name:
             kind = inspect.StrType() if is_map else inspect.IntType()
             return _from(select_in(kind, path[1:], name=key_name), _KEY)
-        return _from(find(path), _AROUND)
+        return _from(find(path), _OUTER)
 
     is_wanted = _predicate(wanted.part, find_within, value_name or "its value")
     read, is_all = over.read, wanted.is_all
@@ -388,7 +388,7 @@ def _each(wanted: Each, find: _Find, element: str) -> _Predicate:
     return is_true
 
 
-_AROUND, _KEY, _VALUE = range(3)
+_OUTER, _KEY, _VALUE = range(3)
 """Positions in a frame."""
 
 
@@ -420,7 +420,7 @@ def _any_of(parts: list[_Predicate]) -> _Predicate:
 
 def _match(wanted: Match, find: _Find) -> _Predicate:
     selector = find(wanted.path)
-    read, question = selector.read, _question(selector, wanted)
+    read, question = selector.read, _value_test(selector, wanted)
     of_absent = wanted.operator in {Operator.EMPTY, Operator.NULL}
     if_true, if_absent = not wanted.is_negated, of_absent != wanted.is_negated
 
@@ -433,7 +433,7 @@ def _match(wanted: Match, find: _Find) -> _Predicate:
     return is_true
 
 
-def _question(selector: Selector, wanted: Match) -> _Question:
+def _value_test(selector: Selector, wanted: Match) -> _ValueTest:
     """Return the test for a value that is not `None`."""
     match wanted.operator:
         case Operator.EQUAL:
@@ -450,7 +450,7 @@ def _question(selector: Selector, wanted: Match) -> _Question:
             assert_never(wanted.operator)
 
 
-def _equal(selector: Selector, text: str) -> _Question:
+def _equal(selector: Selector, text: str) -> _ValueTest:
     wanted = _wanted(selector, text)
     return lambda value: bool(value == wanted)
 
@@ -469,34 +469,34 @@ def _wanted(selector: Selector, text: str) -> object:
             except ValueError:
                 pass
         case _:
-            raise RequestError(_senseless(selector, "be compared with ==, !="))
+            raise RequestError(_type_error(selector, "be compared with ==, !="))
     raise RequestError(
         f"{selector.text} is {selector.kind}, which {text[:64]!r} is not"
     )
 
 
-def _contains(selector: Selector, text: str) -> _Question:
+def _contains(selector: Selector, text: str) -> _ValueTest:
     if selector.kind is Kind.LIST and selector.item is not None:
         item = select_in(selector.item, (), name=selector.text)
         if item.kind in _COMPARED:
             wanted = _wanted(item, text)
             return lambda value: wanted in value
     if selector.kind not in {Kind.TEXT, Kind.MAP}:
-        raise RequestError(_senseless(selector, "contain a value"))
+        raise RequestError(_type_error(selector, "contain a value"))
     return lambda value: text in value
 
 
-def _is_empty(selector: Selector) -> _Question:
+def _is_empty(selector: Selector) -> _ValueTest:
     if selector.kind in {Kind.TEXT, Kind.MAP, Kind.LIST}:
         return lambda value: not value
     if selector.is_nullable:
         return lambda _: False
-    raise RequestError(_senseless(selector, "be empty"))
+    raise RequestError(_type_error(selector, "be empty"))
 
 
-def _matches(selector: Selector, pattern: str) -> _Question:
+def _matches(selector: Selector, pattern: str) -> _ValueTest:
     if selector.kind is not Kind.TEXT:
-        raise RequestError(_senseless(selector, "match a regular expression"))
+        raise RequestError(_type_error(selector, "match a regular expression"))
     options = re2.Options()
     options.max_mem = PATTERN_BYTES_MAX
     options.log_errors = False
@@ -515,5 +515,5 @@ def _matches(selector: Selector, pattern: str) -> _Question:
     return is_found
 
 
-def _senseless(selector: Selector, question: str) -> str:
+def _type_error(selector: Selector, question: str) -> str:
     return f"{selector.text} is {selector.kind}: it cannot {question}"

@@ -64,7 +64,7 @@ class RawExec(Work):
         self._is_interrupted = False
         self._changed = asyncio.Event()
         if not self.is_over:
-            self._take_up(now_ns)
+            self._resume(now_ns)
         self.see(assignment, now_ns)
 
     @property
@@ -242,7 +242,7 @@ class RawExec(Work):
 
     # Task states
 
-    def _take_up(self, now_ns: int) -> None:
+    def _resume(self, now_ns: int) -> None:
         """Resume from the task states of an earlier agent, whose processes are gone."""
         known = self._tasks
         with suppress(OSError, msgspec.DecodeError):  # then the servers know best
