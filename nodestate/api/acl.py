@@ -768,7 +768,9 @@ def _id_of(text: str) -> str:
     return id_
 
 
-ACL_PREFIX: Final = Parameter("prefix", "Only what has an id or name that begins so.")
+ACL_PREFIX: Final = Parameter(
+    "prefix", "Only records whose id or name has this prefix."
+)
 
 ROUTES: Final = (
     Route(
@@ -778,7 +780,7 @@ ROUTES: Final = (
         bootstrap,
         OPEN,
         write_of(
-            "Make the first token",
+            "Bootstrap ACLs",
             TokenAnswer,
             body=BootstrapSent,
             is_body_required=False,
@@ -790,7 +792,7 @@ ROUTES: Final = (
         "acl.permissions",
         read_permissions,
         ANY_TOKEN,
-        ask("Say what the caller may do", PermissionsShown, *READING),
+        ask("Read the caller's permissions", PermissionsShown, *READING),
     ),
     Route(
         READS,

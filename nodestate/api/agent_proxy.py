@@ -461,8 +461,8 @@ def _of_agent(
     )
 
 
-NODE_ID: Final = Parameter("node_id", "The node that is meant.", is_required=True)
-TASK: Final = Parameter("task", "The task that is meant.")
+NODE_ID: Final = Parameter("node_id", "The node's id.", is_required=True)
+TASK: Final = Parameter("task", "The task's name.")
 
 ROUTES: Final = (
     Route(

@@ -317,7 +317,7 @@ ROUTES: Final = (
         refuse_action,
         DEPLOYMENT_CHANGE,
         Operation(
-            summary="Say that the action is missing", answer=NEVER, errors=(404,)
+            summary="Refuse a write that names no action", answer=NEVER, errors=(404,)
         ),
     ),
     Route(

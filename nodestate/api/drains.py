@@ -215,9 +215,7 @@ ROUTES: Final = (
         read_of(
             "Show what a drain does, or would do",
             DrainShown,
-            Parameter(
-                "deadline", "Of the drain that would be, such as `1h`, or in ns."
-            ),
+            Parameter("deadline", "The deadline to preview, such as `1h`, or in ns."),
             flag("ignore_system_jobs", "Leave system jobs alone in that drain."),
         ),
     ),

@@ -757,7 +757,7 @@ ROUTES: Final = (
         "jobs.parse",
         parse_job,
         OPEN,
-        unsupported("Say that HCL is not parsed"),
+        unsupported("Parse HCL (unsupported)"),
         audit=Audit.HARMLESS,
     ),
     Route(
@@ -767,7 +767,7 @@ ROUTES: Final = (
         validate_job,
         JOB_VALIDATE,
         Operation(
-            summary="Say what is wrong with a job",
+            summary="Validate a job",
             parameters=(*WRITING, NAMESPACE),
             body=JobSent,
             answer=JobValidated,
@@ -803,7 +803,7 @@ ROUTES: Final = (
             "Stop a job",
             JobWritten,
             NAMESPACE,
-            flag("purge", "Forget it as well."),
+            flag("purge", "Also delete it."),
             Parameter(
                 "eval_priority",
                 "That of the evaluation; 0 is the job's.",
@@ -838,7 +838,7 @@ ROUTES: Final = (
         "job.summary",
         read_job_summary,
         NAMESPACE_READ_JOB,
-        read_of("Read a job in numbers", JobSummary, NAMESPACE),
+        read_of("Read a job's summary", JobSummary, NAMESPACE),
     ),
     Route(
         READS,
@@ -876,7 +876,7 @@ ROUTES: Final = (
         evaluate_job,
         JOB_EVALUATE,
         write_of(
-            "Have a job looked at again",
+            "Evaluate a job",
             JobWritten,
             NAMESPACE,
             body=EvaluationSent,
@@ -890,7 +890,7 @@ ROUTES: Final = (
         plan_job,
         JOB_PLAN,
         Operation(
-            summary="Say what registering a job would do",
+            summary="Plan a job without registering it",
             parameters=(*READING, NAMESPACE),
             body=PlanSent,
             answer=JobPlanned,

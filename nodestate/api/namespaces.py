@@ -87,7 +87,7 @@ def _describe(name: str, index: int) -> Namespace:
     )
 
 
-NAME_PREFIX: Final = Parameter("prefix", "Only what has a name that begins so.")
+NAME_PREFIX: Final = Parameter("prefix", "Only names with this prefix.")
 
 ROUTES: Final = (
     Route(
@@ -104,7 +104,7 @@ ROUTES: Final = (
         "namespace.create",
         refuse_write,
         MANAGEMENT,
-        unsupported("Say that namespaces are not made"),
+        unsupported("Create a namespace (unsupported)"),
     ),
     Route(
         READS,
@@ -121,7 +121,7 @@ ROUTES: Final = (
         "namespace.write",
         refuse_write,
         MANAGEMENT,
-        unsupported("Say that namespaces are not written"),
+        unsupported("Update a namespace (unsupported)"),
     ),
     Route(
         DELETES,
@@ -129,6 +129,6 @@ ROUTES: Final = (
         "namespace.delete",
         refuse_write,
         MANAGEMENT,
-        unsupported("Say that namespaces are not deleted"),
+        unsupported("Delete a namespace (unsupported)"),
     ),
 )

@@ -286,7 +286,7 @@ def flag(name: str, description: str) -> Parameter:
 
 
 PRETTY: Final = flag("pretty", "Indent the answer.")
-REGION: Final = Parameter("region", "The region that is meant: that of the servers.")
+REGION: Final = Parameter("region", "The region; must be the servers' own.")
 READING: Final = (
     Parameter(
         "index",
@@ -318,8 +318,8 @@ NAMESPACES: Final = Parameter(
 )
 WITH_META: Final = flag("meta", "Show the `Meta` of jobs that the token may read too.")
 LISTING: Final = (
-    Parameter("prefix", "Only what has an id that begins so."),
-    Parameter("filter", "Only what the expression holds for."),
+    Parameter("prefix", "Only records whose id has this prefix."),
+    Parameter("filter", "Only records that match this expression."),
     Parameter(
         "per_page",
         "How many a page has at most; 0 is no limit.",

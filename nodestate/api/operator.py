@@ -830,7 +830,7 @@ ROUTES: Final = (
         read_health,
         OPERATOR_READ,
         Operation(
-            summary="Say how the servers do",
+            summary="Read the servers' health",
             parameters=READING,
             answer=ClusterHealth,
             errors=(503,),
@@ -910,7 +910,7 @@ ROUTES: Final = (
         transfer_leadership,
         MANAGEMENT,
         Operation(
-            summary="Hand leadership on",
+            summary="Transfer leadership",
             parameters=(*WRITING, PEER_ID, PEER_ADDRESS),
             answer=LeadershipTransferred,
             errors=(404, *PROPOSING),
@@ -923,7 +923,7 @@ ROUTES: Final = (
         save_snapshot,
         OPERATOR_SNAPSHOT_SAVE,
         Operation(
-            summary="Read the whole state, as a file",
+            summary="Save a snapshot",
             parameters=READING,
             answer=FILE,
             answer_headers=(*OF_READ, DIGEST),
@@ -938,7 +938,7 @@ ROUTES: Final = (
         restore_snapshot,
         MANAGEMENT,
         Operation(
-            summary="Put such a file in place of the state",
+            summary="Restore a snapshot",
             parameters=(*WRITING, flag("force", "Give up a restore begun before.")),
             body=FILE,
             answer=NOTHING,
@@ -953,7 +953,7 @@ ROUTES: Final = (
         collect_garbage,
         MANAGEMENT,
         Operation(
-            summary="Remove what is over",
+            summary="Run garbage collection",
             parameters=WRITING,
             answer=NOTHING,
             errors=PROPOSING,

@@ -281,7 +281,7 @@ ROUTES: Final = (
             list[ScalingPolicyStub],
             NAMESPACES,
             Parameter("job", "Only those of this job."),
-            Parameter("type", "Only those whose type begins so."),
+            Parameter("type", "Only those whose type has this prefix."),
             REVERSE,
         ),
     ),

@@ -466,7 +466,7 @@ ROUTES: Final = (
         search,
         SEARCH,
         Operation(
-            summary="Find ids and names that begin like this",
+            summary="Search by prefix",
             parameters=(*READING, NAMESPACES),
             body=SearchSent,
             answer=SearchAnswer,
@@ -482,7 +482,7 @@ ROUTES: Final = (
         fuzzy_search,
         SEARCH,
         Operation(
-            summary="Find names with this in them",
+            summary="Search by substring",
             parameters=(*READING, NAMESPACES),
             body=FuzzySent,
             answer=FuzzyAnswer,

@@ -691,7 +691,7 @@ ROUTES: Final = (
         "agent.set_servers",
         set_servers,
         AGENT_WRITE,
-        unsupported("Say that no agent of a node is here", REGION),
+        unsupported("Set a client agent's servers (unsupported)", REGION),
     ),
     Route(
         READS,
@@ -779,10 +779,12 @@ ROUTES: Final = (
         read_health,
         OPEN,
         Operation(
-            summary="Say whether the server can do its work",
+            summary="Check this server's health",
             parameters=(
                 PRETTY,
-                Parameter("type", "Of what.", {**TEXT, "enum": ["server", "client"]}),
+                Parameter(
+                    "type", "The part to check.", {**TEXT, "enum": ["server", "client"]}
+                ),
             ),
             answer=dict[str, PartHealth],
             errors_in_json=(500,),
@@ -803,7 +805,7 @@ ROUTES: Final = (
         read_metrics,
         OPEN,
         Operation(
-            summary="Read what is measured",
+            summary="Read this server's metrics",
             parameters=(
                 PRETTY,
                 Parameter("format", "`prometheus` for its text.", TEXT),
@@ -820,7 +822,7 @@ ROUTES: Final = (
         OPEN,
         Operation(
             summary="Read the metrics of all servers",
-            parameters=(PRETTY, Parameter("prefix", "Only names that begin so.")),
+            parameters=(PRETTY, Parameter("prefix", "Only names with this prefix.")),
             answer=list[ServerMetrics],
         ),
     ),

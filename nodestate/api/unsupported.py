@@ -54,7 +54,7 @@ ROUTES: Final = (
             name,
             list_nothing,
             need,
-            read_of(f"List no {what}", list[None]),
+            read_of(f"List {what} (always empty)", list[None]),
         )
         for path, name, need, what in _LISTS
     ),
@@ -64,7 +64,7 @@ ROUTES: Final = (
         "service.read",
         list_nothing,
         NAMESPACE_READ_JOB,
-        read_of("List no instances of a service", list[None]),
+        read_of("List a service's instances (always empty)", list[None]),
         missing_id="missing service name",
     ),
 )

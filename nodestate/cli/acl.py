@@ -125,8 +125,8 @@ def _policies_of(role: ACLRole) -> str:
 
 
 def _declare_token_fields(flags: Flags, *, default_type: str) -> None:
-    flags.value("name", "<name>", "a name for people", default="")
-    flags.value("type", "<client|management>", "what it may do", default=default_type)
+    flags.value("name", "<name>", "a descriptive name", default="")
+    flags.value("type", "<client|management>", "the token's type", default=default_type)
     flags.texts("policy", "name of a policy; may be given many times")
     flags.texts("role-id", "id of a role; may be given many times")
     flags.texts("role-name", "name of a role; may be given many times")
@@ -134,8 +134,8 @@ def _declare_token_fields(flags: Flags, *, default_type: str) -> None:
 
 @command(
     "acl bootstrap",
-    "Make the first token, which may do everything; its secret is made too, "
-    "or read from a file, or - for what is piped in.",
+    "Create the first management token; its secret is generated, "
+    "or read from a file (- for standard input).",
     "nodestate acl bootstrap",
     arguments="[<path>]",
     shows_json=True,
@@ -162,13 +162,13 @@ def _chosen_secret(session: Session) -> str:
 
 def _declare_token_create(flags: Flags) -> None:
     _declare_token_fields(flags, default_type=CLIENT)
-    flags.switch("global", "say that it is for all regions")
-    flags.value("ttl", "<duration>", "how long it is good for, such as 8h", default="")
+    flags.switch("global", "mark it as global")
+    flags.value("ttl", "<duration>", "its lifetime, such as 8h", default="")
 
 
 @command(
     "acl token create",
-    "Make a token.",
+    "Create a token.",
     "nodestate acl token create -name ops -policy node-admin -ttl 8h",
     shows_json=True,
     flags=_declare_token_create,
@@ -243,7 +243,7 @@ async def _list_tokens(session: Session) -> None:
 
 @command(
     "acl token update",
-    "Change a token: what is given takes the place of what there is.",
+    "Update the given fields of a token.",
     "nodestate acl token update -policy reader 3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04",
     arguments="<accessor id>",
     shows_json=True,
@@ -287,7 +287,7 @@ async def _delete_token(session: Session) -> None:
 
 @command(
     "acl policy apply",
-    "Write a policy: rules in HCL or JSON, from a file or - for what is piped in.",
+    "Create or replace a policy from an HCL or JSON file (- for standard input).",
     "nodestate acl policy apply -description 'May read nodes' reader reader.hcl",
     arguments="<name> <path>",
     flags=lambda flags: flags.value(
@@ -343,7 +343,7 @@ async def _show_policy(session: Session) -> None:
 
 @command(
     "acl policy delete",
-    "Delete a policy; whoever has it may do less at once.",
+    "Delete a policy; tokens lose its rights at once.",
     "nodestate acl policy delete reader",
     arguments="<name>",
 )
@@ -370,7 +370,7 @@ def _declare_role_fields(flags: Flags) -> None:
 
 @command(
     "acl role create",
-    "Make a role: policies under one name, for tokens to link to.",
+    "Create a role: a named set of policies that tokens link to.",
     "nodestate acl role create -name ops -policy node-admin -policy reader",
     shows_json=True,
     flags=_declare_role_fields,
@@ -417,7 +417,7 @@ async def _list_roles(session: Session) -> None:
     "nodestate acl role info -by-name ops",
     arguments="<role id>",
     shows_json=True,
-    flags=lambda flags: flags.switch("by-name", "take the argument for a name"),
+    flags=lambda flags: flags.switch("by-name", "look the role up by name"),
 )
 async def _show_role(session: Session) -> None:
     named = session.one_argument("role id")
@@ -432,7 +432,7 @@ async def _show_role(session: Session) -> None:
 
 def _declare_role_update(flags: Flags) -> None:
     _declare_role_fields(flags)
-    flags.switch("no-merge", "replace what there is, instead of adding policies to it")
+    flags.switch("no-merge", "replace the role instead of adding policies to it")
 
 
 @command(
@@ -475,7 +475,7 @@ async def _update_role(session: Session) -> None:
 
 @command(
     "acl role delete",
-    "Delete a role; tokens that have it may do less at once.",
+    "Delete a role; tokens lose its rights at once.",
     "nodestate acl role delete 3f1c7a52-09be-4c61-a1d3-5b8e2f6d9c04",
     arguments="<role id>",
 )

@@ -38,11 +38,11 @@ GROUPS = {
     "propose_timeout_s": "reads and writes",
     "body_bytes_max": "limits",
     "heartbeat_ttl_s_min": "heartbeats of nodes",
-    "gc_interval_s": "how long what is over is kept",
+    "gc_interval_s": "garbage collection",
     "log_level": "logs",
     "acl_enabled": "tokens",
     "http_response_headers": "clients",
-    "audit_file": "who did what",
+    "audit_file": "audit log",
     "cluster_key_file": "keys and certificates",
     "rpc": "Nomad's client agents",
 }
@@ -69,7 +69,7 @@ def _declare(flags: Flags) -> None:
         f"with -dev: HTTP port, 0 for a free one (default {DEV_PORT_DEFAULT})",
         kind=int,
     )
-    flags.switch("check", "only say whether the configuration is right")
+    flags.switch("check", "validate the configuration and exit")
     names = list(SETTINGS)
     starts = [names.index(first) for first in GROUPS]
     for title, start, end in zip(

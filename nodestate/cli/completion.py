@@ -171,7 +171,7 @@ def _lines(offered: Iterable[tuple[str, str]], begun: str) -> list[str]:
 
 @command(
     "completion",
-    "Write what a shell needs to complete commands, flags and ids.",
+    "Print a shell script that completes commands, flags and ids.",
     "nodestate completion bash",
     asks_server=False,
     arguments="<bash|zsh|fish>",

@@ -209,7 +209,7 @@ def _group_lines(progress: DeploymentProgress) -> Iterator[str]:
 
 
 def _declare_list(flags: Flags) -> None:
-    flags.value("filter", "<expression>", "only those that fulfil it")
+    flags.value("filter", "<expression>", "only those that match")
     flags.switch("verbose", "full ids")
 
 

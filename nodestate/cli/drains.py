@@ -294,7 +294,7 @@ _TOGGLING: Final = "Error toggling drain mode"
 
 def _declare(flags: Flags) -> None:
     flags.switch("enable", "start a drain, or change the one under way")
-    flags.switch("disable", "stop the drain, and open the node again")
+    flags.switch("disable", "cancel the drain and make the node eligible")
     flags.switch("monitor", "watch the drain under way, and change nothing")
     flags.switch("plan", "show what a drain would do now, and change nothing")
     flags.value(
@@ -303,7 +303,7 @@ def _declare(flags: Flags) -> None:
     flags.switch("no-deadline", "wait for ever")
     flags.switch("force", "stop everything at once")
     flags.switch("ignore-system", "leave allocations of system jobs alone")
-    flags.switch("keep-ineligible", "with -disable: leave the node closed")
+    flags.switch("keep-ineligible", "with -disable: leave the node ineligible")
     flags.switch("detach", "do not wait for the end of the drain")
     flags.switch("yes", "do not ask whether the right node was found")
     flags.switch("self", "the node of the agent that is asked")

@@ -69,9 +69,9 @@ _TYPES: Final = ", ".join(JobType)
 
 
 def _declare_init(flags: Flags) -> None:
-    flags.switch("short", "only what a job has to say")
+    flags.switch("short", "only the required fields")
     flags.value(
-        "type", f"<{'|'.join(JobType)}>", "of the job", default=str(JobType.SERVICE)
+        "type", f"<{'|'.join(JobType)}>", "the job's type", default=str(JobType.SERVICE)
     )
 
 
@@ -222,13 +222,13 @@ async def _register(
 
 def _declare_eval(flags: Flags) -> None:
     declare_monitor(flags)
-    flags.switch("force-reschedule", "replace what has failed for good as well, now")
+    flags.switch("force-reschedule", "replace failed allocations now, ignoring limits")
     flags.switch("json", "write the server's answer, and do not wait")
 
 
 @command(
     "job eval",
-    "Have a job looked at again.",
+    "Create a new evaluation for a job.",
     "nodestate job eval web",
     arguments="<job>",
     flags=_declare_eval,
@@ -265,7 +265,7 @@ def _declare_status(flags: Flags) -> None:
     flags.switch("all-allocs", "allocations of purged jobs of the same id as well")
     flags.switch("verbose", "full ids, and the evaluations")
     flags.switch("json", "write the server's answer")
-    flags.switch("watch", "show it anew whenever it has changed")
+    flags.switch("watch", "update the output on every change")
 
 
 @command(
@@ -416,14 +416,14 @@ def _show_failure(session: Session, evaluations: Sequence[Evaluation]) -> None:
 
 def _declare_stop(flags: Flags) -> None:
     declare_monitor(flags)
-    flags.switch("purge", "forget the job as well")
-    flags.switch("yes", "do not ask whether the right job was found")
+    flags.switch("purge", "also delete the job")
+    flags.switch("yes", "do not ask for confirmation")
     flags.switch("json", "write the server's answer, and do not wait")
 
 
 @command(
     "job stop",
-    "Stop a job and all that runs of it.",
+    "Stop a job and its allocations.",
     "nodestate job stop -purge web",
     arguments="<job>",
     flags=_declare_stop,
@@ -543,13 +543,13 @@ _CHANGING: Final = ("place", "stop", "migrate", "destructive_update", "canary")
 
 
 def _declare_plan(flags: Flags) -> None:
-    flags.switch("verbose", "show what stays as well, and what is new in full")
+    flags.switch("verbose", "also show unchanged fields, and new blocks in full")
     flags.switch("json", "write the server's answer")
 
 
 @command(
     "job plan",
-    "Show what running a job file would do; 1 if anything, 255 on errors.",
+    "Preview a job file; exit code 1 if allocations change, 255 on errors.",
     "nodestate job plan web.json",
     arguments="<file>|-",
     flags=_declare_plan,

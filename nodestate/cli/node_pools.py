@@ -113,7 +113,7 @@ async def _info(session: Session) -> None:
 
 @command(
     "node pool apply",
-    "Write a node pool: from a file in HCL or JSON, or - for what is piped in.",
+    "Create or update a node pool from an HCL or JSON file (- for standard input).",
     "nodestate node pool apply gpu.nomad.hcl",
     arguments="<path>",
 )

@@ -57,10 +57,10 @@ def _declare(flags: Flags) -> None:
     flags.switch("quiet", "list ids only")
     flags.switch("allocs", "list the number of running allocations of each node")
     flags.switch("os", "list the operating system of each node")
-    flags.value("filter", "<expression>", "list only nodes that fulfil it")
+    flags.value("filter", "<expression>", "list only nodes that match")
     flags.value("per-page", "<n>", "list at most so many nodes", kind=int)
-    flags.value("page-token", "<token>", "go on where a page ended")
-    flags.switch("watch", "show it anew whenever it has changed")
+    flags.value("page-token", "<token>", "continue after an earlier page")
+    flags.switch("watch", "update the output on every change")
 
 
 @command(
@@ -337,10 +337,10 @@ def _declare_register(flags: Flags) -> None:
     flags.value("datacenter", "<name>", "its datacenter", default="dc1")
     flags.value("class", "<name>", "its class", default="")
     flags.value("node-pool", "<name>", "its pool", default="")
-    flags.value("status", "<initializing|ready|down>", "how it is", default="ready")
+    flags.value("status", "<initializing|ready|down>", "its status", default="ready")
     flags.value("http-addr", "<host:port>", "where its agent is reached", default="")
-    flags.pairs("attribute", "what it is; this machine's kernel and CPU if unset")
-    flags.pairs("meta", "what its owner says about it")
+    flags.pairs("attribute", "its attributes; this machine's kernel and CPU if unset")
+    flags.pairs("meta", "its metadata")
     flags.value("cpu", "<MHz>", "its CPU", default=0, kind=int)
     flags.value("memory", "<MiB>", "its memory", default=0, kind=int)
     flags.value("disk", "<MiB>", "its disk", default=0, kind=int)
@@ -442,7 +442,7 @@ def _declare_secret_id(flags: Flags) -> None:
         "<file>",
         f"the node's secret is in it; - reads standard input; else {SECRET_ID_VARIABLE}",
     )
-    flags.value("secret-id", "<uuid>", "the secret, where others see it in 'ps'")
+    flags.value("secret-id", "<uuid>", "the secret itself; visible to others in 'ps'")
 
 
 def _given_secret_id(session: Session) -> str:
@@ -485,13 +485,13 @@ def _report_registration(
 
 def _declare_heartbeat(flags: Flags) -> None:
     _declare_secret_id(flags)
-    flags.value("status", "<initializing|ready|down>", "how it is", default="ready")
+    flags.value("status", "<initializing|ready|down>", "its status", default="ready")
     flags.switch("json", "write the server's answer")
 
 
 @command(
     "node heartbeat",
-    "Say that a node lives; it is named by its full id.",
+    "Send a heartbeat for a node, named by its full id.",
     "nodestate node heartbeat -secret-id-file /opt/nomad/data/client/secret-id "
     "f7476465-4d6e-c0de-26d0-e383c49be941",
     arguments="<node>",
@@ -557,7 +557,7 @@ async def _set_eligibility(session: Session) -> None:
 
 @command(
     "node evaluate",
-    "Have the jobs that concern a node looked at again.",
+    "Create evaluations for the jobs that concern a node.",
     "nodestate node evaluate f7476465",
     arguments="<node>",
     shows_json=True,

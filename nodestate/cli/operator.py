@@ -35,7 +35,7 @@ _LEFT = "left"
 
 def _declare_members(flags: Flags) -> None:
     flags.switch("verbose", "show protocol versions and all tags")
-    flags.switch("detailed", "the same, as older scripts say it")
+    flags.switch("detailed", "an older name of -verbose")
     flags.switch("json", "write the members as JSON")
 
 
@@ -187,7 +187,7 @@ CHANGED_MEANWHILE: Final = (
 
 @command(
     "operator autopilot get-config",
-    "Show what is done about servers by itself.",
+    "Show the autopilot settings.",
     "nodestate operator autopilot get-config",
     shows_json=True,
 )
@@ -232,7 +232,7 @@ def _declare_autopilot_set(flags: Flags) -> None:
 
 @command(
     "operator autopilot set-config",
-    "Change what is done about servers by itself; what no flag names stays.",
+    "Change the given autopilot settings.",
     "nodestate operator autopilot set-config -cleanup-dead-servers=true",
     flags=_declare_autopilot_set,
 )
@@ -248,7 +248,7 @@ async def _set_autopilot(session: Session) -> int:
 
 @command(
     "operator autopilot health",
-    "Show how the servers do; fails if one of them is not healthy.",
+    "Show the servers' health; fails if one is unhealthy.",
     "nodestate operator autopilot health",
     shows_json=True,
 )
@@ -334,7 +334,7 @@ def _journal(session: Session) -> None:
 
 
 def _declare_list(flags: Flags) -> None:
-    flags.switch("stale", "as the server that is asked knows them, leader or not")
+    flags.switch("stale", "answer even without a leader")
     flags.switch("json", "write the server's answer")
 
 
@@ -431,7 +431,7 @@ async def _transfer(session: Session) -> None:
 transfer_leadership, transfer = (
     command(
         words,
-        "Hand leadership to a server, or to the one furthest on.",
+        "Transfer leadership, by default to the most up-to-date server.",
         f"nodestate {words} -peer-id server2",
         flags=_declare_peer,
     )(_transfer)
@@ -452,7 +452,7 @@ def _named_peer(session: Session) -> tuple[str, str]:
 
 @command(
     "operator scheduler get-config",
-    "Show how the scheduler is set.",
+    "Show the scheduler's settings.",
     "nodestate operator scheduler get-config",
     flags=lambda flags: flags.switch("json", "write the settings as JSON"),
 )
@@ -490,7 +490,7 @@ def _declare_scheduler_set(flags: Flags) -> None:
 
 @command(
     "operator scheduler set-config",
-    "Change how the scheduler is set; what no flag names stays.",
+    "Change the given scheduler settings.",
     "nodestate operator scheduler set-config -scheduler-algorithm spread",
     flags=_declare_scheduler_set,
 )
@@ -518,7 +518,7 @@ if TYPE_CHECKING:
     "nodestate operator snapshot save backup.snap",
     arguments="<file>",
     flags=lambda flags: flags.switch(
-        "stale", "what the server that is asked has, leader or not"
+        "stale", "save the asked server's state, even without a leader"
     ),
 )
 async def _save(session: Session) -> None:
@@ -550,11 +550,11 @@ def _counted(
 
 @command(
     "operator snapshot restore",
-    "Put a snapshot file in place of the cluster's state.",
+    "Replace the cluster's state with a snapshot.",
     "nodestate operator snapshot restore backup.snap",
     arguments="<file>",
     flags=lambda flags: flags.switch(
-        "force", "give up a restore that was begun before and has not ended"
+        "force", "abandon another unfinished restore first"
     ),
 )
 async def _restore(session: Session) -> None:

@@ -436,10 +436,12 @@ def declare_connection(flags: Flags) -> None:
         )
         flags.value("client-key", "<file>", "its key; else NOMAD_CLIENT_KEY")
         flags.value(
-            "tls-server-name", "<name>", "who it must be; else NOMAD_TLS_SERVER_NAME"
+            "tls-server-name",
+            "<name>",
+            "name in its certificate; else NOMAD_TLS_SERVER_NAME",
         )
         flags.switch(
-            "tls-skip-verify", "do not check who it is; else NOMAD_SKIP_VERIFY"
+            "tls-skip-verify", "do not verify the server; else NOMAD_SKIP_VERIFY"
         )
         flags.switch("no-color", "write without colour; else NO_COLOR")
 

@@ -40,7 +40,7 @@ _DEFAULT: Final = Behaviour()
 
 
 def _declare_nodes(flags: Flags) -> None:
-    flags.value("name-prefix", "<text>", "their names' beginning", default="simulated")
+    flags.value("name-prefix", "<text>", "prefix of their names", default="simulated")
     flags.value("datacenter", "<names>", "datacenters, in turn: dc1,dc2", default="dc1")
     flags.value("class", "<names>", "classes, in turn", default="")
     flags.value("node-pool", "<name>", "their pool", default="")
@@ -50,8 +50,8 @@ def _declare_nodes(flags: Flags) -> None:
     flags.value(
         "driver", "<names>", "drivers", default="docker,exec,raw_exec,mock_driver"
     )
-    flags.pairs("attribute", "what they are, beside what every node is")
-    flags.pairs("meta", "what their owner says about them")
+    flags.pairs("attribute", "additional attributes")
+    flags.pairs("meta", "their metadata")
 
 
 def _declare_work(flags: Flags) -> None:
@@ -67,24 +67,30 @@ def _declare_work(flags: Flags) -> None:
             name, "<min..max>", f"{text} (default {times})", default=span, kind=_span
         )
     flags.value(
-        "healthy-after", "<duration>", "instead of the job's own time", kind=_duration
+        "healthy-after", "<duration>", "overrides min_healthy_time", kind=_duration
     )
     flags.value(
-        "failure-rate", "<0..1>", "allocations that fail", default=0.0, kind=float
+        "failure-rate",
+        "<0..1>",
+        "share of allocations that always fail",
+        default=0.0,
+        kind=float,
     )
-    flags.value(
-        "crash-rate", "<0..1>", "those that fail once only", default=0.0, kind=float
-    )
-    flags.value("exit-code", "<codes>", "what they fail with", default="1")
+    flags.value("crash-rate", "<0..1>", "share that fail once", default=0.0, kind=float)
+    flags.value("exit-code", "<codes>", "exit codes of failures", default="1")
     flags.value(
         "speed", "<factor>", "how much faster work goes", default=1.0, kind=float
     )
 
 
 def _declare_scenario(flags: Flags) -> None:
-    flags.value("latency", "<duration>", "hold requests up", default=0, kind=_duration)
-    flags.value("lose", "<count>", "have nodes fall silent", default=0, kind=int)
-    flags.value("lose-after", "<duration>", "when", default=0, kind=_duration)
+    flags.value(
+        "latency", "<duration>", "delay of each request", default=0, kind=_duration
+    )
+    flags.value("lose", "<count>", "disconnect this many nodes", default=0, kind=int)
+    flags.value(
+        "lose-after", "<duration>", "when to disconnect them", default=0, kind=_duration
+    )
     flags.value(
         "lose-for", "<duration>", "bring them back after that long", kind=_duration
     )
@@ -102,7 +108,7 @@ def _declare_scenario(flags: Flags) -> None:
 
 def _declare(flags: Flags) -> None:
     flags.value("nodes", "<count>", "how many nodes", default=10, kind=int)
-    flags.value("seed", "<text>", "what ids and all chance follow from", default="0")
+    flags.value("seed", "<text>", "seed of ids and random choices", default="0")
     flags.value(
         "rpc", "<addresses>", "speak Nomad's RPC to these ports: host:port,host:port"
     )
@@ -114,7 +120,7 @@ def _declare(flags: Flags) -> None:
 
 @command(
     "simulate-agents",
-    "Be many nodes at once, whose work is only pretended.",
+    "Simulate many nodes and their tasks in one process.",
     "nodestate simulate-agents -nodes 500 -seed 7 -lose 20 -lose-after 1m",
     flags=_declare,
 )

@@ -28,15 +28,15 @@ SECRET_MODE: Final = 0o600
 
 
 def _declare_ca(flags: Flags) -> None:
-    flags.value("days", "<n>", "how long it is good", default=CA_DAYS, kind=int)
+    flags.value("days", "<n>", "days of validity", default=CA_DAYS, kind=int)
     flags.texts(
-        "domain", "vouch for names below this and localhost only; may be given again"
+        "domain", "restrict the CA to this domain and localhost; may be repeated"
     )
 
 
 @command(
     "tls ca create",
-    "Make an authority that vouches for servers and clients.",
+    "Create a certificate authority.",
     "nodestate tls ca create -days 1825",
     asks_server=False,
     flags=_declare_ca,
@@ -56,9 +56,7 @@ def _declare_certificate(flags: Flags) -> None:
     flags.value("server", "<name>", "for the server of this name: peers and clients")
     flags.switch("client", "for clients, and for nothing else")
     flags.value("region", "<name>", "the servers' region", default="global")
-    flags.value(
-        "days", "<n>", "how long it is good", default=CERTIFICATE_DAYS, kind=int
-    )
+    flags.value("days", "<n>", "days of validity", default=CERTIFICATE_DAYS, kind=int)
     flags.texts("additional-dnsname", "one more name; may be given again")
     flags.texts("additional-ipaddress", "one more address; may be given again")
     flags.value("ca", "<file>", "certificate of the authority", default=CA_CERTIFICATE)

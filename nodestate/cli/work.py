@@ -597,9 +597,9 @@ def failures_text(evaluation: Evaluation) -> str:
 def _declare_list(flags: Flags) -> None:
     flags.value("job", "<id>", "only those of this job")
     flags.value("status", "<status>", "only those with this status")
-    flags.value("filter", "<expression>", "only those that fulfil it")
+    flags.value("filter", "<expression>", "only those that match")
     flags.value("per-page", "<n>", "list at most so many", kind=int)
-    flags.value("page-token", "<token>", "go on where a page ended")
+    flags.value("page-token", "<token>", "continue after an earlier page")
     flags.switch("verbose", "full ids")
     flags.switch("json", "write the server's answer")
 
