@@ -1,7 +1,7 @@
-"""Log lines: how they are written, and the feed of those who watch them from afar.
+"""Logging setup, and the feed behind `/v1/agent/monitor`.
 
-A watcher may want more than the server writes down. It is handed lines as they are made,
-by whichever thread, and costs a bounded amount of memory however slowly it takes them.
+A listener may ask for a lower level than the server writes. Lines arrive from any
+thread, and each listener's buffer is bounded.
 """
 
 import io
@@ -22,7 +22,7 @@ from typing_extensions import override
 
 LISTENERS_MAX: Final = 16
 WAITING_BYTES_MAX: Final = 1 << 20
-"""Lines that a listener may leave lying before it is cut off."""
+"""Unread bytes after which a listener is cut off."""
 
 _SECRET_WORDS: Final = (
     "secret", "token", "password", "authorization", "cookie", "private_key",
@@ -41,7 +41,7 @@ Render = Callable[[EventDict], bytes]
 
 
 class Listener:
-    """What is logged from one level on, until it is taken."""
+    """Buffers the log lines at or above a level."""
 
     def __init__(self, level: str, *, is_json: bool) -> None:
         self.level = _LEVELS[level]
@@ -52,7 +52,7 @@ class Listener:
         self._lock = threading.Lock()
 
     def offer(self, line: bytes) -> None:
-        """Keep a line for it, unless it has left too much lying."""
+        """Buffer a line, or cut the listener off if its buffer is full."""
         with self._lock:
             self._byte_count += len(line)
             if self._byte_count > WAITING_BYTES_MAX:
@@ -62,7 +62,7 @@ class Listener:
                 self._lines.append(line)
 
     def take(self) -> bytes:
-        """Return what has been logged since the last time, and let go of it."""
+        """Return and clear the buffered lines."""
         with self._lock:
             lines, self._lines = self._lines, []
             if not self.is_cut_off:
@@ -71,7 +71,7 @@ class Listener:
 
 
 class LogFeed:
-    """Hands each log line to all who listen."""
+    """Distributes log lines to listeners."""
 
     def __init__(self) -> None:
         self._listeners: tuple[Listener, ...] = ()
@@ -84,15 +84,12 @@ class LogFeed:
 
     @property
     def listener_count(self) -> int:
-        """Return how many listen."""
         return len(self._listeners)
 
     def add(self, listener: Listener) -> None:
-        """Let it have what is logged from now on."""
         self._set((*self._listeners, listener))
 
     def remove(self, listener: Listener) -> None:
-        """Let it have nothing more."""
         self._set(tuple(one for one in self._listeners if one is not listener))
 
     def _set(self, listeners: tuple[Listener, ...]) -> None:
@@ -101,7 +98,7 @@ class LogFeed:
         self.has_debug = any(one.level <= logging.DEBUG for one in listeners)
 
     def hand_on(self, _: WrappedLogger, __: str, event: EventDict) -> EventDict:
-        """Give a line to those who want it: a processor that changes nothing."""
+        """Copy an event to the listeners; a structlog processor."""
         level = _LEVELS.get(event["level"], logging.INFO)
         made: dict[bool, bytes] = {}
         for listener in self._listeners:
@@ -114,9 +111,9 @@ class LogFeed:
 
 
 class _Forgiving(io.TextIOBase):
-    """Writes to a stream, and drops what that does not take.
+    """A stream that ignores write errors.
 
-    Whoever read the log may have gone, or its disk be full: no reason to end a server.
+    A closed pipe or full disk under the log must not stop the server.
     """
 
     def __init__(self, stream: TextIO) -> None:
@@ -135,10 +132,10 @@ class _Forgiving(io.TextIOBase):
 
 
 def _renderer(processors: list[Processor]) -> Render:
-    """Return what makes a line of an event, and leaves the event as it is."""
+    """Return a function that renders an event without changing it."""
 
     def render(event: EventDict) -> bytes:
-        # What begins so belongs to the standard library's way of logging.
+        # Keys with an underscore are internal to the standard library bridge.
         line: Any = {key: event[key] for key in event if not key.startswith("_")}
         for processor in processors:
             line = processor(None, "", line)
@@ -189,7 +186,7 @@ def configure_logging(
 
 
 def _drop_below(level: int) -> Processor:
-    """Return what ends the way of lines that are for listeners only."""
+    """Return a processor that drops lines meant only for listeners."""
 
     def drop(_: WrappedLogger, __: str, event: EventDict) -> EventDict:
         if _LEVELS[event["level"]] < level:

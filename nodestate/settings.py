@@ -105,7 +105,7 @@ class ServerConfig(
         str, _text("where the log is kept; one directory per server")
     ] = ".data/server1"
     region: Annotated[str, _name("the region that this cluster answers for")] = "global"
-    datacenter: Annotated[str, _name("where this server stands")] = "dc1"
+    datacenter: Annotated[str, _name("this server's datacenter")] = "dc1"
     http: Annotated[str, _text("host:port to listen at for clients")] = "127.0.0.1:4646"
     peer: Annotated[str, _text("host:port to listen at for the other servers")] = (
         "127.0.0.1:4647"
@@ -118,25 +118,24 @@ class ServerConfig(
         ),
     ] = ()
     join: Annotated[
-        bool, _switch("wait to be added to a cluster that runs, and form none")
+        bool, _switch("wait to be added to a running cluster instead of forming one")
     ] = False
     # Raft
     raft_heartbeat_s: Annotated[
         float,
-        _number("how often a leader tells the others that it is there", ge=0.01, le=10),
+        _number("interval of the leader's heartbeats", ge=0.01, le=10),
     ] = 0.1
     election_timeout_s_min: Annotated[
         float,
-        _number("a follower waits at least this long for its leader", ge=0.05, le=60),
+        _number("shortest election timeout", ge=0.05, le=60),
     ] = 1.0
     election_timeout_s_max: Annotated[
-        float, _number("and at most this long", ge=0.05, le=120)
+        float, _number("longest election timeout", ge=0.05, le=120)
     ] = 2.0
     formation_wait_s: Annotated[
         float,
         _number(
-            "a new server listens for so long, before it forms a cluster, for one that"
-            " knows it",
+            "how long an empty server waits for an existing cluster before forming one",
             ge=0,
             le=600,
         ),
@@ -148,12 +147,15 @@ class ServerConfig(
         int, _number("write a snapshot after so many entries", ge=10, le=1_000_000_000)
     ] = 100_000
     snapshot_bytes: Annotated[
-        int, _number("or after so many bytes of entries", ge=64 << 10, le=1 << 40)
+        int,
+        _number(
+            "write a snapshot after so many bytes of entries", ge=64 << 10, le=1 << 40
+        ),
     ] = 64 << 20
     snapshot_tail_entries: Annotated[
         int,
         _number(
-            "entries kept behind a snapshot, for followers a little behind",
+            "entries kept after compaction, for lagging followers",
             ge=1,
             le=1_000_000_000,
         ),
@@ -161,7 +163,7 @@ class ServerConfig(
     snapshot_bytes_per_second_max: Annotated[
         int,
         _number(
-            "at most so much of a snapshot goes to one follower in a second",
+            "rate limit for sending a snapshot to one follower",
             ge=64 << 10,
             le=1 << 40,
         ),
@@ -199,12 +201,10 @@ class ServerConfig(
     ] = DEFAULT_READS
     blocking_wait_s_default: Annotated[
         float,
-        _number(
-            "how long a blocking query waits if it does not say", ge=0.001, le=3600
-        ),
+        _number("default wait of a blocking query", ge=0.001, le=3600),
     ] = 300.0
     blocking_wait_s_max: Annotated[
-        float, _number("how long it may ask to wait", ge=0.001, le=3600)
+        float, _number("longest wait of a blocking query", ge=0.001, le=3600)
     ] = 300.0
     # limits
     body_bytes_max: Annotated[
@@ -230,14 +230,14 @@ class ServerConfig(
     ] = 8192
     event_history_max: Annotated[
         int,
-        _number(
-            "events kept for streams that go on where they were", ge=1, le=10_000_000
-        ),
+        _number("most events kept for resuming streams", ge=1, le=10_000_000),
     ] = 10_000
     event_history_bytes_max: Annotated[
         int,
         _number(
-            "and at most so many bytes of them, as in the log", ge=64 << 10, le=1 << 30
+            "most bytes of kept events, measured as log entries",
+            ge=64 << 10,
+            le=1 << 30,
         ),
     ] = 16 << 20
     proposals_max: Annotated[
@@ -267,14 +267,12 @@ class ServerConfig(
     # garbage collection
     gc_interval_s: Annotated[
         float,
-        _number(
-            "how often what is over and old enough is looked for", ge=0.1, le=86_400
-        ),
+        _number("interval of garbage collection", ge=0.1, le=86_400),
     ] = 300.0
     gc_evaluations_after_s: Annotated[
         float,
         _number(
-            "evaluations that are over, and allocations, go after so long",
+            "age at which ended evaluations and allocations are deleted",
             ge=0,
             le=_TEN_YEARS_S,
         ),
@@ -282,7 +280,7 @@ class ServerConfig(
     gc_batch_evaluations_after_s: Annotated[
         float,
         _number(
-            "those of batch jobs that are still there after so long",
+            "age at which evaluations of existing batch jobs are deleted",
             ge=0,
             le=_TEN_YEARS_S,
         ),
@@ -290,7 +288,7 @@ class ServerConfig(
     gc_jobs_after_s: Annotated[
         float,
         _number(
-            "jobs that are over go after so long, with all there is of them",
+            "age at which dead jobs and their records are deleted",
             ge=0,
             le=_TEN_YEARS_S,
         ),
@@ -298,7 +296,7 @@ class ServerConfig(
     gc_nodes_after_s: Annotated[
         float,
         _number(
-            "nodes that are down, with nothing live on them, go after so long",
+            "age at which down nodes without live allocations are deleted",
             ge=0,
             le=_TEN_YEARS_S,
         ),
@@ -312,13 +310,11 @@ class ServerConfig(
         str, _one_of("auto: human on a terminal, else json", "auto", "human", "json")
     ] = "auto"
     # ACLs; all servers of a cluster should say the same
-    acl_enabled: Annotated[
-        bool, _switch("only who has a token that allows it may do something")
-    ] = False
+    acl_enabled: Annotated[bool, _switch("require ACL tokens")] = False
     acl_token_ttl_s_min: Annotated[
         float,
         _number(
-            "a token that ends does so at the earliest after so long",
+            "shortest TTL of an expiring token",
             ge=1,
             le=_TEN_YEARS_S,
         ),
@@ -326,7 +322,7 @@ class ServerConfig(
     acl_token_ttl_s_max: Annotated[
         float,
         _number(
-            "and at the latest; one that is made without an end has none",
+            "longest TTL of an expiring token",
             ge=1,
             le=_TEN_YEARS_S,
         ),
@@ -339,7 +335,7 @@ class ServerConfig(
     http_hosts_allowed: Annotated[
         tuple[Word, ...],
         _other(
-            "names that clients call this server by, beside its own and addresses",
+            "accepted Host names, besides the server's own and IP addresses",
             "a list of host names",
         ),
     ] = ()
@@ -360,13 +356,16 @@ class ServerConfig(
     ] = 10.0
     head_bytes_max: Annotated[
         int,
-        _number("all headers of a request that come in pieces", ge=1024, le=16 << 20),
+        _number(
+            "largest total of request headers that arrive in pieces",
+            ge=1024,
+            le=16 << 20,
+        ),
     ] = 128 << 10
     unsent_bytes_max: Annotated[
         int,
         _number(
-            "most bytes of answers that wait for slow readers; over it the oldest are let"
-            " go",
+            "most bytes buffered for slow readers; over it the oldest are cut off",
             ge=1 << 20,
             le=1 << 40,
         ),
@@ -377,35 +376,34 @@ class ServerConfig(
     watchers_per_client_max: Annotated[
         int,
         _number(
-            "most blocking queries and event streams of one token, or without one of "
-            "one address",
+            "most blocking queries and event streams per token, or else per address",
             ge=1,
             le=1_000_000,
         ),
     ] = 8192
     requests_per_second_max: Annotated[
-        float, _rate("most requests of one token, or without one of one address")
+        float, _rate("rate limit per token, or else per address")
     ] = 0.0
     connection_requests_per_second_max: Annotated[
-        float, _rate("most requests of one connection")
+        float, _rate("rate limit per connection")
     ] = 0.0
-    audit_file: Annotated[str, _path("where to write who did what; none: nowhere")] = ""
+    audit_file: Annotated[str, _path("the audit log; off if unset")] = ""
     audit_requests: Annotated[
         str,
         _one_of(
-            "what is written there: changes and refusals, or every request",
+            "audit writes and refusals, or every request",
             AUDIT_WRITES,
             AUDIT_ALL,
         ),
     ] = AUDIT_WRITES
     audit_bytes_max: Annotated[
-        int, _number("size at which the next file is begun", ge=4096, le=1 << 40)
+        int, _number("size at which the audit log is rotated", ge=4096, le=1 << 40)
     ] = 64 << 20
     audit_files_max: Annotated[
-        int, _number("files that are kept, the one written to among them", ge=1, le=999)
+        int, _number("audit files kept, including the current one", ge=1, le=999)
     ] = 8
     audit_enforced: Annotated[
-        bool, _switch("whether writes are refused while they cannot be written down")
+        bool, _switch("refuse writes while the audit log cannot be written")
     ] = False
     # certificates and keys: files in PEM, or a key that all servers of a cluster have
     cluster_key_file: Annotated[
@@ -414,7 +412,7 @@ class ServerConfig(
     cluster_keys: Annotated[
         Secret,
         _other(
-            "the same, without a file; never a flag, nor in the TOML file",
+            "the cluster key itself; from the environment only",
             "one or two keys as 'nodestate tls key create' prints them",
         ),
     ] = Secret("")
@@ -454,7 +452,7 @@ class ServerConfig(
         int, _number("most open connections of agents", ge=1, le=1_000_000)
     ] = 8192
     rpc_connections_per_address_max: Annotated[
-        int, _number("most of them from one address", ge=1, le=1_000_000)
+        int, _number("most connections of agents from one address", ge=1, le=1_000_000)
     ] = 1024
     rpc_handshake_s_max: Annotated[
         float, _number("how long the first byte and TLS may take", ge=0.01, le=3600)

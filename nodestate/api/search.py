@@ -334,9 +334,8 @@ async def fuzzy_search(call: Call) -> Reply:
     gathered: Gathered = {}
     for name in seen:
         if name in BY_PREFIX and len(wanted) > 1:
-            found = await CONTEXTS[name].find(asked)
-            if found is not None:
-                gathered[name] = [Match(id=id_) for id_ in found]
+            ids = await CONTEXTS[name].find(asked)
+            gathered[name] = [Match(id=id_) for id_ in ids or ()]
         elif name in _GATHERERS:
             await _GATHERERS[name](asked, gathered)
     status = call.services.leadership.status()

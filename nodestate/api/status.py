@@ -105,7 +105,9 @@ def _server_health(services: Services) -> PartHealth:
     members = services.admin.membership().members
     if not members:
         return PartHealth(ok=False, message=NO_CLUSTER)
-    if all(member.server_id != status.server_id for member in members):
+    if status.is_removed or all(
+        member.server_id != status.server_id for member in members
+    ):
         return PartHealth(ok=False, message=NOT_A_MEMBER)
     if services.is_in_dispute():
         return PartHealth(ok=False, message=IN_DISPUTE)

@@ -33,9 +33,9 @@ FILE_MODE: Final = 0o600
 DIRECTORY_MODE: Final = 0o700
 OTHERS_MASK: Final = 0o077
 ZEROS_BYTES: Final = 1 << 20
-"""How much of a new file is written between syncs: a large sync would delay the journal's."""
+"""Bytes of a new file written between syncs; one large sync would delay the journal's."""
 STAGED_BYTES_UNSYNCED_MAX: Final = 4 << 20
-"""The same for a snapshot."""
+"""Bytes of a snapshot written between syncs, for the same reason."""
 
 
 class SystemDisk:
@@ -205,7 +205,6 @@ class SystemFile:
         self._is_closed = False
 
     def size(self) -> int:
-        """Return the size of the file."""
         with _as_journal_error("measure", self._path):
             return os.fstat(self._descriptor).st_size
 
@@ -232,7 +231,7 @@ class SystemFile:
     def write_and_sync_now(
         self, offset: int, data: bytes, *, trailer: bytes = b""
     ) -> None:
-        """Do the same, blocking the event loop."""
+        """Like `write_and_sync`, but blocking the event loop."""
         self._writer.run_now(partial(self._write, offset, data, trailer))
 
     def overwrite_start(self, data: bytes) -> None:
@@ -272,7 +271,7 @@ class SystemFile:
 
 
 class StagedSystemFile:
-    """A file that is written on the snapshots' thread, and gets its name once it is whole."""
+    """A file written under a temporary name on the snapshot thread, then renamed."""
 
     def __init__(
         self, path: Path, unfinished: Path, writer: ThreadPoolExecutor

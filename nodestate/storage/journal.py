@@ -70,7 +70,6 @@ _ADVICE: Final = (
 
 
 def segment_name(number: int) -> str:
-    """Return the name of a segment's file."""
     return f"journal-{number:08d}.log"
 
 
@@ -116,7 +115,6 @@ class Recovered:
         self._marked_index = 0
 
     def close(self) -> None:
-        """Close the files."""
         for file in (self.file, self.ahead, self.durable_file):
             if file is not None:
                 file.close()
@@ -143,7 +141,7 @@ class Recovered:
     def replay(
         self, number: int, segment_bytes: int, records: Sequence[Record]
     ) -> None:
-        """Take the records of one segment into account, in order."""
+        """Replay one segment's records in order."""
         highest_index = 0
         for record in records:
             highest_index = max(highest_index, self._replay_record(record))
@@ -524,7 +522,7 @@ class Journal:
         self._buffered_bytes = 0
         self._arrived = Wakeup()
         self._segments = deque(recovered.segments)
-        # Older segments can be spared once the header of this one is durable.
+        # Older segments can be deleted once this one's header is durable.
         self._sparing_number = 0 if recovered.is_old_format else recovered.number
         self._discarding = asyncio.Lock()
         self._number = recovered.number
@@ -574,7 +572,6 @@ class Journal:
         return journal
 
     def term(self) -> int:
-        """Return the current term."""
         return self._hard_state.term
 
     def voted_for(self) -> str | None:
@@ -709,7 +706,7 @@ class Journal:
         return self._position
 
     def durable_position(self) -> int:
-        """Return the number of the last change that survives anything from here on."""
+        """Return the position of the last change that has been synced."""
         return self._durable_position
 
     def durable_index(self) -> int:

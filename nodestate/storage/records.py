@@ -42,7 +42,7 @@ ENTRY_OVERHEAD_BYTES: Final = _HEADER.size + _ENTRY.size
 
 
 class Kind(IntEnum):
-    """What a record says. Numbers are for ever."""
+    """A record's type. The numbers are on disk and must never change."""
 
     SEGMENT = 1
     ENTRY = 2
@@ -75,7 +75,7 @@ class LogBase(NamedTuple):
 
 
 class HardState(NamedTuple):
-    """A server's term, and whom it voted for in it: never to be forgotten."""
+    """The term and vote, which must survive a crash."""
 
     term: int
     voted_for: str | None
@@ -104,18 +104,18 @@ class Record(NamedTuple):
 
 
 class Fault(NamedTuple):
-    """Why the bytes at an offset are no record."""
+    """Why the bytes at an offset are not a valid record."""
 
     reason: str
 
 
 class SegmentScan(NamedTuple):
-    """What was read from one segment.
+    """The result of scanning one segment.
 
-    `records` are the good ones in order, without the closing mark; `ends` has the offset
-    behind each. `position` is that of the last good record, and `end` the offset where
-    the next belongs. `fault` says what is wrong there, or "". `synced` is the furthest
-    position that any good record, also one behind the fault, knows to be durable.
+    `records` are the valid ones, without the closing mark. `position` is that of the
+    last, and `end` the offset after it; `fault` says what is wrong there, or is "".
+    `used` is the length without trailing zeros. `synced` is the highest durable
+    position claimed by any valid record, including those after the fault.
     """
 
     records: list[Record]
@@ -221,7 +221,6 @@ def scan_segment(data: bytes, number: int, position: int) -> SegmentScan:
 
 
 def decode_entry(payload: bytes) -> Entry:
-    """Read the payload of an entry."""
     index, term = _ENTRY.unpack_from(payload)
     return Entry(payload[_ENTRY.size :], index, term)
 
@@ -274,7 +273,7 @@ def encode_segment(segment: Segment) -> bytes:
 
 
 def decode_segment(payload: bytes) -> Segment | Fault:
-    """Read what a segment says of itself, or say that its format is unknown."""
+    """Decode a segment header; a `Fault` if its format is unknown."""
     version, number, segment_bytes = _SEGMENT.unpack_from(payload)
     start, log_end = _SEGMENT.size, None
     if version not in (1, FORMAT_VERSION):
@@ -301,10 +300,10 @@ def _order_fault(record: Record, position: int, *, is_first: bool) -> str:
 
 
 def _furthest_synced(data: bytes, start: int, number: int, position: int) -> int:
-    """Return how far the whole records at any offset from `start` know it durable.
+    """Return the highest `synced` of any valid record from `start` on.
 
-    Only positions that are possible there count, which keeps the search cheap when a body
-    is full of magic numbers. `data` is the whole segment: a record may end in zeros.
+    Only plausible positions are decoded, which keeps the search cheap when a body is
+    full of magic numbers. `data` is the whole segment: a record may end in zeros.
     """
     highest = position + (len(data) - start) // _HEADER.size + 1
     furthest = 0
