@@ -23,7 +23,8 @@ from nodestate.model.command import (
 )
 from nodestate.model.text import Timestamp
 from nodestate.secret import Secret
-from tests.fsm.entries import SECOND_NS, START_NS
+from tests.build import SECOND_NS
+from tests.fsm.entries import START_NS
 
 NODE_READ = 'node { policy = "read" }'
 NODE_WRITE = 'node { policy = "write" }'

@@ -13,7 +13,6 @@ from nodestate.model.outcome import Refused
 from tests.strategies import KEYS, NOW_NS, SECRETS
 
 FIRST_INDEX = 10
-# mypy knows no type of which a union is a value.
 COMMANDS = msgpack_decoder(Command)
 
 

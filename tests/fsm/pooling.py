@@ -13,8 +13,9 @@ from nodestate.model.settings import (
     AutopilotSettings,
     SchedulerSettings,
 )
+from tests.build import job
 from tests.fsm.entries import N3, START_NS, register, registration
-from tests.fsm.work import job, register_job
+from tests.fsm.work import register_job
 
 
 def raise_version(version=LATEST_VERSION):

@@ -1,8 +1,18 @@
 """Policies, tokens and roles in the state: who may have which, and what is written."""
 
+import msgspec
 import pytest
+from hypothesis import given, strategies as st
 from msgspec.structs import replace
 
+from nodestate.errors import SnapshotError
+from nodestate.fsm import acl, machine
+from nodestate.fsm.acl import written_ids
+from nodestate.fsm.snapshot import (
+    decode_state,
+    encode_pieces,
+    encode_state,
+)
 from nodestate.fsm.state import (
     ACL_BOOTSTRAP,
     ACL_POLICIES,
@@ -10,8 +20,10 @@ from nodestate.fsm.state import (
     ACL_TOKENS,
     BOOTSTRAP_KEY,
     NODES,
+    State,
 )
 from nodestate.model.acl import (
+    MANAGEMENT,
     ACLBootstrap,
     ACLPolicy,
     ACLToken,
@@ -21,7 +33,8 @@ from nodestate.model.acl import (
     role_hash,
     token_hash,
 )
-from nodestate.model.command import TokenWrite
+from nodestate.model.command import ANONYMOUS, Command, Permit, TokenWrite
+from nodestate.model.encoding import MSGPACK, encode_json, msgpack_decoder
 from nodestate.model.event import (
     ACLBootstrapped,
     ACLPolicyDeleted,
@@ -30,9 +43,18 @@ from nodestate.model.event import (
     ACLTokenDeleted,
     ACLTokenUpserted,
 )
-from nodestate.model.outcome import ACL_SECRET_IN_USE, Accepted, RefusalCode, Refused
+from nodestate.model.outcome import (
+    ACL_SECRET_IN_USE,
+    Accepted,
+    IdempotencyKey,
+    Origin,
+    RefusalCode,
+    Refused,
+    Request,
+)
 from nodestate.model.text import Timestamp
 from nodestate.secret import Secret
+from tests.build import id_of
 from tests.conformance.rows import rows
 from tests.fsm.acls import (
     A1,
@@ -42,6 +64,7 @@ from tests.fsm.acls import (
     NODE_WRITE,
     R1,
     R2,
+    acl_commands,
     bootstrap,
     change_token,
     delete_policies,
@@ -57,7 +80,16 @@ from tests.fsm.acls import (
     token,
     uuid,
 )
-from tests.fsm.entries import START_NS, Log
+from tests.fsm.entries import N1, START_NS, Log, drain, purge, register, registration
+from tests.fsm.invariants import Before, as_stored, check
+from tests.fsm.pooling import raise_version
+from tests.fsm.saving import (
+    load,
+    pieces_of,
+)
+
+INVALID, CONFLICT = RefusalCode.INVALID, RefusalCode.CONFLICT
+NOT_FOUND = RefusalCode.NOT_FOUND
 
 
 @pytest.fixture
@@ -178,60 +210,60 @@ def test_nothing_is_none():
 @pytest.mark.parametrize(
     ("command", "code", "reason"),
     [
-        (change_token(9), RefusalCode.NOT_FOUND, f"cannot find token {uuid(9)}"),
+        (change_token(9), NOT_FOUND, f"cannot find token {uuid(9)}"),
         (
             change_token(is_global=True),
-            RefusalCode.INVALID,
+            INVALID,
             f"cannot toggle global mode of {A1}",
         ),
-        (change_token(2), RefusalCode.INVALID, f"cannot toggle global mode of {A2}"),
+        (change_token(2), INVALID, f"cannot toggle global mode of {A2}"),
         (
             change_token(expiration_ttl="1h0m0s"),
-            RefusalCode.INVALID,
+            INVALID,
             "cannot update expiration TTL",
         ),
         (
             change_token(expiration_time=Timestamp(START_NS)),
-            RefusalCode.INVALID,
+            INVALID,
             "cannot update expiration time",
         ),
         (
             change_token(roles=(RoleLink(name="nobody"),)),
-            RefusalCode.INVALID,
+            INVALID,
             "cannot find role nobody",
         ),
         (
             put_tokens(new_token(3, roles=(RoleLink(id=R2, name="role-11"),))),
-            RefusalCode.INVALID,
+            INVALID,
             f"cannot find role {R2}",
         ),
-        (put_tokens(new_token(1)), RefusalCode.CONFLICT, f"token {A1} already exists"),
+        (put_tokens(new_token(1)), CONFLICT, f"token {A1} already exists"),
         (
             put_tokens(TokenWrite(token(3), Secret(secret_of(1)))),
-            RefusalCode.CONFLICT,
+            CONFLICT,
             ACL_SECRET_IN_USE,
         ),
         (
             put_tokens(new_token(3), TokenWrite(token(4), Secret(secret_of(3)))),
-            RefusalCode.INVALID,
+            INVALID,
             f"token {uuid(4)}, or its secret, is there twice",
         ),
         (
             put_tokens(new_token(3), new_token(3)),
-            RefusalCode.INVALID,
+            INVALID,
             f"token {A3}, or its secret, is there twice",
         ),
         (
             put_tokens(new_token(3), TokenWrite(token(9))),
-            RefusalCode.NOT_FOUND,
+            NOT_FOUND,
             f"cannot find token {uuid(9)}",
         ),
         (
             delete_tokens(A1, uuid(8), uuid(9)),
-            RefusalCode.INVALID,
+            INVALID,
             f"Cannot delete nonexistent tokens: {uuid(8)}, {uuid(9)}",
         ),
-        (delete_tokens(A1.upper().replace("1", "F")), RefusalCode.INVALID, None),
+        (delete_tokens(A1.upper().replace("1", "F")), INVALID, None),
     ],
 )
 def test_a_token_that_cannot_be_is_refused_and_so_are_those_with_it(
@@ -329,7 +361,7 @@ def test_of_two_who_bootstrap_at_once_one_gets_a_token():
     refused = log.refuse(bootstrap(2))
 
     assert refused == Refused(
-        RefusalCode.INVALID, f"ACL bootstrap already done (reset index: {first})"
+        INVALID, f"ACL bootstrap already done (reset index: {first})"
     )
     assert log.state.acl_tokens.keys() == {A1}
 
@@ -343,7 +375,7 @@ def test_a_reset_names_the_index_of_the_last_bootstrap():
     again = log.refuse(bootstrap(3, reset_index=first))
 
     assert wrong == Refused(
-        RefusalCode.INVALID,
+        INVALID,
         f"Invalid bootstrap reset index (specified {first + 1}, reset index: {first})",
     )
     assert again.reason == (
@@ -404,26 +436,26 @@ def test_a_role_that_changes_its_name_is_found_by_the_new_one(log):
     [
         (
             put_roles(role(12), is_new=False),
-            RefusalCode.INVALID,
+            INVALID,
             f"cannot find role {R2}",
         ),
-        (put_roles(role(11)), RefusalCode.CONFLICT, f"role {R1} already exists"),
+        (put_roles(role(11)), CONFLICT, f"role {R1} already exists"),
         (
             put_roles(role(12, name="role-11")),
-            RefusalCode.INVALID,
+            INVALID,
             "role with name role-11 already exists",
         ),
         (
             put_roles(role(12, "reader", "none")),
-            RefusalCode.INVALID,
+            INVALID,
             "cannot find policy none",
         ),
         (
             put_roles(role(12, name="x"), role(13, name="x")),
-            RefusalCode.INVALID,
+            INVALID,
             f"role {uuid(13)}, or its name, is there twice",
         ),
-        (delete_roles(R1, R2), RefusalCode.NOT_FOUND, "ACL role not found"),
+        (delete_roles(R1, R2), NOT_FOUND, "ACL role not found"),
     ],
 )
 def test_a_role_that_cannot_be_is_refused(log, command, code, reason):
@@ -437,3 +469,310 @@ def test_a_role_that_is_deleted_leaves_its_links(log):
 
     assert log.state.acl_role_named("role-11") is None
     assert log.state.acl_tokens[A1].roles == (RoleLink(id=R1, name="role-11"),)
+
+
+# Policies, tokens and roles on disk and in what is shown: all of it, and no secret
+
+
+def story():
+    """Return every kind of command, as one log has them."""
+    log = Log()
+    commands = []
+    for command in acl_commands(log):
+        log.apply(command)
+        commands.append(command)
+    return commands
+
+
+def test_every_step_keeps_the_invariants_and_every_replica_has_the_same_bytes():
+    one, other = State(), State()
+    for index, command in enumerate(story(), 1000):
+        machine.check(one, command)
+        before = Before(one)
+        check(before, one, index, machine.apply(one, index, command))
+        (stored,) = as_stored([command])
+        machine.apply(other, index, stored)
+
+    assert encode_state(one) == encode_state(other)
+    assert one.acl_tokens.keys() == one.acl_secrets.keys()
+    assert set(one.accessors_by_secret.values()) == set(one.acl_tokens)
+
+
+drawn = st.one_of(
+    st.builds(
+        bootstrap, st.integers(1, 3), reset_index=st.sampled_from((0, 1000, 1001))
+    ),
+    st.builds(lambda name: put_policies(**{name: NODE_READ}), st.sampled_from("ab")),
+    st.builds(delete_policies, st.sampled_from("ab")),
+    st.builds(
+        lambda number, secret: put_tokens(
+            TokenWrite(token(number), Secret(secret_of(secret)))
+        ),
+        st.integers(1, 3),
+        st.integers(1, 3),
+    ),
+    st.builds(
+        change_token,
+        st.integers(1, 3),
+        roles=st.sampled_from((None, (RoleLink(id=R1),), (RoleLink(name="n"),))),
+        expiration_time=st.sampled_from((Timestamp(0), Timestamp(START_NS))),
+    ),
+    st.builds(lambda number: delete_tokens(uuid(number)), st.integers(1, 3)),
+    st.builds(lambda number: expire(uuid(number)), st.integers(1, 3)),
+    st.builds(
+        lambda number, name, is_new: put_roles(
+            role(number, "a", name=name), is_new=is_new
+        ),
+        st.integers(11, 12),
+        st.sampled_from("nm"),
+        st.booleans(),
+    ),
+    st.builds(lambda number: delete_roles(uuid(number)), st.integers(11, 12)),
+)
+
+
+@given(st.lists(drawn, max_size=25))
+def test_whatever_is_asked_the_tables_fit_each_other(commands):
+    state = State()
+    for index, command in enumerate(commands, 1000):
+        before = Before(state)
+        check(before, state, index, machine.apply(state, index, command))
+
+    loaded = load(pieces_of(state))
+    for again in (decode_state(encode_state(state)), loaded):
+        for name in State.__slots__:
+            assert getattr(again, name) == getattr(state, name), name
+    assert state.acl_tokens.keys() == state.acl_secrets.keys()
+    assert {r.name: r.id for r in state.acl_roles.values()} == state.acl_role_ids
+    for accessor_id, secret in state.acl_secrets.items():
+        assert state.acl_token_of(secret.reveal()) is state.acl_tokens[accessor_id]
+
+
+@rows("ACL-9.7")
+def test_no_secret_shows_in_an_event_a_command_an_outcome_or_a_listing():
+    log = Log()
+    shown = []
+    for command in acl_commands(log):
+        applied = log.apply(command)
+        shown += [repr(command), repr(applied), encode_json(command).decode()]
+        shown += [encode_json(event).decode() for event in applied.events]
+        shown.append(MSGPACK.encode(applied.outcome).decode("latin-1"))
+    shown.append(encode_json(log.state.acl_secrets).decode())
+    shown.append(encode_json(list(log.state.acl_tokens.values())).decode())
+
+    assert not [text for text in shown if "-5ec2-" in text]
+    assert any("<redacted>" in text for text in shown)
+
+
+def test_a_copy_stays_as_it_was(log):
+    copy = log.state.shallow_copy()
+    before = encode_state(copy)
+
+    for command in acl_commands(log):
+        log.apply(command)
+
+    assert encode_state(copy) == before
+    assert copy.acl_token_of(secret_of(1)) == copy.acl_tokens[A1]
+
+
+def test_a_state_without_these_tables_still_loads():
+    """Older servers wrote neither the tables nor their indexes."""
+    log = Log(register(registration(N1)))
+    head, *rest = pieces_of(log.state)
+    told = msgspec.msgpack.decode(head)
+    for part in ("counts", "indexes"):
+        told[part] = {k: v for k, v in told[part].items() if not k.startswith("acl_")}
+    told["fields"] = {k: v for k, v in told["fields"].items() if "ACL" not in k}
+
+    state = load([msgspec.msgpack.encode(told), *rest])
+
+    assert encode_state(state) == encode_state(log.state)
+
+
+@pytest.mark.parametrize(
+    ("table", "records", "reason"),
+    [
+        (
+            "acl_policies",
+            [("a", ACLPolicy(name="b"))],
+            "'a' in table acl_policies is not",
+        ),
+        ("acl_tokens", [(A1, token(2))], "in table acl_tokens is not what it says"),
+        ("acl_roles", [(R1, role(12))], "in table acl_roles is not what it says"),
+        ("acl_roles", [(R1, role(name="n")), (R2, role(12, name="n"))], "'n' is there"),
+        ("acl_secrets", [(A1, Secret(secret_of(1)))], f"no token {A1}, but its secret"),
+    ],
+)
+def test_records_that_do_not_fit_each_other_are_no_state(table, records, reason):
+    head = next(encode_pieces(State()))
+
+    with pytest.raises(SnapshotError, match=reason):
+        load([head, MSGPACK.encode((table, records))])
+
+
+def test_a_secret_that_two_tokens_have_is_no_state(log):
+    state = log.state
+    state.acl_secrets[A2] = state.acl_secrets[A1]
+
+    with pytest.raises(SnapshotError, match=f"secret of token {A2} is another's"):
+        load(pieces_of(state))
+
+
+def test_a_token_without_a_secret_can_be_deleted(log):
+    """No entry makes one, but a restored state may have it."""
+    log.state.accessors_by_secret.clear()
+    log.state.acl_secrets.clear()
+
+    log.accept(delete_tokens(A1))
+
+    assert log.state.acl_tokens.keys() == {A2}
+
+
+def test_ids_are_told_of_tokens_and_roles_alone(log):
+    was = log.state.acl_policies["reader"]
+
+    assert written_ids([ACLPolicyUpserted(was)]) == ()
+
+
+# Permits: what was allowed a moment ago may not be so where it is applied
+
+
+KEY = IdempotencyKey("key", b"f" * 32)
+AGENT = f"client:{id_of(N1)}"
+
+
+class Replica:
+    """A state with a node, two tokens and their policy; each entry is a request."""
+
+    def __init__(self):
+        self.state = State()
+        self.index = 10
+        self.apply(register())
+        self.apply(put_policies(reader=NODE_WRITE))
+        self.apply(
+            put_tokens(new_token(1), new_token(2, type=MANAGEMENT, policies=None))
+        )
+
+    def apply(self, command, key=None):
+        self.index += 1
+        sequence = self.index - 10
+        request = Request(Origin("server1", "boot", sequence), sequence, key)
+        return machine.apply(self.state, self.index, command, request)
+
+    def permitted(self, accessor_id):
+        permit = acl.permit_of(self.state, accessor_id)
+        return replace(drain(), asked_by=accessor_id, permit=permit)
+
+
+@pytest.fixture
+def replica():
+    return Replica()
+
+
+@pytest.mark.parametrize("accessor_id", [A1, A2, ANONYMOUS, "client:somewhere"])
+def test_what_is_permitted_is_done(replica, accessor_id):
+    outcome = replica.apply(replica.permitted(accessor_id)).outcome
+
+    assert isinstance(outcome, Accepted)
+    assert outcome.index == replica.index
+
+
+@pytest.mark.parametrize(
+    ("accessor_id", "change", "is_refused"),
+    [
+        (A1, delete_tokens(A1), True),
+        (A1, change_token(1, policies=("other",)), True),
+        (A1, put_policies(reader=NODE_READ), True),
+        (A1, delete_policies("reader"), True),
+        (A1, put_roles(role()), True),
+        (A1, delete_tokens(A2), False),
+        (A1, put_tokens(new_token(3)), False),
+        (A2, delete_tokens(A2), True),
+        (A2, change_token(2, type=MANAGEMENT, name="other", policies=None), True),
+        (A2, put_policies(reader=NODE_READ), False),
+        (A2, put_roles(role()), False),
+        (A2, delete_tokens(A1), False),
+        (ANONYMOUS, put_policies(anonymous=NODE_READ), True),
+        (ANONYMOUS, delete_tokens(A1), False),
+        (A1, register(), False),
+        (AGENT, register(), False),
+        (AGENT, put_policies(anonymous=NODE_READ), False),
+    ],
+)
+def test_what_is_not_so_any_more_permits_nothing(
+    replica, accessor_id, change, is_refused
+):
+    command = replica.permitted(accessor_id)
+    assert isinstance(replica.apply(change).outcome, Accepted)
+
+    applied = replica.apply(command)
+
+    assert (applied.outcome is acl.OUTDATED) is is_refused
+    assert bool(applied.events) is not is_refused
+
+
+def test_an_agent_is_that_of_the_node_that_was_registered_then(replica):
+    command = replica.permitted(AGENT)
+    replica.apply(purge(N1))
+    replica.apply(register())
+
+    assert replica.apply(command).outcome is acl.OUTDATED
+
+
+def test_agents_have_permits_once_every_server_knows_them(replica):
+    assert not acl.knows_permit(replica.state, AGENT)
+    assert acl.knows_permit(replica.state, A1)
+
+    replica.apply(raise_version())
+
+    assert acl.knows_permit(replica.state, AGENT)
+
+
+def test_what_nobody_had_to_permit_is_done_whatever_changes(replica):
+    replica.apply(put_policies(anonymous=NODE_READ))
+
+    assert replica.apply(drain()).events
+
+
+def test_a_refused_permit_leaves_the_key_to_the_request_that_follows(replica):
+    command = replica.permitted(A1)
+    replica.apply(put_policies(other=NODE_READ))
+    assert replica.apply(command, KEY).outcome is acl.OUTDATED
+
+    again = replica.apply(replica.permitted(A1), KEY)
+
+    assert isinstance(again.outcome, Accepted)
+    assert not again.outcome.is_replayed
+
+
+def test_what_a_key_was_told_is_for_who_is_still_permitted(replica):
+    command = replica.permitted(A1)
+    assert isinstance(replica.apply(command, KEY).outcome, Accepted)
+    replica.apply(delete_tokens(A1))
+
+    assert replica.apply(command, KEY).outcome is acl.OUTDATED
+
+
+def test_commands_from_before_permits_are_read_as_without_one():
+    decoder = msgpack_decoder(Command)
+    old, new = drain(), replace(drain(), permit=Permit(3, 4))
+
+    assert b"permit" not in MSGPACK.encode(old)
+    assert decoder.decode(MSGPACK.encode(old)) == old
+    assert decoder.decode(MSGPACK.encode(new)) == new
+
+
+def test_a_node_that_must_be_known_is_not_added():
+    state = State()
+    known = replace(registration(), is_known=True)
+
+    def result(index, one):
+        outcome = machine.apply(state, index, register(one)).outcome
+        assert isinstance(outcome, Accepted)
+        return outcome.registrations[0].refused
+
+    refused = result(11, known)
+    assert (refused.code, refused.reason) == ("forbidden", "Permission denied")
+    assert not state.nodes
+    assert result(12, registration()) is None
+    assert result(13, known) is None

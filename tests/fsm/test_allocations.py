@@ -1,10 +1,15 @@
 """What agents report, and marks (AL, DR)."""
 
+from functools import partial
+
 import pytest
 from msgspec.structs import replace
 
+from nodestate.fsm.allocations import group_budget, is_forced, is_unfinished
 from nodestate.model.allocation import (
     TASK_EVENTS_MAX,
+    Allocation,
+    AllocMetric,
     DeploymentStatus,
     DesiredTransition,
     RescheduleEvent,
@@ -12,9 +17,14 @@ from nodestate.model.allocation import (
     TaskEvent,
     TaskState,
 )
-from nodestate.model.command import AgentReport, ReportAllocations
-from nodestate.model.job import JobKey, JobType
-from nodestate.model.node import NodeKey
+from nodestate.model.command import (
+    AgentReport,
+    ReportAllocations,
+    SeenJob,
+    SeenNode,
+)
+from nodestate.model.job import JobKey, JobType, MigrateStrategy
+from nodestate.model.node import DrainStrategy, NodeKey, NodeStatus
 from nodestate.model.outcome import (
     ALLOCATION_NOT_FOUND,
     NODE_NOT_FOUND,
@@ -23,13 +33,26 @@ from nodestate.model.outcome import (
     RefusalCode,
 )
 from nodestate.model.text import Timestamp
-from tests.fsm.entries import N1, N2, OTHER_SECRET, SECRET, SEED, START_NS, drain, key
+from tests import build
+from tests.build import group, job, key
+from tests.fsm.entries import (
+    N1,
+    N2,
+    OTHER_SECRET,
+    SECRET,
+    SEED,
+    START_NS,
+    drain,
+    purge,
+    status,
+)
 from tests.fsm.work import (
     LIMITED,
+    WEB,
     WorkLog,
-    group,
+    collect,
+    evaluate_job,
     healthy,
-    job,
     mark,
     placement,
     register_job,
@@ -308,14 +331,6 @@ def test_marks_that_are_there_make_no_evaluation(log):
     assert log.accept(mark("a-1", is_drain=True)).index == 0
 
 
-def test_a_drain_leaves_system_jobs_alone_if_told_to():
-    log = WorkLog(register_job(job(type=JobType.SYSTEM)))
-    log.place(placement("a-1"))
-    log.accept(drain(is_system_ignored=True))
-
-    assert log.accept(mark("a-1", is_drain=True)).index == 0
-
-
 @pytest.mark.row("M2")
 def test_paced_marks_keep_to_what_the_group_lets_go(log):
     for id_, node_key in (("a-1", N1), ("a-2", N1), ("a-3", N2)):
@@ -327,15 +342,6 @@ def test_paced_marks_keep_to_what_the_group_lets_go(log):
     assert log.alloc("a-2").is_migrating
     assert not log.alloc("a-1").is_migrating
     assert log.accept(mark("a-1", is_drain=True, is_paced=True)).index == 0
-
-
-def test_forced_marks_wait_for_nobody(log):
-    log.accept(drain(-1))
-
-    log.accept(mark("a-1", "a-2", is_drain=True))
-
-    assert log.alloc("a-1").is_migrating
-    assert log.alloc("a-2").is_migrating
 
 
 def test_forced_marks_wait_if_the_drain_was_given_more_time_meanwhile(log):
@@ -383,3 +389,301 @@ def test_paced_marks_of_a_purged_job_do_nothing(log):
 
     assert isinstance(outcome, Accepted)
     assert outcome.index == 0
+
+
+@pytest.mark.row("W7")
+def test_a_report_of_a_node_that_is_gone_spoils_no_others():
+    log = WorkLog(register_job())
+    log.place(placement("a-1"), placement("a-2", N2))
+    log.accept(purge(N1))
+    reports = tuple(
+        AgentReport(node_key, SECRET, (reported(id_, "complete"),))
+        for node_key, id_ in ((N1, "a-1"), (N2, "a-2"))
+    )
+
+    told = log.accept(ReportAllocations(at_ns=START_NS, reports=reports, seed=SEED))
+
+    assert [each.number for each in told.refused_reports] == [0]
+    assert log.alloc("a-2").client_status == "complete"
+
+
+@pytest.mark.row("DR37")
+@pytest.mark.parametrize(
+    ("kind", "is_system_ignored", "is_marked"),
+    [
+        (JobType.SERVICE, True, True),
+        (JobType.SYSTEM, True, False),
+        (JobType.SYSTEM, False, True),
+    ],
+)
+def test_a_drain_marks_what_it_does_not_ignore(kind, is_system_ignored, is_marked):
+    log = WorkLog(register_job(job(type=kind)))
+    log.place(placement("a-1"))
+    log.accept(drain(-1, is_system_ignored=is_system_ignored))
+
+    log.accept(mark("a-1", is_drain=True))
+
+    assert log.alloc("a-1").is_migrating is is_marked
+
+
+# How many allocations of a group may move at once
+
+
+MARKED = DesiredTransition(migrate=True)
+
+
+allocation = partial(build.allocation, deployment_status=HEALTHY)
+
+
+def budget(*allocations, count=4, max_parallel=2):
+    migrate = MigrateStrategy(max_parallel=max_parallel)
+    return group_budget(group(count=count, migrate=migrate), allocations)
+
+
+def test_a_healthy_group_lets_max_parallel_go():
+    assert budget(*[allocation()] * 4) == 2
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        allocation(desired_transition=MARKED),
+        allocation(deployment_status=None),
+        allocation(deployment_status=DeploymentStatus()),
+        allocation(client_status="failed"),
+        allocation(desired_status="stop"),
+        allocation(task_group="other"),
+    ],
+)
+def test_what_is_not_settled_does_not_count(other):
+    assert budget(*[allocation()] * 3, other) == 1
+
+
+def test_an_unhealthy_one_is_settled():
+    assert budget(*[allocation(deployment_status=DeploymentStatus(healthy=False))] * 4) == 2  # fmt: skip
+
+
+def test_a_group_that_is_short_lets_nothing_go():
+    assert budget(allocation()) == 0
+
+
+def test_a_group_that_shrinks_lets_more_go():
+    assert budget(*[allocation()] * 4, count=2) == 4
+
+
+def test_no_parallel_moves_are_none():
+    assert budget(*[allocation()] * 4, max_parallel=0) == 0
+
+
+def test_a_group_that_says_nothing_of_moving_is_not_moved():
+    assert group_budget(group(migrate=None), [allocation()] * 4) == 0
+
+
+@pytest.mark.parametrize(
+    ("strategy", "at_ns", "expected"),
+    [
+        (DrainStrategy(deadline=-1), 0, True),
+        (DrainStrategy(), 10**18, False),
+        (DrainStrategy(deadline=5, force_deadline=Timestamp(100)), 99, False),
+        (DrainStrategy(deadline=5, force_deadline=Timestamp(100)), 100, True),
+    ],
+)
+def test_a_drain_is_forced_at_once_at_its_deadline_or_never(strategy, at_ns, expected):
+    assert is_forced(strategy, at_ns) is expected
+
+
+@pytest.mark.parametrize(
+    ("kind", "desired", "client", "expected"),
+    [
+        (JobType.SERVICE, "run", "running", True),
+        (JobType.SERVICE, "stop", "running", True),
+        (JobType.BATCH, "run", "complete", False),
+        (JobType.SYSTEM, "run", "running", False),
+    ],
+)
+def test_what_agents_have_not_reported_over_holds_a_drain_up(
+    kind, desired, client, expected
+):
+    one = Allocation(job_type=kind, desired_status=desired, client_status=client)
+
+    assert is_unfinished(one) is expected
+
+
+# What is removed, and what is still of use
+
+
+def worked(**fields):
+    """One allocation that its agent has ended, one that runs; all evaluations over."""
+    log = WorkLog(register_job(job(**fields)))
+    log.place(placement("a-1"), placement("a-2", N2))
+    return log
+
+
+def end_all(log):
+    log.accept(report(reported("a-1", "complete")))
+    log.accept(report(reported("a-2", "complete"), node_key=N2))
+
+
+def seen_job(log):
+    return (SeenJob(WEB, log.job().modify_index),)
+
+
+def removed(log, *ids, **fields):
+    before = {*log.state.allocations, *log.state.evaluations}
+    log.accept(collect(*ids, **fields))
+    return before - {*log.state.allocations, *log.state.evaluations}
+
+
+# Allocations
+
+
+def test_a_live_one_stays():
+    assert removed(worked(), "a-1", "none") == set()
+
+
+def test_a_complete_service_allocation_goes():
+    log = worked()
+    end_all(log)
+
+    assert removed(log, "a-1") == {"a-1"}
+    assert [item.id for item in log.state.allocations_of(WEB)] == ["a-2"]
+    assert log.state.allocations_on(N1) == []
+
+
+def test_a_failed_one_keeps_its_place_until_it_is_replaced():
+    log = worked()
+    log.accept(report(reported("a-1", "failed")))
+    assert removed(log, "a-1") == set()
+
+    log.carry_out(stop("a-1"), placement("a-3", N2, previous_allocation="a-1"))
+
+    assert removed(log, "a-1") == {"a-1"}
+
+
+@pytest.mark.parametrize("command", [status(NodeStatus.DOWN), purge(N1)])
+def test_one_that_is_to_stop_goes_with_its_agent(command):
+    log = worked()
+    log.accept(evaluate_job())
+    log.carry_out(stop("a-1"))
+    assert removed(log, "a-1") == set()
+
+    log.accept(command)
+
+    assert removed(log, "a-1") == {"a-1"}
+
+
+def test_one_that_never_ended_is_not_counted_any_more():
+    log = worked()
+    log.accept(evaluate_job())
+    log.carry_out(stop("a-1"))
+    log.accept(status(NodeStatus.DOWN))
+    assert log.summary().summary["g"].starting == 2
+
+    log.accept(collect("a-1"))
+
+    assert log.summary().summary["g"].starting == 1
+
+
+def test_what_a_batch_job_has_done_stays_as_long_as_the_job():
+    log = worked(type=JobType.BATCH)
+    end_all(log)
+    assert removed(log, "a-1") == set()
+
+    assert removed(log, "a-1", "a-2", jobs=seen_job(log)) == {"a-1", "a-2"}
+    assert log.state.job_versions == {}
+
+
+# Evaluations
+
+
+def test_an_evaluation_goes_with_its_allocations():
+    log = worked()
+    id_ = log.alloc("a-1").eval_id
+    end_all(log)
+
+    assert removed(log, "a-1", evaluations=(id_,)) == {"a-1"}
+    assert removed(log, "a-2", evaluations=(id_, "none")) == {"a-2", id_}
+    assert log.state.evaluations_of(WEB) == []
+
+
+def test_an_open_evaluation_stays():
+    log = worked()
+    told = log.accept(evaluate_job())
+
+    assert removed(log, evaluations=told.eval_ids) == set()
+
+
+# Jobs
+
+
+def test_a_dead_job_goes_and_its_allocations_can_follow():
+    log = worked()
+    log.accept(stop_job())
+    log.carry_out(stop("a-1"), stop("a-2", N2))
+    log.end()
+
+    log.accept(collect(jobs=seen_job(log)))
+
+    assert log.state.job(WEB) is None
+    assert log.state.job_of(log.alloc("a-1")) is not None
+
+
+@pytest.mark.parametrize("case", ["not stopped", "work", "changed", "evaluated"])
+def test_a_job_of_use_stays(case):
+    log = worked()
+    end_all(log)
+    seen = seen_job(log)
+    if case == "work":
+        log = worked()
+        seen = seen_job(log)
+    elif case != "not stopped":
+        log.accept(stop_job())
+        if case == "changed":
+            log.end()
+        else:
+            log.end(status="blocked", failed_tg_allocs={"g": AllocMetric()})
+            seen = seen_job(log)
+
+    log.accept(collect(jobs=seen))
+
+    assert log.state.job(WEB) is not None
+
+
+# Nodes
+
+
+def seen_node(log):
+    return (SeenNode(N1, log.node().modify_index),)
+
+
+def test_a_node_that_is_down_goes_once_nothing_lives_on_it():
+    log = worked()
+    log.accept(status(NodeStatus.DOWN))
+    log.accept(collect(nodes=seen_node(log)))
+    assert log.state.node(N1) is not None
+
+    log.carry_out(stop("a-1", is_lost=True))
+    log.accept(collect(nodes=seen_node(log)))
+
+    assert log.state.node(N1) is None
+    assert N1 not in log.state.node_secrets
+
+
+def test_a_node_that_came_back_stays():
+    log = WorkLog()
+    log.accept(status(NodeStatus.DOWN))
+    seen = seen_node(log)
+    log.accept(status(NodeStatus.READY))
+
+    assert log.accept(collect(nodes=seen)).index == 0
+    assert log.accept(collect(nodes=seen_node(log))).index == 0
+
+
+def test_a_node_that_is_down_again_is_another_case():
+    log = WorkLog()
+    log.accept(status(NodeStatus.DOWN))
+    seen = seen_node(log)
+    log.accept(status(NodeStatus.READY))
+    log.accept(status(NodeStatus.DOWN))
+
+    assert log.accept(collect(nodes=seen)).index == 0

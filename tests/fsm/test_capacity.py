@@ -15,20 +15,16 @@ from nodestate.model.allocation import (
     AllocatedResources,
     AllocatedShared,
     AllocatedTask,
-    Allocation,
 )
 from nodestate.model.node import (
     CpuResources,
-    DiskResources,
     LegacyResources,
     MemoryResources,
     NetworkResource,
     Node,
-    NodeResources,
     Port,
-    ReservedNetworks,
-    ReservedResources,
 )
+from tests.build import allocation, node_resources, sized_node
 from tests.conformance.rows import example_of
 
 ADDRESS = "10.0.0.1"
@@ -36,35 +32,12 @@ ETH0 = NetworkResource(device="eth0", cidr="10.0.0.1/32", ip=ADDRESS, mbits=1000
 
 
 def node_with(total, reserved=(0, 0, 0), *, networks=(ETH0,), ports=""):
-    """A node of so many MHz, MiB and MiB."""
-    return Node(
-        node_resources=NodeResources(
-            cpu=CpuResources(cpu_shares=total[0]),
-            memory=MemoryResources(memory_mb=total[1]),
-            disk=DiskResources(disk_mb=total[2]),
-            networks=list(networks),
-        ),
-        reserved_resources=ReservedResources(
-            cpu=CpuResources(cpu_shares=reserved[0]),
-            memory=MemoryResources(memory_mb=reserved[1]),
-            disk=DiskResources(disk_mb=reserved[2]),
-            networks=ReservedNetworks(reserved_host_ports=ports),
-        ),
-    )
+    owned = node_resources(total, networks=list(networks))
+    return sized_node(reserved=reserved, ports=ports, node_resources=owned)
 
 
-def allocation_with(cpu, memory_mb, disk_mb, *, network=None, client="running"):
-    task = AllocatedTask(
-        cpu=CpuResources(cpu_shares=cpu),
-        memory=MemoryResources(memory_mb=memory_mb),
-        networks=[network] if network else None,
-    )
-    return Allocation(
-        client_status=client,
-        allocated_resources=AllocatedResources(
-            tasks={"app": task}, shared=AllocatedShared(disk_mb=disk_mb)
-        ),
-    )
+def allocation_with(*takes, network=None, client="running"):
+    return allocation(takes=takes, network=network, client_status=client)
 
 
 def network_with(*, static=(), dynamic=(), mbits=0, ip=ADDRESS, device="eth0"):

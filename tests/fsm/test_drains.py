@@ -4,17 +4,29 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm.snapshot import encode_state
-from nodestate.model.command import CompletedDrain
+from nodestate.model.command import (
+    CompletedDrain,
+)
+from nodestate.model.encoding import MSGPACK
 from nodestate.model.event import Availability, NodeDrainUpdated
-from nodestate.model.node import DrainStrategy, LastDrain, NodeEvent, NodeStatus
+from nodestate.model.node import (
+    DrainStrategy,
+    Driver,
+    HostVolume,
+    LastDrain,
+    NodeEvent,
+    NodeStatus,
+)
 from nodestate.model.text import NO_TIME, Timestamp
+from nodestate.planning.drains import drain_commands, plan_drains
+from tests.build import SECOND_NS
 from tests.conformance.rows import case, rows
 from tests.fsm.entries import (
     FIRST_INDEX,
     N1,
     N2,
     N3,
-    SECOND_NS,
+    SEED,
     START_NS,
     Log,
     complete,
@@ -22,10 +34,13 @@ from tests.fsm.entries import (
     eligibility,
     emit,
     miss,
+    purge,
     register,
     registration,
+    status,
     stop_drain,
 )
+from tests.steps import finish
 
 LATER_NS = START_NS + 30 * SECOND_NS
 INT64_MAX = 2**63 - 1
@@ -43,9 +58,11 @@ def ended(log, **fields):
 # Started
 
 
+@pytest.mark.row("EV11")
 @rows("D1", "D2", "D3", "D4", "D21", "S4")
 def test_a_drain_closes_the_node_and_counts_from_now():
     log = Log(register())
+    log.put_system_job()
     before = log.node()
 
     applied = log.apply(
@@ -107,14 +124,6 @@ def test_only_a_deadline_ahead_is_a_point_in_time(deadline, force_deadline):
     encode_state(log.state)
 
 
-@pytest.mark.row("EV11")
-def test_a_drain_makes_no_evaluation():
-    log = Log(register())
-    log.put_system_job()
-
-    assert log.accept(drain()).eval_ids == ()
-
-
 @rows("D12")
 def test_marking_eligible_means_nothing_when_a_drain_starts():
     log = Log(register(), drain(0, mark_eligible=True))
@@ -148,8 +157,9 @@ def test_times_of_the_command_are_not_taken():
 
 @pytest.mark.row("DR62", "D11")
 @rows("D5")
-def test_a_change_keeps_the_start_and_counts_the_deadline_anew():
-    log = Log(register(), drain(10 * SECOND_NS))
+@pytest.mark.parametrize("first_s", [10, 3600])
+def test_a_change_keeps_the_start_and_counts_the_deadline_anew(first_s):
+    log = Log(register(), drain(first_s * SECOND_NS))
 
     log.accept(drain(20 * SECOND_NS, at_ns=LATER_NS))
 
@@ -295,19 +305,6 @@ def test_stopping_what_is_stopped_moves_the_index_alone(mark_eligible):
     assert outcome.eval_ids == ()
 
 
-@rows("D11")
-def test_a_closed_node_is_opened_without_a_line():
-    log = Log(register(), eligibility("ineligible"))
-    log.put_system_job()
-    before = log.messages()
-
-    outcome = log.accept(stop_drain(mark_eligible=True))
-
-    assert log.node().scheduling_eligibility == "eligible"
-    assert log.evaluated_jobs(outcome.eval_ids) == ["logs"]
-    assert log.messages() == before
-
-
 # Complete
 
 
@@ -376,10 +373,6 @@ def test_a_late_completion_cannot_end_another_drain(change):
     assert encode_state(log.state) == before
 
 
-def test_a_node_that_is_gone_has_no_drain_to_complete():
-    assert Log(register()).accept(complete(CompletedDrain(N2, 1000))).index == 0
-
-
 @rows("S6")
 def test_several_drains_are_over_in_one_entry():
     log = Log(
@@ -397,3 +390,178 @@ def test_several_drains_are_over_in_one_entry():
     assert log.node(N3).modify_index == FIRST_INDEX
     assert len(log.messages(N2)) == 3
     assert log.messages(N1)[-1] == "Node drain complete"
+
+
+# What went wrong in systems like ours, by the number of the public report
+
+
+STUCK = "stuck"
+WHY = {"why": "disk"}
+
+
+def drained_log():
+    """A log with a node that drains and has one allocation that does not go away."""
+    log = Log(register())
+    log.put_allocation(STUCK, client_status="running")
+    log.accept(drain(meta=WHY))
+    return log
+
+
+def run_drainer(log):
+    """Do as the leader does."""
+    plan = finish(plan_drains(log.state, START_NS))
+    for command in drain_commands(plan, START_NS, lambda: SEED):
+        log.accept(command)
+
+
+def test_c06_an_agent_that_restarts_undoes_nothing():
+    log = drained_log()
+    log.accept(register(registration(N2)))
+    log.accept(eligibility("ineligible", N2))
+    before = log.node()
+
+    log.accept(
+        register(
+            registration(N1, attributes={"kernel.name": "linux", "new": "1"}),
+            registration(N2, scheduling_eligibility="eligible"),
+        )
+    )
+
+    after = log.node()
+    assert after.drain_strategy == before.drain_strategy
+    assert after.last_drain == before.last_drain
+    assert log.node().last_drain.meta == WHY
+    assert after.events == before.events
+    assert after.create_index == before.create_index
+    assert after.modify_index > before.modify_index
+    assert after.attributes == {"kernel.name": "linux", "new": "1"}
+    assert after.scheduling_eligibility == "ineligible"
+    assert log.node(N2).scheduling_eligibility == "ineligible"
+
+
+@rows("D11")
+def test_c23_d_opening_without_a_drain_leaves_the_last_drain_alone():
+    log = Log(register(), drain(meta=WHY), stop_drain())
+    log.put_system_job()
+    last, lines = log.node().last_drain, log.messages()
+
+    outcome = log.accept(stop_drain(mark_eligible=True, meta={"other": "x"}))
+
+    assert log.evaluated_jobs(outcome.eval_ids) == ["logs"]
+    assert log.node().scheduling_eligibility == "eligible"
+    assert log.node().last_drain == last
+    assert last.status == "canceled"
+    assert log.messages() == lines
+
+
+@pytest.mark.row("HB10")
+def test_c35_a_purged_node_comes_back_clean():
+    log = drained_log()
+    log.accept(purge())
+
+    assert log.refuse(status(NodeStatus.READY)).reason == "node not found"
+    log.accept(register())
+
+    node = log.node()
+    assert node.create_index == node.modify_index == log.index
+    assert node.scheduling_eligibility == "eligible"
+    assert (node.drain_strategy, node.last_drain) == (None, None)
+    assert log.messages() == ["Node registered"]
+
+
+def test_c39_an_empty_node_is_done_at_once_and_shows_it():
+    log = Log(register(), drain(meta=WHY, accessor_id="token:acls-disabled"))
+
+    run_drainer(log)
+
+    node = log.node()
+    assert not node.is_draining
+    assert node.scheduling_eligibility == "ineligible"
+    assert log.node().last_drain.status == "complete"
+    assert log.node().last_drain.meta == WHY
+    assert log.node().last_drain.accessor_id == "token:acls-disabled"
+    assert log.messages()[1:] == ["Node drain strategy set", "Node drain complete"]
+    assert node.events[-1].details is None
+
+
+@pytest.mark.row("DR46")
+def test_c43_a_node_that_goes_down_finishes_its_drain():
+    log = drained_log()
+    log.accept(miss())
+    run_drainer(log)
+    assert log.node().is_draining
+
+    log.put_allocation(STUCK, client_status="lost")
+    run_drainer(log)
+    log.accept(status(NodeStatus.READY))
+
+    assert not log.node().is_draining
+    assert log.node().status is NodeStatus.READY
+    assert log.node().scheduling_eligibility == "ineligible"
+    assert log.node().last_drain.status == "complete"
+
+
+def test_c93_a_drain_changes_nothing_else():
+    fields = {
+        "meta": {"rack": "1"},
+        "links": {"consul": "x"},
+        "drivers": {"exec": Driver(detected=True)},
+        "host_volumes": {"v": HostVolume(name="v")},
+        "node_pool": "gpu",
+    }
+    log = Log(register(registration(**fields)))
+    before = log.node()
+
+    log.accept(drain())
+    fields["meta"] = {"rack": "1", "new": "2"}
+    log.accept(register(registration(**fields)))
+    log.accept(stop_drain())
+
+    changed = {
+        name
+        for name in before.__struct_fields__
+        if MSGPACK.encode(getattr(before, name))
+        != MSGPACK.encode(getattr(log.node(), name))
+    }
+    assert changed <= {
+        "meta",
+        "last_drain",
+        "scheduling_eligibility",
+        "events",
+        "status_updated_at",
+        "modify_index",
+    }
+    assert log.node().meta == {"rack": "1", "new": "2"}
+
+
+@pytest.mark.row("DR64")
+@pytest.mark.parametrize("word", ["eligible", "ineligible"])
+def test_a_drain_that_never_was_is_stopped_without_a_trace(word):
+    log = Log(register(registration(scheduling_eligibility=word)))
+    lines = log.messages()
+
+    log.accept(stop_drain())
+
+    assert log.node().scheduling_eligibility == word
+    assert log.messages() == lines
+
+
+@pytest.mark.row("DR65")
+def test_a_drain_that_changes_opens_nothing():
+    log = Log(register(), drain(), drain(mark_eligible=True))
+
+    assert log.node().is_draining
+    assert log.node().scheduling_eligibility == "ineligible"
+
+
+@pytest.mark.row("W3", "DR71")
+def test_a_node_that_is_gone_spoils_no_others_end():
+    log = Log(register(registration(N1), registration(N2)), drain())
+    log.accept(drain(node_key=N2))
+    ends = [CompletedDrain(each, log.node(each).modify_index) for each in (N2, N1)]
+    log.accept(purge(N2))
+
+    log.accept(complete(*ends))
+
+    assert not log.node().is_draining
+    assert log.messages()[-1] == "Node drain complete"

@@ -9,17 +9,40 @@ from nodestate.fsm.evaluations import (
     Cause,
     decide_node_evaluations,
     derived_id,
-    evolve_evaluation_written,
 )
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation, AllocMetric
-from nodestate.model.command import EvaluationChange, UpdateEvaluations
-from nodestate.model.evaluation import Evaluation
-from nodestate.model.event import EvaluationCreated
+from nodestate.model.command import (
+    EvaluationChange,
+    UpdateEvaluations,
+)
+from nodestate.model.evaluation import (
+    Evaluation,
+)
 from nodestate.model.job import Job, JobKey, JobType
-from nodestate.model.outcome import EVALUATION_IS_OLD, RefusalCode
-from tests.fsm.entries import N1, N2, SEED, START_NS, id_of, node
-from tests.fsm.work import WorkLog, evaluate_job, placement, register_job
+from nodestate.model.node import NodeStatus
+from nodestate.model.outcome import (
+    EVALUATION_IS_OLD,
+    RefusalCode,
+)
+from tests.build import allocation, id_of, job, node
+from tests.fsm.entries import (
+    N1,
+    N2,
+    SEED,
+    START_NS,
+    Log,
+    evaluate,
+    purge,
+    register,
+    registration,
+)
+from tests.fsm.work import (
+    WorkLog,
+    evaluate_job,
+    placement,
+    register_job,
+)
 
 CAUSE = Cause(entry_index=77, at_ns=START_NS, seed=SEED)
 WEB = JobKey(("default", "web"))
@@ -30,11 +53,13 @@ def decide(state):
     return [event.evaluation for event in decided]
 
 
+def change_to(evaluation):
+    return EvaluationChange(evaluation, evaluation.modify_index)
+
+
 def with_allocation(**fields):
     state = State()
-    state.put_allocation(
-        Allocation(**{"id": "a1", "job_id": "web", "node_key": N1, **fields})
-    )
+    state.put_allocation(allocation(**fields))
     return state
 
 
@@ -104,6 +129,7 @@ def test_a_system_job_is_concerned_where_it_wants_to_run(fields, is_made):
     assert bool(decide(state)) is is_made
 
 
+@pytest.mark.row("EV3")
 def test_each_job_is_asked_for_once_and_in_order():
     state = State()
     for job_id in ("z", "a"):
@@ -150,15 +176,6 @@ def test_another_seed_node_or_job_gives_another_id():
     }
 
     assert len(made) == 5
-
-
-def test_what_was_decided_is_written():
-    state = State()
-    evaluation = Evaluation(id="e1", create_index=9)
-
-    evolve_evaluation_written(state, EvaluationCreated(evaluation))
-
-    assert state.evaluations == {"e1": evaluation}
 
 
 # What becomes of evaluations
@@ -223,11 +240,7 @@ def test_success_ends_those_that_wait_for_room():
     (successful,) = told.eval_ids
     ended = replace(log.state.evaluations[successful], status="complete")
 
-    log.accept(
-        UpdateEvaluations(
-            at_ns=START_NS, changes=(EvaluationChange(ended, ended.modify_index),)
-        )
-    )
+    log.accept(UpdateEvaluations(at_ns=START_NS, changes=(change_to(ended),)))
 
     canceled = log.state.evaluations[blocked.id]
     assert canceled.status == "canceled"
@@ -243,10 +256,112 @@ def test_an_end_with_failures_leaves_those_that_wait():
     newest = max(log.state.evaluations.values(), key=lambda item: item.create_index)
     failed = replace(newest, status="complete", failed_tg_allocs={"g": AllocMetric()})
 
-    log.accept(
-        UpdateEvaluations(
-            at_ns=START_NS, changes=(EvaluationChange(failed, newest.modify_index),)
-        )
-    )
+    log.accept(UpdateEvaluations(at_ns=START_NS, changes=(change_to(failed),)))
 
     assert len(log.state.blocked_evaluations()) == 1
+
+
+@pytest.mark.row("EV1")
+def test_one_for_its_work_and_one_for_each_system_job():
+    log = Log(register())
+    log.put_allocation(job_id="A", job_type=JobType.BATCH, job_priority=33)
+    log.put_system_job("S")
+    cause = Cause(entry_index=77, at_ns=START_NS, seed=SEED)
+
+    decided = decide_node_evaluations(log.state, N1, node(), cause, node_modify_index=1)
+
+    made = [event.evaluation for event in decided]
+    assert [(one.job_id, one.type, one.priority) for one in made] == [
+        ("A", JobType.BATCH, 33),
+        ("S", JobType.SYSTEM, 70),
+    ]
+    for one in made:
+        assert (one.triggered_by, one.status) == ("node-update", "pending")
+        assert (one.node_id, one.node_modify_index) == (id_of(N1), 1)
+        assert one.create_index == 77
+
+
+@pytest.mark.row("EV2")
+def test_a_node_without_work_asks_for_nothing():
+    log = Log(register())
+
+    told = log.accept(evaluate())
+
+    assert log.state.evaluations == {}
+    assert (told.eval_ids, told.eval_create_index, told.index) == ((), 0, 0)
+
+
+@pytest.mark.row("EV4", "W4")
+def test_jobs_of_one_name_in_two_namespaces_are_two():
+    log = Log(register())
+    for namespace in ("x", "y"):
+        log.put_allocation(namespace, job_id="a", namespace=namespace)
+
+    told = log.accept(evaluate())
+
+    made = [log.state.evaluations[id_] for id_ in told.eval_ids]
+    assert [(one.namespace, one.job_id) for one in made] == [("x", "a"), ("y", "a")]
+
+
+@pytest.mark.row("EV7")
+def test_a_node_that_registers_as_down_asks_for_its_work():
+    log = Log(register())
+    log.put_allocation()
+
+    told = log.accept(register(registration(status=NodeStatus.DOWN)))
+
+    assert len(told.registrations[0].eval_ids) == 1
+    (evaluation,) = log.state.evaluations.values()
+    assert evaluation.create_index == evaluation.node_modify_index == log.index
+
+
+@pytest.mark.row("EV10")
+def test_a_purged_node_asks_for_its_own_work_alone():
+    log = Log(register(registration(N1), registration(N2)))
+    log.put_allocation("a1", job_id="one")
+    log.put_allocation("a2", job_id="two", node_key=N2)
+
+    told = log.accept(purge(N1))
+
+    assert log.evaluated_jobs(told.eval_ids) == ["one"]
+    assert log.state.node_keys == [N2]
+    assert log.state.allocations.keys() == {"a1", "a2"}
+    assert [one.id for one in log.state.allocations_on(N1)] == ["a1"]
+
+
+@pytest.mark.row("EV17")
+def test_success_ends_all_of_the_job_that_wait_and_no_others():
+    log = WorkLog(register_job(), register_job(job("other")))
+    waiting = [
+        Evaluation(id=id_, job_id=job_id, status="blocked")
+        for id_, job_id in (("b1", "web"), ("b2", "web"), ("b3", "other"))
+    ]
+    changes = tuple(EvaluationChange(one) for one in waiting)
+    log.accept(UpdateEvaluations(at_ns=START_NS, changes=changes))
+    ended = next(
+        one
+        for one in log.state.evaluations.values()
+        if (one.job_id, one.status) == ("web", "pending")
+    )
+    change = EvaluationChange(replace(ended, status="complete"), ended.modify_index)
+
+    log.accept(UpdateEvaluations(at_ns=START_NS, changes=(change,)))
+
+    statuses = {one.id: log.state.evaluations[one.id].status for one in waiting}
+    assert statuses == {"b1": "canceled", "b2": "canceled", "b3": "blocked"}
+
+
+@pytest.mark.row("EV17")
+def test_success_ends_what_the_same_entry_has_made():
+    log = WorkLog(register_job())
+    made = tuple(
+        EvaluationChange(Evaluation(id=id_, job_id=job_id, status="blocked"))
+        for id_, job_id in (("b1", "web"), ("b2", "other"))
+    )
+    ended = log.evaluation()
+    change = EvaluationChange(replace(ended, status="complete"), ended.modify_index)
+
+    log.accept(UpdateEvaluations(at_ns=START_NS, changes=(*made, change)))
+
+    statuses = {id_: log.state.evaluations[id_].status for id_ in ("b1", "b2")}
+    assert statuses == {"b1": "canceled", "b2": "blocked"}

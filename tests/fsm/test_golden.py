@@ -19,15 +19,8 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm import machine
-from nodestate.fsm.snapshot import decode_state, digest, encode_pieces, encode_state
-from nodestate.model.command import (
-    AbandonRestore,
-    AddRestorePiece,
-    BeginRestore,
-    Command,
-    CompletedDrain,
-    FinishRestore,
-)
+from nodestate.fsm.snapshot import decode_state, digest, encode_state
+from nodestate.model.command import AbandonRestore, Command, CompletedDrain
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.node import (
     CpuResources,
@@ -51,6 +44,7 @@ from nodestate.model.node import (
     ReservedResources,
 )
 from nodestate.model.text import Timestamp
+from tests.build import SECOND_NS, key
 from tests.fsm.acls import acl_commands
 from tests.fsm.deploying import deployment_commands
 from tests.fsm.entries import (
@@ -58,7 +52,6 @@ from tests.fsm.entries import (
     N2,
     N3,
     OTHER_SECRET,
-    SECOND_NS,
     START_NS,
     Log,
     complete,
@@ -66,7 +59,6 @@ from tests.fsm.entries import (
     eligibility,
     emit,
     evaluate,
-    key,
     miss,
     purge,
     register,
@@ -75,11 +67,11 @@ from tests.fsm.entries import (
     stop_drain,
 )
 from tests.fsm.pooling import pool_commands
+from tests.fsm.saving import restoring
 from tests.fsm.work import Working, work
 
 FOLDER = Path(__file__).parent / "golden"
 RELEASES = sorted(FOLDER.glob("*.json"))
-# mypy knows no type of which a union is a value.
 COMMANDS = msgpack_decoder(Command)
 
 
@@ -260,6 +252,7 @@ LINE = NodeEvent(
 
 def commands():
     """Return every kind of command, accepted, refused and without effect."""
+    saved = Log(register(registration(N2, **WHOLE))).state
     closed = {"scheduling_eligibility": "ineligible"}
     draining = {"drain": True, "drain_strategy": DrainStrategy(deadline=5)}
     return [
@@ -293,31 +286,11 @@ def commands():
         purge(N1, key(9)),
         purge(N1, N2),
         register(registration(N1)),
-        *restoring("first")[:2],
+        *restoring(saved, "first")[:2],
         AbandonRestore(at_ns=START_NS, restore_id="first"),
-        *restoring("second"),
+        *restoring(saved, "second"),
         drain(node_key=N2),
     ]
-
-
-def restoring(restore_id):
-    """Return what restores a state of one node."""
-    log = Log(register(registration(N2, **WHOLE)))
-    pieces = [piece for piece in encode_pieces(log.state) if piece]
-    content = b"".join(pieces)
-    begin = BeginRestore(
-        at_ns=START_NS,
-        restore_id=restore_id,
-        byte_count=len(content),
-        sha256=sha256(content).digest(),
-    )
-    adding = [
-        AddRestorePiece(
-            at_ns=START_NS, restore_id=restore_id, number=number, piece=piece
-        )
-        for number, piece in enumerate(pieces)
-    ]
-    return [begin, *adding, FinishRestore(at_ns=START_NS, restore_id=restore_id)]
 
 
 def applied(log):

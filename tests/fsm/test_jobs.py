@@ -4,16 +4,28 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm.jobs import is_same_spec
-from nodestate.model.job import JOB_VERSIONS_MAX, JobKey, JobStatus, JobType, Task
+from nodestate.model.allocation import AllocMetric
+from nodestate.model.job import (
+    JOB_VERSIONS_MAX,
+    GroupSummary,
+    JobKey,
+    JobStatus,
+    JobType,
+    Task,
+)
 from nodestate.model.outcome import JOB_NOT_FOUND, RefusalCode
-from tests.fsm.entries import N1, START_NS
+from tests.build import group, job
+from tests.fsm.entries import (
+    N1,
+    N2,
+    START_NS,
+)
 from tests.fsm.work import (
     WEB,
     WorkLog,
     collect,
     evaluate_job,
-    group,
-    job,
+    mark,
     placement,
     register_job,
     report,
@@ -21,6 +33,11 @@ from tests.fsm.work import (
     stop,
     stop_job,
 )
+
+
+@pytest.fixture
+def log():
+    return WorkLog(register_job())
 
 
 @pytest.mark.row("D5", "M17", "JB1")
@@ -42,8 +59,7 @@ def test_a_new_job_has_the_entrys_index_and_an_evaluation():
 
 
 @pytest.mark.row("JB2")
-def test_a_change_is_a_new_version_of_the_same_job():
-    log = WorkLog(register_job())
+def test_a_change_is_a_new_version_of_the_same_job(log):
     created = log.job()
 
     log.accept(register_job(job("web", group(count=5))))
@@ -55,8 +71,7 @@ def test_a_change_is_a_new_version_of_the_same_job():
 
 
 @pytest.mark.row("RC65", "M16", "JB3")
-def test_the_same_again_only_makes_an_evaluation():
-    log = WorkLog(register_job())
+def test_the_same_again_only_makes_an_evaluation(log):
     created = log.job()
 
     told = log.accept(register_job(job(status=JobStatus.DEAD, version=9)))
@@ -86,8 +101,7 @@ def test_one_and_true_are_not_the_same():
         (7, "Enforcing job modify index 7: job exists with conflicting job modify index: 1001"),
     ],
 )  # fmt: skip
-def test_an_enforced_index_must_be_the_jobs(enforced, reason):
-    log = WorkLog(register_job())
+def test_an_enforced_index_must_be_the_jobs(enforced, reason, log):
 
     refused = log.refuse(
         register_job(job(priority=1), is_index_enforced=True, enforced_index=enforced)
@@ -105,8 +119,7 @@ def test_an_enforced_index_of_no_job():
     log.accept(register_job(is_index_enforced=True))
 
 
-def test_the_right_index_is_taken():
-    log = WorkLog(register_job())
+def test_the_right_index_is_taken(log):
     index = log.job().job_modify_index
 
     log.accept(
@@ -117,8 +130,7 @@ def test_the_right_index_is_taken():
 
 
 @pytest.mark.row("JB6")
-def test_a_job_keeps_its_type():
-    log = WorkLog(register_job())
+def test_a_job_keeps_its_type(log):
 
     refused = log.refuse(register_job(job(type=JobType.BATCH)))
 
@@ -159,8 +171,7 @@ def test_a_stopped_job_starts_again_as_the_same():
     assert (log.job().stop, log.job().version) == (False, 2)
 
 
-def test_a_purged_job_is_gone_with_its_numbers():
-    log = WorkLog(register_job())
+def test_a_purged_job_is_gone_with_its_numbers(log):
 
     told = log.accept(stop_job(is_purge=True))
 
@@ -171,8 +182,7 @@ def test_a_purged_job_is_gone_with_its_numbers():
     assert log.evaluation().triggered_by == "job-deregister"
 
 
-def test_a_purged_job_comes_back_as_another():
-    log = WorkLog(register_job())
+def test_a_purged_job_comes_back_as_another(log):
     log.place(placement("a-1"))
     log.accept(stop_job(is_purge=True))
 
@@ -184,8 +194,7 @@ def test_a_purged_job_comes_back_as_another():
     assert log.summary().summary["g"].starting == 0
 
 
-def test_versions_of_a_former_job_go_with_its_last_allocation():
-    log = WorkLog(register_job())
+def test_versions_of_a_former_job_go_with_its_last_allocation(log):
     log.place(placement("a-1"))
     log.accept(stop_job(is_purge=True))
     log.accept(register_job())
@@ -207,8 +216,7 @@ def test_an_unknown_job_is_stopped_by_nothing():
     assert (told.index, told.eval_ids, told.job_modify_index) == (0, (), 0)
 
 
-def test_versions_are_kept_while_they_are_recent_or_run():
-    log = WorkLog(register_job())
+def test_versions_are_kept_while_they_are_recent_or_run(log):
     log.place(placement("a-1"))
 
     for count in range(3, JOB_VERSIONS_MAX + 5):
@@ -246,3 +254,187 @@ def test_an_unknown_job_is_not_evaluated():
     refused = WorkLog().refuse(evaluate_job(JobKey(("default", "none"))))
 
     assert (refused.code, refused.reason) == (RefusalCode.NOT_FOUND, JOB_NOT_FOUND)
+
+
+# Status and numbers of jobs, as their work changes (JB11 to JB14, JB18)
+
+
+FAILED = {"g": AllocMetric(nodes_evaluated=1)}
+
+
+def numbers(log, name="g"):
+    return log.summary().summary[name]
+
+
+def placed():
+    log = WorkLog(register_job())
+    log.place(placement("a-1"), placement("a-2", N2))
+    return log
+
+
+# Status
+
+
+@pytest.mark.row("JB12")
+def test_a_new_job_is_pending_until_something_runs(log):
+    assert log.job().status is JobStatus.PENDING
+
+    log.carry_out(placement("a-1"))
+
+    assert log.job().status is JobStatus.RUNNING
+    assert log.job().modify_index == log.index
+    assert log.job().job_modify_index < log.index
+
+
+@pytest.mark.row("JB11")
+def test_a_job_that_waits_for_room_is_pending(log):
+
+    log.end(status="blocked")
+    assert log.job().status is JobStatus.PENDING
+
+
+@pytest.mark.row("JB13")
+def test_a_job_with_nothing_left_to_do_is_dead():
+    log = placed()
+    log.accept(report(reported("a-1", "complete")))
+    assert log.job().status is JobStatus.RUNNING
+
+    log.accept(report(reported("a-2", "complete"), node_key=N2))
+
+    assert log.job().status is JobStatus.DEAD
+
+
+@pytest.mark.row("JB14")
+def test_a_system_job_runs_until_it_is_stopped():
+    log = WorkLog(register_job(job(type=JobType.SYSTEM)))
+    assert log.job().status is JobStatus.RUNNING
+    log.end()
+    assert log.job().status is JobStatus.RUNNING
+
+    log.accept(stop_job())
+
+    assert log.job().status is JobStatus.DEAD
+
+
+def test_a_stopped_job_runs_until_its_allocations_stop():
+    log = placed()
+
+    log.accept(stop_job())
+    assert log.job().status is JobStatus.RUNNING
+    log.carry_out(stop("a-1"), stop("a-2", N2))
+    assert log.job().status is JobStatus.PENDING
+    log.end()
+
+    assert log.job().status is JobStatus.DEAD
+
+
+def test_a_mark_changes_no_status():
+    log = placed()
+
+    assert log.followed(mark("a-1")) == ["allocation.marked", "evaluation.created"]
+
+
+# Numbers
+
+
+def test_a_new_job_has_a_line_for_each_group():
+    log = WorkLog(register_job(job("web", group("a"), group("b"))))
+
+    assert log.summary().summary == {"a": GroupSummary(), "b": GroupSummary()}
+    assert log.summary().create_index == log.summary().modify_index == log.index
+
+
+def test_what_could_not_be_placed_is_queued(log):
+
+    log.end(queued_allocations={"g": 2, "gone": 5}, failed_tg_allocs=FAILED)
+
+    assert log.summary().summary == {"g": GroupSummary(queued=2)}
+
+
+@pytest.mark.row("JB18")
+def test_a_placed_one_starts_and_is_not_queued_any_more(log):
+    log.end(status="blocked", queued_allocations={"g": 2})
+
+    log.carry_out(placement("a-1"))
+    assert numbers(log) == GroupSummary(queued=1, starting=1)
+    log.carry_out(placement("a-2"), placement("a-3"))
+
+    assert numbers(log) == GroupSummary(queued=0, starting=3)
+
+
+@pytest.mark.row("JB18")
+def test_reports_move_it_on():
+    log = placed()
+
+    log.accept(report(reported("a-1", "running")))
+    assert numbers(log) == GroupSummary(starting=1, running=1)
+    log.accept(report(reported("a-1", "failed")))
+
+    assert numbers(log) == GroupSummary(starting=1, failed=1)
+
+
+@pytest.mark.row("HB9")
+def test_a_lost_one_that_comes_back_is_complete():
+    log = placed()
+    log.accept(report(reported("a-1")))
+    log.accept(mark("a-1"))
+    log.carry_out(stop("a-1", is_lost=True))
+    assert numbers(log) == GroupSummary(starting=1, lost=1)
+
+    log.accept(report(reported("a-1", "complete")))
+
+    assert numbers(log) == GroupSummary(starting=1, complete=1)
+
+
+def test_a_removed_groups_numbers_stay():
+    log = placed()
+
+    log.accept(register_job(job("web", group("other"))))
+
+    assert log.summary().summary == {
+        "g": GroupSummary(starting=2),
+        "other": GroupSummary(),
+    }
+
+
+def test_allocations_of_a_former_job_do_not_count():
+    log = placed()
+    log.accept(stop_job(is_purge=True))
+    log.accept(register_job())
+
+    log.accept(report(reported("a-1", "failed")))
+
+    assert numbers(log) == GroupSummary()
+    assert log.state.work_of(WEB).live_allocations == 1
+
+
+def test_numbers_that_stay_are_not_written():
+    log = placed()
+    before = log.summary()
+
+    assert log.followed(report(reported("a-1", "pending"), at_ns=START_NS)) == []
+    assert log.summary() is before
+
+
+def test_a_job_that_no_entry_registered_is_left_alone():
+    """States of before there were jobs have such; their entries do what they did."""
+    log = WorkLog()
+    log.state.put_job(job())
+
+    log.accept(mark())
+    log.put_allocation("a-1", node_key=N1, task_group="g")
+    assert log.followed(mark("a-1")) == ["allocation.marked", "evaluation.created"]
+
+    assert log.state.job(JobKey(("default", "web"))) == job()
+
+
+def test_who_was_lost_stays_lost_in_the_numbers_when_forgotten(log):
+    log.place(placement("a-1"))
+    log.accept(evaluate_job())
+    log.carry_out(stop("a-1", is_lost=True))
+    assert log.summary().summary["g"].lost == 1
+
+    log.accept(collect("a-1"))
+
+    assert log.state.allocations == {}
+    assert log.summary().summary["g"].lost == 1

@@ -33,15 +33,17 @@ from nodestate.model.event import (
     NodeStatusUpdated,
     StateRestored,
 )
-from nodestate.model.node import NodeStatus
+from nodestate.model.node import (
+    NodeStatus,
+)
 from nodestate.model.outcome import (
-    NODE_NOT_FOUND,
     REGISTER_SECRET_MISMATCH,
     Accepted,
     RefusalCode,
     Refused,
     RegistrationResult,
 )
+from tests.build import id_of
 from tests.fsm.entries import (
     FIRST_INDEX,
     N1,
@@ -54,7 +56,6 @@ from tests.fsm.entries import (
     eligibility,
     emit,
     evaluate,
-    id_of,
     miss,
     purge,
     register,
@@ -168,14 +169,6 @@ def test_only_tables_that_were_written_move(name):
     }
 
 
-def test_an_eligible_node_that_closes_writes_its_eligibility():
-    log = Log(register())
-
-    applied = log.apply(eligibility("ineligible"))
-
-    assert [type(event) for event in applied.events] == [NodeEligibilityUpdated]
-
-
 @pytest.mark.parametrize("name", COMMANDS)
 def test_checking_a_command_writes_nothing(name):
     log = draining_log()
@@ -195,14 +188,6 @@ def test_checking_finds_what_would_stop_every_server():
     for command in COMMANDS.values():
         with pytest.raises(AttributeError):
             machine.check(broken, command)
-
-
-def test_what_is_refused_says_why_and_touches_nothing():
-    applied = machine.apply(State(), 1, drain())
-
-    assert applied == machine.Applied(
-        Refused(RefusalCode.NOT_FOUND, NODE_NOT_FOUND), (), ()
-    )
 
 
 def test_registrations_are_decided_one_by_one():
@@ -305,3 +290,15 @@ def test_every_event_is_written_to_a_table():
     """A restore has no table: it swaps all as one."""
     assert machine.EVOLVE.keys() == {*get_args(Event)} - {StateRestored}
     assert {event.table for event in machine.EVOLVE} == set(TABLES)
+
+
+def test_a_node_twice_in_a_batch_has_its_jobs_looked_at_once():
+    log = Log()
+    log.put_system_job()
+
+    outcome = log.accept(
+        register(registration(name="a"), registration(name="b", meta={"c": "d"}))
+    )
+
+    assert [len(result.eval_ids) for result in outcome.registrations] == [1, 0]
+    assert len(log.state.evaluations) == 1

@@ -1,9 +1,11 @@
 """Nodes: registration, status, history, eligibility, evaluation, purge."""
 
 import pytest
+from hypothesis import given
 from msgspec.structs import replace
 
-from nodestate.model.allocation import Allocation
+from nodestate.fsm.nodes import FLAG_ONLY_DRAIN, canonical
+from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.event import (
     Availability,
     EvaluationCreated,
@@ -17,14 +19,18 @@ from nodestate.model.job import JobType
 from nodestate.model.node import (
     NODE_EVENTS_MAX,
     CpuResources,
+    DeviceAttribute,
     DeviceResource,
     DrainStrategy,
     Driver,
     HostVolume,
     LastDrain,
+    NetworkResource,
+    Node,
     NodeEvent,
     NodeResources,
     NodeStatus,
+    compute_class,
 )
 from nodestate.model.outcome import (
     ELIGIBLE_WHILE_DRAINING,
@@ -36,6 +42,7 @@ from nodestate.model.outcome import (
     Refused,
 )
 from nodestate.model.text import Timestamp
+from tests.build import SECOND_NS, id_of, key, node
 from tests.conformance.rows import rows
 from tests.fsm.entries import (
     FIRST_INDEX,
@@ -43,7 +50,6 @@ from tests.fsm.entries import (
     N2,
     N3,
     OTHER_SECRET,
-    SECOND_NS,
     SECRET,
     START_NS,
     Log,
@@ -52,24 +58,29 @@ from tests.fsm.entries import (
     eligibility,
     emit,
     evaluate,
-    id_of,
-    key,
     miss,
-    node,
     purge,
     register,
     registration,
     status,
+    stop_drain,
 )
+from tests.strategies import nodes
 
 INITIALIZING, READY, DOWN = NodeStatus.INITIALIZING, NodeStatus.READY, NodeStatus.DOWN
 LATER_NS = START_NS + 100 * SECOND_NS
 LATER_S = LATER_NS // SECOND_NS
 
+
+@pytest.fixture
+def log():
+    return Log(register())
+
+
 # Registration
 
 
-@rows("N1", "N22", "NE3")
+@rows("N1", "N22", "NE3", "S1")
 def test_a_new_node_is_stored_as_sent():
     log = Log()
     sent = {
@@ -119,8 +130,7 @@ def test_history_indexes_and_last_drain_are_not_an_agents_to_say():
 
 
 @rows("N20")
-def test_registering_again_moves_the_index_and_adds_no_line():
-    log = Log(register())
+def test_registering_again_moves_the_index_and_adds_no_line(log):
 
     log.accept(register(at_ns=LATER_NS))
 
@@ -163,8 +173,7 @@ def test_what_operators_set_survives_a_registration():
 
 
 @rows("N2")
-def test_another_secret_cannot_take_a_node_over():
-    log = Log(register())
+def test_another_secret_cannot_take_a_node_over(log):
 
     outcome = log.accept(register(registration(secret=OTHER_SECRET, name="stolen")))
 
@@ -288,8 +297,7 @@ def test_a_registration_is_stored_in_the_one_form():
 
 
 @rows("N8")
-def test_a_status_that_changes_is_written():
-    log = Log(register())
+def test_a_status_that_changes_is_written(log):
 
     outcome = log.accept(status(INITIALIZING, at_ns=LATER_NS))
 
@@ -304,13 +312,12 @@ def test_a_status_that_changes_is_written():
 
 
 @rows("N13")
-def test_a_status_that_stays_changes_nothing():
-    log = Log(register())
+def test_a_status_that_stays_changes_nothing(log):
     before = log.node()
 
     applied = log.apply(status(READY, at_ns=LATER_NS))
 
-    assert applied.events == ()
+    assert applied.events == applied.keys == ()
     assert log.node() is before
     assert log.state.table_index("nodes") == FIRST_INDEX
 
@@ -328,6 +335,7 @@ def test_a_down_node_comes_back_by_heartbeat():
     assert log.node().events[-1].timestamp == Timestamp(LATER_NS)
 
 
+@pytest.mark.row("HB7")
 @pytest.mark.parametrize(
     ("before", "after", "is_woken"),
     [
@@ -377,8 +385,7 @@ def test_down_said_twice_changes_nothing_when_no_job_is_concerned():
 
 @rows("N15")
 @pytest.mark.parametrize("command", [status(READY, N2), emit("x", node_key=N2)])
-def test_an_unknown_node_cannot_say_anything(command):
-    log = Log(register())
+def test_an_unknown_node_cannot_say_anything(command, log):
 
     assert log.refuse(command) == Refused(RefusalCode.NOT_FOUND, NODE_NOT_FOUND)
 
@@ -386,8 +393,7 @@ def test_an_unknown_node_cannot_say_anything(command):
 @pytest.mark.parametrize(
     "command", [status(DOWN, secret=OTHER_SECRET), emit("x", secret=OTHER_SECRET)]
 )
-def test_a_node_writes_only_itself(command):
-    log = Log(register())
+def test_a_node_writes_only_itself(command, log):
 
     refused = log.refuse(command)
 
@@ -395,8 +401,7 @@ def test_a_node_writes_only_itself(command):
 
 
 @rows("S3")
-def test_a_status_that_changes_moves_time_index_and_table():
-    log = Log(register())
+def test_a_status_that_changes_moves_time_index_and_table(log):
     log.index = 800
 
     applied = log.apply(miss(at_ns=70 * SECOND_NS))
@@ -426,8 +431,7 @@ def test_eligibility_and_drain_survive_down_and_back():
 
 
 @rows("N18")
-def test_a_missed_heartbeat_marks_a_node_down():
-    log = Log(register())
+def test_a_missed_heartbeat_marks_a_node_down(log):
 
     log.accept(miss(at_ns=LATER_NS))
 
@@ -445,6 +449,8 @@ def test_many_go_down_in_one_entry_and_others_are_passed_over():
 
     outcome = log.accept(miss(N2, key(9), N3, N1, N2))
 
+    woken = [log.state.evaluations[id_].node_id for id_ in outcome.eval_ids]
+    assert woken == [id_of(N2), id_of(N1)]
     assert {log.node(each).modify_index for each in (N1, N2)} == {log.index}
     assert log.node(N3).modify_index == FIRST_INDEX
     assert len(outcome.eval_ids) == 2
@@ -462,9 +468,8 @@ def test_missing_only_nodes_that_are_down_changes_nothing():
 
 
 @rows("NE1", "NE4")
-def test_an_agents_line_moves_the_nodes_index():
+def test_an_agents_line_moves_the_nodes_index(log):
     """The index moves (V11), so that one index never shows two bodies."""
-    log = Log(register())
 
     applied = log.apply(emit("docker is unhealthy"))
 
@@ -478,8 +483,7 @@ def test_an_agents_line_moves_the_nodes_index():
     assert ("nodes", N1) in applied.keys
 
 
-def test_a_line_is_kept_as_it_was_sent():
-    log = Log(register())
+def test_a_line_is_kept_as_it_was_sent(log):
     sent = NodeEvent(
         message="m",
         subsystem="Driver",
@@ -498,8 +502,7 @@ def test_no_lines_change_nothing():
 
 
 @rows("NE2", "NE8")
-def test_the_last_ten_lines_are_kept():
-    log = Log(register())
+def test_the_last_ten_lines_are_kept(log):
 
     for number in range(20):
         log.accept(emit(f"line {number}"))
@@ -512,8 +515,7 @@ def test_the_last_ten_lines_are_kept():
 
 
 @pytest.mark.parametrize("count", [9, 10, 11])
-def test_many_lines_at_once_stay_in_order(count):
-    log = Log(register())
+def test_many_lines_at_once_stay_in_order(count, log):
     lines = [f"line {number}" for number in range(count)]
 
     log.accept(emit(*lines))
@@ -526,8 +528,7 @@ def test_many_lines_at_once_stay_in_order(count):
 
 @pytest.mark.row("EV13")
 @rows("G1", "S7")
-def test_a_node_is_closed_with_a_line_and_no_evaluation():
-    log = Log(register())
+def test_a_node_is_closed_with_a_line_and_no_evaluation(log):
     log.put_system_job()
 
     applied = log.apply(eligibility("ineligible", at_ns=7 * SECOND_NS))
@@ -578,11 +579,12 @@ def test_a_draining_node_stays_closed():
     assert log.accept(eligibility("ineligible")).index == 0
 
 
-@pytest.mark.row("EV14")
+@pytest.mark.row("EV14", "EV12")
 @rows("G6")
 @pytest.mark.parametrize("word", ["eligible", "ineligible"])
 def test_eligibility_that_stays_changes_nothing(word):
     log = Log(register(registration(scheduling_eligibility=word)))
+    log.put_system_job()
     before = log.node()
 
     assert log.accept(eligibility(word)).index == 0
@@ -600,12 +602,12 @@ def test_a_word_of_the_agents_own_can_be_replaced():
     assert log.node().scheduling_eligibility == "eligible"
 
 
+@pytest.mark.row("EV6")
 @pytest.mark.parametrize(
     "command",
     [eligibility("eligible", N2), evaluate(N2), purge(N2), drain(node_key=N2)],
 )
-def test_an_unknown_node_is_not_found(command):
-    log = Log(register())
+def test_an_unknown_node_is_not_found(command, log):
 
     assert log.refuse(command) == Refused(RefusalCode.NOT_FOUND, NODE_NOT_FOUND)
 
@@ -614,8 +616,7 @@ def test_an_unknown_node_is_not_found(command):
 
 
 @pytest.mark.row("EV5")
-def test_evaluating_wakes_schedulers_and_leaves_the_node():
-    log = Log(register())
+def test_evaluating_wakes_schedulers_and_leaves_the_node(log):
     log.put_system_job()
     log.put_allocation()
     before = log.node()
@@ -632,17 +633,12 @@ def test_evaluating_wakes_schedulers_and_leaves_the_node():
     assert log.state.table_index("evaluations") == log.index
 
 
-def test_evaluating_a_node_without_work_changes_nothing():
-    assert Log(register()).accept(evaluate()).index == 0
-
-
 # Purge
 
 
 @pytest.mark.row("M15")
 @rows("P1", "P2")
-def test_a_purged_node_leaves_its_allocations_to_the_schedulers():
-    log = Log(register())
+def test_a_purged_node_leaves_its_allocations_to_the_schedulers(log):
     log.put_allocation()
     was = log.node()
 
@@ -686,8 +682,7 @@ def test_two_are_purged_in_one_entry():
 
 
 @rows("P7")
-def test_one_unknown_node_saves_all():
-    log = Log(register())
+def test_one_unknown_node_saves_all(log):
 
     log.refuse(purge(N1, N2))
 
@@ -706,34 +701,155 @@ def test_a_purged_node_registers_as_a_new_one():
     assert log.state.node_secrets == {N1: OTHER_SECRET}
 
 
-@rows("S1")
-def test_a_node_registers_at_the_index_of_its_entry():
-    log = Log()
-
-    applied = log.apply(register())
-
-    assert applied.keys == (("nodes",), ("nodes", N1))
-    assert log.state.node(N1) == log.node()
-    assert log.state.table_index("nodes") == FIRST_INDEX == 1000
-
-
-@rows("S9", "S10")
-def test_ten_nodes_are_found_in_order_and_by_prefix():
-    numbers = [7, 3, 9, 1, 5, 0, 8, 2, 6, 4]
-    log = Log(register(*(registration(key(number)) for number in numbers)))
-
-    assert [found.id for found in log.state.nodes_under("")] == [
-        id_of(key(number)) for number in range(10)
-    ]
-    assert [found.id for found in log.state.nodes_under(key(3))] == [id_of(key(3))]
-
-
-def test_allocations_elsewhere_do_not_matter():
-    log = Log(register(), register(registration(N2)))
-    log.state.put_allocation(Allocation(id="a1", job_id="web", node_key=N2))
-
-    assert log.accept(evaluate(N1)).eval_ids == ()
-
-
 def test_completing_without_a_drain_changes_nothing():
     assert Log(register()).accept(complete()).index == 0
+
+
+def test_c06_a_node_that_starts_closed_stays_open_once_opened():
+    closed = registration(N1, scheduling_eligibility="ineligible")
+    log = Log(register(closed))
+    assert log.node().scheduling_eligibility == "ineligible"
+    log.accept(eligibility("eligible"))
+
+    log.accept(register(closed))
+
+    assert log.node().scheduling_eligibility == "eligible"
+
+
+def test_c90_two_nodes_may_have_one_name_and_change_it():
+    log = Log(
+        register(registration(N1, name="db1", status=NodeStatus.DOWN)),
+        register(registration(N2, name="db1")),
+    )
+    log.put_system_job()
+    created = log.node(N2).create_index
+
+    outcome = log.accept(register(registration(N2, name="db2")))
+
+    assert (log.node(N1).name, log.node(N2).name) == ("db1", "db2")
+    assert log.node(N2).create_index == created
+    assert log.evaluated_jobs(outcome.eval_ids) == ["logs"]
+
+
+def test_c92_ten_lines_are_kept_and_the_time_moves(log):
+
+    for second in range(1, 13):
+        word = "ineligible" if second % 2 else "eligible"
+        log.accept(eligibility(word, at_ns=START_NS + second * SECOND_NS))
+    log.accept(drain(at_ns=START_NS + 20 * SECOND_NS))
+    log.accept(stop_drain(at_ns=START_NS + 21 * SECOND_NS))
+
+    node = log.node()
+    assert len(node.events) == 10
+    assert node.events[-1].create_index == log.index
+    assert [event.create_index for event in node.events] == list(
+        range(log.index - 9, log.index + 1)
+    )
+    assert node.status_updated_at == START_NS // SECOND_NS + 21
+
+
+# The one form in which a node is stored
+
+
+STRATEGY = DrainStrategy(deadline=5)
+DEVICE = DeviceResource(name="m", attributes={"b": DeviceAttribute(bool_=True)})
+
+
+def read_back(sent):
+    return msgpack_decoder(Node).decode(MSGPACK.encode(sent))
+
+
+@pytest.mark.parametrize(
+    ("sent", "stored"),
+    [
+        ({"attributes": {}}, {"attributes": None}),
+        ({"meta": {}}, {"meta": None}),
+        ({"links": {}}, {"links": None}),
+        ({"drivers": {}}, {"drivers": None}),
+        ({"host_volumes": {}}, {"host_volumes": None}),
+        (
+            {"drivers": {"exec": Driver(attributes={}, healthy=True)}},
+            {"drivers": {"exec": Driver(attributes=None, healthy=True)}},
+        ),
+        (
+            {"node_resources": NodeResources(devices=[replace(DEVICE, attributes={})])},
+            {"node_resources": NodeResources(devices=[replace(DEVICE, attributes=None)])},
+        ),
+    ],
+)  # fmt: skip
+def test_an_empty_map_is_unset(sent, stored):
+    assert canonical(node(**sent)) == node(**stored)
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"attributes": {"a": "1", "unique.b": ""}, "meta": {"": ""}},
+        {"links": {"consul": "x"}, "datacenter": "", "node_class": "m"},
+        {"drivers": {"exec": Driver(attributes={"a": "1"}, health_description="x")}},
+        {"host_volumes": {"v": HostVolume(path="/v")}},
+        {"node_resources": NodeResources(networks=[NetworkResource(ip="::1")])},
+        {"node_resources": NodeResources(devices=[DEVICE])},
+        {"node_resources": NodeResources(devices=[])},
+        {"events": (NodeEvent(message="m", timestamp=Timestamp(5)),)},
+        {"scheduling_eligibility": "elsewhere"},
+    ],
+)
+def test_what_is_in_the_form_stays(fields):
+    assert canonical(node(**fields)) == node(**fields)
+
+
+@pytest.mark.parametrize(
+    ("drain", "strategy", "eligibility", "expected"),
+    [
+        (False, None, "", (False, None, "eligible")),
+        (False, None, "ineligible", (False, None, "ineligible")),
+        (True, None, "eligible", (True, FLAG_ONLY_DRAIN, "ineligible")),
+        (True, STRATEGY, "", (True, STRATEGY, "ineligible")),
+        (False, STRATEGY, "eligible", (True, STRATEGY, "ineligible")),
+    ],
+)
+def test_a_drain_has_a_strategy_and_closes_the_node(
+    drain, strategy, eligibility, expected
+):
+    """A flag without a strategy forces, as with old agents; a strategy is a drain."""
+    sent = node(
+        drain=drain, drain_strategy=strategy, scheduling_eligibility=eligibility
+    )
+
+    stored = canonical(sent)
+
+    found = stored.drain, stored.drain_strategy, stored.scheduling_eligibility
+    assert found == expected
+
+
+def test_what_nodes_have_in_common_is_kept_once():
+    fields = {
+        "datacenter": "a datacenter",
+        "node_class": "a class",
+        "node_pool": "a pool",
+        "computed_class": "v1:12345",
+        "attributes": {"a kernel": "a linux"},
+        "drivers": {"a driver": Driver(health_description="a health")},
+    }
+
+    one, other = (canonical(read_back(node(**fields))) for _ in range(2))
+
+    for name in ("datacenter", "node_class", "node_pool", "computed_class"):
+        assert getattr(one, name) is getattr(other, name)
+    assert one.attributes is not None
+    assert one.attributes["a kernel"] is other.attributes["a kernel"]
+    assert one.drivers is not None
+    assert other.drivers is not None
+    health = [each["a driver"].health_description for each in (one.drivers, other.drivers)]  # fmt: skip
+    assert health[0] is health[1]
+
+
+@pytest.mark.slow
+@given(nodes())
+def test_twice_is_as_once_and_in_any_order(sent):
+    stored = canonical(sent)
+
+    assert canonical(stored) == stored
+    assert canonical(read_back(stored)) == stored
+    assert compute_class(stored) == compute_class(sent)

@@ -13,7 +13,7 @@ from nodestate.fsm.packing import NodePacker, NodeUnpacker
 from nodestate.model.node import Driver, NetworkResource, Node, NodeEvent, NodeResources
 from nodestate.model.text import Timestamp
 from tests import strategies
-from tests.fsm.entries import key, node
+from tests.build import key, node
 from tests.fsm.test_golden import WHOLE
 
 
@@ -32,6 +32,7 @@ def test_a_node_without_anything_survives():
     assert through([(key(1), Node())]) == [[(key(1), Node())]]
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(strategies.nodes().map(canonical), max_size=3), max_size=3))
 def test_any_nodes_survive(batches):
     keyed = [[(key(1), each) for each in batch] for batch in batches]

@@ -20,6 +20,7 @@ from nodestate.model.evaluation import (
 from nodestate.model.job import version_key
 from nodestate.model.node import NetworkResource, NodeResources, NodeStatus, Port
 from nodestate.model.outcome import PLAN_IS_OLD, RefusalCode
+from tests.build import group, id_of, job, key
 from tests.fsm.entries import (
     N1,
     N2,
@@ -27,8 +28,6 @@ from tests.fsm.entries import (
     START_NS,
     drain,
     eligibility,
-    id_of,
-    key,
     purge,
     register,
     registration,
@@ -39,8 +38,6 @@ from tests.fsm.work import (
     WEB,
     WorkLog,
     evaluate_job,
-    group,
-    job,
     placement,
     register_job,
     report,
@@ -56,6 +53,12 @@ BIG = resources(900)
 @pytest.fixture
 def log():
     return WorkLog(register_job(job("web", group(count=3))))
+
+
+def place_one(log):
+    """Place a-1 on N1, and have the job looked at again."""
+    log.place(placement("a-1"))
+    log.accept(evaluate_job())
 
 
 def full(log, **fields):
@@ -121,8 +124,7 @@ def test_a_stop_leaves_the_version_of_the_job(log):
 
 @pytest.mark.row("PL15")
 def test_a_replacement_and_the_replaced_know_each_other(log):
-    log.place(placement("a-1"))
-    log.accept(evaluate_job())
+    place_one(log)
 
     log.carry_out(stop("a-1"), placement("a-2", N2, previous_allocation="a-1"))
 
@@ -145,8 +147,7 @@ def test_a_link_back_is_nothing_that_the_agent_must_know(log):
 
 
 def test_an_allocation_has_one_successor(log):
-    log.place(placement("a-1"))
-    log.accept(evaluate_job())
+    place_one(log)
     log.carry_out(stop("a-1"), placement("a-2", N2, previous_allocation="a-1"))
 
     result = log.carry_out(placement("a-3", N2, previous_allocation="a-1"))
@@ -156,8 +157,7 @@ def test_an_allocation_has_one_successor(log):
 
 
 def test_one_plan_does_not_replace_an_allocation_twice(log):
-    log.place(placement("a-1"))
-    log.accept(evaluate_job())
+    place_one(log)
 
     result = log.carry_out(
         placement("a-2", N2, previous_allocation="a-1"),
@@ -255,13 +255,6 @@ def test_a_plan_of_an_evaluation_that_moved_on_is_refused(log, moved):
     assert (refused.code, refused.reason) == (RefusalCode.CONFLICT, PLAN_IS_OLD)
 
 
-def test_the_same_plan_twice_is_one(log):
-    command = log.plan(placement("a-1"))
-    log.accept(command)
-
-    log.refuse(command)
-
-
 def test_a_job_that_was_stopped_is_not_placed(log):
     log.place(placement("a-1"))
     log.accept(stop_job())
@@ -305,8 +298,7 @@ def test_an_older_version_may_still_be_placed(log):
 
 @pytest.mark.row("PL13")
 def test_a_stop_of_what_is_over_or_gone_is_passed_over(log):
-    log.place(placement("a-1"))
-    log.accept(evaluate_job())
+    place_one(log)
     log.carry_out(stop("a-1"))
 
     result = log.carry_out(stop("a-1"), stop("none"), stop("a-1", N2))
@@ -315,8 +307,7 @@ def test_a_stop_of_what_is_over_or_gone_is_passed_over(log):
 
 
 def test_a_stopping_one_on_a_dead_node_is_lost(log):
-    log.place(placement("a-1"))
-    log.accept(evaluate_job())
+    place_one(log)
     log.carry_out(stop("a-1"))
 
     log.carry_out(stop("a-1", description="down", is_lost=True))
@@ -391,20 +382,10 @@ def test_updates_in_place_need_no_open_node(log):
 
 
 def test_an_update_in_place_must_still_fit(log):
-    log.place(placement("a-1"))
-    log.accept(evaluate_job())
+    place_one(log)
     update = InPlaceUpdate(id="a-1", node_key=N1, resources=resources(1001))
 
     assert rejected(log, updates=(update,)) == (RejectedNode(N1, "cpu"),)
-
-
-@pytest.mark.row("PL7")
-def test_a_full_node_takes_nothing(log):
-    full(log)
-
-    found = rejected(log, placement("a-2", resources=resources(101)))
-
-    assert found == (RejectedNode(N1, "cpu"),)
 
 
 def test_a_node_that_is_just_full_is_not_too_full(log):
@@ -429,8 +410,7 @@ def test_a_stop_makes_room_once(log):
 
 
 def test_what_is_stopped_is_not_updated_as_well(log):
-    log.place(placement("a-1"))
-    log.accept(evaluate_job())
+    place_one(log)
     update = InPlaceUpdate(id="a-1", node_key=N1, resources=resources(120))
 
     result = log.carry_out(stop("a-1"), updates=(update,))
@@ -521,8 +501,7 @@ def test_all_at_once_is_all_or_nothing(log):
 
 
 def test_a_replaced_one_goes_on_when_its_replacement_has_no_place(log):
-    log.place(placement("a-1"))
-    log.accept(evaluate_job())
+    place_one(log)
 
     result = log.carry_out(
         stop("a-1", only_with="a-2"),
@@ -561,8 +540,7 @@ def test_room_that_a_dropped_stop_would_have_made_is_not_there(log):
 
 @pytest.mark.row("M3")
 def test_a_migration_stops_whether_or_not_there_is_a_place(log):
-    log.place(placement("a-1"))
-    log.accept(evaluate_job())
+    place_one(log)
 
     log.carry_out(stop("a-1"), placement("a-2", key(9), previous_allocation="a-1"))
 
@@ -577,3 +555,73 @@ def test_allocations_are_found_by_what_they_belong_to(log):
     assert [item.id for item in log.state.allocations_of(WEB)] == ["a-1", "a-2"]
     assert [item.id for item in log.state.allocations_from(first)] == ["a-1", "a-2"]
     assert [item.id for item in log.state.allocations_on(N1)] == ["a-1"]
+
+
+# Plans that meet a full node
+
+
+@pytest.mark.row("PL2", "PL7")
+def test_what_fits_is_placed_and_the_scheduler_looks_again(log):
+    full(log)
+
+    result = log.carry_out(
+        placement("a-2", resources=resources(101)), placement("a-3", N2)
+    )
+
+    assert result.rejected == (RejectedNode(N1, "cpu"),)
+    assert result.dropped == ("a-2",)
+    assert log.alloc("a-3").node_key == N2
+    # A plan is checked as its entry is applied: that is the state it was checked against.
+    assert result.refresh_index == log.index
+
+
+@pytest.mark.row("PL8")
+def test_what_fills_a_node_may_be_written_again(log):
+    full(log)
+    update = InPlaceUpdate(id="a-1", node_key=N1, resources=resources(1000))
+
+    result = log.carry_out(updates=(update,))
+
+    assert (result.rejected, result.updated_count) == ((), 1)
+
+
+@pytest.mark.row("PL13")
+@pytest.mark.parametrize("case", ["gone", "stopped", "elsewhere"])
+def test_a_note_on_what_is_gone_is_passed_over(case, log):
+    full(log)
+    if case == "stopped":
+        log.carry_out(stop("a-1"))
+    note = Annotation(
+        id="none" if case == "gone" else "a-1",
+        node_key=N2 if case == "elsewhere" else N1,
+        followup_eval_id="later",
+    )
+    before = log.state.allocations.copy()
+
+    log.carry_out(annotations=(note,))
+
+    assert log.state.allocations == before
+
+
+@pytest.mark.row("PL13")
+def test_a_version_that_is_not_kept_any_more_is_not_placed(log):
+    full(log)
+    version = replace(version_key(log.job()), version=99)
+
+    result = log.carry_out(placement("a-2", N2), version=version)
+
+    assert result.dropped == ("a-2",)
+    assert "a-2" not in log.state.allocations
+
+
+@pytest.mark.row("W19")
+def test_who_was_replaced_is_left_alone_when_its_successor_changes(log):
+    full(log)
+    log.carry_out(stop("a-1"), placement("a-2", N2, previous_allocation="a-1"))
+    replaced = log.alloc("a-1")
+    update = InPlaceUpdate(id="a-2", node_key=N2, resources=resources(120))
+
+    log.carry_out(updates=(update,))
+
+    assert log.alloc("a-2").modify_index == log.index
+    assert log.alloc("a-1") == replaced

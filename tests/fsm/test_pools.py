@@ -7,9 +7,10 @@ from nodestate.model.event import NodePoolDeleted, NodePoolUpserted, NodeRegiste
 from nodestate.model.job import JobType
 from nodestate.model.node import ALL_POOLS, BUILT_IN_POOLS, NodePool
 from nodestate.model.outcome import NOT_YET, RefusalCode
+from tests.build import job
 from tests.fsm.entries import N1, N2, Log, purge, register, registration
 from tests.fsm.pooling import delete_pools, put_pools, raise_version
-from tests.fsm.work import WEB, job, register_job, stop_job
+from tests.fsm.work import WEB, register_job, stop_job
 
 
 @pytest.fixture

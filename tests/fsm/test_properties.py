@@ -1,17 +1,30 @@
-"""What holds for every sequence of commands."""
+"""What holds for every sequence of commands.
 
+Drawing a sequence takes far longer than applying it, so each serves several properties.
+"""
+
+import os
+import subprocess
+import sys
+from itertools import count
+from pathlib import Path
+
+import msgspec
 import pytest
-from hypothesis import given, settings, strategies as st
+from hypothesis import HealthCheck, given, settings, strategies as st
 
 from nodestate.fsm import machine
-from nodestate.fsm.snapshot import decode_state, digest, encode_state
-from nodestate.fsm.state import EVALUATIONS, NODES
+from nodestate.fsm.snapshot import decode_state, encode_state
+from nodestate.fsm.state import EVALUATIONS, NODES, State
 from nodestate.model.command import RegisterNodes
+from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import Accepted
 from nodestate.planning.drains import drain_commands, plan_drains
 from tests.fsm.invariants import FIRST_INDEX, Before, as_stored, check, worked_state
+from tests.fsm.replay import digests
+from tests.fsm.saving import load, pieces_of, restoring, set_offset
 from tests.steps import finish
-from tests.strategies import NOW_NS, commands, registrations, sequences
+from tests.strategies import NOW_NS, registrations, sequences
 
 pytestmark = pytest.mark.slow
 
@@ -38,36 +51,40 @@ def planned_drains(state):
 
 
 @given(sequences(), st.booleans())
-def test_every_entry_keeps_the_invariants(applying, is_drainer_running):
-    state = worked_state()
-    index = FIRST_INDEX - 1
+def test_every_entry_keeps_the_invariants_on_every_replica(
+    applying, is_drainer_running
+):
+    state, other = worked_state(), worked_state()
+    indexes = count(FIRST_INDEX)
     for command in applying:
         following = planned_drains(state) if is_drainer_running else ()
         for entry in (command, *following):
-            index += 1
-            before = Before(state)
+            index, before = next(indexes), Before(state)
+            evaluations = dict(state.evaluations)
+            machine.check(state, entry)
+            assert encode_state(state) == before.content
 
             applied = machine.apply(state, index, entry)
 
             check(before, state, index, applied)
+            # Whoever waits is woken by the keys alone: one left out is an endless wait.
+            changed = {
+                (table,) for table in changed_keys(before.indexes, state.indexes)
+            }
+            changed |= {(NODES, key) for key in changed_keys(before.nodes, state.nodes)}
+            changed |= {
+                (EVALUATIONS, key)
+                for key in changed_keys(evaluations, state.evaluations)
+            }
+            assert changed <= set(applied.keys)
+            machine.apply(other, index, *as_stored([entry]))
+    assert encode_state(state) == encode_state(other)
 
-
-@given(sequences())
-def test_the_keys_are_those_of_what_has_changed(applying):
-    """Whoever waits is woken by these alone: one left out is a wait without an end."""
-    state = worked_state()
-    for index, command in enumerate(applying, FIRST_INDEX):
-        nodes, evaluations = dict(state.nodes), dict(state.evaluations)
-        indexes = dict(state.indexes)
-
-        applied = machine.apply(state, index, command)
-
-        changed = {(table,) for table in changed_keys(indexes, state.indexes)}
-        changed |= {(NODES, key) for key in changed_keys(nodes, state.nodes)}
-        changed |= {
-            (EVALUATIONS, key) for key in changed_keys(evaluations, state.evaluations)
-        }
-        assert changed <= set(applied.keys)
+    # The drainer comes to rest: after marks, and the ends of drains that had any.
+    for _ in range(2):
+        for entry in planned_drains(state):
+            machine.apply(state, next(indexes), entry)
+    assert planned_drains(state) == ()
 
 
 def changed_keys(before, after):
@@ -79,52 +96,23 @@ def changed_keys(before, after):
     }
 
 
-@given(sequences())
-def test_two_replicas_have_the_same_bytes(applying):
-    one = apply_all(worked_state(), applying)
-    # The other one reads them from its log.
-    other = apply_all(worked_state(), as_stored(applying))
-
-    assert encode_state(one) == encode_state(other)
-    assert digest(one) == digest(other)
-
-
 @given(sequences(), sequences())
-def test_a_restored_state_stays_the_one_it_came_from(applying, following):
+def test_a_saved_state_goes_on_as_it_would_have(applying, following):
+    """Whether it is decoded whole, loaded from pieces, or restored by entries."""
     state = apply_all(worked_state(), applying)
+    decoded, loaded = decode_state(encode_state(state)), load(pieces_of(state))
+    assert pieces_of(loaded) == pieces_of(state)
+    restored = apply_all(State(), restoring(state), first_index=100)
+    expected = apply_all(worked_state(), applying)
+    expected.indexes = dict(restored.indexes)
+    set_offset(expected)
 
-    restored = decode_state(encode_state(state))
-
-    assert encode_state(restored) == encode_state(state)
-    first_index = FIRST_INDEX + len(applying)
-    for index, command in enumerate(following, first_index):
-        assert machine.apply(restored, index, command) == machine.apply(
-            state, index, command
-        )
-    assert encode_state(restored) == encode_state(state)
-
-
-@given(sequences(), commands())
-def test_checking_a_command_changes_nothing_and_never_raises(applying, command):
-    state = apply_all(worked_state(), applying)
-    before = encode_state(state)
-
-    machine.check(state, command)
-
-    assert encode_state(state) == before
-
-
-@given(sequences(min_size=1))
-def test_a_drain_with_nothing_to_move_is_planned_once(applying):
-    state = apply_all(worked_state(), applying)
-    index = FIRST_INDEX + len(applying)
-
-    for _ in range(2):  # marks, and then the ends of drains that had something to mark
-        planned = planned_drains(state)
-        apply_all(state, planned, first_index=index)
-        index += len(planned)
-
-    assert planned_drains(state) == ()
+    for states in ((state, decoded, loaded), (expected, restored)):
+        assert len({encode_state(one) for one in states}) == 1
+        for index, command in enumerate(following, 200):
+            first, *others = [machine.apply(one, index, command) for one in states]
+            assert others == [first] * len(others)
+        assert len({encode_state(one) for one in states}) == 1
 
 
 @given(sequences(min_size=0, max_size=5), st.lists(registrations(), max_size=5))
@@ -142,13 +130,54 @@ def test_a_batch_does_what_its_registrations_do_one_by_one(applying, batch):
     assert encode_state(state) == encode_state(other)
 
 
-@settings(max_examples=10)
-@given(sequences(min_size=10, max_size=20))
-def test_a_log_cut_anywhere_goes_on_from_a_snapshot(applying):
-    whole = encode_state(apply_all(worked_state(), applying))
+# Strings hash differently in every process; the state must not show it
 
-    for cut in range(0, len(applying) + 1, 4):
-        state = apply_all(worked_state(), applying[:cut])
-        state = decode_state(encode_state(state))
-        apply_all(state, applying[cut:], first_index=FIRST_INDEX + cut)
-        assert encode_state(state) == whole
+
+ROOT = Path(__file__).parent.parent.parent
+LOG_COUNT = 100
+
+
+def drawn_logs():
+    """Draw logs by the strategies: the same ones in every run."""
+    logs = []
+
+    @settings(
+        max_examples=LOG_COUNT,
+        derandomize=True,
+        database=None,
+        suppress_health_check=[HealthCheck.too_slow],
+    )
+    @given(sequences(min_size=5))
+    def draw(commands):
+        logs.append([MSGPACK.encode(command) for command in commands])
+
+    draw()
+    return logs
+
+
+def replayed(path, *, hash_seed):
+    result = subprocess.run(
+        [sys.executable, "-m", "tests.fsm.replay", str(path)],
+        cwd=ROOT,
+        env={**os.environ, "PYTHONHASHSEED": str(hash_seed)},
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=True,
+    )
+    return result.stdout.split("\n")
+
+
+@pytest.mark.row("M8")
+@pytest.mark.slow
+def test_every_process_makes_the_same_bytes(tmp_path):
+    logs = drawn_logs()
+    path = tmp_path / "logs"
+    path.write_bytes(msgspec.msgpack.encode(logs))
+
+    here = digests(logs)
+
+    assert len(here) >= LOG_COUNT
+    assert len(set(here)) > LOG_COUNT / 4
+    assert replayed(path, hash_seed=1) == here
+    assert replayed(path, hash_seed=2) == here

@@ -1,6 +1,6 @@
 """A saved state restored by entries: all of it in one step, or nothing of it."""
 
-from hashlib import sha256
+from functools import cache
 
 import pytest
 from hypothesis import given, strategies as st
@@ -10,72 +10,29 @@ from nodestate.fsm import machine, restores
 from nodestate.fsm.digests import table_digests
 from nodestate.fsm.machine import EVERYTHING, Applied
 from nodestate.fsm.restores import RESTORED, UNDER_WAY, UNKNOWN
-from nodestate.fsm.snapshot import encode_pieces, encode_state
+from nodestate.fsm.snapshot import encode_state
 from nodestate.fsm.state import BOOTSTRAP_KEY, State
 from nodestate.model.acl import ACLBootstrap
-from nodestate.model.command import (
-    AbandonRestore,
-    AddRestorePiece,
-    BeginRestore,
-    FinishRestore,
-)
 from nodestate.model.event import StateRestored
 from nodestate.model.outcome import Accepted, Origin, RefusalCode, Refused, Request
-from nodestate.model.settings import SECOND_RELEASE_VERSION, VERSION
-from tests.fsm.entries import N1, N2, START_NS, drain, key, register, registration
-from tests.fsm.invariants import FIRST_INDEX, worked_state
+from tests.build import key
+from tests.fsm.entries import N1, N2, drain, register, registration
+from tests.fsm.invariants import worked_state
 from tests.fsm.pooling import raise_version
+from tests.fsm.saving import (
+    abandon,
+    add,
+    adding,
+    begin,
+    finish,
+    pieces_of,
+    restoring,
+    set_offset,
+)
 from tests.fsm.states import full_state
 from tests.fsm.test_tables import APART
-from tests.strategies import sequences
 
 KEPT = {"sessions", "idempotency_keys", "idempotency_order"}
-
-
-def pieces_of(state):
-    return [piece for piece in encode_pieces(state) if piece]
-
-
-def begin(pieces, restore_id="r", **fields):
-    content = b"".join(pieces)
-    command = BeginRestore(
-        at_ns=START_NS,
-        restore_id=restore_id,
-        byte_count=len(content),
-        sha256=sha256(content).digest(),
-    )
-    return replace(command, **fields)
-
-
-def add(number, piece, restore_id="r"):
-    return AddRestorePiece(
-        at_ns=START_NS, restore_id=restore_id, number=number, piece=piece
-    )
-
-
-def finish(restore_id="r"):
-    return FinishRestore(at_ns=START_NS, restore_id=restore_id)
-
-
-def abandon(restore_id="r"):
-    return AbandonRestore(at_ns=START_NS, restore_id=restore_id)
-
-
-def adding(pieces):
-    return [add(number, piece) for number, piece in enumerate(pieces)]
-
-
-def restoring(state):
-    pieces = pieces_of(state)
-    return [begin(pieces), *adding(pieces), finish()]
-
-
-def set_offset(saved):
-    """Make the one change to a record that its restore makes."""
-    if saved.version >= SECOND_RELEASE_VERSION:
-        saved.settings[VERSION] = replace(
-            saved.settings[VERSION], agent_index_offset=START_NS // 1000
-        )
 
 
 class Replica:
@@ -199,29 +156,22 @@ def test_what_requests_were_told_is_kept(replica):
     assert again.outcome == told.outcome
 
 
-@given(sequences(), sequences())
-def test_whatever_was_saved_goes_on_as_it_would_have(applying, following):
-    saved = worked_state()
-    for index, command in enumerate(applying, FIRST_INDEX):
-        machine.apply(saved, index, command)
-    replica = Replica(index=FIRST_INDEX + len(applying))
-    replica.accept(*restoring(saved))
-    saved.indexes = dict(replica.state.indexes)
-    set_offset(saved)
-    assert encode_state(replica.state) == encode_state(saved)
-
-    for index, command in enumerate(following, replica.index + 1):
-        assert machine.apply(replica.state, index, command) == machine.apply(
-            saved, index, command
-        )
-
-    assert encode_state(replica.state) == encode_state(saved)
+@cache
+def restore_steps():
+    return [
+        *restoring(full_state()),
+        abandon(),
+        *restoring(worked_state()),
+        abandon("x"),
+        register(),
+        drain(),
+    ]
 
 
 @given(st.data())
 def test_all_servers_do_the_same_whatever_the_order(data):
     """Steps in any order, from servers that take over from each other, and other entries."""
-    steps = [*restoring(full_state()), abandon(), *restoring(worked_state()), abandon("x"), register(), drain()]  # fmt: skip
+    steps = restore_steps()
     log = data.draw(st.lists(st.sampled_from(steps), max_size=30))
     one, other = Replica(), Replica()
 

@@ -14,9 +14,10 @@ from nodestate.model.settings import (
     SchedulerSettings,
     StateVersion,
 )
-from tests.fsm.entries import N1, N2, N3, Log, key, register, registration
+from tests.build import job, key
+from tests.fsm.entries import N1, N2, N3, Log, register, registration
 from tests.fsm.pooling import put_pools, raise_version, update_setting
-from tests.fsm.work import job, register_job, stop_job
+from tests.fsm.work import register_job, stop_job
 
 
 def test_a_state_begins_with_the_oldest_rules():

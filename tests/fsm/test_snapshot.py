@@ -1,27 +1,30 @@
 """State to bytes and back."""
 
 import hashlib
+from contextlib import suppress
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from nodestate.errors import SnapshotError
-from nodestate.fsm.snapshot import FORMAT_VERSION, decode_state, digest, encode_state
-from nodestate.fsm.state import State
-from nodestate.model.node import (
-    CpuResources,
-    DeviceAttribute,
-    DeviceResource,
-    Driver,
-    HostVolume,
-    LegacyResources,
-    NetworkResource,
-    NodeResources,
-    NodeStatus,
-    Port,
-    ReservedResources,
+from nodestate.fsm import snapshot as pieces_module
+from nodestate.fsm.snapshot import (
+    FORMAT_VERSION,
+    RECORDS_PER_PIECE,
+    StateLoader,
+    decode_state,
+    digest,
+    encode_pieces,
+    encode_state,
 )
-from nodestate.model.text import Timestamp
+from nodestate.fsm.state import State
+from nodestate.fsm.tables import FIELDS
+from nodestate.model.encoding import MSGPACK
+from nodestate.model.evaluation import Evaluation
+from nodestate.model.node import NodeStatus
+from nodestate.model.settings import LATEST_VERSION, StateVersion
+from tests.build import key, node
 from tests.conformance.rows import rows
 from tests.fsm.entries import (
     N1,
@@ -31,36 +34,17 @@ from tests.fsm.entries import (
     drain,
     emit,
     evaluate,
-    key,
     miss,
-    node,
-    purge,
     register,
     registration,
 )
-
-
-def full_node():
-    """A node with something in every kind of field."""
-    return node(
-        N1,
-        node_class="m",
-        http_addr="[::1]:4646",
-        tls_enabled=True,
-        meta={"b": "2", "a": "ä"},
-        links={"consul": "x"},
-        drivers={"docker": Driver(detected=True, update_time=Timestamp(5))},
-        host_volumes={"v": HostVolume(name="v", path="/v", read_only=True)},
-        resources=LegacyResources(cpu=1, networks=[NetworkResource(ip="10.0.0.1")]),
-        node_resources=NodeResources(
-            cpu=CpuResources(cpu_shares=4),
-            networks=[NetworkResource(reserved_ports=[Port(label="ssh", value=22)])],
-            devices=[
-                DeviceResource(attributes={"mem": DeviceAttribute(float_=1.5, unit="G")})
-            ],
-        ),
-        reserved_resources=ReservedResources(),
-    )  # fmt: skip
+from tests.fsm.saving import (
+    load,
+    pieces_of,
+)
+from tests.fsm.states import full_state
+from tests.fsm.test_golden import WHOLE
+from tests.fsm.work import WEB, WorkLog, placement, register_job, stop_job
 
 
 def full_log():
@@ -70,7 +54,7 @@ def full_log():
     log.accept(
         register(
             registration(N3),
-            registration(N1, **{name: getattr(full_node(), name) for name in ("meta", "drivers", "host_volumes", "node_resources", "resources")}),
+            registration(N1, **WHOLE),
             registration(N2, status=NodeStatus.DOWN),
         )
     )  # fmt: skip
@@ -101,13 +85,6 @@ def test_a_restored_state_is_the_one_that_was_written():
     assert encode_state(restored) == encode_state(state)
 
 
-def test_every_field_of_a_node_survives():
-    state = State()
-    state.put_node(N1, full_node())
-
-    assert decode_state(encode_state(state)).node(N1) == full_node()
-
-
 def test_an_empty_state_survives():
     assert encode_state(decode_state(encode_state(State()))) == encode_state(State())
 
@@ -130,17 +107,6 @@ def test_tables_that_nobody_knew_then_are_empty():
     del content["indexes"]["jobs"]
 
     assert decode_state(msgspec.msgpack.encode(content)).table_index("jobs") == 0
-
-
-def test_a_restored_state_goes_on_as_the_first_one_does():
-    log = full_log()
-    other = Log(state=decode_state(encode_state(log.state)))
-    other.index = log.index
-
-    for command in (purge(N1), register(registration(N1)), evaluate(N2)):
-        assert log.apply(command) == other.apply(command)
-
-    assert encode_state(log.state) == encode_state(other.state)
 
 
 def test_the_digest_is_that_of_the_bytes():
@@ -179,3 +145,236 @@ def test_a_flipped_byte_is_refused_or_read():
             decode_state(bytes(damaged))
         except SnapshotError:
             continue
+
+
+# A state to pieces and back, and every piece that does not fit refused
+
+
+def wide_state():
+    """A state whose nodes take three pieces."""
+    state = State()
+    for number in range(2 * RECORDS_PER_PIECE + 1):
+        state.put_node(key(number), node(key(number)))
+    return state
+
+
+def changed(piece, **fields):
+    return msgspec.msgpack.encode({**msgspec.msgpack.decode(piece), **fields})
+
+
+def test_a_state_comes_back_as_it_was():
+    state = full_state()
+
+    restored = load(pieces_of(state))
+
+    for name in State.__slots__:
+        assert getattr(restored, name) == getattr(state, name), name
+    assert pieces_of(restored) == pieces_of(state)
+
+
+def test_an_empty_state_is_one_piece():
+    assert len(pieces_of(State())) == 1
+    assert encode_state(load(pieces_of(State()))) == encode_state(State())
+
+
+def test_the_way_to_a_state_does_not_show_in_pieces():
+    one, other = State(), State()
+    for number in range(500):
+        evaluation = Evaluation(id=f"{number:05d}")
+        one.put_evaluation(evaluation)
+        other.evaluations[f"{499 - number:05d}"] = Evaluation(id=f"{499 - number:05d}")
+    for number in (1, 2):
+        one.put_node(key(number), node(key(number), meta={"a": "1", "b": "2"}))
+        other.put_node(
+            key(3 - number), node(key(3 - number), meta={"b": "2", "a": "1"})
+        )
+
+    assert pieces_of(one) == pieces_of(other)
+
+
+def test_no_piece_has_many_records():
+    assert len(pieces_of(wide_state())) == 4
+    assert load(pieces_of(wide_state())).nodes == wide_state().nodes
+
+
+def test_no_piece_has_many_bytes(monkeypatch):
+    """Evaluations had megabytes each, and 64 of them more than a snapshot can hold."""
+    monkeypatch.setattr(pieces_module, "PIECE_BYTES", 1500)
+    state = full_state()
+    for number in range(200):
+        state.put_node(key(number), node(key(number), name="x" * (number % 7) * 300))
+    one_record = max(len(MSGPACK.encode(one)) for one in state.nodes.values())
+
+    pieces = pieces_of(state)
+
+    assert max(map(len, pieces)) < 1500 + 3 * one_record
+    assert load(pieces).nodes == state.nodes
+    assert pieces_of(load(pieces)) == pieces
+
+
+def test_what_is_nested_without_end_is_refused():
+    nested = b"\x91" * 3000 + b"\xc0"
+    head = b"\x81" + msgspec.msgpack.encode("unknown") + nested
+
+    with pytest.raises(SnapshotError, match="nested too deeply"):
+        load([head])
+
+
+def test_a_piece_may_be_a_pause_without_content():
+    state = State()
+    for number in range(5000):
+        state.evaluations[str(number)] = Evaluation(id=str(number))
+
+    assert b"" in list(encode_pieces(state))
+
+
+@pytest.mark.parametrize("place", [0, 1, 2, 3])
+def test_a_piece_that_is_missing_is_missed(place):
+    pieces = pieces_of(wide_state())
+    del pieces[place]
+
+    with pytest.raises(SnapshotError):
+        load(pieces)
+
+
+@pytest.mark.parametrize("place", [0, 1, 2])
+def test_a_piece_that_comes_twice_is_refused(place):
+    pieces = pieces_of(full_state())
+    pieces.insert(place, pieces[place])
+
+    with pytest.raises(SnapshotError):
+        load(pieces)
+
+
+def test_pieces_in_another_order_are_refused():
+    pieces = pieces_of(full_state())
+
+    for at in range(1, len(pieces) - 1):
+        with pytest.raises(SnapshotError):
+            load([*pieces[:at], pieces[at + 1], pieces[at], *pieces[at + 2 :]])
+
+
+def test_keys_out_of_order_are_refused():
+    evaluations = [Evaluation(id="b"), Evaluation(id="a")]
+    rows = [(evaluation.id, evaluation) for evaluation in evaluations]
+    head = changed(pieces_of(State())[0], counts={"evaluations": 2})
+
+    with pytest.raises(SnapshotError, match="keys of table evaluations are out of ord"):
+        load([head, MSGPACK.encode(("evaluations", rows))])
+
+
+def test_a_table_with_fewer_records_than_it_says_is_refused():
+    pieces = pieces_of(full_state())
+    counts = msgspec.msgpack.decode(pieces[0])["counts"]
+    pieces[0] = changed(pieces[0], counts={**counts, "jobs": 6})
+
+    with pytest.raises(SnapshotError, match="table jobs has 5 records, expected 6"):
+        load(pieces)
+
+
+def test_nothing_at_all_is_no_state():
+    with pytest.raises(SnapshotError, match="no pieces"):
+        load([])
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({"version": 2}, "has format 2, this server reads 1"),
+        ({"counts": {"volumes": 1}}, "newer version of nodestate: it has a table vol"),
+        (
+            {"fields": {"Node": FIELDS["Node"] + 1}},
+            f"newer version.*: Node has {FIELDS['Node'] + 1} fields",
+        ),
+        ({"fields": {"Volume": 3}}, "newer version of nodestate: Volume has 3 fields"),
+    ],
+)
+def test_what_a_newer_version_wrote_is_refused(fields, text):
+    with pytest.raises(SnapshotError, match=text):
+        load([changed(pieces_of(State())[0], **fields)])
+
+
+def test_a_state_that_goes_by_newer_rules_is_refused():
+    """Whoever went on from it by the older ones would make another state than others."""
+    state = State()
+    state.settings[StateVersion.kind] = StateVersion(number=LATEST_VERSION)
+    assert load(pieces_of(state)).version == LATEST_VERSION
+
+    state.settings[StateVersion.kind] = StateVersion(number=LATEST_VERSION + 1)
+    with pytest.raises(SnapshotError, match="newer version"):
+        load(pieces_of(state))
+
+
+def test_a_piece_of_a_table_that_nobody_knows_is_refused():
+    head = pieces_of(State())[0]
+
+    with pytest.raises(SnapshotError, match="newer version"):
+        load([head, msgspec.msgpack.encode(("volumes", []))])
+
+
+def test_what_an_older_version_wrote_is_read():
+    """It knew fewer tables, and fewer fields of what it knew."""
+    head = pieces_of(State())[0]
+    counts = msgspec.msgpack.decode(head)["counts"]
+    del counts["idempotency_keys"]
+
+    state = load(
+        [changed(head, counts=counts, indexes={"nodes": 5}, fields={"Node": 1})]
+    )
+
+    assert state.table_index("nodes") == 5
+    assert state.table_index("jobs") == 0
+
+
+def test_every_kind_of_record_is_counted():
+    assert {"Node", "Driver", "Port", "DeviceLocality", "LastDrain", "NodeEvent", "Job", "Allocation", "Evaluation", "Accepted", "Refused", "KeptKey"} <= set(FIELDS)  # fmt: skip
+
+
+def test_an_outcome_without_its_session_is_refused():
+    pieces = pieces_of(full_state())
+    del pieces[6]
+
+    with pytest.raises(SnapshotError, match="no session of server A"):
+        load(pieces)
+
+
+@pytest.mark.slow
+def test_a_cut_piece_is_refused_and_a_flipped_byte_refused_or_read():
+    """No other error comes out; that what is read is right is for the file's checksum."""
+    pieces = pieces_of(full_state())
+
+    for place, piece in enumerate(pieces):
+        before, after = pieces[:place], pieces[place + 1 :]
+        # Densely through the first records; the later ones have the same fields.
+        positions = [at for at in range(0, len(piece), 3) if at < 1500 or at % 13 == 0]
+        for at in positions[::5]:
+            with pytest.raises(SnapshotError):
+                load([*before, piece[:at], *after])
+        for at in positions:
+            damaged = piece[:at] + bytes([piece[at] ^ 0xFF]) + piece[at + 1 :]
+            with suppress(SnapshotError):
+                load([*before, damaged, *after])
+
+
+def test_allocations_find_their_jobs_where_indexes_are_lower():
+    """A job's `create_index` says which job it is: it stays, whatever else is capped."""
+    log = WorkLog(register_job())
+    log.place(placement("a-1"))
+    log.accept(stop_job(is_purge=True))
+    log.accept(register_job())
+    log.place(placement("a-2"))
+    loader = StateLoader()
+
+    for piece in pieces_of(log.state):
+        loader.feed(piece, index_max=7)
+
+    loaded = loader.finish()
+    for id_ in ("a-1", "a-2"):
+        allocation = loaded.allocations[id_]
+        assert (allocation.modify_index, allocation.alloc_modify_index) == (7, 7)
+        ran, was = loaded.job_of(allocation), log.state.job_of(log.alloc(id_))
+        assert ran is not None
+        assert was is not None
+        assert ran == replace(was, modify_index=7)
+    assert loaded.jobs[WEB].create_index == log.job().create_index
+    assert all(item.snapshot_index <= 7 for item in loaded.evaluations.values())

@@ -5,14 +5,28 @@ from copy import deepcopy
 import pytest
 from msgspec.structs import replace
 
-from nodestate.fsm.state import TABLES, State, Usage, Work
+from nodestate.fsm.state import TABLES, GroupIndex, State, Usage, Work
 from nodestate.model.allocation import Allocation
-from nodestate.model.evaluation import Evaluation
+from nodestate.model.evaluation import (
+    Evaluation,
+)
 from nodestate.model.job import Job, JobKey, JobType, JobVersionKey
 from nodestate.model.node import NetworkResource, NodeKey
-from tests.fsm.entries import N1, N2, id_of, key, node
+from tests.build import id_of, key, node
+from tests.conformance.rows import rows
+from tests.fsm.entries import (
+    N1,
+    N2,
+    N3,
+    Log,
+    register,
+    registration,
+)
 from tests.fsm.states import full_state
-from tests.fsm.work import WEB, resources
+from tests.fsm.work import (
+    WEB,
+    resources,
+)
 
 KEYS = [NodeKey(f"{start}{number:028x}") for start in ("11aa", "11ab", "22aa") for number in (1, 2)]  # fmt: skip
 
@@ -40,6 +54,7 @@ def test_nodes_are_in_the_order_of_their_keys():
     assert [found.id for found in state.nodes_under("")] == [id_of(each) for each in KEYS]  # fmt: skip
 
 
+@rows("S9", "S10")
 @pytest.mark.parametrize(
     ("prefix", "found"),
     [
@@ -189,3 +204,71 @@ def test_system_jobs_are_found_in_order():
     state.remove_job(JobKey(("default", "a")))
 
     assert [job.id for job in state.system_jobs()] == ["b"]
+
+
+@pytest.mark.row("W9")
+def test_a_node_has_its_own_allocations_though_another_key_begins_alike():
+    log = Log(register(registration(N1), registration(N3)))
+    log.put_allocation("a1", node_key=N1)
+    log.put_allocation("a3", node_key=N3)
+
+    assert [one.id for one in log.state.allocations_on(N1)] == ["a1"]
+    assert log.state.allocations_on(type(N1)(N1[:-1])) == []
+
+
+# Groups of keys, and copies that stay as they were
+
+
+def index(*pairs):
+    made = GroupIndex()
+    for name, member in pairs:
+        made.add(name, member)
+    return made
+
+
+def test_members_are_in_the_order_they_came():
+    made = index(("a", 2), ("b", 5), ("a", 1), ("a", 2))
+
+    assert list(made.group("a")) == [2, 1]
+    assert made.count("a") == 2
+    assert list(made.group("c")) == []
+    assert made.count("c") == 0
+
+
+def test_an_empty_group_leaves_nothing_behind():
+    made = index(("a", 1), ("b", 2))
+
+    made.discard("a", 1)
+    made.discard("a", 1)
+    made.discard("b", 9)
+
+    assert made == index(("b", 2))
+    assert made != index()
+
+
+def test_a_copy_stays_as_it_was():
+    made = index(("a", 1), ("b", 1))
+    copy = made.copy()
+
+    made.add("a", 2)
+    made.discard("b", 1)
+    made.add("c", 3)
+
+    assert copy == index(("a", 1), ("b", 1))
+    assert made == index(("a", 1), ("a", 2), ("c", 3))
+
+
+def test_a_group_is_copied_once_per_copy():
+    made = index(("a", 1))
+    made.copy()
+    made.add("a", 2)
+    group = made.group("a")
+
+    made.add("a", 3)
+
+    assert made.group("a") is group
+
+
+def test_a_copy_is_only_for_reading():
+    with pytest.raises(AssertionError, match="only for reading"):
+        index(("a", 1)).copy().add("a", 2)

@@ -1,8 +1,6 @@
 """What holds of jobs and their work, whatever happens to them and in whatever order."""
 
 from collections import Counter
-from collections.abc import Callable
-from typing import Any
 
 import pytest
 from hypothesis import given, strategies as st
@@ -17,36 +15,29 @@ from nodestate.fsm.tables import TABLES
 from nodestate.model.allocation import (
     DeploymentStatus,
     DesiredTransition,
-    ReportedAllocation,
 )
 from nodestate.model.command import (
     AgentReport,
     ApplyPlan,
     CollectGarbage,
-    DeregisterJob,
-    EvaluateJob,
     EvaluationChange,
     MarkAllocations,
-    PurgeNodes,
-    RegisterJob,
-    RegisterNodes,
-    Registration,
     ReportAllocations,
     SeenJob,
     SeenNode,
-    SetDrain,
-    SetEligibility,
     UpdateEvaluations,
-    UpdateNodeStatus,
 )
 from nodestate.model.evaluation import Evaluation, InPlaceUpdate, Placement, Plan, Stop
 from nodestate.model.event import AllocationPlaced, AllocationRemoved, AllocationUpdated
-from nodestate.model.job import Job, JobKey, JobStatus, JobType, version_key
-from nodestate.model.node import ELIGIBLE, DrainStrategy, NodeStatus
+from nodestate.model.job import JobKey, JobStatus, JobType, version_key
+from nodestate.model.node import ELIGIBLE, NodeStatus
 from nodestate.model.outcome import Accepted
-from tests.fsm.entries import SECRET, key, node
+from tests import build
+from tests.build import group, key
+from tests.fsm import entries, work
+from tests.fsm.entries import SECRET
 from tests.fsm.invariants import as_stored
-from tests.fsm.work import ROOM, group, resources
+from tests.fsm.work import ROOM, resources
 
 pytestmark = pytest.mark.slow
 
@@ -54,8 +45,6 @@ FIRST_INDEX = 10
 NODES = (key(1), key(2))
 JOBS = (("web", JobType.SERVICE), ("sum", JobType.BATCH), ("log", JobType.SYSTEM))
 GROUPS = ("g", "h")
-
-Draw = Callable[[st.SearchStrategy[Any]], Any]
 
 
 class Player:
@@ -66,7 +55,8 @@ class Player:
         self.index = FIRST_INDEX
         self.commands = []
         self.has_collected = False
-        self.apply(_register_nodes(NODES))
+        for node_key in NODES:
+            self.apply(_register_node(node_key))
         for named in JOBS:
             self.apply(_register(named))
 
@@ -76,6 +66,8 @@ class Player:
     def apply(self, command):
         """Apply, and hold what followed to what must hold."""
         self.index += 1
+        if "seed" in command.__struct_fields__:
+            command = replace(command, seed=self.seed())
         self.commands.append(command)
         before = Seen(self.state)
         machine.check(self.state, command)
@@ -254,55 +246,34 @@ def check_numbers(state, *, are_lost_counted):
 # Steps
 
 
-def _register_nodes(keys):
-    registrations = tuple(
-        Registration(each, node(each, node_resources=ROOM), SECRET) for each in keys
-    )
-    return RegisterNodes(at_ns=1, registrations=registrations, seed=bytes(16))
+def _register_node(node_key):
+    return entries.register(entries.registration(node_key, node_resources=ROOM))
 
 
 def _register(named, count=2, name="g"):
     id_, kind = named
-    sent = Job(
-        id=id_,
-        name=id_,
-        type=kind,
-        datacenters=("dc1",),
-        task_groups=(group(name, count=count),),
-    )
-    return RegisterJob(at_ns=1, job=sent, seed=id_.encode() * 6)
+    return work.register_job(build.job(id_, group(name, count), type=kind))
 
 
-def register_nodes(player, draw):
-    return replace(_register_nodes((draw(st.sampled_from(NODES)),)), seed=player.seed())
+def step(make, *strategies, **named):
+    """A step that does not look at the state."""
+    commands = st.builds(make, *strategies, **named)
+    return lambda _, draw: draw(commands)
 
 
-def register_job(player, draw):
-    named = draw(st.sampled_from(JOBS))
-    made = _register(named, draw(st.integers(1, 3)), draw(st.sampled_from(GROUPS)))
-    return replace(made, seed=player.seed())
-
-
-def drawn_job_key(draw):
-    return JobKey(("default", draw(st.sampled_from(JOBS))[0]))
-
-
-def deregister_job(player, draw):
-    return DeregisterJob(
-        at_ns=1,
-        key=drawn_job_key(draw),
-        seed=player.seed(),
-        is_purge=draw(st.booleans()),
-    )
-
-
-def evaluate_job(player, draw):
-    return EvaluateJob(
-        at_ns=1,
-        key=drawn_job_key(draw),
-        seed=player.seed(),
-        force_reschedule=draw(st.booleans()),
-    )
+nodes, jobs = st.sampled_from(NODES), st.sampled_from(JOBS)
+job_keys = jobs.map(lambda named: JobKey(("default", named[0])))
+register_nodes = step(_register_node, nodes)
+register_job = step(_register, jobs, st.integers(1, 3), st.sampled_from(GROUPS))
+deregister_job = step(work.stop_job, job_keys, is_purge=st.booleans())
+evaluate_job = step(work.evaluate_job, job_keys, is_forced=st.booleans())
+set_status = step(entries.status, st.sampled_from(NodeStatus), nodes)
+drain = step(entries.drain, st.just(0), node_key=nodes)
+stop_drain = step(entries.stop_drain, mark_eligible=st.just(True), node_key=nodes)
+set_eligibility = step(
+    entries.eligibility, st.sampled_from((ELIGIBLE, "ineligible")), nodes
+)
+purge = step(entries.purge, nodes)
 
 
 def apply_plan(player, draw):
@@ -389,14 +360,11 @@ def report(player, draw):
     health = st.none() | st.builds(DeploymentStatus, healthy=st.none() | st.booleans())
     statuses = st.sampled_from(("pending", "running", "complete", "failed", "lost"))
     sent = tuple(
-        _reported(id_, draw(statuses), draw(health)) for id_ in drawn_ids(player, draw)
+        work.reported(id_, draw(statuses), deployment_status=draw(health))
+        for id_ in drawn_ids(player, draw)
     )
     reports = (AgentReport(node_key, SECRET, sent),)
     return ReportAllocations(at_ns=player.index, reports=reports, seed=player.seed())
-
-
-def _reported(id_, status, health):
-    return ReportedAllocation(id=id_, client_status=status, deployment_status=health)
 
 
 def mark(player, draw):
@@ -408,40 +376,6 @@ def mark(player, draw):
         is_drain=draw(st.booleans()),
         is_paced=draw(st.booleans()),
     )
-
-
-def set_status(player, draw):
-    return UpdateNodeStatus(
-        at_ns=1,
-        key=draw(st.sampled_from(NODES)),
-        status=draw(st.sampled_from(NodeStatus)),
-        secret_sha256=SECRET,
-        seed=player.seed(),
-    )
-
-
-def set_drain(player, draw):
-    strategy = draw(st.none() | st.just(DrainStrategy(deadline=0)))
-    return SetDrain(
-        at_ns=1,
-        key=draw(st.sampled_from(NODES)),
-        strategy=strategy,
-        mark_eligible=True,
-        seed=player.seed(),
-    )
-
-
-def set_eligibility(player, draw):
-    return SetEligibility(
-        at_ns=1,
-        key=draw(st.sampled_from(NODES)),
-        eligibility=draw(st.sampled_from(("eligible", "ineligible"))),
-        seed=player.seed(),
-    )
-
-
-def purge(player, draw):
-    return PurgeNodes(at_ns=1, keys=(draw(st.sampled_from(NODES)),), seed=player.seed())
 
 
 def collect(player, draw):
@@ -468,8 +402,8 @@ def collect(player, draw):
 STEPS = (
     apply_plan, apply_plan, apply_plan, apply_plan, report, report, report, mark,
     update_evaluations, update_evaluations, register_job, register_job, evaluate_job,
-    deregister_job, register_nodes, set_status, set_drain, set_eligibility, purge,
-    collect,
+    deregister_job, register_nodes, set_status, drain, stop_drain, set_eligibility,
+    purge, collect,
 )  # fmt: skip
 
 

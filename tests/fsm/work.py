@@ -30,6 +30,7 @@ from tests.build import (
     allocated,
     group,
     job,
+    key,
     node_resources,
 )
 from tests.fsm.entries import (
@@ -39,7 +40,6 @@ from tests.fsm.entries import (
     SEED,
     START_NS,
     Log,
-    key,
     register,
     registration,
 )

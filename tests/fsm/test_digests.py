@@ -19,7 +19,8 @@ from nodestate.fsm.state import State
 from nodestate.fsm.tables import TABLES
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job
-from tests.fsm.entries import N1, N2, N3, key, node
+from tests.build import key, node
+from tests.fsm.entries import N1, N2, N3
 from tests.fsm.invariants import FIRST_INDEX, worked_state
 from tests.fsm.states import full_state
 from tests.strategies import sequences
@@ -108,6 +109,7 @@ def test_the_way_to_a_state_does_not_show():
     assert digest_of_all(table_digests(restored)) == digest_of_all(table_digests(full_state()))  # fmt: skip
 
 
+@pytest.mark.slow
 @given(sequences(), st.sets(st.integers(0, 25)))
 def test_what_is_remembered_never_shows(applying, digested_at):
     """Digested now and then while entries come, as by a server that has just started."""

@@ -1,0 +1,74 @@
+"""A state as pieces, and the commands that restore it."""
+
+from hashlib import sha256
+
+from msgspec.structs import replace
+
+from nodestate.fsm.snapshot import (
+    StateLoader,
+    encode_pieces,
+)
+from nodestate.model.command import (
+    AbandonRestore,
+    AddRestorePiece,
+    BeginRestore,
+    FinishRestore,
+)
+from nodestate.model.settings import (
+    SECOND_RELEASE_VERSION,
+    VERSION,
+)
+from tests.fsm.entries import START_NS
+
+
+def pieces_of(state):
+    return [piece for piece in encode_pieces(state) if piece]
+
+
+def load(pieces):
+    loader = StateLoader()
+    for piece in pieces:
+        loader.feed(piece)
+    return loader.finish()
+
+
+def begin(pieces, restore_id="r", **fields):
+    content = b"".join(pieces)
+    command = BeginRestore(
+        at_ns=START_NS,
+        restore_id=restore_id,
+        byte_count=len(content),
+        sha256=sha256(content).digest(),
+    )
+    return replace(command, **fields)
+
+
+def add(number, piece, restore_id="r"):
+    return AddRestorePiece(
+        at_ns=START_NS, restore_id=restore_id, number=number, piece=piece
+    )
+
+
+def finish(restore_id="r"):
+    return FinishRestore(at_ns=START_NS, restore_id=restore_id)
+
+
+def abandon(restore_id="r"):
+    return AbandonRestore(at_ns=START_NS, restore_id=restore_id)
+
+
+def adding(pieces, restore_id="r"):
+    return [add(number, piece, restore_id) for number, piece in enumerate(pieces)]
+
+
+def restoring(state, restore_id="r"):
+    pieces = pieces_of(state)
+    return [begin(pieces, restore_id), *adding(pieces, restore_id), finish(restore_id)]
+
+
+def set_offset(saved):
+    """Make the one change to a record that its restore makes."""
+    if saved.version >= SECOND_RELEASE_VERSION:
+        saved.settings[VERSION] = replace(
+            saved.settings[VERSION], agent_index_offset=START_NS // 1000
+        )
