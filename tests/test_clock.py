@@ -4,7 +4,17 @@ import asyncio
 import time
 import uuid
 
-from nodestate.clock import SystemClock, SystemIdSource
+import pytest
+
+from nodestate.clock import (
+    SLICE_S_MAX,
+    SLICE_STEPS_MAX,
+    SystemClock,
+    SystemIdSource,
+    in_slices,
+    take_turn,
+)
+from tests.fakes import FakeClock
 
 
 def test_monotonic_time_never_goes_back():
@@ -46,3 +56,77 @@ def test_ids_are_uuids_and_do_not_repeat():
     assert all(str(uuid.UUID(text)) == text for text in made)
     assert len(ids.new_seed()) == 16
     assert 0.0 <= ids.jitter() < 1.0
+
+
+# Long work leaves others their turn
+
+
+def steps(clock, count, took_s=0):
+    for _ in range(count):
+        clock.pause(took_s)
+        yield
+    return "done"
+
+
+async def turns(clock, count, took_s=0):
+    """Return how many turns another task has while the work goes on."""
+    had = 0
+
+    async def other():
+        nonlocal had
+        while True:
+            had += 1
+            await asyncio.sleep(0)
+
+    task = asyncio.create_task(other())
+    assert await in_slices(steps(clock, count, took_s), clock) == "done"
+    task.cancel()
+    return had
+
+
+@pytest.mark.parametrize(
+    ("count", "had"), [(0, 0), (1, 0), (SLICE_STEPS_MAX - 1, 0), (SLICE_STEPS_MAX, 1)]
+)
+async def test_a_slice_has_so_many_steps(count, had):
+    assert await turns(FakeClock(), count) == had
+
+
+async def test_a_slice_takes_so_long():
+    assert await turns(FakeClock(), 4, SLICE_S_MAX / 2) == 2
+
+
+async def test_a_hundred_long_works_hold_up_others_for_a_slice_or_two():
+    clock, done, most = FakeClock(), 0, 0
+
+    def work():
+        nonlocal done
+        for _ in range(5):
+            clock.pause(SLICE_S_MAX)
+            done += 1
+            yield
+
+    async def begin():
+        await take_turn(clock)
+        await in_slices(work(), clock)
+
+    working = [asyncio.create_task(begin()) for _ in range(100)]
+    while not all(task.done() for task in working):
+        before = done
+        await asyncio.sleep(0)
+        most = max(most, done - before)
+
+    # Two if the one comes late in its round, and the next early.
+    assert most <= 2
+
+
+async def test_who_is_cancelled_while_it_waits_holds_up_nobody():
+    clock = FakeClock()
+    first, second = (
+        asyncio.create_task(in_slices(steps(clock, 4, SLICE_S_MAX), clock))
+        for _ in range(2)
+    )
+    await asyncio.sleep(0)
+
+    first.cancel()
+
+    assert await second == "done"

@@ -42,7 +42,6 @@ for module, names in {LINUX_ONLY!r}.items():
 
 
 @pytest.mark.slow
-@pytest.mark.xdist_group("real")
 def test_a_server_keeps_what_was_written(tmp_path, monkeypatch):
     (tmp_path / "sitecustomize.py").write_text(TAKE_AWAY)
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)

@@ -139,3 +139,20 @@ def test_every_link_within_a_page_leads_somewhere(name):
     }
 
     assert set(re.findall(r"\(#([^)]+)\)", page)) <= places
+
+
+# The tree of tests mirrors the tree of the service: a folder for each package
+
+
+def packages():
+    return {path.parent.name for path in (ROOT / "nodestate").glob("*/__init__.py")}
+
+
+def test_every_package_has_tests_of_its_own():
+    untested = {
+        name
+        for name in packages()
+        if not list((ROOT / "tests" / name).glob("test_*.py"))
+    }
+
+    assert untested == set()

@@ -232,6 +232,14 @@ class HandServer:
         self.sync()
         self.tick()
 
+    def campaign(self):
+        self.engine.campaign_at_once()
+        self.step()
+
+    def receive(self, sender, message):
+        self.engine.deliver(sender, message)
+        self.step()
+
     def propose(self, name, size=0):
         return self.engine.propose(b"\x00" + name.encode() + b"x" * size)[0]
 
@@ -290,11 +298,19 @@ class HandCluster:
             if pair[0] in self.servers:
                 self.servers[pair[0]].engine.on_disconnected(pair[1])
 
-    def kill(self, name):
-        """Kill a server: what it did not sync is gone."""
+    def isolate(self, name):
         for other in self.names:
             if other != name:
                 self.disconnect(name, other)
+
+    def exchange(self, name, other):
+        """Deliver what one has sent to the other, and the answers."""
+        self.deliver(name, other)
+        self.deliver(other, name)
+
+    def kill(self, name):
+        """Kill a server: what it did not sync is gone."""
+        self.isolate(name)
         self.killed = self.servers.pop(name)
 
     def add(self, name):

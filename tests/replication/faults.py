@@ -7,26 +7,11 @@ That the package does behave so is shown on the package itself (`STOCK`).
 
 import asyncio
 import struct
-from collections.abc import Callable
-from typing import NamedTuple
 
 import msgspec
-import pytest
 
 from nodestate.errors import CorruptRecordError, OutcomeUnknownError
 from tests.replication import stock_log as log, stock_parts as parts
-
-
-class Evidence(NamedTuple):
-    """A test, "module::function", and what makes it fail as the stock package would.
-
-    `ends_with` are errors, beside a failed assertion, that count as that failure.
-    """
-
-    test: str
-    stock: Callable[[pytest.MonkeyPatch], None]
-    ends_with: tuple[type[BaseException], ...] = ()
-
 
 _JOURNAL = "test_journal"
 _LOG = "test_schedules_log"
@@ -35,296 +20,140 @@ _MEMBERS = "test_schedules_members"
 _OTHERS = "test_schedules_faults"
 
 FAULTS = {
-    "F1": (
-        Evidence(
-            f"{_LOG}::test_pipelined_batches_are_sent_once_and_never_cut",
-            log.send_again_what_is_on_its_way,
-        ),
-        Evidence(
-            f"{_VOTES}::test_entries_that_came_late_over_an_old_connection_cut_nothing",
-            log.cut_what_matches,
-        ),
-    ),
-    "F2": (
-        Evidence(
-            f"{_OTHERS}::test_an_old_leader_that_needs_a_snapshot_commits_nothing_of_its_own",
-            log.commit_own_tail_on_a_sign_of_life,
-        ),
-        Evidence(
-            f"{_MEMBERS}::test_a_snapshot_message_moves_no_index",
-            log.commit_own_tail_on_a_chunk,
-        ),
-    ),
-    "F3": (
-        Evidence(
-            f"{_LOG}::test_an_acknowledgement_of_an_earlier_term_counts_for_nothing",
-            log.count_acknowledgements_of_any_term,
-        ),
-    ),
-    "F4": (
-        Evidence(
-            f"{_OTHERS}::test_a_kill_anywhere_in_a_compaction_loses_nothing",
-            parts.write_the_log_anew,
-        ),
-        Evidence(
-            f"{_OTHERS}::test_a_kill_between_a_snapshot_and_the_shortened_log_loses_nothing",
-            log.clear_a_log_that_is_longer,
-        ),
-        Evidence(
-            "test_compaction::test_the_log_lets_go_only_once_the_snapshot_is_durable",
-            parts.shorten_before_it_is_durable,
-        ),
-    ),
-    "F5": (
-        Evidence(
-            f"{_VOTES}::test_nothing_is_acknowledged_before_it_is_durable",
-            log.acknowledge_at_once,
-        ),
-        Evidence(
-            f"{_VOTES}::test_a_leader_does_not_count_what_it_has_not_synced",
-            log.count_what_is_not_synced,
-        ),
-        Evidence(
-            f"{_JOURNAL}::test_power_loss_never_takes_what_was_durable",
+    "F1": {
+        f"{_LOG}::test_pipelined_batches_are_sent_once_and_never_cut": log.send_again_what_is_on_its_way,
+        f"{_VOTES}::test_entries_that_came_late_over_an_old_connection_cut_nothing": log.cut_what_matches,
+    },
+    "F2": {
+        f"{_OTHERS}::test_an_old_leader_that_needs_a_snapshot_commits_nothing_of_its_own": log.commit_own_tail_on_a_sign_of_life,
+        f"{_MEMBERS}::test_a_snapshot_message_moves_no_index": log.commit_own_tail_on_a_chunk,
+    },
+    "F3": {
+        f"{_LOG}::test_an_acknowledgement_of_an_earlier_term_counts_for_nothing": log.count_acknowledgements_of_any_term,
+    },
+    "F4": {
+        f"{_OTHERS}::test_a_kill_anywhere_in_a_compaction_loses_nothing": parts.write_the_log_anew,
+        f"{_OTHERS}::test_a_kill_between_a_snapshot_and_the_shortened_log_loses_nothing": log.clear_a_log_that_is_longer,
+        "test_snapshotting::test_the_log_lets_go_only_once_the_snapshot_is_durable": parts.shorten_before_it_is_durable,
+    },
+    "F5": {
+        f"{_VOTES}::test_nothing_is_acknowledged_before_it_is_durable": log.acknowledge_at_once,
+        f"{_VOTES}::test_a_leader_does_not_count_what_it_has_not_synced": log.count_what_is_not_synced,
+        f"{_JOURNAL}::test_power_loss_never_takes_what_was_durable": (
             parts.never_sync,
-            (CorruptRecordError,),
+            CorruptRecordError,
         ),
-        Evidence(
-            "test_recovery::test_no_flipped_bit_ever_loses_or_changes_what_was_durable",
+        "test_journal_recovery::test_no_flipped_bit_ever_loses_or_changes_what_was_durable": (
             parts.ask_for_no_checksum,
-            (UnicodeDecodeError,),
+            UnicodeDecodeError,
         ),
-    ),
-    "F6": (
-        Evidence(f"{_VOTES}::test_a_vote_survives_a_crash", log.forget_the_vote),
-        Evidence(
-            f"{_VOTES}::test_term_and_vote_are_durable_before_they_are_told",
-            log.acknowledge_at_once,
-        ),
-        Evidence(
-            f"{_OTHERS}::test_a_vote_that_cannot_be_read_stops_the_start",
-            parts.take_damage_for_the_end,
-        ),
-        Evidence(
-            "test_replica::test_a_directory_that_lost_its_log_but_not_its_identity_does_not_start",
-            parts.take_a_lost_log_for_none,
-        ),
-    ),
-    "F7": (
-        Evidence(
-            "test_installs::test_a_file_that_cannot_be_loaded_is_not_installed",
-            parts.acknowledge_what_failed,
-        ),
-        Evidence(
-            "test_offers::test_all_received_is_not_installed",
-            parts.take_received_for_installed,
-        ),
-    ),
-    "F8": (
-        Evidence(
-            f"{_OTHERS}::test_a_server_whose_snapshot_is_damaged_does_not_start",
-            parts.begin_empty,
-        ),
-        Evidence(
-            f"{_OTHERS}::test_a_server_whose_snapshot_is_gone_does_not_start",
-            parts.begin_without_what_is_gone,
-        ),
-        Evidence(
-            "test_disarmed::test_what_must_never_run_raises",
-            parts.load_dumps_as_stock_does,
-        ),
-    ),
-    "F9": (
-        Evidence(
-            f"{_OTHERS}::test_an_entry_is_applied_once_though_its_caller_goes_at_that_moment",
-            parts.fail_with_the_caller,
-        ),
-        Evidence(
-            f"{_OTHERS}::test_each_entry_is_applied_once_under_its_own_index",
-            log.apply_twice_behind_the_unknown,
-        ),
-    ),
-    "F10": (
-        Evidence("test_disarmed::test_pickle_is_poisoned", parts.arm_pickle),
-        Evidence(
-            "test_hostile_bytes::test_no_pickle_is_run_wherever_it_comes_in",
-            parts.unpickle_what_comes_in,
-        ),
-    ),
-    "F11": (
-        Evidence(
-            f"{_VOTES}::test_a_new_leader_is_not_ready_before_its_own_entry_is_applied",
-            log.call_every_leader_ready,
-        ),
-        Evidence(
-            f"{_VOTES}::test_a_leader_without_a_majority_steps_down", log.lead_for_ever
-        ),
-        Evidence(
-            f"{_MEMBERS}::test_a_leader_that_is_cut_off_confirms_no_read",
-            log.read_without_asking,
-        ),
-    ),
-    "F12": (
-        Evidence(
-            f"{_VOTES}::test_one_vote_delivered_twice_elects_nobody",
-            log.count_votes_by_number,
-        ),
-        Evidence(
-            f"{_VOTES}::test_a_vote_of_a_stranger_counts_for_nothing",
-            log.count_votes_by_number,
-        ),
-        Evidence(
-            f"{_VOTES}::test_a_forged_answer_moves_nothing_out_of_bounds",
-            log.believe_every_acknowledgement,
-        ),
-        Evidence(
-            "test_transport::test_a_new_connection_silences_the_old_one_of_the_same_peer",
-            parts.listen_to_old_connections,
-        ),
-    ),
-    "F13": (
-        Evidence(
-            "test_proposer::test_a_connection_that_breaks_after_the_request_leaves_nobody_waiting",
+    },
+    "F6": {
+        f"{_VOTES}::test_a_vote_survives_a_crash": log.forget_the_vote,
+        f"{_VOTES}::test_term_and_vote_are_durable_before_they_are_told": log.acknowledge_at_once,
+        f"{_OTHERS}::test_a_vote_that_cannot_be_read_stops_the_start": parts.take_damage_for_the_end,
+        "test_replica::test_a_directory_that_lost_its_log_but_not_its_identity_does_not_start": parts.take_a_lost_log_for_none,
+    },
+    "F7": {
+        "test_snapshot_transfer::test_a_file_that_cannot_be_loaded_is_not_installed": parts.acknowledge_what_failed,
+        "test_snapshot_transfer::test_all_received_is_not_installed": parts.take_received_for_installed,
+    },
+    "F8": {
+        f"{_OTHERS}::test_a_server_whose_snapshot_is_damaged_does_not_start": parts.begin_empty,
+        f"{_OTHERS}::test_a_server_whose_snapshot_is_gone_does_not_start": parts.begin_without_what_is_gone,
+        "test_pysyncobj::test_what_must_never_run_raises": parts.load_dumps_as_stock_does,
+    },
+    "F9": {
+        f"{_OTHERS}::test_an_entry_is_applied_once_though_its_caller_goes_at_that_moment": parts.fail_with_the_caller,
+        f"{_OTHERS}::test_each_entry_is_applied_once_under_its_own_index": log.apply_twice_behind_the_unknown,
+    },
+    "F10": {
+        "test_pysyncobj::test_pickle_is_poisoned": parts.arm_pickle,
+        "test_hostile_bytes::test_no_pickle_is_run_wherever_it_comes_in": parts.unpickle_what_comes_in,
+    },
+    "F11": {
+        f"{_VOTES}::test_a_new_leader_is_not_ready_before_its_own_entry_is_applied": log.call_every_leader_ready,
+        f"{_VOTES}::test_a_leader_without_a_majority_steps_down": log.lead_for_ever,
+        f"{_MEMBERS}::test_a_leader_that_is_cut_off_confirms_no_read": log.read_without_asking,
+    },
+    "F12": {
+        f"{_VOTES}::test_one_vote_delivered_twice_elects_nobody": log.count_votes_by_number,
+        f"{_VOTES}::test_a_vote_of_a_stranger_counts_for_nothing": log.count_votes_by_number,
+        f"{_VOTES}::test_a_forged_answer_moves_nothing_out_of_bounds": log.believe_every_acknowledgement,
+        "test_transport::test_a_new_connection_silences_the_old_one_of_the_same_peer": parts.listen_to_old_connections,
+    },
+    "F13": {
+        "test_proposer::test_a_connection_that_breaks_after_the_request_leaves_nobody_waiting": (
             parts.wait_on_a_lost_connection,
-            (OutcomeUnknownError,),
+            OutcomeUnknownError,
         ),
-        Evidence(
-            "test_proposer::test_a_reply_that_is_lost_does_not_matter_if_the_entry_comes",
+        "test_proposer::test_a_reply_that_is_lost_does_not_matter_if_the_entry_comes": (
             parts.believe_replies_alone,
-            (OutcomeUnknownError,),
+            OutcomeUnknownError,
         ),
-        Evidence(
-            f"{_OTHERS}::test_a_proposal_that_could_not_be_sent_is_not_waited_for",
+        f"{_OTHERS}::test_a_proposal_that_could_not_be_sent_is_not_waited_for": (
             parts.wait_for_what_was_not_sent,
-            (OutcomeUnknownError,),
+            OutcomeUnknownError,
         ),
-        Evidence(
-            "test_proposer::test_what_is_in_the_log_twice_happens_once",
-            parts.apply_repeats,
-        ),
-        Evidence(
-            f"{_OTHERS}::test_a_proposal_whose_entry_comes_with_a_snapshot_is_answered",
+        "test_proposer::test_what_is_in_the_log_twice_happens_once": parts.apply_repeats,
+        f"{_OTHERS}::test_a_proposal_whose_entry_comes_with_a_snapshot_is_answered": (
             parts.forget_who_waits_at_a_snapshot,
-            (OutcomeUnknownError,),
+            OutcomeUnknownError,
         ),
-        Evidence(
-            "test_attempts::test_what_a_snapshot_has_passed_by_is_tried_again",
+        "test_attempts::test_what_a_snapshot_has_passed_by_is_tried_again": (
             parts.forget_who_waits_at_a_snapshot,
-            (asyncio.InvalidStateError,),
+            asyncio.InvalidStateError,
         ),
-    ),
-    "F14": (
-        Evidence(
-            "test_replica::test_an_error_while_applying_stops_every_server_at_that_entry",
-            parts.try_for_ever,
-        ),
-        Evidence(
-            f"{_OTHERS}::test_an_entry_that_cannot_be_applied_stops_the_server_at_each_start",
-            parts.pass_over_what_fails,
-        ),
-        Evidence(
-            "test_proposer::test_a_command_that_cannot_be_decided_is_never_proposed",
-            parts.find_out_in_the_log,
-        ),
-    ),
-    "F15": (
-        Evidence(
-            f"{_LOG}::test_a_diverging_follower_catches_up_behind_many_batches",
-            log.step_forward_again,
-        ),
-    ),
-    "F16": (
-        Evidence(
-            "test_records::test_positions_and_offsets_are_not_limited_to_32_bits",
+    },
+    "F14": {
+        "test_replica::test_an_error_while_applying_stops_every_server_at_that_entry": parts.try_for_ever,
+        f"{_OTHERS}::test_an_entry_that_cannot_be_applied_stops_the_server_at_each_start": parts.pass_over_what_fails,
+        "test_proposer::test_a_command_that_cannot_be_decided_is_never_proposed": parts.find_out_in_the_log,
+    },
+    "F15": {
+        f"{_LOG}::test_a_diverging_follower_catches_up_behind_many_batches": log.step_forward_again,
+    },
+    "F16": {
+        "test_records::test_positions_and_offsets_are_not_limited_to_32_bits": (
             parts.count_in_32_bits,
-            (struct.error,),
+            struct.error,
         ),
-        Evidence(
-            "test_disk::test_a_full_disk_leaves_no_file_behind",
-            parts.make_files_without_room,
-        ),
-    ),
-    "F17": (
-        Evidence(
-            "test_compaction::test_it_is_tried_again_ever_more_seldom_and_logged_once",
-            parts.try_again_at_once,
-        ),
-        Evidence(
-            "test_snapshots::test_what_the_disk_has_not_kept_as_written_gets_no_name",
-            parts.name_before_verifying,
-        ),
-    ),
-    "F18": (
-        Evidence(
-            f"{_VOTES}::test_a_server_that_was_cut_off_deposes_nobody_on_its_return",
-            log.stand_without_asking,
-        ),
-        Evidence(
-            f"{_VOTES}::test_a_vote_request_is_passed_over_while_a_leader_is_heard",
-            log.hear_every_candidate,
-        ),
-        Evidence(
-            f"{_VOTES}::test_a_deposed_leader_is_told", log.tell_old_leaders_nothing
-        ),
-    ),
-    "F19": (
-        Evidence(
-            f"{_OTHERS}::test_what_is_committed_is_learnt_from_the_leader_alone",
-            log.keep_the_commit_index,
-        ),
-    ),
-    "F20": (
-        Evidence(
-            f"{_OTHERS}::test_a_follower_a_little_behind_needs_no_snapshot",
-            parts.keep_no_tail,
-        ),
-        Evidence(
-            f"{_MEMBERS}::test_who_takes_a_snapshot_is_alive_to_its_leader",
-            log.take_who_installs_for_dead,
-        ),
-        Evidence(
-            "test_installs::test_while_it_verifies_it_answers_that_it_is_alive",
-            parts.install_in_silence,
-        ),
-        Evidence(
-            "test_progress::test_what_is_on_its_way_is_bounded_in_bytes",
-            log.send_without_bounds,
-        ),
-        Evidence(
-            "test_transport::test_a_peer_that_does_not_keep_up_is_sent_nothing_more",
-            parts.buffer_without_end,
-        ),
-    ),
-    "F21": (
-        Evidence(
-            f"{_LOG}::test_entries_of_every_size_arrive_whole",
+        "test_disk::test_a_full_disk_leaves_no_file_behind": parts.make_files_without_room,
+    },
+    "F17": {
+        "test_snapshotting::test_it_is_tried_again_ever_more_seldom_and_logged_once": parts.try_again_at_once,
+        "test_snapshots::test_what_the_disk_has_not_kept_as_written_gets_no_name": parts.name_before_verifying,
+    },
+    "F18": {
+        f"{_VOTES}::test_a_server_that_was_cut_off_deposes_nobody_on_its_return": log.stand_without_asking,
+        f"{_VOTES}::test_a_vote_request_is_passed_over_while_a_leader_is_heard": log.hear_every_candidate,
+        f"{_VOTES}::test_a_deposed_leader_is_told": log.tell_old_leaders_nothing,
+    },
+    "F19": {
+        f"{_OTHERS}::test_what_is_committed_is_learnt_from_the_leader_alone": log.keep_the_commit_index,
+    },
+    "F20": {
+        f"{_OTHERS}::test_a_follower_a_little_behind_needs_no_snapshot": parts.keep_no_tail,
+        f"{_MEMBERS}::test_who_takes_a_snapshot_is_alive_to_its_leader": log.take_who_installs_for_dead,
+        "test_snapshot_transfer::test_while_it_verifies_it_answers_that_it_is_alive": parts.install_in_silence,
+        "test_followers::test_what_is_on_its_way_is_bounded_in_bytes": log.send_without_bounds,
+        "test_transport::test_a_peer_that_does_not_keep_up_is_sent_nothing_more": parts.buffer_without_end,
+    },
+    "F21": {
+        f"{_LOG}::test_entries_of_every_size_arrive_whole": (
             log.cut_entries_into_chunks,
-            (msgspec.DecodeError,),
+            msgspec.DecodeError,
         ),
-    ),
-    "F22": (
-        Evidence(
-            f"{_OTHERS}::test_a_learner_that_is_not_there_yet_stops_no_writes",
-            log.count_whoever_is_added,
-        ),
-        Evidence(
-            "test_entries::test_a_peer_may_propose_commands_and_barriers_only",
-            parts.take_members_from_anybody,
-        ),
-        Evidence(
-            f"{_MEMBERS}::test_an_uncommitted_change_is_found_again_after_a_restart",
-            log.ignore_changes_in_the_log,
-        ),
-        Evidence(
-            f"{_MEMBERS}::test_members_are_in_effect_when_appended_and_undone_when_cut_off",
-            log.remember_what_was_cut,
-        ),
-        Evidence(
-            f"{_MEMBERS}::test_a_leader_that_is_removed_commits_that_without_itself_and_hands_over",
-            log.never_resign,
-        ),
-    ),
+    },
+    "F22": {
+        f"{_OTHERS}::test_a_learner_that_is_not_there_yet_stops_no_writes": log.count_whoever_is_added,
+        "test_entries::test_a_peer_may_propose_commands_and_barriers_only": parts.take_members_from_anybody,
+        f"{_MEMBERS}::test_an_uncommitted_change_is_found_again_after_a_restart": log.ignore_changes_in_the_log,
+        f"{_MEMBERS}::test_members_are_in_effect_when_appended_and_undone_when_cut_off": log.remember_what_was_cut,
+        f"{_MEMBERS}::test_a_leader_that_is_removed_commits_that_without_itself_and_hands_over": log.never_resign,
+    },
 }
+"""Tests, each with what makes it fail, and errors that count as a failed assertion."""
 
 STOCK = {
     "F1": {"cut": 3, "acknowledged": 9, "lost": ["v6", "v7", "v8"]},
@@ -404,7 +233,7 @@ SCHEDULES = {
     "g2": f"{_OTHERS}::test_what_a_follower_says_of_a_snapshot_vouches_for_no_entry",
     "g3": f"{_OTHERS}::test_a_follower_a_little_behind_needs_no_snapshot",
     "g4": f"{_MEMBERS}::test_who_takes_a_snapshot_is_alive_to_its_leader",
-    "g5": "test_compaction::test_it_is_tried_again_ever_more_seldom_and_logged_once",
+    "g5": "test_snapshotting::test_it_is_tried_again_ever_more_seldom_and_logged_once",
     "g6": "test_snapshots::test_what_the_disk_has_not_kept_as_written_gets_no_name",
     "g8": "test_transport::test_a_peer_that_does_not_keep_up_is_sent_nothing_more",
     "h1": "test_proposer::test_a_connection_that_breaks_after_the_request_leaves_nobody_waiting",
@@ -421,7 +250,7 @@ SCHEDULES = {
     "k1": "test_hostile_bytes::test_no_pickle_is_run_wherever_it_comes_in",
     "k10": f"{_VOTES}::test_malformed_entries_are_dropped",
     "k11": f"{_VOTES}::test_a_forged_answer_moves_nothing_out_of_bounds",
-    "k12": "test_frames::test_a_length_beyond_the_limit_is_refused_before_anything_arrives",
+    "k12": "test_messages::test_a_length_beyond_the_limit_is_refused_before_anything_arrives",
     "r1": f"{_MEMBERS}::test_a_leader_that_is_cut_off_confirms_no_read",
     "r3": f"{_VOTES}::test_a_new_leader_is_not_ready_before_its_own_entry_is_applied",
     "r4": "test_transport::test_a_new_connection_silences_the_old_one_of_the_same_peer",

@@ -131,3 +131,18 @@ def refuses(disk, snapshot=None):
         recover(disk, snapshot)
     assert file_contents(disk) == before
     return str(error.value)
+
+
+async def long_journal(count=19, term=1):
+    """Return a disk with so many entries, four to a segment."""
+    disk = MemoryDisk()
+    await written(
+        disk, *([one] for one in entries(1, count, term=term, body=b"s" * 400))
+    )
+    return disk
+
+
+async def append(journal, first, count, **how):
+    """Append entries, and return when they are durable."""
+    journal.append(entries(first, count, **how))
+    await flush(journal)

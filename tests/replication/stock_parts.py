@@ -333,4 +333,4 @@ def try_for_ever(patch):
 
 def find_out_in_the_log(patch):
     """Propose what nobody has tried to decide (F14)."""
-    patch.setattr(LogProposer, "_check", lambda self, command: None)
+    patch.setattr(LogProposer, "_checked", lambda self, command: command)

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from nodestate.errors import RequestError, TooBusyError
 from nodestate.fsm.requests import OUTCOMES_MAX
 from nodestate.model.outcome import (
     STALE_REQUEST,
@@ -12,17 +13,21 @@ from nodestate.model.outcome import (
     RefusalCode,
     Refused,
 )
-from nodestate.raft.messages import ProposalReply
+from nodestate.raft import entries
+from nodestate.raft.core import NO_LEADER
+from nodestate.raft.messages import TOO_MUCH_UNCOMMITTED, Proposal, ProposalReply
 from nodestate.replication.attempts import (
     DISCONNECTED,
     LEADER_CHANGED,
     PASSED_BY,
     REPLACED,
+    Appender,
     AttemptBook,
     Expired,
     NotAppended,
     Resolved,
 )
+from tests.replication.fakes import HandCluster
 
 GIVE_UP_AT_S = 4.0
 RESOLVED = Resolved(7, Accepted(index=7))
@@ -45,8 +50,17 @@ def is_empty(book):
     return not (book._by_id or book._by_index or book._pending)
 
 
-async def test_its_own_entry_resolves_an_attempt():
-    book = AttemptBook("A", "boot")
+@pytest.fixture
+def book():
+    return AttemptBook("A", "boot")
+
+
+@pytest.fixture
+async def attempt(book):
+    return await opened(book)
+
+
+async def test_its_own_entry_resolves_an_attempt(book):
     pending = book.begin()
     attempt = book.open(pending, GIVE_UP_AT_S)
     book.place(attempt, 7, 2)
@@ -59,8 +73,7 @@ async def test_its_own_entry_resolves_an_attempt():
     assert is_empty(book)
 
 
-async def test_a_proposal_is_resolved_without_an_open_attempt():
-    book = AttemptBook("A", "boot")
+async def test_a_proposal_is_resolved_without_an_open_attempt(book):
     first = await opened(book)
     book.close(first)
 
@@ -70,8 +83,7 @@ async def test_a_proposal_is_resolved_without_an_open_attempt():
     assert not first.ending.done()
 
 
-async def test_whichever_attempt_is_applied_resolves_the_open_one():
-    book = AttemptBook("A", "boot")
+async def test_whichever_attempt_is_applied_resolves_the_open_one(book):
     first = await opened(book)
     book.place(first, 7, 2)
     book.close(first)
@@ -85,9 +97,7 @@ async def test_whichever_attempt_is_applied_resolves_the_open_one():
     assert first.pending.resolved == RESOLVED
 
 
-async def test_another_start_or_server_has_other_proposals():
-    book = AttemptBook("A", "boot")
-    attempt = await opened(book)
+async def test_another_start_or_server_has_other_proposals(book, attempt):
     sequence = attempt.pending.origin.sequence
 
     book.resolve(Origin("A", "earlier", sequence), RESOLVED)
@@ -97,9 +107,7 @@ async def test_another_start_or_server_has_other_proposals():
     assert not attempt.ending.done()
 
 
-async def test_an_entry_of_another_term_in_its_place_means_lost():
-    book = AttemptBook("A", "boot")
-    attempt = await opened(book)
+async def test_an_entry_of_another_term_in_its_place_means_lost(book, attempt):
     book.place(attempt, 7, 2)
 
     book.on_applied(6, 3)
@@ -111,9 +119,7 @@ async def test_an_entry_of_another_term_in_its_place_means_lost():
     assert is_empty(book)
 
 
-async def test_a_reply_places_an_attempt():
-    book = AttemptBook("A", "boot")
-    attempt = await opened(book)
+async def test_a_reply_places_an_attempt(book, attempt):
 
     book.on_reply("B", ProposalReply(attempt.attempt_id, 7, 2, ""), applied_term=None)
     book.on_applied(7, 3)
@@ -121,8 +127,7 @@ async def test_a_reply_places_an_attempt():
     assert attempt.ending.result() == REPLACED
 
 
-async def test_a_reply_after_another_entry_was_applied_there_means_lost():
-    book = AttemptBook("A", "boot")
+async def test_a_reply_after_another_entry_was_applied_there_means_lost(book):
     same, other = await opened(book), await opened(book)
 
     book.on_reply("B", ProposalReply(same.attempt_id, 7, 2, ""), applied_term=2)
@@ -132,27 +137,23 @@ async def test_a_reply_after_another_entry_was_applied_there_means_lost():
     assert other.ending.result() == REPLACED
 
 
-async def test_a_reply_about_an_entry_that_is_in_no_log_any_more_means_lost():
-    book = AttemptBook("A", "boot")
-    attempt = await opened(book)
+async def test_a_reply_about_an_entry_that_is_in_no_log_any_more_means_lost(
+    book, attempt
+):
 
     book.on_reply("B", ProposalReply(attempt.attempt_id, 7, 2, ""), applied_term=0)
 
     assert attempt.ending.result() == REPLACED
 
 
-async def test_a_refusal_ends_an_attempt():
-    book = AttemptBook("A", "boot")
-    attempt = await opened(book)
+async def test_a_refusal_ends_an_attempt(book, attempt):
 
     book.on_reply("B", ProposalReply(attempt.attempt_id, 0, 0, "no"), applied_term=None)
 
     assert attempt.ending.result() == NotAppended("no")
 
 
-async def test_only_the_asked_server_answers():
-    book = AttemptBook("A", "boot")
-    attempt = await opened(book)
+async def test_only_the_asked_server_answers(book, attempt):
 
     book.on_reply("C", ProposalReply(attempt.attempt_id, 0, 0, "no"), applied_term=None)
     book.on_reply("B", ProposalReply(999, 0, 0, "no"), applied_term=None)
@@ -160,9 +161,7 @@ async def test_only_the_asked_server_answers():
     assert not attempt.ending.done()
 
 
-async def test_the_first_ending_counts():
-    book = AttemptBook("A", "boot")
-    attempt = await opened(book)
+async def test_the_first_ending_counts(book, attempt):
 
     book.expire(GIVE_UP_AT_S)
     attempt.end(RESOLVED)
@@ -170,8 +169,7 @@ async def test_the_first_ending_counts():
     assert attempt.ending.result() == Expired()
 
 
-async def test_only_those_whose_time_is_over_expire():
-    book = AttemptBook("A", "boot")
+async def test_only_those_whose_time_is_over_expire(book):
     early, late = (book.open(book.begin(), at_s) for at_s in (3.0, 5.0))
 
     assert book.expire(2.0) == 3.0
@@ -181,9 +179,7 @@ async def test_only_those_whose_time_is_over_expire():
     assert book.expire(5.0) is None
 
 
-async def test_a_caller_that_has_gone_hears_nothing():
-    book = AttemptBook("A", "boot")
-    attempt = await opened(book)
+async def test_a_caller_that_has_gone_hears_nothing(book, attempt):
     attempt.ending.cancel()
 
     attempt.end(RESOLVED)
@@ -192,8 +188,7 @@ async def test_a_caller_that_has_gone_hears_nothing():
     assert attempt.ending.cancelled()
 
 
-async def test_closing_one_of_two_in_the_same_place_leaves_the_other():
-    book = AttemptBook("A", "boot")
+async def test_closing_one_of_two_in_the_same_place_leaves_the_other(book):
     first, second = await opened(book), await opened(book)
     book.place(first, 7, 2)
     book.place(second, 7, 3)
@@ -209,9 +204,7 @@ async def test_closing_one_of_two_in_the_same_place_leaves_the_other():
 
 
 @pytest.mark.parametrize("is_placed", [False, True])
-async def test_a_new_leader_ends_what_it_need_not_have(is_placed):
-    book = AttemptBook("A", "boot")
-    attempt = await opened(book)
+async def test_a_new_leader_ends_what_it_need_not_have(is_placed, book, attempt):
     if is_placed:
         book.place(attempt, 7, 2)
 
@@ -223,8 +216,7 @@ async def test_a_new_leader_ends_what_it_need_not_have(is_placed):
     assert attempt.ending.result() == LEADER_CHANGED
 
 
-async def test_what_a_leader_has_appended_itself_is_ended_once_it_is_deposed():
-    book = AttemptBook("A", "boot")
+async def test_what_a_leader_has_appended_itself_is_ended_once_it_is_deposed(book):
     attempt = book.open(book.begin(), GIVE_UP_AT_S)
     book.place(attempt, 7, 2)
 
@@ -235,8 +227,7 @@ async def test_what_a_leader_has_appended_itself_is_ended_once_it_is_deposed():
     assert attempt.ending.result() == LEADER_CHANGED
 
 
-async def test_a_lost_connection_ends_what_went_over_it():
-    book = AttemptBook("A", "boot")
+async def test_a_lost_connection_ends_what_went_over_it(book):
     attempt, placed = await opened(book), await opened(book)
     book.place(placed, 7, 2)
 
@@ -248,8 +239,7 @@ async def test_a_lost_connection_ends_what_went_over_it():
     assert placed.ending.result() == DISCONNECTED
 
 
-async def test_the_only_attempt_is_waited_for_to_the_end():
-    book = AttemptBook("A", "boot")
+async def test_the_only_attempt_is_waited_for_to_the_end(book):
     attempt = await opened(book, is_only=True)
 
     book.on_leader_changed("C")
@@ -258,8 +248,7 @@ async def test_the_only_attempt_is_waited_for_to_the_end():
     assert not attempt.ending.done()
 
 
-async def test_a_snapshot_resolves_what_its_state_remembers():
-    book = AttemptBook("A", "boot")
+async def test_a_snapshot_resolves_what_its_state_remembers(book):
     found, without_attempt, other = [await opened(book) for _ in range(3)]
     book.close(without_attempt)
     asked = []
@@ -278,9 +267,8 @@ async def test_a_snapshot_resolves_what_its_state_remembers():
     ]  # fmt: skip
 
 
-async def test_what_a_snapshot_has_passed_by_is_tried_again():
+async def test_what_a_snapshot_has_passed_by_is_tried_again(book):
     """Even the only attempt: its entry will not be applied here, whatever it was."""
-    book = AttemptBook("A", "boot")
     below, at, above = [await opened(book, is_only=True) for _ in range(3)]
     for attempt, index in ((below, 19), (at, 20), (above, 21)):
         book.place(attempt, index, 2)
@@ -327,9 +315,8 @@ def test_a_proposal_that_is_waited_for_alone_is_its_own_floor():
 
 
 @pytest.mark.parametrize("resolved", [None, Resolved(7, None), STALE])
-def test_the_floor_stays_until_the_state_machine_knows_the_boot_id(resolved):
+def test_the_floor_stays_until_the_state_machine_knows_the_boot_id(resolved, book):
     """A barrier is not remembered, and a refusal says that nothing is."""
-    book = AttemptBook("A", "boot")
     pending = book.begin()
     if resolved is not None:
         book.resolve(pending.origin, resolved)
@@ -338,8 +325,7 @@ def test_the_floor_stays_until_the_state_machine_knows_the_boot_id(resolved):
     assert book.begin().floor == 1
 
 
-def test_what_nobody_waits_for_any_more_makes_the_boot_id_known():
-    book = AttemptBook("A", "boot")
+def test_what_nobody_waits_for_any_more_makes_the_boot_id_known(book):
     pending = book.begin()
     book.finish(pending)
 
@@ -385,3 +371,80 @@ def test_nobody_gets_further_ahead_than_is_remembered():
     assert not book.has_room()
     book.finish(first)
     assert book.has_room()
+
+
+# Where a proposal's entry goes; the whole way is tried in `test_proposer`
+
+
+BODY = entries.encode_barrier(Origin("A", "boot", 1))
+
+
+class Desk:
+    """A server's appender, and what it has sent."""
+
+    def __init__(self):
+        self.sent = []
+        self.is_connected = True
+        self.attempts = AttemptBook("A", "boot")
+        peers = self
+        self.appender = Appender(self.attempts, peers)
+
+    def send(self, peer_id, message):
+        self.sent.append((peer_id, message))
+        return self.is_connected
+
+    def attach(self, server):
+        self.appender.attach(server.engine, server.journal)
+
+    def submit(self, body=BODY):
+        attempt = self.attempts.open(self.attempts.begin(), 9.0)
+        return attempt, self.appender.submit(attempt, body)
+
+
+async def test_without_a_cluster_nothing_is_taken_and_whoever_asks_is_told():
+    desk = Desk()
+
+    assert not desk.submit()[1]
+    desk.appender.on_proposal("B", Proposal(7, BODY))
+
+    assert desk.sent == [("B", ProposalReply(7, 0, 0, NO_LEADER))]
+
+
+async def test_a_leader_appends_and_others_send_to_it():
+    cluster = HandCluster()
+    a, desk, other = cluster.elect("A"), Desk(), Desk()
+    desk.attach(a)
+    other.attach(cluster["B"])
+
+    attempt, is_taken = desk.submit()
+    assert is_taken
+    assert (attempt.index, attempt.term) == (a.journal.last_index(), a.engine.term())
+    attempt, is_taken = other.submit()
+    assert is_taken
+    assert other.sent == [("A", Proposal(attempt.attempt_id, BODY))]
+    with pytest.raises(RequestError, match="too large"):
+        other.submit(bytes(entries.BODY_BYTES_MAX + 1))
+    other.is_connected = False
+    assert not other.submit()[1]
+
+
+async def test_a_leader_that_can_take_no_more_says_so(monkeypatch):
+    monkeypatch.setattr("nodestate.raft.core.UNCOMMITTED_BYTES_MAX", 1)
+    cluster, desk = HandCluster(), Desk()
+    a = cluster.elect("A")
+    desk.attach(a)
+    a.propose("first")
+
+    with pytest.raises(TooBusyError, match=TOO_MUCH_UNCOMMITTED):
+        desk.submit()
+    attempt = desk.attempts.open(desk.attempts.begin(), 9.0)
+    with pytest.raises(TooBusyError, match=TOO_MUCH_UNCOMMITTED):
+        desk.appender.append_as_leader(attempt, BODY, term=a.engine.term())
+    desk.appender.on_proposal("B", Proposal(7, BODY))
+    ((_, reply),) = desk.sent
+
+    assert reply.reason == TOO_MUCH_UNCOMMITTED
+    attempt.peer_id = "A"
+    told = ProposalReply(attempt.attempt_id, 0, 0, reply.reason)
+    desk.appender.on_reply("A", told)
+    assert await attempt.ending == NotAppended(TOO_MUCH_UNCOMMITTED)

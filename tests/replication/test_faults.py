@@ -11,6 +11,7 @@ import sys
 from functools import cache
 from importlib.metadata import version
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -87,8 +88,9 @@ class Trial:
 def _evidence_of(fault, node_id):
     path, function = node_id.split("::", 1)
     test = f"{Path(path).stem}::{function.split('[')[0]}"
-    (evidence,) = [one for one in FAULTS[fault] if one.test == test]
-    return evidence
+    found = FAULTS[fault][test]
+    stock, *errors = found if isinstance(found, tuple) else (found,)
+    return SimpleNamespace(test=test, stock=stock, ends_with=errors)
 
 
 def _path(test):
@@ -113,11 +115,11 @@ def test_each_schedule_of_the_audit_is_played(schedule):
 def tried(trial, fault):
     """Run the tests of a fault within this one, and return what was seen."""
     output = io.StringIO()
-    paths = [_path(one.test) for one in FAULTS[fault]]
+    paths = [_path(one) for one in FAULTS[fault]]
     with contextlib.redirect_stdout(output), contextlib.redirect_stderr(output):
         pytest.main([*OPTIONS, *paths], [trial])
         gc.collect()  # what tasks that failed have to say belongs to it
-    assert trial.names == {one.test for one in FAULTS[fault]}, output.getvalue()
+    assert trial.names == set(FAULTS[fault]), output.getvalue()
     assert trial.wrong == []
     return trial
 
@@ -175,5 +177,5 @@ def test_the_manual_names_them():
     assert all(stock.strip() and ours.strip() for _, stock, ours, _ in rows)
     assert len(rows) == len(named)
     assert list(named.items()) == [
-        (fault, [one.test for one in evidence]) for fault, evidence in FAULTS.items()
+        (fault, list(evidence)) for fault, evidence in FAULTS.items()
     ]

@@ -21,9 +21,10 @@ from nodestate.storage.records import Entry, LogBase
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.replication.journals import (
     SEGMENT_BYTES,
+    append,
     entries,
     file_contents,
-    flush,
+    long_journal,
     old_journal,
     open_journal,
     with_files,
@@ -62,13 +63,6 @@ def fault(disk):
     last = lines(disk)[-1]
     assert isinstance(last, FaultFound)
     return last
-
-
-async def long_journal():
-    """Have 19 entries, four to a segment."""
-    disk = MemoryDisk()
-    await written(disk, *([*entries(i, 1, body=b"s" * 400)] for i in range(1, 20)))
-    return disk
 
 
 async def as_json(*bodies_written):
@@ -183,8 +177,7 @@ async def test_what_was_replaced_is_shown_as_such():
         journal.truncate_from(3)
         journal.append(entries(3, 2, term=2))
         journal.reset_to(LogBase(3, 9))
-        journal.append(entries(4, 1, term=9))
-        await flush(journal)
+        await append(journal, 4, 1, term=9)
     disk.kill()
 
     assert [
@@ -220,7 +213,7 @@ def test_a_journal_of_the_first_version_is_read():
 
 async def test_damage_is_the_last_line():
     disk = await long_journal()
-    data = disk.read_file(SECOND) or b""
+    data = disk.read_file(SECOND)
     offset = data.index(b"s" * 400) - 45
     disk.flip_bit(SECOND, (offset + 50) * 8)
 
@@ -241,7 +234,7 @@ async def test_damage_is_the_last_line():
 async def test_a_torn_tail_is_the_last_line_and_not_called_damage():
     disk = MemoryDisk()
     await written(disk, entries(1, 2))
-    data = (disk.read_file(FIRST) or b"").rstrip(b"\0")
+    data = disk.read_file(FIRST).rstrip(b"\0")
     kept = data.rindex(MAGIC)
     disk.put_file(FIRST, (data[:kept] + b"torn").ljust(SEGMENT_BYTES, b"\0"))
 
@@ -255,7 +248,7 @@ async def test_a_torn_tail_is_the_last_line_and_not_called_damage():
 async def test_an_end_that_was_durable_and_is_lost_is_damage(left):
     disk = MemoryDisk()
     await written(disk, entries(1, 1), entries(2, 1))
-    data = (disk.read_file(FIRST) or b"").rstrip(b"\0")
+    data = disk.read_file(FIRST).rstrip(b"\0")
     kept = data.rindex(MAGIC, 0, data.rindex(MAGIC))
     disk.put_file(FIRST, (data[:kept] + left).ljust(SEGMENT_BYTES, b"\0"))
 
@@ -277,7 +270,7 @@ async def test_a_journal_that_is_blank_and_was_not_is_damage():
 
 async def test_a_torn_closing_mark_matters_to_nobody_once_the_next_segment_is_begun():
     disk = await long_journal()
-    data = disk.read_file(FIRST) or b""
+    data = disk.read_file(FIRST)
     disk.put_file(FIRST, data[: data.rindex(MAGIC) + 9].ljust(SEGMENT_BYTES, b"\0"))
 
     assert len(found_entries(disk)) == 19
@@ -286,7 +279,7 @@ async def test_a_torn_closing_mark_matters_to_nobody_once_the_next_segment_is_be
 async def test_a_segment_that_lost_its_end_is_damage_once_the_next_is_begun():
     disk = await long_journal()
     files = file_contents(disk)
-    data = files[FIRST] or b""
+    data = files[FIRST]
     cut = data.rindex(b"s" * 400) + 10
     files[FIRST] = data[:cut].ljust(len(data), b"\0")
     last = fault(with_files(files))
@@ -323,7 +316,7 @@ async def test_a_missing_segment_is_damage(gone):
 
 async def test_a_file_of_another_length_is_damage():
     disk = await long_journal()
-    data = disk.read_file(segment_name(5)) or b""
+    data = disk.read_file(segment_name(5))
     disk.put_file(segment_name(5), data + b"\0")
 
     last = fault(disk)

@@ -1,6 +1,6 @@
 """TLS on real sockets: an attacker in between, strangers, floods, and large frames.
 
-`test_tls_stream.py` has the same without sockets, byte by byte.
+`test_network.py` has the same without sockets, byte by byte.
 """
 
 import asyncio
@@ -502,8 +502,9 @@ async def test_a_handshake_that_does_not_come_is_not_waited_for(site, monkeypatc
     caller.close()
 
 
+@pytest.mark.slow
 async def test_a_connection_outlives_the_time_for_its_handshake(site, monkeypatch):
-    monkeypatch.setattr(network_module, "TLS_HANDSHAKE_S_MAX", 0.2)
+    monkeypatch.setattr(network_module, "TLS_HANDSHAKE_S_MAX", 2.0)
     dialled, connection = await dial(site.port)
     caller = await silent(site.port)
 

@@ -33,320 +33,233 @@ from nodestate.raft.messages import TOO_MUCH_UNCOMMITTED, ProposalReply
 from nodestate.replication.attempts import AttemptBook, NotAppended, Resolved
 from nodestate.replication.proposer import LogProposer
 from nodestate.settings import ServerConfig
-from nodestate.testing.simulated import loop
 from tests.fakes import START_NS, FakeClock, FakeMetrics, SequentialIds, settle
-from tests.replication.test_replica import (
-    follower_of,
-    leader_of,
+from tests.replication.clusters import (
+    KEY,
+    in_virtual_time,
+    isolate,
+    register,
     running,
     servers,
     until,
+    with_cluster,
 )
 
-KEY = NodeKey("n1")
+
+@with_cluster()
+async def test_a_follower_reads_its_own_write(follower):
+    outcome = await register(follower)
+    assert isinstance(outcome, Accepted)
+    assert follower.replica.state().node(KEY) is not None
+    assert follower.replica.applied_index() >= outcome.index
 
 
-def test_a_follower_reads_its_own_write():
-    async def main():
-        async with running() as cluster:
-            follower = await follower_of(cluster)
-            outcome = await follower.proposer.propose(registration(KEY), deadline_s=2.0)
-            assert isinstance(outcome, Accepted)
-            assert follower.replica.state().node(KEY) is not None
-            assert follower.replica.applied_index() >= outcome.index
-
-    loop.run(main())
+@with_cluster(raft_heartbeat_s=0.15)
+async def test_a_follower_is_not_kept_waiting_for_a_heartbeat(follower):
+    started_s = follower.clock.monotonic_s()
+    for number in range(5):
+        key = NodeKey(f"n{number}")
+        await register(follower, key)
+    assert follower.clock.monotonic_s() - started_s < 0.3
 
 
-def test_a_follower_is_not_kept_waiting_for_a_heartbeat():
-    async def main():
-        async with running(raft_heartbeat_s=0.15) as cluster:
-            follower = await follower_of(cluster)
-            started_s = follower.clock.monotonic_s()
-            for number in range(5):
-                key = NodeKey(f"n{number}")
-                await follower.proposer.propose(registration(key), deadline_s=2.0)
-            assert follower.clock.monotonic_s() - started_s < 0.3
+@with_cluster()
+async def test_what_an_older_server_may_not_know_is_not_appended(leader):
+    before = leader.replica.applied_index()
+    command = UpsertNodePools(at_ns=START_NS, pools=(NodePool(name="gpu"),))
 
-    loop.run(main())
+    outcome = await leader.proposer.propose(command, deadline_s=2.0)
+
+    assert outcome == Refused(RefusalCode.CONFLICT, NOT_YET)
+    assert leader.replica.applied_index() == before
 
 
-def test_what_an_older_server_may_not_know_is_not_appended():
-    async def main():
-        async with running() as cluster:
-            leader = await leader_of(cluster)
-            before = leader.replica.applied_index()
-            command = UpsertNodePools(at_ns=START_NS, pools=(NodePool(name="gpu"),))
-
-            outcome = await leader.proposer.propose(command, deadline_s=2.0)
-
-            assert outcome == Refused(RefusalCode.CONFLICT, NOT_YET)
-            assert leader.replica.applied_index() == before
-
-    loop.run(main())
+@with_cluster()
+async def test_a_follower_whose_disk_hangs_still_hears_what_became_of_its_writes(
+    cluster, follower
+):
+    cluster.disks[follower.server_id].delay = partial(asyncio.sleep, 60.0)
+    for number in range(3):
+        key = NodeKey(f"n{number}")
+        await register(follower, key, deadline_s=1.0)
 
 
-def test_a_follower_whose_disk_hangs_still_hears_what_became_of_its_writes():
-    async def main():
-        async with running() as cluster:
-            follower = await follower_of(cluster)
-            cluster.disks[follower.server_id].delay = partial(asyncio.sleep, 60.0)
-            for number in range(3):
-                key = NodeKey(f"n{number}")
-                await follower.proposer.propose(registration(key), deadline_s=1.0)
-
-    loop.run(main())
+@with_cluster()
+async def test_a_barrier_returns_an_index_that_is_applied(leader, follower):
+    outcome = await register(leader)
+    index = await follower.proposer.barrier(deadline_s=2.0)
+    assert index > outcome.index
+    assert follower.replica.applied_index() >= index
+    assert follower.replica.state().node(KEY) is not None
 
 
-def test_a_barrier_returns_an_index_that_is_applied():
-    async def main():
-        async with running() as cluster:
-            follower = await follower_of(cluster)
-            leader = cluster.leader()
-            outcome = await leader.proposer.propose(registration(KEY), deadline_s=2.0)
-            index = await follower.proposer.barrier(deadline_s=2.0)
-            assert index > outcome.index
-            assert follower.replica.applied_index() >= index
-            assert follower.replica.state().node(KEY) is not None
-
-    loop.run(main())
+@in_virtual_time
+async def test_without_a_leader_nothing_is_sent_and_the_caller_is_told():
+    cluster = SimulatedCluster(1, 3, SETTINGS)
+    server = await cluster.start("server1")
+    with pytest.raises(NoLeaderError, match=r"^No cluster leader$"):
+        await register(server, deadline_s=0.5)
+    assert server.clock.monotonic_s() == pytest.approx(0.5, abs=0.1)
+    await cluster.stop()
 
 
-def test_without_a_leader_nothing_is_sent_and_the_caller_is_told():
-    async def main():
-        cluster = SimulatedCluster(1, 3, SETTINGS)
-        server = await cluster.start("server1")
-        with pytest.raises(NoLeaderError, match=r"^No cluster leader$"):
-            await server.proposer.propose(registration(KEY), deadline_s=0.5)
-        assert server.clock.monotonic_s() == pytest.approx(0.5, abs=0.1)
-        await cluster.stop()
-
-    loop.run(main())
-
-
-def test_a_proposal_waits_for_a_leader():
-    async def main():
-        async with running() as cluster:
-            proposals = [
-                server.proposer.propose(
-                    registration(NodeKey(server.server_id)), deadline_s=10.0
-                )
-                for server in servers(cluster)
-            ]
-            outcomes = await asyncio.gather(*proposals)
-            assert all(isinstance(outcome, Accepted) for outcome in outcomes)
-
-    loop.run(main())
+@in_virtual_time
+async def test_a_proposal_waits_for_a_leader():
+    async with running() as cluster:
+        proposals = [
+            register(server, server.server_id, deadline_s=10.0)
+            for server in servers(cluster)
+        ]
+        outcomes = await asyncio.gather(*proposals)
+        assert all(isinstance(outcome, Accepted) for outcome in outcomes)
 
 
-def test_a_connection_that_breaks_after_the_request_leaves_nobody_waiting():
+@with_cluster()
+async def test_a_connection_that_breaks_after_the_request_leaves_nobody_waiting(
+    cluster, follower
+):
     """h1.1, h1.2: whether it arrived or not, it is asked again and happens once."""
 
-    async def main():
-        async with running() as cluster:
-            follower = await follower_of(cluster)
-            leader_id = cluster.leader().server_id
-            proposing = asyncio.create_task(
-                follower.proposer.propose(registration(KEY), deadline_s=3.0)
-            )
-            await asyncio.sleep(0)
-            cluster.network.break_connections(follower.server_id, leader_id)
-            await asyncio.wait([proposing])
-            assert isinstance(proposing.result(), Accepted)
-            assert follower.replica.state().node(KEY) is not None
-            assert not follower.replica.attempts._by_id
-
-    loop.run(main())
+    leader_id = cluster.leader().server_id
+    proposing = asyncio.create_task(register(follower))
+    await asyncio.sleep(0)
+    cluster.network.break_connections(follower.server_id, leader_id)
+    await asyncio.wait([proposing])
+    assert isinstance(proposing.result(), Accepted)
+    assert follower.replica.state().node(KEY) is not None
+    assert not follower.replica.attempts._by_id
 
 
-def test_a_reply_that_is_lost_does_not_matter_if_the_entry_comes():
+@with_cluster()
+async def test_a_reply_that_is_lost_does_not_matter_if_the_entry_comes(follower):
     """h1.2, h1.4: the outcome is known from the own replica, whoever leads by then."""
 
-    async def main():
-        async with running() as cluster:
-            follower = await follower_of(cluster)
-            replica = follower.replica
-            replica.appender.on_reply = lambda peer_id, reply: None
-            outcome = await follower.proposer.propose(registration(KEY), deadline_s=3.0)
-            assert isinstance(outcome, Accepted)
-
-    loop.run(main())
+    replica = follower.replica
+    replica.appender.on_reply = lambda peer_id, reply: None
+    outcome = await register(follower)
+    assert isinstance(outcome, Accepted)
 
 
-def test_silence_ends_as_unknown_and_the_write_may_still_come():
-    async def main():
-        async with running() as cluster:
-            follower = await follower_of(cluster)
-            leader = cluster.leader()
-            for other in cluster.configs:
-                if other != leader.server_id:
-                    cluster.network.cut(leader.server_id, other)
-            with pytest.raises(OutcomeUnknownError, match=r"^outcome unknown: "):
-                await follower.proposer.propose(registration(KEY), deadline_s=0.2)
-            cluster.network.heal()
-
-    loop.run(main())
+@with_cluster()
+async def test_silence_ends_as_unknown_and_the_write_may_still_come(
+    cluster, leader, follower
+):
+    isolate(cluster, leader, can_hear=True)
+    with pytest.raises(OutcomeUnknownError, match=r"^outcome unknown: "):
+        await register(follower, deadline_s=0.2)
+    cluster.network.heal()
 
 
-def test_an_entry_that_was_replaced_is_proposed_again():
+@with_cluster()
+async def test_an_entry_that_was_replaced_is_proposed_again(cluster, leader):
     """h1.6, h1.7: a deposed leader's own entry is certainly lost, so it is safe."""
 
-    async def main():
-        async with running() as cluster:
-            leader = await leader_of(cluster)
-            others = [name for name in cluster.configs if name != leader.server_id]
-            for other in others:
-                cluster.network.cut(leader.server_id, other)
-                cluster.network.cut(other, leader.server_id)
-            proposing = asyncio.create_task(
-                leader.proposer.propose(registration(KEY), deadline_s=20.0)
+    isolate(cluster, leader)
+    proposing = asyncio.create_task(register(leader, deadline_s=20.0))
+    await until(lambda: cluster.leader() not in (None, leader))
+    await register(cluster.leader(), "n2")
+    cluster.network.heal()
+
+    outcome = await proposing
+    assert isinstance(outcome, Accepted)
+    assert all(
+        [
+            await s.replica.wait_until_applied(outcome.index, deadline_s=5.0)
+            for s in servers(cluster)
+        ]
+    )
+    assert all(s.replica.state().node(KEY) for s in servers(cluster))
+
+
+@with_cluster()
+async def test_a_leaders_refusal_is_tried_again(leader, follower):
+    real = leader.replica.appender.on_proposal
+    refusals = []
+
+    def refuse_once(peer_id, proposal):
+        if refusals:
+            real(peer_id, proposal)
+            return
+        refusals.append(proposal)
+        leader.replica.peers.send(
+            peer_id, ProposalReply(proposal.proposal_id, 0, 0, "not now")
+        )
+
+    leader.replica.appender.on_proposal = refuse_once
+    outcome = await register(follower)
+    assert refusals
+    assert isinstance(outcome, Accepted)
+
+
+@with_cluster(1, proposals_max=2)
+async def test_proposals_in_flight_are_bounded(leader):
+    first = [
+        asyncio.create_task(register(leader, f"n{number}", deadline_s=1.0))
+        for number in range(2)
+    ]
+    await asyncio.sleep(0)
+    with pytest.raises(TooBusyError, match="proposals_max"):
+        await register(leader, deadline_s=1.0)
+    await asyncio.gather(*first)
+    await register(leader, deadline_s=1.0)
+
+
+@with_cluster()
+async def test_what_the_leader_says_as_leader_is_said_in_its_term_only(
+    leader, follower
+):
+    term = leader.replica.status().term
+    command = registration(KEY)
+    for server, said_in in ((leader, term - 1), (follower, term)):
+        with pytest.raises(NoLeaderError, match=r"^No cluster leader$"):
+            await server.proposer.propose_as_leader(
+                command, term=said_in, deadline_s=1.0
             )
-            await asyncio.sleep(0)
-            await until(
-                lambda: any(
-                    cluster.servers[n].replica.is_ready_to_lead() for n in others
-                )
-            )
-            new = next(
-                n for n in others if cluster.servers[n].replica.is_ready_to_lead()
-            )
-            await cluster.servers[new].proposer.propose(
-                registration(NodeKey("n2")), deadline_s=2.0
-            )
-            cluster.network.heal()
-
-            outcome = await proposing
-            assert isinstance(outcome, Accepted)
-            assert all(
-                [
-                    await s.replica.wait_until_applied(outcome.index, deadline_s=5.0)
-                    for s in servers(cluster)
-                ]
-            )
-            assert all(s.replica.state().node(KEY) for s in servers(cluster))
-
-    loop.run(main())
+    outcome = await leader.proposer.propose_as_leader(
+        command, term=term, deadline_s=1.0
+    )
+    assert isinstance(outcome, Accepted)
 
 
-def test_a_leaders_refusal_is_tried_again():
-    async def main():
-        async with running() as cluster:
-            follower = await follower_of(cluster)
-            leader = cluster.leader()
-            real = leader.replica.appender.on_proposal
-            refusals = []
-
-            def refuse_once(peer_id, proposal):
-                if refusals:
-                    real(peer_id, proposal)
-                    return
-                refusals.append(proposal)
-                leader.replica.peers.send(
-                    peer_id, ProposalReply(proposal.proposal_id, 0, 0, "not now")
-                )
-
-            leader.replica.appender.on_proposal = refuse_once
-            outcome = await follower.proposer.propose(registration(KEY), deadline_s=3.0)
-            assert refusals
-            assert isinstance(outcome, Accepted)
-
-    loop.run(main())
+@with_cluster()
+async def test_a_leader_whose_disk_has_failed_appends_nothing_and_says_so(
+    cluster, leader
+):
+    term = leader.replica.status().term
+    cluster.disks[leader.server_id].failing["write"] = 5
+    doomed = asyncio.create_task(register(leader))
+    await until(lambda: leader.spawner.error is not None)
+    journal = leader.replica._journal
+    last_index = journal.last_index()
+    for proposing in (
+        register(leader, deadline_s=0.1),
+        leader.proposer.propose_as_leader(registration(KEY), term=term, deadline_s=0.1),
+    ):
+        with pytest.raises(NoLeaderError, match=r"^No cluster leader$"):
+            await proposing
+    assert journal.last_index() == last_index
+    doomed.cancel()
 
 
-def test_proposals_in_flight_are_bounded():
-    async def main():
-        async with running(1, proposals_max=2) as cluster:
-            server = await leader_of(cluster)
-            first = [
-                asyncio.create_task(
-                    server.proposer.propose(
-                        registration(NodeKey(f"n{number}")), deadline_s=1.0
-                    )
-                )
-                for number in range(2)
-            ]
-            await asyncio.sleep(0)
-            with pytest.raises(TooBusyError, match="proposals_max"):
-                await server.proposer.propose(registration(KEY), deadline_s=1.0)
-            await asyncio.gather(*first)
-            await server.proposer.propose(registration(KEY), deadline_s=1.0)
-
-    loop.run(main())
-
-
-def test_what_the_leader_says_as_leader_is_said_in_its_term_only():
-    async def main():
-        async with running() as cluster:
-            follower = await follower_of(cluster)
-            leader = cluster.leader()
-            term = leader.replica.status().term
-            command = registration(KEY)
-            for server, said_in in ((leader, term - 1), (follower, term)):
-                with pytest.raises(NoLeaderError, match=r"^No cluster leader$"):
-                    await server.proposer.propose_as_leader(
-                        command, term=said_in, deadline_s=1.0
-                    )
-            outcome = await leader.proposer.propose_as_leader(
-                command, term=term, deadline_s=1.0
-            )
-            assert isinstance(outcome, Accepted)
-
-    loop.run(main())
-
-
-def test_a_leader_whose_disk_has_failed_appends_nothing_and_says_so():
-    async def main():
-        async with running() as cluster:
-            leader = await leader_of(cluster)
-            term = leader.replica.status().term
-            cluster.disks[leader.server_id].failing["write"] = 5
-            doomed = asyncio.create_task(
-                leader.proposer.propose(registration(KEY), deadline_s=3.0)
-            )
-            await until(lambda: leader.spawner.error is not None)
-            journal = leader.replica._journal
-            last_index = journal.last_index()
-            for proposing in (
-                leader.proposer.propose(registration(KEY), deadline_s=0.1),
-                leader.proposer.propose_as_leader(
-                    registration(KEY), term=term, deadline_s=0.1
-                ),
-            ):
-                with pytest.raises(NoLeaderError, match=r"^No cluster leader$"):
-                    await proposing
-            assert journal.last_index() == last_index
-            doomed.cancel()
-
-    loop.run(main())
-
-
-def test_a_command_that_cannot_be_decided_is_never_proposed(monkeypatch):
-    async def main():
-        async with running(1) as cluster:
-            server = await leader_of(cluster)
-            last_index = server.replica._journal.last_index()
-            monkeypatch.setattr(machine, "check", _raise)
-            with pytest.raises(ZeroDivisionError):
-                await server.proposer.propose(registration(KEY), deadline_s=1.0)
-            assert server.replica._journal.last_index() == last_index
-
-    loop.run(main())
+@with_cluster(1)
+async def test_a_command_that_cannot_be_decided_is_never_proposed(monkeypatch, leader):
+    last_index = leader.replica._journal.last_index()
+    monkeypatch.setattr(machine, "check", _raise)
+    with pytest.raises(ZeroDivisionError):
+        await register(leader, deadline_s=1.0)
+    assert leader.replica._journal.last_index() == last_index
 
 
 def _raise(state, command):
     raise ZeroDivisionError
 
 
-def test_a_command_that_is_too_large_is_refused_on_any_server():
-    async def main():
-        async with running() as cluster:
-            follower = await follower_of(cluster)
-            command = registration(NodeKey("n" * (9 << 20)))
-            for server in (follower, cluster.leader()):
-                with pytest.raises(RequestError, match="entry of"):
-                    await server.proposer.propose(command, deadline_s=1.0)
-
-    loop.run(main())
+@with_cluster()
+async def test_a_command_that_is_too_large_is_refused_on_any_server(cluster, follower):
+    command = registration(NodeKey("n" * (9 << 20)))
+    for server in (follower, cluster.leader()):
+        with pytest.raises(RequestError, match="entry of"):
+            await server.proposer.propose(command, deadline_s=1.0)
 
 
 # Tried again under its id
@@ -363,103 +276,77 @@ def entries_of(server):
     return found
 
 
-def test_what_is_in_the_log_twice_happens_once():
+@with_cluster()
+async def test_what_is_in_the_log_twice_happens_once(cluster, leader, follower):
     """h1.2: the leader has the entry, the follower hears nothing and asks again."""
 
-    async def main():
-        async with running() as cluster:
-            follower = await follower_of(cluster)
-            leader = cluster.leader()
-            await follower.proposer.propose(registration(KEY), deadline_s=2.0)
-            proposing = asyncio.create_task(
-                follower.proposer.propose(line(), deadline_s=5.0)
-            )
-            await asyncio.sleep(0)
-            follower.replica.attempts.on_disconnected(leader.server_id)
-            outcome = await proposing
-            await until(lambda: len(entries_of(leader)) == 3)
-            (_, first, again) = entries_of(leader)
-            assert first == again
-            last_index = leader.replica._journal.last_index()
-            assert outcome.index < last_index
-            await until(
-                lambda: all(
-                    s.replica.applied_index() >= last_index for s in servers(cluster)
-                )
-            )
-            for server in servers(cluster):
-                assert messages(server) == ["Node registered", "line"]
-
-    loop.run(main())
+    await register(follower)
+    proposing = asyncio.create_task(follower.proposer.propose(line(), deadline_s=5.0))
+    await asyncio.sleep(0)
+    follower.replica.attempts.on_disconnected(leader.server_id)
+    outcome = await proposing
+    await until(lambda: len(entries_of(leader)) == 3)
+    (_, first, again) = entries_of(leader)
+    assert first == again
+    last_index = leader.replica._journal.last_index()
+    assert outcome.index < last_index
+    await until(
+        lambda: all(s.replica.applied_index() >= last_index for s in servers(cluster))
+    )
+    for server in servers(cluster):
+        assert messages(server) == ["Node registered", "line"]
 
 
-def test_a_new_leader_is_asked_under_the_same_id():
+@with_cluster()
+async def test_a_new_leader_is_asked_under_the_same_id(cluster, leader, follower):
     """h1.6, h1.7: the old leader's entry is in its log alone, or in all of them."""
 
-    async def main():
-        async with running() as cluster:
-            follower = await follower_of(cluster)
-            leader = cluster.leader()
-            await follower.proposer.propose(registration(KEY), deadline_s=2.0)
-            for other in cluster.configs:
-                if other != leader.server_id:
-                    cluster.network.cut(leader.server_id, other)
-            started_s = follower.clock.monotonic_s()
-            proposing = asyncio.create_task(
-                follower.proposer.propose(line(), deadline_s=60.0)
-            )
-            outcome = await proposing
-            assert follower.clock.monotonic_s() - started_s < 10.0
-            assert isinstance(outcome, Accepted)
-            cluster.network.heal()
-            await until(
-                lambda: all(
-                    s.replica.applied_index() >= outcome.index for s in servers(cluster)
-                )
-            )
-            for server in servers(cluster):
-                assert messages(server) == ["Node registered", "line"]
-
-    loop.run(main())
+    await register(follower)
+    isolate(cluster, leader, can_hear=True)
+    started_s = follower.clock.monotonic_s()
+    proposing = asyncio.create_task(follower.proposer.propose(line(), deadline_s=60.0))
+    outcome = await proposing
+    assert follower.clock.monotonic_s() - started_s < 10.0
+    assert isinstance(outcome, Accepted)
+    cluster.network.heal()
+    await until(
+        lambda: all(
+            s.replica.applied_index() >= outcome.index for s in servers(cluster)
+        )
+    )
+    for server in servers(cluster):
+        assert messages(server) == ["Node registered", "line"]
 
 
-def test_a_key_is_answered_once_through_any_server():
-    async def main():
-        async with running() as cluster:
-            follower = await follower_of(cluster)
-            await follower.proposer.propose(registration(KEY), deadline_s=2.0)
-            key = IdempotencyKey("k", b"f" * 32)
-            outcomes = [
-                await server.proposer.propose(line(), deadline_s=2.0, idempotency=key)
-                for server in servers(cluster)
-            ]
-            other = await follower.proposer.propose(
-                line(), deadline_s=2.0, idempotency=IdempotencyKey("k", b"g" * 32)
-            )
+@with_cluster()
+async def test_a_key_is_answered_once_through_any_server(cluster, follower):
+    await register(follower)
+    key = IdempotencyKey("k", b"f" * 32)
+    outcomes = [
+        await server.proposer.propose(line(), deadline_s=2.0, idempotency=key)
+        for server in servers(cluster)
+    ]
+    other = await follower.proposer.propose(
+        line(), deadline_s=2.0, idempotency=IdempotencyKey("k", b"g" * 32)
+    )
 
-            assert [outcome.is_replayed for outcome in outcomes] == [False, True, True]
-            assert len({outcome.index for outcome in outcomes}) == 1
-            assert other == Refused(RefusalCode.KEY_REUSED, KEY_REUSED)
-            assert messages(follower) == ["Node registered", "line"]
-
-    loop.run(main())
+    assert [outcome.is_replayed for outcome in outcomes] == [False, True, True]
+    assert len({outcome.index for outcome in outcomes}) == 1
+    assert other == Refused(RefusalCode.KEY_REUSED, KEY_REUSED)
+    assert messages(follower) == ["Node registered", "line"]
 
 
-def test_a_server_that_was_forgotten_goes_on_under_another_id():
-    async def main():
-        async with running(1) as cluster:
-            server = await leader_of(cluster)
-            await server.proposer.propose(registration(KEY), deadline_s=2.0)
-            before = server.replica.attempts.begin().origin
-            server.replica.state().sessions.clear()
+@with_cluster(1)
+async def test_a_server_that_was_forgotten_goes_on_under_another_id(leader):
+    await register(leader)
+    before = leader.replica.attempts.begin().origin
+    leader.replica.state().sessions.clear()
 
-            outcome = await server.proposer.propose(line(), deadline_s=2.0)
+    outcome = await leader.proposer.propose(line(), deadline_s=2.0)
 
-            assert isinstance(outcome, Accepted)
-            assert messages(server) == ["Node registered", "line"]
-            assert server.replica.attempts.begin().origin.boot_id != before.boot_id
-
-    loop.run(main())
+    assert isinstance(outcome, Accepted)
+    assert messages(leader) == ["Node registered", "line"]
+    assert leader.replica.attempts.begin().origin.boot_id != before.boot_id
 
 
 def messages(server):

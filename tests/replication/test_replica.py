@@ -1,10 +1,10 @@
 """Replicas on simulated disks and links: forming, applying, asking, and what stops them."""
 
 import asyncio
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 
-import msgspec
 import pytest
+from msgspec.structs import replace
 
 from cluster.simulation.sender import registration
 from cluster.simulation.servers import SimulatedCluster
@@ -13,10 +13,10 @@ from nodestate.errors import (
     ConfigError,
     FormationError,
     JournalError,
-    NoLeaderError,
     OutcomeUnknownError,
 )
 from nodestate.model.node import NodeKey
+from nodestate.ports import Role
 from nodestate.raft.members import Image, decode_image, encode_image
 from nodestate.raft.messages import (
     AppendReply,
@@ -26,89 +26,56 @@ from nodestate.raft.messages import (
     VoteReply,
 )
 from nodestate.replication.formation import IDENTITY_FILE
-from nodestate.testing.simulated import loop
-
-KEY = NodeKey("n1")
-
-
-@asynccontextmanager
-async def running(server_count=3, seed=1, **settings):
-    cluster = SimulatedCluster(seed, server_count, {**SETTINGS, **settings})
-    for name in cluster.configs:
-        await cluster.start(name)
-    try:
-        yield cluster
-    finally:
-        await cluster.stop()
-
-
-async def until(condition, timeout_s=20.0):
-    waited_s = 0.0
-    while not condition():
-        assert waited_s < timeout_s, "it never came true"
-        await asyncio.sleep(0.01)
-        waited_s += 0.01
+from nodestate.replication.replica import (
+    STATUS_S_MAX,
+    AppliedWaiters,
+    ChangeWaiters,
+    StatusCache,
+)
+from tests.fakes import FakeClock, settle
+from tests.replication.clusters import (
+    KEY,
+    in_virtual_time,
+    leader_of,
+    register,
+    running,
+    servers,
+    until,
+    with_cluster,
+)
 
 
-async def leader_of(cluster):
-    await until(lambda: cluster.leader() is not None)
-    return cluster.leader()
+@with_cluster()
+async def test_three_empty_servers_form_one_cluster(cluster):
+    await until(lambda: all(s.replica.is_caught_up() for s in servers(cluster)))
+    first = {s.replica._journal.entry(1) for s in servers(cluster)}
+    assert len(first) == 1
+    assert not cluster.judge.violations
 
 
-async def follower_of(cluster):
-    leader = await leader_of(cluster)
-    await until(
-        lambda: all(
-            s.replica.status().leader_id == leader.server_id
-            for s in cluster.servers.values()
-        )
-    )
-    return next(s for s in cluster.servers.values() if s is not leader)
+@in_virtual_time
+async def test_no_cluster_forms_while_a_server_is_missing():
+    cluster = SimulatedCluster(1, 3, SETTINGS)
+    await cluster.start("server1")
+    await cluster.start("server2")
+    await asyncio.sleep(20)
+    assert all(s.replica.status().term == 0 for s in servers(cluster))
+    assert not servers(cluster)[0].replica.is_caught_up()
+
+    await cluster.start("server3")
+    await leader_of(cluster)
+    await cluster.stop()
 
 
-def test_three_empty_servers_form_one_cluster():
-    async def main():
-        async with running() as cluster:
-            await leader_of(cluster)
-            await until(lambda: all(s.replica.is_caught_up() for s in servers(cluster)))
-            first = {s.replica._journal.entry(1) for s in servers(cluster)}
-            assert len(first) == 1
-            assert not cluster.judge.violations
-
-    loop.run(main())
-
-
-def servers(cluster):
-    return list(cluster.servers.values())
-
-
-def test_no_cluster_forms_while_a_server_is_missing():
-    async def main():
-        cluster = SimulatedCluster(1, 3, SETTINGS)
-        await cluster.start("server1")
-        await cluster.start("server2")
-        await asyncio.sleep(20)
-        assert all(s.replica.status().term == 0 for s in servers(cluster))
-        assert not servers(cluster)[0].replica.is_caught_up()
-
-        await cluster.start("server3")
-        await leader_of(cluster)
-        await cluster.stop()
-
-    loop.run(main())
-
-
-def test_a_single_server_is_ready_at_once():
-    async def main():
-        async with running(1) as cluster:
-            await asyncio.sleep(0.2)
-            assert cluster.leader() is not None
-            status = cluster.leader().replica.status()
-            assert status.is_leader
-            assert status.leader_id == "server1"
-            assert status.last_contact_s == 0.0
-
-    loop.run(main())
+@in_virtual_time
+async def test_a_single_server_is_ready_at_once():
+    async with running(1) as cluster:
+        await asyncio.sleep(0.2)
+        assert cluster.leader() is not None
+        status = cluster.leader().replica.status()
+        assert status.is_leader
+        assert status.leader_id == "server1"
+        assert status.last_contact_s == 0.0
 
 
 def members_of(cluster):
@@ -123,33 +90,31 @@ def members_of(cluster):
     )
 
 
-def test_a_server_with_an_emptied_directory_comes_back_as_a_learner_and_then_votes():
+@with_cluster()
+async def test_a_server_with_an_emptied_directory_comes_back_as_a_learner_and_then_votes(
+    cluster,
+):
     """Its old votes and acknowledgements are not counted for the new one."""
 
-    async def main():
-        async with running() as cluster:
-            await leader_of(cluster)
-            before = members_of(cluster)["server2"]
-            await cluster.kill("server2", with_power_loss=False)
-            for name in cluster.disks["server2"].names():
-                cluster.disks["server2"].remove_file(name)
-            roles = []
+    before = members_of(cluster)["server2"]
+    await cluster.kill("server2", with_power_loss=False)
+    for name in cluster.disks["server2"].names():
+        cluster.disks["server2"].remove_file(name)
+    roles = []
 
-            def is_voter_again():
-                member = members_of(cluster).get("server2", before)
-                if member.incarnation != before.incarnation:
-                    roles.append(member.is_voter)
-                return roles[-1:] == [True]
+    def is_voter_again():
+        member = members_of(cluster).get("server2", before)
+        if member.incarnation != before.incarnation:
+            roles.append(member.is_voter)
+        return roles[-1:] == [True]
 
-            server = await cluster.start("server2")
-            await until(is_voter_again)
-            assert roles[0] is False
-            leader = await leader_of(cluster)
-            await leader.proposer.propose(registration(KEY), deadline_s=3.0)
-            await until(lambda: server.replica.state().node(KEY) is not None)
-            assert server.spawner.error is None
-
-    loop.run(main())
+    server = await cluster.start("server2")
+    await until(is_voter_again)
+    assert roles[0] is False
+    leader = await leader_of(cluster)
+    await register(leader)
+    await until(lambda: server.replica.state().node(KEY) is not None)
+    assert server.spawner.error is None
 
 
 @pytest.mark.parametrize(
@@ -161,285 +126,222 @@ def test_a_server_with_an_emptied_directory_comes_back_as_a_learner_and_then_vot
         StateDigest(5, (("nodes", b"x"),)),
     ],
 )
-def test_what_counts_does_so_for_a_data_directory_and_not_for_a_name(message):
+@with_cluster()
+async def test_what_counts_does_so_for_a_data_directory_and_not_for_a_name(
+    message, cluster, leader
+):
     """An emptied directory has forgotten its promises, and must not stand in for them."""
 
-    async def main():
-        async with running() as cluster:
-            replica = (await leader_of(cluster)).replica
-            other = next(s for s in servers(cluster) if s.replica is not replica)
-            counted = []
-            replica.engine.deliver = lambda *told: counted.append(told)
-            replica._agreement.on_digest = lambda *told: counted.append(told)
-            replica.on_message(other.server_id, message)
-            assert counted == [(other.server_id, message)]
+    replica = leader.replica
+    other = next(s for s in servers(cluster) if s.replica is not replica)
+    counted = []
+    replica.engine.deliver = lambda *told: counted.append(told)
+    replica._agreement.on_digest = lambda *told: counted.append(told)
+    replica.on_message(other.server_id, message)
+    assert counted == [(other.server_id, message)]
 
-            counted.clear()
-            replica.peers._callers[other.server_id] = "another"
-            replica.on_message(other.server_id, message)
-            assert counted == []
-            replica.peers._callers.clear()
-            replica.on_message("server9", message)
-            assert counted == []
-
-    loop.run(main())
+    counted.clear()
+    replica.peers._callers[other.server_id] = "another"
+    replica.on_message(other.server_id, message)
+    assert counted == []
+    replica.peers._callers.clear()
+    replica.on_message("server9", message)
+    assert counted == []
 
 
-def test_a_snapshot_of_another_cluster_is_not_installed():
-    async def main():
-        async with running() as cluster:
-            replica = (await leader_of(cluster)).replica
-            saved = await replica.snapshots.save(deadline_s=3.0)
-            info = replica._store.newest()
-            assert info.name == saved.name
-            image = decode_image(info.configuration)
-            other = msgspec.structs.replace(image.formation, cluster_id="another")
-            foreign = msgspec.structs.replace(
-                info, configuration=encode_image(Image(other, image.configuration))
-            )
-            with pytest.raises(JournalError, match="of another cluster"):
-                replica.snapshots._install(foreign, replica.state())
-
-    loop.run(main())
+@with_cluster()
+async def test_a_snapshot_of_another_cluster_is_not_installed(leader):
+    replica = leader.replica
+    saved = await replica.snapshots.save(deadline_s=3.0)
+    info = replica._store.newest()
+    assert info.name == saved.name
+    image = decode_image(info.configuration)
+    other = replace(image.formation, cluster_id="another")
+    foreign = replace(
+        info, configuration=encode_image(Image(other, image.configuration))
+    )
+    with pytest.raises(JournalError, match="of another cluster"):
+        replica.snapshots._install(foreign, replica.state())
 
 
-def test_a_directory_that_lost_its_log_but_not_its_identity_does_not_start():
-    async def main():
-        async with running() as cluster:
-            await leader_of(cluster)
-            await cluster.kill("server2", with_power_loss=False)
-            for name in cluster.disks["server2"].names():
-                if name != IDENTITY_FILE:
-                    cluster.disks["server2"].remove_file(name)
-            with pytest.raises(FormationError, match="its log is gone"):
-                await cluster.start("server2")
-
-    loop.run(main())
+@with_cluster()
+async def test_a_directory_that_lost_its_log_but_not_its_identity_does_not_start(
+    cluster,
+):
+    await cluster.kill("server2", with_power_loss=False)
+    for name in cluster.disks["server2"].names():
+        if name != IDENTITY_FILE:
+            cluster.disks["server2"].remove_file(name)
+    with pytest.raises(FormationError, match="its log is gone"):
+        await cluster.start("server2")
 
 
-def test_a_log_without_its_identity_does_not_start():
-    async def main():
-        async with running() as cluster:
-            await leader_of(cluster)
-            await cluster.kill("server2", with_power_loss=False)
-            cluster.disks["server2"].remove_file(IDENTITY_FILE)
-            with pytest.raises(FormationError):
-                await cluster.start("server2")
-            cluster.servers.pop("server2")
-
-    loop.run(main())
+@with_cluster()
+async def test_a_log_without_its_identity_does_not_start(cluster):
+    await cluster.kill("server2", with_power_loss=False)
+    cluster.disks["server2"].remove_file(IDENTITY_FILE)
+    with pytest.raises(FormationError):
+        await cluster.start("server2")
+    cluster.servers.pop("server2")
 
 
-def test_a_failed_sync_stops_the_server_and_the_others_go_on():
+@with_cluster()
+async def test_a_failed_sync_stops_the_server_and_the_others_go_on(cluster, leader):
     """d1, d7: what could not be synced is acknowledged by nobody."""
 
-    async def main():
-        async with running() as cluster:
-            leader = await leader_of(cluster)
-            cluster.disks[leader.server_id].failing["sync"] = 5
-            proposing = asyncio.create_task(_propose_in_vain(leader))
-            await until(lambda: leader.spawner.error is not None)
-            assert isinstance(leader.spawner.error, JournalError)
-            await cluster.kill(leader.server_id, with_power_loss=True)
-            proposing.cancel()
-            new = await leader_of(cluster)
-            await new.proposer.propose(registration(NodeKey("n2")), deadline_s=2.0)
-
-    loop.run(main())
+    cluster.disks[leader.server_id].failing["sync"] = 5
+    proposing = asyncio.create_task(_propose_in_vain(leader))
+    await until(lambda: leader.spawner.error is not None)
+    assert isinstance(leader.spawner.error, JournalError)
+    await cluster.kill(leader.server_id, with_power_loss=True)
+    proposing.cancel()
+    new = await leader_of(cluster)
+    await register(new, "n2")
 
 
 async def _propose_in_vain(server):
     with suppress(OutcomeUnknownError):
-        await server.proposer.propose(registration(KEY), deadline_s=3.0)
+        await register(server)
 
 
-def test_an_error_while_applying_stops_every_server_at_that_entry():
+@with_cluster()
+async def test_an_error_while_applying_stops_every_server_at_that_entry(
+    cluster, leader
+):
     """e1.2: nothing is skipped, nothing is tried again."""
 
-    async def main():
-        async with running() as cluster:
-            leader = await leader_of(cluster)
-            leader.replica.engine.propose(b"\x00 no command")
-            await until(lambda: all(s.spawner.error for s in servers(cluster)))
-            indexes = {s.replica.applied_index() for s in servers(cluster)}
-            assert len(indexes) == 1
-            assert all(
-                isinstance(s.spawner.error, JournalError) for s in servers(cluster)
-            )
-
-    loop.run(main())
+    leader.replica.engine.propose(b"\x00 no command")
+    await until(lambda: all(s.spawner.error for s in servers(cluster)))
+    indexes = {s.replica.applied_index() for s in servers(cluster)}
+    assert len(indexes) == 1
+    assert all(isinstance(s.spawner.error, JournalError) for s in servers(cluster))
 
 
-def test_a_caller_that_went_away_changes_nothing():
+@with_cluster()
+async def test_a_caller_that_went_away_changes_nothing(cluster, leader):
     """e1.3: an entry is applied once, whoever waits for it."""
 
-    async def main():
-        async with running() as cluster:
-            leader = await leader_of(cluster)
-            proposing = asyncio.create_task(
-                leader.proposer.propose(registration(KEY), deadline_s=3.0)
-            )
-            await asyncio.sleep(0)
-            proposing.cancel()
-            await until(lambda: leader.replica.state().node(KEY) is not None)
-            assert not cluster.errors()
-            assert not leader.replica.attempts._by_id
-            assert not leader.replica.attempts._by_index
-
-    loop.run(main())
+    proposing = asyncio.create_task(register(leader))
+    await asyncio.sleep(0)
+    proposing.cancel()
+    await until(lambda: leader.replica.state().node(KEY) is not None)
+    assert not cluster.errors()
+    assert not leader.replica.attempts._by_id
+    assert not leader.replica.attempts._by_index
 
 
-def test_a_peers_hostile_proposal_is_turned_down():
+@with_cluster()
+async def test_a_peers_hostile_proposal_is_turned_down(cluster, leader):
     """k1.5 to k1.7: it never enters the log, where it would stop everyone."""
 
-    async def main():
-        async with running() as cluster:
-            leader = await leader_of(cluster)
-            last_index = leader.replica._journal.last_index()
-            for kind in (0, 2, 3, 9):
-                body = bytes([kind]) + b"cos\nsystem\n(S'true'\ntR."
-                leader.replica.on_message("server2", Proposal(1, body))
-            assert leader.replica._journal.last_index() == last_index
-            assert not cluster.errors()
-
-    loop.run(main())
+    last_index = leader.replica._journal.last_index()
+    for kind in (0, 2, 3, 9):
+        body = bytes([kind]) + b"cos\nsystem\n(S'true'\ntR."
+        leader.replica.on_message("server2", Proposal(1, body))
+    assert leader.replica._journal.last_index() == last_index
+    assert not cluster.errors()
 
 
-def test_waiting_for_an_index_has_a_deadline():
-    async def main():
-        async with running(1) as cluster:
-            server = await leader_of(cluster)
-            replica = server.replica
-            index = replica.applied_index()
-            assert await replica.wait_until_applied(index, deadline_s=0.0)
-            assert not await replica.wait_until_applied(index + 1, deadline_s=0.5)
-            waiting = asyncio.create_task(
-                replica.wait_until_applied(index + 1, deadline_s=5.0)
-            )
-            await server.proposer.barrier(deadline_s=1.0)
-            assert await waiting
-
-    loop.run(main())
+@with_cluster(1)
+async def test_waiting_for_an_index_has_a_deadline(leader):
+    replica = leader.replica
+    index = replica.applied_index()
+    assert await replica.wait_until_applied(index, deadline_s=0.0)
+    assert not await replica.wait_until_applied(index + 1, deadline_s=0.5)
+    waiting = asyncio.create_task(replica.wait_until_applied(index + 1, deadline_s=5.0))
+    await leader.proposer.barrier(deadline_s=1.0)
+    assert await waiting
 
 
-def test_a_tick_that_changes_the_term_shows_in_the_same_moment():
-    async def main():
-        async with running() as cluster:
-            replica = (await leader_of(cluster)).replica
-            before = replica.status()
-            newer = VoteReply(before.term + 5, is_granted=False)
-            other = next(s for s in servers(cluster) if s.replica is not replica)
+@with_cluster()
+async def test_a_tick_that_changes_the_term_shows_in_the_same_moment(cluster, leader):
+    replica = leader.replica
+    before = replica.status()
+    newer = VoteReply(before.term + 5, is_granted=False)
+    other = next(s for s in servers(cluster) if s.replica is not replica)
 
-            replica.engine.deliver(other.server_id, newer)
-            replica._tick(replica.engine)
+    replica.engine.deliver(other.server_id, newer)
+    replica._tick(replica.engine)
 
-            after = replica.status()
-            assert before.is_leader
-            assert not after.is_leader
-            assert after.term == before.term + 5
-
-    loop.run(main())
+    after = replica.status()
+    assert before.is_leader
+    assert not after.is_leader
+    assert after.term == before.term + 5
 
 
-def test_a_change_of_leader_is_told():
-    async def main():
-        async with running() as cluster:
-            follower = await follower_of(cluster)
-            seen = []
-            follower.replica.on_change(
-                lambda: seen.append(follower.replica.status().leader_id)
-            )
-            await cluster.kill(
-                follower.replica.status().leader_id, with_power_loss=False
-            )
-            await leader_of(cluster)
-            assert None in seen
-            assert seen[-1] is not None
-
-    loop.run(main())
+@with_cluster()
+async def test_a_change_of_leader_is_told(cluster, follower):
+    seen = []
+    follower.replica.on_change(lambda: seen.append(follower.replica.status().leader_id))
+    await cluster.kill(follower.replica.status().leader_id, with_power_loss=False)
+    await leader_of(cluster)
+    assert None in seen
+    assert seen[-1] is not None
 
 
-def test_applied_events_are_passed_on():
-    async def main():
-        async with running(1) as cluster:
-            server = await leader_of(cluster)
-            seen = []
-            server.replica.on_applied(
-                lambda index, events: seen.append((index, events))
-            )
-            outcome = await server.proposer.propose(registration(KEY), deadline_s=1.0)
-            ((index, events),) = seen
-            assert index == outcome.index
-            assert events
-
-    loop.run(main())
+@with_cluster(1)
+async def test_applied_events_are_passed_on(leader):
+    seen = []
+    leader.replica.on_applied(lambda index, events: seen.append((index, events)))
+    outcome = await register(leader, deadline_s=1.0)
+    ((index, events),) = seen
+    assert index == outcome.index
+    assert events
 
 
-def test_events_are_remembered_over_a_restart_from_a_snapshot():
-    async def main():
-        async with running(1, snapshot_entries=10, snapshot_tail_entries=1) as cluster:
-            server = await leader_of(cluster)
-            for number in range(15):
-                node = registration(NodeKey(f"n{number}"))
-                await server.proposer.propose(node, deadline_s=1.0)
-            await until(lambda: server.replica.snapshots.log_ends().snapshot_index)
-            told = event_indexes(server)
-            assert len(told) == 15
+@with_cluster(1, snapshot_entries=10, snapshot_tail_entries=1)
+async def test_events_are_remembered_over_a_restart_from_a_snapshot(cluster, leader):
+    for number in range(15):
+        node = registration(NodeKey(f"n{number}"))
+        await leader.proposer.propose(node, deadline_s=1.0)
+    await until(lambda: leader.replica.snapshots.log_ends().snapshot_index)
+    told = event_indexes(leader)
+    assert len(told) == 15
 
-            await cluster.kill("server1", with_power_loss=True)
-            again = await cluster.start("server1")
-            await until(lambda: again.replica.applied_index() >= told[-1])
+    await cluster.kill("server1", with_power_loss=True)
+    again = await cluster.start("server1")
+    await until(lambda: again.replica.applied_index() >= told[-1])
 
-            assert again.replica.history.missing_index == 0
-            assert event_indexes(again) == told
-
-    loop.run(main())
+    assert again.replica.history.missing_index == 0
+    assert event_indexes(again) == told
 
 
-def test_a_server_that_was_sent_a_snapshot_knows_that_it_lacks_events():
-    async def main():
-        async with running(3, snapshot_entries=10, snapshot_tail_entries=1) as cluster:
-            follower = (await follower_of(cluster)).server_id
-            await cluster.kill(follower, with_power_loss=False)
-            leader = await leader_of(cluster)
-            for number in range(25):
-                node = registration(NodeKey(f"n{number}"))
-                await leader.proposer.propose(node, deadline_s=1.0)
-            last_index = event_indexes(leader)[-1]
+@with_cluster(3, snapshot_entries=10, snapshot_tail_entries=1)
+async def test_a_server_that_was_sent_a_snapshot_knows_that_it_lacks_events(
+    cluster, follower
+):
+    follower = follower.server_id
+    await cluster.kill(follower, with_power_loss=False)
+    leader = await leader_of(cluster)
+    for number in range(25):
+        node = registration(NodeKey(f"n{number}"))
+        await leader.proposer.propose(node, deadline_s=1.0)
+    last_index = event_indexes(leader)[-1]
 
-            again = await cluster.start(follower)
-            await until(lambda: again.replica.applied_index() >= last_index)
+    again = await cluster.start(follower)
+    await until(lambda: again.replica.applied_index() >= last_index)
 
-            history, missing = (
-                again.replica.history,
-                again.replica.history.missing_index,
-            )
-            assert missing == history.skipped_index > 10
-            assert event_indexes(again) == [
-                index for index in event_indexes(leader) if index > missing
-            ]
-
-    loop.run(main())
+    history, missing = (
+        again.replica.history,
+        again.replica.history.missing_index,
+    )
+    assert missing == history.skipped_index > 10
+    assert event_indexes(again) == [
+        index for index in event_indexes(leader) if index > missing
+    ]
 
 
 def event_indexes(server):
     return [entry.index for entry in server.replica.history.up_to(1 << 60)]
 
 
-def test_the_leader_is_asked_from_anywhere():
-    async def main():
-        async with running() as cluster:
-            follower = await follower_of(cluster)
-            leader = cluster.leader()
-            for server in servers(cluster):
-                server.replica.questions.answer_with(_answer_as(server.server_id))
-            for server in (follower, leader):
-                answer = await server.replica.questions.ask_leader(
-                    b"who?", deadline_s=1.0
-                )
-                assert answer == leader.server_id.encode() + b" who?"
-
-    loop.run(main())
+@with_cluster()
+async def test_the_leader_is_asked_from_anywhere(cluster, leader, follower):
+    for server in servers(cluster):
+        server.replica.questions.answer_with(_answer_as(server.server_id))
+    for server in (follower, leader):
+        answer = await server.replica.questions.ask_leader(b"who?", deadline_s=1.0)
+        assert answer == leader.server_id.encode() + b" who?"
 
 
 def _answer_as(name):
@@ -449,23 +351,18 @@ def _answer_as(name):
     return answer
 
 
-def test_a_question_without_an_answer_ends_as_unknown():
-    async def main():
-        async with running() as cluster:
-            follower = await follower_of(cluster)
-            leader = cluster.leader()
-            leader.replica.questions.answer_with(_never)
-            with pytest.raises(OutcomeUnknownError, match=r"^outcome unknown: "):
-                await follower.replica.questions.ask_leader(b"?", deadline_s=0.2)
-            asking = asyncio.create_task(
-                follower.replica.questions.ask_leader(b"?", deadline_s=60.0)
-            )
-            await asyncio.sleep(0.1)
-            await cluster.kill(leader.server_id, with_power_loss=False)
-            with pytest.raises(OutcomeUnknownError, match=r"^outcome unknown: "):
-                await asyncio.wait_for(asking, 5.0)
-
-    loop.run(main())
+@with_cluster()
+async def test_a_question_without_an_answer_ends_as_unknown(cluster, leader, follower):
+    leader.replica.questions.answer_with(_never)
+    with pytest.raises(OutcomeUnknownError, match=r"^outcome unknown: "):
+        await follower.replica.questions.ask_leader(b"?", deadline_s=0.2)
+    asking = asyncio.create_task(
+        follower.replica.questions.ask_leader(b"?", deadline_s=60.0)
+    )
+    await asyncio.sleep(0.1)
+    await cluster.kill(leader.server_id, with_power_loss=False)
+    with pytest.raises(OutcomeUnknownError, match=r"^outcome unknown: "):
+        await asyncio.wait_for(asking, 5.0)
 
 
 async def _never(question):
@@ -473,24 +370,197 @@ async def _never(question):
     return question
 
 
-def test_a_question_without_a_leader_is_not_sent():
-    async def main():
-        cluster = SimulatedCluster(1, 3, SETTINGS)
-        server = await cluster.start("server1")
-        with pytest.raises(NoLeaderError, match=r"^No cluster leader$"):
-            await server.replica.questions.ask_leader(b"?", deadline_s=1.0)
-        await cluster.stop()
-
-    loop.run(main())
+@in_virtual_time
+async def test_a_name_that_is_not_among_the_servers_is_a_setting_that_cannot_be():
+    cluster = SimulatedCluster(1, 3, SETTINGS)
+    cluster.configs["server1"] = replace(cluster.configs["server1"], name="stranger")
+    with pytest.raises(ConfigError, match="'stranger' is not among servers"):
+        await cluster.start("server1")
 
 
-def test_a_name_that_is_not_among_the_servers_is_a_setting_that_cannot_be():
-    async def main():
-        cluster = SimulatedCluster(1, 3, SETTINGS)
-        cluster.configs["server1"] = msgspec.structs.replace(
-            cluster.configs["server1"], name="stranger"
-        )
-        with pytest.raises(ConfigError, match="'stranger' is not among servers"):
-            await cluster.start("server1")
+# What is found out once a moment, and again when something may have changed
 
-    loop.run(main())
+
+class Engine:
+    def __init__(self):
+        self.looks = 0
+        self.leader = "B"
+        self.is_leading = False
+        self.is_sure = True
+
+    def role(self):
+        self.looks += 1
+        return Role.FOLLOWER
+
+    def term(self):
+        return 3
+
+    def leader_id(self):
+        return self.leader
+
+    def is_leader(self):
+        return self.is_leading
+
+    def surely_leads(self):
+        return self.is_leading and self.is_sure
+
+    def state_age_s(self):
+        return 0.1
+
+    def commit_index(self):
+        return 9
+
+    def applied_index(self):
+        return 8
+
+
+def standing():
+    clock, engine = FakeClock(), Engine()
+    return StatusCache("A", clock), clock, engine
+
+
+def test_before_there_is_a_cluster_nobody_leads():
+    status = StatusCache("A", FakeClock()).status(None)
+
+    assert (status.server_id, status.leader_id, status.applied_index) == ("A", None, 0)
+
+
+def test_it_is_found_out_once_a_moment():
+    where, clock, engine = standing()
+
+    first = where.status(engine)
+    engine.leader = None
+    assert where.status(engine) is first
+    assert engine.looks == 1
+
+    clock.pause(STATUS_S_MAX)
+    assert where.status(engine).leader_id is None
+
+
+def test_a_leader_that_may_be_none_any_more_names_nobody():
+    where, _, engine = standing()
+    engine.is_leading, engine.is_sure = True, False
+    assert where.status(engine).leader_id is None
+
+    engine.is_sure = True
+    where.forget()
+    assert where.status(engine).leader_id == "B"
+
+
+def test_what_a_tick_changed_is_seen_at_once():
+    where, _, engine = standing()
+    where.status(engine)
+
+    engine.leader = None
+    where.forget()
+
+    assert where.status(engine).leader_id is None
+
+
+# Waits for an index or a change: all end
+
+
+async def test_an_applied_index_wakes_those_up_to_it():
+    clock = FakeClock()
+    waiters = AppliedWaiters(clock)
+    tasks = [asyncio.create_task(waiters.wait(index, 5.0)) for index in (9, 7, 8)]
+    await settle()
+
+    waiters.wake(8)
+    await settle()
+
+    assert [task.done() for task in tasks] == [False, True, True]
+    await clock.step(5.0)
+    assert [await task for task in tasks] == [False, True, True]
+    assert waiters._heap == []
+
+
+async def test_an_index_that_is_applied_as_the_time_runs_out_ends_the_wait():
+    clock = FakeClock()
+    waiters = AppliedWaiters(clock)
+    task = asyncio.create_task(waiters.wait(7, 5.0))
+    await settle()
+    (_, _, future), *_ = waiters._heap
+    future.set_result(False)  # as the timer does, and the task has no turn yet
+
+    waiters.wake(7)
+
+    assert await task is False
+    assert waiters._heap == []
+
+
+async def test_a_cancelled_wait_leaves_nothing_behind():
+    waiters = AppliedWaiters(FakeClock())
+    task = asyncio.create_task(waiters.wait(9, 5.0))
+    await settle()
+
+    task.cancel()
+    with pytest.raises(asyncio.CancelledError):
+        await task
+
+    assert waiters._heap == []
+    waiters.wake(9)
+
+
+class CountedIndex(int):
+    """An index that counts how often it is compared."""
+
+    compared_count = 0
+
+    def __eq__(self, other):
+        CountedIndex.compared_count += 1
+        return int(self) == int(other)
+
+    def __lt__(self, other):
+        CountedIndex.compared_count += 1
+        return int(self) < int(other)
+
+    __hash__ = int.__hash__
+
+
+@pytest.mark.parametrize("are_cancelled", [False, True])
+async def test_many_that_end_together_are_not_looked_for_one_by_one(are_cancelled):
+    clock, count = FakeClock(), 1000
+    waiters = AppliedWaiters(clock)
+    tasks = [
+        asyncio.create_task(waiters.wait(CountedIndex(number), 5.0))
+        for number in range(count)
+    ]
+    staying = asyncio.create_task(waiters.wait(7, 9.0))
+    await settle()
+    CountedIndex.compared_count = 0
+
+    if are_cancelled:
+        for task in tasks:
+            task.cancel()
+    await clock.step(5.0)
+
+    assert all(task.done() for task in tasks)
+    assert CountedIndex.compared_count < 10 * count
+    assert len(waiters._heap) <= 2
+    waiters.wake(7)
+    assert await staying
+
+
+async def test_a_change_wakes_everyone():
+    clock = FakeClock()
+    waiters = ChangeWaiters(clock)
+    tasks = [asyncio.create_task(waiters.wait(5.0)) for _ in range(2)]
+    await settle()
+
+    waiters.wake()
+    await asyncio.gather(*tasks)
+
+    assert not waiters._futures
+
+
+async def test_a_wait_for_change_is_over_in_time():
+    clock = FakeClock()
+    waiters = ChangeWaiters(clock)
+    task = asyncio.create_task(waiters.wait(5.0))
+
+    await clock.step(4.9)
+    assert not task.done()
+    await clock.step(0.2)
+
+    assert task.done()

@@ -8,7 +8,6 @@ import random
 
 import pytest
 
-from cluster.simulation.sender import registration
 from nodestate.errors import CorruptRecordError, JournalError, SnapshotError
 from nodestate.fsm.state import State
 from nodestate.model.node import NodeKey
@@ -20,9 +19,16 @@ from nodestate.replication.snapshotting import Capture, Compactor, Limits
 from nodestate.storage.journal import recover, segment_name
 from nodestate.storage.records import RECORD_BYTES_MIN, LogBase
 from nodestate.storage.snapshots import SnapshotStore
-from nodestate.testing.simulated import loop
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.fakes import FakeClock, FakeMetrics, settle
+from tests.replication.clusters import (
+    KEY,
+    isolate,
+    leader_of,
+    register,
+    until,
+    with_cluster,
+)
 from tests.replication.fakes import HandCluster, RecordingLogger
 from tests.replication.journals import (
     entries as entries_of,
@@ -34,21 +40,15 @@ from tests.replication.journals import (
 )
 from tests.replication.stores import meta
 from tests.replication.tasks import RunningTasks
-from tests.replication.test_replica import follower_of, leader_of, running, until
-
-KEY = NodeKey("n1")
-
 
 # Commit and apply
 
 
-def test_an_old_leader_that_needs_a_snapshot_commits_nothing_of_its_own():
+def test_an_old_leader_that_needs_a_snapshot_commits_nothing_of_its_own(cluster):
     """s1: neither pieces of it nor what is sent meanwhile speak of the old leader's tail."""
-    cluster = HandCluster()
     c = cluster.elect("C")
     cluster.settle()
-    cluster.disconnect("A", "C")
-    cluster.disconnect("B", "C")
+    cluster.isolate("C")
     for number in range(5):
         c.propose(f"lost{number}")
     c.step()
@@ -92,38 +92,32 @@ def test_each_entry_is_applied_once_under_its_own_index():
     assert a.engine.applied_index() == last_index
 
 
-def test_an_entry_is_applied_once_though_its_caller_goes_at_that_moment():
+@with_cluster(1)
+async def test_an_entry_is_applied_once_though_its_caller_goes_at_that_moment(
+    cluster, leader
+):
     """e3: nobody's waiting is a reason to apply it again, here and not elsewhere."""
 
-    async def main():
-        async with running(1) as cluster:
-            server = await leader_of(cluster)
-            engine = server.replica.engine
-            apply, applied = engine._apply, []
-            proposing = asyncio.create_task(
-                server.proposer.propose(registration(KEY), deadline_s=3.0)
-            )
+    engine = leader.replica.engine
+    apply, applied = engine._apply, []
+    proposing = asyncio.create_task(register(leader))
 
-            def cancel_and_apply(entry):
-                proposing.cancel()
-                apply(entry)
-                applied.append(entry.index)
+    def cancel_and_apply(entry):
+        proposing.cancel()
+        apply(entry)
+        applied.append(entry.index)
 
-            engine._apply = cancel_and_apply
-            await asyncio.wait([proposing])
-            assert proposing.cancelled()
-            await until(lambda: engine.applied_index() == engine.commit_index())
-            assert not cluster.errors()
-            assert applied == [engine.applied_index()]
-            assert len(server.replica.state().node(KEY).events) == 1
-
-    loop.run(main())
+    engine._apply = cancel_and_apply
+    await asyncio.wait([proposing])
+    assert proposing.cancelled()
+    await until(lambda: engine.applied_index() == engine.commit_index())
+    assert not cluster.errors()
+    assert applied == [engine.applied_index()]
+    assert len(leader.replica.state().node(KEY).events) == 1
 
 
-def test_what_is_committed_is_learnt_from_the_leader_alone():
+def test_what_is_committed_is_learnt_from_the_leader_alone(cluster, a):
     """e5: the power took the end of every log, and not what was said to be committed."""
-    cluster = HandCluster()
-    a = cluster.elect("A")
     for number in range(8):
         a.propose(f"v{number}")
     cluster.settle()
@@ -159,32 +153,27 @@ def test_what_is_committed_is_learnt_from_the_leader_alone():
     assert not [body for body in c.bodies() if body.startswith(b"\x00new")]
 
 
-def test_an_entry_that_cannot_be_applied_stops_the_server_at_each_start():
+@with_cluster(1)
+async def test_an_entry_that_cannot_be_applied_stops_the_server_at_each_start(
+    cluster, leader
+):
     """e2: it is neither passed over nor tried for ever, and serves nothing beyond it."""
 
-    async def main():
-        async with running(1) as cluster:
-            server = await leader_of(cluster)
-            await server.proposer.propose(registration(KEY), deadline_s=2.0)
-            server.replica.engine.propose(b"\x00 no command")
-            for _ in range(2):
-                await until(lambda: bool(cluster.errors()))
-                (server,) = cluster.servers.values()
-                assert isinstance(server.spawner.error, JournalError)
-                last_index = server.replica._journal.last_index()
-                assert server.replica.applied_index() < last_index
-                await cluster.kill(server.server_id, with_power_loss=False)
-                await cluster.start(server.server_id)
-
-    loop.run(main())
+    await register(leader)
+    leader.replica.engine.propose(b"\x00 no command")
+    for _ in range(2):
+        await until(lambda: bool(cluster.errors()))
+        (leader,) = cluster.servers.values()
+        assert isinstance(leader.spawner.error, JournalError)
+        last_index = leader.replica._journal.last_index()
+        assert leader.replica.applied_index() < last_index
+        await cluster.kill(leader.server_id, with_power_loss=False)
+        await cluster.start(leader.server_id)
 
 
-def test_a_learner_that_is_not_there_yet_stops_no_writes():
+def test_a_learner_that_is_not_there_yet_stops_no_writes(cluster, a):
     """j3: with one voter slow and the new member not started, the others are enough."""
-    cluster = HandCluster()
-    a = cluster.elect("A")
-    cluster.disconnect("A", "C")
-    cluster.disconnect("B", "C")
+    cluster.isolate("C")
     learner = MemberEntry("D", "iD", "", "", False)
     a.engine.propose_members(a.engine.configuration().with_member(learner))
 
@@ -289,9 +278,7 @@ async def one_server_with_a_snapshot(cluster):
     """Let a server write a snapshot and shorten its log; return the snapshot's name."""
     server = await leader_of(cluster)
     for number in range(30):
-        await server.proposer.propose(
-            registration(NodeKey(f"n{number}")), deadline_s=2.0
-        )
+        await register(server, f"n{number}")
     journal = server.replica._journal
     await until(lambda: journal._segments[0].number > 1)
     (name, *_) = [n for n in cluster.disks["server1"].names() if n.startswith("snap")]
@@ -307,48 +294,40 @@ SNAPSHOTS_SOON = {
 
 
 @pytest.mark.parametrize("is_cut", [True, False])
-def test_a_server_whose_snapshot_is_damaged_does_not_start(is_cut):
+@with_cluster(1, **SNAPSHOTS_SOON)
+async def test_a_server_whose_snapshot_is_damaged_does_not_start(is_cut, cluster):
     """g1: it never runs with an empty state, and so never leads with one."""
 
-    async def main():
-        async with running(1, **SNAPSHOTS_SOON) as cluster:
-            name = await one_server_with_a_snapshot(cluster)
-            disk = cluster.disks["server1"]
-            whole = disk.read_file(name)
-            if is_cut:
-                disk.put_file(name, whole[: len(whole) // 2])
-            else:
-                disk.flip_bit(name, 4 * len(whole))
-            with pytest.raises(SnapshotError, match="replace this server"):
-                await cluster.start("server1")
-            cluster.kill_now("server1", has_power_loss=False)
-            disk.put_file(name, whole)
-            await cluster.start("server1")
-            server = await leader_of(cluster)
-            assert server.replica.state().node(NodeKey("n29")) is not None
-
-    loop.run(main())
+    name = await one_server_with_a_snapshot(cluster)
+    disk = cluster.disks["server1"]
+    whole = disk.read_file(name)
+    if is_cut:
+        disk.put_file(name, whole[: len(whole) // 2])
+    else:
+        disk.flip_bit(name, 4 * len(whole))
+    with pytest.raises(SnapshotError, match="replace this server"):
+        await cluster.start("server1")
+    cluster.kill_now("server1", has_power_loss=False)
+    disk.put_file(name, whole)
+    await cluster.start("server1")
+    server = await leader_of(cluster)
+    assert server.replica.state().node(NodeKey("n29")) is not None
 
 
-def test_a_server_whose_snapshot_is_gone_does_not_start():
+@with_cluster(1, **SNAPSHOTS_SOON)
+async def test_a_server_whose_snapshot_is_gone_does_not_start(cluster):
     """e1: what it covers is nowhere else any more."""
 
-    async def main():
-        async with running(1, **SNAPSHOTS_SOON) as cluster:
-            name = await one_server_with_a_snapshot(cluster)
-            cluster.disks["server1"].remove_file(name)
-            with pytest.raises(CorruptRecordError, match="replace this server"):
-                await cluster.start("server1")
-
-    loop.run(main())
+    name = await one_server_with_a_snapshot(cluster)
+    cluster.disks["server1"].remove_file(name)
+    with pytest.raises(CorruptRecordError, match="replace this server"):
+        await cluster.start("server1")
 
 
-def test_what_a_follower_says_of_a_snapshot_vouches_for_no_entry():
+def test_what_a_follower_says_of_a_snapshot_vouches_for_no_entry(cluster):
     """g2: the end of its old log is not what it has installed."""
-    cluster = HandCluster()
     c = cluster.elect("C")
-    cluster.disconnect("A", "C")
-    cluster.disconnect("B", "C")
+    cluster.isolate("C")
     for number in range(30):
         c.propose(f"junk{number}")
     c.step()
@@ -421,87 +400,64 @@ async def test_a_follower_a_little_behind_needs_no_snapshot():
 # Proposals
 
 
-def test_a_proposal_that_could_not_be_sent_is_not_waited_for():
+@with_cluster()
+async def test_a_proposal_that_could_not_be_sent_is_not_waited_for(cluster, follower):
     """h3: the leader is known, and not connected; it is asked as soon as it is."""
 
-    async def main():
-        async with running() as cluster:
-            follower = await follower_of(cluster)
-            leader_id = cluster.leader().server_id
-            send = follower.replica.peers.send
-            follower.replica.peers.send = lambda peer_id, message: False
-            proposing = asyncio.create_task(
-                follower.proposer.propose(registration(KEY), deadline_s=3.0)
-            )
-            await asyncio.sleep(0.01)
-            assert follower.replica.status().leader_id == leader_id
-            assert not proposing.done()
-            follower.replica.peers.send = send
-            outcome = await proposing
-            assert isinstance(outcome, Accepted)
-            assert follower.clock.monotonic_s() < 10.0
-
-    loop.run(main())
+    leader_id = cluster.leader().server_id
+    send = follower.replica.peers.send
+    follower.replica.peers.send = lambda peer_id, message: False
+    proposing = asyncio.create_task(register(follower))
+    await asyncio.sleep(0.01)
+    assert follower.replica.status().leader_id == leader_id
+    assert not proposing.done()
+    follower.replica.peers.send = send
+    outcome = await proposing
+    assert isinstance(outcome, Accepted)
+    assert follower.clock.monotonic_s() < 10.0
 
 
 async def write_until_the_log_is_shortened(cluster, server):
     for number in range(60):
-        await server.proposer.propose(
-            registration(NodeKey(f"other{number}")), deadline_s=2.0
-        )
+        await register(server, f"other{number}")
     await until(lambda: server.replica._journal.base_index() > 10)
 
 
-def test_a_proposal_whose_entry_comes_with_a_snapshot_is_answered():
+@with_cluster(**SNAPSHOTS_SOON)
+async def test_a_proposal_whose_entry_comes_with_a_snapshot_is_answered(
+    cluster, leader, follower
+):
     """h5: it is never applied as an entry here, and nothing else ends the wait."""
 
-    async def main():
-        async with running(**SNAPSHOTS_SOON) as cluster:
-            follower = await follower_of(cluster)
-            leader = cluster.leader()
-            cluster.network.cut(leader.server_id, follower.server_id)
-            proposing = asyncio.create_task(
-                follower.proposer.propose(registration(KEY), deadline_s=30.0)
-            )
-            await until(lambda: leader.replica.state().node(KEY) is not None)
-            await write_until_the_log_is_shortened(cluster, leader)
-            assert not proposing.done()
-            follower.replica.attempts.on_disconnected = lambda peer_id: None
-            cluster.network.break_connections(leader.server_id, follower.server_id)
-            cluster.network.heal()
+    cluster.network.cut(leader.server_id, follower.server_id)
+    proposing = asyncio.create_task(register(follower, deadline_s=30.0))
+    await until(lambda: leader.replica.state().node(KEY) is not None)
+    await write_until_the_log_is_shortened(cluster, leader)
+    assert not proposing.done()
+    follower.replica.attempts.on_disconnected = lambda peer_id: None
+    cluster.network.break_connections(leader.server_id, follower.server_id)
+    cluster.network.heal()
 
-            outcome = await proposing
-            assert isinstance(outcome, Accepted)
-            assert len(follower.replica.state().node(KEY).events) == 1
-            assert cluster.judge.counts["snapshots installed"] == 1
-            assert not follower.replica.attempts._by_index
-
-    loop.run(main())
+    outcome = await proposing
+    assert isinstance(outcome, Accepted)
+    assert len(follower.replica.state().node(KEY).events) == 1
+    assert cluster.judge.counts["snapshots installed"] == 1
+    assert not follower.replica.attempts._by_index
 
 
-def test_a_deposed_leaders_proposal_is_made_again_behind_a_snapshot():
+@with_cluster(**SNAPSHOTS_SOON)
+async def test_a_deposed_leaders_proposal_is_made_again_behind_a_snapshot(cluster):
     """h6: its entry was replaced by what is in the snapshot."""
 
-    async def main():
-        async with running(**SNAPSHOTS_SOON) as cluster:
-            old = await leader_of(cluster)
-            others = [name for name in cluster.configs if name != old.server_id]
-            for other in others:
-                cluster.network.cut(old.server_id, other)
-                cluster.network.cut(other, old.server_id)
-            proposing = asyncio.create_task(
-                old.proposer.propose(registration(KEY), deadline_s=60.0)
-            )
-            await until(
-                lambda: cluster.leader() is not None and cluster.leader() is not old
-            )
-            await write_until_the_log_is_shortened(cluster, cluster.leader())
-            cluster.network.heal()
+    old = await leader_of(cluster)
+    isolate(cluster, old)
+    proposing = asyncio.create_task(register(old, deadline_s=60.0))
+    await until(lambda: cluster.leader() is not None and cluster.leader() is not old)
+    await write_until_the_log_is_shortened(cluster, cluster.leader())
+    cluster.network.heal()
 
-            outcome = await proposing
-            assert isinstance(outcome, Accepted)
-            assert len(old.replica.state().node(KEY).events) == 1
-            assert cluster.judge.counts["snapshots installed"] == 1
-            assert not old.replica.attempts._by_index
-
-    loop.run(main())
+    outcome = await proposing
+    assert isinstance(outcome, Accepted)
+    assert len(old.replica.state().node(KEY).events) == 1
+    assert cluster.judge.counts["snapshots installed"] == 1
+    assert not old.replica.attempts._by_index

@@ -5,23 +5,20 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from cluster.simulation.sender import registration
-from nodestate.model.node import NodeKey
 from nodestate.ports import ServerAddress
 from nodestate.settings import ServerConfig, ServerEntry
-from nodestate.testing.simulated import loop
-from tests.replication.test_administration import on_leader, running, until
-
-NODE = NodeKey("n1")
-
-
-async def write(cluster):
-    command = registration(NODE)
-    await cluster.leader().proposer.propose(command, deadline_s=3.0)
+from tests.replication.clusters import (
+    KEY,
+    leader_of,
+    on_leader,
+    register,
+    until,
+    with_cluster,
+)
 
 
 def has_node(server):
-    return server.replica.state().node(NODE) is not None
+    return server.replica.state().node(KEY) is not None
 
 
 async def join(cluster, name):
@@ -35,7 +32,7 @@ async def join(cluster, name):
 
 
 async def take_in(cluster, server, config):
-    await until(lambda: cluster.leader() is not None)
+    await leader_of(cluster)
     address = ServerAddress(config.name, config.peer, config.http)
     await on_leader(cluster).add_server(address, deadline_s=3.0)
     await until(lambda: server.replica.engine is not None)
@@ -59,61 +56,56 @@ def lose_disks(cluster, *names):
 
 
 @pytest.mark.parametrize("joined", [("server2", "server3"), ("server2",)])
-def test_who_began_alone_and_lost_its_disk_forms_no_other_cluster(joined):
-    async def lose_the_first():
-        async with running(3, founders=1) as cluster:
-            for name in joined:
-                await join(cluster, name)
-            await write(cluster)
-            await until(lambda: all(map(has_node, cluster.servers.values())))
-            lose_disks(cluster, "server1")
+@with_cluster(3, founders=1)
+async def test_who_began_alone_and_lost_its_disk_forms_no_other_cluster(
+    joined, cluster
+):
+    for name in joined:
+        await join(cluster, name)
+    await register(cluster.leader())
+    await until(lambda: all(map(has_node, cluster.servers.values())))
+    lose_disks(cluster, "server1")
 
-            first = await cluster.start("server1")
+    first = await cluster.start("server1")
 
-            await asyncio.sleep(20)
-            leaders = [
-                one
-                for one in cluster.servers.values()
-                if one.replica.is_ready_to_lead()
-            ]
-            assert first not in leaders
-            # Two that are left of three go on, and take it in; one of two cannot.
-            assert has_node(first) == bool(leaders) == (len(joined) > 1)
-
-    loop.run(lose_the_first())
+    await asyncio.sleep(20)
+    leaders = [
+        one for one in cluster.servers.values() if one.replica.is_ready_to_lead()
+    ]
+    assert first not in leaders
+    # Two that are left of three go on, and take it in; one of two cannot.
+    assert has_node(first) == bool(leaders) == (len(joined) > 1)
 
 
-def test_founders_that_lost_their_disks_form_no_other_cluster_beside_who_joined():
-    async def lose_three_of_five():
-        async with running(5, founders=3) as cluster:
-            for name in ("server4", "server5"):
-                await join(cluster, name)
-            founders = ("server1", "server2", "server3")
-            lose_disks(cluster, *founders)
+@with_cluster(5, founders=3)
+async def test_founders_that_lost_their_disks_form_no_other_cluster_beside_who_joined(
+    cluster,
+):
+    for name in ("server4", "server5"):
+        await join(cluster, name)
+    founders = ("server1", "server2", "server3")
+    lose_disks(cluster, *founders)
 
-            for name in founders:
-                await cluster.start(name)
+    for name in founders:
+        await cluster.start(name)
 
-            await asyncio.sleep(20)
-            assert cluster.leader() is None
-
-    loop.run(lose_three_of_five())
+    await asyncio.sleep(20)
+    assert cluster.leader() is None
 
 
-def test_a_member_that_joined_and_lost_its_disk_needs_no_setting_to_come_back():
-    async def lose_the_last():
-        async with running(4, founders=3) as cluster:
-            await join(cluster, "server4")
-            await write(cluster)
-            lose_disks(cluster, "server4")
-            config = cluster.configs["server4"]
-            cluster.configs["server4"] = replace(config, join=False)
+@with_cluster(4, founders=3)
+async def test_a_member_that_joined_and_lost_its_disk_needs_no_setting_to_come_back(
+    cluster,
+):
+    await join(cluster, "server4")
+    await register(cluster.leader())
+    lose_disks(cluster, "server4")
+    config = cluster.configs["server4"]
+    cluster.configs["server4"] = replace(config, join=False)
 
-            last = await cluster.start("server4")
+    last = await cluster.start("server4")
 
-            await until(lambda: has_node(last))
-
-    loop.run(lose_the_last())
+    await until(lambda: has_node(last))
 
 
 def move(cluster, *names):
@@ -131,76 +123,60 @@ def move(cluster, *names):
         cluster.configs[entry.name] = replace(config, peer=entry.peer, servers=entries)
 
 
-def test_servers_that_have_all_moved_find_each_other_by_their_settings():
-    async def move_all():
-        async with running() as cluster:
-            names = list(cluster.configs)
-            move(cluster, *names)
+@with_cluster()
+async def test_servers_that_have_all_moved_find_each_other_by_their_settings(cluster):
+    names = list(cluster.configs)
+    move(cluster, *names)
 
-            await restart(cluster, *names)
+    await restart(cluster, *names)
 
-            await until(lambda: cluster.leader() is not None)
-            await write(cluster)
-            await until(lambda: all(map(has_node, cluster.servers.values())))
-
-    loop.run(move_all())
+    await leader_of(cluster)
+    await register(cluster.leader())
+    await until(lambda: all(map(has_node, cluster.servers.values())))
 
 
-def test_a_server_that_has_moved_says_where_it_is():
-    async def move_one():
-        async with running() as cluster:
-            moved = next(
-                name for name in cluster.servers if name != cluster.leader().server_id
-            )
-            move(cluster, moved)
+@with_cluster()
+async def test_a_server_that_has_moved_says_where_it_is(cluster):
+    moved = next(name for name in cluster.servers if name != cluster.leader().server_id)
+    move(cluster, moved)
 
-            # The others have heard of it from nobody.
-            await restart(cluster, moved)
+    # The others have heard of it from nobody.
+    await restart(cluster, moved)
 
-            await write(cluster)
-            await until(lambda: has_node(cluster.servers[moved]))
-
-    loop.run(move_one())
+    await register(cluster.leader())
+    await until(lambda: has_node(cluster.servers[moved]))
 
 
 @pytest.mark.parametrize("has_everyone_moved", [True, False])
-def test_a_server_that_has_moved_is_taken_back_there_without_its_disk(
-    has_everyone_moved,
+@with_cluster()
+async def test_a_server_that_has_moved_is_taken_back_there_without_its_disk(
+    has_everyone_moved, cluster
 ):
-    async def move_and_lose():
-        async with running() as cluster:
-            gone = next(
-                name for name in cluster.servers if name != cluster.leader().server_id
-            )
-            names = list(cluster.configs) if has_everyone_moved else [gone]
-            move(cluster, *names)
-            await restart(cluster, *names)
-            await until(lambda: cluster.leader() is not None)
-            await write(cluster)
-            await until(lambda: has_node(cluster.servers[gone]))
-            lose_disks(cluster, gone)
+    gone = next(name for name in cluster.servers if name != cluster.leader().server_id)
+    names = list(cluster.configs) if has_everyone_moved else [gone]
+    move(cluster, *names)
+    await restart(cluster, *names)
+    await leader_of(cluster)
+    await register(cluster.leader())
+    await until(lambda: has_node(cluster.servers[gone]))
+    lose_disks(cluster, gone)
 
-            back = await cluster.start(gone)
+    back = await cluster.start(gone)
 
-            await until(lambda: has_node(back))
-
-    loop.run(move_and_lose())
+    await until(lambda: has_node(back))
 
 
-def test_each_machine_is_replaced_by_a_new_one_somewhere_else():
+@with_cluster()
+async def test_each_machine_is_replaced_by_a_new_one_somewhere_else(cluster):
     """The last of them begins with a log that knows none of those that are there now."""
 
-    async def replace_all():
-        async with running() as cluster:
-            for number, name in enumerate(cluster.configs):
-                lose_disks(cluster, name)
-                elsewhere = f"127.0.0.1:{4801 + number}"
-                cluster.configs[name] = replace(cluster.configs[name], peer=elsewhere)
-                await join(cluster, name)
-            await write(cluster)
-            await until(lambda: all(map(has_node, cluster.servers.values())))
-
-    loop.run(replace_all())
+    for number, name in enumerate(cluster.configs):
+        lose_disks(cluster, name)
+        elsewhere = f"127.0.0.1:{4801 + number}"
+        cluster.configs[name] = replace(cluster.configs[name], peer=elsewhere)
+        await join(cluster, name)
+    await register(cluster.leader())
+    await until(lambda: all(map(has_node, cluster.servers.values())))
 
 
 async def replace_machine(cluster, name, place):
@@ -212,99 +188,89 @@ async def replace_machine(cluster, name, place):
     await take_in(cluster, await cluster.start(place), config)
 
 
-def test_a_machine_is_replaced_though_one_replaced_before_it_answers_again():
+@with_cluster(5, founders=3)
+async def test_a_machine_is_replaced_though_one_replaced_before_it_answers_again(
+    cluster,
+):
     """The new one begins with a log that knows only that one under the leader's name."""
 
-    async def replace_two():
-        async with running(5, founders=3) as cluster:
-            await replace_machine(cluster, "server1", "server4")
-            await on_leader(cluster).transfer_leadership("server1", deadline_s=3.0)
-            await cluster.start("server1")
-            await replace_machine(cluster, "server2", "server5")
-
-    loop.run(replace_two())
+    await replace_machine(cluster, "server1", "server4")
+    await on_leader(cluster).transfer_leadership("server1", deadline_s=3.0)
+    await cluster.start("server1")
+    await replace_machine(cluster, "server2", "server5")
 
 
 @pytest.mark.parametrize("first", [["server1", "server2"], ["server2", "server1"]])
-def test_a_cluster_elects_a_leader_though_replaced_machines_answer_first(first):
-    async def restart_all():
-        async with running(5, founders=3) as cluster:
-            await replace_machine(cluster, "server2", "server4")
-            await replace_machine(cluster, "server3", "server5")
-            for place in list(cluster.servers):
-                cluster.kill_now(place, has_power_loss=False)
-            for place in (*first, "server4", "server3", "server5"):
-                await cluster.start(place)
-                await asyncio.sleep(0.3)
-            await until(lambda: cluster.leader() is not None)
-
-    loop.run(restart_all())
+@with_cluster(5, founders=3)
+async def test_a_cluster_elects_a_leader_though_replaced_machines_answer_first(
+    first, cluster
+):
+    await replace_machine(cluster, "server2", "server4")
+    await replace_machine(cluster, "server3", "server5")
+    for place in list(cluster.servers):
+        cluster.kill_now(place, has_power_loss=False)
+    for place in (*first, "server4", "server3", "server5"):
+        await cluster.start(place)
+        await asyncio.sleep(0.3)
+    await leader_of(cluster)
 
 
 @pytest.mark.parametrize("has_restarted", [False, True])
-def test_the_cluster_may_be_told_of_a_new_machine_before_that_is_there(has_restarted):
-    async def announce():
-        async with running(4, founders=3) as cluster:
-            leader = cluster.leader().server_id
-            gone = next(name for name in cluster.servers if name != leader)
-            config = replace(cluster.configs["server4"], name=gone, servers=())
-            cluster.configs["server4"] = replace(config, join=True)
-            address = ServerAddress(gone, config.peer, config.http)
-            await on_leader(cluster).add_server(address, deadline_s=3.0)
-            if has_restarted:
-                await restart(cluster, *cluster.servers)
-            await asyncio.sleep(5)
+@with_cluster(4, founders=3)
+async def test_the_cluster_may_be_told_of_a_new_machine_before_that_is_there(
+    has_restarted, cluster
+):
+    leader = cluster.leader().server_id
+    gone = next(name for name in cluster.servers if name != leader)
+    config = replace(cluster.configs["server4"], name=gone, servers=())
+    cluster.configs["server4"] = replace(config, join=True)
+    address = ServerAddress(gone, config.peer, config.http)
+    await on_leader(cluster).add_server(address, deadline_s=3.0)
+    if has_restarted:
+        await restart(cluster, *cluster.servers)
+    await asyncio.sleep(5)
 
-            cluster.kill_now(gone, has_power_loss=False)
-            cluster.judge.forget(gone)
-            new = await cluster.start("server4")
+    cluster.kill_now(gone, has_power_loss=False)
+    cluster.judge.forget(gone)
+    new = await cluster.start("server4")
 
-            await until(lambda: new.replica.engine is not None)
-            await until(new.replica.engine.has_vote)
-
-    loop.run(announce())
-
-
-def test_everybody_goes_over_to_the_new_machine_though_the_old_one_still_answers():
-    async def replace_running():
-        async with running(4, founders=3) as cluster:
-            leader = cluster.leader()
-            names = (name for name in cluster.servers if name != leader.server_id)
-            gone, other = names
-            config = replace(cluster.configs["server4"], name=gone, servers=())
-            cluster.configs["server4"] = replace(config, join=True)
-            address = ServerAddress(gone, config.peer, config.http)
-            await on_leader(cluster).add_server(address, deadline_s=3.0)
-            # Nobody is there yet, so they go on with the old one.
-            await asyncio.sleep(5)
-            new = await cluster.start("server4")
-
-            cluster.network.cut(leader.server_id, gone)
-            cluster.network.break_connections(leader.server_id, gone)
-            await until(lambda: new.replica.engine is not None)
-            await until(new.replica.engine.has_vote)
-            cluster.network.heal()
-
-            own = new.replica.engine.configuration().member(gone).incarnation
-            peers = cluster.servers[other].replica.peers
-            await until(lambda: peers.reached_incarnation(gone) == own)
-
-    loop.run(replace_running())
+    await until(lambda: new.replica.engine is not None)
+    await until(new.replica.engine.has_vote)
 
 
-def test_one_that_began_alone_where_nobody_reaches_it_can_grow():
-    async def grow():
-        async with running(2, founders=1) as cluster:
-            await write(cluster)
-            config = cluster.configs["server1"]
-            cluster.configs["server1"] = replace(
-                config, servers=(), peer="127.0.0.1:4701"
-            )
-            await restart(cluster, "server1")
-            await until(lambda: cluster.leader() is not None)
+@with_cluster(4, founders=3)
+async def test_everybody_goes_over_to_the_new_machine_though_the_old_one_still_answers(
+    cluster, leader
+):
+    names = (name for name in cluster.servers if name != leader.server_id)
+    gone, other = names
+    config = replace(cluster.configs["server4"], name=gone, servers=())
+    cluster.configs["server4"] = replace(config, join=True)
+    address = ServerAddress(gone, config.peer, config.http)
+    await on_leader(cluster).add_server(address, deadline_s=3.0)
+    # Nobody is there yet, so they go on with the old one.
+    await asyncio.sleep(5)
+    new = await cluster.start("server4")
 
-            joined = await join(cluster, "server2")
+    cluster.network.cut(leader.server_id, gone)
+    cluster.network.break_connections(leader.server_id, gone)
+    await until(lambda: new.replica.engine is not None)
+    await until(new.replica.engine.has_vote)
+    cluster.network.heal()
 
-            assert has_node(joined)
+    own = new.replica.engine.configuration().member(gone).incarnation
+    peers = cluster.servers[other].replica.peers
+    await until(lambda: peers.reached_incarnation(gone) == own)
 
-    loop.run(grow())
+
+@with_cluster(2, founders=1)
+async def test_one_that_began_alone_where_nobody_reaches_it_can_grow(cluster):
+    await register(cluster.leader())
+    config = cluster.configs["server1"]
+    cluster.configs["server1"] = replace(config, servers=(), peer="127.0.0.1:4701")
+    await restart(cluster, "server1")
+    await leader_of(cluster)
+
+    joined = await join(cluster, "server2")
+
+    assert has_node(joined)

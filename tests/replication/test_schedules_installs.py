@@ -18,8 +18,8 @@ from nodestate.replication.snapshot_transfer import SnapshotReceiver, SnapshotSe
 from nodestate.storage.snapshots import SnapshotMeta, SnapshotStore
 from nodestate.testing.simulated.disk import MemoryDisk
 from nodestate.testing.simulated.loop import run
+from tests.build import key, node
 from tests.fakes import FakeMetrics
-from tests.fsm.entries import key, node
 from tests.replication.fakes import RecordingLogger
 
 TERM = 3

@@ -4,10 +4,8 @@ from nodestate.raft.messages import AppendReply, VoteReply
 from tests.replication.fakes import HandCluster
 
 
-def test_pipelined_batches_are_sent_once_and_never_cut():
+def test_pipelined_batches_are_sent_once_and_never_cut(cluster, a):
     """a1: an early acknowledgement must not make the leader send later batches again."""
-    cluster = HandCluster()
-    a = cluster.elect("A")
     b = cluster["B"]
     for number in range(4):
         a.propose(f"v{number}", 700_000)
@@ -35,12 +33,10 @@ def test_pipelined_batches_are_sent_once_and_never_cut():
     assert cluster["C"].bodies() == b.bodies()
 
 
-def test_a_diverging_follower_catches_up_behind_many_batches():
+def test_a_diverging_follower_catches_up_behind_many_batches(cluster):
     """a3: answers to later messages must not undo the step back of an earlier one."""
-    cluster = HandCluster()
     c = cluster.elect("C")
-    cluster.disconnect("A", "C")
-    cluster.disconnect("B", "C")
+    cluster.isolate("C")
     for number in range(3):
         c.propose(f"div{number}")
     c.step()
@@ -96,8 +92,7 @@ def test_an_acknowledgement_of_an_earlier_term_counts_for_nothing():
     assert a.journal.last_index() >= late.match_index
     commit_before = a.engine.commit_index()
 
-    a.engine.deliver("B", late)
-    a.step()
+    a.receive("B", late)
 
     assert a.match_index("B") == 0
     assert a.engine.commit_index() == commit_before
@@ -105,8 +100,7 @@ def test_an_acknowledgement_of_an_earlier_term_counts_for_nothing():
 
 def _win(cluster, name, with_vote_of):
     """Let a server become leader by one vote; what else it sends stays on its links."""
-    cluster[name].engine.campaign_at_once()
-    cluster[name].step()
+    cluster[name].campaign()
     for peer in cluster.names:
         if peer != name:
             cluster.deliver(name, peer)
@@ -132,10 +126,8 @@ def test_figure_8_an_old_entry_on_a_majority_is_not_committed():
     commit_before = a.engine.commit_index()
     a.engine._follow(a.engine.term(), None)
 
-    a.engine.campaign_at_once()
-    a.step()
-    cluster.deliver("A", "B")
-    cluster.deliver("B", "A")
+    a.campaign()
+    cluster.exchange("A", "B")
     assert a.engine.is_leader()
     noop = a.journal.last_index()
     # B says that it has the old entry, but not yet the one of this term.
@@ -159,10 +151,8 @@ def _ack(term, sequence, match):
     return AppendReply(term, sequence, True, match, 0, 0)
 
 
-def test_entries_of_every_size_arrive_whole():
+def test_entries_of_every_size_arrive_whole(cluster, a):
     """i1: sizes around multiples of 64 KiB broke the stock chunking."""
-    cluster = HandCluster()
-    a = cluster.elect("A")
     sizes = [65_536 * k + d for k in (1, 2, 3) for d in (-60, -3, -1, 0, 1)]
     sizes += [0, 1, 1_000_000, 3_000_000]
     for number, size in enumerate(sizes):

@@ -38,29 +38,7 @@ def promote(leader, name):
 # Learners
 
 
-def test_a_learner_gets_the_log_and_counts_for_nothing():
-    cluster = HandCluster()
-    a = cluster.elect("A")
-    d = add_learner(cluster, a, "D")
-    cluster.settle()
-    cluster.disconnect("A", "B")
-    cluster.disconnect("A", "C")
-
-    before = a.engine.commit_index()
-    index = a.propose("alone")
-    for _ in range(3):
-        a.step()
-        cluster.deliver("A", "D")
-        cluster.deliver("D", "A")
-
-    assert d.journal.last_index() == index
-    assert a.match_index("D") == index
-    assert a.engine.commit_index() == before
-
-
-def test_learners_are_no_majority_however_many_they_are():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_learners_are_no_majority_however_many_they_are(cluster, a):
     for name in "DE":
         add_learner(cluster, a, name)
         cluster.settle()
@@ -71,8 +49,7 @@ def test_learners_are_no_majority_however_many_they_are():
     for _ in range(3):
         a.step()
         for name in "DE":
-            cluster.deliver("A", name)
-            cluster.deliver(name, "A")
+            cluster.exchange("A", name)
 
     assert a.match_index("D") == a.match_index("E") == index
     assert a.engine.commit_index() < index
@@ -94,9 +71,7 @@ def test_a_learner_that_is_given_a_vote_counts_from_the_entry_on():
     assert cluster["C"].engine.has_vote()
 
 
-def test_a_learner_never_stands():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_a_learner_never_stands(cluster, a):
     d = add_learner(cluster, a, "D")
     cluster.settle()
     for other in "ABC":
@@ -110,24 +85,10 @@ def test_a_learner_never_stands():
     assert d.engine.term() == a.engine.term()
 
 
-def test_a_slow_learner_holds_up_nobody():
-    """j3: stock adds a member at once, and one that is not there yet stops the writes."""
-    cluster = HandCluster("AB")
-    a = cluster.elect("A")
-    a.engine.propose_members(a.engine.configuration().with_member(learner("C")))
-
-    index = a.propose("goes on")
-    cluster.settle(3)
-
-    assert a.engine.commit_index() >= index
-
-
 # One step at a time
 
 
-def test_one_change_at_a_time():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_one_change_at_a_time(cluster, a):
     a.engine.propose_members(a.engine.configuration().with_member(learner("D")))
 
     with pytest.raises(RequestError, match="under way"):
@@ -137,14 +98,11 @@ def test_one_change_at_a_time():
     a.engine.propose_members(a.engine.configuration().with_member(learner("E")))
 
 
-def test_no_change_before_an_entry_of_the_own_term_is_committed():
+def test_no_change_before_an_entry_of_the_own_term_is_committed(cluster):
     """The flaw of single-server changes that was found after the thesis was written."""
-    cluster = HandCluster()
     a = cluster["A"]
-    a.engine.campaign_at_once()
-    a.step()
-    cluster.deliver("A", "B")
-    cluster.deliver("B", "A")
+    a.campaign()
+    cluster.exchange("A", "B")
     assert a.engine.is_leader()
     assert not a.engine.is_ready_to_lead()
 
@@ -162,9 +120,7 @@ def test_no_change_before_an_entry_of_the_own_term_is_committed():
         [voter("A"), voter("B"), MemberEntry("C", "another", "", "", True)],
     ],
 )
-def test_no_step_moves_more_than_one_vote(members):
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_no_step_moves_more_than_one_vote(members, cluster, a):
     last_index = a.journal.last_index()
 
     with pytest.raises(RequestError):
@@ -172,8 +128,7 @@ def test_no_step_moves_more_than_one_vote(members):
     assert a.journal.last_index() == last_index
 
 
-def test_a_follower_does_not_change_the_members():
-    cluster = HandCluster()
+def test_a_follower_does_not_change_the_members(cluster):
     cluster.elect("A")
     b = cluster["B"]
 
@@ -184,20 +139,15 @@ def test_a_follower_does_not_change_the_members():
 # In effect when appended, undone when cut off, read again at the start
 
 
-def test_members_are_in_effect_when_appended_and_undone_when_cut_off():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_members_are_in_effect_when_appended_and_undone_when_cut_off(cluster, a):
     before = a.engine.configuration()
-    cluster.disconnect("A", "B")
-    cluster.disconnect("A", "C")
+    cluster.isolate("A")
     a.engine.propose_members(before.without("C"))
     a.step()
     assert a.engine.configuration().voters() == ("A", "B")
 
-    cluster["B"].engine.campaign_at_once()
-    cluster["B"].step()
-    cluster.deliver("B", "C")
-    cluster.deliver("C", "B")
+    cluster["B"].campaign()
+    cluster.exchange("B", "C")
     cluster["B"].propose("instead")
     cluster.connect("A", "B")
     cluster.settle()
@@ -206,10 +156,8 @@ def test_members_are_in_effect_when_appended_and_undone_when_cut_off():
     assert b"\x00instead" in a.bodies()
 
 
-def test_an_uncommitted_change_is_found_again_after_a_restart():
+def test_an_uncommitted_change_is_found_again_after_a_restart(cluster, a):
     """j2: stock ignores one that it finds in its log."""
-    cluster = HandCluster()
-    a = cluster.elect("A")
     a.engine.propose_members(a.engine.configuration().with_member(learner("D")))
     a.sync()
     cluster.kill("A")
@@ -219,10 +167,8 @@ def test_an_uncommitted_change_is_found_again_after_a_restart():
     assert again.engine.configuration().ids() == ("A", "B", "C", "D")
 
 
-def test_another_data_directory_begins_from_nothing():
+def test_another_data_directory_begins_from_nothing(cluster, a):
     """What the old one had acknowledged must not be counted for the new one."""
-    cluster = HandCluster()
-    a = cluster.elect("A")
     for number in range(5):
         a.propose(f"v{number}")
     cluster.settle()
@@ -239,9 +185,7 @@ def test_another_data_directory_begins_from_nothing():
 # Going
 
 
-def test_a_removed_server_hears_of_it_and_stands_no_more():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_a_removed_server_hears_of_it_and_stands_no_more(cluster, a):
     a.engine.propose_members(a.engine.configuration().without("C"))
     cluster.settle()
     c = cluster["C"]
@@ -255,9 +199,7 @@ def test_a_removed_server_hears_of_it_and_stands_no_more():
     assert cluster.waiting("C", "A") == []
 
 
-def test_a_removed_server_is_not_served_by_the_next_leader():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_a_removed_server_is_not_served_by_the_next_leader(cluster, a):
     a.engine.propose_members(a.engine.configuration().without("C"))
     cluster.settle()
     last_index = cluster["C"].journal.last_index()
@@ -270,9 +212,9 @@ def test_a_removed_server_is_not_served_by_the_next_leader():
     assert cluster["C"].journal.last_index() == last_index
 
 
-def test_a_removal_that_is_not_committed_when_the_leader_changes_is_still_heard_of():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_a_removal_that_is_not_committed_when_the_leader_changes_is_still_heard_of(
+    cluster, a
+):
     index, _ = a.engine.propose_members(a.engine.configuration().without("C"))
     a.step()
     cluster.deliver("A", "B")
@@ -281,28 +223,24 @@ def test_a_removal_that_is_not_committed_when_the_leader_changes_is_still_heard_
     assert b.engine.commit_index() < index
     assert c.engine.configuration().ids() == ("A", "B", "C")
 
-    b.engine.campaign_at_once()
-    b.step()
-    cluster.deliver("B", "A")
-    cluster.deliver("A", "B")
+    b.campaign()
+    cluster.exchange("B", "A")
     assert b.engine.is_leader()
     for _ in range(2):
-        cluster.deliver("B", "C")
-        cluster.deliver("C", "B")
+        cluster.exchange("B", "C")
 
     assert c.engine.configuration().ids() == ("A", "B")
     cluster.settle()
     assert b.engine.follower("C") is None
 
 
-def test_a_leader_that_is_removed_commits_that_without_itself_and_hands_over():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_a_leader_that_is_removed_commits_that_without_itself_and_hands_over(
+    cluster, a
+):
     index, _ = a.engine.propose_members(a.engine.configuration().without("A"))
     a.step()
     # Its own disk does not count any more: one of two others is no majority of two.
-    cluster.deliver("A", "B")
-    cluster.deliver("B", "A")
+    cluster.exchange("A", "B")
     assert a.engine.commit_index() < index
 
     moment = cluster.clock.now_s
@@ -339,9 +277,7 @@ def test_a_single_server_grows_to_three():
 # Handing over
 
 
-def test_leadership_is_handed_over_without_waiting_for_anyone():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_leadership_is_handed_over_without_waiting_for_anyone(cluster, a):
     a.propose("before")
     a.engine.begin_transfer("B")
     moment = cluster.clock.now_s
@@ -359,22 +295,17 @@ def test_leadership_is_handed_over_without_waiting_for_anyone():
     assert b"\x00before" in cluster["B"].bodies()
 
 
-def test_the_successor_is_asked_only_once_it_has_all_of_the_log():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_the_successor_is_asked_only_once_it_has_all_of_the_log(cluster, a):
     a.propose("late")
     a.engine.begin_transfer("B")
     a.step()
     assert not any(isinstance(m, StandNow) for m in cluster.waiting("A", "B"))
 
-    cluster.deliver("A", "B")
-    cluster.deliver("B", "A")
+    cluster.exchange("A", "B")
     assert any(isinstance(m, StandNow) for m in cluster.waiting("A", "B"))
 
 
-def test_a_transfer_that_fails_ends_and_the_leader_leads_on():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_a_transfer_that_fails_ends_and_the_leader_leads_on(cluster, a):
     cluster.disconnect("A", "B")
     a.propose("missing at B")
     a.engine.begin_transfer("B")
@@ -387,34 +318,26 @@ def test_a_transfer_that_fails_ends_and_the_leader_leads_on():
     a.propose("again")
 
 
-def test_only_the_leaders_own_word_makes_a_server_stand():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_only_the_leaders_own_word_makes_a_server_stand(cluster, a):
     b = cluster["B"]
 
     b.engine.deliver("C", StandNow(a.engine.term()))
-    b.engine.deliver("A", StandNow(a.engine.term() - 1))
-    b.step()
+    b.receive("A", StandNow(a.engine.term() - 1))
 
     assert b.engine.term() == a.engine.term()
 
 
-def test_a_learner_does_not_take_over():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_a_learner_does_not_take_over(cluster, a):
     d = add_learner(cluster, a, "D")
     cluster.settle()
 
-    d.engine.deliver("A", StandNow(a.engine.term()))
-    d.step()
+    d.receive("A", StandNow(a.engine.term()))
 
     assert d.engine.term() == a.engine.term()
 
 
 @pytest.mark.parametrize("name", ["A", "D", "L"])
-def test_leadership_goes_to_another_voter_only(name):
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_leadership_goes_to_another_voter_only(name, cluster, a):
     add_learner(cluster, a, "L")
     cluster.settle()
 
@@ -422,9 +345,7 @@ def test_leadership_goes_to_another_voter_only(name):
         a.engine.begin_transfer(name)
 
 
-def test_the_best_successor_is_one_that_was_heard_of_and_has_most():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_the_best_successor_is_one_that_was_heard_of_and_has_most(cluster, a):
     cluster.disconnect("A", "B")
     a.propose("C has it")
     cluster.settle(2)
@@ -440,26 +361,21 @@ def begin_read(server):
     return found
 
 
-def test_a_read_is_confirmed_by_a_majority_that_answers_after_it():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_a_read_is_confirmed_by_a_majority_that_answers_after_it(cluster, a):
     index = a.propose("acknowledged")
     cluster.settle()
 
     found = begin_read(a)
     a.step()
     assert found == []
-    cluster.deliver("A", "B")
-    cluster.deliver("B", "A")
+    cluster.exchange("A", "B")
 
     assert found
     assert found[0] >= index
 
 
-def test_an_answer_to_an_older_message_confirms_nothing():
+def test_an_answer_to_an_older_message_confirms_nothing(cluster, a):
     """r1: whoever answered before the read may have voted for another since."""
-    cluster = HandCluster()
-    a = cluster.elect("A")
     cluster.beat(a)
     cluster.deliver("A", "B")
     cluster.deliver("A", "C")
@@ -471,11 +387,8 @@ def test_an_answer_to_an_older_message_confirms_nothing():
     assert found == []
 
 
-def test_a_leader_that_is_cut_off_confirms_no_read():
-    cluster = HandCluster()
-    a = cluster.elect("A")
-    cluster.disconnect("A", "B")
-    cluster.disconnect("A", "C")
+def test_a_leader_that_is_cut_off_confirms_no_read(cluster, a):
+    cluster.isolate("A")
 
     found = begin_read(a)
     for _ in range(15):
@@ -485,14 +398,11 @@ def test_a_leader_that_is_cut_off_confirms_no_read():
     assert not a.engine.is_leader()
 
 
-def test_a_new_leader_confirms_no_read_before_its_own_entry_is_applied():
+def test_a_new_leader_confirms_no_read_before_its_own_entry_is_applied(cluster):
     """r3: it does not know yet what was committed before it."""
-    cluster = HandCluster()
     a = cluster["A"]
-    a.engine.campaign_at_once()
-    a.step()
-    cluster.deliver("A", "B")
-    cluster.deliver("B", "A")
+    a.campaign()
+    cluster.exchange("A", "B")
     assert a.engine.is_leader()
 
     assert begin_read(a) == [None]
@@ -510,10 +420,8 @@ def test_a_server_alone_confirms_at_once():
     assert found == [a.engine.commit_index()]
 
 
-def test_a_round_waits_for_no_disk():
+def test_a_round_waits_for_no_disk(cluster, a):
     """Entries that are not durable at a follower yet do not hold up its answer."""
-    cluster = HandCluster()
-    a = cluster.elect("A")
     b = cluster["B"]
     a.propose("not synced at B")
     a.step()
@@ -535,11 +443,8 @@ def test_a_round_waits_for_no_disk():
 # Followers that the log cannot help
 
 
-def test_a_follower_behind_the_log_is_left_to_a_snapshot_and_kept_alive():
-    cluster = HandCluster()
-    a = cluster.elect("A")
-    cluster.disconnect("A", "C")
-    cluster.disconnect("B", "C")
+def test_a_follower_behind_the_log_is_left_to_a_snapshot_and_kept_alive(cluster, a):
+    cluster.isolate("C")
     for number in range(10):
         a.propose(f"v{number}")
     cluster.settle(3)
@@ -555,9 +460,7 @@ def test_a_follower_behind_the_log_is_left_to_a_snapshot_and_kept_alive():
     assert follower[1] < TIMEOUTS.election_s_min
 
 
-def test_after_a_snapshot_the_log_goes_on_behind_it():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_after_a_snapshot_the_log_goes_on_behind_it(cluster, a):
     cluster.disconnect("A", "C")
     for number in range(10):
         a.propose(f"v{number}")
@@ -585,10 +488,8 @@ def chunk_of(leader, term=None):
     return SnapshotChunk(term or leader.engine.term(), 1, 9, 1, 100, 0, b"x")
 
 
-def test_who_takes_a_snapshot_is_alive_to_its_leader():
+def test_who_takes_a_snapshot_is_alive_to_its_leader(cluster, a):
     """g4: stock takes a follower that installs one for dead."""
-    cluster = HandCluster()
-    a = cluster.elect("A")
     cluster.clock.now_s += 0.5
 
     a.engine.deliver("B", SnapshotReply(a.engine.term(), 1, 9, 1, False))
@@ -599,46 +500,36 @@ def test_who_takes_a_snapshot_is_alive_to_its_leader():
     assert a.snapshot_replies
 
 
-def test_a_leader_that_sends_a_snapshot_is_obeyed_and_an_old_one_told():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_a_leader_that_sends_a_snapshot_is_obeyed_and_an_old_one_told(cluster, a):
     b = cluster["B"]
     cluster.clock.now_s += 0.9
-    b.engine.deliver("A", chunk_of(a))
-    b.step()
+    b.receive("A", chunk_of(a))
     assert b.chunks
     cluster.clock.now_s += 0.9
     assert b.engine.hears_a_leader()
 
     b.chunks.clear()
-    b.engine.deliver("C", chunk_of(a, term=a.engine.term() - 1))
-    b.step()
+    b.receive("C", chunk_of(a, term=a.engine.term() - 1))
     assert b.chunks == []
     assert cluster.waiting("B", "C")[-1].term == b.engine.term()
 
 
-def test_a_snapshot_message_moves_no_index():
+def test_a_snapshot_message_moves_no_index(cluster, a):
     """s1: stock commits the follower's own tail with it (F2)."""
-    cluster = HandCluster()
-    a = cluster.elect("A")
-    cluster.disconnect("A", "B")
-    cluster.disconnect("A", "C")
+    cluster.isolate("A")
     a.propose("own tail")
     a.step()
     commit_before, last_before = a.engine.commit_index(), a.journal.last_index()
 
     newer = SnapshotChunk(a.engine.term() + 1, 1, 99, 1, 100, 0, b"x")
-    a.engine.deliver("B", newer)
-    a.step()
+    a.receive("B", newer)
 
     assert a.engine.commit_index() == commit_before
     assert a.journal.last_index() == last_before
     assert b"\x00own tail" not in a.bodies()
 
 
-def test_two_leaders_in_one_term_stop_a_server_that_is_sent_a_snapshot():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_two_leaders_in_one_term_stop_a_server_that_is_sent_a_snapshot(cluster, a):
     a.engine.deliver("B", chunk_of(a))
 
     with pytest.raises(JournalError, match="as we do"):

@@ -4,19 +4,16 @@ import asyncio
 
 import pytest
 
-from cluster.simulation.sender import registration
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import Accepted
 from nodestate.raft import core
 from nodestate.raft.core import DISK_TIMEOUTS_MAX
 from nodestate.raft.messages import TOO_MUCH_UNCOMMITTED, RequestVote
-from nodestate.testing.simulated import loop
+from tests.replication.clusters import leader_of, register, until, with_cluster
 from tests.replication.fakes import TIMEOUTS, HandCluster
-from tests.replication.test_replica import follower_of, leader_of, running, until
 
 HANG_S = 5.0
-KEY = NodeKey("n1")
 
 
 def beat_without_disks(cluster, leader, followers, count):
@@ -33,9 +30,7 @@ def beat_without_disks(cluster, leader, followers, count):
             cluster.deliver(name, leader.name)
 
 
-def test_a_leader_whose_followers_disks_hang_leads_on_and_counts_nothing():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_a_leader_whose_followers_disks_hang_leads_on_and_counts_nothing(cluster, a):
     term, index = a.engine.term(), a.propose("v0")
     seconds = 3 * TIMEOUTS.election_s_max
 
@@ -54,10 +49,8 @@ def test_a_leader_whose_followers_disks_hang_leads_on_and_counts_nothing():
     assert [len(cluster[name].bodies()) for name in "ABC"] == [4, 4, 4]
 
 
-def test_no_answer_piles_up_behind_a_disk_that_hangs():
+def test_no_answer_piles_up_behind_a_disk_that_hangs(cluster, a):
     """But for those that acknowledge entries: each of these is sent once."""
-    cluster = HandCluster()
-    a = cluster.elect("A")
     a.propose("v")
 
     beat_without_disks(cluster, a, "BC", 50)
@@ -66,9 +59,7 @@ def test_no_answer_piles_up_behind_a_disk_that_hangs():
         assert len(cluster[name].engine._outbox._held) == 1
 
 
-def test_reads_are_confirmed_while_disks_hang():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_reads_are_confirmed_while_disks_hang(cluster, a):
     committed = a.engine.commit_index()
     a.propose("v")
     beat_without_disks(cluster, a, "BC", 3)
@@ -81,11 +72,9 @@ def test_reads_are_confirmed_while_disks_hang():
     assert confirmed == [committed]
 
 
-def test_a_term_that_is_not_durable_is_told_to_nobody_however_long_it_takes():
+def test_a_term_that_is_not_durable_is_told_to_nobody_however_long_it_takes(cluster):
     """Else a follower could confirm a leader and then forget that it had."""
-    cluster = HandCluster()
-    cluster.disconnect("A", "C")
-    cluster.disconnect("B", "C")
+    cluster.isolate("C")
     a = cluster.elect("A")
     cluster.connect("A", "C")
 
@@ -100,54 +89,44 @@ def test_a_term_that_is_not_durable_is_told_to_nobody_however_long_it_takes():
 
 
 @pytest.mark.parametrize("is_leader_among_them", [True, False])
-def test_two_of_three_disks_hang_and_nothing_but_writes_waits(is_leader_among_them):
-    async def main():
-        async with running() as cluster:
-            follower = await follower_of(cluster)
-            leader = cluster.leader()
-            others = {s.server_id for s in cluster.servers.values()}
-            others.discard(leader.server_id)
-            hanging = {leader.server_id, follower.server_id}
-            if not is_leader_among_them:
-                hanging = others
-            written = await leader.proposer.propose(
-                registration(NodeKey("before")), deadline_s=1.0
-            )
-            status, servers = leader.replica.status(), cluster.servers.values()
+@with_cluster()
+async def test_two_of_three_disks_hang_and_nothing_but_writes_waits(
+    is_leader_among_them, cluster, leader, follower
+):
+    others = {s.server_id for s in cluster.servers.values()}
+    others.discard(leader.server_id)
+    hanging = {leader.server_id, follower.server_id}
+    if not is_leader_among_them:
+        hanging = others
+    written = await register(leader, "before", deadline_s=1.0)
+    status, servers = leader.replica.status(), cluster.servers.values()
 
-            for name in hanging:
-                cluster.delays[name].extra_s = HANG_S
-            began_s = cluster.loop.time()
-            writing = [
-                asyncio.create_task(
-                    server.proposer.propose(
-                        registration(NodeKey(f"of {server.server_id}")),
-                        deadline_s=4 * HANG_S,
-                    )
-                )
-                for server in servers
-            ]
-            with pytest.raises(OutcomeUnknownError):
-                await leader.proposer.propose(
-                    registration(NodeKey("impatient")), deadline_s=HANG_S / 2
-                )
-            for server in servers:
-                index = await server.replica.wait_until_linearizable(deadline_s=0.5)
-                assert index >= written.index
-                assert server.replica.state().node(NodeKey("before")) is not None
-                assert server.replica.status().last_contact_s < 0.5
-            assert not any(task.done() for task in writing)
-            for name in hanging:
-                cluster.delays[name].extra_s = 0.0
+    for name in hanging:
+        cluster.delays[name].extra_s = HANG_S
+    began_s = cluster.loop.time()
+    writing = [
+        asyncio.create_task(
+            register(server, f"of {server.server_id}", deadline_s=4 * HANG_S)
+        )
+        for server in servers
+    ]
+    with pytest.raises(OutcomeUnknownError):
+        await register(leader, "impatient", deadline_s=HANG_S / 2)
+    for server in servers:
+        index = await server.replica.wait_until_linearizable(deadline_s=0.5)
+        assert index >= written.index
+        assert server.replica.state().node(NodeKey("before")) is not None
+        assert server.replica.status().last_contact_s < 0.5
+    assert not any(task.done() for task in writing)
+    for name in hanging:
+        cluster.delays[name].extra_s = 0.0
 
-            outcomes = await asyncio.gather(*writing)
-            assert all(isinstance(outcome, Accepted) for outcome in outcomes)
-            assert cluster.loop.time() - began_s >= HANG_S
-            assert leader.replica.status().term == status.term
-            assert leader.replica.status().is_leader
-            assert not cluster.judge.violations
-
-    loop.run(main())
+    outcomes = await asyncio.gather(*writing)
+    assert all(isinstance(outcome, Accepted) for outcome in outcomes)
+    assert cluster.loop.time() - began_s >= HANG_S
+    assert leader.replica.status().term == status.term
+    assert leader.replica.status().is_leader
+    assert not cluster.judge.violations
 
 
 def test_a_leader_takes_no_more_than_it_can_hold_while_nothing_is_committed(
@@ -179,48 +158,44 @@ def test_a_leader_takes_no_more_than_it_can_hold_while_nothing_is_committed(
     assert len(a.bodies()) == 70
 
 
-def test_writes_beyond_that_wait_for_their_turn_and_are_applied_once(monkeypatch):
+@with_cluster()
+async def test_writes_beyond_that_wait_for_their_turn_and_are_applied_once(
+    monkeypatch, cluster, follower
+):
     monkeypatch.setattr(core, "UNCOMMITTED_BYTES_MAX", 1)
 
-    async def main():
-        async with running() as cluster:
-            follower = await follower_of(cluster)
-            for delay in cluster.delays.values():
-                delay.extra_s = 1.0
-            outcomes = await asyncio.gather(
-                *(
-                    server.proposer.propose(registration(KEY), deadline_s=60.0)
-                    for server in (cluster.leader(), follower) * 3
-                )
-            )
-            assert all(isinstance(outcome, Accepted) for outcome in outcomes)
-            assert len({outcome.index for outcome in outcomes}) == 6
-            assert not cluster.judge.violations
-
-    loop.run(main())
+    for delay in cluster.delays.values():
+        delay.extra_s = 1.0
+    outcomes = await asyncio.gather(
+        *(
+            register(server, deadline_s=60.0)
+            for server in (cluster.leader(), follower) * 3
+        )
+    )
+    assert all(isinstance(outcome, Accepted) for outcome in outcomes)
+    assert len({outcome.index for outcome in outcomes}) == 6
+    assert not cluster.judge.violations
 
 
 @pytest.mark.parametrize("sync_s", [0.6, 2.0])
-def test_disks_slower_than_an_election_timeout_still_let_somebody_win(sync_s):
-    async def main():
-        async with running() as cluster:
-            dead = await leader_of(cluster)
-            term = dead.replica.status().term
-            for delay in cluster.delays.values():
-                delay.extra_s = sync_s
-            await cluster.kill(dead.server_id, with_power_loss=False)
+@with_cluster()
+async def test_disks_slower_than_an_election_timeout_still_let_somebody_win(
+    sync_s, cluster
+):
+    dead = await leader_of(cluster)
+    term = dead.replica.status().term
+    for delay in cluster.delays.values():
+        delay.extra_s = sync_s
+    await cluster.kill(dead.server_id, with_power_loss=False)
 
-            # A vote, an answer and an entry, and the time to miss the leader.
-            await until(lambda: cluster.leader() is not None, 4 * sync_s + 2.0)
+    # A vote, an answer and an entry, and the time to miss the leader.
+    await until(lambda: cluster.leader() is not None, 4 * sync_s + 2.0)
 
-            assert cluster.leader().replica.status().term == term + 1
-            assert not cluster.judge.violations
-
-    loop.run(main())
+    assert cluster.leader().replica.status().term == term + 1
+    assert not cluster.judge.violations
 
 
-def test_a_server_whose_disk_hangs_does_not_stand_and_knows_of_no_leader():
-    cluster = HandCluster()
+def test_a_server_whose_disk_hangs_does_not_stand_and_knows_of_no_leader(cluster):
     a, b = cluster.elect("A"), cluster["B"]
     cluster.disconnect("A", "B")
     b.engine.deliver("C", RequestVote(a.engine.term() + 1, 99, 9, is_transfer=True))
@@ -243,25 +218,18 @@ def test_a_server_whose_disk_hangs_does_not_stand_and_knows_of_no_leader():
     assert len(cluster.waiting("B", "C")) == 2  # it asks whether it could win
 
 
-def test_with_one_disk_of_three_that_hangs_nothing_waits():
+@with_cluster()
+async def test_with_one_disk_of_three_that_hangs_nothing_waits(cluster, leader):
     """Not even if it is the leader's: the others are a majority."""
 
-    async def main():
-        async with running() as cluster:
-            leader = await leader_of(cluster)
-            await follower_of(cluster)
-            for hanging in cluster.servers:
-                cluster.delays[hanging].extra_s = HANG_S
-                began_s = cluster.loop.time()
-                for server in cluster.servers.values():
-                    outcome = await server.proposer.propose(
-                        registration(KEY), deadline_s=1.0
-                    )
-                    assert isinstance(outcome, Accepted)
-                assert cluster.loop.time() - began_s < HANG_S / 5
-                cluster.delays[hanging].extra_s = 0.0
-                # What it has begun to sync takes as long as it takes.
-                await asyncio.sleep(2 * HANG_S)
-            assert cluster.leader() is leader
-
-    loop.run(main())
+    for hanging in cluster.servers:
+        cluster.delays[hanging].extra_s = HANG_S
+        began_s = cluster.loop.time()
+        for server in cluster.servers.values():
+            outcome = await register(server, deadline_s=1.0)
+            assert isinstance(outcome, Accepted)
+        assert cluster.loop.time() - began_s < HANG_S / 5
+        cluster.delays[hanging].extra_s = 0.0
+        # What it has begun to sync takes as long as it takes.
+        await asyncio.sleep(2 * HANG_S)
+    assert cluster.leader() is leader

@@ -19,35 +19,31 @@ def test_one_vote_delivered_twice_elects_nobody():
     """c1.1: votes are counted by member."""
     cluster = HandCluster("ABCDE")
     a = cluster["A"]
-    a.engine.campaign_at_once()
-    a.step()
+    a.campaign()
     cluster.deliver("A", "B")
     (vote,) = cluster.waiting("B", "A")
 
     a.engine.deliver("B", vote)
-    a.engine.deliver("B", vote)
-    a.step()
+    a.receive("B", vote)
 
     assert a.engine.role() is Role.CANDIDATE
 
 
-def test_a_vote_of_a_stranger_counts_for_nothing():
+def test_a_vote_of_a_stranger_counts_for_nothing(cluster):
     """c1.2."""
-    cluster = HandCluster()
     a = cluster["A"]
-    a.engine.campaign_at_once()
-    a.step()
+    a.campaign()
 
-    a.engine.deliver("0", VoteReply(a.engine.term(), True))
-    a.step()
+    a.receive("0", VoteReply(a.engine.term(), True))
 
     assert a.engine.role() is Role.CANDIDATE
 
 
 @pytest.mark.parametrize("is_pre_vote", [False, True])
-def test_a_vote_for_another_machine_of_its_name_counts_for_nothing(is_pre_vote):
+def test_a_vote_for_another_machine_of_its_name_counts_for_nothing(
+    is_pre_vote, cluster
+):
     """It was given while that one was connected, and sent once it was durable."""
-    cluster = HandCluster()
     a, b = cluster["A"], cluster["B"]
     if is_pre_vote:
         a.engine._stand()
@@ -57,21 +53,18 @@ def test_a_vote_for_another_machine_of_its_name_counts_for_nothing(is_pre_vote):
     (request,) = cluster.waiting("A", "B")
     term = a.engine.term()
 
-    b.engine.deliver("A", replace(request, incarnation="another"))
-    b.step()
+    b.receive("A", replace(request, incarnation="another"))
     cluster.deliver("B", "A")
 
     assert a.engine.role() is (Role.FOLLOWER if is_pre_vote else Role.CANDIDATE)
     assert a.engine.term() == term
-    b.engine.deliver("A", request)
-    b.step()
+    b.receive("A", request)
     cluster.deliver("B", "A")
     assert a.engine.role() is (Role.CANDIDATE if is_pre_vote else Role.LEADER)
 
 
-def test_term_and_vote_are_durable_before_they_are_told():
+def test_term_and_vote_are_durable_before_they_are_told(cluster):
     """c1.3: neither the request nor the answer leaves before the sync."""
-    cluster = HandCluster()
     a, b = cluster["A"], cluster["B"]
     a.engine.campaign_at_once()
     a.tick()
@@ -86,12 +79,10 @@ def test_term_and_vote_are_durable_before_they_are_told():
     assert cluster.waiting("B", "A") == [granted(request)]
 
 
-def test_a_vote_survives_a_crash():
+def test_a_vote_survives_a_crash(cluster):
     """c1.4: after a restart nobody else gets the vote of that term."""
-    cluster = HandCluster()
     a, c = cluster["A"], cluster["C"]
-    a.engine.campaign_at_once()
-    a.step()
+    a.campaign()
     cluster.deliver("A", "B")
     cluster.kill("B")
     b = cluster.restart("B", cluster.killed.journal.after_crash())
@@ -100,17 +91,14 @@ def test_a_vote_survives_a_crash():
     request = RequestVote(
         a.engine.term(), end.last_index(), end.last_term(), is_transfer=True
     )
-    b.engine.deliver("C", request)
-    b.step()
+    b.receive("C", request)
 
     assert cluster.waiting("B", "C") == [VoteReply(a.engine.term(), False)]
 
 
-def test_a_vote_that_was_not_durable_was_not_given():
-    cluster = HandCluster()
+def test_a_vote_that_was_not_durable_was_not_given(cluster):
     a, b = cluster["A"], cluster["B"]
-    a.engine.campaign_at_once()
-    a.step()
+    a.campaign()
     (request,) = cluster.waiting("A", "B")
     b.engine.deliver("A", request)
     b.tick()
@@ -122,52 +110,42 @@ def test_a_vote_that_was_not_durable_was_not_given():
     assert b.journal.voted_for() is None
 
 
-def test_a_deposed_leader_is_told():
+def test_a_deposed_leader_is_told(cluster, a):
     """c1.5: a message of a lower term is answered with the higher one."""
-    cluster = HandCluster()
-    a = cluster.elect("A")
     b = cluster["B"]
     b.journal.set_hard_state(9, None)
     b.engine._follow(9, None)
     b.step()
 
     cluster.beat(a)
-    cluster.deliver("A", "B")
-    cluster.deliver("B", "A")
+    cluster.exchange("A", "B")
 
     assert a.engine.role() is Role.FOLLOWER
     assert a.engine.term() == 9
 
 
-def test_a_vote_is_told_again_to_the_same_candidate():
+def test_a_vote_is_told_again_to_the_same_candidate(cluster):
     """c1.6: the first answer may have been lost."""
-    cluster = HandCluster()
     a = cluster["A"]
-    a.engine.campaign_at_once()
-    a.step()
+    a.campaign()
     (request,) = cluster.waiting("A", "B")
     cluster.deliver("A", "B")
     cluster.drop("B", "A")
 
-    cluster["B"].engine.deliver("A", request)
-    cluster["B"].step()
+    cluster["B"].receive("A", request)
 
     assert cluster.waiting("B", "A") == [granted(request)]
 
 
-def test_a_server_that_was_cut_off_deposes_nobody_on_its_return():
+def test_a_server_that_was_cut_off_deposes_nobody_on_its_return(cluster, a):
     """f1: it asks first, and the others hear their leader."""
-    cluster = HandCluster()
-    a = cluster.elect("A")
-    cluster.disconnect("A", "C")
-    cluster.disconnect("B", "C")
+    cluster.isolate("C")
     c, term = cluster["C"], a.engine.term()
     for _ in range(40):
         cluster.clock.now_s += TIMEOUTS.heartbeat_s
         for server in (a, cluster["B"], c):
             server.step()
-        cluster.deliver("A", "B")
-        cluster.deliver("B", "A")
+        cluster.exchange("A", "B")
     assert c.engine.leader_id() is None
 
     cluster.connect("B", "C")
@@ -183,25 +161,19 @@ def test_a_server_that_was_cut_off_deposes_nobody_on_its_return():
     assert c.engine.leader_id() == "A"
 
 
-def test_a_vote_request_is_passed_over_while_a_leader_is_heard():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_a_vote_request_is_passed_over_while_a_leader_is_heard(cluster, a):
     b, term = cluster["B"], a.engine.term()
 
     for server in (a, b):
-        server.engine.deliver("C", RequestVote(term + 5, 99, term))
-        server.step()
+        server.receive("C", RequestVote(term + 5, 99, term))
 
     assert a.engine.is_leader()
     assert b.engine.term() == term
 
 
-def test_a_leader_without_a_majority_steps_down():
+def test_a_leader_without_a_majority_steps_down(cluster, a):
     """f1.2: within an election timeout, and takes no proposals any more."""
-    cluster = HandCluster()
-    a = cluster.elect("A")
-    cluster.disconnect("A", "B")
-    cluster.disconnect("A", "C")
+    cluster.isolate("A")
 
     cluster.clock.now_s += TIMEOUTS.election_s_min
     a.step()
@@ -215,9 +187,7 @@ def test_a_leader_without_a_majority_steps_down():
         a.propose("late")
 
 
-def test_a_leader_says_how_long_it_has_not_heard_of_a_majority():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_a_leader_says_how_long_it_has_not_heard_of_a_majority(cluster, a):
     assert a.engine.last_contact_s() == 0.0
     assert cluster["B"].engine.last_contact_s() is not None
 
@@ -225,9 +195,7 @@ def test_a_leader_says_how_long_it_has_not_heard_of_a_majority():
     assert a.engine.last_contact_s() == pytest.approx(0.5, abs=0.2)
 
 
-def test_a_leader_that_stepped_down_still_knows_when_it_heard_of_a_majority():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_a_leader_that_stepped_down_still_knows_when_it_heard_of_a_majority(cluster, a):
 
     for _ in range(2):
         cluster.clock.now_s += TIMEOUTS.election_s_min
@@ -241,9 +209,7 @@ def test_a_leader_that_stepped_down_still_knows_when_it_heard_of_a_majority():
 # How old what a server has may be. Messages wait in a link while their receiver stands still.
 
 
-def test_a_leader_that_stood_still_takes_no_old_answer_for_a_new_one():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_a_leader_that_stood_still_takes_no_old_answer_for_a_new_one(cluster, a):
     cluster.beat(a)
     for follower in "BC":
         cluster.deliver("A", follower)
@@ -259,16 +225,13 @@ def test_a_leader_that_stood_still_takes_no_old_answer_for_a_new_one():
 
 
 @pytest.mark.parametrize("frozen", ["A", "C"], ids=["led", "followed"])
-def test_who_stood_still_takes_no_old_word_of_a_leader_for_a_new_one(frozen):
-    cluster = HandCluster()
+def test_who_stood_still_takes_no_old_word_of_a_leader_for_a_new_one(frozen, cluster):
     cluster.elect("A")
     leader = cluster["B"]
-    leader.engine.campaign_at_once()
-    leader.step()
+    leader.campaign()
     running = "AC".replace(frozen, "")
     for _ in range(160):
-        cluster.deliver("B", running)
-        cluster.deliver(running, "B")
+        cluster.exchange("B", running)
         cluster.beat(leader)
     server = cluster[frozen]
     assert cluster.waiting("B", frozen)
@@ -282,9 +245,8 @@ def test_who_stood_still_takes_no_old_word_of_a_leader_for_a_new_one(frozen):
     assert server.engine.state_age_s() <= 3 * TIMEOUTS.heartbeat_s
 
 
-def test_a_follower_is_as_old_as_what_it_lacks():
+def test_a_follower_is_as_old_as_what_it_lacks(cluster):
     """It hears its leader, but is sent no entries: they are in a snapshot only."""
-    cluster = HandCluster()
     a, b = cluster.elect("A"), cluster["B"]
     cluster.disconnect("A", "B")
     a.propose("missed")
@@ -300,16 +262,13 @@ def test_a_follower_is_as_old_as_what_it_lacks():
     assert b.engine.state_age_s() >= 5
 
 
-def test_a_new_leader_is_as_old_as_before_until_an_entry_of_its_own_is_applied():
+def test_a_new_leader_is_as_old_as_before_until_an_entry_of_its_own_is_applied(cluster):
     """What the last one had acknowledged may be in its log, and not be applied yet."""
-    cluster = HandCluster()
     cluster.elect("A")
     b = cluster["B"]
     cluster.clock.now_s += 1.5
-    b.engine.campaign_at_once()
-    b.step()
-    cluster.deliver("B", "C")
-    cluster.deliver("C", "B")
+    b.campaign()
+    cluster.exchange("B", "C")
 
     assert b.engine.is_leader()
     assert not b.engine.surely_leads()
@@ -328,31 +287,26 @@ def test_who_is_led_by_one_that_is_cut_off_knows_that_it_grows_old():
     ages_s = []
     for _ in range(30):
         cluster.beat(a)
-        cluster.deliver("A", "B")
-        cluster.deliver("B", "A")
+        cluster.exchange("A", "B")
         ages_s.append(b.engine.state_age_s())
 
     assert not a.engine.is_leader()
     assert ages_s[-1] >= 30 * TIMEOUTS.heartbeat_s - TIMEOUTS.election_s_min
 
 
-def test_the_word_of_a_leader_of_an_older_release_is_as_new_as_it_is_read():
-    cluster = HandCluster()
+def test_the_word_of_a_leader_of_an_older_release_is_as_new_as_it_is_read(cluster):
     a, b = cluster.elect("A"), cluster["B"]
     cluster.beat(a)
     (message, *_) = cluster.waiting("A", "B")
     cluster.drop("A", "B")
     cluster.clock.now_s += 0.5
 
-    b.engine.deliver("A", replace(message, heard_sequence=None))
-    b.step()
+    b.receive("A", replace(message, heard_sequence=None))
 
     assert b.engine.state_age_s() == 0.0
 
 
-def test_followers_elect_another_when_the_leader_dies():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_followers_elect_another_when_the_leader_dies(cluster, a):
     a.propose("kept")
     cluster.settle()
     cluster.kill("A")
@@ -384,10 +338,8 @@ def test_one_server_alone_leads_once_its_vote_is_durable():
     assert a.bodies() == [b"\x00v"]
 
 
-def test_a_new_leader_is_not_ready_before_its_own_entry_is_applied():
+def test_a_new_leader_is_not_ready_before_its_own_entry_is_applied(cluster, a):
     """r3: after a restart of all, a leader is behind what was acknowledged."""
-    cluster = HandCluster()
-    a = cluster.elect("A")
     for number in range(5):
         a.propose(f"v{number}")
     cluster.settle()
@@ -399,10 +351,8 @@ def test_a_new_leader_is_not_ready_before_its_own_entry_is_applied():
         cluster.restart(name, journals[name])
     a, b = cluster["A"], cluster["B"]
 
-    a.engine.campaign_at_once()
-    a.step()
-    cluster.deliver("A", "B")
-    cluster.deliver("B", "A")
+    a.campaign()
+    cluster.exchange("A", "B")
 
     assert a.engine.is_leader()
     assert not a.engine.is_ready_to_lead()
@@ -415,10 +365,8 @@ def test_a_new_leader_is_not_ready_before_its_own_entry_is_applied():
     assert all(len(s.bodies()) == 5 for s in cluster.servers.values())
 
 
-def test_nothing_is_acknowledged_before_it_is_durable():
+def test_nothing_is_acknowledged_before_it_is_durable(cluster, a):
     """d1: a follower's word, and the leader's own count."""
-    cluster = HandCluster()
-    a = cluster.elect("A")
     b = cluster["B"]
     index = a.propose("v")
     a.tick()
@@ -432,9 +380,7 @@ def test_nothing_is_acknowledged_before_it_is_durable():
     assert a.engine.commit_index() == index
 
 
-def test_a_leader_does_not_count_what_it_has_not_synced():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_a_leader_does_not_count_what_it_has_not_synced(cluster, a):
     index = a.propose("v")
     a.tick()
     cluster.deliver("A", "B")
@@ -449,10 +395,8 @@ def test_a_leader_does_not_count_what_it_has_not_synced():
     assert a.engine.commit_index() == index
 
 
-def test_entries_that_came_late_over_an_old_connection_cut_nothing():
+def test_entries_that_came_late_over_an_old_connection_cut_nothing(cluster, a):
     """r4."""
-    cluster = HandCluster()
-    a = cluster.elect("A")
     a.propose("first")
     a.step()
     (old,) = [m for m in cluster.waiting("A", "B") if m.entries]
@@ -462,8 +406,7 @@ def test_entries_that_came_late_over_an_old_connection_cut_nothing():
     b = cluster["B"]
     terms = b.terms()
 
-    b.engine.deliver("A", old)
-    b.step()
+    b.receive("A", old)
 
     assert b.terms() == terms
 
@@ -477,14 +420,11 @@ def test_entries_that_came_late_over_an_old_connection_cut_nothing():
         AppendReply(2, 1, False, 0, 0, 0),
     ],
 )
-def test_a_forged_answer_moves_nothing_out_of_bounds(reply):
+def test_a_forged_answer_moves_nothing_out_of_bounds(reply, cluster, a):
     """k1.11."""
-    cluster = HandCluster()
-    a = cluster.elect("A")
     commit_index = a.engine.commit_index()
 
-    a.engine.deliver("B", reply)
-    a.step()
+    a.receive("B", reply)
 
     assert a.match_index("B") <= a.journal.last_index()
     assert a.engine.commit_index() == commit_index
@@ -500,31 +440,26 @@ def test_a_forged_answer_moves_nothing_out_of_bounds(reply):
         AppendEntries(2, 2, 2, 0, 1, (Entry(b"\x01", 3, 2), Entry(b"\x01", 4, 1))),
     ],
 )
-def test_malformed_entries_are_dropped(message):
+def test_malformed_entries_are_dropped(message, cluster):
     """k1.10."""
-    cluster = HandCluster()
     cluster.elect("A")
     b = cluster["B"]
     terms = b.terms()
 
-    b.engine.deliver("A", message)
-    b.step()
+    b.receive("A", message)
 
     assert b.terms() == terms
     assert "message from leader malformed" in b.logger.lines
 
 
-def test_two_leaders_in_one_term_stop_the_server():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_two_leaders_in_one_term_stop_the_server(cluster, a):
     a.engine.deliver("B", AppendEntries(a.engine.term(), 1, 1, 0, 1, ()))
 
     with pytest.raises(JournalError, match="B leads in term 2, as we do"):
         a.tick()
 
 
-def test_a_committed_entry_is_never_cut():
-    cluster = HandCluster()
+def test_a_committed_entry_is_never_cut(cluster):
     cluster.elect("A")
     b = cluster["B"]
     b.engine.deliver("C", AppendEntries(7, 1, 1, 0, 1, (Entry(b"\x01", 2, 7),)))
@@ -533,9 +468,7 @@ def test_a_committed_entry_is_never_cut():
         b.tick()
 
 
-def test_an_entry_has_a_limit():
-    cluster = HandCluster()
-    a = cluster.elect("A")
+def test_an_entry_has_a_limit(cluster, a):
     last_index = a.journal.last_index()
     a.engine.propose(bytes(entries.BODY_BYTES_MAX))
 
@@ -544,8 +477,7 @@ def test_an_entry_has_a_limit():
     assert a.journal.last_index() == last_index + 1
 
 
-def test_servers_that_start_together_wait_for_no_election_timeout():
-    cluster = HandCluster()
+def test_servers_that_start_together_wait_for_no_election_timeout(cluster):
     cluster.settle()
 
     cluster.clock.now_s += 2 * TIMEOUTS.heartbeat_s
@@ -558,8 +490,7 @@ def test_servers_that_start_together_wait_for_no_election_timeout():
     ]
 
 
-def test_while_a_voter_is_missing_nobody_stands_early():
-    cluster = HandCluster()
+def test_while_a_voter_is_missing_nobody_stands_early(cluster):
     cluster.kill("C")
     cluster.settle()
 

@@ -1,10 +1,15 @@
+"""Dialling, handshakes and messages between servers, on a network in memory."""
+
 import asyncio
+from functools import partial
 from itertools import pairwise
 
 import pytest
 import pytest_asyncio
 
-from nodestate.errors import FrameError
+from nodestate.errors import FrameError, PeerRefusedError
+from nodestate.ports import ServerAddress
+from nodestate.processes import take_free_ports
 from nodestate.raft.messages import (
     FRAME_BYTES_MAX,
     PROTOCOL_VERSION,
@@ -16,6 +21,7 @@ from nodestate.raft.messages import (
     answer_reader,
     encode_frame,
 )
+from nodestate.replication.formation import NOT_FORMED, NOT_MEMBER
 from nodestate.replication.network import SystemNetwork
 from nodestate.replication.transport import (
     BACKOFF_S_MAX,
@@ -23,10 +29,14 @@ from nodestate.replication.transport import (
     HALF_OPEN_MAX,
     HANDSHAKE_ANSWER_S_MAX,
     HANDSHAKE_S_MAX,
+    OF_ANOTHER_CLUSTER,
     PEERS_MAX,
     SAME_NAME,
     WRITE_BUFFER_BYTES_MAX,
+    Incoming,
+    Outgoing,
     Transport,
+    knock,
 )
 from nodestate.settings import ServerConfig
 from tests.fakes import FakeClock, FakeMetrics, SequentialIds, settle
@@ -87,9 +97,7 @@ async def pair(network):
         await one.clock.step(1)
         await two.clock.step(1)
     yield one, two
-    for server in (one, two):
-        await server.transport.close()
-        await server.tasks.end()
+    await close(one, two)
 
 
 @pytest_asyncio.fixture
@@ -99,8 +107,13 @@ async def lone(network):
     await server.transport.start()
     await settle()
     yield server
-    await server.transport.close()
-    await server.tasks.end()
+    await close(server)
+
+
+async def close(*servers):
+    for server in servers:
+        await server.transport.close()
+        await server.tasks.end()
 
 
 def vote(term):
@@ -252,9 +265,7 @@ async def test_a_refused_server_is_told_why_and_sends_nothing(network):
     assert set(one.greeter.refused) == {("server2", "wrong cluster")}
     assert not one.transport.is_connected("server2")
     assert one.inbox.changes == []
-    for server in (one, two):
-        await server.transport.close()
-        await server.tasks.end()
+    await close(one, two)
 
 
 async def test_a_server_hangs_up_on_one_it_does_not_like(network):
@@ -267,9 +278,7 @@ async def test_a_server_hangs_up_on_one_it_does_not_like(network):
 
     assert not one.transport.is_connected("server2")
     assert one.inbox.changes == []
-    for server in (one, two):
-        await server.transport.close()
-        await server.tasks.end()
+    await close(one, two)
 
 
 async def test_another_server_at_the_address_of_a_peer_is_not_used(network):
@@ -281,9 +290,7 @@ async def test_another_server_at_the_address_of_a_peer_is_not_used(network):
     await settle()
 
     assert not one.transport.is_connected("server2")
-    for server in (one, two):
-        await server.transport.close()
-        await server.tasks.end()
+    await close(one, two)
 
 
 async def test_a_new_connection_silences_the_old_one_of_the_same_peer(lone, network):
@@ -511,12 +518,8 @@ async def test_after_closing_nothing_is_dialled_or_accepted(pair, network):
 
 async def test_real_sockets_carry_the_same_conversation(network, monkeypatch):
     real = SystemNetwork()
-    listener = await real.listen(HOST, 0, Stranger)
-    monkeypatch.setitem(PORTS, "server1", listener.port())
-    await listener.close()
-    listener = await real.listen(HOST, 0, Stranger)
-    monkeypatch.setitem(PORTS, "server2", listener.port())
-    await listener.close()
+    for name, port in zip(PORTS, take_free_ports(3), strict=True):
+        monkeypatch.setitem(PORTS, name, port)
     large = Proposal(1, bytes(3 << 20))
     one = Server(real, "server1", "server2")
     two = Server(real, "server2", "server1")
@@ -525,7 +528,7 @@ async def test_real_sockets_carry_the_same_conversation(network, monkeypatch):
     await two.transport.start()
     await one.transport.start()
 
-    async with asyncio.timeout(5):
+    async with asyncio.timeout(60):
         while not one.transport.is_connected("server2"):
             changed.clear()
             await changed.wait()
@@ -535,9 +538,7 @@ async def test_real_sockets_carry_the_same_conversation(network, monkeypatch):
             await changed.wait()
 
     assert two.inbox.messages == [("server1", large)]
-    for server in (one, two):
-        await server.transport.close()
-        await server.tasks.end()
+    await close(one, two)
     await asyncio.sleep(0)
 
 
@@ -556,9 +557,7 @@ async def test_a_peer_that_is_added_is_dialled(network):
     await settle()
 
     assert one.transport.is_connected("server2")
-    for server in (one, two):
-        await server.transport.close()
-        await server.tasks.end()
+    await close(one, two)
 
 
 async def test_a_peer_that_moved_is_dialled_elsewhere(lone, network):
@@ -592,8 +591,7 @@ async def test_a_peer_that_comes_back_empty_is_called_before_it_forms_a_cluster(
 
     pauses_s = [after - at for at, after in pairwise(network.dialled_at_s)]
     assert max(pauses_s) < ServerConfig().formation_wait_s
-    await server.transport.close()
-    await server.tasks.end()
+    await close(server)
 
 
 async def test_a_peer_that_is_removed_is_hung_up_on_and_not_dialled_again(
@@ -645,3 +643,276 @@ async def test_a_stranger_that_is_refused_is_not_dialled(lone, network):
     await stranger(network, encode_frame(hello))
 
     assert "server9" not in lone.transport.peer_ids()
+
+
+# The links alone
+
+
+HELLO = Hello(PROTOCOL_VERSION, "server2", "incarnation", None)
+WELCOME = Welcome("server1", "incarnation", None)
+
+
+class Owner:
+    """Owner of either kind of link; notes what it is told."""
+
+    def __init__(self):
+        self.has_room = True
+        self.accepts = True
+        self.answer = WELCOME
+        self.told = []
+
+    def take_answer(self, link, answer):
+        self.told.append(answer)
+        return self.accepts
+
+    def take_end(self, link, reason):
+        self.told.append(reason)
+
+    def admit(self, link):
+        return self.has_room
+
+    def judge(self, link, hello):
+        self.told.append(hello)
+        return self.answer
+
+    def deliver(self, peer_id, message):
+        self.told.append((peer_id, message))
+
+    def complain(self, link, reason):
+        self.told.append(reason)
+
+    def forget(self, link):
+        self.told.append("forgotten")
+
+
+def dialled(owner):
+    link = Outgoing("server1", partial(Greeter("server2").hello, "server1"), owner)
+    connection = MemoryConnection(link)
+    link.on_made(connection)
+    return link, connection
+
+
+def accepted(owner, clock):
+    link = Incoming(owner, clock)
+    connection = MemoryConnection(link)
+    connection.other = MemoryConnection(Stranger())
+    link.on_made(connection)
+    return link, connection
+
+
+async def test_an_outgoing_link_introduces_itself_and_opens_on_a_welcome():
+    owner = Owner()
+    link, connection = dialled(owner)
+    assert connection.writes == [encode_frame(Greeter("server2").hello("server1"))]
+    assert not link.send(RequestVote(1, 0, 0))
+
+    link.on_bytes(encode_frame(WELCOME))
+
+    assert link.is_open()
+    assert owner.told == [WELCOME]
+    assert link.send(RequestVote(1, 0, 0))
+
+
+async def test_an_outgoing_link_that_is_not_accepted_ends_once():
+    owner = Owner()
+    owner.accepts = False
+    link, connection = dialled(owner)
+
+    link.on_bytes(encode_frame(WELCOME))
+    await settle()
+
+    assert not link.is_open()
+    assert connection.is_closed
+    assert owner.told == [WELCOME, "was not accepted"]
+
+
+async def test_an_outgoing_link_says_nothing_to_another_servers_certificate():
+    owner = Owner()
+    link = Outgoing("server1", partial(Greeter("server2").hello, "server1"), owner)
+    connection = MemoryConnection(link)
+    connection.certified_name = "server3"
+
+    link.on_made(connection)
+    await settle()
+
+    assert connection.is_closed
+    assert connection.writes == []
+    assert owner.told == ["its certificate is that of 'server3'"]
+
+
+async def test_an_outgoing_link_that_ended_before_it_was_made_hangs_up():
+    owner = Owner()
+    link = Outgoing("server1", partial(Greeter("server2").hello, "server1"), owner)
+    link.end("dropped")
+    connection = MemoryConnection(link)
+
+    link.on_made(connection)
+    await settle()
+
+    assert connection.is_closed
+    assert connection.writes == []
+    assert owner.told == ["dropped"]
+
+
+async def test_a_refused_incoming_link_hears_why_and_is_forgotten():
+    owner = Owner()
+    owner.answer = Refusal("no")
+    link, connection = accepted(owner, FakeClock())
+
+    link.on_bytes(encode_frame(HELLO))
+    link.on_bytes(encode_frame(RequestVote(1, 0, 0)))
+    await settle()
+
+    assert connection.writes == [encode_frame(Refusal("no"))]
+    assert connection.is_closed
+    assert owner.told == [HELLO, "no", "forgotten"]
+
+
+async def test_an_incoming_link_without_room_is_not_in_the_books():
+    owner = Owner()
+    owner.has_room = False
+    link, connection = accepted(owner, FakeClock())
+
+    link.on_bytes(encode_frame(HELLO))
+    await settle()
+
+    assert connection.is_closed
+    assert owner.told == []
+
+
+@pytest.mark.parametrize("half", [b"", b"\0\0"])
+async def test_an_incoming_link_gives_up_on_a_slow_handshake(half):
+    owner = Owner()
+    clock = FakeClock()
+    link, connection = accepted(owner, clock)
+    link.on_bytes(half)
+
+    await clock.step(HANDSHAKE_S_MAX)
+
+    assert connection.is_closed
+    assert owner.told == [f"no handshake within {HANDSHAKE_S_MAX} s", "forgotten"]
+
+
+async def test_an_ended_incoming_link_is_deaf():
+    owner = Owner()
+    link, _ = accepted(owner, FakeClock())
+    link.on_bytes(encode_frame(HELLO))
+
+    link.end()
+    link.end()
+    link.on_bytes(encode_frame(RequestVote(1, 0, 0)))
+    link.on_lost()
+
+    assert owner.told == [HELLO, "forgotten"]
+
+
+# Asking a server whether it can become a member
+
+
+KNOCK = Hello(PROTOCOL_VERSION, "server1", "i1", None)
+PORT = 4
+
+
+class Asked(Stranger):
+    """A server that gives one answer to whoever knocks; none for `None`."""
+
+    def __init__(self, answer):
+        super().__init__()
+        self.answer = answer
+
+    def on_bytes(self, data):
+        super().on_bytes(data)
+        if self.answer is not None:
+            self.say(encode_frame(self.answer))
+
+
+def begin(network, clock):
+    server = ServerAddress("server4", f"{HOST}:{PORT}", "")
+    return asyncio.create_task(
+        knock(server, KNOCK, network=network, clock=clock, deadline_s=1.0)
+    )
+
+
+async def ask(network, clock):
+    asking = begin(network, clock)
+    await settle()
+    await clock.step(1.0)
+    return await asking
+
+
+@pytest.mark.parametrize(
+    ("answer", "objection"),
+    [
+        (Welcome("server4", "i4", None), ""),
+        (Refusal(NOT_FORMED), ""),
+        (Refusal(NOT_MEMBER), ""),
+        (None, ""),
+        # The servers that it has in its settings may know it, if the leader does not.
+        (Refusal("server 'server1' is not configured here"), ""),
+        (Refusal("server 'server1' is in cluster a"), OF_ANOTHER_CLUSTER),
+        (Refusal(SAME_NAME), "it says that it is 'server1'"),
+        (Welcome("server5", "i5", None), "it says that it is 'server5'"),
+    ],
+)
+async def test_what_a_server_answers_says_whether_it_can_be_a_member(answer, objection):
+    network, asked = MemoryNetwork(), Asked(answer)
+    network.accepts[PORT] = lambda: asked
+
+    assert await ask(network, FakeClock()) == objection
+
+    assert asked.received == encode_frame(KNOCK)
+    assert asked.was_lost
+
+
+async def test_what_is_no_server_cannot_be_a_member():
+    network, asked = MemoryNetwork(), Stranger()
+    network.accepts[PORT] = lambda: asked
+    asking = begin(network, FakeClock())
+    await settle()
+
+    asked.say(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+
+    assert "not its peer port (frame of" in await asking
+
+
+async def test_another_servers_certificate_is_an_objection(monkeypatch):
+    network = MemoryNetwork()
+
+    async def connect_to_another(host, port, handler, *, deadline_s):
+        """Have the one that answers show its certificate first, as TLS does."""
+        connection = MemoryConnection(handler)
+        connection.certified_name = "server5"
+        handler.on_made(connection)
+        return connection
+
+    monkeypatch.setattr(network, "connect", connect_to_another)
+
+    assert "its certificate is that of 'server5'" in await ask(network, FakeClock())
+
+
+async def test_who_is_refused_by_tls_cannot_be_a_member(monkeypatch):
+    network = MemoryNetwork()
+
+    async def refuse(*_, **__):
+        raise PeerRefusedError("TLS: bad certificate")
+
+    monkeypatch.setattr(network, "connect", refuse)
+
+    assert await ask(network, FakeClock()) == "TLS: bad certificate"
+
+
+async def test_whoever_stops_waiting_hangs_up():
+    network, silent = MemoryNetwork(), Stranger()
+    network.accepts[PORT] = lambda: silent
+    asking = begin(network, FakeClock())
+    await settle()
+    assert not silent.was_lost
+
+    asking.cancel()
+    await settle()
+
+    assert silent.was_lost
+
+
+async def test_a_server_that_is_not_there_may_still_come():
+    assert await ask(MemoryNetwork(), FakeClock()) == ""

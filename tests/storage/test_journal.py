@@ -1,3 +1,5 @@
+"""The journal at work: what is durable when, and what it lets go of."""
+
 import asyncio
 import errno
 import random
@@ -6,16 +8,19 @@ from dataclasses import dataclass, field
 import pytest
 
 from nodestate.errors import JournalError
-from nodestate.storage.journal import ROUND_BYTES_MAX
+from nodestate.storage.journal import ROUND_BYTES_MAX, Journal
 from nodestate.storage.records import (
     ENTRY_OVERHEAD_BYTES,
     PAYLOAD_BYTES_MAX,
     VOTE_BYTES_MAX,
     Entry,
+    LogBase,
 )
 from nodestate.testing.simulated.disk import MemoryDisk
+from tests.fakes import FakeClock, FakeMetrics
 from tests.replication.journals import (
     SEGMENT_BYTES,
+    append,
     contents,
     entries,
     flush,
@@ -27,8 +32,7 @@ from tests.replication.journals import (
 CRASH_SEEDS = 150
 
 
-def test_an_empty_disk_is_an_empty_journal():
-    journal = open_journal(MemoryDisk())
+def test_an_empty_disk_is_an_empty_journal(journal):
 
     assert contents(journal) == (0, None, ())
     assert (journal.first_index(), journal.last_index(), journal.last_term()) == (
@@ -44,8 +48,7 @@ def test_an_empty_disk_is_an_empty_journal():
     assert journal.term_at(0) == 0
 
 
-async def test_changes_are_seen_at_once_and_durable_later():
-    journal = open_journal(MemoryDisk())
+async def test_changes_are_seen_at_once_and_durable_later(journal):
 
     journal.set_hard_state(3, "server1")
     journal.append(entries(1, 2, term=3))
@@ -60,13 +63,10 @@ async def test_changes_are_seen_at_once_and_durable_later():
     assert journal.buffered_bytes() == 0
 
 
-async def test_a_restart_finds_everything_that_was_durable():
-    disk = MemoryDisk()
-    journal = open_journal(disk)
+async def test_a_restart_finds_everything_that_was_durable(disk, journal):
     async with writing(journal):
         journal.set_hard_state(2, "server3")
-        journal.append(entries(1, 100, term=2, body=b"x" * 100))
-        await flush(journal)
+        await append(journal, 1, 100, term=2, body=b"x" * 100)
         journal.truncate_from(90)
         journal.append(entries(90, 3, term=2, body=b"other"))
         journal.set_hard_state(3, None)
@@ -81,21 +81,18 @@ async def test_a_restart_finds_everything_that_was_durable():
     assert len(segment_names(disk)) > 3
 
 
-async def test_what_is_added_after_a_restart_follows_on():
-    disk = MemoryDisk()
+async def test_what_is_added_after_a_restart_follows_on(disk):
     for first in range(1, 60, 3):
         journal = open_journal(disk)
         assert journal.last_index() == first - 1
         async with writing(journal):
-            journal.append(entries(first, 3, body=b"y" * 50))
-            await flush(journal)
+            await append(journal, first, 3, body=b"y" * 50)
         disk.crash(random.Random(first))
 
     assert contents(open_journal(disk))[2] == tuple(entries(1, 60, body=b"y" * 50))
 
 
-async def test_one_sync_takes_all_that_has_gathered():
-    disk = MemoryDisk()
+async def test_one_sync_takes_all_that_has_gathered(disk):
     journal = open_journal(disk, segment_bytes=1 << 16)
     async with writing(journal):
         for index in range(1, 51):
@@ -105,15 +102,13 @@ async def test_one_sync_takes_all_that_has_gathered():
     assert disk.sync_count == 1
 
 
-async def test_what_arrives_during_a_sync_goes_into_the_next():
-    disk = MemoryDisk()
+async def test_what_arrives_during_a_sync_goes_into_the_next(disk):
     gate = asyncio.Event()
-    disk.delay = lambda: _wait(gate)
+    disk.delay = gate.wait
     journal = open_journal(disk, segment_bytes=1 << 16)
     async with writing(journal):
         gate.set()
-        journal.append(entries(1, 1))
-        await flush(journal)
+        await append(journal, 1, 1)
         gate.clear()
         journal.append(entries(2, 1))
         await asyncio.sleep(0)
@@ -126,20 +121,14 @@ async def test_what_arrives_during_a_sync_goes_into_the_next():
     assert disk.sync_count == 3
 
 
-async def _wait(gate):
-    await gate.wait()
-
-
-async def test_durable_is_told_on_the_loop_after_each_sync():
-    journal = open_journal(MemoryDisk())
+async def test_durable_is_told_on_the_loop_after_each_sync(journal):
     seen = []
     task = asyncio.create_task(
         journal.run(lambda: seen.append(journal.durable_position()))
     )
 
     for index in (1, 2):
-        journal.append(entries(index, 1))
-        await flush(journal)
+        await append(journal, index, 1)
     task.cancel()
     await asyncio.wait([task])
 
@@ -149,7 +138,7 @@ async def test_durable_is_told_on_the_loop_after_each_sync():
 async def test_a_sync_in_flight_does_not_vouch_for_what_replaced_its_entries():
     gate = asyncio.Event()
     gate.set()
-    disk = MemoryDisk(delay=lambda: _wait(gate))
+    disk = MemoryDisk(delay=gate.wait)
     journal = open_journal(disk, segment_bytes=1 << 16)
     seen = []
 
@@ -157,8 +146,7 @@ async def test_a_sync_in_flight_does_not_vouch_for_what_replaced_its_entries():
         seen.append((journal.durable_position(), journal.durable_index()))
 
     writer = asyncio.create_task(journal.run(take_note))
-    journal.append(entries(1, 2))
-    await flush(journal)
+    await append(journal, 1, 2)
     gate.clear()
     journal.append(entries(3, 2, term=1))
     for _ in range(5):
@@ -173,11 +161,9 @@ async def test_a_sync_in_flight_does_not_vouch_for_what_replaced_its_entries():
     assert seen == [(2, 2), (4, 2), (7, 4)]
 
 
-async def test_a_truncation_shortens_what_is_durable_at_once():
-    journal = open_journal(MemoryDisk())
+async def test_a_truncation_shortens_what_is_durable_at_once(journal):
     async with writing(journal):
-        journal.append(entries(1, 5))
-        await flush(journal)
+        await append(journal, 1, 5)
 
     journal.truncate_from(3)
 
@@ -186,8 +172,7 @@ async def test_a_truncation_shortens_what_is_durable_at_once():
     assert journal.durable_index() == journal.last_index() == 0
 
 
-def test_truncating_behind_the_end_changes_nothing():
-    journal = open_journal(MemoryDisk())
+def test_truncating_behind_the_end_changes_nothing(journal):
     journal.append(entries(1, 2))
 
     journal.truncate_from(3)
@@ -195,8 +180,7 @@ def test_truncating_behind_the_end_changes_nothing():
     assert journal.position() == 2
 
 
-def test_the_same_hard_state_is_not_written_twice():
-    journal = open_journal(MemoryDisk())
+def test_the_same_hard_state_is_not_written_twice(journal):
     journal.set_hard_state(1, "server1")
 
     journal.set_hard_state(1, "server1")
@@ -204,8 +188,7 @@ def test_the_same_hard_state_is_not_written_twice():
     assert journal.position() == 1
 
 
-def test_entries_are_taken_as_they_fit_but_at_least_one():
-    journal = open_journal(MemoryDisk())
+def test_entries_are_taken_as_they_fit_but_at_least_one(journal):
     journal.append(entries(1, 10, body=b"x" * 100))
     one = 100 + ENTRY_OVERHEAD_BYTES
 
@@ -216,8 +199,7 @@ def test_entries_are_taken_as_they_fit_but_at_least_one():
     assert journal.entries_from(11, 1 << 20) == ()
 
 
-def test_entries_are_found_by_index():
-    journal = open_journal(MemoryDisk())
+def test_entries_are_found_by_index(journal):
     journal.append(entries(1, 2, term=1))
     journal.append(entries(3, 1, term=4))
 
@@ -226,8 +208,7 @@ def test_entries_are_found_by_index():
     assert (journal.first_index(), journal.last_term()) == (1, 4)
 
 
-def test_an_index_that_is_not_there_is_a_defect():
-    journal = open_journal(MemoryDisk())
+def test_an_index_that_is_not_there_is_a_defect(journal):
     journal.append(entries(1, 2))
 
     for index in (-1, 3):
@@ -244,8 +225,7 @@ def test_an_index_that_is_not_there_is_a_defect():
         [Entry(b"", 3, 2), Entry(b"", 4, 1)],
     ],
 )
-def test_entries_that_do_not_follow_are_a_defect_and_change_nothing(wrong):
-    journal = open_journal(MemoryDisk())
+def test_entries_that_do_not_follow_are_a_defect_and_change_nothing(wrong, journal):
     journal.append(entries(1, 2))
 
     with pytest.raises(AssertionError):
@@ -254,8 +234,7 @@ def test_entries_that_do_not_follow_are_a_defect_and_change_nothing(wrong):
     assert (journal.last_index(), journal.position()) == (2, 2)
 
 
-def test_an_entry_that_is_too_large_is_refused_and_changes_nothing():
-    journal = open_journal(MemoryDisk())
+def test_an_entry_that_is_too_large_is_refused_and_changes_nothing(journal):
 
     with pytest.raises(JournalError, match="too large"):
         journal.append([Entry(b"", 1, 1), Entry(bytes(PAYLOAD_BYTES_MAX), 2, 1)])
@@ -263,8 +242,7 @@ def test_an_entry_that_is_too_large_is_refused_and_changes_nothing():
     assert (journal.last_index(), journal.position()) == (0, 0)
 
 
-def test_a_vote_that_is_too_long_is_refused_and_changes_nothing():
-    journal = open_journal(MemoryDisk())
+def test_a_vote_that_is_too_long_is_refused_and_changes_nothing(journal):
 
     with pytest.raises(JournalError, match="vote"):
         journal.set_hard_state(1, "x" * (VOTE_BYTES_MAX + 1))
@@ -274,9 +252,7 @@ def test_a_vote_that_is_too_long_is_refused_and_changes_nothing():
     assert journal.term() == 1
 
 
-async def test_a_record_larger_than_a_segment_gets_one_of_its_own():
-    disk = MemoryDisk()
-    journal = open_journal(disk)
+async def test_a_record_larger_than_a_segment_gets_one_of_its_own(disk, journal):
     large = bytes(range(256)) * 64
     bodies = [b"a", large, b"b", large, large, b"c"]
     async with writing(journal):
@@ -296,20 +272,16 @@ async def test_a_round_has_a_limit():
     disk = MemoryDisk(page_bytes=1 << 20)
     journal = open_journal(disk, segment_bytes=5 * ROUND_BYTES_MAX)
     async with writing(journal):
-        journal.append(entries(1, 5, body=bytes(ROUND_BYTES_MAX // 2)))
-        await flush(journal)
+        await append(journal, 1, 5, body=bytes(ROUND_BYTES_MAX // 2))
 
     assert disk.sync_count == 3
 
 
-async def test_every_segment_starts_with_the_hard_state_before_it():
-    disk = MemoryDisk()
-    journal = open_journal(disk)
+async def test_every_segment_starts_with_the_hard_state_before_it(disk, journal):
     async with writing(journal):
         for term in range(1, 60):
             journal.set_hard_state(term, f"server{term % 3}")
-            journal.append(entries(term, 1, term=term, body=b"z" * 99))
-            await flush(journal)
+            await append(journal, term, 1, term=term, body=b"z" * 99)
     disk.kill()
 
     again = open_journal(disk)
@@ -318,12 +290,9 @@ async def test_every_segment_starts_with_the_hard_state_before_it():
     assert (again.term(), again.voted_for()) == (59, "server2")
 
 
-async def test_the_next_segment_is_made_before_it_is_needed():
-    disk = MemoryDisk()
-    journal = open_journal(disk)
+async def test_the_next_segment_is_made_before_it_is_needed(disk, journal):
     async with writing(journal):
-        journal.append(entries(1, 2, body=bytes(SEGMENT_BYTES // 4)))
-        await flush(journal)
+        await append(journal, 1, 2, body=bytes(SEGMENT_BYTES // 4))
         assert journal.durable_index() == 2
         for _ in range(5):
             await asyncio.sleep(0)
@@ -332,12 +301,9 @@ async def test_the_next_segment_is_made_before_it_is_needed():
 
 
 @pytest.mark.parametrize("action", ["write", "sync"])
-async def test_a_failed_write_or_sync_ends_the_journal(action):
-    disk = MemoryDisk()
-    journal = open_journal(disk)
+async def test_a_failed_write_or_sync_ends_the_journal(action, disk, journal):
     async with writing(journal):
-        journal.append(entries(1, 1))
-        await flush(journal)
+        await append(journal, 1, 1)
     disk.kill()
     journal = open_journal(disk)
     disk.failing[action] = errno.EIO
@@ -355,8 +321,7 @@ async def test_a_failed_write_or_sync_ends_the_journal(action):
         journal.truncate_from(1)
 
 
-async def test_a_full_disk_at_the_first_segment_ends_the_journal():
-    disk = MemoryDisk()
+async def test_a_full_disk_at_the_first_segment_ends_the_journal(disk):
     disk.bytes_free = SEGMENT_BYTES - 1
     journal = open_journal(disk)
     journal.append(entries(1, 1))
@@ -365,8 +330,7 @@ async def test_a_full_disk_at_the_first_segment_ends_the_journal():
         await journal.run(lambda: pytest.fail("nothing became durable"))
 
 
-async def test_a_full_disk_hurts_only_when_the_segment_is_full():
-    disk = MemoryDisk()
+async def test_a_full_disk_hurts_only_when_the_segment_is_full(disk):
     disk.bytes_free = SEGMENT_BYTES
     journal = open_journal(disk)
     async with writing(journal) as writer:
@@ -384,25 +348,21 @@ async def test_a_full_disk_hurts_only_when_the_segment_is_full():
     assert open_journal(disk).last_index() == durable
 
 
-async def test_space_made_in_time_saves_the_journal():
-    disk = MemoryDisk()
+async def test_space_made_in_time_saves_the_journal(disk):
     disk.bytes_free = SEGMENT_BYTES
     journal = open_journal(disk)
     async with writing(journal):
-        journal.append(entries(1, 2, body=bytes(SEGMENT_BYTES // 4)))
-        await flush(journal)
+        await append(journal, 1, 2, body=bytes(SEGMENT_BYTES // 4))
         for _ in range(5):
             await asyncio.sleep(0)
         assert len(segment_names(disk)) == 1
         disk.bytes_free = None
-        journal.append(entries(3, 9, body=bytes(SEGMENT_BYTES // 4)))
-        await flush(journal)
+        await append(journal, 3, 9, body=bytes(SEGMENT_BYTES // 4))
 
     assert journal.durable_index() == 11
 
 
-async def test_a_closed_journal_takes_nothing_more():
-    journal = open_journal(MemoryDisk())
+async def test_a_closed_journal_takes_nothing_more(journal):
 
     journal.close()
 
@@ -480,3 +440,294 @@ async def test_power_loss_never_takes_what_was_durable(page_bytes):
             disk.kill()
             story.forget_after(found)
     assert lost_count > 100, "the crashes did not tear anything"
+
+
+# The journal lets go of what a snapshot covers, and of what one replaces
+
+
+async def shortened(disk):
+    """Have ten segments or so, of forty entries, and let go of the first thirty."""
+    journal = open_journal(disk)
+    async with writing(journal):
+        journal.set_hard_state(1, "server1")
+        for index in range(1, 41):
+            await append(journal, index, 1, body=b"c" * 400)
+        await journal.compact(31)
+    return journal
+
+
+async def test_what_a_snapshot_covers_leaves_memory_at_once_and_the_disk_in_time(
+    disk, journal
+):
+    async with writing(journal):
+        await append(journal, 1, 20, term=2, body=b"c" * 400)
+        before = segment_names(disk)
+        compacting = asyncio.create_task(journal.compact(16))
+        await asyncio.sleep(0)
+
+        assert (journal.base_index(), journal.base_term()) == (15, 2)
+        assert (journal.first_index(), journal.last_index()) == (16, 20)
+        assert journal.term_at(15) == 2
+        assert journal.entries_from(16, 1 << 20) == tuple(
+            entries(16, 5, term=2, body=b"c" * 400)
+        )
+        assert segment_names(disk) == before
+        await compacting
+
+    assert segment_names(disk)[0] == "journal-00000004.log"
+
+
+async def test_what_is_before_the_first_entry_cannot_be_asked_for():
+    journal = await shortened(MemoryDisk())
+
+    for index in (0, 29):
+        with pytest.raises(AssertionError):
+            journal.term_at(index)
+    with pytest.raises(AssertionError):
+        journal.entry(30)
+    with pytest.raises(AssertionError):
+        journal.entries_from(30, 100)
+    with pytest.raises(AssertionError):
+        journal.truncate_from(30)
+
+
+async def test_a_shortened_journal_is_found_again(disk):
+    journal = await shortened(disk)
+    disk.crash(random.Random(1))
+
+    again = open_journal(disk, snapshot=LogBase(32, 1))
+
+    assert "journal-00000001.log" not in segment_names(disk)
+    assert (again.term(), again.voted_for()) == (1, "server1")
+    assert again.position() == again.durable_position() == journal.position()
+    # A segment also has entries before those that were to be kept.
+    assert 25 < again.base_index() <= 30
+    assert again.base_term() == 1
+    assert again.durable_index() == again.last_index() == 40
+    assert again.entries_from(31, 1 << 20) == journal.entries_from(31, 1 << 20)
+
+
+async def test_a_shortened_journal_goes_on(disk):
+    await shortened(disk)
+    disk.kill()
+    journal = open_journal(disk, snapshot=LogBase(30, 1))
+    async with writing(journal):
+        journal.truncate_from(39)
+        journal.append(entries(39, 20, term=2, body=b"d" * 400))
+        await journal.compact(50)
+        await flush(journal)
+        await journal.compact(50)
+    disk.crash(random.Random(1))
+
+    again = open_journal(disk, snapshot=LogBase(49, 2))
+
+    assert again.last_index() == 58
+    assert 40 < again.base_index() < 50
+    assert again.entries_from(50, 1 << 20) == tuple(
+        entries(50, 9, term=2, body=b"d" * 400)
+    )
+
+
+async def test_compacting_twice_or_to_an_earlier_index_changes_nothing(disk):
+    journal = await shortened(disk)
+    before = segment_names(disk)
+
+    await journal.compact(31)
+    await journal.compact(1)
+
+    assert journal.base_index() == 30
+    assert segment_names(disk) == before
+
+
+async def test_a_log_that_is_covered_whole_is_empty_and_remembers_its_end(
+    disk, journal
+):
+    async with writing(journal):
+        await append(journal, 1, 3, term=4)
+        await journal.compact(10)
+
+    assert (journal.base_index(), journal.last_index(), journal.last_term()) == (
+        3,
+        3,
+        4,
+    )
+    assert (journal.first_index(), journal.durable_index()) == (4, 3)
+    assert journal.entries_from(4, 100) == ()
+    journal.append(entries(4, 1, term=4))
+    assert journal.entry(4).index == 4
+
+
+async def test_a_segment_stays_until_a_later_one_is_durable():
+    """What tells where the log was must survive before what it stands for may go."""
+    gate = asyncio.Event()
+    gate.set()
+    disk = MemoryDisk()
+    journal = open_journal(disk)
+    async with writing(journal):
+        await append(journal, 1, 4, body=b"c" * 400)
+        disk.delay = gate.wait
+        for _ in range(5):
+            await asyncio.sleep(0)
+        gate.clear()
+        journal.append(entries(5, 1, body=b"c" * 400))
+        for _ in range(5):
+            await asyncio.sleep(0)
+        assert journal.segment_count() == 2
+        compacting = asyncio.create_task(journal.compact(6))
+        for _ in range(5):
+            await asyncio.sleep(0)
+        assert compacting.done(), "nothing is being removed"
+        assert segment_names(disk)[0] == "journal-00000001.log"
+        gate.set()
+        await flush(journal)
+        await journal.compact(6)
+
+    assert segment_names(disk)[0] == "journal-00000002.log"
+
+
+async def test_a_segment_with_an_entry_that_was_replaced_stays_as_well(disk, journal):
+    """Its index says how far a snapshot must reach before anyone can do without it."""
+    async with writing(journal):
+        await append(journal, 1, 4, body=b"c" * 400)
+        journal.truncate_from(3)
+        await append(journal, 3, 9, term=2, body=b"d" * 400)
+        await journal.compact(4)
+        assert segment_names(disk)[0] == "journal-00000001.log"
+        await journal.compact(5)
+
+    assert segment_names(disk)[0] == "journal-00000002.log"
+
+
+async def test_a_segment_that_cannot_be_removed_is_an_error_and_left_for_later(
+    disk, journal
+):
+    async with writing(journal):
+        await append(journal, 1, 20, body=b"c" * 400)
+        before = segment_names(disk)
+        disk.failing["remove"] = errno.EIO
+        with pytest.raises(JournalError, match="cannot remove journal-00000001"):
+            await journal.compact(16)
+        assert segment_names(disk) == before
+        journal.append(entries(21, 1))
+        disk.failing.clear()
+        await journal.compact(16)
+        await flush(journal)
+
+    assert segment_names(disk)[0] == "journal-00000004.log"
+
+
+async def test_two_compactions_at_a_time_leave_no_gap(disk, journal):
+    async with writing(journal):
+        await append(journal, 1, 30, body=b"c" * 400)
+        compactions = [asyncio.create_task(journal.compact(i)) for i in (9, 25, 17)]
+        for _ in range(3):
+            await asyncio.sleep(0)
+        compactions[0].cancel()
+        await asyncio.wait(compactions)
+        assert compactions[1].exception() is None
+
+    disk.kill()
+    again = open_journal(disk, snapshot=LogBase(24, 1))
+    assert 20 < again.base_index() <= 24
+    assert again.last_index() == 30
+
+
+async def test_an_installed_snapshot_takes_the_place_of_other_entries(disk, journal):
+    async with writing(journal):
+        await append(journal, 1, 5, term=1)
+        journal.reset_to(LogBase(4, 2))
+
+        assert (journal.base_index(), journal.base_term()) == (4, 2)
+        assert (journal.last_index(), journal.last_term()) == (4, 2)
+        assert journal.durable_index() == 4
+        assert (journal.position(), journal.durable_position()) == (6, 5)
+        journal.append(entries(5, 2, term=3))
+        assert journal.durable_index() == 4
+        await flush(journal)
+    disk.crash(random.Random(1))
+
+    again = open_journal(disk, snapshot=LogBase(4, 2))
+
+    assert again.position() == 8
+    assert again.base_index() == 4
+    assert again.entries_from(5, 1 << 20) == tuple(entries(5, 2, term=3))
+
+
+async def test_an_installed_snapshot_keeps_what_follows_its_last_entry(disk, journal):
+    async with writing(journal):
+        await append(journal, 1, 5, term=1)
+        journal.reset_to(LogBase(4, 1))
+        journal.reset_to(LogBase(4, 1))
+
+    assert (journal.base_index(), journal.base_term()) == (4, 1)
+    assert journal.entries_from(5, 1 << 20) == tuple(entries(5, 1))
+    assert journal.position() == 5
+    disk.crash(random.Random(1))
+    assert open_journal(disk, snapshot=LogBase(4, 1)).last_index() == 5
+
+
+async def test_an_installed_snapshot_far_ahead_spares_every_segment_before_its_mark(
+    disk, journal
+):
+    async with writing(journal):
+        await append(journal, 1, 20, body=b"c" * 400)
+        journal.reset_to(LogBase(1000, 7))
+        await append(journal, 1001, 9, term=7, body=b"d" * 400)
+        await journal.compact(1001)
+    disk.crash(random.Random(1))
+
+    again = open_journal(disk, snapshot=LogBase(1000, 7))
+
+    assert len(segment_names(disk)) < 6
+    assert again.base_index() == 1000
+    assert (again.last_index(), again.last_term()) == (1009, 7)
+
+
+async def test_a_mark_counts_as_its_index_before_and_after_a_restart(disk):
+    snapshot = LogBase(1000, 7)
+    journal = open_journal(disk)
+    async with writing(journal):
+        journal.reset_to(snapshot)
+        for term in range(7, 80):
+            journal.set_hard_state(term, "server1")
+        await flush(journal)
+        await journal.compact(1000)
+    disk.kill()
+    again = open_journal(disk, snapshot=snapshot)
+    await again.compact(1000)
+    assert segment_names(disk)[0] == "journal-00000001.log"
+
+    await again.compact(1001)
+
+    assert segment_names(disk)[0] != "journal-00000001.log"
+    disk.kill()
+    found = open_journal(disk, snapshot=snapshot)
+    assert (found.base_index(), found.base_term(), found.term()) == (1000, 7, 79)
+
+
+def test_a_snapshot_older_than_the_log_is_a_defect(journal):
+    journal.append(entries(1, 9))
+    journal.reset_to(LogBase(5, 1))
+
+    with pytest.raises(AssertionError):
+        journal.reset_to(LogBase(4, 1))
+
+
+async def test_the_size_on_disk_is_measured(disk):
+    metrics = FakeMetrics()
+    journal = Journal.open(
+        disk, segment_bytes=SEGMENT_BYTES, clock=FakeClock(), metrics=metrics
+    )
+    async with writing(journal):
+        await append(journal, 1, 20, body=b"c" * 400)
+        for _ in range(5):
+            await asyncio.sleep(0)
+        await journal.compact(12)
+
+    files = [disk.read_file(name) or b"" for name in segment_names(disk)]
+    assert journal.segment_count() == len(files)
+    assert journal.disk_bytes() == sum(map(len, files))
+    gauge = metrics.gauges["nodestate_replication_journal_disk_bytes"]
+    assert gauge() == journal.disk_bytes()
+    journal.close()
+    gauge()

@@ -1,21 +1,27 @@
+"""Messages between servers, to frames and back."""
+
 import random
 from itertools import pairwise
 
 import pytest
 from hypothesis import given, strategies as st
 
-from nodestate.errors import FrameError
+from nodestate.errors import FrameError, NoLeaderError, TooBusyError
 from nodestate.raft.messages import (
     FRAME_BYTES_MAX,
     HANDSHAKE_FRAME_BYTES_MAX,
     ID_LENGTH_MAX,
     LENGTH_BYTES,
     MEMBERS_MAX,
+    TOO_MANY_PROPOSALS,
+    TOO_MANY_QUESTIONS,
+    TOO_MUCH_UNCOMMITTED,
     Answer,
     AppendEntries,
     AppendReply,
     Formation,
     Hello,
+    Outbox,
     Proposal,
     ProposalReply,
     Question,
@@ -27,6 +33,7 @@ from nodestate.raft.messages import (
     encode_frame,
     hello_reader,
     message_reader,
+    not_taken,
 )
 from nodestate.storage.records import Entry
 
@@ -224,3 +231,59 @@ def test_noise_raises_nothing_but_a_frame_error():
                 reader.feed(frame(body))
             except FrameError:
                 continue
+
+
+# Messages wait for the disk, in order
+
+
+class Mark:
+    position = 0
+
+    def durable_position(self):
+        return self.position
+
+
+def test_a_message_leaves_when_its_position_is_durable():
+    mark = Mark()
+    sent = []
+
+    def send(peer_id, message):
+        sent.append((peer_id, message.term))
+        return True
+
+    outbox = Outbox(mark, send)
+    outbox.post("B", VoteReply(1, True), position=0)
+    outbox.post("B", VoteReply(2, True), position=2)
+    outbox.post("C", VoteReply(3, True), position=3)
+    assert sent == [("B", 1)]
+
+    mark.position = 1
+    outbox.release()
+    assert len(sent) == 1
+    mark.position = 2
+    outbox.release()
+    assert sent == [("B", 1), ("B", 2)]
+    mark.position = 9
+    outbox.release()
+    outbox.release()
+    assert sent == [("B", 1), ("B", 2), ("C", 3)]
+
+
+# What is turned away for being too much keeps its reason on its way between servers
+
+
+@pytest.mark.parametrize(
+    ("reason", "kind"),
+    [
+        (TOO_MANY_PROPOSALS, TooBusyError),
+        (TOO_MANY_QUESTIONS, TooBusyError),
+        (TOO_MUCH_UNCOMMITTED, TooBusyError),
+        ("No cluster leader", NoLeaderError),
+        ("whatever a newer release says", NoLeaderError),
+    ],
+)
+def test_only_what_is_too_much_is_called_that(reason, kind):
+    error = not_taken(reason)
+
+    assert type(error) is kind
+    assert str(error) == reason

@@ -9,7 +9,6 @@ from nodestate.model.event import NodePurged
 from nodestate.model.node import Node, NodeKey
 from nodestate.storage import snapshots
 from nodestate.storage.snapshots import EVENT_FILE_NAME, EventFile, SnapshotMeta
-from nodestate.testing.simulated.disk import MemoryDisk
 from tests.fakes import FakeClock
 from tests.replication.fakes import RecordingLogger
 
@@ -41,11 +40,6 @@ def restarted(disk, snapshot):
     start = Start(disk)
     start.file.load_now(snapshot)
     return start
-
-
-@pytest.fixture
-def disk():
-    return MemoryDisk()
 
 
 async def test_a_restart_loses_nothing_up_to_the_snapshot(disk):

@@ -12,8 +12,15 @@ from nodestate.errors import (
 )
 from nodestate.raft.messages import Answer, Question
 from nodestate.replication import leader_calls
-from nodestate.replication.leader_calls import Questions
-from tests.fakes import FakeClock
+from nodestate.replication.leader_calls import (
+    READ_INDEX,
+    Questions,
+    Reads,
+    SharedRounds,
+)
+from tests.fakes import FakeClock, settle
+from tests.replication.networks import TaskList
+from tests.replication.tasks import Tasks
 
 DEADLINE_S = 2.0
 
@@ -29,20 +36,6 @@ class Wire:
         if self.is_up:
             self.sent.append((peer_id, message))
         return self.is_up
-
-
-class Tasks:
-    """Keeps what was started, to be run by hand."""
-
-    def __init__(self):
-        self.waiting = []
-
-    def spawn(self, coroutine, *, name):
-        self.waiting.append(coroutine)
-
-    async def run(self):
-        while self.waiting:
-            await self.waiting.pop()
 
 
 class Engine:
@@ -276,3 +269,167 @@ async def test_a_server_without_a_leader_answers_for_its_metrics():
     asker.questions.on_answer("server2", peer.wire.sent[0][1])
 
     assert await asking == b"figures"
+
+
+# Rounds that many reads share, and none that began too late for it
+
+
+class Rounds:
+    """Rounds that end when a test says so."""
+
+    def __init__(self):
+        self.begun = []
+        self.tasks = TaskList()
+        self.clock = FakeClock()
+        self.shared = SharedRounds(self._run, clock=self.clock, spawner=self.tasks)
+
+    async def _run(self):
+        future = asyncio.get_running_loop().create_future()
+        self.begun.append(future)
+        return await future
+
+    def join(self, **how):
+        return asyncio.create_task(self.shared.join(**how))
+
+
+@pytest.fixture
+def rounds():
+    return Rounds()
+
+
+async def test_who_comes_together_shares_a_round(rounds):
+    readers = [rounds.join() for _ in range(5)]
+    await settle()
+
+    assert len(rounds.begun) == 1
+    rounds.begun[0].set_result(7)
+    assert await asyncio.gather(*readers) == [7] * 5
+
+
+async def test_who_comes_during_a_round_shares_the_next(rounds):
+    """Something may have been committed since the one under way began."""
+    first = rounds.join()
+    await settle()
+    late = [rounds.join(), rounds.join()]
+    await settle()
+
+    rounds.begun[0].set_result(7)
+    assert await first == 7
+    await settle()
+    assert not any(reader.done() for reader in late)
+    assert len(rounds.begun) == 2
+    rounds.begun[1].set_result(9)
+    assert await asyncio.gather(*late) == [9, 9]
+
+
+async def test_a_failed_round_fails_for_those_who_shared_it_alone(rounds):
+    first = rounds.join()
+    await settle()
+    second = rounds.join()
+    await settle()
+    rounds.begun[0].set_exception(NoLeaderError("none"))
+    await settle()
+    rounds.begun[1].set_result(3)
+
+    with pytest.raises(NoLeaderError):
+        await first
+    assert await second == 3
+    assert rounds.tasks.errors() == []
+
+
+async def test_a_reader_that_goes_away_takes_the_round_from_nobody(rounds):
+    gone, stays = rounds.join(), rounds.join()
+    await settle()
+    gone.cancel()
+    await settle()
+    rounds.begun[0].set_result(4)
+
+    assert await stays == 4
+
+
+async def test_a_reader_whose_time_is_over_leaves_and_the_others_stay(rounds):
+    hasty, patient = (
+        rounds.join(give_up_at_s=rounds.clock.monotonic_s() + 1),
+        rounds.join(),
+    )
+    await settle()
+    late = rounds.join(give_up_at_s=rounds.clock.monotonic_s() + 1)
+    await rounds.clock.step(0.9)
+    assert not hasty.done()
+    await rounds.clock.step(0.2)
+
+    for gone in (hasty, late):
+        with pytest.raises(NoLeaderError):
+            await gone
+    assert not patient.done()
+    rounds.begun[0].set_result(4)
+    assert await patient == 4
+    await settle()
+    assert len(rounds.begun) == 2, "the next was due before its reader left"
+
+
+class Follower:
+    """A replica that asks; a test answers."""
+
+    engine = None
+
+    def __init__(self):
+        self.clock = FakeClock()
+        self.questions = self
+        self.kinds = []
+        self.answers = []
+        self.applied = 0
+        self.waits = 0
+        replica = self
+        self.reads = Reads(replica, clock=self.clock, spawner=TaskList())
+        self.engine = self
+
+    def answer_with(self, answerer, *, kind):
+        self.answerer = kind, answerer
+
+    def is_leader(self):
+        return False
+
+    async def ask_leader(self, question, *, deadline_s, kind):
+        self.kinds.append(kind)
+        answer = self.answers.pop(0)
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    async def wait_until_applied(self, index, *, deadline_s):
+        return index <= self.applied
+
+    async def wait_for_change(self, timeout_s):
+        self.waits += 1
+        self.clock.pause(timeout_s)
+
+
+async def test_a_follower_asks_and_then_waits_for_its_own_replica():
+    follower = Follower()
+    follower.applied = 12
+    follower.answers = [(12).to_bytes(8, "big")]
+
+    assert await follower.reads.wait_until_fresh(deadline_s=1.0) == 12
+    assert follower.kinds == [READ_INDEX]
+
+
+async def test_a_replica_that_stays_behind_is_not_read():
+    follower = Follower()
+    follower.answers = [(12).to_bytes(8, "big")]
+
+    with pytest.raises(NoLeaderError):
+        await follower.reads.wait_until_fresh(deadline_s=1.0)
+
+
+async def test_a_lost_answer_is_asked_for_again_until_the_deadline():
+    follower = Follower()
+    follower.applied = 1
+    lost = [OutcomeUnknownError("lost"), NoLeaderError("none"), b"too short"]
+    follower.answers = [*lost, (1).to_bytes(8, "big")]
+    assert await follower.reads.wait_until_fresh(deadline_s=1.0) == 1
+    assert follower.waits == 3
+
+    follower.answers = [NoLeaderError("none")] * 100
+    with pytest.raises(NoLeaderError):
+        await follower.reads.wait_until_fresh(deadline_s=1.0)
