@@ -79,6 +79,14 @@ class HttpClient:
     def post(self, path, body=None):
         return self.ask("POST", path, body)
 
+    def wait_for_reader(self, thread):
+        """Return once the blocking query of a thread waits, or has been answered."""
+        for _ in attempts(ANSWER_S):
+            metrics = self.get("/v1/metrics?format=prometheus").text
+            if "\nnodestate_api_waiters 0" not in metrics or not thread.is_alive():
+                return
+        raise AssertionError(f"no blocking query after {ANSWER_S} s")
+
     def exchange_bytes(self, sent, *, quiet_s=5.0):
         """Send bytes as they are; return what comes until the end, or until it is quiet."""
         with socket.create_connection(self._endpoint, timeout=quiet_s) as connection:
@@ -196,7 +204,6 @@ def write_config(settings):
     ]
     for name, value in settings.items():
         if _is_table_list(value):
-            assert isinstance(value, list)
             for table in value:
                 lines += [
                     f"[[{name}]]",

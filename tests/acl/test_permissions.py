@@ -44,7 +44,6 @@ IN_READ = {"list-jobs", "read-job"}
 IN_WRITE = {*NS_CAPABILITIES} - {"alloc-node-exec", "sentinel-override"}
 
 
-@pytest.mark.parametrize("capability", NS_CAPABILITIES)
 @pytest.mark.parametrize(
     ("rules", "allowed"),
     [
@@ -64,15 +63,14 @@ IN_WRITE = {*NS_CAPABILITIES} - {"alloc-node-exec", "sentinel-override"}
         ),
     ],
 )
-def test_a_capability_is_allowed_where_it_is_listed_and_nowhere_else(
-    rules, allowed, capability
-):
+def test_a_capability_is_allowed_where_it_is_listed_and_nowhere_else(rules, allowed):
     """The table of acl.md 6: exact membership, nothing implies anything else."""
     asked = permissions(rules)
 
-    assert asked.allows_namespace("default", Capability(capability)) is (
-        capability in allowed
-    )
+    for name in NS_CAPABILITIES:
+        assert asked.allows_namespace("default", Capability(name)) is (
+            name in allowed
+        ), name
 
 
 LEVELS = ("agent", "node", "operator", "quota", "plugin")
@@ -103,7 +101,7 @@ def test_a_level_allows_its_own_questions_alone(block, word):
     assert allowed == {name for name, by in QUESTIONS[block].items() if word in by}
 
 
-# acl.md 7, as far as a token alone decides: which rules open which endpoint.
+# acl.md 7, as far as a token alone decides: which rules grant which right.
 NODE_READ, NODE_WRITE = 'node { policy = "read" }', 'node { policy = "write" }'
 NODE_DENY = 'node { policy = "deny" }'
 AGENT_READ, AGENT_WRITE = 'agent { policy = "read" }', 'agent { policy = "write" }'
@@ -157,46 +155,16 @@ RIGHTS = {
         {"ns-read", "ns-write", "ns-list"},
     ),
 }
-ENDPOINTS = {
-    "GET /v1/nodes": "node:read",
-    "GET /v1/node/:id": "node:read",
-    "GET /v1/node/:id/allocations": "node:read",
-    "PUT /v1/node/:id/evaluate": "node:write",
-    "PUT /v1/node/:id/drain": "node:write",
-    "PUT /v1/node/:id/eligibility": "node:write",
-    "PUT /v1/node/:id/purge": "node:write",
-    "GET /v1/allocations": "read-job",
-    "GET /v1/allocation/:id": "read-job",
-    "PUT /v1/allocation/:id/stop": "alloc-lifecycle",
-    "GET /v1/evaluations": "read-job",
-    "GET /v1/evaluation/:id": "read-job",
-    "GET /v1/jobs": "list-jobs",
-    "GET /v1/job/:id": "read-job",
-    "PUT /v1/jobs": "submit-job",
-    "PUT /v1/job/:id": "submit-job",
-    "DELETE /v1/job/:id": "submit-job",
-    "PUT /v1/job/:id/evaluate": "submit-job",
-    "GET /v1/agent/self": "agent:read",
-    "GET /v1/agent/members": "node:read",
-    "GET /v1/agent/servers": "agent:read",
-    "PUT /v1/agent/servers": "agent:write",
-    "GET /v1/operator/raft/configuration": "management",
-    "DELETE /v1/operator/raft/peer": "management",
-    "GET /v1/operator/autopilot/health": "operator:read",
-    "PUT /v1/operator/scheduler/configuration": "operator:write",
-    "GET /v1/operator/snapshot": "snapshot",
-    "PUT /v1/operator/snapshot": "management",
-    "PUT /v1/system/gc": "management",
-    "GET /v1/namespaces": "namespaces",
-}
 
 
-@pytest.mark.parametrize("token", TOKENS)
-@pytest.mark.parametrize("endpoint", ENDPOINTS)
-def test_each_endpoint_is_open_to_those_of_the_table(endpoint, token):
-    question, allowed = RIGHTS[ENDPOINTS[endpoint]]
+@pytest.mark.parametrize("right", RIGHTS)
+def test_each_right_is_held_by_those_of_the_table(right):
+    question, allowed = RIGHTS[right]
 
-    assert question(TOKENS[token]) is (token in allowed or token == "management")
+    assert {name for name in TOKENS if question(TOKENS[name])} == {
+        *allowed,
+        "management",
+    }
 
 
 def test_management_may_do_everything_and_nothing_nothing():

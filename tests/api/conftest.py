@@ -1,6 +1,7 @@
 """A server's HTTP side on a free port, over the fakes: no log, no disk, no real time."""
 
 import asyncio
+import inspect
 import json
 from collections.abc import Mapping
 from contextlib import AsyncExitStack, asynccontextmanager
@@ -32,9 +33,11 @@ from nodestate.model.outcome import (
     TimersAnswer,
 )
 from nodestate.model.settings import LATEST_VERSION, VERSION, StateVersion
+from nodestate.ports import ServerAddress
 from nodestate.settings import ServerConfig
 from nodestate.storage.snapshots import DiskUpload
 from nodestate.testing.simulated.disk import MemoryDisk
+from tests.build import NODE_ID, SECRET_ID, node_body
 from tests.fakes import (
     FakeAdmin,
     FakeClock,
@@ -46,12 +49,18 @@ from tests.fakes import (
     settle,
 )
 
-NODE_ID = "f7476465-4d6e-c0de-26d0-e383c49be941"
 OTHER_ID = "12345678-aaaa-bbbb-cccc-0123456789ab"
 UNKNOWN_ID = "11111111-2222-3333-4444-555555555555"
-SECRET = "6f8d9c11-0000-4000-8000-000000000001"
+
+SECRET = SECRET_ID
 NODE_PATH = f"/v1/node/{NODE_ID}"
 TTL_NS = 12_000_000_000
+READ_HEADERS = {"x-nomad-index", "x-nomad-knownleader", "x-nomad-lastcontact"}
+THREE = (
+    ServerAddress("server1", "10.0.0.1:4647", "10.0.0.1:4646"),
+    ServerAddress("server2", "10.0.0.2:4647", "10.0.0.2:4646"),
+    ServerAddress("server3", "[::1]:5647", "[::1]:5646"),
+)
 QUESTION = msgpack_decoder(Question)
 
 
@@ -74,6 +83,15 @@ class Answer:
     @property
     def index(self):
         return int(self.headers["x-nomad-index"])
+
+    @property
+    def outcome(self):
+        return self.headers["x-nodestate-outcome"]
+
+    def each(self, key):
+        """Return one field of every entry of a list."""
+        assert self.status == 200, self.text
+        return [entry[key] for entry in self.json]
 
     def nomad_headers(self):
         return {name for name in self.headers if name.startswith("x-nomad-")}
@@ -183,16 +201,17 @@ class Api:
         """Return what a blocking read answers while which a write is made."""
         reading = asyncio.create_task(self.get(path, headers))
         await self.until_waiting()
-        await write()
+        if inspect.isawaitable(written := write()):
+            await written
         return await reading
 
-    async def read_while_time_passes(self, path, seconds):
-        """Return what a request answers that needs time to pass."""
+    async def within(self, seconds, request):
+        """Return the answer to a request that needs time to pass."""
         timers_before = self.clock.timer_count()
-        reading = asyncio.create_task(self.get(path))
+        asking = asyncio.create_task(request)
         await self.until(lambda: self.clock.timer_count() > timers_before)
-        await self.pass_time(reading, seconds)
-        return await reading
+        await self.pass_time(asking, seconds)
+        return await asking
 
     async def pass_time(self, task, seconds):
         """Step through that much time, or until the task is done."""
@@ -200,25 +219,6 @@ class Api:
             if task.done():
                 return
             await self.clock.step(0.05)
-
-
-def node_body(node_id=NODE_ID, **fields):
-    """Return a node as an agent sends it; `None` leaves a field out."""
-    node = {
-        "ID": node_id,
-        "SecretID": SECRET,
-        "Datacenter": "dc1",
-        "Name": "alpha",
-        "Attributes": {"kernel.name": "linux"},
-        "Status": "ready",
-        **fields,
-    }
-    return {key: value for key, value in node.items() if value is not None}
-
-
-@pytest.fixture(autouse=True)
-def row():
-    """Take what `rows` says, which is there to be read in the test's id."""
 
 
 @asynccontextmanager
@@ -296,6 +296,31 @@ async def api(make_api):
 async def guarded(make_api):
     """An API over an empty state where ACLs are on."""
     return await make_api(acl_enabled=True)
+
+
+@pytest.fixture
+def three(api):
+    """The leader of three servers."""
+    api.leadership.addresses = THREE
+    return api
+
+
+@pytest.fixture
+async def skip(monkeypatch):
+    """Let seconds pass at once, for whatever waits in the test's loop."""
+    loop = asyncio.get_running_loop()
+    time, skipped_s = loop.time, 0.0
+
+    async def skip(seconds):
+        nonlocal skipped_s
+        await settle()
+        skipped_s += seconds
+        # What is due is done now, and what comes of it.
+        for _ in range(10):
+            await asyncio.sleep(0)
+
+    monkeypatch.setattr(loop, "time", lambda: time() + skipped_s)
+    return skip
 
 
 def logger_into(logs):

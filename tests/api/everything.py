@@ -8,10 +8,11 @@ from urllib.parse import quote
 from nodestate.api.openapi import READS
 from nodestate.api.routes import ROUTES
 from nodestate.errors import NoPathError
-from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, Answer, node_body
+from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, Answer
 from tests.api.leading import service
 from tests.api.test_restores import snapshot_of
-from tests.api.working import add_node, job_body, report, schedule, submit
+from tests.api.working import add_node, report, schedule, submit
+from tests.build import job_body, node_body
 
 ROUTE = {route.name: route for route in ROUTES}
 

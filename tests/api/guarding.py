@@ -7,8 +7,9 @@ from nodestate.model.command import RegisterJob
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import Timestamp
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, node_body
-from tests.api.working import DRIVERS, ROOM, job_body, schedule
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
+from tests.api.working import DRIVERS, ROOM, schedule
+from tests.build import job_body, node_body
 from tests.fsm.acls import (
     delete_tokens,
     new_token,

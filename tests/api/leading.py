@@ -7,7 +7,8 @@ from nodestate.leader.services import SERVICE_FAILED, LeaderServices
 from nodestate.model.settings import LATEST_VERSION
 from nodestate.settings import ServerConfig
 from tests.api.conftest import NODE_PATH, SECRET, logger_into, running_api
-from tests.api.working import add_node, group_body, job_body
+from tests.api.working import add_node
+from tests.build import group_body, job_body
 from tests.fakes import FakeMetrics, settle
 
 ROUND_S = 2.0

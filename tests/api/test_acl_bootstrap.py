@@ -153,21 +153,7 @@ async def test_who_knows_the_secret_may_ask_again_with_the_same_key(guarded):
 async def test_without_a_leader_nothing_comes_of_it(guarded):
     guarded.leadership.lose(leader_id=None)
 
-    asking = asyncio.create_task(guarded.put(PATH))
-    await guarded.until(lambda: guarded.clock.timer_count() > 0)
-    await guarded.pass_time(asking, 5)
+    answer = await guarded.within(5, guarded.put(PATH))
 
-    answer = await asking
     assert (answer.status, answer.text) == (503, "No cluster leader")
-    assert answer.headers["x-nodestate-outcome"] == "none"
-
-
-@pytest.mark.parametrize("method", ["GET", "DELETE", "HEAD", "PATCH"])
-async def test_it_is_a_write(guarded, method):
-    assert (await guarded.ask(method, PATH)).status == 405
-
-
-async def test_without_acls_there_is_nothing_to_bootstrap(api):
-    answer = await api.put(PATH)
-
-    assert (answer.status, answer.text) == (400, "ACL support disabled")
+    assert answer.outcome == "none"

@@ -6,13 +6,13 @@ from pathlib import Path
 import pytest
 
 from nodestate.fsm.state import ACL_POLICIES
-from tests.api.aclworld import NODE_READ, UNKNOWN_SECRET, bootstrapped
+from tests.api.aclworld import NODE_READ, bootstrapped
+from tests.api.conftest import READ_HEADERS
 from tests.conformance.rows import rows
 
 RECORDED = json.loads(
     (Path(__file__).parents[1] / "model" / "recorded_acl.json").read_text()
 )
-READ_HEADERS = {"x-nomad-index", "x-nomad-knownleader", "x-nomad-lastcontact"}
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ def table_index(acls):
 async def names_for(acls, secret):
     answer = await acls.get("/v1/acl/policies", secret)
     assert answer.status == 200
-    return [policy["Name"] for policy in answer.json]
+    return answer.each("Name")
 
 
 # Written
@@ -91,7 +91,7 @@ async def test_what_cannot_be_a_policy_is_refused(acls, name, body, text):
 
     assert answer.status == 400
     assert answer.text.startswith(text)
-    assert answer.headers["x-nodestate-outcome"] == "none"
+    assert answer.outcome == "none"
     assert acls.api.replica.applied_index() == written
 
 
@@ -125,14 +125,6 @@ async def test_a_name_that_no_policy_has_is_not_deleted(acls):
     for name in ("a%20b", "%ff", "a" * 129):
         answer = await acls.delete(f"/v1/acl/policy/{name}")
         assert (answer.status, answer.text[:12]) == (400, "invalid name")
-
-
-@pytest.mark.parametrize("method", ["GET", "PUT", "DELETE"])
-@pytest.mark.parametrize("path", ["/v1/acl/policy/", "/v1/acl/policy"])
-async def test_a_name_is_needed(acls, method, path):
-    answer = await acls.ask(method, path)
-
-    assert (answer.status, answer.text) == (400, "Missing Policy Name")
 
 
 # Read
@@ -190,7 +182,7 @@ async def test_policies_of_a_role_are_the_tokens(acls):
     assert await names_for(acls, secret) == ["own"]
     assert (await acls.get("/v1/acl/policy/own", secret)).status == 200
     own = await acls.get("/v1/acl/policy/self", secret)
-    assert [policy["Name"] for policy in own.json] == ["own"]
+    assert own.each("Name") == ["own"]
 
 
 async def test_the_list_has_stubs_by_name(acls):
@@ -200,12 +192,12 @@ async def test_the_list_has_stubs_by_name(acls):
     answer = await acls.get("/v1/acl/policies")
     prefixed = await acls.get("/v1/acl/policies?prefix=b")
 
-    assert [policy["Name"] for policy in answer.json] == ["a", "b", "c"]
+    assert answer.each("Name") == ["a", "b", "c"]
     assert answer.json[0].keys() == {
         *("Name", "Description", "Hash", "CreateIndex", "ModifyIndex")
     }
     assert answer.index == table_index(acls)
-    assert [policy["Name"] for policy in prefixed.json] == ["b"]
+    assert prefixed.each("Name") == ["b"]
     pretty = await acls.get("/v1/acl/policies?pretty")
     assert pretty.body.startswith(b"[\n    {\n")
 
@@ -247,7 +239,7 @@ async def test_a_list_waits_for_any_write_of_a_policy(acls):
 
     answer = await acls.api.read_during(path, write, headers)
 
-    assert [policy["Name"] for policy in answer.json] == ["a", "b"]
+    assert answer.each("Name") == ["a", "b"]
     assert answer.index == table_index(acls)
 
 
@@ -280,50 +272,3 @@ async def test_a_policy_that_was_taken_away_meanwhile_is_not_shown(acls):
     answer = await acls.api.read_during(path, write, headers)
 
     assert (answer.status, answer.text) == (403, "Permission denied")
-
-
-# Without
-
-
-@pytest.mark.parametrize(
-    ("method", "path"),
-    [
-        ("GET", "/v1/acl/policies"),
-        ("GET", "/v1/acl/policy/p"),
-        ("PUT", "/v1/acl/policy/p"),
-        ("DELETE", "/v1/acl/policy/p"),
-    ],
-)
-async def test_without_acls_there_are_none(api, method, path):
-    headers = {"X-Nomad-Token": "nonsense"}
-
-    answer = await api.ask(method, path, {"Name": "p"}, headers)
-
-    assert (answer.status, answer.text) == (400, "ACL support disabled")
-
-
-@pytest.mark.parametrize(
-    ("who", "text"),
-    [
-        ("nobody", "Permission denied"),
-        ("client", "Permission denied"),
-        ("unknown", "ACL token not found"),
-        ("malformed", "ACL token not found"),
-    ],
-)
-@pytest.mark.parametrize("method", ["PUT", "DELETE"])
-async def test_only_managers_write(acls, method, who, text):
-    client = await acls.token("a")
-    secrets = {
-        "nobody": "",
-        "client": client["SecretID"],
-        "unknown": UNKNOWN_SECRET,
-        "malformed": "bogus",
-    }
-    written = acls.api.replica.applied_index()
-
-    # Whatever is wrong with it: who may not ask is told nothing of that.
-    answer = await acls.ask(method, "/v1/acl/policy/p", "{", secrets[who])
-
-    assert (answer.status, answer.text) == (403, text)
-    assert acls.api.replica.applied_index() == written

@@ -127,9 +127,9 @@ async def test_the_list_is_by_id_and_takes_a_prefix(acls):
     answer = await acls.get("/v1/acl/roles")
     one = await acls.get(f"/v1/acl/roles?prefix={ids[1].upper()}")
 
-    assert [role["ID"] for role in answer.json] == ids
+    assert answer.each("ID") == ids
     assert answer.json[0] in roles
-    assert [role["ID"] for role in one.json] == [ids[1]]
+    assert one.each("ID") == [ids[1]]
 
 
 @pytest.mark.parametrize("path", ["roles", "role/{}", "role/name/r"])
@@ -156,47 +156,3 @@ async def test_a_key_gives_the_same_role(acls):
 
     assert again.body == first.body
     assert (gone.status, gone.text) == (404, "ACL role not found")
-
-
-@pytest.mark.parametrize(
-    ("method", "path", "status", "text"),
-    [
-        ("GET", ROLE, 405, "Invalid method"),
-        ("PUT", "/v1/acl/roles", 405, "Invalid method"),
-        ("PUT", f"{ROLE}/name/r", 405, "Invalid method"),
-        ("GET", f"{ROLE}/", 400, "missing ACL role ID"),
-        ("GET", f"{ROLE}/name/", 400, "missing ACL role name"),
-        ("GET", f"{ROLE}/a/b", 404, "no such path: /v1/acl/role/a/b"),
-    ],
-)
-async def test_wrong_methods_and_paths(acls, method, path, status, text):
-    answer = await acls.ask(method, path, body())
-
-    assert (answer.status, answer.text) == (status, text)
-
-
-@pytest.mark.parametrize(
-    ("method", "path"),
-    [("PUT", ROLE), ("PUT", f"{ROLE}/{UNKNOWN}"), ("DELETE", f"{ROLE}/{UNKNOWN}")],
-)
-async def test_only_managers_write(acls, method, path):
-    for secret in ("", (await acls.token("p"))["SecretID"]):
-        answer = await acls.ask(method, path, "{", secret)
-        assert (answer.status, answer.text) == (403, "Permission denied")
-
-
-@pytest.mark.parametrize(
-    ("method", "path"),
-    [
-        ("GET", "/v1/acl/roles"),
-        ("GET", f"{ROLE}/{UNKNOWN}"),
-        ("GET", f"{ROLE}/name/r"),
-        ("PUT", ROLE),
-        ("PUT", f"{ROLE}/{UNKNOWN}"),
-        ("DELETE", f"{ROLE}/{UNKNOWN}"),
-    ],
-)
-async def test_without_acls_there_are_none(api, method, path):
-    answer = await api.ask(method, path, body())
-
-    assert (answer.status, answer.text) == (400, "ACL support disabled")

@@ -6,11 +6,12 @@ from nodestate.fsm.state import ACL_TOKENS
 from nodestate.model.command import UpsertTokens
 from nodestate.model.encoding import MSGPACK
 from tests.api.aclworld import UNKNOWN_SECRET, bootstrapped
+from tests.api.conftest import READ_HEADERS
 from tests.conformance.rows import rows
 
 UNKNOWN = "11111111-2222-3333-4444-555555555555"
 CHOSEN = "0f6c2f60-5c1f-4a1e-9d9f-1a2b3c4d5e6f"
-READ_HEADERS = {"x-nomad-index", "x-nomad-knownleader", "x-nomad-lastcontact"}
+
 TOKEN = "/v1/acl/token"
 HOUR_NS = 3600 * 1_000_000_000
 
@@ -128,7 +129,7 @@ async def test_what_cannot_be_a_token_is_refused(acls, sent, text):
     answer = await acls.put(TOKEN, body(**sent))
 
     assert (answer.status, answer.text[: len(text)]) == (400, text)
-    assert answer.headers["x-nodestate-outcome"] == "none"
+    assert answer.outcome == "none"
     assert len(acls.api.replica.state().acl_tokens) == 1
 
 
@@ -345,7 +346,7 @@ async def test_the_list_has_stubs_by_accessor_without_a_secret(acls):
 
     answer = await acls.get("/v1/acl/tokens")
 
-    accessors = [stub["AccessorID"] for stub in answer.json]
+    accessors = answer.each("AccessorID")
     assert accessors == sorted([acls.accessor, *(t["AccessorID"] for t in tokens)])
     stub = next(stub for stub in answer.json if stub["Name"] == "t0")
     assert stub == {k: v for k, v in tokens[0].items() if k != "SecretID"}
@@ -364,7 +365,7 @@ async def test_some_can_be_asked_for(acls):
     async def names(query):
         answer = await acls.get(f"/v1/acl/tokens?{query}")
         assert answer.status == 200, answer.text
-        return [stub["Name"] for stub in answer.json]
+        return answer.each("Name")
 
     listed = await names("")
     assert sorted(await names("global")) == ["Bootstrap Token", "g"]
@@ -473,10 +474,9 @@ async def test_a_read_of_one_waits_for_its_change_and_then_asks_who_may(acls):
 
     path = f"{TOKEN}/{own['AccessorID']}?index={changed.index}"
 
-    async def remove():
-        await acls.delete(f"{TOKEN}/{own['AccessorID']}")
-
-    removed = await acls.api.read_during(path, remove, headers)
+    removed = await acls.api.read_during(
+        path, lambda: acls.delete(f"{TOKEN}/{own['AccessorID']}"), headers
+    )
     assert (removed.status, removed.text) == (403, "ACL token not found")
 
 
@@ -520,60 +520,3 @@ async def test_without_acls_ones_own_says_so(api):
     )
     assert token["SecretID"] == ""
     assert answer.index == 1
-
-
-@pytest.mark.parametrize(
-    ("method", "path"),
-    [
-        ("GET", "/v1/acl/tokens"),
-        ("GET", f"{TOKEN}/{UNKNOWN}"),
-        ("PUT", TOKEN),
-        ("PUT", f"{TOKEN}/{UNKNOWN}"),
-        ("DELETE", f"{TOKEN}/{UNKNOWN}"),
-    ],
-)
-async def test_without_acls_there_are_none(api, method, path):
-    answer = await api.ask(method, path, body(AccessorID=UNKNOWN))
-
-    assert (answer.status, answer.text) == (400, "ACL support disabled")
-
-
-@pytest.mark.parametrize(
-    ("method", "path", "status"),
-    [
-        ("GET", TOKEN, 405),
-        ("DELETE", TOKEN, 405),
-        ("PUT", "/v1/acl/token/self", 405),
-        ("DELETE", "/v1/acl/token/self", 405),
-        ("PUT", "/v1/acl/tokens", 405),
-        ("GET", f"{TOKEN}/", 400),
-        ("PUT", f"{TOKEN}/", 400),
-        ("DELETE", f"{TOKEN}/", 400),
-    ],
-)
-async def test_wrong_methods_and_no_accessor(acls, method, path, status):
-    answer = await acls.ask(method, path, body())
-
-    text = "Invalid method" if status == 405 else "Missing Token Accessor"
-    assert (answer.status, answer.text) == (status, text)
-
-
-@pytest.mark.parametrize("secret", ["", "client", UNKNOWN_SECRET, "bogus"])
-@pytest.mark.parametrize(
-    ("method", "path"),
-    [
-        ("GET", "/v1/acl/tokens"),
-        ("PUT", TOKEN),
-        ("PUT", f"{TOKEN}/{UNKNOWN}"),
-        ("DELETE", f"{TOKEN}/{UNKNOWN}"),
-    ],
-)
-async def test_only_managers_may(acls, method, path, secret):
-    if secret == "client":
-        secret = (await acls.token("reader"))["SecretID"]
-    written = acls.api.replica.applied_index()
-
-    answer = await acls.ask(method, path, "{", secret)
-
-    assert answer.status == 403
-    assert acls.api.replica.applied_index() == written

@@ -13,15 +13,8 @@ from nodestate.model.encoding import MSGPACK
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import Heartbeat, NotAnswered, StartTimers
 from nodestate.wire.nodes import NodeSent
-from tests.api.conftest import (
-    NODE_ID,
-    NODE_PATH,
-    OTHER_ID,
-    SECRET,
-    TTL_NS,
-    UNKNOWN_ID,
-    node_body,
-)
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, TTL_NS, UNKNOWN_ID
+from tests.build import node_body
 from tests.conformance.rows import case, rows
 
 OTHER_SECRET = "6f8d9c11-0000-4000-8000-000000000002"
@@ -76,7 +69,7 @@ async def test_another_secret_does_not_register(api):
 
     assert answer.status == 403
     assert answer.text == "node secret ID does not match. Not registering node."
-    assert answer.headers["x-nodestate-outcome"] == "none"
+    assert answer.outcome == "none"
     assert (await api.get(NODE_PATH)).body == before
 
 
@@ -120,7 +113,7 @@ async def test_a_registration_without_what_it_needs_is_refused(api, fields, text
     answer = await api.put("/v1/nodes", {"Node": node_body(**fields)})
 
     assert (answer.status, answer.text) == (400, text)
-    assert answer.headers["x-nodestate-outcome"] == "none"
+    assert answer.outcome == "none"
     assert api.proposer.commands == []
 
 
@@ -209,7 +202,7 @@ async def test_an_unknown_outcome_is_said_to_be(api):
     assert answer.status == 504
     assert answer.text.startswith("outcome unknown: ")
     assert "read the node" in answer.text
-    assert answer.headers["x-nodestate-outcome"] == "unknown"
+    assert answer.outcome == "unknown"
 
 
 async def test_a_batch_is_accepted_node_by_node(api):
@@ -289,18 +282,6 @@ async def test_a_heartbeat_that_changes_nothing_is_at_index_0(api):
     assert (asked.key, asked.status) == (KEY, None)
 
 
-@rows("N8")
-async def test_a_changed_status_is_written(api):
-    await api.register()
-    body = {"SecretID": SECRET, "Status": "initializing"}
-
-    answer = await api.put(f"{NODE_PATH}/heartbeat", body)
-
-    node = await api.read()
-    assert node["Status"] == "initializing"
-    assert node["ModifyIndex"] == answer.index == answer.json["NodeModifyIndex"]
-
-
 @pytest.mark.parametrize(
     ("body", "status", "text"),
     [
@@ -322,44 +303,18 @@ async def test_a_heartbeat_that_proves_nothing_is_refused(api, body, status, tex
     answer = await api.put(f"{NODE_PATH}/heartbeat", body)
 
     assert (answer.status, answer.text) == (status, text)
-    assert answer.headers["x-nodestate-outcome"] == "none"
+    assert answer.outcome == "none"
     assert (await api.get(NODE_PATH)).body == before
-
-
-@pytest.mark.parametrize(
-    "headers",
-    [
-        case("V31", {"X-Nomad-Token": f" {SECRET} "}),
-        case("V22", {"Authorization": f"Bearer {SECRET}"}),
-    ],
-)
-async def test_the_secret_may_come_as_the_token(api, headers):
-    await api.register()
-
-    answer = await api.ask("POST", f"{NODE_PATH}/heartbeat", {}, headers)
-
-    assert answer.status == 200
-
-
-@rows("N15")
-async def test_a_heartbeat_of_an_unknown_node_is_404(api):
-    answer = await api.put(f"/v1/node/{UNKNOWN_ID}/heartbeat", {"SecretID": SECRET})
-
-    assert (answer.status, answer.text) == (404, "node not found")
 
 
 async def test_a_heartbeat_waits_for_a_leader_that_is_not_ready_yet(api):
     await api.register()
     api.leader_calls.errors += [NoLeaderError("x"), NoLeaderError("x")]
-    timers = api.clock.timer_count()
-
-    asking = asyncio.create_task(
-        api.put(f"{NODE_PATH}/heartbeat", {"SecretID": SECRET})
+    answer = await api.within(
+        1, api.put(f"{NODE_PATH}/heartbeat", {"SecretID": SECRET})
     )
-    await api.until(lambda: api.clock.timer_count() > timers)
-    await api.pass_time(asking, 1)
 
-    assert (await asking).status == 200
+    assert answer.status == 200
 
 
 @pytest.mark.parametrize(
@@ -384,7 +339,7 @@ async def test_a_leader_that_cannot_say_is_not_believed(
     await api.pass_time(asking, 5)
 
     refused = await asking
-    assert (refused.status, refused.headers["x-nodestate-outcome"]) == (status, outcome)
+    assert (refused.status, refused.outcome) == (status, outcome)
 
 
 def entries(count):

@@ -6,18 +6,16 @@ from nodestate.calls import agents as agent_calls
 from nodestate.fsm.state import ALLOCATIONS
 from nodestate.model.allocation import TASK_EVENTS_MAX
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
-from tests.api.working import add_node, evaluations, group_body, schedule, submit
+from tests.api.working import add_node, evaluations, run_job
+from tests.build import group_body
 
 PATH = f"{NODE_PATH}/allocations"
-NEVER = {"Attempts": 0, "Unlimited": False}
 
 
 @pytest.fixture
 async def working(api):
     """A node that runs two allocations of `web`, as far as the servers know."""
-    await add_node(api)
-    await submit(api, TaskGroups=[group_body(Count=2)])
-    schedule(api)
+    await run_job(api, TaskGroups=[group_body(Count=2)])
     return api
 
 
@@ -242,7 +240,7 @@ async def test_only_the_node_itself_may_report(working, node_id, secret, status,
     )
 
     assert (answer.status, answer.text[: len(text)]) == (status, text)
-    assert answer.headers["x-nodestate-outcome"] == "none"
+    assert answer.outcome == "none"
     assert SECRET not in answer.text
     assert (await shown(working, id_))["ClientStatus"] == "pending"
 

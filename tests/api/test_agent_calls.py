@@ -10,8 +10,9 @@ from nodestate.calls.problems import ProblemError
 from nodestate.model.encoding import encode_json
 from nodestate.wire.nodes import HeartbeatSent, NodeSent
 from nodestate.wire.work import AllocationSent, ReportSent
-from tests.api.conftest import NODE_ID, SECRET, TTL_NS, node_body
+from tests.api.conftest import NODE_ID, SECRET, TTL_NS
 from tests.api.working import DRIVERS, ROOM, schedule, submit
+from tests.build import node_body
 
 
 class Agent(Caller):

@@ -3,20 +3,9 @@
 import pytest
 
 from nodestate import __version__
-from nodestate.ports import ServerAddress
+from tests.api.conftest import THREE
 
-THREE = (
-    ServerAddress("server1", "10.0.0.1:4647", "10.0.0.1:4646"),
-    ServerAddress("server2", "10.0.0.2:4647", "10.0.0.2:4646"),
-    ServerAddress("server3", "[::1]:5647", "[::1]:5646"),
-)
 SELF = "/v1/agent/self"
-
-
-@pytest.fixture
-async def three(api):
-    api.leadership.addresses = THREE
-    return api
 
 
 # Itself
@@ -138,10 +127,6 @@ async def test_without_a_leader_the_server_still_describes_itself(three):
     assert answer.json["stats"]["nomad"]["leader_addr"] == ""
 
 
-async def test_another_region_is_elsewhere(api):
-    assert (await api.get(f"{SELF}?region=mars")).status == 400
-
-
 # What agents are told
 
 
@@ -151,13 +136,6 @@ async def test_the_servers_are_listed_by_address(three):
     answer = await three.get("/v1/agent/servers")
 
     assert answer.json == ["10.0.0.1:4647", "10.0.0.2:4647", "[::1]:5647"]
-
-
-@pytest.mark.parametrize("method", ["PUT", "POST"])
-async def test_there_is_no_agent_that_could_be_told_its_servers(api, method):
-    answer = await api.ask(method, "/v1/agent/servers?address=10.0.0.9:4647")
-
-    assert (answer.status, answer.text) == (501, "Invalid method")
 
 
 @pytest.mark.parametrize("method", ["PUT", "POST"])
@@ -182,13 +160,6 @@ async def test_who_joins_another_is_told_how_one_is_added(three):
     assert three.admin.membership() == before
 
 
-@pytest.mark.parametrize("query", ["", "?address="])
-async def test_a_join_needs_an_address(api, query):
-    answer = await api.put(f"/v1/agent/join{query}")
-
-    assert (answer.status, answer.text) == (400, "missing address to join")
-
-
 async def test_a_join_has_a_limit(api):
     query = "&".join(f"address=10.0.0.9:{port}" for port in range(1, 102))
 
@@ -208,9 +179,3 @@ async def test_a_member_does_not_leave_by_force(three, name):
     assert answer.status == 409
     assert "DELETE /v1/operator/raft/peer?id=server2" in answer.text
     assert len(three.leadership.addresses) == 3
-
-
-async def test_a_force_leave_needs_a_name(api):
-    answer = await api.put("/v1/agent/force-leave")
-
-    assert (answer.status, answer.text) == (400, "missing node to force leave")

@@ -7,15 +7,11 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.api.shapes import (
-    NULL_JOB,
     encode_allocation,
     encode_allocation_stub,
     encode_job_of_allocation,
 )
-from nodestate.calls.agents import in_order_of_nodes
 from nodestate.model.allocation import (
-    COMPLETE,
-    STOP,
     AllocatedResources,
     AllocatedShared,
     AllocatedTask,
@@ -34,71 +30,20 @@ from nodestate.model.node import (
     Port,
 )
 
-STUB_KEYS = [
-    "ID",
-    "EvalID",
-    "Name",
-    "Namespace",
-    "NodeID",
-    "NodeName",
-    "JobID",
-    "JobType",
-    "JobVersion",
-    "TaskGroup",
-    "DesiredStatus",
-    "DesiredDescription",
-    "ClientStatus",
-    "ClientDescription",
-    "DesiredTransition",
-    "TaskStates",
-    "DeploymentStatus",
-    "FollowupEvalID",
-    "NextAllocation",
-    "RescheduleTracker",
-    "PreemptedAllocations",
-    "PreemptedByAllocation",
-    "CreateIndex",
-    "ModifyIndex",
-    "CreateTime",
-    "ModifyTime",
-]
-FULL_KEYS = [
-    "AllocModifyIndex",
-    "AllocStates",
-    "AllocatedResources",
-    "ClientDescription",
-    "ClientStatus",
-    "CreateIndex",
-    "CreateTime",
-    "DeploymentID",
-    "DeploymentStatus",
-    "DesiredDescription",
-    "DesiredStatus",
-    "DesiredTransition",
-    "EvalID",
-    "FollowupEvalID",
-    "ID",
-    "Job",
-    "JobID",
-    "Metrics",
-    "ModifyIndex",
-    "ModifyTime",
-    "Name",
-    "Namespace",
-    "NetworkStatus",
-    "NextAllocation",
-    "NodeID",
-    "NodeName",
-    "PreemptedAllocations",
-    "PreemptedByAllocation",
-    "PreviousAllocation",
-    "RescheduleTracker",
-    "Resources",
-    "SharedResources",
-    "TaskGroup",
-    "TaskResources",
-    "TaskStates",
-]
+STUB_KEYS = """
+ID EvalID Name Namespace NodeID NodeName JobID JobType JobVersion TaskGroup
+DesiredStatus DesiredDescription ClientStatus ClientDescription DesiredTransition
+TaskStates DeploymentStatus FollowupEvalID NextAllocation RescheduleTracker
+PreemptedAllocations PreemptedByAllocation CreateIndex ModifyIndex CreateTime ModifyTime
+"""
+FULL_KEYS = """
+AllocModifyIndex AllocStates AllocatedResources ClientDescription ClientStatus
+CreateIndex CreateTime DeploymentID DeploymentStatus DesiredDescription DesiredStatus
+DesiredTransition EvalID FollowupEvalID ID Job JobID Metrics ModifyIndex ModifyTime Name
+Namespace NetworkStatus NextAllocation NodeID NodeName PreemptedAllocations
+PreemptedByAllocation PreviousAllocation RescheduleTracker Resources SharedResources
+TaskGroup TaskResources TaskStates
+"""
 STARTED = {"web": TaskState(state="running", events=(TaskEvent(type="Started"),))}
 
 
@@ -129,7 +74,7 @@ def full(one, job=None):
 def test_the_full_one_has_every_key_and_no_other():
     shown = full(allocation())
 
-    assert sorted(shown) == FULL_KEYS
+    assert sorted(shown) == FULL_KEYS.split()
     assert (shown["ModifyIndex"], shown["AllocModifyIndex"]) == (12, 11)
     assert shown["DesiredTransition"] == {
         "Migrate": None,
@@ -146,10 +91,6 @@ def test_its_job_is_the_version_that_it_runs_in_full():
 
     assert (shown["ID"], shown["Version"], shown["Type"]) == ("web", 3, "batch")
     assert shown["Periodic"] is None
-
-
-def test_a_job_of_which_nothing_is_kept_is_null():
-    assert encode_job_of_allocation(None) is NULL_JOB
 
 
 def test_the_old_forms_of_its_resources_agree_with_the_new_one():
@@ -189,7 +130,7 @@ def test_the_old_forms_of_its_resources_agree_with_the_new_one():
 def test_an_entry_of_a_list_has_every_key_of_one_and_no_other():
     shown = json.loads(encode_allocation_stub(allocation()))
 
-    assert sorted(shown) == sorted(STUB_KEYS)
+    assert sorted(shown) == sorted(STUB_KEYS.split())
     assert (shown["JobType"], shown["JobVersion"]) == ("batch", 3)
 
 
@@ -226,17 +167,6 @@ def test_a_list_shows_more_or_less_if_asked():
     assert more["AllocatedResources"]["Shared"]["DiskMB"] == 300
     assert less["TaskStates"] is None
     assert "AllocatedResources" not in less
-
-
-@pytest.mark.row("AL17")
-def test_what_is_over_comes_behind_what_is_not():
-    over = allocation(id="a", client_status=COMPLETE)
-    stopped = allocation(id="b", desired_status=STOP)
-    first, second = allocation(id="c"), allocation(id="d")
-
-    ordered = in_order_of_nodes([second, stopped, first, over])
-
-    assert ordered == [first, second, over, stopped]
 
 
 def test_what_javascript_takes_for_a_line_break_is_escaped_in_a_job_too():

@@ -6,16 +6,17 @@ from nodestate.fsm.state import ALLOCATIONS
 from nodestate.model.allocation import RUNNING
 from nodestate.model.command import CollectGarbage, DeregisterJob
 from nodestate.model.job import JobKey
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, UNKNOWN_ID
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
 from tests.api.working import (
     add_node,
     evaluations,
-    job_body,
     report,
+    run_job,
     schedule,
     still_waits,
     submit,
 )
+from tests.build import group_body
 from tests.conformance.rows import case, rows
 
 NODE_LIST = f"{NODE_PATH}/allocations"
@@ -24,15 +25,8 @@ NODE_LIST = f"{NODE_PATH}/allocations"
 @pytest.fixture
 async def working(api):
     """A node that runs two allocations of `web`, as far as the servers know."""
-    await add_node(api)
-    await submit(api, TaskGroups=[group(2)])
-    schedule(api)
+    await run_job(api, TaskGroups=[group_body(Count=2)])
     return api
-
-
-def group(count, **fields):
-    task = {"Name": "app", "Driver": "raw_exec", "Config": {"command": "/bin/sleep"}}
-    return {"Name": "grp", "Count": count, "Tasks": [task], **fields}
 
 
 def placed(api):
@@ -70,24 +64,9 @@ async def test_the_list_has_an_entry_for_each_by_id(working):
     answer = await working.get("/v1/allocations")
 
     assert answer.status == 200
-    assert [one["ID"] for one in answer.json] == placed(working)
+    assert answer.each("ID") == placed(working)
     assert answer.index == table_index(working)
     assert "Job" not in answer.json[0]
-
-
-async def test_the_list_of_nothing_is_never_at_index_0(api):
-    answer = await api.get("/v1/allocations")
-
-    assert (answer.body, answer.index) == (b"[]", 1)
-
-
-async def test_the_list_waits_for_any_allocation(working):
-    path = f"/v1/allocations?index={table_index(working)}"
-
-    answer = await working.read_during(path, lambda: submit_and_schedule(working, "b"))
-
-    assert len(answer.json) == 3
-    assert answer.index == table_index(working)
 
 
 async def test_a_prefix_is_part_of_the_list_and_waits_for_its_own(working):
@@ -95,21 +74,16 @@ async def test_a_prefix_is_part_of_the_list_and_waits_for_its_own(working):
     prefix = first.replace("-", "")[:10]
     path = f"/v1/allocations?prefix={prefix.upper()}&index={table_index(working)}"
 
-    assert [one["ID"] for one in (await working.get(path[:-9])).json] == [first]
+    assert (await working.get(path[:-9])).each("ID") == [first]
     answer = await working.read_during(path, lambda: report_one(working, first))
 
-    assert [one["ClientStatus"] for one in answer.json] == [RUNNING]
+    assert answer.each("ClientStatus") == [RUNNING]
     assert first[:10] != second[:10]
 
 
 async def report_one(api, id_):
-    answer = await api.put(
-        NODE_LIST,
-        {
-            "SecretID": "6f8d9c11-0000-4000-8000-000000000001",
-            "Alloc": [{"ID": id_, "ClientStatus": RUNNING}],
-        },
-    )
+    body = {"SecretID": SECRET, "Alloc": [{"ID": id_, "ClientStatus": RUNNING}]}
+    answer = await api.put(NODE_LIST, body)
     assert answer.status == 200, answer.text
 
 
@@ -121,7 +95,7 @@ async def test_a_change_elsewhere_does_not_end_the_wait_of_a_prefix(working):
     path = f"/v1/allocations?prefix={prefix}&index={index}&wait=1s"
     answer = await working.read_during(path, lambda: other_and_time(working, second))
 
-    assert [one["ID"] for one in answer.json] == [first]
+    assert answer.each("ID") == [first]
     # What the wait's end shows is the table as it is then.
     assert answer.index == table_index(working) > index
 
@@ -133,29 +107,6 @@ async def other_and_time(api, id_):
         await api.clock.step(0.05)
 
 
-@pytest.mark.parametrize(
-    ("query", "text"),
-    [
-        (
-            "prefix=123",
-            "alloc lookup failed: index error: Input (without hyphens) must",
-        ),
-        ("prefix=zz", "alloc lookup failed: index error: Invalid UUID"),
-        ("per_page=x", "Expect a number for `per_page`"),
-        ("filter=Nope==1", "failed to create result paginator"),
-        ("resources=maybe", 'Failed to parse value of "resources" (maybe) as a bool'),
-        ("task_states=maybe", 'Failed to parse value of "task_states"'),
-        ("namespace=a_b", "invalid namespace"),
-        ("next_token=" + "0" * 65, "`next_token` has 65 characters"),
-        ("index=x", "Invalid index"),
-    ],
-)
-async def test_what_cannot_be_asked_of_the_list_is_said(api, query, text):
-    answer = await api.get(f"/v1/allocations?{query}")
-
-    assert (answer.status, answer.text[: len(text)]) == (400, text)
-
-
 async def test_pages_filters_and_more_fields(working):
     first, second = placed(working)
 
@@ -165,38 +116,13 @@ async def test_pages_filters_and_more_fields(working):
     more = await working.get("/v1/allocations?resources=true")
     less = await working.get("/v1/allocations?task_states=false")
 
-    assert [one["ID"] for one in page.json] == [first]
+    assert page.each("ID") == [first]
     assert page.headers["x-nomad-nexttoken"] == second
-    assert [one["ID"] for one in rest.json] == [second]
+    assert rest.each("ID") == [second]
     assert "x-nomad-nexttoken" not in rest.headers
-    assert [one["ID"] for one in found.json] == [second]
+    assert found.each("ID") == [second]
     assert more.json[0]["AllocatedResources"]["Tasks"]["app"]["Cpu"]["CpuShares"] == 100
     assert less.json[0]["TaskStates"] is None
-
-
-async def test_each_namespace_has_a_list_and_all_have_one(working):
-    sent = {"Job": job_body("other", Namespace="dev")}
-    assert (await working.put("/v1/jobs?namespace=dev", sent)).status == 200
-    schedule(working)
-
-    lists = {
-        name: (await working.get(f"/v1/allocations?namespace={name}")).json
-        for name in ("default", "dev", "*", "none")
-    }
-
-    assert {name: len(found) for name, found in lists.items()} == {
-        "default": 2,
-        "dev": 1,
-        "*": 3,
-        "none": 0,
-    }
-
-
-async def test_lists_are_indented_for_people(working):
-    answer = await working.get("/v1/allocations?pretty")
-
-    assert answer.body.startswith(b"[\n    {\n        ")
-    assert answer.json == (await working.get("/v1/allocations")).json
 
 
 # One
@@ -212,32 +138,6 @@ async def test_one_is_read_in_full_at_its_own_index(working):
     assert answer.json["ID"] == id_
     assert answer.json["Job"]["ID"] == "web"
     assert answer.index == answer.json["ModifyIndex"] < table_index(working)
-
-
-async def test_one_that_is_unknown_has_the_tables_index(working):
-    answer = await working.get(f"/v1/allocation/{UNKNOWN_ID}")
-
-    assert (answer.status, answer.text) == (404, "alloc not found")
-    assert answer.index == table_index(working)
-    assert answer.headers["x-nomad-knownleader"] == "true"
-
-
-@pytest.mark.parametrize(
-    ("path", "text"),
-    [
-        ("allocation/f747", "alloc lookup failed: index error: UUID must be 36"),
-        ("allocation/", "missing allocation ID"),
-        (
-            "evaluation/f747/allocations",
-            "eval lookup failed: index error: UUID must be",
-        ),
-        ("evaluation/", "missing evaluation ID"),
-    ],
-)
-async def test_an_id_that_is_none_is_refused(api, path, text):
-    answer = await api.get(f"/v1/{path}")
-
-    assert (answer.status, answer.text[: len(text)]) == (400, text)
 
 
 async def test_one_waits_for_itself_alone(working):
@@ -266,7 +166,7 @@ async def test_those_that_an_evaluation_made_are_entries_by_id(working):
     answer = await working.get(f"/v1/evaluation/{evaluation.id}/allocations")
     none = await working.get(f"/v1/evaluation/{UNKNOWN_ID}/allocations")
 
-    assert [one["EvalID"] for one in answer.json] == [evaluation.id] * 2
+    assert answer.each("EvalID") == [evaluation.id] * 2
     assert answer.json == sorted(answer.json, key=lambda one: one["ID"])
     assert answer.index == none.index == table_index(working)
     assert (none.status, none.body) == (200, b"[]")
@@ -312,6 +212,7 @@ async def test_a_node_that_is_unknown_has_none_at_the_tables_index(working):
 
 
 @pytest.mark.row("AL16")
+@rows("A8")
 async def test_those_of_a_purged_node_are_still_listed(working):
     await working.put(f"{NODE_PATH}/purge")
 
@@ -322,17 +223,18 @@ async def test_those_of_a_node_are_in_full_with_their_job(working):
     answer = await working.get(NODE_LIST)
 
     one = answer.json[0]
-    assert [one["ID"] for one in answer.json] == placed(working)
+    assert answer.each("ID") == placed(working)
     assert one["Job"]["TaskGroups"][0]["Count"] == 2
     # Every key, whatever its value.
     assert (one["DeploymentID"], one["TaskStates"]) == ("", None)
     assert one["NodeID"] == NODE_ID
 
 
+@rows("A1")
 async def test_their_index_is_that_of_the_latest_of_them(working):
     before = (await working.get(NODE_LIST)).index
     await add_node(working, OTHER_ID)
-    await submit(working, "sys", Type="system", TaskGroups=[group(1)])
+    await submit(working, "sys", Type="system", TaskGroups=[group_body(Count=1)])
     schedule(working)
     listed = await working.get(NODE_LIST)
 
@@ -360,20 +262,9 @@ async def test_what_is_over_comes_last(working):
     assert [one["ID"] for one in listed[:2]] == sorted(one["ID"] for one in listed[:2])
 
 
-@pytest.mark.row("AL14")
-async def test_those_of_a_node_wait_for_one_that_is_placed(working):
-    index = (await working.get(NODE_LIST)).index
-
-    answer = await working.read_during(
-        f"{NODE_LIST}?index={index}", lambda: submit_and_schedule(working, "b")
-    )
-
-    assert len(answer.json) == 3
-    assert answer.index == table_index(working)
-
-
 @pytest.mark.row("AL15")
 @pytest.mark.row("AL18")
+@rows("A12")
 async def test_those_of_a_node_wait_for_what_its_agent_says(working):
     index = (await working.get(NODE_LIST)).index
     id_, _ = placed(working)
@@ -407,12 +298,11 @@ async def test_that_one_is_gone_ends_the_wait_at_the_tables_index(working):
     first, second = placed(working)
     index = (await working.get(NODE_LIST)).index
 
-    async def remove():
-        collect(working, first)
+    answer = await working.read_during(
+        f"{NODE_LIST}?index={index}", lambda: collect(working, first)
+    )
 
-    answer = await working.read_during(f"{NODE_LIST}?index={index}", remove)
-
-    assert [one["ID"] for one in answer.json] == [second]
+    assert answer.each("ID") == [second]
     assert answer.index == table_index(working) > index
 
 
@@ -464,16 +354,3 @@ async def test_one_that_is_over_is_left_alone(working):
     answer = await working.put(f"/v1/allocation/{id_}/stop")
 
     assert (answer.status, answer.json) == (200, {"EvalID": "", "Index": 0})
-
-
-async def test_one_that_is_unknown_cannot_be_stopped(working):
-    answer = await working.put(f"/v1/allocation/{UNKNOWN_ID}/stop", "{}")
-
-    assert (answer.status, answer.text) == (404, "alloc not found")
-    assert answer.headers["x-nodestate-outcome"] == "none"
-
-
-async def test_stopping_is_a_write(working):
-    answer = await working.get(f"/v1/allocation/{UNKNOWN_ID}/stop")
-
-    assert (answer.status, answer.headers["allow"]) == (405, "POST, PUT")

@@ -7,14 +7,9 @@ import pytest
 from hypothesis import HealthCheck, given, settings, strategies as st
 
 from nodestate.api.routes import ROUTES
-from tests.api.conftest import (
-    NODE_ID,
-    NODE_PATH,
-    SECRET,
-    node_body,
-    request_bytes,
-    running_api,
-)
+from nodestate.fsm.state import NODES
+from tests.api.conftest import NODE_ID, SECRET, request_bytes, running_api
+from tests.build import node_body
 
 METHODS = ("GET", "HEAD", "PUT", "POST", "DELETE", "OPTIONS", "PATCH")
 PARAMETERS = (
@@ -116,7 +111,7 @@ async def send_and_judge(sent):
 
 
 async def judge(api, sent):
-    before = await state_of(api)
+    before = state_of(api)
     async with api.connected() as (reader, writer):
         writer.write(sent)
         if b"Connection: close" not in sent:
@@ -131,7 +126,7 @@ async def judge(api, sent):
     is_fault = received.startswith(b"HTTP/1.1 5") and received[9:12] != b"501"
     assert not is_fault, (sent, received)
     if not received.startswith(b"HTTP/1.1 200"):
-        assert await state_of(api) == before, (sent, received)
+        assert state_of(api) == before, (sent, received)
     assert [line for line in api.logs if line["level"] == "error"] == []
 
 
@@ -152,6 +147,6 @@ async def tick(api):
         await api.clock.step(0.01)
 
 
-async def state_of(api):
-    answer = await api.get("/v1/nodes?stale")
-    return answer.body + (await api.get(f"{NODE_PATH}?stale")).body, answer.index
+def state_of(api):
+    state = api.replica.state()
+    return dict(state.nodes), state.table_index(NODES)

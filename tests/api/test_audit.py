@@ -182,7 +182,7 @@ async def close_node(api):
     answer = await api.put(f"{NODE_PATH}/eligibility", INELIGIBLE)
     if answer.status == 503:
         assert "(audit_enforced)" in answer.text
-        assert answer.headers["x-nodestate-outcome"] == "none"
+        assert answer.outcome == "none"
         assert answer.headers["retry-after"] == "1"
     return answer.status
 

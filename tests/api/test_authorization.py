@@ -128,7 +128,7 @@ async def test_who_may_not_ask_learns_nothing_of_what_is_wrong(
 
     assert told(answer) == DENIED
     if method == "PUT":
-        assert answer.headers["x-nodestate-outcome"] == "none"
+        assert answer.outcome == "none"
 
 
 async def test_a_body_that_never_comes_is_not_waited_for(guarded):
@@ -339,6 +339,7 @@ async def test_all_steps_of_a_restore_say_who_asked(guarded):
 # On a connection that is kept, where what was permitted last is remembered
 
 
+@pytest.mark.slow
 async def test_what_was_asked_before_permits_nothing(guarded):
     secrets = [
         "",

@@ -24,7 +24,8 @@ from tests.api.guarding import (
     put_while,
     told,
 )
-from tests.api.working import job_body, schedule
+from tests.api.working import schedule
+from tests.build import job_body
 from tests.fsm.acls import (
     change_token,
     delete_tokens,
@@ -271,12 +272,11 @@ async def test_nor_given_a_snapshot_which_has_all_of_them(guarded, parameters):
 @pytest.mark.parametrize("path", ["/v1/operator/snapshot", f"/v1/acl/token/{uuid(5)}"])
 async def test_a_server_that_was_removed_shows_no_secrets(guarded, path):
     guarded.api.leadership.lose(None)
-    asking = asyncio.create_task(guarded.get(f"{path}?stale", KINDS["management"]))
-    await guarded.api.until(lambda: guarded.api.clock.timer_count() > 0)
+    answer = await guarded.api.within(
+        10, guarded.get(f"{path}?stale", KINDS["management"])
+    )
 
-    await guarded.api.pass_time(asking, 10)
-
-    status, text = told(await asking)
+    status, text = told(answer)
     assert status == 503
     assert "was removed" in text
 

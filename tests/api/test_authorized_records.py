@@ -14,7 +14,6 @@ from tests.api.conftest import (
     OTHER_ID,
     SECRET,
     UNKNOWN_ID,
-    node_body,
     read_answer,
     request_bytes,
 )
@@ -35,7 +34,7 @@ from tests.api.guarding import (
     registration,
     told,
 )
-from tests.api.working import group_body, job_body
+from tests.build import group_body, job_body, node_body
 from tests.fsm.acls import new_token, put_policies, put_tokens, secret_of, uuid
 
 
@@ -67,7 +66,7 @@ async def test_a_node_is_added_by_who_may_write_nodes(guarded, kind, status):
     assert answer.status == status
     if status == 403:
         assert answer.text == "Permission denied"
-        assert answer.headers["x-nodestate-outcome"] == "none"
+        assert answer.outcome == "none"
 
 
 async def test_a_known_node_registers_by_its_secret_alone(guarded):

@@ -1,26 +1,14 @@
 """How the servers do, and what can be set about it."""
 
-import asyncio
 import json
 
 import pytest
 
 from nodestate.calls.caller import VERSION_S_MAX
 from nodestate.errors import NoLeaderError
-from nodestate.ports import ServerAddress
 
 CONFIGURATION = "/v1/operator/autopilot/configuration"
 HEALTH = "/v1/operator/autopilot/health"
-THREE = tuple(
-    ServerAddress(f"server{number}", f"10.0.0.{number}:4647", f"10.0.0.{number}:4646")
-    for number in (1, 2, 3)
-)
-
-
-@pytest.fixture
-async def three(api):
-    api.leadership.addresses = THREE
-    return api
 
 
 # Configuration
@@ -99,17 +87,13 @@ async def test_what_cannot_be_set_is_refused_by_name(api, name):
     assert answer.text == (
         f"{name} of the autopilot configuration cannot be changed here: it is false"
     )
-    assert answer.headers["x-nodestate-outcome"] == "none"
+    assert answer.outcome == "none"
 
 
 async def test_nothing_is_set_before_every_server_knows_of_it(api):
     api.replica.state().settings.clear()
-    asking = asyncio.create_task(api.put(CONFIGURATION, {}))
-    await api.until(lambda: api.clock.timer_count() > 0)
+    answer = await api.within(VERSION_S_MAX, api.put(CONFIGURATION, {}))
 
-    await api.pass_time(asking, VERSION_S_MAX)
-
-    answer = await asking
     assert answer.status == 409
     assert answer.text.startswith("not until every server")
 
@@ -124,6 +108,7 @@ async def test_nothing_is_set_before_every_server_knows_of_it(api):
         ("", "{", "Error parsing autopilot config: "),
         ("", None, "Error parsing autopilot config: Request body is empty"),
         ("?cas=-1", {}, "Error parsing cas value: "),
+        (f"?cas={10**30}", {}, "Error parsing cas value: "),
         ("?cas=x", {}, "Error parsing cas value: "),
     ],
 )
@@ -140,12 +125,6 @@ async def test_a_body_has_a_limit_of_its_own(make_api):
     answer = await api.put(CONFIGURATION, json.dumps({"a": "x" * 2000}))
 
     assert answer.status == 413
-
-
-async def test_only_put_writes_it(api):
-    answer = await api.ask("POST", CONFIGURATION, {})
-
-    assert (answer.status, answer.headers["allow"]) == (405, "GET, HEAD, PUT")
 
 
 # Health
@@ -213,18 +192,13 @@ async def test_one_that_is_not_well_makes_it_429(
 
 async def test_whoever_leads_next_is_asked_again(three):
     three.admin.errors = [NoLeaderError("gone"), NoLeaderError("gone")]
-    asking = asyncio.create_task(three.get(HEALTH))
-    await three.until(lambda: three.clock.timer_count() > 0)
+    answer = await three.within(2, three.get(HEALTH))
 
-    await three.pass_time(asking, 2)
-
-    assert (await asking).status == 200
+    assert answer.status == 200
 
 
 async def test_without_a_leader_nobody_knows(three):
     three.leadership.lose(None)
-    asking = asyncio.create_task(three.get(HEALTH))
-    await three.until(lambda: three.clock.timer_count() > 0)
-    await three.pass_time(asking, 5)
+    answer = await three.within(5, three.get(HEALTH))
 
-    assert ((await asking).status, (await asking).text) == (503, "No cluster leader")
+    assert (answer.status, answer.text) == (503, "No cluster leader")

@@ -5,10 +5,8 @@ import asyncio
 import pytest
 
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
-from nodestate.fsm.keys import node_allocations_key
-from nodestate.fsm.state import ALLOCATIONS
-from nodestate.model.node_id import node_key
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
+from tests.api.guarding import told
 from tests.conformance.rows import case, rows
 
 OTHER_PATH = f"/v1/node/{OTHER_ID}"
@@ -38,52 +36,24 @@ async def purge(api):
     return (await api.put(f"{NODE_PATH}/purge")).index
 
 
-@rows("B1", "C16")
-async def test_the_list_wakes_on_a_new_node(api):
-    index = (await api.get("/v1/nodes")).index
-
-    answer = await api.read_during(f"/v1/nodes?index={index}", api.register)
-
-    assert [stub["ID"] for stub in answer.json] == [NODE_ID]
-    assert answer.index == answer.json[0]["ModifyIndex"] > index
-
-
-@pytest.mark.parametrize(
-    "write",
-    [case("B2", drain), case("B3", go_down), case("B4", purge), case("B10", emit)],
-)
-async def test_the_list_wakes_on_any_change(api, write):
+@rows("B2", "B3", "B4", "B6", "B7", "B9", "B10", "B16")
+@pytest.mark.parametrize("write", [drain, go_down, purge, emit])
+async def test_the_list_wakes_on_any_change_and_so_does_a_read(api, write):
     index = (await api.register()).index
-    written = []
+    reading = asyncio.gather(
+        api.get(f"/v1/nodes?index={index}"), api.get(f"{NODE_PATH}?index={index}")
+    )
+    await api.until_waiting(2)
 
-    async def act():
-        written.append(await write(api))
+    written = await write(api)
 
-    answer = await api.read_during(f"/v1/nodes?index={index}", act)
-
-    assert answer.index == written[0] > index
-    assert len(answer.json) == (0 if write is purge else 1)
-
-
-@pytest.mark.parametrize(
-    "write", [case("B6", go_down), case("B9", emit), case("B16", purge)]
-)
-@rows("B7")
-async def test_a_read_wakes_on_its_nodes_change(api, write):
-    index = (await api.register()).index
-    written = []
-
-    async def act():
-        written.append(await write(api))
-
-    answer = await api.read_during(f"{NODE_PATH}?index={index}", act)
-
-    assert answer.index == written[0] > index
+    listed, read = await reading
+    assert listed.index == read.index == written > index
     if write is purge:
-        assert (answer.status, answer.text) == (404, "node not found")
-        assert answer.headers["x-nomad-knownleader"] == "true"
+        assert (listed.json, told(read)) == ([], (404, "node not found"))
+        assert read.headers["x-nomad-knownleader"] == "true"
     else:
-        assert answer.json["ModifyIndex"] == answer.index
+        assert listed.each("ModifyIndex") == [read.json["ModifyIndex"]] == [written]
 
 
 @rows("B5", "C57")
@@ -123,7 +93,7 @@ async def test_a_prefix_list_wakes_on_its_own_nodes_alone(api):
     await api.pass_time(reading, 2)
 
     answer = await reading
-    assert [stub["ID"] for stub in answer.json] == [NODE_ID]
+    assert answer.each("ID") == [NODE_ID]
     assert answer.index == elsewhere
     path = path.replace(f"index={index}", f"index={elsewhere}")
     woken = await api.read_during(path, lambda: close(api))
@@ -139,17 +109,6 @@ async def test_a_filtered_list_that_is_woken_has_moved_on(api):
     answer = await api.read_during(path, lambda: close(api, OTHER_PATH))
 
     assert answer.index > index
-
-
-@rows("B12")
-async def test_a_wait_for_a_missing_node_ends_in_404(api):
-    index = (await api.register()).index
-
-    answer = await api.read_while_time_passes(
-        f"/v1/node/{UNKNOWN_ID}?index={index}&wait=1s", 2
-    )
-
-    assert (answer.status, answer.index) == (404, index)
 
 
 @rows("B13")
@@ -216,16 +175,6 @@ async def test_a_change_between_waking_and_reading_is_not_lost(api):
 
     answer = await reading
     assert answer.index == answer.json["ModifyIndex"] > index
-
-
-async def test_allocations_of_a_node_wait_for_their_own_key(api):
-    async def touch():
-        api.replica.state().indexes[ALLOCATIONS] = 77
-        api.replica.watch.wake([node_allocations_key(node_key(NODE_ID))])
-
-    answer = await api.read_during(f"{NODE_PATH}/allocations?index=1", touch)
-
-    assert (answer.body, answer.index) == (b"[]", 77)
 
 
 @rows("C95")

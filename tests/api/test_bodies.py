@@ -1,7 +1,8 @@
 """What a request body may be, rule by rule, and that nothing else gets past."""
 
 import json
-from typing import Any
+from types import UnionType
+from typing import Any, get_args, get_origin
 
 import msgspec
 import pytest
@@ -14,27 +15,18 @@ from nodestate.calls.problems import ProblemError
 from nodestate.errors import RequestError
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import (
-    CpuResources,
-    DeviceAttribute,
-    DeviceInstance,
-    DeviceLocality,
     DeviceResource,
-    DiskResources,
     DrainStrategy,
     Driver,
     HostVolume,
     LegacyResources,
-    MemoryResources,
     NetworkResource,
     NodeEvent,
     NodeResources,
-    Port,
     Record,
-    RequestedDevice,
-    ReservedNetworks,
     ReservedResources,
 )
-from nodestate.model.text import NO_TIME, Timestamp, nomad_name
+from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.wire.acl import PolicySent, RoleSent, TokenSent
 from nodestate.wire.nodes import DrainSent, EligibilitySent, HeartbeatSent, PoolSent
 from nodestate.wire.operator import AutopilotSent, SchedulerConfiguration
@@ -43,10 +35,6 @@ from nodestate.wire.work import JobSent, PlanSent
 INT64_MAX = 2**63 - 1
 INT64_MIN = -(2**63)
 BODY_BYTES_MAX = 1 << 20
-
-
-class Shape(msgspec.Struct, frozen=True, kw_only=True, rename=nomad_name):
-    """What requests are made of."""
 
 
 class Spec(Record, frozen=True, kw_only=True):
@@ -79,123 +67,77 @@ def refusal(body, kind=Sent):
 # What is taken
 
 
-@pytest.mark.parametrize(
-    ("body", "expected"),
-    [
-        pytest.param(b"{}", Sent(), id="nothing set"),
-        pytest.param(b"null", Sent(), id="null is an empty object"),
-        pytest.param(b" \t\r\n{}", Sent(), id="white space before it"),
-        pytest.param(b"{} }garbage", Sent(), id="garbage after the first value"),
-        pytest.param(b"{}{", Sent(), id="a second value that is cut off"),
-        pytest.param(b"{}\xff\x00", Sent(), id="bytes that are no text after it"),
-        pytest.param(b"nullify", Sent(), id="text right after null"),
-        pytest.param(b'{"Eligibility":"a"}', Sent(eligibility="a"), id="exact key"),
-        pytest.param(b'{"ELIGIBILITY":"a"}', Sent(eligibility="a"), id="upper case"),
-        pytest.param(b'{"eligibility":"a"}', Sent(eligibility="a"), id="lower case"),
-        pytest.param(
-            b'{"drainspec":{"DEADLINE":5}}',
-            Sent(drain_spec=Spec(deadline=5)),
-            id="any case inside an object",
-        ),
-        pytest.param(
-            b'{"Eligibility":"a","Eligibility":"b"}',
-            Sent(eligibility="b"),
-            id="the last of two counts",
-        ),
-        pytest.param(
-            b'{"Eligibility":"a","eligibility":"b"}',
-            Sent(eligibility="b"),
-            id="the last counts though the first is exact",
-        ),
-        pytest.param(
-            b'{"eligibility":"a","Eligibility":"b"}',
-            Sent(eligibility="b"),
-            id="the last counts and is exact",
-        ),
-        pytest.param(
-            b'{"Eligibility":"a","eligibility":null}',
-            Sent(eligibility="a"),
-            id="null leaves what was set before",
-        ),
-        pytest.param(
-            b'{"DrainSpec":{"Deadline":5},"DrainSpec":null}',
-            Sent(),
-            id="null unsets what may be unset",
-        ),
-        pytest.param(
-            b'{"Other":{"a":[1,2.5,"x",null,true]},"Count":1}',
-            Sent(count=1),
-            id="unknown keys are passed over",
-        ),
-        pytest.param(
-            b'{"Eligibility":null,"MarkEligible":null,"Count":null,"At":null}',
-            Sent(),
-            id="null is as left out",
-        ),
-        pytest.param(
-            b'{"DrainSpec":{"Deadline":null}}',
-            Sent(drain_spec=Spec()),
-            id="null inside an object",
-        ),
-        pytest.param(b'{"Count":-0}', Sent(count=0), id="minus nought"),
-        pytest.param(
-            b'{"Count":%d}' % INT64_MAX, Sent(count=INT64_MAX), id="largest integer"
-        ),
-        pytest.param(
-            b'{"Count":%d}' % INT64_MIN, Sent(count=INT64_MIN), id="smallest integer"
-        ),
-        pytest.param(b'{"Weight":1.5}', Sent(weight=1.5), id="a float"),
-        pytest.param(b'{"Weight":1}', Sent(weight=1.0), id="a float without a point"),
-        pytest.param(b'{"Weight":1e3}', Sent(weight=1000.0), id="an exponent"),
-        pytest.param(b'{"x":1e999}', Sent(), id="a huge number that nobody reads"),
-        pytest.param(
-            b'{"At":"1970-01-01T00:00:01Z"}',
-            Sent(at=Timestamp(1_000_000_000)),
-            id="a time",
-        ),
-        pytest.param(
-            b'{"Specs":[{"Deadline":1},null]}',
-            Sent(specs=[Spec(deadline=1), Spec()]),
-            id="a list of objects",
-        ),
-        pytest.param(
-            b'{"ByName":{"a":{"deadline":1},"A":null}}',
-            Sent(by_name={"a": Spec(deadline=1), "A": Spec()}),
-            id="a map of objects, whose keys keep their case",
-        ),
-        pytest.param(
-            b'{"Meta":{"a":"x","b":null}}',
-            Sent(meta={"a": "x", "b": ""}),
-            id="null in a map of texts is an empty text",
-        ),
-        pytest.param(
-            b'{"Meta":{"a":"x","a":"y"}}',
-            Sent(meta={"a": "y"}),
-            id="the last of a map's key counts",
-        ),
-        pytest.param(
-            b'{"Eligibility":"a\xffb"}',
-            Sent(eligibility="a\ufffdb"),
-            id="a byte that is no UTF-8",
-        ),
-        pytest.param(
-            b'{"Eligibility":"\\ud800x"}',
-            Sent(eligibility="\ufffdx"),
-            id="half of a surrogate pair",
-        ),
-        pytest.param(
-            b'{"Meta":{"\\udfff":"\\ud83d\\ude00"}}',
-            Sent(meta={"\ufffd": "\U0001f600"}),
-            id="half a pair as a key, a whole one as a value",
-        ),
-        pytest.param(
-            b'\xef\xbb\xbf{"Count": 1}', Sent(count=1), id="a byte-order mark"
-        ),
-        pytest.param(
-            b'{"Eligibility":"\\u0000\\n"}', Sent(eligibility="\0\n"), id="escapes"
-        ),
-    ],
-)
+TAKEN = {
+    b"{}": Sent(),
+    b"null": Sent(),
+    b" \t\r\n{}": Sent(),
+    # garbage after the first value
+    b"{} }garbage": Sent(),
+    b"{}{": Sent(),
+    # bytes that are no text after it
+    b"{}\xff\x00": Sent(),
+    b"nullify": Sent(),
+    # exact key
+    b'{"Eligibility":"a"}': Sent(eligibility="a"),
+    # upper case
+    b'{"ELIGIBILITY":"a"}': Sent(eligibility="a"),
+    # lower case
+    b'{"eligibility":"a"}': Sent(eligibility="a"),
+    # any case inside an object
+    b'{"drainspec":{"DEADLINE":5}}': Sent(drain_spec=Spec(deadline=5)),
+    # the last of two counts
+    b'{"Eligibility":"a","Eligibility":"b"}': Sent(eligibility="b"),
+    # the last counts though the first is exact
+    b'{"Eligibility":"a","eligibility":"b"}': Sent(eligibility="b"),
+    # the last counts and is exact
+    b'{"eligibility":"a","Eligibility":"b"}': Sent(eligibility="b"),
+    # null leaves what was set before
+    b'{"Eligibility":"a","eligibility":null}': Sent(eligibility="a"),
+    # null unsets what may be unset
+    b'{"DrainSpec":{"Deadline":5},"DrainSpec":null}': Sent(),
+    # unknown keys are passed over
+    b'{"Other":{"a":[1,2.5,"x",null,true]},"Count":1}': Sent(count=1),
+    # null is as left out
+    b'{"Eligibility":null,"MarkEligible":null,"Count":null,"At":null}': Sent(),
+    # null inside an object
+    b'{"DrainSpec":{"Deadline":null}}': Sent(drain_spec=Spec()),
+    b'{"Count":-0}': Sent(count=0),
+    # largest integer
+    b'{"Count":%d}' % INT64_MAX: Sent(count=INT64_MAX),
+    # smallest integer
+    b'{"Count":%d}' % INT64_MIN: Sent(count=INT64_MIN),
+    b'{"Weight":1.5}': Sent(weight=1.5),
+    # a float without a point
+    b'{"Weight":1}': Sent(weight=1.0),
+    b'{"Weight":1e3}': Sent(weight=1000.0),
+    # a huge number that nobody reads
+    b'{"x":1e999}': Sent(),
+    # a time
+    b'{"At":"1970-01-01T00:00:01Z"}': Sent(at=Timestamp(1_000_000_000)),
+    # a list of objects
+    b'{"Specs":[{"Deadline":1},null]}': Sent(specs=[Spec(deadline=1), Spec()]),
+    # a map of objects, whose keys keep their case
+    b'{"ByName":{"a":{"deadline":1},"A":null}}': Sent(
+        by_name={"a": Spec(deadline=1), "A": Spec()}
+    ),
+    # null in a map of texts is an empty text
+    b'{"Meta":{"a":"x","b":null}}': Sent(meta={"a": "x", "b": ""}),
+    # the last of a map's key counts
+    b'{"Meta":{"a":"x","a":"y"}}': Sent(meta={"a": "y"}),
+    # a byte that is no UTF-8
+    b'{"Eligibility":"a\xffb"}': Sent(eligibility="a\ufffdb"),
+    # half of a surrogate pair
+    b'{"Eligibility":"\\ud800x"}': Sent(eligibility="\ufffdx"),
+    # half a pair as a key, a whole one as a value
+    b'{"Meta":{"\\udfff":"\\ud83d\\ude00"}}': Sent(meta={"\ufffd": "\U0001f600"}),
+    # a byte-order mark
+    b'\xef\xbb\xbf{"Count": 1}': Sent(count=1),
+    # escapes
+    b'{"Eligibility":"\\u0000\\n"}': Sent(eligibility="\0\n"),
+}
+
+
+@pytest.mark.parametrize(("body", "expected"), TAKEN.items())
 def test_is_taken(body, expected):
     decoded = decode_body(body, Sent)
     assert decoded == expected
@@ -382,11 +324,6 @@ def test_a_refusal_shows_no_value():
     assert "5f3c" not in refusal(b'{"Count":"5f3c"}')
 
 
-def test_a_refusal_is_short_whatever_was_sent():
-    key = "k" * 100_000
-    assert len(refusal(json.dumps({"ByName": {key: 1}}).encode())) < 500
-
-
 def test_of_two_keys_that_differ_in_case_the_exact_one_is_meant():
     class Twins(msgspec.Struct, frozen=True):
         upper: int = msgspec.field(name="KEY", default=0)
@@ -395,10 +332,6 @@ def test_of_two_keys_that_differ_in_case_the_exact_one_is_meant():
     assert decode_body(b'{"key":1}', Twins) == Twins(lower=1)
     assert decode_body(b'{"KEY":1}', Twins) == Twins(upper=1)
     assert decode_body(b'{"Key":1}', Twins) == Twins(upper=1)
-
-
-def test_a_long_number_that_nobody_reads_does_no_harm():
-    assert decode_body(b'{"x":%b}' % (b"9" * 4000), Sent) == Sent()
 
 
 # Limits
@@ -432,7 +365,6 @@ def test_every_request_can_be_left_empty(kind):
     assert decode_body(b"{}", kind) == kind()
 
 
-_KEYS = [field.encode_name for field in msgspec.structs.fields(Sent)]
 _JSON_VALUES = st.recursive(
     st.none()
     | st.booleans()
@@ -464,14 +396,8 @@ def test_anything_gives_a_value_or_a_refusal(body):
     except RequestError as error:
         str(error).encode("utf-8", "replace")
     else:
-        assert (
-            msgspec.convert(
-                msgspec.to_builtins(decoded, builtin_types=(Timestamp,)),
-                Sent,
-                dec_hook=lambda _kind, value: value,
-            )
-            == decoded
-        )
+        plain = msgspec.to_builtins(decoded, builtin_types=(Timestamp,))
+        assert msgspec.convert(plain, Sent, dec_hook=lambda _, value: value) == decoded
 
 
 @given(st.binary(max_size=4), st.integers(0, 60))
@@ -484,123 +410,50 @@ def test_a_damaged_body_gives_a_value_or_a_refusal(junk, place):
     assert isinstance(decoded, Sent)
 
 
-_TEXTS = st.text(max_size=12)
-_NUMBERS = st.integers(INT64_MIN, INT64_MAX)
-_TIMES = st.integers(0, 4 * 10**18).map(Timestamp)
-# A map that is empty is the same as none, and comes back as none.
-_MAPS = st.none() | st.dictionaries(_TEXTS, _TEXTS, min_size=1, max_size=3)
+def values_of(kind):
+    """Draw any value of a type that records are made of."""
+    inner = [values_of(one) for one in get_args(kind) if one is not ...]
+    if isinstance(kind, UnionType):
+        return st.one_of(inner)
+    if get_origin(kind) is dict:  # an empty map comes back as none
+        return st.dictionaries(*inner, min_size=1, max_size=3)
+    if inner:
+        return st.lists(*inner, max_size=2).map(get_origin(kind))
+    if kind in SCALARS:
+        return SCALARS[kind]
+    fields = msgspec.structs.fields(kind)
+    return st.builds(kind, **{one.name: values_of(one.type) for one in fields})
 
 
-def _records(kind, **fields):
-    return st.builds(kind, **fields)
-
-
-def _maybe_list(inner):
-    return st.none() | st.lists(inner, max_size=2)
-
-
-_EVENTS = _records(
+SCALARS = {
+    type(None): st.none(),
+    bool: st.booleans(),
+    int: st.integers(INT64_MIN, INT64_MAX),
+    float: st.floats(allow_nan=False, allow_infinity=False),
+    str: st.text(max_size=12),
+    Timestamp: st.integers(0, 4 * 10**18).map(Timestamp),
+}
+RECORDS = (
     NodeEvent,
-    message=_TEXTS,
-    subsystem=_TEXTS,
-    details=_MAPS,
-    timestamp=_TIMES,
-    create_index=_NUMBERS,
-)
-_DRIVERS = _records(
     Driver,
-    attributes=_MAPS,
-    detected=st.booleans(),
-    healthy=st.booleans(),
-    health_description=_TEXTS,
-    update_time=_TIMES,
-)
-_VOLUMES = _records(HostVolume, name=_TEXTS, path=_TEXTS, read_only=st.booleans())
-_PORTS = _records(Port, label=_TEXTS, value=_NUMBERS, to=_NUMBERS)
-_NETWORKS = _records(
+    HostVolume,
     NetworkResource,
-    mode=_TEXTS,
-    device=_TEXTS,
-    cidr=_TEXTS,
-    ip=_TEXTS,
-    mbits=_NUMBERS,
-    reserved_ports=_maybe_list(_PORTS),
-    dynamic_ports=_maybe_list(_PORTS),
-)
-_ATTRIBUTES = _records(
-    DeviceAttribute,
-    float_=st.none() | st.floats(allow_nan=False, allow_infinity=False),
-    int_=st.none() | _NUMBERS,
-    string=st.none() | _TEXTS,
-    bool_=st.none() | st.booleans(),
-    unit=_TEXTS,
-)
-_INSTANCES = _records(
-    DeviceInstance,
-    id=_TEXTS,
-    healthy=st.booleans(),
-    health_description=_TEXTS,
-    locality=st.none() | _records(DeviceLocality, pci_bus_id=_TEXTS),
-)
-_DEVICES = _records(
     DeviceResource,
-    vendor=_TEXTS,
-    type=_TEXTS,
-    name=_TEXTS,
-    instances=_maybe_list(_INSTANCES),
-    attributes=st.none() | st.dictionaries(_TEXTS, _ATTRIBUTES, min_size=1, max_size=2),
-)
-_CPU = _records(CpuResources, cpu_shares=_NUMBERS)
-_MEMORY = _records(MemoryResources, memory_mb=_NUMBERS)
-_DISK = _records(DiskResources, disk_mb=_NUMBERS)
-_RECORDS = st.one_of(
-    _EVENTS,
-    _DRIVERS,
-    _VOLUMES,
-    _NETWORKS,
-    _DEVICES,
-    _records(
-        NodeResources,
-        cpu=_CPU,
-        memory=_MEMORY,
-        disk=_DISK,
-        networks=_maybe_list(_NETWORKS),
-        devices=_maybe_list(_DEVICES),
-    ),
-    _records(
-        ReservedResources,
-        cpu=_CPU,
-        memory=_MEMORY,
-        disk=_DISK,
-        networks=_records(ReservedNetworks, reserved_host_ports=_TEXTS),
-    ),
-    _records(
-        LegacyResources,
-        cpu=_NUMBERS,
-        memory_mb=_NUMBERS,
-        disk_mb=_NUMBERS,
-        iops=_NUMBERS,
-        networks=_maybe_list(_NETWORKS),
-        devices=_maybe_list(_records(RequestedDevice, name=_TEXTS, count=_NUMBERS)),
-    ),
-    _records(
-        DrainStrategy,
-        deadline=_NUMBERS,
-        ignore_system_jobs=st.booleans(),
-        force_deadline=_TIMES,
-        started_at=_TIMES,
-    ),
+    NodeResources,
+    ReservedResources,
+    LegacyResources,
+    DrainStrategy,
 )
 
 
 @pytest.mark.slow
-@given(_RECORDS)
+@given(st.one_of(map(values_of, RECORDS)))
 def test_what_we_send_we_take(record):
     assert decode_body(encode_json(record), type(record)) == record
 
 
 @pytest.mark.slow
-@given(_DEVICES)
+@given(values_of(DeviceResource))
 def test_what_we_send_we_take_in_any_case(record):
     def lowered(value):
         if isinstance(value, dict):

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.api.conftest import NODE_PATH
+from tests.api.conftest import NODE_PATH, SECRET
 from tests.conformance.rows import rows
 
 CLOSED = {"Eligibility": "ineligible"}
@@ -33,7 +33,7 @@ async def test_one_write_too_many_is_told_so(make_api):
 
     assert (refused.status, refused.headers["retry-after"]) == (429, "1")
     assert "proposals_max" in refused.text
-    assert refused.headers["x-nodestate-outcome"] == "none"
+    assert refused.outcome == "none"
     api.proposer.gate.set()
     assert (await writing).status == 200
     assert (await api.put(f"{NODE_PATH}/evaluate")).status == 200
@@ -43,9 +43,11 @@ async def test_one_write_too_many_is_told_so(make_api):
     ("headers", "status"),
     [
         ({}, 400),
-        ({"X-Nomad-Token": "6f8d9c11-0000-4000-8000-000000000001"}, 200),
-        ({"Authorization": "bearer 6f8d9c11-0000-4000-8000-000000000001"}, 200),
-        ({"Authorization": "Basic 6f8d9c11-0000-4000-8000-000000000001"}, 400),
+        ({"X-Nomad-Token": SECRET}, 200),
+        ({"X-Nomad-Token": f" {SECRET} "}, 200),
+        ({"Authorization": f"Bearer {SECRET}"}, 200),
+        ({"Authorization": f"bearer {SECRET}"}, 200),
+        ({"Authorization": f"Basic {SECRET}"}, 400),
     ],
 )
 async def test_a_token_comes_by_either_header(api, headers, status):

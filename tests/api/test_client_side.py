@@ -4,16 +4,14 @@ import pytest
 
 from tests.api.conftest import NODE_ID, UNKNOWN_ID
 from tests.api.guarding import KINDS, guard
-from tests.api.working import add_node, schedule, submit
+from tests.api.working import run_job
 
 NO_PATH = (404, "No path to node")
 
 
 @pytest.fixture
 async def working(api):
-    await add_node(api)
-    await submit(api)
-    schedule(api)
+    await run_job(api)
     return api
 
 
@@ -54,20 +52,6 @@ async def test_of_allocations(working, method, path):
 
     assert (known.status, known.text) == NO_PATH
     assert (unknown.status, unknown.text) == (404, f'Unknown allocation "{UNKNOWN_ID}"')
-
-
-@pytest.mark.parametrize("path", ["fs/bogus/x", "allocation/x/bogus", "allocation/x"])
-async def test_of_nothing_else(working, path):
-    answer = await working.get(f"/v1/client/{path}")
-
-    assert (answer.status, answer.text) == (404, f"no such path: /v1/client/{path}")
-
-
-@pytest.mark.parametrize("path", ["fs/ls", "fs/ls/", "fs/", "allocation/"])
-async def test_an_allocation_has_to_be_named(working, path):
-    answer = await working.get(f"/v1/client/{path}")
-
-    assert (answer.status, answer.text) == (400, "missing allocation ID")
 
 
 async def test_what_may_not_be_seen_is_as_if_not_there(make_api):

@@ -8,7 +8,8 @@ import pytest
 from nodestate.api import connections, request as api_request
 from nodestate.api.connections import Connection
 from nodestate.calls.sockets import address_of
-from tests.api.conftest import NODE_PATH, node_body, read_answer, request_bytes
+from tests.api.conftest import NODE_PATH, read_answer, request_bytes
+from tests.build import node_body
 from tests.conformance.rows import rows
 from tests.fakes import settle
 
@@ -353,15 +354,18 @@ async def test_a_request_comes_in_any_pieces(api):
             assert (await read_answer(reader)).status == 200
 
 
-async def test_headers_that_trickle_are_given_up(make_api):
-    api = await make_api(http_head_s_max=0.05)
+async def test_headers_that_trickle_are_given_up(make_api, skip):
+    api = await make_api(http_head_s_max=20)
 
     async with api.connected() as (reader, writer):
         writer.write(request_bytes("GET", "/v1/nodes"))
         assert (await read_answer(reader)).status == 200
         writer.write(b"GET /v1/nodes HTTP/1.1\r\n")
         await api.until(lambda: timers_of(api) == 1)
+        await skip(10)
         writer.write(b"X-A: b\r\n")
+        await skip(11)
+        assert timers_of(api) == 0
         received = await reader.read()
 
     assert received.startswith(b"HTTP/1.1 408 ")
@@ -398,8 +402,8 @@ async def test_the_rest_of_a_body_is_no_head(make_api):
         assert (await read_answer(reader)).status == 400
 
 
-async def test_half_a_head_waits_for_the_answer_before_it(make_api):
-    api = await make_api(http_head_s_max=0.02)
+async def test_half_a_head_waits_for_the_answer_before_it(make_api, skip):
+    api = await make_api(http_head_s_max=20)
     await api.register()
     api.proposer.gate.clear()
 
@@ -408,14 +412,15 @@ async def test_half_a_head_waits_for_the_answer_before_it(make_api):
         await api.until(lambda: len(api.proposer.gate._waiters) == 1)
         writer.write(GET[:20])
         await api.until(lambda: timers_of(api) == 1)
-        await asyncio.sleep(0.05)
+        await skip(21)
         api.proposer.gate.set()
         assert (await read_answer(reader)).status == 200
+        await skip(21)
         assert (await read_answer(reader)).status == 408
 
 
-async def test_time_for_headers_is_not_time_between_requests(make_api):
-    api = await make_api(http_head_s_max=0.05)
+async def test_time_for_headers_is_not_time_between_requests(make_api, skip):
+    api = await make_api(http_head_s_max=20)
     request = request_bytes("GET", "/v1/nodes")
 
     async with api.connected() as (reader, writer):
@@ -424,7 +429,7 @@ async def test_time_for_headers_is_not_time_between_requests(make_api):
         writer.write(request[20:])
         assert (await read_answer(reader)).status == 200
         assert timers_of(api) == 0
-        await asyncio.sleep(0.1)
+        await skip(21)
         writer.write(request)
         assert (await read_answer(reader)).status == 200
 
@@ -438,13 +443,15 @@ def timers_of(api):
 
 
 @pytest.mark.parametrize("is_first", [True, False])
-async def test_a_connection_without_requests_is_ended(make_api, is_first):
-    api = await make_api(http_idle_s_max=0.05)
+async def test_a_connection_without_requests_is_ended(make_api, skip, is_first):
+    api = await make_api(http_idle_s_max=20)
 
-    async with api.connected() as (reader, writer), asyncio.timeout(10):
+    async with api.connected() as (reader, writer), asyncio.timeout(30):
+        await api.until(lambda: api.server.connection_count == 1)
         if not is_first:
             writer.write(request_bytes("GET", "/v1/nodes"))
             assert (await read_answer(reader)).status == 200
+        await skip(22)
         assert await reader.read() == b""
 
 

@@ -45,7 +45,7 @@ async def test_pages_of_deployments_are_in_the_order_of_creation(site, reverse):
     for _ in range(3):
         query = f"per_page=2&reverse={reverse}&next_token={token}"
         page = await site.api.get(f"/v1/deployments?{query}")
-        listed += [one["ID"] for one in page.json]
+        listed += page.each("ID")
         token = page.headers.get("x-nomad-nexttoken")
 
     assert (listed, token) == (made[::-1] if reverse == "true" else made, None)
@@ -121,7 +121,7 @@ async def test_a_job_whose_id_ends_like_an_action_is_read_and_stopped(api, id_):
 
     assert (await api.get(f"/v1/job/{id_}")).json["ID"] == id_
     await api.ask("DELETE", f"/v1/job/{id_}?purge=true")
-    assert [job["ID"] for job in (await api.get("/v1/jobs")).json] == ["web"]
+    assert (await api.get("/v1/jobs")).each("ID") == ["web"]
 
 
 @pytest.mark.row("DP66")

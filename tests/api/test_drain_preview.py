@@ -5,8 +5,9 @@ import pytest
 from nodestate.api.drains import UNRELATED_S
 from nodestate.model.command import CollectGarbage
 from nodestate.model.node_id import node_key
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
-from tests.api.working import add_node, group_body, schedule, still_waits, submit
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
+from tests.api.working import add_node, schedule, still_waits, submit
+from tests.build import group_body
 from tests.fakes import START_NS
 
 HOUR = 3_600_000_000_000
@@ -131,6 +132,10 @@ async def test_a_drain_may_be_asked_for_that_is_never_forced(working, text):
     assert (await view(working, f"?deadline={text}"))["Deadline"] is None
 
 
+async def test_a_deadline_may_be_one_nanosecond(working):
+    assert (await view(working, "?deadline=1"))["Deadline"].endswith(":20.000000001Z")
+
+
 async def test_system_jobs_may_be_asked_to_stay(working):
     await drain(working, Deadline=HOUR, IgnoreSystemJobs=True)
 
@@ -152,27 +157,6 @@ async def test_a_node_with_nothing_is_done(api):
     shown = await view(api)
 
     assert (shown["Done"], shown["Groups"]) == (True, [])
-
-
-@pytest.mark.parametrize(
-    ("path", "status", "text"),
-    [
-        (f"/v1/node/{UNKNOWN_ID}/drain", 404, "node not found"),
-        ("/v1/node/f747/drain", 400, "node lookup failed: index error: UUID must be"),
-        ("/v1/node//drain", 400, "missing node ID"),
-        (f"{DRAIN}?deadline=1", 200, "{"),
-        (f"{DRAIN}?deadline=1d", 400, "invalid deadline: expected a duration such as"),
-        (f"{DRAIN}?deadline=%C2%B2", 400, "invalid deadline"),
-        (f"{DRAIN}?deadline=--1", 400, "invalid deadline"),
-        (f"{DRAIN}?deadline={2**63}", 400, "invalid deadline"),
-        (f"{DRAIN}?deadline={'1' * 1000}", 400, "invalid deadline"),
-        (f"{DRAIN}?ignore_system_jobs=maybe", 400, "Expect `true` or `false`"),
-    ],
-)
-async def test_what_cannot_be_asked_is_said(working, path, status, text):
-    answer = await working.get(path)
-
-    assert (answer.status, answer.text[: len(text)]) == (status, text)
 
 
 # Waiting
@@ -207,11 +191,8 @@ async def test_it_waits_for_the_node_and_its_allocations_and_those_of_its_jobs(w
     shown = await read_after(lambda: submit(working, TaskGroups=sent))
     assert groups(shown)["web"]["Wanted"] == 3
 
-    async def place():
-        schedule(working)
-
     path = f"{DRAIN}?index={await index_of(working)}"
-    await working.read_during(path, place)
+    await working.read_during(path, lambda: schedule(working))
 
 
 async def test_it_waits_for_those_of_its_jobs_on_other_nodes(working):
@@ -252,10 +233,9 @@ async def test_its_index_does_not_go_back_with_what_is_removed(working):
         await report(working, id_, "complete")
     index = await index_of(working)
 
-    async def write():
-        remove(working, "web")
-
-    answer = await working.read_during(f"{DRAIN}?index={index}", write)
+    answer = await working.read_during(
+        f"{DRAIN}?index={index}", lambda: remove(working, "web")
+    )
 
     assert "web" not in groups(answer.json)
     assert answer.index == working.replica.applied_index() > index
@@ -267,8 +247,8 @@ async def test_what_was_removed_between_two_reads_shows_a_moment_later(working):
     index = await index_of(working)
     remove(working, "web")
 
-    answer = await working.read_while_time_passes(
-        f"{DRAIN}?index={index}&wait=1h", 2 * UNRELATED_S
+    answer = await working.within(
+        2 * UNRELATED_S, working.get(f"{DRAIN}?index={index}&wait=1h")
     )
 
     assert "web" not in groups(answer.json)

@@ -9,43 +9,19 @@ from nodestate.model.allocation import AllocMetric
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.text import NANOSECONDS, Timestamp
 
-KEYS = [
-    "AnnotatePlan",
-    "BlockedEval",
-    "ClassEligibility",
-    "CreateIndex",
-    "CreateTime",
-    "DeploymentID",
-    "EscapedComputedClass",
-    "FailedTGAllocs",
-    "ID",
-    "JobID",
-    "JobModifyIndex",
-    "ModifyIndex",
-    "ModifyTime",
-    "Namespace",
-    "NextEval",
-    "NodeID",
-    "NodeModifyIndex",
-    "PreviousEval",
-    "Priority",
-    "QueuedAllocations",
-    "QuotaLimitReached",
-    "SnapshotIndex",
-    "Status",
-    "StatusDescription",
-    "TriggeredBy",
-    "Type",
-    "Wait",
-    "WaitUntil",
-]
+KEYS = """
+AnnotatePlan BlockedEval ClassEligibility CreateIndex CreateTime DeploymentID
+EscapedComputedClass FailedTGAllocs ID JobID JobModifyIndex ModifyIndex ModifyTime
+Namespace NextEval NodeID NodeModifyIndex PreviousEval Priority QueuedAllocations
+QuotaLimitReached SnapshotIndex Status StatusDescription TriggeredBy Type Wait WaitUntil
+"""
 
 
 @pytest.mark.row("D6")
 def test_it_has_every_key_and_no_other():
     shown = json.loads(encode_evaluation(Evaluation(id="e1", job_id="web")))
 
-    assert sorted(shown) == KEYS
+    assert sorted(shown) == KEYS.split()
     assert (shown["DeploymentID"], shown["FailedTGAllocs"]) == ("", None)
     assert (shown["Wait"], shown["WaitUntil"]) == (0, None)
 

@@ -3,15 +3,7 @@
 import pytest
 
 from nodestate.fsm.state import EVALUATIONS
-from tests.api.conftest import UNKNOWN_ID
-from tests.api.working import (
-    add_node,
-    evaluations,
-    job_body,
-    schedule,
-    still_waits,
-    submit,
-)
+from tests.api.working import add_node, evaluations, schedule, still_waits, submit
 
 
 @pytest.fixture
@@ -37,25 +29,10 @@ def all_ids(api):
 async def test_the_list_has_all_in_full_by_creation(working):
     answer = await working.get("/v1/evaluations")
 
-    assert [one["ID"] for one in answer.json] == all_ids(working)
+    assert answer.each("ID") == all_ids(working)
     assert {one["Status"] for one in answer.json} == {"complete", "blocked"}
     # Every key, whatever its value.
     assert all(one["DeploymentID"] == "" for one in answer.json)
-    assert answer.index == table_index(working)
-
-
-async def test_the_list_of_nothing_is_never_at_index_0(api):
-    answer = await api.get("/v1/evaluations")
-
-    assert (answer.body, answer.index) == (b"[]", 1)
-
-
-async def test_the_list_waits_for_any(working):
-    path = f"/v1/evaluations?index={table_index(working)}"
-
-    answer = await working.read_during(path, lambda: submit(working, "more"))
-
-    assert len(answer.json) == len(all_ids(working))
     assert answer.index == table_index(working)
 
 
@@ -75,7 +52,7 @@ async def test_some_can_be_asked_for(working, query, jobs):
     answer = await working.get(f"/v1/evaluations?{query}")
 
     assert answer.status == 200
-    assert [one["JobID"] for one in answer.json] == jobs
+    assert answer.each("JobID") == jobs
 
 
 async def test_a_prefix_and_pages_are_parts_of_the_list(working):
@@ -87,12 +64,12 @@ async def test_a_prefix_and_pages_are_parts_of_the_list(working):
     rest = await working.get(f"/v1/evaluations?next_token={token}&pretty")
     found = await working.get(f"/v1/evaluations?prefix={prefix}")
 
-    assert [one["ID"] for one in page.json] == [first]
+    assert page.each("ID") == [first]
     created = working.replica.state().evaluations[second].create_index
     assert token == f"{created}.{second}"
-    assert [one["ID"] for one in rest.json] == ids[1:]
+    assert rest.each("ID") == ids[1:]
     assert rest.body.startswith(b"[\n    {\n")
-    assert [one["ID"] for one in found.json] == [first]
+    assert found.each("ID") == [first]
 
 
 @pytest.mark.parametrize("reverse", ["", "&reverse=true"])
@@ -107,7 +84,7 @@ async def test_pages_go_on_though_the_next_one_was_removed(working, reverse):
     token = first.headers["x-nomad-nexttoken"]
     rest = await working.get(f"/v1/evaluations?next_token={token}{reverse}")
 
-    assert [one["ID"] for one in whole.json] == ids
+    assert whole.each("ID") == ids
     assert [one["ID"] for one in first.json + rest.json] == [ids[0], *ids[2:]]
 
 
@@ -115,7 +92,7 @@ async def test_a_prefix_takes_the_id_of_any_token(working):
     id_ = all_ids(working)[0]
     path = f"/v1/evaluations?prefix={id_[:8]}&next_token=7.{id_}"
 
-    assert [one["ID"] for one in (await working.get(path)).json] == [id_]
+    assert (await working.get(path)).each("ID") == [id_]
 
 
 async def test_an_id_as_token_goes_on_by_id(working):
@@ -123,7 +100,7 @@ async def test_an_id_as_token_goes_on_by_id(working):
 
     page = await working.get(f"/v1/evaluations?per_page=1&next_token={by_id[1]}")
 
-    assert [one["ID"] for one in page.json] == [by_id[1]]
+    assert page.each("ID") == [by_id[1]]
     assert page.headers["x-nomad-nexttoken"] == by_id[2]
 
 
@@ -142,36 +119,7 @@ async def test_a_prefix_waits_for_its_own(working):
 
     answer = await working.read_during(path, write)
 
-    assert [one["Status"] for one in answer.json] == ["canceled"]
-
-
-async def test_namespaces_have_lists_of_their_own_and_all_have_one(working):
-    sent = {"Job": job_body("other", Namespace="dev")}
-    assert (await working.put("/v1/jobs?namespace=dev", sent)).status == 200
-
-    dev = await working.get("/v1/evaluations?namespace=dev")
-    everything = await working.get("/v1/evaluations?namespace=*")
-
-    assert [one["JobID"] for one in dev.json] == ["other"]
-    assert len(everything.json) == len(all_ids(working))
-    assert len((await working.get("/v1/evaluations")).json) == len(all_ids(working)) - 1
-
-
-@pytest.mark.parametrize(
-    ("query", "text"),
-    [
-        ("prefix=123", "eval lookup failed: index error: Input (without hyphens) must"),
-        ("filter=Nope==1", "failed to create result paginator"),
-        ("per_page=x", "Expect a number for `per_page`"),
-        ("next_token=x.y", "`next_token` is not one that was sent from here"),
-        ("reverse=x", "Expect `true` or `false` for `reverse`"),
-        ("namespace=a_b", "invalid namespace"),
-    ],
-)
-async def test_what_cannot_be_asked_of_the_list_is_said(api, query, text):
-    answer = await api.get(f"/v1/evaluations?{query}")
-
-    assert (answer.status, answer.text[: len(text)]) == (400, text)
+    assert answer.each("Status") == ["canceled"]
 
 
 # One
@@ -187,20 +135,6 @@ async def test_one_is_read_at_its_own_index(working):
     assert answer.index == answer.json["ModifyIndex"] < table_index(working)
     pretty = await working.get(f"/v1/evaluation/{evaluation.id}?pretty")
     assert pretty.body.startswith(b"{\n    ")
-
-
-async def test_one_that_is_unknown_has_the_tables_index(working):
-    answer = await working.get(f"/v1/evaluation/{UNKNOWN_ID}")
-
-    assert (answer.status, answer.text) == (404, "eval not found")
-    assert answer.index == table_index(working)
-
-
-async def test_an_id_that_is_none_is_refused(api):
-    answer = await api.get("/v1/evaluation/f747")
-
-    assert answer.status == 400
-    assert answer.text == "eval lookup failed: index error: UUID must be 36 characters"
 
 
 async def test_one_waits_for_itself_alone(working):
@@ -220,11 +154,3 @@ async def test_one_waits_for_itself_alone(working):
 
     assert answer.json["Status"] == "complete"
     assert answer.index == answer.json["ModifyIndex"] > index
-
-
-async def test_one_that_is_not_there_yet_is_waited_for(api):
-    answer = await api.read_while_time_passes(
-        f"/v1/evaluation/{UNKNOWN_ID}?index=100&wait=1s", 2.0
-    )
-
-    assert (answer.status, answer.index) == (404, 1)

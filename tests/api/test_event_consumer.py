@@ -17,9 +17,10 @@ from nodestate.api.events import (
 from nodestate.history import Recorded, StoredEvents
 from nodestate.model.event import StateRestored
 from nodestate.model.text import Timestamp
-from tests.api.conftest import NODE_ID, node_body
+from tests.api.conftest import NODE_ID
 from tests.api.guarding import KINDS, guard
 from tests.api.streaming import streaming
+from tests.build import node_body
 from tests.fsm.acls import (
     change_token,
     delete_tokens,

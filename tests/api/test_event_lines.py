@@ -7,8 +7,8 @@ import pytest
 from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import parse_policy
 from nodestate.api import event_lines
-from nodestate.api.event_lines import NOTHING, EventLines, error_line, gap_line, select
-from nodestate.history import Gap, Recorded, decode_entry, encode_entry
+from nodestate.api.event_lines import NOTHING, EventLines, error_line, select
+from nodestate.history import Recorded, decode_entry, encode_entry
 from nodestate.model.allocation import Allocation
 from nodestate.model.event import AllocationPlaced, NodePurged
 from nodestate.model.node import Node, NodeKey
@@ -78,16 +78,6 @@ def test_lines_are_kept_up_to_a_limit(monkeypatch, limit):
     again = lines.line(ENTRY, NODES, None)
     assert again == first
     assert again is not first
-
-
-def test_a_gap_is_an_entry_without_events_for_who_knows_of_none():
-    line = json.loads(gap_line(Gap(5, 12)))
-
-    assert line == {
-        "Index": 11,
-        "Events": [],
-        "Gap": {"WantedIndex": 5, "NextIndex": 12},
-    }
 
 
 def test_the_last_line_says_why_and_up_to_where_all_was_sent():

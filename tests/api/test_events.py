@@ -5,9 +5,10 @@ import asyncio
 import pytest
 
 from nodestate.errors import NoLeaderError
-from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, UNKNOWN_ID, node_body
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, UNKNOWN_ID
 from tests.api.guarding import KINDS, guard
 from tests.api.streaming import PATH, streaming
+from tests.build import node_body
 
 TOPIC = "topic=Node"
 
@@ -118,29 +119,6 @@ async def test_without_a_leader_nobody_knows_whether_an_index_is_one(api):
     assert (await api.get(f"{PATH}?index=1000&stale")).status == 200
 
 
-@pytest.mark.parametrize(
-    ("query", "text"),
-    [
-        ("index=abc", "Unable to parse index: 'abc' is no index"),
-        ("index=-1", "Unable to parse index: '-1' is no index"),
-        (
-            "topic=a:b:c",
-            "Invalid topic query: error parsing topics: Invalid key value pair for"
-            " topic, topic: a:b:c",
-        ),
-        ("region=mars", "No path to region"),
-        (
-            "stale=perhaps",
-            "Expect `true` or `false` for `stale` query string parameter",
-        ),
-    ],
-)
-async def test_what_makes_no_sense_is_refused_before_anything_is_sent(api, query, text):
-    answer = await api.get(f"{PATH}?{query}")
-
-    assert (answer.status, answer.text) == (400, text)
-
-
 async def test_head_says_where_the_log_is(api):
     index = (await api.register()).index
 
@@ -158,12 +136,6 @@ async def test_how_long_one_goes_on_is_no_time_to_an_answer(api):
     text = (await api.get("/v1/metrics?format=prometheus")).text
 
     assert 'nodestate_api_request_seconds_count{route="events.waiting"} 1' in text
-
-
-async def test_other_methods_are_refused(api):
-    answer = await api.put(PATH)
-
-    assert (answer.status, answer.headers["allow"]) == (405, "GET, HEAD")
 
 
 async def test_an_older_client_is_sent_lines_without_chunks(api):

@@ -3,14 +3,12 @@
 import pytest
 
 from tests.api.conftest import NODE_ID, OTHER_ID
-from tests.api.working import ROOM, add_node, report, schedule, submit
+from tests.api.working import ROOM, report, run_job
 
 
 @pytest.fixture
 async def busy(api):
-    await add_node(api)
-    await submit(api)
-    schedule(api)
+    await run_job(api)
     return api
 
 
@@ -47,10 +45,9 @@ async def test_a_wait_for_allocated_ends_when_an_allocation_does(busy):
     before = await busy.get(path)
     (allocation,) = (await busy.get("/v1/allocations?fields=Allocated")).json
 
-    async def finish():
-        report(busy, "complete")
-
-    after = await busy.read_during(f"{path}&index={before.index}", finish)
+    after = await busy.read_during(
+        f"{path}&index={before.index}", lambda: report(busy, "complete")
+    )
 
     assert before.json[0]["Allocated"] == allocation["Allocated"]
     assert allocation["Allocated"]["CPU"] == 100

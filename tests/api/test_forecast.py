@@ -5,7 +5,8 @@ import pytest
 from nodestate.model.settings import VERSION, StateVersion
 from tests.api.conftest import NODE_PATH, OTHER_ID
 from tests.api.leading import Site, running_site, service
-from tests.api.working import add_node, group_body, job_body, schedule, submit
+from tests.api.working import add_node, run_job
+from tests.build import group_body, job_body
 
 MIN_HEALTHY_NS = 10_000_000_000
 
@@ -117,9 +118,7 @@ async def test_a_system_job_is_paced_by_its_stagger(site):
 
 
 async def test_no_steps_are_promised_while_a_server_is_of_the_first_release(api):
-    await add_node(api)
-    await submit(api)
-    schedule(api)
+    await run_job(api)
     api.replica.state().settings[VERSION] = StateVersion(number=3)
 
     rollout = await rollout_of(Site(api), service("2", Canary=1))

@@ -6,7 +6,7 @@ from hypothesis import given, strategies as st
 from nodestate.api.search import FUZZY_MATCHES_MAX, Best
 from tests.api.conftest import NODE_ID, OTHER_ID
 from tests.api.guarding import guard
-from tests.api.working import add_node, schedule, submit
+from tests.api.working import run_job, submit
 
 PATH = "/v1/search/fuzzy"
 
@@ -51,9 +51,7 @@ async def test_a_job_is_found_by_what_is_in_it(api):
 
 
 async def test_allocations_are_found_by_their_names_and_evaluations_by_their_ids(api):
-    await add_node(api)
-    await submit(api)
-    schedule(api)
+    await run_job(api)
     (allocation,) = api.replica.state().allocations
     evaluation = next(iter(api.replica.state().evaluations))
 

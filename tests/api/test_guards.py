@@ -6,14 +6,8 @@ import pytest
 
 from nodestate.api.middleware import PARAMETERS_MAX
 from tests.api.aclworld import UNKNOWN_SECRET, bootstrapped
-from tests.api.conftest import (
-    NODE_ID,
-    NODE_PATH,
-    SECRET,
-    node_body,
-    read_answer,
-    request_bytes,
-)
+from tests.api.conftest import NODE_ID, NODE_PATH, SECRET, read_answer, request_bytes
+from tests.build import node_body
 from tests.fakes import settle
 
 INELIGIBLE = {"Eligibility": "ineligible"}

@@ -12,15 +12,9 @@ from nodestate.api.routes import ROUTES
 from nodestate.errors import OutcomeUnknownError, RequestError
 from nodestate.fsm.state import EVALUATIONS
 from nodestate.model.outcome import KEY_REUSED
-from tests.api.conftest import (
-    NODE_ID,
-    NODE_PATH,
-    OTHER_ID,
-    SECRET,
-    UNKNOWN_ID,
-    node_body,
-)
-from tests.api.working import add_node, job_body, schedule, submit
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
+from tests.api.working import add_node, schedule, submit
+from tests.build import job_body, node_body
 
 KEY = {"Idempotency-Key": "8e03978e-40d5-43dd-bc93-6894a57f9324"}
 REPLAYED = "idempotency-replayed"
@@ -209,7 +203,7 @@ async def test_another_request_under_the_key_is_refused(api, name):
     other = await api.ask("PUT", path.replace(NODE_ID, OTHER_ID), _other(body), KEY)
 
     assert (other.status, other.text) == (422, KEY_REUSED)
-    assert other.headers["x-nodestate-outcome"] == "none"
+    assert other.outcome == "none"
     assert REPLAYED not in other.headers
 
 
@@ -280,7 +274,7 @@ async def test_a_refusal_is_answered_again_too(api):
     assert (first.status, again.status) == (404, 404)
     assert again.text == first.text
     assert again.headers[REPLAYED] == "true"
-    assert again.headers["x-nodestate-outcome"] == "none"
+    assert again.outcome == "none"
 
 
 async def test_the_proof_in_a_header_is_part_of_the_request(api):

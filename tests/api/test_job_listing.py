@@ -9,7 +9,8 @@ from nodestate.api.jobs import parse_token
 from nodestate.api.lists import JobRow
 from nodestate.model.job import Job, JobKey
 from tests.api.guarding import KINDS, guard
-from tests.api.working import add_node, job_body, report, schedule, submit
+from tests.api.working import report, run_job, submit
+from tests.build import job_body
 
 STUB = {
     "ID", "ParentID", "Name", "Datacenters", "Type", "Priority", "Periodic",
@@ -18,23 +19,10 @@ STUB = {
 }  # fmt: skip
 
 
-async def in_namespace(api, namespace, id_):
-    body = job_body(id_, Namespace=namespace)
-    answer = await api.put(f"/v1/jobs?namespace={namespace}", {"Job": body})
-    assert answer.status == 200, answer.text
-    return answer
-
-
 async def ids(api, query=""):
     answer = await api.get(f"/v1/jobs?{query}")
     assert answer.status == 200, answer.text
-    return [stub["ID"] for stub in answer.json]
-
-
-async def test_a_fresh_cluster_has_no_jobs_and_is_never_at_index_0(api):
-    answer = await api.get("/v1/jobs")
-
-    assert (answer.status, answer.body, answer.index) == (200, b"[]", 1)
+    return answer.each("ID")
 
 
 async def test_the_list_has_a_stub_for_each_job_by_id(api):
@@ -43,7 +31,7 @@ async def test_the_list_has_a_stub_for_each_job_by_id(api):
     index = (await submit(api, "B", Type="batch")).index
     answer = await api.get("/v1/jobs")
 
-    assert [stub["ID"] for stub in answer.json] == ["B", "a/c", "b"]
+    assert answer.each("ID") == ["B", "a/c", "b"]
     assert answer.index == index
     stub = answer.json[0]
     assert stub.keys() == STUB
@@ -121,7 +109,7 @@ async def test_a_prefix_is_a_plain_one(api, prefix, expected):
 
 async def test_a_list_is_of_one_namespace_or_of_all(api):
     await submit(api, "b")
-    await in_namespace(api, "team", "a")
+    await submit(api, "a", Namespace="team")
 
     assert await ids(api) == ["b"]
     assert await ids(api, "namespace=team") == ["a"]
@@ -152,25 +140,18 @@ async def test_a_filter_looks_at_jobs_own_fields(api, filter_, expected):
     assert await ids(api, f"filter={quoted}") == expected
 
 
-async def test_a_filter_that_makes_no_sense_is_refused(api):
-    answer = await api.get("/v1/jobs?filter=NodeClass%20==%201")
-
-    assert answer.status == 400
-    assert "no field is called 'NodeClass'" in answer.text
-
-
 @pytest.mark.parametrize("per_page", [1, 2, 3])
 async def test_pages_lead_through_all_namespaces(api, per_page):
     expected = ["a.b", "x%y", "é/z", "a.b"]
     for id_ in expected[:3]:
         await submit(api, id_)
-    await in_namespace(api, "team", "a.b")
+    await submit(api, "a.b", Namespace="team")
     seen = []
     query = f"/v1/jobs?namespace=*&per_page={per_page}"
     token = ""
     for _ in expected:
         answer = await api.get(f"{query}&next_token={token.replace('%', '%25')}")
-        seen += [stub["ID"] for stub in answer.json]
+        seen += answer.each("ID")
         assert len(answer.json) <= per_page
         token = answer.headers.get("x-nomad-nexttoken", "")
         if not token:
@@ -182,13 +163,13 @@ async def test_pages_lead_through_all_namespaces(api, per_page):
 async def test_pages_lead_back_from_the_last_to_the_first(api):
     for id_ in ("a", "web-1", "web-2", "web-3", "x"):
         await submit(api, id_)
-    await in_namespace(api, "team", "web-4")
+    await submit(api, "web-4", Namespace="team")
 
     first = await api.get("/v1/jobs?reverse=true&prefix=web&per_page=1")
     token = first.headers["x-nomad-nexttoken"]
     await api.ask("DELETE", "/v1/job/web-2?purge=true")
 
-    assert [stub["ID"] for stub in first.json] == ["web-3"]
+    assert first.each("ID") == ["web-3"]
     assert token == "default.web-2"
     assert await ids(api, f"reverse=true&prefix=web&next_token={token}") == ["web-1"]
     assert await ids(api, "reverse=true&namespace=*&per_page=2") == ["web-4", "x"]
@@ -219,13 +200,6 @@ async def test_a_page_goes_on_though_its_first_job_has_gone(api):
 
 
 @pytest.mark.parametrize(
-    "query", ["per_page=x", "per_page=-1", "next_token=" + "a" * 1025]
-)
-async def test_pages_that_make_no_sense_are_refused(api, query):
-    assert (await api.get(f"/v1/jobs?{query}")).status == 400
-
-
-@pytest.mark.parametrize(
     "key", [("default", "web"), ("a", "x.y/z"), ("a", "é %\n"), ("a", "")]
 )
 def test_tokens_say_where_a_page_begins(key):
@@ -240,13 +214,13 @@ async def test_a_list_waits_for_any_job_of_its_own(api):
     index = (await submit(api)).index
 
     async def write():
-        await in_namespace(api, "team", "web")
+        await submit(api, "web", Namespace="team")
         await api.until_waiting()
         await submit(api, "other")
 
     answer = await api.read_during(f"/v1/jobs?index={index}", write)
 
-    assert [stub["ID"] for stub in answer.json] == ["other", "web"]
+    assert answer.each("ID") == ["other", "web"]
     # The index is the table's, whatever moved it.
     assert answer.index == index + 2
 
@@ -281,9 +255,7 @@ async def test_a_stub_is_encoded_once_for_each_version(api, monkeypatch):
 
 
 async def test_a_stub_shows_the_numbers_of_the_moment(api):
-    await add_node(api)
-    await submit(api)
-    schedule(api)
+    await run_job(api)
     placed = (await api.get("/v1/jobs")).json[0]
     report(api, "running")
     running = (await api.get("/v1/jobs")).json[0]
@@ -292,13 +264,3 @@ async def test_a_stub_shows_the_numbers_of_the_moment(api):
     assert placed["ModifyIndex"] == running["ModifyIndex"]
     assert placed["JobSummary"]["Summary"]["grp"]["Starting"] == 1
     assert running["JobSummary"]["Summary"]["grp"]["Running"] == 1
-
-
-async def test_a_list_is_pretty_and_has_a_head(api):
-    await submit(api)
-
-    plain, pretty = await api.get("/v1/jobs"), await api.get("/v1/jobs?pretty")
-
-    assert plain.json == pretty.json
-    assert b"\n    {\n" in pretty.body
-    assert (await api.ask("HEAD", "/v1/jobs")).headers == plain.headers

@@ -10,7 +10,8 @@ from nodestate.model.node import NodeStatus
 from nodestate.model.node_id import node_key
 from nodestate.planning.plan import dry_run
 from tests.api.conftest import NODE_ID
-from tests.api.working import add_node, group_body, job_body, schedule, submit
+from tests.api.working import add_node, schedule, submit
+from tests.build import group_body, job_body
 
 NOTHING = {
     "Canary": 0,

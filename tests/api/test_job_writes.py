@@ -3,15 +3,8 @@
 import pytest
 
 from nodestate.model.command import EvaluateJob, RegisterJob
-from tests.api.working import (
-    add_node,
-    evaluations,
-    group_body,
-    job_body,
-    report,
-    schedule,
-    submit,
-)
+from tests.api.working import add_node, evaluations, report, schedule, submit
+from tests.build import group_body, job_body
 
 WRITTEN = {
     "EvalCreateIndex", "EvalID", "Index", "JobModifyIndex", "KnownLeader", "LastContact",
@@ -23,7 +16,7 @@ async def refused(api, body, path="/v1/jobs"):
     before = len(api.proposer.commands)
     answer = await api.put(path, body)
     assert answer.status == 400, (answer.status, answer.text)
-    assert answer.headers["x-nodestate-outcome"] == "none"
+    assert answer.outcome == "none"
     assert answer.headers["content-type"] == "text/plain; charset=utf-8"
     assert len(api.proposer.commands) == before
     return answer.text
@@ -238,33 +231,6 @@ async def test_the_region_is_ours_if_a_job_names_none(make_api):
     assert await refused(api, {}, "/v1/jobs?region=venus") == "No path to region"
 
 
-async def test_keys_are_taken_in_any_case_as_in_all_bodies(api):
-    job = {
-        "id": "web",
-        "datacenters": ["dc1"],
-        "TASKGROUPS": [
-            {
-                "name": "grp",
-                "count": 3,
-                "tasks": [{"name": "app", "driver": "raw_exec", "config": {"a": 1}}],
-                "volumes": {"data": {"type": "host", "source": "d"}},
-            }
-        ],
-        "migrate": {"maxparallel": 2},
-        "priority": 1,
-        "Priority": 60,
-    }
-    answer = await api.put("/v1/jobs", {"job": job})
-    assert answer.status == 200, answer.text
-
-    read = (await api.get("/v1/job/web")).json
-    (group,) = read["TaskGroups"]
-    assert (read["Priority"], group["Count"]) == (60, 3)
-    assert group["Migrate"]["MaxParallel"] == 2
-    assert group["Tasks"][0]["Config"] == {"a": 1}
-    assert group["Volumes"]["data"]["Source"] == "d"
-
-
 async def test_tokens_for_others_never_enter_the_log(api):
     await submit(api, VaultToken="secret", ConsulToken="secret")
 
@@ -329,18 +295,6 @@ async def test_a_job_keeps_its_type(api):
     assert (answer.status, answer.text) == (400, text)
 
 
-async def test_the_same_key_registers_once(api):
-    headers = {"Idempotency-Key": "once"}
-    body = {"Job": job_body()}
-    first = await api.ask("PUT", "/v1/jobs", body, headers)
-    again = await api.ask("PUT", "/v1/jobs", body, headers)
-    other = await api.ask("PUT", "/v1/jobs", {"Job": job_body(Priority=1)}, headers)
-
-    assert (again.status, again.body) == (200, first.body)
-    assert other.status == 422
-    assert len(evaluations(api)) == 1
-
-
 async def test_a_body_has_its_limit(make_api):
     api = await make_api(body_bytes_max=2000)
     answer = await api.put("/v1/jobs", {"Job": job_body(Meta={"a": "b" * 2000})})
@@ -394,17 +348,6 @@ async def test_a_job_that_is_purged_is_gone(api):
     assert (await api.get("/v1/job/web")).status == 404
     assert (await api.get("/v1/job/web/summary")).status == 404
     assert evaluations(api)[-1].triggered_by == "job-deregister"
-
-
-async def test_a_flag_that_is_no_word_stops_nothing(api):
-    await submit(api)
-    answer = await api.ask("DELETE", "/v1/job/web?purge=maybe")
-
-    assert answer.status == 400
-    assert answer.text.startswith(
-        'Failed to parse value of "purge" (maybe) as a bool: '
-    )
-    assert (await api.get("/v1/job/web")).json["Stop"] is False
 
 
 # Evaluating

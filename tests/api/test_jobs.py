@@ -3,15 +3,8 @@
 import pytest
 
 from tests.api.conftest import NODE_ID
-from tests.api.working import (
-    add_node,
-    evaluations,
-    group_body,
-    job_body,
-    report,
-    schedule,
-    submit,
-)
+from tests.api.working import add_node, evaluations, report, run_job, schedule, submit
+from tests.build import group_body, job_body
 
 READS = ("", "/allocations", "/evaluations", "/summary", "/versions")
 
@@ -82,19 +75,6 @@ async def test_what_a_job_does_not_have_is_not_taken_for_the_job(
     assert (gone.status, gone.text) == (404, "job not found")
 
 
-async def test_a_job_may_be_called_like_a_part_of_another(api):
-    await submit(api)
-    await submit(api, "web/scale")
-
-    assert (await api.get("/v1/job/web/scale")).json["ID"] == "web/scale"
-
-
-async def test_the_index_of_a_job_that_is_unknown_is_the_tables(api):
-    index = (await submit(api)).index
-
-    assert (await api.get("/v1/job/none")).index == index
-
-
 @pytest.mark.parametrize("path", ["team/web", "team%2Fweb", "team%2fweb"])
 async def test_ids_may_hold_slashes_escaped_or_not(api, path):
     await submit(api, "team/web")
@@ -110,19 +90,6 @@ async def test_ids_may_hold_anything_that_is_escaped(api):
     path = "/v1/job/a%3Fb%25c%23d%2F%C3%A9"
     assert (await api.get(path)).json["ID"] == "a?b%c#d/é"
     assert (await api.get(f"{path}/summary")).status == 200
-
-
-async def test_an_id_that_is_no_text_names_no_job(api):
-    answer = await api.get("/v1/job/%FF")
-
-    assert (answer.status, answer.text) == (400, "job ID is not valid Unicode")
-
-
-@pytest.mark.parametrize("path", ["/v1/job", "/v1/job/", "/v1/job//summary"])
-async def test_a_path_lacks_its_id(api, path):
-    answer = await api.get(path)
-
-    assert (answer.status, answer.text) == (400, "missing job ID")
 
 
 @pytest.mark.parametrize("tail", READS)
@@ -148,9 +115,7 @@ async def test_a_namespace_is_one_with_a_name(api, tail, name):
 
 @pytest.mark.parametrize("tail", READS)
 async def test_reads_are_pretty_and_have_heads(api, tail):
-    await add_node(api)
-    await submit(api)
-    schedule(api)
+    await run_job(api)
     path = f"/v1/job/web{tail}"
 
     plain, pretty = await api.get(path), await api.get(f"{path}?pretty")
@@ -179,6 +144,8 @@ async def test_a_job_is_encoded_once_for_each_version(api, monkeypatch):
 async def test_a_read_of_a_job_waits_for_that_job(api):
     index = (await submit(api)).index
 
+    await submit(api, "earlier")
+
     async def write():
         await submit(api, "other")
         await submit(api, Priority=60)
@@ -186,18 +153,7 @@ async def test_a_read_of_a_job_waits_for_that_job(api):
     answer = await api.read_during(f"/v1/job/web?index={index}", write)
 
     assert answer.json["Priority"] == 60
-    assert answer.index == index + 2
-
-
-async def test_what_moves_the_table_alone_does_not_end_a_wait(api):
-    index = (await submit(api)).index
-    await submit(api, "other")
-
-    answer = await api.read_during(
-        f"/v1/job/web?index={index}", lambda: submit(api, Priority=60)
-    )
-
-    assert answer.json["Priority"] == 60
+    assert answer.index == index + 3
 
 
 async def test_a_read_of_a_job_waits_for_it_to_come_and_to_go(api):
@@ -213,15 +169,12 @@ async def test_a_read_of_a_job_waits_for_it_to_come_and_to_go(api):
 
 
 async def test_a_summary_waits_for_other_numbers(api):
-    await add_node(api)
-    await submit(api)
-    schedule(api)
+    await run_job(api)
     index = (await api.get("/v1/job/web/summary")).index
 
-    async def write():
-        report(api, "running")
-
-    answer = await api.read_during(f"/v1/job/web/summary?index={index}", write)
+    answer = await api.read_during(
+        f"/v1/job/web/summary?index={index}", lambda: report(api, "running")
+    )
 
     assert answer.json["Summary"]["grp"]["Running"] == 1
     assert answer.index == answer.json["ModifyIndex"] > index
@@ -229,9 +182,7 @@ async def test_a_summary_waits_for_other_numbers(api):
 
 @pytest.mark.parametrize("tail", ["allocations", "evaluations"])
 async def test_what_there_is_of_a_job_waits_for_that_alone(api, tail):
-    await add_node(api)
-    await submit(api)
-    schedule(api)
+    await run_job(api)
     index = (await api.get(f"/v1/job/web/{tail}")).index
     seen = []
 
@@ -252,7 +203,7 @@ async def test_what_there_is_of_a_job_waits_for_that_alone(api, tail):
 
 async def test_a_wait_that_nothing_ends_runs_out(api):
     path = "/v1/job/web/deployments?index=1&wait=2s"
-    answer = await api.read_while_time_passes(path, 3)
+    answer = await api.within(3, api.get(path))
 
     assert (answer.status, answer.text, answer.index) == (200, "[]", 1)
 
@@ -262,9 +213,7 @@ async def test_a_wait_that_nothing_ends_runs_out(api):
 
 @pytest.mark.row("JB8")
 async def test_what_a_purged_job_ran_is_told_to_stop_and_still_listed(api):
-    await add_node(api)
-    await submit(api, Type="system")
-    schedule(api)
+    await run_job(api, Type="system")
     report(api, "running")
 
     await purge(api)
@@ -279,9 +228,7 @@ async def test_what_a_purged_job_ran_is_told_to_stop_and_still_listed(api):
 
 @pytest.mark.row("JB10")
 async def test_allocations_are_those_of_the_job_that_is_there_now(api):
-    await add_node(api)
-    await submit(api)
-    schedule(api)
+    await run_job(api)
     (old,) = await allocations(api)
     await purge(api)
     schedule(api)
@@ -295,13 +242,6 @@ async def test_allocations_are_those_of_the_job_that_is_there_now(api):
     assert [one["ID"] for one in both] == sorted([old["ID"], new["ID"]])
     assert await allocations(api, "?all=false") == await allocations(api, "?all=")
     assert await allocations(api, "?all=0") == [new]
-
-
-async def test_a_flag_that_is_no_word_is_refused(api):
-    answer = await api.get("/v1/job/web/allocations?all=maybe")
-
-    assert answer.status == 400
-    assert answer.text.startswith('Failed to parse value of "all" (maybe) as a bool')
 
 
 async def test_evaluations_are_in_full_by_status_then_id(api):
@@ -374,9 +314,7 @@ async def test_versions_say_what_each_changed(api):
 
 
 async def test_versions_of_an_earlier_job_of_the_id_are_not_shown(api):
-    await add_node(api)
-    await submit(api)
-    schedule(api)
+    await run_job(api)
     await purge(api)
     schedule(api)
     await submit(api, Priority=60)

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import errno
+import functools
 import socket
 import ssl
 from pathlib import Path
@@ -21,6 +22,7 @@ from nodestate.settings import ServerConfig
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 
 LARGE = b"0123456789abcdef" * (512 << 10)  # 8 MiB
+PLAIN = ServerConfig(http="127.0.0.1:0")
 ENDED_S_MAX = 5.0
 ANSWER_S_MAX = 10.0
 
@@ -58,10 +60,16 @@ async def listening(config, server=None):
 
 
 def on_uvloop(test):
-    async def run():
-        await test()
+    @functools.wraps(test)
+    def run(**arguments):
+        uvloop.run(test(**arguments))
 
-    uvloop.run(run())
+    return run
+
+
+def endpoint(address):
+    host, _, port = address.rpartition(":")
+    return host, int(port)
 
 
 def config(directory, authority, **others):
@@ -87,183 +95,139 @@ async def fetch(url, context=True):
         return await response.read()
 
 
-def test_without_a_certificate_it_is_plain_http():
-    async def test():
-        async with listening(ServerConfig(http="127.0.0.1:0")) as (_, address):
-            assert await fetch(f"http://{address}/") == b"http"
-
-    on_uvloop(test)
+@on_uvloop
+async def test_without_a_certificate_it_is_plain_http():
+    async with listening(PLAIN) as (_, address):
+        assert await fetch(f"http://{address}/") == b"http"
 
 
-def test_with_one_it_is_https_and_nothing_else(tmp_path):
+@on_uvloop
+async def test_with_one_it_is_https_and_nothing_else(tmp_path):
     ca = make_authority()
 
-    async def test():
-        async with listening(config(tmp_path, ca)) as (_, address):
-            url = f"https://{address}/"
-            assert await fetch(url, trusting(tmp_path, ca)) == b"https"
-            with pytest.raises(aiohttp.ClientConnectorCertificateError):
-                await fetch(url)
-            with pytest.raises(aiohttp.ClientError):
-                await fetch(f"http://{address}/")
-
-    on_uvloop(test)
+    async with listening(config(tmp_path, ca)) as (_, address):
+        url = f"https://{address}/"
+        assert await fetch(url, trusting(tmp_path, ca)) == b"https"
+        with pytest.raises(aiohttp.ClientConnectorCertificateError):
+            await fetch(url)
+        with pytest.raises(aiohttp.ClientError):
+            await fetch(f"http://{address}/")
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-def test_a_large_answer_arrives_whole_even_at_a_slow_reader(tmp_path, version):
+@on_uvloop
+async def test_a_large_answer_arrives_whole_even_at_a_slow_reader(tmp_path, version):
     ca = make_authority()
     context = trusting(tmp_path, ca)
     context.minimum_version = context.maximum_version = version
 
-    async def test():
-        async with listening(config(tmp_path, ca)) as (_, address):
-            host, _, port = address.rpartition(":")
-            # A small limit: what is not read is not taken from the socket either.
-            reader, writer = await asyncio.open_connection(
-                host, int(port), ssl=context, limit=1 << 14
-            )
-            for _ in range(2):
-                writer.write(b"GET /large HTTP/1.1\r\nHost: x\r\n\r\n")
-                head = await reader.readuntil(b"\r\n\r\n")
-                assert f"Content-Length: {len(LARGE)}".encode() in head
-                body = bytearray()
-                while len(body) < len(LARGE):
-                    body += await reader.read(1 << 16)
-                    await asyncio.sleep(0)
-                assert bytes(body) == LARGE
-            writer.close()
-
-    on_uvloop(test)
+    async with listening(config(tmp_path, ca)) as (_, address):
+        # A small limit: what is not read is not taken from the socket either.
+        reader, writer = await asyncio.open_connection(
+            *endpoint(address), ssl=context, limit=1 << 14
+        )
+        for _ in range(2):
+            writer.write(b"GET /large HTTP/1.1\r\nHost: x\r\n\r\n")
+            head = await reader.readuntil(b"\r\n\r\n")
+            assert f"Content-Length: {len(LARGE)}".encode() in head
+            body = bytearray()
+            while len(body) < len(LARGE):
+                body += await reader.read(1 << 16)
+                await asyncio.sleep(0)
+            assert bytes(body) == LARGE
+        writer.close()
 
 
-def test_half_a_request_that_is_there_before_its_connection_is_given_up():
-    async def test():
-        server = make_server(http_head_s_max=0.05, http_idle_s_max=60)
-        async with listening(ServerConfig(http="127.0.0.1:0"), server) as (_, address):
-            host, _, port = address.rpartition(":")
-            # Nothing is accepted meanwhile: the system takes both.
-            client = socket.create_connection((host, int(port)))
-            client.sendall(b"GET /v1/nodes HTTP/1.1\r\nHost: ")
-            reader, writer = await asyncio.open_connection(sock=client)
-            async with asyncio.timeout(ANSWER_S_MAX):
-                assert b" 408 " in await reader.read()
-            writer.close()
-
-    on_uvloop(test)
+@on_uvloop
+async def test_half_a_request_that_is_there_before_its_connection_is_given_up():
+    server = make_server(http_head_s_max=0.05, http_idle_s_max=60)
+    async with listening(PLAIN, server) as (_, address):
+        # Nothing is accepted meanwhile: the system takes both.
+        client = socket.create_connection(endpoint(address))
+        client.sendall(b"GET /v1/nodes HTTP/1.1\r\nHost: ")
+        reader, writer = await asyncio.open_connection(sock=client)
+        async with asyncio.timeout(ANSWER_S_MAX):
+            assert b" 408 " in await reader.read()
+        writer.close()
 
 
-def test_half_a_handshake_is_given_up(tmp_path, monkeypatch):
+@on_uvloop
+async def test_half_a_handshake_is_given_up(tmp_path, monkeypatch):
     monkeypatch.setattr("nodestate.api.server.TLS_HANDSHAKE_S_MAX", 0.05)
 
-    async def test():
-        async with listening(config(tmp_path, make_authority())) as (_, address):
-            host, _, port = address.rpartition(":")
-            reader, writer = await asyncio.open_connection(host, int(port))
-            writer.write(b"\x16\x03\x01\x02\x00\x01")
-            async with asyncio.timeout(ANSWER_S_MAX):
-                with contextlib.suppress(ConnectionResetError):
-                    assert await reader.read() == b""
+    async with listening(config(tmp_path, make_authority())) as (_, address):
+        reader, writer = await asyncio.open_connection(*endpoint(address))
+        writer.write(b"\x16\x03\x01\x02\x00\x01")
+        async with asyncio.timeout(ANSWER_S_MAX):
+            with contextlib.suppress(ConnectionResetError):
+                assert await reader.read() == b""
+        writer.close()
+
+
+@pytest.mark.parametrize("limit", ["connections_max", "connections_per_address_max"])
+@on_uvloop
+async def test_one_connection_too_many_is_told_so_over_tls_as_well(tmp_path, limit):
+    ca, server = make_authority(), make_server(**{limit: 1})
+    context, writers = trusting(tmp_path, ca), []
+    async with listening(config(tmp_path, ca), server) as (_, address):
+        for expected in (b" 200 ", b" 429 "):
+            reader, writer = await asyncio.open_connection(
+                *endpoint(address), ssl=context
+            )
+            writers.append(writer)
+            writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+            assert expected in await reader.readline()
+
+        assert limit.encode() in await reader.read()
+        assert server.connection_count == 1
+        for each in writers:
+            each.close()
+
+
+@on_uvloop
+async def test_of_many_who_come_at_once_no_more_are_served_than_may_be():
+    server = make_server(connections_max=1)
+    async with listening(PLAIN, server) as (_, address):
+        # Without a turn for the server between them.
+        clients = [socket.create_connection(endpoint(address)) for _ in range(3)]
+        streams = [await asyncio.open_connection(sock=each) for each in clients]
+        for (reader, writer), status in zip(streams, (200, 429, 429), strict=True):
+            writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+            assert b" %d " % status in await reader.readline()
+        for _, writer in streams:
             writer.close()
 
-    on_uvloop(test)
 
-
-def test_one_connection_too_many_is_told_so_over_tls_as_well(tmp_path):
-    ca = make_authority()
-
-    async def test():
-        server = make_server(connections_max=1)
-        async with listening(config(tmp_path, ca), server) as (_, address):
-            host, _, port = address.rpartition(":")
-            context = trusting(tmp_path, ca)
-            first, writer = await asyncio.open_connection(host, int(port), ssl=context)
-            writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
-            assert b" 200 " in await first.readline()
-            reader, second = await asyncio.open_connection(host, int(port), ssl=context)
-            second.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
-            status = await reader.readline()
-            assert b" 429 " in status
-            for each in (writer, second):
-                each.close()
-
-    on_uvloop(test)
-
-
-def test_one_too_many_of_an_address_is_told_so_over_tls_as_well(tmp_path):
-    ca = make_authority()
-
-    async def test():
-        server = make_server(connections_per_address_max=1)
-        async with listening(config(tmp_path, ca), server) as (_, address):
-            host, _, port = address.rpartition(":")
-            context = trusting(tmp_path, ca)
-            writers = []
-            for expected in (b" 200 ", b" 429 "):
-                reader, writer = await asyncio.open_connection(
-                    host, int(port), ssl=context
+@on_uvloop
+async def test_of_many_who_come_at_once_as_many_stay_as_there_is_room_for(monkeypatch):
+    server = make_server(connections_max=100)
+    async with listening(PLAIN, server) as (_, address):
+        clients = [socket.create_connection(endpoint(address)) for _ in range(20)]
+        # The server's ends come after these.
+        most = max(each.fileno() for each in clients) + 6
+        monkeypatch.setattr(sockets, "most_with_clients", lambda: most)
+        streams = [await asyncio.open_connection(sock=each) for each in clients]
+        ended = [asyncio.create_task(reader.read()) for reader, _ in streams]
+        async with asyncio.timeout(ENDED_S_MAX):
+            while sum(each.done() for each in ended) < len(clients) - 5:
+                await asyncio.wait(
+                    [each for each in ended if not each.done()],
+                    return_when=asyncio.FIRST_COMPLETED,
                 )
-                writers.append(writer)
-                writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
-                assert expected in await reader.readline()
-                if expected == b" 429 ":
-                    assert b"connections_per_address_max" in await reader.read()
-            assert server.connection_count == 1
-            for each in writers:
-                each.close()
-
-    on_uvloop(test)
-
-
-def test_of_many_who_come_at_once_no_more_are_served_than_may_be():
-    async def test():
-        server = make_server(connections_max=1)
-        async with listening(ServerConfig(http="127.0.0.1:0"), server) as (_, address):
-            host, _, port = address.rpartition(":")
-            # Without a turn for the server between them.
-            clients = [socket.create_connection((host, int(port))) for _ in range(3)]
-            streams = [await asyncio.open_connection(sock=each) for each in clients]
-            for (reader, writer), status in zip(streams, (200, 429, 429), strict=True):
-                writer.write(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
-                assert b" %d " % status in await reader.readline()
-            for _, writer in streams:
-                writer.close()
-
-    on_uvloop(test)
-
-
-def test_of_many_who_come_at_once_as_many_stay_as_there_is_room_for(monkeypatch):
-    async def test():
-        server = make_server(connections_max=100)
-        async with listening(ServerConfig(http="127.0.0.1:0"), server) as (_, address):
-            host, _, port = address.rpartition(":")
-            clients = [socket.create_connection((host, int(port))) for _ in range(20)]
-            # The server's ends come after these.
-            most = max(each.fileno() for each in clients) + 6
-            monkeypatch.setattr(sockets, "most_with_clients", lambda: most)
-            streams = [await asyncio.open_connection(sock=each) for each in clients]
-            ended = [asyncio.create_task(reader.read()) for reader, _ in streams]
-            async with asyncio.timeout(ENDED_S_MAX):
-                while sum(each.done() for each in ended) < len(clients) - 5:
-                    await asyncio.wait(
-                        [each for each in ended if not each.done()],
-                        return_when=asyncio.FIRST_COMPLETED,
-                    )
-            assert server.connection_count == 5
-            for _, writer in streams:
-                writer.close()
-            await asyncio.gather(*ended, return_exceptions=True)
-
-    on_uvloop(test)
+        assert server.connection_count == 5
+        for _, writer in streams:
+            writer.close()
+        await asyncio.gather(*ended, return_exceptions=True)
 
 
 @pytest.mark.parametrize("has_tls", [False, True])
-def test_without_room_for_a_client_it_is_sent_away_and_others_stay(
+@on_uvloop
+async def test_without_room_for_a_client_it_is_sent_away_and_others_stay(
     tmp_path, monkeypatch, has_tls
 ):
     """It does not even begin to shake hands."""
     ca = make_authority()
-    settings = config(tmp_path, ca) if has_tls else ServerConfig(http="127.0.0.1:0")
+    settings = config(tmp_path, ca) if has_tls else PLAIN
     context = trusting(tmp_path, ca) if has_tls else None
 
     async def is_served(reader, writer):
@@ -272,25 +236,22 @@ def test_without_room_for_a_client_it_is_sent_away_and_others_stay(
         await reader.readexactly(len(b"https" if has_tls else b"http"))
         return b" 200 " in head
 
-    async def test():
-        async with listening(settings) as (_, address):
-            host, _, port = address.rpartition(":")
-            early = await asyncio.open_connection(host, int(port), ssl=context)
-            assert await is_served(*early)
-            monkeypatch.setattr(sockets, "most_with_clients", lambda: 0)
+    async with listening(settings) as (_, address):
+        early = await asyncio.open_connection(*endpoint(address), ssl=context)
+        assert await is_served(*early)
+        monkeypatch.setattr(sockets, "most_with_clients", lambda: 0)
 
-            late = await asyncio.open_connection(host, int(port))
-            with contextlib.suppress(ConnectionResetError):
-                assert await asyncio.wait_for(late[0].read(), ENDED_S_MAX) == b""
+        late = await asyncio.open_connection(*endpoint(address))
+        with contextlib.suppress(ConnectionResetError):
+            assert await asyncio.wait_for(late[0].read(), ENDED_S_MAX) == b""
 
-            assert await is_served(*early)
-            for _, writer in (early, late):
-                writer.close()
-
-    on_uvloop(test)
+        assert await is_served(*early)
+        for _, writer in (early, late):
+            writer.close()
 
 
-def test_a_client_that_must_show_a_certificate_gets_nothing_without(tmp_path):
+@on_uvloop
+async def test_a_client_that_must_show_a_certificate_gets_nothing_without(tmp_path):
     ca, other = make_authority(), make_authority()
     settings = config(
         tmp_path,
@@ -304,100 +265,91 @@ def test_a_client_that_must_show_a_certificate_gets_nothing_without(tmp_path):
         certificate, key = write_pair(tmp_path, "client", pair)
         return trusting(tmp_path, ca, client_cert=certificate, client_key=key)
 
-    async def test():
-        async with listening(settings) as (_, address):
-            url = f"https://{address}/"
-            assert await fetch(url, client(ca)) == b"https"
-            for context in (client(other), trusting(tmp_path, ca)):
-                with pytest.raises(aiohttp.ClientError):
-                    await fetch(url, context)
-
-    on_uvloop(test)
+    async with listening(settings) as (_, address):
+        url = f"https://{address}/"
+        assert await fetch(url, client(ca)) == b"https"
+        for context in (client(other), trusting(tmp_path, ca)):
+            with pytest.raises(aiohttp.ClientError):
+                await fetch(url, context)
 
 
-def test_a_new_certificate_is_for_new_connections_and_nobody_is_turned_away(tmp_path):
+@on_uvloop
+async def test_a_new_certificate_is_for_new_connections_and_nobody_is_turned_away(
+    tmp_path,
+):
     old, new = make_authority(), make_authority()
 
-    async def test():
-        async with listening(config(tmp_path, old)) as (listener, address):
-            url = f"https://{address}/"
-            connector = aiohttp.TCPConnector(ssl=trusting(tmp_path, old))
-            async with aiohttp.ClientSession(connector=connector) as early:
-                async with early.get(url) as response:
-                    assert await response.read() == b"https"
-                config(tmp_path, new)
+    async with listening(config(tmp_path, old)) as (listener, address):
+        url = f"https://{address}/"
+        connector = aiohttp.TCPConnector(ssl=trusting(tmp_path, old))
+        async with aiohttp.ClientSession(connector=connector) as early:
+            async with early.get(url) as response:
+                assert await response.read() == b"https"
+            config(tmp_path, new)
 
-                await listener.reload()
-
-                asked = [fetch(url, trusting(tmp_path, new)) for _ in range(5)]
-                assert await asyncio.gather(*asked) == [b"https"] * 5
-                with pytest.raises(aiohttp.ClientConnectorCertificateError):
-                    await fetch(url, trusting(tmp_path, old))
-                async with early.get(url) as response:
-                    assert await response.read() == b"https"
             await listener.reload()
-            assert await fetch(url, trusting(tmp_path, new)) == b"https"
 
-    on_uvloop(test)
+            asked = [fetch(url, trusting(tmp_path, new)) for _ in range(5)]
+            assert await asyncio.gather(*asked) == [b"https"] * 5
+            with pytest.raises(aiohttp.ClientConnectorCertificateError):
+                await fetch(url, trusting(tmp_path, old))
+            async with early.get(url) as response:
+                assert await response.read() == b"https"
+        await listener.reload()
+        assert await fetch(url, trusting(tmp_path, new)) == b"https"
 
 
-def test_a_certificate_that_cannot_be_used_changes_nothing(tmp_path):
+@on_uvloop
+async def test_a_certificate_that_cannot_be_used_changes_nothing(tmp_path):
     ca = make_authority()
     settings = config(tmp_path, ca)
 
     def spoil():
         Path(settings.http_tls_cert).write_bytes(b"nonsense")
 
-    async def test():
-        async with listening(settings) as (listener, address):
-            spoil()
-            with pytest.raises(ConfigError, match="http_tls_cert"):
-                await listener.reload()
-            url = f"https://{address}/"
-            assert await fetch(url, trusting(tmp_path, ca)) == b"https"
-
-    on_uvloop(test)
+    async with listening(settings) as (listener, address):
+        spoil()
+        with pytest.raises(ConfigError, match="http_tls_cert"):
+            await listener.reload()
+        url = f"https://{address}/"
+        assert await fetch(url, trusting(tmp_path, ca)) == b"https"
 
 
-def test_a_reload_without_a_descriptor_to_spare_changes_nothing(tmp_path, monkeypatch):
+@on_uvloop
+async def test_a_reload_without_a_descriptor_to_spare_changes_nothing(
+    tmp_path, monkeypatch
+):
     old, new = make_authority(), make_authority()
 
     def fail(_):
         raise OSError(errno.EMFILE, "too many")
 
-    async def test():
-        async with listening(config(tmp_path, old)) as (listener, address):
-            ended = listener.expires_at_s()
-            config(tmp_path, new)
-            with monkeypatch.context() as patched:
-                patched.setattr("nodestate.api.server.os.dup", fail)
-                with pytest.raises(ConfigError, match="Too many open files"):
-                    await listener.reload()
-            assert listener.expires_at_s() == ended
-            url = f"https://{address}/"
-            assert await fetch(url, trusting(tmp_path, old)) == b"https"
-
-    on_uvloop(test)
+    async with listening(config(tmp_path, old)) as (listener, address):
+        ended = listener.expires_at_s()
+        config(tmp_path, new)
+        with monkeypatch.context() as patched:
+            patched.setattr("nodestate.api.server.os.dup", fail)
+            with pytest.raises(ConfigError, match="Too many open files"):
+                await listener.reload()
+        assert listener.expires_at_s() == ended
+        url = f"https://{address}/"
+        assert await fetch(url, trusting(tmp_path, old)) == b"https"
 
 
-def test_after_closing_nobody_listens_not_even_after_a_reload():
-    async def test():
-        async with listening(ServerConfig(http="127.0.0.1:0")) as (listener, address):
-            await listener.reload()
-            assert await fetch(f"http://{address}/") == b"http"
-            listener.close()
-            with pytest.raises(aiohttp.ClientConnectorError):
-                await fetch(f"http://{address}/")
-
-    on_uvloop(test)
+@on_uvloop
+async def test_after_closing_nobody_listens_not_even_after_a_reload():
+    async with listening(PLAIN) as (listener, address):
+        await listener.reload()
+        assert await fetch(f"http://{address}/") == b"http"
+        listener.close()
+        with pytest.raises(aiohttp.ClientConnectorError):
+            await fetch(f"http://{address}/")
 
 
-def test_a_port_in_use_is_an_error_with_the_address():
-    async def test():
-        async with listening(ServerConfig(http="127.0.0.1:0")) as (_, address):
-            second = HttpListener(make_server(), ServerConfig(http=address))
-            with pytest.raises(ConfigError, match=f"{address}: Address already in use"):
-                await second.start()
-            second.close()
-
-    on_uvloop(test)
+@on_uvloop
+async def test_a_port_in_use_is_an_error_with_the_address():
+    async with listening(PLAIN) as (_, address):
+        second = HttpListener(make_server(), ServerConfig(http=address))
+        with pytest.raises(ConfigError, match=f"{address}: Address already in use"):
+            await second.start()
+        second.close()

@@ -9,15 +9,15 @@ import pytest
 from tests.api.conftest import (
     NODE_ID,
     NODE_PATH,
+    READ_HEADERS,
     SECRET,
     UNKNOWN_ID,
-    node_body,
     read_answer,
     request_bytes,
 )
+from tests.build import node_body
 from tests.conformance.rows import case, rows
 
-NODE_HEADERS = {"x-nomad-index", "x-nomad-knownleader", "x-nomad-lastcontact"}
 WRITES = ("evaluate", "drain", "purge", "eligibility", "heartbeat", "events")
 READS = ("/v1/nodes", NODE_PATH, f"{NODE_PATH}/allocations")
 
@@ -29,7 +29,7 @@ async def test_reads_carry_three_headers(api, path):
     answer = await api.get(path)
 
     assert answer.status == 200
-    assert answer.nomad_headers() == NODE_HEADERS
+    assert answer.nomad_headers() == READ_HEADERS
     assert answer.headers["x-nomad-knownleader"] == "true"
     assert answer.headers["x-nomad-lastcontact"] == "0"
 
@@ -254,13 +254,6 @@ async def test_doubled_slashes_are_one(api, method, path, clean_path):
     assert "location" not in answer.headers
 
 
-@rows("V52")
-async def test_escaped_slashes_stay_in_an_id(api):
-    answer = await api.get("/v1/job//a%2F%2Fb")
-
-    assert (answer.status, answer.text) == (404, "job not found")
-
-
 @pytest.mark.parametrize(
     ("method", "path"),
     [
@@ -325,18 +318,6 @@ async def test_a_bad_parameter_is_refused_on_every_read(api, path, query, text):
 
     assert (answer.status, answer.text) == (400, text)
     assert answer.nomad_headers() == set()
-
-
-@pytest.mark.parametrize(
-    "name", [case("V14", "stale"), case("V14", "consistent"), case("V14", "pretty")]
-)
-async def test_a_flag_that_is_no_boolean_is_refused(api, name):
-    answer = await api.get(f"/v1/nodes?{name}=maybe")
-
-    assert answer.status == 400
-    assert (
-        answer.text == f"Expect `true` or `false` for `{name}` query string parameter"
-    )
 
 
 @pytest.mark.parametrize(
@@ -440,13 +421,10 @@ async def test_without_a_leader_a_write_is_refused_and_not_done(api, tail):
         "DrainSpec": {},
     }
 
-    writing = asyncio.create_task(api.put(f"{NODE_PATH}/{tail}", body))
-    await api.until(lambda: api.clock.timer_count() > 0)
-    await api.pass_time(writing, 5)
+    answer = await api.within(5, api.put(f"{NODE_PATH}/{tail}", body))
 
-    answer = await writing
     assert (answer.status, answer.text) == (503, "No cluster leader")
-    assert answer.headers["x-nodestate-outcome"] == "none"
+    assert answer.outcome == "none"
     assert answer.headers["retry-after"] == "1"
     assert (await api.get(f"{NODE_PATH}?stale")).body == before.body
 
@@ -457,7 +435,7 @@ async def test_an_empty_body_is_said_to_be_empty(api, tail, body):
     answer = await api.put(f"{NODE_PATH}/{tail}", body)
 
     assert (answer.status, answer.text) == (400, "Request body is empty")
-    assert answer.headers["x-nodestate-outcome"] == "none"
+    assert answer.outcome == "none"
 
 
 @pytest.mark.parametrize(
@@ -489,7 +467,7 @@ async def test_a_malformed_body_changes_nothing(api, tail, body):
 
     assert answer.status == 400
     assert answer.text.startswith("request body")
-    assert answer.headers["x-nodestate-outcome"] == "none"
+    assert answer.outcome == "none"
     assert (await api.get(NODE_PATH)).body == before.body
 
 
@@ -541,7 +519,7 @@ async def test_a_defect_is_logged_and_shows_nothing_of_itself(api):
     answer = await api.put(f"{NODE_PATH}/evaluate", "secret body")
 
     assert (answer.status, answer.text) == (500, "internal error")
-    assert answer.headers["x-nodestate-outcome"] == "unknown"
+    assert answer.outcome == "unknown"
     (line,) = [line for line in api.logs if line["level"] == "error"]
     assert isinstance(line["exc_info"], ZeroDivisionError)
     assert "secret body" not in str(line)

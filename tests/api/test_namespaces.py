@@ -3,17 +3,10 @@
 import pytest
 
 from tests.api.guarding import KINDS, guard
-from tests.api.working import job_body, submit
+from tests.api.working import submit
 
 LIST = "/v1/namespaces"
 ONE = "/v1/namespace"
-
-
-async def submit_in(api, namespace, id_="web"):
-    body = {"Job": job_body(id_, Namespace=namespace)}
-    answer = await api.put(f"/v1/jobs?namespace={namespace}", body)
-    assert answer.status == 200, answer.text
-    return answer
 
 
 async def names(api, query=""):
@@ -41,8 +34,8 @@ async def test_there_is_always_the_default(api):
 
 
 async def test_one_comes_with_its_first_job_and_goes_with_its_last(api):
-    created = (await submit_in(api, "team")).index
-    await submit_in(api, "team", "web2")
+    created = (await submit(api, Namespace="team")).index
+    await submit(api, "web2", Namespace="team")
     await submit(api)
 
     answer = await api.get(f"{ONE}/team")
@@ -60,7 +53,7 @@ async def test_one_comes_with_its_first_job_and_goes_with_its_last(api):
 
 async def test_they_are_listed_by_prefix(api):
     for name in ("team-b", "team-a", "other"):
-        await submit_in(api, name)
+        await submit(api, Namespace=name)
 
     assert await names(api, "?prefix=team") == ["team-a", "team-b"]
 
@@ -69,10 +62,10 @@ async def test_a_reader_waits_for_the_next_one(api):
     index = (await api.get(LIST)).index
 
     answer = await api.read_during(
-        f"{LIST}?index={index}&wait=30s", lambda: submit_in(api, "team")
+        f"{LIST}?index={index}&wait=30s", lambda: submit(api, Namespace="team")
     )
 
-    assert [one["Name"] for one in answer.json] == ["default", "team"]
+    assert answer.each("Name") == ["default", "team"]
     assert answer.index > index
 
 

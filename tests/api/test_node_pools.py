@@ -6,7 +6,8 @@ import pytest
 
 from tests.api.conftest import NODE_ID, OTHER_ID
 from tests.api.guarding import guard
-from tests.api.working import job_body, submit
+from tests.api.working import submit
+from tests.build import job_body
 from tests.fsm.pooling import raise_version
 
 LIST = "/v1/node/pools"
@@ -16,7 +17,7 @@ ONE = "/v1/node/pool"
 async def ids(api, path):
     answer = await api.get(path)
     assert answer.status == 200, answer.text
-    return [one["ID"] for one in answer.json]
+    return answer.each("ID")
 
 
 @pytest.fixture
@@ -38,7 +39,7 @@ async def test_two_are_always_there(api):
         "Name": "all",
         "SchedulerConfiguration": None,
     }
-    assert [one["Name"] for one in answer.json] == ["all", "default"]
+    assert answer.each("Name") == ["all", "default"]
     assert answer.index == 1
 
 
@@ -154,10 +155,10 @@ async def test_the_list_is_cut_and_filtered(api):
     second = await api.get(f"{LIST}?per_page=3&next_token={token}")
     filtered = await api.get(f"{LIST}?filter=Meta.env%20==%20%22b%22")
 
-    assert [one["Name"] for one in first.json] == ["a", "all"]
-    assert [one["Name"] for one in second.json] == ["b", "c", "default"]
+    assert first.each("Name") == ["a", "all"]
+    assert second.each("Name") == ["b", "c", "default"]
     assert "x-nomad-nexttoken" not in second.headers
-    assert [one["Name"] for one in filtered.json] == ["b"]
+    assert filtered.each("Name") == ["b"]
 
 
 @pytest.mark.parametrize(
@@ -211,13 +212,6 @@ async def test_a_job_of_an_unknown_pool_is_refused(api):
     assert answer.text == 'job "web" is in nonexistent node pool "moon"'
 
 
-@pytest.mark.parametrize("tail", ["", "/nodes", "/jobs"])
-async def test_what_is_not_there_has_nothing_in_it(pooled, tail):
-    answer = await pooled.get(f"{ONE}/nowhere{tail}")
-
-    assert (answer.status, answer.text) == (404, "node pool not found")
-
-
 async def test_a_reader_waits_for_the_next_one(api):
     index = (await api.get(LIST)).index
 
@@ -225,7 +219,7 @@ async def test_a_reader_waits_for_the_next_one(api):
         f"{LIST}?index={index}&wait=30s", lambda: api.register(NodePool="gpu")
     )
 
-    assert [one["Name"] for one in answer.json] == ["all", "default", "gpu"]
+    assert answer.each("Name") == ["all", "default", "gpu"]
 
 
 async def test_a_path_without_a_name_says_so(api):
@@ -242,7 +236,7 @@ async def test_everybody_sees_the_pools_that_they_may_read(make_api):
 
     listed = await guarded.get(LIST, secret)
 
-    assert [one["Name"] for one in listed.json] == ["default"]
+    assert listed.each("Name") == ["default"]
     assert (await guarded.get(f"{ONE}/default/nodes", secret)).status == 200
     assert (await guarded.get(f"{ONE}/all", secret)).status == 403
     assert (await guarded.get(f"{ONE}/all/nodes", secret)).status == 403
@@ -256,7 +250,7 @@ async def test_the_jobs_of_a_pool_are_those_that_may_be_read(make_api):
 
     listed = await guarded.get(f"{ONE}/default/jobs?namespace=*", secret)
 
-    assert [one["ID"] for one in listed.json] == ["team-web"]
+    assert listed.each("ID") == ["team-web"]
 
 
 async def test_a_pool_is_written_by_whom_its_rules_let(make_api):

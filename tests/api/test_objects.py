@@ -7,7 +7,8 @@ import pytest
 
 from tests.api.conftest import NODE_ID, OTHER_ID
 from tests.api.everything import ROUTE, Asked, ask_everything
-from tests.api.working import add_node, group_body, schedule, submit
+from tests.api.working import run_job
+from tests.build import group_body
 
 JOB = (
     "Update",
@@ -97,9 +98,7 @@ async def test_no_record_has_a_null_where_nomad_sends_an_object(make_api):
 
 @pytest.mark.parametrize("type_", ["service", "batch", "system"])
 async def test_the_barest_records_have_none_either(api, type_):
-    await add_node(api)
-    await submit(api, Type=type_, TaskGroups=[group_body()])
-    schedule(api)
+    await run_job(api, Type=type_, TaskGroups=[group_body()])
     await api.register(OTHER_ID)
     (allocation,) = api.replica.state().allocations
     of_node = [Asked("node.read", OTHER_ID), Asked("node.read", NODE_ID)]

@@ -1,13 +1,11 @@
 """The document: all routes are in it, and what handlers answer is as it says."""
 
-import asyncio
 import json
 from collections import defaultdict
 from functools import cache
 
 import jsonschema_rs
 import pytest
-import schemathesis
 
 from nodestate.api.openapi import ID, LONG_ID, NEVER, READS, describe
 from nodestate.api.routes import ROUTES
@@ -106,7 +104,10 @@ def test_every_method_of_every_route_is_in_the_document():
     }
 
 
+@pytest.mark.slow
 def test_it_is_an_openapi_document():
+    import schemathesis  # noqa: PLC0415  takes a second to load
+
     schemathesis.openapi.from_dict(DOCUMENT).validate()
 
 
@@ -121,28 +122,22 @@ def test_operations_have_ids_of_their_own_after_their_routes():
     assert {route.name for route in ROUTES} <= set(ids)
 
 
-@pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.name)
-def test_each_operation_says_what_it_needs(route):
-    for method in route.methods:
-        operation = operation_of(route.name, method)
-        assert operation["x-nodestate-need"] == route.need.name
-        assert (operation["security"] == []) == (route.need.name == "open")
-
-
-@pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.name)
-def test_a_path_with_an_id_says_so_and_no_other(route):
-    for method in route.methods:
-        in_path = [
-            parameter
-            for parameter in map(
-                resolved, operation_of(route.name, method)["parameters"]
-            )
-            if parameter["in"] == "path"
-        ]
+def test_each_operation_says_what_it_needs_and_whether_its_path_has_an_id():
+    for route in ROUTES:
         has_id = ID in route.path or LONG_ID in route.path
-        assert [one["name"] for one in in_path] == ["id"] * has_id
-        for one in in_path:
-            assert ("slashes" in one["description"]) == (LONG_ID in route.path)
+        for method in route.methods:
+            operation = operation_of(route.name, method)
+            parameters = map(resolved, operation["parameters"])
+            in_path = [
+                (one["name"], "slashes" in one["description"])
+                for one in parameters
+                if one["in"] == "path"
+            ]
+            is_open = route.need.name == "open"
+
+            assert operation["x-nodestate-need"] == route.need.name, route.name
+            assert (operation["security"] == []) == is_open, route.name
+            assert in_path == [("id", LONG_ID in route.path)] * has_id, route.name
 
 
 def test_all_that_is_referred_to_is_there_and_nothing_else():
@@ -164,37 +159,29 @@ async def test_it_is_served_as_it_is_described(api):
     assert (await api.get(f"{PATH}?pretty")).json == DOCUMENT
 
 
-async def test_what_handlers_answer_is_as_the_document_says(make_api):
+QUERIES = {
+    "none": lambda _: {},
+    "all": Asked.all_parameters,
+    "wrong": lambda _: {"index": "x", "region": "y"},
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("query", QUERIES)
+async def test_what_handlers_answer_is_as_the_document_says(make_api, query):
     faults = defaultdict(list)
     succeeded = set()
 
-    async for told in ask_everything(make_api):
+    async for told in ask_everything(make_api, QUERIES[query]):
         faults[told.asked.name] += judge(told)
         if told.answer.status == 200:
             succeeded.add(told.asked.name)
 
     assert {name: found for name, found in faults.items() if found} == {}
-    assert succeeded == {
-        route.name for route in ROUTES if route.operation.answer is not NEVER
-    }
-
-
-async def test_with_all_parameters_too(make_api):
-    faults = defaultdict(list)
-
-    async for told in ask_everything(make_api, lambda asked: asked.all_parameters()):
-        faults[told.asked.name] += judge(told)
-
-    assert {name: found for name, found in faults.items() if found} == {}
-
-
-async def test_errors_are_as_the_document_says(make_api):
-    faults = defaultdict(list)
-
-    async for told in ask_everything(make_api, lambda _: {"index": "x", "region": "y"}):
-        faults[told.asked.name] += judge(told)
-
-    assert {name: found for name, found in faults.items() if found} == {}
+    if query == "none":
+        assert succeeded == {
+            route.name for route in ROUTES if route.operation.answer is not NEVER
+        }
 
 
 async def test_the_index_of_what_is_not_there_is_as_the_document_says(api):
@@ -228,11 +215,7 @@ async def test_prometheus_text_and_poor_health_are_in_the_document_too(api):
 )
 async def test_without_a_leader_errors_are_as_the_document_says(api, method, asked):
     api.leadership.leader_id, api.leadership.last_contact_s = None, None
-    timers_before = api.clock.timer_count()
-    asking = asyncio.create_task(api.ask(method, asked.path({})))
-    await api.until(lambda: api.clock.timer_count() > timers_before)
-    await api.pass_time(asking, 60)
-    told = Told(asked, method, await asking)
+    told = Told(asked, method, await api.within(60, api.ask(method, asked.path({}))))
 
     assert told.answer.status == 503
     assert judge(told) == []

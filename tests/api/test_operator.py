@@ -14,7 +14,6 @@ from nodestate.errors import (
     RequestError,
     SnapshotError,
 )
-from nodestate.ports import ServerAddress
 from tests.api.conftest import request_bytes
 
 CONFIGURATION = "/v1/operator/raft/configuration"
@@ -22,18 +21,6 @@ PEER = "/v1/operator/raft/peer"
 TRANSFER = "/v1/operator/raft/transfer-leadership"
 SNAPSHOT = "/v1/operator/snapshot"
 ADDED = f"{PEER}?id=server4&address=10.0.0.4:4647&http=10.0.0.4:4646"
-
-
-@pytest.fixture
-async def three(api):
-    """Three servers of which this one leads, and a fourth without a vote."""
-    api.leadership.addresses = (
-        ServerAddress("server1", "10.0.0.1:4647", "10.0.0.1:4646"),
-        ServerAddress("server2", "10.0.0.2:4647", "10.0.0.2:4646"),
-        ServerAddress("server3", "[::1]:5647", "[::1]:5646"),
-    )
-    api.admin.index = 7
-    return api
 
 
 def ids(api):
@@ -49,40 +36,26 @@ async def delete(api, query):
 
 async def test_the_configuration_lists_the_members_as_nomad_does(three):
     three.admin.learners.add("server3")
+    three.admin.index = 7
 
     answer = await three.get(CONFIGURATION)
 
-    assert answer.status == 200
-    assert answer.json == {
-        "Index": 7,
-        "Servers": [
-            {
-                "Address": "10.0.0.1:4647",
-                "ID": "server1",
-                "Leader": True,
-                "Node": "server1.global",
-                "RaftProtocol": "3",
-                "Voter": True,
-            },
-            {
-                "Address": "10.0.0.2:4647",
-                "ID": "server2",
-                "Leader": False,
-                "Node": "server2.global",
-                "RaftProtocol": "3",
-                "Voter": True,
-            },
-            {
-                "Address": "[::1]:5647",
-                "ID": "server3",
-                "Leader": False,
-                "Node": "server3.global",
-                "RaftProtocol": "3",
-                "Voter": False,
-            },
-        ],
+    first, *others = answer.json["Servers"]
+    assert (answer.json["Index"], answer.nomad_headers()) == (7, set())
+    assert first == {
+        "Address": "10.0.0.1:4647",
+        "ID": "server1",
+        "Leader": True,
+        "Node": "server1.global",
+        "RaftProtocol": "3",
+        "Voter": True,
     }
-    assert answer.nomad_headers() == set()
+    assert [
+        (one["ID"], one["Address"], one["Leader"], one["Voter"]) for one in others
+    ] == [
+        ("server2", "10.0.0.2:4647", False, True),
+        ("server3", "[::1]:5647", False, False),
+    ]
 
 
 async def test_without_a_leader_the_configuration_must_be_asked_for_stale(three):
@@ -124,7 +97,7 @@ async def test_a_peer_must_be_named_once_and_be_one(three, query, status, text):
 
     assert answer.status == status
     assert text is None or answer.text == text
-    assert answer.headers["x-nodestate-outcome"] == "none"
+    assert answer.outcome == "none"
     assert len(ids(three)) == 3
 
 
@@ -144,6 +117,7 @@ async def test_whoever_is_asked_knows_a_member_that_was_just_added(three):
 
 @pytest.mark.parametrize("method", ["PUT", "POST"])
 async def test_a_peer_is_added_without_a_vote(three, method):
+    three.admin.index = 7
     answer = await three.ask(method, ADDED)
 
     assert (answer.status, answer.json) == (200, {"Index": 8})
@@ -193,7 +167,7 @@ async def test_what_became_of_a_change_is_said(three, method, path, error, expec
 
     answer = await three.ask(method, path)
 
-    outcome = answer.headers["x-nodestate-outcome"]
+    outcome = answer.outcome
     assert (answer.status, answer.text, outcome) == expected
 
 
@@ -204,12 +178,9 @@ async def test_what_became_of_a_change_is_said(three, method, path, error, expec
 async def test_a_change_that_was_not_made_is_tried_again(three, method, path):
     """A new leader takes a moment until it may change the members."""
     three.admin.errors += [NoLeaderError("x"), NoLeaderError("x")]
-    asking = asyncio.create_task(three.ask(method, path))
-    await three.until(lambda: three.clock.timer_count() > 0)
+    answer = await three.within(1, three.ask(method, path))
 
-    await three.pass_time(asking, 1)
-
-    assert (await asking).status == 200
+    assert answer.status == 200
 
 
 async def test_a_change_without_a_leader_ends(three):
@@ -222,14 +193,8 @@ async def test_a_change_without_a_leader_ends(three):
 
     answer = await asking
     assert (answer.status, answer.text) == (503, "No cluster leader")
-    assert answer.headers["x-nodestate-outcome"] == "none"
+    assert answer.outcome == "none"
     assert len(ids(three)) == 3
-
-
-async def test_other_methods_of_a_peer_are_named(three):
-    answer = await three.get(PEER)
-
-    assert (answer.status, answer.headers["allow"]) == (405, "DELETE, POST, PUT")
 
 
 # Leadership

@@ -171,7 +171,7 @@ async def test_a_write_of_another_page_changes_nothing(make_api, acl_enabled):
 
     assert answer.status == 403
     assert "'https://evil.example'" in answer.text
-    assert answer.headers["x-nodestate-outcome"] == "none"
+    assert answer.outcome == "none"
     assert answer.headers["foo"] == "bar"
     assert api.proposer.commands == []
 

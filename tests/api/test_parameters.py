@@ -160,13 +160,6 @@ def test_a_flag_is_on_when_present_unless_it_says_no(query, is_on):
 
 
 @pytest.mark.parametrize(
-    ("query", "is_on"), [({}, False), ({"x": ""}, False), ({"x": "t"}, True)]
-)
-def test_a_field_flag_needs_a_word(query, is_on):
-    assert request.read_field_flag(query, "x") is is_on
-
-
-@pytest.mark.parametrize(
     ("query", "namespace"),
     [
         ({}, "default"),

@@ -8,8 +8,9 @@ import pytest
 
 from nodestate.api.openapi import DELETES, PUTS, READS, WRITES
 from nodestate.api.routes import ROUTES
-from tests.api.conftest import NODE_ID, SECRET, node_body
+from tests.api.conftest import NODE_ID, SECRET
 from tests.api.guarding import KINDS, guard
+from tests.build import node_body
 from tests.fsm.acls import uuid
 
 READING = frozenset({"read", "write", "management"})
@@ -30,8 +31,8 @@ LETS_THROUGH = {
     "list-jobs": READING,
     "read-job": READING,
     "submit-job": WRITING,
-    "read-job, else as if not there; or any node's secret": VALID | AGENTS,
-    "write, or to who may not read as if not there": VALID - {"read"},
+    "read-job or an agent, else 404": VALID | AGENTS,
+    "write; 404 without read": VALID - {"read"},
     "alloc-lifecycle": WRITING,
     "agent read": READING,
     "agent write": WRITING,
@@ -81,13 +82,9 @@ EXPECTED = {
     (WRITE, "/v1/job/*id/evaluate"): "submit-job",
     (WRITE, "/v1/job/*id/plan"): "submit-job",
     (READ, "/v1/job/*id/services"): "read-job",
-    (READ, "/v1/allocation/:id/services"): (
-        "read-job, else as if not there; or any node's secret"
-    ),
+    (READ, "/v1/allocation/:id/services"): "read-job or an agent, else 404",
     (READ, "/v1/allocations"): "read-job",
-    (READ, "/v1/allocation/:id"): (
-        "read-job, else as if not there; or any node's secret"
-    ),
+    (READ, "/v1/allocation/:id"): "read-job or an agent, else 404",
     (WRITE, "/v1/allocation/:id/stop"): "alloc-lifecycle",
     (READ, "/v1/evaluations"): "read-job",
     (READ, "/v1/evaluation/:id"): "read-job",
@@ -130,21 +127,11 @@ EXPECTED = {
     (READ, "/v1/client/stats"): "node read",
     (READ, "/v1/client/gc"): "node write",
     (READ, "/v1/client/metadata"): "node read",
-    (READ, "/v1/client/allocation/*id"): (
-        "read-job, else as if not there; or any node's secret"
-    ),
-    (WRITE, "/v1/client/allocation/*id"): (
-        "read-job, else as if not there; or any node's secret"
-    ),
-    (READ, "/v1/client/fs/*id"): "write, or to who may not read as if not there",
-    (
-        READ,
-        "/v1/client/allocation/*id/gc",
-    ): "write, or to who may not read as if not there",
-    (
-        READ,
-        "/v1/client/allocation/*id/exec",
-    ): "write, or to who may not read as if not there",
+    (READ, "/v1/client/allocation/*id"): "read-job or an agent, else 404",
+    (WRITE, "/v1/client/allocation/*id"): "read-job or an agent, else 404",
+    (READ, "/v1/client/fs/*id"): "write; 404 without read",
+    (READ, "/v1/client/allocation/*id/gc"): "write; 404 without read",
+    (READ, "/v1/client/allocation/*id/exec"): "write; 404 without read",
     (WRITE, "/v1/client/metadata"): "node write",
     (READ, "/v1/event/stream"): "management",
     (READ, "/v1/status/leader"): "open",
@@ -260,6 +247,13 @@ async def test_every_route_lets_through_who_may_and_nobody_else(guarded, route):
     path = path_of(guarded, route)
     body = _PROOF if _SORT[route.methods] == WRITE else None
     expected, found = {}, {}
+
+    if refused := [kind for kind in ("deny", "unknown") if kind not in allowed]:
+        before = guarded.api.replica.applied_index()
+        for method in route.methods:
+            answer = await guarded.ask(method, path, KINDS[refused[0]], "no JSON")
+            assert answer.status == 403, method
+        assert guarded.api.replica.applied_index() == before
     # First who may not: who may is about to change what there is.
     for kind in sorted(KINDS, key=lambda kind: (kind in allowed, kind == "management")):
         expected[kind] = "let through" if kind in allowed else refusal_of(kind)
@@ -269,36 +263,20 @@ async def test_every_route_lets_through_who_may_and_nobody_else(guarded, route):
     assert found == expected
 
 
-@pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.name)
-async def test_every_method_of_a_route_asks_the_same(guarded, route):
-    allowed = LETS_THROUGH[what_it_takes(route)]
-    path = path_of(guarded, route)
-    kind = next((kind for kind in ("deny", "unknown") if kind not in allowed), None)
-    if kind is None:
-        return
-    before = guarded.api.replica.applied_index()
-
-    for method in route.methods:
-        answer = await guarded.ask(method, path, KINDS[kind], "no JSON")
-        assert answer.status == 403
-    assert guarded.api.replica.applied_index() == before
-
-
-@pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.name)
-async def test_without_acls_nobody_is_asked(make_api, route):
+async def test_without_acls_nobody_is_asked(make_api):
     """But agents have to prove themselves, and there are no ACLs to ask about."""
     guarded = await guard(await make_api())
-    path = path_of(guarded, route)
-    body = _PROOF if _SORT[route.methods] == WRITE else None
+    untouched = guarded.api.replica.applied_index()
+    for route in ROUTES:
+        if guarded.api.replica.applied_index() != untouched:
+            guarded = await guard(await make_api())
+        path = path_of(guarded, route)
+        body = _PROOF if _SORT[route.methods] == WRITE else None
 
-    answer = await guarded.ask(route.methods[0], path, "nonsense", body)
+        answer = await guarded.ask(route.methods[0], path, "nonsense", body)
 
-    assert answer.status != 403
+        assert answer.status != 403, route.name
 
 
 def test_every_word_is_used_and_every_expectation_has_one():
     assert set(EXPECTED.values()) == set(LETS_THROUGH)
-
-
-def test_no_route_is_without_an_expectation():
-    assert [route.name for route in ROUTES if not what_it_takes(route)] == []

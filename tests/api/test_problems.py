@@ -31,18 +31,6 @@ def test_a_failure_becomes_a_status_and_a_text(error, status, text, outcome):
     assert (problem.status, problem.text, problem.outcome) == (status, text, outcome)
 
 
-def test_an_unknown_outcome_says_how_to_find_out():
-    problem = problem_of(errors.OutcomeUnknownError("x"))
-
-    assert (problem.status, problem.outcome) == (504, b"unknown")
-    assert problem.text.startswith("outcome unknown: ")
-    assert "read the node" in problem.text
-
-
-def test_whoever_finds_no_leader_is_told_when_to_come_again():
-    assert problem_of(errors.NoLeaderError("x")).headers == b"Retry-After: 1\r\n"
-
-
 def test_whoever_may_not_is_told_what_it_takes():
     problem = problem_of(errors.PermissionDeniedError("node:write"))
 

@@ -134,7 +134,7 @@ async def test_a_write_that_comes_too_fast_is_not_done(make_api):
 
     answer = await api.put(f"{NODE_PATH}/evaluate")
 
-    assert (answer.status, answer.headers["x-nodestate-outcome"]) == (429, "none")
+    assert (answer.status, answer.outcome) == (429, "none")
     assert api.proposer.commands == []
 
 

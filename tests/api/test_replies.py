@@ -10,7 +10,8 @@ from nodestate.api import connections, replies
 from nodestate.api.replies import Body, Unsent, accepts_gzip
 from nodestate.fsm.state import NODES
 from nodestate.model.node import HostVolume, Node, NodeKey
-from tests.api.conftest import NODE_ID, node_body, read_answer, request_bytes
+from tests.api.conftest import NODE_ID, read_answer, request_bytes
+from tests.build import node_body
 
 
 @pytest.mark.parametrize(

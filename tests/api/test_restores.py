@@ -77,39 +77,19 @@ async def test_a_snapshot_takes_the_place_of_the_state(api, saved, method):
     assert api.disk.staged_bytes == 0
 
 
-async def test_who_waits_for_one_node_sees_the_other_state(api, saved):
-    closed = {"Eligibility": "ineligible"}
-    assert (await api.put(f"{NODE_PATH}/eligibility", closed)).status == 200
-    index = (await api.get(NODE_PATH)).index
+async def test_who_waits_before_or_after_a_restore_sees_the_other_state(api, saved):
+    closed = await api.put(f"{NODE_PATH}/eligibility", {"Eligibility": "ineligible"})
+    wait = f"?index={closed.index}&wait=300s"
+    reading = asyncio.gather(api.get(NODE_PATH + wait), api.get(f"/v1/nodes{wait}"))
+    await api.until_waiting(2)
 
-    answer = await api.read_during(
-        f"{NODE_PATH}?index={index}&wait=300s", lambda: restore(api, saved)
-    )
-
-    assert answer.index == api.replica.applied_index() > index
-    assert answer.json["SchedulingEligibility"] == "eligible"
-
-
-async def test_who_asks_after_a_restore_does_not_wait_for_what_it_undid(api, saved):
-    closed = {"Eligibility": "ineligible"}
-    assert (await api.put(f"{NODE_PATH}/eligibility", closed)).status == 200
-    index = (await api.get(NODE_PATH)).index
     await restore(api, saved)
 
-    answer = await api.get(f"{NODE_PATH}?index={index}&wait=300s")
-
-    assert answer.index > index
-    assert answer.json["SchedulingEligibility"] == "eligible"
-
-
-async def test_who_waits_for_the_list_sees_the_other_state(api, saved):
-    index = (await api.get("/v1/nodes")).index
-
-    answer = await api.read_during(
-        f"/v1/nodes?index={index}", lambda: restore(api, saved)
-    )
-
-    assert len(answer.json) == 1
+    early, listed = await reading
+    assert len(listed.json) == 1
+    for answer in (early, await api.get(NODE_PATH + wait)):
+        assert answer.index == api.replica.applied_index() > closed.index
+        assert answer.json["SchedulingEligibility"] == "eligible"
 
 
 @pytest.mark.parametrize(
@@ -129,7 +109,7 @@ async def test_what_is_no_snapshot_enters_no_log(api, saved, spoil, headers, par
 
     assert answer.status == 400
     assert part in answer.text
-    assert answer.headers["x-nodestate-outcome"] == "none"
+    assert answer.outcome == "none"
     assert steps(api) == []
     assert api.disk.staged_bytes == 0
 
@@ -186,7 +166,7 @@ async def test_an_entry_that_is_lost_before_the_last_changes_nothing(
     answer = await restore(api, saved)
 
     assert (answer.status, answer.text) == (503, text)
-    assert answer.headers["x-nodestate-outcome"] == "none"
+    assert answer.outcome == "none"
     assert await node_count(api) == 2
     assert isinstance(steps(api)[-1], AbandonRestore)
     assert api.replica.state().restore is None
@@ -199,7 +179,7 @@ async def test_a_last_entry_that_is_lost_may_still_be_applied(api, saved):
     answer = await restore(api, saved)
 
     assert (answer.status, answer.text) == (504, operator.FINISH_UNKNOWN)
-    assert answer.headers["x-nodestate-outcome"] == "unknown"
+    assert answer.outcome == "unknown"
     assert not isinstance(steps(api)[-1], AbandonRestore)
 
 

@@ -118,15 +118,6 @@ def test_long_ids_end_where_a_known_tail_begins(path, name, id_text):
 
 
 @pytest.mark.parametrize(
-    "path", ["/v1/job", "/v1/job/", "/v1/job//", "/v1/job//summary"]
-)
-def test_a_path_without_its_long_id_lacks_just_that(path):
-    place = LONG.find(path)
-
-    assert (place.resource, place.missing) == (None, "missing job ID")
-
-
-@pytest.mark.parametrize(
     ("path", "missing"),
     [
         ("/v1/node", "node ID"),
@@ -179,24 +170,10 @@ def test_every_route_has_a_name_of_its_own_and_is_found():
             )
 
 
-@pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.name)
-def test_every_route_says_who_may_use_it(route):
-    assert isinstance(route.need, Need)
-    assert route.is_write is (route.methods is not READS)
-
-
-@pytest.mark.parametrize("route", ROUTES, ids=lambda route: route.name)
-def test_what_concerns_the_cluster_takes_an_operator(route):
-    if route.path.startswith("/v1/operator/"):
-        assert route.need in {
-            MANAGEMENT,
-            OPERATOR_READ,
-            OPERATOR_SNAPSHOT_SAVE,
-            OPERATOR_WRITE,
-        }
-
-
-def test_what_is_allowed_is_sorted():
-    resource = TABLE.find("/v1/nodes").resource
-
-    assert resource.allowed == b"GET, HEAD, POST, PUT"
+def test_every_route_says_who_may_use_it():
+    of_operators = {MANAGEMENT, OPERATOR_READ, OPERATOR_SNAPSHOT_SAVE, OPERATOR_WRITE}
+    for route in ROUTES:
+        assert isinstance(route.need, Need), route.name
+        assert route.is_write is (route.methods is not READS), route.name
+        if route.path.startswith("/v1/operator/"):
+            assert route.need in of_operators, route.name

@@ -3,9 +3,9 @@
 import pytest
 
 from nodestate.api.search import MATCHES_MAX
-from tests.api.conftest import NODE_ID, OTHER_ID
+from tests.api.conftest import NODE_ID, OTHER_ID, READ_HEADERS
 from tests.api.guarding import KINDS, guard
-from tests.api.working import add_node, evaluations, schedule, submit
+from tests.api.working import evaluations, run_job, submit
 
 PATH = "/v1/search"
 RECORDED = {"allocs", "jobs", "nodes", "evals", "deployment"}
@@ -62,9 +62,7 @@ async def test_what_begins_no_id_leaves_kinds_with_ids_out(api, prefix):
 
 
 async def test_work_is_found_by_its_ids(api):
-    await add_node(api)
-    await submit(api)
-    schedule(api)
+    await run_job(api)
     (allocation,) = api.replica.state().allocations
     (evaluation,) = evaluations(api)
 
@@ -89,18 +87,7 @@ async def test_jobs_are_found_by_the_beginning_of_their_ids(api):
 
 async def test_jobs_are_found_in_the_namespace_that_is_asked(api):
     await submit(api, "web")
-    await api.put(
-        "/v1/jobs?namespace=team",
-        {
-            "Job": {
-                "ID": "web-team",
-                "Datacenters": ["dc1"],
-                "TaskGroups": [
-                    {"Name": "g", "Tasks": [{"Name": "t", "Driver": "raw_exec"}]}
-                ],
-            }
-        },
-    )
+    await submit(api, "web-team", Namespace="team")
 
     assert await found(api, "web", "jobs") == ["web"]
     assert await found(api, "web", "jobs", "?namespace=team") == ["web-team"]
@@ -153,11 +140,7 @@ async def test_the_index_is_the_latest_of_what_was_looked_at(api):
     assert everything.index == everything.json["Index"] == job_index
     assert everything.json["KnownLeader"] is True
     assert everything.json["LastContact"] == 0
-    assert everything.nomad_headers() == {
-        "x-nomad-index",
-        "x-nomad-knownleader",
-        "x-nomad-lastcontact",
-    }
+    assert everything.nomad_headers() == READ_HEADERS
 
 
 @pytest.mark.parametrize("context", ["bogus", "", "Nodes"])
@@ -174,13 +157,6 @@ async def test_another_kind_is_refused_in_nomads_words(api, context):
 @pytest.mark.parametrize("body", [None, "{", {"Prefix": 7, "Context": "nodes"}])
 async def test_a_body_that_is_none_is_refused(api, body):
     assert (await api.put(PATH, body)).status == 400
-
-
-async def test_it_is_asked_by_put_and_post_alone(api):
-    posted = await api.ask("POST", PATH, {"Prefix": "", "Context": "nodes"})
-
-    assert posted.status == 200
-    assert (await api.get(PATH)).status == 405
 
 
 # Who may

@@ -4,7 +4,6 @@ import json
 
 import pytest
 
-from nodestate.api import shapes
 from nodestate.api.shapes import (
     encode,
     encode_node,
@@ -23,33 +22,7 @@ from nodestate.model.node import (
     NodeResources,
     ReservedResources,
 )
-from nodestate.model.outcome import Accepted
-from nodestate.wire.nodes import NodeUpdated, NodeWritten
 from tests.conformance.rows import rows
-
-UPDATED_KEYS = ["EvalCreateIndex", "EvalIDs", "Index", "NodeModifyIndex"]
-
-
-def test_the_answers_to_writes_have_nomads_keys():
-    updated = NodeUpdated(
-        eval_create_index=0, eval_ids=None, index=0, node_modify_index=0
-    )
-
-    assert [*json.loads(encode(updated))] == UPDATED_KEYS
-    assert {*json.loads(encode(NodeWritten()))} == {
-        *UPDATED_KEYS,
-        *("HeartbeatTTL", "KnownLeader", "LastContact"),
-        *("LeaderRPCAddr", "NumNodes", "Servers"),
-    }
-
-
-@rows("V28")
-def test_evaluations_are_created_at_the_entrys_index():
-    accepted = Accepted(index=7, node_modify_index=7, eval_ids=("a",))
-
-    updated = shapes.describe_update(accepted)
-
-    assert (updated.eval_create_index, updated.eval_ids) == (7, ("a",))
 
 
 @pytest.mark.parametrize(
@@ -96,6 +69,7 @@ def test_what_is_reserved_is_there_in_the_old_form_too():
     ("http_addr", "address"),
     [("a:1", "a"), ("[::1]:1", "::1"), ("::1", ""), ("a", ""), ("", ""), ("[::1]", "")],
 )
+@rows("L13")
 def test_the_address_is_the_host_or_nothing(http_addr, address):
     assert json.loads(encode_stub(Node(http_addr=http_addr)))["Address"] == address
 

@@ -1,24 +1,9 @@
 """Servers, leader and health."""
 
-import asyncio
-
 import pytest
 
-from nodestate.ports import ServerAddress
-
-THREE = (
-    ServerAddress("server1", "10.0.0.1:4647", "10.0.0.1:4646"),
-    ServerAddress("server2", "10.0.0.2:4647", "10.0.0.2:4646"),
-    ServerAddress("server3", "[::1]:5647", "[::1]:5646"),
-)
 OK = {"server": {"ok": True, "message": "ok"}}
 NO_LEADER = {"server": {"ok": False, "message": "no leader"}}
-
-
-@pytest.fixture
-async def three(api):
-    api.leadership.addresses = THREE
-    return api
 
 
 async def test_the_leader_and_the_peers_are_their_peer_addresses(three):
@@ -34,11 +19,9 @@ async def test_the_leader_and_the_peers_are_their_peer_addresses(three):
 
 async def test_without_a_leader_there_is_none_to_name(api):
     api.leadership.lose(None)
-    asking = asyncio.create_task(api.get("/v1/status/leader"))
-    await api.until(lambda: api.clock.timer_count() > 0)
-    await api.pass_time(asking, 5)
+    answer = await api.within(5, api.get("/v1/status/leader"))
 
-    assert ((await asking).status, (await asking).text) == (503, "No cluster leader")
+    assert (answer.status, answer.text) == (503, "No cluster leader")
     assert (await api.get("/v1/status/leader?stale")).json == ""
 
 
@@ -71,38 +54,24 @@ async def test_health_is_json_at_any_status(
     assert answer.headers["content-type"] == "application/json"
 
 
-async def test_a_server_that_is_no_member_is_not_well(three):
-    """Removed, or not added yet: that it hears of no leader only follows from that."""
-    three.leadership.server_id = "server4"
-    three.leadership.leader_id = None
+async def test_a_server_that_is_not_well_says_why(three):
+    async def message():
+        answer = await three.get("/v1/agent/health")
+        assert (answer.status, answer.json["server"]["ok"]) == (500, False)
+        return answer.json["server"]["message"]
 
-    answer = await three.get("/v1/agent/health")
-
-    message = "not a member of the cluster: removed, or not added yet"
-    assert answer.status == 500
-    assert answer.json == {"server": {"ok": False, "message": message}}
-
-
-async def test_a_server_that_knows_of_no_cluster_says_so(api):
-    """It waits for the others, or to be added: neither shows which."""
-    api.leadership.addresses = ()
-    api.leadership.leader_id = None
-
-    answer = await api.get("/v1/agent/health")
-
-    message = "no leader: the cluster has not formed, or not added this server yet"
-    assert answer.status == 500
-    assert answer.json == {"server": {"ok": False, "message": message}}
-
-
-async def test_servers_that_disagree_are_not_well(api):
-    api.admin.in_dispute = True
-
-    answer = await api.get("/v1/agent/health")
-
-    message = "the servers have different states, and no majority the same"
-    assert answer.status == 500
-    assert answer.json == {"server": {"ok": False, "message": message}}
+    three.admin.in_dispute = True
+    assert (
+        await message() == "the servers have different states, and no majority the same"
+    )
+    three.admin.in_dispute = False
+    three.leadership.server_id, three.leadership.leader_id = "server4", None
+    assert await message() == "not a member of the cluster: removed, or not added yet"
+    three.leadership.addresses = ()
+    assert (
+        await message()
+        == "no leader: the cluster has not formed, or not added this server yet"
+    )
 
 
 async def test_who_is_removed_is_listed_no_more(three):
@@ -116,10 +85,6 @@ async def test_who_is_removed_is_listed_no_more(three):
         "server1.global",
         "server2.global",
     ]
-
-
-async def test_a_health_of_something_else_is_refused(api):
-    assert (await api.get("/v1/agent/health?type=x")).status == 400
 
 
 async def test_members_lead_to_the_leaders_address(three):

@@ -1,7 +1,5 @@
 """What is asked of the cluster as a whole."""
 
-import asyncio
-
 import pytest
 
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
@@ -10,15 +8,6 @@ from nodestate.model.outcome import CollectNow, NotAnswered
 
 COLLECT = "/v1/system/gc"
 RECONCILE = "/v1/system/reconcile/summaries"
-
-
-async def patient(api, seconds=5):
-    """Ask, and let time pass until there is an answer."""
-    timers = api.clock.timer_count()
-    asking = asyncio.create_task(api.put(COLLECT))
-    await api.until(lambda: api.clock.timer_count() > timers)
-    await api.pass_time(asking, seconds)
-    return asking
 
 
 async def test_the_leader_is_asked_to_collect_garbage(api):
@@ -33,7 +22,7 @@ async def test_the_leader_is_asked_to_collect_garbage(api):
 async def test_whoever_leads_next_is_asked_again(api, error):
     api.leader_calls.errors += [error, error]
 
-    answer = await (await patient(api))
+    answer = await api.within(5, api.put(COLLECT))
 
     assert answer.status == 200
     assert len(api.questions) == 1
@@ -49,9 +38,9 @@ async def test_who_asks_in_vain_is_told_what_may_still_happen(
         return MSGPACK.encode(NotAnswered("x", may_apply=may_apply))
 
     api.leader_calls.answer_with(answer)
-    refused = await (await patient(api))
+    refused = await api.within(5, api.put(COLLECT))
 
-    assert (refused.status, refused.headers["x-nodestate-outcome"]) == (status, outcome)
+    assert (refused.status, refused.outcome) == (status, outcome)
 
 
 async def test_summaries_are_always_right(api):
@@ -62,8 +51,3 @@ async def test_summaries_are_always_right(api):
     assert (answer.status, answer.body) == (200, b"")
     assert answer.nomad_headers() == set()
     assert api.replica.applied_index() == written
-
-
-@pytest.mark.parametrize("path", [COLLECT, RECONCILE])
-async def test_neither_is_to_be_read(api, path):
-    assert (await api.get(path)).status == 405

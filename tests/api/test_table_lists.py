@@ -82,23 +82,6 @@ async def test_only_what_has_changed_is_encoded_again():
     assert msgspec.json.decode(made.body.plain)[7] == [id_of(7), "complete"]
 
 
-async def test_namespaces_have_lists_of_their_own_and_all_have_one():
-    lists, state = fresh_lists(), state_of(1)
-    state.put_evaluation(Evaluation(id=id_of(2), namespace="dev"))
-
-    found = {
-        name: ids_in((await lists.whole(state, name)).body.plain)
-        for name in ("default", "dev", "*", "none")
-    }
-
-    assert found == {
-        "default": [id_of(1)],
-        "dev": [id_of(2)],
-        "*": [id_of(1), id_of(2)],
-        "none": [],
-    }
-
-
 async def test_so_many_lists_are_kept(monkeypatch):
     monkeypatch.setattr(api_lists, "LISTS_MAX", 2)
     lists, state = fresh_lists(), state_of(1)

@@ -13,6 +13,7 @@ from nodestate.model.evaluation import EVAL_PENDING
 from nodestate.model.outcome import Accepted
 from nodestate.planning.plan import Scheduling
 from tests.api.conftest import NODE_ID, SECRET
+from tests.build import job_body
 from tests.fakes import settle
 from tests.steps import finish
 
@@ -22,17 +23,6 @@ ROOM = {
     "Disk": {"DiskMB": 10_000},
 }
 DRIVERS = {"raw_exec": {"Detected": True, "Healthy": True}}
-
-
-def job_body(id_="web", **fields):
-    """Return a job as its author sends it; `None` leaves a field out."""
-    job = {"ID": id_, "Datacenters": ["dc1"], "TaskGroups": [group_body()], **fields}
-    return {key: value for key, value in job.items() if value is not None}
-
-
-def group_body(**fields):
-    task = {"Name": "app", "Driver": "raw_exec", "Config": {"command": "/bin/sleep"}}
-    return {"Name": "grp", "Tasks": [task], **fields}
 
 
 async def submit(api, id_="web", **fields):
@@ -108,3 +98,10 @@ async def still_waits(api):
     """Let whoever was woken have its turn: the one reader waits all the same."""
     await settle()
     assert api.gauge("nodestate_api_waiters") == 1
+
+
+async def run_job(api, id_="web", **fields):
+    """Register a node and a job, and place the job."""
+    await add_node(api)
+    await submit(api, id_, **fields)
+    schedule(api)

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from nodestate.client import ONCE, Client
+from tests.api.conftest import skip  # noqa: F401  a fixture
 from tests.scripted_server import scripted_server
 
 
@@ -33,20 +34,3 @@ async def hanging_up():
     yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", asked
     server.close()
     await server.wait_closed()
-
-
-@pytest.fixture
-async def skip(monkeypatch):
-    """Let seconds pass at once, for whatever waits in the test's loop."""
-    loop = asyncio.get_running_loop()
-    time, skipped_s = loop.time, 0.0
-
-    async def skip(seconds):
-        nonlocal skipped_s
-        skipped_s += seconds
-        # What is due is done now, and what comes of it.
-        for _ in range(10):
-            await asyncio.sleep(0)
-
-    monkeypatch.setattr(loop, "time", lambda: time() + skipped_s)
-    return skip

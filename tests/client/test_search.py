@@ -4,16 +4,11 @@ import pytest
 
 from nodestate.client import ONCE, Client, Query
 from nodestate.errors import ResponseError
-from nodestate.ports import ServerAddress
 from nodestate.wire.operator import Match
-from tests.api.conftest import NODE_ID, OTHER_ID, running_api
-from tests.api.working import job_body, submit
+from tests.api.conftest import NODE_ID, OTHER_ID, THREE, running_api
+from tests.api.working import submit
+from tests.build import job_body
 from tests.scripted_server import Answer, scripted_server
-
-THREE = tuple(
-    ServerAddress(f"server{number}", f"10.0.0.{number}:4647", f"10.0.0.{number}:4646")
-    for number in (1, 2, 3)
-)
 
 
 @pytest.fixture

@@ -8,7 +8,6 @@ A blocking read is listed behind the write that it waits for, and is started bef
 import json
 import re
 import threading
-import time
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -17,7 +16,6 @@ from tests.compat.normal import differences, index_problems, normal
 from tests.real_server import attempts
 
 RECORDINGS = Path(__file__).with_name("recordings")
-STARTED_BEFORE_S = 0.5
 SETTLED_S = 15.0
 _INDEX = re.compile(r"(?<=[?&]index=)\d+(?=&|$)")
 _WAIT = re.compile(r"[?&]wait=([\d.]+)(ms|s)")
@@ -92,8 +90,7 @@ class Player:
         waited = []
         reader = threading.Thread(target=lambda: waited.append(sends[1]()))
         reader.start()
-        # The recording's own pause: the read has to be waiting when the write comes.
-        time.sleep(STARTED_BEFORE_S)
+        self._server.wait_for_reader(reader)
         written = sends[0]()
         reader.join()
         return [written, *waited]

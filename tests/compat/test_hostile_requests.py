@@ -10,20 +10,14 @@ import re
 import pytest
 from hypothesis import HealthCheck, Phase, given, settings, strategies as st
 
+from tests.api.conftest import NODE_ID, NODE_PATH, SECRET
+from tests.build import node_body
 from tests.real_server import running_server
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("one server")]
+pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("hostile requests")]
 
-NODE_ID = "f7476465-4d6e-c0de-26d0-e383c49be941"
-SECRET = "6f8d9c11-0000-4000-8000-000000000001"
-NODE = {
-    "ID": NODE_ID,
-    "SecretID": SECRET,
-    "Datacenter": "dc1",
-    "Name": "alpha",
-    "Attributes": {"kernel.name": "linux"},
-    "Status": "ready",
-}
+
+NODE = node_body()
 AGENT = {"SecretID": SECRET}
 WRITES = (
     ("/v1/nodes", {"Node": NODE}),
@@ -37,7 +31,7 @@ WRITES = (
     ("evaluate", {}),
     ("purge", {}),
 )
-NODE_PATH = f"/v1/node/{NODE_ID}"
+
 READS = (
     *("/v1/nodes", NODE_PATH, f"{NODE_PATH}/allocations"),
     *("/v1/status/leader", "/v1/status/peers", "/v1/agent/health"),
@@ -184,6 +178,10 @@ def server(tmp_path_factory):
     ) as server:
         assert server.put("/v1/nodes", {"Node": NODE}).status == 200
         yield server
+        assert server.is_running()
+        assert server.put("/v1/nodes", {"Node": NODE}).status == 200
+        assert server.get(NODE_PATH).status == 200
+        assert '"level":"error"' not in server.log().replace(" ", "")
 
 
 def state_of(server):
@@ -257,12 +255,3 @@ def test_a_request_cut_off_anywhere_changes_nothing(server, length):
 
     judge(server, sent[:length], NEVER_ANSWERED_S)
     judge(server, sent[:-length] if length < len(body) else sent[:-1], NEVER_ANSWERED_S)
-
-
-def test_the_server_is_none_the_worse(server):
-    """Runs last: the process lives, and serves what it always did."""
-    server.put("/v1/nodes", {"Node": NODE})
-
-    assert server.is_running()
-    assert server.get(f"/v1/node/{NODE_ID}").status == 200
-    assert '"level":"error"' not in server.log().replace(" ", "")

@@ -9,7 +9,7 @@ from tests.compat.player import Player, Story, agent_request, read_steps
 from tests.compat.work import WorkPlayer, begin_with_work
 from tests.real_server import running_server
 
-pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("one server")]
+pytestmark = pytest.mark.slow
 
 NODES = (
     Story("01-nodes"),

@@ -1,14 +1,13 @@
 """A node's agent, as short as the checklist needs it."""
 
 import threading
-import time
 import uuid
 
+from tests.build import node_body
 from tests.real_server import attempts
 
 HOUR_NS = 3_600_000_000_000
 SETTLED_S = 15.0
-WAITING_S = 0.1
 
 
 class Agent:
@@ -22,18 +21,7 @@ class Agent:
 
     def body(self, **fields):
         """Return a registration; fields are Nomad's, and `None` leaves one out."""
-        node = {
-            "ID": self.id,
-            "SecretID": self.secret,
-            "Datacenter": "dc1",
-            "Name": "node",
-            "Attributes": {"kernel.name": "linux"},
-            "Status": "ready",
-            **fields,
-        }
-        return {
-            "Node": {key: value for key, value in node.items() if value is not None}
-        }
+        return {"Node": node_body(self.id, **{"SecretID": self.secret, **fields})}
 
     def register(self, **fields):
         return self.server.put("/v1/nodes", self.body(**fields))
@@ -97,7 +85,7 @@ def read_during(server, path, write):
     answers = []
     reader = threading.Thread(target=lambda: answers.append(server.get(path)))
     reader.start()
-    time.sleep(WAITING_S)
+    server.wait_for_reader(reader)
     write()
     reader.join()
     return answers[0]

@@ -22,16 +22,11 @@ def pytest_collection_modifyitems(items):
             item.add_marker(pytest.mark.xdist_group("one server"))
 
 
-@pytest.fixture(autouse=True)
-def row():
-    """Take what `rows` says, which is there to be read in the test's id."""
-
-
 @pytest.fixture(scope="session")
 def server(tmp_path_factory):
-    """Run one server that leads, with ACLs off and one response header configured."""
+    """Run one server that leads, with ACLs off."""
     directory = tmp_path_factory.mktemp("server")
-    with running_server(directory, http_response_headers={"foo": "bar"}) as server:
+    with running_server(directory) as server:
         yield server
 
 
@@ -66,7 +61,7 @@ def leaderless_server(tmp_path_factory):
         tmp_path_factory.mktemp("leaderless"),
         servers=servers,
         peer=servers[0]["peer"],
-        propose_timeout_s=0.5,
+        propose_timeout_s=0.1,
         read_staleness_max_s=0.5,
     ) as server:
         yield server

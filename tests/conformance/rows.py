@@ -1,7 +1,7 @@
 """Which rows of the checklists a test covers: said where the test stands.
 
 Rows of the Nodes API: `rows` decorates a test of its own, `case` is a line of a
-parametrised one; both put the ids of the rows into the test's id. Rows of scheduling:
+parametrised one; it puts the row into the test's id. Rows of scheduling:
 `pytest.mark.row` decorates a test, `example_of` is a line of a parametrised one; the ids of
 rows that both lists have mean different things. `test_rows.py` finds all in the source.
 """
@@ -10,10 +10,8 @@ import pytest
 
 
 def rows(*ids):
-    """Say which rows a test covers; the `row` fixture of the folder takes them."""
-    return pytest.mark.parametrize(
-        "row", [pytest.param(None, id="-".join(ids))], indirect=True
-    )
+    """Say which rows of the Nodes API a test covers."""
+    return pytest.mark.row(*ids)
 
 
 def case(row, *values):

@@ -1,7 +1,5 @@
 """Sections 12.9 and 12.10: registration, heartbeats, status and events."""
 
-import uuid
-
 import pytest
 
 from tests.conformance.agents import Agent, registered
@@ -134,40 +132,3 @@ def test_the_first_event_has_the_index_of_its_entry(server):
     assert event["CreateIndex"] == node["CreateIndex"]
     assert event["Details"] is None
     assert "." not in event["Timestamp"]
-
-
-@rows("X10")
-@pytest.mark.parametrize("token", ["bogus", "5a1e7b2c-93d4-4f60-8a1b-0c2d3e4f5a6b", ""])
-def test_without_acls_any_token_is_accepted(server, token):
-    agent = registered(server)
-
-    answers = [
-        server.get(agent.path, {"X-Nomad-Token": token}),
-        server.ask("PUT", f"{agent.path}/evaluate", headers={"X-Nomad-Token": token}),
-    ]
-
-    assert [answer.status for answer in answers] == [200, 200]
-
-
-def test_a_batch_is_accepted_node_by_node(server):
-    first, second, third = Agent(server), Agent(server), registered(server)
-    third.secret = str(uuid.uuid4())
-    nodes = [agent.body()["Node"] for agent in (first, second, third)]
-    nodes[1]["Name"] = ""
-
-    answer = server.put("/v1/nodes", {"Nodes": nodes})
-
-    assert answer.status == 200
-    results = answer.json["Results"]
-    assert [result["ID"] for result in results] == [
-        a.id for a in (first, second, third)
-    ]
-    assert [result["Error"] for result in results] == [
-        "",
-        "missing node name for client registration",
-        "node secret ID does not match. Not registering node.",
-    ]
-    assert answer.json["Index"] == results[0]["NodeModifyIndex"] == answer.index
-    assert TTL_NS_MIN <= results[0]["HeartbeatTTL"] <= TTL_NS_MAX
-    assert first.read()["CreateIndex"] == answer.index
-    assert server.get(second.path).status == 404

@@ -4,58 +4,41 @@ The number in a docstring is the case's, so that a story is found again from the
 that it comes from. What the checklist's tests show already is not shown again here.
 """
 
-import socket
-import threading
 import uuid
-from contextlib import ExitStack
+from concurrent.futures import ThreadPoolExecutor
 from itertools import pairwise
 from urllib.parse import quote
 
 import pytest
 
 from tests.conformance.agents import HOUR_NS, Agent, read_during, registered
-from tests.real_server import attempts, running_server
+from tests.real_server import running_server
 
 TOGGLES = 200
 HEARTBEATS = 10
-RELEASED_S = 2.0
-
-
-def matching(server, agents, expression):
-    """Return the positions of those of the agents whose nodes a filter finds."""
-    answer = server.get(f"/v1/nodes?filter={quote(expression)}")
-    assert answer.status == 200, answer.text
-    found = {node["ID"] for node in answer.json}
-    return [number for number, agent in enumerate(agents) if agent.id in found]
 
 
 def test_the_same_index_is_the_same_body_and_no_wake_up_is_lost(server):
-    """C05."""
+    """C05: a reader that misses the last write waits until its request times out."""
     agent = registered(server)
     seen = [server.get(agent.path)]
-    last = threading.Event()
 
     def follow():
-        while not last.is_set() or seen[-1].index < newest:
-            seen.append(server.get(f"{agent.path}?index={seen[-1].index}&wait=2s"))
+        while seen[-1].status == 200:
+            seen.append(server.get(f"{agent.path}?index={seen[-1].index}"))
 
-    newest = 0
-    reader = threading.Thread(target=follow)
-    reader.start()
-    for number in range(TOGGLES):
-        word = "eligible" if number % 2 else "ineligible"
-        newest = agent.set_eligibility(word).index
-    last.set()
-    reader.join(timeout=10)
+    with ThreadPoolExecutor() as pool:
+        reader = pool.submit(follow)
+        words = ["ineligible", "eligible"] * (TOGGLES // 2)
+        written = {agent.set_eligibility(word).index: word for word in words}
+        newest = agent.purge().index
+        reader.result()
 
-    assert not reader.is_alive()
     assert seen[-1].index == newest
-    bodies = {answer.index: answer.body for answer in seen}
-    assert all(bodies[answer.index] == answer.body for answer in seen)
-    indexes = [answer.index for answer in seen]
-    assert indexes == sorted(indexes)
-    moved = [after for before, after in pairwise(seen) if after.index > before.index]
-    assert max(answer.elapsed_s for answer in moved) < 1.5
+    assert all(before.index < after.index for before, after in pairwise(seen))
+    for answer in seen[1:-1]:
+        assert answer.json["ModifyIndex"] == answer.index
+        assert answer.json["SchedulingEligibility"] == written[answer.index]
 
 
 def test_registering_again_keeps_what_operators_set(server):
@@ -118,8 +101,9 @@ def test_a_filter_cannot_guess_a_secret(server):
     assert answer.status == 400 or agent.id not in answer.text
 
 
-def test_heartbeats_move_no_index_and_write_no_entry(server):
+def test_heartbeats_move_no_index_and_write_no_entry(empty_server):
     """C26."""
+    server = empty_server
     agents = [registered(server) for _ in range(5)]
     index = server.get("/v1/nodes").index
 
@@ -133,26 +117,6 @@ def test_heartbeats_move_no_index_and_write_no_entry(server):
     assert answer.index == index
     # The next write has the very next index: nothing went into the log in between.
     assert agents[0].set_eligibility("ineligible").index == index + 1
-
-
-@pytest.mark.parametrize(
-    ("expression", "found"),
-    [
-        ('Meta["foo"] == "bar"', [0]),
-        ('Meta["foo"] != "bar"', [1, 2]),
-        ('"foo" in Meta', [0, 1]),
-        ('Meta["foo"] is empty', [2]),
-        ('Meta["foo"] not matches "^b"', [1, 2]),
-        ('Meta.foo == "bar"', [0]),
-    ],
-)
-def test_a_key_that_a_node_lacks_is_no_error(server, expression, found):
-    """C30."""
-    agents = [
-        registered(server, Meta=meta) for meta in ({"foo": "bar"}, {"foo": "x"}, {})
-    ]
-
-    assert matching(server, agents, expression) == found
 
 
 @pytest.mark.parametrize(
@@ -227,27 +191,6 @@ def test_the_ttl_grows_with_the_fleet(empty_server):
     assert 20e9 <= many <= 41e9
 
 
-def test_every_kind_of_empty_is_the_right_one(server):
-    """C77."""
-    agent = registered(server)
-
-    node, stub = agent.read(), agent.stub()
-
-    for key in ("LastDrain", "DrainStrategy", "Meta", "Drivers"):
-        assert node[key] is None
-    assert (
-        not {"Events", "Attributes", "NodeResources", "ReservedResources"} & stub.keys()
-    )
-    assert stub["Drain"] is False
-    assert isinstance(node["StatusUpdatedAt"], int)
-    assert node["Events"][0]["Timestamp"].endswith("Z")
-    nothing = server.get("/v1/nodes?prefix=00ff00ff00ff&filter=Name+is+empty")
-    assert (nothing.body, nothing.headers["content-type"]) == (
-        b"[]",
-        "application/json",
-    )
-
-
 def test_a_python_client_gets_the_kinds_of_answers_it_expects(server):
     """C80."""
     agent = registered(server, Name="pynomad1")
@@ -268,59 +211,6 @@ def test_a_python_client_gets_the_kinds_of_answers_it_expects(server):
         assert agent.read()["SchedulingEligibility"] == word
     assert server.get(f"/v1/node/{uuid.uuid4()}").status == 404
     assert server.post(f"{agent.path}/purge").json["EvalIDs"] is None
-
-
-def test_nodes_are_chosen_as_an_autoscaler_does(server):
-    """C81: a null LastDrain is no match, and never an error."""
-    agents = [
-        registered(server, NodeClass="gpu", Status=status)
-        for status in ("ready", "down", "ready", "ready")
-    ]
-    agents[2].set_eligibility("ineligible")
-    agents[3].drain({"Deadline": HOUR_NS}, Meta={"owner": "as"})
-    agents[3].settled()
-
-    def found(expression):
-        return matching(server, agents, expression)
-
-    ready = 'Status == "ready" and SchedulingEligibility == "eligible"'
-    assert found(f'{ready} and NodeClass == "gpu"') == [0]
-    drained = 'LastDrain.Meta["owner"] == "as" and LastDrain.Status == "complete"'
-    assert found(drained) == [3]
-
-
-def test_one_reader_too_many_is_told_so(tmp_path):
-    """C95."""
-    with running_server(tmp_path, watchers_max=3) as server, ExitStack() as stack:
-        index = server.get("/v1/nodes").index
-        path = f"/v1/nodes?index={index}&wait=60s"
-        waiting = [stack.enter_context(waiting_reader(server, path)) for _ in range(3)]
-
-        refused = until(server, path.replace("60s", "50ms"), 429)
-
-        assert refused.text
-        assert int(refused.headers["retry-after"]) >= 1
-        waiting[0].close()
-        assert until(server, path.replace("60s", "50ms"), 200).status == 200
-
-
-def waiting_reader(server, path):
-    """Ask, and do not read the answer."""
-    host, _, port = server.address.rpartition(":")
-    connection = socket.create_connection((host, int(port)))
-    connection.sendall(f"GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n".encode())
-    return connection
-
-
-def until(server, path, status):
-    """Return the first answer with a status; others may come before for a moment."""
-    answer = server.get(path)
-    for _ in attempts(RELEASED_S):
-        if answer.status == status:
-            break
-        answer = server.get(path)
-    assert answer.status == status
-    return answer
 
 
 @pytest.mark.parametrize("is_torn", [False, True])

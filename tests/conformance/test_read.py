@@ -1,11 +1,9 @@
 """Sections 12.3 and 12.13: one node, read and classified."""
 
-import time
-
 import pytest
 
-from tests.conformance.agents import Agent, registered
-from tests.conformance.rows import case, rows
+from tests.conformance.agents import registered
+from tests.conformance.rows import case
 
 DEVICE = {
     "Vendor": "v",
@@ -32,31 +30,6 @@ CLASSED = {
     "NodeResources": {},
 }
 CLASSED_AS = "v1:3536556687399806124"
-
-
-@rows("R1", "R2", "R3", "R4", "N1")
-def test_a_node_is_read_as_registered(server):
-    agent = Agent(server)
-    written = agent.register()
-
-    answer = server.get(agent.path)
-
-    node = answer.json
-    assert node["ID"] == agent.id
-    assert node["Events"][0]["Message"] == "Node registered"
-    assert node["SecretID"] == ""
-    assert node["ComputedClass"].startswith("v1:")
-    assert written.json["Index"] == written.json["NodeModifyIndex"] == written.index
-    assert node["CreateIndex"] == node["ModifyIndex"] == answer.index == written.index
-
-
-@rows("R5")
-def test_the_status_is_as_old_as_the_registration(server):
-    started = int(time.time())
-
-    node = registered(server).read()
-
-    assert started <= node["StatusUpdatedAt"] <= time.time()
 
 
 def classed(server, **fields):

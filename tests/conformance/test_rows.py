@@ -1,6 +1,6 @@
 """Every row of the checklists is tested, or it says why it is not."""
 
-import ast
+import re
 import tomllib
 from functools import cache
 from pathlib import Path
@@ -15,16 +15,9 @@ def shown_in(paths, whole, line):
     """Yield the rows that files show: all arguments of `whole`, the first of `line`."""
     for path in paths:
         text = path.read_text()
-        # Most files have neither, and parsing all takes seconds.
-        if f"{whole}(" not in text and f"{line}(" not in text:
-            continue
-        for call in ast.walk(ast.parse(text)):
-            if isinstance(call, ast.Call):
-                taken = {whole: call.args, line: call.args[:1]}
-                named = taken.get(ast.unparse(call.func), [])
-                for argument in named:
-                    if isinstance(argument, ast.Constant):
-                        yield str(argument.value).partition(":")[0]
+        for arguments in re.findall(rf"{re.escape(whole)}\(([^)]*)", text):
+            yield from re.findall(r'"([^":]+)[^"]*"', arguments)
+        yield from re.findall(rf'{line}\(\s*"([^":]+)', text)
 
 
 @cache

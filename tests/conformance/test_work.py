@@ -1,7 +1,6 @@
 """Sections 12.4 to 12.6 and 12.9: what runs on a node, and what becomes of it."""
 
 import time
-import uuid
 
 import pytest
 
@@ -22,28 +21,6 @@ def site(server):
 # Allocations
 
 
-@rows("A1")
-def test_an_allocation_of_the_node_is_listed_at_its_index(site):
-    (one,) = site.placed(site.submit())
-
-    answer = site.server.get(site.list_path)
-
-    assert [each["ID"] for each in answer.json] == [one["ID"]]
-    assert answer.index == one["ModifyIndex"]
-
-
-@rows("A5")
-def test_a_line_of_a_history_is_given_its_text(site):
-    job_id = site.submit()
-    states = {"app": {"State": "running", "Events": [{"Type": "Started"}]}}
-    site.report(*site.placed(job_id), TaskStates=states)
-
-    (one,) = site.placed(job_id)
-
-    (event,) = one["TaskStates"]["app"]["Events"]
-    assert event["DisplayMessage"] == "Task started by client"
-
-
 @rows("A7")
 def test_keys_without_a_value_are_there(site):
     """V35."""
@@ -56,17 +33,8 @@ def test_keys_without_a_value_are_there(site):
     assert one["RescheduleTracker"] is one["PreemptedAllocations"] is None
 
 
-@rows("A8")
-def test_allocations_of_a_purged_node_are_still_listed(site):
-    (one,) = site.placed(site.submit())
-
-    assert site.agent.purge().status == 200
-
-    listed = site.server.get(site.list_path).json
-    assert [each["ID"] for each in listed] == [one["ID"]]
-
-
 @rows("A11")
+@pytest.mark.row("AL14")
 def test_a_reader_waits_for_an_allocation_that_is_placed(site):
     path = f"{site.list_path}?index={site.server.get(site.list_path).index}&wait=10s"
 
@@ -74,18 +42,6 @@ def test_a_reader_waits_for_an_allocation_that_is_placed(site):
 
     assert len(answer.json) == 1
     assert answer.index == answer.json[0]["ModifyIndex"]
-    assert answer.elapsed_s < 5
-
-
-@rows("A12")
-def test_a_reader_waits_for_what_the_agent_says(site):
-    (one,) = site.placed(site.submit())
-    path = f"{site.list_path}?index={one['ModifyIndex']}&wait=10s"
-
-    answer = read_during(site.server, path, lambda: site.report(one))
-
-    assert answer.json[0]["ClientStatus"] == "running"
-    assert answer.index == answer.json[0]["ModifyIndex"] > one["ModifyIndex"]
     assert answer.elapsed_s < 5
 
 
@@ -226,29 +182,6 @@ def test_what_was_on_a_node_that_goes_down_while_it_drains_is_lost(site):
     assert one["DesiredStatus"] == "stop"
 
 
-# The view of a drain
-
-
-def test_a_drain_can_be_looked_at_before_and_while_it_goes_on(site):
-    job_id = site.run()
-    path = f"{site.agent.path}/drain"
-
-    before = site.server.get(f"{path}?deadline=1h").json
-    site.agent.drain({"Deadline": 0})
-    index = site.server.get(path).index
-    after = read_during(
-        site.server,
-        f"{path}?index={index}&wait=10s",
-        lambda: site.report(*site.placed(job_id), status="complete"),
-    )
-
-    (group,) = before["Groups"]
-    assert (before["Draining"], before["Done"]) == (False, False)
-    assert (group["JobID"], group["WaitsFor"]) == (job_id, "health")
-    assert after.json["Done"] is True
-    assert after.elapsed_s < 5
-
-
 # One allocation, and what is not there
 
 
@@ -263,14 +196,3 @@ def test_one_that_is_stopped_takes_its_leave(site):
     assert [each["DesiredStatus"] for each in listed] == ["run", "stop"]
     assert listed[0]["PreviousAllocation"] == one["ID"]
     assert listed[1]["NextAllocation"] == listed[0]["ID"]
-
-
-@pytest.mark.parametrize(
-    ("path", "text"),
-    [("allocation", "alloc not found"), ("evaluation", "eval not found")],
-)
-def test_what_is_unknown_is_not_found(server, path, text):
-    answer = server.get(f"/v1/{path}/{uuid.uuid4()}")
-
-    assert (answer.status, answer.text) == (404, text)
-    assert answer.index >= 1

@@ -2,16 +2,12 @@
 
 import uuid
 
+from tests.api.working import DRIVERS, ROOM
+from tests.build import group_body, job_body
 from tests.conformance.agents import Agent
 from tests.real_server import attempts
 
 PLACED_S = 10.0
-ROOM = {
-    "Cpu": {"CpuShares": 4000},
-    "Memory": {"MemoryMB": 4000},
-    "Disk": {"DiskMB": 10_000},
-}
-DRIVERS = {"raw_exec": {"Detected": True, "Healthy": True}}
 
 
 class Site:
@@ -32,14 +28,10 @@ class Site:
     def submit(self, job_type="service", count=1):
         """Register a job; return its id."""
         job_id = f"{job_type}-{uuid.uuid4()}"
-        task = {"Name": "app", "Driver": "raw_exec", "Config": {"command": "x"}}
-        group = {"Name": "grp", "Count": count, "Tasks": [task]}
-        job = {
-            "ID": job_id,
-            "Type": job_type,
-            "Datacenters": [self.datacenter],
-            "TaskGroups": [group],
-        }
+        groups = [group_body(Count=count)]
+        job = job_body(
+            job_id, Type=job_type, Datacenters=[self.datacenter], TaskGroups=groups
+        )
         answer = self.server.put("/v1/jobs", {"Job": job})
         assert answer.status == 200, answer.text
         return job_id
