@@ -498,11 +498,7 @@ def _digest(secret: str) -> bytes:
 
 async def report(caller: Caller, sent: ReportSent) -> AllocationsReported:
     """Take what an agent says of the allocations on its node."""
-    reported = AgentReport(
-        key=caller.node_key(),
-        secret_sha256=proof(caller, sent.secret_id),
-        allocations=_reported(sent),
-    )
+    reported = report_of(caller, sent)
     command = ReportAllocations(
         reports=(reported,),
         at_ns=caller.services.clock.now_ns(),
@@ -516,7 +512,9 @@ async def report(caller: Caller, sent: ReportSent) -> AllocationsReported:
     return AllocationsReported(index=accepted.index)
 
 
-def _reported(sent: ReportSent) -> tuple[ReportedAllocation, ...]:
+def report_of(caller: Caller, sent: ReportSent) -> AgentReport:
+    """Return a report as the log takes it; `RequestError` says what is wrong with it."""
+    key, secret_sha256 = caller.node_key(), proof(caller, sent.secret_id)
     if sent.evals:
         raise RequestError(EVALUATIONS_SET)
     if not sent.alloc:
@@ -525,9 +523,10 @@ def _reported(sent: ReportSent) -> tuple[ReportedAllocation, ...]:
         raise too_large(
             "the number of Alloc", "allocations per report", ALLOCATIONS_PER_REPORT_MAX
         )
-    return tuple(
+    allocations = tuple(
         _reported_allocation(one, number) for number, one in enumerate(sent.alloc)
     )
+    return AgentReport(key=key, secret_sha256=secret_sha256, allocations=allocations)
 
 
 def _reported_allocation(sent: AllocationSent, number: int) -> ReportedAllocation:

@@ -122,7 +122,7 @@ def _plan(kind: Hashable) -> _Fit:
 def _plan_for(info: inspect.Type) -> _Fit:
     match info:
         case inspect.StructType():
-            return _plan_struct(info.cls)
+            return _plan_struct(info)
         case inspect.DictType():
             return _plan_map(info)
         case inspect.ListType() | inspect.VarTupleType():
@@ -224,15 +224,16 @@ class _Field(NamedTuple):
     is_nullable: bool
 
 
-def _plan_struct(cls: type[msgspec.Struct]) -> _Fit:
+def _plan_struct(info: inspect.StructType) -> _Fit:
+    cls = info.cls
     fields = [
         _Field(
             field.name,
             field.encode_name,
-            _plan(field.type),
-            isinstance(inspect.type_info(field.type), inspect.UnionType),
+            _plan_for(field.type),
+            isinstance(field.type, inspect.UnionType),
         )
-        for field in msgspec.structs.fields(cls)
+        for field in info.fields
     ]
     by_key = {field.key: field for field in fields}
     by_lower = {field.key.lower(): field for field in reversed(fields)}

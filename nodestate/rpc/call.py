@@ -14,18 +14,28 @@ from nodestate.errors import PermissionDeniedError
 from nodestate.model.node import NodeKey
 from nodestate.rpc.codec import Message
 from nodestate.rpc.connection import Stream
+from nodestate.rpc.reports import ReportBatcher
 from nodestate.rpc.router import Router
 
 
 class RpcCall(Caller):
     """A call on its way; `is_proven` once its secret is known to be that of its node."""
 
-    __slots__ = ("_is_write", "_stream", "body", "is_proven", "router")
+    __slots__ = (
+        "_is_write",
+        "_stream",
+        "_token",
+        "body",
+        "is_proven",
+        "reports",
+        "router",
+    )
 
     def __init__(
         self,
         backend: Backend,
         router: Router,
+        reports: ReportBatcher,
         stream: Stream,
         body: Message,
         *,
@@ -33,7 +43,9 @@ class RpcCall(Caller):
     ) -> None:
         self.body = body
         self.router = router
+        self.reports = reports
         self.is_proven = False
+        self._token = self.text("SecretID") or self.text("AuthToken")
         self._stream = stream
         self._is_write = is_write
         super().__init__(
@@ -77,7 +89,7 @@ class RpcCall(Caller):
 
     @override
     def token(self) -> str:
-        return self.text("SecretID") or self.text("AuthToken")
+        return self._token
 
     @override
     def is_reading(self) -> bool:

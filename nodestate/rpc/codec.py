@@ -71,7 +71,7 @@ def decode(data: bytes | bytearray, *, keeps_bytes: bool = False) -> tuple[Any, 
         else:
             return flat, len(flat)
     value_count = 0
-    convert = bytes if keeps_bytes else _text
+    convert, empty = (bytes, b"") if keeps_bytes else (_text, "")
 
     def count(length: int) -> None:
         nonlocal value_count
@@ -82,7 +82,9 @@ def decode(data: bytes | bytearray, *, keeps_bytes: bool = False) -> tuple[Any, 
     def make_map(raw: dict[bytes, Any]) -> Message:
         count(len(raw))
         return {
-            key.decode("utf-8", "replace"): convert(one) if type(one) is bytes else one
+            key.decode("utf-8", "replace"): (convert(one) if one else empty)
+            if type(one) is bytes
+            else one
             for key, one in raw.items()
         }
 

@@ -210,7 +210,7 @@ class Stream:
 
     def hold(self, byte_count: int) -> None:
         self.connection.held_bytes += byte_count - self._held_bytes
-        is_much = max(byte_count, self._held_bytes) > STREAM_BYTES
+        is_much = byte_count > STREAM_BYTES or self._held_bytes > STREAM_BYTES
         self._held_bytes = byte_count
         if is_much:
             self.connection.flush()

@@ -245,14 +245,17 @@ async def update_alloc(call: RpcCall) -> Message:
     message would hide all allocations of its node.
     """
     await call.authenticate()
-    is_short = len(encode(call.body)) <= TEXT_CHARACTERS_MAX
+    byte_count = len(encode(call.body))
+    is_short = byte_count <= TEXT_CHARACTERS_MAX
     body = call.body if is_short else _clipped(call.body, REPORT_DEPTH_MAX)
     sent = fit(body, ReportSent)
     usable = [one for one in sent.alloc or () if one.client_status in agents.REPORTABLE]
     index, step = 0, agents.ALLOCATIONS_PER_REPORT_MAX
     for start in range(0, len(usable), step):
         part = replace(sent, alloc=usable[start : start + step])
-        index = (await agents.report(call, part)).index
+        index = await call.reports.submit(
+            call, agents.report_of(call, part), byte_count
+        )
     return {"Index": index}
 
 

@@ -21,6 +21,7 @@ from nodestate.rpc.call import RpcCall
 from nodestate.rpc.codec import CALLS, STREAMING, Message, MessageStream, encode
 from nodestate.rpc.connection import Stream
 from nodestate.rpc.endpoints import ENDPOINTS, WRITES
+from nodestate.rpc.reports import ReportBatcher
 from nodestate.rpc.router import Router
 
 FRESHNESS_INTERVAL_S: Final = 0.5
@@ -39,6 +40,7 @@ class RpcServer:
     def __init__(self, backend: Backend, router: Router) -> None:
         self.router = router
         self._backend = backend
+        self._reports = ReportBatcher()
         self._streams: set[Stream] = set()
         self._latency = backend.metrics.timing(
             "nodestate_rpc_call_seconds",
@@ -109,7 +111,9 @@ class RpcServer:
     ) -> tuple[str, bytes]:
         """Return the error, "" for none, and the encoded reply."""
         backend, is_write = self._backend, method in WRITES
-        call = RpcCall(backend, self.router, stream, body, is_write=is_write)
+        call = RpcCall(
+            backend, self.router, self._reports, stream, body, is_write=is_write
+        )
         problem, encoded, index = None, _NO_BODY, 0
         try:
             self._admit(body, is_write=is_write)

@@ -114,9 +114,10 @@ class Session:
         stream.unread += payload
         self._unread_bytes += len(payload)
         stream.send_window += window
-        stream.is_acknowledged |= bool(flags & ACK)
-        stream.is_reset |= bool(flags & RST)
-        stream.has_ended |= bool(flags & (FIN | RST))
+        if flags:
+            stream.is_acknowledged |= bool(flags & ACK)
+            stream.is_reset |= bool(flags & RST)
+            stream.has_ended |= bool(flags & (FIN | RST))
         stream.on_change()
 
     def open(self) -> Stream | None:

@@ -37,20 +37,28 @@ _NOT_IN_NOMAD: Final = (
 
 
 def for_agent(allocation: Allocation, job: Job) -> dict[str, Any]:
-    """Return the allocation, with the version of the job that it runs, as plain values.
+    """Return the allocation, with the version of the job that it runs, for the codec.
 
-    Times stay `Timestamp`s, for the codec. Of the job's groups only its own is sent.
+    Of the job's groups only its own is sent.
     """
     resources = allocation.allocated_resources
-    sent: dict[str, Any] = _plain(allocation)
+    total = legacy_sum(resources)
+    sent = _fields(allocation)
     for name in _NOT_IN_NOMAD:
         del sent[name]
     sent["Job"] = _job(_Same(job), allocation.task_group)
-    sent["Resources"] = _plain(legacy_sum(resources))
-    sent["Resources"]["MemoryMaxMB"] = sent["Resources"]["MemoryMB"]
-    sent["SharedResources"] = _plain(legacy_shared(resources))
-    sent["TaskResources"] = _plain(legacy_tasks(resources))
+    # Its delays are computed from the job's. All other numbers were checked to have 64
+    # bits when they came in, or are sums that fit on a node.
+    sent["RescheduleTracker"] = _plain(allocation.reschedule_tracker)
+    sent["Resources"] = _fields(total) | {"MemoryMaxMB": total.memory_mb}
+    sent["SharedResources"] = legacy_shared(resources)
+    sent["TaskResources"] = legacy_tasks(resources)
     return sent
+
+
+def _fields(record: msgspec.Struct) -> dict[str, Any]:
+    values = msgspec.structs.astuple(record)
+    return dict(zip(record.__struct_encode_fields__, values, strict=True))
 
 
 class _Same:
@@ -127,15 +135,16 @@ def _task(job: Job, group: TaskGroup, task: Task) -> Task:
 
 
 def _plain(value: Any) -> Any:
-    """Return records as dicts; `msgspec.to_builtins` cannot leave a `Timestamp` alone."""
+    """Return records as dicts, with numbers cut to 64 bits.
+
+    `msgspec.to_builtins` cannot leave a `Timestamp` alone.
+    """
     if isinstance(value, str):
         return str(value)  # also of an enum
     if type(value) is int:
         return min(value, INT64_MAX)
     if isinstance(value, msgspec.Struct):
-        fields = zip(
-            value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True
-        )
+        fields = _fields(value).items()
         return {key: _plain(each) for key, each in fields if each is not msgspec.UNSET}
     if isinstance(value, dict):
         return {key: _plain(each) for key, each in value.items()}

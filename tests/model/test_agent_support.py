@@ -77,7 +77,7 @@ def test_times_are_left_to_the_codec():
 
     sent = for_agent(Allocation(task_group="g", task_states=states), job_with())
 
-    assert sent["TaskStates"]["t"]["StartedAt"] == Timestamp(5)
+    assert sent["TaskStates"]["t"].started_at == Timestamp(5)
 
 
 @pytest.mark.parametrize(
