@@ -65,8 +65,7 @@ CHOICES: Final[Mapping[str, Choices]] = {
     "slow_process": {"target": _SOME, "percent": (5, 20, 50)},
     "jump_clock": {
         "target": _SOME,
-        # Well below a day, after which servers forget idempotency keys.
-        "by_ms": (-HOUR_MS, -60_000, -500, 500, 60_000, HOUR_MS),
+        "by_ms": (-24 * HOUR_MS, -HOUR_MS, -500, 500, HOUR_MS, 24 * HOUR_MS),
     },
     "drift_clock": {"target": _SOME, "percent": (50, 90, 110, 300)},
     "shift_boot_clock": {"by_ms": (-1_000_000, 1_000_000)},

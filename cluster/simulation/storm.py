@@ -21,7 +21,7 @@ from cluster.checkers.raft import (
 )
 from cluster.checkers.servers import PROGRESS
 from cluster.clients import UNANSWERED, Request
-from cluster.generator import operations_of
+from cluster.generator import HOUR_MS, operations_of
 from cluster.history import Answer, History, Run, Verb
 from cluster.logs import Found, changes_of, to_entries
 from cluster.play import Player
@@ -34,7 +34,9 @@ from cluster.simulation.stage import SimulatedStage
 from cluster.stage import Engine
 from nodestate.errors import NodestateError
 from nodestate.fsm.snapshot import encode_state
+from nodestate.model.command import RaiseVersion
 from nodestate.model.encoding import encode_json
+from nodestate.model.settings import LATEST_VERSION
 from nodestate.raft import core
 from nodestate.raft.entries import Envelope
 from nodestate.replication import snapshot_transfer
@@ -43,6 +45,9 @@ from nodestate.testing.simulated import loop
 SEARCH_STEPS_MAX: Final = 20_000
 """The search is a second opinion here: it may cost less than the scenario itself."""
 SETTLE_S_MAX: Final = 20.0
+FAR_JUMPS_MS: Final = 12 * HOUR_MS
+"""Clocks that jump so far in all need state version 4: before it, a timestamp that is a
+day ahead expires every idempotency key."""
 SEGMENT_BYTES: Final = 64 << 10
 """A new file of the journal is as large as that, which costs more than what is in it."""
 SETTINGS: Final = {
@@ -95,6 +100,9 @@ async def _play(
     player = Player(stage, scenario, scenario.impossible(Engine.SIM))
 
     await stage.start_all()
+    jumps = (one.parameters for one in scenario.steps if one.fault == "jump_clock")
+    if sum(abs(int(one.get("by_ms", 0))) for one in jumps) >= FAR_JUMPS_MS:
+        await _raise_version(stage)
     consumers = Consumers(cluster, scenario.seed)
     await player.play(operations_of(scenario), work.take)
     await stage.calm_down()
@@ -158,6 +166,16 @@ def _cluster_of(scenario: Scenario) -> SimulatedCluster:
         delay.s_max = surroundings.sync_ms_max / 1000
         cluster.clock_offsets_ns[name] = cluster.rng.randint(-off_ms, off_ms) * 10**6
     return cluster
+
+
+async def _raise_version(stage: SimulatedStage) -> None:
+    """Do before the first fault what the leader's services do in a new cluster."""
+    await stage.wait_until(stage.cluster.leader, SETTLE_S_MAX)
+    leader = stage.cluster.leader()
+    assert leader is not None, "no leader was elected, without any fault"
+    command = RaiseVersion(at_ns=leader.clock.now_ns(), version=LATEST_VERSION)
+    proposing = leader.proposer.propose(command, deadline_s=SETTLE_S_MAX)
+    await leader.process.spawn(proposing)
 
 
 async def _demand_progress(stage: SimulatedStage) -> None:

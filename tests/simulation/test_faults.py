@@ -2,10 +2,13 @@
 
 import pytest
 
+from cluster.checkers.raft import EXACTLY_ONCE
 from cluster.faults.catalogue import CATALOGUE, Value
 from cluster.generator import SETTINGS
+from cluster.operations import Write
 from cluster.run import play_one
 from cluster.scenario import Scenario, Step, Surroundings, Workload
+from cluster.simulation import storm
 from cluster.stage import FOLLOWER, LEADER, Engine
 
 SIMULATED = [
@@ -90,3 +93,23 @@ def test_a_fault_ends_when_another_server_leads():
 
     assert verdict.violations == ()
     assert verdict.counts["elections"] >= 2
+
+
+@pytest.mark.parametrize(("version", "is_applied_twice"), [(3, True), (4, False)])
+def test_a_retry_through_a_server_whose_clock_is_a_day_ahead(
+    monkeypatch, version, is_applied_twice
+):
+    monkeypatch.setattr(storm, "LATEST_VERSION", version)
+    day = {"by_ms": 86_400_000}
+    steps = (
+        Step(at_ms=0, fault="jump_clock", target="server2", parameters=day),
+        Step(at_ms=0, fault="lose_answers", target="server1"),
+    )
+    write = Write(
+        at_ms=500, op=1, server="server1", verb="register", node="n0", is_retried=True
+    )
+
+    played = play_one(Scenario(name="a day ahead", steps=steps, operations=(write,)))
+
+    broken = [one.promise for one in played.violations]
+    assert broken[:1] == ([EXACTLY_ONCE] if is_applied_twice else [])
