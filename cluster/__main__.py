@@ -10,8 +10,7 @@ from typing import Final
 
 from cluster import by_hand
 from cluster.arguments import above_zero, count
-from cluster.bench import command as bench
-from cluster.bench.against import run_against
+from cluster.bench.command import add_bench_arguments, run_bench
 from cluster.ending import EXIT_FAILED, ClusterError, interrupted_at_end
 from cluster.flaws.museum import (
     add_museum_arguments,
@@ -63,17 +62,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return EXIT_FAILED
 
 
-def _run_bench(options: argparse.Namespace) -> int:
-    with interrupted_at_end():
-        if options.against is not None:
-            return run_against(
-                options.against, json_path=options.json, is_quick=options.quick
-            )
-        return bench.run_bench(
-            json_path=options.json, is_quick=options.quick, only=options.only or ()
-        )
-
-
 def _soak_options(options: argparse.Namespace) -> SoakOptions:
     seed = options.seed
     return SoakOptions(
@@ -111,28 +99,8 @@ def _parser() -> argparse.ArgumentParser:
     )
     add_report_arguments(add("report", run_report, "judge a run again, on one page"))
     _add_soak(add("soak", _run_soak, "servers under fire for long, and a verdict"))
-    _add_bench(add("bench", _run_bench, "measure a cluster of three servers"))
+    add_bench_arguments(add("bench", run_bench, "measure a cluster of three servers"))
     return parser
-
-
-def _add_bench(measure: argparse.ArgumentParser) -> None:
-    measure.add_argument(
-        "--json", type=Path, metavar="FILE", help="write figures there"
-    )
-    measure.add_argument("--quick", action="store_true", help="short and coarse")
-    measure.add_argument(
-        "--only",
-        action="append",
-        choices=bench.PARTS,
-        help="measure this part, once for each; default: all. How long a server and a "
-        "command take to answer: --only start",
-    )
-    measure.add_argument(
-        "--against",
-        type=Path,
-        metavar="PATH",
-        help="only compare write throughput with another checkout's, in turn",
-    )
 
 
 def _run_soak(options: argparse.Namespace) -> int:

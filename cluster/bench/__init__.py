@@ -1,1 +1,5 @@
-"""Figures: what `scripts/bench` measures, one part to a module. Nothing is broken here."""
+"""`scripts/bench`: measurements of three servers, with the load on the same machine.
+
+`command` lists the parts. Each starts its own `cluster`, puts `load` on it, and adds figures
+to the `report`. Machines vary from hour to hour: only ratios within one run are reliable.
+"""

@@ -1,47 +1,45 @@
-"""Load on one server: many connections that each ask, wait for the answer, ask again.
+"""Load on one server: connections that ask in a loop, or that all wait for one change.
 
-Debian's `wrk` where it is installed, since a client in Python would be the slowest part;
-else `cluster.bench.load_client`, in a process of its own. Both take the same plan and give the
-same figures, and every report says which of them it was.
+Timed loads use `wrk` where it is installed. Everything else uses plain sockets: with an
+HTTP library, the client would be the slowest part.
 """
 
-import json
+import asyncio
+import itertools
+import math
+import selectors
 import shutil
+import socket
 import subprocess
-import sys
 import tempfile
-from collections.abc import Sequence
+import time
+from collections.abc import Iterable, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
 import msgspec
 
+from cluster.ending import ClusterError
 from nodestate.processes import tied_group
 from nodestate.settings import split_address
 
 WRK: Final = shutil.which("wrk")
-WRK_THREADS_MAX: Final = 1
-REQUEST_S_MAX: Final = 30
-SPARE_S: Final = 120.0
+GENERATOR: Final = "wrk" if WRK else "asyncio sockets"
+ANSWER_S_MAX: Final = 120.0
+LOAD_S_MAX: Final = 2000.0
+BUFFER_BYTES: Final = 1 << 20
+EVENT_END: Final = b"]}\n\r\n"
+HEARTBEAT_END: Final = b"{}\n\r\n"
 
-# Thread t of n takes every n-th request, so that the order of a plan holds within it.
 # Methods, paths and bodies hold no tabs: bodies are compact JSON.
 _LUA: Final = """
-local threads = 0
-function setup(thread)
-  thread:set("first", threads)
-  threads = threads + 1
-end
 function init(args)
   requests, position = {}, 0
-  local number, stride = 0, tonumber(args[2])
   for line in io.lines(args[1]) do
-    if number % stride == first then
-      local method, path, body = line:match("^(%S+)\\t(%S+)\\t(.*)$")
-      if body == "" then body = nil end
-      requests[#requests + 1] = wrk.format(method, path, nil, body)
-    end
-    number = number + 1
+    local method, path, body = line:match("^(%S+)\\t(%S+)\\t(.*)$")
+    if body == "" then body = nil end
+    requests[#requests + 1] = wrk.format(method, path, nil, body)
   end
 end
 function request()
@@ -65,108 +63,183 @@ class Request(msgspec.Struct, frozen=True, gc=False):
     path: str
     body: str = ""
 
-
-class LoadPlan(msgspec.Struct, frozen=True, kw_only=True):
-    """What to ask of whom. With `seconds` the requests go round, else each is sent once.
-
-    Every request comes with the `token`, if there is one.
-    """
-
-    address: str
-    connections: int
-    requests: Sequence[Request]
-    seconds: float | None = None
-    token: str = ""
+    def to_bytes(self, host: str, token: str = "") -> bytes:
+        body = self.body.encode()
+        head = f"{self.method} {self.path} HTTP/1.1\r\nHost: {host}\r\n"
+        if token:
+            head += f"X-Nomad-Token: {token}\r\n"
+        if body:
+            head += f"Content-Length: {len(body)}\r\n"
+        return head.encode() + b"\r\n" + body
 
 
-class LoadFigures(msgspec.Struct, frozen=True, kw_only=True):
-    """What came of a plan. `refused` are answers that are no 2xx, `broken` none at all.
+class Load(msgspec.Struct, kw_only=True):
+    """The result of a load: `refused` answers were not 2xx, `broken` ones never came."""
 
-    The longest answer is known of our own client only.
-    """
-
-    answers: int
-    refused: int
-    broken: int
-    seconds: float
-    p50_ms: float
-    p99_ms: float
-    longest_ms: float | None = None
+    answers: int = 0
+    refused: int = 0
+    broken: int = 0
+    seconds: float = 0.0
+    p50_ms: float = 0.0
+    p99_ms: float = 0.0
+    longest_ms: float = 0.0
+    """Not known with wrk."""
+    cpu_s: float = 0.0
+    """The processor time of all servers, filled in by `BenchCluster.load`."""
 
     @property
     def per_second(self) -> float:
-        """Return good answers per second."""
         return (self.answers - self.refused) / self.seconds
 
+    @property
+    def cpu_ms_each(self) -> float:
+        return self.cpu_s * 1e3 / max(1, self.answers - self.refused)
 
-class LoadError(Exception):
-    """The load could not be made, so that there is nothing to report."""
-
-
-def generator_name() -> str:
-    """Say what makes the load that runs for a time."""
-    return "wrk" if WRK else "cluster.bench.load_client (asyncio sockets)"
-
-
-def run_for_a_time(plan: LoadPlan) -> LoadFigures:
-    """Run a plan that has `seconds`, with the fastest client that is here."""
-    assert plan.seconds is not None
-    return _run_wrk(WRK, plan) if WRK else run_client(plan)
+    @property
+    def failed(self) -> int:
+        return self.refused + self.broken
 
 
-def run_client(plan: LoadPlan, *, spare_s: float = SPARE_S) -> LoadFigures:
-    """Run any plan with our own client, in a process of its own."""
-    return _figures(
-        [sys.executable, "-m", "cluster.bench.load_client"],
-        within_s=(plan.seconds or 0.0) + spare_s,
-        stdin=msgspec.json.encode(plan),
-    )
+class LoadPlan(msgspec.Struct, frozen=True):
+    """What to ask. With `seconds` the requests go round, else each is sent once."""
+
+    requests: Sequence[Request]
+    connections: int = 1
+    seconds: float = 0.0
+
+    def run(self, address: str, token: str = "") -> Load:
+        if WRK and self.seconds:
+            load = self._run_wrk(WRK, address, token)
+        else:
+            load = asyncio.run(self.run_sockets(address, token))
+        if not load.answers:
+            raise ClusterError(f"{address} answered no request")
+        return load
+
+    async def run_sockets(self, address: str, token: str = "") -> Load:
+        """Give each connection every n-th request; one that breaks is not replaced."""
+        prepared = [request.to_bytes(address, token) for request in self.requests]
+        load, took_s, began_s = Load(), [], time.monotonic()
+        end_s = began_s + (self.seconds or math.inf)
+
+        async def ask(requests: Iterable[bytes]) -> None:
+            try:
+                reader, writer = await asyncio.open_connection(*split_address(address))
+                with closing(writer):
+                    for request in requests:
+                        if (asked_s := time.monotonic()) > end_s:
+                            break
+                        writer.write(request)
+                        head = await reader.readuntil(b"\r\n\r\n")
+                        await reader.readexactly(content_length(head))
+                        took_s.append(time.monotonic() - asked_s)
+                        load.refused += not 200 <= int(head[9:12]) < 300
+            except (OSError, asyncio.IncompleteReadError, ValueError):
+                load.broken += 1
+
+        within_s = self.seconds + ANSWER_S_MAX if self.seconds else LOAD_S_MAX
+        async with asyncio.timeout(within_s), asyncio.TaskGroup() as group:
+            for number in range(self.connections):
+                share = prepared[number :: self.connections]
+                group.create_task(
+                    ask(itertools.cycle(share or prepared) if self.seconds else share)
+                )
+        load.answers, load.seconds = len(took_s), time.monotonic() - began_s
+        ordered = sorted(took_s) or [0.0]
+        load.p50_ms = ordered[len(ordered) // 2] * 1e3
+        load.p99_ms = ordered[len(ordered) * 99 // 100] * 1e3
+        load.longest_ms = ordered[-1] * 1e3
+        return load
+
+    def _run_wrk(self, wrk: str, address: str, token: str) -> Load:
+        flags = ["--threads=1", f"--connections={self.connections}", "--timeout=30s"]
+        flags.append(f"--duration={max(1, round(self.seconds))}s")
+        if token:
+            flags.append(f"--header=X-Nomad-Token: {token}")
+        lines = (f"{one.method}\t{one.path}\t{one.body}\n" for one in self.requests)
+        with tempfile.TemporaryDirectory() as directory:
+            script, requests = Path(directory, "load.lua"), Path(directory, "requests")
+            script.write_text(_LUA, "utf-8")
+            requests.write_text("".join(lines), "utf-8")
+            output = subprocess.check_output(
+                [wrk, *flags, "--script", script, f"http://{address}/", "--", requests],
+                timeout=self.seconds + ANSWER_S_MAX,
+                process_group=tied_group(),
+            )
+        return msgspec.json.decode(output.splitlines()[-1], type=Load)
 
 
-def _run_wrk(wrk: str, plan: LoadPlan) -> LoadFigures:
-    assert plan.seconds is not None
-    host, port = split_address(plan.address)
-    threads = min(WRK_THREADS_MAX, plan.connections)
-    with tempfile.TemporaryDirectory() as directory:
-        script, requests = Path(directory, "load.lua"), Path(directory, "requests")
-        script.write_text(_LUA, encoding="utf-8")
-        requests.write_text(
-            "".join(f"{r.method}\t{r.path}\t{r.body}\n" for r in plan.requests),
-            encoding="utf-8",
-        )
-        options: dict[str, object] = {
-            "--threads": threads,
-            "--connections": plan.connections,
-            "--duration": f"{max(1, round(plan.seconds))}s",
-            "--timeout": f"{REQUEST_S_MAX}s",
-            "--script": script,
-        }
-        if plan.token:
-            options["--header"] = f"X-Nomad-Token: {plan.token}"
-        flat = [str(part) for option in options.items() for part in option]
-        url = f"http://{host}:{port}/"
-        return _figures(
-            [wrk, *flat, url, "--", str(requests), str(threads)],
-            within_s=plan.seconds + SPARE_S,
-        )
+def content_length(head: bytes) -> int:
+    """Return the length that an answer's head announces."""
+    for line in head.split(b"\r\n")[1:]:
+        name, _, value = line.partition(b":")
+        if name.lower() == b"content-length":
+            return int(value)
+    raise ValueError(f"an answer without a length: {head!r}")
 
 
-def _figures(
-    command: Sequence[str], *, within_s: float, stdin: bytes = b""
-) -> LoadFigures:
-    """Run a load generator, whose last line is its figures."""
-    done = subprocess.run(
-        command,
-        input=stdin,
-        capture_output=True,
-        timeout=within_s,
-        check=False,
-        process_group=tied_group(),
-    )
-    lines = done.stdout.decode(errors="replace").strip().splitlines()
-    if done.returncode != 0 or not lines:
-        raise LoadError(f"{command[0]} failed: {done.stderr.decode(errors='replace')}")
-    figures = msgspec.convert(json.loads(lines[-1]), LoadFigures)
-    if figures.answers == 0:
-        raise LoadError(f"{command[0]}: not one answer")
-    return figures
+class Watcher:
+    """A connection that waits for the answer to a blocking query, or for an event."""
+
+    def __init__(self, address: str) -> None:
+        self.socket = socket.create_connection(split_address(address), ANSWER_S_MAX)
+        self._address = address
+        self._is_stream = False
+        self._received = b""
+        self._missing_bytes = 0
+
+    def close(self) -> None:
+        self.socket.close()
+
+    def ask(self, request: Request) -> None:
+        self.socket.sendall(request.to_bytes(self._address))
+
+    def subscribe(self, path: str) -> None:
+        """Open an event stream, and read its first heartbeat."""
+        self._is_stream = True
+        self.ask(Request("GET", path))
+        buffer = memoryview(bytearray(1024))
+        while not self._received.endswith(HEARTBEAT_END):
+            self.take(buffer)
+
+    def take(self, buffer: memoryview) -> bool:
+        """Read what is there, and say whether the answer or event is complete."""
+        count = self.socket.recv_into(buffer)
+        if count == 0:
+            raise ConnectionError("a watcher's connection was closed")
+        if self._missing_bytes:  # a body is only counted: it may have megabytes
+            self._missing_bytes -= count
+            return not self._missing_bytes
+        self._received += buffer[:count]
+        if self._is_stream:
+            has_event = EVENT_END in self._received
+            self._received = b"" if has_event else self._received
+            return has_event
+        head, found, body = self._received.partition(b"\r\n\r\n")
+        if not found:
+            return False
+        if head[9:12] != b"200":
+            raise ConnectionError(f"a watcher was answered {head[:80]!r}")
+        self._received, self._missing_bytes = b"", content_length(head) - len(body)
+        return not self._missing_bytes
+
+
+def fan_out(watchers: Sequence[Watcher], address: str, write: Request) -> list[float]:
+    """Send a write, and return after how many seconds each watcher had all of its news."""
+    buffer = memoryview(bytearray(BUFFER_BYTES))
+    took_s: dict[Watcher, float] = {}
+    with selectors.DefaultSelector() as selector, closing(Watcher(address)) as writer:
+        for one in (*watchers, writer):
+            selector.register(one.socket, selectors.EVENT_READ, one)
+        while ready := selector.select(0):
+            if any(key.data.take(buffer) for key, _ in ready):
+                raise ConnectionError("a watcher was answered before the write")
+        began_s = time.monotonic()
+        writer.ask(write)
+        while len(took_s) <= len(watchers):
+            if not (ready := selector.select(ANSWER_S_MAX)):
+                raise TimeoutError(f"only {len(took_s)} watchers were answered")
+            for key, _ in ready:
+                if key.data.take(buffer):
+                    took_s[key.data] = time.monotonic() - began_s
+    return [took_s[one] for one in watchers]

@@ -1,10 +1,14 @@
 """Figures as a table for people and as JSON for machines, beside those of Nomad."""
 
+import os
 import platform
 from collections.abc import Sequence
+from statistics import mean, median
 from typing import Final
 
 import msgspec
+
+from cluster.bench.load import GENERATOR, Load
 
 # What a real cluster of three Nomad 0.10.9 servers did on a machine of two cores.
 NOMAD: Final[dict[str, float]] = {
@@ -24,7 +28,7 @@ YARDSTICK_THERE: Final = 35_000
 SMALLER_IS_BETTER: Final = frozenset({"s", "MB", "ms"})
 
 
-class Figure(msgspec.Struct, frozen=True, kw_only=True):
+class Figure(msgspec.Struct, frozen=True):
     """One thing that was measured; `where` is the server that was loaded."""
 
     name: str
@@ -50,88 +54,87 @@ class Figure(msgspec.Struct, frozen=True, kw_only=True):
         return self.value / self.nomad
 
 
-class Report(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything that one run found, and where it ran."""
+class Report(msgspec.Struct, kw_only=True):
+    """The figures of one run, and where it ran."""
 
-    machine: str
-    cores: int
-    python: str
-    load_generator: str
-    node_count: int
-    node_bytes: int
-    list_bytes: int
-    figures: Sequence[Figure]
+    machine: str = f"{platform.system()} {platform.release()} {platform.machine()}"
+    cores: int = os.cpu_count() or 0
+    python: str = platform.python_version()
+    load_generator: str = GENERATOR
+    node_count: int = 0
+    node_bytes: int = 0
+    list_bytes: int = 0
+    figures: list[Figure] = []
+
+    def add(
+        self,
+        name: str,
+        title: str,
+        value: float,
+        unit: str,
+        where: str = "",
+        *ms: float,
+    ) -> None:
+        """Add a figure and print it at once; `ms` are its p50 and p99."""
+        self.figures.append(Figure(name, title, value, unit, where, *ms))
+        place = f" [{where}]" if where else ""
+        print(f"  {title}{place}: {value:,.6g} {unit}".rstrip(), flush=True)
+
+    def add_loads(self, name: str, title: str, where: str, *loads: Load) -> None:
+        """Add the median rate and latencies of some loads, and their failures if any."""
+        p50_ms = median(load.p50_ms for load in loads)
+        p99_ms = median(load.p99_ms for load in loads)
+        self.add(name, title, median_rate(loads), "/s", where, p50_ms, p99_ms)
+        if failed := sum(load.failed for load in loads):
+            self.add(f"{name}_failed", f"{title}: failed", failed, "", where)
+
+    def machine_speed(self) -> float | None:
+        """Return how fast this machine was beside Nomad's, as bare aiohttp shows it."""
+        rates = [figure.value for figure in self.figures if figure.name == YARDSTICK]
+        return mean(rates) / YARDSTICK_THERE if rates else None
+
+    def to_json(self) -> bytes:
+        plain = msgspec.to_builtins(self) | {"machine_speed": self.machine_speed()}
+        for figure, row in zip(self.figures, plain["figures"], strict=True):
+            row.update(nomad=figure.nomad, times_better=figure.times_better)
+        return msgspec.json.format(msgspec.json.encode(plain), indent=2) + b"\n"
+
+    def to_table(self) -> str:
+        rows = [["", "server", "measured", "p50 ms", "p99 ms", "Nomad", "times better"]]
+        for one in self.figures:
+            others = map(_number, (one.p50_ms, one.p99_ms, one.nomad, one.times_better))
+            rows.append(
+                [one.title, one.where, f"{_number(one.value)} {one.unit}", *others]
+            )
+        widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+        layout = "  ".join(
+            f"{{:{'<' if at < 2 else '>'}{n}}}" for at, n in enumerate(widths)
+        )
+        lines = [layout.format(*row).rstrip() for row in rows]
+        lines.append(
+            f"\n{self.machine}, {self.cores} cores, Python {self.python}; "
+            f"load by {self.load_generator} on the same machine."
+        )
+        if speed := self.machine_speed():
+            lines.append(
+                f"{self.node_count:,} nodes of {self.node_bytes:,} bytes, "
+                f"list of {self.list_bytes:,} bytes.\n"
+                "Nomad: three servers of 0.10.9 on another machine of two cores, on which "
+                f"bare aiohttp answered {YARDSTICK_THERE:,} times a second; this one did "
+                f"{speed:.0%} of that, on average over the run."
+            )
+        return "\n".join(lines)
 
 
-def machine_speed(report: Report) -> float | None:
-    """Return how fast this machine was beside Nomad's, as bare aiohttp shows it."""
-    rates = [figure.value for figure in report.figures if figure.name == YARDSTICK]
-    return sum(rates) / len(rates) / YARDSTICK_THERE if rates else None
+def median_rate(loads: Sequence[Load]) -> float:
+    return median(load.per_second for load in loads)
 
 
-def machine_name() -> str:
-    """Say what this machine is, as far as comparing figures goes."""
-    return f"{platform.system()} {platform.release()} {platform.machine()}"
-
-
-def to_json(report: Report) -> bytes:
-    """Return the report for machines, with the comparison worked out."""
-    plain = msgspec.to_builtins(report)
-    for figure, row in zip(report.figures, plain["figures"], strict=True):
-        row["nomad"] = figure.nomad
-        row["times_better"] = figure.times_better
-    plain["machine_speed"] = machine_speed(report)
-    return msgspec.json.format(msgspec.json.encode(plain), indent=2) + b"\n"
-
-
-def to_table(report: Report) -> str:
-    """Return the report for people."""
-    rows = [("", "server", "measured", "p50 ms", "p99 ms", "Nomad", "times better")]
-    rows += [_row(figure) for figure in report.figures]
-    widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
-    lines = [
-        "  ".join(
-            cell.ljust(width) if column < 2 else cell.rjust(width)
-            for column, (cell, width) in enumerate(zip(row, widths, strict=True))
-        ).rstrip()
-        for row in rows
-    ]
-    return "\n".join([*lines, "", _footnote(report)])
-
-
-def _row(figure: Figure) -> tuple[str, str, str, str, str, str, str]:
-    return (
-        figure.title,
-        figure.where,
-        f"{_number(figure.value)} {figure.unit}",
-        _number(figure.p50_ms),
-        _number(figure.p99_ms),
-        _number(figure.nomad),
-        _number(figure.times_better),
-    )
+def clients_text(count: int) -> str:
+    return "1 client" if count == 1 else f"{count} clients"
 
 
 def _number(value: float | None) -> str:
-    """Return three digits that matter, and no more."""
     if value is None:
         return ""
-    if value >= 100:
-        return f"{value:,.0f}"
-    return f"{value:.3g}"
-
-
-def _footnote(report: Report) -> str:
-    speed = machine_speed(report)
-    sizes = (
-        f"{report.node_count:,} nodes of {report.node_bytes:,} bytes, list of "
-        f"{report.list_bytes:,} bytes; "
-        if report.node_count
-        else ""
-    )
-    return (
-        f"{sizes}{report.machine}, {report.cores} cores, "
-        f"Python {report.python}; load by {report.load_generator} on the same machine.\n"
-        "Nomad: three servers of 0.10.9 on another machine of two cores, on which bare "
-        f"aiohttp answered {YARDSTICK_THERE:,} times a second; this one did "
-        f"{'-' if speed is None else f'{speed:.0%}'} of that, on average over the run."
-    )
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"

@@ -1,40 +1,64 @@
-"""What work costs: placing a large job, draining a tenth of the nodes, many small jobs.
+"""Parts `work` and `agents`: what jobs, drains and connected agents cost the servers.
 
-The nodes are those of `nodestate simulate-agents`, in a process of its own, with work
-that starts and stops at once and is healthy as soon as it runs: what is measured are the
-servers, and what the agents take of the same machine.
+The agents are simulated, and share the machine with the servers.
 """
 
 import asyncio
-import contextlib
-import subprocess
-import sys
-import tempfile
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager
 from functools import partial
-from typing import Any, Final
+from statistics import median
+from typing import Any, Final, NamedTuple
 
 import msgspec
+import uvloop
 
-from cluster.bench.cluster import BenchCluster, cpu_s_of, laid_out_cluster
-from cluster.bench.report import Figure
+from cluster.bench.cluster import (
+    BenchCluster,
+    cpu_s_of,
+    laid_out_cluster,
+    running_python,
+)
+from cluster.bench.report import Report
 from cluster.checkers.growth import memory_mib
-from nodestate.client import Client, Query
-from nodestate.processes import tied_group
+from nodestate.agents.fates import Behaviour
+from nodestate.agents.fleet import AgentFleet
+from nodestate.agents.identities import FleetSpec
+from nodestate.agents.rpc import RpcLink
+from nodestate.client import ONCE, Client, Query
+from nodestate.clock import SystemClock, SystemIdSource
+from nodestate.processes import take_free_ports
 from nodestate.wire.nodes import DrainSpec
 
-DRAIN_DEADLINE_NS: Final = 3_600_000_000_000
+DRAIN: Final = DrainSpec(deadline=3_600_000_000_000)
 CLIENTS: Final = 16
-MAX_PARALLEL: Final = 100
 REST_S: Final = 3.0
 POLL_S: Final = 0.02
 STEP_S_MAX: Final = 300.0
-"""How long whatever is waited for may take."""
+INSTANT_AGENTS: Final = (
+    "-m nodestate simulate-agents -every 60s -cpu 16000 -memory 32768 "
+    "-healthy-after 0s -start-time 0s..0s -kill-time 0s..0s"
+)
+
+AGENT_COUNT: Final = 500
+SYSTEM_JOBS: Final = ("first", "second")
+AGENTS_REST_S: Final = 65.0
+"""Long enough for each watch to end once, and each connection to be pinged twice."""
+AGENTS_REST_S_QUICK: Final = 15.0
+AGENTS_SETTLE_S: Final = 1.0
+AGENTS_POLL_S: Final = 0.2
+AGENT_COSTS: Final = {
+    "join": ("processor time to join", "s"),
+    "work": ("processor time to start their work", "s"),
+    "rest": ("processor time at rest", "s"),
+    "total": ("processor time in all", "s"),
+    "memory": ("memory added", "MB"),
+}
 
 
-class WorkSizes(msgspec.Struct, frozen=True, kw_only=True):
-    """How much there is: jobs of `per_job` allocations each, and as many small ones."""
+class WorkSizes(NamedTuple):
+    """`jobs` have `per_job` allocations each, `small_jobs` one."""
 
     nodes: int
     jobs: int
@@ -42,256 +66,164 @@ class WorkSizes(msgspec.Struct, frozen=True, kw_only=True):
     small_jobs: int
     rounds: int
 
-    @property
-    def work(self) -> str:
-        """Say how much it is, as titles do."""
-        return f"{self.nodes:,} nodes, {self.jobs * self.per_job:,} allocations"
-
 
 FULL: Final = WorkSizes(nodes=1000, jobs=10, per_job=1000, small_jobs=1000, rounds=3)
 QUICK: Final = WorkSizes(nodes=100, jobs=5, per_job=200, small_jobs=100, rounds=1)
 
 
-def measure_work(*, is_quick: bool) -> Iterator[Figure]:
-    """Fill a cluster with work, then place, drain and evaluate; look at the leader."""
-    yield from measure_sizes(QUICK if is_quick else FULL)
-
-
-def measure_sizes(sizes: WorkSizes) -> Iterator[Figure]:
-    """Do so with that much of it."""
+def measure_work(report: Report, *, is_quick: bool) -> None:
+    """Fill a cluster with work; then place a large job and many small ones, and drain."""
+    sizes = QUICK if is_quick else FULL
     with laid_out_cluster() as cluster:
         cluster.start()
-        client = Client(cluster.leader.url)
-        with _agents(cluster, sizes) as pid, asyncio.Runner() as runner:
-            bench = _Bench(cluster, client, pid, sizes)
-            runner.run(client.__aenter__())
-            try:
-                runner.run(_until(lambda: _are_nodes_there(client, sizes.nodes)))
-                for measure in (_fill, _rest, _place, _evaluate, _drain):
-                    yield from runner.run(measure(bench))
-                memory = bench.memory_mib()
-                title = "memory of the leader after all that, PSS"
-                yield bench.figure("work_memory_after", title, memory, "MB")
-            finally:
-                runner.run(client.__aexit__(None, None, None))
+        addresses = ",".join(files.url for files in cluster.servers)
+        flags = (f"-nodes={sizes.nodes}", f"-address={addresses}")
+        with running_python(*INSTANT_AGENTS.split(), *flags) as (pid, _):
+            asyncio.run(_Work(report, cluster, sizes, pid).run())
 
 
-@contextlib.contextmanager
-def _agents(cluster: BenchCluster, sizes: WorkSizes) -> Iterator[int]:
-    """Have that many nodes watch for work, in a process whose id is given.
+class _Cost(msgspec.Struct):
+    """How long a step took, and the processor time of leader, followers and agents."""
 
-    What they say is shown if something goes wrong.
-    """
-    addresses = ",".join(files.url for files in cluster.servers)
-    command = [sys.executable, "-m", "nodestate", "simulate-agents"]
-    command += ["-nodes", str(sizes.nodes), "-address", addresses, "-every", "60s"]
-    command += ["-cpu", "16000", "-memory", "32768", "-healthy-after", "0s"]
-    command += ["-start-time", "0s..0s", "-kill-time", "0s..0s"]
-    with tempfile.TemporaryFile() as said:
-        process = subprocess.Popen(
-            command, stdout=said, stderr=said, process_group=tied_group()
-        )
-        try:
-            yield process.pid
-            assert process.poll() is None, "the agents have ended"
-        except BaseException:
-            said.seek(0)
-            print(said.read().decode("utf-8", "replace"), file=sys.stderr)
-            raise
-        finally:
-            process.kill()
-            process.wait()
+    seconds: float = 0.0
+    cpu_s: list[float] = []
 
 
-class Cost(msgspec.Struct, frozen=True):
-    """How long something took, and the processor time of those who did it meanwhile."""
-
-    seconds: float
-    leader_s: float
-    followers_s: float
-    agents_s: float
-
-
-class _Bench:
-    """The cluster, who leads it, and what that has cost."""
-
+class _Work:
     def __init__(
-        self,
-        cluster: BenchCluster,
-        client: Client,
-        agents_pid: int,
-        sizes: WorkSizes,
+        self, report: Report, cluster: BenchCluster, sizes: WorkSizes, agents_pid: int
     ) -> None:
-        self.client = client
+        self.report = report
+        self.cluster = cluster
         self.sizes = sizes
-        self._cluster = cluster
-        self._agents_pid = agents_pid
+        self.agents_pid = agents_pid
+        self.client = Client(cluster.leader.files.url)
 
-    def figure(self, name: str, title: str, value: float, unit: str) -> Figure:
-        return Figure(
-            name=name,
-            title=f"{self.sizes.work}, {title}",
-            value=value,
-            unit=unit,
-            where="leader",
-        )
+    async def run(self) -> None:
+        async with self.client:
+            await _poll(
+                self.client.nodes.list,
+                lambda nodes: (
+                    sum(n.status == "ready" for n in nodes) == self.sizes.nodes
+                ),
+            )
+            await self.fill()
+            await self.rest()
+            await self.place()
+            await self.evaluate()
+            await self.drain()
+            mib = memory_mib(self.cluster.leader.pid)
+            self.add(
+                "memory_after", "memory of the leader after all that, PSS", mib, "MB"
+            )
 
-    def costs(self, name: str, title: str, cost: Cost) -> list[Figure]:
-        """Return what the processor times of something are."""
-        return [
-            self.figure(
-                f"{name}_cpu", f"{title}: CPU of the leader", cost.leader_s, "s"
-            ),
-            self.figure(
-                f"{name}_followers_cpu",
-                f"{title}: CPU of the followers",
-                cost.followers_s,
-                "s",
-            ),
-            self.figure(
-                f"{name}_agents_cpu", f"{title}: CPU of the agents", cost.agents_s, "s"
-            ),
-        ]
+    async def fill(self) -> None:
+        count = self.sizes.per_job
+        names = [f"base-{number}" for number in range(self.sizes.jobs)]
+        async with self.timed() as cost:
+            for name in names:
+                await self.client.jobs.register(_service(name, count))
+            for name in names:
+                await self.until_placed(name, count, is_running=True)
+        title = "placed and reported running by agents"
+        self.add("fill", title, len(names) * count / cost.seconds, "/s")
+        self.add_cpu("fill", title, cost)
 
-    def memory_mib(self) -> float:
-        """Return the leader's memory, PSS."""
-        return memory_mib(self._leader_pid())
-
-    def _leader_pid(self) -> int:
-        leader = self._cluster.leader.name
-        processes = self._cluster.processes
-        return next(one.pid for one in processes if one.files.name == leader)
-
-    async def timed(self, work: Callable[[], Awaitable[None]]) -> Cost:
-        """Return what something cost; who led when it began counts as the leader."""
-        self._cluster.note_leader(await self._cluster.wait_until_serving())
-        pids = [one.pid for one in self._cluster.processes]
-        watched = [self._leader_pid(), *pids, self._agents_pid]
-        before = [cpu_s_of(pid) for pid in watched]
-        began_s = time.monotonic()
-        async with asyncio.timeout(STEP_S_MAX):
-            await work()
-        seconds = time.monotonic() - began_s
-        after = [cpu_s_of(pid) for pid in watched]
-        leader_s, *servers_s, agents_s = (
-            later - earlier for earlier, later in zip(before, after, strict=True)
-        )
-        return Cost(seconds, leader_s, sum(servers_s) - leader_s, agents_s)
-
-
-# Parts
-
-
-async def _fill(bench: _Bench) -> list[Figure]:
-    """Register the jobs one after the other, until all that they want runs."""
-    sizes = bench.sizes
-    names = [f"base-{number}" for number in range(sizes.jobs)]
-
-    async def fill() -> None:
-        for name in names:
-            await _register(bench.client, name, sizes.per_job)
-        for name in names:
-            await _until_running(bench.client, name, sizes.per_job)
-
-    cost = await bench.timed(fill)
-    rate = sizes.jobs * sizes.per_job / cost.seconds
-    title = "placed and reported running by agents"
-    return [
-        bench.figure("work_fill", title, rate, "/s"),
-        *bench.costs("work_fill", title, cost),
-    ]
-
-
-async def _rest(bench: _Bench) -> list[Figure]:
-    """Look at the leader while nothing happens."""
-    await asyncio.sleep(REST_S)
-    cost = await bench.timed(lambda: asyncio.sleep(REST_S))
-    share, memory = 100 * cost.leader_s / cost.seconds, bench.memory_mib()
-    return [
-        bench.figure("work_rest_cpu", "CPU of the leader at rest", share, "%"),
-        bench.figure("work_memory", "memory of the leader, PSS", memory, "MB"),
-    ]
-
-
-async def _place(bench: _Bench) -> list[Figure]:
-    """Register one more large job, several times, and see when it is placed."""
-    client, count = bench.client, bench.sizes.per_job
-    placed: list[Cost] = []
-    for number in range(bench.sizes.rounds):
-        name = f"large-{number}"
-
-        async def place(name: str = name) -> None:
-            await _register(client, name, count)
-            await _until_placed(client, name, count)
-
-        placed.append(await bench.timed(place))
-        await _until_running(client, name, count)
-        await client.jobs.stop(name, purge=True)
-        await _until(partial(_is_over, client, name))
+    async def rest(self) -> None:
         await asyncio.sleep(REST_S)
-    cost = sorted(placed, key=lambda one: one.seconds)[len(placed) // 2]
-    title = f"a job of {count:,} more"
-    rate = count / cost.seconds
-    return [
-        bench.figure(
-            "work_place", f"{title}: from PUT to all placed", cost.seconds, "s"
-        ),
-        bench.figure("work_place_rate", f"{title}: placements", rate, "/s"),
-        *bench.costs("work_place", title, cost),
-    ]
+        async with self.timed() as cost:
+            await asyncio.sleep(REST_S)
+        percent = 100 * cost.cpu_s[0] / cost.seconds
+        self.add("rest_cpu", "CPU of the leader at rest", percent, "%")
+        mib = memory_mib(self.cluster.leader.pid)
+        self.add("memory", "memory of the leader, PSS", mib, "MB")
+
+    async def place(self) -> None:
+        jobs, count, costs = self.client.jobs, self.sizes.per_job, []
+        over = {"complete", "failed", "lost"}
+        for number in range(self.sizes.rounds):
+            name = f"large-{number}"
+            async with self.timed() as cost:
+                await jobs.register(_service(name, count))
+                await self.until_placed(name, count)
+            costs.append(cost)
+            await self.until_placed(name, count, is_running=True)
+            await jobs.stop(name, purge=True)
+            await _poll(
+                partial(jobs.allocations, name),
+                lambda found: all(one.client_status in over for one in found),
+            )
+            await asyncio.sleep(REST_S)
+        cost = sorted(costs, key=lambda one: one.seconds)[len(costs) // 2]
+        title = f"a job of {count:,} more"
+        self.add("place", f"{title}: from PUT to all placed", cost.seconds, "s")
+        self.add("place_rate", f"{title}: placements", count / cost.seconds, "/s")
+        self.add_cpu("place", title, cost)
+
+    async def evaluate(self) -> None:
+        jobs, count = self.client.jobs, self.sizes.small_jobs
+        names = [f"small-{number}" for number in range(count)]
+        async with self.timed() as cost:
+            await _by_clients(jobs.register(_service(name, 1)) for name in names)
+            await _by_clients(self.until_placed(name, 1) for name in names)
+        title, rate = f"{count:,} jobs of one, {CLIENTS} clients", count / cost.seconds
+        self.add(
+            "evaluations", f"{title}: registered, evaluated and placed", rate, "/s"
+        )
+        self.add_cpu("evaluations", title, cost)
+
+    async def drain(self) -> None:
+        nodes = self.client.nodes
+        drained = (await nodes.list())[::10]
+        found = [one for node in drained for one in await nodes.allocations(node.id)]
+        moved = sum(one.client_status == "running" for one in found)
+        async with self.timed() as cost:
+            await _by_clients(nodes.drain(node.id, DRAIN) for node in drained)
+            await _poll(nodes.list, lambda listed: not any(one.drain for one in listed))
+        title = f"{len(drained):,} nodes with {moved:,} allocations drained"
+        self.add("drain", title, cost.seconds, "s")
+        self.add("drain_rate", f"{title}: moved", moved / cost.seconds, "/s")
+        self.add_cpu("drain", title, cost)
+
+    def add(self, name: str, title: str, value: float, unit: str) -> None:
+        sizes = self.sizes
+        size = f"{sizes.nodes:,} nodes, {sizes.jobs * sizes.per_job:,} allocations"
+        self.report.add(f"work_{name}", f"{size}, {title}", value, unit, "leader")
+
+    def add_cpu(self, name: str, title: str, cost: _Cost) -> None:
+        leader_s, *followers_s, agents_s = cost.cpu_s
+        title = f"{title}: CPU of the"
+        self.add(f"{name}_cpu", f"{title} leader", leader_s, "s")
+        self.add(f"{name}_followers_cpu", f"{title} followers", sum(followers_s), "s")
+        self.add(f"{name}_agents_cpu", f"{title} agents", agents_s, "s")
+
+    @asynccontextmanager
+    async def timed(self) -> AsyncIterator[_Cost]:
+        """Give the cost of the block, which is filled in when it ends."""
+        await self.cluster.find_leader()
+        pids = [one.pid for one in (self.cluster.leader, *self.cluster.followers)]
+        before = {pid: cpu_s_of(pid) for pid in (*pids, self.agents_pid)}
+        cost, began_s = _Cost(), time.monotonic()
+        async with asyncio.timeout(STEP_S_MAX):
+            yield cost
+        cost.seconds = time.monotonic() - began_s
+        cost.cpu_s = [cpu_s_of(pid) - used_s for pid, used_s in before.items()]
+
+    async def until_placed(
+        self, job: str, count: int, *, is_running: bool = False
+    ) -> None:
+        """Wait with blocking queries, which cost the servers nothing meanwhile."""
+        index = placed = 0
+        async with asyncio.timeout(STEP_S_MAX):
+            while placed < count:
+                query = Query(index=index, wait_s=60.0)
+                read = await self.client.jobs.summary(job, query).answer()
+                (group,) = read.value.summary.values()
+                placed = group.running + (0 if is_running else group.starting)
+                index = read.index
 
 
-async def _evaluate(bench: _Bench) -> list[Figure]:
-    """Register many jobs of one allocation, and see when all are placed."""
-    client, count = bench.client, bench.sizes.small_jobs
-    names = [f"small-{number}" for number in range(count)]
-
-    async def register() -> None:
-        await _for_each(names, lambda name: _register(client, name, 1))
-        await _for_each(names, lambda name: _until_placed(client, name, 1))
-
-    cost = await bench.timed(register)
-    title = f"{count:,} jobs of one, {CLIENTS} clients"
-    rate = count / cost.seconds
-    return [
-        bench.figure(
-            "work_evaluations", f"{title}: registered, evaluated and placed", rate, "/s"
-        ),
-        *bench.costs("work_evaluations", title, cost),
-    ]
-
-
-async def _drain(bench: _Bench) -> list[Figure]:
-    """Drain every tenth node, and see when the last one is empty."""
-    client = bench.client
-    ids = [node.id for node in await client.nodes.list()][::10]
-    moved = 0
-    for node_id in ids:
-        found = await client.nodes.allocations(node_id)
-        moved += sum(one.client_status == "running" for one in found)
-
-    async def start(node_id: str) -> None:
-        await client.nodes.drain(node_id, DrainSpec(deadline=DRAIN_DEADLINE_NS))
-
-    async def drain() -> None:
-        await _for_each(ids, start)
-        await _until(lambda: _has_no_drain(client))
-
-    cost = await bench.timed(drain)
-    title = f"{len(ids):,} nodes with {moved:,} allocations drained"
-    rate = moved / cost.seconds
-    return [
-        bench.figure("work_drain", title, cost.seconds, "s"),
-        bench.figure("work_drain_rate", f"{title}: moved", rate, "/s"),
-        *bench.costs("work_drain", title, cost),
-    ]
-
-
-# What is asked of the cluster
-
-
-def large_job(name: str, count: int) -> dict[str, Any]:
-    """Return a service that runs so many times, with little for each."""
+def _service(name: str, count: int) -> dict[str, Any]:
     task = {
         "Name": "app",
         "Driver": "exec",
@@ -303,82 +235,104 @@ def large_job(name: str, count: int) -> dict[str, Any]:
         "Count": count,
         "EphemeralDisk": {"SizeMB": 300},
         "Migrate": {
-            "MaxParallel": MAX_PARALLEL,
+            "MaxParallel": 100,
             "HealthCheck": "task_states",
             "MinHealthyTime": 0,
             "HealthyDeadline": 300_000_000_000,
         },
         "Tasks": [task],
     }
-    return {
-        "ID": name,
-        "Name": name,
-        "Type": "service",
-        "Datacenters": ["dc1"],
-        "TaskGroups": [group],
-    }
+    return _job(name, "service", group)
 
 
-async def _register(client: Client, name: str, count: int) -> None:
-    await client.jobs.register(large_job(name, count))
+def _job(name: str, kind: str, group: object) -> dict[str, Any]:
+    return {"ID": name, "Type": kind, "Datacenters": ["dc1"], "TaskGroups": [group]}
 
 
-async def _for_each(
-    names: Sequence[str], ask: Callable[[str], Awaitable[None]]
+async def _by_clients(calls: Iterator[Awaitable[object]]) -> None:
+    async def client() -> None:
+        for call in calls:
+            await call
+
+    await asyncio.gather(*(client() for _ in range(CLIENTS)))
+
+
+async def _poll(
+    ask: Callable[[], Awaitable[Any]], is_done: Callable[[Any], bool]
 ) -> None:
-    """Ask for each of them, by so many clients at once."""
-    rest = iter(names)
-
-    async def take() -> None:
-        for name in rest:
-            await ask(name)
-
-    await asyncio.gather(*(take() for _ in range(CLIENTS)))
-
-
-async def _until(is_true: Callable[[], Awaitable[bool]]) -> None:
     async with asyncio.timeout(STEP_S_MAX):
-        while True:
-            if await is_true():
-                return
+        while not is_done(await ask()):  # noqa: ASYNC110  a watch would cost more
             await asyncio.sleep(POLL_S)
 
 
-async def _until_placed(client: Client, name: str, count: int) -> None:
-    await _until_counted(
-        client, name, lambda starting, running: starting + running, count
+def measure_agents(report: Report, *, is_quick: bool) -> None:
+    """Let 500 agents join, start work and rest: over HTTP and over RPC, in turn."""
+    rest_s = AGENTS_REST_S_QUICK if is_quick else AGENTS_REST_S
+    runs: dict[str, list[dict[str, float]]] = {"HTTP": [], "RPC": []}
+    for protocol in list(runs) * (1 if is_quick else 3):
+        with laid_out_cluster(NODESTATE_HEARTBEAT_TTL_S_MIN="10") as cluster:
+            runs[protocol].append(uvloop.run(_agent_costs(cluster, protocol, rest_s)))
+    for name, (what, unit) in AGENT_COSTS.items():
+        http, rpc = (median(run[name] for run in each) for each in runs.values())
+        stem, title = f"agents_{name}", f"{AGENT_COUNT} agents, {what}"
+        report.add(f"{stem}_http", f"{title}, HTTP", http, unit, "all")
+        report.add(f"{stem}_rpc", f"{title}, RPC", rpc, unit, "all")
+        report.add(f"{stem}_ratio", f"{title}, RPC to HTTP", rpc / http, "times", "all")
+
+
+async def _agent_costs(
+    cluster: BenchCluster, protocol: str, rest_s: float
+) -> dict[str, float]:
+    addresses = [f"127.0.0.1:{port}" for port in take_free_ports(len(cluster.servers))]
+    for process, address in zip(cluster.processes, addresses, strict=True):
+        process.start({"NODESTATE_RPC": address})
+    await cluster.find_leader()
+    clients = [Client(one.url, retries=ONCE) for one in cluster.servers]
+    fleet = AgentFleet(
+        clients,
+        FleetSpec(node_count=AGENT_COUNT),
+        Behaviour(),
+        clock=SystemClock(),
+        ids=SystemIdSource(),
+        rpc=[RpcLink(one) for one in addresses if protocol == "RPC"],
+        is_batched=False,  # machines register one by one
+    )
+    await asyncio.sleep(AGENTS_SETTLE_S)
+    empty_mib, began_s = _memory_mib(cluster), cluster.cpu_s()
+    async with asyncio.timeout(STEP_S_MAX), fleet:
+        await _until(lambda: all(agent.has_read for agent in fleet.agents))
+        joined_s = cluster.cpu_s()
+        task = {"Name": "task", "Driver": "exec", "Config": {"command": "/bin/true"}}
+        group = {"Name": "group", "Tasks": [task]}
+        for name in SYSTEM_JOBS:
+            await clients[0].jobs.register(_job(name, "system", group))
+        await _until(lambda: _is_all_running(fleet))
+        started_s = cluster.cpu_s()
+        await asyncio.sleep(rest_s)
+        rested_s = cluster.cpu_s()
+        assert not fleet.counts().errors, fleet.counts().last_error
+        return {
+            "join": joined_s - began_s,
+            "work": started_s - joined_s,
+            "rest": rested_s - started_s,
+            "total": rested_s - began_s,
+            "memory": _memory_mib(cluster) - empty_mib,
+        }
+
+
+async def _until(is_so: Callable[[], bool]) -> None:
+    while not is_so():  # noqa: ASYNC110  a fleet announces nothing
+        await asyncio.sleep(AGENTS_POLL_S)
+    await asyncio.sleep(AGENTS_SETTLE_S)
+
+
+def _is_all_running(fleet: AgentFleet) -> bool:
+    return AGENT_COUNT * len(SYSTEM_JOBS) == sum(
+        work.client_status == "running" and not work.is_unreported
+        for agent in fleet.agents
+        for work in agent.machines.values()
     )
 
 
-async def _until_running(client: Client, name: str, count: int) -> None:
-    await _until_counted(client, name, lambda _, running: running, count)
-
-
-async def _until_counted(
-    client: Client, name: str, counted: Callable[[int, int], int], count: int
-) -> None:
-    """Wait for a job's numbers by blocking queries, which cost nothing meanwhile."""
-    index = 0
-    async with asyncio.timeout(STEP_S_MAX):
-        while True:
-            read = await client.jobs.summary(
-                name, Query(index=index, wait_s=60.0)
-            ).answer()
-            (bins,) = read.value.summary.values()
-            if counted(bins.starting, bins.running) >= count:
-                return
-            index = read.index
-
-
-async def _are_nodes_there(client: Client, count: int) -> bool:
-    nodes = await client.nodes.list()
-    return sum(node.status == "ready" for node in nodes) == count
-
-
-async def _is_over(client: Client, name: str) -> bool:
-    found = await client.jobs.allocations(name)
-    return all(one.client_status in {"complete", "failed", "lost"} for one in found)
-
-
-async def _has_no_drain(client: Client) -> bool:
-    return not any(node.drain for node in await client.nodes.list())
+def _memory_mib(cluster: BenchCluster) -> float:
+    return sum(memory_mib(process.pid, "Rss") for process in cluster.processes)

@@ -1,42 +1,13 @@
-"""A yardstick: how fast a bare aiohttp server is on this machine, at this moment.
+"""A bare aiohttp server, to show how fast this machine is at the moment.
 
-`python -m cluster.bench.yardstick BYTES` answers every request with a body of that size, with
-nothing behind it, and prints its address. Machines differ, and one machine differs from
-hour to hour: a figure means something beside what the same library did with nothing to
-do in the same run.
+`python -m cluster.bench.yardstick BYTES` prints its address, and answers with so many bytes.
 """
 
 import asyncio
-import contextlib
-import subprocess
 import sys
-from collections.abc import Iterator
-from typing import Final
 
 import uvloop
 from aiohttp import web
-
-from nodestate.processes import tied_group
-
-STOP_S_MAX: Final = 10.0
-
-
-@contextlib.contextmanager
-def running_yardstick(body_bytes: int) -> Iterator[str]:
-    """Run the bare server in a process of its own; yield its address."""
-    process = subprocess.Popen(
-        [sys.executable, "-m", "cluster.bench.yardstick", str(body_bytes)],
-        stdout=subprocess.PIPE,
-        text=True,
-        process_group=tied_group(),
-    )
-    assert process.stdout is not None
-    with process:
-        try:
-            yield process.stdout.readline().strip()
-        finally:
-            process.terminate()
-            process.wait(STOP_S_MAX)
 
 
 async def _serve(body: bytes) -> None:

@@ -1,169 +1,200 @@
-"""What is made of measurements; the measuring itself needs a machine of its own."""
+"""Load generators, the arithmetic of reports, and tiny runs of the parts."""
 
 import asyncio
 import json
-import time
-from collections.abc import Callable
-from pathlib import Path
-from typing import Any
+import select
+from contextlib import ExitStack, closing
 
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import RawTestServer
 
 from cluster.__main__ import main
-from cluster.bench.against import OTHER, THIS, Turn, figures_of as compared
-from cluster.bench.cluster import (
-    BenchCluster,
-    Sizes,
-    eligibility_writes,
-    finish,
-    middle,
-    registration,
-)
-from cluster.bench.load import LoadFigures
-from cluster.bench.report import Figure
-from cluster.bench.rolling import Restart, WriteLog, figures_of, roll
+from cluster.bench import cluster, comparisons, operations, requests, work
+from cluster.bench.comparisons import OTHER, THIS, Trial, report_against
+from cluster.bench.load import Load, LoadPlan, Request, Watcher, fan_out
+from cluster.bench.report import YARDSTICK, YARDSTICK_THERE, Report
 from cluster.fleet import make_fleet, node_id
-from tests.cluster.running import RunningCluster
 
 
-def load(rate: float, *, refused: int = 0) -> LoadFigures:
-    return LoadFigures(
-        answers=round(rate) + refused,
-        refused=refused,
-        broken=0,
-        seconds=1.0,
-        p50_ms=1.0,
-        p99_ms=2.0,
-    )
+def values(report):
+    return {figure.name: figure.value for figure in report.figures}
 
 
-def values(figures: Any) -> dict[tuple[str, str], float]:
-    return {(figure.name, figure.where): figure.value for figure in figures}
+@pytest.fixture
+async def server():
+    """The address of a tiny server, and the paths and tokens that it was sent."""
+    asked, woken = [], asyncio.Event()
+
+    async def answer(request):
+        asked.append((request.path, request.headers.get("X-Nomad-Token")))
+        match request.path:
+            case "/watch":
+                await woken.wait()
+                return web.Response(body=bytes(3_000_000))
+            case "/wake":
+                woken.set()
+            case "/no-length":
+                return web.StreamResponse()
+        return web.Response(status=503 if request.path == "/refuse" else 200)
+
+    async with RawTestServer(answer) as running:
+        yield f"{running.host}:{running.port}", asked
 
 
-def test_a_ratio_is_the_median_of_the_rounds_ratios():
-    turns = {
-        THIS: [Turn(load(100), 0.2), Turn(load(50), 0.1), Turn(load(90), 0.18)],
-        OTHER: [Turn(load(100), 0.1), Turn(load(100), 0.1), Turn(load(30), 0.06)],
+async def test_without_a_time_every_request_is_sent_once_with_the_token(server):
+    address, asked = server
+    plan = LoadPlan([Request("PUT", f"/{number}", "{}") for number in range(7)], 3)
+
+    load = await plan.run_sockets(address, "secret")
+
+    assert (load.answers, load.failed) == (7, 0)
+    assert sorted(asked) == [(f"/{number}", "secret") for number in range(7)]
+
+
+async def test_refused_and_broken_answers_are_no_throughput(server):
+    plan = LoadPlan([Request("GET", "/refuse"), Request("GET", "/no-length")])
+
+    load = await plan.run_sockets(server[0])
+
+    assert (load.answers, load.refused, load.broken, load.per_second) == (1, 1, 1, 0)
+
+
+async def test_a_fan_out_reads_whole_answers_and_refuses_early_ones(server):
+    address, wake = server[0], Request("PUT", "/wake")
+    with ExitStack() as stack:
+        watchers = [stack.enter_context(closing(Watcher(address))) for _ in range(3)]
+        for watcher in watchers:
+            watcher.ask(Request("GET", "/watch"))
+
+        took_s = await asyncio.to_thread(fan_out, watchers, address, wake)
+
+        assert len(took_s) == 3
+        watchers[0].ask(Request("GET", "/at-once"))
+        await asyncio.to_thread(select.select, [watchers[0].socket], [], [], 60)
+        with pytest.raises(ConnectionError, match="before the write"):
+            fan_out(watchers, address, wake)
+
+
+def test_a_ratio_is_the_median_of_the_rounds_ratios_and_failures_are_told():
+    trial, report = Trial("w", "writes"), Report()
+    for side, rounds in (
+        (THIS, [(100, 0.2), (50, 0.1), (90, 0.18)]),
+        (OTHER, [(100, 0.1), (100, 0.1), (30, 0.06)]),
+    ):
+        trial.loads[side] = [Load(answers=n, seconds=1, cpu_s=s) for n, s in rounds]
+    trial.loads[THIS][0].broken = 3
+
+    report_against(report, trial)
+
+    assert values(report) == {
+        "w_this": 90,
+        "w_this_failed": 3,
+        "w_this_cpu": 2,
+        "w_against": 100,
+        "w_against_cpu": 1,
+        "w_ratio": 1,
+        "w_cpu_ratio": 2,
     }
 
-    found = values(compared("writes", "writes", turns))
 
-    assert found["writes_this", THIS] == 90
-    assert found["writes_against", OTHER] == 100
-    assert found["writes_ratio", "both"] == 1.0
-    assert found["writes_this_cpu", THIS] == pytest.approx(2.0)
-    assert found["writes_cpu_ratio", "both"] == pytest.approx(2.0)
+def test_a_report_compares_with_nomad_and_with_its_machine():
+    report = Report()
+    report.add("node_reads", "reads", 44_000, "/s")
+    report.add("list_fanout_100", "fan-out", 6.8, "s")
+    report.add("memory_pss", "memory", 73, "MB")
+    assert report.machine_speed() is None
+    assert "nodes of" not in report.to_table()
+    for rate in (10_000, 25_000):
+        report.add(YARDSTICK, "aiohttp", rate, "/s")
 
+    written = json.loads(report.to_json())
 
-def test_failures_of_either_side_are_told():
-    turns = {
-        THIS: [Turn(load(100, refused=3), 0.1)],
-        OTHER: [Turn(load(100), 0.1)],
-    }
-
-    found = values(compared("writes", "writes", turns))
-
-    assert found["writes_this_failed", THIS] == 3
-    assert ("writes_against_failed", OTHER) not in found
+    assert [one["times_better"] for one in written["figures"]] == [2, 2, 2, None, None]
+    assert written["machine_speed"] == 17_500 / YARDSTICK_THERE
+    assert "44,000 /s" in report.to_table()
 
 
 def test_a_gap_is_the_longest_time_without_an_acknowledgement():
-    log = WriteLog()
-    log.acknowledged_s = [1.0, 10.2, 10.3, 12.0, 12.1, 20.0]
-
-    gap = log.longest_gap_s(Restart("leader", "server1", 10.0, 12.5))
-
-    assert gap == pytest.approx(1.7)
+    assert operations.longest_gap([10, 102, 103, 120, 121, 200], 100, 125) == 17
+    assert operations.longest_gap([], 3, 7) == 4
 
 
-def test_a_restart_in_which_nothing_was_acknowledged_is_one_gap():
-    assert WriteLog().longest_gap_s(Restart("leader", "server1", 3.0, 7.0)) == 4.0
+def test_writes_close_all_their_nodes_and_then_open_them():
+    writes = cluster.eligibility_writes(0, 2)
+
+    assert ["ineligible" in one.body for one in writes] == [True, True, False, False]
+    assert node_id(1) in writes[3].path
 
 
-def test_gaps_are_told_by_role_and_failures_by_kind():
-    log = WriteLog()
-    log.acknowledged_s = [0.1, 0.5, 1.5, 1.9]
-    log.failures.update({"refused": 5, "503": 2, "no answer": 1})
-    restarts = [
-        Restart("follower", "server1", 0.0, 1.0),
-        Restart("leader", "server2", 1.0, 2.0),
-    ]
-
-    found = values(figures_of(log, restarts))
-
-    assert found["rolling_restart_gap", "leader"] == pytest.approx(500)
-    assert found["rolling_restart_gap", "follower"] == pytest.approx(500)
-    assert found["rolling_restart_refused", "any"] == 5
-    assert found["rolling_restart_failed", "any"] == 3
-    assert found["rolling_restart_acknowledged", "any"] == 4
+def test_a_fleet_is_the_same_each_time_and_every_node_is_another():
+    assert make_fleet(range(3)) == make_fleet(range(3))
+    assert len({node_id(number) for number in range(1000)}) == 1000
 
 
-def test_the_middle_run_is_one_of_them():
-    runs = [load(30), load(10), load(20)]
-
-    assert middle(runs) is runs[2]
-    assert middle(runs[:2]) is runs[1]
-
-
-def test_writes_close_and_open_each_node_once():
-    requests = eligibility_writes(range(2))
-
-    assert [json.loads(request.body)["Eligibility"] for request in requests] == [
-        "ineligible",
-        "ineligible",
-        "eligible",
-        "eligible",
-    ]
-    assert node_id(1) in requests[3].path
-
-
-def test_one_node_and_many_are_registered_in_their_own_way():
-    (one,) = make_fleet(range(1))
-
-    assert json.loads(registration([one]).body) == {"Node": one}
-    assert json.loads(registration([one, one]).body) == {"Nodes": [one, one]}
-
-
-def test_a_report_without_loads_has_no_sizes(tmp_path: Path, capsys):
-    figure = Figure(name="x", title="something", value=3, unit="s")
-
-    code = finish([figure], Sizes(), tmp_path / "report.json")
-
-    assert code == 0
-    assert "nodes of" not in capsys.readouterr().out
-    report = json.loads((tmp_path / "report.json").read_bytes())
-    assert [figure["name"] for figure in report["figures"]] == ["x"]
-
-
-def test_a_directory_that_is_no_checkout_is_refused(tmp_path: Path, capsys):
+def test_a_directory_that_is_no_checkout_is_refused(tmp_path, capsys):
     assert main(["bench", "--against", str(tmp_path)]) == 1
-
     assert "is no checkout" in capsys.readouterr().err
 
 
+@pytest.fixture
+def measure(monkeypatch, tmp_path):
+    """Run a part with smaller constants, and return its figures by name."""
+
+    def run(part, module, **constants):
+        for name, value in constants.items():
+            monkeypatch.setattr(module, name, value)
+        path = tmp_path / "figures.json"
+        assert main(["bench", "--quick", "--only", part, f"--json={path}"]) == 0
+        figures = json.loads(path.read_bytes())["figures"]
+        return {one["name"]: one["value"] for one in figures}
+
+    return run
+
+
 @pytest.mark.slow
-@pytest.mark.xdist_group("processes")
-async def test_a_rolling_restart_of_real_servers_is_seen_by_writers(
-    make_cluster: Callable[..., RunningCluster],
-):
-    async with make_cluster() as cluster:
-        await cluster.register(cluster.servers[0], 20)
-        log = WriteLog()
-        began_s = time.monotonic()
-        processes = list(cluster.processes.values())
+def test_acls_are_measured(measure):
+    once = {"ACL_STARTS_QUICK": 1, "ACL_ROUNDS": 1, "ROLES": ["follower"]}
 
-        async with asyncio.timeout(60):
-            restarts = await roll(BenchCluster(processes), log)
+    found = measure("acls", comparisons, ACL_NODES=101, ACL_LOAD_S=0.3, **once)
 
-        assert sorted(one.name for one in restarts) == [
-            "server1",
-            "server2",
-            "server3",
-        ]
-        assert restarts[0].role == "follower"
-        assert log.acknowledged_s[0] > began_s
-        # Most of the time somebody is told that a write was done.
-        assert all(
-            log.longest_gap_s(one) < one.served_s - one.began_s for one in restarts
-        )
+    assert {name for name, value in found.items() if value > 0} == {
+        f"acl_{load}_{what}"
+        for load in ("reads", "writes")
+        for what in ("off", "on", "cost", "cpu_cost")
+    }
+
+
+@pytest.mark.slow
+def test_events_are_measured(measure):
+    found = measure("events", requests, EVENT_NODES=8, EVENT_CLIENTS=3, SETTLE_S=0)
+
+    assert found["event_consumers_last"] > 0
+    assert found["event_watchers_last"] > 0
+
+
+@pytest.mark.slow
+def test_a_rolling_restart_is_measured(measure):
+    found = measure("rolling", operations, ROLLING_NODES=2, WRITERS=1, CALM_S=0)
+
+    assert all(
+        found[f"rolling_restart_{n}"] for n in ("gap", "refused", "acknowledged")
+    )
+
+
+@pytest.mark.slow
+def test_scale_is_measured(measure):
+    found = measure("scale", operations, SCALE_NODES=100, REST_S=0, WATCHED_S=0.1)
+
+    assert 0 < found["scale_snapshot_size"] < 1
+    assert 0 < found["scale_restart_first"] <= found["scale_restart_level"]
+
+
+@pytest.mark.slow
+def test_work_is_measured(measure):
+    tiny = work.WorkSizes(nodes=10, jobs=2, per_job=10, small_jobs=4, rounds=1)
+
+    found = measure("work", work, QUICK=tiny, REST_S=0.01)
+
+    assert all(found[f"work_{n}"] for n in ("fill", "place", "evaluations", "drain"))
+    assert found["work_memory_after"] > 10

@@ -1,0 +1,174 @@
+"""Two clusters that take the same loads in turn: `--against` and the part `acls`.
+
+Both are up at once, and who goes first alternates. Two clusters of the same code differ by
+5 to 10 percent for as long as they run, so both are replaced every few rounds. A ratio is
+the median of the rounds' ratios. Processor time minds a busy machine less than rates do.
+"""
+
+import asyncio
+import itertools
+import json
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from statistics import median
+from typing import Final
+
+from cluster.bench.cluster import (
+    ROLES,
+    BenchCluster,
+    eligibility_writes,
+    laid_out_cluster,
+    node_path,
+    put,
+    registrations,
+)
+from cluster.bench.load import Load, LoadPlan, Request
+from cluster.bench.report import Report, clients_text
+from cluster.ending import ClusterError
+
+THIS: Final = "this"
+OTHER: Final = "against"
+CLIENTS: Final = 64
+AGAINST_CLIENTS: Final = (1, 64, 256)
+AGAINST_ROUNDS: Final = 2
+AGAINST_LOAD_S: Final = 1.5
+AGAINST_NODES_PER_LOAD: Final = 300
+REGISTRATIONS: Final = 1500
+ACL_NODES: Final = 1000
+ACL_NODES_PER_LOAD: Final = 100
+ACL_ROUNDS: Final = 3
+ACL_LOAD_S: Final = 1.0
+ACL_STARTS_QUICK: Final = 2
+POLICIES: Final = {
+    "nodes": 'node { policy = "write" } agent { policy = "read" }',
+    "jobs": 'namespace "default" { policy = "write" } namespace "prod-*" '
+    '{ policy = "read" } namespace "*" { capabilities = ["list-jobs"] }',
+}
+
+
+class Trial:
+    """One kind of load: a plan for each round, and the results of each side."""
+
+    def __init__(self, name: str, title: str, role: str = "leader") -> None:
+        self.name, self.title, self.role = name, title, role
+        self.plans: list[LoadPlan] = []
+        self.loads: defaultdict[str, list[Load]] = defaultdict(list)
+
+    def ratios(self, side: str, other: str) -> tuple[list[float], list[float]]:
+        """Return each round's ratio of rates, and of processor time per request."""
+        pairs = list(zip(self.loads[side], self.loads[other], strict=True))
+        return (
+            [a.per_second / b.per_second for a, b in pairs],
+            [a.cpu_ms_each / b.cpu_ms_each for a, b in pairs if b.cpu_s],
+        )
+
+
+def _take_turns(
+    trials: Sequence[Trial],
+    environments: Mapping[str, Mapping[str, str]],
+    *,
+    nodes: int,
+    starts: int,
+) -> None:
+    sides = list(environments)
+    for start in range(starts):
+        print(f"  pair {start + 1} of {starts}", flush=True)
+        with ExitStack() as stack:
+            clusters = {}
+            for side in sides:
+                cluster = stack.enter_context(laid_out_cluster(**environments[side]))
+                cluster.start()
+                if "NODESTATE_ACL_ENABLED" in environments[side]:
+                    _use_client_token(cluster)
+                cluster.register(range(nodes))
+                clusters[side] = cluster
+            for trial in trials:
+                for number, plan in enumerate(trial.plans):
+                    for side in reversed(sides) if number % 2 else sides:
+                        asyncio.run(clusters[side].find_leader())
+                        trial.loads[side].append(clusters[side].load(plan, trial.role))
+        sides.reverse()
+
+
+def measure_against(report: Report, path: Path, *, is_quick: bool) -> None:
+    """Compare writes with those of another checkout, run by the same interpreter."""
+    if not (path / "nodestate" / "__main__.py").is_file():
+        raise ClusterError(f"{path} is no checkout of nodestate")
+    trials, nodes = [], 0
+    for clients in AGAINST_CLIENTS:
+        title = f"eligibility writes, {clients_text(clients)}"
+        trials.append(Trial(f"eligibility_writes_{clients}", title))
+        for _ in range(AGAINST_ROUNDS):
+            writes = eligibility_writes(nodes, AGAINST_NODES_PER_LOAD)
+            trials[-1].plans.append(LoadPlan(writes, clients, AGAINST_LOAD_S))
+            nodes += AGAINST_NODES_PER_LOAD
+    trials.append(
+        Trial(f"registrations_{CLIENTS}", f"registrations, {CLIENTS} clients")
+    )
+    for first in range(nodes, nodes + AGAINST_ROUNDS * REGISTRATIONS, REGISTRATIONS):
+        writes = registrations(range(first, first + REGISTRATIONS))
+        trials[-1].plans.append(LoadPlan(writes, CLIENTS))
+    environments = {THIS: {}, OTHER: {"PYTHONPATH": str(path.resolve())}}
+    _take_turns(trials, environments, nodes=nodes, starts=1 if is_quick else 6)
+    for trial in trials:
+        report_against(report, trial)
+
+
+def report_against(report: Report, trial: Trial) -> None:
+    for side, loads in trial.loads.items():
+        report.add_loads(f"{trial.name}_{side}", trial.title, side, *loads)
+        title = f"{trial.title}: processor time each, on all servers"
+        each_ms = median(load.cpu_ms_each for load in loads)
+        report.add(f"{trial.name}_{side}_cpu", title, each_ms, "ms", side)
+    rates, costs = trial.ratios(THIS, OTHER)
+    for name, what, ratios in (
+        ("ratio", "rate", rates),
+        ("cpu_ratio", "processor time", costs),
+    ):
+        spread = f"{len(ratios)} rounds, {min(ratios):.2f} to {max(ratios):.2f}"
+        title = f"{trial.title}: {what}, this by the other ({spread})"
+        report.add(f"{trial.name}_{name}", title, median(ratios), "x", "both")
+
+
+def measure_acls(report: Report, *, is_quick: bool) -> None:
+    """Compare reads and writes with ACLs and without."""
+    step, trials = ACL_NODES_PER_LOAD, []
+    firsts = itertools.cycle(range(0, ACL_NODES - step, step))
+    read = Request("GET", node_path(ACL_NODES - 1))
+    for role in ROLES:
+        reads = Trial("acl_reads", f"reads of one node, {CLIENTS} clients", role)
+        writes = Trial("acl_writes", f"eligibility writes, {CLIENTS} clients", role)
+        for first in itertools.islice(firsts, ACL_ROUNDS):
+            reads.plans.append(LoadPlan([read], CLIENTS, ACL_LOAD_S))
+            writes.plans.append(
+                LoadPlan(eligibility_writes(first, step), CLIENTS, ACL_LOAD_S)
+            )
+        trials += [reads, writes]
+    environments = {"off": {}, "on": {"NODESTATE_ACL_ENABLED": "true"}}
+    starts = ACL_STARTS_QUICK if is_quick else 5
+    _take_turns(trials, environments, nodes=ACL_NODES, starts=starts)
+    for trial in trials:
+        for side, loads in trial.loads.items():
+            title = f"{trial.title}, ACLs {side}"
+            report.add_loads(f"{trial.name}_{side}", title, trial.role, *loads)
+        for name, what, ratios in (
+            ("cost", "by the rate", trial.ratios("off", "on")[0]),
+            (
+                "cpu_cost",
+                "in processor time of all servers",
+                trial.ratios("on", "off")[1],
+            ),
+        ):
+            title = f"{trial.title}: what ACLs cost, {what}"
+            report.add(f"{trial.name}_{name}", title, median(ratios), "x", trial.role)
+
+
+def _use_client_token(cluster: BenchCluster) -> None:
+    """Make a token with policies of the usual size; a management token needs none."""
+    cluster.token = json.loads(cluster.send(put("/v1/acl/bootstrap")))["SecretID"]
+    for name, rules in POLICIES.items():
+        cluster.send(put(f"/v1/acl/policy/{name}", Name=name, Rules=rules))
+    token = put("/v1/acl/token", Name="bench", Type="client", Policies=list(POLICIES))
+    cluster.token = json.loads(cluster.send(token))["SecretID"]
