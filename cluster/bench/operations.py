@@ -209,7 +209,8 @@ class _Scale(NamedTuple):
         The server samples its event loop only now and then. A client that asks all the
         time sees every stall, plus what the machine adds; at rest it shows only that.
         """
-        address, count = self.cluster.address(role), 0
+        address = self.cluster.address(role)
+        count, size, seconds = 0, 0, 0.0
         probe = LoadPlan([Request("GET", "/v1/status/leader")], seconds=WATCHED_S)
         self.cluster.get("/v1/metrics", role)  # begins a new interval
         self.stalls("rest", "at rest", asyncio.run(probe.run_sockets(address)), role)

@@ -37,7 +37,7 @@ TRACED_S: Final = 15
 def measure_page(report: Report, *, is_quick: bool) -> None:
     """Open the Fleet view, and close and open nodes while it is watched."""
     # Playwright is slow to import, and every command of the lab loads this module.
-    from cluster.browser import CHROMIUM, NO_CHROMIUM, running_browser  # noqa: PLC0415
+    from cluster.browser import CHROMIUM, NO_CHROMIUM, running_browser  # noqa: PLC0415  see above
 
     if CHROMIUM is None:
         print(f"  skipped: {NO_CHROMIUM}")

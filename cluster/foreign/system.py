@@ -1,30 +1,19 @@
-"""Another system as its TOML file describes it, and what its adapter has to do."""
+"""Another system as its TOML file describes it, and its adapter: see docs/foreign.md."""
 
 import runpy
 import shutil
-from collections.abc import Callable
+import subprocess
 from pathlib import Path
 from string import Template
-from typing import Annotated, Final, Protocol
+from typing import Annotated, Any, Final
 
 import msgspec
 
 from cluster.ending import ClusterError
 
+VERSION_S_MAX: Final = 60.0
 PORTS: Final = {"client": 7001, "peer": 7002, "peer_listen": 7003}
 """The same for all: each server has its own address, in the storm's own network."""
-
-
-class Registers(Protocol):
-    """An adapter: it asks one server, once.
-
-    `OSError` or `aiohttp.ClientError` means that the outcome is unknown. It may also have
-    `swap(key, old, new) -> bool`, and `role() -> (role, term)`.
-    """
-
-    async def read(self, key: str) -> str | None: ...
-
-    async def write(self, key: str, value: str) -> None: ...
 
 
 class System(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -43,6 +32,14 @@ class System(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         )
         words = {**addresses(number), "members": members, "here": here, "data": data}
         return [Template(word).substitute(words) for word in self.command]
+
+    def read_version(self) -> str:
+        if not self.version:
+            return ""
+        said = subprocess.run(
+            self.version, capture_output=True, timeout=VERSION_S_MAX, check=False
+        )
+        return said.stdout.decode(errors="replace").partition("\n")[0]
 
 
 def addresses(number: int) -> dict[str, str]:
@@ -75,8 +72,8 @@ def read_system(path: Path) -> System:
     return system
 
 
-def load_adapter(path: Path) -> Callable[..., Registers]:
-    adapter: Callable[..., Registers] | None = runpy.run_path(str(path)).get("Adapter")
-    if adapter is None or not (hasattr(adapter, "read") and hasattr(adapter, "write")):
+def load_adapter(path: Path) -> Any:
+    adapter = runpy.run_path(str(path)).get("Adapter")
+    if not (hasattr(adapter, "read") and hasattr(adapter, "write")):
         raise ClusterError(f"{path}: needs a class Adapter with read and write")
     return adapter

@@ -4,10 +4,11 @@
 that is skipped never counts as one that was withstood.
 """
 
+import os
 import shutil
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Final
 
 import msgspec
@@ -16,6 +17,7 @@ from cluster.faults.catalogue import CATALOGUE, RUNGS
 from cluster.stage import Engine
 
 TRIAL_S: Final = 10.0
+INSIDE_VARIABLE: Final = "LAB_NETWORK"
 NAMESPACES: Final = ("unshare", "--user", "--map-root-user", "--net", "--mount")
 """What a program is run by to have a network, and root's rights over it, of its own."""
 BOOT_CLOCK: Final = ("unshare", "--user", "--map-root-user", "--time", "--monotonic")
@@ -66,25 +68,25 @@ class Health(msgspec.Struct, frozen=True):
 
 def examine() -> Health:
     """Try everything; takes well under a second."""
-    trials: tuple[tuple[int, str, Callable[[], str]], ...] = (
-        (0, "Python", _try_python),
-        (1, "strace", lambda: _try("strace", "-e", "trace=none", "true")),
-        (
-            2,
-            "a network of its own, without root",
-            lambda: _try(*NAMESPACES, "sh", "-c", _OWN_NETWORK),
-        ),
-        (
-            2,
-            "a boot clock of its own, without root",
-            lambda: _try(*BOOT_CLOCK, "1000", "true"),
-        ),
+    system = "" if sys.platform == "linux" else f"faults need Linux, not {sys.platform}"
+    network = _try(*NAMESPACES, "sh", "-c", _OWN_NETWORK)
+    clock = _try(*BOOT_CLOCK, "1000", "true")
+    findings = (
+        Finding(0, "Python", system),
+        Finding(1, "strace", _try("strace", "-e", "trace=none", "true")),
+        Finding(2, "a network of its own, without root", network),
+        Finding(2, "a boot clock of its own, without root", clock),
     )
-    return Health(tuple(Finding(rung, what, trial()) for rung, what, trial in trials))
+    return Health(findings)
 
 
-def _try_python() -> str:
-    return "" if sys.platform == "linux" else f"faults need Linux, not {sys.platform}"
+def enter_own_network() -> None:
+    """Run this command anew in a network namespace; only there does this return."""
+    # The process id survives exec, and an inherited variable cannot pass for it.
+    if os.environ.get(INSIDE_VARIABLE) != str(os.getpid()):
+        os.environ[INSIDE_VARIABLE] = str(os.getpid())
+        command = [*NAMESPACES, sys.executable, "-m", "cluster", *sys.argv[1:]]
+        os.execvp(command[0], command)  # noqa: S606  no shell is wanted
 
 
 def _try(program: str, *arguments: str) -> str:

@@ -118,6 +118,9 @@ class Member:
             ),
         )
 
+    async def ask_standing(self, session: aiohttp.ClientSession) -> Standing:
+        return await ask_standing(session, self.url)
+
     def is_frozen(self) -> bool:
         with suppress(psutil.Error):
             return psutil.Process(self.process.pid).status() == psutil.STATUS_STOPPED

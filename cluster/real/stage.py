@@ -24,7 +24,7 @@ from cluster.probe import open_session
 from cluster.real.doctor import BOOT_CLOCK
 from cluster.real.packets import Loss, Packets
 from cluster.real.sender import HttpSender
-from cluster.real.servers import DOWN, Member, Standing, ask_standing
+from cluster.real.servers import DOWN, Member, Standing
 from cluster.stage import LEADER, WHOLE_S, Count, Engine, Errand, Harm, LogRange, Stage
 from nodestate.processes import Setting, lay_out, stop_all
 from nodestate.testing.relay import Links, Relay
@@ -62,18 +62,18 @@ class RealStage(Stage):
         self.engine = Engine.REAL
         self.directory = directory
         self.rng = Random(f"{seed}/acts")  # noqa: S311  no secrets
-        laid_out = lay_out(directory, count=count, settings=settings)
-        self.members = {
-            files.name: Member(files, number, directory)
-            for number, files in enumerate(laid_out, 1)
-        }
+        self.members = {one.name: one for one in self._lay_out(count, settings)}
         self.names = list(self.members)
-        self.urls = {files.name: files.url for files in laid_out}
+        self.urls = {name: one.files.url for name, one in self.members.items()}
         self.record: Callable[[AnyRecord], None] = lambda _: None
         self.began_ns = time.monotonic_ns()
         self._links = Links(seed)
         self._packets = packets
         self._hindrances: list[Hindrance] = []
+
+    def _lay_out(self, count: int, settings: Mapping[str, Setting]) -> Sequence[Member]:
+        laid_out = enumerate(lay_out(self.directory, count=count, settings=settings), 1)
+        return [Member(files, number, self.directory) for number, files in laid_out]
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
@@ -98,13 +98,15 @@ class RealStage(Stage):
             stack.callback(watching.cancel)
             yield
 
-    def _relays_of(self, member: Member) -> Iterator[Relay]:
-        def to_peer(sender: str) -> tuple[str, str | None]:
-            known = self.members.get(sender)
-            if self._packets is None or known is None:
-                return f"{member.host}:{member.peer_port}", None
-            return f"{self._packets.beyond(member.host)}:{member.peer_port}", known.host
+    def _route(self, member: Member, sender: str) -> tuple[str, str | None]:
+        """Return where a relay reaches a member's peer port, and from which address."""
+        known = self.members.get(sender)
+        if self._packets is None or known is None:
+            return f"{member.host}:{member.peer_port}", None
+        return f"{self._packets.beyond(member.host)}:{member.peer_port}", known.host
 
+    def _relays_of(self, member: Member) -> Iterator[Relay]:
+        to_peer = partial(self._route, member)
         relay = partial(Relay, self._links, member.name)
         yield relay(front=member.files.peer, via=to_peer, has_messages=True)
         to_http = (member.direct_http, None)
@@ -150,7 +152,7 @@ class RealStage(Stage):
 
     async def _look(self, member: Member) -> None:
         pid = member.process.pid
-        standing = await ask_standing(self._session, member.url)
+        standing = await member.ask_standing(self._session)
         if member.process.pid != pid or not member.process.is_running:
             standing = Standing()
         member.standing = standing

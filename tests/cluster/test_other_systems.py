@@ -113,7 +113,7 @@ def test_a_bad_file_is_refused(tmp_path, text, error):
 @pytest.mark.slow
 @pytest.mark.xdist_group("real")
 @pytest.mark.parametrize(
-    ("fault", "result"), [("delay", "inconclusive"), ("kill_all", "violated")]
+    ("fault", "result"), [("slow", "inconclusive"), ("kill_all", "violated")]
 )
 def test_a_store_without_a_disk_is_caught_once_it_is_killed(tmp_path, fault, result):
     if reason := examine().reason_against(2):
