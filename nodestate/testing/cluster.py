@@ -2,9 +2,9 @@
 
 import difflib
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -15,11 +15,17 @@ from nodestate.clock import SystemClock
 from nodestate.model.node import Node
 from nodestate.processes import ServerProcess, stop_all
 from nodestate.testing.agents import Agents
-from nodestate.testing.faults import HttpFaults
+from nodestate.testing.faults import HttpFaults, fault_block
 from nodestate.testing.servers import POLL_S, ServerFault, Servers
 from nodestate.testing.states import nodes_now, states_since
 
 SPEED: Final = 10.0
+
+
+class _Checkpoint(NamedTuple):
+    snapshot: Path
+    nodes: list[Node]
+    secrets: dict[str, str]
 
 
 class Cluster(HttpFaults):
@@ -47,10 +53,11 @@ class Cluster(HttpFaults):
         # Not the client's event loop: a test may close that one, and open it again.
         self._loop = sync.LoopThread(closing=self.servers.close)
         super().__init__(self._loop.run)
-        self._checkpoint_nodes: list[Node] = []
         self._first_nodes: list[Node] = []
         self._first_index = 1
-        self._checkpoint = directory / "checkpoint.snap"
+        self._directory = directory
+        self._checkpoints: list[_Checkpoint] = []
+        """The first one, and the latest."""
         self._agents: list[Agents] = []
         self._secrets: dict[str, str] = {}
 
@@ -113,7 +120,7 @@ class Cluster(HttpFaults):
         """Set a server's time of day ahead, or back with a negative number."""
         return self._failing(server, ServerFault("skew_clock", seconds))
 
-    @contextmanager
+    @fault_block
     def _failing(self, server: str, fault: ServerFault) -> Iterator[str]:
         run, servers = self._loop.run, self.servers
         run(servers.settle())
@@ -147,25 +154,31 @@ class Cluster(HttpFaults):
 
     def checkpoint(self) -> None:
         """Remember all that there is now, for `rewind`."""
-        with self._checkpoint.open("wb") as file:
+        path = self._directory / ("latest.snap" if self._checkpoints else "first.snap")
+        with path.open("wb") as file:
             self.client.operator.save_snapshot(file.write)
-        self._checkpoint_nodes = self.client.run(nodes_now(self.client.asynchronous))
+        nodes = self.client.run(nodes_now(self.client.asynchronous))
+        self._checkpoints[1:] = [_Checkpoint(path, nodes, dict(self._secrets))]
 
-    def rewind(self) -> None:
+    def rewind(self, *, to_first: bool = False) -> None:
         """End faults, stop agents, start killed servers, and have what `checkpoint` saw.
 
         Indexes go on rising, and an idempotency key that was used stays used.
+        `to_first` forgets all checkpoints but the first.
         """
+        if not self._checkpoints:
+            raise RuntimeError("there is nothing to rewind to: call checkpoint() first")
+        if to_first:
+            del self._checkpoints[1:]
+        snapshot, nodes, secrets = self._checkpoints[-1]
         are_running = all(process.is_running for process in self.processes)
         if self.servers.faults or self.request_faults or not are_running:
             self._loop.run(self._heal())
         self._stop_agents()
-        self._first_index = self.client.operator.restore_snapshot(
-            self._checkpoint, force=True
-        )
-        self._first_nodes = self._checkpoint_nodes
+        self._first_index = self.client.operator.restore_snapshot(snapshot, force=True)
+        self._first_nodes = nodes
         self.servers.turn_client()
-        self._secrets.clear()
+        self._secrets = dict(secrets)
 
     def add_node(self, **fields: object) -> Node:
         """Register a node that is ready, with Nomad's names for its fields; return it.
@@ -185,6 +198,8 @@ class Cluster(HttpFaults):
 
     def set_status(self, node_id: str, status: str) -> None:
         """Have a node that was added be `ready`, `down` or `initializing`."""
+        if node_id not in self._secrets:
+            raise KeyError(f"{node_id} is not the ID of a node from add_node")
         self.client.agents.heartbeat(node_id, self._secrets[node_id], status)
 
     def run_agents(self, count: int = 1, *, speed: float = SPEED) -> Agents:

@@ -1,11 +1,13 @@
 """Faults of HTTP requests, as context managers: for a cluster, or any other server."""
 
 import math
+import warnings
+import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
 from types import TracebackType
-from typing import Any, Final, Self, TypedDict, Unpack
+from typing import Any, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack
 from urllib.parse import urlsplit
 
 from nodestate.client.sync import LoopThread
@@ -13,6 +15,29 @@ from nodestate.processes import take_free_ports
 from nodestate.testing.proxy import Proxy, RequestFault, plain_answer
 
 REQUESTS_SHOWN_MAX: Final = 10
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def fault_block(
+    steps: Callable[P, Iterator[T]],
+) -> Callable[P, AbstractContextManager[T]]:
+    """Like `contextmanager`, but warn if the block is never entered."""
+
+    def make(*args: P.args, **kwargs: P.kwargs) -> AbstractContextManager[T]:
+        @contextmanager
+        def entered() -> Iterator[T]:
+            __tracebackhide__ = True
+            unused.detach()
+            yield from steps(*args, **kwargs)
+
+        block = entered()
+        text = "this fault did nothing: use it in a `with` statement"
+        unused = weakref.finalize(block, warnings.warn, text, RuntimeWarning, 2)
+        return block
+
+    return make
 
 
 class Which(TypedDict, total=False):
@@ -78,7 +103,7 @@ class HttpFaults:
         check_seconds(seconds)
         return self._breaking(which, delay_s=seconds)
 
-    @contextmanager
+    @fault_block
     def _breaking(self, which: Which, **effect: Any) -> Iterator[RequestFault]:
         __tracebackhide__ = True
         _check_which(which)

@@ -121,7 +121,7 @@ class Links:
         """Return the link from one party to another."""
         known = self._links.get((sender, receiver))
         if known is None:
-            draw = random.Random(f"{self._seed}/{sender}/{receiver}")  # noqa: S311
+            draw = random.Random(f"{self._seed}/{sender}/{receiver}")  # noqa: S311  no secrets
             known = self._links[sender, receiver] = Link(sender, receiver, draw)
         return known
 

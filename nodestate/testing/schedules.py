@@ -144,10 +144,8 @@ class Schedule:
         if step.kind == "slow":
             broken.delay_s = step.seconds
         elif step.kind == "answer_with":
-            broken.answer, broken.is_forwarded = (
-                plain_answer(step.status, "", {}),
-                step.applied,
-            )
+            broken.answer = plain_answer(step.status, "", {})
+            broken.is_forwarded = step.applied
         else:
             broken.answer, broken.is_forwarded = b"", step.kind == "lose_answers"
         self._request_faults.append(broken)
@@ -218,9 +216,8 @@ def given_faults(
                         seed=seed,
                         time_limit_s=time_limit_s,
                     )
-                elif settings and settings.get(
-                    "acl_enabled"
-                ):  # no token to rewind with
+                elif settings and settings.get("acl_enabled"):
+                    # There is no token to rewind with.
                     empty = functools.partial(
                         running_cluster, servers, settings=settings
                     )
@@ -271,7 +268,7 @@ def _signature_for_pytest(test: Test) -> inspect.Signature:
 
 @contextmanager
 def _rewound(cluster: Cluster) -> Iterator[Cluster]:
-    cluster.rewind()
+    cluster.rewind(to_first=True)
     yield cluster
 
 
@@ -349,7 +346,7 @@ def _search(
     """Return the run of the simplest failing schedule that Hypothesis finds."""
     try:
         import hypothesis  # noqa: PLC0415  optional, and a replay does without it
-        from hypothesis import strategies  # noqa: PLC0415
+        from hypothesis import strategies  # noqa: PLC0415  the same
     except ImportError:
         raise ImportError(
             "@given_faults needs Hypothesis: pip install hypothesis"
@@ -392,7 +389,7 @@ def _search(
         deadline=None,
         phases=(hypothesis.Phase.generate, hypothesis.Phase.shrink),
     )
-    rng = random.Random(seed)  # noqa: S311
+    rng = random.Random(seed)  # noqa: S311  no secrets
     try:
         found = hypothesis.find(steps, fails, settings=settings, random=rng)
     except hypothesis.errors.NoSuchExample:
@@ -446,6 +443,6 @@ def _test_to_paste(test: Test, steps: Sequence[At]) -> str:
             pasted = "\n".join(lines).replace(
                 f"def {test.__name__}(", f"def {test.__name__}_replayed(", 1
             )
-            print(f"\nfrom nodestate.testing import At, given_faults\n\n\n{pasted}")  # noqa: T201
+            print(f"\nfrom nodestate.testing import At, given_faults\n\n\n{pasted}")  # noqa: T201  see above
             return f"{hint}\nSuch a test, ready to paste, is at the end of stdout."
     return hint

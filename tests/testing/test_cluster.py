@@ -4,7 +4,7 @@ import pytest
 
 from nodestate.client import SyncClient
 from nodestate.errors import ResponseError
-from nodestate.testing import running_cluster
+from nodestate.testing import running_cluster, simulated_cluster
 from nodestate.testing.cluster import expect_fields
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("real")]
@@ -33,12 +33,25 @@ def test_a_misspelt_field_of_a_node_is_refused():
         expect_fields(["Datacenter", "Nmae"])
 
 
-def test_a_checkpoint_is_what_is_rewound_to():
-    with running_cluster() as cluster:
+def test_nodes_of_a_checkpoint_stay_apart_from_those_added_after_a_rewind():
+    with simulated_cluster(1) as cluster:
+        with pytest.raises(RuntimeError, match="call checkpoint"):
+            cluster.rewind()
         kept = cluster.add_node(Name="kept")
         cluster.checkpoint()
         cluster.add_node(ID="22222222-2222-4222-8222-222222222222")
 
         cluster.rewind()
+        cluster.add_node(Name="new")
+        cluster.set_status(kept.id, "down")
 
-        assert [node.id for node in cluster.client.nodes.list()] == [kept.id]
+        statuses = {node.name: node.status for node in cluster.client.nodes.list()}
+        assert statuses == {"kept": "down", "new": "ready"}
+
+
+@pytest.mark.parametrize("fault", ["kill", "lose_answers"])
+def test_a_fault_without_a_with_statement_warns(nodestate_server, fault):
+    with pytest.warns(RuntimeWarning, match="did nothing") as caught:
+        getattr(nodestate_server, fault)()
+
+    assert caught[0].filename == __file__

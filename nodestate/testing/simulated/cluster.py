@@ -69,7 +69,7 @@ def simulated_cluster(
     __tracebackhide__ = True
     check_count("count", count, 1)
     check_seconds(time_limit_s, "time_limit_s")
-    rng = random.Random(seed)  # noqa: S311
+    rng = random.Random(seed)  # noqa: S311  no secrets
     loop = SocketLoop(SimulatedNetwork(rng))  # type: ignore[abstract]  # no pipes, no UDP
     ports = _ports(3 * count)
     with tempfile.TemporaryDirectory(prefix="nodestate-") as name:

@@ -51,7 +51,7 @@ class Driver:
     def run(self, awaitable: Awaitable[T]) -> T:
         """Let time pass until it is done."""
         __tracebackhide__ = True
-        if asyncio._get_running_loop() is not None or not self._is_own_thread():  # noqa: SLF001
+        if asyncio._get_running_loop() is not None or not self._is_own_thread():  # noqa: SLF001  the public one raises
             self._error = self._error or RuntimeError(
                 "a blocking call (SyncClient, time.sleep, a method of the cluster) in a"
                 " coroutine or another thread: that needs real servers, not virtual time"
@@ -94,7 +94,7 @@ class Driver:
 
     def _replacements(self, seed: int) -> Iterator[tuple[object, str, object]]:
         loop = self._loop
-        ids = SeededIds(random.Random(f"{seed}/clients"))  # noqa: S311
+        ids = SeededIds(random.Random(f"{seed}/clients"))  # noqa: S311  no secrets
         functions: dict[tuple[object, str], Callable[..., Any]] = {
             (time, "sleep"): lambda seconds: self.run(asyncio.sleep(seconds)),
             (time, "monotonic"): loop.time,
