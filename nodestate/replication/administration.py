@@ -404,9 +404,13 @@ class Administration:
 
     async def _change(self, configuration: Configuration) -> Done:
         """Append the change, and return once it is applied here."""
-        index, _ = self._engine().propose_members(configuration)
+        index, term = self._engine().propose_members(configuration)
         deadline_s = self._config.propose_timeout_s
-        if await self._replica.wait_until_applied(index, deadline_s=deadline_s):
+        is_applied = await self._replica.wait_until_applied(
+            index, deadline_s=deadline_s
+        )
+        # A later leader may have put an entry of its own at this index.
+        if is_applied and self._replica.snapshots.term_at(index) == term:
             return Done(index=index)
         raise OutcomeUnknownError(UNKNOWN)
 

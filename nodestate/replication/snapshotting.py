@@ -95,6 +95,8 @@ class Compactor:
         self._covered = _Applied(0, 0)
         # Set from the capture until the log is compacted; done once the snapshot is durable.
         self._under_way: asyncio.Future[SnapshotInfo] | None = None
+        self._idle = asyncio.Event()
+        self._idle.set()
         self._backoff_s = 0.0
         self._not_before_s = -math.inf
         self._declare(metrics)
@@ -136,6 +138,10 @@ class Compactor:
         assert self._under_way is not None
         return await asyncio.shield(self._under_way)
 
+    async def wait_for_current(self) -> None:
+        """Wait until the snapshot under way, if any, and its compaction have ended."""
+        await self._idle.wait()
+
     def _is_due(self) -> bool:
         if self._entries_since() >= self._limits.entries_max:
             return True
@@ -147,6 +153,7 @@ class Compactor:
 
     def _start(self, captured: Capture) -> None:
         self._under_way = asyncio.get_running_loop().create_future()
+        self._idle.clear()
         writing = self._write(captured, self._applied, self._under_way)
         self._spawner.spawn(writing, name="snapshot")
 
@@ -173,6 +180,7 @@ class Compactor:
         finally:
             _fail(result, STOPPED)
             self._under_way = None
+            self._idle.set()
 
     async def _let_go(self, index: int) -> None:
         """Drop the entries and older snapshots that nobody needs any more."""
@@ -346,13 +354,16 @@ class Snapshotting:
 
         Raises `SnapshotError` if it cannot be written in time.
         """
-        info = self._store.newest()
-        if info is None or info.index != self._subject.engine.applied_index():
-            try:
-                async with asyncio.timeout(deadline_s):
+        wanted_index = self._subject.engine.applied_index()
+        try:
+            async with asyncio.timeout(deadline_s):
+                # One that began before this call may lack acknowledged writes.
+                await self._compactor.wait_for_current()
+                info = self._store.newest()
+                if info is None or info.index < wanted_index:
                     info = await self._compactor.write_now()
-            except TimeoutError as error:
-                raise SnapshotError(NOT_IN_TIME) from error
+        except TimeoutError as error:
+            raise SnapshotError(NOT_IN_TIME) from error
         return SavedSnapshot(
             index=info.index, term=info.term, name=info.name, byte_count=info.byte_count
         )
