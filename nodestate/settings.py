@@ -31,7 +31,7 @@ PEER_DOMAIN: Final = "peer.nodestate"
 """The suffix of the DNS name that identifies a server in its certificate."""
 
 NAME_RULE: Final = "1 to 63 letters, digits, '.', '_' or '-', a letter or digit first"
-_NAME: Final = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,62}$"
+_NAME: Final = r"^[A-Za-z0-9][A-Za-z0-9._-]{0,62}\Z"
 _MIB: Final = 1 << 20
 _TEN_YEARS_S: Final = 3650 * 86_400
 
@@ -73,7 +73,7 @@ def _name(description: str) -> Meta:
 def _one_of(description: str, *words: str) -> Meta:
     return Meta(
         description=description,
-        pattern=f"^({'|'.join(words)})$",
+        pattern=rf"^({'|'.join(words)})\Z",
         extra={"allowed": f"one of {', '.join(words)}", "words": words},
     )
 
@@ -548,7 +548,7 @@ def split_address(address: str) -> tuple[str, int]:
 
 def is_name(text: str) -> bool:
     """Say whether this is a valid name for a server, region or datacenter."""
-    return re.fullmatch(_NAME.removesuffix("$"), text) is not None
+    return re.fullmatch(_NAME, text) is not None
 
 
 def is_loopback(host: str) -> bool:

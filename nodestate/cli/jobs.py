@@ -129,8 +129,8 @@ def read_job(session: Session, path: str) -> dict[str, Any]:
         if _HCL.match(text):
             raise TextError(f"{path}: {NO_HCL}")
         sent = decode_json(text, path)
-    if isinstance(sent, dict) and "Job" in sent:
-        sent = sent["Job"]
+    if isinstance(sent, dict):
+        sent = next((sent[key] for key in sorted(sent) if key.lower() == "job"), sent)
     if not isinstance(sent, dict):
         raise _unusable(path, "a job is a JSON object, alone or as the key Job of one")
     job_id = read_keys(sent)[0].get("ID")
@@ -141,6 +141,7 @@ def read_job(session: Session, path: str) -> dict[str, Any]:
 
 def client_for(session: Session, job: Mapping[str, Any]) -> Client:
     """Return a client for the namespace and region that the job names, if any."""
+    job, _ = read_keys(job)
     named = {
         name.lower(): job[name]
         for name in ("Namespace", "Region")

@@ -15,7 +15,7 @@ from nodestate.model.node_id import typed_digits
 from nodestate.wire.nodes import NodeStub
 from nodestate.wire.work import Allocation, JobStub
 
-T = TypeVar("T", Allocation, Evaluation, Deployment)
+T = TypeVar("T", NodeStub, Allocation, Evaluation, Deployment)
 
 # Nodes
 
@@ -62,7 +62,7 @@ async def find_node(
     matched, stubs = "Prefix", list[NodeStub]()
     with failing(doing):
         if typed_digits(text) is not None:
-            stubs = await client.nodes.list(prefix=searchable(text))
+            stubs = _with_prefix(await client.nodes.list(prefix=searchable(text)), text)
         if not stubs:
             matched = "Name"
             quoted = msgspec.json.encode(text).decode()
@@ -85,6 +85,12 @@ def searchable(text: str) -> str:
     """Drop an odd last digit: servers match id prefixes by whole bytes."""
     digits = len(text) - text.count("-")
     return text[:-1] if digits % 2 else text
+
+
+def _with_prefix(listed: Sequence[T], text: str) -> list[T]:
+    """Apply the whole prefix, including the digit that `searchable` dropped."""
+    digits = typed_digits(text) or ""
+    return [one for one in listed if one.id.replace("-", "").startswith(digits)]
 
 
 def newest_first(stubs: Sequence[NodeStub]) -> list[NodeStub]:
@@ -208,10 +214,7 @@ async def find_by_id(
     if len(text.replace("-", "")) <= 1:
         raise CommandError("Identifier must contain at least two characters.")
     with failing(f"Error querying {noun}"):
-        listed = await ask(searchable(text))
-    # The server has not seen an odd last digit.
-    digits = typed_digits(text) or ""
-    matching = [one for one in listed if one.id.replace("-", "").startswith(digits)]
+        matching = _with_prefix(await ask(searchable(text)), text)
     if not matching:
         raise CommandError(
             f'No {noun}(s) with prefix or id "{text}" found',

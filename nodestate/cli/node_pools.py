@@ -29,16 +29,24 @@ def read_pool(session: Session, path: str) -> NodePool:
         text = session.read_text(path, bytes_max=TEXT_BYTES_MAX)
     try:
         if text.lstrip().startswith("{"):
-            return _pool_sent(decode_json(text, path))
+            return _pool_sent(session, decode_json(text, path))
         return _pool(parse_rules_text(text))
     except (RequestError, TextError, msgspec.ValidationError) as error:
         raise CommandError(f"Failed to parse input content: {error}") from error
 
 
-def _pool_sent(sent: Any) -> NodePool:
-    if isinstance(sent, dict) and sent.get("SchedulerConfiguration"):
-        raise RequestError("'SchedulerConfiguration' is not supported")
-    return msgspec.convert(sent, NodePool)
+def _pool_sent(session: Session, sent: dict[str, Any]) -> NodePool:
+    """Read JSON as the API does: keys in any case, and `null` for "not set"."""
+    names = {name.lower(): name for name in NodePool.__struct_encode_fields__}
+    fields = {}
+    for key, value in sent.items():
+        if key.lower() == "schedulerconfiguration" and value:
+            raise RequestError("'SchedulerConfiguration' is not supported")
+        if key.lower() in names and value is not None:
+            fields[names[key.lower()]] = value
+        elif value and key != "Hash":  # which a pool read from the API has
+            session.console.error(f"Warning: unknown key {key!r} is ignored")
+    return msgspec.convert(fields, NodePool)
 
 
 def _pool(body: Body) -> NodePool:

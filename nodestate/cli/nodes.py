@@ -22,7 +22,15 @@ from nodestate.cli.session import (
     command,
     failing,
 )
-from nodestate.cli.terminal import columns, pairs, point_in_time, short_id, size, yes_no
+from nodestate.cli.terminal import (
+    columns,
+    pairs,
+    point_in_time,
+    shell_quoted,
+    short_id,
+    size,
+    yes_no,
+)
 from nodestate.cli.watching import next_index, watch
 from nodestate.cli.work import allocation_table
 from nodestate.client import Client, Read
@@ -155,7 +163,7 @@ def _next_page(session: Session, token: str) -> str:
     words += [
         f"-{name}" for name in ("verbose", "allocs", "os", "quiet") if vars(args)[name]
     ]
-    words += [f"-filter '{args.filter}'"] if args.filter else []
+    words += [f"-filter {shell_quoted(args.filter)}"] if args.filter else []
     words += [f"-per-page {args.per_page}", f"-page-token {token}"]
     return "\nResults have been paginated. To get the next page run:\n\n" + " ".join(
         words

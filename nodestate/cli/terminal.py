@@ -134,12 +134,13 @@ class Console:
 
     def heading(self, text: str) -> None:
         """Write the title of a part, below an empty line."""
+        text = _printable(text)
         bold = f"{_BOLD}{text}{_PLAIN}" if self._has_colour else text
         self._above(self._out, f"\n{bold}")
 
     def ask(self, question: str) -> str | None:
         """Prompt for a line; `None` at end of input or on timeout."""
-        print(f"{question} ", file=self._out, end="", flush=True)
+        print(f"{_printable(question)} ", file=self._out, end="", flush=True)
         if not self._is_answered():
             return None
         line = self._source.buffer.readline()
@@ -304,6 +305,11 @@ def _clean(cell: str) -> str:
         for letter in cell
     )
     return text.strip()
+
+
+def shell_quoted(text: str) -> str:
+    """Put single quotes around a text; unlike `shlex.quote`, also around a plain word."""
+    return "'" + text.replace("'", r"'\''") + "'"
 
 
 def short_id(text: str, *, verbose: bool) -> str:

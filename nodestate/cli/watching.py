@@ -171,8 +171,8 @@ def news(before: str, after: str) -> list[str]:
 
     A line is identified by its first word. Column widths and ages are ignored.
     """
-    known = {_normalized(line) for line in before.splitlines()}
-    new = [line for line in after.splitlines() if _normalized(line) not in {*known, ""}]
+    known = {_normalized(line) for line in before.splitlines()} | {""}
+    new = [line for line in after.splitlines() if _normalized(line) not in known]
     names = {_name(line) for line in after.splitlines()}
     gone = [line for line in before.splitlines() if _name(line) not in names]
     return [*new, *(f"{line}  (gone)" for line in gone)]

@@ -22,6 +22,7 @@ from nodestate.cli.terminal import (
     columns,
     pairs,
     point_in_time,
+    shell_quoted,
     short_id,
     size,
     yes_no,
@@ -634,9 +635,9 @@ async def _list_evaluations(session: Session) -> None:
 def _next_page(session: Session, token: str) -> str:
     args = session.args
     words = ["nodestate eval list", *(["-verbose"] if args.verbose else [])]
-    words += [f"-job '{args.job}'"] if args.job else []
+    words += [f"-job {shell_quoted(args.job)}"] if args.job else []
     words += [f"-status {args.status}"] if args.status else []
-    words += [f"-filter '{args.filter}'"] if args.filter else []
+    words += [f"-filter {shell_quoted(args.filter)}"] if args.filter else []
     words += [f"-per-page {args.per_page}"] if args.per_page else []
     return (
         "\nResults have been paginated. To get the next page run:\n\n"

@@ -1,0 +1,83 @@
+"""Names, filters and hand-written files mean what their author meant, and stay text."""
+
+import io
+import json
+import shlex
+
+import pytest
+
+from nodestate.cli.terminal import Console
+from tests.scripted_server import NODE_ID, Answer, node
+
+NAMED_ID = "00000000-0000-4000-8000-000000000001"
+
+
+async def test_a_name_is_not_shortened_into_the_id_prefix_of_another_node(
+    scripted, run
+):
+    named = node(ID=NAMED_ID, Name="f71")
+    scripted.on("/v1/nodes", Answer([node()]), Answer([named]))
+    for one in (node(), named):
+        scripted.on(f"/v1/node/{one['ID']}", Answer(one))
+        scripted.on(f"/v1/node/{one['ID']}/purge", Answer({"Index": 50}))
+
+    ran = await run("node", "purge", "-yes", "f71")
+
+    assert NODE_ID.startswith("f7")
+    assert ran.out == f'Node "{NAMED_ID}" purged\n'
+
+
+def test_headings_and_prompts_send_no_terminal_escapes():
+    out = io.StringIO()
+    console = Console(out, out, io.TextIOWrapper(io.BytesIO(b"n\n")))
+
+    console.heading('Task "a\x1b[2J"')
+    console.ask('Stop job "a\x1b[2J"?')
+
+    assert out.getvalue().count(r"a\u001b[2J") == 2
+
+
+@pytest.mark.parametrize(
+    ("words", "path"), [("node status", "/v1/nodes"), ("eval list", "/v1/evaluations")]
+)
+async def test_the_command_for_the_next_page_keeps_a_filter_with_a_quote(
+    scripted, run, words, path
+):
+    wanted = 'ID != "it\'s"'
+    scripted.on(path, Answer([], headers={"X-Nomad-NextToken": "ab"}))
+
+    ran = await run(*words.split(), "-per-page", "1", "-filter", wanted)
+
+    assert wanted in shlex.split(ran.out.splitlines()[-1])
+
+
+@pytest.mark.parametrize("wrapper", ["Job", "job"])
+async def test_a_job_goes_to_its_own_namespace_whatever_the_case_of_keys(
+    scripted, run, wrapper
+):
+    scripted.on("/v1/jobs", Answer({}))
+    text = json.dumps({wrapper: {"id": "web", "namespace": "test"}})
+
+    await run("job", "run", "-", typed=text, environment={"NOMAD_NAMESPACE": "prod"})
+
+    assert scripted.queries("/v1/jobs") == [{"namespace": "test"}]
+
+
+async def test_a_pool_file_loses_no_key_silently(scripted, run):
+    scripted.on("/v1/node/pool/gpu", Answer({}))
+    text = json.dumps(
+        {"Name": "gpu", "meta": {"Env": "prod"}, "Description": None, "Owner": "ML"}
+    )
+
+    ran = await run("node", "pool", "apply", "-", typed=text)
+
+    assert scripted.bodies("/v1/node/pool/gpu")[0]["Meta"] == {"Env": "prod"}
+    assert ran.err == "Warning: unknown key 'Owner' is ignored\n"
+
+
+@pytest.mark.parametrize("flag", ["-name=a\n", "-region=eu\n", "-log-level=info\n"])
+async def test_a_setting_with_a_trailing_newline_is_refused(run, flag):
+    ran = await run("agent", "-check", flag)
+
+    assert ran.code == 1
+    assert "must be" in ran.err
