@@ -88,7 +88,7 @@ def assert_accessible(page):
 def test_a_node_is_seen_from_joining_to_being_purged(server, page):
     page.goto(server.url)
     command = page.get_by_text(f"nodestate node agent -address {server.url}")
-    expect(command).to_be_visible()
+    expect(command).to_contain_text(" -data-dir ")  # the agent does not start without
     expect(page.get_by_role("link", name="Open to anyone")).to_be_visible()
 
     node = server.add_node(Name="web1")
@@ -218,6 +218,58 @@ def test_a_write_whose_answer_is_lost_is_done_once(server, page):
 
     # A second purge would have been refused: there is no such node.
     expect(page.get_by_role("status")).to_have_text("web1 is purged.")
+
+
+def test_a_refused_retry_does_not_claim_that_nothing_was_changed(server, page):
+    node = server.add_node(Name="web1")
+    # The route that is added last answers first.
+    page.route("**/eligibility", lambda route: route.fulfill(status=403))
+    page.route("**/eligibility", lambda route: (route.fetch(), route.abort()), times=1)
+    page.goto(f"{server.url}/ui/clients/{node.id}")
+
+    click(page, "button", "Close…")
+    enter(page, "fan")
+
+    problem = details(page).get_by_role("alert").inner_text()
+    assert "Check whether it was done" in problem
+
+
+# The page's copy of the state
+
+
+def test_a_list_is_paged_past_ids_with_percent_signs(server, page):
+    names = ["a", "a%7A", "b"]
+    for name in names:
+        server.client.jobs.register(job(name))
+    page.goto(server.url)
+
+    listed = page.evaluate("""async () => {
+      const { readList } = await import("/ui/assets/live/api.js");
+      return readList("/v1/jobs", { per_page: 1 }, (job) => job.ID);
+    }""")
+
+    assert listed == names
+
+
+def test_purged_nodes_and_jobs_leave_nothing_behind(server, page):
+    page.goto(server.url)
+
+    left = page.evaluate("""async () => {
+      const store = await import("/ui/assets/live/fleet.js");
+      const node = { ID: "n", Name: "n", Datacenter: "dc1" };
+      const allocation = { id: "a", nodeId: "n", status: "running", cpu: 5, memory: 5 };
+      store.keepNode(node);
+      store.keepAllocation(allocation);
+      store.dropNode("n");
+      store.keepNode(node);
+      store.keepAllocation({ ...allocation, status: "lost" });
+      store.keepEvaluation({ JobID: "purged", QueuedAllocations: { main: 0 } });
+      const left = [store.fleet.nodes.get("n").used.cpu, store.fleet.unplaced.size];
+      store.clearFleet();
+      return left;
+    }""")
+
+    assert left == [0, 0]
 
 
 # Jobs

@@ -88,7 +88,7 @@ export async function readList(path, query, convert = (raw) => raw) {
       ...query,
     });
     records.push(...(await response.json()).map(convert));
-    next = decodeURIComponent(response.headers.get("X-Nomad-NextToken") ?? "");
+    next = response.headers.get("X-Nomad-NextToken"); // opaque: the server unescapes it
   } while (next);
   return records;
 }
@@ -111,7 +111,11 @@ export async function write(path, body, { method = "PUT", query } = {}) {
       });
       return;
     } catch (error) {
-      if (![0, 502, 503, 504].includes(error.status)) throw error;
+      if (![0, 502, 503, 504].includes(error.status)) {
+        // Refusing a retry, say for an expired token, does not undo an earlier attempt.
+        if (mayBeApplied) break;
+        throw error;
+      }
       mayBeApplied ||= error.status !== 503;
     }
     await sleep(WRITE_RETRY_MS);

@@ -44,9 +44,16 @@ export function stateOf(raw) {
 const cpuOf = (resources) => resources?.Cpu?.CpuShares ?? 0;
 const memoryOf = (resources) => resources?.Memory?.MemoryMB ?? 0;
 
+/** A purged node may join again before its allocations have been marked lost. */
+function newNode(id) {
+  const live = allocationsOn(id).filter(isLive);
+  const total = (resource) => sum(live, (allocation) => allocation[resource]);
+  return { id, used: { cpu: total("cpu"), memory: total("memory") } };
+}
+
 /** Take a node from the list or an event. It stays the same object: the map holds it. */
 export function keepNode(raw) {
-  const node = fleet.nodes.get(raw.ID) ?? { id: raw.ID, used: { cpu: 0, memory: 0 } };
+  const node = fleet.nodes.get(raw.ID) ?? newNode(raw.ID);
   const place = {
     name: raw.Name,
     datacenter: raw.Datacenter,
@@ -189,6 +196,7 @@ export function keepDeployment(raw) {
 
 /** Take from an evaluation how many allocations found no node, and why. */
 export function keepEvaluation(raw) {
+  if (!fleet.jobs.has(jobKey(raw))) return; // purged: nothing would drop the entry again
   if (!raw.QueuedAllocations || ["pending", "canceled"].includes(raw.Status)) return;
   const count = sum(Object.values(raw.QueuedAllocations), Number);
   fleet.unplaced.set(jobKey(raw), { count, reason: whyUnplaced(raw) });

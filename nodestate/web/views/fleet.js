@@ -41,7 +41,10 @@ function FirstNode() {
   return html`
     <${Blank} title="The cluster runs. No machine has joined yet.">
       <p>Run this on a machine, and it appears here:</p>
-      <${Command} text="nodestate node agent -address ${currentOrigin()}" />
+      <${Command}
+        text="nodestate node agent -address ${currentOrigin()} -data-dir nodestate-node"
+      />
+      <p class="dim">Add -raw-exec to let jobs run commands on it.</p>
       <p>Or try it with twenty simulated ones:</p>
       <${Command} text="nodestate simulate-agents -nodes 20 -address ${currentOrigin()}" />
     <//>
