@@ -289,12 +289,12 @@ class Resolver:
         """Resolve a secret; the empty one is the anonymous token."""
         if not secret:
             return self._resolve_known(state, ANONYMOUS_TOKEN)
-        shown = self._shown.get(hash(secret))
-        if shown is None or not _is_current(state, shown, secret):
-            shown = self._find(state, secret)
-            if shown is None:
+        cached = self._shown.get(hash(secret))
+        if cached is None or not _is_current(state, cached, secret):
+            cached = self._find(state, secret)
+            if cached is None:
                 return NOT_FOUND
-        return EXPIRED if shown.token.is_expired(now_ns) else shown.resolved
+        return EXPIRED if cached.token.is_expired(now_ns) else cached.resolved
 
     def _find(self, state: State, secret: str) -> _CachedSecret | None:
         """Look a secret up by its digest, and cache it to avoid hashing again."""
@@ -302,7 +302,7 @@ class Resolver:
         token = None if uuid is None else state.acl_token_of(uuid)
         if token is None:
             return None
-        shown = _CachedSecret(
+        cached = _CachedSecret(
             token.accessor_id,
             state.acl_secrets[token.accessor_id],
             token,
@@ -313,8 +313,8 @@ class Resolver:
         if secret == uuid:
             if len(self._shown) >= TOKENS_KEPT_MAX:
                 self._shown.clear()
-            self._shown[hash(secret)] = shown
-        return shown
+            self._shown[hash(secret)] = cached
+        return cached
 
     def _resolve_known(self, state: State, token: ACLToken) -> Identity | Unresolved:
         indexes = state.indexes[ACL_POLICIES], state.indexes[ACL_ROLES]
@@ -356,16 +356,16 @@ class Resolver:
         return policy
 
 
-def _is_current(state: State, shown: _CachedSecret, secret: str) -> bool:
+def _is_current(state: State, cached: _CachedSecret, secret: str) -> bool:
     """Say whether a cache entry is current and belongs to this secret."""
-    accessor_id, indexes = shown.accessor_id, state.indexes
+    accessor_id, indexes = cached.accessor_id, state.indexes
     return (
-        state.acl_tokens.get(accessor_id) is shown.token
-        and state.acl_secrets.get(accessor_id) is shown.secret
-        and indexes[ACL_POLICIES] == shown.policies_index
-        and indexes[ACL_ROLES] == shown.roles_index
+        state.acl_tokens.get(accessor_id) is cached.token
+        and state.acl_secrets.get(accessor_id) is cached.secret
+        and indexes[ACL_POLICIES] == cached.policies_index
+        and indexes[ACL_ROLES] == cached.roles_index
         and secret.isascii()
-        and compare_digest(shown.secret.reveal(), secret)
+        and compare_digest(cached.secret.reveal(), secret)
     )
 
 

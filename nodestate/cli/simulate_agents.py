@@ -167,10 +167,10 @@ async def _run(session: Session, fleet: AgentFleet) -> int:
 
 
 @contextlib.asynccontextmanager
-async def _in_background(*doings: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
+async def _in_background(*coroutines: Coroutine[Any, Any, None]) -> AsyncIterator[None]:
     """Run coroutines in the background until the context exits."""
     async with asyncio.TaskGroup() as group:
-        tasks = [group.create_task(doing) for doing in doings]
+        tasks = [group.create_task(one) for one in coroutines]
         yield
         for task in tasks:
             task.cancel()

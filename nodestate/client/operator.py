@@ -345,7 +345,7 @@ class Namespaces(Part):
     """The namespaces in use."""
 
     def list(self, query: Query = NOW, *, prefix: str = "") -> Reading[Namespaces_]:
-        """List node pools."""
+        """List namespaces."""
         path = path_of("namespaces")
         return self._calls.read(path, Namespaces_, query, written_out(prefix=prefix))
 
