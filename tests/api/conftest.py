@@ -293,9 +293,26 @@ async def api(make_api):
 
 
 @pytest.fixture
-async def guarded(make_api):
+async def acl_api(make_api):
     """An API over an empty state where ACLs are on."""
     return await make_api(acl_enabled=True)
+
+
+@pytest.fixture
+async def guarded(acl_api):
+    """ACLs are on; there are two nodes, two jobs and a token of every kind."""
+    from tests.api.guarding import guard  # noqa: PLC0415  it imports this module
+
+    return await guard(acl_api)
+
+
+@pytest.fixture
+async def site():
+    """A leader with its real services, and one node."""
+    from tests.api.leading import running_site  # noqa: PLC0415  as above
+
+    async with running_site() as running:
+        yield running
 
 
 @pytest.fixture

@@ -1,5 +1,6 @@
-"""What requests about ACLs share."""
+"""ACLs over HTTP: what all routes share, bootstrap, roles, one's own permissions."""
 
+import asyncio
 import itertools
 
 import pytest
@@ -7,7 +8,9 @@ import pytest
 from nodestate.acl.permissions import NOTHING, Identity
 from nodestate.api.call import token_now
 from nodestate.api.routes import ROUTES
+from nodestate.fsm.state import ACL_ROLES
 from nodestate.model.acl import ANONYMOUS_TOKEN
+from nodestate.model.outcome import ReadResetFile
 from tests.api.aclworld import as_who, bootstrapped
 from tests.api.conftest import UNKNOWN_ID
 from tests.api.guarding import DENIED, NOT_FOUND, told
@@ -27,9 +30,9 @@ def test_a_token_is_looked_at_as_it_is_by_now():
     assert token_now(state, Identity(ANONYMOUS_TOKEN, NOTHING)) is ANONYMOUS_TOKEN
 
 
-async def test_changes_of_acls_move_the_index_of_nothing_else(guarded):
+async def test_changes_of_acls_move_the_index_of_nothing_else(acl_api):
     """5.5: each table has an index of its own."""
-    acls = await bootstrapped(guarded)
+    acls = await bootstrapped(acl_api)
 
     async def indexes():
         paths = ("nodes", "allocations", "acl/policies", "acl/tokens", "acl/roles")
@@ -66,16 +69,16 @@ async def test_without_acls_every_route_about_them_says_so(api):
         ),
     ],
 )
-async def test_only_managers_may_whatever_is_wrong_with_the_body(guarded, method, path):
-    acls = await bootstrapped(guarded)
+async def test_only_managers_may_whatever_is_wrong_with_the_body(acl_api, method, path):
+    acls = await bootstrapped(acl_api)
     await acls.policy("p")
     client = (await acls.token("p"))["SecretID"]
     refusals = {"": DENIED, client: DENIED, UNKNOWN_ID: NOT_FOUND, "bogus": NOT_FOUND}
-    index = guarded.replica.applied_index()
+    index = acl_api.replica.applied_index()
 
     for secret, refusal in refusals.items():
         assert told(await acls.ask(method, f"/v1/acl/{path}", "{", secret)) == refusal
-    assert guarded.replica.applied_index() == index
+    assert acl_api.replica.applied_index() == index
 
 
 @pytest.mark.parametrize(
@@ -95,7 +98,351 @@ async def test_only_managers_may_whatever_is_wrong_with_the_body(guarded, method
         ("GET", "role/a/b", 404, "no such path: /v1/acl/role/a/b"),
     ],
 )
-async def test_wrong_methods_and_paths(guarded, methods, path, status, text):
-    acls = await bootstrapped(guarded)
+async def test_wrong_methods_and_paths(acl_api, methods, path, status, text):
+    acls = await bootstrapped(acl_api)
     for method in methods.split():
         assert told(await acls.ask(method, f"/v1/acl/{path}", {})) == (status, text)
+
+
+# The first management token: once, and again where an operator says so.
+
+BOOTSTRAP = "/v1/acl/bootstrap"
+CHOSEN = "0f6c2f60-5c1f-4a1e-9d9f-1a2b3c4d5e6f"
+
+
+def done(index):
+    return f"ACL bootstrap already done (reset index: {index})"
+
+
+@pytest.mark.parametrize("method", ["PUT", "POST"])
+@pytest.mark.parametrize("body", [None, "", "{}", "null", '{"BootstrapSecret": ""}'])
+async def test_the_first_bootstrap_gets_a_management_token(acl_api, method, body):
+    answer = await acl_api.ask(method, BOOTSTRAP, body)
+
+    token = answer.json
+    assert answer.status == 200
+    assert answer.nomad_headers() == {"x-nomad-index"}
+    assert answer.index == token["CreateIndex"] == token["ModifyIndex"]
+    assert (token["Name"], token["Type"]) == ("Bootstrap Token", "management")
+    assert (token["Global"], token["Policies"]) == (True, None)
+    assert token["Hash"] == "BUJ3BerTfrqFVm1P+vZr1gz9ubOkd+JAvYjNAJyaU9Y="
+    own = await acl_api.get("/v1/acl/token/self", {"X-Nomad-Token": token["SecretID"]})
+    assert own.json == token
+
+
+async def test_a_second_bootstrap_is_told_how_to_reset_and_is_not_in_the_log(acl_api):
+    first = await acl_api.put(BOOTSTRAP)
+    written = acl_api.replica.applied_index()
+
+    for token in ("", first.json["SecretID"], "nonsense"):
+        again = await acl_api.ask("PUT", BOOTSTRAP, headers={"X-Nomad-Token": token})
+        assert (again.status, again.text) == (400, done(first.index))
+
+    assert acl_api.replica.applied_index() == written
+
+
+async def all_at_once(api, monkeypatch, headers):
+    """Return what three are answered of whom none had been heard when the others asked."""
+    proposed = []
+    propose = api.proposer.propose
+
+    def count(command, **options):
+        proposed.append(command)
+        return propose(command, **options)
+
+    monkeypatch.setattr(api.proposer, "propose", count)
+    api.proposer.gate.clear()
+    asking = [
+        asyncio.create_task(api.ask("PUT", BOOTSTRAP, headers=headers))
+        for _ in range(3)
+    ]
+    await api.until(lambda: len(proposed) == 3)
+    api.proposer.gate.set()
+    answers = await asyncio.gather(*asking)
+    return sorted(answers, key=lambda answer: answer.status)
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        pytest.param({}, id="ACL-9.1"),
+        # A key is no way to the token of another here, either.
+        pytest.param({"Idempotency-Key": "1"}, id="with a key that others have too"),
+    ],
+)
+async def test_of_many_at_once_one_gets_a_token(acl_api, monkeypatch, headers):
+    answers = await all_at_once(acl_api, monkeypatch, headers)
+
+    assert [answer.status for answer in answers] == [200, 400, 400]
+    assert {answer.text for answer in answers[1:]} == {done(answers[0].index)}
+    assert len(acl_api.replica.state().acl_tokens) == 1
+
+
+async def test_a_reset_makes_another_and_older_ones_stay_good(acl_api):
+    first = await bootstrapped(acl_api)
+    index = acl_api.replica.applied_index()
+
+    acl_api.reset_index = index + 7
+    wrong = await acl_api.put(BOOTSTRAP)
+    acl_api.reset_index = index
+    second = await acl_api.put(BOOTSTRAP)
+    third = await acl_api.put(BOOTSTRAP)
+
+    assert (wrong.status, wrong.text) == (
+        400,
+        f"Invalid bootstrap reset index (specified {index + 7}, reset index: {index})",
+    )
+    assert second.status == 200
+    # The file may stay: it does not fit any more.
+    assert (third.status, third.text) == (
+        400,
+        f"Invalid bootstrap reset index (specified {index}, "
+        f"reset index: {second.index})",
+    )
+    for secret in (first.secret, second.json["SecretID"]):
+        assert (await first.get("/v1/acl/tokens", secret)).status == 200
+    assert acl_api.questions.count(ReadResetFile()) == 3
+
+
+async def test_the_secret_may_be_chosen(acl_api):
+    answer = await acl_api.put(BOOTSTRAP, {"BootstrapSecret": CHOSEN.upper()})
+
+    assert answer.json["SecretID"] == CHOSEN
+
+
+@pytest.mark.parametrize(
+    ("body", "text"),
+    [
+        ({"BootstrapSecret": "s3cret"}, "invalid acl token"),
+        ({"BootstrapSecret": CHOSEN[1:]}, "invalid acl token"),
+        ({"BootstrapSecret": 7}, "failed to decode request body: "),
+        ("{", "failed to decode request body: "),
+        ("[]", "failed to decode request body: "),
+    ],
+)
+async def test_what_is_no_secret_is_refused_and_not_shown(acl_api, body, text):
+    answer = await acl_api.put(BOOTSTRAP, body)
+
+    assert answer.status == 400
+    assert answer.text.startswith(text)
+    assert "s3cret" not in answer.text
+    assert not acl_api.replica.state().acl_tokens
+
+
+async def test_a_key_is_no_way_to_the_token_of_another(acl_api):
+    key = {"Idempotency-Key": "1"}
+    first = await acl_api.ask("PUT", BOOTSTRAP, headers=key)
+
+    again = await acl_api.ask("PUT", BOOTSTRAP, headers=key)
+
+    assert (again.status, again.text) == (400, done(first.index))
+
+
+async def test_who_knows_the_secret_may_ask_again_with_the_same_key(acl_api):
+    body, key = {"BootstrapSecret": CHOSEN}, {"Idempotency-Key": "1"}
+    first = await acl_api.ask("PUT", BOOTSTRAP, body, key)
+
+    again = await acl_api.ask("PUT", BOOTSTRAP, body, key)
+    without = await acl_api.put(BOOTSTRAP, body)
+
+    assert (again.status, again.body, again.index) == (200, first.body, first.index)
+    assert again.headers["idempotency-replayed"] == "true"
+    assert (without.status, without.text) == (400, done(first.index))
+
+
+async def test_without_a_leader_nothing_comes_of_it(acl_api):
+    acl_api.leadership.lose(leader_id=None)
+
+    answer = await acl_api.within(5, acl_api.put(BOOTSTRAP))
+
+    assert (answer.status, answer.text) == (503, "No cluster leader")
+    assert answer.outcome == "none"
+
+
+# Roles over HTTP: made, listed, read, changed, deleted, and by whom.
+
+UNKNOWN = "11111111-2222-3333-4444-555555555555"
+ROLE = "/v1/acl/role"
+
+
+@pytest.fixture
+async def acls(acl_api):
+    acls = await bootstrapped(acl_api)
+    for name in ("p", "q"):
+        await acls.policy(name)
+    return acls
+
+
+def table_index(acls):
+    return acls.api.replica.state().table_index(ACL_ROLES)
+
+
+def body(**fields):
+    return {"Name": "r", "Policies": [{"Name": "p"}], **fields}
+
+
+@pytest.mark.parametrize("method", ["PUT", "POST"])
+async def test_a_new_role_is_answered_in_full(acls, method):
+    answer = await acls.ask(method, ROLE, body(Description="d"))
+
+    role = answer.json
+    assert answer.status == 200
+    assert role.keys() == {
+        *("ID", "Name", "Description", "Policies", "Hash"),
+        *("CreateIndex", "ModifyIndex"),
+    }
+    assert (role["Name"], role["Description"]) == ("r", "d")
+    assert role["Policies"] == [{"Name": "p"}]
+    assert answer.index == role["CreateIndex"] == role["ModifyIndex"]
+    assert answer.index == table_index(acls)
+    assert acls.api.proposer.commands[-1].asked_by == acls.accessor
+
+
+@pytest.mark.parametrize(
+    ("sent", "text"),
+    [
+        ({"Policies": None}, "role 0 invalid: 1 error occurred:\n\t* at least one"),
+        ({"Name": "a b"}, "role 0 invalid: 1 error occurred:\n\t* invalid name 'a b'"),
+        ({"Policies": [{"Name": "none"}]}, "cannot find policy none"),
+        ({"Name": "taken"}, "role with name taken already exists"),
+        ({"ID": UNKNOWN}, f"cannot find role {UNKNOWN}"),
+        ({"ID": "x"}, "invalid ACL role ID"),
+        ({"Policies": ["p"]}, "request body at Policies[0]: found a text"),
+    ],
+)
+async def test_what_cannot_be_a_role_is_refused(acls, sent, text):
+    await acls.role("taken", "p")
+
+    answer = await acls.put(ROLE, body(**sent))
+
+    assert (answer.status, answer.text[: len(text)]) == (400, text)
+    assert len(acls.api.replica.state().acl_roles) == 1
+
+
+async def test_a_role_is_changed_whole(acls):
+    role = await acls.role("r", "p")
+    sent = body(ID=role["ID"], Name="s", Policies=[{"Name": "q"}])
+
+    answer = await acls.put(f"{ROLE}/{role['ID']}", sent)
+
+    changed = answer.json
+    assert (changed["Name"], changed["Policies"]) == ("s", [{"Name": "q"}])
+    assert changed["CreateIndex"] == role["CreateIndex"]
+    assert changed["ModifyIndex"] == answer.index == table_index(acls)
+    assert (await acls.get(f"{ROLE}/name/r")).status == 404
+    assert (await acls.get(f"{ROLE}/name/s")).json == changed
+
+
+async def test_body_and_path_are_of_one_role(acls):
+    role = await acls.role("r", "p")
+
+    for sent in ({}, {"ID": UNKNOWN}):
+        answer = await acls.put(f"{ROLE}/{role['ID']}", body(**sent))
+        assert (answer.status, answer.text) == (
+            400,
+            "ACL role ID does not match request path",
+        )
+
+
+async def test_a_role_is_deleted_once(acls):
+    role = await acls.role("r", "p")
+
+    gone = await acls.delete(f"{ROLE}/{role['ID']}")
+    again = await acls.delete(f"{ROLE}/{role['ID']}")
+
+    assert (gone.status, gone.body) == (200, b"")
+    assert (again.status, again.text) == (404, "ACL role not found")
+    assert (await acls.delete(f"{ROLE}/x")).status == 400
+
+
+async def test_who_sees_which_roles(acls):
+    own, other = await acls.role("own", "p"), await acls.role("other", "q")
+    secret = (await acls.token(Roles=[{"Name": "own"}]))["SecretID"]
+
+    async def names(secret):
+        return {one["Name"] for one in (await acls.get("/v1/acl/roles", secret)).json}
+
+    assert await names(acls.secret) == {"own", "other"}
+    assert await names(secret) == {"own"}
+    assert await names("") == set()
+    for path in (f"{ROLE}/{own['ID'].upper()}", f"{ROLE}/name/own"):
+        assert (await acls.get(path, secret)).json == own
+    for id_ in (other["ID"], "name/other", UNKNOWN, "name/none"):
+        answer = await acls.get(f"{ROLE}/{id_}", secret)
+        assert (answer.status, answer.text) == (403, "Permission denied")
+    for id_ in (UNKNOWN, "name/none", "x"):
+        answer = await acls.get(f"{ROLE}/{id_}")
+        assert (answer.status, answer.text) == (404, "ACL role not found")
+        assert answer.index == table_index(acls)
+
+
+async def test_the_list_is_by_id_and_takes_a_prefix(acls):
+    roles = [await acls.role(name, "p") for name in ("a", "b", "c")]
+    ids = sorted(role["ID"] for role in roles)
+
+    answer = await acls.get("/v1/acl/roles")
+    one = await acls.get(f"/v1/acl/roles?prefix={ids[1].upper()}")
+
+    assert answer.each("ID") == ids
+    assert answer.json[0] in roles
+    assert one.each("ID") == [ids[1]]
+
+
+@pytest.mark.parametrize("path", ["roles", "role/{}", "role/name/r"])
+async def test_reads_wait_for_a_change(acls, path):
+    role = await acls.role("r", "p")
+    target = f"/v1/acl/{path.format(role['ID'])}?index={table_index(acls)}"
+
+    async def write():
+        await acls.token("p")
+        assert acls.api.gauge("nodestate_api_waiters") == 1
+        await acls.put(f"{ROLE}/{role['ID']}", body(ID=role["ID"], Description="new"))
+
+    answer = await acls.api.read_during(target, write, {"X-Nomad-Token": acls.secret})
+
+    assert '"Description":"new"' in answer.text
+    assert answer.index == table_index(acls)
+
+
+async def test_a_key_gives_the_same_role(acls):
+    first = await acls.put(ROLE, body(), Idempotency_Key="k")
+    again = await acls.put(ROLE, body(), Idempotency_Key="k")
+    await acls.delete(f"{ROLE}/{first.json['ID']}")
+    gone = await acls.put(ROLE, body(), Idempotency_Key="k")
+
+    assert again.body == first.body
+    assert (gone.status, gone.text) == (404, "ACL role not found")
+
+
+# `GET /v1/acl/permissions`.
+
+PERMISSIONS = "/v1/acl/permissions"
+RULES = """
+node { policy = "write" }
+agent { policy = "read" }
+operator { policy = "deny" }
+namespace "*" { capabilities = ["read-logs"] }
+namespace "default" { policy = "deny" }
+node_pool "def*" { policy = "read" }
+"""
+
+
+async def test_globs_and_denials_are_resolved(guarded):
+    shown = (await guarded.get(PERMISSIONS, guarded.may(some=RULES))).json
+
+    assert (shown["Node"], shown["Agent"], shown["Operator"]) == ("write", "read", "")
+    assert shown["Namespaces"] == {"team": ["read-logs"]}
+    assert shown["NodePools"] == {"default": ["read"]}
+
+
+async def test_without_a_token_no_name_is_given_away(guarded):
+    shown = (await guarded.api.get(PERMISSIONS)).json
+
+    assert {key for key in shown if shown[key]} == {"ACLsEnabled", "AccessorID", "Name"}
+
+
+async def test_without_acls_everything_is_allowed(api):
+    shown = (await api.get(PERMISSIONS)).json
+
+    assert (shown["ACLsEnabled"], shown["Management"]) == (False, True)
+    assert "submit-job" in shown["Namespaces"]["default"]

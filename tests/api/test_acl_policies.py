@@ -16,8 +16,8 @@ RECORDED = json.loads(
 
 
 @pytest.fixture
-async def acls(guarded):
-    return await bootstrapped(guarded)
+async def acls(acl_api):
+    return await bootstrapped(acl_api)
 
 
 def table_index(acls):
@@ -217,8 +217,8 @@ async def test_who_sees_which_policies(acls):
     assert await names_for(acls, secret) == ["a"]
 
 
-async def test_the_list_of_none_is_never_at_index_0(guarded):
-    answer = await guarded.get("/v1/acl/policies")
+async def test_the_list_of_none_is_never_at_index_0(acl_api):
+    answer = await acl_api.get("/v1/acl/policies")
 
     assert (answer.status, answer.body, answer.index) == (200, b"[]", 1)
     assert answer.nomad_headers() == READ_HEADERS

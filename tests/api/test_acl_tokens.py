@@ -17,8 +17,8 @@ HOUR_NS = 3600 * 1_000_000_000
 
 
 @pytest.fixture
-async def acls(guarded):
-    acls = await bootstrapped(guarded)
+async def acls(acl_api):
+    acls = await bootstrapped(acl_api)
     await acls.policy("reader")
     return acls
 

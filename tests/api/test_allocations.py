@@ -1,8 +1,8 @@
-"""Allocations over HTTP: all, one, those of a node or an evaluation; and stopping one."""
+"""Allocations and evaluations over HTTP."""
 
 import pytest
 
-from nodestate.fsm.state import ALLOCATIONS
+from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS
 from nodestate.model.allocation import RUNNING
 from nodestate.model.command import CollectGarbage, DeregisterJob
 from nodestate.model.job import JobKey
@@ -128,7 +128,7 @@ async def test_pages_filters_and_more_fields(working):
 # One
 
 
-async def test_one_is_read_in_full_at_its_own_index(working):
+async def test_an_allocation_is_read_in_full_at_its_own_index(working):
     id_, _ = placed(working)
     await submit_and_schedule(working, "later")
 
@@ -140,7 +140,7 @@ async def test_one_is_read_in_full_at_its_own_index(working):
     assert answer.index == answer.json["ModifyIndex"] < table_index(working)
 
 
-async def test_one_waits_for_itself_alone(working):
+async def test_an_allocation_waits_for_itself_alone(working):
     first, second = placed(working)
     index = (await working.get(f"/v1/allocation/{first}")).index
     await submit_and_schedule(working, "later")
@@ -159,7 +159,7 @@ async def test_one_waits_for_itself_alone(working):
 # Those of an evaluation
 
 
-async def test_those_that_an_evaluation_made_are_entries_by_id(working):
+async def test_allocations_that_an_evaluation_made_are_entries_by_id(working):
     (evaluation,) = evaluations(working)
     await submit_and_schedule(working, "other")
 
@@ -172,7 +172,7 @@ async def test_those_that_an_evaluation_made_are_entries_by_id(working):
     assert (none.status, none.body) == (200, b"[]")
 
 
-async def test_those_of_an_evaluation_wait_for_their_own(working):
+async def test_allocations_of_an_evaluation_wait_for_their_own(working):
     (evaluation,) = evaluations(working)
     path = f"/v1/evaluation/{evaluation.id}/allocations?index={table_index(working)}"
 
@@ -213,13 +213,13 @@ async def test_a_node_that_is_unknown_has_none_at_the_tables_index(working):
 
 @pytest.mark.row("AL16")
 @rows("A8")
-async def test_those_of_a_purged_node_are_still_listed(working):
+async def test_allocations_of_a_purged_node_are_still_listed(working):
     await working.put(f"{NODE_PATH}/purge")
 
     assert len((await working.get(NODE_LIST)).json) == 2
 
 
-async def test_those_of_a_node_are_in_full_with_their_job(working):
+async def test_allocations_of_a_node_are_in_full_with_their_job(working):
     answer = await working.get(NODE_LIST)
 
     one = answer.json[0]
@@ -265,7 +265,7 @@ async def test_what_is_over_comes_last(working):
 @pytest.mark.row("AL15")
 @pytest.mark.row("AL18")
 @rows("A12")
-async def test_those_of_a_node_wait_for_what_its_agent_says(working):
+async def test_allocations_of_a_node_wait_for_what_its_agent_says(working):
     index = (await working.get(NODE_LIST)).index
     id_, _ = placed(working)
 
@@ -279,7 +279,7 @@ async def test_those_of_a_node_wait_for_what_its_agent_says(working):
     assert answer.index == changed["ModifyIndex"] > index
 
 
-async def test_those_of_a_node_do_not_wait_for_another_nodes(working):
+async def test_allocations_of_a_node_do_not_wait_for_another_nodes(working):
     index = (await working.get(NODE_LIST)).index
     await add_node(working, OTHER_ID)
 
@@ -321,7 +321,7 @@ async def test_a_malformed_id_of_a_node_is_refused(api, node_id):
 
 
 @pytest.mark.row("AL20")
-async def test_one_is_marked_and_its_job_looked_at_in_one_entry(working):
+async def test_an_allocation_is_marked_and_its_job_looked_at_in_one_entry(working):
     id_, other = placed(working)
 
     answer = await working.put(f"/v1/allocation/{id_}/stop")
@@ -346,7 +346,7 @@ async def test_one_is_marked_and_its_job_looked_at_in_one_entry(working):
     assert successor["DesiredStatus"] == "run"
 
 
-async def test_one_that_is_over_is_left_alone(working):
+async def test_an_allocation_that_is_over_is_left_alone(working):
     id_, _ = placed(working)
     await working.put(f"/v1/allocation/{id_}/stop")
     schedule(working)
@@ -354,3 +354,156 @@ async def test_one_that_is_over_is_left_alone(working):
     answer = await working.put(f"/v1/allocation/{id_}/stop")
 
     assert (answer.status, answer.json) == (200, {"EvalID": "", "Index": 0})
+
+
+# Evaluations over HTTP: all of them, and one.
+
+
+@pytest.fixture
+async def evaluated(api):
+    """Two jobs that were looked at, and one that fits nowhere."""
+    await add_node(api)
+    for id_ in ("web", "api", "big"):
+        await submit(api, id_, Datacenters=["none"] if id_ == "big" else ["dc1"])
+    schedule(api)
+    return api
+
+
+def evaluations_index(api):
+    return api.replica.state().table_index(EVALUATIONS)
+
+
+def all_ids(api):
+    """Return the ids in the order of creation."""
+    known = api.replica.state().evaluations.values()
+    return [one.id for one in sorted(known, key=lambda one: (one.create_index, one.id))]
+
+
+async def test_the_list_of_evaluations_has_all_in_full_by_creation(evaluated):
+    answer = await evaluated.get("/v1/evaluations")
+
+    assert answer.each("ID") == all_ids(evaluated)
+    assert {one["Status"] for one in answer.json} == {"complete", "blocked"}
+    # Every key, whatever its value.
+    assert all(one["DeploymentID"] == "" for one in answer.json)
+    assert answer.index == evaluations_index(evaluated)
+
+
+@pytest.mark.parametrize(
+    ("query", "jobs"),
+    [
+        ("status=blocked", ["big"]),
+        ("job=web", ["web"]),
+        ("job=big&status=complete", ["big"]),
+        ("job=web&status=blocked", []),
+        ('filter=TriggeredBy=="queued-allocs"', ["big"]),
+        ('status=blocked&filter=JobID=="web"', []),
+        ("namespace=none", []),
+    ],
+)
+async def test_some_evaluations_can_be_asked_for(evaluated, query, jobs):
+    answer = await evaluated.get(f"/v1/evaluations?{query}")
+
+    assert answer.status == 200
+    assert answer.each("JobID") == jobs
+
+
+async def test_a_prefix_and_pages_are_parts_of_the_list(evaluated):
+    first, second, *_ = ids = all_ids(evaluated)
+    prefix = first.replace("-", "")[:10]
+
+    page = await evaluated.get("/v1/evaluations?per_page=1")
+    token = page.headers["x-nomad-nexttoken"]
+    rest = await evaluated.get(f"/v1/evaluations?next_token={token}&pretty")
+    found = await evaluated.get(f"/v1/evaluations?prefix={prefix}")
+
+    assert page.each("ID") == [first]
+    created = evaluated.replica.state().evaluations[second].create_index
+    assert token == f"{created}.{second}"
+    assert rest.each("ID") == ids[1:]
+    assert rest.body.startswith(b"[\n    {\n")
+    assert found.each("ID") == [first]
+
+
+@pytest.mark.parametrize("reverse", ["", "&reverse=true"])
+async def test_pages_go_on_though_the_next_one_was_removed(evaluated, reverse):
+    ids = all_ids(evaluated)[:: -1 if reverse else 1]
+    whole = await evaluated.get(f"/v1/evaluations?{reverse}")
+    first = await evaluated.get(f"/v1/evaluations?per_page=1{reverse}")
+    state = evaluated.replica.state()
+    state.remove_evaluation(ids[1])
+    state.indexes[EVALUATIONS] += 1
+
+    token = first.headers["x-nomad-nexttoken"]
+    rest = await evaluated.get(f"/v1/evaluations?next_token={token}{reverse}")
+
+    assert whole.each("ID") == ids
+    assert [one["ID"] for one in first.json + rest.json] == [ids[0], *ids[2:]]
+
+
+async def test_a_prefix_takes_the_id_of_any_token(evaluated):
+    id_ = all_ids(evaluated)[0]
+    path = f"/v1/evaluations?prefix={id_[:8]}&next_token=7.{id_}"
+
+    assert (await evaluated.get(path)).each("ID") == [id_]
+
+
+async def test_an_id_as_token_goes_on_by_id(evaluated):
+    by_id = sorted(all_ids(evaluated))
+
+    page = await evaluated.get(f"/v1/evaluations?per_page=1&next_token={by_id[1]}")
+
+    assert page.each("ID") == [by_id[1]]
+    assert page.headers["x-nomad-nexttoken"] == by_id[2]
+
+
+async def test_a_prefix_waits_for_its_own(evaluated):
+    state = evaluated.replica.state()
+    (blocked,) = state.blocked_evaluations()
+    prefix = blocked.id.replace("-", "")[:10]
+    path = f"/v1/evaluations?prefix={prefix}&index={evaluations_index(evaluated)}"
+
+    async def write():
+        await submit(evaluated, "more")
+        await still_waits(evaluated)
+        # With room found, what waits for it is over.
+        await submit(evaluated, "big")
+        schedule(evaluated)
+
+    answer = await evaluated.read_during(path, write)
+
+    assert answer.each("Status") == ["canceled"]
+
+
+# One
+
+
+async def test_an_evaluation_is_read_at_its_own_index(evaluated):
+    (evaluation,) = evaluations(evaluated, "web")
+
+    answer = await evaluated.get(f"/v1/evaluation/{evaluation.id.upper()}")
+
+    assert answer.json["ID"] == evaluation.id
+    assert answer.json["QueuedAllocations"] == {"grp": 0}
+    assert answer.index == answer.json["ModifyIndex"] < evaluations_index(evaluated)
+    pretty = await evaluated.get(f"/v1/evaluation/{evaluation.id}?pretty")
+    assert pretty.body.startswith(b"{\n    ")
+
+
+async def test_an_evaluation_waits_for_itself_alone(evaluated):
+    await submit(evaluated, "late")
+    evaluation = evaluations(evaluated, "late")[-1]
+    index = evaluation.modify_index
+    await submit(evaluated, "later")
+
+    async def write():
+        await submit(evaluated, "more")
+        await still_waits(evaluated)
+        schedule(evaluated)
+
+    answer = await evaluated.read_during(
+        f"/v1/evaluation/{evaluation.id}?index={index}", write
+    )
+
+    assert answer.json["Status"] == "complete"
+    assert answer.index == answer.json["ModifyIndex"] > index

@@ -29,19 +29,12 @@ from tests.api.guarding import (
     OTHER_SECRET,
     READER,
     WRITER,
-    guard,
     put_while,
     registration,
     told,
 )
 from tests.build import group_body, job_body, node_body
 from tests.fsm.acls import new_token, put_policies, put_tokens, secret_of, uuid
-
-
-@pytest.fixture
-async def guarded(make_api):
-    return await guard(await make_api(acl_enabled=True))
-
 
 # Nodes
 

@@ -1,17 +1,70 @@
-"""Lines: one for an entry, encoded once for all who want the same, and bounded."""
+"""The lines of the event stream: topics, selections and encoding."""
 
 import json
+from typing import get_args
 
 import pytest
 
-from nodestate.acl.permissions import Permissions
+from nodestate.acl.permissions import MANAGEMENT, Permissions
 from nodestate.acl.policies import parse_policy
 from nodestate.api import event_lines
-from nodestate.api.event_lines import NOTHING, EventLines, error_line, select
-from nodestate.history import Recorded, decode_entry, encode_entry
+from nodestate.api.event_lines import (
+    KINDS_OF_TOPIC,
+    NOTHING,
+    TABLE_OF_TOPIC,
+    EventLines,
+    Outline,
+    encode_event,
+    error_line,
+    outline,
+    select,
+)
+from nodestate.errors import RequestError
+from nodestate.fsm.state import State
+from nodestate.history import UNTOLD, Recorded, decode_entry, encode_entry
+from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken
 from nodestate.model.allocation import Allocation
-from nodestate.model.event import AllocationPlaced, NodePurged
-from nodestate.model.node import Node, NodeKey
+from nodestate.model.deployment import Deployment
+from nodestate.model.evaluation import Evaluation
+from nodestate.model.event import (
+    ACLPolicyDeleted,
+    ACLPolicyUpserted,
+    ACLRoleDeleted,
+    ACLRoleUpserted,
+    ACLTokenDeleted,
+    ACLTokenUpserted,
+    AllocationHealthSet,
+    AllocationMarked,
+    AllocationPlaced,
+    AllocationPromoted,
+    AllocationRemoved,
+    AllocationReported,
+    AllocationUpdated,
+    DeploymentCounted,
+    DeploymentPlanned,
+    DeploymentPromoted,
+    DeploymentStatusUpdated,
+    EvaluationCreated,
+    EvaluationUpdated,
+    Event,
+    JobPurged,
+    JobRegistered,
+    JobStabilityUpdated,
+    JobStatusUpdated,
+    JobStopped,
+    NodeDrainUpdated,
+    NodeEligibilityUpdated,
+    NodeEventsAdded,
+    NodePoolDeleted,
+    NodePoolUpserted,
+    NodePurged,
+    NodeRegistered,
+    NodeStatusUpdated,
+    StateRestored,
+)
+from nodestate.model.job import Job
+from nodestate.model.node import Node, NodeKey, NodePool
+from nodestate.secret import Secret
 
 ENTRY = Recorded(
     7,
@@ -84,3 +137,246 @@ def test_the_last_line_says_why_and_up_to_where_all_was_sent():
     line = json.loads(error_line(12, "why"))
 
     assert line == {"Index": 11, "Events": [], "Error": "why"}
+
+
+# What consumers ask for, and what each topic takes.
+
+
+def outlined(topic, key, namespace="", *filters):
+    return Outline(topic, "", key, namespace, filters, lambda: b"{}")
+
+
+N1 = outlined("Node", "n1")
+N2 = outlined("Node", "n2")
+A1 = outlined("Allocation", "a1", "default", "web")
+A2 = outlined("Allocation", "a2", "team", "web")
+T1 = outlined("ACLToken", "t1")
+ALL = (N1, N2, A1, A2, T1)
+
+
+@pytest.mark.parametrize(
+    ("topics", "namespace", "expected"),
+    [
+        ((), "default", (N1, N2, A1, T1)),
+        (("*",), "*", ALL),
+        (("*:*",), "team", (N1, N2, A2, T1)),
+        (("Node",), "default", (N1, N2)),
+        (("Node:*",), "default", (N1, N2)),
+        (("Node:",), "default", (N1, N2)),
+        (("Node:n2",), "default", (N2,)),
+        (("Node:n1", "Node:n2"), "default", (N1, N2)),
+        (("Node:n1", "Node"), "default", (N1, N2)),
+        (("Allocation:web",), "*", (A1, A2)),
+        (("Allocation:a2",), "*", (A2,)),
+        (("Allocation:a2",), "default", ()),
+        (("*:web", "Node:n1"), "default", (N1, A1)),
+        (("Service",), "*", ()),
+        (("Variable", "Variable:a", "Bogus", "node", ""), "*", ()),
+    ],
+)
+def test_topics_and_keys_choose_events(topics, namespace, expected):
+    selection = select(topics, namespace)
+
+    assert tuple(one for one in ALL if selection.wants(one)) == expected
+
+
+def test_who_asks_for_the_same_shares_a_selection():
+    assert select(("Node",), "default") is select(("Node",), "default")
+    assert select(("Node",), "default") is not select(("Node",), "team")
+
+
+def test_a_topic_has_one_key_at_most():
+    with pytest.raises(RequestError) as refused:
+        select(("Node", "a:b:c" + "x" * 10_000), "default")
+
+    text = str(refused.value)
+    assert text.startswith(
+        "Invalid topic query: error parsing topics: "
+        "Invalid key value pair for topic, topic: a:b:cxxx"
+    )
+    assert len(text) < 700
+
+
+RULES = {
+    "nodes": 'node { policy = "read" }',
+    "jobs": 'namespace "default" { policy = "read" }',
+    "operator": 'operator { policy = "read" }',
+}
+
+
+@pytest.mark.parametrize(
+    ("topics", "namespace", "allowed"),
+    [
+        (("Node",), "default", {"nodes"}),
+        (("Node:n1",), "other", {"nodes"}),
+        (("Job", "Allocation", "Evaluation"), "default", {"jobs"}),
+        (("Deployment", "Service"), "default", {"jobs"}),
+        (("Job",), "other", set()),
+        (("Job",), "*", {"jobs"}),
+        (("Operator",), "default", {"operator"}),
+        (("Node", "Job"), "default", set()),
+        (("ACLToken",), "default", set()),
+        (("NodePool",), "default", set()),
+        (("Variable",), "default", set()),
+        (("Bogus",), "default", set()),
+        ((), "default", set()),
+    ],
+)
+def test_each_topic_takes_its_right_and_together_they_take_all(
+    topics, namespace, allowed
+):
+    need = select(topics, namespace).need()
+    assert need.is_met is not None
+
+    found = {
+        name
+        for name, rules in RULES.items()
+        if need.is_met(Permissions([parse_policy(rules)]), {})
+    }
+
+    assert found == allowed
+    assert need.is_met(MANAGEMENT, {})
+
+
+def test_a_selection_knows_what_it_depends_on():
+    state = State()
+    state.indexes |= {"nodes": 5, "jobs": 9}
+    nodes, everything = select(("Node:n1",), "default"), select((), "default")
+    nothing = select(("Service",), "default")
+
+    assert nodes.tables() == ("nodes",)
+    assert set(nodes.kinds()) == set(KINDS_OF_TOPIC["Node"])
+    assert (nodes.changed_index(state), everything.changed_index(state)) == (5, 9)
+    assert len(everything.tables()) == len(KINDS_OF_TOPIC)
+    assert (nothing.tables(), nothing.kinds(), nothing.changed_index(state)) == (
+        (),
+        (),
+        0,
+    )
+
+
+# What followed from an entry, as consumers are told: the words are Nomad's.
+
+KEY = NodeKey("a" * 32)
+NODE = Node(id="n1", name="alpha")
+EVALUATION = Evaluation(id="e1", namespace="team", job_id="web")
+ALLOCATION = Allocation(id="a1", namespace="team", job_id="web", deployment_id="d1")
+JOB = Job(id="web", namespace="team")
+DEPLOYMENT = Deployment(id="d1", namespace="team", job_id="web")
+TOKEN = ACLToken(accessor_id="t1", name="for tests")
+SECRET = "6f8d9c11-0000-4000-8000-000000000001"
+
+TOLD = [
+    (NodeRegistered(KEY, NODE, b"digest"), "Node", "NodeRegistration"),
+    (NodePurged(KEY, NODE), "Node", "NodeDeregistration"),
+    (NodeEligibilityUpdated(KEY, NODE), "Node", "NodeEligibility"),
+    (NodeDrainUpdated(KEY, NODE), "Node", "NodeDrain"),
+    (NodeStatusUpdated(KEY, NODE), "Node", "NodeStreamEvent"),
+    (NodeEventsAdded(KEY, NODE), "Node", "NodeStreamEvent"),
+    (NodePoolUpserted(NodePool(name="gpu")), "NodePool", "NodePoolUpserted"),
+    (NodePoolDeleted(NodePool(name="gpu")), "NodePool", "NodePoolDeleted"),
+    (EvaluationCreated(EVALUATION), "Evaluation", "EvaluationUpdated"),
+    (EvaluationUpdated(EVALUATION), "Evaluation", "EvaluationUpdated"),
+    (AllocationPlaced(ALLOCATION), "Allocation", "PlanResult"),
+    (AllocationUpdated(ALLOCATION), "Allocation", "PlanResult"),
+    (AllocationMarked(ALLOCATION), "Allocation", "AllocationUpdateDesiredStatus"),
+    (AllocationReported(ALLOCATION), "Allocation", "AllocationUpdated"),
+    (AllocationPromoted(ALLOCATION), "Allocation", "DeploymentPromotion"),
+    (AllocationHealthSet(ALLOCATION), "Allocation", "DeploymentAllocHealth"),
+    (DeploymentPlanned(DEPLOYMENT), "Deployment", "PlanResult"),
+    (DeploymentPromoted(DEPLOYMENT), "Deployment", "DeploymentPromotion"),
+    (DeploymentStatusUpdated(DEPLOYMENT), "Deployment", "DeploymentStatusUpdate"),
+    (JobRegistered(JOB), "Job", "JobRegistered"),
+    (JobStopped(JOB), "Job", "JobDeregistered"),
+    (JobPurged(JOB), "Job", "JobDeregistered"),
+    (ACLPolicyUpserted(ACLPolicy(name="p")), "ACLPolicy", "ACLPolicyUpserted"),
+    (ACLPolicyDeleted("p", ACLPolicy(name="p")), "ACLPolicy", "ACLPolicyDeleted"),
+    (ACLTokenUpserted(TOKEN, Secret(SECRET)), "ACLToken", "ACLTokenUpserted"),
+    (ACLTokenDeleted(TOKEN), "ACLToken", "ACLTokenDeleted"),
+    (ACLRoleUpserted(ACLRole(id="r1", name="r")), "ACLRole", "ACLRoleUpserted"),
+    (ACLRoleDeleted(ACLRole(id="r1", name="r")), "ACLRole", "ACLRoleDeleted"),
+]
+
+
+@pytest.mark.parametrize(("event", "topic", "kind"), TOLD)
+def test_each_event_has_nomads_topic_and_type(event, topic, kind):
+    outlined = outline(event, event)
+    assert outlined is not None
+
+    sent = json.loads(encode_event(7, outlined))
+
+    assert (sent["Topic"], sent["Type"], sent["Index"]) == (topic, kind, 7)
+    assert list(sent["Payload"]) == [topic]
+    assert SECRET.encode() not in encode_event(7, outlined)
+
+
+def test_keys_and_namespaces_are_what_consumers_choose_by():
+    found = {
+        outlined.topic: (outlined.key, outlined.namespace, outlined.filter_keys)
+        for event, *_ in TOLD
+        if (outlined := outline(event, event)) is not None
+    }
+
+    assert found == {
+        "Node": ("n1", "", ()),
+        "NodePool": ("gpu", "", ()),
+        "Evaluation": ("e1", "team", ("web",)),
+        "Allocation": ("a1", "team", ("web", "d1")),
+        "Job": ("web", "team", ()),
+        "Deployment": ("d1", "team", ("web",)),
+        "ACLPolicy": ("p", "", ()),
+        "ACLToken": ("t1", "", ()),
+        "ACLRole": ("r1", "", ("r",)),
+    }
+
+
+def test_an_event_has_every_key_that_nomad_sends():
+    outlined = outline(NodePurged(KEY, NODE), NodePurged(KEY, NODE))
+    assert outlined is not None
+
+    sent = json.loads(encode_event(7, outlined))
+
+    assert {**sent, "Payload": ...} == {
+        "Topic": "Node",
+        "Type": "NodeDeregistration",
+        "Key": "n1",
+        "Namespace": "",
+        "FilterKeys": None,
+        "Index": 7,
+        "Payload": ...,
+    }
+    assert sent["Payload"]["Node"]["SecretID"] == ""
+
+
+CONSEQUENCES = [
+    (JobStatusUpdated(JOB), "Job"),
+    (JobStabilityUpdated(JOB), "Job"),
+    (DeploymentCounted(DEPLOYMENT), "Deployment"),
+]
+
+
+@pytest.mark.parametrize(("changed", "topic"), CONSEQUENCES)
+def test_a_consequence_has_the_type_of_what_the_entry_was_about(changed, topic):
+    for leading, expected in (
+        (AllocationReported(ALLOCATION), "AllocationUpdated"),
+        (JobStopped(JOB), "JobDeregistered"),
+        (AllocationRemoved(ALLOCATION), "EvaluationUpdated"),
+    ):
+        outlined = outline(changed, leading)
+        assert (outlined.topic, outlined.type) == (topic, expected)
+
+
+@pytest.mark.parametrize(
+    "event", [ACLPolicyDeleted("p", None), JobStabilityUpdated(JOB)]
+)
+def test_deleting_no_policy_and_marking_a_version_stable_are_no_events(event):
+    assert outline(event, event) is None
+
+
+def test_every_event_is_told_or_known_not_to_be():
+    told = {kind for kinds in KINDS_OF_TOPIC.values() for kind in kinds}
+
+    assert told | UNTOLD | {StateRestored} == set(get_args(Event))
+    assert not told & UNTOLD
+    assert KINDS_OF_TOPIC.keys() == TABLE_OF_TOPIC.keys()
+    assert {type(event) for event, *_ in TOLD + CONSEQUENCES} == told

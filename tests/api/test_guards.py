@@ -1,14 +1,23 @@
-"""What stands before every route, and what is written down of what passes it."""
+"""What comes before every route: size and rate limits, origin checks, the audit log."""
 
 import json
+import math
+from types import SimpleNamespace
 
 import pytest
+from hypothesis import given, strategies as st
+from multidict import CIMultiDict, CIMultiDictProxy
 
-from nodestate.api.middleware import PARAMETERS_MAX
+from nodestate.api import connections, middleware
+from nodestate.api.connections import BURST_S, RequestRates
+from nodestate.api.middleware import PARAMETERS_MAX, OriginCheck
+from nodestate.calls.caller import WaiterCounts
+from nodestate.calls.problems import ProblemError
+from nodestate.settings import ServerConfig, ServerEntry
 from tests.api.aclworld import UNKNOWN_SECRET, bootstrapped
 from tests.api.conftest import NODE_ID, NODE_PATH, SECRET, read_answer, request_bytes
 from tests.build import node_body
-from tests.fakes import settle
+from tests.fakes import FakeClock, settle
 
 INELIGIBLE = {"Eligibility": "ineligible"}
 KEY = "one-key-of-mine"
@@ -277,3 +286,347 @@ async def test_an_answer_that_was_sent_is_written_down_before_the_end(
     await settle()
 
     assert len(lines_in(path)) == 50
+
+
+# How much one client may ask for: at the rate always, faster for a moment.
+
+
+def limited(clock, rate):
+    return RequestRates(ServerConfig(requests_per_second_max=rate), clock)
+
+
+def accepted(limit, client="a"):
+    return limit.judge_client(client) is None
+
+
+def test_without_a_limit_everything_goes():
+    limit = RequestRates(ServerConfig(), FakeClock())
+
+    assert not limit.are_limited
+    assert all(accepted(limit) for _ in range(10_000))
+
+
+@pytest.mark.parametrize("rate", [0.1, 0.5, 1.0, 3.0, 50.0])
+def test_a_burst_and_then_the_rate(rate):
+    clock = FakeClock()
+    limit = limited(clock, rate)
+
+    burst = sum(accepted(limit) for _ in range(1000))
+    later = 0
+    for _ in range(20):
+        clock.pause(1 / rate)
+        later += sum(accepted(limit) for _ in range(10))
+
+    assert burst == max(1, int(rate * BURST_S))
+    assert later == 20
+
+
+@given(
+    rate=st.sampled_from([0.5, 1.0, 7.0, 100.0]),
+    gaps_ms=st.lists(st.integers(0, 3000), min_size=1, max_size=200),
+)
+def test_never_more_than_the_burst_and_the_rate(rate, gaps_ms):
+    clock = FakeClock()
+    limit = limited(clock, rate)
+    count, elapsed_s = 0, 0.0
+
+    for gap_ms in gaps_ms:
+        clock.pause(gap_ms / 1000)
+        elapsed_s += gap_ms / 1000
+        count += accepted(limit)
+        assert count <= max(1, rate * BURST_S) + rate * elapsed_s + 1e-6
+
+    if all(gap_ms / 1000 >= 1 / rate for gap_ms in gaps_ms):
+        assert count == len(gaps_ms)
+
+
+def test_who_waits_as_long_as_said_is_answered():
+    clock = FakeClock()
+    limit = limited(clock, 0.3)
+    assert accepted(limit)
+
+    problem = limit.judge_client("a")
+    seconds = int(problem.headers.removeprefix(b"Retry-After: "))
+    assert 1 <= seconds <= math.ceil(1 / 0.3)
+    clock.pause(seconds)
+
+    assert accepted(limit)
+
+
+def test_clients_do_not_count_for_each_other():
+    limit = limited(FakeClock(), 1)
+
+    assert [accepted(limit, "a") for _ in range(3)] == [True, True, False]
+    assert accepted(limit, "b")
+
+
+def test_clients_that_are_remembered_have_a_limit(monkeypatch):
+    monkeypatch.setattr(connections, "CLIENTS_MAX", 10)
+    clock = FakeClock()
+    limit = limited(clock, 1)
+
+    for number in range(100):
+        assert accepted(limit, str(number))
+        assert len(limit._next_s) <= 10
+    clock.pause(10 * BURST_S)
+    assert accepted(limit, "new")
+
+    assert list(limit._next_s) == ["new"]
+
+
+def test_blocking_queries_are_counted_in_and_out():
+    counts = WaiterCounts(ServerConfig(watchers_per_client_max=2))
+    for _ in range(3):
+        counts.begin("a")
+        counts.begin("a")
+        with pytest.raises(ProblemError, match="watchers_per_client_max"):
+            counts.begin("a")
+        counts.begin("b")
+        for client in ("a", "a", "b"):
+            counts.end(client)
+
+    assert not counts._counts
+
+
+async def test_too_many_requests_are_told_the_setting(make_api):
+    api = await make_api(
+        requests_per_second_max=1, http_response_headers={"foo": "bar"}
+    )
+
+    answers = [await api.get("/v1/nodes") for _ in range(3)]
+
+    assert [answer.status for answer in answers] == [200, 200, 429]
+    assert answers[2].text == (
+        "too many requests of one client: at most 1 a second (requests_per_second_max)"
+    )
+    assert answers[2].headers["retry-after"] == "1"
+    assert answers[2].headers["foo"] == "bar"
+    await api.clock.step(1)
+    assert (await api.get("/v1/nodes")).status == 200
+
+
+async def test_a_write_that_comes_too_fast_is_not_done(make_api):
+    api = await make_api(requests_per_second_max=0.1)
+    await api.get("/v1/nodes")
+
+    answer = await api.put(f"{NODE_PATH}/evaluate")
+
+    assert (answer.status, answer.outcome) == (429, "none")
+    assert api.proposer.commands == []
+
+
+async def test_a_connection_has_a_limit_of_its_own(make_api):
+    api = await make_api(connection_requests_per_second_max=1)
+
+    async with api.connected() as (reader, writer):
+        writer.write(request_bytes("GET", "/v1/nodes") * 3)
+        answers = [await read_answer(reader) for _ in range(3)]
+
+    assert [answer.status for answer in answers] == [200, 200, 429]
+    assert "(connection_requests_per_second_max)" in answers[2].text
+    assert (await api.get("/v1/nodes")).status == 200
+
+
+async def test_one_client_cannot_take_all_blocking_queries(make_api):
+    api = await make_api(watchers_per_client_max=1)
+    await api.register()
+    index = (await api.get("/v1/nodes")).index
+    path = f"/v1/nodes?index={index}"
+
+    async with api.connected() as (reader, writer):
+        writer.write(request_bytes("GET", path))
+        await api.until_waiting()
+        refused = await api.get(path)
+        assert (refused.status, refused.headers["retry-after"]) == (429, "1")
+        assert "(watchers_per_client_max)" in refused.text
+        await api.register(Name="beta")
+        assert (await read_answer(reader)).status == 200
+    await api.until_waiting(0)
+
+    again = f"/v1/nodes?index={(await api.get('/v1/nodes')).index}"
+    answer = await api.read_during(again, lambda: api.register(Name="gamma"))
+    assert answer.status == 200
+
+
+# Pages of others: which requests they can have sent, and who notices nothing.
+
+WRITES = ("PUT", "POST", "DELETE", "PATCH", "BREW")
+
+
+def asked(method="GET", **headers):
+    """Return as much of a request as is looked at."""
+    lines = {name.replace("_", "-"): text for name, text in headers.items()}
+    return SimpleNamespace(method=method, headers=CIMultiDictProxy(CIMultiDict(lines)))
+
+
+def check(**settings):
+    return OriginCheck(ServerConfig(**settings))
+
+
+@pytest.mark.parametrize(
+    "host",
+    [
+        *("127.0.0.1", "127.0.0.1:4646", "10.1.2.3:80", "[::1]", "[::1]:4646"),
+        *("localhost", "LOCALHOST:4646", "localhost.", "app.localhost:80"),
+        *("server1", "nodes.example", "NODES.example:4646", "s2", "db.internal:1"),
+    ],
+)
+def test_who_asks_by_an_address_or_a_known_name_is_answered(host):
+    others = (ServerEntry(name="s2", peer="127.0.0.1:1", http="db.internal:4646"),)
+    known = check(http_hosts_allowed=("nodes.example",), servers=others)
+
+    for _ in range(2):
+        assert known.problem_with(asked(Host=host)) is None
+
+
+@pytest.mark.parametrize(
+    "host",
+    [
+        *(
+            "evil.example",
+            "evil.example:4646",
+            "localhost.evil.example",
+            "notlocalhost",
+        ),
+        *("127.0.0.1.evil.example", "1", "", ":4646", "[evil]", "0x7f000001:80"),
+        *("127.0.0.1@evil.example", "evil.example#localhost", "é.example"),
+        *("[::1]evil.example", "[::1", "localhost:80@evil.example", "127.0.0.1:1.a"),
+        *("[fe80::1%evil.example]", "localhost:80:81"),
+    ],
+)
+@pytest.mark.parametrize("method", ["GET", "PUT"])
+def test_a_page_whose_name_leads_here_is_refused(host, method):
+    problem = check().problem_with(asked(method, Host=host))
+
+    assert (problem.status, problem.closes) == (403, True)
+    assert "http_hosts_allowed" in problem.text
+
+
+def test_what_is_shown_of_a_host_is_short_and_plain():
+    problem = check().problem_with(asked(Host="é\x1b" + "a" * 10_000))
+
+    assert problem.text.isascii()
+    assert problem.text.isprintable()
+    assert len(problem.text) < 200
+
+
+@pytest.mark.parametrize("http", ["0.0.0.0:4646", "10.0.0.1:4646", "nodes.example:80"])
+def test_a_server_that_others_can_reach_may_have_any_name(http):
+    assert check(http=http).problem_with(asked(Host="whatever.example")) is None
+
+
+def test_unless_it_is_told_its_names():
+    told = check(http="0.0.0.0:4646", http_hosts_allowed=("nodes.example",))
+
+    assert told.problem_with(asked(Host="nodes.example:4646")) is None
+    assert told.problem_with(asked(Host="10.0.0.1:4646")) is None
+    assert told.problem_with(asked(Host="whatever.example")) is not None
+
+
+def test_a_request_without_a_host_is_no_browsers():
+    assert check().problem_with(asked()) is None
+
+
+def test_names_that_are_remembered_have_a_limit(monkeypatch):
+    monkeypatch.setattr(middleware, "HOSTS_KEPT_MAX", 3)
+    one = check()
+
+    for number in range(10):
+        assert one.problem_with(asked(Host=f"127.0.0.1:{number}")) is None
+
+    assert len(one._hosts_known) <= 3
+
+
+@pytest.mark.parametrize("method", WRITES)
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {"Origin": "https://evil.example"},
+        {"Origin": "null"},
+        {"Origin": ""},
+        {"Origin": "http://127.0.0.1:9999"},
+        {"Origin": "http://127.0.0.1:4646.evil.example"},
+        {"Origin": "file://127.0.0.1:4646"},
+        {"Origin": "https://evil.example", "Sec_Fetch_Site": "same-origin"},
+        {"Sec_Fetch_Site": "cross-site"},
+        {"Sec_Fetch_Site": "same-site"},
+    ],
+)
+@pytest.mark.parametrize("http", ["127.0.0.1:4646", "0.0.0.0:4646"])
+def test_a_page_of_another_origin_may_not_write(http, headers, method):
+    request = asked(method, Host="127.0.0.1:4646", **headers)
+
+    problem = check(http=http).problem_with(request)
+
+    assert problem.status == 403
+    assert "http_origins_allowed" in problem.text
+
+
+@pytest.mark.parametrize(
+    "headers",
+    [
+        {},
+        {"Sec_Fetch_Site": "none"},
+        {"Sec_Fetch_Site": "same-origin"},
+        {"Origin": "http://127.0.0.1:4646", "Sec_Fetch_Site": "same-origin"},
+        {"Origin": "https://nodes.example", "Sec_Fetch_Site": "cross-site"},
+        {"Origin": "HTTPS://Nodes.example"},
+    ],
+)
+@pytest.mark.parametrize("method", WRITES)
+def test_programs_and_pages_that_may_do_write(method, headers):
+    allowed = check(http_origins_allowed=("https://nodes.example",))
+
+    assert allowed.problem_with(asked(method, Host="127.0.0.1:4646", **headers)) is None
+
+
+@pytest.mark.parametrize(
+    ("origin", "host"),
+    [
+        ("http://localhost", "localhost:80"),
+        ("http://localhost:80", "localhost"),
+        ("https://localhost", "localhost"),
+        ("http://[::1]:4646", "[::1]:4646"),
+        ("http://LocalHost:4646", "localhost:4646"),
+    ],
+)
+def test_its_own_pages_are_known_by_where_they_ask(origin, host):
+    assert check().problem_with(asked("PUT", Host=host, Origin=origin)) is None
+
+
+@pytest.mark.parametrize("method", ["GET", "HEAD", "OPTIONS"])
+def test_who_cannot_change_anything_is_not_asked_where_from(method):
+    request = asked(method, Host="localhost", Origin="https://evil.example")
+
+    assert check().problem_with(request) is None
+
+
+@pytest.mark.parametrize("acl_enabled", [False, True])
+async def test_a_write_of_another_page_changes_nothing(make_api, acl_enabled):
+    api = await make_api(acl_enabled=acl_enabled, http_response_headers={"foo": "bar"})
+    headers = {"Origin": "https://evil.example", "Content-Type": "text/plain"}
+
+    answer = await api.ask("PUT", f"{NODE_PATH}/eligibility", INELIGIBLE, headers)
+
+    assert answer.status == 403
+    assert "'https://evil.example'" in answer.text
+    assert answer.outcome == "none"
+    assert answer.headers["foo"] == "bar"
+    assert api.proposer.commands == []
+
+
+@pytest.mark.parametrize("acl_enabled", [False, True])
+@pytest.mark.parametrize("path", ["/v1/nodes", "/v1/status/leader", "/v1/bogus", "/"])
+async def test_a_page_reads_nothing_under_a_name_of_its_own(
+    make_api, path, acl_enabled
+):
+    api = await make_api(acl_enabled=acl_enabled)
+    sent = request_bytes("GET", path).replace(b"localhost", b"evil.example:4646")
+
+    async with api.connected() as (reader, writer):
+        writer.write(sent)
+        received = await reader.read()
+
+    assert received.startswith(b"HTTP/1.1 403 ")
+    assert b"http_hosts_allowed" in received
+    assert b"X-Nomad" not in received

@@ -14,7 +14,7 @@ from nodestate.api.status import FRAME_BYTES_MAX, NOT_PERMITTED, TOO_SLOW
 from nodestate.logs import LISTENERS_MAX, WAITING_BYTES_MAX, configure_logging
 from nodestate.ports import ServerAddress
 from tests.api.conftest import NODE_ID, UNKNOWN_ID
-from tests.api.guarding import FREE_NUMBER, guard
+from tests.api.guarding import FREE_NUMBER
 from tests.api.streaming import streaming
 from tests.fsm.acls import delete_tokens, uuid
 
@@ -152,8 +152,7 @@ async def test_who_reads_too_slowly_is_told_so_and_cut_off(api):
     await api.until(lambda: api.feed.listener_count == 0)
 
 
-async def test_who_may_not_read_it_any_more_is_told_so_and_cut_off(make_api):
-    guarded = await guard(await make_api(acl_enabled=True))
+async def test_who_may_not_read_it_any_more_is_told_so_and_cut_off(guarded):
     api = guarded.api
     headers = {"X-Nomad-Token": guarded.may(reader='agent { policy = "read" }')}
     async with monitoring(api, PLAIN, headers=headers) as stream:

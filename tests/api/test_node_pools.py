@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from tests.api.conftest import NODE_ID, OTHER_ID
-from tests.api.guarding import guard
 from tests.api.working import submit
 from tests.build import job_body
 from tests.fsm.pooling import raise_version
@@ -229,8 +228,7 @@ async def test_a_path_without_a_name_says_so(api):
     assert (await api.get(f"{ONE}/")).text == "missing node pool name"
 
 
-async def test_everybody_sees_the_pools_that_they_may_read(make_api):
-    guarded = await guard(await make_api(acl_enabled=True))
+async def test_everybody_sees_the_pools_that_they_may_read(guarded):
     nodes = 'node { policy = "read" }'
     secret = guarded.may(mine=f'{nodes}\nnode_pool "def*" {{ policy = "read" }}')
 
@@ -242,8 +240,7 @@ async def test_everybody_sees_the_pools_that_they_may_read(make_api):
     assert (await guarded.get(f"{ONE}/all/nodes", secret)).status == 403
 
 
-async def test_the_jobs_of_a_pool_are_those_that_may_be_read(make_api):
-    guarded = await guard(await make_api(acl_enabled=True))
+async def test_the_jobs_of_a_pool_are_those_that_may_be_read(guarded):
     pools = 'node_pool "*" { policy = "read" }'
     rules = f'{pools}\nnamespace "team" {{ capabilities = ["read-job"] }}'
     secret = guarded.may(mine=rules)
@@ -253,8 +250,7 @@ async def test_the_jobs_of_a_pool_are_those_that_may_be_read(make_api):
     assert listed.each("ID") == ["team-web"]
 
 
-async def test_a_pool_is_written_by_whom_its_rules_let(make_api):
-    guarded = await guard(await make_api(acl_enabled=True))
+async def test_a_pool_is_written_by_whom_its_rules_let(guarded):
     rules = 'node_pool "team-*" { capabilities = ["write", "read"] }'
     secret = guarded.may(mine=rules)
 

@@ -1,16 +1,35 @@
-"""The document: all routes are in it, and what handlers answer is as it says."""
+"""The OpenAPI document, and that handlers behave as it says."""
 
 import json
 from collections import defaultdict
 from functools import cache
+from typing import Any, Literal
 
 import jsonschema_rs
+import msgspec
 import pytest
+from msgspec import UNSET, UnsetType
 
-from nodestate.api.openapi import ID, LONG_ID, NEVER, READS, describe
+from nodestate.api import request
+from nodestate.api.openapi import (
+    ID,
+    LONG_ID,
+    NEVER,
+    READS,
+    JsonSchemas,
+    describe,
+    nullable,
+)
+from nodestate.api.request import INVALID_KEY
 from nodestate.api.routes import ROUTES
-from tests.api.conftest import UNKNOWN_ID
-from tests.api.everything import Asked, Told, ask_everything
+from nodestate.model.job import JobType
+from nodestate.model.node import Record
+from nodestate.model.text import NO_TIME, Timestamp
+from nodestate.secret import Secret
+from tests.api.conftest import NODE_ID, OTHER_ID, UNKNOWN_ID
+from tests.api.everything import ROUTE, Asked, Told, ask_everything
+from tests.api.working import run_job
+from tests.build import group_body
 
 DOCUMENT = describe(ROUTES)
 COMPONENTS = DOCUMENT["components"]
@@ -219,3 +238,311 @@ async def test_without_a_leader_errors_are_as_the_document_says(api, method, ask
 
     assert told.answer.status == 503
     assert judge(told) == []
+
+
+# Schemas of shapes: what is sent is whole, what is received may leave things out.
+
+NULL = {"type": "null"}
+TEXT = {"type": "string"}
+
+
+class Inner(Record, frozen=True, kw_only=True):
+    """What is in it. Of which only the first sentence counts."""
+
+    id: str = ""
+
+
+class Whole(Record, frozen=True, kw_only=True):
+    id: str
+    inner: Inner | None = None
+    parts: tuple[Inner, ...] = ()
+    by_name: dict[str, Inner] | None = None
+    at: Timestamp = NO_TIME
+    extra: str | UnsetType = UNSET
+    anything: Any = None
+
+
+class Nested(Record, frozen=True, kw_only=True):
+    parts: tuple["Nested", ...] | None = None
+
+
+class AskedSent(Record, frozen=True, kw_only=True):
+    inner: Inner | None = None
+
+
+def sent(kind):
+    schemas = JsonSchemas(are_received=False)
+    return schemas.of(kind), schemas.components
+
+
+def received(kind):
+    schemas = JsonSchemas(are_received=True)
+    return schemas.of(kind), schemas.components
+
+
+@pytest.mark.parametrize(
+    ("kind", "schema"),
+    [
+        (str, TEXT),
+        (bool, {"type": "boolean"}),
+        (Secret, TEXT),
+        (Timestamp, {"type": ["string", "null"], "format": "date-time"}),
+        (bytes, {"type": "string", "contentEncoding": "base64"}),
+        (Any, {}),
+        (msgspec.Raw, {}),
+        (None, NULL),
+        (list[str], {"type": "array", "items": TEXT}),
+        (dict[str, bool], {"type": "object", "additionalProperties": {"type": "boolean"}}),
+        (JobType, {"type": "string", "enum": ["service", "batch", "system"]}),
+        (Literal["a", "b"], {"type": "string", "enum": ["a", "b"]}),
+        (str | None, {"type": ["string", "null"]}),
+    ],
+)  # fmt: skip
+def test_types_have_their_schemas(kind, schema):
+    assert sent(kind) == (schema, {})
+
+
+def test_whole_numbers_are_of_64_bits():
+    schema, _ = sent(int)
+
+    assert (schema["minimum"], schema["maximum"]) == (-(2**63), 2**63 - 1)
+
+
+def test_what_is_sent_is_whole_but_for_what_is_asked_for():
+    schema, components = sent(Whole)
+
+    assert schema == {"$ref": "#/components/schemas/Whole"}
+    whole = components["Whole"]
+    assert set(whole["properties"]) - set(whole["required"]) == {"Extra"}
+    assert whole["additionalProperties"] is False
+    assert whole["properties"]["Inner"] == {
+        "anyOf": [{"$ref": "#/components/schemas/Inner"}, NULL]
+    }
+    assert whole["properties"]["ByName"]["type"] == ["object", "null"]
+
+
+def test_what_is_received_may_leave_out_anything_or_have_null_for_it():
+    schema, components = received(Whole)
+
+    assert schema == {"$ref": "#/components/schemas/WholeInput"}
+    whole = components["WholeInput"]
+    assert "required" not in whole
+    assert "additionalProperties" not in whole
+    assert whole["properties"]["ID"] == {"type": ["string", "null"]}
+    reference = {"$ref": "#/components/schemas/InnerInput"}
+    assert whole["properties"]["Parts"]["items"] == {"anyOf": [reference, NULL]}
+
+
+def test_shapes_that_only_clients_send_keep_their_name():
+    schema, components = received(AskedSent)
+
+    assert schema == {"$ref": "#/components/schemas/AskedSent"}
+    assert set(components) == {"AskedSent", "InnerInput"}
+
+
+def test_a_record_may_have_itself_in_it():
+    _, components = sent(Nested)
+
+    parts = components["Nested"]["properties"]["Parts"]
+    assert parts["items"] == {"$ref": "#/components/schemas/Nested"}
+
+
+def test_a_record_says_in_one_sentence_what_it_is():
+    _, components = sent(Inner)
+
+    assert components["Inner"]["description"] == "What is in it."
+
+
+def test_two_records_of_one_name_are_a_mistake():
+    schemas = JsonSchemas(are_received=False)
+    schemas.of(Inner)
+
+    with pytest.raises(AssertionError, match="two records called Inner"):
+        schemas.of(msgspec.defstruct("Inner", [("id", str)]))
+
+
+@pytest.mark.parametrize(
+    ("schema", "expected"),
+    [
+        ({}, {}),
+        (NULL, NULL),
+        (TEXT, {"type": ["string", "null"]}),
+        ({"type": ["string", "null"]}, {"type": ["string", "null"]}),
+        ({"$ref": "x"}, {"anyOf": [{"$ref": "x"}, NULL]}),
+        ({"anyOf": [TEXT, NULL]}, {"anyOf": [TEXT, NULL]}),
+        (
+            {"type": "string", "enum": ["a"]},
+            {"anyOf": [{"type": "string", "enum": ["a"]}, NULL]},
+        ),
+    ],
+)
+def test_nullable_adds_null_once(schema, expected):
+    assert nullable(schema) == expected
+
+
+# What is said of each route is what its handler looks at, and there is none of which nothing is said.
+
+
+class SpiedQuery(dict[str, str]):
+    """A query that remembers which parameters somebody looked at."""
+
+    def __init__(self, pairs, looked_at):
+        super().__init__(pairs)
+        self._looked_at = looked_at
+
+    def get(self, name, default=None):
+        self._looked_at.add(name)
+        return super().get(name, default)
+
+    def __getitem__(self, name):
+        self._looked_at.add(name)
+        return super().__getitem__(name)
+
+    def __contains__(self, name):
+        self._looked_at.add(str(name))
+        return super().__contains__(name)
+
+
+@pytest.fixture
+def looked_at(monkeypatch):
+    """The parameters that handlers have looked at since it was last cleared."""
+    names = set()
+    parse = request.parse_query
+    monkeypatch.setattr(
+        request, "parse_query", lambda text: SpiedQuery(parse(text), names)
+    )
+    return names
+
+
+async def test_handlers_look_at_the_parameters_that_are_said_and_at_no_others(
+    make_api, looked_at
+):
+    found = defaultdict(set)
+
+    def every_parameter(asked):
+        looked_at.clear()
+        return asked.all_parameters()
+
+    async for told in ask_everything(make_api, every_parameter):
+        assert told.answer.status < 500 or told.asked.operation.answer is NEVER, told
+        found[told.asked.name] |= looked_at
+
+    said = {
+        route.name: {one.name for one in route.operation.parameters} for route in ROUTES
+    }
+    assert found == said
+
+
+async def test_a_key_is_looked_at_where_that_is_said(make_api):
+    found = {}
+
+    async for told in ask_everything(make_api, Idempotency_Key="no key"):
+        found[told.asked.name] = told.answer.body == INVALID_KEY.encode()
+
+    assert found == {route.name: route.operation.takes_key for route in ROUTES}
+
+
+# Nobody reads a null where Nomad sends an object: `nomad node status ID` crashes on one.
+# The recorded answers of Nomad 1.6.3 are the judge: in all of them these are objects.
+
+JOB = (
+    "Update",
+    "TaskGroups[].EphemeralDisk",
+    "TaskGroups[].RestartPolicy",
+    "TaskGroups[].Tasks[].LogConfig",
+    "TaskGroups[].Tasks[].Resources",
+)
+ROOM = ("Cpu", "Disk", "Memory")
+ALLOCATED = (
+    "AllocatedResources",
+    "AllocatedResources.Shared",
+    "AllocatedResources.Tasks.*.Cpu",
+    "AllocatedResources.Tasks.*.Memory",
+)
+ALLOCATION = (
+    *("Job", "Metrics", "Resources", "SharedResources", *ALLOCATED),
+    *(f"Job.{path}" for path in JOB),
+)
+NODE_ROOM = (
+    *("NodeResources", *(f"NodeResources.{what}" for what in ROOM)),
+    *("ReservedResources", *(f"ReservedResources.{what}" for what in ROOM)),
+    "ReservedResources.Networks",
+)
+OBJECTS = {
+    "acl.policy_read": ("RulesJSON",),
+    "allocation.read": ALLOCATION,
+    "allocations.list": ("[].DesiredTransition",),
+    "evaluation.allocations": ("[].DesiredTransition",),
+    "job.allocations": ("[].DesiredTransition",),
+    "job.plan": ("Annotations",),
+    "job.read": JOB,
+    "job.summary": ("Children", "Summary"),
+    "job.versions": tuple(f"Versions[].{path}" for path in JOB),
+    "jobs.list": ("[].JobSummary", "[].JobSummary.Summary"),
+    "node.allocations": tuple(f"[].{path}" for path in ALLOCATION),
+    "node.read": ("Reserved", "Resources", *NODE_ROOM),
+    "node_pool.jobs": ("[].JobSummary",),
+}
+"""Where the answers of each route have an object, whatever else they have."""
+WITH_RESOURCES = {
+    "allocations.list": tuple(f"[].{path}" for path in ALLOCATED),
+    "nodes.list": tuple(f"[].{path}" for path in NODE_ROOM),
+}
+"""Where they have one more with `resources=true`."""
+
+
+def found_at(value, path):
+    """Yield what stands at a path: `[]` is each of a list, `*` each of a map."""
+    step, _, rest = path.replace("[]", ".[]").lstrip(".").partition(".")
+    if not step:
+        yield value
+    elif value is None:
+        return  # which is told of by itself
+    else:
+        match step:
+            case "[]":
+                inner = value
+            case "*":
+                inner = value.values()
+            case _:
+                inner = [value.get(step)]
+        for one in inner:
+            yield from found_at(one, rest)
+
+
+def nulls(answer, paths):
+    """Return the paths at which something else than an object stands."""
+    return {
+        path
+        for path in paths
+        if any(not isinstance(one, dict) for one in found_at(answer, path))
+    }
+
+
+async def test_no_record_has_a_null_where_nomad_sends_an_object(make_api):
+    found = {
+        (told.asked.name, path)
+        async for told in ask_everything(make_api)
+        if told.method == "GET" and told.asked.id != "self"
+        if told.asked.name in OBJECTS
+        for path in nulls(told.answer.json, OBJECTS[told.asked.name])
+    }
+
+    assert found == set()
+
+
+@pytest.mark.parametrize("type_", ["service", "batch", "system"])
+async def test_the_barest_records_have_none_either(api, type_):
+    await run_job(api, Type=type_, TaskGroups=[group_body()])
+    await api.register(OTHER_ID)
+    (allocation,) = api.replica.state().allocations
+    of_node = [Asked("node.read", OTHER_ID), Asked("node.read", NODE_ID)]
+    of_job = [Asked(f"job.{part}", "web") for part in ("read", "versions", "summary")]
+    of_work = [Asked("node.allocations", NODE_ID), Asked("allocation.read", allocation)]
+
+    for one in (*of_node, *of_job, *of_work, Asked("jobs.list")):
+        answer = await api.get(one.path({}))
+        assert nulls(answer.json, OBJECTS[one.name]) == set(), one
+    for name, paths in WITH_RESOURCES.items():
+        answer = await api.get(f"{ROUTE[name].path}?resources=true")
+        assert nulls(answer.json, paths) == set(), name

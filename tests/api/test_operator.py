@@ -1,20 +1,27 @@
-"""The cluster's own affairs: members, leader, snapshots."""
+"""`/v1/operator` and `/v1/system`: members, snapshots, settings, garbage collection."""
 
 import asyncio
 import base64
 import contextlib
 import hashlib
+import json
 
 import pytest
 
 from nodestate.api import operator, replies
+from nodestate.api.jobs import REGISTRATION_DISABLED
+from nodestate.api.operator import read_cas
+from nodestate.calls.caller import VERSION_S_MAX
 from nodestate.errors import (
     NoLeaderError,
     OutcomeUnknownError,
     RequestError,
     SnapshotError,
 )
+from nodestate.model.encoding import MSGPACK
+from nodestate.model.outcome import CollectNow, NotAnswered
 from tests.api.conftest import request_bytes
+from tests.api.working import submit
 
 CONFIGURATION = "/v1/operator/raft/configuration"
 PEER = "/v1/operator/raft/peer"
@@ -360,3 +367,354 @@ async def test_a_snapshot_that_breaks_off_ends_the_connection(api):
     assert f"Content-Length: {len(content)}".encode() in head
     assert [line["event"] for line in api.logs] == ["snapshot not sent"]
     assert (await api.get("/v1/regions")).status == 200
+
+
+# How the servers do, and what can be set about it.
+
+AUTOPILOT = "/v1/operator/autopilot/configuration"
+HEALTH = "/v1/operator/autopilot/health"
+
+
+# Configuration
+
+
+async def test_the_configuration_says_what_is_so(make_api):
+    api = await make_api(election_timeout_s_min=1.5)
+
+    answer = await api.get(AUTOPILOT)
+
+    assert answer.json == {
+        "CleanupDeadServers": False,
+        "CreateIndex": 1,
+        "DisableUpgradeMigration": False,
+        "EnableCustomUpgrades": False,
+        "EnableRedundancyZones": False,
+        "LastContactThreshold": "1.5s",
+        "MaxTrailingLogs": 250,
+        "ModifyIndex": 1,
+        "ServerStabilizationTime": "0s",
+    }
+    assert answer.nomad_headers() == set()
+
+
+@pytest.mark.parametrize("query", ["", "?cas=1"])
+async def test_autopilot_settings_can_be_written_back(api, query):
+    read = (await api.get(AUTOPILOT)).json
+
+    answer = await api.put(f"{AUTOPILOT}{query}", read)
+
+    assert (answer.status, answer.body) == (200, b"true")
+    now = (await api.get(AUTOPILOT)).json
+    assert now == read | {"ModifyIndex": answer.index}
+
+
+async def test_the_settings_are_written_whole(api):
+    sent = {
+        "CleanupDeadServers": True,
+        "LastContactThreshold": "1500ms",
+        "MaxTrailingLogs": 9,
+        "ServerStabilizationTime": "2m",
+    }
+    await api.put(AUTOPILOT, sent)
+    read = (await api.get(AUTOPILOT)).json
+
+    await api.put(AUTOPILOT, {"MaxTrailingLogs": 8})
+    now = (await api.get(AUTOPILOT)).json
+
+    written = {"LastContactThreshold": "1.5s", "ServerStabilizationTime": "2m0s"}
+    assert read == read | sent | written
+    assert now["MaxTrailingLogs"] == 8
+    assert now["CleanupDeadServers"] is False
+    assert (now["LastContactThreshold"], now["ServerStabilizationTime"]) == ("1s", "0s")
+
+
+async def test_a_duration_is_never_rounded_to_nothing(api):
+    await api.put(AUTOPILOT, {"LastContactThreshold": "10us"})
+
+    assert (await api.get(AUTOPILOT)).json["LastContactThreshold"] == "1ms"
+
+
+async def test_of_another_index_nothing_is_written(api):
+    answer = await api.put(f"{AUTOPILOT}?cas=7", {"MaxTrailingLogs": 9})
+
+    assert (answer.status, answer.body, answer.index) == (200, b"false", 1)
+    assert (await api.get(AUTOPILOT)).json["MaxTrailingLogs"] == 250
+
+
+@pytest.mark.parametrize(
+    "name", ["EnableRedundancyZones", "DisableUpgradeMigration", "EnableCustomUpgrades"]
+)
+async def test_an_enterprise_setting_is_refused_by_name(api, name):
+    answer = await api.put(AUTOPILOT, {name: True})
+
+    assert answer.status == 501
+    assert answer.text == (
+        f"{name} of the autopilot configuration cannot be changed here: it is false"
+    )
+    assert answer.outcome == "none"
+
+
+async def test_nothing_is_set_before_every_server_knows_of_it(api):
+    api.replica.state().settings.clear()
+    answer = await api.within(VERSION_S_MAX, api.put(AUTOPILOT, {}))
+
+    assert answer.status == 409
+    assert answer.text.startswith("not until every server")
+
+
+@pytest.mark.parametrize(
+    ("query", "body", "text"),
+    [
+        ("", {"LastContactThreshold": "soon"}, "Error parsing autopilot config: "),
+        ("", {"LastContactThreshold": "-1s"}, "Error parsing autopilot config: "),
+        ("", {"MaxTrailingLogs": "many"}, "Error parsing autopilot config: "),
+        ("", {"MaxTrailingLogs": -1}, "Error parsing autopilot config: "),
+        ("", "{", "Error parsing autopilot config: "),
+        ("", None, "Error parsing autopilot config: Request body is empty"),
+        ("?cas=-1", {}, "Error parsing cas value: "),
+        (f"?cas={10**30}", {}, "Error parsing cas value: "),
+        ("?cas=x", {}, "Error parsing cas value: "),
+    ],
+)
+async def test_what_cannot_be_read_is_refused_in_nomads_words(api, query, body, text):
+    answer = await api.put(f"{AUTOPILOT}{query}", body)
+
+    assert answer.status == 400
+    assert answer.text.startswith(text)
+
+
+async def test_a_body_has_a_limit_of_its_own(make_api):
+    api = await make_api(body_bytes_max=1024)
+
+    answer = await api.put(AUTOPILOT, json.dumps({"a": "x" * 2000}))
+
+    assert answer.status == 413
+
+
+# Health
+
+
+async def test_a_cluster_in_which_all_are_well(three):
+    answer = await three.get(HEALTH)
+
+    assert answer.status == 200
+    assert answer.nomad_headers() == set()
+    health = answer.json
+    assert health["Healthy"] is True
+    assert health["FailureTolerance"] == 1
+    assert health["MinQuorum"] == 2
+    assert health["Leader"] == "server1"
+    assert health["Voters"] == ["server1", "server2", "server3"]
+    first, second, _ = health["Servers"]
+    assert first == {
+        "Address": "10.0.0.1:4647",
+        "Healthy": True,
+        "ID": "server1",
+        "LastContact": "0s",
+        "LastIndex": three.replica.applied_index(),
+        "LastTerm": 1,
+        "Leader": True,
+        "Name": "server1.global",
+        "SerfStatus": "alive",
+        "StableSince": "2023-11-14T22:13:20Z",
+        "Version": first["Version"],
+        "Voter": True,
+    }
+    assert (second["Leader"], second["LastContact"]) == (False, "50ms")
+
+
+@pytest.mark.parametrize(
+    ("unhealthy", "learners", "tolerance", "status"),
+    [
+        ({"server2"}, set(), 0, 429),
+        ({"server2", "server3"}, set(), 0, 429),
+        (set(), {"server3"}, 0, 200),
+        ({"server3"}, {"server3"}, 0, 429),
+    ],
+)
+async def test_one_that_is_not_well_makes_it_429(
+    three, unhealthy, learners, tolerance, status
+):
+    three.admin.unhealthy = unhealthy
+    three.admin.learners = learners
+
+    answer = await three.get(HEALTH)
+
+    assert answer.status == status
+    assert answer.headers["content-type"] == "application/json"
+    assert answer.json["Healthy"] is (status == 200)
+    assert answer.json["FailureTolerance"] == tolerance
+    healths = {one["ID"]: one["Healthy"] for one in answer.json["Servers"]}
+    assert {name for name, is_well in healths.items() if not is_well} == unhealthy
+    voters = {one["ID"] for one in answer.json["Servers"] if one["Voter"]}
+    assert (
+        voters
+        == {"server1", "server2", "server3"} - learners
+        == {*answer.json["Voters"]}
+    )
+
+
+async def test_the_next_leader_is_asked_for_health(three):
+    three.admin.errors = [NoLeaderError("gone"), NoLeaderError("gone")]
+    answer = await three.within(2, three.get(HEALTH))
+
+    assert answer.status == 200
+
+
+async def test_without_a_leader_nobody_knows(three):
+    three.leadership.lose(None)
+    answer = await three.within(5, three.get(HEALTH))
+
+    assert (answer.status, answer.text) == (503, "No cluster leader")
+
+
+# What the scheduler is set to: read, written whole, and refused by name if it is nothing.
+
+SCHEDULER = "/v1/operator/scheduler/configuration"
+
+
+async def test_the_scheduler_packs_and_preempts_nobody(api):
+    answer = await api.get(SCHEDULER)
+
+    assert answer.json == {
+        "Index": 1,
+        "KnownLeader": True,
+        "LastContact": 0,
+        "SchedulerConfig": {
+            "CreateIndex": 1,
+            "MemoryOversubscriptionEnabled": False,
+            "ModifyIndex": 1,
+            "PauseEvalBroker": False,
+            "PreemptionConfig": {
+                "BatchSchedulerEnabled": False,
+                "ServiceSchedulerEnabled": False,
+                "SysBatchSchedulerEnabled": False,
+                "SystemSchedulerEnabled": False,
+            },
+            "RejectJobRegistration": False,
+            "SchedulerAlgorithm": "binpack",
+        },
+    }
+
+
+@pytest.mark.parametrize("method", ["PUT", "POST"])
+async def test_scheduler_settings_can_be_written_back(api, method):
+    read = (await api.get(SCHEDULER)).json["SchedulerConfig"]
+
+    answer = await api.ask(method, SCHEDULER, read)
+
+    assert (answer.status, answer.json) == (
+        200,
+        {"Index": answer.index, "Updated": True},
+    )
+    now = (await api.get(SCHEDULER)).json["SchedulerConfig"]
+    assert now == read | {"ModifyIndex": answer.index}
+
+
+async def test_a_write_says_all_there_is_to_say(api):
+    await api.put(SCHEDULER, {"SchedulerAlgorithm": "spread", "PauseEvalBroker": True})
+    await api.put(SCHEDULER, {"SchedulerAlgorithm": "spread"})
+
+    now = (await api.get(SCHEDULER)).json["SchedulerConfig"]
+    assert (now["SchedulerAlgorithm"], now["PauseEvalBroker"]) == ("spread", False)
+
+
+async def test_a_write_may_hold_only_for_what_was_read(api):
+    first = await api.put(f"{SCHEDULER}?cas=1", {"SchedulerAlgorithm": "spread"})
+    late = await api.put(f"{SCHEDULER}?cas=1", {})
+
+    assert first.json == {"Index": first.index, "Updated": True}
+    assert late.json == {"Index": first.index, "Updated": False}
+    read = (await api.get(SCHEDULER)).json
+    assert read["SchedulerConfig"]["SchedulerAlgorithm"] == "spread"
+
+
+@pytest.mark.parametrize(
+    ("sent", "status", "text"),
+    [
+        (
+            {"PreemptionConfig": {"SystemSchedulerEnabled": True}},
+            501,
+            "PreemptionConfig.SystemSchedulerEnabled of the scheduler configuration "
+            "cannot be changed here: it is false",
+        ),
+        (
+            {"MemoryOversubscriptionEnabled": True},
+            501,
+            "MemoryOversubscriptionEnabled of the scheduler configuration cannot be "
+            "changed here: it is false",
+        ),
+        ({"SchedulerAlgorithm": "luck"}, 400, 'invalid scheduler algorithm: "luck"'),
+    ],
+)
+async def test_what_cannot_be_set_is_refused_by_name(api, sent, status, text):
+    answer = await api.put(SCHEDULER, sent)
+
+    assert (answer.status, answer.text) == (status, text)
+    assert (await api.get(SCHEDULER)).json["Index"] == 1
+
+
+async def test_a_cluster_can_be_closed_to_new_jobs(api):
+    await api.put(SCHEDULER, {"RejectJobRegistration": True})
+
+    with pytest.raises(AssertionError, match=REGISTRATION_DISABLED):
+        await submit(api)
+    await api.put(SCHEDULER, {})
+    assert (await submit(api)).status == 200
+
+
+# Settings that are as they are: what is sent is held to them; and the index of the rest.
+
+
+@pytest.mark.parametrize(("text", "cas"), [("", None), ("0", 0), ("7", 7)])
+def test_a_write_may_name_the_index_that_it_follows(text, cas):
+    assert read_cas({"cas": text}) == cas
+
+
+# What is asked of the cluster as a whole.
+
+COLLECT = "/v1/system/gc"
+RECONCILE = "/v1/system/reconcile/summaries"
+
+
+async def test_the_leader_is_asked_to_collect_garbage(api):
+    answer = await api.put(COLLECT)
+
+    assert (answer.status, answer.body) == (200, b"")
+    assert answer.nomad_headers() == set()
+    assert api.questions == [CollectNow(asked_by="anonymous")]
+
+
+@pytest.mark.parametrize("error", [NoLeaderError("x"), OutcomeUnknownError("x")])
+async def test_whoever_leads_next_is_asked_again(api, error):
+    api.leader_calls.errors += [error, error]
+
+    answer = await api.within(5, api.put(COLLECT))
+
+    assert answer.status == 200
+    assert len(api.questions) == 1
+
+
+@pytest.mark.parametrize(
+    ("may_apply", "status", "outcome"), [(False, 503, "none"), (True, 504, "unknown")]
+)
+async def test_who_asks_in_vain_is_told_what_may_still_happen(
+    api, may_apply, status, outcome
+):
+    async def answer(_):
+        return MSGPACK.encode(NotAnswered("x", may_apply=may_apply))
+
+    api.leader_calls.answer_with(answer)
+    refused = await api.within(5, api.put(COLLECT))
+
+    assert (refused.status, refused.outcome) == (status, outcome)
+
+
+async def test_summaries_are_always_right(api):
+    written = api.replica.applied_index()
+
+    answer = await api.put(RECONCILE)
+
+    assert (answer.status, answer.body) == (200, b"")
+    assert answer.nomad_headers() == set()
+    assert api.replica.applied_index() == written

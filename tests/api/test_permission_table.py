@@ -198,11 +198,6 @@ def what_it_takes(route):
     return EXPECTED[key]
 
 
-@pytest.fixture
-async def guarded(make_api):
-    return await guard(await make_api(acl_enabled=True))
-
-
 def path_of(guarded, route):
     """Return a path that leads to something, where there is something of the kind."""
     evaluations = guarded.api.replica.state().evaluations.values()

@@ -1,9 +1,23 @@
-"""Requests that are refused for their path, method or query, and change nothing."""
+"""Requests that are refused, and endpoints that have nothing to show."""
+
+import asyncio
 
 import pytest
 
-from tests.api.conftest import NODE_ID, UNKNOWN_ID
+from nodestate import errors
+from nodestate.calls.problems import (
+    INTERNAL,
+    REFUSAL_STATUS,
+    Problem,
+    ProblemError,
+    problem_of,
+    refused,
+)
+from nodestate.model.outcome import RefusalCode, Refused
+from tests.api.conftest import NODE_ID, NODE_PATH, SECRET, UNKNOWN_ID
+from tests.api.guarding import KINDS
 from tests.api.working import run_job
+from tests.conformance.rows import rows
 
 NO_UUID = "lookup failed: index error: UUID must be 36 characters"
 NO_PREFIX = "lookup failed: index error: Input (without hyphens) must be even length"
@@ -127,3 +141,201 @@ async def test_any_other_method_is_told_the_allowed_ones(api, path):
         if method not in ALLOWED[path]:
             answer = await api.ask(method, f"/v1/{path}")
             assert (answer.status, answer.headers["allow"]) == (405, ALLOWED[path])
+
+
+# Every failure has its status and its text.
+
+
+@pytest.mark.parametrize(
+    ("error", "status", "text", "outcome"),
+    [
+        (errors.RequestError("why"), 400, "why", b"none"),
+        (errors.PermissionDeniedError("x"), 403, "Permission denied", b"none"),
+        (errors.NoLeaderError("x"), 503, "No cluster leader", b"none"),
+        (errors.TooBusyError("too much"), 503, "too much", b"none"),
+        (errors.JournalError("disk"), 500, "internal error", b"unknown"),
+        (ProblemError(Problem(418, "tea")), 418, "tea", b"none"),
+    ],
+)
+def test_a_failure_becomes_a_status_and_a_text(error, status, text, outcome):
+    problem = problem_of(error)
+
+    assert (problem.status, problem.text, problem.outcome) == (status, text, outcome)
+
+
+def test_whoever_may_not_is_told_what_it_takes():
+    problem = problem_of(errors.PermissionDeniedError("node:write"))
+
+    assert problem.headers == b"X-Nodestate-Need: node:write\r\n"
+
+
+@pytest.mark.parametrize("code", RefusalCode)
+def test_every_refusal_has_a_status(code):
+    problem = refused(Refused(code, "why")).problem
+
+    assert (problem.status, problem.text) == (REFUSAL_STATUS[code], "why")
+    assert 400 <= problem.status < 500
+
+
+def test_an_internal_error_is_one():
+    assert problem_of(errors.NodestateError("x")) is INTERNAL
+
+
+# What a handler may count on: time, leader, limits.
+
+CLOSED = {"Eligibility": "ineligible"}
+
+
+async def test_a_write_waits_for_a_leader_that_comes(api):
+    await api.register()
+    api.leadership.lose(None)
+    writing = asyncio.create_task(api.put(f"{NODE_PATH}/eligibility", CLOSED))
+    await api.until(lambda: api.clock.timer_count() > 0)
+
+    api.leadership.gain()
+    await api.pass_time(writing, 1)
+
+    assert (await writing).status == 200
+
+
+async def test_one_write_too_many_is_told_so(make_api):
+    api = await make_api(proposals_max=1)
+    await api.register()
+    api.proposer.gate.clear()
+    writing = asyncio.create_task(api.put(f"{NODE_PATH}/eligibility", CLOSED))
+    await api.until(lambda: len(api.proposer.gate._waiters) == 1)
+
+    refused = await api.put(f"{NODE_PATH}/evaluate")
+
+    assert (refused.status, refused.headers["retry-after"]) == (429, "1")
+    assert "proposals_max" in refused.text
+    assert refused.outcome == "none"
+    api.proposer.gate.set()
+    assert (await writing).status == 200
+    assert (await api.put(f"{NODE_PATH}/evaluate")).status == 200
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        ({}, 400),
+        ({"X-Nomad-Token": SECRET}, 200),
+        ({"X-Nomad-Token": f" {SECRET} "}, 200),
+        ({"Authorization": f"Bearer {SECRET}"}, 200),
+        ({"Authorization": f"bearer {SECRET}"}, 200),
+        ({"Authorization": f"Basic {SECRET}"}, 400),
+    ],
+)
+async def test_a_token_comes_by_either_header(api, headers, status):
+    await api.register()
+
+    answer = await api.ask("PUT", f"{NODE_PATH}/heartbeat", {}, headers)
+
+    assert answer.status == status
+
+
+@rows("X10")
+async def test_without_acls_any_token_is_accepted(api):
+    await api.register()
+
+    for token in ("bogus", "", "11111111-2222-3333-4444-555555555555"):
+        headers = {"X-Nomad-Token": token}
+        assert (await api.get(NODE_PATH, headers)).status == 200
+        answer = await api.ask("PUT", f"{NODE_PATH}/evaluate", headers=headers)
+        assert answer.status == 200
+
+
+# What there is none of: empty lists, and nothing found.
+
+LISTS = [
+    "/v1/allocation/7c1f3b2a-0000-4000-8000-000000000001/services",
+    "/v1/job/web/services",
+    "/v1/plugins",
+    "/v1/service/http",
+    "/v1/services",
+    "/v1/vars",
+    "/v1/volumes",
+]
+
+
+@pytest.mark.parametrize("path", LISTS)
+async def test_a_list_is_empty_and_has_an_index(api, path):
+    answer = await api.get(f"{path}?prefix=ab&namespace=default")
+
+    assert (answer.status, answer.body) == (200, b"[]")
+    assert answer.index == 1
+    assert len(answer.nomad_headers()) == 3
+
+
+@pytest.mark.parametrize("path", LISTS)
+async def test_who_waits_for_one_waits_it_out(api, path):
+    timers_before = api.clock.timer_count()
+    reading = asyncio.create_task(api.get(f"{path}?index=1&wait=2s"))
+    await api.until(lambda: api.clock.timer_count() > timers_before)
+    await api.register()
+    assert not reading.done()
+
+    await api.pass_time(reading, 3)
+
+    assert (await reading).body == b"[]"
+
+
+# What only a node's agent could answer is a clean error that tools go on after.
+
+NO_PATH = (404, "No path to node")
+
+
+@pytest.fixture
+async def working(api):
+    await run_job(api)
+    return api
+
+
+@pytest.mark.parametrize("what", ["stats", "gc", "metadata"])
+@pytest.mark.parametrize(
+    ("query", "expected"),
+    [
+        (f"?node_id={NODE_ID}", NO_PATH),
+        (f"?node_id={NODE_ID.upper()}", NO_PATH),
+        (f"?node_id={UNKNOWN_ID}", (404, f'Unknown node "{UNKNOWN_ID}"')),
+        ("?node_id=f7", (404, 'Unknown node "f7"')),
+        ("", (400, "No local Node and node_id not provided")),
+    ],
+)
+async def test_a_node_without_an_agent_is_a_clean_error(working, what, query, expected):
+    answer = await working.get(f"/v1/client/{what}{query}")
+
+    assert (answer.status, answer.text) == expected
+    assert answer.headers["content-type"] == "text/plain; charset=utf-8"
+
+
+@pytest.mark.parametrize(
+    ("method", "path"),
+    [
+        ("GET", "allocation/{}/stats"),
+        ("GET", "allocation/{}/gc"),
+        ("POST", "allocation/{}/restart"),
+        ("PUT", "allocation/{}/signal"),
+        ("GET", "fs/ls/{}?path=/"),
+        ("GET", "fs/logs/{}?task=app&type=stdout"),
+    ],
+)
+async def test_an_allocation_without_an_agent_is_a_clean_error(working, method, path):
+    (allocation,) = working.replica.state().allocations
+
+    known = await working.ask(method, f"/v1/client/{path.format(allocation)}")
+    unknown = await working.ask(method, f"/v1/client/{path.format(UNKNOWN_ID)}")
+
+    assert (known.status, known.text) == NO_PATH
+    assert (unknown.status, unknown.text) == (404, f'Unknown allocation "{UNKNOWN_ID}"')
+
+
+async def test_what_may_not_be_seen_is_as_if_not_there(guarded):
+    allocation = guarded.allocation_of("web")
+    path = f"/v1/client/allocation/{allocation}/stats"
+    elsewhere = guarded.may(team='namespace "team" { policy = "read" }')
+
+    assert (await guarded.get(path, KINDS["read"])).text == "No path to node"
+    assert (await guarded.get(path, elsewhere)).text == (
+        f'Unknown allocation "{allocation}"'
+    )

@@ -1,28 +1,59 @@
-"""What is sent: keys, escapes, indents."""
+"""The JSON of nodes, allocations, evaluations and jobs."""
 
 import json
 
+import msgspec
 import pytest
+from hypothesis import given, strategies as st
+from msgspec.structs import replace
 
 from nodestate.api.shapes import (
+    display_message,
     encode,
+    encode_allocation,
+    encode_allocation_stub,
+    encode_evaluation,
+    encode_job,
+    encode_job_of_allocation,
+    encode_job_stub,
     encode_node,
     encode_stub,
+    job_from,
     join_list,
     join_pretty_list,
     prettify,
     prettify_part,
+    with_messages,
 )
+from nodestate.errors import RequestError
+from nodestate.model.allocation import (
+    AllocatedResources,
+    AllocatedShared,
+    AllocatedTask,
+    Allocation,
+    AllocMetric,
+    RescheduleEvent,
+    RescheduleTracker,
+    TaskEvent,
+    TaskState,
+)
+from nodestate.model.evaluation import Evaluation
+from nodestate.model.job import Job, JobSummary, JobType
+from nodestate.model.job_rules import complete_job
 from nodestate.model.node import (
     CpuResources,
     DiskResources,
     LegacyResources,
     MemoryResources,
+    NetworkResource,
     Node,
+    NodeKey,
     NodeResources,
+    Port,
     ReservedResources,
 )
-from tests.conformance.rows import rows
+from nodestate.model.text import NANOSECONDS, Timestamp
+from tests.conformance.rows import case, rows
 
 
 @pytest.mark.parametrize(
@@ -86,3 +117,393 @@ def test_lists_are_as_json_writes_them(values):
     assert json.loads(compact) == values
     assert pretty == (json.dumps(values, indent=4) + "\n").encode()
     assert prettify(compact) == pretty
+
+
+# Allocations as they are sent: every key there, the old forms derived, the job whole.
+
+STUB_KEYS = """
+ID EvalID Name Namespace NodeID NodeName JobID JobType JobVersion TaskGroup
+DesiredStatus DesiredDescription ClientStatus ClientDescription DesiredTransition
+TaskStates DeploymentStatus FollowupEvalID NextAllocation RescheduleTracker
+PreemptedAllocations PreemptedByAllocation CreateIndex ModifyIndex CreateTime ModifyTime
+"""
+FULL_KEYS = """
+AllocModifyIndex AllocStates AllocatedResources ClientDescription ClientStatus
+CreateIndex CreateTime DeploymentID DeploymentStatus DesiredDescription DesiredStatus
+DesiredTransition EvalID FollowupEvalID ID Job JobID Metrics ModifyIndex ModifyTime Name
+Namespace NetworkStatus NextAllocation NodeID NodeName PreemptedAllocations
+PreemptedByAllocation PreviousAllocation RescheduleTracker Resources SharedResources
+TaskGroup TaskResources TaskStates
+"""
+STARTED = {"web": TaskState(state="running", events=(TaskEvent(type="Started"),))}
+
+
+def network(label):
+    return NetworkResource(ip="10.0.0.1", reserved_ports=[Port(label=label, value=80)])
+
+
+def allocation(**fields):
+    known = Allocation(
+        id="a1",
+        job_id="web",
+        job_type=JobType.BATCH,
+        job_priority=70,
+        job_version=3,
+        job_create_index=5,
+        node_key=NodeKey("0" * 32),
+        task_group="grp",
+        modify_index=12,
+        alloc_modify_index=11,
+    )
+    return replace(known, **fields)
+
+
+def full(one, job=None):
+    return json.loads(encode_allocation(one, encode_job_of_allocation(job)))
+
+
+def test_the_full_one_has_every_key_and_no_other():
+    shown = full(allocation())
+
+    assert sorted(shown) == FULL_KEYS.split()
+    assert (shown["ModifyIndex"], shown["AllocModifyIndex"]) == (12, 11)
+    assert shown["DesiredTransition"] == {
+        "Migrate": None,
+        "Reschedule": None,
+        "ForceReschedule": None,
+    }
+    assert (shown["DeploymentID"], shown["Metrics"], shown["Job"]) == ("", None, None)
+
+
+def test_its_job_is_the_version_that_it_runs_in_full():
+    job = Job(id="web", version=3, type=JobType.BATCH)
+
+    shown = full(allocation(), job)["Job"]
+
+    assert (shown["ID"], shown["Version"], shown["Type"]) == ("web", 3, "batch")
+    assert shown["Periodic"] is None
+
+
+def test_the_old_forms_of_its_resources_agree_with_the_new_one():
+    task = AllocatedTask(
+        cpu=CpuResources(cpu_shares=100),
+        memory=MemoryResources(memory_mb=64),
+        networks=[network("http")],
+    )
+    shared = AllocatedShared(disk_mb=300, networks=[network("db")])
+    resources = AllocatedResources(tasks={"b": task, "a": task}, shared=shared)
+
+    shown = full(allocation(allocated_resources=resources))
+
+    assert shown["AllocatedResources"]["Tasks"]["a"] == {
+        "Cpu": {"CpuShares": 100},
+        "Memory": {"MemoryMB": 64},
+        "Networks": shown["TaskResources"]["a"]["Networks"],
+        "Devices": None,
+    }
+    assert (shown["Resources"]["CPU"], shown["Resources"]["MemoryMB"]) == (200, 128)
+    assert shown["Resources"]["DiskMB"] == 300
+    labels = [
+        one["ReservedPorts"][0]["Label"] for one in shown["Resources"]["Networks"]
+    ]
+    assert labels == ["db", "http", "http"]
+    assert shown["SharedResources"] == {
+        "CPU": 0,
+        "MemoryMB": 0,
+        "DiskMB": 300,
+        "IOPS": 0,
+        "Networks": shown["AllocatedResources"]["Shared"]["Networks"],
+        "Devices": None,
+    }
+    assert shown["TaskResources"]["b"]["CPU"] == 100
+
+
+def test_an_entry_of_a_list_has_every_key_of_one_and_no_other():
+    shown = json.loads(encode_allocation_stub(allocation()))
+
+    assert sorted(shown) == sorted(STUB_KEYS.split())
+    assert (shown["JobType"], shown["JobVersion"]) == ("batch", 3)
+
+
+def test_a_history_of_replacements_is_shown_in_both():
+    events = (RescheduleEvent(reschedule_time=5, prev_alloc_id="a0", delay=30),)
+    one = allocation(reschedule_tracker=RescheduleTracker(events=events))
+    expected = {
+        "Events": [
+            {"RescheduleTime": 5, "PrevAllocID": "a0", "PrevNodeID": "", "Delay": 30}
+        ]
+    }
+
+    assert full(one)["RescheduleTracker"] == expected
+    assert json.loads(encode_allocation_stub(one))["RescheduleTracker"] == expected
+
+
+@pytest.mark.parametrize(
+    "encode", [full, lambda one: json.loads(encode_allocation_stub(one))]
+)
+def test_each_line_of_its_history_has_a_text(encode):
+    event = encode(allocation(task_states=STARTED))["TaskStates"]["web"]["Events"][0]
+
+    assert event["DisplayMessage"] == "Task started by client"
+    assert len(event) == 24
+
+
+def test_a_list_shows_more_or_less_if_asked():
+    resources = AllocatedResources(shared=AllocatedShared(disk_mb=300))
+    one = allocation(task_states=STARTED, allocated_resources=resources)
+
+    more = json.loads(encode_allocation_stub(one, shows_resources=True))
+    less = json.loads(encode_allocation_stub(one, shows_task_states=False))
+
+    assert more["AllocatedResources"]["Shared"]["DiskMB"] == 300
+    assert less["TaskStates"] is None
+    assert "AllocatedResources" not in less
+
+
+def test_what_javascript_takes_for_a_line_break_is_escaped_in_a_job_too():
+    raw = encode_job_of_allocation(Job(id="web", meta={"note": "a\u2028b"}))
+
+    assert rb"a\u2028b" in bytes(raw)
+    assert msgspec.json.decode(raw)["Meta"] == {"note": "a\u2028b"}
+
+
+# Evaluations as they are sent: every key is there, whatever its value.
+
+EVALUATION_KEYS = """
+AnnotatePlan BlockedEval ClassEligibility CreateIndex CreateTime DeploymentID
+EscapedComputedClass FailedTGAllocs ID JobID JobModifyIndex ModifyIndex ModifyTime
+Namespace NextEval NodeID NodeModifyIndex PreviousEval Priority QueuedAllocations
+QuotaLimitReached SnapshotIndex Status StatusDescription TriggeredBy Type Wait WaitUntil
+"""
+
+
+@pytest.mark.row("D6")
+def test_an_evaluation_has_every_key_and_no_other():
+    shown = json.loads(encode_evaluation(Evaluation(id="e1", job_id="web")))
+
+    assert sorted(shown) == EVALUATION_KEYS.split()
+    assert (shown["DeploymentID"], shown["FailedTGAllocs"]) == ("", None)
+    assert (shown["Wait"], shown["WaitUntil"]) == (0, None)
+
+
+def test_what_could_not_be_placed_says_why():
+    metric = AllocMetric(nodes_evaluated=2, dimension_exhausted={"cpu": 2})
+    evaluation = Evaluation(
+        id="e1",
+        failed_tg_allocs={"grp": metric},
+        queued_allocations={"grp": 1},
+        wait_until=Timestamp(1_700_000_000 * NANOSECONDS),
+    )
+
+    shown = json.loads(encode_evaluation(evaluation))
+
+    assert shown["FailedTGAllocs"]["grp"]["DimensionExhausted"] == {"cpu": 2}
+    assert shown["FailedTGAllocs"]["grp"]["ScoreMetaData"] is None
+    assert shown["QueuedAllocations"] == {"grp": 1}
+    assert shown["WaitUntil"] == "2023-11-14T22:13:20Z"
+
+
+# Jobs as they are sent and received.
+
+FULL = {
+    "ID": "web",
+    "Datacenters": ["dc1"],
+    "Constraints": [{"LTarget": "${node.class}", "Operand": "=", "RTarget": "x"}],
+    "TaskGroups": [
+        {
+            "Name": "grp",
+            "Networks": [{"MBits": 5, "DynamicPorts": [{"Label": "http"}]}],
+            "Volumes": {"Data": {"Type": "host", "Source": "d", "ReadOnly": True}},
+            "Tasks": [
+                {
+                    "Name": "app",
+                    "Driver": "exec",
+                    "Config": {"Command": "x", "Args": [{"Count": 1}]},
+                    "Env": {"Count": "1"},
+                    "Resources": {"CPU": 20, "Devices": [{"Name": "gpu"}]},
+                }
+            ],
+        }
+    ],
+    "Meta": {"Priority": "x"},
+    "Reschedule": {"Attempts": 3, "Interval": 60_000_000_000},
+}
+
+
+def from_(sent):
+    return job_from(sent, namespace="default", region="global")[0]
+
+
+def respelled(value, spell, *, opaque=False):
+    """Return it with the keys of records spelt otherwise; maps and opaque parts as is."""
+    if isinstance(value, list):
+        return [respelled(each, spell, opaque=opaque) for each in value]
+    if not isinstance(value, dict) or opaque:
+        return value
+    return {
+        spell(key): {name: respelled(each, spell) for name, each in part.items()}
+        if key == "Volumes"
+        else respelled(part, spell, opaque=key in {"Config", "Env", "Meta"})
+        for key, part in value.items()
+    }
+
+
+@given(st.randoms(use_true_random=False))
+def test_keys_may_be_spelt_in_any_case(random):
+    def spell(key):
+        return "".join(random.choice((one.upper(), one.lower())) for one in key)
+
+    assert from_(respelled(FULL, spell)) == complete_job(FULL)
+
+
+def test_a_key_that_is_spelt_exactly_counts():
+    assert from_({"ID": "web", "id": "other"}).id == "web"
+    assert from_({"id": "other", "ID": "web"}).id == "web"
+
+
+def test_unknown_fields_are_passed_over():
+    assert from_({**FULL, "Colour": "red", "Update": {"Blue": 1}}) == from_(
+        {**FULL, "Update": {}}
+    )
+
+
+@pytest.mark.parametrize("sent", [[], "web", 1, True])
+def test_a_job_is_an_object(sent):
+    with pytest.raises(RequestError, match="expected an object"):
+        from_(sent)
+
+
+@pytest.mark.parametrize(
+    ("sent", "text"),
+    [
+        ({"ID": 1}, "^Job.ID: found a whole number, expected a text$"),
+        ({"ID": "a", "Region": 7}, "Region"),
+        ({"ID": "a", "TaskGroups": {}}, "found an object, expected a list$"),
+        ({"ID": "a", "TaskGroups": [{"Tasks": [{"Env": {"a": 1}}]}]}, "Env"),
+    ],
+)
+def test_what_does_not_fit_says_where(sent, text):
+    with pytest.raises(RequestError, match=text):
+        from_(sent)
+
+
+def test_a_job_without_namespace_and_region_is_where_it_is_sent():
+    job, _ = job_from({"ID": "a"}, namespace="team", region="mars")
+
+    assert (job.namespace, job.region) == ("team", "mars")
+
+
+def test_a_stub_has_its_namespace_in_lists_of_all_alone():
+    job, summary = Job(id="a", namespace="team", periodic={}), JobSummary(job_id="a")
+
+    alone = json.loads(encode_job_stub(job, None))
+    of_all = json.loads(encode_job_stub(job, summary, shows_namespace=True))
+
+    assert "Namespace" not in alone
+    assert (alone["JobSummary"], alone["Periodic"]) == (None, True)
+    assert of_all["Namespace"] == "team"
+    assert of_all["JobSummary"]["JobID"] == "a"
+
+
+def test_the_full_job_has_every_key():
+    shown = json.loads(encode_job(Job(id="a")))
+
+    assert {
+        "Payload",
+        "VaultToken",
+        "ConsulToken",
+        "SubmitTime",
+        "Update",
+    } <= shown.keys()
+    assert encode_job(Job(id="\u2028")).count(b"\\u2028") == 1
+
+
+# The texts of tasks' histories, where an agent has left them out.
+
+SECOND_NS = 1_000_000_000
+
+
+@pytest.mark.parametrize(
+    ("event", "text"),
+    [
+        case("A5", TaskEvent(type="Started"), "Task started by client"),
+        (TaskEvent(type="Received"), "Task received by client"),
+        (
+            TaskEvent(type="Task Setup", message="Building Task Directory"),
+            "Building Task Directory",
+        ),
+        (TaskEvent(type="of a later version", message="as it is"), "as it is"),
+        (TaskEvent(type="Driver Failure"), "Failed to start task"),
+        (TaskEvent(type="Driver Failure", driver_error="no exec"), "no exec"),
+        (TaskEvent(type="Killing"), "Sent interrupt"),
+        (
+            TaskEvent(type="Killing", kill_timeout=5 * SECOND_NS),
+            "Sent interrupt. Waiting 5s before force killing",
+        ),
+        (TaskEvent(type="Killing", kill_reason="too old"), "too old"),
+        (TaskEvent(type="Terminated"), "Exit Code: 0"),
+        (
+            TaskEvent(type="Terminated", exit_code=1, signal=9, message='so "it" went'),
+            'Exit Code: 1, Signal: 9, Exit Message: "so \\"it\\" went"',
+        ),
+        (
+            TaskEvent(
+                type="Restarting",
+                start_delay=15 * SECOND_NS,
+                restart_reason="Restart within policy",
+            ),
+            "Task restarting in 15s",
+        ),
+        (
+            TaskEvent(
+                type="Restarting", start_delay=SECOND_NS, restart_reason="crashed"
+            ),
+            "crashed - Task restarting in 1s",
+        ),
+        (TaskEvent(type="Sibling Task Failed"), "Task's sibling failed"),
+        (
+            TaskEvent(type="Sibling Task Failed", failed_sibling="db"),
+            'Task\'s sibling "db" failed',
+        ),
+        (TaskEvent(type="Signaling"), "Task being sent a signal"),
+        (TaskEvent(type="Signaling", task_signal_reason="asked"), "asked"),
+        (
+            TaskEvent(type="Signaling", task_signal="SIGHUP"),
+            "Task being sent signal SIGHUP",
+        ),
+        (
+            TaskEvent(
+                type="Signaling", task_signal="SIGHUP", task_signal_reason="asked"
+            ),
+            "Task being sent signal SIGHUP: asked",
+        ),
+    ],
+)
+def test_a_line_says_what_it_is_about(event, text):
+    assert display_message(event) == text
+
+
+def test_what_the_agent_has_said_stays():
+    event = TaskEvent(type="Started", display_message="up")
+    state = TaskState(state="running", events=(event,))
+
+    assert with_messages({"web": state}) == {"web": state}
+
+
+def test_each_line_without_a_text_is_given_one():
+    said = TaskEvent(type="Received", display_message="got it")
+    state = TaskState(state="running", events=(said, TaskEvent(type="Started")))
+
+    shown = with_messages({"web": state, "idle": TaskState()})
+
+    assert shown is not None
+    assert [event.display_message for event in shown["web"].events or ()] == [
+        "got it",
+        "Task started by client",
+    ]
+    assert shown["idle"] == TaskState()
+
+
+@pytest.mark.parametrize("states", [None, {}])
+def test_no_tasks_are_none(states):
+    assert with_messages(states) is None

@@ -1,8 +1,9 @@
-"""From what a person typed to one node."""
+"""From a prefix or a name to one node or job."""
 
 import pytest
 
 from tests.scripted_server import NODE_ID, OTHER_ID, Answer, node
+from tests.scripted_work import job, job_stub
 
 
 @pytest.mark.parametrize(
@@ -47,3 +48,50 @@ async def test_a_name_that_may_begin_an_id_is_looked_for_as_that_first(scripted,
         {"prefix": "cafe"},
         {"filter": 'Name == "cafe"'},
     ]
+
+
+# From what a person typed to one job.
+
+
+@pytest.fixture
+def served(scripted):
+    scripted.on("/v1/jobs", Answer([job_stub(ID="web2", Stop=True), job_stub()]))
+    for id_ in ("web", "web2"):
+        scripted.on(f"/v1/job/{id_}", Answer(job(ID=id_)))
+    return scripted
+
+
+async def test_an_exact_id_wins_over_longer_ones(served, run):
+    ran = await run("job status -short", " web ")
+
+    assert ran.out.startswith("ID            = web\n")
+    assert served.queries("/v1/jobs") == [{"prefix": "web"}]
+
+
+async def test_a_prefix_is_enough(served, run):
+    served.on("/v1/jobs", Answer([job_stub(ID="web2")]))
+
+    ran = await run("job status -short we")
+
+    assert ran.out.startswith("ID            = web2\n")
+
+
+async def test_many_matches_are_listed(served, run):
+    ran = await run("job status we")
+
+    assert (ran.code, ran.out) == (1, "")
+    assert ran.err == (
+        "Prefix matched multiple jobs\n\n"
+        "ID    Type     Priority  Status             Submit Date\n"
+        "web   service  50        running            2023-11-14T22:11:50Z\n"
+        "web2  service  50        running (stopped)  2023-11-14T22:11:50Z\n"
+    )
+
+
+async def test_an_id_may_have_slashes(served, run):
+    served.on("/v1/jobs", Answer([job_stub(ID="a/b c")]))
+    served.on("/v1/job/a/b c", Answer(job(ID="a/b c")))
+
+    ran = await run("job status -short", "a/b c")
+
+    assert ran.out.startswith("ID            = a/b c\n")

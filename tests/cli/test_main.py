@@ -1,10 +1,13 @@
-"""Finding the command, whom it asks, and the exit codes."""
+"""Finding and loading a command, its help, and the exit codes."""
 
 import asyncio
 import errno
+import gc
 import io
+import json
 import os
 import shlex
+import subprocess
 import sys
 from pathlib import Path
 from unittest.mock import Mock
@@ -14,7 +17,7 @@ import pytest
 
 from nodestate import __version__
 from nodestate.cli import main as main_module
-from nodestate.cli.main import all_commands, find, main
+from nodestate.cli.main import MODULES, all_commands, find, loading, main
 from nodestate.cli.session import Flags
 from nodestate.cli.terminal import open_streams
 from tests.cli.conftest import NO_SERVER, run_command
@@ -302,3 +305,91 @@ def test_a_full_disk_is_named(monkeypatch, capfd):
         monkeypatch.setattr("sys.stdout", stdout)
         assert main(["version"]) == 1
     assert "No space left on device" in capfd.readouterr().err
+
+
+# Commands are found by the module that has them.
+
+
+def test_every_beginning_is_that_of_a_command():
+    for beginning in MODULES:
+        assert any(f"{name} ".startswith(f"{beginning} ") for name in all_commands())
+
+
+@pytest.mark.parametrize(
+    "words", [[], [""], ["node"], ["node", "pool"], ["node", "-x", "status"], ["nod"]]
+)
+def test_what_names_no_command(words):
+    assert find(words) == (None, words)
+
+
+# What is loaded for a command and for a server, and what is not.
+
+LOADED = "import json, sys; print(json.dumps([name for name in sys.modules if sys.modules[name]]))"
+
+
+def loaded_by(code):
+    """Return the modules that a new process has loaded after some code."""
+    ran = subprocess.run(
+        [sys.executable, "-c", f"{code}\n{LOADED}"],
+        capture_output=True,
+        check=True,
+        text=True,
+    )
+    return set(json.loads(ran.stdout.splitlines()[-1]))
+
+
+@pytest.mark.slow
+def test_a_command_that_asks_nobody_loads_no_client():
+    loaded = loaded_by("from nodestate.cli.main import main\nmain(['version'])")
+
+    assert "nodestate.cli.agent" in loaded
+    assert loaded.isdisjoint({"aiohttp", "nodestate.client", "nodestate.cli.nodes"})
+
+
+@pytest.mark.slow
+def test_a_command_that_asks_a_server_loads_only_what_it_needs():
+    loaded = loaded_by(
+        "from nodestate.cli.main import main\n"
+        f"main(['node', 'status', '-address', '{NO_SERVER}'])"
+    )
+
+    assert "aiohttp" in loaded
+    assert loaded.isdisjoint(
+        {"lark", "nodestate.agents", "nodestate.server", "structlog", "uvloop"}
+    )
+
+
+@pytest.mark.slow
+def test_a_server_loads_only_what_it_needs_to_serve():
+    loaded = loaded_by(
+        "from nodestate.cli.main import loading\n"
+        "with loading():\n"
+        "    from nodestate import server"
+    )
+
+    assert "nodestate.api.server" in loaded
+    assert loaded.isdisjoint({"cryptography.x509", "lark", "nodestate.client", "rich"})
+
+
+def test_afterwards_all_is_as_it_was(monkeypatch):
+    monkeypatch.setenv("SSL_CERT_FILE", "mine.pem")
+    monkeypatch.delitem(sys.modules, "rich", raising=False)
+
+    with loading():
+        assert not gc.isenabled()
+        assert os.environ["SSL_CERT_FILE"] == os.devnull
+        with pytest.raises(ModuleNotFoundError):
+            import rich  # noqa: F401, PLC0415
+
+    assert gc.isenabled()
+    assert os.environ["SSL_CERT_FILE"] == "mine.pem"
+    assert "rich" not in sys.modules
+
+
+def test_what_was_not_set_is_not_set_afterwards(monkeypatch):
+    monkeypatch.delenv("SSL_CERT_FILE", raising=False)
+
+    with loading():
+        pass
+
+    assert "SSL_CERT_FILE" not in os.environ

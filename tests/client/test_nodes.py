@@ -1,8 +1,8 @@
-"""Nodes: what each call sends, and what it makes of the answer."""
+"""Nodes and agents: what each call sends and returns."""
 
 import pytest
 
-from nodestate.client import Query
+from nodestate.client import ONCE, Client, Query
 from nodestate.errors import ResponseError
 from nodestate.model.node import NodeStatus
 from nodestate.model.text import Timestamp
@@ -136,3 +136,22 @@ async def test_a_node_id_cannot_leave_its_place_in_the_path(scripted, client):
 
     assert [asked.query for asked in scripted.asked] == [{}] * 5
     assert all(asked.path.startswith("/v1/node/") for asked in scripted.asked)
+
+
+# The agents' side: what each call sends, and what it makes of the answer.
+
+
+async def test_an_agent_reads_and_reports_with_its_nodes_secret(scripted):
+    path = f"/v1/node/{NODE_ID}/allocations"
+    scripted.on(path, Answer([{"ID": "a"}], index=7), Answer({"Index": 8}))
+    async with Client(scripted.address, token="t0", retries=ONCE) as client:
+        read = await client.agents.allocations(
+            NODE_ID, "s3cret", dict[str, str], Query(index=3)
+        ).answer()
+        written = await client.agents.report(NODE_ID, "s3cret", [{"ID": "a"}])
+
+    assert (read.value, read.index, written.index) == ([{"ID": "a"}], 7, 8)
+    pulled, pushed = scripted.asked
+    assert pulled.headers["X-Nomad-Token"] == "s3cret"
+    assert pulled.query == {"index": "3"}
+    assert pushed.body == {"SecretID": "s3cret", "Alloc": [{"ID": "a"}]}

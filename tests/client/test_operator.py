@@ -1,4 +1,4 @@
-"""Members, leadership, health and snapshots."""
+"""Members, snapshots and health."""
 
 import base64
 import hashlib
@@ -7,6 +7,7 @@ import pytest
 
 from nodestate.client import ONCE, Client
 from nodestate.errors import OutcomeUnknownError, ResponseError, UnreachableError
+from nodestate.wire.operator import PartHealth
 from tests.scripted_server import Answer
 
 SNAPSHOT = "/v1/operator/snapshot"
@@ -66,3 +67,33 @@ async def test_a_snapshot_is_sent_with_its_digest(scripted, client, tmp_path):
     assert first.headers["Idempotency-Key"] not in {"", "k"}
     assert second.query == {"force": "true"}
     assert second.headers["Idempotency-Key"] == "k"
+
+
+# Servers about themselves.
+
+
+@pytest.mark.parametrize("status", [200, 500])
+async def test_bad_health_is_an_answer(scripted, client, status):
+    health = {"server": {"ok": status == 200, "message": "no leader"}}
+    scripted.on("/v1/agent/health", Answer(health, status))
+
+    assert await client.status.health() == PartHealth(status == 200, "no leader")
+
+
+async def test_health_of_a_server_without_it_is_an_error(client):
+    with pytest.raises(ResponseError, match="404"):
+        await client.status.health()
+
+
+async def test_members_and_metrics(scripted, client):
+    members = [{"Name": "s1.global", "Addr": "127.0.0.1", "Tags": {"port": "4647"}}]
+    scripted.on("/v1/agent/members", Answer({"ServerDC": "dc1", "Members": members}))
+    scripted.on("/v1/agent/self", Answer({"stats": {}}))
+    scripted.on("/v1/metrics", Answer({"Gauges": []}), Answer("a 1\n"))
+
+    listed = await client.status.members()
+    assert listed.server_dc == "dc1"
+    assert listed.members[0].tags == {"port": "4647"}
+    assert await client.status.agent() == {"stats": {}}
+    assert await client.status.metrics() == {"Gauges": []}
+    assert await client.status.metrics_text() == "a 1\n"

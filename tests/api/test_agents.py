@@ -1,0 +1,903 @@
+"""What agents send: registrations, heartbeats, node events, allocation reports."""
+
+import asyncio
+import hashlib
+
+import msgspec
+import pytest
+
+from nodestate.api.request import decode_body
+from nodestate.calls import agents as agent_calls
+from nodestate.calls.caller import Caller
+from nodestate.calls.decoding import fit
+from nodestate.calls.options import ReadOptions
+from nodestate.calls.problems import ProblemError
+from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.fsm.state import ALLOCATIONS
+from nodestate.model.allocation import TASK_EVENTS_MAX
+from nodestate.model.command import RegisterNodes
+from nodestate.model.encoding import MSGPACK, encode_json
+from nodestate.model.node_id import node_key
+from nodestate.model.outcome import Heartbeat, NotAnswered, StartTimers
+from nodestate.wire.nodes import HeartbeatSent, NodeSent
+from nodestate.wire.work import AllocationSent, ReportSent
+from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, TTL_NS, UNKNOWN_ID
+from tests.api.working import (
+    DRIVERS,
+    ROOM,
+    add_node,
+    evaluations,
+    run_job,
+    schedule,
+    submit,
+)
+from tests.build import group_body, node_body
+from tests.conformance.rows import case, rows
+
+# What agents send: the rows N and NE, as changed on purpose.
+
+OTHER_SECRET = "6f8d9c11-0000-4000-8000-000000000002"
+KEY = node_key(NODE_ID)
+SHORTEST_NS = 10_000_000_000
+
+
+@rows("N1", "N7", "N14")
+async def test_a_registration_is_answered(api):
+    answer = await api.register()
+
+    assert answer.json == {
+        "EvalCreateIndex": 0,
+        "EvalIDs": None,
+        "HeartbeatTTL": TTL_NS,
+        "Index": answer.index,
+        "KnownLeader": False,
+        "LastContact": 0,
+        "LeaderRPCAddr": "127.0.0.1:4647",
+        "NodeModifyIndex": answer.index,
+        "NumNodes": 1,
+        "Servers": [
+            {
+                "Datacenter": "dc1",
+                "RPCAdvertiseAddr": "127.0.0.1:4647",
+                "RPCMajorVersion": 1,
+                "RPCMinorVersion": 1,
+            }
+        ],
+    }
+    assert api.questions == [StartTimers((KEY,))]
+
+
+async def test_only_the_digest_of_the_secret_goes_on(api):
+    await api.register()
+
+    (command,) = api.proposer.commands
+
+    assert isinstance(command, RegisterNodes)
+    (registration,) = command.registrations
+    assert registration.secret_sha256 == hashlib.sha256(SECRET.encode()).digest()
+    assert SECRET.encode() not in MSGPACK.encode(command)
+    assert SECRET not in (await api.get(NODE_PATH)).text
+
+
+@rows("N2")
+async def test_another_secret_does_not_register(api):
+    await api.register()
+    before = (await api.get(NODE_PATH)).body
+
+    answer = await api.put("/v1/nodes", {"Node": node_body(SecretID=OTHER_SECRET)})
+
+    assert answer.status == 403
+    assert answer.text == "node secret ID does not match. Not registering node."
+    assert answer.outcome == "none"
+    assert (await api.get(NODE_PATH)).body == before
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        case("N3", {"ID": ""}, "missing node ID for client registration"),
+        case("N3", {"ID": None}, "missing node ID for client registration"),
+        case("N3", {"Datacenter": ""}, "missing datacenter for client registration"),
+        case("N3", {"Name": ""}, "missing node name for client registration"),
+        case("N3", {"Attributes": {}}, "missing attributes for client registration"),
+        case("N3", {"SecretID": ""}, "missing node secret ID for client registration"),
+        case(
+            "N3",
+            {"Name": "", "SecretID": ""},
+            "missing node name for client registration",
+        ),
+        case("N4", {"Status": "bogus"}, "invalid status for node"),
+        case("N4", {"Status": "disconnected"}, "invalid status for node"),
+        case(
+            "N16",
+            {"ID": "x"},
+            "node lookup failed: index error: UUID must be 36 characters",
+        ),
+        case("N16", {"ID": "1" * 36}, "node ID must have 32 hex digits"),
+        case("N29", {"SecretID": "secret"}, "SecretID must be a UUID"),
+        case("N29", {"SecretID": "z" * 36}, "SecretID must be a UUID"),
+        case(
+            "N31",
+            {"NodePool": "a b"},
+            "invalid node pool: must be 1 to 128 letters, digits, '-' and '_'",
+        ),
+        case(
+            "N31",
+            {"NodePool": "all"},
+            'node is not allowed to register in node pool "all"',
+        ),
+    ],
+)
+async def test_a_registration_without_what_it_needs_is_refused(api, fields, text):
+    answer = await api.put("/v1/nodes", {"Node": node_body(**fields)})
+
+    assert (answer.status, answer.text) == (400, text)
+    assert answer.outcome == "none"
+    assert api.proposer.commands == []
+
+
+@pytest.mark.parametrize("body", [case("N3", {}), case("N3", {"Node": None})])
+async def test_a_registration_without_a_node_is_refused(api, body):
+    answer = await api.put("/v1/nodes", body)
+
+    assert (answer.status, answer.text) == (400, "missing node for client registration")
+
+
+@rows("N5", "N6")
+async def test_status_eligibility_and_pool_have_defaults(api):
+    await api.register(Status="", SchedulingEligibility="", NodePool="")
+
+    node = await api.read()
+
+    assert node["Status"] == "initializing"
+    assert node["SchedulingEligibility"] == "eligible"
+    assert node["NodePool"] == "default"
+
+
+@rows("N21", "N22")
+async def test_what_is_not_the_agents_to_say_is_not_taken(api):
+    await api.register()
+    before = await api.read()
+
+    await api.register(
+        SchedulingEligibility="ineligible",
+        Drain=True,
+        DrainStrategy={"Deadline": 1},
+        Events=[{"Message": "forged"}],
+        CreateIndex=1,
+        ModifyIndex=1,
+        ComputedClass="v1:1",
+        StatusUpdatedAt=1,
+        LastDrain={"Status": "draining"},
+        StatusDescription="said",
+    )
+
+    node = await api.read()
+    assert node == {
+        **before,
+        "ModifyIndex": node["ModifyIndex"],
+        "StatusDescription": "said",
+    }
+
+
+@pytest.mark.parametrize(
+    "fields", [{"Drain": True}, {"DrainStrategy": {"Deadline": 5}}]
+)
+async def test_a_node_that_comes_draining_is_closed(api, fields):
+    await api.register(**fields)
+
+    node = await api.read()
+
+    assert node["Drain"] is True
+    assert node["DrainStrategy"] is not None
+    assert node["SchedulingEligibility"] == "ineligible"
+
+
+@rows("N7")
+async def test_a_node_registered_as_down_gets_no_ttl(api):
+    answer = await api.register(Status="down")
+
+    assert answer.json["HeartbeatTTL"] == 0
+    assert api.questions == []
+
+
+@pytest.mark.parametrize("error", [NoLeaderError("x"), OutcomeUnknownError("x")])
+async def test_a_registration_without_the_leaders_word_gets_the_shortest_ttl(
+    api, error
+):
+    api.leader_calls.errors.append(error)
+
+    answer = await api.register()
+
+    assert answer.json["HeartbeatTTL"] == SHORTEST_NS
+
+
+@rows("V6")
+async def test_an_unknown_outcome_is_said_to_be(api):
+    api.proposer.errors.append(OutcomeUnknownError("x"))
+
+    answer = await api.put("/v1/nodes", {"Node": node_body()})
+
+    assert answer.status == 504
+    assert answer.text.startswith("outcome unknown: ")
+    assert "read the node" in answer.text
+    assert answer.outcome == "unknown"
+
+
+async def test_a_batch_is_accepted_node_by_node(api):
+    await api.register(OTHER_ID)
+    nodes = [
+        node_body(Status="down"),
+        node_body(UNKNOWN_ID, Name=""),
+        node_body(OTHER_ID, SecretID=OTHER_SECRET),
+        node_body(UNKNOWN_ID),
+    ]
+
+    answer = await api.put("/v1/nodes", {"Nodes": nodes})
+
+    results = answer.json["Results"]
+    assert [result["ID"] for result in results] == [
+        NODE_ID,
+        UNKNOWN_ID,
+        OTHER_ID,
+        UNKNOWN_ID,
+    ]
+    assert [result["Error"] for result in results] == [
+        "",
+        "missing node name for client registration",
+        "node secret ID does not match. Not registering node.",
+        "",
+    ]
+    assert [result["HeartbeatTTL"] for result in results] == [0, 0, 0, TTL_NS]
+    assert [result["Index"] for result in results] == [answer.index, 0, 0, answer.index]
+    assert answer.json["Index"] == answer.index == (await api.read())["CreateIndex"]
+    assert len(api.proposer.commands) == 2
+
+
+async def test_a_batch_of_which_nothing_is_right_writes_nothing(api):
+    answer = await api.put("/v1/nodes", {"Nodes": [node_body(Name="")]})
+
+    assert (answer.status, answer.index, answer.json["Index"]) == (200, 0, 0)
+    assert api.proposer.commands == []
+
+
+@pytest.mark.parametrize(("count", "status"), [(2, 200), (3, 413)])
+async def test_a_batch_has_a_limit(make_api, count, status):
+    api = await make_api(batch_nodes_max=2)
+    nodes = [node_body(f"{number:08x}{NODE_ID[8:]}") for number in range(count)]
+
+    answer = await api.put("/v1/nodes", {"Nodes": nodes})
+
+    assert answer.status == status
+    assert ("batch_nodes_max" in answer.text) is (status == 413)
+
+
+async def test_one_node_or_many_but_not_both(api):
+    answer = await api.put("/v1/nodes", {"Node": node_body(), "Nodes": []})
+
+    assert answer.status == 400
+
+
+# Heartbeat
+
+
+@rows("N13")
+async def test_a_heartbeat_that_changes_nothing_is_at_index_0(api):
+    await api.register()
+    before = (await api.get("/v1/nodes")).body
+
+    answer = await api.put(f"{NODE_PATH}/heartbeat", {"SecretID": SECRET})
+
+    assert (answer.index, answer.json["Index"], answer.json["NodeModifyIndex"]) == (
+        0,
+        0,
+        0,
+    )
+    assert answer.json["HeartbeatTTL"] == TTL_NS
+    assert answer.json["NumNodes"] == 1
+    assert (await api.get("/v1/nodes")).body == before
+    asked = api.questions[-1]
+    assert isinstance(asked, Heartbeat)
+    assert (asked.key, asked.status) == (KEY, None)
+
+
+@pytest.mark.parametrize(
+    ("body", "status", "text"),
+    [
+        case(
+            "N16",
+            {"Status": "bogus", "SecretID": SECRET},
+            400,
+            "invalid status for node",
+        ),
+        case("V31", {}, 400, "missing node secret ID for client status update"),
+        case("V31", {"SecretID": "no uuid"}, 400, "SecretID must be a UUID"),
+        case("V31", {"SecretID": OTHER_SECRET}, 403, "node secret ID does not match"),
+    ],
+)
+async def test_a_heartbeat_that_proves_nothing_is_refused(api, body, status, text):
+    await api.register()
+    before = (await api.get(NODE_PATH)).body
+
+    answer = await api.put(f"{NODE_PATH}/heartbeat", body)
+
+    assert (answer.status, answer.text) == (status, text)
+    assert answer.outcome == "none"
+    assert (await api.get(NODE_PATH)).body == before
+
+
+async def test_a_heartbeat_waits_for_a_leader_that_is_not_ready_yet(api):
+    await api.register()
+    api.leader_calls.errors += [NoLeaderError("x"), NoLeaderError("x")]
+    answer = await api.within(
+        1, api.put(f"{NODE_PATH}/heartbeat", {"SecretID": SECRET})
+    )
+
+    assert answer.status == 200
+
+
+@pytest.mark.parametrize(
+    ("may_apply", "status", "outcome"),
+    [case("V5", False, 503, "none"), case("V6", True, 504, "unknown")],
+)
+async def test_a_leader_that_cannot_say_is_not_believed(
+    api, may_apply, status, outcome
+):
+    await api.register()
+
+    async def answer(_):
+        return MSGPACK.encode(NotAnswered("x", may_apply=may_apply))
+
+    api.leader_calls.answer_with(answer)
+    timers = api.clock.timer_count()
+    asking = asyncio.create_task(
+        api.put(f"{NODE_PATH}/heartbeat", {"SecretID": SECRET})
+    )
+    if not may_apply:
+        await api.until(lambda: api.clock.timer_count() > timers)
+    await api.pass_time(asking, 5)
+
+    refused = await asking
+    assert (refused.status, refused.outcome) == (status, outcome)
+
+
+def entries(count):
+    return {f"key{number}": "" for number in range(count)}
+
+
+def padded(byte_count):
+    """Return fields of a node that has so many bytes of JSON."""
+    texts = {f"{number:02}": "a" * 16_000 for number in range(32)}
+    measured = msgspec.json.encode(fit(node_body(Meta={**texts, "last": ""}), NodeSent))
+    return {"Meta": {**texts, "last": "a" * (byte_count - len(measured))}}
+
+
+@pytest.mark.parametrize(
+    ("make", "where", "limit"),
+    [
+        (lambda size: {"Name": "a" * size}, ".Name", 256),
+        (lambda size: {"Datacenter": "a" * size}, ".Datacenter", 256),
+        (lambda size: {"NodeClass": "a" * size}, ".NodeClass", 256),
+        (lambda size: {"HTTPAddr": "a" * size}, ".HTTPAddr", 256),
+        *(
+            (
+                lambda size, key=key: {key: {"Networks": [{}, {"Device": "a" * size}]}},
+                f".{key}.Networks[1].Device",
+                256,
+            )
+            for key in ("NodeResources", "Resources")
+        ),
+        (lambda size: {"Attributes": {"a": "b" * size}}, ".Attributes.a", 16_384),
+        (lambda size: {"Attributes": {"b" * size: "a"}}, ".Attributes", 16_384),
+        (lambda size: {"StatusDescription": "a" * size}, ".StatusDescription", 16_384),
+        (
+            lambda size: {"Drivers": {"exec": {"HealthDescription": "a" * size}}},
+            ".Drivers.exec.HealthDescription",
+            16_384,
+        ),
+        (
+            lambda size: {"HostVolumes": {"data": {"Path": "a" * size}}},
+            ".HostVolumes.data.Path",
+            16_384,
+        ),
+        (lambda size: {"Meta": entries(size)}, ".Meta", 1000),
+        (lambda size: {"Links": entries(size)}, ".Links", 1000),
+        (padded, "", 524_288),
+    ],
+)
+async def test_what_an_agent_sends_of_its_node_has_a_size(api, make, where, limit):
+    """Answers repeat it: a node's name for each allocation that is on it."""
+    within = await api.put("/v1/nodes", {"Node": node_body(**make(limit))})
+    beyond = await api.put("/v1/nodes", {"Node": node_body(**make(limit + 1))})
+
+    assert (within.status, beyond.status) == (200, 400)
+    assert f"request body at Node{where}: found {limit + 1} " in beyond.text
+    assert beyond.text.endswith("_MAX)")
+    assert len(api.proposer.commands) == 1
+
+
+async def test_one_node_that_is_too_large_leaves_the_others_of_its_batch(api):
+    nodes = [node_body(), node_body(OTHER_ID, Name="a" * 257)]
+
+    answer = await api.put("/v1/nodes", {"Nodes": nodes})
+
+    assert [len(result["Error"]) > 0 for result in answer.json["Results"]] == [
+        False,
+        True,
+    ]
+
+
+# Events
+
+
+@rows("NE1", "NE3", "NE4")
+async def test_an_event_is_stored_as_sent(api):
+    await api.register()
+    event = {
+        "Message": "disk is slow",
+        "Subsystem": "Driver",
+        "Details": {"device": "sda"},
+        "Timestamp": None,
+    }
+
+    answer = await api.put(
+        f"{NODE_PATH}/events",
+        {"SecretID": SECRET, "NodeEvents": [{**event, "CreateIndex": 99}]},
+    )
+
+    assert answer.json == {"Index": answer.index}
+    node = await api.read()
+    assert node["Events"][1] == {**event, "CreateIndex": answer.index}
+    assert node["ModifyIndex"] == answer.index
+
+
+@pytest.mark.parametrize(
+    ("events", "text"),
+    [
+        case("NE5", None, "no node events given"),
+        case("NE5", [], f'no node events given for node "{NODE_ID}"'),
+        case(
+            "NE5",
+            [1],
+            "request body at NodeEvents[0]: found a whole number, expected an object",
+        ),
+    ],
+)
+async def test_events_that_are_none_are_refused(api, events, text):
+    await api.register()
+
+    answer = await api.put(
+        f"{NODE_PATH}/events", {"SecretID": SECRET, "NodeEvents": events}
+    )
+
+    assert (answer.status, answer.text) == (400, text)
+
+
+@pytest.mark.parametrize(("count", "status"), [(1000, 200), (1001, 413)])
+async def test_events_have_a_limit(api, count, status):
+    await api.register()
+
+    answer = await api.put(
+        f"{NODE_PATH}/events", {"SecretID": SECRET, "NodeEvents": [{}] * count}
+    )
+
+    assert answer.status == status
+
+
+@pytest.mark.parametrize(
+    ("make", "where", "limit"),
+    [
+        (lambda size: {"Message": "a" * size}, ".Message", 16_384),
+        (lambda size: {"Subsystem": "a" * size}, ".Subsystem", 16_384),
+        (lambda size: {"Details": {"a": "a" * size}}, ".Details.a", 16_384),
+        (lambda size: {"Details": entries(size)}, ".Details", 1000),
+    ],
+)
+async def test_an_event_has_a_size(api, make, where, limit):
+    await api.register()
+
+    within, beyond = [
+        await api.put(
+            f"{NODE_PATH}/events", {"SecretID": SECRET, "NodeEvents": [{}, make(size)]}
+        )
+        for size in (limit, limit + 1)
+    ]
+
+    assert (within.status, beyond.status) == (200, 400)
+    assert f"NodeEvents[1]{where}: found {limit + 1} " in beyond.text
+
+
+@pytest.mark.parametrize(
+    ("node_id", "secret", "status"),
+    [
+        case("NE6", UNKNOWN_ID, SECRET, 404),
+        case("V31", NODE_ID, OTHER_SECRET, 403),
+        case("V31", NODE_ID, "", 400),
+    ],
+)
+async def test_events_without_proof_are_refused(api, node_id, secret, status):
+    await api.register()
+    body = {"SecretID": secret, "NodeEvents": [{"Message": "x"}]}
+
+    assert (await api.put(f"/v1/node/{node_id}/events", body)).status == status
+
+
+# What agents report of their allocations: the rules of who may say what.
+
+PATH = f"{NODE_PATH}/allocations"
+
+
+@pytest.fixture
+async def working(api):
+    """A node that runs two allocations of `web`, as far as the servers know."""
+    await run_job(api, TaskGroups=[group_body(Count=2)])
+    return api
+
+
+def placed(api):
+    return sorted(api.replica.state().allocations)
+
+
+def said(id_, status="running", **fields):
+    return {"ID": id_, "ClientStatus": status, **fields}
+
+
+async def send(api, *allocations, **fields):
+    body = {"SecretID": SECRET, "Alloc": list(allocations), **fields}
+    return await api.put(PATH, body)
+
+
+async def reported(api, *allocations):
+    answer = await send(api, *allocations)
+    assert answer.status == 200, answer.text
+    return answer
+
+
+async def shown(api, id_):
+    return (await api.get(f"/v1/allocation/{id_}")).json
+
+
+@pytest.mark.row("AL1")
+async def test_what_an_agent_says_is_written_and_moves_one_index(working):
+    id_, other = placed(working)
+    before = await shown(working, id_)
+    state = {"State": "running", "StartedAt": "2026-01-02T03:04:05Z", "Restarts": 2}
+
+    answer = await reported(
+        working,
+        said(id_, ClientDescription="Tasks are running", TaskStates={"app": state}),
+    )
+
+    after = await shown(working, id_)
+    assert answer.json == {"Index": answer.index}
+    assert answer.index == after["ModifyIndex"] > before["ModifyIndex"]
+    assert after["AllocModifyIndex"] == before["AllocModifyIndex"]
+    assert after["ClientStatus"] == "running"
+    assert after["ClientDescription"] == "Tasks are running"
+    assert after["TaskStates"]["app"]["Restarts"] == 2
+    assert after["TaskStates"]["app"]["StartedAt"] == "2026-01-02T03:04:05Z"
+    assert (await shown(working, other))["ClientStatus"] == "pending"
+
+
+@pytest.mark.row("AL2")
+async def test_what_else_an_agent_says_is_passed_over(working):
+    id_, _ = placed(working)
+    before = await shown(working, id_)
+
+    await reported(
+        working,
+        said(
+            id_,
+            NodeID=OTHER_ID,
+            DesiredStatus="stop",
+            Job={"ID": "other"},
+            ModifyTime=1,
+            CreateIndex=99,
+        ),
+    )
+
+    after = await shown(working, id_)
+    changed = {key for key in after if after[key] != before[key]}
+    assert changed == {"ClientStatus", "ModifyIndex"} | (changed & {"ModifyTime"})
+
+
+async def test_many_are_reported_in_one_entry(working):
+    before = working.replica.applied_index()
+
+    answer = await reported(working, *(said(id_) for id_ in placed(working)))
+
+    assert working.replica.applied_index() == before + 1 == answer.index
+    assert {(await shown(working, id_))["ModifyIndex"] for id_ in placed(working)} == {
+        answer.index
+    }
+
+
+@pytest.mark.row("AL3")
+async def test_two_that_failed_have_their_job_looked_at_once(working):
+    answer = await reported(working, *(said(id_, "failed") for id_ in placed(working)))
+
+    made = evaluations(working)[-1]
+    assert len(evaluations(working)) == 2
+    assert (made.triggered_by, made.create_index) == ("alloc-failure", answer.index)
+
+
+@pytest.mark.row("AL9")
+@pytest.mark.row("AL10")
+@pytest.mark.row("AL11")
+async def test_health_is_kept_with_the_index_at_which_it_changed(working):
+    id_, _ = placed(working)
+    healthy = {"Healthy": True, "Timestamp": "2026-01-02T03:04:05Z", "ModifyIndex": 77}
+
+    first = await reported(working, said(id_, DeploymentStatus=healthy))
+    again = await reported(
+        working, said(id_, ClientDescription="on", DeploymentStatus=healthy)
+    )
+    silent = await reported(working, said(id_, ClientDescription="still on"))
+
+    after = await shown(working, id_)
+    assert first.index < again.index < silent.index == after["ModifyIndex"]
+    assert after["DeploymentStatus"] == {
+        "Healthy": True,
+        "Timestamp": "2026-01-02T03:04:05Z",
+        "Canary": False,
+        "ModifyIndex": first.index,
+    }
+
+
+async def test_what_is_no_news_has_no_index_and_wakes_nobody(working):
+    id_, _ = placed(working)
+    await reported(working, said(id_))
+    index = working.replica.state().table_index(ALLOCATIONS)
+
+    answer = await reported(working, said(id_))
+
+    assert answer.json == {"Index": 0}
+    assert working.replica.state().table_index(ALLOCATIONS) == index
+
+
+@pytest.mark.row("AL12")
+async def test_one_that_is_unknown_is_passed_over(working):
+    id_, _ = placed(working)
+
+    answer = await send(working, said(UNKNOWN_ID), said(id_.upper()))
+
+    assert answer.status == 200
+    assert (await shown(working, id_))["ClientStatus"] == "running"
+
+
+async def test_one_of_another_node_is_passed_over(working):
+    await add_node(working, OTHER_ID)
+    id_, _ = placed(working)
+    body = {"SecretID": SECRET, "Alloc": [said(id_)]}
+
+    answer = await working.put(f"/v1/node/{OTHER_ID}/allocations", body)
+
+    assert answer.json == {"Index": 0}
+    assert (await shown(working, id_))["ClientStatus"] == "pending"
+
+
+async def test_of_a_long_history_the_newest_lines_are_kept_and_logged(working):
+    id_, _ = placed(working)
+    events = [{"Type": "Started", "Time": number} for number in range(50)]
+
+    await reported(
+        working, said(id_, TaskStates={"app": {"State": "running", "Events": events}})
+    )
+
+    kept = (await shown(working, id_))["TaskStates"]["app"]["Events"]
+    assert [one["Time"] for one in kept] == list(range(50 - TASK_EVENTS_MAX, 50))
+    command = working.proposer.commands[-1]
+    assert len(command.reports[0].allocations[0].task_states["app"].events) == 10
+
+
+# Refused
+
+
+@pytest.mark.row("AL6")
+@pytest.mark.parametrize("body", [{}, {"Alloc": []}, {"Alloc": None}])
+async def test_a_report_is_about_something(working, body):
+    answer = await working.put(PATH, {"SecretID": SECRET, **body})
+
+    assert (answer.status, answer.text) == (400, "must update at least one allocation")
+
+
+@pytest.mark.row("AL7")
+async def test_evaluations_are_not_an_agents_to_make(working):
+    answer = await send(working, said(placed(working)[0]), Evals=[{"ID": "x"}])
+
+    assert (answer.status, answer.text) == (400, "evals field must not be set")
+
+
+@pytest.mark.parametrize(
+    ("allocation", "text"),
+    [
+        ({"ClientStatus": "running"}, "missing allocation ID"),
+        (None, "missing allocation ID"),
+        ({"ID": "x", "ClientStatus": "lost"}, 'invalid client status "lost" of alloc'),
+        (
+            {"ID": "x"},
+            'invalid client status "" of allocation "x": expected one of pend',
+        ),
+        ({"ID": 1}, "Alloc[1].ID: found a"),
+        (
+            {"ID": "x", "TaskStates": {"t": {"Events": [{"Time": "x"}]}}},
+            "Alloc[1].TaskStates.t.Events[0].Time: found a text",
+        ),
+    ],
+)
+async def test_a_malformed_one_is_refused_and_with_it_the_report(
+    working, allocation, text
+):
+    id_, _ = placed(working)
+
+    answer = await send(working, said(id_), allocation)
+
+    assert answer.status == 400
+    assert text in answer.text
+    assert (await shown(working, id_))["ClientStatus"] == "pending"
+
+
+@pytest.mark.parametrize(
+    ("node_id", "secret", "status", "text"),
+    [
+        (NODE_ID, "", 400, "missing node secret ID for client status update"),
+        (NODE_ID, "secret", 400, "SecretID must be a UUID"),
+        (NODE_ID, UNKNOWN_ID, 403, "node secret ID does not match"),
+        (UNKNOWN_ID, SECRET, 404, "node not found"),
+        ("f747", SECRET, 400, "node lookup failed: index error: UUID must be 36 char"),
+    ],
+)
+async def test_only_the_node_itself_may_report(working, node_id, secret, status, text):
+    id_, _ = placed(working)
+
+    answer = await working.put(
+        f"/v1/node/{node_id}/allocations", {"SecretID": secret, "Alloc": [said(id_)]}
+    )
+
+    assert (answer.status, answer.text[: len(text)]) == (status, text)
+    assert answer.outcome == "none"
+    assert SECRET not in answer.text
+    assert (await shown(working, id_))["ClientStatus"] == "pending"
+
+
+async def test_the_secret_may_be_the_token(working):
+    id_, _ = placed(working)
+
+    answer = await working.ask(
+        "POST", PATH, {"Alloc": [said(id_)]}, {"X-Nomad-Token": SECRET}
+    )
+
+    assert answer.status == 200
+    assert SECRET.encode() not in repr(working.proposer.commands).encode()
+
+
+@pytest.mark.parametrize(
+    ("limit", "text"),
+    [
+        ("ALLOCATIONS_PER_REPORT_MAX", "the number of Alloc is over its limit of 1"),
+        ("TASKS_PER_ALLOCATION_MAX", "the number of TaskStates is over its limit of 1"),
+    ],
+)
+async def test_a_report_has_limits(working, monkeypatch, limit, text):
+    monkeypatch.setattr(agent_calls, limit, 1)
+    states = {"a": {"State": "running"}, "b": {"State": "running"}}
+    first, second = placed(working)
+
+    sent = [said(first, TaskStates=states)]
+    if limit == "ALLOCATIONS_PER_REPORT_MAX":
+        sent = [said(first), said(second)]
+    answer = await send(working, *sent)
+
+    assert (answer.status, answer.text[: len(text)]) == (413, text)
+
+
+def in_event(**fields):
+    return {"TaskStates": {"web": {"Events": [fields]}}}
+
+
+@pytest.mark.parametrize(
+    ("make", "where", "limit"),
+    [
+        (lambda text: {"ClientDescription": text}, "ClientDescription", 16_384),
+        (lambda text: {"TaskStates": {text: {}}}, "TaskStates", 16_384),
+        (
+            lambda text: in_event(DisplayMessage=text),
+            "TaskStates.web.Events[0].DisplayMessage",
+            16_384,
+        ),
+        (
+            lambda text: in_event(
+                Details=dict.fromkeys(map(str, range(len(text))), "")
+            ),
+            "TaskStates.web.Events[0].Details",
+            1000,
+        ),
+    ],
+    ids=["description", "task", "message", "entries"],
+)
+async def test_what_is_said_of_an_allocation_has_a_size(working, make, where, limit):
+    id_ = placed(working)[0]
+
+    within = await send(working, said(id_, **make("a" * limit)))
+    beyond = await send(working, said(id_, **make("a" * (limit + 1))))
+
+    assert (within.status, beyond.status) == (200, 400)
+    assert f"request body at Alloc[0].{where}: found {limit + 1} " in beyond.text
+
+
+async def test_an_allocation_has_a_size_as_a_whole(working):
+    states = {f"t{number}": {"Events": [{}] * 10} for number in range(200)}
+
+    answer = await send(working, said(placed(working)[0], TaskStates=states))
+
+    assert answer.status == 400
+    assert "request body at Alloc[0]: found " in answer.text
+
+
+async def test_a_body_over_the_limit_of_one_node_is_refused(make_api):
+    api = await make_api(body_bytes_max=2000)
+    await add_node(api)
+
+    answer = await send(api, said(UNKNOWN_ID, ClientDescription="x" * 3000))
+
+    assert answer.status == 413
+
+
+# What agents ask for, asked by another protocol than HTTP.
+
+
+class Agent(Caller):
+    """An agent on a connection that is there as long as the test."""
+
+    def __init__(self, api, secret=SECRET):
+        middleware = api.server.request_handler.__self__
+        super().__init__(middleware._services, NODE_ID, {}, api.clock.monotonic_s())
+        self.secret = secret
+
+    def token(self):
+        return self.secret
+
+    def is_reading(self):
+        return False
+
+    def has_certificate(self):
+        return True
+
+    def address(self):
+        return "127.0.0.1"
+
+    def is_gone(self):
+        return False
+
+    def call_when_gone(self, callback):
+        pass
+
+
+async def test_a_node_is_registered_kept_alive_and_told_of_its_work(api):
+    sent = decode_body(
+        encode_json(node_body(NODE_ID, NodeResources=ROOM, Drivers=DRIVERS)), NodeSent
+    )
+
+    registered = await agent_calls.register(Agent(api), sent)
+    beat = await agent_calls.heartbeat(Agent(api), HeartbeatSent(status="ready"))
+    await submit(api)
+    schedule(api)
+    state, index, (allocation,) = await agent_calls.allocations_of(
+        Agent(api), ReadOptions()
+    )
+    running = AllocationSent(id=allocation.id, client_status="running")
+    reported = await agent_calls.report(Agent(api), ReportSent(alloc=[running]))
+
+    assert (registered.heartbeat_ttl, beat.heartbeat_ttl) == (TTL_NS, TTL_NS)
+    assert registered.index < index < reported.index
+    assert state.allocations[allocation.id].client_status == "running"
+
+
+async def test_a_stranger_is_refused(api):
+    await api.register()
+    stranger = Agent(api, "11111111-0000-4000-8000-000000000001")
+
+    with pytest.raises(ProblemError) as caught:
+        await agent_calls.heartbeat(stranger, HeartbeatSent())
+
+    assert caught.value.problem.status == 403

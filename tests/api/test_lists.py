@@ -1,0 +1,621 @@
+"""What all lists share: indexes, pages and caches."""
+
+import asyncio
+import json
+import random
+
+import msgspec
+import pytest
+from hypothesis import given, settings, strategies as st
+from msgspec.structs import replace
+
+from nodestate.api import lists, lists as api_lists
+from nodestate.api.call import filter_of
+from nodestate.api.lists import (
+    SLICE_NODES,
+    AllocationCache,
+    Lists,
+    RecordCache,
+    Selection,
+    SharedLists,
+    Table,
+    TableLists,
+    cut_page,
+    encode_parts,
+    jobs_table,
+    slices,
+)
+from nodestate.api.replies import Body
+from nodestate.api.shapes import encode_job_of_allocation
+from nodestate.calls.caller import Caller
+from nodestate.fsm.state import EVALUATIONS, State
+from nodestate.model.allocation import RUNNING, Allocation
+from nodestate.model.evaluation import Evaluation
+from nodestate.model.job import Job, JobSummary
+from tests.api.conftest import READ_HEADERS, UNKNOWN_ID
+from tests.api.guarding import IN_TEAM, KINDS, guard, told
+from tests.api.working import run_job, schedule, submit
+from tests.conformance.rows import rows
+from tests.fakes import FakeClock
+from tests.fsm.acls import put_policies
+
+# What lists of all kinds share.
+
+JOBS = [Job(id=str(number), priority=number % 2) for number in range(SLICE_NODES + 7)]
+
+
+@pytest.mark.parametrize("per_page", [0, 1, SLICE_NODES, SLICE_NODES + 6])
+async def test_pages_lead_through_the_whole_list(per_page):
+    seen = []
+    rest = JOBS
+    while rest:
+        page, following = await cut_page(
+            FakeClock(), rest, per_page=per_page, wanted=None
+        )
+        assert len(page) <= per_page or not per_page
+        seen += page
+        rest = [] if following is None else rest[rest.index(following) :]
+
+    assert seen == JOBS
+
+
+async def test_there_is_no_next_page_behind_the_last_that_is_wanted():
+    page, following = await cut_page(
+        FakeClock(), JOBS, per_page=1, wanted=filter_of('ID == "3"', Job)
+    )
+
+    assert ([job.id for job in page], following) == (["3"], None)
+
+
+async def test_parts_are_in_order_whatever_the_slices():
+    parts = await encode_parts(FakeClock(), JOBS, lambda job: job.id.encode())
+
+    assert parts == [job.id.encode() for job in JOBS]
+
+
+@pytest.mark.parametrize(
+    ("path", "key"),
+    [("jobs", "ID"), ("allocations", "JobID"), ("evaluations", "JobID")],
+)
+async def test_a_shared_list_shows_callers_only_what_they_may_see(
+    make_api, monkeypatch, path, key
+):
+    # As if somebody were still being sent each list that was ever made.
+    monkeypatch.setattr(lists, "WeakValueDictionary", dict)
+    # And as if the rights of all had changed at the same entry.
+    monkeypatch.setattr(Caller, "index_of", lambda _, index: index)
+    guarded = await guard(await make_api(acl_enabled=True))
+    in_team = guarded.may(team=IN_TEAM)
+
+    async def seen(caller):
+        answer = await guarded.get(f"/v1/{path}?namespace=*&per_page=9", caller)
+        return {entry[key] for entry in answer.json}
+
+    everything = {"web", "team-web"}
+    assert await seen(KINDS["management"]) == everything
+    assert await seen(KINDS["read"]) == everything
+    assert await seen(in_team) == {"team-web"}
+    # Nor does a list outlive the rights that it was made for.
+    guarded.apply(put_policies(reading=IN_TEAM))
+    assert await seen(KINDS["read"]) == {"team-web"}
+
+
+@rows("L1", "B1", "C16")
+@pytest.mark.parametrize("table", ["nodes", "jobs", "allocations", "evaluations"])
+async def test_a_list_begins_empty_at_index_1_and_waits_for_its_first_entry(api, table):
+    empty = await api.get(f"/v1/{table}")
+    woken = await api.read_during(f"/v1/{table}?index=1", lambda: run_job(api))
+    plain, pretty = await api.get(f"/v1/{table}"), await api.get(f"/v1/{table}?pretty")
+
+    assert (empty.status, empty.body, empty.index) == (200, b"[]", 1)
+    assert woken.each("ModifyIndex") == [woken.index]
+    assert pretty.body.startswith(b"[\n    {\n        ")
+    assert pretty.json == plain.json
+    assert (await api.ask("HEAD", f"/v1/{table}")).headers == plain.headers
+
+
+@rows("R6", "R7", "B12")
+@pytest.mark.parametrize(
+    ("kind", "word"),
+    [("node", "node"), ("job", "job"), ("allocation", "alloc"), ("evaluation", "eval")],
+)
+async def test_an_unknown_record_is_not_found_at_the_index_of_its_table(
+    api, kind, word
+):
+    path = f"/v1/{kind}/{UNKNOWN_ID}"
+    fresh = await api.get(path)
+    await run_job(api)
+    index = (await api.get(f"/v1/{kind}s")).index
+
+    at_once = await api.get(path)
+    waited = await api.within(2, api.get(f"{path}?index={index}&wait=1s"))
+
+    assert (fresh.index, at_once.index, waited.index) == (1, index, index)
+    for answer in (fresh, at_once, waited):
+        assert told(answer) == (404, f"{word} not found")
+        assert answer.nomad_headers() == READ_HEADERS
+        assert answer.headers["x-nomad-knownleader"] == "true"
+
+
+@pytest.mark.parametrize("table", ["allocations", "evaluations"])
+async def test_each_namespace_has_a_list_of_work_and_all_have_one(api, table):
+    await run_job(api)
+    await submit(api, "other", Namespace="dev")
+    schedule(api)
+    jobs = {
+        "": ["web"],
+        "default": ["web"],
+        "dev": ["other"],
+        "*": ["other", "web"],
+        "none": [],
+    }
+
+    for name, expected in jobs.items():
+        answer = await api.get(f"/v1/{table}?namespace={name}")
+        assert sorted(answer.each("JobID")) == expected, name
+
+
+# Lists of work: sorted by id, of one index, encoded once per version.
+
+
+def id_of(number):
+    return f"{number:08x}-0000-0000-0000-000000000000"
+
+
+def state_of(*numbers, index=5, **fields):
+    state = State()
+    for number in numbers:
+        state.put_evaluation(Evaluation(id=id_of(number), **fields))
+    state.indexes[EVALUATIONS] = index
+    return state
+
+
+class Encoder:
+    """Encodes as little as can be, and counts."""
+
+    def __init__(self):
+        self.count = 0
+
+    def __call__(self, evaluation):
+        self.count += 1
+        return msgspec.json.encode([evaluation.id, evaluation.status])
+
+
+def by_id(state):
+    index = state.table_index(EVALUATIONS)
+    return Table(index, state.evaluations, state.evaluation_ids)
+
+
+def fresh_lists(encode=None):
+    return TableLists(EVALUATIONS, by_id, encode or Encoder(), FakeClock())
+
+
+def ids_in(body):
+    return [id_ for id_, _ in msgspec.json.decode(body)]
+
+
+async def test_a_whole_list_is_sorted_and_of_the_tables_index():
+    made = await fresh_lists().whole(state_of(3, 1, 2, index=7), "default")
+
+    assert made.index == 7
+    assert ids_in(made.body.plain) == [id_of(1), id_of(2), id_of(3)]
+
+
+async def test_a_list_is_made_once_per_index_by_whoever_comes_first():
+    encode = Encoder()
+    lists, state = fresh_lists(encode), state_of(*range(1000))
+
+    first, *others = await asyncio.gather(
+        *(lists.whole(state, "default") for _ in range(20))
+    )
+
+    assert all(other is first for other in others)
+    assert encode.count == 1000
+
+
+async def test_only_what_has_changed_is_encoded_again():
+    encode = Encoder()
+    lists, state = fresh_lists(encode), state_of(*range(100))
+    await lists.whole(state, "default")
+
+    state.put_evaluation(Evaluation(id=id_of(7), status="complete"))
+    state.indexes[EVALUATIONS] = 6
+    made = await lists.whole(state, "default")
+
+    assert (made.index, encode.count) == (6, 101)
+    assert msgspec.json.decode(made.body.plain)[7] == [id_of(7), "complete"]
+
+
+async def test_so_many_lists_are_kept(monkeypatch):
+    monkeypatch.setattr(api_lists, "LISTS_MAX", 2)
+    lists, state = fresh_lists(), state_of(1)
+
+    one, two, _ = [await lists.whole(state, name) for name in ("a", "b", "c")]
+
+    assert await lists.whole(state, "b") is two
+    assert await lists.whole(state, "a") is not one
+
+
+async def test_a_list_that_fails_is_made_by_another_who_waits():
+    is_broken = True
+
+    def encode(evaluation):
+        nonlocal is_broken
+        if is_broken:
+            is_broken = False
+            raise ArithmeticError
+        return b"[0,0]"
+
+    lists, state = fresh_lists(encode), state_of(1)
+
+    found = await asyncio.gather(
+        *(lists.whole(state, "default") for _ in range(3)), return_exceptions=True
+    )
+
+    assert [isinstance(one, ArithmeticError) for one in found] == [True, False, False]
+
+
+async def test_a_list_whose_maker_goes_away_is_made_by_another():
+    lists, state = TableLists(EVALUATIONS, by_id, Encoder(), SlowClock()), state_of(1)
+    making = asyncio.create_task(lists.whole(state, "default"))
+    joining = asyncio.create_task(lists.whole(state, "default"))
+    await asyncio.sleep(0)
+
+    making.cancel()
+
+    assert (await joining).index == 5
+
+
+@settings(max_examples=60, deadline=None)
+@given(st.lists(st.sets(st.integers(0, 300), max_size=40), min_size=1, max_size=6))
+def test_ids_stay_sorted_whatever_comes_and_goes(tables):
+    """Also where the order of the table says nothing, as after a restore."""
+
+    async def play():
+        lists = fresh_lists()
+        for index, numbers in enumerate(tables):
+            order = list(numbers)
+            random.Random(index).shuffle(order)
+            copy = lists.copy(state_of(*order, index=index))
+            assert copy.keys == [id_of(number) for number in sorted(numbers)]
+            assert copy.index == index
+
+    asyncio.run(play())
+
+
+class SlowClock(FakeClock):
+    """Each look at it takes longer than a slice may."""
+
+    def monotonic_s(self):
+        self._elapsed_ns += 10_000_000
+        return super().monotonic_s()
+
+
+async def test_a_list_is_of_one_moment_though_others_have_their_turn():
+    lists = TableLists(EVALUATIONS, by_id, Encoder(), SlowClock())
+    state = state_of(*range(1000))
+
+    making = asyncio.create_task(lists.whole(state, "default"))
+    await asyncio.sleep(0)
+    state.put_evaluation(Evaluation(id=id_of(2000)))
+    state.indexes[EVALUATIONS] = 6
+    made = await making
+
+    assert (made.index, len(ids_in(made.body.plain))) == (5, 1000)
+    assert (await lists.whole(state, "default")).index == 6
+
+
+async def test_a_short_page_copies_no_more_than_it_has():
+    class Uncopied(dict[str, Evaluation]):
+        def copy(self):
+            raise AssertionError("all are copied")
+
+    state = state_of(*range(1000))
+    state.evaluations = Uncopied(state.evaluations)
+
+    found = await page_of(state, per_page=100, token=id_of(500))
+
+    assert found == ([id_of(number) for number in range(500, 600)], id_of(600))
+
+
+async def test_a_job_is_encoded_again_if_its_summary_has_changed():
+    job = Job(id="web")
+    state, lists = State(), Lists(FakeClock()).jobs
+    state.put_job(job)
+
+    before = lists.entry(jobs_table(state).records[job.key])
+    again = lists.entry(jobs_table(state).records[job.key])
+    state.job_summaries[job.key] = JobSummary(job_id="web")
+    after = lists.entry(jobs_table(state).records[job.key])
+
+    assert before is again
+    assert b'"JobID":"web"' in after
+
+
+# Parts of a list
+
+
+async def page_of(state, **fields):
+    selection = Selection("*", **fields)
+    _, page = await fresh_lists().page(state, selection)
+    return [one.id for one in page.records], selection.token_of(page.following)
+
+
+async def test_pages_are_full_and_name_the_next_one():
+    state = state_of(*range(1000))
+
+    first = await page_of(state, per_page=400)
+    second = await page_of(state, per_page=400, token=first[1])
+    third = await page_of(state, per_page=400, token=second[1])
+
+    assert (first[1], second[1], third[1]) == (id_of(400), id_of(800), "")
+    assert first[0] + second[0] + third[0] == [id_of(number) for number in range(1000)]
+
+
+async def test_pages_lead_back_from_the_last_to_the_first():
+    state = state_of(*range(300))
+    found = []
+    token = ""
+
+    while len(found) < 300:
+        page, token = await page_of(state, per_page=130, token=token, is_reverse=True)
+        found += page
+
+    assert (found, token) == ([id_of(number) for number in reversed(range(300))], "")
+    part = await page_of(state, prefix="000000f", token=id_of(0xF2), is_reverse=True)
+    assert part[0] == [id_of(0xF2), id_of(0xF1), id_of(0xF0)]
+
+
+async def test_a_page_that_ends_with_the_list_is_the_last():
+    assert await page_of(state_of(1, 2), per_page=2) == ([id_of(1), id_of(2)], "")
+
+
+async def test_only_what_is_wanted_is_counted():
+    wanted = {id_of(number) for number in range(0, 1000, 10)}
+
+    found = await page_of(
+        state_of(*range(1000)), per_page=60, is_wanted=lambda one: one.id in wanted
+    )
+
+    assert found == ([id_of(number) for number in range(0, 600, 10)], id_of(600))
+
+
+async def test_a_prefix_is_a_part_of_the_list():
+    state = state_of(0x10, 0x1100, 0x11FF, 0x12)
+
+    assert (await page_of(state, prefix="000011"))[0] == [id_of(0x1100), id_of(0x11FF)]
+    assert (await page_of(state, prefix=id_of(0x12)))[0] == [id_of(0x12)]
+    assert (await page_of(state, prefix="ff"))[0] == []
+
+
+async def test_what_may_not_be_seen_is_not_counted_either():
+    state = state_of(1, 2, 3)
+    hidden = Evaluation(id=id_of(0), namespace="hidden")
+    state.put_evaluation(hidden)
+
+    found = await page_of(state, per_page=2, sees=lambda one: one != "hidden")
+
+    assert found == ([id_of(1), id_of(2)], id_of(3))
+    assert (await page_of(state, sees=lambda _: False))[0] == []
+
+
+async def test_a_page_begins_with_its_token_though_that_has_gone():
+    state = state_of(1, 2, 0x11, 0x12)
+
+    assert (await page_of(state, token=id_of(3)))[0] == [id_of(0x11), id_of(0x12)]
+    assert (await page_of(state, token="00000012"))[0] == [id_of(0x12)]
+    assert (await page_of(state, prefix="0000001", token="00000001"))[0] == [
+        id_of(0x11),
+        id_of(0x12),
+    ]
+    assert await page_of(State(), per_page=1) == ([], "")
+
+
+# Entries
+
+
+async def test_entries_are_kept_while_there_is_room_for_them(monkeypatch):
+    """What is kept stays: a list is read from one end to the other."""
+    encode = Encoder()
+    lists, state = fresh_lists(encode), state_of(*range(10))
+    size = len(Encoder()(Evaluation(id=id_of(0))))
+    monkeypatch.setattr(api_lists, "ENTRY_BYTES_MAX", 4 * size)
+
+    for _ in range(2):
+        [
+            lists.entry(one)
+            for one in [state.evaluations[id_of(number)] for number in range(10)]
+        ]
+
+    assert encode.count == 10 + 6
+
+
+async def test_entries_of_records_that_are_gone_make_room(monkeypatch):
+    encode = Encoder()
+    lists, state = fresh_lists(encode), state_of(*range(10))
+    size = len(Encoder()(Evaluation(id=id_of(0))))
+    monkeypatch.setattr(api_lists, "ENTRY_BYTES_MAX", 10 * size)
+    monkeypatch.setattr(api_lists, "STRAY_ENTRIES_MAX", 2)
+    await lists.whole(state, "default")
+
+    later = state_of(*range(100, 105), index=6)
+    for _ in range(2):
+        await lists.whole(later, "default")
+        for one in later.evaluations.values():
+            lists.entry(one)
+
+    assert encode.count == 10 + 5
+
+
+# What is encoded once and kept, and when it is let go.
+
+
+class Made:
+    """Makes lists when it is told to, and counts them."""
+
+    def __init__(self):
+        self.count = 0
+        self.gate = asyncio.Event()
+
+    async def __call__(self):
+        self.count += 1
+        number = self.count
+        await self.gate.wait()
+        return b"", Body(b"%d" % number)
+
+
+async def test_a_list_is_made_once_for_all_who_ask_the_same_of_the_same_index():
+    lists, make, index = SharedLists(), Made(), 5
+    asking = [
+        asyncio.create_task(lists.at(lambda: index, asked, make)) for asked in "aaab"
+    ]
+    await asyncio.sleep(0)
+    make.gate.set()
+
+    first, *same, other = await asyncio.gather(*asking)
+    assert all(one is first for one in same)
+    assert other is not first
+    # Somebody still has it.
+    assert await lists.at(lambda: index, "a", make) is first
+    index = 6
+    assert await lists.at(lambda: index, "a", make) is not first
+    assert make.count == 3
+
+
+async def test_a_shared_list_that_nobody_has_any_more_is_forgotten():
+    lists, make = SharedLists(), Made()
+    make.gate.set()
+
+    for _ in range(2):
+        await lists.at(lambda: 5, "a", make)
+
+    assert make.count == 2
+
+
+async def test_a_shared_list_whose_maker_goes_away_is_made_by_another():
+    lists, make = SharedLists(), Made()
+    making, waiting = (
+        asyncio.create_task(lists.at(lambda: 5, "a", make)) for _ in range(2)
+    )
+    await asyncio.sleep(0)
+
+    making.cancel()
+    make.gate.set()
+
+    assert (await waiting).plain == b"2"
+
+
+@pytest.mark.parametrize(
+    ("length", "count"),
+    [(0, 0), (1, 1), (api_lists.SLICE_NODES, 1), (api_lists.SLICE_NODES + 1, 2)],
+)
+def test_slices_cover_everything_once(length, count):
+    pieces = [[*range(length)][piece] for piece in slices(length)]
+
+    assert [item for piece in pieces for item in piece] == [*range(length)]
+    assert len(pieces) == count
+
+
+# JSON that is kept for as long as its records are the same.
+
+
+def test_what_is_encoded_is_encoded_once_for_the_same_records():
+    cache = RecordCache()
+    one, summary, calls = Job(id="a"), JobSummary(), []
+
+    def encode():
+        calls.append(1)
+        return b"x%d" % len(calls)
+
+    bodies = [cache.body("a", encode, one, summary).plain for _ in range(2)]
+    assert bodies == [b"x1", b"x1"]
+    # An equal record is another version: only the same object is known to be the same.
+    assert cache.body("a", encode, Job(id="a"), summary).plain == b"x2"
+    assert cache.body("a", encode, one, summary).plain == b"x3"
+    assert cache.body("a", encode, one, None).plain == b"x4"
+    assert cache.body("b", encode, one, None).plain == b"x5"
+
+
+def test_the_oldest_go_once_there_is_no_room():
+    cache = RecordCache(bytes_max=10)
+    records = [Job(id=str(number)) for number in range(4)]
+    encoded = []
+
+    def body(number):
+        def encode():
+            encoded.append(number)
+            return b"12345"
+
+        return cache.body(number, encode, records[number]).plain
+
+    for number in (0, 1, 2, 1, 2, 0):
+        body(number)
+
+    assert encoded == [0, 1, 2, 0]
+
+
+def test_one_that_has_no_room_at_all_is_kept_until_the_next():
+    cache = RecordCache(bytes_max=1)
+    record = Job()
+
+    first = cache.body(1, lambda: b"12345", record)
+
+    assert cache.body(1, lambda: b"", record) is first
+
+
+# Allocations in full, encoded once per version, with the version of the job they run.
+
+JOB = Job(id="web", create_index=5, version=2, meta={"which": "this"})
+ALLOCATION = Allocation(id="a", job_id="web", job_create_index=5, job_version=2)
+
+
+def state_with_jobs(*jobs):
+    state = State()
+    for job in jobs:
+        state.put_job_version(job)
+    state.put_allocation(ALLOCATION)
+    return state
+
+
+def test_an_allocation_has_the_version_of_its_job_that_it_runs():
+    newer = replace(JOB, version=3, meta={"which": "newer"})
+    earlier = replace(JOB, create_index=2, meta={"which": "of an earlier job"})
+
+    body = AllocationCache().body(state_with_jobs(newer, earlier, JOB), ALLOCATION)
+
+    assert json.loads(body.plain)["Job"]["Meta"] == {"which": "this"}
+
+
+def test_an_allocation_is_encoded_once_for_as_long_as_it_is_the_same_record():
+    kept, state = AllocationCache(), state_with_jobs(JOB)
+
+    body = kept.body(state, ALLOCATION)
+    changed = kept.body(state, replace(ALLOCATION, client_status=RUNNING))
+
+    assert kept.body(state, ALLOCATION) is not body
+    again = kept.body(state, ALLOCATION)
+    assert kept.body(state, ALLOCATION) is again
+    assert json.loads(changed.plain)["ClientStatus"] == RUNNING
+
+
+def test_a_job_is_encoded_once_for_all_its_allocations(monkeypatch):
+    encoded = []
+    original = encode_job_of_allocation
+
+    def encode(job):
+        encoded.append(job)
+        return original(job)
+
+    monkeypatch.setattr(lists, "encode_job_of_allocation", encode)
+    kept, state = AllocationCache(), state_with_jobs(JOB)
+
+    for number in range(5):
+        kept.body(state, replace(ALLOCATION, id=str(number)))
+
+    assert encoded == [JOB]
+
+
+def test_one_whose_job_is_gone_is_shown_all_the_same():
+    body = AllocationCache().body(state_with_jobs(), ALLOCATION)
+
+    assert json.loads(body.plain)["Job"] is None

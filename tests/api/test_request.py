@@ -1,0 +1,708 @@
+"""Parsing query parameters and bodies."""
+
+import json
+from contextlib import suppress
+from types import UnionType
+from typing import Any, get_args, get_origin
+
+import msgspec
+import pytest
+from hypothesis import given, strategies as st
+
+from nodestate import wire
+from nodestate.api import request
+from nodestate.api.request import (
+    PARTS_MAX,
+    bare_read,
+    decode_body,
+    parse_query,
+    parse_read_options,
+    read_namespace,
+)
+from nodestate.calls.decoding import UNKNOWN_KEYS_MAX
+from nodestate.calls.options import parse_boolean
+from nodestate.calls.problems import ProblemError
+from nodestate.errors import RequestError
+from nodestate.model.encoding import encode_json
+from nodestate.model.node import (
+    DeviceResource,
+    DrainStrategy,
+    Driver,
+    HostVolume,
+    LegacyResources,
+    NetworkResource,
+    NodeEvent,
+    NodeResources,
+    Record,
+    ReservedResources,
+)
+from nodestate.model.text import NO_TIME, Timestamp, parse_duration_ns
+from nodestate.settings import ServerConfig
+from nodestate.wire.acl import PolicySent, RoleSent, TokenSent
+from nodestate.wire.nodes import DrainSent, EligibilitySent, HeartbeatSent, PoolSent
+from nodestate.wire.operator import AutopilotSent, SchedulerConfiguration
+from nodestate.wire.work import JobSent, PlanSent
+
+# Query parameters, and durations as Go writes them.
+
+CONFIG = ServerConfig()
+SECOND = 1_000_000_000
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("a=b", {"a": "b"}),
+        ("a", {"a": ""}),
+        ("a=", {"a": ""}),
+        ("a=1&a=2", {"a": "1"}),
+        ("a=%zz&b=%4", {}),
+        ("%zz=1&b=2", {"b": "2"}),
+        ("a=b+c%20d", {"a": "b c d"}),
+        ("%61=%3D%26", {"a": "=&"}),
+        ("a=1;b=2&c=3", {"c": "3"}),
+        ("&&a=1&", {"a": "1"}),
+        ("a=%C3%A9", {"a": "é"}),
+        ("a=%FF", {"a": "\udcff"}),
+    ],
+)
+def test_a_query_is_split_as_go_does(text, expected):
+    assert parse_query(text) == expected
+
+
+@given(st.text(max_size=60))
+def test_no_query_is_too_odd(text):
+    assert isinstance(parse_query(text), dict)
+
+
+@pytest.mark.parametrize(
+    ("text", "value"),
+    [
+        *((word, True) for word in ("1", "t", "T", "TRUE", "true", "True")),
+        *((word, False) for word in ("0", "f", "F", "FALSE", "false", "False")),
+        *((word, None) for word in ("", "yes", "tRUE", "2", " true")),
+    ],
+)
+def test_boolean_words(text, value):
+    assert parse_boolean(text) is value
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("0", 0),
+        ("-0", 0),
+        ("1s", SECOND),
+        ("+1s", SECOND),
+        ("-1.5s", -3 * SECOND // 2),
+        ("1m30s", 90 * SECOND),
+        ("1.5h", 5400 * SECOND),
+        ("100ms", SECOND // 10),
+        ("7us", 7000),
+        ("7\u00b5s", 7000),
+        ("7\u03bcs", 7000),
+        ("9ns", 9),
+        (".5s", SECOND // 2),
+        ("1.s", SECOND),
+        ("2562047h", 2562047 * 3600 * SECOND),
+    ],
+)
+def test_durations(text, expected):
+    assert parse_duration_ns(text) == expected
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("", "1", "10", "1d", "s", ".s", "1 s", "1S", "abc", "--1s", "1e3s"),
+        *("2562048h", "\u0661s", "1" * 65 + "s", "0x1s", "1s1"),
+    ],
+)
+def test_what_is_no_duration(text):
+    with pytest.raises(ValueError, match="duration"):
+        parse_duration_ns(text)
+
+
+@given(st.text(alphabet="0123456789.hmsnu+-", max_size=70))
+def test_a_duration_is_a_number_or_an_error(text):
+    with suppress(ValueError):
+        assert isinstance(parse_duration_ns(text), int)
+
+
+@pytest.mark.parametrize(
+    ("query", "index", "wait_s"),
+    [
+        ({}, 0, 300),
+        ({"index": "5", "wait": "2s"}, 5, 2),
+        ({"index": "18446744073709551615"}, 2**64 - 1, 300),
+        ({"index": "007"}, 7, 300),
+        ({"wait": "1h"}, 0, 300),
+        ({"wait": "-1s"}, 0, 300),
+        ({"wait": "0"}, 0, 300),
+    ],
+)
+def test_index_and_wait(query, index, wait_s):
+    options = parse_read_options(query, CONFIG)
+
+    assert (options.index, options.wait_s) == (index, wait_s)
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["-1", "+1", "1.5", "0x1", " 1", "\u0661", "18446744073709551616", "9" * 9999],
+)
+def test_what_is_no_index(text):
+    with pytest.raises(RequestError, match="Invalid index"):
+        parse_read_options({"index": text}, CONFIG)
+
+
+@pytest.mark.parametrize(
+    ("query", "mode", "is_consistent", "is_stale"),
+    [
+        ({}, "default", False, False),
+        ({}, "consistent", True, False),
+        ({"consistent": ""}, "default", True, False),
+        ({"consistent": "false"}, "consistent", False, False),
+        ({"stale": ""}, "consistent", False, True),
+        ({"stale": "false"}, "consistent", True, False),
+        ({"stale": "", "consistent": ""}, "default", False, True),
+    ],
+)
+def test_a_read_is_stale_consistent_or_neither(query, mode, is_consistent, is_stale):
+    """The setting is for reads that do not say; stale beats consistent."""
+    config = ServerConfig(read_consistency=mode)
+
+    options = parse_read_options(query, config)
+
+    assert (options.is_consistent, options.is_stale) == (is_consistent, is_stale)
+    if not query:
+        assert bare_read(config).is_consistent is is_consistent
+
+
+@pytest.mark.parametrize(
+    ("query", "is_on"),
+    [({}, False), ({"x": ""}, True), ({"x": "True"}, True), ({"x": "0"}, False)],
+)
+def test_a_flag_is_on_when_present_unless_it_says_no(query, is_on):
+    assert request.read_flag(query, "x") is is_on
+
+
+@pytest.mark.parametrize(
+    ("query", "namespace"),
+    [
+        ({}, "default"),
+        ({"namespace": ""}, "default"),
+        ({"namespace": "team-1"}, "team-1"),
+        ({"namespace": "A" * 128}, "A" * 128),
+    ],
+)
+def test_a_request_is_about_one_namespace(query, namespace):
+    assert read_namespace(query) == namespace
+    assert read_namespace(query, may_be_all=True) == namespace
+
+
+def test_a_list_may_be_of_all_namespaces_and_nothing_else_may():
+    assert read_namespace({"namespace": "*"}, may_be_all=True) == "*"
+    with pytest.raises(RequestError, match="only lists"):
+        read_namespace({"namespace": "*"})
+
+
+@pytest.mark.parametrize("name", ["a b", "a*", "a/b", "é", "\udcff", "A" * 129, "a\n"])
+def test_a_namespace_has_a_plain_name(name):
+    with pytest.raises(RequestError, match=r"^invalid namespace \"") as raised:
+        read_namespace({"namespace": name}, may_be_all=True)
+
+    assert len(str(raised.value)) < 500
+
+
+# What a request body may be, rule by rule, and that nothing else gets past.
+
+INT64_MAX = 2**63 - 1
+INT64_MIN = -(2**63)
+BODY_BYTES_MAX = 1 << 20
+
+
+class Spec(Record, frozen=True, kw_only=True):
+    deadline: int = 0
+    ignore_system_jobs: bool = False
+
+
+class Sent(Record, frozen=True, kw_only=True):
+    """One field of every kind that a request can have."""
+
+    eligibility: str = "unset"
+    mark_eligible: bool = False
+    count: int = 7
+    weight: float | None = None
+    at: Timestamp = NO_TIME
+    drain_spec: Spec | None = None
+    specs: list[Spec] | None = None
+    by_name: dict[str, Spec] | None = None
+    meta: dict[str, str] | None = None
+
+
+def refusal(body, kind=Sent):
+    with pytest.raises(RequestError) as refused:
+        decode_body(body, kind)
+    text = str(refused.value)
+    text.encode("utf-8", "strict")
+    return text
+
+
+# What is taken
+
+
+TAKEN = {
+    b"{}": Sent(),
+    b"null": Sent(),
+    b" \t\r\n{}": Sent(),
+    # garbage after the first value
+    b"{} }garbage": Sent(),
+    b"{}{": Sent(),
+    # bytes that are no text after it
+    b"{}\xff\x00": Sent(),
+    b"nullify": Sent(),
+    # exact key
+    b'{"Eligibility":"a"}': Sent(eligibility="a"),
+    # upper case
+    b'{"ELIGIBILITY":"a"}': Sent(eligibility="a"),
+    # lower case
+    b'{"eligibility":"a"}': Sent(eligibility="a"),
+    # any case inside an object
+    b'{"drainspec":{"DEADLINE":5}}': Sent(drain_spec=Spec(deadline=5)),
+    # the last of two counts
+    b'{"Eligibility":"a","Eligibility":"b"}': Sent(eligibility="b"),
+    # the last counts though the first is exact
+    b'{"Eligibility":"a","eligibility":"b"}': Sent(eligibility="b"),
+    # the last counts and is exact
+    b'{"eligibility":"a","Eligibility":"b"}': Sent(eligibility="b"),
+    # null leaves what was set before
+    b'{"Eligibility":"a","eligibility":null}': Sent(eligibility="a"),
+    # null unsets what may be unset
+    b'{"DrainSpec":{"Deadline":5},"DrainSpec":null}': Sent(),
+    # unknown keys are passed over
+    b'{"Other":{"a":[1,2.5,"x",null,true]},"Count":1}': Sent(count=1),
+    # null is as left out
+    b'{"Eligibility":null,"MarkEligible":null,"Count":null,"At":null}': Sent(),
+    # null inside an object
+    b'{"DrainSpec":{"Deadline":null}}': Sent(drain_spec=Spec()),
+    b'{"Count":-0}': Sent(count=0),
+    # largest integer
+    b'{"Count":%d}' % INT64_MAX: Sent(count=INT64_MAX),
+    # smallest integer
+    b'{"Count":%d}' % INT64_MIN: Sent(count=INT64_MIN),
+    b'{"Weight":1.5}': Sent(weight=1.5),
+    # a float without a point
+    b'{"Weight":1}': Sent(weight=1.0),
+    b'{"Weight":1e3}': Sent(weight=1000.0),
+    # a huge number that nobody reads
+    b'{"x":1e999}': Sent(),
+    # a time
+    b'{"At":"1970-01-01T00:00:01Z"}': Sent(at=Timestamp(1_000_000_000)),
+    # a list of objects
+    b'{"Specs":[{"Deadline":1},null]}': Sent(specs=[Spec(deadline=1), Spec()]),
+    # a map of objects, whose keys keep their case
+    b'{"ByName":{"a":{"deadline":1},"A":null}}': Sent(
+        by_name={"a": Spec(deadline=1), "A": Spec()}
+    ),
+    # null in a map of texts is an empty text
+    b'{"Meta":{"a":"x","b":null}}': Sent(meta={"a": "x", "b": ""}),
+    # the last of a map's key counts
+    b'{"Meta":{"a":"x","a":"y"}}': Sent(meta={"a": "y"}),
+    # a byte that is no UTF-8
+    b'{"Eligibility":"a\xffb"}': Sent(eligibility="a\ufffdb"),
+    # half of a surrogate pair
+    b'{"Eligibility":"\\ud800x"}': Sent(eligibility="\ufffdx"),
+    # half a pair as a key, a whole one as a value
+    b'{"Meta":{"\\udfff":"\\ud83d\\ude00"}}': Sent(meta={"\ufffd": "\U0001f600"}),
+    # a byte-order mark
+    b'\xef\xbb\xbf{"Count": 1}': Sent(count=1),
+    # escapes
+    b'{"Eligibility":"\\u0000\\n"}': Sent(eligibility="\0\n"),
+}
+
+
+@pytest.mark.parametrize(("body", "expected"), TAKEN.items())
+def test_is_taken(body, expected):
+    decoded = decode_body(body, Sent)
+    assert decoded == expected
+    encode_json(decoded).decode("utf-8")
+
+
+# What is refused
+
+
+@pytest.mark.parametrize("body", [b"", b" ", b"\r\n\t "])
+def test_no_body_is_said_to_be_empty(body):
+    assert refusal(body) == "Request body is empty"
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        b"{",
+        b"{ ",
+        b'{"Eligibility"',
+        b'{"Eligibility":',
+        b'{"Eligibility":"elig',
+        b'{"Eligibility":"a"',
+        b'{"Eligibility":"a",',
+        b'{"Specs":[',
+        b'{"Specs":[{},',
+    ],
+)
+def test_a_cut_body_is_said_to_end(body):
+    assert " end" in refusal(body)
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        pytest.param(b"garbage", id="a word"),
+        pytest.param(b"nope", id="nearly null"),
+        pytest.param(b"nul", id="null cut off"),
+        pytest.param(b"\xff\xfe{\0}\0", id="UTF-16"),
+        pytest.param(b"\0", id="a nought byte"),
+        pytest.param(b'\x0b{"Count":1}', id="white space that is none in JSON"),
+        pytest.param(b'{"Count":1,}', id="a comma at the end of an object"),
+        pytest.param(b'{"Specs":[{},]}', id="a comma at the end of a list"),
+        pytest.param(b"{'Count':1}", id="single quotes"),
+        pytest.param(b"{Count:1}", id="no quotes"),
+        pytest.param(b'{"Count":1 /* one */}', id="a comment"),
+        pytest.param(b'{"Count" 1}', id="no colon"),
+        pytest.param(b'{"Count":01}', id="a leading nought"),
+        pytest.param(b'{"Count":+1}', id="a plus sign"),
+        pytest.param(b'{"Weight":.5}', id="no digit before the point"),
+        pytest.param(b'{"Weight":1.}', id="no digit after the point"),
+        pytest.param(b'{"Weight":NaN}', id="not a number"),
+        pytest.param(b'{"Weight":-Infinity}', id="infinity"),
+        pytest.param(b'{"x":NaN}', id="not a number where nobody reads it"),
+        pytest.param(b'{"Eligibility":"a\nb"}', id="a raw line end in a text"),
+        pytest.param(b'{"Eligibility":"\\x"}', id="an escape that is none"),
+        pytest.param(b"[]", id="a list"),
+        pytest.param(b'"x"', id="a text"),
+        pytest.param(b"5", id="a number"),
+        pytest.param(b"false", id="a boolean"),
+    ],
+)
+def test_is_refused(body):
+    assert "expected" in refusal(body)
+
+
+@pytest.mark.parametrize(
+    ("body", "where"),
+    [
+        (b'{"Eligibility":5}', "Eligibility"),
+        (b'{"Eligibility":{}}', "Eligibility"),
+        (b'{"MarkEligible":1}', "MarkEligible"),
+        (b'{"MarkEligible":"true"}', "MarkEligible"),
+        (b'{"Count":"1"}', "Count"),
+        (b'{"Count":true}', "Count"),
+        (b'{"Count":1.5}', "Count"),
+        (b'{"Count":1.0}', "Count"),
+        (b'{"Count":1e9}', "Count"),
+        (b'{"Count":%d}' % (INT64_MAX + 1), "Count"),
+        (b'{"Count":%d}' % (INT64_MIN - 1), "Count"),
+        (b'{"Weight":"1"}', "Weight"),
+        (b'{"Weight":1e999}', "Weight"),
+        (b'{"Weight":true}', "Weight"),
+        (b'{"At":5}', "At"),
+        (b'{"At":"yesterday"}', "At"),
+        (b'{"DrainSpec":"x"}', "DrainSpec"),
+        (b'{"DrainSpec":[]}', "DrainSpec"),
+        (b'{"DrainSpec":{"Deadline":"1h"}}', "DrainSpec.Deadline"),
+        (b'{"drainspec":{"deadline":1.5}}', "DrainSpec.Deadline"),
+        (b'{"Specs":{}}', "Specs"),
+        (b'{"Specs":[{},{"Deadline":""}]}', "Specs[1].Deadline"),
+        (b'{"ByName":{"eth0":{"Deadline":[]}}}', "ByName.eth0.Deadline"),
+        (b'{"ByName":[]}', "ByName"),
+        (b'{"Meta":{"a":1}}', "Meta.a"),
+        (b'{"Meta":{"a":{}}}', "Meta.a"),
+    ],
+)
+def test_a_misfit_is_located(body, where):
+    text = refusal(body)
+    assert f" {where}:" in text
+    assert "found" in text
+    assert "expected" in text
+
+
+# Keys that nobody knows
+
+
+@pytest.mark.parametrize(
+    ("kind", "sent", "key", "meant"),
+    [
+        (DrainSent, {"DrianSpec": {"Deadline": 1}}, "DrianSpec", "DrainSpec"),
+        (DrainSent, {"drain_spec": {}}, "drain_spec", "DrainSpec"),
+        (DrainSent, {"Spec": {}, "NodeID": "n"}, "Spec", "DrainSpec"),
+        (DrainSent, {"Force": True}, "Force", "DrainSpec"),
+        (DrainSent, {"DrainSpec": {"Dedline": 1}}, "Dedline", "Deadline"),
+        (
+            DrainSent,
+            {"DrainSpec": {"IgnoreSystemJob": True}},
+            "IgnoreSystemJob",
+            "IgnoreSystemJobs",
+        ),
+        (EligibilitySent, {"Elegibility": "x"}, "Elegibility", "Eligibility"),
+        (HeartbeatSent, {"Staus": "down"}, "Staus", "Status"),
+        (PolicySent, {"Name": "p", "Ruels": "x"}, "Ruels", "Rules"),
+        (PolicySent, {"Name": "p", "Policy": "x"}, "Policy", "Rules"),
+        (RoleSent, {"Name": "r", "Polices": []}, "Polices", "Policies"),
+        (TokenSent, {"Polices": ["p"]}, "Polices", "Policies"),
+        (TokenSent, {"ExpirationTLL": "8h"}, "ExpirationTLL", "ExpirationTTL"),
+        (PoolSent, {"Nmae": "gpu"}, "Nmae", "Name"),
+        (JobSent, {"Job": {}, "EnforceIndx": True}, "EnforceIndx", "EnforceIndex"),
+        (
+            SchedulerConfiguration,
+            {"Algorithm": "spread"},
+            "Algorithm",
+            "SchedulerAlgorithm",
+        ),
+        (
+            AutopilotSent,
+            {"CleanupDeadServer": True},
+            "CleanupDeadServer",
+            "CleanupDeadServers",
+        ),
+    ],
+)
+def test_a_misspelt_key_does_not_mean_that_it_was_left_out(kind, sent, key, meant):
+    text = refusal(json.dumps(sent).encode(), kind)
+
+    assert f'found a key that nobody knows, "{key}", expected {meant}' in text
+
+
+@pytest.mark.parametrize(
+    ("kind", "keys"),
+    [
+        (DrainSent, ["Region", "Namespace", "AuthToken"]),
+        (EligibilitySent, ["UpdatedAt", "Region", "Namespace", "AuthToken"]),
+        (HeartbeatSent, ["NodeEvent", "UpdatedAt", "AuthToken", "Region"]),
+        (PolicySent, ["Rules", "RulesJSON", "CreateIndex", "ModifyIndex", "Hash"]),
+        (RoleSent, ["CreateIndex", "ModifyIndex", "Hash"]),
+        (TokenSent, ["CreateTime", "CreateIndex", "ModifyIndex", "Hash"]),
+        (PoolSent, ["NodeIdentityTTL", "CreateIndex", "ModifyIndex", "Hash"]),
+        (JobSent, ["Submission", "PolicyOverride", "PreserveCounts", "EvalPriority"]),
+        (JobSent, ["PreserveResources", "SecretID", "Region", "Namespace"]),
+        (PlanSent, ["PolicyOverride", "Region", "Namespace", "SecretID"]),
+        (SchedulerConfiguration, ["SchedulerAlgorithm", "NodeMaxAllocations"]),
+        (AutopilotSent, ["MinQuorum", "CreateIndex", "ModifyIndex"]),
+    ],
+)
+def test_keys_of_nomads_own_tools_are_passed_over(kind, keys):
+    assert decode_body(json.dumps(dict.fromkeys(keys)).encode(), kind) == kind()
+
+
+def test_keys_that_nobody_knows_are_counted():
+    body = json.dumps({f"x{number}": 0 for number in range(UNKNOWN_KEYS_MAX + 1)})
+
+    assert "UNKNOWN_KEYS_MAX" in refusal(body.encode(), HeartbeatSent)
+
+
+def test_of_a_repeated_key_only_the_last_one_counts():
+    assert decode_body(b'{"Count":"x","Count":1}', Sent) == Sent(count=1)
+    assert "Count" in refusal(b'{"Count":1,"Count":"x"}')
+
+
+def test_a_refusal_shows_no_value():
+    assert "5f3c" not in refusal(b'{"Count":"5f3c"}')
+
+
+def test_of_two_keys_that_differ_in_case_the_exact_one_is_meant():
+    class Twins(msgspec.Struct, frozen=True):
+        upper: int = msgspec.field(name="KEY", default=0)
+        lower: int = msgspec.field(name="key", default=0)
+
+    assert decode_body(b'{"key":1}', Twins) == Twins(lower=1)
+    assert decode_body(b'{"KEY":1}', Twins) == Twins(upper=1)
+    assert decode_body(b'{"Key":1}', Twins) == Twins(upper=1)
+
+
+# Limits
+
+
+@pytest.mark.parametrize("opening", [b"[", b'{"a":', b'{"DrainSpec":', b'[{"a":['])
+def test_deep_nesting_is_refused(opening):
+    assert "nested" in refusal(opening * 50_000)
+
+
+@pytest.mark.parametrize(
+    "number", [b"9" * BODY_BYTES_MAX, b"-" + b"9" * 5000, b"1." + b"9" * 100_000]
+)
+def test_a_number_of_many_digits_is_refused(number):
+    refusal(b'{"Count":%b}' % number)
+
+
+# Everything else
+
+
+@pytest.mark.parametrize(
+    "kind",
+    [
+        kind
+        for module in (wire.acl, wire.nodes, wire.operator, wire.work)
+        for name, kind in vars(module).items()
+        if name.endswith("Sent")
+    ],
+)
+def test_every_request_can_be_left_empty(kind):
+    assert decode_body(b"{}", kind) == kind()
+
+
+_JSON_VALUES = st.recursive(
+    st.none()
+    | st.booleans()
+    | st.integers()
+    | st.floats()
+    | st.text()
+    | st.sampled_from(["1970-01-01T00:00:01Z", "eligible"]),
+    lambda inner: (
+        st.lists(inner, max_size=3)
+        | st.dictionaries(
+            st.sampled_from(
+                [field.encode_name for field in msgspec.structs.fields(Sent)]
+            )
+            | st.sampled_from(["deadline", "Deadline", "IgnoreSystemJobs"])
+            | st.text(),
+            inner,
+            max_size=4,
+        )
+    ),
+    max_leaves=5,
+)
+
+
+@pytest.mark.slow
+@given(st.binary() | _JSON_VALUES.map(lambda value: json.dumps(value).encode()))
+def test_anything_gives_a_value_or_a_refusal(body):
+    try:
+        decoded = decode_body(body, Sent)
+    except RequestError as error:
+        str(error).encode("utf-8", "replace")
+    else:
+        plain = msgspec.to_builtins(decoded, builtin_types=(Timestamp,))
+        assert msgspec.convert(plain, Sent, dec_hook=lambda _, value: value) == decoded
+
+
+@given(st.binary(max_size=4), st.integers(0, 60))
+def test_a_damaged_body_gives_a_value_or_a_refusal(junk, place):
+    body = b'{"DrainSpec":{"Deadline":-1},"Meta":{"a":"\\u00e9"},"At":null}'
+    try:
+        decoded = decode_body(body[:place] + junk + body[place:], Sent)
+    except RequestError:
+        return
+    assert isinstance(decoded, Sent)
+
+
+def values_of(kind):
+    """Draw any value of a type that records are made of."""
+    inner = [values_of(one) for one in get_args(kind) if one is not ...]
+    if isinstance(kind, UnionType):
+        return st.one_of(inner)
+    if get_origin(kind) is dict:  # an empty map comes back as none
+        return st.dictionaries(*inner, min_size=1, max_size=3)
+    if inner:
+        return st.lists(*inner, max_size=2).map(get_origin(kind))
+    if kind in SCALARS:
+        return SCALARS[kind]
+    fields = msgspec.structs.fields(kind)
+    return st.builds(kind, **{one.name: values_of(one.type) for one in fields})
+
+
+SCALARS = {
+    type(None): st.none(),
+    bool: st.booleans(),
+    int: st.integers(INT64_MIN, INT64_MAX),
+    float: st.floats(allow_nan=False, allow_infinity=False),
+    str: st.text(max_size=12),
+    Timestamp: st.integers(0, 4 * 10**18).map(Timestamp),
+}
+RECORDS = (
+    NodeEvent,
+    Driver,
+    HostVolume,
+    NetworkResource,
+    DeviceResource,
+    NodeResources,
+    ReservedResources,
+    LegacyResources,
+    DrainStrategy,
+)
+
+
+@pytest.mark.slow
+@given(st.one_of(map(values_of, RECORDS)))
+def test_what_we_send_we_take(record):
+    assert decode_body(encode_json(record), type(record)) == record
+
+
+@pytest.mark.slow
+@given(values_of(DeviceResource))
+def test_what_we_send_we_take_in_any_case(record):
+    def lowered(value):
+        if isinstance(value, dict):
+            return {key.lower(): lowered(part) for key, part in value.items()}
+        if isinstance(value, list):
+            return [lowered(part) for part in value]
+        return value
+
+    # The keys of a map are not ours to change.
+    sent = {**json.loads(encode_json(record)), "Attributes": None}
+    expected = msgspec.structs.replace(record, attributes=None)
+    assert decode_body(json.dumps(lowered(sent)).encode(), DeviceResource) == expected
+
+
+@pytest.mark.parametrize("piece", [b"0,", b'{"a":1},', b"[],"])
+def test_a_body_of_very_many_values_is_refused_before_it_is_read(piece):
+    body = b"[" + piece * (PARTS_MAX + 1) + b"0]"
+
+    with pytest.raises(ProblemError, match="number of values") as raised:
+        decode_body(body, EligibilitySent)
+
+    assert raised.value.problem.status == 413
+
+
+def test_a_body_at_the_limit_of_values_is_read():
+    body = b'{"Unknown":[' + b"0," * (PARTS_MAX - 2) + b"0]}"
+
+    assert decode_body(body, EligibilitySent) == EligibilitySent()
+
+
+def test_an_integer_of_very_many_digits_is_no_error_where_nobody_reads_it():
+    body = b'{"Unknown":' + b"9" * 5000 + b"}"
+
+    assert decode_body(body, EligibilitySent) == EligibilitySent()
+
+
+class Kept(Record, frozen=True, kw_only=True):
+    """A shape with a part of which only matters that it is kept."""
+
+    config: Any = None
+
+
+@pytest.mark.parametrize(
+    ("sent", "kept"),
+    [
+        (b"null", None),
+        (b'"a\\ud800"', "a\ufffd"),
+        (b'{"a":[1,1.5,true,null],"b":{}}', {"a": [1, 1.5, True, None], "b": {}}),
+        (b'{"a":1,"a":2,"A":3}', {"a": 2, "A": 3}),
+        (b'{"\\udfff":1}', {"\ufffd": 1}),
+        (b"[" * 65 + b"]" * 65, json.loads("[" * 65 + "]" * 65)),
+    ],
+)
+def test_what_may_be_anything_is_kept_as_it_is(sent, kept):
+    assert decode_body(b'{"Config":' + sent + b"}", Kept).config == kept
+
+
+@pytest.mark.parametrize(
+    ("sent", "text"),
+    [
+        (b"[" * 66 + b"]" * 66, "at most 64 inside each other"),
+        (b'{"a":1e999}', "Config.a: found a number out of range"),
+    ],
+)
+def test_what_may_be_anything_has_its_limits_too(sent, text):
+    with pytest.raises(RequestError, match=text):
+        decode_body(b'{"Config":' + sent + b"}", Kept)

@@ -1,0 +1,346 @@
+"""The synchronous client, and the thread that runs its event loop."""
+
+import asyncio
+import gc
+import inspect
+import itertools
+import os
+import signal
+import subprocess
+import sys
+import threading
+
+import pytest
+
+from nodestate.client import NOW, Client, Reading, SyncClient
+from nodestate.client.sync import LoopThread
+from nodestate.errors import ResponseError
+from tests.scripted_server import NODE_ID, Answer, node, scripted_server
+
+# The client without an event loop: nothing is missing, and what comes is the same.
+
+
+@pytest.fixture
+def scripted():
+    loop = LoopThread()
+    loop.start()
+    serving = scripted_server()
+    yield loop.run(serving.__aenter__())
+    loop.run(serving.__aexit__(None, None, None))
+    loop.stop()
+
+
+def parts(client):
+    return {name: part for name, part in vars(client).items() if name[0] != "_"}
+
+
+def methods(part):
+    return {
+        name
+        for name, value in inspect.getmembers(type(part), callable)
+        if not name.startswith("_")
+    }
+
+
+def test_every_method_has_its_synchronous_face():
+    synchronous, asynchronous = parts(SyncClient()), parts(Client())
+    behind = synchronous.pop("asynchronous")
+    asynchronous.pop("addresses")
+
+    assert isinstance(behind, Client)
+    assert synchronous.keys() == asynchronous.keys()
+    for name, part in asynchronous.items():
+        assert methods(synchronous[name]) == methods(part), name
+
+
+def test_it_asks_and_returns_the_value(scripted):
+    scripted.add_nodes(node())
+    with SyncClient(scripted.address) as client:
+        (stub,) = client.nodes.list(prefix="f7")
+        read = client.run(client.asynchronous.nodes.read(NODE_ID).answer())
+        with pytest.raises(ResponseError, match="404"):
+            client.jobs.read("none")
+
+    assert (stub.id, read.value.id, read.index) == (NODE_ID, NODE_ID, 42)
+    assert scripted.queries("/v1/nodes") == [{"prefix": "f7"}]
+
+
+def test_it_watches(scripted):
+    scripted.on("/v1/nodes", Answer([], index=2), Answer([node()], index=3))
+    with SyncClient(scripted.address) as client:
+        watch = client.nodes.watch()
+
+        assert [len(next(watch)), len(next(watch))] == [0, 1]
+
+
+def test_every_read_can_be_watched_and_tells_more_than_its_value(scripted):
+    first, second = node(), node(Name="web2")
+    scripted.on(f"/v1/node/{NODE_ID}", Answer(first, index=2), Answer(second, index=3))
+    with SyncClient(scripted.address) as client:
+        watch = client.nodes.read.watch(NODE_ID)
+        names = [next(watch).name, next(watch).name]
+        read = client.nodes.read.answer(NODE_ID)
+
+    assert names == ["web1", "web2"]
+    assert (read.value.name, read.index) == ("web2", 3)
+
+
+def test_a_watch_goes_on_after_an_error(scripted):
+    refusal = Answer("Permission denied", 403)
+    scripted.on("/v1/nodes", Answer([], index=2), refusal, Answer([node()], index=3))
+    with SyncClient(scripted.address) as client:
+        watch = client.nodes.watch()
+        assert next(watch) == []
+        with pytest.raises(ResponseError, match="403"):
+            next(watch)
+
+        assert len(next(watch)) == 1
+
+
+def test_an_iterator_that_ends_ends():
+    async def count():
+        yield 1
+        yield 2
+
+    with SyncClient() as client:
+        assert list(client.iterate(count())) == [1, 2]
+
+
+def test_it_needs_no_block(scripted):
+    scripted.on("/v1/status/peers", Answer([]))
+    assert SyncClient(scripted.address).status.peers() == []
+    client = SyncClient(scripted.address)
+
+    assert client.status.peers() == []
+    client.close()
+    client.close()
+    with pytest.raises(RuntimeError, match="the client is closed"):
+        client.status.peers()
+    with client:
+        assert client.status.peers() == []
+
+
+def test_a_client_that_is_forgotten_lets_go_of_its_connections(scripted):
+    scripted.on("/v1/status/peers", Answer([]))
+    client = SyncClient(scripted.address)
+    client.status.peers()
+    behind = client.asynchronous
+
+    del client
+    gc.collect()
+
+    with pytest.raises(RuntimeError, match="closed"):
+        asyncio.run(behind.status.peers())
+
+
+@pytest.mark.slow
+def test_a_process_ends_in_silence_with_a_client_that_was_not_closed(scripted):
+    scripted.on("/v1/status/peers", Answer([]))
+    code = f"""
+from nodestate.client import SyncClient
+client = SyncClient("{scripted.address}")
+print(client.status.peers())
+"""
+
+    ran = subprocess.run(
+        [sys.executable, "-X", "dev", "-c", code],
+        check=False,
+        capture_output=True,
+        text=True,
+    )
+
+    assert (ran.returncode, ran.stdout, ran.stderr) == (0, "[]\n", "")
+
+
+def test_methods_say_what_they_do():
+    assert SyncClient.__doc__
+    assert SyncClient().nodes.drain.__doc__ == Client().nodes.drain.__doc__
+
+
+# A loop in a thread: results and errors come back, and interrupts go there.
+
+
+@pytest.fixture
+def loop():
+    loop = LoopThread()
+    loop.start()
+    yield loop
+    loop.stop()
+
+
+async def thread_name():
+    return threading.current_thread().name
+
+
+async def nobody(query):
+    raise AssertionError("not asked")
+
+
+async def fail():
+    raise ValueError("no")
+
+
+def test_it_runs_elsewhere_and_brings_back_what_comes(loop):
+    assert loop.run(thread_name()) == "nodestate-client"
+    with pytest.raises(ValueError, match="no"):
+        loop.run(fail())
+
+
+def test_it_can_be_stopped_twice_and_started_again():
+    loop = LoopThread()
+    loop.stop()
+    with pytest.raises(RuntimeError, match="closed"):
+        loop.run(Reading(nobody, NOW, 1))
+    for _ in range(2):
+        loop.start()
+        assert loop.is_running
+        assert loop.run(thread_name())
+        loop.stop()
+        loop.stop()
+    assert not loop.is_running
+
+
+class LateError(Exception):
+    pass
+
+
+class Hanging:
+    """Something to wait for that never comes, and takes a while to be given up."""
+
+    def __init__(self):
+        self.has_begun = threading.Event()
+        self.has_ended = False
+
+    async def wait(self):
+        self.has_begun.set()
+        try:
+            await asyncio.Event().wait()
+        finally:
+            for _ in range(100):
+                await asyncio.sleep(0)
+            self.has_ended = True
+
+
+@pytest.fixture
+def late():
+    """Have the main thread raise `LateError` on SIGUSR1, as a timeout by signal does."""
+
+    def raise_late(*_):
+        raise LateError
+
+    before = signal.signal(signal.SIGUSR1, raise_late)
+    yield
+    signal.signal(signal.SIGUSR1, before)
+
+
+def test_whatever_error_interrupts_nothing_goes_on_after_it(loop, late):
+    hanging, main = Hanging(), threading.get_ident()
+
+    async def interrupt_and_hang():
+        while sys._current_frames()[main].f_code.co_name != "wait":
+            pass
+        signal.pthread_kill(main, signal.SIGUSR1)
+        await hanging.wait()
+
+    with pytest.raises(LateError):
+        loop.run(interrupt_and_hang())
+
+    assert hanging.has_ended
+
+
+def answers(loop):
+    """Say whether it still does, without waiting for it for ever."""
+    names = []
+    asking = threading.Thread(
+        target=lambda: names.append(loop.run(thread_name())), daemon=True
+    )
+    asking.start()
+    asking.join(5)
+    return bool(names)
+
+
+def test_wherever_a_call_is_interrupted_the_next_one_is_answered(loop):
+    class Write:
+        def __await__(self):
+            yield from asyncio.sleep(0).__await__()
+            written.append(True)
+
+    before = sys.gettrace()
+    for place in itertools.count(1):
+        written = []
+        passed_count = 0
+
+        def interrupt(frame, event, _, place=place):
+            """Raise where Python looks for signals: as a function begins or returns."""
+            nonlocal passed_count
+            if frame.f_code.co_name == "_remove":
+                return None  # what a weak set is told: nobody would hear of an error
+            passed_count += event in ("call", "return")
+            if passed_count == place:
+                raise LateError
+            return interrupt
+
+        sys.settrace(interrupt)
+        try:
+            loop.run(Write())
+        except LateError:
+            sys.settrace(before)
+            count = len(written)
+            assert answers(loop), place
+            assert len(written) == count
+        else:
+            break
+        finally:
+            sys.settrace(before)
+
+    assert place > 10
+
+
+def test_who_waits_in_another_thread_is_told_when_it_is_stopped(loop):
+    hanging, errors = Hanging(), []
+
+    def wait():
+        with pytest.raises(RuntimeError) as caught:
+            loop.run(hanging.wait())
+        errors.append(str(caught.value))
+
+    waiting = threading.Thread(target=wait, daemon=True)
+    waiting.start()
+    hanging.has_begun.wait(10)
+    loop.stop()
+    waiting.join(10)
+
+    assert errors == ["the client was closed meanwhile"]
+    assert hanging.has_ended
+
+
+def test_who_uses_it_after_a_fork_is_told_what_to_do(loop):
+    reading, writing = os.pipe()
+
+    child = os.fork()
+    if child == 0:
+        signal.alarm(10)
+        loop.stop()
+        try:
+            loop.run(thread_name())
+        except RuntimeError as error:
+            os.write(writing, str(error).encode())
+        finally:
+            os._exit(0)
+    os.waitpid(child, 0)
+    os.close(writing)
+    told = os.read(reading, 1000).decode()
+    os.close(reading)
+
+    assert told == "the client was used before a fork: make another one after it"
+
+
+def test_what_was_not_used_before_a_fork_can_be_after_it():
+    loop = LoopThread()
+
+    child = os.fork()
+    if child == 0:
+        signal.alarm(10)
+        os._exit(len(loop.run(thread_name())))
+
+    assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == len("nodestate-client")

@@ -1,0 +1,606 @@
+"""Addresses, connections, failover and watches."""
+
+import asyncio
+import contextlib
+import itertools
+import socket
+
+import pytest
+
+from nodestate.client import ONCE, Client, Query, Read, Retries
+from nodestate.client.transport import (
+    Calls,
+    Fate,
+    Reading,
+    Repeat,
+    Reply,
+    Request,
+    Watch,
+    base_address,
+    judge,
+    path_of,
+    written_out,
+)
+from nodestate.client_tls import client_context
+from nodestate.errors import (
+    ConfigError,
+    NodestateError,
+    OutcomeUnknownError,
+    ResponseError,
+    UnreachableError,
+)
+from nodestate.settings import ServerConfig
+from nodestate.tls import http_context
+from tests.authorities import make_authority, server_pair, write_authority, write_pair
+from tests.fakes import FakeClock, SequentialIds
+from tests.scripted_server import NODE_ID, Answer, scripted_server
+
+# Addresses, paths and answers, without a socket.
+
+
+@pytest.mark.parametrize(
+    ("address", "base"),
+    [
+        ("http://127.0.0.1:4646", "http://127.0.0.1:4646"),
+        ("https://nodes.example/", "https://nodes.example"),
+        ("http://[::1]:4646/v1", "http://[::1]:4646"),
+        ("https://gate.example/nomad/v1/", "https://gate.example/nomad"),
+        ("10.0.0.1:4646", "http://10.0.0.1:4646"),
+    ],
+)
+def test_an_address_is_what_stands_before_v1(address, base):
+    assert base_address(address) == base
+
+
+@pytest.mark.parametrize(
+    "address",
+    [
+        "",
+        "ftp://x",
+        "http://",
+        "http://x:port",
+        "http://x:65536",
+        "http://[",
+        "http://::1:80",
+        "http://10.0.0..4:4646",
+        f"http://{'a' * 64}.example",
+    ],
+)
+def test_what_is_no_address_is_refused(address):
+    with pytest.raises(ConfigError, match=r"address .*: must be like http://127"):
+        base_address(address)
+
+
+def test_no_part_of_a_path_leaves_its_place():
+    assert path_of("node", "../a?b#c", "drain") == "/v1/node/..%2Fa%3Fb%23c/drain"
+
+
+def test_a_record_in_the_place_of_its_id_is_refused():
+    with pytest.raises(TypeError, match="expected an id or a name, found a Reply"):
+        path_of("node", Reply(200, {}, b""))
+
+
+def test_what_says_nothing_is_not_written_out():
+    said = written_out(prefix="", per_page=0, reverse=False, os=True, index=7)
+
+    assert said == {"os": "true", "index": "7"}
+
+
+def test_an_answer_without_headers_is_of_no_index():
+    assert (Reply(200, {}, b"").index(), Reply(200, {}, b"").is_replayed) == (0, False)
+
+
+# The client as a whole: what goes with every request.
+
+
+async def test_a_closed_client_says_so():
+    with pytest.raises(RuntimeError, match="use the client as a context"):
+        await Client().status.peers()
+
+
+@pytest.mark.parametrize(
+    "addresses",
+    ["http://a:1, b:2", ["http://a:1", "b:2"], ("http://a:1/", "http://b:2/v1")],
+)
+def test_a_client_knows_all_the_servers_that_it_is_given(addresses):
+    assert Client(addresses).addresses == ("http://a:1", "http://b:2")
+
+
+@pytest.mark.parametrize("addresses", [[], "", "a:1,,b:2"])
+def test_a_client_needs_addresses(addresses):
+    with pytest.raises(ConfigError, match="address"):
+        Client(addresses)
+
+
+# What every call makes of an answer.
+
+
+async def test_an_error_has_status_text_and_outcome(scripted, client):
+    outcome = {"X-Nodestate-Outcome": "none"}
+    scripted.on("/v1/nodes", Answer("missing node ID", 400, headers=outcome))
+
+    with pytest.raises(ResponseError) as caught:
+        await client.agents.register({})
+
+    error = caught.value
+    assert (error.status, error.text, error.outcome) == (400, "missing node ID", "none")
+    assert str(error) == "Unexpected response code: 400 (missing node ID)"
+
+
+async def test_a_question_may_be_sent_anywhere_and_has_no_key(scripted):
+    scripted.on("/v1/job/a/plan", Answer("no leader", 503), Answer({"Index": 1}))
+    async with Client(scripted.address) as client:
+        await client.jobs.plan("a", {"ID": "a"})
+
+    assert len(scripted.asked) == 2
+    assert all("Idempotency-Key" not in asked.headers for asked in scripted.asked)
+
+
+async def test_a_redirect_is_an_error_and_not_followed(scripted, client):
+    to = {"Location": f"{scripted.address}/v1/status/peers"}
+    scripted.on("/v1/nodes", Answer("", 307, headers=to))
+
+    with pytest.raises(ResponseError, match="307"):
+        await client.nodes.list().answer()
+
+    assert len(scripted.asked) == 1
+
+
+async def test_a_body_that_does_not_fit_is_an_error(scripted, client):
+    scripted.on("/v1/status/peers", Answer({"not": "a list"}))
+
+    with pytest.raises(ResponseError, match="unexpected body: Expected `array`"):
+        await client.status.peers()
+
+
+# One request to one server, and what it means if no answer comes.
+
+
+async def test_without_a_server_nothing_was_sent():
+    with socket.socket() as unused:
+        unused.bind(("127.0.0.1", 0))
+        port = unused.getsockname()[1]
+        async with Client(f"http://127.0.0.1:{port}", retries=ONCE) as client:
+            with pytest.raises(UnreachableError, match="no connection to http://127"):
+                await client.nodes.purge(NODE_ID)
+
+
+async def test_a_write_without_an_answer_is_unknown_and_sent_once(hanging_up):
+    address, asked = hanging_up
+    async with Client(address, retries=ONCE) as client:
+        with pytest.raises(OutcomeUnknownError, match="it may have happened"):
+            await client.nodes.purge(NODE_ID)
+
+    assert asked == [b"POST"]
+
+
+async def test_a_write_is_unknown_though_it_could_not_be_sent_once_more():
+    """aiohttp sends a DELETE again when a kept connection breaks."""
+    asked = []
+
+    async def end_with_a_write(reader, writer):
+        for _ in range(2):
+            asked.append((await reader.readuntil(b"\r\n\r\n")).split()[0])
+            if asked[-1] == b"DELETE":
+                server.close()
+            else:
+                writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n[]")
+        writer.close()
+
+    server = await asyncio.start_server(end_with_a_write, "127.0.0.1", 0)
+    address = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    async with Client(address, retries=ONCE) as client:
+        await client.status.peers()
+        with pytest.raises(OutcomeUnknownError, match="it may have happened"):
+            await client.jobs.stop("web")
+
+    assert asked == [b"GET", b"DELETE"]
+
+
+async def test_a_read_without_an_answer_is_unreachable(hanging_up):
+    address, _ = hanging_up
+    async with Client(address, retries=ONCE) as client:
+        with pytest.raises(UnreachableError, match="GET http://127"):
+            await client.status.peers()
+
+
+@pytest.fixture
+async def slow(skip):
+    """Serve ten bytes, with eight seconds before each."""
+
+    async def send(reader, writer):
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 10\r\n\r\n")
+        for digit in b'"01234567"':
+            await skip(8)
+            writer.write(bytes([digit]))
+        writer.close()
+
+    server = await asyncio.start_server(send, "127.0.0.1", 0)
+    yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    server.close()
+    await server.wait_closed()
+
+
+async def test_an_answer_may_take_its_time_to_arrive(slow):
+    async with Client(slow, retries=ONCE) as client:
+        assert await client.status.leader() == "01234567"
+
+
+async def test_what_gets_no_connection_was_not_sent(skip):
+    has_come = asyncio.Event()
+
+    async def hang(reader, writer):
+        has_come.set()
+        await reader.read()
+        writer.close()
+
+    server = await asyncio.start_server(hang, "127.0.0.1", 0)
+    address = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    async with Client(address, retries=ONCE, connections_max=1) as client:
+        watching = asyncio.create_task(client.nodes.list(Query(index=1)))
+        await has_come.wait()
+        writing = asyncio.create_task(client.nodes.purge(NODE_ID))
+        while not writing.done():
+            await skip(1)
+        watching.cancel()
+
+        with pytest.raises(UnreachableError, match="client may have are in use"):
+            await writing
+    server.close()
+    await server.wait_closed()
+
+
+async def test_a_server_is_asked_over_tls_and_must_be_who_it_should(tmp_path):
+    authority = make_authority()
+    certificate, key = write_pair(tmp_path, "http", server_pair(authority))
+    settings = ServerConfig(http_tls_cert=certificate, http_tls_key=key)
+    trusting = client_context(ca_cert=write_authority(tmp_path, authority))
+    async with scripted_server(http_context(settings)) as script:
+        script.on("/v1/status/leader", Answer(b'"10.0.0.1:4647"'))
+        for name in ("", "localhost"):
+            async with Client(
+                script.address, tls=trusting, tls_server_name=name, retries=ONCE
+            ) as client:
+                assert await client.status.leader() == "10.0.0.1:4647"
+
+        async with Client(
+            script.address, tls=trusting, tls_server_name="other", retries=ONCE
+        ) as client:
+            with pytest.raises(UnreachableError, match=r"TLS: Hostname mismatch"):
+                await client.status.leader()
+        async with Client(script.address, retries=ONCE) as client:
+            with pytest.raises(
+                UnreachableError, match="TLS: unable to get local issuer"
+            ):
+                await client.nodes.evaluate(NODE_ID)
+
+
+async def test_tls_with_a_server_that_has_none_is_an_error_in_words(scripted):
+    address = scripted.address.replace("http", "https")
+    async with Client(
+        address, tls=client_context(skip_verify=True), retries=ONCE
+    ) as client:
+        with pytest.raises(UnreachableError, match="TLS: wrong version number"):
+            await client.nodes.purge(NODE_ID)
+
+
+# Whom to ask again, and what is said of a write of which nobody knows what became.
+
+NONE = {"X-Nodestate-Outcome": "none"}
+UNKNOWN = {"X-Nodestate-Outcome": "unknown"}
+REPLAYED = {"Idempotency-Replayed": "true"}
+
+DONE = Reply(200, {}, b"done")
+BUSY = Reply(503, NONE, b"No cluster leader")
+REFUSED = Reply(409, NONE, b"node is draining")
+REMEMBERED = Reply(409, NONE | REPLAYED, b"node is draining")
+LOST = Reply(504, UNKNOWN, b"outcome unknown")
+PROXY = Reply(502, {}, b"bad gateway")
+SILENCE = OutcomeUnknownError("no answer")
+GONE = UnreachableError("no connection")
+
+READ = Request(method="GET", path="/v1/nodes", repeat=Repeat.HARMLESS)
+WRITE = Request(method="POST", path="/v1/nodes", repeat=Repeat.KEYED)
+ONLY_ONCE = Request(method="POST", path="/v1/operator/raft/peer")
+
+
+@pytest.mark.parametrize(
+    ("request_", "result", "fate", "fate_in_doubt"),
+    [
+        (READ, DONE, Fate.ANSWERED, None),
+        (READ, BUSY, Fate.NOT_DONE, None),
+        (READ, PROXY, Fate.NOT_DONE, None),
+        (READ, Reply(404, {}, b"node not found"), Fate.ANSWERED, None),
+        (READ, GONE, Fate.NOT_DONE, None),
+        (WRITE, DONE, Fate.ANSWERED, Fate.ANSWERED),
+        (WRITE, GONE, Fate.NOT_DONE, Fate.NOT_DONE),
+        (WRITE, BUSY, Fate.NOT_DONE, Fate.NOT_DONE),
+        # That this attempt was refused says nothing of the one before.
+        (WRITE, REFUSED, Fate.ANSWERED, Fate.NOT_DONE),
+        (WRITE, REMEMBERED, Fate.ANSWERED, Fate.ANSWERED),
+        (WRITE, LOST, Fate.IN_DOUBT, Fate.IN_DOUBT),
+        (WRITE, PROXY, Fate.IN_DOUBT, Fate.IN_DOUBT),
+        (WRITE, SILENCE, Fate.IN_DOUBT, Fate.IN_DOUBT),
+    ],
+)
+def test_what_has_become_of_a_request(request_, result, fate, fate_in_doubt):
+    assert judge(request_, result, in_doubt=False) is fate
+    if fate_in_doubt is not None:
+        assert judge(request_, result, in_doubt=True) is fate_in_doubt
+
+
+class FakeConnections:
+    """Answers in order; the last answer stays."""
+
+    def __init__(self, clock, *results):
+        self.clock = clock
+        self.results = list(results)
+        self.asked = []
+        self.at_s = []
+
+    async def send(self, address, request):
+        self.asked.append((address, request.headers.get("Idempotency-Key", "")))
+        self.at_s.append(self.clock.monotonic_s())
+        result = self.results.pop(0) if len(self.results) > 1 else self.results[0]
+        if isinstance(result, NodestateError):
+            raise result
+        return result
+
+
+class World:
+    """A sender with servers `a`, `b` and so on, whose time passes by itself."""
+
+    def __init__(self, *results, servers="ab", **retries):
+        self.clock = FakeClock()
+        self.connections = FakeConnections(self.clock, *results)
+        self.calls = Calls(
+            self.connections,
+            servers,
+            Retries(**retries),
+            clock=self.clock,
+            ids=SequentialIds(),
+        )
+
+    async def send(self, request):
+        """Return the answer, or the error."""
+        task = asyncio.create_task(self.calls.send(request))
+        while not task.done():
+            await self.clock.step(0.05)
+        with contextlib.suppress(NodestateError):
+            return task.result()
+        return task.exception()
+
+    @property
+    def servers_asked(self):
+        return "".join(address for address, _ in self.connections.asked)
+
+    @property
+    def keys(self):
+        return {key for _, key in self.connections.asked}
+
+
+async def test_a_read_goes_to_the_next_server_at_once_and_stays_there():
+    world = World(GONE, DONE)
+
+    assert await world.send(READ) is DONE
+    assert await world.send(READ) is DONE
+
+    assert world.servers_asked == "abb"
+    assert world.connections.at_s[0] == world.connections.at_s[1]
+
+
+async def test_a_write_that_was_not_done_is_tried_elsewhere():
+    world = World(BUSY, GONE, DONE)
+
+    assert await world.send(WRITE) is DONE
+
+    assert world.servers_asked == "aba"
+
+
+async def test_a_write_in_doubt_is_asked_for_again_under_its_key():
+    world = World(SILENCE, DONE)
+
+    assert await world.send(WRITE) is DONE
+
+    assert world.servers_asked == "ab"
+    assert len(world.keys) == 1
+    assert "" not in world.keys
+
+
+async def test_a_refusal_after_doubt_counts_once_the_server_remembers_it():
+    world = World(SILENCE, REFUSED, REMEMBERED)
+
+    refused = await world.send(WRITE)
+
+    assert isinstance(refused, ResponseError)
+    assert refused.status == 409
+    assert world.servers_asked == "aba"
+
+
+async def test_what_is_still_unknown_is_said_with_the_key_to_find_out():
+    world = World(LOST, BUSY, rounds=3)
+
+    unknown = await world.send(WRITE)
+
+    assert isinstance(unknown, OutcomeUnknownError)
+    assert "504" in str(unknown)
+    assert world.keys == {unknown.idempotency_key}
+    assert world.servers_asked == "ababab"
+
+
+async def test_a_write_that_has_no_key_is_not_repeated_in_doubt():
+    world = World(SILENCE, DONE)
+
+    assert isinstance(await world.send(ONLY_ONCE), OutcomeUnknownError)
+
+    assert world.servers_asked == "a"
+
+
+async def test_what_is_sent_once_has_a_key_to_find_out_with_too():
+    world = World(SILENCE, servers="a", rounds=1)
+
+    unknown = await world.send(WRITE)
+
+    assert isinstance(unknown, OutcomeUnknownError)
+    assert unknown.idempotency_key
+    assert world.keys == {unknown.idempotency_key}
+
+
+async def test_pauses_grow_and_the_deadline_ends_them():
+    world = World(BUSY, servers="a", rounds=100, deadline_s=10.0)
+
+    assert isinstance(await world.send(READ), ResponseError)
+
+    times = world.connections.at_s
+    pauses = [after - before for before, after in itertools.pairwise(times)]
+    assert pauses == sorted(pauses)
+    assert 5 <= len(times) <= 12
+    assert times[-1] - times[0] <= 10.0
+
+
+async def test_a_stream_begins_at_a_server_that_has_one():
+    async with scripted_server() as without, scripted_server() as having:
+        without.on("/v1/operator/snapshot", Answer("No cluster leader", 503))
+        having.on("/v1/operator/snapshot", Answer(b"x"))
+        async with Client([without.address, having.address]) as client:
+            pieces = []
+            with pytest.raises(ResponseError, match="no digest"):
+                await client.operator.save_snapshot(pieces.append)
+
+    assert pieces == [b"x"]
+
+
+async def test_an_agreed_refusal_is_not_repeated():
+    async with scripted_server() as script:
+        script.on(f"/v1/node/{NODE_ID}/drain", Answer("node not found", 404))
+        async with Client([script.address] * 2) as client:
+            with pytest.raises(ResponseError, match="node not found"):
+                await client.nodes.drain(NODE_ID, None)
+
+    assert len(script.asked) == 1
+
+
+# Reads as values, as answers, and as watches that neither lose nor repeat.
+
+
+def read(index, value=""):
+    return Read(
+        value=value or f"at {index}",
+        body=b"",
+        index=index,
+        known_leader=True,
+        last_contact_ms=0,
+    )
+
+
+class Server:
+    """Answers in order, and keeps which index was waited for."""
+
+    def __init__(self, *results):
+        self.results = list(results)
+        self.waited_for = []
+
+    async def ask(self, query):
+        self.waited_for.append(query.index)
+        if not self.results:
+            await asyncio.Event().wait()
+        result = self.results.pop(0)
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+
+async def test_a_reading_is_its_value_or_its_answer_and_asks_each_time():
+    server = Server(read(3), read(4))
+    reading = Reading(server.ask, Query(index=2), 1)
+
+    assert await reading == "at 3"
+    assert (await reading.answer()).index == 4
+    assert server.waited_for == [2, 2]
+
+
+async def test_a_task_can_be_made_of_a_reading():
+    server = Server(read(3), read(4))
+
+    async with asyncio.TaskGroup() as group:
+        first = group.create_task(Reading(server.ask, Query(), 1))
+        second = group.create_task(Reading(server.ask, Query(), 1))
+
+    assert {first.result(), second.result()} == {"at 3", "at 4"}
+
+
+async def test_a_task_of_a_reading_can_be_cancelled():
+    task = asyncio.create_task(Reading(Server().ask, Query(), 1))
+    await asyncio.sleep(0)
+
+    task.cancel()
+
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    Reading(Server().ask, Query(), 1).close()
+
+
+async def take(watch, count):
+    seen = []
+    async for value in watch:
+        seen.append(value)
+        if len(seen) == count:
+            return seen
+    return seen
+
+
+async def test_a_watch_yields_what_is_there_and_then_what_is_newer():
+    server = Server(read(3), read(3), read(5), read(9))
+
+    assert await take(Watch(server.ask), 3) == ["at 3", "at 5", "at 9"]
+
+    assert server.waited_for == [0, 3, 3, 5]
+
+
+async def test_an_index_of_nothing_is_waited_past():
+    server = Server(read(0), read(0), read(2))
+
+    assert await take(Watch(server.ask), 2) == ["at 0", "at 2"]
+
+    assert server.waited_for == [0, 1, 0]
+
+
+async def test_a_server_that_is_behind_is_no_news_if_there_are_others():
+    server = Server(read(9), read(7), read(10))
+
+    assert await take(Watch(server.ask, servers=3), 2) == ["at 9", "at 10"]
+
+    assert server.waited_for == [0, 9, 9]
+
+
+async def test_once_all_servers_are_behind_it_begins_again():
+    server = Server(read(9), read(2), read(2), read(2))
+
+    assert await take(Watch(server.ask, servers=2), 2) == ["at 9", "at 2"]
+
+    assert server.waited_for == [0, 9, 9, 0]
+
+
+async def test_a_watch_goes_on_after_an_error_where_it_was():
+    server = Server(read(3), UnreachableError("gone"), read(4))
+    watch = Watch(server.ask)
+
+    with pytest.raises(UnreachableError):
+        await take(watch, 2)
+
+    assert await take(watch, 1) == ["at 4"]
+    assert server.waited_for == [0, 3, 3]
+
+
+async def test_a_watch_that_is_cancelled_goes_on_where_it_was():
+    server = Server(read(3))
+    watch = Watch(server.ask)
+    await take(watch, 1)
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0):
+            await take(watch, 1)
+
+    server.results.append(read(4))
+
+    assert await take(watch, 1) == ["at 4"]
