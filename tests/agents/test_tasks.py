@@ -25,11 +25,9 @@ def test_a_restart_is_counted_and_says_when():
     task = tasks.terminated(tasks.started(tasks.received(1), 2), 3, 7)
     task = tasks.restarting(task, 3, 15_000_000_000)
 
-    assert (task.state, task.restarts, task.last_restart) == (
-        "pending",
-        1,
-        Timestamp(3),
-    )
+    assert task.state == "pending"
+    assert task.restarts == 1
+    assert task.last_restart == Timestamp(3)
     assert lines(task)[-2].exit_code == 7
     assert lines(task)[-1].start_delay == 15_000_000_000
     assert lines(task)[-1].display_message == "Task restarting in 15s"

@@ -134,9 +134,9 @@ async def test_a_second_bootstrap_is_told_how_to_reset_and_is_not_in_the_log(acl
     first = await acl_api.put(BOOTSTRAP)
     written = acl_api.replica.applied_index()
 
-    for token in ("", first.json["SecretID"], "nonsense"):
-        again = await acl_api.ask("PUT", BOOTSTRAP, headers={"X-Nomad-Token": token})
-        assert (again.status, again.text) == (400, done(first.index))
+    for secret in ("", first.json["SecretID"], "nonsense"):
+        again = await acl_api.ask("PUT", BOOTSTRAP, headers={"X-Nomad-Token": secret})
+        assert told(again) == (400, done(first.index))
 
     assert acl_api.replica.applied_index() == written
 
@@ -188,13 +188,13 @@ async def test_a_reset_makes_another_and_older_ones_stay_good(acl_api):
     second = await acl_api.put(BOOTSTRAP)
     third = await acl_api.put(BOOTSTRAP)
 
-    assert (wrong.status, wrong.text) == (
+    assert told(wrong) == (
         400,
         f"Invalid bootstrap reset index (specified {index + 7}, reset index: {index})",
     )
     assert second.status == 200
     # The file may stay: it does not fit any more.
-    assert (third.status, third.text) == (
+    assert told(third) == (
         400,
         f"Invalid bootstrap reset index (specified {index}, "
         f"reset index: {second.index})",
@@ -235,7 +235,7 @@ async def test_a_key_is_no_way_to_the_token_of_another(acl_api):
 
     again = await acl_api.ask("PUT", BOOTSTRAP, headers=key)
 
-    assert (again.status, again.text) == (400, done(first.index))
+    assert told(again) == (400, done(first.index))
 
 
 async def test_who_knows_the_secret_may_ask_again_with_the_same_key(acl_api):
@@ -247,7 +247,7 @@ async def test_who_knows_the_secret_may_ask_again_with_the_same_key(acl_api):
 
     assert (again.status, again.body, again.index) == (200, first.body, first.index)
     assert again.headers["idempotency-replayed"] == "true"
-    assert (without.status, without.text) == (400, done(first.index))
+    assert told(without) == (400, done(first.index))
 
 
 async def test_without_a_leader_nothing_comes_of_it(acl_api):
@@ -255,7 +255,7 @@ async def test_without_a_leader_nothing_comes_of_it(acl_api):
 
     answer = await acl_api.within(5, acl_api.put(BOOTSTRAP))
 
-    assert (answer.status, answer.text) == (503, "No cluster leader")
+    assert told(answer) == (503, "No cluster leader")
     assert answer.outcome == "none"
 
 
@@ -338,10 +338,7 @@ async def test_body_and_path_are_of_one_role(acls):
 
     for sent in ({}, {"ID": UNKNOWN}):
         answer = await acls.put(f"{ROLE}/{role['ID']}", body(**sent))
-        assert (answer.status, answer.text) == (
-            400,
-            "ACL role ID does not match request path",
-        )
+        assert told(answer) == (400, "ACL role ID does not match request path")
 
 
 async def test_a_role_is_deleted_once(acls):
@@ -351,7 +348,7 @@ async def test_a_role_is_deleted_once(acls):
     again = await acls.delete(f"{ROLE}/{role['ID']}")
 
     assert (gone.status, gone.body) == (200, b"")
-    assert (again.status, again.text) == (404, "ACL role not found")
+    assert told(again) == (404, "ACL role not found")
     assert (await acls.delete(f"{ROLE}/x")).status == 400
 
 
@@ -369,10 +366,10 @@ async def test_who_sees_which_roles(acls):
         assert (await acls.get(path, secret)).json == own
     for id_ in (other["ID"], "name/other", UNKNOWN, "name/none"):
         answer = await acls.get(f"{ROLE}/{id_}", secret)
-        assert (answer.status, answer.text) == (403, "Permission denied")
+        assert told(answer) == (403, "Permission denied")
     for id_ in (UNKNOWN, "name/none", "x"):
         answer = await acls.get(f"{ROLE}/{id_}")
-        assert (answer.status, answer.text) == (404, "ACL role not found")
+        assert told(answer) == (404, "ACL role not found")
         assert answer.index == table_index(acls)
 
 
@@ -411,7 +408,7 @@ async def test_a_key_gives_the_same_role(acls):
     gone = await acls.put(ROLE, body(), Idempotency_Key="k")
 
     assert again.body == first.body
-    assert (gone.status, gone.text) == (404, "ACL role not found")
+    assert told(gone) == (404, "ACL role not found")
 
 
 # `GET /v1/acl/permissions`.

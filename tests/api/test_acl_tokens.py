@@ -7,6 +7,7 @@ from nodestate.model.command import UpsertTokens
 from nodestate.model.encoding import MSGPACK
 from tests.api.aclworld import UNKNOWN_SECRET, bootstrapped
 from tests.api.conftest import READ_HEADERS
+from tests.api.guarding import told
 from tests.conformance.rows import rows
 
 UNKNOWN = "11111111-2222-3333-4444-555555555555"
@@ -136,7 +137,7 @@ async def test_what_cannot_be_a_token_is_refused(acls, sent, text):
 async def test_an_accessor_that_there_is_not_is_404(acls):
     answer = await acls.put(TOKEN, body(AccessorID=UNKNOWN))
 
-    assert (answer.status, answer.text) == (404, f"cannot find token {UNKNOWN}")
+    assert told(answer) == (404, f"cannot find token {UNKNOWN}")
 
 
 async def test_a_token_may_be_brought_along_whole(acls):
@@ -216,7 +217,7 @@ async def test_a_key_of_a_token_that_is_gone_makes_no_other(acls):
 
     again = await acls.put(TOKEN, body(), Idempotency_Key="k")
 
-    assert (again.status, again.text) == (404, "ACL token not found")
+    assert told(again) == (404, "ACL token not found")
 
 
 async def test_a_command_shows_no_secret(acls):
@@ -261,7 +262,7 @@ async def test_a_change_does_not_bring_back_what_was_deleted(acls):
     answer = await acls.put(path, token)
 
     accessor = token["AccessorID"]
-    assert (answer.status, answer.text) == (404, f"cannot find token {accessor}")
+    assert told(answer) == (404, f"cannot find token {accessor}")
     assert (await acls.get(f"{TOKEN}/self", token["SecretID"])).status == 403
 
 
@@ -295,7 +296,7 @@ async def test_some_of_it_cannot_be_changed(acls, fields, text):
         f"{TOKEN}/{accessor}", body(**{"AccessorID": accessor, **fields})
     )
 
-    assert (answer.status, answer.text) == (400, text.format(accessor))
+    assert told(answer) == (400, text.format(accessor))
     assert (await acls.get(f"{TOKEN}/{accessor}")).json == token
 
 
@@ -321,7 +322,7 @@ async def test_a_deleted_token_is_refused_at_once(acls):
     assert (answer.status, answer.body) == (200, b"")
     assert "content-type" not in answer.headers
     assert answer.index == table_index(acls)
-    assert (after.status, after.text) == (403, "ACL token not found")
+    assert told(after) == (403, "ACL token not found")
 
 
 @pytest.mark.parametrize(
@@ -332,9 +333,7 @@ async def test_a_deleted_token_is_refused_at_once(acls):
     ],
 )
 async def test_what_is_not_there_cannot_be_deleted(acls, accessor, text):
-    answer = await acls.delete(f"{TOKEN}/{accessor}")
-
-    assert (answer.status, answer.text) == (400, text)
+    assert told(await acls.delete(f"{TOKEN}/{accessor}")) == (400, text)
 
 
 # Read
@@ -442,7 +441,7 @@ async def test_a_token_is_read_by_managers_and_by_its_holder(acls):
     assert upper.json == own
     for secret in ("", other["SecretID"]):
         answer = await acls.get(path, secret)
-        assert (answer.status, answer.text) == (403, "Permission denied")
+        assert told(answer) == (403, "Permission denied")
 
 
 async def test_only_managers_learn_that_there_is_none(acls):
@@ -452,9 +451,9 @@ async def test_only_managers_learn_that_there_is_none(acls):
         ("x", 400, "acl token lookup failed: index error: UUID must be 36 characters"),
     ):
         asked = await acls.get(f"{TOKEN}/{accessor}")
-        assert (asked.status, asked.text) == (status, text)
+        assert told(asked) == (status, text)
         asked = await acls.get(f"{TOKEN}/{accessor}", secret)
-        assert (asked.status, asked.text) == (403, "Permission denied")
+        assert told(asked) == (403, "Permission denied")
     missing = await acls.get(f"{TOKEN}/{UNKNOWN}")
     assert missing.index == table_index(acls)
 
@@ -477,7 +476,7 @@ async def test_a_read_of_one_waits_for_its_change_and_then_asks_who_may(acls):
     removed = await acls.api.read_during(
         path, lambda: acls.delete(f"{TOKEN}/{own['AccessorID']}"), headers
     )
-    assert (removed.status, removed.text) == (403, "ACL token not found")
+    assert told(removed) == (403, "ACL token not found")
 
 
 # One's own
@@ -489,7 +488,7 @@ async def test_only_a_secret_is_a_token(acls):
 
     for secret in (own["AccessorID"], UNKNOWN_SECRET, "bogus", own["SecretID"][1:]):
         answer = await acls.get("/v1/acl/token/self", secret)
-        assert (answer.status, answer.text) == (403, "ACL token not found")
+        assert told(answer) == (403, "ACL token not found")
 
 
 async def test_who_has_no_token_is_anonymous(acls):
@@ -513,10 +512,8 @@ async def test_without_acls_ones_own_says_so(api):
     answer = await api.get("/v1/acl/token/self", {"X-Nomad-Token": "nonsense"})
 
     token = answer.json
-    assert (token["AccessorID"], token["Name"], token["Type"]) == (
-        "acls-disabled",
-        "ACLs disabled token",
-        "client",
-    )
+    assert token["AccessorID"] == "acls-disabled"
+    assert token["Name"] == "ACLs disabled token"
+    assert token["Type"] == "client"
     assert token["SecretID"] == ""
     assert answer.index == 1

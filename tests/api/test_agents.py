@@ -22,6 +22,7 @@ from nodestate.model.outcome import Heartbeat, NotAnswered, StartTimers
 from nodestate.wire.nodes import HeartbeatSent, NodeSent
 from nodestate.wire.work import AllocationSent, ReportSent
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, TTL_NS, UNKNOWN_ID
+from tests.api.guarding import told
 from tests.api.working import (
     DRIVERS,
     ROOM,
@@ -131,7 +132,7 @@ async def test_another_secret_does_not_register(api):
 async def test_a_registration_without_what_it_needs_is_refused(api, fields, text):
     answer = await api.put("/v1/nodes", {"Node": node_body(**fields)})
 
-    assert (answer.status, answer.text) == (400, text)
+    assert told(answer) == (400, text)
     assert answer.outcome == "none"
     assert api.proposer.commands == []
 
@@ -140,7 +141,7 @@ async def test_a_registration_without_what_it_needs_is_refused(api, fields, text
 async def test_a_registration_without_a_node_is_refused(api, body):
     answer = await api.put("/v1/nodes", body)
 
-    assert (answer.status, answer.text) == (400, "missing node for client registration")
+    assert told(answer) == (400, "missing node for client registration")
 
 
 @rows("N5", "N6")
@@ -195,9 +196,7 @@ async def test_a_node_that_comes_draining_is_closed(api, fields):
 
 @rows("N7")
 async def test_a_node_registered_as_down_gets_no_ttl(api):
-    answer = await api.register(Status="down")
-
-    assert answer.json["HeartbeatTTL"] == 0
+    assert (await api.register(Status="down")).json["HeartbeatTTL"] == 0
     assert api.questions == []
 
 
@@ -207,9 +206,7 @@ async def test_a_registration_without_the_leaders_word_gets_the_shortest_ttl(
 ):
     api.leader_calls.errors.append(error)
 
-    answer = await api.register()
-
-    assert answer.json["HeartbeatTTL"] == SHORTEST_NS
+    assert (await api.register()).json["HeartbeatTTL"] == SHORTEST_NS
 
 
 @rows("V6")
@@ -288,11 +285,9 @@ async def test_a_heartbeat_that_changes_nothing_is_at_index_0(api):
 
     answer = await api.put(f"{NODE_PATH}/heartbeat", {"SecretID": SECRET})
 
-    assert (answer.index, answer.json["Index"], answer.json["NodeModifyIndex"]) == (
-        0,
-        0,
-        0,
-    )
+    assert answer.index == 0
+    assert answer.json["Index"] == 0
+    assert answer.json["NodeModifyIndex"] == 0
     assert answer.json["HeartbeatTTL"] == TTL_NS
     assert answer.json["NumNodes"] == 1
     assert (await api.get("/v1/nodes")).body == before
@@ -321,7 +316,7 @@ async def test_a_heartbeat_that_proves_nothing_is_refused(api, body, status, tex
 
     answer = await api.put(f"{NODE_PATH}/heartbeat", body)
 
-    assert (answer.status, answer.text) == (status, text)
+    assert told(answer) == (status, text)
     assert answer.outcome == "none"
     assert (await api.get(NODE_PATH)).body == before
 
@@ -470,7 +465,7 @@ async def test_events_that_are_none_are_refused(api, events, text):
         f"{NODE_PATH}/events", {"SecretID": SECRET, "NodeEvents": events}
     )
 
-    assert (answer.status, answer.text) == (400, text)
+    assert told(answer) == (400, text)
 
 
 @pytest.mark.parametrize(("count", "status"), [(1000, 200), (1001, 413)])
@@ -649,9 +644,7 @@ async def test_what_is_no_news_has_no_index_and_wakes_nobody(working):
     await reported(working, said(id_))
     index = working.replica.state().table_index(ALLOCATIONS)
 
-    answer = await reported(working, said(id_))
-
-    assert answer.json == {"Index": 0}
+    assert (await reported(working, said(id_))).json == {"Index": 0}
     assert working.replica.state().table_index(ALLOCATIONS) == index
 
 
@@ -659,9 +652,7 @@ async def test_what_is_no_news_has_no_index_and_wakes_nobody(working):
 async def test_one_that_is_unknown_is_passed_over(working):
     id_, _ = placed(working)
 
-    answer = await send(working, said(UNKNOWN_ID), said(id_.upper()))
-
-    assert answer.status == 200
+    assert (await send(working, said(UNKNOWN_ID), said(id_.upper()))).status == 200
     assert (await shown(working, id_))["ClientStatus"] == "running"
 
 
@@ -698,14 +689,14 @@ async def test_of_a_long_history_the_newest_lines_are_kept_and_logged(working):
 async def test_a_report_is_about_something(working, body):
     answer = await working.put(PATH, {"SecretID": SECRET, **body})
 
-    assert (answer.status, answer.text) == (400, "must update at least one allocation")
+    assert told(answer) == (400, "must update at least one allocation")
 
 
 @pytest.mark.row("AL7")
 async def test_evaluations_are_not_an_agents_to_make(working):
     answer = await send(working, said(placed(working)[0]), Evals=[{"ID": "x"}])
 
-    assert (answer.status, answer.text) == (400, "evals field must not be set")
+    assert told(answer) == (400, "evals field must not be set")
 
 
 @pytest.mark.parametrize(

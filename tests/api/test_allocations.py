@@ -470,9 +470,7 @@ async def test_a_prefix_waits_for_its_own(evaluated):
         await submit(evaluated, "big")
         schedule(evaluated)
 
-    answer = await evaluated.read_during(path, write)
-
-    assert answer.each("Status") == ["canceled"]
+    assert (await evaluated.read_during(path, write)).each("Status") == ["canceled"]
 
 
 # One

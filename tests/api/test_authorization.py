@@ -351,9 +351,7 @@ async def test_all_steps_of_a_restore_say_who_asked(guarded):
     secret = KINDS["management"]
     before = len(guarded.api.proposer.commands)
 
-    answer = await guarded.put("/v1/operator/snapshot", secret, content)
-
-    assert answer.status == 200
+    assert (await guarded.put("/v1/operator/snapshot", secret, content)).status == 200
     steps = guarded.api.proposer.commands[before:]
     assert {step.asked_by for step in steps} == {uuid(6)}
     # What is restored has the token too, with which it goes on.
@@ -511,9 +509,7 @@ async def test_nor_what_an_agent_does_whose_node_is_another_by_now(guarded):
         RegisterNodes(registrations=(other,), at_ns=1, seed=b"s" * 16),
     )
 
-    answer = await guarded.put(f"{NODE_PATH}/drain", SECRET, DRAIN)
-
-    assert told(answer) == NOT_FOUND
+    assert told(await guarded.put(f"{NODE_PATH}/drain", SECRET, DRAIN)) == NOT_FOUND
     node = guarded.api.replica.state().node(KEY)
     assert not node.drain
 

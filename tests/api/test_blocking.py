@@ -106,9 +106,7 @@ async def test_a_filtered_list_that_is_woken_has_moved_on(api):
     index = (await api.register()).index
     path = f"/v1/nodes?filter=Name+==+alpha&per_page=1&index={index}"
 
-    answer = await api.read_during(path, lambda: close(api, OTHER_PATH))
-
-    assert answer.index > index
+    assert (await api.read_during(path, lambda: close(api, OTHER_PATH))).index > index
 
 
 @rows("B13")
@@ -330,16 +328,14 @@ async def test_a_consistent_read_that_cannot_be_known_has_no_leader(api, error):
 
     answer = await api.get("/v1/nodes?consistent")
 
-    assert (answer.status, answer.text) == (503, "No cluster leader")
+    assert told(answer) == (503, "No cluster leader")
     assert "x-nodestate-outcome" not in answer.headers
 
 
 async def test_a_consistent_read_that_need_not_wait_asks_once(api):
     index = (await api.register()).index
 
-    answer = await api.get(f"/v1/nodes?consistent&index={index - 1}")
-
-    assert answer.index == index
+    assert (await api.get(f"/v1/nodes?consistent&index={index - 1}")).index == index
     assert len(api.replica.linearizable_deadlines_s) == 1
 
 

@@ -6,6 +6,7 @@ from nodestate.api.drains import UNRELATED_S
 from nodestate.model.command import CollectGarbage
 from nodestate.model.node_id import node_key
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET
+from tests.api.guarding import told
 from tests.api.working import add_node, schedule, still_waits, submit
 from tests.build import group_body
 from tests.fakes import START_NS
@@ -259,9 +260,7 @@ async def test_what_was_changed_between_two_reads_shows_at_once(working):
     index = await index_of(working)
     await report_healthy(working)
 
-    answer = await working.get(f"{DRAIN}?index={index}&wait=1h")
-
-    assert answer.index > index
+    assert (await working.get(f"{DRAIN}?index={index}&wait=1h")).index > index
 
 
 async def test_it_does_not_wait_for_what_does_not_concern_it(working):
@@ -276,9 +275,7 @@ async def test_it_does_not_wait_for_what_does_not_concern_it(working):
         await still_waits(working)
         await working.put(f"{NODE_PATH}/purge")
 
-    answer = await working.read_during(path, write)
-
-    assert (answer.status, answer.text) == (404, "node not found")
+    assert told(await working.read_during(path, write)) == (404, "node not found")
 
 
 async def test_what_ended_before_the_drain_is_not_counted_as_drained(working):

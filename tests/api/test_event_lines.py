@@ -248,11 +248,9 @@ def test_a_selection_knows_what_it_depends_on():
     assert set(nodes.kinds()) == set(KINDS_OF_TOPIC["Node"])
     assert (nodes.changed_index(state), everything.changed_index(state)) == (5, 9)
     assert len(everything.tables()) == len(KINDS_OF_TOPIC)
-    assert (nothing.tables(), nothing.kinds(), nothing.changed_index(state)) == (
-        (),
-        (),
-        0,
-    )
+    assert nothing.tables() == ()
+    assert nothing.kinds() == ()
+    assert nothing.changed_index(state) == 0
 
 
 # What followed from an entry, as consumers are told: the words are Nomad's.

@@ -21,7 +21,7 @@ from nodestate.model.event import StateRestored
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.text import Timestamp, format_rfc3339
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, UNKNOWN_ID
-from tests.api.guarding import DRAIN, KINDS, READER
+from tests.api.guarding import DRAIN, KINDS, READER, told
 from tests.api.streaming import PATH, streaming
 from tests.build import node_body
 from tests.fsm.acls import (
@@ -137,9 +137,7 @@ async def test_an_index_that_is_on_its_way_here_is_waited_for(api):
 async def test_without_a_leader_nobody_knows_whether_an_index_is_one(api):
     api.replica.read_errors.append(NoLeaderError("none"))
 
-    answer = await api.get(f"{PATH}?index=1000")
-
-    assert (answer.status, answer.text) == (503, "No cluster leader")
+    assert told(await api.get(f"{PATH}?index=1000")) == (503, "No cluster leader")
     assert (await api.get(f"{PATH}?index=1000&stale")).status == 200
 
 
@@ -206,8 +204,7 @@ async def test_each_topic_takes_its_right(guarded, query, reader, manager):
     assert refused.status == reader
     if reader == 403:
         assert refused.text == "Permission denied"
-    answer = await guarded.get(f"{PATH}?{query}", KINDS["management"])
-    assert answer.status == manager
+    assert (await guarded.get(f"{PATH}?{query}", KINDS["management"])).status == manager
 
 
 async def test_of_all_namespaces_only_those_that_may_be_read_are_shown(guarded):

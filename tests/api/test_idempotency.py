@@ -13,6 +13,7 @@ from nodestate.errors import OutcomeUnknownError, RequestError
 from nodestate.fsm.state import EVALUATIONS
 from nodestate.model.outcome import KEY_REUSED
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
+from tests.api.guarding import told
 from tests.api.working import add_node, schedule, submit
 from tests.build import job_body, node_body
 
@@ -202,7 +203,7 @@ async def test_another_request_under_the_key_is_refused(api, name):
 
     other = await api.ask("PUT", path.replace(NODE_ID, OTHER_ID), _other(body), KEY)
 
-    assert (other.status, other.text) == (422, KEY_REUSED)
+    assert told(other) == (422, KEY_REUSED)
     assert other.outcome == "none"
     assert REPLAYED not in other.headers
 
@@ -234,7 +235,7 @@ async def test_work_that_is_asked_for_again_is_done_once(api, name):
     assert (again.status, again.json, again.index) == (200, first.json, first.index)
     assert again.headers[REPLAYED] == "true"
     assert api.replica.state().table_index(EVALUATIONS) == index
-    assert (other.status, other.text) == (422, KEY_REUSED)
+    assert told(other) == (422, KEY_REUSED)
 
 
 def _other(body):
@@ -317,7 +318,7 @@ async def test_a_key_that_is_none_is_named(api, name):
 
     answer = await api.ask("PUT", path, body, {"Idempotency-Key": "a b"})
 
-    assert (answer.status, answer.text) == (400, INVALID_KEY)
+    assert told(answer) == (400, INVALID_KEY)
 
 
 async def test_a_key_means_nothing_on_a_heartbeat(api):

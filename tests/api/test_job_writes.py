@@ -3,6 +3,7 @@
 import pytest
 
 from nodestate.model.command import EvaluateJob, RegisterJob
+from tests.api.guarding import told
 from tests.api.working import add_node, evaluations, report, schedule, submit
 from tests.build import group_body, job_body
 
@@ -103,7 +104,7 @@ async def test_a_priority_of_an_evaluation_out_of_range_is_refused(api, priority
     answer = await api.ask("DELETE", f"/v1/job/web?eval_priority={priority}")
 
     text = "Eval priority must be between 1 and 100 inclusively"
-    assert (answer.status, answer.text) == (400, text)
+    assert told(answer) == (400, text)
     body = {"Job": job_body(), "EvalPriority": 101}
     assert await refused(api, body) == text
 
@@ -264,9 +265,7 @@ async def test_a_job_that_is_not_as_it_was_stays_as_it_is(api, job_id, index, te
         "EnforceIndex": True,
         "JobModifyIndex": index,
     }
-    answer = await api.put("/v1/jobs", body)
-
-    assert (answer.status, answer.text) == (409, text)
+    assert told(await api.put("/v1/jobs", body)) == (409, text)
     assert work_of(api) == before
 
 
@@ -292,7 +291,7 @@ async def test_a_job_keeps_its_type(api):
     answer = await api.put("/v1/jobs", {"Job": job_body(Type="batch")})
 
     text = 'cannot update job from type "service" to "batch"'
-    assert (answer.status, answer.text) == (400, text)
+    assert told(answer) == (400, text)
 
 
 async def test_a_body_has_its_limit(make_api):
@@ -364,10 +363,8 @@ async def test_a_job_is_looked_at_again_when_asked(api, body):
     assert (answer.status, written.keys()) == (200, WRITTEN | {"Warnings"})
     assert (written["Index"], written["JobModifyIndex"]) == (11, 10)
     evaluation = evaluations(api)[-1]
-    assert (evaluation.id, evaluation.triggered_by) == (
-        written["EvalID"],
-        "job-register",
-    )
+    assert evaluation.id == written["EvalID"]
+    assert evaluation.triggered_by == "job-register"
 
 
 @pytest.mark.row("JB15")

@@ -9,7 +9,7 @@ from nodestate.api.jobs import parse_token
 from nodestate.api.lists import JobRow
 from nodestate.model.job import Job, JobKey
 from tests.api.conftest import NODE_ID
-from tests.api.guarding import KINDS
+from tests.api.guarding import KINDS, told
 from tests.api.working import add_node, evaluations, report, run_job, schedule, submit
 from tests.build import group_body, job_body
 
@@ -79,7 +79,7 @@ async def test_what_a_job_does_not_have_is_not_taken_for_the_job(
     gone = await api.get(f"/v1/job/none/{part}")
 
     assert (found.status, found.text.startswith(text)) == (status, True)
-    assert (gone.status, gone.text) == (404, "job not found")
+    assert told(gone) == (404, "job not found")
 
 
 @pytest.mark.parametrize("path", ["team/web", "team%2Fweb", "team%2fweb"])
@@ -168,11 +168,9 @@ async def test_a_read_of_a_job_waits_for_it_to_come_and_to_go(api):
     assert (came.status, came.json["ID"]) == (200, "web")
 
     gone = await api.read_during(f"/v1/job/web?index={came.index}", lambda: purge(api))
-    assert (gone.status, gone.text, gone.index) == (
-        404,
-        "job not found",
-        came.index + 1,
-    )
+    assert gone.status == 404
+    assert gone.text == "job not found"
+    assert gone.index == came.index + 1
 
 
 async def test_a_summary_waits_for_other_numbers(api):
@@ -265,10 +263,8 @@ async def test_evaluations_are_in_full_by_status_then_id(api):
         "blocked", "complete", "pending", "pending", "pending",
     ]  # fmt: skip
     blocked = listed[0]
-    assert (blocked["EscapedComputedClass"], blocked["ClassEligibility"]) == (
-        True,
-        None,
-    )
+    assert blocked["EscapedComputedClass"] is True
+    assert blocked["ClassEligibility"] is None
     assert blocked["WaitUntil"] is None
     assert {one["ID"] for one in listed} == {one.id for one in evaluations(api)}
 
@@ -629,7 +625,7 @@ async def test_one_comes_with_its_first_job_and_goes_with_its_last(api):
 
     gone = await api.get(f"{ONE}/team")
     assert await names(api) == ["default"]
-    assert (gone.status, gone.text) == (404, "Namespace not found")
+    assert told(gone) == (404, "Namespace not found")
     assert gone.index > answer.index
 
 

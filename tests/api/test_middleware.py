@@ -15,6 +15,7 @@ from tests.api.conftest import (
     read_answer,
     request_bytes,
 )
+from tests.api.guarding import told
 from tests.build import node_body
 from tests.conformance.rows import case, rows
 
@@ -66,9 +67,7 @@ async def test_the_last_contact_is_in_whole_milliseconds(api, contact_s, shown):
     api.leadership.lose()
     api.leadership.last_contact_s = contact_s
 
-    answer = await api.get("/v1/nodes?stale")
-
-    assert answer.headers["x-nomad-lastcontact"] == shown
+    assert (await api.get("/v1/nodes?stale")).headers["x-nomad-lastcontact"] == shown
 
 
 @rows("H5", "H38")
@@ -141,7 +140,7 @@ async def test_an_unknown_route_is_named_and_has_no_extras(make_api, path):
 
     answer = await api.get(path)
 
-    assert (answer.status, answer.text) == (404, f"no such path: {path}")
+    assert told(answer) == (404, f"no such path: {path}")
     assert "foo" not in answer.headers
     assert answer.nomad_headers() == set()
 
@@ -158,7 +157,7 @@ async def test_whoever_comes_to_the_front_door_is_shown_the_way(api):
 async def test_a_registration_needs_a_body(api):
     for method in ("PUT", "POST"):
         answer = await api.ask(method, "/v1/nodes")
-        assert (answer.status, answer.text) == (400, "Request body is empty")
+        assert told(answer) == (400, "Request body is empty")
 
 
 @pytest.mark.parametrize(
@@ -183,7 +182,7 @@ async def test_a_registration_needs_a_body(api):
 async def test_a_wrong_method_is_told_the_right_ones(api, method, path, allowed):
     answer = await api.ask(method, path, "{}")
 
-    assert (answer.status, answer.text) == (405, "Invalid method")
+    assert told(answer) == (405, "Invalid method")
     assert answer.headers["allow"] == allowed
     assert answer.nomad_headers() == set()
 
@@ -269,9 +268,7 @@ async def test_doubled_slashes_are_one(api, method, path, clean_path):
     ],
 )
 async def test_a_missing_id_is_named(api, method, path):
-    answer = await api.ask(method, path, "{}")
-
-    assert (answer.status, answer.text) == (400, "missing node ID")
+    assert told(await api.ask(method, path, "{}")) == (400, "missing node ID")
 
 
 @pytest.mark.parametrize("path", [case("H24", path) for path in ("/v1/nodes", "/v1/x")])
@@ -316,7 +313,7 @@ async def test_gzip_is_not_used_otherwise(api, value):
 async def test_a_bad_parameter_is_refused_on_every_read(api, path, query, text):
     answer = await api.get(f"{path}?{query}")
 
-    assert (answer.status, answer.text) == (400, text)
+    assert told(answer) == (400, text)
     assert answer.nomad_headers() == set()
 
 
@@ -350,7 +347,7 @@ async def test_a_write_for_another_region_is_refused(api):
         f"{NODE_PATH}/eligibility?region=foo", {"Eligibility": "ineligible"}
     )
 
-    assert (answer.status, answer.text) == (400, "No path to region")
+    assert told(answer) == (400, "No path to region")
     assert (await api.read())["SchedulingEligibility"] == "eligible"
 
 
@@ -368,7 +365,7 @@ async def test_without_a_leader_a_read_is_refused_in_the_end(api, query):
 
     answer = await reading
 
-    assert (answer.status, answer.text) == (503, "No cluster leader")
+    assert told(answer) == (503, "No cluster leader")
     assert answer.headers["retry-after"] == "1"
     assert answer.nomad_headers() == set()
     assert "x-nodestate-outcome" not in answer.headers
@@ -423,7 +420,7 @@ async def test_without_a_leader_a_write_is_refused_and_not_done(api, tail):
 
     answer = await api.within(5, api.put(f"{NODE_PATH}/{tail}", body))
 
-    assert (answer.status, answer.text) == (503, "No cluster leader")
+    assert told(answer) == (503, "No cluster leader")
     assert answer.outcome == "none"
     assert answer.headers["retry-after"] == "1"
     assert (await api.get(f"{NODE_PATH}?stale")).body == before.body
@@ -434,7 +431,7 @@ async def test_without_a_leader_a_write_is_refused_and_not_done(api, tail):
 async def test_an_empty_body_is_said_to_be_empty(api, tail, body):
     answer = await api.put(f"{NODE_PATH}/{tail}", body)
 
-    assert (answer.status, answer.text) == (400, "Request body is empty")
+    assert told(answer) == (400, "Request body is empty")
     assert answer.outcome == "none"
 
 
@@ -518,7 +515,7 @@ async def test_a_defect_is_logged_and_shows_nothing_of_itself(api):
 
     answer = await api.put(f"{NODE_PATH}/evaluate", "secret body")
 
-    assert (answer.status, answer.text) == (500, "internal error")
+    assert told(answer) == (500, "internal error")
     assert answer.outcome == "unknown"
     (line,) = [line for line in api.logs if line["level"] == "error"]
     assert isinstance(line["exc_info"], ZeroDivisionError)

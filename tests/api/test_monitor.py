@@ -170,7 +170,5 @@ async def test_who_listens_for_debugging_hears_of_each_request(api):
         await api.get("/v1/regions")
         await api.until(lambda: bool(api.logs))
 
-    assert (api.logs[0]["event"], api.logs[0]["route"]) == (
-        "request answered",
-        "regions",
-    )
+    assert api.logs[0]["event"] == "request answered"
+    assert api.logs[0]["route"] == "regions"

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from tests.api.conftest import NODE_ID, OTHER_ID
+from tests.api.guarding import told
 from tests.api.working import submit
 from tests.build import job_body
 from tests.fsm.pooling import raise_version
@@ -56,7 +57,7 @@ async def test_one_comes_with_its_first_node_and_outlives_its_last(pooled):
 
     assert (deleted.status, deleted.body) == (200, b"")
     gone = await pooled.get(f"{ONE}/gpu")
-    assert (gone.status, gone.text) == (404, "node pool not found")
+    assert told(gone) == (404, "node pool not found")
     assert gone.index == deleted.index
 
 
@@ -135,7 +136,7 @@ async def test_one_that_cannot_be_is_not_there(api, name):
     for method in ("GET", "DELETE"):
         answer = await api.ask(method, f"{ONE}/{name}")
 
-        assert (answer.status, answer.text) == (404, "node pool not found")
+        assert told(answer) == (404, "node pool not found")
 
 
 async def test_what_is_always_there_is_neither_written_nor_deleted(api):
@@ -185,9 +186,7 @@ async def test_the_list_of_a_pool_is_cut_and_filtered_like_any(pooled):
 async def test_a_filter_cannot_reach_out_of_its_pool(pooled, expression):
     query = expression.replace(" ", "%20")
 
-    answer = await pooled.get(f"{ONE}/gpu/nodes?filter={query}")
-
-    assert answer.status == 400
+    assert (await pooled.get(f"{ONE}/gpu/nodes?filter={query}")).status == 400
 
 
 async def test_jobs_are_in_the_pool_that_they_name(pooled):
@@ -223,8 +222,7 @@ async def test_a_reader_waits_for_the_next_one(api):
 
 async def test_a_path_without_a_name_says_so(api):
     for path in (ONE, f"{ONE}/", f"{ONE}//nodes"):
-        answer = await api.get(path)
-        assert answer.status in {400, 404}
+        assert (await api.get(path)).status in {400, 404}
     assert (await api.get(f"{ONE}/")).text == "missing node pool name"
 
 

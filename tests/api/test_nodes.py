@@ -7,6 +7,7 @@ import pytest
 
 from nodestate.model.node import Node, NodeKey
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
+from tests.api.guarding import told
 from tests.build import node_body
 from tests.conformance.rows import case, rows
 
@@ -59,9 +60,7 @@ async def test_prefixes(api):
     ],
 )
 async def test_a_malformed_prefix_is_refused(api, prefix, text):
-    answer = await api.get(f"/v1/nodes?prefix={prefix}")
-
-    assert (answer.status, answer.text) == (400, LOOKUP + text)
+    assert told(await api.get(f"/v1/nodes?prefix={prefix}")) == (400, LOOKUP + text)
 
 
 @pytest.mark.parametrize(
@@ -257,7 +256,7 @@ async def test_a_node_is_read_as_registered(api):
 async def test_a_malformed_id_is_refused(api, node_id, text):
     answer = await api.get(f"/v1/node/{node_id}")
 
-    assert (answer.status, answer.text) == (400, LOOKUP + text)
+    assert told(answer) == (400, LOOKUP + text)
     assert answer.nomad_headers() == set()
 
 
@@ -316,7 +315,7 @@ async def test_a_write_to_a_missing_node_is_404(api, tail):
 
     answer = await api.put(f"/v1/node/{UNKNOWN_ID}/{tail}", body)
 
-    assert (answer.status, answer.text) == (404, "node not found")
+    assert told(answer) == (404, "node not found")
     assert answer.outcome == "none"
 
 
@@ -330,7 +329,7 @@ async def test_a_write_to_a_malformed_id_is_400(api, tail):
         {"Eligibility": "eligible", "DrainSpec": None, "SecretID": SECRET},
     )
 
-    assert (answer.status, answer.text) == (400, f"{LOOKUP}UUID must be 36 characters")
+    assert told(answer) == (400, f"{LOOKUP}UUID must be 36 characters")
     assert api.proposer.commands == []
 
 
@@ -526,9 +525,7 @@ async def test_the_old_parameter_needs_no_body(api, word, drains):
 async def test_an_old_parameter_that_is_no_boolean_is_refused(api, word, text):
     await api.register()
 
-    answer = await api.put(f"{NODE_PATH}/drain?enable={word}")
-
-    assert (answer.status, answer.text) == (400, text)
+    assert told(await api.put(f"{NODE_PATH}/drain?enable={word}")) == (400, text)
 
 
 # Eligibility
@@ -587,7 +584,7 @@ async def test_a_node_event_in_the_body_is_refused(api):
 
     answer = await api.put(f"{NODE_PATH}/eligibility", body)
 
-    assert (answer.status, answer.text) == (400, "node event must not be set")
+    assert told(answer) == (400, "node event must not be set")
 
 
 async def test_a_short_page_copies_no_more_than_it_has(api):

@@ -21,6 +21,7 @@ from nodestate.errors import (
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import CollectNow, NotAnswered
 from tests.api.conftest import request_bytes
+from tests.api.guarding import told
 from tests.api.working import submit
 
 CONFIGURATION = "/v1/operator/raft/configuration"
@@ -73,7 +74,7 @@ async def test_without_a_leader_the_configuration_must_be_asked_for_stale(three)
         await three.get(f"{CONFIGURATION}?stale"),
     )
 
-    assert (refused.status, refused.text) == (503, "No cluster leader")
+    assert told(refused) == (503, "No cluster leader")
     assert [server["Leader"] for server in stale.json["Servers"]] == [False] * 3
 
 
@@ -185,9 +186,7 @@ async def test_what_became_of_a_change_is_said(three, method, path, error, expec
 async def test_a_change_that_was_not_made_is_tried_again(three, method, path):
     """A new leader takes a moment until it may change the members."""
     three.admin.errors += [NoLeaderError("x"), NoLeaderError("x")]
-    answer = await three.within(1, three.ask(method, path))
-
-    assert answer.status == 200
+    assert (await three.within(1, three.ask(method, path))).status == 200
 
 
 async def test_a_change_without_a_leader_ends(three):
@@ -199,7 +198,7 @@ async def test_a_change_without_a_leader_ends(three):
     await three.pass_time(asking, 0.2)
 
     answer = await asking
-    assert (answer.status, answer.text) == (503, "No cluster leader")
+    assert told(answer) == (503, "No cluster leader")
     assert answer.outcome == "none"
     assert len(ids(three)) == 3
 
@@ -320,7 +319,7 @@ async def test_a_snapshot_that_cannot_be_made_says_why(api, when):
 
     refused = await api.get(SNAPSHOT)
 
-    assert (refused.status, refused.text) == (500, "snapshot failed: the disk is full")
+    assert told(refused) == (500, "snapshot failed: the disk is full")
     assert (await api.get(SNAPSHOT)).status == 200
 
 
@@ -486,9 +485,7 @@ async def test_what_cannot_be_read_is_refused_in_nomads_words(api, query, body, 
 async def test_a_body_has_a_limit_of_its_own(make_api):
     api = await make_api(body_bytes_max=1024)
 
-    answer = await api.put(AUTOPILOT, json.dumps({"a": "x" * 2000}))
-
-    assert answer.status == 413
+    assert (await api.put(AUTOPILOT, json.dumps({"a": "x" * 2000}))).status == 413
 
 
 # Health
@@ -556,16 +553,12 @@ async def test_one_that_is_not_well_makes_it_429(
 
 async def test_the_next_leader_is_asked_for_health(three):
     three.admin.errors = [NoLeaderError("gone"), NoLeaderError("gone")]
-    answer = await three.within(2, three.get(HEALTH))
-
-    assert answer.status == 200
+    assert (await three.within(2, three.get(HEALTH))).status == 200
 
 
 async def test_without_a_leader_nobody_knows(three):
     three.leadership.lose(None)
-    answer = await three.within(5, three.get(HEALTH))
-
-    assert (answer.status, answer.text) == (503, "No cluster leader")
+    assert told(await three.within(5, three.get(HEALTH))) == (503, "No cluster leader")
 
 
 # What the scheduler is set to: read, written whole, and refused by name if it is nothing.
@@ -603,10 +596,8 @@ async def test_scheduler_settings_can_be_written_back(api, method):
 
     answer = await api.ask(method, SCHEDULER, read)
 
-    assert (answer.status, answer.json) == (
-        200,
-        {"Index": answer.index, "Updated": True},
-    )
+    assert answer.status == 200
+    assert answer.json == {"Index": answer.index, "Updated": True}
     now = (await api.get(SCHEDULER)).json["SchedulerConfig"]
     assert now == read | {"ModifyIndex": answer.index}
 
@@ -648,9 +639,7 @@ async def test_a_write_may_hold_only_for_what_was_read(api):
     ],
 )
 async def test_what_cannot_be_set_is_refused_by_name(api, sent, status, text):
-    answer = await api.put(SCHEDULER, sent)
-
-    assert (answer.status, answer.text) == (status, text)
+    assert told(await api.put(SCHEDULER, sent)) == (status, text)
     assert (await api.get(SCHEDULER)).json["Index"] == 1
 
 
@@ -689,9 +678,7 @@ async def test_the_leader_is_asked_to_collect_garbage(api):
 async def test_whoever_leads_next_is_asked_again(api, error):
     api.leader_calls.errors += [error, error]
 
-    answer = await api.within(5, api.put(COLLECT))
-
-    assert answer.status == 200
+    assert (await api.within(5, api.put(COLLECT))).status == 200
     assert len(api.questions) == 1
 
 

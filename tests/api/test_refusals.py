@@ -15,7 +15,7 @@ from nodestate.calls.problems import (
 )
 from nodestate.model.outcome import RefusalCode, Refused
 from tests.api.conftest import NODE_ID, NODE_PATH, SECRET, UNKNOWN_ID
-from tests.api.guarding import KINDS
+from tests.api.guarding import KINDS, told
 from tests.api.working import run_job
 from tests.conformance.rows import rows
 
@@ -173,7 +173,7 @@ def test_whoever_may_not_is_told_what_it_takes():
 def test_every_refusal_has_a_status(code):
     problem = refused(Refused(code, "why")).problem
 
-    assert (problem.status, problem.text) == (REFUSAL_STATUS[code], "why")
+    assert told(problem) == (REFUSAL_STATUS[code], "why")
     assert 400 <= problem.status < 500
 
 
@@ -305,7 +305,7 @@ async def working(api):
 async def test_a_node_without_an_agent_is_a_clean_error(working, what, query, expected):
     answer = await working.get(f"/v1/client/{what}{query}")
 
-    assert (answer.status, answer.text) == expected
+    assert told(answer) == expected
     assert answer.headers["content-type"] == "text/plain; charset=utf-8"
 
 
@@ -326,8 +326,8 @@ async def test_an_allocation_without_an_agent_is_a_clean_error(working, method, 
     known = await working.ask(method, f"/v1/client/{path.format(allocation)}")
     unknown = await working.ask(method, f"/v1/client/{path.format(UNKNOWN_ID)}")
 
-    assert (known.status, known.text) == NO_PATH
-    assert (unknown.status, unknown.text) == (404, f'Unknown allocation "{UNKNOWN_ID}"')
+    assert told(known) == NO_PATH
+    assert told(unknown) == (404, f'Unknown allocation "{UNKNOWN_ID}"')
 
 
 async def test_what_may_not_be_seen_is_as_if_not_there(guarded):

@@ -19,6 +19,7 @@ from nodestate.model.command import (
 )
 from nodestate.storage.snapshots import SnapshotEncoder, SnapshotMeta
 from tests.api.conftest import NODE_PATH, OTHER_ID, read_answer
+from tests.api.guarding import told
 
 SNAPSHOT = "/v1/operator/snapshot"
 
@@ -129,9 +130,7 @@ async def test_pieces_that_are_no_state_change_nothing(api):
     await api.register()
     pieces = [piece for piece in encode_pieces(api.replica.state()) if piece]
 
-    answer = await restore(api, file_of(pieces[:1]))
-
-    assert answer.status == 400
+    assert (await restore(api, file_of(pieces[:1]))).status == 400
     assert await node_count(api) == 1
     assert api.replica.state().restore is None
 
@@ -165,7 +164,7 @@ async def test_an_entry_that_is_lost_before_the_last_changes_nothing(
 
     answer = await restore(api, saved)
 
-    assert (answer.status, answer.text) == (503, text)
+    assert told(answer) == (503, text)
     assert answer.outcome == "none"
     assert await node_count(api) == 2
     assert isinstance(steps(api)[-1], AbandonRestore)
@@ -178,7 +177,7 @@ async def test_a_last_entry_that_is_lost_may_still_be_applied(api, saved):
 
     answer = await restore(api, saved)
 
-    assert (answer.status, answer.text) == (504, operator.FINISH_UNKNOWN)
+    assert told(answer) == (504, operator.FINISH_UNKNOWN)
     assert answer.outcome == "unknown"
     assert not isinstance(steps(api)[-1], AbandonRestore)
 
@@ -209,7 +208,7 @@ async def test_a_second_restore_is_refused_unless_the_first_is_given_up(api, sav
     await begin_another(api)
 
     refused = await restore(api, saved)
-    assert (refused.status, refused.text) == (409, "another restore is under way")
+    assert told(refused) == (409, "another restore is under way")
     assert api.replica.state().restore is not None
     forced = await restore(api, saved, "?force")
 

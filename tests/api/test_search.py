@@ -5,7 +5,7 @@ from hypothesis import given, strategies as st
 
 from nodestate.api.search import FUZZY_MATCHES_MAX, MATCHES_MAX, Best
 from tests.api.conftest import NODE_ID, OTHER_ID, READ_HEADERS
-from tests.api.guarding import KINDS
+from tests.api.guarding import KINDS, told
 from tests.api.working import evaluations, run_job, submit
 
 PATH = "/v1/search"
@@ -148,7 +148,7 @@ async def test_the_index_is_the_latest_of_what_was_looked_at(api):
 async def test_another_kind_is_refused_in_nomads_words(api, context):
     answer = await search(api, "f7", context)
 
-    assert (answer.status, answer.text) == (
+    assert told(answer) == (
         400,
         "context must be one of [allocs jobs nodes evals deployment] or 'all' for all "
         f'contexts; got "{context}"',
@@ -196,7 +196,7 @@ async def test_who_asks_for_what_they_may_not_see_is_refused(guarded, rules, con
 
     answer = await guarded.ask("PUT", PATH, secret, {"Prefix": "", "Context": context})
 
-    assert (answer.status, answer.text) == (403, "Permission denied")
+    assert told(answer) == (403, "Permission denied")
 
 
 async def test_of_all_namespaces_only_those_are_searched_that_are_seen(guarded):

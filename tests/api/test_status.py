@@ -5,6 +5,7 @@ import pytest
 from nodestate import __version__
 from nodestate.ports import ServerAddress
 from tests.api.conftest import THREE
+from tests.api.guarding import told
 
 OK = {"server": {"ok": True, "message": "ok"}}
 NO_LEADER = {"server": {"ok": False, "message": "no leader"}}
@@ -25,7 +26,7 @@ async def test_without_a_leader_there_is_none_to_name(api):
     api.leadership.lose(None)
     answer = await api.within(5, api.get("/v1/status/leader"))
 
-    assert (answer.status, answer.text) == (503, "No cluster leader")
+    assert told(answer) == (503, "No cluster leader")
     assert (await api.get("/v1/status/leader?stale")).json == ""
 
 

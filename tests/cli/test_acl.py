@@ -292,9 +292,7 @@ async def test_an_update_keeps_what_is_not_given(scripted, run):
     known = token(Roles=[{"ID": ROLE_ID, "Name": "r"}], Global=True)
     scripted.on(TOKEN, Answer(known))
 
-    ran = await run("acl token update -name=new", ACCESSOR)
-
-    assert ran.code == 0
+    assert (await run("acl token update -name=new", ACCESSOR)).code == 0
     assert scripted.asked[1].body == {
         "AccessorID": ACCESSOR,
         "Name": "new",

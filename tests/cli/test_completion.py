@@ -83,9 +83,7 @@ async def test_a_name_that_a_shell_would_run_is_not_offered(scripted, run):
     names = ["web", "web;reboot", "$(reboot)", "-force", "web 2", "web/2"]
     scripted.on("/v1/search", Answer({"Matches": {"jobs": names}}))
 
-    ran = await run("__complete job status", "")
-
-    assert ran.out == "web\nweb/2\n"
+    assert (await run("__complete job status", "")).out == "web\nweb/2\n"
 
 
 async def test_a_server_that_refuses_is_passed_over_in_silence(scripted, run):

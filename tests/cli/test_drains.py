@@ -219,9 +219,7 @@ async def test_system_allocations_are_awaited_unless_ignored(served, run, words,
         Answer([]),
     )
 
-    ran = await run("node drain -enable", *words, NODE_ID)
-
-    assert ran.code == 0
+    assert (await run("node drain -enable", *words, NODE_ID)).code == 0
     assert len(served.queries(ALLOCATIONS)) == asked
 
 
@@ -291,9 +289,7 @@ async def test_what_is_waited_for_is_said_whenever_it_changes(served, run):
 async def test_a_server_that_has_no_view_of_drains_is_asked_once(served, run):
     served.on(DRAIN, Answer({"Index": 50}), Answer("Invalid method", 405))
 
-    ran = await run("node drain -enable", NODE_ID)
-
-    assert ran.code == 0
+    assert (await run("node drain -enable", NODE_ID)).code == 0
     assert len(served.queries(DRAIN)) == 2
 
 

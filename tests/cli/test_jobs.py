@@ -138,9 +138,7 @@ async def test_the_faults_of_a_job_are_shown_without_the_status(served, run, pat
 async def test_a_job_is_evaluated(served, run, words, forced):
     served.on("/v1/jobs", Answer([job_stub()]))
 
-    ran = await run("job eval", *words, "we")
-
-    assert ran.out.splitlines() == FOLLOWED
+    assert (await run("job eval", *words, "we")).out.splitlines() == FOLLOWED
     assert served.bodies("/v1/job/web/evaluate") == [
         {"JobID": "web", "EvalOptions": {"ForceReschedule": forced}}
     ]
@@ -677,9 +675,7 @@ async def test_allocations_of_purged_jobs_are_asked_for(running, run):
 
 
 async def test_short_asks_for_no_more_than_the_job(running, run):
-    ran = await run("job status -short web")
-
-    assert ran.out.endswith("Parameterized = false\n")
+    assert (await run("job status -short web")).out.endswith("Parameterized = false\n")
     assert len(running.asked) == 2
 
 

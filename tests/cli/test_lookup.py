@@ -41,9 +41,7 @@ async def test_a_name_that_may_begin_an_id_is_looked_for_as_that_first(scripted,
     scripted.on("/v1/nodes", Answer([]), Answer([node(Name="cafe")]))
     scripted.on(f"/v1/node/{NODE_ID}", Answer(node(Name="cafe")))
 
-    ran = await run("node status -json cafe")
-
-    assert ran.code == 0
+    assert (await run("node status -json cafe")).code == 0
     assert scripted.queries("/v1/nodes") == [
         {"prefix": "cafe"},
         {"filter": 'Name == "cafe"'},
@@ -71,9 +69,7 @@ async def test_an_exact_id_wins_over_longer_ones(served, run):
 async def test_a_prefix_is_enough(served, run):
     served.on("/v1/jobs", Answer([job_stub(ID="web2")]))
 
-    ran = await run("job status -short we")
-
-    assert ran.out.startswith("ID            = web2\n")
+    assert (await run("job status -short we")).out.startswith("ID            = web2\n")
 
 
 async def test_many_matches_are_listed(served, run):

@@ -76,9 +76,7 @@ async def test_allocations_and_systems_can_be_listed(scripted, run):
 async def test_quiet_lists_ids(scripted, run):
     scripted.add_nodes(node(), node(ID=OTHER_ID, CreateIndex=8))
 
-    ran = await run("node status -quiet")
-
-    assert ran.out == f"{OTHER_ID}\n{NODE_ID}\n"
+    assert (await run("node status -quiet")).out == f"{OTHER_ID}\n{NODE_ID}\n"
 
 
 async def test_json_is_what_the_server_sent(scripted, run):
@@ -251,9 +249,7 @@ async def test_a_node_that_has_nothing_is_shown_all_the_same(scripted, run):
 async def test_an_id_is_looked_up_by_whole_bytes(scripted, run, typed, asked):
     scripted.add_nodes(node())
 
-    ran = await run("node status", typed)
-
-    assert ran.code == 0
+    assert (await run("node status", typed)).code == 0
     assert scripted.queries("/v1/nodes") == [{"prefix": asked}]
 
 

@@ -45,9 +45,7 @@ async def test_a_reason_is_sent(served, run):
 async def test_eligibility_of_the_agents_own_node(served, run):
     served.on("/v1/agent/self", Answer({"stats": {"client": {"node_id": NODE_ID}}}))
 
-    ran = await run("node eligibility -disable -self")
-
-    assert ran.code == 0
+    assert (await run("node eligibility -disable -self")).code == 0
     assert served.bodies(ELIGIBILITY) == [{"Eligibility": "ineligible"}]
 
 
@@ -149,10 +147,8 @@ async def test_without_flags_this_machine_is_registered(registering, run):
         f"Secret ID     = {SECOND_ID}\n"
         "Heartbeat TTL = 14.25s\n"
     )
-    assert (sent(registering)["ID"], sent(registering)["SecretID"]) == (
-        FIRST_ID,
-        SECOND_ID,
-    )
+    assert sent(registering)["ID"] == FIRST_ID
+    assert sent(registering)["SecretID"] == SECOND_ID
     assert sent(registering)["Name"] == platform.node()
     assert sent(registering)["Datacenter"] == "dc1"
     assert sent(registering)["Status"] == "ready"

@@ -124,10 +124,8 @@ async def test_who_leads_already_need_not_be_given_leadership(served, run):
 
     ran = await run("operator raft transfer -peer-id server1")
 
-    assert (ran.code, ran.out) == (
-        0,
-        'Server "server1" (10.0.0.1:4647) leads already\n',
-    )
+    assert ran.code == 0
+    assert ran.out == 'Server "server1" (10.0.0.1:4647) leads already\n'
 
 
 # `operator autopilot`.
@@ -378,10 +376,8 @@ async def test_a_running_server_is_left_alone(directory):
 async def test_a_directory_without_a_journal_is_an_error(tmp_path):
     ran = run_journal(str(tmp_path))
 
-    assert (ran.code, ran.err) == (
-        1,
-        f"Error reading {tmp_path}: there is no journal\n",
-    )
+    assert ran.code == 1
+    assert ran.err == f"Error reading {tmp_path}: there is no journal\n"
     assert list(tmp_path.iterdir()) == []
 
 

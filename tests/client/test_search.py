@@ -55,10 +55,8 @@ async def test_settings_are_read_and_written(client):
     autopilot = await client.operator.autopilot_configuration()
     scheduler = await client.operator.scheduler_configuration()
 
-    assert (autopilot.last_contact_threshold, autopilot.max_trailing_logs) == (
-        "1s",
-        250,
-    )
+    assert autopilot.last_contact_threshold == "1s"
+    assert autopilot.max_trailing_logs == 250
     assert scheduler.scheduler_algorithm == "binpack"
     setters = (
         (client.operator.set_autopilot_configuration, autopilot),

@@ -95,10 +95,8 @@ def test_a_silent_node_goes_down_and_comes_back(restless_server):
     node = agent.read_until(lambda node: node["Status"] == "down")
 
     missed = node["Events"][1]
-    assert (missed["Message"], missed["Subsystem"]) == (
-        "Node heartbeat missed",
-        "Cluster",
-    )
+    assert missed["Message"] == "Node heartbeat missed"
+    assert missed["Subsystem"] == "Cluster"
     assert missed["CreateIndex"] == node["ModifyIndex"]
     agent.register()
     assert agent.read()["Events"][2]["Message"] == "Node re-registered"

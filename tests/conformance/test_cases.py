@@ -138,9 +138,7 @@ def test_what_counts_as_a_drain(server, body, status, drains):
     """C32."""
     agent = registered(server)
 
-    answer = server.post(f"{agent.path}/drain", body)
-
-    assert answer.status == status
+    assert server.post(f"{agent.path}/drain", body).status == status
     assert ("Node drain strategy set" in agent.messages()) is drains
 
 

@@ -149,10 +149,8 @@ def test_what_runs_holds_a_drain_up_until_it_is_over(site, job_type):
     assert waited.json["Drain"] is True
     site.report(*site.placed(job_id), status="complete")
     node = site.agent.settled()
-    assert (node["Events"][-1]["Message"], node["Events"][-1]["Details"]) == (
-        COMPLETE,
-        None,
-    )
+    assert node["Events"][-1]["Message"] == COMPLETE
+    assert node["Events"][-1]["Details"] is None
 
 
 @rows("D27", "D28")
