@@ -45,7 +45,7 @@ def for_agent(allocation: Allocation, job: Job) -> dict[str, Any]:
     total = legacy_sum(resources)
     sent = _fields(allocation)
     for name in _NOT_IN_NOMAD:
-        del sent[name]
+        sent.pop(name, None)
     sent["Job"] = _job(_Same(job), allocation.task_group)
     # Its delays are computed from the job's. All other numbers were checked to have 64
     # bits when they came in, or are sums that fit on a node.
@@ -57,8 +57,10 @@ def for_agent(allocation: Allocation, job: Job) -> dict[str, Any]:
 
 
 def _fields(record: msgspec.Struct) -> dict[str, Any]:
-    values = msgspec.structs.astuple(record)
-    return dict(zip(record.__struct_encode_fields__, values, strict=True))
+    fields = zip(
+        record.__struct_encode_fields__, msgspec.structs.astuple(record), strict=True
+    )
+    return {key: value for key, value in fields if value is not msgspec.UNSET}
 
 
 class _Same:
@@ -144,8 +146,7 @@ def _plain(value: Any) -> Any:
     if type(value) is int:
         return min(value, INT64_MAX)
     if isinstance(value, msgspec.Struct):
-        fields = _fields(value).items()
-        return {key: _plain(each) for key, each in fields if each is not msgspec.UNSET}
+        value = _fields(value)
     if isinstance(value, dict):
         return {key: _plain(each) for key, each in value.items()}
     if isinstance(value, list | tuple):
