@@ -3,7 +3,8 @@
     .venv/bin/python -m scripts.trace            a line for each request
     .venv/bin/python -m scripts.trace -v drain   the functions of one of them, in order
 
-One server runs in this process. What runs in an idle server as well is left out.
+One server runs in this process, and the connection is open already. What runs in an idle
+server as well is left out.
 """
 
 import asyncio
@@ -16,12 +17,14 @@ from pathlib import Path
 from types import CodeType, FrameType
 from typing import Final
 
+import aiohttp
+
 from nodestate import server
 from nodestate.agents.identities import FleetSpec, identities
+from nodestate.api.replies import send
 from nodestate.clock import SystemClock
 from nodestate.configuration import dev_config
 from nodestate.logs import LogFeed
-from nodestate.model.encoding import encode_json
 
 SOURCES: Final = str(Path(server.__file__).parent)
 IDLE_S: Final = 1.0
@@ -42,7 +45,7 @@ JOB: Final = {
 
 @contextmanager
 def called() -> Iterator[list[CodeType]]:
-    """Collect our own functions as they begin or go on."""
+    """Collect our own functions as they begin or go on, until an answer is sent."""
     codes: list[CodeType] = []
 
     def note(frame: FrameType, event: str, _: object) -> None:
@@ -50,6 +53,8 @@ def called() -> Iterator[list[CodeType]]:
         is_ours = code.co_filename.startswith(SOURCES) and code.co_name[0] != "<"
         if event == "call" and is_ours:
             codes.append(code)
+        elif event == "return" and code is send.__code__:
+            sys.setprofile(None)
 
     sys.setprofile(note)
     try:
@@ -58,24 +63,18 @@ def called() -> Iterator[list[CodeType]]:
         sys.setprofile(None)
 
 
-async def ask(address: str, method: str, path: str, sent: object = None) -> bytes:
-    """Send a request, and return the whole answer."""
-    host, _, port = address.rpartition(":")
-    reader, writer = await asyncio.open_connection(host, int(port))
-    body = b"" if sent is None else encode_json(sent)
-    writer.write(
-        f"{method} {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n"
-        f"Content-Length: {len(body)}\r\n\r\n".encode()
-        + body
-    )
-    answer = await reader.read()
-    writer.close()
-    if not answer.startswith(b"HTTP/1.1 200"):
-        raise SystemExit(answer.decode())
-    return answer
+async def ask(
+    session: aiohttp.ClientSession, method: str, path: str, sent: object
+) -> None:
+    async with session.request(
+        method, path, json=sent, skip_auto_headers=["Accept-Encoding"]
+    ) as answer:
+        text = await answer.text()
+    if not answer.ok:
+        raise SystemExit(text)
 
 
-async def trace(address: str, shown: str) -> None:
+async def trace(session: aiohttp.ClientSession, shown: str) -> None:
     """Send each request once before it is traced, so that caches are as they usually are."""
     first, second = identities(FleetSpec(node_count=2))
     now_ns = SystemClock().now_ns()
@@ -97,17 +96,16 @@ async def trace(address: str, shown: str) -> None:
         "drain": ("PUT", f"{node}/drain", {"DrainSpec": {"Deadline": 10**12}}),
     }
     await ask(
-        address, "PUT", "/v1/nodes", {"Node": first.registration("ready", now_ns)}
+        session, "PUT", "/v1/nodes", {"Node": first.registration("ready", now_ns)}
     )
     with called() as idle:
         await asyncio.sleep(IDLE_S)
     print(f"{'request':<10} functions  files  changes of file")
     for name, request in requests.items():
-        if name != "drain":
-            await ask(address, *request)
-            await asyncio.sleep(IDLE_S)
+        await ask(session, *request)
+        await asyncio.sleep(IDLE_S)
         with called() as codes:
-            await ask(address, *request)
+            await ask(session, *request)
         ours = [code for code in codes if code not in set(idle)]
         files = [code.co_filename for code in ours]
         changes = sum(one != other for one, other in itertools.pairwise(files))
@@ -128,7 +126,8 @@ async def main() -> None:
             server.serve(config, stop, address.set_result, logs=LogFeed())
         )
         try:
-            await trace(await address, sys.argv[2] if len(sys.argv) > 2 else "")
+            async with aiohttp.ClientSession(f"http://{await address}") as session:
+                await trace(session, sys.argv[2] if len(sys.argv) > 2 else "")
         finally:
             stop.set()
             await serving
