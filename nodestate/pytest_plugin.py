@@ -45,14 +45,14 @@ def _running(count: int) -> "Iterator[Cluster]":
 def nodestate_server(_nodestate_server: "Cluster") -> "Iterator[Cluster]":
     """Give a real server with nothing on it: `url`, `client`, `add_node`, `run_agents`."""
     yield _nodestate_server
-    _nodestate_server.rewind()
+    _nodestate_server.rewind(to_first=True)
 
 
 @pytest.fixture
 def nodestate_cluster(_nodestate_cluster: "Cluster") -> "Iterator[Cluster]":
     """Give three real servers with nothing on them, and faults to break them with."""
     yield _nodestate_cluster
-    _nodestate_cluster.rewind()
+    _nodestate_cluster.rewind(to_first=True)
 
 
 @pytest.fixture

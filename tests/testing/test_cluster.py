@@ -49,6 +49,13 @@ def test_nodes_of_a_checkpoint_stay_apart_from_those_added_after_a_rewind():
         assert statuses == {"kept": "down", "new": "ready"}
 
 
+@pytest.mark.parametrize("turn", [1, 2])
+def test_a_checkpoint_of_one_test_does_not_reach_the_next(nodestate_server, turn):
+    assert nodestate_server.client.nodes.list() == []
+    nodestate_server.add_node()
+    nodestate_server.checkpoint()
+
+
 @pytest.mark.parametrize("fault", ["kill", "lose_answers"])
 def test_a_fault_without_a_with_statement_warns(nodestate_server, fault):
     with pytest.warns(RuntimeWarning, match="did nothing") as caught:
