@@ -66,11 +66,9 @@ class SystemClock:
     monotonic_s = staticmethod(partial(time.clock_gettime, _SLEEPLESS))
 
     async def sleep(self, seconds: float) -> None:
-        """Sleep on the running loop."""
         await asyncio.sleep(seconds)
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> Timer:
-        """Ask the running loop."""
         return asyncio.get_running_loop().call_later(seconds, callback)
 
 
@@ -108,7 +106,6 @@ class SystemIdSource:
         self._used_bytes = 0
 
     def new_id(self) -> str:
-        """Return a random UUID."""
         return str(uuid.uuid4())
 
     def new_seed(self) -> bytes:
@@ -133,22 +130,22 @@ class SystemIdSource:
 T = TypeVar("T")
 
 SLICE_S_MAX: Final = 0.004
-"""How long a slice goes on; a step more may be begun just before."""
+"""How long a slice runs; its last step may overrun."""
 SLICE_STEPS_MAX: Final = 64
-"""How many steps it has at most: where time stands still, others have their turn too."""
+"""Steps in a slice, so that work also yields in simulated time."""
 
 _turns: Final[WeakKeyDictionary[Clock, asyncio.Lock]] = WeakKeyDictionary()
-"""Held by the one who goes on next; a server has one clock, and so one line of them."""
+"""One lock for each server, keyed by its clock: one slice runs per turn of the event loop."""
 
 
 async def take_turn(clock: Clock) -> None:
-    """Return when a slice may begin: others had their turn, and each long work its slice."""
+    """Yield to the event loop, queueing behind other sliced work."""
     async with _turns.setdefault(clock, asyncio.Lock()):
         await clock.sleep(0)
 
 
 class Pace:
-    """Lets others have their turn whenever a slice of work is over."""
+    """Yields to the event loop after each slice of work."""
 
     def __init__(self, clock: Clock, *, steps_max: int = SLICE_STEPS_MAX) -> None:
         self._clock = clock

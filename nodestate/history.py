@@ -1,9 +1,8 @@
-"""What was applied lately, for those who want every event: the newest entries, in order.
+"""The events of the most recent entries, for event streams.
 
-`replica` remembers each entry here as it is applied, which costs a reference and nothing
-else: what an event looks like to a consumer is worked out when one asks. Everything after
-`missing_index` is here. What came before has been let go of, or was never seen, because a
-snapshot took its place; whoever wants it is told so.
+The replica adds a reference for each applied entry; events are encoded only when a consumer
+asks. Everything after `missing_index` is here. Older entries were dropped or covered by a
+snapshot, and a consumer that asks for them is told of the gap.
 """
 
 from bisect import bisect_left
@@ -49,7 +48,7 @@ UNTOLD: Final = frozenset(
 )
 """Events that consumers do not hear of, as with Nomad."""
 SIFTED_EVENTS_MIN: Final = 32
-"""An entry with so many is not kept before those that nobody hears of are out of it."""
+"""From this many events on, an entry's `UNTOLD` events are dropped before it is kept."""
 
 _INDEX: Final = attrgetter("index")
 _EVENTS: Final = msgpack_decoder(tuple[Event, ...])
@@ -65,7 +64,6 @@ class StoredEvents:
         self._count = count
 
     def __len__(self) -> int:
-        """Return how many there are."""
         return self._count
 
 
@@ -106,10 +104,10 @@ class Recorded(msgspec.Struct, frozen=True, gc=False):
 
 
 class Gap(NamedTuple):
-    """A consumer wanted to go on from one index, and goes on from another.
+    """A consumer asked to resume at one index, and resumes at another.
 
-    If that is a later one, events may be missing between them. If it is an earlier one,
-    the log here has never been as long as the consumer thinks.
+    If that is later, events may be missing. If it is earlier, this log is shorter than the
+    consumer thinks.
     """
 
     wanted_index: int
@@ -127,7 +125,7 @@ class EventHistory:
     def __init__(self, events_max: int, bytes_max: int) -> None:
         self.missing_index = 0
         self.skipped_index = 0
-        """Up to here a state from elsewhere took the place of entries."""
+        """Entries up to here were replaced by a snapshot or a restore."""
         self._lost: dict[type, int] = {}
         self._stored_lost_index = 0
         self._events_max = events_max
@@ -137,12 +135,10 @@ class EventHistory:
         self._byte_count = 0
 
     def __len__(self) -> int:
-        """Return how many entries there are."""
         return len(self._entries)
 
     @property
     def event_count(self) -> int:
-        """Return how many events they have."""
         return self._event_count
 
     def add(
@@ -162,10 +158,10 @@ class EventHistory:
         self._event_count += len(events)
         self._byte_count += byte_count
         if self._event_count > self._events_max or self._byte_count > self._bytes_max:
-            self._let_go()
+            self._trim()
 
-    def _let_go(self) -> None:
-        """Forget the oldest entries, as many as are too many; the newest one stays."""
+    def _trim(self) -> None:
+        """Drop the oldest entries until the limits hold; the newest one always stays."""
         while len(self._entries) > 1 and (
             self._event_count > self._events_max or self._byte_count > self._bytes_max
         ):
@@ -189,13 +185,13 @@ class EventHistory:
         return max(self.skipped_index, self._stored_lost_index, *known)
 
     def skip_to(self, index: int) -> None:
-        """Forget all: the state of entry `index` was not made of the one before it."""
+        """Drop everything: the state at `index` came from a snapshot or a restore."""
         self._entries.clear()
         self._event_count = self._byte_count = 0
         self.missing_index = self.skipped_index = index
 
     def forget_up_to(self, index: int) -> None:
-        """Let go of the entries up to an index, of which one cannot be read."""
+        """Drop the entries up to an index, because one of them cannot be decoded."""
         while self._entries and self._entries[0].index <= index:
             self._drop_oldest()
         self.missing_index = self.skipped_index = max(self.missing_index, index)
@@ -213,7 +209,7 @@ class EventHistory:
                 self._entries.append(entry)
                 self._event_count += len(entry.events)
                 self._byte_count += entry.byte_count
-        self._let_go()
+        self._trim()
 
     def up_to(self, index: int) -> list[Recorded]:
         """Return the entries up to an index, oldest first."""
@@ -227,11 +223,10 @@ class EventHistory:
         kinds: Collection[type],
         changed_index: int,
     ) -> tuple[int, Gap | None]:
-        """Return where a consumer begins that wants all from an index on, 0 for all there is.
+        """Return where a consumer that asks for an index begins; 0 asks for all that is kept.
 
-        It has a gap if that cannot be had. `kinds` are the events that it is interested
-        in, and `changed_index` is when there was last one of them: what else is missing
-        is no loss.
+        It gets a gap only if events of its `kinds` may be missing. `changed_index` is the
+        last entry that had one.
         """
         oldest_index = self.missing_index + 1
         if wanted_index == 0:

@@ -23,7 +23,7 @@ INTERVAL_NS: Final = 10_000_000_000
 """How long an interval of Nomad's JSON form is, at least."""
 LOOP_TICK_S: Final = 0.1
 LABELS_MAX: Final = 400
-"""Values of one label; labels come from closed sets, and more than this is none."""
+"""Values of one label; more would mean that a label is not from a closed set."""
 
 _METRIC_NAME: Final = re.compile(r"nodestate_[a-z0-9]+(_[a-z0-9]+)+")
 
@@ -40,7 +40,6 @@ class _Counter:
         self.before: dict[str, float] = {}  # when the interval began
 
     def add(self, amount: float = 1.0, label: str = "") -> None:
-        """Count."""
         self.counts[label] = self.counts.get(label, 0.0) + amount
         assert len(self.counts) <= LABELS_MAX, "labels come from a closed set"
 
@@ -73,7 +72,6 @@ class _Timing:
         self.series: dict[str, _Durations] = {} if is_labelled else {"": _Durations()}
 
     def observe(self, seconds: float, label: str = "") -> None:
-        """Take one duration into account."""
         series = self.series.get(label)
         if series is None:
             assert len(self.series) < LABELS_MAX, "labels come from a closed set"

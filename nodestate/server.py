@@ -1,4 +1,4 @@
-"""Puts a server together: builds every room and hands each what it needs.
+"""Builds a server from its parts, and runs it.
 
 Nothing is decided here. `run` is the whole life of a process: check the settings, take
 the data directory, replay, listen, serve until it is told to stop or a task fails.
@@ -63,10 +63,7 @@ class TaskSpawner:
         self._is_ending = False
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], *, name: str) -> None:
-        """Run it; an exception out of it ends the group, and so the server.
-
-        What comes while that happens, or after `end_all`, is not begun.
-        """
+        """Start a task; if it raises, the server stops. During shutdown nothing is started."""
         if self._is_ending:
             coroutine.close()
             return
@@ -205,11 +202,11 @@ class Server:
         return await self._listener.start()
 
     async def retire(self) -> None:
-        """Have another server lead; only while all tasks still run, as they do it."""
+        """Hand leadership to another server; call this while all tasks still run."""
         await self._administration.retire()
 
     async def stop(self) -> None:
-        """Take no new requests, end those that wait and all tasks, let go of the rest."""
+        """Stop listening, end requests and tasks, and close the files."""
         self._listener.close()
         self._watch.wake_all()
         await self._http.shutdown(timeout=SHUTDOWN_S)
@@ -237,7 +234,7 @@ class Server:
                 self._logger.info("certificates reloaded")
 
     async def _reload(self) -> None:
-        """Take all of them or none."""
+        """Reload all certificates, or none if one fails."""
         with ExitStack() as undoing:
             if self._peer_tls is not None:
                 undoing.callback(self._peer_tls.reload())
@@ -259,7 +256,7 @@ class Server:
         return SystemNetwork(self._peer_tls, count_refused=refused.add)
 
     async def _freeze_what_was_loaded(self) -> None:
-        """Once the log is replayed, spare the collector the walk over what stays."""
+        """Once the log is replayed, exempt the loaded objects from garbage collection."""
         while not self.replica.is_caught_up():
             await self._clock.sleep(REPLAY_POLL_S)
         await asyncio.to_thread(self._prepare_parsers)
@@ -267,7 +264,7 @@ class Server:
         gc.freeze()
 
     def _prepare_parsers(self) -> None:
-        """Load and make them before the first who needs one; the start does not wait."""
+        """Build the parsers in the background, before a request needs one."""
         from nodestate.query import expressions  # noqa: PLC0415  see above
 
         expressions.prepare()

@@ -1,4 +1,4 @@
-"""Who waits for which key, and who is woken.
+"""Wakes blocking reads when an entry touches their keys.
 
 A key is a short tuple: a whole table, one record of it, the records under an id prefix,
 or the allocations of one node. `replica` calls `wake` with the keys that an entry touched,
@@ -25,7 +25,7 @@ def record_key(table: str, key: str) -> WatchKey:
 
 
 class Waiter:
-    """One reader's registration; a context manager that takes itself out of the books."""
+    """One reader's registration, as a context manager."""
 
     __slots__ = ("_future", "_is_woken", "_keys", "_watch")
 
@@ -36,7 +36,6 @@ class Waiter:
         self._future: asyncio.Future[None] | None = None
 
     def __enter__(self) -> Self:
-        """Register for the keys."""
         self._watch.add(self, self._keys)
         return self
 
@@ -46,7 +45,6 @@ class Waiter:
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        """Leave, however the wait ended."""
         self._watch.discard(self, self._keys)
 
     def rearm(self) -> None:
@@ -89,7 +87,7 @@ class Waiter:
 
 
 class Watch:
-    """The books: which waiters want which keys."""
+    """The registered waiters, by key."""
 
     def __init__(self) -> None:
         self._waiters: dict[WatchKey, dict[Waiter, None]] = {}
@@ -128,10 +126,7 @@ class Watch:
                     del self._waiters[key]
 
     def wake(self, keys: Iterable[WatchKey]) -> None:
-        """Wake whoever waits for one of the keys, or for a prefix of a touched record.
-
-        The key without parts is everybody's.
-        """
+        """Wake the waiters of these keys, and of prefixes of these records; `()` wakes all."""
         for key in keys:
             if not key:
                 self.wake_all()

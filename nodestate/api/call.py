@@ -1,7 +1,7 @@
-"""What a handler is given, and what all of them need: freshness, waiting, rights, lists.
+"""`Call`, which every handler is given, and the steps that all reads and lists share.
 
-A read first waits until the replica is fresh enough, then until what is asked has changed,
-and looks once more whether its caller may see it.
+A read waits until the replica is fresh enough, blocks until its index is past the one asked
+for, and then checks the caller's permission again.
 """
 
 from collections.abc import Callable, Hashable, Sequence
@@ -74,7 +74,7 @@ T = TypeVar("T", bound=msgspec.Struct)
 
 
 class Permitted(msgspec.Struct, frozen=True, gc=False):
-    """What a connection was permitted last, and all that this followed from."""
+    """A connection's last successful permission check, and the ACL indexes it rests on."""
 
     need: Need
     secret: str
@@ -112,7 +112,7 @@ class Services(Backend):
 
 
 class Call(Caller):
-    """One HTTP request on its way."""
+    """One HTTP request."""
 
     __slots__ = ("_content", "_is_plain", "_key", "request")
     services: Services  # type: ignore[mutable-override]  # set once, to this kind
@@ -135,7 +135,7 @@ class Call(Caller):
     # What was asked
 
     def read_options(self) -> ReadOptions:
-        """Judge the parameters that every read has, in Nomad's order."""
+        """Parse the parameters that every read has, in Nomad's order."""
         if not self.query:
             return self.services.bare_read
         if self._is_plain:
@@ -147,15 +147,15 @@ class Call(Caller):
         return options
 
     def is_pretty(self) -> bool:
-        """Say whether the answer is for people."""
+        """Say whether `?pretty` asks for indented JSON."""
         return "pretty" in self.query and api_request.read_flag(self.query, "pretty")
 
     def asks_for_all(self) -> bool:
-        """Say whether no parameter says what a list is to show, or how."""
+        """Say whether a list is asked for without filter, paging or extra fields."""
         return not self.query or self.query.keys() <= _WHEN
 
     def asked(self) -> Hashable:
-        """Return all that a list depends on beside the state: path, parameters and rights."""
+        """Return a list's cache key: path, parameters and permissions."""
         permissions = self._identity.permissions
         return (
             self.request.raw_path.partition("?")[0],
@@ -164,7 +164,7 @@ class Call(Caller):
         )
 
     async def body(self) -> bytes:
-        """Return the body of a request that changes one node."""
+        """Return the body, of at most `body_bytes_max` bytes."""
         limit = self.services.config.body_bytes_max
         return await self.body_within("body_bytes_max", limit)
 
@@ -176,11 +176,11 @@ class Call(Caller):
         return self._content
 
     def stand_for(self, digest: bytes) -> None:
-        """Take this for the body, which is not held, where requests are told apart."""
+        """Use this in place of the body for the idempotency fingerprint."""
         self._content = digest
 
     async def decoded(self, kind: type[T]) -> T:
-        """Return the body as a shape."""
+        """Return the body, decoded into a struct."""
         limit = self.services.config.body_bytes_max
         self._content = await api_request.read_body(
             self.request, setting="body_bytes_max", limit=limit
@@ -220,16 +220,15 @@ class Call(Caller):
         self.connection().on_lost = callback
 
     def connection(self) -> Connection:
-        """Return the connection that the request came by."""
         protocol = self.request.protocol
         assert isinstance(protocol, Connection)
         return protocol
 
     def repeats_permitted(self, need: Need) -> bool:
-        """Permit what its connection was permitted last, if nothing has changed.
+        """Reuse the connection's last permission check, if token, need and ACLs are the same.
 
-        That is what most clients ask for, and a good part of what ACLs cost. With
-        parameters it may be something else that is needed: they name the namespace.
+        That saves much of what ACLs cost. Not with query parameters: they may name another
+        namespace.
         """
         request = self.request
         last: Permitted | None = request.protocol.permitted  # type: ignore[attr-defined]  # every connection is one of ours
@@ -252,7 +251,7 @@ class Call(Caller):
         return True
 
     def remember_permitted(self) -> None:
-        """Remember this for the next request; not what time alone may put an end to."""
+        """Cache the check for the connection's next request, unless the token can expire."""
         secret = self.request.headers.get(X_NOMAD_TOKEN, "")
         # One that is blank leaves it to the other header to say who asks.
         if self._need is None or not secret.strip() or not secret.isascii():
@@ -271,13 +270,13 @@ class Call(Caller):
         )
 
     def index_line(self, index: int) -> bytes:
-        """Return the header with the index of a read that shows what is of this one."""
+        """Return the `X-Nomad-Index` header of a read; see `index_of`."""
         return index_line(self.index_of(index))
 
     # Writing
 
     async def prepare_write(self) -> None:
-        """Judge what every write must pass before its own checks: key, region, leader."""
+        """Check the idempotency key and the region, and wait until a leader is known."""
         self._key = api_request.read_key(self.request.headers)
         if self.query:
             api_request.check_region(self.query, self.services.config)
@@ -287,7 +286,7 @@ class Call(Caller):
 
     @override
     def idempotency(self) -> IdempotencyKey | None:
-        """Return the caller's key, and what it stands for; a body not read is no part."""
+        """Return the key and the fingerprint, in which an unread body has no part."""
         if not self._key:
             return None
         fingerprint = api_request.fingerprint(
@@ -301,7 +300,6 @@ class Call(Caller):
     # Answering
 
     def json(self, value: object, *, headers: bytes = b"", status: int = 200) -> Reply:
-        """Return an answer in JSON that is not kept."""
         return self.encoded(encode(value), headers=headers, status=status)
 
     def encoded(
@@ -315,17 +313,14 @@ class Call(Caller):
 
 
 def index_line(index: int) -> bytes:
-    """Return the header that says of which index an answer is."""
     return b"X-Nomad-Index: %d\r\n" % index
 
 
 def text_reply(status: int, text: str, headers: bytes = b"") -> Reply:
-    """Return an answer in plain text."""
     return Reply(status, TEXT_TYPE + headers, Body(text.encode("utf-8", "replace")))
 
 
 def problem_reply(problem: Problem, *, is_write: bool) -> Reply:
-    """Return the answer to what went wrong."""
     headers = problem.headers
     if is_write:
         headers += b"X-Nodestate-Outcome: %b\r\n" % problem.outcome
@@ -338,7 +333,7 @@ def problem_reply(problem: Problem, *, is_write: bool) -> Reply:
 # index that is asked for.
 
 NEVER_HEARD_MS: Final = 9223372036854
-"""What Nomad says of a leader that was never heard of: its longest duration."""
+"""Nomad's `X-Nomad-LastContact` before any contact with a leader: Go's longest duration."""
 
 _LEADER_KNOWN_NOW: Final = b"X-Nomad-KnownLeader: true\r\nX-Nomad-LastContact: 0\r\n"
 
@@ -358,11 +353,11 @@ async def read(
     watched: WatchKey,
     *more_watched: WatchKey,
 ) -> tuple[State, bytes]:
-    """Return the state to answer a read from, and the header lines that belong to it.
+    """Return the state to answer a read from, and the read's headers.
 
-    `index` says of which index the answer is. A blocking read waits until that is past the
-    one asked for, and looks whenever one of the keys was touched. The state goes on with
-    the next `await`: take what is shown before.
+    `index` gives the index of the answer. A blocking read waits until that is past the one
+    asked for, and checks whenever a watched key is touched. The state changes at the next
+    `await`: take the records out before.
     """
     if options.index:
         await wait_until_past(call, options, watched, index, *more_watched)
@@ -371,7 +366,7 @@ async def read(
 
 
 def read_headers(call: Call, options: ReadOptions, index: int) -> bytes:
-    """Return the headers of a read that shows what is of this index."""
+    """Return a read's index and leader-contact headers."""
     return call.index_line(index) + contact_lines(call.services, options)
 
 
@@ -395,7 +390,7 @@ def contact_lines(services: Services, options: ReadOptions) -> bytes:
 
 
 def permits_at_once(call: Call, need: Need) -> bool:
-    """Say whether `authorize` has nothing more to do, as for most requests."""
+    """Check the permission without waiting; `False` if `authorize` has to decide."""
     try:
         call.permit(need)
     except (ProblemError, PermissionDeniedError):
@@ -414,7 +409,7 @@ BAD_FILTER: Final = (
 
 
 def filter_of(expression: str, record: type[msgspec.Struct]) -> Filter | None:
-    """Return the filter of such records that a parameter asks for, `None` for none."""
+    """Compile a `?filter` expression; `None` if it is empty."""
     if not expression:
         return None
     try:
@@ -432,10 +427,10 @@ async def read_list(
     capability: Capability | None = None,
     encode: Callable[[Any], bytes] | None = None,
 ) -> Reply:
-    """Answer with a list or a page of it, made once for all who ask the same.
+    """Answer with a list or a page of it; identical requests share one encoding.
 
-    With a `capability` it has what is in namespaces where the caller has it. `encode` is
-    for entries that show more or less than usual.
+    With a `capability`, only namespaces in which the caller has it are listed. `encode`
+    replaces the usual encoding of an entry.
     """
     services, view = call.services, call.services.view
     if options.index:
@@ -487,7 +482,7 @@ def next_page_line(token: str) -> bytes:
 
 
 async def list_body(call: Call, parts: Sequence[bytes]) -> Body:
-    """Return the list of what is encoded already, for people if they ask."""
+    """Join encoded entries into a JSON list, indented for `?pretty`."""
     if not call.is_pretty():
         return Body(join_list(parts))
     pretty = await encode_parts(call.services.clock, parts, prettify_part)
@@ -504,13 +499,13 @@ ACL_DISABLED: Final = "ACL support disabled"
 
 
 def check_enabled(call: Call) -> None:
-    """Refuse whatever is about ACLs where there are none."""
+    """Refuse an ACL request if ACLs are off."""
     if not call.services.config.acl_enabled:
         raise RequestError(ACL_DISABLED)
 
 
 def denied() -> PermissionDeniedError:
-    """Return the error for what somebody may not do, whether it is there or not."""
+    """Return a refusal that does not reveal whether the record exists."""
     return PermissionDeniedError("management, or that it is the caller's own")
 
 
@@ -523,5 +518,5 @@ def token_now(state: State, identity: Identity) -> ACLToken | None:
 
 
 def written(index: int) -> Reply:
-    """Return the answer to a write that has nothing to show."""
+    """Return a write's answer with an index and no body."""
     return Reply(200, index_line(index), Body(b""))

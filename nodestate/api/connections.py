@@ -1,7 +1,7 @@
-"""Connections: how many there may be, what is said to bytes that are no request.
+"""HTTP connections: limits on their number, headers and request rates.
 
-A thin layer over aiohttp's own: its parser, keep-alive and pipelining stay as they are.
-Requests that a client sends ahead wait in its parser, 32 at most, and no more is read.
+A thin layer over aiohttp's protocol, whose parser, keep-alive and pipelining stay as they
+are. At most 32 pipelined requests wait in its parser; then reading pauses.
 """
 
 import asyncio
@@ -29,17 +29,16 @@ from nodestate.clock import Clock
 from nodestate.settings import ServerConfig
 
 JudgeMalformed = Callable[[BaseException | None], tuple[Reply, int]]
-"""Says what to answer to bytes that the parser refused, and when, in Unix seconds."""
+"""Returns the reply to a request that the parser refused, and the time in Unix seconds."""
 
 LINGER_S_MAX: Final = 2.0
 """How long the rest of a refused body is read, so that the refusal gets through."""
 REFUSAL_S_MAX: Final = 2.0
 WRITE_S_MAX: Final = 30.0
-"""How long a reader may leave a slice of an answer lying before it is cut off."""
+"""How long a client may leave a slice of an answer unread before it is cut off."""
 FAREWELL_S_MAX: Final = 0.1
-"""How long a server that ends still answers whoever is connected. An answer says that it
-is the last, which a client understands; one that asks a moment after its connection was
-closed cannot know whether its request was heard."""
+"""How long a stopping server still answers on open connections, with `Connection: close`. A
+client that sends just after a close cannot know whether its request was carried out."""
 
 _EMPTY_LINE: Final = b"\r\n\r\n"
 _ANSWER: Final = (
@@ -54,10 +53,9 @@ _ANSWER: Final = (
 
 
 class Refusals:
-    """What is said to who gets no further, ready to be written."""
+    """Encoded answers for connections that are over a limit."""
 
     def __init__(self, headers: str = "") -> None:
-        """Take the lines of headers that every answer has."""
         self._headers = headers
         self.connections = self._too_many("connections_max")
         self.address = self._too_many("connections_per_address_max")
@@ -81,7 +79,7 @@ class Refusals:
 
 
 class Malformed(Sent):
-    """The answer to bytes that are no request: written when aiohttp asks for it."""
+    """The answer to a malformed request, written when aiohttp asks for it."""
 
     __slots__ = ("_now_s", "_reply")
 
@@ -92,17 +90,15 @@ class Malformed(Sent):
 
     @override
     async def prepare(self, request: web.BaseRequest) -> None:
-        """Write it; there is no request whose wishes could be heeded."""
         if request.transport is not None:
             await send(request, self._reply, now_s=self._now_s)
 
 
 class _TasklessLoop:
-    """An event loop, but for the task that aiohttp gives to each request.
+    """An event loop whose `create_task` returns the coroutine, for aiohttp to await directly.
 
-    From Python 3.12 on that task runs at once. Before, it costs two turns of the loop,
-    which is a good part of what a read takes, and all it is for is context variables,
-    of which there are none here.
+    Before Python 3.12, aiohttp's task for each request costs two turns of the loop, a good
+    part of a read's time. It only isolates context variables, which are not used here.
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
@@ -116,7 +112,6 @@ class _TasklessLoop:
 
     @staticmethod
     def create_task(coroutine: Coroutine[Any, Any, Any]) -> Coroutine[Any, Any, Any]:
-        """Return what can be awaited as the task could."""
         return coroutine
 
 
@@ -129,8 +124,8 @@ async def _in_turn(handling: Coroutine[Any, Any, Any]) -> Any:
 class Connection(RequestHandler):
     """One client's connection; `on_lost` is called once it has ended.
 
-    `address` is whom it is counted for. `next_request_s` is for who limits its requests,
-    `permitted` for who permits them, `unsent` for who answers them.
+    `address` is the key of per-address limits. `next_request_s` belongs to `RequestRates`,
+    `permitted` to `Call.repeats_permitted`, and `unsent` to `replies.send`.
     """
 
     __slots__ = (
@@ -159,7 +154,7 @@ class Connection(RequestHandler):
 
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Begin, unless there are too many already."""
+        """Accept the connection, unless it is over a limit."""
         self.address = address_of(transport)
         descriptor = transport.get_extra_info("socket").fileno()
         refusal = self._server.refusal_of(self.address, descriptor)
@@ -174,19 +169,19 @@ class Connection(RequestHandler):
 
     @override
     def resume_reading(self, resume_parser: bool = True) -> None:
-        """Go on if reading was paused: aiohttp says so after every body."""
+        """Resume only if reading was paused: aiohttp calls this after every body."""
         if self._reading_paused:
             super().resume_reading(resume_parser)
 
     @override
     def _handle_request(self, *arguments: Any) -> Coroutine[Any, Any, Any]:
-        """Handle one request; with more of them here already, not at a stretch."""
+        """Handle one request; yield to the event loop first if more are pipelined."""
         handling = super()._handle_request(*arguments)
         return _in_turn(handling) if self._messages else handling
 
     @override
     def data_received(self, data: bytes) -> None:
-        """Read on; headers that come in pieces have a limit in bytes and in time."""
+        """Parse, and limit the size and time of headers that arrive in pieces."""
         was_in_body = self._is_in_body()
         super().data_received(data)
         if not was_in_body and self._has_half_a_head(data):
@@ -230,7 +225,7 @@ class Connection(RequestHandler):
         )
 
     def _give_up_head(self) -> None:
-        """Refuse a request that does not come, once those before it are answered."""
+        """Refuse incomplete headers, once the requests before them are answered."""
         if self._request_in_progress or self._messages:
             self._start_head_timer()
         else:
@@ -261,7 +256,6 @@ class Connection(RequestHandler):
 
     @override
     def resume_writing(self) -> None:
-        """Go on: the reader has taken what there was."""
         self._stop_write_timer()
         super().resume_writing()
 
@@ -273,7 +267,7 @@ class Connection(RequestHandler):
 
     @override
     def connection_lost(self, exc: BaseException | None) -> None:
-        """Let go of whoever waits on behalf of the client."""
+        """Wake the client's blocking read, if it has one."""
         self._stop_write_timer()
         self._end_head()
         super().connection_lost(exc)
@@ -288,12 +282,12 @@ class Connection(RequestHandler):
         exc: BaseException | None = None,
         message: str | None = None,
     ) -> Any:
-        """Answer what the parser could not read; every other error has its answer."""
+        """Answer a parser error; the middleware answers all other errors."""
         return Malformed(*self._server.judge(exc))
 
 
 class _Refusal(asyncio.Protocol):
-    """A connection over the limit: told so when it asks, and ended."""
+    """Answers the first request of a connection over the limit with 429, and closes it."""
 
     def __init__(self, answer: bytes) -> None:
         self._answer = answer
@@ -302,7 +296,7 @@ class _Refusal(asyncio.Protocol):
 
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Wait for the request: to close under it would take the answer away."""
+        """Wait for the request: closing with unread data would discard the answer."""
         # uvloop's transport for TLS keeps the protocol without inheriting from asyncio's.
         self._transport = cast(asyncio.Transport, transport)
         loop = asyncio.get_running_loop()
@@ -310,32 +304,29 @@ class _Refusal(asyncio.Protocol):
 
     @override
     def data_received(self, data: bytes) -> None:
-        """Answer and hang up."""
         if self._transport is not None and not self._transport.is_closing():
             self._transport.write(self._answer)
             self._transport.close()
 
     @override
     def connection_lost(self, exc: Exception | None) -> None:
-        """Let go of the timer."""
         if self._timer is not None:
             self._timer.cancel()
 
 
-class _Dismissal(asyncio.Protocol):
-    """A connection that there is no descriptor for: ended at once, as it has one."""
+class _Abort(asyncio.Protocol):
+    """Aborts a connection at once, because file descriptors are running out."""
 
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Hang up."""
         cast(asyncio.Transport, transport).abort()
 
 
 class ConnectionServer(web.Server):
-    """Makes a connection for each client that comes, up to a limit.
+    """Makes a `Connection` for each client, up to a limit.
 
-    `judge` says what to answer to bytes that are no request. `on_stop` is called when the
-    server is about to end, and `on_stopped` awaited when the last connection has.
+    `judge` answers malformed requests. `on_stop` is called when shutdown begins, and
+    `on_stopped` awaited after the last connection has closed.
     """
 
     def __init__(
@@ -373,14 +364,13 @@ class ConnectionServer(web.Server):
 
     @override
     def __call__(self) -> Any:
-        """Return the protocol for one more connection."""
         loop = asyncio.get_running_loop()
         return Connection(self, loop=loop, **self._settings)
 
     def refusal_of(self, address: str, descriptor: int) -> asyncio.Protocol | None:
-        """Return what speaks to one more of this address, if there are too many."""
+        """Return the protocol that refuses a new connection, `None` if there is room."""
         if not is_for_client(descriptor):
-            return _Dismissal()
+            return _Abort()
         if self.connection_count >= self.config.connections_max:
             return _Refusal(self.refusals.connections)
         if self._counts[address] < self.config.connections_per_address_max:
@@ -391,7 +381,6 @@ class ConnectionServer(web.Server):
     def connection_made(
         self, handler: RequestHandler, transport: asyncio.Transport
     ) -> None:
-        """Count it."""
         assert isinstance(handler, Connection)
         self.connection_count += 1
         self._counts[handler.address] += 1
@@ -401,7 +390,6 @@ class ConnectionServer(web.Server):
     def connection_lost(
         self, handler: RequestHandler, exc: BaseException | None = None
     ) -> None:
-        """Count it out."""
         assert isinstance(handler, Connection)
         self.connection_count -= 1
         self._counts[handler.address] -= 1
@@ -413,7 +401,7 @@ class ConnectionServer(web.Server):
 
     @override
     async def shutdown(self, timeout: float | None = None) -> None:
-        """Release who waits, let what is under way end, and close every connection."""
+        """Wake blocking reads, let running requests finish, and close every connection."""
         self._on_stop()
         if self.connection_count:
             self._has_none.clear()
@@ -427,7 +415,7 @@ class ConnectionServer(web.Server):
 
 
 def header_lines(headers: Mapping[str, str]) -> str:
-    """Return configured headers as they stand in an answer, but for what all have."""
+    """Return the configured response headers as lines, without `X-Content-Type-Options`."""
     known = NO_SNIFFING.decode().partition(":")[0].lower()
     return "".join(
         f"{name}: {text}\r\n" for name, text in headers.items() if name.lower() != known
@@ -436,13 +424,13 @@ def header_lines(headers: Mapping[str, str]) -> str:
 
 # How much one client may ask for: requests in a second, and blocking queries at once.
 #
-# A client is who `callers.py` says: a good token, or else an address.
+# A client is a valid token, or else an address (`calls.caller.client_of`).
 #
 # Requests are limited by when the next one would be due at the rate allowed: who asks
 # slower than that never waits, and some may come at once. That is one number for a client.
 
 BURST_S: Final = 2.0
-"""So many seconds' requests may come at once, and at least one."""
+"""A burst may have this many seconds' worth of requests, and at least one."""
 ROUNDING_S: Final = 1e-6
 CLIENTS_MAX: Final = 65_536
 """Clients that are remembered; most are forgotten once they have been quiet."""
@@ -452,10 +440,9 @@ ONE_CONNECTION: Final = "connection_requests_per_second_max"
 
 
 class RequestRates:
-    """Says which requests come too fast."""
+    """Rate limits for each client and each connection; a rate of 0 is no limit."""
 
     def __init__(self, config: ServerConfig, clock: Clock) -> None:
-        """Take the rates from the settings; one of 0 is no limit."""
         self._clock = clock
         self._of_client = config.requests_per_second_max
         self._of_connection = config.connection_requests_per_second_max

@@ -1,7 +1,7 @@
-"""Lists and single records as JSON, each made once for all who ask.
+"""Paging of lists, and caches of encoded records and lists.
 
-Records never change: what was encoded of one is right as long as the state has the same
-object. A list belongs to the index of its table.
+Records are immutable, so an encoding is valid while the state holds the same object. A list
+is valid for one index of its table.
 """
 
 import asyncio
@@ -49,17 +49,17 @@ from nodestate.query.paging import positions_from
 from nodestate.watch import WatchKey, prefix_key, table_key
 
 SLICE_NODES: Final = 128
-"""How many of a long list are one step of the work."""
+"""Records that are handled between two checks whether to yield to the event loop."""
 ENTRY_BYTES_MAX: Final = 128 << 20
-"""Entries of one table that are kept: of about 150,000 nodes."""
+"""Cached list entries of one table: enough for about 150,000 nodes."""
 STRAY_ENTRIES_MAX: Final = 1000
-"""Entries of records that are gone, beyond which they are cleared out."""
+"""Cached entries of deleted records, beyond which they are cleared out."""
 LISTS_MAX: Final = 4
-"""Whole lists of one table that are kept, each of one namespace or of all."""
+"""Cached whole lists of one table: one for each namespace, and one of all."""
 KEPT_BYTES_MAX: Final = 64 << 20
-"""Single records of one kind that are kept; what was encoded first goes first."""
+"""Cached single records of one kind; the oldest are evicted first."""
 JOB_BYTES_MAX: Final = 16 << 20
-"""Jobs as they stand in their allocations that are kept."""
+"""Cached jobs, in the form that allocations embed."""
 
 _BEHIND_HEX_DIGITS: Final = "g"
 
@@ -92,8 +92,7 @@ class Listed(Protocol):
     """What a record must have to be in a list."""
 
     @property
-    def id(self) -> str:
-        """Return what it is called."""
+    def id(self) -> str: ...
 
 
 Creation = tuple[int, str]
@@ -103,7 +102,7 @@ R = TypeVar("R", bound=Listed)
 
 
 class JobRow(NamedTuple):
-    """What the list of jobs shows of one."""
+    """A job and its summary."""
 
     job: Job
     summary: JobSummary | None
@@ -115,7 +114,6 @@ class JobRow(NamedTuple):
 
     @property
     def namespace(self) -> str:
-        """Return where it is."""
         return self.job.namespace
 
 
@@ -132,7 +130,7 @@ class JobRows:
         return JobRow(self._jobs[key], self._summaries.get(key))
 
     def copy(self) -> Self:
-        """Return them as they are now."""
+        """Return a copy that later entries do not change."""
         return type(self)(self._jobs.copy(), self._summaries.copy())
 
 
@@ -144,7 +142,6 @@ class NodeRow(NamedTuple):
 
     @property
     def id(self) -> str:
-        """Return the node's id."""
         return self.node.id
 
 
@@ -158,7 +155,7 @@ class NodeRows(msgspec.Struct, frozen=True):
         return NodeRow(self.nodes[key], self.usages.get(key, NO_USAGE))
 
     def copy(self) -> Self:
-        """Return them as they are now."""
+        """Return a copy that later entries do not change."""
         return type(self)(self.nodes.copy(), self.usages.copy())
 
 
@@ -184,7 +181,7 @@ class Selection(msgspec.Struct, frozen=True):
         return not is_part and self.is_wanted is None and self.sees is None
 
     def has_all(self) -> bool:
-        """Say whether no record under the prefix has to be looked at."""
+        """Say whether every record under the prefix is listed, without a check of its own."""
         is_any_wanted = self.is_wanted is None and self.sees is None
         return is_any_wanted and self.namespace == ALL_NAMESPACES
 
@@ -262,7 +259,7 @@ def _steps(table: Table, selection: Selection) -> Iterator[Page[Any] | None]:
 
 
 def _within(table: Table, selection: Selection) -> range | None:
-    """Return where the keys stand that begin as those of the list do, `None` for all."""
+    """Return the range of the keys with the selection's prefix, `None` for all."""
     keys, prefix = table.keys, selection.prefix
     if table.is_by_namespace and selection.namespace != ALL_NAMESPACES:
         begin, length = (selection.namespace, prefix), len(prefix)
@@ -304,9 +301,9 @@ class EncodedList(msgspec.Struct, frozen=True):
 
 
 class TableLists(Generic[R]):
-    """The lists of one table, for all who ask.
+    """The cached lists of one table.
 
-    A list is made from a copy of the table, so that others may have their turn meanwhile.
+    A list is built from a copy of the table, so that the work can yield to the event loop.
     """
 
     def __init__(
@@ -370,10 +367,9 @@ class TableLists(Generic[R]):
             del self._kept[next(iter(self._kept))]
 
     async def page(self, state: State, selection: Selection) -> tuple[int, Page[R]]:
-        """Return some of the list as it is now or newer, and the index that it shows.
+        """Return a page, as of now or later, and its index.
 
-        Only what takes more than a step is read from a copy: a short page costs what it
-        has.
+        The table is copied only for a page that takes more than one slice.
         """
         table = self._table(state)
         page = next(_steps(table, selection))
@@ -383,10 +379,10 @@ class TableLists(Generic[R]):
         return table.index, page
 
     def entry(self, record: R) -> bytes:
-        """Return a record's entry, encoded once for as long as it is the same record.
+        """Return a record's encoded list entry, from the cache if possible.
 
-        Lists are read from one end to the other: what is kept when there is no room for
-        more stays, or nothing would be found again.
+        A full cache evicts nothing: lists are read from end to end, so evicting the oldest
+        would miss every time.
         """
         id_ = record.id
         kept = self._entries.get(id_)
@@ -441,9 +437,8 @@ class SharedList(Body):
 
 
 class SharedLists:
-    """Lists that were asked for with parameters, each made once for all who ask the same.
-
-    One is there as long as somebody is still being sent it.
+    """Shares a filtered or paged list among identical requests, for as long as it is being
+    sent.
     """
 
     def __init__(self) -> None:
@@ -498,7 +493,7 @@ class Lists:
             clock,
             is_same_row,
         )
-        """Those of all namespaces say in which one a job is."""
+        """The list of all namespaces, whose entries name their namespace."""
         self.allocations: TableLists[Allocation] = TableLists(
             ALLOCATIONS, allocations_table, encode_allocation_stub, clock
         )
@@ -559,10 +554,7 @@ class _Kept(NamedTuple):
 
 
 class RecordCache(Generic[K]):
-    """The JSON of what is known by a key, true as long as its records are the same ones.
-
-    Records never change, so the same object is the same version.
-    """
+    """Encoded records by key; an entry is valid while its records are the same objects."""
 
     def __init__(self, bytes_max: int = KEPT_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
@@ -571,7 +563,7 @@ class RecordCache(Generic[K]):
         self._kept_bytes = 0
 
     def body(self, key: K, encode: Callable[[], bytes], *records: object) -> Body:
-        """Return the JSON that `encode` makes of the records, made once for these ones."""
+        """Return the cached JSON for these records, or else call `encode`."""
         kept = self._kept.get(key)
         if kept is not None:
             if all(map(is_, kept.records, records)):

@@ -1,4 +1,4 @@
-"""What every request goes through: its route, its limits, its errors, its measures."""
+"""What every HTTP request goes through: origin check, routing, limits, audit, metrics."""
 
 import ipaddress
 import re
@@ -18,7 +18,7 @@ from nodestate.api.openapi import Route
 from nodestate.api.problems import malformed, no_such_path, wrong_method
 from nodestate.api.replies import EndlessReply, Reply, Sent, UpgradeReply, send
 from nodestate.api.request import IDEMPOTENCY_KEY, REPLAYED, STALE_QUERIES
-from nodestate.api.routes import Place, RouteTable
+from nodestate.api.routes import Match, RouteTable
 from nodestate.api.web import WITHOUT_PAGE_HEADER, WebPage, lacks_page_header
 from nodestate.calls.audit import Audit, Entry, key_digest
 from nodestate.calls.authorization import authorize
@@ -44,21 +44,20 @@ SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
 """Methods that change nothing here, whoever asks."""
 SEC_FETCH_SITE: Final = istr("Sec-Fetch-Site")
 OTHER_SITES: Final = frozenset({"cross-site", "same-site"})
-"""What a browser says of a page of another origin, which may be of the same domain."""
+"""Values of `Sec-Fetch-Site` for a page of another origin."""
 HOSTS_KEPT_MAX: Final = 1024
 SHOWN_MAX: Final = 64
 LOCAL_NAME: Final = "localhost"
-"""A name, and the end of names, that browsers look up nowhere."""
+"""Browsers resolve this name and its subdomains without DNS."""
 
 _HOST: Final = re.compile(r"(?:\[([0-9A-Fa-f:.]+)\]|([^:@\[\]]+))(?::[0-9]*)?")
 _DEFAULT_PORTS: Final = {"http": ":80", "https": ":443"}
 
 
 class OriginCheck:
-    """Judges for one server where requests come from."""
+    """Refuses cross-origin writes and DNS rebinding."""
 
     def __init__(self, config: ServerConfig, page: WebPage | None = None) -> None:
-        """Take the names and origins that may be from the settings."""
         self._page = page
         host, _ = split_address(config.http)
         # Elsewhere a server may have any name, unless it is told which.
@@ -111,7 +110,7 @@ def _own_names(config: ServerConfig, host: str) -> frozenset[str]:
 
 
 def _name_in(host: str) -> str:
-    """Return what a `Host` names, without its port; nothing of what is no `Host`."""
+    """Return the name in a `Host` header without its port; "" if it is malformed."""
     found = _HOST.fullmatch(host)
     if found is None:
         return ""
@@ -124,7 +123,7 @@ def _is_local(name: str) -> bool:
 
 
 def _is_address(name: str) -> bool:
-    """Say whether it is an IP address, which no page can have as the name of its site."""
+    """Say whether it is an IP address, which DNS rebinding cannot produce."""
     try:
         ipaddress.ip_address(name)
     except ValueError:
@@ -133,9 +132,9 @@ def _is_address(name: str) -> bool:
 
 
 def _is_same(origin: str, host: str | None) -> bool:
-    """Say whether a page is one of this server's own: at the address that it asks.
+    """Say whether `Origin` has the same host and port as `Host`.
 
-    Which of http and https is not compared: something before the server may end TLS.
+    The scheme is not compared: a proxy may end TLS.
     """
     scheme, separator, authority = origin.lower().partition("://")
     if not separator or scheme not in _DEFAULT_PORTS or host is None:
@@ -174,7 +173,7 @@ def _shown(text: str) -> str:
 # once it is known what it asks for, `record` when there is an answer to it.
 
 PARAMETERS_MAX: Final = 64
-"""Parameters of one request: each has to be looked at before any is known."""
+"""Query parameters in one request."""
 NO_ROUTE: Final = "none"
 HIDDEN: Final = "hidden"
 """Stands in the audit log for an id that is, or may be, a secret."""
@@ -184,7 +183,7 @@ _INDEX: Final = re.compile(rb"X-Nomad-Index: ([0-9]+)\r\n")
 
 
 class Guards:
-    """Everything that may keep a request from its route, and the log of both."""
+    """The checks before a handler, and the audit line after it."""
 
     def __init__(self, services: Services) -> None:
         config = services.config
@@ -196,13 +195,13 @@ class Guards:
         """Whether there is anything that `admit` looks at."""
 
     def problem_with(self, request: web.BaseRequest, query_text: str) -> Problem | None:
-        """Return why a request is refused whatever it asks for; `None` if it may go on."""
+        """Return why a request is refused before routing, `None` if it is not."""
         if query_text and query_text.count("&") >= PARAMETERS_MAX:
             return Problem(400, f"more than {PARAMETERS_MAX} query parameters")
         return self._origins.problem_with(request)
 
     def admit(self, call: Call, route: Route) -> None:
-        """Refuse one that comes too fast, or a write that cannot be written down."""
+        """Refuse a request over a rate limit, or a write while the enforced audit log fails."""
         problem = self._rates.judge_connection(call.connection())
         if problem is None:
             problem = self._rates.judge_client(client_of(call))
@@ -219,7 +218,7 @@ class Guards:
         route: Route | None,
         call: Call | None,
     ) -> None:
-        """Write down what was answered; where that is enforced, a write waits for it."""
+        """Add an audit line; if the audit log is enforced, a write waits until it is on disk."""
         audit = self.audit
         if audit is None:
             return
@@ -247,13 +246,13 @@ class Guards:
             await audit.wait_until_written()
 
     async def close(self) -> None:
-        """Have the rest of the audit log written."""
+        """Flush and close the audit log."""
         if self.audit is not None:
             await self.audit.close()
 
 
 def _who(call: Call, route: Route | None, reply: Reply) -> str:
-    """Return who asked: as it was permitted, since a change may end what that was by."""
+    """Return the caller as identified before the write, which may have deleted the token."""
     asked_by = call.asked_by()
     if asked_by != ANONYMOUS:
         return asked_by
@@ -280,7 +279,7 @@ def _shown_id(call: Call, route: str, reply: Reply) -> str:
 
 
 def source_of(request: web.BaseRequest) -> str:
-    """Return the address that a request came from, whole."""
+    """Return the client's IP address."""
     protocol = request.protocol
     name = protocol.peername if isinstance(protocol, Connection) else None
     return str(name[0]) if isinstance(name, tuple) else ""
@@ -300,11 +299,11 @@ _STATUS_LABELS: Final = {status.value: str(status.value) for status in HTTPStatu
 
 
 class Target(NamedTuple):
-    """What stands behind the method of a request, and where it leads."""
+    """A request target, split into path and query, and the resource that it names."""
 
     path: str
     query_text: str
-    place: Place
+    place: Match
 
 
 class Middleware:
@@ -330,7 +329,7 @@ class Middleware:
         )
 
     async def handle(self, request: web.BaseRequest) -> Sent:
-        """Answer one request; whatever goes wrong is an answer too."""
+        """Answer one request; errors become answers, too."""
         services = self._services
         started_at_s = services.clock.monotonic_s()
         target = self._targets.get(request.raw_path)
@@ -379,11 +378,11 @@ class Middleware:
         return sent
 
     async def close(self) -> None:
-        """Write down what was answered: the last connection has ended."""
+        """Close the audit log, after the last connection has ended."""
         await self._guards.close()
 
     def _resolve(self, request: web.BaseRequest) -> Target:
-        """Find out where a target leads; short ones are remembered, unless queries differ."""
+        """Route a request target; short ones with no query but `stale` are cached."""
         path, query_text = _split_target(request)
         path = self._unescaped(path)
         target = Target(path, query_text, self._routes.find(path))
@@ -402,10 +401,10 @@ class Middleware:
         return unquote(path, errors="surrogateescape") if "%" in path else path
 
     def judge_malformed(self, error: BaseException | None) -> tuple[Reply, int]:
-        """Return what to answer to bytes that aiohttp's parser refused, and when.
+        """Return the reply to a request that aiohttp's parser refused, and the time.
 
-        It refuses unknown methods too. They are wrong methods like others, so the path
-        is taken from where the parser says that it stood.
+        The parser also refuses unknown methods. Those are answered like any wrong method,
+        so the path is taken from the parser's message.
         """
         found = _METHOD_AND_PATH.search(str(error))
         if isinstance(error, BadHttpMethod) and found is not None:
@@ -416,7 +415,7 @@ class Middleware:
             reply = self._problem(malformed(error), is_write=False)
         return reply, self._services.clock.now_ns() // NANOSECONDS
 
-    def _without_route(self, place: Place, path: str) -> Reply:
+    def _without_route(self, place: Match, path: str) -> Reply:
         if place.missing:
             return self._problem(Problem(400, place.missing), is_write=False)
         if place.resource is None:
@@ -500,7 +499,7 @@ def _split_target(request: web.BaseRequest) -> tuple[str, str]:
 
 
 def _request_id_line(request_id: str) -> bytes:
-    """Return the header that gives the caller's id back, if it can stand in one."""
+    """Return the header that echoes `X-Request-Id`, if that is printable ASCII."""
     if not (request_id.isascii() and request_id.isprintable()):
         return b""
     return f"X-Request-Id: {request_id[:REQUEST_ID_CHARACTERS_MAX]}\r\n".encode("ascii")

@@ -101,12 +101,10 @@ from nodestate.wire.nodes import (
 )
 from nodestate.wire.work import JobStub
 
-# Nodes as operators see them: list, read, evaluate, drain, purge, eligibility.
-
 INVALID_ENABLE: Final = "invalid enable value"
 NODE_EVENT_SET: Final = "node event must not be set"
 FORCED_DEADLINE_NS: Final = -1_000_000_000
-"""What the old form of a drain request means."""
+"""The deadline of `?enable=true`, the old form of a drain request: at once."""
 WORD_SHOWN_MAX: Final = 64
 
 # Reading one
@@ -273,7 +271,7 @@ def _accessor_text(call: Call) -> str:
 
 
 def _drain_by_parameter(text: str) -> DrainSent | None:
-    """Return what the old parameter asks for, which spares the body; `None` without it."""
+    """Return the drain that `?enable=` asks for in place of a body; `None` without it."""
     if not text:
         return None
     is_enabled = parse_boolean(text)
@@ -409,7 +407,7 @@ async def list_pool_jobs(call: Call) -> Reply:
 
 
 async def _check_there(call: Call) -> None:
-    """Refuse to list what is in a pool that is not there."""
+    """Refuse unless the pool exists and the caller may read it."""
     await _permit(call, call.id_text, POOL_READ)
     await begin_read(call)
     if call.services.view.state().node_pool(call.id_text) is None:
@@ -433,7 +431,7 @@ async def write_pool(call: Call) -> Reply:
 
 
 def _checked(sent: PoolSent) -> NodePool:
-    """Return the pool that was sent, if there may be such a one."""
+    """Validate a pool that was sent, and return its record."""
     if not is_pool_name(sent.name):
         raise RequestError(f"invalid node pool {_quoted(sent.name)}: {NAME_RULE}")
     if len(sent.description) > POOL_DESCRIPTION_MAX:
@@ -467,7 +465,7 @@ async def delete_pool(call: Call) -> Reply:
 
 
 async def _permit(call: Call, name: str, capability: Capability) -> None:
-    """Refuse who may not do this with the pool, also if that changes before it is done."""
+    """Require a capability on the pool, now and whenever the request is checked again."""
 
     def check(asking: Call) -> None:
         if not asking.identity().permissions.allows_node_pool(name, capability):

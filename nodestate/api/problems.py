@@ -11,7 +11,7 @@ from nodestate.calls.problems import (
 INVALID_METHOD: Final = "Invalid method"
 EMPTY_BODY: Final = "Request body is empty"
 TOO_MANY_HEADERS: Final = "Too many headers"
-"""What aiohttp's parser says of more than it was told to take."""
+"""The message of aiohttp's parser for too many headers."""
 HEADERS_MAX: Final = 128
 PATH_SHOWN_MAX: Final = 256
 
@@ -27,7 +27,7 @@ def wrong_method(allowed: bytes) -> Problem:
 
 
 def malformed(error: BaseException | None) -> Problem:
-    """Return the answer for bytes that are no request; what they were is not shown."""
+    """Return the answer to a malformed request, without echoing any of it."""
     if isinstance(error, LineTooLong):
         text = "the request line or a header is over its limit (header_bytes_max)"
         return Problem(431, text, closes=True)

@@ -60,7 +60,7 @@ def visible(call: Call, record: R | None) -> R | None:
 
 
 def watched(call: Call, table: str, id_: str, known: R | None) -> WatchKey:
-    """Return what wakes the reader of a record: nothing if it is there and not to be seen."""
+    """Return a record's watch key; for a hidden record, one that is never touched."""
     is_hidden = known is not None and visible(call, known) is None
     return record_key(table, "" if is_hidden else id_)
 
@@ -87,7 +87,7 @@ def by_creation(
 
 
 def _parse_token(text: str) -> str | Creation:
-    """Return where a page begins: a creation, or an id in lists that are by id."""
+    """Parse a page token: create index and id, or only an id in lists sorted by id."""
     created, dot, id_ = parse_record_token(text).partition(".")
     if not dot:
         return created

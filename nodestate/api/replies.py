@@ -17,13 +17,13 @@ from aiohttp import HttpVersion10, web
 from aiohttp.hdrs import ACCEPT_ENCODING, EXPECT
 
 WRITE_SLICE_BYTES: Final = 256 << 10
-"""A slow reader holds up this much of a body, and not a copy of it."""
+"""Large bodies are written in slices of this size, so a slow reader holds no whole copy."""
 COPIED_BYTES_MAX: Final = 16 << 10
-"""A copy of so much costs less than writing it apart from what goes around it."""
+"""Up to this size, copying a chunk into its framing costs less than three writes."""
 STALLED_S_MAX: Final = 20.0
-"""How long a reader of an answer without an end may leave a slice of it lying.
+"""How long the reader of an endless stream may leave a slice unread.
 
-Less than what a connection allows, so that it can still be told why it is over.
+Less than the connection's `WRITE_S_MAX`, so that it can still be told why the stream ends.
 """
 GZIP_LEVEL: Final = 3
 GZIP_INLINE_BYTES_MAX: Final = 8 << 10
@@ -36,7 +36,7 @@ BYTES_TYPE: Final = b"Content-Type: application/octet-stream\r\n"
 VARY: Final = b"Vary: Accept-Encoding\r\n"
 _GZIPPED: Final = b"Content-Encoding: gzip\r\n"
 NO_SNIFFING: Final = b"X-Content-Type-Options: nosniff\r\n"
-"""Keeps browsers from taking a text with somebody's words in it for a page or a script."""
+"""Keeps browsers from taking users' text for a page or a script."""
 _HEAD: Final = b"%b%b%b%bContent-Length: %d\r\n%b%b" + NO_SNIFFING + b"\r\n"
 _ENDLESS_HEAD: Final = b"%b%b%b%bConnection: close\r\n" + NO_SNIFFING + b"\r\n"
 _CHUNKED: Final = b"Transfer-Encoding: chunked\r\n"
@@ -48,7 +48,7 @@ _STATUS_LINES: Final = {
 
 
 class Body:
-    """The bytes of a body, kept as long as somebody keeps it."""
+    """An encoded body, which many answers may share, and its gzipped form."""
 
     __slots__ = ("_gzipped", "plain")
 
@@ -99,7 +99,7 @@ class Reply:
 
 
 class StreamReply(Reply):
-    """An answer whose body is made while it is sent, and is sent as it is."""
+    """An answer of known length whose body is produced while it is sent, never gzipped."""
 
     __slots__ = ("length", "pieces")
 
@@ -112,10 +112,10 @@ class StreamReply(Reply):
 
 
 class EndlessReply(Reply):
-    """An answer that goes on until one side ends it, in pieces of any size.
+    """A stream that goes on until one side ends it.
 
-    A reader that leaves a piece lying for too long is told `last_words` and cut off.
-    `release` is called once it is over, however that came about.
+    A stalled reader is sent `last_words` and cut off. `release` is called at the end,
+    whatever the cause.
     """
 
     __slots__ = ("last_words", "pieces", "release")
@@ -135,7 +135,7 @@ class EndlessReply(Reply):
 
 
 class UpgradeReply(Reply):
-    """Hands the connection to another protocol, which `run` speaks from its head on."""
+    """Hands the connection to another protocol; `run` also writes the 101 response."""
 
     __slots__ = ("run",)
 
@@ -144,8 +144,8 @@ class UpgradeReply(Reply):
         self.run = run
 
 
-class _Kept:
-    """Bytes that are kept for whoever reads them."""
+class _Buffer:
+    """A buffer's size, and the connections that it is still being sent to."""
 
     __slots__ = ("byte_count", "readers")
 
@@ -155,19 +155,19 @@ class _Kept:
 
 
 class Unsent:
-    """What readers have not taken yet, in bytes: a shared body counts once for all of them.
+    """Counts the bytes that slow readers hold in memory; a shared body counts once.
 
-    Over `bytes_max` the readers of what was asked for longest ago are let go.
+    Over `bytes_max`, the readers of the oldest buffers are disconnected.
     """
 
     def __init__(self, bytes_max: int) -> None:
         self.byte_count = 0
         self._bytes_max = bytes_max
-        self._kept: OrderedDict[object, _Kept] = OrderedDict()
+        self._kept: OrderedDict[object, _Buffer] = OrderedDict()
 
     def add(self, thing: object, byte_count: int, reader: asyncio.Transport) -> None:
-        """Count what is kept for a reader, who gets it however much it is."""
-        kept = self._kept.setdefault(thing, _Kept())
+        """Count a buffer for a reader; that reader is never disconnected by this call."""
+        kept = self._kept.setdefault(thing, _Buffer())
         self._kept.move_to_end(thing)
         kept.readers.add(reader)
         self.byte_count += byte_count - kept.byte_count
@@ -181,7 +181,7 @@ class Unsent:
                     slow.abort()
 
     def remove(self, thing: object, reader: asyncio.Transport) -> None:
-        """Count it out once its last reader is gone; harmless if it was let go."""
+        """Remove a reader; the buffer stops counting with its last one."""
         kept = self._kept.get(thing)
         if kept is not None:
             kept.readers.discard(reader)
@@ -189,7 +189,7 @@ class Unsent:
                 self.forget(thing)
 
     def forget(self, thing: object) -> None:
-        """Count it out for all of its readers."""
+        """Stop counting a buffer, whoever still reads it."""
         kept = self._kept.pop(thing, None)
         if kept is not None:
             self.byte_count -= kept.byte_count
@@ -207,10 +207,10 @@ class Sent:
         self.keep_alive = keep_alive
 
     async def prepare(self, request: web.BaseRequest) -> None:
-        """Do nothing."""
+        pass
 
     async def write_eof(self) -> None:
-        """Do nothing."""
+        pass
 
 
 KEPT_ALIVE: Final = Sent(keep_alive=True)
@@ -295,7 +295,7 @@ async def send(request: web.BaseRequest, reply: Reply, *, now_s: int) -> Sent:
 
 
 def waits_to_be_asked(request: web.BaseRequest) -> bool:
-    """Say whether the client sends its body once it is told to go on."""
+    """Say whether the request has `Expect: 100-continue`."""
     return request.headers.get(EXPECT, "").strip().lower() == "100-continue"
 
 

@@ -1,4 +1,4 @@
-"""What is asked: parameters, headers and bodies, judged in Nomad's order and words."""
+"""Parses parameters, headers and bodies, with Nomad's order of checks and error texts."""
 
 import asyncio
 import json
@@ -45,7 +45,7 @@ INDEX_MAX: Final = (1 << 64) - 1
 NAMESPACE_SHOWN_MAX: Final = 64
 
 DOUBLED_SLASHES: Final = re.compile("//+")
-"""What addresses that end in a slash make of paths."""
+"""Clients whose base URL ends in a slash send these."""
 _NAMESPACE: Final = re.compile("[a-zA-Z0-9-]{1,128}")
 _BROKEN_PERCENT: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 STALE_QUERIES: Final = frozenset({"stale", "stale=", "stale=true"})
@@ -59,7 +59,7 @@ def bare_read(config: ServerConfig) -> ReadOptions:
 
 
 def parse_query(text: str) -> Query:
-    """Return the parameters by name; of a repeated one the first, of a broken one none."""
+    """Return the parameters by name: the first of repeated ones, and no undecodable ones."""
     found: dict[str, str] = {}
     for pair in text.split("&"):
         # Go drops pairs that it cannot decode, and those with a semicolon.
@@ -71,7 +71,7 @@ def parse_query(text: str) -> Query:
 
 
 def values_of(query_text: str, name: str) -> tuple[str, ...]:
-    """Return what a parameter says each time that it is there, in order."""
+    """Return all values of a repeated parameter, in order."""
     return tuple(
         parsed[name]
         for pair in query_text.split("&")
@@ -97,7 +97,7 @@ def read_flag(query: Query, name: str) -> bool:
 
 
 def read_field_flag(query: Query, name: str) -> bool:
-    """Return whether the list shows more of a node; here empty means no."""
+    """Return a flag of the node list, such as `resources`; empty means false."""
     text = query.get(name, "")
     value = parse_boolean(text) if text else False
     if value is None:
@@ -109,7 +109,7 @@ def read_field_flag(query: Query, name: str) -> bool:
 
 
 def read_word_flag(query: Query, name: str) -> bool:
-    """Return whether a flag of jobs is on; here, too, empty means no."""
+    """Return a flag of the job endpoints; empty means false."""
     text = query.get(name, "")
     value = parse_boolean(text) if text else False
     if value is None:
@@ -121,7 +121,7 @@ def read_word_flag(query: Query, name: str) -> bool:
 
 
 def parse_read_options(query: Query, config: ServerConfig) -> ReadOptions:
-    """Return how to answer; `wait` is judged before `index`, then the flags."""
+    """Parse `wait`, then `index`, then the consistency flags."""
     wait_s = _parse_wait(query.get("wait", ""), config)
     index = parse_index(query.get("index", ""))
     is_stale = read_flag(query, "stale")
@@ -138,16 +138,13 @@ def parse_read_options(query: Query, config: ServerConfig) -> ReadOptions:
 
 
 def check_region(query: Query, config: ServerConfig) -> None:
-    """Refuse a request for a region that is not ours; there is no path to any other."""
+    """Refuse a request for another region."""
     if query.get("region", "") not in {"", config.region}:
         raise RequestError(NO_SUCH_REGION)
 
 
 def read_namespace(query: Query, *, may_be_all: bool = False) -> str:
-    """Return the namespace that a request is about, `default` if it names none.
-
-    Lists may be of all at once: `*`. There need be nothing in a namespace.
-    """
+    """Return the request's namespace, by default `default`; lists may take `*`."""
     text = query.get("namespace", "") or DEFAULT_NAMESPACE
     if text == ALL_NAMESPACES:
         if may_be_all:
@@ -158,7 +155,7 @@ def read_namespace(query: Query, *, may_be_all: bool = False) -> str:
 
 
 def check_namespace(name: str) -> None:
-    """Refuse what can be the name of no namespace."""
+    """Refuse an invalid namespace name."""
     if _NAMESPACE.fullmatch(name) is None:
         shown = json.dumps(name[:NAMESPACE_SHOWN_MAX])
         raise RequestError(
@@ -200,14 +197,14 @@ def parse_index(text: str) -> int:
 T = TypeVar("T", bound=msgspec.Struct)
 
 BODY_S_MAX: Final = 10.0
-"""How long a body may take to arrive, or the next piece of one that is not held whole."""
+"""How long a body may take to arrive; for a streamed upload, each piece."""
 BODY_LENGTH: Final = "the length of the body in bytes"
 DIGITS_MAX: Final = 20
-"""Of an integer with its sign: more never fit into 64 bits, and are slow to read."""
+"""Characters of an integer with its sign: more never fit 64 bits, and are slow to parse."""
 
 PARTS_MAX: Final = 250_000
-"""Values that a body may be made of, about: each costs time that the loop does not have.
-A batch of the largest size has room for 500 entries for each of its nodes."""
+"""About how many JSON values a body may have, since parsing blocks the event loop. The
+largest batch has room for 500 for each node."""
 
 _CONTENT_ENCODING: Final = istr("Content-Encoding")
 _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
@@ -240,7 +237,7 @@ async def read_body(request: web.BaseRequest, *, setting: str, limit: int) -> by
 async def read_pieces(
     request: web.BaseRequest, *, setting: str, limit: int
 ) -> AsyncIterator[bytes]:
-    """Yield a body that is not held whole, as it arrives; refuse the same."""
+    """Yield a body in pieces as it arrives, with the checks of `read_body`."""
     _check_encoding(request)
     _check_length(request, setting, limit)
     _say_continue(request)
@@ -274,7 +271,7 @@ _FAULTS: Final = (TimeoutError, web.RequestPayloadError, HttpProcessingError)
 
 
 def _fault(error: Exception) -> ProblemError:
-    """Return what is wrong with a body that does not come, or not as HTTP has it."""
+    """Return the error for a body that timed out or is malformed."""
     if isinstance(error, TimeoutError):
         text = f"the body did not arrive within {BODY_S_MAX:.0f} s"
         return ProblemError(Problem(408, text, closes=True))
@@ -283,13 +280,13 @@ def _fault(error: Exception) -> ProblemError:
 
 
 def _say_continue(request: web.BaseRequest) -> None:
-    """Ask for the body if the client waits to be asked."""
+    """Send `100 Continue` if the client expects it."""
     if waits_to_be_asked(request) and request.transport is not None:
         request.transport.write(_CONTINUE)
 
 
 async def _read_slowly(content: StreamReader, limit: int) -> bytes:
-    """Return the body, or as much of it as is too much."""
+    """Read until the body ends or is over the limit."""
     pieces = bytearray()
     async with asyncio.timeout(BODY_S_MAX):
         while not content.at_eof() and len(pieces) <= limit:
@@ -301,7 +298,7 @@ async def _read_slowly(content: StreamReader, limit: int) -> bytes:
 
 
 def decode_body(body: bytes, kind: type[T]) -> T:
-    """Return the body as one of the shapes; `RequestError` if it does not fit."""
+    """Decode a JSON body into a struct; `RequestError` if it does not fit."""
     return fit(_parse(body), kind)
 
 
@@ -324,7 +321,7 @@ def _parse_leniently(body: bytes) -> Any:
         raise RequestError(EMPTY_BODY)
     try:
         value, _ = _SCANNER.raw_decode(text, start)
-        return _without_halves(value)
+        return _without_surrogates(value)
     except json.JSONDecodeError as error:
         raise _misfit(*json_misfit(error)) from None
     except RecursionError:
@@ -338,28 +335,22 @@ def _refuse_constant(_: str) -> NoReturn:
 
 
 def _parse_integer(digits: str) -> int | float:
-    """Return an integer; one that fits nowhere becomes what it is near to.
-
-    It is no error yet: it may stand in a field that nobody reads.
-    """
+    """Return an integer, or a float if it is too long: its field may be one that is ignored."""
     return int(digits) if len(digits) <= DIGITS_MAX else float(digits)
 
 
-def _without_halves(value: Any) -> Any:
-    """Put the replacement character for lone surrogates, which cannot be sent on.
-
-    Only an escape can write one.
-    """
+def _without_surrogates(value: Any) -> Any:
+    """Replace lone surrogates, which JSON escapes can produce and UTF-8 cannot encode."""
     match value:
         case str():
             return value if value.isascii() else _SURROGATES.sub("\ufffd", value)
         case dict():
             return {
-                _without_halves(key): _without_halves(part)
+                _without_surrogates(key): _without_surrogates(part)
                 for key, part in value.items()
             }
         case list():
-            return [_without_halves(part) for part in value]
+            return [_without_surrogates(part) for part in value]
         case _:
             return value
 
@@ -392,7 +383,7 @@ _KEY: Final = re.compile("[!-~]{1,255}")
 
 
 def read_key(headers: CIMultiDictProxy[str]) -> str:
-    """Return the key of a request, nothing if it has none."""
+    """Return the `Idempotency-Key`, "" if there is none."""
     if IDEMPOTENCY_KEY not in headers:
         return ""
     values = headers.getall(IDEMPOTENCY_KEY)

@@ -1,4 +1,4 @@
-"""All routes, and where a path leads."""
+"""The table of all routes, and matching a path against it."""
 
 import asyncio
 from functools import cache
@@ -81,17 +81,16 @@ class Resource:
         self.allowed = b""
 
     def add(self, route: Route) -> None:
-        """Enter a route for each of its methods."""
         for method in route.methods:
             assert method not in self.by_method, f"{method} {route.path} twice"
             self.by_method[method] = route
         self.allowed = ", ".join(sorted(self.by_method)).encode("ascii")
 
 
-class Place(msgspec.Struct, frozen=True):
-    """Where a path leads: a resource and the id in it; `None` where there is nothing.
+class Match(msgspec.Struct, frozen=True):
+    """The resource that a path names, `None` if there is none, and the id in the path.
 
-    `missing` says what a path lacks of which only the id is missing.
+    `missing` is the error text for a path that only lacks its id.
     """
 
     resource: Resource | None
@@ -99,11 +98,11 @@ class Place(msgspec.Struct, frozen=True):
     missing: str = ""
 
 
-NOWHERE: Final = Place(None)
+NOWHERE: Final = Match(None)
 
 
-class Below:
-    """What there is below a prefix that an id follows: a resource for each tail."""
+class PrefixRoutes:
+    """The routes of the form `prefix/:id/tail` that share a prefix."""
 
     __slots__ = ("by_tail", "has_long_ids", "missing", "prefix")
 
@@ -111,36 +110,36 @@ class Below:
         self.prefix = prefix
         self.has_long_ids = has_long_ids
         self.by_tail: dict[str, Resource] = {}
-        self.missing = Place(None, missing=f"missing {prefix.split('/')[-2]} ID")
+        self.missing = Match(None, missing=f"missing {prefix.split('/')[-2]} ID")
 
-    def find(self, path: str) -> Place | None:
-        """Return where a path leads, `None` if it is not below this prefix."""
+    def find(self, path: str) -> Match | None:
+        """Match a path; `None` if it does not begin with this prefix."""
         if not path.startswith(self.prefix):
             return self.missing if path == self.prefix[:-1] else None
         rest = path[len(self.prefix) :]
         return self._find_long(rest) if self.has_long_ids else self._find(rest)
 
-    def _find(self, rest: str) -> Place:
+    def _find(self, rest: str) -> Match:
         id_text, _, tail = rest.partition("/")
         if not tail:
             return self._base(id_text)
         resource = self.by_tail.get(f"/{tail.removesuffix('/')}")
-        return NOWHERE if resource is None else Place(resource, id_text)
+        return NOWHERE if resource is None else Match(resource, id_text)
 
-    def _find_long(self, rest: str) -> Place:
-        """Take a known tail off the end: what stands before it is the id, as it is."""
+    def _find_long(self, rest: str) -> Match:
+        """Match a path whose id may contain slashes, by taking a known tail off its end."""
         rest = rest.removesuffix("/")
         id_text, slash, word = rest.rpartition("/")
         resource = self.by_tail.get(f"/{word}") if slash else None
         if resource is None:
             return self._base(rest)
-        return Place(resource, id_text) if id_text else self.missing
+        return Match(resource, id_text) if id_text else self.missing
 
-    def _base(self, id_text: str) -> Place:
+    def _base(self, id_text: str) -> Match:
         if not id_text:
             return self.missing
         resource = self.by_tail.get("")
-        return NOWHERE if resource is None else Place(resource, id_text)
+        return NOWHERE if resource is None else Match(resource, id_text)
 
 
 class RouteTable:
@@ -150,7 +149,7 @@ class RouteTable:
         self, routes: tuple[Route, ...] = (*ROUTES, *jobs.NAMESAKE_ROUTES)
     ) -> None:
         self._exact: dict[str, Resource] = {}
-        below: dict[str, Below] = {}
+        below: dict[str, PrefixRoutes] = {}
         for route in routes:
             path = route.path
             prefix, mark, tail = path.partition(LONG_ID if LONG_ID in path else ID)
@@ -158,10 +157,10 @@ class RouteTable:
                 self._exact.setdefault(prefix, Resource()).add(route)
                 continue
             if prefix not in below:
-                below[prefix] = Below(prefix, has_long_ids=mark == LONG_ID)
+                below[prefix] = PrefixRoutes(prefix, has_long_ids=mark == LONG_ID)
             below[prefix].by_tail.setdefault(tail, Resource()).add(route)
             if route.missing_id:
-                below[prefix].missing = Place(None, missing=route.missing_id)
+                below[prefix].missing = Match(None, missing=route.missing_id)
         # A longer prefix before the shorter one that it begins with: `pool` is no node.
         self._below = dict(sorted(below.items(), reverse=True))
 
@@ -179,11 +178,11 @@ class RouteTable:
         lacks_id = path.rstrip("/").endswith(f"//{word}")
         return f"{start}//{word}" if lacks_id else cleaned
 
-    def find(self, path: str) -> Place:
-        """Return where a path leads; one trailing slash is forgiven.
+    def find(self, path: str) -> Match:
+        """Match a path; one trailing slash is ignored.
 
-        A path without an id in it wins: `/v1/acl/token/self` is nobody's accessor. But
-        with the slash behind which an id should stand, it is the id that is missing.
+        An exact path wins over one with an id: `/v1/acl/token/self` names no accessor. A
+        bare prefix with its slash is a missing id.
         """
         resource = self._exact.get(path)
         if path in self._below:
@@ -191,7 +190,7 @@ class RouteTable:
         if resource is None and len(path) > 1 and path.endswith("/"):
             resource = self._exact.get(path[:-1])
         if resource is not None:
-            return Place(resource)
+            return Match(resource)
         for below in self._below.values():
             place = below.find(path)
             if place is not None:

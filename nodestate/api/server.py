@@ -1,4 +1,4 @@
-"""The HTTP server: what aiohttp calls, on which addresses, and with what."""
+"""Builds the HTTP server, and listens with or without TLS."""
 
 import asyncio
 import errno
@@ -18,8 +18,6 @@ from nodestate.calls.sockets import has_room_for_client
 from nodestate.errors import ConfigError, system_reason
 from nodestate.settings import ServerConfig, split_address
 from nodestate.tls import certificate_expires_at_s, http_context
-
-# Puts the room together: what aiohttp calls, and what it calls it with.
 
 
 def build_server(services: Services) -> ConnectionServer:
@@ -53,15 +51,14 @@ def build_server(services: Services) -> ConnectionServer:
 BACKLOG_MAX: Final = 1024
 TLS_HANDSHAKE_S_MAX: Final = 10.0
 TLS_FAREWELL_S_MAX: Final = 2.0
-"""How long a client has to say that it, too, has nothing more to say."""
+"""How long a client has to answer TLS's close_notify."""
 
 
 class _Session(ssl.SSLObject):
-    """TLS with a client: one who never shakes hands has a descriptor all the same."""
+    """Refuses a TLS handshake when file descriptors run low: unfinished ones hold one, too."""
 
     @override
     def do_handshake(self) -> None:
-        """Go on with it, unless descriptors run out."""
         if not has_room_for_client():
             raise ssl.SSLError(errno.EMFILE, "too many connections")
         super().do_handshake()
@@ -115,7 +112,7 @@ class HttpListener:
             listener.close()
 
     def close(self) -> None:
-        """Accept no more; harmless if it never did."""
+        """Stop accepting; harmless before `start`."""
         for listener in self._listeners:
             listener.close()
 

@@ -55,19 +55,18 @@ def encode(value: Any) -> bytes:
 
 
 def prettify(encoded: bytes) -> bytes:
-    """Return JSON for people: indented, with a final newline."""
+    """Return indented JSON with a final newline."""
     return msgspec.json.format(encoded, indent=PRETTY_INDENT) + b"\n"
 
 
 def prettify_part(encoded: bytes) -> bytes:
-    """Return an entry of a list for people: indented, behind the list's own indent."""
+    """Indent an entry as it stands inside an indented list."""
     # JSON has no line break inside a text, so every one of them is the indenter's.
     indented = msgspec.json.format(encoded, indent=PRETTY_INDENT)
     return indented.replace(b"\n", _LINE_IN_LIST)
 
 
 def join_pretty_list(parts: Sequence[bytes]) -> bytes:
-    """Return the list of entries for people."""
     if not parts:
         return b"[]\n"
     inner = (b"," + _LINE_IN_LIST).join(parts)
@@ -176,7 +175,6 @@ def describe_pool(pool: NodePool) -> PoolShown:
 
 
 def encode_pool(pool: NodePool) -> bytes:
-    """Return the JSON of a node pool."""
     return encode(describe_pool(pool))
 
 
@@ -191,7 +189,7 @@ _WITHIN_POLICY: Final = "Restart within policy"
 def with_messages(
     states: Mapping[str, TaskState] | None,
 ) -> dict[str, TaskState] | None:
-    """Return the states of an allocation's tasks with a text in each of their lines."""
+    """Return task states with a `DisplayMessage` in each task event."""
     if not states:
         return None
     return {name: _with_messages(state) for name, state in states.items()}
@@ -213,7 +211,7 @@ def _with_messages(state: TaskState) -> TaskState:
 
 
 def display_message(event: TaskEvent) -> str:
-    """Return the text of a line; of a type that is not known the agent's message."""
+    """Return a task event's text; for an unknown type, the agent's message."""
     describe = _DESCRIPTIONS.get(event.type)
     return event.message if describe is None else describe(event)
 
@@ -408,7 +406,6 @@ NO_JOB: Final = "Job must be specified"
 
 
 def encode_job(job: Job) -> bytes:
-    """Return the full JSON of a job."""
     return encode(job)
 
 

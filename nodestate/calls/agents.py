@@ -98,10 +98,10 @@ NO_EVENTS: Final = "no node events given"
 FORCED_DEADLINE_NS: Final = -1_000_000_000
 """What an old agent's drain flag without a strategy means."""
 TIMERS_S_MAX: Final = 1.0
-"""How long a registration, done already, waits to be told its TTL."""
+"""How long a committed registration waits for the leader to give its TTL."""
 EVENTS_PER_CALL_MAX: Final = 1000
 NAMES: Final = ("name", "datacenter", "node_class", "http_addr")
-"""What of a node stands in answers about its allocations and evaluations, or in lists."""
+"""Fields that lists, allocations and evaluations repeat, and so have the shorter limit."""
 NO_ALLOCATIONS: Final = "must update at least one allocation"
 EVALUATIONS_SET: Final = "evals field must not be set"
 ALLOCATIONS_PER_REPORT_MAX: Final = 1000
@@ -228,10 +228,7 @@ def _refusals(
 
 
 async def _without_hints(caller: Caller, accepted: Accepted) -> Accepted:
-    """Refuse a wrong secret to strangers as a node that nobody permitted.
-
-    Else it would tell that there is such a node.
-    """
+    """Refuse a wrong secret like an unknown node, unless the caller may read nodes."""
     results = accepted.registrations
     is_hint = any(one.refused == SECRET_MISMATCH for one in results)
     if not is_hint or await may_know_nodes(caller):
@@ -309,7 +306,7 @@ def _check_given(sent: NodeSent) -> None:
 
 
 def _node(sent: NodeSent, status: NodeStatus) -> Node:
-    """Return the record; of a known node the state machine keeps what is not the agent's."""
+    """Return the record; a known node will keep the fields that servers own."""
     strategy = sent.drain_strategy
     if sent.drain and strategy is None:
         strategy = DrainStrategy(deadline=FORCED_DEADLINE_NS)
@@ -356,7 +353,7 @@ def _status(word: str) -> NodeStatus:
 
 
 async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
-    """Say that a node is there, and how it does; on the leader's word."""
+    """Pass a heartbeat to the leader, and return the new TTL."""
     caller.check_id_given()
     status = _status(sent.status) if sent.status else None
     services = caller.services
@@ -391,7 +388,7 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
 
 
 async def _ask_until_answered(caller: Caller, question: Heartbeat) -> HeartbeatAnswer:
-    """Ask again as long as nothing can have come of it; a new leader takes a moment."""
+    """Retry while the heartbeat certainly had no effect, as during an election."""
     services = caller.services
     while True:
         try:
@@ -448,10 +445,9 @@ def _events(caller: Caller, sent: Sequence[NodeEvent] | None) -> tuple[NodeEvent
 
 @asynccontextmanager
 async def hiding_nodes(caller: Caller) -> AsyncIterator[None]:
-    """Refuse a stranger's node that is not there as one whose secret is another.
+    """Turn "node not found" into "wrong secret" for a caller who may not read nodes.
 
-    Whether there is a node is for who may read nodes: so the agent of one that was purged is
-    told to register again if it brings the token with which it may.
+    So the agent of a purged node is told to register again only if it has a token.
     """
     try:
         yield
@@ -464,7 +460,7 @@ async def hiding_nodes(caller: Caller) -> AsyncIterator[None]:
 
 
 async def refuse_stranger(caller: Caller, key: NodeKey, secret_sha256: bytes) -> None:
-    """Refuse who has not shown the node's secret, before it costs an entry of the log."""
+    """Refuse a wrong node secret before it costs a log entry."""
 
     def refusal(state: State) -> Refused | None:
         return refuse_agent(state, key, secret_sha256)
@@ -530,7 +526,6 @@ def report_of(caller: Caller, sent: ReportSent) -> AgentReport:
 
 
 def _reported_allocation(sent: AllocationSent, number: int) -> ReportedAllocation:
-    """Return what is said of an allocation."""
     if not sent.id:
         raise RequestError("missing allocation ID")
     if sent.client_status not in REPORTABLE:
@@ -557,7 +552,7 @@ def _reported_allocation(sent: AllocationSent, number: int) -> ReportedAllocatio
 
 
 def _bounded(state: TaskState) -> TaskState:
-    """Return a state with as much of its history as is kept: the rest is not logged."""
+    """Drop all but the task events that the state keeps, so that they stay out of the log."""
     events: Sequence[Any] | None = state.events
     if events is None:
         return state
@@ -590,5 +585,5 @@ async def allocations_of(
 
 
 def in_order_of_nodes(allocations: Iterable[Allocation]) -> list[Allocation]:
-    """Return a node's allocations as Nomad lists them: what is not over comes first."""
+    """Sort a node's allocations as Nomad does: terminal ones last."""
     return sorted(allocations, key=lambda one: (one.is_terminal, one.id))

@@ -40,7 +40,7 @@ class AuditFile:
     def __init__(
         self, path: Path, *, bytes_max: int, files_max: int, is_synced: bool
     ) -> None:
-        """Open it; `OSError` if that cannot be. `is_synced` has lines outlive a power cut."""
+        """Open the file, or raise `OSError`. With `is_synced`, lines survive a power cut."""
         self._path = path
         self._bytes_max = bytes_max
         self._files_max = files_max
@@ -66,11 +66,10 @@ class AuditFile:
         return count
 
     def close(self) -> None:
-        """Let go of the file."""
         os.close(self._descriptor)
 
     def _end_of_room(self, lines: Sequence[bytes], start: int) -> int:
-        """Return where the lines from `start` on stop to fit; one always does."""
+        """Return the end of the lines from `start` that fit into the file; at least one does."""
         end, size = start + 1, self._size + len(lines[start])
         while end < len(lines) and size + len(lines[end]) <= self._bytes_max:
             size += len(lines[end])
@@ -134,16 +133,16 @@ NOT_WRITTEN: Final = Problem(
 
 
 class Audit(Enum):
-    """Which answers the audit log has a line of; it has one of every refusal."""
+    """Which answers of a route are audited; refusals always are."""
 
     WRITES = "writes"
-    """Those of writes. If no line can be written where that is enforced, none is done."""
+    """Writes. If the log is enforced and cannot be written, they are refused."""
     HARMLESS = "harmless"
-    """Those of a write that changes nothing, and is done without a line too."""
+    """A write method that changes nothing: it is served even if the log fails."""
     ROUTINE = "routine"
-    """None: agents ask all the time, and a full disk here must not take their nodes down."""
+    """None: agents call all the time, and a full disk must not take their nodes down."""
     SECRETS = "secrets"
-    """Those of a GET that shows the secrets of others, or has an agent do something."""
+    """A GET that shows others' secrets, or makes an agent act."""
 
 
 class Entry(msgspec.Struct, kw_only=True):
@@ -168,7 +167,7 @@ class Entry(msgspec.Struct, kw_only=True):
 
 
 class AuditLog:
-    """Takes lines and has them written."""
+    """Queues audit lines, and writes them on a thread."""
 
     def __init__(
         self,
@@ -221,12 +220,12 @@ class AuditLog:
             ) from error
 
     def problem(self) -> Problem | None:
-        """Return why nothing must be changed now; `None` if it may."""
+        """Return why writes are refused now, `None` if they are not."""
         is_open = not self._is_failing and len(self._lines) < LINES_MAX
         return None if is_open or not self.is_enforced else NOT_WRITTEN
 
     def takes(self, audit: Audit, status: int, *, is_write: bool) -> bool:
-        """Say whether an answer is one that a line is kept of."""
+        """Say whether an answer gets an audit line."""
         if self._takes_all or status == FORBIDDEN_STATUS:
             return True
         if audit is Audit.ROUTINE:
@@ -234,7 +233,7 @@ class AuditLog:
         return is_write or audit is Audit.SECRETS
 
     def take(self, entry: Entry) -> None:
-        """Have a line written soon."""
+        """Queue a line."""
         if self._is_closed or len(self._lines) >= LINES_MAX:
             self._lost.add()
             return
@@ -261,7 +260,7 @@ class AuditLog:
                 self._fail(TimeoutError(f"no answer in {WRITE_S_MAX:g} s"))
 
     async def close(self) -> None:
-        """Write what waits, once, and let go of the file; harmless if that was done."""
+        """Flush and close the file; harmless if done before."""
         if self._is_closed:
             return
         self._is_closed = True
@@ -297,7 +296,7 @@ class AuditLog:
         self._write()
 
     def _fail(self, error: BaseException) -> None:
-        """Say so the first time, and try again in a while."""
+        """Log the first failure, and retry later."""
         self._failures.add()
         if not self._is_failing:
             self._is_failing = True
@@ -315,7 +314,7 @@ class AuditLog:
 
 
 def key_digest(key: str) -> str:
-    """Return what stands for an idempotency key, nothing for none."""
+    """Return the digest of an idempotency key, "" for none."""
     return sha256(key.encode("utf-8", "replace")).hexdigest() if key else ""
 
 

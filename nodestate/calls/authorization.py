@@ -1,11 +1,11 @@
-"""Whether a caller may do what is asked: before anything is looked at, once per request.
+"""Checks a caller's permission, although this server's copy of the ACLs may lag.
 
-What this server knows of tokens may be behind what the cluster knows. So what it would
-refuse is looked at again once it is not: a token that was made a moment ago at another
-server is good here. What it permits wrongly goes nowhere: a change carries what it was
-permitted by, and the log refuses it; a consistent read is permitted when the state is
-known to be new; and what is in no log is not permitted before that, nor what an agent
-does by its node's SecretID, of which a change carries nothing.
+A refusal is checked again after catching up with the leader, so a token that was just made
+on another server works here.
+
+A stale permission does no harm. A write carries the ACL indexes that it was permitted at,
+and the state machine refuses it if they have changed. Consistent reads, actions that write
+no log entry, and writes by a node's SecretID are checked after catching up.
 """
 
 from collections.abc import Callable, Iterable
@@ -27,11 +27,11 @@ from nodestate.model.acl import (
 from nodestate.model.node import NodeKey
 
 FRESH_S_MAX: Final = 1.0
-"""How long a refusal may wait for what the cluster knows."""
+"""How long a refusal may wait for this server to catch up with the leader."""
 
 
 async def authorize(call: Caller, need: Need) -> None:
-    """Refuse a request whose caller does not meet the need; afterwards it is known who asks."""
+    """Identify the caller, and refuse one who does not meet the need."""
     try:
         call.permit(need)
     except (ProblemError, PermissionDeniedError):
@@ -46,7 +46,7 @@ async def authorize(call: Caller, need: Need) -> None:
 
 
 async def authorize_if(call: Caller, check: Callable[[Any], None]) -> None:
-    """Refuse what a check raises an error for: what only a record or the body can tell."""
+    """Run a permission check that needs the record or the body; retry it after catching up."""
     try:
         call.permit_if(check)
     except (ProblemError, PermissionDeniedError):
@@ -62,11 +62,7 @@ def _may_be_known_elsewhere(call: Caller) -> bool:
 
 
 def _may_be_stale(call: Caller) -> bool:
-    """Say whether a stale answer is asked for.
-
-    A change has no such answer: what is permitted to nobody any more is not to be had by
-    asking for it.
-    """
+    """Say whether this is a read with `?stale`. A write must not skip a check that way."""
     if not call.is_reading():
         return False
     word = call.query.get("stale")
@@ -74,10 +70,7 @@ def _may_be_stale(call: Caller) -> bool:
 
 
 async def _is_made_fresh(call: Caller) -> bool:
-    """Say whether the state here has become as new as the cluster's, soon.
-
-    Not for who asks for a stale answer, nor where there is no leader who could tell.
-    """
+    """Try briefly to catch up with the leader; not for a stale read, or without a leader."""
     services = call.services
     if _may_be_stale(call) or services.leadership.status().leader_id is None:
         return False
@@ -91,10 +84,9 @@ async def _is_made_fresh(call: Caller) -> bool:
 
 
 async def make_fresh(call: Caller) -> None:
-    """Return when the state here is as new as the cluster's; `NoLeaderError` if it is not.
+    """Catch up with the leader, or raise `NoLeaderError`.
 
-    What goes on without that might be done later, once there is a leader, for somebody to
-    whom it was forbidden before.
+    Going on without that could act for a caller whose permission was revoked.
     """
     while True:
         await call.wait_for_leader()
@@ -109,9 +101,9 @@ async def make_fresh(call: Caller) -> None:
 
 
 async def make_current(call: Caller) -> None:
-    """Return when this server may show secrets, if the caller is still permitted to.
+    """Catch up and check the permission again, before secrets are shown.
 
-    Even where a stale answer would do: what was taken from a caller may not be known here.
+    Also for `?stale`: a revocation may not have arrived here.
     """
     try:
         await make_fresh(call)
@@ -121,10 +113,10 @@ async def make_current(call: Caller) -> None:
 
 
 async def is_strangers(call: Caller, is_refused: Callable[[State], bool]) -> bool:
-    """Say whether the log would refuse it for want of a node's secret.
+    """Say whether to refuse a wrong node secret here, without a log entry.
 
-    Anybody may ask what agents do, and with ACLs on who has no secret is not to cost an
-    entry. What was done under the request's key is for the log to answer.
+    Only with ACLs on. A request whose idempotency key was used goes to the log, which has
+    its first outcome.
     """
     services = call.services
     if not services.config.acl_enabled or not is_refused(services.view.state()):
@@ -135,10 +127,10 @@ async def is_strangers(call: Caller, is_refused: Callable[[State], bool]) -> boo
 
 
 async def may_add_nodes(call: Caller, keys: Iterable[NodeKey]) -> bool:
-    """Say whether the caller of a registration may bring nodes that are not there yet.
+    """Say whether the caller may register new nodes: with `node:write` or a certificate.
 
-    It takes `node:write`, or a certificate. Where all `keys` are known it does not matter,
-    so that the agents that have no token cost nothing.
+    If all `keys` exist, the answer does not matter, and the server does not catch up for
+    it.
     """
     if not call.services.config.acl_enabled or call.has_certificate():
         return True
@@ -154,7 +146,7 @@ async def may_add_nodes(call: Caller, keys: Iterable[NodeKey]) -> bool:
 
 
 async def may_know_nodes(call: Caller) -> bool:
-    """Say whether the caller may learn whether there is a node, as who may read nodes."""
+    """Say whether the caller may learn that a node exists."""
     if not call.services.config.acl_enabled or call.has_certificate():
         return True
     try:

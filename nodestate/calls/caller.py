@@ -1,4 +1,4 @@
-"""Who asks, what they may do, and the parts of a server that answer them."""
+"""`Caller`, one request in any protocol, and `Backend`, the parts of a server that it uses."""
 
 from abc import ABC, abstractmethod
 from collections import Counter
@@ -82,14 +82,14 @@ from nodestate.wire.nodes import ServerListed
 LEADER_POLL_S: Final = 0.05
 """How often a request that needs a leader looks whether there is one."""
 VERSION_S_MAX: Final = 2.0
-"""How long a change may wait until every server knows of it: at first each is well before."""
+"""How long a write waits for the state version that it needs, as in a new cluster."""
 DEADLINE_S_MIN: Final = 0.001
 NODE_KEYS_KEPT_MAX: Final = 20_000
-"""Ids whose keys are remembered: parsing one costs as much as all else about a path."""
+"""Cached node keys: parsing an id costs as much as the rest of routing."""
 
 WITHOUT_ACLS: Final = Identity(ACLS_DISABLED_TOKEN, MANAGEMENT)
 UNASKED: Final = Identity(ANONYMOUS_TOKEN, NOTHING)
-"""Who asks for what is open to everybody: no token was looked at."""
+"""The identity on open routes, where no token is checked."""
 NO_RIGHTS: Final = Permit(0, 0)
 
 
@@ -122,7 +122,6 @@ class WaiterCounts:
     """How many blocking queries and event streams each client has."""
 
     def __init__(self, config: ServerConfig) -> None:
-        """Take the limit from the settings."""
         self._limit = config.watchers_per_client_max
         self._counts: Counter[str] = Counter()
 
@@ -137,14 +136,13 @@ class WaiterCounts:
         self._counts[client] += 1
 
     def end(self, client: str) -> None:
-        """Count one less."""
         self._counts[client] -= 1
         if not self._counts[client]:
             del self._counts[client]
 
 
 class Backend:
-    """What all requests share, in any protocol: the dependencies, and who is under way."""
+    """What all requests share: the dependencies, and counts of running requests."""
 
     def __init__(self, dependencies: Dependencies) -> None:
         self.config = dependencies.config
@@ -184,7 +182,7 @@ class Backend:
         self.is_stopping = False
 
     def stop(self) -> None:
-        """Answer whoever waits with what there is: the server is about to end."""
+        """Wake all blocking reads, because the server is stopping."""
         self.is_stopping = True
         self.watch.wake_all()
 
@@ -208,7 +206,7 @@ class Backend:
 
 
 class Caller(ABC):
-    """Who asks for something, what they may do, and how much time there is for the answer.
+    """One request: its caller's identity and permissions, and its deadline.
 
     HTTP has `Call`; another protocol has a subclass of its own. `id_text` is the id that the
     request names, as written, `query` its parameters; `is_replayed` is set when the outcome
@@ -250,7 +248,7 @@ class Caller(ABC):
 
     @abstractmethod
     def is_reading(self) -> bool:
-        """Say whether the request changes nothing, whatever it says."""
+        """Say whether the request is read-only by its method."""
 
     @abstractmethod
     def has_certificate(self) -> bool:
@@ -262,28 +260,28 @@ class Caller(ABC):
 
     @abstractmethod
     def is_gone(self) -> bool:
-        """Say whether nobody is there for the answer any more."""
+        """Say whether the client has disconnected."""
 
     @abstractmethod
     def call_when_gone(self, callback: Callable[[], None] | None) -> None:
-        """Call this once the client has gone, instead of the callback before; `None` ends it."""
+        """Set the callback for a disconnect; `None` removes it."""
 
     def idempotency(self) -> IdempotencyKey | None:
-        """Return the key by which a repeated request is known."""
+        """Return the idempotency key, if the request has one."""
         return None
 
     # Who asks
 
     def identity(self) -> Identity:
-        """Return who asks, and what they may do, as of when it was permitted.
+        """Return the caller's token and permissions, as of the last check.
 
-        Without ACLs that is everything. An agent that shows its node's SecretID has no
-        token: what stands for it is called `client:` and the node's id.
+        Without ACLs everything is permitted. An agent that shows its node's SecretID gets a
+        pseudo token named `client:` and the node's id.
         """
         return self._identity
 
     def asked_by(self) -> str:
-        """Return who asks, as commands have it."""
+        """Return the accessor that commands record."""
         accessor_id = self._identity.token.accessor_id
         return ANONYMOUS if self._identity is WITHOUT_ACLS else accessor_id
 
@@ -315,16 +313,15 @@ class Caller(ABC):
         return self._identity.token.accessor_id.startswith(AGENT_PREFIX)
 
     def permit_if(self, check: Callable[[Any], None]) -> None:
-        """Refuse what a check raises an error for: what only a record or the body can tell.
+        """Run a permission check that needs the record or the body.
 
-        It is made whenever the request is permitted again, or what was taken away there
-        would be permitted by the need alone.
+        `permit_again` repeats it: the route's need alone would miss a revocation.
         """
         check(self)
         self._checks += (check,)
 
     def permit_again(self) -> None:
-        """Do the same once the state is known to be newer, with the checks so far."""
+        """Repeat all permission checks so far, on the current state."""
         if self._need is None:
             return
         self.permit(self._need)
@@ -332,14 +329,14 @@ class Caller(ABC):
             check(self)
 
     def permit_if_changed(self) -> None:
-        """Do the same if the caller's rights may be others since."""
+        """Repeat them if the token, or any policy or role, has changed."""
         accessor_id = self._identity.token.accessor_id
         state = self.services.view.state()
         if self._need is not None and permit_of(state, accessor_id) != self._rights:
             self.permit_again()
 
     def rights_keys(self) -> tuple[WatchKey, ...]:
-        """Return the keys of what the caller's rights follow from."""
+        """Return the watch keys of the caller's token, policies and roles."""
         if self._need is None:
             return ()
         accessor_id = self._identity.token.accessor_id
@@ -350,10 +347,10 @@ class Caller(ABC):
         return token, table_key(ACL_POLICIES), table_key(ACL_ROLES)
 
     def index_of(self, index: int) -> int:
-        """Return the index of a read, from that of what it shows.
+        """Return a read's index: the highest of its data's and the caller's ACL indexes.
 
-        With other rights the caller is shown something else, also of what is old. Never 0,
-        which would make a waiting client spin.
+        Other permissions show other records. Never 0, which would make a blocking client
+        spin.
         """
         return max(index, self._rights.token_index, self._rights.rules_index, 1)
 
@@ -371,7 +368,7 @@ class Caller(ABC):
         return found
 
     def _agent(self, state: State, secret: str, need: Need) -> Identity | None:
-        """Return whose node's SecretID this is, if that does here."""
+        """Return the identity of the node with this SecretID, if the need accepts it."""
         if need.agents is Agents.NONE:
             return None
         keys = nodes_with_secret(state, secret)
@@ -403,12 +400,12 @@ class Caller(ABC):
     # Time
 
     def remaining_s(self) -> float:
-        """Return how long the request may still take; never nothing."""
+        """Return the time until the request's deadline, always above zero."""
         elapsed_s = self.services.clock.monotonic_s() - self.started_at_s
         return max(self.services.config.propose_timeout_s - elapsed_s, DEADLINE_S_MIN)
 
     def restart_clock(self) -> None:
-        """Give what follows as much time as a request of its own has."""
+        """Start the deadline anew, after a blocking wait."""
         self.started_at_s = self.services.clock.monotonic_s()
 
     def is_out_of_time(self) -> bool:
@@ -426,10 +423,10 @@ class Caller(ABC):
     # Writing
 
     async def propose(self, command: Command) -> Accepted:
-        """Return what was accepted; a refusal is a `ProblemError`.
+        """Propose a command, and return its outcome; a refusal raises `ProblemError`.
 
-        What was permitted by a token or a policy that has changed meanwhile is looked at
-        again, and proposed again if it is still permitted.
+        If the caller's token or policies changed meanwhile, the permission is checked again
+        and the command proposed again.
         """
         services = self.services
         limit = services.config.proposals_max
@@ -460,9 +457,9 @@ class Caller(ABC):
             services.writing_count -= 1
 
     async def _wait_until_known(self, command: Command) -> None:
-        """Return once the log takes such a command, or soon: then it says why it does not.
+        """Wait briefly for the state version that the command needs.
 
-        In a new cluster that is a moment after its servers have found each other.
+        A new cluster raises it a moment after its servers have connected.
         """
         services = self.services
         until_s = services.clock.monotonic_s() + min(VERSION_S_MAX, self.remaining_s())
@@ -473,7 +470,7 @@ class Caller(ABC):
             await services.clock.sleep(LEADER_POLL_S)
 
     def has_used_key(self) -> bool:
-        """Say whether something was asked under the same key before."""
+        """Say whether the caller has used this idempotency key before."""
         used = self.idempotency()
         known = self.services.view.state().idempotency_keys
         return used is not None and (self.asked_by(), used.key) in known
@@ -489,7 +486,7 @@ def _known_node_key(text: str) -> NodeKey:
 # Who sent a request, for limits and for the audit log: known whether it is permitted or not.
 
 UNKNOWN: Final = "unknown"
-"""Who has a token that is none, or none any more."""
+"""The caller with an unknown or expired token."""
 
 
 def caller_of(call: Caller) -> str:
@@ -510,9 +507,9 @@ def caller_of(call: Caller) -> str:
 
 
 def client_of(call: Caller) -> str:
-    """Return whom a request counts for: who sent it, or else its address.
+    """Return the key of per-client limits: the caller, or else the address.
 
-    A token that is none counts for its address, so that trying tokens is limited too.
+    An invalid token counts for its address, so that guessing tokens is limited too.
     """
     caller = caller_of(call)
     return call.address() if caller in {ANONYMOUS, UNKNOWN} else caller

@@ -1,4 +1,4 @@
-"""Values of JSON made into shapes, as leniently as Go does.
+"""Converts parsed JSON into structs as leniently as Go does, and limits their sizes.
 
 A key matches exactly or else in any case, the last one that does counts, and unknown
 ones are passed over. `null` leaves a field as it is when left out. Everything else that
@@ -27,22 +27,22 @@ from nodestate.wire import Handwritten
 INTEGER_MAX: Final = (1 << 63) - 1
 INTEGER_MIN: Final = -(1 << 63)
 NESTING_MAX: Final = 64
-"""Lists and objects inside each other, in what is only kept and shown again."""
+"""Depth of free-form values, such as a task's `Config`."""
 WHERE_CHARACTERS_MAX: Final = 200
 NAME_CHARACTERS_MAX: Final = 256
-"""Of what nodes, classes and datacenters are called; the name of a host has 253 at most."""
+"""Length of a node's name, class or datacenter; a host name has 253 at most."""
 TEXT_CHARACTERS_MAX: Final = 16 << 10
-"""Of every other text that agents send; the longest of a real node has about 200."""
+"""Length of any other text that agents send; a real node's longest has about 200."""
 ENTRIES_MAX: Final = 1000
-"""Of a map: real nodes have some dozen attributes."""
+"""Entries of a map; real nodes have some dozen attributes."""
 RECORD_BYTES_MAX: Final = 512 << 10
-"""Of one node, event or allocation that is sent, as JSON: real ones have 5 to 50 KiB."""
+"""JSON size of one node, event or allocation; real ones have 5 to 50 KiB."""
 META_BYTES_MAX: Final = 64 << 10
-"""Of what operators want to remember of a pool or a drain, as JSON."""
+"""JSON size of a pool's or a drain's `Meta`."""
 UNKNOWN_KEYS_MAX: Final = 64
 KEY_CHARACTERS_MAX: Final = 64
 MISSPELT: Final = 0.75
-"""How like a key another must be, from 0 to 1, to be taken for it: Nmae for Name is."""
+"""Similarity, from 0 to 1, from which a key counts as a misspelling: `Nmae` for `Name`."""
 PASSED_KEYS: Final = frozenset({"region", "namespace", "authtoken"})
 """What Nomad's own tools put into any body."""
 
@@ -52,10 +52,7 @@ _Fit = Callable[[Any], Any]
 
 
 def fit(value: Any, kind: type[T]) -> T:
-    """Return a value of JSON as a shape; `RequestError` if it does not fit.
-
-    `null` is an object that says nothing.
-    """
+    """Convert parsed JSON into a struct, or raise `RequestError`; `null` counts as `{}`."""
     try:
         fitted: T = _plan(kind)({} if value is None else value)
     except _MisfitError as misfit:
@@ -66,13 +63,13 @@ def fit(value: Any, kind: type[T]) -> T:
 
 
 def misfit_text(where: str, found: str, expected: str) -> str:
-    """Return how a body is said not to fit."""
+    """Return the error text for a body that does not fit its type."""
     place = f" at {where}" if where else ""
     return f"request body{place}: found {found}, expected {expected}"
 
 
 class _MisfitError(Exception):
-    """A value that does not fit; whoever holds it adds under which key, on the way out."""
+    """A value of the wrong type or size; each enclosing value adds its key to `path`."""
 
     def __init__(self, found: str, expected: str) -> None:
         super().__init__(found, expected)
@@ -115,7 +112,7 @@ def _kind_of(value: Any) -> str:
 
 @cache
 def _plan(kind: Hashable) -> _Fit:
-    """Return how to fit values into a type; looked at once per type."""
+    """Return the converter for a type; it is built once."""
     return _plan_for(inspect.type_info(kind))
 
 
@@ -168,7 +165,7 @@ def _fit_number(value: Any) -> float:
 
 
 def _fit_anything(value: Any, depth: int = 0) -> Any:
-    """Return whatever JSON it is; how large an integer may be is for others to say."""
+    """Accept any JSON within the depth limit; integers are not range-checked here."""
     if depth > NESTING_MAX:
         expected = f"at most {NESTING_MAX} inside each other (NESTING_MAX)"
         raise _MisfitError("lists and objects too deep", expected)
@@ -190,7 +187,7 @@ def _fit_anything(value: Any, depth: int = 0) -> Any:
 
 
 def _within(step: str | int, fit_part: Callable[..., Any], *arguments: Any) -> Any:
-    """Fit a part, and say where it is if it does not."""
+    """Convert a nested value, adding its key to the path of an error."""
     try:
         return fit_part(*arguments)
     except _MisfitError as misfit:
@@ -269,10 +266,10 @@ def _plan_struct(info: inspect.StructType) -> _Fit:
 def _refuse_misspelt(
     sent: Mapping[str, Any], known: Mapping[str, _Field], decisive_key: str
 ) -> None:
-    """Refuse a key that is nearly one that was left out: it was meant to be that.
+    """Refuse an unknown key that resembles a missing one.
 
-    Other keys that nobody knows are those of other tools and versions. They are passed
-    over, unless what decides is not there: one of them may be meant to say it.
+    Other unknown keys come from other tools and versions, and are ignored. But if the
+    decisive key is missing, any of them may be meant as that.
     """
     given = {key.lower() for key in sent}
     missing = {lower: field.key for lower, field in known.items() if lower not in given}
@@ -338,7 +335,7 @@ def _plan_optional(info: inspect.UnionType) -> _Fit:
 
 
 def _zero_of(info: inspect.Type) -> Callable[[], Any]:
-    """Return how to make what `null` means where a value must be."""
+    """Return a factory of Go's zero value, for a `null` in a list or map."""
     match info:
         case inspect.StructType():
             return info.cls

@@ -33,7 +33,7 @@ STALE_READ: Final = ReadOptions(is_stale=True)
 
 
 def parse_boolean(text: str) -> bool | None:
-    """Return what a boolean word says, `None` if it is none."""
+    """Parse a boolean as Go does; `None` if the text is none."""
     if text in _TRUE:
         return True
     return False if text in _FALSE else None

@@ -1,8 +1,7 @@
-"""What a request must be allowed, by name: each route in the table says one of these.
+"""The permissions that routes require, each a `Need`.
 
-A need is asked of what a token may do, before the state is looked at and before the body
-is read. What depends on a record, such as in which namespace an allocation is, is asked
-again by the handler that has found it.
+A need is checked against the token before the state or the body is read. What depends on a
+record, such as an allocation's namespace, is checked by the handler.
 """
 
 from collections.abc import Callable
@@ -42,7 +41,7 @@ from nodestate.model.job import DEFAULT_NAMESPACE
 
 
 class Agents(Enum):
-    """Whose SecretID does in place of a token: that of no node, of any, of the one named."""
+    """Whose SecretID stands in for a token: no node's, any node's, or the named one's."""
 
     NONE = "none"
     ANY = "any"
@@ -50,11 +49,11 @@ class Agents(Enum):
 
 
 class Need(msgspec.Struct, frozen=True):
-    """What a caller must be allowed; `name` is how it is written down.
+    """The permission that a route requires; `name` appears in docs and errors.
 
-    `is_met` is asked with the token's permissions and the request's parameters; without
-    it no token is looked at. `is_exclusive` is a need of which the state here must not be
-    behind the cluster's: what is done then is in no log that could refuse it.
+    `is_met` gets the token's permissions and the query; if it is `None`, no token is
+    checked. `is_exclusive` makes the server catch up with the leader first, for actions
+    that write no log entry that could be refused.
     """
 
     name: str
@@ -64,7 +63,7 @@ class Need(msgspec.Struct, frozen=True):
 
 
 def need_name(capability: Capability) -> str:
-    """Return how the need of a capability in a namespace is written down."""
+    """Return the name of a namespace capability in docs and errors."""
     is_part = capability in PARTS_OF_SUBMIT_JOB
     return f"namespace:{SUBMIT_JOB if is_part else capability}"
 
@@ -87,9 +86,9 @@ def _in_namespace(capability: Capability) -> Need:
 
 
 def _in_namespace_of_job(capability: Capability) -> Need:
-    """Return the need of a capability where the job of the body belongs.
+    """Require a capability in the namespace of the submitted job.
 
-    The request says where that is; if it does not, the job does, and the handler asks.
+    If the query names none, the job's own counts, and the handler checks it.
     """
 
     def is_met(permissions: Permissions, query: Query) -> bool:
@@ -135,9 +134,9 @@ def _with_some_node_pool(capability: Capability) -> Need:
 OPEN: Final = Need("open", None)
 """Nothing: the token is not looked at."""
 NODE_SECRET: Final = Need("node secret", None)
-"""What an agent does; its node's SecretID is looked at where the change is decided."""
+"""For agents: the state machine checks the node's SecretID."""
 ANY_TOKEN: Final = Need("any token", lambda *_: True)
-"""Nothing but a good token, or none; the handler shows what this one may see."""
+"""Any valid token, or none; the handler filters what it shows."""
 MANAGEMENT: Final = Need(
     "management", lambda permissions, _: permissions.is_management, is_exclusive=True
 )
@@ -179,10 +178,10 @@ SEARCH: Final = Need(
         permissions.allows_node_read or permissions.allows_some_namespace(READ_JOB)
     ),
 )
-"""Some of what can be looked for; the handler leaves out what the caller may not see."""
+"""Permission for any search context; the handler leaves out the others."""
 
 EVENTS: Final = Need("what its topics take", lambda *_: True)
-"""The handler knows which topics are asked for, and asks for what they take."""
+"""The handler checks the permission of each topic."""
 
 NAMESPACE_LIST_JOBS: Final = _in_namespace(LIST_JOBS)
 NAMESPACE_READ_JOB: Final = _in_namespace(READ_JOB)
@@ -224,10 +223,10 @@ JOB_PLAN: Final = _in_namespace_of_job(PLAN_JOB)
 ALLOCATION_READ: Final = Need(
     f"namespace:{READ_JOB} (the allocation's)", lambda *_: True, agents=Agents.ANY
 )
-"""One that may not be read is answered as one that is not there, whoever asks."""
+"""The handler answers 404 for an allocation that the caller may not read."""
 ALLOCATION_LIFECYCLE: Final = in_some_namespace(ALLOC_LIFECYCLE)
 
 OF_AGENTS: Final = Permissions(
     [Policy(namespaces=(Rule(label="*", capabilities=(READ_JOB,)),))]
 )
-"""What the SecretID of a node allows where it does: to read what is there."""
+"""The permissions of a node's SecretID, on routes that accept it: reading."""

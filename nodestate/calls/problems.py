@@ -1,4 +1,4 @@
-"""From what went wrong to a status and a text: the one table.
+"""Maps errors to an HTTP status and a text.
 
 A text is what a person or a script reads, Nomad's where Nomad has one. The outcome says
 of a failed write whether it may still happen.
@@ -54,7 +54,7 @@ class Problem(msgspec.Struct, frozen=True):
 
 
 class ProblemError(RequestError):
-    """A request that ends in a problem of its own, not in one of the table below."""
+    """An error that carries its own status and text."""
 
     def __init__(self, problem: Problem) -> None:
         super().__init__(problem.text)

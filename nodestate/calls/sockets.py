@@ -1,4 +1,4 @@
-"""What listeners share: the budget of file descriptors, and whom a connection counts for."""
+"""What listeners share: the budget of file descriptors, and addresses as limits count them."""
 
 import asyncio
 import os
@@ -9,20 +9,20 @@ from typing import Final
 # File descriptors: how many there may be with clients, so that the rest has its own.
 
 RESERVED: Final = 1280
-"""Kept for files and other servers. Most of it is for clients all the same: a whole
-backlog of them is accepted before the first is looked at."""
+"""Descriptors reserved for files and peers. Most of it is headroom: a whole backlog of
+clients is accepted before the first is checked."""
 
 
 def most_with_clients() -> int:
-    """Return how many descriptors may be open once a client has one more."""
+    """Return the number of open descriptors up to which clients are accepted."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return max(limit - RESERVED, limit // 2)
 
 
 def is_for_client(descriptor: int) -> bool:
-    """Say whether a client may keep the one that it was given.
+    """Say whether a client may keep this descriptor.
 
-    The system gives the lowest that is free: its number tells how many there were.
+    The system hands out the lowest free one, so its number tells how many are open.
     """
     return descriptor < most_with_clients()
 
@@ -38,7 +38,7 @@ def has_room_for_client() -> bool:
 
 
 NETWORK_GROUPS: Final = 4
-"""Of an IPv6 address, what a provider gives to one customer: 64 bits at least."""
+"""The 16-bit groups of an IPv6 address that identify one customer's network, a /64."""
 
 
 def address_of(transport: asyncio.BaseTransport) -> str:
@@ -47,7 +47,7 @@ def address_of(transport: asyncio.BaseTransport) -> str:
 
 
 def counted_address(host: str) -> str:
-    """Return whom a connection is counted for: an address, of IPv6 its network."""
+    """Return the key of per-address limits: the address, or for IPv6 its /64."""
     if ":" not in host:
         return host
     address = IPv6Address(host.partition("%")[0])

@@ -25,11 +25,9 @@ FRESHNESS_POLL_S: Final = 0.05
 async def wait_until_fresh(call: Caller, options: ReadOptions) -> None:
     """Return when the replica may answer; `NoLeaderError` if that takes too long.
 
-    A stale read may always be answered. A consistent one needs the leader's word. Any
-    other may be as old as the setting says, so that a server that was cut off does not
-    go on answering for ever.
-
-    Whoever had to wait is permitted again: by the state that the answer is from.
+    A stale read never waits, and a consistent one waits for a ReadIndex round. Any other
+    may lag by `read_staleness_max_s`, so that a server that is cut off stops answering.
+    After a wait the permission is checked again.
     """
     if options.is_stale:
         return
@@ -111,13 +109,13 @@ async def _wait_for_change(
     services.waiters.begin(client)
     services.waiting_count += 1
     try:
-        await _wait_as_one_of_them(call, options, keys, current_index)
+        await _block(call, options, keys, current_index)
     finally:
         services.waiting_count -= 1
         services.waiters.end(client)
 
 
-async def _wait_as_one_of_them(
+async def _block(
     call: Caller,
     options: ReadOptions,
     keys: tuple[WatchKey, ...],

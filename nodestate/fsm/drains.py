@@ -31,7 +31,7 @@ COMPLETE: Final = "Node drain complete"
 def drain_event(
     message: str, at_ns: int, index: int, details: dict[str, str] | None = None
 ) -> NodeEvent:
-    """Return a line about a drain."""
+    """Return a node event of the subsystem `Drain`."""
     return NodeEvent(
         message=message,
         subsystem=SUBSYSTEM,

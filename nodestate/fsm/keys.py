@@ -28,7 +28,7 @@ _EVALUATION_ALLOCATIONS: Final = "evaluation_allocations"
 
 
 def job_key(key: JobKey) -> WatchKey:
-    """Return the key of a job, its numbers among it."""
+    """Return the key of a job and its summary."""
     return (JOBS, job_text(key))
 
 

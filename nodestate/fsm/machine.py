@@ -66,7 +66,7 @@ from nodestate.model.outcome import (
 from nodestate.model.settings import PERMITS_VERSION
 
 EVERYTHING: Final[WatchKey] = ()
-"""Touched when the whole state is another one: whoever waits for whatever is woken."""
+"""The watch key of a restore: it wakes every waiter."""
 
 
 class Applied(msgspec.Struct, frozen=True, gc=False):
@@ -110,7 +110,7 @@ def apply(
 def _apply_under_key(
     state: State, index: int, command: Command, key: IdempotencyKey
 ) -> Applied:
-    """Apply a new request, unless its caller asks for the second time."""
+    """Apply a request, or replay the outcome stored under its idempotency key."""
     known = requests.decide_key(state, key, command)
     if known is not None:
         return Applied(known, (), (), is_repeat=True)
@@ -153,7 +153,7 @@ def _apply_to_job(
     index: int,
     command: RegisterJob | DeregisterJob | EvaluateJob | ScaleJob | RevertJob,
 ) -> Applied:
-    """Say as well at which index the job's specification is."""
+    """Add the job's `JobModifyIndex` to the outcome."""
     applied = _apply_decided(state, index, command)
     if isinstance(applied.outcome, Refused):
         return applied
@@ -170,7 +170,7 @@ def _apply_to_job(
 def _apply_to_deployment(
     state: State, index: int, command: DeploymentCommand
 ) -> Applied:
-    """Say as well at which index the deployment is, and to which version its job went back."""
+    """Add the deployment's index, and the version that its job reverted to, to the outcome."""
     decided = DECIDE[type(command)](state, command, index)
     if isinstance(decided, Refused):
         return Applied(decided, (), ())
@@ -186,7 +186,7 @@ def _apply_to_deployment(
 def _apply_with_ids(
     state: State, index: int, command: UpsertTokens | BootstrapACL | UpsertRoles
 ) -> Applied:
-    """Say as well which tokens or roles were written."""
+    """Add the ids of the written tokens or roles to the outcome."""
     applied = _apply_decided(state, index, command)
     if isinstance(applied.outcome, Refused):
         return applied
@@ -195,7 +195,7 @@ def _apply_with_ids(
 
 
 def _apply_reports(state: State, index: int, command: ReportAllocations) -> Applied:
-    """Accept or refuse each agent's report; the only one's refusal is the entry's."""
+    """Accept or refuse each agent's report; if it is the only one, refuse the whole entry."""
     decided, refused = allocations.decide_report_allocations(state, command, index)
     if refused and len(command.reports) == 1:
         return Applied(refused[0].refused, (), ())
@@ -350,4 +350,4 @@ _APPLY: Final[Mapping[type, Callable[[State, int, Any], Applied]]] = {
     BootstrapACL: _apply_with_ids,
     UpsertRoles: _apply_with_ids,
 }
-"""Commands that are told more, or have parts that are accepted and refused alone."""
+"""Commands with extra fields in their outcome, or with parts that are refused one by one."""

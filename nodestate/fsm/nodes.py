@@ -111,7 +111,7 @@ def canonical(node: Node) -> Node:
 
 
 def shared_texts(texts: dict[str, str] | None) -> dict[str, str] | None:
-    """Return the map with each text kept once, `None` for an empty one."""
+    """Return the map with interned strings, `None` for an empty one."""
     if not texts:
         return None
     return {
@@ -121,7 +121,7 @@ def shared_texts(texts: dict[str, str] | None) -> dict[str, str] | None:
 
 
 def shared_drivers(drivers: dict[str, Driver] | None) -> dict[str, Driver] | None:
-    """Return the drivers with each of their texts kept once, `None` if there are none."""
+    """Return the drivers with interned strings, `None` if there are none."""
     if not drivers:
         return None
     return {
@@ -135,7 +135,7 @@ def shared_drivers(drivers: dict[str, Driver] | None) -> dict[str, Driver] | Non
 
 
 def shared_event(event: NodeEvent) -> NodeEvent:
-    """Return the line of a node's history with its texts kept once."""
+    """Return the node event with interned strings."""
     return replace(
         event, message=intern(event.message), subsystem=intern(event.subsystem)
     )
@@ -167,7 +167,7 @@ def has_pools(state: State) -> bool:
 def decide_upsert_node_pools(
     state: State, command: UpsertNodePools, index: int
 ) -> list[Event] | Refused:
-    """Write pools, new ones and others; those that are always there stay as they are."""
+    """Create or update pools; the built-in ones cannot be changed."""
     refused = refuse_unknown(state, command)
     if refused is not None:
         return refused
@@ -193,7 +193,7 @@ def _written(known: NodePool | None, pool: NodePool, index: int) -> NodePool:
 def decide_delete_node_pools(
     state: State, command: DeleteNodePools, _: int
 ) -> list[Event] | Refused:
-    """Remove pools, all or none: each is there, and no node and no live job is in it."""
+    """Remove pools, all or none: each must exist and have no node and no live job."""
     events: list[Event] = []
     for name in dict.fromkeys(command.names):
         if name in BUILT_IN_POOLS:
@@ -213,7 +213,7 @@ def decide_delete_node_pools(
 
 
 def decide_pool_of_node(state: State, node: Node, index: int) -> list[Event]:
-    """Return that the node's pool is new, if it is."""
+    """Create the node's pool if it does not exist."""
     if state.node_pool(node.node_pool) is not None or not has_pools(state):
         return []
     return [NodePoolUpserted(_written(None, NodePool(name=node.node_pool), index))]
@@ -234,13 +234,11 @@ def _invalid(reason: str) -> Refused:
 
 @evolves(NodePoolUpserted)
 def evolve_node_pool_upserted(state: State, event: NodePoolUpserted) -> None:
-    """Write the pool."""
     state.node_pools[event.pool.name] = event.pool
 
 
 @evolves(NodePoolDeleted)
 def evolve_node_pool_deleted(state: State, event: NodePoolDeleted) -> None:
-    """Remove the pool."""
     del state.node_pools[event.pool.name]
 
 
@@ -259,7 +257,7 @@ SECRET_MISMATCH: Final = Refused(RefusalCode.FORBIDDEN, REGISTER_SECRET_MISMATCH
 
 
 def add_node_events(node: Node, *events: NodeEvent) -> tuple[NodeEvent, ...]:
-    """Return the node's history with more lines, the oldest dropped beyond the limit."""
+    """Return the node's events with more appended, the oldest dropped beyond the limit."""
     return (*node.events, *events)[-NODE_EVENTS_MAX:]
 
 
@@ -291,7 +289,7 @@ def reason_details(
 def cluster_event(
     message: str, at_ns: int, index: int, details: dict[str, str] | None = None
 ) -> NodeEvent:
-    """Return a line about the node as a member of the cluster."""
+    """Return a node event of the subsystem `Cluster`."""
     return NodeEvent(
         message=message,
         subsystem=CLUSTER,
@@ -307,7 +305,7 @@ def cluster_event(
 def decide_register(
     state: State, registration: Registration, cause: Cause
 ) -> list[Event] | Refused:
-    """Take a new node as it is sent; keep of a known one what is not its agent's to say."""
+    """Register a node; a known one keeps the fields that servers own."""
     refused = refuse_registration(state, registration)
     if refused is not None:
         return refused
@@ -320,7 +318,7 @@ def decide_register(
     else:
         node = _registered_again(known, sent, cause)
         is_of_interest = calls_for_evaluations(known.status, node.status)
-        is_of_interest = is_of_interest or _is_another_choice(known, node)
+        is_of_interest = is_of_interest or _matches_differently(known, node)
     previous = None if known is None else availability(known)
     events: list[Event] = [
         NodeRegistered(key, node, registration.secret_sha256, previous=previous),
@@ -334,7 +332,7 @@ def decide_register(
 
 
 def refuse_registration(state: State, registration: Registration) -> Refused | None:
-    """Refuse a node that nobody permitted, and one whose secret is another's."""
+    """Refuse a new node that the caller may not add, and a known one with another secret."""
     if registration.is_known and state.node(registration.key) is None:
         return NOT_PERMITTED
     secret = state.node_secrets.get(registration.key)
@@ -374,8 +372,8 @@ def _registered_again(known: Node, sent: Node, cause: Cause) -> Node:
     )
 
 
-def _is_another_choice(known: Node, node: Node) -> bool:
-    """Say whether what jobs choose nodes by has changed; resources are not among it."""
+def _matches_differently(known: Node, node: Node) -> bool:
+    """Say whether a field that constraints match on has changed; resources do not count."""
     if _chosen_by(known) != _chosen_by(node):
         return True
     return _usable_drivers(known) != _usable_drivers(node)
@@ -588,7 +586,6 @@ def decide_purge(
 
 @evolves(NodeStatusUpdated, NodeEventsAdded, NodeDrainUpdated, NodeEligibilityUpdated)
 def evolve_node_written(state: State, event: NodeChanged) -> None:
-    """Write a node's new record."""
     state.put_node(event.key, event.node)
 
 

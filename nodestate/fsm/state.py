@@ -47,11 +47,10 @@ M = TypeVar("M")
 
 
 class GroupIndex(Generic[K, M]):
-    """The keys of records, by what they have in common.
+    """A secondary index: record keys, grouped by a value.
 
-    A copy shares the groups. The original then writes to a group only once it has a copy
-    of its own, so that a busy group is copied once per copy of the index and not once per
-    record. The copy is only for reading.
+    Groups are copy-on-write: a read-only copy shares them, and the original copies a group
+    before its first change.
     """
 
     __slots__ = ("_groups", "_is_copy", "_owned")
@@ -142,16 +141,16 @@ _FIRST_TABLES: Final = (
 TABLES: Final = (*_FIRST_TABLES, *SECOND_RELEASE_TABLES)
 _first_indexes: Final = itemgetter(*_FIRST_TABLES)
 REMOVED_ALLOCATIONS: Final = "removed_allocations"
-"""An index beside those of tables: what is gone cannot say when it went."""
+"""The index of the last removal of an allocation, kept beside the tables' indexes."""
 BOOTSTRAP_KEY: Final = "global"
-"""Under what the only record of its table is."""
+"""The key of the only record in its table."""
 
 _AUTOPILOT: Final = AutopilotSettings()
 _SCHEDULER: Final = SchedulerSettings()
 
 
 class Work(NamedTuple):
-    """How much there is of a job: what neither side has ended, and what is not over."""
+    """Counts of a job's live allocations and open evaluations."""
 
     live_allocations: int = 0
     open_evaluations: int = 0
@@ -176,7 +175,7 @@ NO_USAGE: Final = Usage()
 
 
 class Restore(Protocol):
-    """A state on its way here, piece by piece; `restores` knows what it is."""
+    """A restore in progress; `restores` implements it."""
 
     @property
     def begun_index(self) -> int:
@@ -366,10 +365,10 @@ class State:
         return self.indexes[table]
 
     def record_index(self, table: str, record: Indexed | None) -> int:
-        """Return the index of what is said of one record, there or not: it never goes back.
+        """Return the index of a read of one record, present or not; it never goes back.
 
-        A restore brings old records back, and changes every table: so no answer is older
-        than the table that was left alone for longest.
+        A restore brings back old records and changes every table, so the result is at least
+        the lowest table index.
         """
         if record is None:
             return max(self.indexes[table], 1)
@@ -469,11 +468,10 @@ class State:
         return [self.jobs[key] for key in sorted(keys)] if keys else []
 
     def work_of(self, key: JobKey) -> Work:
-        """Return how much there is of a job."""
         return self.work_by_job.get(key, NO_WORK)
 
     def usage_of(self, key: NodeKey) -> Usage:
-        """Return what is taken on a node, be it there or not."""
+        """Return the resources allocated on a node, even a purged one."""
         return self.usage_by_node.get(key, NO_USAGE)
 
     def allocations_on(self, key: NodeKey) -> list[Allocation]:
@@ -512,7 +510,7 @@ class State:
 
     @property
     def version(self) -> int:
-        """Return by which rules entries are applied (`StateVersion`)."""
+        """Return the state version, which selects the rules that entries are applied by."""
         setting = self.settings.get(StateVersion.kind)
         return setting.number if isinstance(setting, StateVersion) else 0
 
@@ -546,7 +544,7 @@ class State:
         return BUILT_IN_POOLS.get(name) or self.node_pools.get(name)
 
     def all_node_pools(self) -> list[NodePool]:
-        """Return the pools, those that are always there among them, sorted by name."""
+        """Return all pools, built-in ones included, sorted by name."""
         pools = BUILT_IN_POOLS | self.node_pools
         return [pools[name] for name in sorted(pools)]
 

@@ -41,7 +41,7 @@ from nodestate.settings import ServerConfig, is_loopback, split_address
 NO_MEMBER: Final = "no member of the cluster: an operator can add it"
 OTHER_DIRECTORY: Final = "another data directory than the member's"
 FAREWELL_S: Final = 2.0
-"""How long a server that is no member any more is still spoken to."""
+"""How long the connection to a removed server stays open."""
 SETTINGS_FILE: Final = "servers"
 """The addresses in the settings with which this server last took part."""
 
@@ -63,7 +63,7 @@ class _Move(NamedTuple):
 
 
 class Peers:
-    """The connections to them, the addresses of all servers, and who is let in."""
+    """Connections to the other servers, their addresses, and the handshake's decisions."""
 
     def __init__(  # noqa: PLR0913  every one is a thing of its own
         self,
@@ -92,7 +92,7 @@ class Peers:
         self._logger = logger
         self.servers = servers_of(config)
         self.rpc_addresses: dict[str, str] = {}
-        """Where agents reach each server, by its last word; kept while it is away."""
+        """The RPC address that each server last announced; kept while it is down."""
         self._configured = {server.server_id: server for server in self.servers}
         self._has_saved_settings = False
         self._may_form = False
@@ -135,12 +135,12 @@ class Peers:
         if membership.formation is not None:
             return
         if self._config.formation_wait_s:
-            self._spawner.spawn(self._look_around(), name="formation")
+            self._spawner.spawn(self._wait_before_forming(), name="formation")
         else:
             self.form_from_now_on()
 
     def take_part(self, engine: Engine, is_caught_up: Callable[[], bool]) -> None:
-        """Know the members by an engine from now on."""
+        """Take the members from the engine's log from now on."""
         self._engine = engine
         self._is_caught_up = is_caught_up
         self.on_members_changed()
@@ -176,23 +176,23 @@ class Peers:
         )
 
     def greet_again(self) -> None:
-        """Introduce this server anew to everyone: it is not what it was."""
+        """Reconnect to all peers, so that the handshake tells them of the new cluster."""
         if self._transport is not None:
             self._transport.drop_all()
 
     # Forming a cluster
 
-    async def _look_around(self) -> None:
-        """Form a cluster only once nobody has called who has one.
+    async def _wait_before_forming(self) -> None:
+        """Wait before forming a cluster, in case an existing one dials this server.
 
-        An empty directory may be what is left of a member. The others dial it all the
-        time, and it would lead a cluster of its own beside theirs.
+        An empty directory may belong to a member that lost its disk. It would otherwise
+        lead a second cluster.
         """
         await self._clock.sleep(self._config.formation_wait_s)
         self.form_from_now_on()
 
     def form_from_now_on(self) -> None:
-        """Begin a cluster as soon as that is for this server to do."""
+        """Allow this server to form a cluster."""
         self._may_form = True
         self._form_if_due()
 
@@ -248,10 +248,10 @@ class Peers:
         )
 
     def judge_welcome(self, welcome: Welcome) -> str:
-        """Return "" or why to hang up on the server that was dialled.
+        """Return why to hang up on the server that was dialled, "" to keep the connection.
 
-        Another data directory than the member's is that of one which has lost its disk, if
-        it answers where the log has the member.
+        Another incarnation at a member's logged address is that member after losing its
+        disk.
         """
         claim = Claim(welcome.server_id, welcome.incarnation, welcome.formation)
         reason = self._judge(claim, "")
@@ -267,7 +267,7 @@ class Peers:
         return reason
 
     def was_refused(self, peer_id: str, reason: str) -> None:
-        """Say so once; waiting for the others to start is no trouble."""
+        """Log a refusal once; while the cluster forms, at debug level only."""
         if self._last_refusals.get(peer_id) == reason:
             return
         self._last_refusals[peer_id] = reason
@@ -281,14 +281,13 @@ class Peers:
         return any(refusals.get(one.server_id) == NO_MEMBER for one in self.servers)
 
     def on_connected(self, peer_id: str) -> None:
-        """Take note that messages can be sent to the peer."""
         self._last_refusals.pop(peer_id, None)
         if peer_id in self._pending:
             self._reached[peer_id] = self._pending.pop(peer_id)
             self.rpc_addresses[peer_id] = self._reached[peer_id].rpc_address
 
     def on_disconnected(self, peer_id: str) -> None:
-        """Take note that they cannot; it may come back with another data directory."""
+        """Forget the peer's incarnation: it may come back with another data directory."""
         self._reached.pop(peer_id, None)
 
     def _judge(self, claim: Claim, address: str) -> str:
@@ -304,7 +303,7 @@ class Peers:
         return reason
 
     def _is_stranger(self, server_id: str, address: str) -> bool:
-        """Judge a peer of our cluster: no member, or one that may not be dialled."""
+        """Say whether a peer is no member, or may not be dialled without TLS."""
         if self._is_certainly_no_member(server_id):
             return True
         if not address or self._config.has_peer_tls:
@@ -331,13 +330,13 @@ class Peers:
         return expected not in (None, "", hello.incarnation)
 
     def _take_address(self, hello: Hello) -> None:
-        """Go by where a member says that it is, if the log here cannot know yet."""
+        """Use the address that a member announces, if it is newer than the local log's."""
         engine = self._engine
         member = None
         if engine is not None:
             member = engine.configuration().member(hello.server_id)
         if engine is None or member is None:
-            if self._transport is not None and _is_place(hello.address):
+            if self._transport is not None and _is_dialable(hello.address):
                 place = split_address(hello.address)
                 self._transport.add_peer(hello.server_id, *place)
             return
@@ -379,10 +378,9 @@ class Peers:
         return reached if reached == self._callers.get(peer_id) else None
 
     def known_version(self) -> int:
-        """Return the newest state that every member knows the rules of.
+        """Return the highest state version that every member supports.
 
-        A member that is not connected may come back as an older release: it counts as
-        one that knows none.
+        A disconnected member counts as 0: it may come back as an older release.
         """
         if self._engine is None:
             return 0
@@ -397,10 +395,7 @@ class Peers:
         )
 
     def forget_strangers(self) -> None:
-        """Hang up on those that have certainly been no members for a while.
-
-        One that was removed may still have an answer to give.
-        """
+        """Disconnect removed servers after `FAREWELL_S`: they may still owe an answer."""
         if self._transport is None:
             return
         now_s = self._clock.monotonic_s()
@@ -413,7 +408,7 @@ class Peers:
                 self._transport.remove_peer(peer_id)
 
     def _is_certainly_no_member(self, server_id: str) -> bool:
-        """Say so only while a leader is in contact: what is here may be long overtaken."""
+        """Say so only while in contact with a leader, since the local log may lag."""
         engine = self._engine
         if engine is None or engine.configuration().member(server_id) is not None:
             return False
@@ -517,8 +512,12 @@ class Peers:
                 continue
             logged = (member.peer_address, member.http_address)
             new = (
-                configured.peer_address if _is_place(configured.peer_address) else "",
-                configured.http_address if _is_place(configured.http_address) else "",
+                configured.peer_address
+                if _is_dialable(configured.peer_address)
+                else "",
+                configured.http_address
+                if _is_dialable(configured.http_address)
+                else "",
             )
             address = ServerAddress(
                 member.server_id, new[0] or logged[0], new[1] or logged[1]
@@ -539,8 +538,8 @@ class Peers:
             self._disk.replace_file(SETTINGS_FILE, content)
 
 
-def _is_place(address: str) -> bool:
-    """Say whether others can reach a server there, as opposed to where it only listens."""
+def _is_dialable(address: str) -> bool:
+    """Say whether an address can be dialled: no wildcard host, no port 0."""
     try:
         host, port = split_address(address)
     except ValueError:

@@ -66,7 +66,7 @@ class IncomingOwner(Protocol):
         """Say whether there is room for one more handshake."""
 
     def judge(self, link: "Incoming", hello: Hello) -> Welcome | Refusal:
-        """Say whether the peer may speak; then its older link has ended."""
+        """Answer a peer's handshake; accepting it ends the peer's older link."""
 
     def deliver(self, peer_id: str, message: Message) -> None:
         """Take a message; must not raise."""
@@ -93,7 +93,6 @@ class Outgoing:
         self._is_open = False
 
     def is_open(self) -> bool:
-        """Say whether messages can be sent."""
         return self._is_open
 
     def send(self, message: Message) -> bool:
@@ -129,7 +128,7 @@ class Outgoing:
         connection.write(encode_frame(self._hello()))
 
     def on_bytes(self, data: bytes) -> None:
-        """Read the one answer there is."""
+        """Read the handshake's answer; the peer sends nothing else."""
         if self.ended.is_set():
             return
         if self._is_open:
@@ -150,7 +149,6 @@ class Outgoing:
             self.end("was not accepted")
 
     def on_lost(self) -> None:
-        """Take note of the other side's end of it."""
         self.end(LOST)
 
 
@@ -168,7 +166,6 @@ class Incoming:
         self._has_ended = False
 
     def remote_host(self) -> str:
-        """Return where it comes from."""
         return self._connection.remote_host() if self._connection else "unknown"
 
     def peer_name(self) -> str | None:
@@ -205,7 +202,6 @@ class Incoming:
             self._reject(str(error))
 
     def on_lost(self) -> None:
-        """Take note of the other side's end of it."""
         self.end()
 
     def _deliver(self, messages: list[Message]) -> None:
@@ -263,7 +259,7 @@ HALF_OPEN_MAX: Final = 64
 
 
 class Handshake(Protocol):
-    """Who may be connected, as the transport asks it."""
+    """Decides which peers may connect."""
 
     def hello(self, called_id: str) -> Hello:
         """Return how this server introduces itself now to the one that it calls."""
@@ -357,11 +353,9 @@ class Transport:
             del self._peers[peer_id]
 
     def peer_ids(self) -> list[str]:
-        """Return the peers that are dialled."""
         return list(self._peers)
 
     def port(self) -> int:
-        """Return the port that is listened at."""
         assert self._listener is not None
         return self._listener.port()
 
@@ -406,7 +400,6 @@ class Transport:
             incoming.end()
 
     def drop_all(self) -> None:
-        """Drop every peer."""
         for peer_id in self._peers:
             self.drop(peer_id)
 
@@ -545,7 +538,7 @@ class Transport:
             timer.cancel()
 
     async def _back_off(self, peer: "_Peer") -> None:
-        """Wait from half to all of the pause, unless called upon to dial at once."""
+        """Wait for the back-off with jitter, or until `peer.wake` is set."""
         pause_s = peer.backoff_s * (0.5 + self._ids.jitter() / 2)
         peer.backoff_s = min(2 * peer.backoff_s, BACKOFF_S_MAX)
         timer = self._clock.call_later(pause_s, peer.wake.set)
@@ -612,7 +605,7 @@ async def knock(
     deadline_s: float,
 ) -> str:
     """Return why the server cannot become a member; "" if it can, or is not there."""
-    visit = _Visit(server.server_id, hello.server_id)
+    visit = _Probe(server.server_id, hello.server_id)
     link = Outgoing(server.server_id, lambda: hello, visit)
     timer = clock.call_later(deadline_s, lambda: link.end(_NO_ANSWER))
     try:
@@ -629,8 +622,8 @@ async def knock(
     return visit.objection
 
 
-class _Visit:
-    """Hears one answer, and hangs up."""
+class _Probe:
+    """Reads one handshake answer, and hangs up."""
 
     def __init__(self, server_id: str, own_id: str) -> None:
         self.objection = ""
@@ -639,10 +632,7 @@ class _Visit:
         self._is_answered = False
 
     def take_answer(self, _: Outgoing, answer: Welcome | Refusal) -> bool:
-        """Take note of what speaks against it, whatever the cluster does.
-
-        Any other refusal may be over once the server is a member.
-        """
+        """Record a refusal that adding the server would not cure."""
         self._is_answered = True
         if isinstance(answer, Refusal):
             if is_of_another_cluster(answer.reason):
@@ -654,6 +644,6 @@ class _Visit:
         return False
 
     def take_end(self, _: Outgoing, reason: str) -> None:
-        """Take note of what is no server, or another one by its certificate."""
+        """Record that the address is no peer port, or has another server's certificate."""
         if not self._is_answered and reason not in (LOST, _NO_ANSWER):
             self.objection = f"what answers there is not its peer port ({reason})"
