@@ -4,13 +4,11 @@ import asyncio
 
 import msgspec
 
-from nodestate.agents.assignments import Assignment
 from nodestate.client import NOW, Read, Reading
 from nodestate.errors import ResponseError, UnreachableError
-from nodestate.model.encoding import from_json_value
 from nodestate.wire.nodes import NodeRegistered, NodesRegistered, NodeWritten
 from nodestate.wire.work import AllocationsReported
-from tests.agents.assigned import allocation_json
+from tests.agents.assigned import assigned
 
 TTL_S = 10
 
@@ -32,11 +30,7 @@ class FakeCluster:
 
     def add(self, node_id, name="a", kind="batch", **fields):
         """Place an allocation."""
-        sent = allocation_json(kind, **{"ID": name, "NodeID": node_id, **fields})
-        assignment = msgspec.json.decode(
-            msgspec.json.encode(sent), type=Assignment, dec_hook=from_json_value
-        )
-        self.put(node_id, assignment)
+        self.put(node_id, assigned(kind, **{"ID": name, "NodeID": node_id, **fields}))
 
     def put(self, node_id, assignment):
         """Change an allocation, and wake whoever watches."""
@@ -163,11 +157,6 @@ class FakeClient:
         self.asked_count += 1
         if self.error is not None:
             raise self.error
-
-
-def as_clients(*fakes):
-    """Hand them out as what they stand in for."""
-    return list(fakes)
 
 
 def unreachable():

@@ -12,39 +12,16 @@ from nodestate.agents.rpc import RpcLink
 from nodestate.client import ONCE, Client
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.processes import take_free_ports
+from tests.build import group_body, job_body
 from tests.real_server import running_server
 
 COUNT = 6
 SETTLED_S = 30.0
 POLL_S = 0.1
 
-JOB = {
-    "ID": "web",
-    "Name": "web",
-    "Type": "service",
-    "Priority": 50,
-    "Datacenters": ["dc1"],
-    "TaskGroups": [
-        {
-            "Name": "grp",
-            "Count": COUNT,
-            "Migrate": {
-                "MaxParallel": 3,
-                "HealthCheck": "checks",
-                "MinHealthyTime": 1_000_000_000,
-                "HealthyDeadline": 60_000_000_000,
-            },
-            "Tasks": [
-                {
-                    "Name": "web",
-                    "Driver": "exec",
-                    "Config": {"command": "/bin/web"},
-                    "Resources": {"CPU": 1000, "MemoryMB": 100},
-                }
-            ],
-        }
-    ],
-}
+MIGRATE = {"MaxParallel": 3, "MinHealthyTime": 10**9, "HealthyDeadline": 60 * 10**9}
+TASK = {"Name": "web", "Driver": "exec", "Resources": {"CPU": 1000, "MemoryMB": 100}}
+JOB = job_body(TaskGroups=[group_body(Count=COUNT, Migrate=MIGRATE, Tasks=[TASK])])
 
 
 def fleet_for(server, rpc):

@@ -12,7 +12,7 @@ from nodestate.agents.fleet import (
 from nodestate.agents.identities import FleetSpec, identities
 from nodestate.agents.servers import ATTEMPTS_S_MAX
 from nodestate.errors import ResponseError, UnreachableError
-from tests.agents.cluster import FakeClient, FakeCluster, as_clients, unreachable
+from tests.agents.cluster import FakeClient, FakeCluster, unreachable
 from tests.fakes import FakeClock, SequentialIds, settle
 
 SECOND = 1_000_000_000
@@ -28,11 +28,7 @@ class World:
         self.clients = [FakeClient(self.cluster) for _ in range(server_count)]
         self.spec = FleetSpec(node_count=node_count)
         self.fleet = AgentFleet(
-            as_clients(*self.clients),
-            self.spec,
-            QUICK,
-            clock=self.clock,
-            ids=SequentialIds(),
+            self.clients, self.spec, QUICK, clock=self.clock, ids=SequentialIds()
         )
 
     @contextlib.asynccontextmanager

@@ -64,7 +64,7 @@ def test_a_node_has_what_jobs_and_exporters_look_at_in_every_real_one():
     assert times == {"2023-11-14T22:13:20Z"}
 
 
-def test_a_server_accepts_theregistration_of():
+def test_a_server_accepts_the_registration():
     sent = encode_json(identities(SPEC)[0].registration("ready"))
     decoded = msgspec.json.decode(sent, type=NodeSent, dec_hook=from_json_value)
 

@@ -4,7 +4,7 @@ import pytest
 
 from nodestate.agents.servers import ATTEMPTS_S_MAX, Servers
 from nodestate.errors import OutcomeUnknownError, ResponseError, UnreachableError
-from tests.agents.cluster import FakeClient, FakeCluster, as_clients, unreachable
+from tests.agents.cluster import FakeClient, FakeCluster, unreachable
 from tests.fakes import FakeClock, SequentialIds
 
 
@@ -17,10 +17,7 @@ class World:
         cluster.secrets["n"] = "s"
         self.clients = [FakeClient(cluster) for _ in range(3)]
         self.servers = Servers(
-            as_clients(*self.clients),
-            clock=self.clock,
-            ids=SequentialIds(),
-            latency_s=latency_s,
+            self.clients, clock=self.clock, ids=SequentialIds(), latency_s=latency_s
         )
 
     def ask(self, number=0):

@@ -124,8 +124,7 @@ def test_a_failed_service_was_not_healthy():
     work = machine(behaviour=FAILING)
 
     assert steps(work, 1000)[-1] == (48, "failed")
-    report, _ = work.report()
-    assert report.deployment_status.healthy is False
+    assert work.report()[0].deployment_status.healthy is False
 
 
 def test_a_crash_starts_the_time_to_be_healthy_again():
@@ -137,8 +136,7 @@ def test_a_crash_starts_the_time_to_be_healthy_again():
         (22, "running"),
         (32, "running"),
     ]
-    report, _ = work.report()
-    assert report.deployment_status.healthy is True
+    assert work.report()[0].deployment_status.healthy is True
 
 
 def test_what_is_not_healthy_by_its_deadline_is_unhealthy():
@@ -146,8 +144,7 @@ def test_what_is_not_healthy_by_its_deadline_is_unhealthy():
     work = machine(group={"Migrate": migrate})
 
     assert steps(work, 1000) == [(1, "running"), (20, "running")]
-    report, _ = work.report()
-    assert report.deployment_status.healthy is False
+    assert work.report()[0].deployment_status.healthy is False
 
 
 def test_one_task_fails_and_takes_the_others_with_it():

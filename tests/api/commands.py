@@ -1,14 +1,12 @@
 """What Nomad's command line asks of a server, command by command, and what it reads.
 
-`OLD` is Nomad 0.10.9, `NEW` 2.0.5. Of each answer are named the fields that the command
+Commands are those of Nomad 0.10.9 (`OLD`) and 2.0.5 (`NEW`), unless they name one.
+Of each answer are named the fields that the command
 reads, with the types that its decoder takes: one of another type fails the whole command,
 and a `null` where it takes none crashes it.
 """
 
 from typing import Any, NamedTuple
-
-OLD, NEW = "0.10.9", "2.0.5"
-BOTH = (OLD, NEW)
 
 
 class Step(NamedTuple):
@@ -25,14 +23,6 @@ class Step(NamedTuple):
     status: int = 200
     text: str | None = None
     """The whole body, where it is no JSON."""
-
-
-class Tool(NamedTuple):
-    """One command and its requests, in order."""
-
-    command: str
-    versions: tuple[str, ...]
-    steps: tuple[Step, ...]
 
 
 STUB = (
@@ -116,253 +106,182 @@ SCHEDULER = (
 )
 POOL = "Name:str! Description:str Meta:map SchedulerConfiguration:map"
 
-TOOLS = (
-    Tool("node status", BOTH, (Step("GET", "/v1/nodes", STUB),)),
-    Tool("node status -allocs", BOTH, (Step("GET", "/v1/nodes", STUB), ALLOCATIONS)),
-    Tool(
-        "node status -os",
-        (NEW,),
-        (Step("GET", "/v1/nodes?os=true", STUB + " *.Attributes.*:str"),),
-    ),
-    Tool(
-        "node status <id>",
-        (OLD,),
-        (PREFIX, READ_OLD, NODE_STATS, ALLOCATIONS, ALLOCATIONS, ALLOCATION_STATS),
-    ),
-    Tool(
-        "node status -verbose <id>",
-        (NEW,),
-        (
-            PREFIX,
-            READ_NEW,
-            ALLOCATIONS,
-            NODE_STATS,
-            ALLOCATION_STATS,
-            Step("GET", "/v1/volumes?type=csi&node_id={node}&namespace=*", "*:map"),
+TOOLS = {
+    "node status": [Step("GET", "/v1/nodes", STUB)],
+    "node status -allocs": [Step("GET", "/v1/nodes", STUB), ALLOCATIONS],
+    "node status -os (2.0)": [
+        Step("GET", "/v1/nodes?os=true", STUB + " *.Attributes.*:str")
+    ],
+    "node status <id> (0.10)": [
+        PREFIX,
+        READ_OLD,
+        NODE_STATS,
+        ALLOCATIONS,
+        ALLOCATIONS,
+        ALLOCATION_STATS,
+    ],
+    "node status -verbose <id> (2.0)": [
+        PREFIX,
+        READ_NEW,
+        ALLOCATIONS,
+        NODE_STATS,
+        ALLOCATION_STATS,
+        Step("GET", "/v1/volumes?type=csi&node_id={node}&namespace=*", "*:map"),
+    ],
+    "node status -self": [SELF],
+    "node drain -enable (0.10)": [PREFIX, READ_OLD, drain(DRAIN_SPEC)],
+    "node drain -enable -m text (2.0)": [
+        PREFIX,
+        READ_NEW,
+        drain(DRAIN_SPEC, Meta={"message": "text"}),
+    ],
+    "node drain -disable": [PREFIX, READ_OLD, READ_NEW, drain(None)],
+    "node eligibility -disable": [
+        PREFIX,
+        READ_OLD,
+        Step(
+            "PUT",
+            "/v1/node/{node}/eligibility",
+            WRITTEN,
+            {"NodeID": "{node}", "Eligibility": "ineligible"},
         ),
-    ),
-    Tool("node status -self", BOTH, (SELF,)),
-    Tool("node drain -enable", (OLD,), (PREFIX, READ_OLD, drain(DRAIN_SPEC))),
-    Tool(
-        "node drain -enable -m text",
-        (NEW,),
-        (PREFIX, READ_NEW, drain(DRAIN_SPEC, Meta={"message": "text"})),
-    ),
-    Tool("node drain -disable", BOTH, (PREFIX, READ_OLD, READ_NEW, drain(None))),
-    Tool(
-        "node eligibility -disable",
-        BOTH,
-        (
-            PREFIX,
-            READ_OLD,
-            Step(
-                "PUT",
-                "/v1/node/{node}/eligibility",
-                WRITTEN,
-                {"NodeID": "{node}", "Eligibility": "ineligible"},
-            ),
+    ],
+    "node config": [
+        Step("GET", "/v1/agent/servers", "*:str!"),
+        Step("PUT", "/v1/agent/servers?address=a&address=b", status=501),
+    ],
+    "server members": [
+        Step(
+            "GET",
+            "/v1/agent/members",
+            "ServerName:str! ServerRegion:str! ServerDC:str! Members.*.Name:str! "
+            "Members.*.Addr:str! Members.*.Port:int! Members.*.Status:str! "
+            "Members.*.ProtocolCur:int Members.*.Tags.*:str! "
+            "Members.*.Tags.build:str! Members.*.Tags.dc:str! "
+            "Members.*.Tags.port:str! Members.*.Tags.region:str! "
+            "Members.*.Tags.raft_vsn:str!",
         ),
-    ),
-    Tool(
-        "node config",
-        BOTH,
-        (
-            Step("GET", "/v1/agent/servers", "*:str!"),
-            Step("PUT", "/v1/agent/servers?address=a&address=b", status=501),
+        Step("GET", "/v1/status/leader?region=global", ":str!"),
+    ],
+    "server join": [
+        Step(
+            "PUT", "/v1/agent/join?address=127.0.0.1:4647", "num_joined:int! error:str"
+        )
+    ],
+    "server force-leave": [
+        Step("PUT", "/v1/agent/force-leave?node=gone.global", text="")
+    ],
+    "status": [Step("GET", "/v1/jobs", "*.ID:str! *.Status:str!")],
+    "status <id>": [
+        Step(
+            "PUT",
+            "/v1/search",
+            "Matches.nodes.*:str! Truncations.*:bool!",
+            {"Prefix": "{prefix}", "Context": "all", "AllowStale": False},
+        )
+    ],
+    "eval status": [
+        Step("GET", "/v1/evaluations?prefix={eval}", each(EVALUATION)),
+        Step("GET", "/v1/evaluation/{eval}", EVALUATION),
+        Step("GET", "/v1/evaluation/{eval}/allocations", "*.ID:str!"),
+    ],
+    "alloc status": [
+        Step("GET", "/v1/allocations?prefix={alloc}", "*.ID:str! *.NodeID:str!"),
+        Step(
+            "GET",
+            "/v1/allocation/{alloc}",
+            "ID:str! Job.Version:int! Job.TaskGroups:list! Resources.CPU:int! "
+            "TaskResources:map! Metrics.NodesEvaluated:int",
         ),
-    ),
-    Tool(
-        "server members",
-        BOTH,
-        (
-            Step(
-                "GET",
-                "/v1/agent/members",
-                "ServerName:str! ServerRegion:str! ServerDC:str! Members.*.Name:str! "
-                "Members.*.Addr:str! Members.*.Port:int! Members.*.Status:str! "
-                "Members.*.ProtocolCur:int Members.*.Tags.*:str! "
-                "Members.*.Tags.build:str! Members.*.Tags.dc:str! "
-                "Members.*.Tags.port:str! Members.*.Tags.region:str! "
-                "Members.*.Tags.raft_vsn:str!",
-            ),
-            Step("GET", "/v1/status/leader?region=global", ":str!"),
+        ALLOCATION_STATS,
+    ],
+    "operator raft list-peers": [
+        Step(
+            "GET",
+            "/v1/operator/raft/configuration?stale=",
+            "Servers.*.Node:str! Servers.*.ID:str! Servers.*.Address:str! "
+            "Servers.*.Leader:bool! Servers.*.Voter:bool! "
+            "Servers.*.RaftProtocol:str!",
+        )
+    ],
+    "operator raft remove-peer": [
+        Step("DELETE", "/v1/operator/raft/peer?id=nobody", status=404),
+        Step("DELETE", "/v1/operator/raft/peer", status=400),
+    ],
+    "operator autopilot get-config": [
+        Step("GET", "/v1/operator/autopilot/configuration", AUTOPILOT)
+    ],
+    "operator autopilot set-config": [
+        Step("GET", "/v1/operator/autopilot/configuration", AUTOPILOT),
+        Step(
+            "PUT",
+            "/v1/operator/autopilot/configuration?cas=1",
+            ":bool!",
+            {
+                "CleanupDeadServers": True,
+                "LastContactThreshold": "200ms",
+                "MaxTrailingLogs": 250,
+                "ServerStabilizationTime": "10s",
+                "EnableRedundancyZones": False,
+                "DisableUpgradeMigration": False,
+                "EnableCustomUpgrades": False,
+                "CreateIndex": 1,
+                "ModifyIndex": 1,
+            },
         ),
-    ),
-    Tool(
-        "server join",
-        BOTH,
-        (
-            Step(
-                "PUT",
-                "/v1/agent/join?address=127.0.0.1:4647",
-                "num_joined:int! error:str",
-            ),
-        ),
-    ),
-    Tool(
-        "server force-leave",
-        BOTH,
-        (Step("PUT", "/v1/agent/force-leave?node=gone.global", text=""),),
-    ),
-    Tool("status", BOTH, (Step("GET", "/v1/jobs", "*.ID:str! *.Status:str!"),)),
-    Tool(
-        "status <id>",
-        BOTH,
-        (
-            Step(
-                "PUT",
-                "/v1/search",
-                "Matches.nodes.*:str! Truncations.*:bool!",
-                {"Prefix": "{prefix}", "Context": "all", "AllowStale": False},
-            ),
-        ),
-    ),
-    Tool(
-        "eval status",
-        BOTH,
-        (
-            Step("GET", "/v1/evaluations?prefix={eval}", each(EVALUATION)),
-            Step("GET", "/v1/evaluation/{eval}", EVALUATION),
-            Step("GET", "/v1/evaluation/{eval}/allocations", "*.ID:str!"),
-        ),
-    ),
-    Tool(
-        "alloc status",
-        BOTH,
-        (
-            Step("GET", "/v1/allocations?prefix={alloc}", "*.ID:str! *.NodeID:str!"),
-            Step(
-                "GET",
-                "/v1/allocation/{alloc}",
-                "ID:str! Job.Version:int! Job.TaskGroups:list! Resources.CPU:int! "
-                "TaskResources:map! Metrics.NodesEvaluated:int",
-            ),
-            ALLOCATION_STATS,
-        ),
-    ),
-    Tool(
-        "operator raft list-peers",
-        BOTH,
-        (
-            Step(
-                "GET",
-                "/v1/operator/raft/configuration?stale=",
-                "Servers.*.Node:str! Servers.*.ID:str! Servers.*.Address:str! "
-                "Servers.*.Leader:bool! Servers.*.Voter:bool! "
-                "Servers.*.RaftProtocol:str!",
-            ),
-        ),
-    ),
-    Tool(
-        "operator raft remove-peer",
-        BOTH,
-        (
-            Step("DELETE", "/v1/operator/raft/peer?id=nobody", status=404),
-            Step("DELETE", "/v1/operator/raft/peer", status=400),
-        ),
-    ),
-    Tool(
-        "operator autopilot get-config",
-        BOTH,
-        (Step("GET", "/v1/operator/autopilot/configuration", AUTOPILOT),),
-    ),
-    Tool(
-        "operator autopilot set-config",
-        BOTH,
-        (
-            Step("GET", "/v1/operator/autopilot/configuration", AUTOPILOT),
-            Step(
-                "PUT",
-                "/v1/operator/autopilot/configuration?cas=1",
-                ":bool!",
-                {
-                    "CleanupDeadServers": True,
-                    "LastContactThreshold": "200ms",
-                    "MaxTrailingLogs": 250,
-                    "ServerStabilizationTime": "10s",
-                    "EnableRedundancyZones": False,
-                    "DisableUpgradeMigration": False,
-                    "EnableCustomUpgrades": False,
-                    "CreateIndex": 1,
-                    "ModifyIndex": 1,
+    ],
+    "operator scheduler get-config (2.0)": [
+        Step("GET", "/v1/operator/scheduler/configuration", SCHEDULER)
+    ],
+    "operator scheduler set-config (2.0)": [
+        Step("GET", "/v1/operator/scheduler/configuration", SCHEDULER),
+        Step(
+            "PUT",
+            "/v1/operator/scheduler/configuration?cas=1",
+            "Updated:bool! Index:int!",
+            {
+                "SchedulerAlgorithm": "spread",
+                "PreemptionConfig": {
+                    "SystemSchedulerEnabled": False,
+                    "SysBatchSchedulerEnabled": False,
+                    "BatchSchedulerEnabled": False,
+                    "ServiceSchedulerEnabled": False,
                 },
-            ),
+                "MemoryOversubscriptionEnabled": False,
+                "RejectJobRegistration": False,
+                "PauseEvalBroker": False,
+                "CreateIndex": 1,
+                "ModifyIndex": 1,
+            },
         ),
-    ),
-    Tool(
-        "operator scheduler get-config",
-        (NEW,),
-        (Step("GET", "/v1/operator/scheduler/configuration", SCHEDULER),),
-    ),
-    Tool(
-        "operator scheduler set-config",
-        (NEW,),
-        (
-            Step("GET", "/v1/operator/scheduler/configuration", SCHEDULER),
-            Step(
-                "PUT",
-                "/v1/operator/scheduler/configuration?cas=1",
-                "Updated:bool! Index:int!",
-                {
-                    "SchedulerAlgorithm": "spread",
-                    "PreemptionConfig": {
-                        "SystemSchedulerEnabled": False,
-                        "SysBatchSchedulerEnabled": False,
-                        "BatchSchedulerEnabled": False,
-                        "ServiceSchedulerEnabled": False,
-                    },
-                    "MemoryOversubscriptionEnabled": False,
-                    "RejectJobRegistration": False,
-                    "PauseEvalBroker": False,
-                    "CreateIndex": 1,
-                    "ModifyIndex": 1,
-                },
-            ),
-        ),
-    ),
-    Tool(
-        "operator autopilot health",
-        (NEW,),
-        (
-            Step(
-                "GET",
-                "/v1/operator/autopilot/health",
-                "Healthy:bool! FailureTolerance:int! Leader:str! Voters.*:str! "
-                "Servers.*.ID:str! Servers.*.LastContact:str! "
-                "Servers.*.StableSince:time!",
-            ),
-        ),
-    ),
-    Tool(
-        "monitor",
-        BOTH,
-        (
-            Step("GET", "/v1/agent/monitor?log_level=warn", "Data:str"),
-            Step("GET", "/v1/agent/monitor?log_level=loud", status=400),
-        ),
-    ),
-    Tool("agent-info", BOTH, (SELF,)),
-    Tool("system gc", BOTH, (Step("PUT", "/v1/system/gc", text=""),)),
-    Tool(
-        "system reconcile summaries",
-        BOTH,
-        (Step("PUT", "/v1/system/reconcile/summaries", text=""),),
-    ),
-    Tool(
-        "node pool",
-        (NEW,),
-        (
-            Step("PUT", "/v1/node/pools", body={"Name": "gpu"}, text=""),
-            Step("GET", "/v1/node/pools", each(POOL)),
-            Step("GET", "/v1/node/pool/gpu", POOL),
-            Step("GET", "/v1/node/pool/default/nodes", STUB),
-            Step("GET", "/v1/node/pool/default/jobs", "*.ID:str! *.NodePool:str!"),
-            Step("DELETE", "/v1/node/pool/gpu", text=""),
-        ),
-    ),
-    Tool(
-        "node meta read",
-        (NEW,),
-        (Step("GET", "/v1/client/metadata?node_id={node}", status=404),),
-    ),
-)
+    ],
+    "operator autopilot health (2.0)": [
+        Step(
+            "GET",
+            "/v1/operator/autopilot/health",
+            "Healthy:bool! FailureTolerance:int! Leader:str! Voters.*:str! "
+            "Servers.*.ID:str! Servers.*.LastContact:str! "
+            "Servers.*.StableSince:time!",
+        )
+    ],
+    "monitor": [
+        Step("GET", "/v1/agent/monitor?log_level=warn", "Data:str"),
+        Step("GET", "/v1/agent/monitor?log_level=loud", status=400),
+    ],
+    "agent-info": [SELF],
+    "system gc": [Step("PUT", "/v1/system/gc", text="")],
+    "system reconcile summaries": [
+        Step("PUT", "/v1/system/reconcile/summaries", text="")
+    ],
+    "node pool (2.0)": [
+        Step("PUT", "/v1/node/pools", body={"Name": "gpu"}, text=""),
+        Step("GET", "/v1/node/pools", each(POOL)),
+        Step("GET", "/v1/node/pool/gpu", POOL),
+        Step("GET", "/v1/node/pool/default/nodes", STUB),
+        Step("GET", "/v1/node/pool/default/jobs", "*.ID:str! *.NodePool:str!"),
+        Step("DELETE", "/v1/node/pool/gpu", text=""),
+    ],
+    "node meta read (2.0)": [
+        Step("GET", "/v1/client/metadata?node_id={node}", status=404)
+    ],
+}

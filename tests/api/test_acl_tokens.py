@@ -134,15 +134,10 @@ async def test_what_cannot_be_a_token_is_refused(acls, sent, text):
     assert len(acls.api.replica.state().acl_tokens) == 1
 
 
-async def test_an_accessor_that_there_is_not_is_404(acls):
-    answer = await acls.put(TOKEN, body(AccessorID=UNKNOWN))
-
-    assert told(answer) == (404, f"cannot find token {UNKNOWN}")
-
-
 async def test_a_token_may_be_brought_along_whole(acls):
     brought = body(AccessorID=UNKNOWN, SecretID=CHOSEN.upper())
 
+    half = await acls.put(TOKEN, body(AccessorID=UNKNOWN))
     made = await acls.put(TOKEN, brought)
     taken = await acls.put(TOKEN, body(AccessorID=CHOSEN, SecretID=CHOSEN))
     manager = await acls.put(
@@ -150,6 +145,7 @@ async def test_a_token_may_be_brought_along_whole(acls):
     )
 
     assert (made.json["AccessorID"], made.json["SecretID"]) == (UNKNOWN, CHOSEN)
+    assert told(half) == (404, f"cannot find token {UNKNOWN}")
     assert taken.status == 409
     assert CHOSEN not in taken.text
     assert manager.status == 404

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from nodestate.model.command import ReportAllocations
 from nodestate.ports import ServerAddress
-from tests.api.commands import TOOLS, drain
+from tests.api.commands import READ_NEW, READ_OLD, TOOLS, drain
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET
 from tests.api.working import add_node, schedule, submit
 from tests.planning.clusters import Cluster
@@ -114,22 +114,17 @@ async def play(api, step):
     return answer
 
 
-@pytest.mark.parametrize(
-    "tool", TOOLS, ids=lambda tool: f"{tool.command} of {' and '.join(tool.versions)}"
-)
-async def test_a_command_reads_what_it_asks_for(busy, tool):
-    for step in tool.steps:
+@pytest.mark.parametrize("command", TOOLS)
+async def test_a_command_reads_what_it_asks_for(busy, command):
+    for step in TOOLS[command]:
         await play(busy, step)
 
 
 async def test_a_node_without_resources_crashes_no_command(busy):
-    node_id = "0a1b2c3d-0000-4000-8000-000000000000"
-    for tool in TOOLS:
-        if tool.command.startswith("node status"):
-            for step in tool.steps:
-                if step.path == "/v1/node/{node}":
-                    answer = await busy.get(f"/v1/node/{node_id}")
-                    assert list(misfits(answer.json, step.reads)) == []
+    node = await busy.read("0a1b2c3d-0000-4000-8000-000000000000")
+
+    for step in (READ_OLD, READ_NEW):
+        assert list(misfits(node, step.reads)) == []
 
 
 async def test_the_leader_is_one_of_the_members(busy):

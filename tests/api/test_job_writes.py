@@ -7,6 +7,8 @@ from tests.api.guarding import told
 from tests.api.working import add_node, evaluations, report, schedule, submit
 from tests.build import group_body, job_body
 
+BAD_PRIORITY = "1 error occurred:\n\t* job priority must be between [1, 100]\n\n"
+MIGRATING = [group_body(Migrate={"MaxParallel": 1})]
 WRITTEN = {
     "EvalCreateIndex", "EvalID", "Index", "JobModifyIndex", "KnownLeader", "LastContact",
 }  # fmt: skip
@@ -109,14 +111,6 @@ async def test_a_priority_of_an_evaluation_out_of_range_is_refused(api, priority
     assert await refused(api, body) == text
 
 
-@pytest.mark.row("JB4")
-@pytest.mark.parametrize("priority", [101, -1])
-async def test_a_priority_out_of_range_is_refused(api, priority):
-    text = await refused(api, {"Job": job_body(Priority=priority)})
-
-    assert text == ("1 error occurred:\n\t* job priority must be between [1, 100]\n\n")
-
-
 @pytest.mark.parametrize(
     ("body", "text"),
     [
@@ -146,6 +140,15 @@ async def test_a_priority_out_of_range_is_refused(api, priority):
             "negative\n\t* Missing tasks for task group\n\t* Task Group grp should have "
             "a reschedule policy\n\n\n\n",
         ),
+        *(({"Job": job_body(Priority=number)}, BAD_PRIORITY) for number in (101, -1)),
+        (
+            {"Job": job_body(Type="batch", TaskGroups=MIGRATING)},
+            'Job type "batch" does not allow migrate block',
+        ),
+        (
+            {"Job": job_body(Type="system", TaskGroups=MIGRATING)},
+            'Job type "system" does not allow migrate block',
+        ),
         ({"Job": job_body(Type="_core")}, "job type cannot be core"),
         (
             {"Job": job_body(Dispatched=True)},
@@ -165,17 +168,9 @@ async def test_a_priority_out_of_range_is_refused(api, priority):
         ({"Job": job_body(Priority=2**64)}, "Job: a number is out of range"),
     ],
 )
+@pytest.mark.row("JB4", "JB17")
 async def test_what_is_no_job_is_refused(api, body, text):
     assert text in await refused(api, body)
-
-
-@pytest.mark.row("JB17")
-@pytest.mark.parametrize("kind", ["batch", "system"])
-async def test_only_services_may_say_how_they_move(api, kind):
-    groups = [group_body(Migrate={"MaxParallel": 1})]
-    text = await refused(api, {"Job": job_body(Type=kind, TaskGroups=groups)})
-
-    assert f'Job type "{kind}" does not allow migrate block' in text
 
 
 @pytest.mark.row("JB16")

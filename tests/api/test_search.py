@@ -315,17 +315,11 @@ async def test_the_index_of_a_fuzzy_search_is_the_latest_of_what_was_looked_at(a
     assert (await fuzzy_search(api, "alpha")).index == job_index
 
 
-@pytest.mark.parametrize(
-    ("text", "status"), [("", 400), ("a", 400), ("ab", 200), ("a" * 257, 400)]
-)
-async def test_a_text_has_a_length(api, text, status):
-    assert (await fuzzy_search(api, text)).status == status
+async def test_a_text_has_a_length(api):
+    answers = [await fuzzy_search(api, "a" * length) for length in (0, 1, 2, 257)]
 
-
-async def test_a_text_that_is_too_short_is_refused_in_nomads_words(api):
-    text = "fuzzy search query must be at least 2 characters, got 1"
-
-    assert (await fuzzy_search(api, "a")).text == text
+    assert [answer.status for answer in answers] == [400, 400, 200, 400]
+    assert answers[1].text == "fuzzy search query must be at least 2 characters, got 1"
 
 
 async def test_another_kind_is_refused(api):

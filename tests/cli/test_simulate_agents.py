@@ -2,6 +2,7 @@ import asyncio
 import io
 import json
 import os
+import re
 import signal
 import sys
 
@@ -16,6 +17,7 @@ from nodestate.cli.session import CommandError, Flags, Session
 from nodestate.cli.terminal import Console
 from nodestate.clock import SystemClock, SystemIdSource
 from tests.cli.conftest import run_command
+from tests.fakes import FakeClock
 
 SECOND = 1_000_000_000
 
@@ -110,15 +112,18 @@ async def test_a_summary_is_json_and_nothing_else(cluster):
     assert "1 nodes have fallen silent" in ran.err
 
 
-async def test_lines_come_as_often_as_asked_and_nodes_come_back(cluster):
-    ran = await run(
-        cluster,
-        *("-nodes=3", "-lose=2", "-lose-after=50ms", "-lose-for=100ms"),
-        *("-for=400ms", "-every=40ms"),
+async def test_lines_come_as_often_as_asked_and_nodes_come_back(cluster, monkeypatch):
+    clock = FakeClock()
+    monkeypatch.setattr(
+        simulate_agents, "_until_told_to_stop", lambda ns: clock.step(ns / SECOND)
     )
+    line = f"simulate-agents -address={cluster.address} -nodes=3 -for=390ms -every=40ms"
+    line += " -lose=2 -lose-after=50ms -lose-for=100ms"
 
-    assert ran.out.count("nodes 3 up") >= 3
-    assert ran.out.count("nodes 1 up, 2 silent") >= 1
+    ran = await asyncio.to_thread(run_command, line.split(), clock=clock)
+
+    assert re.findall(r"nodes (\d) up", ran.out) == [*"3113333333"]
+    assert "nodes 1 up, 2 silent" in ran.out
     assert "2 nodes are back" in ran.out
 
 
