@@ -118,10 +118,7 @@ def test_a_name_that_can_be_is_taken(name):
             "management token cannot be associated with policies or roles",
         ),
         (ACLToken(type="Client", policies=("p",)), "token type must be client or management"),
-        (
-            ACLToken(type="client", policies=("p",) * (LINKS_MAX + 1)),
-            "257 policies, at most 256 are allowed",
-        ),
+        (ACLToken(type="client", policies=("p",) * (LINKS_MAX + 1)), "257 policies, at most 256 are allowed"),
         (
             ACLToken(type="client", policies=("p" * 129,)),
             "a name among the policies has more than 128 characters or is not valid Unicode",
@@ -130,10 +127,7 @@ def test_a_name_that_can_be_is_taken(name):
             ACLToken(type="client", roles=(RoleLink(name="\ud800"),)),
             "a name among the roles has more than 128 characters or is not valid Unicode",
         ),
-        (
-            ACLToken(name="\ud800", type="client", policies=("p",)),
-            "token name is not valid Unicode",
-        ),
+        (ACLToken(name="\ud800", type="client", policies=("p",)), "token name is not valid Unicode"),
     ],
 )  # fmt: skip
 def test_a_token_that_cannot_be_is_refused(token, problem):

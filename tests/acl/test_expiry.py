@@ -36,28 +36,16 @@ def test_an_end_in_bounds_is_taken(ttl_ns, time, ends_ns, ttl):
     ("ttl_ns", "time", "problem"),
     [
         (-HOUR_NS, NO_TIME, "token expiration TTL '-1h0m0s' should not be negative"),
-        (
-            30 * 10**9,
-            NO_TIME,
-            "expiration time cannot be less than 1m0s in the future (was 30s)",
-        ),
-        (
-            0,
-            Timestamp(NOW_NS - HOUR_NS),
-            "expiration time cannot be less than 1m0s in the future (was -1h0m0s)",
-        ),
-        (
-            25 * HOUR_NS,
-            NO_TIME,
-            "expiration time cannot be more than 24h0m0s in the future (was 25h0m0s)",
-        ),
+        (30 * 10**9, NO_TIME, "expiration time cannot be less than 1m0s in the future (was 30s)"),
+        (0, Timestamp(NOW_NS - HOUR_NS), "expiration time cannot be less than 1m0s in the future (was -1h0m0s)"),
+        (25 * HOUR_NS, NO_TIME, "expiration time cannot be more than 24h0m0s in the future (was 25h0m0s)"),
         (
             0,
             Timestamp(NOW_NS + EXPIRY_NS_MAX + 10**9),
             "expiration time cannot be more than 24h0m0s in the future (was 24h0m1s)",
         ),
     ],
-)
+)  # fmt: skip
 def test_an_end_out_of_bounds_is_a_problem(ttl_ns, time, problem):
     assert plan_expiry(ttl_ns, time, NOW_NS) == Expiry(problems=(problem,))
 

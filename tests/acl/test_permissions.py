@@ -129,32 +129,17 @@ RIGHTS = {
     "node:write": (lambda p: p.allows_node_write, {"node-write"}),
     "agent:read": (lambda p: p.allows_agent_read, {"agent-read", "agent-write"}),
     "agent:write": (lambda p: p.allows_agent_write, {"agent-write"}),
-    "operator:read": (
-        lambda p: p.allows_operator_read,
-        {"operator-read", "operator-write"},
-    ),
+    "operator:read": (lambda p: p.allows_operator_read, {"operator-read", "operator-write"}),
     "operator:write": (lambda p: p.allows_operator_write, {"operator-write"}),
     "snapshot": (lambda p: p.allows_snapshot_save, {"operator-write"}),
     "management": (lambda p: p.is_management, set()),
-    "list-jobs": (
-        lambda p: p.allows_namespace("default", LIST_JOBS),
-        {"ns-read", "ns-write", "ns-list"},
-    ),
-    "read-job": (
-        lambda p: p.allows_namespace("default", READ_JOB),
-        {"ns-read", "ns-write"},
-    ),
+    "list-jobs": (lambda p: p.allows_namespace("default", LIST_JOBS), {"ns-read", "ns-write", "ns-list"}),
+    "read-job": (lambda p: p.allows_namespace("default", READ_JOB), {"ns-read", "ns-write"}),
     "submit-job": (lambda p: p.allows_namespace("default", SUBMIT_JOB), {"ns-write"}),
-    "alloc-lifecycle": (
-        lambda p: p.allows_namespace("default", ALLOC_LIFECYCLE),
-        {"ns-write"},
-    ),
+    "alloc-lifecycle": (lambda p: p.allows_namespace("default", ALLOC_LIFECYCLE), {"ns-write"}),
     "elsewhere": (lambda p: p.allows_namespace("other", LIST_JOBS), set()),
-    "namespaces": (
-        lambda p: p.allows_any_in_namespace("default"),
-        {"ns-read", "ns-write", "ns-list"},
-    ),
-}
+    "namespaces": (lambda p: p.allows_any_in_namespace("default"), {"ns-read", "ns-write", "ns-list"}),
+}  # fmt: skip
 
 
 @pytest.mark.parametrize("right", RIGHTS)
@@ -255,15 +240,9 @@ def test_a_deny_in_a_repeated_block_does_not_vanish(rules):
         (('operator { capabilities = ["snapshot-save", "deny"] }',), False),
         (('operator { policy = "write" capabilities = ["deny"] }',), False),
         ((OPERATOR_WRITE, 'operator { capabilities = ["deny"] }'), False),
-        (
-            (
-                'operator { capabilities = ["snapshot-save"] }',
-                'operator { policy = "deny" }',
-            ),
-            False,
-        ),
+        (('operator { capabilities = ["snapshot-save"] }', 'operator { policy = "deny" }'), False),
     ],
-)
+)  # fmt: skip
 def test_who_may_save_a_snapshot(rules, may_save):
     assert permissions(*rules).allows_snapshot_save is may_save
 

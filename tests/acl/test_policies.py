@@ -83,23 +83,14 @@ SHORTHANDS = [
     ("namespace", "deny", ("deny",)),
     ("namespace", "read", READ),
     ("namespace", "write", WRITE),
-    (
-        "namespace",
-        "scale",
-        (
-            "list-scaling-policies",
-            "read-scaling-policy",
-            "read-job-scaling",
-            "scale-job",
-        ),
-    ),
+    ("namespace", "scale", ("list-scaling-policies", "read-scaling-policy", "read-job-scaling", "scale-job")),
     ("host_volume", "deny", ("deny",)),
     ("host_volume", "read", ("mount-readonly",)),
     ("host_volume", "write", ("mount-readonly", "mount-readwrite")),
     ("node_pool", "deny", ("deny",)),
     ("node_pool", "read", ("read",)),
     ("node_pool", "write", ("delete", "read", "write")),
-]
+]  # fmt: skip
 FIELDS = {
     "namespace": "namespaces",
     "host_volume": "host_volumes",
@@ -210,10 +201,7 @@ REFUSED = [
     ("{}", "Invalid policy: {}"),
     ("namespace {}", "Invalid policy: namespace {}"),
     ('node { policy = "read" } bogus {}', f"{TWICE}bogus (line 1, column 26)"),
-    (
-        'NODE { policy = "deny" } node {policy="read"}',
-        f"{TWICE}NODE (line 1, column 1)",
-    ),
+    ('NODE { policy = "deny" } node {policy="read"}', f"{TWICE}NODE (line 1, column 1)"),
     ('namespace "a b" {}', "Invalid namespace name: 'a b' (line 1, column 11)"),
     ('namespace "" {}', "Invalid namespace name: ''"),
     ('namespace "a_b" {}', "Invalid namespace name: 'a_b'"),
@@ -229,24 +217,12 @@ REFUSED = [
     ('namespace "a" { policy = "READ" }', "Invalid namespace policy: 'a'"),
     ('host_volume "a" { policy = "scale" }', "Invalid host volume policy: 'a'"),
     ('node_pool "a" { policy = "x" }', "Invalid node pool policy: 'a'"),
-    (
-        'namespace "a" { capabilities = ["bogus"] }',
-        "Invalid namespace capability 'bogus': line 1, column 17",
-    ),
-    (
-        'namespace "a" { capabilities = ["mount-readonly"] }',
-        "Invalid namespace capability 'mount-readonly': ",
-    ),
-    (
-        'host_volume "a" { capabilities = ["read-job"] }',
-        "Invalid host volume capability 'read-job': ",
-    ),
+    ('namespace "a" { capabilities = ["bogus"] }', "Invalid namespace capability 'bogus': line 1, column 17"),
+    ('namespace "a" { capabilities = ["mount-readonly"] }', "Invalid namespace capability 'mount-readonly': "),
+    ('host_volume "a" { capabilities = ["read-job"] }', "Invalid host volume capability 'read-job': "),
     ('node_pool "a" { capabilities = ["x"] }', "Invalid node pool capability 'x': "),
     ('operator { capabilities = ["x"] }', "Invalid operator capability 'x': "),
-    (
-        'namespace "a" { variables { path "b" { capabilities = ["x"] } } }',
-        "Invalid variable capability 'x': ",
-    ),
+    ('namespace "a" { variables { path "b" { capabilities = ["x"] } } }', "Invalid variable capability 'x': "),
     *(
         (f"{block} {{}}", f"Invalid {block} policy: '' (line 1, column 1), expected ")
         for block in ("agent", "node", "operator", "quota", "plugin")
@@ -257,14 +233,8 @@ REFUSED = [
     ),
     ('node { policy = "scale" }', "Invalid node policy: 'scale'"),
     ('plugin { policy = "scale" }', "Invalid plugin policy: 'scale'"),
-    (
-        'sentinel { capabilities = ["x"] }',
-        "Invalid sentinel capability 'x': line 1, column 12",
-    ),
-    (
-        'namespace "a" { variables {} }',
-        "Invalid variable policy: no variable paths in namespace a (line 1, column 17)",
-    ),
+    ('sentinel { capabilities = ["x"] }', "Invalid sentinel capability 'x': line 1, column 12"),
+    ('namespace "a" { variables {} }', "Invalid variable policy: no variable paths in namespace a (line 1, column 17)"),
     ('operator { policy = "x" capabilities = [] }', "Invalid operator policy: 'x'"),
     # Of the wrong kind.
     ('node = "read"', f"{PARSE}line 1, column 1: node is not a block"),
@@ -274,41 +244,26 @@ REFUSED = [
     ('{"node":{"policy":null}}', f"{PARSE}line 1, column 10: policy is not a text"),
     ('{"node":[{"policy":"read"},1]}', f"{PARSE}line 1, column 2: node is not a block"),
     ('namespace "a" "b" {}', f"{TWICE}b (line 1, column 15) in a (line 1, column 11)"),
-    (
-        'namespace { policy = "read" }',
-        f"{PARSE}line 1, column 13: a namespace has a name, and then a block",
-    ),
-    (
-        'namespace "a" { capabilities = "read-job" }',
-        f"{PARSE}line 1, column 17: capabilities is not a list of texts",
-    ),
+    ('namespace { policy = "read" }', f"{PARSE}line 1, column 13: a namespace has a name, and then a block"),
+    ('namespace "a" { capabilities = "read-job" }', f"{PARSE}line 1, column 17: capabilities is not a list of texts"),
     ('namespace "a" { capabilities = [1] }', "capabilities is not a list of texts"),
     ('namespace "a" { variables = 1 }', "variables is not a block"),
     ('namespace "a" { variables { x {} } }', f"{TWICE}x (line 1, column 29)"),
     ('namespace "a" { variables { path { b = 1 } } }', "a path has a name"),
     ('namespace "a" { variables { path "b" { x = 1 } } }', f"{TWICE}x ("),
     # Twice, where one would hide the other.
-    (
-        'node { policy = "deny" } node { policy = "read" }',
-        f"{TWICE}node (line 1, column 26)",
-    ),
+    ('node { policy = "deny" } node { policy = "read" }', f"{TWICE}node (line 1, column 26)"),
     ('{"node":{"policy":"deny"},"node":{"policy":"read"}}', f"{TWICE}node ("),
     ('{"node":[{"policy":"deny"},{"policy":"read"}]}', f"{TWICE}node ("),
-    (
-        'node { policy = "deny" policy = "read" }',
-        f"{TWICE}policy (line 1, column 24) in node (line 1, column 1)",
-    ),
+    ('node { policy = "deny" policy = "read" }', f"{TWICE}policy (line 1, column 24) in node (line 1, column 1)"),
     ('{"node":{"policy":"deny","policy":"read"}}', f"{TWICE}policy ("),
-    (
-        'namespace "a" { capabilities = ["deny"] capabilities = ["read-fs"] }',
-        f"{TWICE}capabilities (",
-    ),
+    ('namespace "a" { capabilities = ["deny"] capabilities = ["read-fs"] }', f"{TWICE}capabilities ("),
     # What a block does not have: it may be a deny that was misspelt.
     ('node { polcy = "deny" }', f"{TWICE}polcy (line 1, column 8) in node"),
     ('node { policy = "read" capabilities = [] }', f"{TWICE}capabilities ("),
     ('namespace "a" { policies = "deny" }', f"{TWICE}policies ("),
     ('host_volume "a" { variables {} }', f"{TWICE}variables ("),
-]
+]  # fmt: skip
 
 
 @pytest.mark.parametrize(("rules", "reason"), REFUSED)

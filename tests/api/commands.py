@@ -109,17 +109,8 @@ POOL = "Name:str! Description:str Meta:map SchedulerConfiguration:map"
 TOOLS = {
     "node status": [Step("GET", "/v1/nodes", STUB)],
     "node status -allocs": [Step("GET", "/v1/nodes", STUB), ALLOCATIONS],
-    "node status -os (2.0)": [
-        Step("GET", "/v1/nodes?os=true", STUB + " *.Attributes.*:str")
-    ],
-    "node status <id> (0.10)": [
-        PREFIX,
-        READ_OLD,
-        NODE_STATS,
-        ALLOCATIONS,
-        ALLOCATIONS,
-        ALLOCATION_STATS,
-    ],
+    "node status -os (2.0)": [Step("GET", "/v1/nodes?os=true", STUB + " *.Attributes.*:str")],
+    "node status <id> (0.10)": [PREFIX, READ_OLD, NODE_STATS, ALLOCATIONS, ALLOCATIONS, ALLOCATION_STATS],
     "node status -verbose <id> (2.0)": [
         PREFIX,
         READ_NEW,
@@ -130,11 +121,7 @@ TOOLS = {
     ],
     "node status -self": [SELF],
     "node drain -enable (0.10)": [PREFIX, READ_OLD, drain(DRAIN_SPEC)],
-    "node drain -enable -m text (2.0)": [
-        PREFIX,
-        READ_NEW,
-        drain(DRAIN_SPEC, Meta={"message": "text"}),
-    ],
+    "node drain -enable -m text (2.0)": [PREFIX, READ_NEW, drain(DRAIN_SPEC, Meta={"message": "text"})],
     "node drain -disable": [PREFIX, READ_OLD, READ_NEW, drain(None)],
     "node eligibility -disable": [
         PREFIX,
@@ -163,14 +150,8 @@ TOOLS = {
         ),
         Step("GET", "/v1/status/leader?region=global", ":str!"),
     ],
-    "server join": [
-        Step(
-            "PUT", "/v1/agent/join?address=127.0.0.1:4647", "num_joined:int! error:str"
-        )
-    ],
-    "server force-leave": [
-        Step("PUT", "/v1/agent/force-leave?node=gone.global", text="")
-    ],
+    "server join": [Step("PUT", "/v1/agent/join?address=127.0.0.1:4647", "num_joined:int! error:str")],
+    "server force-leave": [Step("PUT", "/v1/agent/force-leave?node=gone.global", text="")],
     "status": [Step("GET", "/v1/jobs", "*.ID:str! *.Status:str!")],
     "status <id>": [
         Step(
@@ -208,9 +189,7 @@ TOOLS = {
         Step("DELETE", "/v1/operator/raft/peer?id=nobody", status=404),
         Step("DELETE", "/v1/operator/raft/peer", status=400),
     ],
-    "operator autopilot get-config": [
-        Step("GET", "/v1/operator/autopilot/configuration", AUTOPILOT)
-    ],
+    "operator autopilot get-config": [Step("GET", "/v1/operator/autopilot/configuration", AUTOPILOT)],
     "operator autopilot set-config": [
         Step("GET", "/v1/operator/autopilot/configuration", AUTOPILOT),
         Step(
@@ -230,9 +209,7 @@ TOOLS = {
             },
         ),
     ],
-    "operator scheduler get-config (2.0)": [
-        Step("GET", "/v1/operator/scheduler/configuration", SCHEDULER)
-    ],
+    "operator scheduler get-config (2.0)": [Step("GET", "/v1/operator/scheduler/configuration", SCHEDULER)],
     "operator scheduler set-config (2.0)": [
         Step("GET", "/v1/operator/scheduler/configuration", SCHEDULER),
         Step(
@@ -270,9 +247,7 @@ TOOLS = {
     ],
     "agent-info": [SELF],
     "system gc": [Step("PUT", "/v1/system/gc", text="")],
-    "system reconcile summaries": [
-        Step("PUT", "/v1/system/reconcile/summaries", text="")
-    ],
+    "system reconcile summaries": [Step("PUT", "/v1/system/reconcile/summaries", text="")],
     "node pool (2.0)": [
         Step("PUT", "/v1/node/pools", body={"Name": "gpu"}, text=""),
         Step("GET", "/v1/node/pools", each(POOL)),
@@ -281,7 +256,5 @@ TOOLS = {
         Step("GET", "/v1/node/pool/default/jobs", "*.ID:str! *.NodePool:str!"),
         Step("DELETE", "/v1/node/pool/gpu", text=""),
     ],
-    "node meta read (2.0)": [
-        Step("GET", "/v1/client/metadata?node_id={node}", status=404)
-    ],
-}
+    "node meta read (2.0)": [Step("GET", "/v1/client/metadata?node_id={node}", status=404)],
+}  # fmt: skip

@@ -89,25 +89,14 @@ async def test_go_clients_send_a_token_whole(acls):
         ({"Name": "n" * 257}, complaint("token name too long")),
         ({"Policies": None}, complaint("client token missing policies")),
         ({"Policies": []}, complaint("client token missing policies")),
-        (
-            {"Type": "management"},
-            complaint("management token cannot be associated with policies"),
-        ),
+        ({"Type": "management"}, complaint("management token cannot be associated with policies")),
         ({"Type": ""}, complaint("token type must be client or management")),
         (
             {"Type": "root", "Name": "n" * 257},
             complaint("token name too long", "token type must be client or management"),
         ),
-        (
-            {"ExpirationTTL": "-1h"},
-            complaint("token expiration TTL '-1h0m0s' should not be negative"),
-        ),
-        (
-            {"ExpirationTTL": "1s"},
-            complaint(
-                "expiration time cannot be less than 1m0s in the future (was 1s)"
-            ),
-        ),
+        ({"ExpirationTTL": "-1h"}, complaint("token expiration TTL '-1h0m0s' should not be negative")),
+        ({"ExpirationTTL": "1s"}, complaint("expiration time cannot be less than 1m0s in the future (was 1s)")),
         (
             {"ExpirationTTL": "25h"},
             complaint(
@@ -125,7 +114,7 @@ async def test_go_clients_send_a_token_whole(acls):
         ({"Policies": "reader"}, "request body at Policies: found a text"),
         ({"AccessorID": "x"}, "token lookup failed: index error: UUID must be 36"),
     ],
-)
+)  # fmt: skip
 async def test_what_cannot_be_a_token_is_refused(acls, sent, text):
     answer = await acls.put(TOKEN, body(**sent))
 

@@ -102,33 +102,17 @@ async def test_another_secret_does_not_register(api):
         case("N3", {"Name": ""}, "missing node name for client registration"),
         case("N3", {"Attributes": {}}, "missing attributes for client registration"),
         case("N3", {"SecretID": ""}, "missing node secret ID for client registration"),
-        case(
-            "N3",
-            {"Name": "", "SecretID": ""},
-            "missing node name for client registration",
-        ),
+        case("N3", {"Name": "", "SecretID": ""}, "missing node name for client registration"),
         case("N4", {"Status": "bogus"}, "invalid status for node"),
         case("N4", {"Status": "disconnected"}, "invalid status for node"),
-        case(
-            "N16",
-            {"ID": "x"},
-            "node lookup failed: index error: UUID must be 36 characters",
-        ),
+        case("N16", {"ID": "x"}, "node lookup failed: index error: UUID must be 36 characters"),
         case("N16", {"ID": "1" * 36}, "node ID must have 32 hex digits"),
         case("N29", {"SecretID": "secret"}, "SecretID must be a UUID"),
         case("N29", {"SecretID": "z" * 36}, "SecretID must be a UUID"),
-        case(
-            "N31",
-            {"NodePool": "a b"},
-            "invalid node pool: must be 1 to 128 letters, digits, '-' and '_'",
-        ),
-        case(
-            "N31",
-            {"NodePool": "all"},
-            'node is not allowed to register in node pool "all"',
-        ),
+        case("N31", {"NodePool": "a b"}, "invalid node pool: must be 1 to 128 letters, digits, '-' and '_'"),
+        case("N31", {"NodePool": "all"}, 'node is not allowed to register in node pool "all"'),
     ],
-)
+)  # fmt: skip
 async def test_a_registration_without_what_it_needs_is_refused(api, fields, text):
     answer = await api.put("/v1/nodes", {"Node": node_body(**fields)})
 
@@ -299,17 +283,12 @@ async def test_a_heartbeat_that_changes_nothing_is_at_index_0(api):
 @pytest.mark.parametrize(
     ("body", "status", "text"),
     [
-        case(
-            "N16",
-            {"Status": "bogus", "SecretID": SECRET},
-            400,
-            "invalid status for node",
-        ),
+        case("N16", {"Status": "bogus", "SecretID": SECRET}, 400, "invalid status for node"),
         case("V31", {}, 400, "missing node secret ID for client status update"),
         case("V31", {"SecretID": "no uuid"}, 400, "SecretID must be a UUID"),
         case("V31", {"SecretID": OTHER_SECRET}, 403, "node secret ID does not match"),
     ],
-)
+)  # fmt: skip
 async def test_a_heartbeat_that_proves_nothing_is_refused(api, body, status, text):
     await api.register()
     before = (await api.get(NODE_PATH)).body

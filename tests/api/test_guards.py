@@ -55,19 +55,11 @@ async def test_parameters_have_a_limit(api, count, status):
         *("/v1/../v1/nodes", "/v1/./nodes", "/../v1/nodes", "/v1/nodes/.."),
         *("/v1/%2e%2e/nodes", "/v1/nodes%00", "/%2e/v1/nodes"),
         *("/v1/node/%2e%2e", "/v1/node/..%2fnodes", f"/v1/node/x%00{NODE_ID}"),
-        *(
-            f"{NODE_PATH}/../../nodes",
-            f"{NODE_PATH}%2f..",
-            f"{NODE_PATH}\\\\..\\\\drain",
-        ),
-        *(
-            f"{NODE_PATH}/%64rain/..",
-            "/v1/" + "../" * 3000 + "nodes",
-            "/" + "a" * 15_000,
-        ),
+        *(f"{NODE_PATH}/../../nodes", f"{NODE_PATH}%2f..", f"{NODE_PATH}\\\\..\\\\drain"),
+        *(f"{NODE_PATH}/%64rain/..", "/v1/" + "../" * 3000 + "nodes", "/" + "a" * 15_000),
         *("/v1/node/" + "a" * 15_000, "/v1/nodes;x=y", "//evil.example/v1/nodes"),
     ],
-)
+)  # fmt: skip
 @pytest.mark.parametrize("method", ["GET", "PUT"])
 async def test_a_path_leads_where_it_says_or_nowhere(api, path, method):
     await api.register()
@@ -482,18 +474,13 @@ def test_who_asks_by_an_address_or_a_known_name_is_answered(host):
 @pytest.mark.parametrize(
     "host",
     [
-        *(
-            "evil.example",
-            "evil.example:4646",
-            "localhost.evil.example",
-            "notlocalhost",
-        ),
+        *("evil.example", "evil.example:4646", "localhost.evil.example", "notlocalhost"),
         *("127.0.0.1.evil.example", "1", "", ":4646", "[evil]", "0x7f000001:80"),
         *("127.0.0.1@evil.example", "evil.example#localhost", "é.example"),
         *("[::1]evil.example", "[::1", "localhost:80@evil.example", "127.0.0.1:1.a"),
         *("[fe80::1%evil.example]", "localhost:80:81"),
     ],
-)
+)  # fmt: skip
 @pytest.mark.parametrize("method", ["GET", "PUT"])
 def test_a_page_whose_name_leads_here_is_refused(host, method):
     problem = check().problem_with(asked(method, Host=host))

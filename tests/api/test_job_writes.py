@@ -120,10 +120,7 @@ async def test_a_priority_of_an_evaluation_out_of_range_is_refused(api, priority
         ({"Job": {"ID": None}}, "Job ID hasn't been provided"),
         ({"Job": []}, "request body at Job: expected an object"),
         ("", "Request body is empty"),
-        (
-            "{",
-            "request body at line 1, column 2: found the end, expected a key in double",
-        ),
+        ("{", "request body at line 1, column 2: found the end, expected a key in double"),
         ({"Job": {"ID": "x"}}, "1 error occurred:\n\t* Missing job task groups\n\n"),
         (
             {"Job": job_body("x y", TaskGroups=[])},
@@ -141,33 +138,18 @@ async def test_a_priority_of_an_evaluation_out_of_range_is_refused(api, priority
             "a reschedule policy\n\n\n\n",
         ),
         *(({"Job": job_body(Priority=number)}, BAD_PRIORITY) for number in (101, -1)),
-        (
-            {"Job": job_body(Type="batch", TaskGroups=MIGRATING)},
-            'Job type "batch" does not allow migrate block',
-        ),
-        (
-            {"Job": job_body(Type="system", TaskGroups=MIGRATING)},
-            'Job type "system" does not allow migrate block',
-        ),
+        ({"Job": job_body(Type="batch", TaskGroups=MIGRATING)}, 'Job type "batch" does not allow migrate block'),
+        ({"Job": job_body(Type="system", TaskGroups=MIGRATING)}, 'Job type "system" does not allow migrate block'),
         ({"Job": job_body(Type="_core")}, "job type cannot be core"),
-        (
-            {"Job": job_body(Dispatched=True)},
-            "job can't be submitted with 'Dispatched' set",
-        ),
-        (
-            {"Job": job_body(Payload="eA==")},
-            "job can't be submitted with a payload, only dispatched",
-        ),
+        ({"Job": job_body(Dispatched=True)}, "job can't be submitted with 'Dispatched' set"),
+        ({"Job": job_body(Payload="eA==")}, "job can't be submitted with a payload, only dispatched"),
         ({"Job": job_body(Region="mars")}, "No path to region"),
         ({"Job": job_body(Namespace="a b")}, 'invalid namespace "a b"'),
         ({"Job": job_body(Namespace="*")}, 'invalid namespace "*"'),
-        (
-            {"Job": job_body(Priority="high")},
-            "Job.Priority: found a text, expected a whole number",
-        ),
+        ({"Job": job_body(Priority="high")}, "Job.Priority: found a text, expected a whole number"),
         ({"Job": job_body(Priority=2**64)}, "Job: a number is out of range"),
     ],
-)
+)  # fmt: skip
 @pytest.mark.row("JB4", "JB17")
 async def test_what_is_no_job_is_refused(api, body, text):
     assert text in await refused(api, body)

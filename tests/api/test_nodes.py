@@ -241,18 +241,10 @@ async def test_a_node_is_read_as_registered(api):
         case("R8", "12345678", "UUID must be 36 characters"),
         case("R8", "1" * 37, "UUID must be 36 characters"),
         case("R8", "allocations", "UUID must be 36 characters"),
-        case(
-            "R10",
-            "1234-5678-1234-5678-1234-56781234567",
-            'UUID should have maximum of 4 "-"; got 5',
-        ),
-        case(
-            "R11",
-            "z1111111-2222-3333-4444-555555555555",
-            "Invalid UUID: encoding/hex: invalid byte: U+007A 'z'",
-        ),
+        case("R10", "1234-5678-1234-5678-1234-56781234567", 'UUID should have maximum of 4 "-"; got 5'),
+        case("R11", "z1111111-2222-3333-4444-555555555555", "Invalid UUID: encoding/hex: invalid byte: U+007A 'z'"),
     ],
-)
+)  # fmt: skip
 async def test_a_malformed_id_is_refused(api, node_id, text):
     answer = await api.get(f"/v1/node/{node_id}")
 

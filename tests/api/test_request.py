@@ -438,12 +438,7 @@ def test_a_misfit_is_located(body, where):
         (DrainSent, {"Spec": {}, "NodeID": "n"}, "Spec", "DrainSpec"),
         (DrainSent, {"Force": True}, "Force", "DrainSpec"),
         (DrainSent, {"DrainSpec": {"Dedline": 1}}, "Dedline", "Deadline"),
-        (
-            DrainSent,
-            {"DrainSpec": {"IgnoreSystemJob": True}},
-            "IgnoreSystemJob",
-            "IgnoreSystemJobs",
-        ),
+        (DrainSent, {"DrainSpec": {"IgnoreSystemJob": True}}, "IgnoreSystemJob", "IgnoreSystemJobs"),
         (EligibilitySent, {"Elegibility": "x"}, "Elegibility", "Eligibility"),
         (HeartbeatSent, {"Staus": "down"}, "Staus", "Status"),
         (PolicySent, {"Name": "p", "Ruels": "x"}, "Ruels", "Rules"),
@@ -453,20 +448,10 @@ def test_a_misfit_is_located(body, where):
         (TokenSent, {"ExpirationTLL": "8h"}, "ExpirationTLL", "ExpirationTTL"),
         (PoolSent, {"Nmae": "gpu"}, "Nmae", "Name"),
         (JobSent, {"Job": {}, "EnforceIndx": True}, "EnforceIndx", "EnforceIndex"),
-        (
-            SchedulerConfiguration,
-            {"Algorithm": "spread"},
-            "Algorithm",
-            "SchedulerAlgorithm",
-        ),
-        (
-            AutopilotSent,
-            {"CleanupDeadServer": True},
-            "CleanupDeadServer",
-            "CleanupDeadServers",
-        ),
+        (SchedulerConfiguration, {"Algorithm": "spread"}, "Algorithm", "SchedulerAlgorithm"),
+        (AutopilotSent, {"CleanupDeadServer": True}, "CleanupDeadServer", "CleanupDeadServers"),
     ],
-)
+)  # fmt: skip
 def test_a_misspelt_key_does_not_mean_that_it_was_left_out(kind, sent, key, meant):
     text = refusal(json.dumps(sent).encode(), kind)
 

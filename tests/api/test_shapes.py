@@ -428,18 +428,12 @@ SECOND_NS = 1_000_000_000
     [
         case("A5", TaskEvent(type="Started"), "Task started by client"),
         (TaskEvent(type="Received"), "Task received by client"),
-        (
-            TaskEvent(type="Task Setup", message="Building Task Directory"),
-            "Building Task Directory",
-        ),
+        (TaskEvent(type="Task Setup", message="Building Task Directory"), "Building Task Directory"),
         (TaskEvent(type="of a later version", message="as it is"), "as it is"),
         (TaskEvent(type="Driver Failure"), "Failed to start task"),
         (TaskEvent(type="Driver Failure", driver_error="no exec"), "no exec"),
         (TaskEvent(type="Killing"), "Sent interrupt"),
-        (
-            TaskEvent(type="Killing", kill_timeout=5 * SECOND_NS),
-            "Sent interrupt. Waiting 5s before force killing",
-        ),
+        (TaskEvent(type="Killing", kill_timeout=5 * SECOND_NS), "Sent interrupt. Waiting 5s before force killing"),
         (TaskEvent(type="Killing", kill_reason="too old"), "too old"),
         (TaskEvent(type="Terminated"), "Exit Code: 0"),
         (
@@ -461,16 +455,10 @@ SECOND_NS = 1_000_000_000
             "crashed - Task restarting in 1s",
         ),
         (TaskEvent(type="Sibling Task Failed"), "Task's sibling failed"),
-        (
-            TaskEvent(type="Sibling Task Failed", failed_sibling="db"),
-            'Task\'s sibling "db" failed',
-        ),
+        (TaskEvent(type="Sibling Task Failed", failed_sibling="db"), 'Task\'s sibling "db" failed'),
         (TaskEvent(type="Signaling"), "Task being sent a signal"),
         (TaskEvent(type="Signaling", task_signal_reason="asked"), "asked"),
-        (
-            TaskEvent(type="Signaling", task_signal="SIGHUP"),
-            "Task being sent signal SIGHUP",
-        ),
+        (TaskEvent(type="Signaling", task_signal="SIGHUP"), "Task being sent signal SIGHUP"),
         (
             TaskEvent(
                 type="Signaling", task_signal="SIGHUP", task_signal_reason="asked"
@@ -478,7 +466,7 @@ SECOND_NS = 1_000_000_000
             "Task being sent signal SIGHUP: asked",
         ),
     ],
-)
+)  # fmt: skip
 def test_a_line_says_what_it_is_about(event, text):
     assert display_message(event) == text
 

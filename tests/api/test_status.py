@@ -38,15 +38,9 @@ async def test_without_a_leader_there_is_none_to_name(api):
         ("server2", 5.1, "", 500, NO_LEADER),
         (None, 0.0, "", 500, NO_LEADER),
         (None, None, "?type=server", 500, NO_LEADER),
-        (
-            "server1",
-            0.0,
-            "?type=client",
-            500,
-            {"client": {"ok": False, "message": "client not enabled"}},
-        ),
+        ("server1", 0.0, "?type=client", 500, {"client": {"ok": False, "message": "client not enabled"}}),
     ],
-)
+)  # fmt: skip
 async def test_health_is_json_at_any_status(
     api, leader_id, contact_s, query, status, expected
 ):

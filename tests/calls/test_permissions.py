@@ -80,27 +80,12 @@ READER = 'namespace "team" { policy = "read" }'
         (permissions.NAMESPACE_LIST_JOBS, READER, "*", True),
         (permissions.JOB_EVALUATE, READER, "*", False),
         (permissions.JOB_EVALUATE, READER, "team", False),
-        (
-            permissions.NAMESPACE_READ_JOB,
-            'namespace "default" { policy = "read" }',
-            "",
-            True,
-        ),
-        (
-            permissions.NAMESPACE_READ_JOB,
-            'namespace "*" { policy = "deny" }',
-            "*",
-            False,
-        ),
+        (permissions.NAMESPACE_READ_JOB, 'namespace "default" { policy = "read" }', "", True),
+        (permissions.NAMESPACE_READ_JOB, 'namespace "*" { policy = "deny" }', "*", False),
         (permissions.ALLOCATION_LIFECYCLE, READER, "team", False),
-        (
-            permissions.ALLOCATION_LIFECYCLE,
-            'namespace "team" { capabilities = ["alloc-lifecycle"] }',
-            "",
-            True,
-        ),
+        (permissions.ALLOCATION_LIFECYCLE, 'namespace "team" { capabilities = ["alloc-lifecycle"] }', "", True),
     ],
-)
+)  # fmt: skip
 def test_a_capability_counts_in_the_namespace_that_is_asked_for(
     need, rules, namespace, expected
 ):

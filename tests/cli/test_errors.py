@@ -138,57 +138,30 @@ REPEATABLE = {
     "node drain -plan f7": (f"{NODE}/drain", "Error querying what a drain would do"),
     "node status": ("nodes", "Error querying node status"),
     "node status f747": ("nodes", "Error querying node info"),
-    "operator raft list-peers": (
-        "operator/raft/configuration",
-        "Failed to retrieve raft configuration",
-    ),
+    "operator raft list-peers": ("operator/raft/configuration", "Failed to retrieve raft configuration"),
     "server members": ("agent/members", "Error querying servers"),
-    f"node heartbeat -secret-id s {NODE_ID}": (
-        f"{NODE}/heartbeat",
-        "Error sending heartbeat",
-    ),
+    f"node heartbeat -secret-id s {NODE_ID}": (f"{NODE}/heartbeat", "Error sending heartbeat"),
     "node register": ("nodes", "Error registering node"),
     "system gc": ("system/gc", "Error running system garbage-collection"),
-    "system reconcile summaries": (
-        "system/reconcile/summaries",
-        "Error running system summary reconciliation",
-    ),
-}
+    "system reconcile summaries": ("system/reconcile/summaries", "Error running system summary reconciliation"),
+}  # fmt: skip
 WRITES = {
     "acl bootstrap": ("acl/bootstrap", "Error bootstrapping"),
     "acl policy apply p -": ("acl/policy/p", "Error writing ACL policy"),
     "acl policy delete p": ("acl/policy/p", "Error deleting ACL policy"),
     "acl role create -name=r -policy=p": ("acl/role", "Error creating ACL role"),
     "acl role delete id": ("acl/role/id", "Error deleting ACL role"),
-    "acl role update -no-merge -name=s -policy=p id": (
-        "acl/role/id",
-        "Error updating ACL role",
-    ),
+    "acl role update -no-merge -name=s -policy=p id": ("acl/role/id", "Error updating ACL role"),
     "acl token create": ("acl/token", "Error creating token"),
     "acl token delete id": ("acl/token/id", "Error deleting token"),
     "job run -": ("jobs", "Error submitting job"),
     "job stop web": ("job/web", "Error deregistering job"),
-    "node drain -enable -yes f7": (
-        f"{NODE}/drain",
-        "Error updating drain specification",
-    ),
-    "node eligibility -enable f7": (
-        f"{NODE}/eligibility",
-        "Error updating scheduling eligibility",
-    ),
-    f"operator raft add-peer {BOTH} -peer-http h:2": (
-        "operator/raft/peer",
-        "Error adding peer",
-    ),
-    "operator raft remove-peer -peer-id=a": (
-        "operator/raft/peer",
-        "Error removing peer",
-    ),
-    "operator raft transfer": (
-        "operator/raft/transfer-leadership",
-        "Error transferring leadership",
-    ),
-}
+    "node drain -enable -yes f7": (f"{NODE}/drain", "Error updating drain specification"),
+    "node eligibility -enable f7": (f"{NODE}/eligibility", "Error updating scheduling eligibility"),
+    f"operator raft add-peer {BOTH} -peer-http h:2": ("operator/raft/peer", "Error adding peer"),
+    "operator raft remove-peer -peer-id=a": ("operator/raft/peer", "Error removing peer"),
+    "operator raft transfer": ("operator/raft/transfer-leadership", "Error transferring leadership"),
+}  # fmt: skip
 
 
 @pytest.mark.parametrize("line", REPEATABLE | WRITES)

@@ -174,16 +174,10 @@ async def test_it_need_not_be_followed(placed, run):
     ("metric", "text"),
     [
         (AllocMetric(), "No nodes were eligible for evaluation"),
-        (
-            AllocMetric(nodes_evaluated=1, class_exhausted={"large": 2}),
-            'Class "large" exhausted on 2 nodes',
-        ),
-        (
-            AllocMetric(nodes_evaluated=1, quota_exhausted=["cpu"]),
-            'Quota limit hit "cpu"',
-        ),
+        (AllocMetric(nodes_evaluated=1, class_exhausted={"large": 2}), 'Class "large" exhausted on 2 nodes'),
+        (AllocMetric(nodes_evaluated=1, quota_exhausted=["cpu"]), 'Quota limit hit "cpu"'),
     ],
-)
+)  # fmt: skip
 def test_each_reason_has_its_line(metric, text):
     assert list(metric_lines(metric, indent="  ")) == [f"  * {text}"]
 

@@ -91,37 +91,12 @@ def classed(server, **fields):
         case("C3", "another id", {}, CLASSED_AS),
         case("C2", "datacenter", {"Datacenter": "dc2"}, "v1:6901289125721939385"),
         case("C6", "class", {"NodeClass": "x"}, "v1:1986062535179102726"),
-        case(
-            "C6",
-            "attribute",
-            {"Attributes": {**CLASSED["Attributes"], "foo": "1"}},
-            "v1:12315373005066596357",
-        ),
-        case(
-            "C6",
-            "meta",
-            {"Meta": {**CLASSED["Meta"], "foo": "1"}},
-            "v1:17283876458346244545",
-        ),
+        case("C6", "attribute", {"Attributes": {**CLASSED["Attributes"], "foo": "1"}}, "v1:12315373005066596357"),
+        case("C6", "meta", {"Meta": {**CLASSED["Meta"], "foo": "1"}}, "v1:17283876458346244545"),
         case("C6", "no resources", {"NodeResources": None}, "v1:15109268452017801875"),
-        case(
-            "C6",
-            "device",
-            {"Meta": {}, "NodeResources": {"Devices": [DEVICE]}},
-            "v1:3952190679390530442",
-        ),
-        case(
-            "C4",
-            "unique meta",
-            {"Meta": {**CLASSED["Meta"], "unique.x": "1"}},
-            CLASSED_AS,
-        ),
-        case(
-            "C4",
-            "unique attribute",
-            {"Attributes": {**CLASSED["Attributes"], "unique.x": "1"}},
-            CLASSED_AS,
-        ),
+        case("C6", "device", {"Meta": {}, "NodeResources": {"Devices": [DEVICE]}}, "v1:3952190679390530442"),
+        case("C4", "unique meta", {"Meta": {**CLASSED["Meta"], "unique.x": "1"}}, CLASSED_AS),
+        case("C4", "unique attribute", {"Attributes": {**CLASSED["Attributes"], "unique.x": "1"}}, CLASSED_AS),
         case("C5", "name", {"Name": "other"}, CLASSED_AS),
         case("C5", "links", {"Links": {"a": "b"}}, CLASSED_AS),
         case("C5", "drivers", {"Drivers": {"exec": {"Healthy": True}}}, CLASSED_AS),
@@ -129,7 +104,7 @@ def classed(server, **fields):
         case("C5", "volumes", {"HostVolumes": {"v": {"Path": "/v"}}}, CLASSED_AS),
         case("C5", "sent class", {"ComputedClass": "v1:1"}, CLASSED_AS),
     ],
-)
+)  # fmt: skip
 def test_the_computed_class_is_nomads_bit_for_bit(server, name, fields, expected):
     assert classed(server, **fields) == expected
 

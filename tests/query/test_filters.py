@@ -285,14 +285,8 @@ def test_nodes_are_gone_through_too(text, names):
         ("any Meta as k { k.x == a }", "k is a text: there is no 'x' in it"),
         ("any Drivers as _, d { d.Nope == a }", "no field of d is called 'Nope'"),
         ("any Events as i, _ { i == x }", "i is a whole number, which 'x' is not"),
-        (
-            "any Events as e { any Events as f { f.Message == a } }",
-            "can only go through a part of its value, e",
-        ),
-        (
-            " or ".join(["any Meta as k { k == a }"] * (COLLECTIONS_MAX + 1)),
-            "more than 8 `any` and `all`",
-        ),
+        ("any Events as e { any Events as f { f.Message == a } }", "can only go through a part of its value, e"),
+        (" or ".join(["any Meta as k { k == a }"] * (COLLECTIONS_MAX + 1)), "more than 8 `any` and `all`"),
         (
             "any Meta as k { "
             + " or ".join(["k matches `x`"] * (PATTERNS_MAX + 1))
@@ -300,7 +294,7 @@ def test_nodes_are_gone_through_too(text, names):
             "more than 8 regular expressions",
         ),
     ],
-)
+)  # fmt: skip
 def test_going_through_has_its_limits(text, complaint):
     with pytest.raises(RequestError) as caught:
         compile_filter(text)
