@@ -1,11 +1,7 @@
 """A log that goes through every command about deployments and scaling."""
 
-from collections.abc import Iterator
-from typing import Any
-
 from nodestate.model.command import (
     AdvanceDeployments,
-    Command,
     FailDeployment,
     PauseDeployment,
     PromoteDeployment,
@@ -18,15 +14,15 @@ from nodestate.model.deployment import Deployment, DeploymentGroup
 from nodestate.model.evaluation import DeploymentPlan
 from nodestate.model.job import Scaling, UpdateStrategy
 from tests.fsm.entries import SEED, START_NS, key, register, registration
-from tests.fsm.work import ROOM, Working, group, job, placement, register_job
+from tests.fsm.work import ROOM, group, job, placement, register_job
 
 
-def deployment_commands(log: Working) -> Iterator[Command]:
+def deployment_commands(log):
     """Yield them one by one; each is to be applied, at state version 4, before the next."""
     sent = job(
         "rolled", group(update=UpdateStrategy(max_parallel=1), scaling=Scaling(max=9))
     )
-    asked: dict[str, Any] = {"at_ns": START_NS, "seed": SEED}
+    asked = {"at_ns": START_NS, "seed": SEED}
     yield register(registration(key(20), node_resources=ROOM))
     yield register_job(sent)
     yield SetJobStability(at_ns=START_NS, key=sent.key, version=0, is_stable=True)

@@ -27,7 +27,7 @@ from nodestate.model.first_release import FIELD_COUNTS
 from nodestate.model.job import Scaling
 from nodestate.model.outcome import NOT_YET, Accepted, RefusalCode, Refused
 from nodestate.planning.garbage import ANY_AGE, plan_garbage
-from tests.fsm.test_restores import restoring
+from tests.fsm.saving import restoring
 from tests.planning.clusters import JOB
 from tests.planning.rolling import (
     DEADLINE_S,
@@ -263,7 +263,7 @@ def test_a_refused_scaling_leaves_no_event(fields, reason):
 # Garbage, restores and upgrades
 
 
-def collect(cluster: Rolling) -> list[int]:
+def collect(cluster):
     """Collect garbage, and return the job versions that still have a deployment."""
     while command := finish(plan_garbage(cluster.state, cluster.now_ns, ANY_AGE)):
         assert cluster.accept(command).index

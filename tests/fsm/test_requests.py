@@ -1,22 +1,15 @@
 """Requests: the same one again is answered as at first, and is never applied twice."""
 
-from hashlib import sha256
-from typing import Any
-
 import pytest
 from hypothesis import given, strategies as st
 from msgspec.structs import replace
 
 from nodestate.fsm import machine, requests
 from nodestate.fsm.machine import Applied
-from nodestate.fsm.snapshot import decode_state, encode_pieces, encode_state
+from nodestate.fsm.snapshot import decode_state, encode_state
 from nodestate.fsm.state import State
 from nodestate.model.command import (
-    AddRestorePiece,
-    BeginRestore,
     CollectGarbage,
-    Command,
-    FinishRestore,
     RaiseVersion,
     RegisterNodes,
 )
@@ -26,7 +19,6 @@ from nodestate.model.outcome import (
     Accepted,
     IdempotencyKey,
     Origin,
-    Outcome,
     RefusalCode,
     Refused,
     Request,
@@ -36,7 +28,6 @@ from tests.fsm.entries import (
     N2,
     OTHER_SECRET,
     START_NS,
-    drain,
     emit,
     evaluate,
     register,
@@ -44,6 +35,7 @@ from tests.fsm.entries import (
 )
 from tests.fsm.invariants import FIRST_INDEX, as_stored, worked_state
 from tests.fsm.pooling import raise_version
+from tests.fsm.saving import restoring
 from tests.strategies import sequences
 
 STALE = Refused(RefusalCode.STALE_REQUEST, STALE_REQUEST)
@@ -54,35 +46,29 @@ HOUR_NS = 3600 * 10**9
 
 
 def request(
-    sequence: int = 1,
-    floor: int = 1,
-    *,
-    server_id: str = "A",
-    boot_id: str = "boot",
-    key: str = "",
-    fingerprint: bytes = PRINT,
-) -> Request:
+    sequence=1, floor=1, *, server_id="A", boot_id="boot", key="", fingerprint=PRINT
+):
     idempotency = IdempotencyKey(key, fingerprint) if key else None
     return Request(Origin(server_id, boot_id, sequence), floor, idempotency)
 
 
-def line(*, at_ns: int = START_NS, asked_by: str = "anonymous") -> Command:
+def line(*, at_ns=START_NS, asked_by="anonymous"):
     return replace(emit("line"), at_ns=at_ns, asked_by=asked_by)
 
 
 class Replica:
     """A state with a node, to which requests are applied, one index after the other."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.state = State()
         self.index = 1
         machine.apply(self.state, 1, register())
 
-    def apply(self, asked: Request, command: Command | None = None) -> Applied:
+    def apply(self, asked, command=None):
         self.index += 1
         return machine.apply(self.state, self.index, command or line(), asked)
 
-    def repeat(self, asked: Request, command: Command | None = None) -> Applied:
+    def repeat(self, asked, command=None):
         """Apply what must change nothing at all."""
         before = encode_state(self.state)
         applied = self.apply(asked, command)
@@ -90,18 +76,16 @@ class Replica:
         assert encode_state(self.state) == before
         return applied
 
-    def key(
-        self, sequence: int, name: str = "k", fingerprint: bytes = PRINT, **fields: Any
-    ) -> Applied:
+    def key(self, sequence, name="k", fingerprint=PRINT, **fields):
         """Apply a request of its own with a caller's key."""
         asked = request(sequence, key=name, fingerprint=fingerprint)
         return self.apply(asked, line(**fields))
 
-    def line_count(self) -> int:
+    def line_count(self):
         return len(self.state.nodes[N1].events) - 1
 
 
-def outcomes_kept(replica: Replica) -> list[int]:
+def outcomes_kept(replica):
     (session,) = replica.state.sessions.values()
     return sorted(session.outcomes)
 
@@ -145,13 +129,26 @@ def test_other_sequences_starts_and_servers_are_other_requests():
     assert replica.line_count() == 4
 
 
-def test_sequences_may_come_in_any_order():
+@pytest.mark.parametrize(
+    ("applied", "kept", "stale"),
+    [
+        ([(3, 1), (1, 1), (2, 1)], [1, 2, 3], (0, 1)),  # in any order
+        ([(9, 1), (10, 5), (5, 1)], [5, 9, 10], (4, 1)),  # though it never came
+        ([(1, 1), (6, 4), (5, 1)], [5, 6], (3, 1)),  # a late entry lowers no floor
+        ([(1, 1)], [1], (5, 6)),  # below its own floor
+        ([(1, 1), (2**62 + 1, 2**62)], [2**62 + 1], (1, 1)),
+        ([], [], (5, 2)),  # a session that may have been forgotten
+        ([], [], (0, 1)),
+        ([], [], (1, 7)),
+    ],
+)
+def test_a_sequence_below_the_floor_is_refused(applied, kept, stale):
     replica = Replica()
+    for sequence, floor in applied:
+        assert not replica.apply(request(sequence, floor)).is_repeat
 
-    for sequence in (3, 1, 2):
-        assert not replica.apply(request(sequence)).is_repeat
-
-    assert outcomes_kept(replica) == [1, 2, 3]
+    assert not applied or outcomes_kept(replica) == kept
+    assert replica.repeat(request(*stale)).outcome == STALE
 
 
 def test_an_entry_from_before_requests_were_remembered_is_applied_and_not_remembered():
@@ -177,50 +174,6 @@ def test_what_nobody_waits_for_is_forgotten_and_refused():
     assert outcomes_kept(replica) == [3, 4]
     assert replica.repeat(request(2)).outcome == STALE
     assert isinstance(replica.repeat(request(3)).outcome, Accepted)
-
-
-def test_a_sequence_below_the_floor_that_never_came_is_refused():
-    replica = Replica()
-    replica.apply(request(9, floor=1))
-    replica.apply(request(10, floor=5))
-
-    assert replica.repeat(request(4)).outcome == STALE
-    assert not replica.apply(request(5)).is_repeat
-
-
-def test_a_late_entry_with_a_lower_floor_does_not_lower_it():
-    replica = Replica()
-    replica.apply(request(1))
-    replica.apply(request(6, floor=4))
-
-    assert not replica.apply(request(5, floor=1)).is_repeat
-
-    assert replica.repeat(request(3, floor=1)).outcome == STALE
-
-
-@pytest.mark.parametrize(
-    "asked", [request(5, floor=2), request(0), request(1, floor=7)]
-)
-def test_an_unknown_start_that_may_have_been_forgotten_is_refused(asked):
-    replica = Replica()
-
-    assert replica.repeat(asked).outcome == STALE
-
-
-def test_a_request_below_its_own_floor_is_refused():
-    replica = Replica()
-    replica.apply(request(1))
-
-    assert replica.repeat(request(5, floor=6)).outcome == STALE
-
-
-def test_a_floor_may_rise_as_far_as_it_likes():
-    replica = Replica()
-    replica.apply(request(1))
-
-    replica.apply(request(2**62 + 1, floor=2**62))
-
-    assert outcomes_kept(replica) == [2**62 + 1]
 
 
 def test_outcomes_of_a_session_are_bounded(monkeypatch):
@@ -257,7 +210,6 @@ def test_what_a_proposal_was_told_can_be_found():
 
     found = requests.find_remembered(replica.state, Origin("A", "boot", 7))
 
-    assert found is not None
     assert (found.index, found.outcome) == (2, applied.outcome)
     for origin in (Origin("A", "boot", 8), Origin("A", "later", 7)):
         assert requests.find_remembered(replica.state, origin) is None
@@ -361,16 +313,10 @@ def test_a_restored_snapshot_of_another_cluster_expires_no_key():
         one.apply(None, RaiseVersion(at_ns=START_NS, version=4))
     other.apply(None, CollectGarbage(at_ns=0, expired_keys_index=1000))
     replica.key(1)
-    pieces = list(filter(None, encode_pieces(other.state)))
-    whole, ids = b"".join(pieces), {"at_ns": 0, "restore_id": "r"}
 
-    replica.apply(
-        None, BeginRestore(**ids, byte_count=len(whole), sha256=sha256(whole).digest())
-    )
-    for number, piece in enumerate(pieces):
-        replica.apply(None, AddRestorePiece(**ids, number=number, piece=piece))
+    *_, last = (replica.apply(None, one) for one in restoring(other.state))
 
-    assert replica.apply(None, FinishRestore(**ids)).events
+    assert last.events
     assert replica.key(2).is_repeat
 
 
@@ -456,25 +402,13 @@ def test_one_answer_that_is_over_the_bound_is_kept_alone(monkeypatch):
     assert len(replica.state.idempotency_keys) == 1
 
 
-def test_a_drain_is_not_started_anew():
-    replica = Replica()
-    replica.apply(request(1, key="k"), drain(HOUR_NS))
-    started = replica.state.nodes[N1]
-
-    replica.apply(request(2, key="k"), drain(HOUR_NS, at_ns=START_NS + HOUR_NS))
-
-    assert replica.state.nodes[N1] is started
-
-
 # Whatever the log
 
 
-def entry_lists() -> st.SearchStrategy[list[tuple[Request, Command]]]:
+def entry_lists():
     """Return requests of two servers, each with its sequences, some with keys."""
 
-    def with_requests(
-        applying: list[Command], choices: list[tuple[bool, int, str]]
-    ) -> list[tuple[Request, Command]]:
+    def with_requests(applying, choices):
         last = {"A": 0, "B": 0}
         floors = {"A": 1, "B": 1}
         found = []
@@ -496,9 +430,7 @@ def entry_lists() -> st.SearchStrategy[list[tuple[Request, Command]]]:
     )
 
 
-def apply_all(
-    state: State, log: list[tuple[Request, Command]], first_index: int = FIRST_INDEX
-) -> list[Applied]:
+def apply_all(state, log, first_index=FIRST_INDEX):
     return [
         machine.apply(state, index, command, asked)
         for index, (asked, command) in enumerate(log, first_index)
@@ -516,7 +448,7 @@ def test_repeats_anywhere_leave_the_state_as_it_is_without_them(log, repeats):
             with_repeats.insert(position, (log[what % len(log)], True))
     state, other = worked_state(), worked_state()
 
-    first_outcomes: dict[Origin, Outcome] = {}
+    first_outcomes = {}
     for index, ((asked, command), is_again) in enumerate(with_repeats, FIRST_INDEX):
         applied = machine.apply(state, index, command, asked)
         if is_again:

@@ -1,22 +1,20 @@
 """A leader's surroundings, and its services running in them."""
 
 import asyncio
-from collections.abc import AsyncIterator
 
 import pytest
 
-from nodestate.leader.services import LeaderServices
 from tests.fakes import settle
 from tests.leader.worlds import World
 
 
 @pytest.fixture
-def world() -> World:
+def world():
     return World()
 
 
 @pytest.fixture
-async def services(world: World) -> AsyncIterator[LeaderServices]:
+async def services(world):
     """The services as of a server that leads and is ready to; ended with the test."""
     services = world.services()
     task = asyncio.create_task(services.run())

@@ -15,19 +15,15 @@ PASSES_S = 10.0
 
 
 @pytest.fixture
-def world() -> World:
+def world():
     return World(config=ServerConfig(gc_interval_s=PASSES_S))
 
 
-def add_tokens(world: World, *numbers: int, after_s: float) -> None:
+def add_tokens(world, *numbers, after_s):
     """Make tokens that end after so many seconds."""
     ends = Timestamp(world.clock.now_ns() + int(after_s * NANOSECONDS))
     tokens = [new_token(number, expiration_time=ends) for number in numbers]
     world.replica.apply(put_tokens(*tokens))
-
-
-def entries(world: World) -> list[ExpireTokens]:
-    return [one for one in world.proposer.commands if isinstance(one, ExpireTokens)]
 
 
 async def test_a_token_goes_once_its_time_is_over(world, services):
@@ -36,7 +32,7 @@ async def test_a_token_goes_once_its_time_is_over(world, services):
 
     await world.clock.step(PASSES_S + 0.1)
     assert set(world.replica.state().acl_tokens) == {uuid(2)}
-    (entry,) = entries(world)
+    (entry,) = world.proposed(ExpireTokens)
     assert (entry.asked_by, entry.accessor_ids) == (SERVER, (uuid(1),))
 
     await world.clock.step(PASSES_S + 0.1)
@@ -50,7 +46,7 @@ async def test_where_there_is_none_nothing_is_written(world, services):
 
     await world.clock.step(5 * PASSES_S)
 
-    assert entries(world) == []
+    assert world.proposed(ExpireTokens) == []
 
 
 async def test_many_go_in_entries_of_a_bounded_size(world, services):
@@ -59,7 +55,10 @@ async def test_many_go_in_entries_of_a_bounded_size(world, services):
 
     await world.clock.step(PASSES_S + 0.1)
 
-    assert [len(one.accessor_ids) for one in entries(world)] == [count - 1, 1]
+    assert [len(one.accessor_ids) for one in world.proposed(ExpireTokens)] == [
+        count - 1,
+        1,
+    ]
     assert not world.replica.state().acl_tokens
 
 

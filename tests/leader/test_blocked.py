@@ -3,26 +3,25 @@
 Every one of them counts as escaped: BL4 and BL8 to BL12 tell classes apart.
 """
 
-from typing import Any
-
 import pytest
 
 from nodestate.leader.scheduler import BlockedEvaluations
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import JobType
 from nodestate.planning.reconcile import Vacancies
+from tests.conformance.rows import example_of
 
 
-def evaluation(id_: str = "e", **fields: Any) -> Evaluation:
-    known: dict[str, Any] = {"id": id_, "job_id": "job", "status": "blocked"}
+def evaluation(id_="e", **fields):
+    known = {"id": id_, "job_id": "job", "status": "blocked"}
     return Evaluation(**(known | fields))
 
 
-def system(id_: str, node_id: str, **fields: Any) -> Evaluation:
+def system(id_, node_id, **fields):
     return evaluation(id_, type=JobType.SYSTEM, node_id=node_id, **fields)
 
 
-def room(index: int, **by_node: int) -> Vacancies:
+def room(index, **by_node):
     return Vacancies(index, by_node)
 
 
@@ -42,20 +41,7 @@ def test_room_counts_that_came_after_the_look(snapshot_index, is_free):
     assert len(blocked) == (not is_free)
 
 
-@pytest.mark.row("BL2")
-def test_a_job_waits_once():
-    """BL2."""
-    blocked = BlockedEvaluations()
-    assert blocked.block(evaluation("old", create_index=1)) is None
-
-    duplicate = blocked.block(evaluation("new", create_index=2))
-
-    assert duplicate is not None
-    assert duplicate.id == "old"
-    assert [one.id for one in blocked.waiting()] == ["new"]
-
-
-@pytest.mark.row("BL3")
+@pytest.mark.row("BL2", "BL3")
 @pytest.mark.parametrize(
     ("fields", "stays"),
     [
@@ -69,14 +55,13 @@ def test_who_knows_more_stays(fields, stays):
     blocked = BlockedEvaluations()
     blocked.block(evaluation("first", snapshot_index=6))
 
-    blocked.block(evaluation("second", **fields))
+    assert blocked.block(evaluation("second", **fields)).id != stays
 
     assert [one.id for one in blocked.waiting()] == [stays]
 
 
 @pytest.mark.row("BL13")
 def test_the_same_one_may_wait_again():
-    """BL13."""
     blocked = BlockedEvaluations()
     blocked.block(evaluation(snapshot_index=1))
 
@@ -94,7 +79,6 @@ def test_jobs_of_one_name_wait_each():
 
 @pytest.mark.row("BL14")
 def test_who_lost_to_others_is_tried_now_and_then():
-    """BL14."""
     blocked = BlockedEvaluations()
     lost = evaluation("lost", triggered_by="max-plan-attempts")
     blocked.block(lost)
@@ -108,7 +92,6 @@ def test_who_lost_to_others_is_tried_now_and_then():
 
 @pytest.mark.row("BL15")
 def test_who_waits_no_more_is_forgotten():
-    """BL15."""
     blocked = BlockedEvaluations()
     blocked.block(evaluation())
 
@@ -119,7 +102,6 @@ def test_who_waits_no_more_is_forgotten():
 
 @pytest.mark.row("BL16", "BL17")
 def test_a_system_job_waits_for_each_node():
-    """BL16, BL17."""
     blocked = BlockedEvaluations()
     for number in (1, 2):
         one = system(f"e{number}", f"n{number}", snapshot_index=10)
@@ -133,16 +115,42 @@ def test_a_system_job_waits_for_each_node():
 def test_the_oldest_are_first():
     blocked = BlockedEvaluations()
     for number in (3, 1, 2):
-        blocked.block(evaluation(f"e{number}", job_id=str(number), create_index=number))
+        blocked.block(
+            evaluation(
+                f"e{number}",
+                job_id=str(number),
+                create_index=number,
+                snapshot_index=9 - number,
+            )
+        )
 
+    assert blocked.seen_index() == 6
     assert [one.id for one in blocked.unblock(room(99))] == ["e1", "e2", "e3"]
 
 
-def test_the_lowest_index_is_where_to_look_from():
+@pytest.mark.parametrize(
+    ("classes", "snapshot_index"),
+    [
+        example_of("BL4", {"123": False, "456": False}, 999),
+        example_of("BL8", {"123": True}, 900),
+        example_of("BL9", None, 900),
+        example_of("BL10", {"123": True}, 900),
+        example_of("BL11", {"123": False}, 900),
+        example_of("BL12", {"123": False}, 900),
+    ],
+)
+def test_room_of_any_class_is_room(classes, snapshot_index):
+    """V44: what a class was good for is not asked; it costs a look in vain."""
     blocked = BlockedEvaluations()
-    for number in (5, 3, 4):
-        blocked.block(
-            evaluation(f"e{number}", job_id=str(number), snapshot_index=number)
-        )
+    evaluation = Evaluation(
+        id="e",
+        job_id="job",
+        status="blocked",
+        snapshot_index=snapshot_index,
+        class_eligibility=classes,
+        escaped_computed_class=classes is None,
+    )
+    blocked.block(evaluation)
 
-    assert blocked.seen_index() == 3
+    assert blocked.unblock(Vacancies(1000, {"node": 1000})) == [evaluation]
+    assert len(blocked) == 0

@@ -1,7 +1,5 @@
 """Which evaluation is next; ids of cases are the specification's."""
 
-from typing import Any
-
 import pytest
 
 from nodestate.leader.scheduler import (
@@ -10,7 +8,6 @@ from nodestate.leader.scheduler import (
     FIRST_DELAY_S,
     LATER_DELAY_S,
     NACK_TIMEOUT_S,
-    Delivery,
     DeliveryError,
     EvaluationBroker,
 )
@@ -25,53 +22,48 @@ SECOND_NS = 1_000_000_000
 class Desk:
     """A broker, and who takes from it."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         self.clock = FakeClock()
         self.ids = SequentialIds(jitter_value=0.0)
         self.broker = EvaluationBroker(self.clock, self.ids)
         self._count = 0
 
-    def put(self, id_: str, job_id: str = "", **fields: Any) -> Evaluation:
+    def put(self, id_, job_id="", **fields):
         self._count += 1
-        known: dict[str, Any] = {
-            "id": id_,
-            "job_id": job_id or id_,
-            "create_index": self._count,
-        }
+        known = {"id": id_, "job_id": job_id or id_, "create_index": self._count}
         evaluation = Evaluation(**(known | fields))
         self.broker.enqueue(evaluation)
         return evaluation
 
-    def take(self, *queues: str) -> Delivery:
+    def take(self, *queues):
         delivery = self.broker.dequeue(*([queues] if queues else []))
         assert delivery is not None
         return delivery
 
-    def take_ids(self) -> list[str]:
+    def take_ids(self):
         """Take all that can be taken."""
         taken = []
         while (delivery := self.broker.dequeue()) is not None:
             taken.append(delivery.evaluation.id)
         return taken
 
-    def is_empty(self) -> bool:
+    def is_empty(self):
         return self.broker.ready_count() == 0 and self.broker.dequeue() is None
 
-    def nack(self, delivery: Delivery) -> None:
+    def nack(self, delivery):
         self.broker.nack(delivery.evaluation.id, delivery.token)
 
-    def ack(self, delivery: Delivery) -> None:
+    def ack(self, delivery):
         self.broker.ack(delivery.evaluation.id, delivery.token)
 
 
 @pytest.fixture
-def desk() -> Desk:
+def desk():
     return Desk()
 
 
 @pytest.mark.row("BR1")
 def test_what_is_done_is_forgotten(desk):
-    """BR1."""
     desk.put("e")
     first = desk.take()
     desk.nack(first)
@@ -87,7 +79,6 @@ def test_what_is_done_is_forgotten(desk):
 
 @pytest.mark.row("BR2")
 def test_what_was_in_vain_comes_again_later_and_later(desk):
-    """BR2."""
     desk.put("e")
     for delay_s in (FIRST_DELAY_S, LATER_DELAY_S):
         desk.nack(desk.take())
@@ -100,7 +91,6 @@ def test_what_was_in_vain_comes_again_later_and_later(desk):
 
 @pytest.mark.row("BR3")
 def test_a_job_has_one_at_a_time(desk):
-    """BR3."""
     for number in (1, 2, 3):
         desk.put(f"a{number}", "job", namespace="one")
     for number in (1, 2):
@@ -126,29 +116,17 @@ def test_the_oldest_of_a_job_is_next_whatever_its_priority(desk):
     assert desk.take().evaluation.id == "second"
 
 
-@pytest.mark.row("BR7")
-def test_the_highest_priority_is_first(desk):
-    """BR7."""
-    for priority in (10, 30, 20):
-        desk.put(str(priority), priority=priority)
+@pytest.mark.row("BR8", "BR7")
+def test_the_highest_priority_is_first_and_then_the_oldest(desk):
+    for id_, priority in zip("edcba", (10, 30, 20, 30, 20), strict=True):
+        desk.put(id_, priority=priority)
 
-    assert desk.take_ids() == ["30", "20", "10"]
-
-
-@pytest.mark.row("BR8")
-def test_the_oldest_of_a_priority_is_first(desk):
-    """BR8."""
-    ids = [f"{number:03}" for number in range(100)]
-    for id_ in ids:
-        desk.put(id_)
-
-    assert desk.take_ids() == ids
+    assert desk.take_ids() == list("dbcae")
 
 
 @pytest.mark.row("BR9")
 @pytest.mark.parametrize(("jitter", "kind"), [(0.0, "batch"), (0.99, "service")])
 def test_chance_decides_between_types(desk, jitter, kind):
-    """BR9."""
     desk.put("s", type=JobType.SERVICE)
     desk.put("b", type=JobType.BATCH)
     desk.ids.jitter_value = jitter
@@ -158,7 +136,6 @@ def test_chance_decides_between_types(desk, jitter, kind):
 
 @pytest.mark.row("W1")
 def test_the_highest_priority_of_all_types_is_first(desk):
-    """W1."""
     desk.put("s", type=JobType.SERVICE, priority=10)
     desk.put("b", type=JobType.BATCH, priority=20)
     desk.ids.jitter_value = 0.99
@@ -168,10 +145,11 @@ def test_the_highest_priority_of_all_types_is_first(desk):
 
 @pytest.mark.row("BR11")
 def test_what_nobody_answers_for_comes_again(desk):
-    """BR11."""
     desk.put("e")
     delivery = desk.take()
-    desk.clock.pause(NACK_TIMEOUT_S)
+    desk.clock.pause(10)
+    assert desk.broker.seconds_until_due() == NACK_TIMEOUT_S - 10
+    desk.clock.pause(NACK_TIMEOUT_S - 10)
     assert desk.is_empty()
     desk.clock.pause(FIRST_DELAY_S)
 
@@ -182,7 +160,6 @@ def test_what_nobody_answers_for_comes_again(desk):
 
 @pytest.mark.row("BR12")
 def test_time_can_be_asked_for(desk):
-    """BR12."""
     desk.put("e")
     delivery = desk.take()
     desk.clock.pause(NACK_TIMEOUT_S - 1)
@@ -194,7 +171,6 @@ def test_time_can_be_asked_for(desk):
 
 @pytest.mark.row("BR13")
 def test_time_can_stand_still(desk):
-    """BR13."""
     desk.put("e")
     delivery = desk.take()
     desk.broker.pause("e", delivery.token)
@@ -210,7 +186,7 @@ def test_time_can_stand_still(desk):
         desk.ack(delivery)
 
 
-def fail(desk: Desk) -> None:
+def fail(desk):
     """Have one evaluation delivered in vain as often as it may be."""
     for _ in range(DELIVERIES_MAX):
         desk.clock.pause(3 * LATER_DELAY_S)
@@ -234,7 +210,6 @@ def test_what_fails_too_often_is_put_aside(desk):
 
 @pytest.mark.row("BR16")
 def test_the_last_delivery_may_do(desk):
-    """BR16."""
     desk.put("e")
     for _ in range(DELIVERIES_MAX - 1):
         desk.nack(desk.take())
@@ -260,7 +235,6 @@ def test_what_is_to_wait_waits(desk):
 
 @pytest.mark.row("BR18")
 def test_what_is_for_later_comes_in_the_order_of_time(desk):
-    """BR18."""
     for seconds in (2, 1, 3, -1):
         until = Timestamp(desk.clock.now_ns() + seconds * SECOND_NS)
         desk.put(str(seconds), wait_until=until)
@@ -276,7 +250,6 @@ def test_what_is_for_later_comes_in_the_order_of_time(desk):
 @pytest.mark.row("BR19")
 @pytest.mark.parametrize("is_done", [True, False])
 def test_what_comes_again_while_it_is_looked_at(desk, is_done):
-    """BR19."""
     evaluation = desk.put("e")
     delivery = desk.take()
     desk.broker.enqueue(evaluation, token=delivery.token)
@@ -304,7 +277,6 @@ def test_what_is_known_is_taken_once(desk):
 
 @pytest.mark.row("BR20")
 def test_others_may_not_speak_for_it(desk):
-    """BR20."""
     desk.put("e")
     delivery = desk.take()
 

@@ -3,15 +3,13 @@
 import pytest
 
 from nodestate.leader.drainer import IDLE_S_MAX
-from nodestate.model.command import Command, EvaluateNode, RegisterJob
+from nodestate.model.command import EvaluateNode, RegisterJob
 from nodestate.model.deployment import FAILED_DEADLINE
-from nodestate.model.job import Job
-from nodestate.model.outcome import Outcome
 from nodestate.settings import ServerConfig
 from tests.fakes import settle
-from tests.leader.worlds import World
+from tests.leader.worlds import Clients, World
 from tests.planning.clusters import roomy
-from tests.planning.rolling import Rolling, home, service
+from tests.planning.rolling import home, service
 from tests.planning.test_rollouts import system
 from tests.planning.works import SECOND_NS
 
@@ -19,35 +17,21 @@ pytestmark = pytest.mark.usefixtures("services")
 
 
 @pytest.fixture
-def world() -> World:
+def world():
     return World(
         ServerConfig(heartbeat_ttl_s_min=86_400, failover_heartbeat_ttl_s=86_400)
     )
 
 
-class Led(Rolling):
-    """Operators and agents of a cluster whose leader runs the real services."""
-
-    def __init__(self, world: World) -> None:
-        super().__init__(world.replica.state(), now_ns=world.clock.now_ns())
-        self.world = world
-
-    def apply(self, command: Command) -> Outcome:
-        self.index += 1
-        return self.world.replica.apply(command)
-
-    async def step(self, seconds: float) -> None:
-        await self.world.clock.step(seconds)
-        self.now_ns = self.world.clock.now_ns()
-
-    async def start(self, first: Job) -> "Led":
+class Led(Clients):
+    async def start(self, first):
         self.upgrade()
         self.add(*map(roomy, range(5))).register(first)
         await self.step(1)
         await self.obey().step(1)
         return self
 
-    async def change_leader(self) -> None:
+    async def change_leader(self):
         self.world.leadership.lose()
         await settle()
         self.world.leadership.gain()

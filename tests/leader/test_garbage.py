@@ -1,8 +1,6 @@
 """What is over goes in its time, or when asked to; and nothing is written for nothing."""
 
 import asyncio
-from collections.abc import Generator
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -10,11 +8,10 @@ from msgspec.structs import replace
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.leader import housekeeping
 from nodestate.leader.housekeeping import ANSWER_S_MAX, DEMANDS_MAX
-from nodestate.leader.services import LeaderServices
 from nodestate.model.command import CollectGarbage, DeregisterJob, RegisterJob, SeenNode
 from nodestate.model.job import Job
 from nodestate.model.node import NodeStatus
-from nodestate.model.outcome import Answer, CollectedAnswer, CollectNow, NotAnswered
+from nodestate.model.outcome import CollectedAnswer, CollectNow, NotAnswered
 from nodestate.planning.garbage import RECORDS_PER_COMMAND_MAX
 from nodestate.settings import ServerConfig
 from tests.fakes import settle
@@ -36,25 +33,21 @@ SHORT = ServerConfig(
 
 
 @pytest.fixture
-def world() -> World:
+def world():
     return World(config=SHORT)
 
 
-async def told(world: World, services: LeaderServices) -> Answer:
+async def told(world, services):
     """Ask, and let the time pass that a small pass takes."""
     asked = asyncio.create_task(ask(services, ASKED))
     await world.clock.step(0.1)
     return await asked
 
 
-def collections(world: World) -> list[CollectGarbage]:
-    return [one for one in world.proposer.commands if isinstance(one, CollectGarbage)]
-
-
-def stopped_job(world: World, id_: str = "job") -> None:
+def stopped_job(world, id_="job"):
     """Register a job and stop it; each makes an evaluation."""
     wanted = Job(id=id_, name=id_, datacenters=("dc1",))
-    at: dict[str, Any] = {"at_ns": world.clock.now_ns()}
+    at = {"at_ns": world.clock.now_ns()}
     world.replica.apply(RegisterJob(job=wanted, seed=b"r" * 16, **at))
     world.replica.apply(DeregisterJob(key=wanted.key, seed=b"d" * 16, **at))
 
@@ -121,12 +114,12 @@ async def test_much_goes_in_batches_with_rests_between(world, services, monkeypa
 
     asked = asyncio.create_task(ask(services, ASKED))
     await settle()
-    assert len(collections(world)) == 1
+    assert len(world.proposed(CollectGarbage)) == 1
     await world.clock.step(1.5)
-    assert len(collections(world)) == 2
+    assert len(world.proposed(CollectGarbage)) == 2
     await world.clock.step(1)
 
-    assert [len(one.nodes) for one in collections(world)] == [512, 512, 1]
+    assert [len(one.nodes) for one in world.proposed(CollectGarbage)] == [512, 512, 1]
     assert world.replica.state().nodes == {}
     assert await asked == CollectedAnswer(is_whole=False)
 
@@ -139,7 +132,7 @@ async def test_who_asks_need_not_wait_until_it_is_old(world, services):
     assert await told(world, services) == CollectedAnswer(is_whole=True)
     state = world.replica.state()
     assert (state.nodes, state.jobs, state.evaluations) == ({}, {}, {})
-    assert [one.asked_by for one in collections(world)] == ["somebody"]
+    assert [one.asked_by for one in world.proposed(CollectGarbage)] == ["somebody"]
 
 
 async def test_an_end_in_the_future_is_an_end(world, services):
@@ -210,7 +203,7 @@ async def test_an_entry_that_removes_nothing_ends_the_pass(
     (key,) = world.register(1)
     command = CollectGarbage(at_ns=1, nodes=(SeenNode(key, 10),))
 
-    def planned(*args: Any) -> Generator[None, None, CollectGarbage]:
+    def planned(*args):
         yield
         return command
 
@@ -218,7 +211,7 @@ async def test_an_entry_that_removes_nothing_ends_the_pass(
 
     assert await told(world, services) == CollectedAnswer(is_whole=True)
     assert world.node(1).status is NodeStatus.READY
-    assert len(collections(world)) == 1
+    assert len(world.proposed(CollectGarbage)) == 1
     assert world.metrics.count(COLLECTED, "nodes") == 0
 
 
@@ -236,7 +229,7 @@ async def test_all_who_ask_at_once_share_a_pass_within_a_limit(world, services):
 
     assert refused == NotAnswered(housekeeping.TOO_MANY, may_apply=False)
     assert {await one for one in (first, *asked)} == {CollectedAnswer(is_whole=True)}
-    assert len(collections(world)) == 1
+    assert len(world.proposed(CollectGarbage)) == 1
 
 
 async def test_who_asks_is_not_kept_when_the_term_is_over(world, services):

@@ -5,8 +5,15 @@ import asyncio
 import pytest
 
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
-from nodestate.leader.heartbeats import MISSED_BATCH_MAX, STANDSTILL_S_MAX, TICK_S
+from nodestate.leader.heartbeats import (
+    MISSED_BATCH_MAX,
+    STANDSTILL_S_MAX,
+    TICK_S,
+    HeartbeatRules,
+    base_ttl_s,
+)
 from nodestate.model.command import MissHeartbeats, UpdateNodeStatus
+from nodestate.model.job import Job, JobType
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import (
     Accepted,
@@ -21,15 +28,20 @@ from tests.leader.worlds import World, ask, beat, heartbeat_of, start_timers
 
 FAILOVER_S = 310.0  # of ServerConfig: TTL 300, grace 10
 OWN_S = 25.0  # TTL 10, half as much again by jitter, grace 10
+EXPECTED = "nodestate_leader_heartbeats_expected"
 MISSED = "nodestate_leader_heartbeats_missed_total"
 STANDSTILLS = "nodestate_leader_standstills_total"
 
 
-@pytest.mark.row("HB1", "HB2")
-async def test_a_silent_node_goes_down_not_early_and_soon_after(world, services):
+@pytest.fixture
+async def timer(world, services):
+    """Node 1 has just registered."""
     world.register(1)
     await start_timers(services, 1)
 
+
+@pytest.mark.row("HB1", "HB2")
+async def test_a_silent_node_goes_down_not_early_and_soon_after(world, services, timer):
     await world.clock.step(OWN_S - 0.01)
     assert world.down() == set()
     await world.clock.step(2 * TICK_S)
@@ -41,9 +53,7 @@ async def test_a_silent_node_goes_down_not_early_and_soon_after(world, services)
 
 
 @pytest.mark.row("EV9")
-async def test_a_node_that_is_heard_of_stays_up(world, services):
-    world.register(1)
-    await start_timers(services, 1)
+async def test_a_node_that_is_heard_of_stays_up(world, services, timer):
     written = world.replica.applied_index()
 
     for _ in range(10):
@@ -57,10 +67,7 @@ async def test_a_node_that_is_heard_of_stays_up(world, services):
 
 
 @pytest.mark.row("HB3")
-async def test_a_renewed_timer_counts_from_its_renewal(world, services):
-    world.register(1)
-    await start_timers(services, 1)
-
+async def test_a_renewed_timer_counts_from_its_renewal(world, services, timer):
     await world.clock.step(5)
     await beat(services, 1)
     await world.clock.step(OWN_S - 0.01)
@@ -96,7 +103,7 @@ async def test_a_new_leader_gives_every_node_a_full_period(world):
     services = world.services()
     task = asyncio.create_task(services.run())
     await settle()
-    assert world.metrics.gauges["nodestate_leader_heartbeats_expected"]() == 2
+    assert world.metrics.gauges[EXPECTED]() == 2
 
     for _ in range(40):
         await world.clock.step(7.7)
@@ -106,13 +113,13 @@ async def test_a_new_leader_gives_every_node_a_full_period(world):
     task.cancel()
 
     assert world.down() == {1, 3}
-    missed = [one for one in world.proposer.commands if isinstance(one, MissHeartbeats)]
+    missed = world.proposed(MissHeartbeats)
     assert len(missed) == 1
 
 
 async def test_a_large_fleet_has_longer_than_the_failover_ttl():
     """At one heartbeat per second 200 nodes were given TTLs of up to 400 s."""
-    world = World(config=replace_settings(heartbeats_per_second_max=1.0))
+    world = World(config=ServerConfig(heartbeats_per_second_max=1.0))
     world.register(*range(1, 201))
     task = asyncio.create_task(world.services().run())
 
@@ -133,19 +140,12 @@ async def test_silent_nodes_are_marked_down_in_bounded_batches(world):
     task.cancel()
 
     assert len(world.down()) == count
-    sizes = [
-        len(one.keys)
-        for one in world.proposer.commands
-        if isinstance(one, MissHeartbeats)
-    ]
+    sizes = [len(one.keys) for one in world.proposed(MissHeartbeats)]
     assert sizes == [MISSED_BATCH_MAX, 1]
 
 
 class TestStandingStill:
-    async def test_a_stopped_process_marks_nobody_down(self, world, services):
-        world.register(1)
-        await start_timers(services, 1)
-
+    async def test_a_stopped_process_marks_nobody_down(self, world, services, timer):
         world.clock.pause(3_600)
         await world.clock.step(FAILOVER_S - 2 * TICK_S)
         assert world.down() == set()
@@ -154,10 +154,8 @@ class TestStandingStill:
         await world.clock.step(3 * TICK_S)
         assert world.down() == {1}
 
-    async def test_a_sleeping_machine_marks_nobody_down(self, world, services):
+    async def test_a_sleeping_machine_marks_nobody_down(self, world, services, timer):
         """Its monotonic clock stood still, the world went on."""
-        world.register(1)
-        await start_timers(services, 1)
         await world.clock.step(OWN_S - 1)
 
         world.clock.suspend(3_600)
@@ -180,9 +178,9 @@ class TestStandingStill:
         await world.clock.step(FAILOVER_S)
         assert world.down() == {1, 2}
 
-    async def test_what_was_found_before_is_not_proposed_after(self, world, services):
-        world.register(1)
-        await start_timers(services, 1)
+    async def test_what_was_found_before_is_not_proposed_after(
+        self, world, services, timer
+    ):
         world.proposer.errors = [NoLeaderError("gone")] * 2
         # Found, and refused twice; the third attempt comes before the next tick.
         await world.clock.step(OWN_S + 0.1)
@@ -193,20 +191,14 @@ class TestStandingStill:
 
         assert world.down() == set()
 
-    async def test_a_short_hiccup_changes_nothing(self, world, services):
-        world.register(1)
-        await start_timers(services, 1)
-
+    async def test_a_short_hiccup_changes_nothing(self, world, services, timer):
         world.clock.pause(STANDSTILL_S_MAX - TICK_S)
         await world.clock.step(OWN_S)
 
         assert world.down() == {1}
         assert world.metrics.count(STANDSTILLS) == 0
 
-    async def test_a_clock_set_back_changes_nothing(self, world, services):
-        world.register(1)
-        await start_timers(services, 1)
-
+    async def test_a_clock_set_back_changes_nothing(self, world, services, timer):
         world.clock.set_back(3_600)
         await world.clock.step(OWN_S + 2 * TICK_S)
 
@@ -222,10 +214,7 @@ class TestHeartbeatOf:
         )
         assert world.proposer.commands == []
 
-    async def test_somebody_else(self, world, services):
-        world.register(1)
-        await start_timers(services, 1)
-
+    async def test_somebody_else(self, world, services, timer):
         await world.clock.step(OWN_S - 1)
         answer = await ask(services, heartbeat_of(1, secret_sha256=bytes(32)))
         await world.clock.step(1 + TICK_S)
@@ -273,12 +262,9 @@ class TestHeartbeatOf:
         assert answer.ttl_ns > 0
 
     @pytest.mark.row("HB5")
-    async def test_a_node_that_says_it_goes_down(self, world, services):
-        world.register(1)
-        await start_timers(services, 1)
-
+    async def test_a_node_that_says_it_goes_down(self, world, services, timer):
         answer = await ask(services, heartbeat_of(1, status=NodeStatus.DOWN))
-        assert world.metrics.gauges["nodestate_leader_heartbeats_expected"]() == 0
+        assert world.metrics.gauges[EXPECTED]() == 0
         await world.clock.step(FAILOVER_S + 1)
 
         assert isinstance(answer, HeartbeatAnswer)
@@ -313,10 +299,8 @@ class TestHeartbeatOf:
 
         assert answer == NotAnswered(str(error), may_apply=may_apply)
 
-    async def test_a_node_that_is_just_being_marked_down(self, world, services):
+    async def test_a_node_that_is_just_being_marked_down(self, world, services, timer):
         """The command that marks it down is on its way: ready must follow it."""
-        world.register(1)
-        await start_timers(services, 1)
         world.proposer.gate.clear()
         await world.clock.step(OWN_S + TICK_S)
 
@@ -332,10 +316,8 @@ class TestHeartbeatOf:
             UpdateNodeStatus,
         ]
 
-    async def test_a_node_that_may_yet_be_marked_down(self, world, services):
+    async def test_a_node_that_may_yet_be_marked_down(self, world, services, timer):
         """Nobody knows what became of the command: ready must follow it in the log."""
-        world.register(1)
-        await start_timers(services, 1)
         world.proposer.errors = [OutcomeUnknownError("lost")]
         await world.clock.step(OWN_S)
 
@@ -365,7 +347,7 @@ class TestTimersFollowTheNodes:
         world.register(1)
 
         await world.clock.step(2)
-        assert world.metrics.gauges["nodestate_leader_heartbeats_expected"]() == 1
+        assert world.metrics.gauges[EXPECTED]() == 1
         await world.clock.step(FAILOVER_S)
 
         assert world.down() == {1}
@@ -377,15 +359,13 @@ class TestTimersFollowTheNodes:
         world.purge(1)
         await world.clock.step(2)
 
-        assert world.metrics.gauges["nodestate_leader_heartbeats_expected"]() == 1
+        assert world.metrics.gauges[EXPECTED]() == 1
         await world.clock.step(OWN_S)
         (command,) = world.proposer.commands
         assert isinstance(command, MissHeartbeats)
         assert len(command.keys) == 1
 
-    async def test_a_node_purged_since_its_time_was_up(self, world, services):
-        world.register(1)
-        await start_timers(services, 1)
+    async def test_a_node_purged_since_its_time_was_up(self, world, services, timer):
         world.proposer.errors = [NoLeaderError("gone")]
         await world.clock.step(OWN_S)
 
@@ -394,15 +374,12 @@ class TestTimersFollowTheNodes:
 
         assert world.proposer.commands == []
 
-    async def test_a_node_that_another_entry_marked_down(self, world, services):
-        world.register(1)
-        await start_timers(services, 1)
-
+    async def test_a_node_that_another_entry_marked_down(self, world, services, timer):
         world.set_status(1, NodeStatus.DOWN)
         await world.clock.step(OWN_S + 1)
 
         assert world.proposer.commands == []
-        assert world.metrics.gauges["nodestate_leader_heartbeats_expected"]() == 0
+        assert world.metrics.gauges[EXPECTED]() == 0
 
     async def test_a_node_registered_as_down_or_unknown_has_no_ttl(
         self, world, services
@@ -416,9 +393,7 @@ class TestTimersFollowTheNodes:
 
 
 @pytest.mark.parametrize("error", [NoLeaderError("gone"), OutcomeUnknownError("lost")])
-async def test_a_failed_proposal_is_made_again(world, services, error):
-    world.register(1)
-    await start_timers(services, 1)
+async def test_a_failed_proposal_is_made_again(world, services, timer, error):
     world.proposer.errors = [error, error]
 
     await world.clock.step(OWN_S + 2)
@@ -427,10 +402,8 @@ async def test_a_failed_proposal_is_made_again(world, services, error):
 
 
 async def test_settings_are_used():
-    config = replace_settings(
-        heartbeat_ttl_s_min=2.0,
-        heartbeat_grace_s=1.0,
-        failover_heartbeat_ttl_s=5.0,
+    config = ServerConfig(
+        heartbeat_ttl_s_min=2.0, heartbeat_grace_s=1.0, failover_heartbeat_ttl_s=5.0
     )
     world = World(config=config)
     world.register(1, 2)
@@ -446,5 +419,27 @@ async def test_settings_are_used():
     assert world.down() == {1, 2}
 
 
-def replace_settings(**settings: float) -> ServerConfig:
-    return ServerConfig(**settings)  # type: ignore[arg-type]
+@pytest.mark.row("EV8")
+async def test_a_node_that_is_back_asks_for_its_system_jobs(world, services):
+    world.register(1, status=NodeStatus.DOWN)
+    anywhere = world.node(1).datacenter
+    world.replica.state().put_job(
+        Job(id="s", type=JobType.SYSTEM, datacenters=(anywhere,))
+    )
+
+    answer = await beat(services, 1)
+
+    assert isinstance(answer.outcome, Accepted)
+    assert len(answer.outcome.eval_ids) == 1
+    assert answer.outcome.eval_create_index > 0
+    assert answer.ttl_ns > 0
+
+
+@pytest.mark.parametrize(
+    ("rate", "base"),
+    [(0.0, 10.0), (-1.0, 10.0), (1 / 86_400, 10.0), (2 / 86_400, 4_320_000.0)],
+)
+def test_a_rate_of_next_to_nothing_counts_as_none(rate, base):
+    rules = HeartbeatRules(10.0, rate, grace_s=10.0, failover_ttl_s=300.0)
+
+    assert base_ttl_s(100, rules) == pytest.approx(base)

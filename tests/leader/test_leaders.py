@@ -5,12 +5,9 @@ by one; another replica applies the same entries as they come out of the log.
 """
 
 import asyncio
-from collections.abc import Sequence
-from typing import Any
 
 import pytest
 from hypothesis import given, settings, strategies as st
-from typing_extensions import override
 
 from nodestate.errors import OutcomeUnknownError
 from nodestate.fsm import machine
@@ -18,12 +15,7 @@ from nodestate.fsm.digests import table_digests
 from nodestate.fsm.snapshot import decode_state, encode_state
 from nodestate.fsm.state import State
 from nodestate.leader import heartbeats, services as leader_services
-from nodestate.leader.scheduler import Delivery, Scheduler
-from nodestate.model.command import Command
-from nodestate.model.evaluation import Evaluation
-from nodestate.model.job import JobKey
-from nodestate.model.outcome import Outcome, Request
-from nodestate.planning.plan import Ending
+from nodestate.leader.scheduler import Scheduler
 from nodestate.settings import ServerConfig
 from tests.fakes import FakeLeadership, FakeProposer, FakeReplica, settle
 from tests.fsm.invariants import as_stored
@@ -33,7 +25,6 @@ from tests.planning.invariants import Before, check_rest
 from tests.planning.test_invariants import (
     KINDS,
     NODES,
-    Step,
     Watched,
     happenings,
     home,
@@ -63,13 +54,12 @@ TURNS_OF_WORK = 6
 class WatchedReplica(FakeReplica):
     """Every entry is held to the invariants, and applied by another replica too."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         super().__init__()
         self.other = State()
-        self.broken: list[AssertionError] = []
+        self.broken = []
 
-    @override
-    def apply(self, command: Command, request: Request | None = None) -> Outcome:
+    def apply(self, command, request=None):
         before = Before(self.state())
         outcome = super().apply(command, request)
         try:
@@ -81,11 +71,11 @@ class WatchedReplica(FakeReplica):
         machine.apply(self.other, self.applied_index(), stored, request)
         return outcome
 
-    def restart_other(self) -> None:
+    def restart_other(self):
         """Have the other replica go on from a snapshot of what it is."""
         self.other = decode_state(encode_state(self.other))
 
-    def check_all(self) -> None:
+    def check_all(self):
         """No entry broke a rule; and 11: the same entries, the same state."""
         for error in self.broken:
             raise error
@@ -95,14 +85,11 @@ class WatchedReplica(FakeReplica):
 class UnsureProposer(FakeProposer):
     """Some of what it proposes is lost, and some is applied though nobody is told."""
 
-    def __init__(self, replica: FakeReplica, leadership: FakeLeadership) -> None:
+    def __init__(self, replica, leadership):
         super().__init__(replica, leadership)
-        self.fates: list[str] = []
+        self.fates = []
 
-    @override
-    async def propose_as_leader(
-        self, command: Command, *, term: int, deadline_s: float
-    ) -> Outcome:
+    async def propose_as_leader(self, command, *, term, deadline_s):
         await asyncio.sleep(0)
         fate = self.fates.pop() if self.fates else "applied"
         if fate == "lost":
@@ -115,19 +102,18 @@ class UnsureProposer(FakeProposer):
         return outcome
 
 
-BROKEN: list[JobKey] = []
+BROKEN = []
 """Jobs of which two evaluations were looked at at a time."""
 
 
 class OneAtATime(Scheduler):
     """4: of each job, one evaluation at a time is looked at."""
 
-    def __init__(self, *args: Any) -> None:
+    def __init__(self, *args):
         super().__init__(*args)
-        self._looked_at: set[JobKey] = set()
+        self._looked_at = set()
 
-    @override
-    async def _schedule(self, stored: Evaluation, delivery: Delivery) -> Ending:
+    async def _schedule(self, stored, delivery):
         if stored.job_key in self._looked_at:
             BROKEN.append(stored.job_key)
         self._looked_at.add(stored.job_key)
@@ -140,7 +126,7 @@ class OneAtATime(Scheduler):
 class Realm(Watched):
     """What clients and agents do, over a log that has a leader, sooner or later."""
 
-    def __init__(self) -> None:
+    def __init__(self):
         replica, leadership = WatchedReplica(), FakeLeadership(is_leader=False)
         world = World(config=CONFIG, replica=replica, leadership=leadership)
         super().__init__(state=replica.state(), now_ns=world.clock.now_ns())
@@ -148,13 +134,12 @@ class Realm(Watched):
         self.world = world
         self.replica = replica
 
-    @override
-    def apply(self, command: Command) -> Outcome:
+    def apply(self, command):
         outcome = self.replica.apply(command)
         self.index = self.replica.applied_index()
         return outcome
 
-    async def change_leader(self, *, is_gap: bool) -> None:
+    async def change_leader(self, *, is_gap):
         """Cut the leader off, and have another one begin at once, or a little later."""
         leadership = self.world.leadership
         if is_gap:
@@ -165,7 +150,7 @@ class Realm(Watched):
         await self.pass_time(0)
         assert service_tasks() == SERVICES
 
-    async def pass_time(self, seconds: float) -> None:
+    async def pass_time(self, seconds):
         """Let time pass, but for nobody who has something to do: that takes no time."""
         left_s = seconds
         while True:
@@ -178,15 +163,13 @@ class Realm(Watched):
             if left_s <= 0:
                 return
 
-    async def rest_under_leaders(self) -> None:
+    async def rest_under_leaders(self):
         """Let leader and agents go on until nothing is left to do."""
         for _ in range(30):
             await self.pass_time(120)
             self.obey()
         await self.pass_time(600)
 
-
-Event = tuple[str, Any]
 
 events = st.one_of(
     st.tuples(st.just("happens"), happenings),
@@ -200,11 +183,11 @@ events = st.one_of(
 )
 
 
-async def happen(realm: Realm, event: Event) -> None:
+async def happen(realm, event):
     what, value = event
     match what:
         case "happens":
-            step: Step = value
+            step = value
             step(realm)
         case "fates":
             realm.proposer.fates = list(value)
@@ -219,7 +202,7 @@ async def happen(realm: Realm, event: Event) -> None:
     await realm.pass_time(0)
 
 
-async def play(history: Sequence[Event]) -> None:
+async def play(history):
     BROKEN.clear()
     realm = Realm()
     task = asyncio.create_task(realm.world.services().run())
@@ -237,7 +220,7 @@ async def play(history: Sequence[Event]) -> None:
     assert task.cancelled(), "a service failed"
 
 
-async def end_well(realm: Realm) -> None:
+async def end_well(realm):
     """With room, agents and leaders that are left alone, all comes to rest."""
     realm.proposer.fates = []
     # Batch work ends by itself only if somebody ends it, and a drain without a deadline
@@ -264,7 +247,7 @@ async def end_well(realm: Realm) -> None:
     check_drains(realm)
 
 
-def check_drains(realm: Realm) -> None:
+def check_drains(realm):
     """9: every drain has ended, and the service runs whole again, elsewhere."""
     state = realm.state
     assert not state.draining_nodes(), "9"

@@ -1,8 +1,6 @@
 """Evaluations are looked at, by whoever leads; ids of cases are the specification's."""
 
 import asyncio
-from collections.abc import AsyncIterator
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
@@ -19,110 +17,65 @@ from nodestate.leader.scheduler import (
     Scheduler,
     SchedulerMetrics,
 )
-from nodestate.model.allocation import Allocation, ReportedAllocation
 from nodestate.model.command import (
-    AgentReport,
     ApplyPlan,
-    DeregisterJob,
     EvaluateJob,
     RaiseVersion,
-    RegisterJob,
-    RegisterNodes,
-    Registration,
-    ReportAllocations,
     UpdateEvaluations,
     UpdateSetting,
 )
 from nodestate.model.evaluation import Evaluation, PlanResult
-from nodestate.model.job import Job, JobKey, JobType
-from nodestate.model.node import Node, NodeKey
+from nodestate.model.job import JobKey, JobType
 from nodestate.model.outcome import Accepted
 from nodestate.model.settings import LATEST_VERSION, SchedulerSettings
 from nodestate.model.text import Timestamp
 from nodestate.planning.plan import draft_plan
+from nodestate.planning.reconcile import find_vacancies
 from tests.fakes import FakeMetrics, settle
-from tests.leader.worlds import SECRET, World
+from tests.leader.worlds import Clients
 from tests.planning.clusters import JOB, roomy
+from tests.planning.test_scheduling import sized
 from tests.planning.works import SECOND_NS, group, job
 
 ROUNDS = 20
 
 
-class Office:
+class Office(Clients):
     """A leader's scheduler, and the log in which it reads and writes."""
 
-    def __init__(self, world: World) -> None:
-        self.world = world
+    def __init__(self, world):
+        super().__init__(world)
         self.metrics = SchedulerMetrics(FakeMetrics())
-        self.tasks: list[asyncio.Task[None]] = []
-        self.scheduler: Scheduler | None = None
-        self._entry_count = 0
+        self.tasks = []
+        self.scheduler = None
 
-    @property
-    def state(self) -> State:
-        return self.world.replica.state()
-
-    def start(self) -> None:
+    def start(self):
         """Begin to lead, in the next term; who led before has nothing left."""
         self.scheduler = Scheduler(self.world.term(), self.metrics)
         works = [self.scheduler.run(), self.scheduler.work(), self.scheduler.work()]
         self.tasks = [asyncio.create_task(work) for work in works]
 
-    async def stop(self) -> None:
+    async def stop(self):
         for task in self.tasks:
             task.cancel()
         await asyncio.gather(*self.tasks, return_exceptions=True)
         for task in self.tasks:
             assert task.cancelled(), task
 
-    async def run(self, seconds: float = 0) -> None:
+    async def run(self, seconds=0):
         """Let what can happen at once happen, and then some time pass."""
         for _ in range(ROUNDS):
             await settle()
         if seconds:
-            await self.world.clock.step(seconds)
+            await self.step(seconds)
             for _ in range(ROUNDS):
                 await settle()
 
-    def _seed(self) -> bytes:
-        self._entry_count += 1
-        return self._entry_count.to_bytes(16, "big")
-
-    def add(self, *nodes: Node) -> None:
-        registrations = tuple(
-            Registration(NodeKey(one.id.replace("-", "")), one, SECRET) for one in nodes
-        )
-        self._apply(RegisterNodes, registrations=registrations)
-
-    def _apply(self, command: Any, **fields: Any) -> None:
-        outcome = self.world.replica.apply(
-            command(at_ns=self.world.clock.now_ns(), seed=self._seed(), **fields)
-        )
-        assert isinstance(outcome, Accepted), outcome
-
-    def register(self, wanted: Job) -> None:
-        bare = replace(
-            wanted, create_index=0, modify_index=0, job_modify_index=0, version=0
-        )
-        self._apply(RegisterJob, job=bare)
-
-    def purge(self) -> None:
-        self._apply(DeregisterJob, key=JOB, is_purge=True)
-
-    def evaluate(self) -> None:
-        self._apply(EvaluateJob, key=JOB)
-
-    def report(self, *allocations: Allocation, **fields: Any) -> None:
-        for one in allocations:
-            said = (ReportedAllocation(id=one.id, **fields),)
-            reports = (AgentReport(one.node_key, SECRET, said),)
-            self._apply(ReportAllocations, reports=reports)
-
-    def put(self, id_: str, **fields: Any) -> None:
+    def put(self, id_, **fields):
         """Put an evaluation into the state, as if an entry had made it."""
         self.world.replica._index += 1
         index = self.world.replica.applied_index()
-        known: dict[str, Any] = {
+        known = {
             "id": id_,
             "job_id": "job",
             "create_index": index,
@@ -131,27 +84,20 @@ class Office:
         self.state.put_evaluation(Evaluation(**(known | fields)))
         self.evaluate_nothing()
 
-    def evaluate_nothing(self) -> None:
+    def evaluate_nothing(self):
         """Wake whoever follows evaluations."""
         self.world.replica.watch.wake([("evaluations",)])
 
-    def live(self, key: JobKey = JOB) -> list[Allocation]:
-        return [one for one in self.state.allocations_of(key) if not one.is_terminal]
+    def statuses(self):
+        return [one.status for one in self.evaluations()]
 
-    def statuses(self) -> list[str]:
-        evaluations = self.state.evaluations.values()
-        by_age = sorted(evaluations, key=lambda one: (one.create_index, one.id))
-        return [one.status for one in by_age]
-
-    def only(self, status: str) -> Evaluation:
-        (found,) = [
-            one for one in self.state.evaluations.values() if one.status == status
-        ]
+    def only(self, status):
+        (found,) = self.evaluations(status)
         return found
 
 
 @pytest.fixture
-async def office(world: World) -> AsyncIterator[Office]:
+async def office(world):
     office = Office(world)
     office.start()
     await office.run()
@@ -161,8 +107,7 @@ async def office(world: World) -> AsyncIterator[Office]:
 
 @pytest.mark.row("BR10")
 async def test_a_job_is_placed_with_two_entries(office):
-    office.add(roomy(1))
-    office.register(job(group(count=3)))
+    office.add(roomy(1)).register(job(group(count=3)))
     await office.run()
 
     assert len(office.live()) == 3
@@ -187,9 +132,8 @@ async def test_a_quiet_cluster_writes_nothing(office):
     assert office.world.replica.applied_index() == written
 
 
-@pytest.mark.row("BL20")
+@pytest.mark.row("RC53", "BL20")
 async def test_what_waits_is_placed_when_a_node_comes(office):
-    """BL20."""
     office.register(job(group(count=2)))
     await office.run(1)
     assert office.statuses() == ["complete", "blocked"]
@@ -204,7 +148,6 @@ async def test_what_waits_is_placed_when_a_node_comes(office):
 
 @pytest.mark.row("BL18", "BL19", "M12")
 async def test_what_waits_is_placed_when_others_are_over(office):
-    """BL18, BL19."""
     office.add(roomy(1, cpu=150))
     office.register(job(group(count=1)))
     await office.run(1)
@@ -227,7 +170,6 @@ async def test_what_waits_is_placed_when_others_are_over(office):
 
 @pytest.mark.row("BL6", "M13")
 async def test_room_that_comes_while_a_job_is_looked_at_is_not_missed(office):
-    """BL6."""
     office.world.proposer.gate.clear()
     office.register(job(group(count=1)))
     await office.run()
@@ -240,7 +182,6 @@ async def test_room_that_comes_while_a_job_is_looked_at_is_not_missed(office):
 
 @pytest.mark.row("BL13", "RC52")
 async def test_what_still_finds_no_room_waits_under_its_own_id(office):
-    """BL13, RC52."""
     office.register(job(group(count=1)))
     await office.run(1)
     blocked = office.only("blocked")
@@ -254,7 +195,6 @@ async def test_what_still_finds_no_room_waits_under_its_own_id(office):
 
 @pytest.mark.row("BL15", "EV17")
 async def test_what_nobody_wants_any_more_waits_no_more(office):
-    """BL15, EV17."""
     office.register(job(group(count=1)))
     await office.run(1)
     assert office.scheduler.blocked_count() == 1
@@ -288,17 +228,6 @@ async def test_a_new_leader_takes_up_what_it_finds(office):
 
 
 @pytest.mark.row("PL14")
-async def test_a_plan_of_a_leader_that_is_gone_does_no_harm(office):
-    """PL14."""
-    office.add(roomy(1), roomy(2))
-    office.register(job(group(count=1)))
-    office.world.proposer.errors = [OutcomeUnknownError("lost")]
-    await office.run(2 * FIRST_DELAY_S)
-
-    assert len(office.state.allocations) == 1
-    assert office.statuses() == ["complete"]
-
-
 @pytest.mark.parametrize("error", [NoLeaderError("gone"), OutcomeUnknownError("lost")])
 @pytest.mark.parametrize("count", [1, 2])
 async def test_what_could_not_be_written_is_tried_again(office, error, count):
@@ -307,13 +236,12 @@ async def test_what_could_not_be_written_is_tried_again(office, error, count):
     office.register(job(group(count=1)))
     await office.run(FIRST_DELAY_S + LATER_DELAY_S + 1)
 
-    assert len(office.live()) == 1
+    assert len(office.live()) == len(office.state.allocations) == 1
     assert office.statuses() == ["complete"]
 
 
 @pytest.mark.row("BR21")
 async def test_what_fails_too_often_is_looked_at_later(office):
-    """BR21."""
     office.add(roomy(1))
     office.world.proposer.errors = [OutcomeUnknownError("lost")] * 3
     office.register(job(group(count=1)))
@@ -344,7 +272,7 @@ async def test_a_defect_ends_one_evaluation_and_not_the_server(office, monkeypat
     assert office.state.evaluations["poison"].status == "failed"
 
 
-def broken(job_id: str):
+def broken(job_id):
     """A planner with a defect that one job meets."""
 
     def draft(look):
@@ -364,8 +292,7 @@ async def test_a_look_may_take_longer_than_a_delivery(office, monkeypatch):
 
     monkeypatch.setattr("nodestate.planning.plan.draft_plan", draft)
     monkeypatch.setattr("nodestate.planning.plan.PLACEMENTS_MAX", 1)
-    office.add(roomy(1))
-    office.register(job(group(count=2)))
+    office.add(roomy(1)).register(job(group(count=2)))
     await office.run()
 
     assert len(office.live()) == 2
@@ -373,8 +300,7 @@ async def test_a_look_may_take_longer_than_a_delivery(office, monkeypatch):
 
 
 async def test_what_is_for_later_is_looked_at_then(office):
-    office.add(roomy(1))
-    office.register(job(group(count=1)))
+    office.add(roomy(1)).register(job(group(count=1)))
     await office.run()
     until = Timestamp(office.world.clock.now_ns() + 30 * SECOND_NS)
     office.put("later", wait_until=until, triggered_by="alloc-failure")
@@ -388,12 +314,11 @@ async def test_what_is_for_later_is_looked_at_then(office):
 
 @pytest.mark.row("BR23")
 async def test_many_requests_for_one_job_are_answered_together(office):
-    """BR23."""
     office.world.proposer.gate.clear()
     office.register(job(group(count=1)))
     await office.run()
     for _ in range(20):
-        office.evaluate()
+        office.ask(EvaluateJob)
     await office.run()
     office.world.proposer.gate.set()
     await office.run(1)
@@ -406,7 +331,6 @@ async def test_many_requests_for_one_job_are_answered_together(office):
 
 @pytest.mark.row("BL2")
 async def test_two_that_wait_for_one_job_become_one(office):
-    """BL2."""
     office.register(job())
     await office.run(1)
     office.put("another", status="blocked", create_index=1)
@@ -431,7 +355,7 @@ async def test_a_job_of_another_type_takes_over_a_purged_ones_id(
     office.register(job(group(count=1), kind=first))
     await office.run(1)
 
-    office.purge()
+    office.deregister(is_purge=True)
     office.register(job(group(count=1), kind=second))
     await office.run(10)
 
@@ -448,7 +372,6 @@ async def test_a_job_of_another_type_takes_over_a_purged_ones_id(
 
 @pytest.mark.row("BL14")
 async def test_who_lost_to_others_is_tried_every_minute(office):
-    """BL14."""
     office.register(job(group(count=1)))
     await office.run(1)
     evaluation = office.only("blocked")
@@ -466,7 +389,7 @@ async def test_who_lost_to_others_is_tried_every_minute(office):
 
 async def test_conflicts_are_counted(office, monkeypatch):
     office.add(roomy(1))
-    rejected = PlanResult(refresh_index=1, rejected=(None,))  # type: ignore[arg-type]
+    rejected = PlanResult(refresh_index=1, rejected=(None,))
     real = office.world.proposer.propose_as_leader
 
     async def reject(command, **fields):
@@ -487,7 +410,7 @@ async def test_a_state_from_a_snapshot_is_read_from_the_beginning(office):
     await office.run()
     other = State()
     other.put_evaluation(Evaluation(id="e", job_id="gone", create_index=1))
-    office.world.replica._state = other
+    office.world.replica._state = office.state = other
     office.evaluate_nothing()
     await office.run()
 
@@ -508,3 +431,62 @@ async def test_nothing_is_looked_at_while_operators_have_it_paused(office):
     await office.run()
 
     assert office.statuses() == ["complete"]
+
+
+@pytest.mark.row("BR5")
+async def test_what_waits_for_its_time_is_taken_up_once(office):
+    """A leader's broker goes with it; the next one has its own, from the state."""
+    office.add(roomy(1)).register(job(group(count=1)))
+    await office.run(1)
+    until = Timestamp(office.world.clock.now_ns() + 30 * SECOND_NS)
+    office.put("later", wait_until=until, triggered_by="alloc-failure")
+    await office.run()
+    looked = office.metrics.evaluations.counts["complete"]
+
+    await office.stop()
+    await office.run(60)
+    assert office.state.evaluations["later"].status == "pending"
+    office.start()
+    await office.run(1)
+
+    assert office.state.evaluations["later"].status == "complete"
+    assert office.metrics.evaluations.counts["complete"] == looked + 1
+
+
+@pytest.mark.row("BR22")
+async def test_the_next_of_a_job_sees_what_the_one_before_has_placed(office):
+    office.add(roomy(1))
+    office.world.proposer.gate.clear()
+    office.register(job(group(count=3)))
+    await office.run()
+    office.ask(EvaluateJob)
+    await office.run()
+    office.world.proposer.gate.set()
+    await office.run(1)
+
+    assert len(office.state.allocations) == 3
+    assert office.statuses() == ["complete", "complete"]
+
+
+@pytest.mark.row("M13")
+async def test_who_comes_to_wait_while_room_is_looked_for_is_not_missed(
+    office, monkeypatch
+):
+    """What it has not seen may be older than anything that others wait for."""
+    office.register(job(group(count=1), id="small", name="small"))
+    await office.run(1)
+    small = office.only("blocked")
+    office.scheduler._blocked.untrack([small.id])
+    office.add(roomy(1, cpu=150))
+
+    def searched(state, after_index):
+        if small.id not in office.scheduler._blocked:
+            office.scheduler._block(small)
+            office.scheduler.wake()
+        return (yield from find_vacancies(state, after_index))
+
+    monkeypatch.setattr("nodestate.leader.scheduler.find_vacancies", searched)
+    office.register(job(sized(1000)))
+    await office.run(1)
+
+    assert office.state.evaluations[small.id].status == "complete"

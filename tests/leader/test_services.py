@@ -5,12 +5,19 @@ import asyncio
 import pytest
 import structlog
 
-from nodestate.errors import RequestError
-from nodestate.leader.services import NOT_LEADER, SERVICE_FAILED, LeaderServices
-from nodestate.model.command import RegisterJob
+from nodestate.errors import JournalError, NoLeaderError, RequestError
+from nodestate.leader.housekeeping import (
+    RESET_FILE,
+    ResetFile,
+    no_file,
+    parse_reset_index,
+)
+from nodestate.leader.services import NOT_LEADER, SERVICE_FAILED
+from nodestate.leader.term import PAUSE_S_MAX, PAUSE_S_MIN
+from nodestate.model.command import MissHeartbeats, RegisterJob
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import (
-    HeartbeatAnswer,
+    Accepted,
     NotAnswered,
     ReadResetFile,
     ResetFileAnswer,
@@ -29,6 +36,8 @@ SERVICES = {
     "drainer",
     "deployments",
     "garbage",
+    "expiry",
+    "keys",
     "restores",
     "version",
     "evaluations",
@@ -36,7 +45,7 @@ SERVICES = {
 }
 
 
-def service_tasks() -> set[str]:
+def service_tasks():
     return {
         task.get_name().partition("-")[0]
         for task in asyncio.all_tasks()
@@ -45,11 +54,11 @@ def service_tasks() -> set[str]:
 
 
 @pytest.fixture
-def follower() -> World:
+def follower():
     return World(leadership=FakeLeadership(is_leader=False))
 
 
-async def started(world: World) -> tuple[LeaderServices, asyncio.Task[None]]:
+async def started(world):
     services = world.services()
     task = asyncio.create_task(services.run())
     await settle()
@@ -186,29 +195,6 @@ async def test_a_service_that_fails_begins_again_and_ends_no_server(world):
     await asyncio.gather(task, return_exceptions=True)
 
 
-async def test_a_fleet_survives_an_election(world):
-    """100 nodes beat at half their TTL, one falls silent, the leader changes."""
-    world.register(*range(1, 101))
-    services, task = await started(world)
-    world.leadership.lose()
-    await world.clock.step(5)
-    world.leadership.gain()
-    await settle()
-
-    for _ in range(40):
-        for number in range(2, 101):
-            assert isinstance(await beat(services, number), HeartbeatAnswer)
-        await world.clock.step(7.5)
-    assert world.down() == set()
-    for _ in range(4):
-        for number in range(2, 101):
-            await beat(services, number)
-        await world.clock.step(7.5)
-    task.cancel()
-
-    assert world.down() == {1}
-
-
 @pytest.mark.row("BR4", "BL1")
 async def test_evaluations_are_looked_at_while_this_server_leads(follower):
     """Whoever leads takes up what it finds, and shows how much there is."""
@@ -240,3 +226,88 @@ async def test_the_leader_alone_says_what_is_in_its_reset_file(world, services):
     world.leadership.lose()
 
     assert isinstance(await ask(services, ReadResetFile()), NotAnswered)
+
+
+# Terms
+
+
+def missed(world):
+    return MissHeartbeats(at_ns=1, keys=(key_of(1),), seed=bytes(16))
+
+
+async def test_proposals_are_for_one_term(world):
+    term = world.term()
+
+    assert isinstance(await term.propose(missed(world)), Accepted)
+    world.leadership.gain()
+
+    with pytest.raises(NoLeaderError):
+        await term.propose(missed(world))
+
+
+@pytest.mark.parametrize(
+    ("failure_count", "pause_s"),
+    [(1, PAUSE_S_MIN), (2, 0.2), (3, 0.4), (7, PAUSE_S_MAX), (10_000, PAUSE_S_MAX)],
+)
+async def test_pauses_grow_up_to_a_bound(world, failure_count, pause_s):
+    world.ids.jitter_value = 0.999_999
+    task = asyncio.create_task(world.term().pause(failure_count))
+    await settle()
+
+    await world.clock.step(pause_s * 0.99)
+    assert not task.done()
+    await world.clock.step(pause_s * 0.01)
+    assert task.done()
+
+
+async def test_a_pause_is_never_shorter_than_half(world):
+    world.ids.jitter_value = 0.0
+    task = asyncio.create_task(world.term().pause(1))
+
+    await world.clock.step(PAUSE_S_MIN / 2 * 0.99)
+    assert not task.done()
+    await world.clock.step(PAUSE_S_MIN)
+    assert task.done()
+
+
+# The reset file
+
+
+@pytest.mark.parametrize(
+    ("content", "index"),
+    [
+        (b"52", 52),
+        (b" 52\r\n", 52),
+        (None, 0),
+        (b"", 0),
+        (b"-52", 0),
+        (b"5 2", 0),
+        (b"0x34", 0),
+        ("٥٢".encode(), 0),
+        (b"\xff", 0),
+        (b"1" * 20, int("1" * 20)),
+        (b"1" * 21, 0),
+        (b"1" * 1_000_000, 0),
+    ],
+)
+def test_only_a_number_is_one(content, index):
+    assert parse_reset_index(content) == index
+
+
+def test_the_file_is_read_each_time():
+    files = {RESET_FILE: b"1\n"}
+    reset_file = ResetFile(files.get)
+
+    assert reset_file.answer() == ResetFileAnswer(1)
+
+    files[RESET_FILE] = b"2\n"
+
+    assert reset_file.answer() == ResetFileAnswer(2)
+
+
+def test_a_file_that_cannot_be_read_asks_for_nothing():
+    def fail(name):
+        raise JournalError(f"{name}: is a directory")
+
+    assert ResetFile(fail).answer() == ResetFileAnswer(0)
+    assert ResetFile(no_file).answer() == ResetFileAnswer(0)

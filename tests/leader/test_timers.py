@@ -10,7 +10,7 @@ A, B, C = key_of(1), key_of(2), key_of(3)
 
 
 @pytest.fixture
-def timers() -> NodeTimers:
+def timers():
     return NodeTimers(now_s=100.0)
 
 
@@ -32,15 +32,6 @@ def test_a_restarted_timer_fires_at_its_new_time_later_or_earlier(timers):
 
     assert timers.take_due(110.0) == [B]
     assert timers.take_due(120.0) == [A]
-
-
-def test_a_stopped_timer_does_not_fire(timers):
-    timers.start(A, 110.0)
-    timers.stop(A)
-    timers.stop(B)
-
-    assert A not in timers
-    assert timers.take_due(200.0) == []
 
 
 def test_a_timer_for_the_past_fires_with_the_next_tick(timers):

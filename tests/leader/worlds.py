@@ -3,7 +3,6 @@
 import hashlib
 from dataclasses import dataclass, field
 
-import msgspec
 import structlog
 
 from nodestate.leader.services import LeaderServices
@@ -15,17 +14,17 @@ from nodestate.model.command import (
     UpdateNodeStatus,
 )
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
-from nodestate.model.node import Node, NodeKey, NodeStatus
+from nodestate.model.node import Node, NodeStatus
 from nodestate.model.outcome import (
     Accepted,
     Answer,
     Heartbeat,
     HeartbeatAnswer,
-    Question,
     StartTimers,
     TimersAnswer,
 )
 from nodestate.settings import ServerConfig
+from tests.build import key as key_of
 from tests.fakes import (
     FakeClock,
     FakeLeadership,
@@ -34,12 +33,9 @@ from tests.fakes import (
     FakeReplica,
     SequentialIds,
 )
+from tests.planning.rolling import Rolling
 
 SECRET = hashlib.sha256(b"secret").digest()
-
-
-def key_of(number: int) -> NodeKey:
-    return NodeKey(f"{number:032x}")
 
 
 @dataclass
@@ -55,10 +51,10 @@ class World:
 
     known_version: int = 0
 
-    def __post_init__(self) -> None:
+    def __post_init__(self):
         self.proposer = FakeProposer(self.replica, self.leadership)
 
-    def services(self) -> LeaderServices:
+    def services(self):
         return LeaderServices(
             config=self.config,
             proposer=self.proposer,
@@ -72,7 +68,7 @@ class World:
             known_version=lambda: self.known_version,
         )
 
-    def term(self) -> LeaderTerm:
+    def term(self):
         return LeaderTerm(
             number=self.leadership.term,
             config=self.config,
@@ -84,9 +80,7 @@ class World:
             logger=structlog.get_logger(),
         )
 
-    def register(
-        self, *numbers: int, status: NodeStatus = NodeStatus.READY
-    ) -> list[NodeKey]:
+    def register(self, *numbers, status=NodeStatus.READY):
         """Register nodes, as an entry that came through any server."""
         keys = [key_of(number) for number in numbers]
         registrations = tuple(
@@ -101,13 +95,13 @@ class World:
         assert isinstance(outcome, Accepted)
         return keys
 
-    def purge(self, *numbers: int) -> None:
+    def purge(self, *numbers):
         keys = tuple(key_of(number) for number in numbers)
         self.replica.apply(
             PurgeNodes(at_ns=self.clock.now_ns(), keys=keys, seed=bytes(16))
         )
 
-    def set_status(self, number: int, status: NodeStatus) -> None:
+    def set_status(self, number, status):
         command = UpdateNodeStatus(
             at_ns=self.clock.now_ns(),
             key=key_of(number),
@@ -117,12 +111,15 @@ class World:
         )
         self.replica.apply(command)
 
-    def node(self, number: int) -> Node:
+    def node(self, number):
         node = self.replica.state().node(key_of(number))
         assert node is not None
         return node
 
-    def down(self) -> set[int]:
+    def proposed(self, kind):
+        return [one for one in self.proposer.commands if isinstance(one, kind)]
+
+    def down(self):
         """Return the numbers of the nodes that are down."""
         nodes = self.replica.state().nodes
         return {
@@ -132,12 +129,23 @@ class World:
         }
 
 
-def heartbeat_of(
-    number: int,
-    *,
-    status: NodeStatus | None = NodeStatus.READY,
-    secret_sha256: bytes = SECRET,
-) -> Heartbeat:
+class Clients(Rolling):
+    """Operators and agents whose commands go into the world's log."""
+
+    def __init__(self, world):
+        super().__init__(world.replica.state(), now_ns=world.clock.now_ns())
+        self.world = world
+
+    def apply(self, command):
+        self.index += 1
+        return self.world.replica.apply(command)
+
+    async def step(self, seconds):
+        await self.world.clock.step(seconds)
+        self.now_ns = self.world.clock.now_ns()
+
+
+def heartbeat_of(number, *, status=NodeStatus.READY, secret_sha256=SECRET):
     return Heartbeat(
         key=key_of(number),
         status=status,
@@ -148,24 +156,23 @@ def heartbeat_of(
     )
 
 
-# mypy knows no type of which a union is a value.
-_ANSWER: msgspec.msgpack.Decoder[Answer] = msgpack_decoder(Answer)  # type: ignore[arg-type]
+_ANSWER = msgpack_decoder(Answer)
 
 
-async def ask(services: LeaderServices, question: Question) -> Answer:
+async def ask(services, question):
     """Ask as another server would, in bytes."""
     encoded = MSGPACK.encode(question)
     quick = services.answer_at_once(encoded)
     return _ANSWER.decode(await services.answer(encoded) if quick is None else quick)
 
 
-async def beat(services: LeaderServices, number: int) -> HeartbeatAnswer:
+async def beat(services, number):
     answer = await ask(services, heartbeat_of(number))
     assert isinstance(answer, HeartbeatAnswer)
     return answer
 
 
-async def start_timers(services: LeaderServices, *numbers: int) -> TimersAnswer:
+async def start_timers(services, *numbers):
     question = StartTimers(tuple(key_of(number) for number in numbers))
     answer = await ask(services, question)
     assert isinstance(answer, TimersAnswer)

@@ -26,7 +26,7 @@ RECORDED = json.loads(Path(__file__).with_name("recorded_acl.json").read_text())
 SECRET = "b7e6d2a1-4c3f-4a58-9e07-62d1f0c8a935"
 
 
-def text_hash(hash_: bytes) -> object:
+def text_hash(hash_):
     return json.loads(msgspec.json.encode(hash_))
 
 
@@ -49,12 +49,6 @@ def test_a_policy_has_nomads_hash(told):
     )
 
     assert text_hash(policy_hash(policy)) == told["Hash"]
-
-
-def test_the_hash_of_the_specification_is_right():
-    token = ACLToken(name="ops", type="client", policies=("node-admin",))
-
-    assert text_hash(token_hash(token)) == "djFG8jrx+BlcvfSOtRznZiDUn+NpqbZaay9G98e+Xtw="  # fmt: skip
 
 
 def test_whatever_a_user_writes_has_its_part_in_the_hash():

@@ -2,14 +2,12 @@
 
 import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
 from nodestate.model.agent_support import BLOCKS_MAX, refusals_of, unsupported_groups
 from nodestate.model.allocation import Allocation, TaskState
-from nodestate.model.job import Job
 from nodestate.model.job_keys import job_with_warnings
 from nodestate.model.job_rules import complete_job, faults_of
 from nodestate.model.text import Timestamp
@@ -22,21 +20,21 @@ REAL = node(1, attributes={"driver.exec": "1", "nomad.revision": "ca1fb85"})
 SIMULATED = node(2)
 
 
-def job_with(**task: Any) -> Job:
+def job_with(**task):
     tasks = [{"Name": "t", "Driver": "exec", **task}]
     return complete_job({"ID": "web", "TaskGroups": [{"Name": "g", "Tasks": tasks}]})
 
 
-def template(text: str, **fields: Any) -> dict[str, Any]:
+def template(text, **fields):
     return {"Templates": [{"EmbeddedTmpl": text, "DestPath": "local/t", **fields}]}
 
 
-def groups_sent(job: Job) -> Any:
+def groups_sent(job):
     allocation = Allocation(task_group=job.task_groups[0].name)
     return for_agent(allocation, job)["Job"]["TaskGroups"]
 
 
-def without_zeros(value: Any) -> Any:
+def without_zeros(value):
     """To an agent, a key that is missing has the zero value."""
     if isinstance(value, dict):
         return {key: without_zeros(each) for key, each in value.items() if each}
@@ -134,7 +132,6 @@ def test_an_unsupported_job_is_refused_only_if_all_its_nodes_are_nomad_agents():
 
     selected = finish(selection.choose(job.task_groups[0])).selected
 
-    assert selected is not None
     assert selected.node == SIMULATED
     assert refusals_of(job, [REAL, SIMULATED]) == refusals_of(job, []) == []
     assert refusals_of(job, [REAL, replace(SIMULATED, node_pool="other")])

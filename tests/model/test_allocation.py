@@ -1,9 +1,28 @@
-"""When an allocation is over, for its agent and for all."""
+"""An allocation's end, resources and reschedule attempts."""
 
 import pytest
 
-from nodestate.model.allocation import Allocation
-from nodestate.model.job import JobType
+from nodestate.model.allocation import (
+    AllocatedResources,
+    AllocatedShared,
+    AllocatedTask,
+    Allocation,
+    RescheduleEvent,
+    RescheduleTracker,
+    all_networks,
+    has_attempts_left,
+    legacy_shared,
+    legacy_sum,
+    legacy_tasks,
+)
+from nodestate.model.job import JobType, ReschedulePolicy
+from nodestate.model.node import (
+    CpuResources,
+    LegacyResources,
+    MemoryResources,
+    NetworkResource,
+    Port,
+)
 
 SERVICE, BATCH, SYSTEM = JobType.SERVICE, JobType.BATCH, JobType.SYSTEM
 
@@ -40,3 +59,74 @@ def test_it_is_finished_when_both_sides_say_so(kind, client, desired, is_finishe
     allocation = Allocation(job_type=kind, client_status=client, desired_status=desired)
 
     assert allocation.is_finished is is_finished
+
+
+# What an allocation has in all, and in the old forms
+
+
+SHARED = NetworkResource(mode="bridge", mbits=5)
+OWN = NetworkResource(device="eth0", dynamic_ports=[Port(label="http", value=20_001)])
+RESOURCES = AllocatedResources(
+    tasks={
+        "web": AllocatedTask(
+            cpu=CpuResources(cpu_shares=100),
+            memory=MemoryResources(memory_mb=64),
+            networks=[OWN],
+        ),
+        "log": AllocatedTask(
+            cpu=CpuResources(cpu_shares=20), memory=MemoryResources(memory_mb=10)
+        ),
+    },
+    shared=AllocatedShared(networks=[SHARED], disk_mb=300),
+)
+
+
+def test_the_sum_has_all_tasks_and_what_they_share():
+    assert legacy_sum(RESOURCES) == LegacyResources(
+        cpu=120, memory_mb=74, disk_mb=300, networks=[SHARED, OWN]
+    )
+
+
+def test_what_is_shared_is_disk_and_networks():
+    assert legacy_shared(RESOURCES) == LegacyResources(disk_mb=300, networks=[SHARED])
+
+
+def test_tasks_have_no_disk_of_their_own():
+    assert legacy_tasks(RESOURCES) == {
+        "web": LegacyResources(cpu=100, memory_mb=64, networks=[OWN]),
+        "log": LegacyResources(cpu=20, memory_mb=10),
+    }
+
+
+def test_no_networks_are_none():
+    assert all_networks(AllocatedResources()) == ()
+    assert legacy_sum(AllocatedResources()).networks is None
+
+
+# Whether a failure calls for a scheduler
+
+
+NOW_NS = 1_000
+
+
+def after(*times):
+    events = tuple(RescheduleEvent(reschedule_time=time) for time in times)
+    return Allocation(reschedule_tracker=RescheduleTracker(events=events))
+
+
+@pytest.mark.parametrize(
+    ("policy", "allocation", "expected"),
+    [
+        (None, Allocation(), False),
+        (ReschedulePolicy(), Allocation(), False),
+        (ReschedulePolicy(attempts=1, interval=100), Allocation(), True),
+        (ReschedulePolicy(attempts=1, interval=100), after(950), False),
+        (ReschedulePolicy(attempts=1, interval=100), after(901), False),
+        (ReschedulePolicy(attempts=1, interval=100), after(900), True),
+        (ReschedulePolicy(attempts=2, interval=100), after(800, 950), True),
+        (ReschedulePolicy(attempts=2, interval=100), after(940, 950), False),
+        (ReschedulePolicy(unlimited=True), after(990, 991, 992), True),
+    ],
+)
+def test_attempts_count_within_the_interval(policy, allocation, expected):
+    assert has_attempts_left(policy, allocation, NOW_NS) is expected

@@ -5,61 +5,9 @@ from typing import get_args
 import msgspec
 import pytest
 
+from nodestate.model import command as c
 from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken
 from nodestate.model.allocation import AllocatedResources, ReportedAllocation
-from nodestate.model.command import (
-    ANONYMOUS,
-    AbandonRestore,
-    AddRestorePiece,
-    AdvanceDeployments,
-    AgentReport,
-    ApplyPlan,
-    BeginRestore,
-    BootstrapACL,
-    CollectGarbage,
-    Command,
-    CompletedDrain,
-    CompleteDrains,
-    DeleteNodePools,
-    DeletePolicies,
-    DeleteRoles,
-    DeleteTokens,
-    DeregisterJob,
-    EmitNodeEvents,
-    EvaluateJob,
-    EvaluateNode,
-    EvaluationChange,
-    ExpireTokens,
-    FailDeployment,
-    FinishRestore,
-    MarkAllocations,
-    MissHeartbeats,
-    PauseDeployment,
-    PromoteDeployment,
-    PurgeNodes,
-    RaiseVersion,
-    RegisterJob,
-    RegisterNodes,
-    Registration,
-    ReportAllocations,
-    RevertJob,
-    RoleWrite,
-    ScaleJob,
-    SeenJob,
-    SeenNode,
-    SetAllocationHealth,
-    SetDrain,
-    SetEligibility,
-    SetJobStability,
-    TokenWrite,
-    UpdateEvaluations,
-    UpdateNodeStatus,
-    UpdateSetting,
-    UpsertNodePools,
-    UpsertPolicies,
-    UpsertRoles,
-    UpsertTokens,
-)
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.evaluation import (
     Annotation,
@@ -75,45 +23,49 @@ from nodestate.model.settings import LATEST_VERSION, AutopilotSettings
 from nodestate.model.text import Timestamp
 from nodestate.secret import Secret
 
-DECODER: msgspec.msgpack.Decoder[Command] = msgpack_decoder(Command)  # type: ignore[arg-type]
+DECODER = msgpack_decoder(c.Command)
 KEY = NodeKey("1" * 32)
 JOB = JobKey(("default", "j"))
-COMMANDS: dict[str, Command] = {
-    "node.register": RegisterNodes(
-        at_ns=1, registrations=(Registration(KEY, Node(id="n"), b"d"),), seed=b"s"
+COMMANDS = {
+    "node.register": c.RegisterNodes(
+        at_ns=1, registrations=(c.Registration(KEY, Node(id="n"), b"d"),), seed=b"s"
     ),
-    "node.status": UpdateNodeStatus(
+    "node.status": c.UpdateNodeStatus(
         at_ns=1, key=KEY, status=NodeStatus.READY, secret_sha256=b"d", seed=b"s"
     ),
-    "node.miss_heartbeat": MissHeartbeats(at_ns=1, keys=(KEY,), seed=b"s"),
-    "node.events": EmitNodeEvents(
+    "node.miss_heartbeat": c.MissHeartbeats(at_ns=1, keys=(KEY,), seed=b"s"),
+    "node.events": c.EmitNodeEvents(
         at_ns=1, key=KEY, secret_sha256=b"d", events=(NodeEvent(message="m"),)
     ),
-    "node.drain": SetDrain(at_ns=1, key=KEY, strategy=None, seed=b"s"),
-    "node.drain_complete": CompleteDrains(at_ns=1, drains=(CompletedDrain(KEY, 5),)),
-    "node.eligibility": SetEligibility(
+    "node.drain": c.SetDrain(at_ns=1, key=KEY, strategy=None, seed=b"s"),
+    "node.drain_complete": c.CompleteDrains(
+        at_ns=1, drains=(c.CompletedDrain(KEY, 5),)
+    ),
+    "node.eligibility": c.SetEligibility(
         at_ns=1, key=KEY, eligibility="eligible", seed=b"s"
     ),
-    "node.evaluate": EvaluateNode(at_ns=1, key=KEY, seed=b"s"),
-    "node.purge": PurgeNodes(at_ns=1, keys=(KEY,), seed=b"s"),
-    "restore.begin": BeginRestore(at_ns=1, restore_id="r", byte_count=7, sha256=b"d"),
-    "restore.piece": AddRestorePiece(at_ns=1, restore_id="r", number=0, piece=b"p"),
-    "restore.finish": FinishRestore(at_ns=1, restore_id="r"),
-    "restore.abandon": AbandonRestore(at_ns=1, restore_id="r"),
-    "job.register": RegisterJob(at_ns=1, job=Job(id="j"), seed=b"s", enforced_index=7),
-    "job.deregister": DeregisterJob(at_ns=1, key=JOB, seed=b"s", is_purge=True),
-    "job.evaluate": EvaluateJob(at_ns=1, key=JOB, seed=b"s", force_reschedule=True),
-    "allocation.report": ReportAllocations(
+    "node.evaluate": c.EvaluateNode(at_ns=1, key=KEY, seed=b"s"),
+    "node.purge": c.PurgeNodes(at_ns=1, keys=(KEY,), seed=b"s"),
+    "restore.begin": c.BeginRestore(at_ns=1, restore_id="r", byte_count=7, sha256=b"d"),
+    "restore.piece": c.AddRestorePiece(at_ns=1, restore_id="r", number=0, piece=b"p"),
+    "restore.finish": c.FinishRestore(at_ns=1, restore_id="r"),
+    "restore.abandon": c.AbandonRestore(at_ns=1, restore_id="r"),
+    "job.register": c.RegisterJob(
+        at_ns=1, job=Job(id="j"), seed=b"s", enforced_index=7
+    ),
+    "job.deregister": c.DeregisterJob(at_ns=1, key=JOB, seed=b"s", is_purge=True),
+    "job.evaluate": c.EvaluateJob(at_ns=1, key=JOB, seed=b"s", force_reschedule=True),
+    "allocation.report": c.ReportAllocations(
         at_ns=1,
         reports=(
-            AgentReport(
+            c.AgentReport(
                 KEY, b"d", (ReportedAllocation(id="a", client_status="running"),)
             ),
         ),
         seed=b"s",
     ),
-    "allocation.mark": MarkAllocations(at_ns=1, ids=("a",), seed=b"s", is_paced=True),
-    "plan.apply": ApplyPlan(
+    "allocation.mark": c.MarkAllocations(at_ns=1, ids=("a",), seed=b"s", is_paced=True),
+    "plan.apply": c.ApplyPlan(
         at_ns=1,
         plan=Plan(
             eval_id="e",
@@ -137,59 +89,50 @@ COMMANDS: dict[str, Command] = {
         ),
         evaluations=(Evaluation(id="f", wait_until=Timestamp(5)),),
     ),
-    "evaluation.update": UpdateEvaluations(
-        at_ns=1, changes=(EvaluationChange(Evaluation(id="e"), 7),), is_atomic=True
+    "evaluation.update": c.UpdateEvaluations(
+        at_ns=1, changes=(c.EvaluationChange(Evaluation(id="e"), 7),), is_atomic=True
     ),
-    "garbage.collect": CollectGarbage(
+    "garbage.collect": c.CollectGarbage(
         at_ns=1,
-        jobs=(SeenJob(JOB, 7),),
+        jobs=(c.SeenJob(JOB, 7),),
         allocation_ids=("a",),
         evaluation_ids=("e",),
-        nodes=(SeenNode(KEY, 8),),
+        nodes=(c.SeenNode(KEY, 8),),
     ),
-    "acl.policy.upsert": UpsertPolicies(at_ns=1, policies=(ACLPolicy(name="p"),)),
-    "acl.policy.delete": DeletePolicies(at_ns=1, names=("p",)),
-    "acl.token.upsert": UpsertTokens(
+    "acl.policy.upsert": c.UpsertPolicies(at_ns=1, policies=(ACLPolicy(name="p"),)),
+    "acl.policy.delete": c.DeletePolicies(at_ns=1, names=("p",)),
+    "acl.token.upsert": c.UpsertTokens(
         at_ns=1,
         tokens=(
-            TokenWrite(ACLToken(accessor_id="a"), Secret("s")),
-            TokenWrite(ACLToken(accessor_id="b", policies=("p",))),
+            c.TokenWrite(ACLToken(accessor_id="a"), Secret("s")),
+            c.TokenWrite(ACLToken(accessor_id="b", policies=("p",))),
         ),
     ),
-    "acl.token.delete": DeleteTokens(at_ns=1, accessor_ids=("a",)),
-    "acl.bootstrap": BootstrapACL(
+    "acl.token.delete": c.DeleteTokens(at_ns=1, accessor_ids=("a",)),
+    "acl.bootstrap": c.BootstrapACL(
         at_ns=1, accessor_id="a", secret=Secret("s"), reset_index=7
     ),
-    "acl.role.upsert": UpsertRoles(
-        at_ns=1, roles=(RoleWrite(ACLRole(id="r"), is_new=True),)
+    "acl.role.upsert": c.UpsertRoles(
+        at_ns=1, roles=(c.RoleWrite(ACLRole(id="r"), is_new=True),)
     ),
-    "acl.role.delete": DeleteRoles(at_ns=1, ids=("r",)),
-    "acl.token.expire": ExpireTokens(at_ns=1, accessor_ids=("a",)),
-    "node_pool.upsert": UpsertNodePools(at_ns=1, pools=(NodePool(name="p"),)),
-    "node_pool.delete": DeleteNodePools(at_ns=1, names=("p",)),
-    "job.scale": ScaleJob(
-        at_ns=1,
-        key=JobKey(("default", "web")),
-        group="g",
-        count=0,
-        meta={"a": 1},
-        seed=b"",
+    "acl.role.delete": c.DeleteRoles(at_ns=1, ids=("r",)),
+    "acl.token.expire": c.ExpireTokens(at_ns=1, accessor_ids=("a",)),
+    "node_pool.upsert": c.UpsertNodePools(at_ns=1, pools=(NodePool(name="p"),)),
+    "node_pool.delete": c.DeleteNodePools(at_ns=1, names=("p",)),
+    "job.scale": c.ScaleJob(
+        at_ns=1, key=JOB, group="g", count=0, meta={"a": 1}, seed=b""
     ),
-    "job.revert": RevertJob(
-        at_ns=1, key=JobKey(("default", "web")), version=1, prior_version=0, seed=b""
-    ),
-    "job.stable": SetJobStability(
-        at_ns=1, key=JobKey(("default", "web")), version=1, is_stable=True
-    ),
-    "deployment.pause": PauseDeployment(at_ns=1, id="d", is_paused=True, seed=b""),
-    "deployment.fail": FailDeployment(at_ns=1, id="d", seed=b""),
-    "deployment.promote": PromoteDeployment(at_ns=1, id="d", groups=("g",), seed=b""),
-    "deployment.health": SetAllocationHealth(
+    "job.revert": c.RevertJob(at_ns=1, key=JOB, version=1, prior_version=0, seed=b""),
+    "job.stable": c.SetJobStability(at_ns=1, key=JOB, version=1, is_stable=True),
+    "deployment.pause": c.PauseDeployment(at_ns=1, id="d", is_paused=True, seed=b""),
+    "deployment.fail": c.FailDeployment(at_ns=1, id="d", seed=b""),
+    "deployment.promote": c.PromoteDeployment(at_ns=1, id="d", groups=("g",), seed=b""),
+    "deployment.health": c.SetAllocationHealth(
         at_ns=1, id="d", healthy_ids=("a",), seed=b""
     ),
-    "deployment.advance": AdvanceDeployments(at_ns=1, ids=("d",), seed=b""),
-    "version.raise": RaiseVersion(at_ns=1, version=1),
-    "setting.update": UpdateSetting(
+    "deployment.advance": c.AdvanceDeployments(at_ns=1, ids=("d",), seed=b""),
+    "version.raise": c.RaiseVersion(at_ns=1, version=1),
+    "setting.update": c.UpdateSetting(
         at_ns=1,
         setting=AutopilotSettings(max_trailing_logs=7),
         is_index_enforced=True,
@@ -207,12 +150,12 @@ def test_a_command_reads_back_by_its_tag(tag):
 
 
 def test_every_command_is_here():
-    assert {type(command) for command in COMMANDS.values()} == set(get_args(Command))
+    assert {type(command) for command in COMMANDS.values()} == set(get_args(c.Command))
 
 
 def test_a_version_that_this_code_does_not_know_is_no_command():
     """A server that went on without its rules would make another state."""
-    command = RaiseVersion(at_ns=1, version=LATEST_VERSION + 1)
+    command = c.RaiseVersion(at_ns=1, version=LATEST_VERSION + 1)
 
     with pytest.raises(msgspec.ValidationError):
         DECODER.decode(MSGPACK.encode(command))
@@ -222,7 +165,7 @@ def test_what_is_usual_is_not_written():
     content = msgspec.msgpack.decode(MSGPACK.encode(COMMANDS["node.drain"]))
 
     assert content.keys() == {"type", "at_ns", "key", "strategy", "seed"}
-    assert COMMANDS["node.drain"].asked_by == ANONYMOUS
+    assert COMMANDS["node.drain"].asked_by == c.ANONYMOUS
 
 
 @pytest.mark.parametrize("tag", ["node.explode", "", None])

@@ -11,6 +11,8 @@ from nodestate.model.encoding import (
     from_json_value,
     msgpack_decoder,
 )
+from nodestate.model.evaluation import Evaluation
+from nodestate.model.job import JobType
 from nodestate.model.node import NodeEvent
 from nodestate.model.text import NO_TIME, Timestamp, format_rfc3339
 from nodestate.secret import Secret
@@ -102,3 +104,18 @@ def test_a_secret_is_kept_and_is_not_shown():
 def test_what_is_no_text_is_no_secret():
     with pytest.raises(msgspec.ValidationError, match="expected a secret, found int"):
         msgpack_decoder(Secret).decode(MSGPACK.encode(5))
+
+
+def test_a_new_evaluation_waits_for_a_scheduler():
+    evaluation = Evaluation()
+
+    assert evaluation.status == "pending"
+    assert evaluation.triggered_by == "node-update"
+
+
+def test_an_evaluation_reads_back():
+    evaluation = Evaluation(id="e", type=JobType.SYSTEM, create_time=2**63 - 1)
+
+    content = MSGPACK.encode(evaluation)
+
+    assert msgpack_decoder(Evaluation).decode(content) == evaluation

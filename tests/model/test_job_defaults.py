@@ -2,7 +2,6 @@
 
 import json
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import pytest
@@ -15,7 +14,6 @@ from nodestate.model.first_release import has_newer_fields
 from nodestate.model.job import (
     Affinity,
     EphemeralDisk,
-    Job,
     JobType,
     LogConfig,
     MigrateStrategy,
@@ -30,19 +28,19 @@ from nodestate.model.job_rules import complete_job
 from nodestate.model.node import NetworkResource
 
 S = 1_000_000_000
-MINIMAL: dict[str, Any] = {
+MINIMAL = {
     "ID": "web",
     "Datacenters": ["dc1"],
     "TaskGroups": [{"Name": "g", "Tasks": [{"Name": "t", "Driver": "exec"}]}],
 }
 
 
-def complete(*, group: dict[str, Any] | None = None, **fields: Any) -> Job:
+def complete(*, group=None, **fields):
     groups = [{**MINIMAL["TaskGroups"][0], **(group or {})}]
     return complete_job({**MINIMAL, "TaskGroups": groups, **fields})
 
 
-def group_of(job: Job) -> Any:
+def group_of(job):
     return job.task_groups[0]
 
 
@@ -212,7 +210,7 @@ def test_volumes_are_by_name_whatever_the_name():
 
 
 def test_what_is_opaque_stays_as_it_is():
-    config: dict[str, Any] = {"args": [], "x": None, "y": {"z": 1.5}}
+    config = {"args": [], "x": None, "y": {"z": 1.5}}
     task = {"Name": "t", "Driver": "exec", "Config": config, "Env": {}}
 
     job = complete(group={"Tasks": [task]})
@@ -294,7 +292,7 @@ def test_a_recorded_job_becomes_what_the_recorded_server_made_of_it():
     assert with_keys_of(shown, made) == shown
 
 
-def with_keys_of(shown: Any, made: Any) -> Any:
+def with_keys_of(shown, made):
     if isinstance(shown, dict):
         return {name: with_keys_of(each, made[name]) for name, each in shown.items()}
     if isinstance(shown, list):

@@ -1,7 +1,5 @@
 """What is said of keys in a job that do nothing, and of wishes that are not followed."""
 
-from typing import Any
-
 import pytest
 
 from nodestate.model.encoding import encode_json
@@ -19,7 +17,7 @@ ROLLING = {"MaxParallel": 1}
 POLICY = {"Attempts": 2, "Mode": "fail"}
 
 
-def warnings(**fields: Any) -> list[str]:
+def warnings(**fields):
     """Return the lines of the text, without the one that counts them."""
     _, text = job_with_warnings({"ID": "web", **fields})
     if not text:
@@ -30,11 +28,11 @@ def warnings(**fields: Any) -> list[str]:
     return [line.removeprefix("* ") for line in lines]
 
 
-def in_group(**fields: Any) -> list[str]:
+def in_group(**fields):
     return warnings(TaskGroups=[{"Name": "g", **fields}])
 
 
-def in_task(**fields: Any) -> list[str]:
+def in_task(**fields):
     return in_group(Tasks=[{"Name": "t", **fields}])
 
 

@@ -2,7 +2,6 @@
 
 import json
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -20,36 +19,36 @@ from nodestate.model.job_rules import (
 )
 
 S = 1_000_000_000
-TASK: dict[str, Any] = {"Name": "t", "Driver": "exec"}
-GROUP: dict[str, Any] = {"Name": "g", "Tasks": [TASK]}
-JOB: dict[str, Any] = {"ID": "web", "Datacenters": ["dc1"], "TaskGroups": [GROUP]}
+TASK = {"Name": "t", "Driver": "exec"}
+GROUP = {"Name": "g", "Tasks": [TASK]}
+JOB = {"ID": "web", "Datacenters": ["dc1"], "TaskGroups": [GROUP]}
 LONG = "x" * 1025
 TOO_LONG = "characters, at most 1024 are allowed"
 AT_MOST_TASKS = "at most 1000 are allowed"
 STATIC = {"Label": "a", "Value": 80}
 
 
-def faults_of(sent: dict[str, Any]) -> str:
+def faults_of(sent):
     return job_faults(complete_job(sent))
 
 
-def of_job(**fields: Any) -> str:
+def of_job(**fields):
     return faults_of({**JOB, **fields})
 
 
-def of_group(*, job: dict[str, Any] | None = None, **fields: Any) -> str:
+def of_group(*, job=None, **fields):
     return faults_of({**JOB, **(job or {}), "TaskGroups": [{**GROUP, **fields}]})
 
 
-def of_task(**fields: Any) -> str:
+def of_task(**fields):
     return of_group(Tasks=[{**TASK, **fields}])
 
 
-def in_group(*faults: str) -> str:
+def in_group(*faults):
     return listed([f"Task group g validation failed: {listed(faults)}"])
 
 
-def in_task(*faults: str, name: str = "t") -> str:
+def in_task(*faults, name="t"):
     return in_group(f"Task {name} validation failed: {listed(faults)}")
 
 
@@ -115,9 +114,7 @@ def test_a_system_job_is_once_on_each_node():
     text = of_group(job={"Type": "system"}, Count=2)
 
     assert text == listed(
-        [
-            "Job task group g has count 2. Count cannot exceed 1 with system scheduler",
-        ]
+        ["Job task group g has count 2. Count cannot exceed 1 with system scheduler"]
     )
 
 

@@ -2,21 +2,14 @@
 
 import hashlib
 from dataclasses import dataclass, field
-from typing import Any
 
 from msgspec.structs import replace
 
 from nodestate.fsm import machine
 from nodestate.fsm.state import State
-from nodestate.model.allocation import (
-    Allocation,
-    DeploymentStatus,
-    ReportedAllocation,
-    TaskState,
-)
+from nodestate.model.allocation import DeploymentStatus, ReportedAllocation, TaskState
 from nodestate.model.command import (
     AgentReport,
-    ApplyPlan,
     Command,
     DeregisterJob,
     MarkAllocations,
@@ -30,24 +23,14 @@ from nodestate.model.command import (
     UpdateEvaluations,
     UpdateNodeStatus,
 )
-from nodestate.model.evaluation import Evaluation
-from nodestate.model.job import Job, JobKey, JobType
-from nodestate.model.node import (
-    CpuResources,
-    DiskResources,
-    DrainStrategy,
-    Driver,
-    MemoryResources,
-    Node,
-    NodeKey,
-    NodeResources,
-    NodeStatus,
-)
-from nodestate.model.outcome import Accepted, Outcome
+from nodestate.model.job import JobKey, JobType
+from nodestate.model.node import DrainStrategy, Driver, NodeStatus
+from nodestate.model.outcome import Accepted
 from nodestate.model.text import Timestamp
 from nodestate.planning.drains import drain_commands, plan_drains
-from nodestate.planning.plan import Ending, Scheduling
+from nodestate.planning.plan import Scheduling, key_of_id
 from nodestate.planning.reconcile import find_vacancies
+from tests.build import node_resources
 from tests.planning.works import NOW_NS, SECOND_NS, node
 from tests.steps import finish
 
@@ -55,15 +38,11 @@ JOB = JobKey(("default", "job"))
 SECRET = hashlib.sha256(b"secret").digest()
 
 
-def roomy(number: int, cpu: int = 1000, **fields: Any) -> Node:
+def roomy(number, cpu=1000, **fields):
     """A node with room for so much."""
-    resources = NodeResources(
-        cpu=CpuResources(cpu_shares=cpu),
-        memory=MemoryResources(memory_mb=10_000),
-        disk=DiskResources(disk_mb=10_000),
-    )
+    resources = node_resources((cpu, 10_000, 10_000))
     drivers = {"exec": Driver(detected=True, healthy=True)}
-    known: dict[str, Any] = {"node_resources": resources, "drivers": drivers}
+    known = {"node_resources": resources, "drivers": drivers}
     return node(number, **(known | fields))
 
 
@@ -77,120 +56,67 @@ class Cluster:
     entries: list[Command] = field(default_factory=list)
     seen: dict[str, int] = field(default_factory=dict)
 
-    def apply(self, command: Command) -> Outcome:
+    def apply(self, command):
         self.index += 1
         self.entries.append(command)
         machine.check(self.state, command)
         return machine.apply(self.state, self.index, command).outcome
 
-    def _seed(self) -> bytes:
+    def _seed(self):
         # None that a leader beside it takes: the ids of evaluations follow from them.
         return b"c" + self.index.to_bytes(15, "big")
 
-    def accept(self, command: Command) -> Accepted:
+    def accept(self, command):
         outcome = self.apply(command)
         assert isinstance(outcome, Accepted), outcome
         return outcome
 
-    # What others do
-
-    def add(self, *nodes: Node) -> "Cluster":
-        registrations = tuple(
-            Registration(NodeKey(one.id.replace("-", "")), one, SECRET) for one in nodes
-        )
-        self.accept(
-            RegisterNodes(
-                at_ns=self.now_ns, registrations=registrations, seed=self._seed()
-            )
-        )
+    def do(self, kind, **fields):
+        self.accept(kind(at_ns=self.now_ns, seed=self._seed(), **fields))
         return self
 
-    def register(self, job: Job) -> "Cluster":
+    # What others do
+
+    def add(self, *nodes):
+        sent = tuple(Registration(key_of_id(one.id), one, SECRET) for one in nodes)
+        return self.do(RegisterNodes, registrations=sent)
+
+    def register(self, job):
         bare = replace(
             job, create_index=0, modify_index=0, job_modify_index=0, version=0
         )
-        self.accept(RegisterJob(at_ns=self.now_ns, job=bare, seed=self._seed()))
-        return self
+        return self.do(RegisterJob, job=bare)
 
-    def deregister(self, key: JobKey = JOB, *, is_purge: bool = False) -> "Cluster":
-        self.accept(
-            DeregisterJob(
-                at_ns=self.now_ns, key=key, seed=self._seed(), is_purge=is_purge
-            )
-        )
-        return self
+    def deregister(self, key=JOB, *, is_purge=False):
+        return self.do(DeregisterJob, key=key, is_purge=is_purge)
 
-    def set_status(self, number: int, status: NodeStatus) -> "Cluster":
-        self.accept(
-            UpdateNodeStatus(
-                at_ns=self.now_ns,
-                key=self.key(number),
-                status=status,
-                secret_sha256=SECRET,
-                seed=self._seed(),
-            )
-        )
-        return self
+    def set_status(self, number, status):
+        key = self.key(number)
+        return self.do(UpdateNodeStatus, key=key, status=status, secret_sha256=SECRET)
 
-    def set_eligibility(self, number: int, word: str) -> "Cluster":
-        self.accept(
-            SetEligibility(
-                at_ns=self.now_ns,
-                key=self.key(number),
-                eligibility=word,
-                seed=self._seed(),
-            )
-        )
-        return self
+    def set_eligibility(self, number, word):
+        return self.do(SetEligibility, key=self.key(number), eligibility=word)
 
-    def drain(self, number: int, deadline_s: float = 3600, **fields: Any) -> "Cluster":
+    def drain(self, number, deadline_s=3600, **fields):
         strategy = DrainStrategy(deadline=round(deadline_s * SECOND_NS), **fields)
-        self.accept(
-            SetDrain(
-                at_ns=self.now_ns,
-                key=self.key(number),
-                strategy=strategy,
-                seed=self._seed(),
-            )
-        )
-        return self
+        return self.do(SetDrain, key=self.key(number), strategy=strategy)
 
-    def stop_drain(self, number: int, *, mark_eligible: bool = False) -> "Cluster":
-        self.accept(
-            SetDrain(
-                at_ns=self.now_ns,
-                key=self.key(number),
-                strategy=None,
-                mark_eligible=mark_eligible,
-                seed=self._seed(),
-            )
-        )
-        return self
+    def stop_drain(self, number, **fields):
+        return self.do(SetDrain, key=self.key(number), strategy=None, **fields)
 
-    def purge(self, *numbers: int) -> "Cluster":
-        keys = tuple(self.key(number) for number in numbers)
-        self.accept(PurgeNodes(at_ns=self.now_ns, keys=keys, seed=self._seed()))
-        return self
+    def purge(self, *numbers):
+        return self.do(PurgeNodes, keys=tuple(map(self.key, numbers)))
 
-    def report(self, *allocations: Allocation, **fields: Any) -> "Cluster":
-        """Have agents say something of some allocations."""
+    def report(self, *allocations, **fields):
         for one in allocations:
+            said = (ReportedAllocation(id=one.id, **fields),)
+            reports = (AgentReport(one.node_key, SECRET, said),)
             self.apply(
-                ReportAllocations(
-                    at_ns=self.now_ns,
-                    reports=(
-                        AgentReport(
-                            one.node_key,
-                            SECRET,
-                            (ReportedAllocation(id=one.id, **fields),),
-                        ),
-                    ),
-                    seed=self._seed(),
-                )
+                ReportAllocations(at_ns=self.now_ns, reports=reports, seed=self._seed())
             )
         return self
 
-    def obey(self) -> "Cluster":
+    def obey(self):
         """Have every agent do what it is told, and say that all is well."""
         for one in list(self.state.allocations.values()):
             home = self.state.node(one.node_key)
@@ -203,17 +129,12 @@ class Cluster:
                 self.report(one, client_status="running", deployment_status=healthy)
         return self
 
-    def mark(self, *allocations: Allocation) -> "Cluster":
+    def mark(self, *allocations):
         """Have allocations moved off a node whose drain is forced."""
         ids = tuple(one.id for one in allocations)
-        self.accept(
-            MarkAllocations(
-                at_ns=self.now_ns, ids=ids, seed=self._seed(), is_drain=True
-            )
-        )
-        return self
+        return self.do(MarkAllocations, ids=ids, is_drain=True)
 
-    def fail(self, *allocations: Allocation) -> "Cluster":
+    def fail(self, *allocations):
         state = TaskState(state="dead", failed=True, finished_at=Timestamp(self.now_ns))
         return self.report(
             *allocations, client_status="failed", task_states={"app": state}
@@ -221,7 +142,7 @@ class Cluster:
 
     # What the leader does
 
-    def pending(self) -> list[Evaluation]:
+    def pending(self):
         """The evaluations that a scheduler may look at now, the oldest first."""
         return sorted(
             (
@@ -232,7 +153,7 @@ class Cluster:
             key=lambda one: (one.create_index, one.id),
         )
 
-    def evaluate(self, evaluation: Evaluation) -> Ending:
+    def evaluate(self, evaluation):
         """Do what the leader's loop does with one evaluation."""
         scheduling = Scheduling(evaluation)
         while scheduling.is_open:
@@ -249,12 +170,12 @@ class Cluster:
             )
         return ending
 
-    def propose(self, scheduling: Scheduling, command: ApplyPlan) -> None:
+    def propose(self, scheduling, command):
         result = self.accept(command).plan
         assert result is not None
         scheduling.take(result)
 
-    def settle(self, *, rounds_max: int = 100) -> "Cluster":
+    def settle(self, *, rounds_max=100):
         """Look at all that is to be looked at, until there is nothing left."""
         for _ in range(rounds_max):
             pending = self.pending()
@@ -263,7 +184,7 @@ class Cluster:
             self.evaluate(pending[0])
         raise AssertionError("evaluations make evaluations")
 
-    def move(self) -> bool:
+    def move(self):
         """Do what the drainer does in one pass; say whether there was anything to do."""
         plan = finish(plan_drains(self.state, self.now_ns))
         commands = list(drain_commands(plan, self.now_ns, self._seed))
@@ -271,7 +192,7 @@ class Cluster:
             self.accept(command)
         return bool(commands)
 
-    def unblock(self) -> bool:
+    def unblock(self):
         """Look again at what waits for room, if there may be some; say whether so."""
         is_any = False
         for evaluation in self.evaluations("blocked"):
@@ -288,7 +209,7 @@ class Cluster:
                     self.seen[evaluation.id] = ending.blocked.snapshot_index
         return is_any
 
-    def lead(self, *, rounds_max: int = 50) -> "Cluster":
+    def lead(self, *, rounds_max=50):
         """Do all that a leader has to do, until there is nothing left."""
         for _ in range(rounds_max):
             self.settle()
@@ -296,7 +217,7 @@ class Cluster:
                 return self
         raise AssertionError("a leader never comes to rest")
 
-    def rest(self, *, rounds_max: int = 100) -> "Cluster":
+    def rest(self, *, rounds_max=100):
         """Let leader and agents go on until nothing happens any more."""
         for _ in range(rounds_max):
             before = len(self.entries)
@@ -307,18 +228,18 @@ class Cluster:
 
     # What there is
 
-    def key(self, number: int) -> NodeKey:
+    def key(self, number):
         return key_of_id(node(number).id)
 
-    def live(self, job_key: JobKey = JOB) -> list[Allocation]:
+    def live(self, job_key=JOB):
         return [
             one for one in self.state.allocations_of(job_key) if not one.is_terminal
         ]
 
-    def on(self, number: int) -> list[Allocation]:
+    def on(self, number):
         return self.state.allocations_on(self.key(number))
 
-    def evaluations(self, status: str | None = None) -> list[Evaluation]:
+    def evaluations(self, status=None):
         return sorted(
             (
                 one
@@ -327,7 +248,3 @@ class Cluster:
             ),
             key=lambda one: (one.create_index, one.id),
         )
-
-
-def key_of_id(id_: str) -> NodeKey:
-    return NodeKey(id_.replace("-", ""))

@@ -7,22 +7,20 @@ What an entry may do is looked at from outside: whoever plans, whoever leads.
 from collections import Counter
 
 from nodestate.fsm.capacity import room_left
-from nodestate.fsm.state import State
-from nodestate.model.allocation import Allocation
-from nodestate.model.command import Command, CompleteDrains, MarkAllocations
-from nodestate.model.job import Job, JobType
+from nodestate.model.command import CompleteDrains, MarkAllocations
+from nodestate.model.job import JobType
 from nodestate.model.node import NodeStatus
 
 
 class Before:
     """What there was before an entry."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state):
         self.allocations = dict(state.allocations)
         self.nodes = dict(state.nodes)
         self.indexes = dict(state.indexes)
 
-    def check(self, state: State, command: Command) -> None:
+    def check(self, state, command):
         """Hold the state after the entry to what there was before."""
         for table, index in self.indexes.items():
             assert state.indexes[table] >= index, "5"
@@ -45,12 +43,12 @@ class Before:
         check_counts(state)
         check_links(state)
 
-    def _check_new(self, one: Allocation) -> None:
+    def _check_new(self, one):
         home = self.nodes[one.node_key]
         assert home.status is NodeStatus.READY, "1"
         assert home.scheduling_eligibility == "eligible", "1"
 
-    def _check_ended_drains(self, state: State, command: CompleteDrains) -> None:
+    def _check_ended_drains(self, state, command):
         """9: what was to move is gone, or told to go because the time was over.
 
         System jobs are told to go last, and may still be at it.
@@ -70,7 +68,7 @@ class Before:
                 assert one.is_terminal or is_told or is_ignored, "9"
 
 
-def check_change(old: Allocation, one: Allocation) -> None:
+def check_change(old, one):
     """5 and 12: indexes never fall, and what is stopped or over stays so."""
     assert one.create_index == old.create_index, "5"
     assert one.modify_index >= old.modify_index, "5"
@@ -78,14 +76,14 @@ def check_change(old: Allocation, one: Allocation) -> None:
     assert one.is_client_terminal or not old.is_client_terminal, "12"
 
 
-def check_room(state: State) -> None:
+def check_room(state):
     """2: what may run on a node fits on it, ports too."""
     for key, node in state.nodes.items():
         running = [one for one in state.allocations_on(key) if not one.is_terminal]
         assert room_left(node, running).shortfall() is None, "2"
 
 
-def check_counts(state: State) -> None:
+def check_counts(state):
     """3: of no group runs more than is wanted, once its job has been looked at."""
     for key, job in state.jobs.items():
         waits = any(one.status == "pending" for one in state.evaluations_of(key))
@@ -99,7 +97,7 @@ def check_counts(state: State) -> None:
             assert running[group.name] <= wanted, "3"
 
 
-def check_pace(state: State, command: MarkAllocations) -> None:
+def check_pace(state, command):
     """8: a drain takes no group below Count - MaxParallel."""
     for key, job in state.jobs.items():
         allocations = state.allocations_of(key)
@@ -114,11 +112,10 @@ def check_pace(state: State, command: MarkAllocations) -> None:
                 and not one.is_migrating
                 and one.deployment_status
             ]
-            assert group.migrate is not None
             assert len(settled) >= group.count - group.migrate.max_parallel, "8"
 
 
-def check_links(state: State) -> None:
+def check_links(state):
     """7: of each two that follow each other both know, as long as both are there."""
     successors = Counter(
         one.previous_allocation
@@ -133,7 +130,7 @@ def check_links(state: State) -> None:
         assert former is None or former.next_allocation == one.id, "7"
 
 
-def check_rest(state: State) -> None:
+def check_rest(state):
     """3 and 4: what holds once every evaluation is over."""
     for key, job in state.jobs.items():
         _check_job_at_rest(state, job)
@@ -152,7 +149,7 @@ def check_rest(state: State) -> None:
             assert not left, "nothing runs where nothing can"
 
 
-def _check_job_at_rest(state: State, job: Job) -> None:
+def _check_job_at_rest(state, job):
     live = [one for one in state.allocations_of(job.key) if not one.is_terminal]
     places = Counter((one.name, one.node_key) for one in live)
     assert max(places.values(), default=0) <= 1, "nothing runs twice"

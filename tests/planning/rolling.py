@@ -1,17 +1,12 @@
 """A cluster with a deployment watcher, and jobs that have an update block."""
 
-from typing import Any
-
 from msgspec.structs import replace
 
 from nodestate.fsm.availability import health_of, is_available, is_canary
-from nodestate.model.allocation import Allocation, DeploymentStatus
+from nodestate.model.allocation import DeploymentStatus
 from nodestate.model.command import AdvanceDeployments, RaiseVersion
-from nodestate.model.deployment import Deployment, DeploymentGroup
-from nodestate.model.job import Job
 from nodestate.model.job_rules import UPDATE
 from nodestate.model.node import NodeStatus
-from nodestate.model.outcome import Outcome
 from nodestate.model.settings import LATEST_VERSION
 from nodestate.planning.deployments import plan_deployments, view_deployment
 from nodestate.planning.garbage import ANY_AGE, plan_garbage
@@ -22,102 +17,102 @@ from tests.steps import finish
 DEADLINE_S = UPDATE.progress_deadline // SECOND_NS
 
 
-def service(command: str = "old", count: int = 4, **update: Any) -> Job:
+def service(command="old", count=4, **update):
     """A job whose update block has the defaults, but for these fields."""
     web = group(count=count, update=replace(UPDATE, **update))
     return with_command(job(web, explicit_update=True), command)
 
 
-def with_group(wanted: Job, **fields: Any) -> Job:
+def with_group(wanted, **fields):
     return replace(wanted, task_groups=(replace(wanted.task_groups[0], **fields),))
 
 
 class Rolling(Cluster):
     """Its leader also watches deployments, and its agents judge health anew for each."""
 
-    def upgrade(self) -> None:
+    def upgrade(self):
         self.accept(RaiseVersion(at_ns=self.now_ns, version=LATEST_VERSION))
 
-    def ask(self, kind: Any, **fields: Any) -> Outcome:
+    def ask(self, kind, **fields):
         """Apply a command about the job, or about its latest deployment."""
         names = kind.__struct_fields__
-        known: dict[str, Any] = {"key": JOB, "seed": self._seed()}
+        known = {"key": JOB, "seed": self._seed()}
         if "id" in names:
             known["id"] = self.deployment.id
         known = {name: value for name, value in known.items() if name in names}
         return self.apply(kind(at_ns=self.now_ns, **(known | fields)))
 
-    def watch(self) -> bool:
+    def watch(self):
         ids = finish(plan_deployments(self.state, self.now_ns)).ids
         if ids:
             self.ask(AdvanceDeployments, ids=ids)
         return bool(ids)
 
-    def move(self) -> bool:
+    def move(self):
         return self.watch() | super().move()
 
-    def obey(self) -> "Rolling":
+    def obey(self):
         super().obey()
         for one in self.unjudged():
             if self.state.nodes[one.node_key].status is NodeStatus.READY:
                 self.judge(one)
         return self
 
-    def judge(self, *allocations: Allocation, is_healthy: bool = True) -> Cluster:
+    def judge(self, *allocations, is_healthy=True):
         status = DeploymentStatus(healthy=is_healthy)
         return self.report(
             *allocations, client_status="running", deployment_status=status
         )
 
-    def collect(self) -> None:
+    def collect(self):
         command = finish(plan_garbage(self.state, self.now_ns, ANY_AGE))
         if command is not None:
             self.apply(replace(command, nodes=()))
 
-    def wait(self, seconds: int) -> None:
+    def wait(self, seconds):
         self.now_ns += seconds * SECOND_NS
         self.lead()
 
     @property
-    def job(self) -> Job:
+    def job(self):
         return self.state.jobs[JOB]
 
     @property
-    def deployment(self) -> Deployment:
+    def deployment(self):
         deployment = self.state.latest_deployment(JOB)
         assert deployment is not None
         return deployment
 
     @property
-    def progress(self) -> DeploymentGroup:
+    def progress(self):
         return self.deployment.task_groups["web"]
 
-    def waits(self) -> str:
+    def waits(self):
         return view_deployment(self.state, self.deployment)[0].waits
 
-    def instances(self) -> list[Allocation]:
+    def instances(self):
         found = (one for one in self.live() if not is_canary(one))
         return sorted(found, key=lambda one: one.name)
 
-    def versions(self) -> list[int]:
+    def versions(self):
         return [one.job_version for one in self.instances()]
 
-    def canaries(self) -> list[Allocation]:
+    def canaries(self):
         return sorted(filter(is_canary, self.live()), key=lambda one: one.name)
 
-    def unjudged(self) -> list[Allocation]:
+    def unjudged(self):
         return [one for one in self.live() if health_of(one) is None]
 
-    def serving(self) -> int:
+    def serving(self):
         return sum(is_available(self.state, one) for one in self.instances())
 
 
-def home(allocation: Allocation) -> int:
+def home(allocation):
     """The number of its node."""
     return int(allocation.node_name.removeprefix("node-"))
 
 
-def running(wanted: Job, node_count: int = 6, cpu: int = 1000) -> Rolling:
+def running(wanted, node_count=6, cpu=1000):
     """A cluster on which the job's first version has been rolled out."""
     cluster = Rolling()
     cluster.upgrade()
@@ -126,7 +121,7 @@ def running(wanted: Job, node_count: int = 6, cpu: int = 1000) -> Rolling:
     return cluster
 
 
-def updating(count: int = 4, **update: Any) -> Rolling:
+def updating(count=4, **update):
     """A cluster that has taken the first step from version 0 to version 1."""
     cluster = running(service("old", count, **update))
     cluster.register(service("new", count, **update)).lead()

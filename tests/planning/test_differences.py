@@ -1,30 +1,20 @@
 """What a dry run shows of the differences between two versions of a job."""
 
 import json
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 from hypothesis import example, given, strategies as st
 from msgspec.structs import replace
 
 from nodestate.model.encoding import encode_json
-from nodestate.model.job import (
-    Affinity,
-    Constraint,
-    EphemeralDisk,
-    Job,
-    TaskGroup,
-    VolumeRequest,
-)
+from nodestate.model.job import Affinity, Constraint, EphemeralDisk, Job, VolumeRequest
 from nodestate.model.job_rules import complete_job
 from nodestate.planning import job_diff
 from nodestate.planning.job_diff import (
     STEP_FIELDS,
     DiffType,
     FieldDiff,
-    GroupDiff,
     JobDiff,
     ObjectDiff,
 )
@@ -33,11 +23,11 @@ from tests.planning.works import changed, group, job, with_count
 from tests.steps import finish
 
 
-def compare_jobs(old: Job | None, new: Job, changes: dict[str, Changes]) -> JobDiff:
+def compare_jobs(old, new, changes):
     return finish(job_diff.compare_jobs(old, new, changes))
 
 
-def fields_of(diff: Any) -> dict[str, tuple[str, str, str]]:
+def fields_of(diff):
     """Return the fields that differ: type, old and new text, by name."""
     return {
         field.name: (field.type, field.old, field.new)
@@ -46,14 +36,14 @@ def fields_of(diff: Any) -> dict[str, tuple[str, str, str]]:
     }
 
 
-def only_group(old: TaskGroup, new: TaskGroup) -> GroupDiff:
+def only_group(old, new):
     diff = compare_jobs(job(old), changed(job(new)), {})
     assert diff.task_groups is not None
     (found,) = diff.task_groups
     return found
 
 
-def with_task(**fields: Any) -> TaskGroup:
+def with_task(**fields):
     made = group()
     return replace(made, tasks=(replace(made.tasks[0], **fields),))
 
@@ -73,7 +63,6 @@ def test_of_a_new_job_everything_is_added():
     assert diff.task_groups is not None
     (web,) = diff.task_groups
     assert (web.type, web.updates) == (DiffType.ADDED, {"create": 2})
-    assert web.tasks is not None
     assert web.tasks[0].annotations == ("forces create",)
 
 
@@ -200,7 +189,7 @@ anything = st.recursive(
 
 @example(old=[False], new=[0])
 @given(old=anything, new=anything)
-def test_what_is_only_kept_may_be_anything(old: Any, new: Any):
+def test_what_is_only_kept_may_be_anything(old, new):
     """No shape of it is an error, and what differs is found unless it is an empty one."""
     diff = only_group(with_task(config=old), with_task(config=new))
 
@@ -247,7 +236,7 @@ ELSEWHERE = {
 """Fields and blocks that only one of the two has, or has other defaults for."""
 
 
-def changes_in(diff: dict[str, Any], *path: str) -> Iterator[tuple[Any, ...]]:
+def changes_in(diff, *path):
     """Yield all that is not the same, with where it is."""
     place = (*path, diff.get("Name", ""))
     yield place, diff["Type"], tuple(diff.get("Annotations") or ())

@@ -1,13 +1,10 @@
 """A node misses its heartbeat while it runs a group with `max_client_disconnect`."""
 
 import random
-from typing import Any
 
 import pytest
 
-from nodestate.model.allocation import Allocation
 from nodestate.model.command import MarkAllocations, MissHeartbeats
-from nodestate.model.job import Job
 from nodestate.model.job_rules import complete_job
 from nodestate.model.node import NodeStatus
 from nodestate.planning.plan import Scheduling
@@ -19,13 +16,7 @@ from tests.steps import finish
 HOUR_NS = 3600 * SECOND_NS
 
 
-def job(
-    kind: str = "service",
-    user: str = "",
-    count: int = 1,
-    update: Any = None,
-    **block: Any,
-) -> Job:
+def job(kind="service", user="", count=1, update=None, **block):
     group = {
         "Name": "g",
         "Count": count,
@@ -42,25 +33,25 @@ def job(
 class Flaky(Rolling):
     """A cluster whose nodes go away and come back."""
 
-    def miss(self, number: int) -> Cluster:
+    def miss(self, number):
         keys = (self.key(number),)
         self.accept(MissHeartbeats(at_ns=self.now_ns, keys=keys, seed=self._seed()))
         return self
 
-    def back(self, number: int, status: str = "running") -> Cluster:
+    def back(self, number, status="running"):
         self.set_status(number, NodeStatus.READY)
         unknown = [one for one in self.on(number) if one.is_unknown]
         return self.report(*unknown, client_status=status)
 
     @property
-    def original(self) -> Allocation:
+    def original(self):
         return min(self.state.allocations.values(), key=lambda one: one.create_index)
 
     @property
-    def status(self) -> str:
+    def status(self):
         return self.state.nodes[self.key(1)].status
 
-    def statuses(self) -> list[str]:
+    def statuses(self):
         """Return the client statuses of all allocations, the oldest first."""
         found = sorted(
             self.state.allocations.values(), key=lambda one: one.create_index
@@ -68,7 +59,7 @@ class Flaky(Rolling):
         return [one.client_status for one in found]
 
 
-def running(wanted: Job) -> Flaky:
+def running(wanted):
     """The job runs on node 1; node 2 came later."""
     cluster = Flaky()
     cluster.upgrade()
@@ -76,7 +67,7 @@ def running(wanted: Job) -> Flaky:
     return cluster
 
 
-def disconnected(wanted: Job) -> Flaky:
+def disconnected(wanted):
     cluster = running(wanted)
     cluster.miss(1).rest()
     return cluster
@@ -218,9 +209,7 @@ def test_one_that_is_not_wanted_there_any_more_is_lost_and_nothing_waits(act):
 @pytest.mark.parametrize("seed", range(20))
 def test_whatever_happens_each_instance_runs_once_in_the_end(seed):
     chance = random.Random(seed)
-    block: Any = chance.choice(
-        [{}, {"Replace": False}, {"Reconcile": "keep_replacement"}]
-    )
+    block = chance.choice([{}, {"Replace": False}, {"Reconcile": "keep_replacement"}])
     block["update"] = chance.choice(
         [None, {"MaxParallel": 1}, {"Canary": 1, "AutoPromote": True}]
     )

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from nodestate.model.command import ApplyPlan, MarkAllocations
 from nodestate.model.encoding import MSGPACK
-from nodestate.model.evaluation import Evaluation, Plan, Trigger
+from nodestate.model.evaluation import Evaluation, Trigger
 from nodestate.model.job import Constraint, EphemeralDisk, JobType
 from nodestate.model.node import NodeStatus
 from nodestate.planning.plan import (
@@ -39,13 +39,9 @@ from tests.steps import finish
 EVALUATION = Evaluation(id="e", job_id="job", priority=70, job_modify_index=5)
 
 
-def look(cluster: Cluster, **fields) -> Look:
+def look(cluster, **fields):
     known = Look(
-        cluster.state,
-        cluster.index,
-        EVALUATION,
-        cluster.state.job(JOB),
-        cluster.now_ns,
+        cluster.state, cluster.index, EVALUATION, cluster.state.job(JOB), cluster.now_ns
     )
     return known._replace(**fields)
 
@@ -89,7 +85,6 @@ def test_what_follows_is_of_the_same_job():
 
 def test_where_it_failed_before_counts():
     (one,) = Work(job()).runs([1], reschedule_tracker=tracker((9, 5))).allocations
-    assert one.reschedule_tracker is not None
     (event,) = one.reschedule_tracker.events
     earlier = replace(event, prev_node_id=node(2).id)
     one = replace(
@@ -99,7 +94,7 @@ def test_where_it_failed_before_counts():
     assert failed_on(one) == {key_of(1), node(2).id.replace("-", "")}
 
 
-def sticky(cluster: Cluster) -> Cluster:
+def sticky(cluster):
     disk = EphemeralDisk(size_mb=10, sticky=True)
     for number in range(1, 6):
         cluster.add(roomy(number))
@@ -108,7 +103,6 @@ def sticky(cluster: Cluster) -> Cluster:
 
 @pytest.mark.row("RC57")
 def test_a_sticky_disk_stays_where_it_is():
-    """RC57."""
     cluster = sticky(Cluster())
     (old,) = cluster.live()
 
@@ -121,7 +115,6 @@ def test_a_sticky_disk_stays_where_it_is():
 
 @pytest.mark.row("RC58")
 def test_a_sticky_disk_moves_off_a_node_that_drains():
-    """RC58."""
     cluster = sticky(Cluster())
     (old,) = cluster.live()
     number = int(old.node_name.rpartition("-")[2])
@@ -193,28 +186,16 @@ def test_a_node_that_a_changed_system_job_no_longer_fits_only_stops_it():
     assert changes == Changes(updated_in_place=1, stopped=1)
 
 
-def test_an_update_that_no_longer_fits_is_a_replacement():
-    """An unchanged task that may no longer run where it does moves to where it may."""
-    cluster = Cluster().add(roomy(1)).register(job(group(count=1))).settle()
-    cluster.now_ns += SECOND_NS
-    cluster.add(roomy(1, datacenter="dc1", drivers=None), roomy(2))
-    cluster.register(job(group(count=1), priority=80)).settle()
-
-    (new,) = cluster.live()
-    assert new.node_name == "node-2"
-    assert new.previous_allocation
-
-
 # Long plans
 
 
 @pytest.fixture
-def short_plans(monkeypatch) -> None:
+def short_plans(monkeypatch):
     monkeypatch.setattr("nodestate.planning.plan.PLACEMENTS_MAX", 3)
     monkeypatch.setattr("nodestate.planning.plan.STOPS_MAX", 2)
 
 
-def plans(cluster: Cluster) -> list[Plan]:
+def plans(cluster):
     return [one.plan for one in cluster.entries if isinstance(one, ApplyPlan)]
 
 

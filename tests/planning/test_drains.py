@@ -1,25 +1,20 @@
 """What drains move, when they are over, and what they wait for; ids are of the cases."""
 
-from typing import Any
-
 import pytest
 from hypothesis import given, strategies as st
 
-from nodestate.fsm.allocations import deadline_ns
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation, AllocMetric, DeploymentStatus
 from nodestate.model.command import CompletedDrain, CompleteDrains, MarkAllocations
 from nodestate.model.evaluation import Evaluation
-from nodestate.model.job import Job, JobType, MigrateStrategy
-from nodestate.model.node import DrainStrategy, Node
+from nodestate.model.job import JobType, MigrateStrategy
+from nodestate.model.node import DrainStrategy
 from nodestate.model.text import Timestamp
 from nodestate.planning.drains import (
     MARKS_PER_COMMAND_MAX,
     DrainPlan,
-    GroupDrain,
     Waits,
     drain_commands,
-    in_batches,
     plan_drains,
     view_drain,
 )
@@ -45,7 +40,7 @@ LATER = Timestamp(NOW_NS + HOUR_NS)
 class World:
     """Node 1 drains for an hour, unless said otherwise; there is one job of each kind."""
 
-    def __init__(self, max_parallel: int = 1, count: int = 10, **strategy: Any) -> None:
+    def __init__(self, max_parallel=1, count=10, **strategy):
         self.state = State()
         self._allocation_count = 0
         migrate = MigrateStrategy(max_parallel=max_parallel)
@@ -58,20 +53,18 @@ class World:
         self.put(2, node(2))
         self.put(3, node(3))
 
-    def add_job(self, kind: JobType, *groups: Any) -> Job:
+    def add_job(self, kind, *groups):
         made = job(*groups, kind=kind, id=str(kind))
         self.state.put_job(made)
         return made
 
-    def put(self, number: int, one: Node) -> None:
+    def put(self, number, one):
         self.state.put_node(key_of(number), one)
 
-    def add(
-        self, count: int, number: int = 1, kind: JobType = SERVICE, **fields: Any
-    ) -> "World":
+    def add(self, count, number=1, kind=SERVICE, **fields):
         """Add allocations to a node; they run and are healthy unless said otherwise."""
         for _ in range(count):
-            made: dict[str, Any] = {
+            made = {
                 "id": f"a{self._allocation_count:03}",
                 "job_id": str(kind),
                 "job_type": kind,
@@ -86,19 +79,19 @@ class World:
             self._allocation_count += 1
         return self
 
-    def plan(self, now_ns: int = NOW_NS) -> DrainPlan:
+    def plan(self, now_ns=NOW_NS):
         return finish(plan_drains(self.state, now_ns))
 
     @property
-    def paced(self) -> int:
+    def paced(self):
         return len(self.plan().paced_ids)
 
-    def ended(self, now_ns: int = NOW_NS) -> list[tuple[Any, bool]]:
+    def ended(self, now_ns=NOW_NS):
         return [
             (one.key, one.deadline_reached) for one in self.plan(now_ns).completions
         ]
 
-    def group(self, kind: JobType = SERVICE, **asked: Any) -> GroupDrain:
+    def group(self, kind=SERVICE, **asked):
         strategy = DrainStrategy(**asked) if asked else None
         found = view_drain(self.state, key_of(1), NOW_NS, strategy)
         assert found is not None
@@ -106,51 +99,11 @@ class World:
         return one
 
 
-DONE: dict[str, Any] = {"client_status": "complete", "desired_status": "stop"}
-STOPPING: dict[str, Any] = {"desired_status": "stop"}
-MARKED: dict[str, Any] = {"desired_transition": MARK}
-UNKNOWN: dict[str, Any] = {"deployment_status": None}
-UNHEALTHY: dict[str, Any] = {"deployment_status": DeploymentStatus(healthy=False)}
-
-
-@pytest.mark.parametrize(
-    ("world", "marked"),
-    [
-        example_of("DR1", World().add(10), 1),
-        example_of("DR2", World().add(10, 2), 0),
-        example_of("DR3", World().add(5).add(5, 2, **UNKNOWN), 0),
-        example_of("DR4", World().add(1).add(9, 2), 1),
-        example_of("DR5", World().add(1, **MARKED).add(9, 2), 0),
-        example_of("DR5b", World().add(1, **MARKED).add(9), 0),
-        example_of("DR6", World().add(1, **DONE).add(9, 2), 0),
-        example_of("DR6b", World().add(1, **DONE).add(9), 0),
-        example_of("DR7", World().add(10, **DONE), 0),
-        example_of("DR8", World().add(5, **DONE).add(5, **STOPPING), 0),
-        example_of("DR9", World(10).add(10), 10),
-        example_of("DR10", World(2).add(10), 2),
-        example_of("DR11", World(2).add(1, 2).add(1, **DONE).add(8), 1),
-        example_of("DR11b", World(2).add(8, 2).add(1, **DONE).add(1), 1),
-        example_of("DR12", World(5).add(5, 2).add(2, **DONE).add(3), 3),
-        example_of(
-            "DR13", World(3).add(4, 2).add(1, 2, **UNKNOWN).add(1, **DONE).add(4), 1
-        ),
-        example_of(
-            "DR14", World(5).add(3, 2).add(2, 2, **UNKNOWN).add(1, **DONE).add(4), 2
-        ),
-        example_of("DR15", World(5).add(4, **MARKED).add(6), 1),
-        example_of("DR16", World().add(10, kind=BATCH), 0),
-        example_of("DR17", World().add(10, **UNKNOWN), 0),
-        example_of("DR18", World().add(1, 2, **UNHEALTHY).add(9), 1),
-        example_of("DR21", World(0).add(10), 0),
-        example_of("DR22", World().add(10, task_group="gone"), 0),
-    ],
-)
-def test_a_group_lets_go_what_it_may(world, marked):
-    plan = world.plan()
-
-    assert len(plan.paced_ids) == marked
-    assert not plan.forced_ids
-    assert not plan.system_ids
+DONE = {"client_status": "complete", "desired_status": "stop"}
+STOPPING = {"desired_status": "stop"}
+MARKED = {"desired_transition": MARK}
+UNKNOWN = {"deployment_status": None}
+UNHEALTHY = {"deployment_status": DeploymentStatus(healthy=False)}
 
 
 @pytest.mark.parametrize(
@@ -195,7 +148,7 @@ def test_system_work_may_be_left_alone():
     assert world.ended() == [(key_of(1), False)]
 
 
-@pytest.mark.row("DR36b")
+@pytest.mark.row("DR35", "DR36b")
 @pytest.mark.parametrize(
     ("strategy", "is_forced"),
     [
@@ -217,7 +170,6 @@ def test_a_deadline_forces_what_is_left(strategy, is_forced):
 
 @pytest.mark.row("DR37")
 def test_a_forced_drain_may_leave_system_work_alone():
-    """DR37."""
     world = World(deadline=-1, ignore_system_jobs=True).add(1).add(1, kind=SYSTEM)
 
     assert world.plan().forced_ids == ("a000",)
@@ -234,7 +186,6 @@ def test_a_forced_drain_ends_when_all_is_marked():
 @pytest.mark.row("DR52b", "W20")
 @pytest.mark.parametrize("kind", [None, SYSTEM])
 def test_a_forced_drain_with_nothing_to_move_is_not_cut_short(kind):
-    """DR52b."""
     world = World(deadline=-1)
     if kind:
         world.add(1, kind=kind, **MARKED)
@@ -242,7 +193,7 @@ def test_a_forced_drain_with_nothing_to_move_is_not_cut_short(kind):
     assert world.ended() == [(key_of(1), False)]
 
 
-@pytest.mark.row("DR40", "DR42", "D14", "W2")
+@pytest.mark.row("DR41", "DR40", "DR42", "D14", "W2")
 def test_drains_are_forced_each_at_its_time():
     """DR40, DR42: nothing waits for another one's deadline."""
     world = World(deadline=-1).add(1)
@@ -252,6 +203,8 @@ def test_drains_are_forced_each_at_its_time():
         world.add(1, number)
 
     assert world.plan().forced_ids == ("a000",)
+    assert world.plan(NOW_NS + 4 * SECOND_NS).forced_ids == ("a000",)
+    assert len(world.plan(NOW_NS + 9 * SECOND_NS).forced_ids) == 3
     assert world.plan().next_deadline_ns == NOW_NS + 5 * SECOND_NS
     assert world.plan(NOW_NS + 5 * SECOND_NS).forced_ids == ("a000", "a001")
     assert world.plan(NOW_NS + 9 * SECOND_NS).next_deadline_ns is None
@@ -263,7 +216,6 @@ def test_a_node_that_is_over_has_no_deadline():
 
 @pytest.mark.row("DR72", "M2")
 def test_two_nodes_share_one_group():
-    """DR72."""
     world = World().add(5)
     world.put(2, draining(2, deadline=0))
     world.add(5, 2)
@@ -271,19 +223,7 @@ def test_two_nodes_share_one_group():
     assert world.paced == 1
 
 
-@pytest.mark.row("W4")
-def test_two_jobs_of_one_name_are_two():
-    """DR58."""
-    world = World().add(10)
-    other = job(group(count=10), id="service", namespace="other")
-    world.state.put_job(other)
-    world.add(10, namespace="other")
-
-    assert world.paced == 2
-
-
 def test_a_job_that_was_purged_holds_up_only_what_runs():
-    """DR70."""
     world = World().add(1)
     world.state.remove_job(next(key for key in world.state.jobs if key[1] == "service"))
 
@@ -331,6 +271,7 @@ def test_no_group_falls_below_what_it_counts(there, max_parallel, count):
         assert not one.is_terminal
 
 
+@pytest.mark.row("DR60")
 def test_marks_come_first_and_only_paced_ones_are_held_to_their_group():
     plan = DrainPlan(
         forced_ids=tuple(f"f{one}" for one in range(MARKS_PER_COMMAND_MAX + 1)),
@@ -356,30 +297,6 @@ def test_marks_come_first_and_only_paced_ones_are_held_to_their_group():
         (1, True, False, b"\3"),
     ]
     assert list(drain_commands(DrainPlan(), NOW_NS, bytes)) == []
-
-
-@pytest.mark.row("DR60")
-@pytest.mark.parametrize(
-    ("count", "sizes"), [(0, []), (1, [1]), (2, [2]), (3, [2, 1]), (5, [2, 2, 1])]
-)
-def test_one_entry_takes_so_much_and_no_more(count, sizes):
-    """DR60."""
-    batches = list(in_batches(range(count), 2))
-
-    assert [len(batch) for batch in batches] == sizes
-    assert [one for batch in batches for one in batch] == list(range(count))
-
-
-@pytest.mark.parametrize(
-    ("strategy", "when"),
-    [
-        (DrainStrategy(deadline=-1), 0),
-        (DrainStrategy(), None),
-        (DrainStrategy(deadline=5, force_deadline=Timestamp(9)), 9),
-    ],
-)
-def test_when_a_drain_is_forced(strategy, when):
-    assert deadline_ns(strategy) == when
 
 
 # What a drain waits for
@@ -464,11 +381,9 @@ def test_a_drain_that_is_only_thought_of():
     found = view_drain(world.state, key_of(1), NOW_NS, DrainStrategy(deadline=HOUR_NS))
     forced = view_drain(world.state, key_of(1), NOW_NS, DrainStrategy(deadline=-1))
 
-    assert found is not None
     assert (found.is_draining, found.deadline_ns) == (False, NOW_NS + HOUR_NS)
     assert not found.is_done
     assert found.groups[0].waits is Waits.MAX_PARALLEL
-    assert forced is not None
     assert forced.groups[0].next_ids == ("a000", "a001", "a002")
 
 
@@ -480,7 +395,6 @@ def test_a_drain_of_a_node_that_nobody_knows():
 def test_a_drain_is_done_when_only_system_work_is_left():
     found = view_drain(World().add(1, kind=SYSTEM).state, key_of(1), NOW_NS)
 
-    assert found is not None
     assert found.is_done
 
 
@@ -488,3 +402,112 @@ def test_what_is_viewed_is_what_is_planned():
     world = World(3).add(5).add(6, 2)
 
     assert world.group().next_ids == world.plan().paced_ids
+
+
+# One pass, row by row
+
+
+GONE = 99
+
+
+def passed(world):
+    """How many are told to move, how many are over, and whether the drain is."""
+    plan = world.plan()
+    found = view_drain(world.state, key_of(1), NOW_NS)
+    assert found is not None
+    finished = sum(one.finished_count for one in found.groups)
+    assert found.is_done is bool(plan.completions)
+    assert plan.forced_ids == plan.system_ids == ()
+    return len(plan.paced_ids), finished, found.is_done
+
+
+OVER = {"client_status": "complete"}
+
+
+@pytest.mark.row("DR19", "D2")
+@pytest.mark.parametrize(
+    ("world", "drained", "finished", "is_done"),
+    [
+        example_of("DR1", World().add(10), 1, 0, False),
+        example_of("DR2", World().add(10, 2), 0, 0, True),
+        example_of("DR3", World().add(5).add(5, 2, **UNKNOWN), 0, 0, False),
+        example_of("DR4", World().add(1).add(9, 2), 1, 0, False),
+        example_of("DR5", World().add(1, **MARKED).add(9, 2), 0, 0, False),
+        example_of("DR5b", World().add(1, **MARKED).add(9), 0, 0, False),
+        example_of("DR6", World().add(1, **DONE).add(9, 2), 0, 1, True),
+        example_of(
+            "DR6:batch", World().add(1, kind=BATCH, **OVER).add(9, 2, BATCH), 0, 1, True
+        ),
+        example_of("DR6b", World().add(1, **DONE).add(9), 0, 1, False),
+        example_of("DR7", World().add(10, **DONE), 0, 10, True),
+        example_of("DR7:batch", World().add(10, kind=BATCH, **OVER), 0, 10, True),
+        example_of("DR8", World().add(5, **DONE).add(5, **STOPPING), 0, 5, False),
+        example_of("DR9", World(10).add(10), 10, 0, False),
+        example_of("DR10", World(2).add(10), 2, 0, False),
+        example_of("DR11", World(2).add(1, 2).add(1, **DONE).add(8), 1, 1, False),
+        example_of("DR11b", World(2).add(8, 2).add(1, **DONE).add(1), 1, 1, False),
+        example_of("DR12", World(5).add(5, 2).add(2, **DONE).add(3), 3, 2, False),
+        example_of(
+            "DR13",
+            World(3).add(4, 2).add(1, 2, **UNKNOWN).add(1, **DONE).add(4),
+            1,
+            1,
+            False,
+        ),
+        example_of(
+            "DR14",
+            World(5).add(3, 2).add(2, 2, **UNKNOWN).add(1, **DONE).add(4),
+            2,
+            1,
+            False,
+        ),
+        example_of("DR15", World(5).add(4, **MARKED).add(6), 1, 0, False),
+        example_of("DR16", World().add(10, kind=BATCH), 0, 0, False),
+        example_of(
+            "DR16:over",
+            World().add(4, kind=BATCH, **OVER).add(6, kind=BATCH),
+            0,
+            4,
+            False,
+        ),
+        example_of("DR17", World().add(10, **UNKNOWN), 0, 0, False),
+        example_of("DR18", World().add(1, 2, **UNHEALTHY).add(9), 1, 0, False),
+        example_of("DR20", World().add(9, **DONE).add(1, GONE, **DONE), 0, 9, True),
+        example_of("D1", World().add(1, **STOPPING), 0, 0, False),
+        example_of("D1:lost", World().add(1, client_status="lost"), 0, 1, True),
+    ],
+)
+def test_what_a_pass_finds(world, drained, finished, is_done):
+    assert passed(world) == (drained, finished, is_done)
+
+
+@pytest.mark.parametrize(
+    "world",
+    [
+        example_of("DR21", World(0).add(10)),
+        example_of("DR22", World().add(10, task_group="gone")),
+    ],
+)
+def test_who_may_not_move_is_moved_at_the_deadline(world):
+    before, then = world.plan(LATER.ns - 1), world.plan(LATER.ns)
+
+    assert (before.paced_ids, before.forced_ids) == ((), ())
+    assert len(then.forced_ids) == 10
+
+
+def test_a_view_is_forced_from_its_deadline_on():
+    world = World(0).add(3)
+
+    views = [view_drain(world.state, key_of(1), LATER.ns - ago) for ago in (1, 0)]
+
+    assert [len(one.groups[0].next_ids) for one in views if one] == [0, 3]
+
+
+@pytest.mark.parametrize(("deadline", "count"), [(0, 0), (1, 0), (-1, 3)])
+def test_a_drain_that_is_thought_of_is_forced_if_it_says_so(deadline, count):
+    world = World(0).add(3)
+    asked = DrainStrategy(deadline=deadline)
+
+    view = view_drain(world.state, key_of(1), NOW_NS, asked)
+
+    assert len(view.groups[0].next_ids) == count

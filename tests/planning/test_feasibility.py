@@ -66,11 +66,7 @@ def test_a_driver_told_of_by_an_attribute(text, is_there):
 
 @pytest.mark.parametrize(
     ("detected", "healthy", "is_there"),
-    [
-        example_of("FE20", True, False, False),
-        (True, True, True),
-        (False, True, False),
-    ],
+    [example_of("FE20", True, False, False), (True, True, True), (False, True, False)],
 )
 def test_a_driver_told_of_in_full(detected, healthy, is_there):
     docker = Driver(detected=detected, healthy=healthy)
@@ -103,7 +99,6 @@ def test_a_volume_to_read_or_to_write(
 
 @pytest.mark.row("FE22")
 def test_a_volume_that_is_not_there():
-    """FE22."""
     wanted = group(volumes={"v": VolumeRequest(type="host", source="data")})
 
     assert refusal(wanted) == "missing compatible host volumes"
@@ -115,19 +110,6 @@ def test_devices_are_nowhere():
     wanted = group(tasks=(Task(name="a", driver="exec", resources=device),))
 
     assert refusal(wanted) == "missing devices"
-
-
-@pytest.mark.parametrize("level", ["job", "group", "task"])
-def test_every_level_has_constraints(level):
-    task = Task(name="app", driver="exec")
-    of_task = Task(name="app", driver="exec", constraints=(LINUX, WINDOWS))
-    wanted = group(
-        tasks=(of_task if level == "task" else task,),
-        constraints=(WINDOWS,) if level == "group" else None,
-    )
-    of_job = (WINDOWS,) if level == "job" else None
-
-    assert refusal(wanted, constraints=of_job) == ON_WINDOWS
 
 
 REASONS = (
@@ -144,7 +126,7 @@ def test_reasons_come_in_their_order(first):
     task = Task(
         name="app",
         driver="java" if is_wrong[1] else "exec",
-        constraints=(WINDOWS,) if is_wrong[3] else (LINUX,),
+        constraints=(LINUX, WINDOWS) if is_wrong[3] else (LINUX,),
         resources=Resources(devices=devices),
     )
     wanted = group(

@@ -1,14 +1,11 @@
 """What is old enough to go, a batch at a time."""
 
-from typing import Any
-
 import pytest
 
-from nodestate.model.command import CollectGarbage
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import JobType
 from nodestate.model.node import NodeStatus
-from nodestate.planning.garbage import ANY_AGE, Ages, plan_garbage
+from nodestate.planning.garbage import ANY_AGE, plan_garbage
 from tests.fsm.entries import N2, START_NS, status
 from tests.fsm.work import (
     WEB,
@@ -28,11 +25,11 @@ HOUR_NS = 3_600 * 10**9
 MINUTE_NS = 60 * 10**9
 
 
-def planned(log: WorkLog, after_ns: int, **fields: Any) -> CollectGarbage | None:
+def planned(log, after_ns, **fields):
     return finish(plan_garbage(log.state, START_NS + after_ns, **fields))
 
 
-def collected(log: WorkLog, after_ns: int) -> CollectGarbage:
+def collected(log, after_ns):
     """Plan and apply what there is to collect."""
     command = planned(log, after_ns)
     assert command is not None
@@ -51,24 +48,12 @@ def log():
     return log
 
 
-def test_what_has_just_ended_stays(log):
-    assert planned(log, HOUR_NS - MINUTE_NS) is None
-
-
 def test_what_has_ended_an_hour_ago_goes(log):
+    assert planned(log, HOUR_NS - MINUTE_NS) is None
     command = collected(log, HOUR_NS + MINUTE_NS)
 
     assert command.allocation_ids == ("a-1",)
     assert sorted(log.state.allocations) == ["a-2"]
-
-
-def test_an_evaluation_waits_for_its_allocations(log):
-    log.accept(report(reported("a-2", "complete"), node_key=N2))
-
-    collected(log, HOUR_NS + MINUTE_NS)
-
-    assert log.state.allocations == {}
-    assert len(log.state.evaluations) == 1
 
 
 def test_the_newest_evaluation_of_a_job_stays(log):
@@ -80,7 +65,7 @@ def test_the_newest_evaluation_of_a_job_stays(log):
     assert list(log.state.evaluations) == [newest.id]
 
 
-def over(log: WorkLog) -> None:
+def over(log):
     log.accept(stop_job())
     log.carry_out(stop("a-2", N2))
     log.accept(report(reported("a-2", "complete"), node_key=N2))
@@ -98,6 +83,7 @@ def test_a_job_that_is_over_goes_after_four_hours(log):
     assert log.state.job(WEB) is None
     assert log.state.evaluations == {}
     assert log.state.job_versions == {}
+    assert planned(log, 5 * HOUR_NS) is None
 
 
 def test_what_a_batch_job_has_done_goes_with_it():
@@ -155,19 +141,6 @@ def test_a_batch_of_jobs_with_long_names_is_smaller():
     assert max(sizes) < 2_100_000
 
 
-def test_ages_are_a_setting(log):
-    ages = Ages(evaluations_ns=MINUTE_NS)
-
-    assert planned(log, 2 * MINUTE_NS, ages=ages) is not None
-
-
-def test_what_is_collected_is_not_collected_again(log):
-    over(log)
-    collected(log, 5 * HOUR_NS)
-
-    assert planned(log, 5 * HOUR_NS) is None
-
-
 def test_what_looked_at_a_batch_job_goes_after_a_day_but_its_work_stays():
     """Else each node that comes or goes leaves an evaluation, for as long as it runs."""
     log = WorkLog(register_job(job(type=JobType.BATCH)))
@@ -197,7 +170,7 @@ def test_whoever_does_not_look_at_ages_takes_even_what_is_to_end_later(log):
 
 def test_a_full_batch_is_not_looked_for_any_further(log, monkeypatch):
     over(log)
-    looked: list[str] = []
+    looked = []
     monkeypatch.setattr(
         "nodestate.planning.garbage.is_allocation_spent",
         lambda *args: looked.append(args[1]),

@@ -1,13 +1,11 @@
 """Placement on nodes as real agents describe them: host networks, port ranges, lifecycles."""
 
-from typing import Any
-
 import pytest
 from msgspec.structs import replace
 
-from nodestate.model.job import Job, Scaling
+from nodestate.model.job import Scaling
 from nodestate.model.job_rules import complete_job
-from nodestate.model.node import Node, NodeAddress, NodeNetwork
+from nodestate.model.node import NodeAddress, NodeNetwork
 from nodestate.planning.job_diff import compare_jobs
 from nodestate.planning.updates import is_destructive
 from tests.planning import fleets
@@ -19,7 +17,7 @@ HTTP = {"Label": "http"}
 PUBLIC = {"Label": "web", "HostNetwork": "public"}
 
 
-def machine(first: int = 0, last: int = 0) -> Node:
+def machine(first=0, last=0):
     """A node that keeps port 22 everywhere, and 443 on its public address."""
     addresses = [
         NodeAddress(alias="default", address=INSIDE),
@@ -39,27 +37,27 @@ def machine(first: int = 0, last: int = 0) -> Node:
     )
 
 
-def task(name: str = "t", **fields: Any) -> dict[str, Any]:
+def task(name="t", **fields):
     return {"Name": name, "Driver": "exec", **fields}
 
 
-def job(**group: Any) -> Job:
+def job(**group):
     groups = [{"Name": "g", "Tasks": [task()], **group}]
     return complete_job({"ID": "job", "TaskGroups": groups})
 
 
-def run(node: Node, count: int = 1, **network: Any) -> Cluster:
+def run(node, count=1, **network):
     return Cluster().add(node).register(job(Count=count, Networks=[network])).rest()
 
 
-def ports(cluster: Cluster) -> list[tuple[str, int]]:
+def ports(cluster):
     shared = [one.allocated_resources.shared for one in cluster.live()]
     return sorted(
         (port.host_ip, port.value) for one in shared for port in one.ports or ()
     )
 
 
-def reasons(cluster: Cluster) -> set[str]:
+def reasons(cluster):
     return {
         reason
         for evaluation in cluster.evaluations()

@@ -1,17 +1,12 @@
 """What holds whatever happens to jobs, nodes and drains; numbers as in section 8.4."""
 
-from collections.abc import Callable
-from typing import Any
-
 import pytest
 from hypothesis import example, given, settings, strategies as st
 from msgspec.structs import replace
-from typing_extensions import override
 
-from nodestate.model.command import Command, MarkAllocations
-from nodestate.model.job import JobKey, JobType, MigrateStrategy, TaskGroup
-from nodestate.model.node import NetworkResource, Node, NodeStatus, Port
-from nodestate.model.outcome import Outcome
+from nodestate.model.command import MarkAllocations
+from nodestate.model.job import JobKey, JobType, MigrateStrategy
+from nodestate.model.node import NetworkResource, NodeStatus, Port
 from tests.planning.clusters import Cluster, roomy
 from tests.planning.invariants import Before, check_rest
 from tests.planning.works import SECOND_NS, group, job, with_command
@@ -23,11 +18,11 @@ MAX_PARALLEL = 2
 pytestmark = pytest.mark.slow
 
 
-def key(id_: str) -> JobKey:
+def key(id_):
     return JobKey(("default", id_))
 
 
-def group_of(kind: JobType, count: int, **fields: Any):
+def group_of(kind, count, **fields):
     is_service = kind is JobType.SERVICE
     migrate = MigrateStrategy(max_parallel=MAX_PARALLEL) if is_service else None
     wanted = group(
@@ -38,7 +33,7 @@ def group_of(kind: JobType, count: int, **fields: Any):
     return with_port(wanted) if kind is JobType.BATCH else wanted
 
 
-def with_port(wanted: TaskGroup) -> TaskGroup:
+def with_port(wanted):
     """The group with a port that there is once on each node."""
     network = NetworkResource(mbits=1, reserved_ports=[Port(label="p", value=8080)])
     (task,) = wanted.tasks
@@ -47,7 +42,7 @@ def with_port(wanted: TaskGroup) -> TaskGroup:
     return replace(wanted, tasks=(replace(task, resources=resources),))
 
 
-def home(number: int, cpu: int = 400) -> Node:
+def home(number, cpu=400):
     """A node with a network."""
     bare = roomy(number, cpu=cpu)
     assert bare.node_resources is not None
@@ -60,22 +55,19 @@ def home(number: int, cpu: int = 400) -> Node:
 class Watched(Cluster):
     """A cluster whose every entry is looked at."""
 
-    @override
-    def apply(self, command: Command) -> Outcome:
+    def apply(self, command):
         before = Before(self.state)
         outcome = super().apply(command)
         before.check(self.state, command)
         return outcome
 
 
-Step = Callable[[Watched], object]
-
 counts = st.integers(0, 6)
 numbers = st.sampled_from(NODES)
 job_ids = st.sampled_from(sorted(KINDS))
 
 
-def registering(id_: str, count: int, *, is_changed: bool) -> Step:
+def registering(id_, count, *, is_changed):
     kind = KINDS[id_]
     wanted = job(group_of(kind, count), id=id_, name=id_, kind=kind)
     if is_changed:
@@ -83,7 +75,7 @@ def registering(id_: str, count: int, *, is_changed: bool) -> Step:
     return lambda cluster: cluster.register(wanted)
 
 
-def deregistering(id_: str, *, is_purge: bool) -> Step:
+def deregistering(id_, *, is_purge):
     return lambda cluster: (
         cluster.deregister(key(id_), is_purge=is_purge)
         if key(id_) in cluster.state.jobs
@@ -91,20 +83,20 @@ def deregistering(id_: str, *, is_purge: bool) -> Step:
     )
 
 
-def where_there_is(number: int, act: Callable[[Watched, int], object]) -> Step:
+def where_there_is(number, act):
     return lambda cluster: (
         act(cluster, number) if cluster.state.node(cluster.key(number)) else None
     )
 
 
-def opened(cluster: Watched, number: int) -> None:
+def opened(cluster, number):
     node = cluster.state.nodes[cluster.key(number)]
     if not node.is_draining:
         cluster.set_eligibility(number, "eligible")
 
 
-def failing(position: int) -> Step:
-    def act(cluster: Watched) -> None:
+def failing(position):
+    def act(cluster):
         live = [
             one
             for id_ in KINDS
@@ -117,14 +109,14 @@ def failing(position: int) -> Step:
     return act
 
 
-def passing(seconds: int) -> Step:
-    def act(cluster: Watched) -> None:
+def passing(seconds):
+    def act(cluster):
         cluster.now_ns += seconds * SECOND_NS
 
     return act
 
 
-happenings: st.SearchStrategy[Step] = st.one_of(
+happenings = st.one_of(
     st.builds(registering, job_ids, counts, is_changed=st.booleans()),
     st.builds(deregistering, job_ids, is_purge=st.booleans()),
     numbers.map(lambda n: lambda cluster: cluster.add(home(n))),
@@ -154,7 +146,7 @@ happenings: st.SearchStrategy[Step] = st.one_of(
 """What clients and agents do."""
 
 
-def settling(cluster: Watched) -> None:
+def settling(cluster):
     cluster.settle()
 
 
@@ -166,7 +158,7 @@ steps = st.one_of(
 )
 
 
-def fresh() -> Watched:
+def fresh():
     cluster = Watched()
     cluster.add(*[home(number) for number in NODES])
     for id_, kind in KINDS.items():
@@ -210,7 +202,7 @@ def test_at_rest_nothing_is_written(history):
     assert cluster.index == written
 
 
-def look_at_what_waits(cluster: Watched) -> None:
+def look_at_what_waits(cluster):
     """Do as a new leader does."""
     for evaluation in cluster.evaluations("blocked"):
         cluster.evaluate(evaluation)

@@ -76,7 +76,6 @@ def test_what_cannot_be_assigned(claims, fields, asked, reason):
 
 @pytest.mark.row("RK11")
 def test_a_taken_port_leads_to_the_next_address():
-    """RK11."""
     room = room_with(taken(8000))
 
     assert assign(room, ask(static=[8000])).ip == "192.168.0.101"
@@ -84,7 +83,6 @@ def test_a_taken_port_leads_to_the_next_address():
 
 @pytest.mark.row("RK12")
 def test_dynamic_ports_are_distinct_and_lead_where_they_should():
-    """RK12."""
     offer = assign(room_with(taken(8000)), ask(dynamic=[0, -1, 8080], mbits=5))
 
     first, same, other = offer.dynamic_ports
@@ -98,7 +96,6 @@ def test_dynamic_ports_are_distinct_and_lead_where_they_should():
     "free", [DYNAMIC_PORT_MIN, DYNAMIC_PORT_MIN + 4321, DYNAMIC_PORT_MAX]
 )
 def test_the_last_free_port_is_found(free):
-    """RK14."""
     ports = f"{DYNAMIC_PORT_MIN}-{free - 1},{free + 1}-{DYNAMIC_PORT_MAX}"
     kept = ports.removeprefix(f"{DYNAMIC_PORT_MIN}-{DYNAMIC_PORT_MIN - 1},")
     kept = kept.removesuffix(f",{DYNAMIC_PORT_MAX + 1}-{DYNAMIC_PORT_MAX}")

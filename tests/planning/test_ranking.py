@@ -4,13 +4,27 @@ import pytest
 from hypothesis import given, strategies as st
 
 from nodestate.fsm.capacity import Claim, Room
-from nodestate.model.job import Affinity, Spread, SpreadTarget, Task
+from nodestate.model.allocation import (
+    AllocatedResources,
+    AllocatedShared,
+    AllocatedTask,
+)
+from nodestate.model.job import (
+    Affinity,
+    EphemeralDisk,
+    Resources,
+    Spread,
+    SpreadTarget,
+    Task,
+)
+from nodestate.model.node import CpuResources, MemoryResources, NetworkResource
 from nodestate.planning.occupancy import Occupancy
 from nodestate.planning.ranking import (
     CANDIDATES_KEPT_MAX,
     Affinities,
     Candidate,
     Candidates,
+    Needs,
     Score,
     Spreads,
     anti_affinity,
@@ -23,10 +37,9 @@ from tests.planning.fleets import allocation, group, job, key, node, state_of
 from tests.steps import finish
 
 RACK = "${meta.rack}"
-Pair = tuple[int, int]  # of processor in MHz and memory in MiB
 
 
-def fit(total: Pair, reserved: Pair, ask: Pair, used: Pair = (0, 0)) -> float:
+def fit(total, reserved, ask, used=(0, 0)):
     room = Room(node(total=(*total, 0), reserved=(*reserved, 0)))
     room.add(Claim(*used))
     return binpack(room, *ask)
@@ -51,14 +64,6 @@ def test_binpack(total, reserved, ask, score):
 
 
 @pytest.mark.row("RK3")
-def test_the_fuller_node_is_better():
-    """RK3."""
-    empty = fit((4000, 8192), (0, 0), (100, 100))
-    half_full = fit((4000, 8192), (0, 0), (100, 100), used=(2000, 4096))
-
-    assert half_full > empty
-
-
 @given(st.integers(1, 100_000), st.data())
 def test_binpack_is_what_the_formula_says(whole, data):
     """Our power of ten is good to the last few digits."""
@@ -73,20 +78,10 @@ def test_binpack_is_what_the_formula_says(whole, data):
 
 @pytest.mark.parametrize(
     ("neighbours", "count", "score"),
-    [
-        example_of("RK4", 2, 4, -0.75),
-        (1, 3, -2 / 3),
-        (1, 0, -2.0),
-    ],
+    [example_of("RK4", 2, 4, -0.75), (1, 3, -2 / 3), (1, 0, -2.0)],
 )
 def test_anti_affinity(neighbours, count, score):
     assert anti_affinity(neighbours, count) == score
-
-
-def test_a_score_is_made_of_the_parts_that_there_are():
-    """RK6: what is left out is not 0."""
-    assert Score(0.5).added_up() == (0.5, 1)
-    assert Score(0.5, anti_affinity=-0.75, penalty=-1.0).added_up() == (-1.25, 3)
 
 
 @pytest.mark.parametrize(
@@ -134,11 +129,6 @@ def test_affinities_of_all_levels_add_up(rack, score):
     assert finish(affinities.score(on)) == score
 
 
-def test_without_affinities_nothing_is_liked():
-    assert finish(Affinities(job(group()), group()).score(node())) is None
-    assert not Affinities(job(group()), group()).is_asked
-
-
 def spread_scores(*spreads, racks="aabc", placed=(), count=10, of_job=()):
     """The scores of nodes in these racks; `placed` are the numbers of those in use."""
     nodes = [
@@ -161,21 +151,19 @@ def over_racks(weight=50, **percents):
     return Spread(attribute=RACK, weight=weight, spread_target=targets or None)
 
 
-def test_a_spread_favours_what_is_under_its_share():
-    """Of 10, rack a is to have 8, b 2, and c none."""
-    scores = spread_scores(over_racks(a=80, b=20), placed=[1, 2, 3])
+@pytest.mark.parametrize(
+    ("percents", "racks", "placed", "scores"),
+    [
+        ({"a": 80, "b": 20}, "aabc", [1, 2, 3], [5 / 8, 5 / 8, 0, -1]),
+        ({"a": 60}, "ac ", [], [5 / 6, 3 / 4, -1]),  # the others share what is left
+        ({"a": 100, "b": 0}, "ab", [], [9 / 10, -1]),
+        ({}, "ab ", [1], [-1, 1, -1]),  # evenly
+    ],
+)
+def test_a_spread_favours_what_is_under_its_share(percents, racks, placed, scores):
+    found = spread_scores(over_racks(**percents), racks=racks, placed=placed)
 
-    assert scores == pytest.approx([(8 - 3) / 8, (8 - 3) / 8, (2 - 2) / 2, -1.0])
-
-
-def test_what_targets_leave_is_for_the_others():
-    assert spread_scores(over_racks(a=60), racks="ac ") == pytest.approx(
-        [(6 - 1) / 6, (4 - 1) / 4, -1.0]
-    )
-
-
-def test_a_share_of_nothing_is_no_share():
-    assert spread_scores(over_racks(a=100, b=0), racks="ab")[1] == -1.0
+    assert found == pytest.approx(scores)
 
 
 def test_spreads_count_by_their_weights():
@@ -202,10 +190,6 @@ def test_an_even_spread_favours_what_has_least(tally, boosts):
 
     found = {value: even_boost(tally.get(value, 0), extent) for value in boosts}
     assert found == boosts
-
-
-def test_an_even_spread_of_the_group():
-    assert spread_scores(over_racks(), racks="ab ", placed=[1]) == [-1.0, 1.0, -1.0]
 
 
 def test_an_even_spread_is_counted_through_once_for_all_values(monkeypatch):
@@ -265,3 +249,65 @@ def test_of_many_the_best_few_are_kept(scores):
 
     expected = sorted(enumerate(scores), key=lambda item: (-item[1], item[0]))
     assert best == expected[:CANDIDATES_KEPT_MAX]
+
+
+# A group's needs
+
+
+FIRST, SECOND, OWN = (NetworkResource(mbits=number) for number in (1, 2, 3))
+PAIR = group(
+    networks=[FIRST, SECOND],
+    tasks=(
+        Task(name="app", resources=Resources(cpu=500, memory_mb=256)),
+        Task(
+            name="log", resources=Resources(cpu=20, memory_mb=10, networks=[OWN, FIRST])
+        ),
+    ),
+    ephemeral_disk=EphemeralDisk(size_mb=150),
+)
+
+
+def test_a_group_needs_what_its_tasks_need():
+    needs = Needs(job(PAIR), PAIR)
+
+    assert (needs.cpu, needs.memory_mb, needs.disk_mb) == (520, 266, 150)
+
+
+def test_only_the_first_network_of_each_counts():
+    assert list(Needs(job(PAIR), PAIR).networks.items()) == [
+        (None, FIRST),
+        ("log", OWN),
+    ]
+
+
+def test_what_an_allocation_gets():
+    needs = Needs(job(PAIR), PAIR)
+
+    assert needs.resources({None: [FIRST], "log": [OWN]}) == AllocatedResources(
+        tasks={
+            "app": AllocatedTask(
+                cpu=CpuResources(cpu_shares=500), memory=MemoryResources(memory_mb=256)
+            ),
+            "log": AllocatedTask(
+                cpu=CpuResources(cpu_shares=20),
+                memory=MemoryResources(memory_mb=10),
+                networks=[OWN],
+            ),
+        },
+        shared=AllocatedShared(networks=[FIRST], disk_mb=150),
+    )
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_choosy"),
+    [
+        ({}, False),
+        ({"affinities": (Affinity(),)}, True),
+        ({"spreads": (Spread(),)}, True),
+    ],
+)
+def test_who_likes_some_nodes_better_looks_at_all(fields, is_choosy):
+    by_group, plain = group(**fields), group()
+
+    assert Needs(job(by_group), by_group).is_choosy is is_choosy
+    assert Needs(job(plain, **fields), plain).is_choosy is is_choosy

@@ -1,18 +1,466 @@
-"""The parts that both kinds of schedulers share."""
+"""What service and batch jobs want; ids of cases are the specification's."""
+
+from functools import partial
 
 import pytest
+from hypothesis import given, strategies as st
 from msgspec.structs import replace
 
-from nodestate.planning.reconcile import (
-    STEP_RECORDS,
-    Reconciled,
-    Versions,
-    in_order,
-    stop_all,
-    sweep_lost,
+from nodestate.model.allocation import Allocation, DesiredTransition
+from nodestate.model.job import JobType, ReschedulePolicy
+from nodestate.model.node import DrainStrategy
+from nodestate.planning.reconcile import STEP_RECORDS, Versions, in_order, sweep_lost
+from tests.conformance.rows import example_of
+from tests.planning.works import (
+    ALWAYS,
+    CHANGES,
+    MARK,
+    NEVER,
+    NOW_NS,
+    SECOND_NS,
+    Work,
+    changed,
+    complete,
+    draining,
+    failed,
+    group,
+    job,
+    key_of,
+    tracker,
+    with_command,
+    with_count,
 )
-from tests.planning.works import Work, changed, failed, job, with_command
-from tests.steps import finish
+
+BATCH = JobType.BATCH
+ONCE = ReschedulePolicy(
+    attempts=1, interval=900 * SECOND_NS, delay=5 * SECOND_NS, delay_function="constant"
+)
+LATER = replace(ALWAYS, delay=15 * SECOND_NS)
+
+
+def counted(count):
+    return job(group(count=count))
+
+
+@pytest.mark.parametrize(
+    ("count", "there", "placed", "stopped"),
+    [
+        example_of("RC1", 10, 0, range(10), ()),
+        example_of("RC2", 10, 5, range(5, 10), ()),
+        example_of("RC3", 10, 20, (), range(10, 20)),
+        example_of("RC4", 0, 20, (), range(20)),
+        pytest.param(10, 10, (), (), id="enough"),
+        example_of("RC61", 0, 0, (), ()),
+    ],
+)
+def test_a_group_gets_what_it_counts(count, there, placed, stopped):
+    found = Work(counted(count)).runs(range(there)).reconcile()
+
+    assert found.placed == list(placed)
+    assert found.stopped == list(stopped)
+    assert found.texts <= {"alloc not needed due to job update"}
+
+
+@pytest.mark.row("RC5")
+def test_all_of_a_name_stop_where_none_is_wanted():
+    found = Work(counted(0)).runs([n % 2 for n in range(20)]).reconcile()
+
+    assert len(found.stopped_ids) == len(set(found.stopped_ids)) == 20
+
+
+@pytest.mark.row("RC9", "RC10", "RC11", "M9")
+@pytest.mark.parametrize(
+    ("count", "stopped", "updated", "placed"),
+    [
+        example_of("RC6", 10, (), range(10), ()),
+        example_of("RC7", 15, (), range(10), range(10, 15)),
+        example_of("RC8", 5, range(5, 10), range(5), ()),
+    ],
+)
+@pytest.mark.parametrize("change", [changed, with_command])
+def test_a_new_version(change, count, stopped, updated, placed):
+    """RC6 to RC8 in place; RC9, RC10, RC11 where another command is to run."""
+    old = counted(10)
+    found = Work(with_count(change(old), count)).runs(range(10), old).reconcile()
+
+    assert found.stopped == list(stopped)
+    assert found.placed == list(placed)
+    both = (found.updated, found.replaced)
+    assert both == ((list(updated), []) if change is changed else ([], list(updated)))
+
+
+@pytest.mark.row("RC12")
+def test_what_is_replaced_stops_only_with_its_replacement():
+    """RC12: nothing is stopped for a placement that may not come about."""
+    old = counted(1)
+    found = Work(with_command(old)).runs([0], old).reconcile()
+
+    (wanted,) = found.found.replacements
+    assert wanted.is_update
+    assert wanted.stop_text == "alloc is being updated due to job update"
+    assert wanted.previous is not None
+    assert not found.found.stops
+
+
+@pytest.mark.row("D8")
+@pytest.mark.parametrize(
+    ("count", "stopped", "placed"),
+    [
+        example_of("RC13", 10, [0, 1], [0, 1]),
+        example_of("RC14", 15, [0, 1], [0, 1, 10, 11, 12, 13, 14]),
+        example_of("RC15", 5, [0, 1, 7, 8, 9], []),
+    ],
+)
+@pytest.mark.parametrize("is_purged", [False, True])
+def test_a_lost_node(count, stopped, placed, is_purged):
+    work = Work(counted(count)).runs(range(10)).set_down(0, 1)
+    if is_purged:
+        del work.nodes[key_of(0)], work.nodes[key_of(1)]
+
+    found = work.reconcile()
+
+    assert (found.stopped, found.placed) == (stopped, placed)
+    assert found.lost == [0, 1]
+    previous = [w.previous.index for w in found.found.placements if w.previous]
+    assert previous == [number for number in placed if number < 2], "D8"
+
+
+@pytest.mark.parametrize(
+    ("marked", "count", "stopped", "placed"),
+    [
+        example_of("RC16", [0, 1], 10, [0, 1], [0, 1]),
+        example_of("RC17", [0, 1], 15, [0, 1], [10, 11, 12, 13, 14, 0, 1]),
+        example_of("RC18", [0, 1, 2], 8, [0, 1, 2], [0]),
+    ],
+)
+def test_what_is_marked_moves(marked, count, stopped, placed):
+    work = Work(counted(count)).runs(range(10))
+    for number in marked:
+        work.change(number, desired_transition=MARK)
+        work.nodes[key_of(number)] = draining(number)
+
+    found = work.reconcile()
+
+    assert (found.stopped, found.placed) == (stopped, placed)
+    moved = [w for w in found.found.placements if w.previous]
+    assert [w.name for w in moved] == [w.previous.name for w in moved if w.previous]
+    migrating = {
+        stop.id
+        for stop in found.found.stops
+        if stop.description == "alloc is being migrated"
+    }
+    assert migrating == {w.previous.id for w in moved if w.previous}
+    assert not any(w.stop_text for w in moved), "it stops whatever becomes of them"
+
+
+@pytest.mark.row("RC20", "RC21")
+@pytest.mark.parametrize("is_purged", [False, True], ids=["stopped", "purged"])
+def test_a_job_that_is_not_wanted_stops(is_purged):
+    """RC20, and RC21 for what is over already."""
+    work = Work(job()).runs(range(5)).change(0, client_status="complete")
+    work.change(1, desired_status="stop").change(2, **failed()).set_down(3)
+    work.job = None if is_purged else replace(job(), stop=True)
+
+    found = work.reconcile()
+
+    assert (found.stopped, found.lost) == ([3, 4], [3])
+    assert found.found.changes["web"].stopped == 2
+    assert not found.found.placements
+
+
+@pytest.mark.row("RC22")
+def test_each_group_gets_its_own():
+    work = Work(job(group("full", 2), group("part", 3)))
+    work.runs([0, 1], group_name="full").runs([0], group_name="part")
+
+    names = [wanted.name for wanted in work.reconcile().found.placements]
+
+    assert names == ["job.part[1]", "job.part[2]"]
+
+
+def work_of(count, policy=ALWAYS, **fields):
+    return Work(job(group(count=count, reschedule_policy=policy), **fields))
+
+
+batch = partial(work_of, kind=BATCH)
+OLD = job(group(count=1), kind=BATCH)
+DONE, FAILED, STOP = complete(), failed(99), {"desired_status": "stop"}
+FORCE = DesiredTransition(force_reschedule=True)
+
+
+@pytest.mark.row("M10", "M11", "M4")
+@pytest.mark.parametrize(
+    "work",
+    [
+        example_of("RC65:unchanged", work_of(10).runs(range(10))),
+        example_of("RC23:draining", work_of(1).runs([0]).set_nodes(0, drain=True, drain_strategy=DrainStrategy())),
+        example_of("RC24:ineligible", work_of(1).runs([0]).set_nodes(0, scheduling_eligibility="ineligible")),
+        example_of("RC28:no attempts", work_of(2, NEVER).runs([0], **FAILED).runs([1])),
+        example_of("RC36:no attempts", batch(2, NEVER).runs([0], **FAILED).runs([1])),
+        example_of("RC39:attempts used", work_of(1, ONCE).runs([0], reschedule_tracker=tracker((60, 5)), **failed(5))),
+        example_of("RC31:replaced", work_of(1).runs([0], next_allocation="a001", **FAILED).runs([0])),
+        example_of("RC35:finished", batch(2).runs([0], **DONE).runs([1])),
+        example_of("RC35:stopped too", batch(1).runs([0], **DONE, **STOP)),
+        example_of("RC35:name reused", batch(2).runs([0], **DONE, **STOP).runs([0, 1])),
+        example_of("RC38:in place", Work(changed(OLD)).runs([0], OLD, **DONE).runs([0], **DONE)),
+        example_of("RC38:destructive", Work(with_command(OLD)).runs([0], OLD, **DONE).runs([0], **DONE)),
+        example_of("RC45:complete", work_of(0).runs([0], **DONE, **STOP).set_down(0)),
+        example_of("RC45:lost", work_of(0).runs([0], client_status="lost", **STOP).set_down(0)),
+    ],
+)  # fmt: skip
+def test_nothing_is_to_be_done(work):
+    assert work.reconcile().is_nothing()
+
+
+# Failures
+
+
+@pytest.mark.row("RC25")
+@pytest.mark.parametrize("kind", [JobType.SERVICE, BATCH])
+def test_a_failure_is_replaced_after_its_delay(kind):
+    wanted = job(group(count=2, reschedule_policy=LATER), kind=kind)
+    work = Work(wanted).runs([0, 1]).change(0, **failed(5))
+
+    found = work.reconcile()
+
+    assert found.later == [(NOW_NS + 10 * SECOND_NS, [0])]
+    assert (found.placed, found.stopped) == ([], [])
+
+
+@pytest.mark.row("RC26")
+def test_what_is_due_together_has_one_evaluation():
+    work = Work(job(group(count=7, reschedule_policy=LATER))).runs(range(7))
+    for number in range(5):
+        work.change(number, **failed(0))
+    for number in (5, 6):
+        work.change(number, **failed(-10))
+
+    assert work.reconcile().later == [
+        (NOW_NS + 15 * SECOND_NS, [0, 1, 2, 3, 4]),
+        (NOW_NS + 25 * SECOND_NS, [5, 6]),
+    ]
+
+
+@pytest.mark.parametrize(("apart_s", "windows"), [(4.999, 1), (5, 2)])
+def test_a_window_is_less_than_five_seconds(apart_s, windows):
+    work = Work(job(group(count=2, reschedule_policy=LATER))).runs([0, 1])
+    work.change(0, **failed(0)).change(1, **failed(-apart_s))
+
+    assert len(work.reconcile().later) == windows
+
+
+@pytest.mark.row("RC27", "RC29")
+@pytest.mark.parametrize("kind", [JobType.SERVICE, BATCH])
+@pytest.mark.parametrize(
+    ("ago_s", "is_now"), [(20, True), (15, True), (14, True), (13.999, False)]
+)
+def test_what_is_due_is_replaced(kind, ago_s, is_now):
+    wanted = job(group(count=1, reschedule_policy=LATER), kind=kind)
+    found = Work(wanted).runs([0]).change(0, **failed(ago_s)).reconcile()
+
+    assert found.placed == ([0] if is_now else [])
+    assert not found.found.stops, "it stops with its replacement, W18"
+    if is_now:
+        (placement,) = found.found.placements
+        assert placement.is_rescheduling
+        assert placement.stop_text == "alloc was rescheduled because it failed"
+
+
+@pytest.mark.row("RC30")
+@pytest.mark.parametrize("followup", ["eval", "other"])
+def test_the_evaluation_that_was_to_replace_it_does(followup):
+    """RC30; and one that another evaluation will replace is left to that one."""
+    wanted = job(group(count=1, reschedule_policy=LATER))
+    work = Work(wanted).runs([0]).change(0, followup_eval_id=followup, **failed(0))
+
+    found = work.reconcile()
+
+    assert found.placed == ([0] if followup == "eval" else [])
+    assert found.later == []
+
+
+@pytest.mark.row("M10")
+@pytest.mark.parametrize(
+    "over",
+    [
+        example_of("RC32", complete()),
+        example_of("RC33", {**failed(99), "desired_status": "stop"}),
+        pytest.param({"client_status": "lost", "desired_status": "stop"}, id="lost"),
+    ],
+)
+def test_a_service_that_is_over_is_placed_afresh(over):
+    found = Work(counted(2)).runs([0, 1]).change(0, **over).reconcile()
+
+    (wanted,) = found.found.placements
+    assert (wanted.name, wanted.previous) == ("job.web[0]", None)
+    assert not wanted.is_rescheduling
+    assert not found.stopped
+
+
+PURGED = {"create_index": 300, "job_modify_index": 300}
+
+
+@pytest.mark.row("RC18")
+@pytest.mark.parametrize(
+    ("work", "placed", "stopped", "lost"),
+    [
+        pytest.param(work_of(5).runs([1, 3]), [0, 2, 4], [], [], id="gaps"),
+        pytest.param(work_of(2).runs([0, 0, 1, 2]), [], [1, 2], [], id="shared name"),
+        pytest.param(work_of(2).runs([0, 1]).runs([2], **FAILED), [], [2], [], id="surplus failure"),
+        example_of("RC34:forced", work_of(1, NEVER).runs([0], desired_transition=FORCE, **failed()), [0], [], []),
+        example_of("RC39:first attempt", work_of(1, ONCE).runs([0], **failed(5)), [0], [], []),
+        pytest.param(batch(1).runs([0], **failed(), **STOP), [0], [], [], id="stopped failure"),
+        pytest.param(batch(3).runs([1, 1], **DONE, **STOP), [0, 2], [], [], id="finished twice"),
+        example_of("RC37:batch", batch(1, **PURGED).runs([0], OLD, **DONE), [0], [], []),
+        example_of("RC37:service", work_of(1, NEVER, **PURGED).runs([0], job(), **FAILED), [0], [], []),
+        example_of("RC38b:in place", Work(changed(OLD)).runs([0], OLD, **DONE), [0], [], []),
+        example_of("RC38b:destructive", Work(with_command(OLD)).runs([0], OLD, **DONE), [0], [], []),
+        # On a node that is down:
+        example_of("RC42:stopping", work_of(0).runs([0, 1], **STOP).set_down(0), [], [0], [0]),
+        example_of("RC42:pending", work_of(0).runs([0], client_status="pending", **STOP).set_down(0), [], [0], [0]),
+        example_of("RC47:evicted", work_of(0).runs([0], desired_status="evict").set_down(0), [], [0], [0]),
+        example_of("RC44:marked", work_of(1).runs([0], desired_transition=MARK).set_down(0), [0], [0], [0]),
+        example_of("RC46:failed", work_of(1).runs([0], **FAILED).set_down(0), [0], [], []),
+        example_of("D15:surplus mark", work_of(1).runs([0]).runs([1], desired_transition=MARK).set_down(1), [], [1], [1]),
+        example_of("RC46:surplus", work_of(1).runs([0]).runs([1], **FAILED).set_down(1), [], [1], []),
+    ],
+)  # fmt: skip
+def test_what_is_placed_stopped_and_lost(work, placed, stopped, lost):
+    found = work.reconcile()
+
+    assert (found.placed, found.stopped, found.lost) == (placed, stopped, lost)
+
+
+@pytest.mark.parametrize("change", CHANGES)
+@pytest.mark.parametrize("policy", [NEVER, LATER])
+def test_a_failure_that_there_is_no_place_for_is_not_replaced(change, policy):
+    old = job(group(count=2, reschedule_policy=policy))
+    work = Work(with_count(change(old), 0)).runs([0, 1], old).change(1, **failed(0))
+
+    found = work.reconcile()
+
+    assert (found.stopped, found.placed, found.replaced) == ([0], [], [])
+    assert found.later == []
+
+
+@pytest.mark.parametrize("policy", [NEVER, LATER])
+def test_a_failure_is_too_much_before_what_runs_or_moves(policy):
+    old = job(group(count=4, reschedule_policy=policy))
+    work = Work(with_count(changed(old), 2)).runs(range(4), old)
+    work.change(0, **failed(0)).change(1, **failed(0))
+    work.change(3, desired_transition=MARK)
+
+    found = work.reconcile()
+
+    assert (found.stopped, found.placed, found.updated) == ([3], [3], [2])
+
+
+# Nodes that are down
+
+
+@pytest.mark.row("RC43")
+@pytest.mark.parametrize("client", ["running", "pending"])
+def test_what_ran_is_lost_and_replaced(client):
+    work = Work(counted(1)).runs([0], client_status=client).set_down(0)
+
+    found = work.reconcile()
+
+    assert (found.lost, found.placed) == ([0], [0])
+    assert found.texts == {"alloc is lost since its node is down"}
+
+
+def test_an_unchanged_job_is_not_sorted(monkeypatch):
+    """By 50,000 numbers, that held the leader up for a fifth of a second at each look."""
+    work = Work(job()).runs(range(10))
+    monkeypatch.setattr(Allocation, "index", property(lambda _: pytest.fail("read")))
+
+    assert work.reconcile().is_nothing()
+
+
+# Whatever there is
+
+ANY = st.fixed_dictionaries(
+    {},
+    optional={
+        "desired_status": st.sampled_from(["run", "stop", "evict"]),
+        "client_status": st.sampled_from(
+            ["pending", "running", "complete", "failed", "lost"]
+        ),
+        "desired_transition": st.just(MARK),
+        "followup_eval_id": st.sampled_from(["eval", "other"]),
+        "modify_time": st.integers(NOW_NS - 60 * SECOND_NS, NOW_NS),
+    },
+)
+
+
+@given(
+    count=st.integers(0, 6),
+    there=st.lists(st.tuples(st.integers(0, 8), ANY, st.booleans()), max_size=12),
+    down=st.sets(st.integers(0, 8)),
+    drained=st.sets(st.integers(0, 8)),
+    kind=st.sampled_from([JobType.SERVICE, BATCH]),
+    policy=st.sampled_from([NEVER, ALWAYS, LATER, ONCE]),
+    change=st.sampled_from(CHANGES),
+)
+def test_whatever_there_is_becomes_what_is_wanted(
+    *, count, there, down, drained, kind, policy, change
+):
+    old = job(group(count=3, reschedule_policy=policy), kind=kind)
+    work = Work(with_count(change(old), count))
+    for number, fields, is_old in there:
+        work.runs([number], old if is_old else None, **fields)
+    for number in down & {number for number, _, _ in there}:
+        work.set_down(number)
+    for number in (drained - down) & {number for number, _, _ in there}:
+        work.nodes[key_of(number)] = draining(number)
+
+    found = work.reconcile()
+
+    stopped = found.stopped_ids
+    assert len(stopped) == len(set(stopped)), "nothing is stopped twice"
+    wanted = found.found.placements + found.found.replacements
+    previous = [one.previous.id for one in wanted if one.previous]
+    assert len(previous) == len(set(previous)), "nothing has two successors"
+    leaving = {*stopped, *(one.previous.id for one in wanted if one.previous)}
+    staying = [
+        one for one in work.allocations if not one.is_terminal and one.id not in leaving
+    ]
+    assert len(staying) + len(wanted) <= count, "never more than is wanted"
+    gone = [one for one in staying if one.index in down]
+    assert not gone, "nothing stays where nothing runs"
+
+
+@pytest.mark.row("W10", "RC19")
+def test_what_a_removed_group_had_is_stopped_once():
+    work = Work(changed(job(group("new", 2)))).runs([0, 1], job()).change(1, **STOP)
+
+    found = work.reconcile()
+
+    assert found.stopped == [0]
+    assert [one.name for one in found.found.placements] == ["job.new[0]", "job.new[1]"]
+
+
+@pytest.mark.row("D8")
+def test_a_lost_name_that_is_not_wanted_has_no_successor():
+    found = Work(job(group(count=2))).runs([0, 5]).set_down(5).reconcile()
+
+    assert (found.lost, found.placed) == ([5], [1])
+    assert found.found.placements[0].previous is None
+
+
+@pytest.mark.row("D8")
+def test_a_lost_name_that_is_taken_has_no_successor():
+    work = Work(job(group(count=2))).runs([0, 0])
+    first, second = work.allocations
+    work.allocations = [first, replace(second, node_key=key_of(9))]
+
+    found = work.reconcile()
+
+    assert (found.lost, found.placed) == ([0], [1])
+    assert found.found.placements[0].previous is None
+
+
+# Shared with system jobs
 
 
 def test_allocations_are_in_the_order_in_which_they_were_made():
@@ -23,47 +471,10 @@ def test_allocations_are_in_the_order_in_which_they_were_made():
     assert in_order([third, second, first]) == [first, second, third]
 
 
-def test_what_is_lost_is_swept_up_once():
-    work = Work(job()).runs(range(4)).set_down(0, 1, 2)
-    work.change(0, desired_status="stop").change(3, desired_status="stop")
-    work.change(1, desired_status="stop", client_status="lost")
-
-    (stop,) = finish(sweep_lost(work.subject()))
-
-    assert (stop.id, stop.is_lost) == ("a000", True)
-    assert stop.description == "alloc is lost since its node is down"
-
-
 def test_many_allocations_are_looked_at_in_steps():
     work = Work(job()).runs(range(STEP_RECORDS + 1))
 
     assert sum(1 for _ in sweep_lost(work.subject())) == 2
-
-
-def test_only_what_still_runs_is_stopped():
-    work = Work(job()).runs(range(4)).set_down(1)
-    work.change(2, desired_status="stop").change(3, **failed())
-    found = Reconciled()
-
-    stop_all(work.subject(), work.allocations, found)
-
-    assert [(stop.id, stop.is_lost) for stop in found.stops] == [
-        ("a000", False),
-        ("a001", True),
-    ]
-    assert found.changes["web"].stopped == 2
-
-
-@pytest.mark.parametrize(("change", "is_replaced"), [(changed, 0), (with_command, 1)])
-def test_versions_are_compared(change, is_replaced):
-    old = job()
-    work = Work(change(old)).runs([0], old).runs([1])
-    assert work.job is not None
-    versions = Versions(work.job, work)
-    first, second = work.allocations
-
-    assert [versions.is_current(one) for one in (first, second)] == [False, True]
-    assert versions.needs_replacement(first) is bool(is_replaced)
 
 
 def test_another_incarnation_is_not_current_whatever_its_index():

@@ -18,14 +18,11 @@ from tests.planning.works import ALWAYS, NEVER, NOW_NS, SECOND_NS, failed, track
 EXPONENTIAL = replace(ALWAYS, delay_function="exponential")
 FIBONACCI = replace(ALWAYS, delay_function="fibonacci")
 LIMITED = ReschedulePolicy(
-    attempts=2,
-    interval=600 * SECOND_NS,
-    delay=5 * SECOND_NS,
-    delay_function="constant",
+    attempts=2, interval=600 * SECOND_NS, delay=5 * SECOND_NS, delay_function="constant"
 )
 
 
-def failure(*events: tuple[float, int], ago_s: float = 0) -> Allocation:
+def failure(*events, ago_s=0):
     return Allocation(
         id="a0", node_id="n0", reschedule_tracker=tracker(*events), **failed(ago_s)
     )
@@ -127,28 +124,19 @@ def test_what_was_told_to_stop_is_not_rescheduled():
     assert not may_reschedule(replace(failure(), desired_status="stop"), ALWAYS)
 
 
-@pytest.mark.row("RC39")
-def test_the_first_replacement_remembers_one():
-    """RC39."""
-    (event,) = tracker_after(failure(), LIMITED, NOW_NS).events
-
-    assert event.reschedule_time == NOW_NS
-    assert (event.prev_alloc_id, event.prev_node_id) == ("a0", "n0")
-    assert event.delay == 5 * SECOND_NS
-
-
-@pytest.mark.row("RC40")
+@pytest.mark.row("RC39", "RC40")
 def test_a_limited_policy_remembers_its_interval():
-    """RC40."""
     one = failure((601, 1), (600, 2), (1, 3))
     remembered = tracker_after(one, LIMITED, NOW_NS).events
 
     assert [event.delay // SECOND_NS for event in remembered] == [2, 3, 5]
+    newest = remembered[-1]
+    assert (newest.prev_alloc_id, newest.prev_node_id) == ("a0", "n0")
+    assert newest.reschedule_time == NOW_NS
 
 
 @pytest.mark.row("RC41")
 def test_an_unlimited_one_remembers_six():
-    """RC41."""
     one = failure(*((700 - delay, delay) for delay in (5, 10, 20, 40, 80, 160)))
     remembered = tracker_after(one, EXPONENTIAL, NOW_NS).events
 

@@ -1,7 +1,6 @@
 """Random stories of rollouts, in which anything may come between a plan and its entry."""
 
 import random
-from collections.abc import Callable
 
 import pytest
 
@@ -9,8 +8,6 @@ from cluster.checkers.rollouts import check_entry, unfinished_deployments
 from nodestate.fsm import machine
 from nodestate.fsm.snapshot import decode_state, encode_state
 from nodestate.model.command import (
-    ApplyPlan,
-    Command,
     FailDeployment,
     MissHeartbeats,
     PauseDeployment,
@@ -20,8 +17,6 @@ from nodestate.model.command import (
 )
 from nodestate.model.job import Constraint, MigrateStrategy, version_key
 from nodestate.model.node import NodeStatus
-from nodestate.model.outcome import Outcome
-from nodestate.planning.plan import Scheduling
 from tests.planning.clusters import JOB, roomy
 from tests.planning.rolling import DEADLINE_S, Rolling, service, with_group
 from tests.planning.works import SECOND_NS
@@ -30,7 +25,7 @@ NODE_COUNT = 5
 
 
 class Story(Rolling):
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed):
         super().__init__()
         self.rng = random.Random(seed)
         self.is_calm = False
@@ -39,7 +34,7 @@ class Story(Rolling):
         self.add(*(roomy(number, cpu) for number in range(NODE_COUNT)))
         self.change_job()
 
-    def apply(self, command: Command) -> Outcome:
+    def apply(self, command):
         before = self.state.shallow_copy()
         self.index += 1
         self.entries.append(command)
@@ -50,12 +45,12 @@ class Story(Rolling):
             assert self.deployment.version_key == version_key(self.job)
         return applied.outcome
 
-    def propose(self, scheduling: Scheduling, command: ApplyPlan) -> None:
+    def propose(self, scheduling, command):
         if not self.is_calm and self.rng.random() < 0.25:
             self.happen()
         super().propose(scheduling, command)
 
-    def change_job(self) -> None:
+    def change_job(self):
         choose = self.rng.choice
         wanted = service(
             choose("abc"),
@@ -80,12 +75,12 @@ class Story(Rolling):
             )
         )
 
-    def happen(self) -> None:
+    def happen(self):
         rng = self.rng
         number, is_rare = rng.randrange(NODE_COUNT), rng.random() < 0.25
         live, unjudged = self.live(), self.unjudged()
         some = rng.sample(live, min(1, len(live)))
-        events: list[Callable[[], object]] = [
+        events = [
             self.change_job,
             self.obey,
             self.obey,
@@ -118,14 +113,14 @@ class Story(Rolling):
         rng.choice(events)()
         self.now_ns += SECOND_NS
 
-    def reconnect(self, number: int) -> None:
+    def reconnect(self, number):
         self.set_status(number, NodeStatus.INITIALIZING)
         unknown = [one for one in self.on(number) if one.is_unknown]
         self.report(*unknown, client_status="running").set_status(
             number, NodeStatus.READY
         )
 
-    def calm_down(self) -> None:
+    def calm_down(self):
         """Make room, and do what deployments say they wait for."""
         self.is_calm = True
         for number in range(NODE_COUNT):

@@ -11,20 +11,13 @@ from nodestate.model.command import (
     RaiseVersion,
 )
 from nodestate.model.deployment import NEEDS_AUTO_PROMOTION, NEEDS_PROMOTION, NEWER_JOB
-from nodestate.model.job import Constraint, Job, JobType, UpdateStrategy
+from nodestate.model.job import Constraint, JobType, UpdateStrategy
 from nodestate.model.node import NodeStatus
 from nodestate.planning import plan
 from nodestate.planning.deployments import plan_deployments
 from nodestate.planning.plan import Scheduling, dry_run
 from tests.planning.clusters import Cluster, roomy
-from tests.planning.rolling import (
-    DEADLINE_S,
-    Rolling,
-    home,
-    running,
-    service,
-    updating,
-)
+from tests.planning.rolling import DEADLINE_S, Rolling, home, running, service, updating
 from tests.planning.works import SECOND_NS, changed, group, job, with_command
 from tests.steps import finish
 
@@ -260,7 +253,6 @@ def test_a_step_is_dropped_if_something_comes_between_plan_and_entry(overtake):
     cluster.obey().watch()
     scheduling = Scheduling(cluster.pending()[0])
     command = finish(scheduling.look(cluster.state, cluster.index, cluster.now_ns))
-    assert command is not None
     (stop,) = command.plan.stops
 
     overtake(cluster)
@@ -410,7 +402,7 @@ def test_canaries_are_placed_also_if_only_a_later_plan_finds_them_needed(monkeyp
 # System jobs
 
 
-def system(command: str) -> Job:
+def system(command):
     update = UpdateStrategy(max_parallel=2, stagger=4 * SECOND_NS)
     return with_command(
         job(group(count=1), kind=JobType.SYSTEM, update=update), command

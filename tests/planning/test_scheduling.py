@@ -2,21 +2,20 @@
 
 import pytest
 from msgspec.structs import replace
-from typing_extensions import override
 
 from nodestate.model.evaluation import Evaluation, PlanResult
 from nodestate.model.job import Constraint, JobType, ReschedulePolicy, Resources
-from nodestate.model.node import NodeStatus
+from nodestate.model.node import Driver, NodeStatus
 from nodestate.planning.plan import NODE_GONE, Scheduling, dry_run
 from tests.planning.clusters import JOB, Cluster, roomy
-from tests.planning.works import SECOND_NS, group, job, with_command
+from tests.planning.works import ALWAYS, SECOND_NS, group, job, with_command
 from tests.steps import finish
 
 SYSTEM = JobType.SYSTEM
 CONSTRAINT = Constraint(l_target="${node.class}", r_target="big", operand="=")
 
 
-def sized(cpu: int, count: int = 1, name: str = "web", **fields):
+def sized(cpu, count=1, name="web", **fields):
     (task,) = group().tasks
     needs = Resources(cpu=cpu, memory_mb=10)
     return group(name, count, tasks=(replace(task, resources=needs),), **fields)
@@ -40,7 +39,6 @@ def test_a_job_is_placed():
 
 @pytest.mark.row("RC61", "M18")
 def test_nothing_to_do_takes_no_plan():
-    """RC61, RC65."""
     cluster = Cluster().add(roomy(1)).register(job(group(count=0))).settle()
 
     assert cluster.evaluations()[0].queued_allocations == {"web": 0}
@@ -49,14 +47,12 @@ def test_nothing_to_do_takes_no_plan():
 
 @pytest.mark.row("RC48")
 def test_without_nodes_a_job_waits():
-    """RC48."""
     cluster = Cluster().register(job()).settle()
 
     complete, blocked = cluster.evaluations()
     assert (complete.status, blocked.status) == ("complete", "blocked")
     assert complete.blocked_eval == blocked.id
     assert blocked.previous_eval == complete.id
-    assert complete.failed_tg_allocs is not None
     metric = complete.failed_tg_allocs["web"]
     assert metric.coalesced_failures == 9
     assert metric.nodes_available == {"dc1": 0}
@@ -71,7 +67,6 @@ def test_without_nodes_a_job_waits():
 
 @pytest.mark.row("RC50")
 def test_one_group_does_not_wait_for_another():
-    """RC50."""
     impossible = group("big", 2, constraints=(CONSTRAINT,))
     cluster = Cluster().add(roomy(1)).register(job(group("web", 2), impossible))
 
@@ -101,7 +96,6 @@ def test_of_many_groups_that_fail_the_last_have_only_numbers(monkeypatch):
 
 @pytest.mark.row("RC51")
 def test_as_much_is_placed_as_there_is_room_for():
-    """RC51."""
     cluster = Cluster().add(roomy(1, cpu=3900)).register(job(sized(3600, 3)))
 
     cluster.settle()
@@ -121,7 +115,6 @@ def test_what_still_finds_no_room_waits_on():
     ending = cluster.evaluate(blocked)
 
     assert ending.changes == ()
-    assert ending.blocked is not None
     assert (ending.blocked.id, ending.blocked.snapshot_index) == (blocked.id, written)
     assert cluster.index == written
 
@@ -139,28 +132,19 @@ def test_other_numbers_are_written():
     assert ending.blocked is not None
 
 
-@pytest.mark.row("RC53")
-def test_what_finds_room_is_complete():
-    """RC53."""
-    cluster = Cluster().register(job(group(count=2))).settle()
-    (blocked,) = cluster.evaluations("blocked")
-    cluster.add(roomy(1))
-
-    cluster.evaluate(blocked)
-
-    assert len(cluster.live()) == 2
-    assert cluster.evaluations("blocked") == []
-    assert cluster.state.evaluations[blocked.id].status == "complete"
-
-
 @pytest.mark.row("RC54")
-@pytest.mark.parametrize("is_purge", [False, True])
-def test_what_nobody_wants_any_more_is_complete(is_purge):
-    """RC54."""
+@pytest.mark.parametrize(
+    "end",
+    [
+        Cluster.deregister,
+        lambda cluster: cluster.deregister(is_purge=True),
+        lambda cluster: cluster.register(job(group(count=0))),
+    ],
+)
+def test_what_nobody_wants_any_more_is_complete(end):
     cluster = Cluster().register(job()).settle()
     (blocked,) = cluster.evaluations("blocked")
-    cluster.deregister(is_purge=is_purge)
-    written = cluster.index
+    written = end(cluster).index
 
     cluster.evaluate(blocked)
 
@@ -171,7 +155,6 @@ def test_what_nobody_wants_any_more_is_complete(is_purge):
 class Rejecting(Cluster):
     """No plan of it ever fits."""
 
-    @override
     def propose(self, scheduling, command):
         ids = tuple(one.id for one in command.plan.placements)
         scheduling.take(PlanResult(dropped=ids, refresh_index=self.index))
@@ -182,7 +165,6 @@ class Rejecting(Cluster):
     ("kind", "attempts"), [(JobType.SERVICE, 5), (JobType.BATCH, 2)]
 )
 def test_conflicts_end_after_so_many_attempts(kind, attempts):
-    """RC55."""
     cluster = Rejecting().add(roomy(1)).register(job(group(count=2), kind=kind))
 
     cluster.settle()
@@ -198,7 +180,6 @@ def test_conflicts_end_after_so_many_attempts(kind, attempts):
 
 @pytest.mark.row("SY18")
 def test_a_system_job_that_never_fits_has_no_other_to_wait():
-    """SY18."""
     cluster = Rejecting().add(roomy(1)).register(job(group(count=1), kind=SYSTEM))
 
     cluster.settle()
@@ -222,7 +203,6 @@ def test_progress_gives_new_attempts():
 @pytest.mark.row("EV16")
 @pytest.mark.parametrize("trigger", ["scheduled", "nonsense"])
 def test_a_trigger_that_nobody_knows_fails(trigger):
-    """EV16."""
     scheduling = Scheduling(Evaluation(id="e", triggered_by=trigger))
     assert not scheduling.is_open
 
@@ -253,7 +233,6 @@ def test_the_newest_alone_waits():
 
 @pytest.mark.row("RC56", "M3")
 def test_what_moves_stops_though_there_is_no_other_node():
-    """RC56."""
     cluster = Cluster().add(roomy(1)).register(job(group(count=2))).settle().obey()
     cluster.drain(1, -1)
 
@@ -268,7 +247,6 @@ def test_what_moves_stops_though_there_is_no_other_node():
 
 @pytest.mark.row("RC12")
 def test_an_update_that_fits_nowhere_leaves_what_runs():
-    """RC12."""
     cluster = Cluster().add(roomy(1)).register(job(sized(600))).settle()
 
     cluster.register(job(sized(1600))).settle()
@@ -278,7 +256,7 @@ def test_an_update_that_fits_nowhere_leaves_what_runs():
     assert len(cluster.evaluations("blocked")) == 1
 
 
-@pytest.mark.row("RC6", "RC9")
+@pytest.mark.row("RC63", "RC6", "RC9")
 @pytest.mark.parametrize("is_destructive", [False, True])
 def test_a_full_node_takes_an_update(is_destructive):
     """RC6, RC9 where there is room for one only; RC63."""
@@ -301,7 +279,6 @@ def test_a_full_node_takes_an_update(is_destructive):
 
 @pytest.mark.row("RC64", "D10", "W13")
 def test_an_update_on_a_closed_node_is_written():
-    """RC64."""
     cluster = Cluster().add(roomy(1)).register(job(group(count=1))).settle()
     cluster.set_eligibility(1, "ineligible")
 
@@ -315,7 +292,6 @@ def test_an_update_on_a_closed_node_is_written():
 
 @pytest.mark.row("RC39", "RC62")
 def test_a_failure_is_replaced_elsewhere():
-    """RC62, RC39."""
     policy = ReschedulePolicy(
         attempts=1, interval=900 * SECOND_NS, delay=SECOND_NS, delay_function="constant"
     )
@@ -327,7 +303,6 @@ def test_a_failure_is_replaced_elsewhere():
 
     (second,) = cluster.live()
     assert second.node_key != first.node_key
-    assert second.reschedule_tracker is not None
     (event,) = second.reschedule_tracker.events
     assert (event.prev_alloc_id, event.prev_node_id) == (first.id, first.node_id)
     failed = cluster.state.allocations[first.id]
@@ -341,7 +316,6 @@ def test_a_failure_is_replaced_elsewhere():
 
 @pytest.mark.row("W18")
 def test_a_failure_that_finds_no_room_is_not_forgotten():
-    """W18."""
     cluster = Cluster().add(roomy(1)).register(job(group(count=1))).settle()
     (first,) = cluster.live()
     cluster.set_eligibility(1, "ineligible")
@@ -361,7 +335,6 @@ def test_a_failure_that_finds_no_room_is_not_forgotten():
 
 @pytest.mark.row("RC25")
 def test_a_failure_waits_for_its_delay():
-    """RC25."""
     policy = ReschedulePolicy(unlimited=True, delay=30 * SECOND_NS)
     wanted = job(group(count=1, reschedule_policy=policy))
     cluster = Cluster().add(roomy(1)).register(wanted).settle()
@@ -384,20 +357,8 @@ def test_a_failure_waits_for_its_delay():
 # System jobs
 
 
-def test_every_node_runs_a_system_job():
-    """SY1."""
-    nodes = [roomy(number) for number in range(10)]
-    cluster = Cluster().add(*nodes).register(job(group(count=1), kind=SYSTEM))
-
-    cluster.settle()
-
-    assert len({one.node_key for one in cluster.live()}) == 10
-    assert cluster.evaluations()[-1].queued_allocations == {"web": 0}
-
-
 @pytest.mark.row("SY5", "SY15")
 def test_a_node_that_will_not_do_is_no_failure():
-    """SY5, SY15."""
     wanted = job(
         group("all", 1), group("some", 1, constraints=(CONSTRAINT,)), kind=SYSTEM
     )
@@ -414,7 +375,6 @@ def test_a_node_that_will_not_do_is_no_failure():
 
 @pytest.mark.row("SY6", "SY16", "W16")
 def test_each_full_node_is_waited_for():
-    """SY6, SY16."""
     nodes = [roomy(number, cpu=50) for number in range(1, 4)]
     cluster = Cluster().add(*nodes, roomy(4)).register(job(group(count=1), kind=SYSTEM))
 
@@ -423,7 +383,6 @@ def test_each_full_node_is_waited_for():
     complete, *blocked = cluster.evaluations()
     assert complete.status == "complete"
     assert complete.queued_allocations == {"web": 3}
-    assert complete.failed_tg_allocs is not None
     assert complete.failed_tg_allocs["web"].coalesced_failures == 2
     assert {one.node_id for one in blocked} == {one.id for one in nodes}
     assert {one.status for one in blocked} == {"blocked"}
@@ -458,7 +417,6 @@ def test_a_node_that_is_gone_is_waited_for_no_longer():
 
 @pytest.mark.row("SY2", "SY7")
 def test_a_node_that_comes_back_runs_it_again():
-    """SY7, SY2."""
     cluster = Cluster().add(roomy(1), roomy(2))
     cluster.register(job(group(count=1), kind=SYSTEM)).settle()
 
@@ -472,7 +430,6 @@ def test_a_node_that_comes_back_runs_it_again():
 @pytest.mark.parametrize("is_purge", [False, True])
 @pytest.mark.parametrize("kind", list(JobType))
 def test_a_job_that_goes_takes_all_with_it(kind, is_purge):
-    """RC20, SY13."""
     cluster = Cluster().add(roomy(1)).register(job(group(count=1), kind=kind)).settle()
 
     cluster.deregister(is_purge=is_purge).settle()
@@ -547,3 +504,148 @@ def test_a_dry_run_replaces_what_failed_no_sooner_than_a_registration():
 
     assert found.placed == ()
     assert cluster.live() == []
+
+
+# From registration to the last report
+
+
+def one_of(kind=JobType.SERVICE):
+    return job(group(count=1), kind=kind)
+
+
+def waiting():
+    """A job that waits for room, beside a node that is closed."""
+    closed = roomy(1, scheduling_eligibility="ineligible")
+    return Cluster().add(closed).register(one_of()).settle()
+
+
+@pytest.mark.row("BL21")
+def test_a_node_that_opens_gets_what_waits():
+    cluster = waiting().set_eligibility(1, "eligible").lead()
+
+    assert [one.node_name for one in cluster.live()] == ["node-1"]
+    assert cluster.evaluations("blocked") == []
+
+
+@pytest.mark.row("BL22", "D9")
+@pytest.mark.parametrize("is_opened", [True, False])
+def test_a_drain_that_ends_and_opens_its_node_gives_it_what_waits(is_opened):
+    cluster = waiting().drain(1)
+
+    cluster.stop_drain(1, mark_eligible=is_opened).lead()
+
+    assert len(cluster.live()) == is_opened
+
+
+@pytest.mark.row("RC49")
+def test_a_job_waits_for_whatever_there_may_be():
+    """V44: nothing is said of classes, everything may be of use."""
+    nodes = roomy(1, cpu=50, node_class="big"), roomy(2, node_class="other")
+    wanted = job(group(count=1, constraints=(CONSTRAINT,)))
+    cluster = Cluster().add(*nodes).register(wanted).settle()
+
+    ended, blocked = cluster.evaluations()
+    assert blocked.escaped_computed_class
+    assert blocked.class_eligibility is None
+    metric = ended.failed_tg_allocs["web"]
+    assert (metric.nodes_filtered, metric.nodes_exhausted) == (1, 1)
+
+
+@pytest.mark.row("W11")
+def test_nodes_of_one_class_are_looked_at_each():
+    """Health of drivers is no part of the class."""
+    ill = {"exec": Driver(detected=True, healthy=False)}
+    cluster = Cluster().add(roomy(1, drivers=ill), roomy(2), roomy(3, drivers=ill))
+
+    cluster.register(job(group(count=4))).settle()
+
+    assert {one.node_name for one in cluster.live()} == {"node-2"}
+
+
+@pytest.mark.row("RC62")
+def test_where_it_failed_is_the_second_choice():
+    """The node where it failed is the fuller one, and would be the better one else."""
+    policy = replace(ALWAYS, delay=SECOND_NS)
+    wanted = job(group(count=1, reschedule_policy=policy))
+    other = job(sized(500), id="other", name="other")
+    cluster = Cluster().add(roomy(1)).register(other).register(wanted).settle()
+    (first,) = cluster.live()
+    cluster.add(roomy(2))
+
+    cluster.fail(first).settle()
+
+    (second,) = cluster.live()
+    assert (first.node_name, second.node_name) == ("node-1", "node-2")
+    assert second.metrics is not None
+    scores = {one.node_id: one.scores for one in second.metrics.score_meta_data or ()}
+    penalties = {id_: each["node-reschedule-penalty"] for id_, each in scores.items()}
+    assert penalties == {first.node_id: -1.0, second.node_id: 0.0}
+
+
+# System jobs
+
+
+@pytest.mark.row("SY1")
+def test_ten_nodes_have_one_each():
+    nodes = [roomy(number) for number in range(10)]
+    cluster = Cluster().add(*nodes).register(one_of(SYSTEM)).settle()
+
+    made = cluster.live()
+    assert {one.node_id for one in made} == {one.id for one in nodes}
+    assert [one.name for one in made] == ["job.web[0]"] * 10
+    metrics = [one.metrics for one in made if one.metrics is not None]
+    assert [metric.nodes_available for metric in metrics] == [{"dc1": 10}] * 10
+    (evaluation,) = cluster.evaluations()
+    assert evaluation.queued_allocations == {"web": 0}
+
+
+@pytest.mark.row("SY3")
+def test_a_system_job_without_nodes_waits_for_nothing():
+    cluster = Cluster().register(one_of(SYSTEM)).settle()
+
+    (evaluation,) = cluster.evaluations()
+    assert evaluation.status == "complete"
+    assert len(cluster.entries) == 2, "no plan"
+
+
+@pytest.mark.row("SY12")
+@pytest.mark.parametrize("is_destructive", [True, False])
+def test_a_new_version_runs_where_the_old_one_did(is_destructive):
+    nodes = [roomy(number) for number in range(10)]
+    cluster = Cluster().add(*nodes).register(one_of(SYSTEM)).settle().obey()
+    before = {one.id: one.node_key for one in cluster.live()}
+    wanted = one_of(SYSTEM)
+    changed_job = (
+        with_command(wanted) if is_destructive else replace(wanted, priority=70)
+    )
+
+    cluster.register(changed_job).settle()
+
+    after = cluster.live()
+    assert sorted(one.node_key for one in after) == sorted(before.values())
+    assert {one.job_version for one in after} == {1}
+    assert ({one.id for one in after} == before.keys()) is not is_destructive
+
+
+# Nodes that go and come back
+
+
+@pytest.mark.row("HB8", "HB9")
+def test_what_was_lost_stays_where_it_went():
+    cluster = Cluster().add(roomy(1)).register(one_of()).settle().obey().add(roomy(2))
+    (first,) = cluster.live()
+
+    cluster.set_status(1, NodeStatus.DOWN).rest()
+
+    lost = cluster.state.allocations[first.id]
+    assert (lost.client_status, lost.desired_status) == ("lost", "stop")
+    (second,) = cluster.live()
+    assert second.node_name == "node-2"
+    assert cluster.state.job_summaries[JOB].summary["web"].lost == 1
+
+    cluster.set_status(1, NodeStatus.READY).lead()
+    cluster.report(lost, client_status="complete").rest()
+
+    bins = cluster.state.job_summaries[JOB].summary["web"]
+    assert (bins.lost, bins.complete, bins.running) == (0, 1, 1)
+    assert [one.id for one in cluster.live()] == [second.id]

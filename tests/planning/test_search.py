@@ -1,7 +1,8 @@
 import pytest
 
 from nodestate.fsm.capacity import Room
-from nodestate.model.job import Constraint, JobType, Resources, Spread, Task
+from nodestate.model.allocation import AllocMetric, NodeScore
+from nodestate.model.job import JobType, Resources, Spread, Task
 from nodestate.model.node import NetworkResource, Port
 from nodestate.model.settings import SPREAD, SchedulerSettings
 from nodestate.planning.occupancy import Chance, Occupancy
@@ -13,7 +14,7 @@ from nodestate.planning.placement import (
     SearchContext,
     assign_networks,
 )
-from nodestate.planning.ranking import Candidates, Needs
+from nodestate.planning.ranking import Candidates, Needs, SearchRecord
 from tests.conformance.rows import example_of
 from tests.planning.fleets import (
     allocation,
@@ -56,7 +57,6 @@ def scores_of(choice):
 
 @pytest.mark.row("RK1")
 def test_the_first_is_full_the_second_too_small_and_the_third_has_room():
-    """RK1."""
     choice = searched(
         group(ask=(1024, 1024, 0)),
         [
@@ -71,7 +71,6 @@ def test_the_first_is_full_the_second_too_small_and_the_third_has_room():
     assert choice.metrics.nodes_exhausted == 1
     assert scores["node-1"].norm_score == 1.0
     assert scores["node-3"].norm_score == pytest.approx(0.5954, abs=5e-5)
-    assert choice.selected is not None
     assert choice.selected.key == key(1)
 
 
@@ -96,14 +95,12 @@ def test_neighbours(fields, score):
 
 @pytest.mark.row("RK6")
 def test_a_node_where_it_failed_is_worth_less():
-    """RK6."""
     choice = searched(group(), [node(1), node(2)], penalised={key(1)})
 
     first, second = scores_of(choice)["node-1"], scores_of(choice)["node-2"]
     assert first.scores["node-reschedule-penalty"] == -1.0
     assert first.norm_score == pytest.approx((first.scores["binpack"] - 1.0) / 2)
     assert second.norm_score == second.scores["binpack"]
-    assert choice.selected is not None
     assert choice.selected.key == key(2)
 
 
@@ -123,7 +120,6 @@ def test_a_spread_is_part_of_the_score():
     found = scores_of(choice)["node-2"]
     assert found.scores["allocation-spread"] == 1.0
     assert found.norm_score == pytest.approx((found.scores["binpack"] + 1.0) / 2)
-    assert choice.selected is not None
     assert choice.selected.key == key(2)
 
 
@@ -153,21 +149,6 @@ def test_what_was_filtered_and_what_was_full():
     }
     assert metrics.dimension_exhausted == {"cpu": 1, "memory": 1, "disk": 1}
     assert metrics.score_meta_data is None
-
-
-def test_filtered_is_not_full():
-    wanted = group(constraints=(constraint("a", "=", "b"),))
-
-    assert searched(wanted, [node()]).is_filtered
-    assert not searched(group(), [node()]).is_filtered
-
-
-def test_distinct_hosts_filter():
-    wanted = group(constraints=(Constraint(operand="distinct_hosts"),))
-
-    choice = searched(wanted, [node()], [allocation("a1")])
-
-    assert choice.metrics.constraint_filtered == {"distinct_hosts": 1}
 
 
 @pytest.mark.parametrize(
@@ -280,7 +261,47 @@ def test_where_jobs_are_to_be_spread_the_emptier_node_is_better():
         wanted, nodes, settings=SchedulerSettings(scheduler_algorithm=SPREAD)
     )
 
-    assert spread.selected is not None
     assert spread.selected.key == key(2)
     for name, shown in scores_of(spread).items():
         assert shown.norm_score == pytest.approx(1.0 - packed[name].norm_score)
+
+
+# Metrics
+
+
+def test_a_search_is_told_in_numbers():
+    record = SearchRecord()
+    record.evaluated_count = 5
+    record.filter(node(node_class="large"), "missing drivers")
+    record.filter(node(), "distinct_hosts")
+    record.exhaust(node(node_class="small"), "memory")
+    record.exhaust(node(node_class="small"), "memory")
+    score = NodeScore(node_id="n", scores={"binpack": 0.5}, norm_score=0.5)
+
+    assert record.metric({"dc1": 5}, [score]) == AllocMetric(
+        nodes_evaluated=5,
+        nodes_filtered=2,
+        nodes_in_pool=5,
+        nodes_available={"dc1": 5},
+        class_filtered={"large": 1},
+        constraint_filtered={"distinct_hosts": 1, "missing drivers": 1},
+        nodes_exhausted=2,
+        class_exhausted={"small": 2},
+        dimension_exhausted={"memory": 2},
+        score_meta_data=(score,),
+    )
+
+
+def test_what_did_not_happen_is_null():
+    """As a real server shows it."""
+    assert SearchRecord().metric({}, []) == AllocMetric(
+        nodes_available={}, nodes_in_pool=0
+    )
+
+
+def test_reasons_are_sorted():
+    record = SearchRecord()
+    for reason in ("b", "c", "a"):
+        record.filter(node(), reason)
+
+    assert list(record.metric({}, []).constraint_filtered or ()) == ["a", "b", "c"]

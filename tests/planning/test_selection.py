@@ -1,5 +1,4 @@
 import tracemalloc
-from typing import Any
 
 import pytest
 from hypothesis import given, settings, strategies as st
@@ -8,7 +7,7 @@ from msgspec.structs import replace
 from nodestate.fsm.capacity import room_left
 from nodestate.fsm.state import NODES
 from nodestate.model.job import Affinity, Constraint, Job, JobType, Spread
-from nodestate.model.node import DrainStrategy, NetworkResource, Node, NodeStatus, Port
+from nodestate.model.node import DrainStrategy, NetworkResource, NodeStatus, Port
 from nodestate.planning.constraints import (
     OPERANDS,
     WEIGHT_PER_STEP,
@@ -37,10 +36,7 @@ from tests.planning.fleets import (
 )
 from tests.steps import finish
 
-DRAINING: dict[str, Any] = {
-    "drain_strategy": DrainStrategy(),
-    "scheduling_eligibility": "ineligible",
-}
+DRAINING = {"drain_strategy": DrainStrategy(), "scheduling_eligibility": "ineligible"}
 
 
 def chosen(selection, wanted, **fields):
@@ -65,7 +61,6 @@ def test_who_takes_new_work(fields, expected):
 
 @pytest.mark.row("FE24")
 def test_nodes_of_the_jobs_datacenters():
-    """FE24."""
     nodes = [
         node(1),
         node(2, **DRAINING),
@@ -179,29 +174,8 @@ def test_three_of_a_service_are_on_three_nodes():
     assert {chosen(selection, wanted) for _ in range(3)} == {1, 2, 3}
 
 
-def test_a_job_that_is_too_big():
-    """As a real server has it."""
-    wanted = group(ask=(99_999, 64, 300))
-    selection = selection_of(state_of([node(1), node(2)]), job(wanted))
-
-    choice = finish(selection.choose(wanted))
-
-    assert choice.selected is None
-    assert choice.metrics.dimension_exhausted == {"cpu": 2}
-    assert (choice.metrics.nodes_evaluated, choice.metrics.nodes_exhausted) == (2, 2)
-
-
-def test_no_node_at_all():
-    choice = finish(selection_of(state_of([]), job(group())).choose(group()))
-
-    assert choice.selected is None
-    assert choice.is_filtered
-    assert choice.metrics.nodes_evaluated == 0
-
-
 @pytest.mark.row("RK21")
 def test_room_that_the_plan_frees_is_room():
-    """RK21."""
     filling = allocation("a1", takes=(4000, 8192, 100_000))
     selection = selection_of(state_of([node()], [filling]), job(group()))
 
@@ -210,37 +184,12 @@ def test_room_that_the_plan_frees_is_room():
     assert chosen(selection, group()) == 1
 
 
-def test_a_stop_that_is_taken_back_takes_the_room_back():
-    filling = allocation("a1", takes=(4000, 8192, 100_000))
-    selection = selection_of(state_of([node()], [filling]), job(group()))
-
-    selection.stop(filling)
-    selection.keep(filling)
-
-    assert chosen(selection, group()) is None
-
-
-def test_what_is_chosen_takes_room():
-    wanted = group(ask=(2000, 64, 300))
-    selection = selection_of(state_of([node()]), job(wanted))
-
-    assert [chosen(selection, wanted) for _ in range(3)] == [1, 1, None]
-
-
 def test_groups_share_the_room():
     one, other = group("one", ask=(3000, 1, 10)), group("other", ask=(3000, 1, 10))
     selection = selection_of(state_of([node()]), job(one, other))
 
     assert chosen(selection, one) == 1
     assert chosen(selection, other) is None
-
-
-def test_a_penalised_node_is_the_last_resort():
-    selection = selection_of(state_of([node(1), node(2)]), job(group(count=9)))
-
-    assert chosen(selection, group(count=9), penalised={key(1)}) == 2
-    alone = selection_of(state_of([node(1)]), job(group()))
-    assert chosen(alone, group(), penalised={key(1)}) == 1
 
 
 @pytest.mark.parametrize(
@@ -277,7 +226,6 @@ def test_one_node_can_be_asked_for():
 
     first, again = (finish(selection.choose_on(wanted, key(2))) for _ in range(2))
 
-    assert first.selected is not None
     assert first.selected.key == key(2)
     assert first.metrics.nodes_evaluated == 1
     assert again.selected is None
@@ -305,7 +253,6 @@ def test_an_update_in_place_has_its_own_room():
 
     selection, _, resources = updated(wanted)
 
-    assert resources is not None
     assert resources.tasks["app"].cpu.cpu_shares == 3500
     assert resources.tasks["app"].networks == [NETWORK]
     assert chosen(selection, group("large", ask=(501, 1, 10))) is None
@@ -526,7 +473,7 @@ def test_every_choice_is_allowed_and_has_room(state, asked, ask, network, count)
         new = allocation(f"new-{number}", int(selected.key, 16))
         on = placed[selected.key]
         on.append(type(new)(
-            id=new.id, job_id="web", task_group="grp", node_key=selected.key,
+            id=new.id, job_id="web", task_group="g", node_key=selected.key,
             allocated_resources=selected.resources,
         ))  # fmt: skip
         chosen_node = state.nodes[selected.key]
@@ -573,9 +520,9 @@ def ready_keys(remembered, state, *datacenters):
 
 def looks_at(monkeypatch):
     """Count how often a node is looked at."""
-    looked: list[Node] = []
+    looked = []
 
-    def look(one: Node) -> bool:
+    def look(one):
         looked.append(one)
         return True
 

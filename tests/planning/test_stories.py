@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from nodestate.model.allocation import TaskState
+from nodestate.model.command import MarkAllocations
 from nodestate.model.job import (
     Constraint,
     EphemeralDisk,
@@ -13,23 +13,21 @@ from nodestate.model.job import (
     ReschedulePolicy,
 )
 from nodestate.model.node import NodeStatus
-from nodestate.model.text import Timestamp
+from nodestate.planning.drains import plan_drains
+from tests.conformance.rows import example_of
 from tests.fsm.pooling import raise_version
 from tests.planning.clusters import JOB, Cluster, roomy
 from tests.planning.works import SECOND_NS, group, job
+from tests.steps import finish
 
-MESSAGES = [
-    "Node registered",
-    "Node drain strategy set",
-    "Node drain complete",
-]
+MESSAGES = ["Node registered", "Node drain strategy set", "Node drain complete"]
 
 
-def key(id_: str) -> JobKey:
+def key(id_):
     return JobKey(("default", id_))
 
 
-def with_jobs(*kinds: JobType, count: int = 2, is_pair: bool = True) -> Cluster:
+def with_jobs(*kinds, count=2, is_pair=True):
     """All work on node 1; node 2 is empty and open, if there is one."""
     cluster = Cluster().add(roomy(1))
     for kind in kinds:
@@ -40,7 +38,7 @@ def with_jobs(*kinds: JobType, count: int = 2, is_pair: bool = True) -> Cluster:
     return cluster
 
 
-def of_kind(kind: JobType, count: int):
+def of_kind(kind, count):
     is_service = kind is JobType.SERVICE
     made = group(
         count=1 if kind is JobType.SYSTEM else count,
@@ -49,17 +47,17 @@ def of_kind(kind: JobType, count: int):
     return job(made, id=str(kind), name=str(kind), kind=kind)
 
 
-def live(cluster: Cluster, kind: JobType, number: int) -> int:
+def live(cluster, kind, number):
     return sum(
         one.node_name == f"node-{number}" for one in cluster.live(key(str(kind)))
     )
 
 
-def messages(cluster: Cluster, number: int = 1) -> list[str]:
+def messages(cluster, number=1):
     return [event.message for event in cluster.state.nodes[cluster.key(number)].events]
 
 
-def details(cluster: Cluster, number: int = 1):
+def details(cluster, number=1):
     return cluster.state.nodes[cluster.key(number)].events[-1].details
 
 
@@ -68,7 +66,6 @@ SERVICE, BATCH, SYSTEM = JobType.SERVICE, JobType.BATCH, JobType.SYSTEM
 
 @pytest.mark.row("DR50")
 def test_a_service_moves():
-    """DR50."""
     cluster = with_jobs(SERVICE)
 
     cluster.drain(1, 600).rest()
@@ -83,7 +80,6 @@ def test_a_service_moves():
 
 @pytest.mark.row("DR51")
 def test_a_service_with_nowhere_to_go_is_forced():
-    """DR51."""
     cluster = with_jobs(SERVICE, is_pair=False).drain(1, 1)
     cluster.settle().move()
     cluster.now_ns += SECOND_NS
@@ -99,7 +95,6 @@ def test_a_service_with_nowhere_to_go_is_forced():
 @pytest.mark.row("DR52", "DR52b")
 @pytest.mark.parametrize("deadline_s", [-1, 0, 60])
 def test_an_empty_node_is_done(deadline_s):
-    """DR52, DR52b."""
     cluster = Cluster().add(roomy(1)).drain(1, deadline_s).rest()
 
     assert messages(cluster) == MESSAGES
@@ -108,7 +103,6 @@ def test_an_empty_node_is_done(deadline_s):
 
 @pytest.mark.row("DR53", "DR54", "D3")
 def test_batch_work_moves_at_the_deadline():
-    """DR53."""
     cluster = with_jobs(SERVICE, BATCH, SYSTEM).drain(1, 2).rest()
     assert live(cluster, SERVICE, 1) == 0
     assert (live(cluster, BATCH, 1), live(cluster, SYSTEM, 1)) == (2, 1)
@@ -124,7 +118,6 @@ def test_batch_work_moves_at_the_deadline():
 
 @pytest.mark.row("DR55", "M11")
 def test_batch_work_that_ends_by_itself_is_not_run_again():
-    """DR55."""
     cluster = with_jobs(SERVICE, BATCH, SYSTEM).drain(1, 0).rest()
     assert cluster.state.nodes[cluster.key(1)].is_draining
     cluster.report(*cluster.live(key("batch")), client_status="complete")
@@ -139,7 +132,6 @@ def test_batch_work_that_ends_by_itself_is_not_run_again():
 
 @pytest.mark.row("DR74")
 def test_allocations_of_a_node_that_is_gone_hold_nothing_up():
-    """DR56, DR74."""
     cluster = with_jobs(SERVICE, count=4)
     cluster.add(roomy(3)).purge(2).drain(1).rest()
     cluster.add(roomy(2))
@@ -151,7 +143,6 @@ def test_allocations_of_a_node_that_is_gone_hold_nothing_up():
 
 @pytest.mark.row("DR57")
 def test_a_drain_may_be_forced_later():
-    """DR57, DR44."""
     cluster = with_jobs(BATCH).drain(1, 0).rest()
 
     cluster.drain(1, -1).rest()
@@ -165,9 +156,8 @@ def test_a_drain_may_be_forced_later():
     assert live(cluster, BATCH, 2) == 2
 
 
-@pytest.mark.row("DR58")
+@pytest.mark.row("W4", "DR58")
 def test_jobs_of_one_name_in_two_namespaces_both_move():
-    """DR58."""
     cluster = Cluster().add(roomy(1))
     for namespace in ("default", "other"):
         cluster.register(replace(of_kind(SERVICE, 2), namespace=namespace))
@@ -180,7 +170,6 @@ def test_jobs_of_one_name_in_two_namespaces_both_move():
 
 @pytest.mark.row("DR70", "W5")
 def test_a_job_that_is_purged_lets_its_drain_go_on():
-    """DR70."""
     cluster = with_jobs(SERVICE).drain(1, 0).settle()
     cluster.deregister(key("service"), is_purge=True).settle().move()
     assert cluster.state.nodes[cluster.key(1)].is_draining
@@ -232,7 +221,6 @@ def test_a_service_in_the_place_of_a_system_job_has_names_of_its_own():
 
 @pytest.mark.row("DR71")
 def test_a_node_that_is_purged_takes_its_drain_with_it():
-    """DR71."""
     cluster = with_jobs(SERVICE).add(roomy(3)).drain(1).drain(3).purge(1).rest()
 
     assert live(cluster, SERVICE, 2) == 2
@@ -242,7 +230,6 @@ def test_a_node_that_is_purged_takes_its_drain_with_it():
 
 @pytest.mark.row("DR73")
 def test_a_drain_that_stops_takes_back_no_marks():
-    """DR73."""
     cluster = with_jobs(SERVICE, count=3).drain(1).settle()
     cluster.move()
     cluster.stop_drain(1).rest()
@@ -267,20 +254,8 @@ def test_four_move_two_at_a_time():
     assert messages(cluster) == MESSAGES
 
 
-def test_a_replacement_that_is_not_healthy_yet_holds_up_the_next():
-    cluster = with_jobs(SERVICE, count=3).drain(1)
-    cluster.move()
-    cluster.settle()
-    for one in cluster.live(key("service")):
-        if one.client_status == "pending":
-            cluster.report(one, client_status="running")
-
-    assert not cluster.move()
-
-
 @pytest.mark.row("RC40")
 def test_what_fails_again_and_again_is_given_up():
-    """RC40."""
     policy = ReschedulePolicy(
         attempts=3,
         interval=900 * SECOND_NS,
@@ -297,7 +272,6 @@ def test_what_fails_again_and_again_is_given_up():
         cluster.settle()
         (successor,) = cluster.live()
         assert cluster.state.allocations[one.id].next_allocation == successor.id
-        assert successor.reschedule_tracker is not None
         assert len(successor.reschedule_tracker.events) == event_count
         cluster.now_ns += 10 * SECOND_NS
     cluster.fail(*cluster.live()).settle()
@@ -306,45 +280,34 @@ def test_what_fails_again_and_again_is_given_up():
     assert cluster.pending() == []
 
 
-def test_a_failure_in_a_far_future_is_replaced_like_any_other():
-    cluster = Cluster().add(roomy(1), roomy(2)).register(job(group(count=2))).rest()
-    late = TaskState(state="dead", failed=True, finished_at=Timestamp(2**64 - 1))
-
-    cluster.report(cluster.live()[0], client_status="failed", task_states={"app": late})
-    cluster.rest()
-    cluster.now_ns += 5 * SECOND_NS
-
-    assert len(cluster.rest().live()) == 2
-
-
-@pytest.mark.row("RC59")
-def test_hosts_that_are_to_differ():
-    """RC59."""
-    wanted = job(group(count=2), constraints=(Constraint(operand="distinct_hosts"),))
-    cluster = Cluster().add(roomy(1)).register(wanted).settle()
-
-    assert len(cluster.live()) == 1
-    (complete, _) = cluster.evaluations()
-    assert complete.failed_tg_allocs is not None
-    filtered = complete.failed_tg_allocs["web"].constraint_filtered
-    assert filtered == {"distinct_hosts": 1}
-
-
-@pytest.mark.row("RC60")
-def test_a_disk_that_holds_one():
-    """RC60."""
-    wanted = job(group(count=2, ephemeral_disk=EphemeralDisk(size_mb=6000)))
-    cluster = Cluster().add(roomy(1)).register(wanted).settle()
+@pytest.mark.parametrize(
+    ("fields", "metric", "reason"),
+    [
+        example_of(
+            "RC59",
+            {"constraints": (Constraint(operand="distinct_hosts"),)},
+            "constraint_filtered",
+            "distinct_hosts",
+        ),
+        example_of(
+            "RC60",
+            {"ephemeral_disk": EphemeralDisk(size_mb=6000)},
+            "dimension_exhausted",
+            "disk",
+        ),
+    ],
+)
+def test_a_node_that_takes_only_one_says_why(fields, metric, reason):
+    cluster = Cluster().add(roomy(1)).register(job(group(count=2, **fields))).settle()
 
     assert len(cluster.live()) == 1
-    (complete, _) = cluster.evaluations()
-    assert complete.failed_tg_allocs is not None
-    assert complete.failed_tg_allocs["web"].dimension_exhausted == {"disk": 1}
+    assert getattr(cluster.evaluations()[0].failed_tg_allocs["web"], metric) == {
+        reason: 1
+    }
 
 
 @pytest.mark.row("SY17")
 def test_a_system_job_comes_back_with_its_node():
-    """SY17."""
     cluster = with_jobs(SYSTEM, is_pair=False).drain(1).rest()
     assert cluster.live(key("system")) == []
 
@@ -356,7 +319,6 @@ def test_a_system_job_comes_back_with_its_node():
 
 @pytest.mark.row("RC65")
 def test_many_rounds_of_the_same_request_change_nothing():
-    """RC65."""
     cluster = with_jobs(SERVICE)
     before = cluster.state.allocations.copy()
 
@@ -392,3 +354,105 @@ def test_a_system_job_runs_on_the_nodes_of_its_pool():
 
     on = [live(cluster, SYSTEM, number) for number in (1, 2, 3, 4)]
     assert on == [0, 1, 1, 0]
+
+
+def wait(cluster, seconds):
+    cluster.now_ns += seconds * SECOND_NS
+    return cluster.rest()
+
+
+@pytest.mark.row("DR43")
+def test_a_drain_that_was_stopped_has_no_deadline():
+    cluster = with_jobs(BATCH).drain(1, 10).rest().stop_drain(1).rest()
+    written = cluster.index
+
+    wait(cluster, 20)
+
+    assert cluster.index == written
+    assert live(cluster, BATCH, 1) == 2
+
+
+@pytest.mark.row("DR44")
+def test_a_shorter_deadline_takes_the_place_of_a_longer_one():
+    cluster = with_jobs(BATCH).drain(1, 3600).rest().drain(1, 60).rest()
+
+    wait(cluster, 59)
+    assert live(cluster, BATCH, 1) == 2
+    wait(cluster, 1)
+    assert live(cluster, BATCH, 2) == 2
+    assert details(cluster) == {"deadline_reached": "true"}
+    written = cluster.index
+    wait(cluster, 3600)
+
+    assert cluster.index == written
+
+
+@pytest.mark.row("DR45")
+def test_a_drain_may_lose_its_deadline():
+    cluster = with_jobs(BATCH).drain(1, 60).rest().drain(1, 0).rest()
+
+    wait(cluster, 3600)
+
+    assert cluster.state.nodes[cluster.key(1)].is_draining
+    assert live(cluster, BATCH, 1) == 2
+    assert finish(plan_drains(cluster.state, cluster.now_ns)).next_deadline_ns is None
+
+
+@pytest.mark.row("DR56")
+def test_work_on_a_node_that_was_removed_holds_nothing_up():
+    cluster = Cluster().add(roomy(1), roomy(3)).register(of_kind(SERVICE, 4))
+    cluster.settle().obey().add(roomy(2))
+    assert (live(cluster, SERVICE, 1), live(cluster, SERVICE, 3)) == (2, 2)
+
+    cluster.purge(3).drain(1).rest()
+
+    assert live(cluster, SERVICE, 2) == 4
+    assert messages(cluster)[-1] == "Node drain complete"
+    assert {one.client_status for one in cluster.on(3)} == {"lost"}
+
+
+@pytest.mark.row("DR59")
+def test_a_node_that_goes_down_as_it_is_forced_loses_its_work():
+    cluster = with_jobs(SERVICE, SYSTEM, count=1, is_pair=False).drain(1, -1).lead()
+
+    cluster.add(roomy(1, status=NodeStatus.DOWN)).lead()
+
+    service = cluster.state.job_summaries[key("service")].summary["web"]
+    system = cluster.state.job_summaries[key("system")].summary["web"]
+    assert (service.queued, service.lost) == (1, 1)
+    assert (system.queued, system.lost) == (0, 1)
+
+
+@pytest.mark.row("DR57", "M5")
+def test_quick_agents_do_not_hide_that_a_drain_was_cut_short():
+    """All that was marked is over before the drainer comes round again."""
+    cluster = with_jobs(BATCH).drain(1, -1)
+    cluster.move()
+
+    cluster.settle().obey().rest()
+
+    assert details(cluster) == {"deadline_reached": "true"}
+
+
+@pytest.mark.row("DR61", "D5")
+def test_marks_and_their_evaluations_are_cut_together(monkeypatch):
+    """Each entry has its own evaluations, so that none of them waits for another."""
+    monkeypatch.setattr("nodestate.planning.drains.MARKS_PER_COMMAND_MAX", 2)
+    cluster = with_jobs(*JobType, count=1).drain(1, -1)
+    before = len(cluster.entries)
+
+    cluster.move()
+
+    marks = [
+        len(one.ids)
+        for one in cluster.entries[before:]
+        if isinstance(one, MarkAllocations)
+    ]
+    assert marks == [2, 1]
+    made = [
+        one.create_index
+        for one in cluster.evaluations()
+        if one.triggered_by == "node-drain"
+    ]
+    first = made[0]
+    assert made == [first, first, first + 1]

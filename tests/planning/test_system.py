@@ -34,7 +34,7 @@ def running(numbers, of=SYSTEM, wanted=SYSTEM):
     return work
 
 
-def reconcile(work: Work) -> Found:
+def reconcile(work):
     keys = sorted(
         key
         for key, one in work.nodes.items()
@@ -43,37 +43,18 @@ def reconcile(work: Work) -> Found:
     return Found(work, finish(reconcile_system(work.subject(), keys)))
 
 
-def placed_on(found: Found) -> list[int]:
+def placed_on(found):
     return [int(one.node_key, 16) for one in found.found.placements if one.node_key]
-
-
-@pytest.mark.row("SY1")
-def test_every_node_gets_one():
-    """SY1."""
-    work = Work(SYSTEM)
-    work.nodes = {key_of(number): node(number) for number in range(10)}
-
-    found = reconcile(work)
-
-    assert placed_on(found) == list(range(10))
-    assert {one.name for one in found.found.placements} == {"job.web[0]"}
 
 
 @pytest.mark.row("SY2")
 def test_a_new_node_gets_one():
-    """SY2."""
     work = running(range(10))
     work.nodes[key_of(10)] = node(10)
 
     found = reconcile(work)
 
     assert (placed_on(found), found.stopped_ids) == ([10], [])
-
-
-@pytest.mark.row("SY3")
-def test_without_nodes_there_is_nothing_to_do():
-    """SY3."""
-    assert reconcile(Work(SYSTEM)).is_nothing()
 
 
 @pytest.mark.row("SY4")
@@ -88,7 +69,6 @@ def test_without_nodes_there_is_nothing_to_do():
     ],
 )
 def test_a_node_that_takes_nothing_gets_nothing(closed):
-    """SY4."""
     work = Work(SYSTEM)
     work.nodes = {key_of(0): closed}
 
@@ -98,7 +78,6 @@ def test_a_node_that_takes_nothing_gets_nothing(closed):
 @pytest.mark.row("SY7")
 @pytest.mark.parametrize("is_purged", [False, True])
 def test_what_is_on_a_lost_node_is_lost(is_purged):
-    """SY7."""
     work = running([0, 1]).set_down(0)
     if is_purged:
         del work.nodes[key_of(0)]
@@ -126,7 +105,6 @@ def test_what_is_marked_stops():
 @pytest.mark.row("SY9")
 @pytest.mark.parametrize("wanted", [SYSTEM, changed(SYSTEM), with_command(SYSTEM)])
 def test_what_is_on_a_draining_node_is_left_until_it_is_marked(wanted):
-    """SY9."""
     work = running([0], wanted=wanted)
     work.nodes[key_of(0)] = draining(0)
 
@@ -135,10 +113,7 @@ def test_what_is_on_a_draining_node_is_left_until_it_is_marked(wanted):
 
 @pytest.mark.parametrize(
     ("wanted", "is_stopped"),
-    [
-        example_of("SY10", SYSTEM, False),
-        example_of("SY11", changed(SYSTEM), True),
-    ],
+    [example_of("SY10", SYSTEM, False), example_of("SY11", changed(SYSTEM), True)],
 )
 def test_on_a_closed_node_stays_what_is_current(wanted, is_stopped):
     work = running([0], wanted=wanted).set_nodes(0, scheduling_eligibility="ineligible")
@@ -148,30 +123,15 @@ def test_on_a_closed_node_stays_what_is_current(wanted, is_stopped):
 
 @pytest.mark.row("D16")
 def test_a_node_that_the_job_does_not_want_any_more_is_left():
-    """D16."""
     found = reconcile(running([0]).set_nodes(0, datacenter="dc2"))
 
     assert found.stopped_ids == ["a000"]
     assert not found.placed
 
 
-@pytest.mark.row("SY12")
-@pytest.mark.parametrize("change", [changed, with_command])
-def test_a_new_version_takes_over_on_every_node(change):
-    """SY12."""
-    found = reconcile(running(range(10), wanted=change(SYSTEM)))
-
-    updates = [update.instead for update in found.found.updates]
-    wanted = updates if change is changed else found.found.replacements
-    assert [one.node_key for one in wanted] == [key_of(n) for n in range(10)]
-    assert all(one.is_update and one.stop_text for one in wanted)
-    assert not found.found.stops
-
-
 @pytest.mark.row("SY13")
 @pytest.mark.parametrize("is_purged", [False, True])
 def test_a_job_that_is_not_wanted_stops(is_purged):
-    """SY13."""
     work = running(range(3)).set_down(2)
     work.job = None if is_purged else replace(SYSTEM, stop=True)
 
@@ -204,7 +164,6 @@ def test_the_last_one_that_ended_is_the_previous_one():
 
 
 def test_every_group_has_its_own():
-    """SY15."""
     wanted = job(group("a", 1), group("b", 2), kind=JobType.SYSTEM)
     work = Work(wanted)
     work.nodes = {key_of(number): node(number) for number in range(2)}

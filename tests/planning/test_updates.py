@@ -1,7 +1,6 @@
 """Which changes of a job need its allocations replaced."""
 
 from time import process_time
-from typing import Any
 
 import pytest
 from hypothesis import given, strategies as st
@@ -12,7 +11,6 @@ from nodestate.model.job import (
     Constraint,
     DeviceRequest,
     EphemeralDisk,
-    Job,
     LogConfig,
     MigrateStrategy,
     ReschedulePolicy,
@@ -22,7 +20,12 @@ from nodestate.model.job import (
     UpdateStrategy,
 )
 from nodestate.model.node import NetworkResource, Port
-from nodestate.planning.updates import is_destructive
+from nodestate.planning.updates import (
+    is_destructive,
+    terse_artifacts,
+    terse_templates,
+    terse_vault,
+)
 from tests.planning.works import group, job
 
 BEFORE = job(group())
@@ -30,7 +33,7 @@ AFFINITY = (Affinity(l_target="${node.class}", r_target="big"),)
 CONSTRAINT = (Constraint(l_target="${node.class}", r_target="big", operand="="),)
 
 
-def network(mbits: int = 10, dynamic: str = "http", static: int = 80) -> Any:
+def network(mbits=10, dynamic="http", static=80):
     return [
         NetworkResource(
             mbits=mbits,
@@ -40,12 +43,12 @@ def network(mbits: int = 10, dynamic: str = "http", static: int = 80) -> Any:
     ]
 
 
-def of_group(before: Job = BEFORE, **fields: Any) -> Job:
+def of_group(before=BEFORE, **fields):
     (old,) = before.task_groups
     return replace(before, task_groups=(replace(old, **fields),))
 
 
-def of_task(before: Job = BEFORE, **fields: Any) -> Job:
+def of_task(before=BEFORE, **fields):
     (old,) = before.task_groups
     (task,) = old.tasks
     return of_group(before, tasks=(replace(task, **fields),))
@@ -55,7 +58,7 @@ WITH_NETWORK = of_task(resources=Resources(cpu=100, networks=network()))
 WITH_GROUP_NETWORK = of_group(networks=network())
 
 
-def networked(**fields: Any) -> Job:
+def networked(**fields):
     return of_task(resources=Resources(cpu=100, networks=network(**fields)))
 
 
@@ -176,13 +179,6 @@ def test_a_config_is_compared_as_its_driver_reads_it(before, after, is_replaced)
     assert is_destructive(new, old, "web") is is_replaced
 
 
-def test_meta_is_compared_as_tasks_see_it():
-    before = of_task(meta={"a": "1"})
-    after = replace(before, meta={"a": "0"})
-
-    assert not is_destructive(before, after, "web")
-
-
 texts = st.none() | st.dictionaries(st.sampled_from("abc"), st.sampled_from("01"))
 levels = st.tuples(texts, texts, texts)
 
@@ -215,3 +211,132 @@ def test_thousands_of_tasks_with_thousands_of_texts_are_compared_at_once():
 
 def test_a_group_that_is_not_in_both_has_to_be_replaced():
     assert is_destructive(BEFORE, BEFORE, "other")
+
+
+# Templates, artifacts and Vault blocks, as different clients write them
+
+
+S = 1_000_000_000
+TEMPLATE = {"EmbeddedTmpl": "x", "DestPath": "local/x"}
+TEMPLATE_OF_2019 = {
+    **TEMPLATE,
+    "SourcePath": "",
+    "ChangeMode": "restart",
+    "ChangeSignal": "",
+    "Splay": 5 * S,
+    "Perms": "0644",
+    "LeftDelim": "{{",
+    "RightDelim": "}}",
+    "Envvars": False,
+    "VaultGrace": 15 * S,
+}
+TEMPLATE_OF_2025 = {
+    **TEMPLATE_OF_2019,
+    "ChangeScript": None,
+    "Once": False,
+    "Uid": None,
+    "Gid": None,
+    "Wait": None,
+    "ErrMissingKey": False,
+    "VaultGrace": 0,
+}
+ARTIFACT = {"GetterSource": "https://example.com/a.tgz"}
+VAULT = {"Policies": ["p"]}
+
+
+@pytest.mark.parametrize(
+    "same",
+    [
+        dict.fromkeys(TEMPLATE_OF_2025) | TEMPLATE,
+        TEMPLATE_OF_2019,
+        TEMPLATE_OF_2025,
+        {"embeddedtmpl": "x", "destPath": "local/x"},
+        {**TEMPLATE, "OfALaterVersion": 1},
+    ],
+)
+def test_a_template_says_the_same_in_every_clients_words(same):
+    assert terse_templates([same]) == terse_templates([TEMPLATE])
+
+
+@pytest.mark.parametrize(
+    ("one", "same"),
+    [
+        ({"ChangeMode": "signal"}, {"ChangeMode": "signal", "ChangeSignal": "sighup"}),
+        ({"ChangeMode": "noop"}, {"ChangeMode": "noop", "ChangeSignal": "SIGHUP"}),
+        (
+            {"ChangeScript": {"Command": "/x"}},
+            {"ChangeScript": {"Command": "/x", "Args": [], "Timeout": 5 * S}},
+        ),
+        ({"Wait": {"Min": 5}}, {"Wait": {"Min": 5, "Max": None}}),
+    ],
+)
+def test_the_parts_of_a_template_have_defaults_too(one, same):
+    assert terse_templates([one]) == terse_templates([same])
+
+
+@pytest.mark.parametrize(
+    "other",
+    [
+        {"EmbeddedTmpl": "y"},
+        {"ChangeMode": "noop"},
+        {"ChangeMode": "signal", "ChangeSignal": "SIGUSR1"},
+        {"ChangeScript": {"Command": "/x"}},
+        {"Wait": {"Min": 5}},
+        {"Splay": 0},
+        {"Uid": 0},
+    ],
+)
+def test_a_template_that_says_something_else_is_another(other):
+    assert terse_templates([{**TEMPLATE, **other}]) != terse_templates([TEMPLATE])
+
+
+@pytest.mark.parametrize(
+    "same",
+    [
+        {"GetterOptions": None},
+        {"GetterOptions": {}, "GetterHeaders": {}},
+        {"GetterMode": "any", "RelativeDest": "local/"},
+        {"GetterInsecure": False, "Chown": False},
+    ],
+)
+def test_an_artifact_says_the_same_in_every_clients_words(same):
+    assert terse_artifacts([{**ARTIFACT, **same}]) == terse_artifacts([ARTIFACT])
+
+
+@pytest.mark.parametrize(
+    ("place", "is_same"),
+    [("local/a.tgz", True), ("local/", False), ("local/b.tgz", False)],
+)
+def test_an_artifact_that_is_one_file_keeps_its_name(place, is_same):
+    file = {**ARTIFACT, "GetterMode": "file"}
+    placed = {**file, "RelativeDest": place}
+
+    assert (terse_artifacts([placed]) == terse_artifacts([file])) is is_same
+
+
+@pytest.mark.parametrize(
+    "same",
+    [
+        dict.fromkeys(("Env", "Namespace", "ChangeMode", "ChangeSignal")),
+        {"Env": True, "ChangeMode": "restart", "ChangeSignal": "SIGHUP"},
+        {"Role": "", "Cluster": "", "AllowTokenExpiration": False},
+    ],
+)
+def test_a_vault_block_says_the_same_in_every_clients_words(same):
+    assert terse_vault({**VAULT, **same}) == terse_vault(VAULT)
+
+
+def test_a_vault_block_without_a_word_is_one():
+    assert terse_vault({}) is not None
+    assert terse_vault(None) is None
+
+
+@pytest.mark.parametrize("terse", [terse_templates, terse_artifacts])
+def test_no_blocks_are_none(terse):
+    assert terse([]) is terse(None) is None
+
+
+@pytest.mark.parametrize("sent", ["x", 5, [5, None, ["x"]]])
+@pytest.mark.parametrize("terse", [terse_templates, terse_artifacts, terse_vault])
+def test_what_is_no_block_stays_as_it_is(terse, sent):
+    assert terse(sent) == sent

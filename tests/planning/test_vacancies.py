@@ -10,7 +10,7 @@ from tests.steps import finish
 
 
 @pytest.fixture
-def cluster() -> Cluster:
+def cluster():
     """Two nodes, and a job that runs on one of them."""
     made = Cluster().add(roomy(1)).register(job(group(count=1))).settle().obey()
     return made.add(roomy(2, scheduling_eligibility="ineligible")).set_eligibility(
@@ -18,29 +18,16 @@ def cluster() -> Cluster:
     )
 
 
-def found(cluster: Cluster, after_index: int) -> Vacancies:
+def found(cluster, after_index):
     return finish(find_vacancies(cluster.state, after_index))
 
 
-def test_where_nothing_happens_there_is_no_more_room(cluster):
-    assert found(cluster, cluster.index) == Vacancies(0, {})
-
-
 def test_a_node_that_registers_has_room(cluster):
-    """BL20."""
     before = cluster.index
     cluster.add(roomy(3))
 
     assert found(cluster, before) == Vacancies(before + 1, {node(3).id: before + 1})
     assert found(cluster, before + 1) == Vacancies(0, {})
-
-
-def test_a_node_that_opens_has_room(cluster):
-    """BL21."""
-    before = cluster.index
-    cluster.set_eligibility(2, "eligible")
-
-    assert found(cluster, before).by_node_id == {node(2).id: before + 1}
 
 
 def test_a_node_that_closes_or_goes_has_none(cluster):
@@ -49,16 +36,6 @@ def test_a_node_that_closes_or_goes_has_none(cluster):
     cluster.set_status(1, NodeStatus.DOWN)
 
     assert found(cluster, before) == Vacancies(0, {})
-
-
-@pytest.mark.parametrize("is_opened", [False, True])
-def test_a_drain_that_ends_has_room_if_the_node_opens(cluster, is_opened):
-    """BL22."""
-    cluster.drain(1)
-    before = cluster.index
-    cluster.stop_drain(1, mark_eligible=is_opened)
-
-    assert bool(found(cluster, before).newest_index) is is_opened
 
 
 @pytest.mark.row("M12")

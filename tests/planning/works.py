@@ -1,8 +1,6 @@
 """A job and what there is of it, as schedulers find it; and what they want changed."""
 
-from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from typing import Any
 
 from msgspec.structs import replace
 
@@ -29,10 +27,10 @@ from nodestate.model.job import (
 from nodestate.model.node import DrainStrategy, Node, NodeKey, NodeStatus
 from nodestate.model.text import Timestamp
 from nodestate.planning.reconcile import Reconciled, Subject, reconcile_generic
+from tests.build import SECOND_NS, key as key_of
 from tests.steps import finish
 
 NOW_NS = 1_700_000_000_000_000_000
-SECOND_NS = 1_000_000_000
 NEVER = ReschedulePolicy(attempts=0, interval=86_400 * SECOND_NS)
 ALWAYS = ReschedulePolicy(
     unlimited=True, delay=5 * SECOND_NS, delay_function="constant"
@@ -40,11 +38,7 @@ ALWAYS = ReschedulePolicy(
 MARK = DesiredTransition(migrate=True)
 
 
-def key_of(number: int) -> NodeKey:
-    return NodeKey(f"{number:032x}")
-
-
-def node(number: int, **fields: Any) -> Node:
+def node(number, **fields):
     ready = Node(
         id=f"{number:08x}-0000-4000-8000-000000000000",
         name=f"node-{number}",
@@ -54,7 +48,7 @@ def node(number: int, **fields: Any) -> Node:
     return replace(ready, **fields)
 
 
-def draining(number: int, **strategy: Any) -> Node:
+def draining(number, **strategy):
     return node(
         number,
         drain=True,
@@ -63,7 +57,7 @@ def draining(number: int, **strategy: Any) -> Node:
     )
 
 
-def group(name: str = "web", count: int = 10, **fields: Any) -> TaskGroup:
+def group(name="web", count=10, **fields):
     made = TaskGroup(
         name=name,
         count=count,
@@ -82,9 +76,7 @@ def group(name: str = "web", count: int = 10, **fields: Any) -> TaskGroup:
     return replace(made, **fields)
 
 
-def job(
-    *groups: TaskGroup, kind: JobType = JobType.SERVICE, version: int = 0, **fields: Any
-) -> Job:
+def job(*groups, kind=JobType.SERVICE, version=0, **fields):
     made = Job(
         id="job",
         name="job",
@@ -99,12 +91,12 @@ def job(
     return replace(made, **fields)
 
 
-def with_count(wanted: Job, count: int) -> Job:
+def with_count(wanted, count):
     groups = tuple(replace(one, count=count) for one in wanted.task_groups)
     return replace(wanted, task_groups=groups)
 
 
-def changed(wanted: Job, **fields: Any) -> Job:
+def changed(wanted, **fields):
     """The next version of a job."""
     index = wanted.job_modify_index + 1
     return replace(
@@ -116,7 +108,7 @@ def changed(wanted: Job, **fields: Any) -> Job:
     )
 
 
-def with_command(wanted: Job, command: str = "/bin/true") -> Job:
+def with_command(wanted, command="/bin/true"):
     """The next version of a job, that runs something else."""
     groups = tuple(
         replace(
@@ -130,7 +122,7 @@ def with_command(wanted: Job, command: str = "/bin/true") -> Job:
     return changed(wanted, task_groups=groups)
 
 
-CHANGES: tuple[Callable[[Job], Job], ...] = (changed, with_command)
+CHANGES = (changed, with_command)
 
 
 @dataclass
@@ -148,20 +140,13 @@ class Work:
     )
     now_ns: int = NOW_NS
 
-    def node(self, key: NodeKey) -> Node | None:
+    def node(self, key):
         return self.nodes.get(key)
 
-    def job_of(self, allocation: Allocation) -> Job | None:
+    def job_of(self, allocation):
         return self.versions.get(allocation.version_key)
 
-    def runs(
-        self,
-        numbers: Iterable[int],
-        of: Job | None = None,
-        *,
-        group_name: str = "web",
-        **fields: Any,
-    ) -> "Work":
+    def runs(self, numbers, of=None, *, group_name="web", **fields):
         """Add allocations with these numbers, of the job or of an older version of it."""
         version = of or self.job
         assert version is not None
@@ -185,7 +170,7 @@ class Work:
             self.allocations.append(replace(made, **fields))
         return self
 
-    def change(self, number: int, **fields: Any) -> "Work":
+    def change(self, number, **fields):
         """Change the allocations with that number."""
         self.allocations = [
             replace(one, **fields) if one.index == number else one
@@ -193,15 +178,15 @@ class Work:
         ]
         return self
 
-    def set_nodes(self, *numbers: int, **fields: Any) -> "Work":
+    def set_nodes(self, *numbers, **fields):
         for number in numbers:
             self.nodes[key_of(number)] = replace(self.nodes[key_of(number)], **fields)
         return self
 
-    def set_down(self, *numbers: int) -> "Work":
+    def set_down(self, *numbers):
         return self.set_nodes(*numbers, status=NodeStatus.DOWN)
 
-    def subject(self) -> Subject:
+    def subject(self):
         return Subject(
             evaluation=self.evaluation,
             job=self.job,
@@ -210,7 +195,7 @@ class Work:
             now_ns=self.now_ns,
         )
 
-    def reconcile(self) -> "Found":
+    def reconcile(self):
         return Found(self, finish(reconcile_generic(self.subject())))
 
 
@@ -221,46 +206,46 @@ class Found:
     work: Work
     found: Reconciled
 
-    def _number(self, id_: str) -> int:
+    def _number(self, id_):
         return next(one.index for one in self.work.allocations if one.id == id_)
 
     @property
-    def placed(self) -> list[int]:
+    def placed(self):
         return [number_of(wanted.name) for wanted in self.found.placements]
 
     @property
-    def replaced(self) -> list[int]:
+    def replaced(self):
         return [number_of(wanted.name) for wanted in self.found.replacements]
 
     @property
-    def updated(self) -> list[int]:
+    def updated(self):
         return [update.allocation.index for update in self.found.updates]
 
     @property
-    def stopped(self) -> list[int]:
+    def stopped(self):
         return sorted(self._number(stop.id) for stop in self.found.stops)
 
     @property
-    def stopped_ids(self) -> list[str]:
+    def stopped_ids(self):
         return sorted(stop.id for stop in self.found.stops)
 
     @property
-    def lost(self) -> list[int]:
+    def lost(self):
         stops = self.found.stops
         return sorted(self._number(stop.id) for stop in stops if stop.is_lost)
 
     @property
-    def texts(self) -> set[str]:
+    def texts(self):
         return {stop.description for stop in self.found.stops}
 
     @property
-    def later(self) -> list[tuple[int, list[int]]]:
+    def later(self):
         return [
             (follower.due_at_ns, [one.index for one in follower.allocations])
             for follower in self.found.followers
         ]
 
-    def is_nothing(self) -> bool:
+    def is_nothing(self):
         found = self.found
         return not (
             found.stops
@@ -271,11 +256,11 @@ class Found:
         )
 
 
-def number_of(name: str) -> int:
+def number_of(name):
     return Allocation(name=name).index
 
 
-def failed(ago_s: float = 0.0) -> dict[str, Any]:
+def failed(ago_s=0.0):
     """The fields of an allocation whose only task failed so long ago."""
     finished = Timestamp(NOW_NS - round(ago_s * SECOND_NS))
     return {
@@ -287,7 +272,7 @@ def failed(ago_s: float = 0.0) -> dict[str, Any]:
     }
 
 
-def complete() -> dict[str, Any]:
+def complete():
     """The fields of an allocation whose only task has done its work."""
     return {
         "client_status": "complete",
@@ -295,7 +280,7 @@ def complete() -> dict[str, Any]:
     }
 
 
-def tracker(*events: tuple[float, int]) -> RescheduleTracker:
+def tracker(*events):
     """Replacements: so many seconds ago, after a delay of so many."""
     return RescheduleTracker(
         events=tuple(

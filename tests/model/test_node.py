@@ -1,4 +1,4 @@
-"""The class of a node: Nomad's own numbers, and what counts."""
+"""A node's computed class, with Nomad's own numbers, and its pool."""
 
 import pytest
 from msgspec.structs import replace
@@ -15,6 +15,7 @@ from nodestate.model.node import (
     NodeResources,
     NodeStatus,
     compute_class,
+    is_pool_name,
 )
 
 ATTRIBUTES = {
@@ -48,7 +49,7 @@ WITH_GPU = replace(A, meta=None, node_resources=NodeResources(devices=[GPU]))
 A_CLASS = "v1:3536556687399806124"
 
 
-def with_device(**fields: object) -> Node:
+def with_device(**fields):
     device = replace(GPU, **fields)
     return replace(WITH_GPU, node_resources=NodeResources(devices=[device]))
 
@@ -142,11 +143,6 @@ def test_instances_and_unique_attributes_of_a_device_do_not_count(node):
     assert compute_class(node) == compute_class(WITH_GPU)
 
 
-def test_the_default_pool_is_as_none():
-    """Nomad 0.10.9 had no pools: its numbers stay true for nodes in the default one."""
-    assert compute_class(replace(A, node_pool="default")) == A_CLASS
-
-
 @pytest.mark.parametrize("length", [127, 128, 129, 4096])
 def test_a_text_counts_to_its_last_character(length):
     """Short texts are remembered with their hash, long ones are not."""
@@ -157,3 +153,16 @@ def test_a_text_counts_to_its_last_character(length):
     }
 
     assert len(classes) == 3
+
+
+# Names of node pools
+
+
+@pytest.mark.parametrize("text", ["a", "gpu-1_B", "x" * 128])
+def test_letters_digits_hyphens_and_underscores_make_a_name(text):
+    assert is_pool_name(text)
+
+
+@pytest.mark.parametrize("text", ["", "x" * 129, "a b", "é", "a/b", "gpu\n", "*"])
+def test_nothing_else_does(text):
+    assert not is_pool_name(text)

@@ -1,0 +1,189 @@
+"""Stalled restores, the state's version, and the expiry of idempotency keys."""
+
+from hashlib import sha256
+
+import pytest
+
+from nodestate.calls.caller import VERSION_S_MAX
+from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.fsm import requests
+from nodestate.fsm.snapshot import encode_pieces
+from nodestate.leader.housekeeping import (
+    LOOK_S,
+    LOOK_S_MAX,
+    LOOK_S_MIN,
+    SILENT_LOOKS_MAX,
+)
+from nodestate.model.command import (
+    SERVER,
+    AbandonRestore,
+    AddRestorePiece,
+    BeginRestore,
+    RaiseVersion,
+)
+from nodestate.model.outcome import Accepted, IdempotencyKey
+from nodestate.model.settings import LATEST_VERSION
+from tests.fsm.states import full_state
+
+SILENCE_S = SILENT_LOOKS_MAX * LOOK_S
+PROPOSE_TIMEOUT_S_MAX = 60.0
+
+
+def begin(world, byte_count=1000):
+    command = BeginRestore(
+        at_ns=world.clock.now_ns(),
+        restore_id="r",
+        byte_count=byte_count,
+        sha256=sha256().digest(),
+    )
+    assert isinstance(world.replica.apply(command), Accepted)
+
+
+async def test_a_restore_that_nobody_goes_on_with_is_given_up(world, services):
+    begin(world)
+
+    await world.clock.step(SILENCE_S)
+    assert world.replica.state().is_restoring
+    await world.clock.step(LOOK_S)
+
+    assert not world.replica.state().is_restoring
+    (entry,) = world.proposed(AbandonRestore)
+    assert (entry.asked_by, entry.restore_id) == (SERVER, "r")
+
+
+async def test_a_slow_restore_goes_on_for_as_long_as_it_takes(world, services):
+    pieces = [piece for piece in encode_pieces(full_state()) if piece]
+    begin(world, sum(map(len, pieces)))
+
+    for number, piece in enumerate(pieces):
+        await world.clock.step(PROPOSE_TIMEOUT_S_MAX)
+        command = AddRestorePiece(
+            at_ns=world.clock.now_ns(), restore_id="r", number=number, piece=piece
+        )
+        assert isinstance(world.replica.apply(command), Accepted)
+
+    assert len(pieces) * PROPOSE_TIMEOUT_S_MAX > 2 * SILENCE_S
+    assert world.proposed(AbandonRestore) == []
+
+
+async def test_a_new_leader_begins_to_count_anew(world, services):
+    begin(world)
+    await world.clock.step(SILENCE_S)
+
+    world.leadership.gain()
+    await world.clock.step(SILENCE_S)
+    assert world.replica.state().is_restoring
+
+    await world.clock.step(LOOK_S)
+    assert not world.replica.state().is_restoring
+
+
+async def test_time_in_which_the_process_stood_still_does_not_count(world, services):
+    begin(world)
+    await world.clock.step(LOOK_S)
+
+    world.clock.pause(10 * SILENCE_S)
+    await world.clock.step(LOOK_S)
+
+    assert world.replica.state().is_restoring
+
+
+@pytest.mark.parametrize(
+    "error", [NoLeaderError("no leader"), OutcomeUnknownError("unknown")]
+)
+async def test_a_failed_abandonment_is_tried_again(world, services, error):
+    begin(world)
+    world.proposer.errors.append(error)
+
+    await world.clock.step(SILENCE_S + LOOK_S)
+    assert world.replica.state().is_restoring
+
+    await world.clock.step(LOOK_S)
+    assert not world.replica.state().is_restoring
+
+
+# The state's version
+
+
+async def test_nothing_is_raised_while_a_member_does_not_know_it(world, services):
+    await world.clock.step(LOOK_S_MAX)
+
+    assert world.proposed(RaiseVersion) == []
+
+
+async def test_a_write_waits_long_enough_for_a_member_that_came_late(world, services):
+    for _ in range(20):
+        await world.clock.step(VERSION_S_MAX)
+    world.known_version = LATEST_VERSION
+
+    await world.clock.step(VERSION_S_MAX / 2)
+
+    assert world.replica.state().version == LATEST_VERSION
+
+
+async def test_the_version_is_raised_once_all_know_it(world, services):
+    world.known_version = LATEST_VERSION + 1  # all others are of a later release
+
+    await world.clock.step(LOOK_S_MIN)
+    await world.clock.step(2 * LOOK_S_MAX)
+
+    (entry,) = world.proposed(RaiseVersion)
+    assert (entry.asked_by, entry.version) == (SERVER, LATEST_VERSION)
+    assert world.replica.state().version == LATEST_VERSION
+
+
+async def test_a_state_restored_from_an_older_one_is_raised_again(world, services):
+    world.known_version = LATEST_VERSION
+    await world.clock.step(LOOK_S_MAX)
+
+    world.replica.state().settings.clear()
+    world.replica.watch.wake_all()
+    await world.clock.step(0)
+
+    assert len(world.proposed(RaiseVersion)) == 2
+    assert world.replica.state().version == LATEST_VERSION
+
+
+async def test_what_fails_is_tried_again(world, services):
+    world.known_version = LATEST_VERSION
+    world.proposer.errors.append(NoLeaderError("no leader"))
+    await world.clock.step(LOOK_S_MIN)
+    assert world.replica.state().version == 0
+
+    await world.clock.step(2 * LOOK_S_MIN)
+
+    assert world.replica.state().version == LATEST_VERSION
+
+
+# Idempotency keys
+
+
+UPGRADE = RaiseVersion(at_ns=0, version=4)
+KEY = IdempotencyKey("k", b"")
+
+
+async def pass_hours(world, count):
+    for _ in range(count):
+        world.clock.pause(3600)
+        await world.clock.step(0.1)
+
+
+async def test_a_key_lasts_a_day_whatever_the_wall_clock_says(world, services):
+    state, index = world.replica.state(), world.replica.apply(UPGRADE).index
+    requests.evolve_key_used(state, KEY, UPGRADE, Accepted(), index)
+
+    world.clock.suspend(10 * 86_400)
+    await pass_hours(world, 24)
+    assert requests.decide_key(state, KEY, UPGRADE).is_replayed
+
+    await pass_hours(world, 4)
+    assert requests.decide_key(state, KEY, UPGRADE) is None
+    assert len(world.proposer.commands) == 1
+
+
+async def test_nothing_is_proposed_before_every_server_is_upgraded(world, services):
+    requests.evolve_key_used(world.replica.state(), KEY, UPGRADE, Accepted(), 1)
+
+    await pass_hours(world, 28)
+
+    assert not world.proposer.commands
