@@ -40,6 +40,8 @@ def decide_node_evaluations(
     Those are the jobs with an allocation there that is not finished, and the system jobs
     that want the node's pool and datacenter and are not stopped.
     """
+    if not state.system_job_keys and not state.allocations_by_node.count(key):
+        return []
     wanted: dict[JobKey, tuple[JobType, int]] = {}
     for allocation in state.allocations_on(key):
         if not allocation.is_finished:

@@ -16,7 +16,7 @@ NODE: Final = "node"
 ALLOCATION: Final = "alloc"
 EVALUATION: Final = "eval"
 _PARTS: Final = ((0, 8), (8, 12), (12, 16), (16, 20), (20, KEY_LENGTH))
-_HEX_DIGITS: Final = frozenset(b"0123456789abcdefABCDEF")
+_HEX_DIGITS: Final = b"0123456789abcdefABCDEF"
 
 
 def node_key(text: str) -> NodeKey:
@@ -42,7 +42,7 @@ def record_id_prefix(text: str, what: str) -> str:
 def typed_digits(text: str) -> str | None:
     """Return the hex digits of a partly typed id, even or odd in number; else `None`."""
     digits = text.replace("-", "")
-    is_hex = digits.isascii() and _HEX_DIGITS.issuperset(digits.encode("ascii"))
+    is_hex = digits.isascii() and not digits.encode().translate(None, _HEX_DIGITS)
     if not is_hex or len(text) > ID_LENGTH or text.count("-") > HYPHENS_MAX:
         return None
     return digits.lower()
@@ -79,12 +79,9 @@ def _hex_digits(text: str, what: str) -> str:
     digits = raw.replace(b"-", b"")
     if len(digits) % 2:
         raise _lookup_failed(what, "Input (without hyphens) must be even length")
-    for byte in digits:
-        if byte not in _HEX_DIGITS:
-            raise _lookup_failed(
-                what,
-                f"Invalid UUID: encoding/hex: invalid byte: {_describe_byte(byte)}",
-            )
+    if others := digits.translate(None, _HEX_DIGITS):
+        shown = _describe_byte(others[0])
+        raise _lookup_failed(what, f"Invalid UUID: encoding/hex: invalid byte: {shown}")
     return digits.decode("ascii").lower()
 
 
