@@ -533,7 +533,7 @@ class _JobCounts:
             return
         if after is None:
             # Uncount an allocation that was collected before its agent reported its end.
-            if before is not None and (not before.is_client_terminal):
+            if before is not None and not before.is_client_terminal:
                 _decrement(bins, before.client_status)
         elif before is None:
             bins["queued"] = max(0, bins["queued"] - 1)

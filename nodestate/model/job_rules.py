@@ -561,7 +561,10 @@ def _validate_task(job: Job, task: Task, disk: EphemeralDisk) -> Iterator[str]:
     yield from _validate_resources(task.resources)
     logs_mb = task.log_config.max_files * task.log_config.max_file_size_mb
     if disk.size_mb <= logs_mb:
-        yield f"log storage ({logs_mb} MB) must be less than requested disk capacity ({disk.size_mb} MB)"
+        yield (
+            f"log storage ({logs_mb} MB) must be less than requested disk capacity "
+            f"({disk.size_mb} MB)"
+        )
     if task.lifecycle and task.lifecycle.hook not in (PRESTART, POSTSTART, POSTSTOP):
         yield f"Lifecycle validation failed: invalid hook: {task.lifecycle.hook}"
     for number, constraint in enumerate(task.constraints or (), 1):

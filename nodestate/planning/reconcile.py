@@ -313,8 +313,9 @@ def may_reschedule(allocation: Allocation, policy: ReschedulePolicy | None) -> b
         return False
     if policy.unlimited:
         return True
+    failed_ns = failed_at_ns(allocation)
     attempts = sum(
-        failed_at_ns(allocation) - event.reschedule_time < policy.interval
+        failed_ns - event.reschedule_time < policy.interval
         for event in events_of(allocation)
     )
     is_soon = next_delay_ns(allocation, policy) < policy.interval
