@@ -1,5 +1,6 @@
 // Light or dark: the system's choice, until the user makes another.
 import { redraw } from "./live/redraw.js";
+import { siteStorage } from "./storage.js";
 
 const THEME_KEY = "nodestate.theme";
 const prefersDark = matchMedia("(prefers-color-scheme: dark)");
@@ -9,8 +10,8 @@ export const theme = () => document.documentElement.style.colorScheme;
 
 export function toggleTheme() {
   const other = theme() === "dark" ? "light" : "dark";
-  if (other === systemTheme()) localStorage.removeItem(THEME_KEY);
-  else localStorage.setItem(THEME_KEY, other);
+  if (other === systemTheme()) siteStorage.removeItem(THEME_KEY);
+  else siteStorage.setItem(THEME_KEY, other);
   applyTheme();
 }
 
@@ -21,6 +22,6 @@ export function startTheme() {
 
 function applyTheme() {
   document.documentElement.style.colorScheme =
-    localStorage.getItem(THEME_KEY) ?? systemTheme();
+    siteStorage.getItem(THEME_KEY) ?? systemTheme();
   redraw();
 }

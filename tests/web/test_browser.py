@@ -438,3 +438,18 @@ def test_the_labs_report_is_accessible_on_a_phone(page):
 
     expect(page.locator("canvas")).to_be_focused()
     assert_accessible(page)
+
+
+def test_the_page_works_where_the_browser_blocks_storage(page):
+    page.add_init_script("""
+        for (const name of ["localStorage", "sessionStorage"]) {
+          Object.defineProperty(window, name, { get() { throw new Error("blocked"); } });
+        }
+    """)
+    with running_cluster(settings={"acl_enabled": True}) as cluster:
+        root = cluster.client.acl.bootstrap()
+        page.goto(f"{cluster.url}/ui/")
+        page.get_by_label("Secret ID").fill(root.secret_id)
+        page.keyboard.press("Enter")
+
+        expect(page.get_by_text("nodestate node agent")).to_be_visible()

@@ -1,5 +1,6 @@
 // Requests to the cluster. One server is asked until it fails to answer, then the next.
 // Reads are `stale`, so that the fleet can be looked at while there is no leader.
+import { tabStorage } from "../storage.js";
 
 const ANSWER_MS_MAX = 20_000;
 const WRITE_MS_MAX = 15_000;
@@ -14,11 +15,12 @@ const origins = [...new Set([location.origin, ...others.filter(Boolean)])];
 let server = { position: 0, left: new AbortController() };
 
 export const currentOrigin = () => origins[server.position];
+export const currentServerLeft = () => server.left.signal;
 export const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
 export const token = {
-  get: () => sessionStorage.getItem(TOKEN_KEY) ?? "",
-  set: (secret) => sessionStorage.setItem(TOKEN_KEY, secret),
+  get: () => tabStorage.getItem(TOKEN_KEY) ?? "",
+  set: (secret) => tabStorage.setItem(TOKEN_KEY, secret),
 };
 
 /** An error answer, or with status 0 no answer at all. */

@@ -1,6 +1,15 @@
 // Keeps the copy of the fleet current: note the index, read the lists, then follow the
 // event stream from that index, on any server. After a gap everything is read again.
-import { ApiError, read, readList, request, sleep, streamEvents, token } from "./api.js";
+import {
+  ApiError,
+  currentServerLeft,
+  read,
+  readList,
+  request,
+  sleep,
+  streamEvents,
+  token,
+} from "./api.js";
 import * as store from "./fleet.js";
 import { appendChanges, changesOf, clearHistory, prependChanges } from "./history.js";
 import { redraw, redrawSoon } from "./redraw.js";
@@ -124,6 +133,7 @@ async function readAllowed(path, query, convert) {
 }
 
 async function load(signal) {
+  const left = currentServerLeft();
   const head = await request(
     "/v1/event/stream",
     { ...ALL, stale: "", topic: topics() },
@@ -141,6 +151,8 @@ async function load(signal) {
     readAllowed("/v1/evaluations", { ...ALL, filter: "FailedTGAllocs is not empty" }),
   ]);
   signal.throwIfAborted();
+  // Another server's lists may be older than the index: events would be missed.
+  left.throwIfAborted();
   store.clearFleet();
   nodes.forEach(store.keepNode);
   allocations.sort((a, b) => a.index - b.index).forEach(store.keepAllocation);
