@@ -187,7 +187,8 @@ class AgentFleet:
 
     def bring_back(self, agents: Sequence[NodeAgent] | None = None) -> int:
         """Reconnect these nodes, or all; return how many were silent."""
-        silent = [agent for agent in agents or self.agents if agent.is_silent]
+        named = self.agents if agents is None else agents
+        silent = [agent for agent in named if agent.is_silent]
         for agent in silent:
             agent.come_back()
         return len(silent)
