@@ -182,7 +182,8 @@ class Connection(RequestHandler):
     @override
     def data_received(self, data: bytes) -> None:
         """Parse, and limit the size and time of headers that arrive in pieces."""
-        was_in_body = self._is_in_body()
+        is_idle = self._waiter is not None and not self._messages
+        was_in_body = not is_idle and self._is_in_body()
         super().data_received(data)
         if not was_in_body and self._has_half_a_head(data):
             self._count_head(len(data))

@@ -437,9 +437,7 @@ class SharedList(Body):
 
 
 class SharedLists:
-    """Shares a filtered or paged list among identical requests, for as long as it is being
-    sent.
-    """
+    """Shares a filtered or paged list among identical requests, while it is being sent."""
 
     def __init__(self) -> None:
         self._known: WeakValueDictionary[Hashable, SharedList] = WeakValueDictionary()

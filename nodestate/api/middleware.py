@@ -167,13 +167,13 @@ def _shown(text: str) -> str:
     return ascii(text[:SHOWN_MAX])
 
 
-# What stands before every route: where a request comes from, how fast, and who is told.
-#
-# The middleware asks in this order: `problem_with` of anything that is a request, `admit`
-# once it is known what it asks for, `record` when there is an answer to it.
+# Rate limits and the audit log
 
 PARAMETERS_MAX: Final = 64
 """Query parameters in one request."""
+TOO_MANY_PARAMETERS: Final = Problem(
+    400, f"more than {PARAMETERS_MAX} query parameters"
+)
 NO_ROUTE: Final = "none"
 HIDDEN: Final = "hidden"
 """Stands in the audit log for an id that is, or may be, a secret."""
@@ -183,22 +183,15 @@ _INDEX: Final = re.compile(rb"X-Nomad-Index: ([0-9]+)\r\n")
 
 
 class Guards:
-    """The checks before a handler, and the audit line after it."""
+    """The rate limits before a handler, and the audit line after it."""
 
     def __init__(self, services: Services) -> None:
         config = services.config
-        self._origins = OriginCheck(config, WebPage(services))
         self._rates = RequestRates(config, services.clock)
         self.audit = services.audit
         is_enforced = self.audit is not None and self.audit.is_enforced
         self.has_limits = self._rates.are_limited or is_enforced
         """Whether there is anything that `admit` looks at."""
-
-    def problem_with(self, request: web.BaseRequest, query_text: str) -> Problem | None:
-        """Return why a request is refused before routing, `None` if it is not."""
-        if query_text and query_text.count("&") >= PARAMETERS_MAX:
-            return Problem(400, f"more than {PARAMETERS_MAX} query parameters")
-        return self._origins.problem_with(request)
 
     def admit(self, call: Call, route: Route) -> None:
         """Refuse a request over a rate limit, or a write while the enforced audit log fails."""
@@ -285,7 +278,7 @@ def source_of(request: web.BaseRequest) -> str:
     return str(name[0]) if isinstance(name, tuple) else ""
 
 
-# What every request goes through: its route, its errors, its measures, its answer.
+# Routing, errors and metrics
 
 REQUEST_ID_CHARACTERS_MAX: Final = 128
 NANOSECONDS: Final = 1_000_000_000
@@ -314,6 +307,7 @@ class Middleware:
         self._routes = RouteTable()
         self._guards = Guards(services)
         self._page = WebPage(services)
+        self._origins = OriginCheck(services.config, self._page)
         extra_headers = header_lines(services.config.http_response_headers)
         self._extra_headers = extra_headers.encode("ascii")
         self._targets: dict[str, Target] = {}
@@ -337,7 +331,10 @@ class Middleware:
             target = self._resolve(request)
         resource = target.place.resource
         route = None if resource is None else resource.by_method.get(request.method)
-        problem = self._guards.problem_with(request, target.query_text)
+        if target.query_text and target.query_text.count("&") >= PARAMETERS_MAX:
+            problem: Problem | None = TOO_MANY_PARAMETERS
+        else:
+            problem = self._origins.problem_with(request)
         call: Call | None = None
         if problem is not None:
             is_write = route is not None and route.is_write
