@@ -327,6 +327,7 @@ async def _until(is_so: Callable[[], bool]) -> None:
 
 
 def _is_all_running(fleet: AgentFleet) -> bool:
+    assert not fleet.counts().errors, fleet.counts().last_error
     return AGENT_COUNT * len(SYSTEM_JOBS) == sum(
         work.client_status == "running" and not work.is_unreported
         for agent in fleet.agents
