@@ -501,7 +501,10 @@ def _awaits_repair(state: State, job: Job, ended: Allocation) -> bool:
     latest = state.latest_deployment(job.key)
     if latest is None or latest.status == DEPLOYMENT_SUCCESSFUL:
         return False
-    return has_deployments(job) and not (job.stop or is_canary(ended))
+    if is_canary(ended):
+        # The watcher has to see that it ended.
+        return latest.is_active and ended.deployment_id == latest.id
+    return has_deployments(job) and not job.stop
 
 
 def _is_off_its_node(state: State, allocation: Allocation) -> bool:

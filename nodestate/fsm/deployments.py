@@ -4,7 +4,7 @@ A plan creates and completes a deployment; a new job version cancels it (`jobs`)
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import Final, Self
 
 from msgspec.structs import replace
@@ -241,9 +241,13 @@ def census_of(state: State, deployment: Deployment) -> Census:
     return Census(deployment).add(state, state.allocations_of(deployment.job_key))
 
 
-def is_rolled_out(state: State, deployment: Deployment) -> bool:
-    """Say whether every group is promoted and has all its allocations available."""
-    counts = census_of(state, deployment).available
+def is_rolled_out(
+    state: State, deployment: Deployment, stopped_ids: Container[str] = ()
+) -> bool:
+    """Say whether every group is promoted and fully available, without `stopped_ids`."""
+    allocations = state.allocations_of(deployment.job_key)
+    staying = (one for one in allocations if one.id not in stopped_ids)
+    counts = Census(deployment).add(state, staying).available
     return all(
         not group.is_canarying and counts[name] >= group.desired_total
         for name, group in deployment.task_groups.items()
@@ -558,7 +562,11 @@ def over_budget(state: State, rollout: DeploymentPlan, stops: list[Stop]) -> lis
 
 
 def decide_rollout(
-    state: State, rollout: DeploymentPlan, index: int, at_ns: int
+    state: State,
+    rollout: DeploymentPlan,
+    stopped_ids: Container[str],
+    index: int,
+    at_ns: int,
 ) -> list[Event]:
     """Create the deployment, give it canaries, or complete it and make its version stable."""
     planned = rollout.deployment
@@ -578,7 +586,7 @@ def decide_rollout(
                 changed_deployment(stored, index, at_ns, task_groups=groups)
             )
         ]
-    if not (rollout.is_complete and is_rolled_out(state, stored)):
+    if not (rollout.is_complete and is_rolled_out(state, stored, stopped_ids)):
         return []
     done = changed_deployment(
         stored,

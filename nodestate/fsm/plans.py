@@ -319,7 +319,10 @@ class _PlanEvents:
         rollout, is_whole = self._plan.rollout, not self._check.dropped
         if rollout is not None and (is_whole or not self._plan.is_all_at_once):
             rollout = replace(rollout, is_complete=rollout.is_complete and is_whole)
-            events += decide_rollout(self._state, rollout, self._index, self._at_ns)
+            stopped_ids = {stop.id for stop in self._check.stops}
+            events += decide_rollout(
+                self._state, rollout, stopped_ids, self._index, self._at_ns
+            )
         events = with_counters(self._state, events, self._index, self._at_ns)
         events += decide_no_longer_unknown(
             self._state, self._changed, self._index, self._at_ns

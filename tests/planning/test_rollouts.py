@@ -399,6 +399,25 @@ def test_canaries_are_placed_also_if_only_a_later_plan_finds_them_needed(monkeyp
     assert cluster.waits() == "promotion"
 
 
+def test_a_complete_canary_is_not_collected_before_the_watcher_has_seen_it():
+    cluster = updating(canary=1)
+    cluster.report(*cluster.canaries(), client_status="complete").collect()
+
+    assert len(cluster.lead().canaries()) == 1
+
+
+def test_a_surplus_canary_that_the_plan_stops_does_not_count_towards_success():
+    cluster = updating(count=1, canary=2).obey()
+    staying, _ = cluster.canaries()
+    cluster.ask(PromoteDeployment, is_all=True)
+    scheduling = Scheduling(cluster.pending()[0])
+    command = finish(scheduling.look(cluster.state, cluster.index, cluster.now_ns))
+
+    cluster.fail(staying).propose(scheduling, command)
+
+    assert (cluster.deployment.status, cluster.job.stable) == ("running", False)
+
+
 # System jobs
 
 
