@@ -109,6 +109,7 @@ async def test_no_more_are_lost_than_there_are():
     async with World(node_count=3).running() as fleet:
         assert len(fleet.lose(2)) == 2
         assert len(fleet.lose(2)) == 1
+        assert fleet.bring_back([]) == 0
         assert fleet.bring_back() == 3
         assert fleet.bring_back() == 0
 

@@ -177,3 +177,10 @@ def test_every_route_says_who_may_use_it():
         assert route.is_write is (route.methods is not READS), route.name
         if route.path.startswith("/v1/operator/"):
             assert route.need in of_operators, route.name
+
+
+@pytest.mark.parametrize("tail", ["", "/", "//", "//summary"])
+def test_a_path_without_its_long_id_lacks_just_that(tail):
+    place = LONG.find(f"/v1/job{tail}")
+
+    assert (place.resource, place.missing) == (None, "missing job ID")
