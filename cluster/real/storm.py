@@ -4,8 +4,6 @@ import argparse
 import asyncio
 import os
 import secrets
-import shutil
-import sys
 import tempfile
 import time
 from collections import Counter
@@ -35,7 +33,7 @@ from cluster.history import (
 from cluster.inside.orders import FLAW_VARIABLE
 from cluster.operations import ClientStep, Follow, WorkStep, Write
 from cluster.probe import open_session
-from cluster.real.doctor import NAMESPACES, examine
+from cluster.real.doctor import enter_own_network, examine
 from cluster.real.packets import Packets
 from cluster.real.run import HISTORY_NAME, play_real, stage_for
 from cluster.real.sender import NODE, HttpSender
@@ -45,8 +43,6 @@ from cluster.scenario import Scenario, Workload, encode_scenario
 from cluster.stage import Engine
 from cluster.verdicts import Result, overall
 
-INSIDE_VARIABLE: Final = "LAB_NETWORK"
-"""Set in a process that has been given a network of its own."""
 NODES_PER_CLIENT: Final = 3
 """So that few clients meet at one node, as the search for an order would like it."""
 WATCHERS: Final = 10
@@ -98,13 +94,9 @@ def run_storm(options: argparse.Namespace) -> int:
         driving = drive(urls, workload, seed=seed, seconds=seconds, directory=directory)
         return _judge(read_history(asyncio.run(driving)), directory)
     health = examine()
-    if not health.reason_against(PACKETS_RUNG) and INSIDE_VARIABLE not in os.environ:
-        # Nothing is open yet: the same command again, with a network of its own.
-        os.environ[INSIDE_VARIABLE] = "1"
-        program = shutil.which(NAMESPACES[0])
-        assert program is not None
-        python = (sys.executable, "-m", "cluster", *sys.argv[1:])
-        os.execv(program, [*NAMESPACES, *python])  # noqa: S606  no shell is wanted
+    has_packets = not health.reason_against(PACKETS_RUNG)
+    if has_packets:
+        enter_own_network()
     if options.scenario is not None:
         scenario = read_playable(options.scenario)
     else:
@@ -118,7 +110,7 @@ def run_storm(options: argparse.Namespace) -> int:
     (directory / SCENARIO_NAME).write_text(encode_scenario(scenario), "utf-8")
     seconds = scenario.duration_ms / 1000
     print(f"{scenario.name}: {seconds:g} s, then judged; {directory}", flush=True)
-    packets = Packets(scenario.seed) if INSIDE_VARIABLE in os.environ else None
+    packets = Packets(scenario.seed) if has_packets else None
     stage = stage_for(scenario, directory, packets)
     playing = play_real(stage, scenario, health.skipped(), call_at_end)
     history = read_history(asyncio.run(playing))
