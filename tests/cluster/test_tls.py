@@ -11,6 +11,7 @@ import sys
 import aiohttp
 import pytest
 
+from nodestate.client import Client
 from nodestate.client_tls import client_context
 from nodestate.raft.messages import PROTOCOL_VERSION, Hello, encode_frame
 from nodestate.secret import Secret, new_cluster_key
@@ -93,7 +94,7 @@ async def test_keys_are_exchanged_while_writes_go_on(make_cluster, tmp_path):
         # Only now does each server have to prove itself with the new key.
         await restart_leader(cluster, asked)
         for files in cluster.servers:
-            assert not await is_let_through(files, stranger(old))
+            await check_strangers_stay_outside(cluster, files, old)
             assert await is_let_through(files, stranger(new))
 
 
@@ -143,32 +144,23 @@ async def test_certificates_are_exchanged_while_writes_go_on(make_cluster):
                 certify(files, by, *trusted)
             await reload_all(cluster)
             await asked.go_on()
-        await restart_leader(cluster, asked)
 
-
-async def test_a_certificate_that_cannot_be_used_leaves_the_old_one(make_cluster):
-    authority = make_authority()
-    cluster = make_cluster()
-    for files in cluster.servers:
-        configure(files, certify(files, authority, authority))
-    async with cluster:
-        files = cluster.servers[0]
-        directory = files.directory / f"tls-{files.name}"
-        expired = server_pair(authority, files.name, days_ago=9)
-        peer_settings(directory, expired, authority)
-        process = cluster.processes[files.name]
+        # A certificate that cannot be used leaves the one before it in use.
+        _, follower, _ = await cluster.roles()
+        expired = server_pair(new, follower.name, days_ago=9)
+        peer_settings(follower.directory / f"tls-{follower.name}", expired, new)
+        process = cluster.processes[follower.name]
         os.kill(process.pid, signal.SIGHUP)
-        await wait_until(lambda: bool(log_lines(process, "certificates not reloaded")))
-
-        # The others come back to it, and it to them.
-        other = cluster.processes[cluster.servers[1].name]
-        other.stop()
-        other.start()
-        await cluster.wait_for_leader()
-
-        (line,) = log_lines(process, "certificates not reloaded")
+        (line,) = await wait_until(
+            lambda: log_lines(process, "certificates not reloaded")
+        )
         assert "peers would refuse it: certificate has expired" in line["error"]
         assert "PRIVATE" not in process.log_text()
+
+        await restart_leader(cluster, asked)
+        async with Client(follower.url) as client:
+            await client.operator.transfer_leadership(server_id=follower.name)
+        assert await cluster.wait_for_leader() == follower
 
 
 async def test_a_reload_without_anything_to_reload_ends_no_server(make_cluster):
@@ -178,25 +170,15 @@ async def test_a_reload_without_anything_to_reload_ends_no_server(make_cluster):
         assert await cluster.is_serving(cluster.servers[0])
 
 
-async def test_a_cluster_with_tls_leaves_strangers_outside(make_cluster, tmp_path):
-    key = new_cluster_key()
-    path = write_secret(tmp_path / "key", key.encode())
-    async with make_cluster(cluster_key_file=path) as cluster:
-        await cluster.register(await cluster.wait_for_leader(), 3)
-
-        for files in cluster.servers:
-            host, port = split_address(files.peer)
-            reader, writer = await asyncio.open_connection(host, port)
-            writer.write(encode_frame(Hello(PROTOCOL_VERSION, "server1", "i", None)))
-            # An alert of TLS at most.
-            assert (await reader.read())[:1] in {b"", b"\x15"}
-            writer.close()
-            assert not await is_let_through(files, stranger(new_cluster_key()))
-            assert not await is_let_through(files, client_context(skip_verify=True))
-
-        await cluster.agreed_nodes()
-        counts = [await refused_count(cluster, files) for files in cluster.servers]
-        assert min(counts) >= 3
+async def check_strangers_stay_outside(cluster, files, former_key):
+    reader, writer = await asyncio.open_connection(*split_address(files.peer))
+    writer.write(encode_frame(Hello(PROTOCOL_VERSION, "server1", "i", None)))
+    assert (await reader.read())[:1] in {b"", b"\x15"}  # an alert of TLS at most
+    writer.close()
+    assert not await is_let_through(files, stranger(former_key))
+    assert not await is_let_through(files, stranger(new_cluster_key()))
+    assert not await is_let_through(files, client_context(skip_verify=True))
+    assert await refused_count(cluster, files) >= 4
 
 
 async def refused_count(cluster, files):

@@ -16,31 +16,13 @@ async def watch_until_drained(cluster, files, node):
     seen = []
     index = 0
     while True:
-        answer = await cluster.read(files, f"/v1/node/{node}?index={index}&wait=20s")
+        answer = await cluster.read(files, f"/v1/node/{node}?index={index}&wait=10m")
         assert answer.index >= index
         index = answer.index
         seen.append(answer.json)
         last_drain = answer.json["LastDrain"]
         if last_drain is not None and last_drain["Status"] == "complete":
             return seen
-
-
-async def test_a_drain_through_one_server_wakes_the_watchers_of_another(make_cluster):
-    async with make_cluster() as cluster:
-        leader, watched, asked = await cluster.roles()
-        nodes = await cluster.register(leader, 100)
-        await cluster.settle()
-        async with asyncio.TaskGroup() as group:
-            watch = group.create_task(watch_until_drained(cluster, watched, nodes[42]))
-            answer = await cluster.put(asked, f"/v1/node/{nodes[42]}/drain", DRAIN)
-            assert answer.status == 200, answer.body
-
-        seen = watch.result()
-
-        assert seen[-1]["SchedulingEligibility"] == "ineligible"
-        assert not seen[-1]["Drain"]
-        messages = [event["Message"] for event in seen[-1]["Events"]]
-        assert messages[:2] == ["Node registered", "Node drain strategy set"]
 
 
 async def test_drains_and_watches_go_on_when_the_leader_is_killed(make_cluster):
@@ -63,7 +45,10 @@ async def test_drains_and_watches_go_on_when_the_leader_is_killed(make_cluster):
 
         await cluster.settle()
 
-        assert watch.result()
+        seen = watch.result()[-1]
+        assert (seen["SchedulingEligibility"], seen["Drain"]) == ("ineligible", False)
+        messages = [event["Message"] for event in seen["Events"]]
+        assert messages[:2] == ["Node registered", "Node drain strategy set"]
         assert len(acknowledged) >= len(drained) // 2
         for files in (watched, asked):
             for node, index in acknowledged:
