@@ -32,8 +32,8 @@ PAGE_S_MAX = "180"
 NOT_RUN = {
     "scripts/run": "stays in the foreground: tests/cluster/test_up.py",
     "scripts/lab": "minutes, or fixed ports: tests/cluster",
-    "nodestate agent": "this test's servers stand for it: tests/cli/test_agent_process.py",
-    "nodestate operator journal": "of a stopped server: tests/cli/test_operator_journal.py",
+    "nodestate agent": "this test's servers stand for it: tests/cli/test_agent.py",
+    "nodestate operator journal": "of a stopped server: tests/cli/test_operator.py",
     "nodestate server members -address https": "TLS: tests/cluster/test_tls.py",
     "curl -N": "a stream has no end: tests/api/test_events.py",
     "curl --cacert": "TLS: tests/cluster/test_tls.py",

@@ -15,11 +15,6 @@ TOKEN = "/v1/acl/token"
 BOOTSTRAP = "/v1/acl/bootstrap"
 
 
-@pytest.fixture(autouse=True)
-def row():
-    """Take what `rows` says, which is there to be read in the test's id."""
-
-
 @pytest.fixture
 async def guarded(make_cluster):
     """Three servers with ACLs on."""
