@@ -33,6 +33,7 @@ class WorkPlayer:
     def __init__(self, server, deviations):
         self._server = server
         self._deviations = deviations
+        self._patience_s = COMES_TRUE_S
         self._steps = read_steps("04-work")
         self._secrets = {}
         self._agents = WorkAgents(server, self._secrets)
@@ -67,11 +68,14 @@ class WorkPlayer:
         answer = self._server.ask(method, path, body)
         problems = [*self._judge(number, expected, answer)]
         if problems and method == "GET" and number not in AT_ONCE:
-            for _ in attempts(COMES_TRUE_S):
+            for _ in attempts(self._patience_s):
                 answer = self._server.ask(method, path, body)
                 problems = [*self._judge(number, expected, answer)]
                 if not problems:
                     break
+            else:
+                # The test has failed: do not wait that long at each later step.
+                self._patience_s = 0.5
         return problems
 
     def _request(self, number, step, recorded_id, node_id):

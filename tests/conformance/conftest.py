@@ -37,7 +37,7 @@ def empty_server(tmp_path):
         yield server
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def restless_server(tmp_path_factory):
     """Run a server whose nodes are down a second after their last heartbeat."""
     with running_server(
@@ -49,7 +49,7 @@ def restless_server(tmp_path_factory):
         yield server
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="module")
 def leaderless_server(tmp_path_factory):
     """Run one of three servers, whose two peers never come."""
     addresses = (f"127.0.0.1:{port}" for port in take_free_ports(6))
