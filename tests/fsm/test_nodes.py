@@ -65,6 +65,7 @@ from tests.fsm.entries import (
     status,
     stop_drain,
 )
+from tests.fsm.pooling import raise_version
 from tests.strategies import nodes
 
 INITIALIZING, READY, DOWN = NodeStatus.INITIALIZING, NodeStatus.READY, NodeStatus.DOWN
@@ -455,6 +456,18 @@ def test_many_go_down_in_one_entry_and_others_are_passed_over():
     assert log.node(N3).modify_index == FIRST_INDEX
     assert len(outcome.eval_ids) == 2
     assert log.messages(N2) == ["Node registered", "Node heartbeat missed"]
+
+
+@pytest.mark.parametrize(
+    ("desired", "after"), [("run", "disconnected"), ("stop", "down")]
+)
+def test_only_work_that_is_to_run_keeps_a_silent_node_disconnected(log, desired, after):
+    log.accept(raise_version())
+    log.put_allocation(client_status="unknown", desired_status=desired)
+
+    log.accept(miss())
+
+    assert log.node().status == after
 
 
 def test_missing_only_nodes_that_are_down_changes_nothing():

@@ -24,15 +24,7 @@ from nodestate.model.command import (
 from nodestate.model.evaluation import Placement, Plan, Stop
 from nodestate.model.job import JobKey, ReschedulePolicy, version_key
 from nodestate.model.outcome import Accepted
-from tests.build import (
-    SECOND_NS,
-    UNLIMITED,  # noqa: F401
-    allocated,
-    group,
-    job,
-    key,
-    node_resources,
-)
+from tests.build import SECOND_NS, allocated, group, job, key, node_resources
 from tests.fsm.entries import (
     N1,
     N2,

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.simulation.storm import SETTINGS
-from nodestate.errors import NoLeaderError, RequestError
+from nodestate.errors import NoLeaderError, OutcomeUnknownError, RequestError
 from nodestate.model.command import RaiseVersion, UpdateSetting
 from nodestate.model.outcome import Accepted
 from nodestate.model.settings import LATEST_VERSION, AutopilotSettings
@@ -25,6 +25,7 @@ from nodestate.replication.leader_calls import ADMINISTRATION
 from tests.replication.clusters import (
     KEY,
     all_know_the_leader,
+    isolate,
     on_leader,
     register,
     until,
@@ -580,3 +581,46 @@ async def test_a_server_that_missed_its_removal_knows_it_from_being_refused(
 
     await until(lambda: follower.replica.status().is_removed)
     assert len(follower.administration.membership().members) == 3
+
+
+# Operators' requests that overlap with a snapshot or an election
+
+
+@pytest.mark.parametrize("slow_step", ["write", "prune"])
+@with_cluster(propose_timeout_s=30.0)
+async def test_a_backup_has_a_write_that_an_unfinished_snapshot_lacks(
+    monkeypatch, slow_step, leader
+):
+    step = getattr(leader.replica._store, slow_step)
+
+    async def slowly(*arguments):
+        await asyncio.sleep(2.0)
+        return await step(*arguments)
+
+    monkeypatch.setattr(leader.replica._store, slow_step, slowly)
+    save = leader.administration.save_snapshot
+    earlier = asyncio.create_task(save(deadline_s=10.0))
+    written = await register(leader, deadline_s=1.0)
+
+    backup = await save(deadline_s=10.0)
+
+    assert (await earlier).index < written.index <= backup.index
+
+
+@with_cluster(propose_timeout_s=30.0)
+async def test_a_removal_that_the_next_leader_overwrites_is_not_reported_as_done(
+    cluster,
+):
+    deposed = cluster.leader()
+    others = sorted(set(cluster.configs) - {deposed.server_id})
+    isolate(cluster, deposed)
+    removal = asyncio.create_task(
+        deposed.administration.remove_server(others[0], deadline_s=30.0)
+    )
+    await asyncio.sleep(5.0)
+
+    cluster.network.heal()
+
+    with pytest.raises(OutcomeUnknownError):
+        await removal
+    assert len(cluster.leader().administration.membership().members) == 3
