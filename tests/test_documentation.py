@@ -30,7 +30,7 @@ PAGES = ("README.md", *sorted(f"docs/{p.name}" for p in ROOT.glob("docs/*.md")))
 PAGE_S_MAX = "180"
 
 NOT_RUN = {
-    "scripts/run": "stays in the foreground: tests/cluster/test_up.py",
+    "scripts/run": "stays in the foreground: tests/cluster",
     "scripts/lab": "minutes, or fixed ports: tests/cluster",
     "nodestate agent": "this test's servers stand for it: tests/cli/test_agent.py",
     "nodestate operator journal": "of a stopped server: tests/cli/test_operator.py",
