@@ -39,9 +39,10 @@ from nodestate.model.node import NodePool, NodeStatus
 from nodestate.model.settings import SchedulerSettings
 from tests.api.leading import service
 from tests.api.working import schedule
+from tests.build import id_of
 from tests.fakes import settle
 from tests.fsm import acls, entries, work
-from tests.fsm.entries import N1, N2, START_NS, id_of
+from tests.fsm.entries import N1, N2, START_NS
 
 MANAGER, READER = acls.secret_of(1), acls.secret_of(2)
 JOBS = JobKey(("default", "web")), JobKey(("team", "web"))

@@ -23,7 +23,6 @@ from nodestate.model.node import DrainStrategy, NodeEvent
 from nodestate.model.outcome import Accepted, Refused
 from tests.build import (
     SECOND_NS,
-    id_of,  # noqa: F401
     key,
     node,
 )
