@@ -27,6 +27,7 @@ from cluster.bench.cluster import (
 from cluster.bench.load import Load, LoadPlan, Request
 from cluster.bench.report import Report, clients_text
 from cluster.ending import ClusterError
+from cluster.fleet import secret_id
 
 THIS: Final = "this"
 OTHER: Final = "against"
@@ -93,7 +94,7 @@ def _take_turns(
 
 
 def measure_against(report: Report, path: Path, *, is_quick: bool) -> None:
-    """Compare writes with those of another checkout, run by the same interpreter."""
+    """Compare writes and reads with those of another checkout, run by the same interpreter."""
     if not (path / "nodestate" / "__main__.py").is_file():
         raise ClusterError(f"{path} is no checkout of nodestate")
     trials, nodes = [], 0
@@ -104,6 +105,19 @@ def measure_against(report: Report, path: Path, *, is_quick: bool) -> None:
             writes = eligibility_writes(nodes, AGAINST_NODES_PER_LOAD)
             trials[-1].plans.append(LoadPlan(writes, clients, AGAINST_LOAD_S))
             nodes += AGAINST_NODES_PER_LOAD
+    for name, title, request in (
+        ("node_reads", "reads of one node", Request("GET", node_path(0))),
+        ("page_reads", "pages of 100 nodes", Request("GET", "/v1/nodes?per_page=100")),
+        (
+            "heartbeats",
+            "heartbeats",
+            put(f"{node_path(0)}/heartbeat", SecretID=secret_id(0)),
+        ),
+    ):
+        trials.append(Trial(f"{name}_{CLIENTS}", f"{title}, {CLIENTS} clients"))
+        trials[-1].plans += [
+            LoadPlan([request], CLIENTS, AGAINST_LOAD_S)
+        ] * AGAINST_ROUNDS
     trials.append(
         Trial(f"registrations_{CLIENTS}", f"registrations, {CLIENTS} clients")
     )
