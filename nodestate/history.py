@@ -79,10 +79,10 @@ class Attribution(msgspec.Struct, frozen=True, gc=False, array_like=True):
 def attribution_of(state: State, command: Command) -> Attribution:
     """Return it for a command that was just applied; the token may be gone later."""
     reason = ""
-    if isinstance(command, SetDrain):
-        reason = command.reason or (command.meta or {}).get(reason_key(command), "")
-    elif isinstance(command, (SetEligibility, PurgeNodes)):
+    if type(command) is SetEligibility or type(command) is PurgeNodes:
         reason = command.reason
+    elif type(command) is SetDrain:
+        reason = command.reason or (command.meta or {}).get(reason_key(command), "")
     token = state.acl_tokens.get(command.asked_by)
     name = "" if token is None else token.name
     return Attribution(command.at_ns, command.asked_by, name, reason)

@@ -43,7 +43,7 @@ from nodestate.calls.caller import Backend, Caller, Dependencies
 from nodestate.calls.options import ALL_NAMESPACES, NO_QUERY, STALE_READ, ReadOptions
 from nodestate.calls.permissions import Need
 from nodestate.calls.problems import Problem, ProblemError
-from nodestate.calls.waiting import wait_until_fresh, wait_until_past
+from nodestate.calls.waiting import is_fresh, wait_until_fresh, wait_until_past
 from nodestate.clock import take_turn
 from nodestate.errors import (
     PermissionDeniedError,
@@ -67,6 +67,7 @@ from nodestate.watch import WatchKey
 _READS: Final = frozenset({"GET", "HEAD"})
 _WHEN: Final = frozenset({"index", "wait", "stale", "consistent"})
 """Parameters of a read that say when it is answered, and not with what."""
+_INDEX_LINE: Final = b"X-Nomad-Index: %d\r\n"
 X_NOMAD_TOKEN: Final = istr("X-Nomad-Token")
 AUTHORIZATION: Final = istr("Authorization")
 
@@ -313,7 +314,7 @@ class Call(Caller):
 
 
 def index_line(index: int) -> bytes:
-    return b"X-Nomad-Index: %d\r\n" % index
+    return _INDEX_LINE % index
 
 
 def text_reply(status: int, text: str, headers: bytes = b"") -> Reply:
@@ -341,7 +342,7 @@ _LEADER_KNOWN_NOW: Final = b"X-Nomad-KnownLeader: true\r\nX-Nomad-LastContact: 0
 async def begin_read(call: Call) -> ReadOptions:
     """Return how a read is to be answered, once the state here is fresh enough for it."""
     options = call.read_options()
-    if not options.is_stale:
+    if options.is_consistent or not (options.is_stale or is_fresh(call.services)):
         await wait_until_fresh(call, options)
     return options
 
@@ -367,7 +368,7 @@ async def read(
 
 def read_headers(call: Call, options: ReadOptions, index: int) -> bytes:
     """Return a read's index and leader-contact headers."""
-    return call.index_line(index) + contact_lines(call.services, options)
+    return _INDEX_LINE % call.index_of(index) + contact_lines(call.services, options)
 
 
 def contact_lines(services: Services, options: ReadOptions) -> bytes:

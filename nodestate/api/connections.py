@@ -13,13 +13,15 @@ from contextlib import suppress
 from math import ceil
 from typing import Any, Final, cast
 
-from aiohttp import web
+from aiohttp import StreamReader, web
+from aiohttp.abc import AbstractStreamWriter
 from aiohttp.hdrs import CONTENT_LENGTH
+from aiohttp.http import RawRequestMessage
 from aiohttp.web_protocol import RequestHandler
 from typing_extensions import override
 
 from nodestate.api.problems import HEADERS_MAX
-from nodestate.api.replies import NO_SNIFFING, Reply, Sent, Unsent, send
+from nodestate.api.replies import KEPT_ALIVE, NO_SNIFFING, Reply, Sent, Unsent, send
 from nodestate.calls.problems import Problem
 from nodestate.calls.sockets import (
     address_of,
@@ -92,6 +94,46 @@ class Malformed(Sent):
     async def prepare(self, request: web.BaseRequest) -> None:
         if request.transport is not None:
             await send(request, self._reply, now_s=self._now_s)
+
+
+class _Request(web.BaseRequest):
+    """Has what every request needs as plain attributes; aiohttp's are lazy properties."""
+
+    __slots__ = (
+        "content",
+        "headers",
+        "keep_alive",
+        "method",
+        "protocol",
+        "raw_path",
+        "version",
+    )
+    content: Any
+    headers: Any
+    keep_alive: Any
+    method: Any
+    protocol: Any
+    raw_path: Any
+    version: Any
+
+    def __init__(
+        self,
+        message: RawRequestMessage,
+        payload: StreamReader,
+        protocol: RequestHandler,
+        writer: AbstractStreamWriter,
+        task: asyncio.Task[None],
+    ) -> None:
+        web.BaseRequest.__init__(
+            self, message, payload, protocol, writer, task, task.get_loop()
+        )
+        self.content = payload
+        self.headers = message.headers
+        self.keep_alive = not message.should_close
+        self.method = message.method
+        self.protocol = protocol
+        self.raw_path = message.path
+        self.version = message.version
 
 
 class _TasklessLoop:
@@ -176,15 +218,24 @@ class Connection(RequestHandler):
     @override
     def _handle_request(self, *arguments: Any) -> Coroutine[Any, Any, Any]:
         """Handle one request; yield to the event loop first if more are pipelined."""
-        handling = super()._handle_request(*arguments)
+        handling = RequestHandler._handle_request(self, *arguments)  # noqa: SLF001  `super()` is slow
         return _in_turn(handling) if self._messages else handling
+
+    @override
+    async def finish_response(
+        self, request: web.BaseRequest, resp: Any, start_time: float | None
+    ) -> tuple[Any, bool]:
+        """Skip aiohttp's steps if the answer is sent, and no upgrade was declined."""
+        if resp is KEPT_ALIVE and not self._upgraded:
+            return resp, False
+        return await super().finish_response(request, resp, start_time)
 
     @override
     def data_received(self, data: bytes) -> None:
         """Parse, and limit the size and time of headers that arrive in pieces."""
         is_idle = self._waiter is not None and not self._messages
         was_in_body = not is_idle and self._is_in_body()
-        super().data_received(data)
+        RequestHandler.data_received(self, data)
         if not was_in_body and self._has_half_a_head(data):
             self._count_head(len(data))
         elif self._head_timer is not None:
@@ -203,9 +254,11 @@ class Connection(RequestHandler):
         """Say whether what came last is a part of the next request's headers."""
         if self._messages:
             # A request without a body ends with an empty line, unless more has come.
+            if data.endswith(_EMPTY_LINE):
+                return False
             message, content = self._messages[-1]
             has_length = CONTENT_LENGTH in getattr(message, "headers", ())
-            return not (has_length or data.endswith(_EMPTY_LINE)) and content.is_eof()
+            return not has_length and content.is_eof()
         if self._waiter is not None:
             return not self._waiter.done()
         request = self._current_request
@@ -348,7 +401,7 @@ class ConnectionServer(web.Server):
             "max_field_size": config.header_bytes_max,
             "max_headers": HEADERS_MAX,
         }
-        super().__init__(handler, **settings)
+        super().__init__(handler, request_factory=_Request, **settings)
         self._settings = settings
         self._on_stop = on_stop
         self._on_stopped = on_stopped

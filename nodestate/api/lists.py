@@ -8,7 +8,7 @@ import asyncio
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
-from operator import is_
+from operator import is_, itemgetter
 from typing import Any, Final, Generic, NamedTuple, Protocol, Self, TypeVar
 from weakref import WeakValueDictionary
 
@@ -244,10 +244,13 @@ def _steps(table: Table, selection: Selection) -> Iterator[Page[Any] | None]:
         within=_within(table, selection),
     )
     has_all = selection.has_all()
+    if has_all and per_page:
+        positions = positions[: per_page + 1]
     found: list[Any] = []
     for piece in slices(len(positions)):
-        places = [keys[position] for position in positions[piece]]
-        part = [records[place[1] if is_by_creation else place] for place in places]
+        places = map(keys.__getitem__, positions[piece])
+        ids = map(itemgetter(1), places) if is_by_creation else places
+        part = map(records.__getitem__, ids)
         found += part if has_all else filter(selection.has, part)
         # One more than the page has: that is where the next one begins.
         if per_page and len(found) > per_page:

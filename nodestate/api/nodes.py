@@ -117,10 +117,10 @@ async def read_node(call: Call) -> Reply:
     state, headers = await read(
         call,
         options,
-        lambda state: state.record_index(NODES, state.node(key)),
+        lambda state: state.record_index(NODES, state.nodes.get(key)),
         record_key(NODES, key),
     )
-    node = state.node(key)
+    node = state.nodes.get(key)
     if node is None:
         return text_reply(404, NODE_NOT_FOUND, headers)
     body = call.services.nodes.body(key, lambda: encode_node(node), node)

@@ -274,7 +274,7 @@ async def send(request: web.BaseRequest, reply: Reply, *, now_s: int) -> Sent:
         _date_line(now_s),
         connection,
     )
-    transport = request.transport
+    transport = request.protocol.transport
     if transport is None or transport.is_closing():
         raise ConnectionResetError("the client has gone")
     if request.method == "HEAD":

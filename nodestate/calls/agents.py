@@ -7,8 +7,7 @@ no log line.
 """
 
 import json
-from collections.abc import AsyncIterator, Iterable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Iterable, Sequence
 from hashlib import sha256
 from http import HTTPStatus
 from typing import Any, Final
@@ -365,10 +364,9 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
         asked_by=ANONYMOUS,
         seed=services.ids.new_seed(),
     )
-    async with hiding_nodes(caller):
-        answer = await _ask_until_answered(caller, question)
-        if isinstance(answer.outcome, Refused):
-            raise refused(answer.outcome)
+    answer = await _ask_until_answered(caller, question)
+    if isinstance(answer.outcome, Refused):
+        raise await _hiding_nodes(caller, refused(answer.outcome))
     accepted = answer.outcome
     if accepted.index:
         # What the leader has written is to be read here by whoever wrote it.
@@ -420,9 +418,11 @@ async def emit_events(caller: Caller, sent: EventsSent) -> EventsEmitted:
         events=_events(caller, sent.node_events),
         at_ns=caller.services.clock.now_ns(),
     )
-    async with hiding_nodes(caller):
+    try:
         await refuse_stranger(caller, key, command.secret_sha256)
         accepted = await caller.propose(command)
+    except ProblemError as error:
+        raise await _hiding_nodes(caller, error) from None
     return EventsEmitted(index=accepted.index)
 
 
@@ -443,20 +443,16 @@ def _events(caller: Caller, sent: Sequence[NodeEvent] | None) -> tuple[NodeEvent
 # Proof
 
 
-@asynccontextmanager
-async def hiding_nodes(caller: Caller) -> AsyncIterator[None]:
+async def _hiding_nodes(caller: Caller, error: ProblemError) -> ProblemError:
     """Turn "node not found" into "wrong secret" for a caller who may not read nodes.
 
     So the agent of a purged node is told to register again only if it has a token.
     """
-    try:
-        yield
-    except ProblemError as error:
-        # Both are looked into, or the one would be answered later than the other.
-        is_hint = error.problem.status in {HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND}
-        if not is_hint or await may_know_nodes(caller):
-            raise
-        raise refused(WRONG_SECRET) from None
+    # Both are looked into, or the one would be answered later than the other.
+    is_hint = error.problem.status in {HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND}
+    if not is_hint or await may_know_nodes(caller):
+        return error
+    return refused(WRONG_SECRET)
 
 
 async def refuse_stranger(caller: Caller, key: NodeKey, secret_sha256: bytes) -> None:
@@ -500,11 +496,13 @@ async def report(caller: Caller, sent: ReportSent) -> AllocationsReported:
         at_ns=caller.services.clock.now_ns(),
         seed=caller.services.ids.new_seed(),
     )
-    async with hiding_nodes(caller):
+    try:
         await refuse_stranger(caller, reported.key, reported.secret_sha256)
         accepted = await caller.propose(command)
         for refusal in accepted.refused_reports:
             raise refused(refusal.refused)
+    except ProblemError as error:
+        raise await _hiding_nodes(caller, error) from None
     return AllocationsReported(index=accepted.index)
 
 

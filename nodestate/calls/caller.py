@@ -352,6 +352,8 @@ class Caller(ABC):
         Other permissions show other records. Never 0, which would make a blocking client
         spin.
         """
+        if self._rights is NO_RIGHTS:
+            return index or 1
         return max(index, self._rights.token_index, self._rights.rules_index, 1)
 
     def _identify(self, state: State, need: Need) -> Identity:

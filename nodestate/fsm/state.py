@@ -372,6 +372,8 @@ class State:
         """
         if record is None:
             return max(self.indexes[table], 1)
+        if record.modify_index >= self.indexes[SETTINGS]:
+            return record.modify_index  # the usual case: no restore can be newer
         return max(record.modify_index, self._restored_index(table))
 
     def _restored_index(self, table: str) -> int:
