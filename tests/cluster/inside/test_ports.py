@@ -78,17 +78,17 @@ def test_only_the_files_that_an_order_names_are_affected(orders, data):
 
 
 def test_a_write_is_torn(orders, data, monkeypatch):
-    class Dead(BaseException):
+    class DeadError(Exception):
         pass
 
     def die():
-        raise Dead
+        raise DeadError
 
     monkeypatch.setattr(lab, "die", die)
     file = data.create_file("journal", 100)
     orders.write(order(Action.WRITE, Effect.TEAR))
 
-    with pytest.raises(Dead):
+    with pytest.raises(DeadError):
         file.write_and_sync_now(0, b"x" * 10)
 
     assert file.read(0, 10) == b"x" * 5 + bytes(5)
