@@ -52,7 +52,7 @@ def _serve(queue: _Queue) -> None:
         failure = None
         try:
             work()
-        except Exception as error:  # noqa: BLE001  raised where the result is awaited
+        except BaseException as error:  # noqa: BLE001  raised where the result is awaited
             failure = error
         del work  # it holds the written bytes, and its file
         if isinstance(result, Future):
@@ -62,7 +62,7 @@ def _serve(queue: _Queue) -> None:
                 result.get_loop().call_soon_threadsafe(_finish, result, failure)
 
 
-def _finish(result: _Result, failure: Exception | None) -> None:
+def _finish(result: _Result, failure: BaseException | None) -> None:
     if result.cancelled():
         return
     if failure is None:
