@@ -216,9 +216,13 @@ class Connection(RequestHandler):
             super().resume_reading(resume_parser)
 
     @override
-    def _handle_request(self, *arguments: Any) -> Coroutine[Any, Any, Any]:
+    def _handle_request(
+        self, request: web.BaseRequest, start_time: float | None, request_handler: Any
+    ) -> Coroutine[Any, Any, Any]:
         """Handle one request; yield to the event loop first if more are pipelined."""
-        handling = RequestHandler._handle_request(self, *arguments)  # noqa: SLF001  `super()` is slow
+        handling = RequestHandler._handle_request(  # noqa: SLF001  `super()` is slow
+            self, request, start_time, request_handler
+        )
         return _in_turn(handling) if self._messages else handling
 
     @override
@@ -236,7 +240,9 @@ class Connection(RequestHandler):
         is_idle = self._waiter is not None and not self._messages
         was_in_body = not is_idle and self._is_in_body()
         RequestHandler.data_received(self, data)
-        if not was_in_body and self._has_half_a_head(data):
+        # A request without a body ends with an empty line, unless more has come.
+        is_whole = self._messages and data.endswith(_EMPTY_LINE)
+        if not (is_whole or was_in_body) and self._has_half_a_head():
             self._count_head(len(data))
         elif self._head_timer is not None:
             self._end_head()
@@ -250,12 +256,9 @@ class Connection(RequestHandler):
         request = self._current_request
         return request is not None and not request.content.is_eof()
 
-    def _has_half_a_head(self, data: bytes) -> bool:
+    def _has_half_a_head(self) -> bool:
         """Say whether what came last is a part of the next request's headers."""
         if self._messages:
-            # A request without a body ends with an empty line, unless more has come.
-            if data.endswith(_EMPTY_LINE):
-                return False
             message, content = self._messages[-1]
             has_length = CONTENT_LENGTH in getattr(message, "headers", ())
             return not has_length and content.is_eof()

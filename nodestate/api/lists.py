@@ -550,7 +550,8 @@ K = TypeVar("K", bound=Hashable)
 
 
 class _Kept(NamedTuple):
-    records: tuple[object, ...]
+    record: object
+    other: object
     body: Body
 
 
@@ -563,15 +564,17 @@ class RecordCache(Generic[K]):
         self._kept: OrderedDict[K, _Kept] = OrderedDict()
         self._kept_bytes = 0
 
-    def body(self, key: K, encode: Callable[[], bytes], *records: object) -> Body:
+    def body(
+        self, key: K, encode: Callable[[], bytes], record: object, other: object = None
+    ) -> Body:
         """Return the cached JSON for these records, or else call `encode`."""
         kept = self._kept.get(key)
         if kept is not None:
-            if all(map(is_, kept.records, records)):
+            if kept.record is record and kept.other is other:
                 return kept.body
             self._drop(key)
         body = Body(encode())
-        self._kept[key] = _Kept(records, body)
+        self._kept[key] = _Kept(record, other, body)
         self._kept_bytes += len(body.plain)
         while self._kept_bytes > self._bytes_max and len(self._kept) > 1:
             self._drop(next(iter(self._kept)))

@@ -365,7 +365,7 @@ class Middleware:
         now_s = services.clock.now_ns() // NANOSECONDS
         sent = await send(request, reply, now_s=now_s)
         label = NO_ROUTE if route is None else route.name
-        if "index=" in target.query_text or isinstance(reply, _ENDLESS):
+        if "index=" in target.query_text or type(reply) in _ENDLESS:
             label += WAITING
         took_s = services.clock.monotonic_s() - started_at_s
         self._latency.observe(took_s, label)

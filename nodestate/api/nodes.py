@@ -16,6 +16,7 @@ from nodestate.api.call import (
     list_body,
     next_page_line,
     read,
+    read_headers,
     read_list,
     text_reply,
     written,
@@ -114,13 +115,16 @@ async def read_node(call: Call) -> Reply:
     """Answer `GET /v1/node/:id`."""
     options = await begin_read(call)
     key = call.node_key()
-    state, headers = await read(
-        call,
-        options,
-        lambda state: state.record_index(NODES, state.nodes.get(key)),
-        record_key(NODES, key),
-    )
+    if options.index:
+        await read(
+            call,
+            options,
+            lambda state: state.record_index(NODES, state.node(key)),
+            record_key(NODES, key),
+        )
+    state = call.services.view.state()
     node = state.nodes.get(key)
+    headers = read_headers(call, options, state.record_index(NODES, node))
     if node is None:
         return text_reply(404, NODE_NOT_FOUND, headers)
     body = call.services.nodes.body(key, lambda: encode_node(node), node)
