@@ -195,7 +195,8 @@ class NodeAgent:
         )
         while True:
             await self._clock.sleep(due_s - self._clock.monotonic_s())
-            if not await self._heartbeat():
+            # Said every time: an `initializing` that timed out may still have been applied.
+            if not await self._heartbeat(NodeStatus.READY):
                 await self._servers.pause(min(RETRY_S, self._ttl_s / 2))
                 continue
             now_s = self._clock.monotonic_s()
@@ -205,7 +206,7 @@ class NodeAgent:
     def _heartbeat_interval_s(self) -> float:
         return self._ttl_s * BEAT_PART
 
-    async def _heartbeat(self, status: str = "") -> bool:
+    async def _heartbeat(self, status: NodeStatus) -> bool:
         """Send a heartbeat and return whether it succeeded.
 
         A node that was purged registers again.

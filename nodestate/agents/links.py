@@ -21,7 +21,7 @@ class Link(Protocol):
         """Register a node, or update its record."""
 
     async def heartbeat(self, node: Identity, status: str) -> NodeWritten:
-        """Send a heartbeat; `status` is empty unless it changes."""
+        """Send a heartbeat with the status of the node."""
 
     async def assignments(
         self, node: Identity, index: int, known: Mapping[str, Assignment]

@@ -25,7 +25,7 @@ from nodestate.errors import (
     UnreachableError,
 )
 from nodestate.model.encoding import from_json_value
-from nodestate.model.node import NodeStatus, Record
+from nodestate.model.node import Record
 from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.rpc.client import RpcClient
 from nodestate.rpc.codec import Message
@@ -87,7 +87,7 @@ class RpcLink:
         return await self._call(node, "Node.Register", {"Node": record}, NodeWritten)
 
     async def heartbeat(self, node: Identity, status: str) -> NodeWritten:
-        body = {"NodeID": node.node_id, "Status": status or NodeStatus.READY}
+        body = {"NodeID": node.node_id, "Status": status}
         return await self._call(node, "Node.UpdateStatus", body, NodeWritten)
 
     async def assignments(

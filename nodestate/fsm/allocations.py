@@ -23,6 +23,8 @@ from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
     LOST,
+    PENDING,
+    RUNNING,
     STILL_WANTED,
     TASK_EVENTS_MAX,
     UNKNOWN,
@@ -162,7 +164,15 @@ def decide_report_allocations(
             stored = reported.get(sent.id) or state.allocations.get(sent.id)
             if stored is None or stored.node_key != report.key:
                 continue
-            updated = _reported(stored, sent, index, command.at_ns)
+            news = sent
+            if state.version >= SECOND_RELEASE_VERSION and _is_overtaken(stored, sent):
+                news = replace(
+                    sent,
+                    client_status=stored.client_status,
+                    client_description=stored.client_description,
+                    task_states=None,
+                )
+            updated = _reported(stored, news, index, command.at_ns)
             if updated is not None:
                 reported[sent.id] = updated
     cause = Cause(index, command.at_ns, command.seed)
@@ -196,6 +206,27 @@ def _reported(
     if stored.client_status == UNKNOWN:
         updated = reconnected(updated, at_ns)
     return replace(updated, modify_index=index, modify_time=at_ns)
+
+
+def _is_overtaken(stored: Allocation, sent: ReportedAllocation) -> bool:
+    """Say whether a report is older than the stored one, going by the tasks' events.
+
+    An agent that gets no answer reports through another server, and the first report may
+    enter the log after that. It would stay for good, since agents report only changes.
+    """
+    live = (PENDING, RUNNING)
+    if stored.client_status not in live or sent.client_status not in live:
+        return False
+    is_behind = False
+    for name, task in (sent.task_states or {}).items():
+        known = (stored.task_states or {}).get(name)
+        if known is None or not known.events or not task.events:
+            return False
+        last = task.events[-1]
+        if not last.time or last not in known.events:
+            return False
+        is_behind |= last != known.events[-1]
+    return is_behind
 
 
 def _task_states(

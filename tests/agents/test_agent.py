@@ -181,7 +181,7 @@ async def test_a_node_that_comes_back_soon_just_goes_on(world):
     world.agent.come_back()
     await world.clock.step(20)
 
-    assert {status for _, _, status in world.cluster.heartbeats} == {""}
+    assert {status for _, _, status in world.cluster.heartbeats} == {"ready"}
 
 
 async def test_what_happened_during_a_short_silence_is_told_afterwards(world):

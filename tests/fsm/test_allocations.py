@@ -19,6 +19,7 @@ from nodestate.model.allocation import (
 )
 from nodestate.model.command import (
     AgentReport,
+    RaiseVersion,
     ReportAllocations,
     SeenJob,
     SeenNode,
@@ -149,6 +150,38 @@ def test_the_newest_lines_of_a_task_are_kept(log):
 
     kept = log.alloc("a-1").task_states["t"].events
     assert [line.time for line in kept] == [*range(2, TASK_EVENTS_MAX + 2)]
+
+
+@pytest.mark.parametrize(
+    ("version", "sent", "times", "wanted"),
+    [
+        (4, "pending", ((1,), (1, 2)), "running"),  # overtaken by the stored report
+        (4, "pending", ((1, 2, 3), (1, 2)), "pending"),  # a restart
+        (
+            4,
+            "pending",
+            ((1, 2, -9), (1, 2)),
+            "pending",
+        ),  # after the node's clock went back
+        (4, "pending", ((1,), (1, 2, 3)), "pending"),  # one task has news
+        (4, "pending", ((), ()), "pending"),
+        (4, "failed", ((1,), (1,)), "failed"),
+        (3, "pending", ((1,), (1, 2)), "pending"),
+    ],
+)
+def test_a_delayed_report_does_not_undo_a_newer_one(log, version, sent, times, wanted):
+    def tasks(*times):
+        return {
+            name: TaskState(events=tuple(TaskEvent(time=time) for time in each))
+            for name, each in zip("ab", times, strict=True)
+        }
+
+    log.accept(RaiseVersion(at_ns=START_NS, version=version))
+    log.accept(report(reported("a-1", task_states=tasks((1, 2), (1, 2)))))
+
+    log.accept(report(reported("a-1", sent, task_states=tasks(*times))))
+
+    assert log.alloc("a-1").client_status == wanted
 
 
 # Health
