@@ -6,9 +6,9 @@ deals all kinds like cards. Neither asks for more than was promised: damage that
 restart is kept to a fixed minority of simulated disks, and to one real disk at a time.
 """
 
-import itertools
 import random
 from collections.abc import Iterator, Mapping, Sequence, Set
+from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
@@ -19,6 +19,7 @@ from cluster.history import ALL_NODES, Verb
 from cluster.operations import Operation
 from cluster.scenario import Scenario, Step, Surroundings, Workload
 from cluster.stage import FOLLOWER, LEADER
+from nodestate.model.settings import LATEST_VERSION
 
 DURATION_MS: Final = 4000
 SERVER_COUNTS: Final = (3, 3, 3, 5, 1)
@@ -46,6 +47,9 @@ SETTINGS: Final = {
 ENDLESS_SHARE: Final = 0.1
 """How many simulated faults last until the scenario ends."""
 HOUR_MS: Final = 3_600_000
+FAR_JUMPS_MS: Final = 12 * HOUR_MS
+OLD_STATE_EVERY: Final = 5
+"""Each fifth seed stays at the state version before the latest, as during an upgrade."""
 LASTS_MS: Final = (50, 300, 900, 1500)
 
 Choices = Mapping[str, Sequence[Value]]
@@ -176,6 +180,19 @@ ROLLED: Final = "web"
 UPDATES: Final = ((1, 0), (1, 0), (2, 0), (1, 1), (2, 2))
 """`max_parallel` and `canary` of the job that has an update block."""
 DRAIN_DEADLINES_MS: Final = (0, 0, 800, 3000, 60_000, -1)
+WORK_STEPS: Final[Mapping[type[ops.WorkStep], tuple[float, Mapping[str, Any]]]] = {
+    ops.DrainNode: (4, {"deadline_ms": DRAIN_DEADLINES_MS, "ignore_system_jobs": 0.3}),
+    ops.RunJob: (2, {}),
+    ops.StopJob: (0.5, {"is_purge": 0.5}),
+    ops.UndrainNode: (1, {"mark_eligible": 0.6}),
+    ops.OpenNode: (1.5, {"is_open": 0.7}),
+    ops.EvaluateNode: (0.5, {}),
+    ops.PurgeNode: (0.5, {}),
+    ops.Hush: (1, {"for_ms": (500, 2500, 8000)}),
+    ops.Perish: (0.4, {}),
+    ops.FailTask: (1, {}),
+}
+"""Each kind with its weight and its fields: their choices, or how often they are true."""
 
 
 def names_of(server_count: int) -> list[str]:
@@ -261,6 +278,7 @@ def draw_scenario(
         if has_jobs
         else _draw_operations(rng, names, duration_ms)
     )
+    is_old = seed % OLD_STATE_EVERY == 0 and not (has_jobs or has_far_jumps(steps))
     return Scenario(
         name=f"{kinds} {seed}",
         seed=seed,
@@ -274,6 +292,7 @@ def draw_scenario(
                 (0, 0, 1000, 1000 if has_jobs else 3_600_000)
             ),
             chunk_bytes=rng.choice((300, 1000, 256 << 10)),
+            state_version=LATEST_VERSION - 1 if is_old else LATEST_VERSION,
         ),
         has_jobs=has_jobs,
         quiet_ms=rng.choice(WORK_QUIET_MS) if has_jobs else 0,
@@ -287,6 +306,15 @@ def draw_scenario(
         steps=tuple(sorted(steps, key=lambda step: step.at_ms)),
         operations=tuple(sorted(operations, key=lambda one: one.at_ms)),
     )
+
+
+def has_far_jumps(steps: Sequence[Step]) -> bool:
+    """Say whether clocks jump so far that state version 4 is needed from the start.
+
+    Before it, a timestamp that is a day ahead expires every idempotency key.
+    """
+    jumps = (one.parameters for one in steps if one.fault == "jump_clock")
+    return sum(abs(int(one.get("by_ms", 0))) for one in jumps) >= FAR_JUMPS_MS
 
 
 def _draw_faults(
@@ -423,14 +451,38 @@ def _draw_work(rng: random.Random, servers: Sequence[str]) -> Iterator[Operation
     """
     nodes = [f"n{number}" for number in range(1, rng.randrange(3, 7))]
     jobs = rng.sample(sorted(JOBS), rng.randrange(1, 5))
-    numbers = itertools.count(1)
+    draw = WorkDraw(rng, servers, nodes, jobs)
+    for node in nodes:
+        at_ms = rng.randrange(100, WORK_BEGINNING_MS)
+        yield ops.Enlist(at_ms=at_ms, node=node, cpu=1000)
+    for job in jobs:
+        yield draw.run_job(job, rng.randrange(500, 2 * WORK_BEGINNING_MS))
+    kinds = rng.sample(list(WORK_STEPS), rng.randrange(3, len(WORK_STEPS) + 1))
+    weights = {kind: WORK_STEPS[kind][0] * (0.5 + rng.random()) for kind in kinds}
+    last_ms = WORK_DURATION_MS - 500
+    for _ in range(rng.choice((8, 16, 30))):
+        yield draw.step(weights, rng.randrange(WORK_BEGINNING_MS, last_ms))
+    for _ in range(2 if ROLLED in jobs else 0):
+        yield draw.run_job(ROLLED, rng.randrange(3 * WORK_BEGINNING_MS, last_ms))
 
-    def request(at_ms: int) -> dict[str, Any]:
-        server = LEADER if rng.random() < 0.3 else rng.choice(servers)
-        return {"at_ms": at_ms, "op": next(numbers), "server": server}
 
-    def run_job(at_ms: int, job: str) -> Operation:
-        common = request(at_ms)
+@dataclass
+class WorkDraw:
+    """Draws the steps of agents and operators, for both engines."""
+
+    rng: random.Random
+    servers: Sequence[str]
+    nodes: Sequence[str]
+    jobs: Sequence[str]
+    last_op: int = 0
+
+    def request(self, at_ms: int = 0) -> dict[str, Any]:
+        self.last_op += 1
+        server = LEADER if self.rng.random() < 0.3 else self.rng.choice(self.servers)
+        return {"at_ms": at_ms, "op": self.last_op, "server": server}
+
+    def run_job(self, job: str, at_ms: int = 0) -> ops.RunJob:
+        rng, common = self.rng, self.request(at_ms)
         update_parallel, canary = rng.choice(UPDATES) if job == ROLLED else (0, 0)
         return ops.RunJob(
             **common,
@@ -443,43 +495,17 @@ def _draw_work(rng: random.Random, servers: Sequence[str]) -> Iterator[Operation
             canary=canary,
         )
 
-    for node in nodes:
-        yield ops.Enlist(
-            at_ms=rng.randrange(100, WORK_BEGINNING_MS), node=node, cpu=1000
-        )
-    for job in jobs:
-        yield run_job(rng.randrange(500, 2 * WORK_BEGINNING_MS), job)
-    # Each kind with its weight and its fields: their choices, or how often they are true.
-    drain = {
-        "node": nodes,
-        "deadline_ms": DRAIN_DEADLINES_MS,
-        "ignore_system_jobs": 0.3,
-    }
-    kinds: list[tuple[type[Operation], float, dict[str, Any]]] = [
-        (ops.DrainNode, 4.0, drain),
-        (ops.RunJob, 2.0, {}),
-        (ops.StopJob, 0.5, {"job": jobs, "is_purge": 0.5}),
-        (ops.UndrainNode, 1.0, {"mark_eligible": 0.6, "node": nodes}),
-        (ops.OpenNode, 1.5, {"is_open": 0.7, "node": nodes}),
-        (ops.EvaluateNode, 0.5, {"node": nodes}),
-        (ops.PurgeNode, 0.5, {"node": nodes}),
-        (ops.Hush, 1.0, {"for_ms": (500, 2500, 8000), "node": nodes}),
-        (ops.Perish, 0.4, {"node": nodes}),
-        (ops.FailTask, 1.0, {"node": nodes}),
-    ]
-    kinds = rng.sample(kinds, rng.randrange(3, len(kinds) + 1))
-    weights = [weight * (0.5 + rng.random()) for _, weight, _ in kinds]
-    last_ms = WORK_DURATION_MS - 500
-    for _ in range(rng.choice((8, 16, 30))):
-        at_ms = rng.randrange(WORK_BEGINNING_MS, last_ms)
-        kind, _, fields = rng.choices(kinds, weights)[0]
+    def step(
+        self, weights: Mapping[type[ops.WorkStep], float], at_ms: int = 0
+    ) -> ops.WorkStep:
+        rng = self.rng
+        (kind,) = rng.choices(list(weights), list(weights.values()))
         if kind is ops.RunJob:
-            yield run_job(at_ms, rng.choice(jobs))
-            continue
-        values = request(at_ms) if issubclass(kind, ops.OrderStep) else {"at_ms": at_ms}
-        for name, one in fields.items():
+            return self.run_job(rng.choice(self.jobs), at_ms)
+        is_order = issubclass(kind, ops.OrderStep)
+        values = self.request(at_ms) if is_order else {"at_ms": at_ms}
+        about = {"job": self.jobs} if kind is ops.StopJob else {"node": self.nodes}
+        for name, one in {**about, **WORK_STEPS[kind][1]}.items():
             is_share = isinstance(one, float)
             values[name] = rng.random() < one if is_share else rng.choice(one)
-        yield kind(**values)
-    for _ in range(2 if ROLLED in jobs else 0):
-        yield run_job(rng.randrange(3 * WORK_BEGINNING_MS, last_ms), ROLLED)
+        return kind(**values)

@@ -59,6 +59,7 @@ class Verb(StrEnum):
     REGISTER = "register"
     READY = "ready"
     DOWN = "down"
+    INITIALIZING = "initializing"  # an agent that was away, before it is ready
     EVENT = "event"
     OPEN = "open"
     CLOSE = "close"

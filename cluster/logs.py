@@ -20,7 +20,9 @@ from cluster.history import NO_COMMAND, Change, Entry, Verb
 from nodestate.model.node import ELIGIBLE
 
 READ_S: Final = 120.0
-_STATUS_VERBS: Final = {"ready": Verb.READY, "down": Verb.DOWN}
+_STATUS_VERBS: Final = {
+    one.value: one for one in (Verb.READY, Verb.DOWN, Verb.INITIALIZING)
+}
 _OF_AGENTS: Final = {Verb.READY, Verb.DOWN, Verb.EVENT}
 
 

@@ -75,7 +75,7 @@ class Perish(_Operation, frozen=True, kw_only=True, tag="perish"):
 
 
 class FailTask(_Operation, frozen=True, kw_only=True, tag="fail_task"):
-    """Let what a node has been running for longest fail."""
+    """Let one of the tasks that a node runs fail."""
 
     node: str
 
@@ -93,6 +93,8 @@ class RunJob(_Request, frozen=True, kw_only=True, tag="run_job"):
     cpu: int
     update_parallel: int = 0
     canary: int = 0
+    only_on: str = ""
+    """The one node that it may run on."""
 
 
 class StopJob(_Request, frozen=True, kw_only=True, tag="stop_job"):

@@ -6,14 +6,14 @@ while it is whole wait until it is, and everything after them comes later.
 
 import asyncio
 import math
-from collections.abc import Callable, Coroutine, Mapping, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Mapping, Sequence
+from typing import Final
 
 from msgspec.structs import replace
 
 from cluster.clients import is_set
 from cluster.faults.catalogue import CATALOGUE, Act
-from cluster.history import LAB_WORKS, Fault
+from cluster.history import Fault
 from cluster.operations import ClientStep, Follow, Operation, WorkStep
 from cluster.scenario import Scenario, Step
 from cluster.stage import LEADER, Engine, Stage
@@ -72,14 +72,14 @@ class Player:
             if isinstance(step, ClientStep):
                 for server in stage.find(step.server)[:1]:
                     asking = stage.clients.take(step, server)
-                    self._clients.append((step, self._begin(asking)))
+                    self._clients.append((step, stage.begin(asking)))
             elif not isinstance(step, Step):
                 take_work(step)
             elif self._is_lonely(step):
                 await self._perform_alone(step)
                 late_s = loop.time() - began_s - step.at_ms / 1000
             else:
-                self._faults.append((step, self._begin(self._perform(step))))
+                self._faults.append((step, stage.begin(self._perform(step))))
         await is_set(self._over, began_s + end_s - loop.time())
         self._over.set()
         await _ended([task for _, task in self._faults])
@@ -99,15 +99,6 @@ class Player:
             task.cancel()
         await _ended([task for _, task in self._clients])
 
-    def _begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        def check(task: asyncio.Task[None]) -> None:
-            if not task.cancelled() and task.exception() is not None:
-                self._stage.remark(LAB_WORKS, repr(task.exception()))
-
-        task = asyncio.create_task(work)
-        task.add_done_callback(check)
-        return task
-
     def _is_lonely(self, step: Step) -> bool:
         is_real = self._stage.engine is Engine.REAL
         return is_real and CATALOGUE[step.fault].is_lonely and not _is_open(step)
@@ -118,7 +109,7 @@ class Player:
         if not await stage.allow(stage.is_whole):
             self._skip(step, NOT_WHOLE)
             return
-        await _ended([self._begin(self._perform(step))])
+        await _ended([stage.begin(self._perform(step))])
         await stage.allow(stage.is_whole)
 
     async def _perform(self, step: Step) -> None:

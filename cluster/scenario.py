@@ -27,6 +27,7 @@ from msgspec import Meta
 from cluster.faults.catalogue import CATALOGUE, CONDITIONS, FaultKind, Value
 from cluster.operations import Operation
 from cluster.stage import TARGETS, Engine
+from nodestate.model.settings import LATEST_VERSION
 from nodestate.settings import ServerConfig
 
 DURATION_MS_MAX: Final = 24 * 3_600_000
@@ -87,6 +88,8 @@ class Surroundings(
     clock_offset_ms_max: Time = 0
     chunk_bytes: Annotated[int, Meta(ge=1, le=1 << 20)] = 256 << 10
     """A snapshot travels in pieces of this size."""
+    state_version: Annotated[int, Meta(ge=0, le=LATEST_VERSION)] = LATEST_VERSION
+    """What the first leader raises the state to; with jobs it is always the latest."""
 
 
 class Exhibit(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

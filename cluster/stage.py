@@ -6,14 +6,14 @@ another fault has ended meanwhile.
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from enum import StrEnum
 from random import Random
-from typing import Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from cluster.clients import Clients
-from cluster.history import AnyRecord, Remark
+from cluster.history import LAB_WORKS, AnyRecord, Remark
 from cluster.inside.orders import DiskOrder
 from nodestate.testing.simulated.network import Hindrance
 
@@ -65,6 +65,17 @@ class Stage(ABC):
 
     def remark(self, promise: str, text: str) -> None:
         self.note(Remark(at_ns=self.now(), promise=promise, text=text))
+
+    def begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Start a task of the lab; if it fails, that is remarked."""
+
+        def check(task: asyncio.Task[None]) -> None:
+            if not task.cancelled() and task.exception() is not None:
+                self.remark(LAB_WORKS, repr(task.exception()))
+
+        task = asyncio.create_task(work)
+        task.add_done_callback(check)
+        return task
 
     # Looking
 

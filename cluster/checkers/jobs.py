@@ -5,7 +5,7 @@ state after it, and demands in the end that nothing is left to do.
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -16,6 +16,7 @@ from cluster.history import NO_COMMAND, Entry, History, find_gap
 from cluster.verdicts import Verdict, Wrong, inconclusive, judge
 from nodestate.fsm import machine
 from nodestate.fsm.availability import is_canary
+from nodestate.fsm.snapshot import StateLoader
 from nodestate.fsm.state import State
 from nodestate.model.allocation import RUNNING, Allocation
 from nodestate.model.command import (
@@ -42,6 +43,7 @@ from nodestate.model.node import ELIGIBLE, DrainStrategy, Node, NodeKey, NodeSta
 from nodestate.model.outcome import Origin
 from nodestate.raft.entries import Body, Envelope
 from nodestate.replication.inspection import REDACTED
+from nodestate.storage.snapshots import SnapshotScanner, decode_frame
 
 DRAINS: Final = "drains end when the work is gone"
 PACING: Final = "drains move no more than they may"
@@ -115,15 +117,15 @@ class WorkJudge:
 
 def _judge_placements(replayed: Replayed, changes: list[_Changed]) -> Findings:
     before, after = replayed.before, replayed.after
-    touched: dict[NodeKey, None] = {}
+    touched: dict[NodeKey, str] = {}
     for event in changes:
         if not isinstance(event, AllocationPlaced):
             continue
         placed = event.allocation
-        touched[placed.node_key] = None
+        touched[placed.node_key] = placed.node_name
         reason = _why_not(before.node(placed.node_key))
         if reason:
-            yield PLACEMENT, f"{placed.name} is placed on {placed.node_key}, {reason}"
+            yield PLACEMENT, f"{placed.name} is placed on {placed.node_name}, {reason}"
         previous = before.allocations.get(placed.previous_allocation)
         if previous is not None and previous.next_allocation:
             yield ONCE, f"{placed.name} is a second successor of {previous.id}"
@@ -132,11 +134,11 @@ def _judge_placements(replayed: Replayed, changes: list[_Changed]) -> Findings:
         )
         if (count := sum(_is_alike(one, placed) for one in live)) > 1:
             yield ONCE, f"{placed.name} is there {count} times"
-    for key in touched:
+    for key, name in touched.items():
         used = _cpu(one for one in after.allocations_on(key) if not one.is_terminal)
         room = _room(after.node(key))
         if used > room:
-            yield PLACEMENT, f"{key} has room for {room} and {used} on it"
+            yield PLACEMENT, f"{name} has room for {room} and {used} on it"
 
 
 def _why_not(node: Node | None) -> str:
@@ -212,7 +214,7 @@ def _judge_nodes(replayed: Replayed) -> Findings:
         if node.drain != drains or (drains and node.scheduling_eligibility == ELIGIBLE):
             yield (
                 RECORDS,
-                f"{event.key} drains: {node.drain}, and {node.drain_strategy}",
+                f"{node.name} drains: {node.drain}, and {node.drain_strategy}",
             )
 
 
@@ -223,7 +225,7 @@ def _judge_marks(replayed: Replayed, changes: list[_Changed]) -> Findings:
         marked = event.allocation
         strategy = _drain_of(before, marked.node_key)
         if strategy is None:
-            yield PACING, f"{marked.name} moves, and {marked.node_key} does not drain"
+            yield PACING, f"{marked.name} moves, and {marked.node_name} does not drain"
         elif marked.job_type is JobType.SYSTEM:
             if strategy.ignore_system_jobs:
                 yield PACING, f"{marked.name} moves, and was to be left alone"
@@ -274,70 +276,78 @@ def _judge_completions(replayed: Replayed) -> Findings:
         if not isinstance(event, NodeDrainUpdated):
             continue
         strategy = _drain_of(before, event.key)
+        ends = f"the drain of {event.node.name} ends"
         if strategy is None:
-            yield DRAINS, f"the drain of {event.key} ends, and there was none"
+            yield DRAINS, f"{ends}, and there was none"
             continue
         held_up_by = _drain_blockers(before, event.key)
         if held_up_by and not is_forced(strategy, replayed.command.at_ns):
             names = ", ".join(one.name for one in held_up_by)
-            yield DRAINS, f"the drain of {event.key} ends before {names}"
+            yield DRAINS, f"{ends} before {names}"
         details = (event.node.events[-1].details or {}) if event.node.events else {}
         says_forced = "deadline_reached" in details
         # Quick agents may have reported since that all is over: it was cut short.
         may_say = is_forced(strategy, replayed.command.at_ns)
         if (held_up_by and not says_forced) or (says_forced and not may_say):
-            yield DRAINS, f"the drain of {event.key} ends, and says {details}"
+            yield DRAINS, f"{ends}, and says {details}"
         for one in before.allocations_on(event.key):
             is_ignored = one.job_type is JobType.SYSTEM and strategy.ignore_system_jobs
             if not (one.is_terminal or one.is_migrating or is_ignored):
-                yield DRAINS, f"the drain of {event.key} ends, and {one.name} stays"
+                yield DRAINS, f"{ends}, and {one.name} stays"
 
 
 def left_behind(
-    state: State, drained: dict[NodeKey, bool], is_served: Callable[[NodeKey], bool]
+    state: State, drained: dict[NodeKey, bool], served: Collection[NodeKey]
 ) -> Iterator[str]:
     """Yield what is still on nodes whose drain is over, though their agents live."""
     for key, ignores_system in drained.items():
-        if not is_served(key):
+        if key not in served:
             continue
         for one in state.allocations_on(key):
             is_ignored = one.job_type is JobType.SYSTEM and ignores_system
             if not (one.is_client_terminal or is_ignored):
-                yield f"{one.name} is still on {key}, whose drain is over"
+                yield f"{one.name} is still on {one.node_name}, whose drain is over"
 
 
 # What is left to do
 
 
-IsServed = Callable[[NodeKey], bool]
-"""Whether a node's agent lives."""
-
-
 def unfinished(
-    state: State, is_served: IsServed, nodes: Collection[NodeKey]
+    state: State, served: Collection[NodeKey], nodes: Collection[NodeKey]
 ) -> Iterator[str]:
     """Yield what keeps a cluster from being at rest where there is room for all work.
 
-    `nodes` are those that work may be on.
+    `nodes` are those that work may be on, `served` those whose agents live.
     """
-    for name in nodes:
-        node = state.nodes[name]
+    yield from (f"{key} is not registered" for key in served if key not in state.nodes)
+    for node_key in nodes:
+        node = state.nodes[node_key]
         if node.drain_strategy is not None:
-            yield f"{name} drains"
-        expected = NodeStatus.READY if is_served(name) else NodeStatus.DOWN
+            yield f"{node.name} drains"
+        expected = NodeStatus.READY if node_key in served else NodeStatus.DOWN
         if node.status is not expected:
-            yield f"{name} is {node.status}, not {expected}"
+            yield f"{node.name} is {node.status}, not {expected}"
     for one in state.evaluations.values():
         # System jobs may wait for nodes that are full; for all others there is room.
         if not (one.is_terminal or (one.is_blocked and one.type is JobType.SYSTEM)):
             yield f"evaluation {one.id} of {one.job_id} is {one.status}"
     yield from unfinished_deployments(state)
     for allocation in state.allocations.values():
-        if is_served(allocation.node_key) and _is_under_way(state, allocation):
-            yield f"{allocation.name} on {allocation.node_key} is under way"
+        if allocation.node_key in served and _is_under_way(state, allocation):
+            yield f"{allocation.name} on {allocation.node_name} is under way"
     for key, job in state.jobs.items():
         if not job.stop:
             yield from _missing(state, key, job, nodes)
+
+
+def unfinished_in(snapshot: bytes, served: Collection[NodeKey]) -> list[str]:
+    """Return the same of a real server's snapshot, where no agent has perished."""
+    loader = StateLoader()
+    for frame in SnapshotScanner().feed(snapshot):
+        for piece in decode_frame(frame):
+            loader.feed(piece)
+    state = loader.finish()
+    return list(unfinished(state, served, state.nodes.keys() & served))
 
 
 def _is_under_way(state: State, allocation: Allocation) -> bool:
@@ -379,7 +389,7 @@ def _missing(
                 for node in nodes:
                     count = sum(one.node_key == node for one in live)
                     if count > 1 or (not count and _fits(state, node, group)):
-                        yield f"{job.id} is {count} times on {node}"
+                        yield f"{job.id} is {count} times on {state.nodes[node].name}"
 
 
 def _fits(state: State, key: NodeKey, group: TaskGroup) -> bool:
@@ -443,7 +453,7 @@ def check_work(history: History) -> list[Verdict]:
     for violation in observer.violations:
         found[violation.promise].append(Wrong(what=violation.text))
     if history.run.healed_ns:
-        for text in left_behind(state, observer.drained, lambda _: True):
+        for text in left_behind(state, observer.drained, state.nodes):
             found[DRAINS].append(Wrong(what=text))
     verdicts = [
         judge(promise, found[promise], observer.counts[counted], unit)
@@ -466,5 +476,5 @@ def _check_rest(history: History, state: State) -> Verdict:
     nodes: list[NodeKey] = [
         key for key, node in state.nodes.items() if node.datacenter in datacenters
     ]
-    found = [Wrong(what=text) for text in unfinished(state, lambda _: True, nodes)]
+    found = [Wrong(what=text) for text in unfinished(state, nodes, nodes)]
     return judge(REST, found, len(state.allocations), "allocations")

@@ -61,6 +61,7 @@ _ALWAYS_WRITTEN: Final = {Verb.EVENT, Verb.DRAIN, Verb.UNDRAIN, Verb.CANCEL_DRAI
 _CHANGES: Final[Mapping[Verb, Mapping[str, Any]]] = {
     Verb.READY: {"status": NodeStatus.READY},
     Verb.DOWN: {"status": NodeStatus.DOWN},
+    Verb.INITIALIZING: {"status": NodeStatus.INITIALIZING},
     Verb.MISS: {"status": NodeStatus.DOWN},
     Verb.OPEN: {"eligibility": ELIGIBLE},
     Verb.CLOSE: {"eligibility": INELIGIBLE},

@@ -28,7 +28,7 @@ from cluster.history import (
 from cluster.inside.orders import FLAW_VARIABLE
 from cluster.logs import LogError, read_logs
 from cluster.play import Player
-from cluster.real.jobs import Work
+from cluster.real.jobs import RealJobs
 from cluster.real.packets import Packets
 from cluster.real.servers import LOGS_NAME
 from cluster.real.stage import LOOK_S, RealStage
@@ -134,13 +134,13 @@ async def storm_and_calm(stage: RealStage, scenario: Scenario, player: Player) -
     """Play the steps while clients ask, heal everything, and let clients see that."""
     run = _describe(stage, scenario)
     stage.note(run)
-    work = Work(stage, seed=scenario.seed)
+    jobs = RealJobs(stage, scenario.seed)
     done = asyncio.Event()
     try:
         async with asyncio.TaskGroup() as group:
             if scenario.has_jobs:
-                group.create_task(work.run(done))
-                await work.has_begun.wait()
+                working = group.create_task(jobs.run())
+                await jobs.has_begun.wait()
             if scenario.workload or not scenario.operations:
                 workload = scenario.workload or Workload()
                 group.create_task(stage.clients.run(workload, done, seed=scenario.seed))
@@ -155,7 +155,8 @@ async def storm_and_calm(stage: RealStage, scenario: Scenario, player: Player) -
             healed_ns = stage.now()
             await asyncio.sleep(max(CALM_S, scenario.quiet_ms / 1000))
             if scenario.has_jobs:
-                await work.come_to_rest()
+                jobs.calm_down()
+                await working
             done.set()
             await player.end_clients()
         await asyncio.gather(*(_look_at_last(stage, name) for name in stage.names))

@@ -9,18 +9,16 @@ itself makes it, except for what it was told that it lacks.
 import asyncio
 import random
 from collections.abc import Iterator, Mapping, Sequence
-from types import SimpleNamespace
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from cluster.checkers.raft import NO_SURPRISE, Violation
-from cluster.simulation.sender import DEADLINE_S, call_to
+from cluster.simulation.sender import DirectCall
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from nodestate.api import events
 from nodestate.api.event_lines import NOTHING, EventLines, select
 from nodestate.api.replies import EndlessReply
-from nodestate.calls.caller import WITHOUT_ACLS
 from nodestate.errors import NoLeaderError
 from nodestate.history import Recorded
 from nodestate.model.event import Event, StateRestored
@@ -77,7 +75,9 @@ class Consumer:
             self._listening.cancel()
 
     async def _visit(self, server: SimulatedServer) -> None:
-        self._connection = call = _call(server, self.topics, self._next_index)
+        topics = "".join(f"&topic={topic}" for topic in self.topics)
+        query = f"index={self._next_index}&namespace=*{topics}"
+        self._connection = call = DirectCall(server, query=query)
         self._listening = task = server.process.spawn(self._listen(server, call))
         stay_s = None if self.is_calm else self._rng.uniform(*STAY_S)
         await server.wait_for(task, stay_s)
@@ -87,7 +87,7 @@ class Consumer:
             self._cluster.judge.blame(NO_SURPRISE, f"a consumer was told {error!r}")
         task.cancel()
 
-    async def _listen(self, server: SimulatedServer, call: Any) -> None:
+    async def _listen(self, server: SimulatedServer, call: DirectCall) -> None:
         """Take what a server sends for as long as the connection is this one."""
         reply = await events.stream_events(call)
         assert isinstance(reply, EndlessReply)
@@ -179,25 +179,3 @@ def judge_told(told: Sequence[Told], expected: Mapping[int, bytes]) -> Iterator[
     missed = [index for index in expected if index >= next_index]
     if missed:
         yield f"was never told of {missed[0]}"
-
-
-def _call(server: SimulatedServer, topics: tuple[str, ...], index: int) -> Any:
-    """Return as much of a call as the handler of event streams looks at."""
-    started_at_s = server.clock.monotonic_s()
-
-    def remaining_s() -> float:
-        elapsed_s = server.clock.monotonic_s() - started_at_s
-        return max(DEADLINE_S - elapsed_s, 0.001)
-
-    connection = SimpleNamespace(address="client", on_lost=None)
-    wanted = "&".join(["namespace=*", *(f"topic={topic}" for topic in topics)])
-    return call_to(
-        server,
-        connection.address,
-        query={"index": str(index), "namespace": "*"},
-        request=SimpleNamespace(raw_path=f"/v1/event/stream?{wanted}", transport=True),
-        connection=lambda: connection,
-        identity=lambda: WITHOUT_ACLS,
-        remaining_s=remaining_s,
-        is_out_of_time=lambda: remaining_s() <= 0.001,
-    )

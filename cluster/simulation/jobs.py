@@ -1,77 +1,91 @@
-"""Jobs and drains in a simulation, and the demand that all of it comes to rest."""
+"""How agents and operators reach simulated servers, and what only shows from there."""
 
 import asyncio
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Final, TypeVar
+
+import msgspec
+from typing_extensions import override
 
 from cluster import operations as ops
-from cluster.checkers.jobs import DRAINS, REST, WorkJudge, left_behind, unfinished
-from cluster.checkers.raft import OP, Violation
-from cluster.simulation.agents import Agent
-from cluster.simulation.sender import DATACENTER, DEADLINE_S
+from cluster.checkers.jobs import REST, unfinished
+from cluster.checkers.raft import OP
+from cluster.jobs import MS, Jobs, identity_of, job_of
+from cluster.simulation.sender import DEADLINE_S, DirectCall, ask_blocking
+from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.simulation.stage import SimulatedStage
-from nodestate.errors import NodestateError
+from nodestate.agents.assignments import AssignedJob, Assignment, Report
+from nodestate.agents.identities import Identity
+from nodestate.agents.links import WATCH_S, HttpLink, Link
+from nodestate.calls import agents
+from nodestate.calls.options import ReadOptions
+from nodestate.calls.problems import ProblemError
+from nodestate.calls.waiting import wait_until_fresh
+from nodestate.client import Query, Read
+from nodestate.errors import (
+    NoLeaderError,
+    ResponseError,
+    UnreachableError,
+)
 from nodestate.model import command as commands, job as jobs
 from nodestate.model.command import Command
+from nodestate.model.encoding import from_json_value
 from nodestate.model.event import Event, NodeStatusUpdated
-from nodestate.model.job import JobType
-from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy, NodeKey
+from nodestate.model.job_rules import complete_job
+from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy
+from nodestate.model.node_id import node_key
 from nodestate.model.outcome import IdempotencyKey
+from nodestate.testing.simulated.surroundings import SimulatedClock
+from nodestate.wire.nodes import HeartbeatSent, NodeSent, NodeWritten
+from nodestate.wire.work import AllocationSent, ReportSent
 
 BEATS: Final = "nobody is marked down who beats"
 QUIET: Final = "a quiet cluster writes nothing"
 
-SPARES: Final = ("spare1", "spare2")
-SPARE_CPU: Final = 50_000
 REST_S_MAX: Final = 450.0
 """Long enough for an evaluation that was given up, and is looked at again later."""
-LOOK_S: Final = 0.5
-BREATH_S: Final = 2.0
-NS_PER_MS: Final = 1_000_000
-RESCHEDULE_DELAY_NS: Final = 2_000 * NS_PER_MS
-PROGRESS_DEADLINE_NS: Final = 365 * 86_400_000 * NS_PER_MS
-"""Beyond any jump of a clock: every deployment has to succeed."""
+
+T = TypeVar("T")
 
 
-class SimulatedWork:
-    """The agents and operators of one scenario."""
+class SimulatedJobs(Jobs):
+    """Agents and operators that call into the processes of simulated servers."""
 
-    def __init__(self, stage: SimulatedStage) -> None:
-        self.judge = WorkJudge()
-        self._stage = stage
+    def __init__(self, stage: SimulatedStage, seed: int) -> None:
+        super().__init__(stage, SimulatedClock(), seed)
         self._cluster = stage.cluster
-        self._agents: dict[str, Agent] = {}
-        self._orders: list[asyncio.Task[None]] = []
+        self._sender = stage.sender
+        self._heard_until_s: dict[str, float] = {}
+        self._links = [
+            _DirectLink(stage, name, self._heard_until_s) for name in stage.names
+        ]
         self._missed_index = 0
         stage.cluster.judge.on_change = self._check_ttls
 
-    def take(self, step: ops.WorkStep) -> None:
-        """Begin a step; one for an agent that does not exist does nothing."""
-        if isinstance(step, ops.OrderStep):
-            self._orders.append(self._cluster.spawn(self._order(step)))
-        elif step.node in self._agents:
-            self._agents[step.node].take(step)
-        elif isinstance(step, ops.Enlist):
-            self._agents[step.node] = Agent(self._stage, NodeKey(step.node), step.cpu)
+    @override
+    def links(self, number: int) -> Sequence[Link]:
+        return self._links
 
-    async def _order(self, step: ops.OrderStep) -> None:
-        names = self._stage.find(step.server)
-        server = self._cluster.running(names[0]) if names else None
-        if server is None:
-            return
-        kind, op = step.__struct_config__.tag, f"{OP}{step.op}"
-        proposing = server.proposer.propose(
-            _command_of(step, server.clock.now_ns()),
+    @override
+    async def send(self, step: ops.OrderStep) -> None:
+        server = next(iter(self._stage.find(step.server)), step.server)
+        asked, op = _reach(self._cluster, server), f"{OP}{step.op}"
+        proposing = asked.proposer.propose(
+            _command_of(step, asked.clock.now_ns()),
             deadline_s=DEADLINE_S,
             idempotency=IdempotencyKey(op, op.encode()),
         )
-        try:
-            await self._stage.sender.ask_once(op, server, proposing)
-        except NodestateError:
-            self._cluster.judge.count(f"{kind} in vain")
-        else:
-            self._cluster.judge.count(f"{kind} done")
+        await self._sender.ask_once(op, asked, proposing)
+
+    @override
+    async def unfinished(self) -> list[str]:
+        leader = self._cluster.leader()
+        if leader is None:
+            return ["no leader"]
+        state = leader.replica.state()
+        return list(unfinished(state, self.agents, state.nodes))
 
     def _check_ttls(self, index: int, events: Sequence[Event]) -> None:
         """Hold the leader to the TTLs that it gave, when a node is first marked down."""
@@ -80,29 +94,17 @@ class SimulatedWork:
         if type(command) is not commands.MissHeartbeats or index <= self._missed_index:
             return
         self._missed_index = index
-        for key in (one.key for one in events if isinstance(one, NodeStatusUpdated)):
-            agent = self._agents.get(key)
-            if agent and (left_s := agent.heard_until_s - now_s) > 0:
-                judge.blame(BEATS, f"{key} is down at {index}, {left_s:.1f} s early")
+        for node in (one.node for one in events if isinstance(one, NodeStatusUpdated)):
+            if (left_s := self._heard_until_s.get(node.id, 0) - now_s) > 0:
+                text = f"{node.name} is down at {index}, {left_s:.1f} s early"
+                judge.blame(BEATS, text)
 
-    def _is_served(self, key: NodeKey) -> bool:
-        return key in self._agents and not self._agents[key].is_gone
-
-    async def come_to_rest(self, quiet_s: float) -> None:
-        """Add room for all work, wait until it is done, and demand no further writes."""
-        for agent in self._agents.values():
-            agent.silent_until_s = 0.0
-        for name in SPARES:
-            self.take(ops.Enlist(at_ms=0, node=name, cpu=SPARE_CPU))
-        loop, judge = self._cluster.loop, self._cluster.judge
-        give_up_at_s, rested = loop.time() + REST_S_MAX, 0
-        while rested < BREATH_S / LOOK_S:
-            await asyncio.sleep(LOOK_S)
-            left = self._unfinished()
-            rested = 0 if left else rested + 1
-            if left and loop.time() > give_up_at_s:
-                judge.blame(REST, "; ".join(left[:5]))
-                return
+    async def demand_rest(self, quiet_s: float) -> None:
+        """Demand that all work gets done, and that nothing is written after that."""
+        judge = self._cluster.judge
+        if left := await self.come_to_rest(REST_S_MAX):
+            judge.blame(REST, "; ".join(left[:5]))
+            return
         written, term = max(judge.entries), self._term()
         await asyncio.sleep(quiet_s)
         later = [judge.body_at(index) for index in judge.entries if index > written]
@@ -112,32 +114,94 @@ class SimulatedWork:
             )
             judge.blame(QUIET, f"behind {written} came {dict(kinds)}")
 
-    def _unfinished(self) -> list[str]:
-        leader = self._cluster.leader()
-        if leader is None:
-            return ["no leader"]
-        state = leader.replica.state()
-        missing = [name for name in SPARES if name not in state.nodes]
-        return [*missing, *unfinished(state, self._is_served, state.nodes)]
-
     def _term(self) -> int:
         leader = self._cluster.leader()
         return 0 if leader is None else leader.replica.status().term
 
-    async def finish(self) -> None:
-        """Return when every agent and order has ended."""
-        for agent in self._agents.values():
-            agent.is_stopping = True
-        for task in [agent.task for agent in self._agents.values()] + self._orders:
-            await task
 
-    def violations(self) -> Iterator[Violation]:
-        """Yield what was wrong; call it after the log was replayed for `judge`."""
-        yield from self.judge.violations
-        if leader := self._cluster.leader():
-            state = leader.replica.state()
-            for text in left_behind(state, self.judge.drained, self._is_served):
-                yield Violation(DRAINS, text)
+class _DirectLink(HttpLink):
+    """Calls the functions behind the agents' routes, and fails as HTTP would.
+
+    It notes in `heard_until_s` when each node's last TTL ends.
+    """
+
+    def __init__(
+        self, stage: SimulatedStage, name: str, heard_until_s: dict[str, float]
+    ) -> None:
+        self._stage = stage
+        self._name = name
+        self._heard_until_s = heard_until_s
+
+    @override
+    async def register(self, node: Identity, status: str, now_ns: int) -> NodeWritten:
+        record = node.registration(status, now_ns)
+        sent = msgspec.convert(record, NodeSent, dec_hook=from_json_value)
+        return await self._write(node, agents.register, sent)
+
+    @override
+    async def heartbeat(self, node: Identity, status: str) -> NodeWritten:
+        asked_at_s = self._stage.cluster.loop.time()
+        sent = HeartbeatSent(secret_id=node.secret_id, status=status)
+        written = await self._write(node, agents.heartbeat, sent)
+        self._heard_until_s[node.node_id] = asked_at_s + written.heartbeat_ttl / 1e9
+        return written
+
+    @override
+    async def report(self, node: Identity, reports: Sequence[Report]) -> None:
+        alloc = [_as(AllocationSent, one) for one in reports]
+        sent = ReportSent(secret_id=node.secret_id, alloc=alloc)
+        await self._write(node, agents.report, sent)
+
+    async def _write(
+        self, node: Identity, serve: Callable[..., Coroutine[Any, Any, T]], sent: object
+    ) -> T:
+        with self._connected() as server:
+            asked = serve(DirectCall(server, node.node_id), sent)
+            limit_s = server.config.propose_timeout_s + agents.TIMERS_S_MAX
+            what = f"{serve.__name__} of {node.name}"
+            return await self._stage.sender.ask_once(what, server, asked, limit_s)
+
+    @override
+    async def _read(self, node: Identity, query: Query) -> Read[list[Assignment]]:
+        with self._connected() as server:
+            asked = _assignments(DirectCall(server, node.node_id), query)
+            return await ask_blocking(server, asked)
+
+    @contextmanager
+    def _connected(self) -> Iterator[SimulatedServer]:
+        try:
+            yield _reach(self._stage.cluster, self._name)
+        except NoLeaderError as error:
+            raise ResponseError(503, str(error)) from error
+        except ProblemError as error:
+            raise ResponseError(error.problem.status, str(error)) from error
+
+
+async def _assignments(call: DirectCall, query: Query) -> Read[list[Assignment]]:
+    options = ReadOptions(query.index, WATCH_S, is_consistent=query.consistent)
+    await wait_until_fresh(call, options)
+    state, index, allocations = await agents.allocations_of(call, options)
+    value = []
+    for one in allocations:
+        job = state.job_of(one)
+        value.append(_as(Assignment, one, job=job and _as(AssignedJob, job)))
+    index = call.index_of(index)
+    return Read(
+        value=value, body=b"", index=index, known_leader=True, last_contact_ms=0
+    )
+
+
+def _as(kind: type[msgspec.Struct], record: msgspec.Struct, **more: object) -> Any:
+    """Return the fields of a record that `kind` has, as encoding and decoding would."""
+    names = (name for name in kind.__struct_fields__ if hasattr(record, name))
+    return kind(**{name: getattr(record, name) for name in names}, **more)
+
+
+def _reach(cluster: SimulatedCluster, name: str) -> SimulatedServer:
+    server = cluster.running(name)
+    if server is None:
+        raise UnreachableError(f"{name} is down")
+    return server
 
 
 def _command_of(step: ops.OrderStep, at_ns: int) -> Command:
@@ -145,15 +209,15 @@ def _command_of(step: ops.OrderStep, at_ns: int) -> Command:
     asked_by, seed = f"{OP}{step.op}", step.op.to_bytes(16, "big")
     common: dict[str, Any] = {"at_ns": at_ns, "asked_by": asked_by, "seed": seed}
     if isinstance(step, ops.RunJob):
-        return commands.RegisterJob(**common, job=_job(step))
+        return commands.RegisterJob(**common, job=complete_job(job_of(step)))
     if isinstance(step, ops.StopJob):
         job = jobs.JobKey((jobs.DEFAULT_NAMESPACE, step.job))
         return commands.DeregisterJob(**common, key=job, is_purge=step.is_purge)
-    key = NodeKey(step.node)
+    key = node_key(identity_of(step.node).node_id)
     match step:
         case ops.DrainNode():
             strategy = DrainStrategy(
-                deadline=max(step.deadline_ms * NS_PER_MS, -1),
+                deadline=max(step.deadline_ms * MS, -1),
                 ignore_system_jobs=step.ignore_system_jobs,
             )
             return commands.SetDrain(**common, key=key, strategy=strategy)
@@ -168,34 +232,3 @@ def _command_of(step: ops.OrderStep, at_ns: int) -> Command:
             return commands.EvaluateNode(**common, key=key)
         case ops.PurgeNode():
             return commands.PurgeNodes(**common, keys=(key,))
-
-
-def _job(step: ops.RunJob) -> jobs.Job:
-    """Return a job of one group; what fails is replaced after a while, for ever."""
-    kind = JobType(step.kind)
-    resources = jobs.Resources(cpu=step.cpu, memory_mb=64)
-    migrate = jobs.MigrateStrategy(max_parallel=step.max_parallel)
-    reschedule = jobs.ReschedulePolicy(
-        unlimited=True, delay=RESCHEDULE_DELAY_NS, delay_function="constant"
-    )
-    update = jobs.UpdateStrategy(
-        max_parallel=step.update_parallel,
-        canary=step.canary,
-        auto_promote=step.canary > 0,
-        progress_deadline=PROGRESS_DEADLINE_NS,
-    )
-    group = jobs.TaskGroup(
-        name="group",
-        count=step.count,
-        tasks=(jobs.Task(name="task", driver="exec", resources=resources),),
-        update=update if step.update_parallel else None,
-        migrate=migrate if kind is JobType.SERVICE else None,
-        reschedule_policy=None if kind is JobType.SYSTEM else reschedule,
-    )
-    return jobs.Job(
-        id=step.job,
-        name=step.job,
-        type=kind,
-        datacenters=(DATACENTER,),
-        task_groups=(group,),
-    )

@@ -10,6 +10,8 @@ from types import SimpleNamespace
 from typing import Any, Final, TypeVar
 from zlib import crc32
 
+from typing_extensions import override
+
 from cluster.checkers.log import LINEARIZABLE
 from cluster.checkers.raft import ENDINGS, WATCHERS
 from cluster.clients import Reply, Request
@@ -20,7 +22,7 @@ from cluster.simulation.servers import (
     SimulatedServer,
     table_index,
 )
-from nodestate.api import call as api_call
+from nodestate.api.call import Call, contact_lines
 from nodestate.calls import waiting
 from nodestate.calls.options import ReadOptions
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
@@ -74,7 +76,7 @@ class DirectSender:
             return Reply(Answer.FAILED)
         try:
             if request.after_index:
-                return await self._watch(asked, request)
+                return await ask_blocking(asked, self._block(asked, request))
             serve = self._read if request.verb is Verb.READ else _write
             return await self.ask_once(request.op, asked, serve(asked, request))
         except NoLeaderError:
@@ -83,7 +85,11 @@ class DirectSender:
             return Reply(Answer.UNKNOWN)
 
     async def ask_once(
-        self, what: str, server: SimulatedServer, asked: Coroutine[Any, Any, T]
+        self,
+        what: str,
+        server: SimulatedServer,
+        asked: Coroutine[Any, Any, T],
+        deadline_s: float = DEADLINE_S,
     ) -> T:
         """Return what a server answers; unknown if it dies, wrong if it never does."""
         process, name, network = server.process, server.server_id, self._cluster.network
@@ -91,7 +97,7 @@ class DirectSender:
             asked.close()
             raise NoLeaderError(_BROKEN)
         task = process.spawn(asked)
-        give_up_at_s = process.active_s() + DEADLINE_S + GRACE_S
+        give_up_at_s = process.active_s() + deadline_s + GRACE_S
         while not (task.done() or process.is_dead):
             remaining_s = give_up_at_s - process.active_s()
             if remaining_s <= 0:
@@ -115,16 +121,8 @@ class DirectSender:
                 )
         return _show(server.replica.state(), request.node)
 
-    async def _watch(self, server: SimulatedServer, request: Request) -> Reply:
-        task = server.process.spawn(self._block(server, request))
-        try:
-            await server.wait_for(task, None)
-            return task.result() if task.done() else Reply(Answer.UNKNOWN)
-        finally:
-            task.cancel()
-
     async def _block(self, server: SimulatedServer, request: Request) -> Reply:
-        call = call_to(server)
+        call = DirectCall(server)
         key, index = NodeKey(request.node) or None, request.after_index
         watched = table_key(NODES) if key is None else record_key(NODES, key)
         options = ReadOptions(index=index, wait_s=request.wait_ms / 1000, is_stale=True)
@@ -143,9 +141,21 @@ class DirectSender:
                     f"{request.op} on {server.server_id}, watching {key or 'all nodes'}"
                     f" behind {index}, slept {late_s:.3f} s",
                 )
-        headers = api_call.contact_lines(call.services, options)
+        headers = contact_lines(call.services, options)
         reply = _show(server.replica.state(), request.node)
         return reply._replace(knows_leader=_KNOWS_LEADER in headers)
+
+
+async def ask_blocking(server: SimulatedServer, asked: Coroutine[Any, Any, T]) -> T:
+    """Return what a server answers, however late; it stops waiting when its client does."""
+    task = server.process.spawn(asked)
+    try:
+        await server.wait_for(task, None)
+        if not task.done():
+            raise OutcomeUnknownError(_BROKEN)
+        return task.result()
+    finally:
+        task.cancel()
 
 
 async def _write(server: SimulatedServer, request: Request) -> Reply:
@@ -167,8 +177,8 @@ def _show(state: State, name: str) -> Reply:
     """Return what a read of a node, or of the list, is answered."""
     index = max(table_index(state, NodeKey(name) or None), 1)
     if not name:
-        nodes = state.nodes.items()
-        marks = (node_mark(key, state_of(one), one.modify_index) for key, one in nodes)
+        nodes = state.nodes.values()
+        marks = (node_mark(one.id, state_of(one), one.modify_index) for one in nodes)
         return Reply(Answer.DONE, index, list_state(sum(marks)))
     node = state.node(NodeKey(name))
     digest = "" if node is None else f"{crc32(MSGPACK.encode(node)):x}"
@@ -220,28 +230,26 @@ def registration(
     at_ns: int = START_NS,
     seed: bytes = bytes(16),
     asked_by: str = "anonymous",
-    **fields: Any,
 ) -> Command:
-    """Return a command that registers a ready node with that id and those fields."""
-    node = Node(
-        id=key, name=key, datacenter=DATACENTER, status=NodeStatus.READY, **fields
-    )
+    """Return a command that registers a ready node with that id."""
+    node = Node(id=key, name=key, datacenter=DATACENTER, status=NodeStatus.READY)
     registrations = (commands.Registration(key, node, SECRET),)
     return commands.RegisterNodes(
         at_ns=at_ns, asked_by=asked_by, registrations=registrations, seed=seed
     )
 
 
-def call_to(server: SimulatedServer, address: str = "127.0.0.1", **more: Any) -> Any:
-    """Return as much of an API call as waiting needs: no ACLs, a client that stays."""
-    return SimpleNamespace(
-        services=server.services,
-        address=lambda: address,
-        is_gone=lambda: False,
-        call_when_gone=lambda _: None,
-        permit_again=lambda: None,
-        permit_if_changed=lambda: None,
-        rights_keys=tuple,
-        index_of=lambda index: max(index, 1),
-        **more,
-    )
+class DirectCall(Call):
+    """A request without a socket or a token, whose client stays."""
+
+    def __init__(
+        self, server: SimulatedServer, id_text: str = "", query: str = ""
+    ) -> None:
+        self._connection = SimpleNamespace(address="client", on_lost=None)
+        request: Any = SimpleNamespace(raw_path=f"?{query}", transport=True)
+        now_s = server.clock.monotonic_s()
+        super().__init__(server.services, request, id_text, query, now_s)
+
+    @override
+    def connection(self) -> Any:
+        return self._connection

@@ -6,17 +6,17 @@ import random
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass
-from types import SimpleNamespace
 from typing import Any, Final
 
 from typing_extensions import override
 
 from cluster.checkers.raft import STATE_MACHINE_SAFETY, Judge, Seen
-from nodestate.api.event_lines import EventLines
-from nodestate.calls.caller import WaiterCounts
+from nodestate.api.call import Services
+from nodestate.calls.caller import Dependencies
 from nodestate.errors import SnapshotError
 from nodestate.fsm.state import NODES, State
 from nodestate.leader.services import LeaderServices
+from nodestate.logs import LogFeed
 from nodestate.model.event import Event, NodeChanged
 from nodestate.model.node import NodeKey
 from nodestate.raft.core import Engine
@@ -28,7 +28,7 @@ from nodestate.replication.replica import TICKS_PER_HEARTBEAT, Replica
 from nodestate.settings import ServerConfig, ServerEntry
 from nodestate.storage.journal import Journal
 from nodestate.storage.records import Entry
-from nodestate.storage.snapshots import SnapshotInfo, SnapshotStore
+from nodestate.storage.snapshots import DiskUpload, SnapshotInfo, SnapshotStore
 from nodestate.testing.simulated.disk import MemoryDisk
 from nodestate.testing.simulated.loop import Process, VirtualTimeLoop
 from nodestate.testing.simulated.network import SimulatedNetwork
@@ -163,11 +163,7 @@ def _next_due_s(engine: Any) -> float:
 
 
 class SimulatedServer:
-    """One start of a server.
-
-    `services` is as much of the API's services as blocking reads and event streams need;
-    `parked` has the reads that wait.
-    """
+    """One start of a server; `parked` has the clients' reads that wait."""
 
     def __init__(
         self, cluster: "SimulatedCluster", name: str, rng: random.Random
@@ -186,7 +182,7 @@ class SimulatedServer:
         self.watch = Watch()
         self.is_running = False
         self.ids = SeededIds(rng)
-        metrics = UnreadMetrics()
+        metrics: Any = UnreadMetrics()
         logger: Any = QuietLogger()
         self.replica = WatchedReplica(
             config,
@@ -201,21 +197,6 @@ class SimulatedServer:
         )
         self.replica.watch_with(cluster.judge, self._on_adopted)
         self.replica.on_applied(self._on_applied)
-        self.services = SimpleNamespace(
-            config=config,
-            clock=self.clock,
-            ids=self.ids,
-            watch=self.watch,
-            history=self.replica.history,
-            view=self.replica,
-            leadership=self.replica,
-            waiting_count=0,
-            waiters=WaiterCounts(config),
-            is_stopping=False,
-            event_lines=EventLines(),
-            streams_ended=SimpleNamespace(add=lambda *_: None),
-            stream_count=0,
-        )
         self.parked: list[Parked] = []
         self.proposer = LogProposer(
             self.replica,
@@ -226,6 +207,25 @@ class SimulatedServer:
         )
         self.administration = Administration(
             self.replica, config=config, clock=self.clock, logger=logger
+        )
+        self.services = Services(
+            Dependencies(
+                config=config,
+                proposer=self.proposer,
+                view=self.replica,
+                leadership=self.replica,
+                leader_calls=self.replica.questions,
+                admin=self.administration,
+                is_in_dispute=self.replica.is_in_dispute,
+                receive_snapshot=lambda: DiskUpload(cluster.disks[name]),
+                watch=self.watch,
+                history=self.replica.history,
+                clock=self.clock,
+                ids=self.ids,
+                metrics=metrics,
+                logs=LogFeed(),
+                logger=logger,
+            )
         )
         self.leader_services: LeaderServices | None = None
         if cluster.has_work:

@@ -124,7 +124,7 @@ class SimulatedStage(Stage):
     @override
     async def waiter_count(self, name: str) -> int:
         server = self.cluster.running(name)
-        return 0 if server is None else int(server.services.waiting_count)
+        return 0 if server is None else server.services.waiting_count
 
     # Processes
 

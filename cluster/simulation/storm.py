@@ -3,6 +3,7 @@
 import asyncio
 from collections import Counter
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from hashlib import blake2b
 from typing import Final
 from unittest import mock
@@ -10,7 +11,7 @@ from unittest import mock
 import msgspec
 
 from cluster.checkers.everything import check_history
-from cluster.checkers.jobs import Reference
+from cluster.checkers.jobs import DRAINS, Reference, WorkJudge, left_behind
 from cluster.checkers.raft import (
     NO_SURPRISE,
     STATE_MACHINE_SAFETY,
@@ -21,13 +22,13 @@ from cluster.checkers.raft import (
 )
 from cluster.checkers.servers import PROGRESS
 from cluster.clients import UNANSWERED, Request
-from cluster.generator import HOUR_MS, operations_of
+from cluster.generator import has_far_jumps, operations_of
 from cluster.history import Answer, History, Run, Verb
 from cluster.logs import Found, changes_of, to_entries
 from cluster.play import Player
 from cluster.scenario import Scenario
 from cluster.simulation.consumers import Consumers
-from cluster.simulation.jobs import SimulatedWork
+from cluster.simulation.jobs import SimulatedJobs
 from cluster.simulation.sender import DEADLINE_S
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.simulation.stage import SimulatedStage
@@ -36,7 +37,6 @@ from nodestate.errors import NodestateError
 from nodestate.fsm.snapshot import encode_state
 from nodestate.model.command import RaiseVersion
 from nodestate.model.encoding import encode_json
-from nodestate.model.settings import LATEST_VERSION
 from nodestate.raft import core
 from nodestate.raft.entries import Envelope
 from nodestate.replication import snapshot_transfer
@@ -45,9 +45,7 @@ from nodestate.testing.simulated import loop
 SEARCH_STEPS_MAX: Final = 20_000
 """The search is a second opinion here: it may cost less than the scenario itself."""
 SETTLE_S_MAX: Final = 20.0
-FAR_JUMPS_MS: Final = 12 * HOUR_MS
-"""Clocks that jump so far in all need state version 4: before it, a timestamp that is a
-day ahead expires every idempotency key."""
+RAISE_LOOK_S: Final = 0.1
 SEGMENT_BYTES: Final = 64 << 10
 """A new file of the journal is as large as that, which costs more than what is in it."""
 SETTINGS: Final = {
@@ -96,28 +94,36 @@ async def _play(
     cluster = _cluster_of(scenario)
     stage, judge = SimulatedStage(cluster), cluster.judge
     judge.trace = trace
-    work = SimulatedWork(stage)
+    jobs = SimulatedJobs(stage, scenario.seed)
     player = Player(stage, scenario, scenario.impossible(Engine.SIM))
 
     await stage.start_all()
-    jumps = (one.parameters for one in scenario.steps if one.fault == "jump_clock")
-    if sum(abs(int(one.get("by_ms", 0))) for one in jumps) >= FAR_JUMPS_MS:
-        await _raise_version(stage)
+    # With jobs the leader's services run, which raise it themselves.
+    version = 0 if scenario.has_jobs else scenario.surroundings.state_version
+    raising = stage.begin(_raise_version(stage, version))
+    if has_far_jumps(scenario.steps):
+        await asyncio.wait([raising], timeout=SETTLE_S_MAX)
     consumers = Consumers(cluster, scenario.seed)
-    await player.play(operations_of(scenario), work.take)
+    await player.play(operations_of(scenario), jobs.take)
     await stage.calm_down()
     healed_ns = stage.now()
+    await asyncio.wait([raising], timeout=SETTLE_S_MAX)
     await _demand_progress(stage)
     if scenario.has_jobs and not judge.violations:
-        await work.come_to_rest(scenario.quiet_ms / 1000)
-    await work.finish()
+        await jobs.demand_rest(scenario.quiet_ms / 1000)
+    served = list(jobs.agents)
+    await jobs.finish()
     await player.end_clients()
     await consumers.finish()
 
     bodies = {index: judge.body_at(index) for index in judge.entries}
-    reference = Reference(bodies, work.judge if scenario.has_jobs else None)
+    work = WorkJudge()
+    reference = Reference(bodies, work if scenario.has_jobs else None)
     _judge_servers(cluster, reference)
-    judge.violations += [*consumers.violations(reference.events), *work.violations()]
+    judge.violations += [*consumers.violations(reference.events), *work.violations]
+    for text in left_behind(reference.state, work.drained, served):
+        judge.blame(DRAINS, text)
+    judge.count(f"ended at state version {reference.state.version}")
     for violation in dict.fromkeys(judge.violations):
         stage.remark(violation.promise, violation.text)
     history = stage.history
@@ -143,7 +149,7 @@ async def _play(
         for verdict in verdicts
         if verdict.first is not None
     ]
-    counts = Counter(_happenings(history)) + judge.counts + work.judge.counts
+    counts = Counter(_happenings(history)) + judge.counts + work.counts + jobs.counts
     return Played(
         seed=scenario.seed,
         violations=tuple(dict.fromkeys(violations)),
@@ -168,14 +174,17 @@ def _cluster_of(scenario: Scenario) -> SimulatedCluster:
     return cluster
 
 
-async def _raise_version(stage: SimulatedStage) -> None:
-    """Do before the first fault what the leader's services do in a new cluster."""
-    await stage.wait_until(stage.cluster.leader, SETTLE_S_MAX)
-    leader = stage.cluster.leader()
-    assert leader is not None, "no leader was elected, without any fault"
-    command = RaiseVersion(at_ns=leader.clock.now_ns(), version=LATEST_VERSION)
-    proposing = leader.proposer.propose(command, deadline_s=SETTLE_S_MAX)
-    await leader.process.spawn(proposing)
+async def _raise_version(stage: SimulatedStage, version: int) -> None:
+    """Do as the leader's services do in a new cluster, whatever faults there are."""
+    while (
+        leader := stage.cluster.leader()
+    ) is None or leader.replica.state().version < version:
+        if leader is not None:
+            command = RaiseVersion(at_ns=leader.clock.now_ns(), version=version)
+            proposing = leader.proposer.propose(command, deadline_s=DEADLINE_S)
+            with suppress(NodestateError):
+                await stage.sender.ask_once("raising the version", leader, proposing)
+        await asyncio.sleep(RAISE_LOOK_S)
 
 
 async def _demand_progress(stage: SimulatedStage) -> None:

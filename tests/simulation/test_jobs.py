@@ -1,16 +1,25 @@
 """Work under leaders that die: no promise about drains and placements is broken."""
 
-import math
 from collections import Counter
 
 import pytest
 from msgspec.structs import replace
 
 from cluster.generator import WORK, draw_scenario
-from cluster.operations import DrainNode, Enlist, Operation, Perish, RunJob
+from cluster.jobs import SPARES
+from cluster.operations import (
+    DrainNode,
+    Enlist,
+    FailTask,
+    Follow,
+    Hush,
+    Operation,
+    Perish,
+    PurgeNode,
+    RunJob,
+)
 from cluster.run import play_one, play_seeds
 from cluster.scenario import Scenario
-from cluster.simulation.agents import TaskRun
 
 GROUPS = [(1, 3, 8), (101, 5, 4), (201, 1, 6)]
 
@@ -71,32 +80,27 @@ def test_a_node_that_perishes_is_found_out_and_replaced():
     assert verdict.counts["event allocation.placed"] == 4
 
 
-@pytest.mark.parametrize(
-    ("now_s", "status", "is_healthy"),
-    [
-        (0.9, "pending", False),
-        (1.0, "running", False),
-        (2.0, "running", True),
-        (5.0, "complete", False),
-    ],
-)
-def test_a_run_begins_is_well_and_ends(now_s, status, is_healthy):
-    run = TaskRun(begins_s=1.0, healthy_s=2.0, ends_s=5.0)
+def test_a_task_that_fails_is_replaced():
+    verdict = play_one(small(*(FailTask(at_ms=3500, node=one) for one in ("n1", "n2"))))
 
-    assert (run.status(now_s), run.is_healthy(now_s)) == (status, is_healthy)
+    assert verdict.violations == ()
+    assert verdict.counts["event allocation.placed"] > 2
 
 
-def test_a_run_that_is_stopped_ends_well():
-    run = TaskRun(begins_s=1.0, healthy_s=2.0, ends_s=math.inf)
+def test_a_silent_agent_loses_its_work_and_is_seen_to_come_back():
+    watch = Follow(at_ms=2000, op=2, server="server1", node="", wait_ms=1000)
+    hush = Hush(at_ms=2500, node="n1", for_ms=8000)
+    scenario = replace(small(watch, hush, replace(hush, node="n2")), duration_ms=12_000)
 
-    run.stop(3.0)
+    verdict = play_one(scenario)
 
-    assert (run.status(2.9), run.status(3.0)) == ("running", "complete")
+    assert verdict.violations == ()
+    assert verdict.counts["event allocation.placed"] == 4
 
 
-def test_what_has_ended_by_itself_is_not_stopped_later():
-    run = TaskRun(begins_s=1.0, healthy_s=2.0, ends_s=2.0, is_failing=True)
+def test_the_agent_of_a_purged_node_registers_again():
+    verdict = play_one(small(PurgeNode(at_ms=2500, op=2, server="server1", node="n1")))
 
-    run.stop(3.0)
-
-    assert run.status(3.0) == "failed"
+    assert verdict.violations == ()
+    assert verdict.counts["event node.purged"] == 1
+    assert verdict.counts["event node.registered"] == 3 + len(SPARES)

@@ -27,6 +27,7 @@ from cluster.simulation import sender, storm
 from cluster.simulation.stage import SimulatedStage
 from cluster.simulation.storm import play
 from cluster.verdicts import Result
+from nodestate.model.settings import LATEST_VERSION
 
 SCENARIO_FILES = Path(__file__).parent / "scenarios"
 PRINT_TRACE = """
@@ -172,3 +173,13 @@ def test_a_fault_that_the_lab_fails_to_do_fails_the_scenario(monkeypatch):
     monkeypatch.setattr(SimulatedStage, "kill", None)
 
     assert broken_promises() == {LAB_WORKS}
+
+
+@pytest.mark.parametrize(
+    ("seed", "version"), [(4, LATEST_VERSION), (5, LATEST_VERSION - 1)]
+)
+def test_each_fifth_seed_stays_at_the_state_version_before(seed, version):
+    played = play(draw_scenario(seed, 3, "crashes"))
+
+    assert played.violations == ()
+    assert played.counts[f"ended at state version {version}"] == 1

@@ -93,8 +93,10 @@ def test_a_drain_that_is_forced_and_has_marked_all_may_end(cluster):
     judge = judged(cluster, end_of(cluster, 1, deadline_reached=True))
 
     assert judge.violations == []
-    assert len(list(left_behind(cluster.state, judge.drained, lambda _: True))) == 2
-    assert not list(left_behind(cluster.state, judge.drained, lambda _: False))
+    assert (
+        len(list(left_behind(cluster.state, judge.drained, cluster.state.nodes))) == 2
+    )
+    assert not list(left_behind(cluster.state, judge.drained, ()))
 
 
 def test_more_marks_than_a_group_lets_go_are_found(cluster):
