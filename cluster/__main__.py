@@ -62,17 +62,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return EXIT_FAILED
 
 
-def _soak_options(options: argparse.Namespace) -> SoakOptions:
-    seed = options.seed
-    return SoakOptions(
-        seconds=options.minutes * 60,
-        seed=secrets.randbelow(1_000_000) if seed is None else seed,
-        server_count=options.servers,
-        client_count=options.clients,
-        snapshot_entries=options.snapshot_entries,
-    )
-
-
 def _parser() -> argparse.ArgumentParser:
     parser = argparse.ArgumentParser(
         prog="scripts/lab",
@@ -104,8 +93,15 @@ def _parser() -> argparse.ArgumentParser:
 
 
 def _run_soak(options: argparse.Namespace) -> int:
+    chosen = SoakOptions(
+        seconds=options.minutes * 60,
+        seed=secrets.randbelow(1_000_000) if options.seed is None else options.seed,
+        server_count=options.servers,
+        client_count=options.clients,
+        snapshot_entries=options.snapshot_entries,
+    )
     with interrupted_at_end():
-        return run_soak(_soak_options(options), json_path=options.json)
+        return run_soak(chosen, json_path=options.json)
 
 
 def _add_soak(soak: argparse.ArgumentParser) -> None:

@@ -18,7 +18,7 @@ from cluster.faults.catalogue import CATALOGUE, Value
 from cluster.history import ALL_NODES, Verb
 from cluster.operations import Operation
 from cluster.scenario import Scenario, Step, Surroundings, Workload
-from cluster.stage import FOLLOWER, LEADER
+from cluster.stage import FOLLOWER, LEADER, names_of
 from nodestate.model.settings import LATEST_VERSION
 
 DURATION_MS: Final = 4000
@@ -193,10 +193,6 @@ WORK_STEPS: Final[Mapping[type[ops.WorkStep], tuple[float, Mapping[str, Any]]]] 
     ops.FailTask: (1, {}),
 }
 """Each kind with its weight and its fields: their choices, or how often they are true."""
-
-
-def names_of(server_count: int) -> list[str]:
-    return [f"server{number + 1}" for number in range(server_count)]
 
 
 def _draw_step(

@@ -60,7 +60,10 @@ def run_report(options: argparse.Namespace) -> int:
         history = read_history(found[0])
     except (OSError, HistoryError) as error:
         raise ClusterError(f"cannot read the history: {error}") from error
-    verdicts = report(history, found[0].parent)
+    return exit_code(report(history, found[0].parent))
+
+
+def exit_code(verdicts: Sequence[Verdict]) -> int:
     return EXIT_FAILED if overall(verdicts) is Result.VIOLATED else EXIT_OK
 
 

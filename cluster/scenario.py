@@ -26,7 +26,7 @@ from msgspec import Meta
 
 from cluster.faults.catalogue import CATALOGUE, CONDITIONS, FaultKind, Value
 from cluster.operations import Operation
-from cluster.stage import TARGETS, Engine
+from cluster.stage import TARGETS, Engine, names_of
 from nodestate.model.settings import LATEST_VERSION
 from nodestate.settings import ServerConfig
 
@@ -162,7 +162,7 @@ def decode_scenario(text: str) -> Scenario:
     for name in scenario.settings:
         if name not in settings:
             raise ScenarioError(f"settings.{name}: {_unknown(name, settings)}")
-    names = [f"server{number + 1}" for number in range(scenario.servers)]
+    names = names_of(scenario.servers)
     for number, step in enumerate(scenario.steps):
         for key, what in _complaints_of(step, names):
             raise ScenarioError(f"steps[{number}].{key}: {what}")

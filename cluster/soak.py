@@ -15,7 +15,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
-import aiohttp
 import msgspec
 from msgspec.structs import replace
 
@@ -43,7 +42,6 @@ from cluster.real.run import (
     storm_and_calm,
     wait_for_cluster,
 )
-from cluster.real.sender import KEY_HEADER
 from cluster.real.servers import LOGS_NAME
 from cluster.real.storm import SCENARIO_NAME, workload_of
 from cluster.scenario import Scenario, encode_scenario
@@ -60,7 +58,6 @@ KEYS_KEPT: Final = 50_000
 """Outcomes that servers keep for whoever asks again under a key: memory grows until then."""
 BATCH: Final = range(1_000_000, 1_000_500)
 """Nodes that are registered together; each counts as an outcome."""
-BATCH_S: Final = 30.0
 NO_PACKETS: Final = dict.fromkeys(("lose", "double", "overtake"), "only in `storm`")
 
 
@@ -224,17 +221,13 @@ class _Soak:
         nodes = [
             {"ID": node_id(one), "SecretID": secret_id(one), **plain} for one in BATCH
         ]
-        url = f"{self._stage.urls[self._stage.names[0]]}/v1/nodes"
-        async with aiohttp.ClientSession(
-            timeout=aiohttp.ClientTimeout(BATCH_S)
-        ) as session:
+        async with Client(list(self._stage.urls.values())) as client:
             for number in range(KEYS_KEPT // len(BATCH)):
-                key = {KEY_HEADER: f"batch-{number}"}
-                async with session.post(
-                    url, json={"Nodes": nodes}, headers=key
-                ) as reply:
-                    if 400 <= reply.status < 500:
-                        raise ClusterError(f"a batch was refused: {await reply.text()}")
+                key = f"batch-{number}"
+                try:
+                    await client.agents.register_batch(nodes, idempotency_key=key)
+                except NodestateError as error:
+                    raise ClusterError(f"a batch failed: {error}") from error
         await self._purge_all()
         self._forget_log()
 

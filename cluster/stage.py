@@ -32,6 +32,10 @@ Harm = Callable[[Mapping[str, bytes]], tuple[str, bytes | None] | None]
 """Chooses one of a server's files, and returns its name and what is left of it."""
 
 
+def names_of(server_count: int) -> list[str]:
+    return [f"server{number + 1}" for number in range(server_count)]
+
+
 class Engine(StrEnum):
     """Where a scenario is played."""
 

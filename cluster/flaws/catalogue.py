@@ -36,7 +36,6 @@ class WallClock:
         return getattr(self._clock, name)
 
     def monotonic_s(self) -> float:
-        """Return the wall clock."""
         return self._clock.now_ns() / 1e9
 
 

@@ -21,6 +21,7 @@ from cluster.checkers.raft import Violation
 from cluster.ending import EXIT_FAILED, EXIT_OK, ClusterError
 from cluster.faults.catalogue import CATALOGUE
 from cluster.flaws import FLAWS, find, is_shown, play_broken
+from cluster.real.servers import CHECKOUT
 from cluster.run import be_quiet, in_workers, play_one
 from cluster.scenario import Exhibit, Scenario, read_scenario
 from cluster.simulation.storm import Played
@@ -160,7 +161,6 @@ def _show_all(pieces: list[Piece]) -> int:
 # `scripts/lab mutants`: whether every flaw is caught, and by what
 
 
-CHECKOUT: Final = Path(__file__).parent.parent.parent
 BY_HAND: Final = "tests/simulation/test_mutants.py::test_a_directed_schedule_finds_it"
 MISSED: Final = "missed"
 

@@ -35,11 +35,6 @@ class Finding(msgspec.Struct, frozen=True):
     what: str
     problem: str
 
-    @property
-    def is_fine(self) -> bool:
-        """Say whether it works."""
-        return not self.problem
-
 
 class Health(msgspec.Struct, frozen=True):
     """Everything that was found."""
@@ -126,18 +121,15 @@ def _lines(health: Health) -> Iterator[str]:
         ]
         yield f"rung {rung}: {needs}"
         for finding in findings:
-            yield f"  {'yes' if finding.is_fine else 'NO '}  {finding.what}" + (
+            yield f"  {'NO ' if finding.problem else 'yes'}  {finding.what}" + (
                 f": {finding.problem}" if finding.problem else ""
             )
-        yield f"       for {', '.join(names)}" if names else "       for nothing yet"
+        yield f"       for {', '.join(names)}"
     skipped = health.skipped()
-    if skipped:
-        yield "skipped on real servers, and never counted as withstood:"
-        width = max(map(len, skipped))
-        for name, reason in skipped.items():
-            yield f"  {name:{width}}  {reason}"
-    else:
-        yield "every fault of the catalogue can be done here"
+    yield "skipped on real servers, and never counted as withstood:"
+    width = max(map(len, skipped))
+    for name, reason in skipped.items():
+        yield f"  {name:{width}}  {reason}"
 
 
 def run_doctor() -> int:

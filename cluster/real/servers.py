@@ -38,7 +38,6 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
     applied_index: int = 0
     first_index: int = 0
     last_index: int = 0
-    snapshot_index: int = 0
     members: str = ""
     digest_index: int = 0
     digest: str = ""
@@ -61,7 +60,6 @@ async def ask_standing(session: aiohttp.ClientSession, url: str) -> Standing:
         applied_index=int(raft["applied_index"]),
         first_index=int(raft.get("first_log_index", 0)),
         last_index=int(raft["last_log_index"]),
-        snapshot_index=int(raft["last_snapshot_index"]),
         members=raft.get("latest_configuration", ""),
         digest_index=int(raft.get("digest_index", 0)),
         digest=raft.get("digest", ""),
@@ -180,7 +178,6 @@ class Member:
         self._order_file.write(orders)
 
     def effect_count(self, order_id: str) -> int:
-        """Return how often an order has had an effect."""
         return self._order_file.effect_count(order_id)
 
     # Its log, for the judge

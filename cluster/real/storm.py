@@ -23,7 +23,6 @@ from cluster.generator import draw_storm
 from cluster.history import (
     Answer,
     Fault,
-    History,
     HistoryWriter,
     Operation,
     Run,
@@ -37,11 +36,10 @@ from cluster.real.doctor import enter_own_network, examine
 from cluster.real.packets import Packets
 from cluster.real.run import HISTORY_NAME, play_real, stage_for
 from cluster.real.sender import NODE, HttpSender
-from cluster.report import fault_table, report
+from cluster.report import exit_code, fault_table, report
 from cluster.run import load_scenario
 from cluster.scenario import Scenario, Workload, encode_scenario
 from cluster.stage import Engine
-from cluster.verdicts import Result, overall
 
 NODES_PER_CLIENT: Final = 3
 """So that few clients meet at one node, as the search for an order would like it."""
@@ -87,12 +85,10 @@ def run_storm(options: argparse.Namespace) -> int:
     seed = secrets.randbelow(1_000_000) if options.seed is None else options.seed
     seconds, workload = options.minutes * 60, workload_of(options.clients, options.rate)
     if options.address:
-        urls, directory = (
-            [one.rstrip("/") for one in options.address],
-            _directory(options),
-        )
+        urls = [one.rstrip("/") for one in options.address]
+        directory = _directory(options)
         driving = drive(urls, workload, seed=seed, seconds=seconds, directory=directory)
-        return _judge(read_history(asyncio.run(driving)), directory)
+        return exit_code(report(read_history(asyncio.run(driving)), directory))
     health = examine()
     has_packets = not health.reason_against(PACKETS_RUNG)
     if has_packets:
@@ -115,12 +111,7 @@ def run_storm(options: argparse.Namespace) -> int:
     playing = play_real(stage, scenario, health.skipped(), call_at_end)
     history = read_history(asyncio.run(playing))
     print(to_ledger(history.faults, health.skipped()))
-    return _judge(history, directory)
-
-
-def _judge(history: History, directory: Path) -> int:
-    verdicts = report(history, directory)
-    return 1 if overall(verdicts) is Result.VIOLATED else 0
+    return exit_code(report(history, directory))
 
 
 def workload_of(clients: int, rate: float) -> Workload:

@@ -122,7 +122,7 @@ class Consumers:
         # Draws of their own, so that a storm is the same with them and without.
         rng = random.Random(f"{seed}/consumers")  # noqa: S311  it has to be repeatable
         self._consumers = [Consumer(cluster, topics, rng) for topics in TOPICS]
-        self._tasks = [cluster.spawn(one.follow()) for one in self._consumers]
+        self._tasks = [asyncio.create_task(one.follow()) for one in self._consumers]
 
     async def finish(self) -> None:
         """Let them hear from the leader what they have not heard yet, and end."""

@@ -3,7 +3,7 @@
 import asyncio
 import math
 import random
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass
 from typing import Any, Final
@@ -11,6 +11,7 @@ from typing import Any, Final
 from typing_extensions import override
 
 from cluster.checkers.raft import STATE_MACHINE_SAFETY, Judge, Seen
+from cluster.stage import names_of
 from nodestate.api.call import Services
 from nodestate.calls.caller import Dependencies
 from nodestate.errors import SnapshotError
@@ -307,7 +308,7 @@ class SimulatedCluster:
         self.has_work = has_work
         self.rng = _generator(seed)
         self.network = SimulatedNetwork(_generator(self.rng.random()))
-        names = [f"server{number + 1}" for number in range(server_count)]
+        names = names_of(server_count)
         self.judge = Judge(names)
         entries = tuple(
             ServerEntry(
@@ -341,10 +342,6 @@ class SimulatedCluster:
         self.context = copy_context()
         self._crash_rng = _generator(self.rng.random())
 
-    def spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Start a task that belongs to no server."""
-        return self.loop.create_task(work, context=self.context.copy())
-
     def running_servers(self) -> list[SimulatedServer]:
         return [one for one in self.servers.values() if one.is_running]
 
@@ -363,12 +360,8 @@ class SimulatedCluster:
             starting.result()
         return server
 
-    async def kill(self, name: str, *, with_power_loss: bool) -> None:
-        """Kill a server; with power loss what it had not synced may be gone."""
-        self.kill_now(name, has_power_loss=with_power_loss)
-
-    def kill_now(self, name: str, *, has_power_loss: bool) -> None:
-        """Kill a server at once, between two callbacks."""
+    def kill(self, name: str, *, has_power_loss: bool) -> None:
+        """Kill a server between two callbacks; a power loss may take what is not synced."""
         server = self.servers.pop(name)
         server.is_running = False
         server.process.kill()
@@ -389,7 +382,7 @@ class SimulatedCluster:
     async def stop(self) -> None:
         """Kill what still runs."""
         for name in list(self.servers):
-            await self.kill(name, with_power_loss=False)
+            self.kill(name, has_power_loss=False)
 
     def leader(self) -> SimulatedServer | None:
         """Return the server that is ready to lead, the latest term's if there are two."""

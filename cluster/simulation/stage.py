@@ -169,7 +169,7 @@ class SimulatedStage(Stage):
         self, server: SimulatedServer | None, has_power_loss: bool = False
     ) -> None:
         if server is not None and not server.process.is_dead:
-            self.cluster.kill_now(server.server_id, has_power_loss=has_power_loss)
+            self.cluster.kill(server.server_id, has_power_loss=has_power_loss)
 
     def _on_failure(self, server: SimulatedServer, error: BaseException) -> None:
         if isinstance(error, JournalError) and self._is_failing(server.server_id):

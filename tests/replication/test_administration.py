@@ -189,7 +189,7 @@ async def test_a_server_that_moved_is_in_the_log_where_it_is_now(cluster):
     await cluster.start("server4")
     await add(cluster, old)
     await until(lambda: all_vote(cluster))
-    await cluster.kill("server4", with_power_loss=False)
+    cluster.kill("server4", has_power_loss=False)
     moved = [
         replace(one, peer="127.0.0.1:4711", http="127.0.0.1:4712")
         if one.name == "server4"
@@ -208,7 +208,7 @@ async def test_a_server_that_moved_is_in_the_log_where_it_is_now(cluster):
     await until(lambda: logged(cluster, "server4") == "127.0.0.1:4711")
 
     for name in cluster.configs:
-        cluster.kill_now(name, has_power_loss=True)
+        cluster.kill(name, has_power_loss=True)
     cluster.wipe("server4")
     for name in cluster.configs:
         await cluster.start(name)
@@ -289,7 +289,7 @@ async def test_an_errand_that_cannot_be_read_is_not_done(cluster):
 @with_cluster()
 async def test_without_a_leader_nothing_is_done(cluster):
     for name in ("server1", "server2"):
-        await cluster.kill(name, with_power_loss=False)
+        cluster.kill(name, has_power_loss=False)
     (last,) = cluster.servers.values()
     await until(lambda: last.replica.status().leader_id is None)
 
@@ -322,7 +322,7 @@ async def test_how_the_members_do_is_the_leaders_to_say(on, cluster, leader):
 
 @with_cluster()
 async def test_a_member_that_is_gone_is_not_well(cluster, leader, follower):
-    await cluster.kill(follower.server_id, with_power_loss=False)
+    cluster.kill(follower.server_id, has_power_loss=False)
     await asyncio.sleep(2 * SETTINGS["election_timeout_s_min"])
 
     members = await leader.administration.health(deadline_s=3.0)
@@ -352,7 +352,7 @@ async def test_a_dead_member_is_removed_where_that_is_set(
     monkeypatch.setattr(administration, "DEAD_AFTER_S", 3.0)
 
     await set_autopilot(cluster, cleanup_dead_servers=is_set)
-    await cluster.kill(follower.server_id, with_power_loss=False)
+    cluster.kill(follower.server_id, has_power_loss=False)
 
     await asyncio.sleep(6.0)
 
@@ -370,7 +370,7 @@ async def test_a_spare_takes_the_place_of_a_dead_voter(monkeypatch, cluster, fol
     name, spare = list(cluster.configs.items())[-1]
     await cluster.start(name)
     await add(cluster, spare)
-    await cluster.kill(follower.server_id, with_power_loss=False)
+    cluster.kill(follower.server_id, has_power_loss=False)
 
     def voters():
         members = on_leader(cluster).membership().members
@@ -400,7 +400,7 @@ async def test_a_learner_votes_once_it_has_been_well_for_as_long_as_is_set(clust
 @with_cluster()
 async def test_how_long_a_member_may_be_silent_is_set_for_all(cluster, follower):
     await set_autopilot(cluster, last_contact_threshold=60 * NANOSECONDS)
-    await cluster.kill(follower.server_id, with_power_loss=False)
+    cluster.kill(follower.server_id, has_power_loss=False)
     await asyncio.sleep(2 * SETTINGS["election_timeout_s_min"])
 
     members = await on_leader(cluster).health(deadline_s=3.0)

@@ -97,7 +97,7 @@ async def test_a_server_with_an_emptied_directory_comes_back_as_a_learner_and_th
     """Its old votes and acknowledgements are not counted for the new one."""
 
     before = members_of(cluster)["server2"]
-    await cluster.kill("server2", with_power_loss=False)
+    cluster.kill("server2", has_power_loss=False)
     for name in cluster.disks["server2"].names():
         cluster.disks["server2"].remove_file(name)
     roles = []
@@ -168,7 +168,7 @@ async def test_a_snapshot_of_another_cluster_is_not_installed(leader):
 async def test_a_directory_that_lost_its_log_but_not_its_identity_does_not_start(
     cluster,
 ):
-    await cluster.kill("server2", with_power_loss=False)
+    cluster.kill("server2", has_power_loss=False)
     for name in cluster.disks["server2"].names():
         if name != IDENTITY_FILE:
             cluster.disks["server2"].remove_file(name)
@@ -178,7 +178,7 @@ async def test_a_directory_that_lost_its_log_but_not_its_identity_does_not_start
 
 @with_cluster()
 async def test_a_log_without_its_identity_does_not_start(cluster):
-    await cluster.kill("server2", with_power_loss=False)
+    cluster.kill("server2", has_power_loss=False)
     cluster.disks["server2"].remove_file(IDENTITY_FILE)
     with pytest.raises(FormationError):
         await cluster.start("server2")
@@ -193,7 +193,7 @@ async def test_a_failed_sync_stops_the_server_and_the_others_go_on(cluster, lead
     proposing = asyncio.create_task(_propose_in_vain(leader))
     await until(lambda: leader.spawner.error is not None)
     assert isinstance(leader.spawner.error, JournalError)
-    await cluster.kill(leader.server_id, with_power_loss=True)
+    cluster.kill(leader.server_id, has_power_loss=True)
     proposing.cancel()
     new = await leader_of(cluster)
     await register(new, "n2")
@@ -273,7 +273,7 @@ async def test_a_tick_that_changes_the_term_shows_in_the_same_moment(cluster, le
 async def test_a_change_of_leader_is_told(cluster, follower):
     seen = []
     follower.replica.on_change(lambda: seen.append(follower.replica.status().leader_id))
-    await cluster.kill(follower.replica.status().leader_id, with_power_loss=False)
+    cluster.kill(follower.replica.status().leader_id, has_power_loss=False)
     await leader_of(cluster)
     assert None in seen
     assert seen[-1] is not None
@@ -298,7 +298,7 @@ async def test_events_are_remembered_over_a_restart_from_a_snapshot(cluster, lea
     told = event_indexes(leader)
     assert len(told) == 15
 
-    await cluster.kill("server1", with_power_loss=True)
+    cluster.kill("server1", has_power_loss=True)
     again = await cluster.start("server1")
     await until(lambda: again.replica.applied_index() >= told[-1])
 
@@ -311,7 +311,7 @@ async def test_a_server_that_was_sent_a_snapshot_knows_that_it_lacks_events(
     cluster, follower
 ):
     follower = follower.server_id
-    await cluster.kill(follower, with_power_loss=False)
+    cluster.kill(follower, has_power_loss=False)
     leader = await leader_of(cluster)
     for number in range(25):
         node = registration(NodeKey(f"n{number}"))
@@ -360,7 +360,7 @@ async def test_a_question_without_an_answer_ends_as_unknown(cluster, leader, fol
         follower.replica.questions.ask_leader(b"?", deadline_s=60.0)
     )
     await asyncio.sleep(0.1)
-    await cluster.kill(leader.server_id, with_power_loss=False)
+    cluster.kill(leader.server_id, has_power_loss=False)
     with pytest.raises(OutcomeUnknownError, match=r"^outcome unknown: "):
         await asyncio.wait_for(asking, 5.0)
 

@@ -167,7 +167,7 @@ async def test_an_entry_that_cannot_be_applied_stops_the_server_at_each_start(
         assert isinstance(leader.spawner.error, JournalError)
         last_index = leader.replica._journal.last_index()
         assert leader.replica.applied_index() < last_index
-        await cluster.kill(leader.server_id, with_power_loss=False)
+        cluster.kill(leader.server_id, has_power_loss=False)
         await cluster.start(leader.server_id)
 
 
@@ -282,7 +282,7 @@ async def one_server_with_a_snapshot(cluster):
     journal = server.replica._journal
     await until(lambda: journal._segments[0].number > 1)
     (name, *_) = [n for n in cluster.disks["server1"].names() if n.startswith("snap")]
-    await cluster.kill("server1", with_power_loss=False)
+    cluster.kill("server1", has_power_loss=False)
     return str(name)
 
 
@@ -307,7 +307,7 @@ async def test_a_server_whose_snapshot_is_damaged_does_not_start(is_cut, cluster
         disk.flip_bit(name, 4 * len(whole))
     with pytest.raises(SnapshotError, match="replace this server"):
         await cluster.start("server1")
-    cluster.kill_now("server1", has_power_loss=False)
+    cluster.kill("server1", has_power_loss=False)
     disk.put_file(name, whole)
     await cluster.start("server1")
     server = await leader_of(cluster)

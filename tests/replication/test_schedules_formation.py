@@ -41,14 +41,14 @@ async def take_in(cluster, server, config):
 
 async def restart(cluster, *names):
     for name in names:
-        await cluster.kill(name, with_power_loss=False)
+        cluster.kill(name, has_power_loss=False)
     for name in names:
         await cluster.start(name)
 
 
 def lose_disks(cluster, *names):
     for name in names:
-        cluster.kill_now(name, has_power_loss=True)
+        cluster.kill(name, has_power_loss=True)
         cluster.wipe(name)
         config = cluster.configs[name]
         usual = ServerConfig().formation_wait_s
@@ -181,7 +181,7 @@ async def test_each_machine_is_replaced_by_a_new_one_somewhere_else(cluster):
 
 async def replace_machine(cluster, name, place):
     """Stop a machine, and have another one take its name."""
-    cluster.kill_now(name, has_power_loss=False)
+    cluster.kill(name, has_power_loss=False)
     cluster.judge.forget(name)
     config = replace(cluster.configs[place], name=name, servers=(), join=True)
     cluster.configs[place] = config
@@ -208,7 +208,7 @@ async def test_a_cluster_elects_a_leader_though_replaced_machines_answer_first(
     await replace_machine(cluster, "server2", "server4")
     await replace_machine(cluster, "server3", "server5")
     for place in list(cluster.servers):
-        cluster.kill_now(place, has_power_loss=False)
+        cluster.kill(place, has_power_loss=False)
     for place in (*first, "server4", "server3", "server5"):
         await cluster.start(place)
         await asyncio.sleep(0.3)
@@ -230,7 +230,7 @@ async def test_the_cluster_may_be_told_of_a_new_machine_before_that_is_there(
         await restart(cluster, *cluster.servers)
     await asyncio.sleep(5)
 
-    cluster.kill_now(gone, has_power_loss=False)
+    cluster.kill(gone, has_power_loss=False)
     cluster.judge.forget(gone)
     new = await cluster.start("server4")
 

@@ -186,7 +186,7 @@ async def test_disks_slower_than_an_election_timeout_still_let_somebody_win(
     term = dead.replica.status().term
     for delay in cluster.delays.values():
         delay.extra_s = sync_s
-    await cluster.kill(dead.server_id, with_power_loss=False)
+    cluster.kill(dead.server_id, has_power_loss=False)
 
     # A vote, an answer and an entry, and the time to miss the leader.
     await until(lambda: cluster.leader() is not None, 4 * sync_s + 2.0)

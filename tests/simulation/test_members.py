@@ -58,17 +58,17 @@ class Movers(Operators):
         assert len(ready) == 1, self.done
 
     async def restart(self, name: str) -> None:
-        await self.cluster.kill(name, with_power_loss=False)
+        self.cluster.kill(name, has_power_loss=False)
         await self.start_later(name)
 
     async def empty(self, name: str) -> None:
-        await self.cluster.kill(name, with_power_loss=False)
+        self.cluster.kill(name, has_power_loss=False)
         self.cluster.wipe(name)
         await self.start_later(name)
 
     async def move(self, name: str) -> None:
         """Start it at another address, and write that into everyone's settings."""
-        await self.cluster.kill(name, with_power_loss=False)
+        self.cluster.kill(name, has_power_loss=False)
         configs = self.cluster.configs
         configs[name] = replace(configs[name], peer=f"127.0.0.1:{next(self.ports)}")
         servers = tuple(
@@ -84,7 +84,7 @@ class Movers(Operators):
 
     async def replace(self, name: str) -> None:
         """Have another machine take its name."""
-        self.cluster.kill_now(name, has_power_loss=True)
+        self.cluster.kill(name, has_power_loss=True)
         self.cluster.wipe(name)
         config = self.cluster.configs[name]
         self.cluster.configs[name] = replace(
@@ -96,7 +96,7 @@ class Movers(Operators):
     async def lose_power(self, name: str) -> None:
         """Have all stop at once, and one come back without its disk."""
         for one in self.names:
-            self.cluster.kill_now(one, has_power_loss=True)
+            self.cluster.kill(one, has_power_loss=True)
         self.cluster.wipe(name)
         for one in self.rng.sample(self.names, len(self.names)):
             await self.cluster.start(one)

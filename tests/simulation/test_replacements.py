@@ -46,7 +46,7 @@ class Replacers(Operators):
     async def replace(self, name: str) -> None:
         """Have a new machine take a name over, and perhaps start the old one again."""
         old, new = self.places[name], self.free.pop(0)
-        self.cluster.kill_now(old, has_power_loss=False)
+        self.cluster.kill(old, has_power_loss=False)
         self.cluster.judge.forget(name)
         await self.pause()
         config = replace(self.cluster.configs[new], name=name, servers=(), join=True)
@@ -61,7 +61,7 @@ class Replacers(Operators):
             self.replaced.append(old)
 
     async def restart(self, name: str) -> None:
-        await self.cluster.kill(self.places[name], with_power_loss=False)
+        self.cluster.kill(self.places[name], has_power_loss=False)
         await self.pause()
         await self.cluster.start(self.places[name])
 
@@ -69,7 +69,7 @@ class Replacers(Operators):
         """Stop all machines at once, the replaced ones too, and start them in any order."""
         places = [*self.places.values(), *self.replaced]
         for place in places:
-            self.cluster.kill_now(place, has_power_loss=False)
+            self.cluster.kill(place, has_power_loss=False)
         for place in self.rng.sample(places, len(places)):
             await self.cluster.start(place)
             await asyncio.sleep(self.rng.random() / 2)

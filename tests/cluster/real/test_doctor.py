@@ -27,4 +27,4 @@ def test_this_machine_is_examined():
     findings = examine().findings
 
     assert {one.rung for one in findings} == {0, 1, 2}
-    assert findings[0].is_fine
+    assert findings[0].problem == ""
