@@ -40,7 +40,7 @@ MS: Final = 1_000_000
 PROGRESS_DEADLINE_NS: Final = 365 * 86_400_000 * MS
 """Beyond any jump of a clock: every deployment has to succeed."""
 BEHAVIOUR: Final = Behaviour(
-    start=Span(0, 500 * MS),
+    start=Span(0, 200 * MS),
     run=Span(0, 4000 * MS),
     kill=Span(0, 1000 * MS),
     healthy_after_ns=100 * MS,

@@ -138,8 +138,8 @@ async def storm_and_calm(stage: RealStage, scenario: Scenario, player: Player) -
     done = asyncio.Event()
     try:
         async with asyncio.TaskGroup() as group:
-            if scenario.has_jobs:
-                working = group.create_task(jobs.run())
+            working = group.create_task(jobs.run()) if scenario.has_jobs else None
+            if working:
                 await jobs.has_begun.wait()
             if scenario.workload or not scenario.operations:
                 workload = scenario.workload or Workload()
@@ -154,7 +154,7 @@ async def storm_and_calm(stage: RealStage, scenario: Scenario, player: Player) -
                 )
             healed_ns = stage.now()
             await asyncio.sleep(max(CALM_S, scenario.quiet_ms / 1000))
-            if scenario.has_jobs:
+            if working:
                 jobs.calm_down()
                 await working
             done.set()
