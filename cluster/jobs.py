@@ -125,14 +125,10 @@ class Jobs(ABC):
             text = f"was sent a list without {one.name} ({one.id})"
             self._stage.remark(NO_TASK_DROPPED, f"{agent.identity.name} {text}")
 
-    def make_room(self) -> None:
-        """Add nodes on which all work fits, unless they are there."""
+    async def come_to_rest(self, within_s: float) -> list[str]:
+        """Make room for all work, wait until it is done, and return what is not."""
         for name in SPARES:
             self.take(ops.Enlist(at_ms=0, node=name, cpu=SPARE_CPU))
-
-    async def come_to_rest(self, within_s: float) -> list[str]:
-        """Wait until all work is done, and return what is not if that takes too long."""
-        self.make_room()
         for agent in self.agents.values():
             agent.come_back()
         give_up_at_s, rested = self._clock.monotonic_s() + within_s, 0

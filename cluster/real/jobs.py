@@ -13,7 +13,7 @@ from cluster import operations as ops
 from cluster.checkers.jobs import unfinished_in
 from cluster.clients import is_set
 from cluster.generator import JOBS, WorkDraw
-from cluster.jobs import MS, SPARE_CPU, Jobs, identity_of, job_of
+from cluster.jobs import MS, SPARES, Jobs, identity_of, job_of
 from cluster.real.stage import RealStage
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.identities import Identity
@@ -29,6 +29,9 @@ from nodestate.settings import split_address
 from nodestate.wire.nodes import DrainSpec
 
 NODES: Final = ("n1", "n2", "n3", "n4")
+"""Those that are drained. They are the larger ones, so that new work goes there."""
+LARGE_CPU: Final = 50_000
+SMALL_CPU: Final = 5000
 PINNED: Final = "pinned"
 """A node, and a job that keeps it draining until the end, through every fault."""
 PAUSE_S: Final = (0.1, 0.6)
@@ -88,9 +91,9 @@ class RealJobs(Jobs):
 
     async def _set_up(self) -> None:
         draw, agents = self._draw, self.agents.values()
-        self.make_room()
-        for node in (*NODES, PINNED):
-            self.take(ops.Enlist(at_ms=0, node=node, cpu=SPARE_CPU))
+        for node in (*NODES, *SPARES, PINNED):
+            cpu = LARGE_CPU if node in NODES else SMALL_CPU
+            self.take(ops.Enlist(at_ms=0, node=node, cpu=cpu))
         await self._real.allow(lambda: all(agent.has_read for agent in agents))
         # Work on all nodes, so that every drain finds some.
         spread = SchedulerConfiguration(scheduler_algorithm=SPREAD)

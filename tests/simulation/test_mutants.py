@@ -22,11 +22,8 @@ from tests.replication import test_schedules_log as by_hand
 SHOWN = {piece.exhibit.flaw for piece in read_pieces()}
 DIRECTED = read_directed()
 FIRST_SEEDS = {
-    "answers_a_consistent_read_late": 34,
-    "looks_at_one_job_twice_at_a_time": 6,
+    "answers_a_consistent_read_late": 48,
     "places_on_any_node": 9,
-    "skips_events_silently": 38,
-    "updates_without_counting_what_is_down": 12,
 }
 """Where `scripts/lab mutants` found them. It only saves time: the search goes on from there."""
 BY_CHANCE = {name for name, flaw in FLAWS.items() if flaw.seeds} - SHOWN
