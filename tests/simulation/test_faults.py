@@ -8,7 +8,6 @@ from cluster.generator import SETTINGS
 from cluster.operations import Write
 from cluster.run import play_one
 from cluster.scenario import Scenario, Step, Surroundings, Workload
-from cluster.simulation import storm
 from cluster.stage import FOLLOWER, LEADER, Engine
 
 SIMULATED = [
@@ -96,10 +95,8 @@ def test_a_fault_ends_when_another_server_leads():
 
 
 @pytest.mark.parametrize(("version", "is_applied_twice"), [(3, True), (4, False)])
-def test_a_retry_through_a_server_whose_clock_is_a_day_ahead(
-    monkeypatch, version, is_applied_twice
-):
-    monkeypatch.setattr(storm, "LATEST_VERSION", version)
+def test_a_retry_through_a_server_whose_clock_is_a_day_ahead(version, is_applied_twice):
+    surroundings = Surroundings(state_version=version)
     day = {"by_ms": 86_400_000}
     steps = (
         Step(at_ms=0, fault="jump_clock", target="server2", parameters=day),
@@ -109,7 +106,14 @@ def test_a_retry_through_a_server_whose_clock_is_a_day_ahead(
         at_ms=500, op=1, server="server1", verb="register", node="n0", is_retried=True
     )
 
-    played = play_one(Scenario(name="a day ahead", steps=steps, operations=(write,)))
+    played = play_one(
+        Scenario(
+            name="a day ahead",
+            surroundings=surroundings,
+            steps=steps,
+            operations=(write,),
+        )
+    )
 
     broken = [one.promise for one in played.violations]
     assert broken[:1] == ([EXACTLY_ONCE] if is_applied_twice else [])
