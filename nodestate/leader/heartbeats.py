@@ -288,6 +288,9 @@ class Heartbeats(LeaderService):
             secret_sha256=question.secret_sha256,
             seed=question.seed,
         )
+        # If its timer fired during the write, it would be marked down right behind this
+        # entry, though it was heard in time and is given a TTL.
+        self._restart_if_up(question.key)
         try:
             outcome = await self._term.propose(command)
         except NoLeaderError as error:

@@ -316,6 +316,21 @@ class TestHeartbeatOf:
             UpdateNodeStatus,
         ]
 
+    async def test_a_node_whose_time_ends_during_the_write(self, world, services):
+        world.register(1, status=NodeStatus.INITIALIZING)
+        await start_timers(services, 1)
+        await world.clock.step(OWN_S - TICK_S)
+        world.proposer.gate.clear()
+
+        answer = asyncio.create_task(ask(services, heartbeat_of(1)))
+        await settle()
+        await world.clock.step(3 * TICK_S)
+        world.proposer.gate.set()
+        await settle()
+
+        assert answer.result().ttl_ns > 0
+        assert world.down() == set()
+
     async def test_a_node_that_may_yet_be_marked_down(self, world, services, timer):
         """Nobody knows what became of the command: ready must follow it in the log."""
         world.proposer.errors = [OutcomeUnknownError("lost")]
