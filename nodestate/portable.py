@@ -1,4 +1,4 @@
-"""System calls that differ between Linux and macOS."""
+"""System calls that differ between Linux and macOS, and threads that start in time."""
 
 import errno
 import fcntl
@@ -8,7 +8,9 @@ import socket
 import sys
 import tempfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
+from threading import Barrier
 from typing import Final
 
 MACOS_OPEN_FILES_MAX: Final = 10_240
@@ -96,3 +98,14 @@ def allow_open_files(wanted: int = sys.maxsize) -> int:
         limit = min(wanted, most)
         resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
     return limit
+
+
+def started_pool(thread_count: int, name: str) -> ThreadPoolExecutor:
+    """Return a thread pool that never has to start a thread later.
+
+    If a new thread runs out of memory, `Thread.start` waits for ever, and with it the event
+    loop that submitted the work.
+    """
+    pool, barrier = ThreadPoolExecutor(thread_count, name), Barrier(thread_count)
+    wait([pool.submit(barrier.wait) for _ in range(thread_count)])
+    return pool

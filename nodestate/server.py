@@ -28,7 +28,7 @@ from nodestate.errors import ConfigError, NodestateError
 from nodestate.leader.services import LeaderServices
 from nodestate.logs import LogFeed, configure_logging
 from nodestate.model.encoding import encode_json
-from nodestate.portable import allow_open_files
+from nodestate.portable import allow_open_files, started_pool
 from nodestate.replication.administration import Administration
 from nodestate.replication.leader_calls import TUNNELS
 from nodestate.replication.network import SystemNetwork
@@ -49,6 +49,8 @@ EXIT_FAILED: Final = 1
 SHUTDOWN_S: Final = 2.0
 REPLAY_POLL_S: Final = 0.25
 NOT_RELOADED: Final = "certificates not reloaded"
+WORKER_THREADS: Final = 4
+"""For gzip, and for what is built once: parsers, the OpenAPI document, the web page."""
 # Young objects of a request die young; a collection every 700 of them costs more than
 # it frees when almost nothing that lives long is in a cycle.
 GC_THRESHOLDS: Final = (50_000, 20, 50)
@@ -322,6 +324,7 @@ async def _serve_until_signalled(
 ) -> None:
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
+    loop.set_default_executor(started_pool(WORKER_THREADS, "worker"))
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, stop.set)
     reload = asyncio.Event()

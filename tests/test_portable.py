@@ -5,11 +5,13 @@ import fcntl
 import os
 import resource
 import socket
+import threading
 from pathlib import Path
 
 import pytest
 
 from nodestate import portable
+from nodestate.portable import started_pool
 from tests.real_server import running_server
 
 LINUX_ONLY = {
@@ -129,3 +131,11 @@ def test_a_limit_is_raised_as_far_as_allowed_and_never_lowered(monkeypatch):
     assert len(limits) == 2
     portable.allow_open_files(5000)
     assert limits[-1] == (1000, 1000)
+
+
+def test_a_started_pool_needs_no_new_thread(monkeypatch):
+    with started_pool(3, "test") as pool:
+        monkeypatch.delattr(threading.Thread, "start")
+        barrier = threading.Barrier(3)
+
+        assert sorted(pool.map(barrier.wait, [30] * 3)) == [0, 1, 2]

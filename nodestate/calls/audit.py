@@ -9,7 +9,6 @@ import asyncio
 import os
 from collections import deque
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
 from enum import Enum
 from hashlib import sha256
@@ -23,7 +22,7 @@ from nodestate.calls.problems import Problem
 from nodestate.clock import Clock
 from nodestate.errors import ConfigError
 from nodestate.metrics import MetricsRegistry
-from nodestate.portable import sync_data
+from nodestate.portable import started_pool, sync_data
 from nodestate.settings import AUDIT_ALL, ServerConfig
 
 # The files of the audit log: lines added to one, and the next begun when it is full.
@@ -185,7 +184,7 @@ class AuditLog:
         self._takes_all = config.audit_requests == AUDIT_ALL
         self.is_enforced = config.audit_enforced
         self._file = self._opened(config)
-        self._thread = ThreadPoolExecutor(1, "audit")
+        self._thread = started_pool(1, "audit")
         self._encoder = msgspec.json.Encoder()
         self._lines: deque[bytes] = deque()
         self._taken_count = 0

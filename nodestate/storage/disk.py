@@ -19,7 +19,7 @@ from typing import Final, TypeVar
 import structlog
 
 from nodestate.errors import JournalError, system_reason
-from nodestate.portable import forget_cached, sync_all, sync_data
+from nodestate.portable import forget_cached, started_pool, sync_all, sync_data
 from nodestate.ports import DiskFile
 from nodestate.storage.writer import WriterThread
 
@@ -49,8 +49,8 @@ class SystemDisk:
         self._path = path
         self._lock: int | None = None
         self._writer = WriterThread()
-        self._maker = ThreadPoolExecutor(1, "journal-maker")
-        self._snapshot_writer = ThreadPoolExecutor(1, "snapshot-writer")
+        self._maker = started_pool(1, "journal-maker")
+        self._snapshot_writer = started_pool(1, "snapshot-writer")
         self._staged_count = 0
 
     def lock(self) -> None:
