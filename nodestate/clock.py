@@ -90,7 +90,9 @@ class Wakeup:
     def next(self) -> asyncio.Future[None]:
         """Return a future that the next `set` completes."""
         self.is_set = False
-        self._future = asyncio.Future()
+        # Looking up the running loop costs a system call before Python 3.12.
+        loop = None if self._future is None else self._future.get_loop()
+        self._future = asyncio.Future(loop=loop)
         return self._future
 
 

@@ -68,6 +68,7 @@ class Timestamp:
 NO_TIME: Final = Timestamp(0)
 
 
+@lru_cache(maxsize=4096)  # each change of a node encodes all of its events again
 def format_rfc3339(ns: int) -> str | None:
     """Return the UTC text of a point in time, `None` for zero.
 

@@ -13,6 +13,7 @@ from contextlib import contextmanager, suppress
 from contextvars import Context, ContextVar, copy_context
 from typing import Any, Final, TypeVar
 
+import msgspec
 from typing_extensions import override
 
 T = TypeVar("T")
@@ -28,18 +29,13 @@ class SimulationError(Exception):
     """The simulation itself cannot go on: a fault of the lab or an endless loop."""
 
 
-class Handle:
+class Handle(msgspec.Struct, eq=False):
     """A callback that waits for its turn."""
 
-    __slots__ = ("args", "callback", "context", "is_cancelled")
-
-    def __init__(
-        self, callback: Callable[..., object], args: tuple[Any, ...], context: Context
-    ) -> None:
-        self.callback = callback
-        self.args = args
-        self.context = context
-        self.is_cancelled = False
+    callback: Callable[..., object]
+    args: tuple[Any, ...]
+    context: Context
+    is_cancelled: bool = False
 
     def cancel(self) -> None:
         """Call it off."""
@@ -160,7 +156,10 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
         context: Context | None = None,
     ) -> Handle:
         """Run it after `delay` seconds."""
-        return self.call_at(self._now_s + delay, callback, *args, context=context)
+        handle = Handle(callback, args, self._context if context is None else context)
+        self._sequence += 1
+        heapq.heappush(self._timers, (self._now_s + delay, self._sequence, handle))
+        return handle
 
     @override
     def call_at(  # type: ignore[override]  # our own handles
@@ -199,10 +198,7 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
             self._tasks_max = max(256, 2 * len(self._tasks))
         return task
 
-    @override
-    def get_debug(self) -> bool:
-        """Say that asyncio need not note where everything was made."""
-        return False
+    get_debug: Any = bool  # always false, without a Python call: every future asks
 
     @override
     def is_running(self) -> bool:
@@ -291,7 +287,8 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
         while timers:
             when, _, handle = heapq.heappop(timers)
             if not handle.is_cancelled:
-                self._now_s = max(self._now_s, when)
+                if when > self._now_s:
+                    self._now_s = when
                 return handle
         raise SimulationError("every task waits, and nothing will happen")
 

@@ -313,6 +313,7 @@ class _End:
         context: Context | None,
     ) -> None:
         self._network = network
+        self._loop = asyncio.get_running_loop()
         self.owner = owner
         self.other = other
         self.context = context
@@ -370,7 +371,7 @@ class _End:
 
     def linger(self, lag_s: float) -> None:
         """Be lost here, and let what is on its way arrive late."""
-        now_s = asyncio.get_running_loop().time()
+        now_s = self._loop.time()
         late = [(max(at_s, now_s + lag_s), piece) for at_s, piece in self._pieces]
         late.append((max(self.arrives_at_s, now_s + lag_s), None))
         self._pieces.clear()
@@ -390,7 +391,7 @@ class _End:
         if rng.random() < 0.5:
             self.drop()
         noticed_s = rng.random() * POWER_LOSS_NOTICED_S_MAX
-        now_s = asyncio.get_running_loop().time()
+        now_s = self._loop.time()
         self._schedule(max(self.arrives_at_s, now_s + noticed_s), None)
 
     def flush(self) -> None:
@@ -403,7 +404,7 @@ class _End:
         if self._held or self._network.is_cut(self.owner, self.other):
             self._held.append(piece)
             return
-        now_s = asyncio.get_running_loop().time()
+        now_s = self._loop.time()
         network, byte_count = self._network, len(piece or b"")
         earliest_s = now_s + network.delay_s(self.owner, self.other)
         sending_s = network.sending_s(self.owner, self.other, byte_count)
@@ -412,13 +413,11 @@ class _End:
     def _schedule(self, at_s: float, piece: bytes | None) -> None:
         self.arrives_at_s = at_s
         self._pieces.append((at_s, piece))
-        loop = asyncio.get_running_loop()
-        loop.call_at(at_s, self._arrive, context=self.far.context)
+        self._loop.call_at(at_s, self._arrive, context=self.far.context)
 
     def _arrive(self) -> None:
         """Let the next piece reach the other end; runs in that one's process."""
-        loop = asyncio.get_running_loop()
-        if not self._pieces or self._pieces[0][0] > loop.time():
+        if not self._pieces or self._pieces[0][0] > self._loop.time():
             return
         _, piece = self._pieces.popleft()
         far = self.far
@@ -429,7 +428,7 @@ class _End:
             far.handler.on_bytes(piece)
 
     def _end_soon(self) -> None:
-        asyncio.get_running_loop().call_soon(self.end, context=self.context)
+        self._loop.call_soon(self.end, context=self.context)
 
     def end(self) -> None:
         """Be lost, once."""
