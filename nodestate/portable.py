@@ -107,5 +107,11 @@ def started_pool(thread_count: int, name: str) -> ThreadPoolExecutor:
     loop that submitted the work.
     """
     pool, barrier = ThreadPoolExecutor(thread_count, name), Barrier(thread_count)
-    wait([pool.submit(barrier.wait) for _ in range(thread_count)])
+    try:
+        wait([pool.submit(barrier.wait) for _ in range(thread_count)])
+    except BaseException:
+        # Threads left at the barrier would keep the process from exiting.
+        barrier.abort()
+        pool.shutdown()
+        raise
     return pool

@@ -49,7 +49,7 @@ EXIT_FAILED: Final = 1
 SHUTDOWN_S: Final = 2.0
 REPLAY_POLL_S: Final = 0.25
 NOT_RELOADED: Final = "certificates not reloaded"
-WORKER_THREADS: Final = 4
+WORKER_THREADS: Final = 2
 """For gzip, and for what is built once: parsers, the OpenAPI document, the web page."""
 # Young objects of a request die young; a collection every 700 of them costs more than
 # it frees when almost nothing that lives long is in a cycle.
@@ -334,18 +334,23 @@ async def _serve_until_signalled(
     if has_tls or not (sys.stdin and sys.stdin.isatty()):
         loop.add_signal_handler(signal.SIGHUP, reload.set)
     scheme = "https" if config.has_http_tls else "http"
-    await serve(
-        config,
-        stop,
-        lambda address: logger.info(
-            "server started",
-            http_address=address,
-            url=f"{scheme}://{address}",
-            version=__version__,
-        ),
-        logs=logs,
-        reload=reload,
-    )
+    try:
+        await serve(
+            config,
+            stop,
+            lambda address: logger.info(
+                "server started",
+                http_address=address,
+                url=f"{scheme}://{address}",
+                version=__version__,
+            ),
+            logs=logs,
+            reload=reload,
+        )
+    finally:
+        # Closing the loop would start one more thread to end the pool, and a server that
+        # is out of memory would hang there. Python ends the pool when it exits.
+        loop.set_default_executor(None)  # type: ignore[arg-type]  # uvloop takes it
     logger.info("server stopped")
 
 

@@ -5,6 +5,8 @@ import fcntl
 import os
 import resource
 import socket
+import subprocess
+import sys
 import threading
 from pathlib import Path
 
@@ -139,3 +141,44 @@ def test_a_started_pool_needs_no_new_thread(monkeypatch):
         barrier = threading.Barrier(3)
 
         assert sorted(pool.map(barrier.wait, [30] * 3)) == [0, 1, 2]
+
+
+def test_a_pool_that_cannot_start_leaves_no_thread_waiting(monkeypatch):
+    started, start = [], threading.Thread.start
+
+    def start_only_one(thread):
+        if started:
+            raise RuntimeError("can't start new thread")
+        started.append(thread)
+        start(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", start_only_one)
+
+    with pytest.raises(RuntimeError):
+        started_pool(3, "test")
+
+    assert not started[0].is_alive()
+
+
+WITHOUT_NEW_THREADS = """
+import os, signal, sys, threading
+from nodestate import configuration, server
+
+start = server.Server.start
+
+async def start_and_stop(self):
+    address = await start(self)
+    threading.Thread.start = lambda _: os._exit(9)
+    signal.raise_signal(signal.SIGTERM)
+    return address
+
+server.Server.start = start_and_stop
+sys.exit(server.run(configuration.dev_config(0, sys.argv[1])))
+"""
+
+
+@pytest.mark.slow
+def test_a_server_starts_no_thread_to_stop(tmp_path):
+    command = [sys.executable, "-c", WITHOUT_NEW_THREADS, tmp_path]
+
+    subprocess.run(command, check=True, timeout=60)
