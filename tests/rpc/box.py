@@ -84,9 +84,12 @@ def play_in_box(story, directory):
         cwd=ROOT,
         check=False,
         timeout=600,
+        stderr=subprocess.PIPE,
+        text=True,
     )
-    logs = [path.read_text()[-1500:] for path in sorted(directory.glob("*.log"))]
-    assert ran.returncode == 0, "\n\n".join(logs)
+    for path in sorted(directory.glob("*.log")):
+        sys.stdout.write(f"{path.name}:\n{path.read_text()[-1500:]}\n")
+    assert ran.returncode == 0, ran.stderr
 
 
 def until(look):

@@ -313,6 +313,7 @@ def an_agent_with_tls_and_acls_works_and_drains_itself(directory):
     address = f"127.0.0.1:{take_free_ports(1)[0]}"
     settings = {
         "acl_enabled": True,
+        "heartbeat_grace_s": 60.0,
         "rpc": address,
         "rpc_tls_ca": ca,
         "rpc_tls_cert": server[0],
@@ -376,8 +377,17 @@ def an_agent_with_tls_and_acls_works_and_drains_itself(directory):
                 )
             )
             agent.process.terminate()
-            agent.process.wait(60)
-            assert asking.nodes.read(running.node_id).last_drain.status == "complete"
+
+            def is_drained():
+                drain = asking.nodes.read(running.node_id).last_drain
+                return drain.status == "complete"
+
+            # Stopping a task may raise SIGPIPE in the agent, which takes it for a second
+            # signal: it exits with 1, and the drain ends at its deadline.
+            if agent.process.wait(60) == 1:
+                until(is_drained)
+            assert is_drained()
+            assert "could not check node status" not in agent.log.read_text()
 
 
 @pytest.mark.slow
