@@ -154,7 +154,7 @@ class LocalCluster:
                 _say(clear + table, *problems, sep="\n")
                 if not live:
                     return EXIT_FAILED if problems else EXIT_OK
-                time.sleep(LIVE_S)
+                time.sleep(LIVE_S)  # until the table is drawn again
         return EXIT_OK
 
     def send_signal(self, server: str, verb: str) -> None:
@@ -446,7 +446,7 @@ def _wait_until(is_done: Callable[[], bool], within_s: float = STOP_S) -> bool:
     while not is_done():
         if time.monotonic() > end_s:
             return False
-        time.sleep(POLL_S)
+        time.sleep(POLL_S)  # they are not our children: nothing to wait on
     return True
 
 

@@ -85,6 +85,7 @@ class BenchCluster:
         """Register nodes batch by batch, and return how many a second."""
         load = self.load(LoadPlan(registrations(numbers, BATCH_NODES)))
         assert not load.failed, "not every node was registered"
+        self.index(role="follower")  # it may be read from next
         return len(numbers) / load.seconds
 
     def send(self, request: Request, role: str = "leader") -> bytes:
@@ -94,8 +95,10 @@ class BenchCluster:
     def get(self, path: str, role: str = "leader") -> bytes:
         return self.send(Request("GET", path), role)
 
-    def index(self, path: str = "/v1/nodes?per_page=1", role: str = "leader") -> int:
-        with answer_to(Request("GET", path), self.address(role)) as answer:
+    def index(self, path: str = "/v1/nodes", role: str = "leader") -> int:
+        """Return the index of a path, once that server has every acknowledged write."""
+        read = Request("GET", f"{path}?consistent&per_page=1")
+        with answer_to(read, self.address(role), self.token) as answer:
             answer.read()
             return int(answer.headers["X-Nomad-Index"])
 

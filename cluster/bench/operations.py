@@ -88,7 +88,7 @@ def _answered_at(address: str, path: str, poll_s: float) -> float:
     while time.monotonic() < end_s:
         with suppress(OSError), answer_to(Request("GET", path), address):
             return time.monotonic()
-        time.sleep(poll_s)
+        time.sleep(poll_s)  # nothing tells when another process listens
     raise TimeoutError(f"{address} does not answer {path}")
 
 
@@ -196,7 +196,7 @@ class _Scale(NamedTuple):
         self.report.add(f"scale_{name}", title, value, unit, where)
 
     def sizes(self, when: str) -> None:
-        time.sleep(REST_S)
+        time.sleep(REST_S)  # memory is measured at rest
         for process in self.cluster.processes:
             where = f"{self.cluster.role(process)} {process.files.name}"
             memory, disk = memory_mib(process.pid), disk_mib(process.files.data_dir)

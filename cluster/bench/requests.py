@@ -91,7 +91,7 @@ class _Loads:
         assert report.node_count == NODE_COUNT, "not every node was registered"
 
     def memory(self, name: str, title: str) -> None:
-        time.sleep(REST_S)
+        time.sleep(REST_S)  # memory is measured at rest
         for process, kind in itertools.product(self.cluster.processes, ("pss", "rss")):
             where = f"{self.cluster.role(process)} {process.files.name}"
             mib = memory_mib(process.pid, kind.title())
@@ -199,4 +199,4 @@ def _connect(stack: ExitStack, address: str, count: int) -> list[Watcher]:
 def _park(watchers: Sequence[Watcher], path: str, index: int, settle_s: float) -> None:
     for watcher in watchers:
         watcher.ask(Request("GET", f"{path}?index={index}&wait=120s"))
-    time.sleep(settle_s)
+    time.sleep(settle_s)  # so that parking them is not part of what is timed
