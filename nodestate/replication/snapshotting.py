@@ -34,6 +34,9 @@ KEPT_IN_USE: Final = 6
 """How many snapshots are kept while one is sent, so that it is not removed meanwhile."""
 NOT_NOW: Final = "no snapshot can be taken now"
 STOPPED: Final = "the server stopped before the snapshot was written"
+TAIL_BYTES_PER_ENTRY: Final = 2 << 10
+TAIL_BYTES_MIN: Final = 16 << 20
+"""The entries kept for lagging followers are in memory, and one may have megabytes."""
 
 
 class Limits(NamedTuple):
@@ -184,7 +187,11 @@ class Compactor:
 
     async def _let_go(self, index: int) -> None:
         """Drop the entries and older snapshots that nobody needs any more."""
-        keep_from = index - self._limits.tail_entries + 1
+        count = self._limits.tail_entries
+        keep_from = self._journal.first_within(
+            range(index - count + 1, index + 1),
+            max(TAIL_BYTES_MIN, count * TAIL_BYTES_PER_ENTRY),
+        )
         oldest_in_use = self._oldest_in_use()
         if oldest_in_use is not None:
             keep_from = min(keep_from, oldest_in_use + 1)

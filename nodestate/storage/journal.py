@@ -675,6 +675,16 @@ class Journal:
         self._positions.clear()
         self._buffer_change(Kind.SNAPSHOT, encode_snapshot_mark(base))
 
+    def first_within(self, indexes: range, bytes_max: int) -> int:
+        """Return the first of these indexes from which on their bodies fit `bytes_max`."""
+        first = self.first_index()
+        start, stop = max(indexes.start - first, 0), max(indexes.stop - first, 0)
+        for entry in reversed(self._entries[start:stop]):
+            bytes_max -= len(entry.body)
+            if bytes_max < 0:
+                return entry.index + 1
+        return indexes.start
+
     async def compact(self, keep_from: int) -> None:
         """Drop the entries before `keep_from`, which a durable snapshot covers.
 

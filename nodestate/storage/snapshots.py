@@ -350,7 +350,7 @@ class SnapshotStore:
                 for piece in decode_frame(payload, bytes_max=OWN_FRAME_BYTES_MAX):
                     loader.feed(piece)
             _check_identity(scanner.finish(), info)
-            return loader.finish()
+            return _loaded(loader)
 
     def receive(self, index: int, term: int, byte_count: int) -> "Receiving":
         """Begin to receive a snapshot; `SnapshotError` if it is too large."""
@@ -451,11 +451,7 @@ class SnapshotStore:
 
         with _collector_off():
             meta = await self._scan(read, wanted, use)
-            state = loader.finish()
-            if len(state.nodes) >= FROZEN_NODES_MIN:
-                # Otherwise the next garbage collection would walk all of it in one pause.
-                gc.freeze()
-        return meta, state
+            return meta, _loaded(loader)
 
     async def _scan(
         self,
@@ -582,6 +578,14 @@ def _naming(name: str, consequence: str) -> Iterator[None]:
         raise SnapshotError(
             f"snapshot {name} cannot be used: {error}; {consequence}"
         ) from error
+
+
+def _loaded(loader: StateLoader) -> State:
+    state = loader.finish()
+    if len(state.nodes) >= FROZEN_NODES_MIN:
+        # Otherwise the next garbage collection would walk all of it in one pause.
+        gc.freeze()
+    return state
 
 
 @contextmanager

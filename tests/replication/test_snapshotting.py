@@ -31,6 +31,7 @@ class Server:
         self.is_ready = True
         self.oldest_in_use = None
         self.keep = 0
+        self.entry_bytes = 1
         self.kept = []
         self.before = {}
         self.clock, self.metrics = FakeClock(began_s=-1e6), FakeMetrics()
@@ -73,6 +74,9 @@ class Server:
         self.kept.append(snapshot(meta.index))
         return self.kept[-1]
 
+    def first_within(self, indexes, bytes_max):
+        return max(indexes.start, indexes.stop - bytes_max // self.entry_bytes)
+
     async def compact(self, keep_from):
         await self._do(f"compact {keep_from}")
 
@@ -87,6 +91,7 @@ class Server:
             await self.before[action]()
 
     def apply(self, count, entry_bytes=1):
+        self.entry_bytes = entry_bytes
         for _ in range(count):
             self.index += 1
             self.compactor.note_applied(1, entry_bytes)
@@ -137,6 +142,14 @@ async def test_or_after_so_many_bytes(server):
     await settle()
 
     assert "write 3" in server.steps
+
+
+async def test_of_large_entries_fewer_are_kept(server):
+    server.index = 9
+    server.apply(1, entry_bytes=8 << 20)
+    await settle()
+
+    assert "compact 9" in server.steps
 
 
 async def test_the_log_lets_go_only_once_the_snapshot_is_durable(server):

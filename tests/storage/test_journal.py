@@ -539,6 +539,17 @@ async def test_compacting_twice_or_to_an_earlier_index_changes_nothing(disk):
     assert segment_names(disk) == before
 
 
+async def test_the_newest_entries_that_fit_are_found(journal):
+    journal.append(entries(1, 9, body=b"x" * 100))
+    size = len(journal.entry(1).body)
+    await journal.compact(3)
+
+    assert journal.first_within(range(-5, 8), 2 * size) == 6
+    assert journal.first_within(range(-5, 8), size - 1) == 8
+    assert journal.first_within(range(5, 8), 99 * size) == 5
+    assert journal.first_within(range(1, 2), 0) == 1  # gone already
+
+
 async def test_a_log_that_is_covered_whole_is_empty_and_remembers_its_end(
     disk, journal
 ):
