@@ -442,10 +442,11 @@ async def read_list(
         listed = await lists.whole(view.state(), selection.namespace)
         headers = read_headers(call, options, listed.index)
         return Reply(200, JSON_TYPE + headers, listed.body)
-    # A hundred that come at once would each begin with a slice before others have a turn.
-    await take_turn(services.clock)
-    call.permit_again()
-    selection = _visible(call, selection, capability)
+    if encode is not None or not selection.is_one_step() or call.is_pretty():
+        # A hundred that come at once would each run a slice before others have a turn.
+        await take_turn(services.clock)
+        call.permit_again()
+        selection = _visible(call, selection, capability)
 
     async def make() -> tuple[bytes, Body]:
         index, page = await lists.page(view.state(), selection)

@@ -185,6 +185,10 @@ class Selection(msgspec.Struct, frozen=True):
         is_any_wanted = self.is_wanted is None and self.sees is None
         return is_any_wanted and self.namespace == ALL_NAMESPACES
 
+    def is_one_step(self) -> bool:
+        """Say whether the page is found by looking at no more than `SLICE_NODES` records."""
+        return 0 < self.per_page < SLICE_NODES and self.has_all()
+
     def has(self, record: Any) -> bool:
         """Say whether a record under the prefix is in the list."""
         is_of_all = self.namespace == ALL_NAMESPACES
