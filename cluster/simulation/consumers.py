@@ -9,7 +9,7 @@ itself makes it, except for what it was told that it lacks.
 import asyncio
 import random
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -30,6 +30,17 @@ LOOK_S: Final = 0.05
 STAY_S: Final = (0.2, 3.0)
 CATCH_UP_S: Final = 0.4
 _HEARTBEAT: Final = b"{}"
+
+
+class _Line(msgspec.Struct, rename="pascal"):
+    """A line of the stream without its events, which are compared as bytes."""
+
+    index: int = 0
+    gap: dict[str, Any] | None = None
+    error: Any = None
+
+
+_LINE: Final = msgspec.json.Decoder(_Line)
 
 
 class Told(msgspec.Struct, frozen=True):
@@ -104,13 +115,13 @@ class Consumer:
     def _take(self, server_id: str, line: bytes) -> None:
         if line == _HEARTBEAT:
             return
-        sent = msgspec.json.decode(line)
-        if "Error" in sent:
+        sent = _LINE.decode(line)
+        if sent.error is not None:
             self._cluster.judge.count("event streams ended")
             return
-        is_gap = "Gap" in sent
-        index = sent["Gap"]["WantedIndex"] if is_gap else sent["Index"]
-        self._next_index = sent["Index"] + 1
+        is_gap = sent.gap is not None
+        index = sent.index if sent.gap is None else sent.gap["WantedIndex"]
+        self._next_index = sent.index + 1
         self.told.append(Told(server_id, line, index, self._next_index, is_gap))
         self._cluster.judge.count("event gaps told" if is_gap else "event lines told")
 

@@ -6,7 +6,7 @@ Snapshots and digests go through `TABLES`. Add a new table at its end; never reo
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from heapq import merge
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final, Protocol, TypeVar
 
 from msgspec import inspect
@@ -93,7 +93,7 @@ def in_order(keys: Iterable[K]) -> Iterator[K | None]:
     while run := sorted(islice(rest, RUN_KEYS)):
         runs.append(run)
         yield None
-    yield from merge(*runs)
+    yield from merge(*runs) if len(runs) > 1 else chain(*runs)
 
 
 def _sorted_items(table: dict[Any, Any]) -> Iterator[Item | None]:

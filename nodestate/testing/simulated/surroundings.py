@@ -33,9 +33,8 @@ class SimulatedClock:
         """Return the time since the machine's boot, whenever that was."""
         return self._loop.time() + self._boot_s
 
-    async def sleep(self, seconds: float) -> None:
-        """Sleep on the loop."""
-        await asyncio.sleep(seconds)
+    def sleep(self, seconds: float) -> Coroutine[Any, Any, None]:
+        return asyncio.sleep(seconds)
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> Timer:
         """Ask the loop."""
