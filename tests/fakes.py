@@ -153,6 +153,7 @@ class FakeLeadership:
         self.leader_id = "server1" if is_leader else None
         self.term = term
         self.is_ready = is_leader
+        self.is_removed = False
         self.last_contact_s = 0.0 if is_leader else None
         self.addresses = (ServerAddress("server1", "127.0.0.1:4647", "127.0.0.1:4646"),)
         self.applied_index = lambda: 0
@@ -168,6 +169,7 @@ class FakeLeadership:
             last_contact_s=self.last_contact_s,
             commit_index=self.applied_index(),
             applied_index=self.applied_index(),
+            is_removed=self.is_removed,
         )
 
     def servers(self):

@@ -101,7 +101,7 @@ def _whole(lines):
 
 def script_of(page, surroundings):
     """Return the page as one script, which stops at the first command that fails."""
-    lines = ["set -o pipefail", "trap 'kill $(jobs -p) 2>/dev/null' EXIT"]
+    lines = ["set -o pipefail", "trap 'kill $(jobs -p) 2>/dev/null; wait' EXIT"]
     for command in commands_of(page):
         if command.startswith(tuple(NOT_RUN)):
             continue

@@ -64,6 +64,9 @@ async def test_a_server_that_is_not_well_says_why(three):
         await message() == "the servers have different states, and no majority the same"
     )
     three.admin.in_dispute = False
+    three.leadership.is_removed = True  # as its peers say: its own log still lists it
+    assert (await message()).startswith("not a member")
+    three.leadership.is_removed = False
     three.leadership.server_id, three.leadership.leader_id = "server4", None
     assert await message() == "not a member of the cluster: removed, or not added yet"
     three.leadership.addresses = ()
