@@ -19,9 +19,9 @@ from nodestate.calls.problems import NO_LEADER, OUTCOME_UNKNOWN
 from nodestate.processes import take_free_ports
 from tests.api.everything import BOOTSTRAP, EVENTS, MANAGER, POLICY, ROLE, TOKEN
 from tests.api.working import DRIVERS, ROOM
-from tests.build import NODE_ID, SECRET_ID, job_body, node_body
+from tests.build import NODE_ID, SECRET_ID, group_body, job_body, node_body
 from tests.cluster.running import STEADY
-from tests.real_server import running_server
+from tests.real_server import attempts, running_server
 
 pytestmark = [pytest.mark.slow, pytest.mark.xdist_group("schemathesis")]
 
@@ -62,6 +62,8 @@ GOOD_VALUES = {
 
 NODE = {"Node": node_body(NodeResources=ROOM, Drivers=DRIVERS)}
 JOB = {"Job": job_body()}
+ROLLING = {"Update": {"MaxParallel": 1}, "Scaling": {"Min": 0, "Max": 9}}
+ROLLED = {"Job": job_body("rolled", TaskGroups=[group_body(Count=1, **ROLLING)])}
 """Where each is put when it is gone."""
 
 
@@ -78,6 +80,10 @@ class World:
         self.ports = dict(zip(("address", "http"), take_free_ports(2), strict=True))
         self.asked = set()
         self.succeeded = set()
+        self.put("/v1/nodes", NODE)
+        self.put("/v1/jobs", ROLLED)
+        self.refill()
+        assert any(self.list("/v1/deployments") for _ in attempts(ANSWER_S))
         self.refill()
         self.snapshot = self.session.get(f"{self.url}/v1/operator/snapshot").content
 
@@ -110,7 +116,7 @@ class World:
             "namespace": "default",
             **{
                 kind: listed[0]["ID"]
-                for kind in ("allocation", "evaluation")
+                for kind in ("allocation", "evaluation", "deployment")
                 if (listed := self.list(f"/v1/{kind}s"))
             },
         }
@@ -130,6 +136,10 @@ class World:
 
     def known_id(self, path):
         """Return an id that is good where a path has one."""
+        if path.startswith("/v1/deployment/"):
+            return self.ids.get("deployment", NODE_ID)
+        if path.startswith("/v1/scaling/"):
+            return self.list("/v1/scaling/policies")[0]["ID"]
         kind = path.partition("/{id}")[0].rpartition("/")[2]
         return self.ids.get(kind, NODE_ID)
 
@@ -154,6 +164,10 @@ class World:
             "job.plan": JOB,
             "job.validate": JOB,
             "job.evaluate": {"JobID": "web"},
+            "job.scale": {"Count": 2, "Target": {"Group": group_body()["Name"]}},
+            "job.stable": {"JobID": "web", "JobVersion": 0, "Stable": True},
+            "search": {"Prefix": "we", "Context": "jobs"},
+            "search.fuzzy": {"Text": "we", "Context": "jobs"},
             "acl.policy_write": POLICY,
             "acl.role_create": {**ROLE, "Name": "another"},
             "acl.role_update": {**ROLE, "ID": role},
