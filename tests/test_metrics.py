@@ -197,9 +197,9 @@ def test_gauges_are_never_of_the_past(registry):
 def test_garbage_collections_are_measured(registry):
     stop = watch_gc(registry)
 
-    gc.collect()
+    gc.collect(0)
     stop()
-    gc.collect()
+    gc.collect(0)
 
     text = registry.to_prometheus()
     count = re.search(r"gc_pause_seconds_count (\d+)", text)

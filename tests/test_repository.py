@@ -104,8 +104,9 @@ def test_nothing_is_left_to_do_in_a_comment():
     found = [
         f"{path}: {mark}"
         for path in sources("nodestate", "cluster", "tests")
+        for text in [path.read_text(encoding="utf-8")]
         for mark in FORBIDDEN_MARKS
-        if re.search(rf"\b{mark}\b", path.read_text(encoding="utf-8"))
+        if mark in text and re.search(rf"\b{mark}\b", text)
     ]
 
     assert found == []

@@ -206,7 +206,7 @@ def test_no_text_takes_long(text):
     told = read_or_refused(text)
 
     assert isinstance(told, Body) or 0 < len(told) < 300
-    assert time.process_time() - began < 1
+    assert time.process_time() - began < 5  # quadratic time would be minutes
 
 
 words = st.sampled_from(
@@ -240,6 +240,7 @@ def from_json(value):
     return value if isinstance(value, str) else Other(json.dumps(value))
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.text(max_size=3), json_values, max_size=3), st.booleans())
 def test_json_is_read_as_json(value, is_ascii):
     text = json.dumps(value, ensure_ascii=is_ascii)

@@ -143,7 +143,8 @@ print(client.status.peers())
 """
 
     ran = subprocess.run(
-        [sys.executable, "-X", "dev", "-c", code],
+        # Not `-X dev`: asyncio would also complain about a busy machine.
+        [sys.executable, "-W", "always", "-c", code],
         check=False,
         capture_output=True,
         text=True,

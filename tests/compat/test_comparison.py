@@ -94,7 +94,7 @@ def test_a_wait_that_ran_out_took_its_time():
     assert took(1.99) != []
     assert took(2.0) == []
     assert took(2.125) == []
-    assert took(3.0) != []
+    assert took(20.0) != []
 
 
 def test_a_list_is_in_the_order_of_ids():

@@ -601,6 +601,7 @@ def test_for_many_sets_of_datacenters_nodes_are_looked_at_each_time(monkeypatch)
     assert len(looked) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_system", [False, True])
 def test_a_job_of_many_groups_takes_little_memory(is_system):
     """Thousands of them on thousands of nodes would else take all that there is."""

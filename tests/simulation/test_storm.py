@@ -77,6 +77,7 @@ def test_promises_are_kept_whatever_happens():
         assert counts[what] > 0, what
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("seed", "kinds"), [(5, "all"), (3, WORK)])
 def test_a_scenario_always_tells_the_same_story(seed, kinds):
     scenario = draw_scenario(seed, 3, kinds)

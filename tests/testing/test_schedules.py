@@ -10,6 +10,7 @@ from nodestate.errors import NodestateError, ResponseError
 from nodestate.testing import At, given_faults
 
 
+@pytest.mark.slow
 def test_a_failure_is_shrunk_and_the_printed_test_fails_too(capsys):
     @given_faults("slow", "answer_with", virtual_time=True, servers=1, faults_max=2)
     def lists(cluster, faults):

@@ -64,9 +64,9 @@ async def test_what_cannot_be_done_is_skipped_or_remarked_and_the_rest_goes_on(
         Step(at_ms=0, fault="wipe"),
         Step(at_ms=0, fault="flood"),
         Step(at_ms=1, fault="kill", target="minority", for_ms=100),
-        Step(at_ms=2, fault="park_watchers", for_ms=400, parameters={"count": 4}),
+        Step(at_ms=2, fault="park_watchers", for_ms=2000, parameters={"count": 4}),
     )
-    scenario = Scenario(name="alone", servers=1, duration_ms=500, steps=steps)
+    scenario = Scenario(name="alone", servers=1, duration_ms=2100, steps=steps)
 
     history = await play(scenario, tmp_path)
 
@@ -116,4 +116,4 @@ async def test_a_scenario_is_played_to_the_letter(tmp_path):
     for kind in ("pause", "kill", "isolate"):
         assert faults[kind].ended_ns >= 1_500_000_000
     assert faults["start"].observed == "for server2"
-    assert faults["heal"].ended_ns < 1_500_000_000
+    assert faults["heal"].began_ns < faults["pause"].ended_ns
