@@ -127,7 +127,7 @@ class LoadPlan(msgspec.Struct, frozen=True):
                 reader, writer = await asyncio.open_connection(*split_address(address))
                 with closing(writer):
                     for request in requests:
-                        if (asked_s := time.monotonic()) > end_s:
+                        if (asked_s := time.monotonic()) > end_s and took_s:
                             break
                         writer.write(request)
                         head = await reader.readuntil(b"\r\n\r\n")

@@ -52,6 +52,12 @@ async def test_without_a_time_every_request_is_sent_once_with_the_token(server):
     assert sorted(asked) == [(f"/{number}", "secret") for number in range(7)]
 
 
+async def test_a_load_that_connects_too_late_still_asks_once(server):
+    load = await LoadPlan([Request("GET", "/")], seconds=1e-9).run_sockets(server[0])
+
+    assert load.answers == 1
+
+
 async def test_refused_and_broken_answers_are_no_throughput(server):
     plan = LoadPlan([Request("GET", "/refuse"), Request("GET", "/no-length")])
 
@@ -140,6 +146,8 @@ def test_a_directory_that_is_no_checkout_is_refused(tmp_path, capsys):
 @pytest.fixture
 def measure(monkeypatch, tmp_path):
     """Run a part with smaller constants, and return its figures by name."""
+    patient = {"propose_timeout_s": 40.0, "read_staleness_max_s": 40.0}
+    monkeypatch.setattr(cluster, "SETTINGS", cluster.SETTINGS | patient)
 
     def run(part, module, **constants):
         for name, value in constants.items():

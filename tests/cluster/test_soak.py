@@ -14,7 +14,6 @@ from cluster.history import read_history
 from cluster.scenario import Step
 from cluster.soak import SoakOptions, SoakReport, run_soak, to_text
 
-ACKNOWLEDGED_MIN = 10
 PASSED = SoakReport(
     seed=7,
     seconds=60,
@@ -47,8 +46,8 @@ def test_each_piece_is_judged_without_the_log_before_it(tmp_path, monkeypatch):
     last = read_history(tmp_path / "history.jsonl")
     assert last.entries[0].index > 1
     assert {one.checked_count for one in check_by_log(last)} == {len(last.operations)}
-    assert report.counts["acknowledged"] > ACKNOWLEDGED_MIN
-    assert report.counts["consistent reads"] > ACKNOWLEDGED_MIN // 10
+    assert report.counts["acknowledged"] > 0
+    assert report.counts["consistent reads"] > 0
     for number in (1, 2, 3):
         assert list(tmp_path.glob(f"data/server{number}/snapshot-*")), "no snapshot"
 

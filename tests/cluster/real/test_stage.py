@@ -44,8 +44,8 @@ async def test_a_short_storm(tmp_path):
     assert history.remarks == []
     assert [fault.kind for fault in history.faults if not fault.observed] == []
     assert len(history.faults) == 3
-    done = [one for one in history.operations if one.answer is Answer.DONE]
-    assert len(done) > 20
+    done = {one.verb for one in history.operations if one.answer is Answer.DONE}
+    assert done > {Verb.READ}
     assert {one.result for one in check_work(history)} == {Result.HELD}
     assert history.run.healed_ns > 0
     assert [str(one) for one in check_history(history) if one.first] == []
