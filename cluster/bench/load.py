@@ -119,7 +119,8 @@ class LoadPlan(msgspec.Struct, frozen=True):
     async def run_sockets(self, address: str, token: str = "") -> Load:
         """Give each connection every n-th request; one that breaks is not replaced."""
         prepared = [request.to_bytes(address, token) for request in self.requests]
-        load, took_s, began_s = Load(), [], time.monotonic()
+        took_s: list[float] = []
+        load, began_s = Load(), time.monotonic()
         end_s = began_s + (self.seconds or math.inf)
 
         async def ask(requests: Iterable[bytes]) -> None:
