@@ -26,6 +26,7 @@ from nodestate.errors import ResponseError
 from nodestate.model.node import ELIGIBLE, INELIGIBLE
 from nodestate.model.settings import SPREAD
 from nodestate.settings import split_address
+from nodestate.testing.proxy import close_listener
 from nodestate.wire.nodes import DrainSpec
 
 NODES: Final = ("n1", "n2", "n3", "n4")
@@ -173,7 +174,7 @@ class Cutter:
             yield link
         finally:
             await link.close()
-            server.close()
+            await close_listener(server)
             for relay in relays:
                 relay.cancel()
             await asyncio.gather(*relays, return_exceptions=True)

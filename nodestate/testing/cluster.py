@@ -79,6 +79,8 @@ class Cluster(HttpFaults):
             self._loop.run(self._heal())
         self._stop_agents()
         stop_all(self.processes)
+        if self._loop.is_running:
+            self._loop.run(self.servers.close())
         self._loop.stop()
 
     def leader(self) -> str:

@@ -149,8 +149,8 @@ class FaultProxy(HttpFaults):
         back = parts.netloc if parts.port else f"{parts.netloc}:80"
         front = f"127.0.0.1:{take_free_ports(1)[0]}"
         self.url = f"http://{front}{parts.path}"
-        proxy = Proxy(front, back, self._choose)
-        self._loop = LoopThread(proxy.listen, proxy.close)
+        self._proxy = Proxy(front, back, self._choose)
+        self._loop = LoopThread(self._proxy.listen, self._proxy.close)
         super().__init__(self._loop.run)
 
     def __enter__(self) -> Self:
@@ -163,6 +163,8 @@ class FaultProxy(HttpFaults):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
+        if self._loop.is_running:
+            self._loop.run(self._proxy.close())
         self._loop.stop()
 
 

@@ -90,6 +90,19 @@ def plain_answer(status: int, body: str, headers: dict[str, str]) -> bytes:
     return "\r\n".join(lines).encode() + _HEAD_END + content
 
 
+async def close_listener(listener: asyncio.AbstractServer) -> None:
+    """Stop accepting, and let what was accepted reach its protocol.
+
+    asyncio leaks a socket that it accepted in the last turns before a plain `close`.
+    """
+    if isinstance(listener, asyncio.Server):
+        for listening in listener.sockets:
+            asyncio.get_running_loop().remove_reader(listening.fileno())
+        for _ in range(4):
+            await asyncio.sleep(0)
+    listener.close()
+
+
 class Proxy:
     """Listens at `front` for the server at `back`; both are `host:port`."""
 
@@ -112,25 +125,22 @@ class Proxy:
                     backlog=BACKLOG_MAX,
                 )
 
-    def refuse_until_back(self) -> None:
+    async def refuse_until_back(self) -> None:
         """Refuse connections, as a server that is down does, until it accepts them."""
-        if self._listener is not None:
-            self._listener.close()
-            self._listener = None
-            self._own(asyncio.create_task(self._probe()))
+        async with self._opening:
+            if self._listener is not None:
+                await close_listener(self._listener)
+                self._listener = None
+                self._own(asyncio.create_task(self._probe()))
 
     async def close(self) -> None:
-        if isinstance(self._listener, asyncio.Server):
-            # asyncio leaks a socket that it accepted in the turns before the close.
-            for listening in self._listener.sockets:
-                asyncio.get_running_loop().remove_reader(listening.fileno())
-            for _ in range(4):
-                await asyncio.sleep(0)
-        if self._listener is not None:
-            self._listener.close()
-            self._listener = None
-        for task in self._tasks:
-            task.cancel()
+        """Call this before the loop's tasks are cancelled: some of them hold new sockets."""
+        async with self._opening:
+            if self._listener is not None:
+                await close_listener(self._listener)
+                self._listener = None
+            for task in self._tasks:
+                task.cancel()
         if self._tasks:
             await asyncio.wait(self._tasks)
 
@@ -147,7 +157,10 @@ class Proxy:
     ) -> None:
         passage = _Passage(reader, writer, self._back, self._choose)
         task = asyncio.create_task(passage.serve())
-        task.add_done_callback(lambda _: writer.close())
+        # `close` waits for the client to read the rest, and a stopping loop cannot.
+        task.add_done_callback(
+            lambda _: writer.transport.abort() if task.cancelled() else writer.close()
+        )
         self._own(task)
 
     def _own(self, task: asyncio.Task[None]) -> None:

@@ -18,6 +18,7 @@ import msgspec
 from typing_extensions import override
 
 from nodestate.settings import split_address
+from nodestate.testing.proxy import close_listener
 
 KEPT_BYTES_MAX: Final = 1 << 20
 """What a link holds back of one connection; the sender has to keep the rest."""
@@ -376,7 +377,7 @@ class Relay:
     async def close(self) -> None:
         """Hang up everywhere, and listen no more."""
         if self._server is not None:
-            self._server.close()
+            await close_listener(self._server)
         for task in tuple(self._tasks):
             task.cancel()
         for end in tuple(self._ends):

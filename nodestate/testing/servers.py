@@ -87,7 +87,7 @@ class Servers:
         if process.is_running:
             process.kill()
         if process in self._proxies:
-            self._proxies[process].refuse_until_back()
+            await self._proxies[process].refuse_until_back()
 
     async def begin(self, fault: ServerFault, process: ServerProcess) -> None:
         if fault.kind == "isolate" and len(self._processes) == 1:

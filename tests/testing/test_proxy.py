@@ -1,13 +1,17 @@
 """The proxy in front of a server that is not nodestate."""
 
 import asyncio
+import socket
+from contextlib import suppress
 
 import aiohttp
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from nodestate.processes import take_free_ports
 from nodestate.testing import FaultProxy
+from nodestate.testing.proxy import Proxy
 
 LIKE_A_REQUEST = b"\r\n\r\nPOST /hit HTTP/1.1\r\n\r\n" * 5000
 
@@ -90,3 +94,36 @@ async def test_bad_arguments_are_refused(proxy, fault, text):
         pass
 
     assert proxy.request_faults == []
+
+
+@pytest.mark.parametrize("turns", range(6))
+@pytest.mark.parametrize("is_refusing", [False, True])
+async def test_a_connection_that_is_being_accepted_is_not_leaked(turns, is_refusing):
+    """A leak is a `ResourceWarning`, which fails whichever test runs then."""
+    front, back = take_free_ports(2)
+    proxy = Proxy(f"127.0.0.1:{front}", f"127.0.0.1:{back}", None)
+    await proxy.listen()
+
+    with socket.create_connection(("127.0.0.1", front), 10) as client:
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        if is_refusing:
+            await proxy.refuse_until_back()
+        await proxy.close()
+
+        await asyncio.to_thread(assert_ended, client)
+
+
+def test_a_proxy_that_stops_while_clients_connect_leaks_nothing():
+    (back,) = take_free_ports(1)
+    for _ in range(30):
+        with FaultProxy(f"127.0.0.1:{back}") as proxy:
+            port = proxy.url.split(":")[2]
+            client = socket.create_connection(("127.0.0.1", port), 10)
+        with client:
+            assert_ended(client)
+
+
+def assert_ended(client):
+    with suppress(ConnectionResetError):
+        assert client.recv(1) == b""

@@ -168,6 +168,10 @@ class _DrivenLoop:
         self._closing = closing
         self._life: asyncio.Task[None] | None = None
 
+    @property
+    def is_running(self) -> bool:
+        return self._life is not None
+
     def start(self) -> None:
         if self._life is None:
             self._driver.run(self._open())
