@@ -91,6 +91,7 @@ class Cluster(HttpFaults):
         """End the leader as a power cut does; return its URL. `start` starts it again."""
         if self.servers.faults:
             self.leader()
+        self._loop.run(self.servers.catch_up())
         address = self.client.status.leader()
         leader = next(one for one in self.processes if one.files.peer == address)
         self._loop.run(self.servers.kill(leader))
@@ -179,6 +180,7 @@ class Cluster(HttpFaults):
         self._stop_agents()
         self._first_index = self.client.operator.restore_snapshot(snapshot, force=True)
         self._first_nodes = nodes
+        self._loop.run(self.servers.catch_up())
         self.servers.turn_client()
         self._secrets = dict(secrets)
 

@@ -18,6 +18,7 @@ from nodestate.testing.states import CONSISTENT
 from nodestate.testing.switches import SwitchedProcess
 
 READY_S_MAX: Final = 30.0
+CATCH_UP_S_MAX: Final = 10.0
 POLL_S: Final = 0.01
 SKEW_S_MAX: Final = 10 * 365 * 86_400
 
@@ -113,8 +114,23 @@ class Servers:
 
     async def settle(self) -> None:
         """Wait until the healthy servers have a leader, and all that it committed."""
-        await self._until_serving(self._healthy(), must_catch_up=True)
+        await self._until_serving(self._healthy())
+        await self.catch_up()
         self.turn_client()
+
+    async def catch_up(self) -> None:
+        """Wait until the healthy servers show every write that was acknowledged."""
+        healthy = self._healthy()
+        if len(healthy) == 1 or not self._is_majority(healthy):
+            return
+        for process in healthy:
+            # With ACLs the read is refused, and a test may have frozen a process by hand.
+            with suppress(NodestateError, TimeoutError):
+                async with (
+                    Client(self._urls[process]) as client,
+                    asyncio.timeout(CATCH_UP_S_MAX),
+                ):
+                    await client.nodes.list(CONSISTENT, per_page=1)
 
     def healthy_urls(self) -> list[str]:
         if not self._is_majority(self._healthy()):
@@ -159,9 +175,7 @@ class Servers:
         if not self._is_spared(process):
             self.turn_client()
 
-    async def _until_serving(
-        self, expected: Sequence[ServerProcess], *, must_catch_up: bool = False
-    ) -> None:
+    async def _until_serving(self, expected: Sequence[ServerProcess]) -> None:
         """Wait until the healthy ones agree that one of them leads, if they are enough.
 
         Raises `RuntimeError` if one of the `expected` ends by itself.
@@ -195,9 +209,6 @@ class Servers:
             for process in healthy.values():
                 if process in self._proxies:
                     await self._proxies[process].listen()
-                if must_catch_up:
-                    with suppress(NodestateError):  # with ACLs it is refused
-                        await clients[process].nodes.list(CONSISTENT, per_page=1)
 
 
 async def _common_leader(clients: Sequence[Client]) -> str:

@@ -4,6 +4,7 @@ import pytest
 
 from nodestate.client import SyncClient
 from nodestate.errors import ResponseError
+from nodestate.replication.replica import Replica
 from nodestate.testing import running_cluster, simulated_cluster
 from nodestate.testing.cluster import expect_fields
 
@@ -47,6 +48,30 @@ def test_nodes_of_a_checkpoint_stay_apart_from_those_added_after_a_rewind():
 
         statuses = {node.name: node.status for node in cluster.client.nodes.list()}
         assert statuses == {"kept": "down", "new": "ready"}
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_no_server_lags_after_a_rewind_or_when_the_leader_is_killed(seed, monkeypatch):
+    replicas, start = {}, Replica.start
+
+    async def start_and_remember(replica):
+        await start(replica)
+        replicas[replica.status().server_id] = replica
+
+    monkeypatch.setattr(Replica, "start", start_and_remember)
+
+    def node_counts():
+        running = [one for one in cluster.processes if one.is_running]
+        return {len(replicas[one.files.name].state().nodes) for one in running}
+
+    with simulated_cluster(3, seed=seed) as cluster:
+        cluster.checkpoint()
+        cluster.add_node()
+
+        cluster.kill_leader()
+        assert node_counts() == {1}
+        cluster.rewind()
+        assert node_counts() == {0}
 
 
 @pytest.mark.parametrize("turn", [1, 2])
