@@ -619,3 +619,10 @@ def test_one_whose_job_is_gone_is_shown_all_the_same():
     body = AllocationCache().body(state_with_jobs(), ALLOCATION)
 
     assert json.loads(body.plain)["Job"] is None
+
+
+def test_only_a_small_page_without_a_filter_is_one_step():
+    assert Selection(per_page=100).is_one_step()
+    assert not Selection().is_one_step()
+    assert not Selection(per_page=1000).is_one_step()
+    assert not Selection(per_page=1, is_wanted=bool).is_one_step()

@@ -62,9 +62,9 @@ GOOD_VALUES = {
 
 NODE = {"Node": node_body(NodeResources=ROOM, Drivers=DRIVERS)}
 JOB = {"Job": job_body()}
+"""Where each is put when it is gone."""
 ROLLING = {"Update": {"MaxParallel": 1}, "Scaling": {"Min": 0, "Max": 9}}
 ROLLED = {"Job": job_body("rolled", TaskGroups=[group_body(Count=1, **ROLLING)])}
-"""Where each is put when it is gone."""
 
 
 class World:
