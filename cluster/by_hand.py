@@ -32,7 +32,7 @@ from cluster.probe import POLL_S, ask_server, open_session, wait_for_leader
 from cluster.real.servers import CHECKOUT, DOWN, Standing, ask_standing
 from cluster.stage import FOLLOWER, LEADER
 from nodestate.cli.terminal import columns
-from nodestate.processes import (
+from nodestate.testing.processes import (
     STOP_S,
     ServerFiles,
     ServerProcess,

@@ -9,7 +9,7 @@ import aiohttp
 import msgspec
 
 from nodestate.errors import system_reason
-from nodestate.processes import ServerFiles
+from nodestate.testing.processes import ServerFiles
 
 ASK_S: Final = 2.0
 POLL_S: Final = 0.05

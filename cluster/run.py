@@ -35,7 +35,7 @@ from cluster.shrink import PLAYS_MAX, shrink
 from cluster.simulation import storm
 from cluster.simulation.storm import Played
 from cluster.stage import Engine
-from nodestate.processes import tied_group
+from nodestate.testing.processes import tied_group
 
 SEEDS: Final = 1000
 CHUNK_SEEDS: Final = 20

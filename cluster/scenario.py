@@ -27,8 +27,8 @@ from msgspec import Meta
 from cluster.faults.catalogue import CATALOGUE, CONDITIONS, FaultKind, Value
 from cluster.operations import Operation
 from cluster.stage import TARGETS, Engine, names_of
+from nodestate.config.settings import ServerConfig
 from nodestate.model.settings import LATEST_VERSION
-from nodestate.settings import ServerConfig
 
 DURATION_MS_MAX: Final = 24 * 3_600_000
 STEPS_MAX: Final = 10_000
@@ -108,7 +108,7 @@ class Exhibit(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """What is played: a cluster, and what happens to it and is asked of it, in order.
 
-    `settings` are those of `nodestate.settings`, the same for every server, and may be below
+    `settings` are those of `nodestate.config.settings`, the same for every server, and may be below
     what an operator is allowed. With `has_jobs` nodes have agents, and jobs to run.
     A storm in which fewer than `fault_kinds_min` kinds of faults took effect is inconclusive.
     """

@@ -1,6 +1,6 @@
 """How a client meets a server over TLS, and OpenSSL's errors in words.
 
-Apart from `nodestate.tls` so that a command does not load what only a server needs.
+Apart from `nodestate.tls.contexts` so that a command does not load what only a server needs.
 """
 
 import ssl

@@ -23,7 +23,8 @@ from nodestate.api.server import HttpListener
 from nodestate.calls.caller import Dependencies
 from nodestate.calls.sockets import most_with_clients
 from nodestate.clock import SystemClock, SystemIdSource
-from nodestate.configuration import OPEN_TO_ALL, advice_if_open, warning_about_agents
+from nodestate.config.settings import ServerConfig
+from nodestate.config.sources import OPEN_TO_ALL, advice_if_open, warning_about_agents
 from nodestate.errors import ConfigError, NodestateError
 from nodestate.leader.services import LeaderServices
 from nodestate.logs import LogFeed, configure_logging
@@ -38,10 +39,9 @@ from nodestate.rpc.listener import RpcListener
 from nodestate.rpc.router import Router
 from nodestate.rpc.server import RpcServer
 from nodestate.rpc.tunnels import Tunnels
-from nodestate.settings import ServerConfig
 from nodestate.storage.disk import SystemDisk
 from nodestate.storage.snapshots import DiskUpload
-from nodestate.tls import PeerTls
+from nodestate.tls.contexts import PeerTls
 from nodestate.watch import Watch
 
 EXIT_OK: Final = 0
@@ -271,9 +271,9 @@ class Server:
 
         expressions.prepare()
         if self._config.acl_enabled:
-            from nodestate.acl import hcl  # noqa: PLC0415  see above
+            from nodestate.hcl import parser  # noqa: PLC0415  see above
 
-            hcl.prepare()
+            parser.prepare()
 
 
 async def serve(

@@ -15,7 +15,7 @@ from nodestate.api.routes import ROUTES
 from nodestate.cli.main import all_commands
 from nodestate.cli.session import Command, Flags, declare_connection
 from nodestate.client import Client
-from nodestate.settings import SETTINGS
+from nodestate.config.settings import SETTINGS
 
 DOCS: Final = Path(__file__).parents[1] / "docs"
 READING: Final = ("index", "wait", "stale", "consistent")

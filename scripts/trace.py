@@ -23,7 +23,7 @@ from nodestate import server
 from nodestate.agents.identities import FleetSpec, identities
 from nodestate.api.replies import send
 from nodestate.clock import SystemClock
-from nodestate.configuration import dev_config
+from nodestate.config.sources import dev_config
 from nodestate.logs import LogFeed
 
 SOURCES: Final = str(Path(server.__file__).parent)

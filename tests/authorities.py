@@ -8,8 +8,8 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
-from nodestate.certificates import Pair, Subject, new_authority, validity_of
-from nodestate.settings import peer_dns_name
+from nodestate.config.settings import peer_dns_name
+from nodestate.tls.certificates import Pair, Subject, new_authority, validity_of
 
 DAY_NS = 86_400_000_000_000
 VERSION_3, VERSION_2 = b"\xa0\x03\x02\x01\x02", b"\xa0\x03\x02\x01\x01"

@@ -162,7 +162,8 @@ def test_a_pool_that_cannot_start_leaves_no_thread_waiting(monkeypatch):
 
 WITHOUT_NEW_THREADS = """
 import os, signal, sys, threading
-from nodestate import configuration, server
+from nodestate import server
+from nodestate.config import sources
 
 start = server.Server.start
 
@@ -173,7 +174,7 @@ async def start_and_stop(self):
     return address
 
 server.Server.start = start_and_stop
-sys.exit(server.run(configuration.dev_config(0, sys.argv[1])))
+sys.exit(server.run(sources.dev_config(0, sys.argv[1])))
 """
 
 

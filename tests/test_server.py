@@ -14,12 +14,12 @@ from cluster.probe import open_session, wait_for_leader
 from nodestate import server
 from nodestate.api.server import HttpListener
 from nodestate.client import ONCE, Client
-from nodestate.configuration import dev_config, load_config
+from nodestate.config.settings import ServerConfig
+from nodestate.config.sources import dev_config, load_config
 from nodestate.errors import ConfigError, JournalError, NodestateError
 from nodestate.logs import LogFeed
-from nodestate.processes import lay_out
-from nodestate.settings import ServerConfig
 from nodestate.storage import disk
+from nodestate.testing.processes import lay_out
 from tests.build import NODE_ID, node_body
 from tests.cluster.running import STEADY
 

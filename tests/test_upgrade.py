@@ -9,9 +9,9 @@ import pytest
 
 from nodestate.client import SyncClient
 from nodestate.model.settings import LATEST_VERSION
-from nodestate.processes import ServerProcess, lay_out
 from nodestate.testing import QUICK
 from nodestate.testing.cluster import Cluster
+from nodestate.testing.processes import ServerProcess, lay_out
 from tests.api.working import DRIVERS, ROOM
 from tests.build import group_body, job_body
 from tests.cluster.running import STEADY, kill_all

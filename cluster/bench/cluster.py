@@ -18,7 +18,13 @@ import psutil
 from cluster.bench.load import Load, LoadPlan, Request
 from cluster.fleet import make_fleet, node_id
 from cluster.probe import open_session, wait_for_leader
-from nodestate.processes import STOP_S, ServerProcess, lay_out, stop_all, tied_group
+from nodestate.testing.processes import (
+    STOP_S,
+    ServerProcess,
+    lay_out,
+    stop_all,
+    tied_group,
+)
 
 BATCH_NODES: Final = 500
 SERVING_S: Final = 60.0

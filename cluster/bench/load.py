@@ -21,8 +21,8 @@ from typing import Final
 import msgspec
 
 from cluster.ending import ClusterError
-from nodestate.processes import tied_group
-from nodestate.settings import split_address
+from nodestate.config.settings import split_address
+from nodestate.testing.processes import tied_group
 
 WRK: Final = shutil.which("wrk")
 GENERATOR: Final = "wrk" if WRK else "asyncio sockets"

@@ -28,7 +28,7 @@ from nodestate.agents.identities import FleetSpec
 from nodestate.agents.rpc import RpcLink
 from nodestate.client import ONCE, Client, Query
 from nodestate.clock import SystemClock, SystemIdSource
-from nodestate.processes import take_free_ports
+from nodestate.testing.processes import take_free_ports
 from nodestate.wire.nodes import DrainSpec
 
 DRAIN: Final = DrainSpec(deadline=3_600_000_000_000)

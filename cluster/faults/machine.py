@@ -18,7 +18,7 @@ from cluster.faults.processes import allow_to_die
 from cluster.fleet import make_node
 from cluster.inside.orders import JOURNAL
 from cluster.real.packets import Loss
-from nodestate.settings import split_address
+from nodestate.config.settings import split_address
 from nodestate.testing.relay import CLIENTS
 from nodestate.testing.simulated.network import Hindrance
 

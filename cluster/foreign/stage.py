@@ -19,7 +19,7 @@ from cluster.real.packets import Packets
 from cluster.real.servers import ASK_S, Member, Standing
 from cluster.real.stage import RealStage
 from cluster.stage import Count
-from nodestate.processes import ServerFiles, Setting, tied_group
+from nodestate.testing.processes import ServerFiles, Setting, tied_group
 from nodestate.testing.relay import CLIENTS, Relay
 
 NO_ANSWER: Final = (OSError, aiohttp.ClientError)

@@ -19,9 +19,9 @@ from cluster.inside.orders import (
 )
 from cluster.inside.power_loss import Shadow
 from nodestate.clock import SystemClock
+from nodestate.config.settings import split_address
 from nodestate.ports import ConnectionHandler
 from nodestate.replication.network import SystemListener, SystemNetwork
-from nodestate.settings import split_address
 
 
 class LabCalls:

@@ -22,10 +22,10 @@ from nodestate.agents.rpc import RpcLink
 from nodestate.client import ONCE, Client
 from nodestate.client.operator import SchedulerConfiguration
 from nodestate.clock import SystemClock
+from nodestate.config.settings import split_address
 from nodestate.errors import ResponseError
 from nodestate.model.node import ELIGIBLE, INELIGIBLE
 from nodestate.model.settings import SPREAD
-from nodestate.settings import split_address
 from nodestate.testing.proxy import close_listener
 from nodestate.wire.nodes import DrainSpec
 

@@ -35,7 +35,7 @@ from cluster.real.stage import LOOK_S, RealStage
 from cluster.scenario import Scenario, Workload
 from cluster.stage import WHOLE_S
 from nodestate import __version__
-from nodestate.processes import Setting
+from nodestate.testing.processes import Setting
 
 HISTORY_NAME: Final = "history.jsonl"
 LINE_LENGTH_MAX: Final = 160

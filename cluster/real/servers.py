@@ -20,7 +20,7 @@ from cluster.checkers.growth import memory_mib
 from cluster.inside.orders import LISTEN_VARIABLE, ORDERS_VARIABLE, OrderFile, Orders
 from cluster.inside.power_loss import archive_of
 from cluster.stage import Harm
-from nodestate.processes import ServerFiles, ServerProcess, take_free_ports
+from nodestate.testing.processes import ServerFiles, ServerProcess, take_free_ports
 
 CHECKOUT: Final = Path(__file__).parent.parent.parent
 LOGS_NAME: Final = "logs"

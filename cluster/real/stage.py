@@ -26,7 +26,7 @@ from cluster.real.packets import Loss, Packets
 from cluster.real.sender import HttpSender
 from cluster.real.servers import DOWN, Member, Standing
 from cluster.stage import LEADER, WHOLE_S, Count, Engine, Errand, Harm, LogRange, Stage
-from nodestate.processes import Setting, lay_out, stop_all
+from nodestate.testing.processes import Setting, lay_out, stop_all
 from nodestate.testing.relay import Links, Relay
 from nodestate.testing.simulated.network import Direction, Hindrance
 

@@ -29,11 +29,11 @@ from nodestate.errors import (
     ResponseError,
     UnreachableError,
 )
+from nodestate.jobspec.rules import complete_job
 from nodestate.model import command as commands, job as jobs
 from nodestate.model.command import Command
 from nodestate.model.encoding import from_json_value
 from nodestate.model.event import Event, NodeStatusUpdated
-from nodestate.model.job_rules import complete_job
 from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import IdempotencyKey

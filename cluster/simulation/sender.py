@@ -22,7 +22,7 @@ from cluster.simulation.servers import (
     SimulatedServer,
     table_index,
 )
-from nodestate.api.call import Call, contact_lines
+from nodestate.api.call import HttpCall, contact_lines
 from nodestate.calls import waiting
 from nodestate.calls.options import ReadOptions
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
@@ -239,7 +239,7 @@ def registration(
     )
 
 
-class DirectCall(Call):
+class DirectCall(HttpCall):
     """A request without a socket or a token, whose client stays."""
 
     def __init__(

@@ -14,6 +14,7 @@ from cluster.checkers.raft import STATE_MACHINE_SAFETY, Judge, Seen
 from cluster.stage import names_of
 from nodestate.api.call import Services
 from nodestate.calls.caller import Dependencies
+from nodestate.config.settings import ServerConfig, ServerEntry
 from nodestate.errors import SnapshotError
 from nodestate.fsm.state import NODES, State
 from nodestate.leader.services import LeaderServices
@@ -26,7 +27,6 @@ from nodestate.raft.messages import Message
 from nodestate.replication.administration import Administration
 from nodestate.replication.proposer import LogProposer
 from nodestate.replication.replica import TICKS_PER_HEARTBEAT, Replica
-from nodestate.settings import ServerConfig, ServerEntry
 from nodestate.storage.journal import Journal
 from nodestate.storage.records import Entry
 from nodestate.storage.snapshots import DiskUpload, SnapshotInfo, SnapshotStore

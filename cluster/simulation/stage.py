@@ -14,6 +14,7 @@ from cluster.inside.orders import SNAPSHOT, DiskOrder, Effect
 from cluster.simulation.sender import DEADLINE_S, DirectSender
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.stage import FOLLOWER, LEADER, Count, Engine, Errand, Harm, LogRange, Stage
+from nodestate.config.settings import split_address
 from nodestate.errors import (
     CorruptRecordError,
     FormationError,
@@ -23,7 +24,6 @@ from nodestate.errors import (
 )
 from nodestate.ports import Connection, ServerAddress
 from nodestate.raft.messages import Message, SnapshotChunk
-from nodestate.settings import split_address
 from nodestate.testing.simulated.network import Hindrance
 
 KILL_CALLBACKS_MAX: Final = 40

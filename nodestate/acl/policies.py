@@ -12,52 +12,7 @@ from typing import Final, NamedTuple, NewType
 import msgspec
 
 from nodestate.errors import RequestError
-
-# The syntax tree that `hcl` produces. It lives here so that the parser can be imported
-# lazily. Items keep their order and duplicates. A labelled block is a nested body:
-# `namespace "a" { … }` equals `namespace = { a = { … } }`, as do both JSON forms, with
-# and without arrays around objects.
-
-
-class Body(msgspec.Struct, frozen=True):
-    """The items between braces."""
-
-    items: tuple["Item", ...]
-    depth: int
-
-
-class Array(msgspec.Struct, frozen=True):
-    """The values between brackets."""
-
-    values: tuple["Value", ...]
-    depth: int
-
-
-class Other(msgspec.Struct, frozen=True):
-    """A number, boolean or null, which no rule accepts."""
-
-    text: str
-
-
-Value = str | Other | Array | Body
-
-
-class Item(msgspec.Struct, frozen=True):
-    """A key and its value; `line` and `column` count from 1."""
-
-    key: str
-    value: Value
-    line: int
-    column: int
-
-    @property
-    def place(self) -> str:
-        return place(self.line, self.column)
-
-
-def place(line: int, column: int) -> str:
-    return f"line {line}, column {column}"
-
+from nodestate.hcl.tree import Array, Body, Item, Value
 
 Capability = NewType("Capability", str)
 
@@ -255,7 +210,7 @@ def parse_policy(rules: str, *, is_new: bool = False) -> Policy:
     """
     if rules == "":
         return NO_RULES
-    from nodestate.acl.hcl import parse_rules_text  # noqa: PLC0415  a large parser
+    from nodestate.hcl.parser import parse_rules_text  # noqa: PLC0415  a large parser
 
     try:
         body = parse_rules_text(rules)

@@ -16,6 +16,7 @@ from nodestate.agents.assignments import Assignment, Report
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import WATCH_S
 from nodestate.client_tls import reason_of
+from nodestate.config.settings import split_address
 from nodestate.errors import (
     ConfigError,
     FrameError,
@@ -29,7 +30,6 @@ from nodestate.model.node import Record
 from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.rpc.client import RpcClient
 from nodestate.rpc.codec import Message
-from nodestate.settings import split_address
 from nodestate.wire.nodes import NodeWritten
 
 CONNECT_S_MAX: Final = 5.0

@@ -23,7 +23,7 @@ from nodestate.acl.rules import (
 )
 from nodestate.api import call as api_call, request
 from nodestate.api.call import (
-    Call,
+    HttpCall,
     check_enabled,
     denied,
     filter_of,
@@ -148,7 +148,7 @@ class TokenFilter(Record, frozen=True, kw_only=True):
     modify_index: int
 
 
-async def _begin_read(call: Call) -> ReadOptions:
+async def _begin_read(call: HttpCall) -> ReadOptions:
     """Require ACLs to be on, wait for a fresh replica, and return the options."""
     options = call.read_options()
     check_enabled(call)
@@ -164,7 +164,7 @@ def tokens_index(state: State) -> int:
 # Read
 
 
-async def list_tokens(call: Call) -> Reply:
+async def list_tokens(call: HttpCall) -> Reply:
     """Answer `GET /v1/acl/tokens`."""
     options = call.read_options()
     check_enabled(call)
@@ -198,7 +198,7 @@ async def list_tokens(call: Call) -> Reply:
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
 
-async def read_token(call: Call) -> Reply:
+async def read_token(call: HttpCall) -> Reply:
     """Answer `GET /v1/acl/token/:accessor`; only management tokens get a 404.
 
     Reading another's token is always linearizable, even with `?stale`: a lagging server
@@ -234,13 +234,13 @@ async def read_token(call: Call) -> Reply:
     return call.json(token_answer(state, token), headers=headers)
 
 
-def _check_may_read(call: Call) -> None:
+def _check_may_read(call: HttpCall) -> None:
     own = call.identity().token
     if not own.is_management and own.accessor_id != _canonical(call.id_text):
         raise denied()
 
 
-async def read_own_token(call: Call) -> Reply:
+async def read_own_token(call: HttpCall) -> Reply:
     """Answer `GET /v1/acl/token/self`, also without a token, and without ACLs."""
     options = call.read_options()
     await wait_until_fresh(call, options)
@@ -252,7 +252,7 @@ async def read_own_token(call: Call) -> Reply:
     return call.json(token_answer(state, token), headers=headers)
 
 
-async def read_permissions(call: Call) -> Reply:
+async def read_permissions(call: HttpCall) -> Reply:
     """Answer `GET /v1/acl/permissions`, also without a token, and without ACLs."""
     await api_call.begin_read(call)
     state = call.services.view.state()
@@ -298,7 +298,7 @@ def _canonical(text: str) -> str:
 # Write
 
 
-async def create_token(call: Call) -> Reply:
+async def create_token(call: HttpCall) -> Reply:
     """Answer `PUT /v1/acl/token`; an existing accessor makes it an update."""
     check_enabled(call)
     sent = await call.decoded(TokenSent)
@@ -306,7 +306,7 @@ async def create_token(call: Call) -> Reply:
     return await _write_token(call, sent)
 
 
-async def update_token(call: Call) -> Reply:
+async def update_token(call: HttpCall) -> Reply:
     """Answer `PUT /v1/acl/token/:accessor`."""
     check_enabled(call)
     sent = await call.decoded(TokenSent)
@@ -316,14 +316,14 @@ async def update_token(call: Call) -> Reply:
     return await _write_token(call, sent)
 
 
-async def _write_token(call: Call, sent: TokenSent) -> Reply:
+async def _write_token(call: HttpCall, sent: TokenSent) -> Reply:
     now_ns = call.services.clock.now_ns()
     command = UpsertTokens(at_ns=now_ns, tokens=(_token_write(call, sent, now_ns),))
     accepted = await call.propose(command)
     return shown_token(call, accepted)
 
 
-def shown_token(call: Call, accepted: Accepted) -> Reply:
+def shown_token(call: HttpCall, accepted: Accepted) -> Reply:
     """Answer a token write.
 
     The outcome has only the id, so a replay shows the token's current state.
@@ -337,7 +337,7 @@ def shown_token(call: Call, accepted: Accepted) -> Reply:
     return call.json(answer, headers=index_line(accepted.index))
 
 
-def _token_write(call: Call, sent: TokenSent, now_ns: int) -> TokenWrite:
+def _token_write(call: HttpCall, sent: TokenSent, now_ns: int) -> TokenWrite:
     """Validate a token, and settle its times and random values."""
     ttl_ns = _ttl_ns(sent.expiration_ttl)
     token = ACLToken(
@@ -374,7 +374,7 @@ def _token_write(call: Call, sent: TokenSent, now_ns: int) -> TokenWrite:
 
 
 def _new_token(
-    call: Call, token: ACLToken, accessor_id: str, sent: TokenSent, ttl_ns: int
+    call: HttpCall, token: ACLToken, accessor_id: str, sent: TokenSent, ttl_ns: int
 ) -> ACLToken:
     config = call.services.config
     expiry: Expiry = plan_expiry(
@@ -414,7 +414,7 @@ def _shown_ttl(ttl_ns: int) -> str:
     return format_duration(ttl_ns) if ttl_ns else ""
 
 
-async def delete_token(call: Call) -> Reply:
+async def delete_token(call: HttpCall) -> Reply:
     """Answer `DELETE /v1/acl/token/:accessor`."""
     check_enabled(call)
     await call.prepare_write()
@@ -430,7 +430,7 @@ async def delete_token(call: Call) -> Reply:
 INVALID_SECRET: Final = "invalid acl token"  # noqa: S105  a text
 
 
-async def bootstrap(call: Call) -> Reply:
+async def bootstrap(call: HttpCall) -> Reply:
     """Answer `PUT /v1/acl/bootstrap`; a second attempt gets the reset index."""
     check_enabled(call)
     chosen = await _chosen_secret(call)
@@ -451,7 +451,7 @@ async def bootstrap(call: Call) -> Reply:
     return shown_token(call, accepted)
 
 
-async def _chosen_secret(call: Call) -> str:
+async def _chosen_secret(call: HttpCall) -> str:
     """Return the secret in the body, or "" to have one generated."""
     body = await call.body()
     if not body.strip():
@@ -468,7 +468,7 @@ async def _chosen_secret(call: Call) -> str:
     return chosen
 
 
-async def _reset_index(call: Call, chosen: str) -> int:
+async def _reset_index(call: HttpCall, chosen: str) -> int:
     """Return the index in the leader's reset file; 0 before the first bootstrap.
 
     Hopeless requests are refused here, so that anonymous callers cannot fill the log. A
@@ -490,7 +490,7 @@ async def _reset_index(call: Call, chosen: str) -> int:
     )
 
 
-async def _read_reset_file(call: Call) -> int:
+async def _read_reset_file(call: HttpCall) -> int:
     try:
         answer = await ask_leader(
             call.services, ReadResetFile(), deadline_s=call.remaining_s()
@@ -526,7 +526,7 @@ def policies_index(state: State) -> int:
 # Read
 
 
-async def list_policies(call: Call) -> Reply:
+async def list_policies(call: HttpCall) -> Reply:
     """Answer `GET /v1/acl/policies`."""
     options = await _begin_read(call)
     prefix = call.query.get("prefix", "")
@@ -539,7 +539,7 @@ async def list_policies(call: Call) -> Reply:
 
 
 async def _list_policies(
-    call: Call, headers: bytes, state: State, names: list[str]
+    call: HttpCall, headers: bytes, state: State, names: list[str]
 ) -> Reply:
     policies = [state.acl_policies[name] for name in names]
     parts = await encode_parts(
@@ -556,7 +556,7 @@ def visible_names(state: State, identity: Identity) -> list[str]:
     return [] if token is None else policy_names(state, token)
 
 
-async def read_policy(call: Call) -> Reply:
+async def read_policy(call: HttpCall) -> Reply:
     """Answer `GET /v1/acl/policy/:name`; `self` lists the caller's policies."""
     options = await _begin_read(call)
     name, services = call.id_text, call.services
@@ -596,7 +596,7 @@ def _check_visible(state: State, identity: Identity, name: str) -> None:
 # Write
 
 
-async def write_policy(call: Call) -> Reply:
+async def write_policy(call: HttpCall) -> Reply:
     """Answer `PUT /v1/acl/policy/:name`."""
     check_enabled(call)
     sent = await call.decoded(PolicySent)
@@ -615,7 +615,7 @@ async def write_policy(call: Call) -> Reply:
     return written((await call.propose(command)).index)
 
 
-async def delete_policy(call: Call) -> Reply:
+async def delete_policy(call: HttpCall) -> Reply:
     """Answer `DELETE /v1/acl/policy/:name`; a missing policy is no error."""
     check_enabled(call)
     await call.prepare_write()
@@ -638,7 +638,7 @@ INVALID_ID: Final = "invalid ACL role ID: it must be a UUID"
 # Read
 
 
-async def list_roles(call: Call) -> Reply:
+async def list_roles(call: HttpCall) -> Reply:
     """Answer `GET /v1/acl/roles`."""
     options = await _begin_read(call)
     prefix = call.query.get("prefix", "").lower()
@@ -655,7 +655,7 @@ async def list_roles(call: Call) -> Reply:
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
 
-async def read_role(call: Call) -> Reply:
+async def read_role(call: HttpCall) -> Reply:
     """Answer `GET /v1/acl/role/:id`; only management tokens get a 404."""
     id_ = _canonical(call.id_text)
     return await _read_role(
@@ -663,7 +663,7 @@ async def read_role(call: Call) -> Reply:
     )
 
 
-async def read_named_role(call: Call) -> Reply:
+async def read_named_role(call: HttpCall) -> Reply:
     """Answer `GET /v1/acl/role/name/:name`."""
     name = call.id_text
     # A name may pass from one role to another, so every change of the table counts.
@@ -673,7 +673,7 @@ async def read_named_role(call: Call) -> Reply:
 
 
 async def _read_role(
-    call: Call, find: Callable[[State], ACLRole | None], watched: WatchKey
+    call: HttpCall, find: Callable[[State], ACLRole | None], watched: WatchKey
 ) -> Reply:
     options = await _begin_read(call)
     _check_role_visible(call.services.view.state(), call.identity(), find)
@@ -707,7 +707,7 @@ def _is_visible(state: State, identity: Identity, id_: str) -> bool:
 # Write
 
 
-async def create_role(call: Call) -> Reply:
+async def create_role(call: HttpCall) -> Reply:
     """Answer `PUT /v1/acl/role`; an existing id makes it an update."""
     check_enabled(call)
     sent = await call.decoded(RoleSent)
@@ -715,7 +715,7 @@ async def create_role(call: Call) -> Reply:
     return await _write_role(call, sent)
 
 
-async def update_role(call: Call) -> Reply:
+async def update_role(call: HttpCall) -> Reply:
     """Answer `PUT /v1/acl/role/:id`."""
     check_enabled(call)
     sent = await call.decoded(RoleSent)
@@ -725,7 +725,7 @@ async def update_role(call: Call) -> Reply:
     return await _write_role(call, sent)
 
 
-async def _write_role(call: Call, sent: RoleSent) -> Reply:
+async def _write_role(call: HttpCall, sent: RoleSent) -> Reply:
     services = call.services
     role = ACLRole(
         id=_id_of(sent.id) or services.ids.new_id(),
@@ -747,7 +747,7 @@ async def _write_role(call: Call, sent: RoleSent) -> Reply:
     return call.json(known, headers=index_line(accepted.index))
 
 
-async def delete_role(call: Call) -> Reply:
+async def delete_role(call: HttpCall) -> Reply:
     """Answer `DELETE /v1/acl/role/:id`."""
     check_enabled(call)
     await call.prepare_write()

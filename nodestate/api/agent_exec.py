@@ -7,7 +7,7 @@ from typing import Annotated, Any, Final
 import msgspec
 from aiohttp import WSCloseCode, WSMsgType, web
 
-from nodestate.api.call import Call
+from nodestate.api.call import HttpCall
 from nodestate.calls.problems import problem_of
 from nodestate.errors import FrameError, NodestateError, RequestError, RpcError
 from nodestate.ports import AgentStream
@@ -49,7 +49,7 @@ def parse_command(text: str) -> list[str]:
     raise RequestError('command must be a list in JSON, such as ["ls", "-l"]')
 
 
-def new_socket(call: Call) -> web.WebSocketResponse:
+def new_socket(call: HttpCall) -> web.WebSocketResponse:
     socket = web.WebSocketResponse(
         max_msg_size=INPUT_BYTES_MAX, timeout=CLOSE_S_MAX, compress=False
     )
@@ -59,7 +59,7 @@ def new_socket(call: Call) -> web.WebSocketResponse:
 
 
 async def relay(
-    call: Call, socket: web.WebSocketResponse, stream: AgentStream, *, has_tty: bool
+    call: HttpCall, socket: web.WebSocketResponse, stream: AgentStream, *, has_tty: bool
 ) -> None:
     """Relay until the command ends, or the client leaves or loses permission."""
     with closing(stream):
@@ -98,7 +98,7 @@ def _ending(error: BaseException | None) -> tuple[WSCloseCode, str]:
 
 
 async def _send_output(
-    call: Call, socket: web.WebSocketResponse, stream: AgentStream
+    call: HttpCall, socket: web.WebSocketResponse, stream: AgentStream
 ) -> None:
     while (payload := await stream.receive_payload()) is not None:
         call.permit_again()
@@ -107,7 +107,7 @@ async def _send_output(
 
 
 async def _send_input(
-    call: Call, socket: web.WebSocketResponse, stream: AgentStream
+    call: HttpCall, socket: web.WebSocketResponse, stream: AgentStream
 ) -> None:
     async for frame in socket:
         if frame.type is WSMsgType.ERROR:

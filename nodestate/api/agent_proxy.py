@@ -20,7 +20,7 @@ from nodestate.acl.policies import (
     Capability,
 )
 from nodestate.api import agent_exec
-from nodestate.api.call import Call, begin_read
+from nodestate.api.call import HttpCall, begin_read
 from nodestate.api.openapi import (
     NEVER,
     READING,
@@ -93,7 +93,7 @@ T = TypeVar("T", bound=msgspec.Struct)
 
 
 @asynccontextmanager
-async def _agents(call: Call) -> AsyncIterator[AgentCalls]:
+async def _agents(call: HttpCall) -> AsyncIterator[AgentCalls]:
     """Apply the deadline, and map failures to reach an agent to HTTP errors."""
     if call.services.agents is None:
         raise ProblemError(NO_PATH)
@@ -109,7 +109,7 @@ async def _agents(call: Call) -> AsyncIterator[AgentCalls]:
 
 
 async def _arguments(
-    call: Call, target: NodeKey | Allocation
+    call: HttpCall, target: NodeKey | Allocation
 ) -> tuple[NodeKey, dict[str, Any]]:
     """Return which node to ask, and the fields that every call has."""
     config = call.services.config
@@ -126,7 +126,7 @@ async def _arguments(
 
 
 async def _ask(
-    call: Call, target: NodeKey | Allocation, method: str, **fields: Any
+    call: HttpCall, target: NodeKey | Allocation, method: str, **fields: Any
 ) -> dict[str, Any]:
     key, common = await _arguments(call, target)
     async with _agents(call) as agents:
@@ -134,7 +134,7 @@ async def _ask(
 
 
 async def _stream(
-    call: Call, target: NodeKey | Allocation, method: str, **fields: Any
+    call: HttpCall, target: NodeKey | Allocation, method: str, **fields: Any
 ) -> Reply:
     """Answer with what the agent streams; an error in its first message is the status."""
     key, common = await _arguments(call, target)
@@ -153,7 +153,7 @@ async def _stream(
 
 
 async def _payloads(
-    call: Call, stream: AgentStream, payload: bytes | None
+    call: HttpCall, stream: AgentStream, payload: bytes | None
 ) -> AsyncGenerator[bytes, None]:
     """Yield for as long as the caller may read; a quiet agent sends empty ones."""
     try:
@@ -167,7 +167,7 @@ async def _payloads(
         _cut_off(call)
 
 
-def _cut_off(call: Call) -> NoReturn:
+def _cut_off(call: HttpCall) -> NoReturn:
     """Abort without the final chunk, so that the client sees the truncation."""
     if call.request.transport is not None:
         call.request.transport.close()
@@ -180,12 +180,12 @@ def _key(text: str) -> NodeKey:
     return NodeKey(digits if len(digits) == KEY_LENGTH else "")
 
 
-async def _optional_body(call: Call, kind: type[T]) -> T:
+async def _optional_body(call: HttpCall, kind: type[T]) -> T:
     body = await call.body()
     return decode_body(body, kind) if body.strip() else kind()
 
 
-def _check_as_write(call: Call) -> None:
+def _check_as_write(call: HttpCall) -> None:
     """Apply the checks of a write to a GET that changes something."""
     headers = call.request.headers
     # Any site could trigger it with a link or image. A WebSocket's origin has been
@@ -201,7 +201,7 @@ def _check_as_write(call: Call) -> None:
 # Nodes
 
 
-async def _node(call: Call, in_body: str = "") -> NodeKey:
+async def _node(call: HttpCall, in_body: str = "") -> NodeKey:
     named = call.query.get("node_id", "") or in_body
     if not named:
         raise RequestError(NO_NODE_NAMED)
@@ -211,23 +211,23 @@ async def _node(call: Call, in_body: str = "") -> NodeKey:
     return _key(named)
 
 
-async def read_stats(call: Call) -> Reply:
+async def read_stats(call: HttpCall) -> Reply:
     reply = await _ask(call, await _node(call), "ClientStats.Stats")
     return call.json(reply.get("HostStats"))
 
 
-async def collect_garbage(call: Call) -> Reply:
+async def collect_garbage(call: HttpCall) -> Reply:
     key = await _node(call)
     _check_as_write(call)
     await _ask(call, key, "Allocations.GarbageCollectAll")
     return call.json(None)
 
 
-async def read_metadata(call: Call) -> Reply:
+async def read_metadata(call: HttpCall) -> Reply:
     return call.json(await _ask(call, await _node(call), "NodeMeta.Read"))
 
 
-async def apply_metadata(call: Call) -> Reply:
+async def apply_metadata(call: HttpCall) -> Reply:
     sent = await call.decoded(MetadataSent)
     meta = sent.meta
     if not meta or not isinstance(meta, dict):
@@ -241,7 +241,7 @@ async def apply_metadata(call: Call) -> Reply:
 
 
 async def stream_agent_log(
-    call: Call, level: str, *, is_json: bool, is_plain: bool
+    call: HttpCall, level: str, *, is_json: bool, is_plain: bool
 ) -> Reply:
     """Answer `GET /v1/agent/monitor?node_id=`."""
     return await _stream(
@@ -257,7 +257,7 @@ async def stream_agent_log(
 # Allocations
 
 
-async def _allocation(call: Call, id_text: str, *one_of: Capability) -> Allocation:
+async def _allocation(call: HttpCall, id_text: str, *one_of: Capability) -> Allocation:
     """Return an allocation if the caller has one of the capabilities for it.
 
     One that the caller may not even read is reported as not found.
@@ -270,7 +270,7 @@ async def _allocation(call: Call, id_text: str, *one_of: Capability) -> Allocati
     if found is None:
         raise ProblemError(unknown)
 
-    def check(_: Call) -> None:
+    def check(_: HttpCall) -> None:
         if any(call.may(capability, found.namespace) for capability in one_of):
             return
         if call.may(READ_JOB, found.namespace):
@@ -281,7 +281,7 @@ async def _allocation(call: Call, id_text: str, *one_of: Capability) -> Allocati
     return found
 
 
-async def ask_allocation(call: Call) -> Reply:
+async def ask_allocation(call: HttpCall) -> Reply:
     """Answer `/v1/client/allocation/:id/:what`."""
     id_text, _, what = call.id_text.partition("/")
     match what:
@@ -319,7 +319,7 @@ async def ask_allocation(call: Call) -> Reply:
             raise ProblemError(no_such_path(call.request.path))
 
 
-async def _signal(call: Call, allocation: Allocation) -> Reply:
+async def _signal(call: HttpCall, allocation: Allocation) -> Reply:
     sent = await _optional_body(call, SignalSent)
     node = call.services.view.state().node(allocation.node_key)
     known = ((node and node.attributes) or {}).get("os.signals", "")
@@ -335,14 +335,14 @@ async def _signal(call: Call, allocation: Allocation) -> Reply:
     return call.json(reply)
 
 
-async def collect_allocation(call: Call) -> Reply:
+async def collect_allocation(call: HttpCall) -> Reply:
     allocation = await _allocation(call, call.id_text, GC_ALLOCATION)
     _check_as_write(call)
     await _ask(call, allocation, "Allocations.GarbageCollect")
     return call.json(None)
 
 
-async def execute(call: Call) -> Reply:
+async def execute(call: HttpCall) -> Reply:
     allocation = await _allocation(call, call.id_text, ALLOC_EXEC)
     name = _text(call, "task")
     job = call.services.view.state().job_of(allocation)
@@ -369,7 +369,7 @@ async def execute(call: Call) -> Reply:
 # Files
 
 
-def _text(call: Call, name: str, default: str = "") -> str:
+def _text(call: HttpCall, name: str, default: str = "") -> str:
     text = call.query.get(name, "") or default
     try:
         text.encode()
@@ -378,7 +378,7 @@ def _text(call: Call, name: str, default: str = "") -> str:
     return text
 
 
-def _byte_count(call: Call, name: str) -> int:
+def _byte_count(call: HttpCall, name: str) -> int:
     """Return an offset or a limit; Nomad's command line sends -1 for no limit."""
     text = _text(call, name, "0")
     if not _BYTE_COUNT.fullmatch(text):
@@ -386,7 +386,7 @@ def _byte_count(call: Call, name: str) -> int:
     return int(text)
 
 
-def _position(call: Call, *, follows: bool) -> dict[str, Any]:
+def _position(call: HttpCall, *, follows: bool) -> dict[str, Any]:
     origin = _text(call, "origin", "start")
     if origin not in {"start", "end"}:
         raise RequestError("origin must be start or end")
@@ -395,7 +395,7 @@ def _position(call: Call, *, follows: bool) -> dict[str, Any]:
     return {"Follow": follows, "Offset": _byte_count(call, "offset"), "Origin": origin}
 
 
-async def ask_files(call: Call) -> Reply:
+async def ask_files(call: HttpCall) -> Reply:
     """Answer `/v1/client/fs/:what/:id`."""
     what, _, id_text = call.id_text.partition("/")
     if what == "logs":
@@ -429,7 +429,7 @@ async def ask_files(call: Call) -> Reply:
     )
 
 
-async def _logs(call: Call, allocation: Allocation) -> Reply:
+async def _logs(call: HttpCall, allocation: Allocation) -> Reply:
     task, kind = _text(call, "task"), _text(call, "type")
     if not task:
         raise RequestError("must provide task name")

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from nodestate.api.call import Call, index_line
+from nodestate.api.call import HttpCall, index_line
 from nodestate.api.openapi import WRITES, Route, write_of
 from nodestate.api.replies import Reply
 from nodestate.api.request import decode_body
@@ -22,7 +22,7 @@ from nodestate.wire.nodes import (
 from nodestate.wire.work import AllocationsReported, ReportSent
 
 
-async def register_nodes(call: Call) -> Reply:
+async def register_nodes(call: HttpCall) -> Reply:
     """Answer `PUT /v1/nodes`: one node, or many of which each is judged on its own."""
     config = call.services.config
     body = await call.body_within("batch_body_bytes_max", config.batch_body_bytes_max)
@@ -45,7 +45,7 @@ async def register_nodes(call: Call) -> Reply:
     return call.json(answer, headers=index_line(answer.index))
 
 
-async def heartbeat_node(call: Call) -> Reply:
+async def heartbeat_node(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/heartbeat`."""
     sent = await call.decoded(HeartbeatSent)
     await call.prepare_write()
@@ -53,7 +53,7 @@ async def heartbeat_node(call: Call) -> Reply:
     return call.json(written, headers=index_line(written.index))
 
 
-async def emit_events(call: Call) -> Reply:
+async def emit_events(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/events`."""
     sent = await call.decoded(EventsSent)
     await call.prepare_write()
@@ -61,7 +61,7 @@ async def emit_events(call: Call) -> Reply:
     return call.json(answer, headers=index_line(answer.index))
 
 
-async def report_allocations(call: Call) -> Reply:
+async def report_allocations(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/allocations`."""
     sent = await call.decoded(ReportSent)
     await call.prepare_write()

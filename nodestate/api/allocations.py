@@ -7,7 +7,7 @@ from typing import Final
 from nodestate.acl.policies import ALLOC_LIFECYCLE, READ_JOB
 from nodestate.api import request
 from nodestate.api.call import (
-    Call,
+    HttpCall,
     begin_read,
     filter_of,
     index_line,
@@ -55,7 +55,7 @@ from nodestate.wire.work import AllocationStopped, AllocationStub, FullAllocatio
 # Allocations: reading one
 
 
-async def read_allocation(call: Call) -> Reply:
+async def read_allocation(call: HttpCall) -> Reply:
     """Answer `GET /v1/allocation/:id`."""
     options = await begin_read(call)
     id_ = record_id(call.id_text, ALLOCATION)
@@ -80,7 +80,7 @@ async def read_allocation(call: Call) -> Reply:
 # Reading many
 
 
-async def list_allocations(call: Call) -> Reply:
+async def list_allocations(call: HttpCall) -> Reply:
     """Answer `GET /v1/allocations`."""
     options, query = await begin_read(call), call.query
     namespace = request.read_namespace(query, may_be_all=True)
@@ -112,7 +112,7 @@ async def list_allocations(call: Call) -> Reply:
     )
 
 
-async def list_evaluation_allocations(call: Call) -> Reply:
+async def list_evaluation_allocations(call: HttpCall) -> Reply:
     """Answer `GET /v1/evaluation/:id/allocations`: those that may be read."""
     options = await begin_read(call)
     id_ = record_id(call.id_text, EVALUATION)
@@ -132,7 +132,7 @@ async def list_evaluation_allocations(call: Call) -> Reply:
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
 
-async def list_node_allocations(call: Call) -> Reply:
+async def list_node_allocations(call: HttpCall) -> Reply:
     """Answer `GET /v1/node/:id/allocations`."""
     options = await begin_read(call)
     state, index, allocations = await allocations_of(call, options)
@@ -145,7 +145,7 @@ async def list_node_allocations(call: Call) -> Reply:
 # Stopping one
 
 
-async def stop_allocation(call: Call) -> Reply:
+async def stop_allocation(call: HttpCall) -> Reply:
     """Answer `PUT /v1/allocation/:id/stop`; the body is ignored."""
     await call.prepare_write()
     id_ = record_id(call.id_text, ALLOCATION)
@@ -169,7 +169,7 @@ async def stop_allocation(call: Call) -> Reply:
 # Evaluations
 
 
-async def read_evaluation(call: Call) -> Reply:
+async def read_evaluation(call: HttpCall) -> Reply:
     """Answer `GET /v1/evaluation/:id`; 404 also if it may not be read."""
     options = await begin_read(call)
     id_ = record_id(call.id_text, EVALUATION)
@@ -191,7 +191,7 @@ async def read_evaluation(call: Call) -> Reply:
     return call.encoded(entry, headers=headers)
 
 
-async def list_evaluations(call: Call) -> Reply:
+async def list_evaluations(call: HttpCall) -> Reply:
     """Answer `GET /v1/evaluations`."""
     options, query = await begin_read(call), call.query
     selection = by_creation(query, EVALUATION, _wanted(query))

@@ -1,4 +1,4 @@
-"""`Call`, which every handler is given, and the steps that all reads and lists share.
+"""`HttpCall`, which every handler is given, and the steps that all reads and lists share.
 
 A read waits until the replica is fresh enough, blocks until its index is past the one asked
 for, and then checks the caller's permission again.
@@ -112,7 +112,7 @@ class Services(Backend):
         self.restore_count = 0
 
 
-class Call(Caller):
+class HttpCall(Caller):
     """One HTTP request."""
 
     __slots__ = ("_content", "_is_plain", "_key", "request")
@@ -339,7 +339,7 @@ NEVER_HEARD_MS: Final = 9223372036854
 _LEADER_KNOWN_NOW: Final = b"X-Nomad-KnownLeader: true\r\nX-Nomad-LastContact: 0\r\n"
 
 
-async def begin_read(call: Call) -> ReadOptions:
+async def begin_read(call: HttpCall) -> ReadOptions:
     """Return how a read is to be answered, once the state here is fresh enough for it."""
     options = call.read_options()
     if options.is_consistent or not (options.is_stale or is_fresh(call.services)):
@@ -348,7 +348,7 @@ async def begin_read(call: Call) -> ReadOptions:
 
 
 async def read(
-    call: Call,
+    call: HttpCall,
     options: ReadOptions,
     index: Callable[[State], int],
     watched: WatchKey,
@@ -366,7 +366,7 @@ async def read(
     return state, read_headers(call, options, index(state))
 
 
-def read_headers(call: Call, options: ReadOptions, index: int) -> bytes:
+def read_headers(call: HttpCall, options: ReadOptions, index: int) -> bytes:
     """Return a read's index and leader-contact headers."""
     return _INDEX_LINE % call.index_of(index) + contact_lines(call.services, options)
 
@@ -390,7 +390,7 @@ def contact_lines(services: Services, options: ReadOptions) -> bytes:
     )
 
 
-def permits_at_once(call: Call, need: Need) -> bool:
+def permits_at_once(call: HttpCall, need: Need) -> bool:
     """Check the permission without waiting; `False` if `authorize` has to decide."""
     try:
         call.permit(need)
@@ -420,7 +420,7 @@ def filter_of(expression: str, record: type[msgspec.Struct]) -> Filter | None:
 
 
 async def read_list(
-    call: Call,
+    call: HttpCall,
     options: ReadOptions,
     lists: TableLists[Any],
     selection: Selection,
@@ -466,7 +466,7 @@ async def read_list(
 
 
 def _visible(
-    call: Call, selection: Selection, capability: Capability | None
+    call: HttpCall, selection: Selection, capability: Capability | None
 ) -> Selection:
     """Return the selection without what the caller may not see now."""
     if capability is None:
@@ -483,7 +483,7 @@ def next_page_line(token: str) -> bytes:
     return b"X-Nomad-NextToken: %b\r\n" % text if token else b""
 
 
-async def list_body(call: Call, parts: Sequence[bytes]) -> Body:
+async def list_body(call: HttpCall, parts: Sequence[bytes]) -> Body:
     """Join encoded entries into a JSON list, indented for `?pretty`."""
     if not call.is_pretty():
         return Body(join_list(parts))
@@ -500,7 +500,7 @@ async def list_body(call: Call, parts: Sequence[bytes]) -> Body:
 ACL_DISABLED: Final = "ACL support disabled"
 
 
-def check_enabled(call: Call) -> None:
+def check_enabled(call: HttpCall) -> None:
     """Refuse an ACL request if ACLs are off."""
     if not call.services.config.acl_enabled:
         raise RequestError(ACL_DISABLED)

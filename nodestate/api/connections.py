@@ -28,7 +28,7 @@ from nodestate.calls.sockets import (
     is_for_client,
 )
 from nodestate.clock import Clock
-from nodestate.settings import ServerConfig
+from nodestate.config.settings import ServerConfig
 
 JudgeMalformed = Callable[[BaseException | None], tuple[Reply, int]]
 """Returns the reply to a request that the parser refused, and the time in Unix seconds."""
@@ -167,7 +167,7 @@ class Connection(RequestHandler):
     """One client's connection; `on_lost` is called once it has ended.
 
     `address` is the key of per-address limits. `next_request_s` belongs to `RequestRates`,
-    `permitted` to `Call.repeats_permitted`, and `unsent` to `replies.send`.
+    `permitted` to `HttpCall.repeats_permitted`, and `unsent` to `replies.send`.
     """
 
     __slots__ = (

@@ -14,7 +14,7 @@ from nodestate.acl.policies import (
     Capability,
 )
 from nodestate.api.call import (
-    Call,
+    HttpCall,
     begin_read,
     filter_of,
     index_line,
@@ -89,7 +89,7 @@ NO_SUCH_ACTION: Final = (
 # Reading
 
 
-async def list_deployments(call: Call) -> Reply:
+async def list_deployments(call: HttpCall) -> Reply:
     """Answer `GET /v1/deployments`."""
     options = await begin_read(call)
     wanted = filter_of(call.query.get("filter", ""), Deployment)
@@ -100,7 +100,9 @@ async def list_deployments(call: Call) -> Reply:
     return await read_list(call, options, lists, selection, capability=READ_JOB)
 
 
-async def _read_one(call: Call, *tables: str) -> tuple[State, Deployment | None, bytes]:
+async def _read_one(
+    call: HttpCall, *tables: str
+) -> tuple[State, Deployment | None, bytes]:
     """Return the state, the deployment if the caller may read it, and the headers.
 
     `tables` are those of the job's records that the answer depends on as well.
@@ -124,7 +126,7 @@ async def _read_one(call: Call, *tables: str) -> tuple[State, Deployment | None,
     return state, find(state), headers
 
 
-async def read_deployment(call: Call) -> Reply:
+async def read_deployment(call: HttpCall) -> Reply:
     """Answer `GET /v1/deployment/:id`."""
     _, deployment, headers = await _read_one(call)
     if deployment is None:
@@ -133,7 +135,7 @@ async def read_deployment(call: Call) -> Reply:
     return call.encoded(entry, headers=headers)
 
 
-async def list_deployment_allocations(call: Call) -> Reply:
+async def list_deployment_allocations(call: HttpCall) -> Reply:
     """Answer `GET /v1/deployment/allocations/:id`; an unknown deployment has none."""
     state, deployment, headers = await _read_one(call, ALLOCATIONS)
     listed = [] if deployment is None else state.allocations_in(deployment)
@@ -142,7 +144,7 @@ async def list_deployment_allocations(call: Call) -> Reply:
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
 
-async def read_progress(call: Call) -> Reply:
+async def read_progress(call: HttpCall) -> Reply:
     """Answer `GET /v1/deployment/progress/:id`, which Nomad does not have."""
     state, deployment, headers = await _read_one(call, ALLOCATIONS, EVALUATIONS)
     if deployment is None:
@@ -192,7 +194,7 @@ def _waiting(
 
 
 async def _permitted_id(
-    call: Call, capability: Capability, sent: DeploymentSent | None
+    call: HttpCall, capability: Capability, sent: DeploymentSent | None
 ) -> str:
     """Return the id in the path, once the body agrees and the caller may change it."""
     id_ = record_id(call.id_text, DEPLOYMENT)
@@ -209,7 +211,7 @@ async def _permitted_id(
     return id_
 
 
-async def _propose(call: Call, make: Callable[..., Command]) -> Reply:
+async def _propose(call: HttpCall, make: Callable[..., Command]) -> Reply:
     services = call.services
     accepted = await call.propose(
         make(at_ns=services.clock.now_ns(), seed=services.ids.new_seed())
@@ -224,20 +226,20 @@ async def _propose(call: Call, make: Callable[..., Command]) -> Reply:
     return call.json(written, headers=index_line(written.index))
 
 
-async def fail_deployment(call: Call) -> Reply:
+async def fail_deployment(call: HttpCall) -> Reply:
     """Answer `PUT /v1/deployment/fail/:id`; the body is ignored."""
     id_ = await _permitted_id(call, FAIL_DEPLOYMENT, None)
     return await _propose(call, partial(FailDeployment, id=id_))
 
 
-async def pause_deployment(call: Call) -> Reply:
+async def pause_deployment(call: HttpCall) -> Reply:
     """Answer `PUT /v1/deployment/pause/:id`."""
     sent = await call.decoded(PauseSent)
     id_ = await _permitted_id(call, PAUSE_DEPLOYMENT, sent)
     return await _propose(call, partial(PauseDeployment, id=id_, is_paused=sent.pause))
 
 
-async def promote_deployment(call: Call) -> Reply:
+async def promote_deployment(call: HttpCall) -> Reply:
     """Answer `PUT /v1/deployment/promote/:id`."""
     sent = await call.decoded(PromotionSent)
     id_ = await _permitted_id(call, PROMOTE_DEPLOYMENT, sent)
@@ -246,7 +248,7 @@ async def promote_deployment(call: Call) -> Reply:
     return await _propose(call, make)
 
 
-async def set_health(call: Call) -> Reply:
+async def set_health(call: HttpCall) -> Reply:
     """Answer `PUT /v1/deployment/allocation-health/:id`."""
     sent = await call.decoded(HealthSent)
     make = partial(
@@ -258,7 +260,7 @@ async def set_health(call: Call) -> Reply:
     return await _propose(call, make)
 
 
-async def unblock_deployment(call: Call) -> Reply:
+async def unblock_deployment(call: HttpCall) -> Reply:
     """Answer `PUT /v1/deployment/unblock/:id`: with one region, none is ever blocked."""
     sent = await call.decoded(DeploymentSent)
     id_ = await _permitted_id(call, UNBLOCK_DEPLOYMENT, sent)
@@ -269,7 +271,7 @@ async def unblock_deployment(call: Call) -> Reply:
     return call.json(DeploymentWritten(), headers=index_line(0))
 
 
-async def refuse_action(call: Call) -> Reply:
+async def refuse_action(call: HttpCall) -> Reply:
     """Answer any other write below `/v1/deployment/`."""
     record_id(call.id_text, DEPLOYMENT)
     raise ProblemError(Problem(404, NO_SUCH_ACTION))
@@ -277,7 +279,7 @@ async def refuse_action(call: Call) -> Reply:
 
 def _action(
     word: str,
-    handler: Callable[[Call], Awaitable[Reply]],
+    handler: Callable[[HttpCall], Awaitable[Reply]],
     capability: Capability,
     summary: str,
     body: Any,

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from nodestate.acl.policies import READ_JOB
 from nodestate.api import call as api_call, request
-from nodestate.api.call import Call, text_reply
+from nodestate.api.call import HttpCall, text_reply
 from nodestate.api.openapi import READS, Parameter, Route, flag, read_of
 from nodestate.api.replies import Reply
 from nodestate.calls.options import Query
@@ -43,7 +43,7 @@ would rebuild the view, at several ms each, on every unrelated write.
 """
 
 
-async def read_drain(call: Call) -> Reply:
+async def read_drain(call: HttpCall) -> Reply:
     """Answer `GET /v1/node/:id/drain`."""
     options = call.read_options()
     await wait_until_fresh(call, options)

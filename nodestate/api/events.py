@@ -7,7 +7,7 @@ import msgspec
 
 from nodestate.acl.permissions import Permissions
 from nodestate.api import request
-from nodestate.api.call import Call, index_line
+from nodestate.api.call import HttpCall, index_line
 from nodestate.api.event_lines import HEARTBEAT, Selection, error_line, gap_line, select
 from nodestate.api.openapi import (
     INDEX,
@@ -63,7 +63,7 @@ class Consumer:
     """One client's stream. Create it after authorization; call `pieces` once."""
 
     def __init__(
-        self, call: Call, selection: Selection, wanted_index: int, *, is_stale: bool
+        self, call: HttpCall, selection: Selection, wanted_index: int, *, is_stale: bool
     ) -> None:
         self._call = call
         self._services = services = call.services
@@ -229,7 +229,7 @@ class Consumer:
 NO_CACHE = b"Cache-Control: no-cache\r\n"
 
 
-async def stream_events(call: Call) -> Reply:
+async def stream_events(call: HttpCall) -> Reply:
     """Answer `GET /v1/event/stream`, checking permission before the first line."""
     query, services = call.query, call.services
     topics = request.values_of(call.request.raw_path.partition("?")[2], "topic")
@@ -268,7 +268,7 @@ def _parse_index(text: str) -> int:
         ) from None
 
 
-def _admit(call: Call) -> Callable[[], None]:
+def _admit(call: HttpCall) -> Callable[[], None]:
     """Take a slot under the stream limit; return the function that frees it."""
     services = call.services
     limit = services.config.event_consumers_max

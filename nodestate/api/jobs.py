@@ -18,7 +18,7 @@ from nodestate.acl.policies import (
 )
 from nodestate.api import request
 from nodestate.api.call import (
-    Call,
+    HttpCall,
     filter_of,
     index_line,
     list_body,
@@ -87,7 +87,8 @@ from nodestate.fsm.keys import (
     job_key,
 )
 from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS, JOBS, State
-from nodestate.model.agent_support import refusals_of
+from nodestate.jobspec.agent_support import refusals_of
+from nodestate.jobspec.rules import PRIORITY_MAX, faults_of, listed, refuse_submission
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import (
     DeregisterJob,
@@ -105,7 +106,6 @@ from nodestate.model.job import (
     JobKey,
     JobSummary,
 )
-from nodestate.model.job_rules import PRIORITY_MAX, faults_of, listed, refuse_submission
 from nodestate.model.outcome import JOB_NOT_FOUND, Refused
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.forecast import forecast
@@ -155,7 +155,7 @@ def namespaces_of(state: State) -> dict[str, int]:
     return dict(sorted(found.items()))
 
 
-def key_of(call: Call) -> JobKey:
+def key_of(call: HttpCall) -> JobKey:
     """Return the key of the job that the path and the namespace name."""
     namespace = request.read_namespace(call.query)
     try:
@@ -165,7 +165,7 @@ def key_of(call: Call) -> JobKey:
     return JobKey((namespace, call.id_text))
 
 
-async def _begin(call: Call) -> tuple[JobKey, ReadOptions]:
+async def _begin(call: HttpCall) -> tuple[JobKey, ReadOptions]:
     """Parse the request, then wait until the replica is fresh enough."""
     options = call.read_options()
     key = key_of(call)
@@ -176,7 +176,7 @@ async def _begin(call: Call) -> tuple[JobKey, ReadOptions]:
 # One job
 
 
-def _split(call: Call, key: JobKey) -> tuple[Job | None, str]:
+def _split(call: HttpCall, key: JobKey) -> tuple[Job | None, str]:
     """Read an unknown id `web/x` as job `web` and endpoint `x`, if `web` exists.
 
     An unknown endpoint of an existing job must not be answered with "job not found".
@@ -188,7 +188,7 @@ def _split(call: Call, key: JobKey) -> tuple[Job | None, str]:
     return None if is_job else state.job(JobKey((namespace, owner_id))), part
 
 
-async def read_job(call: Call) -> Reply:
+async def read_job(call: HttpCall) -> Reply:
     """Answer `GET /v1/job/:id`."""
     key, options = await _begin(call)
     owner, part = _split(call, key)
@@ -209,7 +209,7 @@ async def read_job(call: Call) -> Reply:
     return call.encoded(body, headers=headers)
 
 
-async def read_job_summary(call: Call) -> Reply:
+async def read_job_summary(call: HttpCall) -> Reply:
     """Answer `GET /v1/job/:id/summary`."""
     key, options = await _begin(call)
     state, headers = await read(
@@ -224,7 +224,7 @@ async def read_job_summary(call: Call) -> Reply:
     return call.json(summary, headers=headers)
 
 
-async def list_job_versions(call: Call) -> Reply:
+async def list_job_versions(call: HttpCall) -> Reply:
     """Answer `GET /v1/job/:id/versions`."""
     key, options = await _begin(call)
     shows_diffs = request.read_word_flag(call.query, "diffs")
@@ -260,7 +260,7 @@ async def _diffs(versions: tuple[Job, ...], clock: Clock) -> tuple[JobDiff, ...]
 # A job's allocations, evaluations and deployments
 
 
-async def list_job_allocations(call: Call) -> Reply:
+async def list_job_allocations(call: HttpCall) -> Reply:
     """Answer `GET /v1/job/:id/allocations`; `all` adds those from before a purge."""
     key, options = await _begin(call)
     shows_all = request.read_word_flag(call.query, "all")
@@ -284,7 +284,7 @@ async def list_job_allocations(call: Call) -> Reply:
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
 
-async def list_job_evaluations(call: Call) -> Reply:
+async def list_job_evaluations(call: HttpCall) -> Reply:
     """Answer `GET /v1/job/:id/evaluations`."""
     key, options = await _begin(call)
     state, headers = await read(
@@ -302,7 +302,7 @@ async def list_job_evaluations(call: Call) -> Reply:
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
 
-async def list_job_deployments(call: Call) -> Reply:
+async def list_job_deployments(call: HttpCall) -> Reply:
     """Answer `GET /v1/job/:id/deployments`; a purge removes them, so `all` adds none."""
     state, key, headers = await _read_deployments(call)
     entry = call.services.lists.deployments.entry
@@ -310,13 +310,13 @@ async def list_job_deployments(call: Call) -> Reply:
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
 
-async def read_job_deployment(call: Call) -> Reply:
+async def read_job_deployment(call: HttpCall) -> Reply:
     """Answer `GET /v1/job/:id/deployment`: the latest one, or `null`."""
     state, key, headers = await _read_deployments(call)
     return call.json(state.latest_deployment(key), headers=headers)
 
 
-async def _read_deployments(call: Call) -> tuple[State, JobKey, bytes]:
+async def _read_deployments(call: HttpCall) -> tuple[State, JobKey, bytes]:
     key, options = await _begin(call)
     state, headers = await read(
         call,
@@ -332,17 +332,17 @@ async def _read_deployments(call: Call) -> tuple[State, JobKey, bytes]:
 TOKEN_CHARACTERS_MAX: Final = 1024
 
 
-async def list_jobs(call: Call) -> Reply:
+async def list_jobs(call: HttpCall) -> Reply:
     """Answer `GET /v1/jobs`."""
     return await _list(call, LIST_JOBS)
 
 
-async def list_jobs_of_pool(call: Call, node_pool: str) -> Reply:
+async def list_jobs_of_pool(call: HttpCall, node_pool: str) -> Reply:
     """List the readable jobs of a node pool."""
     return await _list(call, READ_JOB, node_pool)
 
 
-async def _list(call: Call, capability: Capability, node_pool: str = "") -> Reply:
+async def _list(call: HttpCall, capability: Capability, node_pool: str = "") -> Reply:
     options, query = call.read_options(), call.query
     namespace = request.read_namespace(query, may_be_all=True)
     prefix = query.get("prefix", "")
@@ -423,7 +423,7 @@ _UNSUPPORTED_ACTION: Final = re.compile(
 """Matches paths of Nomad's job actions that are unsupported."""
 
 
-async def register_job(call: Call) -> Reply:
+async def register_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/jobs` and `PUT /v1/job/:id`."""
     _refuse_unsupported_action(call.id_text)
     sent = await call.decoded(JobSent)
@@ -462,7 +462,7 @@ def _refuse_unsupported_action(id_text: str) -> None:
 
 
 async def submitted_job(
-    call: Call, sent: object, capability: Capability, other_job: str
+    call: HttpCall, sent: object, capability: Capability, other_job: str
 ) -> tuple[Job, str]:
     """Return the validated job with its defaults, and warnings.
 
@@ -480,12 +480,12 @@ async def submitted_job(
     return replace(job, consul_token="", vault_token=""), warnings
 
 
-def _faults(call: Call, job: Job) -> list[str]:
+def _faults(call: HttpCall, job: Job) -> list[str]:
     return faults_of(job) or refusals_of(job, call.services.view.state().nodes.values())
 
 
 async def _job_in_namespace(
-    call: Call, sent: object, capability: Capability
+    call: HttpCall, sent: object, capability: Capability
 ) -> tuple[Job, str]:
     """Decode a job into the request's namespace; return it with warnings.
 
@@ -499,7 +499,7 @@ async def _job_in_namespace(
         return replace(job, namespace=namespace), warnings
     request.check_namespace(job.namespace)
 
-    def check(asking: Call) -> None:
+    def check(asking: HttpCall) -> None:
         if not asking.may(capability, job.namespace):
             raise PermissionDeniedError(need_name(capability))
 
@@ -507,7 +507,7 @@ async def _job_in_namespace(
     return job, warnings
 
 
-def check_open(call: Call) -> None:
+def check_open(call: HttpCall) -> None:
     """Enforce `RejectJobRegistration`, which exempts management tokens."""
     if not call.services.view.state().scheduler.reject_job_registration:
         return
@@ -516,7 +516,7 @@ def check_open(call: Call) -> None:
         raise ProblemError(Problem(403, REGISTRATION_DISABLED))
 
 
-def _check_volumes(call: Call, job: Job) -> None:
+def _check_volumes(call: HttpCall, job: Job) -> None:
     """Refuse a job that mounts a host volume without permission."""
     permissions = call.identity().permissions
     for group in job.task_groups or ():
@@ -532,7 +532,7 @@ def _check_volumes(call: Call, job: Job) -> None:
                 raise PermissionDeniedError(wanted)
 
 
-async def validate_job(call: Call) -> Reply:
+async def validate_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/validate/job`; an invalid job still gets a 200."""
     sent = await call.decoded(JobSent)
     request.check_region(call.query, call.services.config)
@@ -547,12 +547,12 @@ async def validate_job(call: Call) -> Reply:
     return call.json(answer)
 
 
-async def parse_job(_: Call) -> Reply:
+async def parse_job(_: HttpCall) -> Reply:
     """Answer `PUT /v1/jobs/parse`, which is unsupported."""
     raise ProblemError(Problem(501, NO_HCL))
 
 
-async def deregister_job(call: Call) -> Reply:
+async def deregister_job(call: HttpCall) -> Reply:
     """Answer `DELETE /v1/job/:id`; an unknown job is no error."""
     is_purge = request.read_word_flag(call.query, "purge")
     priority_text = call.query.get("eval_priority", "") or "0"
@@ -573,7 +573,7 @@ async def deregister_job(call: Call) -> Reply:
     return call.json(written, headers=index_line(accepted.index))
 
 
-async def evaluate_job(call: Call) -> Reply:
+async def evaluate_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/job/:id/evaluate`; the body may be left out."""
     sent = EvaluationSent(job_id=call.id_text)
     body = await call.body()
@@ -596,7 +596,7 @@ async def evaluate_job(call: Call) -> Reply:
     return call.json(written, headers=index_line(accepted.index))
 
 
-def _key_repeated(call: Call, job_id: str) -> JobKey:
+def _key_repeated(call: HttpCall, job_id: str) -> JobKey:
     """Return the key of the job in the path, which the body has to name as well."""
     if not job_id:
         raise RequestError(NO_ID_IN_BODY)
@@ -605,12 +605,12 @@ def _key_repeated(call: Call, job_id: str) -> JobKey:
     return key_of(call)
 
 
-async def revert_job(call: Call) -> Reply:
+async def revert_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/job/:id/revert`; it takes the rights that registering would."""
     sent, services = await call.decoded(RevertSent), call.services
     key = _key_repeated(call, sent.job_id)
 
-    def check_volumes(asking: Call) -> None:
+    def check_volumes(asking: HttpCall) -> None:
         for version in services.view.state().versions_of(key):
             if version.version == sent.job_version:
                 _check_volumes(asking, version)
@@ -633,7 +633,7 @@ async def revert_job(call: Call) -> Reply:
     return call.json(written, headers=index_line(accepted.index))
 
 
-async def set_stability(call: Call) -> Reply:
+async def set_stability(call: HttpCall) -> Reply:
     """Answer `PUT /v1/job/:id/stable`."""
     sent = await call.decoded(StabilitySent)
     key = _key_repeated(call, sent.job_id)
@@ -654,7 +654,7 @@ DRY_RUNS_MAX: Final = 8
 """Concurrent dry runs; each costs a scheduler run and a copy of the tables."""
 
 
-async def plan_job(call: Call) -> Reply:
+async def plan_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/job/:id/plan`; nothing is changed."""
     sent = await call.decoded(PlanSent)
     options = call.read_options()
@@ -670,7 +670,7 @@ async def plan_job(call: Call) -> Reply:
         services.dry_run_count -= 1
 
 
-async def _plan(call: Call, job: Job, warnings: str, *, shows_diff: bool) -> Reply:
+async def _plan(call: HttpCall, job: Job, warnings: str, *, shows_diff: bool) -> Reply:
     services = call.services
     index = services.view.applied_index()
     state = services.view.state().shallow_copy()
@@ -928,7 +928,7 @@ ROUTES: Final = (
 def _with_ending(name: str, ending: str) -> Route:
     route = next(one for one in ROUTES if one.name == name)
 
-    async def handle(call: Call) -> Reply:
+    async def handle(call: HttpCall) -> Reply:
         call.id_text += ending
         return await route.handler(call)
 

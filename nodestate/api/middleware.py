@@ -12,7 +12,7 @@ from aiohttp.hdrs import HOST, ORIGIN, UPGRADE
 from aiohttp.http_exceptions import BadHttpMethod
 from multidict import istr
 
-from nodestate.api.call import Call, Services, permits_at_once, problem_reply
+from nodestate.api.call import HttpCall, Services, permits_at_once, problem_reply
 from nodestate.api.connections import Connection, RequestRates, header_lines
 from nodestate.api.openapi import Route
 from nodestate.api.problems import malformed, no_such_path, wrong_method
@@ -25,9 +25,9 @@ from nodestate.calls.authorization import authorize
 from nodestate.calls.caller import caller_of, client_of
 from nodestate.calls.permissions import NODE_SECRET
 from nodestate.calls.problems import INTERNAL, Problem, ProblemError, problem_of
+from nodestate.config.settings import ServerConfig, is_loopback, split_address
 from nodestate.errors import NodestateError
 from nodestate.model.command import AGENT_PREFIX, ANONYMOUS
-from nodestate.settings import ServerConfig, is_loopback, split_address
 
 # Keeps web pages of others away: those in a browser that can reach this server.
 #
@@ -193,7 +193,7 @@ class Guards:
         self.has_limits = self._rates.are_limited or is_enforced
         """Whether there is anything that `admit` looks at."""
 
-    def admit(self, call: Call, route: Route) -> None:
+    def admit(self, call: HttpCall, route: Route) -> None:
         """Refuse a request over a rate limit, or a write while the enforced audit log fails."""
         problem = self._rates.judge_connection(call.connection())
         if problem is None:
@@ -209,7 +209,7 @@ class Guards:
         reply: Reply,
         *,
         route: Route | None,
-        call: Call | None,
+        call: HttpCall | None,
     ) -> None:
         """Add an audit line; if the audit log is enforced, a write waits until it is on disk."""
         audit = self.audit
@@ -244,7 +244,7 @@ class Guards:
             await self.audit.close()
 
 
-def _who(call: Call, route: Route | None, reply: Reply) -> str:
+def _who(call: HttpCall, route: Route | None, reply: Reply) -> str:
     """Return the caller as identified before the write, which may have deleted the token."""
     asked_by = call.asked_by()
     if asked_by != ANONYMOUS:
@@ -256,7 +256,7 @@ def _who(call: Call, route: Route | None, reply: Reply) -> str:
     return caller_of(call)
 
 
-def _shown_id(call: Call, route: str, reply: Reply) -> str:
+def _shown_id(call: HttpCall, route: str, reply: Reply) -> str:
     """Return the id in the path, unless somebody put a secret there by mistake."""
     text = call.id_text
     key = text.lower()
@@ -335,7 +335,7 @@ class Middleware:
             problem: Problem | None = TOO_MANY_PARAMETERS
         else:
             problem = self._origins.problem_with(request)
-        call: Call | None = None
+        call: HttpCall | None = None
         if problem is not None:
             is_write = route is not None and route.is_write
             reply = self._problem(problem, is_write=is_write)
@@ -343,7 +343,7 @@ class Middleware:
             for_page = await self._page.answer(request, target.path, target.query_text)
             reply = for_page or self._without_route(target.place, target.path)
         else:
-            call = Call(
+            call = HttpCall(
                 services,
                 request,
                 target.place.id_text,
@@ -420,7 +420,7 @@ class Middleware:
             return problem_reply(no_such_path(path), is_write=False)
         return self._problem(wrong_method(place.resource.allowed), is_write=False)
 
-    async def _answer(self, call: Call, route: Route) -> Reply:
+    async def _answer(self, call: HttpCall, route: Route) -> Reply:
         try:
             if self._guards.has_limits:
                 self._guards.admit(call, route)

@@ -6,7 +6,7 @@ They cannot be created, changed or deleted.
 from typing import Final
 
 from nodestate.api.call import (
-    Call,
+    HttpCall,
     begin_read,
     read,
     text_reply,
@@ -46,7 +46,7 @@ CANNOT_WRITE: Final = (
 )
 
 
-async def list_namespaces(call: Call) -> Reply:
+async def list_namespaces(call: HttpCall) -> Reply:
     """Answer `GET /v1/namespaces`: those in which the caller may do anything."""
     options = await begin_read(call)
     state, headers = await read(call, options, jobs_index, table_key(JOBS))
@@ -60,7 +60,7 @@ async def list_namespaces(call: Call) -> Reply:
     return call.json(listed, headers=headers)
 
 
-async def read_namespace(call: Call) -> Reply:
+async def read_namespace(call: HttpCall) -> Reply:
     """Answer `GET /v1/namespace/:name`."""
     options = await begin_read(call)
     state, headers = await read(call, options, jobs_index, table_key(JOBS))
@@ -73,7 +73,7 @@ async def read_namespace(call: Call) -> Reply:
     return call.json(_describe(name, index), headers=headers)
 
 
-async def refuse_write(_: Call) -> Reply:
+async def refuse_write(_: HttpCall) -> Reply:
     """Answer every write of a namespace."""
     raise ProblemError(Problem(501, CANNOT_WRITE))
 

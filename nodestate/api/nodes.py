@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from nodestate.acl.policies import POOL_DELETE, POOL_READ, POOL_WRITE, Capability
 from nodestate.api import jobs, request
 from nodestate.api.call import (
-    Call,
+    HttpCall,
     begin_read,
     filter_of,
     index_line,
@@ -111,7 +111,7 @@ WORD_SHOWN_MAX: Final = 64
 # Reading one
 
 
-async def read_node(call: Call) -> Reply:
+async def read_node(call: HttpCall) -> Reply:
     """Answer `GET /v1/node/:id`."""
     options = await begin_read(call)
     key = call.node_key()
@@ -134,7 +134,7 @@ async def read_node(call: Call) -> Reply:
 # Reading all
 
 
-async def list_nodes(call: Call) -> Reply:
+async def list_nodes(call: HttpCall) -> Reply:
     """Answer `GET /v1/nodes`."""
     options, query = await begin_read(call), call.query
     lists = call.services.lists.nodes
@@ -161,7 +161,7 @@ async def list_nodes(call: Call) -> Reply:
 
 
 async def _list_fields(
-    call: Call, options: ReadOptions, selection: Selection, fields: NodeFields
+    call: HttpCall, options: ReadOptions, selection: Selection, fields: NodeFields
 ) -> Reply:
     if not fields.has_allocated:
         nodes = call.services.lists.nodes
@@ -187,7 +187,7 @@ def _checked_reason(reason: str) -> str:
     return reason
 
 
-async def evaluate_node(call: Call) -> Reply:
+async def evaluate_node(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/evaluate`; whatever the body says."""
     await call.prepare_write()
     services = call.services
@@ -208,7 +208,7 @@ async def evaluate_node(call: Call) -> Reply:
     return call.json(written, headers=index_line(accepted.index))
 
 
-async def purge_node(call: Call) -> Reply:
+async def purge_node(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/purge`; as in Nomad, a body without a reason is ignored."""
     body = await call.body()
     has_reason = b'"reason"' in body.lower()
@@ -232,7 +232,7 @@ async def purge_node(call: Call) -> Reply:
     return call.json(written, headers=index_line(accepted.index))
 
 
-async def drain_node(call: Call) -> Reply:
+async def drain_node(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/drain`."""
     sent = _drain_by_parameter(call.query.get("enable", ""))
     if sent is None:
@@ -267,7 +267,7 @@ async def drain_node(call: Call) -> Reply:
     return _updated(call, accepted)
 
 
-def _accessor_text(call: Call) -> str:
+def _accessor_text(call: HttpCall) -> str:
     """Return who drains, as `LastDrain` has it."""
     accessor_id = call.identity().token.accessor_id
     is_agent = accessor_id.startswith(AGENT_PREFIX)
@@ -286,7 +286,7 @@ def _drain_by_parameter(text: str) -> DrainSent | None:
     return DrainSent(mark_eligible=True)
 
 
-async def set_eligibility(call: Call) -> Reply:
+async def set_eligibility(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/eligibility`."""
     sent = await call.decoded(EligibilitySent)
     await call.prepare_write()
@@ -321,7 +321,7 @@ def _check_same_node(sent_id: str, key: NodeKey) -> None:
         raise RequestError("NodeID in the body is not the node in the path")
 
 
-def _updated(call: Call, accepted: Accepted) -> Reply:
+def _updated(call: HttpCall, accepted: Accepted) -> Reply:
     answer = describe_update(accepted)
     return call.json(answer, headers=index_line(accepted.index))
 
@@ -341,7 +341,7 @@ TOKEN_CHARACTERS_MAX: Final = 128
 # Read
 
 
-async def list_pools(call: Call) -> Reply:
+async def list_pools(call: HttpCall) -> Reply:
     """Answer `GET /v1/node/pools`: those that the caller may read."""
     options, query = call.read_options(), call.query
     wanted = filter_of(query.get("filter", ""), NodePool)
@@ -371,7 +371,7 @@ async def list_pools(call: Call) -> Reply:
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
 
-async def read_pool(call: Call) -> Reply:
+async def read_pool(call: HttpCall) -> Reply:
     """Answer `GET /v1/node/pool/:name`."""
     name = call.id_text
     await _permit(call, name, POOL_READ)
@@ -391,7 +391,7 @@ async def read_pool(call: Call) -> Reply:
 # What is in one
 
 
-async def list_pool_nodes(call: Call) -> Reply:
+async def list_pool_nodes(call: HttpCall) -> Reply:
     """Answer `GET /v1/node/pool/:name/nodes`: the list of nodes, of this pool alone."""
     await _check_there(call)
     if call.id_text != ALL_POOLS:
@@ -404,13 +404,13 @@ async def list_pool_nodes(call: Call) -> Reply:
     return await list_nodes(call)
 
 
-async def list_pool_jobs(call: Call) -> Reply:
+async def list_pool_jobs(call: HttpCall) -> Reply:
     """Answer `GET /v1/node/pool/:name/jobs`: the list of jobs that name this pool."""
     await _check_there(call)
     return await jobs.list_jobs_of_pool(call, call.id_text)
 
 
-async def _check_there(call: Call) -> None:
+async def _check_there(call: HttpCall) -> None:
     """Refuse unless the pool exists and the caller may read it."""
     await _permit(call, call.id_text, POOL_READ)
     await begin_read(call)
@@ -421,7 +421,7 @@ async def _check_there(call: Call) -> None:
 # Written
 
 
-async def write_pool(call: Call) -> Reply:
+async def write_pool(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/pools` and `PUT /v1/node/pool/:name`."""
     sent = await call.decoded(PoolSent)
     await call.prepare_write()
@@ -457,7 +457,7 @@ def _quoted(name: str) -> str:
     return json.dumps(name[:TOKEN_CHARACTERS_MAX])
 
 
-async def delete_pool(call: Call) -> Reply:
+async def delete_pool(call: HttpCall) -> Reply:
     """Answer `DELETE /v1/node/pool/:name`."""
     await call.prepare_write()
     name = call.id_text
@@ -468,10 +468,10 @@ async def delete_pool(call: Call) -> Reply:
     return written((await call.propose(command)).index)
 
 
-async def _permit(call: Call, name: str, capability: Capability) -> None:
+async def _permit(call: HttpCall, name: str, capability: Capability) -> None:
     """Require a capability on the pool, now and whenever the request is checked again."""
 
-    def check(asking: Call) -> None:
+    def check(asking: HttpCall) -> None:
         if not asking.identity().permissions.allows_node_pool(name, capability):
             raise PermissionDeniedError(f"node pool:{capability}")
 

@@ -12,7 +12,7 @@ from msgspec import inspect
 from msgspec.structs import replace
 
 from nodestate import __version__
-from nodestate.api.call import Call
+from nodestate.api.call import HttpCall
 from nodestate.api.replies import Reply
 from nodestate.calls.audit import Audit
 from nodestate.calls.permissions import Need
@@ -251,7 +251,7 @@ class Route(msgspec.Struct, frozen=True):
     methods: tuple[str, ...]
     path: str
     name: str
-    handler: Callable[[Call], Awaitable[Reply]]
+    handler: Callable[[HttpCall], Awaitable[Reply]]
     need: Need
     operation: Operation
     missing_id: str = ""

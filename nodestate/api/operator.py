@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from nodestate import __version__
 from nodestate.api import call as api_call, request
-from nodestate.api.call import Call, Services, index_line
+from nodestate.api.call import HttpCall, Services, index_line
 from nodestate.api.openapi import (
     DELETES,
     FILE,
@@ -68,6 +68,7 @@ from nodestate.calls.problems import (
     too_many,
 )
 from nodestate.calls.waiting import wait_until_fresh, wait_until_linearizable
+from nodestate.config.settings import SETTINGS, ServerConfig, allowed, split_address
 from nodestate.errors import (
     NodestateError,
     NoLeaderError,
@@ -106,7 +107,6 @@ from nodestate.ports import (
     SnapshotUpload,
     UploadedSnapshot,
 )
-from nodestate.settings import SETTINGS, ServerConfig, allowed, split_address
 from nodestate.wire.operator import (
     AutopilotConfiguration,
     AutopilotSent,
@@ -145,7 +145,7 @@ T = TypeVar("T")
 # Members
 
 
-async def read_configuration(call: Call) -> Reply:
+async def read_configuration(call: HttpCall) -> Reply:
     """Answer `GET /v1/operator/raft/configuration`; only `?stale` needs no leader."""
     services = call.services
     if not call.read_options().is_stale:
@@ -170,7 +170,7 @@ async def read_configuration(call: Call) -> Reply:
     )
 
 
-async def remove_peer(call: Call) -> Reply:
+async def remove_peer(call: HttpCall) -> Reply:
     """Answer `DELETE /v1/operator/raft/peer`."""
     named = _named_peer(call.query)
     if named is None:
@@ -184,7 +184,7 @@ async def remove_peer(call: Call) -> Reply:
     return Reply(200, b"", Body(b""))
 
 
-async def add_peer(call: Call) -> Reply:
+async def add_peer(call: HttpCall) -> Reply:
     """Answer `PUT /v1/operator/raft/peer`: a learner, or a member's new addresses."""
     server = _server_sent(call.query)
     await call.prepare_write()
@@ -195,7 +195,7 @@ async def add_peer(call: Call) -> Reply:
     return call.json(PeerAdded(index=index))
 
 
-async def transfer_leadership(call: Call) -> Reply:
+async def transfer_leadership(call: HttpCall) -> Reply:
     """Answer `PUT /v1/operator/raft/transfer-leadership`; the target is optional."""
     named = _named_peer(call.query)
     await call.prepare_write()
@@ -227,7 +227,7 @@ def _named_peer(query: Query) -> tuple[str, str] | None:
     return named[0] if named else None
 
 
-async def _find_member(call: Call, parameter: str, text: str) -> Member:
+async def _find_member(call: HttpCall, parameter: str, text: str) -> Member:
     """Find a member, after catching up with the leader."""
     services = call.services
     await wait_until_linearizable(services, deadline_s=call.remaining_s())
@@ -274,7 +274,7 @@ def _invalid(name: str, text: str, rule: str) -> RequestError:
     return RequestError(f'{name} "{text[:WORD_SHOWN_MAX]}": {rule}')
 
 
-async def _administer(call: Call, change: Callable[[float], Awaitable[T]]) -> T:
+async def _administer(call: HttpCall, change: Callable[[float], Awaitable[T]]) -> T:
     """Run a membership change, retrying while there is no leader.
 
     `change` gets the remaining seconds. An unknown outcome is never retried.
@@ -294,7 +294,7 @@ async def _administer(call: Call, change: Callable[[float], Awaitable[T]]) -> T:
 # Snapshots
 
 
-async def save_snapshot(call: Call) -> Reply:
+async def save_snapshot(call: HttpCall) -> Reply:
     """Answer `GET /v1/operator/snapshot`.
 
     The read is linearizable unless `?stale`. With ACLs it always is, because the file
@@ -379,7 +379,7 @@ FINISH_UNKNOWN: Final = (
 _SHA256: Final = "sha-256="
 
 
-async def restore_snapshot(call: Call) -> Reply:
+async def restore_snapshot(call: HttpCall) -> Reply:
     """Answer `PUT /v1/operator/snapshot`.
 
     With `?force` a restore that was begun before and did not end is abandoned first.
@@ -405,7 +405,7 @@ async def restore_snapshot(call: Call) -> Reply:
     return Reply(200, index_line(index), Body(b""))
 
 
-async def _receive(call: Call, upload: SnapshotUpload) -> None:
+async def _receive(call: HttpCall, upload: SnapshotUpload) -> None:
     """Receive the body, and verify its digest if one was sent."""
     said = call.request.headers.get("Digest")
     wanted = None if said is None else _decode_digest(said)
@@ -431,7 +431,7 @@ def _decode_digest(text: str) -> bytes:
 
 
 async def _restore(
-    call: Call, upload: SnapshotUpload, uploaded: UploadedSnapshot
+    call: HttpCall, upload: SnapshotUpload, uploaded: UploadedSnapshot
 ) -> int:
     """Stage and finish a restore; return the index of the final entry."""
     services = call.services
@@ -473,7 +473,7 @@ async def _restore(
     return accepted.index
 
 
-async def _propose(call: Call, command: Restoring) -> None:
+async def _propose(call: HttpCall, command: Restoring) -> None:
     """Propose a staging step; even an unknown outcome changes nothing visible."""
     call.restart_clock()
     command = replace(command, asked_by=call.asked_by())
@@ -487,7 +487,7 @@ async def _propose(call: Call, command: Restoring) -> None:
         raise refused(outcome)
 
 
-async def _abandon_other(call: Call) -> None:
+async def _abandon_other(call: HttpCall) -> None:
     """Abandon the restore that is under way, if there is one."""
     call.restart_clock()
     services = call.services
@@ -497,7 +497,7 @@ async def _abandon_other(call: Call) -> None:
         await _abandon(call, other.restore_id)
 
 
-async def _abandon(call: Call, restore_id: str) -> None:
+async def _abandon(call: HttpCall, restore_id: str) -> None:
     """Discard a staged restore; if this fails, the leader does so later."""
     command = AbandonRestore(restore_id=restore_id, at_ns=call.services.clock.now_ns())
     with contextlib.suppress(NodestateError):
@@ -524,7 +524,7 @@ def read_cas(query: Query) -> int | None:
 
 
 async def update_setting(
-    call: Call, setting: ChosenSetting, cas: int | None
+    call: HttpCall, setting: ChosenSetting, cas: int | None
 ) -> int | None:
     """Write a setting and return the index, or `None` if `cas` did not match."""
     accepted = await call.propose(
@@ -573,7 +573,7 @@ MILLISECOND_NS: Final = 1_000_000
 # Configuration
 
 
-async def read_autopilot(call: Call) -> Reply:
+async def read_autopilot(call: HttpCall) -> Reply:
     """Answer `GET /v1/operator/autopilot/configuration`."""
     await wait_until_fresh(call, call.read_options())
     settings = call.services.view.state().autopilot
@@ -591,7 +591,7 @@ async def read_autopilot(call: Call) -> Reply:
     return call.json(shown)
 
 
-async def write_autopilot(call: Call) -> Reply:
+async def write_autopilot(call: HttpCall) -> Reply:
     """Answer `PUT /v1/operator/autopilot/configuration`: true, false if `cas` is old."""
     cas = read_cas(call.query)
     try:
@@ -639,7 +639,7 @@ def _parse_ns(text: str) -> int:
 # Health
 
 
-async def read_health(call: Call) -> Reply:
+async def read_health(call: HttpCall) -> Reply:
     """Answer `GET /v1/operator/autopilot/health`: 429 with the same JSON if it is bad."""
     call.read_options()
     await call.wait_for_leader()
@@ -647,7 +647,7 @@ async def read_health(call: Call) -> Reply:
     return call.json(health, status=200 if health.healthy else UNHEALTHY)
 
 
-async def _ask_health(call: Call) -> tuple[MemberHealth, ...]:
+async def _ask_health(call: HttpCall) -> tuple[MemberHealth, ...]:
     """Ask the leader for the members' health, retrying through an election."""
     services = call.services
     while True:
@@ -700,7 +700,7 @@ def _server_health(member: MemberHealth, config: ServerConfig) -> ServerHealth:
 ALGORITHMS: Final = (BINPACK, SPREAD)
 
 
-async def read_scheduler(call: Call) -> Reply:
+async def read_scheduler(call: HttpCall) -> Reply:
     """Answer `GET /v1/operator/scheduler/configuration`."""
     await wait_until_fresh(call, call.read_options())
     settings = call.services.view.state().scheduler
@@ -720,7 +720,7 @@ async def read_scheduler(call: Call) -> Reply:
     return call.json(shown)
 
 
-async def write_scheduler(call: Call) -> Reply:
+async def write_scheduler(call: HttpCall) -> Reply:
     """Answer `PUT /v1/operator/scheduler/configuration`."""
     cas = read_cas(call.query)
     sent = await call.decoded(SchedulerConfiguration)
@@ -751,7 +751,7 @@ async def write_scheduler(call: Call) -> Reply:
 # Garbage collection. As in Nomad, the answers are empty and have no index.
 
 
-async def collect_garbage(call: Call) -> Reply:
+async def collect_garbage(call: HttpCall) -> Reply:
     """Answer `PUT /v1/system/gc` when it is done, or at the deadline.
 
     Collection is idempotent, so it is retried across leaders.
@@ -765,7 +765,7 @@ async def collect_garbage(call: Call) -> Reply:
     return Reply(200, b"", Body(b""))
 
 
-async def _try_collect(call: Call) -> NoLeaderError | OutcomeUnknownError | None:
+async def _try_collect(call: HttpCall) -> NoLeaderError | OutcomeUnknownError | None:
     """Ask the leader to collect; return the error, or `None` on success."""
     question = CollectNow(asked_by=call.asked_by())
     try:
@@ -783,7 +783,7 @@ async def _try_collect(call: Call) -> NoLeaderError | OutcomeUnknownError | None
             return OutcomeUnknownError(OUTCOME_UNKNOWN)
 
 
-async def reconcile_summaries(call: Call) -> Reply:
+async def reconcile_summaries(call: HttpCall) -> Reply:
     """Answer `PUT /v1/system/reconcile/summaries`; they are always current."""
     await call.prepare_write()
     return Reply(200, b"", Body(b""))

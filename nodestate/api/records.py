@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from nodestate.acl.policies import READ_JOB, Capability
 from nodestate.api import request
-from nodestate.api.call import Call
+from nodestate.api.call import HttpCall
 from nodestate.api.lists import Creation, Selection
 from nodestate.calls.authorization import authorize_if
 from nodestate.calls.options import Query
@@ -28,7 +28,7 @@ R = TypeVar("R", Allocation, Evaluation, Deployment)
 
 
 async def permit_change(
-    call: Call,
+    call: HttpCall,
     find: Callable[[State], Allocation | Deployment | None],
     capability: Capability,
     not_found: str,
@@ -36,7 +36,7 @@ async def permit_change(
     """Refuse a write unless the caller has the capability in the record's namespace."""
     services = call.services
 
-    def check(asking: Call) -> None:
+    def check(asking: HttpCall) -> None:
         if asking.identity().permissions.is_management:
             return
         record = find(services.view.state())
@@ -53,13 +53,13 @@ async def permit_change(
     await authorize_if(call, check)
 
 
-def visible(call: Call, record: R | None) -> R | None:
+def visible(call: HttpCall, record: R | None) -> R | None:
     """Return a record of work if the caller may read it."""
     is_seen = record is not None and call.may(READ_JOB, record.namespace)
     return record if is_seen else None
 
 
-def watched(call: Call, table: str, id_: str, known: R | None) -> WatchKey:
+def watched(call: HttpCall, table: str, id_: str, known: R | None) -> WatchKey:
     """Return a record's watch key; for a hidden record, one that is never touched."""
     is_hidden = known is not None and visible(call, known) is None
     return record_key(table, "" if is_hidden else id_)

@@ -29,11 +29,11 @@ from nodestate.calls.options import (
     parse_boolean,
 )
 from nodestate.calls.problems import Problem, ProblemError, too_large
+from nodestate.config.settings import CONSISTENT_READS, ServerConfig
 from nodestate.errors import RequestError
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.text import parse_duration_ns
-from nodestate.settings import CONSISTENT_READS, ServerConfig
 from nodestate.texts import BYTE_ORDER_MARK, is_utf16, json_misfit
 
 # Query parameters: split, decoded, and judged in the order in which Nomad judges them.

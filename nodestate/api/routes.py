@@ -23,7 +23,7 @@ from nodestate.api import (
     status,
     unsupported,
 )
-from nodestate.api.call import Call
+from nodestate.api.call import HttpCall
 from nodestate.api.openapi import ID, LONG_ID, PRETTY, READS, Operation, Route, describe
 from nodestate.api.replies import Reply
 from nodestate.api.request import DOUBLED_SLASHES
@@ -31,7 +31,7 @@ from nodestate.api.shapes import encode
 from nodestate.calls.permissions import OPEN
 
 
-async def read_openapi(call: Call) -> Reply:
+async def read_openapi(call: HttpCall) -> Reply:
     """Answer `GET /v1/openapi.json`; the document is made once, on a thread."""
     loop = asyncio.get_running_loop()
     return call.encoded(await loop.run_in_executor(None, _document))

@@ -11,7 +11,7 @@ from nodestate.acl.policies import (
 )
 from nodestate.api import request
 from nodestate.api.call import (
-    Call,
+    HttpCall,
     begin_read,
     filter_of,
     index_line,
@@ -77,7 +77,7 @@ COUNT_AND_ERROR: Final = "scaling action should not contain count if error is tr
 _NO_EVENTS: Final = ScalingHistory()
 
 
-async def scale_job(call: Call) -> Reply:
+async def scale_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/job/:id/scale`."""
     sent, key = await call.decoded(ScaleSent), key_of(call)
     (namespace, job_id), target = key, sent.target or {}
@@ -118,7 +118,7 @@ async def scale_job(call: Call) -> Reply:
     return call.json(written, headers=index_line(accepted.index))
 
 
-async def read_scale_status(call: Call) -> Reply:
+async def read_scale_status(call: HttpCall) -> Reply:
     """Answer `GET /v1/job/:id/scale`; a job whose id ends in `/scale` is read instead."""
     options = await begin_read(call)
     namespace, job_id = key = key_of(call)
@@ -180,12 +180,12 @@ def _target(policy: Scaling, part: str) -> str:
     return (policy.target or {})[part]
 
 
-def _is_visible(call: Call, policy: Scaling, capability: Capability) -> bool:
+def _is_visible(call: HttpCall, policy: Scaling, capability: Capability) -> bool:
     allows = partial(call.may, namespace=_target(policy, "Namespace"))
     return sees_policies(allows, capability)
 
 
-async def list_policies(call: Call) -> Reply:
+async def list_policies(call: HttpCall) -> Reply:
     """Answer `GET /v1/scaling/policies`."""
     options, query, clock = await begin_read(call), call.query, call.services.clock
     namespace = request.read_namespace(query, may_be_all=True)
@@ -231,7 +231,7 @@ def _stub(policy: Scaling) -> ScalingPolicyStub:
     )
 
 
-async def read_policy(call: Call) -> Reply:
+async def read_policy(call: HttpCall) -> Reply:
     """Answer `GET /v1/scaling/policy/:id`; 404 also if it may not be read."""
     options = await begin_read(call)
     id_ = record_id(call.id_text, POLICY)

@@ -9,7 +9,7 @@ import msgspec
 
 from nodestate.acl.policies import POOL_READ, READ_JOB
 from nodestate.api import call as api_call, request
-from nodestate.api.call import Call, index_line
+from nodestate.api.call import HttpCall, index_line
 from nodestate.api.jobs import namespaces_of
 from nodestate.api.lists import R as ListsR, Selection, TableLists, slices
 from nodestate.api.openapi import (
@@ -63,7 +63,7 @@ CONTEXT_SHOWN_MAX: Final = 64
 class SearchRequest(NamedTuple):
     """One search request, with the state it runs on."""
 
-    call: Call
+    call: HttpCall
     state: State
     prefix: str
     namespace: str
@@ -93,7 +93,7 @@ class SearchContext(NamedTuple):
     is_later: bool = False
 
 
-async def search(call: Call) -> Reply:
+async def search(call: HttpCall) -> Reply:
     """Answer `PUT /v1/search`."""
     sent = await call.decoded(SearchSent)
     wanted = contexts_wanted(sent.context)
@@ -132,7 +132,7 @@ def contexts_wanted(context: str) -> list[str]:
     return [context]
 
 
-async def begin(call: Call, text: str) -> tuple[ReadOptions, SearchRequest]:
+async def begin(call: HttpCall, text: str) -> tuple[ReadOptions, SearchRequest]:
     """Parse the request, then wait until the replica is fresh enough."""
     options = call.read_options()
     namespace = request.read_namespace(call.query, may_be_all=True)
@@ -151,7 +151,7 @@ def allowed(asked: SearchRequest, wanted: list[str]) -> list[str]:
 def index_of(asked: SearchRequest, names: list[str]) -> int:
     """Return the highest index of the searched tables; never 0.
 
-    Call before searching, so that the results are at least this new.
+    HttpCall before searching, so that the results are at least this new.
     """
     tables = {CONTEXTS[name].table for name in names}
     return max((asked.state.indexes.get(table, 0) for table in tables), default=0) or 1
@@ -316,7 +316,7 @@ Gathered = dict[str, list[Match]]
 """What was found so far, by kind."""
 
 
-async def fuzzy_search(call: Call) -> Reply:
+async def fuzzy_search(call: HttpCall) -> Reply:
     """Answer `PUT /v1/search/fuzzy`."""
     sent = await call.decoded(FuzzySent)
     if len(sent.text) < TEXT_MIN:

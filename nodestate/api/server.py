@@ -15,9 +15,9 @@ from nodestate.api.call import Services
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.middleware import Middleware
 from nodestate.calls.sockets import has_room_for_client
+from nodestate.config.settings import ServerConfig, split_address
 from nodestate.errors import ConfigError, system_reason
-from nodestate.settings import ServerConfig, split_address
-from nodestate.tls import certificate_expires_at_s, http_context
+from nodestate.tls.contexts import certificate_expires_at_s, http_context
 
 
 def build_server(services: Services) -> ConnectionServer:

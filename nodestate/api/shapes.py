@@ -8,6 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nodestate.errors import RequestError
+from nodestate.jobspec.keys import job_with_warnings
 from nodestate.model.allocation import (
     Allocation,
     TaskEvent,
@@ -19,7 +20,6 @@ from nodestate.model.allocation import (
 from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobSummary
-from nodestate.model.job_keys import job_with_warnings
 from nodestate.model.node import (
     LegacyResources,
     Node,

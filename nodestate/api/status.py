@@ -14,7 +14,7 @@ import msgspec
 from nodestate import __version__
 from nodestate.api import request
 from nodestate.api.agent_proxy import SHOWN_MAX, stream_agent_log
-from nodestate.api.call import Call, Services
+from nodestate.api.call import HttpCall, Services
 from nodestate.api.openapi import (
     NOTHING,
     PRETTY,
@@ -39,6 +39,7 @@ from nodestate.calls.options import Query, parse_boolean
 from nodestate.calls.permissions import AGENT_READ, AGENT_WRITE, NODE_READ, OPEN
 from nodestate.calls.problems import Problem, ProblemError, too_many
 from nodestate.calls.waiting import is_fresh
+from nodestate.config.settings import ServerConfig, split_address
 from nodestate.errors import (
     NoLeaderError,
     OutcomeUnknownError,
@@ -51,7 +52,6 @@ from nodestate.metrics import PROMETHEUS_CONTENT_TYPE, MetricsSummary, ServerMet
 from nodestate.model.node import Record
 from nodestate.model.text import NANOSECONDS, format_duration
 from nodestate.ports import LeadershipStatus, Role, ServerAddress
-from nodestate.settings import ServerConfig, split_address
 from nodestate.watch import table_key
 from nodestate.wire.operator import LogFrame, Member, Members, PartHealth
 
@@ -70,7 +70,7 @@ NOT_A_MEMBER: Final = "not a member of the cluster: removed, or not added yet"
 NO_CLIENT: Final = "client not enabled"
 
 
-async def read_leader(call: Call) -> Reply:
+async def read_leader(call: HttpCall) -> Reply:
     """Answer `GET /v1/status/leader`."""
     options = call.read_options()
     if not options.is_stale:
@@ -78,14 +78,14 @@ async def read_leader(call: Call) -> Reply:
     return call.json(call.services.leader_address())
 
 
-async def list_peers(call: Call) -> Reply:
+async def list_peers(call: HttpCall) -> Reply:
     """Answer `GET /v1/status/peers`."""
     call.read_options()
     servers = call.services.leadership.servers()
     return call.json([server.peer_address for server in servers])
 
 
-async def read_health(call: Call) -> Reply:
+async def read_health(call: HttpCall) -> Reply:
     """Answer `GET /v1/agent/health`: 500 with the same JSON if a part is not well."""
     wanted = call.query.get("type", "")
     if wanted not in {"", "server", "client"}:
@@ -116,7 +116,7 @@ def _server_health(services: Services) -> PartHealth:
     return PartHealth(ok=True, message=OK)
 
 
-async def list_members(call: Call) -> Reply:
+async def list_members(call: HttpCall) -> Reply:
     """Answer `GET /v1/agent/members`."""
     config = call.services.config
     servers = call.services.leadership.servers()
@@ -181,7 +181,7 @@ def member_name(server_id: str, region: str) -> str:
     return f"{server_id}.{region}"
 
 
-async def list_regions(call: Call) -> Reply:
+async def list_regions(call: HttpCall) -> Reply:
     """Answer `GET /v1/regions`: there is one."""
     return call.json([call.services.config.region])
 
@@ -276,7 +276,7 @@ class AgentSelf(msgspec.Struct, frozen=True):
     stats: Stats
 
 
-async def read_self(call: Call) -> Reply:
+async def read_self(call: HttpCall) -> Reply:
     """Answer `GET /v1/agent/self`."""
     call.read_options()
     services = call.services
@@ -398,7 +398,7 @@ def _word(*, is_true: bool) -> str:
 # Nomad's commands for agents
 
 
-async def list_servers(call: Call) -> Reply:
+async def list_servers(call: HttpCall) -> Reply:
     """Answer `GET /v1/agent/servers`: where the servers reach each other, sorted."""
     call.read_options()
     return call.json(
@@ -406,7 +406,7 @@ async def list_servers(call: Call) -> Reply:
     )
 
 
-async def set_servers(call: Call) -> Reply:
+async def set_servers(call: HttpCall) -> Reply:
     """Answer `PUT /v1/agent/servers`, which applies to client agents only."""
     check_region(call.query, call.services.config)
     raise ProblemError(Problem(501, INVALID_METHOD))
@@ -419,7 +419,7 @@ class Joined(msgspec.Struct, frozen=True):
     error: str
 
 
-async def join(call: Call) -> Reply:
+async def join(call: HttpCall) -> Reply:
     """Answer `PUT /v1/agent/join`; like Nomad, with 200 even on failure.
 
     It changes nothing: operators add servers with `add-peer`.
@@ -443,7 +443,7 @@ async def join(call: Call) -> Reply:
     return call.json(Joined(len(addresses) - len(others), error))
 
 
-async def force_leave(call: Call) -> Reply:
+async def force_leave(call: HttpCall) -> Reply:
     """Answer `PUT /v1/agent/force-leave`; succeeds only for a non-member."""
     check_region(call.query, call.services.config)
     named = call.query.get("node", "")
@@ -482,7 +482,7 @@ TOO_SLOW: Final = b"the monitor ends: it was read too slowly\n"
 NOT_PERMITTED: Final = b"the monitor ends: its token does not permit it any more\n"
 
 
-async def stream_log(call: Call) -> Reply:
+async def stream_log(call: HttpCall) -> Reply:
     """Answer `GET /v1/agent/monitor`: frames of JSON, or with `plain` the text alone."""
     query, logs = call.query, call.services.logs
     named = query.get("log_level", "") or "info"
@@ -517,7 +517,7 @@ def _read_option(query: Query, name: str, title: str) -> bool:
     return value
 
 
-def _check_target(call: Call) -> None:
+def _check_target(call: HttpCall) -> None:
     """Refuse a request for another server's log, which is not forwarded."""
     config, server_id = call.services.config, call.query.get("server_id", "")
     leader_id = call.services.leadership.status().leader_id
@@ -537,7 +537,7 @@ def _check_target(call: Call) -> None:
 class Monitor:
     """One client's log stream."""
 
-    def __init__(self, call: Call, listener: Listener, *, is_plain: bool) -> None:
+    def __init__(self, call: HttpCall, listener: Listener, *, is_plain: bool) -> None:
         self.listener = listener
         self._call = call
         self._is_plain = is_plain
@@ -612,7 +612,7 @@ class Monitor:
 PEER_METRICS_S_MAX: Final = 1.0
 
 
-async def read_metrics(call: Call) -> Reply:
+async def read_metrics(call: HttpCall) -> Reply:
     """Answer `GET /v1/metrics`."""
     services = call.services
     if call.query.get("format", "") == "prometheus":
@@ -622,7 +622,7 @@ async def read_metrics(call: Call) -> Reply:
     return call.json(services.metrics.summary(services.clock.now_ns()))
 
 
-async def list_server_metrics(call: Call) -> Reply:
+async def list_server_metrics(call: HttpCall) -> Reply:
     """Answer `GET /v1/metrics/servers`; it needs no leader."""
     services = call.services
 

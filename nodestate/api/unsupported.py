@@ -3,7 +3,7 @@
 from typing import Final
 
 from nodestate.api import call as api_call
-from nodestate.api.call import Call
+from nodestate.api.call import HttpCall
 from nodestate.api.openapi import (
     READS,
     Route,
@@ -23,7 +23,7 @@ INDEX: Final = 1
 _NOTHING: Final = table_key("absent")
 
 
-async def list_nothing(call: Call) -> Reply:
+async def list_nothing(call: HttpCall) -> Reply:
     """Answer a list of something that is not supported: it is empty."""
     options = call.read_options()
     await wait_until_fresh(call, options)

@@ -21,7 +21,7 @@ from nodestate.api.call import Services, problem_reply
 from nodestate.api.problems import wrong_method
 from nodestate.api.replies import TEXT_TYPE, Body, Reply
 from nodestate.calls.problems import Problem
-from nodestate.settings import is_loopback
+from nodestate.config.settings import is_loopback
 
 DIRECTORY: Final = Path(__file__).parent.parent / "web"
 ROOT: Final = "/ui/"

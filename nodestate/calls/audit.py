@@ -20,10 +20,10 @@ from structlog.typing import FilteringBoundLogger
 
 from nodestate.calls.problems import Problem
 from nodestate.clock import Clock
+from nodestate.config.settings import AUDIT_ALL, ServerConfig
 from nodestate.errors import ConfigError
 from nodestate.metrics import MetricsRegistry
 from nodestate.portable import started_pool, sync_data
-from nodestate.settings import AUDIT_ALL, ServerConfig
 
 # The files of the audit log: lines added to one, and the next begun when it is full.
 #

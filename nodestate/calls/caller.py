@@ -37,6 +37,7 @@ from nodestate.calls.problems import (
     too_many,
 )
 from nodestate.clock import Clock, IdSource
+from nodestate.config.settings import ServerConfig
 from nodestate.errors import (
     NoLeaderError,
     PermissionDeniedError,
@@ -75,7 +76,6 @@ from nodestate.ports import (
     SnapshotUpload,
     StateView,
 )
-from nodestate.settings import ServerConfig
 from nodestate.watch import Watch, WatchKey, record_key, table_key
 from nodestate.wire.nodes import ServerListed
 

@@ -14,15 +14,7 @@ from nodestate.cli.session import (
     Session,
     command,
 )
-from nodestate.configuration import (
-    OPEN_TO_ALL,
-    advice_if_open,
-    dev_config,
-    load_config,
-    warning_about_agents,
-)
-from nodestate.errors import ConfigError
-from nodestate.settings import (
+from nodestate.config.settings import (
     SECRET_SETTINGS,
     SETTINGS,
     ServerConfig,
@@ -30,6 +22,14 @@ from nodestate.settings import (
     is_switch,
     words_of,
 )
+from nodestate.config.sources import (
+    OPEN_TO_ALL,
+    advice_if_open,
+    dev_config,
+    load_config,
+    warning_about_agents,
+)
+from nodestate.errors import ConfigError
 
 DEV_PORT_DEFAULT = 4646
 GROUPS = {
@@ -113,12 +113,12 @@ def _agent(session: Session) -> int:
 
 def _check(session: Session, config: ServerConfig) -> int:
     """Validate keys and certificates too, without writing or connecting."""
-    from nodestate import tls  # noqa: PLC0415  large, and only needed here
+    from nodestate.tls import contexts  # noqa: PLC0415  large, and only needed here
 
     if config.has_peer_tls:
-        tls.PeerTls(config)
-    tls.http_context(config)
-    tls.rpc_context(config)
+        contexts.PeerTls(config)
+    contexts.http_context(config)
+    contexts.rpc_context(config)
     if warning := warning_about_agents(config):
         session.console.error(f"Warning: {warning}")
     if advice := advice_if_open(config):

@@ -44,12 +44,12 @@ from nodestate.cli.work import (
 )
 from nodestate.client import Client
 from nodestate.errors import RequestError, ResponseError, TextError
+from nodestate.jobspec.keys import job_with_warnings, read_keys
+from nodestate.jobspec.rules import job_faults, refuse_submission
 from nodestate.model.deployment import GroupRollout
 from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobSummary, JobType
-from nodestate.model.job_keys import job_with_warnings, read_keys
-from nodestate.model.job_rules import job_faults, refuse_submission
 from nodestate.model.text import format_duration
 from nodestate.planning.job_diff import (
     DiffType,

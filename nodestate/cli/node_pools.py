@@ -4,8 +4,6 @@ from typing import Any, Final
 
 import msgspec
 
-from nodestate.acl.hcl import TEXT_BYTES_MAX, parse_rules_text
-from nodestate.acl.policies import Body, Item
 from nodestate.cli.lookup import job_table, stub_table
 from nodestate.cli.session import (
     CommandError,
@@ -15,6 +13,8 @@ from nodestate.cli.session import (
 )
 from nodestate.cli.terminal import columns, pairs
 from nodestate.errors import RequestError, TextError
+from nodestate.hcl.parser import TEXT_BYTES_MAX, parse_rules_text
+from nodestate.hcl.tree import Body, Item
 from nodestate.model.node import NodePool
 from nodestate.texts import decode_json
 

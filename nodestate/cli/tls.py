@@ -11,12 +11,12 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 from nodestate.cli.session import CommandError, Flags, Session, command
+from nodestate.config.settings import PEER_DOMAIN, is_name, peer_dns_name
 from nodestate.errors import ConfigError
 from nodestate.secret import new_cluster_key
-from nodestate.settings import PEER_DOMAIN, is_name, peer_dns_name
 
 if TYPE_CHECKING:
-    from nodestate.certificates import Pair, Subject
+    from nodestate.tls.certificates import Pair, Subject
 
 CA_CERTIFICATE: Final = "nodestate-ca.pem"
 CA_KEY: Final = "nodestate-ca-key.pem"
@@ -42,7 +42,7 @@ def _declare_ca(flags: Flags) -> None:
     flags=_declare_ca,
 )
 def _create_ca(session: Session) -> None:
-    from nodestate import certificates  # noqa: PLC0415  only needed here, and large
+    from nodestate.tls import certificates  # noqa: PLC0415  only needed here, and large
 
     args = session.args
     domains = (*args.domain, "localhost", "nodestate") if args.domain else ()
@@ -71,7 +71,7 @@ def _declare_certificate(flags: Flags) -> None:
     flags=_declare_certificate,
 )
 def _create_certificate(session: Session) -> None:
-    from nodestate import certificates  # noqa: PLC0415  only needed here, and large
+    from nodestate.tls import certificates  # noqa: PLC0415  only needed here, and large
 
     args = session.args
     if bool(args.server) == args.client:
@@ -88,7 +88,7 @@ def _create_certificate(session: Session) -> None:
 
 def _subject(session: Session) -> tuple["Subject", str]:
     """Return the certificate's subject and the stem of its file names."""
-    from nodestate import certificates  # noqa: PLC0415  only needed here, and large
+    from nodestate.tls import certificates  # noqa: PLC0415  only needed here, and large
 
     args = session.args
     _expect_name("-region", args.region)

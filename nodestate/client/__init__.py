@@ -7,7 +7,7 @@
     with SyncClient("http://10.0.0.1:4646") as client:
         print(client.status.leader())
 
-`nodes`, `work` and their siblings build requests, `transport.Calls` chooses the server
+`nodes`, `work` and their siblings build requests, `transport.Transport` chooses the server
 and retries, and `transport.Connections` makes one attempt. `transport.judge` has the
 retry rules:
 

@@ -12,9 +12,9 @@ from nodestate.client.operator import Namespaces, NodePools, Operator, Search, S
 from nodestate.client.transport import (
     CONNECTIONS_MAX,
     DEFAULT_ADDRESS,
-    Calls,
     Connections,
     Retries,
+    Transport,
     base_address,
     written_out,
 )
@@ -64,7 +64,7 @@ class Client:
             tls=tls,
             tls_server_name=tls_server_name,
         )
-        calls = Calls(
+        calls = Transport(
             self._connections,
             split_addresses(addresses),
             retries or Retries(),

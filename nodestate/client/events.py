@@ -7,10 +7,10 @@ import aiohttp
 import msgspec
 
 from nodestate.client.transport import (
-    Calls,
     Part,
     Repeat,
     Request,
+    Transport,
     path_of,
     written_out,
 )
@@ -55,7 +55,7 @@ class EventStream:
 
     def __init__(
         self,
-        calls: Calls,
+        calls: Transport,
         topics: tuple[str, ...],
         *,
         index: int,
@@ -98,7 +98,9 @@ class _Cursor:
     the stream, which closes its connection at once.
     """
 
-    def __init__(self, calls: Calls, parameters: dict[str, Any], index: int) -> None:
+    def __init__(
+        self, calls: Transport, parameters: dict[str, Any], index: int
+    ) -> None:
         self.next_index = index
         self._calls = calls
         self._parameters = parameters

@@ -413,7 +413,7 @@ def _reason(error: Exception) -> str:
     return system_reason(cause)
 
 
-# Retries: the pure function `judge` decides, `Calls` acts.
+# Retries: the pure function `judge` decides, `Transport` acts.
 
 PAUSE_S_MIN: Final = 0.1
 PAUSE_S_MAX: Final = 2.0
@@ -586,7 +586,7 @@ class Watch(Generic[T]):
         return True
 
 
-class Calls:
+class Transport:
     """Sends requests to the server that last answered, failing over to the next.
 
     `read`, `question`, `write` and `change` build requests; `send` and `stream` choose
@@ -810,5 +810,5 @@ class Calls:
 class Part:
     """A part of the API, such as the nodes."""
 
-    def __init__(self, calls: Calls) -> None:
+    def __init__(self, calls: Transport) -> None:
         self._calls = calls

@@ -26,9 +26,7 @@ from typing import Any, Final, NoReturn
 
 import msgspec
 
-from nodestate.errors import ConfigError, TextError
-from nodestate.secret import Secret, parse_cluster_keys
-from nodestate.settings import (
+from nodestate.config.settings import (
     ENVIRONMENT_PREFIX,
     NAME_LISTS,
     NAME_RULE,
@@ -42,6 +40,8 @@ from nodestate.settings import (
     shown,
     split_address,
 )
+from nodestate.errors import ConfigError, TextError
+from nodestate.secret import Secret, parse_cluster_keys
 from nodestate.texts import read_text
 
 # Settings that must fit together.

@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from nodestate.jobspec.rules import PORT_MAX
 from nodestate.model.allocation import (
     AllocatedPort,
     AllocatedResources,
@@ -17,7 +18,6 @@ from nodestate.model.allocation import (
     total_cpu,
     total_memory_mb,
 )
-from nodestate.model.job_rules import PORT_MAX
 from nodestate.model.node import LegacyResources, NetworkResource, Node, Port
 
 PORT_TEXTS_KEPT_MAX: Final = 64

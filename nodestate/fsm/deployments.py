@@ -26,6 +26,7 @@ from nodestate.fsm.jobs import (
 )
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.state import ALLOCATIONS, State
+from nodestate.jobspec.rules import listed
 from nodestate.model.allocation import (
     COMPLETE,
     UPDATING,
@@ -81,7 +82,6 @@ from nodestate.model.event import (
     Event,
 )
 from nodestate.model.job import JobType, version_key
-from nodestate.model.job_rules import listed
 from nodestate.model.outcome import DEPLOYMENT_NOT_FOUND, RefusalCode, Refused
 from nodestate.model.text import Timestamp
 

@@ -11,6 +11,7 @@ from nodestate.fsm.nodes import place_in_pool
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.scaling import decide_policies, with_policy_ids, without_policy_ids
 from nodestate.fsm.state import State
+from nodestate.jobspec.rules import JOB_COUNT_MAX
 from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
@@ -68,7 +69,6 @@ from nodestate.model.job import (
     TaskGroup,
     version_key,
 )
-from nodestate.model.job_rules import JOB_COUNT_MAX
 from nodestate.model.outcome import JOB_NOT_FOUND, RefusalCode, Refused
 
 _TOO_MANY: Final = f"total count was greater than job_max_count: {{}} > {JOB_COUNT_MAX}"

@@ -13,8 +13,8 @@ import msgspec
 from lark import Lark, Token, Transformer, v_args
 from lark.exceptions import UnexpectedCharacters, UnexpectedInput, UnexpectedToken
 
-from nodestate.acl.policies import Array, Body, Item, Other, Value, place
 from nodestate.errors import RequestError
+from nodestate.hcl.tree import Array, Body, Item, Other, Value, place
 
 TEXT_BYTES_MAX: Final = 64 << 10
 TEXT_WORDS_MAX: Final = 4096

@@ -11,10 +11,8 @@ from typing import Final
 
 import msgspec
 
-from nodestate.model.job import Job, Task, TaskGroup
-from nodestate.model.job_rules import dicts_in
-from nodestate.model.node import Node
-from nodestate.model.task_blocks import (
+from nodestate.jobspec.rules import dicts_in
+from nodestate.jobspec.task_blocks import (
     CONSUL,
     NOMAD,
     JobService,
@@ -24,6 +22,8 @@ from nodestate.model.task_blocks import (
     services_of,
     templates_of,
 )
+from nodestate.model.job import Job, Task, TaskGroup
+from nodestate.model.node import Node
 from nodestate.model.text import NANOSECONDS
 
 REASON_LENGTH_MAX: Final = 256

@@ -12,7 +12,8 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from nodestate.errors import RequestError
-from nodestate.model.agent_support import unsupported_groups
+from nodestate.jobspec.agent_support import unsupported_groups
+from nodestate.jobspec.rules import Sent, complete_job, dicts_in, fields_of, listed
 from nodestate.model.job import (
     Identity,
     Job,
@@ -23,7 +24,6 @@ from nodestate.model.job import (
     TaskGroup,
     VolumeRequest,
 )
-from nodestate.model.job_rules import Sent, complete_job, dicts_in, fields_of, listed
 from nodestate.model.node import NetworkResource, Port, Record
 
 WARNINGS_MAX: Final = 10

@@ -14,6 +14,7 @@ from nodestate.errors import RequestError
 from nodestate.model.encoding import MSGPACK, encode_json
 from nodestate.model.job import (
     BEST_SCORE,
+    DEFAULT_UPDATE,
     KEEP_ORIGINAL,
     KEEP_REPLACEMENT,
     LONGEST_RUNNING,
@@ -674,14 +675,6 @@ MIGRATE: Final = MigrateStrategy(
     min_healthy_time=10 * _SECOND_NS,
     healthy_deadline=5 * _MINUTE_NS,
 )
-UPDATE: Final = UpdateStrategy(
-    stagger=30 * _SECOND_NS,
-    max_parallel=1,
-    health_check="checks",
-    min_healthy_time=10 * _SECOND_NS,
-    healthy_deadline=5 * _MINUTE_NS,
-    progress_deadline=10 * _MINUTE_NS,
-)
 RESTART: Final = RestartPolicy(
     attempts=2, interval=30 * _MINUTE_NS, delay=15 * _SECOND_NS, mode="fail"
 )
@@ -863,11 +856,13 @@ def _fill_groups(job: Sent, sent: Mapping[str, Any], kind: str) -> None:
     has_update = for_all["Update"] is not None or any("Update" in one for one in groups)
     for group in groups:
         _fill_group(group, for_all, kind)
-    if has_update and all(one.get("Update") == _as_sent(UPDATE) for one in groups):
+    if has_update and all(
+        one.get("Update") == _as_sent(DEFAULT_UPDATE) for one in groups
+    ):
         job["ExplicitUpdate"] = True
     job.pop("Update", None)
     update = for_all["Update"]
-    whole = _filled(update, UPDATE)
+    whole = _filled(update, DEFAULT_UPDATE)
     has_block = kind == JobType.SERVICE if update is None else any(update.values())
     if has_block and whole["MaxParallel"]:
         job["Update"] = {name: whole[name] for name in ("Stagger", "MaxParallel")}
@@ -940,9 +935,9 @@ def _fill_update(group: Sent, for_all: Sent | None, kind: str) -> None:
             name: one for name, one in for_all.items() if one or name == "MaxParallel"
         }
     if for_all is None and kind == JobType.SERVICE:
-        group["Update"] = _filled(own, UPDATE)
+        group["Update"] = _filled(own, DEFAULT_UPDATE)
     elif own is not None or any((for_all or {}).values()):
-        group["Update"] = _filled(_merged(for_all, own), UPDATE)
+        group["Update"] = _filled(_merged(for_all, own), DEFAULT_UPDATE)
 
 
 def _merged(for_all: Sent | None, own: Any) -> Any:

@@ -8,6 +8,7 @@ import msgspec
 from structlog.typing import FilteringBoundLogger
 
 from nodestate.clock import Clock, IdSource
+from nodestate.config.settings import ServerConfig
 from nodestate.leader.deployments import DeploymentWatcher
 from nodestate.leader.drainer import Drainer, DrainMetrics
 from nodestate.leader.heartbeats import HeartbeatMetrics, Heartbeats
@@ -34,7 +35,6 @@ from nodestate.model.outcome import (
     StartTimers,
 )
 from nodestate.ports import Leadership, Metrics, Proposer, StateView
-from nodestate.settings import ServerConfig
 from nodestate.watch import Watch
 
 SERVICE_FAILED: Final = "leader service failed"

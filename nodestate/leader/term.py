@@ -6,12 +6,12 @@ from typing import Final
 from structlog.typing import FilteringBoundLogger
 
 from nodestate.clock import Clock, IdSource
+from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.model.command import Command
 from nodestate.model.outcome import Outcome
 from nodestate.model.text import NANOSECONDS
 from nodestate.ports import Proposer, StateView
-from nodestate.settings import ServerConfig
 from nodestate.watch import Waiter, Watch, WatchKey
 
 PAUSE_S_MIN: Final = 0.1

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from nodestate.model.encoding import TIME_NS_MAX
 from nodestate.model.job import (
     DEFAULT_NAMESPACE,
+    DEFAULT_UPDATE,
     Job,
     JobKey,
     JobType,
@@ -17,7 +18,6 @@ from nodestate.model.job import (
     TaskGroup,
     UpdateStrategy,
 )
-from nodestate.model.job_rules import UPDATE
 from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp
 
@@ -56,7 +56,7 @@ def has_deployments(job: Job) -> bool:
     """
     return job.type is JobType.SERVICE and (
         job.explicit_update is True
-        or any(group.update not in (None, UPDATE) for group in job.task_groups)
+        or any(group.update not in (None, DEFAULT_UPDATE) for group in job.task_groups)
     )
 
 

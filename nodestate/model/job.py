@@ -130,6 +130,17 @@ class UpdateStrategy(Record, frozen=True, kw_only=True):
     canary: int = 0
 
 
+DEFAULT_UPDATE: Final = UpdateStrategy(
+    stagger=30 * 10**9,
+    max_parallel=1,
+    health_check="checks",
+    min_healthy_time=10 * 10**9,
+    healthy_deadline=5 * 60 * 10**9,
+    progress_deadline=10 * 60 * 10**9,
+)
+"""Nomad's defaults for an `update` block."""
+
+
 class MigrateStrategy(Record, frozen=True, kw_only=True):
     """How a drain moves a group: how many at once, and when a new one counts as healthy."""
 

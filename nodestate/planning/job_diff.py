@@ -13,8 +13,8 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from nodestate.jobspec.rules import SCALING_OF_SERVERS
 from nodestate.model.job import Job, TaskGroup
-from nodestate.model.job_rules import SCALING_OF_SERVERS
 from nodestate.model.node import Record
 from nodestate.planning.reconcile import Changes, Steps
 from nodestate.planning.updates import is_destructive, is_same

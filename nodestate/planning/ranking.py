@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from nodestate.fsm.capacity import Room
-from nodestate.model.agent_support import is_nomad_agent, why_unsupported
+from nodestate.jobspec.agent_support import is_nomad_agent, why_unsupported
 from nodestate.model.allocation import (
     AllocatedPort,
     AllocatedResources,

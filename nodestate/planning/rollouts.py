@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from nodestate.fsm.availability import is_available, is_broken, is_canary, is_serving
 from nodestate.fsm.deployments import is_rolled_out
 from nodestate.fsm.state import State
+from nodestate.jobspec.rules import JOB_COUNT_MAX
 from nodestate.model.allocation import (
     FAILED,
     RUNNING,
@@ -29,7 +30,6 @@ from nodestate.model.deployment import (
 )
 from nodestate.model.evaluation import DeploymentPlan, Evaluation, Trigger
 from nodestate.model.job import Job, JobType, TaskGroup, UpdateStrategy, version_key
-from nodestate.model.job_rules import JOB_COUNT_MAX
 from nodestate.model.settings import SECOND_RELEASE_VERSION
 from nodestate.planning.reconcile import (
     Reconciled,

@@ -10,10 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
-from nodestate.model.encoding import MSGPACK
-from nodestate.model.job import Affinity, Job, Opaque, Spread, Task, TaskGroup
-from nodestate.model.node import NetworkResource
-from nodestate.model.task_blocks import (
+from nodestate.jobspec.task_blocks import (
     Artifact,
     ChangeScript,
     Template,
@@ -21,6 +18,9 @@ from nodestate.model.task_blocks import (
     VolumeMount,
     default_destination,
 )
+from nodestate.model.encoding import MSGPACK
+from nodestate.model.job import Affinity, Job, Opaque, Spread, Task, TaskGroup
+from nodestate.model.node import NetworkResource
 
 # Normalising templates, artifacts and Vault blocks
 #

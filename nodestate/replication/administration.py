@@ -15,6 +15,7 @@ from msgspec.msgpack import Decoder
 from msgspec.structs import replace
 
 from nodestate.clock import Clock
+from nodestate.config.settings import ServerConfig, is_loopback, split_address
 from nodestate.errors import (
     NodestateError,
     NoLeaderError,
@@ -35,7 +36,6 @@ from nodestate.raft.core import NO_LEADER, Engine
 from nodestate.raft.members import VOTERS_MAX, Configuration, MemberEntry
 from nodestate.replication.leader_calls import ADMINISTRATION
 from nodestate.replication.replica import Replica
-from nodestate.settings import ServerConfig, is_loopback, split_address
 
 # Health as the leader sees it: recent contact and little lag. It is not replicated, so
 # `StableSince` starts again with each term.

@@ -15,11 +15,11 @@ import structlog
 from typing_extensions import override
 
 from nodestate.client_tls import reason_of
+from nodestate.config.settings import is_loopback
 from nodestate.errors import ConfigError, PeerRefusedError, system_reason
 from nodestate.portable import end_when_silent
 from nodestate.ports import Connection, ConnectionHandler
-from nodestate.settings import is_loopback
-from nodestate.tls import PeerTls
+from nodestate.tls.contexts import PeerTls
 
 # Refused connections
 

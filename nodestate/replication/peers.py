@@ -16,6 +16,7 @@ import structlog
 from msgspec.structs import replace
 
 from nodestate.clock import Clock, IdSource
+from nodestate.config.settings import ServerConfig, is_loopback, split_address
 from nodestate.errors import ConfigError
 from nodestate.model.settings import LATEST_VERSION
 from nodestate.ports import Disk, Metrics, Network, ServerAddress, Spawner
@@ -36,7 +37,6 @@ from nodestate.replication.formation import (
     Membership,
 )
 from nodestate.replication.transport import Receiver, Transport, knock
-from nodestate.settings import ServerConfig, is_loopback, split_address
 
 NO_MEMBER: Final = "no member of the cluster: an operator can add it"
 OTHER_DIRECTORY: Final = "another data directory than the member's"

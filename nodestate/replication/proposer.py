@@ -10,6 +10,7 @@ import asyncio
 from typing import Final
 
 from nodestate.clock import TIMER_GRAIN_S, Clock, IdSource, Timer
+from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, TooBusyError
 from nodestate.fsm import machine
 from nodestate.model.command import Command
@@ -30,7 +31,6 @@ from nodestate.replication.attempts import (
     Resolved,
 )
 from nodestate.replication.replica import Replica
-from nodestate.settings import ServerConfig
 
 FORGOTTEN: Final = "request id is no longer remembered: too much was asked meanwhile"
 UNKNOWN: Final = "outcome unknown: not applied before the deadline"

@@ -14,6 +14,7 @@ from typing import Final
 import structlog
 
 from nodestate.clock import Clock, IdSource, Timer, Wakeup
+from nodestate.config.settings import ServerConfig
 from nodestate.errors import NodestateError
 from nodestate.fsm import machine, requests
 from nodestate.fsm.digests import Digester
@@ -60,7 +61,6 @@ from nodestate.replication.formation import (
 from nodestate.replication.leader_calls import Questions, Reads
 from nodestate.replication.peers import Peers
 from nodestate.replication.snapshotting import Snapshotting, Subject
-from nodestate.settings import ServerConfig
 from nodestate.storage.journal import Journal
 from nodestate.storage.records import Entry, LogBase
 from nodestate.storage.snapshots import EventFile, SnapshotInfo, SnapshotStore, release

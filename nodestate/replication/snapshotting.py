@@ -15,6 +15,7 @@ import msgspec
 import structlog
 
 from nodestate.clock import Clock
+from nodestate.config.settings import ServerConfig
 from nodestate.errors import JournalError, SnapshotError
 from nodestate.fsm.state import State
 from nodestate.ports import LogEnds, Metrics, SavedSnapshot, Spawner
@@ -22,7 +23,6 @@ from nodestate.raft.core import Engine
 from nodestate.raft.members import Image, decode_image, encode_image
 from nodestate.raft.messages import Formation, Send, SnapshotChunk, SnapshotReply
 from nodestate.replication.snapshot_transfer import SnapshotReceiver, SnapshotSender
-from nodestate.settings import ServerConfig
 from nodestate.storage.journal import Journal
 from nodestate.storage.records import LogBase
 from nodestate.storage.snapshots import SnapshotInfo, SnapshotMeta, SnapshotStore

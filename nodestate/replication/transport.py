@@ -13,6 +13,7 @@ from typing import Final, Protocol
 import structlog
 
 from nodestate.clock import Clock, IdSource, Timer
+from nodestate.config.settings import split_address
 from nodestate.errors import FrameError, PeerRefusedError
 from nodestate.ports import (
     Connection,
@@ -35,7 +36,6 @@ from nodestate.raft.messages import (
 )
 from nodestate.replication.formation import is_of_another_cluster
 from nodestate.replication.network import Complaints
-from nodestate.settings import split_address
 
 # The two kinds of connection between servers: dialled to send, accepted to listen.
 #

@@ -6,9 +6,9 @@ import ssl
 from collections.abc import Callable
 from typing import Final, Self
 
+from nodestate.config.settings import split_address
 from nodestate.rpc.codec import CALLS, TLS, YAMUX, Message, MessageStream
 from nodestate.rpc.connection import Connection, MemoryBudget, Stream
-from nodestate.settings import split_address
 
 BUFFERED_BYTES_MAX: Final = 256 << 20
 

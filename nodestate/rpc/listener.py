@@ -9,13 +9,13 @@ from typing import Final
 
 from nodestate.calls.caller import Backend
 from nodestate.calls.sockets import counted_address, is_for_client
+from nodestate.config.settings import split_address
 from nodestate.errors import ConfigError, FrameError, system_reason
 from nodestate.ports import Spawner
 from nodestate.rpc.codec import TLS, YAMUX
 from nodestate.rpc.connection import Connection, MemoryBudget, Stream
 from nodestate.rpc.server import RpcServer
-from nodestate.settings import split_address
-from nodestate.tls import certificate_expires_at_s, rpc_context
+from nodestate.tls.contexts import certificate_expires_at_s, rpc_context
 
 BACKLOG_MAX: Final = 1024
 ACCEPT_RETRY_S: Final = 0.1

@@ -4,6 +4,7 @@ import asyncio
 from contextlib import ExitStack, suppress
 from typing import Final
 
+from nodestate.config.settings import is_loopback
 from nodestate.errors import NoPathError, RpcError
 from nodestate.model.acl import secret_digest
 from nodestate.model.node import NodeKey
@@ -11,7 +12,6 @@ from nodestate.ports import Leadership, StateView
 from nodestate.rpc.codec import CALLS, STREAMING, ByteStream, Message, MessageStream
 from nodestate.rpc.connection import Connection, Stream
 from nodestate.rpc.tunnels import Tunnels
-from nodestate.settings import is_loopback
 
 ACKNOWLEDGE_S_MAX: Final = 3.0
 """How long an agent may take to accept a stream: its machine may be gone unnoticed."""

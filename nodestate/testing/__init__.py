@@ -23,7 +23,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from nodestate.processes import (
+from nodestate.testing.processes import (
     ServerProcess,
     Setting,
     lay_out,

@@ -13,9 +13,9 @@ from nodestate.agents.identities import FleetSpec, identities
 from nodestate.client import SyncClient, sync
 from nodestate.clock import SystemClock
 from nodestate.model.node import Node
-from nodestate.processes import ServerProcess, stop_all
 from nodestate.testing.agents import Agents
 from nodestate.testing.faults import HttpFaults, fault_block
+from nodestate.testing.processes import ServerProcess, stop_all
 from nodestate.testing.servers import POLL_S, ServerFault, Servers
 from nodestate.testing.states import nodes_now, states_since
 

@@ -11,7 +11,7 @@ from typing import Any, Final, ParamSpec, Self, TypedDict, TypeVar, Unpack
 from urllib.parse import urlsplit
 
 from nodestate.client.sync import LoopThread
-from nodestate.processes import take_free_ports
+from nodestate.testing.processes import take_free_ports
 from nodestate.testing.proxy import Proxy, RequestFault, plain_answer
 
 REQUESTS_SHOWN_MAX: Final = 10

@@ -22,7 +22,7 @@ from typing import Final
 import msgspec
 
 from nodestate.clock import SystemClock
-from nodestate.settings import split_address
+from nodestate.config.settings import split_address
 from nodestate.texts import read_text
 
 STOP_S: Final = 10.0

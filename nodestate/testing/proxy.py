@@ -13,7 +13,7 @@ from fnmatch import fnmatchcase
 from http.client import responses
 from typing import Final
 
-from nodestate.settings import split_address
+from nodestate.config.settings import split_address
 
 PIECE_BYTES: Final = 64 << 10
 HEAD_BYTES_MAX: Final = 2 << 20

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple, cast
 import msgspec
 from typing_extensions import override
 
-from nodestate.settings import split_address
+from nodestate.config.settings import split_address
 from nodestate.testing.proxy import close_listener
 
 KEPT_BYTES_MAX: Final = 1 << 20

@@ -12,7 +12,7 @@ from typing import Final
 
 from nodestate.client import ONCE, Client, SyncClient
 from nodestate.errors import NodestateError
-from nodestate.processes import ServerProcess
+from nodestate.testing.processes import ServerProcess
 from nodestate.testing.proxy import ChooseFault, Proxy
 from nodestate.testing.states import CONSISTENT
 from nodestate.testing.switches import SwitchedProcess

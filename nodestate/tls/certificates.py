@@ -18,8 +18,8 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 from typing_extensions import override
 
+from nodestate.config.settings import peer_dns_name
 from nodestate.errors import ConfigError
-from nodestate.settings import peer_dns_name
 
 DERIVATION: Final = b"nodestate peer authority, version 1"
 """HKDF's `info`. Changing it changes every cluster's CA."""

@@ -14,10 +14,10 @@ from pathlib import Path
 from typing import Final, NamedTuple, cast
 
 from nodestate.client_tls import no_password, reason_of
+from nodestate.config.settings import PEER_DOMAIN, ServerConfig, peer_dns_name
 from nodestate.errors import ConfigError, PeerRefusedError
 from nodestate.portable import readable_file
 from nodestate.secret import parse_cluster_keys
-from nodestate.settings import PEER_DOMAIN, ServerConfig, peer_dns_name
 from nodestate.texts import SAVED_AS_UTF16, is_utf16
 
 PEM_BYTES_MAX: Final = 1 << 20
@@ -97,7 +97,7 @@ def certificate_expires_at_s(settings: ServerConfig, setting: str) -> float:
     """Return the Unix time at which a certificate ends; 0 if there is none."""
     if not getattr(settings, setting):
         return 0.0
-    from nodestate import certificates  # noqa: PLC0415  large, and without TLS unused
+    from nodestate.tls import certificates  # noqa: PLC0415  large, and without TLS unused
 
     try:
         return certificates.expires_at_s(_read_file(settings, setting))
@@ -129,7 +129,7 @@ def _peer_contexts(config: ServerConfig) -> PeerContexts:
 
 def _load_derived(contexts: PeerContexts, config: ServerConfig) -> None:
     """Issue this server's certificate from the first key; trust all keys."""
-    from nodestate import certificates  # noqa: PLC0415  as above
+    from nodestate.tls import certificates  # noqa: PLC0415  as above
 
     authorities = [certificates.derived_authority(key) for key in _cluster_keys(config)]
     own = authorities[0].issue_to_peer(config.name, config.region)

@@ -12,7 +12,13 @@ import msgspec
 from msgspec.structs import replace
 from typing_extensions import override
 
-from nodestate.model.agent_support import why_unsupported
+from nodestate.jobspec.agent_support import why_unsupported
+from nodestate.jobspec.task_blocks import (
+    artifacts_of,
+    mounts_of,
+    services_of,
+    templates_of,
+)
 from nodestate.model.allocation import (
     Allocation,
     legacy_shared,
@@ -20,12 +26,6 @@ from nodestate.model.allocation import (
     legacy_tasks,
 )
 from nodestate.model.job import Job, Task, TaskGroup, version_key
-from nodestate.model.task_blocks import (
-    artifacts_of,
-    mounts_of,
-    services_of,
-    templates_of,
-)
 
 INT64_MAX: Final = 2**63 - 1
 JOBS_KEPT_MAX: Final = 64

@@ -15,6 +15,7 @@ from nodestate.api.call import Services
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.server import build_server
 from nodestate.calls.caller import Dependencies
+from nodestate.config.settings import ServerConfig
 from nodestate.logs import LogFeed
 from nodestate.metrics import MetricsRegistry
 from nodestate.model.command import UpdateNodeStatus
@@ -34,7 +35,6 @@ from nodestate.model.outcome import (
 )
 from nodestate.model.settings import LATEST_VERSION, VERSION, StateVersion
 from nodestate.ports import ServerAddress
-from nodestate.settings import ServerConfig
 from nodestate.storage.snapshots import DiskUpload
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.build import NODE_ID, SECRET_ID, node_body

@@ -3,9 +3,9 @@
 import asyncio
 import contextlib
 
+from nodestate.config.settings import ServerConfig
 from nodestate.leader.services import SERVICE_FAILED, LeaderServices
 from nodestate.model.settings import LATEST_VERSION
-from nodestate.settings import ServerConfig
 from tests.api.conftest import NODE_PATH, SECRET, logger_into, running_api
 from tests.api.working import add_node
 from tests.build import group_body, job_body

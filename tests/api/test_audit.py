@@ -9,9 +9,9 @@ import pytest
 
 from nodestate.calls import audit
 from nodestate.calls.audit import AuditFile, AuditLog, Entry, key_digest
+from nodestate.config.settings import ServerConfig
 from nodestate.errors import ConfigError
 from nodestate.metrics import MetricsRegistry
-from nodestate.settings import ServerConfig
 from tests.api.conftest import NODE_PATH, SECRET, logger_into
 from tests.fakes import FakeClock, settle
 

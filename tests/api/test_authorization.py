@@ -23,7 +23,7 @@ from nodestate.model.node import Node
 from nodestate.model.node_id import node_key
 from nodestate.model.text import Timestamp
 from nodestate.secret import Secret
-from nodestate.tls import http_context
+from nodestate.tls.contexts import http_context
 from tests.api.conftest import (
     NODE_ID,
     NODE_PATH,

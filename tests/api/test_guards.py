@@ -13,7 +13,7 @@ from nodestate.api.connections import BURST_S, RequestRates
 from nodestate.api.middleware import PARAMETERS_MAX, OriginCheck
 from nodestate.calls.caller import WaiterCounts
 from nodestate.calls.problems import ProblemError
-from nodestate.settings import ServerConfig, ServerEntry
+from nodestate.config.settings import ServerConfig, ServerEntry
 from tests.api.aclworld import UNKNOWN_SECRET, bootstrapped
 from tests.api.conftest import NODE_ID, NODE_PATH, SECRET, read_answer, request_bytes
 from tests.build import node_body

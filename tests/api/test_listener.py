@@ -20,8 +20,8 @@ from nodestate.api.server import HttpListener
 from nodestate.calls import sockets
 from nodestate.calls.sockets import has_room_for_client, most_with_clients
 from nodestate.client_tls import client_context
+from nodestate.config.settings import ServerConfig
 from nodestate.errors import ConfigError
-from nodestate.settings import ServerConfig
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 
 LARGE = b"0123456789abcdef" * (512 << 10)  # 8 MiB

@@ -22,6 +22,7 @@ from nodestate.api.request import (
 from nodestate.calls.decoding import UNKNOWN_KEYS_MAX
 from nodestate.calls.options import parse_boolean
 from nodestate.calls.problems import ProblemError
+from nodestate.config.settings import ServerConfig
 from nodestate.errors import RequestError
 from nodestate.model.encoding import encode_json
 from nodestate.model.node import (
@@ -37,7 +38,6 @@ from nodestate.model.node import (
     ReservedResources,
 )
 from nodestate.model.text import NO_TIME, Timestamp, parse_duration_ns
-from nodestate.settings import ServerConfig
 from nodestate.wire.acl import PolicySent, RoleSent, TokenSent
 from nodestate.wire.nodes import DrainSent, EligibilitySent, HeartbeatSent, PoolSent
 from nodestate.wire.operator import AutopilotSent, SchedulerConfiguration

@@ -26,6 +26,7 @@ from nodestate.api.shapes import (
     with_messages,
 )
 from nodestate.errors import RequestError
+from nodestate.jobspec.rules import complete_job
 from nodestate.model.allocation import (
     AllocatedResources,
     AllocatedShared,
@@ -39,7 +40,6 @@ from nodestate.model.allocation import (
 )
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobSummary, JobType
-from nodestate.model.job_rules import complete_job
 from nodestate.model.node import (
     CpuResources,
     DiskResources,

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import pytest
 from multidict import CIMultiDict
 
-from nodestate.api.call import Call
+from nodestate.api.call import HttpCall
 from nodestate.api.shapes import job_from
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.model.acl import MANAGEMENT, RoleLink
@@ -134,7 +134,7 @@ class Client:
         middleware = self.api.server.request_handler.__self__
         target = middleware._resolve(request)
         route = target.place.resource.by_method["GET"]
-        call = Call(
+        call = HttpCall(
             middleware._services,
             request,
             target.place.id_text,

@@ -12,9 +12,9 @@ import pytest
 
 from nodestate.cli import agent
 from nodestate.cli.main import main
+from nodestate.config.settings import SECRET_SETTINGS, SETTINGS, ServerConfig
 from nodestate.errors import ConfigError
-from nodestate.processes import tied_group
-from nodestate.settings import SECRET_SETTINGS, SETTINGS, ServerConfig
+from nodestate.testing.processes import tied_group
 from tests.cli.conftest import cells, run_command
 from tests.scripted_server import NODE_ID
 

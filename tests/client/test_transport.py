@@ -22,6 +22,7 @@ from nodestate.client.transport import (
     written_out,
 )
 from nodestate.client_tls import client_context
+from nodestate.config.settings import ServerConfig
 from nodestate.errors import (
     ConfigError,
     NodestateError,
@@ -29,8 +30,7 @@ from nodestate.errors import (
     ResponseError,
     UnreachableError,
 )
-from nodestate.settings import ServerConfig
-from nodestate.tls import http_context
+from nodestate.tls.contexts import http_context
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.fakes import FakeClock, SequentialIds
 from tests.scripted_server import NODE_ID, Answer, scripted_server

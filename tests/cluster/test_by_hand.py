@@ -17,9 +17,9 @@ from cluster.by_hand import LocalCluster, to_table
 from cluster.fleet import make_node
 from cluster.real.servers import CHECKOUT, Standing
 from nodestate.client import SyncClient
-from nodestate.processes import ServerProcess, lay_out, tied_group
-from nodestate.settings import split_address
+from nodestate.config.settings import split_address
 from nodestate.testing import QUICK
+from nodestate.testing.processes import ServerProcess, lay_out, tied_group
 
 DONE_S = 60.0
 POLL_S = 0.1

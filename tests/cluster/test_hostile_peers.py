@@ -6,7 +6,7 @@ import struct
 
 import pytest
 
-from nodestate.settings import split_address
+from nodestate.config.settings import split_address
 from tests.cluster.running import SERVING_S, log_lines
 
 pytestmark = pytest.mark.slow

@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from nodestate.settings import (
+from nodestate.config.settings import (
     SETTINGS,
     ServerConfig,
     allowed,
@@ -14,7 +14,7 @@ from nodestate.settings import (
     split_address,
 )
 
-DOCS = Path(__file__).parent.parent / "docs"
+DOCS = Path(__file__).parents[2] / "docs"
 
 
 @pytest.mark.parametrize(

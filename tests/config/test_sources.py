@@ -7,20 +7,20 @@ import msgspec
 import pytest
 
 from nodestate.acl.rules import EXPIRY_NS_MAX, EXPIRY_NS_MIN
-from nodestate.configuration import check_config, dev_config, load_config
-from nodestate.errors import ConfigError
-from nodestate.model.text import NANOSECONDS
-from nodestate.secret import Secret, new_cluster_key
-from nodestate.settings import (
+from nodestate.config.settings import (
     SETTINGS,
     ServerConfig,
     ServerEntry,
     allowed,
     environment_name,
 )
+from nodestate.config.sources import check_config, dev_config, load_config
+from nodestate.errors import ConfigError
+from nodestate.model.text import NANOSECONDS
+from nodestate.secret import Secret, new_cluster_key
 
-LOCAL = Path(__file__).parent.parent / "cluster" / "local"
-DOCS = Path(__file__).parent.parent / "docs"
+LOCAL = Path(__file__).parents[2] / "cluster" / "local"
+DOCS = Path(__file__).parents[2] / "docs"
 THREE = [
     {"name": f"s{n}", "peer": f"127.0.0.1:{n}7", "http": f"127.0.0.1:{n}6"}
     for n in (1, 2, 3)

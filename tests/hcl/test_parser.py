@@ -6,14 +6,14 @@ import time
 import pytest
 from hypothesis import given, strategies as st
 
-from nodestate.acl.hcl import (
+from nodestate.errors import RequestError
+from nodestate.hcl.parser import (
     DEPTH_MAX,
     TEXT_BYTES_MAX,
     TEXT_WORDS_MAX,
     parse_rules_text,
 )
-from nodestate.acl.policies import Array, Body, Other
-from nodestate.errors import RequestError
+from nodestate.hcl.tree import Array, Body, Other
 
 
 def plain(value):

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from nodestate.model.agent_support import BLOCKS_MAX, refusals_of, unsupported_groups
+from nodestate.jobspec.agent_support import BLOCKS_MAX, refusals_of, unsupported_groups
+from nodestate.jobspec.keys import job_with_warnings
+from nodestate.jobspec.rules import complete_job, faults_of
 from nodestate.model.allocation import Allocation, TaskState
-from nodestate.model.job_keys import job_with_warnings
-from nodestate.model.job_rules import complete_job, faults_of
 from nodestate.model.text import Timestamp
 from nodestate.wire.agent_allocation import for_agent
 from tests.planning.fleets import node, selection_of, state_of

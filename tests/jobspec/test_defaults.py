@@ -9,6 +9,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.errors import RequestError
+from nodestate.jobspec.rules import complete_job
 from nodestate.model.encoding import encode_json
 from nodestate.model.first_release import has_newer_fields
 from nodestate.model.job import (
@@ -24,7 +25,6 @@ from nodestate.model.job import (
     UpdateStrategy,
     VolumeRequest,
 )
-from nodestate.model.job_rules import complete_job
 from nodestate.model.node import NetworkResource
 
 S = 1_000_000_000

@@ -2,15 +2,15 @@
 
 import pytest
 
-from nodestate.model.encoding import encode_json
-from nodestate.model.job_keys import (
+from nodestate.jobspec.keys import (
     NO_IDENTITY,
     SERVICES_IGNORED,
     WARNINGS_MAX,
     job_with_warnings,
     read_keys,
 )
-from nodestate.model.job_rules import complete_job
+from nodestate.jobspec.rules import complete_job
+from nodestate.model.encoding import encode_json
 from nodestate.texts import decode_json
 
 ROLLING = {"MaxParallel": 1}

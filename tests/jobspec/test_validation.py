@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from nodestate.model.job_keys import job_with_warnings
-from nodestate.model.job_rules import (
+from nodestate.jobspec.keys import job_with_warnings
+from nodestate.jobspec.rules import (
     CORE,
     DISPATCHED,
     PARAMETERIZED,

@@ -3,10 +3,10 @@
 import pytest
 
 from nodestate.acl.rules import EXPIRED_PER_ENTRY_MAX
+from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.model.command import SERVER, ExpireTokens
 from nodestate.model.text import NANOSECONDS, Timestamp
-from nodestate.settings import ServerConfig
 from tests.fsm.acls import new_token, put_tokens, uuid
 from tests.leader.worlds import World
 

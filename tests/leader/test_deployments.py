@@ -2,10 +2,10 @@
 
 import pytest
 
+from nodestate.config.settings import ServerConfig
 from nodestate.leader.drainer import IDLE_S_MAX
 from nodestate.model.command import EvaluateNode, RegisterJob
 from nodestate.model.deployment import FAILED_DEADLINE
-from nodestate.settings import ServerConfig
 from tests.fakes import settle
 from tests.leader.worlds import Clients, World
 from tests.planning.clusters import roomy

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.leader import housekeeping
 from nodestate.leader.housekeeping import ANSWER_S_MAX, DEMANDS_MAX
@@ -13,7 +14,6 @@ from nodestate.model.job import Job
 from nodestate.model.node import NodeStatus
 from nodestate.model.outcome import CollectedAnswer, CollectNow, NotAnswered
 from nodestate.planning.garbage import RECORDS_PER_COMMAND_MAX
-from nodestate.settings import ServerConfig
 from tests.fakes import settle
 from tests.leader.worlds import World, ask, beat, key_of
 

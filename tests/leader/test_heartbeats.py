@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.leader.heartbeats import (
     MISSED_BATCH_MAX,
@@ -22,7 +23,6 @@ from nodestate.model.outcome import (
     RefusalCode,
     Refused,
 )
-from nodestate.settings import ServerConfig
 from tests.fakes import settle
 from tests.leader.worlds import World, ask, beat, heartbeat_of, start_timers
 

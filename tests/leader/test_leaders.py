@@ -9,6 +9,7 @@ import asyncio
 import pytest
 from hypothesis import given, settings, strategies as st
 
+from nodestate.config.settings import ServerConfig
 from nodestate.errors import OutcomeUnknownError
 from nodestate.fsm import machine
 from nodestate.fsm.digests import table_digests
@@ -16,7 +17,6 @@ from nodestate.fsm.snapshot import decode_state, encode_state
 from nodestate.fsm.state import State
 from nodestate.leader import heartbeats, services as leader_services
 from nodestate.leader.scheduler import Scheduler
-from nodestate.settings import ServerConfig
 from tests.fakes import FakeLeadership, FakeProposer, FakeReplica, settle
 from tests.fsm.invariants import as_stored
 from tests.leader.test_services import SERVICES, service_tasks

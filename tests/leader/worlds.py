@@ -5,6 +5,7 @@ from dataclasses import dataclass, field
 
 import structlog
 
+from nodestate.config.settings import ServerConfig
 from nodestate.leader.services import LeaderServices
 from nodestate.leader.term import LeaderTerm
 from nodestate.model.command import (
@@ -23,7 +24,6 @@ from nodestate.model.outcome import (
     StartTimers,
     TimersAnswer,
 )
-from nodestate.settings import ServerConfig
 from tests.build import key as key_of
 from tests.fakes import (
     FakeClock,

@@ -4,10 +4,10 @@ import msgspec
 import pytest
 
 from nodestate.fsm.tables import FIELDS
+from nodestate.jobspec.rules import complete_job
 from nodestate.model.allocation import NetworkStatus, ReportedAllocation
 from nodestate.model.command import RegisterJob
 from nodestate.model.first_release import FIELD_COUNTS, without_newer_fields
-from nodestate.model.job_rules import complete_job
 from nodestate.model.node import Node
 from tests.fsm.entries import N1, register, registration
 

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from nodestate.fsm.availability import health_of, is_available, is_canary
 from nodestate.model.allocation import DeploymentStatus
 from nodestate.model.command import AdvanceDeployments, RaiseVersion
-from nodestate.model.job_rules import UPDATE
+from nodestate.model.job import DEFAULT_UPDATE
 from nodestate.model.node import NodeStatus
 from nodestate.model.settings import LATEST_VERSION
 from nodestate.planning.deployments import plan_deployments, view_deployment
@@ -14,12 +14,12 @@ from tests.planning.clusters import JOB, Cluster, roomy
 from tests.planning.works import SECOND_NS, group, job, with_command
 from tests.steps import finish
 
-DEADLINE_S = UPDATE.progress_deadline // SECOND_NS
+DEADLINE_S = DEFAULT_UPDATE.progress_deadline // SECOND_NS
 
 
 def service(command="old", count=4, **update):
     """A job whose update block has the defaults, but for these fields."""
-    web = group(count=count, update=replace(UPDATE, **update))
+    web = group(count=count, update=replace(DEFAULT_UPDATE, **update))
     return with_command(job(web, explicit_update=True), command)
 
 

@@ -7,9 +7,9 @@ import pytest
 from hypothesis import example, given, strategies as st
 from msgspec.structs import replace
 
+from nodestate.jobspec.rules import complete_job
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import Affinity, Constraint, EphemeralDisk, Job, VolumeRequest
-from nodestate.model.job_rules import complete_job
 from nodestate.planning import job_diff
 from nodestate.planning.job_diff import (
     STEP_FIELDS,

@@ -4,8 +4,8 @@ import random
 
 import pytest
 
+from nodestate.jobspec.rules import complete_job
 from nodestate.model.command import MarkAllocations, MissHeartbeats
-from nodestate.model.job_rules import complete_job
 from nodestate.model.node import NodeStatus
 from nodestate.planning.plan import Scheduling
 from tests.planning.clusters import JOB, Cluster, roomy

@@ -3,8 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
+from nodestate.jobspec.rules import complete_job
 from nodestate.model.job import Scaling
-from nodestate.model.job_rules import complete_job
 from nodestate.model.node import NodeAddress, NodeNetwork
 from nodestate.planning.job_diff import compare_jobs
 from nodestate.planning.updates import is_destructive

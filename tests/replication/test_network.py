@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings, strategies as st
 from structlog.testing import capture_logs
 
+from nodestate.config.settings import ServerConfig
 from nodestate.errors import ConfigError, PeerRefusedError
-from nodestate.processes import take_free_ports
 from nodestate.replication.network import (
     ADDRESSES_MAX,
     Complaints,
@@ -17,8 +17,8 @@ from nodestate.replication.network import (
     TlsStream,
 )
 from nodestate.secret import Secret, new_cluster_key
-from nodestate.settings import ServerConfig
-from nodestate.tls import PeerTls
+from nodestate.testing.processes import take_free_ports
+from nodestate.tls.contexts import PeerTls
 
 LOOPBACK = "127.0.0.1"
 DEADLINE_S = 60.0

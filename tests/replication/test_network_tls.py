@@ -13,13 +13,13 @@ import pytest_asyncio
 import uvloop
 
 from nodestate.client_tls import client_context
+from nodestate.config.settings import ServerConfig, peer_dns_name
 from nodestate.errors import PeerRefusedError
 from nodestate.raft.messages import PROTOCOL_VERSION, Hello, encode_frame
 from nodestate.replication import network as network_module
 from nodestate.replication.network import TLS_HANDSHAKES_MAX, SystemNetwork
 from nodestate.secret import Secret, new_cluster_key
-from nodestate.settings import ServerConfig, peer_dns_name
-from nodestate.tls import PeerTls
+from nodestate.tls.contexts import PeerTls
 from tests.authorities import make_authority, peer_settings, server_pair, write_pair
 from tests.replication.proxies import HOST, Proxy
 from tests.replication.test_network import DEADLINE_S, Recorder

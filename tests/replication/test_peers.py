@@ -6,6 +6,7 @@ import pytest
 import structlog
 from msgspec.structs import replace
 
+from nodestate.config.settings import ServerConfig, ServerEntry
 from nodestate.errors import ConfigError
 from nodestate.model.settings import LATEST_VERSION
 from nodestate.ports import ServerAddress
@@ -20,7 +21,6 @@ from nodestate.replication.peers import (
     Peers,
     servers_of,
 )
-from nodestate.settings import ServerConfig, ServerEntry
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.fakes import FakeClock, FakeMetrics, SequentialIds, settle
 from tests.replication.networks import Inbox, MemoryNetwork, TaskList

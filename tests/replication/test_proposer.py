@@ -8,6 +8,7 @@ import pytest
 from cluster.simulation.sender import registration
 from cluster.simulation.servers import SimulatedCluster
 from cluster.simulation.storm import SETTINGS
+from nodestate.config.settings import ServerConfig
 from nodestate.errors import (
     NoLeaderError,
     OutcomeUnknownError,
@@ -32,7 +33,6 @@ from nodestate.raft.entries import Envelope
 from nodestate.raft.messages import TOO_MUCH_UNCOMMITTED, ProposalReply
 from nodestate.replication.attempts import AttemptBook, NotAppended, Resolved
 from nodestate.replication.proposer import LogProposer
-from nodestate.settings import ServerConfig
 from tests.fakes import START_NS, FakeClock, FakeMetrics, SequentialIds, settle
 from tests.replication.clusters import (
     KEY,

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from nodestate.config.settings import ServerConfig, ServerEntry
 from nodestate.ports import ServerAddress
-from nodestate.settings import ServerConfig, ServerEntry
 from tests.replication.clusters import (
     KEY,
     leader_of,

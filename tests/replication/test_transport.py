@@ -7,9 +7,9 @@ from itertools import pairwise
 import pytest
 import pytest_asyncio
 
+from nodestate.config.settings import ServerConfig
 from nodestate.errors import FrameError, PeerRefusedError
 from nodestate.ports import ServerAddress
-from nodestate.processes import take_free_ports
 from nodestate.raft.messages import (
     FRAME_BYTES_MAX,
     PROTOCOL_VERSION,
@@ -38,7 +38,7 @@ from nodestate.replication.transport import (
     Transport,
     knock,
 )
-from nodestate.settings import ServerConfig
+from nodestate.testing.processes import take_free_ports
 from tests.fakes import FakeClock, FakeMetrics, SequentialIds, settle
 from tests.replication.networks import (
     HOST,

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from nodestate.errors import NodestateError
-from nodestate.processes import take_free_ports
+from nodestate.testing.processes import take_free_ports
 
 ROOT = Path(__file__).parents[2]
 NOMAD = ROOT / ".data/nomad/bin/nomad"

@@ -9,9 +9,9 @@ from nodestate.errors import RpcError
 from nodestate.model.settings import LATEST_VERSION, VERSION, StateVersion
 from nodestate.model.text import Timestamp
 from nodestate.ports import ServerAddress
-from nodestate.processes import take_free_ports
 from nodestate.rpc.endpoints import ENDPOINTS
 from nodestate.testing import running_cluster
+from nodestate.testing.processes import take_free_ports
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, TTL_NS, UNKNOWN_ID, node_body
 from tests.api.guarding import KINDS, OTHER_SECRET, guard
 from tests.fsm.pooling import raise_version

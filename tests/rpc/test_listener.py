@@ -7,12 +7,12 @@ from contextlib import suppress
 
 import pytest
 
-from nodestate.configuration import load_config, warning_about_agents
+from nodestate.config.settings import ServerConfig
+from nodestate.config.sources import load_config, warning_about_agents
 from nodestate.errors import ConfigError, RpcError
 from nodestate.rpc import connection, yamux
 from nodestate.rpc.codec import CALLS, MESSAGE_BYTES_MAX, YAMUX, encode
 from nodestate.rpc.endpoints import ENDPOINTS
-from nodestate.settings import ServerConfig
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, node_body
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 

@@ -11,8 +11,8 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from nodestate.client import SyncClient
-from nodestate.processes import take_free_ports
 from nodestate.testing import running_cluster
+from nodestate.testing.processes import take_free_ports
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.rpc.box import (
     Agent,

@@ -15,8 +15,8 @@ import pytest
 
 from nodestate.errors import RpcError
 from nodestate.model.text import Timestamp, parse_rfc3339
-from nodestate.processes import take_free_ports
 from nodestate.testing import running_cluster
+from nodestate.testing.processes import take_free_ports
 from tests.rpc.scripted import scripted_agent
 from tests.rpc.test_wire import recorded
 

@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Callable
 from cluster.simulation.sender import registration
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.simulation.storm import SETTINGS
+from nodestate.config.settings import ServerConfig
 from nodestate.errors import NodestateError
 from nodestate.model.node import NodeKey
 from nodestate.ports import ServerAddress
-from nodestate.settings import ServerConfig
 
 Errand = Callable[[SimulatedServer], Awaitable[object]]
 

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.simulation.servers import SimulatedServer
-from nodestate.settings import ServerEntry
+from nodestate.config.settings import ServerEntry
 from nodestate.testing.simulated import loop
 from tests.simulation.operators import Errand, Operators
 

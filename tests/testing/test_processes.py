@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from nodestate.configuration import load_config
-from nodestate.processes import (
+from nodestate.config.sources import load_config
+from nodestate.testing.processes import (
     FREE_PORTS,
     ServerProcess,
     is_port_free,
@@ -20,7 +20,7 @@ from nodestate.processes import (
     take_free_ports,
 )
 
-ROOT = Path(__file__).parent.parent
+ROOT = Path(__file__).parents[2]
 
 
 def test_every_server_gets_a_configuration_that_a_server_takes(tmp_path):
@@ -92,7 +92,7 @@ def test_the_end_of_a_log_can_be_had_when_the_log_is_gone(tmp_path):
 RUN = """
 import os, sys
 from pathlib import Path
-from nodestate.processes import ServerProcess, read_server_files
+from nodestate.testing.processes import ServerProcess, read_server_files
 
 directory = Path.cwd()
 server = ServerProcess(read_server_files(directory / "server1.toml", directory=directory))
@@ -142,7 +142,9 @@ def test_a_port_that_somebody_listens_at_is_not_free():
 
 
 def test_a_port_is_taken_once_even_if_nobody_listens_yet():
-    command = "from nodestate.processes import _claim_port; print(_claim_port({}))"
+    command = (
+        "from nodestate.testing.processes import _claim_port; print(_claim_port({}))"
+    )
     (port,) = take_free_ports(1)
 
     elsewhere = subprocess.run(

@@ -13,15 +13,15 @@ from cryptography.hazmat.primitives.serialization import (
     PrivateFormat,
 )
 
-from nodestate.certificates import (
+from nodestate.config.settings import peer_dns_name
+from nodestate.errors import ConfigError
+from nodestate.tls.certificates import (
     Subject,
     derived_authority,
     new_authority,
     read_authority,
     validity_of,
 )
-from nodestate.errors import ConfigError
-from nodestate.settings import peer_dns_name
 from tests.authorities import (
     make_authority,
     server_pair,

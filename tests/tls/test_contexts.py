@@ -13,12 +13,12 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from nodestate.certificates import Pair, derived_authority, expires_at_s
 from nodestate.client_tls import client_context
+from nodestate.config.settings import ServerConfig, peer_dns_name
 from nodestate.errors import ConfigError, PeerRefusedError
 from nodestate.secret import Secret, new_cluster_key
-from nodestate.settings import ServerConfig, peer_dns_name
-from nodestate.tls import PeerTls, certificate_expires_at_s, http_context
+from nodestate.tls.certificates import Pair, derived_authority, expires_at_s
+from nodestate.tls.contexts import PeerTls, certificate_expires_at_s, http_context
 from tests.authorities import (
     VERSION_2,
     VERSION_3,

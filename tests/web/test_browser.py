@@ -13,8 +13,8 @@ from cluster.report import to_page
 from cluster.verdicts import Wrong, held, violated
 from nodestate.client import SyncClient
 from nodestate.client.acl import TokenSpec
-from nodestate.processes import take_free_ports
 from nodestate.testing import running_cluster
+from nodestate.testing.processes import take_free_ports
 from tests.rpc.scripted import scripted_agent
 
 pytestmark = [

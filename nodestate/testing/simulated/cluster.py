@@ -15,17 +15,17 @@ import structlog
 from typing_extensions import override
 
 from nodestate import server
-from nodestate.configuration import load_config
+from nodestate.config.sources import load_config
 from nodestate.logs import LogFeed
-from nodestate.processes import (
+from nodestate.testing.cluster import Cluster
+from nodestate.testing.faults import check_count, check_seconds
+from nodestate.testing.processes import (
     LOG_TAIL_LINES,
     ServerFiles,
     Setting,
     lay_out,
     take_free_ports,
 )
-from nodestate.testing.cluster import Cluster
-from nodestate.testing.faults import check_count, check_seconds
 from nodestate.testing.simulated.disk import MemoryDisk
 from nodestate.testing.simulated.driver import Driver
 from nodestate.testing.simulated.loop import Process
