@@ -9,12 +9,12 @@ import pytest
 
 from nodestate.client import ONCE, Client, Query, Read, Retries
 from nodestate.client.transport import (
-    Calls,
     Fate,
     Reading,
     Repeat,
     Reply,
     Request,
+    Transport,
     Watch,
     base_address,
     judge,
@@ -354,7 +354,7 @@ class World:
     def __init__(self, *results, servers="ab", **retries):
         self.clock = FakeClock()
         self.connections = FakeConnections(self.clock, *results)
-        self.calls = Calls(
+        self.calls = Transport(
             self.connections,
             servers,
             Retries(**retries),
