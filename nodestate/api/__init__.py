@@ -9,9 +9,9 @@ runs the handler, turns what went wrong into a status and a text by the one tabl
 `calls.problems`, measures, and writes the answer. `call` is what a handler is given, and asks for
 its rights before anything is read; `replies` is what it returns.
 
-A route is one row in `ROUTES`, at the end of the module that has its handler: path, methods,
-permission, what it takes and answers. The OpenAPI document, docs/api.md, metric labels, the
-audit log and what is said of a missing id follow from it.
+A `route.Route` is one row in `ROUTES`, at the end of the module that has its handler: path,
+methods, permission, what it takes and answers. The OpenAPI document, docs/api.md, metric
+labels, the audit log and the error for a missing id follow from it.
 
 A read of a record is `begin_read`, then `read`; a list is `read_list`. What agents ask for is
 in `calls.agents`, which knows a `Caller` and no HTTP.

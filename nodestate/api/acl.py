@@ -36,7 +36,9 @@ from nodestate.api.call import (
 )
 from nodestate.api.jobs import namespaces_of
 from nodestate.api.lists import cut_page, encode_parts
-from nodestate.api.openapi import (
+from nodestate.api.replies import JSON_TYPE, Reply
+from nodestate.api.request import decode_body
+from nodestate.api.route import (
     DELETES,
     NOTHING,
     READING,
@@ -51,8 +53,6 @@ from nodestate.api.openapi import (
     read_of,
     write_of,
 )
-from nodestate.api.replies import JSON_TYPE, Reply
-from nodestate.api.request import decode_body
 from nodestate.api.shapes import encode
 from nodestate.calls.audit import Audit
 from nodestate.calls.authorization import authorize_if, make_current

@@ -21,7 +21,16 @@ from nodestate.acl.policies import (
 )
 from nodestate.api import agent_exec
 from nodestate.api.call import HttpCall, begin_read
-from nodestate.api.openapi import (
+from nodestate.api.problems import no_such_path, wrong_method
+from nodestate.api.replies import (
+    JSON_TYPE,
+    TEXT_TYPE,
+    EndlessReply,
+    Reply,
+    UpgradeReply,
+)
+from nodestate.api.request import decode_body, read_word_flag
+from nodestate.api.route import (
     NEVER,
     READING,
     READS,
@@ -33,15 +42,6 @@ from nodestate.api.openapi import (
     flag,
     integer,
 )
-from nodestate.api.problems import no_such_path, wrong_method
-from nodestate.api.replies import (
-    JSON_TYPE,
-    TEXT_TYPE,
-    EndlessReply,
-    Reply,
-    UpgradeReply,
-)
-from nodestate.api.request import decode_body, read_word_flag
 from nodestate.calls.audit import Audit
 from nodestate.calls.authorization import authorize_if, make_current
 from nodestate.calls.decoding import check_sizes

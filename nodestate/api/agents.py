@@ -3,9 +3,9 @@
 from typing import Final
 
 from nodestate.api.call import HttpCall, index_line
-from nodestate.api.openapi import WRITES, Route, write_of
 from nodestate.api.replies import Reply
 from nodestate.api.request import decode_body
+from nodestate.api.route import WRITES, Route, write_of
 from nodestate.calls import agents as agent_calls
 from nodestate.calls.audit import Audit
 from nodestate.calls.permissions import NODE_SECRET

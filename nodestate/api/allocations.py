@@ -19,7 +19,9 @@ from nodestate.api.call import (
 )
 from nodestate.api.fields import FIELDS, AllocationFields
 from nodestate.api.lists import Selection, encode_parts
-from nodestate.api.openapi import (
+from nodestate.api.records import by_creation, permit_change, visible, watched
+from nodestate.api.replies import JSON_TYPE, Reply
+from nodestate.api.route import (
     NAMESPACES,
     READS,
     REVERSE,
@@ -31,8 +33,6 @@ from nodestate.api.openapi import (
     read_of,
     write_of,
 )
-from nodestate.api.records import by_creation, permit_change, visible, watched
-from nodestate.api.replies import JSON_TYPE, Reply
 from nodestate.api.shapes import encode_allocation_stub
 from nodestate.calls.agents import allocations_of
 from nodestate.calls.options import Query

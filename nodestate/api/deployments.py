@@ -24,7 +24,9 @@ from nodestate.api.call import (
     text_reply,
 )
 from nodestate.api.lists import encode_parts
-from nodestate.api.openapi import (
+from nodestate.api.records import by_creation, permit_change, visible, watched
+from nodestate.api.replies import JSON_TYPE, Reply
+from nodestate.api.route import (
     NAMESPACES,
     NEVER,
     READS,
@@ -36,8 +38,6 @@ from nodestate.api.openapi import (
     read_of,
     write_of,
 )
-from nodestate.api.records import by_creation, permit_change, visible, watched
-from nodestate.api.replies import JSON_TYPE, Reply
 from nodestate.calls.decoding import check_sizes
 from nodestate.calls.permissions import (
     DEPLOYMENT_CHANGE,

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from nodestate.acl.policies import READ_JOB
 from nodestate.api import call as api_call, request
 from nodestate.api.call import HttpCall, text_reply
-from nodestate.api.openapi import READS, Parameter, Route, flag, read_of
 from nodestate.api.replies import Reply
+from nodestate.api.route import READS, Parameter, Route, flag, read_of
 from nodestate.calls.options import Query
 from nodestate.calls.permissions import NODE_READ
 from nodestate.calls.waiting import wait_until_fresh, wait_until_past

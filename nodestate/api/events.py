@@ -9,7 +9,8 @@ from nodestate.acl.permissions import Permissions
 from nodestate.api import request
 from nodestate.api.call import HttpCall, index_line
 from nodestate.api.event_lines import HEARTBEAT, Selection, error_line, gap_line, select
-from nodestate.api.openapi import (
+from nodestate.api.replies import JSON_TYPE, EndlessReply, Reply
+from nodestate.api.route import (
     INDEX,
     NAMESPACES,
     READS,
@@ -20,7 +21,6 @@ from nodestate.api.openapi import (
     flag,
     integer,
 )
-from nodestate.api.replies import JSON_TYPE, EndlessReply, Reply
 from nodestate.calls.authorization import authorize
 from nodestate.calls.caller import client_of
 from nodestate.calls.options import ALL_NAMESPACES, ReadOptions

@@ -7,7 +7,7 @@ from typing import Any, Final
 
 import msgspec
 
-from nodestate.api.openapi import Parameter
+from nodestate.api.route import Parameter
 from nodestate.api.shapes import (
     encode,
     encode_allocation_stub,

@@ -27,7 +27,10 @@ from nodestate.api.call import (
     text_reply,
 )
 from nodestate.api.lists import JobRow, Selection, encode_parts
-from nodestate.api.openapi import (
+from nodestate.api.problems import no_such_path
+from nodestate.api.replies import JSON_TYPE, Reply
+from nodestate.api.request import decode_body
+from nodestate.api.route import (
     DELETES,
     INDEX,
     NAMESPACE,
@@ -49,9 +52,6 @@ from nodestate.api.openapi import (
     unsupported,
     write_of,
 )
-from nodestate.api.problems import no_such_path
-from nodestate.api.replies import JSON_TYPE, Reply
-from nodestate.api.request import decode_body
 from nodestate.api.shapes import (
     describe_job_write,
     encode_job,

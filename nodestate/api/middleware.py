@@ -14,10 +14,10 @@ from multidict import istr
 
 from nodestate.api.call import HttpCall, Services, permits_at_once, problem_reply
 from nodestate.api.connections import Connection, RequestRates, header_lines
-from nodestate.api.openapi import Route
 from nodestate.api.problems import malformed, no_such_path, wrong_method
 from nodestate.api.replies import EndlessReply, Reply, Sent, UpgradeReply, send
 from nodestate.api.request import IDEMPOTENCY_KEY, REPLAYED, STALE_QUERIES
+from nodestate.api.route import Route
 from nodestate.api.routes import Match, RouteTable
 from nodestate.api.web import WITHOUT_PAGE_HEADER, WebPage, lacks_page_header
 from nodestate.calls.audit import Audit, Entry, key_digest

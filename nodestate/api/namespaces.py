@@ -12,7 +12,8 @@ from nodestate.api.call import (
     text_reply,
 )
 from nodestate.api.jobs import jobs_index, namespaces_of
-from nodestate.api.openapi import (
+from nodestate.api.replies import Reply
+from nodestate.api.route import (
     DELETES,
     READS,
     WRITES,
@@ -21,7 +22,6 @@ from nodestate.api.openapi import (
     read_of,
     unsupported,
 )
-from nodestate.api.replies import Reply
 from nodestate.calls.permissions import (
     ANY_TOKEN,
     MANAGEMENT,

@@ -23,7 +23,8 @@ from nodestate.api.call import (
 )
 from nodestate.api.fields import FIELDS, NodeFields
 from nodestate.api.lists import Selection, cut_page, encode_parts
-from nodestate.api.openapi import (
+from nodestate.api.replies import JSON_TYPE, Reply
+from nodestate.api.route import (
     DELETES,
     NAMESPACES,
     NOTHING,
@@ -37,7 +38,6 @@ from nodestate.api.openapi import (
     read_of,
     write_of,
 )
-from nodestate.api.replies import JSON_TYPE, Reply
 from nodestate.api.shapes import (
     describe_pool,
     describe_update,

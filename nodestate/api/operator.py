@@ -17,7 +17,15 @@ from msgspec.structs import replace
 from nodestate import __version__
 from nodestate.api import call as api_call, request
 from nodestate.api.call import HttpCall, Services, index_line
-from nodestate.api.openapi import (
+from nodestate.api.replies import (
+    BYTES_TYPE,
+    WRITE_SLICE_BYTES,
+    Body,
+    Reply,
+    StreamReply,
+)
+from nodestate.api.request import parse_index
+from nodestate.api.route import (
     DELETES,
     FILE,
     INDEX,
@@ -39,14 +47,6 @@ from nodestate.api.openapi import (
     flag,
     integer,
 )
-from nodestate.api.replies import (
-    BYTES_TYPE,
-    WRITE_SLICE_BYTES,
-    Body,
-    Reply,
-    StreamReply,
-)
-from nodestate.api.request import parse_index
 from nodestate.api.status import ALIVE, FAILED, RAFT_PROTOCOL, member_name
 from nodestate.calls.audit import Audit
 from nodestate.calls.authorization import make_current

@@ -24,9 +24,10 @@ from nodestate.api import (
     unsupported,
 )
 from nodestate.api.call import HttpCall
-from nodestate.api.openapi import ID, LONG_ID, PRETTY, READS, Operation, Route, describe
+from nodestate.api.openapi import describe
 from nodestate.api.replies import Reply
 from nodestate.api.request import DOUBLED_SLASHES
+from nodestate.api.route import ID, LONG_ID, PRETTY, READS, Operation, Route
 from nodestate.api.shapes import encode
 from nodestate.calls.permissions import OPEN
 

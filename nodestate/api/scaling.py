@@ -22,7 +22,8 @@ from nodestate.api.call import (
 )
 from nodestate.api.jobs import check_open, key_of, read_job
 from nodestate.api.lists import cut_page, encode_parts
-from nodestate.api.openapi import (
+from nodestate.api.replies import JSON_TYPE, Reply
+from nodestate.api.route import (
     NAMESPACE,
     NAMESPACES,
     READS,
@@ -34,7 +35,6 @@ from nodestate.api.openapi import (
     read_of,
     write_of,
 )
-from nodestate.api.replies import JSON_TYPE, Reply
 from nodestate.api.shapes import describe_job_write, encode
 from nodestate.calls.authorization import authorize_if
 from nodestate.calls.decoding import META_BYTES_MAX

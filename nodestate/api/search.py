@@ -12,7 +12,8 @@ from nodestate.api import call as api_call, request
 from nodestate.api.call import HttpCall, index_line
 from nodestate.api.jobs import namespaces_of
 from nodestate.api.lists import R as ListsR, Selection, TableLists, slices
-from nodestate.api.openapi import (
+from nodestate.api.replies import Reply
+from nodestate.api.route import (
     NAMESPACES,
     OF_READ,
     READING,
@@ -21,7 +22,6 @@ from nodestate.api.openapi import (
     Operation,
     Route,
 )
-from nodestate.api.replies import Reply
 from nodestate.calls.audit import Audit
 from nodestate.calls.options import ALL_NAMESPACES, ReadOptions
 from nodestate.calls.permissions import SEARCH

@@ -15,7 +15,10 @@ from nodestate import __version__
 from nodestate.api import request
 from nodestate.api.agent_proxy import SHOWN_MAX, stream_agent_log
 from nodestate.api.call import HttpCall, Services
-from nodestate.api.openapi import (
+from nodestate.api.problems import INVALID_METHOD
+from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, EndlessReply, Reply
+from nodestate.api.request import check_region
+from nodestate.api.route import (
     NOTHING,
     PRETTY,
     READING,
@@ -31,9 +34,6 @@ from nodestate.api.openapi import (
     flag,
     unsupported,
 )
-from nodestate.api.problems import INVALID_METHOD
-from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, EndlessReply, Reply
-from nodestate.api.request import check_region
 from nodestate.api.shapes import encode
 from nodestate.calls.options import Query, parse_boolean
 from nodestate.calls.permissions import AGENT_READ, AGENT_WRITE, NODE_READ, OPEN

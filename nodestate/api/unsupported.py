@@ -4,12 +4,8 @@ from typing import Final
 
 from nodestate.api import call as api_call
 from nodestate.api.call import HttpCall
-from nodestate.api.openapi import (
-    READS,
-    Route,
-    read_of,
-)
 from nodestate.api.replies import Reply
+from nodestate.api.route import READS, Route, read_of
 from nodestate.calls.permissions import (
     ALLOCATION_READ,
     ANY_TOKEN,

@@ -5,7 +5,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 from urllib.parse import quote
 
-from nodestate.api.openapi import READS
+from nodestate.api.route import READS
 from nodestate.api.routes import ROUTES
 from nodestate.errors import NoPathError
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, Answer

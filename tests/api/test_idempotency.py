@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given, strategies as st
 from multidict import CIMultiDict, CIMultiDictProxy
 
-from nodestate.api.openapi import WRITES
 from nodestate.api.request import INVALID_KEY, fingerprint, read_key
+from nodestate.api.route import WRITES
 from nodestate.api.routes import ROUTES
 from nodestate.errors import OutcomeUnknownError, RequestError
 from nodestate.fsm.state import EVALUATIONS

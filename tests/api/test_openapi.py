@@ -11,16 +11,9 @@ import pytest
 from msgspec import UNSET, UnsetType
 
 from nodestate.api import request
-from nodestate.api.openapi import (
-    ID,
-    LONG_ID,
-    NEVER,
-    READS,
-    JsonSchemas,
-    describe,
-    nullable,
-)
+from nodestate.api.openapi import JsonSchemas, describe, nullable
 from nodestate.api.request import INVALID_KEY
+from nodestate.api.route import ID, LONG_ID, NEVER, READS
 from nodestate.api.routes import ROUTES
 from nodestate.model.job import JobType
 from nodestate.model.node import Record

@@ -6,7 +6,7 @@ path, and know nothing of the needs in the table of routes.
 
 import pytest
 
-from nodestate.api.openapi import DELETES, PUTS, READS, WRITES
+from nodestate.api.route import DELETES, PUTS, READS, WRITES
 from nodestate.api.routes import ROUTES
 from tests.api.conftest import NODE_ID, SECRET
 from tests.api.guarding import KINDS, guard

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodestate.api.openapi import NOTHING, READS, WRITES, Operation, Route
+from nodestate.api.route import NOTHING, READS, WRITES, Operation, Route
 from nodestate.api.routes import ROUTES, RouteTable
 from nodestate.calls.permissions import (
     MANAGEMENT,

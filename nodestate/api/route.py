@@ -1,0 +1,282 @@
+"""`Route`: a path's methods, handler and permission, and what it takes and answers.
+
+Each module declares its `ROUTES` beside its handlers, `routes` collects them, and `openapi`
+describes them. The parameters, headers and statuses that many routes share are here too.
+"""
+
+from collections.abc import Awaitable, Callable
+from http import HTTPStatus
+from typing import Any, Final
+
+import msgspec
+
+from nodestate.api.call import HttpCall
+from nodestate.api.replies import Reply
+from nodestate.calls.audit import Audit
+from nodestate.calls.permissions import Need
+from nodestate.query.paging import PER_PAGE_MAX
+
+Schema = dict[str, Any]
+"""A JSON Schema."""
+
+INTEGER_MAX: Final = (1 << 63) - 1
+TEXT: Final[Schema] = {"type": "string"}
+BOOLEAN: Final[Schema] = {"type": "boolean"}
+
+
+def integer(minimum: int = -INTEGER_MAX - 1, maximum: int = INTEGER_MAX) -> Schema:
+    """Return an integer schema, by default of 64 bits."""
+    return {
+        "type": "integer",
+        "format": "int64",
+        "minimum": minimum,
+        "maximum": maximum,
+    }
+
+
+# Routes
+
+ID: Final = ":id"
+"""A path segment for an id without slashes."""
+LONG_ID: Final = "*id"
+"""An id that may contain slashes, escaped or not, up to the route's suffix."""
+READS: Final = ("GET", "HEAD")
+WRITES: Final = ("POST", "PUT")
+PUTS: Final = ("PUT",)
+"""For the few routes where Nomad accepts no POST."""
+DELETES: Final = ("DELETE",)
+
+
+class Parameter(msgspec.Struct, frozen=True):
+    """A parameter of the query. A flag that stands there without a value is on."""
+
+    name: str
+    description: str
+    schema: Schema = msgspec.field(default_factory=TEXT.copy)
+    is_required: bool = False
+
+
+class Header(msgspec.Struct, frozen=True):
+    """A header of an answer; one that is not `is_certain` may be left out."""
+
+    name: str
+    description: str
+    schema: Schema = msgspec.field(default_factory=TEXT.copy)
+    is_certain: bool = True
+
+
+class Operation(msgspec.Struct, frozen=True, kw_only=True):
+    """A route's request and response, for OpenAPI.
+
+    - `body`: the JSON type, `FILE` for bytes, or `None` if the body is ignored.
+    - `answer`: the JSON type or a tuple of alternatives, `NOTHING` for an empty body,
+      `FILE` for bytes, `NEVER` if there is no 200.
+    - `errors`: statuses besides `ANY_REQUEST`.
+    - `errors_in_json`: error statuses whose body is an `answer`.
+    - `has_text`: the answer may also be plain text.
+    """
+
+    summary: str
+    parameters: tuple[Parameter, ...] = ()
+    body: Any = None
+    is_body_required: bool = True
+    answer: Any
+    answer_headers: tuple[Header, ...] = ()
+    errors: tuple[int, ...] = ()
+    errors_in_json: tuple[int, ...] = ()
+    has_text: bool = False
+
+    @property
+    def takes_key(self) -> bool:
+        """Say whether the route honours `Idempotency-Key`."""
+        return HTTPStatus.UNPROCESSABLE_ENTITY in self.errors
+
+
+class Route(msgspec.Struct, frozen=True):
+    """One row of the route table; `name` is its operation id and metrics label.
+
+    `need` is the permission required with ACLs on. `missing_id` overrides the error for
+    a path without its id.
+    """
+
+    methods: tuple[str, ...]
+    path: str
+    name: str
+    handler: Callable[[HttpCall], Awaitable[Reply]]
+    need: Need
+    operation: Operation
+    missing_id: str = ""
+    audit: Audit = Audit.WRITES
+
+    @property
+    def is_write(self) -> bool:
+        return self.methods is not READS
+
+    @property
+    def takes_audit_line(self) -> bool:
+        """Say whether an enforced audit log must be writable for this route."""
+        return self.is_write and self.audit is Audit.WRITES
+
+
+class _Mark:
+    """A marker for a body that is absent or not JSON."""
+
+
+FILE: Final = _Mark()
+NOTHING: Final = _Mark()
+NEVER: Final = _Mark()
+
+
+# Parameters
+
+DURATION: Final = r"^[-+]?(0|(([0-9]+(\.[0-9]*)?|\.[0-9]+)(ns|us|µs|ms|s|m|h))+)$"
+
+
+def flag(name: str, description: str) -> Parameter:
+    return Parameter(name, description, BOOLEAN)
+
+
+PRETTY: Final = flag("pretty", "Indent the answer.")
+REGION: Final = Parameter("region", "The region; must be the servers' own.")
+READING: Final = (
+    Parameter(
+        "index",
+        "Answer once the index of what is read is past this one.",
+        integer(minimum=0),
+    ),
+    Parameter(
+        "wait",
+        "How long to wait for that, such as `60s`; the default for 0 and less.",
+        {**TEXT, "pattern": DURATION},
+    ),
+    flag("stale", "Answer whatever this server has, leader or not."),
+    flag(
+        "consistent", "See every write acknowledged before, whichever server is asked."
+    ),
+    PRETTY,
+    REGION,
+)
+WRITING: Final = (PRETTY, REGION)
+NAMESPACE: Final = Parameter(
+    "namespace",
+    "The namespace, `default` if left out.",
+    {**TEXT, "pattern": "^[a-zA-Z0-9-]{1,128}$"},
+)
+NAMESPACES: Final = Parameter(
+    "namespace",
+    "The namespace, `default` if left out; `*` is all of them.",
+    {**TEXT, "pattern": r"^([a-zA-Z0-9-]{1,128}|\*)$"},
+)
+WITH_META: Final = flag("meta", "Show the `Meta` of jobs that the token may read too.")
+LISTING: Final = (
+    Parameter("prefix", "Only records whose id has this prefix."),
+    Parameter("filter", "Only records that match this expression."),
+    Parameter(
+        "per_page",
+        "How many a page has at most; 0 is no limit.",
+        integer(minimum=0, maximum=PER_PAGE_MAX),
+    ),
+    Parameter("next_token", "Where the page begins: `X-Nomad-NextToken` of the last."),
+)
+REVERSE: Final = flag("reverse", "From the last to the first.")
+
+
+# Headers of answers
+
+INDEX: Final = Header(
+    "X-Nomad-Index",
+    "The index of what is shown, or of the entry that was written.",
+    integer(minimum=0),
+)
+CONTACT: Final = (
+    Header(
+        "X-Nomad-KnownLeader",
+        "Whether the server knows a leader.",
+        {**TEXT, "enum": ["true", "false"]},
+    ),
+    Header(
+        "X-Nomad-LastContact",
+        "Milliseconds since the server heard from the leader.",
+        integer(minimum=0),
+    ),
+)
+NEXT_TOKEN: Final = Header(
+    "X-Nomad-NextToken", "Where the next page begins.", is_certain=False
+)
+REPLAYED: Final = Header(
+    "Idempotency-Replayed",
+    "`true` if the answer is that of an earlier request with the key.",
+    is_certain=False,
+)
+OF_READ: Final = (INDEX, *CONTACT)
+OF_WRITE: Final = (INDEX, REPLAYED)
+
+
+# Statuses of errors
+
+WITH_BODY: Final = (408, 413, 415)
+"""Of a request whose body is read."""
+PROPOSING: Final = (409, 422, 503, 504)
+"""Of a write that goes through the log."""
+
+
+# Common operations; `errors` adds to their usual statuses.
+
+
+def read_of(summary: str, answer: Any, *parameters: Parameter) -> Operation:
+    """Describe a read without paging."""
+    return Operation(
+        summary=summary,
+        parameters=(*READING, *parameters),
+        answer=answer,
+        answer_headers=OF_READ,
+        errors=(404, 503),
+    )
+
+
+def list_of(
+    summary: str, answer: Any, *parameters: Parameter, errors: tuple[int, ...] = ()
+) -> Operation:
+    """Describe a paged list."""
+    return Operation(
+        summary=summary,
+        parameters=(*READING, *LISTING, *parameters),
+        answer=answer,
+        answer_headers=(*OF_READ, NEXT_TOKEN),
+        errors=(503, *errors),
+    )
+
+
+def write_of(
+    summary: str,
+    answer: Any,
+    *parameters: Parameter,
+    body: Any = None,
+    is_body_required: bool = True,
+    errors: tuple[int, ...] = (),
+) -> Operation:
+    """Describe a write that goes through the log."""
+    with_body = () if body is None else WITH_BODY
+    return Operation(
+        summary=summary,
+        parameters=(*WRITING, *parameters),
+        body=body,
+        is_body_required=is_body_required,
+        answer=answer,
+        answer_headers=OF_WRITE,
+        errors=(404, *with_body, *PROPOSING, *errors),
+    )
+
+
+def ask(summary: str, answer: Any, *parameters: Parameter) -> Operation:
+    """Describe a read whose answer has no index."""
+    return Operation(
+        summary=summary, parameters=parameters, answer=answer, errors=(503,)
+    )
+
+
+def unsupported(summary: str, *parameters: Parameter) -> Operation:
+    """Describe a route that always answers 501."""
+    return Operation(
+        summary=summary, parameters=parameters, answer=NEVER, errors=(501,)
+    )
