@@ -1,15 +1,16 @@
-"""What is sent and received: each body and each answer, defined once.
+"""Request bodies and answers, each defined once.
 
 Servers, clients, the command line and the OpenAPI document all use these classes. They
 know nothing of HTTP. Keys are Nomad's, derived from the field names. Records that are sent
 as they are (`Node`, `Job`, `Evaluation`, policies, roles) are in `nodestate.model`.
 
-- A server writes every field of an answer. One that is only there if asked for is
-  `Annotated` with `MAY_BE_ABSENT`, and the server gives it the value `ABSENT`.
-- A client passes over keys that it does not know, and what an answer lacks has a default:
-  the servers may be older or newer than the client.
-- A body has the suffix `Sent`. Every field is optional; its default is what leaving it
-  out means. `Handwritten` ones are refused if they have a key that nobody knows.
+- A server writes every field of an answer, except a field that is `Annotated` with
+  `MAY_BE_ABSENT` and has the value `ABSENT`.
+- A client ignores unknown keys, and missing keys have defaults: the servers may be older or
+  newer than the client.
+- The class of a request body has the suffix `Sent`, and all of its fields are optional. A
+  `Handwritten` body is refused if it has a misspelt key.
+- The first sentence of a class's docstring is published in the OpenAPI document.
 """
 
 from typing import Any, ClassVar, Final
@@ -24,9 +25,9 @@ MAY_BE_ABSENT: Final = msgspec.Meta(extra={"may_be_absent": True})
 
 
 class Handwritten(Record, frozen=True, kw_only=True):
-    """What people write by hand, too: a misspelt key is refused, not passed over.
+    """A body that people also write by hand, so a misspelt key is refused.
 
-    Without its decisive key, if it has one, no key that nobody knows is.
+    If `decisive_key` is missing from the body, every unknown key is refused.
     """
 
     decisive_key: ClassVar[str] = ""

@@ -1,4 +1,4 @@
-"""Tokens, policies and roles as they are sent to a server; what a token may do."""
+"""Request bodies for ACL tokens, policies and roles, and a token's permissions."""
 
 from typing import Any, ClassVar
 
@@ -10,13 +10,16 @@ from nodestate.wire import Handwritten
 
 
 class BootstrapSent(Handwritten, frozen=True, kw_only=True):
-    """What a bootstrap may say: the secret that the token is to have."""
+    """An ACL bootstrap, optionally with the secret for the first token."""
 
     bootstrap_secret: str = ""
 
 
 class PolicySent(Handwritten, frozen=True, kw_only=True):
-    """A policy as it is sent. `job_acl` ties it to a job in later versions of Nomad."""
+    """An ACL policy to create or update.
+
+    `job_acl` ties a policy to a job in Nomad.
+    """
 
     decisive_key: ClassVar[str] = "Rules"
 
@@ -27,14 +30,14 @@ class PolicySent(Handwritten, frozen=True, kw_only=True):
 
 
 class RoleLinkSent(Handwritten, frozen=True, kw_only=True):
-    """A role, by either."""
+    """A role, named by `ID` or `Name`."""
 
     id: str = ""
     name: str = ""
 
 
 class TokenSent(Handwritten, frozen=True, kw_only=True):
-    """A token as it is sent, with an accessor if it is to be changed."""
+    """An ACL token to create, or with `AccessorID` to update."""
 
     accessor_id: str = ""
     secret_id: str = ""
@@ -48,13 +51,13 @@ class TokenSent(Handwritten, frozen=True, kw_only=True):
 
 
 class PolicyLinkSent(Handwritten, frozen=True, kw_only=True):
-    """A policy, by its name."""
+    """A policy, named by `Name`."""
 
     name: str = ""
 
 
 class RoleSent(Handwritten, frozen=True, kw_only=True):
-    """A role as it is sent, with an id if it is to be changed."""
+    """An ACL role to create, or with `ID` to update."""
 
     id: str = ""
     name: str = ""
@@ -63,9 +66,10 @@ class RoleSent(Handwritten, frozen=True, kw_only=True):
 
 
 class PermissionsShown(Record, frozen=True, kw_only=True):
-    """What the caller may do. `node`, `agent` and `operator` are `write`, `read` or empty.
+    """The permissions of the caller's token.
 
-    The maps have the capabilities for each name that exists, if there are any.
+    `node`, `agent` and `operator` are `write`, `read` or empty. The maps list the
+    capabilities in each existing namespace and node pool where the token has any.
     """
 
     acls_enabled: bool = msgspec.field(name="ACLsEnabled", default=False)

@@ -29,7 +29,7 @@ from nodestate.model.job import Job, Task, TaskGroup, version_key
 
 INT64_MAX: Final = 2**63 - 1
 JOBS_KEPT_MAX: Final = 64
-"""The allocations of a group are pulled at about the same time, and share its job."""
+"""Size of the cache of converted jobs: a group's allocations are fetched at about the same time."""
 
 _NOT_IN_NOMAD: Final = (
     "JobType", "JobPriority", "NodeKey", "JobCreateIndex", "JobVersion", "JobModifyIndex",
@@ -39,7 +39,7 @@ _NOT_IN_NOMAD: Final = (
 def for_agent(allocation: Allocation, job: Job) -> dict[str, Any]:
     """Return the allocation, with the version of the job that it runs, for the codec.
 
-    Of the job's groups only its own is sent.
+    The job is sent with the allocation's own task group only.
     """
     resources = allocation.allocated_resources
     total = legacy_sum(resources)
@@ -47,8 +47,8 @@ def for_agent(allocation: Allocation, job: Job) -> dict[str, Any]:
     for name in _NOT_IN_NOMAD:
         sent.pop(name, None)
     sent["Job"] = _job(_Same(job), allocation.task_group)
-    # Its delays are computed from the job's. All other numbers were checked to have 64
-    # bits when they came in, or are sums that fit on a node.
+    # Reschedule delays are computed, and may exceed 64 bits. All other numbers were
+    # range-checked when they came in, or are sums that fit on a node.
     sent["RescheduleTracker"] = _plain(allocation.reschedule_tracker)
     sent["Resources"] = _fields(total) | {"MemoryMaxMB": total.memory_mb}
     sent["SharedResources"] = legacy_shared(resources)
@@ -64,7 +64,7 @@ def _fields(record: msgspec.Struct) -> dict[str, Any]:
 
 
 class _Same:
-    """A job as the key of a cache: a record with maps in it has no hash."""
+    """A job as a cache key, compared by identity: a record with maps has no hash."""
 
     def __init__(self, job: Job) -> None:
         self.job = job
@@ -87,7 +87,7 @@ def _job(key: _Same, group_name: str) -> dict[str, Any]:
     # left out: the agent then reports this allocation as failed, and runs its others.
     if group is not None and not why_unsupported(job, group):
         groups = (_group(job, group),)
-    # Agents read no affinities and spreads, whose weights have only 8 bits there.
+    # Agents read no affinities and spreads, and decode their weights into 8 bits.
     job = replace(
         job,
         task_groups=groups,

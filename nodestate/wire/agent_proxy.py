@@ -6,21 +6,21 @@ from nodestate.wire import Handwritten
 
 
 class RestartSent(Handwritten, frozen=True, kw_only=True):
-    """Which task to restart: without a name all that run, with `all_tasks` every one."""
+    """The task to restart; by default all running tasks, with `AllTasks` every task."""
 
     task_name: str = ""
     all_tasks: bool = False
 
 
 class SignalSent(Handwritten, frozen=True, kw_only=True):
-    """A signal, SIGKILL if none is named, for one task or for all."""
+    """The signal to send (by default SIGKILL), and the task (by default all tasks)."""
 
     task: str = ""
     signal: str = ""
 
 
 class MetadataSent(Handwritten, frozen=True, kw_only=True):
-    """Metadata to set: an object of texts, in which null removes a key."""
+    """Node metadata to set, as an object of strings; null removes a key."""
 
     node_id: str = ""
     meta: Any = None

@@ -11,7 +11,7 @@ from nodestate.wire import Handwritten
 
 
 class DeploymentWritten(Record, frozen=True, kw_only=True):
-    """The answer to a change of a deployment; `eval_id` is empty if it needs none."""
+    """The result of changing a deployment; `EvalID` is empty without an evaluation."""
 
     deployment_modify_index: int = 0
     eval_create_index: int = 0
@@ -21,7 +21,7 @@ class DeploymentWritten(Record, frozen=True, kw_only=True):
 
 
 class GroupWaiting(Record, frozen=True, kw_only=True):
-    """What a group waits for: `reason` is a word for programs, `text` is for people."""
+    """Why a task group is waiting: `Reason` is for programs, `Text` for people."""
 
     task_group: str = ""
     reason: str = ""
@@ -30,20 +30,20 @@ class GroupWaiting(Record, frozen=True, kw_only=True):
 
 
 class DeploymentProgress(Record, frozen=True, kw_only=True):
-    """A deployment and what it waits for; a terminal one waits for nothing."""
+    """A deployment, and why each of its task groups is waiting."""
 
     deployment: Deployment
     waits_for: tuple[GroupWaiting, ...] = ()
 
 
 class DeploymentSent(Handwritten, frozen=True, kw_only=True):
-    """The body of a change of a deployment: it repeats the id in the path."""
+    """A change of a deployment; `DeploymentID` repeats the id in the path."""
 
     deployment_id: str = ""
 
 
 class PauseSent(DeploymentSent, frozen=True, kw_only=True):
-    """The body that pauses a deployment, or resumes it."""
+    """Whether to pause or to resume a deployment."""
 
     decisive_key: ClassVar[str] = "Pause"
 
@@ -51,7 +51,7 @@ class PauseSent(DeploymentSent, frozen=True, kw_only=True):
 
 
 class PromotionSent(DeploymentSent, frozen=True, kw_only=True):
-    """The groups whose canaries are promoted; `all` wins over `groups`."""
+    """The task groups whose canaries to promote; `All` overrides `Groups`."""
 
     all: bool = False
     groups: list[str] | None = None
@@ -67,7 +67,7 @@ class HealthSent(DeploymentSent, frozen=True, kw_only=True):
 
 
 class RevertSent(Handwritten, frozen=True, kw_only=True):
-    """The version to go back to, and optionally the one that the job must have now."""
+    """The job version to revert to, and optionally the expected current version."""
 
     decisive_key: ClassVar[str] = "JobVersion"
 
@@ -77,7 +77,7 @@ class RevertSent(Handwritten, frozen=True, kw_only=True):
 
 
 class StabilitySent(Handwritten, frozen=True, kw_only=True):
-    """The body that marks a version of a job as stable, or as not stable."""
+    """A job version to mark as stable or unstable."""
 
     decisive_key: ClassVar[str] = "JobVersion"
 
@@ -87,13 +87,13 @@ class StabilitySent(Handwritten, frozen=True, kw_only=True):
 
 
 class StabilityWritten(Record, frozen=True, kw_only=True):
-    """The answer to marking a version."""
+    """The result of marking a job version as stable or unstable."""
 
     index: int = 0
 
 
 class ScaleSent(Handwritten, frozen=True, kw_only=True):
-    """A new count for the group in `target`; without a count only an event is kept."""
+    """A new count for the task group in `Target`, or without `Count` a scaling event."""
 
     count: int | None = None
     target: dict[str, str] | None = None
@@ -104,7 +104,7 @@ class ScaleSent(Handwritten, frozen=True, kw_only=True):
 
 
 class GroupScale(Record, frozen=True, kw_only=True):
-    """A group's count, its live allocations except canaries, and its latest events."""
+    """A task group's count, live allocations except canaries, and scaling events."""
 
     desired: int = 0
     placed: int = 0
@@ -115,7 +115,7 @@ class GroupScale(Record, frozen=True, kw_only=True):
 
 
 class ScaleStatus(Record, frozen=True, kw_only=True):
-    """What an autoscaler reads of a job."""
+    """The scaling status of a job, by task group."""
 
     job_id: str = ""
     namespace: str = ""
@@ -126,7 +126,7 @@ class ScaleStatus(Record, frozen=True, kw_only=True):
 
 
 class ScalingPolicyStub(Record, frozen=True, kw_only=True):
-    """A scaling policy in the list."""
+    """A scaling policy in a list."""
 
     id: str
     enabled: bool = False

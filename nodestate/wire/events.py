@@ -1,4 +1,4 @@
-"""The event stream: what happened, entry by entry, as lines of JSON."""
+"""The event stream: one line of JSON for the events of each log entry."""
 
 import builtins
 from typing import Annotated, TypeVar
@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 class StreamedEvent(Record, frozen=True, kw_only=True):
-    """One thing that happened; `payload` has the record under the name of the topic."""
+    """An event; `Payload` has the changed record under the topic's name."""
 
     topic: str
     type: str
@@ -27,16 +27,16 @@ class StreamedEvent(Record, frozen=True, kw_only=True):
     previous: Annotated[Availability | None, MAY_BE_ABSENT] = None
 
     def record(self, kind: builtins.type[T]) -> T:
-        """Return what it happened to, as it was then: a `Node` for the topic `Node`."""
+        """Decode the changed record, such as a `Node` for the topic `Node`."""
         raw = self.payload[self.topic]
         return msgspec.json.decode(raw, type=kind, dec_hook=from_json_value)
 
 
 class EntryDetails(Record, frozen=True, kw_only=True):
-    """When a change was asked for, by whom, and why.
+    """When a change was requested, by whom, and why.
 
     `actor` is a token's accessor, `anonymous`, `client:` and a node's id, or `server`.
-    `actor_name` is the name that the token had then.
+    `actor_name` is the token's name at that time.
     """
 
     time: Timestamp = NO_TIME
@@ -46,19 +46,16 @@ class EntryDetails(Record, frozen=True, kw_only=True):
 
 
 class GapShown(Record, frozen=True, kw_only=True):
-    """Where a consumer wanted to go on, and where it goes on.
-
-    Events between the two may be missing.
-    """
+    """A gap in the stream: events from `WantedIndex` up to `NextIndex` may be missing."""
 
     wanted_index: int
     next_index: int
 
 
 class EventsStreamed(Record, frozen=True, kw_only=True):
-    """A line. Without events it says that there is a gap, or why the stream ends.
+    """A line of the event stream: events, a gap, or the error that ends the stream.
 
-    All that was asked for up to `index` has been sent, or is in the gap.
+    Every subscribed event up to `index` has been sent, or lies in the gap.
     """
 
     index: Annotated[int, MAY_BE_ABSENT] = 0

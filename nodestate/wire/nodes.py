@@ -1,4 +1,4 @@
-"""Nodes, their pools and drains, and what their agents say."""
+"""Nodes, node pools, drains, and the requests of the nodes' agents."""
 
 from typing import Annotated, ClassVar, Final
 
@@ -32,7 +32,7 @@ class Amounts(Record, frozen=True, kw_only=True):
 
 
 class NodeStub(Record, frozen=True, kw_only=True):
-    """A node in the list. The last three are there only if asked for."""
+    """A node in a list; attributes and resources are included only on request."""
 
     address: str = ""
     create_index: int = 0
@@ -56,7 +56,7 @@ class NodeStub(Record, frozen=True, kw_only=True):
 
 
 class NodeUpdated(Record, frozen=True, kw_only=True):
-    """The answer to a drain and to a change of eligibility."""
+    """The result of changing a node's drain or eligibility."""
 
     eval_create_index: int
     eval_ids: tuple[str, ...] | None
@@ -65,7 +65,7 @@ class NodeUpdated(Record, frozen=True, kw_only=True):
 
 
 class ServerListed(Record, frozen=True, kw_only=True):
-    """A server as agents are told of it."""
+    """A server in the list that agents receive."""
 
     datacenter: str = ""
     rpc_advertise_addr: str = ""
@@ -74,7 +74,7 @@ class ServerListed(Record, frozen=True, kw_only=True):
 
 
 class NodeWritten(Record, frozen=True, kw_only=True):
-    """The answer to evaluate, purge, a registration and a heartbeat."""
+    """The result of registering, evaluating or purging a node, or of a heartbeat."""
 
     eval_create_index: int = 0
     eval_ids: tuple[str, ...] | None = None
@@ -89,21 +89,21 @@ class NodeWritten(Record, frozen=True, kw_only=True):
 
 
 class NodeRegistered(NodeWritten, frozen=True, kw_only=True):
-    """What became of one node of a batch: the single answer, its id, and its error."""
+    """The result for one node of a batch registration, with its id and any error."""
 
     id: str = ""
     error: str = ""
 
 
 class NodesRegistered(Record, frozen=True, kw_only=True):
-    """The answer to a batch registration, one result per node, in order."""
+    """The result of a batch registration: one result per node, in order."""
 
     index: int = 0
     results: tuple[NodeRegistered, ...] = ()
 
 
 class EventsEmitted(Record, frozen=True, kw_only=True):
-    """The answer to events."""
+    """The result of adding node events."""
 
     index: int
 
@@ -120,14 +120,14 @@ class PoolShown(Record, frozen=True, kw_only=True):
 
 
 class DrainSpec(Handwritten, frozen=True, kw_only=True):
-    """How to drain: a deadline in ns, 0 for none, below 0 to force at once."""
+    """How to drain; `Deadline` is in ns: 0 for no deadline, negative to force at once."""
 
     deadline: int = 0
     ignore_system_jobs: bool = False
 
 
 class DrainSent(Handwritten, frozen=True, kw_only=True):
-    """The body of a drain: without a spec it stops."""
+    """A drain to start or change; without `DrainSpec` the drain is cancelled."""
 
     decisive_key: ClassVar[str] = "DrainSpec"
 
@@ -139,17 +139,17 @@ class DrainSent(Handwritten, frozen=True, kw_only=True):
 
 
 class PurgeSent(Record, frozen=True, kw_only=True):
-    """The body of a purge, which needs none."""
+    """The optional reason for purging a node."""
 
     reason: str = ""
 
 
 class AnythingSent(Record, frozen=True, kw_only=True):
-    """An object of which only matters whether it is there."""
+    """An object whose content is ignored; only its presence is checked."""
 
 
 class EligibilitySent(Handwritten, frozen=True, kw_only=True):
-    """The body of a change of eligibility."""
+    """A change of a node's scheduling eligibility."""
 
     node_id: str = ""
     eligibility: str = ""
@@ -158,7 +158,7 @@ class EligibilitySent(Handwritten, frozen=True, kw_only=True):
 
 
 class HeartbeatSent(Handwritten, frozen=True, kw_only=True):
-    """The body of a heartbeat."""
+    """An agent's heartbeat, optionally with a new status for its node."""
 
     node_id: str = ""
     secret_id: str = ""
@@ -166,7 +166,7 @@ class HeartbeatSent(Handwritten, frozen=True, kw_only=True):
 
 
 class EventsSent(Record, frozen=True, kw_only=True):
-    """The body of events; their `create_index` is not the agent's to say."""
+    """Events to add to a node's history; the server sets their `CreateIndex`."""
 
     node_id: str = ""
     secret_id: str = ""
@@ -174,7 +174,7 @@ class EventsSent(Record, frozen=True, kw_only=True):
 
 
 class NodeSent(Record, frozen=True, kw_only=True):
-    """A node as its agent sends it: what is not its to say has no field here."""
+    """A node as its agent registers it, without the fields that only servers set."""
 
     id: str = ""
     secret_id: str = ""
@@ -203,18 +203,19 @@ class NodeSent(Record, frozen=True, kw_only=True):
 
 
 class RegistrationSent(Record, frozen=True, kw_only=True):
-    """The body of a registration: one node or many."""
+    """A registration of one node (`Node`) or of a batch (`Nodes`)."""
 
     node: NodeSent | None = None
     nodes: list[NodeSent] | None = None
 
 
 class GroupShown(Record, frozen=True, kw_only=True):
-    """How the allocations of one group on a draining node do, or would do.
+    """The progress of one task group on a draining node, actual or planned.
 
-    `moving` are told to move or to stop and not over yet, `next` would be told now, and
-    `waiting` wait, for `waits_for`. The numbers are the group's, on all nodes.
-    To who may not read the job it is without names: how many move, and nothing else.
+    `moving` lists the allocations that are migrating or stopping, `next` those that would
+    be told to now, and `waiting` those held back for the reason `waits_for`. `wanted`,
+    `max_parallel` and `settled` cover the group on all nodes. A caller who may not read the
+    job gets no names or ids, only how many allocations move.
     """
 
     namespace: str = ""
@@ -233,9 +234,9 @@ class GroupShown(Record, frozen=True, kw_only=True):
 
 
 class DrainShown(Record, frozen=True, kw_only=True):
-    """A drain as it is, or as it would be; `deadline` is when it is forced, if ever.
+    """The progress of a drain, actual or planned.
 
-    One that is forced at once, or already, has no `deadline` to wait for.
+    `deadline` is when the drain is forced, if ever; `forced` says that this time has come.
     """
 
     node_id: str = ""
@@ -248,14 +249,14 @@ class DrainShown(Record, frozen=True, kw_only=True):
 
 
 class PoolSchedulerSent(Handwritten, frozen=True, kw_only=True):
-    """How the nodes of a pool are chosen; `None` or empty is as everywhere."""
+    """A node pool's scheduler settings; an empty field takes the cluster's setting."""
 
     scheduler_algorithm: str = ""
     memory_oversubscription_enabled: bool | None = None
 
 
 class PoolSent(Handwritten, frozen=True, kw_only=True):
-    """A pool as it is sent."""
+    """A node pool to create or update."""
 
     name: str = ""
     description: str = ""

@@ -1,4 +1,4 @@
-"""The servers as their operators see them, and search."""
+"""The operator's endpoints (Raft, autopilot, scheduler settings, health), and search."""
 
 from typing import Annotated, ClassVar
 
@@ -11,7 +11,7 @@ from nodestate.wire import MAY_BE_ABSENT, Handwritten
 
 
 class RaftServer(Record, frozen=True, kw_only=True):
-    """A member, in the shape of Nomad's. `id` is the server's name, which never changes."""
+    """A server in the Raft configuration; `ID` is its name, which never changes."""
 
     address: str = ""
     id: str
@@ -22,27 +22,27 @@ class RaftServer(Record, frozen=True, kw_only=True):
 
 
 class RaftConfiguration(Record, frozen=True, kw_only=True):
-    """All members, and the index of the entry that says so."""
+    """All servers, and the log index of this Raft configuration."""
 
     index: int = 0
     servers: tuple[RaftServer, ...] = ()
 
 
 class PeerAdded(Record, frozen=True, kw_only=True):
-    """The index of the entry that made a server a member."""
+    """The index of the log entry that added the server to the cluster."""
 
     index: int = 0
 
 
 class Peer(Record, frozen=True, kw_only=True):
-    """A member, by id and address."""
+    """A server's id and Raft address."""
 
     address: str = ""
     id: str = ""
 
 
 class LeadershipTransferred(Record, frozen=True, kw_only=True):
-    """Who led before and who leads now; `noop` if that is the same."""
+    """The previous and the new leader; `Noop` is true if they are the same server."""
 
     err: None = None
     noop: bool = False
@@ -51,7 +51,7 @@ class LeadershipTransferred(Record, frozen=True, kw_only=True):
 
 
 class AutopilotConfiguration(Record, frozen=True, kw_only=True):
-    """The settings, in the shape of Nomad's. Durations are texts."""
+    """The autopilot settings; durations are strings such as `10s`."""
 
     cleanup_dead_servers: bool = False
     last_contact_threshold: str = ""
@@ -65,7 +65,7 @@ class AutopilotConfiguration(Record, frozen=True, kw_only=True):
 
 
 class AutopilotSent(Handwritten, frozen=True, kw_only=True):
-    """The same as it is sent: what is left out is what it is in a new cluster."""
+    """New autopilot settings; an omitted field is reset to its default."""
 
     cleanup_dead_servers: bool = False
     last_contact_threshold: str = ""
@@ -77,7 +77,7 @@ class AutopilotSent(Handwritten, frozen=True, kw_only=True):
 
 
 class ServerHealth(Record, frozen=True, kw_only=True):
-    """One server. `last_contact` is that with the leader, as seen by the leader."""
+    """A server's health; `LastContact` is the time since the leader heard from it."""
 
     id: str
     name: str = ""
@@ -94,7 +94,7 @@ class ServerHealth(Record, frozen=True, kw_only=True):
 
 
 class ClusterHealth(Record, frozen=True, kw_only=True):
-    """All of them, and how many may fail before the cluster does."""
+    """Each server's health, and the failure tolerance."""
 
     healthy: bool = False
     failure_tolerance: int = 0
@@ -105,7 +105,7 @@ class ClusterHealth(Record, frozen=True, kw_only=True):
 
 
 class PreemptionConfig(Handwritten, frozen=True, kw_only=True):
-    """For which kinds of jobs others are stopped to make room: for none."""
+    """Which job types may preempt other jobs; unsupported, so all must be false."""
 
     batch_scheduler_enabled: bool = False
     service_scheduler_enabled: bool = False
@@ -114,7 +114,7 @@ class PreemptionConfig(Handwritten, frozen=True, kw_only=True):
 
 
 class SchedulerConfiguration(Handwritten, frozen=True, kw_only=True):
-    """The settings; what is left out when they are sent is what it is in a new cluster."""
+    """The scheduler settings; a field omitted in a write is reset to its default."""
 
     decisive_key: ClassVar[str] = "SchedulerAlgorithm"
 
@@ -128,7 +128,7 @@ class SchedulerConfiguration(Handwritten, frozen=True, kw_only=True):
 
 
 class SchedulerConfigurationShown(Record, frozen=True, kw_only=True):
-    """The answer to a read; `last_contact` in nanoseconds."""
+    """The scheduler settings as they are read; `LastContact` is in nanoseconds."""
 
     scheduler_config: SchedulerConfiguration
     index: int
@@ -137,7 +137,7 @@ class SchedulerConfigurationShown(Record, frozen=True, kw_only=True):
 
 
 class SchedulerConfigurationSet(Record, frozen=True, kw_only=True):
-    """The answer to a write; not `updated` where the settings are not as of `cas`."""
+    """The result of writing the settings; `Updated` is false if `cas` did not match."""
 
     updated: bool
     index: int
@@ -160,7 +160,7 @@ class Member(Record, frozen=True, kw_only=True):
 
 
 class Members(Record, frozen=True, kw_only=True):
-    """All servers, and which of them answers."""
+    """All servers, and the name of the server that answered."""
 
     server_name: str = ""
     server_region: str = ""
@@ -169,22 +169,22 @@ class Members(Record, frozen=True, kw_only=True):
 
 
 class PartHealth(msgspec.Struct, frozen=True):
-    """Whether a part of the agent can do its work, and why not."""
+    """Whether the server is healthy, and if not, why."""
 
     ok: bool
     message: str
 
 
 class Health(msgspec.Struct, frozen=True):
-    """The answer to whoever asks for the health of the server alone."""
+    """The health of the server that answered."""
 
     server: PartHealth
 
 
 class LogFrame(Record, frozen=True, kw_only=True):
-    """Some of the log, which begins at the byte `offset`; `data` is sent in base64.
+    """A piece of the server's log output, starting at byte `Offset`; `Data` is base64.
 
-    A frame with nothing in it says that the server is there.
+    An empty frame is a keep-alive.
     """
 
     offset: Annotated[int, MAY_BE_ABSENT] = 0
@@ -194,14 +194,14 @@ class LogFrame(Record, frozen=True, kw_only=True):
 
 
 class SearchSent(Record, frozen=True, kw_only=True):
-    """What is looked for, and of which kind."""
+    """A prefix to search for, and the kind of record (`Context`) to search."""
 
     prefix: str = ""
     context: str = ""
 
 
 class SearchAnswer(Record, frozen=True, kw_only=True):
-    """The ids and names of each kind, and of which there are more than shown.
+    """The matching ids by kind of record, and which lists are truncated.
 
     `last_contact` is in nanoseconds.
     """
@@ -214,21 +214,21 @@ class SearchAnswer(Record, frozen=True, kw_only=True):
 
 
 class FuzzySent(Record, frozen=True, kw_only=True):
-    """What is looked for, and of which kind."""
+    """A text to search names for, and the kind of record (`Context`) to search."""
 
     text: str = ""
     context: str = ""
 
 
 class Match(Record, frozen=True, kw_only=True):
-    """A name, and where it is: the ids that lead to it, the outermost first."""
+    """A matching name; `Scope` has the ids of its parents, the outermost first."""
 
     id: str
     scope: tuple[str, ...] | None = None
 
 
 class FuzzyAnswer(Record, frozen=True, kw_only=True):
-    """What was found of each kind, and of which there are more than shown.
+    """The matching names by kind of record, and which lists are truncated.
 
     `last_contact` is in nanoseconds.
     """

@@ -23,9 +23,10 @@ from nodestate.wire import MAY_BE_ABSENT, Handwritten
 
 
 class JobStub(Record, frozen=True, kw_only=True):
-    """A job in the list; the namespace is there in lists of all of them.
+    """A job in a list.
 
-    `meta` is there if it is asked for and there is any.
+    `namespace` is included in lists across all namespaces, `meta` on request and if the job
+    has any.
     """
 
     create_index: int = 0
@@ -50,7 +51,7 @@ class JobStub(Record, frozen=True, kw_only=True):
 
 
 class JobWritten(Record, frozen=True, kw_only=True):
-    """The answer to a change of a job; `eval_id` is empty where it needs no evaluation."""
+    """The result of changing a job; `EvalID` is empty without an evaluation."""
 
     eval_create_index: int = 0
     eval_id: str = ""
@@ -62,7 +63,10 @@ class JobWritten(Record, frozen=True, kw_only=True):
 
 
 class JobValidated(Record, frozen=True, kw_only=True):
-    """What is wrong with a job. That a server was asked is all that the first one says."""
+    """A job's validation errors and warnings.
+
+    `driver_config_validated` only says that a server did the validation.
+    """
 
     driver_config_validated: bool = True
     error: str = ""
@@ -71,7 +75,7 @@ class JobValidated(Record, frozen=True, kw_only=True):
 
 
 class JobVersions(Record, frozen=True, kw_only=True):
-    """The versions of a job that are kept, the newest first."""
+    """The retained versions of a job, the newest first."""
 
     diffs: tuple[JobDiff, ...] | None = None
     index: int
@@ -81,7 +85,7 @@ class JobVersions(Record, frozen=True, kw_only=True):
 
 
 class DesiredUpdates(Record, frozen=True, kw_only=True):
-    """What becomes of a group's allocations, in numbers."""
+    """How many of a task group's allocations a plan would place, update or stop."""
 
     canary: int = 0
     destructive_update: int = 0
@@ -94,7 +98,7 @@ class DesiredUpdates(Record, frozen=True, kw_only=True):
 
 
 class PlanAnnotations(Record, frozen=True, kw_only=True):
-    """What a plan would do, by group."""
+    """What a plan would do, by task group."""
 
     desired_tg_updates: dict[str, DesiredUpdates] = msgspec.field(
         name="DesiredTGUpdates", default_factory=dict
@@ -103,9 +107,9 @@ class PlanAnnotations(Record, frozen=True, kw_only=True):
 
 
 class JobPlanned(Record, frozen=True, kw_only=True):
-    """What registering a job would do; nothing of it is done.
+    """The result of a dry run: what registering the job would do.
 
-    `rollout` is there if allocations would be replaced, or a deployment made.
+    `rollout` is included if allocations would be replaced or a deployment created.
     """
 
     annotations: PlanAnnotations = PlanAnnotations()
@@ -124,7 +128,7 @@ class JobPlanned(Record, frozen=True, kw_only=True):
 
 
 class JobSent(Handwritten, frozen=True, kw_only=True):
-    """The body of a registration, and of the question what is wrong with a job."""
+    """A job to register or to validate."""
 
     job: Opaque = None
     enforce_index: bool = False
@@ -134,27 +138,27 @@ class JobSent(Handwritten, frozen=True, kw_only=True):
 
 
 class PlanSent(Handwritten, frozen=True, kw_only=True):
-    """The body of a dry run."""
+    """A job to plan in a dry run."""
 
     job: Opaque = None
     diff: bool = False
 
 
 class EvalOptionsSent(Handwritten, frozen=True, kw_only=True):
-    """How to look at a job."""
+    """Options for evaluating a job."""
 
     force_reschedule: bool = False
 
 
 class EvaluationSent(Handwritten, frozen=True, kw_only=True):
-    """The body of a job's evaluation; without a body it is as without options."""
+    """A request to evaluate a job; the body is optional."""
 
     job_id: str = ""
     eval_options: EvalOptionsSent = EvalOptionsSent()
 
 
 class AllocationStub(Record, frozen=True, kw_only=True):
-    """An allocation in a list; the last one is there only if asked for."""
+    """An allocation in a list; `AllocatedResources` is included only on request."""
 
     id: str
     eval_id: str
@@ -186,7 +190,10 @@ class AllocationStub(Record, frozen=True, kw_only=True):
 
 
 class FullAllocation(Record, frozen=True, kw_only=True):
-    """An allocation in full; `job` is encoded already, in the version that it runs."""
+    """An allocation in full, with the version of the job that it runs.
+
+    `job` is JSON that is encoded already.
+    """
 
     id: str
     namespace: str
@@ -226,14 +233,14 @@ class FullAllocation(Record, frozen=True, kw_only=True):
 
 
 class AllocationJob(Record, frozen=True, kw_only=True):
-    """What a client reads of an allocation's job."""
+    """The fields of an allocation's job that the client reads."""
 
     type: str = ""
     version: int = 0
 
 
 class AllocationResources(Record, frozen=True, kw_only=True):
-    """What an allocation takes."""
+    """The resources that an allocation or a task reserves."""
 
     cpu: int = msgspec.field(name="CPU", default=0)
     memory_mb: int = 0
@@ -242,9 +249,9 @@ class AllocationResources(Record, frozen=True, kw_only=True):
 
 
 class Allocation(Record, frozen=True, kw_only=True):
-    """An allocation as clients read it: a `FullAllocation` or an `AllocationStub`.
+    """An allocation as the client reads it, from a `FullAllocation` or a stub.
 
-    The full one has its `job`, the one of a list `job_version`; see `version`.
+    A full allocation has `job`, a stub has `job_version`; `version` reads either.
     """
 
     id: str
@@ -278,19 +285,19 @@ class Allocation(Record, frozen=True, kw_only=True):
 
     @property
     def version(self) -> int:
-        """Return which version of its job it runs."""
+        """Return the version of the job that the allocation runs."""
         return self.job_version if self.job is None else self.job.version
 
 
 class AllocationStopped(Record, frozen=True, kw_only=True):
-    """The answer to stopping one; without an evaluation where it was over already."""
+    """The result of stopping an allocation; `EvalID` is empty if it had ended already."""
 
     eval_id: str
     index: int
 
 
 class AllocationSent(Record, frozen=True, kw_only=True):
-    """One allocation of a report, as far as an agent may speak of it."""
+    """One allocation in an agent's report, with the fields that an agent may set."""
 
     id: str = ""
     client_status: str = ""
@@ -301,7 +308,7 @@ class AllocationSent(Record, frozen=True, kw_only=True):
 
 
 class ReportSent(Record, frozen=True, kw_only=True):
-    """The body of a report."""
+    """An agent's report on the allocations of its node."""
 
     secret_id: str = ""
     alloc: list[AllocationSent] | None = None
@@ -309,7 +316,7 @@ class ReportSent(Record, frozen=True, kw_only=True):
 
 
 class AllocationsReported(Record, frozen=True, kw_only=True):
-    """The answer to a report: 0 if there was nothing new in it."""
+    """The result of a report; `Index` is 0 if the report changed nothing."""
 
     index: int = 0
 
