@@ -137,10 +137,10 @@ class Server:
             known_version=self.replica.peers.known_version,
             read_file=self._disk.read_file,
         )
-        self.replica.questions.answer_with(
+        self.replica.peer_requests.answer_with(
             self._services.answer, at_once=self._services.answer_at_once
         )
-        self.replica.questions.encode_metrics = lambda: encode_json(
+        self.replica.peer_requests.encode_metrics = lambda: encode_json(
             metrics.summary(clock.now_ns())
         )
         self._administration = Administration(
@@ -153,7 +153,7 @@ class Server:
                 proposer=proposer,
                 view=self.replica,
                 leadership=self.replica,
-                leader_calls=self.replica.questions,
+                leader_calls=self.replica.peer_requests,
                 admin=self._administration,
                 is_in_dispute=self.replica.is_in_dispute,
                 receive_snapshot=lambda: DiskUpload(self._disk),
@@ -177,7 +177,7 @@ class Server:
         )
 
     def _route_to_agents(self, ids: SystemIdSource) -> Router:
-        replica, questions = self.replica, self.replica.questions
+        replica, questions = self.replica, self.replica.peer_requests
         tunnels = Tunnels(
             lambda peer_id, body, deadline_s: questions.ask(
                 peer_id, body, deadline_s=deadline_s, kind=TUNNELS

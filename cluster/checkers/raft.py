@@ -28,7 +28,7 @@ from nodestate.raft.messages import (
 from nodestate.raft.rules import quorum_size
 from nodestate.storage import records
 from nodestate.storage.journal import Journal
-from nodestate.storage.records import Entry, Fault, HardState, Kind
+from nodestate.storage.records import Entry, HardState, RecordFault, RecordKind
 
 _SEGMENT: Final = re.compile(r"journal-(\d{8})\.log")
 
@@ -92,7 +92,7 @@ class DurableLog:
         offset = self._offset if number == self._number else 0
         while True:
             record = records.decode_record(durable, offset, number)  # type: ignore[arg-type]  # a bytearray does, too
-            if isinstance(record, Fault) or record.kind == Kind.SYNCED:
+            if isinstance(record, RecordFault) or record.kind == RecordKind.SYNCED:
                 return
             self._take(record.kind, bytes(record.payload))
             # One that is made ahead, or made blank again, is not begun yet.
@@ -100,16 +100,16 @@ class DurableLog:
             offset = record.end
 
     def _take(self, kind: int, payload: bytes) -> None:
-        if kind == Kind.ENTRY:
+        if kind == RecordKind.ENTRY:
             entry = records.decode_entry(payload)
             self.terms[entry.index] = entry.term
             self.first_terms.setdefault(entry.index, entry.term)
             self.last_index = entry.index
-        elif kind == Kind.TRUNCATE:
+        elif kind == RecordKind.TRUNCATE:
             self._cut(records.decode_truncation(payload) - 1)
-        elif kind == Kind.HARD_STATE:
+        elif kind == RecordKind.HARD_STATE:
             self.hard_state = records.decode_hard_state(payload)
-        elif kind == Kind.SNAPSHOT:
+        elif kind == RecordKind.SNAPSHOT:
             base = records.decode_snapshot_mark(payload)
             self._cut(base.index)
             self.terms[base.index] = base.term

@@ -17,7 +17,7 @@ from nodestate.fsm.state import NODES
 from nodestate.history import EventHistory
 from nodestate.model.event import NodePurged
 from nodestate.model.outcome import Accepted
-from nodestate.replication.attempts import AttemptBook, Resolved
+from nodestate.replication.attempts import PendingProposals, Resolved
 from nodestate.replication.proposer import LogProposer
 from nodestate.replication.replica import Replica, StatusCache
 from nodestate.watch import Watch
@@ -59,7 +59,7 @@ async def takes_unknown_for_done(
 
 
 @flaw(NO_LOSS, "crashes", 200)
-@instead_of(AttemptBook, "place")
+@instead_of(PendingProposals, "place")
 def answers_before_anybody_else_has_it(
     real: Any, self: Any, attempt: Any, index: int, term: int
 ) -> None:
@@ -71,7 +71,7 @@ def answers_before_anybody_else_has_it(
 @flaw(ENDINGS, "links")
 def waits_for_ever(patch: Patches) -> None:
     """A proposal whose time is over goes on waiting."""
-    patch.put(AttemptBook, "expire", lambda *_: None)
+    patch.put(PendingProposals, "expire", lambda *_: None)
 
 
 @flaw(ENDINGS, "clocks", 100)
@@ -84,7 +84,7 @@ def ends_proposals_by_the_wall_clock(
 
 
 @flaw(NO_LOSS, "crashes", 100)
-@instead_of(AttemptBook, "__init__")
+@instead_of(PendingProposals, "__init__")
 def numbers_requests_anew_at_a_start(
     real: Any, self: Any, server_id: str, _: str
 ) -> None:

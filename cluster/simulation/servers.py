@@ -215,7 +215,7 @@ class SimulatedServer:
                 proposer=self.proposer,
                 view=self.replica,
                 leadership=self.replica,
-                leader_calls=self.replica.questions,
+                leader_calls=self.replica.peer_requests,
                 admin=self.administration,
                 is_in_dispute=self.replica.is_in_dispute,
                 receive_snapshot=lambda: DiskUpload(cluster.disks[name]),
@@ -243,7 +243,7 @@ class SimulatedServer:
                 known_version=self.replica.peers.known_version,
             )
             services = self.leader_services
-            self.replica.questions.answer_with(
+            self.replica.peer_requests.answer_with(
                 services.answer, at_once=services.answer_at_once
             )
 

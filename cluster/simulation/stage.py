@@ -110,7 +110,10 @@ class SimulatedStage(Stage):
             one.replica.applied_index() == leader.replica.applied_index()
             and one.replica.is_caught_up()
             # An emptied server follows the log before the leader listens to it again.
-            and (one is leader or leader.replica.peers.is_members_word(one.server_id))
+            and (
+                one is leader
+                or leader.replica.peers.has_member_incarnation(one.server_id)
+            )
             for one in self.members()
         )
 

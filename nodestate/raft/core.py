@@ -30,7 +30,7 @@ from nodestate.raft.messages import (
     Send,
     SnapshotChunk,
     SnapshotReply,
-    StandNow,
+    TimeoutNow,
     VoteReply,
 )
 from nodestate.raft.pysyncobj import (
@@ -75,7 +75,7 @@ class Timeouts(NamedTuple):
     election_s_max: float
 
 
-class Beginning(NamedTuple):
+class EngineConfig(NamedTuple):
     """Who a server is and what it knows when it starts.
 
     `applied_index` is the last entry in the state that it starts with.
@@ -104,7 +104,7 @@ class Installs(Protocol):
         """Take a follower's answer to a piece."""
 
 
-class Surroundings(NamedTuple):
+class EnginePorts(NamedTuple):
     """What the engine works with.
 
     `apply` is called with each committed entry, once and in order; `wake` asks for a
@@ -123,7 +123,7 @@ class Surroundings(NamedTuple):
     logger: structlog.stdlib.BoundLogger
 
 
-class _Read(NamedTuple):
+class _ReadRound(NamedTuple):
     """A round of heartbeats that confirms leadership for all reads that wait for it."""
 
     commit_index: int
@@ -131,7 +131,7 @@ class _Read(NamedTuple):
     done: Callable[[int | None], None]
 
 
-class _Transfer(NamedTuple):
+class _LeadershipTransfer(NamedTuple):
     """A leadership transfer that is under way."""
 
     peer_id: str
@@ -154,21 +154,21 @@ class Engine(DisarmedSyncObj):
     one is done: no properties here.
     """
 
-    def __init__(self, beginning: Beginning, surroundings: Surroundings) -> None:
-        self._server_id = beginning.server_id
-        self._incarnation = beginning.incarnation
-        self._configurations = beginning.configurations
-        self._timeouts = beginning.timeouts
-        self._journal = surroundings.journal
-        self._journal_view = JournalView(surroundings.journal)
-        self._outbox = Outbox(surroundings.journal, surroundings.send)
-        self._apply = surroundings.apply
-        self._wake = surroundings.wake
-        self._members_changed = surroundings.members_changed
-        self._installs = surroundings.installs
-        self._clock = surroundings.clock
-        self._ids = surroundings.ids
-        self._logger = surroundings.logger
+    def __init__(self, config: EngineConfig, ports: EnginePorts) -> None:
+        self._server_id = config.server_id
+        self._incarnation = config.incarnation
+        self._configurations = config.configurations
+        self._timeouts = config.timeouts
+        self._journal = ports.journal
+        self._journal_view = JournalView(ports.journal)
+        self._outbox = Outbox(ports.journal, ports.send)
+        self._apply = ports.apply
+        self._wake = ports.wake
+        self._members_changed = ports.members_changed
+        self._installs = ports.installs
+        self._clock = ports.clock
+        self._ids = ports.ids
+        self._logger = ports.logger
         self._inbox: deque[tuple[str, EngineMessage]] = deque()
 
         # Elections
@@ -178,16 +178,16 @@ class Engine(DisarmedSyncObj):
         self._disk_awaited_since_s: float | None = None
         self._first_election = FirstElection(
             self._server_id,
-            surroundings.is_connected,
+            ports.is_connected,
             heartbeat_s=self._timeouts.heartbeat_s,
         )
 
         # As a leader
         self._followers = Followers(
-            surroundings.journal,
-            surroundings.send,
-            surroundings.is_connected,
-            surroundings.installs.need_snapshot,
+            ports.journal,
+            ports.send,
+            ports.is_connected,
+            ports.installs.need_snapshot,
         )
         self._heartbeat_due_at_s = 0.0
         self._majority_check_due_at_s = -math.inf
@@ -195,9 +195,9 @@ class Engine(DisarmedSyncObj):
         # committed, so that there is never more than twice the limit.
         self._uncommitted_bytes = 0
         self._uncommitted_mark = 0
-        self._read: _Read | None = None
+        self._read: _ReadRound | None = None
         self._is_round_due = False
-        self._transfer: _Transfer | None = None
+        self._transfer: _LeadershipTransfer | None = None
 
         # As a follower
         self._leader_heard_at_s: float | None = None
@@ -211,8 +211,8 @@ class Engine(DisarmedSyncObj):
         super().__init__(self._server_id, self._journal_view)
         self._load_hard_state()
         assert self._journal.last_index() >= FIRST_COMMIT_INDEX, "no first entry"
-        self._commit_index = max(FIRST_COMMIT_INDEX, beginning.applied_index)
-        self._applied_index = beginning.applied_index
+        self._commit_index = max(FIRST_COMMIT_INDEX, config.applied_index)
+        self._applied_index = config.applied_index
         self._read_configurations()
 
     def _load_hard_state(self) -> None:
@@ -257,8 +257,8 @@ class Engine(DisarmedSyncObj):
                 self._on_snapshot_chunk(peer_id, message)
             case SnapshotReply():
                 self._on_snapshot_reply(peer_id, message)
-            case StandNow():
-                self._on_stand_now(peer_id, message)
+            case TimeoutNow():
+                self._on_timeout_now(peer_id, message)
 
     def on_connected(self, _: str) -> None:
         """Look soon whether there is something to send."""
@@ -791,7 +791,9 @@ class Engine(DisarmedSyncObj):
         if not self.is_ready_to_lead():
             done(None)
             return
-        self._read = _Read(self._commit_index, self._followers.next_sequence(), done)
+        self._read = _ReadRound(
+            self._commit_index, self._followers.next_sequence(), done
+        )
         self._is_round_due = True
         self._wake()
 
@@ -852,7 +854,7 @@ class Engine(DisarmedSyncObj):
         # The others have to learn of the commit from us, before we are gone.
         self._send_entries()
         if successor is not None:
-            self.post(successor, StandNow(term))
+            self.post(successor, TimeoutNow(term))
         self._follow(term, None)
 
     def _read_configurations(self) -> None:
@@ -902,7 +904,7 @@ class Engine(DisarmedSyncObj):
         if peer_id == self._server_id or peer_id not in self.configuration().voters():
             raise RequestError(f"{peer_id!r} is no other server with a vote")
         give_up_at_s = self._clock.monotonic_s() + self._timeouts.election_s_max
-        self._transfer = _Transfer(peer_id, give_up_at_s)
+        self._transfer = _LeadershipTransfer(peer_id, give_up_at_s)
         self._logger.info("leadership transfer begun", to=peer_id, term=self._term)
         self._wake()
 
@@ -923,9 +925,9 @@ class Engine(DisarmedSyncObj):
             return
         if not transfer.is_asked:
             self._transfer = transfer._replace(is_asked=True)
-            self.post(transfer.peer_id, StandNow(self._term))
+            self.post(transfer.peer_id, TimeoutNow(self._term))
 
-    def _on_stand_now(self, peer_id: str, message: StandNow) -> None:
+    def _on_timeout_now(self, peer_id: str, message: TimeoutNow) -> None:
         is_from_leader = message.term == self._term and peer_id == self._leader_id
         if is_from_leader and self.has_vote():
             self._logger.info("asked to take over", leader=peer_id, term=self._term)

@@ -71,22 +71,22 @@ class Configuration(msgspec.Struct, frozen=True, gc=False, array_like=True):
         )
 
 
-class Image(msgspec.Struct, frozen=True, gc=False, array_like=True):
+class ClusterImage(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The cluster in a snapshot: how it was formed, and its members."""
 
     formation: Formation
     configuration: Configuration
 
 
-_image_decoder: Final = msgpack_decoder(Image)
+_image_decoder: Final = msgpack_decoder(ClusterImage)
 
 
-def encode_image(image: Image) -> bytes:
+def encode_image(image: ClusterImage) -> bytes:
     """Return what a snapshot keeps of the cluster."""
     return MSGPACK.encode(image)
 
 
-def decode_image(content: bytes) -> Image:
+def decode_image(content: bytes) -> ClusterImage:
     """Read it; raises JournalError if it cannot be read."""
     try:
         return _image_decoder.decode(content)

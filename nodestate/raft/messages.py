@@ -79,7 +79,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
     rpc_address: Id = ""
 
 
-class Refusal(msgspec.Struct, frozen=True, array_like=True, tag=3):
+class HelloRefusal(msgspec.Struct, frozen=True, array_like=True, tag=3):
     """The answer of one that does not."""
 
     reason: Reason
@@ -156,18 +156,18 @@ class ProposalReply(msgspec.Struct, frozen=True, array_like=True, tag=15, gc=Fal
     reason: Reason
 
 
-class Question(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
+class PeerRequest(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
     """Something that only the leader can answer; `kind` says which part of it."""
 
-    question_id: Natural
+    request_id: Natural
     body: bytes
     kind: Natural = 0
 
 
-class Answer(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
+class PeerReply(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
     """The answer; a reason if there is none."""
 
-    question_id: Natural
+    request_id: Natural
     body: bytes
     reason: Reason
 
@@ -201,7 +201,7 @@ class SnapshotReply(msgspec.Struct, frozen=True, array_like=True, tag=19, gc=Fal
     reason: Reason = ""
 
 
-class StandNow(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
+class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False):
     """The leader of this term asks a follower to take over."""
 
     term: Natural
@@ -228,15 +228,15 @@ Message = (
     | AppendReply
     | Proposal
     | ProposalReply
-    | Question
-    | Answer
+    | PeerRequest
+    | PeerReply
     | SnapshotChunk
     | SnapshotReply
-    | StandNow
+    | TimeoutNow
     | StateDigest
     | DigestVerdict
 )
-HandshakeMessage = Hello | Welcome | Refusal
+HandshakeMessage = Hello | Welcome | HelloRefusal
 EngineMessage = (
     RequestVote
     | VoteReply
@@ -244,7 +244,7 @@ EngineMessage = (
     | AppendReply
     | SnapshotChunk
     | SnapshotReply
-    | StandNow
+    | TimeoutNow
 )
 """What the core handles; the rest is for the replica."""
 
@@ -255,15 +255,15 @@ T = TypeVar("T")
 
 # Reasons for which a server refuses work, as it sends them to other servers.
 TOO_MANY_PROPOSALS: Final = "too many writes are under way (proposals_max)"
-TOO_MANY_QUESTIONS: Final = "too many requests are under way between the servers"
+TOO_MANY_PEER_REQUESTS: Final = "too many requests are under way between the servers"
 TOO_MUCH_UNCOMMITTED: Final = "too much waits for a majority of the servers"
-_OVERLOADED: Final = (TOO_MANY_PROPOSALS, TOO_MANY_QUESTIONS, TOO_MUCH_UNCOMMITTED)
+_OVERLOADED: Final = (TOO_MANY_PROPOSALS, TOO_MANY_PEER_REQUESTS, TOO_MUCH_UNCOMMITTED)
 
 _ENCODER: Final = msgspec.msgpack.Encoder()
 _MESSAGES: Final[msgspec.msgpack.Decoder[Message]] = msgspec.msgpack.Decoder(Message)
 _HELLOS: Final = msgspec.msgpack.Decoder(Hello)
-_ANSWERS: Final[msgspec.msgpack.Decoder[Welcome | Refusal]] = msgspec.msgpack.Decoder(
-    Welcome | Refusal
+_ANSWERS: Final[msgspec.msgpack.Decoder[Welcome | HelloRefusal]] = (
+    msgspec.msgpack.Decoder(Welcome | HelloRefusal)
 )
 
 
@@ -351,7 +351,7 @@ def hello_reader() -> FrameReader[Hello]:
     return FrameReader(_HELLOS, HANDSHAKE_FRAME_BYTES_MAX)
 
 
-def answer_reader() -> FrameReader[Welcome | Refusal]:
+def answer_reader() -> FrameReader[Welcome | HelloRefusal]:
     """Return a reader of what the other side answers to that."""
     return FrameReader(_ANSWERS, HANDSHAKE_FRAME_BYTES_MAX)
 

@@ -143,7 +143,7 @@ def _describe(member: Member, measure: Measure, since: _Since) -> MemberHealth:
 LOOK_S: Final = 0.5
 """How often the leader looks whether a member has to be demoted or promoted."""
 POLL_S: Final = 0.05
-KNOCK_S_MAX: Final = 1.0
+TRIAL_HELLO_S_MAX: Final = 1.0
 """Timeout for probing a new server, which need not be running yet."""
 PROMOTION_ENTRIES_MAX: Final = 100
 """A learner within this many entries of the commit index can be promoted."""
@@ -224,7 +224,7 @@ class Administration:
         self._clock = clock
         self._logger = logger
         self._healths = HealthBook()
-        replica.questions.answer_with(self._answer, kind=ADMINISTRATION)
+        replica.peer_requests.answer_with(self._answer, kind=ADMINISTRATION)
 
     # `ClusterAdmin`
 
@@ -302,7 +302,7 @@ class Administration:
         return answer
 
     async def _ask(self, errand: Errand, deadline_s: float) -> Done | Healths:
-        body = await self._replica.questions.ask_leader(
+        body = await self._replica.peer_requests.ask_leader(
             MSGPACK.encode(errand), deadline_s=deadline_s, kind=ADMINISTRATION
         )
         answer = _answer_decoder.decode(body)
@@ -382,8 +382,9 @@ class Administration:
                 raise RequestError(f"{address} is the address of {server_id!r}")
         if members.get(server.server_id) == address:
             return
-        objection = await self._replica.peers.knock(
-            server, deadline_s=min(KNOCK_S_MAX, self._config.propose_timeout_s / 2)
+        objection = await self._replica.peers.try_handshake(
+            server,
+            deadline_s=min(TRIAL_HELLO_S_MAX, self._config.propose_timeout_s / 2),
         )
         if objection:
             raise RequestError(

@@ -53,7 +53,7 @@ class Expired(NamedTuple):
     """The deadline passed, and the entry may still be applied."""
 
 
-Ending = Resolved | NotAppended | MaybeAppended | Expired
+AttemptEnding = Resolved | NotAppended | MaybeAppended | Expired
 REPLACED: Final = NotAppended("another entry took its place")
 LEADER_CHANGED: Final = MaybeAppended("another server leads")
 DISCONNECTED: Final = MaybeAppended("connection to the leader lost")
@@ -86,18 +86,18 @@ class Attempt(msgspec.Struct, eq=False):
     pending: Pending
     give_up_at_s: float
     is_only: bool
-    ending: "asyncio.Future[Ending]"
+    ending: "asyncio.Future[AttemptEnding]"
     peer_id: str | None = None  # whom it was sent to, if it was
     index: int = 0  # where it is in the log, once known
     term: int = 0
 
-    def end(self, ending: Ending) -> None:
+    def end(self, ending: AttemptEnding) -> None:
         """Set the ending, unless it has one or the caller was cancelled."""
         if not self.ending.done():
             self.ending.set_result(ending)
 
 
-class AttemptBook:
+class PendingProposals:
     """The waiting proposals of one server, and their open attempts."""
 
     def __init__(self, server_id: str, boot_id: str) -> None:
@@ -154,7 +154,7 @@ class AttemptBook:
         """Begin an attempt; `close` must follow before the next one."""
         assert pending.attempt is None, "one attempt at a time"
         self._last_attempt_id += 1
-        ending: asyncio.Future[Ending] = asyncio.Future()
+        ending: asyncio.Future[AttemptEnding] = asyncio.Future()
         attempt = Attempt(self._last_attempt_id, pending, give_up_at_s, is_only, ending)
         pending.attempt = attempt
         self._by_id[attempt.attempt_id] = attempt
@@ -269,8 +269,8 @@ REASON_LENGTH_MAX: Final = 1000
 class Appender:
     """Appends proposals to the log, or sends them to the leader; call `attach` first."""
 
-    def __init__(self, attempts: AttemptBook, peers: Peers) -> None:
-        self._attempts = attempts
+    def __init__(self, proposals: PendingProposals, peers: Peers) -> None:
+        self._proposals = proposals
         self._peers = peers
         self._engine: Engine | None = None
 
@@ -309,7 +309,7 @@ class Appender:
     def _append(self, engine: Engine, attempt: Attempt, body: bytes) -> bool:
         """Append here; return whether disk and leadership allowed it."""
         try:
-            self._attempts.place(attempt, *engine.propose(body))
+            self._proposals.place(attempt, *engine.propose(body))
         except TooBusyError:
             raise
         except (JournalError, NoLeaderError):
@@ -339,4 +339,4 @@ class Appender:
         if 0 < reply.index <= engine.applied_index():
             is_kept = reply.index >= self._journal.base_index()
             applied_term = self._journal.term_at(reply.index) if is_kept else 0
-        self._attempts.on_reply(peer_id, reply, applied_term=applied_term)
+        self._proposals.on_reply(peer_id, reply, applied_term=applied_term)

@@ -29,7 +29,7 @@ _FORMAT: Final = 1
 _IS_IN_CLUSTER: Final = " is in cluster "
 
 
-class Identity(msgspec.Struct, frozen=True, omit_defaults=True):
+class DirectoryIdentity(msgspec.Struct, frozen=True, omit_defaults=True):
     """A server's name, its data directory's incarnation, and its cluster's id."""
 
     server_id: str
@@ -39,11 +39,11 @@ class Identity(msgspec.Struct, frozen=True, omit_defaults=True):
 
 class _IdentityFile(msgspec.Struct, frozen=True):
     format: int
-    identity: Identity
+    identity: DirectoryIdentity
     checksum: int
 
 
-class Claim(NamedTuple):
+class PeerClaim(NamedTuple):
     """What a peer says of itself when it connects."""
 
     server_id: str
@@ -59,7 +59,7 @@ def is_of_another_cluster(refusal: str) -> bool:
 
 def load_identity(
     disk: Disk, server_id: str, ids: IdSource, *, has_log: bool
-) -> Identity:
+) -> DirectoryIdentity:
     """Return the directory's identity; give it one, durably, if it is empty.
 
     Raises FormationError if the file is damaged, is another server's, or is missing
@@ -85,12 +85,14 @@ def load_identity(
             f"the data directory has a log but no file {IDENTITY_FILE!r}:"
             " restore the whole directory, or replace this server"
         )
-    identity = Identity(server_id, ids.new_id())
+    identity = DirectoryIdentity(server_id, ids.new_id())
     disk.replace_file(IDENTITY_FILE, encode_identity(identity))
     return identity
 
 
-def record_cluster(disk: Disk, identity: Identity, cluster_id: str) -> Identity:
+def record_cluster(
+    disk: Disk, identity: DirectoryIdentity, cluster_id: str
+) -> DirectoryIdentity:
     """Durably record the directory's cluster.
 
     If the log is lost later, the directory is then not mistaken for a new one.
@@ -102,13 +104,13 @@ def record_cluster(disk: Disk, identity: Identity, cluster_id: str) -> Identity:
     return formed
 
 
-def encode_identity(identity: Identity) -> bytes:
+def encode_identity(identity: DirectoryIdentity) -> bytes:
     """Return the content of an identity file: one line of JSON with a checksum."""
     checksum = zlib.crc32(msgspec.json.encode(identity))
     return msgspec.json.encode(_IdentityFile(_FORMAT, identity, checksum)) + b"\n"
 
 
-def decode_identity(content: bytes) -> Identity:
+def decode_identity(content: bytes) -> DirectoryIdentity:
     """Read the content of an identity file; raises FormationError if it is damaged."""
     try:
         file = msgspec.json.decode(content, type=_IdentityFile)
@@ -138,7 +140,7 @@ def read_first_entry(entry: Entry) -> Formation:
     return body
 
 
-class Membership:
+class FormationState:
     """Which cluster this server belongs to; `formation` is set once and never changes.
 
     The current members are in the log, not here.
@@ -146,7 +148,7 @@ class Membership:
 
     def __init__(
         self,
-        own: Identity,
+        own: DirectoryIdentity,
         servers: Collection[ServerAddress],
         formation: Formation | None,
         *,
@@ -163,7 +165,7 @@ class Membership:
         """Become part of a cluster, now that its first entry is durable here."""
         self.formation = formation
 
-    def judge(self, claim: Claim) -> str:
+    def judge(self, claim: PeerClaim) -> str:
         """Return why a peer is refused, or "" to accept it.
 
         Before formation, also records which peers are empty.
@@ -193,7 +195,7 @@ class Membership:
         )
         return Formation(cluster_id, tuple(sorted(members.items())), addresses)
 
-    def _judge_unformed(self, claim: Claim) -> str:
+    def _judge_unformed(self, claim: PeerClaim) -> str:
         # A cluster that dials this server by name has it as a member that lost its
         # data. The caller may be too new to be in this server's settings.
         is_called = (
@@ -208,7 +210,7 @@ class Membership:
         return ""
 
     @staticmethod
-    def _judge_formed(claim: Claim, formation: Formation) -> str:
+    def _judge_formed(claim: PeerClaim, formation: Formation) -> str:
         if claim.formation is None:
             # Accept a founding member that has not received entry 1 yet.
             is_founding = (claim.server_id, claim.incarnation) in formation.members

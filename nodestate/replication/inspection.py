@@ -19,9 +19,9 @@ from nodestate.storage.journal import DURABLE_FILE, present_segments, segment_na
 from nodestate.storage.records import (
     RECORD_BYTES_MIN,
     Entry,
-    Fault,
-    Kind,
-    Record,
+    JournalRecord,
+    RecordFault,
+    RecordKind,
     SegmentScan,
     decode_durable,
     decode_entry,
@@ -93,7 +93,7 @@ def read_entries(files: JournalFiles) -> Iterator[EntryFound | FaultFound]:
     for found in _read_records(files):
         if isinstance(found, FaultFound):
             yield found
-        elif found.kind == Kind.ENTRY:
+        elif found.kind == RecordKind.ENTRY:
             yield _describe(
                 decode_entry(found.payload),
                 found.position,
@@ -107,13 +107,13 @@ def _positions_kept(files: JournalFiles) -> list[int]:
     for found in _read_records(files):
         if isinstance(found, FaultFound):
             break
-        if found.kind == Kind.ENTRY:
+        if found.kind == RecordKind.ENTRY:
             kept.append((decode_entry(found.payload).index, found.position))
-        elif found.kind == Kind.TRUNCATE:
+        elif found.kind == RecordKind.TRUNCATE:
             first = decode_truncation(found.payload)
             while kept and kept[-1][0] >= first:
                 kept.pop()
-        elif found.kind == Kind.SNAPSHOT:
+        elif found.kind == RecordKind.SNAPSHOT:
             # Entries up to the snapshot live on in it; later ones were discarded.
             covered_index = decode_snapshot_mark(found.payload).index
             while kept and kept[-1][0] > covered_index:
@@ -121,7 +121,7 @@ def _positions_kept(files: JournalFiles) -> list[int]:
     return [position for _, position in kept]
 
 
-def _read_records(files: JournalFiles) -> Iterator[Record | FaultFound]:
+def _read_records(files: JournalFiles) -> Iterator[JournalRecord | FaultFound]:
     """Yield the records of all segments, and then what ended the reading, if anything."""
     numbers = present_segments(files.names())
     if not numbers:
@@ -165,7 +165,7 @@ def _lost_end(
 ) -> FaultFound | None:
     """Return a fault if the journal ends before its recorded durable position."""
     durable = decode_durable(files.read_file(DURABLE_FILE) or b"")
-    if isinstance(durable, Fault) or durable <= position:
+    if isinstance(durable, RecordFault) or durable <= position:
         return None
     reason = (
         f"the end is lost: position {position} is the last, but {durable} was durable"
@@ -178,14 +178,14 @@ def _position_before(data: bytes, number: int, position: int | None) -> int:
     if position is not None:
         return position
     record = decode_record(data, 0, number)
-    return 0 if isinstance(record, Fault) else record.position
+    return 0 if isinstance(record, RecordFault) else record.position
 
 
 def _fault_of(name: str, data: bytes, scan: SegmentScan) -> FaultFound | None:
     """Say what is wrong with a segment, `None` if nothing is."""
     if scan.records:
         header = decode_segment(scan.records[0].payload)
-        if isinstance(header, Fault):
+        if isinstance(header, RecordFault):
             return _damage(name, 0, header.reason)
         if header.segment_bytes != len(data):
             reason = f"{len(data)} bytes long, expected {header.segment_bytes}"

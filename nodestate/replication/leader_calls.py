@@ -24,31 +24,31 @@ from nodestate.errors import (
 from nodestate.ports import Spawner
 from nodestate.raft.core import NO_LEADER, Engine
 from nodestate.raft.messages import (
-    TOO_MANY_QUESTIONS,
-    Answer,
-    Question,
+    TOO_MANY_PEER_REQUESTS,
+    PeerReply,
+    PeerRequest,
     Send,
     not_taken,
 )
 
 log = structlog.get_logger(__name__)
 
-QUESTIONS_MAX: Final = 8192
+PEER_REQUESTS_MAX: Final = 8192
 
 SERVICES: Final = 0
 READ_INDEX: Final = 1
 ADMINISTRATION: Final = 2
-"""Which part of the leader a question is for. The numbers never change."""
+"""Which part of the leader a request is for. The numbers never change."""
 METRICS: Final = 3
 TUNNELS: Final = 4
-"""Kinds of question that followers answer, too."""
+"""Kinds of request that followers answer, too."""
 
 Answerer = Callable[[bytes], Awaitable[bytes]]
 QuickAnswerer = Callable[[bytes], bytes | None]
-"""Answers at once, or returns `None`: that saves the task for most questions."""
+"""Answers at once, or returns `None`: that saves the task for most requests."""
 
 
-class _Asked:
+class _OpenRequest:
     __slots__ = ("answer", "peer_id")
 
     def __init__(self, peer_id: str) -> None:
@@ -63,7 +63,7 @@ class _Asked:
         self.fail(OutcomeUnknownError("outcome unknown: the leader did not answer"))
 
 
-class Questions:
+class PeerRequests:
     """`ports.LeaderCalls`: asks the leader, and answers when this server leads."""
 
     def __init__(self, *, send: Send, clock: Clock, spawner: Spawner) -> None:
@@ -71,7 +71,7 @@ class Questions:
         self._clock = clock
         self._spawner = spawner
         self._last_id = 0
-        self._asked: dict[int, _Asked] = {}
+        self._open: dict[int, _OpenRequest] = {}
         self._answering_count = 0
         self._answerers: dict[int, Answerer] = {}
         self._quick_answerers: dict[int, QuickAnswerer] = {}
@@ -89,12 +89,12 @@ class Questions:
         kind: int = SERVICES,
         at_once: QuickAnswerer = lambda _: None,
     ) -> None:
-        """Answer questions of a kind with `at_once`, or else with `answerer`."""
+        """Answer requests of a kind with `at_once`, or else with `answerer`."""
         self._answerers[kind] = answerer
         self._quick_answerers[kind] = at_once
 
     async def ask_leader(
-        self, question: bytes, *, deadline_s: float, kind: int = SERVICES
+        self, request: bytes, *, deadline_s: float, kind: int = SERVICES
     ) -> bytes:
         """Return the leader's answer; locally if this server leads."""
         engine = self._engine
@@ -102,26 +102,26 @@ class Questions:
         if engine is None or leader_id is None:
             raise NoLeaderError(NO_LEADER)
         if engine.is_leader():
-            return await self.answer_here(question, deadline_s=deadline_s, kind=kind)
-        return await self.ask(leader_id, question, deadline_s=deadline_s, kind=kind)
+            return await self.answer_here(request, deadline_s=deadline_s, kind=kind)
+        return await self.ask(leader_id, request, deadline_s=deadline_s, kind=kind)
 
     async def ask(
         self, peer_id: str, body: bytes, *, deadline_s: float, kind: int = SERVICES
     ) -> bytes:
         """Return a peer's answer; `NoLeaderError` if it certainly did nothing."""
-        if len(self._asked) >= QUESTIONS_MAX:
-            raise TooBusyError(TOO_MANY_QUESTIONS)
+        if len(self._open) >= PEER_REQUESTS_MAX:
+            raise TooBusyError(TOO_MANY_PEER_REQUESTS)
         self._last_id += 1
-        question_id = self._last_id
-        if not self._send(peer_id, Question(question_id, body, kind)):
+        request_id = self._last_id
+        if not self._send(peer_id, PeerRequest(request_id, body, kind)):
             raise NoLeaderError(NO_LEADER)
-        asked = self._asked[question_id] = _Asked(peer_id)
-        timer = self._clock.call_later(deadline_s, asked.expire)
+        waiting = self._open[request_id] = _OpenRequest(peer_id)
+        timer = self._clock.call_later(deadline_s, waiting.expire)
         try:
-            return await asked.answer
+            return await waiting.answer
         finally:
             timer.cancel()
-            del self._asked[question_id]
+            del self._open[request_id]
 
     async def ask_metrics(self, peer_id: str, *, deadline_s: float) -> bytes:
         """Return what the peer's `encode_metrics` does."""
@@ -144,33 +144,35 @@ class Questions:
                 "outcome unknown: no answer before the deadline"
             ) from error
 
-    def on_question(self, peer_id: str, question: Question) -> None:
+    def on_request(self, peer_id: str, request: PeerRequest) -> None:
         """Answer a peer, in a task of its own if that may take time."""
-        if question.kind == METRICS and self.encode_metrics is not None:
-            self._send(peer_id, Answer(question.question_id, self.encode_metrics(), ""))
+        if request.kind == METRICS and self.encode_metrics is not None:
+            self._send(
+                peer_id, PeerReply(request.request_id, self.encode_metrics(), "")
+            )
             return
         is_leader = self._engine is not None and self._engine.is_leader()
         is_answered = (
-            is_leader or question.kind == TUNNELS
-        ) and question.kind in self._answerers
+            is_leader or request.kind == TUNNELS
+        ) and request.kind in self._answerers
         reason = "" if is_answered else NO_LEADER
-        if self._answering_count >= QUESTIONS_MAX:
-            reason = TOO_MANY_QUESTIONS
+        if self._answering_count >= PEER_REQUESTS_MAX:
+            reason = TOO_MANY_PEER_REQUESTS
         if reason:
-            self._send(peer_id, Answer(question.question_id, b"", reason))
+            self._send(peer_id, PeerReply(request.request_id, b"", reason))
             return
-        answer = self._quick_answerers[question.kind](question.body)
+        answer = self._quick_answerers[request.kind](request.body)
         if answer is not None:
-            self._send(peer_id, Answer(question.question_id, answer, ""))
+            self._send(peer_id, PeerReply(request.request_id, answer, ""))
             return
         self._answering_count += 1
-        self._spawner.spawn(self._answer(peer_id, question), name="answer")
+        self._spawner.spawn(self._answer(peer_id, request), name="answer")
 
-    async def _answer(self, peer_id: str, question: Question) -> None:
+    async def _answer(self, peer_id: str, request: PeerRequest) -> None:
         try:
-            body = await self._answerers[question.kind](question.body)
+            body = await self._answerers[request.kind](request.body)
         except NoLeaderError as error:
-            self._send(peer_id, Answer(question.question_id, b"", str(error)))
+            self._send(peer_id, PeerReply(request.request_id, b"", str(error)))
         except NodestateError:
             # It may have had an effect, so the caller must not be told that it failed. No
             # answer means "outcome unknown".
@@ -178,27 +180,27 @@ class Questions:
         except AssertionError:
             raise
         except Exception:  # a faulty request must not stop the server
-            log.exception("question not answered", peer_id=peer_id)
+            log.exception("request not answered", peer_id=peer_id)
         else:
-            self._send(peer_id, Answer(question.question_id, body, ""))
+            self._send(peer_id, PeerReply(request.request_id, body, ""))
         finally:
             self._answering_count -= 1
 
-    def on_answer(self, peer_id: str, answer: Answer) -> None:
+    def on_answer(self, peer_id: str, answer: PeerReply) -> None:
         """Hand an answer to the call that waits for it."""
-        asked = self._asked.get(answer.question_id)
-        if asked is None or asked.peer_id != peer_id or asked.answer.done():
+        waiting = self._open.get(answer.request_id)
+        if waiting is None or waiting.peer_id != peer_id or waiting.answer.done():
             return
         if answer.reason:
-            asked.fail(not_taken(answer.reason))
+            waiting.fail(not_taken(answer.reason))
         else:
-            asked.answer.set_result(answer.body)
+            waiting.answer.set_result(answer.body)
 
     def on_disconnected(self, peer_id: str) -> None:
-        """End the questions to that peer: no answer will come."""
-        for asked in self._asked.values():
-            if asked.peer_id == peer_id:
-                asked.fail(
+        """End the requests to that peer: no answer will come."""
+        for waiting in self._open.values():
+            if waiting.peer_id == peer_id:
+                waiting.fail(
                     OutcomeUnknownError(
                         "outcome unknown: the leader's connection broke"
                     )
@@ -213,11 +215,11 @@ DEADLINE_GRAIN_S: Final = 0.05
 """Deadlines of reads are checked together, this often: a timer for each costs more."""
 
 
-class Reader(Protocol):
+class ReadReplica(Protocol):
     """What `Reads` needs of the replica."""
 
     engine: Engine | None
-    questions: Questions
+    peer_requests: PeerRequests
 
     async def wait_until_applied(self, index: int, *, deadline_s: float) -> bool:
         """Return whether the entry was applied here in time."""
@@ -229,11 +231,11 @@ class Reader(Protocol):
 class Reads:
     """The linearizable reads of one server."""
 
-    def __init__(self, replica: Reader, *, clock: Clock, spawner: Spawner) -> None:
+    def __init__(self, replica: ReadReplica, *, clock: Clock, spawner: Spawner) -> None:
         self._replica = replica
         self._clock = clock
         self._rounds = SharedRounds(self._confirm_index, clock=clock, spawner=spawner)
-        replica.questions.answer_with(self._answer, kind=READ_INDEX)
+        replica.peer_requests.answer_with(self._answer, kind=READ_INDEX)
 
     async def wait_until_fresh(self, *, deadline_s: float) -> int:
         """Return once the replica shows every write acknowledged before the call.
@@ -262,7 +264,7 @@ class Reads:
         if engine is None:
             raise NoLeaderError(NO_LEADER)
         if not engine.is_leader():
-            answer = await self._replica.questions.ask_leader(
+            answer = await self._replica.peer_requests.ask_leader(
                 b"", deadline_s=ROUND_S_MAX, kind=READ_INDEX
             )
             if len(answer) != INDEX_BYTES:
@@ -282,7 +284,7 @@ class Reads:
         return (await self._rounds.join()).to_bytes(INDEX_BYTES, "big")
 
 
-class _Reader(NamedTuple):
+class _WaitingRead(NamedTuple):
     """A read that waits for a round."""
 
     confirmed: asyncio.Future[int]
@@ -315,8 +317,8 @@ class SharedRounds:
         self._clock = clock
         self._spawner = spawner
         self._is_running = False
-        self._sharing: list[_Reader] = []
-        self._next: list[_Reader] = []
+        self._sharing: list[_WaitingRead] = []
+        self._next: list[_WaitingRead] = []
         self._timer: Timer | None = None
 
     async def join(self, give_up_at_s: float = math.inf) -> int:
@@ -324,14 +326,14 @@ class SharedRounds:
 
         Raises `NoLeaderError` if it has not ended by then.
         """
-        reader = _Reader(asyncio.get_running_loop().create_future(), give_up_at_s)
-        self._next.append(reader)
+        read = _WaitingRead(asyncio.get_running_loop().create_future(), give_up_at_s)
+        self._next.append(read)
         if not self._is_running:
             self._is_running = True
             self._spawner.spawn(self._run(), name="read rounds")
         if self._timer is None:
             self._timer = self._clock.call_later(DEADLINE_GRAIN_S, self._give_up)
-        return await reader.confirmed
+        return await read.confirmed
 
     async def _run(self) -> None:
         try:
@@ -342,11 +344,11 @@ class SharedRounds:
                 try:
                     index = await self._run_round()
                 except NodestateError as error:
-                    for reader in self._sharing:
-                        reader.fail(error)
+                    for read in self._sharing:
+                        read.fail(error)
                 else:
-                    for reader in self._sharing:
-                        reader.succeed(index)
+                    for read in self._sharing:
+                        read.succeed(index)
                 self._sharing = []
         finally:
             self._is_running = False
@@ -356,10 +358,10 @@ class SharedRounds:
         self._timer = None
         now_s = self._clock.monotonic_s()
         is_anyone_left = False
-        for reader in (*self._sharing, *self._next):
-            if reader.give_up_at_s <= now_s:
-                reader.fail(NoLeaderError(NO_LEADER))
-            elif not reader.confirmed.done():
+        for read in (*self._sharing, *self._next):
+            if read.give_up_at_s <= now_s:
+                read.fail(NoLeaderError(NO_LEADER))
+            elif not read.confirmed.done():
                 is_anyone_left = True
         if is_anyone_left:
             self._timer = self._clock.call_later(DEADLINE_GRAIN_S, self._give_up)

@@ -171,7 +171,9 @@ class SystemNetwork:
         def protocol() -> asyncio.Protocol:
             if tls is None:
                 return _Protocol(accept())
-            return _Accepted(TlsStream(tls, is_accepting=True), accept, handshakes)
+            return _AcceptedSocket(
+                TlsStream(tls, is_accepting=True), accept, handshakes
+            )
 
         try:
             server = await loop.create_server(protocol, host, port, backlog=BACKLOG_MAX)
@@ -345,7 +347,7 @@ class _Sealed(asyncio.Protocol):
         raise NotImplementedError
 
 
-class _Accepted(_Sealed):
+class _AcceptedSocket(_Sealed):
     """An incoming TLS connection."""
 
     def __init__(
@@ -436,9 +438,9 @@ class _Handshakes:
 
     def __init__(self, complaints: Complaints) -> None:
         self._complaints = complaints
-        self._timers: dict[_Accepted, asyncio.TimerHandle] = {}
+        self._timers: dict[_AcceptedSocket, asyncio.TimerHandle] = {}
 
-    def begin(self, connection: _Accepted) -> None:
+    def begin(self, connection: _AcceptedSocket) -> None:
         """Track a handshake and start its timeout."""
         if len(self._timers) >= TLS_HANDSHAKES_MAX:
             self._make_room()
@@ -446,7 +448,7 @@ class _Handshakes:
             TLS_HANDSHAKE_S_MAX, self._expire, connection
         )
 
-    def end(self, connection: _Accepted) -> None:
+    def end(self, connection: _AcceptedSocket) -> None:
         """Stop tracking a handshake; idempotent."""
         timer = self._timers.pop(connection, None)
         if timer is not None:
@@ -458,7 +460,7 @@ class _Handshakes:
             self.end(connection)
             connection.abort()
 
-    def complain(self, connection: _Accepted, reason: str) -> None:
+    def complain(self, connection: _AcceptedSocket, reason: str) -> None:
         """Record why the peer was refused."""
         self.end(connection)
         self._complaints.note(connection.remote_host, reason)
@@ -470,7 +472,7 @@ class _Handshakes:
         self.complain(oldest, f"more than {TLS_HANDSHAKES_MAX} TLS handshakes at once")
         oldest.abort()
 
-    def _expire(self, connection: _Accepted) -> None:
+    def _expire(self, connection: _AcceptedSocket) -> None:
         self.complain(connection, f"no TLS within {TLS_HANDSHAKE_S_MAX} s")
         connection.abort()
 

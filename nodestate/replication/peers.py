@@ -26,17 +26,17 @@ from nodestate.raft.messages import (
     PROTOCOL_VERSION,
     Formation,
     Hello,
+    HelloRefusal,
     Message,
-    Refusal,
     Welcome,
 )
 from nodestate.replication.formation import (
     NOT_FORMED,
     NOT_MEMBER,
-    Claim,
-    Membership,
+    FormationState,
+    PeerClaim,
 )
-from nodestate.replication.transport import Receiver, Transport, knock
+from nodestate.replication.transport import PeerTransport, Receiver, try_handshake
 
 NO_MEMBER: Final = "no member of the cluster: an operator can add it"
 OTHER_DIRECTORY: Final = "another data directory than the member's"
@@ -96,7 +96,7 @@ class Peers:
         self._configured = {server.server_id: server for server in self.servers}
         self._has_saved_settings = False
         self._may_form = False
-        self._transport: Transport | None = None
+        self._transport: PeerTransport | None = None
         self._engine: Engine | None = None
         self._is_caught_up: Callable[[], bool] = lambda: False
         self._moves: dict[str, _Move] = {}
@@ -108,18 +108,18 @@ class Peers:
         self._last_refusals: dict[str, str] = {}
         self._strangers: dict[str, float] = {}
 
-    async def start(self, membership: Membership) -> None:
+    async def start(self, formation_state: FormationState) -> None:
         """Listen to peers, and dial those that are known."""
-        self._membership = membership
-        if self._engine is not None and membership.formation is not None:
-            self._compare_settings(self._engine, membership.formation)
+        self._formation_state = formation_state
+        if self._engine is not None and formation_state.formation is not None:
+            self._compare_settings(self._engine, formation_state.formation)
             self.servers = self._current_servers(self._engine)
         host, port = split_address(self._config.peer)
         if port == 0:
             # Nobody could know where: a server that is alone, and stays so.
             self.form_from_now_on()
             return
-        self._transport = Transport(
+        self._transport = PeerTransport(
             server_id=self._config.name,
             peers=self._places(),
             listen=(host, port),
@@ -132,7 +132,7 @@ class Peers:
             metrics=self._metrics,
         )
         await self._transport.start()
-        if membership.formation is not None:
+        if formation_state.formation is not None:
             return
         if self._config.formation_wait_s:
             self._spawner.spawn(self._wait_before_forming(), name="formation")
@@ -158,7 +158,7 @@ class Peers:
         """Say whether messages can be sent to the peer."""
         return self._transport is not None and self._transport.is_connected(peer_id)
 
-    async def knock(self, server: ServerAddress, *, deadline_s: float) -> str:
+    async def try_handshake(self, server: ServerAddress, *, deadline_s: float) -> str:
         """Return why a server cannot become a member; "" if it can, or is not there."""
         host, port = split_address(server.peer_address)
         transport = self._transport
@@ -167,7 +167,7 @@ class Peers:
         ):
             # It has welcomed this one, and another greeting would end that connection.
             return ""
-        return await knock(
+        return await try_handshake(
             server,
             self.hello(server.server_id),
             network=self._network,
@@ -198,7 +198,7 @@ class Peers:
 
     def _form_if_due(self) -> None:
         if self._may_form:
-            formation = self._membership.new_formation(self._ids.new_id())
+            formation = self._formation_state.new_formation(self._ids.new_id())
             if formation is not None:
                 self._form(formation)
 
@@ -206,7 +206,7 @@ class Peers:
 
     def hello(self, called_id: str) -> Hello:
         """Return what to say when dialling a server."""
-        own = self._membership.own
+        own = self._formation_state.own
         here = self._configured[own.server_id]
         members_index = 0
         if self._engine is not None:
@@ -218,7 +218,7 @@ class Peers:
             PROTOCOL_VERSION,
             own.server_id,
             own.incarnation,
-            self._membership.formation,
+            self._formation_state.formation,
             here.peer_address,
             called_id,
             here.http_address,
@@ -226,23 +226,23 @@ class Peers:
             own.server_id in self._moves,
         )
 
-    def judge_hello(self, hello: Hello) -> Welcome | Refusal:
+    def judge_hello(self, hello: Hello) -> Welcome | HelloRefusal:
         """Return the answer to a server that dials."""
-        claim = Claim(
+        claim = PeerClaim(
             hello.server_id, hello.incarnation, hello.formation, hello.called_id
         )
         reason = self._judge(claim, hello.address)
         if not reason and self._is_replaced(hello):
             reason = OTHER_DIRECTORY
         if reason:
-            return Refusal(reason)
+            return HelloRefusal(reason)
         self._callers[hello.server_id] = hello.incarnation
         self._take_address(hello)
-        own = self._membership.own
+        own = self._formation_state.own
         return Welcome(
             own.server_id,
             own.incarnation,
-            self._membership.formation,
+            self._formation_state.formation,
             LATEST_VERSION,
             self.rpc_addresses.get(own.server_id, ""),
         )
@@ -253,7 +253,7 @@ class Peers:
         Another incarnation at a member's logged address is that member after losing its
         disk.
         """
-        claim = Claim(welcome.server_id, welcome.incarnation, welcome.formation)
+        claim = PeerClaim(welcome.server_id, welcome.incarnation, welcome.formation)
         reason = self._judge(claim, "")
         move = self._moves.get(welcome.server_id)
         if (
@@ -290,9 +290,9 @@ class Peers:
         """Forget the peer's incarnation: it may come back with another data directory."""
         self._reached.pop(peer_id, None)
 
-    def _judge(self, claim: Claim, address: str) -> str:
-        was_formed = self._membership.formation is not None
-        reason = self._membership.judge(claim)
+    def _judge(self, claim: PeerClaim, address: str) -> str:
+        was_formed = self._formation_state.formation is not None
+        reason = self._formation_state.judge(claim)
         if not was_formed and claim.formation is None:
             self._form_if_due()
         elif not reason and self._is_stranger(claim.server_id, address):
@@ -356,7 +356,7 @@ class Peers:
 
     # Who the peers are
 
-    def is_members_word(self, peer_id: str) -> bool:
+    def has_member_incarnation(self, peer_id: str) -> bool:
         """Say whether the peer has the data directory that the log knows it by (F12)."""
         engine = self._engine
         if engine is None:

@@ -23,7 +23,7 @@ from nodestate.raft.core import NO_LEADER
 from nodestate.raft.messages import TOO_MANY_PROPOSALS, not_taken
 from nodestate.replication.attempts import (
     Attempt,
-    Ending,
+    AttemptEnding,
     Expired,
     MaybeAppended,
     NotAppended,
@@ -95,15 +95,15 @@ class LogProposer:
             return checked
         self._enter()
         started_at_s = self._clock.monotonic_s()
-        book = self._replica.attempts
-        pending = book.begin()
-        attempt = book.open(pending, started_at_s + deadline_s, is_only=True)
+        proposals = self._replica.proposals
+        pending = proposals.begin()
+        attempt = proposals.open(pending, started_at_s + deadline_s, is_only=True)
         try:
             body = _encode(pending, checked, None)
             self._replica.appender.append_as_leader(attempt, body, term=term)
             match await self._ending_of(attempt):
                 case Resolved(is_stale=True):
-                    book.renew(pending.origin, self._ids.new_id())
+                    proposals.renew(pending.origin, self._ids.new_id())
                     raise NoLeaderError(FORGOTTEN)
                 case Resolved(outcome=outcome):
                     assert outcome is not None, "a command has an outcome"
@@ -113,8 +113,8 @@ class LogProposer:
                 case MaybeAppended() | Expired():
                     raise OutcomeUnknownError(UNKNOWN)
         finally:
-            book.close(attempt)
-            book.finish(pending)
+            proposals.close(attempt)
+            proposals.finish(pending)
             self._leave(started_at_s)
 
     async def barrier(self, *, deadline_s: float) -> int:
@@ -148,8 +148,8 @@ class LogProposer:
         self._enter()
         started_at_s = self._clock.monotonic_s()
         give_up_at_s = started_at_s + deadline_s
-        book = self._replica.attempts
-        pending = book.begin()
+        proposals = self._replica.proposals
+        pending = proposals.begin()
         try:
             body, reason = _encode(pending, command, idempotency), NO_LEADER
             while True:
@@ -158,15 +158,15 @@ class LogProposer:
                         raise OutcomeUnknownError(UNKNOWN)
                     # Every attempt so far has certainly left nothing in the log.
                     raise not_taken(reason)
-                ending: Ending = _NO_LEADER
-                attempt = book.open(pending, give_up_at_s)
+                ending: AttemptEnding = _NO_LEADER
+                attempt = proposals.open(pending, give_up_at_s)
                 try:
                     if self._replica.appender.submit(attempt, body):
                         ending = await self._ending_of(attempt)
                 except TooBusyError as error:
                     ending = NotAppended(str(error))
                 finally:
-                    book.close(attempt)
+                    proposals.close(attempt)
                 match ending:
                     case Resolved():
                         pass
@@ -186,15 +186,15 @@ class LogProposer:
                     raise OutcomeUnknownError(FORGOTTEN)
                 # Its only entry was passed over, since the state machine may have forgotten
                 # the id: propose it under another.
-                book.finish(pending)
-                book.renew(pending.origin, self._ids.new_id())
-                pending = book.begin()
+                proposals.finish(pending)
+                proposals.renew(pending.origin, self._ids.new_id())
+                pending = proposals.begin()
                 body, reason = _encode(pending, command, idempotency), NO_LEADER
         finally:
-            book.finish(pending)
+            proposals.finish(pending)
             self._leave(started_at_s)
 
-    def _ending_of(self, attempt: Attempt) -> asyncio.Future[Ending]:
+    def _ending_of(self, attempt: Attempt) -> asyncio.Future[AttemptEnding]:
         """Return the future of the attempt's ending, and see to its deadline."""
         if self._expiry is None or attempt.give_up_at_s < self._expiry_at_s:
             self._expire_at(attempt.give_up_at_s)
@@ -210,7 +210,7 @@ class LogProposer:
     def _expire(self) -> None:
         self._expiry = None
         now_s = self._clock.monotonic_s()
-        next_s = self._replica.attempts.expire(now_s)
+        next_s = self._replica.proposals.expire(now_s)
         if next_s is not None:
             self._expire_at(max(next_s, now_s + EXPIRY_S_MIN))
 
@@ -220,7 +220,7 @@ class LogProposer:
         return max(0.0, min(RETRY_S_MIN + spread_s, remaining_s))
 
     def _enter(self) -> None:
-        has_room = self._replica.attempts.has_room()
+        has_room = self._replica.proposals.has_room()
         if self._in_flight_count >= self._in_flight_max or not has_room:
             raise TooBusyError(TOO_MANY_PROPOSALS)
         self._in_flight_count += 1

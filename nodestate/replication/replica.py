@@ -32,35 +32,35 @@ from nodestate.ports import (
     Spawner,
 )
 from nodestate.raft import entries
-from nodestate.raft.core import Beginning, Engine, Surroundings, Timeouts
+from nodestate.raft.core import Engine, EngineConfig, EnginePorts, Timeouts
 from nodestate.raft.entries import Envelope, Noop
 from nodestate.raft.members import ConfigurationLog, decode_image, initial_configuration
 from nodestate.raft.messages import (
-    Answer,
     AppendReply,
     DigestVerdict,
     EngineMessage,
     Formation,
     Message,
+    PeerReply,
+    PeerRequest,
     Proposal,
     ProposalReply,
-    Question,
     SnapshotReply,
     StateDigest,
     VoteReply,
 )
 from nodestate.replication.agreement import Agreement, Electorate
-from nodestate.replication.attempts import Appender, AttemptBook, Resolved
+from nodestate.replication.attempts import Appender, PendingProposals, Resolved
 from nodestate.replication.formation import (
-    Membership,
+    FormationState,
     first_entry,
     load_identity,
     read_first_entry,
     record_cluster,
 )
-from nodestate.replication.leader_calls import Questions, Reads
+from nodestate.replication.leader_calls import PeerRequests, Reads
 from nodestate.replication.peers import Peers
-from nodestate.replication.snapshotting import Snapshotting, Subject
+from nodestate.replication.snapshotting import SnapshotOwner, Snapshotting
 from nodestate.storage.journal import Journal
 from nodestate.storage.records import Entry, LogBase
 from nodestate.storage.snapshots import EventFile, SnapshotInfo, SnapshotStore, release
@@ -198,7 +198,7 @@ ENTRIES_PER_TIMING: Final = 16
 
 AppliedCallback = Callable[[int, Sequence[Event]], None]
 OtherMessage = (
-    Proposal | ProposalReply | Question | Answer | StateDigest | DigestVerdict
+    Proposal | ProposalReply | PeerRequest | PeerReply | StateDigest | DigestVerdict
 )
 _COUNTED: Final = (AppendReply, VoteReply, SnapshotReply, StateDigest)
 """Votes, acknowledgements and digests: they count only if they come from a member."""
@@ -246,9 +246,11 @@ class Replica:
             metrics=metrics,
             logger=logger,
         )
-        self.attempts = AttemptBook(self._server_id, ids.new_id())
-        self.appender = Appender(self.attempts, self.peers)
-        self.questions = Questions(send=self.peers.send, clock=clock, spawner=spawner)
+        self.proposals = PendingProposals(self._server_id, ids.new_id())
+        self.appender = Appender(self.proposals, self.peers)
+        self.peer_requests = PeerRequests(
+            send=self.peers.send, clock=clock, spawner=spawner
+        )
         self._reads = Reads(self, clock=clock, spawner=spawner)
         self._applied_waiters = AppliedWaiters(clock)
         self._change_waiters = ChangeWaiters(clock)
@@ -288,7 +290,7 @@ class Replica:
         self._begin_from(snapshot, self._journal)
         self._spawner.spawn(self._journal.run(self._on_durable), name="journal")
         self._spawner.spawn(self.run(), name="replica")
-        await self.peers.start(self._membership)
+        await self.peers.start(self._formation_state)
 
     def _begin_from(self, snapshot: SnapshotInfo | None, journal: Journal) -> None:
         """Load the snapshot, and rejoin the cluster that the disk knows of, if any."""
@@ -299,12 +301,12 @@ class Replica:
             self._state = self._store.load_now(snapshot)
             self._event_file.load_now(snapshot)
             image = decode_image(snapshot.configuration)
-            self._membership = Membership(own, servers, image.formation)
+            self._formation_state = FormationState(own, servers, image.formation)
             known = ConfigurationLog(snapshot.configuration_index, image.configuration)
             self._take_part(known, applied_index=snapshot.index)
             return
         formation = read_first_entry(journal.entry(1)) if has_log else None
-        self._membership = Membership(
+        self._formation_state = FormationState(
             own, servers, formation, is_joining=self._config.join
         )
         if formation is not None:
@@ -390,7 +392,7 @@ class Replica:
             self._logger.info(
                 "leader changed", leader=self._leader_id, term=engine.term()
             )
-            self.attempts.on_leader_changed(self._leader_id)
+            self.proposals.on_leader_changed(self._leader_id)
         self._change_waiters.wake()
         for callback in self._on_change:
             callback()
@@ -411,8 +413,8 @@ class Replica:
             if isinstance(body, Envelope):
                 self._apply_command(entry, body)
             elif isinstance(body, Noop) and body.origin is not None:
-                self.attempts.resolve(body.origin, Resolved(entry.index, None))
-            self.attempts.on_applied(entry.index, entry.term)
+                self.proposals.resolve(body.origin, Resolved(entry.index, None))
+            self.proposals.on_applied(entry.index, entry.term)
             self._applied_bytes += len(entry.body)
             if entry.index % self._config.digest_entries == 0 and self._is_caught_up:
                 self._agreement.on_applied_index(entry.index, self._state)
@@ -438,7 +440,7 @@ class Replica:
             for callback in self._on_applied:
                 callback(index, applied.events)
         if envelope.origin.server_id == self._server_id:
-            self.attempts.resolve(envelope.origin, Resolved(index, applied.outcome))
+            self.proposals.resolve(envelope.origin, Resolved(index, applied.outcome))
 
     def on_applied(self, callback: AppliedCallback) -> None:
         """Call back with the index and events of each entry that had any.
@@ -456,7 +458,7 @@ class Replica:
         self._spawner.spawn(release(old, self._clock), name="release old state")
         self.history.skip_to(index)
         self._status.forget()
-        self.attempts.on_installed(index, self._find_remembered)
+        self.proposals.on_installed(index, self._find_remembered)
         self._touched.clear()
         self._watch.wake_all()
         self._tell_applied(self.engine)
@@ -525,7 +527,9 @@ class Replica:
 
     def on_message(self, peer_id: str, message: Message) -> None:
         """Handle a message from a peer; votes and acknowledgements only from a member."""
-        if isinstance(message, _COUNTED) and not self.peers.is_members_word(peer_id):
+        if isinstance(message, _COUNTED) and not self.peers.has_member_incarnation(
+            peer_id
+        ):
             return
         if not isinstance(message, EngineMessage):
             self._act_on(peer_id, message)
@@ -539,10 +543,10 @@ class Replica:
                 self.appender.on_proposal(peer_id, message)
             case ProposalReply():
                 self.appender.on_reply(peer_id, message)
-            case Question():
-                self.questions.on_question(peer_id, message)
-            case Answer():
-                self.questions.on_answer(peer_id, message)
+            case PeerRequest():
+                self.peer_requests.on_request(peer_id, message)
+            case PeerReply():
+                self.peer_requests.on_answer(peer_id, message)
             case StateDigest():
                 self._agreement.on_digest(peer_id, message)
             case DigestVerdict():
@@ -559,8 +563,8 @@ class Replica:
     def on_disconnected(self, peer_id: str) -> None:
         """Take messages that were in flight for lost."""
         self.peers.on_disconnected(peer_id)
-        self.questions.on_disconnected(peer_id)
-        self.attempts.on_disconnected(peer_id)
+        self.peer_requests.on_disconnected(peer_id)
+        self.proposals.on_disconnected(peer_id)
         if self.engine is not None:
             self.snapshots.on_disconnected(peer_id)
             self._agreement.on_disconnected(peer_id)
@@ -576,8 +580,8 @@ class Replica:
             self._journal.append((first_entry(formation),))
 
     def _become_member(self, formation: Formation) -> None:
-        self._membership.adopt(formation)
-        own = self._membership.own
+        self._formation_state.adopt(formation)
+        own = self._formation_state.own
         is_founder = (own.server_id, own.incarnation) in formation.members
         event = "cluster formed" if is_founder else "cluster found"
         self._logger.info(event, cluster_id=formation.cluster_id)
@@ -588,9 +592,11 @@ class Replica:
     def _take_part(self, known: ConfigurationLog, *, applied_index: int) -> None:
         """Build what a member needs: snapshots, engine, and comparing states."""
         assert self._journal is not None
-        formation = self._membership.formation
+        formation = self._formation_state.formation
         assert formation is not None
-        own = record_cluster(self._disk, self._membership.own, formation.cluster_id)
+        own = record_cluster(
+            self._disk, self._formation_state.own, formation.cluster_id
+        )
         config, send = self._config, self.peers.send
         clock, spawner = self._clock, self._spawner
         metrics, logger = self._metrics, self._logger
@@ -606,7 +612,7 @@ class Replica:
             logger=logger,
         )
         engine = Engine(
-            Beginning(
+            EngineConfig(
                 own.server_id,
                 own.incarnation,
                 known,
@@ -617,7 +623,7 @@ class Replica:
                 ),
                 applied_index,
             ),
-            Surroundings(
+            EnginePorts(
                 journal=self._journal,
                 send=send,
                 is_connected=self.peers.is_connected,
@@ -631,7 +637,7 @@ class Replica:
             ),
         )
         self.snapshots.attach(
-            Subject(formation, engine, lambda: self._state, self._adopt)
+            SnapshotOwner(formation, engine, lambda: self._state, self._adopt)
         )
         self._agreement = Agreement(
             Electorate(
@@ -650,7 +656,7 @@ class Replica:
         )
         self.engine = engine
         self.appender.attach(engine, self._journal)
-        self.questions.attach(engine)
+        self.peer_requests.attach(engine)
         self._status.forget()
         self.peers.take_part(engine, self.is_caught_up)
         if not engine.has_vote():

@@ -20,7 +20,7 @@ from nodestate.errors import JournalError, SnapshotError
 from nodestate.fsm.state import State
 from nodestate.ports import LogEnds, Metrics, SavedSnapshot, Spawner
 from nodestate.raft.core import Engine
-from nodestate.raft.members import Image, decode_image, encode_image
+from nodestate.raft.members import ClusterImage, decode_image, encode_image
 from nodestate.raft.messages import Formation, Send, SnapshotChunk, SnapshotReply
 from nodestate.replication.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from nodestate.storage.journal import Journal
@@ -47,7 +47,7 @@ class Limits(NamedTuple):
     tail_entries: int
 
 
-class _Applied(msgspec.Struct, frozen=True, order=True, gc=False):
+class _AppliedAmount(msgspec.Struct, frozen=True, order=True, gc=False):
     """How much this server has applied since it started."""
 
     entry_count: int
@@ -93,9 +93,9 @@ class Compactor:
         self._clock = clock
         self._spawner = spawner
         self._logger = logger
-        self._applied = _Applied(0, 0)
+        self._applied = _AppliedAmount(0, 0)
         # The part of `_applied` that the newest snapshot covers.
-        self._covered = _Applied(0, 0)
+        self._covered = _AppliedAmount(0, 0)
         # Set from the capture until the log is compacted; done once the snapshot is durable.
         self._under_way: asyncio.Future[SnapshotInfo] | None = None
         self._idle = asyncio.Event()
@@ -107,7 +107,7 @@ class Compactor:
     def note_applied(self, entry_count: int, byte_count: int) -> None:
         """Count entries that were applied."""
         applied = self._applied
-        self._applied = _Applied(
+        self._applied = _AppliedAmount(
             applied.entry_count + entry_count, applied.byte_count + byte_count
         )
 
@@ -163,7 +163,7 @@ class Compactor:
     async def _write(
         self,
         captured: Capture,
-        applied: _Applied,
+        applied: _AppliedAmount,
         result: asyncio.Future[SnapshotInfo],
     ) -> None:
         started_s = self._clock.monotonic_s()
@@ -264,7 +264,7 @@ def _fail(result: asyncio.Future[SnapshotInfo], reason: str) -> None:
 NOT_IN_TIME: Final = "the snapshot was not written in time"
 
 
-class Subject(NamedTuple):
+class SnapshotOwner(NamedTuple):
     """The replica being snapshotted.
 
     `adopt` replaces its state by that of an installed snapshot, at a given index.
@@ -332,8 +332,8 @@ class Snapshotting:
             logger=logger,
         )
 
-    def attach(self, subject: Subject) -> None:
-        self._subject = subject
+    def attach(self, owner: SnapshotOwner) -> None:
+        self._owner = owner
 
     # Called by the replica
 
@@ -361,7 +361,7 @@ class Snapshotting:
 
         Raises `SnapshotError` if it cannot be written in time.
         """
-        wanted_index = self._subject.engine.applied_index()
+        wanted_index = self._owner.engine.applied_index()
         try:
             async with asyncio.timeout(deadline_s):
                 # One that began before this call may lack acknowledged writes.
@@ -401,7 +401,7 @@ class Snapshotting:
 
     def need_snapshot(self, peer_id: str) -> None:
         """Send a snapshot to a follower whose next entry is no longer in the log."""
-        self._sender.offer(peer_id, self._subject.engine.term())
+        self._sender.offer(peer_id, self._owner.engine.term())
 
     def on_chunk(self, leader_id: str, chunk: SnapshotChunk) -> None:
         self._receiver.on_chunk(leader_id, chunk)
@@ -412,20 +412,20 @@ class Snapshotting:
     # Called by sender and receiver, which exist before the replica is set
 
     def _on_peer_installed(self, peer_id: str, index: int) -> None:
-        self._subject.engine.on_installed(peer_id, index)
+        self._owner.engine.on_installed(peer_id, index)
 
     def _reply(self, peer_id: str, reply: SnapshotReply) -> None:
-        self._subject.engine.post(peer_id, reply)
+        self._owner.engine.post(peer_id, reply)
 
     def _term(self) -> int:
-        return self._subject.engine.term()
+        return self._owner.engine.term()
 
     def _is_needed(self, index: int) -> bool:
-        return index > self._subject.engine.commit_index()
+        return index > self._owner.engine.commit_index()
 
     def _capture(self) -> Capture | None:
         """Return the present state and its index, `None` if there is nothing to write."""
-        engine, state = self._subject.engine, self._subject.state()
+        engine, state = self._owner.engine, self._owner.state()
         index, newest = engine.applied_index(), self._store.newest()
         if newest is not None and index <= newest.index:
             return None
@@ -434,11 +434,11 @@ class Snapshotting:
             return None
         configuration_index, configuration = engine.configuration_as_of(index)
         engine.forget_configurations_before(self._journal.base_index())
-        formation = self._subject.formation
+        formation = self._owner.formation
         meta = SnapshotMeta(
             index=index,
             term=self._journal.term_at(index),
-            configuration=encode_image(Image(formation, configuration)),
+            configuration=encode_image(ClusterImage(formation, configuration)),
             configuration_index=configuration_index,
             cluster_id=formation.cluster_id,
         )
@@ -446,13 +446,13 @@ class Snapshotting:
 
     def _install(self, info: SnapshotInfo, state: State) -> None:
         """Replace log and state by a snapshot of the leader that is durable here."""
-        subject = self._subject
+        owner = self._owner
         image = decode_image(info.configuration)
-        if image.formation != subject.formation:
+        if image.formation != owner.formation:
             raise JournalError(f"{info.name} is of another cluster: {info.cluster_id}")
         self._journal.reset_to(LogBase(info.index, info.term))
-        subject.engine.adopt_snapshot(
+        owner.engine.adopt_snapshot(
             info.index, info.configuration_index, image.configuration
         )
         self._compactor.note_installed()
-        subject.adopt(state, info.index)
+        owner.adopt(state, info.index)

@@ -26,8 +26,8 @@ from nodestate.ports import (
 from nodestate.raft.messages import (
     PROTOCOL_VERSION,
     Hello,
+    HelloRefusal,
     Message,
-    Refusal,
     Welcome,
     answer_reader,
     encode_frame,
@@ -52,7 +52,7 @@ WRITE_BUFFER_BYTES_MAX: Final = 32 << 20
 class OutgoingOwner(Protocol):
     """What an outgoing link tells whoever dialled it."""
 
-    def take_answer(self, link: "Outgoing", answer: Welcome | Refusal) -> bool:
+    def take_answer(self, link: "Outgoing", answer: Welcome | HelloRefusal) -> bool:
         """Say whether the link may be used."""
 
     def take_end(self, link: "Outgoing", reason: str) -> None:
@@ -65,7 +65,7 @@ class IncomingOwner(Protocol):
     def admit(self, link: "Incoming") -> bool:
         """Say whether there is room for one more handshake."""
 
-    def judge(self, link: "Incoming", hello: Hello) -> Welcome | Refusal:
+    def judge(self, link: "Incoming", hello: Hello) -> Welcome | HelloRefusal:
         """Answer a peer's handshake; accepting it ends the peer's older link."""
 
     def deliver(self, peer_id: str, message: Message) -> None:
@@ -221,7 +221,7 @@ class Incoming:
         answer = self._owner.judge(self, hello)
         assert self._connection is not None
         self._connection.write(encode_frame(answer))
-        if isinstance(answer, Refusal):
+        if isinstance(answer, HelloRefusal):
             self._owner.complain(self, answer.reason)
             # Not aborted: the reason should still arrive.
             self._connection.close()
@@ -264,7 +264,7 @@ class Handshake(Protocol):
     def hello(self, called_id: str) -> Hello:
         """Return how this server introduces itself now to the one that it calls."""
 
-    def judge_hello(self, hello: Hello) -> Welcome | Refusal:
+    def judge_hello(self, hello: Hello) -> Welcome | HelloRefusal:
         """Say whether a server that dialled may send to this one."""
 
     def judge_welcome(self, welcome: Welcome) -> str:
@@ -287,7 +287,7 @@ class Receiver(Protocol):
         """Take note that they cannot any more; some that were sent may be lost."""
 
 
-class Transport:
+class PeerTransport:
     """The connections of this server to its peers."""
 
     def __init__(  # noqa: PLR0913  every one is a thing of its own
@@ -313,7 +313,7 @@ class Transport:
         self._handshake = handshake
         self._receiver = receiver
         self._peers = {
-            peer_id: _Peer(peer_id, address)
+            peer_id: _DialledPeer(peer_id, address)
             for peer_id, address in sorted(peers.items())
             if peer_id != server_id
         }
@@ -339,7 +339,7 @@ class Transport:
             return
         known = self._peers.get(peer_id)
         if known is None:
-            peer = self._peers[peer_id] = _Peer(peer_id, (host, port))
+            peer = self._peers[peer_id] = _DialledPeer(peer_id, (host, port))
             self._spawner.spawn(self._dial(peer), name=f"dial {peer_id}")
         elif known.address != (host, port):
             known.address = (host, port)
@@ -405,10 +405,10 @@ class Transport:
 
     # What the links ask and tell.
 
-    def take_answer(self, link: Outgoing, answer: Welcome | Refusal) -> bool:
+    def take_answer(self, link: Outgoing, answer: Welcome | HelloRefusal) -> bool:
         """Use the link if both sides want it."""
         peer = self._peers[link.peer_id]
-        if isinstance(answer, Refusal):
+        if isinstance(answer, HelloRefusal):
             self._note_failure(peer, f"refused: {answer.reason}")
             self._handshake.was_refused(peer.peer_id, answer.reason)
             return False
@@ -450,19 +450,21 @@ class Transport:
         self._half_open.add(link)
         return True
 
-    def judge(self, link: Incoming, hello: Hello) -> Welcome | Refusal:
+    def judge(self, link: Incoming, hello: Hello) -> Welcome | HelloRefusal:
         """Ask the handshake about a peer that we know; its older link ends."""
         if hello.protocol != PROTOCOL_VERSION:
-            return Refusal(f"protocol {hello.protocol}, expected {PROTOCOL_VERSION}")
+            return HelloRefusal(
+                f"protocol {hello.protocol}, expected {PROTOCOL_VERSION}"
+            )
         certified = link.peer_name()
         if certified is not None and certified != hello.server_id:
-            return Refusal(f"its certificate is that of {certified!r}")
+            return HelloRefusal(f"its certificate is that of {certified!r}")
         if hello.server_id == self._server_id:
-            return Refusal(SAME_NAME)
+            return HelloRefusal(SAME_NAME)
         address = _address_in(hello)
         known = self._peers.get(hello.server_id)
         if known is None and (address is None or len(self._peers) >= PEERS_MAX):
-            return Refusal(f"{hello.server_id!r} is no server of this cluster")
+            return HelloRefusal(f"{hello.server_id!r} is no server of this cluster")
         answer = self._handshake.judge_hello(hello)
         if isinstance(answer, Welcome):
             if known is None and address is not None:
@@ -512,7 +514,7 @@ class Transport:
             lambda: float(sum(peer.is_up for peer in self._peers.values())),
         )
 
-    async def _dial(self, peer: "_Peer") -> None:
+    async def _dial(self, peer: "_DialledPeer") -> None:
         """Keep one connection to the peer, for as long as this server runs."""
         while not (self._is_closed or peer.is_gone):
             peer.wake.clear()
@@ -520,7 +522,7 @@ class Transport:
             if not peer.wake.is_set():
                 await self._back_off(peer)
 
-    async def _connect(self, peer: "_Peer") -> None:
+    async def _connect(self, peer: "_DialledPeer") -> None:
         """Dial once; return when that connection has ended, or has not come about."""
         hello = partial(self._handshake.hello, peer.peer_id)
         link = Outgoing(peer.peer_id, hello, self)
@@ -537,7 +539,7 @@ class Transport:
         finally:
             timer.cancel()
 
-    async def _back_off(self, peer: "_Peer") -> None:
+    async def _back_off(self, peer: "_DialledPeer") -> None:
         """Wait for the back-off with jitter, or until `peer.wake` is set."""
         pause_s = peer.backoff_s * (0.5 + self._ids.jitter() / 2)
         peer.backoff_s = min(2 * peer.backoff_s, BACKOFF_S_MAX)
@@ -547,14 +549,14 @@ class Transport:
         finally:
             timer.cancel()
 
-    def _note_failure(self, peer: "_Peer", reason: str) -> None:
+    def _note_failure(self, peer: "_DialledPeer", reason: str) -> None:
         """Log the first of a row of failures."""
         if not peer.has_failed and not self._is_closed:
             peer.has_failed = True
             log.warning("peer not reached", peer_id=peer.peer_id, reason=reason)
 
 
-class _Peer:
+class _DialledPeer:
     """What is known of dialling one peer; `wake` asks for the next attempt at once."""
 
     def __init__(self, peer_id: str, address: tuple[str, int]) -> None:
@@ -596,7 +598,7 @@ OF_ANOTHER_CLUSTER: Final = (
 _NO_ANSWER: Final = "no answer"
 
 
-async def knock(
+async def try_handshake(
     server: ServerAddress,
     hello: Hello,
     *,
@@ -631,10 +633,10 @@ class _Probe:
         self._own_id = own_id
         self._is_answered = False
 
-    def take_answer(self, _: Outgoing, answer: Welcome | Refusal) -> bool:
+    def take_answer(self, _: Outgoing, answer: Welcome | HelloRefusal) -> bool:
         """Record a refusal that adding the server would not cure."""
         self._is_answered = True
-        if isinstance(answer, Refusal):
+        if isinstance(answer, HelloRefusal):
             if is_of_another_cluster(answer.reason):
                 self.objection = OF_ANOTHER_CLUSTER
             elif answer.reason == SAME_NAME and self._server_id != self._own_id:

@@ -33,11 +33,11 @@ from nodestate.storage.records import (
     SEGMENT_BYTES_MIN,
     VOTE_BYTES_MAX,
     Entry,
-    Fault,
     HardState,
-    Kind,
+    JournalRecord,
     LogBase,
-    Record,
+    RecordFault,
+    RecordKind,
     Segment,
     SegmentScan,
     decode_durable,
@@ -139,7 +139,7 @@ class Recovered:
         return True
 
     def replay(
-        self, number: int, segment_bytes: int, records: Sequence[Record]
+        self, number: int, segment_bytes: int, records: Sequence[JournalRecord]
     ) -> None:
         """Replay one segment's records in order."""
         highest_index = 0
@@ -173,10 +173,10 @@ class Recovered:
             self.base = LogBase(self.base.index, 0)
         return ""
 
-    def _replay_record(self, record: Record) -> int:
+    def _replay_record(self, record: JournalRecord) -> int:
         """Return the index of an entry or a snapshot mark, 0 for any other record."""
         index = 0
-        if record.kind == Kind.ENTRY:
+        if record.kind == RecordKind.ENTRY:
             entry = decode_entry(record.payload)
             index = entry.index
             if self.base.index == _UNKNOWN:
@@ -184,13 +184,13 @@ class Recovered:
             assert index == self._log_end().index + 1, index
             self.entries.append(entry)
             self.positions.append(record.position)
-        elif record.kind == Kind.TRUNCATE:
+        elif record.kind == RecordKind.TRUNCATE:
             self._truncate(decode_truncation(record.payload))
-        elif record.kind == Kind.SNAPSHOT:
+        elif record.kind == RecordKind.SNAPSHOT:
             base = decode_snapshot_mark(record.payload)
             index = self._marked_index = base.index
             self._rebase(base)
-        elif record.kind == Kind.HARD_STATE:
+        elif record.kind == RecordKind.HARD_STATE:
             self.hard_state = decode_hard_state(record.payload)
         self.position = record.position
         return index
@@ -307,7 +307,7 @@ def _check_durable(disk: Disk, recovered: Recovered) -> None:
         # The directory is new, or was last used by a version without this file.
         return
     durable = decode_durable(content)
-    if isinstance(durable, Fault):
+    if isinstance(durable, RecordFault):
         # The journal itself is in order, and one damaged file proves nothing against it.
         log.warning("file cannot be read", file=DURABLE_FILE, reason=durable.reason)
     elif recovered.position < durable:
@@ -349,12 +349,12 @@ def _read_segment(
 def _begin_late(name: str, data: bytes, number: int, recovered: Recovered) -> None:
     """Start from the oldest segment that is left, after others were removed."""
     record = decode_record(data, 0, number)
-    if isinstance(record, Fault):
+    if isinstance(record, RecordFault):
         _refuse(name, 0, f"{record.reason}; the segments before it are gone")
-    if record.kind != Kind.SEGMENT:
+    if record.kind != RecordKind.SEGMENT:
         _refuse(name, 0, f"kind {record.kind} in the wrong place")
     header = decode_segment(record.payload)
-    if isinstance(header, Fault):
+    if isinstance(header, RecordFault):
         _refuse(name, 0, header.reason)
     recovered.begin_late(header, record.position)
 
@@ -395,7 +395,7 @@ def _check_segment(segment: _SegmentRead, number: int, recovered: Recovered) -> 
     if scan.end == 0:
         return
     header = decode_segment(scan.records[0].payload)
-    if isinstance(header, Fault):
+    if isinstance(header, RecordFault):
         _refuse(name, 0, header.reason)
     if header.number != number:
         _refuse(name, 0, f"segment {header.number}, expected {number}")
@@ -428,7 +428,7 @@ def _settle(segment: _SegmentRead, recovered: Recovered) -> None:
     wiped_bytes = scan.used - scan.end if scan.fault else 0
     segment.file.write_and_sync_now(start, kept + bytes(max(wiped_bytes, 0)))
     mark = encode_record(
-        Kind.SYNCED,
+        RecordKind.SYNCED,
         b"",
         position=recovered.position,
         synced=recovered.position,
@@ -476,7 +476,7 @@ sync of it in each round would double the time that a write waits for the disk.
 class _Change(NamedTuple):
     """A change other than an entry that waits to be written, and the log's end after it."""
 
-    kind: Kind
+    kind: RecordKind
     payload: bytes
     log_end: LogBase
 
@@ -658,7 +658,7 @@ class Journal:
         offset = self._offset_of(index)
         del self._entries[offset:]
         del self._positions[offset:]
-        self._buffer_change(Kind.TRUNCATE, encode_truncation(index))
+        self._buffer_change(RecordKind.TRUNCATE, encode_truncation(index))
 
     def reset_to(self, base: LogBase) -> None:
         """Begin the log after a durable snapshot, whose last entry is `base`.
@@ -673,7 +673,7 @@ class Journal:
         self._base = base
         self._entries.clear()
         self._positions.clear()
-        self._buffer_change(Kind.SNAPSHOT, encode_snapshot_mark(base))
+        self._buffer_change(RecordKind.SNAPSHOT, encode_snapshot_mark(base))
 
     def first_within(self, indexes: range, bytes_max: int) -> int:
         """Return the first of these indexes from which on their bodies fit `bytes_max`."""
@@ -709,7 +709,7 @@ class Journal:
         if len((voted_for or "").encode()) > VOTE_BYTES_MAX:
             raise JournalError(f"vote of more than {VOTE_BYTES_MAX} bytes")
         self._hard_state = hard_state
-        self._buffer_change(Kind.HARD_STATE, encode_hard_state(hard_state))
+        self._buffer_change(RecordKind.HARD_STATE, encode_hard_state(hard_state))
 
     def position(self) -> int:
         """Return the number of the last change made."""
@@ -852,7 +852,7 @@ class Journal:
                 f"the journal cannot be changed any more: {self._failure}"
             )
 
-    def _buffer_change(self, kind: Kind, payload: bytes) -> None:
+    def _buffer_change(self, kind: RecordKind, payload: bytes) -> None:
         self._position += 1
         self._buffer.append(_Change(kind, payload, self._log_end()))
         self._buffered_bytes += RECORD_BYTES_MIN + len(payload)
@@ -942,19 +942,21 @@ class Journal:
                 position += 1
                 kind, payload, self._written_log_end = change
                 parts.append(self._encode(kind, payload, position, synced))
-                if kind is Kind.HARD_STATE:
+                if kind is RecordKind.HARD_STATE:
                     self._written_hard_state = decode_hard_state(payload)
-                elif kind is Kind.SNAPSHOT:
+                elif kind is RecordKind.SNAPSHOT:
                     highest_index = max(highest_index, change.log_end.index)
             buffer.popleft()
             self._offset = offset = end
         self._buffered_bytes -= offset - first_offset
         assert position > synced
         self._segments[-1].highest_index = highest_index
-        mark = self._encode(Kind.SYNCED, b"", position, position)
+        mark = self._encode(RecordKind.SYNCED, b"", position, position)
         return _Round(b"".join(parts), mark, position)
 
-    def _encode(self, kind: Kind, payload: bytes, position: int, synced: int) -> bytes:
+    def _encode(
+        self, kind: RecordKind, payload: bytes, position: int, synced: int
+    ) -> bytes:
         return encode_record(
             kind,
             payload,
@@ -972,7 +974,9 @@ class Journal:
             self._written_hard_state,
             LogBase(log_end.index, log_end.term),
         )
-        return self._encode(Kind.SEGMENT, encode_segment(header), position, position)
+        return self._encode(
+            RecordKind.SEGMENT, encode_segment(header), position, position
+        )
 
     def _fits(self, end: int) -> bool:
         """Say whether a record may end there: the closing mark must fit behind it."""

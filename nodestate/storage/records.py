@@ -41,7 +41,7 @@ RECORD_BYTES_MIN: Final = _HEADER.size
 ENTRY_OVERHEAD_BYTES: Final = _HEADER.size + _ENTRY.size
 
 
-class Kind(IntEnum):
+class RecordKind(IntEnum):
     """A record's type. The numbers are on disk and must never change."""
 
     SEGMENT = 1
@@ -52,8 +52,8 @@ class Kind(IntEnum):
     SNAPSHOT = 6
 
 
-_KINDS: Final = frozenset(int(kind) for kind in Kind)
-_ENTRY_KIND: Final = int(Kind.ENTRY)
+_KINDS: Final = frozenset(int(kind) for kind in RecordKind)
+_ENTRY_KIND: Final = int(RecordKind.ENTRY)
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -93,7 +93,7 @@ class Segment(NamedTuple):
     log_end: LogBase | None
 
 
-class Record(NamedTuple):
+class JournalRecord(NamedTuple):
     """A record whose checksum is right; `end` is the offset after it."""
 
     kind: int
@@ -103,7 +103,7 @@ class Record(NamedTuple):
     end: int
 
 
-class Fault(NamedTuple):
+class RecordFault(NamedTuple):
     """Why the bytes at an offset are not a valid record."""
 
     reason: str
@@ -118,7 +118,7 @@ class SegmentScan(NamedTuple):
     position claimed by any valid record, including those after the fault.
     """
 
-    records: list[Record]
+    records: list[JournalRecord]
     position: int
     end: int
     used: int
@@ -158,36 +158,38 @@ def encode_entry_head(
 def encode_durable(position: int) -> bytes:
     """Return the content of the file that says up to where the journal is durable."""
     return encode_record(
-        Kind.SYNCED, b"", position=position, synced=position, number=0, offset=0
+        RecordKind.SYNCED, b"", position=position, synced=position, number=0, offset=0
     )
 
 
-def decode_durable(data: bytes) -> int | Fault:
+def decode_durable(data: bytes) -> int | RecordFault:
     """Read that position, or say why it cannot be read."""
     record = decode_record(data, 0, 0)
-    return record if isinstance(record, Fault) else record.position
+    return record if isinstance(record, RecordFault) else record.position
 
 
-def decode_record(data: bytes, offset: int, number: int) -> Record | Fault:
+def decode_record(data: bytes, offset: int, number: int) -> JournalRecord | RecordFault:
     """Read the record at `offset` of segment `number`, or say what is wrong with it."""
     start = offset + _HEADER.size
     if start > len(data):
-        return Fault(f"the file ends at {len(data)}, inside a record's header")
+        return RecordFault(f"the file ends at {len(data)}, inside a record's header")
     magic, checksum, length, kind, position, synced = _HEADER.unpack_from(data, offset)
     if magic != _MAGIC:
-        return Fault(f"expected a record's mark {_MAGIC.hex()}, found {magic.hex()}")
+        return RecordFault(
+            f"expected a record's mark {_MAGIC.hex()}, found {magic.hex()}"
+        )
     if length > PAYLOAD_BYTES_MAX:
-        return Fault(f"length {length}, at most {PAYLOAD_BYTES_MAX} expected")
+        return RecordFault(f"length {length}, at most {PAYLOAD_BYTES_MAX} expected")
     end = start + length
     if end > len(data):
-        return Fault(f"length {length}, but the file ends at {len(data)}")
+        return RecordFault(f"length {length}, but the file ends at {len(data)}")
     view = memoryview(data)[offset + _CHECKED_FROM : end]
     found = zlib.crc32(view, zlib.crc32(_PLACE.pack(number, offset)))
     if found != checksum:
-        return Fault(f"checksum {found:08x}, expected {checksum:08x}")
+        return RecordFault(f"checksum {found:08x}, expected {checksum:08x}")
     if kind not in _KINDS:
-        return Fault(f"kind {kind} is unknown to this version")
-    return Record(kind, position, synced, data[start:end], end)
+        return RecordFault(f"kind {kind} is unknown to this version")
+    return JournalRecord(kind, position, synced, data[start:end], end)
 
 
 def scan_segment(data: bytes, number: int, position: int) -> SegmentScan:
@@ -197,18 +199,18 @@ def scan_segment(data: bytes, number: int, position: int) -> SegmentScan:
     is never taken for evidence, and neither is one that the disk put elsewhere.
     """
     used = len(data.rstrip(b"\0"))
-    records: list[Record] = []
+    records: list[JournalRecord] = []
     offset, synced, fault = 0, 0, ""
     while offset < used and not fault:
         found = decode_record(data, offset, number)
-        if isinstance(found, Fault):
+        if isinstance(found, RecordFault):
             fault = found.reason
             break
         synced = max(synced, found.synced)
         fault = _order_fault(found, position, is_first=not records)
         if fault:
             break
-        if found.kind == Kind.SYNCED:
+        if found.kind == RecordKind.SYNCED:
             # The next round overwrites this mark, so nothing whole can stand behind it.
             if found.end < used:
                 fault = "bytes behind the closing mark"
@@ -272,12 +274,12 @@ def encode_segment(segment: Segment) -> bytes:
     )
 
 
-def decode_segment(payload: bytes) -> Segment | Fault:
-    """Decode a segment header; a `Fault` if its format is unknown."""
+def decode_segment(payload: bytes) -> Segment | RecordFault:
+    """Decode a segment header; a `RecordFault` if its format is unknown."""
     version, number, segment_bytes = _SEGMENT.unpack_from(payload)
     start, log_end = _SEGMENT.size, None
     if version not in (1, FORMAT_VERSION):
-        return Fault(
+        return RecordFault(
             f"journal format {version}, this version reads 1 to {FORMAT_VERSION}"
         )
     if version > 1:
@@ -287,12 +289,12 @@ def decode_segment(payload: bytes) -> Segment | Fault:
     return Segment(number, segment_bytes, hard_state, log_end)
 
 
-def _order_fault(record: Record, position: int, *, is_first: bool) -> str:
+def _order_fault(record: JournalRecord, position: int, *, is_first: bool) -> str:
     """Say what is wrong with a whole record as the next one, or ""."""
-    if is_first != (record.kind == Kind.SEGMENT):
+    if is_first != (record.kind == RecordKind.SEGMENT):
         return f"kind {record.kind} in the wrong place"
     # The header and the closing mark are no changes: they repeat the last position.
-    is_change = record.kind not in (Kind.SEGMENT, Kind.SYNCED)
+    is_change = record.kind not in (RecordKind.SEGMENT, RecordKind.SYNCED)
     expected = position + is_change
     if record.position != expected:
         return f"position {record.position}, expected {expected}"
@@ -313,7 +315,7 @@ def _furthest_synced(data: bytes, start: int, number: int, position: int) -> int
             break
         if position <= _HEADER.unpack_from(data, offset)[4] <= highest:
             found = decode_record(data, offset, number)
-            if isinstance(found, Record):
+            if isinstance(found, JournalRecord):
                 furthest = max(furthest, found.synced)
         offset = data.find(_MAGIC, offset + 1)
     return furthest

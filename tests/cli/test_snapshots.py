@@ -14,7 +14,12 @@ from nodestate.cli.terminal import size
 from nodestate.errors import SnapshotError
 from nodestate.fsm.snapshot import encode_pieces, encode_state
 from nodestate.fsm.state import State
-from nodestate.raft.members import Configuration, Image, MemberEntry, encode_image
+from nodestate.raft.members import (
+    ClusterImage,
+    Configuration,
+    MemberEntry,
+    encode_image,
+)
 from nodestate.raft.messages import Formation
 from nodestate.storage.snapshots import SnapshotEncoder, SnapshotMeta
 from tests.cli.conftest import run_command
@@ -27,7 +32,7 @@ MEMBERS = (
     MemberEntry("server1", "a", "10.0.0.1:4647", "10.0.0.1:4646", is_voter=True),
     MemberEntry("server2", "b", "10.0.0.2:4647", "10.0.0.2:4646", is_voter=False),
 )
-IMAGE = Image(Formation("cluster", (("server1", "a"),)), Configuration(MEMBERS))
+IMAGE = ClusterImage(Formation("cluster", (("server1", "a"),)), Configuration(MEMBERS))
 META = SnapshotMeta(
     index=70,
     term=3,

@@ -6,9 +6,9 @@ from hypothesis import given, strategies as st
 from nodestate.errors import JournalError, RequestError
 from nodestate.raft import entries
 from nodestate.raft.members import (
+    ClusterImage,
     Configuration,
     ConfigurationLog,
-    Image,
     MemberEntry,
     check_change,
     decode_image,
@@ -107,7 +107,7 @@ def test_a_configuration_entry_reads_back():
 
 
 def test_what_a_snapshot_keeps_reads_back():
-    image = Image(Formation("c", (("A", "a"),)), ABC)
+    image = ClusterImage(Formation("c", (("A", "a"),)), ABC)
 
     assert decode_image(encode_image(image)) == image
     with pytest.raises(JournalError, match="members cannot be read"):

@@ -13,19 +13,19 @@ from nodestate.raft.messages import (
     ID_LENGTH_MAX,
     LENGTH_BYTES,
     MEMBERS_MAX,
+    TOO_MANY_PEER_REQUESTS,
     TOO_MANY_PROPOSALS,
-    TOO_MANY_QUESTIONS,
     TOO_MUCH_UNCOMMITTED,
-    Answer,
     AppendEntries,
     AppendReply,
     Formation,
     Hello,
+    HelloRefusal,
     Outbox,
+    PeerReply,
+    PeerRequest,
     Proposal,
     ProposalReply,
-    Question,
-    Refusal,
     RequestVote,
     VoteReply,
     Welcome,
@@ -50,8 +50,8 @@ MESSAGES = [
     ),
     Proposal(1, b"body"),
     ProposalReply(1, 2, 3, "no"),
-    Question(1, b"?"),
-    Answer(1, b"!", ""),
+    PeerRequest(1, b"?"),
+    PeerReply(1, b"!", ""),
 ]
 STREAM = b"".join(map(encode_frame, MESSAGES))
 
@@ -79,7 +79,7 @@ def test_entries_come_back_as_entries():
 def test_the_handshake_survives_the_round_trip(formation):
     hello = Hello(1, "server1", "incarnation", formation)
     welcome = Welcome("server2", "incarnation", formation)
-    refusal = Refusal("not you")
+    refusal = HelloRefusal("not you")
 
     assert hello_reader().feed(encode_frame(hello)) == [hello]
     assert answer_reader().feed(encode_frame(welcome)) == [welcome]
@@ -179,7 +179,7 @@ def test_a_large_frame_that_trickles_in_is_not_copied_again_and_again():
         b"\x97\x0c\x01\x02\x03\x04\x05\x91\x93\xc4\x01a\x01\xff",
         b"\x91" * 5000,
         encode_frame(MESSAGES[0])[LENGTH_BYTES:] + b"\0",
-        encode_frame(Refusal("of the handshake"))[LENGTH_BYTES:],
+        encode_frame(HelloRefusal("of the handshake"))[LENGTH_BYTES:],
         b"\x80\x02csystem\x85q\x01.",
     ],
 )
@@ -276,7 +276,7 @@ def test_a_message_leaves_when_its_position_is_durable():
     ("reason", "kind"),
     [
         (TOO_MANY_PROPOSALS, TooBusyError),
-        (TOO_MANY_QUESTIONS, TooBusyError),
+        (TOO_MANY_PEER_REQUESTS, TooBusyError),
         (TOO_MUCH_UNCOMMITTED, TooBusyError),
         ("No cluster leader", NoLeaderError),
         ("whatever a newer release says", NoLeaderError),

@@ -3,7 +3,7 @@
 import random
 from collections import defaultdict, deque
 
-from nodestate.raft.core import Beginning, Engine, Surroundings, Timeouts
+from nodestate.raft.core import Engine, EngineConfig, EnginePorts, Timeouts
 from nodestate.raft.members import ConfigurationLog, initial_configuration
 from nodestate.raft.messages import Formation
 from nodestate.replication.formation import first_entry
@@ -169,13 +169,13 @@ class HandServer:
         self.chunks = []
         self.snapshot_replies = []
         self.engine = Engine(
-            Beginning(
+            EngineConfig(
                 name,
                 "i" + name,
                 ConfigurationLog(1, initial_configuration(cluster.formation)),
                 TIMEOUTS,
             ),
-            Surroundings(
+            EnginePorts(
                 journal=journal,
                 send=self._send,
                 is_connected=lambda peer: (name, peer) in cluster.up,

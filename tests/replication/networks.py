@@ -3,7 +3,7 @@
 import asyncio
 
 from nodestate.errors import ConfigError
-from nodestate.raft.messages import PROTOCOL_VERSION, Hello, Refusal, Welcome
+from nodestate.raft.messages import PROTOCOL_VERSION, Hello, HelloRefusal, Welcome
 
 HOST = "127.0.0.1"
 
@@ -142,7 +142,7 @@ class Greeter:
     def judge_hello(self, hello):
         self.hellos.append(hello)
         if self.refusal:
-            return Refusal(self.refusal)
+            return HelloRefusal(self.refusal)
         return Welcome(self.server_id, f"{self.server_id}-1", None)
 
     def judge_welcome(self, _):

@@ -19,15 +19,15 @@ from nodestate.raft import entries
 from nodestate.raft.messages import FrameReader
 from nodestate.raft.pysyncobj import DisarmedSyncObj
 from nodestate.replication import formation, replica as replicas, transport
-from nodestate.replication.attempts import Appender, Attempt, AttemptBook
+from nodestate.replication.attempts import Appender, Attempt, PendingProposals
 from nodestate.replication.proposer import LogProposer
 from nodestate.replication.replica import Replica
 from nodestate.replication.snapshot_transfer import SnapshotReceiver, SnapshotSender
 from nodestate.replication.snapshotting import Compactor
-from nodestate.replication.transport import Transport
+from nodestate.replication.transport import PeerTransport
 from nodestate.storage import disk as disks, journal, records
 from nodestate.storage.journal import Journal, Recovered
-from nodestate.storage.records import Kind, LogBase, encode_snapshot_mark
+from nodestate.storage.records import LogBase, RecordKind, encode_snapshot_mark
 from nodestate.storage.snapshots import SnapshotStore
 from nodestate.testing.simulated.disk import MemoryFile
 from tests.replication import hostile
@@ -43,7 +43,7 @@ def write_the_log_anew(patch):
         self._base = LogBase(keep_from - 1, self.term_at(keep_from - 1))
         self._entries.clear()
         self._positions.clear()
-        self._buffer_change(Kind.SNAPSHOT, encode_snapshot_mark(self._base))
+        self._buffer_change(RecordKind.SNAPSHOT, encode_snapshot_mark(self._base))
         for entry in kept:
             self.append([entry])
             await asyncio.sleep(0)
@@ -239,13 +239,13 @@ def unpickle_what_comes_in(patch):
 
 def listen_to_old_connections(patch):
     """Forget a peer's older connection instead of ending it (F12)."""
-    judge = Transport.judge
+    judge = PeerTransport.judge
 
     def forget_and_judge(self, link, hello):
         self._incoming.pop(hello.server_id, None)
         return judge(self, link, hello)
 
-    patch.setattr(Transport, "judge", forget_and_judge)
+    patch.setattr(PeerTransport, "judge", forget_and_judge)
 
 
 def buffer_without_end(patch):
@@ -258,7 +258,7 @@ def buffer_without_end(patch):
 
 def wait_on_a_lost_connection(patch):
     """Wait on for an answer whose connection is gone (F13)."""
-    patch.setattr(AttemptBook, "on_disconnected", lambda self, peer_id: None)
+    patch.setattr(PendingProposals, "on_disconnected", lambda self, peer_id: None)
 
 
 def wait_for_what_was_not_sent(patch):
@@ -274,7 +274,7 @@ def wait_for_what_was_not_sent(patch):
 
 def believe_replies_alone(patch):
     """Know an own entry only by the place that the leader named (F13)."""
-    resolve = AttemptBook.resolve
+    resolve = PendingProposals.resolve
 
     def resolve_if_placed(self, origin, resolved):
         pending = self._pending.get(origin.sequence)
@@ -282,7 +282,7 @@ def believe_replies_alone(patch):
         if attempt is None or attempt.index > 0:
             resolve(self, origin, resolved)
 
-    patch.setattr(AttemptBook, "resolve", resolve_if_placed)
+    patch.setattr(PendingProposals, "resolve", resolve_if_placed)
 
 
 def apply_repeats(patch):
@@ -292,7 +292,7 @@ def apply_repeats(patch):
 
 def forget_who_waits_at_a_snapshot(patch):
     """Resolve nobody whose entry came with a snapshot (F13)."""
-    patch.setattr(AttemptBook, "on_installed", lambda self, index, find: None)
+    patch.setattr(PendingProposals, "on_installed", lambda self, index, find: None)
 
 
 def take_members_from_anybody(patch):

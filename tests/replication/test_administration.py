@@ -283,7 +283,9 @@ async def test_a_server_alone_has_nobody_to_hand_over_to(cluster, leader):
 async def test_an_errand_that_cannot_be_read_is_not_done(cluster):
     replica = cluster.leader().replica
     with pytest.raises(NoLeaderError, match="cannot be read"):
-        await replica.questions.ask_leader(b"\xc1", deadline_s=1.0, kind=ADMINISTRATION)
+        await replica.peer_requests.ask_leader(
+            b"\xc1", deadline_s=1.0, kind=ADMINISTRATION
+        )
 
 
 @with_cluster()

@@ -22,9 +22,9 @@ from nodestate.replication.attempts import (
     PASSED_BY,
     REPLACED,
     Appender,
-    AttemptBook,
     Expired,
     NotAppended,
+    PendingProposals,
     Resolved,
 )
 from tests.replication.fakes import HandCluster
@@ -34,152 +34,158 @@ RESOLVED = Resolved(7, Accepted(index=7))
 STALE = Resolved(7, Refused(RefusalCode.STALE_REQUEST, STALE_REQUEST))
 
 
-async def opened(book, **options):
+async def opened(proposals, **options):
     """Return an open attempt of a new proposal, sent to B."""
-    attempt = book.open(book.begin(), GIVE_UP_AT_S, **options)
+    attempt = proposals.open(proposals.begin(), GIVE_UP_AT_S, **options)
     attempt.peer_id = "B"
     return attempt
 
 
-def end(book, attempt):
-    book.close(attempt)
-    book.finish(attempt.pending)
+def end(proposals, attempt):
+    proposals.close(attempt)
+    proposals.finish(attempt.pending)
 
 
-def is_empty(book):
-    return not (book._by_id or book._by_index or book._pending)
-
-
-@pytest.fixture
-def book():
-    return AttemptBook("A", "boot")
+def is_empty(proposals):
+    return not (proposals._by_id or proposals._by_index or proposals._pending)
 
 
 @pytest.fixture
-async def attempt(book):
-    return await opened(book)
+def proposals():
+    return PendingProposals("A", "boot")
 
 
-async def test_its_own_entry_resolves_an_attempt(book):
-    pending = book.begin()
-    attempt = book.open(pending, GIVE_UP_AT_S)
-    book.place(attempt, 7, 2)
+@pytest.fixture
+async def attempt(proposals):
+    return await opened(proposals)
 
-    book.resolve(pending.origin, RESOLVED)
-    book.on_applied(7, 2)
+
+async def test_its_own_entry_resolves_an_attempt(proposals):
+    pending = proposals.begin()
+    attempt = proposals.open(pending, GIVE_UP_AT_S)
+    proposals.place(attempt, 7, 2)
+
+    proposals.resolve(pending.origin, RESOLVED)
+    proposals.on_applied(7, 2)
 
     assert attempt.ending.result() == RESOLVED
-    end(book, attempt)
-    assert is_empty(book)
+    end(proposals, attempt)
+    assert is_empty(proposals)
 
 
-async def test_a_proposal_is_resolved_without_an_open_attempt(book):
-    first = await opened(book)
-    book.close(first)
+async def test_a_proposal_is_resolved_without_an_open_attempt(proposals):
+    first = await opened(proposals)
+    proposals.close(first)
 
-    book.resolve(first.pending.origin, RESOLVED)
+    proposals.resolve(first.pending.origin, RESOLVED)
 
     assert first.pending.resolved == RESOLVED
     assert not first.ending.done()
 
 
-async def test_whichever_attempt_is_applied_resolves_the_open_one(book):
-    first = await opened(book)
-    book.place(first, 7, 2)
-    book.close(first)
-    second = book.open(first.pending, GIVE_UP_AT_S)
-    book.place(second, 9, 3)
+async def test_whichever_attempt_is_applied_resolves_the_open_one(proposals):
+    first = await opened(proposals)
+    proposals.place(first, 7, 2)
+    proposals.close(first)
+    second = proposals.open(first.pending, GIVE_UP_AT_S)
+    proposals.place(second, 9, 3)
 
-    book.resolve(first.pending.origin, RESOLVED)
-    book.resolve(first.pending.origin, Resolved(9, Accepted(index=9)))
+    proposals.resolve(first.pending.origin, RESOLVED)
+    proposals.resolve(first.pending.origin, Resolved(9, Accepted(index=9)))
 
     assert second.ending.result() == RESOLVED
     assert first.pending.resolved == RESOLVED
 
 
-async def test_another_start_or_server_has_other_proposals(book, attempt):
+async def test_another_start_or_server_has_other_proposals(proposals, attempt):
     sequence = attempt.pending.origin.sequence
 
-    book.resolve(Origin("A", "earlier", sequence), RESOLVED)
-    book.resolve(Origin("B", "boot", sequence), RESOLVED)
-    book.resolve(Origin("A", "boot", sequence + 1), RESOLVED)
+    proposals.resolve(Origin("A", "earlier", sequence), RESOLVED)
+    proposals.resolve(Origin("B", "boot", sequence), RESOLVED)
+    proposals.resolve(Origin("A", "boot", sequence + 1), RESOLVED)
 
     assert not attempt.ending.done()
 
 
-async def test_an_entry_of_another_term_in_its_place_means_lost(book, attempt):
-    book.place(attempt, 7, 2)
+async def test_an_entry_of_another_term_in_its_place_means_lost(proposals, attempt):
+    proposals.place(attempt, 7, 2)
 
-    book.on_applied(6, 3)
+    proposals.on_applied(6, 3)
     assert not attempt.ending.done()
-    book.on_applied(7, 3)
+    proposals.on_applied(7, 3)
 
     assert attempt.ending.result() == REPLACED
-    end(book, attempt)
-    assert is_empty(book)
+    end(proposals, attempt)
+    assert is_empty(proposals)
 
 
-async def test_a_reply_places_an_attempt(book, attempt):
+async def test_a_reply_places_an_attempt(proposals, attempt):
 
-    book.on_reply("B", ProposalReply(attempt.attempt_id, 7, 2, ""), applied_term=None)
-    book.on_applied(7, 3)
+    proposals.on_reply(
+        "B", ProposalReply(attempt.attempt_id, 7, 2, ""), applied_term=None
+    )
+    proposals.on_applied(7, 3)
 
     assert attempt.ending.result() == REPLACED
 
 
-async def test_a_reply_after_another_entry_was_applied_there_means_lost(book):
-    same, other = await opened(book), await opened(book)
+async def test_a_reply_after_another_entry_was_applied_there_means_lost(proposals):
+    same, other = await opened(proposals), await opened(proposals)
 
-    book.on_reply("B", ProposalReply(same.attempt_id, 7, 2, ""), applied_term=2)
-    book.on_reply("B", ProposalReply(other.attempt_id, 7, 2, ""), applied_term=3)
+    proposals.on_reply("B", ProposalReply(same.attempt_id, 7, 2, ""), applied_term=2)
+    proposals.on_reply("B", ProposalReply(other.attempt_id, 7, 2, ""), applied_term=3)
 
     assert not same.ending.done()
     assert other.ending.result() == REPLACED
 
 
 async def test_a_reply_about_an_entry_that_is_in_no_log_any_more_means_lost(
-    book, attempt
+    proposals, attempt
 ):
 
-    book.on_reply("B", ProposalReply(attempt.attempt_id, 7, 2, ""), applied_term=0)
+    proposals.on_reply("B", ProposalReply(attempt.attempt_id, 7, 2, ""), applied_term=0)
 
     assert attempt.ending.result() == REPLACED
 
 
-async def test_a_refusal_ends_an_attempt(book, attempt):
+async def test_a_refusal_ends_an_attempt(proposals, attempt):
 
-    book.on_reply("B", ProposalReply(attempt.attempt_id, 0, 0, "no"), applied_term=None)
+    proposals.on_reply(
+        "B", ProposalReply(attempt.attempt_id, 0, 0, "no"), applied_term=None
+    )
 
     assert attempt.ending.result() == NotAppended("no")
 
 
-async def test_only_the_asked_server_answers(book, attempt):
+async def test_only_the_asked_server_answers(proposals, attempt):
 
-    book.on_reply("C", ProposalReply(attempt.attempt_id, 0, 0, "no"), applied_term=None)
-    book.on_reply("B", ProposalReply(999, 0, 0, "no"), applied_term=None)
+    proposals.on_reply(
+        "C", ProposalReply(attempt.attempt_id, 0, 0, "no"), applied_term=None
+    )
+    proposals.on_reply("B", ProposalReply(999, 0, 0, "no"), applied_term=None)
 
     assert not attempt.ending.done()
 
 
-async def test_the_first_ending_counts(book, attempt):
+async def test_the_first_ending_counts(proposals, attempt):
 
-    book.expire(GIVE_UP_AT_S)
+    proposals.expire(GIVE_UP_AT_S)
     attempt.end(RESOLVED)
 
     assert attempt.ending.result() == Expired()
 
 
-async def test_only_those_whose_time_is_over_expire(book):
-    early, late = (book.open(book.begin(), at_s) for at_s in (3.0, 5.0))
+async def test_only_those_whose_time_is_over_expire(proposals):
+    early, late = (proposals.open(proposals.begin(), at_s) for at_s in (3.0, 5.0))
 
-    assert book.expire(2.0) == 3.0
-    assert book.expire(3.0) == 5.0
+    assert proposals.expire(2.0) == 3.0
+    assert proposals.expire(3.0) == 5.0
     assert early.ending.result() == Expired()
     assert not late.ending.done()
-    assert book.expire(5.0) is None
+    assert proposals.expire(5.0) is None
 
 
-async def test_a_caller_that_has_gone_hears_nothing(book, attempt):
+async def test_a_caller_that_has_gone_hears_nothing(proposals, attempt):
     attempt.ending.cancel()
 
     attempt.end(RESOLVED)
@@ -188,13 +194,13 @@ async def test_a_caller_that_has_gone_hears_nothing(book, attempt):
     assert attempt.ending.cancelled()
 
 
-async def test_closing_one_of_two_in_the_same_place_leaves_the_other(book):
-    first, second = await opened(book), await opened(book)
-    book.place(first, 7, 2)
-    book.place(second, 7, 3)
+async def test_closing_one_of_two_in_the_same_place_leaves_the_other(proposals):
+    first, second = await opened(proposals), await opened(proposals)
+    proposals.place(first, 7, 2)
+    proposals.place(second, 7, 3)
 
-    book.close(first)
-    book.on_applied(7, 4)
+    proposals.close(first)
+    proposals.on_applied(7, 4)
 
     assert not first.ending.done()
     assert second.ending.result() == REPLACED
@@ -204,60 +210,60 @@ async def test_closing_one_of_two_in_the_same_place_leaves_the_other(book):
 
 
 @pytest.mark.parametrize("is_placed", [False, True])
-async def test_a_new_leader_ends_what_it_need_not_have(is_placed, book, attempt):
+async def test_a_new_leader_ends_what_it_need_not_have(is_placed, proposals, attempt):
     if is_placed:
-        book.place(attempt, 7, 2)
+        proposals.place(attempt, 7, 2)
 
-    book.on_leader_changed("B")
-    book.on_leader_changed(None)
+    proposals.on_leader_changed("B")
+    proposals.on_leader_changed(None)
     assert not attempt.ending.done()
-    book.on_leader_changed("C")
+    proposals.on_leader_changed("C")
 
     assert attempt.ending.result() == LEADER_CHANGED
 
 
-async def test_what_a_leader_has_appended_itself_is_ended_once_it_is_deposed(book):
-    attempt = book.open(book.begin(), GIVE_UP_AT_S)
-    book.place(attempt, 7, 2)
+async def test_what_a_leader_has_appended_itself_is_ended_once_it_is_deposed(proposals):
+    attempt = proposals.open(proposals.begin(), GIVE_UP_AT_S)
+    proposals.place(attempt, 7, 2)
 
-    book.on_leader_changed("A")
+    proposals.on_leader_changed("A")
     assert not attempt.ending.done()
-    book.on_leader_changed("B")
+    proposals.on_leader_changed("B")
 
     assert attempt.ending.result() == LEADER_CHANGED
 
 
-async def test_a_lost_connection_ends_what_went_over_it(book):
-    attempt, placed = await opened(book), await opened(book)
-    book.place(placed, 7, 2)
+async def test_a_lost_connection_ends_what_went_over_it(proposals):
+    attempt, placed = await opened(proposals), await opened(proposals)
+    proposals.place(placed, 7, 2)
 
-    book.on_disconnected("C")
+    proposals.on_disconnected("C")
     assert not attempt.ending.done()
-    book.on_disconnected("B")
+    proposals.on_disconnected("B")
 
     assert attempt.ending.result() == DISCONNECTED
     assert placed.ending.result() == DISCONNECTED
 
 
-async def test_the_only_attempt_is_waited_for_to_the_end(book):
-    attempt = await opened(book, is_only=True)
+async def test_the_only_attempt_is_waited_for_to_the_end(proposals):
+    attempt = await opened(proposals, is_only=True)
 
-    book.on_leader_changed("C")
-    book.on_disconnected("B")
+    proposals.on_leader_changed("C")
+    proposals.on_disconnected("B")
 
     assert not attempt.ending.done()
 
 
-async def test_a_snapshot_resolves_what_its_state_remembers(book):
-    found, without_attempt, other = [await opened(book) for _ in range(3)]
-    book.close(without_attempt)
+async def test_a_snapshot_resolves_what_its_state_remembers(proposals):
+    found, without_attempt, other = [await opened(proposals) for _ in range(3)]
+    proposals.close(without_attempt)
     asked = []
 
     def find(origin):
         asked.append(origin)
         return None if origin == other.pending.origin else RESOLVED
 
-    book.on_installed(20, find)
+    proposals.on_installed(20, find)
 
     assert found.ending.result() == RESOLVED
     assert without_attempt.pending.resolved == RESOLVED
@@ -267,13 +273,13 @@ async def test_a_snapshot_resolves_what_its_state_remembers(book):
     ]  # fmt: skip
 
 
-async def test_what_a_snapshot_has_passed_by_is_tried_again(book):
+async def test_what_a_snapshot_has_passed_by_is_tried_again(proposals):
     """Even the only attempt: its entry will not be applied here, whatever it was."""
-    below, at, above = [await opened(book, is_only=True) for _ in range(3)]
+    below, at, above = [await opened(proposals, is_only=True) for _ in range(3)]
     for attempt, index in ((below, 19), (at, 20), (above, 21)):
-        book.place(attempt, index, 2)
+        proposals.place(attempt, index, 2)
 
-    book.on_installed(20, lambda origin: None)
+    proposals.on_installed(20, lambda origin: None)
 
     assert below.ending.result() == PASSED_BY
     assert at.ending.result() == PASSED_BY
@@ -284,93 +290,93 @@ async def test_what_a_snapshot_has_passed_by_is_tried_again(book):
 
 
 def known_book():
-    """Return a book whose boot id the state machine knows."""
-    book = AttemptBook("A", "boot")
-    pending = book.begin()
-    book.resolve(pending.origin, RESOLVED)
-    book.finish(pending)
-    return book
+    """Return proposals whose boot id the state machine knows."""
+    proposals = PendingProposals("A", "boot")
+    pending = proposals.begin()
+    proposals.resolve(pending.origin, RESOLVED)
+    proposals.finish(pending)
+    return proposals
 
 
 def test_the_floor_is_the_lowest_sequence_that_is_waited_for():
-    book = known_book()
+    proposals = known_book()
 
-    second, third, fourth = book.begin(), book.begin(), book.begin()
+    second, third, fourth = proposals.begin(), proposals.begin(), proposals.begin()
     assert [one.floor for one in (second, third, fourth)] == [2, 2, 2]
-    book.finish(third)
-    assert book.begin().floor == 2
-    book.finish(second)
-    assert book.begin().floor == 4
-    book.finish(fourth)
-    assert book.begin().floor == 5
+    proposals.finish(third)
+    assert proposals.begin().floor == 2
+    proposals.finish(second)
+    assert proposals.begin().floor == 4
+    proposals.finish(fourth)
+    assert proposals.begin().floor == 5
 
 
 def test_a_proposal_that_is_waited_for_alone_is_its_own_floor():
-    book = known_book()
+    proposals = known_book()
 
     for sequence in range(2, 5):
-        pending = book.begin()
+        pending = proposals.begin()
         assert (pending.origin.sequence, pending.floor) == (sequence, sequence)
-        book.finish(pending)
+        proposals.finish(pending)
 
 
 @pytest.mark.parametrize("resolved", [None, Resolved(7, None), STALE])
-def test_the_floor_stays_until_the_state_machine_knows_the_boot_id(resolved, book):
+def test_the_floor_stays_until_the_state_machine_knows_the_boot_id(resolved, proposals):
     """A barrier is not remembered, and a refusal says that nothing is."""
-    pending = book.begin()
+    pending = proposals.begin()
     if resolved is not None:
-        book.resolve(pending.origin, resolved)
-    book.finish(pending)
+        proposals.resolve(pending.origin, resolved)
+    proposals.finish(pending)
 
-    assert book.begin().floor == 1
+    assert proposals.begin().floor == 1
 
 
-def test_what_nobody_waits_for_any_more_makes_the_boot_id_known(book):
-    pending = book.begin()
-    book.finish(pending)
+def test_what_nobody_waits_for_any_more_makes_the_boot_id_known(proposals):
+    pending = proposals.begin()
+    proposals.finish(pending)
 
-    book.resolve(pending.origin, RESOLVED)
+    proposals.resolve(pending.origin, RESOLVED)
 
-    assert book.begin().floor == 2
+    assert proposals.begin().floor == 2
 
 
 async def test_a_new_boot_id_has_a_floor_of_its_own_and_keeps_what_is_waited_for():
-    book = known_book()
-    old = await opened(book)
+    proposals = known_book()
+    old = await opened(proposals)
 
-    book.renew(old.pending.origin, "boot2")
-    new = book.begin()
+    proposals.renew(old.pending.origin, "boot2")
+    new = proposals.begin()
 
     assert new.origin == Origin("A", "boot2", 3)
     assert new.floor == 1
-    book.resolve(old.pending.origin, RESOLVED)
+    proposals.resolve(old.pending.origin, RESOLVED)
     assert old.ending.result() == RESOLVED
-    assert book.begin().floor == 1
-    book.resolve(new.origin, RESOLVED)
-    book.finish(old.pending)
-    assert book.begin().floor == 3
+    assert proposals.begin().floor == 1
+    proposals.resolve(new.origin, RESOLVED)
+    proposals.finish(old.pending)
+    assert proposals.begin().floor == 3
 
 
 def test_a_boot_id_is_renewed_once():
-    book = known_book()
-    refused = [book.begin(), book.begin()]
+    proposals = known_book()
+    refused = [proposals.begin(), proposals.begin()]
 
-    book.renew(refused[0].origin, "boot2")
-    book.renew(refused[1].origin, "boot3")
+    proposals.renew(refused[0].origin, "boot2")
+    proposals.renew(refused[1].origin, "boot3")
 
-    assert book.begin().origin.boot_id == "boot2"
+    assert proposals.begin().origin.boot_id == "boot2"
 
 
 def test_nobody_gets_further_ahead_than_is_remembered():
-    book = known_book()
-    first = book.begin()
+    proposals = known_book()
+    first = proposals.begin()
     for _ in range(OUTCOMES_MAX - 1):
-        assert book.has_room()
-        book.finish(book.begin())
+        assert proposals.has_room()
+        proposals.finish(proposals.begin())
 
-    assert not book.has_room()
-    book.finish(first)
-    assert book.has_room()
+    assert not proposals.has_room()
+    proposals.finish(first)
+    assert proposals.has_room()
 
 
 # Where a proposal's entry goes; the whole way is tried in `test_proposer`
@@ -385,9 +391,9 @@ class Desk:
     def __init__(self):
         self.sent = []
         self.is_connected = True
-        self.attempts = AttemptBook("A", "boot")
+        self.proposals = PendingProposals("A", "boot")
         peers = self
-        self.appender = Appender(self.attempts, peers)
+        self.appender = Appender(self.proposals, peers)
 
     def send(self, peer_id, message):
         self.sent.append((peer_id, message))
@@ -397,7 +403,7 @@ class Desk:
         self.appender.attach(server.engine, server.journal)
 
     def submit(self, body=BODY):
-        attempt = self.attempts.open(self.attempts.begin(), 9.0)
+        attempt = self.proposals.open(self.proposals.begin(), 9.0)
         return attempt, self.appender.submit(attempt, body)
 
 
@@ -437,7 +443,7 @@ async def test_a_leader_that_can_take_no_more_says_so(monkeypatch):
 
     with pytest.raises(TooBusyError, match=TOO_MUCH_UNCOMMITTED):
         desk.submit()
-    attempt = desk.attempts.open(desk.attempts.begin(), 9.0)
+    attempt = desk.proposals.open(desk.proposals.begin(), 9.0)
     with pytest.raises(TooBusyError, match=TOO_MUCH_UNCOMMITTED):
         desk.appender.append_as_leader(attempt, BODY, term=a.engine.term())
     desk.appender.on_proposal("B", Proposal(7, BODY))

@@ -11,9 +11,9 @@ from nodestate.replication.formation import (
     IDENTITY_FILE,
     NOT_FORMED,
     NOT_MEMBER,
-    Claim,
-    Identity,
-    Membership,
+    DirectoryIdentity,
+    FormationState,
+    PeerClaim,
     decode_identity,
     encode_identity,
     first_entry,
@@ -38,8 +38,8 @@ def address(server_id):
 
 
 def member(server_id, incarnation, formation=None):
-    own = Identity(server_id, incarnation)
-    return Membership(own, [address(name) for name in IDS], formation)
+    own = DirectoryIdentity(server_id, incarnation)
+    return FormationState(own, [address(name) for name in IDS], formation)
 
 
 def test_an_empty_directory_gets_an_identity_and_keeps_it():
@@ -48,7 +48,7 @@ def test_an_empty_directory_gets_an_identity_and_keeps_it():
     first = load_identity(disk, "A", NamedIds("A"), has_log=False)
     again = load_identity(disk, "A", NamedIds("other"), has_log=True)
 
-    assert first == again == Identity("A", "id1")
+    assert first == again == DirectoryIdentity("A", "id1")
 
 
 def test_a_directory_of_another_server_is_refused():
@@ -66,8 +66,8 @@ def test_a_log_without_an_identity_is_refused():
 
 def test_a_damaged_identity_is_refused_whatever_is_damaged():
     """Every cut and every flipped bit is noticed."""
-    content = encode_identity(Identity("A", "a1"))
-    assert decode_identity(content) == Identity("A", "a1")
+    content = encode_identity(DirectoryIdentity("A", "a1"))
+    assert decode_identity(content) == DirectoryIdentity("A", "a1")
     damaged = [content[:length] for length in range(len(content) - 1)]
     for bit in range(8 * (len(content) - 1)):
         flipped = bytearray(content)
@@ -80,7 +80,7 @@ def test_a_damaged_identity_is_refused_whatever_is_damaged():
         except FormationError:
             continue
         # A flipped case of a key or of white space may leave the meaning whole.
-        assert identity == Identity("A", "a1"), bad
+        assert identity == DirectoryIdentity("A", "a1"), bad
 
 
 def test_a_directory_that_has_lost_its_log_is_refused():
@@ -95,7 +95,7 @@ def test_a_directory_that_has_lost_its_log_is_refused():
 
 
 def test_an_identity_without_a_cluster_is_as_it_was_written_before_there_were_any():
-    content = encode_identity(Identity("A", "a1"))
+    content = encode_identity(DirectoryIdentity("A", "a1"))
 
     assert content == (
         b'{"format":1,"identity":{"server_id":"A","incarnation":"a1"},'
@@ -123,10 +123,10 @@ def test_the_first_entry_is_the_formation():
 def test_the_founder_forms_once_all_others_are_known_to_be_empty():
     founder = member("A", "a1")
     assert founder.new_formation("c1") is None
-    assert founder.judge(Claim("B", "b1", None)) == NOT_FORMED
+    assert founder.judge(PeerClaim("B", "b1", None)) == NOT_FORMED
     assert founder.new_formation("c1") is None
-    assert founder.judge(Claim("C", "c0", None)) == NOT_FORMED
-    assert founder.judge(Claim("C", "c1", None)) == NOT_FORMED  # the newest counts
+    assert founder.judge(PeerClaim("C", "c0", None)) == NOT_FORMED
+    assert founder.judge(PeerClaim("C", "c1", None)) == NOT_FORMED  # the newest counts
 
     assert founder.new_formation("c1") == FORMATION
     founder.adopt(FORMATION)
@@ -135,14 +135,14 @@ def test_the_founder_forms_once_all_others_are_known_to_be_empty():
 
 def test_nobody_but_the_founder_forms():
     other = member("B", "b1")
-    other.judge(Claim("A", "a1", None))
-    other.judge(Claim("C", "c1", None))
+    other.judge(PeerClaim("A", "a1", None))
+    other.judge(PeerClaim("C", "c1", None))
 
     assert other.new_formation("c1") is None
 
 
 def test_a_single_server_forms_at_once():
-    alone = Membership(Identity("A", "a1"), [address("A")], None)
+    alone = FormationState(DirectoryIdentity("A", "a1"), [address("A")], None)
 
     assert alone.new_formation("c1") == Formation(
         "c1", (("A", "a1"),), (("A", "peer-A", "http-A"),)
@@ -150,59 +150,61 @@ def test_a_single_server_forms_at_once():
 
 
 def test_a_server_that_joins_forms_nothing_and_is_of_the_cluster_that_calls():
-    joining = Membership(Identity("D", "d1"), [address("D")], None, is_joining=True)
+    joining = FormationState(
+        DirectoryIdentity("D", "d1"), [address("D")], None, is_joining=True
+    )
 
     assert joining.new_formation("c1") is None
-    assert joining.judge(Claim("E", "e1", None)) == NOT_FORMED
-    assert joining.judge(Claim("A", "a1", FORMATION)) == ""
+    assert joining.judge(PeerClaim("E", "e1", None)) == NOT_FORMED
+    assert joining.judge(PeerClaim("A", "a1", FORMATION)) == ""
 
     joining.adopt(FORMATION)
     other = msgspec.structs.replace(FORMATION, cluster_id="c2")
-    assert "is in cluster c2" in joining.judge(Claim("A", "a1", other))
+    assert "is in cluster c2" in joining.judge(PeerClaim("A", "a1", other))
 
 
 def test_an_unformed_server_accepts_the_cluster_that_it_finds():
-    assert member("B", "b1").judge(Claim("A", "a1", FORMATION)) == ""
+    assert member("B", "b1").judge(PeerClaim("A", "a1", FORMATION)) == ""
     # Its directory was lost: the log will take it in as a learner.
-    assert member("B", "b2").judge(Claim("A", "a1", FORMATION)) == ""
+    assert member("B", "b2").judge(PeerClaim("A", "a1", FORMATION)) == ""
 
 
 def test_a_formed_founder_is_not_taken_for_an_empty_one():
     """Its empty successor must not form again with those who have said they are empty."""
     founder = member("A", "a2")
-    founder.judge(Claim("B", "b1", None))
-    founder.judge(Claim("C", "c1", None))
+    founder.judge(PeerClaim("B", "b1", None))
+    founder.judge(PeerClaim("C", "c1", None))
 
-    assert founder.judge(Claim("B", "b1", FORMATION)) == ""
+    assert founder.judge(PeerClaim("B", "b1", FORMATION)) == ""
     assert founder.new_formation("c2") is None
 
 
 def test_an_empty_directory_is_only_spoken_to_if_the_cluster_was_formed_with_it():
     formed = member("A", "a1", FORMATION)
 
-    assert formed.judge(Claim("B", "b1", None)) == ""
-    assert formed.judge(Claim("B", "b2", None)) == NOT_MEMBER
-    assert formed.judge(Claim("D", "d1", None)) == NOT_MEMBER
+    assert formed.judge(PeerClaim("B", "b1", None)) == ""
+    assert formed.judge(PeerClaim("B", "b2", None)) == NOT_MEMBER
+    assert formed.judge(PeerClaim("D", "d1", None)) == NOT_MEMBER
 
 
 def test_whoever_is_of_the_cluster_is_spoken_to():
     """It may be a member by entries that are not here yet; what counts is judged later."""
     formed = member("A", "a1", FORMATION)
 
-    assert formed.judge(Claim("B", "b1", FORMATION)) == ""
-    assert formed.judge(Claim("B", "b2", FORMATION)) == ""
-    assert formed.judge(Claim("D", "d1", FORMATION)) == ""
+    assert formed.judge(PeerClaim("B", "b1", FORMATION)) == ""
+    assert formed.judge(PeerClaim("B", "b2", FORMATION)) == ""
+    assert formed.judge(PeerClaim("D", "d1", FORMATION)) == ""
 
 
 def test_formed_servers_refuse_another_cluster():
     formed = member("A", "a1", FORMATION)
     other = Formation("c9", FORMATION.members)
 
-    assert "is in cluster c9" in formed.judge(Claim("B", "b1", other))
+    assert "is in cluster c9" in formed.judge(PeerClaim("B", "b1", other))
 
 
 def test_strangers_and_namesakes_are_refused():
     unformed = member("A", "a1")
 
-    assert "not configured here" in unformed.judge(Claim("D", "d1", None))
-    assert "this is server 'A'" in unformed.judge(Claim("A", "a9", None))
+    assert "not configured here" in unformed.judge(PeerClaim("D", "d1", None))
+    assert "this is server 'A'" in unformed.judge(PeerClaim("A", "a9", None))

@@ -10,11 +10,11 @@ from nodestate.errors import (
     OutcomeUnknownError,
     TooBusyError,
 )
-from nodestate.raft.messages import Answer, Question
+from nodestate.raft.messages import PeerReply, PeerRequest
 from nodestate.replication import leader_calls
 from nodestate.replication.leader_calls import (
     READ_INDEX,
-    Questions,
+    PeerRequests,
     Reads,
     SharedRounds,
 )
@@ -56,17 +56,17 @@ class Desk:
 
     def __init__(self):
         self.wire, self.clock, self.tasks = Wire(), FakeClock(), Tasks()
-        self.questions = Questions(
+        self.peer_requests = PeerRequests(
             send=self.wire.send, clock=self.clock, spawner=self.tasks
         )
 
     def follow(self, leader_id):
         engine = Engine(leader_id)
-        self.questions.attach(engine)
+        self.peer_requests.attach(engine)
 
     def ask(self):
         return asyncio.ensure_future(
-            self.questions.ask("server2", b"who?", deadline_s=DEADLINE_S)
+            self.peer_requests.ask("server2", b"who?", deadline_s=DEADLINE_S)
         )
 
 
@@ -84,15 +84,15 @@ async def asked(desk):
     task = desk.ask()
     await asyncio.sleep(0)
     _, question = desk.wire.sent[-1]
-    return task, question.question_id
+    return task, question.request_id
 
 
 async def test_an_answer_reaches_whoever_asked_and_nobody_else(desk):
     first, first_id = await asked(desk)
     second, second_id = await asked(desk)
 
-    desk.questions.on_answer("server2", Answer(second_id, b"b", ""))
-    desk.questions.on_answer("server2", Answer(first_id, b"a", ""))
+    desk.peer_requests.on_answer("server2", PeerReply(second_id, b"b", ""))
+    desk.peer_requests.on_answer("server2", PeerReply(first_id, b"a", ""))
 
     assert (await first, await second) == (b"a", b"b")
 
@@ -105,94 +105,94 @@ async def test_without_a_connection_nothing_was_taken(desk):
 
 
 async def test_a_refusal_says_that_nothing_was_taken(desk):
-    task, question_id = await asked(desk)
+    task, request_id = await asked(desk)
 
-    desk.questions.on_answer("server2", Answer(question_id, b"", "no leader"))
+    desk.peer_requests.on_answer("server2", PeerReply(request_id, b"", "no leader"))
 
     with pytest.raises(NoLeaderError, match="no leader"):
         await task
 
 
 async def test_past_the_deadline_the_outcome_is_unknown(desk):
-    task, question_id = await asked(desk)
+    task, request_id = await asked(desk)
 
     await desk.clock.step(DEADLINE_S)
-    desk.questions.on_answer("server2", Answer(question_id, b"too late", ""))
+    desk.peer_requests.on_answer("server2", PeerReply(request_id, b"too late", ""))
 
     with pytest.raises(OutcomeUnknownError):
         await task
 
 
 async def test_a_lost_connection_leaves_its_own_questions_unknown(desk):
-    task, question_id = await asked(desk)
+    task, request_id = await asked(desk)
 
-    desk.questions.on_disconnected("server3")
+    desk.peer_requests.on_disconnected("server3")
     assert not task.done()
-    desk.questions.on_disconnected("server2")
+    desk.peer_requests.on_disconnected("server2")
 
     with pytest.raises(OutcomeUnknownError, match="connection broke"):
         await task
-    desk.questions.on_answer("server2", Answer(question_id, b"late", ""))
+    desk.peer_requests.on_answer("server2", PeerReply(request_id, b"late", ""))
 
 
 async def test_another_server_cannot_answer(desk):
-    task, question_id = await asked(desk)
+    task, request_id = await asked(desk)
 
-    desk.questions.on_answer("server3", Answer(question_id, b"forged", ""))
-    desk.questions.on_answer("server2", Answer(question_id, b"true", ""))
+    desk.peer_requests.on_answer("server3", PeerReply(request_id, b"forged", ""))
+    desk.peer_requests.on_answer("server2", PeerReply(request_id, b"true", ""))
 
     assert await task == b"true"
 
 
 async def test_there_is_a_limit_to_what_may_be_unanswered(desk, monkeypatch):
-    monkeypatch.setattr(leader_calls, "QUESTIONS_MAX", 1)
-    task, question_id = await asked(desk)
+    monkeypatch.setattr(leader_calls, "PEER_REQUESTS_MAX", 1)
+    task, request_id = await asked(desk)
 
     with pytest.raises(TooBusyError, match="too many requests"):
         await desk.ask()
 
-    desk.questions.on_answer("server2", Answer(question_id, b"a", ""))
+    desk.peer_requests.on_answer("server2", PeerReply(request_id, b"a", ""))
     await task
     again, again_id = await asked(desk)
-    desk.questions.on_answer("server2", Answer(again_id, b"b", ""))
+    desk.peer_requests.on_answer("server2", PeerReply(again_id, b"b", ""))
     assert await again == b"b"
 
 
 async def test_a_leader_answers_its_peers(desk):
-    desk.questions.answer_with(echo)
+    desk.peer_requests.answer_with(echo)
 
     desk.follow("server1")
-    desk.questions.on_question("server3", Question(7, b"x"))
+    desk.peer_requests.on_request("server3", PeerRequest(7, b"x"))
     await desk.tasks.run()
 
-    assert desk.wire.sent == [("server3", Answer(7, b"answer to x", ""))]
+    assert desk.wire.sent == [("server3", PeerReply(7, b"answer to x", ""))]
 
 
 @pytest.mark.parametrize("has_answerer", [False, True])
 async def test_who_does_not_lead_or_cannot_answer_says_so_at_once(desk, has_answerer):
     if has_answerer:
-        desk.questions.answer_with(echo)
+        desk.peer_requests.answer_with(echo)
 
     desk.follow("server2" if has_answerer else "server1")
-    desk.questions.on_question("server3", Question(7, b"x"))
+    desk.peer_requests.on_request("server3", PeerRequest(7, b"x"))
 
     ((peer_id, answer),) = desk.wire.sent
-    assert (peer_id, answer.question_id) == ("server3", 7)
+    assert (peer_id, answer.request_id) == ("server3", 7)
     assert answer.reason
     assert desk.tasks.waiting == []
 
 
 async def test_what_needs_no_waiting_is_answered_at_once(desk):
-    desk.questions.answer_with(
+    desk.peer_requests.answer_with(
         echo, at_once=lambda body: b"quick" if body == b"x" else None
     )
 
     desk.follow("server1")
-    desk.questions.on_question("server3", Question(7, b"x"))
+    desk.peer_requests.on_request("server3", PeerRequest(7, b"x"))
 
-    assert desk.wire.sent == [("server3", Answer(7, b"quick", ""))]
-    assert await desk.questions.answer_here(b"x", deadline_s=DEADLINE_S) == b"quick"
-    slow = await desk.questions.answer_here(b"y", deadline_s=DEADLINE_S)
+    assert desk.wire.sent == [("server3", PeerReply(7, b"quick", ""))]
+    assert await desk.peer_requests.answer_here(b"x", deadline_s=DEADLINE_S) == b"quick"
+    slow = await desk.peer_requests.answer_here(b"y", deadline_s=DEADLINE_S)
     assert slow == b"answer to y"
 
 
@@ -200,12 +200,12 @@ async def test_leadership_lost_on_the_way_is_said(desk):
     async def lose(body):
         raise NoLeaderError("lost it")
 
-    desk.questions.answer_with(lose)
+    desk.peer_requests.answer_with(lose)
     desk.follow("server1")
-    desk.questions.on_question("server3", Question(7, b"x"))
+    desk.peer_requests.on_request("server3", PeerRequest(7, b"x"))
     await desk.tasks.run()
 
-    assert desk.wire.sent == [("server3", Answer(7, b"", "lost it"))]
+    assert desk.wire.sent == [("server3", PeerReply(7, b"", "lost it"))]
 
 
 @pytest.mark.parametrize("error", [JournalError("disk full"), ValueError("a defect")])
@@ -215,9 +215,9 @@ async def test_what_may_have_had_an_effect_is_not_called_refused(desk, error):
     async def fail(body):
         raise error
 
-    desk.questions.answer_with(fail)
+    desk.peer_requests.answer_with(fail)
     desk.follow("server1")
-    desk.questions.on_question("server3", Question(7, b"x"))
+    desk.peer_requests.on_request("server3", PeerRequest(7, b"x"))
     await desk.tasks.run()
 
     assert desk.wire.sent == []
@@ -225,33 +225,33 @@ async def test_what_may_have_had_an_effect_is_not_called_refused(desk, error):
 
 async def test_whoever_leads_is_asked(desk):
     with pytest.raises(NoLeaderError):
-        await desk.questions.ask_leader(b"x", deadline_s=DEADLINE_S)
+        await desk.peer_requests.ask_leader(b"x", deadline_s=DEADLINE_S)
     desk.follow(None)
     with pytest.raises(NoLeaderError):
-        await desk.questions.ask_leader(b"x", deadline_s=DEADLINE_S)
+        await desk.peer_requests.ask_leader(b"x", deadline_s=DEADLINE_S)
 
     desk.follow("server2")
     asking = asyncio.ensure_future(
-        desk.questions.ask_leader(b"x", deadline_s=DEADLINE_S, kind=5)
+        desk.peer_requests.ask_leader(b"x", deadline_s=DEADLINE_S, kind=5)
     )
     await asyncio.sleep(0)
     ((peer_id, question),) = desk.wire.sent
     assert (peer_id, question.kind) == ("server2", 5)
-    desk.questions.on_answer("server2", Answer(question.question_id, b"y", ""))
+    desk.peer_requests.on_answer("server2", PeerReply(question.request_id, b"y", ""))
     assert await asking == b"y"
 
     desk.follow("server1")
-    desk.questions.answer_with(echo)
-    answer = await desk.questions.ask_leader(b"x", deadline_s=DEADLINE_S)
+    desk.peer_requests.answer_with(echo)
+    answer = await desk.peer_requests.ask_leader(b"x", deadline_s=DEADLINE_S)
     assert answer == b"answer to x"
 
 
 async def test_the_leader_asks_itself_without_the_wire(desk):
     with pytest.raises(NoLeaderError):
-        await desk.questions.answer_here(b"x", deadline_s=DEADLINE_S)
-    desk.questions.answer_with(echo)
+        await desk.peer_requests.answer_here(b"x", deadline_s=DEADLINE_S)
+    desk.peer_requests.answer_with(echo)
 
-    answer = await desk.questions.answer_here(b"x", deadline_s=DEADLINE_S)
+    answer = await desk.peer_requests.answer_here(b"x", deadline_s=DEADLINE_S)
 
     assert answer == b"answer to x"
     assert desk.wire.sent == []
@@ -259,14 +259,14 @@ async def test_the_leader_asks_itself_without_the_wire(desk):
 
 async def test_a_server_without_a_leader_answers_for_its_metrics():
     asker, peer = Desk(), Desk()
-    peer.questions.encode_metrics = lambda: b"figures"
+    peer.peer_requests.encode_metrics = lambda: b"figures"
     asking = asyncio.create_task(
-        asker.questions.ask_metrics("server2", deadline_s=DEADLINE_S)
+        asker.peer_requests.ask_metrics("server2", deadline_s=DEADLINE_S)
     )
     await asyncio.sleep(0)
 
-    peer.questions.on_question("server1", asker.wire.sent[0][1])
-    asker.questions.on_answer("server2", peer.wire.sent[0][1])
+    peer.peer_requests.on_request("server1", asker.wire.sent[0][1])
+    asker.peer_requests.on_answer("server2", peer.wire.sent[0][1])
 
     assert await asking == b"figures"
 
@@ -375,7 +375,7 @@ class Follower:
 
     def __init__(self):
         self.clock = FakeClock()
-        self.questions = self
+        self.peer_requests = self
         self.kinds = []
         self.answers = []
         self.applied = 0

@@ -313,7 +313,7 @@ async def test_a_connection_that_leads_back_is_refused():
 # Strangers
 
 
-async def knock(port, context):
+async def try_handshake(port, context):
     """Shake hands, say something, and return what is answered before the end."""
     try:
         reader, writer = await asyncio.open_connection(
@@ -385,7 +385,7 @@ async def test_strangers_get_no_word_in_whatever_certificate_they_have(tmp_path,
     )
     await site.start()
 
-    answer = await knock(site.port, context)
+    answer = await try_handshake(site.port, context)
     await site.until(refused=1)
 
     assert answer == b""

@@ -11,8 +11,18 @@ from nodestate.errors import ConfigError
 from nodestate.model.settings import LATEST_VERSION
 from nodestate.ports import ServerAddress
 from nodestate.raft.members import Configuration, MemberEntry
-from nodestate.raft.messages import PROTOCOL_VERSION, Formation, Hello, Refusal, Welcome
-from nodestate.replication.formation import NOT_FORMED, Identity, Membership
+from nodestate.raft.messages import (
+    PROTOCOL_VERSION,
+    Formation,
+    Hello,
+    HelloRefusal,
+    Welcome,
+)
+from nodestate.replication.formation import (
+    NOT_FORMED,
+    DirectoryIdentity,
+    FormationState,
+)
 from nodestate.replication.peers import (
     FAREWELL_S,
     NO_MEMBER,
@@ -132,8 +142,8 @@ class Server:
             self.engine = Engine(*members)
             self.peers.take_part(self.engine, lambda: self.is_caught_up)
         formation = FORMATION if members else None
-        own = Identity(self.name, self.name.lower())
-        await self.peers.start(Membership(own, self.peers.servers, formation))
+        own = DirectoryIdentity(self.name, self.name.lower())
+        await self.peers.start(FormationState(own, self.peers.servers, formation))
         await settle()
 
     async def stop(self):
@@ -180,7 +190,9 @@ async def empty():
 
 
 async def test_the_founder_forms_when_everyone_is_empty(empty):
-    assert empty.peers.judge_hello(hello("B", formation=None)) == Refusal(NOT_FORMED)
+    assert empty.peers.judge_hello(hello("B", formation=None)) == HelloRefusal(
+        NOT_FORMED
+    )
     assert empty.formed == []  # it still listens whether somebody knows it
 
     await empty.clock.step(ServerConfig().formation_wait_s)
@@ -205,7 +217,7 @@ async def test_an_empty_server_joins_the_cluster_that_it_hears_of(empty):
 async def test_an_empty_server_joins_no_cluster_of_a_peer_that_it_may_not_dial(empty):
     answer = empty.peers.judge_hello(hello("B", address="192.0.2.1:77"))
 
-    assert answer == Refusal(NO_MEMBER)
+    assert answer == HelloRefusal(NO_MEMBER)
     assert empty.formed == []
 
 
@@ -374,27 +386,27 @@ async def test_settings_may_lead_to_a_machine_that_was_replaced(server):
 
 
 async def test_only_the_directory_that_the_log_knows_has_a_members_word(server):
-    assert not server.peers.is_members_word("B")
+    assert not server.peers.has_member_incarnation("B")
     server.peers.judge_hello(hello("B"))
-    assert server.peers.is_members_word("B")
+    assert server.peers.has_member_incarnation("B")
 
     # It has lost its disk.
     assert server.reach("B", "another") == ""
     assert isinstance(server.peers.judge_hello(hello("B", "another")), Welcome)
-    assert not server.peers.is_members_word("B")
+    assert not server.peers.has_member_incarnation("B")
     assert server.peers.reached_incarnation("B") == "another"
 
-    assert not server.peers.is_members_word("D")
+    assert not server.peers.has_member_incarnation("D")
     server.engine.followed.add("D")  # it is being removed
-    assert server.peers.is_members_word("D")
+    assert server.peers.has_member_incarnation("D")
 
 
 async def test_who_was_replaced_is_not_heard(server):
-    assert server.peers.judge_hello(hello("B", "old")) == Refusal(OTHER_DIRECTORY)
+    assert server.peers.judge_hello(hello("B", "old")) == HelloRefusal(OTHER_DIRECTORY)
 
     # The log here may not know yet who answers at the member's address.
     server.reach("B", "new")
-    assert server.peers.judge_hello(hello("B")) == Refusal(OTHER_DIRECTORY)
+    assert server.peers.judge_hello(hello("B")) == HelloRefusal(OTHER_DIRECTORY)
 
     server.peers.on_disconnected("B")
     assert isinstance(server.peers.judge_hello(hello("B")), Welcome)
@@ -403,8 +415,10 @@ async def test_who_was_replaced_is_not_heard(server):
 async def test_who_is_refused_is_not_remembered(server):
     other = Formation("another", FORMATION.members)
 
-    assert isinstance(server.peers.judge_hello(hello("B", formation=other)), Refusal)
-    assert not server.peers.is_members_word("B")
+    assert isinstance(
+        server.peers.judge_hello(hello("B", formation=other)), HelloRefusal
+    )
+    assert not server.peers.has_member_incarnation("B")
 
 
 async def test_a_peer_is_told_which_state_this_server_knows(server):
@@ -427,7 +441,7 @@ async def test_what_every_member_knows_is_what_the_oldest_of_them_does(server):
 
 
 async def test_who_is_no_member_is_refused_while_a_leader_is_in_contact(server):
-    assert server.peers.judge_hello(hello("D")) == Refusal(NO_MEMBER)
+    assert server.peers.judge_hello(hello("D")) == HelloRefusal(NO_MEMBER)
     assert server.reach("D", "d") == NO_MEMBER
 
 
@@ -460,7 +474,7 @@ async def test_without_certificates_only_this_machine_is_dialled(server, address
 
     answer = server.peers.judge_hello(hello("D", address=address))
 
-    assert answer == Refusal(NO_MEMBER)
+    assert answer == HelloRefusal(NO_MEMBER)
 
 
 async def test_a_server_that_was_removed_is_hung_up_on_after_a_while():

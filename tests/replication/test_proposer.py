@@ -31,7 +31,7 @@ from nodestate.model.outcome import (
 from nodestate.raft import entries
 from nodestate.raft.entries import Envelope
 from nodestate.raft.messages import TOO_MUCH_UNCOMMITTED, ProposalReply
-from nodestate.replication.attempts import AttemptBook, NotAppended, Resolved
+from nodestate.replication.attempts import NotAppended, PendingProposals, Resolved
 from nodestate.replication.proposer import LogProposer
 from tests.fakes import START_NS, FakeClock, FakeMetrics, SequentialIds, settle
 from tests.replication.clusters import (
@@ -127,7 +127,7 @@ async def test_a_connection_that_breaks_after_the_request_leaves_nobody_waiting(
     await asyncio.wait([proposing])
     assert isinstance(proposing.result(), Accepted)
     assert follower.replica.state().node(KEY) is not None
-    assert not follower.replica.attempts._by_id
+    assert not follower.replica.proposals._by_id
 
 
 @with_cluster()
@@ -283,7 +283,7 @@ async def test_what_is_in_the_log_twice_happens_once(cluster, leader, follower):
     await register(follower)
     proposing = asyncio.create_task(follower.proposer.propose(line(), deadline_s=5.0))
     await asyncio.sleep(0)
-    follower.replica.attempts.on_disconnected(leader.server_id)
+    follower.replica.proposals.on_disconnected(leader.server_id)
     outcome = await proposing
     await until(lambda: len(entries_of(leader)) == 3)
     (_, first, again) = entries_of(leader)
@@ -339,14 +339,14 @@ async def test_a_key_is_answered_once_through_any_server(cluster, follower):
 @with_cluster(1)
 async def test_a_server_that_was_forgotten_goes_on_under_another_id(leader):
     await register(leader)
-    before = leader.replica.attempts.begin().origin
+    before = leader.replica.proposals.begin().origin
     leader.replica.state().sessions.clear()
 
     outcome = await leader.proposer.propose(line(), deadline_s=2.0)
 
     assert isinstance(outcome, Accepted)
     assert messages(leader) == ["Node registered", "line"]
-    assert leader.replica.attempts.begin().origin.boot_id != before.boot_id
+    assert leader.replica.proposals.begin().origin.boot_id != before.boot_id
 
 
 def messages(server):
@@ -381,7 +381,7 @@ class ScriptedReplica:
     """Keeps what is submitted; `accepts` says whether there is anybody to take it."""
 
     def __init__(self):
-        self.attempts = AttemptBook("A", "boot")
+        self.proposals = PendingProposals("A", "boot")
         self.appender = self
         self.accepts = True
         self.submitted = []
@@ -399,7 +399,7 @@ class ScriptedReplica:
 
     def append_as_leader(self, attempt, body, *, term):
         self.submit(attempt, body)
-        self.attempts.place(attempt, 7, term)
+        self.proposals.place(attempt, 7, term)
 
     async def wait_for_change(self, timeout_s):
         self.changed.clear()
@@ -409,7 +409,7 @@ class ScriptedReplica:
         return envelope(self.submitted[number][1]).origin
 
     def apply(self, outcome, number=-1):
-        self.attempts.resolve(self.origin(number), Resolved(9, outcome))
+        self.proposals.resolve(self.origin(number), Resolved(9, outcome))
 
 
 @pytest.fixture
@@ -446,7 +446,7 @@ async def propose(proposer, replica):
 
     yield start
     await asyncio.wait(tasks)
-    book = replica.attempts
+    book = replica.proposals
     assert not book._pending
     assert not book._by_id
     assert not book._by_index
@@ -458,7 +458,7 @@ STALE = Refused(RefusalCode.STALE_REQUEST, STALE_REQUEST)
 
 async def test_what_may_be_in_a_log_is_submitted_again_as_it_was(replica, propose):
     task = await propose()
-    replica.attempts.on_disconnected("B")
+    replica.proposals.on_disconnected("B")
     await settle()
 
     (first, body), (second, again) = replica.submitted
@@ -472,7 +472,7 @@ async def test_a_leader_change_is_heard_of(replica, propose):
     task = await propose()
 
     replica.leader_id = "C"
-    replica.attempts.on_leader_changed("C")
+    replica.proposals.on_leader_changed("C")
     await settle()
 
     assert [attempt.peer_id for attempt, _ in replica.submitted] == ["B", "C"]
@@ -483,7 +483,7 @@ async def test_a_leader_change_is_heard_of(replica, propose):
 async def test_an_outcome_between_two_attempts_is_heard(replica, propose):
     task = await propose()
     replica.accepts = False
-    replica.attempts.on_disconnected("B")
+    replica.proposals.on_disconnected("B")
     await settle()
 
     replica.apply(OUTCOME)
@@ -496,7 +496,7 @@ async def test_what_may_be_in_a_log_is_unknown_in_the_end(replica, clock, propos
     """h1: never "not sent" once anything was, whatever became of later attempts."""
     task = await propose()
     replica.accepts = False
-    replica.attempts.on_disconnected("B")
+    replica.proposals.on_disconnected("B")
     await clock.step(5.0)
     replica.changed.set()
 
@@ -508,7 +508,7 @@ async def test_a_refusal_after_a_doubtful_attempt_leaves_it_unknown(
     replica, clock, propose
 ):
     task = await propose()
-    replica.attempts.on_disconnected("B")
+    replica.proposals.on_disconnected("B")
     await settle()
     replica.accepts = False
     replica.submitted[-1][0].end(NotAppended("no"))
@@ -575,7 +575,7 @@ async def test_a_forgotten_id_of_which_there_is_another_attempt_is_unknown(
     replica, propose
 ):
     task = await propose()
-    replica.attempts.on_disconnected("B")
+    replica.proposals.on_disconnected("B")
     await settle()
 
     replica.apply(STALE)
@@ -588,8 +588,8 @@ async def test_a_forgotten_id_of_which_there_is_another_attempt_is_unknown(
 async def test_a_leaders_own_word_is_said_once(replica, proposer, propose):
     for end, error in (
         (lambda: replica.apply(STALE), NoLeaderError),
-        (lambda: replica.attempts.on_installed(9, lambda origin: None), OutcomeUnknownError),
-        (lambda: replica.attempts.on_applied(7, 9), NoLeaderError),
+        (lambda: replica.proposals.on_installed(9, lambda origin: None), OutcomeUnknownError),
+        (lambda: replica.proposals.on_applied(7, 9), NoLeaderError),
     ):  # fmt: skip
         task = await propose(proposer.propose_as_leader(line(), term=1, deadline_s=1.0))
         count = len(replica.submitted)
@@ -597,8 +597,8 @@ async def test_a_leaders_own_word_is_said_once(replica, proposer, propose):
         with pytest.raises(error):
             await task
         assert len(replica.submitted) == count
-    assert replica.attempts.begin().origin.boot_id != "boot"
-    replica.attempts._pending.clear()
+    assert replica.proposals.begin().origin.boot_id != "boot"
+    replica.proposals._pending.clear()
 
 
 async def test_a_leaders_own_word_is_waited_for_though_another_leads(
@@ -607,8 +607,8 @@ async def test_a_leaders_own_word_is_waited_for_though_another_leads(
     """Its entry may be in the new leader's log, and its services must not repeat it."""
     task = await propose(proposer.propose_as_leader(line(), term=1, deadline_s=1.0))
 
-    replica.attempts.on_leader_changed("C")
-    replica.attempts.on_disconnected("B")
+    replica.proposals.on_leader_changed("C")
+    replica.proposals.on_disconnected("B")
     await settle()
     assert not task.done()
 
@@ -630,7 +630,7 @@ async def test_the_callers_key_and_the_floor_are_in_the_entry(replica, proposer,
 
 
 async def test_a_proposer_waits_for_no_more_than_is_remembered(replica, proposer):
-    replica.attempts.has_room = lambda: False
+    replica.proposals.has_room = lambda: False
 
     with pytest.raises(TooBusyError, match="proposals_max"):
         await proposer.propose(line(), deadline_s=1.0)

@@ -17,7 +17,7 @@ from nodestate.errors import (
 )
 from nodestate.model.node import NodeKey
 from nodestate.ports import Role
-from nodestate.raft.members import Image, decode_image, encode_image
+from nodestate.raft.members import ClusterImage, decode_image, encode_image
 from nodestate.raft.messages import (
     AppendReply,
     Proposal,
@@ -158,7 +158,7 @@ async def test_a_snapshot_of_another_cluster_is_not_installed(leader):
     image = decode_image(info.configuration)
     other = replace(image.formation, cluster_id="another")
     foreign = replace(
-        info, configuration=encode_image(Image(other, image.configuration))
+        info, configuration=encode_image(ClusterImage(other, image.configuration))
     )
     with pytest.raises(JournalError, match="of another cluster"):
         replica.snapshots._install(foreign, replica.state())
@@ -226,8 +226,8 @@ async def test_a_caller_that_went_away_changes_nothing(cluster, leader):
     proposing.cancel()
     await until(lambda: leader.replica.state().node(KEY) is not None)
     assert not cluster.errors()
-    assert not leader.replica.attempts._by_id
-    assert not leader.replica.attempts._by_index
+    assert not leader.replica.proposals._by_id
+    assert not leader.replica.proposals._by_index
 
 
 @with_cluster()
@@ -338,9 +338,9 @@ def event_indexes(server):
 @with_cluster()
 async def test_the_leader_is_asked_from_anywhere(cluster, leader, follower):
     for server in servers(cluster):
-        server.replica.questions.answer_with(_answer_as(server.server_id))
+        server.replica.peer_requests.answer_with(_answer_as(server.server_id))
     for server in (follower, leader):
-        answer = await server.replica.questions.ask_leader(b"who?", deadline_s=1.0)
+        answer = await server.replica.peer_requests.ask_leader(b"who?", deadline_s=1.0)
         assert answer == leader.server_id.encode() + b" who?"
 
 
@@ -353,11 +353,11 @@ def _answer_as(name):
 
 @with_cluster()
 async def test_a_question_without_an_answer_ends_as_unknown(cluster, leader, follower):
-    leader.replica.questions.answer_with(_never)
+    leader.replica.peer_requests.answer_with(_never)
     with pytest.raises(OutcomeUnknownError, match=r"^outcome unknown: "):
-        await follower.replica.questions.ask_leader(b"?", deadline_s=0.2)
+        await follower.replica.peer_requests.ask_leader(b"?", deadline_s=0.2)
     asking = asyncio.create_task(
-        follower.replica.questions.ask_leader(b"?", deadline_s=60.0)
+        follower.replica.peer_requests.ask_leader(b"?", deadline_s=60.0)
     )
     await asyncio.sleep(0.1)
     cluster.kill(leader.server_id, has_power_loss=False)

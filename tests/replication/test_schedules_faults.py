@@ -434,7 +434,7 @@ async def test_a_proposal_whose_entry_comes_with_a_snapshot_is_answered(
     await until(lambda: leader.replica.state().node(KEY) is not None)
     await write_until_the_log_is_shortened(cluster, leader)
     assert not proposing.done()
-    follower.replica.attempts.on_disconnected = lambda peer_id: None
+    follower.replica.proposals.on_disconnected = lambda peer_id: None
     cluster.network.break_connections(leader.server_id, follower.server_id)
     cluster.network.heal()
 
@@ -442,7 +442,7 @@ async def test_a_proposal_whose_entry_comes_with_a_snapshot_is_answered(
     assert isinstance(outcome, Accepted)
     assert len(follower.replica.state().node(KEY).events) == 1
     assert cluster.judge.counts["snapshots installed"] == 1
-    assert not follower.replica.attempts._by_index
+    assert not follower.replica.proposals._by_index
 
 
 @with_cluster(**SNAPSHOTS_SOON)
@@ -460,4 +460,4 @@ async def test_a_deposed_leaders_proposal_is_made_again_behind_a_snapshot(cluste
     assert isinstance(outcome, Accepted)
     assert len(old.replica.state().node(KEY).events) == 1
     assert cluster.judge.counts["snapshots installed"] == 1
-    assert not old.replica.attempts._by_index
+    assert not old.replica.proposals._by_index

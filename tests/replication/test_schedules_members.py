@@ -8,7 +8,7 @@ from nodestate.raft.messages import (
     AppendEntries,
     SnapshotChunk,
     SnapshotReply,
-    StandNow,
+    TimeoutNow,
 )
 from tests.replication.fakes import TIMEOUTS, HandCluster
 
@@ -299,10 +299,10 @@ def test_the_successor_is_asked_only_once_it_has_all_of_the_log(cluster, a):
     a.propose("late")
     a.engine.begin_transfer("B")
     a.step()
-    assert not any(isinstance(m, StandNow) for m in cluster.waiting("A", "B"))
+    assert not any(isinstance(m, TimeoutNow) for m in cluster.waiting("A", "B"))
 
     cluster.exchange("A", "B")
-    assert any(isinstance(m, StandNow) for m in cluster.waiting("A", "B"))
+    assert any(isinstance(m, TimeoutNow) for m in cluster.waiting("A", "B"))
 
 
 def test_a_transfer_that_fails_ends_and_the_leader_leads_on(cluster, a):
@@ -321,8 +321,8 @@ def test_a_transfer_that_fails_ends_and_the_leader_leads_on(cluster, a):
 def test_only_the_leaders_own_word_makes_a_server_stand(cluster, a):
     b = cluster["B"]
 
-    b.engine.deliver("C", StandNow(a.engine.term()))
-    b.receive("A", StandNow(a.engine.term() - 1))
+    b.engine.deliver("C", TimeoutNow(a.engine.term()))
+    b.receive("A", TimeoutNow(a.engine.term() - 1))
 
     assert b.engine.term() == a.engine.term()
 
@@ -331,7 +331,7 @@ def test_a_learner_does_not_take_over(cluster, a):
     d = add_learner(cluster, a, "D")
     cluster.settle()
 
-    d.receive("A", StandNow(a.engine.term()))
+    d.receive("A", TimeoutNow(a.engine.term()))
 
     assert d.engine.term() == a.engine.term()
 

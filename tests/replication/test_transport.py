@@ -14,8 +14,8 @@ from nodestate.raft.messages import (
     FRAME_BYTES_MAX,
     PROTOCOL_VERSION,
     Hello,
+    HelloRefusal,
     Proposal,
-    Refusal,
     RequestVote,
     Welcome,
     answer_reader,
@@ -35,8 +35,8 @@ from nodestate.replication.transport import (
     WRITE_BUFFER_BYTES_MAX,
     Incoming,
     Outgoing,
-    Transport,
-    knock,
+    PeerTransport,
+    try_handshake,
 )
 from nodestate.testing.processes import take_free_ports
 from tests.fakes import FakeClock, FakeMetrics, SequentialIds, settle
@@ -64,7 +64,7 @@ class Server:
         self.inbox = Inbox()
         self.tasks = TaskList()
         self.metrics = FakeMetrics()
-        self.transport = Transport(
+        self.transport = PeerTransport(
             server_id=server_id,
             peers={peer_id: (HOST, PORTS[peer_id]) for peer_id in peer_ids},
             listen=(HOST, PORTS[server_id]),
@@ -345,7 +345,7 @@ async def test_a_peer_dropped_by_a_message_delivers_nothing_behind_it(lone, netw
 async def test_strangers_are_refused_with_a_reason(lone, network, hello, reason):
     caller = await stranger(network, hello)
 
-    assert answer_reader().feed(caller.received) == [Refusal(reason)]
+    assert answer_reader().feed(caller.received) == [HelloRefusal(reason)]
     assert caller.was_lost
     assert lone.greeter.hellos == []
     assert lone.refused_count() == 1
@@ -361,7 +361,7 @@ async def test_a_server_speaks_only_for_the_one_in_its_certificate(
     await settle()
 
     reason = f"its certificate is that of {certified!r}"
-    assert answer_reader().feed(caller.received) == [Refusal(reason)]
+    assert answer_reader().feed(caller.received) == [HelloRefusal(reason)]
     assert caller.was_lost
     assert lone.greeter.hellos == []
     assert lone.refused_count() == 1
@@ -384,7 +384,7 @@ async def test_a_server_that_is_the_one_in_its_certificate_is_heard(lone, networ
         [b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + bytes(64)],  # TLS
         [b"\x80\x02csystem\n"],
         [encode_frame(vote(1))],
-        [encode_frame(Refusal("x"))],
+        [encode_frame(HelloRefusal("x"))],
         [hello_of("server2") + encode_frame(vote(1))],
         [hello_of("server2") + b"\0"],
         [hello_of("server2")] * 2,
@@ -756,14 +756,14 @@ async def test_an_outgoing_link_that_ended_before_it_was_made_hangs_up():
 
 async def test_a_refused_incoming_link_hears_why_and_is_forgotten():
     owner = Owner()
-    owner.answer = Refusal("no")
+    owner.answer = HelloRefusal("no")
     link, connection = accepted(owner, FakeClock())
 
     link.on_bytes(encode_frame(HELLO))
     link.on_bytes(encode_frame(RequestVote(1, 0, 0)))
     await settle()
 
-    assert connection.writes == [encode_frame(Refusal("no"))]
+    assert connection.writes == [encode_frame(HelloRefusal("no"))]
     assert connection.is_closed
     assert owner.told == [HELLO, "no", "forgotten"]
 
@@ -809,12 +809,12 @@ async def test_an_ended_incoming_link_is_deaf():
 # Asking a server whether it can become a member
 
 
-KNOCK = Hello(PROTOCOL_VERSION, "server1", "i1", None)
+TRIAL_HELLO = Hello(PROTOCOL_VERSION, "server1", "i1", None)
 PORT = 4
 
 
 class Asked(Stranger):
-    """A server that gives one answer to whoever knocks; none for `None`."""
+    """A server that gives one answer to every hello; none for `None`."""
 
     def __init__(self, answer):
         super().__init__()
@@ -829,7 +829,7 @@ class Asked(Stranger):
 def begin(network, clock):
     server = ServerAddress("server4", f"{HOST}:{PORT}", "")
     return asyncio.create_task(
-        knock(server, KNOCK, network=network, clock=clock, deadline_s=1.0)
+        try_handshake(server, TRIAL_HELLO, network=network, clock=clock, deadline_s=1.0)
     )
 
 
@@ -844,13 +844,13 @@ async def ask(network, clock):
     ("answer", "objection"),
     [
         (Welcome("server4", "i4", None), ""),
-        (Refusal(NOT_FORMED), ""),
-        (Refusal(NOT_MEMBER), ""),
+        (HelloRefusal(NOT_FORMED), ""),
+        (HelloRefusal(NOT_MEMBER), ""),
         (None, ""),
         # The servers that it has in its settings may know it, if the leader does not.
-        (Refusal("server 'server1' is not configured here"), ""),
-        (Refusal("server 'server1' is in cluster a"), OF_ANOTHER_CLUSTER),
-        (Refusal(SAME_NAME), "it says that it is 'server1'"),
+        (HelloRefusal("server 'server1' is not configured here"), ""),
+        (HelloRefusal("server 'server1' is in cluster a"), OF_ANOTHER_CLUSTER),
+        (HelloRefusal(SAME_NAME), "it says that it is 'server1'"),
         (Welcome("server5", "i5", None), "it says that it is 'server5'"),
     ],
 )
@@ -860,7 +860,7 @@ async def test_what_a_server_answers_says_whether_it_can_be_a_member(answer, obj
 
     assert await ask(network, FakeClock()) == objection
 
-    assert asked.received == encode_frame(KNOCK)
+    assert asked.received == encode_frame(TRIAL_HELLO)
     assert asked.was_lost
 
 

@@ -11,8 +11,8 @@ from nodestate.storage.journal import DURABLE_FILE, recover, segment_name
 from nodestate.storage.records import (
     Entry,
     HardState,
-    Kind,
     LogBase,
+    RecordKind,
     Segment,
     encode_record,
     encode_segment,
@@ -571,8 +571,8 @@ def first_version_segment(number, *changes):
     header = struct.pack("<IQQQB", 1, number, SEGMENT_BYTES, 7, 1) + b"server2"
     data = b""
     position = 50
-    for kind, payload in ((Kind.SEGMENT, header), *changes):
-        position += kind is not Kind.SEGMENT
+    for kind, payload in ((RecordKind.SEGMENT, header), *changes):
+        position += kind is not RecordKind.SEGMENT
         data += encode_record(
             kind, payload, position=position, synced=50, number=number, offset=len(data)
         )
@@ -587,9 +587,9 @@ def first_version_segment(number, *changes):
 def test_a_first_version_segment_may_begin_with_a_truncation(first_index, base):
     disk = first_version_segment(
         4,
-        (Kind.TRUNCATE, encode_truncation(first_index)),
+        (RecordKind.TRUNCATE, encode_truncation(first_index)),
         *(
-            (Kind.ENTRY, encode_entry(Entry(b"", index, 6)))
+            (RecordKind.ENTRY, encode_entry(Entry(b"", index, 6)))
             for index in range(first_index, 14)
         ),
     )
@@ -617,7 +617,7 @@ async def test_a_segment_of_today_tells_where_the_log_was_before_it():
         Segment(5, SEGMENT_BYTES, HardState(7, "server2"), LogBase(9, 6))
     )
     data = encode_record(
-        Kind.SEGMENT, header, position=50, synced=50, number=5, offset=0
+        RecordKind.SEGMENT, header, position=50, synced=50, number=5, offset=0
     )
     disk.put_file(segment_name(5), data.ljust(SEGMENT_BYTES, b"\0"))
 

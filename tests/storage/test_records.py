@@ -7,11 +7,11 @@ from nodestate.storage.records import (
     SEGMENT_BYTES_MIN,
     VOTE_BYTES_MAX,
     Entry,
-    Fault,
     HardState,
-    Kind,
+    JournalRecord,
     LogBase,
-    Record,
+    RecordFault,
+    RecordKind,
     Segment,
     decode_entry,
     decode_hard_state,
@@ -36,11 +36,16 @@ HEADER = encode_segment(Segment(NUMBER, 4096, HardState(1, "server1"), LogBase(0
 def build(*changes, start=0):
     """Lay down a header and changes of (kind, payload, synced), from position 1."""
     data = encode_record(
-        Kind.SEGMENT, HEADER, position=start, synced=start, number=NUMBER, offset=0
+        RecordKind.SEGMENT,
+        HEADER,
+        position=start,
+        synced=start,
+        number=NUMBER,
+        offset=0,
     )
     position = start
     for kind, payload, synced in changes:
-        position += kind is not Kind.SYNCED
+        position += kind is not RecordKind.SYNCED
         data += encode_record(
             kind,
             payload,
@@ -77,7 +82,7 @@ def test_an_entry_is_written_like_any_other_record(body):
 
     written = encode_entry_head(one, **place) + body
 
-    assert written == encode_record(Kind.ENTRY, encode_entry(one), **place)
+    assert written == encode_record(RecordKind.ENTRY, encode_entry(one), **place)
 
 
 def test_an_entry_has_the_overhead_that_is_said():
@@ -90,7 +95,7 @@ def test_an_entry_has_the_overhead_that_is_said():
 def test_a_segment_of_another_format_is_a_fault(version):
     payload = bytes([version]) + HEADER[1:]
 
-    assert decode_segment(payload) == Fault(
+    assert decode_segment(payload) == RecordFault(
         f"journal format {version}, this version reads 1 to 2"
     )
 
@@ -112,19 +117,19 @@ def test_the_longest_header_fits_into_the_smallest_segment():
 
 
 def test_a_record_is_valid_only_in_its_place():
-    data = build((Kind.ENTRY, entry(1), 0))
+    data = build((RecordKind.ENTRY, entry(1), 0))
     offset = len(build())
 
-    assert isinstance(decode_record(data, offset, NUMBER), Record)
-    assert isinstance(decode_record(data, offset, NUMBER + 1), Fault)
-    assert isinstance(decode_record(b"x" + data, offset + 1, NUMBER), Fault)
+    assert isinstance(decode_record(data, offset, NUMBER), JournalRecord)
+    assert isinstance(decode_record(data, offset, NUMBER + 1), RecordFault)
+    assert isinstance(decode_record(b"x" + data, offset + 1, NUMBER), RecordFault)
 
 
 def test_a_record_cut_at_any_length_is_a_fault():
     data = build()
 
     for length in range(len(data)):
-        assert isinstance(decode_record(data[:length], 0, NUMBER), Fault), length
+        assert isinstance(decode_record(data[:length], 0, NUMBER), RecordFault), length
 
 
 def test_a_record_with_any_bit_flipped_is_a_fault():
@@ -133,7 +138,7 @@ def test_a_record_with_any_bit_flipped_is_a_fault():
     for bit in range(len(data) * 8):
         damaged = bytearray(data)
         damaged[bit // 8] ^= 1 << bit % 8
-        assert isinstance(decode_record(bytes(damaged), 0, NUMBER), Fault), bit
+        assert isinstance(decode_record(bytes(damaged), 0, NUMBER), RecordFault), bit
 
 
 def test_a_length_beyond_the_limit_is_a_fault_of_its_own():
@@ -142,18 +147,22 @@ def test_a_length_beyond_the_limit_is_a_fault_of_its_own():
 
     found = decode_record(bytes(data), 0, NUMBER)
 
-    assert isinstance(found, Fault)
+    assert isinstance(found, RecordFault)
     assert str(PAYLOAD_BYTES_MAX) in found.reason
 
 
 def test_a_kind_of_a_later_version_is_a_fault():
     data = encode_record(9, b"", position=1, synced=0, number=NUMBER, offset=0)
 
-    assert decode_record(data, 0, NUMBER) == Fault("kind 9 is unknown to this version")
+    assert decode_record(data, 0, NUMBER) == RecordFault(
+        "kind 9 is unknown to this version"
+    )
 
 
 def test_a_scan_ends_at_zeros():
-    data = build((Kind.ENTRY, entry(1), 0), (Kind.ENTRY, entry(2), 0), start=0)
+    data = build(
+        (RecordKind.ENTRY, entry(1), 0), (RecordKind.ENTRY, entry(2), 0), start=0
+    )
 
     scan = scan_segment(data + bytes(500), NUMBER, 0)
 
@@ -164,7 +173,7 @@ def test_a_scan_ends_at_zeros():
 
 
 def test_a_payload_that_ends_in_zeros_is_whole():
-    data = build((Kind.ENTRY, entry(1, bytes(50)), 0))
+    data = build((RecordKind.ENTRY, entry(1, bytes(50)), 0))
 
     scan = scan_segment(data + bytes(500), NUMBER, 0)
 
@@ -176,8 +185,8 @@ def test_a_blank_segment_is_blank():
 
 
 def test_the_closing_mark_tells_how_far_all_is_durable():
-    data = build((Kind.ENTRY, entry(1), 0))
-    marked = build((Kind.ENTRY, entry(1), 0), (Kind.SYNCED, b"", 1))
+    data = build((RecordKind.ENTRY, entry(1), 0))
+    marked = build((RecordKind.ENTRY, entry(1), 0), (RecordKind.SYNCED, b"", 1))
 
     scan = scan_segment(marked + bytes(99), NUMBER, 0)
 
@@ -186,7 +195,7 @@ def test_the_closing_mark_tells_how_far_all_is_durable():
 
 
 def test_bytes_behind_the_closing_mark_are_a_torn_round():
-    data = build((Kind.SYNCED, b"", 0))
+    data = build((RecordKind.SYNCED, b"", 0))
 
     scan = scan_segment(data + b"\1", NUMBER, 0)
 
@@ -197,9 +206,9 @@ def test_bytes_behind_the_closing_mark_are_a_torn_round():
 def test_a_later_record_is_found_behind_damage():
     data = bytearray(
         build(
-            (Kind.ENTRY, entry(1), 0),
-            (Kind.ENTRY, entry(2), 1),
-            (Kind.ENTRY, entry(3), 2),
+            (RecordKind.ENTRY, entry(1), 0),
+            (RecordKind.ENTRY, entry(2), 1),
+            (RecordKind.ENTRY, entry(3), 2),
         )
     )
     data[len(build()) + 10] ^= 1
@@ -211,10 +220,12 @@ def test_a_later_record_is_found_behind_damage():
 
 
 def test_zeros_in_the_middle_do_not_hide_what_follows():
-    first = len(build((Kind.ENTRY, entry(1), 0)))
+    first = len(build((RecordKind.ENTRY, entry(1), 0)))
     data = bytearray(
         build(
-            (Kind.ENTRY, entry(1), 0), (Kind.ENTRY, entry(2), 1), (Kind.SYNCED, b"", 2)
+            (RecordKind.ENTRY, entry(1), 0),
+            (RecordKind.ENTRY, entry(2), 1),
+            (RecordKind.SYNCED, b"", 2),
         )
     )
     data[first:-RECORD_BYTES_MIN] = bytes(len(data) - RECORD_BYTES_MIN - first)
@@ -227,10 +238,10 @@ def test_zeros_in_the_middle_do_not_hide_what_follows():
 
 def test_a_copy_of_a_record_inside_a_body_is_no_evidence():
     durable = encode_record(
-        Kind.ENTRY, entry(9), position=2, synced=1, number=NUMBER, offset=77
+        RecordKind.ENTRY, entry(9), position=2, synced=1, number=NUMBER, offset=77
     )
     start = len(build())
-    data = build((Kind.ENTRY, entry(1, durable), 0))
+    data = build((RecordKind.ENTRY, entry(1, durable), 0))
 
     scan = scan_segment(data[:start] + b"\1" + data[start + 1 :], NUMBER, 0)
 
@@ -239,7 +250,7 @@ def test_a_copy_of_a_record_inside_a_body_is_no_evidence():
 
 
 def test_a_position_that_does_not_follow_is_a_fault():
-    data = build((Kind.ENTRY, entry(1), 4), start=4)
+    data = build((RecordKind.ENTRY, entry(1), 4), start=4)
 
     assert scan_segment(data, NUMBER, 4).fault == ""
     gap = scan_segment(data, NUMBER, 3)
@@ -249,7 +260,7 @@ def test_a_position_that_does_not_follow_is_a_fault():
 
 def test_a_segment_must_start_with_its_header():
     data = encode_record(
-        Kind.ENTRY, entry(1), position=1, synced=0, number=NUMBER, offset=0
+        RecordKind.ENTRY, entry(1), position=1, synced=0, number=NUMBER, offset=0
     )
 
     assert scan_segment(data, NUMBER, 0).fault == "kind 2 in the wrong place"
@@ -258,17 +269,22 @@ def test_a_segment_must_start_with_its_header():
 def test_positions_and_offsets_are_not_limited_to_32_bits():
     position = (1 << 40) + 7
     data = encode_record(
-        Kind.ENTRY, entry(1), position=position, synced=position - 1, number=1, offset=0
+        RecordKind.ENTRY,
+        entry(1),
+        position=position,
+        synced=position - 1,
+        number=1,
+        offset=0,
     )
     far = encode_record(
-        Kind.ENTRY, entry(1), position=1, synced=0, number=1, offset=5 << 30
+        RecordKind.ENTRY, entry(1), position=1, synced=0, number=1, offset=5 << 30
     )
     near = encode_record(
-        Kind.ENTRY, entry(1), position=1, synced=0, number=1, offset=1 << 30
+        RecordKind.ENTRY, entry(1), position=1, synced=0, number=1, offset=1 << 30
     )
 
     found = decode_record(data, 0, 1)
 
-    assert isinstance(found, Record)
+    assert isinstance(found, JournalRecord)
     assert (found.position, found.synced) == (position, position - 1)
     assert far != near
