@@ -38,7 +38,7 @@ from nodestate.model.outcome import Accepted, Refused
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.drains import in_batches
 from nodestate.planning.placement import ReadyNodes
-from nodestate.planning.plan import Ending, Scheduling, canceled, child_of
+from nodestate.planning.plan import EvaluationResult, Scheduling, canceled, child_of
 from nodestate.planning.reconcile import Vacancies, find_vacancies
 from nodestate.ports import Metrics
 from nodestate.watch import WatchKey, table_key
@@ -627,35 +627,37 @@ class Scheduler(LeaderService):
             await self._write((change,))
             self._ack(delivery)
             return
-        ending = await self._schedule(stored, delivery)
-        status = ending.changes[0].evaluation.status if ending.changes else EVAL_BLOCKED
+        result = await self._schedule(stored, delivery)
+        status = result.changes[0].evaluation.status if result.changes else EVAL_BLOCKED
         self._metrics.evaluations.add(label=status)
         job = self._term.view.state().job(stored.job_key)
         superseded = self._broker.take_superseded(
             stored.job_key, is_deployed=job is not None and has_deployments(job)
         )
         self._ack(delivery)
-        if ending.blocked is not None:
-            self._block(ending.blocked)
+        if result.blocked is not None:
+            self._block(result.blocked)
             self.wake()
         await self._cancel(superseded)
 
-    async def _schedule(self, stored: Evaluation, delivery: Delivery) -> Ending:
+    async def _schedule(
+        self, stored: Evaluation, delivery: Delivery
+    ) -> EvaluationResult:
         """Propose plans until none is needed, then write the evaluation's result."""
         scheduling = Scheduling(stored, self._ready)
         while scheduling.is_open:
             # No timeout while planning: a large job would be redelivered for ever.
             self._broker.pause(stored.id, delivery.token)
             index, state = self._newest()
-            work = scheduling.look(state, index, self._term.clock.now_ns())
+            work = scheduling.plan(state, index, self._term.clock.now_ns())
             command = await in_slices(work, self._term.clock)
             if command is not None:
                 await self._propose(scheduling, command, delivery)
-        ending = scheduling.end(self._term.view.state(), self._term.clock.now_ns())
-        if ending.changes:
+        result = scheduling.end(self._term.view.state(), self._term.clock.now_ns())
+        if result.changes:
             self._broker.pause(stored.id, delivery.token)
-            await self._write(ending.changes)
-        return ending
+            await self._write(result.changes)
+        return result
 
     def _is_duplicate(self, stored: Evaluation) -> bool:
         """Say whether it is blocked, and a newer blocked one has the same job and node."""

@@ -35,7 +35,7 @@ _STRICT: Final = re.compile(
 _CLAUSE: Final = re.compile(r"\s*(?P<operator>=|!=|>=|<=|~>|>|<|)\s*(?P<text>\S+)\s*")
 
 
-class Version(NamedTuple):
+class ParsedVersion(NamedTuple):
     """One version: its numbers, at least three, and the pre-release's parts."""
 
     segments: tuple[int, ...]
@@ -60,7 +60,7 @@ def _part_rank(part: str) -> tuple[int, int, str]:
     return 1, 0, part
 
 
-def parse_version(text: str, *, is_strict: bool = False) -> Version | None:
+def parse_version(text: str, *, is_strict: bool = False) -> ParsedVersion | None:
     """Return the version, `None` if the text cannot be parsed."""
     text = text.strip()
     if len(text) > TEXT_LENGTH_MAX:
@@ -76,17 +76,17 @@ def parse_version(text: str, *, is_strict: bool = False) -> Version | None:
     if not all(parts):
         return None
     zeros = (0,) * (SEGMENTS_MIN - len(written))
-    return Version(tuple(map(int, written)) + zeros, parts, len(written))
+    return ParsedVersion(tuple(map(int, written)) + zeros, parts, len(written))
 
 
-def _may_compare(version: Version, wanted: Version) -> bool:
+def _may_compare(version: ParsedVersion, wanted: ParsedVersion) -> bool:
     """Allow a pre-release only against a pre-release of the same version."""
     if not version.pre_release:
         return True
     return bool(wanted.pre_release) and version.segments == wanted.segments
 
 
-def _is_pessimistic(version: Version, wanted: Version) -> bool:
+def _is_pessimistic(version: ParsedVersion, wanted: ParsedVersion) -> bool:
     """Implement `~>`: at least `wanted`, and only its last segment may differ."""
     if wanted.pre_release and not version.pre_release:
         return False
@@ -100,7 +100,7 @@ def _is_pessimistic(version: Version, wanted: Version) -> bool:
     )
 
 
-_Comparison = Callable[[Version, Version], bool]
+_Comparison = Callable[[ParsedVersion, ParsedVersion], bool]
 
 _SEMVER: Final[dict[str, _Comparison]] = {
     "": lambda version, wanted: version.rank == wanted.rank,
@@ -155,11 +155,11 @@ def _predicate(
 
 def _clauses_of(
     constraint: str, comparisons: dict[str, _Comparison], *, is_strict: bool
-) -> list[tuple[_Comparison, Version]] | None:
+) -> list[tuple[_Comparison, ParsedVersion]] | None:
     """Return the clauses of a constraint, `None` if one of them cannot be parsed."""
     if len(constraint) > TEXT_LENGTH_MAX:
         return None
-    clauses: list[tuple[_Comparison, Version]] = []
+    clauses: list[tuple[_Comparison, ParsedVersion]] = []
     for clause in constraint.split(","):
         match = _CLAUSE.fullmatch(clause)
         if match is None or match["operator"] not in comparisons:

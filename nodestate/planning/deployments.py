@@ -11,7 +11,8 @@ from nodestate.model.allocation import FAILED, Allocation
 from nodestate.model.deployment import DEPLOYMENT_PAUSED, Deployment
 from nodestate.model.job import TaskGroup
 from nodestate.planning.drains import groups_without_room
-from nodestate.planning.reconcile import STEP_RECORDS, Steps, in_order
+from nodestate.planning.reconcile import in_order
+from nodestate.planning.steps import STEP_RECORDS, Steps
 
 
 class DueDeployments(NamedTuple):

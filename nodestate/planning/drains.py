@@ -27,7 +27,8 @@ from nodestate.model.command import (
 from nodestate.model.deployment import update_of
 from nodestate.model.job import Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import DrainStrategy, Node, NodeKey
-from nodestate.planning.reconcile import Steps, in_order
+from nodestate.planning.reconcile import in_order
+from nodestate.planning.steps import Steps
 
 T = TypeVar("T")
 
@@ -264,7 +265,7 @@ def view_drain(
     is_held_up = any(
         is_unfinished(one) for allocations in groups.values() for one in allocations
     )
-    look = _DrainContext(
+    context = _DrainContext(
         state,
         open_keys=dict.fromkeys((key, *state.draining_keys)),
         ignore_system_jobs=strategy.ignore_system_jobs,
@@ -275,7 +276,7 @@ def view_drain(
         is_draining=node.is_draining,
         deadline_ns=deadline,
         ignore_system_jobs=strategy.ignore_system_jobs,
-        groups=tuple(look.view(*one, groups[one]) for one in sorted(groups)),
+        groups=tuple(context.view(*one, groups[one]) for one in sorted(groups)),
     )
 
 

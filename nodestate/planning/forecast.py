@@ -19,7 +19,8 @@ from nodestate.model.job import Job, JobType, TaskGroup, UpdateStrategy
 from nodestate.model.settings import SECOND_RELEASE_VERSION
 from nodestate.model.text import format_duration
 from nodestate.planning.plan import DryRun, dry_run
-from nodestate.planning.reconcile import Changes, Steps
+from nodestate.planning.reconcile import Changes
+from nodestate.planning.steps import Steps
 
 
 def forecast(

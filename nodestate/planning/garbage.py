@@ -19,7 +19,7 @@ from nodestate.model.command import SERVER, CollectGarbage, SeenJob, SeenNode
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobKey, JobType
 from nodestate.model.text import NANOSECONDS
-from nodestate.planning.reconcile import Steps
+from nodestate.planning.steps import Steps
 
 T = TypeVar("T")
 
@@ -55,7 +55,7 @@ def plan_garbage(
     The state may change between steps. A job that stays keeps its newest evaluation, which
     tells when the job ended.
     """
-    survey = _Batch(state, now_ns, ages, count_max)
+    survey = _GarbageBatch(state, now_ns, ages, count_max)
     yield from survey.take_jobs()
     yield from survey.take_allocations()
     yield from survey.take_evaluations()
@@ -64,7 +64,7 @@ def plan_garbage(
     return survey.command()
 
 
-class _Batch:
+class _GarbageBatch:
     """A batch of garbage being gathered."""
 
     def __init__(self, state: State, now_ns: int, ages: Ages, count_max: int) -> None:

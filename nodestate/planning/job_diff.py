@@ -16,7 +16,8 @@ from msgspec.structs import replace
 from nodestate.jobspec.rules import SCALING_OF_SERVERS
 from nodestate.model.job import Job, TaskGroup
 from nodestate.model.node import Record
-from nodestate.planning.reconcile import Changes, Steps
+from nodestate.planning.reconcile import Changes
+from nodestate.planning.steps import Steps
 from nodestate.planning.updates import is_destructive, is_same
 
 FORCES_CREATE: Final = "forces create"

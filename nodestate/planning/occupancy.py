@@ -176,7 +176,7 @@ _MASK: Final = 0xFFFF_FFFF_FFFF_FFFF
 _STEP: Final = 0x9E37_79B9_7F4A_7C15
 
 
-class Chance:
+class SeededRandom:
     """A seeded pseudo-random number generator."""
 
     __slots__ = ("_state",)
@@ -204,11 +204,11 @@ class Walk:
     of ten thousand does not pay for the rest.
     """
 
-    __slots__ = ("_chance", "_items", "_position", "_shuffled_count")
+    __slots__ = ("_items", "_position", "_rng", "_shuffled_count")
 
-    def __init__(self, count: int, chance: Chance) -> None:
+    def __init__(self, count: int, rng: SeededRandom) -> None:
         self._items = list(range(count))
-        self._chance = chance
+        self._rng = rng
         self._position = 0
         self._shuffled_count = 0
 
@@ -220,7 +220,7 @@ class Walk:
         position = self._position
         items = self._items
         if position == self._shuffled_count:
-            other = position + self._chance.below(len(items) - position)
+            other = position + self._rng.below(len(items) - position)
             items[position], items[other] = items[other], items[position]
             self._shuffled_count += 1
         self._position = (position + 1) % len(items)
@@ -247,20 +247,20 @@ NO_DYNAMIC_PORT: Final = "network: dynamic port selection failed"
 
 
 def assign_network(
-    room: Room, ask: NetworkResource, chance: Chance
+    room: Room, ask: NetworkResource, rng: SeededRandom
 ) -> NetworkResource | str:
     """Return the network on the first address that fits, else the last failure's reason.
 
     `room` is not changed.
     """
     if room.node.node_networks:
-        return _assign_on_host_networks(room, ask, chance)
+        return _assign_on_host_networks(room, ask, rng)
     reason = NO_NETWORKS
     for network, address in _addresses(room):
         if ask.mbits > room.free_mbits(network.device):
             reason = BANDWIDTH_EXCEEDED
             continue
-        assigned = _assign_ports(room, ask, address, chance)
+        assigned = _assign_ports(room, ask, address, rng)
         if isinstance(assigned, str):
             reason = assigned
             continue
@@ -292,7 +292,7 @@ def allocated_ports(node: Node, network: NetworkResource) -> tuple[AllocatedPort
 
 
 def _assign_on_host_networks(
-    room: Room, ask: NetworkResource, chance: Chance
+    room: Room, ask: NetworkResource, rng: SeededRandom
 ) -> NetworkResource | str:
     """Assign each port on the address of its host network.
 
@@ -314,7 +314,7 @@ def _assign_on_host_networks(
         replace(ask, device="", cidr="", ip=addresses.get(first, ""), mbits=0),
         _dynamic_range(room.node),
         lambda value: any(room.is_port_used(one, value) for one in addresses.values()),
-        chance,
+        rng,
     )
 
 
@@ -338,7 +338,7 @@ def addresses_of(cidr: str) -> tuple[str, ...]:
 
 
 def _assign_ports(
-    room: Room, ask: NetworkResource, address: str, chance: Chance
+    room: Room, ask: NetworkResource, address: str, rng: SeededRandom
 ) -> NetworkResource | str:
     taken: set[int] = set()
     for port in ask.reserved_ports or ():
@@ -351,7 +351,7 @@ def _assign_ports(
         replace(ask, cidr="", ip=address),
         _dynamic_range(room.node),
         lambda value: room.is_port_used(address, value),
-        chance,
+        rng,
     )
 
 
@@ -367,14 +367,14 @@ def _with_dynamic_ports(
     network: NetworkResource,
     span: range,
     is_used: Callable[[int], bool],
-    chance: Chance,
+    rng: SeededRandom,
 ) -> NetworkResource | str:
     """Give each dynamic port a free number: a few tries at random, then in order."""
     taken = {port.value for port in network.reserved_ports or ()}
     in_order = iter(span)
     assigned: list[Port] = []
     for port in network.dynamic_ports or ():
-        probes = (span[chance.below(len(span) - 1)] for _ in span[:PROBES_MAX])
+        probes = (span[rng.below(len(span) - 1)] for _ in span[:PROBES_MAX])
         free = (n for n in chain(probes, in_order) if n not in taken and not is_used(n))
         value = next(free, None)
         if value is None:

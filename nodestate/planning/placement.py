@@ -1,12 +1,12 @@
 """Choosing nodes for the groups of one job, in one evaluation.
 
-A `Selection` works on a state that does not change. Call `prepare` first, `stop` for each
+A `NodeSelector` works on a state that does not change. Call `prepare` first, `stop` for each
 allocation that the plan stops, and `choose` for each placement. The same state, job, seed
 and calls give the same nodes and ports on every machine.
 """
 
 from collections.abc import Generator, Sequence, Set as AbstractSet
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from nodestate.fsm.capacity import Claim, Room, by_address, claim_of
 from nodestate.fsm.state import NODES, State
@@ -21,8 +21,8 @@ from nodestate.model.node import ELIGIBLE, NetworkResource, Node, NodeKey, NodeS
 from nodestate.model.settings import SPREAD
 from nodestate.planning.constraints import WEIGHT_PER_STEP
 from nodestate.planning.occupancy import (
-    Chance,
     Occupancy,
+    SeededRandom,
     Walk,
     allocated_ports,
     assign_network,
@@ -41,6 +41,7 @@ from nodestate.planning.ranking import (
     networks_of,
     refusal_of,
 )
+from nodestate.planning.steps import Steps
 
 KNOWN_NODE_WEIGHT: Final = 1
 MEASURED_NODE_WEIGHT: Final = 16
@@ -91,12 +92,12 @@ class NodeCheck(NamedTuple):
     affinity: float | None = None
 
 
-class SearchContext(NamedTuple):
+class PlacementContext(NamedTuple):
     """What all searches of one evaluation share."""
 
     state: State
     occupancy: Occupancy
-    chance: Chance
+    rng: SeededRandom
     nodes_available: dict[str, int]
 
 
@@ -105,7 +106,7 @@ class Fits:
 
     __slots__ = ("_context", "_is_spread", "checks", "known", "needs")
 
-    def __init__(self, context: SearchContext, needs: Needs) -> None:
+    def __init__(self, context: PlacementContext, needs: Needs) -> None:
         self.needs = needs
         self.known: dict[NodeKey, Fit] = {}
         self._context = context
@@ -148,8 +149,8 @@ class Fits:
         dimension = dimension or room.shortfall()
         if dimension is not None:
             return Fit(dimension=dimension)
-        chance = self._context.chance
-        networks = assign_networks(room, needs, chance) if needs.networks else None
+        rng = self._context.rng
+        networks = assign_networks(room, needs, rng) if needs.networks else None
         if isinstance(networks, str):
             return Fit(dimension=networks)
         score = self._score(key, room, check)
@@ -172,7 +173,7 @@ class Fits:
         )
 
 
-def assign_networks(room: Room, needs: Needs, chance: Chance) -> Networks | str:
+def assign_networks(room: Room, needs: Needs, rng: SeededRandom) -> Networks | str:
     """Return the networks that the group gets, or why it cannot have them.
 
     Each is assigned with those before it taken; afterwards the room is as it was.
@@ -181,7 +182,7 @@ def assign_networks(room: Room, needs: Needs, chance: Chance) -> Networks | str:
     taken: list[NetworkResource] = []
     reason = None
     for owner, ask in needs.networks.items():
-        assigned = assign_network(room, ask, chance)
+        assigned = assign_network(room, ask, rng)
         if isinstance(assigned, str):
             reason = assigned
             break
@@ -196,7 +197,7 @@ def assign_networks(room: Room, needs: Needs, chance: Chance) -> Networks | str:
     return {owner: [network] for owner, network in given.items()}
 
 
-class Search:
+class NodeSearch:
     """A search for one more node for a group."""
 
     __slots__ = (
@@ -211,7 +212,7 @@ class Search:
 
     def __init__(
         self,
-        context: SearchContext,
+        context: PlacementContext,
         fits: Fits,
         candidates: Candidates,
         penalised: AbstractSet[NodeKey] = frozenset(),
@@ -232,7 +233,7 @@ class Search:
             scorer = needs.spreads.scorer(self._context.occupancy)
             self._spread_score = yield from scorer
 
-    def look(self, key: NodeKey) -> int:
+    def evaluate(self, key: NodeKey) -> int:
         """Filter or score a node that was checked; return the cost."""
         node = self._context.state.nodes[key]
         needs = self._fits.needs
@@ -304,10 +305,6 @@ class Search:
         return NodeScore(node_id=node.id, scores=scores, norm_score=candidate.total)
 
 
-T = TypeVar("T")
-Steps = Generator[None, None, T]
-"""A computation that yields between steps, and returns its result."""
-
 SCORE_ALL_NODES_MAX: Final = 100
 """Up to this many ready nodes all are scored; beyond that, a sample."""
 BATCH_LIMIT: Final = 2
@@ -358,14 +355,14 @@ class ReadyNodes:
         place = (job.node_pool, *job.datacenters)
         found = self._found.get(place)
         if found is None:
-            found = yield from _look_for_ready(state, job)
+            found = yield from _find_ready_nodes(state, job)
             # Another evaluation may have moved the cache to a newer state.
             if index == self._index and len(self._found) < READY_KEPT_MAX:
                 self._found[place] = found
         return found
 
 
-def _look_for_ready(state: State, job: Job) -> Steps[Ready]:
+def _find_ready_nodes(state: State, job: Job) -> Steps[Ready]:
     nodes, available = state.nodes, _datacenters(job)
     keys: list[NodeKey] = []
     for number, key in enumerate(state.node_keys, 1):
@@ -391,7 +388,7 @@ def _shortfall(room: Room, claim: Claim) -> str | None:
     return shortfall
 
 
-class Selection:
+class NodeSelector:
     """Chooses nodes for one job, and tracks what the plan has taken and freed."""
 
     def __init__(
@@ -407,10 +404,10 @@ class Selection:
         self._ready: Sequence[NodeKey] = ()
         self._groups: dict[str, Fits] = {}
         self._latest: Fits | None = None
-        self._context = SearchContext(
+        self._context = PlacementContext(
             state=state,
             occupancy=Occupancy(state, job.key),
-            chance=Chance(*seed),
+            rng=SeededRandom(*seed),
             nodes_available=_datacenters(job),
         )
         self._walk: Walk | None = None
@@ -420,9 +417,9 @@ class Selection:
         yield from self._context.occupancy.prepare()
         yield from self._find_ready()
 
-    def for_version(self, job: Job) -> Steps["Selection"]:
-        """Return a prepared selection for another version of the job, in the same plan."""
-        other = Selection(self._context.state, job, seed=(), ready=self._ready_nodes)
+    def for_version(self, job: Job) -> Steps["NodeSelector"]:
+        """Return a prepared selector for another version of the job, in the same plan."""
+        other = NodeSelector(self._context.state, job, seed=(), ready=self._ready_nodes)
         other._context = self._context
         yield from other._find_ready()
         return other
@@ -432,7 +429,7 @@ class Selection:
         found = yield from self._ready_nodes.find(context.state, self._job)
         self._ready = found.keys
         self._context = context._replace(nodes_available=found.by_datacenter)
-        self._walk = Walk(len(self._ready), self._context.chance)
+        self._walk = Walk(len(self._ready), self._context.rng)
 
     @property
     def ready_keys(self) -> Sequence[NodeKey]:
@@ -483,14 +480,14 @@ class Selection:
             self._latest.forget_all()
         self._latest = fits
         candidates = self._candidates(fits.needs)
-        search = Search(self._context, fits, candidates, penalised)
+        search = NodeSearch(self._context, fits, candidates, penalised)
         yield from search.prepare()
         weight = 0
         for _ in range(len(self._ready)):
             key = self._ready[self._walk.step()]
             if key not in fits.checks:
                 weight += yield from fits.check(key)
-            weight += search.look(key)
+            weight += search.evaluate(key)
             if candidates.is_full:
                 break
             if weight >= WEIGHT_PER_STEP:
@@ -504,9 +501,9 @@ class Selection:
         if key not in fits.checks:
             yield from fits.check(key)
         candidates = Candidates(1, set_aside_max=0)
-        search = Search(self._context, fits, candidates)
+        search = NodeSearch(self._context, fits, candidates)
         yield from search.prepare()
-        search.look(key)
+        search.evaluate(key)
         choice = search.settle()
         fits.forget(key)
         return choice

@@ -32,14 +32,13 @@ from nodestate.model.evaluation import (
 from nodestate.model.job import Job, JobType, version_key
 from nodestate.model.node import NodeKey
 from nodestate.model.text import Timestamp
-from nodestate.planning.occupancy import Chance
-from nodestate.planning.placement import Choice, ReadyNodes, Selected, Selection
+from nodestate.planning.occupancy import SeededRandom
+from nodestate.planning.placement import Choice, NodeSelector, ReadyNodes, Selected
 from nodestate.planning.reconcile import (
     Changes,
+    PlacementRequest,
     Reconciled,
-    Steps,
-    Subject,
-    Wanted,
+    ReconcilerInput,
     events_of,
     reconcile_generic,
     reconcile_system,
@@ -47,6 +46,7 @@ from nodestate.planning.reconcile import (
     tracker_after,
 )
 from nodestate.planning.rollouts import Rollout, needs_rollout, stagger_limit
+from nodestate.planning.steps import Steps
 
 PLACEMENTS_MAX: Final = 256
 """Placements per plan, and in-place updates per plan."""
@@ -70,7 +70,7 @@ _VERSION_4: Final = 0x4000
 _VARIANT: Final = 0x8000
 
 
-class Look(NamedTuple):
+class SchedulingAttempt(NamedTuple):
     """The input of one scheduling attempt; `state` does not change meanwhile.
 
     In a dry run `job` differs from the stored one. A long plan is cut and continued in the
@@ -82,12 +82,12 @@ class Look(NamedTuple):
     evaluation: Evaluation
     job: Job | None
     now_ns: int
-    attempt: int = 0
+    number: int = 0
     is_whole: bool = False
     ready: ReadyNodes | None = None
 
-    def subject(self) -> Subject:
-        return Subject(
+    def reconciler_input(self) -> ReconcilerInput:
+        return ReconcilerInput(
             evaluation=self.evaluation,
             job=self.job,
             allocations=tuple(self.state.allocations_of(self.evaluation.job_key)),
@@ -97,17 +97,17 @@ class Look(NamedTuple):
 
 
 @dataclass(kw_only=True, slots=True)
-class Draft:
+class ComputedPlan:
     """A plan, and what it leaves undone.
 
     `queued` counts the wanted placements by group, including the plan's. `failed` says why
-    a group found no node, and `full_keys` where a system job did not fit. `followers` are
-    follow-up evaluations. `is_cut` calls for another plan. With a `failure` the plan must
+    a group found no node, and `full_keys` where a system job did not fit. `follow_ups` are
+    the evaluations to create. `is_cut` calls for another plan. With a `failure` the plan must
     not be proposed.
     """
 
     plan: Plan
-    followers: tuple[Evaluation, ...] = ()
+    follow_ups: tuple[Evaluation, ...] = ()
     queued: dict[str, int] = field(default_factory=dict)
     failed: dict[str, AllocMetric] = field(default_factory=dict)
     full_keys: tuple[NodeKey, ...] = ()
@@ -117,17 +117,17 @@ class Draft:
 
     @property
     def is_empty(self) -> bool:
-        return self.plan.is_empty and not self.followers
+        return self.plan.is_empty and not self.follow_ups
 
 
 class Ids:
     """Generates version 4 UUIDs from a seed."""
 
     def __init__(self, *seed: str | int) -> None:
-        self._chance = Chance(*seed)
+        self._rng = SeededRandom(*seed)
 
     def new_id(self) -> str:
-        high, middle, low, lowest = (self._chance.below(2**32) for _ in range(4))
+        high, middle, low, lowest = (self._rng.below(2**32) for _ in range(4))
         version = middle & 0x0FFF | _VERSION_4
         variant = low >> 16 & 0x3FFF | _VARIANT
         return (
@@ -136,43 +136,43 @@ class Ids:
         )
 
 
-def ids_of(look: Look) -> Ids:
+def ids_of(attempt: SchedulingAttempt) -> Ids:
     """Return an id generator that differs for each attempt."""
-    evaluation = look.evaluation
+    evaluation = attempt.evaluation
     return Ids(
         "ids",
         evaluation.id,
         evaluation.modify_index,
-        look.snapshot_index,
-        look.attempt,
-        look.now_ns,
+        attempt.snapshot_index,
+        attempt.number,
+        attempt.now_ns,
     )
 
 
-def draft_plan(look: Look) -> Steps[Draft]:
+def compute_plan(attempt: SchedulingAttempt) -> Steps[ComputedPlan]:
     """Return the plan that gives the job what it wants, as far as there is room."""
-    builder = _PlanBuilder(look)
-    job = look.job
+    builder = _PlanBuilder(attempt)
+    job = attempt.job
     if job is None or job.stop:
-        found = yield from reconcile_generic(look.subject())
+        found = yield from reconcile_generic(attempt.reconciler_input())
         builder.take_stops(found)
     else:
         found = yield from builder.fill(job)
-    builder.follow(found)
-    return builder.draft(found)
+    builder.add_follow_ups(found)
+    return builder.build(found)
 
 
 class _PlanBuilder:
     """Builds one plan."""
 
-    def __init__(self, look: Look) -> None:
-        self._look = look
-        self._ids = ids_of(look)
+    def __init__(self, attempt: SchedulingAttempt) -> None:
+        self._attempt = attempt
+        self._ids = ids_of(attempt)
         self.stops: list[Stop] = []
         self._placements: list[Placement] = []
         self._updates: list[InPlaceUpdate] = []
         self._annotations: list[Annotation] = []
-        self._followers: list[Evaluation] = []
+        self._follow_ups: list[Evaluation] = []
         self._failed: dict[str, AllocMetric] = {}
         self._full_keys: dict[NodeKey, None] = {}
         self._queued: dict[str, int] = {}
@@ -180,14 +180,14 @@ class _PlanBuilder:
         self._is_cut = False
         self._failure = ""
         self._byte_count = 0
-        self._is_all_at_once = look.job is not None and look.job.all_at_once
+        self._is_all_at_once = attempt.job is not None and attempt.job.all_at_once
         self._rollout: Rollout | None = None
-        self._old_selections: dict[int, Selection] = {}
+        self._old_selectors: dict[int, NodeSelector] = {}
 
     def take_stops(self, found: Reconciled) -> None:
         """Add the stops; too many without a replacement get a plan of their own first."""
         self.stops += found.stops
-        if self._look.is_whole:
+        if self._attempt.is_whole:
             return
         replaced = {
             one.previous.id
@@ -201,41 +201,45 @@ class _PlanBuilder:
 
     def fill(self, job: Job) -> Steps[Reconciled]:
         """Reconcile the job, and add its stops, updates and placements."""
-        look = self._look
-        seed = (look.evaluation.id, look.snapshot_index, look.attempt)
-        selection = Selection(look.state, job, seed=seed, ready=look.ready)
-        yield from selection.prepare()
-        subject = look.subject()
+        attempt = self._attempt
+        seed = (attempt.evaluation.id, attempt.snapshot_index, attempt.number)
+        selector = NodeSelector(attempt.state, job, seed=seed, ready=attempt.ready)
+        yield from selector.prepare()
+        inputs = attempt.reconciler_input()
         if job.type is JobType.SYSTEM:
-            found = yield from reconcile_system(subject, selection.ready_keys)
-        elif needs_rollout(look.state, job, subject):
-            self._rollout = Rollout(look.state, job, subject)
+            found = yield from reconcile_system(inputs, selector.ready_keys)
+        elif needs_rollout(attempt.state, job, inputs):
+            self._rollout = Rollout(attempt.state, job, inputs)
             found = yield from self._rollout.reconcile()
         else:
-            found = yield from reconcile_generic(subject)
+            found = yield from reconcile_generic(inputs)
         self._changes = found.changes
         self.take_stops(found)
         for one in self.stops:
-            selection.stop(look.state.allocations[one.id])
+            selector.stop(attempt.state.allocations[one.id])
         if not self._is_cut:
-            yield from self._update(selection, found)
+            yield from self._update(selector, found)
         if self._rollout is not None:
             yield from self._rollout.pace(found, self._ids.new_id())
         queued = found.queued()
         self._queued = {group.name: queued[group.name] for group in job.task_groups}
-        limit = stagger_limit(look.state, job, look.evaluation)
+        limit = stagger_limit(attempt.state, job, attempt.evaluation)
         if limit is not None and not self._is_cut:
-            yield from self._stagger(selection, job, found.replacements, limit)
+            yield from self._stagger(selector, job, found.replacements, limit)
             found.replacements = []
         if not self._is_cut:
             yield from self._place_all(
-                selection, [*found.replacements, *found.placements]
+                selector, [*found.replacements, *found.placements]
             )
-        self._shorten_stops(selection)
+        self._shorten_stops(selector)
         return found
 
     def _stagger(
-        self, selection: Selection, job: Job, replacements: list[Wanted], limit: int
+        self,
+        selector: NodeSelector,
+        job: Job,
+        replacements: list[PlacementRequest],
+        limit: int,
     ) -> Steps[None]:
         """Replace `limit` of a system job's allocations, and the next ones after its stagger.
 
@@ -246,7 +250,7 @@ class _PlanBuilder:
             count = len(self._placements)
             if count < limit and not self._is_full(count):
                 yield
-                yield from self._place(selection, one)
+                yield from self._place(selector, one)
                 continue
             is_any_left = True
             self._queued[one.group.name] -= 1
@@ -255,9 +259,9 @@ class _PlanBuilder:
             changes.deferred += 1
             changes.ignored += 1
         if is_any_left and limit:
-            self._followers.append(
+            self._follow_ups.append(
                 child_of(
-                    self._look.evaluation,
+                    self._attempt.evaluation,
                     self._ids.new_id(),
                     Trigger.ROLLING_UPDATE,
                     job_modify_index=job.job_modify_index,
@@ -265,25 +269,29 @@ class _PlanBuilder:
                 )
             )
 
-    def _selection_of(self, selection: Selection, old: Job | None) -> Steps[Selection]:
-        """Return the selection that has an earlier version's constraints and datacenters."""
+    def _selector_of(
+        self, selector: NodeSelector, old: Job | None
+    ) -> Steps[NodeSelector]:
+        """Return the selector that has an earlier version's constraints and datacenters."""
         if old is None:
-            return selection
-        if old.version not in self._old_selections:
-            self._old_selections[old.version] = yield from selection.for_version(old)
-        return self._old_selections[old.version]
+            return selector
+        if old.version not in self._old_selectors:
+            self._old_selectors[old.version] = yield from selector.for_version(old)
+        return self._old_selectors[old.version]
 
-    def _place_all(self, selection: Selection, wanted: list[Wanted]) -> Steps[None]:
-        for number, one in enumerate(wanted):
+    def _place_all(
+        self, selector: NodeSelector, requests: list[PlacementRequest]
+    ) -> Steps[None]:
+        for number, one in enumerate(requests):
             if self._is_full(len(self._placements)):
-                self._cut(selection, wanted[number:])
+                self._cut(selector, requests[number:])
                 return
             yield
-            yield from self._place(selection, one)
+            yield from self._place(selector, one)
 
     def _is_full(self, count: int) -> bool:
         """Say whether the plan, with `count` placements or updates, has reached its limit."""
-        if self._look.is_whole:
+        if self._attempt.is_whole:
             return False
         if self._is_all_at_once:
             stop_bytes = STOP_BYTES * len(self.stops)
@@ -292,10 +300,10 @@ class _PlanBuilder:
 
     def _count_bytes(self, part: Placement | InPlaceUpdate) -> None:
         """Count a part's bytes: metrics and ports can make it large."""
-        if not self._look.is_whole:
+        if not self._attempt.is_whole:
             self._byte_count += len(MSGPACK.encode(part))
 
-    def _cut(self, selection: Selection, rest: list[Wanted]) -> None:
+    def _cut(self, selector: NodeSelector, rest: list[PlacementRequest]) -> None:
         """Defer the remaining placements, and the stops of their predecessors.
 
         An `all_at_once` plan defers everything but the stops of lost allocations.
@@ -308,39 +316,39 @@ class _PlanBuilder:
             self._failure = "" if self.stops else TOO_MUCH_AT_ONCE
             return
         left = {one.previous.id for one in rest if one.previous is not None}
-        self._defer_stops(selection, left)
+        self._defer_stops(selector, left)
 
-    def _shorten_stops(self, selection: Selection) -> None:
+    def _shorten_stops(self, selector: NodeSelector) -> None:
         """Defer the stops without a replacement beyond `STOPS_MAX`."""
-        if self._look.is_whole:
+        if self._attempt.is_whole:
             return
         replaced = {one.previous_allocation for one in self._placements}
         alone = [one.id for one in self.stops if one.id not in replaced]
         if len(alone) > STOPS_MAX:
             self._is_cut = True
-            self._defer_stops(selection, set(alone[STOPS_MAX:]))
+            self._defer_stops(selector, set(alone[STOPS_MAX:]))
 
-    def _defer_stops(self, selection: Selection, left: set[str]) -> None:
+    def _defer_stops(self, selector: NodeSelector, left: set[str]) -> None:
         """Defer these stops, unless the plan has already used the resources they free."""
         used = {one.node_key for one in self._placements}
         used |= {one.node_key for one in self._updates}
-        known = self._look.state.allocations
+        known = self._attempt.state.allocations
         self.stops = [
             one
             for one in self.stops
             if one.id not in left
-            or (one.node_key in used and not selection.keep_if_room(known[one.id]))
+            or (one.node_key in used and not selector.keep_if_room(known[one.id]))
         ]
 
-    def _update(self, selection: Selection, found: Reconciled) -> Steps[None]:
+    def _update(self, selector: NodeSelector, found: Reconciled) -> Steps[None]:
         """Update in place what still fits; the rest has to be replaced."""
         for update in found.updates:
             if self._is_full(len(self._updates)):
-                self._cut(selection, [*found.replacements, *found.placements])
+                self._cut(selector, [*found.replacements, *found.placements])
                 return
             yield
             allocation = update.allocation
-            resources = yield from selection.update(allocation, update.group)
+            resources = yield from selector.update(allocation, update.group)
             if resources is not None:
                 updated = InPlaceUpdate(
                     id=allocation.id,
@@ -355,84 +363,86 @@ class _PlanBuilder:
             changes.updated_in_place -= 1
             changes.updated += 1
 
-    def _place(self, selection: Selection, wanted: Wanted) -> Steps[None]:
-        previous = wanted.previous
-        failed = self._failed.get(wanted.group.name)
+    def _place(self, selector: NodeSelector, request: PlacementRequest) -> Steps[None]:
+        previous = request.previous
+        failed = self._failed.get(request.group.name)
         # An old version may fit where the canaries do not.
-        if failed is not None and wanted.node_key is None and wanted.old_job is None:
-            self._coalesce(wanted, failed)
+        if failed is not None and request.node_key is None and request.old_job is None:
+            self._coalesce(request, failed)
             return
-        if wanted.is_update and previous is not None:
-            selection.stop(previous)
-        selection = yield from self._selection_of(selection, wanted.old_job)
-        choice = yield from _choose(selection, wanted)
+        if request.is_update and previous is not None:
+            selector.stop(previous)
+        selector = yield from self._selector_of(selector, request.old_job)
+        choice = yield from _choose(selector, request)
         if choice.selected is not None:
-            self._add(wanted, choice.selected, choice.metrics)
+            self._add(request, choice.selected, choice.metrics)
             return
-        if wanted.node_key is not None and choice.is_filtered:
-            self._filter(wanted)
+        if request.node_key is not None and choice.is_filtered:
+            self._filter(request)
             return
-        if wanted.is_update and previous is not None:
-            selection.keep(previous)
-        if wanted.node_key is not None:
-            self._full_keys[wanted.node_key] = None
+        if request.is_update and previous is not None:
+            selector.keep(previous)
+        if request.node_key is not None:
+            self._full_keys[request.node_key] = None
         if failed is not None:
-            self._coalesce(wanted, failed)
+            self._coalesce(request, failed)
         else:
-            self._failed[wanted.group.name] = choice.metrics
+            self._failed[request.group.name] = choice.metrics
 
-    def _coalesce(self, wanted: Wanted, failed: AllocMetric) -> None:
-        self._failed[wanted.group.name] = replace(
+    def _coalesce(self, request: PlacementRequest, failed: AllocMetric) -> None:
+        self._failed[request.group.name] = replace(
             failed, coalesced_failures=failed.coalesced_failures + 1
         )
 
-    def _filter(self, wanted: Wanted) -> None:
+    def _filter(self, request: PlacementRequest) -> None:
         """Skip a node that is infeasible for a system job, and stop its old allocation."""
-        self._queued[wanted.group.name] -= 1
-        changes = self._changes[wanted.group.name]
-        if wanted.is_update and wanted.previous is not None:
-            self.stops.append(stop(wanted.previous, UPDATING))
+        self._queued[request.group.name] -= 1
+        changes = self._changes[request.group.name]
+        if request.is_update and request.previous is not None:
+            self.stops.append(stop(request.previous, UPDATING))
             changes.updated -= 1
             changes.stopped += 1
         else:
             changes.placed -= 1
 
-    def _add(self, wanted: Wanted, selected: Selected, metrics: AllocMetric) -> None:
-        look, previous = self._look, wanted.previous
+    def _add(
+        self, request: PlacementRequest, selected: Selected, metrics: AllocMetric
+    ) -> None:
+        attempt, previous = self._attempt, request.previous
         tracker = None
-        if wanted.is_rescheduling and previous is not None:
+        if request.is_rescheduling and previous is not None:
             tracker = tracker_after(
-                previous, wanted.group.reschedule_policy, look.now_ns
+                previous, request.group.reschedule_policy, attempt.now_ns
             )
         placement = Placement(
             id=self._ids.new_id(),
-            name=wanted.name,
-            task_group=wanted.group.name,
+            name=request.name,
+            task_group=request.group.name,
             node_key=selected.key,
             resources=selected.resources,
             metrics=metrics,
             previous_allocation="" if previous is None else previous.id,
             reschedule_tracker=tracker,
-            is_canary=wanted.is_canary,
-            keeps_version=wanted.old_job is not None,
+            is_canary=request.is_canary,
+            keeps_version=request.old_job is not None,
         )
         self._placements.append(placement)
         self._count_bytes(placement)
-        if wanted.stop_text and previous is not None:
-            alone = stop(previous, wanted.stop_text)
+        if request.stop_text and previous is not None:
+            alone = stop(previous, request.stop_text)
             self.stops.append(replace(alone, only_with=placement.id))
 
-    def follow(self, found: Reconciled) -> None:
+    def add_follow_ups(self, found: Reconciled) -> None:
         """Add the follow-up evaluations for delayed reschedules."""
-        for follower in found.followers:
-            allocations = follower.allocations
-            if not self._look.is_whole:
+        for follow_up in found.follow_ups:
+            allocations = follow_up.allocations
+            if not self._attempt.is_whole:
                 allocations = allocations[: ANNOTATIONS_MAX - len(self._annotations)]
-                self._is_cut |= len(allocations) < len(follower.allocations)
+                self._is_cut |= len(allocations) < len(follow_up.allocations)
             if not allocations:
                 return
-            evaluation = self._follower(follower.due_at_ns)
-            self._followers.append(evaluation)
+            evaluation = self._follow_up(follow_up.due_at_ns)
+            self._follow_ups.append(evaluation)
             self._annotations += [
                 Annotation(
                     id=allocation.id,
@@ -442,19 +452,19 @@ class _PlanBuilder:
                 for allocation in allocations
             ]
 
-    def _follower(self, due_at_ns: int) -> Evaluation:
-        look = self._look
+    def _follow_up(self, due_at_ns: int) -> Evaluation:
+        attempt = self._attempt
         return child_of(
-            look.evaluation,
+            attempt.evaluation,
             self._ids.new_id(),
             Trigger.ALLOC_FAILURE,
             status_description=DELAYED,
             wait_until=Timestamp(due_at_ns),
-            create_time=look.now_ns,
+            create_time=attempt.now_ns,
         )
 
-    def draft(self, found: Reconciled) -> Draft:
-        look, job = self._look, self._look.job
+    def build(self, found: Reconciled) -> ComputedPlan:
+        attempt, job = self._attempt, self._attempt.job
         is_run = bool(self._placements or self._updates)
         rollout = None
         if self._rollout is not None:
@@ -462,11 +472,11 @@ class _PlanBuilder:
                 is_all_placed=not (self._is_cut or self._failed)
             )
         plan = Plan(
-            eval_id=look.evaluation.id,
-            eval_modify_index=look.evaluation.modify_index,
-            job_key=look.evaluation.job_key,
+            eval_id=attempt.evaluation.id,
+            eval_modify_index=attempt.evaluation.modify_index,
+            job_key=attempt.evaluation.job_key,
             version=version_key(job) if job is not None and is_run else None,
-            snapshot_index=look.snapshot_index,
+            snapshot_index=attempt.snapshot_index,
             is_all_at_once=job is not None and job.all_at_once,
             stops=tuple(self.stops),
             placements=tuple(self._placements),
@@ -477,9 +487,9 @@ class _PlanBuilder:
         queued = self._queued
         if job is not None and job.stop:
             queued = {group.name: 0 for group in job.task_groups}
-        return Draft(
+        return ComputedPlan(
             plan=plan,
-            followers=tuple(self._followers),
+            follow_ups=tuple(self._follow_ups),
             queued=queued,
             failed=self._failed,
             full_keys=tuple(self._full_keys),
@@ -489,20 +499,20 @@ class _PlanBuilder:
         )
 
 
-def _choose(selection: Selection, wanted: Wanted) -> Steps[Choice]:
-    if wanted.node_key is not None:
-        return (yield from selection.choose_on(wanted.group, wanted.node_key))
-    previous = wanted.previous
+def _choose(selector: NodeSelector, request: PlacementRequest) -> Steps[Choice]:
+    if request.node_key is not None:
+        return (yield from selector.choose_on(request.group, request.node_key))
+    previous = request.previous
     preferred = None
     penalised: frozenset[NodeKey] = frozenset()
     if previous is not None:
-        if wanted.group.ephemeral_disk.sticky:
+        if request.group.ephemeral_disk.sticky:
             preferred = previous.node_key
         if previous.client_status == FAILED:
             penalised = failed_on(previous)
     return (
-        yield from selection.choose(
-            wanted.group, penalised=penalised, preferred=preferred
+        yield from selector.choose(
+            request.group, penalised=penalised, preferred=preferred
         )
     )
 
@@ -548,7 +558,7 @@ CANCELED_MAX: Final = 256
 """Blocked evaluations of removed nodes that one entry cancels."""
 
 
-class Ending(NamedTuple):
+class EvaluationResult(NamedTuple):
     """The result of an evaluation; `changes` are written atomically.
 
     `blocked` is set if the evaluation stays blocked, with the index it has seen. There may
@@ -562,7 +572,7 @@ class Ending(NamedTuple):
 class Scheduling:
     """Processes one evaluation.
 
-    While `is_open`: call `look` with the newest state, propose the plan, and pass the
+    While `is_open`: call `plan` with the newest state, propose the plan, and pass the
     result to `take`. Then `end` returns the changes to write.
     """
 
@@ -571,10 +581,10 @@ class Scheduling:
         self._ready = ready or ReadyNodes()
         self._failure = ""
         self._is_done = False
-        self._attempt = 0
+        self._attempt_count = 0
         self._failed_attempts = 0
         self._snapshot_index = 0
-        self._draft: Draft | None = None
+        self._computed: ComputedPlan | None = None
         self._queued: Counter[str] = Counter()
         self._next_eval = evaluation.next_eval
         if evaluation.triggered_by not in KNOWN_TRIGGERS:
@@ -587,51 +597,51 @@ class Scheduling:
         """Say whether another attempt is needed."""
         return not (self._is_done or self._failure)
 
-    def look(
+    def plan(
         self, state: State, snapshot_index: int, now_ns: int
     ) -> Steps[ApplyPlan | None]:
         """Plan on the state as of `snapshot_index`; return the command, if one is needed."""
         evaluation = state.evaluations.get(self._evaluation.id, self._evaluation)
         self._evaluation = evaluation
         self._snapshot_index = self._snapshot_index or snapshot_index
-        look = Look(
+        attempt = SchedulingAttempt(
             state=state,
             snapshot_index=snapshot_index,
             evaluation=evaluation,
             job=state.job(evaluation.job_key),
             now_ns=now_ns,
-            attempt=self._attempt,
+            number=self._attempt_count,
             ready=self._ready,
         )
-        draft = yield from draft_plan(look)
-        self._attempt += 1
-        self._draft = draft
-        self._queued = Counter(draft.queued)
-        if draft.failure:
+        computed = yield from compute_plan(attempt)
+        self._attempt_count += 1
+        self._computed = computed
+        self._queued = Counter(computed.queued)
+        if computed.failure:
             # More capacity would not help, so no blocked evaluation is created.
-            self._failure, self._failed_attempts = draft.failure, 0
+            self._failure, self._failed_attempts = computed.failure, 0
             return None
-        if draft.is_empty:
+        if computed.is_empty:
             self._is_done = True
             return None
         return ApplyPlan(
             at_ns=now_ns,
             asked_by=SERVER,
-            plan=draft.plan,
-            evaluations=draft.followers,
+            plan=computed.plan,
+            evaluations=computed.follow_ups,
         )
 
     def take(self, result: PlanResult) -> None:
         """Record the result of the proposed plan."""
-        assert self._draft is not None, "a plan is proposed once it is there"
-        for follower in self._draft.followers:
-            if follower.triggered_by == Trigger.ROLLING_UPDATE:
-                self._next_eval = follower.id
+        assert self._computed is not None, "a plan is proposed once it is there"
+        for follow_up in self._computed.follow_ups:
+            if follow_up.triggered_by == Trigger.ROLLING_UPDATE:
+                self._next_eval = follow_up.id
         dropped = set(result.dropped)
-        for placement in self._draft.plan.placements:
+        for placement in self._computed.plan.placements:
             if placement.id not in dropped:
                 self._queued[placement.task_group] -= 1
-        if not (result.refresh_index or self._draft.is_cut):
+        if not (result.refresh_index or self._computed.is_cut):
             self._is_done = True
             return
         is_progress = (
@@ -645,13 +655,13 @@ class Scheduling:
         if self._failed_attempts >= attempts_max:
             self._failure = f"maximum attempts reached ({attempts_max})"
 
-    def end(self, state: State, now_ns: int) -> Ending:
+    def end(self, state: State, now_ns: int) -> EvaluationResult:
         """Return the changes to this evaluation, and its blocked evaluations."""
-        assert not self.is_open, "an evaluation is looked at until it is done"
+        assert not self.is_open, "an evaluation ends only when no attempt is left"
         stored = state.evaluations.get(self._evaluation.id, self._evaluation)
         self._evaluation = stored
-        draft = self._draft
-        failed = draft.failed if draft is not None else {}
+        computed = self._computed
+        failed = computed.failed if computed is not None else {}
         ended = replace(
             stored,
             failed_tg_allocs=_shortened(failed) or None,
@@ -661,23 +671,23 @@ class Scheduling:
             next_eval=self._next_eval,
             deployment_id=_deployment_id(state, stored),
         )
-        followers = _Followers(state, stored, self._snapshot_index, now_ns)
+        writer = _EvaluationWriter(state, stored, self._snapshot_index, now_ns)
         if self._failure:
-            return self._fail(ended, followers)
-        if draft is not None and failed:
-            if followers.type is JobType.SYSTEM:
-                return _end_system(ended, draft, followers)
-            return _end_generic(ended, followers)
+            return self._fail(ended, writer)
+        if computed is not None and failed:
+            if writer.type is JobType.SYSTEM:
+                return _end_system(ended, computed, writer)
+            return _end_generic(ended, writer)
         complete = replace(ended, status=EVAL_COMPLETE, status_description="")
-        return Ending((followers.change(complete),))
+        return EvaluationResult((writer.change(complete),))
 
-    def _fail(self, ended: Evaluation, followers: "_Followers") -> Ending:
+    def _fail(self, ended: Evaluation, writer: "_EvaluationWriter") -> EvaluationResult:
         failed = replace(ended, status=EVAL_FAILED, status_description=self._failure)
-        if not self._failed_attempts or followers.type is JobType.SYSTEM:
-            return Ending((followers.change(failed),))
-        blocked = followers.blocked(Trigger.MAX_PLAN_ATTEMPTS, CONFLICTS)
+        if not self._failed_attempts or writer.type is JobType.SYSTEM:
+            return EvaluationResult((writer.change(failed),))
+        blocked = writer.blocked(Trigger.MAX_PLAN_ATTEMPTS, CONFLICTS)
         failed = replace(failed, blocked_eval=blocked.id)
-        return Ending(followers.superseding(failed, blocked))
+        return EvaluationResult(writer.superseding(failed, blocked))
 
 
 def _deployment_id(state: State, evaluation: Evaluation) -> str:
@@ -709,7 +719,7 @@ def _numbers_of(metric: AllocMetric) -> AllocMetric:
     )
 
 
-class _Followers:
+class _EvaluationWriter:
     """Creates and cancels a job's blocked evaluations when one evaluation ends."""
 
     def __init__(
@@ -813,45 +823,47 @@ def canceled(duplicate: Evaluation) -> Evaluation:
     )
 
 
-def _end_generic(ended: Evaluation, followers: _Followers) -> Ending:
+def _end_generic(ended: Evaluation, writer: _EvaluationWriter) -> EvaluationResult:
     if ended.is_blocked:
-        return _block_again(ended, followers)
-    blocked = followers.blocked(Trigger.QUEUED_ALLOCS, REMAINING)
+        return _block_again(ended, writer)
+    blocked = writer.blocked(Trigger.QUEUED_ALLOCS, REMAINING)
     complete = replace(
         ended,
         status=EVAL_COMPLETE,
         status_description="",
         blocked_eval=blocked.id,
     )
-    return Ending(followers.superseding(complete, blocked))
+    return EvaluationResult(writer.superseding(complete, blocked))
 
 
-def _block_again(ended: Evaluation, followers: _Followers) -> Ending:
+def _block_again(ended: Evaluation, writer: _EvaluationWriter) -> EvaluationResult:
     """Keep it blocked, and write it only if the queued counts changed."""
-    changes = (followers.change(ended),) if followers.has_queued_changed(ended) else ()
-    return Ending(changes, blocked=ended)
+    changes = (writer.change(ended),) if writer.has_queued_changed(ended) else ()
+    return EvaluationResult(changes, blocked=ended)
 
 
-def _end_system(ended: Evaluation, draft: Draft, followers: _Followers) -> Ending:
+def _end_system(
+    ended: Evaluation, computed: ComputedPlan, writer: _EvaluationWriter
+) -> EvaluationResult:
     """Leave one blocked evaluation per full node, and none for removed nodes."""
-    full_ids = {followers.node_id(key): None for key in draft.full_keys}
+    full_ids = {writer.node_id(key): None for key in computed.full_keys}
     is_waiting_on = ended.is_blocked and ended.node_id in full_ids
-    known = {one.node_id for one in followers.waiting()}
+    known = {one.node_id for one in writer.waiting()}
     if is_waiting_on:
         known.add(ended.node_id)
     others = [
         EvaluationChange(
-            followers.blocked(Trigger.QUEUED_ALLOCS, REMAINING, node_id=node_id)
+            writer.blocked(Trigger.QUEUED_ALLOCS, REMAINING, node_id=node_id)
         )
         for node_id in full_ids
         if node_id and node_id not in known
     ]
-    others += followers.without_nodes()
+    others += writer.without_nodes()
     if is_waiting_on:
-        again = _block_again(ended, followers)
-        return Ending((*again.changes, *others), blocked=again.blocked)
+        again = _block_again(ended, writer)
+        return EvaluationResult((*again.changes, *others), blocked=again.blocked)
     complete = replace(ended, status=EVAL_COMPLETE, status_description="")
-    return Ending((followers.change(complete), *others))
+    return EvaluationResult((writer.change(complete), *others))
 
 
 # A dry run
@@ -892,17 +904,17 @@ def dry_run(state: State, job: Job, snapshot_index: int, now_ns: int) -> Steps[D
         triggered_by=Trigger.JOB_REGISTER,
         annotate_plan=True,
     )
-    draft = yield from draft_plan(
-        Look(state, snapshot_index, evaluation, job, now_ns, is_whole=True)
+    computed = yield from compute_plan(
+        SchedulingAttempt(state, snapshot_index, evaluation, job, now_ns, is_whole=True)
     )
     return DryRun(
-        changes=draft.changes,
-        failed=draft.failed,
-        queued=draft.queued,
+        changes=computed.changes,
+        failed=computed.failed,
+        queued=computed.queued,
         placed=tuple(
             Placed(one.name, one.task_group, one.node_key, one.previous_allocation)
-            for one in draft.plan.placements
+            for one in computed.plan.placements
         ),
-        stops=draft.plan.stops,
-        updated_ids=tuple(one.id for one in draft.plan.updates),
+        stops=computed.plan.stops,
+        updated_ids=tuple(one.id for one in computed.plan.updates),
     )

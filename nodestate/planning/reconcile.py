@@ -4,9 +4,9 @@ The result lists stops, updates and placements; `placement` then chooses the nod
 """
 
 from collections import Counter
-from collections.abc import Generator, Iterable
+from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
@@ -33,14 +33,8 @@ from nodestate.planning.disconnects import (
     reconnect_losers,
 )
 from nodestate.planning.placement import is_ready
+from nodestate.planning.steps import STEP_RECORDS, Steps
 from nodestate.planning.updates import is_destructive
-
-T = TypeVar("T")
-
-Steps = Generator[None, None, T]
-"""A computation that yields between steps, and returns its result."""
-
-STEP_RECORDS: Final = 128
 
 
 class WorkView(Protocol):
@@ -53,11 +47,11 @@ class WorkView(Protocol):
         """Return the job as the allocation runs it."""
 
 
-class Subject(NamedTuple):
+class ReconcilerInput(NamedTuple):
     """The reconciler's input: an evaluation, its job, and the allocations of all versions.
 
-    `job` is `None` once it is purged. `held_ids` are failed allocations that their
-    deployment keeps from being rescheduled.
+    `job` is `None` once it is purged. `reschedule_blocked_ids` are failed allocations
+    that their deployment keeps from being rescheduled.
     """
 
     evaluation: Evaluation
@@ -65,7 +59,7 @@ class Subject(NamedTuple):
     allocations: tuple[Allocation, ...]
     view: WorkView
     now_ns: int
-    held_ids: frozenset[str] = frozenset()
+    reschedule_blocked_ids: frozenset[str] = frozenset()
 
     @property
     def is_stopped(self) -> bool:
@@ -83,7 +77,7 @@ class Subject(NamedTuple):
         return absence_of(unknown, node, job, self.evaluation.id, self.now_ns)
 
 
-class Wanted(NamedTuple):
+class PlacementRequest(NamedTuple):
     """An allocation to place, on `node_key` if that is given.
 
     It replaces `previous`, which with a `stop_text` is stopped only if the placement
@@ -108,7 +102,7 @@ class InPlace(NamedTuple):
 
     allocation: Allocation
     group: TaskGroup
-    instead: Wanted
+    instead: PlacementRequest
 
 
 class _DelayedReschedule(NamedTuple):
@@ -116,7 +110,7 @@ class _DelayedReschedule(NamedTuple):
     allocation: Allocation
 
 
-class Follower(NamedTuple):
+class FollowUp(NamedTuple):
     """Failed allocations that are replaced later, by one evaluation at `due_at_ns`."""
 
     due_at_ns: int
@@ -147,17 +141,17 @@ class Reconciled:
 
     stops: list[Stop] = field(default_factory=list)
     updates: list[InPlace] = field(default_factory=list)
-    replacements: list[Wanted] = field(default_factory=list)
-    placements: list[Wanted] = field(default_factory=list)
+    replacements: list[PlacementRequest] = field(default_factory=list)
+    placements: list[PlacementRequest] = field(default_factory=list)
     later: list[_DelayedReschedule] = field(default_factory=list)
     kept: dict[str, list[Allocation]] = field(default_factory=dict)
     changes: dict[str, Changes] = field(default_factory=dict)
 
     @property
-    def followers(self) -> list[Follower]:
+    def follow_ups(self) -> list[FollowUp]:
         """Return the failed allocations to reschedule later, unless updated now."""
         replaced = {one.previous.id for one in self.replacements if one.previous}
-        return _followers(
+        return _follow_ups(
             [one for one in self.later if one.allocation.id not in replaced]
         )
 
@@ -167,7 +161,7 @@ class Reconciled:
     def queued(self) -> Counter[str]:
         """Return how many allocations of each group are wanted now."""
         return Counter(
-            wanted.group.name for wanted in (*self.replacements, *self.placements)
+            request.group.name for request in (*self.replacements, *self.placements)
         )
 
 
@@ -190,34 +184,34 @@ def in_order(allocations: Iterable[Allocation]) -> list[Allocation]:
     return sorted(allocations, key=lambda one: (one.create_index, one.id))
 
 
-def sweep_lost(subject: Subject) -> Steps[list[Stop]]:
+def sweep_lost(inputs: ReconcilerInput) -> Steps[list[Stop]]:
     """Mark allocations as lost that were still stopping when their node went down."""
     swept: list[Stop] = []
-    for count, allocation in enumerate(subject.allocations):
+    for count, allocation in enumerate(inputs.allocations):
         if count % STEP_RECORDS == 0:
             yield
         if not allocation.is_server_terminal:
             continue
         if allocation.client_status in CLIENT_TERMINAL:
             continue
-        if subject.is_gone(allocation.node_key):
+        if inputs.is_gone(allocation.node_key):
             swept.append(lost_stop(allocation))
     return swept
 
 
 def stop_all(
-    subject: Subject, allocations: Iterable[Allocation], found: Reconciled
+    inputs: ReconcilerInput, allocations: Iterable[Allocation], found: Reconciled
 ) -> None:
     """Stop what still runs of a job, or of a group, that is not wanted any more."""
     for allocation in allocations:
         if allocation.is_terminal:
             continue
-        is_gone = subject.is_gone(allocation.node_key)
+        is_gone = inputs.is_gone(allocation.node_key)
         found.stops.append(lost_stop(allocation) if is_gone else stop(allocation))
         found.changes_of(allocation.task_group).stopped += 1
 
 
-class Versions:
+class VersionComparer:
     """Compares allocations' job versions with the current one, cached by version."""
 
     def __init__(self, job: Job, view: WorkView) -> None:
@@ -395,50 +389,50 @@ class _Classified:
         }
 
 
-def reconcile_generic(subject: Subject) -> Steps[Reconciled]:
+def reconcile_generic(inputs: ReconcilerInput) -> Steps[Reconciled]:
     """Reconcile a service or batch job."""
-    found = Reconciled(stops=(yield from sweep_lost(subject)))
-    job = subject.job
+    found = Reconciled(stops=(yield from sweep_lost(inputs)))
+    job = inputs.job
     if job is None or job.stop:
-        stop_all(subject, in_order(subject.allocations), found)
+        stop_all(inputs, in_order(inputs.allocations), found)
         return found
     groups: dict[str, list[Allocation]] = {group.name: [] for group in job.task_groups}
     unwanted: list[Allocation] = []
-    for allocation in in_order(subject.allocations):
+    for allocation in in_order(inputs.allocations):
         if allocation.job_type is JobType.SYSTEM:
             # Left over from a purged system job, with the same name on every node.
             unwanted.append(allocation)
         else:
             groups.get(allocation.task_group, unwanted).append(allocation)
-    stop_all(subject, unwanted, found)
-    versions = Versions(job, subject.view)
+    stop_all(inputs, unwanted, found)
+    versions = VersionComparer(job, inputs.view)
     for group in job.task_groups:
-        sets = yield from _classify(subject, job, group, groups[group.name])
+        sets = yield from _classify(inputs, job, group, groups[group.name])
         found.stops += [lost_stop(allocation) for allocation in sets.lost]
         found.changes_of(group.name).stopped += len(sets.lost)
-        _stop_reconnect_losers(subject, sets, found, group, versions)
-        _stop_surplus(subject, sets, found, group)
+        _stop_reconnect_losers(inputs, sets, found, group, versions)
+        _stop_surplus(inputs, sets, found, group)
         yield from _update(sets, found, group, versions)
-        _place(subject, sets, found, group, job)
+        _place(inputs, sets, found, group, job)
         found.later += sets.later
         found.kept[group.name] = sets.kept
     return found
 
 
 def _classify(
-    subject: Subject, job: Job, group: TaskGroup, allocations: list[Allocation]
+    inputs: ReconcilerInput, job: Job, group: TaskGroup, allocations: list[Allocation]
 ) -> Steps[_Classified]:
     sets = _Classified()
     for count, allocation in enumerate(allocations):
         if count % STEP_RECORDS == 0:
             yield
         if allocation.is_terminal:
-            _classify_terminal(subject, job, group, allocation, sets)
+            _classify_terminal(inputs, job, group, allocation, sets)
         elif allocation.is_unknown:
-            _classify_unknown(subject, group, allocation, sets)
+            _classify_unknown(inputs, group, allocation, sets)
         elif allocation.is_migrating:
             sets.migrating.append(allocation)
-        elif subject.is_gone(allocation.node_key):
+        elif inputs.is_gone(allocation.node_key):
             sets.lost.append(allocation)
         else:
             sets.kept.append(allocation)
@@ -447,9 +441,9 @@ def _classify(
 
 
 def _classify_unknown(
-    subject: Subject, group: TaskGroup, allocation: Allocation, sets: _Classified
+    inputs: ReconcilerInput, group: TaskGroup, allocation: Allocation, sets: _Classified
 ) -> None:
-    absence = subject.absence(allocation)
+    absence = inputs.absence(allocation)
     if absence is Absence.WAIT:
         sets.kept.append(allocation)
     elif absence is Absence.REPLACE and allocation.index < group.count:
@@ -459,7 +453,7 @@ def _classify_unknown(
 
 
 def _classify_terminal(
-    subject: Subject,
+    inputs: ReconcilerInput,
     job: Job,
     group: TaskGroup,
     allocation: Allocation,
@@ -477,7 +471,7 @@ def _classify_terminal(
         if is_batch:
             sets.kept.append(allocation)
     elif allocation.client_status == FAILED:
-        _classify_failed(subject, group, allocation, sets)
+        _classify_failed(inputs, group, allocation, sets)
 
 
 def _is_history(allocation: Allocation, job: Job) -> bool:
@@ -488,21 +482,21 @@ def _is_history(allocation: Allocation, job: Job) -> bool:
 
 
 def _classify_failed(
-    subject: Subject, group: TaskGroup, allocation: Allocation, sets: _Classified
+    inputs: ReconcilerInput, group: TaskGroup, allocation: Allocation, sets: _Classified
 ) -> None:
     policy = group.reschedule_policy
     if allocation.desired_transition.force_reschedule:
         sets.now.append(allocation)
         return
-    is_held = allocation.id in subject.held_ids
-    if is_held or policy is None or not may_reschedule(allocation, policy):
+    is_blocked = allocation.id in inputs.reschedule_blocked_ids
+    if is_blocked or policy is None or not may_reschedule(allocation, policy):
         sets.kept.append(allocation)
         return
     due = due_at_ns(allocation, policy)
-    follower_id = allocation.followup_eval_id
+    follow_up_id = allocation.followup_eval_id
     # A dry run's evaluation has no id, and nothing waits for it.
-    is_asked_for = follower_id != "" and follower_id == subject.evaluation.id
-    if is_asked_for or due <= subject.now_ns + SOON_NS:
+    is_asked_for = follow_up_id != "" and follow_up_id == inputs.evaluation.id
+    if is_asked_for or due <= inputs.now_ns + SOON_NS:
         sets.now.append(allocation)
         return
     sets.kept.append(allocation)
@@ -511,22 +505,22 @@ def _classify_failed(
 
 
 def _stop_reconnect_losers(
-    subject: Subject,
+    inputs: ReconcilerInput,
     sets: _Classified,
     found: Reconciled,
     group: TaskGroup,
-    versions: Versions,
+    versions: VersionComparer,
 ) -> None:
     counted = (*sets.kept, *sets.migrating, *sets.now)
     losers = reconnect_losers(group, counted, versions.needs_replacement)
     if losers:
         sets.drop(losers)
-        found.stops += [_stop_or_lose(subject, one, RECONNECTED) for one in losers]
+        found.stops += [_stop_or_lose(inputs, one, RECONNECTED) for one in losers]
         found.changes_of(group.name).stopped += len(losers)
 
 
 def _stop_surplus(
-    subject: Subject, sets: _Classified, found: Reconciled, group: TaskGroup
+    inputs: ReconcilerInput, sets: _Classified, found: Reconciled, group: TaskGroup
 ) -> None:
     """Scale down: skip reschedules, then stop migrating ones, then the highest numbers."""
     room = group.count - len(sets.kept) - len(sets.migrating)
@@ -542,15 +536,15 @@ def _stop_surplus(
     ]
     stopped += _highest_first(sets.now)[: len(sets.now) - max(0, room)]
     sets.drop((*stopped, *dropped))
-    found.stops += [_stop_or_lose(subject, allocation) for allocation in stopped]
+    found.stops += [_stop_or_lose(inputs, allocation) for allocation in stopped]
     found.changes_of(group.name).stopped += len(stopped)
 
 
 def _stop_or_lose(
-    subject: Subject, allocation: Allocation, text: str = NOT_NEEDED
+    inputs: ReconcilerInput, allocation: Allocation, text: str = NOT_NEEDED
 ) -> Stop:
     """Return a stop without replacement; as lost if the node is gone."""
-    is_lost = not allocation.is_terminal and subject.is_gone(allocation.node_key)
+    is_lost = not allocation.is_terminal and inputs.is_gone(allocation.node_key)
     return lost_stop(allocation) if is_lost else stop(allocation, text)
 
 
@@ -568,7 +562,7 @@ def _highest_first(allocations: list[Allocation]) -> list[Allocation]:
 
 
 def _update(
-    sets: _Classified, found: Reconciled, group: TaskGroup, versions: Versions
+    sets: _Classified, found: Reconciled, group: TaskGroup, versions: VersionComparer
 ) -> Steps[None]:
     """Sort outdated allocations into in-place and destructive updates."""
     changes = found.changes_of(group.name)
@@ -578,27 +572,31 @@ def _update(
         if versions.is_current(allocation) or allocation.is_unknown:
             changes.ignored += 1
             continue
-        wanted = Wanted(
+        request = PlacementRequest(
             allocation.name, group, allocation, stop_text=UPDATING, is_update=True
         )
         if versions.needs_replacement(allocation):
-            found.replacements.append(wanted)
+            found.replacements.append(request)
             changes.updated += 1
         elif allocation.is_terminal:
             changes.ignored += 1
         else:
-            found.updates.append(InPlace(allocation, group, wanted))
+            found.updates.append(InPlace(allocation, group, request))
             changes.updated_in_place += 1
 
 
 def _place(
-    subject: Subject, sets: _Classified, found: Reconciled, group: TaskGroup, job: Job
+    inputs: ReconcilerInput,
+    sets: _Classified,
+    found: Reconciled,
+    group: TaskGroup,
+    job: Job,
 ) -> None:
     """Replace what failed, fill up what is missing, move what is marked."""
     changes = found.changes_of(group.name)
     for failed in sorted(sets.now, key=_by_number):
         found.placements.append(
-            Wanted(
+            PlacementRequest(
                 failed.name,
                 group,
                 failed,
@@ -610,40 +608,40 @@ def _place(
     found.placements += _missing(sets, group, job, missing)
     changes.placed += len(sets.now) + missing
     for marked in sorted(sets.migrating, key=_by_number):
-        is_gone = subject.is_gone(marked.node_key)
+        is_gone = inputs.is_gone(marked.node_key)
         found.stops.append(
             lost_stop(marked, MIGRATING) if is_gone else stop(marked, MIGRATING)
         )
-        found.placements.append(Wanted(marked.name, group, marked))
+        found.placements.append(PlacementRequest(marked.name, group, marked))
     changes.migrated += len(sets.migrating)
 
 
 def _missing(
     sets: _Classified, group: TaskGroup, job: Job, missing: int
-) -> list[Wanted]:
+) -> list[PlacementRequest]:
     """Return `missing` placements, replacements of lost allocations first."""
     if not missing:
         return []
     taken = sets.taken()
-    wanted: list[Wanted] = []
+    requests: list[PlacementRequest] = []
     for lost in sorted((*sets.lost, *sets.away), key=_by_number):
         is_free = 0 <= lost.index < group.count and lost.index not in taken
-        if is_free and not lost.next_allocation and len(wanted) < missing:
+        if is_free and not lost.next_allocation and len(requests) < missing:
             taken.add(lost.index)
-            wanted.append(Wanted(lost.name, group, lost))
+            requests.append(PlacementRequest(lost.name, group, lost))
     number = 0
-    while len(wanted) < missing:
+    while len(requests) < missing:
         if number not in taken:
-            wanted.append(Wanted(f"{job.id}.{group.name}[{number}]", group))
+            requests.append(PlacementRequest(f"{job.id}.{group.name}[{number}]", group))
         number += 1
-    return wanted
+    return requests
 
 
 def _by_number(allocation: Allocation) -> tuple[int, int, str]:
     return allocation.index, allocation.create_index, allocation.id
 
 
-def _followers(later: list[_DelayedReschedule]) -> list[Follower]:
+def _follow_ups(later: list[_DelayedReschedule]) -> list[FollowUp]:
     """Group delayed reschedules into windows of `WINDOW_NS`."""
     windows: list[tuple[int, list[Allocation]]] = []
     for due, allocation in sorted(
@@ -652,7 +650,7 @@ def _followers(later: list[_DelayedReschedule]) -> list[Follower]:
         if not windows or due - windows[-1][0] >= WINDOW_NS:
             windows.append((due, []))
         windows[-1][1].append(allocation)
-    return [Follower(due, tuple(allocations)) for due, allocations in windows]
+    return [FollowUp(due, tuple(allocations)) for due, allocations in windows]
 
 
 # System jobs: each ready node has as many allocations as the group counts.
@@ -664,14 +662,14 @@ _Place = tuple[NodeKey, str]
 
 
 def reconcile_system(
-    subject: Subject, ready_keys: Iterable[NodeKey]
+    inputs: ReconcilerInput, ready_keys: Iterable[NodeKey]
 ) -> Steps[Reconciled]:
     """Reconcile a system job; `ready_keys` are the ready nodes that it targets."""
-    found = Reconciled(stops=(yield from sweep_lost(subject)))
-    job = subject.job
-    allocations = in_order(subject.allocations)
+    found = Reconciled(stops=(yield from sweep_lost(inputs)))
+    job = inputs.job
+    allocations = in_order(inputs.allocations)
     if job is None or job.stop:
-        stop_all(subject, allocations, found)
+        stop_all(inputs, allocations, found)
         return found
     names = {
         f"{job.name}.{group.name}[{number}]": group
@@ -680,14 +678,16 @@ def reconcile_system(
     }
     for group in job.task_groups:
         found.changes_of(group.name)
-    places = yield from _compare(subject, job, names, allocations, found)
+    places = yield from _compare(inputs, job, names, allocations, found)
     for count, key in enumerate(ready_keys):
         if count % STEP_NODES == 0:
             yield
         for name, group in names.items():
             if (key, name) not in places.taken:
                 previous = places.ended.get((key, name))
-                found.placements.append(Wanted(name, group, previous, node_key=key))
+                found.placements.append(
+                    PlacementRequest(name, group, previous, node_key=key)
+                )
                 found.changes_of(group.name).placed += 1
     return found
 
@@ -700,14 +700,14 @@ class _Places(NamedTuple):
 
 
 def _compare(
-    subject: Subject,
+    inputs: ReconcilerInput,
     job: Job,
     names: dict[str, TaskGroup],
     allocations: list[Allocation],
     found: Reconciled,
 ) -> Steps[_Places]:
     places = _Places(set(), {})
-    versions = Versions(job, subject.view)
+    versions = VersionComparer(job, inputs.view)
     for count, allocation in enumerate(allocations):
         if count % STEP_RECORDS == 0:
             yield
@@ -716,11 +716,11 @@ def _compare(
         if allocation.is_terminal:
             is_ended = not allocation.next_allocation
         elif group is None or place in places.taken:
-            stop_all(subject, (allocation,), found)
+            stop_all(inputs, (allocation,), found)
             is_ended = False
         else:
             is_ended = not _reconcile_on_node(
-                subject, job, allocation, group, versions, found
+                inputs, job, allocation, group, versions, found
             )
             if not is_ended:
                 places.taken.add(place)
@@ -730,17 +730,17 @@ def _compare(
 
 
 def _reconcile_on_node(
-    subject: Subject,
+    inputs: ReconcilerInput,
     job: Job,
     allocation: Allocation,
     group: TaskGroup,
-    versions: Versions,
+    versions: VersionComparer,
     found: Reconciled,
 ) -> bool:
     """Reconcile one live system allocation; say whether its place stays taken."""
-    node = subject.view.node(allocation.node_key)
+    node = inputs.view.node(allocation.node_key)
     changes = found.changes_of(group.name)
-    if allocation.is_unknown and subject.absence(allocation) is not Absence.LOST:
+    if allocation.is_unknown and inputs.absence(allocation) is not Absence.LOST:
         changes.ignored += 1
         return True
     if node is None or node.is_silent or allocation.is_unknown:
@@ -762,7 +762,7 @@ def _reconcile_on_node(
     if is_current or node.is_draining:
         changes.ignored += 1
         return True
-    wanted = Wanted(
+    request = PlacementRequest(
         allocation.name,
         group,
         allocation,
@@ -771,10 +771,10 @@ def _reconcile_on_node(
         node_key=allocation.node_key,
     )
     if versions.needs_replacement(allocation):
-        found.replacements.append(wanted)
+        found.replacements.append(request)
         changes.updated += 1
     else:
-        found.updates.append(InPlace(allocation, group, wanted))
+        found.updates.append(InPlace(allocation, group, request))
         changes.updated_in_place += 1
     return True
 

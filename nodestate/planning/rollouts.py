@@ -32,24 +32,24 @@ from nodestate.model.evaluation import DeploymentPlan, Evaluation, Trigger
 from nodestate.model.job import Job, JobType, TaskGroup, UpdateStrategy, version_key
 from nodestate.model.settings import SECOND_RELEASE_VERSION
 from nodestate.planning.reconcile import (
+    PlacementRequest,
     Reconciled,
-    Steps,
-    Subject,
-    Versions,
-    Wanted,
+    ReconcilerInput,
+    VersionComparer,
     in_order,
     reconcile_generic,
     stop,
     stop_all,
 )
+from nodestate.planning.steps import Steps
 
 
-def needs_rollout(state: State, job: Job, subject: Subject) -> bool:
+def needs_rollout(state: State, job: Job, inputs: ReconcilerInput) -> bool:
     """Say whether the job has deployments, or an earlier version may have left canaries."""
     return state.version >= SECOND_RELEASE_VERSION and (
         has_deployments(job)
         or state.deployments_by_job.count(job.key) > 0
-        or any(map(is_canary, subject.allocations))
+        or any(map(is_canary, inputs.allocations))
     )
 
 
@@ -59,10 +59,10 @@ class Rollout:
     In-place updates are tried before `pace`, since one that does not fit is destructive.
     """
 
-    def __init__(self, state: State, job: Job, subject: Subject) -> None:
+    def __init__(self, state: State, job: Job, inputs: ReconcilerInput) -> None:
         self._state = state
         self._job = job
-        self._versions = Versions(job, state)
+        self._versions = VersionComparer(job, state)
         self._updates = {
             group.name: update
             for group in job.task_groups
@@ -77,13 +77,13 @@ class Rollout:
         self._deployment = self._stored = latest
         self._has_work = False
         self._of_canaries = Reconciled()
-        self._subject = subject._replace(
-            held_ids=frozenset(
-                one.id for one in subject.allocations if self._is_held(one)
+        self._inputs = inputs._replace(
+            reschedule_blocked_ids=frozenset(
+                one.id for one in inputs.allocations if self._blocks_reschedule(one)
             )
         )
 
-    def _is_held(self, allocation: Allocation) -> bool:
+    def _blocks_reschedule(self, allocation: Allocation) -> bool:
         """Say whether it failed, and its deployment does not let it be rescheduled.
 
         The watcher decides first whether the failure is that of the whole deployment.
@@ -98,17 +98,17 @@ class Rollout:
 
     def reconcile(self) -> Steps[Reconciled]:
         """Return what the job's instances need, and what its canaries need."""
-        subject = self._subject
+        inputs = self._inputs
         superseded = self._superseded()
         instances = tuple(
             one
-            for one in subject.allocations
+            for one in inputs.allocations
             if not is_canary(one) and one.id not in superseded
         )
-        found = yield from reconcile_generic(subject._replace(allocations=instances))
-        stop_all(subject, superseded.values(), found)
+        found = yield from reconcile_generic(inputs._replace(allocations=instances))
+        stop_all(inputs, superseded.values(), found)
         found.stops += [stop(one) for one in superseded.values() if one.is_terminal]
-        canaries = tuple(filter(is_canary, subject.allocations))
+        canaries = tuple(filter(is_canary, inputs.allocations))
         if canaries:
             yield from self._reconcile_canaries(canaries, found)
         return found
@@ -128,19 +128,19 @@ class Rollout:
         }
         if not promoted_ids:
             return {}
-        wanted = [
+        instances = [
             one
-            for one in self._subject.allocations
+            for one in self._inputs.allocations
             if not (one.is_server_terminal or one.next_allocation or is_canary(one))
         ]
         # For one that was disconnected, the group's `disconnect` block decides.
         canaries = {
             one.name: one
-            for one in in_order(wanted)
+            for one in in_order(instances)
             if one.id in promoted_ids and not one.alloc_states
         }
         superseded: dict[str, Allocation] = {}
-        for one in wanted:
+        for one in instances:
             canary = canaries.get(one.name, one)
             if canary is not one:
                 takes_over = one.is_terminal or is_available(self._state, canary)
@@ -165,13 +165,13 @@ class Rollout:
             for one in self._job.task_groups
             if one.name in counts
         )
-        subject, is_current = self._subject, self._versions.is_current
+        inputs, is_current = self._inputs, self._versions.is_current
         earlier = tuple(one for one in canaries if not is_current(one))
         unwanted = yield from reconcile_generic(
-            subject._replace(job=None, allocations=earlier)
+            inputs._replace(job=None, allocations=earlier)
         )
         self._of_canaries = yield from reconcile_generic(
-            subject._replace(
+            inputs._replace(
                 job=replace(self._job, task_groups=groups),
                 allocations=tuple(filter(is_current, canaries)),
             )
@@ -204,7 +204,7 @@ class Rollout:
         changed = chain(found.replacements, (one.instead for one in found.updates))
         if any(one.group.name in self._updates for one in changed):
             return True
-        has_run = any(map(self._versions.is_current, self._subject.allocations))
+        has_run = any(map(self._versions.is_current, self._inputs.allocations))
         return bool(self._updates) and not (self._was_deployed or has_run)
 
     def _new_deployment(self, found: Reconciled, id_: str) -> Deployment:
@@ -229,16 +229,16 @@ class Rollout:
             job_spec_modify_index=job.job_modify_index,
             job_create_index=job.create_index,
             task_groups=groups,
-            eval_priority=self._subject.evaluation.priority,
+            eval_priority=self._inputs.evaluation.priority,
         )
 
     def _pace_group(
         self,
         group: TaskGroup,
         found: Reconciled,
-        replacements: list[Wanted],
-        placements: list[Wanted],
-    ) -> tuple[list[Wanted], list[Wanted]]:
+        replacements: list[PlacementRequest],
+        placements: list[PlacementRequest],
+    ) -> tuple[list[PlacementRequest], list[PlacementRequest]]:
         """Return the group's replacements and placements for this pass."""
         update, changes = self._updates[group.name], found.changes_of(group.name)
         outdated = [one.previous for one in replacements if one.previous is not None]
@@ -276,13 +276,13 @@ class Rollout:
         changes.ignored += changes.updated - len(chosen)
         changes.updated = len(chosen)
         return [
-            Wanted(one.name, group, one, stop_text=UPDATING, is_update=True)
+            PlacementRequest(one.name, group, one, stop_text=UPDATING, is_update=True)
             for one in chosen
         ], placements
 
-    def _is_upgrade(self, wanted: Wanted) -> bool:
+    def _is_upgrade(self, request: PlacementRequest) -> bool:
         """Say whether a placement would run other tasks than the allocation it replaces."""
-        previous = wanted.previous
+        previous = request.previous
         return previous is not None and self._versions.needs_replacement(previous)
 
     def _want_canaries(self, group: TaskGroup, update: UpdateStrategy) -> None:
@@ -303,14 +303,14 @@ class Rollout:
         desired_count: int,
         kept: list[Allocation],
         outdated: list[Allocation],
-    ) -> list[Wanted]:
+    ) -> list[PlacementRequest]:
         """Return the canaries to place; new ones are named after outdated allocations first."""
-        wanted = [
+        requests = [
             one._replace(group=group, is_canary=True)
             for one in self._of_canaries.placements
             if one.group.name == group.name and one.previous is not None
         ]
-        taken = {one.name for one in wanted}
+        taken = {one.name for one in requests}
         taken |= {one.name for one in self._of_canaries.kept.get(group.name, ())}
         used = {one.index for one in kept}
         numbers = chain(
@@ -321,8 +321,8 @@ class Rollout:
             name = f"{self._job.id}.{group.name}[{next(numbers)}]"
             if name not in taken:
                 taken.add(name)
-                wanted.append(Wanted(name, group, is_canary=True))
-        return wanted
+                requests.append(PlacementRequest(name, group, is_canary=True))
+        return requests
 
     def _to_replace(
         self, limit: int, kept: list[Allocation], outdated: list[Allocation]
@@ -366,8 +366,8 @@ class Rollout:
         return 3, is_available(self._state, allocation), allocation.index
 
     def _only_repairs(
-        self, placements: list[Wanted], *, is_canarying: bool
-    ) -> list[Wanted]:
+        self, placements: list[PlacementRequest], *, is_canarying: bool
+    ) -> list[PlacementRequest]:
         """Return the placements that replace a lost, failed or migrated allocation.
 
         That includes one that was stopped in an earlier pass, when no node had room. While
@@ -377,33 +377,35 @@ class Rollout:
             return []
         newest = {
             one.name: one
-            for one in in_order(self._subject.allocations)
+            for one in in_order(self._inputs.allocations)
             if not is_canary(one) and one.job_create_index == self._job.create_index
         }
-        repairs: list[Wanted] = []
-        for wanted in placements:
-            previous = wanted.previous or newest.get(wanted.name)
+        repairs: list[PlacementRequest] = []
+        for request in placements:
+            previous = request.previous or newest.get(request.name)
             if previous is None or previous.next_allocation:
                 continue
             if (
-                wanted.previous is None
+                request.previous is None
                 and previous.desired_description not in STILL_WANTED
             ):
                 continue
-            repair = wanted._replace(previous=previous)
+            repair = request._replace(previous=previous)
             repairs.append(
                 self._downgraded(repair, previous) if is_canarying else repair
             )
         return repairs
 
-    def _downgraded(self, wanted: Wanted, previous: Allocation) -> Wanted:
+    def _downgraded(
+        self, request: PlacementRequest, previous: Allocation
+    ) -> PlacementRequest:
         old = self._state.job_of(previous)
         if old is None or old.create_index != self._job.create_index:
-            return wanted
-        group = old.group(wanted.group.name)
+            return request
+        group = old.group(request.group.name)
         if group is None or self._versions.is_current(previous):
-            return wanted
-        return wanted._replace(group=group, old_job=old)
+            return request
+        return request._replace(group=group, old_job=old)
 
     def plan(self, *, is_all_placed: bool) -> DeploymentPlan | None:
         """Return the plan's part about the deployment, `None` if there is no deployment."""
@@ -420,9 +422,11 @@ class Rollout:
         )
 
 
-def _by_group(wanted: list[Wanted]) -> defaultdict[str, list[Wanted]]:
-    groups: defaultdict[str, list[Wanted]] = defaultdict(list)
-    for one in wanted:
+def _by_group(
+    requests: list[PlacementRequest],
+) -> defaultdict[str, list[PlacementRequest]]:
+    groups: defaultdict[str, list[PlacementRequest]] = defaultdict(list)
+    for one in requests:
         groups[one.group.name].append(one)
     return groups
 

@@ -59,12 +59,12 @@ def _look_at(api, evaluation):
     scheduling = Scheduling(evaluation)
     while scheduling.is_open:
         view = replica.state().shallow_copy()
-        command = finish(scheduling.look(view, replica.applied_index(), now_ns))
+        command = finish(scheduling.plan(view, replica.applied_index(), now_ns))
         if command is not None:
             scheduling.take(_carry_out(api, command))
-    ending = scheduling.end(replica.state(), now_ns)
+    result = scheduling.end(replica.state(), now_ns)
     replica.apply(
-        UpdateEvaluations(at_ns=now_ns, asked_by=SERVER, changes=ending.changes)
+        UpdateEvaluations(at_ns=now_ns, asked_by=SERVER, changes=result.changes)
     )
 
 

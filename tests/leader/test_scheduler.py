@@ -29,7 +29,7 @@ from nodestate.model.job import JobKey, JobType
 from nodestate.model.outcome import Accepted
 from nodestate.model.settings import LATEST_VERSION, SchedulerSettings
 from nodestate.model.text import Timestamp
-from nodestate.planning.plan import draft_plan
+from nodestate.planning.plan import compute_plan
 from nodestate.planning.reconcile import find_vacancies
 from tests.fakes import FakeMetrics, settle
 from tests.leader.worlds import Clients
@@ -263,7 +263,7 @@ async def test_a_defect_ends_one_evaluation_and_not_the_server(office, monkeypat
     office.add(roomy(1))
     office.put("poison", job_id="poison", type=JobType.SYSTEM)
     monkeypatch.setattr(
-        "nodestate.planning.plan.draft_plan", broken("poison"), raising=True
+        "nodestate.planning.plan.compute_plan", broken("poison"), raising=True
     )
     office.register(job(group(count=1)))
     await office.run(FIRST_DELAY_S + LATER_DELAY_S + 2)
@@ -275,22 +275,22 @@ async def test_a_defect_ends_one_evaluation_and_not_the_server(office, monkeypat
 def broken(job_id):
     """A planner with a defect that one job meets."""
 
-    def draft(look):
-        if look.evaluation.job_id == job_id:
+    def compute(attempt):
+        if attempt.evaluation.job_id == job_id:
             raise ZeroDivisionError
-        return draft_plan(look)
+        return compute_plan(attempt)
 
-    return draft
+    return compute
 
 
 async def test_a_look_may_take_longer_than_a_delivery(office, monkeypatch):
     """Each plan of a large job may."""
 
-    def draft(look):
+    def compute(attempt):
         office.world.clock.pause(2 * NACK_TIMEOUT_S)
-        return (yield from draft_plan(look))
+        return (yield from compute_plan(attempt))
 
-    monkeypatch.setattr("nodestate.planning.plan.draft_plan", draft)
+    monkeypatch.setattr("nodestate.planning.plan.compute_plan", compute)
     monkeypatch.setattr("nodestate.planning.plan.PLACEMENTS_MAX", 1)
     office.add(roomy(1)).register(job(group(count=2)))
     await office.run()

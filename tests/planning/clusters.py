@@ -158,17 +158,17 @@ class Cluster:
         scheduling = Scheduling(evaluation)
         while scheduling.is_open:
             view = self.state.shallow_copy()
-            command = finish(scheduling.look(view, self.index, self.now_ns))
+            command = finish(scheduling.plan(view, self.index, self.now_ns))
             if command is not None:
                 self.propose(scheduling, command)
-        ending = scheduling.end(self.state, self.now_ns)
-        if ending.changes:
+        result = scheduling.end(self.state, self.now_ns)
+        if result.changes:
             self.accept(
                 UpdateEvaluations(
-                    at_ns=self.now_ns, changes=ending.changes, is_atomic=True
+                    at_ns=self.now_ns, changes=result.changes, is_atomic=True
                 )
             )
-        return ending
+        return result
 
     def propose(self, scheduling, command):
         result = self.accept(command).plan
@@ -203,10 +203,10 @@ class Cluster:
                 newest = vacancies.by_node_id.get(evaluation.node_id, 0)
             stored = self.state.evaluations[evaluation.id]
             if newest > seen and not stored.is_terminal:
-                ending = self.evaluate(stored)
+                result = self.evaluate(stored)
                 is_any = True
-                if ending.blocked is not None:
-                    self.seen[evaluation.id] = ending.blocked.snapshot_index
+                if result.blocked is not None:
+                    self.seen[evaluation.id] = result.blocked.snapshot_index
         return is_any
 
     def lead(self, *, rounds_max=50):

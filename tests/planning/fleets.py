@@ -4,7 +4,7 @@ from functools import partial
 
 from nodestate.fsm.state import State
 from nodestate.model.job import Constraint
-from nodestate.planning.placement import Selection
+from nodestate.planning.placement import NodeSelector
 from tests import build
 from tests.build import key
 from tests.steps import finish
@@ -39,6 +39,6 @@ def state_of(nodes, allocations=()):
 
 def selection_of(state, for_job, seed=SEED):
     """A selection that has found its nodes."""
-    selection = Selection(state, for_job, seed=seed)
-    finish(selection.prepare())
-    return selection
+    selector = NodeSelector(state, for_job, seed=seed)
+    finish(selector.prepare())
+    return selector

@@ -164,7 +164,7 @@ def test_one_that_reconnects_while_its_replacement_is_planned_can_still_be_updat
     cluster = running(job())
     scheduling = Scheduling(cluster.miss(1).pending()[0])
     plan = finish(
-        scheduling.look(cluster.state.shallow_copy(), cluster.index, cluster.now_ns)
+        scheduling.plan(cluster.state.shallow_copy(), cluster.index, cluster.now_ns)
     )
     assert plan is not None
 
@@ -208,24 +208,24 @@ def test_one_that_is_not_wanted_there_any_more_is_lost_and_nothing_waits(act):
 
 @pytest.mark.parametrize("seed", range(20))
 def test_whatever_happens_each_instance_runs_once_in_the_end(seed):
-    chance = random.Random(seed)
-    block = chance.choice([{}, {"Replace": False}, {"Reconcile": "keep_replacement"}])
-    block["update"] = chance.choice(
+    rng = random.Random(seed)
+    block = rng.choice([{}, {"Replace": False}, {"Reconcile": "keep_replacement"}])
+    block["update"] = rng.choice(
         [None, {"MaxParallel": 1}, {"Canary": 1, "AutoPromote": True}]
     )
     cluster = running(job(count=3, **block))
     cluster.add(roomy(3))
     for _ in range(40):
-        number = chance.randint(1, 3)
-        match chance.randrange(9):
+        number = rng.randint(1, 3)
+        match rng.randrange(9):
             case 0 | 1:
                 cluster.miss(number)
             case 2:
-                cluster.back(number, chance.choice(["running", "running", "failed"]))
+                cluster.back(number, rng.choice(["running", "running", "failed"]))
             case 3:
                 cluster.set_status(number, NodeStatus.READY)
             case 4:
-                cluster.register(job("service", chance.choice("ab"), number, **block))
+                cluster.register(job("service", rng.choice("ab"), number, **block))
             case 5:
                 cluster.now_ns += HOUR_NS // 2
             case _:

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from nodestate.model.job import JobKey
-from nodestate.planning.occupancy import Chance, Occupancy, Walk
+from nodestate.planning.occupancy import Occupancy, SeededRandom, Walk
 from tests.planning.fleets import allocation, key, node, state_of
 from tests.steps import finish
 
@@ -134,21 +134,21 @@ def test_it_makes_no_difference_when_a_node_is_measured(placed, stopped, kept):
 
 def test_the_numbers_are_the_same_for_ever():
     """A run has to be the same on another machine and in another year."""
-    chance = Chance("4d1a", 17)
+    rng = SeededRandom("4d1a", 17)
 
-    assert [chance.below(1000) for _ in range(6)] == [930, 532, 670, 470, 258, 665]
+    assert [rng.below(1000) for _ in range(6)] == [930, 532, 670, 470, 258, 665]
 
 
 @given(st.text(max_size=5), st.integers(1, 2**32))
 def test_a_number_is_below_its_bound(seed, bound):
-    chance = Chance(seed)
+    rng = SeededRandom(seed)
 
-    assert all(0 <= chance.below(bound) < bound for _ in range(20))
+    assert all(0 <= rng.below(bound) < bound for _ in range(20))
 
 
 def test_no_number_is_favoured():
-    chance = Chance("even")
-    counts = Counter(chance.below(10) for _ in range(10_000))
+    rng = SeededRandom("even")
+    counts = Counter(rng.below(10) for _ in range(10_000))
 
     assert set(counts) == set(range(10))
     assert all(850 < count < 1150 for count in counts.values())
@@ -156,7 +156,7 @@ def test_no_number_is_favoured():
 
 @given(st.integers(1, 50), st.text(max_size=5))
 def test_a_walk_passes_everything_once_before_it_begins_again(count, seed):
-    walk = Walk(count, Chance(seed))
+    walk = Walk(count, SeededRandom(seed))
     first_round = [walk.step() for _ in range(count)]
 
     assert sorted(first_round) == list(range(count))

@@ -7,7 +7,7 @@ from nodestate.planning.occupancy import (
     ADDRESSES_MAX,
     DYNAMIC_PORT_MAX,
     DYNAMIC_PORT_MIN,
-    Chance,
+    SeededRandom,
     addresses_of,
     assign_network,
 )
@@ -49,7 +49,7 @@ def room_with(*claims, **fields):
 
 
 def assign(room, asked):
-    return assign_network(room, asked, Chance("ports"))
+    return assign_network(room, asked, SeededRandom("ports"))
 
 
 @pytest.mark.parametrize(
@@ -151,7 +151,9 @@ def test_what_is_assigned_fits(used, static, dynamic, seed):
     kept = f"20010-{DYNAMIC_PORT_MAX}"
     room = room_with(taken(*used), ports=kept)
 
-    offer = assign_network(room, ask(static=static, dynamic=dynamic), Chance(seed))
+    offer = assign_network(
+        room, ask(static=static, dynamic=dynamic), SeededRandom(seed)
+    )
 
     if not isinstance(offer, str):
         room.add(Claim(networks=(offer,)))

@@ -9,7 +9,8 @@ from msgspec.structs import replace
 from nodestate.model.allocation import Allocation, DesiredTransition
 from nodestate.model.job import JobType, ReschedulePolicy
 from nodestate.model.node import DrainStrategy
-from nodestate.planning.reconcile import STEP_RECORDS, Versions, in_order, sweep_lost
+from nodestate.planning.reconcile import VersionComparer, in_order, sweep_lost
+from nodestate.planning.steps import STEP_RECORDS
 from tests.conformance.rows import example_of
 from tests.planning.works import (
     ALWAYS,
@@ -474,7 +475,7 @@ def test_allocations_are_in_the_order_in_which_they_were_made():
 def test_many_allocations_are_looked_at_in_steps():
     work = Work(job()).runs(range(STEP_RECORDS + 1))
 
-    assert sum(1 for _ in sweep_lost(work.subject())) == 2
+    assert sum(1 for _ in sweep_lost(work.inputs())) == 2
 
 
 def test_another_incarnation_is_not_current_whatever_its_index():
@@ -482,8 +483,8 @@ def test_another_incarnation_is_not_current_whatever_its_index():
     work = Work(replace(old, create_index=999)).runs([0], old)
     assert work.job is not None
 
-    assert not Versions(work.job, work).is_current(work.allocations[0])
-    assert Versions(work.job, work).needs_replacement(work.allocations[0])
+    assert not VersionComparer(work.job, work).is_current(work.allocations[0])
+    assert VersionComparer(work.job, work).needs_replacement(work.allocations[0])
 
 
 def test_a_version_that_nobody_knows_has_to_be_replaced():
@@ -491,4 +492,4 @@ def test_a_version_that_nobody_knows_has_to_be_replaced():
     work.versions.clear()
     assert work.job is not None
 
-    assert Versions(work.job, work).needs_replacement(work.allocations[0])
+    assert VersionComparer(work.job, work).needs_replacement(work.allocations[0])

@@ -162,7 +162,7 @@ def test_after_an_in_place_update_a_step_is_dropped_if_a_failure_overtakes_it():
     cluster = running(service())
     cluster.register(replace(service(), priority=60)).lead().register(service("new"))
     scheduling = Scheduling(cluster.pending()[0])
-    command = finish(scheduling.look(cluster.state, cluster.index, cluster.now_ns))
+    command = finish(scheduling.plan(cluster.state, cluster.index, cluster.now_ns))
 
     cluster.fail(cluster.instances()[3]).propose(scheduling, command)
 
@@ -252,7 +252,7 @@ def test_a_step_is_dropped_if_something_comes_between_plan_and_entry(overtake):
     cluster = updating()
     cluster.obey().watch()
     scheduling = Scheduling(cluster.pending()[0])
-    command = finish(scheduling.look(cluster.state, cluster.index, cluster.now_ns))
+    command = finish(scheduling.plan(cluster.state, cluster.index, cluster.now_ns))
     (stop,) = command.plan.stops
 
     overtake(cluster)
@@ -376,7 +376,7 @@ def test_the_canaries_of_a_failed_deployment_are_stopped_once():
     cluster.register(service("new", canary=2))
     scheduling = Scheduling(cluster.pending()[0])
 
-    assert finish(scheduling.look(cluster.state, cluster.index, cluster.now_ns)) is None
+    assert finish(scheduling.plan(cluster.state, cluster.index, cluster.now_ns)) is None
 
 
 def test_a_version_without_an_update_block_stops_the_canaries():
@@ -411,7 +411,7 @@ def test_a_surplus_canary_that_the_plan_stops_does_not_count_towards_success():
     staying, _ = cluster.canaries()
     cluster.ask(PromoteDeployment, is_all=True)
     scheduling = Scheduling(cluster.pending()[0])
-    command = finish(scheduling.look(cluster.state, cluster.index, cluster.now_ns))
+    command = finish(scheduling.plan(cluster.state, cluster.index, cluster.now_ns))
 
     cluster.fail(staying).propose(scheduling, command)
 

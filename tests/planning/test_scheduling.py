@@ -112,10 +112,10 @@ def test_what_still_finds_no_room_waits_on():
     (blocked,) = cluster.evaluations("blocked")
     written = cluster.index
 
-    ending = cluster.evaluate(blocked)
+    result = cluster.evaluate(blocked)
 
-    assert ending.changes == ()
-    assert (ending.blocked.id, ending.blocked.snapshot_index) == (blocked.id, written)
+    assert result.changes == ()
+    assert (result.blocked.id, result.blocked.snapshot_index) == (blocked.id, written)
     assert cluster.index == written
 
 
@@ -124,12 +124,12 @@ def test_other_numbers_are_written():
     (blocked,) = cluster.evaluations("blocked")
     cluster.register(job(sized(600, 5)))
 
-    ending = cluster.evaluate(blocked)
+    result = cluster.evaluate(blocked)
 
     (again,) = cluster.evaluations("blocked")
     assert again.id == blocked.id
     assert again.queued_allocations == {"web": 5}
-    assert ending.blocked is not None
+    assert result.blocked is not None
 
 
 @pytest.mark.row("RC54")
@@ -196,7 +196,7 @@ def test_progress_gives_new_attempts():
 
     for number in range(12):
         assert scheduling.is_open
-        assert finish(scheduling.look(cluster.state, cluster.index, cluster.now_ns))
+        assert finish(scheduling.plan(cluster.state, cluster.index, cluster.now_ns))
         scheduling.take(PlanResult(refresh_index=1, placed_count=number % 4 == 3))
 
 
@@ -444,7 +444,7 @@ def test_the_same_look_makes_the_same_plan():
 
     plans = [
         finish(
-            Scheduling(evaluation).look(cluster.state, cluster.index, cluster.now_ns)
+            Scheduling(evaluation).plan(cluster.state, cluster.index, cluster.now_ns)
         )
         for _ in range(2)
     ]

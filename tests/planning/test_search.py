@@ -5,13 +5,13 @@ from nodestate.model.allocation import AllocMetric, NodeScore
 from nodestate.model.job import JobType, Resources, Spread, Task
 from nodestate.model.node import NetworkResource, Port
 from nodestate.model.settings import SPREAD, SchedulerSettings
-from nodestate.planning.occupancy import Chance, Occupancy
+from nodestate.planning.occupancy import Occupancy, SeededRandom
 from nodestate.planning.placement import (
     KNOWN_NODE_WEIGHT,
     MEASURED_NODE_WEIGHT,
     Fits,
-    Search,
-    SearchContext,
+    NodeSearch,
+    PlacementContext,
     assign_networks,
 )
 from nodestate.planning.ranking import Candidates, Needs, SearchRecord
@@ -35,7 +35,9 @@ def fits_of(wanted, nodes, placed=(), settings=None, **job_fields):
         state.settings[settings.kind] = settings
     occupancy = Occupancy(state, of.key)
     finish(occupancy.prepare())
-    context = SearchContext(state, occupancy, Chance("search"), {"dc1": len(nodes)})
+    context = PlacementContext(
+        state, occupancy, SeededRandom("search"), {"dc1": len(nodes)}
+    )
     return context, Fits(context, Needs(of, wanted))
 
 
@@ -43,11 +45,11 @@ def searched(wanted, nodes, placed=(), penalised=frozenset(), **job_fields):
     """Look at every node, and return the choice."""
     context, fits = fits_of(wanted, nodes, placed, **job_fields)
     candidates = Candidates(len(nodes), set_aside_max=0)
-    search = Search(context, fits, candidates, penalised)
+    search = NodeSearch(context, fits, candidates, penalised)
     finish(search.prepare())
     for each in context.state.node_keys:
         finish(fits.check(each))
-        search.look(each)
+        search.evaluate(each)
     return search.settle()
 
 
@@ -215,7 +217,7 @@ def two_tasks(first, second, shared=None):
 def test_networks_of_one_group_are_assigned_one_after_the_other(wanted, reason):
     room = Room(node())
 
-    found = assign_networks(room, Needs(job(wanted), wanted), Chance("ports"))
+    found = assign_networks(room, Needs(job(wanted), wanted), SeededRandom("ports"))
 
     assert (found if isinstance(found, str) else None) == reason
     assert room.free_mbits("eth0") == 1000
@@ -239,8 +241,8 @@ def test_a_node_is_measured_once_and_again_when_it_has_changed():
     finish(fits.check(key(1)))
 
     def cost():
-        search = Search(context, fits, Candidates(1, set_aside_max=0))
-        return search, search.look(key(1))
+        search = NodeSearch(context, fits, Candidates(1, set_aside_max=0))
+        return search, search.evaluate(key(1))
 
     assert cost()[1] == MEASURED_NODE_WEIGHT
     search, weight = cost()

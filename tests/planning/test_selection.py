@@ -17,8 +17,8 @@ from nodestate.planning.constraints import (
 from nodestate.planning.placement import (
     SCORE_ALL_NODES_MAX,
     SET_ASIDE_MAX,
+    NodeSelector,
     ReadyNodes,
-    Selection,
     is_ready,
     sample_limit,
 )
@@ -39,9 +39,9 @@ from tests.steps import finish
 DRAINING = {"drain_strategy": DrainStrategy(), "scheduling_eligibility": "ineligible"}
 
 
-def chosen(selection, wanted, **fields):
+def chosen(selector, wanted, **fields):
     """The number of the node that is chosen, `None` if none is."""
-    selected = finish(selection.choose(wanted, **fields)).selected
+    selected = finish(selector.choose(wanted, **fields)).selected
     return None if selected is None else int(selected.key, 16)
 
 
@@ -67,11 +67,11 @@ def test_nodes_of_the_jobs_datacenters():
         node(3, status=NodeStatus.DOWN),
         node(4, datacenter="dc3"),
     ]
-    selection = selection_of(state_of(nodes), job(group(), datacenters=("dc1", "dc2")))
+    selector = selection_of(state_of(nodes), job(group(), datacenters=("dc1", "dc2")))
 
-    assert selection.ready_keys == [key(1)]
-    assert selection.nodes_available == {"dc1": 1, "dc2": 0}
-    choice = finish(selection.choose(group()))
+    assert selector.ready_keys == [key(1)]
+    assert selector.nodes_available == {"dc1": 1, "dc2": 0}
+    choice = finish(selector.choose(group()))
     assert choice.metrics.nodes_available == {"dc1": 1, "dc2": 0}
 
 
@@ -89,10 +89,10 @@ def test_nodes_of_the_jobs_datacenters():
 def test_datacenters_may_be_patterns(datacenters, ready, available):
     """Of a pattern that fits nothing there is no datacenter to count nodes in."""
     nodes = [node(1), node(2, datacenter="eu-9")]
-    selection = selection_of(state_of(nodes), job(group(), datacenters=datacenters))
+    selector = selection_of(state_of(nodes), job(group(), datacenters=datacenters))
 
-    assert selection.ready_keys == [key(number) for number in ready]
-    assert selection.nodes_available == available
+    assert selector.ready_keys == [key(number) for number in ready]
+    assert selector.nodes_available == available
 
 
 @pytest.mark.parametrize(
@@ -116,9 +116,9 @@ def evaluated(count, *, choices=1, wanted=None, **job_fields):
     """How many nodes were looked at, of that many, by each of some choices."""
     wanted = wanted or group()
     nodes = [node(number) for number in range(1, count + 1)]
-    selection = selection_of(state_of(nodes), job(wanted, **job_fields))
+    selector = selection_of(state_of(nodes), job(wanted, **job_fields))
     return [
-        finish(selection.choose(wanted)).metrics.nodes_evaluated for _ in range(choices)
+        finish(selector.choose(wanted)).metrics.nodes_evaluated for _ in range(choices)
     ]
 
 
@@ -144,9 +144,9 @@ def test_a_few_poor_ones_are_set_aside_where_not_all_are_looked_at():
     count = SCORE_ALL_NODES_MAX + 1
     nodes = [node(number) for number in range(1, count + 1)]
     placed = [allocation(f"a{number}", number) for number in range(1, count + 1)]
-    selection = selection_of(state_of(nodes, placed), job(group()))
+    selector = selection_of(state_of(nodes, placed), job(group()))
 
-    choice = finish(selection.choose(group()))
+    choice = finish(selector.choose(group()))
 
     assert choice.metrics.nodes_evaluated == 7 + SET_ASIDE_MAX
     assert choice.selected is not None
@@ -169,27 +169,27 @@ def test_three_of_a_service_are_on_three_nodes():
         node(number, total=(4000, 8192, 100_000), reserved=(100, 256, 1000))
         for number in (1, 2, 3)
     ]
-    selection = selection_of(state_of(nodes), job(wanted))
+    selector = selection_of(state_of(nodes), job(wanted))
 
-    assert {chosen(selection, wanted) for _ in range(3)} == {1, 2, 3}
+    assert {chosen(selector, wanted) for _ in range(3)} == {1, 2, 3}
 
 
 @pytest.mark.row("RK21")
 def test_room_that_the_plan_frees_is_room():
     filling = allocation("a1", takes=(4000, 8192, 100_000))
-    selection = selection_of(state_of([node()], [filling]), job(group()))
+    selector = selection_of(state_of([node()], [filling]), job(group()))
 
-    assert chosen(selection, group()) is None
-    selection.stop(filling)
-    assert chosen(selection, group()) == 1
+    assert chosen(selector, group()) is None
+    selector.stop(filling)
+    assert chosen(selector, group()) == 1
 
 
 def test_groups_share_the_room():
     one, other = group("one", ask=(3000, 1, 10)), group("other", ask=(3000, 1, 10))
-    selection = selection_of(state_of([node()]), job(one, other))
+    selector = selection_of(state_of([node()]), job(one, other))
 
-    assert chosen(selection, one) == 1
-    assert chosen(selection, other) is None
+    assert chosen(selector, one) == 1
+    assert chosen(selector, other) is None
 
 
 @pytest.mark.parametrize(
@@ -205,26 +205,26 @@ def test_groups_share_the_room():
 def test_a_preferred_node_is_taken_if_it_will_do(fields, expected):
     """The other one is fuller, and would be better."""
     there = allocation("a1", 2, takes=(3000, 6000, 10), job_id="other")
-    selection = selection_of(
+    selector = selection_of(
         state_of([node(1, **fields), node(2)], [there]), job(group())
     )
 
-    assert chosen(selection, group(), preferred=key(1)) == expected
+    assert chosen(selector, group(), preferred=key(1)) == expected
 
 
 def test_a_preferred_node_that_is_gone():
-    selection = selection_of(state_of([node(1)]), job(group()))
+    selector = selection_of(state_of([node(1)]), job(group()))
 
-    assert chosen(selection, group(), preferred=key(9)) == 1
+    assert chosen(selector, group(), preferred=key(9)) == 1
 
 
 def test_one_node_can_be_asked_for():
     wanted = group(ask=(3000, 64, 300))
-    selection = selection_of(
+    selector = selection_of(
         state_of([node(1), node(2)]), job(wanted, type=JobType.SYSTEM)
     )
 
-    first, again = (finish(selection.choose_on(wanted, key(2))) for _ in range(2))
+    first, again = (finish(selector.choose_on(wanted, key(2))) for _ in range(2))
 
     assert first.selected.key == key(2)
     assert first.metrics.nodes_evaluated == 1
@@ -241,22 +241,20 @@ NETWORK = NetworkResource(
 
 def updated(wanted, nodes=None, placed=None, others=()):
     placed = placed or allocation("a1", takes=(3000, 64, 300), network=NETWORK)
-    selection = selection_of(
-        state_of(nodes or [node()], [placed, *others]), job(wanted)
-    )
-    return selection, placed, finish(selection.update(placed, wanted))
+    selector = selection_of(state_of(nodes or [node()], [placed, *others]), job(wanted))
+    return selector, placed, finish(selector.update(placed, wanted))
 
 
 @pytest.mark.row("RC6")
 def test_an_update_in_place_has_its_own_room():
     wanted = group(ask=(3500, 128, 300), network=NetworkResource())
 
-    selection, _, resources = updated(wanted)
+    selector, _, resources = updated(wanted)
 
     assert resources.tasks["app"].cpu.cpu_shares == 3500
     assert resources.tasks["app"].networks == [NETWORK]
-    assert chosen(selection, group("large", ask=(501, 1, 10))) is None
-    assert chosen(selection, group("small", ask=(500, 1, 10))) == 1
+    assert chosen(selector, group("large", ask=(501, 1, 10))) is None
+    assert chosen(selector, group("small", ask=(500, 1, 10))) == 1
 
 
 @pytest.mark.parametrize(
@@ -267,11 +265,11 @@ def test_an_update_in_place_has_its_own_room():
     ],
 )
 def test_an_update_that_cannot_be_in_place_changes_nothing(wanted):
-    selection, _, resources = updated(wanted)
+    selector, _, resources = updated(wanted)
 
     assert resources is None
-    assert chosen(selection, group("large", ask=(1001, 1, 10))) is None
-    assert chosen(selection, group("small", ask=(1000, 1, 10))) == 1
+    assert chosen(selector, group("large", ask=(1001, 1, 10))) is None
+    assert chosen(selector, group("small", ask=(1000, 1, 10))) == 1
 
 
 @pytest.mark.parametrize(
@@ -312,8 +310,8 @@ def story(seed):
     ask = NetworkResource(dynamic_ports=[Port(label="http"), Port(label="admin")])
     wanted = group(count=3, network=ask)
     nodes = [node(number) for number in range(1, 150)]
-    selection = selection_of(state_of(nodes), job(wanted), seed)
-    return [finish(selection.choose(wanted)) for _ in range(3)]
+    selector = selection_of(state_of(nodes), job(wanted), seed)
+    return [finish(selector.choose(wanted)) for _ in range(3)]
 
 
 def test_the_same_seed_gives_the_same_choices():
@@ -352,11 +350,11 @@ def test_a_search_through_many_nodes_pauses():
     wanted = group(ask=(99_999, 1, 1))
     count = WEIGHT_PER_STEP + 1
     nodes = [node(number) for number in range(1, count + 1)]
-    selection = Selection(state_of(nodes), job(wanted), seed=SEED)
+    selector = NodeSelector(state_of(nodes), job(wanted), seed=SEED)
 
-    assert len(list(selection.prepare())) == 1
-    first = list(selection.choose(wanted))
-    again = list(selection.choose(wanted))
+    assert len(list(selector.prepare())) == 1
+    first = list(selector.choose(wanted))
+    again = list(selector.choose(wanted))
 
     assert len(first) == count * 16 // WEIGHT_PER_STEP
     assert len(again) == 1
@@ -383,17 +381,17 @@ def test_the_more_is_asked_of_a_node_the_more_pauses_there_are(question, level):
 def test_each_spread_is_looked_at_with_a_pause_for_each_placement():
     """Each may have as many values as there are nodes."""
     wanted = group(spreads=(Spread(attribute="${node.unique.id}"),) * 10)
-    selection = selection_of(state_of([node()]), job(wanted))
-    finish(selection.choose(wanted))
+    selector = selection_of(state_of([node()]), job(wanted))
+    finish(selector.choose(wanted))
 
-    assert len(list(selection.choose(wanted))) == 10
+    assert len(list(selector.choose(wanted))) == 10
 
 
 def test_the_jobs_own_allocations_are_counted_with_pauses():
     placed = [allocation(f"a{number:04}") for number in range(WEIGHT_PER_STEP)]
-    selection = Selection(state_of([node()], placed), job(group()), seed=SEED)
+    selector = NodeSelector(state_of([node()], placed), job(group()), seed=SEED)
 
-    assert len(list(selection.prepare())) == 1
+    assert len(list(selector.prepare())) == 1
 
 
 # Whatever is asked, and whoever is there
@@ -459,7 +457,7 @@ def fleets(draw):
 )
 def test_every_choice_is_allowed_and_has_room(state, asked, ask, network, count):
     wanted = group(ask=ask, network=network, count=count, constraints=tuple(asked))
-    selection = selection_of(state, job(wanted))
+    selector = selection_of(state, job(wanted))
     before = {each: room_left(state.nodes[each], []) for each in state.node_keys}
     placed = {each: state.allocations_on(each) for each in state.node_keys}
     was_short = {
@@ -467,7 +465,7 @@ def test_every_choice_is_allowed_and_has_room(state, asked, ask, network, count)
     }
 
     for number in range(count):
-        selected = finish(selection.choose(wanted)).selected
+        selected = finish(selector.choose(wanted)).selected
         if selected is None:
             break
         new = allocation(f"new-{number}", int(selected.key, 16))
@@ -609,16 +607,16 @@ def test_a_job_of_many_groups_takes_little_memory(is_system):
     never = (constraint("${node.class}", "=", "none"),)
     groups = [group(f"g{number}", constraints=never) for number in range(40)]
     kind = JobType.SYSTEM if is_system else JobType.SERVICE
-    selection = selection_of(state_of(map(node, nodes)), job(*groups, type=kind))
+    selector = selection_of(state_of(map(node, nodes)), job(*groups, type=kind))
 
     tracemalloc.start()
     for each in groups:
         if is_system:
-            found = [finish(selection.choose_on(each, key(one))) for one in nodes]
+            found = [finish(selector.choose_on(each, key(one))) for one in nodes]
             assert all(one.is_filtered for one in found)
             del found
         else:
-            assert chosen(selection, each) is None
+            assert chosen(selector, each) is None
     byte_count, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
 

@@ -26,7 +26,7 @@ from nodestate.model.job import (
 )
 from nodestate.model.node import DrainStrategy, Node, NodeKey, NodeStatus
 from nodestate.model.text import Timestamp
-from nodestate.planning.reconcile import Reconciled, Subject, reconcile_generic
+from nodestate.planning.reconcile import Reconciled, ReconcilerInput, reconcile_generic
 from tests.build import SECOND_NS, key as key_of
 from tests.steps import finish
 
@@ -186,8 +186,8 @@ class Work:
     def set_down(self, *numbers):
         return self.set_nodes(*numbers, status=NodeStatus.DOWN)
 
-    def subject(self):
-        return Subject(
+    def inputs(self):
+        return ReconcilerInput(
             evaluation=self.evaluation,
             job=self.job,
             allocations=tuple(self.allocations),
@@ -196,7 +196,7 @@ class Work:
         )
 
     def reconcile(self):
-        return Found(self, finish(reconcile_generic(self.subject())))
+        return Found(self, finish(reconcile_generic(self.inputs())))
 
 
 @dataclass
@@ -241,8 +241,8 @@ class Found:
     @property
     def later(self):
         return [
-            (follower.due_at_ns, [one.index for one in follower.allocations])
-            for follower in self.found.followers
+            (follow_up.due_at_ns, [one.index for one in follow_up.allocations])
+            for follow_up in self.found.follow_ups
         ]
 
     def is_nothing(self):
@@ -252,7 +252,7 @@ class Found:
             or found.placements
             or found.replacements
             or found.updates
-            or found.followers
+            or found.follow_ups
         )
 
 

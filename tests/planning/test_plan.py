@@ -1,4 +1,4 @@
-"""One look at one job: what its plan is made of."""
+"""One scheduling attempt for one job: what its plan is made of."""
 
 import uuid
 
@@ -13,9 +13,9 @@ from nodestate.model.node import NodeStatus
 from nodestate.planning.plan import (
     TOO_MUCH_AT_ONCE,
     Ids,
-    Look,
+    SchedulingAttempt,
     child_of,
-    draft_plan,
+    compute_plan,
     failed_on,
 )
 from nodestate.planning.reconcile import Changes
@@ -39,8 +39,8 @@ from tests.steps import finish
 EVALUATION = Evaluation(id="e", job_id="job", priority=70, job_modify_index=5)
 
 
-def look(cluster, **fields):
-    known = Look(
+def attempt(cluster, **fields):
+    known = SchedulingAttempt(
         cluster.state, cluster.index, EVALUATION, cluster.state.job(JOB), cluster.now_ns
     )
     return known._replace(**fields)
@@ -62,7 +62,7 @@ def test_another_look_has_other_ids():
     cluster = Cluster().add(roomy(1)).register(job(group(count=1)))
 
     plans = [
-        finish(draft_plan(look(cluster, attempt=attempt))).plan for attempt in (0, 1)
+        finish(compute_plan(attempt(cluster, number=number))).plan for number in (0, 1)
     ]
 
     first, second = (plan.placements[0].id for plan in plans)
@@ -130,18 +130,18 @@ def test_what_is_stopped_has_no_version_and_no_numbers_but_zero():
     cluster = Cluster().add(roomy(1)).register(job(group(count=2))).settle()
     cluster.deregister()
 
-    draft = finish(draft_plan(look(cluster)))
+    computed = finish(compute_plan(attempt(cluster)))
 
-    assert len(draft.plan.stops) == 2
-    assert draft.plan.version is None
-    assert draft.queued == {"web": 0}
-    assert finish(draft_plan(look(cluster, job=None))).queued == {}
+    assert len(computed.plan.stops) == 2
+    assert computed.plan.version is None
+    assert computed.queued == {"web": 0}
+    assert finish(compute_plan(attempt(cluster, job=None))).queued == {}
 
 
 def test_all_at_once_is_the_plans():
     cluster = Cluster().add(roomy(1)).register(job(group(count=1), all_at_once=True))
 
-    assert finish(draft_plan(look(cluster))).plan.is_all_at_once
+    assert finish(compute_plan(attempt(cluster))).plan.is_all_at_once
 
 
 def test_numbers_are_what_becomes_of_the_group():
@@ -149,12 +149,12 @@ def test_numbers_are_what_becomes_of_the_group():
     first, *_ = cluster.live()
     cluster.state.put_allocation(replace(first, desired_transition=MARK))
 
-    draft = finish(draft_plan(look(cluster)))
+    computed = finish(compute_plan(attempt(cluster)))
 
-    changes = draft.changes["web"]
+    changes = computed.changes["web"]
     assert (changes.migrated, changes.ignored, changes.placed) == (1, 2, 0)
-    assert draft.queued == {"web": 1}
-    assert draft.plan.snapshot_index == cluster.index
+    assert computed.queued == {"web": 1}
+    assert computed.plan.snapshot_index == cluster.index
 
 
 def test_nodes_that_a_system_job_does_not_fit_are_in_no_number():
@@ -164,10 +164,10 @@ def test_nodes_that_a_system_job_does_not_fit_are_in_no_number():
     )
     wanted = job(group(count=1), kind=JobType.SYSTEM, constraints=on_one)
     cluster = Cluster().add(roomy(1), roomy(2), roomy(3)).register(wanted)
-    first = finish(draft_plan(look(cluster))).changes["web"]
+    first = finish(compute_plan(attempt(cluster))).changes["web"]
 
     cluster.settle()
-    again = finish(draft_plan(look(cluster))).changes["web"]
+    again = finish(compute_plan(attempt(cluster))).changes["web"]
 
     assert first == Changes(placed=1)
     assert again == Changes(ignored=1)
@@ -181,7 +181,7 @@ def test_a_node_that_a_changed_system_job_no_longer_fits_only_stops_it():
     )
     cluster.register(replace(wanted, constraints=on_one))
 
-    changes = finish(draft_plan(look(cluster))).changes["web"]
+    changes = finish(compute_plan(attempt(cluster))).changes["web"]
 
     assert changes == Changes(updated_in_place=1, stopped=1)
 
