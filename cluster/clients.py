@@ -9,13 +9,10 @@ import itertools
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from cluster.history import ALL_NODES, Answer, Operation, Verb, Watch
-from cluster.operations import ClientStep, Follow, Read, Write
-
-if TYPE_CHECKING:
-    from cluster.scenario import Workload
+from cluster.operations import ClientStep, Follow, Read, Workload, Write
 
 ATTEMPTS_MAX: Final = 4
 RETRY_S: Final = 0.1
@@ -188,7 +185,7 @@ class Clients:
 
     async def run(
         self,
-        workload: "Workload",
+        workload: Workload,
         stop: asyncio.Event,
         *,
         seed: int,

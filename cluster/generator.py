@@ -16,8 +16,8 @@ from msgspec.structs import replace
 from cluster import operations as ops
 from cluster.faults.catalogue import CATALOGUE, Value
 from cluster.history import ALL_NODES, Verb
-from cluster.operations import Operation
-from cluster.scenario import Scenario, Step, Surroundings, Workload
+from cluster.operations import Operation, Workload
+from cluster.scenario import Environment, Scenario, Step
 from cluster.stage import FOLLOWER, LEADER, names_of
 from nodestate.model.settings import LATEST_VERSION
 
@@ -280,7 +280,7 @@ def draw_scenario(
         seed=seed,
         servers=count,
         duration_ms=duration_ms,
-        surroundings=Surroundings(
+        environment=Environment(
             delay_ms_max=rng.choice((1.0, 4.0, 20.0, 60.0)),
             sync_ms_max=rng.choice((1.0, 3.0, 15.0, 40.0)),
             # Deadlines and delays of work are told by wall clocks.

@@ -27,7 +27,7 @@ from nodestate.clock import Clock
 from nodestate.errors import NodestateError
 from nodestate.model.node import NodeKey, NodeStatus
 from nodestate.model.node_id import node_key
-from nodestate.testing.simulated.surroundings import SeededIds
+from nodestate.testing.simulated.ports import SeededIds
 
 NO_TASK_DROPPED: Final = "no running task is dropped wrongly"
 DATACENTER: Final = "work"

@@ -3,7 +3,27 @@
 Whoever asks names a server, or `leader` or `follower`: whoever is that by then.
 """
 
+from typing import Annotated
+
 import msgspec
+from msgspec import Meta
+
+Percent = Annotated[int, Meta(ge=0, le=100)]
+
+
+class Workload(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What clients do meanwhile, as drawn from the seed.
+
+    `clients` ask one thing after another, `operations_per_s` all together, about `nodes`
+    nodes; `watchers` watch these. Retries follow an unknown outcome, elsewhere.
+    """
+
+    clients: Annotated[int, Meta(ge=0, le=10_000)] = 4
+    operations_per_s: Annotated[float, Meta(ge=0, le=100_000)] = 10.0
+    nodes: Annotated[int, Meta(ge=1, le=100_000)] = 2
+    read_percent: Percent = 30
+    retry_percent: Percent = 50
+    watchers: Annotated[int, Meta(ge=0, le=10_000)] = 2
 
 
 class _Operation(

@@ -25,7 +25,7 @@ import msgspec
 from msgspec import Meta
 
 from cluster.faults.catalogue import CATALOGUE, CONDITIONS, FaultKind, Value
-from cluster.operations import Operation
+from cluster.operations import Operation, Workload
 from cluster.stage import TARGETS, Engine, names_of
 from nodestate.config.settings import ServerConfig
 from nodestate.model.settings import LATEST_VERSION
@@ -36,7 +36,6 @@ _WIDTH: Final = 88
 _INDENT: Final = "  "
 
 Time = Annotated[int, Meta(ge=0, le=DURATION_MS_MAX)]
-Percent = Annotated[int, Meta(ge=0, le=100)]
 
 
 class ScenarioError(Exception):
@@ -63,22 +62,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         return " ".join(f"{name}={value}" for name, value in self.parameters.items())
 
 
-class Workload(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What clients do meanwhile, as drawn from the seed.
-
-    `clients` ask one thing after another, `operations_per_s` all together, about `nodes`
-    nodes; `watchers` watch these. Retries follow an unknown outcome, elsewhere.
-    """
-
-    clients: Annotated[int, Meta(ge=0, le=10_000)] = 4
-    operations_per_s: Annotated[float, Meta(ge=0, le=100_000)] = 10.0
-    nodes: Annotated[int, Meta(ge=1, le=100_000)] = 2
-    read_percent: Percent = 30
-    retry_percent: Percent = 50
-    watchers: Annotated[int, Meta(ge=0, le=10_000)] = 2
-
-
-class Surroundings(
+class Environment(
     msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 ):
     """How things are without any fault: times are drawn from 0 up to these."""
@@ -122,7 +106,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     fault_kinds_min: Annotated[int, Meta(ge=0)] = 0
     exhibit: Exhibit | None = None
     settings: dict[str, Value] = {}
-    surroundings: Surroundings = Surroundings()
+    environment: Environment = msgspec.field(default=Environment(), name="surroundings")
     workload: Workload | None = None
     steps: Annotated[tuple[Step, ...], Meta(max_length=STEPS_MAX)] = ()
     operations: tuple[Operation, ...] = ()
@@ -237,7 +221,7 @@ def _plain(value: Any) -> Any:
     if not isinstance(value, msgspec.Struct):
         return value
     table = {
-        field.name: _plain(getattr(value, field.name))
+        field.encode_name: _plain(getattr(value, field.name))
         for field in msgspec.structs.fields(value)
         if getattr(value, field.name) not in (field.default, {})
     }

@@ -7,7 +7,7 @@ from typing import Final
 from msgspec.structs import asdict, replace
 
 from cluster.generator import operations_of
-from cluster.scenario import Scenario, Step, Surroundings
+from cluster.scenario import Environment, Scenario, Step
 
 PLAYS_MAX: Final = 600
 
@@ -56,8 +56,8 @@ def shrink(scenario: Scenario, fails: Fails, *, plays_max: int = PLAYS_MAX) -> S
 
     last_ms = max((parts[number].at_ms for number in kept), default=0)
     simplify(duration_ms=min(scenario.duration_ms, last_ms + 100))
-    for name, default in asdict(Surroundings()).items():
-        simplify(surroundings=replace(shortest.surroundings, **{name: default}))
+    for name, default in asdict(Environment()).items():
+        simplify(environment=replace(shortest.environment, **{name: default}))
     for name in scenario.settings:
         simplify(settings={k: v for k, v in shortest.settings.items() if k != name})
     return shortest

@@ -27,12 +27,13 @@ from cluster.history import (
 )
 from cluster.inside.orders import FLAW_VARIABLE
 from cluster.logs import LogError, read_logs
+from cluster.operations import Workload
 from cluster.play import Player
 from cluster.real.jobs import RealJobs
 from cluster.real.packets import Packets
 from cluster.real.servers import LOGS_NAME
 from cluster.real.stage import LOOK_S, RealStage
-from cluster.scenario import Scenario, Workload
+from cluster.scenario import Scenario
 from cluster.stage import WHOLE_S
 from nodestate import __version__
 from nodestate.testing.processes import Setting

@@ -30,7 +30,7 @@ from cluster.history import (
     read_history,
 )
 from cluster.inside.orders import FLAW_VARIABLE
-from cluster.operations import ClientStep, Follow, WorkStep, Write
+from cluster.operations import ClientStep, Follow, Workload, WorkStep, Write
 from cluster.probe import open_session
 from cluster.real.doctor import enter_own_network, examine
 from cluster.real.packets import Packets
@@ -38,7 +38,7 @@ from cluster.real.run import HISTORY_NAME, play_real, stage_for
 from cluster.real.sender import NODE, HttpSender
 from cluster.report import exit_code, fault_table, report
 from cluster.run import load_scenario
-from cluster.scenario import Scenario, Workload, encode_scenario
+from cluster.scenario import Scenario, encode_scenario
 from cluster.stage import Engine
 
 NODES_PER_CLIENT: Final = 3

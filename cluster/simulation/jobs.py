@@ -37,7 +37,7 @@ from nodestate.model.event import Event, NodeStatusUpdated
 from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import IdempotencyKey
-from nodestate.testing.simulated.surroundings import SimulatedClock
+from nodestate.testing.simulated.ports import SimulatedClock
 from nodestate.wire.nodes import HeartbeatSent, NodeSent, NodeWritten
 from nodestate.wire.work import AllocationSent, ReportSent
 

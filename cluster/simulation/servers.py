@@ -33,7 +33,7 @@ from nodestate.storage.snapshots import DiskUpload, SnapshotInfo, SnapshotStore
 from nodestate.testing.simulated.disk import MemoryDisk
 from nodestate.testing.simulated.loop import Process, VirtualTimeLoop
 from nodestate.testing.simulated.network import SimulatedNetwork
-from nodestate.testing.simulated.surroundings import (
+from nodestate.testing.simulated.ports import (
     Delay,
     QuietLogger,
     SeededIds,

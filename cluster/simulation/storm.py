@@ -79,7 +79,7 @@ def play(
 
     Every message and entry goes into `trace`; `keep` is given the history in the end.
     """
-    chunk_bytes = scenario.surroundings.chunk_bytes
+    chunk_bytes = scenario.environment.chunk_bytes
     with (
         mock.patch.object(snapshot_transfer, "CHUNK_BYTES_MAX", chunk_bytes),
         # At each start PySyncObj searches every attribute for replicated methods. We have none.
@@ -99,7 +99,7 @@ async def _play(
 
     await stage.start_all()
     # With jobs the leader's services run, which raise it themselves.
-    version = 0 if scenario.has_jobs else scenario.surroundings.state_version
+    version = 0 if scenario.has_jobs else scenario.environment.state_version
     raising = stage.begin(_raise_version(stage, version))
     if has_far_jumps(scenario.steps):
         await asyncio.wait([raising], timeout=SETTLE_S_MAX)
@@ -165,11 +165,11 @@ def _cluster_of(scenario: Scenario) -> SimulatedCluster:
     cluster = SimulatedCluster(
         scenario.seed, scenario.servers, settings, has_work=scenario.has_jobs
     )
-    surroundings = scenario.surroundings
-    cluster.network.delay_s_max = surroundings.delay_ms_max / 1000
-    off_ms = surroundings.clock_offset_ms_max
+    environment = scenario.environment
+    cluster.network.delay_s_max = environment.delay_ms_max / 1000
+    off_ms = environment.clock_offset_ms_max
     for name, delay in cluster.delays.items():
-        delay.s_max = surroundings.sync_ms_max / 1000
+        delay.s_max = environment.sync_ms_max / 1000
         cluster.clock_offsets_ns[name] = cluster.rng.randint(-off_ms, off_ms) * 10**6
     return cluster
 

@@ -8,8 +8,8 @@ from cluster.checkers.everything import check_history
 from cluster.clients import Clients
 from cluster.history import Answer, Fault, History, Operation, Verb
 from cluster.logs import read_logs
+from cluster.operations import Workload
 from cluster.real.sender import HttpSender
-from cluster.scenario import Workload
 from cluster.verdicts import Result
 from tests.cluster.running import wait_until
 

@@ -7,7 +7,7 @@ import pytest
 
 from cluster.clients import Clients, Reply, Request
 from cluster.history import Answer, History, Verb
-from cluster.scenario import Workload
+from cluster.operations import Workload
 from nodestate.testing.simulated import loop
 
 

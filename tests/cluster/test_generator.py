@@ -5,8 +5,8 @@ from hypothesis import given, strategies as st
 
 from cluster.faults.catalogue import CATALOGUE
 from cluster.generator import SCENARIOS, draw_scenario, draw_storm, operations_of
-from cluster.operations import Write
-from cluster.scenario import Scenario, Workload, decode_scenario, encode_scenario
+from cluster.operations import Workload, Write
+from cluster.scenario import Scenario, decode_scenario, encode_scenario
 from cluster.stage import Engine
 
 SEEDS = st.integers(0, 1_000_000)

@@ -4,14 +4,13 @@ import pytest
 from hypothesis import given, strategies as st
 
 from cluster.faults.catalogue import CATALOGUE, CONDITIONS
-from cluster.operations import Follow, Read, RunJob, Write
+from cluster.operations import Follow, Read, RunJob, Workload, Write
 from cluster.scenario import (
+    Environment,
     Exhibit,
     Scenario,
     ScenarioError,
     Step,
-    Surroundings,
-    Workload,
     decode_scenario,
     encode_scenario,
     read_scenario,
@@ -23,7 +22,7 @@ WHOLE = Scenario(
     seed=7,
     servers=5,
     settings={"snapshot_entries": 12, "raft_heartbeat_s": 0.2},
-    surroundings=Surroundings(delay_ms_max=20.0),
+    environment=Environment(delay_ms_max=20.0),
     workload=Workload(clients=2),
     exhibit=Exhibit(
         title='A "title"',

@@ -5,9 +5,9 @@ import pytest
 from cluster.checkers.raft import EXACTLY_ONCE
 from cluster.faults.catalogue import CATALOGUE, Value
 from cluster.generator import SETTINGS
-from cluster.operations import Write
+from cluster.operations import Workload, Write
 from cluster.run import play_one
-from cluster.scenario import Scenario, Step, Surroundings, Workload
+from cluster.scenario import Environment, Scenario, Step
 from cluster.stage import FOLLOWER, LEADER, Engine
 
 SIMULATED = [
@@ -56,7 +56,7 @@ def scenario_with(name: str, *, for_ms: int = 0, until: str = "") -> Scenario:
         servers=5 if name == "ring" else 3,
         duration_ms=3000,
         settings=SMALL,
-        surroundings=Surroundings(chunk_bytes=300),
+        environment=Environment(chunk_bytes=300),
         workload=Workload(operations_per_s=30),
         steps=(*([BESIDE[name]] if name in BESIDE else []), step),
     )
@@ -97,7 +97,7 @@ def test_a_fault_ends_when_another_server_leads():
 
 @pytest.mark.parametrize(("version", "is_applied_twice"), [(3, True), (4, False)])
 def test_a_retry_through_a_server_whose_clock_is_a_day_ahead(version, is_applied_twice):
-    surroundings = Surroundings(state_version=version)
+    environment = Environment(state_version=version)
     day = {"by_ms": 86_400_000}
     steps = (
         Step(at_ms=0, fault="jump_clock", target="server2", parameters=day),
@@ -110,7 +110,7 @@ def test_a_retry_through_a_server_whose_clock_is_a_day_ahead(version, is_applied
     played = play_one(
         Scenario(
             name="a day ahead",
-            surroundings=surroundings,
+            environment=environment,
             steps=steps,
             operations=(write,),
         )

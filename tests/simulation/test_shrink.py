@@ -2,8 +2,8 @@
 
 from hypothesis import given, strategies as st
 
-from cluster.operations import Read
-from cluster.scenario import Scenario, Step, Surroundings, Workload
+from cluster.operations import Read, Workload
+from cluster.scenario import Environment, Scenario, Step
 from cluster.shrink import shrink
 
 
@@ -58,18 +58,18 @@ def test_what_does_not_matter_becomes_usual_and_what_does_stays():
     scenario = Scenario(
         name="x",
         settings={"segment_bytes": 4096, "digest_entries": 4},
-        surroundings=Surroundings(delay_ms_max=60.0, sync_ms_max=40.0),
+        environment=Environment(delay_ms_max=60.0, sync_ms_max=40.0),
     )
 
     shortest = shrink(
         scenario,
         lambda one: (
-            one.surroundings.delay_ms_max > 50 and "digest_entries" in one.settings
+            one.environment.delay_ms_max > 50 and "digest_entries" in one.settings
         ),
     )
 
     assert shortest.settings == {"digest_entries": 4}
-    assert shortest.surroundings == Surroundings(delay_ms_max=60.0)
+    assert shortest.environment == Environment(delay_ms_max=60.0)
 
 
 def test_what_clients_drew_is_shrunk_like_what_was_listed():

@@ -14,11 +14,11 @@ from cluster.checkers.raft import Trace
 from cluster.checkers.watches import SHOWN
 from cluster.generator import SCENARIOS, WORK, draw_scenario
 from cluster.history import LAB_WORKS
+from cluster.operations import Workload
 from cluster.run import play_seeds
 from cluster.scenario import (
     Scenario,
     Step,
-    Workload,
     decode_scenario,
     encode_scenario,
     read_scenario,

@@ -30,13 +30,13 @@ from nodestate.testing.simulated.disk import MemoryDisk
 from nodestate.testing.simulated.driver import Driver
 from nodestate.testing.simulated.loop import Process
 from nodestate.testing.simulated.network import SimulatedNetwork
-from nodestate.testing.simulated.sockets import HOST, MACHINE, SocketLoop
-from nodestate.testing.simulated.surroundings import (
+from nodestate.testing.simulated.ports import (
     Delay,
     SeededIds,
     SimulatedClock,
     SimulatedSpawner,
 )
+from nodestate.testing.simulated.sockets import HOST, MACHINE, SocketLoop
 from nodestate.testing.switched_server import SwitchedClock, SwitchedNetwork
 from nodestate.testing.switches import SwitchedProcess
 

@@ -22,8 +22,8 @@ import aiohttp.connector
 from nodestate.client import sync
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.testing.simulated.loop import START_NS, SimulationError
+from nodestate.testing.simulated.ports import SeededIds
 from nodestate.testing.simulated.sockets import HOST, SocketLoop
-from nodestate.testing.simulated.surroundings import SeededIds
 
 T = TypeVar("T")
 Step = Callable[[], Awaitable[object]]

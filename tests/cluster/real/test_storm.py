@@ -8,9 +8,8 @@ from msgspec.structs import replace
 from cluster.checkers.everything import check_history
 from cluster.ending import ClusterError
 from cluster.history import Answer, Fault, read_history
-from cluster.operations import Follow, Write
+from cluster.operations import Follow, Workload, Write
 from cluster.real.storm import OPERATORS, drive, is_playable, read_playable, to_ledger
-from cluster.scenario import Workload
 from cluster.verdicts import Result
 from tests.cluster.running import RunningCluster
 
