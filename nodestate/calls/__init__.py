@@ -3,8 +3,8 @@
 A protocol subclasses `caller.Caller`, and gets from here: permissions (`permissions`,
 `authorization`), fresh and blocking reads (`waiting`), proposals (`Caller.propose`), lenient
 decoding with size limits (`decoding`), one table of errors (`problems`) and the audit log.
-`agents` is what the agents of nodes ask for, in either protocol.
+`agents` handles the requests of the nodes' agents, in either protocol.
 
-The package knows ports only, and no protocol. Errors carry HTTP's status numbers, since
-Nomad's RPC has none of its own.
+The package depends on `nodestate.ports` and on no protocol. Errors carry HTTP status codes,
+since Nomad's RPC has no codes of its own.
 """

@@ -1,9 +1,9 @@
-"""What the agents of nodes ask for, whichever protocol they speak.
+"""The requests of the nodes' agents, over HTTP or RPC.
 
-`register`, `heartbeat`, `emit_events`, `report` and `allocations_of` take the caller and what
-was sent, and return what to answer; a refusal is raised. An agent proves itself by its node's
-SecretID. Only the digest goes on from here; the secret itself is in no command, no answer and
-no log line.
+`register`, `heartbeat`, `emit_events`, `report` and `allocations_of` take the caller and
+the request body, and return the answer or raise a refusal. An agent authenticates with its
+node's SecretID. Only the digest leaves this module: the secret is in no command, answer or
+log line.
 """
 
 import json
@@ -15,7 +15,11 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from nodestate.acl.policies import READ_JOB
-from nodestate.calls.authorization import is_strangers, may_add_nodes, may_know_nodes
+from nodestate.calls.authorization import (
+    is_refused_early,
+    may_add_nodes,
+    may_know_nodes,
+)
 from nodestate.calls.caller import LEADER_POLL_S, Backend, Caller, ask_leader
 from nodestate.calls.decoding import check_sizes
 from nodestate.calls.options import ReadOptions
@@ -95,7 +99,7 @@ MISSING_SECRET: Final = "missing node secret ID for client status update"  # noq
 MALFORMED_SECRET: Final = "SecretID must be a UUID"  # noqa: S105  a text
 NO_EVENTS: Final = "no node events given"
 FORCED_DEADLINE_NS: Final = -1_000_000_000
-"""What an old agent's drain flag without a strategy means."""
+"""The deadline of an old agent's drain flag without a strategy: forced at once."""
 TIMERS_S_MAX: Final = 1.0
 """How long a committed registration waits for the leader to give its TTL."""
 EVENTS_PER_CALL_MAX: Final = 1000
@@ -114,7 +118,7 @@ REPORTABLE: Final = tuple(status for status in CLIENT_STATUSES if status != LOST
 
 
 async def register(caller: Caller, sent: NodeSent | None) -> NodeWritten:
-    """Register a node; it is told when its first heartbeat is due."""
+    """Register a node; the answer has the TTL for its first heartbeat."""
     if sent is None:
         raise RequestError("missing node for client registration")
     registration = registration_of(sent)
@@ -135,7 +139,7 @@ async def register(caller: Caller, sent: NodeSent | None) -> NodeWritten:
 
 
 async def register_many(caller: Caller, sent: Sequence[NodeSent]) -> NodesRegistered:
-    """Register nodes in one entry of the log, each judged on its own."""
+    """Register nodes in one log entry; each is accepted or refused on its own."""
     judged = [_judge(node) for node in sent]
     good = tuple(one for one in judged if isinstance(one, Registration))
     accepted = Accepted()
@@ -188,10 +192,12 @@ def _batch_result(
 async def _propose_registrations(
     caller: Caller, registrations: tuple[Registration, ...]
 ) -> tuple[Accepted, tuple[int, ...]]:
-    """Return what was accepted, and a TTL for each, in order."""
+    """Return the outcome, and a heartbeat TTL for each registration, in order."""
     if not await may_add_nodes(caller, (one.key for one in registrations)):
         registrations = tuple(replace(one, is_known=True) for one in registrations)
-    if await is_strangers(caller, lambda state: all(_refusals(state, registrations))):
+    if await is_refused_early(
+        caller, lambda state: all(_refusals(state, registrations))
+    ):
         refusals = _refusals(caller.services.view.state(), registrations)
         results = tuple(
             RegistrationResult(node_id=one.node.id, refused=refusal)
@@ -242,10 +248,10 @@ async def _without_hints(caller: Caller, accepted: Accepted) -> Accepted:
 async def _start_timers(
     services: Backend, keys: tuple[NodeKey, ...]
 ) -> tuple[int, ...]:
-    """Return the TTLs that the leader gives.
+    """Start the heartbeat timers on the leader, and return their TTLs.
 
-    The nodes are registered already. Without the leader's word they are told the
-    shortest TTL: a heartbeat too early does no harm.
+    The nodes are registered already, so if the leader does not answer they get the shortest
+    TTL: an early heartbeat does no harm.
     """
     shortest_ns = int(services.config.heartbeat_ttl_s_min * NANOSECONDS)
     try:
@@ -258,7 +264,7 @@ async def _start_timers(
 
 
 def registration_of(sent: NodeSent) -> Registration:
-    """Return the registration, checked in Nomad's order; `RequestError` says what lacks."""
+    """Return the registration, checked in Nomad's order, or raise `RequestError`."""
     _check_given(sent)
     status = NodeStatus.INITIALIZING
     if sent.status:
@@ -281,7 +287,7 @@ def _check_sizes(sent: NodeSent) -> None:
     ):
         networks = resources.networks if resources is not None else None
         for number, network in enumerate(networks or ()):
-            # Each allocation that gets a port there says the device again.
+            # Each allocation with a port on this network repeats the device's name.
             where = f"Node.{key}.Networks[{number}]"
             check_sizes(network, where, names=("device",))
 
@@ -332,7 +338,7 @@ def _node(sent: NodeSent, status: NodeStatus) -> Node:
         reserved_resources=sent.reserved_resources,
         status=status,
         status_description=sent.status_description,
-        # What drains is closed, whoever says that it drains.
+        # A draining node is ineligible, also when its agent reports the drain.
         scheduling_eligibility=INELIGIBLE if is_draining else eligibility,
         drain=is_draining,
         drain_strategy=strategy,
@@ -340,7 +346,7 @@ def _node(sent: NodeSent, status: NodeStatus) -> Node:
 
 
 def _status(word: str) -> NodeStatus:
-    if word == NodeStatus.DISCONNECTED:  # only servers say that
+    if word == NodeStatus.DISCONNECTED:  # only servers set this status
         raise RequestError(INVALID_STATUS)
     try:
         return NodeStatus(word)
@@ -369,7 +375,7 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
         raise await _hiding_nodes(caller, refused(answer.outcome))
     accepted = answer.outcome
     if accepted.index:
-        # What the leader has written is to be read here by whoever wrote it.
+        # Read-your-writes: wait until this server has applied the leader's entry.
         await services.view.wait_until_applied(
             accepted.index, deadline_s=caller.remaining_s()
         )
@@ -410,7 +416,7 @@ async def _ask_until_answered(caller: Caller, question: Heartbeat) -> HeartbeatA
 
 
 async def emit_events(caller: Caller, sent: EventsSent) -> EventsEmitted:
-    """Add to a node's own history."""
+    """Add events to a node's history."""
     key = caller.node_key()
     command = EmitNodeEvents(
         key=key,
@@ -419,7 +425,7 @@ async def emit_events(caller: Caller, sent: EventsSent) -> EventsEmitted:
         at_ns=caller.services.clock.now_ns(),
     )
     try:
-        await refuse_stranger(caller, key, command.secret_sha256)
+        await refuse_wrong_secret(caller, key, command.secret_sha256)
         accepted = await caller.propose(command)
     except ProblemError as error:
         raise await _hiding_nodes(caller, error) from None
@@ -440,7 +446,7 @@ def _events(caller: Caller, sent: Sequence[NodeEvent] | None) -> tuple[NodeEvent
     return tuple(replace(event, create_index=0) for event in sent)
 
 
-# Proof
+# Authentication by the node's secret
 
 
 async def _hiding_nodes(caller: Caller, error: ProblemError) -> ProblemError:
@@ -448,20 +454,22 @@ async def _hiding_nodes(caller: Caller, error: ProblemError) -> ProblemError:
 
     So the agent of a purged node is told to register again only if it has a token.
     """
-    # Both are looked into, or the one would be answered later than the other.
+    # Check both errors alike, or the response time would reveal whether the node exists.
     is_hint = error.problem.status in {HTTPStatus.FORBIDDEN, HTTPStatus.NOT_FOUND}
     if not is_hint or await may_know_nodes(caller):
         return error
     return refused(WRONG_SECRET)
 
 
-async def refuse_stranger(caller: Caller, key: NodeKey, secret_sha256: bytes) -> None:
+async def refuse_wrong_secret(
+    caller: Caller, key: NodeKey, secret_sha256: bytes
+) -> None:
     """Refuse a wrong node secret before it costs a log entry."""
 
     def refusal(state: State) -> Refused | None:
         return refuse_agent(state, key, secret_sha256)
 
-    if await is_strangers(caller, lambda state: refusal(state) is not None):
+    if await is_refused_early(caller, lambda state: refusal(state) is not None):
         found = refusal(caller.services.view.state())
         assert found is not None
         raise refused(found)
@@ -479,17 +487,17 @@ def _digest(secret: str) -> bytes:
     try:
         node_key(secret)
     except RequestError:
-        # Not the text of that error: it shows a character.
+        # That error's text quotes a character of the secret.
         raise RequestError(MALFORMED_SECRET) from None
     return sha256(secret.encode("utf-8")).digest()
 
 
-# Allocations: an agent may say how those on its node do, and nothing else. Whatever more it
-# sends of one is passed over, and so are those that are not its node's, or not known any more.
+# Allocations: an agent may report only the client status of its own node's allocations. Other
+# fields are ignored, and so are unknown allocations and those of other nodes.
 
 
 async def report(caller: Caller, sent: ReportSent) -> AllocationsReported:
-    """Take what an agent says of the allocations on its node."""
+    """Record an agent's report on the allocations of its node."""
     reported = report_of(caller, sent)
     command = ReportAllocations(
         reports=(reported,),
@@ -497,7 +505,7 @@ async def report(caller: Caller, sent: ReportSent) -> AllocationsReported:
         seed=caller.services.ids.new_seed(),
     )
     try:
-        await refuse_stranger(caller, reported.key, reported.secret_sha256)
+        await refuse_wrong_secret(caller, reported.key, reported.secret_sha256)
         accepted = await caller.propose(command)
         for refusal in accepted.refused_reports:
             raise refused(refusal.refused)
@@ -507,7 +515,7 @@ async def report(caller: Caller, sent: ReportSent) -> AllocationsReported:
 
 
 def report_of(caller: Caller, sent: ReportSent) -> AgentReport:
-    """Return a report as the log takes it; `RequestError` says what is wrong with it."""
+    """Return the report as a command carries it, or raise `RequestError`."""
     key, secret_sha256 = caller.node_key(), proof(caller, sent.secret_id)
     if sent.evals:
         raise RequestError(EVALUATIONS_SET)
@@ -550,7 +558,7 @@ def _reported_allocation(sent: AllocationSent, number: int) -> ReportedAllocatio
 
 
 def _bounded(state: TaskState) -> TaskState:
-    """Drop all but the task events that the state keeps, so that they stay out of the log."""
+    """Keep only the newest task events, as the state does, to keep the log entry small."""
     events: Sequence[Any] | None = state.events
     if events is None:
         return state
@@ -564,9 +572,9 @@ def _shown(text: str) -> str:
 async def allocations_of(
     caller: Caller, options: ReadOptions
 ) -> tuple[State, int, list[Allocation]]:
-    """Return the allocations of a node, known or not, with the state and its index.
+    """Return the state, the index and the allocations of a node, which need not exist.
 
-    Those that the caller may not see are left out, and count for the index all the same.
+    Allocations that the caller may not read are left out, but still count for the index.
     """
     key = caller.node_key()
 

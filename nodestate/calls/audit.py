@@ -1,8 +1,8 @@
-"""The audit log: who asked for what, whether it was allowed, and at which index it is.
+"""The audit log: who requested what, whether it was allowed, and the log index.
 
-One JSON object a line. Lines are taken on the loop and written on a thread, as many at
-once as there are. A line names things and holds none of their content: no token, no
-SecretID, no body, no parameters but the namespace; of an idempotency key its digest.
+One JSON object per line. Lines are queued on the event loop and written in batches on a
+thread. A line has no token, SecretID or body, no parameter but the namespace, and only the
+digest of an idempotency key.
 """
 
 import asyncio
@@ -25,16 +25,16 @@ from nodestate.errors import ConfigError
 from nodestate.metrics import MetricsRegistry
 from nodestate.portable import started_pool, sync_data
 
-# The files of the audit log: lines added to one, and the next begun when it is full.
+# The audit log's files, rotated by size.
 #
-# Used on a thread: every call may wait for the disk. The file that is written to has the
-# name that was set; older ones have a number behind it, and the highest is the oldest.
+# Used on a thread: every call may wait for the disk. The current file has the configured
+# name; rotated files have a numeric suffix, and the highest is the oldest.
 
 FILE_MODE: Final = 0o600
 
 
 class AuditFile:
-    """Appends lines; all or none of those of a call, as far as the disk lets it."""
+    """Appends whole lines, and rotates the file when it is full."""
 
     def __init__(
         self, path: Path, *, bytes_max: int, files_max: int, is_synced: bool
@@ -83,7 +83,7 @@ class AuditFile:
             if self._is_synced:
                 sync_data(self._descriptor)
         except OSError:
-            # Half a line would spoil the next one, and what is tried again is all of it.
+            # Remove a partial write: the retry writes these lines again in full.
             os.ftruncate(self._descriptor, self._size)
             raise
         self._size += len(content)
@@ -117,10 +117,10 @@ def _open(path: Path) -> int:
 
 
 LINES_MAX: Final = 10_000
-"""Lines that wait for the disk; what comes beyond is lost, and counted."""
+"""Lines queued for the disk; further lines are dropped and counted."""
 RETRY_S: Final = 1.0
 WRITE_S_MAX: Final = 4.0
-"""How long an answer waits for its line where that is enforced."""
+"""How long an answer waits for its audit line under `audit_enforced`."""
 TEXT_CHARACTERS_MAX: Final = 256
 FORBIDDEN_STATUS: Final = 403
 
@@ -247,7 +247,7 @@ class AuditLog:
             self._write()
 
     async def wait_until_written(self) -> None:
-        """Return when every line so far is in the file, or cannot be for now."""
+        """Return when every line so far is in the file, or writing has failed."""
         wanted_count = self._taken_count
         deadline_s = self._clock.monotonic_s() + WRITE_S_MAX
         while self._written_count < wanted_count and not self._is_failing:
@@ -272,7 +272,7 @@ class AuditLog:
             self._file.close()
 
     def _write(self) -> None:
-        """Begin to write what waits, unless that is under way."""
+        """Start writing the queued lines, unless a write is under way."""
         if self._writing is not None or not self._lines:
             return
         batch = tuple(self._lines)
@@ -326,7 +326,7 @@ def _encode(encoder: msgspec.json.Encoder, entry: Entry) -> bytes:
     try:
         return encoder.encode(entry) + b"\n"
     except UnicodeEncodeError:
-        # What was sent was no UTF-8; it is shown as far as it was.
+        # The request had invalid UTF-8: replace the invalid characters.
         for name in ("id", "namespace", "request_id"):
             text: str = getattr(entry, name)
             setattr(entry, name, text.encode("utf-8", "replace").decode())

@@ -31,7 +31,7 @@ FRESH_S_MAX: Final = 1.0
 
 
 async def authorize(call: Caller, need: Need) -> None:
-    """Identify the caller, and refuse one who does not meet the need."""
+    """Identify the caller, and refuse the request unless the need is met."""
     try:
         call.permit(need)
     except (ProblemError, PermissionDeniedError):
@@ -112,11 +112,11 @@ async def make_current(call: Caller) -> None:
     call.permit_again()
 
 
-async def is_strangers(call: Caller, is_refused: Callable[[State], bool]) -> bool:
-    """Say whether to refuse a wrong node secret here, without a log entry.
+async def is_refused_early(call: Caller, is_refused: Callable[[State], bool]) -> bool:
+    """Say whether to refuse a wrong node secret on this server, without a log entry.
 
-    Only with ACLs on. A request whose idempotency key was used goes to the log, which has
-    its first outcome.
+    This happens only with ACLs on, and after catching up with the leader. A request whose
+    idempotency key was used before goes to the log, which has its first outcome.
     """
     services = call.services
     if not services.config.acl_enabled or not is_refused(services.view.state()):

@@ -97,7 +97,7 @@ class Dependencies(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that requests use; `server.py` puts it together.
 
     `is_in_dispute` says whether no majority of servers has the same state;
-    `receive_snapshot` begins one that a client sends.
+    `receive_snapshot` starts receiving a snapshot that a client uploads.
     """
 
     config: ServerConfig
@@ -126,7 +126,7 @@ class WaiterCounts:
         self._counts: Counter[str] = Counter()
 
     def begin(self, client: str) -> None:
-        """Count one more; a `ProblemError` if that is too many."""
+        """Count one more waiter; `ProblemError` if the client has too many."""
         if self._counts[client] >= self._limit:
             raise too_many(
                 "blocking queries and event streams of one client",
@@ -187,7 +187,7 @@ class Backend:
         self.watch.wake_all()
 
     def leader_address(self) -> str:
-        """Return where the leader's peers reach it, nothing if none is known."""
+        """Return the leader's peer address, empty if no leader is known."""
         leader_id = self.leadership.status().leader_id
         for server in self.leadership.servers():
             if server.server_id == leader_id:
@@ -208,7 +208,7 @@ class Backend:
 class Caller(ABC):
     """One request: its caller's identity and permissions, and its deadline.
 
-    HTTP has `Call`; another protocol has a subclass of its own. `id_text` is the id that the
+    HTTP has `HttpCall`; another protocol has a subclass of its own. `id_text` is the id that the
     request names, as written, `query` its parameters; `is_replayed` is set when the outcome
     is that of an earlier request with its key.
     """
@@ -244,7 +244,7 @@ class Caller(ABC):
 
     @abstractmethod
     def token(self) -> str:
-        """Return the token that the request came with, nothing if it has none."""
+        """Return the request's token, empty if it has none."""
 
     @abstractmethod
     def is_reading(self) -> bool:
@@ -270,7 +270,7 @@ class Caller(ABC):
         """Return the idempotency key, if the request has one."""
         return None
 
-    # Who asks
+    # Identity and permissions
 
     def identity(self) -> Identity:
         """Return the caller's token and permissions, as of the last check.
@@ -329,7 +329,7 @@ class Caller(ABC):
             check(self)
 
     def permit_if_changed(self) -> None:
-        """Repeat them if the token, or any policy or role, has changed."""
+        """Repeat the checks if the token, or any policy or role, has changed."""
         accessor_id = self._identity.token.accessor_id
         state = self.services.view.state()
         if self._need is not None and permit_of(state, accessor_id) != self._rights:
@@ -349,8 +349,8 @@ class Caller(ABC):
     def index_of(self, index: int) -> int:
         """Return a read's index: the highest of its data's and the caller's ACL indexes.
 
-        Other permissions show other records. Never 0, which would make a blocking client
-        spin.
+        A change of permissions changes which records are shown. The index is never 0, which
+        would make a blocking client spin.
         """
         if self._rights is NO_RIGHTS:
             return index or 1
@@ -364,7 +364,7 @@ class Caller(ABC):
             if agent is None:
                 raise ProblemError(Problem(403, found.text))
             return agent
-        assert need.is_met is not None, "what is open is not asked for"
+        assert need.is_met is not None, "open routes check no token"
         if not need.is_met(found.permissions, self.query):
             raise PermissionDeniedError(need.name)
         return found
@@ -388,7 +388,7 @@ class Caller(ABC):
         except RequestError:
             return False
 
-    # What it is about
+    # The node that the request names
 
     def check_id_given(self) -> None:
         """Refuse a path that lacks the id."""
@@ -494,7 +494,7 @@ UNKNOWN: Final = "unknown"
 def caller_of(call: Caller) -> str:
     """Return a token's accessor, `client:` and a node's id, `anonymous` or `unknown`.
 
-    Without ACLs nobody's token is looked at, and everybody is anonymous.
+    Without ACLs tokens are ignored, and every caller is anonymous.
     """
     services = call.services
     secret = call.token() if services.config.acl_enabled else ""
@@ -517,14 +517,14 @@ def client_of(call: Caller) -> str:
     return call.address() if caller in {ANONYMOUS, UNKNOWN} else caller
 
 
-# mypy knows no type of which a union is a value.
+# mypy does not accept a union as a `type` argument.
 _ANSWER: Final[msgspec.msgpack.Decoder[Answer]] = msgpack_decoder(Answer)  # type: ignore[arg-type]
 
 
 async def ask_leader(
     services: Backend, question: Question, *, deadline_s: float
 ) -> Answer:
-    """Return what the leader says, whichever server that is."""
+    """Send a question to the current leader, and return its answer."""
     encoded = await services.leader_calls.ask_leader(
         MSGPACK.encode(question), deadline_s=deadline_s
     )

@@ -1,11 +1,10 @@
 """Converts parsed JSON into structs as leniently as Go does, and limits their sizes.
 
-A key matches exactly or else in any case, the last one that does counts, and unknown
-ones are passed over. `null` leaves a field as it is when left out. Everything else that
-does not fit is an error that says where it is, what was found and what is expected; what
-was found is named by kind, never shown.
+Keys match exactly, or else case-insensitively; the last match wins, and unknown keys are
+ignored. `null` is the same as an omitted field. Any other mismatch is an error that gives
+the path, the type that was found and the type that is expected, but never the value.
 
-What agents send is held to sizes, too, since other answers repeat it: a node's name stands
+Records from agents also have size limits, since other records repeat them: a node's name is
 in each of its allocations.
 """
 
@@ -44,7 +43,7 @@ KEY_CHARACTERS_MAX: Final = 64
 MISSPELT: Final = 0.75
 """Similarity, from 0 to 1, from which a key counts as a misspelling: `Nmae` for `Name`."""
 PASSED_KEYS: Final = frozenset({"region", "namespace", "authtoken"})
-"""What Nomad's own tools put into any body."""
+"""Keys that Nomad's own tools add to every body."""
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -213,7 +212,7 @@ _SCALARS: Final[Mapping[type[inspect.Type], _Fit]] = {
 
 
 class _Field(NamedTuple):
-    """One field of a struct: its names, how to fit a value, what `null` does."""
+    """A struct's field: its name, its JSON key, its converter, and whether it takes `null`."""
 
     name: str
     key: str
@@ -269,7 +268,7 @@ def _refuse_misspelt(
     """Refuse an unknown key that resembles a missing one.
 
     Other unknown keys come from other tools and versions, and are ignored. But if the
-    decisive key is missing, any of them may be meant as that.
+    decisive key is missing, every unknown key is refused: it may be meant as that key.
     """
     given = {key.lower() for key in sent}
     missing = {lower: field.key for lower, field in known.items() if lower not in given}
@@ -328,7 +327,7 @@ def _plan_optional(info: inspect.UnionType) -> _Fit:
         return plan
 
     def fit_optional_map(value: Any) -> Any:
-        # An empty map and none are one: Nomad shows them as `null`, sooner or later.
+        # Decode an empty map as `None`; Nomad shows both as `null`.
         return plan(value) or None
 
     return fit_optional_map
@@ -349,7 +348,7 @@ def _zero_of(info: inspect.Type) -> Callable[[], Any]:
 
 # Sizes
 
-# The longest time there is, for all of them: to write each takes longer than all the rest.
+# Measures every timestamp as the longest possible: formatting them would dominate the cost.
 _MEASURE: Final = msgspec.json.Encoder(
     enc_hook=lambda _: "2006-01-02T15:04:05.999999999Z"
 )
@@ -358,7 +357,7 @@ _MEASURE: Final = msgspec.json.Encoder(
 def check_sizes(
     record: msgspec.Struct, where: str, *, names: Iterable[str] = ()
 ) -> None:
-    """Raise `RequestError` if a text, a map or the whole of what was sent is too large.
+    """Raise `RequestError` if a text, a map or the whole record is too large.
 
     `names` are the fields that hold names, which are shorter than other texts.
     """
@@ -366,8 +365,8 @@ def check_sizes(
     try:
         for name in names:
             _within(keys[name], _check_name, getattr(record, name))
-        # No longer than one text may be, and with no more keys than one map may have: then
-        # nothing in it has to be looked at, which is most of what a registration would take.
+        # A record that is within the limits of one text and one map cannot break them.
+        # Skipping the walk saves most of a registration's time.
         if len(encoded) > TEXT_CHARACTERS_MAX or encoded.count(b'":') > ENTRIES_MAX:
             _check_part(record)
         if len(encoded) > RECORD_BYTES_MAX:

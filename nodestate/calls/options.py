@@ -16,7 +16,7 @@ NO_QUERY: Final[Query] = {}
 
 
 class ReadOptions(msgspec.Struct, frozen=True):
-    """How a read is to be answered; `index` 0 is at once.
+    """How to answer a read; with `index` 0 it does not block.
 
     A read is stale, consistent or neither, never both.
     """
@@ -33,7 +33,7 @@ STALE_READ: Final = ReadOptions(is_stale=True)
 
 
 def parse_boolean(text: str) -> bool | None:
-    """Parse a boolean as Go does; `None` if the text is none."""
+    """Parse a boolean as Go does; `None` if the text is not a boolean."""
     if text in _TRUE:
         return True
     return False if text in _FALSE else None

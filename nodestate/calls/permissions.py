@@ -72,7 +72,7 @@ def _is_allowed(permissions: Permissions, query: Query, capability: Capability) 
     """Say whether this may be done in the namespace that the request names."""
     namespace = query.get("namespace", "") or DEFAULT_NAMESPACE
     if namespace == ALL_NAMESPACES:
-        # Only lists take it, and show what may be read.
+        # Only lists accept `*`, and they filter by permission.
         return permissions.allows_some_namespace(capability)
     return permissions.allows_namespace(namespace, capability)
 
@@ -111,12 +111,12 @@ def _either_in_namespace(one: Capability, other: Capability) -> Need:
 
 
 def sees_policies(allows: Callable[[Capability], bool], capability: Capability) -> bool:
-    """Say whether scaling policies may be shown: the jobs show them as well."""
+    """Say whether scaling policies may be shown; whoever reads jobs sees them there."""
     return allows(capability) or (allows(LIST_JOBS) and allows(READ_JOB))
 
 
 def in_some_namespace(capability: Capability) -> Need:
-    """Return the need of a capability in a namespace that only the record can tell."""
+    """Return the need of a capability in any namespace; the handler checks the record's."""
     return Need(
         f"{need_name(capability)} (the record's)",
         lambda permissions, _: permissions.allows_some_namespace(capability),
@@ -124,7 +124,7 @@ def in_some_namespace(capability: Capability) -> Need:
 
 
 def _with_some_node_pool(capability: Capability) -> Need:
-    """Return the need of a capability with a pool that the handler looks at."""
+    """Return the need of a capability on any node pool; the handler checks the pool."""
     return Need(
         f"node_pool:{capability} (the pool's)",
         lambda permissions, _: permissions.allows_some_node_pool(capability),

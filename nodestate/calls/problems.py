@@ -1,7 +1,7 @@
 """Maps errors to an HTTP status and a text.
 
-A text is what a person or a script reads, Nomad's where Nomad has one. The outcome says
-of a failed write whether it may still happen.
+The text is Nomad's wherever Nomad has the same error. The outcome says whether a failed
+write may still be applied.
 """
 
 from typing import Final
@@ -36,15 +36,15 @@ REFUSAL_STATUS: Final = {
     RefusalCode.NOT_FOUND: 404,
     RefusalCode.CONFLICT: 409,
     RefusalCode.KEY_REUSED: 422,
-    # The proposer asks again under another id, so that callers do not see this one.
+    # Callers do not see this code: the proposer retries under a new request id.
     RefusalCode.STALE_REQUEST: 409,
-    # And the call has it permitted anew.
+    # Nor this code: `Caller.propose` checks the permission again and retries.
     RefusalCode.OUTDATED_PERMIT: 409,
 }
 
 
 class Problem(msgspec.Struct, frozen=True):
-    """What the caller is told. `closes` ends the connection: its rest is not read."""
+    """An error answer. With `closes`, the connection is closed and the body left unread."""
 
     status: int
     text: str
@@ -68,12 +68,12 @@ NOT_CURRENT: Final = Problem(
     "not even if they may be stale",
     _RETRY,
 )
-# What a defect left half done is not known.
+# After a defect, it is unknown whether the write was applied.
 INTERNAL: Final = Problem(500, INTERNAL_ERROR, outcome=OUTCOME_IS_UNKNOWN)
 
 
 def problem_of(error: NodestateError) -> Problem:
-    """Return what to answer to a failure; one that nobody foresaw is an internal error."""
+    """Return the answer for an error; an unexpected error is an internal error."""
     match error:
         case ProblemError():
             return error.problem
@@ -98,7 +98,7 @@ def refused(refusal: Refused) -> ProblemError:
 
 
 def too_many(what: str, setting: str, limit: int) -> ProblemError:
-    """Return the error for a limit on how many there may be at once."""
+    """Return the error for a limit on concurrent requests."""
     text = f"too many {what}: at most {limit} at once ({setting})"
     return ProblemError(Problem(429, text, _RETRY))
 

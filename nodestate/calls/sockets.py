@@ -1,12 +1,10 @@
-"""What listeners share: the budget of file descriptors, and addresses as limits count them."""
+"""Shared by the listeners: the file descriptor budget, and the keys of per-address limits."""
 
 import asyncio
 import os
 import resource
 from ipaddress import IPv6Address
 from typing import Final
-
-# File descriptors: how many there may be with clients, so that the rest has its own.
 
 RESERVED: Final = 1280
 """Descriptors reserved for files and peers. Most of it is headroom: a whole backlog of
@@ -22,7 +20,7 @@ def most_with_clients() -> int:
 def is_for_client(descriptor: int) -> bool:
     """Say whether a client may keep this descriptor.
 
-    The system hands out the lowest free one, so its number tells how many are open.
+    The system hands out the lowest free descriptor, so its number tells how many are open.
     """
     return descriptor < most_with_clients()
 

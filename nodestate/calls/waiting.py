@@ -18,7 +18,7 @@ from nodestate.fsm.state import State
 from nodestate.watch import WatchKey
 
 JITTER_PART: Final = 16
-"""A wait is longer by up to this part of it, so that waiters do not end all at once."""
+"""A wait is extended by up to 1/16, so that waiters do not all time out together."""
 FRESHNESS_POLL_S: Final = 0.05
 
 
@@ -54,7 +54,7 @@ async def wait_until_linearizable(services: Backend, *, deadline_s: float) -> No
     try:
         await services.view.wait_until_linearizable(deadline_s=deadline_s)
     except OutcomeUnknownError:
-        # A read changes nothing, so nothing about it is unknown.
+        # A read has no outcome that could be unknown: it simply failed.
         raise NoLeaderError(NO_LEADER) from None
 
 
@@ -75,21 +75,20 @@ async def wait_until_past(
 ) -> None:
     """Return when the result's index is past the one asked for, or the wait is over.
 
-    `current_index` looks at the state and awaits nothing; it is asked again whenever one
-    of the keys was touched. A read that had to wait is permitted once more, and made as
-    fresh as it has to be once more, because it may have waited for minutes. Raises
-    `ConnectionResetError` when the client has gone, so that nothing is kept for it.
+    `current_index` is called again whenever one of the keys is touched. After a wait, which
+    may take minutes, freshness and permission are checked again. Raises
+    `ConnectionResetError` when the client has disconnected.
     """
     services = call.services
     if call.index_of(current_index(services.view.state())) > options.index:
         return
     await _wait_for_change(call, options, (key, *more_keys), current_index)
     if options.is_consistent:
-        # What the request may take was meant for its answer, not for its wait.
+        # The blocking wait does not count against the request's deadline.
         deadline_s = services.config.propose_timeout_s
         await wait_until_linearizable(services, deadline_s=deadline_s)
     elif not (options.is_stale or is_fresh(services)):
-        # It was cut off meanwhile, or stood still, and would show what is long overtaken.
+        # This server was cut off or frozen during the wait, so its replica may be old.
         call.restart_clock()
         await _wait_until_recent(call)
     call.permit_again()
@@ -132,7 +131,7 @@ async def _block(
             is_over = True
             waiter.wake()
 
-        # The timer alone says that the wait is over, and runs once only.
+        # Only this one timer ends the wait; wake-ups do not restart it.
         timer = services.clock.call_later(wait_s + TIMER_GRAIN_S, end_wait)
         call.call_when_gone(waiter.wake)
         try:

@@ -1,19 +1,19 @@
 """The protocol of Nomad's client agents: msgpack RPC in yamux streams, over TCP or TLS.
 
 From the socket up: `listener` accepts, `connection` runs `yamux` on the event loop, `codec`
-reads and writes messages, `server` answers each call with a function of `endpoints`. Those
-call `nodestate.calls`, as HTTP does; this package never imports `api`. `router` goes the
-other way, from any server to an agent. `client` is an agent's side, for simulated agents.
+reads and writes messages, `server` answers each call with a function of `endpoints`. The
+endpoints use `nodestate.calls`, as HTTP does; this package never imports `api`. `router` makes
+calls from any server to an agent. `client` is the agent's side, for simulated agents.
 
 An agent trusts its servers blindly. So this must stay true:
 
 - Every call is answered, also when its handler fails: agents have no time-out.
 - A node's list of allocations comes from a state that the leader has just confirmed. An agent
-  kills what is missing from it; in doubt the answer is the error `No cluster leader`.
+  kills every allocation that is not listed; in doubt the answer is `No cluster leader`.
 - Every reply to a registration or heartbeat has a TTL, and servers that the agent can reach.
 - Bytes that break the protocol or a limit end their connection, and nothing else.
 - No request is logged: each has the node's SecretID in it.
 
-Tasks: one accepts, one for each handshake, one for each stream that an agent opened, and one
-that ends blocking calls when this server loses the cluster.
+Tasks: one that accepts connections, one per connection, one per stream that an agent opened,
+and one that ends blocking calls when this server loses contact with the leader.
 """

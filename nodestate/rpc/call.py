@@ -1,4 +1,4 @@
-"""One call of an agent, as `nodestate.calls` wants a caller."""
+"""An agent's RPC as a `Caller`, the form in which `nodestate.calls` takes requests."""
 
 from collections.abc import Callable
 
@@ -19,7 +19,7 @@ from nodestate.rpc.router import Router
 
 
 class RpcCall(Caller):
-    """A call on its way; `is_proven` once its secret is known to be that of its node."""
+    """One call; `is_proven` is set once its secret has matched a node's."""
 
     __slots__ = (
         "_is_write",
@@ -62,17 +62,17 @@ class RpcCall(Caller):
         return str(name[0]) if name else ""
 
     async def authenticate(self) -> NodeKey:
-        """Return the node whose secret the call has: the one that it names, if it names one.
+        """Return the node that the call's secret belongs to; it must match `NodeID`, if given.
 
-        This is asked for with and without ACLs: agents always have their secret.
+        The secret is required with and without ACLs: agents always send it.
         """
         key = self._own_node()
         if key is None:
-            # It may have registered at another server a moment ago.
+            # The node may have registered at another server a moment ago.
             await make_fresh(self)
             key = self._own_node()
         if key is None:
-            # Not "node secret ID does not match": agents answer that without a pause.
+            # Not "node secret ID does not match": on that text agents retry in a tight loop.
             raise PermissionDeniedError("the node's secret")
         self.id_text = self.services.view.state().nodes[key].id
         self.note_proven(self.token())
@@ -83,7 +83,7 @@ class RpcCall(Caller):
         return next((key for key in keys if not self.id_text or self._names(key)), None)
 
     def note_proven(self, secret: str) -> None:
-        """Make this connection the way to the node."""
+        """Register this connection as the route for calls to the node's agent."""
         self.is_proven = True
         self.router.remember(self._stream.connection, self.node_key(), secret)
 
@@ -97,7 +97,7 @@ class RpcCall(Caller):
 
     @override
     def has_certificate(self) -> bool:
-        # With TLS, no connection is accepted without one.
+        # With TLS, no connection is accepted without a certificate.
         return bool(self.services.config.rpc_tls_cert)
 
     @override
@@ -106,7 +106,7 @@ class RpcCall(Caller):
 
     @override
     def is_gone(self) -> bool:
-        """Also give up a wait on a server that has lost the cluster: another knows more."""
+        """Also end a wait when this server is cut off, so that the agent tries another."""
         return self._stream.has_ended or not is_fresh(self.services)
 
     @override

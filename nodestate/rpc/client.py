@@ -14,7 +14,7 @@ BUFFERED_BYTES_MAX: Final = 256 << 20
 
 
 class RpcClient:
-    """One connection to a server. Calls may overlap; deadlines are the caller's to set."""
+    """One connection to a server. Calls may overlap; the caller sets deadlines."""
 
     def __init__(self, connection: Connection) -> None:
         self.connection = connection
@@ -54,7 +54,11 @@ class RpcClient:
         return cls(connection)
 
     async def call(self, method: str, body: object) -> Message:
-        """Return the reply; `RpcError` is the server's, `ConnectionError` leaves it open."""
+        """Return the reply.
+
+        `RpcError` is an error from the server; after `ConnectionError` the outcome is
+        unknown.
+        """
         opened = None if self._idle else self.connection.open()
         messages = self._idle.pop() if opened is None else MessageStream(opened)
         try:

@@ -27,13 +27,13 @@ READ_BYTES_MAX: Final = 64 << 10
 VALUE_BYTES: Final = 128
 """About how much memory a decoded value takes, though it may be one byte on the wire."""
 SCANNER_BYTES: Final = 48 << 10
-"""How much an unpacker takes; so there is one only while a message is incomplete."""
+"""Memory of a `msgpack.Unpacker`; too much to keep one for each idle stream."""
 FLAT_BYTES_MAX: Final = 512
 """Headers, heartbeats and reads are small flat maps, which msgspec reads faster."""
 
 _FLAT: Final = msgspec.msgpack.Decoder(dict[str, str | int | bool | None])
 _TIME: Final = struct.Struct(">BqIh")
-"""Go's: version 1, seconds since the year 1, nanoseconds, the zone's offset (-1 is UTC)."""
+"""Go's binary time: version 1, seconds since the year 1, nanoseconds, zone offset (-1 is UTC)."""
 _UNIX_EPOCH_S: Final = 62_135_596_800
 
 Message = dict[str, Any]
@@ -62,12 +62,12 @@ def _refuse_extension(*_: object) -> NoReturn:
 
 
 def decode(data: bytes | bytearray, *, keeps_bytes: bool = False) -> tuple[Any, int]:
-    """Return one value, and of how many it is made; `keeps_bytes` decodes keys only."""
+    """Return the decoded value and its number of values; `keeps_bytes` decodes only keys."""
     if len(data) <= FLAT_BYTES_MAX and not keeps_bytes:
         try:
             flat = _FLAT.decode(data)
         except (msgspec.DecodeError, UnicodeDecodeError):
-            pass  # it has parts, or a time
+            pass  # the message is nested, or contains a time
         else:
             return flat, len(flat)
     value_count = 0
@@ -104,7 +104,7 @@ def decode(data: bytes | bytearray, *, keeps_bytes: bool = False) -> tuple[Any, 
             max_map_len=MESSAGE_VALUES_MAX,
         )
     except ValueError:
-        # Not the library's text: it may show what was sent.
+        # The library's error text may quote the message, which has a secret in it.
         raise FrameError("not msgpack as agents write it") from None
     return value, value_count
 
@@ -113,12 +113,12 @@ class ByteStream(Protocol):
     """A stream to an agent, direct or through a peer; `ConnectionError` if it breaks."""
 
     async def read(self, bytes_max: int) -> bytes:
-        """Return some bytes; none once the other side has finished."""
+        """Return some bytes, or `b""` at the end of the stream."""
 
     async def write(self, data: bytes) -> None: ...
 
     def hold(self, byte_count: int) -> None:
-        """Count this much memory as the reader's, in place of what was counted before."""
+        """Set how much memory the reader holds, for the memory budget."""
 
     def close(self) -> None: ...
 
@@ -134,7 +134,7 @@ class MessageStream:
         return bool(self._buffer)
 
     async def receive(self, *, keeps_bytes: bool = False) -> Message | None:
-        """Return the next message, `None` at the end; `FrameError` if it is none."""
+        """Return the next message, `None` at the end; `FrameError` if it is malformed."""
         stream, buffer = self._stream, self._buffer
         if not buffer:
             stream.hold(0)
@@ -175,7 +175,7 @@ class MessageStream:
             scanner.feed(more)
 
     async def expect(self) -> Message:
-        """Return a message that has to come."""
+        """Return the next message; the end of the stream is a `ConnectionError`."""
         message = await self.receive()
         if message is None:
             raise ConnectionResetError("the stream ended early")
@@ -198,7 +198,7 @@ class MessageStream:
         await self._stream.write(b"".join(map(encode, messages)))
 
     async def call(self, method: str, body: object) -> Message:
-        """Return the reply to a call; `RpcError` if that is an error."""
+        """Make a call and return its reply; an error reply raises `RpcError`."""
         await self.send({"Seq": 1, "ServiceMethod": method}, body)
         header, reply = await self.expect(), await self.expect()
         if header.get("Error"):

@@ -10,14 +10,14 @@ from nodestate.errors import FrameError, TooBusyError
 from nodestate.rpc import yamux
 
 KEEP_ALIVE_S: Final = 40.0
-"""A connection that was silent for so long is pinged, and ended after as long again.
+"""A connection is pinged after this much silence, and closed after twice as much.
 Agents ping every 30 s."""
 STREAM_BYTES: Final = 4 << 10
 """About how much memory an idle stream and its task take."""
 
 
 class MemoryBudget:
-    """What all connections hold together; over the limit, the one that holds most ends."""
+    """The memory of all connections; over the limit, the largest holder is closed."""
 
     def __init__(self, bytes_max: int) -> None:
         self.byte_count = 0
@@ -38,8 +38,9 @@ class MemoryBudget:
 class Connection(asyncio.Protocol):
     """Either end of an agent's connection.
 
-    `on_stream` is given the streams that the other side opens, and has to close them.
-    `first_byte` must come before the frames. `fault` is why this side hung up.
+    `on_stream` receives each stream that the other side opens, and must close it.
+    `first_byte` is expected before the first frame. `fault` says why this side closed the
+    connection.
     """
 
     transport: asyncio.Transport
@@ -56,7 +57,7 @@ class Connection(asyncio.Protocol):
         self.closed = asyncio.Event()
         self.fault = ""
         self.held_bytes = 0
-        """What readers and writers of its streams hold."""
+        """Memory held by the readers and writers of its streams."""
         self.is_paused = False
         self._on_stream = on_stream
         self._budget = budget
@@ -98,7 +99,7 @@ class Connection(asyncio.Protocol):
         self.flush()
 
     def flush(self) -> None:
-        """Send what the session has made, and count the memory that is held now."""
+        """Send the session's pending output, and update the memory budget."""
         session = self.session
         output = session.take_output()
         if self.closed.is_set() or self.transport.is_closing():
@@ -117,7 +118,7 @@ class Connection(asyncio.Protocol):
     def pause_writing(self) -> None:
         self.is_paused = True
         if not self._is_client:
-            # Or each ping of a client that does not read would add an answer to the buffer.
+            # Otherwise a client that pings and never reads would fill the write buffer.
             self.transport.pause_reading()
 
     @override
@@ -154,7 +155,7 @@ class Connection(asyncio.Protocol):
 
 
 class Stream:
-    """`codec.ByteStream` in a connection; `on_end` is called when no more will arrive."""
+    """A `codec.ByteStream` in a connection; `on_end` is called when its input ends."""
 
     def __init__(self, connection: Connection, state: yamux.Stream) -> None:
         self.connection = connection

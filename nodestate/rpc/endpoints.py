@@ -1,4 +1,4 @@
-"""What agents call, by Nomad's names. What HTTP agents ask for too is in `calls.agents`."""
+"""The RPC methods that agents call. Logic shared with HTTP agents is in `calls.agents`."""
 
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
@@ -41,7 +41,7 @@ REPORT_DEPTH_MAX: Final = 8
 
 
 class Arguments(Record, frozen=True, kw_only=True):
-    """The fields of those calls that have no body in HTTP; each call has a few of them."""
+    """The arguments of the calls that have no HTTP body type; each call uses a few."""
 
     min_query_index: int = 0
     max_query_time: int = 0
@@ -68,7 +68,7 @@ async def register(call: RpcCall) -> Message:
             sent = replace(sent, status=known.status.value)
     await call.wait_for_leader()
     if call.services.view.state().version < SECOND_RELEASE_VERSION:
-        # In a cluster's first moment, or during an upgrade: its networks would be lost.
+        # A new or half-upgraded cluster cannot store the node's networks yet.
         raise NoLeaderError(NO_LEADER)
     written = await agents.register(call, sent)
     assert sent is not None
@@ -119,7 +119,7 @@ async def update_drain(call: RpcCall) -> Message:
     check_sizes(sent, "Drain")
     key, wanted = await call.authenticate(), sent.drain_strategy
     if wanted is None:
-        # The drain that it would end may be an operator's.
+        # An agent may not cancel a drain: an operator may have started it.
         raise PermissionDeniedError(NODE_WRITE.name)
     command = SetDrain(
         key=key,
@@ -150,7 +150,7 @@ async def get_node(call: RpcCall) -> Message:
     return {**reply, "Node": state.node(key)}
 
 
-# Its allocations
+# The node's allocations
 
 
 async def _read(
@@ -160,10 +160,10 @@ async def _read(
     *,
     is_confirmed: bool = True,
 ) -> tuple[State, Message]:
-    """Block as asked; return a state that the leader has confirmed, and the common fields.
+    """Block as asked; return a state that the leader has confirmed, and the reply's index.
 
-    `AllowStale` is ignored. Agents act on what is absent: they kill an allocation that is not
-    listed, and start one whose predecessor is not found.
+    `AllowStale` is ignored, because agents act on what is absent: they kill an allocation
+    that is not listed, and start one whose predecessor is not found.
     """
 
     def index(state: State) -> int:
@@ -179,7 +179,7 @@ async def _read(
         )
         await wait_until_past(call, options, watched, index)
         call.restart_clock()
-    # At the index that it asked with, the agent is told what it knows already.
+    # An unchanged index tells the agent nothing new, so it needs no confirmation.
     is_news = index(call.services.view.state()) != sent.min_query_index
     if is_news and is_confirmed:
         await make_fresh(call)
@@ -202,7 +202,7 @@ async def get_client_allocs(call: RpcCall) -> Message:
 
 
 async def get_allocs(call: RpcCall) -> Message:
-    """Read what was listed. If one is missing here, the agent only asks again."""
+    """Return allocations in full. If one is missing from the reply, the agent asks again."""
     wanted = set(fit(call.body, Arguments).alloc_ids or ())
     key = await call.authenticate()
     state, reply = await _read(
@@ -218,7 +218,7 @@ async def get_allocs(call: RpcCall) -> Message:
 
 
 async def get_alloc(call: RpcCall) -> Message:
-    """Read an allocation of any node: its successor waits until it has ended."""
+    """Read an allocation of any node: an agent waits until a predecessor has ended."""
     id_ = call.text("AllocID")
     await call.authenticate()
     state, reply = await _read(
@@ -227,7 +227,7 @@ async def get_alloc(call: RpcCall) -> Message:
         lambda state: state.record_index(ALLOCATIONS, state.allocations.get(id_)),
     )
     found = state.allocations.get(id_)
-    # One that is gone is nil and no error, after which agents of 1.6 would ask for ever.
+    # Answer nil for a missing allocation: 1.6 agents retry an error for ever.
     return {**reply, "Alloc": None if found is None else _whole(state, found)}
 
 
@@ -275,11 +275,11 @@ async def ignore_services(call: RpcCall) -> Message:
     return {"Index": 1}
 
 
-# Tokens, for agents that have ACLs on themselves
+# Tokens, for agents that enforce ACLs on their own HTTP port
 
 
 async def _identify(call: RpcCall) -> tuple[State, list[str]]:
-    """Return the policies of the token that an agent was shown, its roles' too."""
+    """Return the state, and the policy names of the call's token and of its roles."""
     await make_fresh(call)
     if call.services.config.acl_enabled:
         call.permit(ANY_TOKEN)
@@ -295,7 +295,7 @@ async def who_am_i(call: RpcCall) -> Message:
         "ExpirationTime": token.expiration_time if token.expiration_time.ns else None,
         "Name": token.name,
         "Policies": names,
-        # What the agent has just sent: it asks for the policies with this one.
+        # The agent sent this secret itself, and uses it to fetch the policies.
         "SecretID": call.token(),
         "Type": token.type,
     }
@@ -329,4 +329,4 @@ ENDPOINTS: Final[dict[str, Callable[[RpcCall], Awaitable[Message]]]] = {
 WRITES: Final = frozenset(
     {"Node.EmitEvents", "Node.Register", "Node.UpdateAlloc", "Node.UpdateDrain"}
 )
-"""What the audit log has a line of. Heartbeats are routine, as in HTTP."""
+"""The calls that the audit log records. Heartbeats are left out, as in HTTP."""

@@ -20,7 +20,7 @@ from nodestate.tls.contexts import certificate_expires_at_s, rpc_context
 BACKLOG_MAX: Final = 1024
 ACCEPT_RETRY_S: Final = 0.1
 WARNING_INTERVAL_S: Final = 10.0
-"""Connections that were hung up on are all counted, and one in so long is logged."""
+"""Every dropped connection is counted; at most one per interval is logged."""
 
 
 class RpcListener:
@@ -78,7 +78,7 @@ class RpcListener:
         return f"{address.rpartition(':')[0]}:{listening.getsockname()[1]}"
 
     def reload(self) -> Callable[[], None]:
-        """Read the certificate again, for new connections; return what undoes that."""
+        """Read the certificate again, for new connections; return an undo function."""
         before = self._tls, self._expires_at_s
         self._tls, self._expires_at_s = (
             rpc_context(self._config),
@@ -140,7 +140,7 @@ class RpcListener:
                     "too many connections (rpc_connections_per_address_max)"
                 )
             bare.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            # One byte and no more: a transport would also swallow the ClientHello.
+            # Read from the bare socket: a transport would also consume the TLS ClientHello.
             first = await loop.sock_recv(bare, 1)
             if not first:
                 raise EOFError
@@ -150,7 +150,7 @@ class RpcListener:
                 raise FrameError(
                     "only one side has TLS (rpc_tls_cert; the agent's tls.rpc)"
                 )
-            accepted = bare.dup()  # the transport closes this one
+            accepted = bare.dup()  # the transport closes the duplicate
         connection = Connection(
             self._on_stream, self._budget, first_byte=b"" if tls is None else YAMUX
         )

@@ -35,7 +35,7 @@ class ReportBatcher:
         self._open: _Batch | None = None
 
     async def submit(self, call: Caller, report: AgentReport, byte_count: int) -> int:
-        """Return the index of the entry with this report; a refusal is raised."""
+        """Return the index of the entry with this report; raise if it is refused."""
         batch = self._open
         if (
             batch is None

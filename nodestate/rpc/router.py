@@ -1,4 +1,4 @@
-"""From any server to a node's agent, over the connection that the agent opened."""
+"""Routes calls from any server to a node's agent, over the agent's own connection."""
 
 import asyncio
 from contextlib import ExitStack, suppress
@@ -15,11 +15,11 @@ from nodestate.rpc.tunnels import Tunnels
 
 ACKNOWLEDGE_S_MAX: Final = 3.0
 """How long an agent may take to accept a stream: its machine may be gone unnoticed."""
-_WILDCARDS: Final = frozenset({"0.0.0.0", "[::]"})  # noqa: S104  looked for, not bound
+_WILDCARDS: Final = frozenset({"0.0.0.0", "[::]"})  # noqa: S104  compared, never bound
 
 
 class Router:
-    """`ports.AgentCalls`; `rpc_addresses` has what each server advertises, by its id."""
+    """Implements `ports.AgentCalls`; `rpc_addresses` is each server's advertised address."""
 
     def __init__(
         self,
@@ -33,15 +33,15 @@ class Router:
         self._tunnels = tunnels
         self._rpc_addresses = rpc_addresses
         self._nodes: dict[Connection, NodeKey] = {}
-        # With the digest of the secret that each has shown; the one used last comes last.
+        # Each connection with the digest of its secret, the most recently used last.
         self._connections: dict[NodeKey, dict[Connection, bytes]] = {}
         tunnels.serve(self._open_here)
 
     def addresses(self, local_host: str) -> dict[str, str]:
-        """Return where an agent that has reached `local_host` reaches each server.
+        """Return each server's RPC address, for an agent that connected to `local_host`.
 
-        A server that listens on all addresses is where its peers reach it; if that is this
-        machine, it is where the agent has just reached it.
+        A wildcard host is replaced by the host of the server's peer address, or by
+        `local_host` if that is a loopback address.
         """
         own_id, found = self._leadership.status().server_id, {}
         peers = {one.server_id: one.peer_address for one in self._leadership.servers()}

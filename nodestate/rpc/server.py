@@ -31,7 +31,7 @@ UNKNOWN_METHOD: Final = (
     "so point commands at a server's HTTP address"
 )
 _NO_BODY: Final = encode({})
-"""What follows an error: without a body the agent would wait for ever."""
+"""The body of an error reply: without a body the agent would wait for ever."""
 
 
 class RpcServer:
@@ -54,10 +54,10 @@ class RpcServer:
         )
 
     async def watch_freshness(self) -> None:
-        """Wake blocking calls when this server loses the cluster, so that they fail.
+        """Wake blocking calls when this server loses the leader, so that they fail.
 
-        Their agents would else hear of no new work for minutes, while their heartbeats have
-        long gone to another server.
+        Otherwise their agents would hear of no new work for minutes, although their
+        heartbeats already go to another server.
         """
         while True:
             await self._backend.clock.sleep(FRESHNESS_INTERVAL_S)
@@ -75,7 +75,7 @@ class RpcServer:
                 while True:
                     await self._serve_call(stream, messages)
                     if messages.has_more():
-                        # Calls that were sent ahead must not keep the event loop.
+                        # Pipelined calls must not hold up the event loop.
                         await asyncio.sleep(0)
             elif kind == STREAMING:
                 method = _method((await messages.expect()).get("Method"))
@@ -120,7 +120,7 @@ class RpcServer:
             reply = await ENDPOINTS[method](call)
             encoded, index = encode(reply), reply.get("Index", 0)
         except ConnectionError:
-            # A blocking call was given up: see `RpcCall.is_gone`.
+            # A blocking call was abandoned: see `RpcCall.is_gone`.
             problem = Problem(HTTPStatus.SERVICE_UNAVAILABLE, NO_LEADER)
         except Exception as error:
             problem = (
@@ -143,7 +143,7 @@ class RpcServer:
     def _admit(self, body: Message, *, is_write: bool) -> None:
         backend = self._backend
         if backend.is_stopping:
-            # Waits end at once now, and the agent would ask again without a pause.
+            # Blocking calls return at once during shutdown, so the agent would spin.
             raise NoLeaderError(NO_LEADER)
         if body.get("Region") not in (None, "", backend.config.region):
             raise RequestError(NO_SUCH_REGION)
@@ -158,7 +158,7 @@ def _method(name: object) -> str:
 
 
 def _audit_entry(call: RpcCall, method: str, status: int, index: int) -> Entry:
-    # An id that was not proven may be anything, a secret too.
+    # Log only an authenticated id: any other text may be a secret sent by mistake.
     node_id = call.id_text if call.is_proven else ""
     return Entry(
         who=AGENT_PREFIX + node_id if node_id else ANONYMOUS,

@@ -1,8 +1,9 @@
 """Streams to agents that are connected to another server.
 
-They go over the connections between servers, which are authenticated already, as questions:
-open, read, write, close. Each read is asked for, so a slow reader slows its agent and fills no
-buffer on the way, and Raft's messages wait for one piece of each tunnel at most.
+A tunnel is a series of requests (open, read, write, close) over the authenticated
+connection between two servers. Data moves only when a read asks for it, so a slow reader
+slows the agent and fills no buffer, and Raft's messages wait for at most one piece per
+tunnel.
 """
 
 import asyncio
@@ -19,16 +20,16 @@ from nodestate.ports import Spawner
 from nodestate.rpc.codec import READ_BYTES_MAX, ByteStream
 
 TUNNELS_MAX: Final = 256
-"""That a server holds for its peers."""
+"""Tunnels that one server keeps open for its peers."""
 OPEN_S_MAX: Final = 4.0
 POLL_S: Final = 20.0
 """How long a read waits for bytes, and a write for room."""
 UNUSED_S_MAX: Final = 3 * POLL_S
-"""After so long without a question the asking server is taken to be gone."""
+"""A tunnel without a request for this long is closed: its peer is presumed gone."""
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):
-    """`data` is what to write, or the key of the node to open a stream to."""
+    """`data` is the bytes to write, or for `open` the key of the node."""
 
     action: Literal["open", "read", "write", "close"]
     tunnel_id: str
@@ -43,7 +44,7 @@ class Response(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Tunnels:
-    """Both ends: opens tunnels at peers by `ask`, and `answer`s theirs."""
+    """Both ends: opens tunnels through peers, and serves the tunnels that peers open."""
 
     def __init__(
         self,
@@ -53,7 +54,7 @@ class Tunnels:
         ids: IdSource,
         spawner: Spawner,
     ) -> None:
-        """`ask` takes a peer's id, a question and a deadline in seconds."""
+        """`ask` sends a request to a peer: it takes its id, bytes and a deadline in seconds."""
         self.spawner = spawner
         self._ask = ask
         self._clock = clock
@@ -68,7 +69,10 @@ class Tunnels:
     # The asking server
 
     async def open(self, key: NodeKey, peer_ids: Sequence[str]) -> "Tunnel | None":
-        """Ask all peers at once, so that a frozen one holds nothing up; take the first."""
+        """Return a tunnel through the first peer that has the agent.
+
+        All peers are asked at once, so that a frozen peer delays nothing.
+        """
         tunnels = [Tunnel(self, peer_id, self._ids.new_id()) for peer_id in peer_ids]
         first: asyncio.Future[Tunnel | None] = (
             asyncio.get_running_loop().create_future()
@@ -113,7 +117,7 @@ class Tunnels:
                 response = await self._carry_out(request)
         except TimeoutError:
             if request.action == "write" and request.tunnel_id in self._streams:
-                # Or the next write would go on after a gap, and nobody be told.
+                # Close the tunnel after a write timeout; otherwise bytes are lost silently.
                 self._close(request.tunnel_id)
             response = Response("quiet" if request.action == "read" else "broken")
         except ConnectionError:

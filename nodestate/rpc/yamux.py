@@ -15,14 +15,14 @@ DATA, WINDOW_UPDATE, PING, GO_AWAY = range(4)
 SYN, ACK, FIN, RST = 1, 2, 4, 8
 
 WINDOW_BYTES: Final = 256 << 10
-"""How much a side may send before the other has read it; so also the largest frame."""
+"""Unread bytes that a stream may have in flight, and so also the largest frame."""
 SENT_FRAME_BYTES_MAX: Final = 64 << 10
 STREAMS_MAX: Final = 1024
-"""Of one connection. An agent needs three, and one for each allocation that it waits for."""
+"""Streams per connection. An agent needs three, and one per predecessor that it waits for."""
 
 
 class Stream:
-    """One stream; `on_change` is called whenever the other side has done something to it."""
+    """One stream; `on_change` is called when data, a window update or a flag arrives."""
 
     def __init__(self, stream_id: int) -> None:
         self.id = stream_id
@@ -33,7 +33,7 @@ class Stream:
         self.has_ended = False
         """Nothing more will arrive."""
         self.is_reset = False
-        """It has ended in both directions, and perhaps before all was sent."""
+        """The stream has ended in both directions, perhaps with data lost."""
         self.on_change: Callable[[], None] = lambda: None
 
     def reset(self) -> None:
@@ -79,7 +79,7 @@ class Session:
                 if flags & SYN:
                     self._send(PING, ACK, 0, length)
             elif kind == GO_AWAY:
-                # Without an error it only asks for no new streams, and will reset them.
+                # GO_AWAY with code 0 only announces that new streams will be reset.
                 if length:
                     raise FrameError(f"the other side reports yamux error {length}")
             else:
@@ -105,7 +105,7 @@ class Session:
         stream = self.streams.get(stream_id)
         if stream is None:
             if payload:
-                # Closed here. Without a reset the sender would wait for room for ever.
+                # We closed this stream: reset it, or the sender waits for a window for ever.
                 self._send(WINDOW_UPDATE, RST, stream_id, 0)
             return
         if len(payload) > stream.receive_window:
@@ -130,7 +130,7 @@ class Session:
         return stream
 
     def read(self, stream: Stream, bytes_max: int) -> bytes:
-        """Take what has arrived; the sender is told of room once half the window is free."""
+        """Take received bytes; send a window update once half the window is free."""
         data = bytes(stream.unread[:bytes_max])
         del stream.unread[:bytes_max]
         self._unread_bytes -= len(data)
@@ -149,7 +149,7 @@ class Session:
         return length
 
     def close(self, stream: Stream) -> None:
-        """Finish sending, and drop what was not read; harmless if done before."""
+        """Send FIN and drop unread bytes; closing twice is harmless."""
         if self.streams.get(stream.id) is not stream:
             return
         del self.streams[stream.id]
