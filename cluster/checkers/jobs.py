@@ -164,7 +164,7 @@ def _cpu(allocations: Iterable[Allocation]) -> int:
 def _is_alike(one: Allocation, other: Allocation) -> bool:
     """Say whether two have the same name, or of a system job the same node."""
     is_same_job = one.job_create_index == other.job_create_index
-    if one.job_type is JobType.SYSTEM:
+    if one.job_type.runs_on_every_node:
         return is_same_job and one.node_key == other.node_key
     return is_same_job and one.name == other.name and is_canary(one) == is_canary(other)
 
@@ -226,7 +226,7 @@ def _judge_marks(replayed: Replayed, changes: list[_Changed]) -> Findings:
         strategy = _drain_of(before, marked.node_key)
         if strategy is None:
             yield PACING, f"{marked.name} moves, and {marked.node_name} does not drain"
-        elif marked.job_type is JobType.SYSTEM:
+        elif marked.job_type.is_daemon:
             if strategy.ignore_system_jobs:
                 yield PACING, f"{marked.name} moves, and was to be left alone"
             if _drain_blockers(before, marked.node_key) and not is_forced(
@@ -266,7 +266,7 @@ def _drain_blockers(state: State, key: NodeKey) -> list[Allocation]:
     return [
         one
         for one in state.allocations_on(key)
-        if one.job_type is not JobType.SYSTEM and not one.is_client_terminal
+        if not one.job_type.is_daemon and not one.is_client_terminal
     ]
 
 
@@ -291,7 +291,7 @@ def _judge_completions(replayed: Replayed) -> Findings:
         if (held_up_by and not says_forced) or (says_forced and not may_say):
             yield DRAINS, f"{ends}, and says {details}"
         for one in before.allocations_on(event.key):
-            is_ignored = one.job_type is JobType.SYSTEM and strategy.ignore_system_jobs
+            is_ignored = one.job_type.is_daemon and strategy.ignore_system_jobs
             if not (one.is_terminal or one.is_migrating or is_ignored):
                 yield DRAINS, f"{ends}, and {one.name} stays"
 
@@ -304,7 +304,7 @@ def left_behind(
         if key not in served:
             continue
         for one in state.allocations_on(key):
-            is_ignored = one.job_type is JobType.SYSTEM and ignores_system
+            is_ignored = one.job_type.is_daemon and ignores_system
             if not (one.is_client_terminal or is_ignored):
                 yield f"{one.name} is still on {one.node_name}, whose drain is over"
 
@@ -329,7 +329,7 @@ def unfinished(
             yield f"{node.name} is {node.status}, not {expected}"
     for one in state.evaluations.values():
         # System jobs may wait for nodes that are full; for all others there is room.
-        if not (one.is_terminal or (one.is_blocked and one.type is JobType.SYSTEM)):
+        if not (one.is_terminal or (one.is_blocked and one.type.runs_on_every_node)):
             yield f"evaluation {one.id} of {one.job_id} is {one.status}"
     yield from unfinished_deployments(state)
     for allocation in state.allocations.values():
@@ -357,7 +357,7 @@ def _is_under_way(state: State, allocation: Allocation) -> bool:
     job = state.job(allocation.job_key)
     is_wanted = job is not None and not job.stop
     is_on = not allocation.is_server_terminal and not allocation.is_migrating
-    if allocation.job_type is JobType.BATCH:
+    if allocation.job_type.runs_to_completion:
         return True
     return not (is_wanted and is_on and allocation.client_status == RUNNING)
 

@@ -28,7 +28,6 @@ from nodestate.leader.drainer import Drainer
 from nodestate.leader.heartbeats import Heartbeats
 from nodestate.leader.scheduler import BlockedEvaluations, EvaluationBroker
 from nodestate.model.command import MissHeartbeats, SetDrain, SetEligibility
-from nodestate.model.job import JobType
 from nodestate.model.node import ELIGIBLE, INELIGIBLE
 from nodestate.planning import drains
 from nodestate.planning.rollouts import Rollout
@@ -132,7 +131,7 @@ def ends_drains_before_agents_report(patch: Patches) -> None:
     """A drain is complete when everything has been told to stop."""
 
     def mutant(allocation: Any) -> bool:
-        return allocation.job_type is not JobType.SYSTEM and not allocation.is_terminal
+        return not allocation.job_type.is_daemon and not allocation.is_terminal
 
     patch.put(drains, "is_unfinished", mutant)
 

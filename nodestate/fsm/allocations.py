@@ -59,7 +59,7 @@ from nodestate.model.event import (
     Event,
     NodePurged,
 )
-from nodestate.model.job import Job, JobKey, JobStatus, JobType, TaskGroup, version_key
+from nodestate.model.job import Job, JobKey, JobStatus, TaskGroup, version_key
 from nodestate.model.node import DrainStrategy, NodeStatus
 from nodestate.model.outcome import (
     ALLOCATION_NOT_FOUND,
@@ -136,9 +136,7 @@ def is_forced(strategy: DrainStrategy, at_ns: int) -> bool:
 
 def is_unfinished(allocation: Allocation) -> bool:
     """Say whether the allocation holds a drain up."""
-    return (
-        allocation.job_type is not JobType.SYSTEM and not allocation.is_client_terminal
-    )
+    return not allocation.job_type.is_daemon and not allocation.is_client_terminal
 
 
 _REPORTABLE: Final = frozenset(CLIENT_STATUSES) - {LOST}
@@ -355,7 +353,7 @@ def _drainable(
         strategy = None if node is None else node.drain_strategy
         if strategy is None:
             continue
-        is_system = allocation.job_type is JobType.SYSTEM
+        is_system = allocation.job_type.is_daemon
         if is_system and strategy.ignore_system_jobs:
             continue
         if command.is_paced or not is_forced(strategy, command.at_ns):
@@ -371,7 +369,7 @@ def _is_system_due(
     state: State, allocation: Allocation, command: MarkAllocations
 ) -> bool:
     """Say whether it is a system allocation, and nothing else is left on its node."""
-    if command.is_paced or allocation.job_type is not JobType.SYSTEM:
+    if command.is_paced or not allocation.job_type.is_daemon:
         return False
     return not any(map(is_unfinished, state.allocations_on(allocation.node_key)))
 
@@ -482,7 +480,7 @@ def is_job_over(state: State, job: Job) -> bool:
     work = state.work_of(job.key)
     return (
         job.status is JobStatus.DEAD
-        and (job.stop or job.type is JobType.BATCH)
+        and (job.stop or job.type.runs_to_completion)
         and not work.live_allocations
         and not work.open_evaluations
     )
@@ -513,7 +511,7 @@ def is_allocation_spent(
     job = None if key in removed_jobs else state.job(key)
     if job is None or job.create_index != allocation.job_create_index:
         return True
-    if allocation.job_type is JobType.BATCH or _awaits_repair(state, job, allocation):
+    if allocation.job_type.runs_to_completion or _awaits_repair(state, job, allocation):
         return False
     return (
         allocation.is_server_terminal

@@ -65,7 +65,6 @@ from nodestate.model.job import (
     JobKey,
     JobStatus,
     JobSummary,
-    JobType,
     TaskGroup,
     version_key,
 )
@@ -394,7 +393,7 @@ def _scaling_faults(
 ) -> Iterator[str]:
     if count < 0:
         yield "scaling action count can't be negative"
-    if job.type is JobType.SYSTEM and count > 1:
+    if job.type.runs_on_every_node and count > 1:
         yield 'jobs of type "system" can only be scaled between 0 and 1'
     bounds = group.scaling
     if bounds is not None and count < bounds.min:
@@ -582,7 +581,7 @@ class _JobCounts:
             )
 
     def _status(self, job: Job) -> JobStatus:
-        if job.type is JobType.SYSTEM:
+        if job.type.is_daemon:
             return JobStatus.DEAD if job.stop else JobStatus.RUNNING
         if self.live_count:
             return JobStatus.RUNNING

@@ -245,7 +245,7 @@ def _validate_type(job: Job) -> Iterator[str]:
 
 
 def _validate_preferences(job: Job, block: Job | TaskGroup | Task) -> Iterator[str]:
-    if job.type != JobType.SYSTEM:
+    if not job.type.runs_on_every_node:
         return
     if block.affinities:
         yield "System jobs may not have an affinity block"
@@ -266,7 +266,7 @@ def _validate_groups(job: Job) -> Iterator[str]:
         else:
             numbers[group.name] = number
         yield from _validate_length(f"Name of job task group {number}", group.name)
-        if job.type == JobType.SYSTEM and group.count > 1:
+        if job.type.runs_on_every_node and group.count > 1:
             yield (
                 f"Job task group {group.name} has count {group.count}. "
                 "Count cannot exceed 1 with system scheduler"
@@ -334,7 +334,7 @@ def _validate_restart(policy: RestartPolicy) -> Iterator[str]:
 
 def _validate_rescheduling(job: Job, group: TaskGroup) -> Iterator[str]:
     policy = group.reschedule_policy
-    if job.type == JobType.SYSTEM:
+    if job.type.runs_on_every_node:
         if policy is not None:
             yield "System jobs should not have a reschedule policy"
     elif policy is None:
@@ -403,11 +403,11 @@ def _validate_update_and_migrate(job: Job, group: TaskGroup) -> Iterator[str]:
         ]
         if faults:
             yield listed(faults)
-    if job.type == JobType.SERVICE:
+    if job.type is JobType.SERVICE:
         if group.migrate is not None:
             yield from _validate_migration(group.migrate)
         return
-    if group.update is not None and job.type != JobType.SYSTEM:
+    if group.update is not None and not job.type.is_daemon:
         yield f'Job type "{job.type}" does not allow update block'
     if group.migrate is not None:
         yield f'Job type "{job.type}" does not allow migrate block'
@@ -482,7 +482,7 @@ def _validate_disconnect(job: Job, group: TaskGroup) -> Iterator[str]:
         yield "max_client_disconnect cannot be negative"
     if stop_after < 0:
         yield "stop_after_client_disconnect must be a positive value"
-    if stop_after and job.type == JobType.SYSTEM:
+    if stop_after and job.type.runs_on_every_node:
         yield "stop_after_client_disconnect can only be set in batch and service jobs"
     if block.reconcile not in _RECONCILE:
         yield f'Invalid reconcile option: "{block.reconcile}"'
@@ -720,21 +720,30 @@ def complete_job(sent: Mapping[str, Any], *, namespace: str = "default") -> Job:
     job = _prune(dict(sent), Job)
     for name in _SERVER_FIELDS:
         job.pop(name, None)
-    kind = job.get("Type") or JobType.SERVICE
-    if not isinstance(kind, str):
-        raise RequestError("Job.Type: expected a text")
-    is_known = kind in tuple(JobType)
-    job["Type"] = kind if is_known else JobType.SERVICE
+    kind = _job_type(job.pop("Type", None))
     job["Name"] = job.get("Name") or job.get("ID", "")
     job["Namespace"] = job.get("Namespace") or namespace
     job["Region"] = job.get("Region") or "global"
     job["Datacenters"] = job.get("Datacenters") or ["*"]
     job["NodePool"] = job.get("NodePool") or DEFAULT_POOL
     _fill_groups(job, sent, kind)
-    completed = _converted(job)
-    if not is_known:
-        completed = replace(completed, type=cast("JobType", kind))
-    return completed
+    return replace(_converted(job), type=kind)
+
+
+class _UnknownJobType(str):
+    """A job type that fails validation. The rest of such a job is validated, too."""
+
+    __slots__ = ()
+    runs_on_every_node = runs_to_completion = is_daemon = False
+
+
+def _job_type(sent: object) -> JobType:
+    name = sent or JobType.SERVICE
+    if not isinstance(name, str):
+        raise RequestError("Job.Type: expected a text")
+    if name in tuple(JobType):
+        return JobType(name)
+    return cast("JobType", _UnknownJobType(name))
 
 
 _TYPE_ERROR: Final = re.compile(r"Expected `(\w+)`, got `(\w+)` - at `\$(.*)`")
@@ -850,7 +859,7 @@ def _as_sent(record: Record) -> Sent:
 # Groups
 
 
-def _fill_groups(job: Sent, sent: Mapping[str, Any], kind: str) -> None:
+def _fill_groups(job: Sent, sent: Mapping[str, Any], kind: JobType) -> None:
     for_all = {name: _without_nulls(sent.get(name)) for name in _FOR_ALL}
     groups = dicts_in(job.get("TaskGroups"))
     has_update = for_all["Update"] is not None or any("Update" in one for one in groups)
@@ -863,7 +872,7 @@ def _fill_groups(job: Sent, sent: Mapping[str, Any], kind: str) -> None:
     job.pop("Update", None)
     update = for_all["Update"]
     whole = _filled(update, DEFAULT_UPDATE)
-    has_block = kind == JobType.SERVICE if update is None else any(update.values())
+    has_block = kind is JobType.SERVICE if update is None else any(update.values())
     if has_block and whole["MaxParallel"]:
         job["Update"] = {name: whole[name] for name in ("Stagger", "MaxParallel")}
 
@@ -877,10 +886,10 @@ def _without_nulls(block: Any) -> Sent | None:
     return {name: value for name, value in block.items() if value is not None}
 
 
-def _fill_group(group: Sent, for_all: Mapping[str, Sent | None], kind: str) -> None:
-    is_batch = kind == JobType.BATCH
+def _fill_group(group: Sent, for_all: Mapping[str, Sent | None], kind: JobType) -> None:
     group["RestartPolicy"] = _filled(
-        group.get("RestartPolicy"), RESTART_BATCH if is_batch else RESTART
+        group.get("RestartPolicy"),
+        RESTART_BATCH if kind.runs_to_completion else RESTART,
     )
     group["EphemeralDisk"] = _filled(group.get("EphemeralDisk"), EPHEMERAL_DISK)
     _fill_count(group)
@@ -906,8 +915,8 @@ def _fill_count(group: Sent) -> None:
         scaling.pop(name, None)
 
 
-def _fill_rescheduling(group: Sent, for_all: Sent | None, kind: str) -> None:
-    default = RESCHEDULE.get(kind)  # type: ignore[call-overload]  # a text will do
+def _fill_rescheduling(group: Sent, for_all: Sent | None, kind: JobType) -> None:
+    default = RESCHEDULE.get(kind)
     own = group.get("ReschedulePolicy")
     if default is not None:
         group["ReschedulePolicy"] = _filled(_merged(for_all, own), default)
@@ -915,15 +924,15 @@ def _fill_rescheduling(group: Sent, for_all: Sent | None, kind: str) -> None:
         group["ReschedulePolicy"] = _merged(for_all, own)
 
 
-def _fill_migration(group: Sent, for_all: Sent | None, kind: str) -> None:
+def _fill_migration(group: Sent, for_all: Sent | None, kind: JobType) -> None:
     own = group.get("Migrate")
-    if kind == JobType.SERVICE:
+    if kind is JobType.SERVICE:
         group["Migrate"] = _filled(_merged(for_all, own), MIGRATE)
     elif own is not None or for_all is not None:
         group["Migrate"] = _merged(for_all, own)
 
 
-def _fill_update(group: Sent, for_all: Sent | None, kind: str) -> None:
+def _fill_update(group: Sent, for_all: Sent | None, kind: JobType) -> None:
     """Fill in the update block; a job-level block of zeros counts as none."""
     own = group.get("Update")
     if for_all and (for_all.get("HealthCheck"), for_all.get("HealthyDeadline")) == (
@@ -934,7 +943,7 @@ def _fill_update(group: Sent, for_all: Sent | None, kind: str) -> None:
         for_all = {
             name: one for name, one in for_all.items() if one or name == "MaxParallel"
         }
-    if for_all is None and kind == JobType.SERVICE:
+    if for_all is None and kind is JobType.SERVICE:
         group["Update"] = _filled(own, DEFAULT_UPDATE)
     elif own is not None or any((for_all or {}).values()):
         group["Update"] = _filled(_merged(for_all, own), DEFAULT_UPDATE)

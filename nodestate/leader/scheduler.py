@@ -126,7 +126,7 @@ def _order(evaluation: Evaluation) -> tuple[int, str]:
 
 
 def _index_for(evaluation: Evaluation, vacancies: Vacancies) -> int:
-    if evaluation.type is JobType.SYSTEM and evaluation.node_id:
+    if evaluation.type.runs_on_every_node and evaluation.node_id:
         return vacancies.by_node_id.get(evaluation.node_id, 0)
     return vacancies.newest_index
 

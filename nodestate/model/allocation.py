@@ -298,7 +298,7 @@ class Allocation(Record, frozen=True, kw_only=True):
     @property
     def is_finished(self) -> bool:
         """Say whether it is client-terminal and, unless it is batch, server-terminal too."""
-        if self.job_type is JobType.BATCH:
+        if self.job_type.runs_to_completion:
             return self.is_client_terminal
         return self.is_client_terminal and self.desired_status in SERVER_TERMINAL
 

@@ -1,11 +1,11 @@
 """A job: what to run, how many times, where, and what to do when it fails.
 
 Fields have Nomad's names and meanings. A stored job has all defaults filled in
-(`job_rules`). Unset lists and maps are `None`, and durations are nanoseconds.
+(`jobspec`). Unset lists and maps are `None`, and durations are nanoseconds.
 """
 
 from enum import StrEnum
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Any, Final, NewType
 
 import msgspec
@@ -32,11 +32,26 @@ def job_text(key: JobKey) -> str:
 
 
 class JobType(StrEnum):
-    """How a job is scheduled."""
+    """How a job is scheduled. Ask a type for its properties rather than compare it."""
 
     SERVICE = "service"
     BATCH = "batch"
     SYSTEM = "system"
+
+    @cached_property
+    def runs_on_every_node(self) -> bool:
+        """Say whether each of the job's nodes runs each group, whatever their number."""
+        return self is JobType.SYSTEM
+
+    @cached_property
+    def runs_to_completion(self) -> bool:
+        """Say whether an allocation that ends without failure has done its work."""
+        return self is JobType.BATCH
+
+    @cached_property
+    def is_daemon(self) -> bool:
+        """Say whether it runs on every node for good; a drain stops such work last."""
+        return self.runs_on_every_node and not self.runs_to_completion
 
 
 class JobStatus(StrEnum):
@@ -374,7 +389,7 @@ class Job(Record, frozen=True, kw_only=True):
 
     def is_wanted_on(self, node: Node) -> bool:
         """Say whether it is a system job that the node has to run."""
-        return self.type is JobType.SYSTEM and not self.stop and self.is_for(node)
+        return self.type.runs_on_every_node and not self.stop and self.is_for(node)
 
     def group(self, name: str) -> TaskGroup | None:
         return next((group for group in self.task_groups if group.name == name), None)

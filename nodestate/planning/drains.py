@@ -136,7 +136,7 @@ class _Survey:
         system_ids = [
             allocation.id
             for allocation in allocations
-            if allocation.job_type is JobType.SYSTEM
+            if allocation.job_type.is_daemon
             and _is_unmarked(allocation)
             and not strategy.ignore_system_jobs
         ]
@@ -178,7 +178,7 @@ def _paced_ids(
             for one in allocations
             if one.task_group == group.name
             and one.node_key in open_keys
-            and one.job_type is not JobType.SYSTEM
+            and not one.job_type.is_daemon
             and _is_unmarked(one)
         ]
         if candidates:
@@ -238,7 +238,7 @@ class DrainView(NamedTuple):
         return not any(
             group.moving_ids or group.next_ids or group.waiting_ids
             for group in self.groups
-            if group.job_type is not JobType.SYSTEM
+            if not group.job_type.is_daemon
         )
 
 
@@ -333,14 +333,14 @@ class _DrainContext(NamedTuple):
         stay: list[str],
     ) -> tuple[tuple[str, ...], Waits]:
         """Return which would be told to move now, and what the others wait for."""
-        if job_type is JobType.SYSTEM:
+        if job_type.is_daemon:
             if self.ignore_system_jobs:
                 return (), Waits.IGNORED
             is_held_up = self.is_held_up and not self.is_forced
             return ((), Waits.LAST) if is_held_up else (tuple(stay), Waits.NOTHING)
         if self.is_forced:
             return tuple(stay), Waits.NOTHING
-        if job_type is JobType.BATCH:
+        if job_type.runs_to_completion:
             return (), Waits.FINISH
         if job is None or group is None or group.migrate is None:
             return (), Waits.DEADLINE

@@ -15,7 +15,7 @@ from nodestate.model.deployment import (
     RolloutStep,
     update_of,
 )
-from nodestate.model.job import Job, JobType, TaskGroup, UpdateStrategy
+from nodestate.model.job import Job, TaskGroup, UpdateStrategy
 from nodestate.model.settings import SECOND_RELEASE_VERSION
 from nodestate.model.text import format_duration
 from nodestate.planning.plan import DryRun, dry_run
@@ -93,7 +93,7 @@ def _without_deployment(job: Job, changes: Changes) -> GroupRollout:
         )
         return GroupRollout(
             steps=(*_step(RolloutAction.REPLACE, count, "Replace {} at once"),),
-            risks=() if job.type is JobType.BATCH else (risk,),
+            risks=() if job.type.runs_to_completion else (risk,),
         )
     update = job.update
     pace = f"{update.max_parallel} every {format_duration(update.stagger)}"

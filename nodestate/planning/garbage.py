@@ -17,7 +17,7 @@ from nodestate.fsm.state import State
 from nodestate.jobspec.rules import NAME_LENGTH_MAX
 from nodestate.model.command import SERVER, CollectGarbage, SeenJob, SeenNode
 from nodestate.model.evaluation import Evaluation
-from nodestate.model.job import Job, JobKey, JobType
+from nodestate.model.job import Job, JobKey
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.steps import Steps
 
@@ -108,7 +108,7 @@ class _GarbageBatch:
 
     def _age_of(self, evaluation: Evaluation) -> int:
         """Return the minimum age; the longer one for batch jobs ends with the job."""
-        is_batch = evaluation.type is JobType.BATCH
+        is_batch = evaluation.type.runs_to_completion
         if is_batch and evaluation.job_key not in self._jobs:
             return self._ages.batch_evaluations_ns
         return self._ages.evaluations_ns

@@ -325,7 +325,7 @@ def is_ready(node: Node) -> bool:
 
 def sample_limit(job_type: JobType, ready_count: int) -> int:
     """Return how many feasible nodes are scored in a large cluster."""
-    if job_type is JobType.BATCH:
+    if job_type.runs_to_completion:
         return BATCH_LIMIT
     rounded_up_log2 = (ready_count - 1).bit_length() if ready_count else 0
     return max(SERVICE_LIMIT_MIN, rounded_up_log2)

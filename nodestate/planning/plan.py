@@ -29,7 +29,7 @@ from nodestate.model.evaluation import (
     Stop,
     Trigger,
 )
-from nodestate.model.job import Job, JobType, version_key
+from nodestate.model.job import Job, version_key
 from nodestate.model.node import NodeKey
 from nodestate.model.text import Timestamp
 from nodestate.planning.occupancy import SeededRandom
@@ -206,7 +206,7 @@ class _PlanBuilder:
         selector = NodeSelector(attempt.state, job, seed=seed, ready=attempt.ready)
         yield from selector.prepare()
         inputs = attempt.reconciler_input()
-        if job.type is JobType.SYSTEM:
+        if job.type.runs_on_every_node:
             found = yield from reconcile_system(inputs, selector.ready_keys)
         elif needs_rollout(attempt.state, job, inputs):
             self._rollout = Rollout(attempt.state, job, inputs)
@@ -545,7 +545,9 @@ def child_of(
     return replace(child, **fields)
 
 
-ATTEMPTS_MAX: Final = {JobType.SERVICE: 5, JobType.BATCH: 2, JobType.SYSTEM: 5}
+ATTEMPTS_MAX: Final = 5
+BATCH_ATTEMPTS_MAX: Final = 2
+"""Plans in a row without progress, after which an evaluation fails."""
 KNOWN_TRIGGERS: Final = frozenset(Trigger)
 
 REMAINING: Final = "created to place remaining allocations"
@@ -651,7 +653,8 @@ class Scheduling:
             or result.updated_count
         )
         self._failed_attempts = 0 if is_progress else self._failed_attempts + 1
-        attempts_max = ATTEMPTS_MAX[self._evaluation.type]
+        is_batch = self._evaluation.type.runs_to_completion
+        attempts_max = BATCH_ATTEMPTS_MAX if is_batch else ATTEMPTS_MAX
         if self._failed_attempts >= attempts_max:
             self._failure = f"maximum attempts reached ({attempts_max})"
 
@@ -675,7 +678,7 @@ class Scheduling:
         if self._failure:
             return self._fail(ended, writer)
         if computed is not None and failed:
-            if writer.type is JobType.SYSTEM:
+            if writer.type.runs_on_every_node:
                 return _end_system(ended, computed, writer)
             return _end_generic(ended, writer)
         complete = replace(ended, status=EVAL_COMPLETE, status_description="")
@@ -683,7 +686,7 @@ class Scheduling:
 
     def _fail(self, ended: Evaluation, writer: "_EvaluationWriter") -> EvaluationResult:
         failed = replace(ended, status=EVAL_FAILED, status_description=self._failure)
-        if not self._failed_attempts or writer.type is JobType.SYSTEM:
+        if not self._failed_attempts or writer.type.runs_on_every_node:
             return EvaluationResult((writer.change(failed),))
         blocked = writer.blocked(Trigger.MAX_PLAN_ATTEMPTS, CONFLICTS)
         failed = replace(failed, blocked_eval=blocked.id)

@@ -27,7 +27,6 @@ from nodestate.model.allocation import (
 from nodestate.model.job import (
     Constraint,
     Job,
-    JobType,
     Spread,
     TaskGroup,
     VolumeRequest,
@@ -596,7 +595,7 @@ class Needs:
 
     def __init__(self, job: Job, group: TaskGroup) -> None:
         self.group = group
-        self.is_system = job.type is JobType.SYSTEM
+        self.is_system = job.type.runs_on_every_node
         self.requirements = requirements_of(job, group)
         self.distinct = Distinct(job, group)
         self.affinities = Affinities(job, group)

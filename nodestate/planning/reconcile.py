@@ -24,7 +24,7 @@ from nodestate.model.allocation import (
     RescheduleTracker,
 )
 from nodestate.model.evaluation import Evaluation, Stop
-from nodestate.model.job import Job, JobType, JobVersionKey, ReschedulePolicy, TaskGroup
+from nodestate.model.job import Job, JobVersionKey, ReschedulePolicy, TaskGroup
 from nodestate.model.node import Node, NodeKey
 from nodestate.planning.disconnects import (
     RECONNECTED,
@@ -399,7 +399,7 @@ def reconcile_generic(inputs: ReconcilerInput) -> Steps[Reconciled]:
     groups: dict[str, list[Allocation]] = {group.name: [] for group in job.task_groups}
     unwanted: list[Allocation] = []
     for allocation in in_order(inputs.allocations):
-        if allocation.job_type is JobType.SYSTEM:
+        if allocation.job_type.runs_on_every_node:
             # Left over from a purged system job, with the same name on every node.
             unwanted.append(allocation)
         else:
@@ -460,7 +460,7 @@ def _classify_terminal(
     sets: _Classified,
 ) -> None:
     """Keep terminal allocations that still count: finished batch work, and failures."""
-    is_batch = job.type is JobType.BATCH
+    is_batch = job.type.runs_to_completion
     if allocation.next_allocation or _is_history(allocation, job):
         return
     if allocation.is_server_terminal:
@@ -478,7 +478,7 @@ def _is_history(allocation: Allocation, job: Job) -> bool:
     """Say whether it is of a purged job, or of an earlier version of a batch job."""
     if allocation.job_create_index != job.create_index:
         return True
-    return job.type is JobType.BATCH and allocation.job_version < job.version
+    return job.type.runs_to_completion and allocation.job_version < job.version
 
 
 def _classify_failed(

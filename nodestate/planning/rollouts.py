@@ -29,7 +29,7 @@ from nodestate.model.deployment import (
     update_of,
 )
 from nodestate.model.evaluation import DeploymentPlan, Evaluation, Trigger
-from nodestate.model.job import Job, JobType, TaskGroup, UpdateStrategy, version_key
+from nodestate.model.job import Job, TaskGroup, UpdateStrategy, version_key
 from nodestate.model.settings import SECOND_RELEASE_VERSION
 from nodestate.planning.reconcile import (
     PlacementRequest,
@@ -438,7 +438,7 @@ def stagger_limit(state: State, job: Job, evaluation: Evaluation) -> int | None:
     comes or goes would cut the stagger short.
     """
     update = job.update
-    if job.type is not JobType.SYSTEM or state.version < SECOND_RELEASE_VERSION:
+    if not job.type.is_daemon or state.version < SECOND_RELEASE_VERSION:
         return None
     if update.max_parallel <= 0 or update.stagger <= 0:
         return None
