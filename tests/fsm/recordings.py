@@ -1,0 +1,192 @@
+"""Logs as a release wrote them, with the outcomes, digests and snapshots that it got.
+
+To pin a release, run this once in its checkout, and add the file to `PINNED` in
+`test_recordings.py`:
+
+    .venv/bin/python -m tests.fsm.recordings 0.2.0
+
+It runs the tests in `SOURCES`, notes the commands that they apply, and keeps few logs
+that together take every branch and set every field that any of them does.
+"""
+
+import lzma
+import sys
+from collections import defaultdict
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from nodestate.errors import JournalError
+from nodestate.fsm import machine
+from nodestate.fsm.digests import table_digests
+from nodestate.fsm.snapshot import encode_pieces
+from nodestate.fsm.state import State
+from nodestate.model.command import RaiseVersion
+from nodestate.model.encoding import MSGPACK
+from nodestate.model.outcome import Origin, Request
+from nodestate.model.settings import LATEST_VERSION
+from nodestate.raft.entries import decode_body, encode_command
+
+FOLDER = Path(__file__).parent / "golden"
+SOURCES = ("tests/fsm", "tests/leader", "tests/planning")
+LOG_ENTRIES_MAX = 100
+LOG_BYTES_MAX = 64 << 10
+DIGEST_BYTES = 4
+"""Enough to find the first entry that differs; whole digests stand at a log's end."""
+NO_REQUEST = Request(Origin("server1", "boot", 0), 0, None)
+
+
+class RecordedEntry(msgspec.Struct, array_like=True):
+    """An entry's body, its encoded outcome, and how the digests began after it."""
+
+    index: int
+    body: bytes
+    outcome: bytes
+    digests: dict[str, bytes]
+
+
+class RecordedLog(msgspec.Struct, array_like=True):
+    """Entries for an empty state, and the digests and the snapshot after the last."""
+
+    entries: list[RecordedEntry]
+    digests: tuple[tuple[str, bytes], ...]
+    pieces: list[bytes]
+
+
+def read(name):
+    """Return the logs of a file of `golden/`, by where each came from."""
+    content = lzma.decompress((FOLDER / f"{name}.msgpack.xz").read_bytes())
+    return msgspec.msgpack.decode(content, type=dict[str, RecordedLog])
+
+
+def write(name, logs):
+    with (FOLDER / f"{name}.msgpack.xz").open("xb") as file:
+        file.write(lzma.compress(msgspec.msgpack.encode(logs)))
+
+
+def apply_body(state, index, body):
+    envelope = decode_body(body)
+    return machine.apply(state, index, envelope.command, envelope.request()).outcome
+
+
+def short_digests(state):
+    return {name: digest[:DIGEST_BYTES] for name, digest in table_digests(state)}
+
+
+def pieces_of(state):
+    return [piece for piece in encode_pieces(state) if piece]
+
+
+def record(bodies):
+    """Return what this code makes of entries, given by index."""
+    state, entries = State(), []
+    for index, body in bodies.items():
+        outcome = MSGPACK.encode(apply_body(state, index, body))
+        entries.append(RecordedEntry(index, body, outcome, short_digests(state)))
+    return RecordedLog(entries, table_digests(state), pieces_of(state))
+
+
+# Pinning a release
+
+
+class Collector:
+    """A plugin of pytest that notes the entries which each test applies to each state."""
+
+    def __init__(self):
+        self.logs = {}
+
+    @pytest.hookimpl(wrapper=True)
+    def pytest_runtest_protocol(self, item):
+        applied = defaultdict(list)
+        apply = machine.apply
+
+        def noting(state, index, command, request=None):
+            applied[state].append((index, command, request or NO_REQUEST))
+            return apply(state, index, command, request)
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(machine, "apply", noting)
+            result = yield
+        for number, log in enumerate(applied.values()):
+            if len(log) <= LOG_ENTRIES_MAX:
+                self.logs[f"{item.nodeid[:120]} {number}"] = log
+        return result
+
+
+def as_proposed(log, version):
+    """Return the entries that a server at that version would append, and what they reach."""
+    state, bodies, reached = State(), {}, set()
+    raising = (1, RaiseVersion(at_ns=0, version=version), NO_REQUEST)
+    for index, command, request in (raising, *log):
+        try:
+            body = encode_command(
+                request.origin,
+                command,
+                floor=request.floor,
+                idempotency=request.idempotency,
+            )
+            decoded = decode_body(body).command
+        except (JournalError, NotImplementedError, OverflowError, UnicodeError):
+            continue  # no entry can hold this command
+        if index <= max(bodies, default=0) or machine.check(state, decoded):
+            continue
+        bodies[index] = body
+        if sum(map(len, bodies.values())) > LOG_BYTES_MAX:
+            return {}, set()
+        reached.update(_fields_set(decoded))
+        sys.settrace(_branch_tracer(reached))
+        outcome = apply_body(state, index, body)
+        sys.settrace(None)
+        reached.add((type(command), bool(getattr(outcome, "index", 0)), state.version))
+        if state.version != version:
+            break  # a snapshot of another version was restored
+    return bodies, reached
+
+
+def _branch_tracer(reached):
+    def on_call(frame, *_):
+        code, last = frame.f_code, 0
+
+        def on_line(frame, *_):
+            nonlocal last
+            reached.add((code, last, frame.f_lineno))
+            last = frame.f_lineno
+            return on_line
+
+        return on_line if "/nodestate/" in code.co_filename else None
+
+    return on_call
+
+
+def _fields_set(value):
+    if isinstance(value, msgspec.Struct):
+        for name in value.__struct_fields__:
+            if inner := getattr(value, name):
+                yield type(value), name
+                yield from _fields_set(inner)
+    elif isinstance(value, list | tuple | dict):
+        for inner in value.values() if isinstance(value, dict) else value:
+            yield from _fields_set(inner)
+
+
+def collect(version):
+    """Run the tests; return few logs that reach all that theirs do (greedy set cover)."""
+    collector = Collector()
+    options = ["-q", "-m", "not hypothesis and not slow", "-k", "not recordings"]
+    options += ["-W", "ignore::pytest.PytestAssertRewriteWarning"]  # imported above
+    if pytest.main([*options, *SOURCES], plugins=[collector]) != pytest.ExitCode.OK:
+        sys.exit("the tests fail: nothing is pinned")
+    left = {name: as_proposed(log, version) for name, log in collector.logs.items()}
+    missing = set().union(*(reached for _, reached in left.values()))
+    kept = {}
+    while missing:
+        name = max(left, key=lambda name: len(left[name][1] & missing))
+        bodies, reached = left.pop(name)
+        kept[name] = record(bodies)
+        missing -= reached
+    return kept
+
+
+if __name__ == "__main__":
+    write(f"{sys.argv[1]}-v{LATEST_VERSION}", collect(LATEST_VERSION))
