@@ -60,6 +60,18 @@ def test_every_page_and_file_that_the_documentation_links_to_exists():
             assert (page.parent / target).exists(), f"{page.name} links to {target}"
 
 
+def test_every_heading_that_the_documentation_links_to_exists():
+    for page in [ROOT / "README.md", *(ROOT / "docs").glob("*.md")]:
+        text = page.read_text(encoding="utf-8")
+        for name, anchor in re.findall(r"\]\(([\w/.-]+\.md)?#([^)]+)\)", text):
+            target = (page.parent / name).read_text(encoding="utf-8") if name else text
+            anchors = {
+                re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-")
+                for heading in re.findall(r"^#+ (.*)", target, re.MULTILINE)
+            }
+            assert anchor in anchors, f"{page.name} links to {name}#{anchor}"
+
+
 def test_every_lab_command_that_the_readme_names_exists():
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     known = re.findall(r"^    (\w+) ", _parser().format_help(), re.MULTILINE)
@@ -130,16 +142,6 @@ def test_a_page_says_what_the_code_says(name):
     assert is_right, (
         f"docs/{name} is out of date: run .venv/bin/python -m scripts.reference"
     )
-
-
-@pytest.mark.parametrize("name", PAGES)
-def test_every_link_within_a_page_leads_somewhere(name):
-    page = PAGES[name]()
-    places = {
-        line.lstrip("# ").lower() for line in re.findall(r"^#+ .*", page, re.MULTILINE)
-    }
-
-    assert set(re.findall(r"\(#([^)]+)\)", page)) <= places
 
 
 # The tree of tests mirrors the tree of the service: a folder for each package
