@@ -158,7 +158,7 @@ class _TasklessLoop:
 
 
 async def _in_turn(handling: Coroutine[Any, Any, Any]) -> Any:
-    """Handle a request once everyone else has had a turn."""
+    """Handle a request after one turn of the event loop, so other connections can run."""
     await asyncio.sleep(0)
     return await handling
 
@@ -201,7 +201,7 @@ class Connection(RequestHandler):
         descriptor = transport.get_extra_info("socket").fileno()
         refusal = self._server.refusal_of(self.address, descriptor)
         if refusal is not None:
-            # Before it was one of aiohttp's, so that there is nothing to undo.
+            # Refuse before aiohttp registers the connection, so nothing needs cleaning up.
             cast(asyncio.Transport, transport).set_protocol(refusal)
             refusal.connection_made(transport)
             return
@@ -240,7 +240,7 @@ class Connection(RequestHandler):
         is_idle = self._waiter is not None and not self._messages
         was_in_body = not is_idle and self._is_in_body()
         RequestHandler.data_received(self, data)
-        # A request without a body ends with an empty line, unless more has come.
+        # The common case: the data ends with the empty line of a complete request head.
         is_whole = self._messages and data.endswith(_EMPTY_LINE)
         if not (is_whole or was_in_body) and self._has_half_a_head():
             self._count_head(len(data))
@@ -248,7 +248,7 @@ class Connection(RequestHandler):
             self._end_head()
 
     def _is_in_body(self) -> bool:
-        """Say whether what comes next belongs to the body of a request, or a WebSocket."""
+        """Say whether the next bytes belong to a request body or to a WebSocket."""
         if self._payload_parser is not None:
             return True
         if self._messages:
@@ -257,7 +257,7 @@ class Connection(RequestHandler):
         return request is not None and not request.content.is_eof()
 
     def _has_half_a_head(self) -> bool:
-        """Say whether what came last is a part of the next request's headers."""
+        """Say whether the last bytes received are part of the next request's headers."""
         if self._messages:
             message, content = self._messages[-1]
             has_length = CONTENT_LENGTH in getattr(message, "headers", ())
@@ -265,7 +265,7 @@ class Connection(RequestHandler):
         if self._waiter is not None:
             return not self._waiter.done()
         request = self._current_request
-        # Before the first request nobody waits for one yet.
+        # On a new connection, data can arrive before aiohttp has set `_waiter`.
         return self._request_count == 0 if request is None else request.content.is_eof()
 
     def _count_head(self, byte_count: int) -> None:
@@ -295,7 +295,7 @@ class Connection(RequestHandler):
             self._head_timer = None
 
     def _refuse(self, answer: bytes) -> None:
-        """Answer and hang up; nothing else is being written, since nothing was asked."""
+        """Write a refusal of incomplete headers, and close the connection."""
         self._end_head()
         if self.transport is not None and not self.transport.is_closing():
             self.transport.write(answer)
@@ -354,7 +354,7 @@ class _Refusal(asyncio.Protocol):
     @override
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Wait for the request: closing with unread data would discard the answer."""
-        # uvloop's transport for TLS keeps the protocol without inheriting from asyncio's.
+        # A cast, not `isinstance`: uvloop's TLS transport does not inherit from asyncio's.
         self._transport = cast(asyncio.Transport, transport)
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(REFUSAL_S_MAX, self._transport.abort)
@@ -465,7 +465,7 @@ class ConnectionServer(web.Server):
             with suppress(TimeoutError):
                 async with asyncio.timeout(FAREWELL_S_MAX):
                     await self._has_none.wait()
-        # Idle connections end at once; without this each would be waited for in vain.
+        # Close idle connections now; otherwise `shutdown` waits its timeout for them.
         self.pre_shutdown()
         await super().shutdown(timeout)
         await self._on_stopped()
@@ -479,18 +479,18 @@ def header_lines(headers: Mapping[str, str]) -> str:
     )
 
 
-# How much one client may ask for: requests in a second, and blocking queries at once.
+# Rate limits.
 #
 # A client is a valid token, or else an address (`calls.caller.client_of`).
 #
-# Requests are limited by when the next one would be due at the rate allowed: who asks
-# slower than that never waits, and some may come at once. That is one number for a client.
+# The generic cell rate algorithm keeps one number for each client: when its next request is
+# due at the allowed rate. A request is refused if it is more than a burst ahead of that.
 
 BURST_S: Final = 2.0
 """A burst may have this many seconds' worth of requests, and at least one."""
 ROUNDING_S: Final = 1e-6
 CLIENTS_MAX: Final = 65_536
-"""Clients that are remembered; most are forgotten once they have been quiet."""
+"""Clients whose rate is tracked; when there are more, idle ones are dropped first."""
 
 ONE_CLIENT: Final = "requests_per_second_max"
 ONE_CONNECTION: Final = "connection_requests_per_second_max"
@@ -508,7 +508,7 @@ class RequestRates:
         self.are_limited = bool(self._of_client or self._of_connection)
 
     def judge_connection(self, connection: Connection) -> Problem | None:
-        """Count a request of a connection; return why it may not be answered."""
+        """Count a connection's request; return a 429 if it is over the limit."""
         if not self._of_connection:
             return None
         now_s = self._clock.monotonic_s()
@@ -519,7 +519,7 @@ class RequestRates:
         return _too_fast("connection", ONE_CONNECTION, self._of_connection, wait_s)
 
     def judge_client(self, client: str) -> Problem | None:
-        """Count a request of a client; return why it may not be answered."""
+        """Count a client's request; return a 429 if it is over the limit."""
         if not self._of_client:
             return None
         now_s = self._clock.monotonic_s()
@@ -537,7 +537,7 @@ class RequestRates:
         if len(self._next_s) < CLIENTS_MAX:
             return
         if now_s - self._swept_at_s > BURST_S:
-            # Who could ask for a whole burst again is as good as new.
+            # Drop clients whose whole burst is available again: they equal new ones.
             self._swept_at_s = now_s
             self._next_s = OrderedDict(
                 (client, next_s)
@@ -549,12 +549,12 @@ class RequestRates:
 
 
 def _after(next_s: float, now_s: float, rate: float) -> tuple[float, float]:
-    """Return when the next request is due after this one, and how long this is too early."""
+    """Return when the next request is due, and by how much this one is too early."""
     interval_s = 1 / rate
     burst_s = max(BURST_S, interval_s)
     due_s = max(next_s, now_s) + interval_s
     early_s = due_s - now_s - burst_s
-    # A request that is refused does not count, or asking would keep one out.
+    # A refused request does not count, or a client that retries would never get in.
     return (due_s, 0.0) if early_s <= ROUNDING_S else (next_s, early_s)
 
 

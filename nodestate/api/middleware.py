@@ -29,19 +29,20 @@ from nodestate.config.settings import ServerConfig, is_loopback, split_address
 from nodestate.errors import NodestateError
 from nodestate.model.command import AGENT_PREFIX, ANONYMOUS
 
-# Keeps web pages of others away: those in a browser that can reach this server.
+# Protection against foreign web pages in a browser that can reach this server.
 #
-# A browser sends what any page asks it to, with whatever it knows: a page cannot read the
-# answer, but a write is done by then. So a write that a page of another origin asks for is
-# refused; browsers say where it comes from, and let no page say otherwise.
+# Cross-site request forgery: a browser sends the requests of any page. The page cannot read
+# the answer, but a write has happened by then. So writes from another origin are refused;
+# browsers set `Origin` and `Sec-Fetch-Site`, and pages cannot forge them.
 #
-# A page can also have its own name lead to this machine once it is loaded (DNS rebinding).
-# For the browser it is then of the same origin, and may read. Its name is still in `Host`:
-# a server that only this machine can reach answers to names that nobody else can have.
-# Programs send neither header, and an address or a known name as `Host`.
+# DNS rebinding: once loaded, a page can make its own name resolve to this machine. The
+# browser then takes this server for the page's origin, and lets the page read. `Host` still
+# has the page's name, so a loopback listener accepts only IP addresses and its own names.
+#
+# Programs pass both checks: they send neither header, and an address or known name as `Host`.
 
 SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS", "TRACE"})
-"""Methods that change nothing here, whoever asks."""
+"""Methods that are not checked for their origin, because they only read."""
 SEC_FETCH_SITE: Final = istr("Sec-Fetch-Site")
 OTHER_SITES: Final = frozenset({"cross-site", "same-site"})
 """Values of `Sec-Fetch-Site` for a page of another origin."""
@@ -60,7 +61,7 @@ class OriginCheck:
     def __init__(self, config: ServerConfig, page: WebPage | None = None) -> None:
         self._page = page
         host, _ = split_address(config.http)
-        # Elsewhere a server may have any name, unless it is told which.
+        # On other interfaces any `Host` is accepted, unless `http_hosts_allowed` is set.
         self._looks_at_host = is_loopback(host) or bool(config.http_hosts_allowed)
         self._names = _own_names(config, host)
         self._origins = {origin.lower() for origin in config.http_origins_allowed}
@@ -94,7 +95,7 @@ class OriginCheck:
         name = _name_in(host)
         if not (name in self._names or _is_local(name) or _is_address(name)):
             return False
-        # What is in a header is anybody's choice, so there is an end to keeping it.
+        # Clients choose `Host` freely, so the cache needs a limit.
         if len(self._hosts_known) >= HOSTS_KEPT_MAX:
             self._hosts_known.clear()
         self._hosts_known.add(host)
@@ -191,7 +192,7 @@ class Guards:
         self.audit = services.audit
         is_enforced = self.audit is not None and self.audit.is_enforced
         self.has_limits = self._rates.are_limited or is_enforced
-        """Whether there is anything that `admit` looks at."""
+        """Whether `admit` has anything to check."""
 
     def admit(self, call: HttpCall, route: Route) -> None:
         """Refuse a request over a rate limit, or a write while the enforced audit log fails."""
@@ -264,7 +265,7 @@ def _shown_id(call: HttpCall, route: str, reply: Reply) -> str:
     digest = sha256(key.encode("utf-8", "replace")).digest()
     if state.acl_token_of(key) is not None or state.nodes_with_secret(digest):
         return HIDDEN
-    # It may be the secret of a token that has gone, or of another cluster.
+    # An unknown accessor may be the secret of a deleted token, or of another cluster's.
     is_wrong = reply.status >= HTTPStatus.BAD_REQUEST
     if route.startswith("acl.token_") and is_wrong and key not in state.acl_tokens:
         return HIDDEN
@@ -392,7 +393,7 @@ class Middleware:
         return target
 
     def _unescaped(self, path: str) -> str:
-        """Return the path that is asked for; an escaped slash belongs to an id."""
+        """Collapse doubled slashes, then unescape: an escaped slash belongs to an id."""
         if "//" in path:
             path = self._routes.clean(path)
         return unquote(path, errors="surrogateescape") if "%" in path else path
@@ -416,7 +417,7 @@ class Middleware:
         if place.missing:
             return self._problem(Problem(400, place.missing), is_write=False)
         if place.resource is None:
-            # Not one of ours, and so without the headers that ours have.
+            # As in Nomad, an unknown path gets none of `http_response_headers`.
             return problem_reply(no_such_path(path), is_write=False)
         return self._problem(wrong_method(place.resource.allowed), is_write=False)
 
@@ -456,7 +457,7 @@ class Middleware:
     def _log_defect(
         self, request: web.BaseRequest, route: Route, error: Exception
     ) -> None:
-        # No path and no body: they may hold what must not be logged.
+        # Log neither path nor body: they may hold secrets.
         self._services.logger.error(
             "request failed",
             route=route.name,
@@ -484,10 +485,10 @@ class Middleware:
 
 
 def _split_target(request: web.BaseRequest) -> tuple[str, str]:
-    """Return the path and the query, both as they are written."""
+    """Return the path and the query, both still escaped."""
     target = request.raw_path
     if not target.startswith("/"):
-        # As sent to a proxy: the whole address.
+        # The absolute form, `http://host/path`, as clients send it to a proxy.
         target = request.rel_url.raw_path_qs
     path, _, query_text = target.partition("?")
     if "#" in query_text or "#" in path:

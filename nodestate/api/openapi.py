@@ -97,7 +97,7 @@ class JsonSchemas:
         known = self._classes.setdefault(name, cls)
         assert known is cls, f"two records called {name}: {known} and {cls}"
         if name not in self.components:
-            self.components[name] = {}  # one that has itself in it is not begun again
+            self.components[name] = {}  # ends the recursion of a recursive record
             self.components[name] = self._object(cls)
         return {"$ref": REFERENCE + name}
 
@@ -178,9 +178,9 @@ _CUSTOM: Final[dict[type, Schema]] = {
 
 VERSION: Final = "3.1.0"
 ABOUT: Final = (
-    "Nomad's Nodes API, and what belongs to it, as a service of its own. Errors are one "
-    "line of plain text. A request that is none of HTTP/1.1 is 400, one whose head is over "
-    "its limit 431, a method that a path does not have 405, and any other path 404."
+    "Nomad's Nodes API and a scheduler, as a service of its own. Errors are plain text. A "
+    "request that is not valid HTTP/1.1 is 400, one whose headers are over their limit 431, "
+    "a method that a path does not have 405, and an unknown path 404."
 )
 JSON: Final = "application/json"
 BYTES: Final = "application/octet-stream"
@@ -190,12 +190,12 @@ ANY_REQUEST: Final = (400, 403, 429, 500)
 """The statuses that any request may get, whatever it asks for."""
 OUTCOME: Final = Header(
     "X-Nodestate-Outcome",
-    "Whether what was asked for may still be done.",
+    "`none` if nothing was changed, `unknown` if the write may still be applied.",
     {**TEXT, "enum": ["none", "unknown"]},
 )
 NEED: Final = Header(
     "X-Nodestate-Need",
-    "What the caller would have to be allowed.",
+    "The permission that the caller lacks.",
     TEXT,
     is_certain=False,
 )
@@ -418,13 +418,13 @@ def _security(route: Route) -> list[dict[str, list[str]]]:
 _REQUEST_ID: Final = {
     "name": "X-Request-Id",
     "in": "header",
-    "description": "The caller's id for the request, which is given back.",
+    "description": "The caller's id for the request; the answer echoes it.",
     "schema": {**TEXT, "pattern": "^[ -~]*$", "maxLength": 128},
 }
 _IDEMPOTENCY_KEY: Final = {
     "name": "Idempotency-Key",
     "in": "header",
-    "description": "The caller's name for the write, so that it is done once.",
+    "description": "A unique key: a write that is repeated with it is applied once.",
     "schema": {**TEXT, "pattern": "^[!-~]{1,255}$"},
 }
 _SECURITY_SCHEMES: Final = {
@@ -432,7 +432,7 @@ _SECURITY_SCHEMES: Final = {
         "type": "apiKey",
         "in": "header",
         "name": "X-Nomad-Token",
-        "description": "A token's SecretID, or that of a node for what its agent does.",
+        "description": "A token's SecretID; for an agent's calls, its node's SecretID.",
     },
     "bearer": {"type": "http", "scheme": "bearer"},
 }

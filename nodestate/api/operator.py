@@ -126,7 +126,7 @@ from nodestate.wire.operator import (
 SNAPSHOTS_MAX: Final = 1
 """Snapshots taken at once for downloads; the downloads are not limited."""
 SNAPSHOT_S_MAX: Final = 60.0
-"""How long making one may take."""
+"""How long taking a snapshot may last."""
 WORD_SHOWN_MAX: Final = 128
 
 NO_PEER_NAMED: Final = (
@@ -382,7 +382,7 @@ _SHA256: Final = "sha-256="
 async def restore_snapshot(call: HttpCall) -> Reply:
     """Answer `PUT /v1/operator/snapshot`.
 
-    With `?force` a restore that was begun before and did not end is abandoned first.
+    With `?force` an unfinished restore is abandoned first.
     """
     await call.prepare_write()
     is_forced = request.read_flag(call.query, "force")
@@ -468,7 +468,7 @@ async def _restore(
         await _abandon(call, restore_id)
         raise
     if call.is_replayed:
-        # An earlier request with this key has restored it; do not undo later writes.
+        # An earlier request with this key did the restore; do not undo later writes.
         await _abandon(call, restore_id)
     return accepted.index
 
@@ -592,7 +592,7 @@ async def read_autopilot(call: HttpCall) -> Reply:
 
 
 async def write_autopilot(call: HttpCall) -> Reply:
-    """Answer `PUT /v1/operator/autopilot/configuration`: true, false if `cas` is old."""
+    """Answer `PUT /v1/operator/autopilot/configuration`: false if `cas` does not match."""
     cas = read_cas(call.query)
     try:
         sent = await call.decoded(AutopilotSent)
@@ -640,7 +640,7 @@ def _parse_ns(text: str) -> int:
 
 
 async def read_health(call: HttpCall) -> Reply:
-    """Answer `GET /v1/operator/autopilot/health`: 429 with the same JSON if it is bad."""
+    """Answer `GET /v1/operator/autopilot/health`: 429, with the same JSON, if unhealthy."""
     call.read_options()
     await call.wait_for_leader()
     health = summarize(await _ask_health(call), call.services.config)
@@ -791,12 +791,12 @@ async def reconcile_summaries(call: HttpCall) -> Reply:
 
 CAS: Final = Parameter(
     "cas",
-    "Change nothing unless that is the `ModifyIndex` of the settings.",
+    "Write only if the settings' `ModifyIndex` equals this.",
     integer(minimum=0),
 )
 
 PEER_ID: Final = Parameter("id", "The server's name.")
-PEER_ADDRESS: Final = Parameter("address", "Where its peers reach it, `host:port`.")
+PEER_ADDRESS: Final = Parameter("address", "The server's peer address, `host:port`.")
 DIGEST: Final = Header("Digest", "`sha-256=` and the SHA-256 of the body in base64.")
 
 ROUTES: Final = (
@@ -896,7 +896,7 @@ ROUTES: Final = (
                 replace(PEER_ID, is_required=True),
                 replace(PEER_ADDRESS, is_required=True),
                 Parameter(
-                    "http", "Where its clients reach it, `host:port`.", is_required=True
+                    "http", "The server's HTTP address, `host:port`.", is_required=True
                 ),
             ),
             answer=PeerAdded,
@@ -939,7 +939,7 @@ ROUTES: Final = (
         MANAGEMENT,
         Operation(
             summary="Restore a snapshot",
-            parameters=(*WRITING, flag("force", "Give up a restore begun before.")),
+            parameters=(*WRITING, flag("force", "Abandon an unfinished restore.")),
             body=FILE,
             answer=NOTHING,
             answer_headers=(INDEX,),
@@ -966,7 +966,7 @@ ROUTES: Final = (
         reconcile_summaries,
         MANAGEMENT,
         Operation(
-            summary="Do nothing: the summaries of jobs are right",
+            summary="Do nothing: job summaries are always current",
             parameters=WRITING,
             answer=NOTHING,
             errors=PROPOSING,

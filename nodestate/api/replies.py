@@ -1,7 +1,7 @@
 """Answers as bytes: head and body in one write, large bodies in slices.
 
-A body may be shared by many answers. It is gzipped once, whoever asks, and a large one
-on a thread, because zlib lets go of the interpreter meanwhile.
+A body may be shared by many answers. It is gzipped once for all of them; a large one on a
+thread, because zlib releases the interpreter lock.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ COPIED_BYTES_MAX: Final = 16 << 10
 STALLED_S_MAX: Final = 20.0
 """How long the reader of an endless stream may leave a slice unread.
 
-Less than the connection's `WRITE_S_MAX`, so that it can still be told why the stream ends.
+Less than the connection's `WRITE_S_MAX`, so that the reader can still be told why it ends.
 """
 GZIP_LEVEL: Final = 3
 GZIP_INLINE_BYTES_MAX: Final = 8 << 10
@@ -62,7 +62,7 @@ class Body:
         return len(self.plain) + len(gzipped)
 
     async def gzipped(self) -> bytes:
-        """Return the gzipped bytes; however many ask, they are made once."""
+        """Return the gzipped bytes; concurrent callers share one compression."""
         if self._gzipped is None:
             if len(self.plain) <= GZIP_INLINE_BYTES_MAX:
                 self._gzipped = _gzip(self.plain)
@@ -71,7 +71,7 @@ class Body:
                 self._gzipped = loop.run_in_executor(None, _gzip, self.plain)
         if isinstance(self._gzipped, bytes):
             return self._gzipped
-        # Shielded: whoever goes away must not take it from the others.
+        # Shielded: a cancelled request must not cancel the compression for the others.
         self._gzipped = await asyncio.shield(self._gzipped)
         return self._gzipped
 
@@ -189,7 +189,7 @@ class Unsent:
                 self.forget(thing)
 
     def forget(self, thing: object) -> None:
-        """Stop counting a buffer, whoever still reads it."""
+        """Stop counting a buffer, even if it still has readers."""
         kept = self._kept.pop(thing, None)
         if kept is not None:
             self.byte_count -= kept.byte_count
@@ -198,7 +198,7 @@ class Unsent:
 class Sent:
     """What aiohttp is given in place of a response: everything is written already.
 
-    It asks a response for these three and nothing else.
+    aiohttp uses only `keep_alive`, `prepare` and `write_eof` of a response.
     """
 
     __slots__ = ("keep_alive",)
@@ -240,7 +240,7 @@ def accepts_gzip(accept_encoding: str) -> bool:
 
 
 async def send(request: web.BaseRequest, reply: Reply, *, now_s: int) -> Sent:
-    """Write the answer; raise `ConnectionResetError` if nobody is there to read it."""
+    """Write the answer; raise `ConnectionResetError` if the client has gone."""
     if reply.body is MADE_WHILE_SENT:
         if isinstance(reply, EndlessReply):
             return await _send_endless(request, reply, now_s=now_s)
@@ -258,8 +258,8 @@ async def send(request: web.BaseRequest, reply: Reply, *, now_s: int) -> Sent:
     keeps_alive = (
         request.keep_alive
         and not reply.closes
-        # An answer in place of the word to go on: whether the body still comes is the
-        # client's to say, and so where its next request begins.
+        # We answered without `100 Continue`, so the body may or may not follow, and the
+        # start of the next request is unknown: close the connection.
         and (request.content.is_eof() or not waits_to_be_asked(request))
     )
     connection = b"" if keeps_alive else b"Connection: close\r\n"
@@ -302,9 +302,9 @@ def waits_to_be_asked(request: web.BaseRequest) -> bool:
 async def _send_stream(
     request: web.BaseRequest, reply: StreamReply, *, now_s: int
 ) -> Sent:
-    """Write the answer while its body is made; it is the last one of its connection.
+    """Write the answer while its body is produced, then close the connection.
 
-    The head has promised a length, so that a body that breaks off shows.
+    `Content-Length` is sent, so that the client can detect a truncated body.
     """
     transport = request.transport
     if transport is None or transport.is_closing():
@@ -340,7 +340,7 @@ async def _send_stream(
 async def _send_endless(
     request: web.BaseRequest, reply: EndlessReply, *, now_s: int
 ) -> Sent:
-    """Write pieces as they come: in chunks, or to HTTP/1.0 as they are."""
+    """Write pieces as they come, with chunked encoding unless the client is HTTP/1.0."""
     is_chunked = request.version != HttpVersion10
     try:
         transport = _open_transport(request)
@@ -373,7 +373,7 @@ async def _write_piece(
     piece: bytes,
     write: Callable[[asyncio.Transport, bytes | memoryview], None],
 ) -> bool:
-    """Write a piece, in slices that wait for the reader; say whether it was in time."""
+    """Write a piece in slices; false if the reader stalled for `STALLED_S_MAX`."""
     rest = memoryview(piece)
     while rest:
         part, rest = rest[:WRITE_SLICE_BYTES], rest[WRITE_SLICE_BYTES:]
@@ -383,7 +383,7 @@ async def _write_piece(
                 async with asyncio.timeout(STALLED_S_MAX):
                     await request.writer.drain()
             except TimeoutError:
-                # What comes next must not stand in the middle of a line.
+                # Finish the piece, so that `last_words` begin on a line of their own.
                 if rest:
                     write(_open_transport(request), rest)
                 return False
@@ -398,7 +398,7 @@ def _write_chunk(transport: asyncio.Transport, part: bytes | memoryview) -> None
     if len(part) <= COPIED_BYTES_MAX:
         transport.write(b"".join((b"%x\r\n" % len(part), part, b"\r\n")))
         return
-    # All who are sent this share the bytes.
+    # Three writes avoid a copy: all streams that send this part share its bytes.
     transport.write(b"%x\r\n" % len(part))
     transport.write(part)
     transport.write(b"\r\n")
@@ -420,5 +420,5 @@ async def _write_slices(
             raise ConnectionResetError("the client has gone")
         transport.write(view[start : start + WRITE_SLICE_BYTES])
         await request.writer.drain()
-        # A quick reader takes it all: others have their turn all the same.
+        # `drain` does not yield while the reader keeps up: let other requests run.
         await asyncio.sleep(0)

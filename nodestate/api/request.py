@@ -36,7 +36,7 @@ from nodestate.model.job import DEFAULT_NAMESPACE
 from nodestate.model.text import parse_duration_ns
 from nodestate.texts import BYTE_ORDER_MARK, is_utf16, json_misfit
 
-# Query parameters: split, decoded, and judged in the order in which Nomad judges them.
+# Query parameters: split, decoded, and validated in the same order as in Nomad.
 
 INVALID_WAIT: Final = "Invalid wait time"
 INVALID_INDEX: Final = "Invalid index"
@@ -164,7 +164,7 @@ def check_namespace(name: str) -> None:
 
 
 def _parse_wait(text: str, config: ServerConfig) -> float:
-    """Return how long to wait: the default for none, zero and less; cut at the limit."""
+    """Return the wait, capped at the limit; the default if it is missing or not positive."""
     if not text:
         return config.blocking_wait_s_default
     try:
@@ -182,7 +182,7 @@ def parse_index(text: str) -> int:
         return 0
     if not (text.isascii() and text.isdigit()):
         raise RequestError(INVALID_INDEX)
-    # Cut before converting: the time int() takes grows faster than its text.
+    # Check the length first: int() takes quadratic time.
     digits = text.lstrip("0") or "0"
     if len(digits) > len(str(INDEX_MAX)) or int(digits) > INDEX_MAX:
         raise RequestError(INVALID_INDEX)
@@ -191,8 +191,8 @@ def parse_index(text: str) -> int:
 
 # Request bodies: read within limits, and parsed as leniently as Go does.
 #
-# Of a repeated key the last one counts, and whatever follows the first JSON value is passed
-# over. `calls.decoding` makes shapes of what was parsed.
+# The last value of a repeated key counts, and anything after the first JSON value is
+# ignored. `calls.decoding` turns the parsed value into a struct.
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -221,7 +221,7 @@ async def read_body(request: web.BaseRequest, *, setting: str, limit: int) -> by
     content = request.content
     try:
         if content.is_eof():
-            # All of it is here, as is usual: one step without a task switch.
+            # Usually the whole body has arrived: read it without a task switch.
             body = content.read_nowait()
         else:
             _check_length(request, setting, limit)
@@ -308,7 +308,7 @@ def _parse(body: bytes) -> Any:
     try:
         return _STRICT.decode(body)
     except (msgspec.DecodeError, RecursionError, ValueError):
-        # It may be what Go takes all the same, or else has to be told where it is wrong.
+        # The lenient parser accepts what Go's does, or says where the body is wrong.
         return _parse_leniently(body)
 
 
@@ -365,11 +365,11 @@ def _misfit(where: str, found: str, expected: str) -> RequestError:
     return RequestError(misfit_text(where, found, expected))
 
 
-# The caller's name for a write, so that asking again cannot do it again.
+# Idempotency keys: a write that is repeated with the same key is applied once.
 #
-# A key stands for one request, and a fingerprint says which. Whatever could make it
-# another is in that: the path, the parameters, the body, and the token, which may be the
-# proof that the body lacks. How the answer is to look is not.
+# A fingerprint ties a key to one request. It covers the path, the parameters, the body and
+# the token, which may be the node's secret that the body omits. It leaves out parameters
+# that only affect the answer (`_IGNORED`).
 
 IDEMPOTENCY_KEY: Final = istr("Idempotency-Key")
 INVALID_KEY: Final = "Idempotency-Key must be 1 to 255 visible ASCII characters, once"
@@ -406,7 +406,7 @@ def fingerprint(
         ],
         _bytes(token),
     ]
-    # What MessagePack writes says where it ends, so that nothing runs into the body.
+    # MessagePack is self-delimiting, so the body cannot be mistaken for part of `asked`.
     digest = sha256(MSGPACK.encode(asked))
     digest.update(content)
     return digest.digest()

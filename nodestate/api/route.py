@@ -48,7 +48,7 @@ DELETES: Final = ("DELETE",)
 
 
 class Parameter(msgspec.Struct, frozen=True):
-    """A parameter of the query. A flag that stands there without a value is on."""
+    """A query parameter. A flag that is given without a value is true."""
 
     name: str
     description: str
@@ -141,12 +141,12 @@ REGION: Final = Parameter("region", "The region; must be the servers' own.")
 READING: Final = (
     Parameter(
         "index",
-        "Answer once the index of what is read is past this one.",
+        "Block until the data's index is greater than this.",
         integer(minimum=0),
     ),
     Parameter(
         "wait",
-        "How long to wait for that, such as `60s`; the default for 0 and less.",
+        "How long to block, such as `60s`; 0 or less means the server's default.",
         {**TEXT, "pattern": DURATION},
     ),
     flag("stale", "Answer whatever this server has, leader or not."),
@@ -167,18 +167,18 @@ NAMESPACES: Final = Parameter(
     "The namespace, `default` if left out; `*` is all of them.",
     {**TEXT, "pattern": r"^([a-zA-Z0-9-]{1,128}|\*)$"},
 )
-WITH_META: Final = flag("meta", "Show the `Meta` of jobs that the token may read too.")
+WITH_META: Final = flag("meta", "Add the `Meta` of jobs that the token may read.")
 LISTING: Final = (
     Parameter("prefix", "Only records whose id has this prefix."),
     Parameter("filter", "Only records that match this expression."),
     Parameter(
         "per_page",
-        "How many a page has at most; 0 is no limit.",
+        "The most records on a page; 0 is no limit.",
         integer(minimum=0, maximum=PER_PAGE_MAX),
     ),
-    Parameter("next_token", "Where the page begins: `X-Nomad-NextToken` of the last."),
+    Parameter("next_token", "The previous page's `X-Nomad-NextToken`."),
 )
-REVERSE: Final = flag("reverse", "From the last to the first.")
+REVERSE: Final = flag("reverse", "List in reverse order.")
 
 
 # Headers of answers
@@ -215,9 +215,9 @@ OF_WRITE: Final = (INDEX, REPLAYED)
 # Statuses of errors
 
 WITH_BODY: Final = (408, 413, 415)
-"""Of a request whose body is read."""
+"""The errors of a request whose body is read."""
 PROPOSING: Final = (409, 422, 503, 504)
-"""Of a write that goes through the log."""
+"""The errors of a write that goes through the log."""
 
 
 # Common operations; `errors` adds to their usual statuses.

@@ -86,7 +86,7 @@ async def list_peers(call: HttpCall) -> Reply:
 
 
 async def read_health(call: HttpCall) -> Reply:
-    """Answer `GET /v1/agent/health`: 500 with the same JSON if a part is not well."""
+    """Answer `GET /v1/agent/health`: 500, with the same JSON, if unhealthy."""
     wanted = call.query.get("type", "")
     if wanted not in {"", "server", "client"}:
         raise RequestError("Expect `server` or `client` for `type`")
@@ -153,7 +153,7 @@ def describe_member(
     config = services.config
     host, _, port = server.peer_address.rpartition(":")
     size = {"bootstrap": "1"} if server_count == 1 else {"expect": str(server_count)}
-    # The leader's address is put together by clients from `Addr` and the tag `port`.
+    # Clients find the leader by comparing its address with `Addr` and the tag `port`.
     return Member(
         name=member_name(server.server_id, config.region),
         addr=host.strip("[]"),
@@ -182,7 +182,7 @@ def member_name(server_id: str, region: str) -> str:
 
 
 async def list_regions(call: HttpCall) -> Reply:
-    """Answer `GET /v1/regions`: there is one."""
+    """Answer `GET /v1/regions`: a cluster has one region."""
     return call.json([call.services.config.region])
 
 
@@ -218,7 +218,7 @@ class ACLConfig(Record, frozen=True, kw_only=True):
 
 
 class Addresses(Record, frozen=True, kw_only=True):
-    """Where a server is reached. There is no gossip: peers speak to each other directly."""
+    """A server's addresses. There is no gossip, so `serf` repeats the peer address."""
 
     http: str
     rpc: str
@@ -232,7 +232,7 @@ class ClientConfig(Record, frozen=True, kw_only=True):
 
 
 class ServerPart(Record, frozen=True, kw_only=True):
-    """Server settings. The grace is in nanoseconds."""
+    """Server settings; the heartbeat grace is in nanoseconds."""
 
     enabled: bool = True
     bootstrap_expect: int
@@ -373,7 +373,7 @@ def _raft_stats(services: Services, status: LeadershipStatus) -> dict[str, str]:
 
 
 def _contact(status: LeadershipStatus) -> str:
-    """Return how long ago the leader was heard of, as Nomad writes it."""
+    """Return the time since the last contact with the leader, in Nomad's format."""
     if status.last_contact_s is None:
         return "never"
     if status.role is Role.LEADER:
@@ -399,7 +399,7 @@ def _word(*, is_true: bool) -> str:
 
 
 async def list_servers(call: HttpCall) -> Reply:
-    """Answer `GET /v1/agent/servers`: where the servers reach each other, sorted."""
+    """Answer `GET /v1/agent/servers`: the servers' peer addresses, sorted."""
     call.read_options()
     return call.json(
         sorted(server.peer_address for server in call.services.leadership.servers())
@@ -685,7 +685,7 @@ ROUTES: Final = (
         "agent.servers",
         list_servers,
         AGENT_READ,
-        ask("List where the servers reach each other", list[str], *READING),
+        ask("List the servers' peer addresses", list[str], *READING),
     ),
     Route(
         WRITES,
@@ -709,10 +709,10 @@ ROUTES: Final = (
                     "The least important lines that are sent; `info` if left out.",
                     {**TEXT, "enum": ["trace", "debug", "info", "warn", "error"]},
                 ),
-                flag("log_json", "Have each line be an object of JSON."),
-                flag("plain", "Send the lines as they are, in no frames."),
-                Parameter("node_id", "The node whose agent's log is meant."),
-                Parameter("server_id", "This server, or `leader` if that is this one."),
+                flag("log_json", "Format each line as a JSON object."),
+                flag("plain", "Send plain text instead of JSON frames."),
+                Parameter("node_id", "Stream the log of this node's agent instead."),
+                Parameter("server_id", "A name or `leader`; must be the asked server."),
                 REGION,
             ),
             answer=LogFrame,
@@ -729,7 +729,7 @@ ROUTES: Final = (
             summary="Say which of these servers are in the cluster",
             parameters=(
                 *WRITING,
-                Parameter("address", "Of a server; may be repeated.", is_required=True),
+                Parameter("address", "A peer address; may be repeated.", is_required=True),
             ),
             answer=Joined,
         ),
@@ -744,7 +744,7 @@ ROUTES: Final = (
             summary="Say whether a server has left the cluster",
             parameters=(
                 REGION,
-                Parameter("node", "The server's name in the list.", is_required=True),
+                Parameter("node", "The server's member name.", is_required=True),
             ),
             answer=NOTHING,
             errors=(409,),
@@ -810,7 +810,7 @@ ROUTES: Final = (
             summary="Read this server's metrics",
             parameters=(
                 PRETTY,
-                Parameter("format", "`prometheus` for its text.", TEXT),
+                Parameter("format", "`prometheus` for the text format.", TEXT),
             ),
             answer=MetricsSummary,
             has_text=True,
