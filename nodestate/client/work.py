@@ -39,10 +39,15 @@ EvaluationList = list[Evaluation]
 PolicyList = list[ScalingPolicyStub]
 
 
-class JobListOptions(ListOptions, total=False):
-    """Selects jobs; the namespace `*` means all. `meta` includes each job's metadata."""
+class NamespacedListOptions(ListOptions, total=False):
+    """Selects records that belong to a namespace; the namespace `*` means all."""
 
     namespace: str
+
+
+class JobListOptions(NamespacedListOptions, total=False):
+    """Selects jobs; `meta` includes each job's metadata."""
+
     meta: bool
 
 
@@ -207,13 +212,13 @@ class Allocations(Part):
     """The allocations of a cluster."""
 
     def list(
-        self, query: Query = NOW, **options: Unpack[JobListOptions]
+        self, query: Query = NOW, **options: Unpack[NamespacedListOptions]
     ) -> Reading[AllocationList]:
         """List allocations; a `prefix` has an even number of digits."""
         path = path_of("allocations")
         return self._calls.read(path, AllocationList, query, written_out(**options))
 
-    def watch(self, **options: Unpack[JobListOptions]) -> Watch[AllocationList]:
+    def watch(self, **options: Unpack[NamespacedListOptions]) -> Watch[AllocationList]:
         """Yield the list now, and again whenever an allocation has changed."""
         return self.list(**options).watch()
 
@@ -229,7 +234,7 @@ class Allocations(Part):
         return await self._calls.write(path, {}, JobWritten, idempotency_key)
 
 
-class EvaluationListOptions(JobListOptions, total=False):
+class EvaluationListOptions(NamespacedListOptions, total=False):
     """Which evaluations to list: those of a job, or with a status."""
 
     job: str
@@ -262,10 +267,8 @@ class Evaluations(Part):
         return self._calls.read(path, AllocationList, query)
 
 
-class DeploymentListOptions(ListOptions, total=False):
-    """Which deployments to list; the namespace `*` is all of them."""
-
-    namespace: str
+class DeploymentListOptions(NamespacedListOptions, total=False):
+    """Selects deployments."""
 
 
 class Deployments(Part):
@@ -355,7 +358,7 @@ class Deployments(Part):
         return await self._calls.write(path, body, DeploymentWritten, key)
 
 
-class PolicyListOptions(DeploymentListOptions, total=False):
+class PolicyListOptions(NamespacedListOptions, total=False):
     """Selects scaling policies by job, or by a prefix of their type."""
 
     job: str

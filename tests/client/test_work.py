@@ -1,11 +1,42 @@
 """Jobs and allocations: what each call sends and returns."""
 
+from typing import get_args, get_type_hints
+
 import pytest
 
-from nodestate.client import Query
+from nodestate.api.routes import ROUTES
+from nodestate.client import Query, work
 from nodestate.errors import ResponseError
 from tests.scripted_server import Answer
 from tests.scripted_work import ALLOC_ID, EVAL_ID, allocation
+
+
+@pytest.mark.parametrize(
+    ("part", "path"),
+    [
+        (work.Jobs, "/v1/jobs"),
+        (work.Allocations, "/v1/allocations"),
+        (work.Evaluations, "/v1/evaluations"),
+        (work.Deployments, "/v1/deployments"),
+        (work.ScalingPolicies, "/v1/scaling/policies"),
+    ],
+)
+def test_a_list_offers_only_options_that_the_server_reads(part, path):
+    (route,) = (one for one in ROUTES if one.path == path and not one.is_write)
+    (options,) = get_args(get_type_hints(part.list)["options"])
+
+    read = {parameter.name for parameter in route.operation.parameters}
+
+    assert options.__optional_keys__ <= read
+
+
+async def test_programs_that_pass_meta_to_other_lists_keep_working(scripted, client):
+    scripted.on("/v1/allocations", Answer([]))
+    scripted.on("/v1/evaluations", Answer([]))
+
+    assert await client.allocations.list(meta=True) == []
+    assert await client.evaluations.list(meta=True) == []
+
 
 # Jobs: what each call sends.
 
