@@ -1,7 +1,7 @@
 """Every setting of a server: what it is for, and which values it takes.
 
 A setting has one name, used everywhere: `log_level` in the file, `NODESTATE_LOG_LEVEL` in
-the environment, `-log-level` as a flag. `configuration` reads them, and says which do not
+the environment, `-log-level` as a flag. `sources` reads them, and says which do not
 go together.
 """
 
@@ -58,12 +58,16 @@ def _switch(description: str) -> Meta:
     return Meta(description=description, extra={"allowed": "true or false"})
 
 
-def _text(description: str, allowed: str = "a text, not empty") -> Meta:
+def _text(description: str, allowed: str) -> Meta:
     return Meta(description=description, min_length=1, extra={"allowed": allowed})
 
 
 def _path(description: str) -> Meta:
     return _text(description, "the path of a file")
+
+
+def _address(description: str) -> Meta:
+    return _text(description, "host:port, with an IPv6 host in brackets")
 
 
 def _name(description: str) -> Meta:
@@ -102,18 +106,21 @@ class ServerConfig(
 
     name: Annotated[str, _name("this server's name, unique in the cluster")] = "server1"
     data_dir: Annotated[
-        str, _text("where the log is kept; one directory per server")
+        str,
+        _text(
+            "where the log is kept; one directory per server", "the path of a directory"
+        ),
     ] = ".data/server1"
     region: Annotated[str, _name("the region that this cluster answers for")] = "global"
     datacenter: Annotated[str, _name("this server's datacenter")] = "dc1"
-    http: Annotated[str, _text("host:port to listen at for clients")] = "127.0.0.1:4646"
-    peer: Annotated[str, _text("host:port to listen at for the other servers")] = (
+    http: Annotated[str, _address("where to listen for clients")] = "127.0.0.1:4646"
+    peer: Annotated[str, _address("where to listen for the other servers")] = (
         "127.0.0.1:4647"
     )
     servers: Annotated[
         tuple[ServerEntry, ...],
         _other(
-            "every server of the cluster, this one too; none: this one alone",
+            "every server of the cluster, including this one; unset for a single server",
             "a list of tables, each with name, peer and http",
         ),
     ] = ()
@@ -436,10 +443,10 @@ class ServerConfig(
 
     # Nomad's client agents
     rpc: Annotated[
-        str, _text("host:port to listen at for Nomad's agents; none: nowhere")
+        str, _address("where to listen for Nomad's agents; off if unset")
     ] = ""
     rpc_advertise: Annotated[
-        str, _text("host:port at which agents reach it, if that is another")
+        str, _address("the address that agents are told, if it differs from rpc")
     ] = ""
     rpc_tls_cert: Annotated[
         str, _path("certificate to show to agents, for server.REGION.nomad")
