@@ -103,7 +103,7 @@ class GaugeSummary(msgspec.Struct, frozen=True, rename="pascal"):
 
 
 class SampleSummary(msgspec.Struct, frozen=True, rename="pascal", kw_only=True):
-    """What was counted or sampled during an interval, as Nomad's JSON has it."""
+    """A counter or a sample over one interval, in Nomad's JSON."""
 
     name: str
     count: int

@@ -28,15 +28,15 @@ _API: Final = f"""\
 
 # API reference
 
-Every request, what it takes and what it answers: the document that each server serves at
-`/v1/openapi.json`, for people. [HTTP](http.md) says how reads wait, how fresh they are,
+Every request with its parameters, body and answer, generated from the document that each
+server serves at `/v1/openapi.json`. [HTTP](http.md) says how reads wait, how fresh they are,
 how to repeat a write, and what errors mean.
 
-- `POST` does what `PUT` does here, but for a few that take `PUT` alone, and `HEAD` what
-  `GET` does.
+- `HEAD` works wherever `GET` does, and `POST` wherever `PUT` does, except on autopilot's
+  settings and `/v1/system/…`.
 - *reading* stands for {", ".join(f"`{name}`" for name in READING)}. All requests take
   `pretty` and `region`.
-- "Needs" is what a token must be allowed where ACLs are on: see [Security](security.md).
+- "Needs" is the permission that is required with ACLs on: see [Security](security.md).
 """
 _COMMANDS: Final = f"""\
 {_NOTE}
@@ -52,9 +52,12 @@ _METHODS: Final = f"""\
 ## All methods
 
 `Reading[T]` is a read: awaited it is a `T`, and it can be [watched](#watching). `SyncClient`
-returns the `T` itself. All reads of replicated data take a `query` as well, for an index to
-wait for or for `stale`, and all changes an `idempotency_key`.
+returns the `T` itself. Every read of replicated data also takes a `query`, which sets an
+index to wait for, or `stale`. Writes also take an `idempotency_key`.
 """
+
+
+_TITLES: Final = {"acl": "ACL", "openapi": "OpenAPI"}
 
 
 def api_page() -> str:
@@ -68,16 +71,15 @@ def api_page() -> str:
             if method not in {"head", "post"}:
                 row = _request_row(f"{method.upper()} {path}", operation)
                 tag = operation["tags"][0]
-                # What is about one and what is about many of them belong together.
-                tag = tag[:-1] if tag[:-1] in tags else tag
-                by_tag.setdefault(tag, []).append(row)
+                # Singular and plural share a section: `node` and `nodes`.
+                singular = tag.removesuffix("s").replace("policie", "policy")
+                by_tag.setdefault(singular if singular in tags else tag, []).append(row)
     head = _table("Request", "What it does", "Parameters", "Body", "Answer", "Needs")
     parts = [_API]
     for tag, rows in sorted(by_tag.items()):
-        title = tag.capitalize().replace("_", " ")
+        title = _TITLES.get(tag, tag.capitalize().replace("_", " "))
         parts.append("\n".join([f"## {title}\n", head, *rows, ""]))
-    components = document["components"]
-    parts += [_parameters(components["parameters"]), _shapes(components["schemas"])]
+    parts += [_parameters(document), _shapes(document["components"]["schemas"])]
     return "\n".join(parts)
 
 
@@ -140,11 +142,19 @@ def _kind(schema: Any, *, link: bool = False) -> str:
     return str(schema.get("format", named)) if named == "string" else str(named)
 
 
-def _parameters(parameters: Mapping[str, Mapping[str, Any]]) -> str:
-    rows = [
-        _row(f"`{one['name']}`", one["in"], _kind(one["schema"]), one["description"])
-        for _, one in sorted(parameters.items(), key=lambda item: item[0].lower())
+def _parameters(document: Mapping[str, Any]) -> str:
+    """Return a row for each parameter; one with several meanings has a row for each."""
+    shared = document["components"]["parameters"]
+    used = [
+        shared[_name_of(parameter)] if "$ref" in parameter else parameter
+        for operations in document["paths"].values()
+        for operation in operations.values()
+        for parameter in operation["parameters"]
     ]
+    rows = dict.fromkeys(
+        _row(f"`{one['name']}`", one["in"], _kind(one["schema"]), one["description"])
+        for one in sorted(used, key=lambda one: one["name"].lower())
+    )
     return "\n".join(
         ["## Parameters\n", _table("Name", "In", "Type", "What for"), *rows, ""]
     )
@@ -154,7 +164,7 @@ def _shapes(schemas: Mapping[str, Mapping[str, Any]]) -> str:
     """Return each shape with its fields, a paragraph each."""
     lines = [
         "## Shapes\n",
-        "What is sent to a server may leave out any field, and have `null` for it.\n",
+        "In a request, any field may be omitted or `null`.\n",
     ]
     # A record that is sent has the fields with which it is answered.
     named = {name.removesuffix("Input"): schema for name, schema in schemas.items()}

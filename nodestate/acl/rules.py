@@ -266,7 +266,7 @@ class ShownLevel(Record, frozen=True, kw_only=True):
 
 
 class ShownRules(Record, frozen=True, kw_only=True):
-    """Parsed rules; blocks unknown to Nomad 0.10 are omitted when empty."""
+    """A policy's parsed rules. Blocks unknown to Nomad 0.10 are omitted when empty."""
 
     namespaces: tuple[ShownNamespace, ...] | None
     node_pools: tuple[ShownRule, ...] | UnsetType

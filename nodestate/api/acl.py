@@ -839,7 +839,7 @@ ROUTES: Final = (
         list_of(
             "List tokens",
             list[TokenStub],
-            flag("global", "Only global ones."),
+            flag("global", "Only global tokens."),
             REVERSE,
         ),
     ),

@@ -77,7 +77,7 @@ ROUTES: Final = (
         register_nodes,
         NODE_SECRET,
         write_of(
-            "Register a node, or many, each judged on its own",
+            "Register a node, or a batch with a result for each node",
             (NodeWritten, NodesRegistered),
             body=RegistrationSent,
         ),
@@ -88,7 +88,7 @@ ROUTES: Final = (
         "node.report_allocations",
         report_allocations,
         NODE_SECRET,
-        write_of("Report how allocations do", AllocationsReported, body=ReportSent),
+        write_of("Report allocation status", AllocationsReported, body=ReportSent),
     ),
     Route(
         WRITES,
@@ -96,7 +96,7 @@ ROUTES: Final = (
         "node.heartbeat",
         heartbeat_node,
         NODE_SECRET,
-        write_of("Say that a node is there", NodeWritten, body=HeartbeatSent),
+        write_of("Send a node's heartbeat", NodeWritten, body=HeartbeatSent),
         audit=Audit.ROUTINE,
     ),
     Route(
@@ -105,6 +105,6 @@ ROUTES: Final = (
         "node.events",
         emit_events,
         NODE_SECRET,
-        write_of("Add to a node's own history", EventsEmitted, body=EventsSent),
+        write_of("Add node events", EventsEmitted, body=EventsSent),
     ),
 )

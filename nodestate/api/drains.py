@@ -216,7 +216,7 @@ ROUTES: Final = (
             "Show what a drain does, or would do",
             DrainShown,
             Parameter("deadline", "The deadline to preview, such as `1h`, or in ns."),
-            flag("ignore_system_jobs", "Leave system jobs alone in that drain."),
+            flag("ignore_system_jobs", "Preview a drain that leaves system jobs."),
         ),
     ),
 )

@@ -293,7 +293,7 @@ ROUTES: Final = (
         stream_events,
         EVENTS,
         Operation(
-            summary="Stream what happens, a line of JSON for each entry of the log",
+            summary="Stream events, one line of JSON for each log entry",
             parameters=(
                 Parameter(
                     "topic",
@@ -301,12 +301,12 @@ ROUTES: Final = (
                 ),
                 Parameter(
                     "index",
-                    "Begin with this entry, or with all that is kept for 0.",
+                    "Start at this index; 0 starts at the oldest event kept.",
                     integer(minimum=0),
                 ),
                 NAMESPACES,
                 flag("details", "Add time, actor, reason and a node's previous state."),
-                flag("stale", "Go on though the server hears from no leader."),
+                flag("stale", "Keep streaming while there is no leader."),
                 REGION,
             ),
             answer=EventsStreamed,

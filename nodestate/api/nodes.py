@@ -507,7 +507,7 @@ ROUTES: Final = (
         "node.evaluate",
         evaluate_node,
         NODE_WRITE,
-        write_of("Have a node's jobs looked at again", NodeWritten),
+        write_of("Create evaluations for a node's jobs", NodeWritten),
     ),
     Route(
         WRITES,
@@ -518,7 +518,7 @@ ROUTES: Final = (
         write_of(
             "Start, change or stop a drain",
             NodeUpdated,
-            flag("enable", "The old form of a request: with it the body is not read."),
+            flag("enable", "Legacy form: start or stop a drain, and ignore the body."),
             body=DrainSent,
             is_body_required=False,
         ),
@@ -529,7 +529,7 @@ ROUTES: Final = (
         "node.purge",
         purge_node,
         NODE_WRITE,
-        write_of("Forget a node", NodeWritten, body=PurgeSent, is_body_required=False),
+        write_of("Purge a node", NodeWritten, body=PurgeSent, is_body_required=False),
     ),
     Route(
         WRITES,

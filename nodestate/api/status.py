@@ -729,7 +729,9 @@ ROUTES: Final = (
             summary="Say which of these servers are in the cluster",
             parameters=(
                 *WRITING,
-                Parameter("address", "A peer address; may be repeated.", is_required=True),
+                Parameter(
+                    "address", "A peer address; may be repeated.", is_required=True
+                ),
             ),
             answer=Joined,
         ),
