@@ -117,7 +117,7 @@ class SampleSummary(msgspec.Struct, frozen=True, rename="pascal", kw_only=True):
 
 
 class MetricsSummary(msgspec.Struct, frozen=True, rename="pascal"):
-    """The body of `/v1/metrics`: gauges as of now, the rest of the last interval."""
+    """The body of `/v1/metrics`: current gauges; counters and samples of one interval."""
 
     timestamp: str
     gauges: list[GaugeSummary]

@@ -233,7 +233,7 @@ class PolicyStub(Record, frozen=True, kw_only=True):
 
 
 class ShownRule(Record, frozen=True, kw_only=True):
-    """A block with a label; `capabilities` as they are after expansion."""
+    """A labelled block of a policy; `capabilities` includes those that `policy` grants."""
 
     name: str
     policy: str
@@ -260,7 +260,7 @@ class ShownNamespace(ShownRule, frozen=True, kw_only=True):
 
 
 class ShownLevel(Record, frozen=True, kw_only=True):
-    """A block without a label."""
+    """A policy's block without a label, such as `node` or `agent`."""
 
     policy: str
 

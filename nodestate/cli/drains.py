@@ -308,7 +308,7 @@ def _declare(flags: Flags) -> None:
     flags.switch("yes", "do not ask whether the right node was found")
     flags.switch("self", "the node of the agent that is asked")
     flags.value("m", "<text>", "why, kept with the drain")
-    flags.pairs("meta", "more about the drain, kept with it; may be repeated")
+    flags.pairs("meta", "metadata, kept with the drain; may be repeated")
     flags.switch("json", "write the server's answer, and do not wait")
 
 

@@ -26,7 +26,7 @@ def _declare(flags: Flags) -> None:
     flags.value(
         "network-interface",
         "<name>",
-        "whose address tasks get; else that of the default route",
+        "interface for tasks' addresses; else that of the default route",
         default="",
     )
     flags.value("cpu", "<MHz>", "CPU to offer; else all", default=0, kind=int)

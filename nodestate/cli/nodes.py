@@ -73,7 +73,7 @@ def _declare(flags: Flags) -> None:
 
 @command(
     "node status",
-    "List all nodes, or show one by its id, the start of that, or its name.",
+    "List all nodes, or show one by its id, an id prefix or its name.",
     "nodestate node status f7476465",
     arguments="[<node>]",
     flags=_declare,
@@ -448,7 +448,7 @@ def _declare_secret_id(flags: Flags) -> None:
     flags.value(
         "secret-id-file",
         "<file>",
-        f"the node's secret is in it; - reads standard input; else {SECRET_ID_VARIABLE}",
+        f"file with the node's secret; - reads standard input; else {SECRET_ID_VARIABLE}",
     )
     flags.value("secret-id", "<uuid>", "the secret itself; visible to others in 'ps'")
 
@@ -591,7 +591,7 @@ def _declare_purge(flags: Flags) -> None:
 
 @command(
     "node purge",
-    "Remove a node; if its agent lives, it comes back as a new one.",
+    "Remove a node; if its agent still runs, it registers again.",
     "nodestate node purge -yes f7476465",
     arguments="<node>",
     flags=_declare_purge,

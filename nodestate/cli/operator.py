@@ -123,7 +123,9 @@ def _declare_monitor(flags: Flags) -> None:
         "<debug|info|warn|error>",
         "least important lines to show (default info)",
     )
-    flags.value("server-id", "<name>", "the server that it has to be, or leader")
+    flags.value(
+        "server-id", "<name>", "fail unless the asked server has this name; or leader"
+    )
     flags.switch("json", "show each line as JSON")
 
 
@@ -153,8 +155,8 @@ async def _monitor(session: Session) -> None:
 
 @command(
     "system gc",
-    "Remove jobs, allocations and evaluations that are over, and nodes "
-    "that are down with nothing on them, however old they are.",
+    "Remove ended jobs, allocations, evaluations and deployments, and empty "
+    "nodes that are down, whatever their age.",
     "nodestate system gc",
 )
 async def _collect_garbage(session: Session) -> None:
@@ -479,12 +481,12 @@ def _declare_scheduler_set(flags: Flags) -> None:
     flags.value(
         "scheduler-algorithm",
         "<binpack|spread>",
-        "fill nodes one by one, or use all",
+        "prefer the fullest node, or the emptiest",
     )
-    flags.boolean("reject-job-registration", "take jobs from management tokens alone")
+    flags.boolean("reject-job-registration", "accept jobs only from management tokens")
     flags.boolean("pause-eval-broker", "place, move and replace nothing for now")
     flags.value(
-        "check-index", "<index>", "only if that is still the Modify Index", kind=int
+        "check-index", "<index>", "only if the Modify Index is still this", kind=int
     )
 
 

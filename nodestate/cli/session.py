@@ -434,11 +434,13 @@ def declare_connection(flags: Flags) -> None:
         flags.value(
             "client-cert", "<file>", "certificate to show; else NOMAD_CLIENT_CERT"
         )
-        flags.value("client-key", "<file>", "its key; else NOMAD_CLIENT_KEY")
+        flags.value(
+            "client-key", "<file>", "key of that certificate; else NOMAD_CLIENT_KEY"
+        )
         flags.value(
             "tls-server-name",
             "<name>",
-            "name in its certificate; else NOMAD_TLS_SERVER_NAME",
+            "name in the server's certificate; else NOMAD_TLS_SERVER_NAME",
         )
         flags.switch(
             "tls-skip-verify", "do not verify the server; else NOMAD_SKIP_VERIFY"

@@ -112,7 +112,7 @@ def _declare(flags: Flags) -> None:
     flags.value(
         "rpc", "<addresses>", "speak Nomad's RPC to these ports: host:port,host:port"
     )
-    flags.switch("rpc-tls", "with TLS, by -ca-cert, -client-cert and -client-key")
+    flags.switch("rpc-tls", "use TLS, with -ca-cert, -client-cert and -client-key")
     _declare_nodes(flags)
     _declare_work(flags)
     _declare_scenario(flags)

@@ -284,7 +284,7 @@ def _declare_status(flags: Flags) -> None:
 
 @command(
     "alloc status",
-    "List all allocations, or show one whose id, or its start, is given.",
+    "List all allocations, or show one by its id or an id prefix.",
     "nodestate alloc status 0af996ed",
     arguments="[<allocation>]",
     flags=_declare_status,
@@ -514,7 +514,7 @@ def _declare_eval_status(flags: Flags) -> None:
 
 @command(
     "eval status",
-    "Show an evaluation whose id, or the start of it, is given.",
+    "Show an evaluation, by its id or an id prefix.",
     "nodestate eval status -monitor 2ae0e6a5",
     arguments="<evaluation>",
     flags=_declare_eval_status,

@@ -65,7 +65,7 @@ class TaskDiff(ObjectDiff, frozen=True, kw_only=True):
 
 
 class GroupDiff(ObjectDiff, frozen=True, kw_only=True):
-    """How a group differs; `updates` is how many of its allocations do what."""
+    """How a group differs; `updates` counts its allocations by kind of update."""
 
     tasks: tuple[TaskDiff, ...] | None = None
     updates: dict[str, int] | None = None
