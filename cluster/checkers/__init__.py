@@ -1,1 +1,1 @@
-"""Verdicts on a history (`everything`), and the rules of Raft seen from inside (`raft`)."""
+"""Checkers: `everything` judges a history; `raft` checks simulated servers from inside."""

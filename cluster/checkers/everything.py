@@ -1,4 +1,4 @@
-"""All verdicts on a history, whichever engine wrote it."""
+"""Runs every checker on a history, from simulated or real servers."""
 
 from cluster.checkers.jobs import check_work
 from cluster.checkers.linearizability import STEPS_MAX, check_by_search
@@ -11,9 +11,9 @@ from cluster.verdicts import Verdict, Wrong, inconclusive, violated
 
 
 def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdict]:
-    """Judge a run: operations, watchers, work, servers, and whether the faults were any.
+    """Check operations, watchers, jobs, servers, and that the faults took effect.
 
-    Where there is no log, the search alone judges operations.
+    Without a log, only the linearizability search checks the operations.
     """
     if history.run.engine == REGISTERS:
         return check_registers(history) + _repeat_remarks(history.remarks)
@@ -21,7 +21,7 @@ def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdi
     answers: list[Operation | Watch] = [*history.operations, *history.watches]
     shown = [one for one in answers if one.digest]
     if shown and history.entries:
-        # Other servers may count changes that ours do not, or leave out some.
+        # Only where we have the log: a foreign server may move its indexes differently.
         verdicts.append(check_bodies(shown))
     verdicts.append(check_by_search(history, steps_max=steps_max))
     if history.watches:
@@ -35,7 +35,7 @@ def check_history(history: History, *, steps_max: int = STEPS_MAX) -> list[Verdi
 
 
 def _repeat_remarks(remarks: list[Remark]) -> list[Verdict]:
-    """Return what the driver saw itself, as verdicts; its own failures prove nothing."""
+    """Turn the lab's remarks into verdicts; a failure of the lab is inconclusive."""
     found: dict[str, list[Wrong]] = {}
     for remark in remarks:
         wrong = Wrong(what=remark.text, at_ns=remark.at_ns)

@@ -1,4 +1,4 @@
-"""How much memory and disk servers take over time, and whether that is flat."""
+"""Checks that the servers' memory and disk use stay flat over time."""
 
 import statistics
 from collections.abc import Iterator, Sequence
@@ -15,29 +15,29 @@ from cluster.verdicts import Verdict, Wrong, judge
 PROC: Final = Path("/proc")
 MIB: Final = 1 << 20
 BLOCK_BYTES: Final = 512
-"""What `st_blocks` counts, whatever the file system's own blocks are."""
+"""The unit of `st_blocks`, whatever the file system's block size."""
 FLAT: Final = "memory and disk are flat"
 JUDGED_S: Final = 60.0
-"""A shorter trend says more about when the last snapshot was."""
+"""The shortest trend that is judged: shorter ones mostly show the snapshot cycle."""
 GROWTH_MAX: Final = 1.25
-"""How many times the first third the last third may be,"""
+"""The last third's mean may be this multiple of the first third's, plus the allowance."""
 ALLOWANCE_MIB: Final = 8.0
-"""and how much more than that."""
+"""Growth that is allowed on top of `GROWTH_MAX`."""
 
 
 class Sample(msgspec.Struct, frozen=True):
-    """What one server took at one moment."""
+    """One server's memory and disk use at one moment."""
 
     at_s: float
     server: str
     memory_mib: float
     disk_mib: float
     is_calm: bool = False
-    """No fault will happen any more."""
+    """Taken in the final period without faults."""
 
 
 class Trend(msgspec.Struct, frozen=True):
-    """Averages of the first and of the last third of a time, in MiB."""
+    """Mean use in the first and in the last third of a period, in MiB."""
 
     what: str
     first_mib: float
@@ -46,7 +46,6 @@ class Trend(msgspec.Struct, frozen=True):
 
     @property
     def is_flat(self) -> bool:
-        """Say whether it grew by no more than the margin."""
         return self.last_mib <= self.first_mib * GROWTH_MAX + ALLOWANCE_MIB
 
     @override
@@ -58,14 +57,14 @@ class Trend(msgspec.Struct, frozen=True):
 
 
 def memory_mib(pid: int, kind: str = "Pss") -> float:
-    """Return a process's memory; PSS counts what processes share in equal parts."""
+    """Return a process's memory; PSS divides shared pages among their users."""
     text = (PROC / str(pid) / "smaps_rollup").read_text(encoding="ascii")
     line = next(line for line in text.splitlines() if line.startswith(f"{kind}:"))
     return int(line.split()[1]) / 1024
 
 
 def disk_mib(directory: Path) -> float:
-    """Return what a directory's files take; those that go away meanwhile are nothing."""
+    """Return a directory's disk use, skipping files that are removed meanwhile."""
     blocks = 0
     for path in directory.rglob("*"):
         with suppress(FileNotFoundError):
@@ -74,10 +73,10 @@ def disk_mib(directory: Path) -> float:
 
 
 def find_trends(samples: Sequence[Sample]) -> Iterator[Trend]:
-    """Yield trends of memory and disk, and of both in the calm.
+    """Yield memory and disk trends, for the whole run and for the calm at its end.
 
-    Servers that are killed again and again never live long enough to show a leak: the
-    calm is for that.
+    Servers that are killed repeatedly never live long enough to show a leak, so the
+    final period without faults gets trends of its own.
     """
     calm = [sample for sample in samples if sample.is_calm]
     for when, chosen in (("", samples), (" in the calm", calm)):

@@ -1,7 +1,7 @@
-"""Verdicts on jobs and drains: the log is replayed, and each entry checked on the way.
+"""Checks jobs and drains by replaying the log, entry by entry.
 
-This knows nothing of how the leader plans. It compares the state before an entry with the
-state after it, and demands in the end that nothing is left to do.
+The checks know nothing of how the leader plans. They compare the states before and after
+each entry, and require that no work is pending at the end.
 """
 
 from collections import Counter, defaultdict
@@ -58,11 +58,11 @@ GroupKey = tuple[JobKey, str]
 
 
 Findings = Iterator[tuple[str, str]]
-"""Broken promises, each with what showed it."""
+"""Broken promises, each with a description of the violation."""
 
 
 class Replayed(NamedTuple):
-    """One entry: the command, the state before and after it, and what it led to."""
+    """One replayed entry: its command, the states before and after, and its events."""
 
     at_index: int
     command: Command
@@ -74,8 +74,8 @@ class Replayed(NamedTuple):
 class WorkJudge:
     """Checks every entry of a log.
 
-    `drained` has the nodes that are still closed after a completed drain, each with
-    whether that drain ignored system jobs.
+    `drained` maps each node that is still ineligible after a completed drain to whether
+    that drain ignored system jobs.
     """
 
     def __init__(self) -> None:
@@ -162,7 +162,7 @@ def _cpu(allocations: Iterable[Allocation]) -> int:
 
 
 def _is_alike(one: Allocation, other: Allocation) -> bool:
-    """Say whether two have the same name, or of a system job the same node."""
+    """Say whether two allocations fill one slot: by name, or by node for system jobs."""
     is_same_job = one.job_create_index == other.job_create_index
     if one.job_type.runs_on_every_node:
         return is_same_job and one.node_key == other.node_key
@@ -170,7 +170,7 @@ def _is_alike(one: Allocation, other: Allocation) -> bool:
 
 
 def _judge_records(replayed: Replayed, changes: list[_Changed]) -> Findings:
-    """Demand that ends are final, indexes never fall, and successors link both ways."""
+    """Check that terminal states are final, indexes rise, and successor links agree."""
     before, after = replayed.before.allocations, replayed.after.allocations
     for new in (event.allocation for event in changes):
         old = before.get(new.id, new)
@@ -203,7 +203,7 @@ def _drain_of(state: State, key: NodeKey) -> DrainStrategy | None:
 
 
 def _judge_nodes(replayed: Replayed) -> Findings:
-    """Demand that a node drains if and only if it says how, and is closed meanwhile."""
+    """Check that `drain` agrees with the strategy, and draining nodes are ineligible."""
     for event in replayed.events:
         if not isinstance(event, NodeChanged):
             continue
@@ -255,14 +255,14 @@ def _judge_marks(replayed: Replayed, changes: list[_Changed]) -> Findings:
 
 
 def is_forced(strategy: DrainStrategy, at_ns: int) -> bool:
-    """Say whether a drain need not wait for anything any more."""
+    """Say whether a drain is forced, or its deadline has passed."""
     if strategy.deadline < 0:
         return True
     return 0 < strategy.force_deadline.ns <= at_ns
 
 
 def _drain_blockers(state: State, key: NodeKey) -> list[Allocation]:
-    """Return what holds a node's drain up."""
+    """Return the allocations that keep a node's drain from completing."""
     return [
         one
         for one in state.allocations_on(key)
@@ -286,7 +286,8 @@ def _judge_completions(replayed: Replayed) -> Findings:
             yield DRAINS, f"{ends} before {names}"
         details = (event.node.events[-1].details or {}) if event.node.events else {}
         says_forced = "deadline_reached" in details
-        # Quick agents may have reported since that all is over: it was cut short.
+        # A drain may say `deadline_reached` with no blockers left: their agents may
+        # have reported them stopped after the leader decided to force it.
         may_say = is_forced(strategy, replayed.command.at_ns)
         if (held_up_by and not says_forced) or (says_forced and not may_say):
             yield DRAINS, f"{ends}, and says {details}"
@@ -299,7 +300,7 @@ def _judge_completions(replayed: Replayed) -> Findings:
 def left_behind(
     state: State, drained: dict[NodeKey, bool], served: Collection[NodeKey]
 ) -> Iterator[str]:
-    """Yield what is still on nodes whose drain is over, though their agents live."""
+    """Yield allocations left on drained nodes that have a live agent (`served`)."""
     for key, ignores_system in drained.items():
         if key not in served:
             continue
@@ -315,9 +316,9 @@ def left_behind(
 def unfinished(
     state: State, served: Collection[NodeKey], nodes: Collection[NodeKey]
 ) -> Iterator[str]:
-    """Yield what keeps a cluster from being at rest where there is room for all work.
+    """Yield the work that is still pending, assuming there is capacity for all jobs.
 
-    `nodes` are those that work may be on, `served` those whose agents live.
+    `nodes` may have allocations; `served` are the nodes with a live agent.
     """
     yield from (f"{key} is not registered" for key in served if key not in state.nodes)
     for node_key in nodes:
@@ -328,7 +329,7 @@ def unfinished(
         if node.status is not expected:
             yield f"{node.name} is {node.status}, not {expected}"
     for one in state.evaluations.values():
-        # System jobs may wait for nodes that are full; for all others there is room.
+        # A system job may stay blocked on full nodes; all other jobs have room.
         if not (one.is_terminal or (one.is_blocked and one.type.runs_on_every_node)):
             yield f"evaluation {one.id} of {one.job_id} is {one.status}"
     yield from unfinished_deployments(state)
@@ -341,7 +342,7 @@ def unfinished(
 
 
 def unfinished_in(snapshot: bytes, served: Collection[NodeKey]) -> list[str]:
-    """Return the same of a real server's snapshot, where no agent has perished."""
+    """Return `unfinished` for a real server's snapshot; all agents must be alive."""
     loader = StateLoader()
     for frame in SnapshotScanner().feed(snapshot):
         for piece in decode_frame(frame):
@@ -351,7 +352,7 @@ def unfinished_in(snapshot: bytes, served: Collection[NodeKey]) -> list[str]:
 
 
 def _is_under_way(state: State, allocation: Allocation) -> bool:
-    """Say whether an agent, or the leader, has something to do about it."""
+    """Say whether an allocation still waits for its agent or for the leader."""
     if allocation.is_client_terminal:
         return False
     job = state.job(allocation.job_key)
@@ -428,15 +429,15 @@ UNITS: Final = {
     FINALITY: ("event allocation.reported", "reports"),
     RECORDS: ("event allocation.placed", "placements"),
 }
-"""For each promise what is counted, and what that is called."""
+"""For each promise: the counter of cases checked, and its unit in the verdict."""
 _SECRET: Final = msgspec.json.encode(REDACTED)
 _ANY_SECRET: Final = b'"AAAA"'
-"""Stands for each secret, as text and as bytes: nobody in the lab has a wrong one."""
+"""Replaces redacted secrets; valid as text and as base64. The lab sends no wrong ones."""
 _decoder: Final = msgspec.json.Decoder(Command, dec_hook=from_json_value)
 
 
 def check_work(history: History) -> list[Verdict]:
-    """Judge what became of jobs and drains; nothing where there were no jobs."""
+    """Check jobs and drains; a run without jobs gets no verdicts."""
     bodies = {
         entry.index: _envelope(entry)
         for entry in history.entries
@@ -463,13 +464,13 @@ def check_work(history: History) -> list[Verdict]:
 
 
 def _envelope(entry: Entry) -> Envelope:
-    """Return an entry's body, as one that nobody has asked for before."""
+    """Return an entry's body with a unique origin, so that it is not deduplicated."""
     text = bytes(entry.command).replace(_SECRET, _ANY_SECRET)
     return Envelope(Origin("", "", entry.index), _decoder.decode(text))
 
 
 def _check_rest(history: History, state: State) -> Verdict:
-    """Demand that in the end nothing was left to do on the nodes that jobs may be on."""
+    """Check that no work is pending at the end, in the jobs' datacenters."""
     if not history.run.healed_ns:
         return inconclusive(REST, "it was never healed")
     datacenters = {name for job in state.jobs.values() for name in job.datacenters}

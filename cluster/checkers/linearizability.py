@@ -1,11 +1,11 @@
-"""Whether any order explains what clients were told, found without a look at the log.
+"""Searches for an order of the operations that explains what clients were answered.
 
-Wing and Gong's search with Lowe's memory of what was tried, for each node by itself: a
-history is linearizable if it is so for every object. For servers whose log nobody can
-read this is the only judge; beside the log it is a second opinion, since it shares
-nothing with the first but the model of a node.
+This is Wing and Gong's search with Lowe's memoization, run for each node separately: a
+history is linearizable if it is so for every object. It needs no log, so it is the only
+check for foreign servers. For ours it is a second opinion, which shares only the node
+model with `log.py`.
 
-It is quick while few clients use one node at a time: up to six are no trouble.
+It is fast while few clients use one node at a time: up to six are no trouble.
 """
 
 import functools
@@ -28,24 +28,24 @@ from cluster.verdicts import Verdict, Wrong, inconclusive, judge
 
 SOME_ORDER: Final = "some order explains each node"
 STEPS_MAX: Final = 500_000
-"""Steps for one node, after which nobody knows."""
+"""Search steps for one node, after which the verdict is inconclusive."""
 OPERATIONS_MIN: Final = 100
 SUSPECTS_MAX: Final = 24
-"""Among how many operations before a wrong one is looked for what it contradicts."""
+"""How many earlier operations are searched for those that a wrong one contradicts."""
 
 _SPONTANEOUS: Final = (Verb.END_DRAIN, Verb.MISS)
 """What servers do to a node by themselves."""
 _UNSEEN: Final = (*_SPONTANEOUS, Verb.READY)
-"""What may become of a node without any client of the history: its agent comes back, too."""
+"""Changes that may happen with no client in the history; an agent may also come back."""
 Transitions = Mapping[str, str]
-"""From which states an answer is possible, and the state after it."""
+"""Maps each state in which an answer is possible to the state afterwards."""
 
 
 def check_by_search(history: History, *, steps_max: int = STEPS_MAX) -> Verdict:
     """Search an order for the operations on each node."""
     spontaneous: tuple[Verb, ...] = _UNSEEN
     if not find_gap(history.entries):
-        # A whole log says what servers did by themselves.
+        # A complete log shows which spontaneous changes occurred at all.
         seen = {change.verb for entry in history.entries for change in entry.changes}
         spontaneous = tuple(verb for verb in _SPONTANEOUS if verb in seen)
     found: list[Wrong] = []
@@ -68,7 +68,7 @@ def check_by_search(history: History, *, steps_max: int = STEPS_MAX) -> Verdict:
 
 
 def by_node(operations: Sequence[Operation]) -> dict[str, list[Operation]]:
-    """Return what there is to explain of each node: reads of the list span them all."""
+    """Group operations by node, without list reads, stale reads and failures."""
     nodes: dict[str, list[Operation]] = {}
     for operation in operations:
         is_read = operation.verb is Verb.READ
@@ -84,10 +84,10 @@ def by_node(operations: Sequence[Operation]) -> dict[str, list[Operation]]:
 def _transitions(
     verb: Verb, answer: Answer, seen: str, spontaneous: tuple[Verb, ...]
 ) -> Transitions:
-    """Return what an answer makes of each state from which it is possible.
+    """Return the state transitions that are consistent with an answer.
 
-    What servers may do by themselves they have done only where the answer needs it: a
-    node that drains may still end its drain later.
+    Spontaneous changes are assumed only where the answer needs them: a draining node
+    may still end its drain later.
     """
     possible = {}
     for state in STATES:
@@ -97,7 +97,7 @@ def _transitions(
         for before in reachable:
             after, told, _ = STEPS[verb][before]
             if answer is Answer.UNKNOWN:
-                # What changes nothing explains nothing: it need not have happened.
+                # An unknown outcome that changes nothing can count as never applied.
                 is_possible = told is Answer.DONE and after != state
             elif verb is Verb.READ:
                 is_possible = before == seen
@@ -125,10 +125,10 @@ class Search:
         until: int | None = None,
         without: Collection[int] = (),
     ) -> bool | None:
-        """Say whether some order explains the answers; `None` if that takes too long.
+        """Say whether some order explains the answers; `None` after `steps_max` steps.
 
-        With `until` only so many operations have returned; those called by then may have
-        happened. Those of `without` never took place.
+        With `until`, only that many operations have returned; others called by then
+        have an unknown outcome. The operations numbered in `without` are left out.
         """
         count = len(self._operations) if until is None else until
         end_ns = NEVER if until is None else self._operations[until - 1].returned_ns
@@ -151,8 +151,8 @@ class Search:
     def explain(self, *, steps_max: int = STEPS_MAX) -> Wrong:
         """Return the first operation that no order explains, and what it contradicts.
 
-        All that had returned before it can be explained. It contradicts the latest
-        operations without which it could be, too; there may be none.
+        It contradicts the latest operations whose removal makes the history explicable.
+        There may be none.
         """
         low, high = 0, len(self._operations)
         while high - low > 1:
@@ -172,7 +172,7 @@ class Search:
         )
 
     def _contradicted(self, until: int, steps_max: int) -> list[int]:
-        """Return the smallest part of the latest operations that must be gone."""
+        """Return a minimal set of recent operations whose removal explains the rest."""
 
         def helps(without: Collection[int]) -> bool:
             is_explained = self.is_explained(
@@ -199,11 +199,11 @@ def find_order(  # noqa: PLR0915  one loop; calls would take most of its time
     steps_max: int,
     first: str = ABSENT,
 ) -> bool | None:
-    """Say whether the known operations can be put in an order, unknown ones among them.
+    """Say whether the known operations have a valid order, using unknown ones as needed.
 
-    Calls and returns are a linked list, in the order of time. An operation may come next
-    if its call is before the first return that is left; then both leave the list. Where
-    nothing known can, one of unknown outcome may, that was called by then.
+    Calls and returns form a linked list in time order. An operation may come next if
+    its call precedes the first remaining return; both then leave the list. If no known
+    operation fits, one with an unknown outcome that was called by then is tried.
     """
     # Of the calls and returns at one moment, the calls come first.
     moments = [(one[0], False, number) for number, one in enumerate(known)]
@@ -243,7 +243,7 @@ def find_order(  # noqa: PLR0915  one loop; calls would take most of its time
                     continue
             at = after[at]
             continue
-        # Nothing known can be next: the list begins with something that has returned.
+        # We reached a return, so no known operation fits: try the unknown ones.
         while candidate < len(unknown) and unknown[candidate][0] <= moment[0]:
             twin = twins[candidate]
             if not is_used[candidate] and (twin < 0 or is_used[twin]):
@@ -277,9 +277,9 @@ def find_order(  # noqa: PLR0915  one loop; calls would take most of its time
 
 
 def _twins(unknown: Sequence[tuple[int, Transitions]]) -> list[int]:
-    """Return for each operation the last one before it that does the same, or -1.
+    """Return for each operation the previous one with the same transitions, or -1.
 
-    While that is to be had, there is no need to try this one.
+    While that twin is unused, there is no need to try this operation.
     """
     last: dict[int, int] = {}
     twins = []
@@ -291,9 +291,9 @@ def _twins(unknown: Sequence[tuple[int, Transitions]]) -> list[int]:
 
 @functools.lru_cache(maxsize=16)
 def _marks(count: int) -> Sequence[int]:
-    """Return numbers of which no two sets have the same sum without carry.
+    """Return a random number for each operation (Zobrist hashing).
 
-    So a set of operations is one number, however many they are.
+    Their XOR identifies a set of operations, however large.
     """
     draw = random.Random(count)  # noqa: S311  no secrets
     return [draw.getrandbits(96) for _ in range(count)]

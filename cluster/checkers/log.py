@@ -1,10 +1,10 @@
-"""Verdicts by the log: its order must explain every answer that a client got.
+"""Checks every answer that a client got against the order of the log.
 
-Nothing is searched for. The log is replayed on the model of a node, and each answer is
-compared with what that says at the answer's own index. And the order of the log must be
-one that clients can have seen: what had returned before a call began is not behind it.
+There is no search. The log is replayed on the node model, and each answer is compared
+with the model at the answer's index. The log must also respect real time: an operation
+that returned before another was called does not come after it.
 
-This proves more than that some order exists: it proves this one, over all nodes at once.
+This proves more than that some order exists: it proves this one, across all nodes.
 """
 
 from bisect import bisect_left, bisect_right
@@ -36,9 +36,9 @@ NOT_SENT: Final = "what was not sent is not applied"
 ONE_BODY: Final = "the same index shows the same"
 PROMISES: Final = (NO_LOSS, TRUTH, LINEARIZABLE, NOT_SENT)
 OPERATIONS_MIN: Final = 100
-"""A run with fewer operations in which nothing is wrong has shown nothing."""
+"""A clean run with fewer operations than this is inconclusive."""
 
-# Python 3.11 takes longer to look a member up in its class than to judge an operation.
+# On Python 3.11, looking up an enum member costs more than checking an operation.
 _READ: Final = Verb.READ
 _OTHER: Final = Verb.OTHER
 _END_DRAIN: Final = Verb.END_DRAIN
@@ -47,11 +47,11 @@ _UNKNOWN: Final = Answer.UNKNOWN
 _DECIDED: Final = frozenset({Answer.DONE, Answer.ABSENT, Answer.DRAINING})
 """Answers that a server can give to a write only once it is in the log."""
 _BEATS: Final = frozenset({Verb.READY, Verb.DOWN})
-"""What no entry names, and what has none if it changes nothing."""
+"""Heartbeats: entries do not name them, and one that changes nothing has no entry."""
 
 
 def check_by_log(history: History) -> list[Verdict]:
-    """Judge all operations by the log, which must be there from its first entry."""
+    """Check all operations against the log; inconclusive if the log has a gap."""
     gap = find_gap(history.entries)
     if gap:
         return [inconclusive(promise, gap) for promise in PROMISES]
@@ -64,7 +64,7 @@ def check_by_log(history: History) -> list[Verdict]:
 
 
 class Versions:
-    """The states of one node: `states[i]` is that since entry `indexes[i]`."""
+    """The states of one node: `states[i]` holds from entry `indexes[i]` on."""
 
     __slots__ = ("indexes", "states")
 
@@ -76,13 +76,13 @@ class Versions:
 class Replay:
     """The log, replayed on the model.
 
-    `nodes` has the versions of each node and, as `ALL_NODES`, of the list of them.
-    `told` says for each operation at which entry it is, and with which index and answer
-    it was told; `nameless` are the entries that name no operation.
+    `nodes` has the versions of each node and, under `ALL_NODES`, of the node list.
+    `told` maps each operation to its entry's index, and to the index and answer that
+    its client should get. `nameless` has the entries that name no operation.
     """
 
     def __init__(self, entries: Sequence[Entry]) -> None:
-        # An empty list is of index 1, since one asks with 0 not to wait.
+        # An empty list has index 1: in a request, index 0 means "do not block".
         since = entries[0].index if entries else 1
         self.nodes = {ALL_NODES: Versions(list_state(0), since=since)}
         self.told: dict[str, tuple[int, int, Answer]] = {}
@@ -122,8 +122,8 @@ class Replay:
 class _OrderCheck:
     """Checks one operation after another, in the order in which they returned.
 
-    `ends` has when they did, and `newest` the highest entry that any of them had shown by
-    then: whatever is called later may not be before that.
+    `_ends` has their return times, and `_newest` the highest index that any of them had
+    shown by each time. An operation called later must not be ordered before that.
     """
 
     def __init__(self, replay: Replay) -> None:
@@ -135,10 +135,11 @@ class _OrderCheck:
         self._nothing = Versions()
 
     def run(self, operations: Sequence[Operation]) -> None:
-        """Judge all operations; they are sorted by their return.
+        """Check all operations, which must be sorted by return time.
 
-        Each has a place in the log between two entries, `first` and `last`. A write is at
-        its own entry: there `last` is the one before, as nobody can have seen it yet.
+        Each shows entry `first`, and must have taken effect while the log ended at
+        `last` or earlier. For a write, `first` is its own entry and `last` the one
+        before.
         """
         told, checked = self._replay.told, self._checked
         ends, newest = self._ends, self._newest
@@ -165,7 +166,7 @@ class _OrderCheck:
                 newest.append(max(newest[-1], first))
 
     def _place_read(self, read: Operation) -> tuple[int, int]:
-        """Return since when and until when it was so, (0, 0) if that does not matter."""
+        """Return the range of indexes at which a read is right; (0, 0) to skip it."""
         if read.answer is not _DONE:
             return 0, 0
         index, seen = read.index, read.seen
@@ -181,7 +182,7 @@ class _OrderCheck:
         return index, indexes[at] - 1 if at < len(indexes) else NEVER
 
     def _place_nameless(self, write: Operation) -> tuple[int, int]:
-        """Look for a write that no entry names; heartbeats are never named."""
+        """Place a write that no entry names; heartbeats are never named."""
         if write.answer is Answer.REFUSED:
             self._blame(TRUTH, write, "was refused, and nothing in the log says why")
         if not write.index:
@@ -200,7 +201,7 @@ class _OrderCheck:
     def _place_unlike(
         self, write: Operation, told: tuple[int, int, Answer]
     ) -> tuple[int, int]:
-        """Judge a write whose answer is not that of the log."""
+        """Place a write whose answer differs from the one that the log implies."""
         index, told_index, answer = told
         if write.answer is _UNKNOWN:
             return index, index - 1
@@ -212,7 +213,7 @@ class _OrderCheck:
             return 0, 0
         is_same = write.answer is answer and write.index == index
         if is_same and write.verb in {Verb.DOWN, Verb.MISS}:
-            # A node that was down already: its jobs are looked at once more.
+            # The node was down already, but the entry evaluates its jobs again.
             return index, index - 1
         what = (
             f"was told {write.answer} at {write.index}, the log says"
@@ -245,7 +246,7 @@ class _OrderCheck:
         self._blame(TRUTH, read, what, f"entry {since}")
 
     def _blame_order(self, operation: Operation, last: int) -> None:
-        """Name who had shown first what the operation does not know of."""
+        """Report an operation that missed an entry which an earlier one had shown."""
         position = bisect_right(self._newest, last)
         earlier = self._checked[position - 1]
         what = (
@@ -256,7 +257,7 @@ class _OrderCheck:
 
 
 def check_bodies(shown: Sequence[Operation | Watch]) -> Verdict:
-    """Demand one body for each index on every server: the model knows only a part of it."""
+    """Check that all servers send one body per index; the model covers only part."""
     first: dict[tuple[str, int], Operation | Watch] = {}
     found: list[Wrong] = []
     for one in sorted(shown, key=lambda one: one.returned_ns):

@@ -1,7 +1,7 @@
-"""What each operation does to a node, as far as checkers care: one small table.
+"""A model of what each operation does to a node, as one table of transitions.
 
-A state is a text of `history.node_state`, or `ABSENT`. The model is written from Nomad's
-documentation and not from the state machine, which a test compares it with.
+A state is a string from `history.node_state`, or `ABSENT`. The model is written from
+Nomad's documentation, not from the state machine; a test compares the two.
 """
 
 import itertools
@@ -13,7 +13,7 @@ from nodestate.model.node import ELIGIBLE, INELIGIBLE, NodeStatus
 
 
 class Step(NamedTuple):
-    """The node after an operation, how that is answered, and if the node is modified."""
+    """One transition: the next state, the answer, and whether the node is modified."""
 
     after: str
     answer: Answer
@@ -40,7 +40,7 @@ STATES: Final = (ABSENT, *_NODES)
 
 
 def _step(verb: Verb, state: str) -> Step:
-    """Work out one step; registrations are of nodes that say that they are ready."""
+    """Compute one transition; a registration always has the status `ready`."""
     node = _NODES.get(state)
     if verb is Verb.REGISTER:
         node = node or _Node(NodeStatus.READY, ELIGIBLE, drains=False)
@@ -57,7 +57,7 @@ def _step(verb: Verb, state: str) -> Step:
 
 
 _ALWAYS_WRITTEN: Final = {Verb.EVENT, Verb.DRAIN, Verb.UNDRAIN, Verb.CANCEL_DRAIN}
-"""What modifies a node even where it leaves it as it was."""
+"""Verbs that raise a node's modify index even if its modelled state is unchanged."""
 _CHANGES: Final[Mapping[Verb, Mapping[str, Any]]] = {
     Verb.READY: {"status": NodeStatus.READY},
     Verb.DOWN: {"status": NodeStatus.DOWN},

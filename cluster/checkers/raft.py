@@ -1,7 +1,8 @@
-"""What is judged while a cluster runs: after every tick, entry, message and change.
+"""Checks Raft's invariants in a simulation, at every tick, entry and message.
 
-The promises are those of the Raft paper (figure 3) and of section 5 about what is told
-to others; whether an entry is durable is read from the disks, not asked of the servers.
+They are the safety properties of the Raft paper (figure 3), and section 5's rule that
+state is durable before a message reveals it. Durability is read from the simulated
+disks, not asked of the servers.
 """
 
 import asyncio
@@ -47,25 +48,25 @@ ENDINGS: Final = "every waiter ends"
 NO_SURPRISE: Final = "servers stop for good reasons only"
 
 OP: Final = "op"
-"""How a command's `asked_by` starts that names an operation of the lab's."""
+"""The prefix of `asked_by` in commands that belong to an operation of the lab."""
 
 Trace = list[tuple[float, str, str]]
-"""What happened when on which server, in words."""
+"""Lines of a trace: time, server and text."""
 
 
 class Violation(msgspec.Struct, frozen=True):
-    """A promise that was not kept, and how that was seen."""
+    """A broken promise, and a description of the violation."""
 
     promise: str
     text: str
 
 
 class DurableLog:
-    """One disk's log and hard state, read record by record as its syncs make them so.
+    """The durable log and hard state of one disk, parsed after each sync.
 
-    `terms` has the term of each durable entry; what a snapshot replaced stays known.
-    `first_terms` has the lowest term of an entry that ever was durable at an index.
-    `base_index` is that of the last snapshot mark.
+    `terms` has the term of each durable entry, including compacted ones. `first_terms`
+    has the term of the first entry that was ever durable at each index. `base_index` is
+    the index of the last snapshot mark.
     """
 
     def __init__(self) -> None:
@@ -82,7 +83,7 @@ class DurableLog:
         return self.terms.get(index) == term or index <= self.base_index
 
     def on_sync(self, name: str, durable: bytearray) -> None:
-        """Take what one file holds now; files that are no segment do not matter."""
+        """Parse the newly durable records of a journal segment; ignore other files."""
         match = _SEGMENT.fullmatch(name)
         if match is None:
             return
@@ -95,7 +96,8 @@ class DurableLog:
             if isinstance(record, RecordFault) or record.kind == RecordKind.SYNCED:
                 return
             self._take(record.kind, bytes(record.payload))
-            # One that is made ahead, or made blank again, is not begun yet.
+            # Advance only on a valid record: a preallocated or blanked segment is not
+            # in use yet.
             self._number, self._offset = number, record.end
             offset = record.end
 
@@ -122,7 +124,7 @@ class DurableLog:
 
 
 class Judge:
-    """Watches every server of one cluster, over all their starts."""
+    """Checks every server of one cluster, across restarts."""
 
     def __init__(self, server_ids: Sequence[str]) -> None:
         self.violations: list[Violation] = []
@@ -163,7 +165,7 @@ class Judge:
         return len(self._logs_of(server_id))
 
     def forget(self, server_id: str) -> None:
-        """Expect nothing any more of a server that has another data directory now."""
+        """Forget the terms and votes of a server whose data directory was wiped."""
         self._wiped.setdefault(server_id, []).append(self.durable[server_id])
         self.durable[server_id] = DurableLog()
         self._told_terms[server_id] = 0
@@ -174,7 +176,7 @@ class Judge:
     # One server starts
 
     def on_start(self, server_id: str, journal: Journal) -> None:
-        """Compare what a server found on its disk with what it told and what was there."""
+        """Check a recovered journal against the server's earlier messages and syncs."""
         self._trace(server_id, "starts")
         durable = self.durable[server_id]
         term, voted_for = journal.term(), journal.voted_for()
@@ -195,7 +197,7 @@ class Judge:
         self._watch_journal(server_id, journal)
 
     def _watch_journal(self, server_id: str, journal: Journal) -> None:
-        """Check the entries that a log has, and every later change of it."""
+        """Check the journal's entries, and hook its appends and truncations."""
         append, truncate = journal.append, journal.truncate_from
 
         def watched_append(entries: Sequence[Entry]) -> None:
@@ -226,7 +228,8 @@ class Judge:
                 continue
             logs = (log for one in self.durable for log in self._logs_of(one))
             if index == 1 and all(log.last_index == 0 for log in logs):
-                # The founder lost its power with entry 1 not durable, and so told to nobody.
+                # The founding server lost power before entry 1 was durable, so no peer
+                # saw it.
                 self._log[index, term] = mine
             else:
                 text = f"{server_id} holds another entry {index} of term {term}"
@@ -237,7 +240,7 @@ class Judge:
     def on_tick(
         self, server_id: str, engine: Engine, journal: Journal, seen: "Seen"
     ) -> None:
-        """Look for a new leader, and at what is committed."""
+        """Check a new leader, and an advanced commit index."""
         is_leader, term = engine.is_leader(), engine.term()
         if seen.role != (is_leader, term):
             seen.role = is_leader, term
@@ -253,7 +256,7 @@ class Judge:
                 self.blame(STATE_MACHINE_SAFETY, text)
 
     def check_age(self, server_id: str, applied_index: int, age_s: float) -> None:
-        """Hold a server to having applied all that was committed so long ago."""
+        """Check that a server has applied all that was committed `age_s` ago."""
         at_s = asyncio.get_running_loop().time() - age_s
         known = bisect_right(self._commits, at_s, key=lambda commit: commit[0]) - 1
         if known >= 0 and applied_index < self._commits[known][1]:
@@ -279,7 +282,7 @@ class Judge:
             )
 
     def watch_commits(self, server_id: str, engine: Engine, journal: Journal) -> None:
-        """Look at each commit of a leader, which may be its last deed as such."""
+        """Check each commit as it happens: a leader may step down before the tick ends."""
         advance = engine._advance_commit  # noqa: SLF001  the judge looks inside
 
         def watched_advance() -> None:
@@ -294,9 +297,9 @@ class Judge:
     def _on_leader_commit(
         self, server_id: str, engine: Engine, journal: Journal
     ) -> None:
-        """Hold a leader to it that a majority has the entry, whatever the leader thinks.
+        """Check that a committed entry is durable on a majority of the voters.
 
-        Or had it, on a disk that was emptied while its word was on its way.
+        A disk counts even if it was wiped while its acknowledgement was in flight.
         """
         commit_index = engine.commit_index()
         entry_term, term = journal.term_at(commit_index), engine.term()
@@ -334,7 +337,7 @@ class Judge:
             )
 
     def on_entry(self, server_id: str, index: int, state: State) -> None:
-        """Compare the state after an entry with what it led to elsewhere."""
+        """Compare table indexes and node count after an entry with other servers'."""
         tables = (*state.indexes.values(), len(state.nodes))
         if self._tables.setdefault(index, tables) != tables:
             self.blame(
@@ -342,7 +345,7 @@ class Judge:
             )
 
     def on_events(self, index: int, events: Sequence[Event]) -> None:
-        """Take note that an entry changed something, and of which operation it was."""
+        """Check that an operation changes the state in only one entry."""
         if not events:
             return
         self.on_change(index, events)
@@ -361,7 +364,7 @@ class Judge:
         return ""
 
     def body_at(self, index: int) -> Body:
-        """Return what an applied entry holds, decoded once for all servers."""
+        """Return an applied entry's body, decoded once for all servers."""
         body = self.bodies.get(index)
         if body is None:
             body = self.bodies[index] = decode_body(self.entries[index].body)
@@ -372,7 +375,7 @@ class Judge:
     def on_send(
         self, server_id: str, peer_id: str, message: Message, journal: Journal
     ) -> None:
-        """Hold a server to it that what it says is durable, and that it votes once."""
+        """Check that what a message reveals is durable, and one vote per term."""
         self._trace(server_id, "to {}: {!r}", peer_id, message)
         self.on_message(server_id, peer_id, message)
         match message:
@@ -402,7 +405,8 @@ class Judge:
         if match_index < journal.first_index():
             return
         if message.term < journal.term():
-            # What it tells of was durable; another leader's entry may stand there now.
+            # A late reply: its entry was durable, but a newer leader may have replaced
+            # it.
             term = self.durable[server_id].first_terms.get(match_index)
             if term is not None and term <= message.term:
                 return
@@ -416,9 +420,10 @@ class Judge:
             )
 
     def _check_installed(self, server_id: str, index: int, journal: Journal) -> None:
-        """Demand the snapshot on disk, unless the log has all of it and knows that.
+        """Check that an installed snapshot is on disk, unless the log covers it.
 
-        What the log has need not be durable then: it is committed without this server.
+        In that case the entries need not be durable: they are committed without this
+        server.
         """
         if _holds(journal, index, self._committed.get(index, 0)):
             return
@@ -447,7 +452,7 @@ class Judge:
 
 
 class Seen(msgspec.Struct):
-    """What was last seen of one start of a server: `role` is whether it leads, and its term."""
+    """What was last seen of a server since its start; `role` is (is leader, term)."""
 
     commit_index: int = 1
     role: tuple[bool, int] = (False, 0)
@@ -465,7 +470,7 @@ def _told_term(message: Message) -> int:
 
 
 def _holds(journal: Journal, index: int, term: int) -> bool:
-    """Say whether a log has that entry, or goes on behind it."""
+    """Say whether a log has that entry, or has been compacted past its index."""
     if index < journal.first_index() - 1:
         return True
     return index <= journal.last_index() and journal.term_at(index) == term

@@ -1,4 +1,4 @@
-"""Verdicts on a storm of another system, whose keys are judged as registers.
+"""Checks a storm against a foreign system, whose keys are modelled as registers.
 
 An operation's `node` is its key. `seen` is the value that it read or wrote, or `1 to 2`
 for a compare-and-swap. There are few values, so that swaps often succeed.
@@ -28,9 +28,10 @@ KINDS_MIN: Final = 10
 
 
 def check_registers(history: History) -> list[Verdict]:
-    """Judge operations, faults and the last reads.
+    """Check linearizability, the effect of the faults, and the final reads.
 
-    Roles are only drawn: no system promises to report role and term of the same moment.
+    Roles are shown in the report but not checked: no system promises to report its role
+    and term atomically.
     """
     operations, healed_ns = history.operations, history.run.healed_ns
     kinds = {fault.kind for fault in history.faults if fault.observed}

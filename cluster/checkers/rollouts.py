@@ -17,11 +17,12 @@ ROLLOUTS: Final = "updates and drains leave enough running"
 def check_entry(
     before: State, after: State, command: Command, events: Iterable[Event]
 ) -> Iterator[str]:
-    """Yield where an update or a drain took too many down, or success was claimed early.
+    """Yield where an update or a drain stopped too many, or success came too early.
 
-    Crashes and lost nodes may take any number down. But an entry that takes a healthy
-    instance away by choice must leave at most `max_parallel` down or unjudged, whatever
-    the cause: that of `update` for an update, that of `migrate` for a drain.
+    Crashes and lost nodes may take any number of allocations down. But an entry that
+    stops a healthy one on purpose must leave at most `max_parallel` down or not yet
+    healthy, whatever the cause. An update uses the `update` block's limit, a drain the
+    `migrate` block's.
     """
     is_drain = isinstance(command, MarkAllocations) and command.is_paced
     reduced: dict[tuple[JobKey, str], None] = {}
@@ -40,12 +41,14 @@ def check_entry(
         group = None if job is None else job.group(name)
         if job is None or group is None or update_of(job, group) is None:
             continue
-        # Before the upgrade there are no deployments; a late plan may be of another version.
+        # Old state versions have no deployments, and a late plan may be for another job
+        # version.
         if not after.deployments_of(key):
             continue
         block = group.migrate if is_drain else group.update
         allowed = 0 if block is None else block.max_parallel
-        # Health as it was before: an in-place update resets it, and the tasks run on.
+        # Use health from before the entry: an in-place update resets it, but the tasks
+        # run on.
         up_count = sum(
             one.task_group == name
             and _is_up(before, one)
@@ -61,7 +64,7 @@ def _stays(allocation: Allocation) -> bool:
 
 
 def _is_up(state: State, allocation: Allocation) -> bool:
-    """Say whether it is a healthy instance; a canary is none until it is promoted."""
+    """Say whether an allocation is running and healthy, and no unpromoted canary."""
     node, status = state.node(allocation.node_key), allocation.deployment_status
     return (
         _stays(allocation)

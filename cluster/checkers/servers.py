@@ -1,7 +1,7 @@
-"""Verdicts on what servers say of themselves, and on what was done to them.
+"""Checks the servers' own status reports, and the effect of the faults.
 
-All of it is seen from outside: roles and terms, the digest that each makes of its state at
-the same indexes, and whether clients were served once all faults were over.
+Everything is observed from outside: roles and terms, state digests at equal indexes,
+and whether clients were served after the last fault.
 """
 
 from collections import Counter
@@ -27,11 +27,11 @@ LEADER: Final = "leader"
 
 
 def check_replicas(history: History) -> list[Verdict]:
-    """Judge what servers said of themselves."""
+    """Check the roles, terms and digests that the servers reported."""
     servers = history.servers
     if not servers:
         return []
-    # The simulation compares whole states, and has no digests of them.
+    # The simulation compares whole states instead of digests.
     digests = [one for one in servers if one.digest]
     is_compared = digests and len(history.run.servers) != 1
     verdicts = [_check_digests(digests)] if is_compared else []
@@ -42,7 +42,7 @@ def check_replicas(history: History) -> list[Verdict]:
 
 
 def _check_digests(servers: Sequence[ServerState]) -> Verdict:
-    """Compare digests of the same index; only those that two servers have say anything."""
+    """Compare digests at equal indexes; only those from two servers are counted."""
     first: dict[int, ServerState] = {}
     compared: set[tuple[int, str]] = set()
     found = []
@@ -75,9 +75,9 @@ def _rivals(servers: Sequence[ServerState]) -> Iterator[Wrong]:
 
 
 def _forgotten_terms(servers: Sequence[ServerState]) -> Iterator[Wrong]:
-    """Yield servers that are in an earlier term than one that they have led in.
+    """Yield servers whose term is lower than one in which they were leader.
 
-    A term that nobody was told of may be forgotten, and so may all with the disk.
+    A term that no peer has seen may be forgotten, and a wiped disk forgets all terms.
     """
     led: dict[tuple[str, int], int] = {}
     for state in servers:
@@ -91,7 +91,7 @@ def _forgotten_terms(servers: Sequence[ServerState]) -> Iterator[Wrong]:
 
 
 def check_progress(history: History) -> Verdict:
-    """Demand that clients are served once everything is healed and has settled."""
+    """Check that clients are served from `SETTLE_NS` after the last fault on."""
     healed_ns = history.run.healed_ns
     if not healed_ns:
         return inconclusive(PROGRESS, "it was never healed")
@@ -131,9 +131,9 @@ def _was_starved(operation: Operation, servers: Sequence[ServerState]) -> bool:
 
 
 def check_faults(faults: Sequence[Fault], kinds_min: int = 0) -> Verdict:
-    """Count the faults that showed somewhere: without any, nothing was put to the test.
+    """Count the faults with an observed effect; a run without any is inconclusive.
 
-    Kinds that did not show are named; they count as not done, and prove nothing.
+    Kinds of fault that had no effect are listed in the verdict, and are not counted.
     """
     done = [one for one in faults if not one.skipped and one.kind not in REMEDIES]
     seen = [one for one in done if one.observed]

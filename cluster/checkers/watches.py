@@ -1,9 +1,8 @@
-"""Verdicts on blocking reads: what a watcher was shown, and when.
+"""Checks blocking reads: what each watcher was shown, and when.
 
-The replayed log says what was so at each index. When an answer was possible is known from
-outside alone: a server that says that it has applied a change can tell it to whoever
-waits. Times are judged only where nothing was being done to the cluster, since what holds
-up a server, or the way to it, is no fault of its own.
+The replayed log gives the state at each index. The servers' status reports give the
+time: a server that has applied a change must wake its watchers. Timing is checked only
+in periods without faults, since a fault may delay a correct server.
 """
 
 from bisect import bisect_right
@@ -37,11 +36,11 @@ CUT_OFF: Final = "watchers are told that their server is cut off"
 WATCHES_MIN: Final = 20
 
 LATE_NS: Final = 1_000_000_000
-"""How long a server on a busy machine may take for what it can do at once."""
+"""How late a server on a busy machine may send an answer that is due."""
 ALONE_NS: Final = 4_000_000_000
-"""How long one that is cut off may go on naming a leader: some election timeouts."""
+"""How long an isolated server may still report a leader: a few election timeouts."""
 WAIT_SHARE: Final = 17 / 16
-"""A wait is drawn out by up to a sixteenth, so that not all end together."""
+"""Servers add up to a sixteenth of jitter to a wait, so that waits end apart."""
 ISOLATING: Final = frozenset({"isolate", "strand"})
 ONE_WAY: Final = "is_one_way=True"
 _UNIT: Final = "answers"
@@ -78,9 +77,9 @@ def check_watches(history: History) -> list[Verdict]:
 
 
 def _until_recovered(history: History, server: str) -> list[Fault]:
-    """Return the faults, each lasting until a server answers for the cluster again.
+    """Return the faults, each extended until `server` next served a fresh request.
 
-    Servers that were killed have to start and elect a leader first, however long that takes.
+    Killed servers have to start and elect a leader first, however long that takes.
     """
     asked = [one for one in history.operations if one.server == server]
     if not asked:
@@ -98,7 +97,7 @@ def _until_recovered(history: History, server: str) -> list[Fault]:
 
 
 class Calm:
-    """When nothing was being done to the cluster, nor had just been."""
+    """The periods in which no fault was active, or had just ended."""
 
     def __init__(self, faults: Sequence[Fault]) -> None:
         done = [one for one in faults if not one.skipped]
@@ -107,18 +106,18 @@ class Calm:
         self._ends = list(accumulate((end for _, end in spans), max))
 
     def holds(self, from_ns: int, to_ns: int) -> bool:
-        """Say whether it was calm all that time."""
+        """Say whether the whole interval was free of faults."""
         before = bisect_right(self._begins, to_ns)
         return before == 0 or self._ends[before - 1] < from_ns
 
 
 def _end_of(watch: Watch) -> int:
-    """Return when a watch had to be answered at the latest."""
+    """Return when a watch was answered, or was overdue if that is earlier."""
     return min(watch.returned_ns, _over_ns(watch) + LATE_NS)
 
 
 def _over_ns(watch: Watch) -> int:
-    """Return when its wait is over, drawn out as far as it may be."""
+    """Return when a watch's wait ends, with the largest jitter."""
     return watch.called_ns + int(watch.wait_ms * 1_000_000 * WAIT_SHARE)
 
 
@@ -134,10 +133,10 @@ def _wrong(watch: Watch, what: str, *contradicts: str) -> Wrong:
 
 
 def _steps_back(watches: Sequence[Watch]) -> Iterator[Wrong]:
-    """Yield answers of index 0, and ones that are older than what that server showed.
+    """Yield answers with index 0, or with a lower index than that server showed before.
 
-    Another server may lag, and says so by when it heard of the leader. After a restore
-    everything may begin anew.
+    A different server may lag, and says so in its last-contact header. After a snapshot
+    restore, indexes may start again.
     """
     newest: dict[tuple[str, str, int], int] = {}
     for watch in sorted(watches, key=lambda one: one.returned_ns):
@@ -154,7 +153,7 @@ def _steps_back(watches: Sequence[Watch]) -> Iterator[Wrong]:
 
 
 def _woken_in_vain(watches: Sequence[Watch]) -> Iterator[Wrong]:
-    """Yield answers that came before the wait was over and told nothing new."""
+    """Yield answers that came before the wait was over, without a newer index."""
     for watch in watches:
         waited_ms = (watch.returned_ns - watch.called_ns) / 1e6
         is_news = watch.index > watch.asked_index or watch.asked_index == 0
@@ -183,7 +182,7 @@ def _shown_wrongly(watches: Sequence[Watch], replay: Replay) -> Iterator[Wrong]:
 def _woken_late(
     watches: Sequence[Watch], replay: Replay, servers: Sequence[ServerState]
 ) -> Iterator[Wrong]:
-    """Yield watches that waited on though there was something to tell."""
+    """Yield watches answered late: after a change was applied, or the wait was over."""
     nothing, time_of = Versions(), attrgetter("at_ns")
     samples = defaultdict(list)
     for state in servers:
@@ -204,9 +203,9 @@ def _woken_late(
 
 
 def _held_up_ns(during: Sequence[ServerState], watch: Watch) -> int:
-    """Return how long its server was not heard of, or had no processor, during a watch.
+    """Return how long a watch's server was silent or starved of processor time.
 
-    A machine that is too busy lets everything wait, and the watch may have begun late.
+    An overloaded machine delays everything, including the start of the watch.
     """
     gaps_ns = [after.at_ns - before.at_ns for before, after in pairwise(during)]
     if watch.answer is not Answer.DONE or len({one.term for one in during}) > 1:
@@ -216,7 +215,7 @@ def _held_up_ns(during: Sequence[ServerState], watch: Watch) -> int:
 
 
 class CutOff(NamedTuple):
-    """A watch on a server that no other one could reach, or be reached by, since then."""
+    """A watch on a server that was isolated in both directions from `since_ns` on."""
 
     watch: Watch
     since_ns: int
@@ -227,14 +226,14 @@ def waits_on_cut_off(
 ) -> Iterator[CutOff]:
     """Yield the watches that should have ended while their server was cut off.
 
-    Only where nothing else was done to it meanwhile.
+    Only isolations that no other fault interferes with are considered.
     """
     done = [one for one in faults if not one.skipped]
     for fault in done:
         if fault.kind not in ISOLATING or ONE_WAY in fault.details:
             continue
         if len(fault.targets) != 1 or not fault.observed:
-            continue  # several may elect a leader, and so may one that has no others
+            continue  # several servers may elect a leader, and so may a single-server cluster
         began_ns, ended_ns = fault.began_ns, fault.ended_ns
         is_long = ended_ns > began_ns + ALONE_NS
         if not is_long or any(_interferes(other, fault) for other in done):
@@ -246,7 +245,7 @@ def waits_on_cut_off(
 
 
 def _end_alone(watch: Watch) -> int:
-    """Return when a watch was answered, or should have been, on a server that is cut off."""
+    """Return when a watch on an isolated server was answered, or was overdue."""
     return min(watch.returned_ns, _over_ns(watch) + ALONE_NS)
 
 
@@ -259,7 +258,7 @@ def _interferes(other: Fault, fault: Fault) -> bool:
 
 
 def told_nothing(waits: Iterable[CutOff]) -> Iterator[Wrong]:
-    """Yield who had no answer in time, or one that names a leader that is out of reach."""
+    """Yield watches on isolated servers that ended late, or reported a leader."""
     for watch, since_ns in waits:
         alone_s = (watch.returned_ns - since_ns) / 1e9
         if watch.returned_ns > _end_alone(watch):
