@@ -1,9 +1,10 @@
 """Scenarios drawn from seeds: short ones for the simulation, long storms for real servers.
 
-A simulated scenario has some kinds of faults and not others, at rates of its own, so that
-what one kind hides another shows (swarm testing). Real time is too dear for that: a storm
-deals all kinds like cards. Neither asks for more than was promised: damage that outlives a
-restart is kept to a fixed minority of simulated disks, and to one real disk at a time.
+Each simulated scenario has a random subset of the faults, at rates of its own, so that
+one kind cannot always mask another (swarm testing). Real time is too costly for that: a
+storm goes through all kinds in shuffled order. Both stay within what the product
+promises: damage that survives a restart hits a fixed minority of simulated disks, and
+one real disk at a time.
 """
 
 import random
@@ -45,7 +46,7 @@ SETTINGS: Final = {
 
 
 ENDLESS_SHARE: Final = 0.1
-"""How many simulated faults last until the scenario ends."""
+"""The share of simulated faults that last until the scenario ends."""
 HOUR_MS: Final = 3_600_000
 FAR_JUMPS_MS: Final = 12 * HOUR_MS
 OLD_STATE_EVERY: Final = 5
@@ -99,7 +100,7 @@ CHOICES: Final[Mapping[str, Choices]] = {
     "lose_answers": {"target": _SOME},
     "park_watchers": {"count": (30,)},
 }
-"""What each kind is told, whom it is done to and for how long, where that is not as usual."""
+"""The values drawn for each kind's parameters, and for unusual targets and durations."""
 REAL_CHOICES: Final[Mapping[str, Choices]] = {
     "kill_when": {"target": (FOLLOWER,)},  # the leader cannot begin to lead
     "bridge": {"target": (FOLLOWER,)},  # followers have nothing to say to each other
@@ -110,7 +111,7 @@ REAL_CHOICES: Final[Mapping[str, Choices]] = {
     "flood": {"count": (200,)},
     "park_watchers": {"count": (200,)},
 }
-"""Where real servers, with their greater load, need something else."""
+"""Overrides of `CHOICES` for real servers, which carry more load."""
 VARIANTS: Final[Mapping[str, tuple[str, Choices]]] = {
     "power_off": (
         "power_loss",
@@ -150,22 +151,22 @@ SCENARIOS: Final = {
     "calm": "",
     WORK: f"{_KILLS} pause cut isolate break|refuse slow slow_disk transfer save_snapshot",
 }
-"""The kinds that a simulated scenario may have; those joined by `|` are drawn as one."""
+"""The kinds of fault in each family of scenarios; kinds joined by `|` are drawn as one."""
 _TRAPS: Final = ("kill_when", "tear_write", "fail_disk", "read_only", "fill_disk")
-"""These wait for their moment: they are left on, and a `start` comes later."""
+"""Faults that wait for a trigger: they get no end, and a `start` step follows them."""
 
 STORM_GAP_MS: Final = (300, 2000)
 STORM_LASTS_MS: Final = range(400, 2500)
 STORM_QUIET_MS: Final = 8000
-"""How long clients go on in the end: whoever is not served then has a reason to complain."""
+"""How long clients go on after the last fault, to check that they are served again."""
 STORM_KINDS_MIN: Final = 10
 STORM_FIRST: Final = ("stall_syncs", "starve", "lose_sectors", "power_off")
-"""Even a short storm has these: what they bring to light, nothing else shows from outside."""
+"""Faults dealt early in every storm: they expose bugs that no other shows from outside."""
 
 WORK_DURATION_MS: Final = 12_000
 WORK_BEGINNING_MS: Final = 1_500
 WORK_QUIET_MS: Final = (8_000, 8_000, 8_000, 70_000)
-"""How long nothing may be written: sometimes longer than any loop of the leader's sleeps."""
+"""How long the log must stay idle; 70 s outlasts the sleep of every leader service."""
 WORK_SETTINGS: Final = {
     "raft_heartbeat_s": 0.25,
     "election_timeout_s_min": 0.75,
@@ -192,7 +193,7 @@ WORK_STEPS: Final[Mapping[type[ops.WorkStep], tuple[float, Mapping[str, Any]]]] 
     ops.Perish: (0.4, {}),
     ops.FailTask: (1, {}),
 }
-"""Each kind with its weight and its fields: their choices, or how often they are true."""
+"""Each step's weight and fields; a field has choices, or the chance of being true."""
 
 
 def _draw_step(
@@ -241,7 +242,7 @@ def draw_storm(
 
 
 def _deal(rng: random.Random, kinds: Sequence[str]) -> Iterator[str]:
-    """Yield kinds without end: none comes again before all have been there."""
+    """Yield kinds endlessly, in shuffled rounds that each contain all of them."""
     first = [one for one in STORM_FIRST if VARIANTS.get(one, (one,))[0] in kinds]
     rest = [one for one in kinds if one not in first]
     while kinds:
@@ -257,9 +258,10 @@ def draw_scenario(
     kinds: str = "all",
     duration_ms: int = DURATION_MS,
 ) -> Scenario:
-    """Return the scenario of a seed, on as many servers as asked or as it draws.
+    """Return the scenario of a seed; the seed also draws the default server count.
 
-    In a longer one more happens; one with jobs has a length of its own.
+    A longer scenario has more faults and operations. One with jobs ignores
+    `duration_ms`.
     """
     rng = random.Random(f"schedule {seed}")  # noqa: S311  it has to be repeatable
     drawn_count = rng.choice(SERVER_COUNTS)
@@ -283,7 +285,8 @@ def draw_scenario(
         environment=Environment(
             delay_ms_max=rng.choice((1.0, 4.0, 20.0, 60.0)),
             sync_ms_max=rng.choice((1.0, 3.0, 15.0, 40.0)),
-            # Deadlines and delays of work are told by wall clocks.
+            # Drain deadlines and reschedule delays follow wall clocks: keep those
+            # close.
             clock_offset_ms_max=rng.choice(
                 (0, 0, 1000, 1000 if has_jobs else 3_600_000)
             ),
@@ -307,7 +310,7 @@ def draw_scenario(
 def has_far_jumps(steps: Sequence[Step]) -> bool:
     """Say whether clocks jump so far that state version 4 is needed from the start.
 
-    Before it, a timestamp that is a day ahead expires every idempotency key.
+    Before version 4, a timestamp that is a day ahead expires every idempotency key.
     """
     jumps = (one.parameters for one in steps if one.fault == "jump_clock")
     return sum(abs(int(one.get("by_ms", 0))) for one in jumps) >= FAR_JUMPS_MS
@@ -345,7 +348,7 @@ def _draw_faults(
         step = _draw_step(rng, name, at_ms, LASTS_MS, more)
         later_ms = at_ms + 20 + rng.randrange(DOWN_MS)
         if step.target in _ONE and (rng.random() < 0.4 or len(names) == 1):
-            # A name hits also while nobody leads.
+            # Unlike a role, a server's name is a valid target while there is no leader.
             step = replace(step, target=rng.choice(names))
         if step.fault in _TRAPS:
             yield replace(step, for_ms=0)
@@ -360,7 +363,7 @@ def _draw_faults(
 def _draw_operations(
     rng: random.Random, names: Sequence[str], duration_ms: int
 ) -> list[Operation]:
-    """Draw what clients do; few nodes, so that they get into each other's way."""
+    """Draw the clients' operations, on few nodes so that they conflict."""
     nodes = [f"n{number}" for number in range(rng.choice((1, 2, 4)))]
     count = rng.choice((20, 40, 60)) * duration_ms // DURATION_MS
     read_share, retried_share = rng.choice((0.1, 0.3, 0.5)), rng.choice((0.0, 0.5, 1.0))
@@ -393,7 +396,7 @@ class _Clients(NamedTuple):
                 is_consistent=is_consistent,
             )
         verb = rng.choice((*VERBS, "register", "register", "close", "open"))
-        # Its services do not ask again: the next leader has services of its own.
+        # Only a leader proposes missed heartbeats, and it never retries them.
         is_retried = rng.random() < self.retried_share and verb != Verb.MISS
         return ops.Write(
             at_ms=at_ms,
@@ -442,8 +445,8 @@ def operations_of(scenario: Scenario) -> list[Operation]:
 def _draw_work(rng: random.Random, servers: Sequence[str]) -> Iterator[Operation]:
     """Draw what agents and operators do.
 
-    A few small nodes and a few jobs, so that drains, updates and failures meet each other,
-    and there is sometimes no room.
+    There are few small nodes and few jobs, so that drains, updates and failures
+    overlap, and capacity sometimes runs out.
     """
     nodes = [f"n{number}" for number in range(1, rng.randrange(3, 7))]
     jobs = rng.sample(sorted(JOBS), rng.randrange(1, 5))

@@ -1,7 +1,8 @@
 """Agents and operators, for simulated and real servers.
 
-The agents are the product's own (`nodestate.agents`). Nobody writes down what they or the
-operators are told: what came of it is in the log, where `cluster.checkers.jobs` judges it.
+The agents are the product's own (`nodestate.agents`). Answers to agents and operators
+are not in the history: their effects are in the log, which `cluster.checkers.jobs`
+checks.
 """
 
 import asyncio
@@ -31,14 +32,14 @@ from nodestate.testing.simulated.ports import SeededIds
 
 NO_TASK_DROPPED: Final = "no running task is dropped wrongly"
 DATACENTER: Final = "work"
-"""No other node is there, so what clients do to their nodes does not disturb the jobs."""
+"""The agents' own datacenter, so that the clients' nodes do not disturb the jobs."""
 SPARES: Final = ("spare1", "spare2")
 SPARE_CPU: Final = 50_000
 LOOK_S: Final = 0.5
 LOOKS_AT_REST: Final = 4
 MS: Final = 1_000_000
 PROGRESS_DEADLINE_NS: Final = 365 * 86_400_000 * MS
-"""Beyond any jump of a clock: every deployment has to succeed."""
+"""Longer than any clock jump, so that every deployment has to succeed."""
 BEHAVIOUR: Final = Behaviour(
     start=Span(0, 200 * MS),
     run=Span(0, 4000 * MS),
@@ -48,9 +49,9 @@ BEHAVIOUR: Final = Behaviour(
 
 
 class Jobs(ABC):
-    """The agents and operators of one run; an engine says how they reach its servers.
+    """The agents and operators of one run; a subclass connects them to its servers.
 
-    `agents` has those that have not perished, `counts` what became of operators' requests.
+    `agents` has the live agents; `counts` has the outcomes of the operators' requests.
     """
 
     def __init__(self, stage: Stage, clock: Clock, seed: int) -> None:
@@ -73,10 +74,10 @@ class Jobs(ABC):
 
     @abstractmethod
     async def unfinished(self) -> list[str]:
-        """Return what is left to do, by the leader's state."""
+        """Return the work that is still pending in the leader's state."""
 
     def take(self, step: ops.WorkStep) -> None:
-        """Begin a step; one for an agent that does not exist does nothing."""
+        """Start a step; a step for an agent that does not exist is ignored."""
         if isinstance(step, ops.OrderStep):
             self._orders.append(self._stage.begin(self.order(step)))
             return
@@ -118,15 +119,16 @@ class Jobs(ABC):
     def _end_agent(self, key: NodeKey) -> None:
         self._lives[key].cancel()
         agent = self.agents.pop(key)
-        # An agent kills what a server's list leaves out. Nothing in the lab removes a live
-        # allocation, so each such kill is a server that answered from an old state.
+        # An agent kills tasks that are missing from a server's list. The lab never
+        # removes a live allocation, so each such kill means that a server answered from
+        # a stale state.
         for one in agent.dropped:
             self.counts["tasks dropped"] += 1
             text = f"was sent a list without {one.name} ({one.id})"
             self._stage.remark(NO_TASK_DROPPED, f"{agent.identity.name} {text}")
 
     async def come_to_rest(self, within_s: float) -> list[str]:
-        """Make room for all work, wait until it is done, and return what is not."""
+        """Add spare nodes, wait for all work to finish, and return what is unfinished."""
         for name in SPARES:
             self.take(ops.Enlist(at_ms=0, node=name, cpu=SPARE_CPU))
         for agent in self.agents.values():
@@ -146,7 +148,7 @@ class Jobs(ABC):
         return []
 
     async def finish(self) -> None:
-        """End the agents, and wait for the operators' last answers."""
+        """Stop the agents, and wait for the operators' pending requests."""
         for key in list(self.agents):
             self._end_agent(key)
         tasks = [*self._lives.values(), *self._orders]
@@ -163,7 +165,7 @@ async def _live(agent: NodeAgent) -> None:
 
 
 class _Task(TaskMachine):
-    """A simulated allocation that a scenario can let fail."""
+    """A simulated allocation that a scenario can make fail."""
 
     def __init__(
         self, assigned: Assignment, changed: Callable[[], None], seed: str, now_ns: int
@@ -172,7 +174,7 @@ class _Task(TaskMachine):
         self._changed = changed
 
     def fail(self, now_ns: int) -> bool:
-        """Fail for good if it runs; not a system job's, which nobody would replace."""
+        """Fail the task if it is running; skip system jobs, which are not rescheduled."""
         job = self.assignment.job
         if self.phase is not Phase.RUNNING or job is None or job.type == "system":
             return False
@@ -183,7 +185,7 @@ class _Task(TaskMachine):
 
 
 def identity_of(name: str, cpu: int = 0) -> Identity:
-    """Return the node that a scenario calls so; its id depends on the name alone."""
+    """Return the identity of a scenario's node; its id depends on the name alone."""
     spec = FleetSpec(
         node_count=1,
         seed=name,
@@ -196,7 +198,7 @@ def identity_of(name: str, cpu: int = 0) -> Identity:
 
 
 def job_of(step: ops.RunJob) -> dict[str, Any]:
-    """Return a job of one group; what fails is replaced after a while, for ever."""
+    """Return a job of one group; failed allocations are rescheduled without limit."""
     task = {
         "Name": "task",
         "Driver": "exec",

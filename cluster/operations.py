@@ -1,6 +1,6 @@
 """What clients, operators and agents do in a scenario, as data.
 
-Whoever asks names a server, or `leader` or `follower`: whoever is that by then.
+An operation names a server, or `leader` or `follower`, resolved when it is sent.
 """
 
 from typing import Annotated
@@ -12,10 +12,11 @@ Percent = Annotated[int, Meta(ge=0, le=100)]
 
 
 class Workload(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What clients do meanwhile, as drawn from the seed.
+    """The clients' operations that are drawn from the seed.
 
-    `clients` ask one thing after another, `operations_per_s` all together, about `nodes`
-    nodes; `watchers` watch these. Retries follow an unknown outcome, elsewhere.
+    `clients` each send one request at a time, `operations_per_s` in total, about
+    `nodes` nodes; `watchers` watch those nodes. A retry follows an unknown outcome, and
+    goes to another server.
     """
 
     clients: Annotated[int, Meta(ge=0, le=10_000)] = 4
@@ -34,7 +35,7 @@ class _Operation(
     gc=False,
     forbid_unknown_fields=True,
 ):
-    """What each has: when, in virtual milliseconds from the start."""
+    """Any operation; `at_ms` is its time from the start of the scenario."""
 
     at_ms: int
 
@@ -50,7 +51,7 @@ class _Request(_Operation, frozen=True, kw_only=True):
 
 
 class Write(_Request, frozen=True, kw_only=True, tag="write"):
-    """Have a server propose a command of operation `op` about one node."""
+    """Have a server propose the command `verb` for one node."""
 
     verb: str
     node: str
@@ -65,7 +66,7 @@ class Read(_Request, frozen=True, kw_only=True, tag="read"):
 
 
 class Follow(_Request, frozen=True, kw_only=True, tag="follow"):
-    """Watch one node, or all for "", on a server by blocking reads, until it is gone."""
+    """Watch one node (all for "") with blocking reads on one server."""
 
     node: str
     wait_ms: int
@@ -75,21 +76,21 @@ class Follow(_Request, frozen=True, kw_only=True, tag="follow"):
 
 
 class Enlist(_Operation, frozen=True, kw_only=True, tag="enlist"):
-    """Start the agent of a node, which registers it, with room for so much work."""
+    """Start an agent, which registers its node with `cpu` MHz of capacity."""
 
     node: str
     cpu: int
 
 
 class Hush(_Operation, frozen=True, kw_only=True, tag="hush"):
-    """Let an agent say nothing for a while; what it runs goes on."""
+    """Silence an agent for a while; its tasks keep running."""
 
     node: str
     for_ms: int
 
 
 class Perish(_Operation, frozen=True, kw_only=True, tag="perish"):
-    """End an agent and its node for good; nobody is told."""
+    """Stop an agent for good, without telling the servers."""
 
     node: str
 
@@ -103,7 +104,7 @@ class FailTask(_Operation, frozen=True, kw_only=True, tag="fail_task"):
 class RunJob(_Request, frozen=True, kw_only=True, tag="run_job"):
     """Register a job of one group, or another version of it.
 
-    With `update_parallel` it has an update block, whose canaries are promoted automatically.
+    With `update_parallel` the job has an update block, with automatic promotion.
     """
 
     job: str
@@ -114,11 +115,11 @@ class RunJob(_Request, frozen=True, kw_only=True, tag="run_job"):
     update_parallel: int = 0
     canary: int = 0
     only_on: str = ""
-    """The one node that it may run on."""
+    """If set, the only node that the job may run on."""
 
 
 class StopJob(_Request, frozen=True, kw_only=True, tag="stop_job"):
-    """Stop a job, or forget it."""
+    """Stop a job, or purge it."""
 
     job: str
     is_purge: bool = False
@@ -140,20 +141,20 @@ class UndrainNode(_Request, frozen=True, kw_only=True, tag="undrain_node"):
 
 
 class OpenNode(_Request, frozen=True, kw_only=True, tag="open_node"):
-    """Open a node for placements, or close it."""
+    """Make a node eligible for placements, or ineligible."""
 
     node: str
     is_open: bool
 
 
 class EvaluateNode(_Request, frozen=True, kw_only=True, tag="evaluate_node"):
-    """Have all looked at that concerns a node."""
+    """Create evaluations for the jobs that concern a node."""
 
     node: str
 
 
 class PurgeNode(_Request, frozen=True, kw_only=True, tag="purge_node"):
-    """Forget a node; its agent, if it lives, registers it again."""
+    """Purge a node; its agent, if alive, registers it again."""
 
     node: str
 

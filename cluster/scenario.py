@@ -1,4 +1,4 @@
-"""Scenarios: what is done to a cluster and asked of it, as TOML, for both engines.
+"""Scenarios: the faults and operations of one run, as TOML, for both engines.
 
     name = "a leader dies while a snapshot is due"
     seed = 7
@@ -9,9 +9,9 @@
       { at_ms = 900, fault = "isolate", target = "follower", until = "snapshot_needed" },
     ]
 
-A step names a fault of the catalogue (`cluster.faults`), whom it is done to, and what else that
-fault may be told. Clients do what `workload` says, drawn from the seed, and what is listed
-under `operations` to the letter. Reading is strict: an error names the key that is wrong.
+A step names a fault of the catalogue (`cluster.faults`), its target and its parameters.
+Clients run the operations listed under `operations`, and others drawn from the seed as
+`workload` says. Parsing is strict: an error names the key that is wrong.
 """
 
 import difflib
@@ -39,15 +39,15 @@ Time = Annotated[int, Meta(ge=0, le=DURATION_MS_MAX)]
 
 
 class ScenarioError(Exception):
-    """What was read is no scenario; says which key is wrong, and why."""
+    """A scenario is invalid; the message says which key is wrong, and why."""
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """One fault, in virtual or real milliseconds from the start.
 
-    `target` is a server's name or one of `stage.TARGETS`. What can be taken back is after
+    `target` is a server's name or one of `stage.TARGETS`. A lasting fault ends after
     `for_ms`, or as soon as `until` is true; without either, when the scenario ends.
-    `parameters` has only those that were given; the fault's function has the defaults.
+    `parameters` has only the given values; the fault's function has the defaults.
     """
 
     at_ms: Time
@@ -58,28 +58,32 @@ class Step(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     parameters: dict[str, Value] = {}
 
     def describe_parameters(self) -> str:
-        """Return those that were given, as histories have them."""
+        """Return the given parameters as `name=value` pairs, for the history."""
         return " ".join(f"{name}={value}" for name, value in self.parameters.items())
 
 
 class Environment(
     msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 ):
-    """How things are without any fault: times are drawn from 0 up to these."""
+    """The simulation's network, disks and clocks without faults.
+
+    Delays and offsets are drawn up to these maxima. In a scenario file this is the
+    table `surroundings`.
+    """
 
     delay_ms_max: Annotated[float, Meta(ge=0, le=10_000)] = 4.0
     sync_ms_max: Annotated[float, Meta(ge=0, le=10_000)] = 3.0
     clock_offset_ms_max: Time = 0
     chunk_bytes: Annotated[int, Meta(ge=1, le=1 << 20)] = 256 << 10
-    """A snapshot travels in pieces of this size."""
+    """The size of the chunks in which a snapshot is sent."""
     state_version: Annotated[int, Meta(ge=0, le=LATEST_VERSION)] = LATEST_VERSION
-    """What the first leader raises the state to; with jobs it is always the latest."""
+    """The version that the first leader raises the state to; with jobs, the latest."""
 
 
 class Exhibit(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What makes a scenario a piece of the museum: a public bug, and how it shows here.
+    """A scenario's entry in the museum: a publicly known bug, and how it shows here.
 
-    `flaw` names the patch that re-creates it; with that, `violated` is what breaks.
+    `flaw` names the patch that re-creates the bug; `violated` is the promise it breaks.
     """
 
     title: str
@@ -90,11 +94,12 @@ class Exhibit(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """What is played: a cluster, and what happens to it and is asked of it, in order.
+    """A cluster, and the faults and operations that are played on it.
 
-    `settings` are those of `nodestate.config.settings`, the same for every server, and may be below
-    what an operator is allowed. With `has_jobs` nodes have agents, and jobs to run.
-    A storm in which fewer than `fault_kinds_min` kinds of faults took effect is inconclusive.
+    `settings` are those of `nodestate.config.settings`, the same for every server; they
+    may be below the limits that an operator has. With `has_jobs`, nodes have agents and
+    jobs to run. A storm in which fewer than `fault_kinds_min` kinds of fault took
+    effect is inconclusive.
     """
 
     name: str
@@ -112,7 +117,7 @@ class Scenario(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     operations: tuple[Operation, ...] = ()
 
     def impossible(self, engine: Engine) -> dict[str, str]:
-        """Return the faults that an engine has not, each with the reason."""
+        """Return the faults that an engine cannot inject, each with the reason."""
         faults = [CATALOGUE[step.fault] for step in self.steps]
         return {one.name: one.absent for one in faults if engine not in one.engines()}
 
@@ -154,7 +159,7 @@ def decode_scenario(text: str) -> Scenario:
 
 
 def _with_parameters(number: int, step: Any) -> Any:
-    """Return a step with all that is its fault's own under `parameters`."""
+    """Return a step with its fault's own keys moved under `parameters`."""
     if not isinstance(step, dict):
         raise ScenarioError(f"steps[{number}]: not a table")
     common = {name: step[name] for name in step if name in Step.__struct_fields__}
@@ -232,7 +237,7 @@ def _plain(value: Any) -> Any:
 
 
 def _value(value: Any) -> str:
-    """Return a value in TOML; texts are as in JSON there, but for one character."""
+    """Return a value in TOML; strings are escaped as in JSON, and DEL as well."""
     match value:
         case dict():
             pairs = ", ".join(f"{key} = {_value(one)}" for key, one in value.items())

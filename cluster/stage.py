@@ -1,7 +1,7 @@
-"""What faults can do to servers, simulated or real: the one interface of both engines.
+"""`Stage`: the interface through which faults act on simulated and real servers.
 
-Servers are known by name. Faults overlap, so every method is harmless for a server that
-another fault has ended meanwhile.
+Servers are known by name. Faults overlap, so every method must be harmless for a server
+that another fault has killed meanwhile.
 """
 
 import asyncio
@@ -20,16 +20,16 @@ from nodestate.testing.simulated.network import Hindrance
 LEADER: Final = "leader"
 FOLLOWER: Final = "follower"
 TARGETS: Final = (LEADER, FOLLOWER, "all", "minority", "majority")
-"""What a step may say in place of a server's name; the leader is in the minority."""
+"""The targets that a step may give in place of a name; `minority` has the leader."""
 LOOK_S: Final = 0.02
 WHOLE_S: Final = 40.0
-"""How long servers may take to be whole again."""
+"""How long real servers may take to elect a leader and catch up."""
 
 Count = Callable[[], int]
-"""How often something has had an effect so far."""
+"""Returns how often a fault has had an effect so far."""
 Errand = Literal["add", "remove", "transfer", "save_snapshot"]
 Harm = Callable[[Mapping[str, bytes]], tuple[str, bytes | None] | None]
-"""Chooses one of a server's files, and returns its name and what is left of it."""
+"""Chooses one of a server's files; returns its name and new content (`None`: removed)."""
 
 
 def names_of(server_count: int) -> list[str]:
@@ -71,7 +71,7 @@ class Stage(ABC):
         self.note(Remark(at_ns=self.now(), promise=promise, text=text))
 
     def begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        """Start a task of the lab; if it fails, that is remarked."""
+        """Start a task of the lab; its failure becomes a remark in the history."""
 
         def check(task: asyncio.Task[None]) -> None:
             if not task.cancelled() and task.exception() is not None:
@@ -81,7 +81,7 @@ class Stage(ABC):
         task.add_done_callback(check)
         return task
 
-    # Looking
+    # Inspection
 
     @abstractmethod
     def leader(self) -> str | None: ...
@@ -101,7 +101,7 @@ class Stage(ABC):
         """Return how many blocking reads a server has parked."""
 
     def find(self, target: str) -> list[str]:
-        """Return whom a scenario means by a name or one of `TARGETS`, right now."""
+        """Return the servers that a name or one of `TARGETS` stands for right now."""
         if target in self.names:
             return [target]
         leader = self.leader()
@@ -137,9 +137,10 @@ class Stage(ABC):
     async def allow(
         self, condition: Callable[[], object], within_s: float = WHOLE_S
     ) -> bool:
-        """Give real servers the time for something, and say whether it is so.
+        """Wait for a condition on real servers, and return whether it holds.
 
-        A real fault is too expensive to waste. A simulated one is not: there nothing waits.
+        A real fault is too costly to waste, so it waits for its moment. In the
+        simulation this checks once and never waits.
         """
         is_real = self.engine is Engine.REAL
         return await self.wait_until(condition, within_s if is_real else 0)
@@ -148,7 +149,7 @@ class Stage(ABC):
 
     @abstractmethod
     def excused(self, name: str) -> AbstractContextManager[None]:
-        """Let a server be down or end by itself meanwhile, and start it afterwards."""
+        """Allow a server to be down or to exit in this block, and start it afterwards."""
 
     @abstractmethod
     def start(self, name: str, *, boot_ms: int = 0) -> None:
@@ -156,19 +157,19 @@ class Stage(ABC):
 
     @abstractmethod
     async def stop(self, name: str) -> bool:
-        """Stop a server as an operator does; say whether that is how it ended."""
+        """Stop a server as an operator does; return whether it stopped that way."""
 
     @abstractmethod
     def kill(
         self, name: str, *, has_power_loss: bool = False, callbacks: int = 0
     ) -> str:
-        """End a server, a simulated one after so many callbacks; return the evidence."""
+        """Kill a server, a simulated one after `callbacks`; describe the effect."""
 
     @abstractmethod
     def killing_as_leader(
         self, name: str, *, has_power_loss: bool
     ) -> AbstractAsyncContextManager[Count]:
-        """End a server as soon as it begins to lead."""
+        """Kill a server as soon as it becomes leader."""
 
     @abstractmethod
     def paused(self, name: str) -> AbstractContextManager[Count]: ...
@@ -178,7 +179,7 @@ class Stage(ABC):
 
     @abstractmethod
     async def administer(self, name: str, errand: Errand, member: str = "") -> bool:
-        """Ask a server as an operator, and say whether it was done."""
+        """Send a server an operator's request, and return whether it succeeded."""
 
     # Links
 
@@ -191,15 +192,15 @@ class Stage(ABC):
 
     @abstractmethod
     def reset(self, one: str, other: str) -> int:
-        """Reset the connections between two, and return how many there were."""
+        """Reset the connections between two servers, and return their number."""
 
     @abstractmethod
     async def linger(self, sender: str, receiver: str, lag_s: float) -> int:
-        """Reset the sender's ends only: what it has sent arrives late."""
+        """Reset only the sender's ends; bytes in flight still arrive, late."""
 
     @abstractmethod
     def cutting_snapshot(self, name: str, pieces: int) -> AbstractContextManager[Count]:
-        """Reset the connection over which a server gets that piece of a snapshot."""
+        """Reset the connection that brings a server a snapshot, after `pieces` chunks."""
 
     @abstractmethod
     async def dial(self, name: str, sent: bytes) -> bool:
@@ -212,11 +213,11 @@ class Stage(ABC):
 
     @abstractmethod
     async def wipe(self, name: str) -> bool:
-        """Stop a server and empty its directory, unless nobody else has the log."""
+        """Stop a server and empty its directory, unless it has the only log."""
 
     @abstractmethod
     async def damage(self, name: str, harm: Harm) -> str:
-        """Stop a server, harm a file, start it; return the evidence.
+        """Stop a server, damage a file, start the server; describe the damage.
 
-        It has to refuse to start, or to have lost nothing.
+        The server must refuse to start, or have lost nothing.
         """

@@ -1,9 +1,9 @@
-"""Event streams in a storm: clients that go from server to server, and what they are held to.
+"""Consumers of the event stream that move from server to server, and their checks.
 
-Each asks a server through the code that HTTP uses, stays for a while, and goes on elsewhere
-with the entry after the last one it was told of; at the latest when its server dies. In the
-end everything that happened must have been told to it once, in order, as the log applied by
-itself makes it, except for what it was told that it lacks.
+A consumer calls a server's HTTP handler, and reads for a while or until the server
+dies. It then resumes on another server, after the last index it received. By the end it
+must have received every event once and in order, as a replay of the log produces them,
+except in gaps that it was told of.
 """
 
 import asyncio
@@ -25,7 +25,7 @@ from nodestate.model.event import Event, StateRestored
 
 EVENTS: Final = "every event once, in order, or a gap is told"
 TOPICS: Final = ((), ("Node",))
-"""What each of the clients asks for."""
+"""Each consumer's topics; none means all."""
 LOOK_S: Final = 0.05
 STAY_S: Final = (0.2, 3.0)
 CATCH_UP_S: Final = 0.4
@@ -33,7 +33,7 @@ _HEARTBEAT: Final = b"{}"
 
 
 class _Line(msgspec.Struct, rename="pascal"):
-    """A line of the stream without its events, which are compared as bytes."""
+    """A stream line without its events; those are compared as bytes."""
 
     index: int = 0
     gap: dict[str, Any] | None = None
@@ -44,7 +44,7 @@ _LINE: Final = msgspec.json.Decoder(_Line)
 
 
 class Told(msgspec.Struct, frozen=True):
-    """A line that a client was sent; `next_index` is where the stream goes on after it."""
+    """A line that a consumer received; the stream resumes at `next_index`."""
 
     server: str
     line: bytes
@@ -54,7 +54,7 @@ class Told(msgspec.Struct, frozen=True):
 
 
 class Consumer:
-    """One client, which outlives every server."""
+    """One client of the event stream, which reconnects when its server dies."""
 
     def __init__(
         self, cluster: SimulatedCluster, topics: tuple[str, ...], rng: random.Random
@@ -70,7 +70,7 @@ class Consumer:
         self._listening: asyncio.Task[None] | None = None
 
     async def follow(self) -> None:
-        """Go from server to server; once all is calm, stay with the leader."""
+        """Read from random servers; once `is_calm`, only from the leader."""
         while not self.is_over:
             if self.is_calm:
                 server = self._cluster.leader()
@@ -99,7 +99,7 @@ class Consumer:
         task.cancel()
 
     async def _listen(self, server: SimulatedServer, call: DirectCall) -> None:
-        """Take what a server sends for as long as the connection is this one."""
+        """Read a server's stream until the consumer has left this connection."""
         reply = await events.stream_events(call)
         assert isinstance(reply, EndlessReply)
         try:
@@ -127,16 +127,17 @@ class Consumer:
 
 
 class Consumers:
-    """The consumers of one scenario, which start at once."""
+    """The consumers of one scenario; creating this starts them."""
 
     def __init__(self, cluster: SimulatedCluster, seed: int) -> None:
-        # Draws of their own, so that a storm is the same with them and without.
+        # A separate generator, so that the consumers do not change the storm's other
+        # draws.
         rng = random.Random(f"{seed}/consumers")  # noqa: S311  it has to be repeatable
         self._consumers = [Consumer(cluster, topics, rng) for topics in TOPICS]
         self._tasks = [asyncio.create_task(one.follow()) for one in self._consumers]
 
     async def finish(self) -> None:
-        """Let them hear from the leader what they have not heard yet, and end."""
+        """Let the consumers catch up from the leader, then stop them."""
         for consumer in self._consumers:
             consumer.is_calm = True
             consumer.leave()
@@ -150,7 +151,7 @@ class Consumers:
     def violations(
         self, happened: Mapping[int, Sequence[Event]]
     ) -> Iterator[Violation]:
-        """Hold what each was told against what the log says, by index."""
+        """Compare each consumer's lines with the events of the replayed log."""
         for number, consumer in enumerate(self._consumers):
             expected = expected_lines(happened, consumer.topics)
             for text in judge_told(consumer.told, expected):
@@ -170,7 +171,7 @@ def expected_lines(
 
 
 def judge_told(told: Sequence[Told], expected: Mapping[int, bytes]) -> Iterator[str]:
-    """Yield what is wrong with what a client was told, from the first entry on."""
+    """Yield the first duplicate, missing or wrong line that a consumer received."""
     next_index = 1
     for one in told:
         if one.index < next_index:

@@ -1,4 +1,4 @@
-"""How agents and operators reach simulated servers, and what only shows from there."""
+"""Connects agents and operators to simulated servers; checks TTLs and idle writes."""
 
 import asyncio
 from collections import Counter
@@ -45,7 +45,7 @@ BEATS: Final = "nobody is marked down who beats"
 QUIET: Final = "a quiet cluster writes nothing"
 
 REST_S_MAX: Final = 450.0
-"""Long enough for an evaluation that was given up, and is looked at again later."""
+"""Long enough for a failed evaluation's delayed retry."""
 
 T = TypeVar("T")
 
@@ -88,7 +88,7 @@ class SimulatedJobs(Jobs):
         return list(unfinished(state, self.agents, state.nodes))
 
     def _check_ttls(self, index: int, events: Sequence[Event]) -> None:
-        """Hold the leader to the TTLs that it gave, when a node is first marked down."""
+        """Check that no node is marked down before the TTL it was given has expired."""
         judge, now_s = self._cluster.judge, self._cluster.loop.time()
         command = getattr(judge.body_at(index), "command", None)
         if type(command) is not commands.MissHeartbeats or index <= self._missed_index:
@@ -100,7 +100,7 @@ class SimulatedJobs(Jobs):
                 judge.blame(BEATS, text)
 
     async def demand_rest(self, quiet_s: float) -> None:
-        """Demand that all work gets done, and that nothing is written after that."""
+        """Check that all work completes, and that no entry is written for `quiet_s`."""
         judge = self._cluster.judge
         if left := await self.come_to_rest(REST_S_MAX):
             judge.blame(REST, "; ".join(left[:5]))
@@ -122,7 +122,7 @@ class SimulatedJobs(Jobs):
 class _DirectLink(HttpLink):
     """Calls the functions behind the agents' routes, and fails as HTTP would.
 
-    It notes in `heard_until_s` when each node's last TTL ends.
+    It records in `heard_until_s` when each node's latest TTL expires.
     """
 
     def __init__(
@@ -205,7 +205,7 @@ def _reach(cluster: SimulatedCluster, name: str) -> SimulatedServer:
 
 
 def _command_of(step: ops.OrderStep, at_ns: int) -> Command:
-    """Return what a step asks for: the same bytes for the same step and time."""
+    """Return a step's command; the same step and time give the same bytes."""
     asked_by, seed = f"{OP}{step.op}", step.op.to_bytes(16, "big")
     common: dict[str, Any] = {"at_ns": at_ns, "asked_by": asked_by, "seed": seed}
     if isinstance(step, ops.RunJob):

@@ -1,8 +1,8 @@
-"""Requests to simulated servers: through the functions that are behind the HTTP API.
+"""Sends requests to simulated servers by calling the functions behind the HTTP API.
 
-A client learns what it would over a socket: an answer, an error, or that the connection
-broke. What only shows from inside is judged on the way: that every call ends, that a
-consistent read lacks nothing, and that a blocking read is woken at once.
+A client learns what it would over a socket: an answer, an error, or a broken
+connection. The sender also checks from inside that every call ends, that a consistent
+read is up to date, and that a blocking read is woken promptly.
 """
 
 from collections.abc import Coroutine
@@ -91,7 +91,10 @@ class DirectSender:
         asked: Coroutine[Any, Any, T],
         deadline_s: float = DEADLINE_S,
     ) -> T:
-        """Return what a server answers; unknown if it dies, wrong if it never does."""
+        """Run a request on a server; raise `OutcomeUnknownError` if the server dies.
+
+        A request that outlasts its deadline is also reported as a violation.
+        """
         process, name, network = server.process, server.server_id, self._cluster.network
         if network.is_cut(CLIENTS, name):
             asked.close()
@@ -147,7 +150,7 @@ class DirectSender:
 
 
 async def ask_blocking(server: SimulatedServer, asked: Coroutine[Any, Any, T]) -> T:
-    """Return what a server answers, however late; it stops waiting when its client does."""
+    """Run a request without a deadline; cancelling the caller cancels the request."""
     task = server.process.spawn(asked)
     try:
         await server.wait_for(task, None)
@@ -174,7 +177,7 @@ async def _write(server: SimulatedServer, request: Request) -> Reply:
 
 
 def _show(state: State, name: str) -> Reply:
-    """Return what a read of a node, or of the list, is answered."""
+    """Return the reply to a read of one node, or of the list if `name` is empty."""
     index = max(table_index(state, NodeKey(name) or None), 1)
     if not name:
         nodes = state.nodes.values()
@@ -186,7 +189,7 @@ def _show(state: State, name: str) -> Reply:
 
 
 def state_of(node: Node | None) -> str:
-    """Return a node's state as histories have it."""
+    """Return a node's state in the notation of histories."""
     if node is None:
         return ABSENT
     return node_state(node.status, node.scheduling_eligibility, drains=node.is_draining)
@@ -240,7 +243,7 @@ def registration(
 
 
 class DirectCall(HttpCall):
-    """A request without a socket or a token, whose client stays."""
+    """An HTTP call without a socket or a token, whose client never disconnects."""
 
     def __init__(
         self, server: SimulatedServer, id_text: str = "", query: str = ""

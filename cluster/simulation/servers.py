@@ -48,7 +48,7 @@ FIRST_PORT: Final = 4001
 
 @dataclass(eq=False)
 class Parked:
-    """A blocking read of a node or of all; `due_s` is since when it has an answer."""
+    """A blocking read of one node or all; `due_s` is when its answer became due."""
 
     key: NodeKey | None
     index: int
@@ -62,14 +62,14 @@ def table_index(state: State, key: NodeKey | None) -> int:
 
 
 class WatchedReplica(Replica):
-    """A replica that is judged after each tick and entry, and before each message."""
+    """A replica that the judge checks at every tick, entry and message."""
 
     judge: Judge
     seen: Seen
     next_index: int
 
     def watch_with(self, judge: Judge, on_adopted: Callable[[State], None]) -> None:
-        """Be judged from here on; `on_adopted` is told of states out of snapshots."""
+        """Attach the judge; `on_adopted` gets each state installed from a snapshot."""
         self.judge = judge
         self._on_adopted = on_adopted
         self.seen = Seen()
@@ -87,7 +87,7 @@ class WatchedReplica(Replica):
 
     @override
     def _begin_from(self, snapshot: SnapshotInfo | None, journal: Journal) -> None:
-        """Expect what follows the snapshot on disk, whatever the server makes of it."""
+        """Take the next expected index from the snapshot, not from the replica."""
         self.next_index = 1 if snapshot is None else snapshot.index + 1
         super()._begin_from(snapshot, journal)
 
@@ -108,7 +108,7 @@ class WatchedReplica(Replica):
 
     @override
     def _set_timer(self) -> None:
-        """Leave out ticks that would find nothing due; most of them would not."""
+        """Skip ticks in which no timer would be due, which is most of them."""
         self._woken.set()
         interval_s = self._config.raft_heartbeat_s / TICKS_PER_HEARTBEAT
         count = 1
@@ -126,7 +126,7 @@ class WatchedReplica(Replica):
             return
         age_s = engine.state_age_s()
         if age_s is not None:
-            # A leader that is cut off does not know it for as long as that.
+            # An isolated leader may take one election timeout to notice.
             age_s += self._config.election_timeout_s_min
             self.judge.check_age(self._server_id, engine.applied_index(), age_s)
 
@@ -157,14 +157,14 @@ class WatchedReplica(Replica):
 
 
 def _next_due_s(engine: Any) -> float:
-    """Return when a leader has to be heard of again, or a follower misses one."""
+    """Return when the next heartbeat (leader) or election (follower) is due."""
     if engine.is_leader():
         return float(engine._heartbeat_due_at_s)  # noqa: SLF001  looks inside
     return float(engine._election_due_at_s)  # noqa: SLF001  looks inside
 
 
 class SimulatedServer:
-    """One start of a server; `parked` has the clients' reads that wait."""
+    """One server, from a start until it is killed; `parked` has its blocking reads."""
 
     def __init__(
         self, cluster: "SimulatedCluster", name: str, rng: random.Random
@@ -259,7 +259,7 @@ class SimulatedServer:
                 read.due_s = min(read.due_s, self.process.active_s())
 
     async def wait_for(self, task: asyncio.Task[Any], within_s: float | None) -> None:
-        """Return when one of its tasks is done, it is killed, or the time is over.
+        """Wait until the task is done, the server is killed, or `within_s` has passed.
 
         This is `asyncio.wait` at a fraction of its cost: every request comes through here.
         """
@@ -288,10 +288,10 @@ class SimulatedServer:
 
 
 class SimulatedCluster:
-    """The servers of a cluster, their disks, their network, and who judges them.
+    """The servers of a cluster, with their disks, their network and their judge.
 
-    `on_failure` is called when a server's task fails, which stops a real server. With
-    `has_work` the servers run the leader's services.
+    `on_failure` is called when a server's task fails, which would stop a real server.
+    With `has_work` the servers run the leader's services.
     """
 
     def __init__(
@@ -338,7 +338,8 @@ class SimulatedCluster:
         self.on_failure: Callable[[SimulatedServer, BaseException], None] = lambda *_: (
             None
         )
-        # What the lab does must not stop with the server that it does it to.
+        # The lab's callbacks run in this context, so they outlive a server that they
+        # kill.
         self.context = copy_context()
         self._crash_rng = _generator(self.rng.random())
 
@@ -350,7 +351,7 @@ class SimulatedCluster:
         return server if server is not None and server.is_running else None
 
     async def start(self, name: str) -> SimulatedServer:
-        """Start a server; raises what keeps it from starting, returns if it is killed."""
+        """Start a server, and raise its startup error; return early if it is killed."""
         rng = _generator(self.rng.random())
         server = SimulatedServer(self, name, rng)
         self.servers[name] = server
@@ -361,7 +362,7 @@ class SimulatedCluster:
         return server
 
     def kill(self, name: str, *, has_power_loss: bool) -> None:
-        """Kill a server between two callbacks; a power loss may take what is not synced."""
+        """Kill a server between two callbacks; a power loss may drop unsynced writes."""
         server = self.servers.pop(name)
         server.is_running = False
         server.process.kill()
@@ -372,7 +373,7 @@ class SimulatedCluster:
             self.disks[name].kill()
 
     def wipe(self, name: str) -> None:
-        """Empty the disk of a server that is down; nobody may hold it to what it told."""
+        """Empty the disk of a server that is down, and have the judge forget its votes."""
         disk = self.disks[name]
         for file_name in disk.names():
             disk.remove_file(file_name)
@@ -380,17 +381,16 @@ class SimulatedCluster:
         disk.on_sync = self.judge.durable[name].on_sync
 
     async def stop(self) -> None:
-        """Kill what still runs."""
         for name in list(self.servers):
             self.kill(name, has_power_loss=False)
 
     def leader(self) -> SimulatedServer | None:
-        """Return the server that is ready to lead, the latest term's if there are two."""
+        """Return the leader that is ready; of two, the one with the later term."""
         ready = [s for s in self.servers.values() if s.replica.is_ready_to_lead()]
         return max(ready, key=lambda s: s.replica.status().term, default=None)
 
     def _has_snapshot(self, name: str, index: int) -> bool:
-        """Say whether a disk has a snapshot up to `index` for good that can be loaded."""
+        """Say whether a disk has a durable, loadable snapshot that covers `index`."""
         disk = self.disks[name]
         store = SnapshotStore(disk, SimulatedClock())
         try:
@@ -403,7 +403,7 @@ class SimulatedCluster:
         return info.name in disk.durable_names()
 
     def errors(self) -> list[str]:
-        """Return what stopped servers that are still here."""
+        """Return the task errors of the servers that have not been killed."""
         return [
             f"{name}: {server.spawner.error!r}"
             for name, server in self.servers.items()

@@ -1,4 +1,4 @@
-"""Simulated servers as a stage: does to them what a machine and its operator would."""
+"""The `Stage` of simulated servers: kills them, and breaks their links and disks."""
 
 import asyncio
 from collections.abc import AsyncIterator, Coroutine, Iterator
@@ -30,14 +30,15 @@ KILL_CALLBACKS_MAX: Final = 40
 BYTES_LEFT: Final = 100
 DIAL_S: Final = 1.0
 REFUSALS: Final = (CorruptRecordError, FormationError, JournalError, SnapshotError)
-"""How a server may say that it does not start on what it finds."""
+"""The errors with which a server may refuse to start on a damaged disk."""
 
 
 class SimulatedStage(Stage):
     """A simulated cluster with its clients.
 
-    A server whose disk fails may stop by itself; its disk works again at its next start.
-    One that refuses to start on a damaged disk stays down until it is wiped.
+    A server whose disk fails may stop by itself; the disk works again at its next
+    start. A server that refuses to start on a damaged disk stays down until it is
+    wiped.
     """
 
     def __init__(self, cluster: SimulatedCluster) -> None:
@@ -62,7 +63,7 @@ class SimulatedStage(Stage):
 
     @override
     def now(self) -> int:
-        # Two moments of one virtual time still have an order.
+        # Strictly increasing, so that events at the same virtual time have an order.
         self._now_ns = max(self._now_ns + 1, int(self.cluster.loop.time() * 1e9))
         return self._now_ns
 
@@ -71,16 +72,16 @@ class SimulatedStage(Stage):
         self.history.add(record)
 
     async def calm_down(self) -> None:
-        """Let everybody run, and end nobody from here on."""
+        """Start all servers, and ignore kills from now on."""
         self._is_calm = True
         await self.start_all()
-        # What was begun on a slow disk or link takes as long as it takes.
+        # Wait for syncs and messages that a slow disk or link still delays.
         cluster = self.cluster
         busy_s = [delay.busy_until_s for delay in cluster.delays.values()]
         end_s = max(cluster.network.settles_at_s(), *busy_s)
         await asyncio.sleep(end_s - cluster.loop.time())
 
-    # Looking
+    # Inspection
 
     @override
     def leader(self) -> str | None:
@@ -96,7 +97,7 @@ class SimulatedStage(Stage):
         return self.cluster.running(name) is not None
 
     def members(self) -> list[SimulatedServer]:
-        """Return who is up and not removed; nobody while there is no leader to say so."""
+        """Return the live servers in the leader's configuration; none without a leader."""
         leader = self.cluster.leader()
         if leader is None or leader.replica.engine is None:
             return []
@@ -109,7 +110,7 @@ class SimulatedStage(Stage):
         return leader is not None and all(
             one.replica.applied_index() == leader.replica.applied_index()
             and one.replica.is_caught_up()
-            # An emptied server follows the log before the leader listens to it again.
+            # A wiped server follows the log before the leader counts its replies again.
             and (
                 one is leader
                 or leader.replica.peers.has_member_incarnation(one.server_id)
@@ -341,7 +342,7 @@ class SimulatedStage(Stage):
             delay.on_wait = None
 
     def _kill_within_sync(self, name: str, order: DiskOrder) -> Count:
-        """End a server at some point of its next wait for the disk."""
+        """Kill a server at a random point of its next disk sync."""
         cluster, deaths = self.cluster, 0
         disk, delay = cluster.disks[name], cluster.delays[name]
 
@@ -365,7 +366,7 @@ class SimulatedStage(Stage):
         return lambda: deaths
 
     def _is_dispensable(self, name: str) -> bool:
-        """Say whether others have heard of the cluster, which it may have formed alone."""
+        """Say whether another server has log entries, so this disk is not the only copy."""
         logs = self._judge.durable.items()
         return any(log.last_index for other, log in logs if other != name)
 
@@ -399,7 +400,7 @@ class SimulatedStage(Stage):
 
 
 class _Stranger:
-    """Says one thing, and notes when the other end hangs up."""
+    """A connection that is no peer: sends some bytes, and notes when it is closed."""
 
     def __init__(self, sent: bytes) -> None:
         self.lost = asyncio.Event()

@@ -43,11 +43,11 @@ from nodestate.replication import snapshot_transfer
 from nodestate.testing.simulated import loop
 
 SEARCH_STEPS_MAX: Final = 20_000
-"""The search is a second opinion here: it may cost less than the scenario itself."""
+"""Kept low: here the linearizability search is only a second opinion."""
 SETTLE_S_MAX: Final = 20.0
 RAISE_LOOK_S: Final = 0.1
 SEGMENT_BYTES: Final = 64 << 10
-"""A new file of the journal is as large as that, which costs more than what is in it."""
+"""Small, because preallocating a journal segment costs more than filling it."""
 SETTINGS: Final = {
     "election_timeout_s_min": 0.5,
     "election_timeout_s_max": 1.0,
@@ -56,10 +56,10 @@ SETTINGS: Final = {
 
 
 class Played(msgspec.Struct, frozen=True):
-    """What became of one scenario; `violations` is empty if all promises were kept.
+    """The result of one scenario; `violations` is empty if all promises were kept.
 
-    `counts` says what happened in it. `fingerprint` is the same wherever it is played
-    again, and hardly ever if a single message was another or came at another time.
+    `counts` says how often each thing happened. `fingerprint` is the same in every
+    replay, and almost surely differs if one message or its timing differs.
     """
 
     seed: int
@@ -77,12 +77,13 @@ def play(
 ) -> Played:
     """Play a scenario in virtual time.
 
-    Every message and entry goes into `trace`; `keep` is given the history in the end.
+    Every message and entry is added to `trace`; `keep` receives the final history.
     """
     chunk_bytes = scenario.environment.chunk_bytes
     with (
         mock.patch.object(snapshot_transfer, "CHUNK_BYTES_MAX", chunk_bytes),
-        # At each start PySyncObj searches every attribute for replicated methods. We have none.
+        # At each start PySyncObj scans all attributes for replicated methods; we have
+        # none.
         mock.patch.object(core.Engine, "__dir__", list),
     ):
         return loop.run(_play(scenario, trace, keep))
@@ -98,7 +99,7 @@ async def _play(
     player = Player(stage, scenario, scenario.impossible(Engine.SIM))
 
     await stage.start_all()
-    # With jobs the leader's services run, which raise it themselves.
+    # With jobs, the leader's services run and raise the state version themselves.
     version = 0 if scenario.has_jobs else scenario.environment.state_version
     raising = stage.begin(_raise_version(stage, version))
     if has_far_jumps(scenario.steps):
@@ -141,8 +142,8 @@ async def _play(
     judge.counts["searches undecided"] = sum(
         "undecided" in one.reason for one in verdicts
     )
-    # Remarks come first: they were seen from inside, nearest to the cause. A failure of the
-    # lab is among them, since a seed repeats it like any other.
+    # Remarks come first: they are seen from inside, nearest to the cause. Failures of
+    # the lab count as violations here, since the seed reproduces them too.
     violations = [Violation(one.promise, one.text) for one in history.remarks]
     violations += [
         Violation(verdict.promise, verdict.first.what)
@@ -175,7 +176,7 @@ def _cluster_of(scenario: Scenario) -> SimulatedCluster:
 
 
 async def _raise_version(stage: SimulatedStage, version: int) -> None:
-    """Do as the leader's services do in a new cluster, whatever faults there are."""
+    """Raise the state version as the leader's services would, retrying through faults."""
     while (
         leader := stage.cluster.leader()
     ) is None or leader.replica.state().version < version:
@@ -188,13 +189,13 @@ async def _raise_version(stage: SimulatedStage, version: int) -> None:
 
 
 async def _demand_progress(stage: SimulatedStage) -> None:
-    """Demand a leader, that all catch up, and that a write goes through on each."""
+    """Check that a leader emerges, all members catch up, and each accepts a write."""
     cluster = stage.cluster
 
     async def write(server: SimulatedServer) -> None:
         name, problem = server.server_id, ""
         if cluster.has_work:
-            # Nothing that there is work to be done about.
+            # A barrier, because a new node would give the scheduler work.
             barrier = server.proposer.barrier(deadline_s=DEADLINE_S)
             try:
                 await stage.sender.ask_once("barrier", server, barrier)
@@ -263,7 +264,7 @@ def _happenings(history: History) -> Iterator[str]:
 
 
 def _fingerprint(cluster: SimulatedCluster) -> str:
-    """Hash the log, with the times that are in it, and how much has happened until when."""
+    """Hash the log (which has timestamps), the callback count and the final time."""
     done = f"{cluster.loop.callback_count} {cluster.loop.time()!r}"
     digest = blake2b(done.encode(), digest_size=8)
     for index, entry in sorted(cluster.judge.entries.items()):
