@@ -1,4 +1,4 @@
-"""The catalogue of faults, read from the functions that do them, and a fault under way."""
+"""The catalogue of faults, which `@fault` fills, and `Act`, one active fault."""
 
 import asyncio
 import inspect
@@ -15,20 +15,20 @@ from typing import Any, Final, NamedTuple, get_args
 from cluster.stage import Count, Engine, Stage
 
 RUNGS: Final = ("Python alone", "strace", "user namespaces without root")
-"""What a machine has to allow for the faults of each rung."""
+"""What a fault needs of the machine, indexed by `FaultKind.rung`."""
 CONDITIONS: Final = {
     "snapshot_needed": "the others have dropped log that the target lacks",
     "leader_changed": "another server leads than when the fault began",
     "caught_up": "the target has applied all that is committed",
 }
-"""What ends a fault before its time, for `until`."""
+"""The conditions that a step's `until` may name to end a fault early."""
 
 Value = int | float | bool | str
 Doing = Callable[..., AsyncIterator[None]]
 
 
 class Parameter(NamedTuple):
-    """What a step may tell its fault: a value of the default's type, or one of `choices`."""
+    """A parameter of a fault: a value of the default's type, or one of `choices`."""
 
     name: str
     default: Value
@@ -36,11 +36,12 @@ class Parameter(NamedTuple):
 
 
 class FaultKind(NamedTuple):
-    """One kind of fault; related ones share a `number`, and remedies have 0.
+    """One kind of fault; related kinds share a `number`, and remedies have 0.
 
-    `absent` says why the simulation lacks it, or without `do` why both engines do. One that
-    `is_brief` ends by itself; others last as long as the step says, or to the end. Real
-    servers get one that `is_lonely` only while they are whole and nothing else is done.
+    `absent` says why the simulation lacks the fault or, if `do` is `None`, why both
+    engines do. An `is_brief` fault ends by itself; others last as long as the step
+    says, or until the scenario ends. On real servers an `is_lonely` fault waits until
+    the cluster is healthy and no other fault is active.
     """
 
     number: int
@@ -93,9 +94,9 @@ def fault(number: int, **traits: Any) -> Callable[[Doing], Doing]:
 
 
 class Act(AsyncExitStack):
-    """One fault under way: what is entered here is left when it ends, even by an error.
+    """One active fault; its exit stack undoes the fault, even after an error.
 
-    `name` is unique in a run. One that `is_timed` was given an end by its step.
+    `name` is unique in a run. `is_timed` says that the step gave the fault an end.
     """
 
     def __init__(
@@ -110,23 +111,23 @@ class Act(AsyncExitStack):
         self._seen: Counter[str] = Counter()
 
     def see(self, what: str, count: int = 1) -> None:
-        """Take note of something that would not be so without the fault."""
+        """Record an observed effect of the fault."""
         if what and count:
             self._seen[what] += count
 
     def keep(self, harm: AbstractContextManager[Count], what: str) -> Count:
-        """Keep up a harm until the fault ends, and see `what` for each of its effects."""
+        """Hold `harm` until the fault ends, then record `what` with its count."""
         count = self.enter_context(harm)
         self.callback(lambda: self.see(what, count()))
         return count
 
     def excuse(self, *names: str) -> None:
-        """Let servers be down until the fault ends, which starts them again."""
+        """Allow servers to be down until the fault ends, then start them again."""
         for name in names:
             self.enter_context(self.stage.excused(name))
 
     def repeat(self, turn: Callable[[], Awaitable[None]]) -> None:
-        """Do something over and over until the fault ends."""
+        """Call `turn` in a loop until the fault ends."""
 
         async def loop() -> None:
             while True:

@@ -1,6 +1,6 @@
-"""Faults of disks: what fails while a server runs, and damage that it finds at its start.
+"""Disk faults: calls that fail while a server runs, and damage found at its start.
 
-`place` chooses a file, and a bit, byte or block in it, modulo what there is.
+`place` chooses a file, and a bit, byte or sector in it, modulo their number.
 """
 
 import errno
@@ -14,9 +14,9 @@ from cluster.inside.orders import JOURNAL, Action, DiskOrder, Effect
 
 SECTOR_BYTES: Final = 512
 HANGING_MS: Final = 30_000
-"""How long a sync takes under which the power goes."""
+"""How long syncs hang before a power loss, so that there are unsynced writes to lose."""
 HANGING_S: Final = 0.3
-"""How long real servers go on with such a sync: they must acknowledge nothing meanwhile."""
+"""How long real servers run with hanging syncs; they must acknowledge nothing then."""
 
 
 def slow_syncs(act: Act, by_ms: int, file: str = "") -> DiskOrder:
@@ -47,21 +47,21 @@ async def fill_disk(act: Act) -> AsyncIterator[None]:
 async def fail_disk(
     act: Act, *, action: Literal["write", "sync", "create", "remove"] = "sync"
 ) -> AsyncIterator[None]:
-    """Let a kind of disk operation fail."""
+    """Make one kind of disk operation fail."""
     _order(act, Action(action), Effect.FAIL, errno=errno.EIO)
     yield
 
 
 @fault(26)
 async def slow_disk(act: Act, *, by_ms: int = 100) -> AsyncIterator[None]:
-    """Let each sync take longer."""
+    """Delay each sync."""
     _order(act, Action.SYNC, Effect.DELAY, delay_ms=by_ms)
     yield
 
 
 @fault(27)
 async def read_only(act: Act) -> AsyncIterator[None]:
-    """Let a disk be mounted read-only."""
+    """Make a disk read-only."""
     for action in Action:
         _order(act, action, Effect.FAIL, errno=errno.EROFS)
     yield
@@ -69,7 +69,7 @@ async def read_only(act: Act) -> AsyncIterator[None]:
 
 @fault(28)
 async def power_loss(act: Act, *, callbacks: int = 0) -> AsyncIterator[None]:
-    """End a server, and lose any part of what it had not synced."""
+    """Kill a server, and lose any part of what it had not synced."""
     stage = act.stage
     hanging = slow_syncs(act, HANGING_MS, JOURNAL)
     act.excuse(*act.targets)
@@ -84,21 +84,21 @@ async def power_loss(act: Act, *, callbacks: int = 0) -> AsyncIterator[None]:
 
 @fault(29)
 async def tear_write(act: Act, *, place: int = 0) -> AsyncIterator[None]:
-    """End a server in a write, of which the first bytes are on disk."""
+    """Kill a server during a write, leaving only its first bytes on disk."""
     _order(act, Action.WRITE, Effect.TEAR, file=JOURNAL, place=place)
     yield
     await allow_to_die(act)
 
 
 def _used_bytes(content: bytes) -> int:
-    """Leave out the zeros that a journal's file is preallocated with."""
+    """Return a file's length without the zeros that preallocate a journal segment."""
     return len(content.rstrip(b"\0"))
 
 
 async def _damage(
     act: Act, place: int, change: Callable[[bytes, int], bytes | None]
 ) -> None:
-    """Change the file that `place` chooses, or the next one that can be changed so."""
+    """Change the file that `place` chooses, or the next one that `change` alters."""
 
     def harm(files: Mapping[str, bytes]) -> tuple[str, bytes | None] | None:
         names = [name for name in sorted(files) if _used_bytes(files[name])]
@@ -115,7 +115,7 @@ async def _damage(
 
 @fault(30, is_brief=True, is_lonely=True, servers_min=2)
 async def flip_bit(act: Act, *, place: int = 0) -> AsyncIterator[None]:
-    """Stop a server, let one bit of one file rot, start it again."""
+    """Stop a server, flip one bit of one file, start it again."""
 
     def flip(content: bytes, at: int) -> bytes:
         changed = bytearray(content)
@@ -167,7 +167,7 @@ async def wipe(act: Act) -> AsyncIterator[None]:
 
 @fault(32, is_brief=True, is_lonely=True, servers_min=2)
 async def misdirect(act: Act, *, place: int = 0) -> AsyncIterator[None]:
-    """Stop a server, let one block lie where another was, start it again."""
+    """Stop a server, overwrite a sector with the one before it, start it again."""
 
     def repeat_sector(content: bytes, at: int) -> bytes:
         sectors = _used_bytes(content) // SECTOR_BYTES

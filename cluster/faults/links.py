@@ -53,14 +53,14 @@ def reset(act: Act, other: str = "") -> int:
 
 @fault(0, is_brief=True)
 async def heal(act: Act) -> AsyncIterator[None]:
-    """Let everything through again."""
+    """Heal all links."""
     act.stage.heal_links()
     yield
 
 
 @fault(11, servers_min=2)
 async def isolate(act: Act, *, is_one_way: bool = False) -> AsyncIterator[None]:
-    """Hold up all between the target, or a side of the cluster, and the rest."""
+    """Block traffic between the targets and the other servers."""
     leaving = _leaving(act, act.targets)
     _hinder(act, leaving if is_one_way else both_ways(leaving), is_cut=True)
     yield
@@ -68,7 +68,7 @@ async def isolate(act: Act, *, is_one_way: bool = False) -> AsyncIterator[None]:
 
 @fault(11, is_lonely=True, servers_min=2)
 async def strand(act: Act) -> AsyncIterator[None]:
-    """Cut a leader off for longer than it may go on leading, and do nothing else."""
+    """Isolate a leader until it has to step down, with no other fault active."""
     with isolated(act, act.targets):
         yield
 
@@ -95,7 +95,7 @@ async def ring(act: Act) -> AsyncIterator[None]:
 async def cut(
     act: Act, *, other: str = "", is_both_ways: bool = False
 ) -> AsyncIterator[None]:
-    """Hold up what the target sends to another server."""
+    """Block what the target sends to another server."""
     directions = outward(act, other)
     _hinder(act, both_ways(directions) if is_both_ways else directions, is_cut=True)
     yield
@@ -103,7 +103,7 @@ async def cut(
 
 @fault(14)
 async def cut_clients(act: Act) -> AsyncIterator[None]:
-    """Let no client reach a server that its peers do reach."""
+    """Block traffic between a server and its clients, but not its peers."""
     _hinder(act, both_ways([(name, CLIENTS) for name in act.targets]), is_cut=True)
     yield
 
@@ -111,7 +111,7 @@ async def cut_clients(act: Act) -> AsyncIterator[None]:
 @fault(15, is_brief=True, servers_min=2)
 async def break_(act: Act, *, other: str = "") -> AsyncIterator[None]:
     """Reset the connections between two servers."""
-    # A server that has just started has none yet.
+    # A server that has just started has no connections yet.
     was_reset = await act.stage.allow(lambda: reset(act, other), ELECTION_S)
     act.see("connections were reset", was_reset)
     yield
@@ -129,7 +129,7 @@ async def refuse(act: Act, *, other: str = "") -> AsyncIterator[None]:
 async def slow(
     act: Act, *, other: str = "", by_ms: int = 100, jitter_ms: int = 0
 ) -> AsyncIterator[None]:
-    """Let what the target sends take longer."""
+    """Delay what the target sends."""
     _hinder(act, outward(act, other), extra_s=by_ms / 1000, jitter_s=jitter_ms / 1000)
     yield
 
@@ -145,7 +145,7 @@ async def lose(act: Act, *, other: str = "", percent: int = 10) -> AsyncIterator
 async def limit_bandwidth(
     act: Act, *, other: str = "", bytes_per_s: int = 20_000
 ) -> AsyncIterator[None]:
-    """Let only so much through, in each direction."""
+    """Limit the bandwidth, in each direction."""
     _hinder(act, both_ways(outward(act, other)), bytes_per_s=bytes_per_s)
     yield
 
@@ -167,7 +167,7 @@ async def flap(act: Act, *, every_ms: int = 200) -> AsyncIterator[None]:
 async def linger(
     act: Act, *, other: str = "", lag_ms: int = 100
 ) -> AsyncIterator[None]:
-    """Break what the target dialled; the other still gets what was sent, late."""
+    """Reset the target's outgoing connections; bytes in flight still arrive, late."""
     for sender, receiver in outward(act, other):
         act.see(AFFECTED, await act.stage.linger(sender, receiver, lag_ms / 1000))
     yield
@@ -177,7 +177,7 @@ async def linger(
 async def garble(
     act: Act, *, kind: Literal["noise", "half", "giant"] = "noise", place: int = 0
 ) -> AsyncIterator[None]:
-    """Dial the target's peer port and send what is no message."""
+    """Connect to the target's peer port and send an invalid frame."""
     claimed_bytes = {
         "noise": NOISE_BYTES,
         "half": 2 * NOISE_BYTES,
@@ -191,7 +191,7 @@ async def garble(
 
 @fault(33, servers_min=2)
 async def chase_leader(act: Act, *, every_ms: int = 200) -> AsyncIterator[None]:
-    """Isolate whoever leads, and the next one, and the next."""
+    """Isolate each new leader in turn."""
 
     async def turn() -> None:
         leader = act.stage.leader()
@@ -208,7 +208,7 @@ async def chase_leader(act: Act, *, every_ms: int = 200) -> AsyncIterator[None]:
 
 @fault(39)
 async def lose_answers(act: Act) -> AsyncIterator[None]:
-    """Lose the answers to clients, who ask again elsewhere with the same key."""
+    """Drop answers to clients, which retry elsewhere with the same idempotency key."""
     _hinder(act, [(name, CLIENTS) for name in act.targets], is_cut=True)
     yield
     for name in act.targets:

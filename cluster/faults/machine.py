@@ -41,7 +41,7 @@ def _real(act: Act) -> "RealStage":
 async def kill_at_call(
     act: Act, *, call: str = "fdatasync", count: int = 3
 ) -> AsyncIterator[None]:
-    """End a server as it enters a system call, without its knowing."""
+    """Kill a server with strace as it enters a system call."""
     stage = _real(act)
     pid = stage.members[act.target].process.pid
     trace = stage.directory / f"{act.name}.strace"
@@ -65,7 +65,7 @@ async def kill_at_call(
 
 @contextmanager
 def _limited(act: Act, kind: int, limit: int, complaint: str) -> Iterator[None]:
-    """Limit the target's process, and look for a complaint in its log."""
+    """Set a resource limit on the target, and look for `complaint` in its log."""
     member = _real(act).members[act.target]
     pid, logged = member.process.pid, member.follow_log()
     usual = resource.getrlimit(kind)
@@ -91,7 +91,7 @@ def _limited(act: Act, kind: int, limit: int, complaint: str) -> Iterator[None]:
 async def limit_memory(act: Act, *, mib: int = 300) -> AsyncIterator[None]:
     """Let a server run out of memory."""
     with _limited(act, resource.RLIMIT_AS, mib << 20, "MemoryError"):
-        # Something that does not fit into what it has already.
+        # A body too large for the memory that the process already has.
         await _real(act).request(act.target, "POST", "/v1/nodes", b" " * LARGE_BYTES)
         yield
 
@@ -147,7 +147,7 @@ async def slow_reader(act: Act, *, count: int = 20) -> AsyncIterator[None]:
 
 
 def count_calls(trace: Path, call: str) -> int:
-    """Return how often one thread entered a system call: strace counts each by itself."""
+    """Return the most calls that one thread made: strace counts per thread."""
     if not trace.exists():
         return 0
     lines = (line.split(maxsplit=1) for line in trace.read_text("utf-8").splitlines())
@@ -159,8 +159,8 @@ def count_calls(trace: Path, call: str) -> int:
 async def stall_syncs(act: Act, *, by_ms: int = 600) -> AsyncIterator[None]:
     """Stall the disks of each majority in turn: a lone write has to wait for them.
 
-    Other clients are held up, since a write that shares its sync with others may wait for
-    that by accident.
+    Other clients are blocked, since a write that shares a sync with others might wait
+    for it by accident.
     """
     stage = _real(act)
     others = Hindrance([(CLIENTS, name) for name in stage.names], is_cut=True)

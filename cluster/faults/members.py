@@ -13,7 +13,7 @@ from cluster.stage import Engine
 
 STARVED_S: Final = 2.0
 SNAPSHOTS_MAX: Final = 15
-"""How often a real leader is asked to shorten its log, rather than wait until it does."""
+"""How often a real leader is asked for a snapshot, to make it compact its log sooner."""
 SENT_S: Final = 10.0
 FLOODED_NODES: Final = tuple(f"n{900_000 + number}" for number in range(10))
 """No other client writes to these."""
@@ -22,10 +22,10 @@ PARKED: Final = Request("parked", Verb.READ, "n1", True, 1 << 40, 120_000)
 
 @fault(34, is_lonely=True, servers_min=2, until="snapshot_needed")
 async def starve(act: Act, *, sync_ms: int = 0) -> AsyncIterator[None]:
-    """Isolate a follower until the others have no log for it any more.
+    """Isolate a follower until the others have compacted the entries that it lacks.
 
-    With `sync_ms` it comes back on so slow a disk, and is asked for consistent reads while
-    it reaches the leader and cannot catch up.
+    With `sync_ms`, its syncs are that slow afterwards, and it is sent consistent reads
+    while it reaches the leader but has not caught up.
     """
     with isolated(act, act.targets, what=""):
         yield
@@ -44,14 +44,14 @@ async def _is_left_behind(act: Act) -> bool:
             break
         await stage.administer(stage.leader() or act.target, "save_snapshot")
     is_behind = stage.needs_snapshot(act.target)
-    # What is still on its way could make up for the log that is gone.
+    # Entries still in flight could let the follower catch up without a snapshot.
     reset(act)
     return is_behind
 
 
 @fault(35, is_lonely=True, servers_min=2)
 async def cut_snapshot(act: Act, *, pieces: int = 1) -> AsyncIterator[None]:
-    """Break the connection over which a snapshot is sent, after some pieces.
+    """Reset the connection that carries a snapshot, after some chunks.
 
     A single target is starved first, so that it needs one.
     """
@@ -74,7 +74,7 @@ def _another(act: Act) -> str:
 
 @fault(36, is_lonely=True, servers_min=2)
 async def remove(act: Act, *, member: str = "") -> AsyncIterator[None]:
-    """Have the target take a member out of the cluster, and in again in the end."""
+    """Have the target remove a member, and add it again when the fault ends."""
     member = member or _another(act)
     is_done = await act.stage.administer(act.target, "remove", member)
     act.see(f"{member} was removed", is_done)
@@ -84,9 +84,9 @@ async def remove(act: Act, *, member: str = "") -> AsyncIterator[None]:
 
 @fault(36, is_brief=True, is_lonely=True, servers_min=2)
 async def add(act: Act, *, member: str = "") -> AsyncIterator[None]:
-    """Have the target take a member into the cluster.
+    """Have the target add a member to the cluster.
 
-    If none is named, one is removed first, and comes back with an empty disk.
+    If no member is named, one is first removed and its disk wiped.
     """
     stage = act.stage
     if not member:
@@ -100,7 +100,7 @@ async def add(act: Act, *, member: str = "") -> AsyncIterator[None]:
 
 @fault(36, is_brief=True, servers_min=2)
 async def transfer(act: Act, *, to: str = "") -> AsyncIterator[None]:
-    """Have the target hand leadership over, if nobody is named to whoever is best."""
+    """Have the target transfer leadership, to `to` or to a server of its choice."""
     is_done = await act.stage.administer(act.target, "transfer", to)
     act.see("leadership was handed over", is_done)
     yield

@@ -9,11 +9,11 @@ from cluster.faults.catalogue import Act, fault
 from cluster.inside.orders import JOURNAL, SNAPSHOT, Action, DiskOrder, Effect
 
 TURN_S: Final = 0.04
-"""How long a slow process runs and stands still, together."""
+"""The period of `slow_process`: one pause and one run."""
 DRIFT_MS: Final = 100
 """How often a clock that drifts is moved."""
 DYING_S: Final = 10.0
-"""How long a server may take to come to the moment in which it is to die."""
+"""How long to wait for a real server to reach the point at which it is killed."""
 
 
 @fault(0, is_brief=True)
@@ -27,9 +27,9 @@ async def start(act: Act) -> AsyncIterator[None]:
 
 @fault(1)
 async def kill(act: Act, *, callbacks: int = 0) -> AsyncIterator[None]:
-    """End a server between two instructions.
+    """Kill a server abruptly.
 
-    A simulated one runs so many `callbacks` more first.
+    A simulated server first runs `callbacks` more callbacks of the event loop.
     """
     act.excuse(*act.targets)
     for name in act.targets:
@@ -39,7 +39,7 @@ async def kill(act: Act, *, callbacks: int = 0) -> AsyncIterator[None]:
 
 @fault(2)
 async def pause(act: Act) -> AsyncIterator[None]:
-    """Let a server stand still, then go on."""
+    """Freeze a server, then resume it."""
     for name in act.targets:
         act.keep(act.stage.paused(name), f"{name} stood still")
     yield
@@ -71,7 +71,7 @@ async def rolling_restart(act: Act, *, every_ms: int = 200) -> AsyncIterator[Non
 
 @fault(3)
 async def crash_loop(act: Act, *, every_ms: int = 200) -> AsyncIterator[None]:
-    """Kill a server over and over, however far it has come."""
+    """Kill and start a server repeatedly, even while it is still starting."""
 
     async def crash() -> None:
         for name in act.targets:
@@ -90,7 +90,7 @@ async def kill_when(
     moment: Literal["syncing", "leading", "snapshotting"] = "syncing",
     has_power_loss: bool = False,
 ) -> AsyncIterator[None]:
-    """End a server the next time that it is in the middle of something."""
+    """Kill a server when it next syncs, becomes leader or writes a snapshot."""
     order = DiskOrder(
         order_id=act.name,
         action=Action.SYNC if moment == "syncing" else Action.WRITE,
