@@ -1,18 +1,18 @@
-"""Real servers for tests: started in a moment, emptied in less, with nodes that work.
+"""Real nodestate servers for tests: quick to start and to reset, with faults.
 
-The fixtures of `nodestate.pytest_plugin` are made of this; so can be those of any other
-test runner:
+The fixtures of `nodestate.pytest_plugin` are built on this package, which works with
+any other test runner too:
 
     with running_cluster() as cluster:
         cluster.add_node(Name="web1")
         assert len(cluster.client.nodes.list()) == 1
 
-`cluster` has what a test can do with them, `agents` those who work for it. With real
-servers, everything may be called from tests with an event loop and without one.
+`cluster` is the interface for tests, and `agents` runs simulated agents. With real
+servers, everything may be called from tests with or without an event loop.
 
-Faults of requests are in `faults`, and happen in a `proxy`. Faults of servers are in
-`servers`, and happen by signals and `switches`. `schedules` draws both kinds, `simulated`
-runs it all in virtual time, and `relay` breaks TCP connections of any protocol.
+Request faults are declared in `faults` and injected by a `proxy`. Server faults are in
+`servers`, and use signals and `switches`. `schedules` draws both kinds, `simulated`
+runs everything in virtual time, and `relay` breaks TCP connections of any protocol.
 """
 
 import contextlib
@@ -59,11 +59,11 @@ QUICK: Final[Mapping[str, Setting]] = {
     "election_timeout_s_min": 0.2,
     "election_timeout_s_max": 0.4,
     "segment_bytes": 1 << 20,
-    # A node that a test adds has no agent, and is to stay as it is.
+    # A node that a test adds has no agent, and must not be marked down.
     "heartbeat_ttl_s_min": 3600.0,
     "failover_heartbeat_ttl_s": 3600.0,
 }
-"""Elections in a moment, and journals that take no time to make."""
+"""Settings for fast elections, and small journal segments that are quick to create."""
 
 
 def __getattr__(name: str) -> Any:
@@ -76,10 +76,10 @@ def __getattr__(name: str) -> Any:
 def running_cluster(
     count: int = 1, *, settings: Mapping[str, Setting] | None = None
 ) -> "Iterator[Cluster]":
-    """Run so many servers for as long as the block lasts, and this process.
+    """Run `count` servers until the block ends, or this process does.
 
-    `settings` are those of a server's configuration file; those in this process's
-    environment do not reach it.
+    `settings` are those of a server's configuration file. `NODESTATE_*` variables of
+    this process do not reach the servers.
     """
     with tempfile.TemporaryDirectory(prefix="nodestate-") as name:
         directory = Path(name)
@@ -87,7 +87,8 @@ def running_cluster(
         try:
             for process in processes:
                 process.start()
-            # Takes about as long to load as a server to start: so both at once.
+            # This import takes about as long as a server's start, so let the two
+            # overlap.
             from nodestate.testing.cluster import Cluster  # noqa: PLC0415  see above
 
             cluster = Cluster(processes, directory)
@@ -111,7 +112,8 @@ def _laid_out(
     }
     processes: list[ServerProcess] = []
     for files in lay_out(directory, count=count, settings={**QUICK, **settings}):
-        # A proxy cannot read TLS, and must not take over an address that was asked for.
+        # No proxy with TLS, which it cannot read, or at an address that the caller
+        # chose.
         if files.scheme == "https" or "http" in settings:
             processes.append(ServerProcess(files, environment))
         else:

@@ -1,4 +1,4 @@
-"""Simulated agents that work beside a test."""
+"""Simulated agents that run in the background of a test."""
 
 import asyncio
 
@@ -23,18 +23,18 @@ class Agents:
         self._work: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Register the nodes, and have them work from now on."""
+        """Register the nodes, and run their agents in the background."""
         self._client.run(self._begin())
 
     def stop(self) -> None:
-        """Shut them down, which marks their nodes down; harmless if that was done."""
+        """Stop the agents, which marks their nodes down; safe to call twice."""
         if self._work is not None:
             self._client.run(self._finish(self._work))
             self._work = None
 
     async def _begin(self) -> None:
         is_up = asyncio.Event()
-        # All of a fleet's life is one task's: the group of its nodes wants it so.
+        # One task must both enter and leave the fleet, which holds a task group.
         self._work = work = asyncio.create_task(self._live(is_up))
         waiting = asyncio.create_task(is_up.wait())
         await asyncio.wait([work, waiting], return_when=asyncio.FIRST_COMPLETED)

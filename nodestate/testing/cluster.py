@@ -1,4 +1,4 @@
-"""Servers as a test has them: asked, emptied, broken, and with nodes that work."""
+"""`Cluster`: a test's handle on its servers, to query, reset and break them."""
 
 import difflib
 from collections.abc import Iterable, Iterator, Sequence
@@ -29,12 +29,12 @@ class _Checkpoint(NamedTuple):
 
 
 class Cluster(HttpFaults):
-    """One server or several, and a client that asks them.
+    """One server or several, and a client for them.
 
-    `urls` are for the tool under test. `client` is for the test itself: faults of requests
-    do not hit it, and it turns away from a server when a fault of that one begins.
+    `urls` are for the tool under test. `client` is for the test itself: request faults
+    do not hit it, and it switches to another server when a server fault begins.
 
-    Faults of servers take `"leader"`, `"follower"`, a name (`"server2"`) or a URL, and
+    Server faults take `"leader"`, `"follower"`, a name (`"server2"`) or a URL, and
     yield the server's URL. Their blocks end once the server serves again.
     """
 
@@ -50,26 +50,26 @@ class Cluster(HttpFaults):
         self.urls = tuple(process.files.url for process in processes)
         self.servers = Servers(processes, self._choose, poll_s)
         self.client: SyncClient = self.servers.client
-        # Not the client's event loop: a test may close that one, and open it again.
+        # Not the client's event loop, which a test may close and reopen.
         self._loop = sync.LoopThread(closing=self.servers.close)
         super().__init__(self._loop.run)
         self._first_nodes: list[Node] = []
         self._first_index = 1
         self._directory = directory
         self._checkpoints: list[_Checkpoint] = []
-        """The first one, and the latest."""
+        """The first checkpoint, and the latest."""
         self._agents: list[Agents] = []
         self._secrets: dict[str, str] = {}
 
     @property
     def url(self) -> str:
-        """Return where the first server is asked: `http://127.0.0.1:` and its port."""
+        """Return the first server's URL."""
         return self.urls[0]
 
     # Servers
 
     def start(self) -> None:
-        """Start the servers that do not run, and return once all of them serve."""
+        """Start the servers that are down, and wait until all of them serve."""
         self._loop.start()
         self._loop.run(self.servers.start())
 
@@ -88,7 +88,7 @@ class Cluster(HttpFaults):
         return self._loop.run(self.servers.find("leader")).files.url
 
     def kill_leader(self) -> str:
-        """End the leader as a power cut does; return its URL. `start` starts it again."""
+        """Kill the leader and return its URL; it stays down until `start`."""
         if self.servers.faults:
             self.leader()
         self._loop.run(self.servers.catch_up())
@@ -120,7 +120,7 @@ class Cluster(HttpFaults):
     def skew_clock(
         self, server: str = "leader", *, seconds: float
     ) -> AbstractContextManager[str]:
-        """Set a server's time of day ahead, or back with a negative number."""
+        """Shift a server's wall clock by `seconds`, which may be negative."""
         return self._failing(server, ServerFault("skew_clock", seconds))
 
     @fault_block
@@ -142,13 +142,13 @@ class Cluster(HttpFaults):
             await self.end_request_fault(request_fault)
         await self.servers.start()
 
-    # What they keep
+    # State
 
     def every_state(self, *, token: str = "") -> list[list[Node]]:
         """Return the nodes after each entry of the log that changed one, oldest first.
 
-        The list begins at the last `rewind`: with a fixture, where the test began. With
-        ACLs it takes a `token` that may read nodes.
+        The list begins at the last `rewind`; with a fixture, that is the start of the
+        test. With ACLs, pass a `token` that may read nodes.
         """
         urls = self.servers.healthy_urls()
         return self.client.run(
@@ -156,7 +156,7 @@ class Cluster(HttpFaults):
         )
 
     def checkpoint(self) -> None:
-        """Remember all that there is now, for `rewind`."""
+        """Save the current state, for `rewind`."""
         path = self._directory / ("latest.snap" if self._checkpoints else "first.snap")
         with path.open("wb") as file:
             self.client.operator.save_snapshot(file.write)
@@ -164,7 +164,7 @@ class Cluster(HttpFaults):
         self._checkpoints[1:] = [_Checkpoint(path, nodes, dict(self._secrets))]
 
     def rewind(self, *, to_first: bool = False) -> None:
-        """End faults, stop agents, start killed servers, and have what `checkpoint` saw.
+        """End faults, stop agents, start killed servers, and restore the checkpoint.
 
         Indexes go on rising, and an idempotency key that was used stays used.
         `to_first` forgets all checkpoints but the first.
@@ -189,7 +189,8 @@ class Cluster(HttpFaults):
 
             cluster.add_node(Name="web1", Datacenter="dc2", Meta={"rack": "r1"})
 
-        No agent runs on it: it stays as it is. `run_agents` has nodes that do something.
+        The node has no agent, so it never changes by itself. For nodes that run jobs,
+        use `run_agents`.
         """
         expect_fields(fields)
         spec = FleetSpec(node_count=1, seed=f"added {len(self._secrets)}")
@@ -201,15 +202,15 @@ class Cluster(HttpFaults):
         return self.client.nodes.read(node_id)
 
     def set_status(self, node_id: str, status: str) -> None:
-        """Have a node that was added be `ready`, `down` or `initializing`."""
+        """Set a node from `add_node` to `ready`, `down` or `initializing`."""
         if node_id not in self._secrets:
             raise KeyError(f"{node_id} is not the ID of a node from add_node")
         self.client.agents.heartbeat(node_id, self._secrets[node_id], status)
 
     def run_agents(self, count: int = 1, *, speed: float = SPEED) -> Agents:
-        """Add nodes whose agents run what they are given, `speed` times as fast as real.
+        """Add nodes with simulated agents, whose tasks run `speed` times as fast.
 
-        Only the work itself is pretended. They go on until they, or the servers, are
+        Only the tasks are simulated. The agents run until they or the servers are
         stopped.
         """
         spec = FleetSpec(node_count=count, seed=f"agents {len(self._agents)}")
@@ -225,7 +226,7 @@ class Cluster(HttpFaults):
 
 
 def expect_fields(names: Iterable[str]) -> None:
-    """Raise `TypeError` for what no node has: a server would pass over it."""
+    """Raise `TypeError` for unknown node fields, which a server would ignore."""
     known = [field.encode_name for field in msgspec.structs.fields(Node)]
     for name in names:
         if name not in known:

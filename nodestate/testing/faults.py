@@ -56,9 +56,9 @@ class Which(TypedDict, total=False):
 
 
 class HttpFaults:
-    """The faults that some proxies share; `run` awaits something on their event loop.
+    """Request faults, shared by a set of proxies; `run` awaits on their event loop.
 
-    Where faults overlap, the one that began last is asked first.
+    Where faults overlap, the newest one that matches a request wins.
     """
 
     def __init__(self, run: Callable[[Awaitable[Any]], Any]) -> None:
@@ -96,7 +96,7 @@ class HttpFaults:
     def slow(
         self, seconds: float, **which: Unpack[Which]
     ) -> AbstractContextManager[RequestFault]:
-        """Hold requests back, until the block ends at most.
+        """Delay requests by `seconds`, or until the block ends if that is sooner.
 
         They reach the server even if their client has given up by then.
         """
@@ -138,7 +138,7 @@ class HttpFaults:
 
 
 class FaultProxy(HttpFaults):
-    """Stands in front of any plain HTTP server; use it as a context, and ask `url`."""
+    """A proxy with faults for any plain HTTP server; enter it, and use its `url`."""
 
     def __init__(self, address: str) -> None:
         parts = urlsplit(address if "://" in address else f"http://{address}")

@@ -1,7 +1,7 @@
 """Real server processes: laid out in a directory, started, stopped, killed, frozen.
 
-A server is known here by its configuration file alone and is only ever touched from
-outside: by signals, and by its files while it is down.
+A server is known by its configuration file alone, and is controlled only from outside:
+by signals, and through its files while it is down.
 """
 
 import fcntl
@@ -55,12 +55,11 @@ class ServerFiles(msgspec.Struct, frozen=True):
 
     @property
     def url(self) -> str:
-        """Return the root of its HTTP API."""
         return f"{self.scheme}://{self.http}"
 
     @property
     def command(self) -> list[str]:
-        """Return the command that starts it from `directory`."""
+        """Return the command that starts the server from `directory`."""
         config = os.path.relpath(self.config_path, self.directory)
         return [sys.executable, "-m", "nodestate", "agent", "--config", config]
 
@@ -99,7 +98,7 @@ def lay_out(
 ) -> list[ServerFiles]:
     """Write the configuration of `count` servers, with their data under `directory`.
 
-    Each takes two `ports`, by default free ones.
+    Each server uses two of `ports`; by default free ones are reserved.
     """
     ports = list(ports) or take_free_ports(2 * count)
     entries = [
@@ -146,7 +145,7 @@ def _toml_lines(values: Mapping[str, Setting]) -> Iterable[str]:
 
 
 def is_port_free(address: str) -> bool:
-    """Say whether a server could listen there now."""
+    """Say whether a server could listen at the address now."""
     host, port = split_address(address)
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     with socket.socket(family, socket.SOCK_STREAM) as probe:
@@ -175,7 +174,7 @@ def take_free_ports(count: int) -> list[int]:
 
 
 def _claim_port(port: int) -> bool:
-    """Lock a file that stands for the port, if that and the port are free."""
+    """Reserve a free port by locking its claim file; say whether that succeeded."""
     if port in _CLAIMED_PORTS or not is_port_free(f"127.0.0.1:{port}"):
         return False
     CLAIMS.mkdir(exist_ok=True)
@@ -192,8 +191,8 @@ def _claim_port(port: int) -> bool:
 class ServerProcess:
     """A restartable server process.
 
-    Settings in `environment` override its file. It dies with this process, even if that
-    is killed.
+    Settings in `environment` override its file. The server is killed when the Python
+    process that started it ends, even by SIGKILL.
     """
 
     def __init__(
@@ -211,7 +210,7 @@ class ServerProcess:
 
     @property
     def is_running(self) -> bool:
-        """Say whether the process is there, frozen or not."""
+        """Say whether the process exists, frozen or not."""
         return self._process is not None and self._process.poll() is None
 
     @property
@@ -225,7 +224,7 @@ class ServerProcess:
         *,
         command: Sequence[str] = (),
     ) -> None:
-        """Start it without waiting; its output is appended to its log file.
+        """Start the server without waiting; its output is appended to its log file.
 
         A custom `command` must exec the server, so that signals reach it.
         """
@@ -248,7 +247,7 @@ class ServerProcess:
             os.kill(self.pid, signal.SIGTERM)
 
     def stop(self, *, within_s: float = STOP_S) -> int:
-        """Ask it to stop, kill it if it does not, and return its exit code."""
+        """Send SIGTERM, and SIGKILL after `within_s`; return the exit code."""
         self.terminate()
         assert self._process is not None, f"{self.files.name} was never started"
         try:
@@ -271,16 +270,15 @@ class ServerProcess:
         os.kill(self.pid, signal.SIGCONT)
 
     def wait(self, *, within_s: float) -> int:
-        """Return its exit code once it has ended by itself."""
+        """Wait for the process to exit by itself, and return its exit code."""
         assert self._process is not None, f"{self.files.name} was never started"
         return self._process.wait(within_s)
 
     def log_text(self) -> str:
-        """Return everything it has written."""
         return self.files.log_path.read_text(encoding="utf-8", errors="replace")
 
     def log_tail(self) -> str:
-        """Return the last lines that it has written; its files may be gone since."""
+        """Return the last lines of the log, or a note if the file is gone."""
         try:
             with self.files.log_path.open("rb") as log:
                 size = log.seek(0, os.SEEK_END)
@@ -293,10 +291,11 @@ class ServerProcess:
 
 @functools.cache
 def tied_group() -> int:
-    """Return a process group that is killed when this process has ended, however it did.
+    """Return a process group that is killed when this process ends, however it ends.
 
-    Ctrl-C in a terminal does not reach it. A shell leads the group, and reads from a pipe
-    whose other end only this process has: the system closes it in any case.
+    A shell leads the group and reads from a pipe whose other end only this process
+    holds. When the kernel closes that end, the shell kills the group. Ctrl-C in a
+    terminal does not reach the group.
     """
     reading, _ = os.pipe()
     return os.posix_spawn(

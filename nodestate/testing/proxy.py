@@ -35,7 +35,7 @@ _BROKEN: Final = (OSError, EOFError, ValueError, asyncio.LimitOverrunError)
 
 @dataclass(eq=False, kw_only=True)
 class RequestFault:
-    """What happens to some requests. `hits` are those it happened to: `POST /v1/jobs`."""
+    """A fault for some requests; `hits` lists those it hit, like `POST /v1/jobs`."""
 
     method: str | None = None
     path: str = "*"
@@ -48,10 +48,10 @@ class RequestFault:
     hits: list[str] = field(default_factory=list)
     ended: asyncio.Event = field(default_factory=asyncio.Event, repr=False)
     writes: list[asyncio.Event] = field(default_factory=list, repr=False)
-    """One for each write that it hit, set once the server is done with that."""
+    """One event for each write that was hit, set once the proxy has finished with it."""
 
     def takes(self, method: str, path: str) -> bool:
-        """Say whether it hits this request, and count it."""
+        """Say whether the fault hits this request, and count the request."""
         if self.method is not None and self.method.upper() != method:
             return False
         if not fnmatchcase(path, self.path) or len(self.hits) == self.times:
@@ -63,7 +63,7 @@ class RequestFault:
         return True
 
     async def end(self) -> None:
-        """Let held requests go, and wait for the writes: none may reach the next test."""
+        """Release held requests, and await the writes: none may reach the next test."""
         self.ended.set()
         with suppress(TimeoutError):
             async with asyncio.timeout(ANSWER_S_MAX):
@@ -72,7 +72,7 @@ class RequestFault:
 
 
 ChooseFault = Callable[[str, str], Awaitable[RequestFault | None]]
-"""Given a request's method and path."""
+"""Returns the fault, if any, for a request's method and path."""
 
 
 def plain_answer(status: int, body: str, headers: dict[str, str]) -> bytes:
@@ -91,7 +91,7 @@ def plain_answer(status: int, body: str, headers: dict[str, str]) -> bytes:
 
 
 async def close_listener(listener: asyncio.AbstractServer) -> None:
-    """Stop accepting, and let what was accepted reach its protocol.
+    """Close a listener, after handing accepted sockets to their protocols.
 
     asyncio leaks a socket that it accepted in the last turns before a plain `close`.
     """
@@ -115,7 +115,7 @@ class Proxy:
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def listen(self) -> None:
-        """Accept connections; harmless if it does already."""
+        """Accept connections; safe to call twice."""
         async with self._opening:
             if self._listener is None:
                 self._listener = await asyncio.start_server(
@@ -126,7 +126,7 @@ class Proxy:
                 )
 
     async def refuse_until_back(self) -> None:
-        """Refuse connections, as a server that is down does, until it accepts them."""
+        """Refuse connections, like a server that is down, until the server is back."""
         async with self._opening:
             if self._listener is not None:
                 await close_listener(self._listener)
@@ -134,7 +134,7 @@ class Proxy:
                 self._own(asyncio.create_task(self._probe()))
 
     async def close(self) -> None:
-        """Call this before the loop's tasks are cancelled: some of them hold new sockets."""
+        """Close before the loop's tasks are cancelled, or their new sockets leak."""
         async with self._opening:
             if self._listener is not None:
                 await close_listener(self._listener)
@@ -169,7 +169,7 @@ class Proxy:
 
 
 class _Passage:
-    """A client's connection, and the one to the server that belongs to it."""
+    """A client's connection, and the proxy's matching connection to the server."""
 
     def __init__(
         self,

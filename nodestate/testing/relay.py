@@ -1,9 +1,10 @@
-"""Links between servers, and from clients to servers, that can be made bad.
+"""TCP relays that inject network faults between servers, and from clients.
 
-A relay stands at the address where others look for a server, and passes everything on to
-where that one listens. Each direction between two parties is a `Link` of its own: what
-is sent over it can be held up, delayed, throttled or cut off in the middle of a message.
-TCP's promise is kept: what arrives is what was sent, in order, or the connection ends.
+A relay listens at a server's advertised address, and forwards to its real one. Each
+direction between two parties is a `Link`, whose traffic can be held, delayed, throttled
+or cut off in the middle of a message.
+
+TCP's guarantee holds: bytes arrive unchanged and in order, or the connection ends.
 """
 
 import asyncio
@@ -21,23 +22,23 @@ from nodestate.config.settings import split_address
 from nodestate.testing.proxy import close_listener
 
 KEPT_BYTES_MAX: Final = 1 << 20
-"""What a link holds back of one connection; the sender has to keep the rest."""
+"""How much a link buffers for one connection before it stops reading."""
 UNACKED_S_MAX: Final = 5.0
-"""How long a system waits for a silent other end before it gives a connection up."""
+"""How long data may be held before the connection is reset, like a TCP timeout."""
 THROTTLED_S: Final = 0.05
-"""What passes a narrow link passes in pieces of so much time."""
+"""A throttled link forwards pieces that each take this long."""
 HELLO_BYTES_MAX: Final = 16 << 10
 LENGTH_BYTES: Final = 4
 CLIENTS: Final = "clients"
-"""The name of all clients together, as one party of a link."""
+"""The name for all clients together, as the sender or receiver of a link."""
 SNAPSHOT_CHUNK: Final = 18
-"""The tag of the messages in which a snapshot travels."""
+"""The wire tag of snapshot chunk messages."""
 _TLS_HANDSHAKE: Final = 0x16
 _RESET: Final = struct.pack("ii", 1, 0)
 
 
 class Link:
-    """What happens to all that one party sends to another, and what came of it."""
+    """One direction between two parties: its current faults, and their counters."""
 
     def __init__(self, sender: str, receiver: str, draw: random.Random) -> None:
         self.sender = sender
@@ -48,31 +49,31 @@ class Link:
         self.jitter_s = 0.0
         self.bytes_per_s = 0
         self.cut_at_chunk = 0
-        """Break the connection in the middle of the n-th piece of a snapshot from now."""
+        """Break the connection in the middle of the n-th snapshot chunk from now."""
         self.chunk_count = 0
-        """How many pieces of snapshots were sent over it."""
+        """How many snapshot chunks were sent over the link."""
         self.affected_count = 0
-        """How often a fault changed the fate of something that was sent."""
+        """How often a fault affected traffic."""
         self._draw = draw
         self._free_at_s = 0.0
         self._streams: set[_Stream] = set()
 
     @property
     def is_plain(self) -> bool:
-        """Say whether everything passes at once."""
+        """Say whether traffic passes without any delay."""
         return not (self.is_held or self.delay_s or self.jitter_s or self.bytes_per_s)
 
     @property
     def is_used(self) -> bool:
-        """Say whether a connection goes over it."""
+        """Say whether a connection uses the link."""
         return bool(self._streams)
 
     def hold(self) -> None:
-        """Let nothing through; what is sent is kept for a while, as routers and ends do."""
+        """Block traffic; it is buffered for up to `UNACKED_S_MAX`."""
         self.is_held = True
 
     def heal(self) -> None:
-        """Let everything through again, first of all what was held."""
+        """Remove all faults, and deliver held traffic first."""
         self.is_held = self.is_refused = False
         self.delay_s = self.jitter_s = 0.0
         self.bytes_per_s = self.cut_at_chunk = 0
@@ -80,19 +81,19 @@ class Link:
             stream.pump()
 
     def break_connections(self) -> None:
-        """Reset what is open, at both ends."""
+        """Reset the open connections, at both ends."""
         for stream in tuple(self._streams):
             self.affected_count += 1
             stream.reset()
 
     def hang_up_on_sender(self) -> None:
-        """Reset the sender's ends only: what is on its way still arrives."""
+        """Reset only the sender's ends; bytes in flight still arrive."""
         for stream in tuple(self._streams):
             self.affected_count += 1
             stream.hang_up_on_source()
 
     def due_s(self, now_s: float, byte_count: int) -> float:
-        """Return when something that is sent now arrives."""
+        """Return the arrival time of bytes that are sent now."""
         due_s = now_s + self.delay_s
         if self.jitter_s:
             due_s += self._draw.uniform(0, self.jitter_s)
@@ -103,23 +104,21 @@ class Link:
         return due_s
 
     def add(self, stream: "_Stream") -> None:
-        """Have a say in another connection."""
         self._streams.add(stream)
 
     def remove(self, stream: "_Stream") -> None:
-        """Let go of one that is over."""
         self._streams.discard(stream)
 
 
 class Links:
-    """Every link of a cluster, by who sends to whom."""
+    """All links of a cluster, by sender and receiver."""
 
     def __init__(self, seed: int = 0) -> None:
         self._seed = seed
         self._links: dict[tuple[str, str], Link] = {}
 
     def link(self, sender: str, receiver: str) -> Link:
-        """Return the link from one party to another."""
+        """Return the link from one party to another, creating it on first use."""
         known = self._links.get((sender, receiver))
         if known is None:
             draw = random.Random(f"{self._seed}/{sender}/{receiver}")  # noqa: S311  no secrets
@@ -127,17 +126,15 @@ class Links:
         return known
 
     def heal(self) -> None:
-        """Let everything through everywhere."""
         for link in tuple(self._links.values()):
             link.heal()
 
     def held(self) -> Iterator[Link]:
-        """Yield the links that let nothing through."""
         return (link for link in self._links.values() if link.is_held)
 
 
 class _Piece(NamedTuple):
-    """Something on its way; no data stands for the end of the connection."""
+    """Bytes in flight; empty `data` stands for the end of the connection."""
 
     sent_s: float
     due_s: float
@@ -145,7 +142,7 @@ class _Piece(NamedTuple):
 
 
 class _Stream:
-    """What one end of a connection sends to the other."""
+    """One direction of a relayed connection."""
 
     def __init__(self, source: asyncio.Transport, sink: asyncio.Transport) -> None:
         self._source = source
@@ -159,13 +156,13 @@ class _Stream:
         self._loop = asyncio.get_running_loop()
 
     def join(self, link: Link, *, has_messages: bool) -> None:
-        """Travel over a link from now on."""
+        """Attach the stream to a link, whose faults apply from now on."""
         self._link = link
         self._messages = _Messages() if has_messages else None
         link.add(self)
 
     def take(self, data: bytes) -> None:
-        """Send something on its way."""
+        """Forward bytes from the source, subject to the link's faults."""
         link = self._link
         assert link is not None
         if self._messages is not None:
@@ -191,7 +188,7 @@ class _Stream:
         self.pump()
 
     def end(self) -> None:
-        """Let the other end hear that this one hung up, after all that was sent."""
+        """Close the sink, after delivering all bytes in flight."""
         if self._link is None:
             self._sink.close()
             return
@@ -199,7 +196,7 @@ class _Stream:
         self.pump()
 
     def pump(self) -> None:
-        """Deliver what is due, and come back for the rest."""
+        """Deliver the pieces that are due, and set a timer for the rest."""
         link = self._link
         assert link is not None
         if self._timer is not None:
@@ -223,7 +220,7 @@ class _Stream:
             self._source.resume_reading()
 
     def pause(self, *, is_full: bool) -> None:
-        """Read no more from the one end than the other takes."""
+        """Apply back-pressure: stop reading the source while the sink is full."""
         if self._source.is_closing():
             return
         if is_full:
@@ -232,7 +229,7 @@ class _Stream:
             self._source.resume_reading()
 
     def reset(self) -> None:
-        """End it at once, with a reset for both ends; what is on its way is lost."""
+        """Reset both ends, dropping the bytes in flight."""
         self._pieces.clear()
         if self._timer is not None:
             self._timer.cancel()
@@ -242,7 +239,7 @@ class _Stream:
         _reset(self._sink)
 
     def hang_up_on_source(self) -> None:
-        """Reset the end that sends; the other hears of it after all that was sent."""
+        """Reset the source; the sink is closed after the bytes in flight."""
         _reset(self._source)
 
     def _keep(self, link: Link, data: bytes) -> None:
@@ -262,7 +259,7 @@ class _Stream:
             self._sink.close()
 
     def _cut_short(self, link: Link, data: bytes) -> None:
-        """Let the half of it arrive, and then nothing ever again."""
+        """Deliver half of `data`, then end the connection."""
         link.affected_count += 1
         self._sink.write(data[: len(data) // 2])
         link.remove(self)
@@ -271,14 +268,14 @@ class _Stream:
 
 
 class _Messages:
-    """Finds where messages between servers begin, and counts the pieces of snapshots."""
+    """Parses the framing of peer messages, to count snapshot chunks."""
 
     def __init__(self) -> None:
         self._head = b""
         self._rest = 0
 
     def feed(self, data: bytes) -> int:
-        """Return how many messages with a piece of a snapshot begin in `data`."""
+        """Return how many snapshot chunk messages begin in `data`."""
         count = 0
         while data:
             if self._rest:
@@ -286,7 +283,8 @@ class _Messages:
                 self._rest -= skipped
                 data = data[skipped:]
                 continue
-            # The length, then an array's head, of one byte, then the tag.
+            # A frame begins with its length, a one-byte msgpack array header, and the
+            # tag.
             needed = LENGTH_BYTES + 2 - len(self._head)
             self._head += data[:needed]
             data = data[needed:]
@@ -341,10 +339,10 @@ class _End(asyncio.Protocol):
 
 
 class Relay:
-    """Stands in front of one server, at the address where others look for it.
+    """Listens at a server's advertised address, and forwards to the server.
 
-    `via` is where the server is reached; who speaks is told by the first message between
-    servers. Without `has_messages`, `sender_at` tells it by the address of the other end.
+    With `has_messages`, the sender is read from the peer protocol's first message.
+    Without it, `sender_at` derives the sender from the remote address.
     """
 
     def __init__(
@@ -369,13 +367,12 @@ class Relay:
         self._ends: set[_End] = set()
 
     async def start(self) -> None:
-        """Listen."""
         host, port = split_address(self._front)
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(self._accept, host, port, backlog=512)
 
     async def close(self) -> None:
-        """Hang up everywhere, and listen no more."""
+        """Stop listening, and abort all connections."""
         if self._server is not None:
             await close_listener(self._server)
         for task in tuple(self._tasks):
@@ -404,7 +401,7 @@ class Relay:
         return near
 
     async def _connect(self, near: _End, sender: str, first: bytes) -> None:
-        """Dial the server for somebody who has said who they are."""
+        """Connect to the server, once the sender is known."""
         assert near.transport is not None
         there = self._links.link(sender, self._receiver)
         back = self._links.link(self._receiver, sender)
@@ -421,7 +418,7 @@ class Relay:
                 local_addr=None if source is None else (source, 0),
             )
         except OSError:
-            # Nobody listens: as if there were no relay.
+            # The server is down: reset the client, as the kernel would without a relay.
             _reset(near.transport)
             return
         assert far.transport is not None
@@ -439,7 +436,7 @@ class Relay:
 
 
 def _sender(first: bytearray) -> str | None:
-    """Return who introduces itself, once all of that is there; "" if it does not."""
+    """Return the server id in a hello; `None` if incomplete, "" if it is no hello."""
     if first[0] == _TLS_HANDSHAKE:
         return ""
     if len(first) < LENGTH_BYTES:
@@ -457,7 +454,7 @@ def _sender(first: bytearray) -> str | None:
 
 
 def _reset(transport: asyncio.Transport) -> None:
-    """Hang up with a reset, not with a farewell."""
+    """Close with a TCP RST instead of a FIN."""
     if not transport.is_closing():
         end = transport.get_extra_info("socket")
         end.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET)

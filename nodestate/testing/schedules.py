@@ -49,7 +49,7 @@ Test = Callable[..., None]
 class At:
     """A fault that begins when the tool's `request`-th request arrives, counted from 1.
 
-    `kind` names a method of `Cluster`. A fault of requests hits `times` of them in a row;
+    `kind` names a method of `Cluster`. A request fault hits `times` requests in a row;
     a fault of a `server` lasts `seconds`.
     """
 
@@ -94,9 +94,10 @@ def _check_kind(kind: str) -> None:
 
 
 class Schedule:
-    """Plays its steps while it is entered; afterwards all servers serve again.
+    """Injects its faults while it is entered, and heals the cluster on exit.
 
-    `requests` are the tool's so far, `begun` the steps whose request has come.
+    `requests` has the tool's requests so far, `begun` the steps that have been
+    triggered.
     """
 
     def __init__(self, cluster: Cluster, steps: Sequence[At]) -> None:
@@ -291,7 +292,7 @@ def _play(test: Test, empty: _EmptyCluster, steps: Sequence[At]) -> _Run:
 
 
 def _check_first(run: _Run) -> None:
-    """Raise what the run without drawn faults raised, or that it has tested nothing."""
+    """Raise the first run's error, or an error if that run tested nothing."""
     __tracebackhide__ = True
     schedule = run.schedule
     if run.error is not None:
@@ -310,7 +311,7 @@ def _check_first(run: _Run) -> None:
 
 
 def _lost_writes(plain: Schedule, kinds: Sequence[str]) -> list[list[At]]:
-    """Return a schedule for each write that loses its answer: too telling to leave to luck."""
+    """Return one schedule per write, losing its answer: too useful to leave to luck."""
     return [
         [At(number, "lose_answers")]
         for number, request in enumerate(plain.requests, 1)

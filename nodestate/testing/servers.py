@@ -1,7 +1,7 @@
 """The servers of a test's cluster: which one leads, and which faults each has now.
 
-Faults may overlap: a server is as all of its faults together say. The coroutines here run
-on the event loop of the proxies.
+Faults may overlap, and a server is subject to all of its faults at once. The coroutines
+here run on the event loop of the proxies.
 """
 
 import asyncio
@@ -36,7 +36,7 @@ class ServerFault:
 
 
 class Servers:
-    """Processes, their proxies, and a client that goes past the proxies."""
+    """Server processes, their proxies, and a client that bypasses the proxies."""
 
     def __init__(
         self, processes: Sequence[ServerProcess], choose: ChooseFault, poll_s: float
@@ -54,7 +54,7 @@ class Servers:
         self.client = SyncClient(tuple(self._urls.values()))
 
     async def start(self) -> None:
-        """Start those that are down for no fault, and wait until they serve."""
+        """Start stopped servers that have no `kill` fault; wait until they serve."""
         for process in self._processes:
             if not process.is_running and "kill" not in self._kinds(process):
                 process.start()
@@ -103,7 +103,7 @@ class Servers:
         self._switch(process)
 
     async def end(self, fault: ServerFault) -> None:
-        """Undo a fault, without waiting for the server; harmless if it has ended."""
+        """Undo a fault, without waiting for the server; safe to call twice."""
         process = self.faults.pop(fault, None)
         if process is None:
             return
@@ -113,7 +113,7 @@ class Servers:
         self._switch(process)
 
     async def settle(self) -> None:
-        """Wait until the healthy servers have a leader, and all that it committed."""
+        """Wait until the healthy servers have a leader, and have caught up with it."""
         await self._until_serving(self._healthy())
         await self.catch_up()
         self.turn_client()
@@ -138,9 +138,9 @@ class Servers:
         return [self._urls[process] for process in self._healthy()]
 
     def turn_client(self) -> None:
-        """Have the client ask the first healthy server.
+        """Point the client at the first healthy server.
 
-        That is the one that most tools ask, and so the first to show what they wrote.
+        Most tools use that server, so it is the first to show their writes.
         """
         calls = self.client.asynchronous.nodes._calls  # noqa: SLF001  not for users
         healthy = self._healthy()
@@ -176,9 +176,9 @@ class Servers:
             self.turn_client()
 
     async def _until_serving(self, expected: Sequence[ServerProcess]) -> None:
-        """Wait until the healthy ones agree that one of them leads, if they are enough.
+        """Wait until the healthy servers agree on a leader, if they are a majority.
 
-        Raises `RuntimeError` if one of the `expected` ends by itself.
+        Raises `RuntimeError` if one of the `expected` servers exits by itself.
         """
         loop = asyncio.get_running_loop()
         end_s = loop.time() + READY_S_MAX
@@ -188,7 +188,8 @@ class Servers:
                 for process, url in self._urls.items()
             }
             while True:
-                # Anew in each round: a fault may end meanwhile, and its server be elected.
+                # Recompute in each round: a fault may end meanwhile, and its server be
+                # elected.
                 healthy = {one.files.peer: one for one in self._healthy()}
                 for process in expected:
                     if self._is_spared(process) and not process.is_running:

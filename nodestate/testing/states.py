@@ -20,7 +20,7 @@ async def nodes_now(client: Client) -> list[Node]:
 async def states_since(
     index: int, first: Sequence[Node], urls: Sequence[str], token: str
 ) -> list[list[Node]]:
-    """Return the nodes after each change since entry `index`, when they were `first`."""
+    """Return the nodes after each change since `index`, starting from `first`."""
     nodes = {node.id: node for node in first}
     states = []
     async with Client(urls, token=token) as client, asyncio.timeout(STREAM_S_MAX):

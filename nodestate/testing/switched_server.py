@@ -18,7 +18,7 @@ from nodestate.testing.switches import SWITCHES_VARIABLE, Switches
 
 
 class SwitchedClock:
-    """A clock whose time of day is off by the skew; timers are not affected."""
+    """A clock whose wall time is off by the skew; timers are not affected."""
 
     def __init__(self, clock: Clock, switches: Switches) -> None:
         self._clock = clock
@@ -54,7 +54,7 @@ class SwitchedNetwork:
 
 
 class _Switched:
-    """Stands between a connection and its handler, as the one to the other."""
+    """Wraps a connection and its handler, to abort it on use during isolation."""
 
     _connection: Connection
 

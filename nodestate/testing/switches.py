@@ -1,4 +1,4 @@
-"""What a test switches inside a running server: its link to its peers, and its clock."""
+"""Switches by which a test isolates a running server, or skews its clock."""
 
 import mmap
 import sys
@@ -16,7 +16,7 @@ _BYTES: Final = 16
 
 
 class Switches:
-    """Two numbers in a file that test and server both map: a change holds at once."""
+    """Two numbers in a file that test and server both map, so changes apply at once."""
 
     def __init__(self, path: Path) -> None:
         with path.open("a+b") as file:

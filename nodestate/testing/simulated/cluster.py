@@ -1,4 +1,4 @@
-"""A `Cluster` in virtual time: the real server's code, HTTP included, in this process."""
+"""A `Cluster` in virtual time: the real server code, HTTP included, in this process."""
 
 import functools
 import random  # noqa: TID251  always seeded
@@ -47,10 +47,10 @@ SETTINGS: Final[Mapping[str, Setting]] = {
     "heartbeat_ttl_s_min": 3600.0,
     "failover_heartbeat_ttl_s": 3600.0,
 }
-"""Elections take as long as in production, since waiting is cheap here."""
+"""Election timeouts keep their production defaults, since waiting is cheap here."""
 
-# Nobody listens at them. They are claimed so that a program which is handed a simulated
-# server's URL by mistake reaches no real one.
+# Nothing listens on these ports. They are reserved so that a program which is given a
+# simulated server's URL by mistake cannot reach a real server.
 _ports = functools.cache(take_free_ports)
 
 
@@ -187,7 +187,7 @@ class SimulatedProcess(SwitchedProcess):
 
 @contextmanager
 def _logging_to(processes: Sequence[SimulatedProcess]) -> Iterator[None]:
-    """Keep the servers' lines for `log_tail`; a tool's own go where they always do."""
+    """Divert the servers' log lines to `log_tail`; leave those of the tested tool."""
     by_name = {process.files.name: process for process in processes}
 
     def divert(_: object, level: str, fields: Any) -> Any:
@@ -197,7 +197,7 @@ def _logging_to(processes: Sequence[SimulatedProcess]) -> Iterator[None]:
             by_name[MACHINE.get()].log(f"{level} {fields.pop('event', '')} {fields}")
         raise structlog.DropEvent
 
-    # The list itself is changed, since loggers that are in use already hold it.
+    # Change the list in place, since existing loggers hold a reference to it.
     processors = structlog.get_config()["processors"]
     if not isinstance(processors, list):
         structlog.configure(processors=(processors := list(processors)))

@@ -1,8 +1,7 @@
-"""A disk in memory that forgets as a real one does when the power goes.
+"""An in-memory disk that loses unsynced writes in a power cut, as a real one does.
 
-What was written and not synced is kept apart, page by page and version by version, so
-that a crash can leave any mixture of old and new. It also fails, fills up and rots on
-demand.
+Every unsynced version of every page is kept, so that a crash can leave any mixture of
+old and new. The disk can also be made to fail, fill up and flip bits.
 """
 
 import asyncio
@@ -32,10 +31,9 @@ class MemoryDisk:
     """One server's data directory; it outlives the server that uses it.
 
     `delay` is awaited between a write and its sync, and wherever a real disk works on a
-    thread. `failing` maps an action ("read", "write", "sync", "create", "remove") to the
-    `errno` it fails with for as long as it is there. `bytes_free` bounds what can still
-    be created. `on_sync` is told the name and the durable bytes after each sync of a file
-    that is written in place.
+    thread. `failing` maps an action ("read", "write", "sync", "create", "remove") to
+    the `errno` that it fails with. `bytes_free` limits new files. `on_sync` gets the
+    name and the durable bytes after each sync of a file that is written in place.
     """
 
     def __init__(
@@ -54,39 +52,38 @@ class MemoryDisk:
         self.power_cycle = 0
         self.staged_bytes = 0
         self._contents: dict[str, _Content] = {}
-        # What a name stood for, for as long as its renaming or removal is not durable.
+        # Each name's previous content, kept until its rename or removal is durable.
         self._replaced: dict[str, _Content | None] = {}
 
     def lock(self) -> None:
-        """Clear away what was left half made, and sync the directory."""
+        """Discard unfinished staged files, and sync the directory."""
         self.free(self.staged_bytes)
         self.staged_bytes = 0
         self._replaced.clear()
 
     def names(self) -> list[str]:
-        """Return the names of the files."""
         return sorted(self._contents)
 
     def read_file(self, name: str) -> bytes | None:
-        """Return the whole file as the system sees it."""
+        """Return the whole file, including unsynced writes."""
         self.check("read", name)
         content = self._contents.get(name)
         return None if content is None else bytes(content.seen)
 
     def replace_file(self, name: str, content: bytes) -> None:
-        """Replace it at once and durably."""
+        """Replace a file atomically and durably."""
         self.check("create", name)
         self._contents[name] = _Content(bytearray(content))
 
     def remove_file(self, name: str) -> None:
-        """Remove it at once and durably."""
+        """Remove a file durably, without a delay."""
         content = self._contents.pop(name, None)
         self._replaced.pop(name, None)
         if content is not None:
             self.free(len(content.seen))
 
     async def discard_file(self, name: str) -> None:
-        """Remove it after a while; the power may go before and after the removal."""
+        """Remove a file after a delay; a crash before the directory sync may undo it."""
         power_cycle = self.power_cycle
         await self.delay()
         self.check_power(power_cycle)
@@ -99,56 +96,53 @@ class MemoryDisk:
         self.sync_name(name)
 
     def create_file(self, name: str, bytes_allocated: int) -> "MemoryFile":
-        """Make a file of zeros, if there is room."""
         self.check("create", name)
         self.take("create", name, bytes_allocated)
         self._contents[name] = _Content(bytearray(bytes_allocated))
         return self.open_file(name)
 
     async def prepare_file(self, name: str, bytes_allocated: int) -> "MemoryFile":
-        """Make it after a while; a crash in between leaves nothing."""
+        """Create a file after a delay; a crash during the delay leaves no file."""
         power_cycle = self.power_cycle
         await self.delay()
         self.check_power(power_cycle)
         return self.create_file(name, bytes_allocated)
 
     def open_file(self, name: str) -> "MemoryFile":
-        """Open a file that is there."""
         if name not in self._contents:
             raise JournalError(f"cannot open {name}: {os.strerror(errno.ENOENT)}")
         return MemoryFile(self, name, self._contents[name])
 
     def stage_file(self, name: str) -> "StagedMemoryFile":
-        """Begin a file that nothing is left of unless it is finished."""
+        """Begin a file that gets its name only when it is finished."""
         return StagedMemoryFile(self, name)
 
     async def read_piece(self, name: str, offset: int, length: int) -> bytes:
-        """Read it after a while."""
         power_cycle = self.power_cycle
         await self.delay()
         self.check_power(power_cycle)
         return self.open_file(name).read(offset, length)
 
     async def compute(self, work: Callable[[], T]) -> T:
-        """Do it after a while."""
+        """Run `work` after a delay, as a real disk runs it on a thread."""
         power_cycle = self.power_cycle
         await self.delay()
         self.check_power(power_cycle)
         return work()
 
     def rename_over(self, name: str, data: bytes) -> None:
-        """Have a synced file under its name, until a power cut decides otherwise."""
+        """Rename a synced file to `name`; a power cut before `sync_name` may undo it."""
         self._replaced.setdefault(name, self._contents.get(name))
         self._contents[name] = _Content(bytearray(data))
 
     def sync_name(self, name: str) -> None:
-        """Make a renaming durable; only then is there room again."""
+        """Make a rename or removal durable, which frees the old file's space."""
         replaced = self._replaced.pop(name, None)
         if replaced is not None:
             self.free(len(replaced.seen))
 
     def kill(self) -> None:
-        """End the process that used the disk; the system keeps what it was told."""
+        """Invalidate a killed process's handles; its unsynced writes stay cached."""
         self.power_cycle += 1
 
     def crash(self, rng: random.Random) -> None:
@@ -164,30 +158,29 @@ class MemoryDisk:
             content.crash(rng, self.page_bytes)
 
     def tear(self, place: int) -> None:
-        """Let only the first bytes of each write that is not synced be on disk for good."""
+        """Make only the first bytes of each file's unsynced range durable."""
         for content in self._contents.values():
             content.tear(place, self.page_bytes)
 
     def used_bytes(self, name: str) -> int:
-        """Return how much of a file was written, zeros at its end left out."""
+        """Return a file's length without its trailing zeros."""
         return len(self._contents[name].seen.rstrip(b"\0"))
 
     def durable_names(self) -> list[str]:
-        """Return the names of the files whose naming a power cut cannot undo."""
+        """Return the names that a power cut cannot undo."""
         return [name for name in self.names() if name not in self._replaced]
 
     def flip_bit(self, name: str, bit: int) -> None:
-        """Let one bit of a file rot."""
         content = self._contents[name]
         for data in (content.seen, content.durable):
             data[bit // 8] ^= 1 << (bit % 8)
 
     def put_file(self, name: str, data: bytes) -> None:
-        """Have exactly these bytes in the file, for tests that damage it."""
+        """Set a file's content directly, for tests that damage it."""
         self._contents[name] = _Content(bytearray(data))
 
     def take(self, action: str, name: str, byte_count: int) -> None:
-        """Use up room, or fail for want of it."""
+        """Allocate space, or fail with ENOSPC."""
         if self.bytes_free is not None:
             if self.bytes_free < byte_count:
                 self.failure_count += 1
@@ -196,25 +189,24 @@ class MemoryDisk:
             self.bytes_free -= byte_count
 
     def free(self, byte_count: int) -> None:
-        """Give room back."""
         if self.bytes_free is not None:
             self.bytes_free += byte_count
 
     def check(self, action: str, name: str) -> None:
-        """Fail if this action is to fail."""
+        """Raise `JournalError` if the action is in `failing`."""
         if action in self.failing:
             self.failure_count += 1
             text = os.strerror(self.failing[action])
             raise JournalError(f"cannot {action} {name}: {text}")
 
     def check_power(self, power_cycle: int) -> None:
-        """Fail for a process that has not survived."""
+        """Raise `JournalError` if the calling server has been killed since."""
         if power_cycle != self.power_cycle:
             raise JournalError("the server that opened this file is gone")
 
 
 class MemoryFile:
-    """One server's handle of a file; of no use after a crash."""
+    """One server's handle of a file; invalid after a kill or a crash."""
 
     def __init__(self, disk: MemoryDisk, name: str, content: "_Content") -> None:
         self._disk = disk
@@ -224,11 +216,10 @@ class MemoryFile:
         self._has_failed = False
 
     def size(self) -> int:
-        """Return how long it is."""
         return len(self._content.seen)
 
     def read(self, offset: int, length: int) -> bytes:
-        """Return what the system sees, durable or not."""
+        """Return a range of the file, including unsynced writes."""
         self._disk.check("read", self._name)
         return bytes(self._content.seen[offset : offset + length])
 
@@ -240,7 +231,7 @@ class MemoryFile:
         trailer: bytes = b"",
         note: tuple[DiskFile, bytes] | None = None,
     ) -> None:
-        """Write, wait as the disk does, sync, write the trailer and the note."""
+        """Write, wait for the delay, sync; then write trailer and note unsynced."""
         self._write(offset, data)
         await self._disk.delay()
         self._sync()
@@ -252,13 +243,13 @@ class MemoryFile:
     def write_and_sync_now(
         self, offset: int, data: bytes, *, trailer: bytes = b""
     ) -> None:
-        """Do the same without waiting."""
+        """Write and sync without a delay; then write the trailer unsynced."""
         self._write(offset, data)
         self._sync()
         self._write(offset + len(data), trailer)
 
     def overwrite_start(self, data: bytes) -> None:
-        """Write it without a sync."""
+        """Write at offset 0, without a sync."""
         self._write(0, data)
 
     def close(self) -> None:
@@ -272,7 +263,8 @@ class MemoryFile:
         try:
             self._check("sync")
         except JournalError:
-            # The system forgets that the pages were never written, and says so once.
+            # As in Linux: a failed sync drops the dirty pages, and reports that only
+            # once.
             self._content.unsynced.clear()
             raise
         self._disk.sync_count += 1
@@ -291,7 +283,7 @@ class MemoryFile:
 
 
 class StagedMemoryFile:
-    """A file that a crash, of the process or of the power, leaves nothing of."""
+    """A file under construction; a kill or a power cut before `finish` discards it."""
 
     def __init__(self, disk: MemoryDisk, name: str) -> None:
         self._disk = disk
@@ -301,7 +293,6 @@ class StagedMemoryFile:
         self._is_over = False
 
     async def append(self, data: bytes) -> None:
-        """Write after a while, if there is room."""
         await self._work("write")
         self._disk.take("write", self._name, len(data))
         self._disk.staged_bytes += len(data)
@@ -309,13 +300,11 @@ class StagedMemoryFile:
         self._is_over = False
 
     async def sync(self) -> None:
-        """Sync after a while."""
         await self._work("sync")
         self._disk.sync_count += 1
         self._is_over = False
 
     async def read(self, offset: int, length: int) -> bytes:
-        """Read after a while."""
         await self._work("read")
         self._is_over = False
         return bytes(self._data[offset : offset + length])
@@ -331,7 +320,6 @@ class StagedMemoryFile:
         self._disk.sync_name(self._name)
 
     def abandon(self) -> None:
-        """Forget it at once."""
         if self._power_cycle == self._disk.power_cycle:
             self._disk.free(len(self._data))
             self._disk.staged_bytes -= len(self._data)
@@ -339,7 +327,7 @@ class StagedMemoryFile:
         self._is_over = True
 
     async def _work(self, action: str) -> None:
-        """Take a while; until the caller says otherwise, that was the end of the file."""
+        """Wait for the disk; the file counts as failed until the caller resets that."""
         if self._is_over:
             raise JournalError(f"{self._name} is over and not tried again")
         self._is_over = True
@@ -352,7 +340,7 @@ class StagedMemoryFile:
 
 
 class _Content:
-    """A file's bytes: as the system sees them, as they are on disk, and in between."""
+    """A file's bytes: as read (`seen`), on disk (`durable`), and unsynced pages."""
 
     def __init__(self, durable: bytearray) -> None:
         self.durable = durable

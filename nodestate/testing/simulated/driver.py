@@ -1,4 +1,4 @@
-"""Ordinary blocking code in virtual time: whenever it waits, the simulation runs.
+"""Runs ordinary blocking code in virtual time: the simulation runs while it waits.
 
 While a `Driver` is installed, `SyncClient`, `asyncio.run`, `time.sleep`, the clocks and the
 client's ids are the simulation's, on the thread that installed it.
@@ -29,15 +29,15 @@ T = TypeVar("T")
 Step = Callable[[], Awaitable[object]]
 
 _TASKS: Final[ContextVar[list[asyncio.Task[Any]]]] = ContextVar("tasks")
-"""Those that were started within one `asyncio.run`."""
+"""The tasks that were started within the current `asyncio.run`."""
 
 
 class _Aborted(BaseException):
-    """Ends the test. No `Exception`: a tool that retries would catch that for ever."""
+    """Ends the test. It is no `Exception`, which a retrying tool would keep catching."""
 
 
 class Driver:
-    """Runs a loop for callers outside of it; `ports` are the simulated servers'."""
+    """Runs a loop on behalf of blocking code; `ports` are the simulated servers'."""
 
     def __init__(
         self, loop: SocketLoop, ports: Collection[int], limit_s: float
@@ -49,7 +49,7 @@ class Driver:
         self._error: Exception | None = None
 
     def run(self, awaitable: Awaitable[T]) -> T:
-        """Let time pass until it is done."""
+        """Run the simulation until the awaitable is done."""
         __tracebackhide__ = True
         if asyncio._get_running_loop() is not None or not self._is_own_thread():  # noqa: SLF001  the public one raises
             self._error = self._error or RuntimeError(
@@ -143,8 +143,8 @@ class Driver:
     def _on_own_thread(
         self, simulated: Callable[..., T], real: Callable[..., T]
     ) -> Callable[..., T]:
-        # A module that is imported meanwhile may keep the function: it is real again
-        # once the loop is closed.
+        # A module that is imported meanwhile may keep this wrapper, so it calls the
+        # real function once the loop is closed.
         def call(*args: Any, **kwargs: Any) -> T:
             __tracebackhide__ = True
             chosen = simulated if self._is_own_thread() else real
@@ -195,7 +195,7 @@ class _DrivenLoop:
         await asyncio.sleep(0)
 
     async def _close_when_cancelled(self) -> None:
-        """Be cancelled by `stop`, or by the end of the simulation if that is forgotten."""
+        """Wait to be cancelled by `stop`, or by the end of the simulation."""
         try:
             await asyncio.Event().wait()
         finally:
@@ -208,7 +208,7 @@ async def _awaited(awaitable: Awaitable[T]) -> T:
 
 
 async def _as_main(main: Coroutine[Any, Any, T]) -> T:
-    """Await it, then cancel the tasks that it left behind, as `asyncio.run` does."""
+    """Await `main`, then cancel the tasks it left behind, as `asyncio.run` does."""
     tasks: list[asyncio.Task[Any]] = []
     _TASKS.set(tasks)
     try:

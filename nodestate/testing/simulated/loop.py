@@ -1,8 +1,7 @@
 """An event loop in which time passes only when nothing else is left to do.
 
-It runs callbacks of several simulated processes. A process can be paused, so that nothing
-of it runs and what is due gathers in order, and killed, so that nothing of it ever runs
-again, not even a `finally`.
+It runs the callbacks of several simulated processes. A paused process's callbacks queue
+up in order. A killed process's callbacks never run, not even a `finally`.
 """
 
 import asyncio
@@ -20,13 +19,13 @@ T = TypeVar("T")
 
 START_NS: Final = 1_700_000_000_000_000_000
 CALLBACKS_MAX: Final = 2_000_000
-"""More than this in one simulation means that it spins in one moment for ever."""
+"""More callbacks than this in one simulation are taken for an endless loop."""
 
 _PROCESS: ContextVar["Process | None"] = ContextVar("process", default=None)
 
 
 class SimulationError(Exception):
-    """The simulation itself cannot go on: a fault of the lab or an endless loop."""
+    """The simulation cannot go on: a deadlock or an endless loop."""
 
 
 class Handle(msgspec.Struct, eq=False):
@@ -38,14 +37,14 @@ class Handle(msgspec.Struct, eq=False):
     is_cancelled: bool = False
 
     def cancel(self) -> None:
-        """Call it off."""
         self.is_cancelled = True
 
 
 class Process:
-    """One start of a server: everything that runs in its `context`, and in copies of it.
+    """A simulated process: all callbacks that run in its `context` or a copy of it.
 
-    `gone` is set once it is killed; `held_count` is how much had to wait in its pauses.
+    `gone` is set when it is killed; `held_count` counts the callbacks that its pauses
+    delayed.
     """
 
     def __init__(self, loop: "VirtualTimeLoop", name: str) -> None:
@@ -62,26 +61,26 @@ class Process:
         self._parked: list[Handle] = []
 
     def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-        """Run something from outside as if it were the process's own."""
+        """Start a task that belongs to this process."""
         context = self.context.copy()
         return self._loop.create_task(coroutine, context=context)
 
     def active_s(self) -> float:
-        """Return the loop's time without what this process was paused for."""
+        """Return the loop's time minus this process's pauses."""
         paused_s = self.paused_s
         if self.is_paused:
             paused_s += self._loop.time() - self._paused_at_s
         return self._loop.time() - paused_s
 
     def pause(self) -> None:
-        """Let it stand still; what is due from here on waits."""
+        """Queue the process's callbacks instead of running them."""
         if not (self.is_paused or self.is_dead):
             self.is_paused = True
             self._paused_at_s = self._loop.time()
             self._loop.halted_count += 1
 
     def resume(self) -> None:
-        """Let it go on with all that has gathered."""
+        """Release the callbacks that were queued during the pause."""
         if self.is_paused:
             self.is_paused = False
             self.paused_s += self._loop.time() - self._paused_at_s
@@ -90,7 +89,7 @@ class Process:
             self._parked = []
 
     def kill(self) -> None:
-        """End it where it stands."""
+        """Drop the process's callbacks from now on."""
         self.resume()
         self.is_dead = True
         self._loop.halted_count += 1
@@ -98,7 +97,7 @@ class Process:
             self.gone.set_result(None)
 
     def take(self, handle: Handle) -> bool:
-        """Say whether a callback is not to be run now."""
+        """Drop a callback if dead, or queue it if paused; say whether it was taken."""
         if self.is_dead:
             return True
         if self.is_paused:
@@ -108,10 +107,10 @@ class Process:
 
 
 class VirtualTimeLoop(asyncio.AbstractEventLoop):
-    """Runs callbacks in their order; an hour takes as long as what happens in it.
+    """Runs callbacks in order, and jumps to the next timer when none is ready.
 
-    `callback_count` is the finest clock there is: a kill between any two callbacks is a
-    kill at some await.
+    `callback_count` is its finest clock: a kill between any two callbacks is a kill at
+    some `await`.
     """
 
     def __init__(self) -> None:
@@ -128,7 +127,7 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
         self._tasks_max = 256
         self._is_closed = False
 
-    # What asyncio asks for
+    # The asyncio interface
 
     @override
     def time(self) -> float:
@@ -142,7 +141,6 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
         *args: Any,
         context: Context | None = None,
     ) -> Handle:
-        """Run it after what is ready already."""
         handle = Handle(callback, args, self._context if context is None else context)
         self._ready.append(handle)
         return handle
@@ -155,7 +153,6 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
         *args: Any,
         context: Context | None = None,
     ) -> Handle:
-        """Run it after `delay` seconds."""
         handle = Handle(callback, args, self._context if context is None else context)
         self._sequence += 1
         heapq.heappush(self._timers, (self._now_s + delay, self._sequence, handle))
@@ -169,7 +166,7 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
         *args: Any,
         context: Context | None = None,
     ) -> Handle:
-        """Run it at a time; those of one time in the order they were asked for."""
+        """Schedule a callback; those with equal times run in the order of the calls."""
         handle = Handle(callback, args, self._context if context is None else context)
         self._sequence += 1
         heapq.heappush(self._timers, (when, self._sequence, handle))
@@ -177,7 +174,6 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
 
     @override
     def create_future(self) -> asyncio.Future[Any]:
-        """Return a future of this loop."""
         return asyncio.Future(loop=self)
 
     @override
@@ -188,7 +184,7 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
         name: str | None = None,
         context: Context | None = None,
     ) -> asyncio.Task[T]:
-        """Run a coroutine; it is held until it is done, whoever else forgets it."""
+        """Start a task, and keep a reference to it until it is done."""
         if context is None:
             context = self._context.copy()
         task = asyncio.Task(coro, loop=self, name=name or "task", context=context)
@@ -202,7 +198,7 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
 
     @override
     def is_running(self) -> bool:
-        """Say so: nothing asks from elsewhere."""
+        """Return true: only code on the loop asks."""
         return True
 
     @override
@@ -212,16 +208,15 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
 
     @override
     def call_exception_handler(self, context: dict[str, Any]) -> None:
-        """Do nothing: errors of callbacks are kept, those of tasks have their readers."""
+        """Do nothing: callback errors go to `errors`, task errors to their awaiters."""
 
-    # What the simulation asks for
+    # The simulation's own interface
 
     def add_ready(self, handles: list[Handle]) -> None:
-        """Run these after what is ready already."""
         self._ready.extend(handles)
 
     def call_after(self, callback_count: int, callback: Callable[[], None]) -> None:
-        """Run it between two callbacks, after that many more have run."""
+        """Call `callback` after `callback_count` more callbacks have run."""
         self._sequence += 1
         count = self.callback_count + callback_count
         heapq.heappush(self._traps, (count, self._sequence, callback))
@@ -230,7 +225,7 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
     def run_until_complete(  # type: ignore[override]  # no futures
         self, main: Coroutine[Any, Any, T]
     ) -> T:
-        """Run until `main` ends; then end everything else that was begun."""
+        """Run until `main` ends; then cancel all other tasks."""
         with self.as_running():
             task = self.create_task(main)
             self._run(task.done)
@@ -238,7 +233,7 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
             return task.result()
 
     def run_until(self, is_done: Callable[[], bool]) -> None:
-        """Run for a while; what is left goes on at the next call."""
+        """Run until `is_done`; pending work continues in the next call."""
         outside = self._context
         try:
             with self.as_running():
@@ -247,7 +242,7 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
             self._context = outside
 
     def end(self) -> None:
-        """End everything that `run_until` has left."""
+        """Cancel the tasks that `run_until` has left, and close the loop."""
         self.callback_count = 0
         # From Python 3.12 on, aiohttp makes tasks without asking the loop.
         self._tasks += asyncio.all_tasks(self).difference(self._tasks)
@@ -257,7 +252,7 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
 
     @contextmanager
     def as_running(self) -> Iterator[None]:
-        """Be what `asyncio.get_running_loop` returns."""
+        """Make this the loop that `asyncio.get_running_loop` returns."""
         before = asyncio._get_running_loop()  # noqa: SLF001  what every loop does
         asyncio._set_running_loop(self)  # noqa: SLF001
         try:
@@ -266,7 +261,7 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
             asyncio._set_running_loop(before)  # noqa: SLF001
 
     def _run(self, is_done: Callable[[], bool]) -> None:
-        """Run callbacks until it is done; millions of them, so each step counts."""
+        """Run callbacks until `is_done`; this is the simulation's hot path."""
         ready, traps = self._ready, self._traps
         pop_ready = ready.popleft
         while not is_done():
@@ -282,7 +277,7 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
             self._run_one(handle)
 
     def _next_due(self) -> Handle:
-        """Return what is due next, and let the time pass until then."""
+        """Pop the next timer, and advance the time to it."""
         timers = self._timers
         while timers:
             when, _, handle = heapq.heappop(timers)
@@ -303,7 +298,7 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
             self.errors.append(error)
 
     def _end_all(self) -> None:
-        """Cancel what is left, of dead processes too, so that nothing ends by itself."""
+        """Cancel all tasks, also of dead processes, so that none is left to the GC."""
         self.halted_count = 0
         self._traps.clear()
         for task in self._tasks:
@@ -322,13 +317,13 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
 
 
 def _close(task: asyncio.Task[Any]) -> None:
-    """End what will not be cancelled: the task of a dead process may have no turn left."""
+    """Close a task that ignored cancellation, as one of a dead process may."""
     coroutine: Any = task.get_coro()
     with suppress(Exception):
         coroutine.close()
 
 
 def run(main: Coroutine[Any, Any, T]) -> T:
-    """Run to the end in virtual time."""
+    """Run a coroutine on a new virtual-time loop."""
     loop = VirtualTimeLoop()  # type: ignore[abstract]  # nobody opens a socket here
     return loop.run_until_complete(main)

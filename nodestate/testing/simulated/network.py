@@ -1,9 +1,9 @@
-"""A network in memory: late, cut and broken as a seed says, and never lying.
+"""An in-memory network whose delays, cuts and resets are drawn from a seed.
 
-As TCP, it loses nothing and reorders nothing within a live connection; connections are
-independent of each other, and an old one may still deliver while a new one is up. What
-arrives runs in its receiver's process: it waits while that is paused, as in a socket's
-buffer, and what a killed process had sent still arrives.
+Like TCP, it neither loses nor reorders bytes within a live connection. Connections are
+independent: an old one may still deliver while a new one is up. Delivery runs in the
+receiver's process, so it waits while that is paused, as in a socket buffer. Bytes that
+a killed process had sent still arrive.
 """
 
 import asyncio
@@ -19,24 +19,21 @@ from nodestate.testing.simulated.loop import Process
 
 DELAY_S_MAX: Final = 0.004
 POWER_LOSS_NOTICED_S_MAX: Final = 0.3
-"""A peer that lost its power says nothing: this is when the silence is found out."""
+"""The longest time until a peer's power loss, which sends no FIN, is noticed."""
 RESEND_S_MIN: Final = 0.2
-"""When TCP first sends again what was lost; each time after that, twice as late."""
+"""TCP's first retransmission timeout; it doubles with each further loss."""
 RESENDS_MAX: Final = 5
 
 Direction = tuple[str, str]
-"""Who sends, and who receives."""
+"""Sender and receiver."""
 
 Piece = tuple[float, bytes | None]
-"""When it arrives, and what; `None` is the end."""
+"""Arrival time and bytes; `None` is the end of the stream."""
 
 
 @dataclass(eq=False)
 class Hindrance:
-    """What is wrong with some directions for as long as it is there.
-
-    `count` is how often it has mattered.
-    """
+    """A network fault on some directions; `count` is how often it had an effect."""
 
     directions: Sequence[Direction]
     is_cut: bool = False
@@ -48,7 +45,7 @@ class Hindrance:
     count: int = 0
 
     def delay_s(self, rng: random.Random) -> float:
-        """Draw how much longer a piece takes."""
+        """Draw the extra delay of one piece, retransmissions included."""
         delay_s = self.extra_s
         if self.jitter_s:
             delay_s += self.jitter_s * rng.random()
@@ -76,19 +73,19 @@ class SimulatedNetwork:
         self._dialling: list[asyncio.Future[None]] = []
 
     def view(self, server_id: str, process: Process | None = None) -> "NetworkView":
-        """Return the network as one start of a server sees it."""
+        """Return the network as one server process sees it."""
         context = None if process is None else process.context
         return NetworkView(self, server_id, context)
 
     # Faults
 
     def hinder(self, hindrance: Hindrance) -> None:
-        """Let it matter until it is relieved, or everything healed."""
+        """Apply a hindrance until `relieve` or `heal`."""
         for direction in hindrance.directions:
             self._hindrances.setdefault(direction, []).append(hindrance)
 
     def relieve(self, hindrance: Hindrance) -> None:
-        """Take it away, if it is still there, and let through what it held up."""
+        """Remove a hindrance, if it is still applied, and release what it held."""
         for direction in hindrance.directions:
             there = self._hindrances.get(direction, [])
             if hindrance in there:
@@ -96,15 +93,15 @@ class SimulatedNetwork:
         self._let_through()
 
     def cut(self, sender: str, receiver: str) -> None:
-        """Hold up everything in one direction until `heal`."""
+        """Hold everything sent in one direction until `heal`."""
         self.hinder(Hindrance([(sender, receiver)], is_cut=True))
 
     def slow(self, sender: str, receiver: str, extra_s: float) -> None:
-        """Let everything in one direction take longer until `heal`."""
+        """Delay everything sent in one direction until `heal`."""
         self.hinder(Hindrance([(sender, receiver)], extra_s=extra_s))
 
     def heal(self) -> None:
-        """Let everything through again, what was held up first."""
+        """Remove all hindrances, and release what they held."""
         self._hindrances.clear()
         self._let_through()
 
@@ -117,11 +114,11 @@ class SimulatedNetwork:
                 future.set_result(None)
 
     def settles_at_s(self) -> float:
-        """Return when all that is on its way will have arrived."""
+        """Return when everything in flight will have arrived."""
         return max((end.arrives_at_s for end in self._ends), default=0.0)
 
     def break_connections(self, server_id: str, other_id: str) -> int:
-        """Break what connects two servers; what is on its way is lost. Says how many."""
+        """Reset the connections between two servers, and return their number."""
         pair = {server_id, other_id}
         ends = [end for end in self._ends if {end.owner, end.other} == pair]
         for end in ends:
@@ -129,9 +126,10 @@ class SimulatedNetwork:
         return len(ends) // 2
 
     def linger(self, server_id: str, other_id: str, lag_s: float) -> int:
-        """Break what one server dialled; the other hears the rest later, and then the end.
+        """Reset `server_id`'s end of the connections it dialled; return their number.
 
-        Returns how many connections that was.
+        The other end gets the bytes in flight `lag_s` later, and then the end of the
+        stream.
         """
         pair = (server_id, other_id)
         ends = [e for e in self._ends if e.is_dialler and (e.owner, e.other) == pair]
@@ -140,7 +138,7 @@ class SimulatedNetwork:
         return len(ends)
 
     def kill(self, server_id: str, *, has_power_loss: bool = False) -> None:
-        """End a server's side of all its connections; it hears nothing any more."""
+        """Close a killed server's listeners and its ends of all connections."""
         for port, listener in list(self._listeners.items()):
             if listener.owner == server_id:
                 del self._listeners[port]
@@ -148,10 +146,10 @@ class SimulatedNetwork:
             if end.owner == server_id:
                 end.die(has_power_loss=has_power_loss)
 
-    # What ends and views ask for
+    # For connections and views
 
     def rng(self, sender: str, receiver: str) -> random.Random:
-        """Return what decides about one direction."""
+        """Return the random generator of one direction."""
         pair = (sender, receiver)
         if pair not in self._rngs:
             seed = f"{self._seed}/{sender}/{receiver}"
@@ -159,7 +157,7 @@ class SimulatedNetwork:
         return self._rngs[pair]
 
     def delay_s(self, sender: str, receiver: str) -> float:
-        """Draw how long a piece takes."""
+        """Draw the latency of one piece."""
         rng = self.rng(sender, receiver)
         delay_s = rng.random() * self.delay_s_max
         for hindrance in self._hindrances.get((sender, receiver), ()):
@@ -167,7 +165,7 @@ class SimulatedNetwork:
         return delay_s
 
     def sending_s(self, sender: str, receiver: str, byte_count: int) -> float:
-        """Return how long the line is busy with a piece."""
+        """Return a piece's transmission time under the bandwidth limits."""
         sending_s = 0.0
         for hindrance in self._hindrances.get((sender, receiver), ()):
             if hindrance.bytes_per_s < float("inf"):
@@ -176,7 +174,7 @@ class SimulatedNetwork:
         return sending_s
 
     def is_cut(self, sender: str, receiver: str) -> bool:
-        """Say whether that direction is held up; something wants to pass."""
+        """Say whether a direction is cut; if so, count that as an effect of the cut."""
         for hindrance in self._hindrances.get((sender, receiver), ()):
             if hindrance.is_cut:
                 hindrance.count += 1
@@ -191,13 +189,12 @@ class SimulatedNetwork:
         return False
 
     def add_listener(self, port: int, listener: "_Listener") -> None:
-        """Accept at a port."""
         assert port not in self._listeners, port
         self._listeners[port] = listener
         self._owners[port] = listener.owner
 
     def remove_listener(self, port: int, listener: "_Listener") -> None:
-        """Accept no more, if this is still the one that does."""
+        """Remove a listener, unless another has taken over its port."""
         if self._listeners.get(port) is listener:
             del self._listeners[port]
 
@@ -208,7 +205,7 @@ class SimulatedNetwork:
         handler: ConnectionHandler,
         deadline_s: float,
     ) -> Connection:
-        """Make a connection once both directions are open, if somebody listens then."""
+        """Connect once neither direction is cut; refuse if the port has no listener."""
         dialler, owner = view.server_id, self._owners.get(port, "")
         give_up_at_s = asyncio.get_running_loop().time() + deadline_s
         await asyncio.sleep(self.delay_s(dialler, owner))
@@ -217,13 +214,14 @@ class SimulatedNetwork:
         listener = self._listeners.get(port)
         if listener is None or self._is_refused(dialler, owner):
             raise ConnectionRefusedError(f"nobody listens at {port}")
-        # Another than who was there when the dialling began, perhaps.
+        # The port's owner may have changed while we were dialling.
         near = _End(self, dialler, listener.owner, view.context)
         far = _End(self, listener.owner, dialler, listener.context)
         near.far, far.far = far, near
         near.handler, near.is_dialler = handler, True
         self._ends[near] = self._ends[far] = None
-        # The other side's system accepts, its process hears of it when it gets to it.
+        # The other side's kernel accepts at once; its process learns of it when it next
+        # runs.
         asyncio.get_running_loop().call_soon(
             far.open, listener, context=listener.context
         )
@@ -243,7 +241,6 @@ class SimulatedNetwork:
             timer.cancel()
 
     def forget(self, end: "_End") -> None:
-        """Take an end out of the books."""
         self._ends.pop(end, None)
 
 
@@ -274,7 +271,6 @@ class NetworkView:
     async def connect(
         self, host: str, port: int, handler: ConnectionHandler, *, deadline_s: float
     ) -> Connection:
-        """Dial a port."""
         del host
         return await self._network.connect(self, port, handler, deadline_s)
 
@@ -326,10 +322,9 @@ class _End:
         self._held: deque[bytes | None] = deque()
         self.arrives_at_s = 0.0
 
-    # What its owner does with it
+    # Calls from its owner
 
     def open(self, listener: _Listener) -> None:
-        """Be accepted."""
         if not self.is_lost:
             self.handler = listener.accept()
             self.handler.on_made(self)
@@ -356,21 +351,21 @@ class _End:
     def abort(self) -> None:
         self.lose()
 
-    # What happens to it
+    # Faults and delivery
 
     def lose(self) -> None:
-        """Lose the connection at both ends; what is on its way is gone."""
+        """Reset the connection at both ends, dropping the bytes in flight."""
         for end in (self, self.far):
             end.drop()
             end._end_soon()  # noqa: SLF001  the other of the two
 
     def drop(self) -> None:
-        """Lose what is on its way from here."""
+        """Drop the bytes in flight from this end."""
         self._pieces.clear()
         self._held.clear()
 
     def linger(self, lag_s: float) -> None:
-        """Be lost here, and let what is on its way arrive late."""
+        """Close this end now, and deliver its bytes in flight `lag_s` later."""
         now_s = self._loop.time()
         late = [(max(at_s, now_s + lag_s), piece) for at_s, piece in self._pieces]
         late.append((max(self.arrives_at_s, now_s + lag_s), None))
@@ -380,7 +375,7 @@ class _End:
         self._end_soon()
 
     def die(self, *, has_power_loss: bool) -> None:
-        """Lose the process. What it wrote still arrives, unless the power went, too."""
+        """Close a killed process's end; a power loss may drop its bytes in flight."""
         if self.is_dead:
             return
         self.is_dead = True
@@ -395,7 +390,7 @@ class _End:
         self._schedule(max(self.arrives_at_s, now_s + noticed_s), None)
 
     def flush(self) -> None:
-        """Send what was held up."""
+        """Send the pieces that a cut held back."""
         held, self._held = self._held, deque()
         for piece in held:
             self._put(piece)
@@ -416,7 +411,7 @@ class _End:
         self._loop.call_at(at_s, self._arrive, context=self.far.context)
 
     def _arrive(self) -> None:
-        """Let the next piece reach the other end; runs in that one's process."""
+        """Deliver the next piece; this runs in the receiver's process."""
         if not self._pieces or self._pieces[0][0] > self._loop.time():
             return
         _, piece = self._pieces.popleft()
@@ -431,7 +426,7 @@ class _End:
         self._loop.call_soon(self.end, context=self.context)
 
     def end(self) -> None:
-        """Be lost, once."""
+        """Tell the handler, once, that the connection is lost."""
         if self.is_lost:
             return
         self.is_lost = True

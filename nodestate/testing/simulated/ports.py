@@ -1,4 +1,4 @@
-"""What a simulated server is handed in place of the real thing: time, ids, tasks, words."""
+"""A simulated server's clock, ids, task spawner, disk delay, logger and metrics."""
 
 import asyncio
 import random  # noqa: TID251  seeded
@@ -14,10 +14,10 @@ SYNC_S_MAX: Final = 0.003
 
 
 class SimulatedClock:
-    """The loop's virtual time, for one start of a server.
+    """The loop's virtual time, as one server process reads it.
 
-    `offset_ns` is how wrong its wall clock is, and may change at any time. `boot_s` is
-    what the monotonic clock shows more than the loop's, for as long as the server runs.
+    `offset_ns` is the error of its wall clock, and may change at any time. `boot_s` is
+    the constant offset of its monotonic clock from the loop's time.
     """
 
     def __init__(self, *, offset_ns: int = 0, boot_s: float = 0.0) -> None:
@@ -26,18 +26,15 @@ class SimulatedClock:
         self._loop = asyncio.get_running_loop()
 
     def now_ns(self) -> int:
-        """Return the wall clock."""
         return START_NS + round(self._loop.time() * 1e9) + self.offset_ns
 
     def monotonic_s(self) -> float:
-        """Return the time since the machine's boot, whenever that was."""
         return self._loop.time() + self._boot_s
 
     def sleep(self, seconds: float) -> Coroutine[Any, Any, None]:
         return asyncio.sleep(seconds)
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> Timer:
-        """Ask the loop."""
         return self._loop.call_later(seconds, callback)
 
 
@@ -55,18 +52,16 @@ class SeededIds:
         )
 
     def new_seed(self) -> bytes:
-        """Return 16 bytes."""
         return self._rng.randbytes(16)
 
     def jitter(self) -> float:
-        """Return a number from 0 to 1."""
         return self._rng.random()
 
 
 class SimulatedSpawner:
-    """Starts a server's tasks; the first error out of one is kept, and told.
+    """Starts a server's tasks; keeps the first error, and passes it to `on_error`.
 
-    Tasks run in the server's process, whoever asks for them.
+    Tasks run in the server's process, whichever process starts them.
     """
 
     def __init__(
@@ -77,7 +72,6 @@ class SimulatedSpawner:
         self._on_error = on_error
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], *, name: str) -> None:
-        """Run it."""
         del name
         task = self._process.spawn(coroutine)
         task.add_done_callback(self._on_done, context=self._process.context)
@@ -90,9 +84,10 @@ class SimulatedSpawner:
 
 
 class Delay:
-    """How long one disk takes to sync; `on_wait` is told before each wait, in seconds.
+    """One disk's sync latency; `on_wait` gets each wait's seconds before it begins.
 
-    `slow_count` is how often `extra_s` mattered. `busy_until_s` is when the last sync that has begun will be over, in the loop's time.
+    `slow_count` counts the waits that `extra_s` prolonged. `busy_until_s` is the loop
+    time at which all waits that have begun are over.
     """
 
     def __init__(self, rng: random.Random, *, s_max: float = SYNC_S_MAX) -> None:
@@ -104,7 +99,6 @@ class Delay:
         self.on_wait: Callable[[float], None] | None = None
 
     async def __call__(self) -> None:
-        """Take that long."""
         delay_s = self._rng.random() * self.s_max + self.extra_s
         if self.extra_s:
             self.slow_count += 1
@@ -116,19 +110,18 @@ class Delay:
 
 
 class QuietLogger:
-    """A logger that writes nothing, and lets no failure pass that a server would outlive."""
+    """A logger that writes nothing, but makes a failure of a leader service fatal."""
 
     def info(self, event: str, **_: object) -> None:
         """Do nothing."""
 
     def bind(self, **_: object) -> "QuietLogger":
-        """Return itself: nobody reads what is bound."""
         return self
 
     debug = warning = error = critical = info
 
     def exception(self, event: str, **_: object) -> None:
-        """Have the server end over what its leader's services failed over."""
+        """Stop the server when a leader service logs an exception."""
         error = sys.exception()
         if event == SERVICE_FAILED and error is not None:
             raise error
@@ -146,15 +139,13 @@ _NO_MEASURE: Final = _NoMeasure()
 
 
 class UnreadMetrics:
-    """Metrics that nobody reads."""
+    """Metrics that discard every measurement."""
 
     def counter(self, name: str, description: str, label: str = "") -> _NoMeasure:
-        """Return a counter that forgets."""
         del name, description, label
         return _NO_MEASURE
 
     def timing(self, name: str, description: str, label: str = "") -> _NoMeasure:
-        """Return a timing that forgets."""
         del name, description, label
         return _NO_MEASURE
 

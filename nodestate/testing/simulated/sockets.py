@@ -19,11 +19,11 @@ from nodestate.testing.simulated.network import NetworkView, SimulatedNetwork
 HOST: Final = "127.0.0.1"
 CONNECT_S_MAX: Final = 60.0
 MACHINE: Final = ContextVar("machine", default="")
-"""The name of the server whose code runs; empty for the test and its tool."""
+"""The name of the server whose code is running; empty for the test and its tool."""
 
 
 class SocketLoop(VirtualTimeLoop):
-    """A virtual-time loop on which one can listen and connect."""
+    """A virtual-time loop that supports `create_server` and `create_connection`."""
 
     def __init__(self, network: SimulatedNetwork) -> None:
         super().__init__()
@@ -42,7 +42,7 @@ class SocketLoop(VirtualTimeLoop):
 
     @override
     async def sock_connect(self, sock: socket.socket, address: Any) -> None:
-        """Connect for aiohttp, which makes a real socket first; that one is never used."""
+        """Connect for aiohttp; the real socket that it has created is never used."""
         self._connected[sock] = await self._dial(*address[:2])
 
     @override
@@ -75,7 +75,7 @@ class SocketLoop(VirtualTimeLoop):
     def run_in_executor(  # type: ignore[override]  # any arguments
         self, executor: object, func: Callable[..., Any], *args: Any
     ) -> asyncio.Future[Any]:
-        """Run it on the loop: a thread would end at another virtual time in each run."""
+        """Run `func` on the loop: a thread would finish at a different time each run."""
 
         async def call() -> Any:
             return func(*args)
