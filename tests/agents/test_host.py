@@ -3,9 +3,13 @@
 import asyncio
 import os
 import pwd
+import resource
 import socket
 import sys
+from configparser import ConfigParser
 from contextlib import asynccontextmanager
+from pathlib import Path
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -13,7 +17,7 @@ import pytest
 from nodestate.agents import agent
 from nodestate.agents.host import service
 from nodestate.agents.host.directory import open_directory
-from nodestate.agents.host.facts import Facts, HostSpec
+from nodestate.agents.host.facts import ASSUMED_MHZ, Facts, HostSpec
 from nodestate.agents.links import HttpLink
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.errors import ConfigError, ResponseError
@@ -212,6 +216,52 @@ async def test_a_task_runs_as_its_user(host):
     assert int(host.text("web/local/id")) == pwd.getpwnam("nobody").pw_uid
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root switches users")
+async def test_a_task_of_another_user_opens_its_streams_by_name(host):
+    text = "echo out >/dev/stdout && echo err >/dev/stderr"
+    host.add("batch", script(text, User="nobody"))
+
+    await until(lambda: host.stored.client_status in {"complete", "failed"})
+
+    assert host.text("alloc/logs/web.stderr.0") == "err\n"
+    assert host.text("alloc/logs/web.stdout.0") == "out\n"
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root switches users")
+@pytest.mark.parametrize("umask", [0o022, 0o077])
+async def test_a_task_of_another_user_reads_the_logs_and_cannot_change_them(
+    idle, umask
+):
+    idle.path /= "node"
+    idle.files = idle.path / "alloc" / ALLOCATION_ID
+    ship = "cat ../alloc/logs/first.stdout.*; touch ../alloc/logs/own || umask"
+    before = os.umask(umask)
+    try:
+        async with idle.running():
+            first = script("echo run", "first", Lifecycle={"Hook": "prestart"})
+            idle.add("batch", first, script(ship, User="nobody"))
+            await idle.becomes("complete")
+    finally:
+        os.umask(before)
+
+    assert idle.text("alloc/logs/web.stdout.0") == f"run\n{umask:04o}\n"
+    for path in (idle.path, idle.files.parent, idle.files):
+        assert path.stat().st_mode & 0o777 == 0o711, path
+
+
+async def test_tasks_may_open_more_files_than_the_agent_was_started_with(idle):
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (512, hard))
+    try:
+        async with idle.running():
+            idle.add("batch", script("ulimit -n"))
+            await idle.becomes("complete")
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
+
+    assert 512 < int(idle.text("alloc/logs/web.stdout.0")) <= service.OPEN_FILES
+
+
 async def test_the_next_agent_runs_only_what_was_unfinished_though_no_server_knows(
     idle,
 ):
@@ -316,3 +366,41 @@ def test_a_loop_of_links_is_no_data_directory(tmp_path):
 def test_a_flag_that_is_not_utf8_is_refused(tmp_path):
     with pytest.raises(ConfigError, match="not UTF-8"):
         Facts(HostSpec(meta={"rack": "\udcff"}), tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("answer", "core_mhz"),
+    [
+        (SimpleNamespace(current=4, max=4), ASSUMED_MHZ),  # GHz, on an Apple M4
+        (SimpleNamespace(current=2400.0, max=3), 2400),
+        (SimpleNamespace(current=800.0, max=3200.0), 3200),
+        (SystemError("returned a result with an exception set"), ASSUMED_MHZ),  # M5
+        (None, ASSUMED_MHZ),
+    ],
+)
+def test_only_a_believable_clock_speed_is_reported(
+    answer, core_mhz, tmp_path, monkeypatch
+):
+    def cpu_freq():
+        if isinstance(answer, Exception):
+            raise answer
+        return answer
+
+    monkeypatch.setattr(psutil, "cpu_freq", cpu_freq, raising=False)
+    monkeypatch.setattr(psutil, "cpu_count", lambda: 10)
+
+    node = Facts(HostSpec(), tmp_path).read()
+
+    assert node["NodeResources"]["Cpu"]["CpuShares"] == 10 * core_mhz
+
+
+def test_the_systemd_unit_lets_tasks_stop_in_order_and_gives_them_room():
+    page = (Path(__file__).parents[2] / "docs/agent.md").read_text(encoding="utf-8")
+    unit = ConfigParser()
+
+    unit.read_string(page.split("```ini\n")[1].partition("```")[0])
+
+    # In any other mode systemd signals the tasks itself once the agent has ended.
+    assert unit["Service"]["KillMode"] == "process"
+    assert int(unit["Service"]["LimitNOFILE"]) == service.OPEN_FILES
+    assert unit["Service"]["TasksMax"] == "infinity"

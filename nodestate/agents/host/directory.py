@@ -47,8 +47,7 @@ def open_directory(path: Path, ids: IdSource) -> Iterator[DataDirectory]:
     path = Path(os.path.realpath(path))  # `resolve` raises at a loop of links
     with ExitStack() as opened:
         try:
-            # Tasks of other users have to pass through, and need not list.
-            path.mkdir(0o711, parents=True, exist_ok=True)
+            make_passable(path)
             agent_lock, tasks_lock = (
                 opened.enter_context(open(path / name, "ab", opener=_private)).fileno()
                 for name in ("agent.lock", "tasks.lock")
@@ -58,13 +57,20 @@ def open_directory(path: Path, ids: IdSource) -> Iterator[DataDirectory]:
             directory = DataDirectory(
                 path, _identity(path / "node.json", ids), tasks_lock
             )
-            directory.allocations.mkdir(0o711, exist_ok=True)
+            make_passable(directory.allocations)
             directory.sessions.mkdir(0o700, exist_ok=True)
         except OSError as error:
             raise ConfigError(
                 f"data directory {path}: {system_reason(error)}"
             ) from error
         yield directory
+
+
+def make_passable(path: Path) -> None:
+    """Create a missing directory that other users' tasks can pass, whatever the umask."""
+    if not path.is_dir():
+        path.mkdir(0o711, parents=True)
+        path.chmod(0o711)
 
 
 def replace_file(path: Path, content: bytes, *, is_synced: bool = False) -> None:

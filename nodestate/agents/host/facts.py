@@ -19,6 +19,8 @@ RAW_EXEC: Final = "raw_exec"
 ASSUMED_MHZ: Final = 1000
 ASSUMED_MBITS: Final = 1000
 """For machines that do not tell their speeds, as many virtual ones."""
+CORE_MHZ_MIN: Final = 100
+"""A lower speed counts as unknown: psutil gives 4 MHz for an Apple M4."""
 
 _GO_ARCHITECTURES: Final = {
     "x86_64": "amd64",
@@ -145,10 +147,13 @@ def _system() -> dict[str, str]:
 
 
 def _core_mhz() -> int:
-    # Where there is no answer psutil lacks the function, returns None, or raises.
-    with suppress(AttributeError, OSError, RuntimeError):
+    # Where there is no answer psutil lacks the function, returns None, or raises
+    # (SystemError on an Apple M5).
+    with suppress(AttributeError, OSError, RuntimeError, SystemError):
         if speed := psutil.cpu_freq():
-            return round(speed.max or speed.current) or ASSUMED_MHZ
+            for mhz in (speed.max, speed.current):
+                if mhz >= CORE_MHZ_MIN:
+                    return round(mhz)
     return ASSUMED_MHZ
 
 

@@ -11,6 +11,7 @@ from typing import Any, Final
 import msgspec
 
 from nodestate.agents.assignments import Assignment
+from nodestate.agents.host.directory import make_passable
 from nodestate.agents.host.facts import RAW_EXEC, host_and_port
 from nodestate.agents.host.supervisor import Launch
 from nodestate.errors import NodestateError
@@ -92,7 +93,11 @@ def make_directories(launch: Launch) -> None:
     own = Path(launch["directory"])
     shared = own.parent / _SHARED
     if not shared.exists():
-        (shared / "logs").mkdir(0o750, parents=True)
+        make_passable(own.parent)
+        (shared / "logs").mkdir(parents=True)
+        # Tasks of other users may read the logs. They must not write here: the supervisor
+        # would follow a link that stands in place of a log file.
+        (shared / "logs").chmod(0o755)
         for path in (shared / "data", shared / "tmp", shared):
             path.mkdir(exist_ok=True)
             # Sticky, so that another user's task cannot put a link in place of `logs`.

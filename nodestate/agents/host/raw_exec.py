@@ -12,7 +12,7 @@ from typing_extensions import override
 
 from nodestate.agents import tasks
 from nodestate.agents.assignments import Assignment
-from nodestate.agents.host.directory import DataDirectory, replace_file
+from nodestate.agents.host.directory import DataDirectory, make_passable, replace_file
 from nodestate.agents.host.launch import (
     LaunchError,
     make_directories,
@@ -282,7 +282,7 @@ class RawExec(Work):
         if state.failed and not self.is_stopping:
             self._judge(self._clock.now_ns(), is_healthy=False)
         try:
-            self._path.mkdir(exist_ok=True)
+            make_passable(self._path)
             replace_file(self._path / _STATES_FILE, encode_json(self._tasks))
         except OSError as error:
             log.warning("task states not saved", error=str(error))

@@ -19,6 +19,7 @@ from nodestate.agents.servers import Servers, may_pass
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError
 from nodestate.model.node import NodeStatus
+from nodestate.portable import allow_open_files
 
 UPKEEP_EVERY_S: Final = 15.0
 SILENCE_CHECK_EVERY_S: Final = 1.0
@@ -26,6 +27,8 @@ LOCK_POLL_S: Final = 0.1
 LEAVE_S_MAX: Final = 5.0
 FINISHED_KEPT_MAX: Final = 50
 """Finished allocations whose directories, and so their logs, are kept."""
+OPEN_FILES: Final = 65_536
+"""The limit that tasks inherit, if the hard limit allows it; as in Nomad's systemd unit."""
 
 _ALLOCATION_ID: Final = re.compile(r"[0-9a-f-]{36}")
 
@@ -66,6 +69,7 @@ class HostAgent:
 
         Servers are waited for. If they refuse the node, that is raised.
         """
+        allow_open_files(OPEN_FILES)
         try:
             async with self._group:
                 serving = self._group.create_task(self._serve())

@@ -15,13 +15,15 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import IO, Final, TypedDict
+from typing import Final, TypedDict
 
 import psutil
 
 READ_BYTES_MAX: Final = 1 << 16
 LOG_END_S_MAX: Final = 2.0
 """Longest wait for output after the task exits; another process may hold the pipe."""
+LOG_UMASK: Final = 0o022
+"""Log files are readable by the allocation's other tasks, such as a log shipper."""
 KILL_ROUNDS_MAX: Final = 100
 KILL_ROUND_S: Final = 0.05
 
@@ -123,8 +125,10 @@ def main() -> None:
 def _start(launch: Launch) -> tuple[subprocess.Popen[bytes], list[threading.Thread]]:
     limits = (launch["log_files_max"], launch["log_bytes_max"])
     names = ("stdout", "stderr") if launch["logs"] else ()
+    agents_umask = os.umask(LOG_UMASK)
     logs = [RotatedLog(Path(f"{launch['logs']}.{name}"), *limits) for name in names]
-    output = subprocess.PIPE if logs else subprocess.DEVNULL
+    pipes = [_pipe_of(launch["user"]) for _ in logs]
+    stdout, stderr = [writing for _, writing in pipes] or [subprocess.DEVNULL] * 2
     task = subprocess.Popen(  # noqa: S603  running the job's command is the purpose
         launch["command"],
         env=launch["environment"],
@@ -133,13 +137,26 @@ def _start(launch: Launch) -> tuple[subprocess.Popen[bytes], list[threading.Thre
         group=launch["group"],
         extra_groups=launch["groups"],
         stdin=subprocess.DEVNULL,
-        stdout=output,
-        stderr=output,
+        stdout=stdout,
+        stderr=stderr,
+        umask=agents_umask,
         process_group=0,
         preexec_fn=lambda: _prctl(_PR_SET_PDEATHSIG, signal.SIGKILL),  # noqa: PLW1509  no thread yet
     )
-    pairs = zip((task.stdout, task.stderr), logs, strict=False)
-    return task, [_in_thread(_copy, pipe, log) for pipe, log in pairs]
+    copiers = []
+    for (reading, writing), log in zip(pipes, logs, strict=True):
+        os.close(writing)
+        copiers.append(_in_thread(_copy, reading, log))
+    return task, copiers
+
+
+def _pipe_of(user: int | None) -> tuple[int, int]:
+    """Return a pipe that belongs to the user: on Linux only its owner opens /dev/stdout."""
+    reading, writing = os.pipe()
+    if user is not None:
+        with suppress(OSError):  # macOS has no owners of pipes, and needs none
+            os.fchown(writing, user, -1)
+    return reading, writing
 
 
 def _stop_at_end_of_input(
@@ -153,8 +170,8 @@ def _stop_at_end_of_input(
             task.kill()
 
 
-def _copy(pipe: IO[bytes], log: RotatedLog) -> None:
-    while content := os.read(pipe.fileno(), READ_BYTES_MAX):
+def _copy(pipe: int, log: RotatedLog) -> None:
+    while content := os.read(pipe, READ_BYTES_MAX):
         with suppress(OSError):  # a full disk costs output, and must not block the task
             log.write(content)
 
