@@ -1,11 +1,11 @@
-"""Values of the lab's flags, and what is said of those that cannot be used."""
+"""Parsers for the values of the lab's command-line flags."""
 
 from argparse import ArgumentTypeError
 from math import isfinite
 
 
 def above_zero(text: str) -> float:
-    """Return a number; raises `ArgumentTypeError` unless there can be as much of it."""
+    """Parse a finite number above 0, or raise `ArgumentTypeError`."""
     try:
         number = float(text)
     except ValueError:
@@ -16,14 +16,14 @@ def above_zero(text: str) -> float:
 
 
 def count(text: str) -> int:
-    """Return a whole number from 1."""
+    """Parse a whole number of at least 1."""
     if not text.isdecimal() or not int(text):
         raise ArgumentTypeError(f"{text!r}: must be a whole number from 1")
     return int(text)
 
 
 def server_counts(text: str) -> tuple[int, ...]:
-    """Return sizes of clusters, from a list with commas."""
+    """Parse a comma-separated list of cluster sizes."""
     words = text.split(",")
     if not set(words) <= {"1", "3", "5"}:
         raise ArgumentTypeError(f"{text!r}: a cluster has 1, 3 or 5 servers")

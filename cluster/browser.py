@@ -23,7 +23,7 @@ FLAGS: Final = (
 
 @contextlib.contextmanager
 def running_browser() -> Iterator[Browser]:
-    """Start it with an empty profile. Meanwhile this thread can run no event loop."""
+    """Start Chromium with an empty profile; this thread can run no asyncio meanwhile."""
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
         with contextlib.closing(browser):

@@ -1,8 +1,8 @@
 """A cluster to break by hand: `up` keeps it running, other terminals act on it.
 
-The process of `up` is the keeper. Other terminals reach it through files beside the data:
-its lock, requests to start a server, and the links to cut. Servers are found by their
-command lines, so it does not matter who started them.
+The process of `up` is called the keeper. Other terminals talk to it through files
+beside the data directories: its lock, requests to start a server, and the links to cut.
+Servers are found by their command lines, so those started by hand are found too.
 """
 
 import argparse
@@ -45,7 +45,7 @@ from nodestate.testing.relay import Links, Relay
 from nodestate.texts import read_text
 
 LOCAL: Final = Path(__file__).parent / "local"
-"""The settings of the servers that are meant if none are named."""
+"""The default directory of the servers' configuration files."""
 SERVING_S: Final = 60.0
 KEEPER_STOP_S: Final = STOP_S + 5.0
 WATCH_S: Final = 0.25
@@ -98,7 +98,7 @@ def add_commands(add: Callable[..., argparse.ArgumentParser]) -> None:
 
 
 class LocalCluster:
-    """The servers of some configuration files, as any terminal sees them."""
+    """The servers of some configuration files, controlled from any terminal."""
 
     def __init__(self, configs: Sequence[Path] | None) -> None:
         paths = configs or sorted(LOCAL.glob("server*.toml"))
@@ -173,7 +173,8 @@ class LocalCluster:
             )
         files = self._find(server)
         old = self.pids().get(files.name)
-        # First: a keeper without any server or request gives up.
+        # Request the start before the stop: a keeper with no server and no request
+        # exits.
         _start_request(files).touch()
         if old is not None:
             self._stop(old)
@@ -324,7 +325,7 @@ def to_table(
 
 
 class _Keeper:
-    """Runs the servers until Ctrl-C. Scripts wait for the line `ready`: all serve."""
+    """Runs the servers until Ctrl-C; prints `ready`, for scripts, once all serve."""
 
     def __init__(self, cluster: LocalCluster, *, has_links: bool) -> None:
         self._cluster = cluster
@@ -457,7 +458,7 @@ def _describe_exit(process: ServerProcess) -> str:
         f"was killed by {signal.Signals(-code).name}" if code < 0 else f"ended ({code})"
     )
     if code == -signal.SIGKILL:
-        return f"{process.files.name} {how}"  # it could not say why
+        return f"{process.files.name} {how}"  # SIGKILL leaves no reason in the log
     log = process.files.shown(process.files.log_path)
     return f"{process.files.name} {how}; the last lines of {log}:\n{process.log_tail()}"
 

@@ -1,7 +1,7 @@
-"""Clients that ask a cluster for all sorts of things and write down what they are told.
+"""Clients that send reads, writes and watches, and record the answers.
 
-They judge nothing, and know servers only through a `Sender`: HTTP for real ones, the
-functions behind the API for simulated ones.
+They check nothing, and reach servers only through a `Sender`: HTTP for real servers,
+the functions behind the API for simulated ones.
 """
 
 import asyncio
@@ -21,9 +21,9 @@ IMPATIENT_MS: Final = 150
 LIST_SHARE: Final = 0.1
 STALE_SHARE: Final = 0.3
 AVOIDED_NS: Final = 1_000_000_000
-"""For how long clients prefer other servers than one that has failed them."""
+"""How long clients avoid a server after a failed request."""
 VISITS: Final = 0.05
-"""How often one of them asks such a server all the same."""
+"""The chance that a client chooses among all servers, avoided ones included."""
 WEIGHTS: Final = {
     Verb.EVENT: 30,
     Verb.OPEN: 12,
@@ -53,7 +53,7 @@ class Request(NamedTuple):
 
 
 class Reply(NamedTuple):
-    """What came of one request, in the words of a history."""
+    """The result of one request, in the terms of a history."""
 
     answer: Answer
     at_index: int = 0
@@ -67,10 +67,10 @@ class Sender(Protocol):
     """How clients reach servers."""
 
     def node_id(self, node: str) -> str:
-        """Return the id that servers know a node of a scenario by."""
+        """Return the node id for a scenario's node name."""
 
     async def send(self, server: str, request: Request) -> Reply:
-        """Send a request once; whatever goes wrong is a reply, too."""
+        """Send a request once; errors are returned as replies, not raised."""
 
 
 class Clients:
@@ -93,7 +93,7 @@ class Clients:
     async def ask(
         self, request: Request, servers: Iterable[str], client: str = ""
     ) -> Answer:
-        """Ask one server after the other under the same key, until one answers."""
+        """Try the servers in turn, with one idempotency key, until one answers."""
         called_ns = self._now()
         attempts: list[tuple[str, Reply]] = []
         for server in servers:
@@ -104,8 +104,8 @@ class Clients:
                 break
         server, reply = attempts[-1]
         answer = reply.answer
-        # An event of a node that is gone uses up no key: an earlier attempt that is
-        # still on its way may be applied later.
+        # A node event for an absent node does not use up its idempotency key, so an
+        # earlier attempt that is still in flight may be applied later.
         is_key_unused = answer is Answer.FAILED or (
             answer is Answer.ABSENT and request.verb is Verb.EVENT
         )
@@ -168,7 +168,7 @@ class Clients:
         return reply
 
     async def take(self, step: ClientStep, server: str) -> None:
-        """Do what a scenario lists; a `Follow` lasts until it is cancelled."""
+        """Run one listed operation; a `Follow` lasts until it is cancelled or fails."""
         op = f"op{step.op}"
         match step:
             case Read():
@@ -192,7 +192,7 @@ class Clients:
         nodes: Sequence[str] = (),
         verbs: Sequence[Verb] = tuple(WEIGHTS),
     ) -> None:
-        """Ask for what the seed draws until told to stop, and end what was begun."""
+        """Send seeded operations until `stop` is set; finish those in flight."""
         nodes = nodes or [f"n{number}" for number in range(workload.nodes)]
         weights = [WEIGHTS[verb] for verb in verbs]
         pause_s = workload.clients / max(workload.operations_per_s, 0.001)
@@ -224,10 +224,10 @@ class Clients:
     async def _watch(
         self, number: int, node: str, is_pair: bool, rng: Random, stop: asyncio.Event
     ) -> None:
-        """Follow a node from server to server.
+        """Watch a node, moving to another server after each failure.
 
-        A second watcher waits for the same on the same server, and gives up sooner: so one
-        leaves while the other still waits.
+        With `is_pair`, a second watcher waits for the same node on the same server with
+        a shorter wait, so that one watcher leaves while the other still waits.
         """
         server = self._choose(rng)
 
@@ -254,7 +254,7 @@ class Clients:
                 return
 
     def _choose(self, rng: Random) -> str:
-        """Choose a server, as a rule one that has answered lately."""
+        """Choose a server, usually one that has not failed a request lately."""
         now_ns, avoided = self._now(), self._avoided_until_ns
         good = [one for one in self._servers if avoided.get(one, 0) < now_ns]
         return rng.choice(good if good and rng.random() > VISITS else self._servers)

@@ -1,6 +1,6 @@
 """How commands of the lab end: exit codes, errors, Ctrl-C, `kill`, a closed terminal.
 
-Servers do not end with the command that started them, so it has to come to its own end.
+Each signal leads to the command's own cleanup, so that it stops its servers in order.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ class ClusterError(Exception):
 
 
 def call_at_end(call: Callable[[], object]) -> None:
-    """Have the running loop call something, each time that this process is told to end."""
+    """Call `call` on the running loop at each SIGINT, SIGTERM or SIGHUP."""
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, call)
@@ -39,7 +39,7 @@ def call_at_end(call: Callable[[], object]) -> None:
 
 @contextmanager
 def interrupted_at_end() -> Iterator[None]:
-    """Let whatever tells this process to end interrupt the block as Ctrl-C does, once."""
+    """Raise `KeyboardInterrupt` in the block at the first SIGTERM or SIGHUP."""
     numbers = [
         number
         for number in (signal.SIGTERM, signal.SIGHUP)
@@ -47,7 +47,7 @@ def interrupted_at_end() -> Iterator[None]:
     ]
 
     def interrupt(terminals: Sequence[str], number: int, _: FrameType | None) -> None:
-        # A shell passes on what the terminal has said already: cleaning up goes on.
+        # Ignore repeats during cleanup: a shell forwards the terminal's signal again.
         for one in numbers:
             signal.signal(one, signal.SIG_IGN)
         if number == signal.SIGHUP:
@@ -64,11 +64,11 @@ def interrupted_at_end() -> Iterator[None]:
 
 
 def _terminals() -> Sequence[str]:
-    """Return which outputs are terminals; one that is closed does not say so any more."""
+    """Return which outputs are terminals; after a hang-up that cannot be asked."""
     return [output for output in _OUTPUTS if getattr(sys, output).isatty()]
 
 
 def _silence(outputs: Sequence[str]) -> None:
-    """Let what is still said go nowhere: it would fail, and what comes after it too."""
+    """Discard further output: a write to a closed terminal would abort the cleanup."""
     for output in outputs:
         setattr(sys, output, io.StringIO())

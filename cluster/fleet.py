@@ -1,4 +1,4 @@
-"""Nodes as a real fleet registers them, the same ones each time."""
+"""Realistic node registrations, derived from a node's number."""
 
 import hashlib
 import uuid
@@ -20,12 +20,11 @@ _DRIVERS: Final = {
 
 
 def node_id(number: int) -> str:
-    """Return the id of a node; ids are spread over the whole range as random ones are."""
+    """Return a node's id; ids are spread evenly, as random ones are."""
     return _uuid(f"node {number}")
 
 
 def secret_id(number: int) -> str:
-    """Return the secret that its agent holds."""
     return _uuid(f"secret {number}")
 
 
@@ -34,7 +33,7 @@ def _uuid(text: str) -> str:
 
 
 def make_node(number: int) -> dict[str, Any]:
-    """Return a registration: read back in full about 2 KB, in the list about 0.9 KB."""
+    """Return a registration: about 2 KB when read in full, 0.9 KB in the list."""
     address = f"10.{number >> 16 & 255}.{number >> 8 & 255}.{number & 255}"
     return {
         "ID": node_id(number),
@@ -94,5 +93,4 @@ def _attributes(address: str) -> dict[str, str]:
 
 
 def make_fleet(numbers: Sequence[int]) -> list[dict[str, Any]]:
-    """Return the registrations of these nodes."""
     return [make_node(number) for number in numbers]

@@ -1,23 +1,23 @@
-"""What happened in one run: what clients asked and were told, and what was done to it.
+"""The history of one run: the clients' requests and answers, and the faults.
 
-A history is a file of JSON lines, one record a line, in the order in which things ended.
-Both engines write it, checkers and the report page read it. Every record has a `type`:
+A history is a file of JSON lines, one record per line, ordered by when each thing
+ended. Both engines write it; the checkers and the report page read it. Every record has
+a `type`:
 
 - `run`, once and first: engine, seed, servers, versions, the command that repeats it;
 - `operation`: a read or write of a client, with its call and its return;
 - `watch`: the same for a blocking read;
-- `fault`: what was done to the cluster, and what showed that it took effect;
-- `server`: what a server said of itself: role, term, indexes, digest of its state;
+- `fault`: an injected fault, and its observed effect;
+- `server`: a server's status: role, term, indexes, digest of its state;
 - `entry`: an entry of the log, and what it does to nodes (`cluster.logs` reads them);
-- `remark`: a violation that a driver saw by itself, such as a server that ended.
+- `remark`: a violation that the lab saw directly, such as a server that exited.
 
-Times are integer nanoseconds since the run began, by one clock of the driver. Two moments
-that are equal count as simultaneous: a driver that knows their order lets them differ.
+Times are integer nanoseconds since the run began, by the lab's one clock. Equal times
+count as simultaneous; an engine that knows the order gives them different times.
 
-A write is an operation from its first attempt to its last answer: whoever sends it again
-does so under the same `Idempotency-Key`, which is the operation's `op`, and that is how it
-is found in the log. The states of a node are short texts, see `node_state`; so are those of the list,
-see `list_state`.
+A write is one operation from its first attempt to its last answer. Retries use the same
+`Idempotency-Key`, which is the operation's `op` and identifies its log entry. States
+are short strings: see `node_state` for a node, and `list_state` for the list.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -29,15 +29,15 @@ from typing import Final
 import msgspec
 
 BUFFER_BYTES: Final = 64 << 10
-"""How much a writer holds back; what a driver that is killed can lose."""
+"""The writer's buffer, and so the most that is lost if the lab is killed."""
 NEVER: Final = 1 << 62
-"""When a call returned that nobody saw the end of."""
+"""The return time of a call that never returned."""
 ABSENT: Final = "absent"
-"""The state of a node that is not there."""
+"""The state of a node that does not exist."""
 ALL_NODES: Final = ""
-"""Stands for a node where the whole list was read or watched."""
+"""The `node` of an operation that reads or watches the whole list."""
 LAB_WORKS: Final = "the lab works"
-"""The promise of a remark that is about the lab: no server is to blame for it."""
+"""The `promise` of a remark about a failure of the lab, not of a server."""
 NO_COMMAND: Final = msgspec.Raw()
 _COUNT_BITS: Final = 32
 _MARK_BYTES: Final = 8
@@ -48,11 +48,12 @@ class HistoryError(Exception):
 
 
 class Verb(StrEnum):
-    """What an operation asks for, or an entry does, of one node.
+    """What an operation or a log entry does to one node.
 
-    `READY` and `DOWN` are heartbeats with that status. `UNDRAIN` ends a drain and opens
-    the node, `CANCEL_DRAIN` leaves it closed. The last three are asked by the servers
-    themselves: heartbeats that were missed, drains that are over, and all else.
+    `READY` and `DOWN` are heartbeats with that status. `OPEN` and `CLOSE` make a node
+    eligible and ineligible. `UNDRAIN` ends a drain and makes the node eligible,
+    `CANCEL_DRAIN` leaves it ineligible. The servers themselves propose the last three:
+    missed heartbeats, completed drains, and everything else.
     """
 
     READ = "read"
@@ -67,7 +68,7 @@ class Verb(StrEnum):
     UNDRAIN = "undrain"
     CANCEL_DRAIN = "cancel drain"
     PURGE = "purge"
-    WRITE = "write"  # this and the next: of another system's register
+    WRITE = "write"  # this and the next are for a foreign system's registers
     SWAP = "swap"
     MISS = "miss"
     END_DRAIN = "end drain"
@@ -77,9 +78,9 @@ class Verb(StrEnum):
 class Answer(StrEnum):
     """How an operation ended, as its client knows it.
 
-    The first four are answers: done, no such node, closed since the node drains, refused
-    for another reason. `FAILED` is an operation that certainly did not happen, `UNKNOWN`
-    one that may have, or still may.
+    The first four are definite answers: done, no such node, refused because the node is
+    draining, refused for another reason. A `FAILED` operation certainly did not happen;
+    an `UNKNOWN` one may have, or still may.
     """
 
     DONE = "done"
@@ -97,8 +98,9 @@ class Record(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defaults=
 class Run(Record, frozen=True, kw_only=True, tag="run"):
     """What was run, and how to run it again.
 
-    `engine` is `real`, `simulation` or `foreign` (a server that is not ours); `replay` a
-    command line. `healed_ns` is from when on no fault was under way, 0 if never.
+    `engine` is `real`, `simulation`, `foreign` (another server with Nomad's API) or
+    `registers` (any other system); `replay` is a command line. `healed_ns` is when the
+    last fault had ended, 0 if the cluster was never healed.
     """
 
     engine: str
@@ -117,10 +119,10 @@ class Run(Record, frozen=True, kw_only=True, tag="run"):
 class Operation(Record, frozen=True, kw_only=True, tag="operation"):
     """One read or write of one node, or a read of the list (`ALL_NODES`).
 
-    `index` is what the answer said: the index of the entry that a write made, 0 if it
-    changed nothing; of a read the `X-Nomad-Index`. `seen` is the state of the node, or of
-    the list, as a read showed it, "" of a list that nobody looked into; `digest` is that of
-    the body. A stale read need not show the latest state.
+    `index` is the answer's index: for a write its entry's, or 0 if it changed nothing;
+    for a read the `X-Nomad-Index`. `seen` is the state of the node or list that a read
+    showed, "" for a list that was not parsed. `digest` is a hash of the body. A stale
+    read need not show the latest state.
     """
 
     op: str
@@ -139,11 +141,11 @@ class Operation(Record, frozen=True, kw_only=True, tag="operation"):
 
 
 class Watch(Record, frozen=True, kw_only=True, tag="watch"):
-    """One blocking read of one node, or of the list, by a client that goes on from it.
+    """One blocking read of one node, or of the list, by a client that repeats it.
 
-    `asked_index` and `wait_ms` are what was sent, the rest is as for an operation.
-    `knows_leader` and `last_contact_ms` are what the answer's headers say, `epoch` counts
-    the restores of a backup that the client knew of.
+    `asked_index` and `wait_ms` are the request's parameters; the other fields are as in
+    `Operation`. `knows_leader` and `last_contact_ms` come from the answer's headers.
+    `epoch` counts the snapshot restores that the client knew of.
     """
 
     client: str
@@ -164,11 +166,11 @@ class Watch(Record, frozen=True, kw_only=True, tag="watch"):
 
 
 class Fault(Record, frozen=True, kw_only=True, tag="fault"):
-    """Something that was done to the cluster.
+    """A fault that was injected, or skipped.
 
-    `targets` are servers, or links as `server1>server2`. `observed` says what showed that
-    it took effect, "" if nothing did. `skipped` says why it was not done, where this
-    machine cannot do it: then it counts for nothing.
+    `targets` are servers, or links as `server1>server2`. `observed` describes its
+    effect, "" if none was seen. `skipped` says why it was not injected; such a fault
+    does not count.
     """
 
     kind: str
@@ -181,10 +183,10 @@ class Fault(Record, frozen=True, kw_only=True, tag="fault"):
 
 
 class ServerState(Record, frozen=True, kw_only=True, tag="server"):
-    """What a server said of itself at one moment; `role` is `down` if it did not answer.
+    """A server's status at one moment; `role` is `down` if it did not answer.
 
-    `digest` is that of its state at `digest_index`, "" if it has none to show. `life`
-    counts the data directories that it has had: with a new one it has forgotten all.
+    `digest` is that of its state at `digest_index`, "" if it has none. `life` counts
+    its data directories: after a wipe a server has forgotten everything.
     """
 
     server: str
@@ -198,7 +200,7 @@ class ServerState(Record, frozen=True, kw_only=True, tag="server"):
     memory_mib: float = 0.0
     life: int = 1
     starved_ns: int = 0
-    """How long it, or else the lab, waited for a processor since the last look."""
+    """How long the server, or the lab, waited for a processor since the last sample."""
 
 
 class Change(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -215,8 +217,8 @@ class Change(msgspec.Struct, frozen=True, gc=False, array_like=True):
 class Entry(Record, frozen=True, kw_only=True, tag="entry"):
     """One entry of the log: which operation made it, and what it does to nodes.
 
-    `op` is its idempotency key, `command` all that it asks for, without what is secret. An
-    entry that repeats an earlier one changes nothing, and has none.
+    `op` is its idempotency key, `command` its command with secrets redacted. An entry
+    that repeats an earlier request changes nothing, and has no command.
     """
 
     index: int
@@ -225,11 +227,11 @@ class Entry(Record, frozen=True, kw_only=True, tag="entry"):
     changes: tuple[Change, ...] = ()
     command: msgspec.Raw = NO_COMMAND
     leaves_nothing: bool = False
-    """It purged the last node: a log can be judged from here without what was before."""
+    """The entry purged the last node, so checks can start here without the earlier log."""
 
 
 class Remark(Record, frozen=True, kw_only=True, tag="remark"):
-    """A violation that the driver saw itself: which promise was broken, and how."""
+    """A violation that the lab saw directly: which promise was broken, and how."""
 
     at_ns: int
     promise: str
@@ -243,7 +245,7 @@ _decoder: Final = msgspec.json.Decoder(AnyRecord)
 
 
 class History(msgspec.Struct, kw_only=True, gc=False):
-    """All of one run, by kind, each in the order in which it was written down."""
+    """All records of one run, by type, each list in the order of recording."""
 
     run: Run = Run(engine="unknown")
     operations: list[Operation] = []
@@ -254,7 +256,7 @@ class History(msgspec.Struct, kw_only=True, gc=False):
     remarks: list[Remark] = []
 
     def add(self, record: AnyRecord) -> None:
-        """Take one more record; of several `run` records the last one holds."""
+        """Add a record; of several `run` records the last one wins."""
         match record:
             case Operation():
                 self.operations.append(record)
@@ -272,7 +274,6 @@ class History(msgspec.Struct, kw_only=True, gc=False):
                 self.run = record
 
     def records(self) -> Iterator[AnyRecord]:
-        """Yield all of it, to be written to a file."""
         yield self.run
         yield from self.operations
         yield from self.watches
@@ -283,12 +284,12 @@ class History(msgspec.Struct, kw_only=True, gc=False):
 
 
 def node_state(status: str, eligibility: str, *, drains: bool) -> str:
-    """Return a node's state as histories have it, such as `ready eligible`."""
+    """Return a node's state as a short string, such as `ready eligible`."""
     return f"{status} {eligibility}{' draining' if drains else ''}"
 
 
 def node_mark(node: str, state: str, modify_index: int) -> int:
-    """Return what a node adds to the sum that stands for a list, 0 if it is not there."""
+    """Return a node's term in the checksum of the list, 0 if it is absent."""
     if state == ABSENT:
         return 0
     text = f"{node} {state} {modify_index}".encode()
@@ -297,9 +298,9 @@ def node_mark(node: str, state: str, modify_index: int) -> int:
 
 
 def list_state(marks: int) -> str:
-    """Return the state of a list as histories have it, such as `2 nodes 5f…`.
+    """Return a list's state as a short string, such as `2 nodes 5f…`.
 
-    `marks` is the sum of those of its nodes: one can change without a look at the others.
+    `marks` is the sum of its nodes' marks, so a change of one node needs no rescan.
     """
     count = marks & ((1 << _COUNT_BITS) - 1)
     hashed = (marks >> _COUNT_BITS) & ((1 << 8 * _MARK_BYTES) - 1)
@@ -307,7 +308,7 @@ def list_state(marks: int) -> str:
 
 
 def find_gap(entries: Sequence[Entry]) -> str:
-    """Say what is missing of a log, "" if nothing is."""
+    """Describe what is missing from a log, "" if it is complete."""
     if not entries:
         return "there is no log to judge by"
     if entries[0].index != 1 and not entries[0].leaves_nothing:
@@ -355,7 +356,7 @@ def read_records(path: Path) -> Iterator[AnyRecord]:
 
 
 def read_history(path: Path) -> History:
-    """Return all of a file by kind; raises `HistoryError` and `OSError`."""
+    """Read a whole history; raises `HistoryError` and `OSError`."""
     history = History()
     for record in read_records(path):
         history.add(record)

@@ -1,8 +1,8 @@
-"""Histories of clients of a server that makes no mistakes, drawn from a seed.
+"""Synthetic histories of a perfect server, drawn from a seed, to test the checkers.
 
-Checkers are tried on them: what is drawn here must hold, and what is then spoilt must be
-found. Calls overlap as they do in life: each takes effect at some moment between its call
-and its return, and of some the client never hears.
+The checkers must accept these histories, and reject them once a test has corrupted
+them. Calls overlap as real ones do: each takes effect between its call and its return,
+and some answers are lost.
 """
 
 import heapq
@@ -45,7 +45,7 @@ LATENCY_NS: Final = 2_000_000
 
 
 class Drawn(NamedTuple):
-    """What to draw: each node is used by `clients_per_node` clients of its own."""
+    """The shape of a history; each node has `clients_per_node` clients of its own."""
 
     operation_count: int
     node_count: int = 10
@@ -69,7 +69,7 @@ def draw_history(seed: int, drawn: Drawn) -> History:
         return 1 + int(rng.expovariate(1 / LATENCY_NS))
 
     def live(client: int) -> Iterator[int]:
-        """Be one client, which yields the times that it waits for."""
+        """Run one client, yielding the times at which it continues."""
         now = client
         for number in numbers:
             (verb,) = rng.choices(list(VERBS), list(VERBS.values()))
@@ -101,7 +101,7 @@ def draw_history(seed: int, drawn: Drawn) -> History:
 
 
 class _PerfectServer:
-    """Does at once what the model of a node says, and appends it to a log."""
+    """Applies each operation to the node model at once, and appends it to a log."""
 
     def __init__(self, log: list[Entry]) -> None:
         self._log = log

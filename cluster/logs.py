@@ -1,8 +1,8 @@
-"""The log of stopped servers as entries of a history: what really happened, in order.
+"""Reads the journals of stopped servers, and turns them into a history's entries.
 
-`nodestate operator journal` prints them. What they do to nodes is said in the words of
-histories; whatever the state machine passes over as a repetition changes nothing here
-either.
+`nodestate operator journal` prints the journals. Each command is translated into the
+history's verbs. A duplicate request, which the state machine skips, changes nothing
+here either.
 """
 
 import itertools
@@ -31,10 +31,10 @@ class LogError(Exception):
 
 
 class Found(msgspec.Struct, frozen=True, kw_only=True, gc=False):
-    """An entry as one server has it, and whose request it is.
+    """A log entry as one server has it, with the identity of its request.
 
-    `boot_id`, `sequence` and `floor` are those of the server that proposed it, `caller`
-    and `op` those of the client; without a `boot_id` it is no request.
+    `boot_id`, `sequence` and `floor` come from the proposing server, `caller` and `op`
+    from the client. An entry without a `boot_id` is no request.
     """
 
     index: int
@@ -49,17 +49,16 @@ class Found(msgspec.Struct, frozen=True, kw_only=True, gc=False):
 
 
 def read_logs(data_dirs: Iterable[Path]) -> list[Entry]:
-    """Return the log of servers that are stopped, from what all of them have of it.
+    """Merge the journals of stopped servers into one log.
 
-    A server's log begins after its last snapshots, and another's may begin earlier; even
-    an old copy may help. Raises `LogError` if a log cannot be read, or if two say
-    different things of one entry.
+    Each server has compacted its log to a different index, so even an old copy may add
+    entries. Raises `LogError` if a journal cannot be read, or if two disagree on an
+    entry.
     """
     return to_entries(merge_logs([read_log(one) for one in data_dirs]))
 
 
 def read_log(data_dir: Path) -> list[Found]:
-    """Return what one stopped server has of the log."""
     command = [sys.executable, "-m", "nodestate", "operator", "journal", str(data_dir)]
     run = subprocess.run(command, capture_output=True, timeout=READ_S, check=False)
     if run.returncode != 0:
@@ -72,7 +71,7 @@ def parse_journal(lines: Iterable[bytes]) -> Iterator[Found]:
     for line in lines:
         found: dict[str, Any] = msgspec.json.decode(line)
         if "Index" not in found or found.get("IsReplaced"):
-            continue  # where reading ended, or what another leader replaced
+            continue  # the end marker, or an entry that a later leader replaced
         index, term, body = found["Index"], found["Term"], found.get("Body")
         if found["Kind"] != "command" or not body:
             yield Found(index=index, term=term)
@@ -92,11 +91,12 @@ def parse_journal(lines: Iterable[bytes]) -> Iterator[Found]:
 
 
 def merge_logs(logs: Iterable[Sequence[Found]]) -> list[Found]:
-    """Return one log from several, each of which may lack its start.
+    """Merge several logs, each of which may lack its start.
 
-    The one that would win an election is right. Another one is as far as they have an
-    entry in common, and may so tell what was before (Raft, section 5.3: log matching).
-    Raises `LogError` if two have different entries of one index and term.
+    The most up-to-date log wins, as in an election. Another log that shares an entry
+    with it is right up to that entry, and may supply earlier ones (Raft, section 5.3:
+    log matching). Raises `LogError` if two have different entries of one index and
+    term.
     """
     parts = (part for log in logs for part in _split(log))
     ranked = sorted(
@@ -118,7 +118,7 @@ def merge_logs(logs: Iterable[Sequence[Found]]) -> list[Found]:
 
 
 def _split(log: Sequence[Found]) -> Iterator[Sequence[Found]]:
-    """Yield the parts of a log without a gap: a snapshot may have taken the place of one."""
+    """Yield a log's contiguous runs; an installed snapshot leaves a gap."""
     begin = 0
     for at in range(1, len(log) + 1):
         if at == len(log) or log[at].index != log[at - 1].index + 1:
@@ -127,7 +127,7 @@ def _split(log: Sequence[Found]) -> Iterator[Sequence[Found]]:
 
 
 def _reaches_before(log: Sequence[Found], first: Found) -> bool:
-    """Say whether a log begins before an entry, and has it."""
+    """Say whether a log contains `first`, and begins before it."""
     position = first.index - log[0].index
     return 0 < position < len(log) and log[position] == first
 
@@ -152,7 +152,7 @@ def to_entries(log: Sequence[Found]) -> list[Entry]:
         proposals.add(proposal)
         if found.op and key in keys:
             return False
-        # An agent that speaks of a node that is gone uses up no key.
+        # An agent's request for an absent node does not use up its idempotency key.
         nodes = (one.node for one in found.changes if one.verb in _OF_AGENTS)
         if all(exists.get(node, not is_whole) for node in nodes):
             keys.add(key)
@@ -200,5 +200,5 @@ def changes_of(command: Mapping[str, Any]) -> list[Change]:
 
 
 def _change(verb: Verb, key: str, modify_index: int = 0) -> Change:
-    """Name the node by its id as clients send it; simulated ones have short names."""
+    """Return a change that names the node by UUID; simulated nodes have short ids."""
     return Change(verb, str(uuid.UUID(key)) if len(key) == 32 else key, modify_index)

@@ -1,7 +1,7 @@
 """Plays the steps of a scenario on a stage, simulated or real.
 
-Faults come at their times and overlap. On real servers those that a cluster withstands only
-while it is whole wait until it is, and everything after them comes later.
+Faults start at their times, and may overlap. On real servers an `is_lonely` fault waits
+until other faults have ended and the cluster is healthy, and delays all later steps.
 """
 
 import asyncio
@@ -19,7 +19,7 @@ from cluster.scenario import Scenario, Step
 from cluster.stage import LEADER, Engine, Stage
 
 AGAIN_MS: Final = 3000
-"""How long a fault lasts at least that is done again, since nothing showed it."""
+"""The least duration of a fault that is repeated because it had no effect."""
 UNTIL_S: Final = 30.0
 """How long a fault waits for its condition if it has no `for_ms`."""
 TARGET_S: Final = 10.0
@@ -29,7 +29,7 @@ NOT_WHOLE: Final = "the cluster is not whole"
 
 
 class Player:
-    """Plays one scenario; `skipped` are the kinds that cannot be done here, and why."""
+    """Plays one scenario; `skipped` maps unavailable kinds of fault to the reason."""
 
     def __init__(
         self, stage: Stage, scenario: Scenario, skipped: Mapping[str, str]
@@ -54,7 +54,7 @@ class Player:
         operations: Sequence[Operation],
         take_work: Callable[[WorkStep], None] = lambda _: None,
     ) -> None:
-        """Do all steps and operations, and return when every fault is taken back."""
+        """Run all steps and operations, and return when every fault is undone."""
         stage, scenario, loop = self._stage, self._scenario, asyncio.get_running_loop()
         steps: list[Step | Operation] = [*scenario.steps, *operations]
         steps.sort(key=lambda one: one.at_ms)
@@ -85,7 +85,7 @@ class Player:
         await _ended([task for _, task in self._faults])
 
     async def repeat_unseen(self) -> None:
-        """Do once more, and alone, the kinds that other faults had left nothing to do."""
+        """Repeat, one at a time, the kinds of fault that had no observed effect."""
         self._over.clear()
         for kind, step in {step.fault: step for step, _ in self._faults}.items():
             if CATALOGUE[kind].number and not (kind in self._shown or self.is_stopped):
@@ -93,7 +93,7 @@ class Player:
                 await self._perform_alone(replace(step, for_ms=for_ms))
 
     async def end_clients(self) -> None:
-        """Return when every operation has ended; watchers give up."""
+        """Wait for all reads and writes to end, then cancel the watchers."""
         await _ended([task for one, task in self._clients if type(one) is not Follow])
         for _, task in self._clients:
             task.cancel()
@@ -113,7 +113,7 @@ class Player:
         await stage.allow(stage.is_whole)
 
     async def _perform(self, step: Step) -> None:
-        """Do one fault, take it back, and write down what showed that it was there."""
+        """Inject one fault, undo it, and record its observed effect."""
         stage, kind = self._stage, CATALOGUE[step.fault]
         if kind.do is None or step.fault in self._skipped:
             self._skip(step, self._skipped.get(step.fault, kind.absent))
@@ -157,7 +157,7 @@ class Player:
         self._stage.note(Fault(kind=step.fault, began_ns=now_ns, skipped=reason))
 
     async def _last(self, step: Step, targets: list[str], led: str | None) -> None:
-        """Return when a fault has lasted for long enough."""
+        """Wait for a fault's `for_ms` or its `until` condition."""
         stage, for_s = self._stage, step.for_ms / 1000
         until = step.until or CATALOGUE[step.fault].until
         if not until:

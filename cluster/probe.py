@@ -1,4 +1,4 @@
-"""Asking servers over HTTP how they are, and waiting until a cluster serves."""
+"""Probes servers over HTTP, and waits until a cluster serves."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
@@ -16,9 +16,9 @@ POLL_S: Final = 0.05
 
 
 class ServerAnswer(msgspec.Struct, frozen=True):
-    """What a server said of itself: whom it takes for the leader, and whether it serves.
+    """A probed server's leader, and whether it serves.
 
-    `problem` says in words what is missing; it is empty if the server serves.
+    `problem` describes what is wrong; it is empty if the server serves.
     """
 
     leader: str = ""
@@ -26,7 +26,7 @@ class ServerAnswer(msgspec.Struct, frozen=True):
 
     @property
     def is_serving(self) -> bool:
-        """Say whether it knows a leader and answers reads."""
+        """Say whether the server knows a leader and answers reads."""
         return not self.problem
 
 
@@ -45,7 +45,7 @@ async def open_session() -> AsyncIterator[aiohttp.ClientSession]:
 async def ask_server(
     session: aiohttp.ClientSession, files: ServerFiles
 ) -> ServerAnswer:
-    """Ask one server whether it takes part: its health, its leader, and a real read."""
+    """Probe one server: its health, its leader, and a real read."""
     try:
         async with session.get(f"{files.url}/v1/agent/health") as answer:
             if answer.status != 200:
@@ -53,7 +53,7 @@ async def ask_server(
         async with session.get(f"{files.url}/v1/status/leader") as answer:
             leader = await answer.json() if answer.status == 200 else ""
         async with session.get(f"{files.url}/v1/nodes?per_page=1") as answer:
-            # Where ACLs are on, to say that one may not read is to serve.
+            # With ACLs on, a 403 also shows that the server serves.
             if answer.status not in {200, 403}:
                 return ServerAnswer(leader, f"does not read: {await answer.text()}")
     except TimeoutError:

@@ -82,7 +82,7 @@ def fault_table(
     noticed: Mapping[str, int],
     skipped: Mapping[str, str] | None = None,
 ) -> str:
-    """Say of every kind of fault how often it was done and took effect, or why not."""
+    """Return how often each kind of fault was injected and observed, or why not."""
     lines, untried = [], []
     kinds = [kind for kind in CATALOGUE.values() if kind.number]
     for kind in sorted(kinds, key=lambda one: one.number):
@@ -131,7 +131,6 @@ def _name_of(history: History) -> str:
 
 
 def _headline(result: Result, verdicts: Sequence[Verdict]) -> str:
-    """Say in a line what came of it."""
     promises = [one.promise for one in verdicts if one.result is result]
     if result is Result.HELD:
         return HEADLINES[result]
@@ -166,7 +165,7 @@ def _what_was_done(faults: Iterable[Fault]) -> str:
 
 
 def _culprit(verdict: Verdict, history: History) -> str:
-    """Return what was wrong first, and what it contradicts."""
+    """Return the HTML for the first violation, and what it contradicts."""
     assert verdict.first is not None
     first = verdict.first
     against = "".join(
@@ -182,7 +181,7 @@ def _culprit(verdict: Verdict, history: History) -> str:
 
 
 def _words(text: str) -> str:
-    """Return the first line, and the others for who wants to see them."""
+    """Return a text as HTML: its first line, with the rest folded away."""
     first, _, others = html.escape(text).partition("\n")
     if not others:
         return f"<p>{first}</p>"
@@ -192,7 +191,7 @@ def _words(text: str) -> str:
 
 
 def _explain(name: str, history: History) -> str:
-    """Say what an operation or an entry is, as verdicts name them."""
+    """Describe the operation or entry that a verdict names."""
     for one in history.operations:
         if one.op == name:
             when = f"{one.called_ns / 1e9:.4f} s"
@@ -259,7 +258,7 @@ def _versions(history: History) -> str:
 
 
 def _embedded(data: object) -> str:
-    """Return JSON that no text in it can end early."""
+    """Return JSON for a script element; `<` is escaped so that no text can close it."""
     return msgspec.json.encode(data).decode().replace("<", "\\u003c")
 
 
@@ -310,14 +309,14 @@ def _timeline(history: History, verdicts: Sequence[Verdict]) -> dict[str, Any]:
 
 
 def _choose(operations: Sequence[Operation], named: set[str]) -> list[Operation]:
-    """Return an even sample in the order of calls, with all that verdicts name."""
+    """Return an even sample in call order, plus the operations in `named`."""
     step = math.ceil(len(operations) / OPERATIONS_SHOWN_MAX)
     ordered = sorted(operations, key=lambda one: one.called_ns)
     return [one for at, one in enumerate(ordered) if at % step == 0 or one.op in named]
 
 
 def _columns(operations: Sequence[Operation], end_ns: int) -> dict[str, Any]:
-    """Return operations column by column; texts are numbers of a list of texts."""
+    """Return operations as columns; strings become indexes into a table."""
     columns: dict[str, Any] = {
         "op": [one.op for one in operations],
         "called": [round(one.called_ns / 1e6, 3) for one in operations],
@@ -335,7 +334,7 @@ def _columns(operations: Sequence[Operation], end_ns: int) -> dict[str, Any]:
 
 
 def _durations_ms(operations: Sequence[Operation], end_ns: int) -> list[float]:
-    """Return how long each took; one without an end until its client went on."""
+    """Return durations; an unanswered operation lasts until its client's next call."""
     next_call_ns: dict[str, int] = {}
     durations = []
     for one in reversed(operations):
@@ -347,14 +346,14 @@ def _durations_ms(operations: Sequence[Operation], end_ns: int) -> list[float]:
 
 
 def _kind_of(operation: Operation) -> int:
-    """Return how it is drawn: 0 read, 1 write, 2 refused, 3 failed, 4 unknown."""
+    """Return an operation's class: 0 read, 1 write, 2 refused, 3 failed, 4 unknown."""
     if operation.answer is Answer.DONE:
         return 0 if operation.verb is Verb.READ else 1
     return {Answer.FAILED: 3, Answer.UNKNOWN: 4}.get(operation.answer, 2)
 
 
 def _roles(history: History, end_ns: int) -> Mapping[str, list[list[Any]]]:
-    """Return for each server since when it had which role and term."""
+    """Return each server's changes of role and term, with their times."""
     roles: dict[str, list[list[Any]]] = {name: [] for name in history.run.servers}
     for state in history.servers:
         spans = roles.setdefault(state.server, [])

@@ -40,9 +40,9 @@ from nodestate.testing.processes import tied_group
 SEEDS: Final = 1000
 CHUNK_SEEDS: Final = 20
 FAILURES_MAX: Final = 3
-"""A run stops at this failure: more of them mostly show the same defect."""
+"""A run stops after this many failures: more would mostly show the same defect."""
 WORK_PLAYS_MAX: Final = 150
-"""How often a scenario of work is played to shorten it: one takes seconds."""
+"""The budget of replays for shrinking a scenario with jobs, which takes seconds."""
 PROGRESS_S: Final = 5.0
 
 T = TypeVar("T")
@@ -97,7 +97,7 @@ def run_scenarios(options: argparse.Namespace) -> int:
         )
 
     chunks = in_workers(_chunks(options), options.workers)
-    # Ctrl-C brings the end forward.
+    # Ctrl-C ends the run early, with a summary.
     with contextlib.suppress(KeyboardInterrupt), contextlib.closing(chunks):
         for played in itertools.chain.from_iterable(chunks):
             counts.update(played.counts, entries=played.entry_count)
@@ -145,7 +145,7 @@ def add_replay_arguments(again: argparse.ArgumentParser) -> None:
 
 
 def replay(arguments: argparse.Namespace) -> int:
-    """Play a scenario from a file, with a trace if asked for, and say what came of it."""
+    """Play a scenario from a file, optionally with a trace, and print the result."""
     path: Path = arguments.scenario
     be_quiet()
     scenario = load_scenario(path)
@@ -182,7 +182,7 @@ def load_scenario(path: Path) -> Scenario:
 
 
 def be_quiet() -> None:
-    """Have nothing logged: a scenario would log a thousand lines."""
+    """Silence logging: one scenario would log a thousand lines."""
     quiet = structlog.make_filtering_bound_logger(logging.CRITICAL)
     structlog.configure(wrapper_class=quiet)
 
@@ -192,7 +192,7 @@ def play_one(
     trace: Trace | None = None,
     keep: Callable[[History], None] = lambda _: None,
 ) -> Played:
-    """Play a scenario; one that cannot be played to its end has failed, too."""
+    """Play a scenario; an exception counts as a violation."""
     try:
         return storm.play(scenario, trace, keep)
     except Exception as error:  # noqa: BLE001  what stops a simulation is a finding
@@ -206,9 +206,9 @@ def play_seeds(
     kinds: str,
     duration_ms: int = DURATION_MS,
 ) -> list[Played]:
-    """Play the scenarios of some seeds, without stopping for the garbage collector.
+    """Play the scenarios of some seeds, with the garbage collector off.
 
-    It runs once after them, and looks at nothing that was there before.
+    It runs once afterwards, and skips the objects that existed before.
     """
     be_quiet()
     gc.disable()
@@ -227,9 +227,9 @@ def play_seeds(
 def in_workers(
     calls: Iterator[Callable[[], T]], worker_count: int
 ) -> Generator[T, None, None]:
-    """Yield results as they come, from processes that end with the caller or with Ctrl-C.
+    """Yield results as they complete, from workers that end with the caller.
 
-    A single worker is this process.
+    With one worker, the calls run in this process.
     """
     if worker_count == 1:
         yield from (call() for call in calls)

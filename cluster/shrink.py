@@ -1,4 +1,4 @@
-"""From a scenario that fails to the shortest part of it that fails in the same way."""
+"""Shrinks a failing scenario to a minimal one that fails in the same way."""
 
 import functools
 from collections.abc import Callable, Sequence
@@ -15,11 +15,11 @@ Fails = Callable[[Scenario], bool]
 
 
 def shrink(scenario: Scenario, fails: Fails, *, plays_max: int = PLAYS_MAX) -> Scenario:
-    """Return a part of the scenario that fails and, budget allowing, has no smaller one.
+    """Return a failing part of the scenario that is minimal, if `plays_max` allows.
 
-    Delta debugging: halves, quarters and so on are left out for as long as what remains
-    fails. Then everything else is made as plain as it can be. `fails` must be true of the
-    scenario itself.
+    Delta debugging: halves, quarters and so on are left out while the rest still fails.
+    Then the duration, environment and settings are simplified. `fails` must be true of
+    the scenario itself.
     """
     parts = [*scenario.steps, *operations_of(scenario)]
 

@@ -1,8 +1,9 @@
-"""`scripts/lab soak`: a long storm on the same servers, and whether they grow.
+"""`scripts/lab soak`: a long storm on the same servers, which must not grow.
 
-It is played, judged and forgotten piece by piece, so the lab itself does not grow. Each piece
-ends by purging all nodes: the next one can be judged without the log before it. The last fifth
-is a calm, since servers that are killed again and again never live long enough to show a leak.
+The storm is played, checked and discarded piece by piece, so the lab itself does not
+grow. Each piece ends by purging all nodes, so the next can be checked without the
+earlier log. The last fifth has no faults, since servers that are killed repeatedly
+never live long enough to show a leak.
 """
 
 import asyncio
@@ -55,14 +56,14 @@ CLIENT_OPERATIONS_PER_S: Final = 40.0
 SAMPLES_MAX: Final = 2000
 SHOWN_MAX: Final = 10
 KEYS_KEPT: Final = 50_000
-"""Outcomes that servers keep for whoever asks again under a key: memory grows until then."""
+"""How many outcomes servers keep for idempotent retries; memory grows until then."""
 BATCH: Final = range(1_000_000, 1_000_500)
-"""Nodes that are registered together; each counts as an outcome."""
+"""Nodes that are registered in one batch; each counts as an outcome."""
 NO_PACKETS: Final = dict.fromkeys(("lose", "double", "overtake"), "only in `storm`")
 
 
 class SoakOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """How long a soak is, and on what."""
+    """The duration, seed and size of a soak."""
 
     seconds: float
     seed: int
@@ -72,7 +73,7 @@ class SoakOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SoakReport(SoakOptions, frozen=True, kw_only=True):
-    """The options of a soak, and what came of it."""
+    """The options of a soak, and its results."""
 
     fault_count: int
     last_index: int
@@ -85,7 +86,7 @@ class SoakReport(SoakOptions, frozen=True, kw_only=True):
 
 
 def run_soak(options: SoakOptions, *, json_path: Path | None = None) -> int:
-    """Soak a cluster of its own, print the verdict, and return the exit code."""
+    """Soak a new cluster, print the verdict, and return the exit code."""
     directory = Path(tempfile.mkdtemp(prefix="nodestate-soak-"))
     print(f"seed {options.seed}, {options.seconds:.0f} s; {directory}", flush=True)
     report = soak(options, directory)
@@ -212,7 +213,7 @@ class _Soak:
         return verdicts
 
     async def _fill_keys(self) -> None:
-        """Have as many outcomes kept as ever are, so that growth from here on is a leak."""
+        """Fill the servers' store of outcomes, so that any later growth is a leak."""
         plain = {
             "Name": "batch",
             "Datacenter": "dc1",
@@ -242,7 +243,7 @@ class _Soak:
         self._empty_index = reply.at_index
 
     def _forget_log(self) -> None:
-        """Remove the lab's copies; the newest file of each may have the last purge."""
+        """Remove the lab's journal copies, except the newest: it may hold the last purge."""
         shutil.rmtree(self._stage.directory / LOGS_NAME, ignore_errors=True)
         for member in self._stage.members.values():
             for file in sorted(archive_of(member.shadow).glob("*"))[:-1]:
@@ -263,7 +264,6 @@ class _Soak:
 
 
 def to_text(report: SoakReport) -> str:
-    """Return the verdict for people."""
     facts: dict[str, Any] = {**report.counts, "faults": report.fault_count}
     lines = [f"{name}: {value:,}" for name, value in facts.items()]
     lines += [str(trend) for trend in report.trends]

@@ -1,8 +1,8 @@
-"""What a checker says of one property: held, violated, or inconclusive, and why.
+"""A checker's verdict on one promise: held, violated or inconclusive.
 
-A violation names the first operation that is wrong and what it contradicts, by their
-`op`, so that the report page can show them; entries of the log are named `entry 118`. A
-property that was hardly put to the test did not hold: it is inconclusive.
+A violation names the first wrong operation and those it contradicts by their `op`, so
+that the report page can show them; log entries are named like `entry 118`. A promise
+that was tested too little is inconclusive, not held.
 """
 
 from collections.abc import Sequence
@@ -25,10 +25,10 @@ class Result(StrEnum):
 
 
 class Wrong(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """Something that must not be: `what` in words, and where to look.
+    """One violation: a description, and where to find it.
 
-    `op` is the operation, client or server that is wrong, `contradicts` are those that
-    cannot be true beside it. `at_ns` is when it was seen, in the run's time.
+    `op` is the operation, client or server that is wrong; `contradicts` names those
+    that it is inconsistent with. `at_ns` is when it was seen, in the run's time.
     """
 
     what: str
@@ -38,11 +38,11 @@ class Wrong(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Verdict(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What one checker says. Make it with `judge`, `held`, `violated` or `inconclusive`.
+    """One promise's verdict; made by `judge`, `held`, `violated` or `inconclusive`.
 
-    `checked_count` is how many things were looked at, `unit` what they are. `first` is
-    there if and only if the property is violated; `reason` says why it is inconclusive.
-    `wrong_count` counts all that was wrong, of which `others` has the next few.
+    `checked_count` is the number of cases checked, `unit` what they are. `first` is set
+    if and only if the promise is violated; `reason` says why it is inconclusive.
+    `wrong_count` counts all violations; `others` has the next few after `first`.
     """
 
     promise: str
@@ -73,7 +73,7 @@ def held(promise: str, checked_count: int, unit: str = "operations") -> Verdict:
 def violated(
     promise: str, found: Sequence[Wrong], checked_count: int, unit: str = "operations"
 ) -> Verdict:
-    """Return what is wrong, the first one first."""
+    """Return a violated verdict; `found` begins with the first violation."""
     assert found, "a violation has something that is wrong"
     return Verdict(
         promise,
@@ -89,7 +89,6 @@ def violated(
 def inconclusive(
     promise: str, reason: str, checked_count: int = 0, unit: str = "operations"
 ) -> Verdict:
-    """Return that nobody can tell, and why."""
     return Verdict(promise, Result.INCONCLUSIVE, checked_count, unit, reason)
 
 
@@ -101,9 +100,9 @@ def judge(
     *,
     least: int = 1,
 ) -> Verdict:
-    """Return the verdict on what was found among so many things that were looked at.
+    """Return the verdict for the violations `found` among `checked_count` cases.
 
-    Where nothing is wrong among fewer than `least`, that says nothing.
+    With no violation and fewer than `least` cases, it is inconclusive.
     """
     if found:
         return violated(promise, found, checked_count, unit)
@@ -114,14 +113,14 @@ def judge(
 
 
 def overall(verdicts: Sequence[Verdict]) -> Result:
-    """Return the worst of all; nothing checked is inconclusive."""
+    """Return the worst result; without any verdict it is inconclusive."""
     order = list(Result)
     results = [verdict.result for verdict in verdicts]
     return max(results, key=order.index, default=Result.INCONCLUSIVE)
 
 
 def to_text(verdicts: Sequence[Verdict]) -> str:
-    """Return all verdicts for people, violations first, and what they add up to."""
+    """Return the verdicts as text, violations first, then the overall result."""
     order = list(Result)
     worst_first = sorted(verdicts, key=lambda one: -order.index(one.result))
     lines = [str(verdict) for verdict in worst_first]

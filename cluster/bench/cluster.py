@@ -33,11 +33,11 @@ SETTINGS: Final = {
     "heartbeat_ttl_s_min": 86_400.0,
     "failover_heartbeat_ttl_s": 86_400.0,
 }
-"""All others are the defaults. Most nodes here have no agent that sends heartbeats."""
+"""Long TTLs, since most nodes here send no heartbeats; other settings are defaults."""
 
 
 class BenchCluster:
-    """Three servers. `leader` is who led when they were last asked."""
+    """Three servers; `leader` is the leader as of the last `find_leader`."""
 
     def __init__(self, processes: Sequence[ServerProcess]) -> None:
         self.processes = processes
@@ -59,7 +59,7 @@ class BenchCluster:
         return "leader" if process is self.leader else "follower"
 
     def start(self) -> float:
-        """Start all servers; return after how many seconds all of them served."""
+        """Start all servers, and return the seconds until all of them serve."""
         began_s = time.monotonic()
         for process in self.processes:
             process.start()
@@ -91,7 +91,7 @@ class BenchCluster:
         """Register nodes batch by batch, and return how many a second."""
         load = self.load(LoadPlan(registrations(numbers, BATCH_NODES)))
         assert not load.failed, "not every node was registered"
-        self.index(role="follower")  # it may be read from next
+        self.index(role="follower")  # wait for the follower, which may be read next
         return len(numbers) / load.seconds
 
     def send(self, request: Request, role: str = "leader") -> bytes:
@@ -181,7 +181,7 @@ def registrations(numbers: range, batch: int = 1) -> list[Request]:
 
 
 def eligibility_writes(first: int, count: int = 1) -> list[Request]:
-    """Return writes that close so many nodes, then open them: each changes something."""
+    """Return writes that make nodes ineligible, then eligible: each is a change."""
     return [
         put(f"{node_path(number)}/eligibility", Eligibility=word)
         for word in ("ineligible", "eligible")

@@ -1,8 +1,9 @@
 """Two clusters that take the same loads in turn: `--against` and the part `acls`.
 
-Both are up at once, and who goes first alternates. Two clusters of the same code differ by
-5 to 10 percent for as long as they run, so both are replaced every few rounds. A ratio is
-the median of the rounds' ratios. Processor time minds a busy machine less than rates do.
+Both run at once, and take turns to go first. Two clusters of the same code differ by 5
+to 10 percent for as long as they run, so both are replaced every few rounds. A ratio is
+the median of the rounds' ratios. A busy machine distorts processor time less than
+rates.
 """
 
 import asyncio

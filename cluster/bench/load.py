@@ -101,7 +101,7 @@ class Load(msgspec.Struct, kw_only=True):
 
 
 class LoadPlan(msgspec.Struct, frozen=True):
-    """What to ask. With `seconds` the requests go round, else each is sent once."""
+    """A load to send: the requests repeat for `seconds`, or are each sent once."""
 
     requests: Sequence[Request]
     connections: int = 1
@@ -204,7 +204,7 @@ class Watcher:
             self.take(buffer)
 
     def take(self, buffer: memoryview) -> bool:
-        """Read what is there, and say whether the answer or event is complete."""
+        """Read available bytes, and say whether the answer or event is complete."""
         count = self.socket.recv_into(buffer)
         if count == 0:
             raise ConnectionError("a watcher's connection was closed")
@@ -226,7 +226,7 @@ class Watcher:
 
 
 def fan_out(watchers: Sequence[Watcher], address: str, write: Request) -> list[float]:
-    """Send a write, and return after how many seconds each watcher had all of its news."""
+    """Send a write, and return each watcher's seconds until its full answer."""
     buffer = memoryview(bytearray(BUFFER_BYTES))
     took_s: dict[Watcher, float] = {}
     with selectors.DefaultSelector() as selector, closing(Watcher(address)) as writer:

@@ -83,7 +83,7 @@ def measure_start(report: Report, *, is_quick: bool) -> None:
 
 
 def _answered_at(address: str, path: str, poll_s: float) -> float:
-    """Ask until the answer is a 200, and return when it was."""
+    """Poll a path until it answers 200, and return the time of that answer."""
     end_s = time.monotonic() + 2 * SERVING_S
     while time.monotonic() < end_s:
         with suppress(OSError), answer_to(Request("GET", path), address):
@@ -115,7 +115,7 @@ def measure_rolling(report: Report, *, is_quick: bool) -> None:
 
 
 class _RollingRestart:
-    """Keeps when writes had which outcome, and their longest pauses by restarted role."""
+    """Records the times of write outcomes, and the longest pauses by restarted role."""
 
     def __init__(self, cluster: BenchCluster) -> None:
         self.cluster = cluster
@@ -141,7 +141,7 @@ class _RollingRestart:
                 writer.cancel()
 
     async def _write(self, node: int) -> None:
-        """Close and open a node through any server; retry what fails."""
+        """Toggle a node's eligibility through random servers; retry failures."""
         draw = random.Random(node)  # noqa: S311  no secrets
         write, next_write = eligibility_writes(node)
         timeout = aiohttp.ClientTimeout(total=WRITE_S_MAX)

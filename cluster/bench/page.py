@@ -1,8 +1,8 @@
 """Part `page`: what the web page costs with 5,000 nodes that change 200 times a second.
 
-The page asks one follower while one event stream, with details, reads from the other:
-both do the same work otherwise. Frames are timed by the processor time of the page's
-main thread, which other programs on the machine do not inflate, and by the clock.
+The page reads from one follower and one detailed event stream from the other, so that
+their costs can be compared. Frames are timed by the clock, and by the processor time of
+the page's main thread, which other programs on the machine do not inflate.
 """
 
 import asyncio
@@ -35,7 +35,7 @@ TRACED_S: Final = 15
 
 
 def measure_page(report: Report, *, is_quick: bool) -> None:
-    """Open the Fleet view, and close and open nodes while it is watched."""
+    """Open the Fleet view, and toggle nodes' eligibility while it is shown."""
     # Playwright is slow to import, and every command of the lab loads this module.
     from cluster.browser import CHROMIUM, NO_CHROMIUM, running_browser  # noqa: PLC0415  see above
 
@@ -76,7 +76,7 @@ def measure_page(report: Report, *, is_quick: bool) -> None:
             page.evaluate(EVERY_FRAME)
             change(TRACED_S)
             trace = browser.stop_tracing()
-            # A page that had dropped changes would not arrive at this.
+            # A page that had dropped changes would never show this count.
             closed = cluster.get("/v1/nodes").count(b'"ineligible"')
             page.get_by_role("button", name=f"{closed:,} closed", exact=True).wait_for()
 

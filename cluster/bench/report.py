@@ -1,4 +1,4 @@
-"""Figures as a table for people and as JSON for machines, beside those of Nomad."""
+"""Benchmark figures as a table and as JSON, compared with Nomad's."""
 
 import os
 import platform
@@ -22,7 +22,7 @@ NOMAD: Final[dict[str, float]] = {
     "registrations_single": 260,
     "memory_pss": 146,
 }
-# On that machine a bare low-level aiohttp server gave as many answers a second.
+# On that machine a bare low-level aiohttp server gave this many answers a second.
 YARDSTICK: Final = "yardstick"
 YARDSTICK_THERE: Final = 35_000
 SMALLER_IS_BETTER: Final = frozenset({"s", "MB", "ms"})
@@ -46,7 +46,7 @@ class Figure(msgspec.Struct, frozen=True):
 
     @property
     def times_better(self) -> float | None:
-        """Return how many times better than Nomad's it is."""
+        """Return how many times better than Nomad's this figure is."""
         if self.nomad is None or not self.value:
             return None
         if self.unit in SMALLER_IS_BETTER:
@@ -89,7 +89,7 @@ class Report(msgspec.Struct, kw_only=True):
             self.add(f"{name}_failed", f"{title}: failed", failed, "", where)
 
     def machine_speed(self) -> float | None:
-        """Return how fast this machine was beside Nomad's, as bare aiohttp shows it."""
+        """Return this machine's speed relative to that of Nomad's figures."""
         rates = [figure.value for figure in self.figures if figure.name == YARDSTICK]
         return mean(rates) / YARDSTICK_THERE if rates else None
 

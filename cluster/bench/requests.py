@@ -40,7 +40,7 @@ EVENT_CLIENTS: Final = 1000
 
 
 def measure_loads(report: Report, *, is_quick: bool) -> None:
-    """Measure what Nomad was measured with; the yardstick runs in between."""
+    """Run the loads that Nomad was measured with, and bare aiohttp in between."""
     with laid_out_cluster() as cluster:
         report.add(
             "start_empty", "start to serving, empty", cluster.start(), "s", "all"
@@ -122,7 +122,7 @@ class _Loads:
             self.report.add_loads(name, title, role, self.cluster.load(plan, role))
 
     def read_consistently(self) -> None:
-        """Measure reads that ask the leader first, in turn with local ones."""
+        """Compare consistent reads, which ask the leader, with local and stale ones."""
         for role in ROLES:
             loads: dict[str, list[Load]] = {"": [], "stale": [], "consistent": []}
             for mode in list(loads) * self.rounds:

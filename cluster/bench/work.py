@@ -321,7 +321,7 @@ async def _agent_costs(
 
 
 async def _until(is_so: Callable[[], bool]) -> None:
-    while not is_so():  # noqa: ASYNC110  a fleet announces nothing
+    while not is_so():  # noqa: ASYNC110  a fleet has no event to wait for
         await asyncio.sleep(AGENTS_POLL_S)
     await asyncio.sleep(AGENTS_SETTLE_S)
 

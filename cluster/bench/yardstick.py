@@ -1,6 +1,7 @@
 """A bare aiohttp server, to show how fast this machine is at the moment.
 
-`python -m cluster.bench.yardstick BYTES` prints its address, and answers with so many bytes.
+`python -m cluster.bench.yardstick BYTES` prints its address, and answers every request
+with BYTES bytes.
 """
 
 import asyncio

@@ -5,6 +5,8 @@ with the model at the answer's index. The log must also respect real time: an op
 that returned before another was called does not come after it.
 
 This proves more than that some order exists: it proves this one, across all nodes.
+Finding an operation in the log costs as much as checking it, so storing the history in
+columns would gain nothing.
 """
 
 from bisect import bisect_left, bisect_right

@@ -1,4 +1,4 @@
-"""Another system's servers as a stage for the faults that work from outside."""
+"""The `Stage` of another system's servers, for the faults that work from outside."""
 
 import asyncio
 import socket
@@ -37,7 +37,7 @@ _INODE: Final = struct.Struct("=68xI")
 
 
 class ForeignServer(Member):
-    """One server, with the user's command for it and the user's adapter to it."""
+    """One server of another system, with the user's command and adapter."""
 
     def __init__(
         self, number: int, data_dir: Path, command: Sequence[str], adapter: Any
@@ -74,7 +74,7 @@ class ForeignServer(Member):
 
 
 class ForeignStage(RealStage):
-    """Only for a network namespace of its own, whose routes it changes."""
+    """Runs only in its own network namespace, since it changes the routes."""
 
     def __init__(self, servers: Sequence[ForeignServer], seed: int) -> None:
         self.servers = servers
@@ -105,7 +105,7 @@ class ForeignStage(RealStage):
         )
 
     def _owner_of(self, dialled: Member, address: tuple[str, int]) -> str:
-        """Return whose process has the socket: that works for any protocol."""
+        """Return the server whose process owns a socket; this works for any protocol."""
         link = f"socket:[{_inode(address, (dialled.host, PORTS['peer']))}]"
         for server in self.servers:
             with suppress(OSError):  # it has ended
@@ -140,7 +140,9 @@ class ForeignStage(RealStage):
                     tracer.wait(DETACH_S_MAX)
                 tracer.kill()
         if fails:
-            self.kill(name)  # it may refuse to go on: an operator would restart it
+            self.kill(
+                name
+            )  # it may have given up on its disk: an operator would restart it
 
 
 def _inode(near: tuple[str, int], far: tuple[str, int]) -> int | None:

@@ -45,12 +45,12 @@ RUNS: Final = Path(".data/lab")
 CLIENT_COUNT: Final = 6
 OPERATIONS_PER_KEY: Final = 100
 UNKNOWN_WEIGHT: Final = 15
-"""A write of unknown outcome counts as so many: each may double the search for its key."""
+"""The weight of a write of unknown outcome: each may double the search for its key."""
 THINK_S_MAX: Final = 0.04
 ANSWER_S_MAX: Final = 1.0
 RECOVERY_S_MAX: Final = 60.0
 LATE_S_MAX: Final = 3.0
-"""If our own event loop was later than that in all, a slow recovery may be our fault."""
+"""Beyond this total lag of our own event loop, a slow recovery may be the lab's fault."""
 LOOK_S: Final = 0.2
 LAST_READS_MAX: Final = 10
 KILL_ALL: Final = "kill_all"
@@ -81,7 +81,7 @@ def add_foreign_arguments(command: argparse.ArgumentParser) -> None:
 
 
 def run_foreign(options: argparse.Namespace) -> int:
-    """Storm and judge, in a network namespace from which nothing can reach outside."""
+    """Run and check a storm, in a network namespace with no route outside."""
     system = read_system(options.file)
     if not all("=" in one for one in options.option or ()):
         raise ClusterError("--option: must be NAME=VALUE")
@@ -141,7 +141,7 @@ def _servers(
 
 
 class _Storm:
-    """One fault after the other; after each, every server has to serve again."""
+    """Injects one fault at a time; after each, every server has to serve again."""
 
     def __init__(self, stage: ForeignStage, options: argparse.Namespace) -> None:
         self._stage = stage
@@ -152,7 +152,7 @@ class _Storm:
         self._is_over = False
 
     async def play(self, run: Run, skipped: Mapping[str, str]) -> Path:
-        """Return the file with the history."""
+        """Run the storm, and return the history's path."""
         stage, servers = self._stage, self._stage.servers
         if not await self._is_serving():
             raise ClusterError(stage.problems[0])
@@ -183,7 +183,7 @@ class _Storm:
                 return
             anyone = stage.rng.choice(stage.names)
             target = stage.rng.choice([anyone, stage.leader() or anyone])
-            # Nobody writes this key again, so its loss cannot be covered up.
+            # This key is written only once, so no later write can hide its loss.
             server = stage.servers[stage.names.index(target)]
             await self._ask("before", server, Verb.WRITE, f"once{number}", new="1")
             step = Step(
@@ -196,7 +196,7 @@ class _Storm:
             await Player(stage, scenario, skipped).play(())
 
     async def _is_serving(self) -> bool:
-        """Wait until each server writes and reads, unless something has gone wrong."""
+        """Wait until each server takes a write and a read; false after any problem."""
         stage, waiting = self._stage, list(self._stage.servers)
         end_s, late_s = time.monotonic() + RECOVERY_S_MAX, 0.0
         while waiting and not stage.problems:

@@ -13,11 +13,11 @@ from cluster.ending import ClusterError
 
 VERSION_S_MAX: Final = 60.0
 PORTS: Final = {"client": 7001, "peer": 7002, "peer_listen": 7003}
-"""The same for all: each server has its own address, in the storm's own network."""
+"""All servers use these ports, each on its own address in the storm's namespace."""
 
 
 class System(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The keys of the file."""
+    """The contents of the TOML file."""
 
     adapter: str
     command: Annotated[tuple[str, ...], msgspec.Meta(min_length=1)]
@@ -43,7 +43,7 @@ class System(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 def addresses(number: int) -> dict[str, str]:
-    """Return a server's name and addresses, by the names that a command has for them."""
+    """Return a server's name and addresses, keyed by their placeholders."""
     host = f"127.0.0.{10 + number}"
     found = {"name": f"server{number}", "host": host}
     for name, port in PORTS.items():

@@ -15,7 +15,7 @@ from nodestate.storage import disk
 
 
 def run() -> int:
-    """Exchange the ports where a server is put together, and run the service."""
+    """Replace the clock, disk and network that `server` uses, and run the service."""
     path = Path(os.environ[ORDERS_VARIABLE])
     orders = OrderFile(path)
     LabPath.calls = calls = LabCalls(orders, Shadow(path.with_suffix(".shadow")))
@@ -34,7 +34,7 @@ def _broken_on_purpose(flaw: str) -> AbstractContextManager[None]:
     """Switch one rule of the service off, if any is named."""
     if not flaw:
         return nullcontext()
-    # It brings the whole simulation along, which no other server has a use for.
+    # Imported late: it loads the whole simulation, which other servers do not need.
     from cluster.flaws import broken  # noqa: PLC0415  above
 
     return broken(flaw)

@@ -1,4 +1,4 @@
-"""What a server's surroundings are told to do, and what they say has happened."""
+"""The clock and disk faults that the lab orders for a server, and their effects."""
 
 from enum import StrEnum
 from pathlib import Path
@@ -13,11 +13,11 @@ ORDERS_VARIABLE: Final = "LAB_ORDERS"
 
 
 LISTEN_VARIABLE: Final = "LAB_PEER_LISTEN"
-"""The environment variable with the `host:port` that is not the one others know."""
+"""The environment variable with the `host:port` to listen on, behind the relay."""
 CLOCK_ORDER: Final = "clock"
 JOURNAL: Final = "journal-"
 SNAPSHOT: Final = "snapshot-"
-"""How the names of a server's files begin."""
+"""The name prefixes of journal and snapshot files."""
 
 
 class Action(StrEnum):
@@ -40,9 +40,9 @@ class Effect(StrEnum):
 
 
 class DiskOrder(msgspec.Struct, frozen=True, kw_only=True):
-    """What happens to an action on the files whose names begin with `file`.
+    """A fault for one action on the files whose names begin with `file`.
 
-    With `only_growth` a write within a file goes well: its room is there.
+    With `only_growth`, writes within a file's size succeed, as on a full disk.
     """
 
     order_id: str
@@ -55,7 +55,7 @@ class DiskOrder(msgspec.Struct, frozen=True, kw_only=True):
     has_power_loss: bool = False
     """Whether a server that is killed loses what it had not synced."""
     place: int = 0
-    """Where a simulated write is torn; a real one is in its middle."""
+    """Where a simulated write is torn; a real one is torn in the middle."""
 
 
 class Orders(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,7 +66,7 @@ class Orders(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OrderFile:
-    """The file, as both sides use it: the lab writes it, and a server's process reads it."""
+    """The file of orders: the lab writes it, and a server's process reads it."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -81,7 +81,7 @@ class OrderFile:
         unfinished.replace(self._path)
 
     def read(self) -> Orders:
-        """Return the orders in force; cheap while they are the same."""
+        """Return the current orders; the file is parsed only when it has changed."""
         try:
             status = self._path.stat()
         except FileNotFoundError:
@@ -93,7 +93,7 @@ class OrderFile:
         return self._orders
 
     def note_effect(self, order_id: str) -> None:
-        """Say that an order has had an effect; written at once, as the end may be near."""
+        """Record an order's effect, unbuffered: the process may be about to die."""
         with self._effects_path.open("ab", buffering=0) as effects:
             effects.write(f"{order_id}\n".encode())
 

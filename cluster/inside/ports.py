@@ -25,7 +25,7 @@ from nodestate.replication.network import SystemListener, SystemNetwork
 
 
 class LabCalls:
-    """Stands for the module `os` where the disk is: what is not here is the system's."""
+    """Replaces the module `os` in the disk code; other names pass through to `os`."""
 
     def __init__(self, orders: OrderFile, shadow: Shadow) -> None:
         self._orders = orders
@@ -70,7 +70,6 @@ class LabCalls:
         self._sync(descriptor, os.fdatasync)
 
     def fsync(self, descriptor: int) -> None:
-        """Sync a file or the directory, unless the orders say otherwise."""
         self._sync(descriptor, os.fsync)
 
     def _sync(self, descriptor: int, sync: Any) -> None:
@@ -100,14 +99,14 @@ class LabCalls:
 
 
 class LabPath(pathlib.PosixPath):
-    """A path under which files are replaced and removed as the orders allow."""
+    """A path whose renames and removals obey the orders, and can be undone."""
 
     calls: "LabCalls"
     """Set once in a process, before the first path is made."""
 
     @override
     def replace(self, target: "str | os.PathLike[str]") -> "LabPath":
-        """Rename, and keep for a power cut what was there."""
+        """Rename, keeping the replaced file for a simulated power cut."""
         replaced = LabPath(target)
         self.calls.shadow.before_replace(replaced)
         self.calls.rename(self.name, replaced.name)
@@ -124,13 +123,13 @@ class LabPath(pathlib.PosixPath):
 
 
 def die() -> None:
-    """End this process as a power cut does."""
+    """Kill this process at once, with SIGKILL."""
     os.kill(os.getpid(), signal.SIGKILL)
     signal.pause()
 
 
 class LabClock(SystemClock):
-    """The system's clock, but for what the orders say of the wall clock."""
+    """The system clock, with the wall time shifted as the orders say."""
 
     def __init__(self, orders: OrderFile) -> None:
         self._orders = orders

@@ -1,11 +1,11 @@
-"""What a power cut would undo: kept while a server runs, used after it was killed.
+"""Power loss for real servers: records unsynced changes, and undoes some later.
 
-A killed process loses nothing that it has written, since the system keeps it. So before
-each write the bytes that were there are noted beside the data directory, and forgotten
-at the next sync; a file that is replaced or removed is kept until its directory has been
-synced. After the kill any part of what is noted, page by page, is put back.
+A killed process loses nothing that it has written, since the kernel keeps it. So before
+each write the old bytes are saved in a shadow directory, until the next sync. A
+replaced or removed file is kept until its directory is synced. After the kill a random
+part of these changes is undone, page by page.
 
-Files of the log are kept for good when they are removed: it is what histories are judged by.
+Removed journal segments are archived for good: the checkers need the whole log.
 """
 
 import itertools
@@ -23,7 +23,7 @@ _UNDO: Final = ".undo"
 
 
 class Undo(msgspec.Struct, frozen=True, array_like=True):
-    """What was at a place before it was written to."""
+    """The bytes that a write overwrote."""
 
     offset: int
     length: int
@@ -31,12 +31,13 @@ class Undo(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Shadow:
-    """The notes of one data directory, each file's written by the thread that writes it."""
+    """The undo records of one data directory; only a file's writer adds to its records."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
         path.mkdir(parents=True, exist_ok=True)
-        # What a killed process had not synced is not on disk when the next one starts.
+        # What a killed process had not synced is still unsynced when the next one
+        # starts.
         self._unsynced = {
             notes.name.removesuffix(_UNDO) for notes in path.glob(f"*{_UNDO}")
         }
@@ -44,7 +45,7 @@ class Shadow:
     def before_write(
         self, descriptor: int, name: str, offset: int, length: int
     ) -> None:
-        """Note what is there now."""
+        """Save the bytes that a write is about to overwrite."""
         undo = Undo(offset, length, os.pread(descriptor, length, offset))
         encoded = msgspec.msgpack.encode(undo)
         with (self._path / f"{name}{_UNDO}").open("ab", buffering=0) as notes:
@@ -52,7 +53,7 @@ class Shadow:
         self._unsynced.add(name)
 
     def after_sync(self, name: str) -> None:
-        """Forget what is on disk now."""
+        """Drop a file's undo records, since its writes are durable now."""
         if name in self._unsynced:
             self._unsynced.discard(name)
             (self._path / f"{name}{_UNDO}").unlink(missing_ok=True)
@@ -65,20 +66,20 @@ class Shadow:
             notes.replace(self._path / f"{new_name}{_UNDO}")
 
     def before_replace(self, path: Path) -> None:
-        """Keep a file that another is about to take the place of, or that there is none."""
+        """Keep a file that is about to be replaced, or record that there is none."""
         self.before_remove(path)
         if not path.exists():
             (self._path / f"{path.name}{_NEW}").touch()
 
     def before_remove(self, path: Path) -> None:
-        """Keep a file that is about to go."""
+        """Keep a file that is about to be removed."""
         kept = self._path / f"{path.name}{_OLD}"
         kept.unlink(missing_ok=True)
         if path.exists():
             kept.hardlink_to(path)
 
     def archive(self, path: Path) -> None:
-        """Keep for good what a snapshot has made superfluous: histories are judged by it."""
+        """Keep a compacted journal segment for good, for the checkers."""
         if path.exists():
             kept = archive_of(self._path) / path.name
             kept.parent.mkdir(exist_ok=True)
@@ -93,14 +94,14 @@ class Shadow:
 
 
 def archive_of(shadow: Path) -> Path:
-    """Return where the parts of the log are kept that a server has removed."""
+    """Return the directory of the journal segments that a server has removed."""
     return shadow.with_suffix(".archive")
 
 
 def lose_power(data_dir: Path, shadow: Path, draw: random.Random) -> int:
     """Undo any part of what was not synced; return how many changes were undone.
 
-    The server must be dead. What is left of the notes is removed.
+    The server must be dead. All undo records are removed afterwards.
     """
     undone_count = 0
     for notes in sorted(shadow.glob(f"*{_UNDO}")):
@@ -121,7 +122,7 @@ def lose_power(data_dir: Path, shadow: Path, draw: random.Random) -> int:
 
 
 def _undo_writes(path: Path, notes: bytes, draw: random.Random) -> int:
-    """Put back some pages, the latest writes first."""
+    """Restore the old content of random pages, undoing the latest writes first."""
     writes: list[Undo] = []
     while len(notes) >= 4:
         length = int.from_bytes(notes[:4], "big")
@@ -145,7 +146,7 @@ def _undo_writes(path: Path, notes: bytes, draw: random.Random) -> int:
 
 
 def _pages(start: int, end: int) -> list[tuple[int, int]]:
-    """Cut a range where pages end."""
+    """Split a byte range at page boundaries."""
     cuts = [start]
     while cuts[-1] < end:
         cuts.append(min(end, (cuts[-1] // PAGE_BYTES + 1) * PAGE_BYTES))

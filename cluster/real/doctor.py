@@ -1,7 +1,8 @@
-"""What this machine allows: each rung of the ladder is tried, and not guessed.
+"""Finds out, by trying, which faults this machine allows.
 
-`scripts/lab doctor` prints it, with the faults that are skipped without it. A fault
-that is skipped never counts as one that was withstood.
+A rung is a level of requirements: Python alone, strace, or user namespaces.
+`scripts/lab doctor` prints the findings and the faults that are skipped. A skipped
+fault never counts as withstood.
 """
 
 import os
@@ -19,9 +20,9 @@ from cluster.stage import Engine
 TRIAL_S: Final = 10.0
 INSIDE_VARIABLE: Final = "LAB_NETWORK"
 NAMESPACES: Final = ("unshare", "--user", "--map-root-user", "--net", "--mount")
-"""What a program is run by to have a network, and root's rights over it, of its own."""
+"""The command prefix that gives a program its own network, with root's rights in it."""
 BOOT_CLOCK: Final = ("unshare", "--user", "--map-root-user", "--time", "--monotonic")
-"""The same for another monotonic clock; the seconds follow."""
+"""The command prefix that shifts the monotonic clock; the seconds follow it."""
 _OWN_NETWORK: Final = (
     "ip link set lo up && ip tuntap add dev trial mode tun && "
     "test -w /proc/sys/net/ipv4/conf/trial/route_localnet"
@@ -29,7 +30,7 @@ _OWN_NETWORK: Final = (
 
 
 class Finding(msgspec.Struct, frozen=True):
-    """One thing that was tried: `problem` says why it does not work, "" if it does."""
+    """One capability that was tried; `problem` says why it is missing, else ""."""
 
     rung: int
     what: str
@@ -37,12 +38,12 @@ class Finding(msgspec.Struct, frozen=True):
 
 
 class Health(msgspec.Struct, frozen=True):
-    """Everything that was found."""
+    """What this machine allows."""
 
     findings: tuple[Finding, ...]
 
     def reason_against(self, rung: int) -> str:
-        """Return why nothing that needs this rung can be done here, "" if it can."""
+        """Return why this rung's faults cannot be injected here, "" if they can."""
         problems = (
             f"{one.what}: {one.problem}"
             for one in self.findings
@@ -62,7 +63,7 @@ class Health(msgspec.Struct, frozen=True):
 
 
 def examine() -> Health:
-    """Try everything; takes well under a second."""
+    """Try every capability; this takes well under a second."""
     system = "" if sys.platform == "linux" else f"faults need Linux, not {sys.platform}"
     network = _try(*NAMESPACES, "sh", "-c", _OWN_NETWORK)
     clock = _try(*BOOT_CLOCK, "1000", "true")
@@ -76,8 +77,9 @@ def examine() -> Health:
 
 
 def enter_own_network() -> None:
-    """Run this command anew in a network namespace; only there does this return."""
-    # The process id survives exec, and an inherited variable cannot pass for it.
+    """Re-execute this command in a network namespace; returns only inside it."""
+    # Mark with the pid: it survives exec, and a child that inherits the variable has
+    # another.
     if os.environ.get(INSIDE_VARIABLE) != str(os.getpid()):
         os.environ[INSIDE_VARIABLE] = str(os.getpid())
         command = [*NAMESPACES, sys.executable, "-m", "cluster", *sys.argv[1:]]
@@ -85,7 +87,7 @@ def enter_own_network() -> None:
 
 
 def _try(program: str, *arguments: str) -> str:
-    """Run something harmless, and return what it complains about."""
+    """Run a harmless command, and return its error message, "" if it works."""
     if shutil.which(program) is None:
         return f"{program} is not installed"
     try:
@@ -105,7 +107,7 @@ def _try(program: str, *arguments: str) -> str:
 
 
 def to_text(health: Health) -> str:
-    """Return what was found, and what it costs, for people."""
+    """Return the findings and the skipped faults as text."""
     return "\n".join(_lines(health))
 
 

@@ -1,4 +1,4 @@
-"""Agents and operators of real servers: through the same relays as all clients."""
+"""Agents and operators for real servers; they use the same relays as all clients."""
 
 import asyncio
 import random
@@ -30,13 +30,13 @@ from nodestate.testing.proxy import close_listener
 from nodestate.wire.nodes import DrainSpec
 
 NODES: Final = ("n1", "n2", "n3", "n4")
-"""Those that are drained. They are the larger ones, so that new work goes there."""
+"""The nodes that are drained. They are the larger ones, so that new work goes there."""
 LARGE_CPU: Final = 50_000
 SMALL_CPU: Final = 5000
 PINNED: Final = "pinned"
-"""A node, and a job that keeps it draining until the end, through every fault."""
+"""The name of a node, and of a job that keeps it draining through every fault."""
 PAUSE_S: Final = (0.1, 0.6)
-"""How long operators wait before they ask for more."""
+"""The range of the pause between two operator requests."""
 REST_S_MAX: Final = 60.0
 WEIGHTS: Final[Mapping[type[ops.WorkStep], float]] = {
     ops.DrainNode: 4,
@@ -45,11 +45,11 @@ WEIGHTS: Final[Mapping[type[ops.WorkStep], float]] = {
     ops.UndrainNode: 2,
     ops.StopJob: 1,
 }
-"""Nodes are opened more often than in a simulation, or soon all would be closed."""
+"""`OpenNode` weighs more than in the simulation, or soon all nodes would be ineligible."""
 
 
 class RealJobs(Jobs):
-    """Operators who ask for what the seed draws; every other agent speaks RPC."""
+    """Operators with seeded requests, and agents of which half speak RPC."""
 
     def __init__(self, stage: RealStage, seed: int) -> None:
         super().__init__(stage, SystemClock(), seed)
@@ -64,7 +64,7 @@ class RealJobs(Jobs):
         self._rpc: list[Link] = []
 
     async def run(self) -> None:
-        """Work until `calm_down`, and then until all is done or has taken too long."""
+        """Send requests until `calm_down`, then wait for all work to finish."""
         draw, cutter = self._draw, self._cutter
         async with self._operator, AsyncExitStack() as stack:
             enter = stack.enter_async_context
@@ -79,7 +79,7 @@ class RealJobs(Jobs):
                 self.take(draw.step(WEIGHTS))
             await asyncio.gather(*self._orders)
             await self.order(ops.StopJob(**draw.request(), job=PINNED))
-            # What is left then is for the log's checker to say.
+            # The log's checker reports whatever is left unfinished.
             await self.come_to_rest(REST_S_MAX)
         print(
             f"agents: {self.counts['tasks dropped']} tasks dropped;"
@@ -96,7 +96,7 @@ class RealJobs(Jobs):
             cpu = LARGE_CPU if node in NODES else SMALL_CPU
             self.take(ops.Enlist(at_ms=0, node=node, cpu=cpu))
         await self._real.allow(lambda: all(agent.has_read for agent in agents))
-        # Work on all nodes, so that every drain finds some.
+        # Spread work over all nodes, so that every drain finds some.
         spread = SchedulerConfiguration(scheduler_algorithm=SPREAD)
         await self._operator.operator.set_scheduler_configuration(spread)
         pinned = replace(draw.run_job("api"), job=PINNED, only_on=PINNED, count=4)
@@ -148,7 +148,8 @@ RESTART_SHARE: Final = 0.5
 class Cutter:
     """Cuts each connection at a drawn byte of either direction, or at a drawn time.
 
-    `cut_count` counts the former, `leaderless_count` the reads that a server refused.
+    `cut_count` counts the cuts at a byte, `leaderless_count` the reads that a server
+    refused for lack of a leader.
     """
 
     def __init__(self, seed: int, is_calm: asyncio.Event) -> None:
@@ -207,9 +208,9 @@ class Cutter:
 
 
 class _RestartingLink(RpcLink):
-    """Often asks without an index, as Nomad's agent does after a restart with its tasks.
+    """Often reads without an index, as Nomad's agent does after a restart.
 
-    With an index, a server that is behind would only wait.
+    That can expose a stale answer: given an index, a lagging server would just wait.
     """
 
     def __init__(self, address: str, cutter: Cutter) -> None:

@@ -1,9 +1,9 @@
-"""A network of packets between servers on one machine, with TCP's own answer to its faults.
+"""Packet loss, duplication and reordering between local servers, below real TCP.
 
-In a network namespace of its own, which needs no root, what is sent to 127.1.0.N leaves by
-a device that this process reads. It comes back as if from there to 127.0.0.N, unless it is
-lost, sent twice, or overtaken by the next ones. Swapping the two halves of the addresses
-leaves every checksum as it was, so a packet is otherwise not touched.
+In a network namespace of its own, which needs no root, packets for 127.1.0.N are routed
+to a TUN device that this process reads. It writes each back, addressed to 127.0.0.N and
+from 127.1.0.M, unless it loses, doubles or delays it. Swapping the second bytes of the
+two addresses keeps every checksum valid, so nothing else has to change.
 """
 
 import asyncio
@@ -21,7 +21,7 @@ DEVICE: Final = "lab0"
 PACKET_BYTES_MAX: Final = 65_535
 PACKETS_PER_TURN_MAX: Final = 256
 OVERTAKEN_S: Final = 0.005
-"""How much later a packet arrives that others overtake."""
+"""The delay of a packet that others are to overtake."""
 _TUNSETIFF: Final = 0x400454CA
 _TUN_WITHOUT_HEADER: Final = 0x1001
 _ROUTES: Final = (
@@ -36,7 +36,7 @@ _TARGET: Final = slice(16, 20)
 
 
 class Loss(NamedTuple):
-    """What part of the packets between two addresses suffers what."""
+    """The shares of packets that are lost, doubled and overtaken."""
 
     lost: float = 0.0
     doubled: float = 0.0
@@ -44,7 +44,7 @@ class Loss(NamedTuple):
 
 
 class Packets:
-    """The device, and what happens to what goes through it."""
+    """The TUN device, and the faults applied to the packets that pass it."""
 
     def __init__(self, seed: int) -> None:
         self.affected_count = 0
@@ -53,29 +53,28 @@ class Packets:
         self._device = _open_device()
 
     def start(self) -> None:
-        """Begin to pass packets on, on the running loop."""
+        """Start forwarding packets, on the running loop."""
         asyncio.get_running_loop().add_reader(self._device, self._read)
 
     def close(self) -> None:
-        """Take the network away."""
         asyncio.get_running_loop().remove_reader(self._device)
         os.close(self._device)
 
     @staticmethod
     def beyond(host: str) -> str:
-        """Return the address at which an address of this machine is reached as a far one."""
+        """Return the alias of a loopback address that is routed through the device."""
         return host.replace("127.0.", "127.1.", 1)
 
     def harm(self, sender: str, receiver: str, loss: Loss) -> None:
-        """Let packets from one address to another suffer from now on."""
+        """Apply `loss` to packets from one address to another."""
         self._losses[sender, receiver] = loss
 
     def heal(self) -> None:
-        """Let all packets through again."""
         self._losses.clear()
 
     def _read(self) -> None:
-        # With one packet for each turn of a busy loop, they would queue up for seconds.
+        # Read in batches: at one packet per turn of a busy loop, they would queue for
+        # seconds.
         with suppress(BlockingIOError):
             for _ in range(PACKETS_PER_TURN_MAX):
                 self._pass_on(bytearray(os.read(self._device, PACKET_BYTES_MAX)))
@@ -111,7 +110,7 @@ class Packets:
 
 
 def _open_device() -> int:
-    """Make the device, and lead half of the loopback addresses through it."""
+    """Create the TUN device, and route 127.1.0.0/16 through it."""
     device = os.open("/dev/net/tun", os.O_RDWR | os.O_CLOEXEC | os.O_NONBLOCK)
     name = struct.pack("16sH22x", DEVICE.encode(), _TUN_WITHOUT_HEADER)
     fcntl.ioctl(device, _TUNSETIFF, name)

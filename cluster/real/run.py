@@ -1,4 +1,4 @@
-"""One scenario on real servers: faults, a calm, and the history that it is judged by."""
+"""Plays one scenario on real servers, heals them, and writes the history."""
 
 import asyncio
 import os
@@ -41,14 +41,14 @@ from nodestate.testing.processes import Setting
 HISTORY_NAME: Final = "history.jsonl"
 LINE_LENGTH_MAX: Final = 160
 CALM_S: Final = 1.0
-"""How long clients go on at least once all is healed."""
+"""The least time for which clients go on after the cluster is healed."""
 LET_GO_S: Final = 10.0
 """How long a server may take to notice that the last watcher has hung up."""
 NOBODY_WAITS: Final = "who has gone is waited for no more"
 ONE_LOG: Final = "servers have one log"
 ONE_STATE: Final = "servers end up level"
-# Elections within a second or so; no agent sends heartbeats, and no node goes down by
-# itself; snapshots and comparisons of states every few hundred entries.
+# Elections within about a second. Long TTLs, since the clients' nodes send no
+# heartbeats. Snapshots and state digests every few hundred entries.
 SETTINGS: Final[dict[str, Setting]] = {
     "election_timeout_s_min": 0.5,
     "election_timeout_s_max": 1.0,
@@ -83,7 +83,8 @@ async def play_real(
 ) -> Path:
     """Start the servers, play, stop them, and return the file with the history.
 
-    `on_end` is given what brings the end forward; all is healed and written all the same.
+    `on_end` receives a function that ends the run early; the cluster is still healed,
+    and the history written.
     """
     player = Player(stage, scenario, skipped)
     on_end(player.stop)
@@ -122,7 +123,7 @@ def recording(stage: RealStage) -> Iterator[Path]:
 
 
 def _tell(fault: Fault) -> None:
-    """Print a fault that is over."""
+    """Print one line about a fault that has ended."""
     seconds = (fault.ended_ns - fault.began_ns) / 1e9
     whom = ",".join(fault.targets)
     effect = fault.observed.partition("\n")[0] or "no effect was seen"
@@ -132,7 +133,7 @@ def _tell(fault: Fault) -> None:
 
 
 async def storm_and_calm(stage: RealStage, scenario: Scenario, player: Player) -> None:
-    """Play the steps while clients ask, heal everything, and let clients see that."""
+    """Play the faults under client load, heal, and keep the clients going a while."""
     run = _describe(stage, scenario)
     stage.note(run)
     jobs = RealJobs(stage, scenario.seed)
@@ -169,7 +170,7 @@ async def storm_and_calm(stage: RealStage, scenario: Scenario, player: Player) -
 
 
 async def _look_at_last(stage: RealStage, name: str) -> None:
-    """Read all nodes for the checkers to compare, and see that no watcher is left."""
+    """Read the node list for the checkers, and check that no watcher is left."""
     request = Request(f"last-{name}", Verb.READ, ALL_NODES)
     if await stage.clients.ask(request, [name] * ATTEMPTS_MAX) is not Answer.DONE:
         stage.remark(ONE_STATE, f"{name} does not show its nodes")
@@ -182,7 +183,7 @@ async def _look_at_last(stage: RealStage, name: str) -> None:
 
 
 async def log_of(stage: RealStage) -> list[Entry]:
-    """Return what servers have, and ever had, in their logs: what really happened."""
+    """Return the whole log, merged from the servers' current and archived journals."""
     for member in stage.members.values():
         member.keep_log()
     kept = sorted((stage.directory / LOGS_NAME).iterdir())

@@ -1,7 +1,7 @@
 """Requests to real servers, over HTTP.
 
-Any Nomad-shaped server will do: without the headers of ours, an error leaves open whether
-something was done.
+Any server with Nomad's API will do. Without our outcome header, a server error counts
+as an unknown outcome.
 """
 
 import re
@@ -28,16 +28,16 @@ from nodestate.model.node import ELIGIBLE, INELIGIBLE
 KEY_HEADER: Final = "Idempotency-Key"
 OUTCOME_HEADER: Final = "X-Nodestate-Outcome"
 WHILE_DRAINING: Final = b"while it is draining"
-"""Nomad says so in words, with a status that means many things."""
+"""Nomad's status for this refusal has many meanings, so the text is matched."""
 ASK_S: Final = 5.0
 DRAIN_NS: Final = 3_600_000_000_000
 DIGEST_LENGTH: Final = 16
 NODE: Final = re.compile("n([0-9]{1,7})")
-"""How a scenario names a node of `cluster.fleet`; anything else is a node's own id."""
+"""A scenario's name for a node of `cluster.fleet`; any other name is a node id."""
 
 
 class _Row(msgspec.Struct, gc=False):
-    """A node in a list, as far as a list is judged."""
+    """The fields of a listed node that the checkers compare."""
 
     node: str = msgspec.field(name="ID")
     status: str = msgspec.field(name="Status")
@@ -52,7 +52,7 @@ class _Row(msgspec.Struct, gc=False):
 
 
 class HttpSender:
-    """Sends to servers whose `urls` it has by their names."""
+    """Sends requests over HTTP; `urls` maps server names to addresses."""
 
     def __init__(self, session: aiohttp.ClientSession, urls: Mapping[str, str]) -> None:
         self._session = session
@@ -87,7 +87,7 @@ class HttpSender:
         if verb is not Verb.READ:
             return Reply(answer, index)
         return Reply(
-            # That there is no such node is an answer to a read, not a refusal.
+            # For a read, "no such node" is a result, not a refusal.
             Answer.DONE if answer is Answer.ABSENT else answer,
             index,
             to_seen(node, answer, content),
@@ -129,7 +129,7 @@ def to_request(
 ) -> tuple[str, dict[str, Any]]:
     """Return the path and the body of a write to a node.
 
-    `number` is the node's, if it is one of `cluster.fleet`; `word` an event's message.
+    `number` is the node's number in `cluster.fleet`; `word` is a node event's message.
     """
     path = f"/v1/node/{node}"
     secret = {"SecretID": secret_id(number)}

@@ -1,7 +1,7 @@
-"""One real server whose every surface the lab can reach, and what it says of itself.
+"""One real server under the lab's control, and its reported status.
 
-Each server has an address that others know, where a relay stands, and one at which it
-listens; a file of orders for its disk and clock; and a directory that can be damaged while
+Each server has an advertised address, where a relay listens, and a private one. It has
+a file of orders for its disk and clock, and a data directory that can be damaged while
 it is down.
 """
 
@@ -30,7 +30,7 @@ LOOPBACK: Final = "127.0.0.1"
 
 
 class Standing(msgspec.Struct, frozen=True, kw_only=True):
-    """What a server said of itself last."""
+    """A server's Raft status, as it last reported it."""
 
     role: str = DOWN
     term: int = 0
@@ -44,7 +44,7 @@ class Standing(msgspec.Struct, frozen=True, kw_only=True):
 
 
 async def ask_standing(session: aiohttp.ClientSession, url: str) -> Standing:
-    """Ask a server how it stands; one that does not answer is down."""
+    """Fetch a server's Raft status; a server that does not answer is `down`."""
     timeout = aiohttp.ClientTimeout(total=ASK_S)
     try:
         async with session.get(f"{url}/v1/agent/self", timeout=timeout) as answer:
@@ -67,38 +67,38 @@ async def ask_standing(session: aiohttp.ClientSession, url: str) -> Standing:
 
 
 class Member:
-    """One server with all that surrounds it."""
+    """One server: its process, addresses, orders and files."""
 
     def __init__(self, files: ServerFiles, number: int, directory: Path) -> None:
         peer_port, http_port, *rpc_ports = take_free_ports(4)
         self.name = files.name
         self.host = f"127.0.0.{number + 1}"
-        """Where it listens for its peers: no other server does there."""
+        """The loopback address on which this server alone listens for peers."""
         self.files = files
         self.process = ServerProcess(files)
         self.peer_port = peer_port
         self.rpc, self.direct_rpc = (f"{LOOPBACK}:{port}" for port in rpc_ports)
         self.direct_http = f"{LOOPBACK}:{http_port}"
-        """Where the lab itself asks, past all relays."""
+        """The HTTP address that bypasses the relays, for the lab itself."""
         self.standing = Standing()
         self._waited_ns: dict[int, int] = {}
         self.excuse_count = 0
-        """How many faults let it be down."""
+        """How many active faults allow the server to be down."""
         self.excused_until_s = 0.0
         self.shadow = directory / f"{files.name}.shadow"
         self._directory = directory
         self._order_file = OrderFile(directory / f"{files.name}.orders")
         self.orders = Orders()
         self.life = 1
-        """Which data directory it has; a new one knows nothing of those before."""
+        """Counts the server's data directories: each wipe adds one."""
 
     @property
     def url(self) -> str:
-        """Return its HTTP API, past all relays."""
+        """Return the URL that bypasses the relays."""
         return f"http://{self.direct_http}"
 
     def start(self, prefix: Sequence[str] = ()) -> None:
-        """Start it in surroundings that obey the lab; `prefix` runs its command."""
+        """Start the server through `cluster.inside`; `prefix` wraps its command."""
         self.standing, self.excused_until_s = Standing(), 0.0
         python, *_, flag, config = self.files.command
         self.process.start(
@@ -130,14 +130,14 @@ class Member:
         return 0
 
     def memory_mib(self) -> float:
-        """Return its memory, 0 unless it answers."""
+        """Return the server's memory, 0 if it is not answering."""
         if self.standing.role != DOWN:
             with suppress(OSError, StopIteration):
                 return round(memory_mib(self.process.pid), 1)
         return 0.0
 
     def starved_ns(self) -> int:
-        """Return how long it, or the lab with its relays, has lacked a processor lately."""
+        """Return how long the server, or the lab, waited for a CPU since the last call."""
         before, self._waited_ns = self._waited_ns, {}
         for pid in (self.process.pid, os.getpid()):
             with suppress(OSError):
@@ -147,7 +147,7 @@ class Member:
         return max(waits, default=0)
 
     def follow_log(self) -> Callable[[], str]:
-        """Return what reads all that it has logged from now on."""
+        """Return a function that reads what the server logs from now on."""
         position = self.files.log_path.stat().st_size
 
         def read() -> str:
@@ -158,7 +158,7 @@ class Member:
         return read
 
     def harm(self, harm: Harm) -> str:
-        """Change one of its files while it is down; return which, "" if none."""
+        """Damage a file of the stopped server; return its name, "" if none."""
         paths = [one for one in self.files.data_dir.iterdir() if one.name != "lock"]
         harmed = harm({path.name: path.read_bytes() for path in paths})
         if harmed is None:
@@ -170,20 +170,20 @@ class Member:
             (self.files.data_dir / name).write_bytes(left)
         return name
 
-    # Surroundings
+    # Clock and disk faults
 
     def order(self, orders: Orders) -> None:
-        """Tell its surroundings what to do from now on."""
+        """Replace the server's clock and disk faults."""
         self.orders = orders
         self._order_file.write(orders)
 
     def effect_count(self, order_id: str) -> int:
         return self._order_file.effect_count(order_id)
 
-    # Its log, for the judge
+    # The journal, for the checkers
 
     def keep_log(self) -> None:
-        """Put the log aside as it is now: what is done to the disk next may destroy it."""
+        """Copy the journal aside, since the next disk fault may destroy it."""
         log = self._directory / LOGS_NAME / f"{self.name}-{self.life}"
         log.mkdir(parents=True, exist_ok=True)
         # A server that runs may move a file to the archive meanwhile.
@@ -196,7 +196,7 @@ class Member:
                     shutil.copyfile(archive / file.name, log / file.name)
 
     def forget_everything(self) -> None:
-        """Empty its directory: it comes back as a server that never was."""
+        """Wipe the data directory, so that the server comes back empty."""
         for directory in (self.files.data_dir, self.shadow, archive_of(self.shadow)):
             shutil.rmtree(directory, ignore_errors=True)
         self.life += 1

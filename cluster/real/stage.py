@@ -1,4 +1,4 @@
-"""Processes of this machine as a stage: behind relays, and under orders of the lab."""
+"""The `Stage` of real processes: behind relays, with the lab's clock and disk."""
 
 import asyncio
 import io
@@ -35,9 +35,9 @@ NO_SILENT_LOSS: Final = "a damaged disk is refused, or has lost nothing"
 LOOK_S: Final = 0.2
 STOP_S: Final = 10.0
 ENDING_S: Final = 10.0
-"""How long a process may take to end by a fault that is over already."""
+"""How long after a fault has ended a process may still die of it."""
 LAG_MAX: Final = 50
-"""How many entries a server may be behind and still be called level."""
+"""How many entries a server may lag and still count as caught up."""
 BOOT_CLOCK_S: Final = 1_000_000
 """Added to every shift, since a monotonic clock cannot be below zero."""
 ERRAND_TRIES: Final = {"add": 40, "save_snapshot": 5}
@@ -45,9 +45,9 @@ WAITERS: Final = "nodestate_api_waiters"
 
 
 class RealStage(Stage):
-    """A cluster in a directory; `record` is given the history as it happens.
+    """A cluster in a directory; `record` receives each record of the history.
 
-    With `packets`, what servers send each other goes through a network of packets.
+    With `packets`, traffic between servers also passes the TUN device.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class RealStage(Stage):
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Start relays and servers, which may not serve yet; leave nothing running."""
+        """Run relays and servers for the block; the servers may not serve at once."""
         async with AsyncExitStack() as stack:
             if self._packets is not None:
                 self._packets.start()
@@ -86,7 +86,7 @@ class RealStage(Stage):
                 for relay in self._relays_of(member):
                     await relay.start()
                     stack.push_async_callback(relay.close)
-            # On a thread: servers need the relays to take leave of each other.
+            # On a thread: stopping servers still talk through the relays on this loop.
             processes = [member.process for member in self.members.values()]
             stack.push_async_callback(asyncio.to_thread, stop_all, processes)
             self.heal()
@@ -115,7 +115,7 @@ class RealStage(Stage):
         yield relay(front=member.rpc, via=lambda _: to_rpc, has_messages=False)
 
     def heal(self) -> None:
-        """Take back what faults have left, and start who is down."""
+        """Remove all remaining faults, and start the servers that are down."""
         self.heal_links()
         for name, member in self.members.items():
             member.order(Orders())
@@ -129,10 +129,10 @@ class RealStage(Stage):
     def note(self, record: AnyRecord) -> None:
         self.record(record)
 
-    # Looking
+    # Inspection
 
     async def _watch(self) -> None:
-        """Write down how servers stand, and start those that end by themselves."""
+        """Record the servers' status regularly, and restart those that exit."""
         while True:
             try:
                 await asyncio.gather(self._look_at_all(), asyncio.sleep(LOOK_S))
@@ -175,7 +175,7 @@ class RealStage(Stage):
     async def request(
         self, name: str, method: str, path: str, body: bytes | None = None
     ) -> bytes | None:
-        """Ask over a new connection, past all relays; `None` unless the answer is 200."""
+        """Send a request that bypasses the relays; `None` unless the answer is 200."""
         url = self.members[name].url + path
         with suppress(aiohttp.ClientError, TimeoutError):
             async with (
@@ -338,7 +338,7 @@ class RealStage(Stage):
             self._set_links(directions)
 
     def _set_links(self, directions: Sequence[Direction]) -> None:
-        """Make links as bad as all hindrances together: one that ends heals no other."""
+        """Apply the sum of all active hindrances, so that ending one keeps the others."""
         for direction in directions:
             link = self._links.link(*direction)
             mine = [one for one in self._hindrances if direction in one.directions]
@@ -443,7 +443,7 @@ class RealStage(Stage):
     @override
     async def damage(self, name: str, harm: Harm) -> str:
         member = self.members[name]
-        # Cut off, so that its log is the same before and after unless the disk lost some.
+        # Isolate the server, so that it cannot fetch from peers what its disk has lost.
         cut = [way for one in self.names for way in ((name, one), (one, name))]
         with self.excused(name), self.hindered(Hindrance(cut, is_cut=True)):
             await self._look(member)
@@ -464,6 +464,6 @@ class RealStage(Stage):
                 self.remark(NO_SILENT_LOSS, f"{text} after damage to {file}")
             if self.is_running(name):
                 return f"{name} started with {file} damaged"
-            # An operator would replace it by an empty one.
+            # An operator would now give the server an empty disk.
             member.forget_everything()
             return f"{name} refused to start with {file} damaged"

@@ -42,7 +42,7 @@ from cluster.scenario import Scenario, encode_scenario
 from cluster.stage import Engine
 
 NODES_PER_CLIENT: Final = 3
-"""So that few clients meet at one node, as the search for an order would like it."""
+"""Few clients per node keep the linearizability search fast."""
 WATCHERS: Final = 10
 """Two for the list, and two for each of four nodes."""
 SCENARIO_NAME: Final = "scenario.toml"
@@ -134,7 +134,7 @@ def read_playable(path: Path) -> Scenario:
 
 
 def is_playable(operation: ClientStep | WorkStep) -> bool:
-    """Say whether a client can ask for it by HTTP, of a node such as `n3`."""
+    """Say whether real clients can send an operation: by HTTP, for a node like `n3`."""
     if not isinstance(operation, ClientStep):
         return False
     is_known = not isinstance(operation, Write) or operation.verb in set(WEIGHTS)
@@ -159,13 +159,14 @@ def to_ledger(faults: Sequence[Fault], skipped: Mapping[str, str]) -> str:
     return fault_table(Engine.REAL, done, noticed, skipped)
 
 
-# `--address`: servers that we neither start nor break. Their log cannot be read, so the
-# search for an order judges operations, and watchers are held to what needs no log.
+# `--address`: servers that we neither start nor break. Their log cannot be read, so
+# only the linearizability search checks operations, and watchers get the checks that
+# need no log.
 
 
 NODES_MAX: Final = 50
 OPERATORS: Final = (Verb.OPEN, Verb.CLOSE, Verb.DRAIN, Verb.UNDRAIN, Verb.CANCEL_DRAIN)
-"""What there is by HTTP on any server; agents do the rest by other ways."""
+"""The writes that any Nomad server takes over HTTP; agents send the others by RPC."""
 
 
 async def drive(
@@ -176,10 +177,10 @@ async def drive(
     seconds: float,
     directory: Path,
 ) -> Path:
-    """Ask servers for so long, and return the file with the history.
+    """Run clients against servers for `seconds`, and return the history's path.
 
-    Nodes that are there are opened, closed and drained. Where there are none, ours are
-    registered, if the server takes that by HTTP. Raises `ClusterError` if it does not.
+    Existing nodes are made eligible and ineligible, and drained. If there are none, the
+    lab registers its own over HTTP; raises `ClusterError` if the server refuses that.
     """
     began_ns = time.monotonic_ns()
     path = directory / HISTORY_NAME
@@ -213,7 +214,7 @@ async def drive(
 async def _find_nodes(
     session: aiohttp.ClientSession, address: str, count: int
 ) -> list[dict[str, Any]]:
-    """Return nodes to ask about, registered if there are none."""
+    """Return the nodes to use, registering some if there are none."""
     url = f"{address}/v1/nodes"
 
     async def listed() -> list[dict[str, Any]]:
@@ -234,7 +235,7 @@ async def _find_nodes(
 
 
 def _before(nodes: Sequence[dict[str, Any]]) -> list[Operation]:
-    """Return what led to the nodes as they are, as far as judges need to know."""
+    """Return made-up operations that bring the node model to each node's state."""
     operations = []
     for node in nodes:
         verbs = [Verb.REGISTER]

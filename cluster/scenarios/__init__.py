@@ -1,1 +1,1 @@
-"""Named scenarios, one per file; their place."""
+"""The directory of the named scenarios, one per file."""
