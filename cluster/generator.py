@@ -20,7 +20,7 @@ from cluster.history import ALL_NODES, Verb
 from cluster.operations import Operation, Workload
 from cluster.scenario import Environment, Scenario, Step
 from cluster.stage import FOLLOWER, LEADER, names_of
-from nodestate.model.settings import LATEST_VERSION
+from nodestate.model.versions import LATEST_VERSION, PERMITS_VERSION
 
 DURATION_MS: Final = 4000
 SERVER_COUNTS: Final = (3, 3, 3, 5, 1)
@@ -50,7 +50,7 @@ ENDLESS_SHARE: Final = 0.1
 HOUR_MS: Final = 3_600_000
 FAR_JUMPS_MS: Final = 12 * HOUR_MS
 OLD_STATE_EVERY: Final = 5
-"""Each fifth seed stays at the state version before the latest, as during an upgrade."""
+"""Each fifth seed stays at the state version of an earlier release, as during an upgrade."""
 LASTS_MS: Final = (50, 300, 900, 1500)
 
 Choices = Mapping[str, Sequence[Value]]
@@ -277,6 +277,8 @@ def draw_scenario(
         else _draw_operations(rng, names, duration_ms)
     )
     is_old = seed % OLD_STATE_EVERY == 0 and not (has_jobs or has_far_jumps(steps))
+    released = range(PERMITS_VERSION, LATEST_VERSION)
+    old_version = released[seed // OLD_STATE_EVERY % len(released)]
     return Scenario(
         name=f"{kinds} {seed}",
         seed=seed,
@@ -291,7 +293,7 @@ def draw_scenario(
                 (0, 0, 1000, 1000 if has_jobs else 3_600_000)
             ),
             chunk_bytes=rng.choice((300, 1000, 256 << 10)),
-            state_version=LATEST_VERSION - 1 if is_old else LATEST_VERSION,
+            state_version=old_version if is_old else LATEST_VERSION,
         ),
         has_jobs=has_jobs,
         quiet_ms=rng.choice(WORK_QUIET_MS) if has_jobs else 0,

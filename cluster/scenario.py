@@ -28,7 +28,7 @@ from cluster.faults.catalogue import CATALOGUE, CONDITIONS, FaultKind, Value
 from cluster.operations import Operation, Workload
 from cluster.stage import TARGETS, Engine, names_of
 from nodestate.config.settings import ServerConfig
-from nodestate.model.settings import LATEST_VERSION
+from nodestate.model.versions import LATEST_VERSION
 
 DURATION_MS_MAX: Final = 24 * 3_600_000
 STEPS_MAX: Final = 10_000

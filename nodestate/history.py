@@ -19,19 +19,18 @@ from nodestate.model.command import Command, PurgeNodes, SetDrain, SetEligibilit
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.event import (
     ACLBootstrapped,
-    ACLTokenUpserted,
     AllocationRemoved,
     DeploymentRemoved,
     EvaluationRemoved,
     Event,
     JobSummaryUpdated,
-    NodeRegistered,
     ScalingEventAdded,
     ScalingPolicyRemoved,
     ScalingPolicyUpserted,
     SettingUpdated,
     StateRestored,
 )
+from nodestate.model.secrets import without_secrets
 
 UNTOLD: Final = frozenset(
     {
@@ -268,7 +267,7 @@ def encode_entry(entry: Recorded) -> bytes:
     if isinstance(events, StoredEvents):
         raw = events.raw
     else:
-        raw = MSGPACK.encode([_without_secret(event) for event in events])
+        raw = MSGPACK.encode(without_secrets(list(events)))
     return MSGPACK.encode(
         _Written(entry.index, len(events), msgspec.Raw(raw), entry.attribution)
     )
@@ -280,13 +279,3 @@ def decode_entry(encoded: bytes) -> Recorded:
     # Copied, so that it does not keep all of what it came with.
     stored = StoredEvents(bytes(written.events), written.event_count)
     return Recorded(written.index, stored, len(encoded), written.attribution)
-
-
-def _without_secret(event: Event) -> Event:
-    match event:
-        case NodeRegistered():
-            return msgspec.structs.replace(event, secret_sha256=b"")
-        case ACLTokenUpserted():
-            return msgspec.structs.replace(event, secret=None)
-        case _:
-            return event

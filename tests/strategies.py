@@ -46,12 +46,9 @@ from nodestate.model.node import (
     ReservedResources,
     compute_class,
 )
-from nodestate.model.settings import (
-    LATEST_VERSION,
-    AutopilotSettings,
-    SchedulerSettings,
-)
+from nodestate.model.settings import AutopilotSettings, SchedulerSettings
 from nodestate.model.text import NO_TIME, Timestamp
+from nodestate.model.versions import LATEST_VERSION
 
 HOUR_NS = 3_600 * 10**9
 NOW_NS = 1_700_000_000 * 10**9

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from nodestate.client import SyncClient
-from nodestate.model.settings import LATEST_VERSION
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.testing import QUICK
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.processes import ServerProcess, lay_out

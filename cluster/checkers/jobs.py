@@ -41,8 +41,8 @@ from nodestate.model.event import (
 from nodestate.model.job import Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import ELIGIBLE, DrainStrategy, Node, NodeKey, NodeStatus
 from nodestate.model.outcome import Origin
+from nodestate.model.secrets import REDACTED
 from nodestate.raft.entries import Body, Envelope
-from nodestate.replication.inspection import REDACTED
 from nodestate.storage.snapshots import SnapshotScanner, decode_frame
 
 DRAINS: Final = "drains end when the work is gone"

@@ -139,7 +139,7 @@ def loads_all_but_the_last_node(real: Any, self: Any) -> Any:
     """Reading a snapshot ends one record too early."""
     state = real(self)
     if state.nodes:
-        state.remove_node(max(state.nodes))
+        state.remove(State.nodes, max(state.nodes))
     return state
 
 

@@ -34,7 +34,7 @@ from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.simulation.stage import SimulatedStage
 from cluster.stage import Engine
 from nodestate.errors import NodestateError
-from nodestate.fsm.snapshot import encode_state
+from nodestate.fsm.snapshot import encode_pieces
 from nodestate.model.command import RaiseVersion
 from nodestate.model.encoding import encode_json
 from nodestate.raft import core
@@ -220,12 +220,12 @@ def _judge_servers(cluster: SimulatedCluster, reference: Reference) -> None:
     judge = cluster.judge
     for error in cluster.loop.errors:
         judge.blame(NO_SURPRISE, f"a callback raised {error!r}")
-    expected = encode_state(reference.state)
+    expected = list(encode_pieces(reference.state))
     for name, server in sorted(cluster.servers.items()):
         if count := server.services.waiting_count:
             judge.blame(WATCHERS, f"{name} keeps {count} whose clients have gone")
         is_level = server.replica.applied_index() == max(judge.entries, default=0)
-        if is_level and encode_state(server.replica.state()) != expected:
+        if is_level and list(encode_pieces(server.replica.state())) != expected:
             judge.blame(STATE_MACHINE_SAFETY, f"{name} is not in the state of its log")
 
 

@@ -16,7 +16,7 @@ from nodestate.api.shapes import (
 )
 from nodestate.errors import RequestError
 from nodestate.fsm.capacity import Claim, Totals, claim_of, totals_of
-from nodestate.fsm.state import NO_USAGE, Usage
+from nodestate.fsm.counters import NO_USAGE, Usage
 from nodestate.model.allocation import Allocation
 from nodestate.model.node import Node
 from nodestate.wire.nodes import Amounts

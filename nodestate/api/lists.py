@@ -29,15 +29,14 @@ from nodestate.api.shapes import (
 )
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.clock import Clock, Pace
+from nodestate.fsm.counters import NO_USAGE, Usage
 from nodestate.fsm.state import (
     ALLOCATIONS,
     DEPLOYMENTS,
     EVALUATIONS,
     JOBS,
-    NO_USAGE,
     NODES,
     State,
-    Usage,
 )
 from nodestate.model.allocation import Allocation
 from nodestate.model.deployment import Deployment

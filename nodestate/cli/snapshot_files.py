@@ -12,7 +12,6 @@ import msgspec
 
 from nodestate.fsm.snapshot import StateLoader
 from nodestate.fsm.state import State
-from nodestate.fsm.tables import TABLES
 from nodestate.model.text import nomad_name
 from nodestate.raft.members import MemberEntry, decode_image
 from nodestate.storage.snapshots import (
@@ -57,7 +56,7 @@ class SnapshotFile(msgspec.Struct, frozen=True, kw_only=True):
 
     def records(self) -> Iterator[tuple[str, Any, Any]]:
         """Yield table, key and record of everything in it, in order."""
-        for table in TABLES:
+        for table in State.tables:
             for item in table.items(self.state):
                 if item is not None:
                     yield table.name, *item
@@ -86,6 +85,6 @@ def read_snapshot_file(path: Path) -> SnapshotFile:
         state=state,
         tables=tuple(
             TableSummary(table.name, table.count(state), bytes_by_table[table.name])
-            for table in TABLES
+            for table in State.tables
         ),
     )

@@ -62,8 +62,8 @@ from nodestate.model.outcome import (
     RefusalCode,
     Refused,
 )
-from nodestate.model.settings import PERMITS_VERSION
 from nodestate.model.text import Timestamp
+from nodestate.model.versions import PERMITS_VERSION
 from nodestate.secret import Secret
 
 _SECRET_IN_USE: Final = Refused(RefusalCode.CONFLICT, ACL_SECRET_IN_USE)
@@ -320,39 +320,40 @@ def _invalid(reason: str) -> Refused:
 
 @evolves(ACLPolicyUpserted)
 def evolve_policy_upserted(state: State, event: ACLPolicyUpserted) -> None:
-    state.acl_policies[event.policy.name] = event.policy
+    state.put(State.acl_policies, event.policy)
 
 
 @evolves(ACLPolicyDeleted)
 def evolve_policy_deleted(state: State, event: ACLPolicyDeleted) -> None:
-    state.acl_policies.pop(event.name, None)
+    state.remove(State.acl_policies, event.name)
 
 
 @evolves(ACLTokenUpserted)
 def evolve_token_upserted(state: State, event: ACLTokenUpserted) -> None:
-    state.acl_tokens[event.token.accessor_id] = event.token
+    state.put(State.acl_tokens, event.token)
     if event.secret is not None:
-        state.put_acl_secret(event.token.accessor_id, event.secret)
+        state.put_at(State.acl_secrets, event.token.accessor_id, event.secret)
 
 
 @evolves(ACLTokenDeleted)
 def evolve_token_deleted(state: State, event: ACLTokenDeleted) -> None:
-    state.remove_acl_token(event.token.accessor_id)
+    state.remove(State.acl_tokens, event.token.accessor_id)
+    state.remove(State.acl_secrets, event.token.accessor_id)
 
 
 @evolves(ACLBootstrapped)
 def evolve_bootstrapped(state: State, event: ACLBootstrapped) -> None:
-    state.acl_bootstrap[BOOTSTRAP_KEY] = event.bootstrap
+    state.put(State.acl_bootstrap, event.bootstrap)
 
 
 @evolves(ACLRoleUpserted)
 def evolve_role_upserted(state: State, event: ACLRoleUpserted) -> None:
-    state.put_acl_role(event.role)
+    state.put(State.acl_roles, event.role)
 
 
 @evolves(ACLRoleDeleted)
 def evolve_role_deleted(state: State, event: ACLRoleDeleted) -> None:
-    state.remove_acl_role(event.role.id)
+    state.remove(State.acl_roles, event.role.id)
 
 
 # Permits

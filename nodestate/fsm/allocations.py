@@ -13,7 +13,7 @@ from nodestate.fsm.disconnects import (
     refuse_report,
 )
 from nodestate.fsm.evaluations import Cause, make_evaluation
-from nodestate.fsm.jobs import decide_purge_job
+from nodestate.fsm.jobs import decide_purge_job, prune_versions
 from nodestate.fsm.nodes import refuse_agent
 from nodestate.fsm.requests import decide_expire_keys
 from nodestate.fsm.rules import decides, evolves
@@ -67,7 +67,7 @@ from nodestate.model.outcome import (
     Refused,
     RefusedReport,
 )
-from nodestate.model.settings import SECOND_RELEASE_VERSION
+from nodestate.model.versions import DEPLOYMENTS_VERSION
 
 # Drain limits
 #
@@ -111,7 +111,7 @@ def movable(
     and unhealthy allocations move without any: the group does not rely on them.
     """
     allocations = state.allocations_of(job.key)
-    if state.version < SECOND_RELEASE_VERSION or update_of(job, group) is None:
+    if state.version < DEPLOYMENTS_VERSION or update_of(job, group) is None:
         return candidates[: group_budget(group, allocations)]
     if group.migrate is None or not group.migrate.max_parallel:
         return []
@@ -163,7 +163,7 @@ def decide_report_allocations(
             if stored is None or stored.node_key != report.key:
                 continue
             news = sent
-            if state.version >= SECOND_RELEASE_VERSION and _is_overtaken(stored, sent):
+            if state.version >= DEPLOYMENTS_VERSION and _is_overtaken(stored, sent):
                 news = replace(
                     sent,
                     client_status=stored.client_status,
@@ -410,18 +410,18 @@ def _merged(known: DesiredTransition, more: DesiredTransition) -> DesiredTransit
 )
 def evolve_allocation_written(state: State, event: AllocationChanged) -> None:
     known = state.allocations.get(event.allocation.id)
-    state.put_allocation(event.allocation)
+    state.put(State.allocations, event.allocation)
     if known is not None and not state.allocations_by_version.count(known.version_key):
-        state.prune_versions(known.job_key)
+        prune_versions(state, known.job_key)
 
 
 @evolves(AllocationRemoved)
 def evolve_allocation_removed(state: State, event: AllocationRemoved) -> None:
     version = event.allocation.version_key
-    state.remove_allocation(event.allocation.id)
+    state.remove(State.allocations, event.allocation.id)
     if not state.allocations_by_version.count(version):
-        state.prune_versions(event.allocation.job_key)
-    if state.version >= SECOND_RELEASE_VERSION:
+        prune_versions(state, event.allocation.job_key)
+    if state.version >= DEPLOYMENTS_VERSION:
         state.indexes[REMOVED_ALLOCATIONS] = state.indexes[ALLOCATIONS]
 
 

@@ -500,12 +500,12 @@ def _has_unseen_health(state: State, deployment: Deployment, index: int) -> bool
     DeploymentPlanned, DeploymentCounted, DeploymentStatusUpdated, DeploymentPromoted
 )
 def evolve_deployment_written(state: State, event: DeploymentChanged) -> None:
-    state.put_deployment(event.deployment)
+    state.put(State.deployments, event.deployment)
 
 
 @evolves(DeploymentRemoved)
 def evolve_deployment_removed(state: State, event: DeploymentRemoved) -> None:
-    state.remove_deployment(event.deployment.id)
+    state.remove(State.deployments, event.deployment.id)
 
 
 # A plan's part about a deployment, checked against the newest state

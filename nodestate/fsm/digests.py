@@ -11,9 +11,11 @@ from itertools import islice
 from operator import is_
 from typing import Any, Final, NamedTuple
 
+from nodestate.fsm.snapshot import record_fields
 from nodestate.fsm.state import State
-from nodestate.fsm.tables import FIELDS, TABLES, Table
+from nodestate.fsm.tables import Table
 from nodestate.model.encoding import MSGPACK
+from nodestate.model.versions import LATEST_VERSION, LAYOUT_VERSION_MIN, layout_of
 
 RECORDS_PER_STEP: Final = 128
 """Few enough that a step takes 3 ms at most."""
@@ -21,9 +23,6 @@ SHA_BYTES: Final = sha256().digest_size
 
 Digests = tuple[tuple[str, bytes], ...]
 """Each table's name and digest, in the order of the list of tables."""
-
-FORM: Final = "form-" + sha256(MSGPACK.encode(FIELDS)).hexdigest()[:16]
-"""Identifies this release's record layout. Digests of two layouts are not comparable."""
 
 
 class _Columns(NamedTuple):
@@ -39,20 +38,28 @@ class Digester:
 
     def __init__(self) -> None:
         self._remembered: dict[str, _Columns] = {}
+        self._version = 0
 
     def steps(self, state: State) -> Generator[None, None, Digests]:
         """Return the digests of all tables, yielding between steps.
 
-        The state must not change meanwhile: pass a `shallow_copy`. The first name is
-        `FORM`.
+        The state must not change meanwhile: pass a `shallow_copy`. The first name stands
+        for the records' fields in the state's version: digests with other names, as from a
+        server of an older release, are not comparable.
         """
-        digests: list[tuple[str, bytes]] = [(FORM, b"")]
-        for table in TABLES:
+        version = max(state.version, LAYOUT_VERSION_MIN)
+        if version != self._version:
+            self._remembered, self._version = {}, version
+        form = sha256(MSGPACK.encode(record_fields(state.tables, version))).hexdigest()
+        digests: list[tuple[str, bytes]] = [(f"form-{form[:16]}", b"")]
+        for table in state.tables_of(version):
             digest = yield from self._table_steps(table, state)
             digests.append((table.name, digest))
         return tuple(digests)
 
-    def _table_steps(self, table: Table, state: State) -> Generator[None, None, bytes]:
+    def _table_steps(
+        self, table: Table[Any, Any], state: State
+    ) -> Generator[None, None, bytes]:
         before = self._remembered.pop(table.name, _Columns([], [], bytearray()))
         now = _Columns([], [], bytearray())
         whole = sha256(MSGPACK.encode(state.indexes.get(table.name, 0)))
@@ -65,7 +72,7 @@ class Digester:
                 records = [record for _, record in found]
                 span = _span(before.keys, keys, position, is_sorted=table.is_sorted)
                 position = span.stop
-                digests = _digests(before, span, keys, records)
+                digests = _digests(before, span, keys, records, self._version)
                 now.keys.extend(keys)
                 now.records.extend(records)
                 now.digests.extend(digests)
@@ -109,7 +116,7 @@ def _span(
 
 
 def _digests(
-    before: _Columns, span: range, keys: list[Any], records: list[Any]
+    before: _Columns, span: range, keys: list[Any], records: list[Any], version: int
 ) -> bytes:
     """Return the records' digests, reusing those of unchanged records."""
     start, stop = span.start, span.stop
@@ -125,5 +132,8 @@ def _digests(
             start = position * SHA_BYTES
             digests += before.digests[start : start + SHA_BYTES]
         else:
-            digests += sha256(MSGPACK.encode((key, record))).digest()
+            laid_out = (
+                record if version >= LATEST_VERSION else layout_of(version)(record)
+            )
+            digests += sha256(MSGPACK.encode((key, laid_out))).digest()
     return bytes(digests)

@@ -228,9 +228,9 @@ def created_evaluation(evaluation: Evaluation, index: int, at_ns: int) -> Evalua
 
 @evolves(EvaluationCreated, EvaluationUpdated)
 def evolve_evaluation_written(state: State, event: EvaluationChanged) -> None:
-    state.put_evaluation(event.evaluation)
+    state.put(State.evaluations, event.evaluation)
 
 
 @evolves(EvaluationRemoved)
 def evolve_evaluation_removed(state: State, event: EvaluationRemoved) -> None:
-    state.remove_evaluation(event.evaluation.id)
+    state.remove(State.evaluations, event.evaluation.id)

@@ -333,11 +333,13 @@ def evolve_job_stability(state: State, event: JobStabilityUpdated) -> None:
     """Write the version. The job's index moves in any case: its history has that index."""
     version, job = event.job, state.jobs[event.job.key]
     is_stable = version.stable if version.version == job.version else job.stable
-    state.put_job(replace(job, stable=is_stable, modify_index=version.modify_index))
+    state.put(
+        State.jobs, replace(job, stable=is_stable, modify_index=version.modify_index)
+    )
     # Allocations show the kept version: it keeps the status of its registration.
     kept = state.job_versions.get(version_key(version), version)
-    state.put_job_version(replace(version, status=kept.status))
-    state.prune_versions(job.key)
+    state.put(State.job_versions, replace(version, status=kept.status))
+    prune_versions(state, job.key)
 
 
 # Scaling
@@ -459,27 +461,36 @@ def forced_to_reschedule(allocation: Allocation, index: int) -> Allocation:
 
 @evolves(JobRegistered, JobStopped)
 def evolve_job_version(state: State, event: JobChanged) -> None:
-    state.put_job(event.job)
-    state.put_job_version(event.job)
-    state.prune_versions(event.job.key)
+    state.put(State.jobs, event.job)
+    state.put(State.job_versions, event.job)
+    prune_versions(state, event.job.key)
 
 
 @evolves(JobPurged)
 def evolve_job_purged(state: State, event: JobPurged) -> None:
     """Remove the job and its summary; versions that allocations run stay."""
-    state.remove_job(event.job.key)
-    state.prune_versions(event.job.key)
+    for table in State.jobs, State.job_summaries, State.scaling_events:
+        state.remove(table, event.job.key)
+    prune_versions(state, event.job.key)
 
 
 @evolves(JobStatusUpdated)
 def evolve_job_status(state: State, event: JobStatusUpdated) -> None:
-    state.put_job(event.job)
+    state.put(State.jobs, event.job)
 
 
 @evolves(JobSummaryUpdated)
 def evolve_job_summary(state: State, event: JobSummaryUpdated) -> None:
-    summary = event.summary
-    state.job_summaries[JobKey((summary.namespace, summary.job_id))] = summary
+    state.put(State.job_summaries, event.summary)
+
+
+def prune_versions(state: State, key: JobKey) -> None:
+    """Drop a job's versions that are not in its history, and that no allocation runs."""
+    job = state.job(key)
+    kept = () if job is None else set(map(version_key, state.history_of(job)))
+    for version in sorted(state.versions_by_job.group(key)):
+        if version not in kept and not state.allocations_by_version.count(version):
+            state.remove(State.job_versions, version)
 
 
 # Job summaries and statuses, updated incrementally from an entry's events

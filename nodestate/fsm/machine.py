@@ -63,7 +63,7 @@ from nodestate.model.outcome import (
     RegistrationResult,
     Request,
 )
-from nodestate.model.settings import PERMITS_VERSION
+from nodestate.model.versions import PERMITS_VERSION
 
 EVERYTHING: Final[WatchKey] = ()
 """The watch key of a restore: it wakes every waiter."""

@@ -72,8 +72,8 @@ from nodestate.model.outcome import (
     RefusalCode,
     Refused,
 )
-from nodestate.model.settings import NODE_POOLS_VERSION, SECOND_RELEASE_VERSION
 from nodestate.model.text import NANOSECONDS, Timestamp
+from nodestate.model.versions import DEPLOYMENTS_VERSION, NODE_POOLS_VERSION
 
 # Every node is stored in one form, however its agent wrote it.
 #
@@ -234,12 +234,12 @@ def _invalid(reason: str) -> Refused:
 
 @evolves(NodePoolUpserted)
 def evolve_node_pool_upserted(state: State, event: NodePoolUpserted) -> None:
-    state.node_pools[event.pool.name] = event.pool
+    state.put(State.node_pools, event.pool)
 
 
 @evolves(NodePoolDeleted)
 def evolve_node_pool_deleted(state: State, event: NodePoolDeleted) -> None:
-    del state.node_pools[event.pool.name]
+    state.remove(State.node_pools, event.pool.name)
 
 
 CLUSTER: Final = "Cluster"
@@ -274,7 +274,7 @@ def reason_details(
     Servers of state version 3 ignore the reason, so no record has it while there may be
     one. The change itself is not refused: nodes are drained during upgrades, too.
     """
-    if not command.reason or state.version < SECOND_RELEASE_VERSION:
+    if not command.reason or state.version < DEPLOYMENTS_VERSION:
         return None
     details = {"reason": command.reason}
     if command.asked_by != ANONYMOUS:
@@ -409,8 +409,8 @@ def calls_for_evaluations(before: NodeStatus, after: NodeStatus) -> bool:
 @evolves(NodeRegistered)
 def evolve_node_registered(state: State, event: NodeRegistered) -> None:
     """Write the record and the digest of its secret."""
-    state.put_node(event.key, event.node)
-    state.put_node_secret(event.key, event.secret_sha256)
+    state.put_at(State.nodes, event.key, event.node)
+    state.put_at(State.node_secrets, event.key, event.secret_sha256)
 
 
 # Status
@@ -586,10 +586,11 @@ def decide_purge(
 
 @evolves(NodeStatusUpdated, NodeEventsAdded, NodeDrainUpdated, NodeEligibilityUpdated)
 def evolve_node_written(state: State, event: NodeChanged) -> None:
-    state.put_node(event.key, event.node)
+    state.put_at(State.nodes, event.key, event.node)
 
 
 @evolves(NodePurged)
 def evolve_node_purged(state: State, event: NodePurged) -> None:
     """Remove the record and its secret."""
-    state.remove_node(event.key)
+    state.remove(State.nodes, event.key)
+    state.remove(State.node_secrets, event.key)

@@ -26,7 +26,8 @@ from nodestate.model.outcome import (
     Request,
     Session,
 )
-from nodestate.model.settings import SECOND_RELEASE_VERSION, StateVersion
+from nodestate.model.settings import StateVersion
+from nodestate.model.versions import DEPLOYMENTS_VERSION
 
 OUTCOMES_MAX: Final = 100_000
 """Outcomes kept per session. A proposer never runs further ahead of its oldest open
@@ -147,12 +148,14 @@ def evolve_key_used(
     total = 1 if (latest := latest_key(state)) is None else latest.total + 1
     if isinstance(outcome, Accepted):
         total += len(outcome.registrations) + len(outcome.eval_ids)
-    while (oldest := state.oldest_idempotency_key()) is not None:
+    while state.idempotency_order:
+        oldest_id = state.idempotency_order[0]
+        oldest = state.idempotency_keys[oldest_id]
         if not _is_expired(state, oldest, at_ns) and total - oldest.total < KEYS_MAX:
             break
-        state.drop_oldest_idempotency_key()
+        state.remove(State.idempotency_keys, oldest_id)
     kept = KeptKey(key.fingerprint, index, outcome, at_ns, total)
-    state.put_idempotency_key((command.asked_by, key.key), kept)
+    state.put_at(State.idempotency_keys, (command.asked_by, key.key), kept)
 
 
 def latest_key(state: State) -> KeptKey | None:
@@ -169,7 +172,7 @@ def _log_time_ns(state: State, command: Command) -> int:
 
 def _is_expired(state: State, kept: KeptKey, at_ns: int) -> bool:
     version = state.settings.get(StateVersion.kind)
-    if isinstance(version, StateVersion) and version.number >= SECOND_RELEASE_VERSION:
+    if isinstance(version, StateVersion) and version.number >= DEPLOYMENTS_VERSION:
         # Not by `at_ns`: one server whose clock is a day ahead would expire every key.
         return kept.index <= (version.expired_keys_index or 0)
     return at_ns - kept.at_ns > KEY_AGE_NS
@@ -185,9 +188,7 @@ def decide_expire_keys(
     state: State, up_to_index: int, index: int
 ) -> list[SettingUpdated]:
     """Mark keys as expired; the next write with a new key drops them."""
-    if state.version < SECOND_RELEASE_VERSION or up_to_index <= expired_keys_index(
-        state
-    ):
+    if state.version < DEPLOYMENTS_VERSION or up_to_index <= expired_keys_index(state):
         return []
     known = state.settings[StateVersion.kind]
     return [

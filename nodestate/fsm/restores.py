@@ -15,8 +15,8 @@ from msgspec.structs import replace
 
 from nodestate.errors import SnapshotError
 from nodestate.fsm.requests import expired_keys_index
-from nodestate.fsm.snapshot import StateLoader, has_newer_tables
-from nodestate.fsm.state import BOOTSTRAP_KEY, SECOND_RELEASE_TABLES, State
+from nodestate.fsm.snapshot import StateLoader, version_of_head
+from nodestate.fsm.state import BOOTSTRAP_KEY, State
 from nodestate.model.command import (
     AbandonRestore,
     AddRestorePiece,
@@ -25,10 +25,11 @@ from nodestate.model.command import (
     Restoring,
 )
 from nodestate.model.outcome import RefusalCode, Refused
-from nodestate.model.settings import (
+from nodestate.model.settings import StateVersion
+from nodestate.model.versions import (
+    DEPLOYMENTS_VERSION,
+    LATEST_VERSION,
     PERMITS_VERSION,
-    SECOND_RELEASE_VERSION,
-    StateVersion,
 )
 
 RESTORE_ENTRIES_MAX: Final = 200_000
@@ -42,55 +43,11 @@ TOO_NEW: Final = "the snapshot is of a newer release: upgrade every server first
 
 _UNKNOWN: Final = Refused(RefusalCode.NOT_FOUND, UNKNOWN)
 
-RESTORED: Final = (
-    "nodes",
-    "node_keys",
-    "draining_keys",
-    "node_secrets",
-    "nodes_by_secret",
-    "jobs",
-    "job_keys",
-    "system_job_keys",
-    "job_versions",
-    "versions_by_job",
-    "job_summaries",
-    "work_by_job",
-    "allocations",
-    "allocation_ids",
-    "usage_by_node",
-    "allocations_by_node",
-    "allocations_by_job",
-    "allocations_by_version",
-    "allocations_by_evaluation",
-    "evaluations",
-    "evaluation_ids",
-    "evaluation_creations",
-    "evaluations_by_job",
-    "blocked_ids",
-    "deployments",
-    "deployment_ids",
-    "deployment_creations",
-    "deployments_by_job",
-    "active_deployment_ids",
-    "scaling_policies",
-    "scaling_events",
-    "acl_policies",
-    "acl_tokens",
-    "acl_secrets",
-    "accessors_by_secret",
-    "acl_roles",
-    "acl_role_ids",
-    "acl_bootstrap",
-    "node_pools",
-    "settings",
-)
-"""The attributes of `State` that a restore replaces."""
-
 
 class StagedRestore:
     """The pieces received so far; changed in place, and only by entries."""
 
-    def __init__(self, command: BeginRestore, index: int) -> None:
+    def __init__(self, state: State, command: BeginRestore, index: int) -> None:
         self.restore_id = command.restore_id
         self.begun_index = index
         self.byte_count = command.byte_count
@@ -98,7 +55,7 @@ class StagedRestore:
         self.next_number = 0
         self.received_bytes = 0
         self.received_sha256 = sha256()
-        self.loader = StateLoader()
+        self.loader = StateLoader(type(state))
 
 
 def drop_if_late(state: State, index: int) -> None:
@@ -111,10 +68,12 @@ def drop_if_late(state: State, index: int) -> None:
 def refuse_newer(state: State, command: Restoring) -> Refused | None:
     """Keep a snapshot out of the log that old servers would refuse and new ones restore."""
     is_too_new = (
-        state.version == PERMITS_VERSION
-        and isinstance(command, AddRestorePiece)
+        isinstance(command, AddRestorePiece)
         and command.number == 0
-        and has_newer_tables(command.piece)
+        # Below the first release's version no old server holds the state back.
+        and PERMITS_VERSION <= state.version < version_of_head(command.piece)
+        # What no server can read is refused by all alike, with a better reason.
+        and state.version < LATEST_VERSION
     )
     return Refused(RefusalCode.CONFLICT, TOO_NEW) if is_too_new else None
 
@@ -141,7 +100,7 @@ def evolve_step(state: State, command: Restoring, index: int) -> Refused | None:
     try:
         match command:
             case BeginRestore():
-                state.restore = StagedRestore(command, index)
+                state.restore = StagedRestore(state, command, index)
             case AddRestorePiece():
                 _add_piece(state, command, index)
             case FinishRestore():
@@ -214,9 +173,8 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
     restored = restore.loader.finish()
     if state.version >= PERMITS_VERSION:
         _keep_bootstrap(state, restored, index)
-    # A server of the first release has no index to move for tables that it does not know.
-    knows_all = max(state.version, restored.version) >= SECOND_RELEASE_VERSION
-    if knows_all:
+    version = max(state.version, restored.version)
+    if version >= DEPLOYMENTS_VERSION:
         offsets = state.agent_index_offset, restored.agent_index_offset
         restored.settings[StateVersion.kind] = replace(
             restored.settings.get(StateVersion.kind, StateVersion(create_index=index)),
@@ -224,11 +182,10 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
             # The keys stay, and the snapshot's indexes may be another cluster's.
             expired_keys_index=expired_keys_index(state) or UNSET,
         )
-    for name in RESTORED:
-        setattr(state, name, getattr(restored, name))
-    for table in state.indexes:
-        if knows_all or table not in SECOND_RELEASE_TABLES:
-            state.indexes[table] = index
+    state.replace_tables(restored)
+    # An old server has no index to move for the tables that it does not know.
+    unknown = {table.name for table in state.tables if table.since > version}
+    state.indexes.update({name: index for name in state.indexes if name not in unknown})
     state.restore = None
 
 

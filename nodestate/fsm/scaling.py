@@ -88,12 +88,12 @@ def _policies_of(job: Job | None) -> dict[str, Scaling]:
 
 @evolves(ScalingPolicyUpserted)
 def evolve_policy_upserted(state: State, event: ScalingPolicyUpserted) -> None:
-    state.scaling_policies[event.policy.id] = event.policy
+    state.put(State.scaling_policies, event.policy)
 
 
 @evolves(ScalingPolicyRemoved)
 def evolve_policy_removed(state: State, event: ScalingPolicyRemoved) -> None:
-    del state.scaling_policies[event.policy.id]
+    state.remove(State.scaling_policies, event.policy.id)
 
 
 @evolves(ScalingEventAdded)
@@ -104,6 +104,5 @@ def evolve_scaling_event_added(state: State, event: ScalingEventAdded) -> None:
     groups = {name: events for name, events in known.items() if name in names}
     events = (event.event, *groups.get(event.group, ()))
     groups[event.group] = events[:SCALING_EVENTS_MAX]
-    state.scaling_events[event.key] = ScalingHistory(
-        groups=groups, modify_index=event.event.create_index
-    )
+    history = ScalingHistory(groups=groups, modify_index=event.event.create_index)
+    state.put_at(State.scaling_events, event.key, history)

@@ -14,7 +14,8 @@ from nodestate.model.command import Command, RaiseVersion, UpdateSetting
 from nodestate.model.event import Event, NodePoolUpserted, SettingUpdated
 from nodestate.model.node import BUILT_IN_POOLS, NodePool
 from nodestate.model.outcome import NOT_YET, RefusalCode, Refused
-from nodestate.model.settings import LATEST_VERSION, NODE_POOLS_VERSION, StateVersion
+from nodestate.model.settings import StateVersion
+from nodestate.model.versions import LATEST_VERSION, NODE_POOLS_VERSION
 
 _NOT_YET: Final = Refused(RefusalCode.CONFLICT, NOT_YET)
 
@@ -69,4 +70,4 @@ def decide_update_setting(
 
 @evolves(SettingUpdated)
 def evolve_setting_updated(state: State, event: SettingUpdated) -> None:
-    state.settings[event.setting.kind] = event.setting
+    state.put(State.settings, event.setting)

@@ -1,15 +1,15 @@
-"""The replicated state: tables, their secondary indexes, and when each last changed."""
+"""The replicated state: the declaration of every table and index, and how they are read."""
 
-from bisect import bisect_left, insort
-from collections import deque
+from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from operator import itemgetter
-from typing import Final, Generic, NamedTuple, Protocol, TypeVar
+from typing import Final, NamedTuple, Protocol
 
-from msgspec.structs import replace
-from typing_extensions import override
-
-from nodestate.fsm.capacity import Claim, claim_of, takes_room
+from nodestate.errors import SnapshotError
+from nodestate.fsm.counters import NO_USAGE, UnfinishedByJob, Usage, UsageByNode
+from nodestate.fsm.indexes import ByAge, ByCreation, Grouped, Sorted, Subset, Unique
+from nodestate.fsm.request_tables import IdempotencyKeyTable, OutcomeTable, SessionTable
+from nodestate.fsm.tables import Table, Tables
 from nodestate.model.acl import (
     ACLBootstrap,
     ACLPolicy,
@@ -25,13 +25,12 @@ from nodestate.model.job import (
     Job,
     JobKey,
     JobSummary,
-    JobType,
     JobVersionKey,
     Scaling,
     version_key,
 )
 from nodestate.model.node import BUILT_IN_POOLS, Node, NodeKey, NodePool
-from nodestate.model.outcome import KeptKey, KeyId, Session, SessionId
+from nodestate.model.secrets import SecretBytes
 from nodestate.model.settings import (
     AutopilotSettings,
     SchedulerSettings,
@@ -40,106 +39,6 @@ from nodestate.model.settings import (
 )
 from nodestate.secret import Secret
 
-# Secondary indexes: which records have something in common, in the order they came.
-
-K = TypeVar("K")
-M = TypeVar("M")
-
-
-class GroupIndex(Generic[K, M]):
-    """A secondary index: record keys, grouped by a value.
-
-    Groups are copy-on-write: a read-only copy shares them, and the original copies a group
-    before its first change.
-    """
-
-    __slots__ = ("_groups", "_is_copy", "_owned")
-
-    def __init__(self) -> None:
-        self._groups: dict[K, dict[M, None]] = {}
-        self._owned: set[K] = set()  # never iterated, so its order is nobody's concern
-        self._is_copy = False
-
-    def copy(self) -> "GroupIndex[K, M]":
-        """Return an index that stays as this one is now."""
-        copy: GroupIndex[K, M] = GroupIndex()
-        copy._groups = self._groups.copy()
-        copy._is_copy = True
-        self._owned = set()
-        return copy
-
-    def group(self, key: K) -> Iterable[M]:
-        """Return the members under a key, the oldest first; do not keep it."""
-        return self._groups.get(key, ())
-
-    def count(self, key: K) -> int:
-        """Return how many members there are under a key."""
-        return len(self._groups.get(key, ()))
-
-    def add(self, key: K, member: M) -> None:
-        """Enter a member; one that is there stays where it is."""
-        group = self._groups.get(key)
-        if group is None or member not in group:
-            self._own(key)[member] = None
-
-    def discard(self, key: K, member: M) -> None:
-        """Take a member out, if it is there; no empty group stays behind."""
-        group = self._groups.get(key)
-        if group is None or member not in group:
-            return
-        if len(group) == 1:
-            del self._groups[key]
-            self._owned.discard(key)
-        else:
-            del self._own(key)[member]
-
-    def _own(self, key: K) -> dict[M, None]:
-        assert not self._is_copy, "a copy is only for reading"
-        if key not in self._owned:
-            self._groups[key] = dict(self._groups.get(key, ()))
-            self._owned.add(key)
-        return self._groups[key]
-
-    @override
-    def __eq__(self, other: object) -> bool:
-        """Equal when they have the same members under the same keys, in any order."""
-        return isinstance(other, GroupIndex) and self.as_sets() == other.as_sets()
-
-    __hash__ = None  # type: ignore[assignment]  # it changes
-
-    def as_sets(self) -> dict[K, frozenset[M]]:
-        """Return all groups, to compare two indexes by."""
-        return {key: frozenset(group) for key, group in self._groups.items()}
-
-
-NODES: Final = "nodes"
-ALLOCATIONS: Final = "allocations"
-EVALUATIONS: Final = "evaluations"
-JOBS: Final = "jobs"
-ACL_POLICIES: Final = "acl_policies"
-ACL_TOKENS: Final = "acl_tokens"
-ACL_ROLES: Final = "acl_roles"
-ACL_BOOTSTRAP: Final = "acl_bootstrap"
-NODE_POOLS: Final = "node_pools"
-SETTINGS: Final = "settings"
-DEPLOYMENTS: Final = "deployments"
-SCALING_POLICIES: Final = "scaling_policies"
-SCALING_EVENTS: Final = "scaling_events"
-SECOND_RELEASE_TABLES: Final = (DEPLOYMENTS, SCALING_POLICIES, SCALING_EVENTS)
-_FIRST_TABLES: Final = (
-    NODES,
-    ALLOCATIONS,
-    EVALUATIONS,
-    JOBS,
-    ACL_POLICIES,
-    ACL_TOKENS,
-    ACL_ROLES,
-    ACL_BOOTSTRAP,
-    NODE_POOLS,
-    SETTINGS,
-)
-TABLES: Final = (*_FIRST_TABLES, *SECOND_RELEASE_TABLES)
-_first_indexes: Final = itemgetter(*_FIRST_TABLES)
 REMOVED_ALLOCATIONS: Final = "removed_allocations"
 """The index of the last removal of an allocation, kept beside the tables' indexes."""
 BOOTSTRAP_KEY: Final = "global"
@@ -154,24 +53,6 @@ class Work(NamedTuple):
 
     live_allocations: int = 0
     open_evaluations: int = 0
-
-
-NO_WORK: Final = Work()
-
-
-class Usage(NamedTuple):
-    """What the allocations of a node that take room take: MHz, MiB, MiB.
-
-    `networked` is how many of them have networks, which no sum can say enough of.
-    """
-
-    cpu: int = 0
-    memory_mb: int = 0
-    disk_mb: int = 0
-    networked: int = 0
-
-
-NO_USAGE: Final = Usage()
 
 
 class Restore(Protocol):
@@ -190,162 +71,109 @@ class Indexed(Protocol):
         """Return the index of the entry that wrote it."""
 
 
-class State:
+def _check_version(_: "State", key: JobVersionKey, job: Job) -> None:
+    if version_key(job) != key:
+        raise SnapshotError(f"a version of job {key.job_id!r} is not what it says")
+
+
+def _check_secret(state: "State", accessor_id: str, _: Secret) -> None:
+    if accessor_id not in state.acl_tokens:
+        raise SnapshotError(f"there is no token {accessor_id}, but its secret")
+
+
+def _check_deployment(state: "State", id_: str, deployment: Deployment) -> None:
+    if deployment.job_key not in state.jobs:
+        raise SnapshotError(f"the job of deployment {id_} is missing")
+
+
+class State(Tables):
     """Everything that is replicated.
 
-    Only `apply` changes it. The read side is the methods below; records are immutable,
-    so what they return may be kept.
+    Only `apply` changes it, through `put` and `remove`. Records are immutable, so what is
+    read may be kept. Snapshots have the tables in the order below: add a new one at the end,
+    and never rename one.
     """
 
-    __slots__ = (
-        "accessors_by_secret",
-        "acl_bootstrap",
-        "acl_policies",
-        "acl_role_ids",
-        "acl_roles",
-        "acl_secrets",
-        "acl_tokens",
-        "active_deployment_ids",
-        "allocation_ids",
-        "allocations",
-        "allocations_by_evaluation",
-        "allocations_by_job",
-        "allocations_by_node",
-        "allocations_by_version",
-        "blocked_ids",
-        "deployment_creations",
-        "deployment_ids",
-        "deployments",
-        "deployments_by_job",
-        "draining_keys",
-        "evaluation_creations",
-        "evaluation_ids",
-        "evaluations",
-        "evaluations_by_job",
-        "idempotency_keys",
-        "idempotency_order",
-        "indexes",
-        "job_keys",
-        "job_summaries",
-        "job_versions",
-        "jobs",
-        "node_keys",
-        "node_pools",
-        "node_secrets",
-        "nodes",
-        "nodes_by_secret",
-        "restore",
-        "scaling_events",
-        "scaling_policies",
-        "sessions",
-        "settings",
-        "system_job_keys",
-        "usage_by_node",
-        "versions_by_job",
-        "work_by_job",
+    nodes = Table[NodeKey, Node]()
+    node_keys = Sorted(nodes)
+    draining_keys = Subset(nodes, lambda node: node.drain_strategy is not None)
+
+    node_secrets = Table[NodeKey, SecretBytes](has_index=False, order=node_keys)
+    nodes_by_secret = Grouped(node_secrets, lambda digest: digest)
+
+    jobs = Table[JobKey, Job](lambda job: job.key)
+    job_keys = Sorted(jobs)
+    system_job_keys = Subset(jobs, lambda job: job.type.runs_on_every_node)
+
+    allocations = Table[str, Allocation](lambda one: one.id)
+    allocation_ids = Sorted(allocations)
+    allocations_by_node = Grouped(allocations, lambda one: one.node_key)
+    allocations_by_job = Grouped(allocations, lambda one: one.job_key)
+    allocations_by_version = Grouped(allocations, lambda one: one.version_key)
+    allocations_by_evaluation = Grouped(allocations, lambda one: one.eval_id)
+    live_allocation_counts = UnfinishedByJob(allocations)
+    usage_by_node = UsageByNode(allocations)
+
+    evaluations = Table[str, Evaluation](lambda one: one.id)
+    evaluation_ids = Sorted(evaluations)
+    evaluation_creations = ByCreation(evaluations)
+    evaluations_by_job = Grouped(evaluations, lambda one: one.job_key)
+    blocked_ids = Subset(evaluations, lambda one: one.is_blocked)
+    open_evaluation_counts = UnfinishedByJob(evaluations)
+
+    sessions = SessionTable(has_index=False, is_restored=False)
+    session_outcomes = OutcomeTable(has_index=False, is_restored=False)
+    idempotency_keys = IdempotencyKeyTable(has_index=False, is_restored=False)
+    idempotency_order = ByAge(idempotency_keys)
+
+    job_versions = Table[JobVersionKey, Job](
+        version_key, has_index=False, check=_check_version
+    )
+    versions_by_job = Grouped(job_versions, lambda job: job.key)
+
+    job_summaries = Table[JobKey, JobSummary](
+        lambda one: JobKey((one.namespace, one.job_id)), has_index=False
     )
 
+    acl_policies = Table[str, ACLPolicy](lambda policy: policy.name)
+
+    acl_tokens = Table[str, ACLToken](lambda token: token.accessor_id)
+
+    acl_secrets = Table[str, Secret](has_index=False, check=_check_secret)
+    accessors_by_secret = Unique(
+        acl_secrets,
+        lambda secret: secret_digest(secret.reveal()),
+        lambda accessor_id, _: f"the secret of token {accessor_id} is another's, too",
+    )
+
+    acl_roles = Table[str, ACLRole](lambda role: role.id)
+    acl_role_ids = Unique(
+        acl_roles,
+        lambda role: role.name,
+        lambda _, role: f"role {role.name!r} is there twice",
+    )
+
+    acl_bootstrap = Table[str, ACLBootstrap](lambda _: BOOTSTRAP_KEY)
+
+    node_pools = Table[str, NodePool](lambda pool: pool.name)
+
+    settings = Table[str, Setting](lambda setting: setting.kind)
+
+    deployments = Table[str, Deployment](
+        lambda one: one.id, since=4, check=_check_deployment
+    )
+    deployment_ids = Sorted(deployments)
+    deployment_creations = ByCreation(deployments)
+    deployments_by_job = Grouped(deployments, lambda one: one.job_key)
+    active_deployment_ids = Subset(deployments, lambda one: one.is_active)
+
+    scaling_policies = Table[str, Scaling](lambda policy: policy.id, since=4)
+
+    scaling_events = Table[JobKey, ScalingHistory](since=4)
+
     def __init__(self) -> None:
-        self.nodes: dict[NodeKey, Node] = {}
-        self.node_keys: list[NodeKey] = []  # sorted: the order of the id's bytes
-        self.draining_keys: dict[NodeKey, None] = {}
-        self.node_secrets: dict[NodeKey, bytes] = {}
-        self.nodes_by_secret: GroupIndex[bytes, NodeKey] = GroupIndex()
-        self.jobs: dict[JobKey, Job] = {}
-        self.job_keys: list[JobKey] = []  # sorted
-        self.system_job_keys: dict[JobKey, None] = {}
-        self.job_versions: dict[JobVersionKey, Job] = {}
-        self.versions_by_job: GroupIndex[JobKey, JobVersionKey] = GroupIndex()
-        self.job_summaries: dict[JobKey, JobSummary] = {}
-        self.work_by_job: dict[JobKey, Work] = {}
-        self.allocations: dict[str, Allocation] = {}
-        self.allocation_ids: list[str] = []  # sorted
-        self.usage_by_node: dict[NodeKey, Usage] = {}
-        self.allocations_by_node: GroupIndex[NodeKey, str] = GroupIndex()
-        self.allocations_by_job: GroupIndex[JobKey, str] = GroupIndex()
-        self.allocations_by_version: GroupIndex[JobVersionKey, str] = GroupIndex()
-        self.allocations_by_evaluation: GroupIndex[str, str] = GroupIndex()
-        self.evaluations: dict[str, Evaluation] = {}
-        self.evaluation_ids: list[str] = []  # sorted
-        self.evaluation_creations: list[tuple[int, str]] = []  # sorted
-        self.evaluations_by_job: GroupIndex[JobKey, str] = GroupIndex()
-        self.blocked_ids: dict[str, None] = {}
-        self.deployments: dict[str, Deployment] = {}
-        self.deployment_ids: list[str] = []  # sorted
-        self.deployment_creations: list[tuple[int, str]] = []  # sorted
-        self.deployments_by_job: GroupIndex[JobKey, str] = GroupIndex()
-        self.active_deployment_ids: dict[str, None] = {}
-        self.scaling_policies: dict[str, Scaling] = {}
-        self.scaling_events: dict[JobKey, ScalingHistory] = {}
-        self.sessions: dict[SessionId, Session] = {}
-        self.idempotency_keys: dict[KeyId, KeptKey] = {}  # the oldest first
-        self.idempotency_order: deque[KeyId] = deque()
-        self.acl_policies: dict[str, ACLPolicy] = {}
-        self.acl_tokens: dict[str, ACLToken] = {}
-        self.acl_secrets: dict[str, Secret] = {}
-        self.accessors_by_secret: dict[bytes, str] = {}
-        self.acl_roles: dict[str, ACLRole] = {}
-        self.acl_role_ids: dict[str, str] = {}  # by name
-        self.acl_bootstrap: dict[str, ACLBootstrap] = {}
-        self.node_pools: dict[str, NodePool] = {}
-        self.settings: dict[str, Setting] = {}
-        self.indexes: dict[str, int] = dict.fromkeys(TABLES, 0)
+        super().__init__()
         self.restore: Restore | None = None  # in no snapshot and no digest
-
-    def shallow_copy(self) -> "State":
-        """Return a state that stays as it is now; it shares the records.
-
-        Only for reading: sessions, which are changed in place, are copied for that.
-        """
-        copy = State()
-        copy.nodes = self.nodes.copy()
-        copy.node_keys = self.node_keys.copy()
-        copy.draining_keys = self.draining_keys.copy()
-        copy.node_secrets = self.node_secrets.copy()
-        copy.nodes_by_secret = self.nodes_by_secret.copy()
-        copy.jobs = self.jobs.copy()
-        copy.job_keys = self.job_keys.copy()
-        copy.system_job_keys = self.system_job_keys.copy()
-        copy.job_versions = self.job_versions.copy()
-        copy.versions_by_job = self.versions_by_job.copy()
-        copy.job_summaries = self.job_summaries.copy()
-        copy.work_by_job = self.work_by_job.copy()
-        copy.allocations = self.allocations.copy()
-        copy.allocation_ids = self.allocation_ids.copy()
-        copy.usage_by_node = self.usage_by_node.copy()
-        copy.allocations_by_node = self.allocations_by_node.copy()
-        copy.allocations_by_job = self.allocations_by_job.copy()
-        copy.allocations_by_version = self.allocations_by_version.copy()
-        copy.allocations_by_evaluation = self.allocations_by_evaluation.copy()
-        copy.evaluations = self.evaluations.copy()
-        copy.evaluation_ids = self.evaluation_ids.copy()
-        copy.evaluation_creations = self.evaluation_creations.copy()
-        copy.evaluations_by_job = self.evaluations_by_job.copy()
-        copy.blocked_ids = self.blocked_ids.copy()
-        copy.deployments = self.deployments.copy()
-        copy.deployment_ids = self.deployment_ids.copy()
-        copy.deployment_creations = self.deployment_creations.copy()
-        copy.deployments_by_job = self.deployments_by_job.copy()
-        copy.active_deployment_ids = self.active_deployment_ids.copy()
-        copy.scaling_policies = self.scaling_policies.copy()
-        copy.scaling_events = self.scaling_events.copy()
-        copy.sessions = {
-            id_: replace(session, outcomes=session.outcomes.copy())
-            for id_, session in self.sessions.items()
-        }
-        copy.idempotency_keys = self.idempotency_keys.copy()
-        copy.idempotency_order = self.idempotency_order.copy()
-        copy.acl_policies = self.acl_policies.copy()
-        copy.acl_tokens = self.acl_tokens.copy()
-        copy.acl_secrets = self.acl_secrets.copy()
-        copy.accessors_by_secret = self.accessors_by_secret.copy()
-        copy.acl_roles = self.acl_roles.copy()
-        copy.acl_role_ids = self.acl_role_ids.copy()
-        copy.acl_bootstrap = self.acl_bootstrap.copy()
-        copy.node_pools = self.node_pools.copy()
-        copy.settings = self.settings.copy()
-        copy.indexes = self.indexes.copy()
-        return copy
 
     @property
     def is_restoring(self) -> bool:
@@ -470,7 +298,10 @@ class State:
         return [self.jobs[key] for key in sorted(keys)] if keys else []
 
     def work_of(self, key: JobKey) -> Work:
-        return self.work_by_job.get(key, NO_WORK)
+        return Work(
+            self.live_allocation_counts.get(key, 0),
+            self.open_evaluation_counts.get(key, 0),
+        )
 
     def usage_of(self, key: NodeKey) -> Usage:
         """Return the resources allocated on a node, even a purged one."""
@@ -550,250 +381,22 @@ class State:
         pools = BUILT_IN_POOLS | self.node_pools
         return [pools[name] for name in sorted(pools)]
 
-    def put_node(self, key: NodeKey, node: Node) -> None:
-        """Write a record; for `evolve_*` alone."""
-        if key not in self.nodes:
-            insort(self.node_keys, key)
-        self.nodes[key] = node
-        if node.drain_strategy is not None:
-            self.draining_keys[key] = None
-        elif self.draining_keys:
-            self.draining_keys.pop(key, None)
 
-    def remove_node(self, key: NodeKey) -> None:
-        """Remove a record and its secret; for `evolve_*` alone."""
-        del self.nodes[key]
-        del self.node_keys[bisect_left(self.node_keys, key)]
-        self.draining_keys.pop(key, None)
-        secret_sha256 = self.node_secrets.pop(key, None)
-        if secret_sha256 is not None:
-            self.nodes_by_secret.discard(secret_sha256, key)
+# The names of the tables that have an index, for `table_index` and watch keys.
+NODES: Final = State.nodes.name
+JOBS: Final = State.jobs.name
+ALLOCATIONS: Final = State.allocations.name
+EVALUATIONS: Final = State.evaluations.name
+ACL_POLICIES: Final = State.acl_policies.name
+ACL_TOKENS: Final = State.acl_tokens.name
+ACL_ROLES: Final = State.acl_roles.name
+ACL_BOOTSTRAP: Final = State.acl_bootstrap.name
+NODE_POOLS: Final = State.node_pools.name
+SETTINGS: Final = State.settings.name
+DEPLOYMENTS: Final = State.deployments.name
+SCALING_POLICIES: Final = State.scaling_policies.name
+SCALING_EVENTS: Final = State.scaling_events.name
 
-    def put_node_secret(self, key: NodeKey, secret_sha256: bytes) -> None:
-        """Write the digest of a node's secret; for `evolve_*` alone."""
-        known = self.node_secrets.get(key)
-        if known is not None:
-            self.nodes_by_secret.discard(known, key)
-        self.node_secrets[key] = secret_sha256
-        self.nodes_by_secret.add(secret_sha256, key)
-
-    def put_job(self, job: Job) -> None:
-        """Write a record; for `evolve_*` alone."""
-        if job.key not in self.jobs:
-            insort(self.job_keys, job.key)
-        self.jobs[job.key] = job
-        if job.type is JobType.SYSTEM:
-            self.system_job_keys[job.key] = None
-
-    def remove_job(self, key: JobKey) -> None:
-        """Remove a record; for `evolve_*` alone."""
-        del self.jobs[key]
-        del self.job_keys[bisect_left(self.job_keys, key)]
-        self.system_job_keys.pop(key, None)
-        self.job_summaries.pop(key, None)
-        self.scaling_events.pop(key, None)
-
-    def put_job_version(self, job: Job) -> None:
-        """Keep a version of a job; for `evolve_*` alone."""
-        key = version_key(job)
-        self.job_versions[key] = job
-        self.versions_by_job.add(key.job_key, key)
-
-    def prune_versions(self, key: JobKey) -> None:
-        """Drop the versions that are neither in its history nor run; for `evolve_*` alone."""
-        job = self.jobs.get(key)
-        kept = () if job is None else set(map(version_key, self.history_of(job)))
-        for version in tuple(self.versions_by_job.group(key)):
-            if version not in kept and not self.allocations_by_version.count(version):
-                del self.job_versions[version]
-                self.versions_by_job.discard(key, version)
-
-    def put_allocation(self, allocation: Allocation) -> None:
-        """Write a record and enter it in the indexes; for `evolve_*` alone."""
-        known = self.allocations.get(allocation.id)
-        if known is None:
-            insort(self.allocation_ids, allocation.id)
-        self.allocations[allocation.id] = allocation
-        self._count_work(
-            allocation.job_key,
-            allocations=_live(allocation) - (0 if known is None else _live(known)),
-        )
-        self._count_usage(known, allocation)
-        if known is not None and _is_filed_alike(known, allocation):
-            return
-        if known is not None:
-            self._unfile_allocation(known)
-        self.allocations_by_node.add(allocation.node_key, allocation.id)
-        self.allocations_by_job.add(allocation.job_key, allocation.id)
-        self.allocations_by_version.add(allocation.version_key, allocation.id)
-        self.allocations_by_evaluation.add(allocation.eval_id, allocation.id)
-
-    def remove_allocation(self, id_: str) -> None:
-        """Remove a record; for `evolve_*` alone."""
-        allocation = self.allocations.pop(id_)
-        del self.allocation_ids[bisect_left(self.allocation_ids, id_)]
-        self._count_work(allocation.job_key, allocations=-_live(allocation))
-        self._count_usage(allocation, None)
-        self._unfile_allocation(allocation)
-
-    def _unfile_allocation(self, allocation: Allocation) -> None:
-        self.allocations_by_node.discard(allocation.node_key, allocation.id)
-        self.allocations_by_job.discard(allocation.job_key, allocation.id)
-        self.allocations_by_version.discard(allocation.version_key, allocation.id)
-        self.allocations_by_evaluation.discard(allocation.eval_id, allocation.id)
-
-    def _count_usage(self, before: Allocation | None, after: Allocation | None) -> None:
-        if before is not None and after is not None and _takes_alike(before, after):
-            return
-        for allocation, sign in ((before, -1), (after, 1)):
-            if allocation is not None and takes_room(allocation):
-                claim = claim_of(allocation.allocated_resources)
-                self._add_usage(allocation.node_key, claim, sign)
-
-    def _add_usage(self, key: NodeKey, claim: Claim, sign: int) -> None:
-        cpu, memory_mb, disk_mb, networked = self.usage_of(key)
-        now = Usage(
-            cpu + sign * claim.cpu,
-            memory_mb + sign * claim.memory_mb,
-            disk_mb + sign * claim.disk_mb,
-            networked + (sign if claim.networks else 0),
-        )
-        if now == NO_USAGE:
-            self.usage_by_node.pop(key, None)
-        else:
-            self.usage_by_node[key] = now
-
-    def put_evaluation(self, evaluation: Evaluation) -> None:
-        """Write a record and enter it in the indexes; for `evolve_*` alone."""
-        known = self.evaluations.get(evaluation.id)
-        if known is None or known.create_index != evaluation.create_index:
-            if known is not None:
-                self._unlist_evaluation(known)
-            insort(self.evaluation_ids, evaluation.id)
-            insort(self.evaluation_creations, (evaluation.create_index, evaluation.id))
-        if known is not None:
-            self._unfile_evaluation(known)
-        self.evaluations[evaluation.id] = evaluation
-        self.evaluations_by_job.add(evaluation.job_key, evaluation.id)
-        if evaluation.is_blocked:
-            self.blocked_ids[evaluation.id] = None
-        self._count_work(evaluation.job_key, evaluations=_open(evaluation))
-
-    def remove_evaluation(self, id_: str) -> None:
-        """Remove a record; for `evolve_*` alone."""
-        evaluation = self.evaluations.pop(id_)
-        self._unlist_evaluation(evaluation)
-        self._unfile_evaluation(evaluation)
-
-    def _unlist_evaluation(self, evaluation: Evaluation) -> None:
-        ids, creations = self.evaluation_ids, self.evaluation_creations
-        del ids[bisect_left(ids, evaluation.id)]
-        del creations[bisect_left(creations, (evaluation.create_index, evaluation.id))]
-
-    def _unfile_evaluation(self, evaluation: Evaluation) -> None:
-        self.evaluations_by_job.discard(evaluation.job_key, evaluation.id)
-        self.blocked_ids.pop(evaluation.id, None)
-        self._count_work(evaluation.job_key, evaluations=-_open(evaluation))
-
-    def put_deployment(self, deployment: Deployment) -> None:
-        """Write a record and enter it in the indexes; for `evolve_*` alone."""
-        id_ = deployment.id
-        if id_ not in self.deployments:
-            insort(self.deployment_ids, id_)
-            insort(self.deployment_creations, (deployment.create_index, id_))
-            self.deployments_by_job.add(deployment.job_key, id_)
-        self.deployments[id_] = deployment
-        if deployment.is_active:
-            self.active_deployment_ids[id_] = None
-        else:
-            self.active_deployment_ids.pop(id_, None)
-
-    def remove_deployment(self, id_: str) -> None:
-        """Remove a record; for `evolve_*` alone."""
-        deployment = self.deployments.pop(id_)
-        ids, creations = self.deployment_ids, self.deployment_creations
-        del ids[bisect_left(ids, id_)]
-        del creations[bisect_left(creations, (deployment.create_index, id_))]
-        self.deployments_by_job.discard(deployment.job_key, id_)
-        self.active_deployment_ids.pop(id_, None)
-
-    def _count_work(
-        self, key: JobKey, *, allocations: int = 0, evaluations: int = 0
-    ) -> None:
-        if not allocations and not evaluations:
-            return
-        work = self.work_of(key)
-        now = Work(
-            work.live_allocations + allocations, work.open_evaluations + evaluations
-        )
-        if now == NO_WORK:
-            del self.work_by_job[key]
-        else:
-            self.work_by_job[key] = now
-
-    def put_acl_secret(self, accessor_id: str, secret: Secret) -> None:
-        """Write a token's secret, and what it is found by; for `evolve_*` alone."""
-        self.acl_secrets[accessor_id] = secret
-        self.accessors_by_secret[secret_digest(secret.reveal())] = accessor_id
-
-    def remove_acl_token(self, accessor_id: str) -> None:
-        """Remove a record and its secret; for `evolve_*` alone."""
-        del self.acl_tokens[accessor_id]
-        secret = self.acl_secrets.pop(accessor_id, None)
-        if secret is not None:
-            del self.accessors_by_secret[secret_digest(secret.reveal())]
-
-    def put_acl_role(self, role: ACLRole) -> None:
-        """Write a record under its id and its name; for `evolve_*` alone."""
-        known = self.acl_roles.get(role.id)
-        if known is not None:
-            del self.acl_role_ids[known.name]
-        self.acl_roles[role.id] = role
-        self.acl_role_ids[role.name] = role.id
-
-    def remove_acl_role(self, id_: str) -> None:
-        """Remove a record; for `evolve_*` alone."""
-        del self.acl_role_ids[self.acl_roles.pop(id_).name]
-
-    def put_idempotency_key(self, key_id: KeyId, kept: KeptKey) -> None:
-        """Write a record behind all others; for `evolve_*` alone."""
-        assert key_id not in self.idempotency_keys, "a key is kept until it is dropped"
-        self.idempotency_keys[key_id] = kept
-        self.idempotency_order.append(key_id)
-
-    def oldest_idempotency_key(self) -> KeptKey | None:
-        """Return the record that is dropped next, `None` if there is none.
-
-        The order is kept beside the table: a map that loses its first record again and
-        again takes longer and longer to find the next one.
-        """
-        order = self.idempotency_order
-        return self.idempotency_keys[order[0]] if order else None
-
-    def drop_oldest_idempotency_key(self) -> None:
-        """Remove that record; for `evolve_*` alone."""
-        del self.idempotency_keys[self.idempotency_order.popleft()]
-
-
-def _live(allocation: Allocation) -> int:
-    return 0 if allocation.is_terminal else 1
-
-
-def _open(evaluation: Evaluation) -> int:
-    return 0 if evaluation.is_terminal else 1
-
-
-def _takes_alike(before: Allocation, after: Allocation) -> bool:
-    return (
-        before.allocated_resources is after.allocated_resources
-        and before.node_key == after.node_key
-        and takes_room(before) == takes_room(after)
-    )
-
-
-def _is_filed_alike(known: Allocation, allocation: Allocation) -> bool:
-    return (
-        known.node_key == allocation.node_key
-        and known.eval_id == allocation.eval_id
-        and known.version_key == allocation.version_key
-    )
+_first_indexes: Final = itemgetter(
+    *(table.name for table in State.tables if table.has_index and not table.since)
+)

@@ -34,8 +34,8 @@ from nodestate.model.outcome import (
     Refused,
     ResetFileAnswer,
 )
-from nodestate.model.settings import LATEST_VERSION, SECOND_RELEASE_VERSION
 from nodestate.model.text import NANOSECONDS
+from nodestate.model.versions import DEPLOYMENTS_VERSION, LATEST_VERSION
 from nodestate.planning.garbage import ANY_AGE, Ages, plan_garbage
 from nodestate.ports import Metrics
 from nodestate.watch import WatchKey, table_key
@@ -267,9 +267,7 @@ class KeyExpiry(LeaderService):
         latest = latest_key(state)
         self._indexes.append(0 if latest is None else latest.index)
         index = self._indexes.popleft()
-        if state.version >= SECOND_RELEASE_VERSION and index > expired_keys_index(
-            state
-        ):
+        if state.version >= DEPLOYMENTS_VERSION and index > expired_keys_index(state):
             command = CollectGarbage(
                 at_ns=self._term.clock.now_ns(),
                 asked_by=SERVER,

@@ -5,7 +5,7 @@ the state keeps that version as long as the allocation exists (`State.job_of`).
 """
 
 from collections.abc import Callable
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -29,6 +29,7 @@ from nodestate.model.node import (
     Record,
 )
 from nodestate.model.text import NO_TIME, Timestamp
+from nodestate.model.versions import Since
 
 PENDING: Final = "pending"
 RUNNING: Final = "running"
@@ -84,7 +85,7 @@ class AllocatedShared(Record, frozen=True, kw_only=True):
 
     networks: list[NetworkResource] | None = None
     disk_mb: int = 0
-    ports: tuple[AllocatedPort, ...] | None = None
+    ports: Annotated[tuple[AllocatedPort, ...] | None, Since(4)] = None
 
 
 class AllocatedResources(Record, frozen=True, kw_only=True):
@@ -92,7 +93,7 @@ class AllocatedResources(Record, frozen=True, kw_only=True):
 
     tasks: dict[str, AllocatedTask] = msgspec.field(default_factory=dict)
     shared: AllocatedShared = AllocatedShared()
-    task_lifecycles: dict[str, Lifecycle | None] | None = None
+    task_lifecycles: Annotated[dict[str, Lifecycle | None] | None, Since(4)] = None
 
 
 # Metrics of the search for a node
@@ -122,7 +123,7 @@ class AllocMetric(Record, frozen=True, kw_only=True):
     score_meta_data: tuple[NodeScore, ...] | None = None
     allocation_time: int = 0
     coalesced_failures: int = 0
-    nodes_in_pool: int | msgspec.UnsetType = msgspec.UNSET
+    nodes_in_pool: Annotated[int | msgspec.UnsetType, Since(4)] = msgspec.UNSET
     """The ready nodes in the job's pool and datacenters; unset before state version 4."""
 
 
@@ -266,9 +267,9 @@ class Allocation(Record, frozen=True, kw_only=True):
     alloc_modify_index: int = 0
     create_time: int = 0
     modify_time: int = 0
-    network_status: NetworkStatus | None = None
-    alloc_states: tuple[AllocState, ...] | None = None
-    was_healthy: bool | msgspec.UnsetType = msgspec.UNSET
+    network_status: Annotated[NetworkStatus | None, Since(4)] = None
+    alloc_states: Annotated[tuple[AllocState, ...] | None, Since(4)] = None
+    was_healthy: Annotated[bool | msgspec.UnsetType, Since(4)] = msgspec.UNSET
     """Its last known health before an in-place update reset `deployment_status`."""
 
     @property
@@ -351,7 +352,7 @@ class ReportedAllocation(
     client_description: str = ""
     task_states: dict[str, TaskState] | None = None
     deployment_status: DeploymentStatus | None = None
-    network_status: NetworkStatus | None = None
+    network_status: Annotated[NetworkStatus | None, Since(4)] = None
 
 
 # Totals, and the resource formats from before Nomad 0.9, which the API still shows

@@ -1,19 +1,17 @@
 """Commands: everything that can be asked of the state machine, and enters the log.
 
-Append new commands; never reuse a tag; give each new field a default that means what
-old entries meant. A command carries every value that could differ between servers.
+Append new commands, with `since`; never reuse a tag; mark each new field with `Since`
+(see `versions`). A command carries every value that could differ between servers.
 """
 
 from typing import Annotated, ClassVar
 
 import msgspec
-from msgspec.structs import replace
 from typing_extensions import override
 
 from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken
 from nodestate.model.allocation import DesiredTransition, ReportedAllocation
 from nodestate.model.evaluation import Evaluation, Plan
-from nodestate.model.first_release import has_newer_fields
 from nodestate.model.job import Job, JobKey, Opaque
 from nodestate.model.node import (
     DrainStrategy,
@@ -23,12 +21,15 @@ from nodestate.model.node import (
     NodePool,
     NodeStatus,
 )
-from nodestate.model.settings import (
+from nodestate.model.secrets import SecretBytes
+from nodestate.model.settings import ChosenSetting
+from nodestate.model.versions import (
+    DEPLOYMENTS_VERSION,
     LATEST_VERSION,
     NODE_POOLS_VERSION,
-    SECOND_RELEASE_VERSION,
     SETTINGS_VERSION,
-    ChosenSetting,
+    Since,
+    version_of_fields,
 )
 from nodestate.secret import Secret
 
@@ -68,8 +69,13 @@ class _Command(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_default
 
     @property
     def version_needed(self) -> int:
-        """Return the lowest state version that knows the command and all fields it sets."""
-        return self.since
+        """Return the lowest state version that knows the command and all fields it sets.
+
+        An agent's command is not refused for a newer field; the proposer drops the value.
+        """
+        return (
+            self.since if self.is_of_agent else max(self.since, version_of_fields(self))
+        )
 
 
 class Registration(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -81,7 +87,7 @@ class Registration(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
     key: NodeKey
     node: Node
-    secret_sha256: bytes
+    secret_sha256: SecretBytes
     is_known: bool = False
 
 
@@ -104,7 +110,7 @@ class UpdateNodeStatus(_Command, frozen=True, kw_only=True, tag="node.status"):
 
     key: NodeKey
     status: NodeStatus
-    secret_sha256: bytes
+    secret_sha256: SecretBytes
     seed: bytes
 
 
@@ -121,7 +127,7 @@ class EmitNodeEvents(_Command, frozen=True, kw_only=True, tag="node.events"):
     is_of_agent: ClassVar[bool] = True
 
     key: NodeKey
-    secret_sha256: bytes
+    secret_sha256: SecretBytes
     events: tuple[NodeEvent, ...]
 
 
@@ -197,7 +203,7 @@ class AddRestorePiece(_Command, frozen=True, kw_only=True, tag="restore.piece"):
 
     restore_id: str
     number: int
-    piece: bytes
+    piece: SecretBytes
 
 
 class FinishRestore(_Command, frozen=True, kw_only=True, tag="restore.finish"):
@@ -224,21 +230,14 @@ class RegisterJob(_Command, frozen=True, kw_only=True, tag="job.register"):
     seed: bytes
     is_index_enforced: bool = False
     enforced_index: int = 0
-    keeps_counts: bool = False
-    eval_priority: int = 0
+    keeps_counts: Annotated[bool, Since(4)] = False
+    eval_priority: Annotated[int, Since(4)] = 0
 
     @property
     @override
     def version_needed(self) -> int:
-        # Without `explicit_update` a job does what it did in the first release.
-        job = replace(self.job, explicit_update=msgspec.UNSET)
-        is_new = (
-            self.keeps_counts
-            or self.eval_priority
-            or job.has_patterns
-            or has_newer_fields(job)
-        )
-        return SECOND_RELEASE_VERSION if is_new else self.since
+        needed = version_of_fields(self)
+        return max(needed, DEPLOYMENTS_VERSION) if self.job.has_patterns else needed
 
 
 class DeregisterJob(_Command, frozen=True, kw_only=True, tag="job.deregister"):
@@ -247,12 +246,7 @@ class DeregisterJob(_Command, frozen=True, kw_only=True, tag="job.deregister"):
     key: JobKey
     seed: bytes
     is_purge: bool = False
-    eval_priority: int = 0
-
-    @property
-    @override
-    def version_needed(self) -> int:
-        return SECOND_RELEASE_VERSION if self.eval_priority else self.since
+    eval_priority: Annotated[int, Since(4)] = 0
 
 
 class EvaluateJob(_Command, frozen=True, kw_only=True, tag="job.evaluate"):
@@ -269,7 +263,7 @@ class ScaleJob(_Command, frozen=True, kw_only=True, tag="job.scale"):
     An `enforced_index` other than 0 must be the job's `job_modify_index`.
     """
 
-    since: ClassVar[int] = SECOND_RELEASE_VERSION
+    since: ClassVar[int] = DEPLOYMENTS_VERSION
 
     key: JobKey
     group: str
@@ -284,7 +278,7 @@ class ScaleJob(_Command, frozen=True, kw_only=True, tag="job.scale"):
 class RevertJob(_Command, frozen=True, kw_only=True, tag="job.revert"):
     """Register an earlier version of a job again, if the current one is `prior_version`."""
 
-    since: ClassVar[int] = SECOND_RELEASE_VERSION
+    since: ClassVar[int] = DEPLOYMENTS_VERSION
 
     key: JobKey
     version: int
@@ -295,7 +289,7 @@ class RevertJob(_Command, frozen=True, kw_only=True, tag="job.revert"):
 class SetJobStability(_Command, frozen=True, kw_only=True, tag="job.stable"):
     """Say whether `auto_revert` may go back to a version of a job."""
 
-    since: ClassVar[int] = SECOND_RELEASE_VERSION
+    since: ClassVar[int] = DEPLOYMENTS_VERSION
 
     key: JobKey
     version: int
@@ -305,7 +299,7 @@ class SetJobStability(_Command, frozen=True, kw_only=True, tag="job.stable"):
 class DeploymentCommand(_Command, frozen=True, kw_only=True):
     """What an operator asks of one active deployment."""
 
-    since: ClassVar[int] = SECOND_RELEASE_VERSION
+    since: ClassVar[int] = DEPLOYMENTS_VERSION
 
     id: str
     seed: bytes
@@ -346,7 +340,7 @@ class SetAllocationHealth(
 class AdvanceDeployments(_Command, frozen=True, kw_only=True, tag="deployment.advance"):
     """Fail, promote or evaluate deployments, whichever is due when this is applied."""
 
-    since: ClassVar[int] = SECOND_RELEASE_VERSION
+    since: ClassVar[int] = DEPLOYMENTS_VERSION
 
     ids: tuple[str, ...]
     seed: bytes
@@ -356,7 +350,7 @@ class AgentReport(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """What one agent says of allocations on its node."""
 
     key: NodeKey
-    secret_sha256: bytes
+    secret_sha256: SecretBytes
     allocations: tuple[ReportedAllocation, ...]
 
 
@@ -394,7 +388,8 @@ class ApplyPlan(_Command, frozen=True, kw_only=True, tag="plan.apply"):
     @property
     @override
     def version_needed(self) -> int:
-        return self.since if self.plan.rollout is None else SECOND_RELEASE_VERSION
+        # Scheduling goes on during an upgrade: the proposer drops other newer fields.
+        return self.since if self.plan.rollout is None else DEPLOYMENTS_VERSION
 
 
 class EvaluationChange(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -413,6 +408,11 @@ class UpdateEvaluations(_Command, frozen=True, kw_only=True, tag="evaluation.upd
 
     changes: tuple[EvaluationChange, ...]
     is_atomic: bool = False
+
+    @property
+    @override
+    def version_needed(self) -> int:
+        return self.since  # as for a plan
 
 
 class SeenJob(msgspec.Struct, frozen=True, gc=False):
@@ -436,14 +436,9 @@ class CollectGarbage(_Command, frozen=True, kw_only=True, tag="garbage.collect")
     allocation_ids: tuple[str, ...] = ()
     evaluation_ids: tuple[str, ...] = ()
     nodes: tuple[SeenNode, ...] = ()
-    deployment_ids: tuple[str, ...] = ()
-    expired_keys_index: int = 0
+    deployment_ids: Annotated[tuple[str, ...], Since(4)] = ()
+    expired_keys_index: Annotated[int, Since(4)] = 0
     """Expire the idempotency keys first used at or before this index."""
-
-    @property
-    @override
-    def version_needed(self) -> int:
-        return SECOND_RELEASE_VERSION if self.expired_keys_index else self.since
 
 
 class UpsertPolicies(_Command, frozen=True, kw_only=True, tag="acl.policy.upsert"):

@@ -1,7 +1,7 @@
 """Evaluations, which ask a scheduler to look at a job, and the plans that come of them."""
 
 from enum import StrEnum
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -14,6 +14,7 @@ from nodestate.model.deployment import Deployment
 from nodestate.model.job import JobKey, JobType, JobVersionKey
 from nodestate.model.node import NodeKey, Record
 from nodestate.model.text import NO_TIME, Timestamp
+from nodestate.model.versions import Since
 
 
 class Trigger(StrEnum):
@@ -123,8 +124,8 @@ class Placement(_Part, frozen=True, kw_only=True):
     metrics: AllocMetric | None = None
     previous_allocation: str = ""
     reschedule_tracker: RescheduleTracker | None = None
-    is_canary: bool = False
-    keeps_version: bool = False
+    is_canary: Annotated[bool, Since(4)] = False
+    keeps_version: Annotated[bool, Since(4)] = False
 
 
 class InPlaceUpdate(_Part, frozen=True, kw_only=True):
@@ -188,7 +189,7 @@ class Plan(_Part, frozen=True, kw_only=True):
     placements: tuple[Placement, ...] = ()
     updates: tuple[InPlaceUpdate, ...] = ()
     annotations: tuple[Annotation, ...] = ()
-    rollout: DeploymentPlan | None = None
+    rollout: Annotated[DeploymentPlan | None, Since(4)] = None
 
     @property
     def is_empty(self) -> bool:

@@ -15,6 +15,7 @@ from nodestate.model.deployment import Deployment, ScalingEvent
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobKey, JobSummary, Scaling, job_text
 from nodestate.model.node import Node, NodeKey, NodePool, NodeStatus, Record
+from nodestate.model.secrets import SecretBytes
 from nodestate.model.settings import Setting
 from nodestate.secret import Secret
 
@@ -166,7 +167,7 @@ class ACLRoleChanged(_Event, frozen=True):
 class NodeRegistered(NodeChanged, frozen=True, tag="node.registered"):
     """A node registered, for the first time or again."""
 
-    secret_sha256: bytes
+    secret_sha256: SecretBytes
 
 
 class NodeStatusUpdated(NodeChanged, frozen=True, tag="node.status_updated"):

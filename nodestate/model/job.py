@@ -6,12 +6,13 @@ Fields have Nomad's names and meanings. A stored job has all defaults filled in
 
 from enum import StrEnum
 from functools import cached_property, lru_cache
-from typing import Any, Final, NewType
+from typing import Annotated, Any, Final, NewType
 
 import msgspec
 
 from nodestate.model.node import ALL_POOLS, NetworkResource, Node, Record
 from nodestate.model.text import Glob
+from nodestate.model.versions import Since
 
 JobKey = NewType("JobKey", tuple[str, str])
 """Namespace and id."""
@@ -124,8 +125,8 @@ class Resources(Record, frozen=True, kw_only=True):
     iops: int = 0
     networks: list[NetworkResource] | None = None
     devices: tuple[DeviceRequest, ...] | None = None
-    cores: int = 0
-    memory_max_mb: int = 0
+    cores: Annotated[int, Since(4)] = 0
+    memory_max_mb: Annotated[int, Since(4)] = 0
 
 
 # How it is updated, moved, restarted and replaced
@@ -172,7 +173,7 @@ class RestartPolicy(Record, frozen=True, kw_only=True):
     interval: int = 0
     delay: int = 0
     mode: str = ""
-    render_templates: bool = False
+    render_templates: Annotated[bool, Since(4)] = False
 
 
 class ReschedulePolicy(Record, frozen=True, kw_only=True):
@@ -199,7 +200,7 @@ class LogConfig(Record, frozen=True, kw_only=True):
 
     max_files: int = 0
     max_file_size_mb: int = 0
-    disabled: bool = False
+    disabled: Annotated[bool, Since(4)] = False
 
 
 PRESTART: Final = "prestart"
@@ -287,9 +288,9 @@ class Task(Record, frozen=True, kw_only=True):
     volume_mounts: Opaque = None
     kill_signal: str = ""
     kind: str = ""
-    restart_policy: RestartPolicy | None = None
-    lifecycle: Lifecycle | None = None
-    identity: Identity | None = None
+    restart_policy: Annotated[RestartPolicy | None, Since(4)] = None
+    lifecycle: Annotated[Lifecycle | None, Since(4)] = None
+    identity: Annotated[Identity | None, Since(4)] = None
 
 
 class TaskGroup(Record, frozen=True, kw_only=True):
@@ -311,10 +312,10 @@ class TaskGroup(Record, frozen=True, kw_only=True):
     services: Opaque = None
     volumes: dict[str, VolumeRequest] | None = None
     shutdown_delay: int | None = None
-    scaling: Scaling | None = None
-    max_client_disconnect: int | None = None
-    stop_after_client_disconnect: int | None = None
-    disconnect: Disconnect | None = None
+    scaling: Annotated[Scaling | None, Since(4)] = None
+    max_client_disconnect: Annotated[int | None, Since(4)] = None
+    stop_after_client_disconnect: Annotated[int | None, Since(4)] = None
+    disconnect: Annotated[Disconnect | None, Since(4)] = None
 
     @property
     def on_disconnect(self) -> Disconnect:
@@ -364,7 +365,9 @@ class Job(Record, frozen=True, kw_only=True):
     version: int = 0
     submit_time: int = 0
     node_pool: str = ALL_POOLS
-    explicit_update: bool | msgspec.UnsetType = msgspec.UNSET
+    explicit_update: Annotated[bool | msgspec.UnsetType, Since(4, is_optional=True)] = (
+        msgspec.UNSET
+    )
     """True if its author wrote an `update` block that equals the default one."""
 
     @property
@@ -429,7 +432,7 @@ class GroupSummary(Record, frozen=True, kw_only=True):
     running: int = 0
     starting: int = 0
     lost: int = 0
-    unknown: int = 0
+    unknown: Annotated[int, Since(4)] = 0
 
 
 class ChildrenSummary(Record, frozen=True, kw_only=True):

@@ -9,11 +9,12 @@ import struct
 from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from functools import lru_cache
-from typing import Final, Literal, NewType
+from typing import Annotated, Final, Literal, NewType
 
 import msgspec
 
 from nodestate.model.text import NO_TIME, Timestamp, nomad_name
+from nodestate.model.versions import Since
 
 NodeKey = NewType("NodeKey", str)
 """A node's identity: 32 lower-case hex digits. The record shows the id as registered."""
@@ -81,7 +82,7 @@ class Port(Record, frozen=True, kw_only=True):
     label: str = ""
     value: int = 0
     to: int = 0
-    host_network: str = DEFAULT_NETWORK
+    host_network: Annotated[str, Since(4)] = DEFAULT_NETWORK
 
 
 class DNSConfig(Record, frozen=True, kw_only=True):
@@ -102,8 +103,8 @@ class NetworkResource(Record, frozen=True, kw_only=True):
     mbits: int = 0
     reserved_ports: list[Port] | None = None
     dynamic_ports: list[Port] | None = None
-    hostname: str = ""
-    dns: DNSConfig | None = None
+    hostname: Annotated[str, Since(4)] = ""
+    dns: Annotated[DNSConfig | None, Since(4)] = None
 
     @property
     def ports(self) -> tuple[Port, ...]:
@@ -180,9 +181,9 @@ class CpuResources(Record, frozen=True, kw_only=True, omit_defaults=True):
 
     # A factory, because a plain default of 0 would be left out as well.
     cpu_shares: int = msgspec.field(default_factory=int)
-    total_cpu_cores: int = 0
-    reservable_cpu_cores: list[int] | None = None
-    reserved_cpu_cores: list[int] | None = None
+    total_cpu_cores: Annotated[int, Since(4)] = 0
+    reservable_cpu_cores: Annotated[list[int] | None, Since(4)] = None
+    reserved_cpu_cores: Annotated[list[int] | None, Since(4)] = None
 
 
 class MemoryResources(Record, frozen=True, kw_only=True):
@@ -229,10 +230,10 @@ class NodeResources(Record, frozen=True, kw_only=True):
     disk: DiskResources = DiskResources()
     networks: list[NetworkResource] | None = None
     devices: list[DeviceResource] | None = None
-    node_networks: list[NodeNetwork] | None = None
-    min_dynamic_port: int = 0
-    max_dynamic_port: int = 0
-    processors: Processors | None = None
+    node_networks: Annotated[list[NodeNetwork] | None, Since(4)] = None
+    min_dynamic_port: Annotated[int, Since(4)] = 0
+    max_dynamic_port: Annotated[int, Since(4)] = 0
+    processors: Annotated[Processors | None, Since(4)] = None
 
 
 class ReservedNetworks(Record, frozen=True, kw_only=True):
@@ -322,8 +323,8 @@ class Node(Record, frozen=True, kw_only=True):
     events: tuple[NodeEvent, ...] = ()
     create_index: int = 0
     modify_index: int = 0
-    host_networks: dict[str, HostNetwork] | None = None
-    cgroup_parent: str = ""
+    host_networks: Annotated[dict[str, HostNetwork] | None, Since(4)] = None
+    cgroup_parent: Annotated[str, Since(4)] = ""
 
     @property
     def node_networks(self) -> Sequence[NodeNetwork]:

@@ -1,12 +1,14 @@
 """What commands are answered with, and the requests that servers send to the leader."""
 
 from enum import StrEnum
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
 from nodestate.model.evaluation import PlanResult
 from nodestate.model.node import NodeKey, NodeStatus
+from nodestate.model.secrets import SecretBytes
+from nodestate.model.versions import Since
 
 # Outcomes of commands: the same on every server, for the same entry.
 
@@ -118,8 +120,8 @@ class Accepted(
     refused_reports: tuple[RefusedReport, ...] = ()
     plan: PlanResult | None = None
     written_ids: tuple[str, ...] = ()
-    deployment_modify_index: int = 0
-    reverted_job_version: int | None = None
+    deployment_modify_index: Annotated[int, Since(4)] = 0
+    reverted_job_version: Annotated[int | None, Since(4)] = None
 
     @property
     def eval_create_index(self) -> int:
@@ -210,7 +212,7 @@ class Heartbeat(msgspec.Struct, frozen=True, gc=False, kw_only=True, tag="heartb
 
     key: NodeKey
     status: NodeStatus | None
-    secret_sha256: bytes
+    secret_sha256: SecretBytes
     at_ns: int
     asked_by: str
     seed: bytes

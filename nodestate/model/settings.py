@@ -1,23 +1,11 @@
-"""Replicated settings of the cluster, and the versions of the state."""
+"""Replicated settings of the cluster, among them the version of the state."""
 
-from typing import ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
 from msgspec import UNSET, UnsetType
 
 from nodestate.model.node import Record
-
-NODE_POOLS_VERSION: Final = 1
-"""Adds node pools."""
-SETTINGS_VERSION: Final = 2
-"""Adds the autopilot and scheduler settings."""
-PERMITS_VERSION: Final = 3
-"""Adds permits to agents' writes. A restore no longer allows another ACL bootstrap, and an
-agent with a wrong secret uses up no idempotency key."""
-SECOND_RELEASE_VERSION: Final = 4
-"""Adds deployments, scaling and datacenter patterns. Only the leader expires idempotency
-keys."""
-LATEST_VERSION: Final = 4
-"""The newest version of the state that this code knows."""
+from nodestate.model.versions import Since
 
 FIRST_INDEX: Final = 1
 """The index at which the cluster was formed, and that of unchanged settings."""
@@ -43,9 +31,9 @@ class StateVersion(Record, frozen=True, kw_only=True, tag=VERSION):
     number: int = 0
     create_index: int = 0
     modify_index: int = 0
-    agent_index_offset: int | UnsetType = UNSET
+    agent_index_offset: Annotated[int | UnsetType, Since(4)] = UNSET
     """Set by a restore: see `State.agent_index_offset`."""
-    expired_keys_index: int | UnsetType = UNSET
+    expired_keys_index: Annotated[int | UnsetType, Since(4)] = UNSET
     """Idempotency keys first used at or before this index have expired."""
 
 

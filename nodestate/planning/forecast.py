@@ -16,8 +16,8 @@ from nodestate.model.deployment import (
     update_of,
 )
 from nodestate.model.job import Job, TaskGroup, UpdateStrategy
-from nodestate.model.settings import SECOND_RELEASE_VERSION
 from nodestate.model.text import format_duration
+from nodestate.model.versions import DEPLOYMENTS_VERSION
 from nodestate.planning.plan import DryRun, dry_run
 from nodestate.planning.reconcile import Changes
 from nodestate.planning.steps import Steps
@@ -46,7 +46,7 @@ def forecast(
             first.changes.get(group.name, Changes()),
             update_of(job, group),
         )
-        if update is None or state.version < SECOND_RELEASE_VERSION:
+        if update is None or state.version < DEPLOYMENTS_VERSION:
             rollout = _without_deployment(job, changes)
         else:
             rollout = _deployment(state, job, group, update, changes)
@@ -58,7 +58,7 @@ def forecast(
             risks.append(
                 "A drain is moving this group too: the update may wait for it."
             )
-        if update is not None and state.version < SECOND_RELEASE_VERSION:
+        if update is not None and state.version < DEPLOYMENTS_VERSION:
             risks.append("Update blocks are ignored until every server is upgraded.")
         if state.scheduler.pause_eval_broker:
             risks.append(

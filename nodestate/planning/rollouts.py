@@ -30,7 +30,7 @@ from nodestate.model.deployment import (
 )
 from nodestate.model.evaluation import DeploymentPlan, Evaluation, Trigger
 from nodestate.model.job import Job, TaskGroup, UpdateStrategy, version_key
-from nodestate.model.settings import SECOND_RELEASE_VERSION
+from nodestate.model.versions import DEPLOYMENTS_VERSION
 from nodestate.planning.reconcile import (
     PlacementRequest,
     Reconciled,
@@ -46,7 +46,7 @@ from nodestate.planning.steps import Steps
 
 def needs_rollout(state: State, job: Job, inputs: ReconcilerInput) -> bool:
     """Say whether the job has deployments, or an earlier version may have left canaries."""
-    return state.version >= SECOND_RELEASE_VERSION and (
+    return state.version >= DEPLOYMENTS_VERSION and (
         has_deployments(job)
         or state.deployments_by_job.count(job.key) > 0
         or any(map(is_canary, inputs.allocations))
@@ -438,7 +438,7 @@ def stagger_limit(state: State, job: Job, evaluation: Evaluation) -> int | None:
     comes or goes would cut the stagger short.
     """
     update = job.update
-    if not job.type.is_daemon or state.version < SECOND_RELEASE_VERSION:
+    if not job.type.is_daemon or state.version < DEPLOYMENTS_VERSION:
         return None
     if update.max_parallel <= 0 or update.stagger <= 0:
         return None

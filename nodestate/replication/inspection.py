@@ -11,6 +11,7 @@ import msgspec
 
 from nodestate.errors import JournalError
 from nodestate.model.encoding import encode_json
+from nodestate.model.secrets import redacted
 from nodestate.model.text import nomad_name
 from nodestate.raft import entries
 from nodestate.raft.members import Configuration
@@ -32,7 +33,6 @@ from nodestate.storage.records import (
     scan_segment,
 )
 
-REDACTED: Final = "(redacted)"
 _NAMES: Final = {
     entries.COMMAND: "command",
     entries.NOOP: "noop",
@@ -235,11 +235,11 @@ def _readable(body: entries.Body) -> Any:
         shown = {
             "Origin": _origin(body),
             "Floor": body.floor,
-            "Command": msgspec.json.decode(encode_json(body.command)),
+            "Command": msgspec.json.decode(encode_json(redacted(body.command))),
         }
         if body.idempotency is not None:
             shown["IdempotencyKey"] = body.idempotency.key
-        return redacted(shown)
+        return shown
     if isinstance(body, entries.Noop):
         return {"Origin": _origin(body)} if body.origin is not None else None
     if isinstance(body, Configuration):
@@ -271,16 +271,4 @@ def _named(record: msgspec.Struct) -> dict[str, Any]:
     """Return the fields of a record that is written as a bare list."""
     return {
         nomad_name(name): getattr(record, name) for name in record.__struct_fields__
-    }
-
-
-def redacted(value: Any) -> Any:
-    """Redact every secret, and digest of one, in a JSON value."""
-    if isinstance(value, list):
-        return [redacted(item) for item in value]
-    if not isinstance(value, dict):
-        return value
-    return {
-        name: REDACTED if item and "secret" in name.lower() else redacted(item)
-        for name, item in value.items()
     }

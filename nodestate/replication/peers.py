@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from nodestate.clock import Clock, IdSource
 from nodestate.config.settings import ServerConfig, is_loopback, split_address
 from nodestate.errors import ConfigError
-from nodestate.model.settings import LATEST_VERSION
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.ports import Disk, Metrics, Network, ServerAddress, Spawner
 from nodestate.raft.core import Engine
 from nodestate.raft.members import MemberEntry

@@ -14,9 +14,8 @@ from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, TooBusyError
 from nodestate.fsm import machine
 from nodestate.model.command import Command
-from nodestate.model.first_release import without_newer_fields
 from nodestate.model.outcome import IdempotencyKey, Outcome, Refused
-from nodestate.model.settings import SECOND_RELEASE_VERSION
+from nodestate.model.versions import LATEST_VERSION, without_newer_fields
 from nodestate.ports import Metrics
 from nodestate.raft import entries
 from nodestate.raft.core import NO_LEADER
@@ -129,9 +128,9 @@ class LogProposer:
         refused = machine.check(state, command)
         if refused is not None:
             return refused
-        if state.version < SECOND_RELEASE_VERSION:
-            # A server of the first release would drop these fields, and there may be one.
-            return without_newer_fields(command)
+        if state.version < LATEST_VERSION:
+            # A server of an older release would drop these fields, and there may be one.
+            return without_newer_fields(command, state.version)
         return command
 
     async def _carry_out(

@@ -19,8 +19,8 @@ from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import AGENT_PREFIX, SetDrain
 from nodestate.model.node import DrainStrategy, NodeStatus, Record
-from nodestate.model.settings import SECOND_RELEASE_VERSION
 from nodestate.model.text import NANOSECONDS
+from nodestate.model.versions import DEPLOYMENTS_VERSION
 from nodestate.rpc.call import RpcCall
 from nodestate.rpc.codec import Message, encode
 from nodestate.watch import WatchKey, record_key, table_key
@@ -67,7 +67,7 @@ async def register(call: RpcCall) -> Message:
             # A restarted agent says `initializing`, but its tasks have run all the time.
             sent = replace(sent, status=known.status.value)
     await call.wait_for_leader()
-    if call.services.view.state().version < SECOND_RELEASE_VERSION:
+    if call.services.view.state().version < DEPLOYMENTS_VERSION:
         # A new or half-upgraded cluster cannot store the node's networks yet.
         raise NoLeaderError(NO_LEADER)
     written = await agents.register(call, sent)

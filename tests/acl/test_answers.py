@@ -80,13 +80,13 @@ def test_who_is_anonymous_has_no_secret():
 
 
 def test_roles_are_shown_as_they_are_called_now(state):
-    state.put_acl_role(role(name="new"))
+    state.put(State.acl_roles, role(name="new"))
 
     assert token_stub(state, state.acl_tokens[A1]).roles == (
         RoleLink(id=R1, name="new"),
     )
 
-    state.remove_acl_role(R1)
+    state.remove(State.acl_roles, R1)
 
     assert token_answer(state, state.acl_tokens[A1]).roles is UNSET
 

@@ -18,7 +18,6 @@ from nodestate.acl.permissions import (
     policy_names,
 )
 from nodestate.acl.policies import READ_JOB, parse_policy
-from nodestate.fsm.snapshot import decode_state, encode_state
 from nodestate.model.acl import ANONYMOUS_TOKEN, ACLPolicy, RoleLink
 from nodestate.model.command import TokenWrite
 from nodestate.model.text import Timestamp
@@ -56,6 +55,7 @@ from tests.fsm.entries import (
     register,
     registration,
 )
+from tests.fsm.images import decode_state, encode_state
 
 NOW_NS = START_NS
 

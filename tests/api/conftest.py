@@ -33,7 +33,8 @@ from nodestate.model.outcome import (
     StartTimers,
     TimersAnswer,
 )
-from nodestate.model.settings import LATEST_VERSION, VERSION, StateVersion
+from nodestate.model.settings import VERSION, StateVersion
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.ports import ServerAddress
 from nodestate.storage.snapshots import DiskUpload
 from nodestate.testing.simulated.disk import MemoryDisk

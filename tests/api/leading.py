@@ -5,7 +5,7 @@ import contextlib
 
 from nodestate.config.settings import ServerConfig
 from nodestate.leader.services import SERVICE_FAILED, LeaderServices
-from nodestate.model.settings import LATEST_VERSION
+from nodestate.model.versions import LATEST_VERSION
 from tests.api.conftest import NODE_PATH, SECRET, logger_into, running_api
 from tests.api.working import add_node
 from tests.build import group_body, job_body

@@ -8,7 +8,7 @@ import pytest
 from nodestate.acl.permissions import NOTHING, Identity
 from nodestate.api.call import token_now
 from nodestate.api.routes import ROUTES
-from nodestate.fsm.state import ACL_ROLES
+from nodestate.fsm.state import ACL_ROLES, State
 from nodestate.model.acl import ANONYMOUS_TOKEN
 from nodestate.model.outcome import ReadResetFile
 from tests.api.aclworld import as_who, bootstrapped
@@ -24,7 +24,8 @@ def test_a_token_is_looked_at_as_it_is_by_now():
 
     assert token_now(state, Identity(token(modify_index=1), NOTHING)) is stored
 
-    state.remove_acl_token(A1)
+    state.remove(State.acl_tokens, A1)
+    state.remove(State.acl_secrets, A1)
 
     assert token_now(state, Identity(stored, NOTHING)) is None
     assert token_now(state, Identity(ANONYMOUS_TOKEN, NOTHING)) is ANONYMOUS_TOKEN

@@ -2,7 +2,7 @@
 
 import pytest
 
-from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS
+from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, State
 from nodestate.model.allocation import RUNNING
 from nodestate.model.command import CollectGarbage, DeregisterJob
 from nodestate.model.job import JobKey
@@ -431,7 +431,7 @@ async def test_pages_go_on_though_the_next_one_was_removed(evaluated, reverse):
     whole = await evaluated.get(f"/v1/evaluations?{reverse}")
     first = await evaluated.get(f"/v1/evaluations?per_page=1{reverse}")
     state = evaluated.replica.state()
-    state.remove_evaluation(ids[1])
+    state.remove(State.evaluations, ids[1])
     state.indexes[EVALUATIONS] += 1
 
     token = first.headers["x-nomad-nexttoken"]

@@ -686,10 +686,10 @@ def sent_with(secret, *, acl_enabled=True):
     """Return as much of a call as is looked at, where there are a token and a node."""
     state = State()
     state.acl_tokens[ACCESSOR] = ACLToken(accessor_id=ACCESSOR, type=MANAGEMENT)
-    state.put_acl_secret(ACCESSOR, Secret(TOKEN))
+    state.put_at(State.acl_secrets, ACCESSOR, Secret(TOKEN))
     key = node_key(NODE_ID)
-    state.put_node(key, Node(id=NODE_ID))
-    state.put_node_secret(key, secret_digest(SECRET))
+    state.put_at(State.nodes, key, Node(id=NODE_ID))
+    state.put_at(State.node_secrets, key, secret_digest(SECRET))
     services = SimpleNamespace(
         config=SimpleNamespace(acl_enabled=acl_enabled),
         view=SimpleNamespace(state=lambda: state),

@@ -7,6 +7,7 @@ import pytest
 from nodestate.api.call import next_page_line
 from nodestate.api.jobs import parse_token
 from nodestate.api.lists import JobRow
+from nodestate.fsm.state import State
 from nodestate.model.job import Job, JobKey
 from tests.api.conftest import NODE_ID
 from tests.api.guarding import KINDS, told
@@ -497,7 +498,7 @@ async def test_a_short_page_copies_no_more_than_it_has(api):
 
     state = api.replica.state()
     for number in range(300):
-        state.put_job(Job(id=f"{number:03}", name="web"))
+        state.put(State.jobs, Job(id=f"{number:03}", name="web"))
     state.jobs = Uncopied(state.jobs)
 
     assert len(await ids(api, "per_page=100")) == 100

@@ -165,7 +165,7 @@ def id_of(number):
 def state_of(*numbers, index=5, **fields):
     state = State()
     for number in numbers:
-        state.put_evaluation(Evaluation(id=id_of(number), **fields))
+        state.put(State.evaluations, Evaluation(id=id_of(number), **fields))
     state.indexes[EVALUATIONS] = index
     return state
 
@@ -218,7 +218,7 @@ async def test_only_what_has_changed_is_encoded_again():
     lists, state = fresh_lists(encode), state_of(*range(100))
     await lists.whole(state, "default")
 
-    state.put_evaluation(Evaluation(id=id_of(7), status="complete"))
+    state.put(State.evaluations, Evaluation(id=id_of(7), status="complete"))
     state.indexes[EVALUATIONS] = 6
     made = await lists.whole(state, "default")
 
@@ -297,7 +297,7 @@ async def test_a_list_is_of_one_moment_though_others_have_their_turn():
 
     making = asyncio.create_task(lists.whole(state, "default"))
     await asyncio.sleep(0)
-    state.put_evaluation(Evaluation(id=id_of(2000)))
+    state.put(State.evaluations, Evaluation(id=id_of(2000)))
     state.indexes[EVALUATIONS] = 6
     made = await making
 
@@ -321,7 +321,7 @@ async def test_a_short_page_copies_no_more_than_it_has():
 async def test_a_job_is_encoded_again_if_its_summary_has_changed():
     job = Job(id="web")
     state, lists = State(), Lists(FakeClock()).jobs
-    state.put_job(job)
+    state.put(State.jobs, job)
 
     before = lists.entry(jobs_table(state).records[job.key])
     again = lists.entry(jobs_table(state).records[job.key])
@@ -391,7 +391,7 @@ async def test_a_prefix_is_a_part_of_the_list():
 async def test_what_may_not_be_seen_is_not_counted_either():
     state = state_of(1, 2, 3)
     hidden = Evaluation(id=id_of(0), namespace="hidden")
-    state.put_evaluation(hidden)
+    state.put(State.evaluations, hidden)
 
     found = await page_of(state, per_page=2, sees=lambda one: one != "hidden")
 
@@ -572,8 +572,8 @@ ALLOCATION = Allocation(id="a", job_id="web", job_create_index=5, job_version=2)
 def state_with_jobs(*jobs):
     state = State()
     for job in jobs:
-        state.put_job_version(job)
-    state.put_allocation(ALLOCATION)
+        state.put(State.job_versions, job)
+    state.put(State.allocations, ALLOCATION)
     return state
 
 

@@ -5,6 +5,7 @@ from uuid import UUID
 
 import pytest
 
+from nodestate.fsm.state import State
 from nodestate.model.node import Node, NodeKey
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
 from tests.api.guarding import told
@@ -587,7 +588,7 @@ async def test_a_short_page_copies_no_more_than_it_has(api):
     state = api.replica.state()
     for number in range(300):
         key = NodeKey(f"{number:032x}")
-        state.put_node(key, Node(id=str(UUID(key))))
+        state.put_at(State.nodes, key, Node(id=str(UUID(key))))
     state.nodes = Uncopied(state.nodes)
 
     first = await api.get("/v1/nodes?per_page=100")

@@ -8,7 +8,7 @@ import pytest
 
 from nodestate.api import connections, replies
 from nodestate.api.replies import Body, Unsent, accepts_gzip
-from nodestate.fsm.state import NODES
+from nodestate.fsm.state import NODES, State
 from nodestate.model.node import HostVolume, Node, NodeKey
 from tests.api.conftest import NODE_ID, read_answer, request_bytes
 from tests.build import node_body
@@ -151,7 +151,7 @@ def put_large_nodes(api):
     for number in range(12):
         id_ = f"{number:032x}"
         volumes = {"a": HostVolume(path="x" * (1 << 20))}
-        state.put_node(NodeKey(id_), Node(id=id_, host_volumes=volumes))
+        state.put_at(State.nodes, NodeKey(id_), Node(id=id_, host_volumes=volumes))
     state.indexes[NODES] += 1
 
 

@@ -3,7 +3,7 @@
 import json
 from contextlib import suppress
 from types import UnionType
-from typing import Any, get_args, get_origin
+from typing import Annotated, Any, get_args, get_origin
 
 import msgspec
 import pytest
@@ -582,6 +582,8 @@ def test_a_damaged_body_gives_a_value_or_a_refusal(junk, place):
 
 def values_of(kind):
     """Draw any value of a type that records are made of."""
+    if get_origin(kind) is Annotated:
+        return values_of(get_args(kind)[0])
     inner = [values_of(one) for one in get_args(kind) if one is not ...]
     if isinstance(kind, UnionType):
         return st.one_of(inner)

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from nodestate.cli.snapshot_files import read_snapshot_file
 from nodestate.cli.terminal import size
 from nodestate.errors import SnapshotError
-from nodestate.fsm.snapshot import encode_pieces, encode_state
+from nodestate.fsm.snapshot import encode_pieces
 from nodestate.fsm.state import State
 from nodestate.raft.members import (
     ClusterImage,
@@ -23,6 +23,7 @@ from nodestate.raft.members import (
 from nodestate.raft.messages import Formation
 from nodestate.storage.snapshots import SnapshotEncoder, SnapshotMeta
 from tests.cli.conftest import run_command
+from tests.fsm.images import encode_state
 from tests.fsm.states import full_state
 from tests.scripted_server import Answer
 

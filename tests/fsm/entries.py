@@ -3,7 +3,6 @@
 from msgspec.structs import replace
 
 from nodestate.fsm import machine
-from nodestate.fsm.snapshot import encode_state
 from nodestate.fsm.state import State
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import (
@@ -26,6 +25,7 @@ from tests.build import (
     key,
     node,
 )
+from tests.fsm.images import encode_state
 
 START_NS = 1_700_000_000_123_456_789
 SECRET = b"s" * 32
@@ -144,11 +144,11 @@ class Log:
 
     def put_system_job(self, job_id="logs", **fields):
         job = Job(id=job_id, type=JobType.SYSTEM, priority=70, datacenters=("dc1",))
-        self.state.put_job(replace(job, **fields))
+        self.state.put(State.jobs, replace(job, **fields))
 
     def put_allocation(self, allocation_id="a1", **fields):
         allocation = Allocation(id=allocation_id, job_id="web", node_key=N1)
-        self.state.put_allocation(replace(allocation, **fields))
+        self.state.put(State.allocations, replace(allocation, **fields))
 
     def evaluated_jobs(self, eval_ids):
         return [self.state.evaluations[eval_id].job_id for eval_id in eval_ids]

@@ -1,7 +1,6 @@
 """What holds after every entry, whatever the entries are."""
 
 from nodestate.fsm import machine
-from nodestate.fsm.snapshot import encode_state
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, JOBS, NODES, State
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import Command, RegisterNodes, Registration
@@ -10,6 +9,7 @@ from nodestate.model.event import EvaluationCreated
 from nodestate.model.job import Job, JobType
 from nodestate.model.node import INELIGIBLE, NODE_EVENTS_MAX, Node, NodeStatus
 from nodestate.model.outcome import Refused
+from tests.fsm.images import encode_state
 from tests.strategies import KEYS, NOW_NS, SECRETS
 
 FIRST_INDEX = 10
@@ -24,7 +24,7 @@ def worked_state():
         Job(id="sys", namespace="b", type=JobType.SYSTEM, datacenters=("dc2",)),
         Job(id="off", type=JobType.SYSTEM, datacenters=("dc1",), stop=True),
     ):
-        state.put_job(job)
+        state.put(State.jobs, job)
     for number, job_type, client_status in (
         (0, JobType.SERVICE, "running"),
         (0, JobType.SYSTEM, "running"),
@@ -38,7 +38,7 @@ def worked_state():
             node_key=KEYS[number],
             client_status=client_status,
         )
-        state.put_allocation(allocation)
+        state.put(State.allocations, allocation)
     state.indexes[JOBS] = 3
     state.indexes[ALLOCATIONS] = 4
     statuses = (NodeStatus.READY, NodeStatus.DOWN, NodeStatus.INITIALIZING)

@@ -7,12 +7,8 @@ from nodestate.model.command import (
     UpsertNodePools,
 )
 from nodestate.model.node import NodePool
-from nodestate.model.settings import (
-    FIRST_INDEX,
-    LATEST_VERSION,
-    AutopilotSettings,
-    SchedulerSettings,
-)
+from nodestate.model.settings import FIRST_INDEX, AutopilotSettings, SchedulerSettings
+from nodestate.model.versions import LATEST_VERSION
 from tests.build import job
 from tests.fsm.entries import N3, START_NS, register, registration
 from tests.fsm.work import register_job

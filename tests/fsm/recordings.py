@@ -25,7 +25,7 @@ from nodestate.fsm.state import State
 from nodestate.model.command import RaiseVersion
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import Origin, Request
-from nodestate.model.settings import LATEST_VERSION
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.raft.entries import decode_body, encode_command
 
 FOLDER = Path(__file__).parent / "golden"

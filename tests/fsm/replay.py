@@ -9,9 +9,9 @@ from pathlib import Path
 import msgspec
 
 from nodestate.fsm import machine
-from nodestate.fsm.snapshot import digest
 from nodestate.model.command import Command
 from nodestate.model.encoding import msgpack_decoder
+from tests.fsm.images import digest
 from tests.fsm.invariants import FIRST_INDEX, worked_state
 
 COMMANDS = msgpack_decoder(Command)

@@ -14,10 +14,8 @@ from nodestate.model.command import (
     BeginRestore,
     FinishRestore,
 )
-from nodestate.model.settings import (
-    SECOND_RELEASE_VERSION,
-    VERSION,
-)
+from nodestate.model.settings import VERSION
+from nodestate.model.versions import DEPLOYMENTS_VERSION
 from tests.fsm.entries import START_NS
 
 
@@ -68,7 +66,7 @@ def restoring(state, restore_id="r"):
 
 def set_offset(saved):
     """Make the one change to a record that its restore makes."""
-    if saved.version >= SECOND_RELEASE_VERSION:
+    if saved.version >= DEPLOYMENTS_VERSION:
         saved.settings[VERSION] = replace(
             saved.settings[VERSION], agent_index_offset=START_NS // 1000
         )

@@ -11,9 +11,10 @@ from tests.fsm.test_golden import commands
 from tests.fsm.work import Working, work
 
 
-def full_state():
+def full_state(observer=None):
     """Return a state made by entries alone, but for jobs and allocations."""
     log = Working()
+    log.state.observers += [observer] if observer else []
     log.put_system_job()
     log.put_allocation()
     for made in commands():
@@ -34,6 +35,7 @@ def full_state():
     ]
     for index, (command, key, boot_id) in enumerate(requests, 5000):
         machine.apply(log.state, index, command, _request(index, key, boot_id))
+    log.state.observers.clear()
     return log.state
 
 

@@ -8,11 +8,7 @@ from msgspec.structs import replace
 from nodestate.errors import SnapshotError
 from nodestate.fsm import acl, machine
 from nodestate.fsm.acl import written_ids
-from nodestate.fsm.snapshot import (
-    decode_state,
-    encode_pieces,
-    encode_state,
-)
+from nodestate.fsm.snapshot import encode_pieces
 from nodestate.fsm.state import (
     ACL_BOOTSTRAP,
     ACL_POLICIES,
@@ -81,6 +77,7 @@ from tests.fsm.acls import (
     uuid,
 )
 from tests.fsm.entries import N1, START_NS, Log, drain, purge, register, registration
+from tests.fsm.images import decode_state, encode_state
 from tests.fsm.invariants import Before, as_stored, check
 from tests.fsm.pooling import raise_version
 from tests.fsm.saving import (
@@ -540,7 +537,7 @@ def test_whatever_is_asked_the_tables_fit_each_other(commands):
 
     loaded = load(pieces_of(state))
     for again in (decode_state(encode_state(state)), loaded):
-        for name in State.__slots__:
+        for name in vars(State()):
             assert getattr(again, name) == getattr(state, name), name
     assert state.acl_tokens.keys() == state.acl_secrets.keys()
     assert {r.name: r.id for r in state.acl_roles.values()} == state.acl_role_ids

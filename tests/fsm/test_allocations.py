@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm.allocations import group_budget, is_forced, is_unfinished
+from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     TASK_EVENTS_MAX,
     Allocation,
@@ -242,15 +243,18 @@ def test_two_failures_of_a_job_call_for_one_evaluation(log):
 @pytest.mark.row("AL4")
 def test_a_failure_with_no_attempts_left_calls_for_none(log):
     events = (RescheduleEvent(reschedule_time=START_NS - 1),)
-    log.state.put_allocation(
-        replace(log.alloc("a-1"), reschedule_tracker=RescheduleTracker(events=events))
+    log.state.put(
+        State.allocations,
+        replace(log.alloc("a-1"), reschedule_tracker=RescheduleTracker(events=events)),
     )
 
     assert log.accept(report(reported("a-1", "failed"))).eval_ids == ()
 
 
 def test_a_failure_that_is_planned_for_calls_for_none(log):
-    log.state.put_allocation(replace(log.alloc("a-1"), followup_eval_id="later"))
+    log.state.put(
+        State.allocations, replace(log.alloc("a-1"), followup_eval_id="later")
+    )
 
     assert log.accept(report(reported("a-1", "failed"))).eval_ids == ()
 

@@ -5,8 +5,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm import machine
-from nodestate.fsm.snapshot import encode_pieces, encode_state
-from nodestate.fsm.state import SECOND_RELEASE_TABLES
+from nodestate.fsm.snapshot import encode_pieces
 from nodestate.model.command import (
     AdvanceDeployments,
     FailDeployment,
@@ -23,11 +22,12 @@ from nodestate.model.deployment import (
     FAILED_UNHEALTHY,
     NEEDS_PROMOTION,
 )
-from nodestate.model.first_release import FIELD_COUNTS
 from nodestate.model.job import Scaling
 from nodestate.model.outcome import NOT_YET, Accepted, RefusalCode, Refused
 from nodestate.planning.garbage import ANY_AGE, plan_garbage
+from tests.fsm.images import encode_state
 from tests.fsm.saving import restoring
+from tests.model.test_versions import FIRST_RELEASE
 from tests.planning.clusters import JOB
 from tests.planning.rolling import (
     DEADLINE_S,
@@ -308,8 +308,10 @@ def test_until_the_upgrade_is_complete_nothing_shows_that_old_servers_do_not_kno
         cluster.state, ScaleJob(at_ns=1, key=JOB, group="web", seed=b"")
     )
 
-    assert head["fields"] == FIELD_COUNTS
-    assert {*head["indexes"], *head["counts"]}.isdisjoint(SECOND_RELEASE_TABLES)
+    assert head["fields"] == FIRST_RELEASE
+    assert {*head["indexes"], *head["counts"]}.isdisjoint(
+        {"deployments", "scaling_policies", "scaling_events"}
+    )
     assert refused == Refused(RefusalCode.CONFLICT, NOT_YET)
 
 

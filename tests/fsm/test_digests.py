@@ -8,19 +8,17 @@ from msgspec.structs import replace
 
 from nodestate.fsm import machine
 from nodestate.fsm.digests import (
-    FORM,
     RECORDS_PER_STEP,
     Digester,
     digest_of_all,
     table_digests,
 )
-from nodestate.fsm.snapshot import decode_state, encode_state
 from nodestate.fsm.state import State
-from nodestate.fsm.tables import TABLES
-from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job
+from nodestate.model.node import NodePool
 from tests.build import key, node
 from tests.fsm.entries import N1, N2, N3
+from tests.fsm.images import decode_state, encode_state
 from tests.fsm.invariants import FIRST_INDEX, worked_state
 from tests.fsm.states import full_state
 from tests.strategies import sequences
@@ -45,20 +43,23 @@ def differing(one, other):
 def test_every_table_has_one_behind_the_form():
     names = [name for name, _ in table_digests(full_state())]
 
-    assert names == [FORM, *(table.name for table in TABLES)]
+    assert names[0].startswith("form-")
+    assert names[1:] == [table.name for table in State.tables]
     assert len(set(dict(table_digests(full_state())).values())) == len(names)
 
 
 def test_every_index_is_that_of_a_table():
-    assert State().indexes.keys() <= {table.name for table in TABLES}
+    assert State().indexes.keys() <= {table.name for table in State.tables}
 
 
 CHANGES = {
-    "nodes": lambda state: state.put_node(N2, replace(state.nodes[N2], name="other")),
+    "nodes": lambda state: state.put_at(
+        State.nodes, N2, replace(state.nodes[N2], name="other")
+    ),
     "node_secrets": lambda state: state.node_secrets.update({N2: b"other"}),
-    "jobs": lambda state: state.put_job(Job(id="other")),
-    "allocations": lambda state: state.put_allocation(
-        replace(state.allocations["a1"], client_status="lost")
+    "jobs": lambda state: state.put(State.jobs, Job(id="other")),
+    "allocations": lambda state: state.put(
+        State.allocations, replace(state.allocations["a1"], client_status="lost")
     ),
     "evaluations": lambda state: state.evaluations.popitem(),
     "sessions": lambda state: setattr(state.sessions["A", "boot"], "floor", 9),
@@ -79,7 +80,7 @@ CHANGES = {
 }
 
 
-@pytest.mark.parametrize("name", [table.name for table in TABLES])
+@pytest.mark.parametrize("name", [table.name for table in State.tables])
 def test_a_change_shows_in_its_table_alone(name):
     state = full_state()
     digester = Digester()
@@ -151,14 +152,14 @@ def test_only_what_has_changed_is_encoded_again(sums):
     sums.count = 0
     digest_with(digester, state.shallow_copy())
     unchanged = sums.count
-    state.put_node(key(0), node(key(0)))
-    state.put_node(N2, replace(state.nodes[N2], name="other"))
-    state.remove_node(N1)
+    state.put_at(State.nodes, key(0), node(key(0)))
+    state.put_at(State.nodes, N2, replace(state.nodes[N2], name="other"))
+    state.remove(State.nodes, N1)
     sums.count = 0
     digest_with(digester, state)
 
     # One for each table, and for each session what is made anew to list it.
-    assert unchanged == len(TABLES) + len(state.sessions)
+    assert unchanged == 1 + len(State.tables) + len(state.sessions)
     assert sums.count == unchanged + 2
 
 
@@ -166,7 +167,7 @@ def test_a_table_that_loses_its_oldest_is_not_encoded_again(sums):
     state = full_state()
     kept = next(iter(state.idempotency_keys.values()))
     for number in range(4 * RECORDS_PER_STEP):
-        state.put_idempotency_key(("anonymous", str(number)), kept)
+        state.put_at(State.idempotency_keys, ("anonymous", str(number)), kept)
     digester = Digester()
     digest_with(digester, state)
     sums.count = 0
@@ -174,8 +175,8 @@ def test_a_table_that_loses_its_oldest_is_not_encoded_again(sums):
     unchanged = sums.count
 
     for _ in range(2 * RECORDS_PER_STEP):
-        state.drop_oldest_idempotency_key()
-    state.put_idempotency_key(("anonymous", "new"), kept)
+        state.remove(State.idempotency_keys, state.idempotency_order[0])
+    state.put_at(State.idempotency_keys, ("anonymous", "new"), kept)
     sums.count = 0
     digests, _ = digest_with(digester, state)
 
@@ -188,7 +189,7 @@ def test_what_is_remembered_is_one_generation(monkeypatch):
     digester = Digester()
     for _ in range(3):
         digest_with(digester, state)
-    state.remove_node(N3)
+    state.remove(State.nodes, N3)
     digest_with(digester, state)
 
     remembered = digester._remembered["nodes"]
@@ -199,8 +200,8 @@ def test_what_is_remembered_is_one_generation(monkeypatch):
 def test_others_have_their_turn():
     state = State()
     for number in range(10 * RECORDS_PER_STEP):
-        state.put_node(key(number), node(key(number)))
-        state.evaluations[str(number)] = Evaluation(id=str(number))
+        state.put_at(State.nodes, key(number), node(key(number)))
+        state.put(State.node_pools, NodePool(name=str(number)))
 
     _, count = digest_with(Digester(), state)
 

@@ -3,7 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from nodestate.fsm.snapshot import encode_state
 from nodestate.model.command import (
     CompletedDrain,
 )
@@ -40,6 +39,7 @@ from tests.fsm.entries import (
     status,
     stop_drain,
 )
+from tests.fsm.images import encode_state
 from tests.steps import finish
 
 LATER_NS = START_NS + 30 * SECOND_NS

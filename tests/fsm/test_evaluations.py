@@ -59,7 +59,7 @@ def change_to(evaluation):
 
 def with_allocation(**fields):
     state = State()
-    state.put_allocation(allocation(**fields))
+    state.put(State.allocations, allocation(**fields))
     return state
 
 
@@ -122,8 +122,11 @@ def test_a_finished_allocation_concerns_nobody(kind, desired, client, is_made):
 )
 def test_a_system_job_is_concerned_where_it_wants_to_run(fields, is_made):
     state = State()
-    state.put_job(
-        Job(**{"id": "logs", "type": JobType.SYSTEM, "datacenters": ("dc1",), **fields})
+    state.put(
+        State.jobs,
+        Job(
+            **{"id": "logs", "type": JobType.SYSTEM, "datacenters": ("dc1",), **fields}
+        ),
     )
 
     assert bool(decide(state)) is is_made
@@ -133,19 +136,21 @@ def test_a_system_job_is_concerned_where_it_wants_to_run(fields, is_made):
 def test_each_job_is_asked_for_once_and_in_order():
     state = State()
     for job_id in ("z", "a"):
-        state.put_job(Job(id=job_id, type=JobType.SYSTEM, datacenters=("dc1",)))
-    state.put_job(
-        Job(id="b", namespace="apps", type=JobType.SYSTEM, datacenters=("dc1",))
+        state.put(State.jobs, Job(id=job_id, type=JobType.SYSTEM, datacenters=("dc1",)))
+    state.put(
+        State.jobs,
+        Job(id="b", namespace="apps", type=JobType.SYSTEM, datacenters=("dc1",)),
     )
     for number, job_id in enumerate(("z", "web", "web")):
-        state.put_allocation(
+        state.put(
+            State.allocations,
             Allocation(
                 id=f"a{number}",
                 job_id=job_id,
                 job_type=JobType.SYSTEM,
                 job_priority=number,
                 node_key=N1,
-            )
+            ),
         )
 
     made = decide(state)

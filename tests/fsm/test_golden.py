@@ -19,7 +19,6 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm import machine
-from nodestate.fsm.snapshot import decode_state, digest, encode_state
 from nodestate.model.command import AbandonRestore, Command, CompletedDrain
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.node import (
@@ -66,6 +65,7 @@ from tests.fsm.entries import (
     status,
     stop_drain,
 )
+from tests.fsm.images import decode_state, digest, encode_state
 from tests.fsm.pooling import pool_commands
 from tests.fsm.saving import restoring
 from tests.fsm.work import Working, work

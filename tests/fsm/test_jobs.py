@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.fsm.jobs import is_same_spec
+from nodestate.fsm.state import State
 from nodestate.model.allocation import AllocMetric
 from nodestate.model.job import (
     JOB_VERSIONS_MAX,
@@ -419,7 +420,7 @@ def test_numbers_that_stay_are_not_written():
 def test_a_job_that_no_entry_registered_is_left_alone():
     """States of before there were jobs have such; their entries do what they did."""
     log = WorkLog()
-    log.state.put_job(job())
+    log.state.put(State.jobs, job())
 
     log.accept(mark())
     log.put_allocation("a-1", node_key=N1, task_group="g")

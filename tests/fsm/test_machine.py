@@ -5,8 +5,7 @@ from typing import get_args
 import pytest
 
 from nodestate.fsm import machine
-from nodestate.fsm.snapshot import encode_state
-from nodestate.fsm.state import TABLES, State
+from nodestate.fsm.state import State
 from nodestate.model.command import (
     BootstrapACL,
     Command,
@@ -63,6 +62,7 @@ from tests.fsm.entries import (
     status,
     stop_drain,
 )
+from tests.fsm.images import encode_state
 
 NODE_EVENTS = (
     NodeRegistered,
@@ -289,7 +289,7 @@ def test_every_command_has_one_way_in():
 def test_every_event_is_written_to_a_table():
     """A restore has no table: it swaps all as one."""
     assert machine.EVOLVE.keys() == {*get_args(Event)} - {StateRestored}
-    assert {event.table for event in machine.EVOLVE} == set(TABLES)
+    assert {event.table for event in machine.EVOLVE} == State().indexes.keys()
 
 
 def test_a_node_twice_in_a_batch_has_its_jobs_looked_at_once():

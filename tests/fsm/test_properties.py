@@ -14,12 +14,12 @@ import pytest
 from hypothesis import HealthCheck, given, settings, strategies as st
 
 from nodestate.fsm import machine
-from nodestate.fsm.snapshot import decode_state, encode_state
 from nodestate.fsm.state import EVALUATIONS, NODES, State
 from nodestate.model.command import RegisterNodes
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.outcome import Accepted
 from nodestate.planning.drains import drain_commands, plan_drains
+from tests.fsm.images import decode_state, encode_state
 from tests.fsm.invariants import FIRST_INDEX, Before, as_stored, check, worked_state
 from tests.fsm.replay import digests
 from tests.fsm.saving import load, pieces_of, restoring, set_offset

@@ -6,7 +6,6 @@ from msgspec.structs import replace
 
 from nodestate.fsm import machine, requests
 from nodestate.fsm.machine import Applied
-from nodestate.fsm.snapshot import decode_state, encode_state
 from nodestate.fsm.state import State
 from nodestate.model.command import (
     CollectGarbage,
@@ -33,6 +32,7 @@ from tests.fsm.entries import (
     register,
     registration,
 )
+from tests.fsm.images import decode_state, encode_state
 from tests.fsm.invariants import FIRST_INDEX, as_stored, worked_state
 from tests.fsm.pooling import raise_version
 from tests.fsm.saving import restoring

@@ -9,14 +9,14 @@ from msgspec.structs import replace
 from nodestate.fsm import machine, restores
 from nodestate.fsm.digests import table_digests
 from nodestate.fsm.machine import EVERYTHING, Applied
-from nodestate.fsm.restores import RESTORED, UNDER_WAY, UNKNOWN
-from nodestate.fsm.snapshot import encode_state
+from nodestate.fsm.restores import UNDER_WAY, UNKNOWN
 from nodestate.fsm.state import BOOTSTRAP_KEY, State
 from nodestate.model.acl import ACLBootstrap
 from nodestate.model.event import StateRestored
 from nodestate.model.outcome import Accepted, Origin, RefusalCode, Refused, Request
 from tests.build import key
 from tests.fsm.entries import N1, N2, drain, register, registration
+from tests.fsm.images import encode_state
 from tests.fsm.invariants import worked_state
 from tests.fsm.pooling import raise_version
 from tests.fsm.saving import (
@@ -30,9 +30,8 @@ from tests.fsm.saving import (
     set_offset,
 )
 from tests.fsm.states import full_state
-from tests.fsm.test_tables import APART
 
-KEPT = {"sessions", "idempotency_keys", "idempotency_order"}
+KEPT = {"sessions", "session_outcomes", "idempotency_keys", "idempotency_order"}
 
 
 class Replica:
@@ -77,10 +76,6 @@ def replica():
 # Restored
 
 
-def test_every_part_of_a_state_is_swapped_or_kept():
-    assert {*RESTORED, *KEPT, *APART} == set(State.__slots__)
-
-
 def test_the_saved_state_takes_the_place_of_what_was_there():
     saved = full_state()
     replica = Replica(index=10_000)
@@ -91,7 +86,7 @@ def test_the_saved_state_takes_the_place_of_what_was_there():
     assert applied.outcome == Accepted(index=replica.index, node_count=len(saved.nodes))
     assert applied.events == (StateRestored("r"),)
     set_offset(saved)
-    for name in RESTORED:
+    for name in {part.name for part in State.parts} - KEPT:
         assert getattr(replica.state, name) == getattr(saved, name), name
     assert set(replica.state.indexes.values()) == {replica.index}
     assert not replica.state.is_restoring

@@ -8,12 +8,12 @@ from nodestate.fsm.state import NODE_POOLS, SETTINGS
 from nodestate.model.event import NodePoolUpserted, SettingUpdated
 from nodestate.model.outcome import NOT_YET, RefusalCode, Refused
 from nodestate.model.settings import (
-    LATEST_VERSION,
     VERSION,
     AutopilotSettings,
     SchedulerSettings,
     StateVersion,
 )
+from nodestate.model.versions import LATEST_VERSION
 from tests.build import job, key
 from tests.fsm.entries import N1, N2, N3, Log, register, registration
 from tests.fsm.pooling import put_pools, raise_version, update_setting

@@ -10,20 +10,17 @@ from msgspec.structs import replace
 from nodestate.errors import SnapshotError
 from nodestate.fsm import snapshot as pieces_module
 from nodestate.fsm.snapshot import (
-    FORMAT_VERSION,
     RECORDS_PER_PIECE,
     StateLoader,
-    decode_state,
-    digest,
     encode_pieces,
-    encode_state,
+    record_fields,
 )
 from nodestate.fsm.state import State
-from nodestate.fsm.tables import FIELDS
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.evaluation import Evaluation
-from nodestate.model.node import NodeStatus
-from nodestate.model.settings import LATEST_VERSION, StateVersion
+from nodestate.model.node import NodePool, NodeStatus
+from nodestate.model.settings import StateVersion
+from nodestate.model.versions import LATEST_VERSION
 from tests.build import key, node
 from tests.conformance.rows import rows
 from tests.fsm.entries import (
@@ -38,6 +35,7 @@ from tests.fsm.entries import (
     register,
     registration,
 )
+from tests.fsm.images import FORMAT_VERSION, decode_state, digest, encode_state
 from tests.fsm.saving import (
     load,
     pieces_of,
@@ -45,6 +43,8 @@ from tests.fsm.saving import (
 from tests.fsm.states import full_state
 from tests.fsm.test_golden import WHOLE
 from tests.fsm.work import WEB, WorkLog, placement, register_job, stop_job
+
+FIELDS = record_fields(State.tables, LATEST_VERSION)
 
 
 def full_log():
@@ -80,7 +80,7 @@ def test_a_restored_state_is_the_one_that_was_written():
 
     restored = decode_state(encode_state(state))
 
-    for name in State.__slots__:
+    for name in vars(State()):
         assert getattr(restored, name) == getattr(state, name), name
     assert encode_state(restored) == encode_state(state)
 
@@ -92,12 +92,13 @@ def test_an_empty_state_survives():
 def test_the_way_to_a_state_does_not_show():
     one, other = State(), State()
     for node_key in (N1, N2, N3):
-        one.put_node(node_key, node(node_key, meta={"a": "1", "b": "2"}))
+        one.put_at(State.nodes, node_key, node(node_key, meta={"a": "1", "b": "2"}))
         one.node_secrets[node_key] = b"s"
     for node_key in (N3, key(4), N1, N2):
-        other.put_node(node_key, node(node_key, meta={"b": "2", "a": "1"}))
+        other.put_at(State.nodes, node_key, node(node_key, meta={"b": "2", "a": "1"}))
         other.node_secrets[node_key] = b"s"
-    other.remove_node(key(4))
+    other.remove(State.nodes, key(4))
+    other.remove(State.node_secrets, key(4))
 
     assert encode_state(one) == encode_state(other)
 
@@ -154,7 +155,7 @@ def wide_state():
     """A state whose nodes take three pieces."""
     state = State()
     for number in range(2 * RECORDS_PER_PIECE + 1):
-        state.put_node(key(number), node(key(number)))
+        state.put_at(State.nodes, key(number), node(key(number)))
     return state
 
 
@@ -167,7 +168,7 @@ def test_a_state_comes_back_as_it_was():
 
     restored = load(pieces_of(state))
 
-    for name in State.__slots__:
+    for name in vars(State()):
         assert getattr(restored, name) == getattr(state, name), name
     assert pieces_of(restored) == pieces_of(state)
 
@@ -181,12 +182,16 @@ def test_the_way_to_a_state_does_not_show_in_pieces():
     one, other = State(), State()
     for number in range(500):
         evaluation = Evaluation(id=f"{number:05d}")
-        one.put_evaluation(evaluation)
-        other.evaluations[f"{499 - number:05d}"] = Evaluation(id=f"{499 - number:05d}")
+        one.put(State.evaluations, evaluation)
+        other.put(State.evaluations, Evaluation(id=f"{499 - number:05d}"))
     for number in (1, 2):
-        one.put_node(key(number), node(key(number), meta={"a": "1", "b": "2"}))
-        other.put_node(
-            key(3 - number), node(key(3 - number), meta={"b": "2", "a": "1"})
+        one.put_at(
+            State.nodes, key(number), node(key(number), meta={"a": "1", "b": "2"})
+        )
+        other.put_at(
+            State.nodes,
+            key(3 - number),
+            node(key(3 - number), meta={"b": "2", "a": "1"}),
         )
 
     assert pieces_of(one) == pieces_of(other)
@@ -202,7 +207,9 @@ def test_no_piece_has_many_bytes(monkeypatch):
     monkeypatch.setattr(pieces_module, "PIECE_BYTES", 1500)
     state = full_state()
     for number in range(200):
-        state.put_node(key(number), node(key(number), name="x" * (number % 7) * 300))
+        state.put_at(
+            State.nodes, key(number), node(key(number), name="x" * (number % 7) * 300)
+        )
     one_record = max(len(MSGPACK.encode(one)) for one in state.nodes.values())
 
     pieces = pieces_of(state)
@@ -223,7 +230,7 @@ def test_what_is_nested_without_end_is_refused():
 def test_a_piece_may_be_a_pause_without_content():
     state = State()
     for number in range(5000):
-        state.evaluations[str(number)] = Evaluation(id=str(number))
+        state.put(State.node_pools, NodePool(name=str(number)))
 
     assert b"" in list(encode_pieces(state))
 

@@ -6,63 +6,51 @@ import pytest
 
 from nodestate.errors import SnapshotError
 from nodestate.fsm.state import State
-from nodestate.fsm.tables import RUN_KEYS, TABLES, in_order
+from nodestate.fsm.tables import RUN_KEYS, Change, in_order
+from nodestate.model.node import NodePool
 from tests.fsm.states import full_state
-
-# What can be made again from the tables.
-DERIVED = {
-    "node_keys",
-    "draining_keys",
-    "job_keys",
-    "allocation_ids",
-    "evaluation_ids",
-    "evaluation_creations",
-    "system_job_keys",
-    "versions_by_job",
-    "work_by_job",
-    "usage_by_node",
-    "allocations_by_node",
-    "allocations_by_job",
-    "allocations_by_version",
-    "allocations_by_evaluation",
-    "evaluations_by_job",
-    "blocked_ids",
-    "deployment_ids",
-    "deployment_creations",
-    "deployments_by_job",
-    "active_deployment_ids",
-    "idempotency_order",
-    "accessors_by_secret",
-    "nodes_by_secret",
-    "acl_role_ids",
-}
-# What is not a table of records, and is written apart.
-APART = {"indexes", "restore"}
-
-
-def test_every_table_of_the_state_is_on_the_list():
-    """Each table that loses its records is missed by some line of the list."""
-    for name in set(State.__slots__) - DERIVED - APART:
-        state = full_state()
-        before = [table.count(state) for table in TABLES]
-        getattr(state, name).clear()
-        assert [table.count(state) for table in TABLES] != before, name
 
 
 def test_a_table_that_is_put_back_has_the_same_records():
     state, other = full_state(), State()
 
-    for table in TABLES:
+    for table in State.tables:
         items = [item for item in table.items(state) if item is not None]
         assert len(items) == table.count(state) > 0, table.name
-        table.put(other, items)
+        table.load(other, items)
 
-    for name in set(State.__slots__) - APART:
+    for name in (part.name for part in State.parts):
         assert getattr(other, name) == getattr(state, name), name
 
 
-def test_names_are_each_their_own():
-    assert len({table.name for table in TABLES}) == len(TABLES)
+def test_observers_hear_of_each_record_before_and_after():
+    state, changes = State(), []
+    state.observers.append(changes.append)
+    first, second = NodePool(name="gpu"), NodePool(name="gpu", description="fast")
+
+    state.put(State.node_pools, first)
+    state.put(State.node_pools, second)
+    state.remove(State.node_pools, "gpu")
+    state.remove(State.node_pools, "gpu")
+
+    pairs = (None, first), (first, second), (second, None)
+    assert changes == [Change("node_pools", "gpu", *pair) for pair in pairs]
+    assert state.shallow_copy().observers == []
+
+
+def test_the_changes_are_a_complete_record_of_what_entries_did():
+    """Events are not: a purge also drops a summary, and old versions go without one."""
+    tables = {table.name: {} for table in State.tables if table.is_restored}
+
+    def follow(change):
+        records = tables.get(change.table)
+        if records is not None:
+            assert records.pop(change.key, None) is change.before
+            records.update({} if change.after is None else {change.key: change.after})
+
+    state = full_state(observer=follow)
+
+    assert tables == {name: getattr(state, name) for name in tables}
 
 
 def test_sorting_takes_breath_between_runs():
@@ -78,8 +66,8 @@ def test_sorting_takes_breath_between_runs():
 
 def test_a_key_that_is_there_twice_is_refused():
     state = full_state()
-    (table,) = [table for table in TABLES if table.name == "idempotency_keys"]
+    (table,) = [table for table in State.tables if table.name == "idempotency_keys"]
     items = [item for item in table.items(state) if item is not None]
 
     with pytest.raises(SnapshotError, match="is there twice"):
-        table.put(state, items)
+        table.load(state, items)

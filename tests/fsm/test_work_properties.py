@@ -9,9 +9,7 @@ from msgspec.structs import replace
 from nodestate.fsm import machine
 from nodestate.fsm.capacity import room_left
 from nodestate.fsm.keys import evaluation_allocations_key, keys_of
-from nodestate.fsm.snapshot import decode_state, encode_state
 from nodestate.fsm.state import State
-from nodestate.fsm.tables import TABLES
 from nodestate.model.allocation import (
     DeploymentStatus,
     DesiredTransition,
@@ -36,6 +34,7 @@ from tests import build
 from tests.build import group, key
 from tests.fsm import entries, work
 from tests.fsm.entries import SECRET
+from tests.fsm.images import decode_state, encode_state
 from tests.fsm.invariants import as_stored
 from tests.fsm.work import ROOM, resources
 
@@ -181,10 +180,10 @@ class Seen:
 def check_state(state):
     """Hold a state to itself: indexes, statuses, versions and links."""
     again = decode_state(encode_state(state))
-    for name in State.__slots__:
+    for name in vars(State()):
         if name != "restore":
             assert getattr(again, name) == getattr(state, name), name
-    for table in TABLES:
+    for table in State.tables:
         assert table.count(again) == table.count(state)
     for job in state.jobs.values():
         assert job.status is expected_status(state, job)

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from nodestate.errors import RequestError
 from nodestate.jobspec.rules import complete_job
 from nodestate.model.encoding import encode_json
-from nodestate.model.first_release import has_newer_fields
 from nodestate.model.job import (
     Affinity,
     EphemeralDisk,
@@ -26,6 +25,7 @@ from nodestate.model.job import (
     VolumeRequest,
 )
 from nodestate.model.node import NetworkResource
+from nodestate.model.versions import without_newer_fields
 
 S = 1_000_000_000
 MINIMAL = {
@@ -286,7 +286,7 @@ def test_a_recorded_job_becomes_what_the_recorded_server_made_of_it():
 
     # The recorded server is of a version without pools, and without the newer fields.
     assert made.pop("NodePool") == "default"
-    assert not has_newer_fields(job)
+    assert without_newer_fields(job, 3) == job
     assert made.keys() == recorded["shown"].keys()
     shown = {name: recorded["shown"][name] for name in made.keys() - OURS}
     assert with_keys_of(shown, made) == shown

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.fsm.state import State
 from nodestate.leader.drainer import IDLE_S_MAX, REST_S_MIN, Drainer, DrainMetrics
 from nodestate.model.allocation import Allocation, DeploymentStatus
 from nodestate.model.command import CompleteDrains, SetDrain
@@ -111,7 +112,7 @@ def place(world, count, number=1, **fields):
     group = TaskGroup(name="g", count=count, migrate=MigrateStrategy(max_parallel=1))
     job = Job(id="job", name="job", datacenters=("dc1",), task_groups=(group,))
     state = world.replica.state()
-    state.put_job(job)
+    state.put(State.jobs, job)
     known = {
         "job_id": "job",
         "node_key": key_of(number),
@@ -121,7 +122,7 @@ def place(world, count, number=1, **fields):
     }
     made = [Allocation(id=f"a{one}", **(known | fields)) for one in range(count)]
     for one in made:
-        state.put_allocation(one)
+        state.put(State.allocations, one)
     return made
 
 

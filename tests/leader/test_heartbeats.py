@@ -6,6 +6,7 @@ import pytest
 
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.fsm.state import State
 from nodestate.leader.heartbeats import (
     MISSED_BATCH_MAX,
     STANDSTILL_S_MAX,
@@ -438,8 +439,8 @@ async def test_settings_are_used():
 async def test_a_node_that_is_back_asks_for_its_system_jobs(world, services):
     world.register(1, status=NodeStatus.DOWN)
     anywhere = world.node(1).datacenter
-    world.replica.state().put_job(
-        Job(id="s", type=JobType.SYSTEM, datacenters=(anywhere,))
+    world.replica.state().put(
+        State.jobs, Job(id="s", type=JobType.SYSTEM, datacenters=(anywhere,))
     )
 
     answer = await beat(services, 1)

@@ -22,7 +22,7 @@ from nodestate.model.command import (
     RaiseVersion,
 )
 from nodestate.model.outcome import Accepted, IdempotencyKey
-from nodestate.model.settings import LATEST_VERSION
+from nodestate.model.versions import LATEST_VERSION
 from tests.fsm.states import full_state
 
 SILENCE_S = SILENT_LOOKS_MAX * LOOK_S

@@ -27,8 +27,9 @@ from nodestate.model.command import (
 from nodestate.model.evaluation import Evaluation, PlanResult
 from nodestate.model.job import JobKey, JobType
 from nodestate.model.outcome import Accepted
-from nodestate.model.settings import LATEST_VERSION, SchedulerSettings
+from nodestate.model.settings import SchedulerSettings
 from nodestate.model.text import Timestamp
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.plan import compute_plan
 from nodestate.planning.reconcile import find_vacancies
 from tests.fakes import FakeMetrics, settle
@@ -81,7 +82,7 @@ class Office(Clients):
             "create_index": index,
             "modify_index": index,
         }
-        self.state.put_evaluation(Evaluation(**(known | fields)))
+        self.state.put(State.evaluations, Evaluation(**(known | fields)))
         self.evaluate_nothing()
 
     def evaluate_nothing(self):
@@ -376,7 +377,7 @@ async def test_who_lost_to_others_is_tried_every_minute(office):
     await office.run(1)
     evaluation = office.only("blocked")
     changed = replace(evaluation, triggered_by="max-plan-attempts")
-    office.state.put_evaluation(changed)
+    office.state.put(State.evaluations, changed)
     await office.stop()
     office.start()
     await office.run(1)
@@ -409,7 +410,7 @@ async def test_a_state_from_a_snapshot_is_read_from_the_beginning(office):
     office.add(roomy(1))
     await office.run()
     other = State()
-    other.put_evaluation(Evaluation(id="e", job_id="gone", create_index=1))
+    other.put(State.evaluations, Evaluation(id="e", job_id="gone", create_index=1))
     office.world.replica._state = office.state = other
     office.evaluate_nothing()
     await office.run()

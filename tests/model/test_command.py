@@ -19,8 +19,9 @@ from nodestate.model.evaluation import (
 )
 from nodestate.model.job import Job, JobKey, JobVersionKey
 from nodestate.model.node import Node, NodeEvent, NodeKey, NodePool, NodeStatus
-from nodestate.model.settings import LATEST_VERSION, AutopilotSettings
+from nodestate.model.settings import AutopilotSettings
 from nodestate.model.text import Timestamp
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.secret import Secret
 
 DECODER = msgpack_decoder(c.Command)

@@ -31,9 +31,9 @@ def state_of(nodes, allocations=()):
     """A state with the nodes under the keys 1, 2, …, in their order."""
     state = State()
     for number, each in enumerate(nodes, 1):
-        state.put_node(key(number), each)
+        state.put_at(State.nodes, key(number), each)
     for placed in allocations:
-        state.put_allocation(placed)
+        state.put(State.allocations, placed)
     return state
 
 

@@ -7,7 +7,7 @@ from nodestate.model.allocation import DeploymentStatus
 from nodestate.model.command import AdvanceDeployments, RaiseVersion
 from nodestate.model.job import DEFAULT_UPDATE
 from nodestate.model.node import NodeStatus
-from nodestate.model.settings import LATEST_VERSION
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.deployments import plan_deployments, view_deployment
 from nodestate.planning.garbage import ANY_AGE, plan_garbage
 from tests.planning.clusters import JOB, Cluster, roomy

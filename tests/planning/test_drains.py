@@ -55,11 +55,11 @@ class World:
 
     def add_job(self, kind, *groups):
         made = job(*groups, kind=kind, id=str(kind))
-        self.state.put_job(made)
+        self.state.put(State.jobs, made)
         return made
 
     def put(self, number, one):
-        self.state.put_node(key_of(number), one)
+        self.state.put_at(State.nodes, key_of(number), one)
 
     def add(self, count, number=1, kind=SERVICE, **fields):
         """Add allocations to a node; they run and are healthy unless said otherwise."""
@@ -75,7 +75,7 @@ class World:
                 "create_index": self._allocation_count,
                 "job_create_index": 100,
             }
-            self.state.put_allocation(Allocation(**(made | fields)))
+            self.state.put(State.allocations, Allocation(**(made | fields)))
             self._allocation_count += 1
         return self
 
@@ -225,7 +225,9 @@ def test_two_nodes_share_one_group():
 
 def test_a_job_that_was_purged_holds_up_only_what_runs():
     world = World().add(1)
-    world.state.remove_job(next(key for key in world.state.jobs if key[1] == "service"))
+    world.state.remove(
+        State.jobs, next(key for key in world.state.jobs if key[1] == "service")
+    )
 
     assert world.plan() == DrainPlan(next_deadline_ns=LATER.ns)
 
@@ -332,19 +334,21 @@ def test_what_a_group_waits_for(world, waits):
 def test_a_group_without_room_says_so(is_again):
     world = World().add(9)
     failed = {"web": AllocMetric()}
-    world.state.put_evaluation(
+    world.state.put(
+        State.evaluations,
         Evaluation(
             id="e1", job_id="service", status="complete", failed_tg_allocs=failed
-        )
+        ),
     )
-    world.state.put_evaluation(
+    world.state.put(
+        State.evaluations,
         Evaluation(
             id="e2",
             job_id="service",
             status="blocked",
             previous_eval="" if is_again else "e1",
             failed_tg_allocs=failed if is_again else None,
-        )
+        ),
     )
 
     assert world.group().waits is Waits.ROOM

@@ -5,6 +5,7 @@ import uuid
 import pytest
 from msgspec.structs import replace
 
+from nodestate.fsm.state import State
 from nodestate.model.command import ApplyPlan, MarkAllocations
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.evaluation import Evaluation, Trigger
@@ -147,7 +148,7 @@ def test_all_at_once_is_the_plans():
 def test_numbers_are_what_becomes_of_the_group():
     cluster = Cluster().add(roomy(1)).register(job(group(count=3))).settle()
     first, *_ = cluster.live()
-    cluster.state.put_allocation(replace(first, desired_transition=MARK))
+    cluster.state.put(State.allocations, replace(first, desired_transition=MARK))
 
     computed = finish(compute_plan(attempt(cluster)))
 

@@ -6,7 +6,6 @@ import pytest
 
 from cluster.checkers.rollouts import check_entry, unfinished_deployments
 from nodestate.fsm import machine
-from nodestate.fsm.snapshot import decode_state, encode_state
 from nodestate.model.command import (
     FailDeployment,
     MissHeartbeats,
@@ -17,6 +16,7 @@ from nodestate.model.command import (
 )
 from nodestate.model.job import Constraint, MigrateStrategy, version_key
 from nodestate.model.node import NodeStatus
+from tests.fsm.images import decode_state, encode_state
 from tests.planning.clusters import JOB, roomy
 from tests.planning.rolling import DEADLINE_S, Rolling, service, with_group
 from tests.planning.works import SECOND_NS

@@ -5,7 +5,7 @@ from hypothesis import given, settings, strategies as st
 from msgspec.structs import replace
 
 from nodestate.fsm.capacity import room_left
-from nodestate.fsm.state import NODES
+from nodestate.fsm.state import NODES, State
 from nodestate.model.job import Affinity, Constraint, Job, JobType, Spread
 from nodestate.model.node import DrainStrategy, NetworkResource, NodeStatus, Port
 from nodestate.planning.constraints import (
@@ -537,7 +537,7 @@ def test_nodes_are_looked_at_again_only_when_one_has_changed(monkeypatch):
     assert ready_keys(remembered, state) == [key(1), key(2)]
     assert len(looked) == 2
 
-    state.put_node(key(3), node(3))
+    state.put_at(State.nodes, key(3), node(3))
     state.indexes[NODES] = 8
     assert ready_keys(remembered, state) == [key(1), key(2), key(3)]
 

@@ -9,8 +9,9 @@ from cluster.simulation.storm import SETTINGS
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, RequestError
 from nodestate.model.command import RaiseVersion, UpdateSetting
 from nodestate.model.outcome import Accepted
-from nodestate.model.settings import LATEST_VERSION, AutopilotSettings
+from nodestate.model.settings import AutopilotSettings
 from nodestate.model.text import NANOSECONDS
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.ports import Member, ServerAddress
 from nodestate.raft.members import VOTERS_MAX
 from nodestate.replication import administration

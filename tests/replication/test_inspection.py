@@ -14,7 +14,6 @@ from nodestate.replication.inspection import (
     EntryFound,
     FaultFound,
     read_entries,
-    redacted,
 )
 from nodestate.storage.journal import DURABLE_FILE, segment_name
 from nodestate.storage.records import Entry, LogBase
@@ -145,16 +144,6 @@ async def test_a_command_is_shown_without_its_secrets():
             "secret_sha256": "(redacted)",
             "seed": "cw==",
         },
-    }
-
-
-def test_secrets_are_found_at_any_depth():
-    value = {"a": [{"SecretID": "x", "b": 1}], "secret_sha256": "", "SECRET": {"c": 1}}
-
-    assert redacted(value) == {
-        "a": [{"SecretID": "(redacted)", "b": 1}],
-        "secret_sha256": "",
-        "SECRET": "(redacted)",
     }
 
 

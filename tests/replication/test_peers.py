@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from nodestate.config.settings import ServerConfig, ServerEntry
 from nodestate.errors import ConfigError
-from nodestate.model.settings import LATEST_VERSION
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.ports import ServerAddress
 from nodestate.raft.members import Configuration, MemberEntry
 from nodestate.raft.messages import (

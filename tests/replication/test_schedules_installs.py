@@ -11,7 +11,6 @@ import random
 import msgspec
 import pytest
 
-from nodestate.fsm.snapshot import digest
 from nodestate.fsm.state import State
 from nodestate.replication import snapshot_transfer
 from nodestate.replication.snapshot_transfer import SnapshotReceiver, SnapshotSender
@@ -20,6 +19,7 @@ from nodestate.testing.simulated.disk import MemoryDisk
 from nodestate.testing.simulated.loop import run
 from tests.build import key, node
 from tests.fakes import FakeMetrics
+from tests.fsm.images import digest
 from tests.replication.fakes import RecordingLogger
 
 TERM = 3
@@ -35,7 +35,9 @@ def state_at(index):
     state = State()
     for number in range(index // 4):
         serial = f"{index}-{number}"
-        state.put_node(key(number), node(key(number), meta={"serial": serial}))
+        state.put_at(
+            State.nodes, key(number), node(key(number), meta={"serial": serial})
+        )
     state.indexes["nodes"] = index
     return state
 

@@ -6,8 +6,9 @@ import json
 import pytest
 
 from nodestate.errors import RpcError
-from nodestate.model.settings import LATEST_VERSION, VERSION, StateVersion
+from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.text import Timestamp
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.ports import ServerAddress
 from nodestate.rpc.endpoints import ENDPOINTS
 from nodestate.testing import running_cluster

@@ -27,7 +27,7 @@ from cluster.simulation import sender, storm
 from cluster.simulation.stage import SimulatedStage
 from cluster.simulation.storm import play
 from cluster.verdicts import Result
-from nodestate.model.settings import LATEST_VERSION
+from nodestate.model.versions import LATEST_VERSION
 
 SCENARIO_FILES = Path(__file__).parent / "scenarios"
 PRINT_TRACE = """

@@ -15,6 +15,7 @@ from cluster.checkers.jobs import (
     left_behind,
 )
 from nodestate.fsm import machine
+from nodestate.fsm.state import State
 from nodestate.model.allocation import DesiredTransition
 from nodestate.model.command import (
     CompletedDrain,
@@ -53,7 +54,7 @@ def judged(cluster: Cluster, command, *events) -> WorkJudge:
     judge = WorkJudge()
     if events:
         for event in events:
-            cluster.state.put_allocation(event.allocation)
+            cluster.state.put(State.allocations, event.allocation)
     else:
         cluster.index += 1
         events = machine.apply(cluster.state, cluster.index, command).events
@@ -133,7 +134,7 @@ def test_system_jobs_are_alone_on_a_node_and_not_in_their_name(cluster):
     system = replace(cluster.live()[0], job_type=JobType.SYSTEM, job_id="system")
     away = replace(system, id="away", node_key=cluster.key(2))
     again = replace(system, id="again", node_key=cluster.key(2))
-    cluster.state.put_allocation(system)
+    cluster.state.put(State.allocations, system)
 
     assert promises(judged(cluster, NOTHING, AllocationPlaced(away))) == set()
     assert promises(judged(cluster, NOTHING, AllocationPlaced(again))) == {ONCE}
@@ -141,7 +142,7 @@ def test_system_jobs_are_alone_on_a_node_and_not_in_their_name(cluster):
 
 def test_what_was_stopped_and_runs_again_is_found(cluster):
     one = cluster.live()[0]
-    cluster.state.put_allocation(replace(one, desired_status="stop"))
+    cluster.state.put(State.allocations, replace(one, desired_status="stop"))
 
     assert promises(judged(cluster, NOTHING, AllocationUpdated(one))) == {FINALITY}
 

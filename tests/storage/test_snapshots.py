@@ -12,7 +12,7 @@ import zstandard
 from msgspec.structs import replace
 
 from nodestate.errors import JournalError, RequestError, SnapshotError
-from nodestate.fsm.snapshot import encode_pieces, encode_state
+from nodestate.fsm.snapshot import encode_pieces
 from nodestate.fsm.state import State
 from nodestate.model.job import TaskGroup
 from nodestate.model.node import NodeKey
@@ -34,6 +34,7 @@ from nodestate.storage.snapshots import (
 from nodestate.testing.simulated.disk import MemoryDisk
 from tests.build import key, node
 from tests.fakes import FakeClock
+from tests.fsm.images import encode_state
 from tests.fsm.states import full_state
 
 SEGMENT = "journal-00000001.log"
@@ -67,7 +68,9 @@ def meta(index=10, term=2):
 def wide_state(node_count=300):
     state = State()
     for number in range(node_count):
-        state.put_node(key(number), node(key(number), meta={"serial": str(number)}))
+        state.put_at(
+            State.nodes, key(number), node(key(number), meta={"serial": str(number)})
+        )
     return state
 
 
@@ -260,7 +263,7 @@ async def test_a_state_is_let_go_of_in_slices():
     clock = CountingClock(0.01)
     state = full_state()
     for number in range(1000):
-        state.put_node(key(number), node(key(number)))
+        state.put_at(State.nodes, key(number), node(key(number)))
     kept = state.nodes[key(5)]
 
     await release(state, clock)
@@ -621,7 +624,7 @@ async def test_what_only_a_server_at_rest_could_read_is_refused():
 
 def with_job(**fields):
     state = full_state()
-    state.put_job(replace(next(iter(state.jobs.values())), **fields))
+    state.put(State.jobs, replace(next(iter(state.jobs.values())), **fields))
     return state
 
 

@@ -1,0 +1,91 @@
+"""Indexes that count: the work that each job has, and the resources in use on each node."""
+
+from typing import Any, Final, NamedTuple
+
+from typing_extensions import override
+
+from nodestate.fsm.capacity import claim_of, takes_room
+from nodestate.fsm.tables import Index
+from nodestate.model.allocation import Allocation
+from nodestate.model.job import JobKey
+from nodestate.model.node import NodeKey
+
+
+class Usage(NamedTuple):
+    """What the allocations of a node that take room take: MHz, MiB, MiB.
+
+    `networked` is how many of them have networks, which no sum can say enough of.
+    """
+
+    cpu: int = 0
+    memory_mb: int = 0
+    disk_mb: int = 0
+    networked: int = 0
+
+
+NO_USAGE: Final = Usage()
+
+
+class UsageByNode(Index[dict[NodeKey, Usage]]):
+    """The `Usage` of each node that has any."""
+
+    @override
+    def empty(self) -> dict[NodeKey, Usage]:
+        return {}
+
+    @override
+    def update(
+        self,
+        value: dict[NodeKey, Usage],
+        key: Any,
+        before: Allocation | None,
+        after: Allocation | None,
+    ) -> None:
+        if (
+            before is not None
+            and after is not None
+            and before.allocated_resources is after.allocated_resources
+            and before.node_key == after.node_key
+            and takes_room(before) == takes_room(after)
+        ):
+            return
+        for allocation, sign in ((before, -1), (after, 1)):
+            if allocation is None or not takes_room(allocation):
+                continue
+            claim = claim_of(allocation.allocated_resources)
+            node_key = allocation.node_key
+            cpu, memory_mb, disk_mb, networked = value.get(node_key, NO_USAGE)
+            now = Usage(
+                cpu + sign * claim.cpu,
+                memory_mb + sign * claim.memory_mb,
+                disk_mb + sign * claim.disk_mb,
+                networked + (sign if claim.networks else 0),
+            )
+            if now == NO_USAGE:
+                value.pop(node_key, None)
+            else:
+                value[node_key] = now
+
+
+class UnfinishedByJob(Index[dict[JobKey, int]]):
+    """How many of each job's allocations, or evaluations, are not terminal."""
+
+    @override
+    def empty(self) -> dict[JobKey, int]:
+        return {}
+
+    @override
+    def update(
+        self, value: dict[JobKey, int], key: Any, before: Any, after: Any
+    ) -> None:
+        was_unfinished = before is not None and not before.is_terminal
+        is_unfinished = after is not None and not after.is_terminal
+        if was_unfinished and is_unfinished and before.job_key == after.job_key:
+            return
+        if is_unfinished:
+            value[after.job_key] = value.get(after.job_key, 0) + 1
+        if was_unfinished:
+            job_key = before.job_key
+            value[job_key] -= 1
+            if not value[job_key]:
+                del value[job_key]

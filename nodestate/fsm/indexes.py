@@ -1,0 +1,229 @@
+"""The kinds of secondary index that a table can be declared with."""
+
+from bisect import bisect_left, insort
+from collections import deque
+from collections.abc import Callable, Iterable
+from typing import Any, Generic, TypeVar
+
+from typing_extensions import override
+
+from nodestate.errors import SnapshotError
+from nodestate.fsm.tables import Index, Item, Table
+
+K = TypeVar("K")
+M = TypeVar("M")
+R = TypeVar("R")
+V = TypeVar("V")
+
+
+class GroupIndex(Generic[K, M]):
+    """Record keys, grouped by a value.
+
+    Groups are copy-on-write: a read-only copy shares them, and the original copies a group
+    before its first change.
+    """
+
+    __slots__ = ("_groups", "_is_copy", "_owned")
+
+    def __init__(self) -> None:
+        self._groups: dict[K, dict[M, None]] = {}
+        self._owned: set[K] = set()  # never iterated, so its order is nobody's concern
+        self._is_copy = False
+
+    def copy(self) -> "GroupIndex[K, M]":
+        """Return an index that stays as this one is now."""
+        copy: GroupIndex[K, M] = GroupIndex()
+        copy._groups = self._groups.copy()
+        copy._is_copy = True
+        self._owned = set()
+        return copy
+
+    def group(self, key: K) -> Iterable[M]:
+        """Return the members under a key, the oldest first; do not keep it."""
+        return self._groups.get(key, ())
+
+    def count(self, key: K) -> int:
+        """Return how many members there are under a key."""
+        return len(self._groups.get(key, ()))
+
+    def add(self, key: K, member: M) -> None:
+        """Enter a member; one that is there stays where it is."""
+        group = self._groups.get(key)
+        if group is None or member not in group:
+            self._own(key)[member] = None
+
+    def discard(self, key: K, member: M) -> None:
+        """Take a member out, if it is there; no empty group stays behind."""
+        group = self._groups.get(key)
+        if group is None or member not in group:
+            return
+        if len(group) == 1:
+            del self._groups[key]
+            self._owned.discard(key)
+        else:
+            del self._own(key)[member]
+
+    def _own(self, key: K) -> dict[M, None]:
+        assert not self._is_copy, "a copy is only for reading"
+        if key not in self._owned:
+            self._groups[key] = dict(self._groups.get(key, ()))
+            self._owned.add(key)
+        return self._groups[key]
+
+    @override
+    def __eq__(self, other: object) -> bool:
+        """Equal when they have the same members under the same keys, in any order."""
+        return isinstance(other, GroupIndex) and self.as_sets() == other.as_sets()
+
+    __hash__ = None  # type: ignore[assignment]  # it changes
+
+    def as_sets(self) -> dict[K, frozenset[M]]:
+        """Return all groups, to compare two indexes by."""
+        return {key: frozenset(group) for key, group in self._groups.items()}
+
+
+class Sorted(Index[list[K]]):
+    """A table's keys in ascending order. Without it, whoever needs an order sorts."""
+
+    def __init__(self, table: Table[K, Any]) -> None:
+        super().__init__(table)
+        table.order = self
+
+    @override
+    def empty(self) -> list[K]:
+        return []
+
+    @override
+    def update(self, value: list[Any], key: Any, before: Any, after: Any) -> None:
+        if before is None:
+            insort(value, key)
+        elif after is None:
+            del value[bisect_left(value, key)]
+
+    @override
+    def load(self, value: list[K], items: list[Item]) -> None:
+        value += [key for key, _ in items]
+
+
+class ByCreation(Index[list[tuple[int, str]]]):
+    """Each record's `create_index` and key, in ascending order."""
+
+    @override
+    def empty(self) -> list[tuple[int, str]]:
+        return []
+
+    @override
+    def update(
+        self, value: list[tuple[int, str]], key: Any, before: Any, after: Any
+    ) -> None:
+        if before is not None:
+            if after is not None and after.create_index == before.create_index:
+                return
+            del value[bisect_left(value, (before.create_index, key))]
+        if after is not None:
+            insort(value, (after.create_index, key))
+
+
+class Subset(Index[dict[K, None]]):
+    """The keys of the records for which a condition holds, in no fixed order."""
+
+    def __init__(self, table: Table[K, R], is_member: Callable[[R], bool]) -> None:
+        super().__init__(table)
+        self._is_member: Callable[[Any], bool] = is_member
+
+    @override
+    def empty(self) -> dict[K, None]:
+        return {}
+
+    @override
+    def update(self, value: dict[K, None], key: Any, before: Any, after: Any) -> None:
+        if after is not None and self._is_member(after):
+            value[key] = None
+        elif value:
+            value.pop(key, None)
+
+
+class Grouped(Index[GroupIndex[V, K]]):
+    """A table's keys, grouped by a value of their records."""
+
+    def __init__(self, table: Table[K, R], group_of: Callable[[R], V]) -> None:
+        super().__init__(table)
+        self._group_of: Callable[[Any], V] = group_of
+
+    @override
+    def empty(self) -> GroupIndex[V, K]:
+        return GroupIndex()
+
+    @override
+    def update(
+        self, value: GroupIndex[V, K], key: Any, before: Any, after: Any
+    ) -> None:
+        if after is None:
+            value.discard(self._group_of(before), key)
+            return
+        group = self._group_of(after)
+        if before is not None:
+            known = self._group_of(before)
+            if known == group:
+                return
+            value.discard(known, key)
+        value.add(group, key)
+
+
+class Unique(Index[dict[V, K]]):
+    """A table's keys by a value that no two records share.
+
+    `decide_*` must refuse a second record with a value. `duplicate` gives the error's text if
+    a snapshot has one.
+    """
+
+    def __init__(
+        self,
+        table: Table[K, R],
+        value_of: Callable[[R], V],
+        duplicate: Callable[[K, R], str],
+    ) -> None:
+        super().__init__(table)
+        self._value_of: Callable[[Any], V] = value_of
+        self._duplicate: Callable[[Any, Any], str] = duplicate
+
+    @override
+    def empty(self) -> dict[V, K]:
+        return {}
+
+    @override
+    def update(self, value: dict[V, K], key: Any, before: Any, after: Any) -> None:
+        if before is not None:
+            del value[self._value_of(before)]
+        if after is not None:
+            value[self._value_of(after)] = key
+
+    @override
+    def load(self, value: dict[V, K], items: list[Item]) -> None:
+        for key, record in items:
+            if value.setdefault(self._value_of(record), key) != key:
+                raise SnapshotError(self._duplicate(key, record))
+
+
+class ByAge(Index[deque[K]]):
+    """A table's keys, oldest first; only the oldest record may be removed.
+
+    The `dict` has this order too, but one that loses its first record again and again takes
+    longer and longer to find the next.
+    """
+
+    def __init__(self, table: Table[K, Any]) -> None:
+        super().__init__(table)
+
+    @override
+    def empty(self) -> deque[K]:
+        return deque()
+
+    @override
+    def update(self, value: deque[K], key: Any, before: Any, after: Any) -> None:
+        if after is None:
+            oldest = value.popleft()
+            assert oldest == key, "only the oldest record is removed"
+        else:
+            assert before is None, "a record is kept until it is removed"
+            value.append(key)

@@ -1,0 +1,29 @@
+"""Hiding the secrets in commands, events and records. Only a field's type says what is one."""
+
+from typing import Annotated, Any, Final
+
+from msgspec.structs import FieldInfo
+
+from nodestate.model.fields import Rewriter, types_in
+from nodestate.secret import Secret
+
+SecretBytes = Annotated[bytes, Secret]
+"""Bytes that are hidden like a `Secret`: the digest of one, or data that may contain some."""
+
+REDACTED: Final = "(redacted)"
+
+
+def _is_secret(field: FieldInfo) -> bool:
+    return any(one is Secret for one in types_in(field.type))
+
+
+def _emptied(field: FieldInfo, value: Any) -> Any:
+    if type(None) in types_in(field.type):
+        return None
+    return Secret("") if isinstance(value, Secret) else type(value)()
+
+
+without_secrets: Final = Rewriter(_is_secret, _emptied)
+"""Empties every field that holds secrets; the result still decodes as its type."""
+redacted: Final = Rewriter(_is_secret, lambda _, value: value and REDACTED)
+"""Puts a word in place of every secret; the result is only for showing."""

@@ -1,0 +1,113 @@
+"""The versions of the state, and the fields that only some of them know.
+
+A server skips keys that it does not know. If an entry carried a value in a newer field, old
+servers would drop the value, new ones would keep it, and the replicas would differ for good.
+So a new field is declared with the version that brings it:
+
+    periodic: Annotated[Periodic | None, Since(5)] = None
+
+Until the state has that version, the field has its default in the log and in the state, and
+is left out of snapshots and digests. The default must mean what older entries meant.
+"""
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import cache
+from typing import Any, Final, TypeVar
+
+import msgspec
+from msgspec.structs import FieldInfo
+
+from nodestate.model.fields import Rewriter, fields_of, records_in, types_in
+
+T = TypeVar("T")
+
+NODE_POOLS_VERSION: Final = 1
+"""Adds node pools."""
+SETTINGS_VERSION: Final = 2
+"""Adds the autopilot and scheduler settings."""
+PERMITS_VERSION: Final = 3
+"""Adds permits to agents' writes. A restore no longer allows another ACL bootstrap, and an
+agent with a wrong secret uses up no idempotency key. The first release has this version."""
+DEPLOYMENTS_VERSION: Final = 4
+"""Adds deployments, scaling and datacenter patterns. Only the leader expires idempotency
+keys."""
+NAMESPACES_VERSION: Final = 5
+"""Adds namespaces as records."""
+LATEST_VERSION: Final = 5
+"""The newest version of the state that this code knows."""
+
+LAYOUT_VERSION_MIN: Final = DEPLOYMENTS_VERSION
+"""Records of older states are encoded with the fields of this version, as its release did."""
+
+
+@dataclass(frozen=True, slots=True)
+class Since:
+    """Marks a field with the state version that brings it.
+
+    Before that version a user's command that sets the field is refused. With `is_optional`
+    the command is taken without the value: use it for fields that the server fills in.
+    """
+
+    version: int
+    is_optional: bool = False
+
+
+_ALWAYS: Final = Since(0)
+
+
+def version_of_fields(value: object) -> int:
+    """Return the lowest state version that knows every field which is set and not optional."""
+    versions = range(LATEST_VERSION, 0, -1)
+    needed = (
+        version
+        for version in versions
+        if _resetter(version - 1, keeps_optional=True)(value) != value
+    )
+    return next(needed, 0)
+
+
+def without_newer_fields(value: T, version: int) -> T:
+    """Return a command or record with the defaults in all fields that `version` lacks."""
+    return _resetter(version, keeps_optional=False)(value)
+
+
+@cache
+def layout_of(version: int) -> Rewriter:
+    """Return what prepares a record for encoding, so that it has the bytes of `version`.
+
+    Newer fields become `UNSET`, which msgspec leaves out. One that has a value stays: it is a
+    defect, and a digest that differs is better than a snapshot that loses data.
+    """
+    known = max(version, LAYOUT_VERSION_MIN)
+    return Rewriter(
+        lambda field: _since(field).version > known,
+        lambda field, value: msgspec.UNSET if value == field.default else value,
+    )
+
+
+def field_counts(annotations: Iterable[Any], version: int) -> dict[str, int]:
+    """Return how many fields each record class has in a version, down to the innermost."""
+
+    def is_known(field: FieldInfo) -> bool:
+        return _since(field).version <= version
+
+    kinds = {kind for one in annotations for kind in records_in(one, is_known)}
+    counts = {kind.__name__: sum(map(is_known, fields_of(kind))) for kind in kinds}
+    assert len(counts) == len(kinds), "snapshots know record classes by name"
+    return dict(sorted(counts.items()))
+
+
+@cache
+def _resetter(version: int, *, keeps_optional: bool) -> Rewriter:
+    def is_reset(field: FieldInfo) -> bool:
+        since = _since(field)
+        return since.version > version and not (keeps_optional and since.is_optional)
+
+    return Rewriter(is_reset, lambda field, _: field.default)
+
+
+def _since(field: FieldInfo) -> Since:
+    since = next((one for one in types_in(field.type) if type(one) is Since), _ALWAYS)
+    assert since is _ALWAYS or field.default is not msgspec.NODEFAULT, field.name
+    return since
