@@ -13,14 +13,14 @@ from lark import Lark, Token, Transformer, v_args
 from lark.exceptions import UnexpectedCharacters, UnexpectedInput, UnexpectedToken
 
 from nodestate.errors import RequestError
-from nodestate.query.filters import (
+from nodestate.query.tree import (
     AllOf,
     AnyOf,
     Each,
     Expression,
-    Match,
+    FieldMatch,
+    MatchOperator,
     Negated,
-    Operator,
 )
 
 EXPRESSION_CHARACTERS_MAX: Final = 2048
@@ -182,9 +182,13 @@ def _path(where: _Operand) -> tuple[str, ...]:
 
 
 def _match(
-    operator: Operator, where: _Operand, value: _Operand | None, *, is_negated: bool
-) -> Match:
-    return Match(_path(where), operator, value.text if value else "", is_negated)
+    operator: MatchOperator,
+    where: _Operand,
+    value: _Operand | None,
+    *,
+    is_negated: bool,
+) -> FieldMatch:
+    return FieldMatch(_path(where), operator, value.text if value else "", is_negated)
 
 
 def _each(
@@ -196,7 +200,7 @@ def _each(
 
 
 def _checked_depth(parts: Sequence[Expression]) -> int:
-    depth = 1 + max(0 if isinstance(part, Match) else part.depth for part in parts)
+    depth = 1 + max(0 if isinstance(part, FieldMatch) else part.depth for part in parts)
     if depth > EXPRESSION_DEPTH_MAX:
         raise RequestError(
             f"expression nests deeper than {EXPRESSION_DEPTH_MAX}, which is the most "
@@ -206,7 +210,7 @@ def _checked_depth(parts: Sequence[Expression]) -> int:
 
 
 @v_args(inline=True)
-class _Tree(Transformer[Token, Expression]):
+class _ExpressionBuilder(Transformer[Token, Expression]):
     """Called by the parser for each rule, innermost first: method names are rules."""
 
     def start(self, whole: Expression) -> Expression:
@@ -233,41 +237,41 @@ class _Tree(Transformer[Token, Expression]):
     def all_in(self, where: _Operand, names: tuple[str, ...], part: Expression) -> Each:
         return _each(where, names, part, is_all=True)
 
-    def equal(self, where: _Operand, value: _Operand) -> Match:
-        return _match(Operator.EQUAL, where, value, is_negated=False)
+    def equal(self, where: _Operand, value: _Operand) -> FieldMatch:
+        return _match(MatchOperator.EQUAL, where, value, is_negated=False)
 
-    def not_equal(self, where: _Operand, value: _Operand) -> Match:
-        return _match(Operator.EQUAL, where, value, is_negated=True)
+    def not_equal(self, where: _Operand, value: _Operand) -> FieldMatch:
+        return _match(MatchOperator.EQUAL, where, value, is_negated=True)
 
-    def within(self, value: _Operand, where: _Operand) -> Match:
-        return _match(Operator.IN, where, value, is_negated=False)
+    def within(self, value: _Operand, where: _Operand) -> FieldMatch:
+        return _match(MatchOperator.IN, where, value, is_negated=False)
 
-    def not_within(self, value: _Operand, where: _Operand) -> Match:
-        return _match(Operator.IN, where, value, is_negated=True)
+    def not_within(self, value: _Operand, where: _Operand) -> FieldMatch:
+        return _match(MatchOperator.IN, where, value, is_negated=True)
 
-    def contains(self, where: _Operand, value: _Operand) -> Match:
-        return _match(Operator.IN, where, value, is_negated=False)
+    def contains(self, where: _Operand, value: _Operand) -> FieldMatch:
+        return _match(MatchOperator.IN, where, value, is_negated=False)
 
-    def not_contains(self, where: _Operand, value: _Operand) -> Match:
-        return _match(Operator.IN, where, value, is_negated=True)
+    def not_contains(self, where: _Operand, value: _Operand) -> FieldMatch:
+        return _match(MatchOperator.IN, where, value, is_negated=True)
 
-    def empty(self, where: _Operand) -> Match:
-        return _match(Operator.EMPTY, where, None, is_negated=False)
+    def empty(self, where: _Operand) -> FieldMatch:
+        return _match(MatchOperator.EMPTY, where, None, is_negated=False)
 
-    def not_empty(self, where: _Operand) -> Match:
-        return _match(Operator.EMPTY, where, None, is_negated=True)
+    def not_empty(self, where: _Operand) -> FieldMatch:
+        return _match(MatchOperator.EMPTY, where, None, is_negated=True)
 
-    def null(self, where: _Operand) -> Match:
-        return _match(Operator.NULL, where, None, is_negated=False)
+    def null(self, where: _Operand) -> FieldMatch:
+        return _match(MatchOperator.NULL, where, None, is_negated=False)
 
-    def not_null(self, where: _Operand) -> Match:
-        return _match(Operator.NULL, where, None, is_negated=True)
+    def not_null(self, where: _Operand) -> FieldMatch:
+        return _match(MatchOperator.NULL, where, None, is_negated=True)
 
-    def matching(self, where: _Operand, value: _Operand) -> Match:
-        return _match(Operator.MATCHES, where, value, is_negated=False)
+    def matching(self, where: _Operand, value: _Operand) -> FieldMatch:
+        return _match(MatchOperator.MATCHES, where, value, is_negated=False)
 
-    def not_matching(self, where: _Operand, value: _Operand) -> Match:
-        return _match(Operator.MATCHES, where, value, is_negated=True)
+    def not_matching(self, where: _Operand, value: _Operand) -> FieldMatch:
+        return _match(MatchOperator.MATCHES, where, value, is_negated=True)
 
     def path(self, first: Token, *rest: Token | _Operand) -> _Operand:
         parts = [str(first)]
@@ -290,7 +294,7 @@ class _Tree(Transformer[Token, Expression]):
 @cache
 def _parser() -> Lark:
     """Build the parser on first use, to keep imports fast."""
-    return Lark(_GRAMMAR, parser="lalr", transformer=_Tree())
+    return Lark(_GRAMMAR, parser="lalr", transformer=_ExpressionBuilder())
 
 
 def prepare() -> None:

@@ -26,6 +26,15 @@ from msgspec.structs import replace
 from nodestate.errors import RequestError
 from nodestate.model.node import Node
 from nodestate.model.text import Timestamp, format_rfc3339
+from nodestate.query.tree import (
+    AllOf,
+    AnyOf,
+    Each,
+    Expression,
+    FieldMatch,
+    MatchOperator,
+    Negated,
+)
 
 # Selectors: paths into a record. Names and types come from the record's class, so a new
 # field can be filtered on with no change here.
@@ -36,7 +45,7 @@ Read = Callable[[Any], Any]
 _Step = Callable[[Any], Any]
 
 
-class Kind(StrEnum):
+class ValueKind(StrEnum):
     """The JSON type at a path, as error messages name it."""
 
     TEXT = "a text"
@@ -52,22 +61,22 @@ class Selector(msgspec.Struct, frozen=True):
     """A type-checked path. `item` is the element type of a list or map."""
 
     text: str
-    kind: Kind
+    kind: ValueKind
     read: Read
     is_nullable: bool = False
     item: inspect.Type | None = None
 
 
 _SCALARS: Final = {
-    inspect.StrType: Kind.TEXT,
-    inspect.EnumType: Kind.TEXT,
-    inspect.LiteralType: Kind.TEXT,
-    inspect.CustomType: Kind.TEXT,
-    inspect.IntType: Kind.WHOLE_NUMBER,
-    inspect.FloatType: Kind.NUMBER,
-    inspect.BoolType: Kind.BOOLEAN,
+    inspect.StrType: ValueKind.TEXT,
+    inspect.EnumType: ValueKind.TEXT,
+    inspect.LiteralType: ValueKind.TEXT,
+    inspect.CustomType: ValueKind.TEXT,
+    inspect.IntType: ValueKind.WHOLE_NUMBER,
+    inspect.FloatType: ValueKind.NUMBER,
+    inspect.BoolType: ValueKind.BOOLEAN,
     # Untyped JSON is opaque to filters.
-    inspect.AnyType: Kind.RECORD,
+    inspect.AnyType: ValueKind.RECORD,
 }
 
 
@@ -146,13 +155,13 @@ def _without_null(found: inspect.Type) -> tuple[inspect.Type, bool]:
     return rest[0], True
 
 
-def _kind(found: inspect.Type) -> Kind:
+def _kind(found: inspect.Type) -> ValueKind:
     if isinstance(found, inspect.StructType):
-        return Kind.RECORD
+        return ValueKind.RECORD
     if isinstance(found, inspect.DictType):
-        return Kind.MAP
+        return ValueKind.MAP
     if isinstance(found, inspect.ListType | inspect.VarTupleType):
-        return Kind.LIST
+        return ValueKind.LIST
     return _SCALARS[type(found)]
 
 
@@ -198,67 +207,6 @@ def _reader(steps: Sequence[_Step]) -> Read:
     return read
 
 
-# The syntax tree that `expressions` produces. It lives here so that the parser can be
-# imported lazily.
-
-
-class Operator(StrEnum):
-    """A match operator; each can be negated."""
-
-    EQUAL = "=="
-    IN = "in"
-    EMPTY = "is empty"
-    NULL = "is nil"
-    MATCHES = "matches"
-
-
-class Match(msgspec.Struct, frozen=True):
-    """One test of one path; `value` is empty for unary operators."""
-
-    path: tuple[str, ...]
-    operator: Operator
-    value: str
-    is_negated: bool
-
-
-class AllOf(msgspec.Struct, frozen=True):
-    """Parts joined by `and`."""
-
-    parts: tuple["Expression", ...]
-    depth: int
-
-
-class AnyOf(msgspec.Struct, frozen=True):
-    """Parts joined by `or`."""
-
-    parts: tuple["Expression", ...]
-    depth: int
-
-
-class Negated(msgspec.Struct, frozen=True):
-    """The opposite of a part."""
-
-    part: "Expression"
-    depth: int
-
-
-class Each(msgspec.Struct, frozen=True):
-    """`any` or `all` over a list or map.
-
-    Two `names` bind the position or key, and the value; `_` binds nothing. A single
-    name binds a list's element or a map's key.
-    """
-
-    path: tuple[str, ...]
-    names: tuple[str, ...]
-    part: "Expression"
-    is_all: bool
-    depth: int
-
-
-Expression = Match | AllOf | AnyOf | Negated | Each
-
-
 PATTERNS_MAX: Final = 8
 """Regular expressions in one filter expression."""
 COLLECTIONS_MAX: Final = 8
@@ -272,7 +220,9 @@ VALUES_KEPT_MAX: Final = 256
 _TRUE: Final = frozenset({"1", "t", "T", "TRUE", "true", "True"})
 _FALSE: Final = frozenset({"0", "f", "F", "FALSE", "false", "False"})
 
-_COMPARED: Final = frozenset({Kind.TEXT, Kind.BOOLEAN, Kind.WHOLE_NUMBER, Kind.NUMBER})
+_COMPARED: Final = frozenset(
+    {ValueKind.TEXT, ValueKind.BOOLEAN, ValueKind.WHOLE_NUMBER, ValueKind.NUMBER}
+)
 
 _Predicate = Callable[[Any], bool]
 _ValueTest = Callable[[Any], bool]
@@ -303,7 +253,8 @@ def compile_filter(text: str, record: type[msgspec.Struct] = Node) -> Filter:
     expression = parse_expression(text)
     parts = [*_parts(expression)]
     pattern_count = sum(
-        isinstance(part, Match) and part.operator is Operator.MATCHES for part in parts
+        isinstance(part, FieldMatch) and part.operator is MatchOperator.MATCHES
+        for part in parts
     )
     _check_count(pattern_count, "regular expressions", PATTERNS_MAX)
     collection_count = sum(isinstance(part, Each) for part in parts)
@@ -316,7 +267,7 @@ def _parts(expression: Expression) -> Iterator[Expression]:
     """Yield an expression and all that it is made of."""
     yield expression
     match expression:
-        case Match():
+        case FieldMatch():
             return
         case Negated() | Each():
             yield from _parts(expression.part)
@@ -337,7 +288,7 @@ def _check_count(count: int, what: str, most: int) -> None:
 def _predicate(expression: Expression, find: _Find, element: str = "") -> _Predicate:
     """Compile a subexpression; `element` is the enclosing `any` or `all`'s value."""
     match expression:
-        case Match():
+        case FieldMatch():
             return _match(expression, find)
         case Negated():
             part = _predicate(expression.part, find, element)
@@ -361,7 +312,7 @@ def _each(wanted: Each, find: _Find, element: str) -> _Predicate:
     over = find(wanted.path)
     if over.item is None:
         raise RequestError(_type_error(over, "be gone through"))
-    is_map = over.kind is Kind.MAP
+    is_map = over.kind is ValueKind.MAP
     key_name, value_name = wanted.names[0], wanted.names[-1]
     if len(wanted.names) == 1:
         key_name, value_name = (key_name, "") if is_map else ("", value_name)
@@ -418,10 +369,10 @@ def _any_of(parts: list[_Predicate]) -> _Predicate:
     return is_true
 
 
-def _match(wanted: Match, find: _Find) -> _Predicate:
+def _match(wanted: FieldMatch, find: _Find) -> _Predicate:
     selector = find(wanted.path)
     read, question = selector.read, _value_test(selector, wanted)
-    of_absent = wanted.operator in {Operator.EMPTY, Operator.NULL}
+    of_absent = wanted.operator in {MatchOperator.EMPTY, MatchOperator.NULL}
     if_true, if_absent = not wanted.is_negated, of_absent != wanted.is_negated
 
     def is_true(record: Any) -> bool:
@@ -433,18 +384,18 @@ def _match(wanted: Match, find: _Find) -> _Predicate:
     return is_true
 
 
-def _value_test(selector: Selector, wanted: Match) -> _ValueTest:
+def _value_test(selector: Selector, wanted: FieldMatch) -> _ValueTest:
     """Return the test for a value that is not `None`."""
     match wanted.operator:
-        case Operator.EQUAL:
+        case MatchOperator.EQUAL:
             return _equal(selector, wanted.value)
-        case Operator.IN:
+        case MatchOperator.IN:
             return _contains(selector, wanted.value)
-        case Operator.EMPTY:
+        case MatchOperator.EMPTY:
             return _is_empty(selector)
-        case Operator.NULL:
+        case MatchOperator.NULL:
             return lambda _: False
-        case Operator.MATCHES:
+        case MatchOperator.MATCHES:
             return _matches(selector, wanted.value)
         case _:
             assert_never(wanted.operator)
@@ -458,14 +409,16 @@ def _equal(selector: Selector, text: str) -> _ValueTest:
 def _wanted(selector: Selector, text: str) -> object:
     """Return the value to compare with, in the type of what is compared."""
     match selector.kind:
-        case Kind.TEXT:
+        case ValueKind.TEXT:
             return text
-        case Kind.BOOLEAN:
+        case ValueKind.BOOLEAN:
             if text in _TRUE or text in _FALSE:
                 return text in _TRUE
-        case Kind.WHOLE_NUMBER | Kind.NUMBER:
+        case ValueKind.WHOLE_NUMBER | ValueKind.NUMBER:
             try:
-                return float(text) if selector.kind is Kind.NUMBER else int(text, 0)
+                return (
+                    float(text) if selector.kind is ValueKind.NUMBER else int(text, 0)
+                )
             except ValueError:
                 pass
         case _:
@@ -476,18 +429,18 @@ def _wanted(selector: Selector, text: str) -> object:
 
 
 def _contains(selector: Selector, text: str) -> _ValueTest:
-    if selector.kind is Kind.LIST and selector.item is not None:
+    if selector.kind is ValueKind.LIST and selector.item is not None:
         item = select_in(selector.item, (), name=selector.text)
         if item.kind in _COMPARED:
             wanted = _wanted(item, text)
             return lambda value: wanted in value
-    if selector.kind not in {Kind.TEXT, Kind.MAP}:
+    if selector.kind not in {ValueKind.TEXT, ValueKind.MAP}:
         raise RequestError(_type_error(selector, "contain a value"))
     return lambda value: text in value
 
 
 def _is_empty(selector: Selector) -> _ValueTest:
-    if selector.kind in {Kind.TEXT, Kind.MAP, Kind.LIST}:
+    if selector.kind in {ValueKind.TEXT, ValueKind.MAP, ValueKind.LIST}:
         return lambda value: not value
     if selector.is_nullable:
         return lambda _: False
@@ -495,7 +448,7 @@ def _is_empty(selector: Selector) -> _ValueTest:
 
 
 def _matches(selector: Selector, pattern: str) -> _ValueTest:
-    if selector.kind is not Kind.TEXT:
+    if selector.kind is not ValueKind.TEXT:
         raise RequestError(_type_error(selector, "match a regular expression"))
     options = re2.Options()
     options.max_mem = PATTERN_BYTES_MAX

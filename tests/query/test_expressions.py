@@ -8,30 +8,33 @@ from nodestate.query.expressions import (
     EXPRESSION_DEPTH_MAX,
     parse_expression,
 )
-from nodestate.query.filters import AllOf, AnyOf, Each, Match, Negated, Operator
+from nodestate.query.tree import AllOf, AnyOf, Each, FieldMatch, MatchOperator, Negated
 
 
 def match(path, operator, value="", *, negated=False):
-    return Match(tuple(path.split("|")), operator, value, negated)
+    return FieldMatch(tuple(path.split("|")), operator, value, negated)
 
 
 @pytest.mark.parametrize(
     ("text", "tree"),
     [
-        ("Name == x", match("Name", Operator.EQUAL, "x")),
-        ("Name==x", match("Name", Operator.EQUAL, "x")),
-        ("Name != x", match("Name", Operator.EQUAL, "x", negated=True)),
-        ("x in Meta", match("Meta", Operator.IN, "x")),
-        ("x not in Meta", match("Meta", Operator.IN, "x", negated=True)),
-        ("Meta contains x", match("Meta", Operator.IN, "x")),
-        ("Meta not contains x", match("Meta", Operator.IN, "x", negated=True)),
-        ("Meta is empty", match("Meta", Operator.EMPTY)),
-        ("Meta is not empty", match("Meta", Operator.EMPTY, negated=True)),
-        ("Meta is nil", match("Meta", Operator.NULL)),
-        ("Meta is not nil", match("Meta", Operator.NULL, negated=True)),
-        ("Name matches `^a`", match("Name", Operator.MATCHES, "^a")),
-        ("Name not matches `^a`", match("Name", Operator.MATCHES, "^a", negated=True)),
-        ("\t\r\n Name ==\n x ", match("Name", Operator.EQUAL, "x")),
+        ("Name == x", match("Name", MatchOperator.EQUAL, "x")),
+        ("Name==x", match("Name", MatchOperator.EQUAL, "x")),
+        ("Name != x", match("Name", MatchOperator.EQUAL, "x", negated=True)),
+        ("x in Meta", match("Meta", MatchOperator.IN, "x")),
+        ("x not in Meta", match("Meta", MatchOperator.IN, "x", negated=True)),
+        ("Meta contains x", match("Meta", MatchOperator.IN, "x")),
+        ("Meta not contains x", match("Meta", MatchOperator.IN, "x", negated=True)),
+        ("Meta is empty", match("Meta", MatchOperator.EMPTY)),
+        ("Meta is not empty", match("Meta", MatchOperator.EMPTY, negated=True)),
+        ("Meta is nil", match("Meta", MatchOperator.NULL)),
+        ("Meta is not nil", match("Meta", MatchOperator.NULL, negated=True)),
+        ("Name matches `^a`", match("Name", MatchOperator.MATCHES, "^a")),
+        (
+            "Name not matches `^a`",
+            match("Name", MatchOperator.MATCHES, "^a", negated=True),
+        ),
+        ("\t\r\n Name ==\n x ", match("Name", MatchOperator.EQUAL, "x")),
     ],
 )
 def test_each_operator(text, tree):
@@ -51,7 +54,7 @@ def test_each_operator(text, tree):
     ],
 )
 def test_each_form_of_a_selector(text, path):
-    assert parse_expression(text) == match(path, Operator.EQUAL, "1")
+    assert parse_expression(text) == match(path, MatchOperator.EQUAL, "1")
 
 
 @pytest.mark.parametrize(
@@ -72,7 +75,7 @@ def test_each_form_of_a_selector(text, path):
 )
 def test_each_form_of_a_value(written, value):
     assert parse_expression(f"Name == {written}") == match(
-        "Name", Operator.EQUAL, value
+        "Name", MatchOperator.EQUAL, value
     )
 
 
@@ -88,7 +91,7 @@ def test_each_form_of_a_value(written, value):
     ],
 )
 def test_each_form_of_going_through(text, path, names, is_all):
-    part = match("A", Operator.EQUAL, "1")
+    part = match("A", MatchOperator.EQUAL, "1")
 
     assert parse_expression(text) == Each(
         tuple(path.split("|")), names, part, is_all, depth=1
@@ -98,11 +101,11 @@ def test_each_form_of_going_through(text, path, names, is_all):
 @pytest.mark.parametrize(
     ("text", "tree"),
     [
-        ("any == x", match("any", Operator.EQUAL, "x")),
-        ("all in Name", match("Name", Operator.IN, "all")),
-        ("any not in Name", match("Name", Operator.IN, "any", negated=True)),
-        ("Name == any", match("Name", Operator.EQUAL, "any")),
-        ("Name == as", match("Name", Operator.EQUAL, "as")),
+        ("any == x", match("any", MatchOperator.EQUAL, "x")),
+        ("all in Name", match("Name", MatchOperator.IN, "all")),
+        ("any not in Name", match("Name", MatchOperator.IN, "any", negated=True)),
+        ("Name == any", match("Name", MatchOperator.EQUAL, "any")),
+        ("Name == as", match("Name", MatchOperator.EQUAL, "as")),
     ],
 )
 def test_any_and_all_are_words_elsewhere(text, tree):
@@ -112,18 +115,19 @@ def test_any_and_all_are_words_elsewhere(text, tree):
 def test_and_binds_tighter_than_or_and_not_tighter_than_both():
     tree = parse_expression("not A == 1 and B == 2 or C == 3")
 
-    not_a = Negated(match("A", Operator.EQUAL, "1"), depth=1)
-    both = AllOf((not_a, match("B", Operator.EQUAL, "2")), depth=2)
-    assert tree == AnyOf((both, match("C", Operator.EQUAL, "3")), depth=3)
+    not_a = Negated(match("A", MatchOperator.EQUAL, "1"), depth=1)
+    both = AllOf((not_a, match("B", MatchOperator.EQUAL, "2")), depth=2)
+    assert tree == AnyOf((both, match("C", MatchOperator.EQUAL, "3")), depth=3)
 
 
 def test_parentheses_group():
     tree = parse_expression("A == 1 and (B == 2 or C == 3)")
 
     either = AnyOf(
-        (match("B", Operator.EQUAL, "2"), match("C", Operator.EQUAL, "3")), depth=1
+        (match("B", MatchOperator.EQUAL, "2"), match("C", MatchOperator.EQUAL, "3")),
+        depth=1,
     )
-    assert tree == AllOf((match("A", Operator.EQUAL, "1"), either), depth=2)
+    assert tree == AllOf((match("A", MatchOperator.EQUAL, "1"), either), depth=2)
 
 
 def test_a_word_that_begins_like_an_operator_is_a_word():
@@ -131,8 +135,8 @@ def test_a_word_that_begins_like_an_operator_is_a_word():
 
     assert tree == AnyOf(
         (
-            match("notable", Operator.EQUAL, "android"),
-            match("inner", Operator.EQUAL, "origin"),
+            match("notable", MatchOperator.EQUAL, "android"),
+            match("inner", MatchOperator.EQUAL, "origin"),
         ),
         depth=1,
     )
@@ -176,7 +180,7 @@ def test_what_is_no_expression_is_refused_with_its_place(text, complaint):
 def test_the_length_limit():
     padded = "Name == x".ljust(EXPRESSION_CHARACTERS_MAX)
 
-    assert parse_expression(padded) == match("Name", Operator.EQUAL, "x")
+    assert parse_expression(padded) == match("Name", MatchOperator.EQUAL, "x")
     with pytest.raises(RequestError, match="has 2049 characters, at most 2048"):
         parse_expression(padded + " ")
 
@@ -197,7 +201,7 @@ def test_going_through_is_depth():
 def test_parentheses_alone_are_no_depth():
     text = "(" * 900 + "A == 1" + ")" * 900
 
-    assert parse_expression(text) == match("A", Operator.EQUAL, "1")
+    assert parse_expression(text) == match("A", MatchOperator.EQUAL, "1")
 
 
 def test_a_long_chain_is_flat():

@@ -16,7 +16,7 @@ from nodestate.model.node import (
     NodeStatus,
 )
 from nodestate.model.text import Timestamp
-from nodestate.query.filters import Kind, find_selector
+from nodestate.query.filters import ValueKind, find_selector
 
 NODE = Node(
     id="abc",
@@ -37,26 +37,26 @@ NODE = Node(
 @pytest.mark.parametrize(
     ("path", "kind", "value"),
     [
-        ("ID", Kind.TEXT, "abc"),
-        ("SecretID", Kind.TEXT, ""),
-        ("Status", Kind.TEXT, "ready"),
-        ("TLSEnabled", Kind.BOOLEAN, True),
-        ("ModifyIndex", Kind.WHOLE_NUMBER, 7),
-        ("Meta", Kind.MAP, {"a.b": "c"}),
-        ("Meta/a.b", Kind.TEXT, "c"),
-        ("Meta/other", Kind.TEXT, None),
-        ("Links/any", Kind.TEXT, None),
-        ("Drivers/docker/Detected", Kind.BOOLEAN, True),
-        ("NodeResources/Cpu/CpuShares", Kind.WHOLE_NUMBER, 4000),
-        ("NodeResources/Devices/0/Attributes/memory/Float", Kind.NUMBER, 1.5),
-        ("NodeResources/Devices/1/Vendor", Kind.TEXT, None),
-        ("LastDrain/Status", Kind.TEXT, "complete"),
-        ("LastDrain/Meta/owner", Kind.TEXT, "as"),
-        ("LastDrain/StartedAt", Kind.TEXT, None),
-        ("DrainStrategy/Deadline", Kind.WHOLE_NUMBER, None),
-        ("DrainStrategy", Kind.RECORD, None),
-        ("Events", Kind.LIST, NODE.events),
-        ("Events/0/Timestamp", Kind.TEXT, "1970-01-01T00:00:01Z"),
+        ("ID", ValueKind.TEXT, "abc"),
+        ("SecretID", ValueKind.TEXT, ""),
+        ("Status", ValueKind.TEXT, "ready"),
+        ("TLSEnabled", ValueKind.BOOLEAN, True),
+        ("ModifyIndex", ValueKind.WHOLE_NUMBER, 7),
+        ("Meta", ValueKind.MAP, {"a.b": "c"}),
+        ("Meta/a.b", ValueKind.TEXT, "c"),
+        ("Meta/other", ValueKind.TEXT, None),
+        ("Links/any", ValueKind.TEXT, None),
+        ("Drivers/docker/Detected", ValueKind.BOOLEAN, True),
+        ("NodeResources/Cpu/CpuShares", ValueKind.WHOLE_NUMBER, 4000),
+        ("NodeResources/Devices/0/Attributes/memory/Float", ValueKind.NUMBER, 1.5),
+        ("NodeResources/Devices/1/Vendor", ValueKind.TEXT, None),
+        ("LastDrain/Status", ValueKind.TEXT, "complete"),
+        ("LastDrain/Meta/owner", ValueKind.TEXT, "as"),
+        ("LastDrain/StartedAt", ValueKind.TEXT, None),
+        ("DrainStrategy/Deadline", ValueKind.WHOLE_NUMBER, None),
+        ("DrainStrategy", ValueKind.RECORD, None),
+        ("Events", ValueKind.LIST, NODE.events),
+        ("Events/0/Timestamp", ValueKind.TEXT, "1970-01-01T00:00:01Z"),
     ],
 )
 def test_a_path_leads_to_what_the_json_shows(path, kind, value):
