@@ -29,7 +29,7 @@ from nodestate.errors import (
     ResponseError,
     UnreachableError,
 )
-from nodestate.jobspec.rules import complete_job
+from nodestate.jobspec.defaults import complete_job
 from nodestate.model import command as commands, job as jobs
 from nodestate.model.command import Command
 from nodestate.model.encoding import from_json_value

@@ -56,7 +56,6 @@ from nodestate.api.shapes import (
     describe_job_write,
     encode_job,
     encode_job_stub,
-    job_from,
     listed_part,
 )
 from nodestate.calls.audit import Audit
@@ -87,8 +86,7 @@ from nodestate.fsm.keys import (
     job_key,
 )
 from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS, JOBS, State
-from nodestate.jobspec.agent_support import refusals_of
-from nodestate.jobspec.rules import PRIORITY_MAX, faults_of, listed, refuse_submission
+from nodestate.jobspec.submission import Submission, read_submission
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import (
     DeregisterJob,
@@ -102,6 +100,7 @@ from nodestate.model.evaluation import Evaluation
 from nodestate.model.event import JobRegistered
 from nodestate.model.job import (
     DEFAULT_NAMESPACE,
+    PRIORITY_MAX,
     Job,
     JobKey,
     JobSummary,
@@ -469,34 +468,31 @@ async def submitted_job(
     `other_job` is the error for an id that differs from the path. Consul and Vault
     tokens are dropped.
     """
-    job, warnings = await _job_in_namespace(call, sent, capability)
+    submission = await _job_in_namespace(call, sent, capability)
+    job = submission.job
     if call.id_text and job.id != call.id_text:
         raise RequestError(other_job)
     if job.region != call.services.config.region:
         raise RequestError(NO_SUCH_REGION)
-    reason = refuse_submission(job) or listed(_faults(call, job))
-    if reason:
+    if reason := submission.faults(call.services.view.state().nodes.values()).text:
         raise RequestError(reason)
-    return replace(job, consul_token="", vault_token=""), warnings
-
-
-def _faults(call: HttpCall, job: Job) -> list[str]:
-    return faults_of(job) or refusals_of(job, call.services.view.state().nodes.values())
+    return replace(job, consul_token="", vault_token=""), submission.warnings
 
 
 async def _job_in_namespace(
     call: HttpCall, sent: object, capability: Capability
-) -> tuple[Job, str]:
-    """Decode a job into the request's namespace; return it with warnings.
+) -> Submission:
+    """Read a job into the request's namespace.
 
     Without `?namespace` the job's own applies, so permission can be checked only now.
     """
     namespace = request.read_namespace(call.query)
-    job, warnings = job_from(
+    submission = read_submission(
         sent, namespace=namespace, region=call.services.config.region
     )
+    job = submission.job
     if call.query.get("namespace", ""):
-        return replace(job, namespace=namespace), warnings
+        return submission._replace(job=replace(job, namespace=namespace))
     request.check_namespace(job.namespace)
 
     def check(asking: HttpCall) -> None:
@@ -504,7 +500,7 @@ async def _job_in_namespace(
             raise PermissionDeniedError(need_name(capability))
 
     await authorize_if(call, check)
-    return job, warnings
+    return submission
 
 
 def check_open(call: HttpCall) -> None:
@@ -536,13 +532,12 @@ async def validate_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/validate/job`; an invalid job still gets a 200."""
     sent = await call.decoded(JobSent)
     request.check_region(call.query, call.services.config)
-    job, warnings = await _job_in_namespace(call, sent.job, READ_JOB)
-    reason = refuse_submission(job)
-    faults = [reason] if reason else _faults(call, job)
+    submission = await _job_in_namespace(call, sent.job, READ_JOB)
+    faults = submission.faults(call.services.view.state().nodes.values())
     answer = JobValidated(
-        error=reason or listed(faults),
-        validation_errors=tuple(faults) or None,
-        warnings=warnings,
+        error=faults.text,
+        validation_errors=faults.reasons or None,
+        warnings=submission.warnings,
     )
     return call.json(answer)
 

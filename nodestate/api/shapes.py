@@ -7,8 +7,6 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.errors import RequestError
-from nodestate.jobspec.keys import job_with_warnings
 from nodestate.model.allocation import (
     Allocation,
     TaskEvent,
@@ -402,8 +400,6 @@ def encode_evaluation(evaluation: Evaluation) -> bytes:
 
 # Jobs: in full, as entries of lists, and as they are submitted.
 
-NO_JOB: Final = "Job must be specified"
-
 
 def encode_job(job: Job) -> bytes:
     return encode(job)
@@ -471,16 +467,3 @@ def describe_job_write(accepted: Accepted, *, warnings: str = ABSENT) -> JobWrit
         job_modify_index=accepted.job_modify_index,
         warnings=warnings,
     )
-
-
-def job_from(sent: object, *, namespace: str, region: str) -> tuple[Job, str]:
-    """Return the whole job that a body has, and warnings of what has no effect in it.
-
-    What it leaves out is filled in; `namespace` and `region` are those of a job that names
-    none.
-    """
-    if sent is None:
-        raise RequestError(NO_JOB)
-    if not isinstance(sent, dict):
-        raise RequestError("request body at Job: expected an object")
-    return job_with_warnings(sent, namespace=namespace, region=region)

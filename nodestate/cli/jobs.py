@@ -44,8 +44,8 @@ from nodestate.cli.work import (
 )
 from nodestate.client import Client
 from nodestate.errors import RequestError, ResponseError, TextError
-from nodestate.jobspec.keys import job_with_warnings, read_keys
-from nodestate.jobspec.rules import job_faults, refuse_submission
+from nodestate.jobspec.keys import read_keys
+from nodestate.jobspec.submission import read_submission
 from nodestate.model.deployment import GroupRollout
 from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import Evaluation
@@ -629,15 +629,14 @@ def _validate(session: Session) -> int:
     """Validate offline, with the same rules as this release's servers."""
     sent = read_job(session, session.one_argument("file"))
     try:
-        job, warnings = job_with_warnings(sent)
+        submission = read_submission(sent)
     except RequestError as error:
         raise CommandError(f"Job validation errors:\n{error}") from error
-    faults = refuse_submission(job) or job_faults(job)
-    if faults:
+    if faults := submission.faults().text:
         session.console.error(f"Job validation errors:\n{faults.rstrip()}")
         return EXIT_FAILED
-    if warnings:
-        session.console.output(f"Job Warnings:\n{warnings}\n")
+    if submission.warnings:
+        session.console.output(f"Job Warnings:\n{submission.warnings}\n")
     session.console.output("Job validation successful")
     return EXIT_OK
 

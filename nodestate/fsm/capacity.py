@@ -10,7 +10,6 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from nodestate.jobspec.rules import PORT_MAX
 from nodestate.model.allocation import (
     AllocatedPort,
     AllocatedResources,
@@ -18,7 +17,7 @@ from nodestate.model.allocation import (
     total_cpu,
     total_memory_mb,
 )
-from nodestate.model.node import LegacyResources, NetworkResource, Node, Port
+from nodestate.model.node import PORT_MAX, LegacyResources, NetworkResource, Node, Port
 
 PORT_TEXTS_KEPT_MAX: Final = 64
 

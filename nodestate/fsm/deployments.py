@@ -26,7 +26,6 @@ from nodestate.fsm.jobs import (
 )
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.state import ALLOCATIONS, State
-from nodestate.jobspec.rules import listed
 from nodestate.model.allocation import (
     COMPLETE,
     UPDATING,
@@ -83,7 +82,7 @@ from nodestate.model.event import (
 )
 from nodestate.model.job import JobType, version_key
 from nodestate.model.outcome import DEPLOYMENT_NOT_FOUND, RefusalCode, Refused
-from nodestate.model.text import Timestamp
+from nodestate.model.text import Timestamp, listed
 
 NO_ALLOCATION_NAMED: Final = "must specify at least one healthy/unhealthy allocation ID"
 

@@ -11,7 +11,6 @@ from nodestate.fsm.nodes import place_in_pool
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.scaling import decide_policies, with_policy_ids, without_policy_ids
 from nodestate.fsm.state import State
-from nodestate.jobspec.rules import JOB_COUNT_MAX
 from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
@@ -60,6 +59,7 @@ from nodestate.model.event import (
     ScalingEventAdded,
 )
 from nodestate.model.job import (
+    JOB_COUNT_MAX,
     GroupSummary,
     Job,
     JobKey,

@@ -1,6 +1,10 @@
-"""A job as a user submits it: read, validated, completed with defaults. Pure.
+"""A job as a user submits it: read, completed with defaults, validated. Pure.
 
-`keys` reads the keys and warns of those without effect, `rules` validates and fills in
-defaults, `task_blocks` knows services, templates and artifacts, and `agent_support` says what
-Nomad's agents cannot run with these servers. The result is a `model.job.Job`.
+`submission.read_submission` is the entry. It calls `keys`, which reads the keys and warns of
+those without effect, and then `defaults`. `Submission.faults` validates with `rules`, and
+asks `agent_support` what Nomad's agents cannot run with these servers. `task_blocks` knows
+services, templates and artifacts.
+
+The result is a `model.job.Job`. The state machine takes it as valid, and does not import
+this package.
 """

@@ -11,7 +11,7 @@ from typing import Final
 
 import msgspec
 
-from nodestate.jobspec.rules import dicts_in
+from nodestate.jobspec.defaults import dicts_in
 from nodestate.jobspec.task_blocks import (
     CONSUL,
     NOMAD,

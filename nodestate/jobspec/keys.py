@@ -4,16 +4,14 @@ Like Nomad, we accept unknown keys. We warn of them, since a job with `Cuont` wo
 otherwise run once without a hint why.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from difflib import get_close_matches
 from functools import cache
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from nodestate.errors import RequestError
-from nodestate.jobspec.agent_support import unsupported_groups
-from nodestate.jobspec.rules import Sent, complete_job, dicts_in, fields_of, listed
+from nodestate.jobspec.defaults import Sent, fields_of
 from nodestate.model.job import (
     Identity,
     Job,
@@ -31,13 +29,6 @@ WARNINGS_MAX: Final = 10
 KEY_SHOWN_MAX: Final = 64
 LIKENESS_MIN: Final = 0.7
 """The similarity from which an unknown key gets a "did you mean"."""
-
-NO_JOB_ID: Final = "Job ID hasn't been provided"
-NO_IDENTITY: Final = "Workload identities are not signed: tasks run without a token"
-NO_AUTO_PROMOTION: Final = (
-    "auto_promote must be true for all groups to enable automatic promotion"
-)
-SERVICES_IGNORED: Final = 'Services with the provider "nomad" are registered nowhere'
 
 _EMPTY: Final[tuple[object, ...]] = (None, "", [], {})
 _DEFAULTS: Final[tuple[object, ...]] = (None, "", 0, "default", [])
@@ -140,71 +131,10 @@ def _block_of(kind: type[Record]) -> Block:
     return _block(*keys)
 
 
-def job_with_warnings(
-    sent: Mapping[str, Any], *, namespace: str = "default", region: str = "global"
-) -> tuple[Job, str]:
-    """Return the whole job, not yet validated, and a text of warnings, or `""`.
-
-    `namespace` and `region` are those of a job that names none.
-    """
-    key_warnings = _KeyWarnings()
-    read = _read(sent, _block_of(Job), "Job", key_warnings)
-    if read.get("ID") is None:
-        raise RequestError(NO_JOB_ID)
-    read["Region"] = read.get("Region") or region
-    job = complete_job(read, namespace=namespace)
-    of_job = [*unsupported_groups(job), *_update_warnings(job), *_feature_warnings(job)]
-    return job, _text([*key_warnings.warnings(), *of_job[:WARNINGS_MAX]])
-
-
-def read_keys(sent: Mapping[str, Any]) -> tuple[Sent, str]:
+def read_keys(sent: Mapping[str, Any]) -> tuple[Sent, list[str]]:
     """Return a job with its keys as Nomad spells them, and warnings of unknown ones."""
     key_warnings = _KeyWarnings()
-    return _read(sent, _block_of(Job), "Job", key_warnings), _text(
-        key_warnings.warnings()
-    )
-
-
-def _text(warnings: list[str]) -> str:
-    if not warnings:
-        return ""
-    head = "1 warning" if len(warnings) == 1 else f"{len(warnings)} warnings"
-    return "\n* ".join([f"{head}:\n", *warnings])
-
-
-def _update_warnings(job: Job) -> Iterator[str]:
-    updates = [(group, group.update) for group in job.task_groups if group.update]
-    for group, update in updates:
-        if update.max_parallel > group.count > 1:
-            text = (
-                "Update max parallel count is greater than task group count "
-                f"({update.max_parallel} > {group.count}). A destructive change would "
-                "result in the simultaneous replacement of all allocations."
-            )
-            yield f'Group "{group.name}" has warnings: {listed([text]).rstrip()}'
-    if {one.auto_promote for _, one in updates if one.canary} == {True, False}:
-        yield NO_AUTO_PROMOTION
-
-
-def _feature_warnings(job: Job) -> Iterator[str]:
-    """Yield a warning for each feature that is stored but not implemented."""
-    tasks = [(group, task) for group in job.task_groups for task in group.tasks]
-    services = [group.services for group in job.task_groups]
-    services += (task.services for _, task in tasks)
-    if any(
-        one.get("Provider") == "nomad" for each in services for one in dicts_in(each)
-    ):
-        yield SERVICES_IGNORED
-    if any(
-        task.identity and (task.identity.env or task.identity.file) for _, task in tasks
-    ):
-        yield NO_IDENTITY
-    for group, task in tasks:
-        if task.resources.memory_max_mb:
-            yield (
-                "Memory oversubscription is not enabled; "
-                f'Task "{group.name}.{task.name}" memory_max value will be ignored.'
-            )
+    return _read(sent, _block_of(Job), "Job", key_warnings), key_warnings.warnings()
 
 
 class _KeyWarnings:

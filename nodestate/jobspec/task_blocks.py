@@ -12,8 +12,8 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.jobspec.rules import NAME_LENGTH_MAX, fields_of
-from nodestate.model.job import Job, Opaque, Task, TaskGroup
+from nodestate.jobspec.defaults import fields_of
+from nodestate.model.job import NAME_LENGTH_MAX, Job, Opaque, Task, TaskGroup
 from nodestate.model.node import Record
 from nodestate.model.text import NANOSECONDS
 

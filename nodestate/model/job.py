@@ -21,6 +21,12 @@ Opaque = Any
 """JSON that is stored and returned as it was sent."""
 
 DEFAULT_NAMESPACE: Final = "default"
+PRIORITY_MAX: Final = 100
+JOB_COUNT_MAX: Final = 50_000
+"""Allocations per job, as in Nomad: the scheduler holds all of them in memory."""
+NAME_LENGTH_MAX: Final = 1024
+"""Characters of a name or id: hundreds of them must fit into one log entry. Nomad has no
+such limit."""
 DATACENTERS_KNOWN_MAX: Final = 4096
 """The size of the cache of datacenter pattern matches."""
 JOB_VERSIONS_MAX: Final = 6
@@ -239,6 +245,10 @@ class Disconnect(Record, frozen=True, kw_only=True):
     replace: bool = True
     reconcile: str = BEST_SCORE
     stop_on_client_after: int | None = None
+
+
+SCALING_OF_SERVERS: Final = ("ID", "Target", "CreateIndex", "ModifyIndex")
+"""The keys of a scaling block that the servers set."""
 
 
 class Scaling(Record, frozen=True, kw_only=True):

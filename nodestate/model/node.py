@@ -20,6 +20,7 @@ NodeKey = NewType("NodeKey", str)
 """A node's identity: 32 lower-case hex digits. The record shows the id as registered."""
 
 NODE_EVENTS_MAX: Final = 10
+PORT_MAX: Final = 65_535
 DEFAULT_POOL: Final = "default"
 DEFAULT_NETWORK: Final = "default"
 """The host network of a port that names none."""

@@ -1,6 +1,7 @@
-"""Names of fields, times, durations and patterns, as Nomad writes them."""
+"""Names of fields, times, durations, patterns and lists of errors, as Nomad writes them."""
 
 import re
+from collections.abc import Sequence
 from decimal import Decimal
 from functools import lru_cache
 from typing import Final
@@ -231,3 +232,15 @@ class Glob:
                 return False
             position += len(part)
         return True
+
+
+# Lists of errors
+
+
+def listed(faults: Sequence[str]) -> str:
+    """Return faults as Nomad lists them; a list inside keeps its own two newlines."""
+    if not faults:
+        return ""
+    head = "1 error" if len(faults) == 1 else f"{len(faults)} errors"
+    lines = "".join(f"\n\t* {fault}" for fault in faults)
+    return f"{head} occurred:{lines}\n\n"

@@ -14,10 +14,9 @@ from nodestate.fsm.allocations import (
     is_seen_node_gone,
 )
 from nodestate.fsm.state import State
-from nodestate.jobspec.rules import NAME_LENGTH_MAX
 from nodestate.model.command import SERVER, CollectGarbage, SeenJob, SeenNode
 from nodestate.model.evaluation import Evaluation
-from nodestate.model.job import Job, JobKey
+from nodestate.model.job import NAME_LENGTH_MAX, Job, JobKey
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.steps import Steps
 

@@ -13,8 +13,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from nodestate.jobspec.rules import SCALING_OF_SERVERS
-from nodestate.model.job import Job, TaskGroup
+from nodestate.model.job import SCALING_OF_SERVERS, Job, TaskGroup
 from nodestate.model.node import Record
 from nodestate.planning.reconcile import Changes
 from nodestate.planning.steps import Steps

@@ -15,10 +15,16 @@ from msgspec.structs import replace
 
 from nodestate.fsm.capacity import Claim, Room, claim_of, takes_room
 from nodestate.fsm.state import State
-from nodestate.jobspec.rules import PORT_MAX
 from nodestate.model.allocation import AllocatedPort, AllocatedResources, Allocation
 from nodestate.model.job import JobKey
-from nodestate.model.node import DEFAULT_NETWORK, NetworkResource, Node, NodeKey, Port
+from nodestate.model.node import (
+    DEFAULT_NETWORK,
+    PORT_MAX,
+    NetworkResource,
+    Node,
+    NodeKey,
+    Port,
+)
 from nodestate.planning.constraints import target_reader
 
 T = TypeVar("T")

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from nodestate.fsm.availability import is_available, is_broken, is_canary, is_serving
 from nodestate.fsm.deployments import is_rolled_out
 from nodestate.fsm.state import State
-from nodestate.jobspec.rules import JOB_COUNT_MAX
 from nodestate.model.allocation import (
     FAILED,
     RUNNING,
@@ -29,7 +28,13 @@ from nodestate.model.deployment import (
     update_of,
 )
 from nodestate.model.evaluation import DeploymentPlan, Evaluation, Trigger
-from nodestate.model.job import Job, TaskGroup, UpdateStrategy, version_key
+from nodestate.model.job import (
+    JOB_COUNT_MAX,
+    Job,
+    TaskGroup,
+    UpdateStrategy,
+    version_key,
+)
 from nodestate.model.versions import DEPLOYMENTS_VERSION
 from nodestate.planning.reconcile import (
     PlacementRequest,

@@ -36,8 +36,8 @@ from nodestate.errors import JournalError, RequestError, SnapshotError
 from nodestate.fsm.snapshot import StateLoader, encode_pieces
 from nodestate.fsm.state import State
 from nodestate.history import EventHistory, Recorded, decode_entry, encode_entry
-from nodestate.jobspec.rules import JOB_COUNT_MAX
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
+from nodestate.model.job import JOB_COUNT_MAX
 from nodestate.ports import Disk, SavedSnapshot, StagedFile, UploadedSnapshot
 
 FORMAT: Final = 1

@@ -18,7 +18,6 @@ from nodestate.api.shapes import (
     encode_job_stub,
     encode_node,
     encode_stub,
-    job_from,
     join_list,
     join_pretty_list,
     prettify,
@@ -26,7 +25,8 @@ from nodestate.api.shapes import (
     with_messages,
 )
 from nodestate.errors import RequestError
-from nodestate.jobspec.rules import complete_job
+from nodestate.jobspec.defaults import complete_job
+from nodestate.jobspec.submission import read_submission
 from nodestate.model.allocation import (
     AllocatedResources,
     AllocatedShared,
@@ -331,7 +331,7 @@ FULL = {
 
 
 def from_(sent):
-    return job_from(sent, namespace="default", region="global")[0]
+    return read_submission(sent, namespace="default", region="global")[0]
 
 
 def respelled(value, spell, *, opaque=False):
@@ -388,7 +388,7 @@ def test_what_does_not_fit_says_where(sent, text):
 
 
 def test_a_job_without_namespace_and_region_is_where_it_is_sent():
-    job, _ = job_from({"ID": "a"}, namespace="team", region="mars")
+    job, _ = read_submission({"ID": "a"}, namespace="team", region="mars")
 
     assert (job.namespace, job.region) == ("team", "mars")
 

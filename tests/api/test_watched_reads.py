@@ -15,8 +15,8 @@ import pytest
 from multidict import CIMultiDict
 
 from nodestate.api.call import HttpCall
-from nodestate.api.shapes import job_from
 from nodestate.fsm.snapshot import encode_pieces
+from nodestate.jobspec.submission import read_submission
 from nodestate.model.acl import MANAGEMENT, RoleLink
 from nodestate.model.command import (
     AddRestorePiece,
@@ -343,7 +343,7 @@ class DeployingWorld(World):
             Canary=number,
             AutoRevert=flag,
         )
-        job, _ = job_from(sent, namespace=key[0], region="global")
+        job, _ = read_submission(sent, namespace=key[0], region="global")
         for _ in range(2):
             yield lambda: work.register_job(job)
         yield lambda: work.stop_job(key, is_purge=flag)

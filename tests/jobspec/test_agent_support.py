@@ -7,8 +7,9 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.jobspec.agent_support import BLOCKS_MAX, refusals_of, unsupported_groups
-from nodestate.jobspec.keys import job_with_warnings
-from nodestate.jobspec.rules import complete_job, faults_of
+from nodestate.jobspec.defaults import complete_job
+from nodestate.jobspec.rules import faults_of
+from nodestate.jobspec.submission import read_submission
 from nodestate.model.allocation import Allocation, TaskState
 from nodestate.model.text import Timestamp
 from nodestate.wire.agent_allocation import for_agent
@@ -47,7 +48,7 @@ def test_an_agent_gets_the_group_that_a_nomad_server_would_send():
     # Agents read neither: the constraints that Nomad adds, and the default bandwidth.
     expected["Constraints"], expected["Networks"][0]["MBits"] = None, 10
 
-    job, warnings = job_with_warnings(recorded["sent"])
+    job, warnings = read_submission(recorded["sent"])
 
     assert (warnings, faults_of(job)) == ("", [])
     assert without_zeros(groups_sent(job)) == [without_zeros(expected)]

@@ -9,7 +9,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.errors import RequestError
-from nodestate.jobspec.rules import complete_job
+from nodestate.jobspec.defaults import complete_job
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import (
     Affinity,

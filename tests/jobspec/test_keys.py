@@ -2,14 +2,9 @@
 
 import pytest
 
-from nodestate.jobspec.keys import (
-    NO_IDENTITY,
-    SERVICES_IGNORED,
-    WARNINGS_MAX,
-    job_with_warnings,
-    read_keys,
-)
-from nodestate.jobspec.rules import complete_job
+from nodestate.jobspec.defaults import complete_job
+from nodestate.jobspec.keys import WARNINGS_MAX, read_keys
+from nodestate.jobspec.submission import NO_IDENTITY, SERVICES_IGNORED, read_submission
 from nodestate.model.encoding import encode_json
 from nodestate.texts import decode_json
 
@@ -19,7 +14,7 @@ POLICY = {"Attempts": 2, "Mode": "fail"}
 
 def warnings(**fields):
     """Return the lines of the text, without the one that counts them."""
-    _, text = job_with_warnings({"ID": "web", **fields})
+    _, text = read_submission({"ID": "web", **fields})
     if not text:
         return []
     head, empty, *lines = text.split("\n")
@@ -90,7 +85,7 @@ def test_what_asks_for_nothing_is_left_alone(found):
 def test_a_job_as_it_is_read_has_only_keys_that_are_known():
     job = complete_job({"ID": "web", "Type": "batch", "TaskGroups": [{"Tasks": [{}]}]})
 
-    assert read_keys(decode_json(encode_json(job).decode(), "job"))[1] == ""
+    assert read_keys(decode_json(encode_json(job).decode(), "job"))[1] == []
 
 
 def test_there_are_only_so_many_warnings_about_keys():

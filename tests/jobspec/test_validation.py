@@ -5,18 +5,18 @@ from pathlib import Path
 
 import pytest
 
-from nodestate.jobspec.keys import job_with_warnings
+from nodestate.jobspec import rules
+from nodestate.jobspec.defaults import complete_job
 from nodestate.jobspec.rules import (
     CORE,
     DISPATCHED,
     PARAMETERIZED,
     PAYLOAD,
     PERIODIC,
-    complete_job,
-    job_faults,
-    listed,
     refuse_submission,
 )
+from nodestate.jobspec.submission import read_submission
+from nodestate.model.text import listed
 
 S = 1_000_000_000
 TASK = {"Name": "t", "Driver": "exec"}
@@ -29,7 +29,7 @@ STATIC = {"Label": "a", "Value": 80}
 
 
 def faults_of(sent):
-    return job_faults(complete_job(sent))
+    return listed(rules.faults_of(complete_job(sent)))
 
 
 def of_job(**fields):
@@ -496,14 +496,17 @@ RECORDED = json.loads((Path(__file__).parent / "recorded_validations.json").read
 
 @pytest.mark.parametrize("recorded", RECORDED)
 def test_update_scaling_and_disconnect_are_judged_as_by_nomad_1_6(recorded):
-    job, warnings = job_with_warnings(recorded["job"])
+    job, warnings = read_submission(recorded["job"])
 
-    assert (job_faults(job), warnings) == (recorded["error"], recorded["warnings"])
+    assert (listed(rules.faults_of(job)), warnings) == (
+        recorded["error"],
+        recorded["warnings"],
+    )
 
 
 def test_canaries_count_towards_the_size_of_a_job():
-    job, _ = job_with_warnings(
-        {"ID": "a", "TaskGroups": [{"Update": {"Canary": 10**9}}]}
-    )
+    job, _ = read_submission({"ID": "a", "TaskGroups": [{"Update": {"Canary": 10**9}}]})
 
-    assert "greater than job_max_count: 1000000001 > 50000" in job_faults(job)
+    assert "greater than job_max_count: 1000000001 > 50000" in listed(
+        rules.faults_of(job)
+    )

@@ -5,7 +5,7 @@ import pytest
 
 from nodestate.fsm.snapshot import record_fields
 from nodestate.fsm.state import State
-from nodestate.jobspec.rules import complete_job
+from nodestate.jobspec.defaults import complete_job
 from nodestate.model.allocation import NetworkStatus, ReportedAllocation
 from nodestate.model.command import Command, DeregisterJob, RegisterJob
 from nodestate.model.fields import fields_of, records_in

@@ -7,7 +7,7 @@ import pytest
 from hypothesis import example, given, strategies as st
 from msgspec.structs import replace
 
-from nodestate.jobspec.rules import complete_job
+from nodestate.jobspec.defaults import complete_job
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import Affinity, Constraint, EphemeralDisk, Job, VolumeRequest
 from nodestate.planning import job_diff

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from nodestate.jobspec.rules import complete_job
+from nodestate.jobspec.defaults import complete_job
 from nodestate.model.command import MarkAllocations, MissHeartbeats
 from nodestate.model.node import NodeStatus
 from nodestate.planning.plan import Scheduling

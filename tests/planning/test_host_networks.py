@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from nodestate.jobspec.rules import complete_job
+from nodestate.jobspec.defaults import complete_job
 from nodestate.model.job import Scaling
 from nodestate.model.node import NodeAddress, NodeNetwork
 from nodestate.planning.job_diff import compare_jobs

@@ -1,0 +1,363 @@
+"""Filling in a job's defaults.
+
+An absent or `null` field gets its default; an explicit zero stays. A group's block
+overrides the job's, field by field.
+"""
+
+import re
+from collections.abc import Mapping
+from functools import cache
+from typing import Any, Final, NamedTuple, cast
+
+import msgspec
+from msgspec import inspect
+from msgspec.structs import replace
+
+from nodestate.errors import RequestError
+from nodestate.model.encoding import MSGPACK
+from nodestate.model.job import (
+    DEFAULT_UPDATE,
+    SCALING_OF_SERVERS,
+    EphemeralDisk,
+    Job,
+    JobType,
+    LogConfig,
+    MigrateStrategy,
+    ReschedulePolicy,
+    Resources,
+    RestartPolicy,
+)
+from nodestate.model.node import DEFAULT_NETWORK, DEFAULT_POOL, NetworkResource, Record
+
+Sent = dict[str, Any]
+
+_SECOND_NS: Final = 1_000_000_000
+_MINUTE_NS: Final = 60 * _SECOND_NS
+_HOUR_NS: Final = 60 * _MINUTE_NS
+
+KILL_TIMEOUT_NS: Final = 5 * _SECOND_NS
+NETWORK_MBITS: Final = 10
+RESOURCES: Final = Resources(cpu=100, memory_mb=300)
+LOG_CONFIG: Final = LogConfig(max_files=10, max_file_size_mb=10)
+EPHEMERAL_DISK: Final = EphemeralDisk(size_mb=300)
+MIGRATE: Final = MigrateStrategy(
+    max_parallel=1,
+    health_check="checks",
+    min_healthy_time=10 * _SECOND_NS,
+    healthy_deadline=5 * _MINUTE_NS,
+)
+RESTART: Final = RestartPolicy(
+    attempts=2, interval=30 * _MINUTE_NS, delay=15 * _SECOND_NS, mode="fail"
+)
+RESTART_BATCH: Final = RestartPolicy(
+    attempts=3, interval=24 * _HOUR_NS, delay=15 * _SECOND_NS, mode="fail"
+)
+RESCHEDULE: Final = {
+    JobType.SERVICE: ReschedulePolicy(
+        delay=30 * _SECOND_NS,
+        delay_function="exponential",
+        max_delay=_HOUR_NS,
+        unlimited=True,
+    ),
+    JobType.BATCH: ReschedulePolicy(
+        attempts=1,
+        interval=24 * _HOUR_NS,
+        delay=5 * _SECOND_NS,
+        delay_function="constant",
+    ),
+}
+
+_SERVER_FIELDS: Final = (
+    "Status",
+    "StatusDescription",
+    "Stable",
+    "Version",
+    "SubmitTime",
+    "CreateIndex",
+    "ModifyIndex",
+    "JobModifyIndex",
+    "ExplicitUpdate",
+)
+"""Fields that the servers set; submitted values are dropped."""
+
+
+def complete_job(sent: Mapping[str, Any], *, namespace: str = "default") -> Job:
+    """Return the job with its defaults; `RequestError` if a field has the wrong type.
+
+    `namespace` is used if the job names none. An unknown job type is kept, for `faults_of`
+    to report.
+    """
+    job = _prune(dict(sent), Job)
+    for name in _SERVER_FIELDS:
+        job.pop(name, None)
+    kind = _job_type(job.pop("Type", None))
+    job["Name"] = job.get("Name") or job.get("ID", "")
+    job["Namespace"] = job.get("Namespace") or namespace
+    job["Region"] = job.get("Region") or "global"
+    job["Datacenters"] = job.get("Datacenters") or ["*"]
+    job["NodePool"] = job.get("NodePool") or DEFAULT_POOL
+    _fill_groups(job, sent, kind)
+    return replace(_converted(job), type=kind)
+
+
+class _UnknownJobType(str):
+    """A job type that fails validation. The rest of such a job is validated, too."""
+
+    __slots__ = ()
+    runs_on_every_node = runs_to_completion = is_daemon = False
+
+
+def _job_type(sent: object) -> JobType:
+    name = sent or JobType.SERVICE
+    if not isinstance(name, str):
+        raise RequestError("Job.Type: expected a text")
+    if name in tuple(JobType):
+        return JobType(name)
+    return cast("JobType", _UnknownJobType(name))
+
+
+_TYPE_ERROR: Final = re.compile(r"Expected `(\w+)`, got `(\w+)` - at `\$(.*)`")
+_KINDS: Final = {
+    "array": "a list",
+    "bool": "true or false",
+    "float": "a number",
+    "int": "a whole number",
+    "object": "an object",
+    "str": "a text",
+}
+
+
+def _type_error_text(said: str) -> str:
+    """Reword msgspec's validation error like the API's other type errors."""
+    match = _TYPE_ERROR.fullmatch(said)
+    if match is None:
+        return said.replace("`$", "`Job")
+    expected, found, place = match.groups()
+    return (
+        f"Job{place}: found {_KINDS.get(found, found)}, "
+        f"expected {_KINDS.get(expected, expected)}"
+    )
+
+
+def _converted(job: Sent) -> Job:
+    try:
+        completed = msgspec.convert(job, Job)
+        MSGPACK.encode(completed)
+    except msgspec.ValidationError as error:
+        raise RequestError(_type_error_text(str(error))) from error
+    except OverflowError as error:
+        raise RequestError("Job: a number is out of range") from error
+    return completed
+
+
+# What is absent, null or empty
+
+
+class FieldType(NamedTuple):
+    """A field's type: its record class if any, and whether it is optional or a map."""
+
+    record: type[Record] | None
+    may_be_unset: bool
+    is_map: bool
+
+
+@cache
+def fields_of(kind: type[Record]) -> dict[str, FieldType]:
+    """Return what each field of a record holds, by JSON key."""
+    info = inspect.type_info(kind)
+    assert isinstance(info, inspect.StructType)
+    return {field.encode_name: _field_type(field.type) for field in info.fields}
+
+
+def _field_type(kind: inspect.Type) -> FieldType:
+    if isinstance(kind, inspect.UnionType):
+        found = [_field_type(each) for each in kind.types]
+        return next(
+            (each._replace(may_be_unset=True) for each in found if each.record),
+            FieldType(None, may_be_unset=True, is_map=False),
+        )
+    if isinstance(kind, inspect.StructType):
+        assert issubclass(kind.cls, Record)
+        return FieldType(kind.cls, may_be_unset=False, is_map=False)
+    if isinstance(kind, inspect.DictType):
+        return _field_type(kind.value_type)._replace(is_map=True)
+    if isinstance(kind, inspect.ListType | inspect.VarTupleType):
+        return _field_type(kind.item_type)
+    return FieldType(None, may_be_unset=False, is_map=False)
+
+
+def _prune(sent: Sent, kind: type[Record]) -> Sent:
+    """Return it without nulls, and without empty lists and maps that may be unset.
+
+    What is opaque stays as it is.
+    """
+    kept: Sent = {}
+    for name, inside in fields_of(kind).items():
+        value = sent.get(name)
+        if value is None or (inside.may_be_unset and value in ([], {})):
+            continue
+        if inside.record is not None:
+            value = _pruned(value, inside.record, is_map=inside.is_map)
+        kept[name] = value
+    return kept
+
+
+def _pruned(value: Any, record: type[Record], *, is_map: bool) -> Any:
+    if isinstance(value, list):
+        return [_pruned(each, record, is_map=False) for each in value]
+    if not isinstance(value, dict):
+        return value
+    if is_map:
+        return {
+            name: _pruned(each, record, is_map=False) for name, each in value.items()
+        }
+    return _prune(value, record)
+
+
+def _filled(sent: Any, default: Record) -> Any:
+    """Return the block with defaults for the fields that are absent."""
+    if sent is not None and not isinstance(sent, dict):
+        return sent
+    return {**_as_sent(default), **(sent or {})}
+
+
+@cache
+def _as_sent(record: Record) -> Sent:
+    return cast("Sent", msgspec.to_builtins(record))
+
+
+# Groups
+
+
+def _fill_groups(job: Sent, sent: Mapping[str, Any], kind: JobType) -> None:
+    for_all = {name: _without_nulls(sent.get(name)) for name in _FOR_ALL}
+    groups = dicts_in(job.get("TaskGroups"))
+    has_update = for_all["Update"] is not None or any("Update" in one for one in groups)
+    for group in groups:
+        _fill_group(group, for_all, kind)
+    if has_update and all(
+        one.get("Update") == _as_sent(DEFAULT_UPDATE) for one in groups
+    ):
+        job["ExplicitUpdate"] = True
+    job.pop("Update", None)
+    update = for_all["Update"]
+    whole = _filled(update, DEFAULT_UPDATE)
+    has_block = kind is JobType.SERVICE if update is None else any(update.values())
+    if has_block and whole["MaxParallel"]:
+        job["Update"] = {name: whole[name] for name in ("Stagger", "MaxParallel")}
+
+
+_FOR_ALL: Final = ("Update", "Migrate", "Reschedule")
+
+
+def _without_nulls(block: Any) -> Sent | None:
+    if not isinstance(block, dict):
+        return None
+    return {name: value for name, value in block.items() if value is not None}
+
+
+def _fill_group(group: Sent, for_all: Mapping[str, Sent | None], kind: JobType) -> None:
+    group["RestartPolicy"] = _filled(
+        group.get("RestartPolicy"),
+        RESTART_BATCH if kind.runs_to_completion else RESTART,
+    )
+    group["EphemeralDisk"] = _filled(group.get("EphemeralDisk"), EPHEMERAL_DISK)
+    _fill_count(group)
+    _fill_rescheduling(group, for_all["Reschedule"], kind)
+    _fill_migration(group, for_all["Migrate"], kind)
+    _fill_update(group, for_all["Update"], kind)
+    _fill_networks(group)
+    for task in dicts_in(group.get("Tasks")):
+        _fill_task(task, group["RestartPolicy"])
+
+
+def _fill_count(group: Sent) -> None:
+    """Fill in the count and the minimum of the scaling block, each from the other."""
+    scaling = group.get("Scaling")
+    if not isinstance(scaling, dict):
+        group.setdefault("Count", 1)
+        return
+    group.setdefault("Count", scaling.get("Min", 1))
+    scaling.setdefault("Min", group["Count"])
+    scaling.setdefault("Max", -1)  # there is no default: it fails validation
+    scaling["Type"] = scaling.get("Type") or "horizontal"
+    for name in SCALING_OF_SERVERS:
+        scaling.pop(name, None)
+
+
+def _fill_rescheduling(group: Sent, for_all: Sent | None, kind: JobType) -> None:
+    default = RESCHEDULE.get(kind)
+    own = group.get("ReschedulePolicy")
+    if default is not None:
+        group["ReschedulePolicy"] = _filled(_merged(for_all, own), default)
+    elif own is not None or for_all is not None:
+        group["ReschedulePolicy"] = _merged(for_all, own)
+
+
+def _fill_migration(group: Sent, for_all: Sent | None, kind: JobType) -> None:
+    own = group.get("Migrate")
+    if kind is JobType.SERVICE:
+        group["Migrate"] = _filled(_merged(for_all, own), MIGRATE)
+    elif own is not None or for_all is not None:
+        group["Migrate"] = _merged(for_all, own)
+
+
+def _fill_update(group: Sent, for_all: Sent | None, kind: JobType) -> None:
+    """Fill in the update block; a job-level block of zeros counts as none."""
+    own = group.get("Update")
+    if for_all and (for_all.get("HealthCheck"), for_all.get("HealthyDeadline")) == (
+        "",
+        0,
+    ):
+        # The API shows zeros for the group-only fields, and clients send them back.
+        for_all = {
+            name: one for name, one in for_all.items() if one or name == "MaxParallel"
+        }
+    if for_all is None and kind is JobType.SERVICE:
+        group["Update"] = _filled(own, DEFAULT_UPDATE)
+    elif own is not None or any((for_all or {}).values()):
+        group["Update"] = _filled(_merged(for_all, own), DEFAULT_UPDATE)
+
+
+def _merged(for_all: Sent | None, own: Any) -> Any:
+    if own is not None and not isinstance(own, dict):
+        return own
+    return {**(for_all or {}), **(own or {})}
+
+
+# Tasks
+
+
+def _fill_task(task: Sent, group_restart: Any) -> None:
+    if isinstance(group_restart, dict):
+        restart = _merged(group_restart, task.pop("RestartPolicy", None))
+        if restart != group_restart:
+            task["RestartPolicy"] = restart
+    if isinstance(task.get("Lifecycle"), dict) and not task["Lifecycle"].get("Hook"):
+        del task["Lifecycle"]
+    if isinstance(task.get("Resources"), dict) and task["Resources"].get("Cores"):
+        # Cores are not reserved: on a simulated node the task takes the default CPU.
+        task["Resources"]["CPU"] = task["Resources"].get("CPU") or RESOURCES.cpu
+    task["Resources"] = _filled(task.get("Resources"), RESOURCES)
+    task["LogConfig"] = _filled(task.get("LogConfig"), LOG_CONFIG)
+    task.setdefault("KillTimeout", KILL_TIMEOUT_NS)
+    if isinstance(task["Resources"], dict):
+        _fill_networks(task["Resources"])
+
+
+def _fill_networks(holder: Sent) -> None:
+    default = NetworkResource(mbits=NETWORK_MBITS)
+    networks = holder.get("Networks")
+    if isinstance(networks, list):
+        holder["Networks"] = [_filled(network, default) for network in networks]
+    for network in dicts_in(holder.get("Networks")):
+        for name in ("ReservedPorts", "DynamicPorts"):
+            for port in dicts_in(network.get(name)):
+                port["HostNetwork"] = port.get("HostNetwork") or DEFAULT_NETWORK
+
+
+def dicts_in(value: Any) -> list[Sent]:
+    """Return the dicts in a list; conversion reports other items later."""
+    if not isinstance(value, list):
+        return []
+    return [each for each in value if isinstance(each, dict)]
