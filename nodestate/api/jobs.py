@@ -798,10 +798,10 @@ ROUTES: Final = (
             "Stop a job",
             JobWritten,
             NAMESPACE,
-            flag("purge", "Also delete it."),
+            flag("purge", "Also delete the job."),
             Parameter(
                 "eval_priority",
-                "That of the evaluation; 0 is the job's.",
+                "The evaluation's priority; 0 means the job's.",
                 integer(minimum=0, maximum=PRIORITY_MAX),
             ),
         ),
@@ -816,7 +816,7 @@ ROUTES: Final = (
             "List a job's allocations",
             list[AllocationStub],
             NAMESPACE,
-            flag("all", "Also those of earlier jobs of that id."),
+            flag("all", "Add allocations of purged jobs with the same id."),
         ),
     ),
     Route(
@@ -845,7 +845,7 @@ ROUTES: Final = (
             "List a job's versions",
             JobVersions,
             NAMESPACE,
-            flag("diffs", "Also what each changed."),
+            flag("diffs", "Add what each version changed."),
         ),
     ),
     Route(

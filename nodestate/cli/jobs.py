@@ -271,7 +271,7 @@ def _declare_status(flags: Flags) -> None:
 
 @command(
     "job status",
-    "List all jobs, or show one whose id, or the start of it, is given.",
+    "List all jobs, or show one by its id or an id prefix.",
     "nodestate job status web",
     arguments="[<job>]",
     flags=_declare_status,

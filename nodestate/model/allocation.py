@@ -81,7 +81,7 @@ class AllocatedPort(Record, frozen=True, kw_only=True):
 
 
 class AllocatedShared(Record, frozen=True, kw_only=True):
-    """What the tasks share. `ports` repeats those of `networks`, with their addresses."""
+    """Resources that the tasks share. `ports` repeats those of `networks`, with IPs."""
 
     networks: list[NetworkResource] | None = None
     disk_mb: int = 0
@@ -212,7 +212,7 @@ class DesiredTransition(Record, frozen=True, kw_only=True):
 
 
 class RescheduleEvent(Record, frozen=True, kw_only=True):
-    """One replacement of a failed allocation: when (ns), of which, after what delay."""
+    """One replacement of a failed allocation: its time (ns), predecessor and delay."""
 
     reschedule_time: int = 0
     prev_alloc_id: str = ""

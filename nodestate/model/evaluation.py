@@ -45,7 +45,7 @@ EVAL_TERMINAL: Final = frozenset({EVAL_COMPLETE, EVAL_FAILED, EVAL_CANCELED})
 
 
 class Evaluation(Record, frozen=True, kw_only=True):
-    """One request to look at a job. Times are in ns, `wait` is a duration.
+    """A request to schedule a job. Times are in ns, `wait` is a duration.
 
     `triggered_by` is one of `Trigger`, or the word of a later version.
     """

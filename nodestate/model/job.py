@@ -173,7 +173,7 @@ class MigrateStrategy(Record, frozen=True, kw_only=True):
 
 
 class RestartPolicy(Record, frozen=True, kw_only=True):
-    """How often the agent starts a failed task again where it is."""
+    """How often the agent restarts a failed task on the same node."""
 
     attempts: int = 0
     interval: int = 0

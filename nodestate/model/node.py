@@ -218,13 +218,13 @@ class Topology(Record, frozen=True, kw_only=True):
 
 
 class Processors(Record, frozen=True, kw_only=True):
-    """What agents from 1.7 on say of their cores: kept and shown, not scheduled by."""
+    """The cores that agents of Nomad 1.7 and later report; the scheduler ignores them."""
 
     topology: Topology | None = None
 
 
 class NodeResources(Record, frozen=True, kw_only=True):
-    """What the node has. A bound of 0 for dynamic ports stands for Nomad's default."""
+    """A node's resources. A bound of 0 for dynamic ports stands for Nomad's default."""
 
     cpu: CpuResources = CpuResources()
     memory: MemoryResources = MemoryResources()
@@ -260,7 +260,7 @@ class RequestedDevice(Record, frozen=True, kw_only=True):
 
 
 class LegacyResources(Record, frozen=True, kw_only=True):
-    """Resources in the form of before Nomad 0.9, still sent beside the new one."""
+    """Resources in Nomad's legacy form, which it sends beside the current one."""
 
     cpu: int = msgspec.field(name="CPU", default=0)
     memory_mb: int = 0
