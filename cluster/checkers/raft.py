@@ -200,10 +200,10 @@ class Judge:
         """Check the journal's entries, and hook its appends and truncations."""
         append, truncate = journal.append, journal.truncate_from
 
-        def watched_append(entries: Sequence[Entry]) -> None:
+        def watched_append(entry: Entry) -> None:
             previous_term = journal.last_term()
-            append(entries)
-            self._check_matching(server_id, entries, previous_term)
+            append(entry)
+            self._check_matching(server_id, (entry,), previous_term)
 
         def watched_truncate(index: int) -> None:
             if index <= journal.last_index():

@@ -131,7 +131,9 @@ class WatchedReplica(Replica):
             self.judge.check_age(self._server_id, engine.applied_index(), age_s)
 
     @override
-    def _apply(self, entry: Entry) -> None:
+    def _apply(self, index: int, encoded: bytes) -> None:
+        assert self._journal is not None
+        entry = Entry(encoded, index, self._journal.term_at(index))
         if entry.index != self.next_index:
             self.judge.blame(
                 STATE_MACHINE_SAFETY,
@@ -139,7 +141,7 @@ class WatchedReplica(Replica):
             )
         self.next_index = entry.index + 1
         self.judge.on_entry_begins(self._server_id, entry)
-        super()._apply(entry)
+        super()._apply(index, encoded)
         self.judge.on_entry(self._server_id, entry.index, self._state)
 
     @override

@@ -3,7 +3,7 @@
 `Engine` gathers the facts, asks `rules` for each decision and carries it out. It runs on
 one event loop and does no I/O itself: what arrives is kept until the next `tick`, and
 journal, connections and snapshots are handed to it. Sections are those of the Raft paper;
-F1 to F22 are faults of the stock PySyncObj, as `docs/replication.md` lists them.
+F1 to F23 are faults of the stock PySyncObj, as `docs/replication.md` lists them.
 """
 
 import math
@@ -12,7 +12,6 @@ from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple, Protocol
 
 import structlog
-from typing_extensions import override
 
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import JournalError, NoLeaderError, RequestError, TooBusyError
@@ -38,8 +37,7 @@ from nodestate.raft.pysyncobj import (
     FIRST_COMMIT_INDEX,
     FOLLOWER,
     LEADER,
-    DisarmedSyncObj,
-    JournalView,
+    SyncObjBase,
 )
 from nodestate.raft.rules import (
     ConflictHint,
@@ -59,7 +57,7 @@ DISK_TIMEOUTS_MAX: Final = 5
 """Slow disks put off an election by at most this many of the longest election timeouts."""
 APPLY_ENTRIES_MAX: Final = 256
 APPLY_S_MAX: Final = 0.005
-_APPLIED_PER_LOOK_AT_THE_CLOCK: Final = 16
+"""One tick applies at most so many entries, for about so long (F23)."""
 _ROLES: Final = {
     FOLLOWER: Role.FOLLOWER,
     CANDIDATE: Role.CANDIDATE,
@@ -107,14 +105,15 @@ class Installs(Protocol):
 class EnginePorts(NamedTuple):
     """What the engine works with.
 
-    `apply` is called with each committed entry, once and in order; `wake` asks for a
-    tick soon; `members_changed` is called when another configuration is in effect.
+    `apply` is called with the index and body of each committed entry, once and in order;
+    `wake` asks for a tick soon; `members_changed` is called when another configuration is
+    in effect.
     """
 
     journal: Journal
     send: Send
     is_connected: Callable[[str], bool]
-    apply: Callable[[Entry], None]
+    apply: Callable[[int, bytes], None]
     wake: Callable[[], None]
     members_changed: Callable[[], None]
     installs: Installs
@@ -146,12 +145,12 @@ class _Awaited(NamedTuple):
     at_s: float
 
 
-class Engine(DisarmedSyncObj):
+class Engine(SyncObjBase):
     """One server's part in Raft.
 
-    Role, term, vote, leader, commit and applied index are kept by PySyncObj, under the
-    names that `pysyncobj` gives them. Its constructor reads every attribute before this
-    one is done: no properties here.
+    PySyncObj keeps role, term, vote, leader, commit and applied index, and has the methods
+    that read and change them: see `pysyncobj` for their names. Its constructor reads every
+    attribute before this one is done, so this class must have no properties.
     """
 
     def __init__(self, config: EngineConfig, ports: EnginePorts) -> None:
@@ -159,10 +158,7 @@ class Engine(DisarmedSyncObj):
         self._incarnation = config.incarnation
         self._configurations = config.configurations
         self._timeouts = config.timeouts
-        self._journal = ports.journal
-        self._journal_view = JournalView(ports.journal)
         self._outbox = Outbox(ports.journal, ports.send)
-        self._apply = ports.apply
         self._wake = ports.wake
         self._members_changed = ports.members_changed
         self._installs = ports.installs
@@ -208,7 +204,12 @@ class Engine(DisarmedSyncObj):
         self._current_at_s = -math.inf
         self._awaited: _Awaited | None = None
 
-        super().__init__(self._server_id, self._journal_view)
+        super().__init__(
+            self._server_id,
+            ports.journal,
+            apply=ports.apply,
+            on_role_changed=self._on_role_changed,
+        )
         self._load_hard_state()
         assert self._journal.last_index() >= FIRST_COMMIT_INDEX, "no first entry"
         self._commit_index = max(FIRST_COMMIT_INDEX, config.applied_index)
@@ -216,10 +217,10 @@ class Engine(DisarmedSyncObj):
         self._read_configurations()
 
     def _load_hard_state(self) -> None:
-        journal = self._journal
-        self._term = max(journal.term(), journal.last_term())
-        is_vote_current = journal.term() == self._term
-        self._voted_for = journal.voted_for() if is_vote_current else None
+        stored_term = self._log.getCurrentTerm()
+        self._term = max(stored_term, self._last_term())
+        is_vote_current = stored_term == self._term
+        self._voted_for = self._log.getVotedForNodeId() if is_vote_current else None
         self._put_off_election()
         if self.configuration().voters() == (self._server_id,):
             # There is no other leader that an election could disturb.
@@ -279,19 +280,15 @@ class Engine(DisarmedSyncObj):
 
     def post(self, peer_id: str, message: EngineMessage) -> None:
         """Send a message that shows our term or vote, once those are durable (F6)."""
-        position = self._journal_view.hard_state_position
+        position = self._log.hard_state_position
         self._outbox.post(peer_id, message, position=position)
 
     # Elections (section 5.2)
 
-    @override
-    def _draw_election_timeout_s(self) -> float:
-        low, high = self._timeouts.election_s_min, self._timeouts.election_s_max
-        return low + (high - low) * self._ids.jitter()
-
     def _put_off_election(self) -> None:
-        now = self._clock.monotonic_s()
-        self._election_due_at_s = now + self._draw_election_timeout_s()
+        low, high = self._timeouts.election_s_min, self._timeouts.election_s_max
+        timeout_s = low + (high - low) * self._ids.jitter()
+        self._election_due_at_s = self._clock.monotonic_s() + timeout_s
 
     def _stand_if_due(self) -> None:
         now = self._clock.monotonic_s()
@@ -299,7 +296,7 @@ class Engine(DisarmedSyncObj):
         is_due = now >= self._election_due_at_s or self._first_election.is_due(
             now, voters
         )
-        if self._journal.durable_position() < self._journal_view.hard_state_position:
+        if self._journal.durable_position() < self._log.hard_state_position:
             # Nobody is told our term or vote before they are durable, so there is no use
             # in another election before that.
             if self._disk_awaited_since_s is None:
@@ -326,7 +323,7 @@ class Engine(DisarmedSyncObj):
         self._put_off_election()
         self._first_election.end()
         self._leader_id = None
-        self._state = FOLLOWER
+        self._set_role(FOLLOWER)
         if not self.has_vote():
             return
         self._pre_votes = {self._server_id}
@@ -343,7 +340,7 @@ class Engine(DisarmedSyncObj):
         self._put_off_election()
         self._pre_votes = None
         self._leader_id = None
-        self._state = CANDIDATE
+        self._set_role(CANDIDATE)
         self._set_term(self._term + 1, self._server_id)
         # Our own vote counts once it is durable.
         self._votes = set()
@@ -396,7 +393,7 @@ class Engine(DisarmedSyncObj):
         )
 
     def _log_end(self) -> LogPosition:
-        return LogPosition(self._journal.last_term(), self._journal.last_index())
+        return LogPosition(self._last_term(), self._last_index())
 
     def _on_vote_reply(self, peer_id: str, message: VoteReply) -> None:
         if message.is_granted and message.incarnation not in ("", self._incarnation):
@@ -434,16 +431,18 @@ class Engine(DisarmedSyncObj):
 
     def _follow(self, term: int, leader_id: str | None) -> None:
         """Be a follower in `term`, which may be new; the leader may not be known yet."""
-        was_leader = self.is_leader()
-        self._state = FOLLOWER
-        if was_leader:
-            self._put_off_election()
-            self._stop_leading()
-            self._logger.info("leadership lost", term=self._term)
+        if self._state != FOLLOWER:
+            self._set_role(FOLLOWER)
         if term > self._term:
             self._set_term(term, None)
         self._pre_votes = None
         self._leader_id = leader_id
+
+    def _on_role_changed(self, old_role: int, _: int) -> None:
+        if old_role == LEADER:
+            self._put_off_election()
+            self._stop_leading()
+            self._logger.info("leadership lost", term=self._term)
 
     def _follow_leader(self, leader_id: str, term: int) -> None:
         """Follow the leader that a message came from."""
@@ -458,7 +457,7 @@ class Engine(DisarmedSyncObj):
 
     def _become_leader(self) -> None:
         """Probe every follower, and open the term with an entry of its own (F1, F11)."""
-        self._state = LEADER
+        self._set_role(LEADER)
         self._leader_id = self._server_id
         self._disk_awaited_since_s = None
         self._followers.clear()
@@ -523,7 +522,7 @@ class Engine(DisarmedSyncObj):
 
     def _append(self, body: bytes) -> tuple[int, int]:
         index, term = self._journal.last_index() + 1, self._term
-        self._journal.append((Entry(body, index, term),))
+        self._log.add(body, index, term)
         self._uncommitted_bytes += len(body)
         # If no follower may be sent more now, an answer or the disk will wake us.
         if self._followers.may_send(index):
@@ -673,10 +672,10 @@ class Engine(DisarmedSyncObj):
                     f"a leader in term {message.term} holds another entry {first},"
                     f" which is committed here (up to {self._commit_index})"
                 )
-            self._journal.truncate_from(first)
+            self._truncate_from(first)
             is_changed = self._configurations.truncate_from(first)
-        self._journal.append(new_entries)
         for entry in new_entries:
+            self._log.add(entry.body, entry.index, entry.term)
             if entry.body[:1] == entries.CONFIGURATION_MARK:
                 is_changed |= self._note_configuration(entry)
         if is_changed:
@@ -695,7 +694,7 @@ class Engine(DisarmedSyncObj):
         Entries are acknowledged once they are durable (F5). A message without entries asks
         whether we are alive: that is answered at once, however slow the disk is.
         """
-        position = self._journal_view.hard_state_position
+        position = self._log.hard_state_position
         if verified_index is not None:
             durable_index = self._journal.durable_index()
             if not message.entries:
@@ -764,20 +763,18 @@ class Engine(DisarmedSyncObj):
     # Apply what is committed, on every server
 
     def _apply_committed(self) -> None:
-        """Apply a slice; an error stops the server at that entry (F9, F13, F14)."""
-        applied, commit = self._applied_index, self._commit_index
-        if applied == commit:
+        """Run PySyncObj's apply loop for one slice; an error stops the server (F9, F14)."""
+        if self._applied_index == self._commit_index:
             return
         give_up_at_s = self._clock.monotonic_s() + APPLY_S_MAX
-        up_to = min(commit, applied + APPLY_ENTRIES_MAX)
-        for entry in self._journal.entries_between(applied + 1, up_to):
-            self._apply(entry)
-            self._applied_index = entry.index
-            is_time_to_look = entry.index % _APPLIED_PER_LOOK_AT_THE_CLOCK == 0
-            if is_time_to_look and self._clock.monotonic_s() > give_up_at_s:
-                break
-        if self._applied_index < commit:
-            self._wake()
+        up_to = self._applied_index + APPLY_ENTRIES_MAX
+        while True:
+            self._apply_step()
+            if self._applied_index == self._commit_index:
+                return
+            if self._applied_index >= up_to or self._clock.monotonic_s() > give_up_at_s:
+                self._wake()
+                return
 
     # Reads that see all that was acknowledged before (section 8, ReadIndex)
 
@@ -956,26 +953,6 @@ class Engine(DisarmedSyncObj):
     def role(self) -> Role:
         """Return what this server is at the moment."""
         return _ROLES[self._state]
-
-    def term(self) -> int:
-        """Return the current term."""
-        return self._term
-
-    def leader_id(self) -> str | None:
-        """Return who leads, as far as this server knows."""
-        return self._leader_id
-
-    def commit_index(self) -> int:
-        """Return the highest index known to be committed."""
-        return self._commit_index
-
-    def applied_index(self) -> int:
-        """Return the index of the last applied entry."""
-        return self._applied_index
-
-    def is_leader(self) -> bool:
-        """Say whether this server leads, as far as it knows."""
-        return self._state == LEADER
 
     def is_ready_to_lead(self) -> bool:
         """Say whether it leads and has applied an entry of its own term (F11)."""

@@ -1,16 +1,20 @@
-"""PySyncObj's `SyncObj` as the core builds on it: plain names, and no way to its faults.
+"""PySyncObj's `SyncObj` as the base of the engine. Only this module imports PySyncObj.
 
-The stock package unpickles what peers and files say, forks, rewrites its log and changes
-its members. `docs/replication.md` lists its faults, F1 to F22; here the methods that have
-them raise. Only this module imports PySyncObj.
+The base keeps role, term, vote, leader, commit and applied index. Its methods change role and
+term, cut the log, and apply committed entries; this module gives them plain names. A method
+is overridden only if it has one of the faults F1 to F23, which `docs/replication.md` lists.
 """
+
+# ruff: noqa: SLF001  reaching into PySyncObj is this module's job
 
 import _socket
 import pickle  # noqa: TID251  only to undo what importing PySyncObj does to it
 import socket
-from typing import Any, Final, NoReturn
+from collections.abc import Callable, Iterable
+from typing import Any, ClassVar, Final, NoReturn, Self
 
 import pysyncobj
+from msgspec.structs import astuple
 from typing_extensions import override
 
 from nodestate.errors import JournalError
@@ -23,6 +27,9 @@ socket.inet_ntop = _socket.inet_ntop
 
 # Entry 1 says who the members are; it is committed from the moment it exists.
 FIRST_COMMIT_INDEX: Final = 1
+
+APPLY_STEP_ENTRIES: Final = 16
+"""How many entries one run of the base's apply loop gets."""
 
 # The base's numbers for a server's role.
 FOLLOWER: Final = 0
@@ -40,7 +47,7 @@ def _poison_pickle() -> None:
         for name in ("load", "loads", "dump", "dumps"):
             if hasattr(module, name):
                 setattr(module, name, _refuse_pickle)
-    unpickler: Any = pickle._Unpickler  # noqa: SLF001
+    unpickler: Any = pickle._Unpickler
     unpickler.dispatch[pickle.SHORT_BINSTRING[0]] = unpickler.load_short_binstring
     unpickler.dispatch[pickle.BINSTRING[0]] = unpickler.load_binstring
 
@@ -49,22 +56,25 @@ _poison_pickle()
 
 
 class JournalView(pysyncobj.journal.Journal):  # type: ignore[misc]  # untyped
-    """Our journal as PySyncObj wants it: a list that starts at the first index (F5, F16)."""
+    """Our journal behind PySyncObj's journal interface, in place of its file (F5, F16).
+
+    PySyncObj expects a list of (body, index, term) that is never empty. So position 0 is the
+    journal's base: the entry before the first, without its body.
+    """
 
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self.hard_state_position = journal.position()
-        """The number of the last change of term or vote. What was read from disk counts as
-        one: it may have been written a moment before a crash."""
+        """The journal's position at the last change of term or vote."""
 
     @override
     def add(self, command: bytes, idx: int, term: int) -> None:
-        self._journal.append((Entry(command, idx, term),))
+        self._journal.append(Entry(command, idx, term))
 
     @override
     def deleteEntriesFrom(self, entryFrom: int) -> None:
         """Truncate; the argument is a position in the list, not an index."""
-        self._journal.truncate_from(self._journal.first_index() + entryFrom)
+        self._journal.truncate_from(self._journal.base_index() + entryFrom)
 
     @override
     def clear(self) -> None:
@@ -76,13 +86,15 @@ class JournalView(pysyncobj.journal.Journal):  # type: ignore[misc]  # untyped
         """Refuse: only a durable snapshot may shorten the log (F4)."""
         raise JournalError("the log is shortened by snapshots only")
 
-    def __getitem__(self, position: int) -> Entry:
-        if position < 0:
-            return self._journal.entry(self._journal.last_index() + 1 + position)
-        return self._journal.entry(self._journal.first_index() + position)
+    def __getitem__(self, position: int) -> tuple[bytes, int, int]:
+        journal = self._journal
+        base_index = journal.base_index()
+        index = base_index + range(len(self))[position]
+        body = b"" if index == base_index else journal.entry(index).body
+        return body, index, journal.term_at(index)
 
     def __len__(self) -> int:
-        return self._journal.last_index() + 1 - self._journal.first_index()
+        return self._journal.last_index() + 1 - self._journal.base_index()
 
     @override
     def _destroy(self) -> None:
@@ -111,13 +123,6 @@ class JournalView(pysyncobj.journal.Journal):  # type: ignore[misc]  # untyped
         return self._journal.voted_for()
 
 
-class _NoPoller:
-    """Stands in for PySyncObj's poller: sockets are asyncio's business."""
-
-    def poll(self, timeout: float) -> None:
-        """Return at once."""
-
-
 _PRIVATE_NAMES: Final = {
     "_state": "raftState",
     "_term": "raftCurrentTerm",
@@ -131,8 +136,11 @@ _PRIVATE_NAMES: Final = {
 """Our name and the base's for each attribute; both lead to one slot."""
 
 
+_Stock: Final[Any] = pysyncobj.SyncObj
+
+
 class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
-    """The state that PySyncObj keeps, by plain names, without what it does with it.
+    """PySyncObj under plain names, with its faulty methods replaced or refused.
 
     This class has the base's name, so that `__x` here is the base's own `__x`.
     """
@@ -148,28 +156,56 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
     _noop_index: int
     _election_due_at_s: float
 
-    def __init__(self, server_id: str, journal_view: JournalView) -> None:
+    # The base's own methods, unchanged.
+    is_leader: ClassVar[Callable[[Self], bool]] = _Stock._isLeader
+    leader_id: ClassVar[Callable[[Self], str | None]] = _Stock._getLeader
+    term: ClassVar[Callable[[Self], int]] = _Stock.raftCurrentTerm.fget
+    commit_index: ClassVar[Callable[[Self], int]] = _Stock.raftCommitIndex.fget
+    applied_index: ClassVar[Callable[[Self], int]] = _Stock.raftLastApplied.fget
+    _set_role: ClassVar[Callable[[Self, int], None]] = _Stock.__setState
+    _set_term: ClassVar[Callable[[Self, int, str | None], None]] = (
+        _Stock.__setCurrentTerm
+    )
+    _last_index: ClassVar[Callable[[Self], int]] = _Stock.__getCurrentLogIndex
+    _last_term: ClassVar[Callable[[Self], int]] = _Stock.__getCurrentLogTerm
+    _truncate_from: ClassVar[Callable[[Self, int], None]] = _Stock.__deleteEntriesFrom
+    _apply_step: ClassVar[Callable[[Self], bool]] = _Stock.__applyLogEntries
+
+    def __init__(
+        self,
+        server_id: str,
+        journal: Journal,
+        *,
+        apply: Callable[[int, bytes], None],
+        on_role_changed: Callable[[int, int], None],
+    ) -> None:
+        """`on_role_changed` is called with the old role and the new one."""
         super().__init__(
             pysyncobj.node.Node(server_id),
             (),
-            pysyncobj.SyncObjConf(autoTick=False, pollerType="select"),
+            pysyncobj.SyncObjConf(
+                autoTick=False, pollerType="select", onStateChanged=on_role_changed
+            ),
             transport=pysyncobj.transport.Transport(None, None, None),
         )
-        self._poller = _NoPoller()
-        self.__raftLog = journal_view
-        self.__needLoadDumpFile = False
-
-    def _set_term(self, term: int, voted_for: str | None) -> None:
-        """Change term and vote, here and in the journal."""
-        self.__setCurrentTerm(term, voted_for)
-
-    def _draw_election_timeout_s(self) -> float:
-        raise NotImplementedError
+        self._journal = journal
+        self._log = self.__raftLog = JournalView(journal)
+        self._apply = apply
 
     @override
-    def __generateRaftTimeout(self) -> float:
-        """Draw from the source that the core was given: the base's constructor asks, too."""
-        return self._draw_election_timeout_s()
+    def __getEntries(self, fromIDx: int, count: int) -> Iterable[tuple[Any, ...]]:
+        """Give the apply loop one step: the stock one gives it all at once (F23)."""
+        if count > APPLY_STEP_ENTRIES:
+            count = APPLY_STEP_ENTRIES
+        return map(astuple, self._journal.entries_between(fromIDx, fromIDx + count - 1))
+
+    @override
+    def __doApplyCommand(self, command: bytes) -> None:
+        """Apply the next entry: the stock one unpickles, and skips unknown ones (F9, F10).
+
+        An error leaves the apply loop with `raftLastApplied` at the entry before.
+        """
+        self._apply(self.__raftLastApplied + 1, command)
 
     @override
     def _onTick(self, timeToWait: float = 0.0) -> NoReturn:
@@ -185,11 +221,6 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
     def __sendAppendEntries(self) -> NoReturn:
         """Refuse: the stock one sends twice, and without bounds (F1, F15, F20, F21)."""
         raise JournalError("entries are sent by the core")
-
-    @override
-    def __doApplyCommand(self, command: bytes) -> NoReturn:
-        """Refuse: the stock one unpickles, and skips what it does not know (F9, F10)."""
-        raise JournalError("entries are applied by the replica")
 
     @override
     def _applyCommand(
@@ -262,12 +293,8 @@ class _SyncObj(pysyncobj.SyncObj):  # type: ignore[misc]  # untyped
         """Refuse: the stock one is ready with an empty state (F11)."""
         raise JournalError("the replica reports the status")
 
-    @override
-    def destroy(self) -> None:
-        """Do nothing: journal and transport are closed by their owner."""
-
 
 for _name, _private in _PRIVATE_NAMES.items():
     setattr(_SyncObj, f"_SyncObj__{_private}", getattr(_SyncObj, _name))
 
-DisarmedSyncObj = _SyncObj
+SyncObjBase = _SyncObj

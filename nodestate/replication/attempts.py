@@ -204,13 +204,14 @@ class PendingProposals:
         elif applied_term != reply.term:
             attempt.end(REPLACED)
 
-    def on_applied(self, index: int, term: int) -> None:
-        """End the attempts whose entries were replaced at this index."""
+    def on_applied(self, indexes: range, term_at: Callable[[int], int]) -> None:
+        """End the attempts whose entries were replaced at these indexes."""
         if not self._by_index:
             return
-        for attempt in self._by_index.pop(index, ()):
-            if attempt.term != term:
-                attempt.end(REPLACED)
+        for index in indexes:
+            for attempt in self._by_index.pop(index, ()):
+                if not attempt.ending.done() and attempt.term != term_at(index):
+                    attempt.end(REPLACED)
 
     def resolve(self, origin: Origin, resolved: Resolved) -> None:
         """End the proposal whose entry was applied, if it is this server's."""

@@ -62,7 +62,7 @@ from nodestate.replication.leader_calls import PeerRequests, Reads
 from nodestate.replication.peers import Peers
 from nodestate.replication.snapshotting import SnapshotOwner, Snapshotting
 from nodestate.storage.journal import Journal
-from nodestate.storage.records import Entry, LogBase
+from nodestate.storage.records import LogBase
 from nodestate.storage.snapshots import EventFile, SnapshotInfo, SnapshotStore, release
 from nodestate.watch import Watch, WatchKey
 
@@ -365,11 +365,14 @@ class Replica:
         if has_changed:
             self._leadership = leadership
             self._status.forget()
-        entry_count = engine.applied_index() - applied_before
-        if entry_count:
+        applied_index = engine.applied_index()
+        if applied_index > applied_before:
+            assert self._journal is not None
+            indexes = range(applied_before + 1, applied_index + 1)
+            self.proposals.on_applied(indexes, self._journal.term_at)
             self._tell_applied(engine)
             byte_count, self._applied_bytes = self._applied_bytes, 0
-            self.snapshots.on_applied(entry_count, byte_count)
+            self.snapshots.on_applied(len(indexes), byte_count)
         if not self._is_caught_up:
             # Asked at every tick: after a snapshot there may be nothing left to apply.
             self._is_caught_up = engine.is_caught_up()
@@ -406,26 +409,25 @@ class Replica:
 
     # Applying
 
-    def _apply(self, entry: Entry) -> None:
+    def _apply(self, index: int, encoded: bytes) -> None:
         """Apply one committed entry; whatever goes wrong stops the server."""
         try:
-            body = entries.decode_body(entry.body)
+            body = entries.decode_body(encoded)
             if isinstance(body, Envelope):
-                self._apply_command(entry, body)
+                self._apply_command(index, body, len(encoded))
             elif isinstance(body, Noop) and body.origin is not None:
-                self.proposals.resolve(body.origin, Resolved(entry.index, None))
-            self.proposals.on_applied(entry.index, entry.term)
-            self._applied_bytes += len(entry.body)
-            if entry.index % self._config.digest_entries == 0 and self._is_caught_up:
-                self._agreement.on_applied_index(entry.index, self._state)
+                self.proposals.resolve(body.origin, Resolved(index, None))
+            self._applied_bytes += len(encoded)
+            if index % self._config.digest_entries == 0 and self._is_caught_up:
+                self._agreement.on_applied_index(index, self._state)
         except BaseException:
-            self._logger.critical(
-                "entry could not be applied", index=entry.index, term=entry.term
-            )
+            assert self._journal is not None
+            term = self._journal.term_at(index)
+            self._logger.critical("entry could not be applied", index=index, term=term)
             raise
 
-    def _apply_command(self, entry: Entry, envelope: Envelope) -> None:
-        index, state, command = entry.index, self._state, envelope.command
+    def _apply_command(self, index: int, envelope: Envelope, byte_count: int) -> None:
+        state, command = self._state, envelope.command
         request = Request(envelope.origin, envelope.floor, envelope.idempotency)
         if index % ENTRIES_PER_TIMING:
             applied = machine.apply(state, index, command, request)
@@ -436,7 +438,7 @@ class Replica:
         self._touched += applied.keys
         if applied.events:
             attribution = attribution_of(state, command)
-            self.history.add(index, applied.events, len(entry.body), attribution)
+            self.history.add(index, applied.events, byte_count, attribution)
             for callback in self._on_applied:
                 callback(index, applied.events)
         if envelope.origin.server_id == self._server_id:
@@ -577,7 +579,7 @@ class Replica:
         assert self._journal is not None
         if self._forming is None:
             self._forming = formation
-            self._journal.append((first_entry(formation),))
+            self._journal.append(first_entry(formation))
 
     def _become_member(self, formation: Formation) -> None:
         self._formation_state.adopt(formation)

@@ -604,13 +604,18 @@ class Journal:
 
     def entries_between(self, first: int, last: int) -> list[Entry]:
         """Return the entries from one index up to another, which must all be there."""
-        return self._entries[self._offset_of(first) : self._offset_of(last) + 1]
+        base_index = self._base.index
+        assert base_index < first <= last <= base_index + len(self._entries), (
+            first,
+            last,
+        )
+        return self._entries[first - base_index - 1 : last - base_index]
 
     def term_at(self, index: int) -> int:
         """Return the term of the entry at `index`, which must be there or be the base."""
-        if index == self._base.index:
-            return self._base.term
-        return self._entries[self._offset_of(index)].term
+        offset = index - self._base.index
+        assert 0 <= offset <= len(self._entries), index
+        return self._entries[offset - 1].term if offset else self._base.term
 
     def entries_from(self, index: int, bytes_max: int) -> tuple[Entry, ...]:
         """Return entries from `index` on: as many as fit, at least one if there is one.
@@ -620,35 +625,32 @@ class Journal:
         """
         if index > self.last_index():
             return ()
-        start = end = self._offset_of(index)
-        total_bytes = 0
-        while end < len(self._entries):
-            total_bytes += len(self._entries[end].body) + ENTRY_OVERHEAD_BYTES
-            if total_bytes > bytes_max and end > start:
-                break
-            end += 1
-        return tuple(self._entries[start:end])
+        entries = self._entries
+        start = self._offset_of(index)
+        for end in range(start, len(entries)):
+            bytes_max -= len(entries[end].body) + ENTRY_OVERHEAD_BYTES
+            if bytes_max < 0 and end > start:
+                return tuple(entries[start:end])
+        return tuple(entries[start:])
 
-    def append(self, entries: Sequence[Entry]) -> None:
-        """Add entries that follow the last one; all of them or, if one cannot be, none."""
-        self._check_usable()
+    def append(self, entry: Entry) -> None:
+        """Add the entry that follows the last one."""
+        if self._failure:
+            self._check_usable()
         last = self._entries[-1] if self._entries else self._base
-        added_bytes = 0
-        for entry in entries:
-            assert entry.index == last.index + 1, (entry.index, last.index)
-            assert entry.term >= last.term, (entry.term, last.term)
-            record_bytes = ENTRY_OVERHEAD_BYTES + len(entry.body)
-            if record_bytes > PAYLOAD_BYTES_MAX:
-                raise JournalError(f"entry of {len(entry.body)} bytes is too large")
-            added_bytes += record_bytes
-            last = entry
-        first_position = self._position + 1
-        self._position += len(entries)
-        self._entries.extend(entries)
-        self._positions.extend(range(first_position, self._position + 1))
-        self._buffer.extend(entries)
-        self._buffered_bytes += added_bytes
-        self._arrived.set()
+        assert entry.index == last.index + 1, (entry.index, last.index)
+        assert entry.term >= last.term, (entry.term, last.term)
+        record_bytes = ENTRY_OVERHEAD_BYTES + len(entry.body)
+        if record_bytes > PAYLOAD_BYTES_MAX:
+            raise JournalError(f"entry of {len(entry.body)} bytes is too large")
+        self._position += 1
+        self._entries.append(entry)
+        self._positions.append(self._position)
+        if not self._buffer:
+            # The writer waits only while the buffer is empty.
+            self._arrived.set()
+        self._buffer.append(entry)
+        self._buffered_bytes += record_bytes
 
     def truncate_from(self, index: int) -> None:
         """Remove the entry at `index` and every later one."""

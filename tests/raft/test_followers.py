@@ -13,6 +13,7 @@ from nodestate.raft.messages import AppendReply
 from nodestate.raft.rules import ConflictHint
 from nodestate.storage.records import Entry
 from tests.replication.fakes import MemoryJournal
+from tests.replication.journals import append_all
 
 
 class Sent:
@@ -43,7 +44,7 @@ def progress_of(sent, peer):
 
 def journal_of(count):
     journal = MemoryJournal()
-    journal.append([Entry(b"x", index, 1) for index in range(1, count + 1)])
+    append_all(journal, [Entry(b"x", index, 1) for index in range(1, count + 1)])
     return journal
 
 
@@ -102,9 +103,9 @@ def test_what_waits_for_a_slow_disk_goes_with_the_next_heartbeat_but_is_not_it()
     sent.followers.set_members({"B": "b"}, 0.0)
     sent.send()
     sent.followers.on_reply("B", ack(1, 4), 0.0)
-    journal.append([Entry(b"x", 5, 1)])
+    journal.append(Entry(b"x", 5, 1))
     assert len(sent.send()) == 1
-    journal.append([Entry(b"x", 6, 1)])
+    journal.append(Entry(b"x", 6, 1))
     assert sent.send() == []
 
     (_, heartbeat), (_, message) = sent.send(is_heartbeat_due=True)

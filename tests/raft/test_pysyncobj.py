@@ -1,17 +1,21 @@
-"""The seam to PySyncObj: pinned, disarmed, and never near pickle (k1)."""
+"""PySyncObj does what it does right; it is pinned, and never near pickle."""
 
 import hashlib
 import io
 import pickle
 import re
+import sys
+from contextlib import contextmanager
 from pathlib import Path
 
 import pysyncobj
 import pytest
 
 from nodestate.errors import JournalError
-from nodestate.raft.core import Engine
-from nodestate.raft.pysyncobj import DisarmedSyncObj
+from nodestate.model.outcome import Accepted
+from nodestate.raft.core import APPLY_ENTRIES_MAX, APPLY_S_MAX, Engine
+from nodestate.raft.pysyncobj import APPLY_STEP_ENTRIES, SyncObjBase
+from tests.replication.clusters import KEY, register, servers, until, with_cluster
 from tests.replication.fakes import HandCluster
 
 AUDITED_SHA256 = "e8bdf06797085d734df86e24ab4802fe87893dff77268565ec036f7ad4a1cfe4"
@@ -33,8 +37,7 @@ def test_every_overridden_name_is_still_there():
 
 def test_every_override_names_the_fault_it_answers():
     for name, value in _overrides():
-        if name not in {"_SyncObj__generateRaftTimeout", "destroy"}:
-            assert re.search(r"\(F\d", value.__doc__), name
+        assert re.search(r"\(F\d", value.__doc__), name
 
 
 def test_nothing_of_ours_hides_a_name_of_the_base_by_accident():
@@ -42,7 +45,7 @@ def test_nothing_of_ours_hides_a_name_of_the_base_by_accident():
     overrides = {name for name, _ in _overrides()}
 
     assert stock & set(vars(Engine)) == set()
-    assert stock & set(vars(DisarmedSyncObj)) == overrides
+    assert stock & set(vars(SyncObjBase)) == overrides
 
 
 def test_the_core_reads_and_writes_the_state_of_the_base():
@@ -55,7 +58,7 @@ def test_the_core_reads_and_writes_the_state_of_the_base():
 
 
 def _overrides():
-    for name, value in vars(DisarmedSyncObj).items():
+    for name, value in vars(SyncObjBase).items():
         if getattr(value, "__override__", False):
             yield name, value
 
@@ -95,7 +98,6 @@ def engine():
         ("doTick", ()),
         ("_SyncObj__onMessageReceived", ("B", {})),
         ("_SyncObj__sendAppendEntries", ()),
-        ("_SyncObj__doApplyCommand", (b"\x00",)),
         ("_SyncObj__loadDumpFile", (False,)),
         ("_SyncObj__doChangeCluster", (("add", "B"),)),
         ("_SyncObj__onReadonlyNodeConnected", ("B",)),
@@ -112,21 +114,129 @@ def test_stock_leftovers_do_nothing():
     subject._checkCommandsToApply()
     subject._SyncObj__tryLogCompaction()
     assert subject._SyncObj__parseChangeClusterRequest(b"\x02x") is None
-    subject.destroy()
 
 
 def test_the_log_as_the_base_sees_it_is_our_journal():
     server = HandCluster("A")["A"]
     view = server.engine._SyncObj__raftLog
 
-    assert len(view) == server.journal.last_index() == 1
-    assert view[0] == view[-1] == server.journal.entry(1)
+    assert list(view) == [(b"", 0, 0), (server.journal.entry(1).body, 1, 1)]
     view.add(b"\x01", 2, 1)
-    assert view[-1].index == server.journal.last_index() == 2
-    view.deleteEntriesFrom(1)
+    assert view[-1] == (b"\x01", 2, 1)
+    view.deleteEntriesFrom(2)
     assert server.journal.last_index() == 1
     with pytest.raises(JournalError):
         view.clear()
     with pytest.raises(JournalError):
         view.deleteEntriesTo(1)
     assert view.getRaftCommitIndex() == 1
+
+
+def test_the_base_finds_the_end_of_a_log_that_a_snapshot_has_emptied():
+    a = HandCluster("A").elect("A")
+    end = a.journal.last_index(), a.journal.last_term()
+
+    a.journal.shorten(end[0] + 1)
+
+    assert (a.engine._last_index(), a.engine._last_term()) == end
+
+
+@contextmanager
+def calls_into_pysyncobj():
+    """Record (object, caller, method, arguments) of calls from or to PySyncObj's code.
+
+    Calls of its journal interface count, too.
+    """
+    calls = []
+
+    def record(frame, event, _):
+        if event != "call":
+            return
+        owner, caller = frame.f_locals.get("self"), frame.f_back.f_code
+        files = (frame.f_code.co_filename, caller.co_filename)
+        is_log = isinstance(owner, pysyncobj.journal.Journal)
+        if is_log or pysyncobj.syncobj.__file__ in files:
+            calls.append((owner, caller, frame.f_code.co_name, dict(frame.f_locals)))
+
+    sys.setprofile(record)
+    try:
+        yield calls
+    finally:
+        sys.setprofile(None)
+
+
+def arguments_of(calls, owner, method):
+    return [args for one, _, name, args in calls if one is owner and name == method]
+
+
+@with_cluster(3)
+async def test_an_acknowledged_write_is_appended_and_applied_through_pysyncobj(
+    cluster, follower
+):
+    replicas = [server.replica for server in servers(cluster)]
+    with calls_into_pysyncobj() as calls:
+        outcome = await register(follower)
+        await until(lambda: all(replica.state().node(KEY) for replica in replicas))
+
+    assert isinstance(outcome, Accepted)
+    stock_loop = pysyncobj.SyncObj._SyncObj__applyLogEntries.__code__
+    for replica in replicas:
+        engine = replica.engine
+        (added,) = arguments_of(calls, engine._SyncObj__raftLog, "add")
+        applied = [
+            arguments["command"]
+            for owner, caller, name, arguments in calls
+            if (owner, caller, name) == (engine, stock_loop, "__doApplyCommand")
+        ]
+        assert applied[-1] == added["command"]
+        assert added["idx"] == engine.raftLastApplied == outcome.index
+        assert replica.state().node(KEY).modify_index == engine.raftLastApplied
+
+
+def test_roles_change_and_the_log_is_cut_through_pysyncobj():
+    cluster = HandCluster("ABC")
+    with calls_into_pysyncobj() as calls:
+        a = cluster.elect("A")
+        cluster.isolate("A")
+        lost_index = a.propose("lost")
+        a.step()
+        cluster.elect("B")
+        cluster.connect("A", "B")
+        cluster.settle()
+
+    roles = [one["newState"] for one in arguments_of(calls, a.engine, "__setState")]
+    cuts = arguments_of(calls, a.engine, "__deleteEntriesFrom")
+    assert roles[:3] == [1, 2, 0]  # candidate, leader, follower
+    assert [cut["fromIDx"] for cut in cuts] == [lost_index]
+    assert a.terms() == cluster["B"].terms()
+
+
+def with_a_backlog(count):
+    """Return a leader whose next tick commits so many entries."""
+    a = HandCluster("A").elect("A")
+    for number in range(count):
+        a.propose(f"v{number}")
+    a.sync()
+    return a
+
+
+def test_one_tick_applies_a_bounded_number_of_entries():
+    a = with_a_backlog(APPLY_ENTRIES_MAX + 5)
+
+    a.tick()
+    assert len(a.bodies()) == APPLY_ENTRIES_MAX
+    a.tick()
+    assert len(a.bodies()) == APPLY_ENTRIES_MAX + 5
+
+
+def test_one_tick_stops_applying_when_its_time_is_over():
+    a = with_a_backlog(100)
+
+    def apply_slowly(index, body):
+        a.cluster.clock.now_s += APPLY_S_MAX
+        a._apply(index, body)
+
+    a.engine._apply = apply_slowly
+    a.tick()
+
+    assert len(a.bodies()) == APPLY_STEP_ENTRIES

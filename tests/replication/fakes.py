@@ -7,7 +7,7 @@ from nodestate.raft.core import Engine, EngineConfig, EnginePorts, Timeouts
 from nodestate.raft.members import ConfigurationLog, initial_configuration
 from nodestate.raft.messages import Formation
 from nodestate.replication.formation import first_entry
-from nodestate.storage.records import LogBase
+from nodestate.storage.records import Entry, LogBase
 
 TIMEOUTS = Timeouts(heartbeat_s=0.1, election_s_min=1.0, election_s_max=2.0)
 
@@ -65,11 +65,10 @@ class MemoryJournal:
             taken.append(entry)
         return tuple(taken)
 
-    def append(self, entries):
-        for entry in entries:
-            assert entry.index == self.last_index() + 1
-            self._entries.append(entry)
-            self._position += 1
+    def append(self, entry):
+        assert entry.index == self.last_index() + 1
+        self._entries.append(entry)
+        self._position += 1
 
     def truncate_from(self, index):
         assert index > self._base.index
@@ -113,7 +112,8 @@ class MemoryJournal:
         journal = MemoryJournal()
         entries, term, voted_for = self._durable
         journal._base = self._base
-        journal.append(entries)
+        for entry in entries:
+            journal.append(entry)
         journal.set_hard_state(term, voted_for)
         journal.sync()
         return journal
@@ -195,8 +195,8 @@ class HandServer:
         self.cluster.links[self.name, peer].append(message)
         return True
 
-    def _apply(self, entry):
-        self.applied.append(entry)
+    def _apply(self, index, body):
+        self.applied.append(Entry(body, index, self.journal.term_at(index)))
 
     def need_snapshot(self, peer_id):
         self.needed_snapshots.append(peer_id)
@@ -273,7 +273,7 @@ class HandCluster:
         self.servers = {}
         for name in self.names:
             journal = MemoryJournal()
-            journal.append([first_entry(formation)])
+            journal.append(first_entry(formation))
             journal.set_hard_state(1, None)
             journal.sync()
             self.servers[name] = HandServer(self, name, journal)
@@ -316,7 +316,7 @@ class HandCluster:
     def add(self, name):
         """Start a server that the cluster was not formed with: it knows of it, no more."""
         journal = MemoryJournal()
-        journal.append([first_entry(self.formation)])
+        journal.append(first_entry(self.formation))
         journal.sync()
         self.names.append(name)
         return self.restart(name, journal)

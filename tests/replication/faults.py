@@ -1,4 +1,4 @@
-"""The faults F1 to F22 of the stock package, and the tests that show our answer to each.
+"""The faults F1 to F23 of the stock package, and the tests that show our answer to each.
 
 A test is evidence only if it fails with the fault: so each comes with a function that
 puts the stock package's behaviour back into ours, and `test_faults.py` sees it fail.
@@ -152,6 +152,10 @@ FAULTS = {
         f"{_MEMBERS}::test_members_are_in_effect_when_appended_and_undone_when_cut_off": log.remember_what_was_cut,
         f"{_MEMBERS}::test_a_leader_that_is_removed_commits_that_without_itself_and_hands_over": log.never_resign,
     },
+    "F23": {
+        "test_pysyncobj::test_one_tick_applies_a_bounded_number_of_entries": log.apply_all_at_once,
+        "test_pysyncobj::test_one_tick_stops_applying_when_its_time_is_over": log.apply_all_at_once,
+    },
 }
 """Tests, each with what makes it fail, and errors that count as a failed assertion."""
 
@@ -203,6 +207,7 @@ STOCK = {
         "in the log": True,
         "others after a restart": ["B", "C"],
     },
+    "F23": {"applied in one tick": 5000},
 }
 """What the stock package itself does in `stock_schedules.py`: every line of it is wrong."""
 

@@ -41,6 +41,11 @@ def encode_entry(entry):
     return struct.pack("<QQ", entry.index, entry.term) + entry.body
 
 
+def append_all(journal, entries):
+    for entry in entries:
+        journal.append(entry)
+
+
 def open_journal(disk, segment_bytes=SEGMENT_BYTES, snapshot=None):
     return Journal.open(
         disk,
@@ -103,7 +108,7 @@ async def written(disk, *rounds):
     journal = open_journal(disk)
     async with writing(journal):
         for entries_of_round in rounds:
-            journal.append(entries_of_round)
+            append_all(journal, entries_of_round)
             await flush(journal)
     journal.close()
     disk.kill()
@@ -144,5 +149,5 @@ async def long_journal(count=19, term=1):
 
 async def append(journal, first, count, **how):
     """Append entries, and return when they are durable."""
-    journal.append(entries(first, count, **how))
+    append_all(journal, entries(first, count, **how))
     await flush(journal)

@@ -40,7 +40,8 @@ def cut_what_matches(patch):
         if message.entries:
             if first <= self._journal.last_index():
                 self._journal.truncate_from(first)
-            self._journal.append(message.entries)
+            for entry in message.entries:
+                self._journal.append(entry)
 
     patch.setattr(Engine, "_store", store)
 
@@ -184,7 +185,7 @@ def keep_the_commit_index(patch):
     def apply(self):
         last_index = min(self.commit_index(), self._journal.last_index())
         for index in range(self.applied_index() + 1, last_index + 1):
-            self._apply(self._journal.entry(index))
+            self._apply(index, self._journal.entry(index).body)
             self._applied_index = index
 
     patch.setattr(
@@ -209,10 +210,15 @@ def apply_twice_behind_the_unknown(patch):
             entry = self._journal.entry(index)
             if entry.body[0] > 3:
                 continue
-            self._apply(entry)
+            self._apply(self._applied_index + 1, entry.body)
             self._applied_index += 1
 
     patch.setattr(Engine, "_apply_committed", apply)
+
+
+def apply_all_at_once(patch):
+    """Give the apply loop everything that is committed (F23)."""
+    patch.setattr("nodestate.raft.pysyncobj.APPLY_STEP_ENTRIES", 1 << 62)
 
 
 # Leading

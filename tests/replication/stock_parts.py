@@ -17,7 +17,7 @@ from nodestate.fsm import requests
 from nodestate.fsm.state import State
 from nodestate.raft import entries
 from nodestate.raft.messages import FrameReader
-from nodestate.raft.pysyncobj import DisarmedSyncObj
+from nodestate.raft.pysyncobj import SyncObjBase
 from nodestate.replication import formation, replica as replicas, transport
 from nodestate.replication.attempts import Appender, Attempt, PendingProposals
 from nodestate.replication.proposer import LogProposer
@@ -45,7 +45,7 @@ def write_the_log_anew(patch):
         self._positions.clear()
         self._buffer_change(RecordKind.SNAPSHOT, encode_snapshot_mark(self._base))
         for entry in kept:
-            self.append([entry])
+            self.append(entry)
             await asyncio.sleep(0)
 
     patch.setattr(Journal, "compact", compact)
@@ -169,7 +169,7 @@ def begin_without_what_is_gone(patch):
 
 def load_dumps_as_stock_does(patch):
     """Take any failure to load a dump for success (F7, F8)."""
-    patch.delattr(DisarmedSyncObj, "_SyncObj__loadDumpFile")
+    patch.delattr(SyncObjBase, "_SyncObj__loadDumpFile")
 
 
 def try_again_at_once(patch):
@@ -309,9 +309,9 @@ def pass_over_what_fails(patch):
     """Go on behind an entry that cannot be applied (F9)."""
     apply = Replica._apply
 
-    def apply_or_pass(self, entry):
+    def apply_or_pass(self, index, body):
         try:
-            apply(self, entry)
+            apply(self, index, body)
         except JournalError:
             return
 

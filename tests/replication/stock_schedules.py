@@ -1,4 +1,4 @@
-"""The faults F1 to F22 as the stock package has them, each played on the package itself.
+"""The faults F1 to F23 as the stock package has them, each played on the package itself.
 
 Run as a module it prints, for each fault, what came of it; `faults.py` says what that
 has to be.
@@ -36,6 +36,7 @@ SCHEDULES = {
     "F20": parts.send_all_of_it_unanswered,
     "F21": log.cut_an_entry_wrongly,
     "F22": log.ignore_a_member,
+    "F23": parts.apply_all_in_one_tick,
 }
 
 

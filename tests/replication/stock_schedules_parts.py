@@ -4,6 +4,7 @@ Each is the shortest schedule that shows a fault, for the process of `stock_sche
 """
 
 import contextlib
+import itertools
 import os
 import struct
 from pathlib import Path
@@ -159,6 +160,19 @@ def lead_with_an_empty_state(folder):
         "damaged": [a._isLeader(), len(a.values()), len(cluster["B"].values())],
         "without a dump": [s._isLeader(), len(s.values())],
     }
+
+
+def apply_all_in_one_tick(folder):
+    """F23: a tick applies all that is committed, and sends no heartbeat meanwhile."""
+    server = StockCluster("S")["S"]
+    server.stand()
+    for number in range(5000):
+        server.propose(f"v{number}")
+    counts = [0]
+    for _ in range(4):
+        server.tick()
+        counts.append(len(server.applied))
+    return {"applied in one tick": max(b - a for a, b in itertools.pairwise(counts))}
 
 
 def apply_twice(folder):

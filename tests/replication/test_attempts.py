@@ -66,7 +66,7 @@ async def test_its_own_entry_resolves_an_attempt(proposals):
     proposals.place(attempt, 7, 2)
 
     proposals.resolve(pending.origin, RESOLVED)
-    proposals.on_applied(7, 2)
+    proposals.on_applied(range(7, 8), lambda _: 2)
 
     assert attempt.ending.result() == RESOLVED
     end(proposals, attempt)
@@ -110,9 +110,9 @@ async def test_another_start_or_server_has_other_proposals(proposals, attempt):
 async def test_an_entry_of_another_term_in_its_place_means_lost(proposals, attempt):
     proposals.place(attempt, 7, 2)
 
-    proposals.on_applied(6, 3)
+    proposals.on_applied(range(6, 7), lambda _: 3)
     assert not attempt.ending.done()
-    proposals.on_applied(7, 3)
+    proposals.on_applied(range(7, 8), lambda _: 3)
 
     assert attempt.ending.result() == REPLACED
     end(proposals, attempt)
@@ -124,7 +124,7 @@ async def test_a_reply_places_an_attempt(proposals, attempt):
     proposals.on_reply(
         "B", ProposalReply(attempt.attempt_id, 7, 2, ""), applied_term=None
     )
-    proposals.on_applied(7, 3)
+    proposals.on_applied(range(7, 8), lambda _: 3)
 
     assert attempt.ending.result() == REPLACED
 
@@ -200,7 +200,7 @@ async def test_closing_one_of_two_in_the_same_place_leaves_the_other(proposals):
     proposals.place(second, 7, 3)
 
     proposals.close(first)
-    proposals.on_applied(7, 4)
+    proposals.on_applied(range(7, 8), lambda _: 4)
 
     assert not first.ending.done()
     assert second.ending.result() == REPLACED

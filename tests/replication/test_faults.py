@@ -125,7 +125,7 @@ def tried(trial, fault):
 
 
 def test_each_fault_has_its_tests():
-    assert list(FAULTS) == [f"F{number}" for number in range(1, 23)]
+    assert list(FAULTS) == [f"F{number}" for number in range(1, 24)]
     assert all(FAULTS.values())
     assert STOCK.keys() == FAULTS.keys()
 

@@ -21,6 +21,7 @@ from nodestate.testing.simulated.disk import MemoryDisk
 from tests.replication.journals import (
     SEGMENT_BYTES,
     append,
+    append_all,
     entries,
     file_contents,
     long_journal,
@@ -162,9 +163,9 @@ async def test_what_was_replaced_is_shown_as_such():
     disk = MemoryDisk()
     journal = open_journal(disk)
     async with writing(journal):
-        journal.append(entries(1, 4))
+        append_all(journal, entries(1, 4))
         journal.truncate_from(3)
-        journal.append(entries(3, 2, term=2))
+        append_all(journal, entries(3, 2, term=2))
         journal.reset_to(LogBase(3, 9))
         await append(journal, 4, 1, term=9)
     disk.kill()

@@ -589,7 +589,7 @@ async def test_a_leaders_own_word_is_said_once(replica, proposer, propose):
     for end, error in (
         (lambda: replica.apply(STALE), NoLeaderError),
         (lambda: replica.proposals.on_installed(9, lambda origin: None), OutcomeUnknownError),
-        (lambda: replica.proposals.on_applied(7, 9), NoLeaderError),
+        (lambda: replica.proposals.on_applied(range(7, 8), lambda _: 9), NoLeaderError),
     ):  # fmt: skip
         task = await propose(proposer.propose_as_leader(line(), term=1, deadline_s=1.0))
         count = len(replica.submitted)

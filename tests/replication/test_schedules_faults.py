@@ -31,6 +31,7 @@ from tests.replication.clusters import (
 )
 from tests.replication.fakes import HandCluster, RecordingLogger
 from tests.replication.journals import (
+    append_all,
     entries as entries_of,
     file_contents,
     flush,
@@ -102,10 +103,10 @@ async def test_an_entry_is_applied_once_though_its_caller_goes_at_that_moment(
     apply, applied = engine._apply, []
     proposing = asyncio.create_task(register(leader))
 
-    def cancel_and_apply(entry):
+    def cancel_and_apply(index, body):
         proposing.cancel()
-        apply(entry)
-        applied.append(entry.index)
+        apply(index, body)
+        applied.append(index)
 
     engine._apply = cancel_and_apply
     await asyncio.wait([proposing])
@@ -197,7 +198,7 @@ async def filled_journal(disk):
     async with writing(journal):
         journal.set_hard_state(3, "B")
         for first in range(1, LAST_INDEX + 1, 5):
-            journal.append(entries_of(first, 5, term=3, body=bytes(200)))
+            append_all(journal, entries_of(first, 5, term=3, body=bytes(200)))
             await flush(journal)
     journal.close()
     disk.kill()
@@ -258,7 +259,7 @@ async def test_a_vote_that_cannot_be_read_stops_the_start():
         journal.set_hard_state(7, "C")
         await flush(journal)
         vote_ends_at = journal._offset
-        journal.append(entries_of(1, 1, term=7))
+        append_all(journal, entries_of(1, 1, term=7))
         await flush(journal)
     journal.close()
     disk.kill()

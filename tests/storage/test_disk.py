@@ -12,7 +12,7 @@ from structlog.testing import capture_logs
 from nodestate.errors import JournalError
 from nodestate.storage.disk import ZEROS_BYTES, SystemDisk
 from nodestate.testing.simulated.disk import MemoryDisk
-from tests.replication.journals import contents, entries, open_journal
+from tests.replication.journals import append_all, contents, entries, open_journal
 
 
 @pytest.fixture
@@ -509,7 +509,7 @@ async def test_a_journal_lives_on_the_real_disk(tmp_path):
     task = asyncio.create_task(journal.run(wake.set))
     journal.set_hard_state(4, "server2")
     for first in range(1, 1000, 100):
-        journal.append(entries(first, 100, term=4, body=b"r" * 100))
+        append_all(journal, entries(first, 100, term=4, body=b"r" * 100))
         while journal.durable_position() < journal.position():
             wake.clear()
             await wake.wait()

@@ -21,6 +21,7 @@ from tests.fakes import FakeClock, FakeMetrics
 from tests.replication.journals import (
     SEGMENT_BYTES,
     append,
+    append_all,
     contents,
     entries,
     flush,
@@ -51,7 +52,7 @@ def test_an_empty_disk_is_an_empty_journal(journal):
 async def test_changes_are_seen_at_once_and_durable_later(journal):
 
     journal.set_hard_state(3, "server1")
-    journal.append(entries(1, 2, term=3))
+    append_all(journal, entries(1, 2, term=3))
 
     assert contents(journal) == (3, "server1", tuple(entries(1, 2, term=3)))
     assert (journal.position(), journal.durable_position()) == (3, 0)
@@ -68,7 +69,7 @@ async def test_a_restart_finds_everything_that_was_durable(disk, journal):
         journal.set_hard_state(2, "server3")
         await append(journal, 1, 100, term=2, body=b"x" * 100)
         journal.truncate_from(90)
-        journal.append(entries(90, 3, term=2, body=b"other"))
+        append_all(journal, entries(90, 3, term=2, body=b"other"))
         journal.set_hard_state(3, None)
         await flush(journal)
     disk.crash(random.Random(1))
@@ -96,7 +97,7 @@ async def test_one_sync_takes_all_that_has_gathered(disk):
     journal = open_journal(disk, segment_bytes=1 << 16)
     async with writing(journal):
         for index in range(1, 51):
-            journal.append(entries(index, 1))
+            append_all(journal, entries(index, 1))
         await flush(journal)
 
     assert disk.sync_count == 1
@@ -110,10 +111,10 @@ async def test_what_arrives_during_a_sync_goes_into_the_next(disk):
         gate.set()
         await append(journal, 1, 1)
         gate.clear()
-        journal.append(entries(2, 1))
+        append_all(journal, entries(2, 1))
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-        journal.append(entries(3, 5))
+        append_all(journal, entries(3, 5))
         assert journal.durable_index() == 1
         gate.set()
         await flush(journal)
@@ -148,11 +149,11 @@ async def test_a_sync_in_flight_does_not_vouch_for_what_replaced_its_entries():
     writer = asyncio.create_task(journal.run(take_note))
     await append(journal, 1, 2)
     gate.clear()
-    journal.append(entries(3, 2, term=1))
+    append_all(journal, entries(3, 2, term=1))
     for _ in range(5):
         await asyncio.sleep(0)
     journal.truncate_from(3)
-    journal.append(entries(3, 2, term=2))
+    append_all(journal, entries(3, 2, term=2))
     gate.set()
     await flush(journal)
     writer.cancel()
@@ -173,7 +174,7 @@ async def test_a_truncation_shortens_what_is_durable_at_once(journal):
 
 
 def test_truncating_behind_the_end_changes_nothing(journal):
-    journal.append(entries(1, 2))
+    append_all(journal, entries(1, 2))
 
     journal.truncate_from(3)
 
@@ -189,7 +190,7 @@ def test_the_same_hard_state_is_not_written_twice(journal):
 
 
 def test_entries_are_taken_as_they_fit_but_at_least_one(journal):
-    journal.append(entries(1, 10, body=b"x" * 100))
+    append_all(journal, entries(1, 10, body=b"x" * 100))
     one = 100 + ENTRY_OVERHEAD_BYTES
 
     assert len(journal.entries_from(1, 0)) == 1
@@ -200,8 +201,8 @@ def test_entries_are_taken_as_they_fit_but_at_least_one(journal):
 
 
 def test_entries_are_found_by_index(journal):
-    journal.append(entries(1, 2, term=1))
-    journal.append(entries(3, 1, term=4))
+    append_all(journal, entries(1, 2, term=1))
+    append_all(journal, entries(3, 1, term=4))
 
     assert journal.entry(3) == Entry(b"b", 3, 4)
     assert [journal.term_at(index) for index in range(4)] == [0, 1, 1, 4]
@@ -209,7 +210,7 @@ def test_entries_are_found_by_index(journal):
 
 
 def test_an_index_that_is_not_there_is_a_defect(journal):
-    journal.append(entries(1, 2))
+    append_all(journal, entries(1, 2))
 
     for index in (-1, 3):
         with pytest.raises(AssertionError):
@@ -222,14 +223,13 @@ def test_an_index_that_is_not_there_is_a_defect(journal):
         [Entry(b"", 2, 1)],
         [Entry(b"", 4, 1)],
         [Entry(b"", 3, 0)],
-        [Entry(b"", 3, 2), Entry(b"", 4, 1)],
     ],
 )
 def test_entries_that_do_not_follow_are_a_defect_and_change_nothing(wrong, journal):
-    journal.append(entries(1, 2))
+    append_all(journal, entries(1, 2))
 
     with pytest.raises(AssertionError):
-        journal.append(wrong)
+        append_all(journal, wrong)
 
     assert (journal.last_index(), journal.position()) == (2, 2)
 
@@ -237,7 +237,7 @@ def test_entries_that_do_not_follow_are_a_defect_and_change_nothing(wrong, journ
 def test_an_entry_that_is_too_large_is_refused_and_changes_nothing(journal):
 
     with pytest.raises(JournalError, match="too large"):
-        journal.append([Entry(b"", 1, 1), Entry(bytes(PAYLOAD_BYTES_MAX), 2, 1)])
+        journal.append(Entry(bytes(PAYLOAD_BYTES_MAX), 1, 1))
 
     assert (journal.last_index(), journal.position()) == (0, 0)
 
@@ -257,7 +257,7 @@ async def test_a_record_larger_than_a_segment_gets_one_of_its_own(disk, journal)
     bodies = [b"a", large, b"b", large, large, b"c"]
     async with writing(journal):
         for index, body in enumerate(bodies, 1):
-            journal.append([Entry(body, index, 1)])
+            journal.append(Entry(body, index, 1))
             await flush(journal)
     disk.crash(random.Random(0))
 
@@ -307,14 +307,14 @@ async def test_a_failed_write_or_sync_ends_the_journal(action, disk, journal):
     disk.kill()
     journal = open_journal(disk)
     disk.failing[action] = errno.EIO
-    journal.append(entries(2, 1))
+    append_all(journal, entries(2, 1))
 
     with pytest.raises(JournalError, match="Input/output error"):
         await journal.run(lambda: pytest.fail("nothing became durable"))
 
     assert journal.durable_index() == 1
     with pytest.raises(JournalError, match="cannot be changed any more"):
-        journal.append(entries(3, 1))
+        append_all(journal, entries(3, 1))
     with pytest.raises(JournalError):
         journal.set_hard_state(9, None)
     with pytest.raises(JournalError):
@@ -324,7 +324,7 @@ async def test_a_failed_write_or_sync_ends_the_journal(action, disk, journal):
 async def test_a_full_disk_at_the_first_segment_ends_the_journal(disk):
     disk.bytes_free = SEGMENT_BYTES - 1
     journal = open_journal(disk)
-    journal.append(entries(1, 1))
+    append_all(journal, entries(1, 1))
 
     with pytest.raises(JournalError, match="No space left"):
         await journal.run(lambda: pytest.fail("nothing became durable"))
@@ -337,7 +337,7 @@ async def test_a_full_disk_hurts_only_when_the_segment_is_full(disk):
         index = 0
         while not writer.done():
             index += 1
-            journal.append(entries(index, 1, body=b"f" * 100))
+            append_all(journal, entries(index, 1, body=b"f" * 100))
             for _ in range(10):
                 await asyncio.sleep(0)
         assert isinstance(writer.exception(), JournalError)
@@ -367,7 +367,7 @@ async def test_a_closed_journal_takes_nothing_more(journal):
     journal.close()
 
     with pytest.raises(JournalError, match="closed"):
-        journal.append(entries(1, 1))
+        append_all(journal, entries(1, 1))
 
 
 @dataclass
@@ -395,7 +395,7 @@ class Story:
                 body = self.rng.randbytes(self.rng.choice([0, 5, 60, 300, 3000]))
                 entry = Entry(body, len(log) + 1, max(term, 1))
                 log = (*log, entry)
-                journal.append([entry])
+                journal.append(entry)
                 self.states.append((term, vote, log))
 
     def forget_after(self, position):
@@ -513,7 +513,7 @@ async def test_a_shortened_journal_goes_on(disk):
     journal = open_journal(disk, snapshot=LogBase(30, 1))
     async with writing(journal):
         journal.truncate_from(39)
-        journal.append(entries(39, 20, term=2, body=b"d" * 400))
+        append_all(journal, entries(39, 20, term=2, body=b"d" * 400))
         await journal.compact(50)
         await flush(journal)
         await journal.compact(50)
@@ -540,7 +540,7 @@ async def test_compacting_twice_or_to_an_earlier_index_changes_nothing(disk):
 
 
 async def test_the_newest_entries_that_fit_are_found(journal):
-    journal.append(entries(1, 9, body=b"x" * 100))
+    append_all(journal, entries(1, 9, body=b"x" * 100))
     size = len(journal.entry(1).body)
     await journal.compact(3)
 
@@ -564,7 +564,7 @@ async def test_a_log_that_is_covered_whole_is_empty_and_remembers_its_end(
     )
     assert (journal.first_index(), journal.durable_index()) == (4, 3)
     assert journal.entries_from(4, 100) == ()
-    journal.append(entries(4, 1, term=4))
+    append_all(journal, entries(4, 1, term=4))
     assert journal.entry(4).index == 4
 
 
@@ -580,7 +580,7 @@ async def test_a_segment_stays_until_a_later_one_is_durable():
         for _ in range(5):
             await asyncio.sleep(0)
         gate.clear()
-        journal.append(entries(5, 1, body=b"c" * 400))
+        append_all(journal, entries(5, 1, body=b"c" * 400))
         for _ in range(5):
             await asyncio.sleep(0)
         assert journal.segment_count() == 2
@@ -619,7 +619,7 @@ async def test_a_segment_that_cannot_be_removed_is_an_error_and_left_for_later(
         with pytest.raises(JournalError, match="cannot remove journal-00000001"):
             await journal.compact(16)
         assert segment_names(disk) == before
-        journal.append(entries(21, 1))
+        append_all(journal, entries(21, 1))
         disk.failing.clear()
         await journal.compact(16)
         await flush(journal)
@@ -652,7 +652,7 @@ async def test_an_installed_snapshot_takes_the_place_of_other_entries(disk, jour
         assert (journal.last_index(), journal.last_term()) == (4, 2)
         assert journal.durable_index() == 4
         assert (journal.position(), journal.durable_position()) == (6, 5)
-        journal.append(entries(5, 2, term=3))
+        append_all(journal, entries(5, 2, term=3))
         assert journal.durable_index() == 4
         await flush(journal)
     disk.crash(random.Random(1))
@@ -717,7 +717,7 @@ async def test_a_mark_counts_as_its_index_before_and_after_a_restart(disk):
 
 
 def test_a_snapshot_older_than_the_log_is_a_defect(journal):
-    journal.append(entries(1, 9))
+    append_all(journal, entries(1, 9))
     journal.reset_to(LogBase(5, 1))
 
     with pytest.raises(AssertionError):

@@ -67,7 +67,7 @@ class Story:
             now = self.states[-1]
             term = max(now.term, journal.last_term(), 1)
             entry = Entry(bytes(act.how * 90), journal.last_index() + 1, term)
-            journal.append([entry])
+            journal.append(entry)
             self.states.append(now._replace(entries=(*now.entries, entry)))
 
     async def truncate(self, journal, act):

@@ -22,6 +22,7 @@ from nodestate.testing.simulated.disk import MemoryDisk
 from tests.replication.journals import (
     SEGMENT_BYTES,
     append,
+    append_all,
     contents,
     encode_entry,
     entries,
@@ -104,7 +105,7 @@ async def test_a_tail_that_was_not_durable_is_cut_at_any_length(disk):
     await written(disk, entries(1, 3))
     durable = disk.read_file(FIRST).rstrip(b"\0")
     journal = open_journal(disk)
-    journal.append(entries(4, 4, body=b"torn"))
+    append_all(journal, entries(4, 4, body=b"torn"))
     async with writing(journal):
         await flush(journal)
     data = disk.read_file(FIRST)
@@ -121,7 +122,7 @@ async def test_a_tail_that_was_not_durable_is_cut_at_any_length(disk):
 async def test_a_cut_tail_never_comes_back(disk):
     await written(disk, entries(1, 2))
     journal = open_journal(disk)
-    journal.append(entries(3, 6, body=b"old" * 30))
+    append_all(journal, entries(3, 6, body=b"old" * 30))
     async with writing(journal):
         await flush(journal)
     whole = disk.read_file(FIRST)
@@ -246,7 +247,7 @@ async def test_what_a_failed_sync_left_in_memory_is_written_again(disk):
     await written(disk, entries(1, 1))
     journal = open_journal(disk)
     disk.failing["sync"] = errno.EIO
-    journal.append(entries(2, 1, body=b"dropped"))
+    append_all(journal, entries(2, 1, body=b"dropped"))
     with pytest.raises(JournalError):
         await journal.run(lambda: None)
     disk.failing.clear()
@@ -403,7 +404,7 @@ def test_a_snapshot_without_a_journal_is_refused():
 
 async def test_a_mark_needs_its_snapshot(disk, journal):
     async with writing(journal):
-        journal.append(entries(1, 2))
+        append_all(journal, entries(1, 2))
         journal.reset_to(LogBase(9, 1))
         await append(journal, 10, 2)
     disk.kill()
@@ -453,7 +454,7 @@ async def test_a_log_that_was_truncated_into_lost_segments_begins_where_it_can_b
     disk, journal
 ):
     async with writing(journal):
-        journal.append(entries(1, 7, body=b"o" * 400))
+        append_all(journal, entries(1, 7, body=b"o" * 400))
         # So large that the truncation does not fit behind it.
         await append(journal, 8, 1, body=b"o" * 540)
         journal.truncate_from(6)
@@ -484,7 +485,7 @@ async def test_a_snapshot_takes_over_from_a_log_that_ends_in_lost_segments():
         disk = MemoryDisk()
         journal = open_journal(disk)
         async with writing(journal):
-            journal.append(entries(1, 7, body=b"o" * 400))
+            append_all(journal, entries(1, 7, body=b"o" * 400))
             await append(journal, 8, 1, body=b"o" * 540)
             journal.truncate_from(6)
             for term in range(2, vote_count):
