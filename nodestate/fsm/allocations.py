@@ -9,6 +9,8 @@ from nodestate.fsm.availability import is_broken, is_canary, unavailable_count
 from nodestate.fsm.deployments import with_counters
 from nodestate.fsm.disconnects import (
     decide_no_longer_unknown,
+    disconnect_of,
+    has_ended_early,
     reconnected,
     refuse_report,
 )
@@ -67,7 +69,7 @@ from nodestate.model.outcome import (
     Refused,
     RefusedReport,
 )
-from nodestate.model.versions import DEPLOYMENTS_VERSION
+from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION, DEPLOYMENTS_VERSION
 
 # Drain limits
 #
@@ -277,6 +279,8 @@ def _report_evaluations(
 
 
 def _trigger_of(state: State, allocation: Allocation, at_ns: int) -> Trigger | None:
+    if allocation.is_client_terminal and _leaves_gap(state, allocation):
+        return Trigger.ALLOC_FAILURE
     if allocation.is_server_terminal:
         return None
     job = state.job(allocation.job_key)
@@ -293,6 +297,22 @@ def _trigger_of(state: State, allocation: Allocation, at_ns: int) -> Trigger | N
     policy = group.reschedule_policy
     is_due = has_attempts_left(policy, allocation, at_ns)
     return Trigger.ALLOC_FAILURE if is_due else None
+
+
+def _leaves_gap(state: State, ended: Allocation) -> bool:
+    """Say whether this report of its end calls for a replacement that no policy covers.
+
+    It is complete though still wanted. Or it was lost, and its replacement has been waiting
+    for the agent to stop it.
+    """
+    stored = state.allocations[ended.id]
+    if state.version < DEFAULT_DEPLOYMENTS_VERSION or ended.next_allocation:
+        return False
+    if stored.is_unknown or stored.client_status == ended.client_status:
+        return False
+    if stored.client_status == LOST:
+        return bool(disconnect_of(ended, state.job_of(ended)).stop_on_client_after)
+    return not ended.is_server_terminal and has_ended_early(ended, state.job_of(ended))
 
 
 # Marks

@@ -13,7 +13,14 @@ from msgspec.structs import replace
 
 from nodestate.fsm.evaluations import Cause, derived_id, make_evaluation
 from nodestate.fsm.state import State
-from nodestate.model.allocation import FAILED, RUNNING, UNKNOWN, Allocation, AllocState
+from nodestate.model.allocation import (
+    COMPLETE,
+    FAILED,
+    RUNNING,
+    UNKNOWN,
+    Allocation,
+    AllocState,
+)
 from nodestate.model.encoding import TIME_NS_MAX
 from nodestate.model.evaluation import EVAL_CANCELED, Trigger
 from nodestate.model.event import (
@@ -35,12 +42,35 @@ ALLOC_STATES_MAX: Final = 10
 NODE_DISCONNECTED: Final = "alloc is unknown since its node is disconnected"
 TIMEOUT: Final = "created for delayed disconnect timeout"
 NOTHING_UNKNOWN: Final = "no allocation is unknown any more"
+TASK_KILLED: Final = "Killed"
+"""The type of the task event that follows a kill."""
 
 
 def disconnect_of(allocation: Allocation, job: Job | None) -> Disconnect:
     """Return the block of the allocation's group, in the job version that it runs."""
     group = None if job is None else job.group(allocation.task_group)
     return Disconnect() if group is None else group.on_disconnect
+
+
+def has_ended_early(allocation: Allocation, job: Job | None) -> bool:
+    """Say whether it is complete though its work is not done; `job` is the version it runs.
+
+    A service's work is never done. Batch work is, unless its agent killed all its main
+    tasks for `stop_after_client_disconnect`: agents report that as complete, too.
+    """
+    if allocation.client_status != COMPLETE:
+        return False
+    if not allocation.job_type.runs_to_completion:
+        return True
+    if not disconnect_of(allocation, job).stop_on_client_after:
+        return False
+    lifecycles = allocation.allocated_resources.task_lifecycles or {}
+    were_killed = [
+        any(event.type == TASK_KILLED for event in task.events or ())
+        for name, task in (allocation.task_states or {}).items()
+        if lifecycles.get(name) is None
+    ]
+    return bool(were_killed) and all(were_killed)
 
 
 def decide_silence(

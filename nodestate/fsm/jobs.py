@@ -69,6 +69,7 @@ from nodestate.model.job import (
     version_key,
 )
 from nodestate.model.outcome import JOB_NOT_FOUND, RefusalCode, Refused
+from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION
 
 _TOO_MANY: Final = f"total count was greater than job_max_count: {{}} > {JOB_COUNT_MAX}"
 _SERVER_FIELDS: Final = {
@@ -140,6 +141,14 @@ def decide_version(
     """
     known = state.job(sent.key)
     job = _registered(known, sent, cause.entry_index, cause.at_ns)
+    if known is None and state.version >= DEFAULT_DEPLOYMENTS_VERSION:
+        # After a restore, a purged job whose allocations remain may have this index too.
+        kept = (
+            one
+            for one in state.versions_of(job.key)
+            if one.create_index == job.create_index
+        )
+        job = replace(job, version=1 + max((one.version for one in kept), default=-1))
     job = with_policy_ids(state, replace(job, stable=is_rollback))
     cancelled = [] if is_rollback else _cancel_deployment(state, job, cause)
     return [JobRegistered(job), *cancelled, *decide_policies(state, known, job)]

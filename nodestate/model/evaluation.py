@@ -98,6 +98,15 @@ class Evaluation(Record, frozen=True, kw_only=True):
         """Say whether it was created with a wait time."""
         return bool(self.wait or self.wait_until.ns)
 
+    @property
+    def is_waiting_follow_up(self) -> bool:
+        """Say whether it is pending, and replaces allocations at `wait_until`."""
+        return (
+            self.status == EVAL_PENDING
+            and self.triggered_by == Trigger.ALLOC_FAILURE
+            and self.wait_until.ns > 0
+        )
+
 
 # Plans
 #

@@ -34,6 +34,8 @@ DEPLOYMENTS_VERSION: Final = 4
 keys."""
 NAMESPACES_VERSION: Final = 5
 """Adds namespaces as records."""
+DEFAULT_DEPLOYMENTS_VERSION: Final = 5
+"""Every service has deployments, and an allocation that ends early gets an evaluation."""
 LATEST_VERSION: Final = 5
 """The newest version of the state that this code knows."""
 

@@ -7,9 +7,9 @@ from nodestate.fsm.availability import health_of, is_available, is_broken, is_ca
 from nodestate.fsm.deployments import Census, census_of, next_step
 from nodestate.fsm.evaluations import Cause
 from nodestate.fsm.state import State
-from nodestate.model.allocation import FAILED, Allocation
+from nodestate.model.allocation import COMPLETE, FAILED, LOST, STILL_WANTED, Allocation
 from nodestate.model.deployment import DEPLOYMENT_PAUSED, Deployment
-from nodestate.model.job import TaskGroup
+from nodestate.model.job import Job, TaskGroup
 from nodestate.planning.drains import groups_without_room
 from nodestate.planning.reconcile import in_order
 from nodestate.planning.steps import STEP_RECORDS, Steps
@@ -124,6 +124,8 @@ def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress
                 one for one in allocations if one.is_unknown and one.id not in ids
             ]
             waits, awaited = _awaited(state, group, needed)
+            if not awaited and (awaited := _replaced_later(state, job, group)):
+                waits = DeploymentWaits.RESCHEDULE
         found.append(
             GroupProgress(
                 task_group=name,
@@ -137,6 +139,24 @@ def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress
             )
         )
     return tuple(found)
+
+
+def _replaced_later(state: State, job: Job, group: TaskGroup) -> list[Allocation]:
+    """Return the group's complete and lost allocations that wait for a follow-up."""
+    if not any(one.is_waiting_follow_up for one in state.evaluations_of(job.key)):
+        return []
+    newest = {
+        (one.name, is_canary(one)): one
+        for one in in_order(state.allocations_of(job.key))
+        if one.task_group == group.name
+    }
+    return [
+        one
+        for one in newest.values()
+        if one.client_status in (COMPLETE, LOST)
+        and one.desired_description in STILL_WANTED
+        and not one.next_allocation
+    ]
 
 
 def _awaited(

@@ -14,10 +14,12 @@ from nodestate.fsm.allocations import (
     is_seen_node_gone,
 )
 from nodestate.fsm.state import State
+from nodestate.model.allocation import LOST, Allocation
 from nodestate.model.command import SERVER, CollectGarbage, SeenJob, SeenNode
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import NAME_LENGTH_MAX, Job, JobKey
 from nodestate.model.text import NANOSECONDS
+from nodestate.planning.disconnects import stopped_by_agent_at_ns
 from nodestate.planning.steps import Steps
 
 T = TypeVar("T")
@@ -149,9 +151,20 @@ class _GarbageBatch:
             if allocation is None:
                 continue
             is_old = self._is_old(allocation.modify_time, self._ages.evaluations_ns)
-            if is_old and is_allocation_spent(self._state, id_, removed_jobs):
+            if (
+                is_old
+                and is_allocation_spent(self._state, id_, removed_jobs)
+                and not self._delays_replacement(allocation)
+            ):
                 self._allocation_ids[id_] = None
                 self._room -= 1
+
+    def _delays_replacement(self, allocation: Allocation) -> bool:
+        """Say whether it is lost and may still run: only its record tells the scheduler."""
+        if allocation.client_status != LOST or allocation.next_allocation:
+            return False
+        job = self._state.job_of(allocation)
+        return stopped_by_agent_at_ns(allocation, job, self._now_ns) > self._now_ns
 
     def take_evaluations(self) -> Iterator[None]:
         newest: dict[JobKey, str] = {}

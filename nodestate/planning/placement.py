@@ -513,12 +513,12 @@ class NodeSelector:
     ) -> Steps[AllocatedResources | None]:
         """Try an in-place update, keeping the networks; return the new resources.
 
-        `None`, with nothing changed, if the node is gone, in another pool, infeasible or
-        full.
+        `None`, with nothing changed, if the node is gone, in another pool or datacenter,
+        infeasible or full.
         """
         key, occupancy = allocation.node_key, self._context.occupancy
         node = self._context.state.node(key)
-        if node is None or not self._job.is_in_pool_of(node):
+        if node is None or not self._job.is_for(node):
             return None
         fits = yield from self._fits(group)
         needs = fits.needs

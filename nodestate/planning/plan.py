@@ -14,7 +14,7 @@ from nodestate.fsm.state import State
 from nodestate.model.allocation import FAILED, UPDATING, Allocation, AllocMetric
 from nodestate.model.command import SERVER, ApplyPlan, EvaluationChange
 from nodestate.model.deployment import has_deployments
-from nodestate.model.encoding import MSGPACK
+from nodestate.model.encoding import MSGPACK, TIME_NS_MAX
 from nodestate.model.evaluation import (
     EVAL_BLOCKED,
     EVAL_CANCELED,
@@ -433,7 +433,9 @@ class _PlanBuilder:
             self.stops.append(replace(alone, only_with=placement.id))
 
     def add_follow_ups(self, found: Reconciled) -> None:
-        """Add the follow-up evaluations for delayed reschedules."""
+        """Add the follow-up evaluations for delayed reschedules and replacements."""
+        if found.retry_at_ns is not None and not self._is_retried_by(found.retry_at_ns):
+            self._follow_ups.append(self._follow_up(found.retry_at_ns))
         for follow_up in found.follow_ups:
             allocations = follow_up.allocations
             if not self._attempt.is_whole:
@@ -452,6 +454,16 @@ class _PlanBuilder:
                 for allocation in allocations
             ]
 
+    def _is_retried_by(self, at_ns: int) -> bool:
+        """Say whether a follow-up evaluation runs by then; it asks for the next, if needed."""
+        evaluation = self._attempt.evaluation
+        return any(
+            one.is_waiting_follow_up
+            and one.wait_until.ns <= at_ns
+            and one.id != evaluation.id
+            for one in self._attempt.state.evaluations_of(evaluation.job_key)
+        )
+
     def _follow_up(self, due_at_ns: int) -> Evaluation:
         attempt = self._attempt
         return child_of(
@@ -459,7 +471,7 @@ class _PlanBuilder:
             self._ids.new_id(),
             Trigger.ALLOC_FAILURE,
             status_description=DELAYED,
-            wait_until=Timestamp(due_at_ns),
+            wait_until=Timestamp(min(due_at_ns, TIME_NS_MAX)),
             create_time=attempt.now_ns,
         )
 

@@ -4,15 +4,18 @@ The result lists stops, updates and placements; `placement` then chooses the nod
 """
 
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
+from operator import attrgetter
 from typing import Final, NamedTuple, Protocol
 
+from nodestate.fsm.disconnects import has_ended_early
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     CLIENT_TERMINAL,
     COMPLETE,
     FAILED,
+    LOST,
     MIGRATING,
     NODE_DOWN,
     NODE_TAINTED,
@@ -31,6 +34,7 @@ from nodestate.planning.disconnects import (
     Absence,
     absence_of,
     reconnect_losers,
+    stopped_by_agent_at_ns,
 )
 from nodestate.planning.placement import is_ready
 from nodestate.planning.steps import STEP_RECORDS, Steps
@@ -76,13 +80,21 @@ class ReconcilerInput(NamedTuple):
         node, job = self.view.node(unknown.node_key), self.view.job_of(unknown)
         return absence_of(unknown, node, job, self.evaluation.id, self.now_ns)
 
+    def stopped_at_ns(self, lost: Allocation) -> int:
+        """Return by when its agent has stopped a lost allocation, 0 if it never does."""
+        return stopped_by_agent_at_ns(lost, self.view.job_of(lost), self.now_ns)
+
+    def has_ended_early(self, allocation: Allocation) -> bool:
+        """Say whether it is complete though its work is not done."""
+        return has_ended_early(allocation, self.view.job_of(allocation))
+
 
 class PlacementRequest(NamedTuple):
     """An allocation to place, on `node_key` if that is given.
 
     It replaces `previous`, which with a `stop_text` is stopped only if the placement
     succeeds. `is_update` marks a destructive update, and `is_rescheduling` the replacement
-    of a failed allocation. With `old_job` it runs that earlier version, to which `group`
+    of a failed or unknown allocation. With `old_job` it runs that earlier version, to which `group`
     then belongs.
     """
 
@@ -137,6 +149,8 @@ class Reconciled:
     """The reconciler's result; `stops` happen even if placements fail.
 
     `kept` has by group the allocations that count as instances, outdated ones included.
+    `waiting` has those that have ended and must not be replaced yet. At `retry_at_ns` the
+    first of such waits is over, and the job needs another evaluation.
     """
 
     stops: list[Stop] = field(default_factory=list)
@@ -145,6 +159,8 @@ class Reconciled:
     placements: list[PlacementRequest] = field(default_factory=list)
     later: list[_DelayedReschedule] = field(default_factory=list)
     kept: dict[str, list[Allocation]] = field(default_factory=dict)
+    waiting: dict[str, list[Allocation]] = field(default_factory=dict)
+    retry_at_ns: int | None = None
     changes: dict[str, Changes] = field(default_factory=dict)
 
     @property
@@ -154,6 +170,11 @@ class Reconciled:
         return _follow_ups(
             [one for one in self.later if one.allocation.id not in replaced]
         )
+
+    def retry_by(self, at_ns: int | None) -> None:
+        """Ask for another evaluation, no later than `at_ns`."""
+        if at_ns is not None:
+            self.retry_at_ns = min(self.retry_at_ns or at_ns, at_ns)
 
     def changes_of(self, group_name: str) -> Changes:
         return self.changes.setdefault(group_name, Changes())
@@ -181,7 +202,8 @@ def stop(allocation: Allocation, description: str = NOT_NEEDED) -> Stop:
 
 def in_order(allocations: Iterable[Allocation]) -> list[Allocation]:
     """Return allocations in the order in which they were made."""
-    return sorted(allocations, key=lambda one: (one.create_index, one.id))
+    # A restore may have given several the same index.
+    return sorted(allocations, key=attrgetter("create_index", "create_time", "id"))
 
 
 def sweep_lost(inputs: ReconcilerInput) -> Steps[list[Stop]]:
@@ -222,8 +244,10 @@ class VersionComparer:
     def is_current(self, allocation: Allocation) -> bool:
         """Say whether the allocation runs the current job version."""
         job = self._job
+        # Not by index alone: after a restore, a new version may get an old one's index.
         return (
-            allocation.job_modify_index == job.job_modify_index
+            allocation.job_version == job.version
+            and allocation.job_modify_index == job.job_modify_index
             and allocation.job_create_index == job.create_index
         )
 
@@ -246,6 +270,8 @@ REMEMBERED_EVENTS_MAX: Final = 5
 """Earlier reschedule events kept under an unlimited policy."""
 DELAY_NS_MAX: Final = 2**63 - 1
 """A longer delay would overflow its timestamp."""
+COMPLETED_AGAIN_NS: Final = 30_000_000_000
+"""The least time between two replacements of an instance that keeps completing."""
 
 
 def events_of(allocation: Allocation) -> tuple[RescheduleEvent, ...]:
@@ -257,8 +283,11 @@ def events_of(allocation: Allocation) -> tuple[RescheduleEvent, ...]:
 def failed_at_ns(allocation: Allocation) -> int:
     """Return when its last task ended, but no later than its `modify_time`.
 
-    The agent's clock may be ahead.
+    The agent's clock may be ahead. An unknown allocation counts as failed since its node
+    disconnected.
     """
+    if allocation.is_unknown and allocation.alloc_states:
+        return allocation.alloc_states[-1].time.ns
     finished = [
         state.finished_at.ns for state in (allocation.task_states or {}).values()
     ]
@@ -299,6 +328,17 @@ def _grown_delay_ns(delays: list[int], policy: ReschedulePolicy) -> int:
 def due_at_ns(allocation: Allocation, policy: ReschedulePolicy) -> int:
     """Return when the failed allocation may be replaced."""
     return failed_at_ns(allocation) + next_delay_ns(allocation, policy)
+
+
+def _completed_due_at_ns(allocation: Allocation, completed_ids: Container[str]) -> int:
+    """Return when an allocation that is complete but still wanted may be replaced.
+
+    At once, unless its predecessor ended so too. No reschedule policy applies, and a task
+    that exits right away would otherwise fill the log with replacements.
+    """
+    if allocation.previous_allocation not in completed_ids:
+        return 0
+    return allocation.create_time + COMPLETED_AGAIN_NS
 
 
 def may_reschedule(allocation: Allocation, policy: ReschedulePolicy | None) -> bool:
@@ -353,10 +393,22 @@ class _Classified:
 
     `kept` count as instances, including failed ones that are not rescheduled `now`. `ended`
     are stopped batch allocations that had succeeded. `away` are unknown ones, which are
-    replaced without being stopped.
+    replaced without being stopped. `vacated` has, by name, the newest allocation if it
+    ended early or was left for its agent to stop. `retries_ns` are when the reschedule
+    delays of unknown allocations end.
     """
 
-    __slots__ = ("away", "ended", "kept", "later", "lost", "migrating", "now")
+    __slots__ = (
+        "away",
+        "ended",
+        "kept",
+        "later",
+        "lost",
+        "migrating",
+        "now",
+        "retries_ns",
+        "vacated",
+    )
 
     def __init__(self) -> None:
         self.kept: list[Allocation] = []
@@ -366,6 +418,8 @@ class _Classified:
         self.away: list[Allocation] = []
         self.now: list[Allocation] = []
         self.later: list[_DelayedReschedule] = []
+        self.vacated: dict[str, Allocation] = {}
+        self.retries_ns: list[int] = []
 
     def keep_ended(self) -> None:
         """Keep the `ended` allocations whose name has not been placed again."""
@@ -413,6 +467,7 @@ def reconcile_generic(inputs: ReconcilerInput) -> Steps[Reconciled]:
         _stop_reconnect_losers(inputs, sets, found, group, versions)
         _stop_surplus(inputs, sets, found, group)
         yield from _update(sets, found, group, versions)
+        _delay_replacements(inputs, sets, found, group, groups[group.name])
         _place(inputs, sets, found, group, job)
         found.later += sets.later
         found.kept[group.name] = sets.kept
@@ -426,16 +481,20 @@ def _classify(
     for count, allocation in enumerate(allocations):
         if count % STEP_RECORDS == 0:
             yield
+        if sets.vacated:
+            sets.vacated.pop(allocation.name, None)
         if allocation.is_terminal:
             _classify_terminal(inputs, job, group, allocation, sets)
         elif allocation.is_unknown:
             _classify_unknown(inputs, group, allocation, sets)
-        elif allocation.is_migrating:
+        elif not inputs.is_gone(allocation.node_key):
+            (sets.migrating if allocation.is_migrating else sets.kept).append(
+                allocation
+            )
+        elif allocation.is_migrating and not inputs.stopped_at_ns(allocation):
             sets.migrating.append(allocation)
-        elif inputs.is_gone(allocation.node_key):
-            sets.lost.append(allocation)
         else:
-            sets.kept.append(allocation)
+            sets.lost.append(allocation)
     sets.keep_ended()
     return sets
 
@@ -443,13 +502,20 @@ def _classify(
 def _classify_unknown(
     inputs: ReconcilerInput, group: TaskGroup, allocation: Allocation, sets: _Classified
 ) -> None:
-    absence = inputs.absence(allocation)
+    absence, policy = inputs.absence(allocation), group.reschedule_policy
     if absence is Absence.WAIT:
         sets.kept.append(allocation)
-    elif absence is Absence.REPLACE and allocation.index < group.count:
-        sets.away.append(allocation)
-    else:
+    elif absence is Absence.LOST or allocation.index >= group.count:
         sets.lost.append(allocation)
+    elif allocation.next_allocation:
+        sets.away.append(allocation)
+    elif policy is None or not may_reschedule(allocation, policy):
+        sets.kept.append(allocation)
+    elif (due := due_at_ns(allocation, policy)) > inputs.now_ns + SOON_NS:
+        sets.kept.append(allocation)
+        sets.retries_ns.append(due)
+    else:
+        sets.away.append(allocation)
 
 
 def _classify_terminal(
@@ -461,24 +527,29 @@ def _classify_terminal(
 ) -> None:
     """Keep terminal allocations that still count: finished batch work, and failures."""
     is_batch = job.type.runs_to_completion
-    if allocation.next_allocation or _is_history(allocation, job):
+    if allocation.next_allocation or allocation.job_create_index != job.create_index:
         return
-    if allocation.is_server_terminal:
+    if _is_lost(inputs, allocation) and inputs.stopped_at_ns(allocation):
+        sets.vacated[allocation.name] = allocation
+    elif is_batch and allocation.job_version < job.version:
+        return
+    elif inputs.has_ended_early(allocation):
+        if not allocation.is_server_terminal:
+            sets.vacated[allocation.name] = allocation
+    elif allocation.is_server_terminal:
         if is_batch and allocation.is_successful:
             sets.ended.append(allocation)
     elif allocation.client_status == COMPLETE:
-        # A service must not end: it is placed again.
-        if is_batch:
-            sets.kept.append(allocation)
+        sets.kept.append(allocation)
     elif allocation.client_status == FAILED:
         _classify_failed(inputs, group, allocation, sets)
 
 
-def _is_history(allocation: Allocation, job: Job) -> bool:
-    """Say whether it is of a purged job, or of an earlier version of a batch job."""
-    if allocation.job_create_index != job.create_index:
-        return True
-    return job.type.runs_to_completion and allocation.job_version < job.version
+def _is_lost(inputs: ReconcilerInput, allocation: Allocation) -> bool:
+    """Say whether it is lost, or is marked so in this pass."""
+    if allocation.is_client_terminal:
+        return allocation.client_status == LOST
+    return inputs.is_gone(allocation.node_key)
 
 
 def _classify_failed(
@@ -585,6 +656,41 @@ def _update(
             changes.updated_in_place += 1
 
 
+def _delay_replacements(
+    inputs: ReconcilerInput,
+    sets: _Classified,
+    found: Reconciled,
+    group: TaskGroup,
+    allocations: list[Allocation],
+) -> None:
+    """Find the instances that have ended and must not be replaced yet."""
+    waiting = found.waiting[group.name] = []
+    found.retry_by(min(sets.retries_ns, default=None))
+    if not (sets.lost or sets.vacated):
+        return
+    taken, completed_ids = sets.taken(), _completed_ids(allocations)
+    for one in (*sets.lost, *sets.vacated.values()):
+        if one.next_allocation or one.index in taken or one.index >= group.count:
+            continue
+        if one.client_status == COMPLETE:
+            due = _completed_due_at_ns(one, completed_ids)
+        else:
+            due = inputs.stopped_at_ns(one)
+        if due > inputs.now_ns:
+            taken.add(one.index)
+            waiting.append(one)
+            found.retry_by(due)
+
+
+def _completed_ids(allocations: Iterable[Allocation]) -> set[str]:
+    """Return the ids of the allocations that are complete and were not told to stop."""
+    return {
+        one.id
+        for one in allocations
+        if one.client_status == COMPLETE and not one.is_server_terminal
+    }
+
+
 def _place(
     inputs: ReconcilerInput,
     sets: _Classified,
@@ -604,8 +710,10 @@ def _place(
                 is_rescheduling=True,
             )
         )
-    missing = max(0, group.count - len(sets.kept) - len(sets.migrating) - len(sets.now))
-    found.placements += _missing(sets, group, job, missing)
+    waiting = found.waiting[group.name]
+    counted = sum(map(len, (sets.kept, sets.migrating, sets.now, waiting)))
+    missing = max(0, group.count - counted)
+    found.placements += _missing(sets, waiting, group, job, missing)
     changes.placed += len(sets.now) + missing
     for marked in sorted(sets.migrating, key=_by_number):
         is_gone = inputs.is_gone(marked.node_key)
@@ -617,18 +725,29 @@ def _place(
 
 
 def _missing(
-    sets: _Classified, group: TaskGroup, job: Job, missing: int
+    sets: _Classified,
+    waiting: list[Allocation],
+    group: TaskGroup,
+    job: Job,
+    missing: int,
 ) -> list[PlacementRequest]:
-    """Return `missing` placements, replacements of lost allocations first."""
+    """Return `missing` placements, replacements of lost and ended allocations first."""
     if not missing:
         return []
-    taken = sets.taken()
+    taken = sets.taken() | {one.index for one in waiting}
+    away_ids = {one.id for one in sets.away}
     requests: list[PlacementRequest] = []
-    for lost in sorted((*sets.lost, *sets.away), key=_by_number):
+    for lost in sorted(
+        (*sets.lost, *sets.away, *sets.vacated.values()), key=_by_number
+    ):
         is_free = 0 <= lost.index < group.count and lost.index not in taken
         if is_free and not lost.next_allocation and len(requests) < missing:
             taken.add(lost.index)
-            requests.append(PlacementRequest(lost.name, group, lost))
+            requests.append(
+                PlacementRequest(
+                    lost.name, group, lost, is_rescheduling=lost.id in away_ids
+                )
+            )
     number = 0
     while len(requests) < missing:
         if number not in taken:
@@ -679,16 +798,23 @@ def reconcile_system(
     for group in job.task_groups:
         found.changes_of(group.name)
     places = yield from _compare(inputs, job, names, allocations, found)
+    completed_ids = _completed_ids(allocations) if places.ended else set()
     for count, key in enumerate(ready_keys):
         if count % STEP_NODES == 0:
             yield
         for name, group in names.items():
-            if (key, name) not in places.taken:
-                previous = places.ended.get((key, name))
-                found.placements.append(
-                    PlacementRequest(name, group, previous, node_key=key)
-                )
-                found.changes_of(group.name).placed += 1
+            if (key, name) in places.taken:
+                continue
+            previous = places.ended.get((key, name))
+            if previous is not None and previous.id in completed_ids:
+                due = _completed_due_at_ns(previous, completed_ids)
+                if due > inputs.now_ns:
+                    found.retry_by(due)
+                    continue
+            found.placements.append(
+                PlacementRequest(name, group, previous, node_key=key)
+            )
+            found.changes_of(group.name).placed += 1
     return found
 
 
@@ -751,15 +877,19 @@ def _reconcile_on_node(
         found.stops.append(stop(allocation, NODE_TAINTED))
         changes.migrated += 1
         return False
-    is_targeted = job.is_for(node)
-    is_current = versions.is_current(allocation)
-    # What is left of a purged job of that id would hold the drain up for ever.
-    is_left = node.is_draining and allocation.job_create_index == job.create_index
-    if not is_targeted or not (is_current or is_left or is_ready(node)):
+    is_open = is_ready(node)
+    if is_open:
+        stays = job.is_for(node)
+    else:
+        # Nothing could take its place there, so it runs on in the version that it has.
+        # What is left of a purged job of that id would hold a drain up for ever.
+        is_own = allocation.job_create_index == job.create_index
+        stays = is_own and (node.is_draining or job.is_in_pool_of(node))
+    if not stays:
         found.stops.append(stop(allocation))
         changes.stopped += 1
         return False
-    if is_current or node.is_draining:
+    if not is_open or versions.is_current(allocation):
         changes.ignored += 1
         return True
     request = PlacementRequest(

@@ -184,6 +184,7 @@ class Rollout:
         for theirs in (unwanted, self._of_canaries):
             found.stops += theirs.stops
             found.later += theirs.later
+            found.retry_by(theirs.retry_at_ns)
             for name, changes in theirs.changes.items():
                 found.changes_of(name).stopped += changes.stopped
 
@@ -262,8 +263,9 @@ class Rollout:
         is_running = self._deployment.status == DEPLOYMENT_RUNNING
         chosen: list[Allocation] = []
         if is_running and not progress.is_canarying:
+            missing_count = len(placements) + len(found.waiting[group.name])
             chosen = self._to_replace(
-                update.max_parallel - len(placements), kept, outdated
+                update.max_parallel - missing_count, kept, outdated
             )
         else:
             changes.placed -= len(placements)
@@ -317,6 +319,7 @@ class Rollout:
         ]
         taken = {one.name for one in requests}
         taken |= {one.name for one in self._of_canaries.kept.get(group.name, ())}
+        taken |= {one.name for one in self._of_canaries.waiting.get(group.name, ())}
         used = {one.index for one in kept}
         numbers = chain(
             sorted(one.index for one in outdated),

@@ -5,15 +5,13 @@ import random
 import pytest
 
 from nodestate.jobspec.defaults import complete_job
-from nodestate.model.command import MarkAllocations, MissHeartbeats
+from nodestate.model.command import MarkAllocations
 from nodestate.model.node import NodeStatus
 from nodestate.planning.plan import Scheduling
 from tests.planning.clusters import JOB, Cluster, roomy
-from tests.planning.rolling import Rolling
+from tests.planning.flaky import HOUR_NS, RESCHEDULE_DELAY_S, disconnected, running
 from tests.planning.works import SECOND_NS
 from tests.steps import finish
-
-HOUR_NS = 3600 * SECOND_NS
 
 
 def job(kind="service", user="", count=1, update=None, **block):
@@ -28,49 +26,6 @@ def job(kind="service", user="", count=1, update=None, **block):
     else:
         group["MaxClientDisconnect"] = HOUR_NS
     return complete_job({"ID": "job", "Type": kind, "TaskGroups": [group]})
-
-
-class Flaky(Rolling):
-    """A cluster whose nodes go away and come back."""
-
-    def miss(self, number):
-        keys = (self.key(number),)
-        self.accept(MissHeartbeats(at_ns=self.now_ns, keys=keys, seed=self._seed()))
-        return self
-
-    def back(self, number, status="running"):
-        self.set_status(number, NodeStatus.READY)
-        unknown = [one for one in self.on(number) if one.is_unknown]
-        return self.report(*unknown, client_status=status)
-
-    @property
-    def original(self):
-        return min(self.state.allocations.values(), key=lambda one: one.create_index)
-
-    @property
-    def status(self):
-        return self.state.nodes[self.key(1)].status
-
-    def statuses(self):
-        """Return the client statuses of all allocations, the oldest first."""
-        found = sorted(
-            self.state.allocations.values(), key=lambda one: one.create_index
-        )
-        return [one.client_status for one in found]
-
-
-def running(wanted):
-    """The job runs on node 1; node 2 came later."""
-    cluster = Flaky()
-    cluster.upgrade()
-    cluster.add(roomy(1)).register(wanted).rest().add(roomy(2)).rest()
-    return cluster
-
-
-def disconnected(wanted):
-    cluster = running(wanted)
-    cluster.miss(1).rest()
-    return cluster
 
 
 def test_an_unknown_allocation_is_replaced_but_not_stopped():
@@ -89,7 +44,7 @@ def test_an_unknown_allocation_is_replaced_but_not_stopped():
 @pytest.mark.parametrize("kind", ["service", "batch", "system"])
 def test_when_its_time_is_up_it_is_lost_and_the_node_is_down(kind):
     cluster = disconnected(job(kind))
-    cluster.now_ns += HOUR_NS - 1
+    cluster.now_ns += HOUR_NS - RESCHEDULE_DELAY_S * SECOND_NS - 1
     cluster.register(job(kind)).rest()
     assert cluster.statuses() == ["unknown", "running"]
 
@@ -106,7 +61,7 @@ def test_other_jobs_on_a_disconnected_node_are_lost_at_once():
 
     cluster.miss(1).rest()
 
-    assert cluster.statuses() == ["unknown", "lost", "running", "running"]
+    assert cluster.statuses() == ["unknown", "lost", "running"]
 
 
 @pytest.mark.parametrize(
@@ -162,7 +117,8 @@ def test_a_node_that_is_back_gets_no_second_copy_before_it_reports():
 
 def test_one_that_reconnects_while_its_replacement_is_planned_can_still_be_updated():
     cluster = running(job())
-    scheduling = Scheduling(cluster.miss(1).pending()[0])
+    cluster.miss(1).now_ns += RESCHEDULE_DELAY_S * SECOND_NS
+    scheduling = Scheduling(cluster.pending()[0])
     plan = finish(
         scheduling.plan(cluster.state.shallow_copy(), cluster.index, cluster.now_ns)
     )

@@ -284,7 +284,6 @@ def test_the_evaluation_that_was_to_replace_it_does(followup):
 @pytest.mark.parametrize(
     "over",
     [
-        example_of("RC32", complete()),
         example_of("RC33", {**failed(99), "desired_status": "stop"}),
         pytest.param({"client_status": "lost", "desired_status": "stop"}, id="lost"),
     ],
@@ -295,6 +294,17 @@ def test_a_service_that_is_over_is_placed_afresh(over):
     (wanted,) = found.found.placements
     assert (wanted.name, wanted.previous) == ("job.web[0]", None)
     assert not wanted.is_rescheduling
+    assert not found.stopped
+
+
+@pytest.mark.row("RC32")
+def test_a_service_that_is_complete_gets_a_successor():
+    work = Work(counted(2)).runs([0, 1]).change(0, **complete())
+
+    found = work.reconcile()
+
+    (request,) = found.found.placements
+    assert (request.previous, request.is_rescheduling) == (work.allocations[0], False)
     assert not found.stopped
 
 
@@ -493,3 +503,11 @@ def test_a_version_that_nobody_knows_has_to_be_replaced():
     assert work.job is not None
 
     assert VersionComparer(work.job, work).needs_replacement(work.allocations[0])
+
+
+def test_a_new_version_with_the_index_of_an_old_one_is_rolled_out():
+    """A restore into a shorter log keeps `job_modify_index`, which then comes again."""
+    old = job(group(count=2))
+    new = replace(with_command(old), job_modify_index=old.job_modify_index)
+
+    assert Work(new).runs(range(2), old).reconcile().replaced == [0, 1]

@@ -66,13 +66,15 @@ class Story(Rolling):
             r_target=choose(("node-0", "node-1")),
         )
         migrate = MigrateStrategy(max_parallel=choose((1, 2)))
-        self.register(
-            with_group(
-                wanted,
-                migrate=migrate,
-                constraints=(avoided,),
-                max_client_disconnect=choose((None, 20 * SECOND_NS)),
+        on_disconnect = choose(
+            (
+                {},
+                {"max_client_disconnect": 20 * SECOND_NS},
+                {"stop_after_client_disconnect": 10 * SECOND_NS},
             )
+        )
+        self.register(
+            with_group(wanted, migrate=migrate, constraints=(avoided,), **on_disconnect)
         )
 
     def happen(self):
@@ -89,10 +91,7 @@ class Story(Rolling):
             lambda: self.judge(*unjudged[:1], is_healthy=not is_rare),
             lambda: self.fail(*some),
             lambda: self.report(*unjudged, client_status="running"),
-            lambda: (
-                self.state.active_deployment_ids
-                and self.report(*some, client_status="complete")
-            ),
+            lambda: self.report(*some, client_status="complete"),
             lambda: self.drain(number, 0).move(),
             lambda: self.stop_drain(number, mark_eligible=True),
             lambda: self.set_status(
@@ -128,7 +127,7 @@ class Story(Rolling):
         self.add(roomy(9, 10_000))
         for _ in range(6):
             self.rest()
-            self.wait(10)
+            self.wait(30)
             self.rest()
             if not self.state.active_deployment_ids:
                 return

@@ -649,3 +649,13 @@ def test_what_was_lost_stays_where_it_went():
     bins = cluster.state.job_summaries[JOB].summary["web"]
     assert (bins.lost, bins.complete, bins.running) == (0, 1, 1)
     assert [one.id for one in cluster.live()] == [second.id]
+
+
+def test_a_service_leaves_a_datacenter_that_its_job_no_longer_names():
+    wanted = job(group(count=1))
+    cluster = Cluster().add(roomy(1), roomy(2, datacenter="dc2"))
+    cluster.register(wanted).rest()
+
+    cluster.register(replace(wanted, datacenters=("dc2",))).rest()
+
+    assert [one.node_key for one in cluster.live()] == [cluster.key(2)]

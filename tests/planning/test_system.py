@@ -112,13 +112,34 @@ def test_what_is_on_a_draining_node_is_left_until_it_is_marked(wanted):
 
 
 @pytest.mark.parametrize(
-    ("wanted", "is_stopped"),
-    [example_of("SY10", SYSTEM, False), example_of("SY11", changed(SYSTEM), True)],
+    "closed",
+    [
+        node(0, scheduling_eligibility="ineligible"),
+        node(0, status=NodeStatus.INITIALIZING),
+        draining(0, ignore_system_jobs=True),
+    ],
 )
-def test_on_a_closed_node_stays_what_is_current(wanted, is_stopped):
-    work = running([0], wanted=wanted).set_nodes(0, scheduling_eligibility="ineligible")
+@pytest.mark.parametrize(
+    "wanted",
+    [
+        example_of("SY10", SYSTEM),
+        example_of("SY11", changed(SYSTEM)),
+        with_command(SYSTEM),
+        changed(SYSTEM, datacenters=("dc2",)),
+    ],
+)
+def test_on_a_closed_node_it_runs_on_whatever_has_changed(closed, wanted):
+    work = running([0], wanted=wanted)
+    work.nodes[key_of(0)] = closed
 
-    assert bool(reconcile(work).stopped_ids) is is_stopped
+    assert reconcile(work).is_nothing()
+
+
+def test_a_closed_node_is_left_when_the_job_moves_to_another_pool():
+    work = running([0], wanted=changed(SYSTEM, node_pool="gpu"))
+    work.set_nodes(0, scheduling_eligibility="ineligible")
+
+    assert reconcile(work).stopped_ids == ["a000"]
 
 
 @pytest.mark.row("D16")

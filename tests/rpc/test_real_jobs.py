@@ -15,6 +15,7 @@ JOB = """
 job "edge" {
   group "app" {
     max_client_disconnect = "1h"
+    reschedule { delay = "5s" }
     network {
       port "http" {}
       port "admin" {
