@@ -54,7 +54,8 @@ def scenario_with(name: str, *, for_ms: int = 0, until: str = "") -> Scenario:
     return Scenario(
         name=name,
         servers=5 if name == "ring" else 3,
-        duration_ms=3000,
+        # A follower lacks compacted entries only after many writes.
+        duration_ms=5000 if name == "starve" else 3000,
         settings=SMALL,
         environment=Environment(chunk_bytes=300),
         workload=Workload(operations_per_s=30),

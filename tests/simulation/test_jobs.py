@@ -95,7 +95,8 @@ def test_a_silent_agent_loses_its_work_and_is_seen_to_come_back():
     verdict = play_one(scenario)
 
     assert verdict.violations == ()
-    assert verdict.counts["event allocation.placed"] == 4
+    # What one node loses may be placed on the other just before that is missed, too.
+    assert 4 <= verdict.counts["event allocation.placed"] <= 6
 
 
 def test_the_agent_of_a_purged_node_registers_again():
