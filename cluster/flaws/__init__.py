@@ -1,8 +1,8 @@
-"""Flaws: our own build with one rule switched off, to show that the judge notices.
+"""Flaws: planted bugs, each with one rule switched off, to show that the checkers notice.
 
-Each is a patch that lasts for as long as a `with` statement, and names the promise that it
-breaks and the kinds of faults that bring it to light. Some re-create public bugs, which the
-museum shows; all of them are mutants that the judge has to catch.
+A flaw is a patch that lasts for a `with` statement. It names the promise that it breaks, and
+the kinds of faults that expose it. Some flaws re-create public bugs, which the museum shows.
+Every flaw must be caught by some scenario or test.
 """
 
 from cluster.flaws import answers, raft, storage, work  # noqa: F401  they fill FLAWS

@@ -1,4 +1,4 @@
-"""Flaws of what callers are told: writes, reads that wait, and their endings."""
+"""Flaws of the answers to writes, blocking reads and event streams."""
 
 import asyncio
 from typing import Any
@@ -25,7 +25,7 @@ from nodestate.watch import Watch
 
 @flaw(EXACTLY_ONCE, "all", 80)
 def forgets_requests(patch: Patches) -> None:
-    """Neither a proposal nor a caller's key is known again."""
+    """The state machine recognises neither a repeated proposal nor an idempotency key."""
 
     def mutant(state: Any, index: int, command: Any, request: Any = None) -> Any:
         del request
@@ -39,7 +39,7 @@ def forgets_requests(patch: Patches) -> None:
 async def says_not_sent_of_what_was(
     real: Any, self: Any, *arguments: Any, **more: Any
 ) -> Any:
-    """Whoever cannot know what became of a write is told that nothing did."""
+    """A write with an unknown outcome is reported as not sent."""
     try:
         return await real(self, *arguments, **more)
     except OutcomeUnknownError as error:
@@ -51,7 +51,7 @@ async def says_not_sent_of_what_was(
 async def takes_unknown_for_done(
     real: Any, self: Any, *arguments: Any, **more: Any
 ) -> Any:
-    """A write whose time is over is called done."""
+    """A write that timed out is reported as applied."""
     try:
         return await real(self, *arguments, **more)
     except OutcomeUnknownError:
@@ -63,14 +63,14 @@ async def takes_unknown_for_done(
 def answers_before_anybody_else_has_it(
     real: Any, self: Any, attempt: Any, index: int, term: int
 ) -> None:
-    """A write is done once it is in the leader's own log."""
+    """A write is acknowledged once it is in the leader's own log."""
     real(self, attempt, index, term)
     attempt.end(Resolved(index, Accepted(index=index)))
 
 
 @flaw(ENDINGS, "links")
 def waits_for_ever(patch: Patches) -> None:
-    """A proposal whose time is over goes on waiting."""
+    """A proposal goes on waiting after its deadline."""
     patch.put(PendingProposals, "expire", lambda *_: None)
 
 
@@ -79,7 +79,7 @@ def waits_for_ever(patch: Patches) -> None:
 def ends_proposals_by_the_wall_clock(
     real: Any, self: Any, replica: Any, *, clock: Any, **more: Any
 ) -> None:
-    """A proposal's time is over when the wall clock says so, which may go back."""
+    """A proposal's deadline goes by the wall clock, which may jump back."""
     real(self, replica, clock=WallClock(clock), **more)
 
 
@@ -88,7 +88,7 @@ def ends_proposals_by_the_wall_clock(
 def numbers_requests_anew_at_a_start(
     real: Any, self: Any, server_id: str, _: str
 ) -> None:
-    """A server that starts again cannot tell its requests from those before."""
+    """A restarted server reuses the request ids of its previous start."""
     real(self, server_id, "always the same")
 
 
@@ -98,7 +98,7 @@ def numbers_requests_anew_at_a_start(
 @flaw(CUT_OFF, "links", 0)
 @instead_of(StatusCache, "_compute")
 def names_a_leader_that_is_out_of_reach(real: Any, self: Any, engine: Any) -> Any:
-    """A server that hears from nobody says who led last."""
+    """An isolated server goes on naming the last leader."""
     status = real(self, engine)
     if status.leader_id is None:
         return replace(status, leader_id=getattr(self, "led_last", None))
@@ -108,7 +108,7 @@ def names_a_leader_that_is_out_of_reach(real: Any, self: Any, engine: Any) -> An
 
 @flaw(LINEARIZABLE, "all", 100)
 def reads_what_it_has(patch: Patches) -> None:
-    """A follower answers as soon as it knows how far it should be, not when it is."""
+    """A follower answers a consistent read without waiting to apply the read index."""
 
     async def mutant(*_: Any, **__: Any) -> bool:
         return True
@@ -133,20 +133,20 @@ def watches_before_registering(patch: Patches) -> None:
 
 @flaw(WATCHERS, "members", 200)
 def sleeps_through_snapshots(patch: Patches) -> None:
-    """A state that comes as a snapshot wakes nobody."""
+    """Installing a snapshot wakes no blocking read."""
     patch.put(Watch, "wake_all", lambda _: None)
 
 
 @flaw(WATCHERS, "all", 100)
 @instead_of(machine, "keys_of")
 def forgets_who_watches_what_goes(real: Any, event: Any) -> Any:
-    """The end of a node wakes nobody who watches it."""
+    """Purging a node wakes no blocking read."""
     return () if isinstance(event, NodePurged) else real(event)
 
 
 @flaw(WATCHERS, "all", 200)
 def wakes_one_of_many(patch: Patches) -> None:
-    """Of all that watch one thing, the first is woken."""
+    """Only the first blocking read of a watch key is woken."""
 
     def mutant(self: Any, keys: Any) -> None:
         for key in keys:
@@ -159,7 +159,7 @@ def wakes_one_of_many(patch: Patches) -> None:
 @flaw(WATCHERS, "all", 100)
 @instead_of(rules.EVOLVE, NodePurged)
 def lets_the_index_go_back(real: Any, state: Any, event: Any) -> None:
-    """Without the newest node, the list has the index of the newest that is left."""
+    """Purging the newest node sets the list's index back to the newest remaining node's."""
     real(state, event)
     state.indexes[NODES] = max(
         (node.modify_index for node in state.nodes.values()), default=1
@@ -169,7 +169,7 @@ def lets_the_index_go_back(real: Any, state: Any, event: Any) -> None:
 @flaw(WATCHERS, "all", 100)
 @instead_of(Watch, "discard")
 def forgets_the_second_watcher(real: Any, self: Any, waiter: Any, keys: Any) -> None:
-    """Of two who wait for one node, the second is forgotten when the first leaves."""
+    """When one blocking read of a node ends, the others of that node are dropped."""
     for key in keys:
         if len(key) == 2 and key[0] == NODES:
             self._waiters[key] = {}
@@ -182,12 +182,12 @@ def forgets_the_second_watcher(real: Any, self: Any, waiter: Any, keys: Any) -> 
 @flaw(EVENTS, "members", 600)
 @instead_of(EventHistory, "begin")
 def skips_events_silently(real: Any, self: Any, wanted_index: int, **known: Any) -> Any:
-    """Who wants events that are not kept begins with the oldest that are, untold."""
+    """A stream that asks for dropped events starts at the oldest kept, with no gap line."""
     next_index, _ = real(self, wanted_index, **known)
     return next_index, None
 
 
 @flaw(EVENTS, "members", 120)
 def remembers_over_snapshots(patch: Patches) -> None:
-    """A history goes on as if a state from elsewhere had brought its events."""
+    """The event history records no gap when a snapshot is installed."""
     patch.put(EventHistory, "skip_to", lambda *_: None)

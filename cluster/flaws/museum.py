@@ -1,4 +1,4 @@
-"""The museum: public bugs of systems like this one, each played here, broken and whole.
+"""The museum: public bugs of similar systems, each played with and without its flaw.
 
 A piece is a scenario (`scenarios/museum`) with a story. The flaw that it names re-creates
 the bug on our own build; the same scenario must break a promise with it, and none without.
@@ -55,7 +55,7 @@ class Showing(NamedTuple):
     whole: Played
 
     def is_as_it_should_be(self, violated: str) -> bool:
-        """Say whether the one broke that promise, and the other none."""
+        """Say whether the run with the flaw broke `violated`, and the other run nothing."""
         return bool(_of(self.broken, violated)) and not self.whole.violations
 
 
@@ -67,7 +67,7 @@ def read_pieces(directory: Path = PIECES) -> Iterator[Piece]:
 def read_directed(directory: Path = DIRECTED) -> dict[str, Scenario]:
     """Return scenarios that are directed at one flaw each, by its name.
 
-    They bring about what chance hardly ever does.
+    They force an order of events that random scenarios rarely reach.
     """
     return {path.stem: read_scenario(path) for path in sorted(directory.glob("*.toml"))}
 
@@ -166,7 +166,7 @@ MISSED: Final = "missed"
 
 
 class Looked(NamedTuple):
-    """What came of looking for one flaw: what has caught it, and how long that took."""
+    """The result of the search for one flaw: what caught it, and how long that took."""
 
     name: str
     caught_by: str
@@ -185,7 +185,7 @@ def add_mutants_arguments(mutants: argparse.ArgumentParser) -> None:
 def run_mutants(arguments: argparse.Namespace) -> int:
     """Look for every flaw, and return 1 if any is missed."""
     found = []
-    # What takes long begins first, so that no process is left with it at the end.
+    # The slowest searches begin first, so that the workers finish together.
     names = sorted(arguments.only or FLAWS, key=lambda name: -FLAWS[name].seeds)
     calls = (partial(look_for, name, arguments.first) for name in names)
     for one in in_workers(calls, min(arguments.workers, len(names))):
@@ -203,7 +203,7 @@ def run_mutants(arguments: argparse.Namespace) -> int:
 
 
 def look_for(name: str, first_seed: int) -> Looked:
-    """Try a directed scenario, drawn ones, the museum, and last a schedule of the tests."""
+    """Try a directed scenario, random ones, the museum, and last a test's schedule."""
     be_quiet()
     began_s = time.perf_counter()
     caught_by, details = _catch(name, first_seed)

@@ -45,7 +45,7 @@ def _send_at_once(patch: Patches, *kinds: type) -> None:
 
 @flaw(DURABLE, "crashes", 10)
 def acknowledges_before_sync(patch: Patches) -> None:
-    """A follower's word leaves before its entries are durable."""
+    """A follower acknowledges entries before they are durable."""
     _send_at_once(patch, AppendReply)
 
 
@@ -60,14 +60,14 @@ def acknowledges_before_the_last_sync(
 
 @flaw(DURABLE, "crashes", 10)
 def votes_before_sync(patch: Patches) -> None:
-    """Term and vote are told before they are durable."""
+    """Vote requests and votes are sent before term and vote are durable."""
     _send_at_once(patch, RequestVote, VoteReply)
 
 
 @flaw(COMMIT, "disks", 20)
 @instead_of(Engine, "_of_voters")
 def counts_itself_before_sync(real: Any, self: Any, own: float, others: Any) -> Any:
-    """The leader counts what it has only in memory."""
+    """The leader counts its own entries towards a majority before they are synced."""
     if own == self._journal.durable_index():
         own = self._journal.last_index()
     return real(self, own, others)
@@ -76,7 +76,7 @@ def counts_itself_before_sync(real: Any, self: Any, own: float, others: Any) -> 
 @flaw(MEMORY, "crashes")
 @instead_of(Journal, "open")
 def forgets_votes_at_a_restart(real: Any, *arguments: Any, **more: Any) -> Any:
-    """A server that starts knows no vote, and no term but its last entry's."""
+    """A restart loses the vote, and any term above that of the last entry."""
     journal: Any = real(*arguments, **more)
     journal._hard_state = HardState(journal.last_term(), None)
     return journal
@@ -85,14 +85,14 @@ def forgets_votes_at_a_restart(real: Any, *arguments: Any, **more: Any) -> Any:
 @flaw(ELECTION_SAFETY, "links")
 @instead_of(rules, "may_grant_vote")
 def votes_for_everybody(real: Any, request: Any, voter: Any) -> Any:
-    """A vote that was given in a term is given again in it, to another."""
+    """A server votes for several candidates in one term."""
     return real(request, voter._replace(voted_for=None))
 
 
 @flaw(FRESH, "links")
 @instead_of(Engine, "_note_contact")
 def takes_what_it_reads_for_news(real: Any, self: Any, message: AppendEntries) -> None:
-    """What waited while a follower stood still counts as sent when it is read."""
+    """A follower that was paused takes buffered messages as proof of fresh contact."""
     real(self, replace(message, heard_sequence=None))
 
 
@@ -101,14 +101,14 @@ def takes_what_it_reads_for_news(real: Any, self: Any, message: AppendEntries) -
 def takes_an_old_answer_for_news(
     real: Any, self: Any, sequence: int, now_s: float
 ) -> None:
-    """What waited while a leader stood still counts as asked for when it is read."""
+    """A leader that was paused takes buffered replies as proof of fresh contact."""
     real(self, sequence, now_s)
     self.contact.at_s = now_s
 
 
 @flaw(LEADER_COMPLETENESS, "all", 500)
 def votes_for_shorter_logs(patch: Patches) -> None:
-    """Whoever asks for a vote may lack what is committed."""
+    """A server votes for a candidate whose log is behind its own."""
     shortest = rules.LogPosition(0, 0)
     for name in ("may_grant_vote", "may_grant_pre_vote"):
         may_grant = getattr(rules, name)
@@ -163,7 +163,7 @@ def commits_old_terms_by_count(patch: Patches) -> None:
 
 @flaw(LOG_MATCHING, "links", 120)
 def cuts_what_matches(patch: Patches) -> None:
-    """What a message repeats is cut and written again, though it is the same."""
+    """A follower truncates and rewrites matching entries that a message repeats."""
 
     def mutant(entries: Any, *, base_index: int, **_: Any) -> int:
         for position, entry in enumerate(entries):
@@ -177,7 +177,7 @@ def cuts_what_matches(patch: Patches) -> None:
 @flaw(STATE_MACHINE_SAFETY, "links", 600)
 @instead_of(Engine, "_on_append_entries")
 def commits_its_own_tail(real: Any, self: Any, leader: Any, message: Any) -> None:
-    """A follower takes all that it has for committed, up to where the leader is."""
+    """A follower commits up to the leader's commit index, even unverified entries."""
     real(self, leader, message)
     known = min(message.commit_index, self._journal.last_index())
     if message.term == self.term():
@@ -186,7 +186,7 @@ def commits_its_own_tail(real: Any, self: Any, leader: Any, message: Any) -> Non
 
 @flaw(LOG_MATCHING, "links", 0)
 def appends_behind_anything(patch: Patches) -> None:
-    """Entries are taken though what is before them is another leader's."""
+    """A follower appends entries without checking the term of the previous entry."""
 
     def mutant(prev_index: int, _: int, *, last_index: int, **__: Any) -> bool:
         return prev_index <= last_index
@@ -206,13 +206,13 @@ def believes_its_log_at_a_start(
 
 @flaw(PROGRESS, "members")
 def sends_no_snapshot(patch: Patches) -> None:
-    """A follower that the log cannot help is not helped."""
+    """A follower that needs compacted entries is sent no snapshot."""
     patch.put(Snapshotting, "need_snapshot", lambda *_: None)
 
 
 @flaw(PROGRESS, "links")
 def never_looks_further_back(patch: Patches) -> None:
-    """A leader goes on trying where a follower's log does not match."""
+    """After a rejection, the leader probes the same index again."""
 
     def mutant(_: Any, *, prev_index: int, **__: Any) -> int:
         return prev_index + 1
@@ -220,7 +220,7 @@ def never_looks_further_back(patch: Patches) -> None:
     patch.put(rules, "next_probe_index", mutant)
 
 
-# Reads that wait for the leader's word
+# Linearizable reads (ReadIndex)
 
 
 @flaw(LINEARIZABLE, "crashes", 100)
@@ -237,7 +237,7 @@ def reads_before_its_own_entry(real: Any, self: Any, done: Any) -> None:
 
 @flaw(LINEARIZABLE, "links", 200)
 def reads_without_asking_anybody(patch: Patches) -> None:
-    """Whoever thinks that it leads answers, and goes on thinking so."""
+    """A leader answers reads without a quorum, and never steps down for lack of one."""
     patch.put(rules, "has_confirmed", lambda *_: True)
     patch.put(rules, "has_lost_majority", lambda *_, **__: False)
 
@@ -245,7 +245,7 @@ def reads_without_asking_anybody(patch: Patches) -> None:
 @flaw(LINEARIZABLE, "all", 200)
 @instead_of(SharedRounds, "join")
 async def shares_a_round_that_has_begun(real: Any, self: Any, *arguments: Any) -> Any:
-    """A read takes the word that was asked for before it came."""
+    """A read reuses a ReadIndex round that began before the read."""
     last: int | None = getattr(self, "last_index", None)
     if self._is_running and last is not None:
         return last
@@ -259,6 +259,6 @@ async def shares_a_round_that_has_begun(real: Any, self: Any, *arguments: Any) -
 async def answers_a_consistent_read_late(
     real: Any, self: Any, index: int, *, deadline_s: float
 ) -> Any:
-    """A follower that does not catch up in time answers with what it has."""
+    """A follower that does not catch up in time answers from its old state."""
     await real(self, index, deadline_s=deadline_s)
     return True

@@ -25,13 +25,13 @@ from nodestate.storage.snapshots import SnapshotStore
 
 @flaw(LOG_MATCHING, "disks", 200)
 def checks_no_sums(patch: Patches) -> None:
-    """Records of the journal have no checksum worth the name."""
+    """The checksum of every journal record is 0."""
     patch.put(records, "zlib", SimpleNamespace(crc32=lambda *_: 0))
 
 
 @flaw(MEMORY, "disks", 200)
 def cuts_off_what_is_damaged(patch: Patches) -> None:
-    """Whatever stands behind a bad record is thrown away, durable or not."""
+    """Recovery drops all records after a damaged one, even durable ones."""
     scan = records.scan_segment
 
     def mutant(data: bytes, number: int, position: int) -> Any:
@@ -44,7 +44,7 @@ def cuts_off_what_is_damaged(patch: Patches) -> None:
 
 @flaw(MEMORY, seeds=0)
 def takes_a_lost_end_for_a_torn_one(patch: Patches) -> None:
-    """Only the journal itself is asked how far it was durable."""
+    """Recovery ignores the file `durable`, so a lost segment goes unnoticed."""
     patch.put(journal, "_check_durable", lambda *_: None)
 
 
@@ -74,7 +74,7 @@ def trusts_one_more_after_a_truncation(patch: Patches) -> None:
 
 
 class _Forgiving:
-    """A file whose errors nobody hears of."""
+    """A file that swallows the errors of writes and syncs."""
 
     def __init__(self, file: Any) -> None:
         self._file = file
@@ -92,7 +92,7 @@ class _Forgiving:
 @flaw(DURABLE, "disks", 100)
 @instead_of(Journal, "_write_round")
 async def goes_on_after_a_failed_sync(real: Any, self: Any) -> None:
-    """A sync that failed is taken for one that did not."""
+    """A failed sync counts as a successful one."""
     if self._file is not None and not isinstance(self._file, _Forgiving):
         self._file = _Forgiving(self._file)
     await real(self)
@@ -106,7 +106,7 @@ async def goes_on_after_a_failed_sync(real: Any, self: Any) -> None:
 async def installs_before_verifying(
     real: Any, self: Any, leader_id: str, chunk: Any
 ) -> Any:
-    """A snapshot is acknowledged when its last piece is here, whatever it is worth."""
+    """A snapshot is acknowledged after its last chunk, before it is verified."""
     received = await real(self, leader_id, chunk)
     if received is not None:
         self._answer_installed(leader_id, chunk)
@@ -118,7 +118,7 @@ async def installs_before_verifying(
 async def lets_go_before_the_snapshot_is_there(
     real: Any, self: Any, captured: Any, *arguments: Any
 ) -> None:
-    """The log is shortened first, and then the snapshot written that covers it."""
+    """The log is compacted before the snapshot that covers it is written."""
     await self._journal.compact(captured.meta.index + 1)
     await real(self, captured, *arguments)
 
@@ -160,8 +160,7 @@ def repeats_the_last_entry_of_its_snapshot(
 ) -> None:
     """A server that starts from a snapshot applies its last entry once more.
 
-    The state stays as it should be, since that remembers each request; the judge sees
-    the entry.
+    The state stays right, because it remembers each request; the judge sees the repeat.
     """
     is_there = self._journal.first_index() <= applied_index
     real(self, known, applied_index=applied_index - is_there)
@@ -169,7 +168,7 @@ def repeats_the_last_entry_of_its_snapshot(
 
 @flaw(STATE_MACHINE_SAFETY, seeds=0)
 def installs_snapshots_that_come_late(patch: Patches) -> None:
-    """A snapshot is installed though the log has brought more while it was verified."""
+    """A snapshot is installed although later entries were applied while it was verified."""
     adopt = Engine.adopt_snapshot
 
     def mutant(self: Any, index: int, *members: Any) -> None:

@@ -103,7 +103,7 @@ class Installs(Protocol):
 
 
 class EnginePorts(NamedTuple):
-    """What the engine works with.
+    """The journal, callbacks and clock that the engine is given.
 
     `apply` is called with the index and body of each committed entry, once and in order;
     `wake` asks for a tick soon; `members_changed` is called when another configuration is
@@ -262,11 +262,11 @@ class Engine(SyncObjBase):
                 self._on_timeout_now(peer_id, message)
 
     def on_connected(self, _: str) -> None:
-        """Look soon whether there is something to send."""
+        """Ask for a tick: there may be entries to send to the peer."""
         self._wake()
 
     def on_disconnected(self, peer_id: str) -> None:
-        """Take what was on its way to a peer for lost."""
+        """Treat the messages in flight to a peer as lost."""
         progress = self._followers.get(peer_id)
         if progress is not None:
             progress.probe()
@@ -297,8 +297,8 @@ class Engine(SyncObjBase):
             now, voters
         )
         if self._journal.durable_position() < self._log.hard_state_position:
-            # Nobody is told our term or vote before they are durable, so there is no use
-            # in another election before that.
+            # No message reveals our term or vote before they are durable, so another
+            # election before that would be useless.
             if self._disk_awaited_since_s is None:
                 self._disk_awaited_since_s = now
             if is_due:
@@ -331,7 +331,7 @@ class Engine(SyncObjBase):
         self._count_pre_votes()
 
     def campaign_at_once(self) -> None:
-        """Stand for election though the leader is well: it has asked for that."""
+        """Campaign without a pre-vote, because the leader has sent TimeoutNow."""
         if not self.is_leader():
             self._campaign(is_transfer=True)
 
@@ -614,7 +614,7 @@ class Engine(SyncObjBase):
 
     def _on_append_entries(self, leader_id: str, message: AppendEntries) -> None:
         if message.term < self._term:
-            # Whoever still leads an old term has to be told (F18).
+            # The leader of an old term learns the new term from the rejection (F18).
             self._reply(leader_id, message, verified_index=None)
             return
         if not rules.is_well_formed(message.prev_index, message.term, message.entries):
@@ -830,7 +830,7 @@ class Engine(SyncObjBase):
     def _serve_members(self, *, are_leaving_kept: bool) -> None:
         """Replicate to the members of the latest configuration.
 
-        Those that it leaves out are sent entries until it is committed, to learn of it.
+        Removed members get entries until their removal is committed, so that they learn of it.
         """
         served = list(self.configuration().members)
         if are_leaving_kept:
@@ -845,7 +845,7 @@ class Engine(SyncObjBase):
         self._followers.set_members(incarnations, self._clock.monotonic_s())
 
     def _resign(self) -> None:
-        """Step down, since we are no member any more; have the best successor stand."""
+        """Step down after our own removal, and send TimeoutNow to the best successor."""
         successor, term = self.best_successor(), self._term
         self._logger.info("leader removed from the cluster", successor=successor)
         # The others have to learn of the commit from us, before we are gone.
@@ -873,7 +873,7 @@ class Engine(SyncObjBase):
         return self._configurations.latest()
 
     def configuration_index(self) -> int:
-        """Return the index of that entry."""
+        """Return the index of the entry that set the members in effect."""
         return self._configurations.latest_index()
 
     def configuration_as_of(self, index: int) -> tuple[int, Configuration]:
@@ -891,7 +891,7 @@ class Engine(SyncObjBase):
     # Leadership transfer (thesis, section 3.10)
 
     def begin_transfer(self, peer_id: str) -> None:
-        """Hand leadership to a voter: send it all of the log, then have it stand.
+        """Hand leadership to a voter: send it the whole log, then TimeoutNow.
 
         No proposals are taken meanwhile. It succeeds or is given up within the longest
         election timeout. Raises NoLeaderError or RequestError.
@@ -959,9 +959,9 @@ class Engine(SyncObjBase):
         return self._state == LEADER and self._applied_index >= self._noop_index
 
     def surely_leads(self) -> bool:
-        """Say whether it has committed an entry of its term, and no other can lead yet.
+        """Say whether this leader has committed in its term, and no other can lead yet.
 
-        A voter that has answered us gives no other its vote for the shortest election
+        A voter that has answered us votes for no other server for the shortest election
         timeout.
         """
         if not self.is_leader() or self._commit_index < self._noop_index:
@@ -972,7 +972,7 @@ class Engine(SyncObjBase):
     def hears_a_leader(self) -> bool:
         """Say whether it leads, or has read a leader's message lately.
 
-        How old that message was nobody knows: see `state_age_s`.
+        The message may have waited in a buffer; `state_age_s` allows for that.
         """
         if self.is_leader():
             return True
@@ -1007,8 +1007,8 @@ class Engine(SyncObjBase):
     def state_age_s(self) -> float | None:
         """Return how old the state here may be, `None` if that is not known.
 
-        It has all that was committed so long ago. A server that hears its leader, but has
-        not applied all that is committed, is as old as the first entry that it lacks.
+        The state has every entry that was committed that long ago. If the server hears its
+        leader but lags in applying, the age is that of the first entry that it lacks.
         """
         if self.is_ready_to_lead():
             return self.last_contact_s()

@@ -21,7 +21,7 @@ IN_FLIGHT_BYTES_MAX: Final = 8 << 20
 IN_FLIGHT_MESSAGES_MAX: Final = 64
 GATHERED_ENTRIES_MIN: Final = 128
 SMALL_BYTES: Final = 64 << 10
-"""While anything, but less than this, is in flight, new entries wait for the answer or until
+"""While some bytes, but fewer than this, are in flight, new entries wait for the answer or until
 `GATHERED_ENTRIES_MIN` of them have gathered: under load that saves most of the messages. The
 next heartbeat takes them along, since a slow disk may delay the answer."""
 BATCH_BYTES_MAX: Final = 1 << 20
@@ -141,7 +141,7 @@ class Progress:
     def on_sent(
         self, sequence: int, *, last_sent_index: int, commit_index: int, byte_count: int
     ) -> None:
-        """Take note of a message that is on its way."""
+        """Record a message that was sent."""
         self.sent_commit_index = commit_index
         if self.is_probing:
             # Answers to messages before this one are about another place in the log.
@@ -244,12 +244,12 @@ class Followers:
         self._last_sequence = 0
 
     def clear(self) -> None:
-        """Forget all of them."""
+        """Forget all followers."""
         self._progress.clear()
         self._incarnations.clear()
 
     def set_members(self, incarnations: Mapping[str, str], now_s: float) -> None:
-        """Serve exactly these, by id.
+        """Replicate to exactly these servers, given as id and incarnation.
 
         A server with another incarnation has another data directory: it is probed anew.
         """
@@ -264,7 +264,7 @@ class Followers:
                 self._incarnations[peer_id] = incarnation
 
     def get(self, peer_id: str) -> Progress | None:
-        """Return what is known of one, `None` if it is not served."""
+        """Return a follower's progress, `None` if the leader does not replicate to it."""
         return self._progress.get(peer_id)
 
     def next_sequence(self) -> int:
@@ -274,7 +274,7 @@ class Followers:
     # Sending
 
     def may_send(self, last_index: int) -> bool:
-        """Say whether anybody should be sent entries now."""
+        """Say whether any follower should be sent entries now."""
         for progress in self._progress.values():
             if progress.may_send(last_index):
                 return True
@@ -394,7 +394,7 @@ class Followers:
     # Answers
 
     def on_reply(self, peer_id: str, reply: AppendReply, now_s: float) -> bool:
-        """Take an answer of this term into account; `False` if it is impossible (F12)."""
+        """Handle a reply of this term; `False` if its index is out of bounds (F12)."""
         progress = self._progress.get(peer_id)
         if progress is None:
             return True

@@ -45,11 +45,11 @@ class Configuration(msgspec.Struct, frozen=True, gc=False, array_like=True):
         return tuple(member.server_id for member in self.members)
 
     def voters(self) -> tuple[str, ...]:
-        """Return the ids of those that vote and count."""
+        """Return the ids of the voters."""
         return tuple(member.server_id for member in self.members if member.is_voter)
 
     def has_vote(self, server_id: str, incarnation: str) -> bool:
-        """Say whether this very data directory votes and counts."""
+        """Say whether the server is a voter with this incarnation."""
         member = self.member(server_id)
         return member is not None and (member.is_voter, member.incarnation) == (
             True,
@@ -106,7 +106,7 @@ def initial_configuration(formation: Formation) -> Configuration:
 
 
 def check_change(before: Configuration, after: Configuration) -> None:
-    """Raise RequestError unless this is one step that can be taken safely."""
+    """Raise RequestError unless the change is safe to make with one entry."""
     if not after.voters():
         raise RequestError("no member with a vote would be left")
     if len(after.members) > MEMBERS_MAX:
@@ -138,30 +138,30 @@ class ConfigurationLog:
         self._voters = configuration.voters()
 
     def latest(self) -> Configuration:
-        """Return the one in effect: the last in the log, committed or not."""
+        """Return the configuration in effect: the last in the log, committed or not."""
         return self._known[-1].configuration
 
     def voters(self) -> tuple[str, ...]:
-        """Return the ids of those that vote and count in the one in effect."""
+        """Return the ids of the voters in the latest configuration."""
         return self._voters
 
     def latest_index(self) -> int:
-        """Return the index of its entry."""
+        """Return the index of the latest configuration's entry."""
         return self._known[-1].entry_index
 
     def as_of(self, index: int) -> tuple[int, Configuration]:
-        """Return the one in effect at entry `index`, after the index of its own entry."""
+        """Return the configuration in effect at `index`, and before it its entry's index."""
         place = bisect_right(self._known, index, key=lambda known: known.entry_index)
         return self._known[max(place - 1, 0)]
 
     def append(self, index: int, configuration: Configuration) -> None:
-        """Take one into effect."""
+        """Put a configuration into effect."""
         assert index > self.latest_index(), index
         self._known.append(_Known(index, configuration))
         self._voters = configuration.voters()
 
     def truncate_from(self, index: int) -> bool:
-        """Go back to the one in effect before entry `index`; say if that is another."""
+        """Drop the configurations from entry `index` on; return whether there were any."""
         count = len(self._known)
         while len(self._known) > 1 and self._known[-1].entry_index >= index:
             self._known.pop()
@@ -169,6 +169,6 @@ class ConfigurationLog:
         return len(self._known) < count
 
     def drop_before(self, index: int) -> None:
-        """Forget those that were superseded before entry `index`."""
+        """Forget the configurations that were superseded before entry `index`."""
         while len(self._known) > 1 and self._known[1].entry_index <= index:
             del self._known[0]

@@ -45,10 +45,10 @@ def quorum_size(member_count: int) -> int:
 
 
 def is_disruptive(request: VoteRequest, voter: Voter) -> bool:
-    """Say whether a vote request is to be passed over because a leader is well.
+    """Say whether a vote request is to be ignored because a leader is heard.
 
     Without this, a server that was cut off deposes a healthy leader when it returns
-    (section 6). A transfer is the leader's own wish and passes.
+    (section 6). A leadership transfer is exempt.
     """
     return voter.hears_a_leader and not request.is_transfer
 
@@ -66,7 +66,7 @@ def may_grant_vote(request: VoteRequest, voter: Voter) -> bool:
 
 
 def may_grant_pre_vote(request: VoteRequest, voter: Voter) -> bool:
-    """Say whether a voter would vote if asked in earnest; this changes nothing (9.6)."""
+    """Say whether a voter would grant a real vote; a pre-vote changes nothing (9.6)."""
     if voter.hears_a_leader:
         return False
     return request.term > voter.term and request.log_end >= voter.log_end
@@ -206,7 +206,7 @@ def follower_commit_index(
 
 
 def majority_heard_at_s(heard_at_s: Collection[float]) -> float:
-    """Return since when no majority of all voters was heard of, this server included."""
+    """Return when a majority of the voters, this server included, was last heard."""
     ordered = sorted(heard_at_s, reverse=True)
     return ordered[quorum_size(len(ordered)) - 1]
 
@@ -221,7 +221,7 @@ def has_lost_majority(
 def has_confirmed(acked_sequences: Collection[int], sequence: int) -> bool:
     """Say whether a majority answered message `sequence` of this term, or a later one.
 
-    Whoever led then still led when the message was sent: a read that waited for this
+    Then this server still led when the message was sent: a read that waited for this
     has missed nothing that was committed before (6.4).
     """
     ordered = sorted(acked_sequences, reverse=True)
@@ -247,7 +247,7 @@ class FirstElection:
         self._is_over = False
 
     def end(self) -> None:
-        """Take note that there is a leader, or that somebody stands."""
+        """Stop: there is a leader, or another server is a candidate."""
         self._is_over = True
 
     def is_due(self, now_s: float, voters: Sequence[str]) -> bool:

@@ -131,7 +131,7 @@ class PendingProposals:
         return pending
 
     def finish(self, pending: Pending) -> None:
-        """End a proposal: the state machine may forget it."""
+        """End a proposal: the state machine may forget its outcome."""
         del self._pending[pending.origin.sequence]
 
     def renew(self, refused: Origin, boot_id: str) -> None:

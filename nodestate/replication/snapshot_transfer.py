@@ -58,7 +58,7 @@ class _Sending:
         self.begin(info, 0)
 
     def begin(self, info: SnapshotInfo, sequence: int) -> None:
-        """Begin to send a file; answers to chunks up to `sequence` are about another."""
+        """Begin to send a file; answers up to `sequence` concern an earlier file."""
         self.info = info
         self.offset = 0
         self.sequence = self.sequence_before = self.answered_sequence = sequence
@@ -184,7 +184,7 @@ class SnapshotSender:
                 del self._sendings[sending.peer_id]
 
     async def _step(self, sending: _Sending) -> bool:
-        """Send a chunk and take the answer to it; say whether that was all."""
+        """Send a chunk and handle its answer; return whether the transfer is over."""
         data = await self._read(sending)
         if data is None:
             return False

@@ -50,7 +50,7 @@ WRITE_BUFFER_BYTES_MAX: Final = 32 << 20
 
 
 class OutgoingOwner(Protocol):
-    """What an outgoing link tells whoever dialled it."""
+    """The callbacks of an outgoing link."""
 
     def take_answer(self, link: "Outgoing", answer: Welcome | HelloRefusal) -> bool:
         """Say whether the link may be used."""
@@ -60,7 +60,7 @@ class OutgoingOwner(Protocol):
 
 
 class IncomingOwner(Protocol):
-    """What an incoming link asks whoever accepted it."""
+    """The callbacks of an incoming link."""
 
     def admit(self, link: "Incoming") -> bool:
         """Say whether there is room for one more handshake."""
@@ -255,7 +255,7 @@ BACKOFF_S_MIN: Final = 0.05
 BACKOFF_S_MAX: Final = 1.0
 PEERS_MAX: Final = 32
 HALF_OPEN_MAX: Final = 64
-"""Connections that may be waiting for their handshake, from whomever."""
+"""Connections that may be waiting for their handshake, from all addresses."""
 
 
 class Handshake(Protocol):
@@ -284,7 +284,7 @@ class Receiver(Protocol):
         """Take note that messages can be sent to the peer."""
 
     def on_disconnected(self, peer_id: str) -> None:
-        """Take note that they cannot any more; some that were sent may be lost."""
+        """Take note that the peer is disconnected; messages in flight may be lost."""
 
 
 class PeerTransport:
@@ -403,7 +403,7 @@ class PeerTransport:
         for peer_id in self._peers:
             self.drop(peer_id)
 
-    # What the links ask and tell.
+    # Called by the links
 
     def take_answer(self, link: Outgoing, answer: Welcome | HelloRefusal) -> bool:
         """Use the link if both sides want it."""
@@ -419,7 +419,7 @@ class PeerTransport:
             self._note_failure(peer, f"unwanted: {reason}")
             return False
         peer.is_up = True
-        # Whatever asked for an attempt has what it asked for.
+        # Connected: a request to dial at once is fulfilled.
         peer.wake.clear()
         peer.has_failed = False
         peer.backoff_s = BACKOFF_S_MIN
@@ -428,7 +428,7 @@ class PeerTransport:
         return True
 
     def take_end(self, link: Outgoing, reason: str) -> None:
-        """Tell the receiver, if it was told of the link before."""
+        """Report the disconnection, if the link was reported as connected."""
         peer = self._peers[link.peer_id]
         if peer.link is link:
             peer.link = None
@@ -471,13 +471,13 @@ class PeerTransport:
                 self.add_peer(hello.server_id, *address)
             older = self._incoming.pop(hello.server_id, None)
             if older is not None:
-                # What it still has in its buffers is older than what comes now.
+                # Messages still buffered on the old link are older than the new link's.
                 older.end()
             self._half_open.discard(link)
             self._incoming[hello.server_id] = link
             peer = self._peers[hello.server_id]
             if not peer.is_up:
-                # It is there, since it has just dialled: wait no longer.
+                # The peer is up, since it has just dialled: skip the back-off.
                 peer.backoff_s = BACKOFF_S_MIN
                 peer.wake.set()
         return answer
