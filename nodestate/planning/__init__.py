@@ -2,7 +2,7 @@
 
 `plan` turns an evaluation into a plan. `reconcile` compares a job with its allocations,
 `rollouts` limits how much changes at once, and `placement` chooses nodes, using
-`constraints`, `ranking` and `occupancy`. `drains`, `deployments` and `garbage` serve the
+`ranking` and `occupancy`. `drains`, `deployments` and `garbage` serve the
 leader's other services; `job_diff` and `forecast` serve dry runs.
 
 This package uses no clock, log or network, and never writes to the state. So a new leader

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from nodestate.fsm.capacity import Claim, Room, claim_of, takes_room
 from nodestate.fsm.state import State
+from nodestate.jobspec.constraints import target_reader
 from nodestate.model.allocation import AllocatedPort, AllocatedResources, Allocation
 from nodestate.model.job import JobKey
 from nodestate.model.node import (
@@ -25,7 +26,6 @@ from nodestate.model.node import (
     NodeKey,
     Port,
 )
-from nodestate.planning.constraints import target_reader
 
 T = TypeVar("T")
 
@@ -306,7 +306,13 @@ def _assign_on_host_networks(
     """
     addresses = host_addresses(room.node)
     if any(port.host_network not in addresses for port in ask.ports):
-        return NO_NETWORKS
+        ask = replace(
+            ask,
+            reserved_ports=_interpolated(ask.reserved_ports, room.node),
+            dynamic_ports=_interpolated(ask.dynamic_ports, room.node),
+        )
+        if any(port.host_network not in addresses for port in ask.ports):
+            return NO_NETWORKS
     taken: set[tuple[str, int]] = set()
     for port in ask.reserved_ports or ():
         if not 0 <= port.value <= PORT_MAX:
@@ -322,6 +328,14 @@ def _assign_on_host_networks(
         lambda value: any(room.is_port_used(one, value) for one in addresses.values()),
         rng,
     )
+
+
+def _interpolated(ports: list[Port] | None, node: Node) -> list[Port] | None:
+    """Return the ports with host networks such as `${meta.network}` read from the node."""
+    return ports and [
+        replace(port, host_network=target_reader(port.host_network)(node) or "")
+        for port in ports
+    ]
 
 
 def _addresses(room: Room) -> Iterator[tuple[NetworkResource, str]]:

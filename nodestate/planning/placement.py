@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from nodestate.fsm.capacity import Claim, Room, by_address, claim_of
 from nodestate.fsm.state import NODES, State
+from nodestate.jobspec.constraints import WEIGHT_PER_STEP
 from nodestate.model.allocation import (
     AllocatedResources,
     Allocation,
@@ -19,7 +20,6 @@ from nodestate.model.allocation import (
 from nodestate.model.job import Job, JobType, TaskGroup
 from nodestate.model.node import ELIGIBLE, NetworkResource, Node, NodeKey, NodeStatus
 from nodestate.model.settings import SPREAD
-from nodestate.planning.constraints import WEIGHT_PER_STEP
 from nodestate.planning.occupancy import (
     Occupancy,
     SeededRandom,

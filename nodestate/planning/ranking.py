@@ -13,6 +13,16 @@ from msgspec.structs import replace
 
 from nodestate.fsm.capacity import Room
 from nodestate.jobspec.agent_support import is_nomad_agent, why_unsupported
+from nodestate.jobspec.constraints import (
+    DISTINCT_HOSTS,
+    DISTINCT_PROPERTY,
+    WEIGHT_PER_STEP,
+    Matcher,
+    Reader,
+    asks_distinct_hosts,
+    target_reader,
+)
+from nodestate.jobspec.placement_rules import implied_constraints
 from nodestate.model.allocation import (
     AllocatedPort,
     AllocatedResources,
@@ -39,14 +49,6 @@ from nodestate.model.node import (
     Node,
     NodeKey,
     Port,
-)
-from nodestate.planning.constraints import (
-    DISTINCT_HOSTS,
-    DISTINCT_PROPERTY,
-    WEIGHT_PER_STEP,
-    Matcher,
-    Reader,
-    target_reader,
 )
 from nodestate.planning.occupancy import Occupancy, Tally, host_addresses
 
@@ -158,7 +160,13 @@ class Affinities:
         return sum(is_met.weight for is_met, _ in self._weighed)
 
     def score(self, node: Node) -> Generator[None, None, float | None]:
-        """Return the affinity score from -1 to 1, `None` instead of 0."""
+        """Return the affinity score from -1 to 1, `None` if there are no affinities.
+
+        A score of 0 counts in the mean too: otherwise a node that matches a weak affinity
+        would rank below one that matches none.
+        """
+        if not self._weight_sum:
+            return None
         liked = cost = 0
         for is_met, weight in self._weighed:
             cost += is_met.weight
@@ -167,7 +175,7 @@ class Affinities:
                 yield
             if is_met(node):
                 liked += weight
-        return liked / self._weight_sum if liked else None
+        return liked / self._weight_sum
 
 
 class _Spread(NamedTuple):
@@ -223,11 +231,13 @@ class Spreads:
 
     def scorer(self, occupancy: Occupancy) -> Generator[None, None, SpreadScore]:
         """Return a caching score function for the current allocation counts."""
-        parts: list[tuple[_Spread, Tally, Extent]] = []
+        boosts: list[Callable[[str], float]] = []
         for spread in self._spreads:
+            # Go through a tally once, not for each value: there may be one for each node.
             tally = occupancy.tally(spread.target, self._group_name)
-            # Once, not for each value: there may be one for each node.
-            parts.append((spread, tally, extent_of(tally)))
+            boosts.append(
+                self._by_share(spread, tally) if spread.percents else _evenly(tally)
+            )
             yield
         known: dict[tuple[str | None, ...], float] = {}
 
@@ -235,34 +245,42 @@ class Spreads:
             total = known.get(values)
             if total is None:
                 total = 0.0
-                for (spread, tally, extent), value in zip(parts, values, strict=True):
-                    total += self._boost(spread, tally, extent, value)
+                for boost, value in zip(boosts, values, strict=True):
+                    total += SPREAD_SCORE_MIN if value is None else boost(value)
                 known[values] = total
             return total
 
         return score
 
-    def _boost(
-        self, spread: _Spread, tally: Tally, extent: Extent, value: str | None
-    ) -> float:
-        if value is None:
-            return SPREAD_SCORE_MIN
-        if not spread.percents:
-            return even_boost(tally.get(value, 0), extent)
-        percent = spread.percents.get(value, spread.percents.get(OTHER_VALUES, 0))
-        # In hundredths of an allocation, to stay among whole numbers.
-        wanted = percent * self._group_count
-        if wanted <= 0:
-            return SPREAD_SCORE_MIN
-        missing = wanted - 100 * (tally.get(value, 0) + 1)
-        return missing / wanted * (spread.weight / max(self._weight_sum, 1))
+    def _by_share(self, spread: _Spread, tally: Tally) -> Callable[[str], float]:
+        """Score a value by what it lacks of its share; values without a target share one."""
+        counts = dict.fromkeys((*spread.percents, OTHER_VALUES), 0)
+        for value, count in tally.items():
+            counts[value if value in counts else OTHER_VALUES] += count
+        weight = spread.weight / max(self._weight_sum, 1)
+        boosts: dict[str, float] = {}
+        for value, percent in spread.percents.items():
+            # In hundredths of an allocation, to stay among whole numbers.
+            wanted = percent * self._group_count
+            if wanted > 0:
+                boosts[value] = (wanted - 100 * (counts[value] + 1)) / wanted * weight
+        # A value without a share must not win because the others exceed theirs.
+        lowest = min([SPREAD_SCORE_MIN, *boosts.values()])
+        return lambda value: boosts.get(
+            value if value in counts else OTHER_VALUES, lowest
+        )
+
+
+def _evenly(tally: Tally) -> Callable[[str], float]:
+    extent = extent_of(tally)
+    return lambda value: even_boost(tally.get(value, 0), extent)
 
 
 def _percents(spread: Spread) -> dict[str, int]:
     """Return the targets of a spread; what they leave of 100 is for all other values."""
     percents = {each.value: each.percent for each in spread.spread_target or ()}
     total = sum(percents.values())
-    if 0 < total < 100:
+    if percents and total < 100:
         percents.setdefault(OTHER_VALUES, 100 - total)
     return percents
 
@@ -465,7 +483,9 @@ def _network_requirements(group: TaskGroup) -> Iterator[Requirement]:
     labels = {port.host_network: port.label for port in reversed(network.ports)}
     for name, label in sorted(labels.items()):
         reason = f'missing host network "{name}" for port "{label}"'
-        yield Requirement(reason[:REASON_LENGTH_MAX], partial(_has_host_network, name))
+        yield Requirement(
+            reason[:REASON_LENGTH_MAX], partial(_has_host_network, target_reader(name))
+        )
 
 
 def _has_mode(mode: str, node: Node) -> bool:
@@ -473,8 +493,8 @@ def _has_mode(mode: str, node: Node) -> bool:
     return not modes or mode in modes or mode == "none"
 
 
-def _has_host_network(name: str, node: Node) -> bool:
-    return not node.node_networks or name in host_addresses(node)
+def _has_host_network(read_name: Reader, node: Node) -> bool:
+    return not node.node_networks or read_name(node) in host_addresses(node)
 
 
 def _agent_requirements(job: Job, group: TaskGroup) -> Iterator[Requirement]:
@@ -484,6 +504,13 @@ def _agent_requirements(job: Job, group: TaskGroup) -> Iterator[Requirement]:
             f"unsupported on Nomad agents: {reason}",
             lambda node: not is_nomad_agent(node),
         )
+        return
+    for implied in _constraint_requirements(implied_constraints(job, group)):
+        yield implied._replace(is_met=partial(_is_met_by_agent, implied.is_met))
+
+
+def _is_met_by_agent(is_met: Callable[[Node], bool], node: Node) -> bool:
+    return not is_nomad_agent(node) or is_met(node)
 
 
 # Constraints that depend on the job's other allocations
@@ -505,8 +532,10 @@ class Distinct:
     def __init__(self, job: Job, group: TaskGroup) -> None:
         of_job, of_group = job.constraints or (), group.constraints or ()
         self._group_name = group.name
-        self._is_alone_in_job = _has_distinct_hosts(of_job)
-        self._is_alone_in_group = _has_distinct_hosts(of_group)
+        # In a system job the first group would keep the others off every node.
+        may_be_alone = not job.type.runs_on_every_node
+        self._is_alone_in_job = may_be_alone and asks_distinct_hosts(of_job)
+        self._is_alone_in_group = may_be_alone and asks_distinct_hosts(of_group)
         self._properties = (
             *_distinct_properties(of_job, None),
             *_distinct_properties(of_group, group.name),
@@ -539,10 +568,6 @@ class Distinct:
                     f"distinct_property: {each.target}={value} used by {count} allocs"
                 )
         return None
-
-
-def _has_distinct_hosts(constraints: Iterable[Constraint]) -> bool:
-    return any(each.operand == DISTINCT_HOSTS for each in constraints)
 
 
 def _distinct_properties(

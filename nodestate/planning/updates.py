@@ -1,7 +1,7 @@
 """Whether a new version of a job can be updated in place, or replaces what runs.
 
 What the agent cannot change under a running task is compared here; everything else
-(counts, constraints, policies, services, …) goes over to the new version in place.
+(counts, constraints, preferences, policies, services, …) goes over to the new version in place.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -19,7 +19,7 @@ from nodestate.jobspec.task_blocks import (
     default_destination,
 )
 from nodestate.model.encoding import MSGPACK
-from nodestate.model.job import Affinity, Job, Opaque, Spread, Task, TaskGroup
+from nodestate.model.job import Job, Opaque, Task, TaskGroup
 from nodestate.model.node import NetworkResource
 
 # Normalising templates, artifacts and Vault blocks
@@ -138,7 +138,7 @@ def is_destructive(old: Job, new: Job, group_name: str) -> bool:
     new_group = new.group(group_name)
     if old_group is None or new_group is None:
         return True
-    if _group_facts(old, old_group) != _group_facts(new, new_group):
+    if _group_facts(old_group) != _group_facts(new_group):
         return True
     old_tasks = {task.name: task for task in old_group.tasks}
     new_tasks = {task.name: task for task in new_group.tasks}
@@ -209,14 +209,7 @@ def _comparable(value: Opaque) -> Opaque:
             return value
 
 
-def _preferences(
-    level: Job | TaskGroup | Task,
-) -> tuple[tuple[Affinity, ...], tuple[Spread, ...]]:
-    spreads = () if isinstance(level, Task) else level.spreads or ()
-    return level.affinities or (), spreads
-
-
-def _group_facts(job: Job, group: TaskGroup) -> tuple[Any, ...]:
+def _group_facts(group: TaskGroup) -> tuple[Any, ...]:
     return (
         group.ephemeral_disk,
         _networks(group.networks),
@@ -224,8 +217,6 @@ def _group_facts(job: Job, group: TaskGroup) -> tuple[Any, ...]:
             name: (one.source, one.read_only)
             for name, one in (group.volumes or {}).items()
         },
-        _preferences(job),
-        _preferences(group),
     )
 
 
@@ -243,7 +234,6 @@ def _task_facts(group: TaskGroup, task: Task) -> tuple[Any, ...]:
         task.lifecycle,
         task.log_config.disabled,
         restart is not None and restart.render_templates,
-        _preferences(task),
         resources.cpu,
         resources.memory_mb,
         resources.devices or (),
@@ -252,11 +242,10 @@ def _task_facts(group: TaskGroup, task: Task) -> tuple[Any, ...]:
 
 
 def _networks(networks: list[NetworkResource] | None) -> list[tuple[Any, ...]]:
-    """Return the requested networks, without the numbers of dynamic ports."""
+    """Return the requested networks, without bandwidth and the numbers of dynamic ports."""
     return [
         (
             network.mode,
-            network.mbits,
             network.hostname,
             network.dns,
             {

@@ -1,5 +1,6 @@
 import pytest
 
+from nodestate.jobspec.constraints import Matcher
 from nodestate.model.job import (
     Constraint,
     DeviceRequest,
@@ -8,7 +9,6 @@ from nodestate.model.job import (
     VolumeRequest,
 )
 from nodestate.model.node import Driver, HostVolume
-from nodestate.planning.constraints import Matcher
 from nodestate.planning.occupancy import Occupancy
 from nodestate.planning.ranking import (
     REASON_LENGTH_MAX,

@@ -201,3 +201,20 @@ def test_a_diff_shows_the_new_blocks_but_not_what_the_servers_set():
     assert [(one.name, one.type) for one in of_task.objects or ()] == [
         ("Lifecycle", "Added")
     ]
+
+
+@pytest.mark.parametrize(
+    ("meta", "addresses", "failures"),
+    [
+        ({"net": "public"}, [OUTSIDE], set()),
+        ({"net": "other"}, [], {'missing host network "${meta.net}" for port "http"'}),
+        ({}, [], {'missing host network "${meta.net}" for port "http"'}),
+    ],
+)
+def test_a_host_network_may_be_read_from_the_node(meta, addresses, failures):
+    port = HTTP | {"HostNetwork": "${meta.net}"}
+
+    cluster = run(replace(machine(), meta=meta), DynamicPorts=[port])
+
+    assert [address for address, _ in ports(cluster)] == addresses
+    assert reasons(cluster) == failures

@@ -116,7 +116,7 @@ def liking(value, weight):
 
 
 @pytest.mark.parametrize(
-    ("rack", "score"), [("a", 0.25), ("b", -0.75), ("c", None), (None, None)]
+    ("rack", "score"), [("a", 0.25), ("b", -0.75), ("c", 0.0), (None, 0.0)]
 )
 def test_affinities_of_all_levels_add_up(rack, score):
     task = Task(name="app", affinities=(liking("b", -60),))
@@ -156,7 +156,10 @@ def over_racks(weight=50, **percents):
     [
         ({"a": 80, "b": 20}, "aabc", [1, 2, 3], [5 / 8, 5 / 8, 0, -1]),
         ({"a": 60}, "ac ", [], [5 / 6, 3 / 4, -1]),  # the others share what is left
+        ({"a": 60}, "abc", [2, 3], [5 / 6, 1 / 4, 1 / 4]),
         ({"a": 100, "b": 0}, "ab", [], [9 / 10, -1]),
+        # No share is never better than one that is exceeded.
+        ({"a": 10, "b": 0}, "ab", [1, 1, 1], [-3, -3]),
         ({}, "ab ", [1], [-1, 1, -1]),  # evenly
     ],
 )

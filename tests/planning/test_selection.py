@@ -6,14 +6,14 @@ from msgspec.structs import replace
 
 from nodestate.fsm.capacity import room_left
 from nodestate.fsm.state import NODES, State
-from nodestate.model.job import Affinity, Constraint, Job, JobType, Spread
-from nodestate.model.node import DrainStrategy, NetworkResource, NodeStatus, Port
-from nodestate.planning.constraints import (
+from nodestate.jobspec.constraints import (
     OPERANDS,
     WEIGHT_PER_STEP,
     holds,
     target_reader,
 )
+from nodestate.model.job import Affinity, Constraint, Job, JobType, Spread
+from nodestate.model.node import DrainStrategy, NetworkResource, NodeStatus, Port
 from nodestate.planning.placement import (
     SCORE_ALL_NODES_MAX,
     SET_ASIDE_MAX,

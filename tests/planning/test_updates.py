@@ -86,14 +86,14 @@ DESTRUCTIVE = {
     "disk": of_group(ephemeral_disk=EphemeralDisk(size_mb=11)),
     "sticky": of_group(ephemeral_disk=EphemeralDisk(size_mb=10, sticky=True)),
     "group network": of_group(networks=network()),
+}
+
+IN_PLACE = {
     "affinities": replace(BEFORE, affinities=AFFINITY),
     "group affinities": of_group(affinities=AFFINITY),
     "task affinities": of_task(affinities=AFFINITY),
     "spreads": replace(BEFORE, spreads=(Spread(attribute="x"),)),
     "group spreads": of_group(spreads=(Spread(attribute="x"),)),
-}
-
-IN_PLACE = {
     "nothing": BEFORE,
     "count": of_group(count=99),
     "constraints": replace(BEFORE, constraints=CONSTRAINT),
@@ -129,7 +129,7 @@ def test_what_runs_goes_on(after):
     ("fields", "is_replaced"),
     [
         ({}, False),
-        ({"mbits": 11}, True),
+        ({"mbits": 11}, False),
         ({"dynamic": "rpc"}, True),
         ({"static": 81}, True),
     ],

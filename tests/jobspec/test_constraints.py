@@ -2,8 +2,7 @@ import pytest
 import re2  # its wheel has no stubs
 from hypothesis import given, strategies as st
 
-from nodestate.model.node import Node
-from nodestate.planning.constraints import (
+from nodestate.jobspec.constraints import (
     OPERANDS,
     PATTERNS_KEPT_MAX,
     TEXT_LENGTH_MAX,
@@ -15,6 +14,7 @@ from nodestate.planning.constraints import (
     target_reader,
     version_question,
 )
+from nodestate.model.node import Node
 from tests.conformance.rows import example_of
 
 NODE = Node(

@@ -5,12 +5,13 @@ is a literal. A missing attribute is `None`, not `""`, and fails most operands.
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import lru_cache
 from typing import Final, NamedTuple
 
 import re2  # type: ignore[import-untyped]  # its wheel has no stubs
 
+from nodestate.model.job import Constraint
 from nodestate.model.node import UNIQUE_PREFIX, Node
 
 # Version constraints, such as `>= 1.2, < 2`
@@ -193,7 +194,9 @@ _NODE_FIELDS: Final[dict[str, Callable[[Node], str]]] = {
     "${node.unique.name}": lambda node: node.name,
     "${node.datacenter}": lambda node: node.datacenter,
     "${node.class}": lambda node: node.node_class,
+    "${node.pool}": lambda node: node.node_pool,
 }
+_FALSE_TEXTS: Final = frozenset({"0", "f", "F", "FALSE", "false", "False"})
 _INTEGER: Final = re.compile(r"[+-]?[0-9]{1,19}")
 _NUMBER: Final = re.compile(
     r"[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]{1,3})?"
@@ -207,7 +210,7 @@ Predicate = Callable[[str | None], bool]
 
 def target_reader(target: str) -> Reader:
     """Return a function that reads the target; an unknown target reads as `None`."""
-    if not _is_interpolated(target):
+    if not is_interpolated(target):
         return lambda _: target
     field = _NODE_FIELDS.get(target)
     if field is not None:
@@ -221,8 +224,34 @@ def target_reader(target: str) -> Reader:
     return lambda _: None
 
 
-def _is_interpolated(target: str) -> bool:
+def is_interpolated(target: str) -> bool:
+    """Say whether the target is read from the node, and not a literal."""
     return target.startswith("${")
+
+
+def is_unknown(target: str) -> bool:
+    """Say whether the target is to be read from the node, but no node can have it."""
+    is_known = target in _NODE_FIELDS or target.startswith((_ATTRIBUTE, _META))
+    return is_interpolated(target) and not is_known
+
+
+def is_readable(operand: str, right: str) -> bool:
+    """Say whether a pattern or version constraint can be parsed; if not, nothing matches."""
+    if operand == REGEXP:
+        return _searcher(right) is not None
+    if operand in ("version", "semver"):
+        is_strict = operand == "semver"
+        comparisons = _SEMVER if is_strict else _VERSION
+        return _clauses_of(right, comparisons, is_strict=is_strict) is not None
+    return True
+
+
+def asks_distinct_hosts(constraints: Iterable[Constraint] | None) -> bool:
+    """Say whether the first `distinct_hosts` is on: any value is true that is not false."""
+    values = (
+        one.r_target for one in constraints or () if one.operand == DISTINCT_HOSTS
+    )
+    return next(values, "false") not in _FALSE_TEXTS
 
 
 def is_escaped(*targets: str) -> bool:
@@ -234,7 +263,7 @@ def is_escaped(*targets: str) -> bool:
 def holds(operand: str, left: str | None, right: str | None) -> bool:
     """Evaluate `left operand right`; an unknown operand is false.
 
-    `distinct_hosts` and `distinct_property` are true here; `ranking.Distinct` checks them.
+    `distinct_hosts` and `distinct_property` are true here; the planner checks them.
     """
     return question(operand, right)(left)
 
@@ -244,7 +273,8 @@ def question(operand: str, right: str | None) -> Predicate:
     if operand in _DISTINCT_OPERANDS:
         return lambda _: True
     if operand in _NOT_EQUAL:
-        return lambda left: left != right
+        # As in Nomad, what is missing does not differ from what is empty.
+        return lambda left: (left or "") != (right or "")
     if operand == "is_set":
         return lambda left: left is not None
     if operand == "is_not_set":
@@ -273,7 +303,7 @@ class Matcher:
         self._right = r_target
         self._read_left = target_reader(l_target)
         self._read_right = (
-            target_reader(r_target) if _is_interpolated(r_target) else None
+            target_reader(r_target) if is_interpolated(r_target) else None
         )
         self._predicate: Predicate | None = None
         characters = len(l_target) + len(r_target)
@@ -306,20 +336,20 @@ def _compare(left: float | bytes, right: float | bytes) -> int:
 
 
 @lru_cache(maxsize=PATTERNS_KEPT_MAX)
-def _searcher(pattern: str) -> Callable[[str], object]:
-    """Return a linear-time search function; an invalid pattern finds nothing."""
+def _searcher(pattern: str) -> Callable[[str], object] | None:
+    """Return a linear-time search function, `None` if the pattern is invalid."""
     options = re2.Options()
     options.max_mem = PATTERN_BYTES_MAX
     options.log_errors = False
     try:
         return re2.compile(pattern, options).search  # type: ignore[no-any-return]
     except re2.error:
-        return lambda _: None
+        return None
 
 
 def _regexp_predicate(pattern: str) -> Callable[[str], bool]:
     search = _searcher(pattern)
-    return lambda text: search(text) is not None
+    return lambda text: search is not None and search(text) is not None
 
 
 def _items(text: str) -> set[str]:

@@ -1,0 +1,235 @@
+"""Constraints that a job implies, and warnings of placement rules that cannot work.
+
+Nomad refuses most of these rules. Released versions accept them, so they get a warning, in
+Nomad's words where it has any.
+"""
+
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from typing import Final
+
+from nodestate.jobspec.agent_support import is_nomad_agent
+from nodestate.jobspec.constraints import (
+    DISTINCT_HOSTS,
+    DISTINCT_PROPERTY,
+    OPERANDS,
+    REGEXP,
+    asks_distinct_hosts,
+    is_interpolated,
+    is_readable,
+    is_unknown,
+)
+from nodestate.jobspec.defaults import dicts_in
+from nodestate.jobspec.rules import CONDITIONS_MAX
+from nodestate.jobspec.task_blocks import CONSUL, NOMAD, services_of, templates_of
+from nodestate.model.job import Affinity, Constraint, Job, Spread, Task, TaskGroup
+from nodestate.model.node import DEFAULT_NETWORK, Node
+
+WEIGHT_MAX: Final = 100
+TEXT_SHOWN_MAX: Final = 64
+PATTERNS_CHECKED_MAX: Final = 16
+"""Regular expressions of a job that are compiled to warn of them: each may take milliseconds."""
+NODES_CHECKED_MAX: Final = 1_000
+"""Nodes that are looked at for a warning, so that registering does not grow with the fleet."""
+
+NO_DISTINCT_HOSTS: Final = "distinct_hosts has no effect in a system job"
+NO_CONSUL: Final = (
+    "Some of the job's nodes have no Consul, and its services do not keep it off them: "
+    "add a constraint on ${attr.consul.version}"
+)
+NO_DISK_MIGRATION: Final = "With ACLs on, an ephemeral disk does not migrate to another node: it is only sticky"
+
+_Rule = Constraint | Affinity | Spread
+
+_CONSUL_VERSION: Final = "${attr.consul.version}"
+_SERVICE_DISCOVERY: Final = Constraint(
+    l_target="${attr.nomad.service_discovery}", operand="=", r_target="true"
+)
+_SERVICE_CHECKS: Final = Constraint(
+    l_target="${attr.nomad.version}", operand="semver", r_target=">= 1.4.0"
+)
+
+
+def implied_constraints(job: Job, group: TaskGroup) -> tuple[Constraint, ...]:
+    """Return what a group's signals and services need of a Nomad agent that supports it.
+
+    Unlike in Nomad they are not stored in the job, which would change jobs that are sent
+    again unchanged.
+    """
+    signals = {task.kill_signal.upper() for task in group.tasks if task.kill_signal}
+    signals |= {
+        template.change_signal
+        for task in group.tasks
+        for template in templates_of(task)
+        if template.change_mode == "signal"
+    }
+    services = [
+        service
+        for task in (None, *group.tasks)
+        if (task or group).services
+        for service in services_of(job, group, task)
+        if service.provider == NOMAD
+    ]
+    implied = []
+    if signals:
+        implied.append(
+            Constraint(
+                l_target="${attr.os.signals}",
+                operand="set_contains",
+                r_target=",".join(sorted(signals)),
+            )
+        )
+    if services:
+        implied.append(_SERVICE_DISCOVERY)
+    if any(service.checks for service in services):
+        implied.append(_SERVICE_CHECKS)
+    return tuple(implied)
+
+
+# Warnings
+
+
+def placement_warnings(job: Job) -> Iterator[str]:
+    """Yield a warning for each rule that matches no node, or that has no effect."""
+    pattern_count = 0
+    for place, rule in islice(_rules(job), CONDITIONS_MAX):
+        if isinstance(rule, Spread):
+            faults = list(_spread_faults(rule))
+        else:
+            pattern_count += rule.operand == REGEXP
+            faults = list(_condition_faults(rule))
+            if rule.operand != REGEXP or pattern_count <= PATTERNS_CHECKED_MAX:
+                faults += _syntax_faults(rule)
+        yield from (f"{place}: {fault}" for fault in faults)
+    is_shared = job.type.runs_on_every_node and len(job.task_groups) > 1
+    if is_shared and asks_distinct_hosts(job.constraints):
+        yield NO_DISTINCT_HOSTS
+    for group in job.task_groups:
+        for fault in _network_faults(group):
+            yield f"Group {_quoted(group.name)}: {fault}"
+
+
+def _rules(job: Job) -> Iterator[tuple[str, _Rule]]:
+    """Yield each constraint, affinity and spread, with the words that say where it is."""
+    blocks: list[tuple[str, Job | TaskGroup | Task]] = [("the job", job)]
+    for group in job.task_groups:
+        blocks.append((f"group {_quoted(group.name)}", group))
+        blocks += ((f"task {_quoted(task.name)}", task) for task in group.tasks)
+    for owner, block in blocks:
+        spreads = None if isinstance(block, Task) else block.spreads
+        kinds: tuple[Iterable[_Rule] | None, ...] = (
+            block.constraints,
+            block.affinities,
+            spreads,
+        )
+        for rules in kinds:
+            for number, rule in enumerate(rules or (), 1):
+                yield f"{type(rule).__name__} {number} of {owner}", rule
+
+
+def _condition_faults(rule: Constraint | Affinity) -> Iterator[str]:
+    yield from _target_faults(rule.l_target, rule.r_target)
+    if rule.operand in ("is_set", "is_not_set") and rule.r_target:
+        yield f'Operator "{rule.operand}" does not support an RTarget'
+    if isinstance(rule, Constraint):
+        return
+    if rule.operand not in OPERANDS - {DISTINCT_HOSTS, DISTINCT_PROPERTY}:
+        yield f"Unknown affinity operator {_quoted(rule.operand)}"
+    if not rule.l_target:
+        yield "No LTarget provided but is required"
+    if not rule.weight:
+        yield "Affinity weight cannot be zero"
+    if abs(rule.weight) > WEIGHT_MAX:
+        yield f"Affinity weight must be within the range [-{WEIGHT_MAX},{WEIGHT_MAX}]"
+
+
+def _syntax_faults(rule: Constraint | Affinity) -> Iterator[str]:
+    if is_interpolated(rule.r_target) or is_readable(rule.operand, rule.r_target):
+        return
+    fault = "Regular expression failed to compile"
+    if rule.operand != REGEXP:
+        fault = f"{rule.operand.title()} {type(rule).__name__.lower()} is invalid"
+    yield f"{fault}: {_quoted(rule.r_target)} matches no node"
+
+
+def _spread_faults(spread: Spread) -> Iterator[str]:
+    if not spread.attribute:
+        yield "Missing spread attribute"
+    elif not is_interpolated(spread.attribute):
+        yield f"{_quoted(spread.attribute)} is the same on every node: write it as ${{...}}"
+    yield from _target_faults(spread.attribute)
+    if not 0 < spread.weight <= WEIGHT_MAX:
+        yield f"Spread block must have a positive weight from 0 to {WEIGHT_MAX}"
+    targets = spread.spread_target or ()
+    seen: set[str] = set()
+    for target in targets:
+        value = _quoted(target.value)
+        if target.value in seen:
+            yield f"Spread target value {value} already defined"
+        seen.add(target.value)
+        if not 0 <= target.percent <= 100:
+            yield f"Spread target percentage for value {value} must be between 0 and 100"
+    if (total := sum(target.percent for target in targets)) > 100:
+        yield (
+            "Sum of spread target percentages must not be greater than 100%; "
+            f"got {total}%"
+        )
+
+
+def _network_faults(group: TaskGroup) -> Iterator[str]:
+    of_tasks = [task.resources.networks or [] for task in group.tasks]
+    of_group = group.networks or []
+    if any(len(networks) > 1 for networks in (of_group, *of_tasks)):
+        yield "only the first network of a group or task is used"
+    if any(
+        port.host_network != DEFAULT_NETWORK
+        for networks in of_tasks
+        for network in networks
+        for port in network.ports
+    ):
+        yield "only the ports of the group's network can choose a host network"
+    for network in of_group[:1]:
+        yield from _target_faults(*(port.host_network for port in network.ports))
+
+
+def _target_faults(*targets: str) -> Iterator[str]:
+    for target in targets:
+        if is_unknown(target):
+            yield f"{_quoted(target)} is unknown: no node has it"
+
+
+def _quoted(text: str) -> str:
+    return f'"{text[:TEXT_SHOWN_MAX]}{"..." * (len(text) > TEXT_SHOWN_MAX)}"'
+
+
+def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterator[str]:
+    """Yield what Nomad agents among the job's nodes will not do as the job asks."""
+    needs_consul = any(_may_miss_consul(job, group) for group in job.task_groups)
+    migrates = has_acls and any(one.ephemeral_disk.migrate for one in job.task_groups)
+    if not (needs_consul or migrates):
+        return
+    agents = [
+        node
+        for node in islice(nodes, NODES_CHECKED_MAX)
+        if is_nomad_agent(node) and job.is_for(node)
+    ]
+    if needs_consul and any(
+        "consul.version" not in (node.attributes or ()) for node in agents
+    ):
+        yield NO_CONSUL
+    if migrates and agents:
+        yield NO_DISK_MIGRATION
+
+
+def _may_miss_consul(job: Job, group: TaskGroup) -> bool:
+    """Say whether the group has a Consul service, and no constraint on Consul.
+
+    Nomad implies that constraint. Here it would stop work that released versions place,
+    since a service's provider is Consul unless it names another.
+    """
+    blocks: list[TaskGroup | Task] = [group, *group.tasks]
+    services = (one for block in blocks for one in dicts_in(block.services))
+    if all((one.get("Provider") or CONSUL) != CONSUL for one in services):
+        return False
+    levels = (job.constraints, *(block.constraints for block in blocks))
+    return all(one.l_target != _CONSUL_VERSION for each in levels for one in each or ())
