@@ -39,7 +39,7 @@ from nodestate.calls.options import Query, parse_boolean
 from nodestate.calls.permissions import AGENT_READ, AGENT_WRITE, NODE_READ, OPEN
 from nodestate.calls.problems import Problem, ProblemError, too_many
 from nodestate.calls.waiting import is_fresh
-from nodestate.config.settings import ServerConfig, split_address
+from nodestate.config.settings import LOG_LEVELS, ServerConfig, split_address
 from nodestate.errors import (
     NoLeaderError,
     OutcomeUnknownError,
@@ -462,15 +462,6 @@ async def force_leave(call: HttpCall) -> Reply:
 
 # The log monitor
 
-LEVELS: Final = {
-    "trace": "debug",
-    "debug": "debug",
-    "info": "info",
-    "warn": "warning",
-    "warning": "warning",
-    "error": "error",
-}
-"""Nomad's log levels, mapped to ours."""
 FLUSH_S: Final = 0.2
 HEARTBEAT_S: Final = 1.0
 HEARTBEAT: Final = b"{}\n"
@@ -486,7 +477,7 @@ async def stream_log(call: HttpCall) -> Reply:
     """Answer `GET /v1/agent/monitor`: frames of JSON, or with `plain` the text alone."""
     query, logs = call.query, call.services.logs
     named = query.get("log_level", "") or "info"
-    level = LEVELS.get(named.lower())
+    level = LOG_LEVELS.get(named.lower())
     if level is None:
         raise RequestError(f"Unknown log level: {named[:MONITOR_NAME_MAX]}")
     is_json = _read_option(query, "log_json", "log json")

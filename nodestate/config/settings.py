@@ -26,6 +26,15 @@ CONSISTENT_READS: Final = "consistent"
 AUDIT_WRITES: Final = "writes"
 AUDIT_ALL: Final = "all"
 """What `audit_requests` takes: changes and refusals, or every request."""
+LOG_LEVELS: Final = {
+    "trace": "debug",
+    "debug": "debug",
+    "info": "info",
+    "warn": "warning",
+    "warning": "warning",
+    "error": "error",
+}
+"""Nomad's log levels, mapped to ours."""
 
 PEER_DOMAIN: Final = "peer.nodestate"
 """The suffix of the DNS name that identifies a server in its certificate."""

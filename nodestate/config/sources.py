@@ -28,6 +28,7 @@ import msgspec
 
 from nodestate.config.settings import (
     ENVIRONMENT_PREFIX,
+    LOG_LEVELS,
     NAME_LISTS,
     NAME_RULE,
     SECRET_SETTINGS,
@@ -39,6 +40,7 @@ from nodestate.config.settings import (
     is_loopback,
     shown,
     split_address,
+    words_of,
 )
 from nodestate.errors import ConfigError, TextError
 from nodestate.secret import Secret, parse_cluster_keys
@@ -463,6 +465,9 @@ def _convert(source: str, setting: str, raw: object) -> Any:
         if is_text and setting in NAME_LISTS:
             assert isinstance(raw, str)
             return msgspec.convert([word.strip() for word in raw.split(",")], kind)
+        if isinstance(raw, str) and words_of(setting):
+            spellings = LOG_LEVELS if setting == "log_level" else {}
+            return msgspec.convert(spellings.get(raw.lower(), raw.lower()), kind)
         return msgspec.convert(raw, kind, strict=not is_text)
     except (msgspec.ValidationError, msgspec.DecodeError) as error:
         detail = f" ({error})" if setting == "servers" else ""

@@ -63,6 +63,33 @@ def test_without_anything_the_defaults_hold():
     assert load_config(None, {}, {}) == ServerConfig()
 
 
+@pytest.mark.parametrize(
+    ("setting", "given", "taken"),
+    [
+        ("log_level", "INFO", "info"),
+        ("log_level", "WARN", "warning"),
+        ("log_level", "Trace", "debug"),
+        ("log_format", "JSON", "json"),
+        ("read_consistency", "Consistent", "consistent"),
+        ("audit_requests", "ALL", "all"),
+        ("acl_enabled", "TRUE", True),
+    ],
+)
+def test_a_word_is_taken_in_any_case_and_in_nomads_spelling(
+    tmp_path, setting, given, taken
+):
+    for config in (
+        load_config(write(tmp_path, f'{setting} = "{given}"'), {}, {}),
+        load_config(None, {environment_name(setting): given}, {}),
+        load_config(None, {}, {setting: given}),
+    ):
+        assert getattr(config, setting) == taken
+
+
+def test_a_wrong_word_is_shown_as_it_was_written():
+    assert 'log_level = "LOUD": must be' in complaint(overrides={"log_level": "LOUD"})
+
+
 def test_flags_win_over_the_environment_and_that_over_the_file(tmp_path):
     path = write(tmp_path, 'log_level = "error"\nregion = "eu"\nname = "a"\n')
     environment = {"NODESTATE_LOG_LEVEL": "debug", "NODESTATE_REGION": "us"}
