@@ -12,8 +12,9 @@ import inspect
 import random  # noqa: TID251  always seeded
 import sys
 import textwrap
+import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from typing import Any, Final, NamedTuple, Self
 
 from typing_extensions import override
@@ -285,7 +286,12 @@ def _play(test: Test, empty: _EmptyCluster, steps: Sequence[At]) -> _Run:
             test(cluster=cluster, faults=schedule)
     except failures as error:
         # pytest-timeout ends a test with pytest.fail, which says nothing of the schedule.
-        if schedule is None or "pytest-timeout" in str(error):
+        # Its wording differs between versions, so it is known by its frame.
+        is_timeout = any(
+            frame.f_globals.get("__name__") == "pytest_timeout"
+            for frame, _ in traceback.walk_tb(error.__traceback__)
+        )
+        if schedule is None or is_timeout:
             raise
         return _Run(schedule, error)
     return _Run(schedule, None)
@@ -373,11 +379,18 @@ def _search(
     failures: dict[tuple[At, ...], _Run] = {}
     passed = {tuple(one) for one in tried}
 
+    # Raised after the search: Hypothesis would take a time-out for a failure, and retry it.
+    interruptions: list[BaseException] = []
+
     def fails(schedule: tuple[At, ...]) -> bool:
         runs_max = count + (SHRINK_RUNS_MAX if failures else 0)
         is_new = schedule not in passed and schedule not in failures
-        if is_new and len(passed) + len(failures) < runs_max:
-            run = play(schedule)
+        if is_new and len(passed) + len(failures) < runs_max and not interruptions:
+            try:
+                run = play(schedule)
+            except BaseException as error:  # noqa: BLE001  raised below
+                interruptions.append(error)
+                return False
             if run.error is None:
                 passed.add(schedule)
             else:
@@ -391,16 +404,17 @@ def _search(
         phases=(hypothesis.Phase.generate, hypothesis.Phase.shrink),
     )
     rng = random.Random(seed)  # noqa: S311  no secrets
-    try:
+    found: tuple[At, ...] = ()
+    with suppress(hypothesis.errors.NoSuchExample):
         found = hypothesis.find(steps, fails, settings=settings, random=rng)
-    except hypothesis.errors.NoSuchExample:
-        return None
     # Hypothesis sometimes leaves a step in that the failure does not need.
     for number in reversed(range(len(found))):
         shorter = found[:number] + found[number + 1 :]
         if shorter and fails(shorter):
             found = shorter
-    return failures[found]
+    if interruptions:
+        raise interruptions[0]
+    return failures.get(found)
 
 
 def _story(schedule: Schedule) -> str:

@@ -2,8 +2,10 @@
 
 import time
 from contextlib import suppress
+from types import SimpleNamespace
 
 import pytest
+import pytest_timeout
 
 from nodestate.client import ONCE, Query, Retries, SyncClient
 from nodestate.errors import NodestateError, ResponseError
@@ -93,6 +95,28 @@ def asks_once(cluster, faults):
 def test_a_test_that_tests_nothing_fails(test, replay, text):
     with pytest.raises(Exception, match=text):
         given_faults(virtual_time=True, servers=1, replay=replay)(test)()
+
+
+@pytest.mark.parametrize(
+    "words", ["Timeout >%ss", "Timeout (>%ss) from pytest-timeout."], ids=["2.3", "2.4"]
+)
+def test_a_time_out_ends_the_search_whatever_its_wording(request, monkeypatch, words):
+    monkeypatch.setattr(pytest_timeout, "PYTEST_FAILURE_MESSAGE", words, raising=False)
+    settings = SimpleNamespace(timeout=1, disable_debugger_detection=True)
+    runs = []
+
+    @given_faults("kill", virtual_time=True, servers=1)
+    def times_out(cluster, faults):
+        runs.append(faults)
+        if len(runs) == 3:
+            pytest_timeout.timeout_sigalrm(request.node, settings)
+        with suppress(NodestateError):
+            asks_once(cluster, faults)
+
+    with pytest.raises(pytest.fail.Exception, match="Timeout") as caught:
+        times_out()
+    assert len(runs) == 3
+    assert not hasattr(caught.value, "__notes__"), "no schedule is blamed"
 
 
 def test_bad_arguments_are_refused():
