@@ -28,7 +28,7 @@ from nodestate.cli.session import (
     UsageError,
     advice,
 )
-from nodestate.cli.terminal import Console, open_streams, wants_colour
+from nodestate.cli.terminal import Console, open_streams, restart_in_utf8, wants_colour
 from nodestate.clock import SystemClock, SystemIdSource
 
 # The command table. Importing every module would take longer than most commands run.
@@ -155,6 +155,8 @@ _NO_BREAK: Final = "\N{NO-BREAK SPACE}"
 
 
 def main(argv: Sequence[str] | None = None) -> int:
+    if argv is None:
+        restart_in_utf8()
     arguments = list(sys.argv[1:] if argv is None else argv)
     open_streams()
     has_colour = sys.stdout.isatty() and wants_colour(os.environ, arguments)

@@ -59,8 +59,19 @@ _UNUSUAL: Final = re.compile(r"[^\t\n\x20-\x7e]")
 _ESCAPING: Final = "nodestate.escaped"
 
 
+def restart_in_utf8() -> None:
+    """Under an ASCII locale, replace this process by the same one in Python's UTF-8 mode.
+
+    Otherwise no argument, path or variable could hold an accent. Python chooses that mode
+    by itself unless `PYTHONUTF8=0` is set.
+    """
+    if sys.getfilesystemencoding() == "ascii":
+        command = [sys.executable, "-X", "utf8", *sys.orig_argv[1:]]
+        os.execve(sys.executable, command, {**os.environ, "PYTHONUTF8": "1"})  # noqa: S606  this program
+
+
 def open_streams() -> None:
-    """Reopen closed standard streams, and escape what stdout cannot encode.
+    """Reopen closed standard streams, and escape as JSON does what they cannot encode.
 
     Otherwise the next file or socket would get a closed stream's descriptor.
     """
@@ -69,8 +80,9 @@ def open_streams() -> None:
             nothing = Path(os.devnull).open(mode, encoding="utf-8")  # noqa: SIM115  for good
             setattr(sys, name, nothing)
     codecs.register_error(_ESCAPING, _escape_unencodable)
-    if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors=_ESCAPING)
+    for stream in (sys.stdout, sys.stderr):
+        if isinstance(stream, io.TextIOWrapper):
+            stream.reconfigure(errors=_ESCAPING)
 
 
 def _escape_unencodable(error: UnicodeError) -> tuple[str, int]:

@@ -59,6 +59,13 @@ def test_a_task_that_cannot_run_says_why(fields, reason):
         launch(script("", **fields))
 
 
+def test_a_name_that_the_locale_cannot_encode_fails_only_its_task(monkeypatch):
+    monkeypatch.setattr("os.fsencode", lambda name: name.encode("latin-1"))
+
+    with pytest.raises(LaunchError, match="locale"):
+        launch(script("", "€"))
+
+
 def test_nothing_runs_unless_raw_exec_is_switched_on():
     with pytest.raises(LaunchError, match="not enabled"):
         launch(script(""), NODE | {"Drivers": {}})

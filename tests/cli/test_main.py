@@ -273,13 +273,15 @@ def test_closed_streams_take_what_is_written(monkeypatch):
     sys.stderr.close()
 
 
-def test_an_output_in_ascii_has_other_letters_escaped(monkeypatch):
+@pytest.mark.parametrize("name", ["stdout", "stderr"])  # JSON logs go to stderr
+def test_an_output_in_ascii_has_other_letters_escaped(monkeypatch, name):
     written = io.BytesIO()
-    monkeypatch.setattr("sys.stdout", io.TextIOWrapper(written, encoding="ascii"))
+    stream = io.TextIOWrapper(written, encoding="ascii", errors="backslashreplace")
+    monkeypatch.setattr(sys, name, stream)
 
     open_streams()
-    sys.stdout.write('"é…😀"')
-    sys.stdout.flush()
+    stream.write('"é…😀"')
+    stream.flush()
 
     assert msgspec.json.decode(written.getvalue()) == "é…😀"
 

@@ -123,6 +123,10 @@ def _check(task: Task, node: Mapping[str, Any]) -> None:
         raise LaunchError(f'driver "{task.driver}" is not enabled on this node')
     if task.name == _SHARED or not re.fullmatch(r"[^./\0][^/\0]*", task.name):
         raise LaunchError(f'"{task.name}" cannot be the name of a task\'s directory')
+    try:
+        os.fsencode(task.name)
+    except UnicodeEncodeError:
+        raise LaunchError(f'the agent\'s locale cannot encode "{task.name}"') from None
     for name, block in (
         ("artifact", task.artifacts),
         ("template", task.templates),
