@@ -24,6 +24,7 @@ from cluster.real.storm import add_storm_arguments, run_storm
 from cluster.report import add_report_arguments, run_report
 from cluster.run import add_replay_arguments, add_run_arguments, replay, run_scenarios
 from cluster.soak import SoakOptions, run_soak
+from nodestate.cli.terminal import open_streams, restart_in_utf8
 
 EXAMPLES: Final = """\
 a cluster to play with, and what to do to it from a second terminal:
@@ -47,6 +48,9 @@ Run = Callable[[argparse.Namespace], int]
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Do what was asked, and return the exit code."""
+    if arguments is None:
+        restart_in_utf8()
+    open_streams()
     options = _parser().parse_args(arguments)
     run: Run = options.run
     try:

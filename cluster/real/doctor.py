@@ -94,7 +94,8 @@ def _try(program: str, *arguments: str) -> str:
         run = subprocess.run(
             [program, *arguments],
             capture_output=True,
-            text=True,
+            encoding="utf-8",
+            errors="replace",
             timeout=TRIAL_S,
             check=False,
         )
