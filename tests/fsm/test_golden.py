@@ -1,18 +1,12 @@
-"""Entries that releases wrote, which must have the effects that they had then.
+"""Entries about nodes from before the first release, which must keep their effects.
 
-Each file of `golden/` is one release's: a snapshot to begin with, encoded commands with
-their indexes, and the digest of the state after each of them. A file that fails means
-that servers of two releases would make two states of one log: what changed must be
-guarded (design of the log), never the file. A release adds one, and touches no other:
-
-    python -c "from tests.fsm import test_golden; test_golden.write_release('0.2.0')"
+`golden/0.1.0.json` has a snapshot to begin with, encoded commands with their indexes, and
+the digest of the state after each of them. The releases are in `test_recordings.py`.
 """
 
 import json
 from hashlib import sha256
-from itertools import chain
 from pathlib import Path
-from typing import get_args
 
 import msgspec
 import pytest
@@ -20,7 +14,7 @@ from msgspec.structs import replace
 
 from nodestate.fsm import machine
 from nodestate.model.command import AbandonRestore, Command, CompletedDrain
-from nodestate.model.encoding import MSGPACK, msgpack_decoder
+from nodestate.model.encoding import msgpack_decoder
 from nodestate.model.node import (
     CpuResources,
     DeviceAttribute,
@@ -44,8 +38,6 @@ from nodestate.model.node import (
 )
 from nodestate.model.text import Timestamp
 from tests.build import SECOND_NS, key
-from tests.fsm.acls import acl_commands
-from tests.fsm.deploying import deployment_commands
 from tests.fsm.entries import (
     N1,
     N2,
@@ -65,10 +57,8 @@ from tests.fsm.entries import (
     status,
     stop_drain,
 )
-from tests.fsm.images import decode_state, digest, encode_state
-from tests.fsm.pooling import pool_commands
+from tests.fsm.images import decode_state, encode_state
 from tests.fsm.saving import restoring
-from tests.fsm.work import Working, work
 
 FOLDER = Path(__file__).parent / "golden"
 RELEASES = sorted(FOLDER.glob("*.json"))
@@ -163,14 +153,7 @@ def test_an_old_state_is_written_as_it_was(path):
     assert as_written_by(path.stem, encode_state(decode_state(content))) == content
 
 
-def test_there_is_a_release_and_it_has_every_command():
-    kinds = {type(command) for command in applied(Working())}
-
-    assert kinds == set(get_args(Command))
-    assert RELEASES
-
-
-# Written, once for each release
+# A node with every field, and commands about nodes, which other tests use too
 
 
 NETWORK = NetworkResource(
@@ -291,36 +274,3 @@ def commands():
         *restoring(saved, "second"),
         drain(node_key=N2),
     ]
-
-
-def applied(log):
-    """Apply every kind of command, and yield each."""
-    for command in commands():
-        log.apply(command)
-        yield command
-    for command in chain(
-        work(log), acl_commands(log), pool_commands(log), deployment_commands(log)
-    ):
-        log.apply(command)
-        yield command
-
-
-def write_release(name):
-    """Write down what this code makes of the commands; never over an older file."""
-    path = FOLDER / f"{name}.json"
-    log = Working()
-    log.put_system_job()
-    log.put_allocation()
-    log.put_allocation("a2", job_id="batch", node_key=N3, client_status="running")
-    begin = encode_state(log.state).hex()
-    entries = [
-        {
-            "index": log.index,
-            "command": MSGPACK.encode(log.last_command).hex(),
-            "digest": digest(log.state),
-        }
-        for _ in applied(log)
-    ]
-    content = {"state": begin, "entries": entries}
-    with path.open("x") as file:
-        file.write(json.dumps(content, indent=1) + "\n")
