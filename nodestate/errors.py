@@ -71,6 +71,10 @@ class FrameError(NodestateError):
     """A peer sent a malformed frame."""
 
 
+class MessageTooLargeError(FrameError):
+    """A message is over a limit, which the text names."""
+
+
 class RpcError(NodestateError):
     """The other side of an agent's connection answered with an error."""
 

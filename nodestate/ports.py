@@ -1,6 +1,13 @@
 """The protocols that rooms meet at; `server.py` hands each room what implements them."""
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Sequence,
+)
 from enum import StrEnum
 from typing import Any, Protocol, TypeVar
 
@@ -319,6 +326,11 @@ class AgentCalls(Protocol):
         self, key: NodeKey, method: str, body: dict[str, Any]
     ) -> dict[str, Any]:
         """Return the reply."""
+
+    def call_for_list(
+        self, key: NodeKey, method: str, body: dict[str, Any], list_key: str
+    ) -> AsyncGenerator[list[Any], None]:
+        """Yield the reply's list under `list_key` in parts, whatever its length."""
 
     async def open(
         self, key: NodeKey, method: str, body: dict[str, Any]

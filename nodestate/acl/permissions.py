@@ -332,7 +332,7 @@ class Resolver:
             return Identity(token, MANAGEMENT)
         policies: list[Policy] = []
         for name in policy_names(state, token):
-            policy = self._policy(state.acl_policies[name])
+            policy = self.parsed(state.acl_policies[name])
             if isinstance(policy, RequestError):
                 return Unresolved(
                     PERMISSION_DENIED, f"policy {name!r} cannot be used: {policy}"
@@ -340,7 +340,7 @@ class Resolver:
             policies.append(policy)
         return Identity(token, Permissions(policies) if policies else NOTHING)
 
-    def _policy(self, record: ACLPolicy) -> Policy | RequestError:
+    def parsed(self, record: ACLPolicy) -> Policy | RequestError:
         """Return the parsed policy, cached per record."""
         known = self._policies.get(record.name)
         if known is not None and known[0] is record:

@@ -133,11 +133,15 @@ PARTS_OF_SUBMIT_JOB: Final = (
     ),
 )
 """The finer capabilities of later Nomad versions, all implied by `submit-job`."""
+CAPABILITIES_OF_1_6: Final = frozenset(
+    {DENY, *_NAMESPACE_WRITE, ALLOC_NODE_EXEC, SENTINEL_OVERRIDE, "csi-register-plugin"}
+)
+"""The namespace capabilities that Nomad 1.6 knows."""
 _NAMESPACE_CAPABILITIES: Final = frozenset(
     {
-        *(DENY, *_NAMESPACE_WRITE, *PARTS_OF_SUBMIT_JOB),
-        *(ALLOC_NODE_EXEC, SENTINEL_OVERRIDE),
-        *_words("csi-register-plugin host-volume-create host-volume-register"),
+        *CAPABILITIES_OF_1_6,
+        *PARTS_OF_SUBMIT_JOB,
+        *_words("host-volume-create host-volume-register"),
         *_words("host-volume-read host-volume-write host-volume-delete"),
     }
 )

@@ -23,7 +23,7 @@ WATCH_PAUSE_S: Final = 0.2
 """Least time between reads of the assignments, since changes come in bursts."""
 REPORT_EVERY_S: Final = 0.2
 REPORTS_PER_CALL_MAX: Final = 64
-"""Keeps a call well under 1 MiB, at ten events per task."""
+"""Keeps a usual call under 1 MiB; `HttpLink.report` splits one that is too large."""
 BEAT_PART: Final = 0.75
 """Heartbeat after this share of the TTL, which leaves time to try a second server."""
 DROPPED_KEPT_MAX: Final = 64

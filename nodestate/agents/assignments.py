@@ -2,6 +2,8 @@
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from nodestate.model.allocation import (
     CLIENT_TERMINAL,
     PENDING,
@@ -109,3 +111,22 @@ class Report(Record, frozen=True, kw_only=True):
     client_description: str
     task_states: dict[str, TaskState]
     deployment_status: DeploymentStatus | None = None
+
+    def shortened(self) -> "Report":
+        """Return it with half of each task's events, or without events half of its tasks.
+
+        Successful tasks go first, so that a failed allocation cannot look successful.
+        """
+        if any(task.events for task in self.task_states.values()):
+            states = {
+                name: replace(task, events=events[(len(events) + 1) // 2 :])
+                if (events := task.events)
+                else task
+                for name, task in self.task_states.items()
+            }
+        else:
+            tasks = sorted(
+                self.task_states.items(), key=lambda one: one[1].is_successful
+            )
+            states = dict(tasks[: len(tasks) // 2])
+        return replace(self, task_states=states)

@@ -1,11 +1,13 @@
 """An agent's calls to one server, and their HTTP implementation."""
 
 from collections.abc import Mapping, Sequence
+from http import HTTPStatus
 from typing import Final, Protocol
 
 from nodestate.agents.assignments import Assignment, Report
 from nodestate.agents.identities import Identity
 from nodestate.client import Client, Query, Read
+from nodestate.errors import ResponseError
 from nodestate.wire.nodes import NodeWritten
 
 WATCH_S: Final = 60.0
@@ -63,9 +65,21 @@ class HttpLink:
         return read.index, read.value
 
     async def report(self, node: Identity, reports: Sequence[Report]) -> None:
-        await self._agents.report(node.node_id, node.secret_id, reports)
+        """Report; if that is over a server's limit, in halves, and at last in short."""
+        try:
+            await self._agents.report(node.node_id, node.secret_id, reports)
+        except ResponseError as error:
+            if error.status != HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
+                raise
+            if half := len(reports) // 2:
+                await self.report(node, reports[:half])
+                await self.report(node, reports[half:])
+            elif (shorter := reports[0].shortened()) != reports[0]:
+                await self.report(node, [shorter])
+            else:
+                raise
 
     async def _read(self, node: Identity, query: Query) -> Read[list[Assignment]]:
         return await self._agents.allocations(
-            node.node_id, node.secret_id, Assignment, query
+            node.node_id, node.secret_id, Assignment, query, omit_finished_jobs=True
         ).answer()

@@ -114,7 +114,7 @@ class RpcLink:
                 "MinQueryIndex": newest - 1,
                 "AllowStale": True,
             }
-            pulled = await self._call(node, "Alloc.GetAllocs", body, _Pulled)
+            pulled = await self._call(node, "Alloc.GetAllocs", body, _Pulled, "Allocs")
             current += pulled.allocs or ()
         if len(current) != len(indexes):
             raise ResponseError(503, "an allocation was listed, and then not sent")
@@ -124,14 +124,19 @@ class RpcLink:
         await self._call(node, "Node.UpdateAlloc", {"Alloc": reports}, Record)
 
     async def _call(
-        self, node: Identity, method: str, body: Message, kind: type[T]
+        self,
+        node: Identity,
+        method: str,
+        body: Message,
+        kind: type[T],
+        list_key: str = "",
     ) -> T:
         client = await self._client_of(node)
         body = {**body, "Region": self._region, "AuthToken": node.secret_id}
         wait_s = body.get("MaxQueryTime", 0) / NANOSECONDS
         try:
             async with asyncio.timeout(CALL_S_MAX + wait_s):
-                reply = await client.call(method, body)
+                reply = await client.call(method, body, list_key)
             return msgspec.convert(reply, kind, dec_hook=from_json_value)
         except RpcError as error:
             found = (status for text, status in _REFUSALS.items() if text in str(error))

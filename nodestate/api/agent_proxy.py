@@ -55,6 +55,7 @@ from nodestate.calls.permissions import (
 from nodestate.calls.problems import OUTCOME_IS_UNKNOWN, Problem, ProblemError
 from nodestate.errors import (
     FrameError,
+    MessageTooLargeError,
     NodestateError,
     NoPathError,
     PermissionDeniedError,
@@ -62,7 +63,7 @@ from nodestate.errors import (
     RpcError,
 )
 from nodestate.model.allocation import Allocation
-from nodestate.model.node import NodeKey
+from nodestate.model.node import Node, NodeKey
 from nodestate.model.node_id import KEY_LENGTH, hyphenated, typed_digits
 from nodestate.ports import AgentCalls, AgentStream
 from nodestate.wire.agent_proxy import MetadataSent, RestartSent, SignalSent
@@ -104,6 +105,9 @@ async def _agents(call: HttpCall) -> AsyncIterator[AgentCalls]:
         raise ProblemError(NO_PATH) from None
     except RpcError as error:
         raise ProblemError(Problem(error.status, str(error))) from None
+    except MessageTooLargeError as error:
+        text = f"the answer of the node's agent is too large: {error}"
+        raise ProblemError(Problem(502, text, outcome=OUTCOME_IS_UNKNOWN)) from None
     except (ConnectionError, FrameError, TimeoutError):
         raise ProblemError(NO_ANSWER) from None
 
@@ -234,9 +238,15 @@ async def apply_metadata(call: HttpCall) -> Reply:
         raise RequestError("missing required Meta object")
     if not all(isinstance(value, str | None) for value in meta.values()):
         raise RequestError("a value of Meta is a text, or null to remove its key")
-    # Oversized metadata would make every later registration of the node fail.
-    check_sizes(sent, "Node")
     key = await _node(call, sent.node_id)
+    if any(value is not None for value in meta.values()):
+        # Refuse what would have the node's later registrations cut. The agent is asked,
+        # because the node's record lags some seconds behind earlier changes.
+        before = (await _ask(call, key, "NodeMeta.Read")).get("Meta")
+        merged = (before if isinstance(before, dict) else {}) | meta
+        kept = {name: value for name, value in merged.items() if value is not None}
+        node = call.services.view.state().node(key) or Node()
+        check_sizes(replace(node, meta=kept, events=(), last_drain=None), "Node")
     return call.json(await _ask(call, key, "NodeMeta.Apply", Meta=meta))
 
 
@@ -404,8 +414,7 @@ async def ask_files(call: HttpCall) -> Reply:
         raise ProblemError(no_such_path(call.request.path))
     allocation, path = await _allocation(call, id_text, READ_FS), _text(call, "path")
     if what == "ls":
-        reply = await _ask(call, allocation, "FileSystem.List", Path=path or "/")
-        return call.json(reply.get("Files") or [])
+        return await _list_files(call, allocation, path or "/")
     if not path:
         raise RequestError("must provide a file name")
     if what == "stat":
@@ -427,6 +436,42 @@ async def ask_files(call: HttpCall) -> Reply:
         PlainText=what != "stream",
         **part,
     )
+
+
+async def _list_files(call: HttpCall, allocation: Allocation, path: str) -> Reply:
+    """Answer with a directory's entries; a long list is passed on while it arrives."""
+    key, common = await _arguments(call, allocation)
+    async with _agents(call) as agents:
+        body = {**common, "Path": path}
+        parts = agents.call_for_list(key, "FileSystem.List", body, "Files")
+        first, second = await anext(parts, None), await anext(parts, None)
+    if first is None or second is None:
+        return call.json(first or [])
+    pieces = _joined(call, first + second, parts)
+    await anext(pieces)  # started, so that closing it closes `parts`
+    return EndlessReply(
+        JSON_TYPE, pieces, last_words=lambda: _cut_off(call), release=lambda: None
+    )
+
+
+async def _joined(
+    call: HttpCall, first: list[Any], parts: AsyncGenerator[list[Any], None]
+) -> AsyncGenerator[bytes, None]:
+    """Yield an empty piece, and then the parts as one list in JSON."""
+    try:
+        yield b""
+        yield msgspec.json.encode(first)[:-1]
+        while True:
+            async with asyncio.timeout(ANSWER_S_MAX):
+                part = await anext(parts, None)
+            if part is None:
+                break
+            yield b"," + msgspec.json.encode(part)[1:-1]
+        yield b"]"
+    except (ConnectionError, NodestateError, TimeoutError):
+        _cut_off(call)
+    finally:
+        await parts.aclose()
 
 
 async def _logs(call: HttpCall, allocation: Allocation) -> Reply:
@@ -456,7 +501,7 @@ def _of_agent(
         body=body,
         is_body_required=False,
         answer=answer,
-        errors=(404, 503, 504, *(() if body is None else WITH_BODY)),
+        errors=(404, 502, 503, 504, *(() if body is None else WITH_BODY)),
         has_text=True,
     )
 

@@ -1,4 +1,4 @@
-"""Endpoints for the agents of nodes; what they do is in `agent_calls`."""
+"""Endpoints for the agents of nodes; their logic is in `calls.agents`."""
 
 from typing import Final
 
@@ -11,6 +11,7 @@ from nodestate.calls.audit import Audit
 from nodestate.calls.permissions import NODE_SECRET
 from nodestate.calls.problems import too_large
 from nodestate.errors import RequestError
+from nodestate.tls.contexts import Holder
 from nodestate.wire.nodes import (
     EventsEmitted,
     EventsSent,
@@ -32,6 +33,12 @@ async def register_nodes(call: HttpCall) -> Reply:
             "the length of the body in bytes", "body_bytes_max", config.body_bytes_max
         )
     await call.prepare_write()
+    if config.acl_enabled and call.certificate_holder() is Holder.UNNAMED:
+        call.services.logger.warning(
+            "a certificate without an agent's name may register nodes",
+            source=call.address(),
+            expected=f"client.{config.region}.nodestate",
+        )
     if sent.nodes is None:
         written = await agent_calls.register(call, sent.node)
         return call.json(written, headers=index_line(written.index))

@@ -1,7 +1,9 @@
 """Allocations and evaluations: listed, read, stopped."""
 
-from collections.abc import Callable
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Iterable
 from functools import partial
+from itertools import chain
 from typing import Final
 
 from nodestate.acl.policies import ALLOC_LIFECYCLE, READ_JOB
@@ -20,7 +22,7 @@ from nodestate.api.call import (
 from nodestate.api.fields import FIELDS, AllocationFields
 from nodestate.api.lists import Selection, encode_parts
 from nodestate.api.records import by_creation, permit_change, visible, watched
-from nodestate.api.replies import JSON_TYPE, Reply
+from nodestate.api.replies import JSON_TYPE, EndlessReply, Reply
 from nodestate.api.route import (
     NAMESPACES,
     READS,
@@ -44,7 +46,7 @@ from nodestate.calls.permissions import (
 )
 from nodestate.fsm.keys import evaluation_allocations_key
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, State
-from nodestate.model.allocation import Allocation
+from nodestate.model.allocation import COMPLETE, FAILED, Allocation
 from nodestate.model.command import MarkAllocations
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.node_id import ALLOCATION, EVALUATION, record_id, record_id_prefix
@@ -132,14 +134,39 @@ async def list_evaluation_allocations(call: HttpCall) -> Reply:
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
 
+WHOLE_LIST_BYTES_MAX: Final = 16 << 20
+"""A longer list of a node's allocations is encoded while it is sent: each repeats its job."""
+
+
 async def list_node_allocations(call: HttpCall) -> Reply:
     """Answer `GET /v1/node/:id/allocations`."""
+    omits_jobs = request.read_word_flag(call.query, "omit_finished_jobs")
     options = await begin_read(call)
     state, index, allocations = await allocations_of(call, options)
-    headers = read_headers(call, options, index)
-    kept = call.services.allocations
-    parts = [kept.body(state, one).plain for one in allocations]
-    return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
+    headers = JSON_TYPE + read_headers(call, options, index)
+    omitted = (COMPLETE, FAILED) if omits_jobs else ()
+    # The state may change while the list is sent, so the jobs are picked now.
+    jobs = [
+        None if one.client_status in omitted else state.job_of(one)
+        for one in allocations
+    ]
+    bodies = map(call.services.allocations.with_job, allocations, jobs)
+    parts: list[bytes] = []
+    byte_count = 0
+    for body in bodies:
+        parts.append(body.plain)
+        byte_count += len(body.plain)
+        if byte_count > WHOLE_LIST_BYTES_MAX and not call.is_pretty():
+            pieces = _in_pieces(chain(parts, (one.plain for one in bodies)))
+            return EndlessReply(headers, pieces, last_words=bytes, release=lambda: None)
+    return Reply(200, headers, await list_body(call, parts))
+
+
+async def _in_pieces(entries: Iterable[bytes]) -> AsyncGenerator[bytes, None]:
+    for number, entry in enumerate(entries):
+        yield (b"," if number else b"[") + entry
+        await asyncio.sleep(0)
+    yield b"]"
 
 
 # Stopping one
@@ -223,7 +250,14 @@ ROUTES: Final = (
         "node.allocations",
         list_node_allocations,
         NODE_READ_OR_OWN_AGENT,
-        read_of("List the allocations on a node", list[FullAllocation]),
+        read_of(
+            "List the allocations on a node",
+            list[FullAllocation],
+            flag(
+                "omit_finished_jobs",
+                "Send `Job` as null for complete and failed allocations.",
+            ),
+        ),
     ),
     Route(
         READS,

@@ -62,6 +62,7 @@ from nodestate.model.outcome import (
 )
 from nodestate.model.text import NO_TIME
 from nodestate.query.filters import Filter, compile_filter
+from nodestate.tls.contexts import Holder, holder_of
 from nodestate.watch import WatchKey
 
 _READS: Final = frozenset({"GET", "HEAD"})
@@ -204,9 +205,16 @@ class HttpCall(Caller):
         return self.request.method in _READS
 
     @override
-    def has_certificate(self) -> bool:
+    def has_agent_certificate(self) -> bool:
+        """Also take a certificate that names no role, as from an operator's own CA."""
+        return self.certificate_holder() is not Holder.OTHER
+
+    def certificate_holder(self) -> Holder:
         transport = self.request.transport
-        return transport is not None and bool(transport.get_extra_info("peercert"))
+        certificate = (
+            None if transport is None else transport.get_extra_info("peercert")
+        )
+        return holder_of(certificate, self.services.config.region)
 
     @override
     def address(self) -> str:

@@ -596,9 +596,12 @@ class AllocationCache:
 
     def body(self, state: State, allocation: Allocation) -> Body:
         """Return an allocation, with its job as `state` has it."""
-        job = state.job_of(allocation)
+        return self.with_job(allocation, state.job_of(allocation))
 
+    def with_job(self, allocation: Allocation, job: Job | None) -> Body:
         def encode() -> bytes:
+            if job is None:
+                return encode_allocation(allocation, encode_job_of_allocation(None))
             key = allocation.version_key
             encoded = self._jobs.body(
                 key, lambda: bytes(encode_job_of_allocation(job)), job

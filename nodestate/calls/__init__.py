@@ -2,7 +2,8 @@
 
 A protocol subclasses `caller.Caller`, and gets from here: permissions (`permissions`,
 `authorization`), fresh and blocking reads (`waiting`), proposals (`Caller.propose`), lenient
-decoding with size limits (`decoding`), one table of errors (`problems`) and the audit log.
+decoding with size limits (`decoding`, `cutting`), one table of errors (`problems`) and the
+audit log.
 `agents` handles the requests of the nodes' agents, in either protocol.
 
 The package depends on `nodestate.ports` and on no protocol. Errors carry HTTP status codes,

@@ -21,7 +21,8 @@ from nodestate.calls.authorization import (
     may_know_nodes,
 )
 from nodestate.calls.caller import LEADER_POLL_S, Backend, Caller, ask_leader
-from nodestate.calls.decoding import check_sizes
+from nodestate.calls.cutting import REPORT_CUT, REPORT_LIMITS, cut_to_fit, note_cut
+from nodestate.calls.decoding import OversizeError, check_sizes
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.problems import (
     NO_LEADER,
@@ -108,7 +109,6 @@ NAMES: Final = ("name", "datacenter", "node_class", "http_addr")
 NO_ALLOCATIONS: Final = "must update at least one allocation"
 EVALUATIONS_SET: Final = "evals field must not be set"
 ALLOCATIONS_PER_REPORT_MAX: Final = 1000
-TASKS_PER_ALLOCATION_MAX: Final = 256
 SHOWN_MAX: Final = 64
 
 REPORTABLE: Final = tuple(status for status in CLIENT_STATUSES if status != LOST)
@@ -273,13 +273,14 @@ def registration_of(sent: NodeSent) -> Registration:
     if len(key) != KEY_LENGTH:
         raise RequestError(f"node ID must have {KEY_LENGTH} hex digits")
     secret_sha256 = _digest(sent.secret_id)
-    _check_sizes(sent)
+    check_node_sizes(sent)
     node = _node(sent, status)
     node = replace(node, computed_class=compute_class(node))
     return Registration(key=key, node=node, secret_sha256=secret_sha256)
 
 
-def _check_sizes(sent: NodeSent) -> None:
+def check_node_sizes(sent: NodeSent) -> None:
+    """Raise `OversizeError` if the node is over a size limit."""
     check_sizes(sent, "Node", names=NAMES)
     for key, resources in (
         ("NodeResources", sent.node_resources),
@@ -498,7 +499,7 @@ def _digest(secret: str) -> bytes:
 
 async def report(caller: Caller, sent: ReportSent) -> AllocationsReported:
     """Record an agent's report on the allocations of its node."""
-    reported = report_of(caller, sent)
+    reported, cut = report_of(caller, sent)
     command = ReportAllocations(
         reports=(reported,),
         at_ns=caller.services.clock.now_ns(),
@@ -511,11 +512,16 @@ async def report(caller: Caller, sent: ReportSent) -> AllocationsReported:
             raise refused(refusal.refused)
     except ProblemError as error:
         raise await _hiding_nodes(caller, error) from None
+    if cut:
+        await note_cut(caller, reported.secret_sha256, REPORT_CUT, cut)
     return AllocationsReported(index=accepted.index)
 
 
-def report_of(caller: Caller, sent: ReportSent) -> AgentReport:
-    """Return the report as a command carries it, or raise `RequestError`."""
+def report_of(caller: Caller, sent: ReportSent) -> tuple[AgentReport, dict[str, str]]:
+    """Return the report as a command carries it, or raise `RequestError`.
+
+    If an allocation was cut to the size limits, the details for `note_cut` come with it.
+    """
     key, secret_sha256 = caller.node_key(), proof(caller, sent.secret_id)
     if sent.evals:
         raise RequestError(EVALUATIONS_SET)
@@ -525,13 +531,22 @@ def report_of(caller: Caller, sent: ReportSent) -> AgentReport:
         raise too_large(
             "the number of Alloc", "allocations per report", ALLOCATIONS_PER_REPORT_MAX
         )
-    allocations = tuple(
-        _reported_allocation(one, number) for number, one in enumerate(sent.alloc)
+    allocations, cut = [], {}
+    for given in sent.alloc:
+        one = _reported_allocation(given)
+        try:
+            check_sizes(one, "Alloc")
+        except OversizeError as error:
+            one = cut_to_fit(_with_failed_tasks_first(one), REPORT_LIMITS)
+            cut = {"allocation_id": one.id[:SHOWN_MAX], "reason": error.reason}
+        allocations.append(one)
+    reported = AgentReport(
+        key=key, secret_sha256=secret_sha256, allocations=tuple(allocations)
     )
-    return AgentReport(key=key, secret_sha256=secret_sha256, allocations=allocations)
+    return reported, cut
 
 
-def _reported_allocation(sent: AllocationSent, number: int) -> ReportedAllocation:
+def _reported_allocation(sent: AllocationSent) -> ReportedAllocation:
     if not sent.id:
         raise RequestError("missing allocation ID")
     if sent.client_status not in REPORTABLE:
@@ -540,13 +555,8 @@ def _reported_allocation(sent: AllocationSent, number: int) -> ReportedAllocatio
             f"{_shown(sent.id)}: expected one of {', '.join(REPORTABLE)}"
         )
     states = sent.task_states
-    if states is not None and len(states) > TASKS_PER_ALLOCATION_MAX:
-        raise too_large(
-            "the number of TaskStates", "tasks per allocation", TASKS_PER_ALLOCATION_MAX
-        )
     if states is not None:
         states = {name: _bounded(state) for name, state in states.items()}
-    check_sizes(replace(sent, task_states=states), f"Alloc[{number}]")
     return ReportedAllocation(
         id=sent.id.lower(),
         client_status=sent.client_status,
@@ -555,6 +565,14 @@ def _reported_allocation(sent: AllocationSent, number: int) -> ReportedAllocatio
         deployment_status=sent.deployment_status,
         network_status=sent.network_status,
     )
+
+
+def _with_failed_tasks_first(one: ReportedAllocation) -> ReportedAllocation:
+    """Order the tasks so that cutting cannot make a failed allocation look successful."""
+    if one.task_states is None:
+        return one
+    tasks = sorted(one.task_states.items(), key=lambda item: item[1].is_successful)
+    return replace(one, task_states=dict(tasks))
 
 
 def _bounded(state: TaskState) -> TaskState:

@@ -127,12 +127,12 @@ async def is_refused_early(call: Caller, is_refused: Callable[[State], bool]) ->
 
 
 async def may_add_nodes(call: Caller, keys: Iterable[NodeKey]) -> bool:
-    """Say whether the caller may register new nodes: with `node:write` or a certificate.
+    """Say whether the caller may add nodes: with `node:write` or an agent's certificate.
 
     If all `keys` exist, the answer does not matter, and the server does not catch up for
     it.
     """
-    if not call.services.config.acl_enabled or call.has_certificate():
+    if not call.services.config.acl_enabled or call.has_agent_certificate():
         return True
     state = call.services.view.state()
     try:
@@ -147,7 +147,7 @@ async def may_add_nodes(call: Caller, keys: Iterable[NodeKey]) -> bool:
 
 async def may_know_nodes(call: Caller) -> bool:
     """Say whether the caller may learn that a node exists."""
-    if not call.services.config.acl_enabled or call.has_certificate():
+    if not call.services.config.acl_enabled or call.has_agent_certificate():
         return True
     try:
         await authorize(call, NODE_READ_OR_AGENT)

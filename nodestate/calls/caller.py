@@ -251,8 +251,8 @@ class Caller(ABC):
         """Say whether the request is read-only by its method."""
 
     @abstractmethod
-    def has_certificate(self) -> bool:
-        """Say whether the client has shown a certificate that the server trusts."""
+    def has_agent_certificate(self) -> bool:
+        """Say whether the client has shown a trusted certificate that may join as a node."""
 
     @abstractmethod
     def address(self) -> str:

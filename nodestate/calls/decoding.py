@@ -354,10 +354,19 @@ _MEASURE: Final = msgspec.json.Encoder(
 )
 
 
+class OversizeError(RequestError):
+    """A record is over a limit; `reason` names the limit, and quotes nothing of the record."""
+
+    def __init__(self, where: str, found: str, expected: str) -> None:
+        super().__init__(misfit_text(where, found, expected))
+        self.where = where
+        self.reason = f"found {found}, expected {expected}"
+
+
 def check_sizes(
     record: msgspec.Struct, where: str, *, names: Iterable[str] = ()
 ) -> None:
-    """Raise `RequestError` if a text, a map or the whole record is too large.
+    """Raise `OversizeError` if a text, a map or the whole record is too large.
 
     `names` are the fields that hold names, which are shorter than other texts.
     """
@@ -375,9 +384,7 @@ def check_sizes(
             )
     except _MisfitError as misfit:
         misfit.path.append(where)
-        raise RequestError(
-            misfit_text(misfit.where(), misfit.found, misfit.expected)
-        ) from None
+        raise OversizeError(misfit.where(), misfit.found, misfit.expected) from None
 
 
 def _oversized(found: str, limit: int, name: str) -> _MisfitError:

@@ -54,7 +54,8 @@ def _create_ca(session: Session) -> None:
 
 def _declare_certificate(flags: Flags) -> None:
     flags.value("server", "<name>", "for the server of this name: peers and clients")
-    flags.switch("client", "for clients, and for nothing else")
+    flags.switch("client", "for an agent: lets its machine join as a node")
+    flags.switch("cli", "for the command line and other programs")
     flags.value("region", "<name>", "the servers' region", default="global")
     flags.value("days", "<n>", "days of validity", default=CERTIFICATE_DAYS, kind=int)
     flags.texts("additional-dnsname", "one more name; may be given again")
@@ -65,7 +66,7 @@ def _declare_certificate(flags: Flags) -> None:
 
 @command(
     "tls cert create",
-    "Make a certificate for a server or for clients.",
+    "Make a certificate for a server, an agent or the command line.",
     "nodestate tls cert create -server server1 -region global",
     asks_server=False,
     flags=_declare_certificate,
@@ -74,8 +75,8 @@ def _create_certificate(session: Session) -> None:
     from nodestate.tls import certificates  # noqa: PLC0415  only needed here, and large
 
     args = session.args
-    if bool(args.server) == args.client:
-        raise session.refuse("Either -server with a name or -client is needed")
+    if bool(args.server) + args.client + args.cli != 1:
+        raise session.refuse("Either -server with a name or -client is needed, or -cli")
     subject, stem = _subject(session)
     try:
         authority = certificates.read_authority(_read(args.ca), _read(args.key))
@@ -101,9 +102,10 @@ def _subject(session: Session) -> tuple["Subject", str]:
     if claimed:
         raise CommandError(f"-additional-dnsname {claimed[0]}: is what -server is for")
     addresses = [_address(text) for text in args.additional_ipaddress]
-    if args.client:
-        stem = f"{args.region}-client"
-        name = f"client.{args.region}.nodestate"
+    if not args.server:
+        role = "client" if args.client else "cli"
+        stem = f"{args.region}-{role}"
+        name = f"{role}.{args.region}.nodestate"
     else:
         _expect_name("-server", args.server)
         stem = f"{args.region}-server-{args.server}"

@@ -173,7 +173,13 @@ class Agents(Part):
         return await self._calls.write(path, body, NodeWritten, idempotency_key)
 
     def allocations(
-        self, node_id: str, secret_id: str, kind: type[T], query: Query = NOW
+        self,
+        node_id: str,
+        secret_id: str,
+        kind: type[T],
+        query: Query = NOW,
+        *,
+        omit_finished_jobs: bool = False,
     ) -> Reading[list[T]]:
         """Read a node's full allocations, each decoded as `kind`.
 
@@ -181,7 +187,8 @@ class Agents(Part):
         """
         path = path_of("node", node_id, "allocations")
         headers = {"X-Nomad-Token": secret_id, "Accept-Encoding": "identity"}
-        return self._calls.read(path, list[kind], query, headers=headers)  # type: ignore[valid-type]
+        parameters = {"omit_finished_jobs": "true"} if omit_finished_jobs else None
+        return self._calls.read(path, list[kind], query, parameters, headers=headers)  # type: ignore[valid-type]
 
     async def report(
         self,

@@ -26,6 +26,8 @@ from nodestate.model.job import Job, Task, TaskGroup
 from nodestate.model.node import Node
 from nodestate.model.text import NANOSECONDS
 
+REVISION: Final = "nomad.revision"
+"""The attribute that only Nomad's agents have; `Node.Register` adds it if a build lacks it."""
 REASON_LENGTH_MAX: Final = 256
 """Reasons quote the job, and are stored in evaluations."""
 BLOCKS_MAX: Final = 1_000
@@ -49,8 +51,8 @@ _UNANSWERED: Final = re.compile(
 
 
 def is_nomad_agent(node: Node) -> bool:
-    """Say whether Nomad's own program runs the node: only that reports its revision."""
-    return "nomad.revision" in (node.attributes or ())
+    """Say whether Nomad's own program runs the node."""
+    return REVISION in (node.attributes or ())
 
 
 def refusals_of(job: Job, nodes: Iterable[Node]) -> list[str]:

@@ -1,9 +1,10 @@
 """The protocol of Nomad's client agents: msgpack RPC in yamux streams, over TCP or TLS.
 
-From the socket up: `listener` accepts, `connection` runs `yamux` on the event loop, `codec`
-reads and writes messages, `server` answers each call with a function of `endpoints`. The
-endpoints use `nodestate.calls`, as HTTP does; this package never imports `api`. `router` makes
-calls from any server to an agent. `client` is the agent's side, for simulated agents.
+From the socket up: `listener` accepts, `connection` runs `yamux` on the event loop,
+`values` splits a stream into messages, `codec` decodes them, `server` answers each call
+with a function of `endpoints`. The endpoints use `nodestate.calls`, as HTTP does; this
+package never imports `api`. `router` makes calls from any server to an agent. `client` is
+the agent's side, for simulated agents.
 
 An agent trusts its servers blindly. So this must stay true:
 
@@ -11,6 +12,8 @@ An agent trusts its servers blindly. So this must stay true:
 - A node's list of allocations comes from a state that the leader has just confirmed. An agent
   kills every allocation that is not listed; in doubt the answer is `No cluster leader`.
 - Every reply to a registration or heartbeat has a TTL, and servers that the agent can reach.
+- No call is refused for its size: agents repeat a refused call for ever. Long lists go in
+  parts, and a single record that is too large is cut.
 - Bytes that break the protocol or a limit end their connection, and nothing else.
 - No request is logged: each has the node's SecretID in it.
 

@@ -1,6 +1,7 @@
 """An agent's RPC as a `Caller`, the form in which `nodestate.calls` takes requests."""
 
 from collections.abc import Callable
+from http import HTTPStatus
 
 from typing_extensions import override
 
@@ -13,9 +14,10 @@ from nodestate.calls.waiting import is_fresh
 from nodestate.errors import PermissionDeniedError
 from nodestate.model.node import NodeKey
 from nodestate.rpc.codec import Message
-from nodestate.rpc.connection import Stream
+from nodestate.rpc.connection import Connection, Stream
 from nodestate.rpc.reports import ReportBatcher
 from nodestate.rpc.router import Router
+from nodestate.tls.contexts import Holder, holder_of
 
 
 class RpcCall(Caller):
@@ -29,6 +31,8 @@ class RpcCall(Caller):
         "is_proven",
         "reports",
         "router",
+        "status",
+        "was_cut",
     )
 
     def __init__(
@@ -40,11 +44,16 @@ class RpcCall(Caller):
         body: Message,
         *,
         is_write: bool,
+        was_cut: bool,
     ) -> None:
         self.body = body
         self.router = router
         self.reports = reports
         self.is_proven = False
+        self.was_cut = was_cut
+        """The body was over `CALL_BYTES_MAX`, and parts of it were dropped."""
+        self.status = HTTPStatus.OK
+        """What the audit log records for a call that is answered without an error."""
         self._token = self.text("SecretID") or self.text("AuthToken")
         self._stream = stream
         self._is_write = is_write
@@ -56,36 +65,46 @@ class RpcCall(Caller):
         value = self.body.get(key)
         return value if isinstance(value, str) else ""
 
+    @property
+    def connection(self) -> Connection:
+        return self._stream.connection
+
     def host(self, end: str) -> str:
         """Return the IP address of the connection's `peername` or `sockname`."""
-        name = self._stream.connection.transport.get_extra_info(end)
+        name = self.connection.transport.get_extra_info(end)
         return str(name[0]) if name else ""
 
-    async def authenticate(self) -> NodeKey:
-        """Return the node that the call's secret belongs to; it must match `NodeID`, if given.
+    async def authenticate(self, likely_id: object = None) -> list[NodeKey]:
+        """Return the nodes that have the call's secret: only the one in `NodeID`, if given.
 
-        The secret is required with and without ACLs: agents always send it.
+        The secret is required with and without ACLs: agents always send it. Machines that
+        were cloned from one image may share it, and some calls have no `NodeID`. Then
+        `likely_id`, from inside the call, says which of those nodes is calling.
         """
-        key = self._own_node()
-        if key is None:
+        keys = self._own_nodes()
+        if not keys:
             # The node may have registered at another server a moment ago.
             await make_fresh(self)
-            key = self._own_node()
-        if key is None:
+            keys = self._own_nodes()
+        if not keys:
             # Not "node secret ID does not match": on that text agents retry in a tight loop.
             raise PermissionDeniedError("the node's secret")
-        self.id_text = self.services.view.state().nodes[key].id
-        self.note_proven(self.token())
-        return key
+        nodes = self.services.view.state().nodes
+        keys = [key for key in keys if nodes[key].id == likely_id] or keys
+        self.id_text = nodes[keys[0]].id
+        self.is_proven = True
+        if len(keys) == 1:
+            self.note_proven(self.token())
+        return keys
 
-    def _own_node(self) -> NodeKey | None:
+    def _own_nodes(self) -> list[NodeKey]:
         keys = nodes_with_secret(self.services.view.state(), self.token())
-        return next((key for key in keys if not self.id_text or self._names(key)), None)
+        return [key for key in keys if not self.id_text or self._names(key)]
 
     def note_proven(self, secret: str) -> None:
         """Register this connection as the route for calls to the node's agent."""
         self.is_proven = True
-        self.router.remember(self._stream.connection, self.node_key(), secret)
+        self.router.remember(self.connection, self.node_key(), secret)
 
     @override
     def token(self) -> str:
@@ -96,9 +115,9 @@ class RpcCall(Caller):
         return not self._is_write
 
     @override
-    def has_certificate(self) -> bool:
-        # With TLS, no connection is accepted without a certificate.
-        return bool(self.services.config.rpc_tls_cert)
+    def has_agent_certificate(self) -> bool:
+        certificate = self.connection.transport.get_extra_info("peercert")
+        return holder_of(certificate, self.services.config.region) is Holder.AGENT
 
     @override
     def address(self) -> str:

@@ -53,8 +53,8 @@ class RpcClient:
         transport.write(YAMUX)
         return cls(connection)
 
-    async def call(self, method: str, body: object) -> Message:
-        """Return the reply.
+    async def call(self, method: str, body: object, list_key: str = "") -> Message:
+        """Return the reply; with `list_key`, that list of it may have any length.
 
         `RpcError` is an error from the server; after `ConnectionError` the outcome is
         unknown.
@@ -64,7 +64,14 @@ class RpcClient:
         try:
             if opened is not None:
                 await opened.write(CALLS)
-            reply = await messages.call(method, body)
+            if list_key:
+                parts = [
+                    one async for one in messages.call_in_parts(method, body, list_key)
+                ]
+                entries = [entry for one in parts for entry in one.get(list_key) or ()]
+                reply = {**parts[-1], list_key: entries}
+            else:
+                reply = await messages.call(method, body)
         except BaseException:
             messages.close()
             raise

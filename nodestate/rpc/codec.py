@@ -6,13 +6,15 @@ UTF-8. Decoding gives the values that JSON would give, times as RFC 3339 text, s
 """
 
 import struct
-from typing import Any, Final, NoReturn, Protocol
+from collections.abc import AsyncIterator, Iterable, Iterator
+from typing import Any, Final, NamedTuple, NoReturn
 
 import msgpack
 import msgspec
 
-from nodestate.errors import FrameError, RpcError
+from nodestate.errors import FrameError, MessageTooLargeError, RpcError
 from nodestate.model.text import NANOSECONDS, Timestamp, format_rfc3339
+from nodestate.rpc.values import READ_BYTES_MAX, ByteStream, Part, ValueReader, header
 
 # The first byte of a connection or a stream says what follows.
 CALLS: Final = b"\x01"
@@ -20,14 +22,14 @@ TLS: Final = b"\x04"
 STREAMING: Final = b"\x05"
 YAMUX: Final = b"\x06"
 
+CALL_BYTES_MAX: Final = 1 << 20
+"""An agent's call, or one allocation of its report, is cut to this size while it is read."""
 MESSAGE_BYTES_MAX: Final = 4 << 20
+"""Any other message, such as an agent's reply; a larger one is an error."""
 MESSAGE_VALUES_MAX: Final = 250_000
-"""Room for a report on 800 allocations, each with a full history of its task."""
-READ_BYTES_MAX: Final = 64 << 10
+"""Bounds the memory of a decoded message. Real ones have 10 bytes or more per value."""
 VALUE_BYTES: Final = 128
 """About how much memory a decoded value takes, though it may be one byte on the wire."""
-SCANNER_BYTES: Final = 48 << 10
-"""Memory of a `msgpack.Unpacker`; too much to keep one for each idle stream."""
 FLAT_BYTES_MAX: Final = 512
 """Headers, heartbeats and reads are small flat maps, which msgspec reads faster."""
 
@@ -49,6 +51,29 @@ def _encode_time(value: Any) -> bytes:
 encode: Final = msgspec.msgpack.Encoder(enc_hook=_encode_time).encode
 
 
+class LongList(NamedTuple):
+    """A list in a reply whose entries are made only while the reply is being sent."""
+
+    length: int
+    entries: Iterable[object]
+
+
+def encode_in_pieces(message: Message, list_key: str) -> Iterator[bytes]:
+    """Yield a message in pieces of about 64 KiB; `list_key` names its `LongList`."""
+    length, entries = message[list_key]
+    piece = bytearray(header("map", len(message)))
+    for key, value in message.items():
+        if key != list_key:
+            piece += encode(key) + encode(value)
+    piece += encode(list_key) + header("list", length)
+    for entry in entries:
+        piece += encode(entry)
+        if len(piece) >= READ_BYTES_MAX:
+            yield bytes(piece)
+            piece.clear()
+    yield bytes(piece)
+
+
 def _text(raw: bytes) -> str | None:
     if len(raw) == _TIME.size and raw[0] == 1:
         _, seconds, ns, _ = _TIME.unpack(raw)
@@ -61,7 +86,7 @@ def _refuse_extension(*_: object) -> NoReturn:
     raise ValueError("an extension type")
 
 
-def decode(data: bytes | bytearray, *, keeps_bytes: bool = False) -> tuple[Any, int]:
+def decode(data: bytes, *, keeps_bytes: bool = False) -> tuple[Any, int]:
     """Return the decoded value and its number of values; `keeps_bytes` decodes only keys."""
     if len(data) <= FLAT_BYTES_MAX and not keeps_bytes:
         try:
@@ -77,7 +102,9 @@ def decode(data: bytes | bytearray, *, keeps_bytes: bool = False) -> tuple[Any, 
         nonlocal value_count
         value_count += length + 1
         if value_count > MESSAGE_VALUES_MAX:
-            raise FrameError(f"over {MESSAGE_VALUES_MAX} values (MESSAGE_VALUES_MAX)")
+            raise MessageTooLargeError(
+                f"over {MESSAGE_VALUES_MAX} values (MESSAGE_VALUES_MAX)"
+            )
 
     def make_map(raw: dict[bytes, Any]) -> Message:
         count(len(raw))
@@ -109,70 +136,45 @@ def decode(data: bytes | bytearray, *, keeps_bytes: bool = False) -> tuple[Any, 
     return value, value_count
 
 
-class ByteStream(Protocol):
-    """A stream to an agent, direct or through a peer; `ConnectionError` if it breaks."""
-
-    async def read(self, bytes_max: int) -> bytes:
-        """Return some bytes, or `b""` at the end of the stream."""
-
-    async def write(self, data: bytes) -> None: ...
-
-    def hold(self, byte_count: int) -> None:
-        """Set how much memory the reader holds, for the memory budget."""
-
-    def close(self) -> None: ...
-
-
 class MessageStream:
-    """Reads and writes whole messages: one reader and one writer at a time."""
+    """Reads and writes messages: one reader and one writer at a time."""
 
     def __init__(self, stream: ByteStream) -> None:
+        self.reader = ValueReader(stream)
         self._stream = stream
-        self._buffer = bytearray()
-
-    def has_more(self) -> bool:
-        return bool(self._buffer)
 
     async def receive(self, *, keeps_bytes: bool = False) -> Message | None:
         """Return the next message, `None` at the end; `FrameError` if it is malformed."""
-        stream, buffer = self._stream, self._buffer
-        if not buffer:
-            stream.hold(0)
-            buffer += await stream.read(READ_BYTES_MAX)
-            if not buffer:
-                return None
-        length = await self._complete_message()
-        message, value_count = decode(buffer[:length], keeps_bytes=keeps_bytes)
-        stream.hold(len(buffer) + value_count * VALUE_BYTES)
-        del buffer[:length]
+        if not await self.reader.begin():
+            return None
+        encoded = await self.reader.whole(MESSAGE_BYTES_MAX)
+        if encoded is None:
+            raise MessageTooLargeError(
+                f"over {MESSAGE_BYTES_MAX} bytes (MESSAGE_BYTES_MAX)"
+            )
+        return self.decoded(encoded, keeps_bytes=keeps_bytes)
+
+    def decoded(self, encoded: bytes, *, keeps_bytes: bool = False) -> Message:
+        """Decode a message or a part, and count its memory until the next read."""
+        message, value_count = decode(encoded, keeps_bytes=keeps_bytes)
+        held = self.reader.kept_bytes + len(self.reader.buffer) + len(encoded)
+        self._stream.hold(held + value_count * VALUE_BYTES)
         if not isinstance(message, dict | None):
             raise FrameError("a message is not a map")
         return message or {}
 
-    async def _complete_message(self) -> int:
-        """Read until the buffer begins with a whole value, and return its length.
+    async def expect_cut(self) -> Message:
+        """Return the next message, cut to `CALL_BYTES_MAX`."""
+        await self.reader.begin()
+        encoded = await self.reader.cut(CALL_BYTES_MAX)
+        assert encoded is not None, "with this much room a value is cut, not dropped"
+        return self.decoded(encoded)
 
-        Nothing is built meanwhile: five bytes can announce a list of billions.
-        """
-        scanner = msgpack.Unpacker(read_size=1024)
-        scanner.feed(self._buffer)
-        while True:
-            try:
-                scanner.skip()
-            except msgpack.OutOfData:
-                pass
-            except ValueError:
-                raise FrameError("not msgpack") from None
-            else:
-                return int(scanner.tell())
-            if len(self._buffer) >= MESSAGE_BYTES_MAX:
-                raise FrameError(f"over {MESSAGE_BYTES_MAX} bytes (MESSAGE_BYTES_MAX)")
-            self._stream.hold(SCANNER_BYTES + 2 * len(self._buffer))
-            more = await self._stream.read(READ_BYTES_MAX)
-            if not more:
-                raise ConnectionResetError("the stream ended within a message")
-            self._buffer += more
-            scanner.feed(more)
+    async def expect_parts(self, list_key: str, bytes_max: int) -> AsyncIterator[Part]:
+        """Yield the next message in parts; see `ValueReader.parts`."""
+        await self.reader.begin()
+        async for part in self.reader.parts(list_key, bytes_max):
+            yield part
 
     async def expect(self) -> Message:
         """Return the next message; the end of the stream is a `ConnectionError`."""
@@ -199,11 +201,22 @@ class MessageStream:
 
     async def call(self, method: str, body: object) -> Message:
         """Make a call and return its reply; an error reply raises `RpcError`."""
+        await self._begin_call(method, body)
+        return await self.expect()
+
+    async def call_in_parts(
+        self, method: str, body: object, list_key: str
+    ) -> AsyncIterator[Message]:
+        """Make a call whose reply has a list of any length, and yield the reply's parts."""
+        await self._begin_call(method, body)
+        async for part in self.expect_parts(list_key, MESSAGE_BYTES_MAX):
+            yield self.decoded(part.encoded)
+
+    async def _begin_call(self, method: str, body: object) -> None:
         await self.send({"Seq": 1, "ServiceMethod": method}, body)
-        header, reply = await self.expect(), await self.expect()
-        if header.get("Error"):
-            raise RpcError(str(header["Error"]))
-        return reply
+        if error := (await self.expect()).get("Error"):
+            await self.expect()
+            raise RpcError(str(error))
 
     def close(self) -> None:
         self._stream.close()

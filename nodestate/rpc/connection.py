@@ -12,8 +12,14 @@ from nodestate.rpc import yamux
 KEEP_ALIVE_S: Final = 40.0
 """A connection is pinged after this much silence, and closed after twice as much.
 Agents ping every 30 s."""
+RESERVED_STREAMS: Final = 128
+"""Kept free for an agent's heartbeats and reports; see `Connection.is_crowded`."""
 STREAM_BYTES: Final = 4 << 10
 """About how much memory an idle stream and its task take."""
+TOO_MANY_STREAMS: Final = (
+    f"too many streams of one agent: at most {yamux.STREAMS_MAX} (STREAMS_MAX), "
+    f"of which {RESERVED_STREAMS} are reserved"
+)
 
 
 class MemoryBudget:
@@ -59,6 +65,8 @@ class Connection(asyncio.Protocol):
         self.held_bytes = 0
         """Memory held by the readers and writers of its streams."""
         self.is_paused = False
+        self.proven_secret = ""
+        """The node secret that was last accepted on this connection."""
         self._on_stream = on_stream
         self._budget = budget
         self._is_client = is_client
@@ -129,14 +137,19 @@ class Connection(asyncio.Protocol):
         for stream in self.session.streams.values():
             stream.on_change()
 
+    @property
+    def is_crowded(self) -> bool:
+        """Say whether another long-lived stream could keep the agent's own calls out."""
+        return len(self.session.streams) >= yamux.STREAMS_MAX - RESERVED_STREAMS
+
     def open(self) -> "Stream":
         if self.closed.is_set():
             raise ConnectionResetError("the connection has ended")
-        stream = self.session.open()
+        stream = (
+            None if self.is_crowded and not self._is_client else self.session.open()
+        )
         if stream is None:
-            raise TooBusyError(
-                f"too many streams of one agent: at most {yamux.STREAMS_MAX} (STREAMS_MAX)"
-            )
+            raise TooBusyError(TOO_MANY_STREAMS)
         self.flush()
         return Stream(self, stream)
 
@@ -155,7 +168,7 @@ class Connection(asyncio.Protocol):
 
 
 class Stream:
-    """A `codec.ByteStream` in a connection; `on_end` is called when its input ends."""
+    """A `values.ByteStream` in a connection; `on_end` is called when its input ends."""
 
     def __init__(self, connection: Connection, state: yamux.Stream) -> None:
         self.connection = connection

@@ -1,43 +1,73 @@
 """The RPC methods that agents call. Logic shared with HTTP agents is in `calls.agents`."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
+from http import HTTPStatus
+from itertools import starmap
 from typing import Any, Final
 
 from msgspec.structs import replace
 
-from nodestate.acl.permissions import policy_names
+from nodestate.acl.agent_rules import rules_for_agent
+from nodestate.acl.permissions import nodes_with_secret, policy_names
+from nodestate.acl.policies import Policy
 from nodestate.calls import agents
 from nodestate.calls.authorization import make_fresh
-from nodestate.calls.decoding import TEXT_CHARACTERS_MAX, check_sizes, fit
+from nodestate.calls.cutting import (
+    EVENT_CUT,
+    NODE_LIMITS,
+    REGISTRATION_CUT,
+    REPORT_CUT,
+    cut_to_fit,
+    note_cut,
+)
+from nodestate.calls.decoding import OversizeError, check_sizes, fit
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.permissions import ANY_TOKEN, NODE_WRITE
-from nodestate.calls.problems import NO_LEADER
+from nodestate.calls.problems import NO_LEADER, Problem, ProblemError
 from nodestate.calls.waiting import wait_until_past
-from nodestate.errors import NoLeaderError, PermissionDeniedError
+from nodestate.errors import (
+    NoLeaderError,
+    PermissionDeniedError,
+    RequestError,
+    TooBusyError,
+)
 from nodestate.fsm.keys import node_allocations_key
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
+from nodestate.jobspec.agent_support import REVISION
+from nodestate.model.acl import ACLToken
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import AGENT_PREFIX, SetDrain
-from nodestate.model.node import DrainStrategy, NodeStatus, Record
+from nodestate.model.job import Job
+from nodestate.model.node import (
+    NODE_EVENTS_MAX,
+    DrainStrategy,
+    Node,
+    NodeEvent,
+    NodeStatus,
+    Record,
+)
 from nodestate.model.text import NANOSECONDS
 from nodestate.model.versions import DEPLOYMENTS_VERSION
 from nodestate.rpc.call import RpcCall
-from nodestate.rpc.codec import Message, encode
+from nodestate.rpc.codec import CALL_BYTES_MAX, LongList, Message, encode
+from nodestate.rpc.connection import TOO_MANY_STREAMS
 from nodestate.watch import WatchKey, record_key, table_key
 from nodestate.wire.agent_allocation import for_agent
 from nodestate.wire.nodes import (
     EventsSent,
     HeartbeatSent,
+    NodeSent,
     NodeWritten,
     RegistrationSent,
     ServerListed,
 )
-from nodestate.wire.work import ReportSent
+from nodestate.wire.work import AllocationSent, ReportSent
 
-REPORT_CHARACTERS_MAX: Final = 2048
-"""Longer texts are cut, in a report that is large enough to be refused."""
-REPORT_DEPTH_MAX: Final = 8
-"""How deep in a report its texts stand: the details of a task's event."""
+CUT_WHILE_READ: Final = f"over {CALL_BYTES_MAX} bytes (CALL_BYTES_MAX)"
+UNREADABLE: Final = "a value of the wrong type or out of range"
+NO_AGENT_CERTIFICATE: Final = (
+    "Permission denied: a new node needs a certificate for client.{}.nomad"
+)
 
 
 class Arguments(Record, frozen=True, kw_only=True):
@@ -59,13 +89,22 @@ async def ping(_: RpcCall) -> Message:
 
 
 async def register(call: RpcCall) -> Message:
-    sent = fit(call.body, RegistrationSent).node
+    sent, cut = fit(call.body, RegistrationSent).node, {}
     if sent is not None and sent.id:
         call.id_text = sent.id
+        await _check_certificate(call)
         known = call.services.view.state().node(call.node_key())
         if known is not None and known.status is NodeStatus.READY:
             # A restarted agent says `initializing`, but its tasks have run all the time.
             sent = replace(sent, status=known.status.value)
+        sent = _with_revision(sent, call.body.get("Node"))
+        if call.was_cut:
+            cut = {"reason": CUT_WHILE_READ}
+        try:
+            agents.check_node_sizes(sent)
+        except OversizeError as error:
+            sent = _cut_node(sent, known)
+            cut = {"field": error.where, "reason": error.reason}
     await call.wait_for_leader()
     if call.services.view.state().version < DEPLOYMENTS_VERSION:
         # A new or half-upgraded cluster cannot store the node's networks yet.
@@ -73,7 +112,68 @@ async def register(call: RpcCall) -> Message:
     written = await agents.register(call, sent)
     assert sent is not None
     call.note_proven(sent.secret_id)
+    if cut:
+        await note_cut(call, agents.proof(call, sent.secret_id), REGISTRATION_CUT, cut)
     return _node_reply(call, written)
+
+
+async def _check_certificate(call: RpcCall) -> None:
+    """With TLS, let a new node join only by an agent's certificate.
+
+    A registered node proves itself by its secret, and is only warned of: earlier releases
+    let it join with any certificate of the CA.
+    """
+    backend = call.services
+    if not backend.config.rpc_tls_cert or call.has_agent_certificate():
+        return
+    await make_fresh(call)
+    state, key = backend.view.state(), call.node_key()
+    if state.node(key) is None:
+        text = NO_AGENT_CERTIFICATE.format(backend.config.region)
+        raise ProblemError(Problem(HTTPStatus.FORBIDDEN, text))
+    if key in nodes_with_secret(state, call.token()):
+        backend.logger.warning(
+            "node has no agent's certificate, and could not join again after a purge",
+            node_id=state.nodes[key].id,
+        )
+
+
+def _with_revision(sent: NodeSent, fields: object) -> NodeSent:
+    """Give Nomad's agent the attribute that `is_nomad_agent` looks for, if it lacks it.
+
+    Only official builds report a revision. But every build sends all fields of its node,
+    even `CreateIndex`, which simulated nodes leave out.
+    """
+    is_nomad = isinstance(fields, dict) and "CreateIndex" in fields
+    if not is_nomad or not sent.attributes or REVISION in sent.attributes:
+        return sent
+    return replace(sent, attributes={**sent.attributes, REVISION: "unknown"})
+
+
+def _cut_node(sent: NodeSent, known: Node | None) -> NodeSent:
+    """Cut a node to the limits; the keys that it has had so far are the last to go."""
+
+    def in_order(texts: dict[str, str] | None, had: Container[str]) -> Any:
+        pairs = sorted((texts or {}).items(), key=lambda one: (one[0] not in had, one))
+        return dict(pairs) or None
+
+    def with_short_devices(resources: Any) -> Any:
+        if resources is None or not resources.networks:
+            return resources
+        networks = [
+            cut_to_fit(one, NODE_LIMITS, ("device",)) for one in resources.networks
+        ]
+        return replace(resources, networks=networks)
+
+    known = known or Node()
+    ordered = replace(
+        sent,
+        attributes=in_order(sent.attributes, {REVISION, *(known.attributes or ())}),
+        meta=in_order(sent.meta, known.meta or ()),
+        resources=with_short_devices(sent.resources),
+        node_resources=with_short_devices(sent.node_resources),
+    )
+    return cut_to_fit(ordered, NODE_LIMITS, agents.NAMES)
 
 
 async def update_status(call: RpcCall) -> Message:
@@ -106,18 +206,37 @@ def _node_reply(call: RpcCall, written: NodeWritten) -> Message:
 
 
 async def emit_events(call: RpcCall) -> Message:
-    await call.authenticate()
+    """Take the events that a node keeps, the newest ones; cut or drop each on its own."""
     by_node = call.body.get("NodeEvents")
-    own = by_node.get(call.id_text) if isinstance(by_node, dict) else None
-    emitted = await agents.emit_events(call, fit({"NodeEvents": own}, EventsSent))
-    return {"Index": emitted.index}
+    by_node = by_node if isinstance(by_node, dict) else {}
+    await call.authenticate(next(iter(by_node), None))
+    own = by_node.get(call.id_text)
+    if not own or not isinstance(own, list):
+        raise RequestError(agents.NO_EVENTS)
+    events, reason, index = [], CUT_WHILE_READ if call.was_cut else "", 0
+    for fields in own[-NODE_EVENTS_MAX:]:
+        try:
+            event = fit(fields, NodeEvent)
+        except RequestError:
+            reason = UNREADABLE
+            continue
+        try:
+            check_sizes(event, "NodeEvents")
+        except OversizeError as error:
+            event, reason = cut_to_fit(event, NODE_LIMITS), error.reason
+        events.append(event)
+    if events:
+        index = (await agents.emit_events(call, EventsSent(node_events=events))).index
+    if reason:
+        await note_cut(call, agents.proof(call, ""), EVENT_CUT, {"reason": reason})
+    return {"Index": index}
 
 
 async def update_drain(call: RpcCall) -> Message:
     """Drain the caller's own node, as `drain_on_shutdown` asks."""
     sent = fit(call.body, Arguments)
     check_sizes(sent, "Drain")
-    key, wanted = await call.authenticate(), sent.drain_strategy
+    (key, *_), wanted = await call.authenticate(), sent.drain_strategy
     if wanted is None:
         # An agent may not cancel a drain: an operator may have started it.
         raise PermissionDeniedError(NODE_WRITE.name)
@@ -188,7 +307,7 @@ async def _read(
 
 
 async def get_client_allocs(call: RpcCall) -> Message:
-    key = await call.authenticate()
+    key, *_ = await call.authenticate()
     state, reply = await _read(
         call,
         node_allocations_key(key),
@@ -202,25 +321,35 @@ async def get_client_allocs(call: RpcCall) -> Message:
 
 
 async def get_allocs(call: RpcCall) -> Message:
-    """Return allocations in full. If one is missing from the reply, the agent asks again."""
+    """Return allocations in full, each encoded only when the stream has room for it.
+
+    An agent asks for all that it lacks in one call, and applies none until it has them all.
+    """
     wanted = set(fit(call.body, Arguments).alloc_ids or ())
-    key = await call.authenticate()
+    keys = await call.authenticate()
     state, reply = await _read(
         call,
         table_key(ALLOCATIONS),
         lambda state: state.table_index(ALLOCATIONS),
         is_confirmed=False,
     )
-    found = [
-        _whole(state, one) for one in state.allocations_on(key) if one.id in wanted
-    ]
-    return {**reply, "Allocs": found}
+    found = [one for key in keys for one in state.allocations_on(key)]
+    if call.was_cut:
+        # Not all of the ids were read: send every allocation of the node that they are on.
+        asking = {one.node_key for one in found if one.id in wanted}
+        wanted = {one.id for one in found if one.node_key in asking}
+    # The state changes while the reply is sent, so its records are picked now.
+    picked = [_as_listed(state, one) for one in found if one.id in wanted]
+    return {**reply, "Allocs": LongList(len(picked), starmap(for_agent, picked))}
 
 
 async def get_alloc(call: RpcCall) -> Message:
     """Read an allocation of any node: an agent waits until a predecessor has ended."""
     id_ = call.text("AllocID")
     await call.authenticate()
+    if call.connection.is_crowded and call.body.get("MinQueryIndex"):
+        # Each wait takes a stream. The agent asks again in half a minute.
+        raise TooBusyError(TOO_MANY_STREAMS)
     state, reply = await _read(
         call,
         record_key(ALLOCATIONS, id_),
@@ -228,45 +357,48 @@ async def get_alloc(call: RpcCall) -> Message:
     )
     found = state.allocations.get(id_)
     # Answer nil for a missing allocation: 1.6 agents retry an error for ever.
-    return {**reply, "Alloc": None if found is None else _whole(state, found)}
+    whole = None if found is None else for_agent(*_as_listed(state, found))
+    return {**reply, "Alloc": whole}
 
 
-def _whole(state: State, allocation: Allocation) -> Message:
+def _as_listed(state: State, allocation: Allocation) -> tuple[Allocation, Job]:
+    """Return an allocation with the index that its agent was told, and its job."""
     job = state.job_of(allocation)
     assert job is not None, "an allocation without its job crashes the agent"
     index = allocation.alloc_modify_index + state.agent_index_offset
-    return for_agent(replace(allocation, alloc_modify_index=index), job)
+    return replace(allocation, alloc_modify_index=index), job
 
 
 async def update_alloc(call: RpcCall) -> Message:
-    """Take a report, without what would have it refused.
-
-    An agent sends a refused report again for ever, with all later news in it: one long error
-    message would hide all allocations of its node.
-    """
-    await call.authenticate()
+    """Take a report, or a part of a long one; no allocation in it keeps another out."""
+    given = call.body.get("Alloc")
+    records = (
+        [one for one in given if isinstance(one, dict)]
+        if isinstance(given, list)
+        else []
+    )
+    await call.authenticate(records[0].get("NodeID") if records else None)
+    cut = {"reason": CUT_WHILE_READ} if call.was_cut else {}
+    usable = []
+    for fields in records:
+        id_, status = fields.get("ID"), fields.get("ClientStatus")
+        if not id_ or not isinstance(id_, str) or status not in agents.REPORTABLE:
+            continue
+        try:
+            usable.append(fit(fields, AllocationSent))
+        except RequestError:
+            usable.append(AllocationSent(id=id_, client_status=status))
+            cut = {"allocation_id": id_[: agents.SHOWN_MAX], "reason": UNREADABLE}
     byte_count = len(encode(call.body))
-    is_short = byte_count <= TEXT_CHARACTERS_MAX
-    body = call.body if is_short else _clipped(call.body, REPORT_DEPTH_MAX)
-    sent = fit(body, ReportSent)
-    usable = [one for one in sent.alloc or () if one.client_status in agents.REPORTABLE]
     index, step = 0, agents.ALLOCATIONS_PER_REPORT_MAX
     for start in range(0, len(usable), step):
-        part = replace(sent, alloc=usable[start : start + step])
-        index = await call.reports.submit(
-            call, agents.report_of(call, part), byte_count
-        )
+        sent = ReportSent(alloc=usable[start : start + step])
+        report, oversize = agents.report_of(call, sent)
+        index = await call.reports.submit(call, report, byte_count)
+        cut = oversize or cut
+    if cut:
+        await note_cut(call, agents.proof(call, ""), REPORT_CUT, cut)
     return {"Index": index}
-
-
-def _clipped(value: Any, depth: int) -> Any:
-    if isinstance(value, str):
-        return value[:REPORT_CHARACTERS_MAX]
-    if depth and isinstance(value, dict):
-        return {key: _clipped(one, depth - 1) for key, one in value.items()}
-    if depth and isinstance(value, list):
-        return [_clipped(one, depth - 1) for one in value]
-    return value
 
 
 async def ignore_services(call: RpcCall) -> Message:
@@ -278,23 +410,33 @@ async def ignore_services(call: RpcCall) -> Message:
 # Tokens, for agents that enforce ACLs on their own HTTP port
 
 
-async def _identify(call: RpcCall) -> tuple[State, list[str]]:
-    """Return the state, and the policy names of the call's token and of its roles."""
+async def _identify(call: RpcCall) -> ACLToken | None:
+    """Return the call's token, `None` if it is unknown, expired or unusable.
+
+    That must not be an error: on any error, an agent goes on with what it has cached.
+    """
     await make_fresh(call)
     if call.services.config.acl_enabled:
-        call.permit(ANY_TOKEN)
-    state = call.services.view.state()
-    return state, policy_names(state, call.identity().token)
+        try:
+            call.permit(ANY_TOKEN)
+        except ProblemError:
+            call.status = HTTPStatus.FORBIDDEN
+            return None
+    return call.identity().token
 
 
 async def who_am_i(call: RpcCall) -> Message:
-    _, names = await _identify(call)
-    token = call.identity().token
+    """Return the token, with its roles' policies as its own: the agent caches no role."""
+    token = await _identify(call)
+    if token is None:
+        return {
+            "Identity": {"ACLToken": None}
+        }  # a nil `Identity` would crash the agent
     shown = {
         "AccessorID": token.accessor_id,
         "ExpirationTime": token.expiration_time if token.expiration_time.ns else None,
         "Name": token.name,
-        "Policies": names,
+        "Policies": policy_names(call.services.view.state(), token),
         # The agent sent this secret itself, and uses it to fetch the policies.
         "SecretID": call.token(),
         "Type": token.type,
@@ -303,11 +445,21 @@ async def who_am_i(call: RpcCall) -> Message:
 
 
 async def get_policies(call: RpcCall) -> Message:
+    """Return those of the wanted policies that the token has now."""
     wanted = set(fit(call.body, Arguments).names or ())
-    state, names = await _identify(call)
-    return {
-        "Policies": {name: state.acl_policies[name] for name in names if name in wanted}
-    }
+    token = await _identify(call)
+    state, found = call.services.view.state(), {}
+    for name in wanted.intersection(policy_names(state, token) if token else ()):
+        record = state.acl_policies[name]
+        policy = call.services.resolver.parsed(record)
+        assert isinstance(policy, Policy), "a token with an unusable policy is refused"
+        found[name] = {
+            # Agents cache compiled rules by name and index, which a restore may reuse.
+            "ModifyIndex": record.modify_index + state.agent_index_offset,
+            "Name": name,
+            "Rules": rules_for_agent(policy),
+        }
+    return {"Policies": found}
 
 
 ENDPOINTS: Final[dict[str, Callable[[RpcCall], Awaitable[Message]]]] = {

@@ -60,7 +60,8 @@ class ReportBatcher:
         services = call.services
         try:
             try:
-                await asyncio.sleep(BATCH_S)
+                if batch.byte_count < BATCH_BYTES_MAX:
+                    await asyncio.sleep(BATCH_S)
             finally:
                 if self._open is batch:
                     self._open = None

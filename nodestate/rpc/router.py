@@ -1,17 +1,19 @@
 """Routes calls from any server to a node's agent, over the agent's own connection."""
 
 import asyncio
+from collections.abc import AsyncGenerator
 from contextlib import ExitStack, suppress
-from typing import Final
+from typing import Any, Final
 
 from nodestate.config.settings import is_loopback
 from nodestate.errors import NoPathError, RpcError
 from nodestate.model.acl import secret_digest
 from nodestate.model.node import NodeKey
 from nodestate.ports import Leadership, StateView
-from nodestate.rpc.codec import CALLS, STREAMING, ByteStream, Message, MessageStream
+from nodestate.rpc.codec import CALLS, STREAMING, Message, MessageStream
 from nodestate.rpc.connection import Connection, Stream
 from nodestate.rpc.tunnels import Tunnels
+from nodestate.rpc.values import ByteStream
 
 ACKNOWLEDGE_S_MAX: Final = 3.0
 """How long an agent may take to accept a stream: its machine may be gone unnoticed."""
@@ -59,6 +61,7 @@ class Router:
         self.forget(connection)
         if not connection.closed.is_set():
             self._nodes[connection] = key
+            connection.proven_secret = secret
             self._connections.setdefault(key, {})[connection] = secret_digest(secret)
 
     def forget(self, connection: Connection) -> None:
@@ -73,6 +76,20 @@ class Router:
         try:
             await stream.write(CALLS)
             return await MessageStream(stream).call(method, body)
+        finally:
+            stream.close()
+
+    async def call_for_list(
+        self, key: NodeKey, method: str, body: Message, list_key: str
+    ) -> AsyncGenerator[list[Any], None]:
+        stream = await self._open(key)
+        try:
+            await stream.write(CALLS)
+            async for part in MessageStream(stream).call_in_parts(
+                method, body, list_key
+            ):
+                if isinstance(entries := part.get(list_key), list) and entries:
+                    yield entries
         finally:
             stream.close()
 

@@ -1,6 +1,7 @@
 """Answers the calls on an agent's streams: dispatch, errors, audit and metrics."""
 
 import asyncio
+from collections.abc import Iterable
 from http import HTTPStatus
 from typing import Final
 
@@ -18,7 +19,17 @@ from nodestate.calls.waiting import is_fresh
 from nodestate.errors import FrameError, NodestateError, NoLeaderError, RequestError
 from nodestate.model.command import AGENT_PREFIX, ANONYMOUS
 from nodestate.rpc.call import RpcCall
-from nodestate.rpc.codec import CALLS, STREAMING, Message, MessageStream, encode
+from nodestate.rpc.codec import (
+    CALL_BYTES_MAX,
+    CALLS,
+    MESSAGE_BYTES_MAX,
+    STREAMING,
+    LongList,
+    Message,
+    MessageStream,
+    encode,
+    encode_in_pieces,
+)
 from nodestate.rpc.connection import Stream
 from nodestate.rpc.endpoints import ENDPOINTS, WRITES
 from nodestate.rpc.reports import ReportBatcher
@@ -30,8 +41,16 @@ UNKNOWN_METHOD: Final = (
     'Unknown rpc method: "{}"; this port serves what agents need to run work, '
     "so point commands at a server's HTTP address"
 )
-_NO_BODY: Final = encode({})
+UPDATE_ALLOC: Final = "Node.UpdateAlloc"
+SEND_AGAIN: Final = (
+    f"a report of over {MESSAGE_BYTES_MAX} bytes was the first call of its connection; "
+    "send it again"
+)
+_NO_BODY: Final = (encode({}),)
 """The body of an error reply: without a body the agent would wait for ever."""
+
+_Answer = tuple[str, Iterable[bytes]]
+"""The error, empty for none, and the pieces of the encoded reply."""
 
 
 class RpcServer:
@@ -74,7 +93,7 @@ class RpcServer:
             if kind == CALLS:
                 while True:
                     await self._serve_call(stream, messages)
-                    if messages.has_more():
+                    if messages.reader.buffer:
                         # Pipelined calls must not hold up the event loop.
                         await asyncio.sleep(0)
             elif kind == STREAMING:
@@ -98,27 +117,76 @@ class RpcServer:
         method, sequence = _method(header.get("ServiceMethod")), header.get("Seq", 0)
         if not isinstance(sequence, int):
             raise FrameError("a call has no sequence number")
-        header = {"Error": "", "Seq": sequence, "ServiceMethod": method}
-        body = await messages.expect()
-        if method in ENDPOINTS:
-            header["Error"], reply = await self._answer(stream, method, body)
+        if method == UPDATE_ALLOC:
+            error, pieces = await self._answer_report(stream, messages)
         else:
-            header["Error"], reply = UNKNOWN_METHOD.format(method), _NO_BODY
-        await stream.write(encode(header) + reply)
+            body = await messages.expect_cut()
+            was_cut = messages.reader.was_cut
+            error, pieces = await self._answer(stream, method, body, was_cut=was_cut)
+        start = encode({"Error": error, "Seq": sequence, "ServiceMethod": method})
+        for piece in pieces:
+            await stream.write(start + piece)
+            start = b""
+
+    async def _answer_report(self, stream: Stream, messages: MessageStream) -> _Answer:
+        """Take a report of any length, each of its parts as a call of its own.
+
+        Go sorts the fields of a call, so the secret comes after the allocations. The earlier
+        parts go by the secret that was accepted on this connection before. Without one they
+        are kept, up to a limit: then the agent has to send its report once more.
+        """
+        reader, secret = messages.reader, stream.connection.proven_secret
+        kept: list[tuple[bytes, bool]] = []
+        error = ""
+        async for encoded, is_last in messages.expect_parts("Alloc", CALL_BYTES_MAX):
+            if is_last:
+                break
+            if secret and not error:
+                body = {**messages.decoded(encoded), "AuthToken": secret}
+                error, _ = await self._answer(
+                    stream, UPDATE_ALLOC, body, was_cut=reader.was_cut
+                )
+            elif reader.kept_bytes > MESSAGE_BYTES_MAX:
+                error = SEND_AGAIN
+            elif not error:
+                kept.append((encoded, reader.was_cut))
+                reader.kept_bytes += len(encoded)
+        last = messages.decoded(encoded)
+        for encoded, was_cut in kept:
+            if not error:
+                body = last | messages.decoded(encoded)
+                error, _ = await self._answer(
+                    stream, UPDATE_ALLOC, body, was_cut=was_cut
+                )
+        # Also after an error: this part proves the connection for the next attempt.
+        answer = await self._answer(stream, UPDATE_ALLOC, last, was_cut=reader.was_cut)
+        return (error, _NO_BODY) if error else answer
 
     async def _answer(
-        self, stream: Stream, method: str, body: Message
-    ) -> tuple[str, bytes]:
-        """Return the error, "" for none, and the encoded reply."""
+        self, stream: Stream, method: str, body: Message, *, was_cut: bool
+    ) -> _Answer:
+        if method not in ENDPOINTS:
+            return UNKNOWN_METHOD.format(method), _NO_BODY
         backend, is_write = self._backend, method in WRITES
         call = RpcCall(
-            backend, self.router, self._reports, stream, body, is_write=is_write
+            backend,
+            self.router,
+            self._reports,
+            stream,
+            body,
+            is_write=is_write,
+            was_cut=was_cut,
         )
-        problem, encoded, index = None, _NO_BODY, 0
+        pieces: Iterable[bytes] = _NO_BODY
+        problem, index = None, 0
         try:
             self._admit(body, is_write=is_write)
             reply = await ENDPOINTS[method](call)
-            encoded, index = encode(reply), reply.get("Index", 0)
+            index = reply.get("Index", 0)
+            if isinstance(reply.get("Allocs"), LongList):
+                pieces = encode_in_pieces(reply, "Allocs")
+            else:
+                pieces = (encode(reply),)
         except ConnectionError:
             # A blocking call was abandoned: see `RpcCall.is_gone`.
             problem = Problem(HTTPStatus.SERVICE_UNAVAILABLE, NO_LEADER)
@@ -128,7 +196,7 @@ class RpcServer:
             )
             if problem is INTERNAL:
                 backend.logger.exception("call failed", method=method)
-        status = HTTPStatus.OK if problem is None else problem.status
+        status = call.status if problem is None else problem.status
         audit = backend.audit
         if audit is not None and audit.takes(Audit.WRITES, status, is_write=is_write):
             audit.take(_audit_entry(call, method, status, index))
@@ -136,9 +204,9 @@ class RpcServer:
                 await audit.wait_until_written()
         self._latency.observe(backend.clock.monotonic_s() - call.started_at_s, method)
         if problem is None:
-            return "", encoded
+            return "", pieces
         self._errors.add(1.0, method)
-        return problem.text, encoded
+        return problem.text, pieces
 
     def _admit(self, body: Message, *, is_write: bool) -> None:
         backend = self._backend

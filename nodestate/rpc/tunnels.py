@@ -17,7 +17,7 @@ from nodestate.clock import Clock, IdSource, Timer
 from nodestate.errors import NodestateError, TooBusyError
 from nodestate.model.node import NodeKey
 from nodestate.ports import Spawner
-from nodestate.rpc.codec import READ_BYTES_MAX, ByteStream
+from nodestate.rpc.values import READ_BYTES_MAX, ByteStream
 
 TUNNELS_MAX: Final = 256
 """Tunnels that one server keeps open for its peers."""
@@ -156,7 +156,7 @@ class Tunnels:
 
 
 class Tunnel:
-    """`codec.ByteStream` through a peer."""
+    """A `values.ByteStream` through a peer."""
 
     def __init__(self, tunnels: Tunnels, peer_id: str, tunnel_id: str) -> None:
         self.peer_id = peer_id

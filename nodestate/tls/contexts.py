@@ -9,9 +9,10 @@ import contextlib
 import os
 import ssl
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from enum import Enum
 from pathlib import Path
-from typing import Final, NamedTuple, cast
+from typing import Any, Final, NamedTuple, cast
 
 from nodestate.client_tls import no_password, reason_of
 from nodestate.config.settings import PEER_DOMAIN, ServerConfig, peer_dns_name
@@ -91,6 +92,36 @@ def rpc_context(settings: ServerConfig) -> ssl.SSLContext | None:
     _load_own(context, settings, "rpc_tls_cert", "rpc_tls_key")
     _trust_file(context, settings, "rpc_tls_ca")
     return context
+
+
+class Holder(Enum):
+    """Whom a client's certificate is for, going by its names."""
+
+    AGENT = "an agent or a server of this region"
+    OTHER = "the command line, another region, or no certificate at all"
+    UNNAMED = "none of its names is of the form ROLE.REGION.nomad or .nodestate"
+
+
+def holder_of(certificate: Mapping[str, Any] | None, region: str) -> Holder:
+    """Classify a verified certificate; as in Nomad, its common name counts as a name."""
+    if not certificate:
+        return Holder.OTHER
+    subject = [pair for part in certificate.get("subject", ()) for pair in part]
+    names = {
+        name
+        for kind, name in (*subject, *certificate.get("subjectAltName", ()))
+        if kind in ("commonName", "DNS")
+    }
+    of_agents = (
+        f"client.{region}.nomad",
+        f"server.{region}.nomad",
+        f"client.{region}.nodestate",
+    )
+    of_peers = f".{region}.{PEER_DOMAIN}"
+    if any(name in of_agents or name.endswith(of_peers) for name in names):
+        return Holder.AGENT
+    has_role = any(name.endswith((".nomad", ".nodestate")) for name in names)
+    return Holder.OTHER if has_role else Holder.UNNAMED
 
 
 def certificate_expires_at_s(settings: ServerConfig, setting: str) -> float:

@@ -5,8 +5,9 @@ or a task's `LogConfig`, and one value that does not fit its Go type makes it re
 allocation of the reply. So nothing that a user wrote goes out unchecked.
 """
 
+from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -14,6 +15,7 @@ from typing_extensions import override
 
 from nodestate.jobspec.agent_support import why_unsupported
 from nodestate.jobspec.task_blocks import (
+    JobService,
     artifacts_of,
     mounts_of,
     services_of,
@@ -35,18 +37,27 @@ _NOT_IN_NOMAD: Final = (
     "JobType", "JobPriority", "NodeKey", "JobCreateIndex", "JobVersion", "JobModifyIndex",
 )  # fmt: skip
 
+T = TypeVar("T")
+
 
 def for_agent(allocation: Allocation, job: Job) -> dict[str, Any]:
     """Return the allocation, with the version of the job that it runs, for the codec.
 
-    The job is sent with the allocation's own task group only.
+    The job is sent with the allocation's own task group only, and never without it: an
+    agent crashes when it stops such an allocation, or looks for its predecessor.
     """
     resources = allocation.allocated_resources
     total = legacy_sum(resources)
     sent = _fields(allocation)
     for name in _NOT_IN_NOMAD:
         sent.pop(name, None)
-    sent["Job"] = _job(_Same(job), allocation.task_group)
+    sent["Job"], is_supported = _job(_Same(job), allocation.task_group)
+    states = (allocation.task_states or {}).values()
+    if not is_supported and not any(state.started_at.ns for state in states):
+        # The scheduler places no unsupported group here. If one is here all the same, it
+        # must not start: an agent fails an allocation whose tasks have no resources.
+        resources = replace(resources, tasks={})
+        sent["AllocatedResources"] = resources
     # Reschedule delays are computed, and may exceed 64 bits. All other numbers were
     # range-checked when they came in, or are sums that fit on a node.
     sent["RescheduleTracker"] = _plain(allocation.reschedule_tracker)
@@ -79,18 +90,15 @@ class _Same:
 
 
 @lru_cache(maxsize=JOBS_KEPT_MAX)
-def _job(key: _Same, group_name: str) -> dict[str, Any]:
+def _job(key: _Same, group_name: str) -> tuple[dict[str, Any], bool]:
+    """Return the job with one group, and whether agents can run that group."""
     job = key.job
-    group = job.group(group_name)
-    groups: tuple[TaskGroup, ...] = ()
-    # The scheduler places no unsupported group here. If one is here all the same, it is
-    # left out: the agent then reports this allocation as failed, and runs its others.
-    if group is not None and not why_unsupported(job, group):
-        groups = (_group(job, group),)
+    group = job.group(group_name) or TaskGroup(name=group_name)
+    is_supported = not why_unsupported(job, group)
     # Agents read no affinities and spreads, and decode their weights into 8 bits.
     job = replace(
         job,
-        task_groups=groups,
+        task_groups=(_group(job, group),),
         affinities=None,
         spreads=None,
         explicit_update=msgspec.UNSET,
@@ -98,7 +106,7 @@ def _job(key: _Same, group_name: str) -> dict[str, Any]:
     sent: dict[str, Any] = _plain(job)
     for each in sent["TaskGroups"]:
         each["Consul"] = {"Namespace": ""}
-    return sent
+    return sent, is_supported
 
 
 def _group(job: Job, group: TaskGroup) -> TaskGroup:
@@ -106,7 +114,7 @@ def _group(job: Job, group: TaskGroup) -> TaskGroup:
     return replace(
         group,
         tasks=tuple(_task(job, group, task) for task in group.tasks),
-        services=services_of(job, group, None) or None,
+        services=_services(job, group, None),
         max_client_disconnect=disconnect.lost_after or None,
         stop_after_client_disconnect=disconnect.stop_on_client_after,
         affinities=None,
@@ -126,14 +134,30 @@ def _task(job: Job, group: TaskGroup, task: Task) -> Task:
         task,
         log_config=logs,
         restart_policy=task.restart_policy or group.restart_policy,
-        services=services_of(job, group, task) or None,
-        templates=templates_of(task) or None,
-        artifacts=artifacts_of(task) or None,
-        volume_mounts=mounts_of(task) or None,
+        config=task.config if isinstance(task.config, dict) else None,
+        services=_services(job, group, task),
+        templates=_readable(lambda: templates_of(task)),
+        artifacts=_readable(lambda: artifacts_of(task)),
+        volume_mounts=_readable(lambda: mounts_of(task)),
+        vault=None,
         affinities=None,
         dispatch_payload=None,
         identity=None,
     )
+
+
+def _services(job: Job, group: TaskGroup, task: Task | None) -> list[JobService] | None:
+    return _readable(
+        lambda: [replace(one, connect=None) for one in services_of(job, group, task)]
+    )
+
+
+def _readable(read_blocks: Callable[[], list[T]]) -> list[T] | None:
+    """Return blocks of one kind; an unsupported group goes without those of a wrong type."""
+    try:
+        return read_blocks() or None
+    except msgspec.ValidationError:
+        return None
 
 
 def _plain(value: Any) -> Any:

@@ -103,7 +103,7 @@ class FakeClient:
         self.cluster.statuses[node_id] = status or "ready"
         return NodeWritten(heartbeat_ttl=TTL_S * 1_000_000_000)
 
-    def allocations(self, node_id, secret_id, kind, query=NOW):
+    def allocations(self, node_id, secret_id, kind, query=NOW, **_):
         async def ask(query):
             self._ask()
             if query.index:

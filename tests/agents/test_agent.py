@@ -307,7 +307,7 @@ async def test_a_server_that_lags_costs_no_task():
     async with world.running():
         world.cluster.add(world.node_id, kind="service")
         await world.clock.step(30)
-        world.client.allocations = lambda *asked: (
+        world.client.allocations = lambda *asked, **_: (
             current if asked[-1].consistent else lagging
         )(*asked)
         await world.clock.step(200)

@@ -298,6 +298,9 @@ class QuietAgents:
     async def call(self, key, method, body):
         return {}
 
+    async def call_for_list(self, key, method, body, list_key):
+        yield []
+
     async def open(self, key, method, body):
         raise NoPathError
 

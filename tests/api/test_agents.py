@@ -741,67 +741,86 @@ async def test_the_secret_may_be_the_token(working):
     assert SECRET.encode() not in repr(working.proposer.commands).encode()
 
 
-@pytest.mark.parametrize(
-    ("limit", "text"),
-    [
-        ("ALLOCATIONS_PER_REPORT_MAX", "the number of Alloc is over its limit of 1"),
-        ("TASKS_PER_ALLOCATION_MAX", "the number of TaskStates is over its limit of 1"),
-    ],
-)
-async def test_a_report_has_limits(working, monkeypatch, limit, text):
-    monkeypatch.setattr(agent_calls, limit, 1)
-    states = {"a": {"State": "running"}, "b": {"State": "running"}}
-    first, second = placed(working)
+async def test_a_report_has_a_limit(working, monkeypatch):
+    monkeypatch.setattr(agent_calls, "ALLOCATIONS_PER_REPORT_MAX", 1)
 
-    sent = [said(first, TaskStates=states)]
-    if limit == "ALLOCATIONS_PER_REPORT_MAX":
-        sent = [said(first), said(second)]
-    answer = await send(working, *sent)
+    answer = await send(working, *map(said, placed(working)))
 
-    assert (answer.status, answer.text[: len(text)]) == (413, text)
+    assert answer.status == 413
+    assert answer.text.startswith("the number of Alloc is over its limit of 1")
 
 
 def in_event(**fields):
     return {"TaskStates": {"web": {"Events": [fields]}}}
 
 
+async def cuts(api):
+    events = (await api.read())["Events"]
+    return [one["Details"] for one in events if one["Message"].endswith("was cut")]
+
+
 @pytest.mark.parametrize(
-    ("make", "where", "limit"),
+    ("make", "limit"),
     [
-        (lambda text: {"ClientDescription": text}, "ClientDescription", 16_384),
-        (lambda text: {"TaskStates": {text: {}}}, "TaskStates", 16_384),
-        (
-            lambda text: in_event(DisplayMessage=text),
-            "TaskStates.web.Events[0].DisplayMessage",
-            16_384,
-        ),
+        (lambda text: {"ClientDescription": text}, 16_384),
+        (lambda text: {"TaskStates": {text: {}}}, 16_384),
+        (lambda text: in_event(DisplayMessage=text), 16_384),
         (
             lambda text: in_event(
                 Details=dict.fromkeys(map(str, range(len(text))), "")
             ),
-            "TaskStates.web.Events[0].Details",
             1000,
         ),
     ],
     ids=["description", "task", "message", "entries"],
 )
-async def test_what_is_said_of_an_allocation_has_a_size(working, make, where, limit):
+async def test_an_oversized_allocation_is_cut_and_the_node_says_so(
+    working, make, limit
+):
+    id_, other = placed(working)
+    await reported(working, said(id_, **make("a" * limit)))
+    assert await cuts(working) == []
+
+    await reported(working, said(id_, "failed", **make("a" * (limit + 1))), said(other))
+
+    stored = working.replica.state().allocations
+    assert [stored[one].client_status for one in (id_, other)] == ["failed", "running"]
+    (details,) = await cuts(working)
+    assert details["allocation_id"] == id_
+    assert details["reason"].startswith(f"found {limit + 1} ")
+
+
+async def test_old_task_events_are_cut_before_any_task(working):
+    events = [{"Time": number} for number in range(10)]
+    states = {f"t{number}": {"Events": events} for number in range(257)}
     id_ = placed(working)[0]
 
-    within = await send(working, said(id_, **make("a" * limit)))
-    beyond = await send(working, said(id_, **make("a" * (limit + 1))))
+    await reported(working, said(id_, TaskStates=states))
 
-    assert (within.status, beyond.status) == (200, 400)
-    assert f"request body at Alloc[0].{where}: found {limit + 1} " in beyond.text
+    kept = working.replica.state().allocations[id_].task_states
+    assert len(kept) == 257
+    assert [one.time for one in kept["t256"].events] == [7, 8, 9]
 
 
-async def test_an_allocation_has_a_size_as_a_whole(working):
-    states = {f"t{number}": {"Events": [{}] * 10} for number in range(200)}
+async def test_cutting_keeps_the_task_that_failed(working):
+    states = {f"t{number}": {"State": "dead"} for number in range(1000)}
+    states["last"] = {"State": "dead", "Failed": True}
+    id_ = placed(working)[0]
 
-    answer = await send(working, said(placed(working)[0], TaskStates=states))
+    await reported(working, said(id_, "failed", TaskStates=states))
 
-    assert answer.status == 400
-    assert "request body at Alloc[0]: found " in answer.text
+    assert not working.replica.state().allocations[id_].is_successful
+
+
+async def test_a_node_is_told_of_cuts_once_an_hour(working):
+    long = said(placed(working)[0], ClientDescription="x" * 20_000)
+
+    for _ in range(3):
+        await reported(working, long)
+    assert len(await cuts(working)) == 1
+    await working.clock.step(3600)
+    await reported(working, long)
+    assert len(await cuts(working)) == 2
 
 
 async def test_a_body_over_the_limit_of_one_node_is_refused(make_api):
@@ -830,7 +849,7 @@ class Agent(Caller):
     def is_reading(self):
         return False
 
-    def has_certificate(self):
+    def has_agent_certificate(self):
         return True
 
     def address(self):

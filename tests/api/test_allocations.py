@@ -1,7 +1,9 @@
 """Allocations and evaluations over HTTP."""
 
+import aiohttp
 import pytest
 
+from nodestate.api import allocations as routes
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, State
 from nodestate.model.allocation import RUNNING
 from nodestate.model.command import CollectGarbage, DeregisterJob
@@ -31,6 +33,28 @@ async def working(api):
 
 def placed(api):
     return sorted(api.replica.state().allocations)
+
+
+async def test_a_long_list_of_a_node_is_encoded_while_it_is_sent(working, monkeypatch):
+    whole = await working.get(NODE_LIST)
+    monkeypatch.setattr(routes, "WHOLE_LIST_BYTES_MAX", 1)
+
+    async with (
+        aiohttp.ClientSession(f"http://127.0.0.1:{working.port}") as session,
+        session.get(NODE_LIST) as answer,
+    ):
+        assert (answer.content_length, await answer.json()) == (None, whole.json)
+        assert answer.headers["X-Nomad-Index"] == whole.headers["x-nomad-index"]
+
+
+async def test_an_agent_may_go_without_the_jobs_of_finished_allocations(working):
+    ended, live = placed(working)
+    sent = {"SecretID": SECRET, "Alloc": [{"ID": ended, "ClientStatus": "complete"}]}
+    await working.put(NODE_LIST, sent)
+
+    for query, with_job in (("?omit_finished_jobs=true", [live]), ("", [live, ended])):
+        listed = (await working.get(NODE_LIST + query)).json
+        assert [one["ID"] for one in listed if one["Job"]] == with_job
 
 
 def table_index(api):

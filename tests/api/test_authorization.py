@@ -314,11 +314,23 @@ async def test_the_life_of_a_token_is_within_what_is_set(make_api):
 # Certificates
 
 
-async def test_a_certificate_does_for_a_node_that_is_new(guarded, tmp_path):
+@pytest.mark.parametrize(
+    ("name", "status", "is_warned_of"),
+    [
+        ("client.global.nodestate", 200, False),
+        ("web1.example", 200, True),
+        ("cli.global.nodestate", 403, False),
+        ("cli.global.nomad", 403, False),
+        ("client.mars.nomad", 403, False),
+    ],
+)
+async def test_an_agents_certificate_does_for_a_node_that_is_new(
+    guarded, tmp_path, name, status, is_warned_of
+):
     authority = make_authority()
     trusted = write_authority(tmp_path, authority)
     accepting = http_context(config(tmp_path, authority, http_tls_client_ca=trusted))
-    pair = server_pair(authority, is_server=False, dns_names=("client.global",))
+    pair = server_pair(authority, is_server=False, dns_names=(name,))
     certificate, key = write_pair(tmp_path, "client", pair)
     shown = trusting(tmp_path, authority, client_cert=certificate, client_key=key)
     loop = asyncio.get_running_loop()
@@ -339,9 +351,10 @@ async def test_a_certificate_does_for_a_node_that_is_new(guarded, tmp_path):
 
     try:
         assert await register(trusting(tmp_path, authority)) == 403
-        assert await register(shown) == 200
+        assert await register(shown) == status
+        assert ("without an agent's name" in str(guarded.api.logs)) is is_warned_of
         # It proves a machine of the cluster's, and is no token.
-        assert guarded.api.proposer.commands[-1].asked_by == ANONYMOUS
+        assert status == 403 or guarded.api.proposer.commands[-1].asked_by == ANONYMOUS
     finally:
         listener.close()
 

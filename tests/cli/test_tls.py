@@ -79,6 +79,13 @@ def test_servers_meet_with_what_was_made(tmp_path):
     assert two.peer_name(client) == "server1"
 
 
+def test_the_command_line_gets_a_name_that_is_no_agents():
+    good("ca create")
+    good("cert create -cli -region eu")
+
+    assert names_in("eu-cli.pem") == (["cli.eu.nodestate"], [])
+
+
 def test_a_client_meets_a_server_and_cannot_pass_for_one():
     good("ca create")
     good("cert create -server server1 -region eu")

@@ -10,7 +10,12 @@ from nodestate.jobspec.agent_support import BLOCKS_MAX, refusals_of, unsupported
 from nodestate.jobspec.defaults import complete_job
 from nodestate.jobspec.rules import faults_of
 from nodestate.jobspec.submission import read_submission
-from nodestate.model.allocation import Allocation, TaskState
+from nodestate.model.allocation import (
+    AllocatedResources,
+    AllocatedTask,
+    Allocation,
+    TaskState,
+)
 from nodestate.model.text import Timestamp
 from nodestate.wire.agent_allocation import for_agent
 from tests.planning.fleets import node, selection_of, state_of
@@ -71,6 +76,15 @@ def test_values_that_an_agent_could_not_decode_or_use_are_not_sent():
     assert task["Templates"][0].items() >= {("DestPath", "local/t"), ("Perms", "0644")}
 
 
+def test_unchecked_blocks_of_an_unsupported_group_are_not_sent():
+    job = job_with(Vault=7, Config=["a"], Artifacts=[None], Services=[{"Connect": 7}])
+
+    (task,) = groups_sent(job)[0]["Tasks"]
+
+    assert task["Vault"] is task["Config"] is task["Artifacts"] is None
+    assert task["Services"][0]["Connect"] is None
+
+
 def test_times_are_left_to_the_codec():
     states = {"t": TaskState(started_at=Timestamp(5))}
 
@@ -116,7 +130,13 @@ def test_an_unsupported_job_is_valid_but_never_reaches_a_nomad_agent(task, reaso
     assert reason in refusals_of(job, [REAL])[0]
     assert choice.selected is None
     assert reason in "".join(choice.metrics.constraint_filtered or ())
-    assert groups_sent(job) == []
+    # If it is there all the same, the agent gets its group, and nothing to start it with.
+    resources = AllocatedResources(tasks={"t": AllocatedTask()})
+    new = Allocation(task_group="g", allocated_resources=resources)
+    started = replace(new, task_states={"t": TaskState(started_at=Timestamp(5))})
+    assert [group["Name"] for group in groups_sent(job)] == ["g"]
+    assert for_agent(new, job)["AllocatedResources"].tasks == {}
+    assert for_agent(started, job)["AllocatedResources"] == resources
 
 
 @pytest.mark.parametrize(

@@ -6,6 +6,7 @@ import json
 import pytest
 
 from nodestate.errors import RpcError
+from nodestate.jobspec.agent_support import is_nomad_agent
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.text import Timestamp
 from nodestate.model.versions import LATEST_VERSION
@@ -15,6 +16,7 @@ from nodestate.testing import running_cluster
 from nodestate.testing.processes import take_free_ports
 from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, TTL_NS, UNKNOWN_ID, node_body
 from tests.api.guarding import KINDS, OTHER_SECRET, guard
+from tests.api.working import schedule, submit
 from tests.fsm.pooling import raise_version
 from tests.fsm.test_restores import restoring
 from tests.rpc.box import until
@@ -228,8 +230,80 @@ async def test_with_acls_no_stranger_joins_and_a_token_shows_its_own_policies(se
         == list(found["Policies"])
         == ["reading"]
     )
-    with pytest.raises(RpcError, match="not found"):
-        await agent.call("ACL.WhoAmI", AuthToken=KINDS["deleted"])
+
+
+@pytest.mark.parametrize("kind", ["deleted", "expired", "malformed", "own agent"])
+async def test_a_void_token_is_no_error_after_which_the_agent_would_keep_it(
+    serve, tmp_path, kind
+):
+    served = await serve(acl_enabled=True, audit_file=str(tmp_path / "audit"))
+    await guard(served.api)
+    agent = await served.connect()
+
+    who = await agent.call("ACL.WhoAmI", AuthToken=KINDS[kind])
+    found = await agent.call(
+        "ACL.GetPolicies", AuthToken=KINDS[kind], Names=["writing"]
+    )
+
+    assert (who, found) == ({"Identity": {"ACLToken": None}}, {"Policies": {}})
+    await served.api.services.audit.wait_until_written()
+    last = json.loads((tmp_path / "audit").read_text().splitlines()[-1])
+    assert (last["route"], last["status"]) == ("ACL.GetPolicies", 403)
+
+
+async def test_an_agent_gets_rules_in_the_words_that_it_knows(serve):
+    served = await serve(acl_enabled=True)
+    token = (await guard(served.api)).may(
+        later="""
+        namespace "*" { capabilities = ["read-logs", "register-job"] }
+        namespace "closed" { capabilities = ["host-volume-read"] }
+        host_volume "under_score" { policy = "read" }
+        operator { capabilities = ["snapshot-save"] }
+        plugin { policy = "write" }
+        node { policy = "deny" }
+        """
+    )
+    agent = await served.connect()
+
+    who = await agent.call("ACL.WhoAmI", AuthToken=token)
+    names = who["Identity"]["ACLToken"]["Policies"]
+    found = await agent.call("ACL.GetPolicies", AuthToken=token, Names=names)
+
+    assert found["Policies"][names[0]]["Rules"].splitlines() == [
+        'namespace "*" { capabilities = ["read-logs"] }',
+        'namespace "closed" { capabilities = [] }',
+        'node { policy = "deny" }',
+    ]
+
+
+async def test_a_nomad_without_a_revision_is_told_from_a_simulated_node(served):
+    await served.join(CreateIndex=0)
+    await served.join(OTHER_ID, OTHER_SECRET)
+
+    nodes = served.api.replica.state().nodes.values()
+    assert [one.id for one in nodes if is_nomad_agent(one)] == [NODE_ID]
+
+
+async def test_two_agents_with_one_secret_each_speak_for_their_own_node(served):
+    agents = [await served.join(id_) for id_ in (NODE_ID, OTHER_ID)]
+    await submit(served.api, Type="system")
+    schedule(served.api)
+
+    for agent in agents:
+        (id_,) = (await agent.call("Node.GetClientAllocs"))["Allocs"]
+        pulled = await agent.call("Alloc.GetAllocs", NodeID="", AllocIDs=[id_])
+        report = {"ID": id_, "NodeID": agent.node_id, "ClientStatus": "running"}
+        await agent.call("Node.UpdateAlloc", NodeID="", Alloc=[report])
+        events = {agent.node_id: [{"Message": "mine"}]}
+        await agent.call("Node.EmitEvents", NodeID="", NodeEvents=events)
+        await agent.call("Alloc.GetAlloc", NodeID="", AllocID=id_)
+
+        assert [one["ID"] for one in pulled["Allocs"]] == [id_]
+        assert served.api.replica.state().allocations[id_].client_status == "running"
+        assert (await served.api.read(agent.node_id))["Events"][-1]["Message"] == "mine"
+    for agent in agents:
+        await served.api.get(f"/v1/client/stats?node_id={agent.node_id}")
+        assert len(agent.asked) == 1
 
 
 async def test_writes_and_refusals_are_audited_without_secrets(serve, tmp_path):

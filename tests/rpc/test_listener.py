@@ -58,12 +58,10 @@ async def test_a_connection_too_many_waits_for_one_to_end(serve, limit):
     await served.join()
 
 
-async def test_a_message_may_be_larger_than_the_window_but_has_a_limit(served):
-    agent = await served.connect()
+async def test_a_call_of_any_size_is_answered_in_bounded_memory(serve):
+    agent = await (await serve(rpc_buffered_bytes_max=4 << 20)).connect()
 
-    assert await agent.call("Status.Ping", Padding="x" * (3 << 20)) == {}
-    with pytest.raises(ConnectionError):
-        await agent.call("Status.Ping", Padding="x" * 2 * MESSAGE_BYTES_MAX)
+    assert await agent.call("Status.Ping", Padding="x" * 4 * MESSAGE_BYTES_MAX) == {}
 
 
 @pytest.mark.parametrize(
@@ -188,28 +186,68 @@ async def test_arbitrary_arguments_are_answered(served, method):
     assert defects(served) == []
 
 
-async def test_with_tls_only_a_certificate_of_the_authority_lets_in(serve, tmp_path):
-    authority = make_authority()
-    ca = write_authority(tmp_path, authority)
-    cert, key = write_pair(
-        tmp_path, "own", server_pair(authority, dns_names=("server.global.nomad",))
-    )
-    served = await serve(
-        acl_enabled=True, rpc_tls_cert=cert, rpc_tls_key=key, rpc_tls_ca=ca
-    )
+@pytest.fixture
+def with_tls(serve, tmp_path):
+    """Start a server with TLS; its `context` makes an agent's side."""
 
-    def context(issuer):
-        made = ssl.create_default_context(cafile=ca)
-        if issuer is not None:
-            made.load_cert_chain(*write_pair(tmp_path, "agent", server_pair(issuer)))
-        return made
+    async def start(**settings):
+        authority = make_authority()
+        ca = write_authority(tmp_path, authority)
+        own = server_pair(authority, dns_names=("server.global.nomad",))
+        cert, key = write_pair(tmp_path, "own", own)
+        served = await serve(
+            rpc_tls_cert=cert, rpc_tls_key=key, rpc_tls_ca=ca, **settings
+        )
 
-    for tls in (None, context(None), context(make_authority())):
+        def context(issuer=authority, name="agent", **more):
+            made = ssl.create_default_context(cafile=ca)
+            if issuer is not None:
+                pair = server_pair(issuer, name, **more)
+                made.load_cert_chain(*write_pair(tmp_path, "agent", pair))
+            return made
+
+        served.context = context
+        return served
+
+    return start
+
+
+async def test_with_tls_only_a_certificate_of_the_authority_lets_in(with_tls):
+    served = await with_tls(acl_enabled=True)
+
+    for tls in (None, served.context(None), served.context(make_authority())):
         with pytest.raises(ConnectionError):
             await served.join(tls=tls)
     assert not served.api.replica.state().nodes
-    await served.join(tls=context(authority))
+    await served.join(tls=served.context())
     assert served.api.replica.state().nodes
+
+
+@pytest.mark.parametrize("acl_enabled", [False, True])
+async def test_only_an_agents_certificate_joins_as_a_node(with_tls, acl_enabled):
+    served = await with_tls(acl_enabled=acl_enabled)
+
+    for name in ("cli.global.nomad", "client.mars.nomad", "web1.example"):
+        with pytest.raises(RpcError, match=r"denied.*client\.global\.nomad"):
+            await served.join(tls=served.context(dns_names=(name,)))
+    assert not served.api.replica.state().nodes
+    await served.join(tls=served.context(dns_names=("client.global.nomad",)))
+    await served.join(
+        OTHER_ID, tls=served.context(name="server.global.nomad", dns_names=())
+    )
+    assert len(served.api.replica.state().nodes) == 2
+
+
+async def test_a_registered_node_goes_on_with_its_certificate_and_is_warned_of(
+    with_tls,
+):
+    served = await with_tls()
+    await served.api.register()
+    agent = await served.connect(tls=served.context(dns_names=("web1.example",)))
+
+    await agent.call("Node.Register", Node=node_body())
+
+    assert "no agent's certificate" in str(served.api.logs)
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ import pytest
 
 from nodestate.model.text import Timestamp
 from nodestate.rpc import tunnels
+from nodestate.rpc.codec import MESSAGE_BYTES_MAX
 from tests.api.conftest import NODE_ID, NODE_PATH
 from tests.api.guarding import OTHER_SECRET, guard
 from tests.fsm.acls import delete_tokens
@@ -50,6 +51,34 @@ async def test_a_reply_is_shown_as_json_and_an_error_has_its_status(site):
 
     assert ls.json == [{"ModTime": "1970-01-01T00:00:01Z"}]
     assert (stat.status, cat.status, cat.text) == (404, 400, "escapes")
+
+
+async def test_a_directory_of_any_size_is_listed(site):
+    files = [{"Name": f"{number:0200}"} for number in range(25_000)]
+    site.agent.replies["FileSystem.List"] = {"Files": files, "Index": 0}
+
+    async with site.http.get(f"/v1/client/fs/ls/{site.allocation}") as answer:
+        assert await answer.json() == files
+
+
+async def test_an_answer_that_is_too_large_names_the_limit(site):
+    site.agent.replies["ClientStats.Stats"] = {"HostStats": "x" * MESSAGE_BYTES_MAX}
+
+    answer = await site.api.get(STATS)
+
+    assert (answer.status, "MESSAGE_BYTES_MAX" in answer.text) == (502, True)
+
+
+async def test_metadata_is_refused_if_with_the_earlier_it_is_too_large(site):
+    earlier, more = ({f"{name}{n}": "" for n in range(510)} for name in "ab")
+    site.agent.replies["NodeMeta.Read"] = {"Meta": earlier}
+    path = f"/v1/client/metadata?node_id={NODE_ID}"
+
+    refused = await site.api.put(path, {"Meta": more})
+    assert (refused.status, "ENTRIES_MAX" in refused.text) == (400, True)
+    assert "NodeMeta.Apply" not in dict(site.agent.asked)
+    swapped = await site.api.put(path, {"Meta": more | dict.fromkeys(earlier)})
+    assert swapped.status == 200
 
 
 async def test_a_large_file_arrives_byte_for_byte(site):

@@ -1,0 +1,119 @@
+"""Cuts an agent's record to the size limits, and says so in the node's events.
+
+An agent sends a refused call again for ever, with all later news in it. So a record that is
+too large must not fail its call: it is cut, and the other records are taken as they are.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from itertools import islice
+from typing import Any, Final, NamedTuple, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from nodestate.calls.caller import Caller
+from nodestate.calls.decoding import (
+    ENTRIES_MAX,
+    NAME_CHARACTERS_MAX,
+    TEXT_CHARACTERS_MAX,
+    OversizeError,
+    check_sizes,
+)
+from nodestate.errors import NodestateError
+from nodestate.fsm.nodes import cluster_event
+from nodestate.model.allocation import TASK_EVENTS_MAX
+from nodestate.model.command import EmitNodeEvents
+from nodestate.model.text import NANOSECONDS
+
+REPORT_CUT: Final = "Allocation report was cut"
+REGISTRATION_CUT: Final = "Node registration was cut"
+EVENT_CUT: Final = "Node event was cut"
+NOTICE_INTERVAL_NS: Final = 3600 * NANOSECONDS
+"""A node gets each of these events at most once in this time: it keeps only ten events."""
+
+T = TypeVar("T", bound=msgspec.Struct)
+
+
+class Limits(NamedTuple):
+    """What is kept: the start of a text, the first entries of a map, the end of a list."""
+
+    characters: int
+    map_entries: int
+    list_entries: int
+
+
+NODE_LIMITS: Final = (
+    Limits(TEXT_CHARACTERS_MAX, ENTRIES_MAX, ENTRIES_MAX),
+    Limits(2048, ENTRIES_MAX, ENTRIES_MAX),
+    Limits(256, ENTRIES_MAX, ENTRIES_MAX),
+    Limits(256, 256, 256),
+    Limits(64, 64, 16),
+    Limits(64, 8, 2),
+)
+"""For nodes and node events, tried in this order until the record fits."""
+REPORT_LIMITS: Final = (
+    Limits(2048, ENTRIES_MAX, TASK_EVENTS_MAX),
+    Limits(256, ENTRIES_MAX, 3),
+    Limits(256, ENTRIES_MAX, 1),
+    Limits(256, ENTRIES_MAX, 0),
+    Limits(64, 256, 0),
+)
+"""For an allocation's report: old task events go before any task does."""
+
+
+def cut_to_fit(record: T, steps: Sequence[Limits], names: Sequence[str] = ()) -> T:
+    """Return an oversized record cut by the first step that makes it fit.
+
+    `names` are the fields that have the shorter limit of names.
+    """
+    short = {name: getattr(record, name)[:NAME_CHARACTERS_MAX] for name in names}
+    record = replace(record, **short)
+    for limits in steps:
+        record = _cut(record, limits)
+        with suppress(OversizeError):
+            check_sizes(record, "")
+            break
+    return record
+
+
+def _cut(value: Any, limits: Limits) -> Any:
+    match value:
+        case str():
+            return value[: limits.characters]
+        case dict():
+            return {
+                key[: limits.characters]: _cut(part, limits)
+                for key, part in islice(value.items(), limits.map_entries)
+            }
+        case list() | tuple():
+            kept = value[max(len(value) - limits.list_entries, 0) :]
+            return type(value)(_cut(part, limits) for part in kept)
+        case msgspec.Struct():
+            fields = msgspec.structs.asdict(value).items()
+            return replace(value, **{name: _cut(part, limits) for name, part in fields})
+        case _:
+            return value
+
+
+async def note_cut(
+    caller: Caller, secret_sha256: bytes, message: str, details: Mapping[str, str]
+) -> None:
+    """Add an event to the caller's node, unless it has a recent one with this message.
+
+    A failure is ignored: the call itself has succeeded, and must not be repeated for this.
+    """
+    services, key = caller.services, caller.node_key()
+    node, now_ns = services.view.state().node(key), services.clock.now_ns()
+    if node is None or any(
+        event.message == message and now_ns - event.timestamp.ns < NOTICE_INTERVAL_NS
+        for event in node.events
+    ):
+        return
+    event = cluster_event(message, now_ns, 0, dict(sorted(details.items())))
+    command = EmitNodeEvents(
+        key=key, secret_sha256=secret_sha256, events=(event,), at_ns=now_ns
+    )
+    # Not by `caller.propose`: the request's idempotency key belongs to its first command.
+    with suppress(NodestateError):
+        await services.proposer.propose(command, deadline_s=caller.remaining_s())
