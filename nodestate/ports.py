@@ -9,7 +9,7 @@ from collections.abc import (
     Sequence,
 )
 from enum import StrEnum
-from typing import Any, Protocol, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
 
@@ -62,6 +62,10 @@ class LeadershipStatus(msgspec.Struct, frozen=True):
         return self.role is Role.LEADER
 
 
+UNKNOWN_RELEASE: Final = "unknown"
+"""The release of a server that has not been reached since this one started."""
+
+
 class Member(msgspec.Struct, frozen=True, kw_only=True):
     """One server of the cluster, as the latest configuration in the log has it.
 
@@ -69,7 +73,8 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     `incarnation` is that of its data directory, "" until it was heard of. On the leader
     `match_index` is how much of the log it has durably, and `contact_s` how long ago it
     answered; elsewhere, and for the leader itself, both are `None`. `is_reached` says
-    whether the server that was asked has a connection to it now, or is it.
+    whether the server that was asked has a connection to it now, or is it. `release` is
+    the version of nodestate that it ran when it was last reached.
     """
 
     server_id: str
@@ -79,6 +84,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True):
     is_voter: bool
     is_leader: bool
     is_reached: bool = True
+    release: str = UNKNOWN_RELEASE
     match_index: int | None = None
     contact_s: float | None = None
 

@@ -8,6 +8,7 @@ time. `FakeReplica` holds a state and applies through the real state machine;
 import asyncio
 import heapq
 
+from nodestate import __version__
 from nodestate.errors import NoLeaderError, RequestError
 from nodestate.fsm import machine
 from nodestate.fsm.state import State
@@ -344,6 +345,7 @@ class FakeAdmin:
         self.learners = set()
         self.unhealthy = set()
         self.unreached = set()
+        self.releases = {}
         self.in_dispute = False
         self.errors = []
         self.read_errors = []
@@ -364,6 +366,7 @@ class FakeAdmin:
                     is_voter=server.server_id not in self.learners,
                     is_leader=server.server_id == leader_id,
                     is_reached=server.server_id not in self.unreached,
+                    release=self.releases.get(server.server_id, __version__),
                 )
                 for server in self.leadership.addresses
             ),

@@ -14,7 +14,6 @@ from typing import Any, Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
-from nodestate import __version__
 from nodestate.api import call as api_call, request
 from nodestate.api.call import HttpCall, Services, index_line
 from nodestate.api.replies import (
@@ -100,6 +99,7 @@ from nodestate.model.text import (
     parse_duration_ns,
 )
 from nodestate.ports import (
+    UNKNOWN_RELEASE,
     Member,
     MemberHealth,
     SavedSnapshot,
@@ -643,7 +643,10 @@ async def read_health(call: HttpCall) -> Reply:
     """Answer `GET /v1/operator/autopilot/health`: 429, with the same JSON, if unhealthy."""
     call.read_options()
     await call.wait_for_leader()
-    health = summarize(await _ask_health(call), call.services.config)
+    members = await _ask_health(call)
+    known = call.services.admin.membership().members
+    releases = {member.server_id: member.release for member in known}
+    health = summarize(members, releases, call.services.config)
     return call.json(health, status=200 if health.healthy else UNHEALTHY)
 
 
@@ -660,7 +663,9 @@ async def _ask_health(call: HttpCall) -> tuple[MemberHealth, ...]:
         await services.clock.sleep(min(LEADER_POLL_S, call.remaining_s()))
 
 
-def summarize(members: tuple[MemberHealth, ...], config: ServerConfig) -> ClusterHealth:
+def summarize(
+    members: tuple[MemberHealth, ...], releases: dict[str, str], config: ServerConfig
+) -> ClusterHealth:
     voters = [member for member in members if member.is_voter]
     quorum = len(voters) // 2 + 1
     healthy_count = sum(member.is_healthy for member in voters)
@@ -668,14 +673,16 @@ def summarize(members: tuple[MemberHealth, ...], config: ServerConfig) -> Cluste
     return ClusterHealth(
         healthy=all(member.is_healthy for member in members),
         failure_tolerance=max(healthy_count - quorum, 0),
-        servers=tuple(_server_health(member, config) for member in members),
+        servers=tuple(_server_health(member, releases, config) for member in members),
         leader=leader,
         voters=tuple(member.server_id for member in voters),
         min_quorum=quorum,
     )
 
 
-def _server_health(member: MemberHealth, config: ServerConfig) -> ServerHealth:
+def _server_health(
+    member: MemberHealth, releases: dict[str, str], config: ServerConfig
+) -> ServerHealth:
     contact_s = member.contact_s
     is_heard = contact_s is not None and contact_s <= config.election_timeout_s_min
     contact_ns = None if contact_s is None else round(contact_s * NANOSECONDS)
@@ -684,7 +691,7 @@ def _server_health(member: MemberHealth, config: ServerConfig) -> ServerHealth:
         name=member_name(member.server_id, config.region),
         address=member.peer_address,
         serf_status=ALIVE if is_heard else FAILED,
-        version=__version__,
+        version=releases.get(member.server_id, UNKNOWN_RELEASE),
         leader=member.is_leader,
         last_contact="" if contact_ns is None else format_duration(contact_ns),
         last_term=member.last_term,

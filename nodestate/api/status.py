@@ -51,7 +51,8 @@ from nodestate.logs import LISTENERS_MAX, Listener
 from nodestate.metrics import PROMETHEUS_CONTENT_TYPE, MetricsSummary, ServerMetrics
 from nodestate.model.node import Record
 from nodestate.model.text import NANOSECONDS, format_duration
-from nodestate.ports import LeadershipStatus, Role, ServerAddress
+from nodestate.model.versions import LATEST_VERSION
+from nodestate.ports import UNKNOWN_RELEASE, LeadershipStatus, Role, ServerAddress
 from nodestate.watch import table_key
 from nodestate.wire.operator import LogFrame, Member, Members, PartHealth
 
@@ -120,11 +121,10 @@ async def list_members(call: HttpCall) -> Reply:
     """Answer `GET /v1/agent/members`."""
     config = call.services.config
     servers = call.services.leadership.servers()
-    failed = {
-        member.server_id
-        for member in call.services.admin.membership().members
-        if not member.is_reached
-    }
+    known = call.services.admin.membership().members
+    failed = {member.server_id for member in known if not member.is_reached}
+    releases = {member.server_id: member.release for member in known}
+    releases[config.name] = __version__
     members = Members(
         server_name=config.name,
         server_region=config.region,
@@ -135,6 +135,7 @@ async def list_members(call: HttpCall) -> Reply:
                 server,
                 len(servers),
                 status=FAILED if server.server_id in failed else ALIVE,
+                release=releases.get(server.server_id, UNKNOWN_RELEASE),
             )
             for server in servers
         ),
@@ -148,6 +149,7 @@ def describe_member(
     server_count: int,
     *,
     status: str = ALIVE,
+    release: str = __version__,
 ) -> Member:
     """Return a server in the shape of Nomad's gossip members."""
     config = services.config
@@ -166,7 +168,7 @@ def describe_member(
             "dc": config.datacenter,
             "vsn": "1",
             "mvn": "1",
-            "build": __version__,
+            "build": release,
             "raft_vsn": RAFT_PROTOCOL,
             "id": server.server_id,
             "rpc_addr": host.strip("[]"),
@@ -368,6 +370,8 @@ def _raft_stats(services: Services, status: LeadershipStatus) -> dict[str, str]:
         "num_peers": str(len(others)),
         "protocol_version": RAFT_PROTOCOL,
         "state": status.role.value.capitalize(),
+        "state_version": str(services.view.state().version),
+        "state_version_max": str(LATEST_VERSION),
         "term": str(status.term),
     }
 

@@ -30,6 +30,7 @@ from nodestate.config.sources import (
     warning_about_agents,
 )
 from nodestate.errors import ConfigError
+from nodestate.model.versions import LATEST_VERSION
 
 DEV_PORT_DEFAULT = 4646
 GROUPS = {
@@ -146,3 +147,4 @@ def _run_server(config: ServerConfig) -> int:
 )
 def _version(session: Session) -> None:
     session.console.output(f"nodestate v{__version__}")
+    session.console.output(f"Newest state version {LATEST_VERSION}")

@@ -69,7 +69,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
     """The answer of a server that takes the connection.
 
     `state_version` is the newest version of the state that it knows the rules of,
-    `rpc_address` where agents reach it, if anywhere.
+    `rpc_address` where agents reach it, if anywhere. Servers of 0.1.0 send no `release`.
     """
 
     server_id: Id
@@ -77,6 +77,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
     formation: Formation | None
     state_version: Natural = 0
     rpc_address: Id = ""
+    release: Id = "0.1.0"
 
 
 class HelloRefusal(msgspec.Struct, frozen=True, array_like=True, tag=3):

@@ -248,6 +248,7 @@ class Administration:
                     is_leader=entry.server_id == leader_id,
                     is_reached=entry.server_id == own_id
                     or self._replica.peers.is_connected(entry.server_id),
+                    release=self._replica.peers.release_of(entry.server_id),
                     match_index=None if follower is None else follower[0],
                     contact_s=None if follower is None else follower[1],
                 )

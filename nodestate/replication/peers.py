@@ -15,11 +15,19 @@ import msgspec
 import structlog
 from msgspec.structs import replace
 
+from nodestate import __version__
 from nodestate.clock import Clock, IdSource
 from nodestate.config.settings import ServerConfig, is_loopback, split_address
 from nodestate.errors import ConfigError
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.ports import Disk, Metrics, Network, ServerAddress, Spawner
+from nodestate.ports import (
+    UNKNOWN_RELEASE,
+    Disk,
+    Metrics,
+    Network,
+    ServerAddress,
+    Spawner,
+)
 from nodestate.raft.core import Engine
 from nodestate.raft.members import MemberEntry
 from nodestate.raft.messages import (
@@ -107,6 +115,7 @@ class Peers:
         self._pending: dict[str, Welcome] = {}
         self._last_refusals: dict[str, str] = {}
         self._strangers: dict[str, float] = {}
+        self._releases = {config.name: __version__}
 
     async def start(self, formation_state: FormationState) -> None:
         """Listen to peers, and dial those that are known."""
@@ -245,6 +254,7 @@ class Peers:
             self._formation_state.formation,
             LATEST_VERSION,
             self.rpc_addresses.get(own.server_id, ""),
+            __version__,
         )
 
     def judge_welcome(self, welcome: Welcome) -> str:
@@ -285,6 +295,7 @@ class Peers:
         if peer_id in self._pending:
             self._reached[peer_id] = self._pending.pop(peer_id)
             self.rpc_addresses[peer_id] = self._reached[peer_id].rpc_address
+            self._releases[peer_id] = self._reached[peer_id].release
 
     def on_disconnected(self, peer_id: str) -> None:
         """Forget the peer's incarnation: it may come back with another data directory."""
@@ -376,6 +387,10 @@ class Peers:
         """Return which data directory a peer has that is connected, both ways, now."""
         reached = self.reached_by_dialling(peer_id)
         return reached if reached == self._callers.get(peer_id) else None
+
+    def release_of(self, server_id: str) -> str:
+        """Return the release that a server ran when it was last reached."""
+        return self._releases.get(server_id, UNKNOWN_RELEASE)
 
     def known_version(self) -> int:
         """Return the highest state version that every member supports.

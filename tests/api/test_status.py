@@ -3,6 +3,8 @@
 import pytest
 
 from nodestate import __version__
+from nodestate.model.settings import StateVersion
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.ports import ServerAddress
 from tests.api.conftest import THREE
 from tests.api.guarding import told
@@ -109,6 +111,17 @@ async def test_members_lead_to_the_leaders_address(three):
     assert isinstance(members[0]["Port"], int)
     assert members[0]["Status"] == "alive"
     assert {member["Tags"]["expect"] for member in members} == {"3"}
+
+
+async def test_members_and_their_health_show_each_servers_own_release(three):
+    three.admin.releases = {"server2": "0.1.0"}
+
+    members = (await three.get("/v1/agent/members")).json["Members"]
+    health = (await three.get("/v1/operator/autopilot/health")).json["Servers"]
+
+    releases = [__version__, "0.1.0", __version__]
+    assert [member["Tags"]["build"] for member in members] == releases
+    assert [server["Version"] for server in health] == releases
 
 
 async def test_a_member_that_is_not_reached_has_failed(three):
@@ -228,6 +241,15 @@ async def test_a_leader_says_so(three):
     assert raft["latest_configuration"].startswith(
         "[{Suffrage:Voter ID:server1 Address:10.0.0.1:4647} "
     )
+
+
+async def test_a_server_shows_the_states_version_and_the_newest_that_it_knows(three):
+    three.replica.state().settings[StateVersion.kind] = StateVersion(number=3)
+
+    raft = (await three.get(SELF)).json["stats"]["raft"]
+
+    assert raft["state_version"] == "3"
+    assert raft["state_version_max"] == str(LATEST_VERSION)
 
 
 async def test_a_follower_says_so(three):

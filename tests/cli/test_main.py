@@ -20,6 +20,7 @@ from nodestate.cli import main as main_module
 from nodestate.cli.main import MODULES, all_commands, find, loading, main
 from nodestate.cli.session import Flags
 from nodestate.cli.terminal import open_streams
+from nodestate.model.versions import LATEST_VERSION
 from tests.cli.conftest import NO_SERVER, run_command
 from tests.scripted_server import NODE_ID, Answer, node
 
@@ -230,7 +231,9 @@ def test_a_server_that_is_not_there_is_named():
 
 def test_main_writes_to_this_process(capsys):
     assert main(["version"]) == 0
-    assert capsys.readouterr().out == f"nodestate v{__version__}\n"
+    assert capsys.readouterr().out == (
+        f"nodestate v{__version__}\nNewest state version {LATEST_VERSION}\n"
+    )
 
 
 def test_main_reads_the_arguments_of_this_process(capsys, monkeypatch):

@@ -6,6 +6,7 @@ import pytest
 import structlog
 from msgspec.structs import replace
 
+from nodestate import __version__
 from nodestate.config.settings import ServerConfig, ServerEntry
 from nodestate.errors import ConfigError
 from nodestate.model.versions import LATEST_VERSION
@@ -424,7 +425,7 @@ async def test_who_is_refused_is_not_remembered(server):
 async def test_a_peer_is_told_which_state_this_server_knows(server):
     answer = server.peers.judge_hello(hello("B"))
 
-    assert answer == Welcome("A", "a", FORMATION, LATEST_VERSION)
+    assert answer == Welcome("A", "a", FORMATION, LATEST_VERSION, release=__version__)
 
 
 async def test_what_every_member_knows_is_what_the_oldest_of_them_does(server):
