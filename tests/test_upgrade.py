@@ -2,12 +2,18 @@
 
 import json
 import subprocess
+import threading
 import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import pytest
 
+from nodestate import __version__
 from nodestate.client import SyncClient
+from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.testing import QUICK
 from nodestate.testing.cluster import Cluster
@@ -17,8 +23,20 @@ from tests.build import group_body, job_body
 from tests.cluster.running import STEADY, kill_all
 from tests.rpc.box import until
 
+
+class Release(NamedTuple):
+    commit: str
+    name: str
+    state_version: int
+    has_same_digests: bool = True
+
+
 ROOT = Path(__file__).parents[1]
-RELEASES = ("ed888dc",)
+RELEASES = (
+    # Its records have fewer fields, so its digests are compared only among its own servers.
+    Release("ed888dc", "0.1.0", 3, has_same_digests=False),
+    Release("1855ed5", "0.1.0", 4),
+)
 SETTINGS = {
     **QUICK,
     **STEADY,
@@ -27,22 +45,133 @@ SETTINGS = {
     "snapshot_tail_entries": 1,
     "digest_entries": 10,
 }
+GROUP = group_body(
+    Update={"MaxParallel": 1}, Networks=[{"DynamicPorts": [{"Label": "http"}]}]
+)
+RESOURCES = {
+    **ROOM,
+    "MinDynamicPort": 21_000,
+    "Networks": [{"Device": "lo", "CIDR": "127.0.0.1/32", "MBits": 100}],
+}
+WRITE_EVERY_S = 0.02
 
 
-@pytest.fixture(params=RELEASES)
-def released(request, tmp_path):
-    """The environment in which a server runs that release."""
-    command = f"git archive {request.param} nodestate | tar -x -C $0"
-    (tmp_path / "old").mkdir()
-    if subprocess.run(
-        ["sh", "-c", command, tmp_path / "old"], cwd=ROOT, check=False
-    ).returncode:
-        pytest.skip(f"needs a clone that has commit {request.param}")
-    return {"PYTHONPATH": str(tmp_path / "old")}
+def get(process, path):
+    with urllib.request.urlopen(process.files.url + path) as answer:
+        return json.load(answer)
 
 
-@pytest.fixture
-def cluster(released, tmp_path):
+def raft_stats(process):
+    return get(process, "/v1/agent/self")["stats"]["raft"]
+
+
+class Upgrade:
+    """A cluster of an earlier release, and the writes that it has acknowledged."""
+
+    def __init__(self, release, cluster, environment):
+        self.release = release
+        self.cluster = cluster
+        self.client = cluster.client
+        self.old_environment = environment
+        self.old = list(cluster.processes)
+        self.job_ids = set()
+        self.node_ids = set()
+
+    def running(self):
+        return [one for one in self.cluster.processes if one.is_running]
+
+    def add_node(self):
+        node = self.cluster.add_node(NodeResources=RESOURCES, Drivers=DRIVERS)
+        self.node_ids.add(node.id)
+        return node
+
+    def work(self):
+        """Have a job placed and a node closed through each server; then compare states."""
+        for process in self.running():
+            node, job_id = self.add_node(), f"web{len(self.job_ids)}"
+            with SyncClient(process.files.url) as one:
+                one.jobs.register(job_body(job_id, TaskGroups=[GROUP]))
+                self.job_ids.add(job_id)
+                until(lambda job_id=job_id: self.client.jobs.allocations(job_id))
+                one.nodes.set_eligibility(node.id, "ineligible", reason="why")
+        digests = until(self._digests_of_one_index)
+        for one, digest in digests.items():
+            for other, others_digest in digests.items():
+                is_same_release = (one in self.old) == (other in self.old)
+                if is_same_release or self.release.has_same_digests:
+                    assert digest == others_digest, (one.files.name, other.files.name)
+
+    def _digests_of_one_index(self):
+        stats = {one: raft_stats(one) for one in self.running()}
+        indexes = {one["digest_index"] for one in stats.values()}
+        if len(indexes) == 1 and indexes != {"0"}:
+            return {process: one["digest"] for process, one in stats.items()}
+        self.add_node()  # a server that has just started has no digest before the next
+        return None
+
+    @contextmanager
+    def writing(self):
+        """Register nodes from another thread meanwhile."""
+        is_over = threading.Event()
+
+        def write():
+            while not is_over.wait(WRITE_EVERY_S):
+                with suppress(NoLeaderError, OutcomeUnknownError):
+                    self.add_node()
+
+        with ThreadPoolExecutor(1) as pool:
+            writer = pool.submit(write)
+            try:
+                yield
+            finally:
+                is_over.set()
+            writer.result()
+
+    def replace(self, process):
+        """Restart a server on today's code, and make it the leader."""
+        with self.writing():
+            process.stop()
+        self.work()
+        self.old.remove(process)
+        with self.writing():
+            self.cluster.start()
+            transfer = self.client.operator.transfer_leadership
+            until(lambda: transfer(server_id=process.files.name) or True)
+        self.work()
+
+    def take_back(self, process):
+        """Restart an upgraded server on the old release."""
+        with self.writing():
+            process.stop()
+            process.start(self.old_environment)
+            self.cluster.start()
+        self.old.append(process)
+        self.work()
+
+    def send_snapshot_to(self, process):
+        """Keep an old server away until the leader's log no longer reaches back to it."""
+        last_index = int(raft_stats(process)["last_log_index"])
+        installs = process.log_text().count("snapshot installed")
+        process.stop()
+        leader = next(one for one in self.running() if one not in self.old)
+        while int(raft_stats(leader)["first_log_index"]) <= last_index + 10:
+            self.work()
+        assert raft_stats(leader)["state"] == "Leader"
+        with self.writing():
+            process.start(self.old_environment)
+            self.cluster.start()
+        until(lambda: process.log_text().count("snapshot installed") > installs)
+        self.work()
+
+
+@pytest.fixture(params=RELEASES, ids=lambda release: release.commit)
+def upgrade(request, tmp_path):
+    release, code = request.param, tmp_path / "old"
+    code.mkdir()
+    command = f"git archive {release.commit} nodestate | tar -x -C $0"
+    if subprocess.run(["sh", "-c", command, code], cwd=ROOT, check=False).returncode:
+        pytest.skip(f"needs a clone that has commit {release.commit}")
+    environment = {"PYTHONPATH": str(code)}
     cluster = Cluster(
         [ServerProcess(files) for files in lay_out(tmp_path, settings=SETTINGS)],
         tmp_path,
@@ -50,72 +179,53 @@ def cluster(released, tmp_path):
     with cluster.client:
         try:
             for process in cluster.processes:
-                process.start(released)
+                process.start(environment)
             cluster.start()
-            yield cluster
+            yield Upgrade(release, cluster, environment)
         finally:
             kill_all(cluster.processes)
             cluster.stop()
 
 
+def check_while_mixed(upgrade, new_server):
+    """Check what holds while an old server is left: here, what is new must be refused."""
+    stats = raft_stats(new_server)
+    assert stats["state_version"] == str(upgrade.release.state_version)
+    assert stats["state_version_max"] == str(LATEST_VERSION)
+    members = get(new_server, "/v1/agent/members")["Members"]
+    assert [member["Tags"]["build"] for member in members] == [
+        upgrade.release.name if one in upgrade.old else __version__
+        for one in upgrade.cluster.processes
+    ]
+
+
+def check_when_upgraded(upgrade):
+    """Check what holds once the state has the latest version: here, what is new works."""
+    assert until(upgrade.client.deployments.list)
+
+
 @pytest.mark.slow
-def test_a_rolling_upgrade_loses_nothing_and_ends_with_equal_replicas(
-    cluster, released
-):
-    client, job_ids = cluster.client, []
-    group = group_body(
-        Update={"MaxParallel": 1}, Networks=[{"DynamicPorts": [{"Label": "http"}]}]
-    )
-    room = {
-        **ROOM,
-        "MinDynamicPort": 21_000,
-        "Networks": [{"Device": "lo", "CIDR": "127.0.0.1/32", "MBits": 100}],
-    }
-
-    def work():
-        for process in [one for one in cluster.processes if one.is_running]:
-            node = cluster.add_node(NodeResources=room, Drivers=DRIVERS)
-            job_ids.append(f"web{len(job_ids)}")
-            with SyncClient(process.files.url) as one:
-                one.jobs.register(job_body(job_ids[-1], TaskGroups=[group]))
-                until(lambda: client.jobs.allocations(job_ids[-1]))
-                one.nodes.set_eligibility(node.id, "ineligible", reason="why")
-
-    work()
-    for process in cluster.processes:
-        process.stop()
-        work()
-        cluster.start()
-        until(
-            lambda name=process.files.name: (
-                client.operator.transfer_leadership(server_id=name) or True
-            )
+def test_a_rolling_upgrade_loses_nothing_and_keeps_the_replicas_equal(upgrade):
+    first, second, third = servers = upgrade.cluster.processes
+    for process in servers:
+        assert get(process, "/v1/agent/self")["member"]["Tags"]["build"] == (
+            upgrade.release.name
         )
-        if process is cluster.processes[0]:
-            # An old follower installs the snapshot of a new leader.
-            cluster.processes[2].stop()
-            work()
-            work()
-            cluster.processes[2].start(released)
-            cluster.start()
-        work()
+    upgrade.work()
 
-    until(
-        lambda: any(
-            f'"version":{LATEST_VERSION}' in one.log_text() for one in cluster.processes
-        )
-    )
-    work()
-    assert until(client.deployments.list)
-    assert {job.id for job in client.jobs.list()} == set(job_ids)
+    upgrade.replace(first)
+    upgrade.send_snapshot_to(third)
+    check_while_mixed(upgrade, first)
+    upgrade.replace(second)
+    check_while_mixed(upgrade, second)
+    upgrade.take_back(first)
+    upgrade.replace(first)
+    upgrade.replace(third)
 
-    def digests():
-        found = set()
-        for url in cluster.urls:
-            with urllib.request.urlopen(f"{url}/v1/agent/self") as answer:
-                raft = json.load(answer)["stats"]["raft"]
-            found.add(raft["digest"])
-        return found
-
-    until(lambda: len(found := digests()) == 1 and "" not in found)
-    assert "snapshot installed" in cluster.processes[2].log_text()
+    latest = {str(LATEST_VERSION)}
+    until(lambda: {raft_stats(one)["state_version"] for one in servers} == latest)
+    upgrade.work()
+    check_when_upgraded(upgrade)
+    assert upgrade.running() == list(servers)
+    assert {job.id for job in upgrade.client.jobs.list()} == upgrade.job_ids
+    assert {node.id for node in upgrade.client.nodes.list()} >= upgrade.node_ids
