@@ -48,6 +48,10 @@ SETTINGS: Final = {
 ENDLESS_SHARE: Final = 0.1
 """The share of simulated faults that last until the scenario ends."""
 HOUR_MS: Final = 3_600_000
+NEAR_MS: Final = 1000
+FAR_MS: Final = (-24 * HOUR_MS, -HOUR_MS, HOUR_MS, 24 * HOUR_MS)
+WRONG_CLOCK_LASTS_MS: Final = (0, 0, 1500, 5000)
+"""With 0 the clock stays wrong, also when its server starts again."""
 FAR_JUMPS_MS: Final = 12 * HOUR_MS
 OLD_STATE_EVERY: Final = 5
 """Each fifth seed stays at the state version of an earlier release, as during an upgrade."""
@@ -152,6 +156,7 @@ SCENARIOS: Final = {
     WORK: f"{_KILLS} pause cut isolate break|refuse slow slow_disk transfer save_snapshot",
 }
 """The kinds of fault in each family of scenarios; kinds joined by `|` are drawn as one."""
+_CLOCK_FAULTS: Final = ("jump_clock", "drift_clock")
 _TRAPS: Final = ("kill_when", "tear_write", "fail_disk", "read_only", "fill_disk")
 """Faults that wait for a trigger: they get no end, and a `start` step follows them."""
 
@@ -271,15 +276,14 @@ def draw_scenario(
     names = names_of(count)
     lengths = 1 if has_jobs else max(duration_ms // DURATION_MS, 1)
     steps = list(_draw_faults(rng, names, kinds, duration_ms, lengths))
+    if has_jobs:
+        steps += _draw_wrong_clock(seed, names)
     operations = (
         list(_draw_work(rng, names))
         if has_jobs
         else _draw_operations(rng, names, duration_ms)
     )
-    is_old = seed % OLD_STATE_EVERY == 0 and not (has_jobs or has_far_jumps(steps))
-    released = range(PERMITS_VERSION, LATEST_VERSION)
-    old_version = released[seed // OLD_STATE_EVERY % len(released)]
-    return Scenario(
+    scenario = Scenario(
         name=f"{kinds} {seed}",
         seed=seed,
         servers=count,
@@ -287,13 +291,10 @@ def draw_scenario(
         environment=Environment(
             delay_ms_max=rng.choice((1.0, 4.0, 20.0, 60.0)),
             sync_ms_max=rng.choice((1.0, 3.0, 15.0, 40.0)),
-            # Drain deadlines and reschedule delays follow wall clocks: keep those
-            # close.
             clock_offset_ms_max=rng.choice(
-                (0, 0, 1000, 1000 if has_jobs else 3_600_000)
+                (0, 0, NEAR_MS, NEAR_MS if has_jobs else HOUR_MS)
             ),
             chunk_bytes=rng.choice((300, 1000, 256 << 10)),
-            state_version=old_version if is_old else LATEST_VERSION,
         ),
         has_jobs=has_jobs,
         quiet_ms=rng.choice(WORK_QUIET_MS) if has_jobs else 0,
@@ -307,15 +308,44 @@ def draw_scenario(
         steps=tuple(sorted(steps, key=lambda step: step.at_ms)),
         operations=tuple(sorted(operations, key=lambda one: one.at_ms)),
     )
+    if seed % OLD_STATE_EVERY or has_jobs or moves_time_far(scenario):
+        return scenario
+    released = range(PERMITS_VERSION, LATEST_VERSION)
+    old_version = released[seed // OLD_STATE_EVERY % len(released)]
+    environment = replace(scenario.environment, state_version=old_version)
+    return replace(scenario, environment=environment)
 
 
-def has_far_jumps(steps: Sequence[Step]) -> bool:
-    """Say whether clocks jump so far that state version 4 is needed from the start.
+def moves_time_far(scenario: Scenario) -> bool:
+    """Say whether the cluster's time may jump so far that state version 4 is needed.
 
-    Before version 4, a timestamp that is a day ahead expires every idempotency key.
+    Before version 4, a timestamp that is a day ahead expires every idempotency key. One
+    wrong clock of three moves no timestamp.
     """
-    jumps = (one.parameters for one in steps if one.fault == "jump_clock")
-    return sum(abs(int(one.get("by_ms", 0))) for one in jumps) >= FAR_JUMPS_MS
+    moves = [one for one in scenario.steps if one.fault in _CLOCK_FAULTS]
+    targets = {one.target for one in moves}
+    is_one_server = len(targets) == 1 and (
+        targets <= set(names_of(scenario.servers))
+        or (len(moves) == 1 and targets <= set(_ONE))
+    )
+    are_others_right = scenario.environment.clock_offset_ms_max <= NEAR_MS
+    if is_one_server and are_others_right and scenario.servers > 2:
+        return False
+    return (
+        sum(abs(int(one.parameters.get("by_ms", 0))) for one in moves) >= FAR_JUMPS_MS
+    )
+
+
+def _draw_wrong_clock(seed: int, names: Sequence[str]) -> Iterator[Step]:
+    """Draw jumps of one server's clock, for a scenario with jobs.
+
+    The cluster's time follows a majority of clocks, and work would wait for the day to pass.
+    """
+    rng = random.Random(f"clock {seed}")  # noqa: S311  it has to be repeatable
+    more: Choices = {"target": (rng.choice(names),), "by_ms": FAR_MS}
+    for _ in range(rng.choice((0, 1, 2, 3)) if len(names) > 2 else 0):
+        at_ms = rng.randrange(WORK_DURATION_MS // 2)
+        yield _draw_step(rng, "jump_clock", at_ms, WRONG_CLOCK_LASTS_MS, more)
 
 
 def _draw_faults(

@@ -31,7 +31,8 @@ from nodestate.logs import LogFeed, configure_logging
 from nodestate.model.encoding import encode_json
 from nodestate.portable import allow_open_files, started_pool
 from nodestate.replication.administration import Administration
-from nodestate.replication.leader_calls import TUNNELS
+from nodestate.replication.cluster_time import ClusterClock, Timekeeper
+from nodestate.replication.leader_calls import METRICS, TUNNELS
 from nodestate.replication.network import SystemNetwork
 from nodestate.replication.proposer import LogProposer
 from nodestate.replication.replica import Replica
@@ -97,7 +98,7 @@ class Server:
         self._config = config
         self._spawner = spawner
         self._logger = structlog.get_logger().bind(server_id=config.name)
-        self._clock = clock = SystemClock()
+        self._clock = clock = ClusterClock(SystemClock())
         ids = SystemIdSource()
         self._peer_tls = PeerTls(config) if config.has_peer_tls else None
         metrics = nodestate_metrics.MetricsRegistry()
@@ -121,6 +122,14 @@ class Server:
             metrics=metrics,
             logger=self._logger,
         )
+        self._timekeeper = Timekeeper(
+            clock,
+            self.replica,
+            config=config,
+            spawner=spawner,
+            metrics=metrics,
+            logger=self._logger,
+        )
         proposer = LogProposer(
             self.replica, config=config, clock=clock, ids=ids, metrics=metrics
         )
@@ -140,7 +149,7 @@ class Server:
         self.replica.peer_requests.answer_with(
             self._services.answer, at_once=self._services.answer_at_once
         )
-        self.replica.peer_requests.encode_metrics = lambda: encode_json(
+        self.replica.peer_requests.plain_answers[METRICS] = lambda: encode_json(
             metrics.summary(clock.now_ns())
         )
         self._administration = Administration(
@@ -198,7 +207,9 @@ class Server:
             self.replica.peers.rpc_addresses[self._config.name] = advertised
             self._logger.info("listening for agents", rpc_address=advertised)
         await self.replica.start()
-        self._spawner.spawn(self._services.run(), name="leader services")
+        self._spawner.spawn(self._timekeeper.run(), name="timekeeper")
+        leading = self._clock.once_set(self._services.run)
+        self._spawner.spawn(leading, name="leader services")
         self._spawner.spawn(self._administration.run(), name="administration")
         self._spawner.spawn(self._freeze_what_was_loaded(), name="freeze")
         return await self._listener.start()

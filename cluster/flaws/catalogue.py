@@ -10,7 +10,7 @@ from cluster.generator import draw_scenario
 from cluster.run import play_one
 from cluster.scenario import Scenario
 from cluster.simulation.storm import Played
-from nodestate.clock import Clock
+from nodestate.replication.cluster_time import ClusterClock
 
 SERVERS: Final = 3
 
@@ -29,14 +29,14 @@ class Patches(ExitStack):
 class WallClock:
     """A clock whose monotonic time is the wall clock's, and so may go back."""
 
-    def __init__(self, clock: Clock) -> None:
+    def __init__(self, clock: ClusterClock) -> None:
         self._clock = clock
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._clock, name)
 
     def monotonic_s(self) -> float:
-        return self._clock.now_ns() / 1e9
+        return self._clock.own.now_ns() / 1e9
 
 
 Break = Callable[[Patches], None]

@@ -6,6 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from cluster.checkers.clocks import TIMELY
 from cluster.checkers.jobs import DRAINS, ONCE, PACING, PLACEMENT, REST
 from cluster.checkers.linearizability import SOME_ORDER
 from cluster.checkers.raft import STATE_MACHINE_SAFETY
@@ -31,6 +32,7 @@ from nodestate.model.command import MissHeartbeats, SetDrain, SetEligibility
 from nodestate.model.node import ELIGIBLE, INELIGIBLE
 from nodestate.planning import drains
 from nodestate.planning.rollouts import Rollout
+from nodestate.replication.cluster_time import ClusterClock
 
 
 @flaw(SOME_ORDER, "all", 100)
@@ -108,6 +110,12 @@ def reads_the_clock_while_it_applies(
     now_ns = round(asyncio.get_running_loop().time() * 1e9)
     at_ns = command.at_ns + now_ns
     return real(state, index, replace(command, at_ns=at_ns), request)
+
+
+@flaw(TIMELY, WORK, 20)
+def trusts_its_own_clock(patch: Patches) -> None:
+    """Each server stamps commands, and judges deadlines, by its own wall clock."""
+    patch.put(ClusterClock, "now_ns", lambda self: self.own.now_ns())
 
 
 # Drains, plans, evaluations and heartbeats

@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from typing_extensions import override
 
+from cluster.checkers.clocks import WRONG_NS_MIN
 from cluster.checkers.raft import STATE_MACHINE_SAFETY, Judge, Seen
 from cluster.stage import names_of
 from nodestate.api.call import Services
@@ -25,6 +26,7 @@ from nodestate.raft.core import Engine
 from nodestate.raft.members import ConfigurationLog
 from nodestate.raft.messages import Message
 from nodestate.replication.administration import Administration
+from nodestate.replication.cluster_time import ClusterClock, Timekeeper
 from nodestate.replication.proposer import LogProposer
 from nodestate.replication.replica import TICKS_PER_HEARTBEAT, Replica
 from nodestate.storage.journal import Journal
@@ -175,10 +177,11 @@ class SimulatedServer:
         self.config = config
         self.server_id = name
         self.process = Process(cluster.loop, name)
-        self.clock = SimulatedClock(
+        self.own_clock = SimulatedClock(
             offset_ns=cluster.clock_offsets_ns[name],
             boot_s=cluster.boot_offsets_s[name],
         )
+        self.clock = ClusterClock(self.own_clock)
         self.spawner = SimulatedSpawner(
             self.process, lambda error: cluster.on_failure(self, error)
         )
@@ -201,6 +204,14 @@ class SimulatedServer:
         self.replica.watch_with(cluster.judge, self._on_adopted)
         self.replica.on_applied(self._on_applied)
         self.parked: list[Parked] = []
+        self.timekeeper = Timekeeper(
+            self.clock,
+            self.replica,
+            config=config,
+            spawner=self.spawner,
+            metrics=metrics,
+            logger=logger,
+        )
         self.proposer = LogProposer(
             self.replica,
             config=config,
@@ -283,9 +294,11 @@ class SimulatedServer:
     async def start(self) -> None:
         await self.replica.start()
         self.replica.started()
+        self.spawner.spawn(self.timekeeper.run(), name="timekeeper")
         self.spawner.spawn(self.administration.run(), name="administration")
         if self.leader_services is not None:
-            self.spawner.spawn(self.leader_services.run(), name="leader services")
+            leading = self.clock.once_set(self.leader_services.run)
+            self.spawner.spawn(leading, name="leader services")
         self.is_running = True
 
 
@@ -336,6 +349,7 @@ class SimulatedCluster:
         self.judge.has_snapshot = self._has_snapshot
         self.servers: dict[str, SimulatedServer] = {}
         self.clock_offsets_ns = dict.fromkeys(names, 0)
+        self.wrong_clocks: set[str] = set()
         self.boot_offsets_s = dict.fromkeys(names, 0.0)
         self.on_failure: Callable[[SimulatedServer, BaseException], None] = lambda *_: (
             None
@@ -344,6 +358,14 @@ class SimulatedCluster:
         # kill.
         self.context = copy_context()
         self._crash_rng = _generator(self.rng.random())
+
+    def move_clock(self, name: str, by_ns: int) -> None:
+        """Move a machine's wall clock, whether its server runs or not."""
+        self.clock_offsets_ns[name] += by_ns
+        if name in self.servers:
+            self.servers[name].own_clock.offset_ns += by_ns
+        if abs(self.clock_offsets_ns[name]) >= WRONG_NS_MIN:
+            self.wrong_clocks.add(name)
 
     def running_servers(self) -> list[SimulatedServer]:
         return [one for one in self.servers.values() if one.is_running]

@@ -110,6 +110,7 @@ class SimulatedStage(Stage):
         return leader is not None and all(
             one.replica.applied_index() == leader.replica.applied_index()
             and one.replica.is_caught_up()
+            and one.clock.is_set()
             # A wiped server follows the log before the leader counts its replies again.
             and (
                 one is leader
@@ -240,9 +241,7 @@ class SimulatedStage(Stage):
 
     @override
     def move_clock(self, name: str, by_ms: int) -> Count:
-        self.cluster.clock_offsets_ns[name] += by_ms * 1_000_000
-        if name in self.cluster.servers:
-            self.cluster.servers[name].clock.offset_ns += by_ms * 1_000_000
+        self.cluster.move_clock(name, by_ms * 1_000_000)
         return lambda: 1
 
     @override

@@ -10,6 +10,7 @@ from unittest import mock
 
 import msgspec
 
+from cluster.checkers.clocks import TIMELY, untimely
 from cluster.checkers.everything import check_history
 from cluster.checkers.jobs import DRAINS, Reference, WorkJudge, left_behind
 from cluster.checkers.raft import (
@@ -22,7 +23,7 @@ from cluster.checkers.raft import (
 )
 from cluster.checkers.servers import PROGRESS
 from cluster.clients import UNANSWERED, Request
-from cluster.generator import has_far_jumps, operations_of
+from cluster.generator import moves_time_far, operations_of
 from cluster.history import Answer, History, Run, Verb
 from cluster.logs import Found, changes_of, to_entries
 from cluster.play import Player
@@ -41,6 +42,7 @@ from nodestate.raft import core
 from nodestate.raft.entries import Envelope
 from nodestate.replication import snapshot_transfer
 from nodestate.testing.simulated import loop
+from nodestate.testing.simulated.ports import SimulatedClock
 
 SEARCH_STEPS_MAX: Final = 20_000
 """Kept low: here the linearizability search is only a second opinion."""
@@ -102,7 +104,7 @@ async def _play(
     # With jobs, the leader's services run and raise the state version themselves.
     version = 0 if scenario.has_jobs else scenario.environment.state_version
     raising = stage.begin(_raise_version(stage, version))
-    if has_far_jumps(scenario.steps):
+    if moves_time_far(scenario):
         await asyncio.wait([raising], timeout=SETTLE_S_MAX)
     consumers = Consumers(cluster, scenario.seed)
     await player.play(operations_of(scenario), jobs.take)
@@ -124,6 +126,9 @@ async def _play(
     judge.violations += [*consumers.violations(reference.events), *work.violations]
     for text in left_behind(reference.state, work.drained, served):
         judge.blame(DRAINS, text)
+    true_ns = range(loop.START_NS, SimulatedClock().now_ns())
+    for text in untimely(bodies, true_ns, cluster.wrong_clocks, scenario.servers):
+        judge.blame(TIMELY, text)
     judge.count(f"ended at state version {reference.state.version}")
     for violation in dict.fromkeys(judge.violations):
         stage.remark(violation.promise, violation.text)
@@ -171,7 +176,7 @@ def _cluster_of(scenario: Scenario) -> SimulatedCluster:
     off_ms = environment.clock_offset_ms_max
     for name, delay in cluster.delays.items():
         delay.s_max = environment.sync_ms_max / 1000
-        cluster.clock_offsets_ns[name] = cluster.rng.randint(-off_ms, off_ms) * 10**6
+        cluster.move_clock(name, cluster.rng.randint(-off_ms, off_ms) * 10**6)
     return cluster
 
 

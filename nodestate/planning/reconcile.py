@@ -281,10 +281,10 @@ def events_of(allocation: Allocation) -> tuple[RescheduleEvent, ...]:
 
 
 def failed_at_ns(allocation: Allocation) -> int:
-    """Return when its last task ended, but no later than its `modify_time`.
+    """Return when its last task ended, between its `create_time` and `modify_time`.
 
-    The agent's clock may be ahead. An unknown allocation counts as failed since its node
-    disconnected.
+    The agent's clock may be wrong; one that is behind would skip every reschedule delay. An
+    unknown allocation counts as failed since its node disconnected.
     """
     if allocation.is_unknown and allocation.alloc_states:
         return allocation.alloc_states[-1].time.ns
@@ -292,7 +292,8 @@ def failed_at_ns(allocation: Allocation) -> int:
         state.finished_at.ns for state in (allocation.task_states or {}).values()
     ]
     written = allocation.modify_time
-    return min(max(finished, default=0) or written, written)
+    told = max(finished, default=0) or written
+    return min(max(told, allocation.create_time), written)
 
 
 def next_delay_ns(allocation: Allocation, policy: ReschedulePolicy) -> int:

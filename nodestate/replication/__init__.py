@@ -2,7 +2,7 @@
 
 `replica` owns the journal, the connections, the engine of `raft`, and the state that committed
 entries are applied to. `proposer` appends commands; `leader_calls` asks the leader what never
-enters the log.
+enters the log. `cluster_time` keeps the time that commands are stamped with.
 
 What holds here:
 
@@ -17,8 +17,9 @@ What holds here:
 - Clock, randomness, files and sockets are reached through what `server.py` hands over. Only
   `storage.disk` and `network` touch the system.
 
-Tasks: the journal's writer, the replica's tick, one dialler per peer, and one for each call
-that the leader is answering. All run on one event loop, without locks.
+Tasks: the journal's writer, the replica's tick, the timekeeper, one dialler per peer, and one
+for each clock that is being read and each call that the leader is answering.
+All run on one event loop, without locks.
 
 This package does not know what a command means, who may propose it, or HTTP.
 """

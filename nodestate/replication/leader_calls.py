@@ -41,6 +41,7 @@ ADMINISTRATION: Final = 2
 """Which part of the leader a request is for. The numbers never change."""
 METRICS: Final = 3
 TUNNELS: Final = 4
+CLOCK: Final = 5
 """Kinds of request that followers answer, too."""
 
 Answerer = Callable[[bytes], Awaitable[bytes]]
@@ -76,7 +77,8 @@ class PeerRequests:
         self._answerers: dict[int, Answerer] = {}
         self._quick_answerers: dict[int, QuickAnswerer] = {}
         self._engine: Engine | None = None
-        self.encode_metrics: Callable[[], bytes] | None = None
+        self.plain_answers: dict[int, Callable[[], bytes]] = {}
+        """By kind, what this server answers in any role and under any load."""
 
     def attach(self, engine: Engine) -> None:
         """Set the engine, once this server belongs to a cluster."""
@@ -124,7 +126,7 @@ class PeerRequests:
             del self._open[request_id]
 
     async def ask_metrics(self, peer_id: str, *, deadline_s: float) -> bytes:
-        """Return what the peer's `encode_metrics` does."""
+        """Return the summary of the peer's metrics."""
         return await self.ask(peer_id, b"", deadline_s=deadline_s, kind=METRICS)
 
     async def answer_here(
@@ -146,10 +148,8 @@ class PeerRequests:
 
     def on_request(self, peer_id: str, request: PeerRequest) -> None:
         """Answer a peer, in a task of its own if that may take time."""
-        if request.kind == METRICS and self.encode_metrics is not None:
-            self._send(
-                peer_id, PeerReply(request.request_id, self.encode_metrics(), "")
-            )
+        if (plain_answer := self.plain_answers.get(request.kind)) is not None:
+            self._send(peer_id, PeerReply(request.request_id, plain_answer(), ""))
             return
         is_leader = self._engine is not None and self._engine.is_leader()
         is_answered = (

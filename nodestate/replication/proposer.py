@@ -9,7 +9,7 @@ applies an id once.
 import asyncio
 from typing import Final
 
-from nodestate.clock import TIMER_GRAIN_S, Clock, IdSource, Timer
+from nodestate.clock import TIMER_GRAIN_S, IdSource, Timer
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, TooBusyError
 from nodestate.fsm import machine
@@ -29,6 +29,7 @@ from nodestate.replication.attempts import (
     Pending,
     Resolved,
 )
+from nodestate.replication.cluster_time import ClusterClock
 from nodestate.replication.replica import Replica
 
 FORGOTTEN: Final = "request id is no longer remembered: too much was asked meanwhile"
@@ -49,7 +50,7 @@ class LogProposer:
         replica: Replica,
         *,
         config: ServerConfig,
-        clock: Clock,
+        clock: ClusterClock,
         ids: IdSource,
         metrics: Metrics,
     ) -> None:
@@ -157,10 +158,15 @@ class LogProposer:
                         raise OutcomeUnknownError(UNKNOWN)
                     # Every attempt so far has certainly left nothing in the log.
                     raise not_taken(reason)
+                is_timely = (
+                    command is None
+                    or pending.may_be_applied
+                    or self._clock.confirms(command.at_ns)
+                )
                 ending: AttemptEnding = _NO_LEADER
                 attempt = proposals.open(pending, give_up_at_s)
                 try:
-                    if self._replica.appender.submit(attempt, body):
+                    if is_timely and self._replica.appender.submit(attempt, body):
                         ending = await self._ending_of(attempt)
                 except TooBusyError as error:
                     ending = NotAppended(str(error))

@@ -9,13 +9,14 @@ the majority's.
 import asyncio
 import heapq
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final
 
 import structlog
 
 from nodestate.clock import Clock, IdSource, Timer, Wakeup
 from nodestate.config.settings import ServerConfig
-from nodestate.errors import NodestateError
+from nodestate.errors import JournalError, NodestateError
 from nodestate.fsm import machine, requests
 from nodestate.fsm.digests import Digester
 from nodestate.fsm.state import State
@@ -192,6 +193,7 @@ def _set(future: asyncio.Future[bool], *, value: bool) -> None:
 
 
 TICKS_PER_HEARTBEAT: Final = 4
+STAMP_SEARCH_ENTRIES_MAX: Final = 64
 ENTRIES_PER_TIMING: Final = 16
 """One entry in this many is timed: timing each would cost a tenth of applying it."""
 
@@ -520,6 +522,20 @@ class Replica:
     def latest_digest(self) -> tuple[int, str]:
         """Return the last index at which this server digested its state, and the digest."""
         return self._agreement.latest()
+
+    def last_stamp_ns(self) -> int:
+        """Return the timestamp of the last command in the log here, 0 if there is none."""
+        journal = self._journal
+        if journal is None:
+            return 0
+        indexes = range(journal.last_index(), journal.base_index(), -1)
+        for index in indexes[:STAMP_SEARCH_ENTRIES_MAX]:
+            # An entry that cannot be decoded stops the server only once it is committed.
+            with suppress(JournalError):
+                body = entries.decode_body(journal.entry(index).body)
+                if isinstance(body, Envelope):
+                    return body.command.at_ns
+        return 0
 
     def on_change(self, callback: Callable[[], None]) -> None:
         """Call back on the loop whenever role, term, leader or readiness changed."""

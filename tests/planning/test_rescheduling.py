@@ -49,6 +49,13 @@ def test_it_did_not_fail_after_that_was_written():
     assert failed_at_ns(Allocation(task_states={"a": state}, modify_time=99)) == 99
 
 
+def test_an_agent_whose_clock_is_behind_skips_no_delay():
+    states = {"a": TaskState(finished_at=Timestamp(NOW_NS - 7200 * SECOND_NS))}
+    one = Allocation(task_states=states, create_time=NOW_NS, modify_time=NOW_NS + 1)
+
+    assert due_at_ns(one, ALWAYS) == NOW_NS + ALWAYS.delay
+
+
 @pytest.mark.parametrize("events", [(), ((1, (2**63 - 1) // SECOND_NS),)])
 def test_no_delay_is_longer_than_can_be_written(events):
     policy = replace(EXPONENTIAL, delay=2**64 - 1)

@@ -396,7 +396,8 @@ async def test_a_learner_votes_once_it_has_been_well_for_as_long_as_is_set(clust
     await asyncio.sleep(4.0)
     assert not votes()
     # A correction of the machine's time is no reason to wait for longer.
-    cluster.leader().clock.offset_ns -= 3600 * NANOSECONDS
+    for server in cluster.servers.values():
+        server.own_clock.offset_ns -= 3600 * NANOSECONDS
     await until(votes)
 
 

@@ -13,6 +13,7 @@ from nodestate.errors import (
 from nodestate.raft.messages import PeerReply, PeerRequest
 from nodestate.replication import leader_calls
 from nodestate.replication.leader_calls import (
+    METRICS,
     READ_INDEX,
     PeerRequests,
     Reads,
@@ -259,7 +260,7 @@ async def test_the_leader_asks_itself_without_the_wire(desk):
 
 async def test_a_server_without_a_leader_answers_for_its_metrics():
     asker, peer = Desk(), Desk()
-    peer.peer_requests.encode_metrics = lambda: b"figures"
+    peer.peer_requests.plain_answers[METRICS] = lambda: b"figures"
     asking = asyncio.create_task(
         asker.peer_requests.ask_metrics("server2", deadline_s=DEADLINE_S)
     )

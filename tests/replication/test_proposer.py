@@ -32,6 +32,7 @@ from nodestate.raft import entries
 from nodestate.raft.entries import Envelope
 from nodestate.raft.messages import TOO_MUCH_UNCOMMITTED, ProposalReply
 from nodestate.replication.attempts import NotAppended, PendingProposals, Resolved
+from nodestate.replication.cluster_time import ClusterClock
 from nodestate.replication.proposer import LogProposer
 from tests.fakes import START_NS, FakeClock, FakeMetrics, SequentialIds, settle
 from tests.replication.clusters import (
@@ -424,6 +425,8 @@ def replica():
 
 @pytest.fixture
 def proposer(replica, clock):
+    clock = ClusterClock(clock)
+    clock.set(None)
     return LogProposer(
         replica,
         config=ServerConfig(name="A"),

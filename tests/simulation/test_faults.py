@@ -4,6 +4,7 @@ import pytest
 
 from cluster.checkers.raft import EXACTLY_ONCE
 from cluster.faults.catalogue import CATALOGUE, Value
+from cluster.flaws import play_broken
 from cluster.generator import SETTINGS
 from cluster.operations import Workload, Write
 from cluster.run import play_one
@@ -96,8 +97,8 @@ def test_a_fault_ends_when_another_server_leads():
     assert verdict.counts["elections"] >= 2
 
 
-@pytest.mark.parametrize(("version", "is_applied_twice"), [(3, True), (4, False)])
-def test_a_retry_through_a_server_whose_clock_is_a_day_ahead(version, is_applied_twice):
+@pytest.mark.parametrize("version", [3, 4])
+def test_a_retry_through_a_server_whose_clock_is_a_day_ahead(version):
     environment = Environment(state_version=version)
     day = {"by_ms": 86_400_000}
     steps = (
@@ -108,14 +109,10 @@ def test_a_retry_through_a_server_whose_clock_is_a_day_ahead(version, is_applied
         at_ms=500, op=1, server="server1", verb="register", node="n0", is_retried=True
     )
 
-    played = play_one(
-        Scenario(
-            name="a day ahead",
-            environment=environment,
-            steps=steps,
-            operations=(write,),
-        )
+    scenario = Scenario(
+        name="a day ahead", environment=environment, steps=steps, operations=(write,)
     )
 
-    broken = [one.promise for one in played.violations]
-    assert broken[:1] == ([EXACTLY_ONCE] if is_applied_twice else [])
+    assert play_one(scenario).violations == ()
+    flawed = play_broken("trusts_its_own_clock", scenario).violations
+    assert (EXACTLY_ONCE in {one.promise for one in flawed}) == (version == 3)

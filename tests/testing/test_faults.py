@@ -87,7 +87,7 @@ def test_a_leader_fails_is_replaced_and_catches_up(cluster, kind, timeout, error
     assert seen["SchedulingEligibility"] == "ineligible"
 
 
-def test_a_skewed_server_stamps_its_own_time(cluster):
+def test_a_skewed_server_stamps_the_clusters_time(cluster):
     early, punctual = cluster.add_node(), cluster.add_node()
 
     with cluster.skew_clock("follower", seconds=86_400) as skewed:
@@ -95,7 +95,7 @@ def test_a_skewed_server_stamps_its_own_time(cluster):
     close(skewed, punctual)
 
     stamps = [node.events[-1].timestamp.ns / 1e9 for node in cluster.every_state()[-1]]
-    assert stamps == pytest.approx([time.time() + 86_400, time.time()], abs=600)
+    assert stamps == pytest.approx([time.time(), time.time()], abs=600)
 
 
 def test_a_rewind_ends_faults_that_were_left_on(cluster):

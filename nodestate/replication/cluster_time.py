@@ -1,0 +1,302 @@
+"""The cluster's time: what a majority of the voters' wall clocks say.
+
+A server carries this time on by its monotonic clock, and reads the other voters' wall clocks
+once a second. The time moves only when a majority of all voters is ahead of it, or behind it.
+That is their median, and a voter that is not heard cannot hand the decision to a wrong clock.
+
+A time is kept as an offset: Unix time minus this server's monotonic time, in nanoseconds.
+"""
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+import structlog
+
+from nodestate.clock import Clock
+from nodestate.config.settings import ServerConfig
+from nodestate.errors import NoLeaderError, OutcomeUnknownError, TooBusyError
+from nodestate.model.text import NANOSECONDS, format_duration
+from nodestate.ports import Metrics, Spawner
+from nodestate.replication.leader_calls import CLOCK
+from nodestate.replication.replica import Replica
+
+POLL_S: Final = 1.0
+FIRST_POLL_S: Final = 0.1
+"""The interval until the time is known, since writes wait for it."""
+READING_S_MAX: Final = 5.0
+"""How long a reading counts, from when the peer was asked."""
+APART_NS_MAX: Final = 2 * NANOSECONDS
+"""Clocks that differ by no more than this agree."""
+TIE_S_MAX: Final = 2.0
+"""How long a starting server waits for another voter when those it hears disagree."""
+STAMP_ERROR_NS_MAX: Final = 30 * NANOSECONDS
+"""After a larger step of the time, commands that were stamped before it are refused."""
+
+TIME_CORRECTED: Final = "this server's time was corrected during the request: try again"
+
+
+class ClusterClock:
+    """The `Clock` of a server: `now_ns` is the cluster's time once `Timekeeper` has set it."""
+
+    def __init__(self, own: Clock) -> None:
+        self.own = own
+        self.monotonic_s = own.monotonic_s
+        self.sleep = own.sleep
+        self.call_later = own.call_later
+        self._offset_ns: int | None = None
+        self._is_set = asyncio.Event()
+        self._checks_stamps_until_s = -math.inf
+
+    def now_ns(self) -> int:
+        if self._offset_ns is None:
+            return self.own.now_ns()
+        return self._offset_ns + int(self.monotonic_s() * 1e9)
+
+    def set(self, offset_ns: int | None, *, request_s_max: float = 0.0) -> None:
+        """Set the time, with `None` to this machine's wall clock.
+
+        Requests that read the previous time are over after `request_s_max`.
+        """
+        before_ns = self.now_ns()
+        self._offset_ns = offset_ns
+        self._is_set.set()
+        if abs(self.now_ns() - before_ns) > STAMP_ERROR_NS_MAX:
+            self._checks_stamps_until_s = self.monotonic_s() + request_s_max
+
+    def is_set(self) -> bool:
+        return self._is_set.is_set()
+
+    async def once_set(self, work: Callable[[], Awaitable[None]]) -> None:
+        """Run `work` when the time has been set."""
+        await self._is_set.wait()
+        await work()
+
+    def confirms(self, at_ns: int) -> bool:
+        """Say whether a command with this timestamp may be proposed yet.
+
+        Raises `NoLeaderError` if it never may: the time has been corrected since.
+        """
+        if (
+            self.monotonic_s() < self._checks_stamps_until_s
+            and abs(self.now_ns() - at_ns) > STAMP_ERROR_NS_MAX
+        ):
+            raise NoLeaderError(TIME_CORRECTED)
+        return self._is_set.is_set()
+
+
+class Span(NamedTuple):
+    """The lowest and highest offset that a clock may have.
+
+    A peer read its clock between the question and the answer. So a late answer, or a pause
+    of either process, makes the span wider, and never wrong.
+    """
+
+    low_ns: int
+    high_ns: int
+
+    def nearest(self, offset_ns: int) -> int:
+        return min(max(offset_ns, self.low_ns), self.high_ns)
+
+
+def majority_span(spans: Sequence[Span], voter_count: int) -> Span | None:
+    """Return the offsets that no majority is ahead of, or behind; `None` without a majority."""
+    quorum = voter_count // 2 + 1
+    if len(spans) < quorum:
+        return None
+    lows = sorted(span.low_ns for span in spans)
+    highs = sorted(span.high_ns for span in spans)
+    return Span(lows[-quorum], highs[quorum - 1])
+
+
+class _Answer(msgspec.Struct, frozen=True, array_like=True):
+    """A server's wall clock, and the cluster's time or else its log's last timestamp."""
+
+    wall_ns: int
+    cluster_ns: int | None
+    logged_ns: int
+
+
+_ANSWER: Final = msgspec.msgpack.Decoder(_Answer)
+
+
+class _Reading(NamedTuple):
+    """A peer's answer; `wall` is `None` for a release that does not tell its time."""
+
+    asked_s: float
+    wall: Span | None = None
+    cluster: Span | None = None
+    logged_ns: int = 0
+
+
+class Timekeeper:
+    """Sets a server's `ClusterClock`, and reports when the machine's own clock is off."""
+
+    def __init__(
+        self,
+        clock: ClusterClock,
+        replica: Replica,
+        *,
+        config: ServerConfig,
+        spawner: Spawner,
+        metrics: Metrics,
+        logger: structlog.stdlib.BoundLogger,
+    ) -> None:
+        self._clock = clock
+        self._replica = replica
+        self._config = config
+        self._spawner = spawner
+        self._logger = logger
+        self._readings: dict[str, _Reading] = {}
+        self._offset_ns: int | None = None
+        self._tied_since_s = math.inf
+        self._is_off = False
+        replica.peer_requests.plain_answers[CLOCK] = self._answer
+        metrics.gauge(
+            "nodestate_replication_clock_offset_seconds",
+            "How far this server's wall clock is ahead of the cluster's time.",
+            lambda: round(self._ahead_ns() / NANOSECONDS, 3),
+        )
+
+    async def run(self) -> None:
+        """Ask every other voter for its time, also after each election and new connection."""
+        while True:
+            self._adjust()
+            for peer_id in self._voters():
+                if self._replica.peers.is_connected(peer_id):
+                    self._spawner.spawn(self._read(peer_id), name="read a clock")
+            rest_s = POLL_S if self._clock.is_set() else FIRST_POLL_S
+            await self._replica.wait_for_change(rest_s)
+
+    def warning(self) -> str:
+        """Return how far this machine's clock is off, "" if it is not."""
+        ahead_ns = self._ahead_ns()
+        if abs(ahead_ns) <= APART_NS_MAX:
+            return ""
+        distance = format_duration(round(abs(ahead_ns), -9))
+        side = "ahead of" if ahead_ns > 0 else "behind"
+        return f"this server's clock is {distance} {side} the cluster's time"
+
+    def _ahead_ns(self) -> int:
+        return self._clock.own.now_ns() - self._clock.now_ns()
+
+    def _voters(self) -> Sequence[str]:
+        engine = self._replica.engine
+        return () if engine is None else engine.configuration().voters()
+
+    def _answer(self) -> bytes:
+        wall_ns = self._clock.own.now_ns()
+        if self._offset_ns is None:
+            answer = _Answer(wall_ns, None, self._replica.last_stamp_ns())
+        else:
+            answer = _Answer(wall_ns, self._clock.now_ns(), 0)
+        return msgspec.msgpack.encode(answer)
+
+    async def _read(self, peer_id: str) -> None:
+        asked_s = self._clock.monotonic_s()
+        try:
+            encoded = await self._replica.peer_requests.ask(
+                peer_id, b"", deadline_s=READING_S_MAX, kind=CLOCK
+            )
+            answer = _ANSWER.decode(encoded)
+        except (OutcomeUnknownError, TooBusyError, msgspec.DecodeError):
+            return
+        except NoLeaderError:
+            if not self._replica.peers.is_connected(peer_id):
+                return
+            # That is how earlier releases refuse a kind of request that they do not know.
+            reading = _Reading(asked_s)
+        else:
+            wall, cluster_ns = self._span(answer.wall_ns, asked_s), answer.cluster_ns
+            cluster = None if cluster_ns is None else self._span(cluster_ns, asked_s)
+            reading = _Reading(asked_s, wall, cluster, answer.logged_ns)
+        self._readings[peer_id] = reading
+        self._adjust()
+
+    def _span(self, time_ns: int, asked_s: float) -> Span:
+        """Return the span of a clock that was read between `asked_s` and now."""
+        answered_s = self._clock.monotonic_s()
+        return Span(time_ns - int(answered_s * 1e9), time_ns - int(asked_s * 1e9))
+
+    def _adjust(self) -> None:
+        """Set the time by the readings that still count."""
+        voters, now_s = self._voters(), self._clock.monotonic_s()
+        self._readings = {
+            peer_id: reading
+            for peer_id, reading in self._readings.items()
+            if peer_id in voters and now_s - reading.asked_s <= READING_S_MAX
+        }
+        own = self._span(self._clock.own.now_ns(), now_s)
+        if tuple(voters) == (self._config.name,):
+            self._offset_ns = own.low_ns
+            self._clock.set(None)
+        elif (offset_ns := self._agreed_offset_ns(own, voters)) is not None:
+            self._offset_ns = offset_ns
+            self._clock.set(offset_ns, request_s_max=self._config.propose_timeout_s)
+        elif any(reading.wall is None for reading in self._readings.values()):
+            # During an upgrade no majority may be able to tell its time.
+            self._clock.set(None)
+        self._report()
+
+    def _agreed_offset_ns(self, own: Span, voters: Sequence[str]) -> int | None:
+        """Return the cluster's time, `None` while it is not known."""
+        walls = [one.wall for one in self._readings.values() if one.wall is not None]
+        if self._config.name in voters:
+            walls.append(own)
+        allowed = majority_span(walls, len(voters))
+        offset_ns = self._offset_ns
+        if (told := self._told_time()) is not None:
+            offset_ns = told.nearest(own.low_ns if offset_ns is None else offset_ns)
+        if allowed is None:
+            return offset_ns
+        if offset_ns is None:
+            offset_ns = self._first_offset_ns(own, walls)
+        return None if offset_ns is None else allowed.nearest(offset_ns)
+
+    def _told_time(self) -> Span | None:
+        """Return the leader's time; on a server that has none yet, any voter's.
+
+        So servers have one time even while the clocks that they hear leave a choice.
+        """
+        leader = self._readings.get(self._replica.status().leader_id or "")
+        if leader is not None and leader.cluster is not None:
+            return leader.cluster
+        if self._offset_ns is not None:
+            return None
+        told = (reading.cluster for reading in self._readings.values())
+        return next((span for span in told if span is not None), None)
+
+    def _first_offset_ns(self, own: Span, walls: Sequence[Span]) -> int | None:
+        """Return the median of the clocks heard, when a majority has only just started.
+
+        Two clocks that disagree have none. Then the earlier one wins, since what is done too
+        early cannot be undone, unless it is behind a timestamp in the log.
+        """
+        middle, now_s = majority_span(walls, len(walls)), self._clock.monotonic_s()
+        assert middle is not None
+        if middle.high_ns - middle.low_ns <= APART_NS_MAX:
+            return middle.nearest(own.low_ns)
+        self._tied_since_s = min(self._tied_since_s, now_s)
+        if now_s - self._tied_since_s < TIE_S_MAX:
+            return None
+        logged = [reading.logged_ns for reading in self._readings.values()]
+        logged_ns = max(self._replica.last_stamp_ns(), *logged)
+        is_past = middle.low_ns + int(now_s * 1e9) < logged_ns - STAMP_ERROR_NS_MAX
+        self._logger.warning(
+            "clocks disagree, and no majority decides",
+            apart_s=round((middle.high_ns - middle.low_ns) / NANOSECONDS),
+            chosen="later" if is_past else "earlier",
+        )
+        return middle.high_ns if is_past else middle.low_ns
+
+    def _report(self) -> None:
+        warning = self.warning()
+        if warning and not self._is_off:
+            self._logger.warning(
+                "clock is off", problem=warning, advice="check NTP on this machine"
+            )
+        elif self._is_off and not warning:
+            self._logger.info("clock is right again")
+        self._is_off = bool(warning)

@@ -1,0 +1,233 @@
+"""The cluster's time follows a majority of clocks, and no single one."""
+
+import asyncio
+
+import pytest
+from hypothesis import given, strategies as st
+
+from cluster.simulation.sender import registration
+from cluster.simulation.servers import SimulatedCluster
+from cluster.simulation.storm import SETTINGS
+from nodestate.errors import NoLeaderError
+from nodestate.model.text import NANOSECONDS
+from nodestate.replication.cluster_time import (
+    POLL_S,
+    READING_S_MAX,
+    TIME_CORRECTED,
+    Span,
+    majority_span,
+)
+from nodestate.replication.leader_calls import CLOCK
+from nodestate.testing.simulated.ports import SimulatedClock
+from tests.replication.clusters import (
+    KEY,
+    in_virtual_time,
+    isolate,
+    leader_of,
+    servers,
+    until,
+    with_cluster,
+)
+
+DAY_S = 86_400
+SETTLE_S = READING_S_MAX + 2 * POLL_S
+
+either_way = pytest.mark.parametrize("by_s", [DAY_S, -DAY_S])
+
+
+def errors_s(cluster):
+    """Return the different errors that the running servers' times have."""
+    true_ns = SimulatedClock().now_ns()
+    times = (server.clock.now_ns() for server in cluster.running_servers())
+    return {round((time_ns - true_ns) / NANOSECONDS) for time_ns in times}
+
+
+def move(cluster, by_s, *names):
+    for name in names or cluster.configs:
+        cluster.move_clock(name, by_s * NANOSECONDS)
+
+
+async def write(server):
+    command = registration(KEY, at_ns=server.clock.now_ns())
+    return await server.proposer.propose(command, deadline_s=5.0)
+
+
+async def restart(cluster, *names):
+    """Stop all servers, and start these."""
+    await cluster.stop()
+    for name in names:
+        await cluster.start(name)
+
+
+@given(st.lists(st.integers(-9, 9), min_size=2, max_size=4), st.integers(), st.data())
+def test_one_clock_moves_no_time_beyond_the_others(right, wrong, data):
+    heard = data.draw(st.permutations([*right, wrong]))[data.draw(st.integers(0, 1)) :]
+    held = data.draw(st.integers(min(right), max(right)))
+
+    allowed = majority_span([Span(one, one) for one in heard], len(right) + 1)
+
+    assert min(right) <= allowed.nearest(held) <= max(right)
+
+
+@either_way
+@pytest.mark.parametrize("role", ["leader", "follower"])
+@with_cluster()
+async def test_one_clock_that_jumps_moves_no_time(
+    cluster, leader, follower, role, by_s
+):
+    wrong = leader if role == "leader" else follower
+    await write(wrong)
+
+    move(cluster, by_s, wrong.server_id)
+    assert errors_s(cluster) == {0}
+    await asyncio.sleep(SETTLE_S)
+
+    assert errors_s(cluster) == {0}
+    assert [one for one in servers(cluster) if one.timekeeper.warning()] == [wrong]
+
+
+@either_way
+@in_virtual_time
+async def test_a_clock_that_is_wrong_when_the_cluster_forms_is_outvoted(by_s):
+    cluster = SimulatedCluster(1, 3, SETTINGS)
+    move(cluster, by_s, "server1")
+
+    await restart(cluster, *cluster.configs)
+    await until(lambda: all(one.clock.is_set() for one in servers(cluster)))
+
+    assert errors_s(cluster) == {0}
+    await cluster.stop()
+
+
+@either_way
+@with_cluster()
+async def test_a_majority_of_clocks_moves_the_time(cluster, by_s):
+    move(cluster, by_s, "server1", "server2")
+    await asyncio.sleep(POLL_S + 0.1)
+
+    assert errors_s(cluster) == {by_s}
+
+
+@either_way
+@with_cluster(1)
+async def test_a_single_server_goes_by_its_own_clock(cluster, leader, by_s):
+    move(cluster, by_s)
+
+    assert errors_s(cluster) == {by_s}
+    assert (await write(leader)).index
+
+
+@either_way
+@with_cluster()
+async def test_two_that_disagree_keep_the_time_they_had(
+    cluster, leader, follower, by_s
+):
+    cluster.kill(follower.server_id, has_power_loss=False)
+    move(cluster, by_s, leader.server_id)
+    await asyncio.sleep(SETTLE_S)
+
+    assert errors_s(cluster) == {0}
+
+
+@either_way
+@with_cluster()
+async def test_a_starting_server_takes_the_time_of_a_running_one(cluster, by_s):
+    await asyncio.sleep(POLL_S)
+    for name in ("server2", "server3"):
+        cluster.kill(name, has_power_loss=False)
+    move(cluster, by_s, "server2")
+
+    started = await cluster.start("server2")
+    await until(started.clock.is_set)
+
+    assert errors_s(cluster) == {0}
+
+
+@either_way
+@with_cluster()
+async def test_the_log_decides_between_two_that_start_and_disagree(
+    cluster, leader, by_s
+):
+    await write(leader)
+    await asyncio.sleep(POLL_S)
+    move(cluster, by_s, "server2")
+
+    await restart(cluster, "server1", "server2")
+    await asyncio.sleep(SETTLE_S)
+
+    assert errors_s(cluster) == {0}
+    assert (await write(await leader_of(cluster))).index
+
+
+@either_way
+@with_cluster()
+async def test_what_a_starting_server_stamped_wrongly_is_not_proposed(
+    cluster, follower, by_s
+):
+    cluster.kill(follower.server_id, has_power_loss=False)
+    move(cluster, by_s, follower.server_id)
+    started = await cluster.start(follower.server_id)
+
+    with pytest.raises(NoLeaderError, match=TIME_CORRECTED):
+        await write(started)
+
+    assert started.replica.last_stamp_ns() == 0
+    assert (await write(started)).index
+
+
+@with_cluster()
+async def test_a_write_waits_for_the_time_of_a_starting_server(cluster, follower):
+    cluster.kill(follower.server_id, has_power_loss=False)
+
+    assert (await write(await cluster.start(follower.server_id))).index
+
+
+@with_cluster()
+async def test_an_isolated_server_keeps_the_time(cluster, follower):
+    await write(follower)
+    isolate(cluster, follower)
+    move(cluster, DAY_S, follower.server_id)
+    await asyncio.sleep(SETTLE_S)
+
+    assert errors_s(cluster) == {0}
+
+
+@pytest.mark.parametrize("pause_s", [4, 60])
+@with_cluster()
+async def test_answers_that_waited_for_a_frozen_server_move_no_time(
+    cluster, follower, pause_s
+):
+    await asyncio.sleep(POLL_S)
+    for _ in range(2000):
+        if follower.replica.peer_requests._open:
+            break
+        await asyncio.sleep(POLL_S / 1000)
+    assert follower.replica.peer_requests._open
+    follower.process.pause()
+    await asyncio.sleep(pause_s)
+    follower.process.resume()
+
+    for _ in range(100):
+        await asyncio.sleep(0.01)
+        assert errors_s(cluster) == {0}
+
+
+@with_cluster()
+async def test_a_suspended_machine_catches_up(cluster, follower):
+    await write(follower)
+    follower.own_clock._boot_s -= DAY_S  # its clocks stood still
+    move(cluster, -DAY_S, follower.server_id)
+    await asyncio.sleep(POLL_S + 0.1)
+
+    assert errors_s(cluster) == {0}
+
+
+@with_cluster()
+async def test_among_earlier_releases_a_server_goes_by_its_own_clock(cluster, follower):
+    cluster.kill(follower.server_id, has_power_loss=False)
+    for server in servers(cluster):
+        del server.replica.peer_requests.plain_answers[CLOCK]
+
+    started = await cluster.start(follower.server_id)
+
+    assert (await write(started)).index
