@@ -46,6 +46,8 @@ class ClusterClock:
         self.monotonic_s = own.monotonic_s
         self.sleep = own.sleep
         self.call_later = own.call_later
+        self.is_steady = False
+        """The time is set, and has not been corrected lately: `confirms` holds for any stamp."""
         self._offset_ns: int | None = None
         self._is_set = asyncio.Event()
         self._checks_stamps_until_s = -math.inf
@@ -53,7 +55,7 @@ class ClusterClock:
     def now_ns(self) -> int:
         if self._offset_ns is None:
             return self.own.now_ns()
-        return self._offset_ns + int(self.monotonic_s() * 1e9)
+        return self._offset_ns + math.floor(self.monotonic_s() * 1e9)
 
     def set(self, offset_ns: int | None, *, request_s_max: float = 0.0) -> None:
         """Set the time, with `None` to this machine's wall clock.
@@ -65,6 +67,7 @@ class ClusterClock:
         self._is_set.set()
         if abs(self.now_ns() - before_ns) > STAMP_ERROR_NS_MAX:
             self._checks_stamps_until_s = self.monotonic_s() + request_s_max
+        self.is_steady = self.monotonic_s() >= self._checks_stamps_until_s
 
     def is_set(self) -> bool:
         return self._is_set.is_set()

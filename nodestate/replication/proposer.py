@@ -159,7 +159,8 @@ class LogProposer:
                     # Every attempt so far has certainly left nothing in the log.
                     raise not_taken(reason)
                 is_timely = (
-                    command is None
+                    self._clock.is_steady
+                    or command is None
                     or pending.may_be_applied
                     or self._clock.confirms(command.at_ns)
                 )
