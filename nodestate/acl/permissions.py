@@ -5,7 +5,7 @@ Exactly one label applies to a name: the exact match, or else the matching glob 
 most literal characters. Glob results are cached.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from hmac import compare_digest
 from typing import Final, NamedTuple
 
@@ -30,6 +30,7 @@ from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, State
 from nodestate.model.acl import (
     ANONYMOUS_TOKEN,
     ACLPolicy,
+    ACLRole,
     ACLToken,
     RoleLink,
     canonical_uuid,
@@ -378,6 +379,14 @@ def nodes_with_secret(state: State, secret: str) -> list[NodeKey]:
     return state.nodes_with_secret(secret_digest(secret)) if secret else []
 
 
+def token_now(state: State, identity: Identity) -> ACLToken | None:
+    """Return the caller's token as it is in this state, `None` if it is gone."""
+    token = identity.token
+    if not token.modify_index:
+        return token  # anonymous, which is stored nowhere
+    return state.acl_tokens.get(token.accessor_id)
+
+
 def policy_names(state: State, token: ACLToken) -> list[str]:
     """Return the sorted names of a token's existing policies, with its roles'."""
     names = set(token.policies or ())
@@ -388,10 +397,12 @@ def policy_names(state: State, token: ACLToken) -> list[str]:
     return sorted(name for name in names if name in state.acl_policies)
 
 
-def role_links(state: State, token: ACLToken) -> tuple[RoleLink, ...] | None:
+def role_links(
+    roles: Mapping[str, ACLRole], token: ACLToken
+) -> tuple[RoleLink, ...] | None:
     """Return a token's existing roles, with their current names."""
-    roles = [state.acl_roles.get(link.id) for link in token.roles or ()]
+    linked = [roles.get(link.id) for link in token.roles or ()]
     links = tuple(
-        RoleLink(id=role.id, name=role.name) for role in roles if role is not None
+        RoleLink(id=role.id, name=role.name) for role in linked if role is not None
     )
     return links or None

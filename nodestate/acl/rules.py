@@ -1,11 +1,12 @@
 """Policies, tokens and roles: validation, expiry, and their shapes in answers."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from heapq import nsmallest
 from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
 from typing_extensions import override
 
 from nodestate.acl.permissions import role_links
@@ -285,23 +286,29 @@ class PolicyAnswer(ACLPolicy, frozen=True, kw_only=True):
     rules_json: ShownRules | None = msgspec.field(name="RulesJSON")
 
 
-def token_stub(state: State, token: ACLToken) -> TokenStub:
-    return TokenStub(**_shown_token(state, token))
+def with_current_roles(token: ACLToken, roles: Mapping[str, ACLRole]) -> ACLToken:
+    """Return a token as it is shown: without deleted roles, and with renamed ones' names."""
+    return replace(token, roles=role_links(roles, token))
+
+
+def token_stub(token: ACLToken) -> TokenStub:
+    """Return the list entry of a token `with_current_roles`."""
+    return TokenStub(**_shown_token(token))
 
 
 def token_answer(state: State, token: ACLToken) -> TokenAnswer:
     """Return a token with its secret, which is empty for a built-in token."""
     secret = state.acl_secrets.get(token.accessor_id, Secret(""))
     return TokenAnswer(
-        **_shown_token(state, token),
+        **_shown_token(with_current_roles(token, state.acl_roles)),
         secret_id=secret.reveal(),
         expiration_ttl=token.expiration_ttl or UNSET,
     )
 
 
-def _shown_token(state: State, token: ACLToken) -> dict[str, Any]:
+def _shown_token(token: ACLToken) -> dict[str, Any]:
     fields = {name: getattr(token, name) for name in TokenStub.__struct_fields__}
-    fields["roles"] = role_links(state, token) or UNSET
+    fields["roles"] = token.roles or UNSET
     if not token.expiration_time.ns:
         fields["expiration_time"] = UNSET
     return fields

@@ -7,7 +7,7 @@ import msgspec
 from msgspec.structs import replace
 
 from nodestate.acl import rules
-from nodestate.acl.permissions import Identity, policy_names
+from nodestate.acl.permissions import Identity, policy_names, token_now
 from nodestate.acl.policies import GRANTABLE, Capability
 from nodestate.acl.rules import (
     Expiry,
@@ -19,33 +19,29 @@ from nodestate.acl.rules import (
     policy_answer,
     policy_stub,
     token_answer,
-    token_stub,
 )
-from nodestate.api import call as api_call, request
+from nodestate.api import call as api_call, request, views
 from nodestate.api.call import (
     HttpCall,
     check_enabled,
     denied,
     filter_of,
     index_line,
-    list_body,
+    list_by_name,
     read_headers,
+    read_list,
+    select_page,
     text_reply,
-    token_now,
     written,
 )
-from nodestate.api.jobs import namespaces_of
-from nodestate.api.lists import cut_page, encode_parts
-from nodestate.api.replies import JSON_TYPE, Reply
+from nodestate.api.replies import Reply
 from nodestate.api.request import decode_body
 from nodestate.api.route import (
     DELETES,
     NOTHING,
     READING,
     READS,
-    REVERSE,
     WRITES,
-    Parameter,
     Route,
     ask,
     flag,
@@ -53,7 +49,6 @@ from nodestate.api.route import (
     read_of,
     write_of,
 )
-from nodestate.api.shapes import encode
 from nodestate.calls.audit import Audit
 from nodestate.calls.authorization import authorize_if, make_current
 from nodestate.calls.caller import ask_leader
@@ -63,6 +58,7 @@ from nodestate.calls.permissions import ANY_TOKEN, MANAGEMENT, OPEN
 from nodestate.calls.problems import NO_LEADER, Problem, ProblemError
 from nodestate.calls.waiting import wait_until_fresh, wait_until_past
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, RequestError
+from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.state import (
     ACL_POLICIES,
     ACL_ROLES,
@@ -109,10 +105,10 @@ from nodestate.model.text import (
     format_duration,
     parse_duration_ns,
 )
-from nodestate.query.paging import parse_per_page, parse_record_token, positions_from
+from nodestate.query.paging import parse_record_token
 from nodestate.secret import Secret
 from nodestate.texts import BYTE_ORDER_MARK
-from nodestate.watch import WatchKey, prefix_key, record_key, table_key
+from nodestate.watch import WatchKey, record_key, table_key
 from nodestate.wire.acl import (
     BootstrapSent,
     PermissionsShown,
@@ -156,11 +152,6 @@ async def _begin_read(call: HttpCall) -> ReadOptions:
     return options
 
 
-def tokens_index(state: State) -> int:
-    """Include the roles' index, since tokens show their roles' names."""
-    return max(state.table_index(ACL_TOKENS), state.table_index(ACL_ROLES))
-
-
 # Read
 
 
@@ -168,34 +159,22 @@ async def list_tokens(call: HttpCall) -> Reply:
     """Answer `GET /v1/acl/tokens`."""
     options = call.read_options()
     check_enabled(call)
-    query, services = call.query, call.services
-    prefix = record_id_prefix(query.get("prefix", ""), READ)
+    query = call.query
     wanted = filter_of(query.get("filter", ""), TokenFilter)
     is_global_only = request.read_flag(query, "global")
-    per_page = parse_per_page(query.get("per_page", ""))
-    begin = parse_record_token(query.get("next_token", ""))
-    is_reverse = request.read_flag(query, "reverse")
+
+    def is_wanted(token: ACLToken) -> bool:
+        is_in_scope = token.is_global or not is_global_only
+        return is_in_scope and (wanted is None or wanted.matches(token))
+
+    selection = select_page(
+        query,
+        prefix=record_id_prefix(query.get("prefix", ""), READ),
+        token=parse_record_token(query.get("next_token", "")),
+        is_wanted=is_wanted if wanted or is_global_only else None,
+    )
     await wait_until_fresh(call, options)
-    watched = prefix_key(ACL_TOKENS, prefix) if prefix else table_key(ACL_TOKENS)
-    state, headers = await api_call.read(
-        call, options, tokens_index, watched, table_key(ACL_ROLES)
-    )
-    accessor_ids = sorted(id_ for id_ in state.acl_tokens if id_.startswith(prefix))
-    positions = positions_from(accessor_ids, begin or None, is_reverse=is_reverse)
-    tokens = [state.acl_tokens[accessor_ids[position]] for position in positions]
-    page, following = await cut_page(
-        services.clock,
-        [token for token in tokens if token.is_global or not is_global_only],
-        per_page=per_page,
-        wanted=wanted,
-    )
-    if following is not None:
-        token = following.accessor_id.encode("ascii")
-        headers += b"X-Nomad-NextToken: %b\r\n" % token
-    parts = await encode_parts(
-        services.clock, page, lambda token: encode(token_stub(state, token))
-    )
-    return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
+    return await read_list(call, options, views.ACL_TOKENS, selection)
 
 
 async def read_token(call: HttpCall) -> Reply:
@@ -247,7 +226,7 @@ async def read_own_token(call: HttpCall) -> Reply:
     services = call.services
     token = call.identity().token
     state = services.view.state()
-    index = token.modify_index or tokens_index(state)
+    index = token.modify_index or views.ACL_TOKENS.index(state)
     headers = read_headers(call, options, index)
     return call.json(token_answer(state, token), headers=headers)
 
@@ -268,7 +247,9 @@ async def read_permissions(call: HttpCall) -> Reply:
         operator=_level(
             reads=may.allows_operator_read, writes=may.allows_operator_write
         ),
-        namespaces=_granted("namespace", namespaces_of(state), may.allows_namespace),
+        namespaces=_granted(
+            "namespace", sorted(all_namespaces(state)), may.allows_namespace
+        ),
         node_pools=_granted("node_pool", pools, may.allows_node_pool),
     )
     return call.json(shown)
@@ -528,32 +509,8 @@ def policies_index(state: State) -> int:
 
 async def list_policies(call: HttpCall) -> Reply:
     """Answer `GET /v1/acl/policies`."""
-    options = await _begin_read(call)
-    prefix = call.query.get("prefix", "")
-    # A changed role can alter this list too, but does not wake the query.
-    watched = prefix_key(ACL_POLICIES, prefix) if prefix else table_key(ACL_POLICIES)
-    state, headers = await api_call.read(call, options, policies_index, watched)
-    visible = visible_names(state, call.identity())
-    names = [name for name in visible if name.startswith(prefix)]
-    return await _list_policies(call, headers, state, names)
-
-
-async def _list_policies(
-    call: HttpCall, headers: bytes, state: State, names: list[str]
-) -> Reply:
-    policies = [state.acl_policies[name] for name in names]
-    parts = await encode_parts(
-        call.services.clock, policies, lambda policy: encode(policy_stub(policy))
-    )
-    return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
-
-
-def visible_names(state: State, identity: Identity) -> list[str]:
-    """Return the sorted names of the policies that the caller may see."""
-    if identity.token.is_management:
-        return sorted(state.acl_policies)
-    token = token_now(state, identity)
-    return [] if token is None else policy_names(state, token)
+    check_enabled(call)
+    return await list_by_name(views.ACL_POLICIES, call)
 
 
 async def read_policy(call: HttpCall) -> Reply:
@@ -563,10 +520,12 @@ async def read_policy(call: HttpCall) -> Reply:
     if name == SELF:
         state = services.view.state()
         identity = call.identity()
-        is_manager = identity.token.is_management
-        names = [] if is_manager else visible_names(state, identity)
-        headers = read_headers(call, options, policies_index(state))
-        return await _list_policies(call, headers, state, names)
+        token = None if identity.token.is_management else token_now(state, identity)
+        names = [] if token is None else policy_names(state, token)
+        stubs = [policy_stub(state.acl_policies[name]) for name in names]
+        return call.json(
+            stubs, headers=read_headers(call, options, policies_index(state))
+        )
     _check_visible(services.view.state(), call.identity(), name)
     state, headers = await api_call.read(
         call,
@@ -640,19 +599,8 @@ INVALID_ID: Final = "invalid ACL role ID: it must be a UUID"
 
 async def list_roles(call: HttpCall) -> Reply:
     """Answer `GET /v1/acl/roles`."""
-    options = await _begin_read(call)
-    prefix = call.query.get("prefix", "").lower()
-    state, headers = await api_call.read(
-        call,
-        options,
-        lambda state: state.table_index(ACL_ROLES),
-        prefix_key(ACL_ROLES, prefix) if prefix else table_key(ACL_ROLES),
-    )
-    ids = sorted(id_ for id_ in state.acl_roles if id_.startswith(prefix))
-    identity = call.identity()
-    roles = [state.acl_roles[id_] for id_ in ids if _is_visible(state, identity, id_)]
-    parts = await encode_parts(call.services.clock, roles, encode)
-    return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
+    check_enabled(call)
+    return await list_by_name(views.ACL_ROLES, call, as_key=str.lower)
 
 
 async def read_role(call: HttpCall) -> Reply:
@@ -768,10 +716,6 @@ def _id_of(text: str) -> str:
     return id_
 
 
-ACL_PREFIX: Final = Parameter(
-    "prefix", "Only records whose id or name has this prefix."
-)
-
 ROUTES: Final = (
     Route(
         WRITES,
@@ -800,7 +744,7 @@ ROUTES: Final = (
         "acl.policies",
         list_policies,
         ANY_TOKEN,
-        read_of("List policies", list[PolicyStub], ACL_PREFIX),
+        list_of("List policies", list[PolicyStub]),
     ),
     Route(
         READS,
@@ -840,7 +784,6 @@ ROUTES: Final = (
             "List tokens",
             list[TokenStub],
             flag("global", "Only global tokens."),
-            REVERSE,
         ),
     ),
     Route(
@@ -891,7 +834,7 @@ ROUTES: Final = (
         "acl.roles",
         list_roles,
         ANY_TOKEN,
-        read_of("List roles", list[ACLRole], ACL_PREFIX),
+        list_of("List roles", list[ACLRole]),
     ),
     Route(
         WRITES,

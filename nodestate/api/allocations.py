@@ -7,7 +7,7 @@ from itertools import chain
 from typing import Final
 
 from nodestate.acl.policies import ALLOC_LIFECYCLE, READ_JOB
-from nodestate.api import request
+from nodestate.api import request, views
 from nodestate.api.call import (
     HttpCall,
     begin_read,
@@ -17,16 +17,16 @@ from nodestate.api.call import (
     read,
     read_headers,
     read_list,
+    select_page,
     text_reply,
 )
 from nodestate.api.fields import FIELDS, AllocationFields
-from nodestate.api.lists import Selection, encode_parts
+from nodestate.api.lists import encode_parts
 from nodestate.api.records import by_creation, permit_change, visible, watched
 from nodestate.api.replies import JSON_TYPE, EndlessReply, Reply
 from nodestate.api.route import (
     NAMESPACES,
     READS,
-    REVERSE,
     WRITES,
     Parameter,
     Route,
@@ -51,7 +51,7 @@ from nodestate.model.command import MarkAllocations
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.node_id import ALLOCATION, EVALUATION, record_id, record_id_prefix
 from nodestate.model.outcome import ALLOCATION_NOT_FOUND, EVALUATION_NOT_FOUND
-from nodestate.query.paging import parse_per_page, parse_record_token
+from nodestate.query.paging import parse_record_token
 from nodestate.wire.work import AllocationStopped, AllocationStub, FullAllocation
 
 # Allocations: reading one
@@ -87,12 +87,11 @@ async def list_allocations(call: HttpCall) -> Reply:
     options, query = await begin_read(call), call.query
     namespace = request.read_namespace(query, may_be_all=True)
     wanted = filter_of(query.get("filter", ""), Allocation)
-    selection = Selection(
-        namespace,
+    selection = select_page(
+        query,
+        namespace=namespace,
         prefix=record_id_prefix(query.get("prefix", ""), ALLOCATION),
         token=parse_record_token(query.get("next_token", "")),
-        per_page=parse_per_page(query.get("per_page", "")),
-        is_reverse=request.read_flag(query, "reverse"),
         is_wanted=None if wanted is None else wanted.matches,
     )
     shows_resources = request.read_word_flag(query, "resources")
@@ -108,10 +107,7 @@ async def list_allocations(call: HttpCall) -> Reply:
             shows_resources=shows_resources,
             shows_task_states=shows_task_states,
         )
-    lists = call.services.lists.allocations
-    return await read_list(
-        call, options, lists, selection, capability=READ_JOB, encode=encode
-    )
+    return await read_list(call, options, views.ALLOCATIONS, selection, encode=encode)
 
 
 async def list_evaluation_allocations(call: HttpCall) -> Reply:
@@ -129,7 +125,7 @@ async def list_evaluation_allocations(call: HttpCall) -> Reply:
     seen = [
         one for one in state.allocations_from(id_) if call.may(READ_JOB, one.namespace)
     ]
-    entry = call.services.lists.allocations.entry
+    entry = call.services.lists[views.ALLOCATIONS].entry
     parts = await encode_parts(call.services.clock, seen, entry)
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
@@ -214,7 +210,7 @@ async def read_evaluation(call: HttpCall) -> Reply:
     evaluation = find(state)
     if evaluation is None:
         return text_reply(404, EVALUATION_NOT_FOUND, headers)
-    entry = call.services.lists.evaluations.entry(evaluation)
+    entry = call.services.lists[views.EVALUATIONS].entry(evaluation)
     return call.encoded(entry, headers=headers)
 
 
@@ -222,8 +218,7 @@ async def list_evaluations(call: HttpCall) -> Reply:
     """Answer `GET /v1/evaluations`."""
     options, query = await begin_read(call), call.query
     selection = by_creation(query, EVALUATION, _wanted(query))
-    lists = call.services.lists.evaluations
-    return await read_list(call, options, lists, selection, capability=READ_JOB)
+    return await read_list(call, options, views.EVALUATIONS, selection)
 
 
 def _wanted(query: Query) -> Callable[[Evaluation], bool] | None:
@@ -272,7 +267,6 @@ ROUTES: Final = (
             flag("resources", "Show the resources of each allocation too."),
             flag("task_states", "Show the states of tasks: on if left out."),
             FIELDS,
-            REVERSE,
         ),
     ),
     Route(
@@ -303,7 +297,6 @@ ROUTES: Final = (
             NAMESPACES,
             Parameter("status", "Only evaluations with this status."),
             Parameter("job", "Only evaluations of this job."),
-            REVERSE,
         ),
     ),
     Route(

@@ -18,7 +18,6 @@ from typing_extensions import override
 from nodestate.acl.permissions import (
     Identity,
 )
-from nodestate.acl.policies import Capability
 from nodestate.api import request as api_request
 from nodestate.api.connections import Connection
 from nodestate.api.event_lines import EventLines
@@ -27,7 +26,6 @@ from nodestate.api.lists import (
     Lists,
     RecordCache,
     Selection,
-    TableLists,
     encode_parts,
 )
 from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, Reply
@@ -39,8 +37,15 @@ from nodestate.api.shapes import (
     prettify,
     prettify_part,
 )
+from nodestate.api.view import Sees, View
 from nodestate.calls.caller import Backend, Caller, Dependencies
-from nodestate.calls.options import ALL_NAMESPACES, NO_QUERY, STALE_READ, ReadOptions
+from nodestate.calls.options import (
+    ALL_NAMESPACES,
+    NO_QUERY,
+    STALE_READ,
+    Query,
+    ReadOptions,
+)
 from nodestate.calls.permissions import Need
 from nodestate.calls.problems import Problem, ProblemError
 from nodestate.calls.waiting import is_fresh, wait_until_fresh, wait_until_past
@@ -51,9 +56,6 @@ from nodestate.errors import (
 )
 from nodestate.fsm.acl import permit_of
 from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, State
-from nodestate.model.acl import (
-    ACLToken,
-)
 from nodestate.model.command import Permit
 from nodestate.model.job import JobKey
 from nodestate.model.node import NodeKey
@@ -62,6 +64,7 @@ from nodestate.model.outcome import (
 )
 from nodestate.model.text import NO_TIME
 from nodestate.query.filters import Filter, compile_filter
+from nodestate.query.paging import parse_per_page
 from nodestate.tls.contexts import Holder, holder_of
 from nodestate.watch import WatchKey
 
@@ -412,6 +415,7 @@ def permits_at_once(call: HttpCall, need: Need) -> bool:
 
 # Lists
 
+NAME_CHARACTERS_MAX: Final = 128
 BAD_FILTER: Final = (
     "failed to create result paginator: failed to read filter expression: "
 )
@@ -427,62 +431,89 @@ def filter_of(expression: str, record: type[msgspec.Struct]) -> Filter | None:
         raise RequestError(f"{BAD_FILTER}{error}") from None
 
 
+def select_page(
+    query: Query,
+    *,
+    prefix: str,
+    token: str | tuple[Any, ...],
+    is_wanted: Callable[[Any], bool] | None,
+    namespace: str = ALL_NAMESPACES,
+) -> Selection:
+    """Return a selection, with the `per_page` and `reverse` that every list takes."""
+    return Selection(
+        namespace,
+        prefix=prefix,
+        token=token,
+        per_page=parse_per_page(query.get("per_page", "")),
+        is_reverse=api_request.read_flag(query, "reverse"),
+        is_wanted=is_wanted,
+    )
+
+
+async def list_by_name(
+    view: View[Any], call: HttpCall, as_key: Callable[[str], str] = str
+) -> Reply:
+    """Answer the list of a table whose keys are names: with prefix, filter and pages."""
+    options, query = call.read_options(), call.query
+    wanted = filter_of(query.get("filter", ""), view.table.types[1])
+    token = query.get("next_token", "")
+    if len(token) > NAME_CHARACTERS_MAX:
+        raise RequestError("`next_token` is not one that was sent from here")
+    selection = select_page(
+        query,
+        prefix=as_key(query.get("prefix", "")),
+        token=token,
+        is_wanted=None if wanted is None else wanted.matches,
+    )
+    await wait_until_fresh(call, options)
+    return await read_list(call, options, view, selection)
+
+
 async def read_list(
     call: HttpCall,
     options: ReadOptions,
-    lists: TableLists[Any],
+    view: View[Any],
     selection: Selection,
     *,
-    capability: Capability | None = None,
+    sees: Sees | None = None,
     encode: Callable[[Any], bytes] | None = None,
 ) -> Reply:
     """Answer with a list or a page of it; identical requests share one encoding.
 
-    With a `capability`, only namespaces in which the caller has it are listed. `encode`
-    replaces the usual encoding of an entry.
+    `sees` and `encode` replace the view's own.
     """
-    services, view = call.services, call.services.view
+    services, state = call.services, call.services.view.state
+    lists, sees = services.lists[view], sees or view.sees
     if options.index:
-        watched = lists.watched(view.state(), selection)
-        await wait_until_past(call, options, watched, lists.index)
-    selection = _visible(call, selection, capability)
+        watched, *also_watched = lists.watched(state(), selection)
+        await wait_until_past(call, options, watched, view.index, *also_watched)
+    if (is_seen := sees(call, selection.namespace)) is not None:
+        selection = replace(selection, sees=is_seen)
     if encode is None and selection.is_whole() and not call.is_pretty():
-        listed = await lists.whole(view.state(), selection.namespace)
+        listed = await lists.whole(state(), selection.namespace)
         headers = read_headers(call, options, listed.index)
         return Reply(200, JSON_TYPE + headers, listed.body)
     if encode is not None or not selection.is_one_step() or call.is_pretty():
-        # A hundred that come at once would each run a slice before others have a turn.
+        # Yield first: a hundred requests at once would otherwise each run a slice in one turn.
         await take_turn(services.clock)
         call.permit_again()
-        selection = _visible(call, selection, capability)
+        selection = replace(selection, sees=sees(call, selection.namespace))
 
     async def make() -> tuple[bytes, Body]:
-        index, page = await lists.page(view.state(), selection)
-        headers = call.index_line(index) + next_page_line(
-            selection.token_of(page.following)
-        )
+        index, page = await lists.page(state(), selection)
+        token = lists.token_of(page.following, selection)
+        headers = call.index_line(index) + next_page_line(token)
         parts = await encode_parts(services.clock, page.records, encode or lists.entry)
         return headers, await list_body(call, parts)
 
-    # The list is of now or newer; by the time it is made, word may have come from a leader
-    # that knows more than it shows.
+    # Take the leader-contact headers first: taken later, they could claim more freshness
+    # than the list has.
     contact = contact_lines(services, options)
+    asked = call.asked(), view.is_personal and call.identity().token.accessor_id
     shared = await services.lists.shared.at(
-        lambda: call.index_of(lists.index(view.state())), call.asked(), make
+        lambda: call.index_of(view.index(state())), asked, make
     )
     return Reply(200, JSON_TYPE + shared.headers + contact, shared)
-
-
-def _visible(
-    call: HttpCall, selection: Selection, capability: Capability | None
-) -> Selection:
-    """Return the selection without what the caller may not see now."""
-    if capability is None:
-        return selection
-    sees, namespace = call.sees(capability), selection.namespace
-    if sees is not None and namespace != ALL_NAMESPACES and sees(namespace):
-        sees = None
-    return replace(selection, sees=sees)
 
 
 def next_page_line(token: str) -> bytes:
@@ -517,14 +548,6 @@ def check_enabled(call: HttpCall) -> None:
 def denied() -> PermissionDeniedError:
     """Return a refusal that does not reveal whether the record exists."""
     return PermissionDeniedError("management, or that it is the caller's own")
-
-
-def token_now(state: State, identity: Identity) -> ACLToken | None:
-    """Return the caller's token as it is in this state, `None` if it is gone."""
-    token = identity.token
-    if not token.modify_index:
-        return token  # anonymous, which is stored nowhere
-    return state.acl_tokens.get(token.accessor_id)
 
 
 def written(index: int) -> Reply:

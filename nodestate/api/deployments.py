@@ -8,11 +8,11 @@ from nodestate.acl.policies import (
     FAIL_DEPLOYMENT,
     PAUSE_DEPLOYMENT,
     PROMOTE_DEPLOYMENT,
-    READ_JOB,
     SET_ALLOC_HEALTH_DEPLOYMENT,
     UNBLOCK_DEPLOYMENT,
     Capability,
 )
+from nodestate.api import views
 from nodestate.api.call import (
     HttpCall,
     begin_read,
@@ -30,7 +30,6 @@ from nodestate.api.route import (
     NAMESPACES,
     NEVER,
     READS,
-    REVERSE,
     WRITES,
     Operation,
     Route,
@@ -96,8 +95,7 @@ async def list_deployments(call: HttpCall) -> Reply:
     selection = by_creation(
         call.query, DEPLOYMENT, None if wanted is None else wanted.matches
     )
-    lists = call.services.lists.deployments
-    return await read_list(call, options, lists, selection, capability=READ_JOB)
+    return await read_list(call, options, views.DEPLOYMENTS, selection)
 
 
 async def _read_one(
@@ -131,7 +129,7 @@ async def read_deployment(call: HttpCall) -> Reply:
     _, deployment, headers = await _read_one(call)
     if deployment is None:
         return text_reply(404, DEPLOYMENT_NOT_FOUND, headers)
-    entry = call.services.lists.deployments.entry(deployment)
+    entry = call.services.lists[views.DEPLOYMENTS].entry(deployment)
     return call.encoded(entry, headers=headers)
 
 
@@ -139,7 +137,7 @@ async def list_deployment_allocations(call: HttpCall) -> Reply:
     """Answer `GET /v1/deployment/allocations/:id`; an unknown deployment has none."""
     state, deployment, headers = await _read_one(call, ALLOCATIONS)
     listed = [] if deployment is None else state.allocations_in(deployment)
-    entry = call.services.lists.allocations.entry
+    entry = call.services.lists[views.ALLOCATIONS].entry
     parts = await encode_parts(call.services.clock, listed, entry)
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
@@ -302,7 +300,7 @@ ROUTES: Final = (
         "deployments.list",
         list_deployments,
         NAMESPACE_READ_JOB,
-        list_of("List deployments", list[Deployment], NAMESPACES, REVERSE),
+        list_of("List deployments", list[Deployment], NAMESPACES),
     ),
     Route(
         READS,

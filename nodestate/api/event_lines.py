@@ -10,94 +10,28 @@ import msgspec
 from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import READ_JOB
 from nodestate.api.shapes import (
-    NULL_JOB,
     encode,
-    encode_allocation,
-    encode_node,
-    encode_pool,
 )
+from nodestate.api.view import Topic, View
+from nodestate.api.views import VIEWS, may_read_jobs
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.calls.permissions import Need
 from nodestate.errors import RequestError
 from nodestate.fsm.nodes import availability
 from nodestate.fsm.state import (
-    ACL_POLICIES,
-    ACL_ROLES,
-    ACL_TOKENS,
-    ALLOCATIONS,
-    DEPLOYMENTS,
-    EVALUATIONS,
-    JOBS,
-    NODE_POOLS,
-    NODES,
     State,
 )
 from nodestate.history import Gap, Recorded
 from nodestate.model.event import (
-    ACLPolicyDeleted,
-    ACLPolicyUpserted,
-    ACLRoleDeleted,
-    ACLRoleUpserted,
-    ACLTokenDeleted,
-    ACLTokenUpserted,
-    AllocationHealthSet,
-    AllocationMarked,
-    AllocationPlaced,
-    AllocationPromoted,
-    AllocationReported,
-    AllocationUpdated,
     Availability,
-    DeploymentCounted,
-    DeploymentPlanned,
-    DeploymentPromoted,
-    DeploymentStatusUpdated,
-    EvaluationCreated,
-    EvaluationUpdated,
     Event,
-    JobPurged,
-    JobRegistered,
     JobStabilityUpdated,
-    JobStatusUpdated,
-    JobStopped,
-    NodeDrainUpdated,
-    NodeEligibilityUpdated,
-    NodeEventsAdded,
-    NodePoolDeleted,
-    NodePoolUpserted,
+    NodeChanged,
     NodePurged,
-    NodeRegistered,
-    NodeStatusUpdated,
 )
 from nodestate.model.text import Timestamp
 from nodestate.wire import ABSENT
 from nodestate.wire.events import EntryDetails, EventsStreamed, GapShown, StreamedEvent
-
-# Our events as Nomad's topics, types and keys. The payload is the record after the
-# entry, or before it for a deletion. Records hold no secrets, so payloads do not.
-
-_Kinds = tuple[type, ...]
-
-NODE: Final = "Node"
-NODE_POOL: Final = "NodePool"
-EVALUATION: Final = "Evaluation"
-ALLOCATION: Final = "Allocation"
-JOB: Final = "Job"
-DEPLOYMENT: Final = "Deployment"
-ACL_POLICY: Final = "ACLPolicy"
-ACL_TOKEN: Final = "ACLToken"  # noqa: S105  a topic
-ACL_ROLE: Final = "ACLRole"
-TABLE_OF_TOPIC: Final[Mapping[str, str]] = {
-    NODE: NODES,
-    NODE_POOL: NODE_POOLS,
-    EVALUATION: EVALUATIONS,
-    ALLOCATION: ALLOCATIONS,
-    JOB: JOBS,
-    DEPLOYMENT: DEPLOYMENTS,
-    ACL_POLICY: ACL_POLICIES,
-    ACL_TOKEN: ACL_TOKENS,
-    ACL_ROLE: ACL_ROLES,
-}
-"""The topics of which there are events, and the tables that they are about."""
 
 
 class Outline(NamedTuple):
@@ -117,13 +51,38 @@ def outline(event: Event, leading: Event) -> Outline | None:
 
     As in Nomad, a side effect takes the type of its entry's first (`leading`) event.
     """
-    describe = _DESCRIBED.get(type(event))
-    if describe is None:
+    view = VIEWS.get(getattr(event, "table", ""))
+    if view is None or view.topic is None or type(event) not in view.topic.types:
         return None
     if type(leading) is JobStabilityUpdated:
         return None  # set by hand, perhaps of an old version: no event in Nomad either
-    named = _TYPES.get(type(event)) or _TYPES.get(type(leading), _COLLECTED)
-    return describe(event, named)
+    topic = view.topic
+    record = topic.record_of(event)
+    if record is None:
+        return None
+    previous = None
+    if isinstance(event, NodeChanged):
+        previous = availability(record) if type(event) is NodePurged else event.previous
+    return Outline(
+        topic.name,
+        topic.types[type(event)] or _type_of_leading(leading),
+        view.id_of(record),
+        getattr(record, "namespace", ""),
+        topic.filter_keys(record),
+        lambda: topic.encode(record),
+        previous,
+    )
+
+
+def _type_of_leading(leading: Event) -> str:
+    names = (topic.types.get(type(leading)) for _, topic in streamed())
+    # Only the garbage collection of evaluations has side effects and no name of its own.
+    return next(filter(None, names), "EvaluationUpdated")
+
+
+def streamed() -> list[tuple[View[Any], Topic]]:
+    """Return the views that have a topic, each with its topic."""
+    return [(view, view.topic) for view in VIEWS.values() if view.topic is not None]
 
 
 def encode_event(index: int, outlined: Outline, *, has_details: bool = False) -> bytes:
@@ -141,158 +100,12 @@ def encode_event(index: int, outlined: Outline, *, has_details: bool = False) ->
     )
 
 
-def _node(event: Any, named: str) -> Outline:
-    node = event.node
-    previous = availability(node) if type(event) is NodePurged else event.previous
-    return Outline(NODE, named, node.id, "", (), lambda: encode_node(node), previous)
-
-
-def _pool(event: Any, named: str) -> Outline:
-    pool = event.pool
-    return Outline(NODE_POOL, named, pool.name, "", (), lambda: encode_pool(pool))
-
-
-def _evaluation(event: Any, named: str) -> Outline:
-    one = event.evaluation
-    keys = _non_empty(one.job_id, one.deployment_id)
-    return Outline(EVALUATION, named, one.id, one.namespace, keys, lambda: encode(one))
-
-
-def _allocation(event: Any, named: str) -> Outline:
-    one = event.allocation
-    keys = _non_empty(one.job_id, one.deployment_id)
-    return Outline(
-        ALLOCATION,
-        named,
-        one.id,
-        one.namespace,
-        keys,
-        lambda: encode_allocation(one, NULL_JOB),
-    )
-
-
-def _job(event: Any, named: str) -> Outline:
-    job = event.job
-    return Outline(JOB, named, job.id, job.namespace, (), lambda: encode(job))
-
-
-def _deployment(event: Any, named: str) -> Outline:
-    one = event.deployment
-    keys = (one.job_id,)
-    return Outline(DEPLOYMENT, named, one.id, one.namespace, keys, lambda: encode(one))
-
-
-def _policy(event: Any, named: str) -> Outline | None:
-    policy = event.policy
-    if policy is None:
-        return None  # there was none to be removed
-    return Outline(ACL_POLICY, named, policy.name, "", (), lambda: encode(policy))
-
-
-def _token(event: Any, named: str) -> Outline:
-    token = event.token
-    return Outline(ACL_TOKEN, named, token.accessor_id, "", (), lambda: encode(token))
-
-
-def _role(event: Any, named: str) -> Outline:
-    role = event.role
-    return Outline(ACL_ROLE, named, role.id, "", (role.name,), lambda: encode(role))
-
-
-def _non_empty(*keys: str) -> tuple[str, ...]:
-    return tuple(key for key in keys if key)
-
-
-_COLLECTED: Final = "EvaluationUpdated"
-"""The type used when garbage collection of evaluations changes a job's status."""
-_TYPES: Final[Mapping[type, str]] = {
-    NodeRegistered: "NodeRegistration",
-    NodePurged: "NodeDeregistration",
-    NodeEligibilityUpdated: "NodeEligibility",
-    NodeDrainUpdated: "NodeDrain",
-    NodeStatusUpdated: "NodeStreamEvent",
-    NodeEventsAdded: "NodeStreamEvent",
-    NodePoolUpserted: "NodePoolUpserted",
-    NodePoolDeleted: "NodePoolDeleted",
-    EvaluationCreated: "EvaluationUpdated",
-    EvaluationUpdated: "EvaluationUpdated",
-    AllocationPlaced: "PlanResult",
-    AllocationUpdated: "PlanResult",
-    AllocationMarked: "AllocationUpdateDesiredStatus",
-    AllocationReported: "AllocationUpdated",
-    AllocationPromoted: "DeploymentPromotion",
-    AllocationHealthSet: "DeploymentAllocHealth",
-    DeploymentPlanned: "PlanResult",
-    DeploymentPromoted: "DeploymentPromotion",
-    DeploymentStatusUpdated: "DeploymentStatusUpdate",
-    JobRegistered: "JobRegistered",
-    JobStopped: "JobDeregistered",
-    JobPurged: "JobDeregistered",
-    ACLPolicyUpserted: "ACLPolicyUpserted",
-    ACLPolicyDeleted: "ACLPolicyDeleted",
-    ACLTokenUpserted: "ACLTokenUpserted",
-    ACLTokenDeleted: "ACLTokenDeleted",
-    ACLRoleUpserted: "ACLRoleUpserted",
-    ACLRoleDeleted: "ACLRoleDeleted",
-}
-_TOPICS: Final[Mapping[str, tuple[Callable[[Any, str], Outline | None], _Kinds]]] = {
-    NODE: (
-        _node,
-        (
-            NodeRegistered,
-            NodePurged,
-            NodeEligibilityUpdated,
-            NodeDrainUpdated,
-            NodeStatusUpdated,
-            NodeEventsAdded,
-        ),
-    ),
-    NODE_POOL: (_pool, (NodePoolUpserted, NodePoolDeleted)),
-    EVALUATION: (_evaluation, (EvaluationCreated, EvaluationUpdated)),
-    ALLOCATION: (
-        _allocation,
-        (
-            AllocationPlaced,
-            AllocationUpdated,
-            AllocationMarked,
-            AllocationReported,
-            AllocationPromoted,
-            AllocationHealthSet,
-        ),
-    ),
-    JOB: (
-        _job,
-        (JobRegistered, JobStopped, JobPurged, JobStatusUpdated, JobStabilityUpdated),
-    ),
-    DEPLOYMENT: (
-        _deployment,
-        (
-            DeploymentPlanned,
-            DeploymentCounted,
-            DeploymentPromoted,
-            DeploymentStatusUpdated,
-        ),
-    ),
-    ACL_POLICY: (_policy, (ACLPolicyUpserted, ACLPolicyDeleted)),
-    ACL_TOKEN: (_token, (ACLTokenUpserted, ACLTokenDeleted)),
-    ACL_ROLE: (_role, (ACLRoleUpserted, ACLRoleDeleted)),
-}
-_DESCRIBED: Final = {
-    kind: describe for describe, kinds in _TOPICS.values() for kind in kinds
-}
-KINDS_OF_TOPIC: Final = {topic: kinds for topic, (_, kinds) in _TOPICS.items()}
-"""The events of each topic."""
-
-
 # Selections and the permissions they need
 
 ALL_TOPICS: Final = "*"
 ALL_KEYS: Final = "*"
 SELECTIONS_KEPT_MAX: Final = 4096
 TOPIC_SHOWN_MAX: Final = 256
-
-SERVICE: Final = "Service"
-OPERATOR: Final = "Operator"
 
 Keys = frozenset[str] | None
 """Keys that are wanted of a topic, `None` for all."""
@@ -304,7 +117,7 @@ class Selection:
     Build it with `select`, so that equal selections share encoded lines.
     """
 
-    __slots__ = ("_keys_by_topic", "has_details", "namespace", "topics")
+    __slots__ = ("_keys_by_topic", "_selected", "has_details", "namespace", "topics")
 
     def __init__(
         self, keys_by_topic: Mapping[str, Keys], namespace: str, *, has_details: bool
@@ -314,9 +127,14 @@ class Selection:
         self.namespace = namespace
         of_all = keys_by_topic.get(ALL_TOPICS, frozenset())
         self._keys_by_topic = {
-            topic: _union(keys_by_topic.get(topic, frozenset()), of_all)
-            for topic in TABLE_OF_TOPIC
+            topic.name: _union(keys_by_topic.get(topic.name, frozenset()), of_all)
+            for _, topic in streamed()
         }
+        self._selected = [
+            (view, topic)
+            for view, topic in streamed()
+            if self._keys_by_topic[topic.name] != frozenset()
+        ]
 
     def wants(self, event: Outline) -> bool:
         # Nodes, pools and ACL records have no namespace.
@@ -329,20 +147,11 @@ class Selection:
 
     def tables(self) -> tuple[str, ...]:
         """Return the tables of the selected topics."""
-        return tuple(
-            table
-            for topic, table in TABLE_OF_TOPIC.items()
-            if self._keys_by_topic[topic] != frozenset()
-        )
+        return tuple(view.table.name for view, _ in self._selected)
 
     def kinds(self) -> tuple[type, ...]:
         """Return the event classes of the selected topics."""
-        return tuple(
-            kind
-            for topic, kinds in KINDS_OF_TOPIC.items()
-            if self._keys_by_topic[topic] != frozenset()
-            for kind in kinds
-        )
+        return tuple(kind for _, topic in self._selected for kind in topic.types)
 
     def changed_index(self, state: State) -> int:
         """Return when any of these tables last changed."""
@@ -350,10 +159,13 @@ class Selection:
 
     def need(self) -> Need:
         """Return the permission that covers every selected topic."""
+        rights = _RIGHTS_WITHOUT_EVENTS | {
+            topic.name: view.may_read for view, topic in streamed() if view.may_read
+        }
         return Need(
             "what its topics take",
             lambda permissions, _: all(
-                _RIGHTS.get(topic, _is_management)(permissions, self.namespace)
+                rights.get(topic, _is_management)(permissions, self.namespace)
                 for topic in self.topics
             ),
         )
@@ -389,23 +201,16 @@ def _parse_topic(text: str) -> tuple[str, Keys]:
     return topic, None if is_all else frozenset(keys)
 
 
-def _may_read_jobs(permissions: Permissions, namespace: str) -> bool:
-    if namespace == ALL_NAMESPACES:
-        # Events in unreadable namespaces are filtered out later.
-        return permissions.allows_some_namespace(READ_JOB)
-    return permissions.allows_namespace(namespace, READ_JOB)
-
-
 def _is_management(permissions: Permissions, _: str) -> bool:
     return permissions.is_management
 
 
-_RIGHTS: Final[Mapping[str, Callable[[Permissions, str], bool]]] = {
-    NODE: lambda permissions, _: permissions.allows_node_read,
-    OPERATOR: lambda permissions, _: permissions.allows_operator_read,
-    **dict.fromkeys((EVALUATION, ALLOCATION, JOB, DEPLOYMENT, SERVICE), _may_read_jobs),
+_RIGHTS_WITHOUT_EVENTS: Final[dict[str, Callable[[Permissions, str], bool]]] = {
+    "Operator": lambda permissions, _: permissions.allows_operator_read,
+    "Service": may_read_jobs,
 }
-"""The permission for each topic; any other, and `*`, needs a management token."""
+"""Topics that clients ask for, and that have no table here. Any unknown one, and `*`, needs a
+management token."""
 
 
 LINES_KEPT_MAX: Final = 20_000

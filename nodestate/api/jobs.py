@@ -16,7 +16,7 @@ from nodestate.acl.policies import (
     REGISTER_JOB,
     Capability,
 )
-from nodestate.api import request
+from nodestate.api import request, views
 from nodestate.api.call import (
     HttpCall,
     filter_of,
@@ -24,9 +24,11 @@ from nodestate.api.call import (
     list_body,
     read,
     read_list,
+    select_page,
     text_reply,
 )
-from nodestate.api.lists import JobRow, Selection, encode_parts
+from nodestate.api.lists import encode_parts
+from nodestate.api.namespaces import creation_warning
 from nodestate.api.problems import no_such_path
 from nodestate.api.replies import JSON_TYPE, Reply
 from nodestate.api.request import decode_body
@@ -37,7 +39,6 @@ from nodestate.api.route import (
     NAMESPACES,
     READING,
     READS,
-    REVERSE,
     WITH_BODY,
     WITH_META,
     WRITES,
@@ -58,6 +59,8 @@ from nodestate.api.shapes import (
     encode_job_stub,
     listed_part,
 )
+from nodestate.api.view import seen_with
+from nodestate.api.views import JobRow
 from nodestate.calls.audit import Audit
 from nodestate.calls.authorization import authorize_if
 from nodestate.calls.options import ALL_NAMESPACES, NO_SUCH_REGION, ReadOptions
@@ -85,6 +88,7 @@ from nodestate.fsm.keys import (
     job_evaluations_key,
     job_key,
 )
+from nodestate.fsm.namespaces import has_namespace, namespace_fault
 from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS, JOBS, State
 from nodestate.jobspec.submission import Submission, read_submission
 from nodestate.model.allocation import Allocation
@@ -99,19 +103,17 @@ from nodestate.model.deployment import Deployment
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.event import JobRegistered
 from nodestate.model.job import (
-    DEFAULT_NAMESPACE,
     PRIORITY_MAX,
     Job,
     JobKey,
     JobSummary,
 )
 from nodestate.model.outcome import JOB_NOT_FOUND, Refused
-from nodestate.model.text import NANOSECONDS
+from nodestate.model.text import NANOSECONDS, listed
 from nodestate.planning.forecast import forecast
 from nodestate.planning.job_diff import JobDiff, compare_jobs
 from nodestate.planning.plan import dry_run
 from nodestate.planning.reconcile import Changes
-from nodestate.query.paging import parse_per_page
 from nodestate.wire import ABSENT
 from nodestate.wire.deployments import RevertSent, StabilitySent, StabilityWritten
 from nodestate.wire.work import (
@@ -142,16 +144,6 @@ _UNSUPPORTED_READS: Final = {
 def jobs_index(state: State) -> int:
     """Return the index of the table; never 0, which would make a waiting client spin."""
     return max(state.table_index(JOBS), 1)
-
-
-def namespaces_of(state: State) -> dict[str, int]:
-    """Return the namespaces in use, sorted, with their create indexes."""
-    found: dict[str, int] = {}
-    for (name, _), job in state.jobs.items():
-        if name not in found or job.create_index < found[name]:
-            found[name] = job.create_index
-    found[DEFAULT_NAMESPACE] = FIRST_INDEX
-    return dict(sorted(found.items()))
 
 
 def key_of(call: HttpCall) -> JobKey:
@@ -278,7 +270,7 @@ async def list_job_allocations(call: HttpCall) -> Reply:
     if job is not None and not shows_all:
         listed = [one for one in listed if one.job_create_index == job.create_index]
     parts = await encode_parts(
-        call.services.clock, listed, call.services.lists.allocations.entry
+        call.services.clock, listed, call.services.lists[views.ALLOCATIONS].entry
     )
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
@@ -296,7 +288,7 @@ async def list_job_evaluations(call: HttpCall) -> Reply:
         state.evaluations_of(key), key=lambda one: (one.status, one.id)
     )
     parts = await encode_parts(
-        call.services.clock, listed, call.services.lists.evaluations.entry
+        call.services.clock, listed, call.services.lists[views.EVALUATIONS].entry
     )
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
@@ -304,7 +296,7 @@ async def list_job_evaluations(call: HttpCall) -> Reply:
 async def list_job_deployments(call: HttpCall) -> Reply:
     """Answer `GET /v1/job/:id/deployments`; a purge removes them, so `all` adds none."""
     state, key, headers = await _read_deployments(call)
-    entry = call.services.lists.deployments.entry
+    entry = call.services.lists[views.DEPLOYMENTS].entry
     parts = await encode_parts(call.services.clock, state.deployments_of(key), entry)
     return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
@@ -344,12 +336,11 @@ async def list_jobs_of_pool(call: HttpCall, node_pool: str) -> Reply:
 async def _list(call: HttpCall, capability: Capability, node_pool: str = "") -> Reply:
     options, query = call.read_options(), call.query
     namespace = request.read_namespace(query, may_be_all=True)
-    prefix = query.get("prefix", "")
     wanted = filter_of(query.get("filter", ""), Job)
 
     def is_wanted(row: JobRow) -> bool:
         job = row.job
-        if not job.id.startswith(prefix) or node_pool not in {"", job.node_pool}:
+        if node_pool not in {"", job.node_pool}:
             return False
         if wanted is None:
             return True
@@ -357,32 +348,29 @@ async def _list(call: HttpCall, capability: Capability, node_pool: str = "") -> 
         is_read = call.may(READ_JOB, job.namespace)
         return wanted.matches(job if is_read else listed_part(job))
 
-    per_page = parse_per_page(query.get("per_page", ""))
-    token = parse_token(query.get("next_token", ""))
-    shows_meta = request.read_word_flag(query, "meta")
-    selection = Selection(
-        namespace,
-        prefix=prefix,
-        token=token,
-        per_page=per_page,
-        is_reverse=request.read_flag(query, "reverse"),
-        is_wanted=is_wanted if prefix or node_pool or wanted else None,
+    selection = select_page(
+        query,
+        namespace=namespace,
+        prefix=query.get("prefix", ""),
+        token=parse_token(query.get("next_token", "")),
+        is_wanted=is_wanted if node_pool or wanted else None,
     )
+    shows_meta = request.read_word_flag(query, "meta")
     is_of_all = namespace == ALL_NAMESPACES
-    lists = call.services.lists.jobs_of_all if is_of_all else call.services.lists.jobs
+    view = views.JOBS_OF_ALL if is_of_all else views.JOBS
 
     def encode_with_meta(row: JobRow) -> bytes:
         if not call.may(READ_JOB, row.namespace):
-            return lists.entry(row)
+            return call.services.lists[view].entry(row)
         return encode_job_stub(*row, shows_namespace=is_of_all, shows_meta=True)
 
     await wait_until_fresh(call, options)
     return await read_list(
         call,
         options,
-        lists,
+        view,
         selection,
-        capability=capability,
+        sees=seen_with(capability),
         encode=encode_with_meta if shows_meta else None,
     )
 
@@ -427,7 +415,8 @@ async def register_job(call: HttpCall) -> Reply:
     _refuse_unsupported_action(call.id_text)
     sent = await call.decoded(JobSent)
     await call.prepare_write()
-    job, warnings = await submitted_job(call, sent.job, REGISTER_JOB, OTHER_JOB)
+    submission = await submitted_job(call, sent.job, REGISTER_JOB, OTHER_JOB)
+    job = submission.job
     await authorize_if(call, check_open)
     await authorize_if(call, lambda asking: _check_volumes(asking, job))
     services = call.services
@@ -436,12 +425,16 @@ async def register_job(call: HttpCall) -> Reply:
         is_index_enforced=sent.enforce_index,
         enforced_index=sent.job_modify_index,
         keeps_counts=sent.preserve_counts,
+        needs_namespace=services.config.namespaces_required,
         eval_priority=_checked_priority(sent.eval_priority),
         at_ns=services.clock.now_ns(),
         seed=services.ids.new_seed(),
     )
     accepted = await call.propose(command)
-    written = describe_job_write(accepted, warnings=warnings)
+    if accepted.written_ids:
+        warning = creation_warning(call, job.namespace, is_created=True)
+        submission = submission.with_warning(warning)
+    written = describe_job_write(accepted, warnings=submission.warnings)
     return call.json(written, headers=index_line(accepted.index))
 
 
@@ -462,7 +455,7 @@ def _refuse_unsupported_action(id_text: str) -> None:
 
 async def submitted_job(
     call: HttpCall, sent: object, capability: Capability, other_job: str
-) -> tuple[Job, str]:
+) -> Submission:
     """Return the validated job with its defaults, and warnings.
 
     `other_job` is the error for an id that differs from the path. Consul and Vault
@@ -476,7 +469,7 @@ async def submitted_job(
         raise RequestError(NO_SUCH_REGION)
     if reason := submission.faults(call.services.view.state().nodes.values()).text:
         raise RequestError(reason)
-    return replace(job, consul_token="", vault_token=""), submission.warnings
+    return submission._replace(job=replace(job, consul_token="", vault_token=""))
 
 
 async def _job_in_namespace(
@@ -533,13 +526,27 @@ async def validate_job(call: HttpCall) -> Reply:
     sent = await call.decoded(JobSent)
     request.check_region(call.query, call.services.config)
     submission = await _job_in_namespace(call, sent.job, READ_JOB)
-    faults = submission.faults(call.services.view.state().nodes.values())
+    state = call.services.view.state()
+    reasons, text = submission.faults(state.nodes.values())
+    may_create = not call.services.config.namespaces_required
+    if not reasons and (
+        fault := namespace_fault(state, submission.job, may_create=may_create)
+    ):
+        reasons, text = (fault,), listed([fault])
     answer = JobValidated(
-        error=faults.text,
-        validation_errors=faults.reasons or None,
-        warnings=submission.warnings,
+        error=text,
+        validation_errors=reasons or None,
+        warnings=_warnings_before_registration(call, submission),
     )
     return call.json(answer)
+
+
+def _warnings_before_registration(call: HttpCall, submission: Submission) -> str:
+    services, job = call.services, submission.job
+    if services.config.namespaces_required or has_namespace(services.view.state(), job):
+        return submission.warnings
+    warning = creation_warning(call, job.namespace, is_created=False)
+    return submission.with_warning(warning).warnings
 
 
 async def parse_job(_: HttpCall) -> Reply:
@@ -653,8 +660,9 @@ async def plan_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/job/:id/plan`; nothing is changed."""
     sent = await call.decoded(PlanSent)
     options = call.read_options()
-    job, warnings = await submitted_job(call, sent.job, PLAN_JOB, OTHER_ID_IN_BODY)
+    submission = await submitted_job(call, sent.job, PLAN_JOB, OTHER_ID_IN_BODY)
     await wait_until_fresh(call, options)
+    job, warnings = submission.job, _warnings_before_registration(call, submission)
     services = call.services
     if services.dry_run_count >= DRY_RUNS_MAX:
         raise too_many("dry runs", "DRY_RUNS_MAX", DRY_RUNS_MAX)
@@ -671,7 +679,11 @@ async def _plan(call: HttpCall, job: Job, warnings: str, *, shows_diff: bool) ->
     state = services.view.state().shallow_copy()
     now_ns = services.clock.now_ns()
     known = state.job(job.key)
-    proposed = _proposed(state, job, index + 1, now_ns)
+    needs_namespace = services.config.namespaces_required
+    command = RegisterJob(
+        job=job, at_ns=now_ns, seed=b"", needs_namespace=needs_namespace
+    )
+    proposed = _proposed(state, command, index + 1)
     work = dry_run(state, proposed, index, now_ns)
     found = await in_slices(work, services.clock)
     diff = None
@@ -699,16 +711,15 @@ async def _plan(call: HttpCall, job: Job, warnings: str, *, shows_diff: bool) ->
     return call.json(planned, headers=index_line(known_index))
 
 
-def _proposed(state: State, job: Job, index: int, now_ns: int) -> Job:
+def _proposed(state: State, command: RegisterJob, index: int) -> Job:
     """Return the job as registration would store it, or raise the refusal."""
-    command = RegisterJob(job=job, at_ns=now_ns, seed=b"")
     decided = decide_register_job(state, command, index)
     if isinstance(decided, Refused):
         raise refused(decided)
     for event in decided:
         if isinstance(event, JobRegistered):
             return event.job
-    return state.jobs[job.key]
+    return state.jobs[command.job.key]
 
 
 def _updates(changes: Changes) -> DesiredUpdates:
@@ -735,7 +746,6 @@ ROUTES: Final = (
             list[JobStub],
             NAMESPACES,
             WITH_META,
-            REVERSE,
         ),
     ),
     Route(

@@ -8,42 +8,28 @@ import asyncio
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
-from operator import is_, itemgetter
-from typing import Any, Final, Generic, NamedTuple, Protocol, Self, TypeVar
+from operator import itemgetter
+from typing import Any, Final, Generic, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
 
 import msgspec
 from msgspec.structs import replace
-from typing_extensions import override
 
 from nodestate.api.replies import Body
 from nodestate.api.shapes import (
-    encode as encode_record,
     encode_allocation,
-    encode_allocation_stub,
-    encode_evaluation,
     encode_job_of_allocation,
-    encode_job_stub,
-    encode_stub,
     join_list,
 )
+from nodestate.api.view import IsSeen, Rows, View
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.clock import Clock, Pace
-from nodestate.fsm.counters import NO_USAGE, Usage
+from nodestate.fsm.indexes import ByCreation
 from nodestate.fsm.state import (
-    ALLOCATIONS,
-    DEPLOYMENTS,
-    EVALUATIONS,
-    JOBS,
-    NODES,
     State,
 )
 from nodestate.model.allocation import Allocation
-from nodestate.model.deployment import Deployment
-from nodestate.model.evaluation import Evaluation
-from nodestate.model.job import Job, JobKey, JobSummary, JobVersionKey, job_text
-from nodestate.model.node import Node, NodeKey
-from nodestate.query.filters import Filter
+from nodestate.model.job import Job, JobKey, JobVersionKey, job_text
 from nodestate.query.paging import positions_from
 from nodestate.watch import WatchKey, prefix_key, table_key
 
@@ -60,7 +46,7 @@ KEPT_BYTES_MAX: Final = 64 << 20
 JOB_BYTES_MAX: Final = 16 << 20
 """Cached jobs, in the form that allocations embed."""
 
-_BEHIND_HEX_DIGITS: Final = "g"
+_LAST_CHARACTER: Final = chr(0x10FFFF)
 
 
 def slices(length: int) -> Iterator[slice]:
@@ -87,82 +73,17 @@ async def encode_parts(
 # Which records a list has, and how they are read
 
 
-class Listed(Protocol):
-    """What a record must have to be in a list."""
-
-    @property
-    def id(self) -> str: ...
-
-
 Creation = tuple[int, str]
 """The index that made a record, and its id: where it stands in the order of creation."""
 
-R = TypeVar("R", bound=Listed)
-
-
-class JobRow(NamedTuple):
-    """A job and its summary."""
-
-    job: Job
-    summary: JobSummary | None
-
-    @property
-    def id(self) -> str:
-        """Return its namespace, which has no dot, and its id."""
-        return ".".join(self.job.key)
-
-    @property
-    def namespace(self) -> str:
-        return self.job.namespace
-
-
-class JobRows:
-    """The jobs of a state by key, each with its summary."""
-
-    def __init__(
-        self, jobs: dict[JobKey, Job], summaries: dict[JobKey, JobSummary]
-    ) -> None:
-        self._jobs = jobs
-        self._summaries = summaries
-
-    def __getitem__(self, key: JobKey) -> JobRow:
-        return JobRow(self._jobs[key], self._summaries.get(key))
-
-    def copy(self) -> Self:
-        """Return a copy that later entries do not change."""
-        return type(self)(self._jobs.copy(), self._summaries.copy())
-
-
-class NodeRow(NamedTuple):
-    """A node, and what its allocations take."""
-
-    node: Node
-    usage: Usage
-
-    @property
-    def id(self) -> str:
-        return self.node.id
-
-
-class NodeRows(msgspec.Struct, frozen=True):
-    """The nodes of a state by key, each with its usage."""
-
-    nodes: dict[NodeKey, Node]
-    usages: dict[NodeKey, Usage]
-
-    def __getitem__(self, key: NodeKey) -> NodeRow:
-        return NodeRow(self.nodes[key], self.usages.get(key, NO_USAGE))
-
-    def copy(self) -> Self:
-        """Return a copy that later entries do not change."""
-        return type(self)(self.nodes.copy(), self.usages.copy())
+R = TypeVar("R")
 
 
 class Selection(msgspec.Struct, frozen=True):
     """Which records a list has, in which order, and where it begins.
 
     `token` is the key of the first record, or with `is_by_creation` a creation; empty is
-    the first page. `sees` says which namespaces the caller may see, where that is not all.
+    the first page. `sees` says which rows the caller may see, where that is not all.
     """
 
     namespace: str = ALL_NAMESPACES
@@ -172,7 +93,7 @@ class Selection(msgspec.Struct, frozen=True):
     is_reverse: bool = False
     is_by_creation: bool = False
     is_wanted: Callable[[Any], bool] | None = None
-    sees: Callable[[str], bool] | None = None
+    sees: IsSeen | None = None
 
     def is_whole(self) -> bool:
         """Say whether this is all of the namespace, in the usual order."""
@@ -193,33 +114,26 @@ class Selection(msgspec.Struct, frozen=True):
         is_of_all = self.namespace == ALL_NAMESPACES
         if not is_of_all and record.namespace != self.namespace:
             return False
-        if self.sees is not None and not self.sees(record.namespace):
+        if self.sees is not None and not self.sees(record):
             return False
         return self.is_wanted is None or self.is_wanted(record)
 
-    def token_of(self, record: Any) -> str:
-        """Return the token of the page that begins with a record, nothing for `None`."""
-        if record is None:
-            return ""
-        id_: str = record.id
-        return f"{record.create_index}.{id_}" if self.is_by_creation else id_
 
-
-class Table(msgspec.Struct, frozen=True):
-    """A table at an index, with its keys sorted.
+class SortedRows(msgspec.Struct, frozen=True):
+    """The rows of a list at an index, with its keys sorted.
 
     `creations` are sorted, too, where lists may be by creation. `is_by_namespace` says that
     keys are pairs which begin with the namespace.
     """
 
     index: int
-    records: Any
+    records: Rows
     keys: Sequence[Any]
     creations: list[Creation] | None = None
     is_by_namespace: bool = False
 
-    def copy(self) -> "Table":
-        """Return the table as it is now, whatever happens to the state."""
+    def copy(self) -> "SortedRows":
+        """Return the rows as they are now, whatever happens to the state."""
         return replace(
             self,
             records=self.records.copy(),
@@ -235,7 +149,7 @@ class Page(NamedTuple, Generic[T]):
     following: T | None
 
 
-def _steps(table: Table, selection: Selection) -> Iterator[Page[Any] | None]:
+def _steps(table: SortedRows, selection: Selection) -> Iterator[Page[Any] | None]:
     """Yield `None` for each step of the work, and the page in the end."""
     records, per_page = table.records, selection.per_page
     is_by_creation = selection.is_by_creation
@@ -246,13 +160,21 @@ def _steps(table: Table, selection: Selection) -> Iterator[Page[Any] | None]:
         is_reverse=selection.is_reverse,
         within=_within(table, selection),
     )
-    has_all = selection.has_all()
+    # Keys with one prefix are no range across namespaces.
+    is_prefix_of_all = (
+        table.is_by_namespace
+        and selection.prefix
+        and selection.namespace == ALL_NAMESPACES
+    )
+    has_all = selection.has_all() and not is_prefix_of_all
     if has_all and per_page:
         positions = positions[: per_page + 1]
     found: list[Any] = []
     for piece in slices(len(positions)):
         places = map(keys.__getitem__, positions[piece])
-        ids = map(itemgetter(1), places) if is_by_creation else places
+        ids: Iterator[Any] = map(itemgetter(1), places) if is_by_creation else places
+        if is_prefix_of_all:
+            ids = (key for key in ids if key[1].startswith(selection.prefix))
         part = map(records.__getitem__, ids)
         found += part if has_all else filter(selection.has, part)
         # One more than the page has: that is where the next one begins.
@@ -264,7 +186,7 @@ def _steps(table: Table, selection: Selection) -> Iterator[Page[Any] | None]:
     yield Page(found, None)
 
 
-def _within(table: Table, selection: Selection) -> range | None:
+def _within(table: SortedRows, selection: Selection) -> range | None:
     """Return the range of the keys with the selection's prefix, `None` for all."""
     keys, prefix = table.keys, selection.prefix
     if table.is_by_namespace and selection.namespace != ALL_NAMESPACES:
@@ -273,7 +195,7 @@ def _within(table: Table, selection: Selection) -> range | None:
         return range(bisect_left(keys, begin), end)
     if not prefix or table.is_by_namespace or selection.is_by_creation:
         return None
-    end = bisect_left(keys, prefix + _BEHIND_HEX_DIGITS)
+    end = bisect_left(keys, prefix + _LAST_CHARACTER)
     return range(bisect_left(keys, prefix), end)
 
 
@@ -284,16 +206,6 @@ async def _finish(clock: Clock, steps: Iterator[Page[Any] | None]) -> Page[Any]:
             return page
         await pace.pause_if_due()
     raise AssertionError("the last step is a page")
-
-
-async def cut_page(
-    clock: Clock, records: Sequence[T], *, per_page: int, wanted: Filter | None
-) -> Page[T]:
-    """Return the first of these records that are wanted; `per_page` 0 is no limit."""
-    table = Table(0, records, range(len(records)))
-    is_wanted = None if wanted is None else wanted.matches
-    selection = Selection(per_page=per_page, is_wanted=is_wanted)
-    return await _finish(clock, _steps(table, selection))
 
 
 # The lists of a table
@@ -307,46 +219,70 @@ class EncodedList(msgspec.Struct, frozen=True):
 
 
 class TableLists(Generic[R]):
-    """The cached lists of one table.
+    """The cached lists of one view.
 
     A list is built from a copy of the table, so that the work can yield to the event loop.
     """
 
-    def __init__(
-        self,
-        name: str,
-        read: Callable[[State], Table],
-        encode: Callable[[R], bytes],
-        clock: Clock,
-        is_same: Callable[[R, R], bool] = is_,
-    ) -> None:
-        self._name = name
-        self._table = read
-        self._encode = encode
+    def __init__(self, view: View[R], clock: Clock) -> None:
+        self._view = view
         self._clock = clock
-        self._is_same = is_same
-        self._entries: dict[str, tuple[R, bytes]] = {}
+        by_creation = (
+            one.name for one in view.table.indexes if type(one) is ByCreation
+        )
+        self._creations = next(by_creation, "")
+        self._key_of: Callable[[Any], Hashable] = view.id_of
+        if view.is_keyed_by_namespace:
+            self._key_of = lambda row: (row.namespace, view.id_of(row))
+        self._entries: dict[Hashable, tuple[R, bytes]] = {}
         self._entry_bytes = 0
-        self._copy = Table(-1, {}, [])
+        self._copy = SortedRows(-1, {}, [])
         self._kept: dict[str, EncodedList] = {}
         self._under_way: dict[str, asyncio.Future[None]] = {}
 
-    def index(self, state: State) -> int:
-        """Return the index of every list."""
-        return state.table_index(self._name)
+    def _rows(self, state: State) -> SortedRows:
+        """Return the rows as they are now, without copying them if the table is sorted."""
+        view, order = self._view, self._view.table.order
+        index = view.index(state)
+        if self._copy.index == index:
+            return self._copy
+        records = getattr(state, view.table.name)
+        rows = view.rows(state) if view.rows else records
+        # A `dict` other than the table's may have other keys, too.
+        keyed = rows if isinstance(rows, dict) else records
+        if order is None or keyed is not records:
+            self._copy = SortedRows(index, rows.copy(), sorted(keyed))
+            return self._copy
+        return SortedRows(
+            index,
+            rows,
+            getattr(state, order.name),
+            getattr(state, self._creations) if self._creations else None,
+            view.is_keyed_by_namespace,
+        )
 
-    def watched(self, state: State, selection: Selection) -> WatchKey:
-        """Return the key of whatever may change a list."""
-        beginning = selection.prefix
-        if self._table(state).is_by_namespace:
+    def watched(self, state: State, selection: Selection) -> list[WatchKey]:
+        """Return the keys of whatever may change a list."""
+        name, beginning = self._view.table.name, selection.prefix
+        if self._view.is_keyed_by_namespace:
             namespace = selection.namespace
             is_of_all = namespace == ALL_NAMESPACES
             beginning = "" if is_of_all else job_text(JobKey((namespace, beginning)))
-        return prefix_key(self._name, beginning) if beginning else table_key(self._name)
+        own = prefix_key(name, beginning) if beginning else table_key(name)
+        return [own, *map(table_key, self._view.also_reads(state))]
+
+    def token_of(self, row: Any, selection: Selection) -> str:
+        """Return the token of the page that begins with a row, nothing for `None`."""
+        if row is None:
+            return ""
+        id_ = self._view.id_of(row)
+        if self._view.is_keyed_by_namespace:
+            return f"{row.namespace}.{id_}"  # a namespace has no dot
+        return f"{row.create_index}.{id_}" if selection.is_by_creation else id_
 
     async def whole(self, state: State, namespace: str = ALL_NAMESPACES) -> EncodedList:
         """Return all of a namespace as it is now or newer; one is made at a time."""
-        wanted_index = self.index(state)
+        wanted_index = self._view.index(state)
         while (kept := self._kept.get(namespace)) is None or kept.index < wanted_index:
             under_way = self._under_way.get(namespace)
             if under_way is not None:
@@ -377,7 +313,7 @@ class TableLists(Generic[R]):
 
         The table is copied only for a page that takes more than one slice.
         """
-        table = self._table(state)
+        table = self._rows(state)
         page = next(_steps(table, selection))
         if page is None:
             table = self.copy(state)
@@ -390,46 +326,32 @@ class TableLists(Generic[R]):
         A full cache evicts nothing: lists are read from end to end, so evicting the oldest
         would miss every time.
         """
-        id_ = record.id
+        id_ = self._key_of(record)
         kept = self._entries.get(id_)
         if kept is not None:
-            if kept[0] is record or self._is_same(kept[0], record):
+            # A derived row is a new object each time, made of the same records.
+            if kept[0] is record or (self._view.rows and kept[0] == record):
                 return kept[1]
             self._forget(id_)
-        encoded = self._encode(record)
+        encoded = self._view.encode(record)
         if self._entry_bytes + len(encoded) <= ENTRY_BYTES_MAX:
             self._entries[id_] = record, encoded
             self._entry_bytes += len(encoded)
         return encoded
 
-    def _forget(self, id_: str) -> None:
+    def _forget(self, id_: Hashable) -> None:
         self._entry_bytes -= len(self._entries.pop(id_)[1])
 
-    def copy(self, state: State) -> Table:
+    def copy(self, state: State) -> SortedRows:
         """Return a copy of the table as it is now, shared by all who ask at its index."""
-        table = self._table(state)
+        table = self._rows(state)
         if self._copy.index < table.index:
             self._copy = table.copy()
-            if len(self._entries) > len(table.keys) + STRAY_ENTRIES_MAX:
-                present = {table.records[key].id for key in table.keys}
-                for id_ in self._entries.keys() - present:
-                    self._forget(id_)
+        if len(self._entries) > len(table.keys) + STRAY_ENTRIES_MAX:
+            present = {self._key_of(table.records[key]) for key in table.keys}
+            for id_ in self._entries.keys() - present:
+                self._forget(id_)
         return self._copy
-
-
-class UsageLists(TableLists[NodeRow]):
-    """Lists of nodes with their usage, which changes with allocations too."""
-
-    def __init__(self, clock: Clock) -> None:
-        super().__init__(NODES, self._read, lambda row: encode_stub(row.node), clock)
-
-    @override
-    def index(self, state: State) -> int:
-        return max(state.table_index(NODES), state.table_index(ALLOCATIONS))
-
-    def _read(self, state: State) -> Table:
-        rows = NodeRows(state.nodes, state.usage_by_node)
-        return Table(self.index(state), rows, state.node_keys)
 
 
 class SharedList(Body):
@@ -480,70 +402,18 @@ class SharedLists:
 
 
 class Lists:
-    """The lists of all tables."""
+    """The lists of all views: `lists[view]`."""
 
     def __init__(self, clock: Clock) -> None:
-        self.nodes: TableLists[Node] = TableLists(
-            NODES, nodes_table, encode_stub, clock
-        )
-        self.nodes_with_usage = UsageLists(clock)
-        self.jobs: TableLists[JobRow] = TableLists(
-            JOBS, jobs_table, lambda row: encode_job_stub(*row), clock, is_same_row
-        )
-        self.jobs_of_all: TableLists[JobRow] = TableLists(
-            JOBS,
-            jobs_table,
-            lambda row: encode_job_stub(*row, shows_namespace=True),
-            clock,
-            is_same_row,
-        )
-        """The list of all namespaces, whose entries name their namespace."""
-        self.allocations: TableLists[Allocation] = TableLists(
-            ALLOCATIONS, allocations_table, encode_allocation_stub, clock
-        )
-        self.evaluations: TableLists[Evaluation] = TableLists(
-            EVALUATIONS, evaluations_table, encode_evaluation, clock
-        )
-        self.deployments: TableLists[Deployment] = TableLists(
-            DEPLOYMENTS, deployments_table, encode_record, clock
-        )
+        self._clock = clock
+        self._by_view: dict[View[Any], TableLists[Any]] = {}
         self.shared = SharedLists()
 
-
-def nodes_table(state: State) -> Table:
-    return Table(state.table_index(NODES), state.nodes, state.node_keys)
-
-
-def jobs_table(state: State) -> Table:
-    rows = JobRows(state.jobs, state.job_summaries)
-    return Table(state.table_index(JOBS), rows, state.job_keys, is_by_namespace=True)
-
-
-def is_same_row(one: JobRow, other: JobRow) -> bool:
-    return one.job is other.job and one.summary is other.summary
-
-
-def allocations_table(state: State) -> Table:
-    index = state.table_index(ALLOCATIONS)
-    return Table(index, state.allocations, state.allocation_ids)
-
-
-def evaluations_table(state: State) -> Table:
-    return Table(
-        state.table_index(EVALUATIONS),
-        state.evaluations,
-        state.evaluation_ids,
-        state.evaluation_creations,
-    )
-
-
-def deployments_table(state: State) -> Table:
-    return Table(
-        state.table_index(DEPLOYMENTS),
-        state.deployments,
-        state.deployment_ids,
-        state.deployment_creations,
-    )
+    def __getitem__(self, view: View[R]) -> TableLists[R]:
+        lists = self._by_view.get(view)
+        if lists is None:
+            lists = self._by_view[view] = TableLists(view, self._clock)
+        return lists
 
 
 # Single records

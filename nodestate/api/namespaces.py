@@ -1,110 +1,168 @@
-"""Namespaces are implicit: `default`, and every one that a job is in.
+"""`/v1/namespaces` and `/v1/namespace/…`."""
 
-They cannot be created, changed or deleted.
-"""
-
+import json
+from bisect import bisect_left
+from difflib import get_close_matches
+from functools import partial
 from typing import Final
 
+from msgspec.structs import asdict
+
+from nodestate.api import views
 from nodestate.api.call import (
     HttpCall,
     begin_read,
+    list_by_name,
     read,
     text_reply,
+    written,
 )
-from nodestate.api.jobs import jobs_index, namespaces_of
 from nodestate.api.replies import Reply
+from nodestate.api.request import NAMESPACE_PATTERN
 from nodestate.api.route import (
     DELETES,
+    NOTHING,
     READS,
     WRITES,
-    Parameter,
     Route,
+    list_of,
     read_of,
-    unsupported,
+    write_of,
 )
-from nodestate.calls.permissions import (
-    ANY_TOKEN,
-    MANAGEMENT,
-)
-from nodestate.calls.problems import Problem, ProblemError
-from nodestate.errors import PermissionDeniedError
-from nodestate.fsm.state import JOBS
-from nodestate.model.job import (
-    DEFAULT_NAMESPACE,
-)
-from nodestate.watch import table_key
-from nodestate.wire.work import (
-    Namespace,
-)
+from nodestate.api.shapes import encode
+from nodestate.calls.decoding import META_BYTES_MAX
+from nodestate.calls.permissions import ANY_TOKEN, MANAGEMENT
+from nodestate.errors import PermissionDeniedError, RequestError
+from nodestate.fsm.namespaces import all_namespaces
+from nodestate.fsm.state import State
+from nodestate.model.command import DeleteNamespace, UpsertNamespace
+from nodestate.model.job import DEFAULT_NAMESPACE
+from nodestate.model.namespace import Namespace, NamespaceCapabilities
+from nodestate.model.text import listed
+from nodestate.model.versions import NAMESPACES_VERSION
+from nodestate.watch import record_key, table_key
+from nodestate.wire.work import NamespaceSent
 
 NAMESPACE_NOT_FOUND: Final = "Namespace not found"
+OTHER_NAMESPACE: Final = "Namespace name does not match request path"
+MISSING_NAME: Final = "Missing Namespace Name"
 ANYTHING: Final = "anything in the namespace"
-DESCRIPTION: Final = "Default shared namespace"
-CANNOT_WRITE: Final = (
-    "namespaces are not written: one is there as soon as a job names it, and gone with "
-    "the last job in it"
-)
-
-
-async def list_namespaces(call: HttpCall) -> Reply:
-    """Answer `GET /v1/namespaces`: those in which the caller may do anything."""
-    options = await begin_read(call)
-    state, headers = await read(call, options, jobs_index, table_key(JOBS))
-    prefix = call.query.get("prefix", "")
-    permissions = call.identity().permissions
-    listed = [
-        _describe(name, index)
-        for name, index in namespaces_of(state).items()
-        if name.startswith(prefix) and permissions.allows_any_in_namespace(name)
-    ]
-    return call.json(listed, headers=headers)
+DESCRIPTION_BYTES_MAX: Final = 256
+SHOWN_CHARACTERS_MAX: Final = 256
+NEIGHBOURS_MAX: Final = 50
+"""Names on either side of a new namespace's, among which the nearest is looked for."""
 
 
 async def read_namespace(call: HttpCall) -> Reply:
     """Answer `GET /v1/namespace/:name`."""
+    name, table = call.id_text, State.namespaces.name
+
+    def index(state: State) -> int:
+        if state.version < NAMESPACES_VERSION:
+            return views.NAMESPACES.index(state)
+        # Not below the entry that made the records: until then the jobs' index counted.
+        raised_index = state.indexes[State.settings.name]
+        return max(state.record_index(table, state.namespaces.get(name)), raised_index)
+
     options = await begin_read(call)
-    state, headers = await read(call, options, jobs_index, table_key(JOBS))
-    name = call.id_text
+    also = map(table_key, views.NAMESPACES.also_reads(call.services.view.state()))
+    state, headers = await read(call, options, index, record_key(table, name), *also)
     if not call.identity().permissions.allows_any_in_namespace(name):
         raise PermissionDeniedError(ANYTHING)
-    index = namespaces_of(state).get(name)
-    if index is None:
+    namespace = all_namespaces(state).get(name)
+    if namespace is None:
         return text_reply(404, NAMESPACE_NOT_FOUND, headers)
-    return call.json(_describe(name, index), headers=headers)
+    return call.json(namespace, headers=headers)
 
 
-async def refuse_write(_: HttpCall) -> Reply:
-    """Answer every write of a namespace."""
-    raise ProblemError(Problem(501, CANNOT_WRITE))
-
-
-def _describe(name: str, index: int) -> Namespace:
-    return Namespace(
-        name=name,
-        description=DESCRIPTION if name == DEFAULT_NAMESPACE else "",
-        create_index=index,
-        modify_index=index,
+async def write_namespace(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/namespace` and `PUT /v1/namespace/:name`."""
+    sent = await call.decoded(NamespaceSent)
+    await call.prepare_write()
+    if call.id_text and sent.name != call.id_text:
+        raise RequestError(OTHER_NAMESPACE)
+    _validate(sent)
+    drivers = sent.capabilities
+    namespace = Namespace(
+        name=sent.name,
+        description=sent.description,
+        capabilities=None
+        if drivers is None
+        else NamespaceCapabilities(**asdict(drivers)),
+        meta=sent.meta,
     )
+    command = UpsertNamespace(at_ns=call.services.clock.now_ns(), namespace=namespace)
+    return written((await call.propose(command)).index)
 
 
-NAME_PREFIX: Final = Parameter("prefix", "Only names with this prefix.")
+def _validate(sent: NamespaceSent) -> None:
+    name = json.dumps(sent.name[:SHOWN_CHARACTERS_MAX])
+    faults = []
+    if NAMESPACE_PATTERN.fullmatch(sent.name) is None:
+        rule = f"^{NAMESPACE_PATTERN.pattern}$"
+        faults.append(f"invalid name {name}. Must match regex {rule}")
+    if len(sent.description.encode()) > DESCRIPTION_BYTES_MAX:
+        faults.append(f"description longer than {DESCRIPTION_BYTES_MAX}")
+    if sent.node_pool_configuration is not None:
+        faults.append(
+            "invalid node pool configuration: Node Pools Governance is unlicensed."
+        )
+    for key, value in ("Meta", sent.meta), ("Capabilities", sent.capabilities):
+        if len(encode(value)) > META_BYTES_MAX:
+            faults.append(f"{key} of more than {META_BYTES_MAX} bytes")
+    if faults:
+        raise RequestError(f"Invalid namespace {name}: {listed(faults)}")
+    if sent.quota:
+        quota = json.dumps(sent.quota[:SHOWN_CHARACTERS_MAX])
+        raise RequestError(f"namespace {name} using non-existent quota {quota}")
+
+
+async def delete_namespace(call: HttpCall) -> Reply:
+    """Answer `DELETE /v1/namespace/:name`; an unknown name is no error."""
+    await call.prepare_write()
+    # No namespace has an invalid name, which need not even be text that the log can hold.
+    name = call.id_text if NAMESPACE_PATTERN.fullmatch(call.id_text) else ""
+    command = DeleteNamespace(at_ns=call.services.clock.now_ns(), name=name)
+    return written((await call.propose(command)).index)
+
+
+def creation_warning(call: HttpCall, name: str, *, is_created: bool) -> str:
+    """Return the warning for a job that names a new namespace, which may be a typing error."""
+    names = call.services.view.state().namespace_names
+    position = bisect_left(names, name)
+    neighbours = names[max(position - NEIGHBOURS_MAX, 0) : position + NEIGHBOURS_MAX]
+    may_see = call.identity().permissions.allows_any_in_namespace
+    others = set(filter(may_see, (DEFAULT_NAMESPACE, *neighbours))) - {name}
+    what = (
+        "did not exist, and was created"
+        if is_created
+        else "does not exist, and would be created"
+    )
+    nearest = get_close_matches(name, others, n=1, cutoff=0)
+    hint = f' The nearest existing one is "{nearest[0]}".' if nearest else ""
+    return f'Namespace "{name}" {what}.{hint}'
+
 
 ROUTES: Final = (
     Route(
         READS,
         "/v1/namespaces",
         "namespaces.list",
-        list_namespaces,
+        partial(list_by_name, views.NAMESPACES),
         ANY_TOKEN,
-        read_of("List namespaces", list[Namespace], NAME_PREFIX),
+        list_of(
+            "List the namespaces in which the token may do anything", list[Namespace]
+        ),
     ),
     Route(
         WRITES,
         "/v1/namespace",
         "namespace.create",
-        refuse_write,
+        write_namespace,
         MANAGEMENT,
-        unsupported("Create a namespace (unsupported)"),
+        write_of(
+            "Create or replace a namespace", NOTHING, body=NamespaceSent, errors=(409,)
+        ),
     ),
     Route(
         READS,
@@ -113,22 +171,24 @@ ROUTES: Final = (
         read_namespace,
         ANY_TOKEN,
         read_of("Read a namespace", Namespace),
-        missing_id="missing namespace name",
+        missing_id=MISSING_NAME,
     ),
     Route(
         WRITES,
         "/v1/namespace/:id",
         "namespace.write",
-        refuse_write,
+        write_namespace,
         MANAGEMENT,
-        unsupported("Update a namespace (unsupported)"),
+        write_of(
+            "Create or replace a namespace", NOTHING, body=NamespaceSent, errors=(409,)
+        ),
     ),
     Route(
         DELETES,
         "/v1/namespace/:id",
         "namespace.delete",
-        refuse_write,
+        delete_namespace,
         MANAGEMENT,
-        unsupported("Delete a namespace (unsupported)"),
+        write_of("Delete a namespace without live jobs", NOTHING, errors=(409,)),
     ),
 )

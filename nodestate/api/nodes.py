@@ -7,29 +7,29 @@ from typing import Final
 from msgspec.structs import replace
 
 from nodestate.acl.policies import POOL_DELETE, POOL_READ, POOL_WRITE, Capability
-from nodestate.api import jobs, request
+from nodestate.api import jobs, request, views
 from nodestate.api.call import (
+    NAME_CHARACTERS_MAX,
     HttpCall,
     begin_read,
     filter_of,
     index_line,
-    list_body,
-    next_page_line,
+    list_by_name,
     read,
     read_headers,
     read_list,
+    select_page,
     text_reply,
     written,
 )
 from nodestate.api.fields import FIELDS, NodeFields
-from nodestate.api.lists import Selection, cut_page, encode_parts
-from nodestate.api.replies import JSON_TYPE, Reply
+from nodestate.api.lists import Selection
+from nodestate.api.replies import Reply
 from nodestate.api.route import (
     DELETES,
     NAMESPACES,
     NOTHING,
     READS,
-    REVERSE,
     WITH_META,
     WRITES,
     Route,
@@ -43,7 +43,6 @@ from nodestate.api.shapes import (
     describe_update,
     encode,
     encode_node,
-    encode_pool,
     encode_stub,
 )
 from nodestate.calls.authorization import authorize_if
@@ -60,9 +59,8 @@ from nodestate.calls.permissions import (
     NODE_WRITE_OR_OWN_AGENT,
 )
 from nodestate.calls.problems import Problem, ProblemError
-from nodestate.calls.waiting import wait_until_fresh
 from nodestate.errors import PermissionDeniedError, RequestError
-from nodestate.fsm.state import ALLOCATIONS, NODE_POOLS, NODES
+from nodestate.fsm.state import NODE_POOLS, NODES
 from nodestate.model.command import (
     AGENT_PREFIX,
     DeleteNodePools,
@@ -85,8 +83,8 @@ from nodestate.model.node import (
 )
 from nodestate.model.node_id import node_key, node_key_prefix
 from nodestate.model.outcome import NODE_NOT_FOUND, NODE_POOL_NOT_FOUND, Accepted
-from nodestate.query.paging import parse_per_page, parse_token
-from nodestate.watch import record_key, table_key
+from nodestate.query.paging import parse_token
+from nodestate.watch import record_key
 from nodestate.wire.nodes import (
     REASON_CHARACTERS_MAX,
     DrainSent,
@@ -137,16 +135,15 @@ async def read_node(call: HttpCall) -> Reply:
 async def list_nodes(call: HttpCall) -> Reply:
     """Answer `GET /v1/nodes`."""
     options, query = await begin_read(call), call.query
-    lists = call.services.lists.nodes
     if call.asks_for_all():
-        return await read_list(call, options, lists, Selection())
+        return await read_list(call, options, views.NODES, Selection())
     prefix = node_key_prefix(query.get("prefix", ""))
     wanted = filter_of(query.get("filter", ""), Node)
-    selection = Selection(
+    selection = select_page(
+        query,
         prefix=prefix,
-        is_wanted=None if wanted is None else wanted.matches,
-        per_page=parse_per_page(query.get("per_page", "")),
         token=parse_token(query.get("next_token", "")),
+        is_wanted=None if wanted is None else wanted.matches,
     )
     shows_resources = request.read_field_flag(query, "resources")
     shows_os = request.read_field_flag(query, "os")
@@ -157,23 +154,24 @@ async def list_nodes(call: HttpCall) -> Reply:
         encode = partial(
             encode_stub, shows_resources=shows_resources, shows_os=shows_os
         )
-    return await read_list(call, options, lists, selection, encode=encode)
+    return await read_list(call, options, views.NODES, selection, encode=encode)
 
 
 async def _list_fields(
     call: HttpCall, options: ReadOptions, selection: Selection, fields: NodeFields
 ) -> Reply:
     if not fields.has_allocated:
-        nodes = call.services.lists.nodes
-        return await read_list(call, options, nodes, selection, encode=fields.encode)
-    rows = call.services.lists.nodes_with_usage
+        return await read_list(
+            call, options, views.NODES, selection, encode=fields.encode
+        )
     if (is_wanted := selection.is_wanted) is not None:
         selection = replace(selection, is_wanted=lambda row: is_wanted(row.node))
-    # The wait is here, since `read_list` watches one table only.
-    await read(call, options, rows.index, table_key(NODES), table_key(ALLOCATIONS))
-    at_once = replace(options, index=0)
     return await read_list(
-        call, at_once, rows, selection, encode=lambda row: fields.encode(*row)
+        call,
+        options,
+        views.NODES_WITH_USAGE,
+        selection,
+        encode=lambda row: fields.encode(*row),
     )
 
 
@@ -335,40 +333,9 @@ NAME_RULE: Final = "must be 1 to 128 letters, digits, '-' and '_'"
 NO_SCHEDULER: Final = (
     "SchedulerConfiguration is not supported: all pools are scheduled alike"
 )
-TOKEN_CHARACTERS_MAX: Final = 128
 
 
 # Read
-
-
-async def list_pools(call: HttpCall) -> Reply:
-    """Answer `GET /v1/node/pools`: those that the caller may read."""
-    options, query = call.read_options(), call.query
-    wanted = filter_of(query.get("filter", ""), NodePool)
-    per_page = parse_per_page(query.get("per_page", ""))
-    token = query.get("next_token", "")
-    if len(token) > TOKEN_CHARACTERS_MAX:
-        raise RequestError("`next_token` is not one that was sent from here")
-    await wait_until_fresh(call, options)
-    state, headers = await read(
-        call,
-        options,
-        lambda state: state.table_index(NODE_POOLS),
-        table_key(NODE_POOLS),
-    )
-    clock = call.services.clock
-    prefix, permissions = query.get("prefix", ""), call.identity().permissions
-    pools = [
-        pool
-        for pool in state.all_node_pools()
-        if pool.name.startswith(prefix)
-        and pool.name >= token
-        and permissions.allows_node_pool(pool.name, POOL_READ)
-    ]
-    page, following = await cut_page(clock, pools, per_page=per_page, wanted=wanted)
-    headers += next_page_line("" if following is None else following.name)
-    parts = await encode_parts(clock, page, encode_pool)
-    return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
 
 async def read_pool(call: HttpCall) -> Reply:
@@ -454,7 +421,7 @@ def _checked(sent: PoolSent) -> NodePool:
 
 
 def _quoted(name: str) -> str:
-    return json.dumps(name[:TOKEN_CHARACTERS_MAX])
+    return json.dumps(name[:NAME_CHARACTERS_MAX])
 
 
 async def delete_pool(call: HttpCall) -> Reply:
@@ -545,7 +512,7 @@ ROUTES: Final = (
         READS,
         "/v1/node/pools",
         "node_pools.list",
-        list_pools,
+        partial(list_by_name, views.NODE_POOLS),
         ANY_TOKEN,
         list_of("List node pools", list[PoolShown]),
     ),
@@ -603,7 +570,6 @@ ROUTES: Final = (
             list[JobStub],
             NAMESPACES,
             WITH_META,
-            REVERSE,
             errors=(404,),
         ),
     ),

@@ -7,9 +7,11 @@ were not there.
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from nodestate.acl.policies import READ_JOB, Capability
 from nodestate.api import request
-from nodestate.api.call import HttpCall
+from nodestate.api.call import HttpCall, select_page
 from nodestate.api.lists import Creation, Selection
 from nodestate.calls.authorization import authorize_if
 from nodestate.calls.options import Query
@@ -21,7 +23,7 @@ from nodestate.model.allocation import Allocation
 from nodestate.model.deployment import Deployment
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.node_id import record_id_prefix
-from nodestate.query.paging import parse_per_page, parse_record_token
+from nodestate.query.paging import parse_record_token
 from nodestate.watch import WatchKey, record_key
 
 R = TypeVar("R", Allocation, Evaluation, Deployment)
@@ -74,16 +76,12 @@ def by_creation(
     token = _parse_token(query.get("next_token", ""))
     if prefix and isinstance(token, tuple):
         _, token = token
-    return Selection(
-        namespace,
-        prefix=prefix,
-        token=token,
-        per_page=parse_per_page(query.get("per_page", "")),
-        is_reverse=request.read_flag(query, "reverse"),
-        # Who sends an id goes on by id, as the pages before did.
-        is_by_creation=not prefix and (not token or isinstance(token, tuple)),
-        is_wanted=is_wanted,
+    selection = select_page(
+        query, namespace=namespace, prefix=prefix, token=token, is_wanted=is_wanted
     )
+    # A token that is only an id continues a list that is sorted by id.
+    is_by_creation = not prefix and (not token or isinstance(token, tuple))
+    return replace(selection, is_by_creation=is_by_creation)
 
 
 def _parse_token(text: str) -> str | Creation:

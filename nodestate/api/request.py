@@ -46,7 +46,7 @@ NAMESPACE_SHOWN_MAX: Final = 64
 
 DOUBLED_SLASHES: Final = re.compile("//+")
 """Clients whose base URL ends in a slash send these."""
-_NAMESPACE: Final = re.compile("[a-zA-Z0-9-]{1,128}")
+NAMESPACE_PATTERN: Final = re.compile("[a-zA-Z0-9-]{1,128}")
 _BROKEN_PERCENT: Final = re.compile("%(?![0-9A-Fa-f]{2})")
 STALE_QUERIES: Final = frozenset({"stale", "stale=", "stale=true"})
 """Query strings that ask for a stale read and nothing else, as clients write them."""
@@ -156,7 +156,7 @@ def read_namespace(query: Query, *, may_be_all: bool = False) -> str:
 
 def check_namespace(name: str) -> None:
     """Refuse an invalid namespace name."""
-    if _NAMESPACE.fullmatch(name) is None:
+    if NAMESPACE_PATTERN.fullmatch(name) is None:
         shown = json.dumps(name[:NAMESPACE_SHOWN_MAX])
         raise RequestError(
             f"invalid namespace {shown}: a name has 1 to 128 of a-z, A-Z, 0-9 and -"

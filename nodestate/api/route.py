@@ -177,8 +177,8 @@ LISTING: Final = (
         integer(minimum=0, maximum=PER_PAGE_MAX),
     ),
     Parameter("next_token", "The previous page's `X-Nomad-NextToken`."),
+    flag("reverse", "List in reverse order."),
 )
-REVERSE: Final = flag("reverse", "List in reverse order.")
 
 
 # Headers of answers

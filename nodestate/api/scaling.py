@@ -4,30 +4,26 @@ from functools import partial
 from typing import Final
 
 from nodestate.acl.policies import (
-    LIST_SCALING_POLICIES,
     READ_JOB,
     READ_SCALING_POLICY,
-    Capability,
 )
-from nodestate.api import request
+from nodestate.api import request, views
 from nodestate.api.call import (
     HttpCall,
     begin_read,
     filter_of,
     index_line,
-    list_body,
-    next_page_line,
     read,
+    read_list,
+    select_page,
     text_reply,
 )
 from nodestate.api.jobs import check_open, key_of, read_job
-from nodestate.api.lists import cut_page, encode_parts
-from nodestate.api.replies import JSON_TYPE, Reply
+from nodestate.api.replies import Reply
 from nodestate.api.route import (
     NAMESPACE,
     NAMESPACES,
     READS,
-    REVERSE,
     WRITES,
     Parameter,
     Route,
@@ -58,7 +54,7 @@ from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import Job, JobKey, Scaling
 from nodestate.model.node_id import record_id, record_id_prefix
 from nodestate.model.outcome import JOB_NOT_FOUND
-from nodestate.query.paging import parse_per_page, parse_record_token, positions_from
+from nodestate.query.paging import parse_record_token
 from nodestate.watch import table_key
 from nodestate.wire.deployments import (
     GroupScale,
@@ -176,59 +172,29 @@ def _scale_status(state: State, job: Job) -> ScaleStatus:
 # Policies
 
 
-def _target(policy: Scaling, part: str) -> str:
-    return (policy.target or {})[part]
-
-
-def _is_visible(call: HttpCall, policy: Scaling, capability: Capability) -> bool:
-    allows = partial(call.may, namespace=_target(policy, "Namespace"))
-    return sees_policies(allows, capability)
-
-
 async def list_policies(call: HttpCall) -> Reply:
     """Answer `GET /v1/scaling/policies`."""
-    options, query, clock = await begin_read(call), call.query, call.services.clock
+    options, query = await begin_read(call), call.query
     namespace = request.read_namespace(query, may_be_all=True)
-    prefix = record_id_prefix(query.get("prefix", ""), POLICY)
     job_id, kind = query.get("job", ""), query.get("type", "")
-    # A filter sees what the list shows: reading a policy takes another capability.
     wanted = filter_of(query.get("filter", ""), ScalingPolicyStub)
-    token = parse_record_token(query.get("next_token", "")) or None
-    per_page = parse_per_page(query.get("per_page", ""))
-    is_reverse = request.read_flag(query, "reverse")
-    state, headers = await read(
-        call,
-        options,
-        lambda state: state.table_index(SCALING_POLICIES),
-        table_key(SCALING_POLICIES),
-    )
-    policies = state.scaling_policies
-    ids = sorted(
-        one.id
-        for one in policies.values()
-        if one.id.startswith(prefix)
-        and one.type.startswith(kind)
-        and job_id in {"", _target(one, "Job")}
-        and namespace in {ALL_NAMESPACES, _target(one, "Namespace")}
-        and _is_visible(call, one, LIST_SCALING_POLICIES)
-    )
-    positions = positions_from(ids, token, is_reverse=is_reverse)
-    stubs = [_stub(policies[ids[position]]) for position in positions]
-    page = await cut_page(clock, stubs, per_page=per_page, wanted=wanted)
-    headers += next_page_line("" if page.following is None else page.following.id)
-    parts = await encode_parts(clock, page.records, encode)
-    return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
 
+    def is_wanted(stub: ScalingPolicyStub) -> bool:
+        target = stub.target or {}
+        return (
+            stub.type.startswith(kind)
+            and job_id in {"", target["Job"]}
+            and namespace in {ALL_NAMESPACES, target["Namespace"]}
+            and (wanted is None or wanted.matches(stub))
+        )
 
-def _stub(policy: Scaling) -> ScalingPolicyStub:
-    return ScalingPolicyStub(
-        id=policy.id,
-        enabled=policy.enabled,
-        type=policy.type,
-        target=policy.target,
-        create_index=policy.create_index,
-        modify_index=policy.modify_index,
+    selection = select_page(
+        query,
+        prefix=record_id_prefix(query.get("prefix", ""), POLICY),
+        token=parse_record_token(query.get("next_token", "")),
+        is_wanted=is_wanted,
     )
+    return await read_list(call, options, views.SCALING_POLICIES, selection)
 
 
 async def read_policy(call: HttpCall) -> Reply:
@@ -238,8 +204,10 @@ async def read_policy(call: HttpCall) -> Reply:
 
     def find(state: State) -> Scaling | None:
         policy = state.scaling_policies.get(id_)
-        is_seen = policy is not None and _is_visible(call, policy, READ_SCALING_POLICY)
-        return policy if is_seen else None
+        if policy is None:
+            return None
+        allows = partial(call.may, namespace=(policy.target or {})["Namespace"])
+        return policy if sees_policies(allows, READ_SCALING_POLICY) else None
 
     state, headers = await read(
         call,
@@ -282,7 +250,6 @@ ROUTES: Final = (
             NAMESPACES,
             Parameter("job", "Only policies of this job."),
             Parameter("type", "Only policies whose type has this prefix."),
-            REVERSE,
         ),
     ),
     Route(

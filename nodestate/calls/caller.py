@@ -289,12 +289,6 @@ class Caller(ABC):
         """Say whether the caller may do this in a namespace."""
         return self._identity.permissions.allows_namespace(namespace, capability)
 
-    def sees(self, capability: Capability) -> Callable[[str], bool] | None:
-        """Return which namespaces a list may show, `None` for all of them."""
-        if self._identity.permissions.is_management:
-            return None
-        return lambda namespace: self.may(capability, namespace)
-
     def permit(self, need: Need) -> None:
         """Refuse the request unless its caller meets the need, by the state as it is now."""
         state = self.services.view.state()

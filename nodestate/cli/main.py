@@ -46,6 +46,7 @@ MODULES: Final = {
     "deployment": "deployments",
     "alloc": "work",
     "eval": "work",
+    "namespace": "namespaces",
     "acl": "acl",
     "server": "operator",
     "monitor": "operator",

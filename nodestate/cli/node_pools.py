@@ -1,22 +1,20 @@
 """`node pool`: list, info, apply, delete, nodes, jobs."""
 
+from functools import partial
 from typing import Any, Final
 
 import msgspec
 
 from nodestate.cli.lookup import job_table, stub_table
 from nodestate.cli.session import (
-    CommandError,
     Session,
     command,
-    failing,
 )
+from nodestate.cli.specifications import known_keys, read_specification, text_of
 from nodestate.cli.terminal import columns, pairs
-from nodestate.errors import RequestError, TextError
-from nodestate.hcl.parser import TEXT_BYTES_MAX, parse_rules_text
+from nodestate.errors import RequestError
 from nodestate.hcl.tree import Body, Item
 from nodestate.model.node import NodePool
-from nodestate.texts import decode_json
 
 # Files that describe a node pool: Nomad's HCL, or JSON as the API takes it.
 
@@ -24,29 +22,13 @@ _FORM: Final = 'expected: node_pool "name" { description = "…" meta { key = "v
 
 
 def read_pool(session: Session, path: str) -> NodePool:
-    """Read a pool file; `-` is standard input."""
-    with failing("Failed to read file"):
-        text = session.read_text(path, bytes_max=TEXT_BYTES_MAX)
-    try:
-        if text.lstrip().startswith("{"):
-            return _pool_sent(session, decode_json(text, path))
-        return _pool(parse_rules_text(text))
-    except (RequestError, TextError, msgspec.ValidationError) as error:
-        raise CommandError(f"Failed to parse input content: {error}") from error
+    return read_specification(session, path, partial(_pool_sent, session), _pool)
 
 
 def _pool_sent(session: Session, sent: dict[str, Any]) -> NodePool:
-    """Read JSON as the API does: keys in any case, and `null` for "not set"."""
-    names = {name.lower(): name for name in NodePool.__struct_encode_fields__}
-    fields = {}
-    for key, value in sent.items():
-        if key.lower() == "schedulerconfiguration" and value:
-            raise RequestError("'SchedulerConfiguration' is not supported")
-        if key.lower() in names and value is not None:
-            fields[names[key.lower()]] = value
-        elif value and key != "Hash":  # which a pool read from the API has
-            session.console.error(f"Warning: unknown key {key!r} is ignored")
-    return msgspec.convert(fields, NodePool)
+    if any(key.lower() == "schedulerconfiguration" and sent[key] for key in sent):
+        raise RequestError("'SchedulerConfiguration' is not supported")
+    return msgspec.convert(known_keys(session, sent, NodePool), NodePool)
 
 
 def _pool(body: Body) -> NodePool:
@@ -65,18 +47,12 @@ def _pool(body: Body) -> NodePool:
         if item.key == "description" and isinstance(item.value, str):
             description = item.value
         elif item.key == "meta" and isinstance(item.value, Body):
-            meta |= {one.key: _word(one) for one in item.value.items}
+            meta |= {one.key: text_of(one) for one in item.value.items}
         else:
             raise RequestError(
                 f"{item.key!r} at {item.place} is not supported; {_FORM}"
             )
     return NodePool(name=name, description=description, meta=meta or None)
-
-
-def _word(item: Item) -> str:
-    if not isinstance(item.value, str):
-        raise RequestError(f"{item.key!r} at {item.place} is not a text in quotes")
-    return item.value
 
 
 _POOL = "<node-pool>"

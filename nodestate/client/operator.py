@@ -2,7 +2,7 @@
 
 import base64
 import hashlib
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
@@ -20,6 +20,7 @@ from nodestate.client.transport import (
 )
 from nodestate.errors import ResponseError
 from nodestate.metrics import ServerMetrics
+from nodestate.model.namespace import Namespace
 from nodestate.model.node import NodePool, Record
 from nodestate.wire.nodes import NodeStub
 from nodestate.wire.operator import (
@@ -36,7 +37,7 @@ from nodestate.wire.operator import (
     SchedulerConfigurationSet,
     SearchAnswer,
 )
-from nodestate.wire.work import JobStub, Namespace
+from nodestate.wire.work import CapabilitiesSent, JobStub, NamespaceSent
 
 # Operator
 
@@ -342,12 +343,46 @@ class Search(Part):
 
 
 class Namespaces(Part):
-    """The namespaces in use."""
+    """The namespaces that jobs are divided into."""
 
     def list(self, query: Query = NOW, *, prefix: str = "") -> Reading[Namespaces_]:
         """List namespaces."""
         path = path_of("namespaces")
         return self._calls.read(path, Namespaces_, query, written_out(prefix=prefix))
+
+    def read(self, name: str, query: Query = NOW) -> Reading[Namespace]:
+        """Read one namespace."""
+        return self._calls.read(path_of("namespace", name), Namespace, query)
+
+    async def put(
+        self,
+        name: str,
+        *,
+        description: str = "",
+        meta: Mapping[str, str] | None = None,
+        enabled_task_drivers: Sequence[str] = (),
+        disabled_task_drivers: Sequence[str] = (),
+        idempotency_key: str = "",
+    ) -> None:
+        """Create a namespace, or replace its whole record."""
+        capabilities = None
+        if enabled_task_drivers or disabled_task_drivers:
+            capabilities = CapabilitiesSent(
+                enabled_task_drivers=tuple(enabled_task_drivers) or None,
+                disabled_task_drivers=tuple(disabled_task_drivers) or None,
+            )
+        body = NamespaceSent(
+            name=name,
+            description=description,
+            meta=dict(meta) if meta else None,
+            capabilities=capabilities,
+        )
+        await self._calls.change(path_of("namespace"), body, key=idempotency_key)
+
+    async def delete(self, name: str, *, idempotency_key: str = "") -> None:
+        """Remove a namespace without live jobs; an unknown name is no error."""
+        path = path_of("namespace", name)
+        await self._calls.change(path, method="DELETE", key=idempotency_key)
 
 
 class NodePools(Part):

@@ -504,9 +504,12 @@ class SyncSearch(_SyncPart):
 
 
 class SyncNamespaces(_SyncPart):
-    """The namespaces in use."""
+    """The namespaces that jobs are divided into."""
 
     list = SyncRead(Namespaces.list)
+    read = SyncRead(Namespaces.read)
+    put = _blocking(Namespaces.put)
+    delete = _blocking(Namespaces.delete)
 
 
 class SyncNodePools(_SyncPart):

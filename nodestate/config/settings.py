@@ -325,6 +325,10 @@ class ServerConfig(
     log_format: Annotated[
         str, _one_of("auto: human on a terminal, else json", "auto", "human", "json")
     ] = "auto"
+    namespaces_required: Annotated[
+        bool,
+        _switch("refuse a job whose namespace does not exist, rather than create it"),
+    ] = False
     # ACLs; all servers of a cluster should say the same
     acl_enabled: Annotated[bool, _switch("require ACL tokens")] = False
     acl_token_ttl_s_min: Annotated[

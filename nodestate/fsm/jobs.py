@@ -7,6 +7,11 @@ from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from nodestate.fsm.evaluations import Cause, decide_job_evaluation
+from nodestate.fsm.namespaces import (
+    decide_namespace_of_job,
+    has_namespace,
+    namespace_fault,
+)
 from nodestate.fsm.nodes import place_in_pool
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.scaling import decide_policies, with_policy_ids, without_policy_ids
@@ -69,6 +74,7 @@ from nodestate.model.job import (
     version_key,
 )
 from nodestate.model.outcome import JOB_NOT_FOUND, RefusalCode, Refused
+from nodestate.model.text import listed
 from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION
 
 _TOO_MANY: Final = f"total count was greater than job_max_count: {{}} > {JOB_COUNT_MAX}"
@@ -114,8 +120,12 @@ def decide_register_job(
         sent = _with_counts_of(known, sent)
         if (total := sum(one.count for one in sent.task_groups)) > JOB_COUNT_MAX:
             return Refused(RefusalCode.INVALID, _TOO_MANY.format(total))
+    may_create = not command.needs_namespace
+    of_namespace = decide_namespace_of_job(state, sent, index, may_create=may_create)
+    if isinstance(of_namespace, Refused):
+        return of_namespace
     cause = Cause(index, command.at_ns, command.seed)
-    return _register(state, sent, cause, command.eval_priority)
+    return _register(state, sent, cause, command.eval_priority) + of_namespace
 
 
 def _register(state: State, sent: Job, cause: Cause, priority: int = 0) -> list[Event]:
@@ -290,6 +300,8 @@ def decide_revert_job(
     sent = reverted_to(state, job, earlier)
     if isinstance(sent, Refused):
         return sent
+    if fault := namespace_fault(state, sent, may_create=False):
+        return Refused(RefusalCode.INVALID, listed([fault]))
     return _register(state, sent, Cause(index, command.at_ns, command.seed))
 
 
@@ -381,6 +393,10 @@ def decide_scale_job(
         return [ScalingEventAdded(job.key, group.name, event)]
     if fault := next(_scaling_faults(state, job, group, command.count), ""):
         return Refused(RefusalCode.INVALID, fault)
+    if not has_namespace(state, job):
+        return Refused(
+            RefusalCode.INVALID, namespace_fault(state, job, may_create=False)
+        )
     if command.enforced_index and (fault := _wrong_index(job, command.enforced_index)):
         return Refused(RefusalCode.CONFLICT, fault)
     groups = tuple(

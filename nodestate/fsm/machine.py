@@ -51,6 +51,7 @@ from nodestate.model.event import (
     DeploymentStatusUpdated,
     EvaluationCreated,
     Event,
+    NamespaceUpserted,
     NodeChanged,
     StateRestored,
 )
@@ -153,7 +154,7 @@ def _apply_to_job(
     index: int,
     command: RegisterJob | DeregisterJob | EvaluateJob | ScaleJob | RevertJob,
 ) -> Applied:
-    """Add the job's `JobModifyIndex` to the outcome."""
+    """Add the job's `JobModifyIndex`, and the namespace that it created, to the outcome."""
     applied = _apply_decided(state, index, command)
     if isinstance(applied.outcome, Refused):
         return applied
@@ -162,9 +163,11 @@ def _apply_to_job(
     )
     # A job that is gone went with this entry.
     job_index = applied.outcome.index if job is None else job.job_modify_index
-    return replace(
-        applied, outcome=replace(applied.outcome, job_modify_index=job_index)
+    created = tuple(
+        one.record_id for one in applied.events if type(one) is NamespaceUpserted
     )
+    outcome = replace(applied.outcome, job_modify_index=job_index, written_ids=created)
+    return replace(applied, outcome=outcome)
 
 
 def _apply_to_deployment(

@@ -8,14 +8,24 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.state import State
 from nodestate.model.command import Command, RaiseVersion, UpdateSetting
-from nodestate.model.event import Event, NodePoolUpserted, SettingUpdated
+from nodestate.model.event import (
+    Event,
+    NamespaceUpserted,
+    NodePoolUpserted,
+    SettingUpdated,
+)
 from nodestate.model.node import BUILT_IN_POOLS, NodePool
 from nodestate.model.outcome import NOT_YET, RefusalCode, Refused
 from nodestate.model.settings import StateVersion
-from nodestate.model.versions import LATEST_VERSION, NODE_POOLS_VERSION
+from nodestate.model.versions import (
+    LATEST_VERSION,
+    NAMESPACES_VERSION,
+    NODE_POOLS_VERSION,
+)
 
 _NOT_YET: Final = Refused(RefusalCode.CONFLICT, NOT_YET)
 
@@ -41,6 +51,10 @@ def decide_raise_version(
     events: list[Event] = [SettingUpdated(version)]
     if before < NODE_POOLS_VERSION <= command.version:
         events += _pools_in_use(state, index)
+    if before < NAMESPACES_VERSION <= command.version:
+        events += [
+            NamespaceUpserted(one) for _, one in sorted(all_namespaces(state).items())
+        ]
     return events
 
 

@@ -29,6 +29,7 @@ from nodestate.model.job import (
     Scaling,
     version_key,
 )
+from nodestate.model.namespace import Namespace
 from nodestate.model.node import BUILT_IN_POOLS, Node, NodeKey, NodePool
 from nodestate.model.secrets import SecretBytes
 from nodestate.model.settings import (
@@ -138,6 +139,7 @@ class State(Tables):
     acl_policies = Table[str, ACLPolicy](lambda policy: policy.name)
 
     acl_tokens = Table[str, ACLToken](lambda token: token.accessor_id)
+    accessor_ids = Sorted(acl_tokens)
 
     acl_secrets = Table[str, Secret](has_index=False, check=_check_secret)
     accessors_by_secret = Unique(
@@ -168,8 +170,12 @@ class State(Tables):
     active_deployment_ids = Subset(deployments, lambda one: one.is_active)
 
     scaling_policies = Table[str, Scaling](lambda policy: policy.id, since=4)
+    scaling_policy_ids = Sorted(scaling_policies)
 
     scaling_events = Table[JobKey, ScalingHistory](since=4)
+
+    namespaces = Table[str, Namespace](lambda one: one.name, since=5)
+    namespace_names = Sorted(namespaces)
 
     def __init__(self) -> None:
         super().__init__()

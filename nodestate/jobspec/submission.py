@@ -37,6 +37,10 @@ class Submission(NamedTuple):
     job: Job
     warnings: str
 
+    def with_warning(self, warning: str) -> "Submission":
+        _, *others = self.warnings.split("\n* ")
+        return self._replace(warnings=_text([warning, *others]))
+
     def faults(self, nodes: Iterable[Node] = ()) -> JobFaults:
         """Validate the job, and check that not all its `nodes` are unable to run it."""
         if reason := refuse_submission(self.job):

@@ -13,6 +13,7 @@ from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken
 from nodestate.model.allocation import DesiredTransition, ReportedAllocation
 from nodestate.model.evaluation import Evaluation, Plan
 from nodestate.model.job import Job, JobKey, Opaque
+from nodestate.model.namespace import Namespace
 from nodestate.model.node import (
     DrainStrategy,
     Node,
@@ -26,6 +27,7 @@ from nodestate.model.settings import ChosenSetting
 from nodestate.model.versions import (
     DEPLOYMENTS_VERSION,
     LATEST_VERSION,
+    NAMESPACES_VERSION,
     NODE_POOLS_VERSION,
     SETTINGS_VERSION,
     Since,
@@ -232,6 +234,8 @@ class RegisterJob(_Command, frozen=True, kw_only=True, tag="job.register"):
     enforced_index: int = 0
     keeps_counts: Annotated[bool, Since(4)] = False
     eval_priority: Annotated[int, Since(4)] = 0
+    needs_namespace: Annotated[bool, Since(5, is_optional=True)] = False
+    """Refuse the job if its namespace does not exist, rather than create the namespace."""
 
     @property
     @override
@@ -530,6 +534,22 @@ class DeleteNodePools(_Command, frozen=True, kw_only=True, tag="node_pool.delete
     names: tuple[str, ...]
 
 
+class UpsertNamespace(_Command, frozen=True, kw_only=True, tag="namespace.upsert"):
+    """Write a validated namespace; hash and indexes are set when it is applied."""
+
+    since: ClassVar[int] = NAMESPACES_VERSION
+
+    namespace: Namespace
+
+
+class DeleteNamespace(_Command, frozen=True, kw_only=True, tag="namespace.delete"):
+    """Remove a namespace without live jobs; an unknown name is not an error."""
+
+    since: ClassVar[int] = NAMESPACES_VERSION
+
+    name: str
+
+
 class RaiseVersion(_Command, frozen=True, kw_only=True, tag="version.raise"):
     """Apply the entries that follow by the rules of that version.
 
@@ -598,4 +618,6 @@ Command = (
     | PromoteDeployment
     | SetAllocationHealth
     | AdvanceDeployments
+    | UpsertNamespace
+    | DeleteNamespace
 )

@@ -14,6 +14,7 @@ from nodestate.model.allocation import Allocation
 from nodestate.model.deployment import Deployment, ScalingEvent
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobKey, JobSummary, Scaling, job_text
+from nodestate.model.namespace import Namespace
 from nodestate.model.node import Node, NodeKey, NodePool, NodeStatus, Record
 from nodestate.model.secrets import SecretBytes
 from nodestate.model.settings import Setting
@@ -318,6 +319,27 @@ class NodePoolDeleted(NodePoolChanged, frozen=True, tag="node_pool.deleted"):
     """A node pool was removed; this is what it was."""
 
 
+class NamespaceChanged(_Event, frozen=True):
+    """Base of the events about a namespace."""
+
+    table: ClassVar[str] = "namespaces"
+
+    namespace: Namespace
+
+    @property
+    @override
+    def record_id(self) -> str:
+        return self.namespace.name
+
+
+class NamespaceUpserted(NamespaceChanged, frozen=True, tag="namespace.upserted"):
+    """A namespace was written, or came with the first job in it."""
+
+
+class NamespaceDeleted(NamespaceChanged, frozen=True, tag="namespace.deleted"):
+    """A namespace was removed; this is what it was."""
+
+
 class SettingUpdated(_Event, frozen=True, tag="setting.updated"):
     """A setting of the cluster has another value."""
 
@@ -426,4 +448,6 @@ Event = (
     | ScalingPolicyUpserted
     | ScalingPolicyRemoved
     | ScalingEventAdded
+    | NamespaceUpserted
+    | NamespaceDeleted
 )

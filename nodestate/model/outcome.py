@@ -103,7 +103,7 @@ class Accepted(
     `node_count` is the number of registered nodes after the entry. Evaluations are made
     by the entry itself, so `eval_create_index` is `index` wherever there are any.
     `job_modify_index` is that of the job that was asked about, 0 if there is none.
-    `written_ids` are the accessors of tokens, or the ids of roles, that were written: the
+    `written_ids` name the tokens or roles that were written, or a job's new namespace: the
     records themselves, and secrets, are in no outcome, which is kept for a long time.
     `is_replayed` says that the entry was not applied: this is what was told to an earlier
     one with the same idempotency key.

@@ -321,14 +321,19 @@ class AllocationsReported(Record, frozen=True, kw_only=True):
     index: int = 0
 
 
-class Namespace(Record, frozen=True, kw_only=True):
-    """A namespace, in the shape of Nomad's. Its indexes are those of its first job."""
+class CapabilitiesSent(Handwritten, frozen=True, kw_only=True):
+    """The task drivers that a namespace's jobs may use: if any are enabled, only those."""
 
-    capabilities: None = None
-    create_index: int = 0
+    enabled_task_drivers: tuple[str, ...] | None = None
+    disabled_task_drivers: tuple[str, ...] | None = None
+
+
+class NamespaceSent(Handwritten, frozen=True, kw_only=True):
+    """A namespace to create or replace."""
+
+    name: str = ""
     description: str = ""
-    meta: None = None
-    modify_index: int = 0
-    name: str
-    node_pool_configuration: None = None
+    capabilities: CapabilitiesSent | None = None
+    meta: dict[str, str] | None = None
+    node_pool_configuration: Any = None
     quota: str = ""

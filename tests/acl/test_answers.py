@@ -6,7 +6,13 @@ from pathlib import Path
 import pytest
 from msgspec import UNSET
 
-from nodestate.acl.rules import policy_answer, policy_stub, token_answer, token_stub
+from nodestate.acl.rules import (
+    policy_answer,
+    policy_stub,
+    token_answer,
+    token_stub,
+    with_current_roles,
+)
 from nodestate.fsm.state import State
 from nodestate.model.acl import ANONYMOUS_TOKEN, ACLPolicy, RoleLink
 from nodestate.model.encoding import encode_json
@@ -47,7 +53,7 @@ def state():
 
 @rows("ACL-9.7")
 def test_a_list_has_no_secret(state):
-    stub = shown(token_stub(state, state.acl_tokens[A1]))
+    stub = shown(token_stub(with_current_roles(state.acl_tokens[A1], state.acl_roles)))
 
     assert stub == {
         "AccessorID": A1,
@@ -68,7 +74,7 @@ def test_who_may_have_a_secret_is_sent_it_and_it_is_not_written_down(state):
     answer = token_answer(state, state.acl_tokens[A1])
 
     assert shown(answer)["SecretID"] == secret_of(1)
-    assert shown(answer).keys() - {"SecretID", "ExpirationTTL"} == shown(token_stub(state, state.acl_tokens[A1])).keys()  # fmt: skip
+    assert shown(answer).keys() - {"SecretID", "ExpirationTTL"} == shown(token_stub(with_current_roles(state.acl_tokens[A1], state.acl_roles))).keys()  # fmt: skip
     assert secret_of(1) not in f"{answer} {[answer]!r}"
 
 
@@ -82,9 +88,9 @@ def test_who_is_anonymous_has_no_secret():
 def test_roles_are_shown_as_they_are_called_now(state):
     state.put(State.acl_roles, role(name="new"))
 
-    assert token_stub(state, state.acl_tokens[A1]).roles == (
-        RoleLink(id=R1, name="new"),
-    )
+    assert token_stub(
+        with_current_roles(state.acl_tokens[A1], state.acl_roles)
+    ).roles == (RoleLink(id=R1, name="new"),)
 
     state.remove(State.acl_roles, R1)
 
@@ -96,7 +102,9 @@ def test_what_later_versions_know_of_a_token_is_shown_where_there_is_any():
     known = state.acl_tokens[A1]
 
     later = {"Roles", "ExpirationTime", "ExpirationTTL"}
-    assert not later & shown(token_stub(state, known)).keys()
+    assert (
+        not later & shown(token_stub(with_current_roles(known, state.acl_roles))).keys()
+    )
     assert not later & shown(token_answer(state, known)).keys()
 
 

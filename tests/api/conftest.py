@@ -16,6 +16,8 @@ from nodestate.api.connections import ConnectionServer
 from nodestate.api.server import build_server
 from nodestate.calls.caller import Dependencies
 from nodestate.config.settings import ServerConfig
+from nodestate.fsm.namespaces import all_namespaces
+from nodestate.fsm.state import State
 from nodestate.logs import LogFeed
 from nodestate.metrics import MetricsRegistry
 from nodestate.model.command import UpdateNodeStatus
@@ -227,6 +229,7 @@ async def running_api(**settings):
     """Serve over the fakes on a free port, as the leader, from an empty state."""
     replica, leadership = FakeReplica(), FakeLeadership()
     # As of every cluster that is more than a moment old.
+    replica.state().put(State.namespaces, all_namespaces(State())["default"])
     replica.state().settings[VERSION] = StateVersion(number=LATEST_VERSION)
     proposer, leader_calls = FakeProposer(replica, leadership), FakeLeaderCalls()
     admin, disk = FakeAdmin(replica, leadership), MemoryDisk()

@@ -5,8 +5,7 @@ import itertools
 
 import pytest
 
-from nodestate.acl.permissions import NOTHING, Identity
-from nodestate.api.call import token_now
+from nodestate.acl.permissions import NOTHING, Identity, token_now
 from nodestate.api.routes import ROUTES
 from nodestate.fsm.state import ACL_ROLES, State
 from nodestate.model.acl import ANONYMOUS_TOKEN

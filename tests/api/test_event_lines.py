@@ -9,15 +9,14 @@ from nodestate.acl.permissions import MANAGEMENT, Permissions
 from nodestate.acl.policies import parse_policy
 from nodestate.api import event_lines
 from nodestate.api.event_lines import (
-    KINDS_OF_TOPIC,
     NOTHING,
-    TABLE_OF_TOPIC,
     EventLines,
     Outline,
     encode_event,
     error_line,
     outline,
     select,
+    streamed,
 )
 from nodestate.errors import RequestError
 from nodestate.fsm.state import State
@@ -238,6 +237,9 @@ def test_each_topic_takes_its_right_and_together_they_take_all(
     assert need.is_met(MANAGEMENT, {})
 
 
+KINDS_OF_TOPIC = {topic.name: topic.types for _, topic in streamed()}
+
+
 def test_a_selection_knows_what_it_depends_on():
     state = State()
     state.indexes |= {"nodes": 5, "jobs": 9}
@@ -376,5 +378,4 @@ def test_every_event_is_told_or_known_not_to_be():
 
     assert told | UNTOLD | {StateRestored} == set(get_args(Event))
     assert not told & UNTOLD
-    assert KINDS_OF_TOPIC.keys() == TABLE_OF_TOPIC.keys()
     assert {type(event) for event, *_ in TOLD + CONSEQUENCES} == told

@@ -6,7 +6,8 @@ import pytest
 
 from nodestate.api.call import next_page_line
 from nodestate.api.jobs import parse_token
-from nodestate.api.lists import JobRow
+from nodestate.api.lists import Lists, Selection
+from nodestate.api.views import JOBS, JobRow
 from nodestate.fsm.state import State
 from nodestate.model.job import Job, JobKey
 from tests.api.conftest import NODE_ID
@@ -519,7 +520,8 @@ async def test_a_page_goes_on_though_its_first_job_has_gone(api):
     "key", [("default", "web"), ("a", "x.y/z"), ("a", "é %\n"), ("a", "")]
 )
 def test_tokens_say_where_a_page_begins(key):
-    line = next_page_line(JobRow(Job(namespace=key[0], id=key[1]), None).id)
+    row = JobRow(Job(namespace=key[0], id=key[1]), None)
+    line = next_page_line(Lists(None)[JOBS].token_of(row, Selection()))
     token = line.decode("ascii").removeprefix("X-Nomad-NextToken: ").rstrip("\r\n")
 
     assert token.isprintable()
@@ -562,7 +564,7 @@ async def test_a_stub_is_encoded_once_for_each_version(api, monkeypatch):
         encoded.append(job.id)
         return b'{"ID":"x"}'
 
-    monkeypatch.setattr("nodestate.api.lists.encode_job_stub", encode)
+    monkeypatch.setattr("nodestate.api.views.encode_job_stub", encode)
     await api.get("/v1/jobs")
     assert encoded == []
     await submit(api, "b", Priority=60)
@@ -593,41 +595,16 @@ async def names(api, query=""):
     return [one["Name"] for one in listed]
 
 
-async def test_there_is_always_the_default(api):
-    answer = await api.get(LIST)
-
-    assert answer.json == [
-        {
-            "Capabilities": None,
-            "CreateIndex": 1,
-            "Description": "Default shared namespace",
-            "Meta": None,
-            "ModifyIndex": 1,
-            "Name": "default",
-            "NodePoolConfiguration": None,
-            "Quota": "",
-        }
-    ]
-    assert answer.index == 1
-    assert (await api.get(f"{ONE}/default")).json == answer.json[0]
-
-
-async def test_one_comes_with_its_first_job_and_goes_with_its_last(api):
+async def test_one_comes_with_its_first_job_and_outlives_its_last(api):
     created = (await submit(api, Namespace="team")).index
     await submit(api, "web2", Namespace="team")
-    await submit(api)
-
-    answer = await api.get(f"{ONE}/team")
-    assert await names(api) == ["default", "team"]
-    assert answer.json["CreateIndex"] == answer.json["ModifyIndex"] == created
-    assert answer.index == api.replica.state().table_index("jobs")
     for id_ in ("web", "web2"):
         await api.ask("DELETE", f"/v1/job/{id_}?purge=true&namespace=team")
 
-    gone = await api.get(f"{ONE}/team")
-    assert await names(api) == ["default"]
-    assert told(gone) == (404, "Namespace not found")
-    assert gone.index > answer.index
+    answer = await api.get(f"{ONE}/team")
+
+    assert await names(api) == ["default", "team"]
+    assert answer.json["CreateIndex"] == answer.json["ModifyIndex"] == created
 
 
 async def test_they_are_listed_by_prefix(api):
@@ -646,23 +623,6 @@ async def test_a_reader_waits_for_the_next_one(api):
 
     assert answer.each("Name") == ["default", "team"]
     assert answer.index > index
-
-
-@pytest.mark.parametrize(
-    ("method", "path"),
-    [
-        ("POST", ONE),
-        ("PUT", ONE),
-        ("POST", f"{ONE}/team"),
-        ("DELETE", f"{ONE}/default"),
-    ],
-)
-async def test_none_is_written(api, method, path):
-    answer = await api.ask(method, path, {"Name": "team"})
-
-    assert answer.status == 501
-    assert "as soon as a job names it" in answer.text
-    assert await names(api) == ["default"]
 
 
 async def test_everybody_sees_those_in_which_they_may_do_anything(guarded):

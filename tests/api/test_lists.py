@@ -1,16 +1,17 @@
 """What all lists share: indexes, pages and caches."""
 
 import asyncio
+import dataclasses
 import json
 import random
+from urllib.parse import quote
 
 import msgspec
 import pytest
 from hypothesis import given, settings, strategies as st
 from msgspec.structs import replace
 
-from nodestate.api import lists, lists as api_lists
-from nodestate.api.call import filter_of
+from nodestate.api import lists, lists as api_lists, views
 from nodestate.api.lists import (
     SLICE_NODES,
     AllocationCache,
@@ -18,11 +19,8 @@ from nodestate.api.lists import (
     RecordCache,
     Selection,
     SharedLists,
-    Table,
     TableLists,
-    cut_page,
     encode_parts,
-    jobs_table,
     slices,
 )
 from nodestate.api.replies import Body
@@ -35,6 +33,7 @@ from nodestate.model.job import Job, JobSummary
 from tests.api.conftest import READ_HEADERS, UNKNOWN_ID
 from tests.api.guarding import IN_TEAM, KINDS, guard, told
 from tests.api.working import run_job, schedule, submit
+from tests.build import node_body
 from tests.conformance.rows import rows
 from tests.fakes import FakeClock
 from tests.fsm.acls import put_policies
@@ -42,29 +41,6 @@ from tests.fsm.acls import put_policies
 # What lists of all kinds share.
 
 JOBS = [Job(id=str(number), priority=number % 2) for number in range(SLICE_NODES + 7)]
-
-
-@pytest.mark.parametrize("per_page", [0, 1, SLICE_NODES, SLICE_NODES + 6])
-async def test_pages_lead_through_the_whole_list(per_page):
-    seen = []
-    rest = JOBS
-    while rest:
-        page, following = await cut_page(
-            FakeClock(), rest, per_page=per_page, wanted=None
-        )
-        assert len(page) <= per_page or not per_page
-        seen += page
-        rest = [] if following is None else rest[rest.index(following) :]
-
-    assert seen == JOBS
-
-
-async def test_there_is_no_next_page_behind_the_last_that_is_wanted():
-    page, following = await cut_page(
-        FakeClock(), JOBS, per_page=1, wanted=filter_of('ID == "3"', Job)
-    )
-
-    assert ([job.id for job in page], following) == (["3"], None)
 
 
 async def test_parts_are_in_order_whatever_the_slices():
@@ -98,6 +74,54 @@ async def test_a_shared_list_shows_callers_only_what_they_may_see(
     # Nor does a list outlive the rights that it was made for.
     guarded.apply(put_policies(reading=IN_TEAM))
     assert await seen(KINDS["read"]) == {"team-web"}
+
+
+LISTS = {
+    "/v1/nodes": "ID",
+    "/v1/jobs": "ID",
+    "/v1/allocations": "ID",
+    "/v1/evaluations": "ID",
+    "/v1/node/pools": "Name",
+    "/v1/namespaces": "Name",
+    "/v1/acl/tokens": "AccessorID",
+    "/v1/acl/policies": "Name",
+    "/v1/acl/roles": "ID",
+    "/v1/scaling/policies": "ID",
+}
+
+
+@pytest.mark.parametrize(("path", "key"), LISTS.items())
+async def test_every_list_is_paged_reversed_and_filtered(make_api, path, key):
+    guarded = await guard(await make_api(acl_enabled=True))
+
+    async def ask(method, path, body=None):
+        answer = await guarded.ask(method, path, KINDS["management"], body)
+        assert answer.status == 200, answer.text
+        return answer
+
+    await ask("PUT", "/v1/nodes", {"Node": node_body(ID=UNKNOWN_ID)})
+    for name in "ab":
+        role = {"Name": name, "Policies": [{"Name": "reading"}]}
+        await ask("PUT", "/v1/acl/role", role)
+        group = {
+            "Name": "g",
+            "Scaling": {"Max": 3},
+            "Tasks": [{"Name": "t", "Driver": "exec"}],
+        }
+        await ask("PUT", "/v1/jobs", {"Job": {"ID": name, "TaskGroups": [group]}})
+    path += "?namespace=*"
+    whole = (await ask("GET", path)).each(key)
+    assert len(whole) > 1
+
+    for query, expected in ("", whole), ("&reverse=true", whole[::-1]):
+        seen, token = [], ""
+        while not seen or token:
+            page = await ask("GET", f"{path}{query}&per_page=1&next_token={token}")
+            seen += page.each(key)
+            token = page.headers.get("x-nomad-nexttoken", "")
+        assert seen == expected
+    only = await ask("GET", f"{path}&filter=" + quote(f'{key} == "{whole[1]}"'))
+    assert only.each(key) == [whole[1]]
 
 
 @rows("L1", "B1", "C16")
@@ -181,13 +205,9 @@ class Encoder:
         return msgspec.json.encode([evaluation.id, evaluation.status])
 
 
-def by_id(state):
-    index = state.table_index(EVALUATIONS)
-    return Table(index, state.evaluations, state.evaluation_ids)
-
-
-def fresh_lists(encode=None):
-    return TableLists(EVALUATIONS, by_id, encode or Encoder(), FakeClock())
+def fresh_lists(encode=None, clock=None):
+    view = dataclasses.replace(views.EVALUATIONS, encode=encode or Encoder())
+    return TableLists(view, clock or FakeClock())
 
 
 def ids_in(body):
@@ -256,7 +276,7 @@ async def test_a_list_that_fails_is_made_by_another_who_waits():
 
 
 async def test_a_list_whose_maker_goes_away_is_made_by_another():
-    lists, state = TableLists(EVALUATIONS, by_id, Encoder(), SlowClock()), state_of(1)
+    lists, state = fresh_lists(clock=SlowClock()), state_of(1)
     making = asyncio.create_task(lists.whole(state, "default"))
     joining = asyncio.create_task(lists.whole(state, "default"))
     await asyncio.sleep(0)
@@ -292,7 +312,7 @@ class SlowClock(FakeClock):
 
 
 async def test_a_list_is_of_one_moment_though_others_have_their_turn():
-    lists = TableLists(EVALUATIONS, by_id, Encoder(), SlowClock())
+    lists = fresh_lists(clock=SlowClock())
     state = state_of(*range(1000))
 
     making = asyncio.create_task(lists.whole(state, "default"))
@@ -320,13 +340,13 @@ async def test_a_short_page_copies_no_more_than_it_has():
 
 async def test_a_job_is_encoded_again_if_its_summary_has_changed():
     job = Job(id="web")
-    state, lists = State(), Lists(FakeClock()).jobs
+    state, lists = State(), Lists(FakeClock())[views.JOBS]
     state.put(State.jobs, job)
 
-    before = lists.entry(jobs_table(state).records[job.key])
-    again = lists.entry(jobs_table(state).records[job.key])
+    before = lists.entry(views.JOBS.rows(state)[job.key])
+    again = lists.entry(views.JOBS.rows(state)[job.key])
     state.job_summaries[job.key] = JobSummary(job_id="web")
-    after = lists.entry(jobs_table(state).records[job.key])
+    after = lists.entry(views.JOBS.rows(state)[job.key])
 
     assert before is again
     assert b'"JobID":"web"' in after
@@ -338,7 +358,9 @@ async def test_a_job_is_encoded_again_if_its_summary_has_changed():
 async def page_of(state, **fields):
     selection = Selection("*", **fields)
     _, page = await fresh_lists().page(state, selection)
-    return [one.id for one in page.records], selection.token_of(page.following)
+    return [one.id for one in page.records], fresh_lists().token_of(
+        page.following, selection
+    )
 
 
 async def test_pages_are_full_and_name_the_next_one():
@@ -393,7 +415,7 @@ async def test_what_may_not_be_seen_is_not_counted_either():
     hidden = Evaluation(id=id_of(0), namespace="hidden")
     state.put(State.evaluations, hidden)
 
-    found = await page_of(state, per_page=2, sees=lambda one: one != "hidden")
+    found = await page_of(state, per_page=2, sees=lambda one: one.namespace != "hidden")
 
     assert found == ([id_of(1), id_of(2)], id_of(3))
     assert (await page_of(state, sees=lambda _: False))[0] == []

@@ -201,8 +201,8 @@ async def test_stubs_are_short_otherwise(api, word):
     assert not {"Attributes", "NodeResources", "ReservedResources"} & stub.keys()
 
 
-async def test_reverse_and_unknown_parameters_change_nothing(api, six):
-    assert await ids(api, "reverse=true&_filter=x") == six
+async def test_unknown_parameters_change_nothing(api, six):
+    assert await ids(api, "_filter=x") == six
 
 
 async def test_one_changed_node_costs_one_encoding(api, six):

@@ -124,7 +124,7 @@ def test_long_ids_end_where_a_known_tail_begins(path, name, id_text):
         ("/v1/node/pool", "node pool name"),
         ("/v1/allocation", "allocation ID"),
         ("/v1/evaluation", "evaluation ID"),
-        ("/v1/namespace", "namespace name"),
+        ("/v1/namespace", "Namespace Name"),
         ("/v1/deployment", "deployment ID"),
         ("/v1/service", "service name"),
         ("/v1/client/allocation", "allocation ID"),

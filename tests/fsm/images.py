@@ -183,7 +183,7 @@ def _put_work(state: State, image: _Image) -> None:
         state.put(State.evaluations, evaluation)
     for deployment in image.deployments:
         state.put(State.deployments, deployment)
-    state.scaling_policies.update(image.scaling_policies)
+    State.scaling_policies.load(state, image.scaling_policies)
     state.scaling_events.update(image.scaling_events)
 
 
@@ -191,7 +191,7 @@ def _put_acl(state: State, image: _Image) -> None:
     for policy in image.acl_policies:
         state.acl_policies[policy.name] = policy
     for token in image.acl_tokens:
-        state.acl_tokens[token.accessor_id] = token
+        state.put(State.acl_tokens, token)
     for accessor_id, secret in image.acl_secrets:
         state.put_at(State.acl_secrets, accessor_id, secret)
     for role in image.acl_roles:

@@ -1,11 +1,14 @@
-"""Node pools, settings, and a log that goes through every command about them."""
+"""Node pools, namespaces, settings, and a log that goes through every command about them."""
 
 from nodestate.model.command import (
+    DeleteNamespace,
     DeleteNodePools,
     RaiseVersion,
     UpdateSetting,
+    UpsertNamespace,
     UpsertNodePools,
 )
+from nodestate.model.namespace import Namespace
 from nodestate.model.node import NodePool
 from nodestate.model.settings import FIRST_INDEX, AutopilotSettings, SchedulerSettings
 from nodestate.model.versions import LATEST_VERSION
@@ -31,8 +34,16 @@ def delete_pools(*names):
     return DeleteNodePools(at_ns=START_NS, names=names)
 
 
+def put_namespace(name, **fields):
+    return UpsertNamespace(at_ns=START_NS, namespace=Namespace(name=name, **fields))
+
+
+def delete_namespace(name):
+    return DeleteNamespace(at_ns=START_NS, name=name)
+
+
 def pool_commands(_):
-    """Yield every kind of command about pools and settings, with effect and without."""
+    """Yield every kind of command about pools, namespaces and settings, with effect and without."""
     yield put_pools("early")
     yield update_setting(AutopilotSettings(cleanup_dead_servers=True))
     yield raise_version()
@@ -48,6 +59,10 @@ def pool_commands(_):
     yield delete_pools("gpu", "gpu")
     yield delete_pools("gpu")
     yield delete_pools("all")
+    yield put_namespace("ops", meta={"b": "2", "a": "1"})
+    yield put_namespace("dev")
+    yield delete_namespace("dev")
+    yield delete_namespace("default")
     yield update_setting(
         AutopilotSettings(server_stabilization_time=1, max_trailing_logs=9)
     )

@@ -61,22 +61,8 @@ CHANGES = {
     "allocations": lambda state: state.put(
         State.allocations, replace(state.allocations["a1"], client_status="lost")
     ),
-    "evaluations": lambda state: state.evaluations.popitem(),
     "sessions": lambda state: setattr(state.sessions["A", "boot"], "floor", 9),
     "session_outcomes": lambda state: state.sessions["A", "boot"].outcomes.popitem(),
-    "idempotency_keys": lambda state: state.idempotency_keys.popitem(),
-    "job_versions": lambda state: state.job_versions.popitem(),
-    "job_summaries": lambda state: state.job_summaries.popitem(),
-    "acl_policies": lambda state: state.acl_policies.popitem(),
-    "acl_tokens": lambda state: state.acl_tokens.popitem(),
-    "acl_secrets": lambda state: state.acl_secrets.popitem(),
-    "acl_roles": lambda state: state.acl_roles.popitem(),
-    "acl_bootstrap": lambda state: state.acl_bootstrap.popitem(),
-    "node_pools": lambda state: state.node_pools.popitem(),
-    "settings": lambda state: state.settings.popitem(),
-    "deployments": lambda state: state.deployments.popitem(),
-    "scaling_policies": lambda state: state.scaling_policies.popitem(),
-    "scaling_events": lambda state: state.scaling_events.popitem(),
 }
 
 
@@ -86,7 +72,7 @@ def test_a_change_shows_in_its_table_alone(name):
     digester = Digester()
     before, _ = digest_with(digester, state)
 
-    CHANGES[name](state)
+    CHANGES.get(name, lambda state: getattr(state, name).popitem())(state)
 
     after, _ = digest_with(digester, state)
     assert differing(before, after) == [name]

@@ -270,7 +270,7 @@ def test_pieces_that_are_not_a_whole_state_end_the_restore(replica):
 
     refused = replica.refuse(finish())
 
-    assert "cannot be restored: table scaling_events has 0 records" in refused.reason
+    assert f"restored: table {State.tables[-1].name} has 0 records" in refused.reason
     assert not replica.state.is_restoring
 
 

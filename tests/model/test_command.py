@@ -18,6 +18,7 @@ from nodestate.model.evaluation import (
     Stop,
 )
 from nodestate.model.job import Job, JobKey, JobVersionKey
+from nodestate.model.namespace import Namespace
 from nodestate.model.node import Node, NodeEvent, NodeKey, NodePool, NodeStatus
 from nodestate.model.settings import AutopilotSettings
 from nodestate.model.text import Timestamp
@@ -132,6 +133,8 @@ COMMANDS = {
         at_ns=1, id="d", healthy_ids=("a",), seed=b""
     ),
     "deployment.advance": c.AdvanceDeployments(at_ns=1, ids=("d",), seed=b""),
+    "namespace.upsert": c.UpsertNamespace(at_ns=1, namespace=Namespace(name="n")),
+    "namespace.delete": c.DeleteNamespace(at_ns=1, name="n"),
     "version.raise": c.RaiseVersion(at_ns=1, version=1),
     "setting.update": c.UpdateSetting(
         at_ns=1,

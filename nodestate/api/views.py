@@ -1,0 +1,368 @@
+"""The view of every table that is listed, streamed or searched."""
+
+from dataclasses import replace
+from functools import partial
+from operator import attrgetter
+from typing import Any, Final, NamedTuple
+
+from nodestate.acl.permissions import Permissions, policy_names, token_now
+from nodestate.acl.policies import LIST_SCALING_POLICIES, POOL_READ, READ_JOB
+from nodestate.acl.rules import policy_stub, token_stub, with_current_roles
+from nodestate.api.shapes import (
+    NULL_JOB,
+    encode,
+    encode_allocation,
+    encode_allocation_stub,
+    encode_evaluation,
+    encode_job_stub,
+    encode_node,
+    encode_pool,
+    encode_stub,
+)
+from nodestate.api.view import (
+    DerivedRows,
+    IsSeen,
+    Search,
+    Topic,
+    View,
+    seen_if,
+    seen_with,
+)
+from nodestate.calls.caller import Caller
+from nodestate.calls.options import ALL_NAMESPACES
+from nodestate.calls.permissions import sees_policies
+from nodestate.fsm.counters import NO_USAGE, Usage
+from nodestate.fsm.namespaces import all_namespaces
+from nodestate.fsm.state import State
+from nodestate.model import event as events
+from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken
+from nodestate.model.allocation import Allocation
+from nodestate.model.deployment import Deployment
+from nodestate.model.evaluation import Evaluation
+from nodestate.model.job import Job, JobKey, JobSummary, Scaling
+from nodestate.model.namespace import Namespace
+from nodestate.model.node import BUILT_IN_POOLS, Node, NodeKey, NodePool
+from nodestate.model.node_id import hyphenated, typed_digits
+from nodestate.model.versions import NAMESPACES_VERSION
+from nodestate.wire.deployments import ScalingPolicyStub
+
+_ID: Final = attrgetter("id")
+_NAME: Final = attrgetter("name")
+
+# Nodes and pools
+
+NODES: Final = View[Node](
+    State.nodes,
+    _ID,
+    encode_stub,
+    may_read=lambda permissions, _: permissions.allows_node_read,
+    topic=Topic(
+        "Node",
+        {
+            events.NodeRegistered: "NodeRegistration",
+            events.NodePurged: "NodeDeregistration",
+            events.NodeEligibilityUpdated: "NodeEligibility",
+            events.NodeDrainUpdated: "NodeDrain",
+            events.NodeStatusUpdated: "NodeStreamEvent",
+            events.NodeEventsAdded: "NodeStreamEvent",
+        },
+        attrgetter("node"),
+        encode_node,
+    ),
+    search=Search("nodes", typed_digits, attrgetter("name", "id"), is_later=False),
+)
+
+
+class NodeRow(NamedTuple):
+    """A node, and what its allocations take."""
+
+    node: Node
+    usage: Usage
+
+
+def _node_row(
+    key: NodeKey, nodes: dict[NodeKey, Node], usages: dict[NodeKey, Usage]
+) -> NodeRow:
+    return NodeRow(nodes[key], usages.get(key, NO_USAGE))
+
+
+NODES_WITH_USAGE: Final = View[NodeRow](
+    State.nodes,
+    attrgetter("node.id"),
+    lambda row: encode_stub(row.node),
+    rows=lambda state: DerivedRows(_node_row, state.nodes, state.usage_by_node),
+    also_reads=lambda _: (State.allocations.name,),
+)
+
+NODE_POOLS: Final = View[NodePool](
+    State.node_pools,
+    _NAME,
+    encode_pool,
+    seen_if(
+        lambda permissions, pool: permissions.allows_node_pool(pool.name, POOL_READ)
+    ),
+    rows=lambda state: BUILT_IN_POOLS | state.node_pools,
+    topic=Topic(
+        "NodePool",
+        {
+            events.NodePoolUpserted: "NodePoolUpserted",
+            events.NodePoolDeleted: "NodePoolDeleted",
+        },
+        attrgetter("pool"),
+        encode_pool,
+    ),
+    search=Search("node_pools", name_of=lambda pool: (pool.name,)),
+)
+
+# Work
+
+
+def may_read_jobs(permissions: Permissions, namespace: str) -> bool:
+    """Say whether the caller has `read-job` in the namespace; for `*`, in any one."""
+    if namespace == ALL_NAMESPACES:
+        return permissions.allows_some_namespace(READ_JOB)
+    return permissions.allows_namespace(namespace, READ_JOB)
+
+
+def _id_prefix(text: str) -> str | None:
+    digits = typed_digits(text)
+    return None if digits is None else hyphenated(digits)
+
+
+def _job_and_deployment(record: Allocation | Evaluation) -> tuple[str, ...]:
+    return tuple(id_ for id_ in (record.job_id, record.deployment_id) if id_)
+
+
+class JobRow(NamedTuple):
+    """A job and its summary."""
+
+    job: Job
+    summary: JobSummary | None
+
+    @property
+    def id(self) -> str:
+        return self.job.id
+
+    @property
+    def namespace(self) -> str:
+        return self.job.namespace
+
+
+def _job_row(
+    key: JobKey, jobs: dict[JobKey, Job], summaries: dict[JobKey, JobSummary]
+) -> JobRow:
+    return JobRow(jobs[key], summaries.get(key))
+
+
+JOBS: Final = View[JobRow](
+    State.jobs,
+    _ID,
+    lambda row: encode_job_stub(*row),
+    seen_with(READ_JOB),
+    may_read=may_read_jobs,
+    rows=lambda state: DerivedRows(_job_row, state.jobs, state.job_summaries),
+    is_keyed_by_namespace=True,
+    topic=Topic(
+        "Job",
+        {
+            events.JobRegistered: "JobRegistered",
+            events.JobStopped: "JobDeregistered",
+            events.JobPurged: "JobDeregistered",
+            events.JobStatusUpdated: "",
+            events.JobStabilityUpdated: "",
+        },
+        attrgetter("job"),
+    ),
+    search=Search(
+        "jobs", name_of=attrgetter("job.name", "namespace", "id"), is_later=False
+    ),
+)
+JOBS_OF_ALL: Final = replace(
+    JOBS, encode=lambda row: encode_job_stub(*row, shows_namespace=True)
+)
+"""The list of all namespaces, whose entries name their namespace."""
+
+ALLOCATIONS: Final = View[Allocation](
+    State.allocations,
+    _ID,
+    encode_allocation_stub,
+    seen_with(READ_JOB),
+    may_read=may_read_jobs,
+    topic=Topic(
+        "Allocation",
+        {
+            events.AllocationPlaced: "PlanResult",
+            events.AllocationUpdated: "PlanResult",
+            events.AllocationMarked: "AllocationUpdateDesiredStatus",
+            events.AllocationReported: "AllocationUpdated",
+            events.AllocationPromoted: "DeploymentPromotion",
+            events.AllocationHealthSet: "DeploymentAllocHealth",
+        },
+        attrgetter("allocation"),
+        lambda allocation: encode_allocation(allocation, NULL_JOB),
+        _job_and_deployment,
+    ),
+    search=Search(
+        "allocs", _id_prefix, attrgetter("name", "namespace", "id"), is_later=False
+    ),
+)
+
+EVALUATIONS: Final = View[Evaluation](
+    State.evaluations,
+    _ID,
+    encode_evaluation,
+    seen_with(READ_JOB),
+    may_read=may_read_jobs,
+    topic=Topic(
+        "Evaluation",
+        {
+            events.EvaluationCreated: "EvaluationUpdated",
+            events.EvaluationUpdated: "EvaluationUpdated",
+        },
+        attrgetter("evaluation"),
+        filter_keys=_job_and_deployment,
+    ),
+    search=Search("evals", _id_prefix, is_later=False),
+)
+
+DEPLOYMENTS: Final = View[Deployment](
+    State.deployments,
+    _ID,
+    sees=seen_with(READ_JOB),
+    may_read=may_read_jobs,
+    topic=Topic(
+        "Deployment",
+        {
+            events.DeploymentPlanned: "PlanResult",
+            events.DeploymentCounted: "",
+            events.DeploymentPromoted: "DeploymentPromotion",
+            events.DeploymentStatusUpdated: "DeploymentStatusUpdate",
+        },
+        attrgetter("deployment"),
+        filter_keys=lambda deployment: (deployment.job_id,),
+    ),
+    search=Search("deployment", _id_prefix, is_later=False),
+)
+
+
+def _scaling_stub(id_: str, policies: dict[str, Scaling]) -> ScalingPolicyStub:
+    fields = ScalingPolicyStub.__struct_fields__
+    return ScalingPolicyStub(**{name: getattr(policies[id_], name) for name in fields})
+
+
+def _may_list_scaling(permissions: Permissions, stub: Any) -> bool:
+    allows = partial(permissions.allows_namespace, stub.target["Namespace"])
+    return sees_policies(allows, LIST_SCALING_POLICIES)
+
+
+SCALING_POLICIES: Final = View[ScalingPolicyStub](
+    State.scaling_policies,
+    _ID,
+    sees=seen_if(_may_list_scaling),
+    # A filter sees only what the list shows: reading a policy takes another capability.
+    rows=lambda state: DerivedRows(_scaling_stub, state.scaling_policies),
+)
+
+# ACLs. A client token sees only its own policies and roles.
+
+
+def _own_policies(call: Caller, _: str) -> IsSeen | None:
+    if call.identity().token.is_management:
+        return None
+    state = call.services.view.state()
+    token = token_now(state, call.identity())
+    names = set() if token is None else set(policy_names(state, token))
+    return lambda policy: policy.name in names
+
+
+def _own_roles(call: Caller, _: str) -> IsSeen | None:
+    if call.identity().token.is_management:
+        return None
+    token = token_now(call.services.view.state(), call.identity())
+    ids = set() if token is None else {link.id for link in token.roles or ()}
+    return lambda role: role.id in ids
+
+
+ACL_POLICIES: Final = View[ACLPolicy](
+    State.acl_policies,
+    _NAME,
+    lambda policy: encode(policy_stub(policy)),
+    _own_policies,
+    is_personal=True,
+    topic=Topic(
+        "ACLPolicy",
+        {
+            events.ACLPolicyUpserted: "ACLPolicyUpserted",
+            events.ACLPolicyDeleted: "ACLPolicyDeleted",
+        },
+        attrgetter("policy"),
+    ),
+)
+
+ACL_TOKENS: Final = View[ACLToken](
+    State.acl_tokens,
+    attrgetter("accessor_id"),
+    lambda token: encode(token_stub(token)),
+    rows=lambda state: DerivedRows(
+        lambda id_, tokens, roles: with_current_roles(tokens[id_], roles),
+        state.acl_tokens,
+        state.acl_roles,
+    ),
+    also_reads=lambda _: (State.acl_roles.name,),
+    topic=Topic(
+        "ACLToken",
+        {
+            events.ACLTokenUpserted: "ACLTokenUpserted",
+            events.ACLTokenDeleted: "ACLTokenDeleted",
+        },
+        attrgetter("token"),
+    ),
+)
+
+ACL_ROLES: Final = View[ACLRole](
+    State.acl_roles,
+    _ID,
+    sees=_own_roles,
+    is_personal=True,
+    topic=Topic(
+        "ACLRole",
+        {
+            events.ACLRoleUpserted: "ACLRoleUpserted",
+            events.ACLRoleDeleted: "ACLRoleDeleted",
+        },
+        attrgetter("role"),
+        filter_keys=lambda role: (role.name,),
+    ),
+)
+
+NAMESPACES: Final = View[Namespace](
+    State.namespaces,
+    _NAME,
+    sees=seen_if(
+        lambda permissions, one: permissions.allows_any_in_namespace(one.name)
+    ),
+    rows=all_namespaces,
+    # Until the state has the table, a namespace is there if a job is in it.
+    also_reads=lambda state: (
+        () if state.version >= NAMESPACES_VERSION else (State.jobs.name,)
+    ),
+    search=Search("namespaces", name_of=lambda namespace: (namespace.name,)),
+)
+
+VIEWS: Final[dict[str, View[Any]]] = {
+    view.table.name: view
+    for view in (
+        ALLOCATIONS,
+        JOBS,
+        NODES,
+        EVALUATIONS,
+        DEPLOYMENTS,
+        NAMESPACES,
+        NODE_POOLS,
+        SCALING_POLICIES,
+        ACL_POLICIES,
+        ACL_TOKENS,
+        ACL_ROLES,
+    )
+}
+"""The view of each table, by the table's name, in the order of Nomad's search contexts."""

@@ -1,0 +1,146 @@
+"""Namespaces over HTTP: Nomad's recorded answers, permissions, and jobs that create one."""
+
+import json
+from pathlib import Path
+
+import pytest
+
+from nodestate.calls.decoding import META_BYTES_MAX
+from nodestate.model.settings import VERSION, StateVersion
+from tests.api.guarding import IN_TEAM, KINDS, guard
+from tests.api.working import schedule, submit
+from tests.build import job_body
+from tests.fsm.pooling import raise_version
+
+RECORDING = Path(__file__).parents[1] / "compat/recordings/12-namespaces.json"
+JOBS_ARE_STOPPED = 39
+STATUS_FOR_500 = {38: 409}
+"""Nomad answers 500 to what it refuses; here that is 400 unless the state forbids it."""
+ALL_NAMESPACES_IN_A_JOB = 37
+"""Refused as an invalid name."""
+
+
+def without_indexes(shown):
+    if isinstance(shown, list):
+        return list(map(without_indexes, shown))
+    return {key: value for key, value in shown.items() if not key.endswith("Index")}
+
+
+async def test_namespaces_are_answered_as_nomad_1_6_3_does(make_api):
+    api = await make_api(namespaces_required=True)
+    steps = json.loads(RECORDING.read_text(encoding="utf-8"))["steps"]
+
+    for number, step in enumerate(steps):
+        if number == JOBS_ARE_STOPPED:
+            for id_ in "web", "web2":
+                await api.ask("DELETE", f"/v1/job/{id_}?namespace=ops")
+            schedule(api)
+        if "note" in step:
+            continue
+        path = step["path"].partition("?index=")[0]
+        answer = await api.ask(step["method"], path, step.get("body"))
+
+        status = (
+            step["status"] if step["status"] != 500 else STATUS_FOR_500.get(number, 400)
+        )
+        assert answer.status == status, (number, answer.text)
+        recorded = step.get("json")
+        if "text" in step and number != ALL_NAMESPACES_IN_A_JOB:
+            assert answer.text == step["text"], number
+        elif recorded is not None and path.startswith("/v1/namespace"):
+            assert without_indexes(answer.json) == without_indexes(recorded), number
+        elif isinstance(recorded, list):
+            assert answer.each("ID") == [one["ID"] for one in recorded], number
+        elif isinstance(recorded, dict):
+            for key in recorded.keys() & {"Matches", "Error", "ValidationErrors", "ID"}:
+                assert answer.json[key] == recorded[key], number
+
+
+async def test_a_replaced_namespace_keeps_its_create_index_and_wakes_readers(api):
+    made = await api.put("/v1/namespace", {"Name": "ops", "Description": "night"})
+
+    def replace():
+        return api.put("/v1/namespace/ops", {"Name": "ops"})
+
+    one = await api.read_during(f"/v1/namespace/ops?index={made.index}", replace)
+    listed = await api.read_during(f"/v1/namespaces?index={one.index}", replace)
+
+    assert (one.json["CreateIndex"], one.json["Description"]) == (made.index, "")
+    assert listed.json[1]["ModifyIndex"] == listed.index > one.index > made.index
+
+
+@pytest.mark.parametrize(
+    ("body", "words"),
+    [
+        ({"Meta": {"a": "x" * META_BYTES_MAX}}, "Meta of more than"),
+        ({"Capabilities": {"EnabledTaskDrivers": ["x" * META_BYTES_MAX]}}, "more than"),
+        ({"Capabilities": {"EnabledTaskDriver": ["exec"]}}, "EnabledTaskDrivers"),
+        ({"Descripton": "night"}, "Description"),
+    ],
+)
+async def test_a_bad_namespace_is_refused_and_not_written(api, body, words):
+    answer = await api.put("/v1/namespace", {"Name": "ops", **body})
+
+    assert (answer.status, words in answer.text) == (400, True), answer.text
+    assert (await api.get("/v1/namespace/ops")).status == 404
+
+
+async def test_a_namespace_can_be_sent_back_as_it_was_read(api):
+    await api.put("/v1/namespace", {"Name": "ops", "Meta": {"a": "b"}})
+    read = (await api.get("/v1/namespace/ops")).json
+
+    assert (await api.put("/v1/namespace", read)).status == 200
+    assert (await api.get("/v1/namespace/ops")).json["Hash"] == read["Hash"]
+
+
+async def test_a_job_creates_its_namespace_with_a_warning_that_names_the_nearest(api):
+    await api.put("/v1/namespace", {"Name": "prod"})
+    body = {"Job": job_body("web", Namespace="prdo")}
+
+    paths = "/v1/validate/job", "/v1/job/web/plan", "/v1/jobs", "/v1/jobs"
+    warnings = [(await api.put(path, body)).json["Warnings"] for path in paths]
+
+    head, hint = (
+        '1 warning:\n\n* Namespace "prdo"',
+        'The nearest existing one is "prod".',
+    )
+    assert warnings == [
+        f"{head} does not exist, and would be created. {hint}",
+        f"{head} does not exist, and would be created. {hint}",
+        f"{head} did not exist, and was created. {hint}",
+        "",
+    ]
+    assert (await api.get("/v1/namespaces")).each("Name") == ["default", "prdo", "prod"]
+
+
+async def test_a_token_learns_only_of_its_own_namespaces_and_writes_none(make_api):
+    guarded = await guard(await make_api(acl_enabled=True))
+    await guarded.put("/v1/namespace", KINDS["management"], {"Name": "teams"})
+    in_team = guarded.may(team=IN_TEAM)
+    in_tea = guarded.may(tea='namespace "tea" { policy = "write" }')
+    body = {"Job": job_body("web", Namespace="tea")}
+
+    assert (await guarded.get("/v1/namespaces", in_team)).each("Name") == ["team"]
+    assert (await guarded.put("/v1/namespace", in_tea, {"Name": "tea"})).status == 403
+    assert (await guarded.put("/v1/jobs", in_team, body)).status == 403
+    assert (
+        "nearest" not in (await guarded.put("/v1/jobs", in_tea, body)).json["Warnings"]
+    )
+
+
+async def test_during_an_upgrade_they_are_listed_by_their_jobs_and_no_index_goes_back(
+    api,
+):
+    state = api.replica.state()
+    state.settings[VERSION] = StateVersion(number=4)
+    state.remove(type(state).namespaces, "default")
+    await submit(api, "web", Namespace="team")
+    paths = "/v1/namespaces", "/v1/namespace/team"
+    before = [await api.get(path) for path in paths]
+
+    api.replica.apply(raise_version())
+
+    assert before[0].each("Name") == ["default", "team"]
+    for path, earlier in zip(paths, before, strict=True):
+        later = await api.get(path)
+        assert (later.json, later.index >= earlier.index) == (earlier.json, True)
