@@ -114,6 +114,7 @@ from nodestate.planning.forecast import forecast
 from nodestate.planning.job_diff import JobDiff, compare_jobs
 from nodestate.planning.plan import dry_run
 from nodestate.planning.reconcile import Changes
+from nodestate.planning.updates import with_stored_bandwidth
 from nodestate.wire import ABSENT
 from nodestate.wire.deployments import RevertSent, StabilitySent, StabilityWritten
 from nodestate.wire.work import (
@@ -469,7 +470,10 @@ async def submitted_job(
         raise RequestError(NO_SUCH_REGION)
     if reason := submission.faults(call.services.view.state().nodes.values()).text:
         raise RequestError(reason)
-    return submission._replace(job=replace(job, consul_token="", vault_token=""))
+    job = replace(job, consul_token="", vault_token="")
+    return submission._replace(
+        job=with_stored_bandwidth(call.services.view.state(), job)
+    )
 
 
 async def _job_in_namespace(
@@ -481,7 +485,11 @@ async def _job_in_namespace(
     """
     namespace = request.read_namespace(call.query)
     submission = read_submission(
-        sent, namespace=namespace, region=call.services.config.region
+        sent,
+        namespace=namespace,
+        region=call.services.config.region,
+        nodes=call.services.view.state().nodes.values(),
+        has_acls=call.services.config.acl_enabled,
     )
     job = submission.job
     if call.query.get("namespace", ""):

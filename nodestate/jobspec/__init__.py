@@ -3,7 +3,8 @@
 `submission.read_submission` is the entry. It calls `keys`, which reads the keys and warns of
 those without effect, and then `defaults`. `Submission.faults` validates with `rules`, and
 asks `agent_support` what Nomad's agents cannot run with these servers. `task_blocks` knows
-services, templates and artifacts.
+services, templates and artifacts. `constraints` matches nodes against a job's rules, and
+`placement_rules` warns of the rules that cannot work.
 
 The result is a `model.job.Job`. The state machine takes it as valid, and does not import
 this package.

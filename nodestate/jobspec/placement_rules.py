@@ -20,7 +20,7 @@ from nodestate.jobspec.constraints import (
     is_unknown,
 )
 from nodestate.jobspec.defaults import dicts_in
-from nodestate.jobspec.rules import CONDITIONS_MAX
+from nodestate.jobspec.rules import CONDITIONS_MAX, DATACENTERS_MAX
 from nodestate.jobspec.task_blocks import CONSUL, NOMAD, services_of, templates_of
 from nodestate.model.job import Affinity, Constraint, Job, Spread, Task, TaskGroup
 from nodestate.model.node import DEFAULT_NETWORK, Node
@@ -206,7 +206,8 @@ def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterat
     """Yield what Nomad agents among the job's nodes will not do as the job asks."""
     needs_consul = any(_may_miss_consul(job, group) for group in job.task_groups)
     migrates = has_acls and any(one.ephemeral_disk.migrate for one in job.task_groups)
-    if not (needs_consul or migrates):
+    # The job is not validated yet, and each node is matched against all its datacenters.
+    if not (needs_consul or migrates) or len(job.datacenters) > DATACENTERS_MAX:
         return
     agents = [
         node

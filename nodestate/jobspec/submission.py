@@ -1,12 +1,14 @@
 """The package's entry: from the JSON that a user submits to a job, its faults and warnings."""
 
 from collections.abc import Iterable, Iterator
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from nodestate.errors import RequestError
 from nodestate.jobspec.agent_support import refusals_of, unsupported_groups
 from nodestate.jobspec.defaults import complete_job, dicts_in
 from nodestate.jobspec.keys import WARNINGS_MAX, read_keys
+from nodestate.jobspec.placement_rules import agent_warnings, placement_warnings
 from nodestate.jobspec.rules import faults_of, refuse_submission
 from nodestate.model.job import DEFAULT_NAMESPACE, Job
 from nodestate.model.node import Node
@@ -50,11 +52,17 @@ class Submission(NamedTuple):
 
 
 def read_submission(
-    sent: object, *, namespace: str = DEFAULT_NAMESPACE, region: str = "global"
+    sent: object,
+    *,
+    namespace: str = DEFAULT_NAMESPACE,
+    region: str = "global",
+    nodes: Iterable[Node] = (),
+    has_acls: bool = False,
 ) -> Submission:
     """Read a job's JSON; `RequestError` if it has no id, or a field of the wrong type.
 
-    `namespace` and `region` are those of a job that names none.
+    `namespace` and `region` are those of a job that names none. `nodes` and `has_acls`
+    describe the cluster, for the warnings that depend on it.
     """
     if sent is None:
         raise RequestError(NO_JOB)
@@ -65,8 +73,14 @@ def read_submission(
         raise RequestError(NO_JOB_ID)
     read["Region"] = read.get("Region") or region
     job = complete_job(read, namespace=namespace)
-    of_job = [*unsupported_groups(job), *_update_warnings(job), *_feature_warnings(job)]
-    return Submission(job, _text([*of_keys, *of_job[:WARNINGS_MAX]]))
+    of_job = chain(
+        unsupported_groups(job),
+        _update_warnings(job),
+        _feature_warnings(job),
+        agent_warnings(job, nodes, has_acls=has_acls),
+        placement_warnings(job),
+    )
+    return Submission(job, _text([*of_keys, *islice(of_job, WARNINGS_MAX)]))
 
 
 def _text(warnings: list[str]) -> str:

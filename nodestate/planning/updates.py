@@ -9,7 +9,10 @@ from itertools import chain
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
+from nodestate.fsm.jobs import is_same_spec
+from nodestate.fsm.state import State
 from nodestate.jobspec.task_blocks import (
     Artifact,
     ChangeScript,
@@ -21,6 +24,10 @@ from nodestate.jobspec.task_blocks import (
 from nodestate.model.encoding import MSGPACK
 from nodestate.model.job import Job, Opaque, Task, TaskGroup
 from nodestate.model.node import NetworkResource
+from nodestate.model.versions import NAMESPACES_VERSION
+
+RELEASED_MBITS: Final = 10
+"""The bandwidth that releases before state version 5 gave a network that named none."""
 
 # Normalising templates, artifacts and Vault blocks
 #
@@ -258,4 +265,50 @@ def _networks(networks: list[NetworkResource] | None) -> list[tuple[Any, ...]]:
             },
         )
         for network in networks or ()
+    ]
+
+
+def with_stored_bandwidth(state: State, sent: Job) -> Job:
+    """Return a submitted job with the default bandwidth that an earlier release stored for it.
+
+    So a job that is sent again unchanged makes no new version. A changed one loses the
+    bandwidth, but only once all servers are upgraded: an older leader would restart its tasks.
+    """
+    known = state.job(sent.key)
+    if known is None:
+        return sent
+    groups = tuple(
+        _group_with_bandwidth(group, known.group(group.name))
+        for group in sent.task_groups
+    )
+    if groups == sent.task_groups:
+        return sent
+    kept = replace(sent, task_groups=groups)
+    is_upgraded = state.version >= NAMESPACES_VERSION
+    return sent if is_upgraded and not is_same_spec(known, kept) else kept
+
+
+def _group_with_bandwidth(sent: TaskGroup, known: TaskGroup | None) -> TaskGroup:
+    if known is None:
+        return sent
+    stored = {task.name: task.resources.networks for task in known.tasks}
+    tasks = []
+    for task in sent.tasks:
+        networks = _with_bandwidth(task.resources.networks, stored.get(task.name))
+        resources = replace(task.resources, networks=networks)
+        tasks.append(replace(task, resources=resources) if networks else task)
+    networks = _with_bandwidth(sent.networks, known.networks)
+    return replace(sent, networks=networks, tasks=tuple(tasks))
+
+
+def _with_bandwidth(
+    sent: list[NetworkResource] | None, known: list[NetworkResource] | None
+) -> list[NetworkResource] | None:
+    if not sent or not known or len(sent) != len(known):
+        return sent
+    return [
+        replace(new, mbits=old.mbits)
+        if (new.mbits, old.mbits) == (0, RELEASED_MBITS)
+        else new
+        for new, old in zip(sent, known, strict=True)
     ]

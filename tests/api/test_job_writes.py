@@ -2,7 +2,9 @@
 
 import pytest
 
+from nodestate.jobspec.placement_rules import NO_CONSUL
 from nodestate.model.command import EvaluateJob, RegisterJob
+from nodestate.model.settings import VERSION, StateVersion
 from tests.api.guarding import told
 from tests.api.working import add_node, evaluations, report, schedule, submit
 from tests.build import group_body, job_body
@@ -484,3 +486,38 @@ async def test_hcl_is_not_parsed_and_says_what_to_send(api):
     assert answer.status == 501
     assert "as JSON" in answer.text
     assert (await api.get("/v1/jobs/parse")).status == 405
+
+
+def with_networks(count=1, **network):
+    [task] = group_body()["Tasks"]
+    tasks = [task | {"Resources": {"Networks": [network]}}]
+    return [group_body(Count=count, Networks=[network], Tasks=tasks)]
+
+
+async def version_and_bandwidths(api):
+    job = (await api.get("/v1/job/web")).json
+    [group] = job["TaskGroups"]
+    networks = group["Networks"] + group["Tasks"][0]["Resources"]["Networks"]
+    return job["Version"], [network["MBits"] for network in networks]
+
+
+@pytest.mark.parametrize(("state_version", "later_mbits"), [(4, 10), (5, 0)])
+async def test_the_default_bandwidth_of_earlier_releases_makes_no_version(
+    api, state_version, later_mbits
+):
+    api.services.view.state().settings[VERSION] = StateVersion(number=state_version)
+    await submit(api, TaskGroups=with_networks(MBits=10))
+
+    await submit(api, TaskGroups=with_networks(MBits=0))
+    assert await version_and_bandwidths(api) == (0, [10, 10])
+
+    await submit(api, TaskGroups=with_networks(2, MBits=0))
+    assert await version_and_bandwidths(api) == (1, [later_mbits, later_mbits])
+
+
+async def test_a_consul_service_is_warned_of_on_agents_without_consul(api):
+    await api.register(Attributes={"nomad.revision": "ca1fb85"}, Datacenter="dc1")
+
+    answer = await submit(api, TaskGroups=[group_body(Services=[{"Name": "web"}])])
+
+    assert NO_CONSUL in answer.json["Warnings"]

@@ -1,0 +1,156 @@
+"""Warnings of placement rules that match no node, or that have no effect."""
+
+import pytest
+
+from nodestate.jobspec.keys import WARNINGS_MAX
+from nodestate.jobspec.placement_rules import (
+    NO_CONSUL,
+    NO_DISK_MIGRATION,
+    NO_DISTINCT_HOSTS,
+)
+from nodestate.jobspec.submission import read_submission
+from nodestate.model.node import Node
+
+AGENT = {"nomad.revision": "ca1fb85"}
+RACK = "${meta.rack}"
+
+
+def warnings(of_job=None, attributes=None, *, has_acls=False, **of_group):
+    sent = {"ID": "web", "TaskGroups": [{"Name": "g", **of_group}], **(of_job or {})}
+    nodes = [Node(datacenter="dc1", node_pool="default", attributes=attributes)]
+    text = read_submission(sent, nodes=nodes, has_acls=has_acls).warnings
+    return text.split("\n* ")[1:]
+
+
+def rule(left=RACK, operand="=", right="a", **fields):
+    return {"LTarget": left, "Operand": operand, "RTarget": right, **fields}
+
+
+def spread(*percents, attribute=RACK, **fields):
+    targets = [{"Value": value, "Percent": percent} for value, percent in percents]
+    return {"Attribute": attribute, "SpreadTarget": targets, **fields}
+
+
+def test_rules_that_work_get_no_warning():
+    constraints = [
+        rule("${node.pool}"),
+        rule(right="${attr.rack}"),
+        rule(operand="regexp", right="^a+$"),
+        rule(operand="version", right="~> 1.2, != 1.3"),
+        rule(operand="semver", right="${meta.wanted}"),
+        {"Operand": "distinct_hosts"},
+    ]
+
+    assert not warnings(
+        Constraints=constraints,
+        Affinities=[rule(Weight=-100)],
+        Spreads=[spread(("a", 60), ("b", 40))],
+    )
+
+
+@pytest.mark.parametrize(
+    ("sent", "text"),
+    [
+        (rule("${node.region}"), '"${node.region}" is unknown: no node has it'),
+        (rule(right="${NOMAD_DC}"), '"${NOMAD_DC}" is unknown: no node has it'),
+        (rule(operand="regexp", right="("), "Regular expression failed to compile"),
+        (rule(operand="version", right="new"), "Version constraint is invalid"),
+        (rule(operand="semver", right="~> 1.0"), "Semver constraint is invalid"),
+        (rule(operand="is_set"), 'Operator "is_set" does not support an RTarget'),
+    ],
+)
+def test_a_constraint_that_cannot_work(sent, text):
+    [found] = warnings({"Constraints": [rule(), sent]})
+
+    assert found.startswith(f"Constraint 2 of the job: {text}")
+
+
+@pytest.mark.parametrize(
+    ("sent", "text"),
+    [
+        (rule(operand=""), 'Unknown affinity operator ""'),
+        (rule(operand="distinct_hosts"), 'Unknown affinity operator "distinct_hosts"'),
+        (rule(""), "No LTarget provided but is required"),
+        (rule(Weight=0), "Affinity weight cannot be zero"),
+        (rule(Weight=-101), "Affinity weight must be within the range [-100,100]"),
+        (rule(operand="version", right="new"), "Version affinity is invalid"),
+    ],
+)
+def test_an_affinity_that_cannot_work(sent, text):
+    [found] = warnings(Tasks=[{"Name": "t", "Affinities": [sent]}])
+
+    assert found.startswith(f'Affinity 1 of task "t": {text}')
+
+
+@pytest.mark.parametrize(
+    ("sent", "text"),
+    [
+        (spread(attribute=""), "Missing spread attribute"),
+        (spread(attribute="node.datacenter"), "is the same on every node"),
+        (spread(attribute="${node.rack}"), "is unknown: no node has it"),
+        (spread(Weight=0), "must have a positive weight"),
+        (spread(("a", 1), ("a", 2)), 'value "a" already defined'),
+        (spread(("a", -1)), "must be between 0 and 100"),
+        (spread(("a", 60), ("b", 60)), "must not be greater than 100%; got 120%"),
+    ],
+)
+def test_a_spread_that_cannot_work(sent, text):
+    [found] = warnings(Spreads=[sent])
+
+    assert found.startswith('Spread 1 of group "g": ')
+    assert text in found
+
+
+def network(host_network):
+    return {"DynamicPorts": [{"Label": "http", "HostNetwork": host_network}]}
+
+
+@pytest.mark.parametrize(
+    ("of_group", "text"),
+    [
+        ({"Networks": [{}, {}]}, "only the first network"),
+        ({"Networks": [network("${node.network}")]}, "is unknown: no node has it"),
+        (
+            {"Tasks": [{"Resources": {"Networks": [network("public")]}}]},
+            "only the ports",
+        ),
+    ],
+)
+def test_a_network_that_is_not_as_asked(of_group, text):
+    [found] = warnings(**of_group)
+
+    assert text in found
+
+
+def test_distinct_hosts_does_not_keep_the_groups_of_a_system_job_apart():
+    job = {"Type": "system", "Constraints": [{"Operand": "distinct_hosts"}]}
+
+    assert not warnings(job)
+    assert warnings(job | {"TaskGroups": [{}, {}]}) == [NO_DISTINCT_HOSTS]
+
+
+def test_a_consul_service_is_warned_of_if_it_may_land_on_an_agent_without_consul():
+    services = [{"Name": "web"}]
+    own = [rule("${attr.consul.version}", "is_set", "")]
+
+    assert warnings(None, AGENT, Services=services) == [NO_CONSUL]
+    assert not warnings(None, AGENT, Services=services, Constraints=own)
+    assert not warnings(None, AGENT | {"consul.version": "1.16.0"}, Services=services)
+    assert not warnings({"Datacenters": ["dc2"]}, AGENT, Services=services)
+    assert not warnings(None, {}, Services=services)
+
+
+def test_a_disk_does_not_migrate_between_agents_with_acls():
+    disk = {"Migrate": True}
+
+    assert warnings(None, AGENT, has_acls=True, EphemeralDisk=disk) == [
+        NO_DISK_MIGRATION
+    ]
+    assert not warnings(None, AGENT, EphemeralDisk=disk)
+
+
+def test_warnings_are_few_and_short():
+    found = warnings(Constraints=[rule("${" + "x" * 10_000)] * 1_000)
+
+    assert len(found) == WARNINGS_MAX
+    assert max(map(len, found)) < 200
