@@ -157,6 +157,7 @@ class Backend:
         self.watch = dependencies.watch
         self.history = dependencies.history
         self.clock = dependencies.clock
+        self.clock_warning = dependencies.clock_warning
         self.ids = dependencies.ids
         self.metrics = dependencies.metrics
         self.logs = dependencies.logs

@@ -2,6 +2,7 @@
 
 import pytest
 
+from nodestate.api import request
 from nodestate.fsm.state import ACL_TOKENS
 from nodestate.model.command import UpsertTokens
 from nodestate.model.encoding import MSGPACK
@@ -164,6 +165,23 @@ async def test_an_expired_token_is_as_good_as_none(acls):
     # A manager sees it until it is removed.
     path = f"{TOKEN}/{token['AccessorID']}"
     assert (await acls.get(path)).json == token
+
+
+async def test_a_token_that_has_expired_since_it_was_checked_writes_nothing(
+    acls, monkeypatch
+):
+    token = await acls.token(Type="management", Policies=None, ExpirationTTL="1m")
+    read_body = request.read_body
+
+    async def read_slowly(*arguments, **limits):
+        acls.api.clock.suspend(61)
+        return await read_body(*arguments, **limits)
+
+    monkeypatch.setattr(request, "read_body", read_slowly)
+    answer = await acls.put(TOKEN, body(), token["SecretID"])
+
+    assert answer.status == 403
+    assert len(acls.api.replica.state().acl_tokens) == 2
 
 
 async def test_asking_again_with_the_same_key_gives_the_same_token(acls):
