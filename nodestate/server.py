@@ -173,6 +173,7 @@ class Server:
                 metrics=metrics,
                 logs=logs,
                 agents=router,
+                clock_warning=self._timekeeper.warning,
                 logger=self._logger,
             )
         )

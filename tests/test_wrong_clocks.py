@@ -71,3 +71,25 @@ def test_a_server_that_is_elected_with_its_clock_ahead_collects_no_node_early():
             time.sleep(10)
 
         assert cluster.client.nodes.read(node.id).status == "down"
+
+
+@pytest.mark.parametrize(
+    ("skew_s", "side"), [(HOUR_S, "ahead of"), (-HOUR_S, "behind")]
+)
+def test_a_wrong_clock_shows_in_log_health_and_metrics(skew_s, side):
+    with simulated_cluster() as cluster:
+        with (
+            cluster.skew_clock("follower", seconds=skew_s) as url,
+            SyncClient(url) as wrong,
+        ):
+            time.sleep(2)
+            health, metrics = wrong.status.health(), wrong.status.metrics_text()
+            assert cluster.log_tail().count("clock is off") == 1
+        time.sleep(2)
+
+        assert health.ok
+        assert (
+            health.message == f"this server's clock is 1h0m0s {side} the cluster's time"
+        )
+        assert f"nodestate_replication_clock_offset_seconds {skew_s}" in metrics
+        assert cluster.log_tail().count("clock is right again") == 1

@@ -114,7 +114,8 @@ def _server_health(services: Services) -> PartHealth:
         return PartHealth(ok=False, message=IN_DISPUTE)
     if status.leader_id is None or not is_fresh(services):
         return PartHealth(ok=False, message=NO_LEADER_KNOWN)
-    return PartHealth(ok=True, message=OK)
+    # A wrong clock is outvoted, so the server goes on serving.
+    return PartHealth(ok=True, message=services.clock_warning() or OK)
 
 
 async def list_members(call: HttpCall) -> Reply:
@@ -337,6 +338,7 @@ def _stats(services: Services) -> Stats:
             "leader_addr": services.leader_address(),
             "bootstrap": _word(is_true=len(servers) == 1),
             "known_regions": "1",
+            "clock": services.clock_warning() or OK,
         },
         "raft": _raft_stats(services, status),
         "runtime": {

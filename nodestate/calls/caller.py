@@ -97,7 +97,8 @@ class Dependencies(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that requests use; `server.py` puts it together.
 
     `is_in_dispute` says whether no majority of servers has the same state;
-    `receive_snapshot` starts receiving a snapshot that a client uploads.
+    `receive_snapshot` starts receiving a snapshot that a client uploads; `clock_warning`
+    returns how far this machine's clock is off, "" if it is not.
     """
 
     config: ServerConfig
@@ -116,6 +117,7 @@ class Dependencies(msgspec.Struct, frozen=True, kw_only=True):
     logs: LogFeed
     logger: FilteringBoundLogger
     agents: AgentCalls | None = None
+    clock_warning: Callable[[], str] = lambda: ""
 
 
 class WaiterCounts:
@@ -435,6 +437,9 @@ class Caller(ABC):
                 await self._wait_until_known(command)
             while True:
                 if self._need is not None:
+                    if self._identity.token.is_expired(command.at_ns):
+                        # It was checked before the body came, or the time was corrected.
+                        self.permit_again()
                     command = msgspec.structs.replace(
                         command, asked_by=self.asked_by(), permit=self._permit
                     )

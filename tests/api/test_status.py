@@ -226,6 +226,7 @@ async def test_a_leader_says_so(three):
 
     assert stats["nomad"] == {
         "bootstrap": "false",
+        "clock": "ok",
         "known_regions": "1",
         "leader": "true",
         "leader_addr": "10.0.0.1:4647",
