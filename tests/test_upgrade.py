@@ -13,7 +13,8 @@ import pytest
 
 from nodestate import __version__
 from nodestate.client import SyncClient
-from nodestate.errors import NoLeaderError, OutcomeUnknownError
+from nodestate.errors import NodestateError, NoLeaderError, OutcomeUnknownError
+from nodestate.model.outcome import NOT_YET
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.testing import QUICK
 from nodestate.testing.cluster import Cluster
@@ -197,11 +198,22 @@ def check_while_mixed(upgrade, new_server):
         upgrade.release.name if one in upgrade.old else __version__
         for one in upgrade.cluster.processes
     ]
+    with SyncClient(new_server.files.url) as new:
+        with pytest.raises(NodestateError, match=NOT_YET):
+            new.namespaces.put("ops")
+        new.jobs.register(job_body("guest", Namespace="team"))
+    for process in upgrade.cluster.processes:
+        listed = get(process, "/v1/namespaces?consistent")
+        assert [one["Name"] for one in listed] == ["default", "team"]
 
 
 def check_when_upgraded(upgrade):
     """Check what holds once the state has the latest version: here, what is new works."""
     assert until(upgrade.client.deployments.list)
+    upgrade.client.namespaces.put("ops")
+    names = [one.name for one in upgrade.client.namespaces.list()]
+    assert names == ["default", "ops", "team"]
+    upgrade.work()
 
 
 @pytest.mark.slow
