@@ -39,7 +39,11 @@ def check_entry(
     for key, name in reduced:
         job = before.job(key)
         group = None if job is None else job.group(name)
-        if job is None or group is None or update_of(job, group) is None:
+        if (
+            job is None
+            or group is None
+            or update_of(job, group, before.version) is None
+        ):
             continue
         # Old state versions have no deployments, and a late plan may be for another job
         # version.

@@ -6,6 +6,7 @@ from typing import Any, Final
 
 import msgspec
 
+from nodestate import __version__
 from nodestate.model.text import format_rfc3339
 
 NODES_MAX: Final = 50_000
@@ -102,6 +103,7 @@ def _attributes(spec: FleetSpec, name: str, address: str) -> dict[str, str]:
         "os.name": "debian",
         "os.version": "12.11",
         "os.signals": "SIGHUP,SIGINT,SIGKILL,SIGQUIT,SIGTERM,SIGUSR1,SIGUSR2",
+        "nodestate.version": __version__,
         "nomad.version": NOMAD_VERSION,
         "nomad.service_discovery": "true",
         "nomad.advertise.address": f"{address}:4646",

@@ -18,7 +18,12 @@ from nodestate.cli.terminal import bar, columns, pairs, point_in_time, short_id,
 from nodestate.cli.work import declare_monitor, follow_evaluations
 from nodestate.client import Client, Query
 from nodestate.errors import ResponseError, UnreachableError
-from nodestate.model.deployment import DEPLOYMENT_SUCCESSFUL, ROLLING_BACK, Deployment
+from nodestate.model.deployment import (
+    DEPLOYMENT_SUCCESSFUL,
+    ROLLING_BACK,
+    Deployment,
+    has_any_own_update,
+)
 from nodestate.wire.deployments import DeploymentProgress, DeploymentWritten
 from nodestate.wire.work import JobWritten
 
@@ -103,7 +108,11 @@ def _group_table(deployment: Deployment) -> str:
 
 
 async def follow_change(session: Session, client: Client, written: JobWritten) -> int:
-    """Follow the evaluation of a changed job, then the deployment of that version."""
+    """Follow the evaluation of a changed job, then the deployment of that version.
+
+    A job without an update block is only followed until it is placed: scripts that run one
+    do not expect to wait for health, nor to fail for it.
+    """
     code, evaluation = await follow_evaluations(session, client, written.eval_id)
     if code != EXIT_OK or not evaluation.deployment_id:
         return code
@@ -111,6 +120,13 @@ async def follow_change(session: Session, client: Client, written: JobWritten) -
         deployment = await client.deployments.read(evaluation.deployment_id)
     # An evaluation names the job's latest deployment even if this version made none.
     if deployment.job_spec_modify_index < written.job_modify_index:
+        return code
+    with failing(_READING):
+        job = await client.jobs.read(deployment.job_id)
+    if not has_any_own_update(job):
+        session.console.output(
+            f"==> Follow the rollout with: nodestate deployment status -monitor {deployment.id}"
+        )
         return code
     return await _monitor(session, client, deployment.id)
 

@@ -113,7 +113,10 @@ def movable(
     and unhealthy allocations move without any: the group does not rely on them.
     """
     allocations = state.allocations_of(job.key)
-    if state.version < DEPLOYMENTS_VERSION or update_of(job, group) is None:
+    if (
+        state.version < DEPLOYMENTS_VERSION
+        or update_of(job, group, state.version) is None
+    ):
         return candidates[: group_budget(group, allocations)]
     if group.migrate is None or not group.migrate.max_parallel:
         return []
@@ -172,7 +175,7 @@ def decide_report_allocations(
                     client_description=stored.client_description,
                     task_states=None,
                 )
-            updated = _reported(stored, news, index, command.at_ns)
+            updated = _reported(stored, news, index, command.at_ns, state.version)
             if updated is not None:
                 reported[sent.id] = updated
     cause = Cause(index, command.at_ns, command.seed)
@@ -183,7 +186,7 @@ def decide_report_allocations(
 
 
 def _reported(
-    stored: Allocation, sent: ReportedAllocation, index: int, at_ns: int
+    stored: Allocation, sent: ReportedAllocation, index: int, at_ns: int, version: int
 ) -> Allocation | None:
     """Return the allocation after the report, `None` if nothing changes.
 
@@ -193,8 +196,12 @@ def _reported(
         return None
     if stored.is_client_terminal and sent.client_status not in _ENDED_BY_AGENT:
         return None
+    told = sent.deployment_status
+    is_judged = told is not None and told.healthy is not None
     updated = replace(
         stored,
+        has_reported_health=stored.has_reported_health
+        or (is_judged and version >= DEFAULT_DEPLOYMENTS_VERSION),
         client_status=sent.client_status,
         client_description=sent.client_description,
         task_states=_task_states(stored, sent),
@@ -553,7 +560,7 @@ def _awaits_repair(state: State, job: Job, ended: Allocation) -> bool:
     if is_canary(ended):
         # The watcher has to see that it ended.
         return latest.is_active and ended.deployment_id == latest.id
-    return has_deployments(job) and not job.stop
+    return has_deployments(job, state.version) and not job.stop
 
 
 def _is_off_its_node(state: State, allocation: Allocation) -> bool:

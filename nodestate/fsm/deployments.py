@@ -28,6 +28,7 @@ from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.state import ALLOCATIONS, State
 from nodestate.model.allocation import (
     COMPLETE,
+    RUNNING,
     UPDATING,
     Allocation,
     DeploymentStatus,
@@ -56,6 +57,7 @@ from nodestate.model.deployment import (
     Deployment,
     DeploymentGroup,
     changed_deployment,
+    has_own_update,
     update_of,
     with_new_deadline,
 )
@@ -81,10 +83,14 @@ from nodestate.model.event import (
     Event,
 )
 from nodestate.model.job import JobType, version_key
+from nodestate.model.node import Node
 from nodestate.model.outcome import DEPLOYMENT_NOT_FOUND, RefusalCode, Refused
 from nodestate.model.text import Timestamp, listed
+from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION
 
 NO_ALLOCATION_NAMED: Final = "must specify at least one healthy/unhealthy allocation ID"
+_KNOWN_AGENTS: Final = ("nomad.revision", "nodestate.version")
+"""The node attributes that Nomad's agent and ours set. Both report health."""
 
 
 def find_active(state: State, id_: str, verb: str) -> Deployment | Refused:
@@ -194,6 +200,7 @@ class Census:
     def __init__(self, deployment: Deployment) -> None:
         self.deployment = deployment
         self.broken: list[Allocation] = []
+        self.unjudged: list[Allocation] = []
         self.done: Counter[str] = Counter()
         self.available: Counter[str] = Counter()
         self.changed_index = 0
@@ -201,7 +208,7 @@ class Census:
     def add(self, state: State, allocations: Iterable[Allocation]) -> Self:
         """Count some allocations of the deployment's job."""
         deployment = self.deployment
-        # Not while paused: no deadline would end a loop of completing and replacing.
+        # A paused deployment's gaps get their evaluation from the agent's report.
         is_running = deployment.status == DEPLOYMENT_RUNNING
         for one in allocations:
             group = deployment.task_groups.get(one.task_group)
@@ -222,6 +229,8 @@ class Census:
                 self.available[one.task_group] += is_up
                 if is_broken(one):
                     self.broken.append(one)
+                elif one.client_status == RUNNING and health_of(one) is None:
+                    self.unjudged.append(one)
         return self
 
     def deadlines(self) -> dict[str, int]:
@@ -448,8 +457,17 @@ def decide_advance(
 
 
 def next_step(state: State, census: Census, cause: Cause) -> list[Event]:
-    """Return what is due for an active deployment: failure, promotion or an evaluation."""
+    """Return what is due for an active deployment: health, failure, promotion, evaluation."""
     deployment, broken = census.deployment, census.broken
+    now = Timestamp(cause.at_ns)
+    presumed: list[Event] = [
+        AllocationHealthSet(_with_status(one, cause, healthy=True, timestamp=now))
+        for due_ns, one in presumed_healthy(state, census)
+        if due_ns <= cause.at_ns
+    ]
+    if presumed:
+        presumed.append(_evaluation(deployment, cause))
+        return with_counters(state, presumed, cause.entry_index, cause.at_ns)
     hopeless = [one.task_group for one in broken if _is_fatal(state, deployment, one)]
     if hopeless:
         return _fail(state, deployment, FAILED_UNHEALTHY, hopeless, cause)
@@ -474,6 +492,44 @@ def next_step(state: State, census: Census, cause: Cause) -> list[Event]:
     if marks or _has_unseen_health(state, deployment, census.changed_index):
         return [*marks, _evaluation(deployment, cause)]
     return []
+
+
+def presumed_healthy(state: State, census: Census) -> list[tuple[int, Allocation]]:
+    """Return the allocations that count as healthy without a report, each with from when.
+
+    An agent that was written against the HTTP API may never report health, or not again
+    after an in-place update. In a group without an update block of its own, running for
+    `min_healthy_time` is enough then.
+    """
+    job = state.job(census.deployment.job_key)
+    if job is None or state.version < DEFAULT_DEPLOYMENTS_VERSION:
+        return []
+    waits_ns = {
+        group.name: group.update.min_healthy_time
+        for group in job.task_groups
+        if group.update is not None and not has_own_update(job, group)
+    }
+    unjudged = [one for one in census.unjudged if one.task_group in waits_ns]
+    keys = {one.node_key for one in unjudged}
+    foreign = {key for key in keys if _has_foreign_agent(state.node(key))}
+    judging = {
+        key
+        for key in foreign
+        if any(one.has_reported_health for one in state.allocations_on(key))
+    }
+    return [
+        (one.modify_time + waits_ns[one.task_group], one)
+        for one in unjudged
+        if one.node_key in foreign
+        and (one.node_key not in judging or one.was_healthy is True)
+    ]
+
+
+def _has_foreign_agent(node: Node | None) -> bool:
+    """Say whether the node is up, and its agent is neither Nomad's nor ours."""
+    if node is None or node.is_silent:
+        return False
+    return not any(name in (node.attributes or ()) for name in _KNOWN_AGENTS)
 
 
 def _is_fatal(state: State, deployment: Deployment, broken: Allocation) -> bool:
@@ -550,7 +606,10 @@ def over_budget(state: State, rollout: DeploymentPlan, stops: list[Stop]) -> lis
     left = [one for one in state.allocations_of(job.key) if one.id not in stopped]
     ids: list[str] = []
     for group in job.task_groups:
-        if group.name in updated and (update := update_of(job, group)) is not None:
+        if (
+            group.name in updated
+            and (update := update_of(job, group, state.version)) is not None
+        ):
             # After an in-place update, allocations serve without being available. They may
             # be replaced, but do not make up for an available one that is.
             for is_up in (is_available, is_serving):

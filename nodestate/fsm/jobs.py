@@ -40,6 +40,7 @@ from nodestate.model.deployment import (
     NEWER_JOB,
     ScalingEvent,
     changed_deployment,
+    has_any_own_update,
     has_deployments,
 )
 from nodestate.model.encoding import MSGPACK
@@ -308,9 +309,12 @@ def decide_revert_job(
 def reverted_to(state: State, job: Job, earlier: Job) -> Job | Refused:
     """Return what to register to go back to an earlier version.
 
-    A job with an update block goes back step by step, also to a version without one.
+    In a state without default deployments, a job with an update block still goes back step
+    by step to a version without one.
     """
-    if has_deployments(job) and not has_deployments(earlier):
+    if has_deployments(job, state.version) and not has_deployments(
+        earlier, state.version
+    ):
         earlier = replace(earlier, explicit_update=True)
     return place_in_pool(state, earlier)
 
@@ -431,7 +435,9 @@ def _scaling_faults(
     if total > JOB_COUNT_MAX:
         yield _TOO_MANY.format(total)
     deployment = state.latest_deployment(job.key)
-    if deployment is not None and deployment.is_active:
+    # Programs that scale a job without an update block know nothing of its deployments.
+    may_block = state.version < DEFAULT_DEPLOYMENTS_VERSION or has_any_own_update(job)
+    if deployment is not None and deployment.is_active and may_block:
         yield "job scaling blocked due to active deployment"
 
 

@@ -232,17 +232,15 @@ def _as_sent(record: Record) -> Sent:
 def _fill_groups(job: Sent, sent: Mapping[str, Any], kind: JobType) -> None:
     for_all = {name: _without_nulls(sent.get(name)) for name in _FOR_ALL}
     groups = dicts_in(job.get("TaskGroups"))
-    has_update = for_all["Update"] is not None or any("Update" in one for one in groups)
+    update = for_all["Update"]
+    with_block = [one for one in groups if update is not None or "Update" in one]
     for group in groups:
         _fill_group(group, for_all, kind)
-    if has_update and all(
-        one.get("Update") == _as_sent(DEFAULT_UPDATE) for one in groups
-    ):
+    if any(one.get("Update") == _as_sent(DEFAULT_UPDATE) for one in with_block):
         job["ExplicitUpdate"] = True
     job.pop("Update", None)
-    update = for_all["Update"]
     whole = _filled(update, DEFAULT_UPDATE)
-    has_block = kind is JobType.SERVICE if update is None else any(update.values())
+    has_block = kind is JobType.SERVICE or any((update or {}).values())
     if has_block and whole["MaxParallel"]:
         job["Update"] = {name: whole[name] for name in ("Stagger", "MaxParallel")}
 
@@ -303,7 +301,7 @@ def _fill_migration(group: Sent, for_all: Sent | None, kind: JobType) -> None:
 
 
 def _fill_update(group: Sent, for_all: Sent | None, kind: JobType) -> None:
-    """Fill in the update block; a job-level block of zeros counts as none."""
+    """Fill in the update block; a job-level block of zeros with `MaxParallel` is none."""
     own = group.get("Update")
     if for_all and (for_all.get("HealthCheck"), for_all.get("HealthyDeadline")) == (
         "",
@@ -313,9 +311,9 @@ def _fill_update(group: Sent, for_all: Sent | None, kind: JobType) -> None:
         for_all = {
             name: one for name, one in for_all.items() if one or name == "MaxParallel"
         }
-    if for_all is None and kind is JobType.SERVICE:
-        group["Update"] = _filled(own, DEFAULT_UPDATE)
-    elif own is not None or any((for_all or {}).values()):
+    for_all = for_all or {}
+    is_default = kind is JobType.SERVICE and "MaxParallel" not in for_all
+    if is_default or own is not None or any(for_all.values()):
         group["Update"] = _filled(_merged(for_all, own), DEFAULT_UPDATE)
 
 

@@ -630,9 +630,11 @@ class Scheduler(LeaderService):
         result = await self._schedule(stored, delivery)
         status = result.changes[0].evaluation.status if result.changes else EVAL_BLOCKED
         self._metrics.evaluations.add(label=status)
-        job = self._term.view.state().job(stored.job_key)
+        state = self._term.view.state()
+        job = state.job(stored.job_key)
         superseded = self._broker.take_superseded(
-            stored.job_key, is_deployed=job is not None and has_deployments(job)
+            stored.job_key,
+            is_deployed=job is not None and has_deployments(job, state.version),
         )
         self._ack(delivery)
         if result.blocked is not None:

@@ -271,6 +271,8 @@ class Allocation(Record, frozen=True, kw_only=True):
     alloc_states: Annotated[tuple[AllocState, ...] | None, Since(4)] = None
     was_healthy: Annotated[bool | msgspec.UnsetType, Since(4)] = msgspec.UNSET
     """Its last known health before an in-place update reset `deployment_status`."""
+    has_reported_health: Annotated[bool, Since(5)] = False
+    """Whether its agent has ever judged its health; servers and operators may judge too."""
 
     @property
     def job_key(self) -> JobKey:

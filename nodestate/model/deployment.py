@@ -20,6 +20,7 @@ from nodestate.model.job import (
 )
 from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp
+from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION
 
 DEPLOYMENT_RUNNING: Final = "running"
 DEPLOYMENT_PAUSED: Final = "paused"
@@ -48,24 +49,33 @@ SCALING_EVENTS_MAX: Final = 20
 """How many scaling events of a group are kept, the newest ones."""
 
 
-def has_deployments(job: Job) -> bool:
-    """Say whether it is a service job whose author wrote an update block.
+def has_own_update(job: Job, group: TaskGroup) -> bool:
+    """Say whether the job's author wrote an update block for the group.
 
-    A job without one is stored with the default block, as in Nomad. `explicit_update`
-    tells it from a job whose author wrote just those defaults.
+    A group without one is stored with the default block, as in Nomad. `explicit_update`
+    tells it from a group whose author wrote just those defaults.
     """
+    return job.explicit_update is True or group.update not in (None, DEFAULT_UPDATE)
+
+
+def has_any_own_update(job: Job) -> bool:
+    """Say whether the job's author wrote an update block for any group."""
+    return any(has_own_update(job, group) for group in job.task_groups)
+
+
+def has_deployments(job: Job, state_version: int) -> bool:
+    """Say whether it is a service job; in older states, one with an update block."""
     return job.type is JobType.SERVICE and (
-        job.explicit_update is True
-        or any(group.update not in (None, DEFAULT_UPDATE) for group in job.task_groups)
+        state_version >= DEFAULT_DEPLOYMENTS_VERSION or has_any_own_update(job)
     )
 
 
-def update_of(job: Job, group: TaskGroup) -> UpdateStrategy | None:
+def update_of(job: Job, group: TaskGroup, state_version: int) -> UpdateStrategy | None:
     """Return the group's update block, `None` if all its allocations change at once."""
     update = group.update
-    if update is None or update.max_parallel <= 0 or not has_deployments(job):
+    if update is None or update.max_parallel <= 0:
         return None
-    return update
+    return update if has_deployments(job, state_version) else None
 
 
 class DeploymentGroup(Record, frozen=True, kw_only=True):

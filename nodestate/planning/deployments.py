@@ -4,7 +4,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from nodestate.fsm.availability import health_of, is_available, is_broken, is_canary
-from nodestate.fsm.deployments import Census, census_of, next_step
+from nodestate.fsm.deployments import Census, census_of, next_step, presumed_healthy
 from nodestate.fsm.evaluations import Cause
 from nodestate.fsm.state import State
 from nodestate.model.allocation import COMPLETE, FAILED, LOST, STILL_WANTED, Allocation
@@ -16,7 +16,7 @@ from nodestate.planning.steps import STEP_RECORDS, Steps
 
 
 class DueDeployments(NamedTuple):
-    """The deployments to advance now, and the next progress deadline of the others."""
+    """The deployments to advance now, and when the first of the others is due."""
 
     ids: tuple[str, ...]
     next_deadline_ns: int | None
@@ -44,6 +44,7 @@ def plan_deployments(state: State, now_ns: int) -> Steps[DueDeployments]:
             ids.append(id_)
         else:
             deadlines += census.deadlines().values()
+            deadlines += (due_ns for due_ns, _ in presumed_healthy(state, census))
     return DueDeployments(tuple(ids), min(deadlines, default=None))
 
 

@@ -355,7 +355,9 @@ class _DrainContext(NamedTuple):
         if group.name in groups_without_room(self.state, job.key):
             return Waits.ROOM
         is_judged = all(
-            is_available(self.state, one) if update_of(job, group) else is_settled(one)
+            is_available(self.state, one)
+            if update_of(job, group, self.state.version)
+            else is_settled(one)
             for one in self.state.allocations_of(job.key)
             if one.task_group == group.name and _is_unmarked(one)
         )

@@ -44,7 +44,7 @@ def forecast(
     for group in job.task_groups:
         changes, update = (
             first.changes.get(group.name, Changes()),
-            update_of(job, group),
+            update_of(job, group, state.version),
         )
         if update is None or state.version < DEPLOYMENTS_VERSION:
             rollout = _without_deployment(job, changes)
@@ -116,8 +116,11 @@ def _deployment(
         surplus = staying + canaries - superseded - group.count
         placed, retired = max(-surplus, 0), superseded + max(surplus, 0)
         replaced -= superseded
-    # New names are all placed in the first round, and use up its limit.
-    rounds = bool(canaries) + _rounds(min(placed, limit) + replaced, limit)
+    # Beyond the limit, the first pass replaces only allocations that are still pending.
+    pending = changes.updated if changes.updated > limit else 0
+    replaced -= pending
+    # These and new names are all placed in the first round, and use up its limit.
+    rounds = bool(canaries) + _rounds(min(placed + pending, limit) + replaced, limit)
     promotion = "Promote {} once healthy"
     if not all(
         one.update.auto_promote
@@ -138,6 +141,7 @@ def _deployment(
         *_step(RolloutAction.PROMOTE, canaries, promotion),
         *_step(RolloutAction.STOP, retired, "Stop {} made surplus by the canaries"),
         *_step(RolloutAction.PLACE, placed, "Start {}"),
+        *_step(RolloutAction.REPLACE, pending, "Replace {} still pending, at once"),
         *_step(
             RolloutAction.REPLACE,
             replaced,

@@ -708,7 +708,7 @@ class Scheduling:
 def _deployment_id(state: State, evaluation: Evaluation) -> str:
     """Return the deployment that a client should follow once the evaluation has ended."""
     latest = state.latest_deployment(evaluation.job_key)
-    if latest is None or not has_deployments(state.jobs[latest.job_key]):
+    if latest is None or not has_deployments(state.jobs[latest.job_key], state.version):
         return evaluation.deployment_id
     return latest.id
 

@@ -2,6 +2,9 @@
 
 The reconciler (`reconcile`) asks for everything at once. A `Rollout` hides canaries from it
 beforehand, and afterwards cuts its result down to what the update blocks allow.
+
+In a group without an update block of its own only what runs is paced: allocations that never
+ran are replaced at once, and a failed deployment does not keep instances from being placed.
 """
 
 from collections import defaultdict
@@ -9,22 +12,31 @@ from itertools import chain, count
 
 from msgspec.structs import replace
 
-from nodestate.fsm.availability import is_available, is_broken, is_canary, is_serving
+from nodestate.fsm.availability import (
+    health_of,
+    is_available,
+    is_broken,
+    is_canary,
+    is_serving,
+)
 from nodestate.fsm.deployments import is_rolled_out
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     FAILED,
+    PENDING,
     RUNNING,
     STILL_WANTED,
     UPDATING,
     Allocation,
 )
 from nodestate.model.deployment import (
+    DEPLOYMENT_FAILED,
     DEPLOYMENT_RUNNING,
     DEPLOYMENT_SUCCESSFUL,
     Deployment,
     DeploymentGroup,
     has_deployments,
+    has_own_update,
     update_of,
 )
 from nodestate.model.evaluation import DeploymentPlan, Evaluation, Trigger
@@ -52,7 +64,7 @@ from nodestate.planning.steps import Steps
 def needs_rollout(state: State, job: Job, inputs: ReconcilerInput) -> bool:
     """Say whether the job has deployments, or an earlier version may have left canaries."""
     return state.version >= DEPLOYMENTS_VERSION and (
-        has_deployments(job)
+        has_deployments(job, state.version)
         or state.deployments_by_job.count(job.key) > 0
         or any(map(is_canary, inputs.allocations))
     )
@@ -71,7 +83,11 @@ class Rollout:
         self._updates = {
             group.name: update
             for group in job.task_groups
-            if group.count and (update := update_of(job, group)) is not None
+            if group.count
+            and (update := update_of(job, group, state.version)) is not None
+        }
+        self._default_groups = {
+            group.name for group in job.task_groups if not has_own_update(job, group)
         }
         latest = state.latest_deployment(job.key)
         if latest is not None and latest.version_key != version_key(job):
@@ -99,6 +115,15 @@ class Rollout:
             and deployment is not None
             and allocation.deployment_id == deployment.id
             and not (deployment.is_active and allocation.desired_transition.reschedule)
+            and not self._outlives_deployment(allocation.task_group)
+        )
+
+    def _outlives_deployment(self, group_name: str) -> bool:
+        """Say whether the deployment has failed, and the group is kept complete anyway."""
+        return (
+            self._deployment is not None
+            and self._deployment.status == DEPLOYMENT_FAILED
+            and group_name in self._default_groups
         )
 
     def reconcile(self) -> Steps[Reconciled]:
@@ -267,12 +292,19 @@ class Rollout:
             chosen = self._to_replace(
                 update.max_parallel - missing_count, kept, outdated
             )
+            if group.name in self._default_groups:
+                # These come first in the order of replacement, so they use up the limit.
+                ids = {one.id for one in chosen}
+                chosen += [
+                    one for one in outdated if _never_ran(one) and one.id not in ids
+                ]
         else:
-            changes.placed -= len(placements)
-            placements = self._only_repairs(
-                placements, is_canarying=progress.is_canarying
-            )
-            changes.placed += len(placements)
+            repairs = self._only_repairs(placements, is_canarying=progress.is_canarying)
+            if self._outlives_deployment(group.name):
+                names = {one.name for one in repairs}
+                repairs += [one for one in placements if one.name not in names]
+            changes.placed -= len(placements) - len(repairs)
+            placements = repairs
         if is_running and progress.is_canarying:
             canaries = self._canaries(group, progress.desired_canaries, kept, outdated)
             changes.canaries = len(canaries)
@@ -428,6 +460,13 @@ class Rollout:
             and not self._has_work
             and is_rolled_out(self._state, deployment),
         )
+
+
+def _never_ran(allocation: Allocation) -> bool:
+    """Say whether it is still pending; one whose task restarts is pending again."""
+    was_judged = health_of(allocation) is not None or allocation.was_healthy is True
+    has_restarted = any(one.restarts for one in (allocation.task_states or {}).values())
+    return allocation.client_status == PENDING and not (was_judged or has_restarted)
 
 
 def _by_group(

@@ -195,7 +195,10 @@ class Cluster(HttpFaults):
         expect_fields(fields)
         spec = FleetSpec(node_count=1, seed=f"added {len(self._secrets)}")
         (identity,) = identities(spec)
-        node = {**identity.registration("ready", SystemClock().now_ns()), **fields}
+        node = identity.registration("ready", SystemClock().now_ns())
+        # The attribute would promise an agent that reports its allocations' health.
+        del node["Attributes"]["nodestate.version"]
+        node |= fields
         node_id = str(node["ID"])
         self.client.agents.register(node)
         self._secrets[node_id] = str(node["SecretID"])

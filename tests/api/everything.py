@@ -184,7 +184,7 @@ def particular_requests(state, allocation):
             }
         ],
     }
-    (deployment,) = state.deployments
+    deployment = state.latest_deployment(("default", "rolled")).id
     (judged,) = state.allocations_in(state.deployments[deployment])
     named = {"DeploymentID": deployment}
     autopilot = {"LastContactThreshold": "1s", "MaxTrailingLogs": 250}

@@ -250,7 +250,7 @@ async def test_allocations_of_a_node_are_in_full_with_their_job(working):
     assert answer.each("ID") == placed(working)
     assert one["Job"]["TaskGroups"][0]["Count"] == 2
     # Every key, whatever its value.
-    assert (one["DeploymentID"], one["TaskStates"]) == ("", None)
+    assert (one["FollowupEvalID"], one["TaskStates"]) == ("", None)
     assert one["NodeID"] == NODE_ID
 
 
@@ -409,7 +409,7 @@ async def test_the_list_of_evaluations_has_all_in_full_by_creation(evaluated):
     assert answer.each("ID") == all_ids(evaluated)
     assert {one["Status"] for one in answer.json} == {"complete", "blocked"}
     # Every key, whatever its value.
-    assert all(one["DeploymentID"] == "" for one in answer.json)
+    assert all(one["QuotaLimitReached"] == "" for one in answer.json)
     assert answer.index == evaluations_index(evaluated)
 
 

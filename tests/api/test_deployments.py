@@ -232,6 +232,10 @@ CALLS = {
 GRANTS = sorted({"list-jobs"}.union(*CALLS.values()))
 
 
+def deployment_id(guarded):
+    return guarded.api.replica.state().latest_deployment(("team", "web")).id
+
+
 async def register(guarded, job):
     answer = await guarded.put(f"/v1/jobs{IN_TEAM}", KINDS["management"], {"Job": job})
     assert answer.status == 200, answer.text
@@ -245,7 +249,7 @@ async def test_a_call_takes_its_capability_in_the_namespace_of_the_job(guarded, 
     for release in "12":
         await register(guarded, service(release, scaling={"Max": 5}))
     state = guarded.api.replica.state()
-    (id_,), (policy,) = state.active_deployment_ids, state.scaling_policies
+    id_, (policy,) = deployment_id(guarded), state.scaling_policies
     method, path = call.format(id=id_, policy=policy).split()
     body = {
         "DeploymentID": id_,
@@ -289,7 +293,7 @@ async def test_a_revert_takes_the_right_to_mount_the_old_versions_volumes(guarde
 
 async def test_search_finds_only_deployments_that_may_be_read(guarded):
     await register(guarded, service())
-    (id_,) = guarded.api.replica.state().deployments
+    id_ = deployment_id(guarded)
     stranger = guarded.may(jobs='namespace "default" { policy = "read" }')
     body = {"Prefix": id_[:3], "Context": "deployment"}
 

@@ -224,14 +224,20 @@ async def test_it_waits_for_its_jobs_to_be_looked_at(working):
     assert answer.index == working.replica.applied_index() > index
 
 
+async def end(api, job_id):
+    await api.ask("DELETE", f"/v1/job/{job_id}")
+    schedule(api)
+    for id_ in ids_of(api, job_id):
+        await report(api, id_, "complete")
+
+
 def remove(api, job_id):
     at_ns, ids = api.clock.now_ns(), tuple(ids_of(api, job_id))
     api.replica.apply(CollectGarbage(at_ns=at_ns, allocation_ids=ids))
 
 
 async def test_its_index_does_not_go_back_with_what_is_removed(working):
-    for id_ in ids_of(working, "web"):
-        await report(working, id_, "complete")
+    await end(working, "web")
     index = await index_of(working)
 
     answer = await working.read_during(
@@ -243,8 +249,7 @@ async def test_its_index_does_not_go_back_with_what_is_removed(working):
 
 
 async def test_what_was_removed_between_two_reads_shows_a_moment_later(working):
-    for id_ in ids_of(working, "web"):
-        await report(working, id_, "complete")
+    await end(working, "web")
     index = await index_of(working)
     remove(working, "web")
 

@@ -232,7 +232,7 @@ async def test_lack_of_room_is_foretold_though_the_first_step_fits(site):
 @pytest.mark.parametrize(
     ("job", "words"),
     [
-        (job_body(TaskGroups=[group_body(Count=3)]), "An Update block"),
+        (service("2", MaxParallel=0), "An Update block"),
         (service("2", MaxParallel=3), "The group is down"),
         (service("2", HealthCheck="manual"), "operator"),
     ],

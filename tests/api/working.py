@@ -48,7 +48,11 @@ def schedule(api):
     """Look at all evaluations that are due, as the leader does."""
     while True:
         found = api.replica.state().evaluations.values()
-        pending = [one for one in found if one.status == EVAL_PENDING]
+        pending = [
+            one
+            for one in found
+            if one.status == EVAL_PENDING and one.wait_until.ns <= api.clock.now_ns()
+        ]
         if not pending:
             return
         _look_at(api, min(pending, key=lambda one: one.create_index))

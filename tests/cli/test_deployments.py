@@ -62,6 +62,16 @@ async def test_the_failure_of_an_earlier_version_does_not_fail_this_one(site):
     assert (ran.code, "Monitoring deployment" in ran.out) == (0, False)
 
 
+async def test_run_does_not_wait_for_the_health_of_a_job_without_an_update_block(site):
+    job = service(BROKEN)
+    del job["TaskGroups"][0]["Update"]
+
+    ran = await typing(site, "job run -", job)
+
+    assert (ran.code, "Monitoring deployment" in ran.out) == (0, False)
+    assert "nodestate deployment status -monitor" in ran.out
+
+
 async def test_plan_lists_the_steps(site):
     ran = await typing(site, "job plan -", service("2", Canary=1))
 

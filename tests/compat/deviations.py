@@ -330,22 +330,12 @@ def _every_key(expected, change):
     return copy
 
 
-def _no_deployments(expected, change):
-    """V42: without an update block nothing is deployed, and no version becomes stable."""
-    copy = replace(expected, json=json.loads(json.dumps(expected.json)))
-    for record in _full_work(copy):
-        record["DeploymentID"] = ""
-        if "Job" in record:
-            record["Job"]["Stable"] = False
-    return copy
-
-
 def _job_as_registered(expected, change):
     """Show the job of an allocation as it was when its version was registered."""
     copy = replace(expected, json=json.loads(json.dumps(expected.json)))
     for record in _full_work(copy):
         if "Job" in record:
-            record["Job"]["Status"] = "pending"
+            record["Job"] |= {"Status": "pending", "Stable": False}
     return copy
 
 
@@ -369,7 +359,6 @@ EVALUATION_ZEROS = {
 RULES = {
     "every_key": _every_key,
     "job_as_registered": _job_as_registered,
-    "no_deployments": _no_deployments,
     "completed_once": _completed_once,
     "later_fields": _with_later_fields,
     "reserved": _with_reserved,

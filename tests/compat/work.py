@@ -106,14 +106,16 @@ class WorkPlayer:
             wanted = replace(wanted, text=answer.text)
         yield from compare(wanted, answer, IndexMap())
         if is_json and answer.status == expected.status:
-            found = answer.json
+            found = _without_watcher(answer.json)
             if "/v1/node/" in self._steps[number].get("path", ""):
                 found = self._without_past(found, expected.json)
-            yield from differences(normal(expected.json), normal(found))
+            yield from differences(
+                normal(_without_watcher(expected.json)), normal(found)
+            )
             yield from index_problems(answer)
             count = COUNTS.get(number)
-            if count is not None and len(answer.json) != count:
-                yield f"{len(answer.json)} records, expected {count}"
+            if count is not None and len(found) != count:
+                yield f"{len(found)} records, expected {count}"
 
     # Roles
 
@@ -190,6 +192,13 @@ class WorkAgents:
             answer = self._server.put(path, body)
             assert answer.status == 200, answer.text
         return len(sent)
+
+
+def _without_watcher(shown):
+    """Leave out the deployment watcher's evaluations: when they come is a run's own."""
+    if not isinstance(shown, list):
+        return shown
+    return [one for one in shown if one.get("TriggeredBy") != "deployment-watcher"]
 
 
 def _id_of(step):

@@ -27,7 +27,7 @@ def test_keys_without_a_value_are_there(site):
     (one,) = site.placed(site.submit())
 
     assert (
-        one["ClientDescription"] == one["NextAllocation"] == one["DeploymentID"] == ""
+        one["ClientDescription"] == one["NextAllocation"] == one["FollowupEvalID"] == ""
     )
     assert one["TaskStates"] is one["DeploymentStatus"] is None
     assert one["RescheduleTracker"] is one["PreemptedAllocations"] is None

@@ -40,10 +40,8 @@ def test_each_step_waits_for_the_health_of_the_one_before(max_parallel):
 
 
 @pytest.mark.row("DP14")
-@pytest.mark.parametrize(
-    "first", [service(max_parallel=0), replace(service(), explicit_update=UNSET)]
-)
-def test_without_an_update_block_or_max_parallel_all_change_at_once(first):
+def test_with_a_max_parallel_of_0_all_change_at_once():
+    first = service(max_parallel=0)
     cluster = running(first)
 
     cluster.register(with_command(first)).lead()
