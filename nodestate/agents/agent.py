@@ -16,6 +16,7 @@ from nodestate.agents.servers import Servers
 from nodestate.agents.work import StartWork, Work
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, ResponseError
+from nodestate.model.allocation import LOST
 from nodestate.model.node import NodeStatus
 from nodestate.wire.nodes import NodeWritten
 
@@ -248,7 +249,10 @@ class NodeAgent:
         known, self.machines = self.machines, {}
         for assignment in assignments:
             machine = known.pop(assignment.id, None)
-            if machine is None:
+            # Work that was lost when first seen has never begun; a restore may bring it back.
+            if machine is None or (
+                machine.client_status == LOST and assignment.client_status != LOST
+            ):
                 machine = self._start_work(assignment, self._work_changed.set)
             elif assignment is not machine.assignment:
                 machine.advance(now_ns)

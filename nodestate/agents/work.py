@@ -87,12 +87,19 @@ class Work(ABC):
                 lambda task: noted(task, now_ns, "Reconnected", "Client reconnected")
             )
             self._revision += 1
-        if assignment.client_status != self.client_status and not self.is_unreported:
-            # The servers marked it lost while the node was away, or restored a
-            # snapshot.
+        if not self.is_unreported and self._is_misjudged_by(assignment):
             self._revision += 1
         if not assignment.is_wanted:
             self.stop(now_ns)
+
+    def _is_misjudged_by(self, assignment: Assignment) -> bool:
+        """Say whether the servers lack a status or a health that was reported.
+
+        They marked it lost while the node was away, or restored a snapshot.
+        """
+        return assignment.client_status != self.client_status or (
+            _is_judged(self._health) and not _is_judged(assignment.deployment_status)
+        )
 
     def advance(self, now_ns: int) -> None:
         """Judge its health, if that is due by now."""
@@ -130,8 +137,7 @@ class Work(ABC):
         return self.assignment.health_ns
 
     def _is_health_open(self) -> bool:
-        is_judged = self._health is not None and self._health.healthy is not None
-        return not is_judged and self._health_ns is not None
+        return not _is_judged(self._health) and self._health_ns is not None
 
     def _health_due_ns(self) -> int | None:
         """Return when health is decided: at the minimum healthy time or the deadline."""
@@ -152,6 +158,10 @@ class Work(ABC):
                 healthy=is_healthy, timestamp=Timestamp(at_ns)
             )
             self._revision += 1
+
+
+def _is_judged(status: DeploymentStatus | None) -> bool:
+    return status is not None and status.healthy is not None
 
 
 StartWork = Callable[[Assignment, Callable[[], None]], Work]

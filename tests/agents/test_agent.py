@@ -328,3 +328,27 @@ async def test_a_node_that_was_disconnected_reports_at_once_and_restarts_nothing
     assert world.status() == "running"
     events = world.cluster.last_report("a").task_states["web"].events
     assert [one.type for one in events] == ["Received", "Started", "Reconnected"]
+
+
+async def test_health_that_a_restore_forgot_is_reported_again(world):
+    world.cluster.add(world.node_id, kind="service")
+    await world.clock.step(20)
+
+    world.cluster.update(world.node_id, deployment_status=None)
+    await world.clock.step(5)
+
+    assert world.cluster.allocations[world.node_id]["a"].deployment_status.healthy
+
+
+async def test_an_end_that_a_restore_forgot_is_reported_again(world):
+    world.cluster.add(world.node_id)
+    await world.clock.step(5)
+    saved = world.cluster.allocations[world.node_id]["a"]
+    await world.clock.step(30)
+    ended = world.cluster.allocations[world.node_id]["a"]
+
+    world.cluster.put(world.node_id, saved)
+    await world.clock.step(2)
+
+    assert (saved.client_status, world.status()) == ("running", "complete")
+    assert world.cluster.last_report("a").task_states == ended.task_states

@@ -287,6 +287,41 @@ async def test_the_next_agent_runs_only_what_was_unfinished_though_no_server_kno
     assert idle.cluster.statuses == {idle.node_id: "down"}
 
 
+async def test_a_lost_allocation_that_a_restore_brings_back_is_run(host):
+    group = {"Tasks": [script(WITH_A_CHILD)]}
+    host.cluster.add(host.node_id, ALLOCATION_ID, group=group, ClientStatus="lost")
+    host.cluster.add(host.node_id, OTHER_ID, group={"Tasks": [script("true")]})
+    await host.becomes("complete", OTHER_ID)
+
+    host.cluster.update(host.node_id, ALLOCATION_ID, client_status="running")
+
+    assert all(map(is_alive, await host.pids()))
+
+
+async def test_a_task_that_ended_after_a_snapshot_is_reported_after_its_restore(host):
+    host.add("service", script(WITH_A_CHILD))
+    await host.becomes("running")
+    saved = host.stored
+    host.stop()
+    await host.becomes("complete")
+
+    host.cluster.put(host.node_id, saved)
+
+    await host.becomes("complete")
+
+
+async def test_thousands_of_finished_allocations_keep_no_new_one_waiting(idle):
+    with open_directory(idle.path, IDS) as directory:
+        for number in range(3000):
+            idle.cluster.add(directory.node_id, f"old{number}", ClientStatus="complete")
+
+    async with idle.running():
+        idle.add("batch", script("true"))
+        await idle.becomes("complete")
+
+    assert {one.id for call in idle.cluster.reports for one in call} == {ALLOCATION_ID}
+
+
 async def test_a_group_may_ask_to_be_stopped_when_the_node_is_cut_off(
     idle, monkeypatch
 ):
