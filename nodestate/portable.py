@@ -2,6 +2,7 @@
 
 import errno
 import fcntl
+import hashlib
 import os
 import resource
 import socket
@@ -10,6 +11,7 @@ import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import contextmanager
+from pathlib import Path
 from threading import Barrier
 from typing import Final
 
@@ -48,6 +50,19 @@ def forget_cached(descriptor: int) -> None:
     """Drop a file from the page cache, where the system allows it."""
     if hasattr(os, "posix_fadvise"):
         os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
+
+
+def boot_id() -> bytes:
+    """Return 16 bytes that change whenever the machine boots, and perhaps more often."""
+    try:
+        text = Path("/proc/sys/kernel/random/boot_id").read_bytes()
+    except OSError:
+        if sys.platform != "darwin":
+            return os.urandom(16)
+        import psutil  # noqa: PLC0415  slow to import, and Linux does without
+
+        text = repr(psutil.boot_time()).encode()
+    return hashlib.sha256(text).digest()[:16]
 
 
 @contextmanager

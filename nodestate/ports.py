@@ -8,7 +8,7 @@ from collections.abc import (
     Coroutine,
     Sequence,
 )
-from enum import StrEnum
+from enum import Enum, StrEnum, auto
 from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
@@ -264,6 +264,18 @@ class Proposer(Protocol):
         """
 
 
+class Recovery(Enum):
+    """Whether a server that has started may answer stale reads, or else why not."""
+
+    DONE = auto()
+    BEHIND_MARK = auto()
+    """It knows the index that it had served, and has not applied that entry again."""
+    POWER_LOST = auto()
+    """It knows only an earlier index: the machine has booted since it was running."""
+    NO_MARK = auto()
+    """It knows none: the data directory is new, emptied, or of an earlier release."""
+
+
 class StateView(Protocol):
     """Read access to this server's replica."""
 
@@ -280,6 +292,9 @@ class StateView(Protocol):
         true from then on. A server that still replays its log must not answer as if
         what it has were all there is.
         """
+
+    def recovery(self) -> Recovery:
+        """Return `DONE` once the replica is as new as anything this server has served."""
 
     async def wait_until_applied(self, index: int, *, deadline_s: float) -> bool:
         """Return whether entry `index` was applied here within `deadline_s` seconds."""
@@ -419,6 +434,16 @@ class DiskFile(Protocol):
         """Close the file once a write in flight has ended."""
 
 
+class MappedFile(Protocol):
+    """A small file that is written without a system call; a power cut may undo any write."""
+
+    def write(self, content: bytes) -> None:
+        """Replace the content by as many bytes; the death of the process loses nothing."""
+
+    def close(self) -> None:
+        """Unmap the file, without a sync."""
+
+
 class StagedFile(Protocol):
     """A file that grows out of sight and takes its name once it is whole and durable.
 
@@ -473,6 +498,12 @@ class Disk(Protocol):
 
     def open_file(self, name: str) -> DiskFile:
         """Open a file that is there."""
+
+    def map_file(self, name: str) -> MappedFile:
+        """Map a file that is there."""
+
+    def boot_id(self) -> bytes:
+        """Return 16 bytes that change whenever unsynced writes may have been lost."""
 
     def stage_file(self, name: str) -> StagedFile:
         """Begin a file that is written without holding up the loop, nor the journal.

@@ -21,6 +21,7 @@ from nodestate.ports import (
     Member,
     MemberHealth,
     Membership,
+    Recovery,
     Role,
     SavedSnapshot,
     ServerAddress,
@@ -215,6 +216,7 @@ class FakeReplica:
         self.history = EventHistory(events_max=1000, bytes_max=1 << 20)
         self.leadership = None
         self.caught_up = True
+        self.recovery_stage = Recovery.DONE
         self.read_errors = []
         self.read_gate = asyncio.Event()
         self.read_gate.set()
@@ -227,6 +229,9 @@ class FakeReplica:
 
     def applied_index(self):
         return self._index
+
+    def recovery(self):
+        return self.recovery_stage
 
     def is_caught_up(self):
         return self.caught_up

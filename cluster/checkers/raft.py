@@ -43,6 +43,7 @@ DURABLE: Final = "durable before it is told"
 MEMORY: Final = "nothing told is forgotten"
 EXACTLY_ONCE: Final = "exactly once"
 FRESH: Final = "nothing is older than it is said to be"
+NO_WAY_BACK: Final = "a server's index never goes back"
 WATCHERS: Final = "watchers miss nothing"
 ENDINGS: Final = "every waiter ends"
 NO_SURPRISE: Final = "servers stop for good reasons only"
@@ -148,6 +149,7 @@ class Judge:
         self._wiped: dict[str, list[DurableLog]] = {}
         self._told_terms = dict.fromkeys(server_ids, 0)
         self._votes: dict[tuple[str, int], str] = {}
+        self._served: dict[str, int] = {}
 
     def blame(self, promise: str, text: str) -> None:
         self.violations.append(Violation(promise, text))
@@ -254,6 +256,18 @@ class Judge:
             if expected is None or not _holds(journal, commit_index, expected):
                 text = f"{server_id} takes {commit_index} for committed, and it is not"
                 self.blame(STATE_MACHINE_SAFETY, text)
+
+    def on_serving(self, server_id: str, index: int) -> None:
+        """Check the index at which a server would answer a stale read now.
+
+        What it served before counts over restarts, and over emptied disks too.
+        """
+        served = self._served.get(server_id, 0)
+        if index < served:
+            self.blame(
+                NO_WAY_BACK, f"{server_id} serves {index}, and had served {served}"
+            )
+        self._served[server_id] = index
 
     def check_age(self, server_id: str, applied_index: int, age_s: float) -> None:
         """Check that a server has applied all that was committed `age_s` ago."""

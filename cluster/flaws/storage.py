@@ -8,17 +8,21 @@ from cluster.checkers.raft import (
     LOG_MATCHING,
     MEMORY,
     NO_SURPRISE,
+    NO_WAY_BACK,
     STATE_MACHINE_SAFETY,
 )
 from cluster.flaws.catalogue import Patches, flaw, instead_of
 from nodestate.errors import JournalError, SnapshotError
 from nodestate.fsm.snapshot import StateLoader
 from nodestate.fsm.state import State
+from nodestate.ports import Recovery
 from nodestate.raft.core import Engine
+from nodestate.replication.recovery import RecoveryTracker
 from nodestate.replication.replica import Replica
 from nodestate.replication.snapshot_transfer import SnapshotReceiver
 from nodestate.replication.snapshotting import Compactor, Snapshotting
 from nodestate.storage import journal, records
+from nodestate.storage.applied import AppliedFile
 from nodestate.storage.journal import Journal
 from nodestate.storage.snapshots import SnapshotStore
 
@@ -96,6 +100,33 @@ async def goes_on_after_a_failed_sync(real: Any, self: Any) -> None:
     if self._file is not None and not isinstance(self._file, _Forgiving):
         self._file = _Forgiving(self._file)
     await real(self)
+
+
+# The mark of what was applied before a restart
+
+
+@flaw(NO_WAY_BACK, "crashes", 10)
+def serves_before_it_has_recovered(patch: Patches) -> None:
+    """A restarted server answers stale reads from its snapshot, or from an empty state."""
+    patch.put(Replica, "recovery", lambda _: Recovery.DONE)
+
+
+@flaw(NO_WAY_BACK, "crashes", 60)
+@instead_of(AppliedFile, "_decode")
+def trusts_its_mark_after_a_power_cut(real: Any, self: Any, content: bytes) -> Any:
+    """A mark that was never synced counts as exact after the machine has booted."""
+    mark = real(self, content)
+    return mark and mark._replace(is_exact=True)
+
+
+@flaw(NO_WAY_BACK, seeds=0)
+@instead_of(RecoveryTracker, "__init__")
+def forgets_what_it_served_unsynced(
+    real: Any, self: Any, file: Any, log: Journal
+) -> None:
+    """A restarted server forgets that it had served entries before it had synced them."""
+    real(self, file, log)
+    self.marked_index = min(self.marked_index, self.commit_index)
 
 
 # Snapshots

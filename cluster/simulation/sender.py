@@ -122,9 +122,12 @@ class DirectSender:
                     f"{request.op} read {server.server_id} at {applied},"
                     f" and {newest} was applied elsewhere before it was called",
                 )
+        else:
+            _refuse_unless_recovered(server)
         return _show(server.replica.state(), request.node)
 
     async def _block(self, server: SimulatedServer, request: Request) -> Reply:
+        _refuse_unless_recovered(server)
         call = DirectCall(server)
         key, index = NodeKey(request.node) or None, request.after_index
         watched = table_key(NODES) if key is None else record_key(NODES, key)
@@ -174,6 +177,11 @@ async def _write(server: SimulatedServer, request: Request) -> Reply:
     if isinstance(outcome, Accepted):
         return Reply(Answer.DONE, outcome.index)
     return Reply(_ANSWERS.get(outcome.code, Answer.REFUSED))
+
+
+def _refuse_unless_recovered(server: SimulatedServer) -> None:
+    if not waiting.is_recovered(server.services):
+        raise NoLeaderError("not recovered")
 
 
 def _show(state: State, name: str) -> Reply:

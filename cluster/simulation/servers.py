@@ -22,6 +22,7 @@ from nodestate.leader.services import LeaderServices
 from nodestate.logs import LogFeed
 from nodestate.model.event import Event, NodeChanged
 from nodestate.model.node import NodeKey
+from nodestate.ports import Recovery
 from nodestate.raft.core import Engine
 from nodestate.raft.members import ConfigurationLog
 from nodestate.raft.messages import Message
@@ -82,6 +83,12 @@ class WatchedReplica(Replica):
         assert self._journal is not None
         self.seen.commit_index = max(1, self.applied_index())
         self.judge.on_start(self._server_id, self._journal)
+        self._check_served()
+
+    def _check_served(self) -> None:
+        """Take the applied index for served whenever a stale read would be answered."""
+        if self.recovery() is Recovery.DONE:
+            self.judge.on_serving(self._server_id, self.applied_index())
 
     def log_range(self) -> tuple[int, int]:
         assert self._journal is not None
@@ -124,6 +131,7 @@ class WatchedReplica(Replica):
         super()._tick(engine)
         assert self._journal is not None
         self.judge.on_tick(self._server_id, engine, self._journal, self.seen)
+        self._check_served()
         if engine.applied_index() >= self.judge.commit_index:
             return
         age_s = engine.state_age_s()
@@ -155,6 +163,7 @@ class WatchedReplica(Replica):
             )
         super()._adopt(state, index)
         self.next_index = index + 1
+        self._check_served()
         self._on_adopted(state)
         self.judge.count("snapshots installed")
         self.judge.on_entry(self._server_id, index, state)

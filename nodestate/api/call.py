@@ -48,7 +48,12 @@ from nodestate.calls.options import (
 )
 from nodestate.calls.permissions import Need
 from nodestate.calls.problems import Problem, ProblemError
-from nodestate.calls.waiting import is_fresh, wait_until_fresh, wait_until_past
+from nodestate.calls.waiting import (
+    is_fresh,
+    is_recovered,
+    wait_until_fresh,
+    wait_until_past,
+)
 from nodestate.clock import take_turn
 from nodestate.errors import (
     PermissionDeniedError,
@@ -353,7 +358,8 @@ _LEADER_KNOWN_NOW: Final = b"X-Nomad-KnownLeader: true\r\nX-Nomad-LastContact: 0
 async def begin_read(call: HttpCall) -> ReadOptions:
     """Return how a read is to be answered, once the state here is fresh enough for it."""
     options = call.read_options()
-    if options.is_consistent or not (options.is_stale or is_fresh(call.services)):
+    is_ready = is_recovered if options.is_stale else is_fresh
+    if options.is_consistent or not is_ready(call.services):
         await wait_until_fresh(call, options)
     return options
 

@@ -66,7 +66,11 @@ from nodestate.calls.problems import (
     refused,
     too_many,
 )
-from nodestate.calls.waiting import wait_until_fresh, wait_until_linearizable
+from nodestate.calls.waiting import (
+    wait_until_fresh,
+    wait_until_linearizable,
+    wait_until_recovered,
+)
 from nodestate.config.settings import SETTINGS, ServerConfig, allowed, split_address
 from nodestate.errors import (
     NodestateError,
@@ -102,6 +106,7 @@ from nodestate.ports import (
     UNKNOWN_RELEASE,
     Member,
     MemberHealth,
+    Recovery,
     SavedSnapshot,
     ServerAddress,
     SnapshotUpload,
@@ -308,6 +313,8 @@ async def save_snapshot(call: HttpCall) -> Reply:
         await make_current(call)
     elif is_current:
         await wait_until_linearizable(services, deadline_s=call.remaining_s())
+    elif not _is_last_resort(services):
+        await wait_until_recovered(call)
     if services.snapshot_count >= SNAPSHOTS_MAX:
         raise too_many("snapshots being made", "SNAPSHOTS_MAX", SNAPSHOTS_MAX)
     services.snapshot_count += 1
@@ -338,6 +345,19 @@ async def _pieces_sent(
     except SnapshotError as error:
         services.logger.warning("snapshot not sent", name=saved.name, error=str(error))
         raise ConnectionAbortedError(str(error)) from error
+
+
+def _is_last_resort(services: Services) -> bool:
+    """Say whether the machine went down, and the server has replayed all that it can.
+
+    If the other disks are lost, no leader will come, and this state is the best backup left.
+    """
+    status = services.leadership.status()
+    return (
+        services.view.recovery() is Recovery.POWER_LOST
+        and status.leader_id is None
+        and status.applied_index == status.commit_index
+    )
 
 
 async def _digest(services: Services, saved: SavedSnapshot) -> bytes:

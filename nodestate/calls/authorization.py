@@ -15,7 +15,11 @@ from nodestate.calls.caller import LEADER_POLL_S, Caller
 from nodestate.calls.options import parse_boolean
 from nodestate.calls.permissions import NODE_READ_OR_AGENT, NODE_WRITE, Need
 from nodestate.calls.problems import NOT_CURRENT, ProblemError
-from nodestate.calls.waiting import wait_until_linearizable
+from nodestate.calls.waiting import (
+    is_recovered,
+    wait_until_linearizable,
+    wait_until_recovered,
+)
 from nodestate.errors import (
     NoLeaderError,
     PermissionDeniedError,
@@ -35,7 +39,12 @@ async def authorize(call: Caller, need: Need) -> None:
     try:
         call.permit(need)
     except (ProblemError, PermissionDeniedError):
-        if not _may_be_known_elsewhere(call) or not await _is_made_fresh(call):
+        if not _may_be_known_elsewhere(call):
+            raise
+        # A server that has not recovered may lack every token: that is no ground for a 403.
+        was_recovered = is_recovered(call.services)
+        await wait_until_recovered(call)
+        if not await _is_made_fresh(call) and was_recovered:
             raise
     else:
         is_exclusive = need.is_exclusive or call.is_agents_change()

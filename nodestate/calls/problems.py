@@ -17,6 +17,7 @@ from nodestate.errors import (
     TooBusyError,
 )
 from nodestate.model.outcome import PERMISSION_DENIED, RefusalCode, Refused
+from nodestate.ports import Recovery
 
 NO_LEADER: Final = "No cluster leader"
 OUTCOME_UNKNOWN: Final = (
@@ -68,6 +69,18 @@ NOT_CURRENT: Final = Problem(
     "not even if they may be stale",
     _RETRY,
 )
+NOT_RECOVERED: Final = {
+    stage: Problem(503, f"{NO_LEADER}: {reason}", _RETRY)
+    for stage, reason in {
+        Recovery.BEHIND_MARK: "this server has restarted, and is not yet back at the "
+        "index that it had served",
+        Recovery.POWER_LOST: "this server's machine went down without a shutdown, so it "
+        "may lack what it had served until it has caught up with a leader",
+        Recovery.NO_MARK: "this server has not caught up with a leader yet, and has no "
+        "record of what it had served: its data directory is new, emptied or upgraded",
+    }.items()
+}
+"""Agents ask another server when the text begins with `NO_LEADER`."""
 # After a defect, it is unknown whether the write was applied.
 INTERNAL: Final = Problem(500, INTERNAL_ERROR, outcome=OUTCOME_IS_UNKNOWN)
 

@@ -8,13 +8,14 @@ from typing import Final
 
 from nodestate.calls.caller import Backend, Caller, client_of
 from nodestate.calls.options import ReadOptions
-from nodestate.calls.problems import NO_LEADER, too_many
+from nodestate.calls.problems import NO_LEADER, NOT_RECOVERED, ProblemError, too_many
 from nodestate.clock import TIMER_GRAIN_S
 from nodestate.errors import (
     NoLeaderError,
     OutcomeUnknownError,
 )
 from nodestate.fsm.state import State
+from nodestate.ports import Recovery
 from nodestate.watch import WatchKey
 
 JITTER_PART: Final = 16
@@ -25,20 +26,39 @@ FRESHNESS_POLL_S: Final = 0.05
 async def wait_until_fresh(call: Caller, options: ReadOptions) -> None:
     """Return when the replica may answer; `NoLeaderError` if that takes too long.
 
-    A stale read never waits, and a consistent one waits for a ReadIndex round. Any other
-    may lag by `read_staleness_max_s`, so that a server that is cut off stops answering.
+    A stale read waits only after a restart, and a consistent one for a ReadIndex round. Any
+    other may lag by `read_staleness_max_s`, so that a server that is cut off stops answering.
     After a wait the permission is checked again.
     """
-    if options.is_stale:
-        return
     services = call.services
-    if options.is_consistent:
+    if options.is_stale:
+        if is_recovered(services):
+            return
+        await wait_until_recovered(call)
+    elif options.is_consistent:
         await wait_until_linearizable(services, deadline_s=call.remaining_s())
     elif is_fresh(services):
         return
     else:
         await _wait_until_recent(call)
     call.permit_again()
+
+
+def is_recovered(services: Backend) -> bool:
+    """Say whether the replica is at least as new as anything that this server has served."""
+    return services.view.recovery() is Recovery.DONE
+
+
+async def wait_until_recovered(call: Caller) -> None:
+    """Wait while the server replays its log or has a leader; else answer 503 at once."""
+    services = call.services
+    while not is_recovered(services):
+        status = services.leadership.status()
+        is_replaying = status.applied_index < status.commit_index
+        is_stuck = status.leader_id is None and not is_replaying
+        if is_stuck or call.is_out_of_time() or services.is_stopping:
+            raise ProblemError(NOT_RECOVERED[services.view.recovery()])
+        await services.clock.sleep(min(FRESHNESS_POLL_S, call.remaining_s()))
 
 
 async def _wait_until_recent(call: Caller) -> None:

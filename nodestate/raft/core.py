@@ -76,7 +76,8 @@ class Timeouts(NamedTuple):
 class EngineConfig(NamedTuple):
     """Who a server is and what it knows when it starts.
 
-    `applied_index` is the last entry in the state that it starts with.
+    `applied_index` is the last entry in the state that it starts with. The log is
+    known to be committed up to `commit_index`.
     """
 
     server_id: str
@@ -84,6 +85,7 @@ class EngineConfig(NamedTuple):
     configurations: ConfigurationLog
     timeouts: Timeouts
     applied_index: int = 0
+    commit_index: int = 0
 
 
 class Installs(Protocol):
@@ -212,7 +214,9 @@ class Engine(SyncObjBase):
         )
         self._load_hard_state()
         assert self._journal.last_index() >= FIRST_COMMIT_INDEX, "no first entry"
-        self._commit_index = max(FIRST_COMMIT_INDEX, config.applied_index)
+        self._commit_index = max(
+            FIRST_COMMIT_INDEX, config.applied_index, config.commit_index
+        )
         self._applied_index = config.applied_index
         self._read_configurations()
 

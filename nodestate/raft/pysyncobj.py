@@ -102,7 +102,7 @@ class JournalView(pysyncobj.journal.Journal):  # type: ignore[misc]  # untyped
 
     @override
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """Do nothing: the commit index is learnt from the leader, not from disk (F19)."""
+        """Do nothing: an index without its term may name another entry after a crash (F19)."""
 
     @override
     def getRaftCommitIndex(self) -> int:

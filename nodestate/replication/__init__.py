@@ -13,6 +13,7 @@ What holds here:
 - A proposal ends in exactly one way: applied, certainly not in the log, or unknown.
 - The event history up to a snapshot is on disk before the snapshot is. Only event streams
   depend on it.
+- The index at which a server answers never goes back, over restarts too (`recovery`).
 - A server votes only with the incarnation that the log has of it (`formation`).
 - Clock, randomness, files and sockets are reached through what `server.py` hands over. Only
   `storage.disk` and `network` touch the system.

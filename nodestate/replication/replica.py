@@ -28,6 +28,7 @@ from nodestate.ports import (
     LeadershipStatus,
     Metrics,
     Network,
+    Recovery,
     Role,
     ServerAddress,
     Spawner,
@@ -61,7 +62,9 @@ from nodestate.replication.formation import (
 )
 from nodestate.replication.leader_calls import PeerRequests, Reads
 from nodestate.replication.peers import Peers
+from nodestate.replication.recovery import RecoveryTracker
 from nodestate.replication.snapshotting import SnapshotOwner, Snapshotting
+from nodestate.storage.applied import AppliedFile
 from nodestate.storage.journal import Journal
 from nodestate.storage.records import LogBase
 from nodestate.storage.snapshots import EventFile, SnapshotInfo, SnapshotStore, release
@@ -269,6 +272,7 @@ class Replica:
         self._leadership: object = None
         self._leader_id: str | None = ""  # as last logged
         self._is_caught_up = False
+        self._recovery: RecoveryTracker | None = None
         self._applied_bytes = 0  # since the last tick
         self._woken = Wakeup()
         self._timer: Timer | None = None
@@ -332,6 +336,10 @@ class Replica:
             self._timer.cancel()
             self._timer = None
         await self.peers.close()
+        if self._recovery is not None:
+            # A tick that failed may have applied entries without marking them.
+            self._advance_recovery()
+            self._recovery.close()
         if self._journal is not None:
             self._journal.close()
 
@@ -375,11 +383,20 @@ class Replica:
             self._tell_applied(engine)
             byte_count, self._applied_bytes = self._applied_bytes, 0
             self.snapshots.on_applied(len(indexes), byte_count)
-        if not self._is_caught_up:
+        recovery = self._recovery
+        assert recovery is not None
+        if not self._is_caught_up and applied_index >= recovery.marked_index:
             # Asked at every tick: after a snapshot there may be nothing left to apply.
             self._is_caught_up = engine.is_caught_up()
+        if applied_index > applied_before or not recovery.is_done:
+            recovery.advance(engine, applied_index, is_caught_up=self._is_caught_up)
         if has_changed:
             self._note_change(engine)
+
+    def _advance_recovery(self) -> None:
+        engine, index = self.engine, self.applied_index()
+        if self._recovery is not None and engine is not None:
+            self._recovery.advance(engine, index, is_caught_up=self._is_caught_up)
 
     def _tell_applied(self, engine: Engine) -> None:
         self._watch.wake(dict.fromkeys(self._touched))
@@ -464,6 +481,7 @@ class Replica:
         self._status.forget()
         self.proposals.on_installed(index, self._find_remembered)
         self._touched.clear()
+        self._advance_recovery()
         self._watch.wake_all()
         self._tell_applied(self.engine)
 
@@ -490,6 +508,10 @@ class Replica:
     def is_caught_up(self) -> bool:
         """Say whether, since it started, this replica has applied all that was committed."""
         return self._is_caught_up
+
+    def recovery(self) -> Recovery:
+        """Return `DONE` once the replica is as new as anything this server has served."""
+        return Recovery.NO_MARK if self._recovery is None else self._recovery.stage
 
     async def wait_until_applied(self, index: int, *, deadline_s: float) -> bool:
         """Return whether entry `index` was applied here within `deadline_s` seconds."""
@@ -629,6 +651,8 @@ class Replica:
             metrics=metrics,
             logger=logger,
         )
+        applied_file = AppliedFile(self._disk, own.incarnation)
+        self._recovery = RecoveryTracker(applied_file, self._journal)
         engine = Engine(
             EngineConfig(
                 own.server_id,
@@ -640,6 +664,7 @@ class Replica:
                     config.election_timeout_s_max,
                 ),
                 applied_index,
+                self._recovery.commit_index,
             ),
             EnginePorts(
                 journal=self._journal,
@@ -673,6 +698,7 @@ class Replica:
             logger=logger,
         )
         self.engine = engine
+        self._advance_recovery()
         self.appender.attach(engine, self._journal)
         self.peer_requests.attach(engine)
         self._status.forget()

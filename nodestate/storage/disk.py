@@ -7,6 +7,7 @@ file and what was tried.
 import asyncio
 import errno
 import fcntl
+import mmap
 import os
 import stat
 from collections.abc import Callable, Iterator
@@ -19,7 +20,7 @@ from typing import Final, TypeVar
 import structlog
 
 from nodestate.errors import JournalError, system_reason
-from nodestate.portable import forget_cached, started_pool, sync_all, sync_data
+from nodestate.portable import boot_id, forget_cached, started_pool, sync_all, sync_data
 from nodestate.ports import DiskFile
 from nodestate.storage.writer import WriterThread
 
@@ -160,6 +161,16 @@ class SystemDisk:
             descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         return SystemFile(path, descriptor, self._writer)
 
+    def map_file(self, name: str) -> "MappedSystemFile":
+        """Map a small file into memory."""
+        path = self._path_of(name)
+        with _as_journal_error("map", path), path.open("r+b") as file:
+            return MappedSystemFile(mmap.mmap(file.fileno(), 0))
+
+    def boot_id(self) -> bytes:
+        """Return the id of this boot of the machine."""
+        return boot_id()
+
     def stage_file(self, name: str) -> "StagedSystemFile":
         """Begin a file that gets its name when it is finished."""
         self._staged_count += 1
@@ -268,6 +279,19 @@ class SystemFile:
             file, content = note
             file.overwrite_start(content)
         self._has_failed = False
+
+
+class MappedSystemFile:
+    """A file in shared memory, which the system writes to the disk when it likes."""
+
+    def __init__(self, memory: mmap.mmap) -> None:
+        self._memory = memory
+
+    def write(self, content: bytes) -> None:
+        self._memory[:] = content
+
+    def close(self) -> None:
+        self._memory.close()
 
 
 class StagedSystemFile:

@@ -563,7 +563,7 @@ class Journal:
             disk, recovered, segment_bytes=segment_bytes, clock=clock, metrics=metrics
         )
         try:
-            if snapshot is not None and not journal._holds(snapshot):
+            if snapshot is not None and not journal.holds(snapshot):
                 journal.reset_to(snapshot)
                 journal._write_now()
         except BaseException:
@@ -617,6 +617,12 @@ class Journal:
         assert 0 <= offset <= len(self._entries), index
         return self._entries[offset - 1].term if offset else self._base.term
 
+    def holds(self, entry: LogBase) -> bool:
+        """Say whether this is the base or an entry of the log."""
+        if not self._base.index <= entry.index <= self.last_index():
+            return False
+        return self.term_at(entry.index) == entry.term
+
     def entries_from(self, index: int, bytes_max: int) -> tuple[Entry, ...]:
         """Return entries from `index` on: as many as fit, at least one if there is one.
 
@@ -669,7 +675,7 @@ class Journal:
         """
         self._check_usable()
         assert base.index >= self._base.index, (base, self._base)
-        if self._holds(base):
+        if self.holds(base):
             self._let_go_to(base.index)
             return
         self._base = base
@@ -813,12 +819,6 @@ class Journal:
         if not self._entries:
             return self._base
         return LogBase(self._entries[-1].index, self._entries[-1].term)
-
-    def _holds(self, entry: LogBase) -> bool:
-        """Say whether this is the base or an entry of the log."""
-        if not self._base.index <= entry.index <= self.last_index():
-            return False
-        return self.term_at(entry.index) == entry.term
 
     def _let_go_to(self, index: int) -> None:
         """Drop the entries up to `index`, which becomes the base."""

@@ -41,7 +41,9 @@ function App() {
   return html`
     <${Header} />
     <div role="alert"><${Notice} /></div>
-    <main class=${isCutOff() ? "stale" : ""}><${Content} key=${route.section} /></main>
+    <main class=${isCutOff() && session.phase !== "loading" ? "stale" : ""}>
+      <${Content} key=${route.section} />
+    </main>
     <${Toast} />
   `;
 }
@@ -85,6 +87,7 @@ function Header() {
 }
 
 function Notice() {
+  if (isCutOff() && session.phase === "loading") return null; // `Loading` says why
   if (isCutOff()) {
     const cause = session.problem || "no server answers";
     const text = `Not updated since ${clock(session.lostAt)}: ${cause}. The page keeps trying.`;
@@ -107,12 +110,22 @@ function Notice() {
   return null;
 }
 
+function Loading() {
+  if (!isCutOff()) return html`<${Blank} title="Reading the fleet…" />`;
+  return html`
+    <${Blank} title="The fleet cannot be shown yet">
+      <p>${session.problem || "No server answers"}.</p>
+      <p class="dim">This says nothing about the machines. The page keeps trying.</p>
+    <//>
+  `;
+}
+
 function Content() {
   const [error] = useErrorBoundary((caught) => reportError(caught));
   if (error) {
     return html`<${Blank} title="This view has failed"><p>${String(error)}</p><//>`;
   }
-  if (session.phase === "loading") return html`<${Blank} title="Reading the fleet…" />`;
+  if (session.phase === "loading") return html`<${Loading} />`;
   if (session.phase === "denied") return html`<${AccessView} />`;
   const section = SECTIONS.get(route.section);
   return section

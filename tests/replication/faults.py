@@ -131,6 +131,7 @@ FAULTS = {
     },
     "F19": {
         f"{_OTHERS}::test_what_is_committed_is_learnt_from_the_leader_alone": log.keep_the_commit_index,
+        "test_recovery::test_a_mark_does_not_commit_an_entry_of_another_term": log.believe_any_mark,
     },
     "F20": {
         f"{_OTHERS}::test_a_follower_a_little_behind_needs_no_snapshot": parts.keep_no_tail,

@@ -197,9 +197,14 @@ def keep_the_commit_index(patch):
     )
 
 
+def believe_any_mark(patch):
+    """Take a stored index for committed, whatever entry the log has there (F19)."""
+    patch.setattr(journals.Journal, "holds", lambda self, entry: True)
+
+
 def clear_a_log_that_is_longer(patch):
     """Throw the log away where it does not begin with the snapshot's end (F4)."""
-    patch.setattr(journals.Journal, "_holds", lambda self, entry: False)
+    patch.setattr(journals.Journal, "holds", lambda self, entry: False)
 
 
 def apply_twice_behind_the_unknown(patch):

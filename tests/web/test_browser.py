@@ -13,8 +13,10 @@ from cluster.report import to_page
 from cluster.verdicts import Wrong, held, violated
 from nodestate.client import SyncClient
 from nodestate.client.acl import TokenSpec
+from nodestate.storage.applied import APPLIED_FILE
 from nodestate.testing import running_cluster
 from nodestate.testing.processes import take_free_ports
+from tests.rpc.box import until
 from tests.rpc.scripted import scripted_agent
 
 pytestmark = [
@@ -205,6 +207,26 @@ def test_a_drain_is_previewed_and_followed_while_the_leader_dies(page):
         click(page, "link", "Servers")
         expect(headline(page)).to_have_text(re.compile(r"server\d does not answer"))
         expect(page.get_by_text("leads, term")).to_be_visible()
+
+
+def test_a_server_that_has_not_recovered_gives_its_reason_and_no_empty_fleet(page):
+    with running_cluster(3) as cluster:
+        cluster.add_node()
+        first, *others = cluster.processes
+        for process in cluster.processes:
+            process.kill()
+        (first.files.data_dir / APPLIED_FILE).unlink()
+        first.start()
+        with SyncClient(first.files.url) as client:
+            until(client.status.peers)
+
+        page.goto(first.files.url)
+        expect(headline(page)).to_have_text("The fleet cannot be shown yet")
+        expect(page.locator("main")).to_contain_text("has not caught up with a leader")
+        assert_accessible(page)
+
+        others[0].start()
+        expect(headline(page)).to_have_text("The one node is ready", timeout=20_000)
 
 
 def test_a_write_whose_answer_is_lost_is_done_once(server, page):

@@ -17,6 +17,7 @@ from nodestate.ports import DiskFile
 T = TypeVar("T")
 
 PAGE_BYTES: Final = 512
+MAPPED_VERSIONS_MAX: Final = 8
 
 
 async def _no_delay() -> None:
@@ -50,6 +51,7 @@ class MemoryDisk:
         self.sync_count = 0
         self.failure_count = 0
         self.power_cycle = 0
+        self._boot_count = 1
         self.staged_bytes = 0
         self._contents: dict[str, _Content] = {}
         # Each name's previous content, kept until its rename or removal is durable.
@@ -113,6 +115,14 @@ class MemoryDisk:
             raise JournalError(f"cannot open {name}: {os.strerror(errno.ENOENT)}")
         return MemoryFile(self, name, self._contents[name])
 
+    def map_file(self, name: str) -> "MappedMemoryFile":
+        """Open a file that is written without a sync."""
+        return MappedMemoryFile(self, self._contents[name])
+
+    def boot_id(self) -> bytes:
+        """Return an id that changes with each power cut."""
+        return self._boot_count.to_bytes(16, "big")
+
     def stage_file(self, name: str) -> "StagedMemoryFile":
         """Begin a file that gets its name only when it is finished."""
         return StagedMemoryFile(self, name)
@@ -148,6 +158,7 @@ class MemoryDisk:
     def crash(self, rng: random.Random) -> None:
         """Cut the power: any subset of the unsynced pages survives, in any version."""
         self.power_cycle += 1
+        self._boot_count += 1
         for name, replaced in sorted(self._replaced.items()):
             if rng.random() < 0.5:
                 self._contents.pop(name, None)
@@ -280,6 +291,26 @@ class MemoryFile:
         except JournalError:
             self._has_failed = True
             raise
+
+
+class MappedMemoryFile:
+    """A file of one page; a power cut leaves its synced content or a recent version."""
+
+    def __init__(self, disk: MemoryDisk, content: "_Content") -> None:
+        self._disk = disk
+        self._content = content
+        self._power_cycle = disk.power_cycle
+
+    def write(self, content: bytes) -> None:
+        """Write to memory, which works however the disk fails."""
+        if self._power_cycle == self._disk.power_cycle:
+            self._content.seen[:] = content
+            versions = self._content.unsynced.setdefault(0, [])
+            versions.append(content)
+            del versions[:-MAPPED_VERSIONS_MAX]
+
+    def close(self) -> None:
+        """Do nothing: memory needs no closing."""
 
 
 class StagedMemoryFile:

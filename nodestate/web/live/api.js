@@ -65,8 +65,10 @@ export async function request(path, query = {}, { headers, ...options } = {}) {
     throw new ApiError(0, "The server does not answer.");
   }
   if (response.ok) return response;
+  // The reason is read first: failing over aborts the requests to this server.
+  const reason = await response.text().catch(() => "");
   if (response.status === 503) failOver(asked);
-  throw new ApiError(response.status, (await response.text()).trim());
+  throw new ApiError(response.status, reason.trim());
 }
 
 /** Gives a request up when it takes too long, or the page moves to another server. */

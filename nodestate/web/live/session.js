@@ -18,6 +18,8 @@ const RETRY_MS_MIN = 200;
 const RETRY_MS_MAX = 3000;
 /** The stream has a heartbeat every 30 s. */
 const SILENCE_MS_MAX = 45_000;
+/** Long enough to try each of five servers once. */
+const PROBLEM_KEPT_MS = 5 * RETRY_MS_MAX;
 const REFRESH_MS = 30_000;
 const PAST_ENTRIES_MAX = 5000;
 const PAST_SILENCE_MS = 500;
@@ -56,6 +58,7 @@ let index = null;
 let running = new AbortController();
 let replay = new AbortController();
 let jobsTimer = 0;
+let problemAt = 0;
 
 export function startSession() {
   document.addEventListener("visibilitychange", restart);
@@ -96,8 +99,11 @@ async function run(signal) {
     } catch (error) {
       if (signal.aborted) return;
       if (error.status === 403) return forget("denied");
+      // Of the servers that are tried in turn, one that gives a reason is worth quoting.
+      const problem = error.status ? error.message : "";
+      if (problem) problemAt = Date.now();
+      if (problem || Date.now() - problemAt > PROBLEM_KEPT_MS) session.problem = problem;
       session.lostAt ||= Date.now();
-      session.problem = error.status ? error.message : "";
       redrawSoon();
     }
     const lostMs = session.lostAt && Date.now() - session.lostAt;

@@ -4,6 +4,7 @@ import { html, useMemo, useState } from "../html.js";
 import { currentOrigin } from "../live/api.js";
 import { fleet, GROUPINGS, nodeMatches, shareUsed, unplacedCount } from "../live/fleet.js";
 import { past, statesAt } from "../live/history.js";
+import { isLeaderless } from "../live/servers.js";
 import { may } from "../live/session.js";
 import { groupNodes } from "../map/layout.js";
 import { FleetMap } from "../map/map.js";
@@ -38,6 +39,11 @@ export function FleetView() {
 }
 
 function FirstNode() {
+  if (isLeaderless()) {
+    return html`
+      <${Blank} title="This server knows of no machine, and has no leader to ask" />
+    `;
+  }
   return html`
     <${Blank} title="The cluster runs. No machine has joined yet.">
       <p>Run this on a machine, and it appears here:</p>

@@ -1,0 +1,96 @@
+"""The file `applied`: the last entry that this server may have shown to a client.
+
+After a restart the server must not answer from an older state. The mark is written before
+new state can be read, into a page that is mapped into memory: that takes no system call and
+no sync. Such a page survives the death of the process, but not that of the machine. So the
+mark names the boot of the machine in which it was written, and is exact only in that boot,
+or if the server synced it when it stopped.
+
+A sync would not help against a power cut: a server whose disk hangs goes on applying what
+the others commit.
+"""
+
+import struct
+import zlib
+from typing import Final, NamedTuple
+
+import structlog
+
+from nodestate.errors import JournalError
+from nodestate.ports import Disk, MappedFile
+
+log = structlog.get_logger(__name__)
+
+APPLIED_FILE: Final = "applied"
+_MARK: Final = struct.Struct("<16sQQ")
+"""Boot id, index and term. A checksum of them and of the incarnation follows."""
+_CHECKSUM: Final = struct.Struct("<I")
+_SYNCED: Final = bytes(16)
+"""In place of the boot id: the server has stopped, and the mark is on disk."""
+
+
+class AppliedMark(NamedTuple):
+    """A committed entry that was applied here; if `is_exact`, no later one was shown."""
+
+    at_index: int
+    term: int
+    is_exact: bool
+
+
+class AppliedFile:
+    """One start's use of the file; `found` is the mark that earlier starts left, if any."""
+
+    def __init__(self, disk: Disk, incarnation: str) -> None:
+        self._disk = disk
+        self._boot_id = disk.boot_id()
+        # A file that is left over from another data directory fails its checksum.
+        self._seed = zlib.crc32(incarnation.encode())
+        content = disk.read_file(APPLIED_FILE) or b""
+        self.found = found = self._decode(content)
+        self._exact: tuple[int, int] | None = None
+        blank = bytes(_MARK.size + _CHECKSUM.size)
+        wanted = blank if found is None else content
+        if found is not None and found.is_exact:
+            # From here on a power cut must not leave a mark that says it was synced.
+            self._exact = found.at_index, found.term
+            wanted = self._encode(self._boot_id, *self._exact)
+        if wanted != content:
+            disk.replace_file(APPLIED_FILE, wanted)
+        self._mapped: MappedFile | None = None
+        try:
+            self._mapped = disk.map_file(APPLIED_FILE)
+        except JournalError as error:
+            # Not every file system can map files. Then only `close` leaves a mark.
+            log.warning("applied index is kept only at a shutdown", error=str(error))
+            disk.replace_file(APPLIED_FILE, blank)
+
+    def record(self, index: int, term: int) -> None:
+        """Mark an entry; no state after a later one may ever have been shown."""
+        self._exact = index, term
+        if self._mapped is not None:
+            self._mapped.write(self._encode(self._boot_id, index, term))
+
+    def close(self) -> None:
+        """Make the mark durable; no later state may be shown from here on."""
+        if self._mapped is not None:
+            self._mapped.close()
+            self._mapped = None
+        if self._exact is None:
+            return
+        try:
+            self._disk.replace_file(APPLIED_FILE, self._encode(_SYNCED, *self._exact))
+        except JournalError as error:
+            # The mark stays as the death of the process would have left it.
+            log.warning("applied index not synced", error=str(error))
+
+    def _encode(self, boot_id: bytes, index: int, term: int) -> bytes:
+        mark = _MARK.pack(boot_id, index, term)
+        return mark + _CHECKSUM.pack(zlib.crc32(mark, self._seed))
+
+    def _decode(self, content: bytes) -> AppliedMark | None:
+        if len(content) != _MARK.size + _CHECKSUM.size:
+            return None
+        boot_id, index, term = _MARK.unpack_from(content)
+        if content != self._encode(boot_id, index, term):
+            return None
+        return AppliedMark(index, term, is_exact=boot_id in (self._boot_id, _SYNCED))

@@ -1,0 +1,122 @@
+"""Until a server is back at the index that it had served, no read tells of its state."""
+
+import asyncio
+
+import pytest
+
+from nodestate.api.route import READS
+from nodestate.calls.problems import NOT_RECOVERED
+from nodestate.ports import Recovery
+from tests.api.conftest import OTHER_ID
+from tests.api.everything import (
+    MANAGER,
+    ROUTE,
+    QuietAgents,
+    acl_requests,
+    fill,
+    requests,
+)
+
+NOT_OF_THE_STATE = {
+    "agent.health",
+    "agent.members",
+    "agent.monitor",
+    "agent.self",
+    "agent.servers",
+    "metrics",
+    "metrics.servers",
+    "openapi",
+    "operator.raft_configuration",
+    "regions",
+    "status.leader",
+    "status.peers",
+}
+"""Routes that tell of the server itself, which an operator needs most at that time."""
+
+
+def restart_alone(api, stage=Recovery.BEHIND_MARK):
+    api.replica.recovery_stage = stage
+    api.replica.caught_up = False
+    api.leadership.lose(None)
+
+
+@pytest.mark.parametrize("stage", NOT_RECOVERED)
+@pytest.mark.parametrize("query", ["stale", "stale&index=1&wait=1m"])
+async def test_a_stale_read_is_refused_at_once_with_the_reason(api, stage, query):
+    restart_alone(api, stage)
+
+    answer = await api.get(f"/v1/nodes?{query}")
+
+    assert (answer.status, answer.text) == (503, NOT_RECOVERED[stage].text)
+    assert answer.headers["retry-after"] == "1"
+    assert "x-nomad-index" not in answer.headers
+
+
+async def test_no_route_answers_a_stale_read_from_the_state(api):
+    api.services.agents = QuietAgents()
+    await fill(api)
+    reads = [one for one in requests(api) if ROUTE[one.name].methods is READS]
+    restart_alone(api)
+
+    answered = set()
+    for asked in reads:
+        asking = asyncio.create_task(api.get(asked.path({"stale": "true"})))
+        while not asking.done():
+            await api.pass_time(asking, 1)
+        if asking.result().status != 503:
+            answered.add(asked.name)
+
+    assert answered == NOT_OF_THE_STATE
+
+
+async def test_a_stale_read_waits_while_a_leader_brings_the_server_back(api):
+    api.replica.recovery_stage = Recovery.NO_MARK
+    timer_count = api.clock.timer_count()
+    reading = asyncio.create_task(api.get("/v1/nodes?stale"))
+    await api.until(lambda: api.clock.timer_count() > timer_count)
+    assert not reading.done()
+
+    api.replica.recovery_stage = Recovery.DONE
+    await api.pass_time(reading, 0.1)
+
+    assert (await reading).status == 200
+
+
+async def test_no_route_about_acls_answers_a_stale_read(acl_api):
+    asked = await acl_requests(acl_api)
+    paths = [
+        one.path({"stale": "true"})
+        for one in asked
+        if ROUTE[one.name].methods is READS and one.name not in NOT_OF_THE_STATE
+    ]
+    restart_alone(acl_api)
+
+    for path in paths:
+        asking = asyncio.create_task(acl_api.get(path, {"X-Nomad-Token": MANAGER}))
+        while not asking.done():
+            await acl_api.pass_time(asking, 1)
+        assert asking.result().status == 503, path
+
+
+@pytest.mark.parametrize("query", ["", "?stale"])
+async def test_a_token_that_the_server_may_lack_is_not_called_unknown(acl_api, query):
+    restart_alone(acl_api)
+
+    answer = await acl_api.ask(
+        "GET", f"/v1/nodes{query}", None, {"X-Nomad-Token": OTHER_ID}
+    )
+
+    assert answer.status == 503
+
+
+@pytest.mark.parametrize(
+    ("stage", "status"),
+    [(Recovery.POWER_LOST, 200), (Recovery.BEHIND_MARK, 503), (Recovery.NO_MARK, 503)],
+)
+async def test_only_after_a_power_cut_a_snapshot_is_saved_as_a_last_resort(
+    api, stage, status
+):
+    restart_alone(api, stage)
+    api.services.admin._check = lambda _: None  # the real one needs no leader either
+
+    assert (await api.get("/v1/operator/snapshot?stale")).status == status
