@@ -16,7 +16,7 @@ SERVERS: Final = 3
 
 
 class Patches(ExitStack):
-    """Replacements that last until it is closed."""
+    """Patches that are undone when this stack is closed."""
 
     def put(self, owner: Any, name: Any, new: object) -> None:
         """Replace an attribute of a class or module, or an entry of a table."""
@@ -45,8 +45,8 @@ Break = Callable[[Patches], None]
 class Flaw(NamedTuple):
     """One rule that is switched off; `meaning` says what is done instead.
 
-    Drawn scenarios with these `kinds` of faults show that `violated` is broken, one out of
-    `seeds` at least. Chance does not find those without seeds: schedules written by hand do.
+    Of `seeds` random scenarios with these `kinds` of faults, at least one breaks the promise
+    `violated`. A flaw with no seeds needs a directed scenario or a hand-written schedule.
     """
 
     name: str
@@ -58,7 +58,7 @@ class Flaw(NamedTuple):
 
 
 FLAWS: Final[dict[str, Flaw]] = {}
-"""All of them by name; filled by the modules of this package."""
+"""All flaws by name; filled by the modules of this package."""
 
 
 def flaw(
@@ -90,7 +90,7 @@ def instead_of(owner: Any, name: Any) -> Callable[[Callable[..., Any]], Break]:
 
 @contextmanager
 def broken(name: str) -> Iterator[None]:
-    """Have that flaw in everything that is simulated meanwhile."""
+    """Apply a flaw for the duration of the `with` statement."""
     with Patches() as patch:
         FLAWS[name].break_it(patch)
         yield
@@ -103,7 +103,7 @@ def play_broken(name: str, scenario: Scenario) -> Played:
 
 
 def is_shown(name: str, scenario: Scenario) -> bool:
-    """Say whether a scenario brings the flaw to light."""
+    """Say whether a scenario exposes the flaw."""
     promises = {one.promise for one in play_broken(name, scenario).violations}
     return FLAWS[name].violated in promises
 
@@ -111,7 +111,7 @@ def is_shown(name: str, scenario: Scenario) -> bool:
 def find(
     name: str, first_seed: int = 1, *, seeds: int | None = None
 ) -> Scenario | None:
-    """Return the first drawn scenario that brings a flaw to light."""
+    """Return the first random scenario that exposes a flaw."""
     known = FLAWS[name]
     for seed in range(first_seed, first_seed + (seeds or known.seeds)):
         scenario = draw_scenario(seed, SERVERS, known.kinds)

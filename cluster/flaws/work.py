@@ -52,7 +52,7 @@ def opens_nodes_that_drain(
 @flaw(SOME_ORDER, "all", 100)
 @instead_of(nodes, "_registered_again")
 def opens_nodes_that_register_again(real: Any, known: Any, sent: Any, when: Any) -> Any:
-    """An agent that starts again undoes what an operator had closed."""
+    """A node that registers again becomes eligible, whatever an operator had set."""
     node = real(known, sent, when)
     return replace(node, scheduling_eligibility=ELIGIBLE)
 
@@ -62,7 +62,7 @@ def opens_nodes_that_register_again(real: Any, known: Any, sent: Any, when: Any)
 def leaves_nodes_closed_behind_a_drain(
     real: Any, state: State, command: SetDrain, index: int
 ) -> Any:
-    """A drain is taken back, and the node stays closed though it was to be opened."""
+    """Cancelling a drain leaves the node ineligible, despite `MarkEligible`."""
     return real(state, replace(command, mark_eligible=False), index)
 
 
@@ -89,7 +89,7 @@ def misses_nobody(patch: Patches) -> None:
 def closes_nodes_that_are_missed(
     real: Any, state: State, command: MissHeartbeats, index: int
 ) -> Any:
-    """A heartbeat that is missed closes the node, which nobody opens again."""
+    """A missed heartbeat also makes the node ineligible, for good."""
     return [
         replace(event, node=replace(event.node, scheduling_eligibility=INELIGIBLE))
         if hasattr(event, "node")
@@ -106,7 +106,7 @@ def closes_nodes_that_are_missed(
 def reads_the_clock_while_it_applies(
     real: Any, state: Any, index: int, command: Any, request: Any = None
 ) -> Any:
-    """What an entry leads to depends on when a server gets to it."""
+    """The result of an entry depends on the time at which a server applies it."""
     now_ns = round(asyncio.get_running_loop().time() * 1e9)
     at_ns = command.at_ns + now_ns
     return real(state, index, replace(command, at_ns=at_ns), request)
@@ -123,20 +123,20 @@ def trusts_its_own_clock(patch: Patches) -> None:
 
 @flaw(PACING, WORK, 40)
 def drains_without_pacing(patch: Patches) -> None:
-    """A group lets go whatever is on a node that drains."""
+    """A drain migrates all of a group's allocations at once, ignoring `max_parallel`."""
     for module in (fsm_allocations, drains):
         patch.put(module, "movable", lambda *arguments: arguments[-1])
 
 
 @flaw(PACING, WORK, 0)
 def forces_by_a_deadline_that_was_put_off(patch: Patches) -> None:
-    """Marks of a forced drain hold though it was given more time meanwhile."""
+    """A drain is forced at its old deadline, although the deadline was extended."""
     patch.put(fsm_allocations, "is_forced", lambda *_: True)
 
 
 @flaw(DRAINS, WORK, 40)
 def ends_drains_before_agents_report(patch: Patches) -> None:
-    """A drain is complete when everything has been told to stop."""
+    """A drain completes once its allocations are told to stop, before they have stopped."""
 
     def mutant(allocation: Any) -> bool:
         return not allocation.job_type.is_daemon and not allocation.is_terminal
@@ -146,7 +146,7 @@ def ends_drains_before_agents_report(patch: Patches) -> None:
 
 @flaw(REST, WORK, 40)
 def forgets_drains_of_earlier_leaders(patch: Patches) -> None:
-    """A leader looks after drains that began in its own term."""
+    """A leader ignores drains that began before its term."""
     begin = Drainer.__init__
     known: dict[int, frozenset[Any]] = {}
 
@@ -168,7 +168,7 @@ def forgets_drains_of_earlier_leaders(patch: Patches) -> None:
 @flaw(ONCE, WORK, 0)
 @instead_of(plans, "decide_apply_plan")
 def carries_out_old_plans(real: Any, state: Any, command: Any, index: int) -> Any:
-    """A plan counts though its evaluation has been planned for since."""
+    """A plan is applied although its evaluation has changed since."""
     evaluation = state.evaluations.get(command.plan.eval_id)
     if evaluation is not None:
         plan = replace(command.plan, eval_modify_index=evaluation.modify_index)
@@ -178,13 +178,13 @@ def carries_out_old_plans(real: Any, state: Any, command: Any, index: int) -> An
 
 @flaw(PLACEMENT, WORK, 50)
 def places_on_any_node(patch: Patches) -> None:
-    """Whether a node may take what a plan has for it is not asked when it is applied."""
+    """Applying a plan does not check that its nodes can take the allocations."""
     patch.put(plans._Check, "_shortcoming", lambda *_: "")
 
 
 @flaw(ONCE, WORK, 50)
 def looks_at_one_job_twice_at_a_time(patch: Patches) -> None:
-    """Evaluations of one job are given out without waiting for each other."""
+    """Several evaluations of one job are scheduled at the same time."""
 
     def mutant(self: Any, evaluation: Any) -> None:
         self._make_ready(str(evaluation.type), evaluation)
@@ -194,19 +194,19 @@ def looks_at_one_job_twice_at_a_time(patch: Patches) -> None:
 
 @flaw(REST, WORK, 50)
 def never_looks_for_room_again(patch: Patches) -> None:
-    """Evaluations that wait for room wait for ever."""
+    """Blocked evaluations are never unblocked."""
     patch.put(BlockedEvaluations, "unblock", lambda *_: [])
 
 
 @flaw(REST, WORK, 50)
 def never_misses_a_heartbeat(patch: Patches) -> None:
-    """Nobody is marked down."""
+    """No node is ever marked down."""
     patch.put(Heartbeats, "_take_batch", lambda *_: [])
 
 
 @flaw(BEATS, WORK, 50)
 def expects_everybody_at_once_after_an_election(patch: Patches) -> None:
-    """A new leader gives no time to nodes that have last spoken to another."""
+    """A new leader gives nodes no grace period for their first heartbeat."""
     patch.put(Heartbeats, "_fresh_period_s", lambda _: 0.0)
 
 
@@ -215,10 +215,10 @@ def expects_everybody_at_once_after_an_election(patch: Patches) -> None:
 def misses_heartbeats_by_the_wall_clock(
     real: Any, self: Any, term: Any, metrics: Any
 ) -> None:
-    """A node's time is over when the wall clock says so, which may go back.
+    """Heartbeat deadlines go by the wall clock, which may jump back.
 
-    Where it goes forward nobody is marked down: that looks as if the server had stood
-    still, and every node has a fresh period.
+    A jump forward marks no node down: it looks like a pause of the server, after which
+    every node gets a grace period.
     """
     real(self, dataclasses.replace(term, clock=WallClock(term.clock)), metrics)
 
@@ -226,14 +226,14 @@ def misses_heartbeats_by_the_wall_clock(
 @flaw(QUIET, WORK, 20)
 def writes_every_heartbeat(patch: Patches) -> None:
     """A heartbeat is an entry of the log, though it changes nothing."""
-    # Nothing is answered at once, and so all of them are proposed.
+    # No heartbeat is answered from memory, so every one is proposed.
     patch.put(Heartbeats, "renew", lambda *_: None)
 
 
 @flaw(REST, WORK, 0)
 @instead_of(StateLoader, "finish")
 def forgets_who_drains_in_a_snapshot(real: Any, self: Any) -> Any:
-    """A state out of a snapshot does not know which nodes drain."""
+    """A state loaded from a snapshot lacks the index of draining nodes."""
     state = real(self)
     state.draining_keys.clear()
     return state
@@ -244,7 +244,7 @@ def forgets_who_drains_in_a_snapshot(real: Any, self: Any) -> Any:
 
 @flaw(ROLLOUTS, WORK, 60)
 def updates_without_counting_what_is_down(patch: Patches) -> None:
-    """An update replaces `max_parallel` at each look, though others are still starting."""
+    """An update replaces `max_parallel` per evaluation, though others are still starting."""
     patch.put(Rollout, "_to_replace", lambda _, limit, __, old: old[: max(1, limit)])
     patch.put(plans, "over_budget", lambda *_: [])
 

@@ -47,7 +47,7 @@ class Formation(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag=1):
-    """What a server that dials says first.
+    """The first message of a server that dials.
 
     `address` is where its peers reach it, and `called_id` whom it wants to speak to.
     `members_index` is the entry from which it knows its addresses; `has_moved` says that
@@ -81,18 +81,15 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True, tag=2):
 
 
 class HelloRefusal(msgspec.Struct, frozen=True, array_like=True, tag=3):
-    """The answer of one that does not."""
+    """The answer of a server that refuses the connection."""
 
     reason: Reason
 
 
 class RequestVote(msgspec.Struct, frozen=True, array_like=True, tag=10, gc=False):
-    """Ask for a vote, or, before that, whether one would be given.
+    """Ask for a vote or a pre-vote.
 
     `incarnation` is the candidate's, "" from a release that does not say so.
-
-    `is_commit_only` marks a message that is sent just to move the commit index. A follower
-    whose log matches need not answer it.
     """
 
     term: Natural
@@ -118,6 +115,9 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=Fal
     `heard_sequence` is the latest message that this follower has answered: so it can tell
     when this one was sent at the earliest. It is 0 while the leader is not sure that it
     still leads, and `None` from a release that does not say so.
+
+    `is_commit_only` marks a message that is sent just to move the commit index. A follower
+    whose log matches need not answer it.
     """
 
     term: Natural
@@ -131,7 +131,7 @@ class AppendEntries(msgspec.Struct, frozen=True, array_like=True, tag=12, gc=Fal
 
 
 class AppendReply(msgspec.Struct, frozen=True, array_like=True, tag=13, gc=False):
-    """What the follower has, durably; or where its log differs."""
+    """The follower's last durable matching index, or where its log differs."""
 
     term: Natural
     sequence: Natural
@@ -149,7 +149,7 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True, tag=14, gc=False):
 
 
 class ProposalReply(msgspec.Struct, frozen=True, array_like=True, tag=15, gc=False):
-    """Where the leader put it in its log; a reason if it did not."""
+    """Where the leader appended a proposal, or the reason why it did not."""
 
     proposal_id: Natural
     index: Natural
@@ -158,7 +158,7 @@ class ProposalReply(msgspec.Struct, frozen=True, array_like=True, tag=15, gc=Fal
 
 
 class PeerRequest(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False):
-    """Something that only the leader can answer; `kind` says which part of it."""
+    """A request that never enters the log; `kind` selects the handler."""
 
     request_id: Natural
     body: bytes
@@ -166,7 +166,7 @@ class PeerRequest(msgspec.Struct, frozen=True, array_like=True, tag=16, gc=False
 
 
 class PeerReply(msgspec.Struct, frozen=True, array_like=True, tag=17, gc=False):
-    """The answer; a reason if there is none."""
+    """The reply to a `PeerRequest`, or the reason why it was refused."""
 
     request_id: Natural
     body: bytes
@@ -209,14 +209,14 @@ class TimeoutNow(msgspec.Struct, frozen=True, array_like=True, tag=20, gc=False)
 
 
 class StateDigest(msgspec.Struct, frozen=True, array_like=True, tag=21, gc=False):
-    """What a server's tables are like after entry `index`, by name."""
+    """The digests of a server's tables after entry `index`, by table name."""
 
     index: Natural
     digests: Digests
 
 
 class DigestVerdict(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
-    """What a majority's tables are like after entry `index`; empty if none agrees."""
+    """The majority's digests after entry `index`; empty if no majority agrees."""
 
     index: Natural
     digests: Digests

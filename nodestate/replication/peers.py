@@ -1,8 +1,8 @@
 """The peers of a server: who they are by the log, where they are, and who may be one.
 
 A member has one address: the one in the log. A server that starts with another one in its
-settings has moved. It says so to every member that it reaches; those go by its word until
-the leader has written the new address into the log.
+settings has moved. It announces that to every member that it reaches, and they dial it there
+until the leader has written the new address into the log.
 
 Settings that list other servers are read the same way: an address that has changed since
 the last start is newer than the log, and any other is only where a cluster begins.
@@ -328,8 +328,8 @@ class Peers:
     def _is_replaced(self, hello: Hello) -> bool:
         """Say whether another machine has taken the place of the one that dials.
 
-        Who answers at the member's address is the member. If nobody does, it is the one in
-        the log; but a server whose log is newer than the one here knows better.
+        The member's incarnation is the one that answers at its address, or else the one in the
+        log. A caller whose configuration is newer than the one here is not judged.
         """
         engine = self._engine
         if engine is None or hello.members_index > engine.configuration_index():
@@ -374,7 +374,7 @@ class Peers:
             return False
         member = engine.configuration().member(peer_id)
         if member is None:
-            # One that is being removed has still to hear of it.
+            # A server that is being removed is a follower until that is committed.
             return engine.follower(peer_id) is not None
         return member.incarnation == self._callers.get(peer_id)
 
@@ -423,7 +423,7 @@ class Peers:
                 self._transport.remove_peer(peer_id)
 
     def _is_certainly_no_member(self, server_id: str) -> bool:
-        """Say so only while in contact with a leader, since the local log may lag."""
+        """Say whether a server is no member; never without a leader, as the log may lag."""
         engine = self._engine
         if engine is None or engine.configuration().member(server_id) is not None:
             return False
@@ -497,7 +497,7 @@ class Peers:
             try:
                 places[server.server_id] = split_address(server.peer_address)
             except ValueError as error:
-                # In the log by a release that took it: no reason to end.
+                # An earlier release let this address into the log; that must not stop us.
                 self._logger.warning(
                     "member cannot be dialled",
                     member=server.server_id,
@@ -509,8 +509,8 @@ class Peers:
     def _compare_settings(self, engine: Engine, formation: Formation) -> None:
         """Find out which addresses in the settings are newer than the log.
 
-        Those that have changed since this server last took part. Others may be long
-        outdated, or where a server only listens.
+        They are the addresses that have changed since this server last took part. Others
+        may be long outdated, or be addresses at which a server only listens.
         """
         before = {one[0]: ServerAddress(*one) for one in formation.addresses}
         content = self._disk.read_file(SETTINGS_FILE)
