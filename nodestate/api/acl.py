@@ -28,6 +28,7 @@ from nodestate.api.call import (
     filter_of,
     index_line,
     list_by_name,
+    no_effect,
     read_headers,
     read_list,
     select_page,
@@ -35,7 +36,6 @@ from nodestate.api.call import (
     written,
 )
 from nodestate.api.replies import Reply
-from nodestate.api.request import decode_body
 from nodestate.api.route import (
     DELETES,
     NOTHING,
@@ -223,6 +223,8 @@ async def read_own_token(call: HttpCall) -> Reply:
     """Answer `GET /v1/acl/token/self`, also without a token, and without ACLs."""
     options = call.read_options()
     await wait_until_fresh(call, options)
+    if options.index:
+        call.warn(no_effect("parameter", "index"))
     services = call.services
     token = call.identity().token
     state = services.view.state()
@@ -331,6 +333,8 @@ def _token_write(call: HttpCall, sent: TokenSent, now_ns: int) -> TokenWrite:
         create_time=Timestamp(now_ns),
     )
     if not sent.accessor_id:
+        if sent.secret_id:
+            call.warn(f"{no_effect('field', 'SecretID')} without AccessorID")
         secret = Secret(call.services.ids.new_id())
         accessor_id = call.services.ids.new_id()
         return TokenWrite(_new_token(call, token, accessor_id, sent, ttl_ns), secret)
@@ -438,7 +442,7 @@ async def _chosen_secret(call: HttpCall) -> str:
     if not body.strip():
         return ""
     try:
-        sent = decode_body(body, BootstrapSent)
+        sent = call.parsed(body, BootstrapSent)
     except RequestError as error:
         raise RequestError(f"failed to decode request body: {error}") from None
     if not sent.bootstrap_secret:
@@ -518,6 +522,8 @@ async def read_policy(call: HttpCall) -> Reply:
     options = await _begin_read(call)
     name, services = call.id_text, call.services
     if name == SELF:
+        if options.index:
+            call.warn(no_effect("parameter", "index"))
         state = services.view.state()
         identity = call.identity()
         token = None if identity.token.is_management else token_now(state, identity)

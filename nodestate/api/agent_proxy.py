@@ -29,7 +29,7 @@ from nodestate.api.replies import (
     Reply,
     UpgradeReply,
 )
-from nodestate.api.request import decode_body, read_word_flag
+from nodestate.api.request import read_word_flag
 from nodestate.api.route import (
     NEVER,
     READING,
@@ -186,7 +186,7 @@ def _key(text: str) -> NodeKey:
 
 async def _optional_body(call: HttpCall, kind: type[T]) -> T:
     body = await call.body()
-    return decode_body(body, kind) if body.strip() else kind()
+    return call.parsed(body, kind) if body.strip() else kind()
 
 
 def _check_as_write(call: HttpCall) -> None:

@@ -4,7 +4,6 @@ from typing import Final
 
 from nodestate.api.call import HttpCall, index_line
 from nodestate.api.replies import Reply
-from nodestate.api.request import decode_body
 from nodestate.api.route import WRITES, Route, write_of
 from nodestate.calls import agents as agent_calls
 from nodestate.calls.audit import Audit
@@ -27,7 +26,7 @@ async def register_nodes(call: HttpCall) -> Reply:
     """Answer `PUT /v1/nodes`: one node, or many of which each is judged on its own."""
     config = call.services.config
     body = await call.body_within("batch_body_bytes_max", config.batch_body_bytes_max)
-    sent = decode_body(body, RegistrationSent)
+    sent = call.parsed(body, RegistrationSent)
     if sent.nodes is None and len(body) > config.body_bytes_max:
         raise too_large(
             "the length of the body in bytes", "body_bytes_max", config.body_bytes_max

@@ -4,6 +4,7 @@ A read waits until the replica is fresh enough, blocks until its index is past t
 for, and then checks the caller's permission again.
 """
 
+import json
 from collections.abc import Callable, Hashable, Sequence
 from hmac import compare_digest
 from typing import Any, Final, TypeVar
@@ -39,12 +40,18 @@ from nodestate.api.shapes import (
 )
 from nodestate.api.view import Sees, View
 from nodestate.calls.caller import Backend, Caller, Dependencies
+from nodestate.calls.decoding import (
+    KEY_CHARACTERS_MAX,
+    fit,
+    unused_keys,
+)
 from nodestate.calls.options import (
     ALL_NAMESPACES,
     NO_QUERY,
     STALE_READ,
     Query,
     ReadOptions,
+    parse_boolean,
 )
 from nodestate.calls.permissions import Need
 from nodestate.calls.problems import Problem, ProblemError
@@ -124,7 +131,7 @@ class Services(Backend):
 class HttpCall(Caller):
     """One HTTP request."""
 
-    __slots__ = ("_content", "_is_plain", "_key", "request")
+    __slots__ = ("_content", "_is_plain", "_key", "request", "warnings")
     services: Services  # type: ignore[mutable-override]  # set once, to this kind
 
     def __init__(
@@ -141,6 +148,8 @@ class HttpCall(Caller):
         self._is_plain = not query_text or query_text in STALE_QUERIES
         self._content = b""
         self._key = ""
+        self.warnings: tuple[str, ...] = ()
+        """The parts of the request that have no effect; see `ignored`."""
 
     # What was asked
 
@@ -195,7 +204,29 @@ class HttpCall(Caller):
         self._content = await api_request.read_body(
             self.request, setting="body_bytes_max", limit=limit
         )
-        return api_request.decode_body(self._content, kind)
+        return self.parsed(self._content, kind)
+
+    def parsed(self, body: bytes, kind: type[T]) -> T:
+        """Decode a body that was read already, and warn of keys that the struct lacks."""
+        value = api_request.parse_body(body)
+        sent = fit(value, kind)
+        for path in unused_keys(value, kind):
+            self.warn(no_effect("field", path))
+        return sent
+
+    def has_used_body(self) -> bool:
+        return bool(self._content)
+
+    def lenient_flag(self, name: str) -> bool:
+        """Return a flag that releases ignored: a wrong value is a warning, not an error."""
+        value = parse_boolean(self.query.get(name, "") or "false")
+        if value is None:
+            self.warn(f"{no_effect('parameter', name)} unless it is true or false")
+        return bool(value)
+
+    def warn(self, text: str) -> None:
+        """Add a warning to the answer; `text` is one line of ASCII, and quotes no value."""
+        self.warnings += (text,)
 
     # Who asks
 
@@ -327,6 +358,11 @@ class HttpCall(Caller):
         if self.query and self.is_pretty():
             body = Body(prettify(body.plain))
         return Reply(status, JSON_TYPE + headers, body)
+
+
+def no_effect(noun: str, name: str) -> str:
+    """Return the warning about a parameter or a field that is ignored."""
+    return f"{noun} {json.dumps(name[:KEY_CHARACTERS_MAX])} has no effect here"
 
 
 def index_line(index: int) -> bytes:

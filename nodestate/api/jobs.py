@@ -22,6 +22,7 @@ from nodestate.api.call import (
     filter_of,
     index_line,
     list_body,
+    no_effect,
     read,
     read_list,
     select_page,
@@ -31,7 +32,6 @@ from nodestate.api.lists import encode_parts
 from nodestate.api.namespaces import creation_warning
 from nodestate.api.problems import no_such_path
 from nodestate.api.replies import JSON_TYPE, Reply
-from nodestate.api.request import decode_body
 from nodestate.api.route import (
     DELETES,
     INDEX,
@@ -90,7 +90,7 @@ from nodestate.fsm.keys import (
 )
 from nodestate.fsm.namespaces import has_namespace, namespace_fault
 from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS, JOBS, State
-from nodestate.jobspec.submission import Submission, read_submission
+from nodestate.jobspec.submission import Submission, read_submission, warnings_text
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import (
     DeregisterJob,
@@ -129,6 +129,7 @@ from nodestate.wire.work import (
     JobWritten,
     PlanAnnotations,
     PlanSent,
+    ValidationSent,
 )
 
 FIRST_INDEX: Final = 1
@@ -415,6 +416,8 @@ async def register_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/jobs` and `PUT /v1/job/:id`."""
     _refuse_unsupported_action(call.id_text)
     sent = await call.decoded(JobSent)
+    if sent.job_modify_index and not sent.enforce_index:
+        call.warn(f"{no_effect('field', 'JobModifyIndex')} without EnforceIndex")
     await call.prepare_write()
     submission = await submitted_job(call, sent.job, REGISTER_JOB, OTHER_JOB)
     job = submission.job
@@ -492,6 +495,13 @@ async def _job_in_namespace(
         has_acls=call.services.config.acl_enabled,
     )
     job = submission.job
+    for key, token in (
+        ("ConsulToken", job.consul_token),
+        ("VaultToken", job.vault_token),
+    ):
+        if token:
+            call.warn(no_effect("field", f"Job.{key}"))
+    submission = submission.with_warning(*call.warnings)
     if call.query.get("namespace", ""):
         return submission._replace(job=replace(job, namespace=namespace))
     request.check_namespace(job.namespace)
@@ -531,7 +541,7 @@ def _check_volumes(call: HttpCall, job: Job) -> None:
 
 async def validate_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/validate/job`; an invalid job still gets a 200."""
-    sent = await call.decoded(JobSent)
+    sent = await call.decoded(ValidationSent)
     request.check_region(call.query, call.services.config)
     submission = await _job_in_namespace(call, sent.job, READ_JOB)
     state = call.services.view.state()
@@ -588,7 +598,7 @@ async def evaluate_job(call: HttpCall) -> Reply:
     sent = EvaluationSent(job_id=call.id_text)
     body = await call.body()
     if body:
-        sent = decode_body(body, EvaluationSent)
+        sent = call.parsed(body, EvaluationSent)
         if not sent.job_id:
             raise RequestError(NO_EVALUATION_JOB)
         if sent.job_id != call.id_text:
@@ -602,7 +612,7 @@ async def evaluate_job(call: HttpCall) -> Reply:
         seed=services.ids.new_seed(),
     )
     accepted = await call.propose(command)
-    written = describe_job_write(accepted, warnings="")
+    written = describe_job_write(accepted, warnings=warnings_text(call.warnings))
     return call.json(written, headers=index_line(accepted.index))
 
 
@@ -639,7 +649,7 @@ async def revert_job(call: HttpCall) -> Reply:
         seed=services.ids.new_seed(),
     )
     accepted = await call.propose(command)
-    written = describe_job_write(accepted, warnings="")
+    written = describe_job_write(accepted, warnings=warnings_text(call.warnings))
     return call.json(written, headers=index_line(accepted.index))
 
 
@@ -782,7 +792,7 @@ ROUTES: Final = (
         Operation(
             summary="Validate a job",
             parameters=(*WRITING, NAMESPACE),
-            body=JobSent,
+            body=ValidationSent,
             answer=JobValidated,
             errors=WITH_BODY,
         ),

@@ -14,11 +14,17 @@ from multidict import istr
 
 from nodestate.api.call import HttpCall, Services, permits_at_once, problem_reply
 from nodestate.api.connections import Connection, RequestRates, header_lines
+from nodestate.api.ignored import (
+    EMPTY_BODY_BYTES_MAX,
+    UNREAD_BODY,
+    ParameterCheck,
+    warning_lines,
+)
 from nodestate.api.problems import malformed, no_such_path, wrong_method
 from nodestate.api.replies import EndlessReply, Reply, Sent, UpgradeReply, send
 from nodestate.api.request import IDEMPOTENCY_KEY, REPLAYED, STALE_QUERIES
 from nodestate.api.route import Route
-from nodestate.api.routes import Match, RouteTable
+from nodestate.api.routes import ROUTES, Match, RouteTable
 from nodestate.api.web import WITHOUT_PAGE_HEADER, WebPage, lacks_page_header
 from nodestate.calls.audit import Audit, Entry, key_digest
 from nodestate.calls.authorization import authorize
@@ -306,6 +312,7 @@ class Middleware:
     def __init__(self, services: Services) -> None:
         self._services = services
         self._routes = RouteTable()
+        self._parameter_checks = {one.name: ParameterCheck(one) for one in ROUTES}
         self._guards = Guards(services)
         self._page = WebPage(services)
         self._origins = OriginCheck(services.config, self._page)
@@ -351,6 +358,9 @@ class Middleware:
                 target.query_text,
                 started_at_s,
             )
+            if target.query_text:
+                check = self._parameter_checks[route.name]
+                call.warnings = tuple(check.warnings(call, target.query_text))
             reply = await self._answer(call, route)
             if call.is_replayed:
                 reply.headers += REPLAYED
@@ -445,6 +455,14 @@ class Middleware:
         except Exception as error:  # noqa: BLE001  one request must not end the server
             self._log_defect(call.request, route, error)
             return self._problem(INTERNAL, is_write=route.is_write)
+        if (
+            route.is_write
+            and not call.has_used_body()
+            and (call.request.content_length or 0) > EMPTY_BODY_BYTES_MAX
+        ):
+            call.warn(UNREAD_BODY)
+        if call.warnings:
+            reply.headers += warning_lines(call.warnings)
         if self._extra_headers:
             reply.headers += self._extra_headers
         return reply

@@ -15,6 +15,7 @@ from nodestate.api.call import (
     filter_of,
     index_line,
     list_by_name,
+    no_effect,
     read,
     read_headers,
     read_list,
@@ -210,7 +211,7 @@ async def purge_node(call: HttpCall) -> Reply:
     """Answer `PUT /v1/node/:id/purge`; as in Nomad, a body without a reason is ignored."""
     body = await call.body()
     has_reason = b'"reason"' in body.lower()
-    reason = request.decode_body(body, PurgeSent).reason if has_reason else ""
+    reason = call.parsed(body, PurgeSent).reason if has_reason else ""
     # What is ignored does not make it another request under an idempotency key.
     call.stand_for(reason.encode())
     await call.prepare_write()
@@ -247,6 +248,8 @@ async def drain_node(call: HttpCall) -> Reply:
         # It takes its node out of service, and does not bring it back: the drain that it
         # would end may be an operator's.
         raise PermissionDeniedError(NODE_WRITE.name)
+    if spec is not None and sent.mark_eligible:
+        call.warn(f"{no_effect('field', 'MarkEligible')} beside DrainSpec")
     command = SetDrain(
         key=key,
         strategy=None

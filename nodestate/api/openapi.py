@@ -16,6 +16,7 @@ from nodestate.api.route import (
     NOTHING,
     OF_READ,
     TEXT,
+    WARNING,
     Header,
     Operation,
     Parameter,
@@ -316,8 +317,7 @@ class _Writer:
 
     def _done(self, about: Operation, *, is_head: bool) -> Schema:
         answer: dict[str, Any] = {"description": "Done."}
-        if about.answer_headers:
-            answer["headers"] = self._headers(about.answer_headers)
+        answer["headers"] = self._headers((*about.answer_headers, WARNING))
         if about.answer is not NOTHING and not is_head:
             answer["content"] = _content(about.answer, self._answer)
             if about.has_text:

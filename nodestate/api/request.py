@@ -5,7 +5,7 @@ import json
 import re
 from collections.abc import AsyncIterator, Mapping
 from hashlib import sha256
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 from urllib.parse import unquote_plus
 
 import msgspec
@@ -16,7 +16,6 @@ from multidict import CIMultiDictProxy, istr
 from nodestate.api.problems import EMPTY_BODY
 from nodestate.api.replies import waits_to_be_asked
 from nodestate.calls.decoding import (
-    fit,
     misfit_text,
 )
 from nodestate.calls.options import (
@@ -194,8 +193,6 @@ def parse_index(text: str) -> int:
 # The last value of a repeated key counts, and anything after the first JSON value is
 # ignored. `calls.decoding` turns the parsed value into a struct.
 
-T = TypeVar("T", bound=msgspec.Struct)
-
 BODY_S_MAX: Final = 10.0
 """How long a body may take to arrive; for a streamed upload, each piece."""
 BODY_LENGTH: Final = "the length of the body in bytes"
@@ -297,12 +294,8 @@ async def _read_slowly(content: StreamReader, limit: int) -> bytes:
 # Parsing
 
 
-def decode_body(body: bytes, kind: type[T]) -> T:
-    """Decode a JSON body into a struct; `RequestError` if it does not fit."""
-    return fit(_parse(body), kind)
-
-
-def _parse(body: bytes) -> Any:
+def parse_body(body: bytes) -> Any:
+    """Parse a JSON body; `RequestError` if it is malformed."""
     if len(body) > PARTS_MAX and sum(map(body.count, b",{[")) > PARTS_MAX:
         raise too_large("the number of values in the body", "PARTS_MAX", PARTS_MAX)
     try:

@@ -48,7 +48,7 @@ DELETES: Final = ("DELETE",)
 
 
 class Parameter(msgspec.Struct, frozen=True):
-    """A query parameter. A flag that is given without a value is true."""
+    """A query parameter. `ignored` warns of those that a route does not declare."""
 
     name: str
     description: str
@@ -111,6 +111,13 @@ class Route(msgspec.Struct, frozen=True):
     @property
     def is_write(self) -> bool:
         return self.methods is not READS
+
+    @property
+    def may_block(self) -> bool:
+        """Say whether `index` has an effect; other routes at most validate it."""
+        about = self.operation
+        has_index = INDEX in about.answer_headers and about.answer is not FILE
+        return has_index and not self.is_write
 
     @property
     def takes_audit_line(self) -> bool:
@@ -206,6 +213,11 @@ NEXT_TOKEN: Final = Header(
 REPLAYED: Final = Header(
     "Idempotency-Replayed",
     "`true` if the answer is that of an earlier request with the key.",
+    is_certain=False,
+)
+WARNING: Final = Header(
+    "X-Nodestate-Warning",
+    "A part of the request that had no effect; there is one header for each.",
     is_certain=False,
 )
 OF_READ: Final = (INDEX, *CONTACT)

@@ -47,6 +47,7 @@ from nodestate.errors import RequestError
 from nodestate.fsm.availability import health_of, is_canary
 from nodestate.fsm.keys import job_allocations_key, job_key
 from nodestate.fsm.state import ALLOCATIONS, JOBS, SCALING_POLICIES, State
+from nodestate.jobspec.submission import warnings_text
 from nodestate.model.allocation import RUNNING, Allocation
 from nodestate.model.command import ScaleJob
 from nodestate.model.deployment import ScalingHistory
@@ -110,7 +111,7 @@ async def scale_job(call: HttpCall) -> Reply:
         seed=call.services.ids.new_seed(),
     )
     accepted = await call.propose(command)
-    written = describe_job_write(accepted, warnings="")
+    written = describe_job_write(accepted, warnings=warnings_text(call.warnings))
     return call.json(written, headers=index_line(accepted.index))
 
 

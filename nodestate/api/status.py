@@ -14,7 +14,7 @@ import msgspec
 from nodestate import __version__
 from nodestate.api import request
 from nodestate.api.agent_proxy import SHOWN_MAX, stream_agent_log
-from nodestate.api.call import HttpCall, Services
+from nodestate.api.call import HttpCall, Services, no_effect
 from nodestate.api.problems import INVALID_METHOD
 from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, EndlessReply, Reply
 from nodestate.api.request import check_region
@@ -616,6 +616,8 @@ async def read_metrics(call: HttpCall) -> Reply:
         header = f"Content-Type: {PROMETHEUS_CONTENT_TYPE}\r\n".encode("ascii")
         text = services.metrics.to_prometheus()
         return Reply(200, header, Body(text.encode()))
+    if call.query.get("format", "") not in {"", "json"}:
+        call.warn(f"{no_effect('parameter', 'format')} unless it is prometheus")
     return call.json(services.metrics.summary(services.clock.now_ns()))
 
 

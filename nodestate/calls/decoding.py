@@ -1,7 +1,7 @@
 """Converts parsed JSON into structs as leniently as Go does, and limits their sizes.
 
 Keys match exactly, or else case-insensitively; the last match wins, and unknown keys are
-ignored. `null` is the same as an omitted field. Any other mismatch is an error that gives
+ignored (`unused_keys` names them). `null` is the same as an omitted field. Any other mismatch is an error that gives
 the path, the type that was found and the type that is expected, but never the value.
 
 Records from agents also have size limits, since other records repeat them: a node's name is
@@ -20,6 +20,7 @@ from msgspec import inspect
 
 from nodestate.errors import RequestError
 from nodestate.model.encoding import from_json_value
+from nodestate.model.fields import types_in
 from nodestate.model.text import Timestamp
 from nodestate.wire import Handwritten
 
@@ -44,6 +45,10 @@ MISSPELT: Final = 0.75
 """Similarity, from 0 to 1, from which a key counts as a misspelling: `Nmae` for `Name`."""
 PASSED_KEYS: Final = frozenset({"region", "namespace", "authtoken"})
 """Keys that Nomad's own tools add to every body."""
+SERVER_KEYS: Final = frozenset(
+    {"createindex", "modifyindex", "createtime", "hash", "rulesjson"}
+)
+"""Keys that servers set, and that clients send back with a record that they have read."""
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -59,6 +64,42 @@ def fit(value: Any, kind: type[T]) -> T:
             misfit_text(misfit.where(), misfit.found, misfit.expected)
         ) from None
     return fitted
+
+
+def unused_keys(value: Any, kind: type[msgspec.Struct]) -> list[str]:
+    """Return the paths of keys that `fit` has skipped, unless their value is zero or empty.
+
+    Of nested objects only handwritten ones are searched: agents send whole records.
+    """
+    paths: list[str] = []
+    known = _nested_bodies(kind)
+    for key, part in value.items() if value else ():
+        lower = key.lower()
+        if lower not in known:
+            if part and lower not in SERVER_KEYS:
+                paths.append(key)
+        elif (nested := known[lower]) is not None:
+            for each in part if isinstance(part, list) else (part,):
+                paths += (f"{key}.{path}" for path in unused_keys(each, nested))
+        if len(paths) >= UNKNOWN_KEYS_MAX:
+            break
+    return paths[:UNKNOWN_KEYS_MAX]
+
+
+@cache
+def _nested_bodies(kind: type[msgspec.Struct]) -> dict[str, type[Handwritten] | None]:
+    """Return a struct's keys in lower case, each with the handwritten body that it holds."""
+    return {
+        field.encode_name.lower(): next(
+            (
+                one
+                for one in types_in(field.type)
+                if isinstance(one, type) and issubclass(one, Handwritten)
+            ),
+            None,
+        )
+        for field in msgspec.structs.fields(kind)
+    }
 
 
 def misfit_text(where: str, found: str, expected: str) -> str:

@@ -316,6 +316,7 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
                 accept_gzip=True,
                 tls=self.tls() if "https://" in address.lower() else None,
                 tls_server_name=self.setting("tls_server_name", "TLS_SERVER_NAME"),
+                on_warning=lambda text: self.console.error(f"Warning: {text}"),
             )
 
     async def asked(self, doing: str, ask: Callable[["Client"], Awaitable[T]]) -> T:

@@ -1,7 +1,7 @@
 """The client: all parts of the API behind one set of connections."""
 
 import ssl
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Self
 
@@ -16,6 +16,7 @@ from nodestate.client.transport import (
     Retries,
     Transport,
     base_address,
+    log_warning,
     written_out,
 )
 from nodestate.client.work import (
@@ -44,12 +45,14 @@ class Client:
         connections_max: int = CONNECTIONS_MAX,
         tls: ssl.SSLContext | None = None,
         tls_server_name: str = "",
+        on_warning: Callable[[str], None] = log_warning,
     ) -> None:
         """Take `http://host:port` addresses, as a sequence or comma-separated.
 
         The first is used until it fails; an invalid one raises `ConfigError`. HTTPS
         servers are verified with `tls`, by default against the system's CAs.
-        `tls_server_name` overrides the expected host name.
+        `tls_server_name` overrides the expected host name. `on_warning` is told, once each,
+        of the parts of requests that had no effect.
         """
         headers = {"Accept-Encoding": "gzip" if accept_gzip else "identity"}
         if not token.isprintable():
@@ -63,6 +66,7 @@ class Client:
             limit=connections_max,
             tls=tls,
             tls_server_name=tls_server_name,
+            on_warning=on_warning,
         )
         calls = Transport(
             self._connections,

@@ -29,6 +29,7 @@ from nodestate.client.transport import (
     Read,
     Reading,
     Retries,
+    log_warning,
 )
 from nodestate.client.work import (
     Allocations,
@@ -531,7 +532,7 @@ class SyncClient:
     `run` and `iterate`.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  all but the addresses are options
         self,
         addresses: str | Sequence[str] = DEFAULT_ADDRESS,
         *,
@@ -542,6 +543,7 @@ class SyncClient:
         connections_max: int = CONNECTIONS_MAX,
         tls: ssl.SSLContext | None = None,
         tls_server_name: str = "",
+        on_warning: Callable[[str], None] = log_warning,
     ) -> None:
         self.asynchronous = client = Client(
             addresses,
@@ -552,6 +554,7 @@ class SyncClient:
             connections_max=connections_max,
             tls=tls,
             tls_server_name=tls_server_name,
+            on_warning=on_warning,
         )
         self._loop = loop = LoopThread(
             client.__aenter__, functools.partial(client.__aexit__, None, None, None)

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import functools
+import logging
 import ssl
 from collections.abc import (
     Awaitable,
@@ -218,6 +219,13 @@ CONNECTIONS_MAX: Final = 100
 _NOT_SENT: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 _SENT_AGAIN: Final = frozenset({"DELETE", "PUT"})
 """aiohttp repeats these by itself when a keep-alive connection breaks."""
+WARNINGS_KEPT_MAX: Final = 256
+"""Distinct warnings that a client remembers, so that a loop of requests reports each once."""
+
+
+def log_warning(text: str) -> None:
+    """Report a server's warning to the logger `nodestate.client`."""
+    logging.getLogger("nodestate.client").warning("%s", text)
 
 
 class Connections:
@@ -234,8 +242,10 @@ class Connections:
         limit: int,
         tls: ssl.SSLContext | None,
         tls_server_name: str,
+        on_warning: Callable[[str], None] = log_warning,
     ) -> None:
         self.limit = limit
+        self._report_once = functools.lru_cache(WARNINGS_KEPT_MAX)(on_warning)
         self._headers = headers
         self._everywhere = everywhere
         self._tls = tls
@@ -320,7 +330,7 @@ class Connections:
             )
         sent: list[bool] = []
         try:
-            return await session.request(
+            response = await session.request(
                 request.method,
                 url,
                 data=body,
@@ -340,6 +350,9 @@ class Connections:
                 # arrived.
                 raise aiohttp.ServerDisconnectedError from error
             raise
+        for warning in response.headers.getall("X-Nodestate-Warning", ()):
+            self._report_once(warning)
+        return response
 
     def _url(self, address: str, request: Request) -> URL:
         query = urlencode({**self._everywhere, **request.parameters}, doseq=True)

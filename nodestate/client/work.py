@@ -320,8 +320,8 @@ class Deployments(Part):
         self, deployment_id: str, *, idempotency_key: str = ""
     ) -> DeploymentWritten:
         """Fail a deployment; with `AutoRevert` the job goes back to a stable version."""
-        body = DeploymentSent(deployment_id=deployment_id)
-        return await self._change("fail", body, idempotency_key)
+        path = path_of("deployment", "fail", deployment_id)
+        return await self._calls.write(path, {}, DeploymentWritten, idempotency_key)
 
     async def pause(
         self, deployment_id: str, *, idempotency_key: str = ""

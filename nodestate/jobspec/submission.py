@@ -1,6 +1,6 @@
 """The package's entry: from the JSON that a user submits to a job, its faults and warnings."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
@@ -39,9 +39,9 @@ class Submission(NamedTuple):
     job: Job
     warnings: str
 
-    def with_warning(self, warning: str) -> "Submission":
+    def with_warning(self, *warnings: str) -> "Submission":
         _, *others = self.warnings.split("\n* ")
-        return self._replace(warnings=_text([warning, *others]))
+        return self._replace(warnings=warnings_text([*warnings, *others]))
 
     def faults(self, nodes: Iterable[Node] = ()) -> JobFaults:
         """Validate the job, and check that not all its `nodes` are unable to run it."""
@@ -80,10 +80,11 @@ def read_submission(
         agent_warnings(job, nodes, has_acls=has_acls),
         placement_warnings(job),
     )
-    return Submission(job, _text([*of_keys, *islice(of_job, WARNINGS_MAX)]))
+    return Submission(job, warnings_text([*of_keys, *islice(of_job, WARNINGS_MAX)]))
 
 
-def _text(warnings: list[str]) -> str:
+def warnings_text(warnings: Sequence[str]) -> str:
+    """Return the `Warnings` of an answer, in Nomad's form."""
     if not warnings:
         return ""
     head = "1 warning" if len(warnings) == 1 else f"{len(warnings)} warnings"

@@ -128,13 +128,19 @@ class JobPlanned(Record, frozen=True, kw_only=True):
 
 
 class JobSent(Handwritten, frozen=True, kw_only=True):
-    """A job to register or to validate."""
+    """A job to register."""
 
     job: Opaque = None
     enforce_index: bool = False
     job_modify_index: int = 0
     preserve_counts: bool = False
     eval_priority: int = 0
+
+
+class ValidationSent(Handwritten, frozen=True, kw_only=True):
+    """A job to validate."""
+
+    job: Opaque = None
 
 
 class PlanSent(Handwritten, frozen=True, kw_only=True):

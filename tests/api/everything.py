@@ -240,7 +240,7 @@ def particular_requests(state, allocation):
         Asked("job.deployments", "rolled"),
         Asked("job.scale", "rolled", {"Target": {"Group": "grp"}, "Count": 2, "Meta": {"a": 1}}),
         Asked("job.scale_status", "rolled"),
-        Asked("job.stable", "rolled", {"JobID": "rolled", "Stable": True}),
+        Asked("job.stable", "rolled", {"JobID": "rolled", "JobVersion": 0, "Stable": True}),
         Asked("job.revert", "rolled", {"JobID": "rolled", "JobVersion": 0}),
         Asked("job.plan", "rolled", {"Job": service("2") | {"ID": "rolled"}}),
         Asked("scaling_policy.read", *state.scaling_policies),

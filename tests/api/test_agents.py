@@ -6,7 +6,6 @@ import hashlib
 import msgspec
 import pytest
 
-from nodestate.api.request import decode_body
 from nodestate.calls import agents as agent_calls
 from nodestate.calls.caller import Caller
 from nodestate.calls.decoding import fit
@@ -16,7 +15,7 @@ from nodestate.errors import NoLeaderError, OutcomeUnknownError
 from nodestate.fsm.state import ALLOCATIONS
 from nodestate.model.allocation import TASK_EVENTS_MAX
 from nodestate.model.command import RegisterNodes
-from nodestate.model.encoding import MSGPACK, encode_json
+from nodestate.model.encoding import MSGPACK
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import Heartbeat, NotAnswered, StartTimers
 from nodestate.wire.nodes import HeartbeatSent, NodeSent
@@ -863,9 +862,7 @@ class Agent(Caller):
 
 
 async def test_a_node_is_registered_kept_alive_and_told_of_its_work(api):
-    sent = decode_body(
-        encode_json(node_body(NODE_ID, NodeResources=ROOM, Drivers=DRIVERS)), NodeSent
-    )
+    sent = fit(node_body(NODE_ID, NodeResources=ROOM, Drivers=DRIVERS), NodeSent)
 
     registered = await agent_calls.register(Agent(api), sent)
     beat = await agent_calls.heartbeat(Agent(api), HeartbeatSent(status="ready"))

@@ -14,12 +14,12 @@ from nodestate.api import request
 from nodestate.api.request import (
     PARTS_MAX,
     bare_read,
-    decode_body,
+    parse_body,
     parse_query,
     parse_read_options,
     read_namespace,
 )
-from nodestate.calls.decoding import UNKNOWN_KEYS_MAX
+from nodestate.calls.decoding import UNKNOWN_KEYS_MAX, fit
 from nodestate.calls.options import parse_boolean
 from nodestate.calls.problems import ProblemError
 from nodestate.config.settings import ServerConfig
@@ -239,6 +239,10 @@ class Sent(Record, frozen=True, kw_only=True):
     specs: list[Spec] | None = None
     by_name: dict[str, Spec] | None = None
     meta: dict[str, str] | None = None
+
+
+def decode_body(body, kind):
+    return fit(parse_body(body), kind)
 
 
 def refusal(body, kind=Sent):

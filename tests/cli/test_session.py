@@ -315,3 +315,12 @@ def test_who_gives_a_name_is_told_where_the_ids_are():
 
 def test_a_server_that_does_not_say_what_is_missing():
     assert "does not allow this" in advice(ResponseError(403, "Permission denied"), "")
+
+
+async def test_a_warning_of_the_server_is_shown(scripted, run):
+    warning = {"X-Nodestate-Warning": 'parameter "job" has no effect here'}
+    scripted.on("/v1/evaluations", Answer([], headers=warning))
+
+    ran = await run("eval list -job web")
+
+    assert (ran.code, ran.err) == (0, 'Warning: parameter "job" has no effect here\n')

@@ -1,0 +1,86 @@
+"""Warnings about the parts of a request that have no effect.
+
+Nomad ignores what it does not know, and so did our releases, so such a request is not
+refused. Its answer gets one `X-Nodestate-Warning` header for each part. A route's declared
+parameters say what has an effect; `HttpCall.parsed` does the same for the keys of a body.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from nodestate.api.call import HttpCall, no_effect
+from nodestate.api.request import parse_query
+from nodestate.api.route import WARNING, Route
+from nodestate.calls.options import parse_boolean
+
+WARNINGS_MAX: Final = 10
+"""Warnings in one answer; further ones are only counted."""
+EMPTY_BODY_BYTES_MAX: Final = len(b"null\r\n")
+"""Clients send `{}` or `null` where there is nothing to say."""
+UNREAD_BODY: Final = "the request body has no effect here"
+UNREADABLE: Final = (
+    "a parameter with `;` or a stray `%` is ignored: send them as %3B and %25"
+)
+
+_ALWAYS_SENT: Final = frozenset({"namespace", "wait"})
+"""Clients add these from their settings to every request."""
+_REPEATABLE: Final = frozenset({"address", "topic"})
+_TRUE_IF_BARE: Final = frozenset(
+    {"consistent", "details", "force", "global", "ignore_system_jobs", "pretty"}
+    | {"reverse", "stale"}
+)
+"""The flags that `read_flag` reads. As in Nomad, the others need a value."""
+_LINE: Final = f"{WARNING.name}: %b\r\n".encode("ascii")
+
+
+class ParameterCheck:
+    """Finds the query parameters that have no effect on one route."""
+
+    __slots__ = ("_need_value", "_taken")
+
+    def __init__(self, route: Route) -> None:
+        operation = route.operation
+        taken = {one.name for one in operation.parameters} | _ALWAYS_SENT
+        if not route.is_write:
+            taken.add("stale")  # where it is not declared, no leader is needed anyway
+        if not route.may_block:
+            taken.discard("index")
+        self._taken = frozenset(taken)
+        self._need_value = frozenset(
+            one.name
+            for one in operation.parameters
+            if one.schema["type"] != "string" and one.name not in _TRUE_IF_BARE
+        )
+
+    def warnings(self, call: HttpCall, query_text: str) -> Iterator[str]:
+        """Yield a warning for each parameter that asks for something and does not get it."""
+        for name, value in call.query.items():
+            if name in self._taken:
+                if not value and name in self._need_value:
+                    yield f"{no_effect('parameter', name)} without a value"
+            elif name == "region":
+                if value not in {"", call.services.config.region}:
+                    yield no_effect("parameter", name)
+            elif parse_boolean(value) is not False:
+                yield no_effect("parameter", name)
+        if query_text.count("&") >= len(call.query):
+            yield from _dropped_pairs(call, query_text)
+
+
+def _dropped_pairs(call: HttpCall, query_text: str) -> Iterator[str]:
+    """Yield a warning for each pair that `parse_query` left out."""
+    for pair in filter(None, query_text.split("&")):
+        parsed = parse_query(pair)
+        if not parsed:
+            yield UNREADABLE
+        for name, value in parsed.items():
+            if name not in _REPEATABLE and value != call.query[name]:
+                yield f"{no_effect('parameter', name)} when it is repeated"
+
+
+def warning_lines(warnings: tuple[str, ...]) -> bytes:
+    """Return the header lines of warnings, which are ASCII without line ends."""
+    shown = [*dict.fromkeys(warnings)]
+    if len(shown) > WARNINGS_MAX:
+        shown[WARNINGS_MAX:] = [f"{len(shown) - WARNINGS_MAX} more warnings"]
+    return b"".join(_LINE % one.encode("ascii") for one in shown)

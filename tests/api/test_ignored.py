@@ -1,0 +1,365 @@
+"""No part of a request does nothing silently: it works, or is refused, or is warned of."""
+
+import asyncio
+from typing import NamedTuple
+
+import pytest
+
+from nodestate.api.ignored import UNREAD_BODY, UNREADABLE, WARNINGS_MAX
+from nodestate.api.route import NEVER, READS
+from nodestate.client import ONCE, Client
+from tests.api.conftest import NODE_PATH, request_bytes
+from tests.api.everything import (
+    BOOTSTRAP,
+    MANAGER,
+    POLICY,
+    ROUTE,
+    TOKEN,
+    Asked,
+    QuietAgents,
+    acl_requests,
+    fill,
+    requests,
+)
+from tests.api.working import add_node, submit
+from tests.build import job_body
+from tests.fakes import settle
+
+
+class Parts(NamedTuple):
+    """Parameters, in lower case, and fields of the body, by what becomes of them."""
+
+    work: str = ""
+    warned: str = ""
+    refused: str = ""
+
+
+PAGES = "prefix filter per_page next_token reverse"
+REGISTER = Parts(
+    "namespace Job EnforceIndex JobModifyIndex PreserveCounts EvalPriority",
+    "PolicyOverride Submission",
+)
+POOL = Parts("Name Description Meta", refused="SchedulerConfiguration")
+NAMESPACE = Parts(
+    "Name Description Meta Capabilities", refused="Quota NodePoolConfiguration"
+)
+OF_TOKEN = Parts(
+    "AccessorID SecretID Name Type Policies Roles Global ExpirationTime ExpirationTTL"
+)
+ROLE = Parts("ID Name Description Policies")
+IN_NAMESPACE = Parts("namespace")
+
+NOMAD = {
+    "nodes.list": Parts(f"{PAGES} resources os"),
+    "node.drain": Parts("NodeID DrainSpec MarkEligible Meta"),
+    "node.eligibility": Parts("NodeID Eligibility"),
+    "node_pools.list": Parts(PAGES),
+    "node_pools.write": POOL,
+    "node_pool.write": POOL,
+    "node_pool.nodes": Parts(f"{PAGES} resources os"),
+    "node_pool.jobs": Parts(f"{PAGES} namespace meta"),
+    "allocations.list": Parts(f"{PAGES} namespace resources task_states"),
+    "allocation.stop": Parts(warned="no_shutdown_delay"),
+    "evaluations.list": Parts(f"{PAGES} namespace job status"),
+    "evaluation.read": Parts(warned="related"),
+    "jobs.list": Parts(f"{PAGES} namespace meta"),
+    "jobs.register": REGISTER,
+    "job.register": REGISTER,
+    "job.validate": Parts("namespace Job"),
+    "job.plan": Parts("namespace Job Diff", "PolicyOverride"),
+    "job.deregister": Parts("namespace purge eval_priority", "global no_shutdown_delay"),
+    "job.read": IN_NAMESPACE,
+    "job.summary": IN_NAMESPACE,
+    "job.evaluations": IN_NAMESPACE,
+    "job.deployment": IN_NAMESPACE,
+    "job.scale_status": IN_NAMESPACE,
+    "job.allocations": Parts("namespace all"),
+    "job.deployments": Parts("namespace", "all"),
+    "job.versions": Parts("namespace diffs"),
+    "job.evaluate": Parts("namespace JobID EvalOptions"),
+    "job.revert": Parts("namespace JobID JobVersion EnforcePriorVersion", "ConsulToken VaultToken"),
+    "job.stable": Parts("namespace JobID JobVersion Stable"),
+    "job.scale": Parts("namespace Count Target Message Error Meta", "PolicyOverride"),
+    "deployments.list": Parts(f"{PAGES} namespace"),
+    "deployment.promote": Parts("DeploymentID All Groups"),
+    "deployment.pause": Parts("DeploymentID Pause"),
+    "deployment.allocation_health": Parts("DeploymentID HealthyAllocationIDs UnhealthyAllocationIDs"),
+    "deployment.unblock": Parts("DeploymentID"),
+    "scaling_policies.list": Parts(f"{PAGES} namespace job type"),
+    "namespaces.list": Parts(PAGES),
+    "namespace.create": NAMESPACE,
+    "namespace.write": NAMESPACE,
+    "events": Parts("index namespace topic"),
+    "search": Parts("namespace Prefix Context", "AllowStale WaitIndex Filter PerPage"),
+    "search.fuzzy": Parts("namespace Text Context", "AllowStale WaitIndex Filter PerPage"),
+    "acl.bootstrap": Parts("BootstrapSecret"),
+    "acl.policies": Parts(PAGES),
+    "acl.policy_write": Parts("Name Description Rules", refused="JobACL"),
+    "acl.tokens": Parts(f"{PAGES} global"),
+    "acl.token_create": OF_TOKEN,
+    "acl.token_update": OF_TOKEN,
+    "acl.roles": Parts(PAGES),
+    "acl.role_create": ROLE,
+    "acl.role_update": ROLE,
+    "operator.set_autopilot": Parts(
+        "cas CleanupDeadServers LastContactThreshold MaxTrailingLogs ServerStabilizationTime",
+        "MinQuorum",
+        "EnableRedundancyZones DisableUpgradeMigration EnableCustomUpgrades",
+    ),
+    "operator.set_scheduler": Parts(
+        "cas SchedulerAlgorithm RejectJobRegistration PauseEvalBroker",
+        refused="MemoryOversubscriptionEnabled PreemptionConfig",
+    ),
+    "operator.raft_configuration": Parts("stale"),
+    "operator.remove_peer": Parts("id address"),
+    "operator.save_snapshot": Parts("stale"),
+    "agent.monitor": Parts("log_level log_json plain node_id server_id", "log_include_location"),
+    "agent.join": Parts("address"),
+    "agent.force_leave": Parts("node", "prune"),
+    "agent.health": Parts("type"),
+    "metrics": Parts("format pretty"),
+    "client.stats": Parts("node_id"),
+    "client.gc": Parts("node_id"),
+    "client.metadata": Parts("node_id"),
+    "client.metadata_apply": Parts("node_id NodeID Meta"),
+    "client.allocation_read": Parts("task"),
+    "client.allocation_exec": Parts("task command tty", "ws_handshake"),
+    "client.fs": Parts("path task type origin offset limit follow plain"),
+}  # fmt: skip
+"""What Nomad 1.6.3's documentation, handlers and Go package have for each route.
+
+Other routes have only `ANY_REQUEST`. That a handler reads each parameter that its route
+declares is tested in `test_openapi`.
+"""
+
+ANY_REQUEST = {
+    "prefix": "ab",
+    "filter": "CreateIndex != 0",
+    "per_page": "5",
+    "next_token": "ab",
+    "reverse": "true",
+    "idempotency_token": "once",
+}
+"""Parameters that Nomad's Go package can add to any request."""
+ANY_BODY = ("Region", "Namespace", "SecretID", "AuthToken")
+"""Fields that Nomad takes from any body."""
+
+REFUSED_VALUES = {
+    "SchedulerConfiguration": {"SchedulerAlgorithm": "spread"},
+    "NodePoolConfiguration": {"Default": "gpu"},
+    "Quota": "small",
+    "JobACL": {"JobID": "web"},
+    "PreemptionConfig": {"BatchSchedulerEnabled": True},
+}
+
+
+async def warnings_of(api, method, path, body=None, headers=None):
+    """Return the status of an answer, and its warnings."""
+    async with api.connected() as (reader, writer):
+        writer.write(request_bytes(method, path, body, headers))
+        head = await reader.readuntil(b"\r\n\r\n")
+    status, *lines = head.decode("ascii").split("\r\n")
+    parts = (line.partition(": ") for line in lines)
+    warnings = [text for name, _, text in parts if name == "X-Nodestate-Warning"]
+    return int(status.split()[1]), warnings
+
+
+async def every_request(make_api):
+    """Yield a request to each route, with its server, method and headers."""
+    api, guarded = await make_api(), await make_api(acl_enabled=True)
+    api.services.agents = QuietAgents()
+    await fill(api)
+    for asked in requests(api):
+        yield api, ROUTE[asked.name].methods[0], asked, {}
+    yield guarded, "PUT", Asked("acl.bootstrap", body=BOOTSTRAP), {}
+    for asked in await acl_requests(guarded):
+        yield guarded, ROUTE[asked.name].methods[0], asked, {"X-Nomad-Token": MANAGER}
+
+
+def declared(name):
+    operation = ROUTE[name].operation
+    fields = getattr(operation.body, "__struct_encode_fields__", ())
+    return {*fields, *(one.name for one in operation.parameters)}
+
+
+@pytest.mark.parametrize("name", NOMAD)
+def test_a_route_declares_what_works_and_not_what_is_warned_of(name):
+    assert set(NOMAD[name].work.split()) <= declared(name)
+    assert not set(NOMAD[name].warned.split()) & declared(name)
+
+
+async def test_a_usual_request_has_no_warning(make_api):
+    async for api, method, asked, headers in every_request(make_api):
+        path = asked.path({"namespace": "default", "region": "global", "wait": "1s"})
+        _, warnings = await warnings_of(api, method, path, asked.body, headers)
+        assert warnings == [], asked.name
+
+
+async def test_each_part_that_has_no_effect_is_named_in_a_warning(make_api):
+    answered = set()
+    async for api, method, asked, headers in every_request(make_api):
+        warned = NOMAD.get(asked.name, Parts()).warned.split()
+        query = {one: "true" for one in warned if one.islower()}
+        body, fields = asked.body, []
+        if isinstance(body, dict):
+            fields = [one for one in warned if not one.islower()]
+            fields += [one for one in ANY_BODY if one not in declared(asked.name)]
+            body = body | dict.fromkeys(fields, "x")
+        if not fields:
+            query |= {
+                name: value
+                for name, value in ANY_REQUEST.items()
+                if name not in declared(asked.name)
+            }
+        status, warnings = await warnings_of(
+            api, method, asked.path(query), body, headers
+        )
+        if status == 200:
+            answered.add(asked.name)
+            assert warnings == [
+                *(f'parameter "{name}" has no effect here' for name in query),
+                *(f'field "{name}" has no effect here' for name in fields),
+            ], asked.name
+
+    assert answered == {
+        name for name, route in ROUTE.items() if route.operation.answer is not NEVER
+    }
+
+
+async def test_what_is_unsupported_is_refused_by_name(make_api):
+    async for api, method, asked, headers in every_request(make_api):
+        for name in NOMAD.get(asked.name, Parts()).refused.split():
+            body = asked.body | {name: REFUSED_VALUES.get(name, True)}
+            answer = await api.ask(method, asked.path({}), body, headers)
+            assert answer.status in {400, 501}, (asked.name, name)
+
+
+async def test_a_request_with_an_index_waits_or_says_that_it_does_not(make_api):
+    silent = set()
+    async for api, method, asked, headers in every_request(make_api):
+        is_question = ROUTE[asked.name].methods is READS or "index" in declared(
+            asked.name
+        )
+        if not is_question or asked.name == "events":
+            await api.ask(method, asked.path({}), asked.body, headers)
+            continue
+        await api.until_waiting(0)
+        path = asked.path({"index": str(1 << 40)})
+        asking = asyncio.create_task(
+            warnings_of(api, method, path, asked.body, headers)
+        )
+        while not (asking.done() or api.gauge("nodestate_api_waiters")):
+            await settle()
+        if not asking.done():
+            assert ROUTE[asked.name].may_block, asked.name
+            asking.cancel()
+        elif asking.result() == (200, []):
+            silent.add(asked.name)
+
+    assert silent == set()
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "warning"),
+    [
+        ("GET", "/v1/nodes?fliter=x", None, 'parameter "fliter" has no effect here'),
+        ("GET", "/v1/nodes?a%0D%0A%FF", None, r'parameter "a\r\n\udcff" has no effect here'),
+        ("GET", "/v1/nodes?filter=Name==a;b", None, UNREADABLE),
+        ("GET", "/v1/nodes?prefix=ab&prefix=cd", None, 'parameter "prefix" has no effect here when it is repeated'),
+        ("GET", "/v1/metrics?region=mars", None, 'parameter "region" has no effect here'),
+        ("GET", "/v1/metrics?format=xml", None, 'parameter "format" has no effect here unless it is prometheus'),
+        ("DELETE", "/v1/job/web?purge", None, 'parameter "purge" has no effect here without a value'),
+        ("DELETE", "/v1/job/web", {"Purge": True}, UNREAD_BODY),
+        ("PUT", "/v1/operator/scheduler/configuration?cas=", {}, 'parameter "cas" has no effect here without a value'),
+        ("PUT", f"{NODE_PATH}/purge", {"Raeson": "old"}, UNREAD_BODY),
+        ("PUT", f"{NODE_PATH}/drain?enable=true", {"Meta": {"a": "b"}}, UNREAD_BODY),
+        ("PUT", f"{NODE_PATH}/drain", {"DrainSpec": {"Force": True}}, 'field "DrainSpec.Force" has no effect here'),
+        ("PUT", f"{NODE_PATH}/drain", {"DrainSpec": {}, "MarkEligible": True}, 'field "MarkEligible" has no effect here beside DrainSpec'),
+        ("PUT", "/v1/jobs", {"Job": job_body(), "JobModifyIndex": 3}, 'field "JobModifyIndex" has no effect here without EnforceIndex'),
+        ("PUT", "/v1/jobs", {"Job": job_body(VaultToken="s3cr3t")}, 'field "Job.VaultToken" has no effect here'),
+        ("PUT", "/v1/validate/job", {"Job": job_body(), "EnforceIndex": True}, 'field "EnforceIndex" has no effect here'),
+    ],
+)  # fmt: skip
+async def test_a_warning_says_what_is_ignored(api, method, path, body, warning):
+    await add_node(api)
+
+    assert await warnings_of(api, method, path, body) == (200, [warning])
+
+
+async def test_a_secret_that_is_not_taken_is_warned_of(guarded_by_manager):
+    api, headers = guarded_by_manager
+    body = {"Type": "management", "SecretID": MANAGER}
+
+    assert await warnings_of(api, "PUT", "/v1/acl/token", body, headers) == (
+        200,
+        ['field "SecretID" has no effect here without AccessorID'],
+    )
+
+
+async def test_a_record_that_is_written_back_has_no_warning(guarded_by_manager):
+    api, headers = guarded_by_manager
+    await api.ask("PUT", "/v1/acl/policy/p", POLICY, headers)
+    await api.ask("PUT", "/v1/node/pool/gpu", {"Name": "gpu"}, headers)
+    token = (await api.ask("PUT", "/v1/acl/token", TOKEN | {"Roles": []}, headers)).json
+    for path in (
+        "/v1/acl/policy/p",
+        f"/v1/acl/token/{token['AccessorID']}",
+        "/v1/node/pool/gpu",
+        "/v1/namespace/default",
+        "/v1/operator/autopilot/configuration",
+    ):
+        record = (await api.get(path, headers)).json
+        assert await warnings_of(api, "PUT", path, record, headers) == (200, []), path
+
+
+@pytest.fixture
+async def guarded_by_manager(acl_api):
+    await acl_api.put("/v1/acl/bootstrap", BOOTSTRAP)
+    return acl_api, {"X-Nomad-Token": MANAGER}
+
+
+async def test_what_asks_for_nothing_has_no_warning(api):
+    body = {"Job": job_body(), "PolicyOverride": False, "Region": "", "Other": None}
+    path = "/v1/jobs?global=false&region=&"
+
+    assert await warnings_of(api, "PUT", path, body) == (200, [])
+
+
+async def test_warnings_are_limited(api):
+    path = "/v1/nodes?" + "&".join(f"p{number}" for number in range(50))
+
+    _, warnings = await warnings_of(api, "GET", path)
+
+    assert warnings[WARNINGS_MAX:] == ["40 more warnings"]
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("jobs", {"Job": job_body()}),
+        ("validate/job", {"Job": job_body()}),
+        ("job/web/plan", {"Job": job_body()}),
+        ("job/web/evaluate", {"JobID": "web"}),
+        ("job/web/revert", {"JobID": "web", "JobVersion": 0}),
+        ("job/web/scale", {"Target": {"Group": "grp"}}),
+    ],
+)
+async def test_an_answer_with_warnings_has_them_there_too(api, path, body):
+    await submit(api)
+    await submit(api, Priority=60)
+
+    answer = await api.put(f"/v1/{path}", body | {"PolicyOverride": True})
+
+    assert answer.json["Warnings"] == (
+        '1 warning:\n\n* field "PolicyOverride" has no effect here'
+    )
+
+
+async def test_the_client_logs_each_warning_once(api, caplog):
+    async with Client(f"127.0.0.1:{api.port}", retries=ONCE) as client:
+        await client.allocations.list(meta=True)
+        await client.allocations.list(meta=True)
+
+    assert caplog.record_tuples == [
+        ("nodestate.client", 30, 'parameter "meta" has no effect here')
+    ]
