@@ -501,9 +501,9 @@ def presumed_healthy(state: State, census: Census) -> list[tuple[int, Allocation
     after an in-place update. In a group without an update block of its own, running for
     `min_healthy_time` is enough then.
     """
-    job = state.job(census.deployment.job_key)
-    if job is None or state.version < DEFAULT_DEPLOYMENTS_VERSION:
+    if not census.unjudged or state.version < DEFAULT_DEPLOYMENTS_VERSION:
         return []
+    job = state.jobs[census.deployment.job_key]
     waits_ns = {
         group.name: group.update.min_healthy_time
         for group in job.task_groups

@@ -274,8 +274,9 @@ def test_one_job(site):
     assert [one["ID"] for one in job.get_allocations(id_)] == [allocation["ID"]]
     evaluations = [one["ID"] for one in job.get_evaluations(id_)]
     assert allocation["EvalID"] in evaluations
-    assert job.get_deployments(id_) == []
-    assert job.get_deployment(id_) is None
+    assert [one["ID"] for one in job.get_deployments(id_)] == [
+        job.get_deployment(id_)["ID"]
+    ]
     assert set(job.get_summary(id_)["Summary"]) == {"grp"}
     planned = job.plan_job(id_, body, diff=True)
     assert planned["Diff"]["Type"] == "Edited"
@@ -506,8 +507,10 @@ def test_what_only_an_agent_could_answer(site):
 def test_deployments(site):
     deployments, deployment = site.nomad.deployments, site.nomad.deployment
 
-    assert deployments.get_deployments() == list(deployments) == []
-    assert len(deployments) == 0
+    id_, _ = site.run(23)
+    made = site.nomad.job.get_deployment(id_)["ID"]
+    assert made in deployments
+    assert deployment.get_deployment(made)["JobID"] == id_
     assert UNKNOWN not in deployments
     assert UNKNOWN not in deployment
     with pytest.raises(URLNotFoundNomadException):

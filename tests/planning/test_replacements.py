@@ -4,10 +4,13 @@ import pytest
 
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.allocation import TaskEvent, TaskState
+from nodestate.model.command import RaiseVersion
 from nodestate.model.node import NodeStatus
+from nodestate.planning.deployments import view_deployment
 from nodestate.planning.reconcile import COMPLETED_AGAIN_NS
 from tests.planning.clusters import roomy
-from tests.planning.flaky import HOUR_NS, disconnected, running
+from tests.planning.flaky import HOUR_NS, Flaky, disconnected, running
+from tests.planning.rolling import home
 from tests.planning.works import SECOND_NS
 
 STOP_AFTER = {"StopAfterClientDisconnect": 120 * SECOND_NS}
@@ -222,3 +225,23 @@ def test_a_new_job_with_the_index_of_a_purged_one_replaces_its_allocations():
     assert [
         cluster.state.job_of(one).task_groups[0].tasks[0].user for one in cluster.live()
     ] == ["new"]
+
+
+def test_a_deployment_says_that_it_waits_for_the_replacement():
+    cluster = running(job(Name="web", **STOP_AFTER))
+    cluster.register(job(user="new", Name="web", **STOP_AFTER)).lead()
+    (lost,) = cluster.live()
+
+    cluster.miss(home(lost)).rest()
+
+    (progress,) = view_deployment(cluster.state, cluster.deployment)
+    assert (progress.waits, progress.allocation_ids) == ("reschedule", (lost.id,))
+
+
+def test_before_the_upgrade_a_complete_allocation_makes_no_evaluation():
+    """Servers of the earlier releases apply the same report."""
+    cluster = Flaky()
+    cluster.ask(RaiseVersion, version=4)
+    cluster.add(roomy(1)).register(job()).rest()
+
+    assert complete_on(cluster, 1).pending() == []

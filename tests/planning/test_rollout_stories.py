@@ -3,6 +3,8 @@
 import random
 
 import pytest
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from cluster.checkers.rollouts import check_entry, unfinished_deployments
 from nodestate.fsm import machine
@@ -14,7 +16,7 @@ from nodestate.model.command import (
     RevertJob,
     ScaleJob,
 )
-from nodestate.model.job import Constraint, MigrateStrategy, version_key
+from nodestate.model.job import DEFAULT_UPDATE, Constraint, MigrateStrategy, version_key
 from nodestate.model.node import NodeStatus
 from tests.fsm.images import decode_state, encode_state
 from tests.planning.clusters import JOB, roomy
@@ -60,6 +62,9 @@ class Story(Rolling):
             auto_promote=choose((True, False)),
             auto_revert=choose((True, False)),
         )
+        if self.rng.random() < 0.3:
+            default = with_group(wanted, update=DEFAULT_UPDATE)
+            wanted = replace(default, explicit_update=UNSET)
         avoided = Constraint(
             l_target="${node.unique.name}",
             operand="!=",
