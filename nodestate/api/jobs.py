@@ -155,7 +155,14 @@ def key_of(call: HttpCall) -> JobKey:
         call.id_text.encode()
     except UnicodeEncodeError:
         raise RequestError(NOT_UNICODE) from None
-    return JobKey((namespace, call.id_text))
+    key = JobKey((namespace, call.id_text))
+    if call.request.path.endswith(f"{call.id_text}/"):
+        # Routing ignores a trailing slash, but some clients do not escape that of an id.
+        with_slash = JobKey((namespace, f"{call.id_text}/"))
+        jobs = call.services.view.state().jobs
+        if key not in jobs and with_slash in jobs:
+            return with_slash
+    return key
 
 
 async def _begin(call: HttpCall) -> tuple[JobKey, ReadOptions]:

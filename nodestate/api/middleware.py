@@ -392,8 +392,8 @@ class Middleware:
     def _resolve(self, request: web.BaseRequest) -> Target:
         """Route a request target; short ones with no query but `stale` are cached."""
         path, query_text = _split_target(request)
-        path = self._unescaped(path)
-        target = Target(path, query_text, self._routes.find(path))
+        path, place = self._find(path)
+        target = Target(path, query_text, place)
         is_usual = not query_text or query_text in STALE_QUERIES
         is_kept = is_usual and len(request.raw_path) <= KEPT_TARGET_LENGTH_MAX
         if is_kept and target.place.resource is not None:
@@ -402,11 +402,13 @@ class Middleware:
             self._targets[request.raw_path] = target
         return target
 
-    def _unescaped(self, path: str) -> str:
-        """Collapse doubled slashes, then unescape: an escaped slash belongs to an id."""
+    def _find(self, path: str) -> tuple[str, Match]:
+        """Return a path unescaped and with doubled slashes collapsed, and where it leads."""
         if "//" in path:
             path = self._routes.clean(path)
-        return unquote(path, errors="surrogateescape") if "%" in path else path
+        if "%" not in path:
+            return path, self._routes.find(path)
+        return unquote(path, errors="surrogateescape"), self._routes.find_escaped(path)
 
     def judge_malformed(self, error: BaseException | None) -> tuple[Reply, int]:
         """Return the reply to a request that aiohttp's parser refused, and the time.
@@ -416,8 +418,8 @@ class Middleware:
         """
         found = _METHOD_AND_PATH.search(str(error))
         if isinstance(error, BadHttpMethod) and found is not None:
-            path = self._unescaped(found[1])
-            reply = self._without_route(self._routes.find(path), path)
+            path, place = self._find(found[1])
+            reply = self._without_route(place, path)
             reply.closes = True
         else:
             reply = self._problem(malformed(error), is_write=False)
@@ -425,7 +427,8 @@ class Middleware:
 
     def _without_route(self, place: Match, path: str) -> Reply:
         if place.missing:
-            return self._problem(Problem(400, place.missing), is_write=False)
+            problem = Problem(place.missing_status, place.missing)
+            return self._problem(problem, is_write=False)
         if place.resource is None:
             # As in Nomad, an unknown path gets none of `http_response_headers`.
             return problem_reply(no_such_path(path), is_write=False)

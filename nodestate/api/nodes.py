@@ -534,7 +534,8 @@ ROUTES: Final = (
         read_pool,
         ANY_TOKEN,
         read_of("Read a node pool", PoolShown),
-        missing_id="missing node pool name",
+        missing_id=NODE_POOL_NOT_FOUND,
+        missing_status=404,
     ),
     Route(
         WRITES,

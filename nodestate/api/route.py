@@ -95,8 +95,8 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
 class Route(msgspec.Struct, frozen=True):
     """One row of the route table; `name` is its operation id and metrics label.
 
-    `need` is the permission required with ACLs on. `missing_id` overrides the error for
-    a path without its id.
+    `need` is the permission required with ACLs on. `missing_id` and `missing_status`
+    override the error for a path without its id.
     """
 
     methods: tuple[str, ...]
@@ -106,6 +106,7 @@ class Route(msgspec.Struct, frozen=True):
     need: Need
     operation: Operation
     missing_id: str = ""
+    missing_status: int = 400
     audit: Audit = Audit.WRITES
 
     @property

@@ -3,8 +3,10 @@
 import asyncio
 from functools import cache
 from typing import Any, Final
+from urllib.parse import unquote
 
 import msgspec
+from msgspec.structs import replace
 
 from nodestate.api import (
     acl,
@@ -97,9 +99,12 @@ class Match(msgspec.Struct, frozen=True):
     resource: Resource | None
     id_text: str = ""
     missing: str = ""
+    missing_status: int = 400
 
 
 NOWHERE: Final = Match(None)
+_ESCAPED_SLASH: Final = "\udc2f"
+"""Stands for `%2F` while a path is matched; unescaping never yields this surrogate."""
 
 
 class PrefixRoutes:
@@ -161,7 +166,9 @@ class RouteTable:
                 below[prefix] = PrefixRoutes(prefix, has_long_ids=mark == LONG_ID)
             below[prefix].by_tail.setdefault(tail, Resource()).add(route)
             if route.missing_id:
-                below[prefix].missing = Match(None, missing=route.missing_id)
+                below[prefix].missing = Match(
+                    None, missing=route.missing_id, missing_status=route.missing_status
+                )
         # A longer prefix before the shorter one that it begins with: `pool` is no node.
         self._below = dict(sorted(below.items(), reverse=True))
 
@@ -178,6 +185,15 @@ class RouteTable:
             return cleaned
         lacks_id = path.rstrip("/").endswith(f"//{word}")
         return f"{start}//{word}" if lacks_id else cleaned
+
+    def find_escaped(self, path: str) -> Match:
+        """Match a path that has escapes; an escaped slash belongs to the id.
+
+        `/v1/job/web%2F` is the job `web/`: taken for `web`, it would stop the wrong job.
+        """
+        parts = (unquote(one, errors="surrogateescape") for one in path.split("/"))
+        place = self.find("/".join(one.replace("/", _ESCAPED_SLASH) for one in parts))
+        return replace(place, id_text=place.id_text.replace(_ESCAPED_SLASH, "/"))
 
     def find(self, path: str) -> Match:
         """Match a path; one trailing slash is ignored.

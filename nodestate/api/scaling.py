@@ -201,7 +201,10 @@ async def list_policies(call: HttpCall) -> Reply:
 async def read_policy(call: HttpCall) -> Reply:
     """Answer `GET /v1/scaling/policy/:id`; 404 also if it may not be read."""
     options = await begin_read(call)
-    id_ = record_id(call.id_text, POLICY)
+    try:
+        id_ = record_id(call.id_text, POLICY)
+    except RequestError:
+        id_ = ""  # to Nomad the id is any text, so a malformed one is just not found
 
     def find(state: State) -> Scaling | None:
         policy = state.scaling_policies.get(id_)
@@ -260,5 +263,7 @@ ROUTES: Final = (
         read_policy,
         SCALING_POLICY_READ,
         read_of("Read a scaling policy", Scaling),
+        missing_id=POLICY_NOT_FOUND,
+        missing_status=404,
     ),
 )

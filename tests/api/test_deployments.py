@@ -300,3 +300,10 @@ async def test_search_finds_only_deployments_that_may_be_read(guarded):
     for secret, found in ((KINDS["read"], [id_]), (stranger, None)):
         answer = await guarded.put("/v1/search?namespace=*", secret, body)
         assert answer.json["Matches"] == {"deployment": found}
+
+
+@pytest.mark.parametrize("id_", ["", "does-not-exist", "a%2Fb"])
+async def test_a_scaling_policy_with_an_odd_or_empty_id_is_not_found(api, id_):
+    answer = await api.get(f"/v1/scaling/policy/{id_}")
+
+    assert (answer.status, answer.text) == (404, "policy not found")

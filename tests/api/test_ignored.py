@@ -37,7 +37,7 @@ class Parts(NamedTuple):
 PAGES = "prefix filter per_page next_token reverse"
 REGISTER = Parts(
     "namespace Job EnforceIndex JobModifyIndex PreserveCounts EvalPriority",
-    "PolicyOverride Submission",
+    "PolicyOverride",
 )
 POOL = Parts("Name Description Meta", refused="SchedulerConfiguration")
 NAMESPACE = Parts(

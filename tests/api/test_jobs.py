@@ -635,3 +635,28 @@ async def test_everybody_sees_those_in_which_they_may_do_anything(guarded):
     assert {one["Name"] for one in everything.json} > {"default"}
     assert (await guarded.get(f"{ONE}/default", secret)).status == 403
     assert (await guarded.get(f"{ONE}/nowhere", secret)).status == 403
+
+
+@pytest.mark.parametrize("id_", ["web/", "web//", "web/summary", "web/plan", "/"])
+async def test_an_escaped_slash_belongs_to_the_id_wherever_it_stands(api, id_):
+    await submit(api, "web")
+    await submit(api, id_)
+    path = "/v1/job/" + id_.replace("/", "%2F")
+
+    assert (await api.get(f"{path}/summary")).json["JobID"] == id_
+    assert (await api.ask("DELETE", path)).status == 200
+
+    read = (await api.get(path)).json
+    assert (read["ID"], read["Stop"]) == (id_, True)
+    assert not (await api.get("/v1/job/web")).json["Stop"]
+
+
+async def test_an_unescaped_last_slash_belongs_to_the_id_if_only_that_job_exists(api):
+    await submit(api, "web/")
+
+    await api.ask("DELETE", "/v1/job/web/")
+
+    assert (await api.get("/v1/job/web/")).json["Stop"]
+    assert (await api.get("/v1/job/web")).status == 404
+    await submit(api, "web")
+    assert (await api.get("/v1/job/web/")).json["ID"] == "web"

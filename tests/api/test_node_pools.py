@@ -220,10 +220,13 @@ async def test_a_reader_waits_for_the_next_one(api):
     assert answer.each("Name") == ["all", "default", "gpu"]
 
 
-async def test_a_path_without_a_name_says_so(api):
-    for path in (ONE, f"{ONE}/", f"{ONE}//nodes"):
-        assert (await api.get(path)).status in {400, 404}
-    assert (await api.get(f"{ONE}/")).text == "missing node pool name"
+@pytest.mark.parametrize("method", ["GET", "DELETE"])
+@pytest.mark.parametrize("name", ["", "node%2Fpool", "default%2F", "default%2Fnodes"])
+async def test_a_pool_with_an_odd_or_empty_name_is_not_found(api, method, name):
+    answer = await api.ask(method, f"{ONE}/{name}")
+
+    assert answer.status == 404
+    assert answer.text.endswith("not found")
 
 
 async def test_everybody_sees_the_pools_that_they_may_read(guarded):

@@ -121,7 +121,7 @@ def test_long_ids_end_where_a_known_tail_begins(path, name, id_text):
     ("path", "missing"),
     [
         ("/v1/node", "node ID"),
-        ("/v1/node/pool", "node pool name"),
+        ("/v1/node/pool", "node pool not found"),
         ("/v1/allocation", "allocation ID"),
         ("/v1/evaluation", "evaluation ID"),
         ("/v1/namespace", "Namespace Name"),
