@@ -156,11 +156,11 @@ def key_of(call: HttpCall) -> JobKey:
     except UnicodeEncodeError:
         raise RequestError(NOT_UNICODE) from None
     key = JobKey((namespace, call.id_text))
-    if call.request.path.endswith(f"{call.id_text}/"):
+    jobs = call.services.view.state().jobs
+    if key not in jobs and call.request.path.endswith(f"{call.id_text}/"):
         # Routing ignores a trailing slash, but some clients do not escape that of an id.
         with_slash = JobKey((namespace, f"{call.id_text}/"))
-        jobs = call.services.view.state().jobs
-        if key not in jobs and with_slash in jobs:
+        if with_slash in jobs:
             return with_slash
     return key
 
@@ -487,7 +487,7 @@ async def submitted_job(
 
 
 async def _job_in_namespace(
-    call: HttpCall, sent: object, capability: Capability
+    call: HttpCall, sent: object, capability: Capability, *, needs_id: bool = True
 ) -> Submission:
     """Read a job into the request's namespace.
 
@@ -500,6 +500,7 @@ async def _job_in_namespace(
         region=call.services.config.region,
         nodes=call.services.view.state().nodes.values(),
         has_acls=call.services.config.acl_enabled,
+        needs_id=needs_id,
     )
     job = submission.job
     for key, token in (
@@ -550,7 +551,7 @@ async def validate_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/validate/job`; an invalid job still gets a 200."""
     sent = await call.decoded(ValidationSent)
     request.check_region(call.query, call.services.config)
-    submission = await _job_in_namespace(call, sent.job, READ_JOB)
+    submission = await _job_in_namespace(call, sent.job, READ_JOB, needs_id=False)
     state = call.services.view.state()
     reasons, text = submission.faults(state.nodes.values())
     may_create = not call.services.config.namespaces_required

@@ -9,6 +9,7 @@ from nodestate.cli.session import CommandError, Session, failing
 from nodestate.errors import RequestError, TextError
 from nodestate.hcl.parser import TEXT_BYTES_MAX, parse_rules_text
 from nodestate.hcl.tree import Body, Item
+from nodestate.jobspec.keys import read_texts, text_maps_of
 from nodestate.texts import decode_json
 
 T = TypeVar("T")
@@ -39,7 +40,9 @@ def known_keys(
     fields = {}
     for key, value in sent.items():
         if key.lower() in names and value is not None:
-            fields[names[key.lower()]] = value
+            name = names[key.lower()]
+            is_texts = name in text_maps_of(kind)
+            fields[name] = read_texts(value, name) if is_texts else value
         elif value and key != "Hash":  # which a record read from the API has
             session.console.error(f"Warning: unknown key {key!r} is ignored")
     return fields

@@ -4,6 +4,7 @@ Like Nomad, we accept unknown keys. We warn of them, since a job with `Cuont` wo
 otherwise run once without a hint why.
 """
 
+import json
 from collections.abc import Mapping
 from difflib import get_close_matches
 from functools import cache
@@ -11,7 +12,9 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from nodestate.errors import RequestError
 from nodestate.jobspec.defaults import Sent, fields_of
+from nodestate.model.fields import types_in
 from nodestate.model.job import (
     Identity,
     Job,
@@ -30,6 +33,12 @@ KEY_SHOWN_MAX: Final = 64
 LIKENESS_MIN: Final = 0.7
 """The similarity from which an unknown key gets a "did you mean"."""
 
+_KINDS: Final[Mapping[type, str]] = {
+    bool: "true or false",
+    int: "a whole number",
+    list: "a list",
+    dict: "an object",
+}
 _EMPTY: Final[tuple[object, ...]] = (None, "", [], {})
 _DEFAULTS: Final[tuple[object, ...]] = (None, "", 0, "default", [])
 """What clients write where their user wrote nothing."""
@@ -42,6 +51,7 @@ class Key(NamedTuple):
     block: "Block | None" = None
     is_map: bool = False
     is_ignored: bool = False
+    has_texts: bool = False
 
 
 class Block(msgspec.Struct, frozen=True):
@@ -121,7 +131,7 @@ def _block_of(kind: type[Record]) -> Block:
     keys = [
         Key(name, _block_of(inside.record), inside.is_map)
         if inside.record
-        else Key(name, _KEPT.get(name))
+        else Key(name, _KEPT.get(name), has_texts=name in text_maps_of(kind))
         for name, inside in fields_of(kind).items()
     ]
     keys += (Key(name, is_ignored=True) for name in _IGNORED.get(kind, "").split())
@@ -129,6 +139,29 @@ def _block_of(kind: type[Record]) -> Block:
     if kind is Job:
         keys += (Key(name, _block_of(each)) for name, each in _FOR_ALL_GROUPS.items())
     return _block(*keys)
+
+
+@cache
+def text_maps_of(kind: type[msgspec.Struct]) -> frozenset[str]:
+    """Return the keys of a record's fields that are maps of texts."""
+    return frozenset(
+        field.encode_name
+        for field in msgspec.structs.fields(kind)
+        if dict[str, str] in types_in(field.type)
+    )
+
+
+def read_texts(sent: Any, place: str) -> Any:
+    """Read a map of texts as Go does, with `null` as `""`; an error names the key."""
+    if not isinstance(sent, dict):
+        return sent
+    for key, value in sent.items():
+        if not isinstance(value, str | None):
+            shown = json.dumps(key[:KEY_SHOWN_MAX])
+            raise RequestError(
+                f"{place}[{shown}]: found {_KINDS.get(type(value), 'a number')}, expected a text"
+            )
+    return {key: value or "" for key, value in sent.items()}
 
 
 def read_keys(sent: Mapping[str, Any]) -> tuple[Sent, list[str]]:
@@ -185,7 +218,9 @@ def _read(
         elif written == key.name or key.name not in sent:
             # Of two spellings of a key, the exact one wins.
             read[key.name] = value
-            if key.block is not None:
+            if key.has_texts:
+                read[key.name] = read_texts(value, f"{place}.{key.name}")
+            elif key.block is not None:
                 inner = f"{place}.{key.name}"
                 read[key.name] = _read_under(
                     value, key.block, inner, key_warnings, key.is_map

@@ -10,9 +10,9 @@ from nodestate.jobspec.defaults import complete_job, dicts_in
 from nodestate.jobspec.keys import WARNINGS_MAX, read_keys
 from nodestate.jobspec.placement_rules import agent_warnings, placement_warnings
 from nodestate.jobspec.rules import faults_of, refuse_submission
-from nodestate.model.job import DEFAULT_NAMESPACE, Job
+from nodestate.model.job import DEFAULT_NAMESPACE, Job, JobType
 from nodestate.model.node import Node
-from nodestate.model.text import listed
+from nodestate.model.text import format_duration, listed
 
 NO_JOB: Final = "Job must be specified"
 NO_JOB_ID: Final = "Job ID hasn't been provided"
@@ -58,24 +58,28 @@ def read_submission(
     region: str = "global",
     nodes: Iterable[Node] = (),
     has_acls: bool = False,
+    needs_id: bool = True,
 ) -> Submission:
     """Read a job's JSON; `RequestError` if it has no id, or a field of the wrong type.
 
     `namespace` and `region` are those of a job that names none. `nodes` and `has_acls`
-    describe the cluster, for the warnings that depend on it.
+    describe the cluster, for the warnings that depend on it. Without `needs_id` a missing
+    id is one of the job's faults instead.
     """
     if sent is None:
         raise RequestError(NO_JOB)
     if not isinstance(sent, dict):
         raise RequestError("request body at Job: expected an object")
     read, of_keys = read_keys(sent)
-    if read.get("ID") is None:
+    if needs_id and read.get("ID") is None:
         raise RequestError(NO_JOB_ID)
+    read["ID"] = "" if read.get("ID") is None else read["ID"]
     read["Region"] = read.get("Region") or region
     job = complete_job(read, namespace=namespace)
     of_job = chain(
         unsupported_groups(job),
         _update_warnings(job),
+        _kill_warnings(job),
         _feature_warnings(job),
         agent_warnings(job, nodes, has_acls=has_acls),
         placement_warnings(job),
@@ -103,6 +107,20 @@ def _update_warnings(job: Job) -> Iterator[str]:
             yield f'Group "{group.name}" has warnings: {listed([text]).rstrip()}'
     if {one.auto_promote for _, one in updates if one.canary} == {True, False}:
         yield NO_AUTO_PROMOTION
+
+
+def _kill_warnings(job: Job) -> Iterator[str]:
+    """Warn of tasks that may take longer to stop than a deployment waits; Nomad refuses them."""
+    for group in job.task_groups if job.type is JobType.SERVICE else ():
+        deadline_ns = group.update.progress_deadline if group.update else 0
+        for task in group.tasks:
+            if 0 < deadline_ns < task.kill_timeout:
+                # The misspelling is Nomad's, whose users search for it.
+                yield (
+                    f'Task "{group.name}.{task.name}": KillTimout '
+                    f"({format_duration(task.kill_timeout)}) longer than the group's "
+                    f"ProgressDeadline ({format_duration(deadline_ns)})"
+                )
 
 
 def _feature_warnings(job: Job) -> Iterator[str]:

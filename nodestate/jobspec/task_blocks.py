@@ -12,7 +12,9 @@ from typing import Final, TypeVar
 import msgspec
 from msgspec.structs import replace
 
+from nodestate.errors import RequestError
 from nodestate.jobspec.defaults import fields_of
+from nodestate.jobspec.keys import read_texts, text_maps_of
 from nodestate.model.job import NAME_LENGTH_MAX, Job, Opaque, Task, TaskGroup
 from nodestate.model.node import Record
 from nodestate.model.text import NANOSECONDS
@@ -228,7 +230,7 @@ def _read(sent: Opaque, kind: type[R]) -> list[R]:
         return []
     try:
         return msgspec.convert(_respelled(sent, kind), list[kind])  # type: ignore[valid-type]
-    except msgspec.ValidationError as error:
+    except (msgspec.ValidationError, RequestError) as error:
         name = kind.__name__.removeprefix("Job")
         raise msgspec.ValidationError(f"{name}s: {error}") from error
 
@@ -241,7 +243,9 @@ def _respelled(sent: Opaque, kind: type[Record] | None) -> Opaque:
         return [_respelled(each, kind) for each in sent]
     given = {key.lower(): value for key, value in sent.items() if value is not None}
     return {
-        name: _respelled(given[name.lower()], inside.record)
+        name: read_texts(given[name.lower()], name)
+        if name in text_maps_of(kind)
+        else _respelled(given[name.lower()], inside.record)
         for name, inside in fields_of(kind).items()
         if name.lower() in given
     }

@@ -660,3 +660,11 @@ async def test_an_unescaped_last_slash_belongs_to_the_id_if_only_that_job_exists
     assert (await api.get("/v1/job/web")).status == 404
     await submit(api, "web")
     assert (await api.get("/v1/job/web/")).json["ID"] == "web"
+
+
+@pytest.mark.parametrize("job", [{}, {"ID": None, "Name": "web"}])
+async def test_a_job_without_an_id_is_validated_like_any_other(api, job):
+    answer = await api.put("/v1/validate/job", {"Job": job})
+
+    assert answer.status == 200
+    assert "Missing job ID" in answer.json["ValidationErrors"]

@@ -2,9 +2,11 @@
 
 import pytest
 
+from nodestate.errors import RequestError
 from nodestate.jobspec.defaults import complete_job
 from nodestate.jobspec.keys import WARNINGS_MAX, read_keys
 from nodestate.jobspec.submission import NO_IDENTITY, SERVICES_IGNORED, read_submission
+from nodestate.jobspec.task_blocks import artifacts_of, services_of
 from nodestate.model.encoding import encode_json
 from nodestate.texts import decode_json
 
@@ -99,3 +101,45 @@ def test_long_keys_are_cut():
     (found,) = warnings(**{"x" * 5000: 1})
 
     assert len(found) < 120
+
+
+def test_null_in_a_map_of_texts_is_the_empty_text():
+    note = {"note": None}
+    task = {"Name": "t", "Meta": note, "Env": note}
+    task["Artifacts"] = [
+        {"GetterSource": "s", "GetterOptions": note, "GetterHeaders": note}
+    ]
+    service = {"Name": "s", "Meta": note, "CanaryMeta": note, "TaggedAddresses": note}
+    group = {"Name": "g", "Meta": note, "Tasks": [task], "Services": [service]}
+
+    job, text = read_submission({"ID": "web", "meta": note, "TaskGroups": [group]})
+
+    (group,) = job.task_groups
+    (task,) = group.tasks
+    (artifact,), (service,) = artifacts_of(task), services_of(job, group, None)
+    maps = [job.meta, group.meta, task.meta, task.env]
+    maps += [artifact.getter_options, artifact.getter_headers]
+    maps += [service.meta, service.canary_meta, service.tagged_addresses]
+    assert (maps, text) == ([{"note": ""}] * 9, "")
+
+
+def test_an_error_in_a_map_of_texts_names_the_key():
+    with pytest.raises(RequestError) as refused:
+        in_task(Env={"HOST": "a", "PORT": 80})
+
+    assert str(refused.value) == (
+        'Job.TaskGroups[0].Tasks[0].Env["PORT"]: found a whole number, expected a text'
+    )
+    (warning,) = in_group(Services=[{"Name": "s", "Meta": {"weight": 1.5}}])
+    assert 'Meta["weight"]: found a number, expected a text' in warning
+
+
+def test_a_kill_timeout_beyond_the_progress_deadline_is_warned_of():
+    tasks = [{"Name": "t", "KillTimeout": 2000 * 10**9}]
+
+    assert in_group(Tasks=tasks) == [
+        'Task "g.t": KillTimout (33m20s) longer than the group\'s ProgressDeadline (10m0s)'
+    ]
+    assert in_group(Tasks=tasks, Update={"ProgressDeadline": 0}) == []
+    assert in_group(Tasks=tasks, Update={"ProgressDeadline": 2000 * 10**9}) == []
+    assert warnings(Type="batch", TaskGroups=[{"Name": "g", "Tasks": tasks}]) == []
