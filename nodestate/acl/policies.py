@@ -118,7 +118,7 @@ _NAMESPACE_WRITE: Final = (
     ),
 )
 _SCALING: Final = _words(
-    "list-scaling-policies read-scaling-policy read-job-scaling scale-job"
+    "list-scaling-policies read-scaling-policy read-job-scaling scale-job read-job"
 )
 DEPLOYMENT_CHANGES: Final = _words(
     "fail-deployment pause-deployment promote-deployment unblock-deployment"

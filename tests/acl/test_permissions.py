@@ -51,7 +51,9 @@ IN_WRITE = {*NS_CAPABILITIES} - {"alloc-node-exec", "sentinel-override"}
         pytest.param('namespace "default" { policy = "read" }', IN_READ, id="read"),
         pytest.param('namespace "default" { policy = "write" }', IN_WRITE, id="write"),
         pytest.param('namespace "default" { policy = "deny" }', set(), id="deny"),
-        pytest.param('namespace "default" { policy = "scale" }', set(), id="scale"),
+        pytest.param(
+            'namespace "default" { policy = "scale" }', {"read-job"}, id="scale"
+        ),
         pytest.param('namespace "other" { policy = "write" }', set(), id="other"),
         pytest.param('namespace "def*" { policy = "write" }', IN_WRITE, id="glob"),
         pytest.param('node { policy = "write" }', set(), id="node"),

@@ -83,7 +83,7 @@ SHORTHANDS = [
     ("namespace", "deny", ("deny",)),
     ("namespace", "read", READ),
     ("namespace", "write", WRITE),
-    ("namespace", "scale", ("list-scaling-policies", "read-scaling-policy", "read-job-scaling", "scale-job")),
+    ("namespace", "scale", ("list-scaling-policies", "read-scaling-policy", "read-job-scaling", "scale-job", "read-job")),
     ("host_volume", "deny", ("deny",)),
     ("host_volume", "read", ("mount-readonly",)),
     ("host_volume", "write", ("mount-readonly", "mount-readwrite")),
