@@ -27,6 +27,7 @@ from nodestate.model.node import (
 )
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import format_duration
+from nodestate.planning.occupancy import DYNAMIC_PORT_MAX, DYNAMIC_PORT_MIN
 from nodestate.wire import ABSENT
 from nodestate.wire.nodes import NodeStub, NodeUpdated, PoolShown
 from nodestate.wire.work import AllocationStub, FullAllocation, JobStub, JobWritten
@@ -88,7 +89,7 @@ def encode_node(node: Node) -> bytes:
     The `nomad` command crashes on the nulls that Nomad would send there. What the agent
     says in the new form alone is there in the old one, too.
     """
-    owned = node.node_resources or _NO_NODE_RESOURCES
+    owned = _shown_resources(node)
     reserved = node.reserved_resources or _NOTHING_RESERVED
     filled = msgspec.structs.replace(
         node,
@@ -98,6 +99,16 @@ def encode_node(node: Node) -> bytes:
         reserved_resources=reserved,
     )
     return encode(filled)
+
+
+def _shown_resources(node: Node) -> NodeResources:
+    """Return a node's resources, with the dynamic ports that the scheduler gives out."""
+    owned = node.node_resources or _NO_NODE_RESOURCES
+    return replace(
+        owned,
+        min_dynamic_port=owned.min_dynamic_port or DYNAMIC_PORT_MIN,
+        max_dynamic_port=owned.max_dynamic_port or DYNAMIC_PORT_MAX,
+    )
 
 
 def _in_old_form(resources: NodeResources | ReservedResources) -> LegacyResources:
@@ -131,9 +142,7 @@ def encode_stub(
         status_description=node.status_description,
         version=attributes.get("nomad.version", ""),
         attributes={"os.name": attributes.get("os.name", "")} if shows_os else ABSENT,
-        node_resources=(node.node_resources or _NO_NODE_RESOURCES)
-        if shows_resources
-        else ABSENT,
+        node_resources=_shown_resources(node) if shows_resources else ABSENT,
         reserved_resources=(node.reserved_resources or _NOTHING_RESERVED)
         if shows_resources
         else ABSENT,

@@ -597,3 +597,20 @@ async def test_a_short_page_copies_no_more_than_it_has(api):
 
     assert [len(page.json) for page in (first, second)] == [100, 100]
     assert first.json[-1]["ID"] < token == second.json[0]["ID"]
+
+
+@pytest.mark.parametrize(
+    ("sent", "shown"),
+    [
+        (None, (20000, 32000)),
+        ({"MinDynamicPort": 25000}, (25000, 32000)),
+        ({"MinDynamicPort": 1000, "MaxDynamicPort": 2000}, (1000, 2000)),
+    ],
+)
+async def test_a_node_shows_the_dynamic_ports_that_it_is_given(api, sent, shown):
+    await api.register(NodeResources=sent)
+
+    (listed,) = (await api.get("/v1/nodes?resources=true")).json
+    for node in (await api.read(), listed):
+        resources = node["NodeResources"]
+        assert (resources["MinDynamicPort"], resources["MaxDynamicPort"]) == shown
