@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable
 from functools import partial
 from itertools import chain
-from typing import Final
+from typing import Any, Final
 
 from nodestate.acl.policies import ALLOC_LIFECYCLE, READ_JOB
 from nodestate.api import request, views
@@ -35,7 +35,7 @@ from nodestate.api.route import (
     read_of,
     write_of,
 )
-from nodestate.api.shapes import encode_allocation_stub
+from nodestate.api.shapes import encode_allocation_stub, job_as_run
 from nodestate.calls.agents import allocations_of
 from nodestate.calls.options import Query
 from nodestate.calls.permissions import (
@@ -44,13 +44,24 @@ from nodestate.calls.permissions import (
     NAMESPACE_READ_JOB,
     NODE_READ_OR_OWN_AGENT,
 )
+from nodestate.errors import RequestError
 from nodestate.fsm.keys import evaluation_allocations_key
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, State
-from nodestate.model.allocation import COMPLETE, FAILED, Allocation
+from nodestate.model.allocation import (
+    COMPLETE,
+    FAILED,
+    Allocation,
+    legacy_shared,
+    legacy_sum,
+    legacy_tasks,
+)
 from nodestate.model.command import MarkAllocations
 from nodestate.model.evaluation import Evaluation
+from nodestate.model.job import Job
+from nodestate.model.node import LegacyResources
 from nodestate.model.node_id import ALLOCATION, EVALUATION, record_id, record_id_prefix
 from nodestate.model.outcome import ALLOCATION_NOT_FOUND, EVALUATION_NOT_FOUND
+from nodestate.query.filters import compile_filter
 from nodestate.query.paging import parse_record_token
 from nodestate.wire.work import AllocationStopped, AllocationStub, FullAllocation
 
@@ -86,13 +97,12 @@ async def list_allocations(call: HttpCall) -> Reply:
     """Answer `GET /v1/allocations`."""
     options, query = await begin_read(call), call.query
     namespace = request.read_namespace(query, may_be_all=True)
-    wanted = filter_of(query.get("filter", ""), Allocation)
     selection = select_page(
         query,
         namespace=namespace,
         prefix=record_id_prefix(query.get("prefix", ""), ALLOCATION),
         token=parse_record_token(query.get("next_token", "")),
-        is_wanted=None if wanted is None else wanted.matches,
+        is_wanted=_allocation_filter(call, query.get("filter", "")),
     )
     shows_resources = request.read_word_flag(query, "resources")
     shows_task_states = not query.get("task_states") or request.read_word_flag(
@@ -108,6 +118,55 @@ async def list_allocations(call: HttpCall) -> Reply:
             shows_task_states=shows_task_states,
         )
     return await read_list(call, options, views.ALLOCATIONS, selection, encode=encode)
+
+
+class _AllocationFilter(Allocation, frozen=True, kw_only=True):
+    """What a filter may name: the stored record, and what a full answer adds to it."""
+
+    job: Job | None = None
+    resources: LegacyResources | None = None
+    shared_resources: LegacyResources | None = None
+    task_resources: dict[str, LegacyResources] | None = None
+
+
+class _InFull:
+    """An allocation with the fields of `_AllocationFilter`, each derived when it is read."""
+
+    __slots__ = ("_allocation", "_state")
+
+    def __init__(self, state: State, allocation: Allocation) -> None:
+        self._state = state
+        self._allocation = allocation
+
+    def __getattr__(self, name: str) -> Any:
+        allocation = self._allocation
+        if name == "job":
+            job = self._state.job_of(allocation)
+            return None if job is None else job_as_run(job)
+        if name in _LEGACY_FIELDS:
+            return _LEGACY_FIELDS[name](allocation.allocated_resources)
+        return getattr(allocation, name)
+
+
+_LEGACY_FIELDS: Final = {
+    "resources": legacy_sum,
+    "shared_resources": legacy_shared,
+    "task_resources": legacy_tasks,
+}
+
+
+def _allocation_filter(
+    call: HttpCall, expression: str
+) -> Callable[[Allocation], bool] | None:
+    """Compile `?filter`; one that names only stored fields reads the record directly."""
+    in_full = filter_of(expression, _AllocationFilter)
+    if in_full is None:
+        return None
+    try:
+        return compile_filter(expression, Allocation).matches
+    except RequestError:
+        state = call.services.view.state
+        return lambda allocation: in_full.matches(_InFull(state(), allocation))
 
 
 async def list_evaluation_allocations(call: HttpCall) -> Reply:

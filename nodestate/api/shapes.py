@@ -305,14 +305,15 @@ NULL_JOB: Final = msgspec.Raw(b"null")
 
 
 def encode_job_of_allocation(job: Job | None) -> msgspec.Raw:
-    """Return a job's JSON as it stands in its allocations.
+    return NULL_JOB if job is None else msgspec.Raw(encode(job_as_run(job)))
+
+
+def job_as_run(job: Job) -> Job:
+    """Return a job as it stands in its allocations.
 
     Without its stability: that changes later, while the allocations keep their indexes.
     """
-    if job is None:
-        return NULL_JOB
-    unmarked = replace(job, stable=False, modify_index=job.job_modify_index)
-    return msgspec.Raw(encode(unmarked))
+    return replace(job, stable=False, modify_index=job.job_modify_index)
 
 
 def encode_allocation(allocation: Allocation, job: msgspec.Raw) -> bytes:

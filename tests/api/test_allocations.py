@@ -1,5 +1,7 @@
 """Allocations and evaluations over HTTP."""
 
+from urllib.parse import quote
+
 import aiohttp
 import pytest
 
@@ -529,3 +531,28 @@ async def test_an_evaluation_waits_for_itself_alone(evaluated):
 
     assert answer.json["Status"] == "complete"
     assert answer.index == answer.json["ModifyIndex"] > index
+
+
+@pytest.mark.parametrize(
+    ("expression", "job_ids"),
+    [
+        ('Job.Type == "service"', ["web"]),
+        ('Job.Meta.team == "data" and ClientStatus == "pending"', ["report"]),
+        ('any Job.TaskGroups as g { g.Name == "grp" }', ["report", "web"]),
+        (
+            "Resources.MemoryMB == 300 and TaskResources.app.CPU == 100",
+            ["report", "web"],
+        ),
+        ("SharedResources.DiskMB != 300", []),
+        ('JobType == "batch"', ["report"]),
+    ],
+)
+async def test_a_filter_sees_an_allocation_in_full(api, expression, job_ids):
+    await run_job(api)
+    await submit(api, "report", Type="batch", Meta={"team": "data"})
+    schedule(api)
+    await submit(api, "report", Type="batch", Meta={"team": "not yet run"})
+
+    answer = await api.get(f"/v1/allocations?filter={quote(expression)}")
+
+    assert sorted(answer.each("JobID")) == job_ids
