@@ -49,6 +49,7 @@ _NODE_GETTERS: Final[dict[str, Callable[[Node], Any]]] = {
         for key in ("NodeResources", "Reserved", "ReservedResources", "Resources")
     },
     "Capacity": lambda node: _amounts(totals_of(node)),
+    "ForeignIndex": lambda node: node.foreign_index or 0,
 }
 
 

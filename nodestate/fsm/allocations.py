@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from nodestate.fsm.availability import is_broken, is_canary, unavailable_count
 from nodestate.fsm.deployments import with_counters
 from nodestate.fsm.disconnects import (
+    after_report,
     decide_no_longer_unknown,
     disconnect_of,
     has_ended_early,
@@ -176,6 +177,7 @@ def decide_report_allocations(
                     task_states=None,
                 )
             updated = _reported(stored, news, index, command.at_ns, state.version)
+            updated = after_report(state, stored, updated, index)
             if updated is not None:
                 reported[sent.id] = updated
     cause = Cause(index, command.at_ns, command.seed)

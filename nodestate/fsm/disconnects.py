@@ -34,8 +34,11 @@ from nodestate.model.event import (
 from nodestate.model.job import Disconnect, Job
 from nodestate.model.node import NodeKey, NodeStatus
 from nodestate.model.outcome import RefusalCode, Refused
+from nodestate.model.settings import StateVersion
 from nodestate.model.text import NANOSECONDS, Timestamp
 
+RECONNECTS_VERSION: Final = 5
+"""Agents fetch an allocation again after a reconnect, and report on it after a restore."""
 ALLOC_STATES_MAX: Final = 10
 """How many disconnects and reconnects an allocation remembers, the newest ones."""
 
@@ -150,6 +153,49 @@ def reconnected(reported: Allocation, at_ns: int) -> Allocation:
         followup_eval_id="",
         next_allocation=reported.next_allocation if is_replaced else "",
     )
+
+
+def restore_index(state: State) -> int:
+    """Return the index of the entry that finished the last restore, 0 without one."""
+    setting = state.settings.get(StateVersion.kind)
+    return (setting.restore_index or 0) if isinstance(setting, StateVersion) else 0
+
+
+def is_unconfirmed(state: State, allocation: Allocation) -> bool:
+    """Say whether a restore has brought it back as live, and its agent has not reported since.
+
+    Its tasks may have ended after the snapshot was saved, and agents report only changes.
+    So the agent is sent it as `unknown`, takes that for a reconnect, and reports how it is.
+    """
+    index = restore_index(state)
+    return (
+        allocation.create_index < index
+        and not allocation.is_terminal
+        and allocation.confirmed_restore != index + state.agent_index_offset
+    )
+
+
+def after_report(
+    state: State, stored: Allocation, updated: Allocation | None, index: int
+) -> Allocation | None:
+    """Return a reported allocation, which its agent fetches again if it was sent `unknown`.
+
+    On seeing `unknown`, Nomad's agent stores the allocation without its job, and crashes on
+    that at its next start. Fetching repairs its copy. `None` means that nothing changes.
+    """
+    if is_unconfirmed(state, stored):
+        # With the offset, which tells this restore from one in the snapshot's own cluster.
+        restore = restore_index(state) + state.agent_index_offset
+        return replace(
+            updated or stored,
+            confirmed_restore=restore,
+            modify_index=index,
+            alloc_modify_index=index,
+        )
+    if updated is None or stored.client_status != UNKNOWN:
+        return updated
+    is_back = updated.client_status != UNKNOWN and state.version >= RECONNECTS_VERSION
+    return replace(updated, alloc_modify_index=index) if is_back else updated
 
 
 def decide_no_longer_unknown(

@@ -366,6 +366,7 @@ def _registered_again(known: Node, sent: Node, cause: Cause) -> Node:
         drain=known.drain,
         drain_strategy=known.drain_strategy,
         last_drain=known.last_drain,
+        foreign_index=known.foreign_index,
         events=events,
         create_index=known.create_index,
         modify_index=cause.entry_index,

@@ -14,6 +14,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.errors import SnapshotError
+from nodestate.fsm.disconnects import RECONNECTS_VERSION
 from nodestate.fsm.requests import expired_keys_index
 from nodestate.fsm.snapshot import StateLoader, version_of_head
 from nodestate.fsm.state import BOOTSTRAP_KEY, State
@@ -181,6 +182,7 @@ def _finish(state: State, command: FinishRestore, index: int) -> None:
             agent_index_offset=max(command.at_ns // 1000, *offsets),
             # The keys stay, and the snapshot's indexes may be another cluster's.
             expired_keys_index=expired_keys_index(state) or UNSET,
+            restore_index=index if version >= RECONNECTS_VERSION else UNSET,
         )
     state.replace_tables(restored)
     # An old server has no index to move for the tables that it does not know.

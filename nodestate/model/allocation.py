@@ -273,6 +273,8 @@ class Allocation(Record, frozen=True, kw_only=True):
     """Its last known health before an in-place update reset `deployment_status`."""
     has_reported_health: Annotated[bool, Since(5)] = False
     """Whether its agent has ever judged its health; servers and operators may judge too."""
+    confirmed_restore: Annotated[int | msgspec.UnsetType, Since(5)] = msgspec.UNSET
+    """The last restore after which its agent has reported, by the index that agents see."""
 
     @property
     def job_key(self) -> JobKey:

@@ -133,6 +133,18 @@ class EmitNodeEvents(_Command, frozen=True, kw_only=True, tag="node.events"):
     events: tuple[NodeEvent, ...]
 
 
+class SetForeignIndex(_Command, frozen=True, kw_only=True, tag="node.foreign_index"):
+    """Hold off a node's agent that asks with another cluster's index; 0 ends that."""
+
+    since: ClassVar[int] = 5
+    is_of_agent: ClassVar[bool] = True
+
+    key: NodeKey
+    secret_sha256: SecretBytes
+    foreign_index: int
+    seed: bytes
+
+
 class SetDrain(_Command, frozen=True, kw_only=True, tag="node.drain"):
     """Start, change or stop a drain.
 
@@ -581,6 +593,7 @@ Command = (
     | UpdateNodeStatus
     | MissHeartbeats
     | EmitNodeEvents
+    | SetForeignIndex
     | SetDrain
     | CompleteDrains
     | SetEligibility

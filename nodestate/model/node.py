@@ -326,6 +326,8 @@ class Node(Record, frozen=True, kw_only=True):
     modify_index: int = 0
     host_networks: Annotated[dict[str, HostNetwork] | None, Since(4)] = None
     cgroup_parent: Annotated[str, Since(4)] = ""
+    foreign_index: Annotated[int | msgspec.UnsetType, Since(5)] = msgspec.UNSET
+    """Another cluster's index that its agent asks with; the agent is held off meanwhile."""
 
     @property
     def node_networks(self) -> Sequence[NodeNetwork]:

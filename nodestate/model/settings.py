@@ -35,6 +35,8 @@ class StateVersion(Record, frozen=True, kw_only=True, tag=VERSION):
     """Set by a restore: see `State.agent_index_offset`."""
     expired_keys_index: Annotated[int | UnsetType, Since(4)] = UNSET
     """Idempotency keys first used at or before this index have expired."""
+    restore_index: Annotated[int | UnsetType, Since(5)] = UNSET
+    """The entry that finished the last restore: see `fsm.disconnects.is_unconfirmed`."""
 
 
 class AutopilotSettings(Record, frozen=True, kw_only=True, tag=AUTOPILOT):

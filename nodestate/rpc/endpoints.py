@@ -31,18 +31,20 @@ from nodestate.errors import (
     RequestError,
     TooBusyError,
 )
+from nodestate.fsm.disconnects import is_unconfirmed, restore_index
 from nodestate.fsm.keys import node_allocations_key
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
-from nodestate.jobspec.agent_support import REVISION
+from nodestate.jobspec.agent_support import REVISION, is_nomad_agent
 from nodestate.model.acl import ACLToken
-from nodestate.model.allocation import Allocation
-from nodestate.model.command import AGENT_PREFIX, SetDrain
+from nodestate.model.allocation import UNKNOWN, Allocation
+from nodestate.model.command import AGENT_PREFIX, SetDrain, SetForeignIndex
 from nodestate.model.job import Job
 from nodestate.model.node import (
     NODE_EVENTS_MAX,
     DrainStrategy,
     Node,
     NodeEvent,
+    NodeKey,
     NodeStatus,
     Record,
 )
@@ -65,6 +67,10 @@ from nodestate.wire.work import AllocationSent, ReportSent
 
 CUT_WHILE_READ: Final = f"over {CALL_BYTES_MAX} bytes (CALL_BYTES_MAX)"
 UNREADABLE: Final = "a value of the wrong type or out of range"
+FOREIGN_AGENT: Final = (
+    "this agent knows index {} of another cluster, and gets no work here: restart the agent, "
+    "which stops its old tasks, and then make its node eligible"
+)
 NO_AGENT_CERTIFICATE: Final = (
     "Permission denied: a new node needs a certificate for client.{}.nomad"
 )
@@ -263,6 +269,7 @@ async def get_node(call: RpcCall) -> Message:
     await call.authenticate()
     state, reply = await _read(
         call,
+        fit(call.body, Arguments),
         record_key(NODES, key),
         lambda state: state.record_index(NODES, state.node(key)),
     )
@@ -274,6 +281,7 @@ async def get_node(call: RpcCall) -> Message:
 
 async def _read(
     call: RpcCall,
+    sent: Arguments,
     watched: WatchKey,
     log_index: Callable[[State], int],
     *,
@@ -288,7 +296,7 @@ async def _read(
     def index(state: State) -> int:
         return log_index(state) + state.agent_index_offset
 
-    sent, config = fit(call.body, Arguments), call.services.config
+    config = call.services.config
     if sent.min_query_index > 0:
         wait_s = (
             max(sent.max_query_time, 0) / NANOSECONDS or config.blocking_wait_s_default
@@ -307,17 +315,58 @@ async def _read(
 
 
 async def get_client_allocs(call: RpcCall) -> Message:
+    sent = fit(call.body, Arguments)
     key, *_ = await call.authenticate()
+    await _hold_off_foreign_agent(call, key, sent.min_query_index)
     state, reply = await _read(
         call,
+        sent,
         node_allocations_key(key),
         lambda state: state.node_allocations_index(key, with_reports=False),
     )
-    offset = state.agent_index_offset
+    offset, restored = state.agent_index_offset, restore_index(state)
     listed = {
-        one.id: one.alloc_modify_index + offset for one in state.allocations_on(key)
+        one.id: max(one.alloc_modify_index, restored) + offset
+        for one in state.allocations_on(key)
     }
     return {**reply, "Allocs": listed}
+
+
+async def _hold_off_foreign_agent(
+    call: RpcCall, key: NodeKey, asked_index: int
+) -> None:
+    """Refuse an agent that knows an index of another cluster; see `fsm.foreign_agents`.
+
+    On an error its tasks run on. Simulated nodes follow an index that goes back.
+    """
+    view = call.services.view
+
+    def indexes() -> tuple[int, int]:
+        """Return the node's mark as it is, and as it should be."""
+        node = view.state().node(key)
+        if node is None:
+            return 0, 0
+        marked = node.foreign_index or 0
+        newest = view.applied_index() + view.state().agent_index_offset
+        is_ahead = asked_index > newest and is_nomad_agent(node)
+        return marked, asked_index if is_ahead or asked_index == marked else 0
+
+    if indexes() == (0, 0):
+        return
+    await make_fresh(call)  # this server may only be behind
+    marked, foreign = indexes()
+    if marked != foreign and view.state().version >= SetForeignIndex.since:
+        await call.propose(
+            SetForeignIndex(
+                key=key,
+                secret_sha256=agents.proof(call, ""),
+                foreign_index=foreign,
+                at_ns=call.services.clock.now_ns(),
+                seed=call.services.ids.new_seed(),
+            )
+        )
+    if foreign:
+        raise ProblemError(Problem(HTTPStatus.CONFLICT, FOREIGN_AGENT.format(foreign)))
 
 
 async def get_allocs(call: RpcCall) -> Message:
@@ -325,10 +374,12 @@ async def get_allocs(call: RpcCall) -> Message:
 
     An agent asks for all that it lacks in one call, and applies none until it has them all.
     """
-    wanted = set(fit(call.body, Arguments).alloc_ids or ())
+    sent = fit(call.body, Arguments)
+    wanted = set(sent.alloc_ids or ())
     keys = await call.authenticate()
     state, reply = await _read(
         call,
+        sent,
         table_key(ALLOCATIONS),
         lambda state: state.table_index(ALLOCATIONS),
         is_confirmed=False,
@@ -339,7 +390,14 @@ async def get_allocs(call: RpcCall) -> Message:
         asking = {one.node_key for one in found if one.id in wanted}
         wanted = {one.id for one in found if one.node_key in asking}
     # The state changes while the reply is sent, so its records are picked now.
-    picked = [_as_listed(state, one) for one in found if one.id in wanted]
+    picked = [
+        _as_listed(
+            state,
+            replace(one, client_status=UNKNOWN) if is_unconfirmed(state, one) else one,
+        )
+        for one in found
+        if one.id in wanted
+    ]
     return {**reply, "Allocs": LongList(len(picked), starmap(for_agent, picked))}
 
 
@@ -352,6 +410,7 @@ async def get_alloc(call: RpcCall) -> Message:
         raise TooBusyError(TOO_MANY_STREAMS)
     state, reply = await _read(
         call,
+        fit(call.body, Arguments),
         record_key(ALLOCATIONS, id_),
         lambda state: state.record_index(ALLOCATIONS, state.allocations.get(id_)),
     )
@@ -365,8 +424,8 @@ def _as_listed(state: State, allocation: Allocation) -> tuple[Allocation, Job]:
     """Return an allocation with the index that its agent was told, and its job."""
     job = state.job_of(allocation)
     assert job is not None, "an allocation without its job crashes the agent"
-    index = allocation.alloc_modify_index + state.agent_index_offset
-    return replace(allocation, alloc_modify_index=index), job
+    index = max(allocation.alloc_modify_index, restore_index(state))
+    return replace(allocation, alloc_modify_index=index + state.agent_index_offset), job
 
 
 async def update_alloc(call: RpcCall) -> Message:

@@ -35,6 +35,7 @@ JOBS_KEPT_MAX: Final = 64
 
 _NOT_IN_NOMAD: Final = (
     "JobType", "JobPriority", "NodeKey", "JobCreateIndex", "JobVersion", "JobModifyIndex",
+    "ConfirmedRestore",
 )  # fmt: skip
 
 T = TypeVar("T")

@@ -4,6 +4,7 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
+from nodestate.fsm.disconnects import RECONNECTS_VERSION
 from nodestate.fsm.snapshot import (
     StateLoader,
     encode_pieces,
@@ -64,9 +65,11 @@ def restoring(state, restore_id="r"):
     return [begin(pieces, restore_id), *adding(pieces, restore_id), finish(restore_id)]
 
 
-def set_offset(saved):
+def set_offset(saved, index):
     """Make the one change to a record that its restore makes."""
     if saved.version >= DEPLOYMENTS_VERSION:
         saved.settings[VERSION] = replace(
             saved.settings[VERSION], agent_index_offset=START_NS // 1000
         )
+    if saved.version >= RECONNECTS_VERSION:
+        saved.settings[VERSION] = replace(saved.settings[VERSION], restore_index=index)

@@ -6,7 +6,6 @@ from msgspec.structs import replace
 from nodestate.model.command import (
     CompletedDrain,
 )
-from nodestate.model.encoding import MSGPACK
 from nodestate.model.event import Availability, NodeDrainUpdated
 from nodestate.model.node import (
     DrainStrategy,
@@ -520,8 +519,7 @@ def test_c93_a_drain_changes_nothing_else():
     changed = {
         name
         for name in before.__struct_fields__
-        if MSGPACK.encode(getattr(before, name))
-        != MSGPACK.encode(getattr(log.node(), name))
+        if getattr(before, name) != getattr(log.node(), name)
     }
     assert changed <= {
         "meta",

@@ -105,7 +105,7 @@ def test_a_saved_state_goes_on_as_it_would_have(applying, following):
     restored = apply_all(State(), restoring(state), first_index=100)
     expected = apply_all(worked_state(), applying)
     expected.indexes = dict(restored.indexes)
-    set_offset(expected)
+    set_offset(expected, max(restored.indexes.values()))
 
     for states in ((state, decoded, loaded), (expected, restored)):
         assert len({encode_state(one) for one in states}) == 1

@@ -85,7 +85,7 @@ def test_the_saved_state_takes_the_place_of_what_was_there():
 
     assert applied.outcome == Accepted(index=replica.index, node_count=len(saved.nodes))
     assert applied.events == (StateRestored("r"),)
-    set_offset(saved)
+    set_offset(saved, replica.index)
     for name in {part.name for part in State.parts} - KEPT:
         assert getattr(replica.state, name) == getattr(saved, name), name
     assert set(replica.state.indexes.values()) == {replica.index}

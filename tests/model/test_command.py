@@ -39,6 +39,9 @@ COMMANDS = {
     "node.events": c.EmitNodeEvents(
         at_ns=1, key=KEY, secret_sha256=b"d", events=(NodeEvent(message="m"),)
     ),
+    "node.foreign_index": c.SetForeignIndex(
+        at_ns=1, key=KEY, secret_sha256=b"d", foreign_index=7, seed=b"s"
+    ),
     "node.drain": c.SetDrain(at_ns=1, key=KEY, strategy=None, seed=b"s"),
     "node.drain_complete": c.CompleteDrains(
         at_ns=1, drains=(c.CompletedDrain(KEY, 5),)

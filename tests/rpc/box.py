@@ -53,7 +53,7 @@ client {{
   gc_disk_usage_threshold = 100
   options = {{
     "driver.allowlist" = "raw_exec"
-    "fingerprint.denylist" = "env_aws,env_gce,env_azure,env_digitalocean,consul,vault"
+    "fingerprint.denylist" = "env_aws,env_gce,env_azure,env_digitalocean,consul,vault{denied}"
   }}
   {client}
 }}
@@ -92,9 +92,9 @@ def play_in_box(story, directory):
     assert ran.returncode == 0, ran.stderr
 
 
-def until(look):
+def until(look, wait_s_max=WAIT_S_MAX):
     """Return what `look` does, once that is something; servers may be away meanwhile."""
-    deadline = time.monotonic() + WAIT_S_MAX
+    deadline = time.monotonic() + wait_s_max
     while True:
         try:
             if found := look():
@@ -106,8 +106,11 @@ def until(look):
 
 
 class Agent:
-    def __init__(self, directory, number, server, *, client="", more=""):
+    def __init__(self, directory, number, server, *, client="", more="", denied=""):
         self.name = f"client{number}"
+        self.directory = directory / self.name
+        (port,) = take_free_ports(1)
+        self.url = f"http://127.0.0.1:{port}"
         self.log = directory / f"{self.name}.log"
         self._path = directory / f"{self.name}.hcl"
         # All agents share one address here, so each has ports of its own.
@@ -115,13 +118,14 @@ class Agent:
         self._path.write_text(
             CONFIGURATION.format(
                 name=self.name,
-                directory=directory / self.name,
-                port=take_free_ports(1)[0],
+                directory=self.directory,
+                port=port,
                 server=server,
                 first_port=first_port,
                 last_port=first_port + 999,
                 client=client,
                 more=more,
+                denied=denied and f",{denied}",
             )
         )
         self.start()

@@ -1,0 +1,88 @@
+"""Holds off an agent that comes from another cluster, and knows a higher index than our log.
+
+Nomad's agent ignores a list of allocations that is not above the index that it knows. So it
+would start nothing here, and kill its old tasks at whatever moment our log passed that index.
+The node's record keeps the index, so that every server refuses the agent for as long as it
+asks with it.
+"""
+
+from typing import Final
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from nodestate.fsm.deployments import with_counters
+from nodestate.fsm.evaluations import Cause, decide_node_evaluations
+from nodestate.fsm.nodes import (
+    add_node_events,
+    availability,
+    cluster_event,
+    refuse_agent,
+)
+from nodestate.fsm.rules import decides
+from nodestate.fsm.settings import refuse_unknown
+from nodestate.fsm.state import State
+from nodestate.model.allocation import LOST, PENDING, STOP
+from nodestate.model.command import SetForeignIndex
+from nodestate.model.event import (
+    AllocationUpdated,
+    Event,
+    NodeEligibilityUpdated,
+    NodeEventsAdded,
+)
+from nodestate.model.node import INELIGIBLE
+from nodestate.model.outcome import Refused
+
+HELD_OFF: Final = (
+    "Node marked as ineligible: its agent comes from another cluster, and takes no work "
+    "until it is restarted"
+)
+RELEASED: Final = "Agent was restarted, and takes work once the node is eligible"
+NEVER_STARTED: Final = "alloc is lost since its node's agent comes from another cluster"
+
+
+@decides(SetForeignIndex)
+def decide_set_foreign_index(
+    state: State, command: SetForeignIndex, index: int
+) -> list[Event] | Refused:
+    """Close the node and give up what waits to start there; 0 only removes the mark."""
+    key, at_ns = command.key, command.at_ns
+    refused = refuse_unknown(state, command)
+    refused = refused or refuse_agent(state, key, command.secret_sha256)
+    if refused is not None:
+        return refused
+    node = state.nodes[key]
+    if (node.foreign_index or 0) == command.foreign_index:
+        return []
+    event = cluster_event(HELD_OFF if command.foreign_index else RELEASED, at_ns, index)
+    marked = replace(
+        node,
+        foreign_index=command.foreign_index or UNSET,
+        events=add_node_events(node, event),
+        modify_index=index,
+    )
+    if not command.foreign_index:
+        return [NodeEventsAdded(key, marked, previous=availability(node))]
+    closed = replace(marked, scheduling_eligibility=INELIGIBLE)
+    events: list[Event] = [
+        AllocationUpdated(
+            replace(
+                one,
+                desired_status=STOP,
+                desired_description=NEVER_STARTED,
+                client_status=LOST,
+                modify_index=index,
+                alloc_modify_index=index,
+                modify_time=at_ns,
+            )
+        )
+        for one in state.allocations_on(key)
+        if one.client_status == PENDING
+    ]
+    if events:
+        events = with_counters(state, events, index, at_ns)
+        cause = Cause(index, at_ns, command.seed)
+        events += decide_node_evaluations(
+            state, key, closed, cause, node_modify_index=index
+        )
+    return [NodeEligibilityUpdated(key, closed, previous=availability(node)), *events]
