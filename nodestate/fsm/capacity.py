@@ -4,7 +4,7 @@ The scheduler chooses nodes by it, and the state machine checks plans by it. Amo
 integers, so that all servers agree. Reserved resources count as taken.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Sequence, Set as AbstractSet
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -66,6 +66,14 @@ def by_address(
             for port in ports
         ),
     ]
+
+
+def ports_of(claim: Claim) -> Claim:
+    """Return the part of a claim that a plan does not free by stopping its allocation.
+
+    Two tasks can share a processor while one of them shuts down, but not a port.
+    """
+    return Claim(networks=tuple(replace(one, mbits=0) for one in claim.networks))
 
 
 def takes_room(allocation: Allocation) -> bool:
@@ -243,12 +251,28 @@ class Room:
             return DISK
         return None
 
-    def shortfall(self) -> str | None:
+    def shortfall_for(self, claim: Claim) -> str | None:
+        """Return what the claim lacks; collisions of ports that it does not take are ignored."""
+        short = self.shortfall_of(claim.cpu, claim.memory_mb, claim.disk_mb)
+        if short is not None or not claim.networks:
+            return short
+        collision_count = self._collision_count
+        self._change_networks(claim.networks, 1)
+        if self._collision_count > collision_count:
+            short = PORT_COLLISION
+        elif not self.node.node_networks and any(
+            one.mbits and self._free_mbits[one.device] < 0 for one in claim.networks
+        ):
+            short = BANDWIDTH_EXCEEDED
+        self._change_networks(claim.networks, -1)
+        return short
+
+    def shortfall(self, *, counts_ports: bool = True) -> str | None:
         """Return the resource that is overcommitted, `None` if everything fits."""
         short = self.shortfall_of(0, 0, 0)
         if short is not None:
             return short
-        if self._collision_count:
+        if counts_ports and self._collision_count:
             return PORT_COLLISION
         if any(free < 0 for free in self._free_mbits.values()):
             return None if self.node.node_networks else BANDWIDTH_EXCEEDED
@@ -262,3 +286,38 @@ def room_left(node: Node, allocations: Iterable[Allocation]) -> Room:
         if takes_room(allocation):
             room.add(claim_of(allocation.allocated_resources))
     return room
+
+
+def fits_once_stopped(node: Node, allocations: Iterable[Allocation]) -> bool:
+    """Say whether the node's allocations fit once those that were told to stop have ended."""
+    wanted = (one for one in allocations if not one.is_terminal)
+    return room_left(node, wanted).shortfall() is None
+
+
+def shortfall_of_changes(
+    node: Node,
+    allocations: Iterable[Allocation],
+    freed_ids: AbstractSet[str],
+    taken: Iterable[tuple[Claim, str]],
+) -> str | None:
+    """Return what a plan's share of a node lacks, `None` if it fits.
+
+    `taken` has each new claim with the id of its predecessor. It may have the ports of that
+    allocation, if freed, and of no other: an agent waits only for the predecessor to end.
+    """
+    room = Room(node)
+    held: dict[str, Claim] = {}
+    for allocation in filter(takes_room, allocations):
+        claim = claim_of(allocation.allocated_resources)
+        if allocation.id in freed_ids:
+            claim = held[allocation.id] = ports_of(claim)
+        room.add(claim)
+    for claim, previous_id in taken:
+        inherited = held.get(previous_id, Claim())
+        room.remove(inherited)
+        short = room.shortfall_for(claim)
+        if short is not None:
+            return short
+        room.add(inherited)
+        room.add(claim)
+    return None

@@ -11,7 +11,13 @@ from typing import Final, TypeVar, assert_never
 from msgspec.structs import replace
 
 from nodestate.fsm.availability import health_of
-from nodestate.fsm.capacity import Room, claim_of, takes_room
+from nodestate.fsm.capacity import (
+    Room,
+    claim_of,
+    fits_once_stopped,
+    shortfall_of_changes,
+    takes_room,
+)
 from nodestate.fsm.deployments import (
     decide_rollout,
     is_stale,
@@ -49,6 +55,7 @@ from nodestate.model.event import (
 from nodestate.model.job import Job
 from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
 from nodestate.model.outcome import PLAN_IS_OLD, RefusalCode, Refused
+from nodestate.model.versions import HELD_PORTS_VERSION
 
 NO_NODE: Final = "node does not exist"
 NOT_READY: Final = "node is not ready for placements"
@@ -218,7 +225,21 @@ class _Check:
             reason = _refuse_placements(node)
             if reason:
                 return reason
-        return self._shortfall(node, key, parts)
+        shortfall = self._shortfall(node, key, parts)
+        if not shortfall or self._state.version < HELD_PORTS_VERSION:
+            return shortfall
+        # Allocations that are still stopping must not block updates that take nothing new.
+        others = [part for part in parts if not self._takes_the_same(part)]
+        if len(others) == len(parts) or not fits_once_stopped(
+            node, self._state.allocations_on(key)
+        ):
+            return shortfall
+        return self._shortcoming(key, others)
+
+    def _takes_the_same(self, part: Part) -> bool:
+        return isinstance(part, InPlaceUpdate) and claim_of(part.resources) == claim_of(
+            self._state.allocations[part.id].allocated_resources
+        )
 
     def _shortfall(self, node: Node, key: NodeKey, parts: list[Part]) -> str:
         """Return the resource that the parts would exhaust, `""` if they fit.
@@ -226,6 +247,9 @@ class _Check:
         The state's usage totals suffice unless networks are involved.
         """
         cpu, memory_mb, disk_mb, networked = self._state.usage_of(key)
+        holds_ports = self._state.version >= HELD_PORTS_VERSION
+        if holds_ports:
+            networked = 0
         for part in parts:
             for sign, resources in self._changes(part):
                 claim = claim_of(resources)
@@ -233,9 +257,21 @@ class _Check:
                 memory_mb += sign * claim.memory_mb
                 disk_mb += sign * claim.disk_mb
                 networked += 1 if claim.networks else 0
-        if networked:
+        if not networked:
+            return Room(node).shortfall_of(cpu, memory_mb, disk_mb) or ""
+        if not holds_ports:
             return self._room(node, key, parts).shortfall() or ""
-        return Room(node).shortfall_of(cpu, memory_mb, disk_mb) or ""
+        freed = {part.id for part in parts if isinstance(part, Stop | InPlaceUpdate)}
+        taken = (
+            (
+                claim_of(part.resources),
+                part.previous_allocation if isinstance(part, Placement) else part.id,
+            )
+            for part in parts
+            if isinstance(part, Placement | InPlaceUpdate)
+        )
+        allocations = self._state.allocations_on(key)
+        return shortfall_of_changes(node, allocations, freed, taken) or ""
 
     def _changes(self, part: Part) -> Iterator[tuple[int, AllocatedResources]]:
         """Yield the resources that a part frees (-1) and takes (1)."""

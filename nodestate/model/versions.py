@@ -36,6 +36,9 @@ NAMESPACES_VERSION: Final = 5
 """Adds namespaces as records."""
 DEFAULT_DEPLOYMENTS_VERSION: Final = 5
 """Every service has deployments, and an allocation that ends early gets an evaluation."""
+HELD_PORTS_VERSION: Final = 5
+"""A stopped allocation holds its ports against all but its successor until it has ended, and
+a port or room that the two share blocks no other part of a plan."""
 LATEST_VERSION: Final = 5
 """The newest version of the state that this code knows."""
 

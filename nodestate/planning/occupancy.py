@@ -1,11 +1,13 @@
 """Node usage as the plan so far would leave it; port assignment; seeded randomness.
 
-An allocation takes capacity until it is client-terminal or this plan stops it. For
-anti-affinity, spreads and distinct constraints it counts until it is terminal.
+An allocation takes capacity until it is client-terminal or this plan stops it. Its ports
+it holds until it is client-terminal, against all but its successor. For anti-affinity, spreads
+and distinct constraints it counts until it is terminal.
 """
 
 import hashlib
 from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager
 from functools import lru_cache
 from ipaddress import ip_network
 from itertools import chain
@@ -13,7 +15,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from nodestate.fsm.capacity import Claim, Room, claim_of, takes_room
+from nodestate.fsm.capacity import Claim, Room, claim_of, ports_of, takes_room
 from nodestate.fsm.state import State
 from nodestate.jobspec.constraints import target_reader
 from nodestate.model.allocation import AllocatedPort, AllocatedResources, Allocation
@@ -26,6 +28,7 @@ from nodestate.model.node import (
     NodeKey,
     Port,
 )
+from nodestate.model.versions import HELD_PORTS_VERSION
 
 T = TypeVar("T")
 
@@ -41,11 +44,13 @@ class Occupancy:
     __slots__ = (
         "_caches",
         "_counts",
+        "_handed_over_id",
         "_job_key",
         "_rooms",
         "_state",
         "_stopped",
         "_tallies",
+        "holds_ports",
     )
 
     def __init__(self, state: State, job_key: JobKey) -> None:
@@ -56,6 +61,9 @@ class Occupancy:
         self._counts: dict[NodeKey, dict[str, int]] = {}
         self._tallies: dict[tuple[str, str | None], Tally] = {}
         self._job_key = job_key
+        self._handed_over_id = ""
+        # The state machine checks the plan by the rules of its version.
+        self.holds_ports = state.version >= HELD_PORTS_VERSION
 
     def prepare(self) -> Generator[None, None, None]:
         """Count the job's allocations; call once, first."""
@@ -87,8 +95,13 @@ class Occupancy:
                     room.remove(claim_of(allocation.allocated_resources))
             return room
         for allocation in self._state.allocations_on(key):
-            if takes_room(allocation) and allocation.id not in stopped:
-                room.add(claim_of(allocation.allocated_resources))
+            if not takes_room(allocation):
+                continue
+            claim = claim_of(allocation.allocated_resources)
+            if allocation.id not in stopped:
+                room.add(claim)
+            elif self.holds_ports and allocation.id != self._handed_over_id:
+                room.add(ports_of(claim))
         return room
 
     def forgets_in(self, cache: dict[NodeKey, T]) -> None:
@@ -145,13 +158,38 @@ class Occupancy:
         room = self._rooms.get(key)
         if room is not None and takes_room(allocation):
             claim = claim_of(allocation.allocated_resources)
-            if sign > 0:
-                room.add(claim)
-            else:
-                room.remove(claim)
+            held = ports_of(claim) if self.holds_ports and claim.networks else Claim()
+            room.remove(held if sign > 0 else claim)
+            room.add(claim if sign > 0 else held)
         if not allocation.is_terminal:
             self._count(key, allocation.task_group, sign)
         self._touch(key)
+
+    @contextmanager
+    def handing_over(self, previous: Allocation | None) -> Iterator[None]:
+        """Free an allocation's ports while its successor is placed, if the plan stops it."""
+        if previous is None or not self._is_holding(previous):
+            yield
+            return
+        key = previous.node_key
+        ports = ports_of(claim_of(previous.allocated_resources))
+        self._handed_over_id = previous.id
+        if key in self._rooms:
+            self._rooms[key].remove(ports)
+        self._touch(key)
+        yield
+        self._handed_over_id = ""
+        if key in self._rooms:
+            self._rooms[key].add(ports)
+        self._touch(key)
+
+    def _is_holding(self, allocation: Allocation) -> bool:
+        return (
+            self.holds_ports
+            and allocation.id in self._stopped.get(allocation.node_key, ())
+            and takes_room(allocation)
+            and bool(claim_of(allocation.allocated_resources).networks)
+        )
 
     def place(
         self, key: NodeKey, group_name: str, resources: AllocatedResources
@@ -263,7 +301,7 @@ def assign_network(
         return _assign_on_host_networks(room, ask, rng)
     reason = NO_NETWORKS
     for network, address in _addresses(room):
-        if ask.mbits > room.free_mbits(network.device):
+        if ask.mbits > max(room.free_mbits(network.device), 0):
             reason = BANDWIDTH_EXCEEDED
             continue
         assigned = _assign_ports(room, ask, address, rng)

@@ -6,9 +6,10 @@ and calls give the same nodes and ports on every machine.
 """
 
 from collections.abc import Generator, Sequence, Set as AbstractSet
+from contextlib import AbstractContextManager
 from typing import Final, NamedTuple
 
-from nodestate.fsm.capacity import Claim, Room, by_address, claim_of
+from nodestate.fsm.capacity import Claim, Room, by_address, claim_of, fits_once_stopped
 from nodestate.fsm.state import NODES, State
 from nodestate.jobspec.constraints import WEIGHT_PER_STEP
 from nodestate.model.allocation import (
@@ -146,7 +147,8 @@ class Fits:
         needs = self.needs
         room = self._context.occupancy.room(key)
         dimension = room.shortfall_of(needs.cpu, needs.memory_mb, needs.disk_mb)
-        dimension = dimension or room.shortfall()
+        if not self._context.occupancy.holds_ports:
+            dimension = dimension or room.shortfall()
         if dimension is not None:
             return Fit(dimension=dimension)
         rng = self._context.rng
@@ -380,14 +382,6 @@ def _datacenters(job: Job) -> dict[str, int]:
     return {name: 0 for name in job.datacenters if "*" not in name}
 
 
-def _shortfall(room: Room, claim: Claim) -> str | None:
-    """Return the resource that the claim would exhaust, as `fsm.plans` would."""
-    room.add(claim)
-    shortfall = room.shortfall()
-    room.remove(claim)
-    return shortfall
-
-
 class NodeSelector:
     """Chooses nodes for one job, and tracks what the plan has taken and freed."""
 
@@ -452,10 +446,16 @@ class NodeSelector:
     def keep_if_room(self, allocation: Allocation) -> bool:
         """Undo `stop` unless that overcommits the node, which must exist."""
         self.keep(allocation)
-        if self._context.occupancy.room(allocation.node_key).shortfall() is None:
+        occupancy = self._context.occupancy
+        room = occupancy.room(allocation.node_key)
+        if room.shortfall(counts_ports=not occupancy.holds_ports) is None:
             return True
         self.stop(allocation)
         return False
+
+    def handing_over(self, previous: Allocation | None) -> AbstractContextManager[None]:
+        """Let the placement that is chosen meanwhile have the ports of its predecessor."""
+        return self._context.occupancy.handing_over(previous)
 
     def choose(
         self,
@@ -529,11 +529,27 @@ class NodeSelector:
         refusal = refusal or needs.distinct.refusal(occupancy, key, node)
         ports = allocation.allocated_resources.shared.ports
         resources = needs.resources(networks_of(allocation), ports)
-        if refusal or _shortfall(occupancy.room(key), claim_of(resources)):
+        if refusal or not self._has_room_for(allocation, claim_of(resources)):
             self.keep(allocation)
             return None
         occupancy.place(key, group.name, resources)
         return resources
+
+    def _has_room_for(self, updated: Allocation, claim: Claim) -> bool:
+        """Say whether an in-place update fits, as `fsm.plans` would; `stop` it first."""
+        state, occupancy = self._context.state, self._context.occupancy
+        room = occupancy.room(updated.node_key)
+        if not occupancy.holds_ports:
+            room.add(claim)
+            shortfall = room.shortfall()
+            room.remove(claim)
+            return shortfall is None
+        with occupancy.handing_over(updated):
+            shortfall = room.shortfall_for(claim)
+        return shortfall is None or (
+            claim == claim_of(updated.allocated_resources)
+            and fits_once_stopped(room.node, state.allocations_on(updated.node_key))
+        )
 
     def _may_place_on(self, key: NodeKey) -> bool:
         node = self._context.state.node(key)

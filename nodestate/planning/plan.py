@@ -373,7 +373,8 @@ class _PlanBuilder:
         if request.is_update and previous is not None:
             selector.stop(previous)
         selector = yield from self._selector_of(selector, request.old_job)
-        choice = yield from _choose(selector, request)
+        with selector.handing_over(previous):
+            choice = yield from _choose(selector, request)
         if choice.selected is not None:
             self._add(request, choice.selected, choice.metrics)
             return
@@ -518,10 +519,10 @@ def _choose(selector: NodeSelector, request: PlacementRequest) -> Steps[Choice]:
     preferred = None
     penalised: frozenset[NodeKey] = frozenset()
     if previous is not None:
-        if request.group.ephemeral_disk.sticky:
+        disk = request.group.ephemeral_disk
+        if disk.sticky or disk.migrate:
             preferred = previous.node_key
-        if previous.client_status == FAILED:
-            penalised = failed_on(previous)
+        penalised = failed_on(previous)
     return (
         yield from selector.choose(
             request.group, penalised=penalised, preferred=preferred
@@ -532,7 +533,9 @@ def _choose(selector: NodeSelector, request: PlacementRequest) -> Steps[Choice]:
 def failed_on(allocation: Allocation) -> frozenset[NodeKey]:
     """Return the nodes on which it or its predecessors have failed."""
     earlier = {key_of_id(event.prev_node_id) for event in events_of(allocation)}
-    return frozenset({allocation.node_key, *earlier})
+    if allocation.client_status == FAILED:
+        earlier.add(allocation.node_key)
+    return frozenset(earlier)
 
 
 def key_of_id(node_id: str) -> NodeKey:

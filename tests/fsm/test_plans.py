@@ -11,6 +11,7 @@ from nodestate.model.allocation import (
     RescheduleEvent,
     RescheduleTracker,
 )
+from nodestate.model.command import RaiseVersion
 from nodestate.model.evaluation import (
     Annotation,
     Evaluation,
@@ -625,3 +626,70 @@ def test_who_was_replaced_is_left_alone_when_its_successor_changes(log):
 
     assert log.alloc("a-2").modify_index == log.index
     assert log.alloc("a-1") == replaced
+
+
+# Ports that are still held
+
+
+def holding(value=7311, cpu=100):
+    port = Port(label="p", value=value)
+    return resources(
+        cpu, networks=[NetworkResource(ip="10.0.0.1", reserved_ports=[port])]
+    )
+
+
+def with_holder(log, version, cpu=100):
+    """Raise the state to this version, and let a-1 hold a port on N1."""
+    log.accept(RaiseVersion(at_ns=START_NS, version=version))
+    log.place(placement("a-1", resources=holding(cpu=cpu)))
+    log.accept(evaluate_job())
+
+
+def hand_over(log, cpu=100):
+    successor = placement("a-2", resources=holding(cpu=cpu), previous_allocation="a-1")
+    assert log.carry_out(stop("a-1"), successor).placed_count == 1
+
+
+COLLISION = (RejectedNode(N1, "reserved port collision"),)
+
+
+@pytest.mark.parametrize(("version", "expected"), [(4, COLLISION), (5, ())])
+@pytest.mark.parametrize("wanted", [resources(), holding(20_001)])
+def test_a_port_that_is_handed_over_blocks_nobody_else(log, wanted, version, expected):
+    with_holder(log, version)
+    hand_over(log)
+
+    assert log.carry_out(placement("a-3", resources=wanted)).rejected == expected
+
+
+@pytest.mark.parametrize(("version", "expected"), [(4, ()), (5, COLLISION)])
+def test_a_stop_frees_a_port_only_for_the_successor(log, version, expected):
+    with_holder(log, version)
+
+    result = log.carry_out(stop("a-1"), placement("a-2", resources=holding()))
+
+    assert result.rejected == expected
+
+
+def test_a_predecessor_that_is_not_stopped_keeps_its_port(log):
+    with_holder(log, 5)
+    successor = placement("a-2", resources=holding(), previous_allocation="a-1")
+
+    assert log.carry_out(successor).rejected == COLLISION
+
+
+def test_two_placements_of_a_plan_do_not_share_a_port(log):
+    with_holder(log, 5)
+    twins = (placement(id_, resources=holding(80)) for id_ in ("a-2", "a-3"))
+
+    assert log.carry_out(*twins).rejected == COLLISION
+
+
+@pytest.mark.parametrize("cpu", [100, 900])
+@pytest.mark.parametrize(("version", "updated_count"), [(4, 0), (5, 1)])
+def test_a_handover_does_not_block_an_update_in_place(log, cpu, version, updated_count):
+    with_holder(log, version, cpu)
+    hand_over(log, cpu)
+    update = InPlaceUpdate(id="a-2", node_key=N1, resources=holding(cpu=cpu))
+
+    assert log.carry_out(updates=(update,)).updated_count == updated_count

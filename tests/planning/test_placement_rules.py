@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from nodestate.jobspec.defaults import complete_job
-from tests.build import node_resources
+from tests.build import SECOND_NS, node_resources
 from tests.planning.clusters import roomy
 from tests.planning.rolling import Rolling
 
@@ -22,6 +22,7 @@ def job(of_job=None, of_task=None, **of_group):
 
 def run(wanted, *nodes):
     cluster = Rolling()
+    cluster.upgrade()
     cluster.add(*nodes).register(wanted).rest()
     return cluster
 
@@ -145,3 +146,32 @@ def test_signals_and_services_imply_constraints_on_nomad_agents(
     cluster = run(job(None, of_task), roomy(1, attributes=attributes))
 
     assert bool(cluster.live()) is is_placed
+
+
+@pytest.mark.parametrize("disk", [{"Sticky": True}, {"Migrate": True}])
+def test_a_disk_that_is_kept_keeps_its_node(disk):
+    large, small = zoned("a")[0], zoned("ab", (200, 100, 999))[1]
+    cluster = run(job(EphemeralDisk=disk), large).add(small)
+
+    cluster.register(
+        job(None, {"Config": {"command": "new"}}, EphemeralDisk=disk)
+    ).rest()
+
+    assert [(one.node_name, one.job_version) for one in cluster.live()] == [
+        ("node-1", 1)
+    ]
+
+
+def test_an_update_avoids_the_node_on_which_a_predecessor_failed():
+    policy = {"Delay": 5 * SECOND_NS, "DelayFunction": "constant"}
+    small, large = zoned("a", (200, 100, 999))[0], zoned("ab")[1]
+    cluster = run(job(ReschedulePolicy=policy), small, large)
+    cluster.fail(*cluster.live())
+    cluster.now_ns += 10 * SECOND_NS
+    assert homes(cluster.rest()) == ["node-2"]
+
+    cluster.register(job(None, {"Config": {"command": "new"}}, ReschedulePolicy=policy))
+
+    assert [(one.node_name, one.job_version) for one in cluster.rest().live()] == [
+        ("node-2", 1)
+    ]

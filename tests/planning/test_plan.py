@@ -92,7 +92,9 @@ def test_where_it_failed_before_counts():
         one, reschedule_tracker=replace(one.reschedule_tracker, events=(earlier,))
     )
 
-    assert failed_on(one) == {key_of(1), node(2).id.replace("-", "")}
+    before = node(2).id.replace("-", "")
+    assert failed_on(one) == {before}
+    assert failed_on(replace(one, client_status="failed")) == {key_of(1), before}
 
 
 def sticky(cluster):
