@@ -1,7 +1,7 @@
 """Filling in a job's defaults.
 
-An absent or `null` field gets its default; an explicit zero stays. A group's block
-overrides the job's, field by field.
+An absent or `null` field gets its default; an explicit zero stays, except as the priority.
+A group's block overrides the job's, field by field.
 """
 
 import re
@@ -27,7 +27,7 @@ from nodestate.model.job import (
     Resources,
     RestartPolicy,
 )
-from nodestate.model.node import DEFAULT_NETWORK, DEFAULT_POOL, NetworkResource, Record
+from nodestate.model.node import DEFAULT_NETWORK, DEFAULT_POOL, Record
 
 Sent = dict[str, Any]
 
@@ -36,7 +36,6 @@ _MINUTE_NS: Final = 60 * _SECOND_NS
 _HOUR_NS: Final = 60 * _MINUTE_NS
 
 KILL_TIMEOUT_NS: Final = 5 * _SECOND_NS
-NETWORK_MBITS: Final = 10
 RESOURCES: Final = Resources(cpu=100, memory_mb=300)
 LOG_CONFIG: Final = LogConfig(max_files=10, max_file_size_mb=10)
 EPHEMERAL_DISK: Final = EphemeralDisk(size_mb=300)
@@ -94,6 +93,8 @@ def complete_job(sent: Mapping[str, Any], *, namespace: str = "default") -> Job:
     job["Name"] = job.get("Name") or job.get("ID", "")
     job["Namespace"] = job.get("Namespace") or namespace
     job["Region"] = job.get("Region") or "global"
+    if job.get("Priority") == 0:
+        del job["Priority"]
     job["Datacenters"] = job.get("Datacenters") or ["*"]
     job["NodePool"] = job.get("NodePool") or DEFAULT_POOL
     _fill_groups(job, sent, kind)
@@ -344,10 +345,9 @@ def _fill_task(task: Sent, group_restart: Any) -> None:
 
 
 def _fill_networks(holder: Sent) -> None:
-    default = NetworkResource(mbits=NETWORK_MBITS)
     networks = holder.get("Networks")
     if isinstance(networks, list):
-        holder["Networks"] = [_filled(network, default) for network in networks]
+        holder["Networks"] = [{} if one is None else one for one in networks]
     for network in dicts_in(holder.get("Networks")):
         for name in ("ReservedPorts", "DynamicPorts"):
             for port in dicts_in(network.get(name)):

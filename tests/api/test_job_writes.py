@@ -521,3 +521,9 @@ async def test_a_consul_service_is_warned_of_on_agents_without_consul(api):
     answer = await submit(api, TaskGroups=[group_body(Services=[{"Name": "web"}])])
 
     assert NO_CONSUL in answer.json["Warnings"]
+
+
+async def test_a_network_has_no_bandwidth_by_default(api):
+    await submit(api, TaskGroups=with_networks(Mode="host"))
+
+    assert await version_and_bandwidths(api) == (0, [0, 0])

@@ -50,8 +50,8 @@ def without_zeros(value):
 def test_an_agent_gets_the_group_that_a_nomad_server_would_send():
     recorded = json.loads(RECORDED.read_text())
     (expected,) = recorded["stored"]["TaskGroups"]
-    # Agents read neither: the constraints that Nomad adds, and the default bandwidth.
-    expected["Constraints"], expected["Networks"][0]["MBits"] = None, 10
+    # Agents do not read the constraints that Nomad adds.
+    expected["Constraints"] = None
 
     job, warnings = read_submission(recorded["sent"])
 

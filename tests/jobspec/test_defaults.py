@@ -124,9 +124,12 @@ def test_others_have_neither(kind):
     assert job.update == UpdateStrategy()
 
 
+def test_a_priority_of_zero_is_the_default():
+    assert complete(Priority=0).priority == 50
+
+
 def test_an_explicit_zero_stays():
     job = complete(
-        Priority=0,
         group={
             "Count": 0,
             "Migrate": {"MinHealthyTime": 0, "MaxParallel": None},
@@ -134,7 +137,6 @@ def test_an_explicit_zero_stays():
         },
     )
 
-    assert job.priority == 0
     assert group_of(job).count == 0
     assert group_of(job).migrate.min_healthy_time == 0
     assert group_of(job).migrate.max_parallel == 1
@@ -188,7 +190,7 @@ def test_preferences_have_a_weight():
     assert job.spreads == (Spread(attribute="c", weight=50),)
 
 
-def test_networks_have_a_bandwidth():
+def test_networks_have_no_bandwidth():
     task = {
         "Name": "t",
         "Resources": {"Networks": [{"DynamicPorts": [{"Label": "http"}]}]},
@@ -197,7 +199,7 @@ def test_networks_have_a_bandwidth():
     job = complete(group={"Networks": [{"Mode": "host", "MBits": 0}], "Tasks": [task]})
 
     assert group_of(job).networks == [NetworkResource(mode="host")]
-    assert group_of(job).tasks[0].resources.networks[0].mbits == 10
+    assert group_of(job).tasks[0].resources.networks[0].mbits == 0
     assert group_of(job).tasks[0].resources.cpu == 100
 
 

@@ -75,7 +75,6 @@ def test_faults_are_listed_as_nomad_lists_them():
         ({"Namespace": LONG}, f"Job namespace has 1025 {TOO_LONG}"),
         ({"Type": "bogus"}, 'Invalid job type: "bogus"'),
         ({"Priority": 101}, "job priority must be between [1, 100]"),
-        ({"Priority": 0}, "job priority must be between [1, 100]"),
         ({"Priority": -1}, "job priority must be between [1, 100]"),
         ({"Datacenters": ["dc1", ""]}, "Job datacenter must be non-empty string"),
         (
