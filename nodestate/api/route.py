@@ -157,7 +157,10 @@ READING: Final = (
         "How long to block, such as `60s`; 0 or less means the server's default.",
         {**TEXT, "pattern": DURATION},
     ),
-    flag("stale", "Answer whatever this server has, leader or not."),
+    flag(
+        "stale",
+        "Answer without a leader, never from before what this server has served.",
+    ),
     flag(
         "consistent", "See every write acknowledged before, whichever server is asked."
     ),

@@ -24,7 +24,7 @@ from nodestate.calls.decoding import OversizeError, check_sizes, fit
 from nodestate.calls.options import ReadOptions
 from nodestate.calls.permissions import ANY_TOKEN, NODE_WRITE
 from nodestate.calls.problems import NO_LEADER, Problem, ProblemError
-from nodestate.calls.waiting import wait_until_past
+from nodestate.calls.waiting import wait_until_past, wait_until_recovered
 from nodestate.errors import (
     NoLeaderError,
     PermissionDeniedError,
@@ -297,6 +297,7 @@ async def _read(
         return log_index(state) + state.agent_index_offset
 
     config = call.services.config
+    await wait_until_recovered(call)
     if sent.min_query_index > 0:
         wait_s = (
             max(sent.max_query_time, 0) / NANOSECONDS or config.blocking_wait_s_default

@@ -10,7 +10,7 @@ from nodestate.jobspec.agent_support import is_nomad_agent
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.text import Timestamp
 from nodestate.model.versions import LATEST_VERSION
-from nodestate.ports import ServerAddress
+from nodestate.ports import Recovery, ServerAddress
 from nodestate.rpc.endpoints import ENDPOINTS
 from nodestate.testing import running_cluster
 from nodestate.testing.processes import take_free_ports
@@ -109,6 +109,18 @@ async def test_a_server_that_lags_lists_what_it_has_yet_to_apply(served):
     replica.read_gate.set()
 
     assert list((await asking)["Allocs"]) == [id_]
+
+
+@pytest.mark.parametrize(
+    "method", ["Node.GetClientAllocs", "Alloc.GetAllocs", "Alloc.GetAlloc"]
+)
+async def test_a_server_that_has_not_recovered_tells_of_no_allocations(served, method):
+    agent = await served.join()
+    served.api.replica.recovery_stage = Recovery.BEHIND_MARK
+    served.api.leadership.lose(None)
+
+    with pytest.raises(RpcError, match="No cluster leader: this server has restarted"):
+        await agent.call(method, AllowStale=True, AllocID=UNKNOWN_ID)
 
 
 async def test_a_server_that_loses_the_cluster_ends_waits_with_an_error(served):
