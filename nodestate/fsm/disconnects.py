@@ -162,15 +162,16 @@ def restore_index(state: State) -> int:
 
 
 def is_unconfirmed(state: State, allocation: Allocation) -> bool:
-    """Say whether a restore has brought it back as live, and its agent has not reported since.
+    """Say whether a restore has brought it back as not ended, and its agent has not reported since.
 
     Its tasks may have ended after the snapshot was saved, and agents report only changes.
     So the agent is sent it as `unknown`, takes that for a reconnect, and reports how it is.
+    That holds for a stopped one too, which would else keep its resources and its node's drain.
     """
     index = restore_index(state)
     return (
         allocation.create_index < index
-        and not allocation.is_terminal
+        and not allocation.is_client_terminal
         and allocation.confirmed_restore != index + state.agent_index_offset
     )
 

@@ -36,7 +36,7 @@ from nodestate.fsm.keys import node_allocations_key
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.jobspec.agent_support import REVISION, is_nomad_agent
 from nodestate.model.acl import ACLToken
-from nodestate.model.allocation import UNKNOWN, Allocation
+from nodestate.model.allocation import RUN, UNKNOWN, Allocation
 from nodestate.model.command import AGENT_PREFIX, SetDrain, SetForeignIndex
 from nodestate.model.job import Job
 from nodestate.model.node import (
@@ -392,14 +392,16 @@ async def get_allocs(call: RpcCall) -> Message:
         wanted = {one.id for one in found if one.node_key in asking}
     # The state changes while the reply is sent, so its records are picked now.
     picked = [
-        _as_listed(
-            state,
-            replace(one, client_status=UNKNOWN) if is_unconfirmed(state, one) else one,
-        )
+        _as_listed(state, _as_reconnect(one) if is_unconfirmed(state, one) else one)
         for one in found
         if one.id in wanted
     ]
     return {**reply, "Allocs": LongList(len(picked), starmap(for_agent, picked))}
+
+
+def _as_reconnect(allocation: Allocation) -> Allocation:
+    """Return the form that makes Nomad's agent report; a stop follows that report."""
+    return replace(allocation, client_status=UNKNOWN, desired_status=RUN)
 
 
 async def get_alloc(call: RpcCall) -> Message:

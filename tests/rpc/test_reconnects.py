@@ -89,6 +89,32 @@ async def test_after_a_restore_an_agent_is_made_to_report_and_to_fetch_again(
     assert await fetched(agent) == (status, reported)
 
 
+@pytest.mark.parametrize("is_stopped_in_snapshot", [True, False])
+async def test_after_a_restore_a_stop_is_sent_once_the_agent_has_reported(
+    served, is_stopped_in_snapshot
+):
+    """Nomad's agent takes no stopped allocation for a reconnect, and may have ended it."""
+
+    async def sent():
+        (whole,) = (await agent.call("Alloc.GetAllocs", AllocIDs=[id_]))["Allocs"]
+        return whole["DesiredStatus"], whole["ClientStatus"]
+
+    agent, id_ = await running(served)
+    if not is_stopped_in_snapshot:
+        restore(served)
+    await submit(served.api, TaskGroups=[group_body(Count=0)])
+    schedule(served.api)
+    if is_stopped_in_snapshot:
+        restore(served)
+    assert await sent() == ("run", "unknown")
+    _, before = await fetched(agent)
+
+    await say(agent, id_, "running")
+
+    assert await sent() == ("stop", "running")
+    assert (await fetched(agent))[1] > before
+
+
 async def test_each_restore_asks_anew_even_at_the_same_time_of_day(served):
     agent, id_ = await running(served)
     restore(served)
