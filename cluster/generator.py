@@ -186,6 +186,11 @@ ROLLED: Final = "web"
 UPDATES: Final = ((1, 0), (1, 0), (2, 0), (1, 1), (2, 2))
 """`max_parallel` and `canary` of the job that has an update block."""
 DRAIN_DEADLINES_MS: Final = (0, 0, 800, 3000, 60_000, -1)
+TROUBLE_SHARE: Final = 0.35
+"""The chance of each: a broken version of a service, restarts of agents, and restores."""
+CHORES_COUNT: Final = 20
+"""The size of a batch job that leaves more finished allocations than one report may have."""
+RESTART_LASTS_MS: Final = (100, 1000, 5000)
 WORK_STEPS: Final[Mapping[type[ops.WorkStep], tuple[float, Mapping[str, Any]]]] = {
     ops.DrainNode: (4, {"deadline_ms": DRAIN_DEADLINES_MS, "ignore_system_jobs": 0.3}),
     ops.RunJob: (2, {}),
@@ -279,7 +284,7 @@ def draw_scenario(
     if has_jobs:
         steps += _draw_wrong_clock(seed, names)
     operations = (
-        list(_draw_work(rng, names))
+        _add_agent_trouble(seed, names, list(_draw_work(rng, names)))
         if has_jobs
         else _draw_operations(rng, names, duration_ms)
     )
@@ -495,6 +500,49 @@ def _draw_work(rng: random.Random, servers: Sequence[str]) -> Iterator[Operation
         yield draw.step(weights, rng.randrange(WORK_BEGINNING_MS, last_ms))
     for _ in range(2 if ROLLED in jobs else 0):
         yield draw.run_job(ROLLED, rng.randrange(3 * WORK_BEGINNING_MS, last_ms))
+
+
+def _add_agent_trouble(
+    seed: int, servers: Sequence[str], work: Sequence[Operation]
+) -> list[Operation]:
+    """Add agents like Nomad's, restarts, early ends, broken versions and restores."""
+    rng = random.Random(f"agents {seed}")  # noqa: S311  it has to be repeatable
+    nomad_share = rng.choice((0.0, 0.5, 1.0, 1.0))
+    drawn = [
+        replace(one, is_nomad=rng.random() < nomad_share)
+        if isinstance(one, ops.Enlist)
+        else one
+        for one in work
+    ]
+    nodes = [one.node for one in work if isinstance(one, ops.Enlist)]
+    jobs = sorted({one.job for one in work if isinstance(one, ops.RunJob)})
+    draw = WorkDraw(rng, servers, nodes, jobs, last_op=len(work))
+
+    def late_ms() -> int:
+        return rng.randrange(3 * WORK_BEGINNING_MS, WORK_DURATION_MS - 500)
+
+    drawn += [
+        ops.CompleteTask(at_ms=late_ms(), node=rng.choice(nodes))
+        for _ in range(rng.choice((0, 2, 4)))
+    ]
+    drawn += [
+        replace(draw.run_job(job, late_ms()), is_broken=True)
+        for job in jobs
+        if JOBS[job] == "service" and rng.random() < TROUBLE_SHARE
+    ]
+    if rng.random() < TROUBLE_SHARE:
+        chores = draw.run_job("sums", WORK_BEGINNING_MS)
+        drawn.append(replace(chores, job="chores", count=CHORES_COUNT, cpu=10))
+        for node in nodes:
+            for_ms = rng.choice(RESTART_LASTS_MS)
+            drawn.append(ops.RestartAgent(at_ms=late_ms(), node=node, for_ms=for_ms))
+    if rng.random() < TROUBLE_SHARE:
+        saved_ms = rng.randrange(WORK_BEGINNING_MS, WORK_DURATION_MS // 2)
+        drawn.append(ops.SaveState(**draw.request(saved_ms)))
+        for _ in range(rng.choice((1, 1, 2))):
+            at_ms = rng.randrange(saved_ms + 500, WORK_DURATION_MS)
+            drawn.append(ops.RestoreState(**draw.request(at_ms)))
+    return drawn
 
 
 @dataclass

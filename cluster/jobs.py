@@ -1,14 +1,13 @@
 """Agents and operators, for simulated and real servers.
 
-The agents are the product's own (`nodestate.agents`). Answers to agents and operators
-are not in the history: their effects are in the log, which `cluster.checkers.jobs`
-checks.
+Answers to agents (`cluster.agents`) and operators are not in the history: their effects are
+in the log, which `cluster.checkers.jobs` checks.
 """
 
 import asyncio
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from random import Random
 from typing import Any, Final
@@ -16,14 +15,12 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from cluster import operations as ops
+from cluster.agents import BROKEN_COMMAND, MS, Agent, NomadAgent, Task
 from cluster.stage import Stage
 from nodestate.agents.agent import NodeAgent, Tally
-from nodestate.agents.assignments import Assignment
-from nodestate.agents.fates import Behaviour, Span
 from nodestate.agents.identities import FleetSpec, Identity, identities
 from nodestate.agents.links import Link
 from nodestate.agents.servers import Servers
-from nodestate.agents.simulated import Phase, TaskMachine
 from nodestate.clock import Clock
 from nodestate.errors import NodestateError
 from nodestate.model.node import NodeKey, NodeStatus
@@ -37,25 +34,20 @@ SPARES: Final = ("spare1", "spare2")
 SPARE_CPU: Final = 50_000
 LOOK_S: Final = 0.5
 LOOKS_AT_REST: Final = 4
-MS: Final = 1_000_000
 PROGRESS_DEADLINE_NS: Final = 365 * 86_400_000 * MS
 """Longer than any clock jump, so that every deployment has to succeed."""
-BEHAVIOUR: Final = Behaviour(
-    start=Span(0, 200 * MS),
-    run=Span(0, 4000 * MS),
-    kill=Span(0, 1000 * MS),
-    healthy_after_ns=100 * MS,
-)
 
 
 class Jobs(ABC):
     """The agents and operators of one run; a subclass connects them to its servers.
 
-    `agents` has the live agents; `counts` has the outcomes of the operators' requests.
+    `agents` has the live agents; `counts` has the outcomes of the operators' requests;
+    `undone_ids` has the allocations that a restore removed.
     """
 
     def __init__(self, stage: Stage, clock: Clock, seed: int) -> None:
-        self.agents: dict[NodeKey, NodeAgent] = {}
+        self.agents: dict[NodeKey, Agent] = {}
+        self.undone_ids: set[str] = set()
         self.counts: Counter[str] = Counter()
         self._stage = stage
         self._clock = clock
@@ -65,8 +57,8 @@ class Jobs(ABC):
         self._orders: list[asyncio.Task[None]] = []
 
     @abstractmethod
-    def links(self, number: int) -> Sequence[Link]:
-        """Return a link to each server for the agent with that number."""
+    def links(self, number: int, *, is_nomad: bool) -> Sequence[Link]:
+        """Return a link to each server for the agent with that number and kind."""
 
     @abstractmethod
     async def send(self, step: ops.OrderStep) -> None:
@@ -83,17 +75,23 @@ class Jobs(ABC):
             return
         key = node_key(identity_of(step.node).node_id)
         match step, self.agents.get(key):
-            case ops.Enlist(cpu=cpu), None if key not in self._lives:
-                self.agents[key] = self._new_agent(identity_of(step.node, cpu))
+            case ops.Enlist() as enlist, None if key not in self._lives:
+                self.agents[key] = self._new_agent(enlist)
                 self._lives[key] = self._stage.begin(_live(self.agents[key]))
-            case ops.Hush(for_ms=for_ms), NodeAgent() as agent:
+            case ops.Hush(for_ms=for_ms), Agent() as agent:
                 agent.fall_silent()
                 self._clock.call_later(for_ms / 1000, agent.come_back)
-            case ops.Perish(), NodeAgent():
+            case ops.RestartAgent(for_ms=for_ms), Agent() as agent:
+                agent.shut_down()
+                self._clock.call_later(for_ms / 1000, agent.come_back)
+                self.counts["agents restarted"] += 1
+            case ops.Perish(), Agent():
                 self._end_agent(key)
-            case ops.FailTask(), NodeAgent() as agent:
+            case ops.FailTask() | ops.CompleteTask(), Agent() as agent:
+                end = Task.fail if isinstance(step, ops.FailTask) else Task.complete
                 for task in agent.machines.values():
-                    if isinstance(task, _Task) and task.fail(self._clock.now_ns()):
+                    if isinstance(task, Task) and end(task, self._clock.now_ns()):
+                        self.counts[f"{step.__struct_config__.tag} done"] += 1
                         break
             case _:
                 pass
@@ -105,12 +103,15 @@ class Jobs(ABC):
             outcome = "done"
         self.counts[f"{step.__struct_config__.tag} {outcome}"] += 1
 
-    def _new_agent(self, identity: Identity) -> NodeAgent:
+    def _new_agent(self, step: ops.Enlist) -> Agent:
         clock, ids, number = self._clock, self._ids, len(self._lives)
-        return NodeAgent(
-            replace(identity, number=number),
-            Servers(self.links(number), clock=clock, ids=ids),
-            lambda one, changed: _Task(one, changed, self._seed, clock.now_ns()),
+        kind = NomadAgent if step.is_nomad else Agent
+        return kind(
+            replace(identity_of(step.node, step.cpu), number=number),
+            Servers(self.links(number, is_nomad=step.is_nomad), clock=clock, ids=ids),
+            lambda one, changed: kind.task_class(
+                one, changed, self._seed, clock.now_ns()
+            ),
             Tally(),
             clock=clock,
             ids=ids,
@@ -119,10 +120,12 @@ class Jobs(ABC):
     def _end_agent(self, key: NodeKey) -> None:
         self._lives[key].cancel()
         agent = self.agents.pop(key)
-        # An agent kills tasks that are missing from a server's list. The lab never
-        # removes a live allocation, so each such kill means that a server answered from
-        # a stale state.
+        # An agent kills tasks that are missing from a server's list. Only a restore
+        # removes a live allocation, so any other such kill means that a server answered
+        # from a stale state.
         for one in agent.dropped:
+            if one.id in self.undone_ids:
+                continue
             self.counts["tasks dropped"] += 1
             text = f"was sent a list without {one.name} ({one.id})"
             self._stage.remark(NO_TASK_DROPPED, f"{agent.identity.name} {text}")
@@ -164,26 +167,6 @@ async def _live(agent: NodeAgent) -> None:
     await agent.run()
 
 
-class _Task(TaskMachine):
-    """A simulated allocation that a scenario can make fail."""
-
-    def __init__(
-        self, assigned: Assignment, changed: Callable[[], None], seed: str, now_ns: int
-    ) -> None:
-        super().__init__(assigned, BEHAVIOUR, seed, now_ns)
-        self._changed = changed
-
-    def fail(self, now_ns: int) -> bool:
-        """Fail the task if it is running; skip system jobs, which are not rescheduled."""
-        job = self.assignment.job
-        if self.phase is not Phase.RUNNING or job is None or job.type == "system":
-            return False
-        self._fail(now_ns, self.assignment.task_names[0])
-        self._revision += 1
-        self._changed()
-        return True
-
-
 def identity_of(name: str, cpu: int = 0) -> Identity:
     """Return the identity of a scenario's node; its id depends on the name alone."""
     spec = FleetSpec(
@@ -202,7 +185,7 @@ def job_of(step: ops.RunJob) -> dict[str, Any]:
     task = {
         "Name": "task",
         "Driver": "exec",
-        "Config": {"command": "/bin/true"},
+        "Config": {"command": BROKEN_COMMAND if step.is_broken else "/bin/true"},
         "Resources": {"CPU": step.cpu, "MemoryMB": 16},
     }
     group: dict[str, Any] = {"Name": "group", "Count": step.count, "Tasks": [task]}
@@ -215,6 +198,8 @@ def job_of(step: ops.RunJob) -> dict[str, Any]:
             "Delay": 5000 * MS,
             "DelayFunction": "constant",
         }
+    if step.is_broken:
+        group["RestartPolicy"] = {"Attempts": 0, "Mode": "fail"}
     if step.update_parallel:
         group["Update"] = {
             "MaxParallel": step.update_parallel,

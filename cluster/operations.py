@@ -76,10 +76,21 @@ class Follow(_Request, frozen=True, kw_only=True, tag="follow"):
 
 
 class Enlist(_Operation, frozen=True, kw_only=True, tag="enlist"):
-    """Start an agent, which registers its node with `cpu` MHz of capacity."""
+    """Start an agent, which registers its node with `cpu` MHz of capacity.
+
+    With `is_nomad` it speaks RPC, and has the habits of Nomad's agent.
+    """
 
     node: str
     cpu: int
+    is_nomad: bool = False
+
+
+class RestartAgent(_Operation, frozen=True, kw_only=True, tag="restart_agent"):
+    """Stop an agent, and start it again after a while."""
+
+    node: str
+    for_ms: int
 
 
 class Hush(_Operation, frozen=True, kw_only=True, tag="hush"):
@@ -101,6 +112,12 @@ class FailTask(_Operation, frozen=True, kw_only=True, tag="fail_task"):
     node: str
 
 
+class CompleteTask(_Operation, frozen=True, kw_only=True, tag="complete_task"):
+    """Let one of a node's service or system tasks end as `complete` while it is wanted."""
+
+    node: str
+
+
 class RunJob(_Request, frozen=True, kw_only=True, tag="run_job"):
     """Register a job of one group, or another version of it.
 
@@ -116,6 +133,8 @@ class RunJob(_Request, frozen=True, kw_only=True, tag="run_job"):
     canary: int = 0
     only_on: str = ""
     """If set, the only node that the job may run on."""
+    is_broken: bool = False
+    """Its tasks fail at every start. After the faults an operator mends the job."""
 
 
 class StopJob(_Request, frozen=True, kw_only=True, tag="stop_job"):
@@ -159,10 +178,26 @@ class PurgeNode(_Request, frozen=True, kw_only=True, tag="purge_node"):
     node: str
 
 
+class SaveState(_Request, frozen=True, kw_only=True, tag="save_state"):
+    """Keep a snapshot of a server's state, as `operator snapshot save -stale` does."""
+
+
+class RestoreState(_Request, frozen=True, kw_only=True, tag="restore_state"):
+    """Restore the snapshot that was saved last, if there is one."""
+
+
 ClientStep = Write | Read | Follow
-AgentStep = Enlist | Hush | Perish | FailTask
+AgentStep = Enlist | Hush | Perish | RestartAgent | FailTask | CompleteTask
 OrderStep = (
-    RunJob | StopJob | DrainNode | UndrainNode | OpenNode | EvaluateNode | PurgeNode
+    RunJob
+    | StopJob
+    | DrainNode
+    | UndrainNode
+    | OpenNode
+    | EvaluateNode
+    | PurgeNode
+    | SaveState
+    | RestoreState
 )
 WorkStep = AgentStep | OrderStep
 Operation = ClientStep | WorkStep

@@ -11,6 +11,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from cluster.checkers.raft import Violation
+from cluster.checkers.replacements import REPLACED, unexplained_gaps
 from cluster.checkers.rollouts import ROLLOUTS, check_entry, unfinished_deployments
 from cluster.history import NO_COMMAND, Entry, History, find_gap
 from cluster.verdicts import Verdict, Wrong, inconclusive, judge
@@ -37,6 +38,7 @@ from nodestate.model.event import (
     NodeChanged,
     NodeDrainUpdated,
     NodePurged,
+    StateRestored,
 )
 from nodestate.model.job import Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import ELIGIBLE, DrainStrategy, Node, NodeKey, NodeStatus
@@ -91,6 +93,7 @@ class WorkJudge:
             *_judge_records(replayed, changes),
             *_judge_nodes(replayed),
             *((ROLLOUTS, text) for text in check_entry(before, after, command, events)),
+            *((REPLACED, text) for text in unexplained_gaps(after, events)),
         ]
         if isinstance(command, MarkAllocations) and command.is_drain:
             found += _judge_marks(replayed, changes)
@@ -106,6 +109,8 @@ class WorkJudge:
                         self.counts["drains completed"] += 1
                 case (NodeDrainUpdated(key=key), SetDrain()) | (NodePurged(key=key), _):
                     self.drained.pop(key, None)
+                case StateRestored(), _:
+                    self.drained.clear()
                 case _, SetEligibility(key=key):
                     self.drained.pop(key, None)
                 case _:
@@ -321,6 +326,8 @@ def unfinished(
     `nodes` may have allocations; `served` are the nodes with a live agent.
     """
     yield from (f"{key} is not registered" for key in served if key not in state.nodes)
+    if state.restore is not None:
+        yield "a restore is staged"
     for node_key in nodes:
         node = state.nodes[node_key]
         if node.drain_strategy is not None:
@@ -424,6 +431,7 @@ UNITS: Final = {
     DRAINS: ("drains completed", "drains"),
     PACING: ("event allocation.marked", "moves"),
     ROLLOUTS: ("event allocation.placed", "placements"),
+    REPLACED: ("event allocation.reported", "reports"),
     PLACEMENT: ("event allocation.placed", "placements"),
     ONCE: ("event allocation.placed", "placements"),
     FINALITY: ("event allocation.reported", "reports"),

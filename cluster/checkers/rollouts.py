@@ -6,9 +6,10 @@ from typing import Final
 from nodestate.fsm.state import State
 from nodestate.model.allocation import RUNNING, UPDATING, Allocation
 from nodestate.model.command import Command, MarkAllocations
-from nodestate.model.deployment import DEPLOYMENT_SUCCESSFUL, update_of
+from nodestate.model.deployment import DEPLOYMENT_SUCCESSFUL, has_any_own_update
 from nodestate.model.event import AllocationChanged, DeploymentPlanned, Event
-from nodestate.model.job import JobKey
+from nodestate.model.job import Job, JobKey, JobType, TaskGroup
+from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION
 from nodestate.planning.deployments import DeploymentWaits, view_deployment
 
 ROLLOUTS: Final = "updates and drains leave enough running"
@@ -21,8 +22,8 @@ def check_entry(
 
     Crashes and lost nodes may take any number of allocations down. But an entry that
     stops a healthy one on purpose must leave at most `max_parallel` down or not yet
-    healthy, whatever the cause. An update uses the `update` block's limit, a drain the
-    `migrate` block's.
+    healthy, whatever the cause. An update uses the `update` block's limit, which is 1
+    for a service without a block. A drain uses the `migrate` block's.
     """
     is_drain = isinstance(command, MarkAllocations) and command.is_paced
     reduced: dict[tuple[JobKey, str], None] = {}
@@ -39,15 +40,7 @@ def check_entry(
     for key, name in reduced:
         job = before.job(key)
         group = None if job is None else job.group(name)
-        if (
-            job is None
-            or group is None
-            or update_of(job, group, before.version) is None
-        ):
-            continue
-        # Old state versions have no deployments, and a late plan may be for another job
-        # version.
-        if not after.deployments_of(key):
+        if job is None or group is None or not _is_paced(after, job, group):
             continue
         block = group.migrate if is_drain else group.update
         allowed = 0 if block is None else block.max_parallel
@@ -61,6 +54,18 @@ def check_entry(
         )
         if up_count < group.count - allowed:
             yield f"{job.id}.{name} is left with {up_count} of {group.count}, {allowed} may be down"
+
+
+def _is_paced(state: State, job: Job, group: TaskGroup) -> bool:
+    """Say whether the group has an `update` limit; one without a block has the default."""
+    if job.type is not JobType.SERVICE or not (
+        group.update and group.update.max_parallel
+    ):
+        return False
+    if state.version >= DEFAULT_DEPLOYMENTS_VERSION:
+        return True
+    # Older state versions have no deployments, or only for a job with a block.
+    return has_any_own_update(job) and bool(state.deployments_of(job.key))
 
 
 def _stays(allocation: Allocation) -> bool:

@@ -10,11 +10,14 @@ from cluster.checkers.clocks import TIMELY
 from cluster.checkers.jobs import DRAINS, ONCE, PACING, PLACEMENT, REST
 from cluster.checkers.linearizability import SOME_ORDER
 from cluster.checkers.raft import STATE_MACHINE_SAFETY
+from cluster.checkers.replacements import REPLACED
 from cluster.checkers.rollouts import ROLLOUTS
 from cluster.flaws.catalogue import Patches, WallClock, flaw, instead_of
 from cluster.generator import WORK
 from cluster.simulation.jobs import BEATS, QUIET
+from nodestate.calls import agents
 from nodestate.clock import in_slices
+from nodestate.errors import RequestError
 from nodestate.fsm import (
     allocations as fsm_allocations,
     deployments,
@@ -28,11 +31,14 @@ from nodestate.fsm.state import State
 from nodestate.leader.drainer import Drainer
 from nodestate.leader.heartbeats import Heartbeats
 from nodestate.leader.scheduler import BlockedEvaluations, EvaluationBroker
+from nodestate.model import deployment as deployment_records
 from nodestate.model.command import MissHeartbeats, SetDrain, SetEligibility
 from nodestate.model.node import ELIGIBLE, INELIGIBLE
+from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning import drains
 from nodestate.planning.rollouts import Rollout
 from nodestate.replication.cluster_time import ClusterClock
+from nodestate.rpc import endpoints
 
 
 @flaw(SOME_ORDER, "all", 100)
@@ -253,3 +259,33 @@ def updates_without_counting_what_is_down(patch: Patches) -> None:
 def ignores_health_reports(patch: Patches) -> None:
     """No evaluation follows when an allocation of a deployment becomes healthy."""
     patch.put(deployments, "_has_unseen_health", lambda *_: False)
+
+
+@flaw(ROLLOUTS, WORK, 20)
+def updates_services_without_a_block_at_once(patch: Patches) -> None:
+    """Only a service with an `update` block of its own is replaced step by step."""
+    patch.put(deployment_records, "DEFAULT_DEPLOYMENTS_VERSION", LATEST_VERSION + 1)
+
+
+# What Nomad's agent does not forgive
+
+
+@flaw(REPLACED, WORK, 20)
+def leaves_completed_services_alone(patch: Patches) -> None:
+    """No evaluation follows when a task that is still wanted ends as `complete`."""
+    patch.put(fsm_allocations, "_leaves_gap", lambda *_: False)
+
+
+@flaw(REPLACED, WORK, 40)
+def believes_a_restored_snapshot(patch: Patches) -> None:
+    """After a restore, agents are not made to say which tasks have ended since."""
+    patch.put(endpoints, "is_unconfirmed", lambda *_: False)
+
+
+@flaw(REST, WORK, 40)
+@instead_of(endpoints.ENDPOINTS, "Node.UpdateAlloc")
+async def refuses_long_reports(real: Any, call: Any) -> Any:
+    """A report of too many allocations is refused as a whole, however often it comes."""
+    if len(call.body["Alloc"]) > agents.ALLOCATIONS_PER_REPORT_MAX:
+        raise RequestError("too many allocations")
+    return await real(call)

@@ -10,10 +10,11 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from cluster import operations as ops
+from cluster.agents import MS
 from cluster.checkers.jobs import unfinished_in
 from cluster.clients import is_set
 from cluster.generator import JOBS, WorkDraw
-from cluster.jobs import MS, SPARES, Jobs, identity_of, job_of
+from cluster.jobs import SPARES, Jobs, identity_of, job_of
 from cluster.real.stage import RealStage
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.identities import Identity
@@ -107,8 +108,8 @@ class RealJobs(Jobs):
         await self.order(ops.DrainNode(**draw.request(), node=PINNED, deadline_ms=0))
 
     @override
-    def links(self, number: int) -> Sequence[Link]:
-        return self._http if number % 2 else self._rpc
+    def links(self, number: int, *, is_nomad: bool) -> Sequence[Link]:
+        return self._rpc if is_nomad or number % 2 == 0 else self._http
 
     @override
     async def send(self, step: ops.OrderStep) -> None:

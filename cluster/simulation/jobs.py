@@ -4,15 +4,20 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any, Final, TypeVar
+from hashlib import sha256
+from typing import Any, Final, NamedTuple, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 from typing_extensions import override
 
 from cluster import operations as ops
+from cluster.agents import MS, is_broken
 from cluster.checkers.jobs import REST, unfinished
 from cluster.checkers.raft import OP
-from cluster.jobs import MS, Jobs, identity_of, job_of
+from cluster.checkers.replacements import REPLACED, shown_as_live
+from cluster.jobs import LOOK_S, Jobs, identity_of, job_of
+from cluster.simulation.agent_rpc import NomadLink, RpcPorts
 from cluster.simulation.sender import DEADLINE_S, DirectCall, ask_blocking
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.simulation.stage import SimulatedStage
@@ -29,14 +34,20 @@ from nodestate.errors import (
     ResponseError,
     UnreachableError,
 )
+from nodestate.fsm.snapshot import encode_pieces
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model import command as commands, job as jobs
 from nodestate.model.command import Command
 from nodestate.model.encoding import from_json_value
-from nodestate.model.event import Event, NodeStatusUpdated
+from nodestate.model.event import (
+    AllocationPlaced,
+    Event,
+    NodeStatusUpdated,
+    StateRestored,
+)
 from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy
 from nodestate.model.node_id import node_key
-from nodestate.model.outcome import IdempotencyKey
+from nodestate.model.outcome import IdempotencyKey, Refused
 from nodestate.testing.simulated.ports import SimulatedClock
 from nodestate.wire.nodes import HeartbeatSent, NodeSent, NodeWritten
 from nodestate.wire.work import AllocationSent, ReportSent
@@ -46,8 +57,21 @@ QUIET: Final = "a quiet cluster writes nothing"
 
 REST_S_MAX: Final = 450.0
 """Long enough for a failed evaluation's delayed retry."""
+BROKEN_S: Final = 8.0
+"""How long a broken job stays so after the faults: longer than its reschedule delay."""
+FIRST_MENDING_OP: Final = 30_000
+REPORT_ALLOCATIONS_MAX: Final = 8
+REPORT_PART_BYTES_MAX: Final = 8 << 10
+"""Stand for the servers' limits on a report, so that dozens of allocations exceed them."""
 
 T = TypeVar("T")
+
+
+class _Saved(NamedTuple):
+    """A snapshot that an operator keeps."""
+
+    pieces: list[bytes]
+    allocation_ids: frozenset[str]
 
 
 class SimulatedJobs(Jobs):
@@ -61,23 +85,66 @@ class SimulatedJobs(Jobs):
         self._links = [
             _DirectLink(stage, name, self._heard_until_s) for name in stage.names
         ]
-        self._missed_index = 0
-        stage.cluster.judge.on_change = self._check_ttls
+        ports = RpcPorts(stage.cluster)
+        self._nomad_links = [
+            NomadLink(ports, name, self._heard_until_s) for name in stage.names
+        ]
+        self._seen_index = 0
+        self._placed_ids: set[str] = set()
+        self._saved: _Saved | None = None
+        self._restored: dict[str, _Saved] = {}
+        self._broken: dict[str, ops.RunJob] = {}
+        stage.cluster.judge.on_change = self._on_change
 
     @override
-    def links(self, number: int) -> Sequence[Link]:
-        return self._links
+    def links(self, number: int, *, is_nomad: bool) -> Sequence[Link]:
+        return self._nomad_links if is_nomad else self._links
 
     @override
     async def send(self, step: ops.OrderStep) -> None:
         server = next(iter(self._stage.find(step.server)), step.server)
         asked, op = _reach(self._cluster, server), f"{OP}{step.op}"
-        proposing = asked.proposer.propose(
-            _command_of(step, asked.clock.now_ns()),
-            deadline_s=DEADLINE_S,
-            idempotency=IdempotencyKey(op, op.encode()),
+        if isinstance(step, ops.SaveState):
+            state = asked.replica.state()
+            self._saved = _Saved(
+                list(filter(None, encode_pieces(state))), frozenset(state.allocations)
+            )
+        elif isinstance(step, ops.RestoreState):
+            await self._restore(asked, op)
+        else:
+            if isinstance(step, ops.RunJob) and step.is_broken:
+                self._broken[step.job] = step
+            await self._propose(asked, op, _command_of(step, asked.clock.now_ns()))
+
+    async def _restore(self, server: SimulatedServer, op: str) -> None:
+        """Stage and finish a restore. One that is cut short is left for the leader to end."""
+        if self._saved is None:
+            raise ResponseError(404, "no snapshot was saved")
+        saved = self._restored[op] = self._saved
+        whole = b"".join(saved.pieces)
+        common: dict[str, Any] = {"restore_id": op, "at_ns": server.clock.now_ns()}
+        steps: list[Command] = [
+            commands.BeginRestore(
+                **common, byte_count=len(whole), sha256=sha256(whole).digest()
+            ),
+            *(
+                commands.AddRestorePiece(**common, number=number, piece=piece)
+                for number, piece in enumerate(saved.pieces)
+            ),
+            commands.FinishRestore(**common),
+        ]
+        for number, command in enumerate(steps):
+            outcome = await self._propose(server, f"{op}.{number}", command)
+            if isinstance(outcome, Refused):
+                raise ResponseError(409, outcome.reason)
+
+    async def _propose(
+        self, server: SimulatedServer, op: str, command: Command
+    ) -> object:
+        proposing = server.proposer.propose(
+            command, deadline_s=DEADLINE_S, idempotency=IdempotencyKey(op, op.encode())
         )
-        await self._sender.ask_once(op, asked, proposing)
+        return await self._sender.ask_once(op, server, proposing)
 
     @override
     async def unfinished(self) -> list[str]:
@@ -87,13 +154,25 @@ class SimulatedJobs(Jobs):
         state = leader.replica.state()
         return list(unfinished(state, self.agents, state.nodes))
 
+    def _on_change(self, index: int, events: Sequence[Event]) -> None:
+        """Look at an entry when the first server applies it."""
+        if index <= self._seen_index:
+            return
+        self._seen_index = index
+        self._check_ttls(index, events)
+        for event in events:
+            if isinstance(event, AllocationPlaced):
+                self._placed_ids.add(event.allocation.id)
+            elif isinstance(event, StateRestored):
+                kept_ids = self._restored[event.restore_id].allocation_ids
+                self.undone_ids |= self._placed_ids - kept_ids
+
     def _check_ttls(self, index: int, events: Sequence[Event]) -> None:
         """Check that no node is marked down before the TTL it was given has expired."""
         judge, now_s = self._cluster.judge, self._cluster.loop.time()
         command = getattr(judge.body_at(index), "command", None)
-        if type(command) is not commands.MissHeartbeats or index <= self._missed_index:
+        if type(command) is not commands.MissHeartbeats:
             return
-        self._missed_index = index
         for node in (one.node for one in events if isinstance(one, NodeStatusUpdated)):
             if (left_s := self._heard_until_s.get(node.id, 0) - now_s) > 0:
                 text = f"{node.name} is down at {index}, {left_s:.1f} s early"
@@ -102,7 +181,11 @@ class SimulatedJobs(Jobs):
     async def demand_rest(self, quiet_s: float) -> None:
         """Check that all work completes, and that no entry is written for `quiet_s`."""
         judge = self._cluster.judge
-        if left := await self.come_to_rest(REST_S_MAX):
+        await asyncio.gather(*self._orders)
+        await self._mend_jobs()
+        left = await self.come_to_rest(REST_S_MAX)
+        self._check_ends()
+        if left:
             judge.blame(REST, "; ".join(left[:5]))
             return
         written, term = max(judge.entries), self._term()
@@ -113,6 +196,38 @@ class SimulatedJobs(Jobs):
                 type(getattr(one, "command", one)).__name__ for one in later
             )
             judge.blame(QUIET, f"behind {written} came {dict(kinds)}")
+
+    async def _mend_jobs(self) -> None:
+        """Register a working version of each job that is broken, or none would come to rest."""
+        if not self._broken:
+            return
+        await asyncio.sleep(BROKEN_S)
+        for op in range(FIRST_MENDING_OP, FIRST_MENDING_OP + int(REST_S_MAX / LOOK_S)):
+            if (leader := self._cluster.leader()) is not None:
+                broken = [
+                    self._broken[job.id]
+                    for job in leader.replica.state().jobs.values()
+                    if not job.stop and any(map(is_broken, job.task_groups))
+                ]
+                if not broken:
+                    return
+                await self.order(
+                    replace(broken[0], op=op, server=leader.server_id, is_broken=False)
+                )
+            await asyncio.sleep(LOOK_S)
+
+    def _check_ends(self) -> None:
+        """Compare the leader's state with what really runs on the nodes."""
+        if (leader := self._cluster.leader()) is None:
+            return
+        ended_ids = {
+            id_
+            for agent in self.agents.values()
+            for id_, one in agent.machines.items()
+            if one.is_over
+        }
+        for text in shown_as_live(leader.replica.state(), ended_ids):
+            self._cluster.judge.blame(REPLACED, text)
 
     def _term(self) -> int:
         leader = self._cluster.leader()
@@ -147,7 +262,7 @@ class _DirectLink(HttpLink):
         return written
 
     @override
-    async def report(self, node: Identity, reports: Sequence[Report]) -> None:
+    async def _send(self, node: Identity, reports: Sequence[Report]) -> None:
         alloc = [_as(AllocationSent, one) for one in reports]
         sent = ReportSent(secret_id=node.secret_id, alloc=alloc)
         await self._write(node, agents.report, sent)
@@ -206,6 +321,7 @@ def _reach(cluster: SimulatedCluster, name: str) -> SimulatedServer:
 
 def _command_of(step: ops.OrderStep, at_ns: int) -> Command:
     """Return a step's command; the same step and time give the same bytes."""
+    assert not isinstance(step, ops.SaveState | ops.RestoreState)
     asked_by, seed = f"{OP}{step.op}", step.op.to_bytes(16, "big")
     common: dict[str, Any] = {"at_ns": at_ns, "asked_by": asked_by, "seed": seed}
     if isinstance(step, ops.RunJob):

@@ -29,11 +29,16 @@ from cluster.logs import Found, changes_of, to_entries
 from cluster.play import Player
 from cluster.scenario import Scenario
 from cluster.simulation.consumers import Consumers
-from cluster.simulation.jobs import SimulatedJobs
+from cluster.simulation.jobs import (
+    REPORT_ALLOCATIONS_MAX,
+    REPORT_PART_BYTES_MAX,
+    SimulatedJobs,
+)
 from cluster.simulation.sender import DEADLINE_S
 from cluster.simulation.servers import SimulatedCluster, SimulatedServer
 from cluster.simulation.stage import SimulatedStage
 from cluster.stage import Engine
+from nodestate.calls import agents
 from nodestate.errors import NodestateError
 from nodestate.fsm.snapshot import encode_pieces
 from nodestate.model.command import RaiseVersion
@@ -41,6 +46,7 @@ from nodestate.model.encoding import encode_json
 from nodestate.raft import core
 from nodestate.raft.entries import Envelope
 from nodestate.replication import snapshot_transfer
+from nodestate.rpc import server as rpc_server
 from nodestate.testing.simulated import loop
 from nodestate.testing.simulated.ports import SimulatedClock
 
@@ -84,6 +90,8 @@ def play(
     chunk_bytes = scenario.environment.chunk_bytes
     with (
         mock.patch.object(snapshot_transfer, "CHUNK_BYTES_MAX", chunk_bytes),
+        mock.patch.object(agents, "ALLOCATIONS_PER_REPORT_MAX", REPORT_ALLOCATIONS_MAX),
+        mock.patch.object(rpc_server, "CALL_BYTES_MAX", REPORT_PART_BYTES_MAX),
         # At each start PySyncObj scans all attributes for replicated methods; we have
         # none.
         mock.patch.object(core.Engine, "__dir__", list),

@@ -67,7 +67,7 @@ class HttpLink:
     async def report(self, node: Identity, reports: Sequence[Report]) -> None:
         """Report; if that is over a server's limit, in halves, and at last in short."""
         try:
-            await self._agents.report(node.node_id, node.secret_id, reports)
+            await self._send(node, reports)
         except ResponseError as error:
             if error.status != HTTPStatus.REQUEST_ENTITY_TOO_LARGE:
                 raise
@@ -78,6 +78,9 @@ class HttpLink:
                 await self.report(node, [shorter])
             else:
                 raise
+
+    async def _send(self, node: Identity, reports: Sequence[Report]) -> None:
+        await self._agents.report(node.node_id, node.secret_id, reports)
 
     async def _read(self, node: Identity, query: Query) -> Read[list[Assignment]]:
         return await self._agents.allocations(

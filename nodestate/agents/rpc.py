@@ -154,11 +154,14 @@ class RpcLink:
             if client is None or client.connection.closed.is_set():
                 try:
                     async with asyncio.timeout(CONNECT_S_MAX):
-                        client = await RpcClient.connect(
-                            self._address, tls=self._tls, region=self._region
-                        )
+                        client = await self._connect()
                 except OSError as error:
                     reason = reason_of(error) or "no connection in time"
                     raise UnreachableError(f"{self._address}: {reason}") from error
                 self._clients[node.node_id] = client
             return client
+
+    async def _connect(self) -> RpcClient:
+        return await RpcClient.connect(
+            self._address, tls=self._tls, region=self._region
+        )

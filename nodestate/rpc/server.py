@@ -60,7 +60,7 @@ class RpcServer:
         self.router = router
         self._backend = backend
         self._reports = ReportBatcher()
-        self._streams: set[Stream] = set()
+        self._streams: dict[Stream, None] = {}
         self._latency = backend.metrics.timing(
             "nodestate_rpc_call_seconds",
             "Time from an agent's call to its answer, with the wait of a blocking one.",
@@ -87,7 +87,7 @@ class RpcServer:
 
     async def serve(self, stream: Stream) -> None:
         messages = MessageStream(stream)
-        self._streams.add(stream)
+        self._streams[stream] = None
         try:
             kind = await stream.read(1)
             if kind == CALLS:
@@ -109,7 +109,7 @@ class RpcServer:
             self._backend.logger.exception("agent stream failed")
             stream.connection.abort()
         finally:
-            self._streams.remove(stream)
+            del self._streams[stream]
             stream.close()
 
     async def _serve_call(self, stream: Stream, messages: MessageStream) -> None:

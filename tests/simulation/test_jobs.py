@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from cluster.generator import WORK, draw_scenario
 from cluster.jobs import SPARES
 from cluster.operations import (
+    CompleteTask,
     DrainNode,
     Enlist,
     FailTask,
@@ -16,7 +17,11 @@ from cluster.operations import (
     Operation,
     Perish,
     PurgeNode,
+    RestartAgent,
+    RestoreState,
     RunJob,
+    SaveState,
+    StopJob,
 )
 from cluster.run import play_one, play_seeds
 from cluster.scenario import Scenario
@@ -40,7 +45,15 @@ def test_work_is_done_and_drains_end_whatever_happens_to_leaders(
     assert counts["event allocation.marked"] > 0
 
 
-def small(*operations: Operation) -> Scenario:
+WEB = RunJob(
+    at_ms=1000, op=1, server="server1", job="web", kind="service",
+    count=2, max_parallel=1, cpu=100,
+)  # fmt: skip
+NODES = ("n1", "n2")
+either_agent = pytest.mark.parametrize("is_nomad", [False, True])
+
+
+def small(*operations: Operation, is_nomad: bool = False) -> Scenario:
     """Return a scenario of two nodes and a job of two, and what else there is."""
     return Scenario(
         name="small",
@@ -49,15 +62,12 @@ def small(*operations: Operation) -> Scenario:
         quiet_ms=2000,
         settings=draw_scenario(1, 1, WORK).settings,
         operations=(
-            Enlist(at_ms=100, node="n1", cpu=1000),
-            Enlist(at_ms=110, node="n2", cpu=1000),
-            RunJob(
-                at_ms=1000, op=1, server="server1", job="web", kind="service",
-                count=2, max_parallel=1, cpu=100,
-            ),
+            Enlist(at_ms=100, node="n1", cpu=1000, is_nomad=is_nomad),
+            Enlist(at_ms=110, node="n2", cpu=1000, is_nomad=is_nomad),
+            WEB,
             *operations,
         ),
-    )  # fmt: skip
+    )
 
 
 def test_a_drain_moves_what_is_on_a_node():
@@ -105,3 +115,63 @@ def test_the_agent_of_a_purged_node_registers_again():
     assert verdict.violations == ()
     assert verdict.counts["event node.purged"] == 1
     assert verdict.counts["event node.registered"] == 3 + len(SPARES)
+
+
+@either_agent
+def test_a_task_that_completes_while_it_is_wanted_is_replaced(is_nomad):
+    ends = (CompleteTask(at_ms=3000, node=one) for one in NODES)
+
+    verdict = play_one(small(*ends, is_nomad=is_nomad))
+
+    assert verdict.violations == ()
+    assert verdict.counts["complete_task done"] > 0
+    placed_count = verdict.counts["event allocation.placed"]
+    assert placed_count == 2 + verdict.counts["complete_task done"]
+
+
+@either_agent
+def test_a_broken_version_is_rescheduled_until_an_operator_mends_it(is_nomad):
+    broken = replace(WEB, at_ms=3000, op=2, is_broken=True)
+
+    verdict = play_one(small(broken, is_nomad=is_nomad))
+
+    assert verdict.violations == ()
+    assert verdict.counts["run_job done"] == 3
+    assert verdict.counts["event allocation.placed"] >= 5
+
+
+@either_agent
+@pytest.mark.parametrize("saved_ms", [2400, 2550])
+def test_tasks_that_ended_after_a_snapshot_run_again_after_its_restore(
+    is_nomad, saved_ms
+):
+    """The later snapshot has the job stopped, and its tasks still running."""
+    scenario = small(
+        SaveState(at_ms=saved_ms, op=2, server="server1"),
+        StopJob(at_ms=2500, op=3, server="server1", job="web"),
+        RestoreState(at_ms=5000, op=4, server="server1"),
+        replace(WEB, at_ms=5100, op=5),
+        is_nomad=is_nomad,
+    )
+
+    verdict = play_one(replace(scenario, duration_ms=6000))
+
+    assert verdict.violations == ()
+    assert verdict.counts["event state.restored"] == 1
+    assert verdict.counts["event allocation.placed"] == 4
+
+
+@either_agent
+def test_agents_that_restart_with_many_finished_allocations_take_new_work(is_nomad):
+    scenario = small(
+        replace(WEB, op=2, job="chores", kind="batch", count=40, cpu=10),
+        *(RestartAgent(at_ms=7000, node=one, for_ms=100) for one in NODES),
+        replace(WEB, at_ms=7500, op=3, count=3),
+        is_nomad=is_nomad,
+    )
+
+    verdict = play_one(replace(scenario, duration_ms=8000))
+
+    assert verdict.violations == ()
+    assert verdict.counts["agents restarted"] == 2
+    assert verdict.counts["event allocation.placed"] == 43

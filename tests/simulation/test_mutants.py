@@ -23,7 +23,9 @@ SHOWN = {piece.exhibit.flaw for piece in read_pieces()}
 DIRECTED = read_directed()
 FIRST_SEEDS = {
     "answers_a_consistent_read_late": 48,
-    "places_on_any_node": 9,
+    "believes_a_restored_snapshot": 13,
+    "places_on_any_node": 3,
+    "updates_services_without_a_block_at_once": 9,
 }
 """Where `scripts/lab mutants` found them. It only saves time: the search goes on from there."""
 BY_CHANCE = {name for name, flaw in FLAWS.items() if flaw.seeds} - SHOWN

@@ -1,0 +1,112 @@
+"""Checks that wanted work which has ended is replaced. They share nothing with the scheduler.
+
+The state machine writes the reason for a gap in the entry that opens the gap. So the promise
+holds after every entry, and a later evaluation that fills the gap by chance hides nothing.
+"""
+
+from collections.abc import Collection, Iterable, Iterator
+from operator import attrgetter
+from typing import Final
+
+from nodestate.fsm.state import State
+from nodestate.model.allocation import COMPLETE, FAILED, LOST, Allocation
+from nodestate.model.deployment import (
+    DEPLOYMENT_FAILED,
+    DEPLOYMENT_PAUSED,
+    DEPLOYMENT_RUNNING,
+)
+from nodestate.model.event import Event, StateRestored
+from nodestate.model.job import Job, JobKey, TaskGroup
+from nodestate.model.node import ELIGIBLE, NodeStatus
+from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION
+
+REPLACED: Final = "wanted work that has ended is replaced, or its job says why not"
+
+
+def unexplained_gaps(state: State, events: Iterable[Event]) -> Iterator[str]:
+    """Yield the gaps without a reason, in the jobs that an entry's events concern."""
+    if state.version < DEFAULT_DEPLOYMENTS_VERSION:
+        return
+    keys: dict[JobKey, None] = {}
+    for event in events:
+        if isinstance(event, StateRestored):
+            keys |= dict.fromkeys(state.jobs)
+        for name in ("allocation", "evaluation", "deployment"):
+            if record := getattr(event, name, None):
+                keys[record.job_key] = None
+    for key in keys:
+        job = state.job(key)
+        if job is None or job.stop:
+            continue
+        if not all(one.is_terminal for one in state.evaluations_of(key)):
+            continue  # pending, waiting for its time, or blocked for lack of room
+        for group in job.task_groups:
+            for one in _unreplaced(state, job, group):
+                if not _has_reason(state, job, group, one):
+                    where = f"{one.name} on {one.node_name}"
+                    yield f"{where} is {one.client_status}, and nothing will replace it"
+
+
+def _unreplaced(state: State, job: Job, group: TaskGroup) -> list[Allocation]:
+    """Return the last allocation of each empty place, if it ended while it was wanted."""
+    members = [
+        one
+        for one in state.allocations_of(job.key)
+        if one.task_group == group.name
+        and one.job_create_index == job.create_index
+        and not (one.deployment_status and one.deployment_status.canary)
+    ]
+    filling = [
+        one
+        for one in members
+        if not one.is_terminal
+        or (job.type.runs_to_completion and one.client_status == COMPLETE)
+    ]
+    if job.type.runs_on_every_node:
+        place = attrgetter("node_key")
+    elif len(filling) < group.count:
+        place = attrgetter("index")
+        members = [one for one in members if one.index < group.count]
+    else:
+        return []
+    members.sort(key=attrgetter("create_index", "create_time"))
+    newest, filled = {place(one): one for one in members}, set(map(place, filling))
+    return [
+        one
+        for one in newest.values()
+        if place(one) not in filled
+        and one.is_client_terminal
+        and (one.client_status == LOST or not one.is_server_terminal)
+        and not one.next_allocation
+    ]
+
+
+def _has_reason(state: State, job: Job, group: TaskGroup, ended: Allocation) -> bool:
+    """Say whether the node, the deployment or the reschedule policy explains a gap."""
+    has_failed = ended.client_status == FAILED
+    if job.type.runs_on_every_node:
+        node = state.node(ended.node_key)
+        return (
+            has_failed  # system jobs are not rescheduled
+            or node is None
+            or node.status is not NodeStatus.READY
+            or node.scheduling_eligibility != ELIGIBLE
+            or not job.is_for(node)
+        )
+    deployment = state.latest_deployment(job.key)
+    if deployment is not None and deployment.job_version == job.version:
+        if deployment.status in (DEPLOYMENT_FAILED, DEPLOYMENT_PAUSED):
+            return True
+        if deployment.status == DEPLOYMENT_RUNNING and has_failed:
+            return True  # it has yet to fail, or to allow the reschedule
+    policy, tracker = group.reschedule_policy, ended.reschedule_tracker
+    attempts = len(tracker.events) if tracker else 0
+    is_used_up = policy is None or not (policy.unlimited or attempts < policy.attempts)
+    return has_failed and is_used_up
+
+
+def shown_as_live(state: State, ended_ids: Collection[str]) -> Iterator[str]:
+    """Yield the allocations that count as live, though their agents have ended them."""
+    for one in state.allocations.values():
+        if one.id in ended_ids and not one.is_terminal:
+            yield f"{one.name} has ended on {one.node_name}, and is shown as {one.client_status}"

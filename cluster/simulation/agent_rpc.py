@@ -1,0 +1,129 @@
+"""Nomad's RPC between simulated agents and servers: the real code, on connections in memory."""
+
+import asyncio
+from collections.abc import Mapping
+from contextvars import Context, copy_context
+from typing import Any, Final
+
+from typing_extensions import override
+
+from cluster.simulation.servers import SimulatedCluster, SimulatedServer
+from nodestate.agents.assignments import Assignment
+from nodestate.agents.identities import Identity
+from nodestate.agents.rpc import RpcLink
+from nodestate.rpc.client import BUFFERED_BYTES_MAX, RpcClient
+from nodestate.rpc.connection import Connection, MemoryBudget, Stream
+from nodestate.rpc.router import Router
+from nodestate.rpc.server import RpcServer
+from nodestate.rpc.tunnels import Tunnels
+from nodestate.wire.nodes import NodeWritten
+
+_HOST: Final = "127.0.0.1"
+
+
+class RpcPorts:
+    """The servers' ports for agents; each is opened by the first agent that connects."""
+
+    def __init__(self, cluster: SimulatedCluster) -> None:
+        self._cluster = cluster
+        self._ports: dict[SimulatedServer, tuple[RpcServer, MemoryBudget]] = {}
+
+    def connect(self, name: str) -> RpcClient:
+        """Return a new connection, which ends when the server is killed."""
+        server = self._cluster.running(name)
+        if server is None:
+            raise ConnectionRefusedError(f"{name} is down")
+        if server not in self._ports:
+            self._ports[server] = _open_port(server)
+        rpc, budget = self._ports[server]
+        near = Connection(
+            Stream.close, MemoryBudget(BUFFERED_BYTES_MAX), is_client=True
+        )
+        far = Connection(
+            lambda stream: server.spawner.spawn(rpc.serve(stream), name="rpc stream"),
+            budget,
+        )
+        inside = server.process.context.copy()
+        near.connection_made(_Pipe(far, inside))
+        inside.run(far.connection_made, _Pipe(near, copy_context()))
+        server.process.gone.add_done_callback(lambda _: near.connection_lost(None))
+        return RpcClient(near)
+
+
+def _open_port(server: SimulatedServer) -> tuple[RpcServer, MemoryBudget]:
+    async def ask(*_: object) -> bytes:
+        raise AssertionError("the lab makes no call to an agent")
+
+    tunnels = Tunnels(ask, clock=server.clock, ids=server.ids, spawner=server.spawner)
+    router = Router(server.replica, server.replica, tunnels, {})
+    rpc = RpcServer(server.services, router)
+    server.spawner.spawn(rpc.watch_freshness(), name="rpc freshness")
+    return rpc, MemoryBudget(server.config.rpc_buffered_bytes_max)
+
+
+class _Pipe(asyncio.Transport):
+    """One direction of a connection; the receiver runs in the context of its process."""
+
+    def __init__(self, receiver: Connection, context: Context) -> None:
+        super().__init__({"peername": (_HOST, 0), "sockname": (_HOST, 0)})
+        self._receiver = receiver
+        self._context = context
+        self._loop = asyncio.get_running_loop()
+        self._is_closing = False
+
+    @override
+    def write(self, data: Any) -> None:
+        receive = self._receiver.data_received
+        self._loop.call_soon(receive, bytes(data), context=self._context)
+
+    @override
+    def abort(self) -> None:
+        self._is_closing = True
+        lose = self._receiver.connection_lost
+        self._loop.call_soon(lose, None, context=self._context)
+
+    @override
+    def is_closing(self) -> bool:
+        return self._is_closing
+
+    @override
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+
+class NomadLink(RpcLink):
+    """Takes from a server only what has a higher index, as Nomad's agent does.
+
+    It records in `heard_until_s` when each node's latest TTL expires.
+    """
+
+    def __init__(
+        self, ports: RpcPorts, name: str, heard_until_s: dict[str, float]
+    ) -> None:
+        super().__init__(f"{name}:4647")
+        self._ports = ports
+        self._name = name
+        self._heard_until_s = heard_until_s
+
+    @override
+    async def _connect(self) -> RpcClient:
+        return self._ports.connect(self._name)
+
+    @override
+    async def heartbeat(self, node: Identity, status: str) -> NodeWritten:
+        asked_at_s = asyncio.get_running_loop().time()
+        written = await super().heartbeat(node, status)
+        self._heard_until_s[node.node_id] = asked_at_s + written.heartbeat_ttl / 1e9
+        return written
+
+    @override
+    async def assignments(
+        self, node: Identity, index: int, known: Mapping[str, Assignment]
+    ) -> tuple[int, list[Assignment]]:
+        listed_index, listed = await super().assignments(node, index, known)
+        if listed_index <= index:
+            return index, list(known.values())
+        return listed_index, [
+            max(known.get(one.id, one), one, key=lambda it: it.alloc_modify_index)
+            for one in listed
+        ]

@@ -1,0 +1,126 @@
+"""The checkers of replacements and of update limits, on states that break their promises."""
+
+import pytest
+from msgspec.structs import replace
+
+from cluster.checkers.replacements import shown_as_live, unexplained_gaps
+from cluster.checkers.rollouts import check_entry
+from nodestate.fsm.state import State
+from nodestate.jobspec.defaults import complete_job
+from nodestate.model.allocation import STOP, UPDATING
+from nodestate.model.command import UpdateEvaluations
+from nodestate.model.event import AllocationUpdated, StateRestored
+from tests.planning.rolling import running
+
+NOTHING = UpdateEvaluations(at_ns=0, changes=())
+NEVER = {"Attempts": 0, "Unlimited": False}
+
+
+def job(kind="service", user="old", **fields):
+    tasks = [{"Name": "app", "Driver": "exec", "User": user}]
+    group = {"Name": "web", "Count": 1 if kind == "system" else 4, "Tasks": tasks}
+    return complete_job({"ID": "job", "Type": kind, "TaskGroups": [group | fields]})
+
+
+def change(cluster, *allocations, **fields):
+    """Write allocations behind the state machine's back; return the events."""
+    changed = [replace(one, **fields) for one in allocations]
+    for one in changed:
+        cluster.state.put(State.allocations, one)
+    return [AllocationUpdated(one) for one in changed]
+
+
+def gaps(cluster):
+    return list(unexplained_gaps(cluster.state, [StateRestored("any")]))
+
+
+@pytest.mark.parametrize(
+    ("kind", "status"),
+    [
+        ("service", "complete"),
+        ("service", "failed"),
+        ("service", "lost"),
+        ("system", "complete"),
+        ("batch", "failed"),
+    ],
+)
+def test_an_end_that_nothing_follows_is_found(kind, status):
+    cluster = running(job(kind))
+    ended = cluster.live()[0]
+
+    events = change(cluster, ended, client_status=status)
+
+    (text,) = unexplained_gaps(cluster.state, events)
+    assert text.startswith(f"{ended.name} on {ended.node_name} is {status}")
+
+
+@pytest.mark.parametrize("kind", ["service", "system"])
+def test_an_evaluation_is_a_reason_until_the_replacement_is_placed(kind):
+    cluster = running(job(kind))
+
+    cluster.report(cluster.live()[0], client_status="complete")
+    assert gaps(cluster) == []
+
+    assert gaps(cluster.lead()) == []
+
+
+@pytest.mark.parametrize(
+    ("wanted", "status"),
+    [
+        (job(ReschedulePolicy=NEVER), "failed"),
+        (job("system"), "failed"),
+        (job("batch"), "complete"),
+    ],
+)
+def test_what_its_job_does_not_replace_is_no_gap(wanted, status):
+    cluster = running(wanted)
+
+    change(cluster, cluster.live()[0], client_status=status)
+
+    assert gaps(cluster) == []
+
+
+def test_a_policy_without_attempts_is_no_reason_to_leave_a_completed_service():
+    cluster = running(job(ReschedulePolicy=NEVER))
+
+    change(cluster, cluster.live()[0], client_status="complete")
+
+    assert len(gaps(cluster)) == 1
+
+
+@pytest.mark.parametrize(("status", "count"), [("failed", 0), ("complete", 1)])
+def test_a_running_deployment_is_a_reason_only_for_a_failure(status, count):
+    cluster = running(job()).register(job(user="new")).lead()
+
+    change(cluster, *cluster.unjudged(), client_status=status)
+
+    assert len(gaps(cluster)) == count
+
+
+def test_an_ended_task_that_is_shown_as_running_is_found():
+    cluster = running(job())
+    hidden, reported, *_ = cluster.live()
+    cluster.report(reported, client_status="complete")
+
+    (text,) = shown_as_live(cluster.state, {hidden.id, reported.id})
+
+    assert text.startswith(f"{hidden.name} has ended")
+
+
+@pytest.mark.parametrize(
+    ("block", "limit"),
+    [({}, 1), ({"Update": {"MaxParallel": 2}}, 2), ({"Update": {"MaxParallel": 0}}, 4)],
+)
+@pytest.mark.parametrize("stopped_count", [1, 2, 3])
+def test_an_update_may_stop_up_to_its_limit(block, limit, stopped_count):
+    cluster = running(job(**block))
+    for deployment in cluster.state.deployments_of(cluster.job.key):
+        cluster.state.remove(State.deployments, deployment.id)  # the limit needs none
+    before, stopped = cluster.state.shallow_copy(), cluster.live()[:stopped_count]
+
+    events = change(
+        cluster, *stopped, desired_status=STOP, desired_description=UPDATING
+    )
+
+    found = list(check_entry(before, cluster.state, NOTHING, events))
+    assert len(found) == (stopped_count > limit)
