@@ -16,7 +16,7 @@ from nodestate.acl.policies import (
     REGISTER_JOB,
     Capability,
 )
-from nodestate.api import request, views
+from nodestate.api import job_sources, request, views
 from nodestate.api.call import (
     HttpCall,
     filter_of,
@@ -124,6 +124,7 @@ from nodestate.wire.work import (
     JobPlanned,
     JobSent,
     JobStub,
+    JobSubmission,
     JobValidated,
     JobVersions,
     JobWritten,
@@ -136,11 +137,7 @@ FIRST_INDEX: Final = 1
 """The index at which the cluster, and its `default` namespace, was created."""
 VERSIONS_NOT_FOUND: Final = "job versions not found"
 NOT_UNICODE: Final = "job ID is not valid Unicode"
-_UNSUPPORTED_READS: Final = {
-    "actions": Problem(501, "actions of jobs are not supported"),
-    "submission": Problem(404, "job source not found"),
-}
-"""Nomad's job endpoints that are unsupported; a job's source is never stored."""
+NO_ACTIONS: Final = "actions of jobs are not supported"
 
 
 def jobs_index(state: State) -> int:
@@ -192,8 +189,8 @@ async def read_job(call: HttpCall) -> Reply:
     """Answer `GET /v1/job/:id`."""
     key, options = await _begin(call)
     owner, part = _split(call, key)
-    if owner is not None and part in _UNSUPPORTED_READS:
-        raise ProblemError(_UNSUPPORTED_READS[part])
+    if owner is not None and part == "actions":
+        raise ProblemError(Problem(501, NO_ACTIONS))
     state, headers = await read(
         call,
         options,
@@ -222,6 +219,16 @@ async def read_job_summary(call: HttpCall) -> Reply:
     if summary is None:
         return text_reply(404, JOB_NOT_FOUND, headers)
     return call.json(summary, headers=headers)
+
+
+async def read_job_submission(call: HttpCall) -> Reply:
+    """Answer `GET /v1/job/:id/submission`; without a version, a job may have that path."""
+    namespace, id_ = key = key_of(call)
+    namesake = JobKey((namespace, f"{id_}/submission"))
+    if "version" not in call.query and call.services.view.state().job(namesake):
+        call.id_text = namesake[1]
+        return await read_job(call)
+    return await job_sources.read_source(call, key)
 
 
 async def list_job_versions(call: HttpCall) -> Reply:
@@ -430,9 +437,15 @@ async def register_job(call: HttpCall) -> Reply:
     job = submission.job
     await authorize_if(call, check_open)
     await authorize_if(call, lambda asking: _check_volumes(asking, job))
-    services = call.services
+    services, source = call.services, None
+    if sent.submission is not None:
+        if warning := job_sources.why_not_kept(services.view.state(), sent.submission):
+            submission = submission.with_warning(warning)
+        else:
+            source = job_sources.source_of(sent.submission)
     command = RegisterJob(
         job=job,
+        source=source,
         is_index_enforced=sent.enforce_index,
         enforced_index=sent.job_modify_index,
         keeps_counts=sent.preserve_counts,
@@ -886,6 +899,19 @@ ROUTES: Final = (
     ),
     Route(
         READS,
+        "/v1/job/*id/submission",
+        "job.submission",
+        read_job_submission,
+        NAMESPACE_READ_JOB,
+        read_of(
+            "Read the file that a job version was written as",
+            JobSubmission,
+            NAMESPACE,
+            Parameter("version", "The job's version; required.", integer(minimum=0)),
+        ),
+    ),
+    Route(
+        READS,
         "/v1/job/*id/deployments",
         "job.deployments",
         list_job_deployments,
@@ -969,5 +995,6 @@ def _with_ending(name: str, ending: str) -> Route:
 NAMESAKE_ROUTES: Final = (
     *(_with_ending("job.read", one) for one in ("/revert", "/stable")),
     *(_with_ending("job.deregister", one) for one in ("/revert", "/stable", "/scale")),
+    *(_with_ending(name, "/submission") for name in ("job.register", "job.deregister")),
 )
 """A job called `web/stable` can be read and stopped, though its path ends like an action."""

@@ -381,6 +381,7 @@ class SyncJobs(_SyncPart):
     allocations = SyncRead(Jobs.allocations)
     evaluations = SyncRead(Jobs.evaluations)
     versions = SyncRead(Jobs.versions)
+    submission = SyncRead(Jobs.submission)
     deployments = SyncRead(Jobs.deployments)
     deployment = SyncRead(Jobs.deployment)
     scale_status = SyncRead(Jobs.scale_status)

@@ -30,7 +30,14 @@ from nodestate.wire.deployments import (
     StabilitySent,
     StabilityWritten,
 )
-from nodestate.wire.work import Allocation, JobPlanned, JobStub, JobVersions, JobWritten
+from nodestate.wire.work import (
+    Allocation,
+    JobPlanned,
+    JobStub,
+    JobSubmission,
+    JobVersions,
+    JobWritten,
+)
 
 Stubs = list[JobStub]
 AllocationList = list[Allocation]
@@ -91,6 +98,13 @@ class Jobs(Part):
         """Read a job's versions, the newest first; with `diffs` what each one changed."""
         path = path_of("job", job_id, "versions")
         return self._calls.read(path, JobVersions, query, written_out(diffs=diffs))
+
+    def submission(
+        self, job_id: str, version: int, query: Query = NOW
+    ) -> Reading[JobSubmission]:
+        """Read the file that a job version was written as, if it was sent along."""
+        path = path_of("job", job_id, "submission")
+        return self._calls.read(path, JobSubmission, query, {"version": str(version)})
 
     def deployments(self, job_id: str, query: Query = NOW) -> Reading[DeploymentList]:
         """List a job's deployments."""

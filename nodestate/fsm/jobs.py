@@ -57,6 +57,7 @@ from nodestate.model.event import (
     JobChanged,
     JobPurged,
     JobRegistered,
+    JobSourceKept,
     JobStabilityUpdated,
     JobStatusUpdated,
     JobStopped,
@@ -76,7 +77,7 @@ from nodestate.model.job import (
 )
 from nodestate.model.outcome import JOB_NOT_FOUND, RefusalCode, Refused
 from nodestate.model.text import listed
-from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION
+from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION, NAMESPACES_VERSION
 
 _TOO_MANY: Final = f"total count was greater than job_max_count: {{}} > {JOB_COUNT_MAX}"
 _SERVER_FIELDS: Final = {
@@ -126,7 +127,15 @@ def decide_register_job(
     if isinstance(of_namespace, Refused):
         return of_namespace
     cause = Cause(index, command.at_ns, command.seed)
-    return _register(state, sent, cause, command.eval_priority) + of_namespace
+    events = _register(state, sent, cause, command.eval_priority)
+    registered = events[0]
+    if (
+        command.source
+        and isinstance(registered, JobRegistered)
+        and state.version >= NAMESPACES_VERSION
+    ):
+        events.append(JobSourceKept(version_key(registered.job), command.source))
+    return events + of_namespace
 
 
 def _register(state: State, sent: Job, cause: Cause, priority: int = 0) -> list[Event]:
@@ -515,13 +524,20 @@ def evolve_job_summary(state: State, event: JobSummaryUpdated) -> None:
     state.put(State.job_summaries, event.summary)
 
 
+@evolves(JobSourceKept)
+def evolve_job_source(state: State, event: JobSourceKept) -> None:
+    state.put_at(State.job_sources, event.key, event.source)
+
+
 def prune_versions(state: State, key: JobKey) -> None:
-    """Drop a job's versions that are not in its history, and that no allocation runs."""
+    """Drop a job's versions that are not in its history, unless an allocation runs them."""
     job = state.job(key)
     kept = () if job is None else set(map(version_key, state.history_of(job)))
     for version in sorted(state.versions_by_job.group(key)):
-        if version not in kept and not state.allocations_by_version.count(version):
-            state.remove(State.job_versions, version)
+        if version not in kept:
+            state.remove(State.job_sources, version)
+            if not state.allocations_by_version.count(version):
+                state.remove(State.job_versions, version)
 
 
 # Job summaries and statuses, updated incrementally from an entry's events

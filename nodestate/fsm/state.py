@@ -24,6 +24,7 @@ from nodestate.model.job import (
     JOB_VERSIONS_MAX,
     Job,
     JobKey,
+    JobSource,
     JobSummary,
     JobVersionKey,
     Scaling,
@@ -176,6 +177,8 @@ class State(Tables):
 
     namespaces = Table[str, Namespace](lambda one: one.name, since=5)
     namespace_names = Sorted(namespaces)
+
+    job_sources = Table[JobVersionKey, JobSource](since=5, has_index=False)
 
     def __init__(self) -> None:
         super().__init__()

@@ -12,7 +12,7 @@ from typing_extensions import override
 from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken
 from nodestate.model.allocation import DesiredTransition, ReportedAllocation
 from nodestate.model.evaluation import Evaluation, Plan
-from nodestate.model.job import Job, JobKey, Opaque
+from nodestate.model.job import Job, JobKey, JobSource, Opaque
 from nodestate.model.namespace import Namespace
 from nodestate.model.node import (
     DrainStrategy,
@@ -248,6 +248,7 @@ class RegisterJob(_Command, frozen=True, kw_only=True, tag="job.register"):
     eval_priority: Annotated[int, Since(4)] = 0
     needs_namespace: Annotated[bool, Since(5, is_optional=True)] = False
     """Refuse the job if its namespace does not exist, rather than create the namespace."""
+    source: Annotated[JobSource | None, Since(5, is_optional=True)] = None
 
     @property
     @override

@@ -13,7 +13,15 @@ from nodestate.model.acl import ACLBootstrap, ACLPolicy, ACLRole, ACLToken
 from nodestate.model.allocation import Allocation
 from nodestate.model.deployment import Deployment, ScalingEvent
 from nodestate.model.evaluation import Evaluation
-from nodestate.model.job import Job, JobKey, JobSummary, Scaling, job_text
+from nodestate.model.job import (
+    Job,
+    JobKey,
+    JobSource,
+    JobSummary,
+    JobVersionKey,
+    Scaling,
+    job_text,
+)
 from nodestate.model.namespace import Namespace
 from nodestate.model.node import Node, NodeKey, NodePool, NodeStatus, Record
 from nodestate.model.secrets import SecretBytes
@@ -228,6 +236,15 @@ class JobSummaryUpdated(_Event, frozen=True, tag="job.summary_updated"):
     @override
     def record_id(self) -> str:
         return job_text(JobKey((self.summary.namespace, self.summary.job_id)))
+
+
+class JobSourceKept(_Event, frozen=True, tag="job.source_kept"):
+    """A new job version came with its source."""
+
+    table: ClassVar[str] = "jobs"
+
+    key: JobVersionKey
+    source: JobSource
 
 
 class AllocationPlaced(AllocationChanged, frozen=True, tag="allocation.placed"):
@@ -450,4 +467,5 @@ Event = (
     | ScalingEventAdded
     | NamespaceUpserted
     | NamespaceDeleted
+    | JobSourceKept
 )

@@ -13,6 +13,7 @@ import msgspec
 from nodestate.model.node import ALL_POOLS, NetworkResource, Node, Record
 from nodestate.model.text import Glob
 from nodestate.model.versions import Since
+from nodestate.secret import Secret
 
 JobKey = NewType("JobKey", tuple[str, str])
 """Namespace and id."""
@@ -428,6 +429,18 @@ class JobVersionKey(msgspec.Struct, frozen=True, gc=False, array_like=True, orde
 
 def version_key(job: Job) -> JobVersionKey:
     return JobVersionKey(job.namespace, job.id, job.create_index, job.version)
+
+
+class JobSource(Record, frozen=True, kw_only=True):
+    """The file and the variables that a job version was written as.
+
+    People put passwords into variables, so the texts are secrets to everything but a read.
+    """
+
+    format: str
+    source: Secret
+    variables: Secret
+    variable_flags: dict[str, Secret]
 
 
 # Job summaries

@@ -33,7 +33,7 @@ DEPLOYMENTS_VERSION: Final = 4
 """Adds deployments, scaling and datacenter patterns. Only the leader expires idempotency
 keys."""
 NAMESPACES_VERSION: Final = 5
-"""Adds namespaces as records."""
+"""Adds namespaces as records, and the sources of job versions."""
 DEFAULT_DEPLOYMENTS_VERSION: Final = 5
 """Every service has deployments, and an allocation that ends early gets an evaluation."""
 HELD_PORTS_VERSION: Final = 5

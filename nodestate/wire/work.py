@@ -127,6 +127,24 @@ class JobPlanned(Record, frozen=True, kw_only=True):
     warnings: str = ""
 
 
+class SubmissionSent(Record, frozen=True, kw_only=True):
+    """The file that a job was written as, and the variables that it was given."""
+
+    source: str = ""
+    format: str = ""
+    variable_flags: dict[str, str] | None = None
+    variables: str = ""
+
+
+class JobSubmission(SubmissionSent, frozen=True, kw_only=True):
+    """The file that a job version was written as."""
+
+    job_id: str = ""
+    job_modify_index: int = 0
+    namespace: str = ""
+    version: int = 0
+
+
 class JobSent(Handwritten, frozen=True, kw_only=True):
     """A job to register."""
 
@@ -135,6 +153,7 @@ class JobSent(Handwritten, frozen=True, kw_only=True):
     job_modify_index: int = 0
     preserve_counts: bool = False
     eval_priority: int = 0
+    submission: SubmissionSent | None = None
 
 
 class ValidationSent(Handwritten, frozen=True, kw_only=True):

@@ -45,6 +45,7 @@ VALUES = {
     "status": "complete",
     "topic": "Node",
     "type": "server",
+    "version": "0",
     "wait": "1s",
 }
 """What the parameters are that are no flags: such as leave something to be answered."""
@@ -205,6 +206,8 @@ def particular_requests(state, allocation):
         Asked("jobs.parse"),
         Asked("job.validate", body={"Job": {"ID": "bad"}}),
         Asked("job.register", "web", job),
+        Asked("job.register", "written", {"Job": job_body("written"), "Submission": {"Source": "job", "VariableFlags": {"a": "b"}}}),
+        Asked("job.submission", "written", query={"version": "0"}),
         Asked("job.evaluations", "greedy"),
         Asked("job.evaluate", "web", {"JobID": "web"}),
         Asked("job.plan", "web", {"Job": job_body(Priority=70), "Diff": True}),

@@ -36,7 +36,7 @@ class Parts(NamedTuple):
 
 PAGES = "prefix filter per_page next_token reverse"
 REGISTER = Parts(
-    "namespace Job EnforceIndex JobModifyIndex PreserveCounts EvalPriority",
+    "namespace Job EnforceIndex JobModifyIndex PreserveCounts EvalPriority Submission",
     "PolicyOverride",
 )
 POOL = Parts("Name Description Meta", refused="SchedulerConfiguration")
@@ -75,6 +75,7 @@ NOMAD = {
     "job.scale_status": IN_NAMESPACE,
     "job.allocations": Parts("namespace all"),
     "job.deployments": Parts("namespace", "all"),
+    "job.submission": Parts("namespace version"),
     "job.versions": Parts("namespace diffs"),
     "job.evaluate": Parts("namespace JobID EvalOptions"),
     "job.revert": Parts("namespace JobID JobVersion EnforcePriorVersion", "ConsulToken VaultToken"),

@@ -68,7 +68,6 @@ async def test_a_job_that_is_unknown_has_nothing(api, tail, status, body):
     ("part", "status", "text"),
     [
         ("actions", 501, "actions of jobs are not supported"),
-        ("submission?version=0", 404, "job source not found"),
         ("bogus", 404, "no such path: /v1/job/team/web/bogus"),
     ],
 )

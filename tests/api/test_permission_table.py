@@ -77,6 +77,7 @@ EXPECTED = {
     (READ, "/v1/job/*id/evaluations"): "read-job",
     (READ, "/v1/job/*id/summary"): "read-job",
     (READ, "/v1/job/*id/versions"): "read-job",
+    (READ, "/v1/job/*id/submission"): "read-job",
     (READ, "/v1/job/*id/deployments"): "read-job",
     (READ, "/v1/job/*id/deployment"): "read-job",
     (WRITE, "/v1/job/*id/evaluate"): "submit-job",

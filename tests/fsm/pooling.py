@@ -1,5 +1,7 @@
 """Node pools, namespaces, settings, and a log that goes through every command about them."""
 
+from msgspec.structs import replace
+
 from nodestate.model.command import (
     DeleteNamespace,
     DeleteNodePools,
@@ -8,13 +10,22 @@ from nodestate.model.command import (
     UpsertNamespace,
     UpsertNodePools,
 )
+from nodestate.model.job import JobSource
 from nodestate.model.namespace import Namespace
 from nodestate.model.node import NodePool
 from nodestate.model.settings import FIRST_INDEX, AutopilotSettings, SchedulerSettings
 from nodestate.model.versions import LATEST_VERSION
+from nodestate.secret import Secret
 from tests.build import job
 from tests.fsm.entries import N3, START_NS, register, registration
 from tests.fsm.work import register_job
+
+SOURCE = JobSource(
+    format="hcl2",
+    source=Secret("job"),
+    variables=Secret(""),
+    variable_flags={"a": Secret("b")},
+)
 
 
 def raise_version(version=LATEST_VERSION):
@@ -61,6 +72,7 @@ def pool_commands(_):
     yield delete_pools("all")
     yield put_namespace("ops", meta={"b": "2", "a": "1"})
     yield put_namespace("dev")
+    yield replace(register_job(job("written", namespace="ops")), source=SOURCE)
     yield delete_namespace("dev")
     yield delete_namespace("default")
     yield update_setting(

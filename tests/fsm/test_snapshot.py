@@ -273,9 +273,9 @@ def test_keys_out_of_order_are_refused():
 def test_a_table_with_fewer_records_than_it_says_is_refused():
     pieces = pieces_of(full_state())
     counts = msgspec.msgpack.decode(pieces[0])["counts"]
-    pieces[0] = changed(pieces[0], counts={**counts, "jobs": 6})
+    pieces[0] = changed(pieces[0], counts={**counts, "jobs": 99})
 
-    with pytest.raises(SnapshotError, match="table jobs has 5 records, expected 6"):
+    with pytest.raises(SnapshotError, match=r"table jobs has \d records, expected 99"):
         load(pieces)
 
 

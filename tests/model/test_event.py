@@ -11,11 +11,19 @@ from nodestate.model.allocation import Allocation, AllocMetric, TaskEvent, TaskS
 from nodestate.model.deployment import Deployment, ScalingEvent
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.evaluation import Evaluation
-from nodestate.model.job import GroupSummary, Job, JobSummary, Scaling, TaskGroup
+from nodestate.model.job import (
+    GroupSummary,
+    Job,
+    JobSummary,
+    Scaling,
+    TaskGroup,
+    version_key,
+)
 from nodestate.model.namespace import Namespace
 from nodestate.model.node import Node, NodeKey, NodePool
 from nodestate.model.settings import StateVersion
 from nodestate.secret import Secret
+from tests.fsm.pooling import SOURCE
 
 JOB = Job(id="j", task_groups=(TaskGroup(name="g"),))
 ALLOCATION = Allocation(
@@ -65,6 +73,7 @@ EVENTS = {
     "scaling.policy_upserted": e.ScalingPolicyUpserted(Scaling(id="p")),
     "scaling.policy_removed": e.ScalingPolicyRemoved(Scaling(id="p")),
     "scaling.event_added": e.ScalingEventAdded(Job().key, "g", ScalingEvent(count=0)),
+    "job.source_kept": e.JobSourceKept(version_key(Job()), SOURCE),
     "namespace.upserted": e.NamespaceUpserted(Namespace(name="n")),
     "namespace.deleted": e.NamespaceDeleted(Namespace(name="n")),
     "setting.updated": e.SettingUpdated(StateVersion(number=1)),

@@ -1,0 +1,72 @@
+"""Job submissions: the file that a job version was written as, kept for people to read."""
+
+from typing import Final
+
+from nodestate.api.call import HttpCall, begin_read, read, text_reply
+from nodestate.api.replies import Reply
+from nodestate.api.shapes import encode
+from nodestate.errors import RequestError
+from nodestate.fsm.keys import job_key
+from nodestate.fsm.state import JOBS, State
+from nodestate.model.job import JobKey, JobSource, version_key
+from nodestate.model.versions import NAMESPACES_VERSION
+from nodestate.secret import Secret
+from nodestate.wire.work import JobSubmission, SubmissionSent
+
+SOURCE_BYTES_MAX: Final = 1_000_000
+"""Nomad's default `job_max_source_size`."""
+NOT_FOUND: Final = "job source not found"
+BAD_VERSION: Final = "Unable to parse job submission version parameter"
+
+
+def why_not_kept(state: State, sent: SubmissionSent) -> str:
+    """Return the warning for a submission that the job is registered without, or `""`."""
+    if state.version < NAMESPACES_VERSION:
+        return "The job's source is not kept until every server is upgraded."
+    if len(encode(sent)) > SOURCE_BYTES_MAX:
+        return (
+            f"The job's source is not kept: it has more than {SOURCE_BYTES_MAX} bytes."
+        )
+    return ""
+
+
+def source_of(sent: SubmissionSent) -> JobSource:
+    flags = sent.variable_flags
+    return JobSource(
+        format=sent.format,
+        source=Secret(sent.source),
+        variables=Secret(sent.variables),
+        variable_flags={name: Secret(flags[name]) for name in flags} if flags else {},
+    )
+
+
+async def read_source(call: HttpCall, key: JobKey) -> Reply:
+    """Answer with the submission of the job version that `?version` names."""
+    text = call.query.get("version", "")
+    if not (text.isascii() and text.isdigit() and len(text) <= 20):
+        raise RequestError(BAD_VERSION)
+    options = await begin_read(call)
+    state, headers = await read(
+        call,
+        options,
+        lambda state: state.record_index(JOBS, state.job(key)),
+        job_key(key),
+    )
+    job = state.job(key)
+    versions = [] if job is None else state.history_of(job)
+    version = next((one for one in versions if one.version == int(text)), None)
+    source = None if version is None else state.job_sources.get(version_key(version))
+    if version is None or source is None:
+        return text_reply(404, NOT_FOUND, headers)
+    flags = {name: value.reveal() for name, value in source.variable_flags.items()}
+    shown = JobSubmission(
+        format=source.format,
+        job_id=version.id,
+        job_modify_index=version.job_modify_index,
+        namespace=version.namespace,
+        source=source.source.reveal(),
+        variable_flags=flags or None,
+        variables=source.variables.reveal(),
+        version=version.version,
+    )
+    return call.json(shown, headers=headers)

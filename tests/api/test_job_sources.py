@@ -1,0 +1,87 @@
+"""A job's submission is kept with the version that it made."""
+
+import pytest
+
+from nodestate.api import job_sources
+from nodestate.model.encoding import MSGPACK
+from nodestate.model.job import JOB_VERSIONS_MAX
+from nodestate.model.secrets import without_secrets
+from nodestate.model.settings import VERSION, StateVersion
+from tests.api.guarding import told
+from tests.api.working import run_job, submit
+from tests.build import job_body
+
+SENT = {
+    "Source": 'job "web" { ... }',
+    "Format": "hcl2",
+    "VariableFlags": {"n": "hunter2"},
+    "Variables": "m = 2\n",
+}
+PATH = "/v1/job/web/submission"
+
+
+async def register(api, **fields):
+    answer = await api.put("/v1/jobs", {"Job": job_body(**fields), "Submission": SENT})
+    assert answer.status == 200, answer.text
+    return answer
+
+
+async def test_the_source_is_read_back_by_version(api):
+    written = await register(api)
+    await submit(api, Priority=60)
+
+    first = await api.get(f"{PATH}?version=0")
+
+    place = {"JobID": "web", "Namespace": "default", "Version": 0}
+    assert first.json == SENT | place | {"JobModifyIndex": written.index}
+    for version in 1, 7:
+        assert told(await api.get(f"{PATH}?version={version}")) == (
+            404,
+            "job source not found",
+        )
+
+
+@pytest.mark.parametrize("query", ["", "?version=x", "?version=-1"])
+async def test_the_version_must_be_a_number(api, query):
+    assert told(await api.get(PATH + query)) == (400, job_sources.BAD_VERSION)
+
+
+async def test_sources_go_with_their_versions_and_with_a_purge(api):
+    await run_job(api)
+    for priority in range(1, JOB_VERSIONS_MAX + 3):
+        await register(api, Priority=priority)
+    assert len(api.replica.state().job_sources) == JOB_VERSIONS_MAX
+
+    await api.ask("DELETE", "/v1/job/web?purge=true")
+
+    assert api.replica.state().job_sources == {}
+
+
+async def test_a_source_that_is_not_kept_is_warned_of(api, monkeypatch):
+    monkeypatch.setattr(job_sources, "SOURCE_BYTES_MAX", 10)
+    too_large = await register(api)
+    api.replica.state().settings[VERSION] = StateVersion(number=4)
+    too_early = await register(api, Priority=60)
+
+    assert "more than 10 bytes" in too_large.json["Warnings"]
+    assert "until every server is upgraded" in too_early.json["Warnings"]
+    assert api.replica.state().job_sources == {}
+
+
+async def test_variables_are_secrets_in_the_journal_and_in_stored_events(api):
+    await register(api)
+
+    command, events = (
+        api.proposer.commands[-1],
+        api.replica.history.up_to(99)[-1].events,
+    )
+
+    assert b"hunter2" in MSGPACK.encode(command)
+    assert b"hunter2" not in MSGPACK.encode(without_secrets((command, events)))
+
+
+async def test_a_job_whose_id_ends_like_the_route_is_still_read_and_stopped(api):
+    await submit(api, "web/submission")
+
+    assert (await api.get(PATH)).json["ID"] == "web/submission"
+    assert (await api.ask("DELETE", PATH)).json["EvalID"]
