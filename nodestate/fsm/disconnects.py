@@ -36,9 +36,8 @@ from nodestate.model.node import NodeKey, NodeStatus
 from nodestate.model.outcome import RefusalCode, Refused
 from nodestate.model.settings import StateVersion
 from nodestate.model.text import NANOSECONDS, Timestamp
+from nodestate.model.versions import RECONNECTS_VERSION
 
-RECONNECTS_VERSION: Final = 5
-"""Agents fetch an allocation again after a reconnect, and report on it after a restore."""
 ALLOC_STATES_MAX: Final = 10
 """How many disconnects and reconnects an allocation remembers, the newest ones."""
 

@@ -14,7 +14,6 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from nodestate.errors import SnapshotError
-from nodestate.fsm.disconnects import RECONNECTS_VERSION
 from nodestate.fsm.requests import expired_keys_index
 from nodestate.fsm.snapshot import StateLoader, version_of_head
 from nodestate.fsm.state import BOOTSTRAP_KEY, State
@@ -31,6 +30,7 @@ from nodestate.model.versions import (
     DEPLOYMENTS_VERSION,
     LATEST_VERSION,
     PERMITS_VERSION,
+    RECONNECTS_VERSION,
 )
 
 RESTORE_ENTRIES_MAX: Final = 200_000

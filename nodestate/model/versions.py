@@ -39,6 +39,8 @@ DEFAULT_DEPLOYMENTS_VERSION: Final = 5
 HELD_PORTS_VERSION: Final = 5
 """A stopped allocation holds its ports against all but its successor until it has ended, and
 a port or room that the two share blocks no other part of a plan."""
+RECONNECTS_VERSION: Final = 5
+"""Agents fetch an allocation again after a reconnect, and report on it after a restore."""
 LATEST_VERSION: Final = 5
 """The newest version of the state that this code knows."""
 

@@ -4,7 +4,6 @@ from hashlib import sha256
 
 from msgspec.structs import replace
 
-from nodestate.fsm.disconnects import RECONNECTS_VERSION
 from nodestate.fsm.snapshot import (
     StateLoader,
     encode_pieces,
@@ -16,7 +15,7 @@ from nodestate.model.command import (
     FinishRestore,
 )
 from nodestate.model.settings import VERSION
-from nodestate.model.versions import DEPLOYMENTS_VERSION
+from nodestate.model.versions import DEPLOYMENTS_VERSION, RECONNECTS_VERSION
 from tests.fsm.entries import START_NS
 
 
