@@ -4,6 +4,7 @@ An absent or `null` field gets its default; an explicit zero stays, except as th
 A group's block overrides the job's, field by field.
 """
 
+import json
 import re
 from collections.abc import Mapping
 from functools import cache
@@ -26,6 +27,7 @@ from nodestate.model.job import (
     ReschedulePolicy,
     Resources,
     RestartPolicy,
+    VolumeRequest,
 )
 from nodestate.model.node import DEFAULT_NETWORK, DEFAULT_POOL, Record
 
@@ -117,6 +119,7 @@ def _job_type(sent: object) -> JobType:
     return cast("JobType", _UnknownJobType(name))
 
 
+_NAME_SHOWN_MAX: Final = 64
 _TYPE_ERROR: Final = re.compile(r"Expected `(\w+)`, got `(\w+)` - at `\$(.*)`")
 _KINDS: Final = {
     "array": "a list",
@@ -140,12 +143,26 @@ def _type_error_text(said: str) -> str:
     )
 
 
+def _with_volume_name(text: str, job: Sent) -> str:
+    """Put the name of the wrong volume into an error; msgspec leaves out the keys of maps."""
+    found = re.match(r"Job\.TaskGroups\[(\d+)\]\.Volumes\[\.\.\.\]", text)
+    if found is None:
+        return text
+    for name, volume in job["TaskGroups"][int(found[1])]["Volumes"].items():
+        try:
+            msgspec.convert(volume, VolumeRequest)
+        except msgspec.ValidationError:
+            return text.replace("...", json.dumps(name[:_NAME_SHOWN_MAX]), 1)
+    return text
+
+
 def _converted(job: Sent) -> Job:
     try:
         completed = msgspec.convert(job, Job)
         MSGPACK.encode(completed)
     except msgspec.ValidationError as error:
-        raise RequestError(_type_error_text(str(error))) from error
+        text = _type_error_text(str(error))
+        raise RequestError(_with_volume_name(text, job)) from error
     except OverflowError as error:
         raise RequestError("Job: a number is out of range") from error
     return completed

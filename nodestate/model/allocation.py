@@ -125,6 +125,10 @@ class AllocMetric(Record, frozen=True, kw_only=True):
     coalesced_failures: int = 0
     nodes_in_pool: Annotated[int | msgspec.UnsetType, Since(4)] = msgspec.UNSET
     """The ready nodes in the job's pool and datacenters; unset before state version 4."""
+    resources_exhausted: Annotated[
+        dict[str, LegacyResources] | msgspec.UnsetType, Since(5)
+    ] = msgspec.UNSET
+    """By task, the CPU and memory that a group's failed placements lacked in all."""
 
 
 # Reported by its agent

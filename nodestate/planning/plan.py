@@ -10,6 +10,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from nodestate.fsm.capacity import CPU, MEMORY
 from nodestate.fsm.state import State
 from nodestate.model.allocation import FAILED, UPDATING, Allocation, AllocMetric
 from nodestate.model.command import SERVER, ApplyPlan, EvaluationChange
@@ -29,8 +30,8 @@ from nodestate.model.evaluation import (
     Stop,
     Trigger,
 )
-from nodestate.model.job import Job, version_key
-from nodestate.model.node import NodeKey
+from nodestate.model.job import Job, TaskGroup, version_key
+from nodestate.model.node import LegacyResources, NodeKey
 from nodestate.model.text import Timestamp
 from nodestate.planning.occupancy import SeededRandom
 from nodestate.planning.placement import Choice, NodeSelector, ReadyNodes, Selected
@@ -504,7 +505,10 @@ class _PlanBuilder:
             plan=plan,
             follow_ups=tuple(self._follow_ups),
             queued=queued,
-            failed=self._failed,
+            failed={
+                name: _with_shortfall(metric, job and job.group(name))
+                for name, metric in self._failed.items()
+            },
             full_keys=tuple(self._full_keys),
             changes=found.changes,
             is_cut=self._is_cut,
@@ -714,6 +718,26 @@ def _deployment_id(state: State, evaluation: Evaluation) -> str:
     if latest is None or not has_deployments(state.jobs[latest.job_key], state.version):
         return evaluation.deployment_id
     return latest.id
+
+
+def _with_shortfall(metric: AllocMetric, group: TaskGroup | None) -> AllocMetric:
+    """Add what each task asks for in the exhausted dimensions, times the failed placements."""
+    exhausted = metric.dimension_exhausted
+    if not exhausted or group is None:
+        return metric
+
+    def total(amount: int, dimension: str) -> int:
+        count = metric.coalesced_failures + 1 if dimension in exhausted else 0
+        return min(count * amount, (1 << 63) - 1)  # more cannot be encoded
+
+    lacking = {
+        task.name: LegacyResources(
+            cpu=total(task.resources.cpu, CPU),
+            memory_mb=total(task.resources.memory_mb, MEMORY),
+        )
+        for task in group.tasks
+    }
+    return replace(metric, resources_exhausted=lacking)
 
 
 def _shortened(failed: dict[str, AllocMetric]) -> dict[str, AllocMetric]:

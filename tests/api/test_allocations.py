@@ -20,7 +20,7 @@ from tests.api.working import (
     still_waits,
     submit,
 )
-from tests.build import group_body
+from tests.build import group_body, job_body
 from tests.conformance.rows import case, rows
 
 NODE_LIST = f"{NODE_PATH}/allocations"
@@ -556,3 +556,25 @@ async def test_a_filter_sees_an_allocation_in_full(api, expression, job_ids):
     answer = await api.get(f"/v1/allocations?filter={quote(expression)}")
 
     assert sorted(answer.each("JobID")) == job_ids
+
+
+async def test_a_failed_placement_says_how_much_each_task_lacks(api):
+    task = group_body()["Tasks"][0] | {"Resources": {"MemoryMB": 3000}}
+    groups = [group_body(Count=3, Tasks=[task])]
+    await run_job(api, TaskGroups=groups)
+
+    read = await api.get(f"/v1/evaluation/{evaluations(api)[0].id}")
+    job = {"Job": job_body(TaskGroups=groups)}
+    planned = await api.put("/v1/job/web/plan", job)
+
+    for answer in (read, planned):
+        lacking = answer.json["FailedTGAllocs"]["grp"]["ResourcesExhausted"]["app"]
+        assert (lacking["MemoryMB"], lacking["CPU"]) == (6000, 0)
+
+
+async def test_a_lack_beyond_64_bits_is_cut(api):
+    task = group_body()["Tasks"][0] | {"Resources": {"CPU": 1 << 62}}
+    await run_job(api, TaskGroups=[group_body(Count=9, Tasks=[task])])
+
+    lacking = evaluations(api)[0].failed_tg_allocs["grp"].resources_exhausted
+    assert lacking["app"].cpu == (1 << 63) - 1

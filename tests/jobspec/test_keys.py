@@ -143,3 +143,8 @@ def test_a_kill_timeout_beyond_the_progress_deadline_is_warned_of():
     assert in_group(Tasks=tasks, Update={"ProgressDeadline": 0}) == []
     assert in_group(Tasks=tasks, Update={"ProgressDeadline": 2000 * 10**9}) == []
     assert warnings(Type="batch", TaskGroups=[{"Name": "g", "Tasks": tasks}]) == []
+
+
+def test_an_error_in_a_volume_names_the_volume():
+    with pytest.raises(RequestError, match=r'Volumes\["b"\]\.Source: found a whole'):
+        in_group(Volumes={"a": {"Source": "a"}, "b": {"Source": 1}})
