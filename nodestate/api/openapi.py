@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from http import HTTPStatus
-from typing import Any, Final, get_args
+from typing import Any, Final
 
 import msgspec
 from msgspec import inspect
@@ -24,6 +24,7 @@ from nodestate.api.route import (
     Schema,
     integer,
 )
+from nodestate.model.fields import types_in
 from nodestate.model.job import Job, MigrateStrategy, ReschedulePolicy
 from nodestate.model.text import Timestamp
 from nodestate.secret import Secret
@@ -154,7 +155,9 @@ def _is_omitted(cls: type[msgspec.Struct], field: msgspec.structs.FieldInfo) -> 
 
 def _may_be_absent(kind: object) -> bool:
     # Read from the annotation, because msgspec's type info drops this.
-    return msgspec.UnsetType in get_args(kind) or MAY_BE_ABSENT in get_args(kind)
+    return any(
+        one is msgspec.UnsetType or one is MAY_BE_ABSENT for one in types_in(kind)
+    )
 
 
 _RELEASED_NAMES: Final = {NodeStub: "Stub", DrainSpec: "DrainSpecSent"}

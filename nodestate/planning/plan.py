@@ -506,7 +506,7 @@ class _PlanBuilder:
             follow_ups=tuple(self._follow_ups),
             queued=queued,
             failed={
-                name: _with_shortfall(metric, job and job.group(name))
+                name: _with_shortfall(metric, job.group(name) if job else None)
                 for name, metric in self._failed.items()
             },
             full_keys=tuple(self._full_keys),
