@@ -1,4 +1,4 @@
-"""Allocations and evaluations: listed, read, stopped."""
+"""Allocations and evaluations: listed, read, stopped, deleted."""
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable
@@ -6,11 +6,14 @@ from functools import partial
 from itertools import chain
 from typing import Any, Final
 
+from msgspec.structs import asdict, replace
+
 from nodestate.acl.policies import ALLOC_LIFECYCLE, READ_JOB
 from nodestate.api import request, views
 from nodestate.api.call import (
     HttpCall,
     begin_read,
+    contact_lines,
     filter_of,
     index_line,
     list_body,
@@ -21,11 +24,14 @@ from nodestate.api.call import (
     text_reply,
 )
 from nodestate.api.fields import FIELDS, AllocationFields
-from nodestate.api.lists import encode_parts
+from nodestate.api.lists import Selection, encode_parts
 from nodestate.api.records import by_creation, permit_change, visible, watched
 from nodestate.api.replies import JSON_TYPE, EndlessReply, Reply
 from nodestate.api.route import (
+    DELETES,
+    FILTER,
     NAMESPACES,
+    PREFIX,
     READS,
     WRITES,
     Parameter,
@@ -37,14 +43,18 @@ from nodestate.api.route import (
 )
 from nodestate.api.shapes import encode_allocation_stub, job_as_run
 from nodestate.calls.agents import allocations_of
-from nodestate.calls.options import Query
+from nodestate.calls.options import Query, ReadOptions
 from nodestate.calls.permissions import (
     ALLOCATION_LIFECYCLE,
     ALLOCATION_READ,
+    MANAGEMENT,
     NAMESPACE_READ_JOB,
     NODE_READ_OR_OWN_AGENT,
 )
+from nodestate.calls.waiting import wait_until_linearizable
+from nodestate.clock import take_turn
 from nodestate.errors import RequestError
+from nodestate.fsm.evaluations import is_safe_to_delete
 from nodestate.fsm.keys import evaluation_allocations_key
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, State
 from nodestate.model.allocation import (
@@ -55,15 +65,24 @@ from nodestate.model.allocation import (
     legacy_sum,
     legacy_tasks,
 )
-from nodestate.model.command import MarkAllocations
+from nodestate.model.command import DeleteEvaluations, MarkAllocations
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job
 from nodestate.model.node import LegacyResources
 from nodestate.model.node_id import ALLOCATION, EVALUATION, record_id, record_id_prefix
 from nodestate.model.outcome import ALLOCATION_NOT_FOUND, EVALUATION_NOT_FOUND
-from nodestate.query.filters import compile_filter
+from nodestate.query.filters import Filter, compile_filter
 from nodestate.query.paging import parse_record_token
-from nodestate.wire.work import AllocationStopped, AllocationStub, FullAllocation
+from nodestate.watch import table_key
+from nodestate.wire.work import (
+    AllocationStopped,
+    AllocationStub,
+    EvaluationsCounted,
+    EvaluationsSent,
+    EvaluationStub,
+    FullAllocation,
+    FullEvaluation,
+)
 
 # Allocations: reading one
 
@@ -250,11 +269,22 @@ async def stop_allocation(call: HttpCall) -> Reply:
 
 # Evaluations
 
+RELATED_MAX: Final = 1000
+"""Related evaluations in one answer."""
+DELETED_IDS_MAX: Final = 7281
+"""Ids in one request, as in Nomad."""
+DELETED_BATCH: Final = 1024
+"""Evaluations in one log entry, when they are deleted by a filter."""
+IDS_AND_FILTER: Final = "evals cannot be deleted by both ID and filter"
+NO_IDS_OR_FILTER: Final = "evals must be deleted by either ID or filter"
+
 
 async def read_evaluation(call: HttpCall) -> Reply:
     """Answer `GET /v1/evaluation/:id`; 404 also if it may not be read."""
     options = await begin_read(call)
     id_ = record_id(call.id_text, EVALUATION)
+    if call.lenient_flag("related"):
+        return await _read_with_related(call, options, id_)
 
     def find(state: State) -> Evaluation | None:
         return visible(call, state.evaluations.get(id_))
@@ -271,6 +301,109 @@ async def read_evaluation(call: HttpCall) -> Reply:
         return text_reply(404, EVALUATION_NOT_FOUND, headers)
     entry = call.services.lists[views.EVALUATIONS].entry(evaluation)
     return call.encoded(entry, headers=headers)
+
+
+async def _read_with_related(call: HttpCall, options: ReadOptions, id_: str) -> Reply:
+    """Answer at the table's index: a related evaluation changes without this one."""
+    state, headers = await read(
+        call, options, views.EVALUATIONS.index, table_key(EVALUATIONS)
+    )
+    evaluation = visible(call, state.evaluations.get(id_))
+    if evaluation is None:
+        return text_reply(404, EVALUATION_NOT_FOUND, headers)
+    related = tuple(
+        EvaluationStub(
+            **{name: getattr(one, name) for name in EvaluationStub.__struct_fields__}
+        )
+        for one in _related(state, evaluation)
+    )
+    answer = FullEvaluation(**asdict(evaluation), related_evals=related)
+    return call.json(answer, headers=headers)
+
+
+def _related(state: State, evaluation: Evaluation) -> list[Evaluation]:
+    """Return the evaluations that its links lead to, the nearest first; all are of its job."""
+    found, seen = [evaluation], {evaluation.id}
+    for one in found:
+        for id_ in (one.next_eval, one.previous_eval, one.blocked_eval):
+            if id_ not in seen and id_ in state.evaluations:
+                seen.add(id_)
+                found.append(state.evaluations[id_])
+        if len(found) > RELATED_MAX:
+            break
+    return found[1 : RELATED_MAX + 1]
+
+
+async def count_evaluations(call: HttpCall) -> Reply:
+    """Answer `GET /v1/evaluations/count`."""
+    options, query = await begin_read(call), call.query
+    namespace = request.read_namespace(query, may_be_all=True)
+    selection = Selection(
+        namespace,
+        prefix=record_id_prefix(query.get("prefix", ""), EVALUATION),
+        is_wanted=_wanted(query),
+    )
+    view = views.EVALUATIONS
+    state, _ = await read(call, options, view.index, table_key(EVALUATIONS))
+    contact = contact_lines(call.services, options)
+    selection = replace(selection, sees=view.sees(call, namespace))
+    index, page = await call.services.lists[view].page(state, selection)
+    answer = EvaluationsCounted(count=len(page.records), index=call.index_of(index))
+    return call.json(answer, headers=call.index_line(index) + contact)
+
+
+async def delete_evaluations(call: HttpCall) -> Reply:
+    """Answer `DELETE /v1/evaluations`."""
+    sent = await call.decoded(EvaluationsSent)
+    if sent.filter and sent.eval_ids:
+        raise RequestError(IDS_AND_FILTER)
+    if not sent.filter and not sent.eval_ids:
+        raise RequestError(NO_IDS_OR_FILTER)
+    if len(sent.eval_ids) > DELETED_IDS_MAX:
+        raise RequestError(
+            f"request includes {len(sent.eval_ids)} evaluation IDs, "
+            f"must be {DELETED_IDS_MAX} or fewer"
+        )
+    ids = tuple(dict.fromkeys(record_id(one, EVALUATION) for one in sent.eval_ids))
+    wanted = filter_of(sent.filter, Evaluation)
+    await call.prepare_write()
+    count = 0
+    if wanted is not None:
+        count, ids = await _delete_all_but_last_batch(call, wanted)
+    command = DeleteEvaluations(ids=ids, at_ns=call.services.clock.now_ns())
+    index = (await call.propose(command)).index
+    answer = EvaluationsCounted(count=count + len(ids), index=index)
+    return call.json(answer, headers=index_line(index))
+
+
+async def _delete_all_but_last_batch(
+    call: HttpCall, wanted: Filter
+) -> tuple[int, tuple[str, ...]]:
+    """Delete what matches and is safe to delete; return the count, and the last batch's ids."""
+    services = call.services
+    await wait_until_linearizable(services, deadline_s=call.remaining_s())
+    if call.has_used_key():
+        return 0, ()  # a repeat must not delete what has come to match since
+    selection = Selection(is_wanted=wanted.matches)
+    _, page = await services.lists[views.EVALUATIONS].page(
+        services.view.state(), selection
+    )
+    call.restart_clock()
+    count, ids = 0, tuple[str, ...]()
+    for start in range(0, len(page.records), DELETED_BATCH):
+        if ids:
+            command = DeleteEvaluations(ids=ids, at_ns=services.clock.now_ns())
+            await call.propose_without_key(command)
+            count += len(ids)
+        else:
+            await take_turn(services.clock)
+        state = services.view.state()
+        ids = tuple(
+            one.id
+            for one in page.records[start : start + DELETED_BATCH]
+            if state.evaluations.get(one.id) == one and is_safe_to_delete(state, one)
+        )
+    return count, ids
 
 
 async def list_evaluations(call: HttpCall) -> Reply:
@@ -296,6 +429,11 @@ def _wanted(query: Query) -> Callable[[Evaluation], bool] | None:
 
     return is_wanted
 
+
+STATUS_AND_JOB: Final = (
+    Parameter("status", "Only evaluations with this status."),
+    Parameter("job", "Only evaluations of this job."),
+)
 
 ROUTES: Final = (
     Route(
@@ -354,8 +492,34 @@ ROUTES: Final = (
             "List evaluations",
             list[Evaluation],
             NAMESPACES,
-            Parameter("status", "Only evaluations with this status."),
-            Parameter("job", "Only evaluations of this job."),
+            *STATUS_AND_JOB,
+        ),
+    ),
+    Route(
+        DELETES,
+        "/v1/evaluations",
+        "evaluations.delete",
+        delete_evaluations,
+        MANAGEMENT,
+        write_of(
+            "Delete evaluations, while the broker is paused",
+            EvaluationsCounted,
+            body=EvaluationsSent,
+        ),
+    ),
+    Route(
+        READS,
+        "/v1/evaluations/count",
+        "evaluations.count",
+        count_evaluations,
+        NAMESPACE_READ_JOB,
+        read_of(
+            "Count evaluations",
+            EvaluationsCounted,
+            NAMESPACES,
+            PREFIX,
+            FILTER,
+            *STATUS_AND_JOB,
         ),
     ),
     Route(
@@ -364,7 +528,13 @@ ROUTES: Final = (
         "evaluation.read",
         read_evaluation,
         NAMESPACE_READ_JOB,
-        read_of("Read an evaluation", Evaluation),
+        read_of(
+            "Read an evaluation",
+            FullEvaluation,
+            flag(
+                "related", "Add its previous, next and blocked evaluations, and theirs."
+            ),
+        ),
     ),
     Route(
         READS,

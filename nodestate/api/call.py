@@ -68,7 +68,7 @@ from nodestate.errors import (
 )
 from nodestate.fsm.acl import permit_of
 from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, State
-from nodestate.model.command import Permit
+from nodestate.model.command import Command, Permit
 from nodestate.model.job import JobKey
 from nodestate.model.node import NodeKey
 from nodestate.model.outcome import (
@@ -331,6 +331,15 @@ class HttpCall(Caller):
             self.is_pretty()
         if self.services.leadership.status().leader_id is None:
             await self.wait_for_leader()
+
+    async def propose_without_key(self, command: Command) -> None:
+        """Propose an early part of a write; the idempotency key goes with the last part."""
+        key, self._key = self._key, ""
+        try:
+            await self.propose(command)
+        finally:
+            self._key = key
+        self.restart_clock()
 
     @override
     def idempotency(self) -> IdempotencyKey | None:

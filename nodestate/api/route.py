@@ -179,9 +179,11 @@ NAMESPACES: Final = Parameter(
     {**TEXT, "pattern": r"^([a-zA-Z0-9-]{1,128}|\*)$"},
 )
 WITH_META: Final = flag("meta", "Add the `Meta` of jobs that the token may read.")
+PREFIX: Final = Parameter("prefix", "Only records whose id has this prefix.")
+FILTER: Final = Parameter("filter", "Only records that match this expression.")
 LISTING: Final = (
-    Parameter("prefix", "Only records whose id has this prefix."),
-    Parameter("filter", "Only records that match this expression."),
+    PREFIX,
+    FILTER,
     Parameter(
         "per_page",
         "The most records on a page; 0 is no limit.",

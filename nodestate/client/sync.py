@@ -431,6 +431,9 @@ class SyncEvaluations(_SyncPart):
     list = SyncRead(Evaluations.list)
     watch = _iterating(Evaluations.watch)
     read = SyncRead(Evaluations.read)
+    with_related = SyncRead(Evaluations.with_related)
+    count = SyncRead(Evaluations.count)
+    delete = _blocking(Evaluations.delete)
     allocations = SyncRead(Evaluations.allocations)
 
 

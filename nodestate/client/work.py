@@ -1,7 +1,7 @@
 """Jobs, allocations, evaluations, deployments and scaling policies."""
 
 from collections.abc import Mapping, Sequence
-from typing import Unpack, cast
+from typing import TypedDict, Unpack, cast
 
 from nodestate.client.transport import (
     NOW,
@@ -32,6 +32,9 @@ from nodestate.wire.deployments import (
 )
 from nodestate.wire.work import (
     Allocation,
+    EvaluationsCounted,
+    EvaluationsSent,
+    FullEvaluation,
     JobPlanned,
     JobStub,
     JobSubmission,
@@ -255,6 +258,16 @@ class EvaluationListOptions(NamespacedListOptions, total=False):
     status: str
 
 
+class EvaluationCountOptions(TypedDict, total=False):
+    """Which evaluations to count; the same as in a list, without pages."""
+
+    namespace: str
+    prefix: str
+    filter: str
+    job: str
+    status: str
+
+
 class Evaluations(Part):
     """The evaluations of a cluster."""
 
@@ -272,6 +285,38 @@ class Evaluations(Part):
     def read(self, evaluation_id: str, query: Query = NOW) -> Reading[Evaluation]:
         """Read one evaluation, by its full id."""
         return self._calls.read(path_of("evaluation", evaluation_id), Evaluation, query)
+
+    def with_related(
+        self, evaluation_id: str, query: Query = NOW
+    ) -> Reading[FullEvaluation]:
+        """Read one evaluation with its previous, next and blocked ones, and theirs."""
+        path = path_of("evaluation", evaluation_id)
+        return self._calls.read(path, FullEvaluation, query, written_out(related=True))
+
+    def count(
+        self, query: Query = NOW, **options: Unpack[EvaluationCountOptions]
+    ) -> Reading[EvaluationsCounted]:
+        """Count evaluations."""
+        path = path_of("evaluations", "count")
+        return self._calls.read(path, EvaluationsCounted, query, written_out(**options))
+
+    async def delete(
+        self,
+        *evaluation_ids: str,
+        filter: str = "",  # noqa: A002  as in lists
+        idempotency_key: str = "",
+    ) -> EvaluationsCounted:
+        """Delete evaluations by id, or by a filter over all namespaces.
+
+        The broker must be paused. A filter skips those whose allocations run.
+        """
+        reply = await self._calls.change(
+            path_of("evaluations"),
+            EvaluationsSent(eval_ids=evaluation_ids, filter=filter),
+            method="DELETE",
+            key=idempotency_key,
+        )
+        return reply.decoded(EvaluationsCounted)
 
     def allocations(
         self, evaluation_id: str, query: Query = NOW

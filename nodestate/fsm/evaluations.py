@@ -1,4 +1,4 @@
-"""Evaluations: creating them for changes of nodes and jobs, and updating them."""
+"""Evaluations: creating them for changes of nodes and jobs, updating and deleting them."""
 
 import hashlib
 from typing import Final
@@ -8,7 +8,12 @@ from msgspec.structs import replace
 
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.state import State
-from nodestate.model.command import EvaluationChange, UpdateEvaluations
+from nodestate.model.allocation import FAILED, RUNNING, UNKNOWN
+from nodestate.model.command import (
+    DeleteEvaluations,
+    EvaluationChange,
+    UpdateEvaluations,
+)
 from nodestate.model.evaluation import EVAL_CANCELED, EVAL_COMPLETE, Evaluation, Trigger
 from nodestate.model.event import (
     EvaluationChanged,
@@ -17,10 +22,18 @@ from nodestate.model.event import (
     EvaluationUpdated,
     Event,
 )
-from nodestate.model.job import Job, JobKey, JobType
+from nodestate.model.job import Job, JobKey, JobStatus, JobType
 from nodestate.model.node import Node, NodeKey
-from nodestate.model.outcome import EVALUATION_IS_OLD, RefusalCode, Refused
+from nodestate.model.outcome import (
+    EVALUATION_IS_OLD,
+    EVALUATION_NOT_FOUND,
+    RefusalCode,
+    Refused,
+)
 
+BROKER_IS_ENABLED: Final = (
+    "eval broker is enabled; eval broker must be paused to delete evals"
+)
 _NO_NODE: Final = NodeKey("")
 
 
@@ -223,6 +236,35 @@ def created_evaluation(evaluation: Evaluation, index: int, at_ns: int) -> Evalua
         modify_time=create_time,
         create_index=index,
         modify_index=index,
+    )
+
+
+@decides(DeleteEvaluations)
+def decide_delete_evaluations(
+    state: State, command: DeleteEvaluations, index: int
+) -> list[Event] | Refused:
+    if not state.scheduler.pause_eval_broker:
+        return Refused(RefusalCode.CONFLICT, BROKER_IS_ENABLED)
+    events: list[Event] = []
+    for id_ in dict.fromkeys(command.ids):
+        evaluation = state.evaluations.get(id_)
+        if evaluation is None:
+            return Refused(RefusalCode.NOT_FOUND, EVALUATION_NOT_FOUND)
+        if not is_safe_to_delete(state, evaluation):
+            return Refused(RefusalCode.CONFLICT, f"eval {id_} is not safe to delete")
+        events.append(EvaluationRemoved(evaluation))
+    return events
+
+
+def is_safe_to_delete(state: State, evaluation: Evaluation) -> bool:
+    """Say whether its job is over, or nothing that it placed runs or awaits a replacement."""
+    job = state.job(evaluation.job_key)
+    if job is None or job.stop or job.status is JobStatus.DEAD:
+        return True
+    return not any(
+        one.client_status in {RUNNING, UNKNOWN}
+        or (one.client_status == FAILED and not one.next_allocation)
+        for one in state.allocations_from(evaluation.id)
     )
 
 

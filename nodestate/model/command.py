@@ -432,6 +432,14 @@ class UpdateEvaluations(_Command, frozen=True, kw_only=True, tag="evaluation.upd
         return self.since  # as for a plan
 
 
+class DeleteEvaluations(_Command, frozen=True, kw_only=True, tag="evaluation.delete"):
+    """Remove evaluations, open ones too, all or none; only while the broker is paused."""
+
+    since: ClassVar[int] = NAMESPACES_VERSION
+
+    ids: tuple[str, ...]
+
+
 class SeenJob(msgspec.Struct, frozen=True, gc=False):
     """A job to collect, unless it has changed since `modify_index`."""
 
@@ -634,4 +642,5 @@ Command = (
     | AdvanceDeployments
     | UpsertNamespace
     | DeleteNamespace
+    | DeleteEvaluations
 )

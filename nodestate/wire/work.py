@@ -15,6 +15,7 @@ from nodestate.model.allocation import (
     TaskState,
 )
 from nodestate.model.deployment import GroupRollout
+from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobSummary, Opaque
 from nodestate.model.node import LegacyResources, NetworkResource, Record
 from nodestate.model.text import NO_TIME, Timestamp
@@ -180,6 +181,49 @@ class EvaluationSent(Handwritten, frozen=True, kw_only=True):
 
     job_id: str = ""
     eval_options: EvalOptionsSent = EvalOptionsSent()
+
+
+class EvaluationStub(Record, frozen=True, kw_only=True):
+    """An evaluation that another one is related to."""
+
+    id: str
+    namespace: str
+    priority: int
+    type: str
+    triggered_by: str
+    job_id: str
+    node_id: str
+    deployment_id: str
+    status: str
+    status_description: str
+    wait_until: Timestamp
+    next_eval: str
+    previous_eval: str
+    blocked_eval: str
+    create_index: int
+    modify_index: int
+    create_time: int
+    modify_time: int
+
+
+class FullEvaluation(Evaluation, frozen=True, kw_only=True):
+    """An evaluation; `RelatedEvals` is included only on request."""
+
+    related_evals: Annotated[tuple[EvaluationStub, ...], MAY_BE_ABSENT] = ()
+
+
+class EvaluationsSent(Handwritten, frozen=True, kw_only=True):
+    """The evaluations to delete: by their ids, or by a filter over all namespaces."""
+
+    eval_ids: tuple[str, ...] = msgspec.field(name="EvalIDs", default=())
+    filter: str = ""
+
+
+class EvaluationsCounted(Record, frozen=True, kw_only=True):
+    """How many evaluations there are, or were deleted."""
+
+    count: int = 0
+    index: int = 0
 
 
 class AllocationStub(Record, frozen=True, kw_only=True):

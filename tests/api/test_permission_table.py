@@ -88,6 +88,8 @@ EXPECTED = {
     (READ, "/v1/allocation/:id"): "read-job or an agent, else 404",
     (WRITE, "/v1/allocation/:id/stop"): "alloc-lifecycle",
     (READ, "/v1/evaluations"): "read-job",
+    (DELETE, "/v1/evaluations"): "management",
+    (READ, "/v1/evaluations/count"): "read-job",
     (READ, "/v1/evaluation/:id"): "read-job",
     (READ, "/v1/evaluation/:id/allocations"): "read-job",
     (WRITE, "/v1/search"): "any of the contexts",

@@ -138,6 +138,7 @@ COMMANDS = {
     "deployment.advance": c.AdvanceDeployments(at_ns=1, ids=("d",), seed=b""),
     "namespace.upsert": c.UpsertNamespace(at_ns=1, namespace=Namespace(name="n")),
     "namespace.delete": c.DeleteNamespace(at_ns=1, name="n"),
+    "evaluation.delete": c.DeleteEvaluations(at_ns=1, ids=("e",)),
     "version.raise": c.RaiseVersion(at_ns=1, version=1),
     "setting.update": c.UpdateSetting(
         at_ns=1,
