@@ -11,6 +11,7 @@ from nodestate.model.allocation import (
     SERVER_TERMINAL,
     AllocatedResources,
     DeploymentStatus,
+    DesiredTransition,
     TaskState,
 )
 from nodestate.model.job import RestartPolicy, TaskGroup
@@ -44,6 +45,7 @@ class Assignment(Record, frozen=True, kw_only=True):
     task_group: str = ""
     allocated_resources: AllocatedResources | None = None
     desired_status: str = RUN
+    desired_transition: DesiredTransition | None = None
     client_status: str = PENDING
     task_states: dict[str, TaskState] | None = None
     deployment_id: str = ""

@@ -25,7 +25,14 @@ from nodestate.api.call import (
 )
 from nodestate.api.fields import FIELDS, AllocationFields
 from nodestate.api.lists import Selection, encode_parts
-from nodestate.api.records import by_creation, permit_change, visible, watched
+from nodestate.api.records import (
+    NO_SHUTDOWN_DELAY,
+    by_creation,
+    permit_change,
+    skips_shutdown_delay,
+    visible,
+    watched,
+)
 from nodestate.api.replies import JSON_TYPE, EndlessReply, Reply
 from nodestate.api.route import (
     DELETES,
@@ -61,6 +68,7 @@ from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
     Allocation,
+    DesiredTransition,
     legacy_shared,
     legacy_sum,
     legacy_tasks,
@@ -258,6 +266,9 @@ async def stop_allocation(call: HttpCall) -> Reply:
     )
     command = MarkAllocations(
         ids=(id_,),
+        transition=DesiredTransition(
+            migrate=True, no_shutdown_delay=skips_shutdown_delay(call) or None
+        ),
         at_ns=call.services.clock.now_ns(),
         seed=call.services.ids.new_seed(),
     )
@@ -480,7 +491,7 @@ ROUTES: Final = (
         "allocation.stop",
         stop_allocation,
         ALLOCATION_LIFECYCLE,
-        write_of("Stop an allocation", AllocationStopped),
+        write_of("Stop an allocation", AllocationStopped, NO_SHUTDOWN_DELAY),
     ),
     Route(
         READS,

@@ -31,6 +31,7 @@ from nodestate.api.call import (
 from nodestate.api.lists import encode_parts
 from nodestate.api.namespaces import creation_warning
 from nodestate.api.problems import no_such_path
+from nodestate.api.records import NO_SHUTDOWN_DELAY, skips_shutdown_delay
 from nodestate.api.replies import JSON_TYPE, Reply
 from nodestate.api.route import (
     DELETES,
@@ -605,6 +606,7 @@ async def deregister_job(call: HttpCall) -> Reply:
     command = DeregisterJob(
         key=key_of(call),
         is_purge=is_purge,
+        no_shutdown_delay=skips_shutdown_delay(call),
         eval_priority=eval_priority,
         at_ns=services.clock.now_ns(),
         seed=services.ids.new_seed(),
@@ -848,6 +850,7 @@ ROUTES: Final = (
             JobWritten,
             NAMESPACE,
             flag("purge", "Also delete the job."),
+            NO_SHUTDOWN_DELAY,
             Parameter(
                 "eval_priority",
                 "The evaluation's priority; 0 means the job's.",

@@ -5,14 +5,15 @@ were not there.
 """
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
 from nodestate.acl.policies import READ_JOB, Capability
 from nodestate.api import request
-from nodestate.api.call import HttpCall, select_page
+from nodestate.api.call import HttpCall, no_effect, select_page
 from nodestate.api.lists import Creation, Selection
+from nodestate.api.route import flag
 from nodestate.calls.authorization import authorize_if
 from nodestate.calls.options import Query
 from nodestate.calls.problems import Problem, ProblemError
@@ -23,6 +24,7 @@ from nodestate.model.allocation import Allocation
 from nodestate.model.deployment import Deployment
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.node_id import record_id_prefix
+from nodestate.model.versions import NAMESPACES_VERSION
 from nodestate.query.paging import parse_record_token
 from nodestate.watch import WatchKey, record_key
 
@@ -53,6 +55,22 @@ async def permit_change(
     if not is_manager and find(services.view.state()) is None:
         await wait_until_linearizable(services, deadline_s=call.remaining_s())
     await authorize_if(call, check)
+
+
+NO_SHUTDOWN_DELAY: Final = flag(
+    "no_shutdown_delay", "Skip the `shutdown_delay` of the groups and tasks."
+)
+
+
+def skips_shutdown_delay(call: HttpCall) -> bool:
+    """Read `?no_shutdown_delay`. During an upgrade the stop goes on without it, as before."""
+    if not call.lenient_flag(NO_SHUTDOWN_DELAY.name):
+        return False
+    if call.services.view.state().version < NAMESPACES_VERSION:
+        ignored = no_effect("parameter", NO_SHUTDOWN_DELAY.name)
+        call.warn(f"{ignored} until all servers are upgraded")
+        return False
+    return True
 
 
 def visible(call: HttpCall, record: R | None) -> R | None:

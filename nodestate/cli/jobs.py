@@ -418,6 +418,7 @@ def _show_failure(session: Session, evaluations: Sequence[Evaluation]) -> None:
 def _declare_stop(flags: Flags) -> None:
     declare_monitor(flags)
     flags.switch("purge", "also delete the job")
+    flags.switch("no-shutdown-delay", "skip the shutdown_delay of groups and tasks")
     flags.switch("yes", "do not ask for confirmation")
     flags.switch("json", "write the server's answer, and do not wait")
 
@@ -438,7 +439,9 @@ async def _stop(session: Session) -> int:
         if not agrees(session, named, job_id, doing="stop job"):
             return 0
         with failing(doing):
-            written = await client.jobs.stop(job_id, purge=args.purge)
+            written = await client.jobs.stop(
+                job_id, purge=args.purge, no_shutdown_delay=args.no_shutdown_delay
+            )
         if args.json:
             console.output(as_json(encode_json(written)))
         elif not written.eval_id:

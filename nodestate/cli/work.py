@@ -473,6 +473,7 @@ def _resource_table(allocation: Allocation, needs: AllocationResources) -> str:
 
 def _declare_stop(flags: Flags) -> None:
     declare_monitor(flags)
+    flags.switch("no-shutdown-delay", "skip the shutdown_delay of groups and tasks")
     flags.switch("json", "write the server's answer, and do not wait")
 
 
@@ -489,7 +490,9 @@ async def _stop(session: Session) -> int:
     async with session.client() as client:
         found = await _find(session, client, named)
         with failing("Error stopping allocation"):
-            written = await client.allocations.stop(found.value.id)
+            written = await client.allocations.stop(
+                found.value.id, no_shutdown_delay=args.no_shutdown_delay
+            )
         if args.json:
             console.output(as_json(encode_json(written)))
         elif args.detach or not written.eval_id:

@@ -213,13 +213,18 @@ class Jobs(Part):
         return await self._calls.write(path, body, JobWritten, idempotency_key)
 
     async def stop(
-        self, job_id: str, *, purge: bool = False, idempotency_key: str = ""
+        self,
+        job_id: str,
+        *,
+        purge: bool = False,
+        no_shutdown_delay: bool = False,
+        idempotency_key: str = "",
     ) -> JobWritten:
-        """Stop a job; `purge` also deletes it."""
+        """Stop a job; `purge` also deletes it, `no_shutdown_delay` stops its tasks at once."""
         reply = await self._calls.change(
             path_of("job", job_id),
             method="DELETE",
-            parameters=written_out(purge=purge),
+            parameters=written_out(purge=purge, no_shutdown_delay=no_shutdown_delay),
             key=idempotency_key,
         )
         return reply.decoded(JobWritten)
@@ -244,11 +249,20 @@ class Allocations(Part):
         return self._calls.read(path_of("allocation", allocation_id), Allocation, query)
 
     async def stop(
-        self, allocation_id: str, *, idempotency_key: str = ""
+        self,
+        allocation_id: str,
+        *,
+        no_shutdown_delay: bool = False,
+        idempotency_key: str = "",
     ) -> JobWritten:
-        """Stop an allocation and have it replaced."""
-        path = path_of("allocation", allocation_id, "stop")
-        return await self._calls.write(path, {}, JobWritten, idempotency_key)
+        """Stop an allocation and have it replaced; `no_shutdown_delay` stops it at once."""
+        reply = await self._calls.change(
+            path_of("allocation", allocation_id, "stop"),
+            {},
+            parameters=written_out(no_shutdown_delay=no_shutdown_delay),
+            key=idempotency_key,
+        )
+        return reply.decoded(JobWritten)
 
 
 class EvaluationListOptions(NamespacedListOptions, total=False):

@@ -16,7 +16,11 @@ from nodestate.fsm.disconnects import (
     refuse_report,
 )
 from nodestate.fsm.evaluations import Cause, make_evaluation
-from nodestate.fsm.jobs import decide_purge_job, prune_versions
+from nodestate.fsm.jobs import (
+    decide_purge_job,
+    decide_skip_shutdown_delay,
+    prune_versions,
+)
 from nodestate.fsm.nodes import refuse_agent
 from nodestate.fsm.requests import decide_expire_keys
 from nodestate.fsm.rules import decides, evolves
@@ -347,6 +351,8 @@ def decide_mark_allocations(
     wanted: dict[JobKey, EvaluationCreated] = {}
     for allocation in found:
         if allocation.is_terminal:
+            if command.transition.no_shutdown_delay:
+                marked += decide_skip_shutdown_delay([allocation], index)
             continue
         transition = _merged(allocation.desired_transition, command.transition)
         if transition != allocation.desired_transition:
@@ -426,6 +432,7 @@ def _merged(known: DesiredTransition, more: DesiredTransition) -> DesiredTransit
             if more.force_reschedule is None
             else more.force_reschedule
         ),
+        no_shutdown_delay=known.no_shutdown_delay or more.no_shutdown_delay,
     )
 
 

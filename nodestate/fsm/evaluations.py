@@ -241,7 +241,7 @@ def created_evaluation(evaluation: Evaluation, index: int, at_ns: int) -> Evalua
 
 @decides(DeleteEvaluations)
 def decide_delete_evaluations(
-    state: State, command: DeleteEvaluations, index: int
+    state: State, command: DeleteEvaluations, _: int
 ) -> list[Event] | Refused:
     if not state.scheduler.pause_eval_broker:
         return Refused(RefusalCode.CONFLICT, BROKER_IS_ENABLED)

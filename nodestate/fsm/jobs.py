@@ -24,7 +24,6 @@ from nodestate.model.allocation import (
     RUNNING,
     UNKNOWN,
     Allocation,
-    DesiredTransition,
 )
 from nodestate.model.command import (
     DeregisterJob,
@@ -251,6 +250,8 @@ def decide_deregister_job(
         return []
     events: list[Event] = []
     cause = Cause(index, command.at_ns, command.seed)
+    if command.no_shutdown_delay:
+        events += decide_skip_shutdown_delay(state.allocations_of(known.key), index)
     if command.is_purge:
         events += decide_purge_job(state, known)
     elif not known.stop:
@@ -274,6 +275,30 @@ def decide_deregister_job(
         priority=command.eval_priority,
     )
     return [*events, evaluation]
+
+
+def decide_skip_shutdown_delay(
+    allocations: Iterable[Allocation], index: int
+) -> list[AllocationMarked]:
+    """Mark the allocations that may still run, so that their agents stop them without delay."""
+    return [
+        AllocationMarked(
+            replace(
+                one,
+                desired_transition=replace(
+                    one.desired_transition, no_shutdown_delay=True
+                ),
+                modify_index=index,
+                # Nomad's agents fetch an allocation when this index moves. One that is still
+                # wanted is fetched when it is stopped.
+                alloc_modify_index=(
+                    index if one.is_server_terminal else one.alloc_modify_index
+                ),
+            )
+        )
+        for one in allocations
+        if not (one.is_client_terminal or one.desired_transition.no_shutdown_delay)
+    ]
 
 
 def decide_purge_job(state: State, job: Job) -> list[Event]:
@@ -487,16 +512,8 @@ def _may_be_forced(job: Job, allocation: Allocation) -> bool:
 
 def forced_to_reschedule(allocation: Allocation, index: int) -> Allocation:
     """Return the allocation marked for an immediate reschedule."""
-    transition = allocation.desired_transition
-    return replace(
-        allocation,
-        desired_transition=DesiredTransition(
-            migrate=transition.migrate,
-            reschedule=transition.reschedule,
-            force_reschedule=True,
-        ),
-        modify_index=index,
-    )
+    transition = replace(allocation.desired_transition, force_reschedule=True)
+    return replace(allocation, desired_transition=transition, modify_index=index)
 
 
 @evolves(JobRegistered, JobStopped)

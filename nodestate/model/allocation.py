@@ -213,6 +213,8 @@ class DesiredTransition(Record, frozen=True, kw_only=True):
     migrate: bool | None = None
     reschedule: bool | None = None
     force_reschedule: bool | None = None
+    no_shutdown_delay: Annotated[bool | None, Since(5)] = None
+    """Tells the agent to skip the `shutdown_delay` of the group and its tasks."""
 
 
 class RescheduleEvent(Record, frozen=True, kw_only=True):

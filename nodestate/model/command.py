@@ -264,6 +264,7 @@ class DeregisterJob(_Command, frozen=True, kw_only=True, tag="job.deregister"):
     seed: bytes
     is_purge: bool = False
     eval_priority: Annotated[int, Since(4)] = 0
+    no_shutdown_delay: Annotated[bool, Since(5)] = False
 
 
 class EvaluateJob(_Command, frozen=True, kw_only=True, tag="job.evaluate"):

@@ -33,7 +33,8 @@ DEPLOYMENTS_VERSION: Final = 4
 """Adds deployments, scaling and datacenter patterns. Only the leader expires idempotency
 keys."""
 NAMESPACES_VERSION: Final = 5
-"""Adds namespaces as records, and the sources of job versions."""
+"""Adds namespaces as records, the sources of job versions, the deletion of evaluations, and
+stops without the shutdown delay."""
 DEFAULT_DEPLOYMENTS_VERSION: Final = 5
 """Every service has deployments, and an allocation that ends early gets an evaluation."""
 HELD_PORTS_VERSION: Final = 5

@@ -21,6 +21,7 @@ from nodestate.agents.host.facts import ASSUMED_MHZ, Facts, HostSpec
 from nodestate.agents.links import HttpLink
 from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.errors import ConfigError, ResponseError
+from nodestate.model.allocation import DesiredTransition
 from tests.agents import cluster
 from tests.agents.assigned import ALLOCATION_ID, SECOND
 from tests.agents.cluster import FakeClient, FakeCluster, unreachable
@@ -163,6 +164,27 @@ async def test_the_end_of_the_leader_ends_the_others(host):
     await host.becomes("complete")
 
     assert host.events("other")[-1] == "Killed"
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+async def test_the_servers_can_ask_to_skip_the_shutdown_delay(host, has_begun):
+    hour = {"ShutdownDelay": 3600 * SECOND}
+    host.add("service", script(WITH_A_CHILD, **hour), **hour)
+    processes = await host.pids()
+    if has_begun:
+        host.stop()
+        host.cluster.add(host.node_id, OTHER_ID, group={"Tasks": [script("true")]})
+        await host.becomes("complete", OTHER_ID)
+        assert all(map(is_alive, processes))
+
+    host.cluster.update(
+        host.node_id,
+        ALLOCATION_ID,
+        desired_status="stop",
+        desired_transition=DesiredTransition(no_shutdown_delay=True),
+    )
+
+    await host.becomes("complete")
 
 
 async def test_a_stubborn_task_is_killed_before_its_replacement_starts(host):

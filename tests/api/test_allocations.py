@@ -10,6 +10,7 @@ from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, State
 from nodestate.model.allocation import RUNNING
 from nodestate.model.command import CollectGarbage, DeregisterJob
 from nodestate.model.job import JobKey
+from nodestate.model.settings import VERSION, StateVersion
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, SECRET, UNKNOWN_ID
 from tests.api.working import (
     add_node,
@@ -578,3 +579,64 @@ async def test_a_lack_beyond_64_bits_is_cut(api):
 
     lacking = evaluations(api)[0].failed_tg_allocs["grp"].resources_exhausted
     assert lacking["app"].cpu == (1 << 63) - 1
+
+
+# Stopping without the shutdown delay
+
+
+def only_allocation(api):
+    (allocation,) = api.replica.state().allocations.values()
+    return allocation
+
+
+STOPS = pytest.mark.parametrize(
+    ("method", "path"),
+    [
+        ("DELETE", "/v1/job/web?"),
+        ("DELETE", "/v1/job/web?purge=true&"),
+        ("PUT", "/v1/allocation/ID/stop?"),
+    ],
+)
+
+
+@STOPS
+async def test_a_stop_can_ask_to_skip_the_shutdown_delay(api, method, path):
+    await run_job(api)
+    id_ = only_allocation(api).id
+
+    await api.ask(method, path.replace("ID", id_) + "no_shutdown_delay=true")
+    schedule(api)
+
+    read = (await api.get(f"/v1/allocation/{id_}")).json
+    assert read["DesiredStatus"] == "stop"
+    assert read["DesiredTransition"]["NoShutdownDelay"] is True
+
+
+@STOPS
+async def test_a_shutdown_delay_that_has_begun_can_be_cut_short(api, method, path):
+    await run_job(api)
+    await api.ask("DELETE", "/v1/job/web?no_shutdown_delay=false")
+    schedule(api)
+    waiting = only_allocation(api)
+    assert waiting.desired_transition.no_shutdown_delay is None
+
+    await api.ask(method, path.replace("ID", waiting.id) + "no_shutdown_delay=true")
+
+    assert only_allocation(api).desired_transition.no_shutdown_delay
+    assert only_allocation(api).alloc_modify_index > waiting.alloc_modify_index
+
+
+@STOPS
+@pytest.mark.parametrize(("version", "value"), [(4, "true"), (5, "perhaps")])
+async def test_a_stop_that_cannot_skip_the_delay_goes_on_and_says_so(
+    api, method, path, version, value
+):
+    await run_job(api)
+    api.replica.state().settings[VERSION] = StateVersion(number=version)
+    path = path.replace("ID", only_allocation(api).id)
+
+    answer = await api.ask(method, f"{path}no_shutdown_delay={value}")
+
+    assert answer.json["EvalID"]
+    assert "no_shutdown_delay" in answer.headers["x-nodestate-warning"]
+    assert only_allocation(api).desired_transition.no_shutdown_delay is None

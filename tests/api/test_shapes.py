@@ -171,6 +171,7 @@ def test_the_full_one_has_every_key_and_no_other():
         "Migrate": None,
         "Reschedule": None,
         "ForceReschedule": None,
+        "NoShutdownDelay": None,
     }
     assert (shown["DeploymentID"], shown["Metrics"], shown["Job"]) == ("", None, None)
 

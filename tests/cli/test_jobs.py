@@ -503,7 +503,12 @@ def deletions(stoppable):
 
 
 @pytest.mark.parametrize(
-    ("words", "query"), [([], {}), (["-purge"], {"purge": "true"})]
+    ("words", "query"),
+    [
+        ([], {}),
+        (["-purge"], {"purge": "true"}),
+        (["-no-shutdown-delay"], {"no_shutdown_delay": "true"}),
+    ],
 )
 async def test_a_job_is_stopped_and_that_followed(stoppable, run, words, query):
     ran = await run("job stop", *words, "web")

@@ -159,6 +159,12 @@ async def test_an_allocation_is_stopped_and_that_followed(placed, run):
     )
 
 
+async def test_a_stop_can_skip_the_shutdown_delay(placed, run):
+    await run("alloc stop -detach -no-shutdown-delay", ALLOC_ID)
+
+    assert placed.asked[-1].query == {"no_shutdown_delay": "true"}
+
+
 async def test_it_need_not_be_followed(placed, run):
     detached = await run("alloc stop -detach", ALLOC_ID)
     as_json = await run("alloc stop -json", ALLOC_ID)

@@ -189,8 +189,13 @@ class RawExec(Work):
             self._step(name, _interrupted)
 
     async def _shutdown_delay(self, delay_ns: int) -> None:
+        def is_cut_short() -> bool:
+            transition = self.assignment.desired_transition
+            is_skipped = transition is not None and transition.no_shutdown_delay
+            return self._is_interrupted or bool(is_skipped)
+
         if delay_ns and self._is_unwanted:
-            await self._until(lambda: self._is_interrupted, delay_ns)
+            await self._until(is_cut_short, delay_ns)
 
     # One task
 
