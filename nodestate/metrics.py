@@ -8,9 +8,11 @@ import gc
 import re
 import time
 from bisect import bisect_left
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
+from itertools import groupby
 from math import inf, isinf, isnan, sqrt
+from operator import attrgetter
 from typing import Final
 
 import msgspec
@@ -224,6 +226,15 @@ class MetricsRegistry:
 
 
 # The two formats.
+
+
+def prometheus_lines(gauges: Iterable[GaugeSummary]) -> Iterator[str]:
+    """Yield gauges of Nomad's JSON form, grouped by name, in Prometheus' text format."""
+    for dotted, series in groupby(gauges, attrgetter("name")):
+        name = dotted.replace(".", "_")
+        yield f"# TYPE {name} gauge\n"
+        for gauge in series:
+            yield _line(name, tuple(gauge.labels.items()), gauge.value) + "\n"
 
 
 def _heading(declared: _Declared, kind: str) -> list[str]:

@@ -12,9 +12,15 @@ from typing import Final
 import msgspec
 
 from nodestate import __version__
+from nodestate.acl.permissions import (
+    MANAGEMENT as MANAGEMENT_PERMISSIONS,
+    NOTHING as NOTHING_PERMITTED,
+    Identity,
+)
 from nodestate.api import request
 from nodestate.api.agent_proxy import SHOWN_MAX, stream_agent_log
-from nodestate.api.call import HttpCall, Services, no_effect
+from nodestate.api.call import HttpCall, Services
+from nodestate.api.job_gauges import job_gauges
 from nodestate.api.problems import INVALID_METHOD
 from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, EndlessReply, Reply
 from nodestate.api.request import check_region
@@ -39,6 +45,7 @@ from nodestate.calls.options import Query, parse_boolean
 from nodestate.calls.permissions import AGENT_READ, AGENT_WRITE, NODE_READ, OPEN
 from nodestate.calls.problems import Problem, ProblemError, too_many
 from nodestate.calls.waiting import is_fresh
+from nodestate.clock import Pace, in_slices
 from nodestate.config.settings import LOG_LEVELS, ServerConfig, split_address
 from nodestate.errors import (
     NoLeaderError,
@@ -48,7 +55,13 @@ from nodestate.errors import (
 )
 from nodestate.fsm.state import ACL_TOKENS
 from nodestate.logs import LISTENERS_MAX, Listener
-from nodestate.metrics import PROMETHEUS_CONTENT_TYPE, MetricsSummary, ServerMetrics
+from nodestate.metrics import (
+    PROMETHEUS_CONTENT_TYPE,
+    GaugeSummary,
+    MetricsSummary,
+    ServerMetrics,
+    prometheus_lines,
+)
 from nodestate.model.node import Record
 from nodestate.model.text import NANOSECONDS, format_duration
 from nodestate.model.versions import LATEST_VERSION
@@ -609,16 +622,37 @@ class Monitor:
 PEER_METRICS_S_MAX: Final = 1.0
 
 
+LINES_PER_STEP: Final = 512
+
+
 async def read_metrics(call: HttpCall) -> Reply:
     """Answer `GET /v1/metrics`."""
     services = call.services
+    of_jobs = await _job_gauges(call)
     if call.query.get("format", "") == "prometheus":
         header = f"Content-Type: {PROMETHEUS_CONTENT_TYPE}\r\n".encode("ascii")
-        text = services.metrics.to_prometheus()
-        return Reply(200, header, Body(text.encode()))
-    if call.query.get("format", "") not in {"", "json"}:
-        call.warn(f"{no_effect('parameter', 'format')} unless it is prometheus")
-    return call.json(services.metrics.summary(services.clock.now_ns()))
+        lines, pace = [services.metrics.to_prometheus()], Pace(services.clock)
+        for line in prometheus_lines(of_jobs):
+            lines.append(line)
+            if len(lines) % LINES_PER_STEP == 0:
+                await pace.pause_if_due()
+        return Reply(200, header, Body("".join(lines).encode()))
+    summary = services.metrics.summary(services.clock.now_ns())
+    return call.json(msgspec.structs.replace(summary, gauges=summary.gauges + of_jobs))
+
+
+async def _job_gauges(call: HttpCall) -> list[GaugeSummary]:
+    """Return the leader's gauges of jobs. The route is open, so names take a token's rights."""
+    services = call.services
+    if not services.leadership.status().is_leader:
+        return []
+    state, permissions = services.view.state(), MANAGEMENT_PERMISSIONS
+    if services.config.acl_enabled:
+        found = services.resolver.resolve(state, call.token(), services.clock.now_ns())
+        permissions = (
+            found.permissions if isinstance(found, Identity) else NOTHING_PERMITTED
+        )
+    return await in_slices(job_gauges(state, permissions), services.clock)
 
 
 async def list_server_metrics(call: HttpCall) -> Reply:
