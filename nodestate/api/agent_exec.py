@@ -8,6 +8,8 @@ import msgspec
 from aiohttp import WSCloseCode, WSMsgType, web
 
 from nodestate.api.call import HttpCall
+from nodestate.api.ignored import shown_warnings
+from nodestate.api.route import WARNING
 from nodestate.calls.problems import problem_of
 from nodestate.errors import FrameError, NodestateError, RequestError, RpcError
 from nodestate.ports import AgentStream
@@ -55,6 +57,8 @@ def new_socket(call: HttpCall) -> web.WebSocketResponse:
     )
     if not socket.can_prepare(call.request):
         raise RequestError("exec needs a WebSocket: the request asks for none")
+    for warning in shown_warnings(call.warnings):
+        socket.headers.add(WARNING.name, warning)
     return socket
 
 

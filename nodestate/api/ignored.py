@@ -78,9 +78,14 @@ def _dropped_pairs(call: HttpCall, query_text: str) -> Iterator[str]:
                 yield f"{no_effect('parameter', name)} when it is repeated"
 
 
-def warning_lines(warnings: tuple[str, ...]) -> bytes:
-    """Return the header lines of warnings, which are ASCII without line ends."""
+def shown_warnings(warnings: tuple[str, ...]) -> list[str]:
+    """Return each warning once, up to `WARNINGS_MAX`."""
     shown = [*dict.fromkeys(warnings)]
     if len(shown) > WARNINGS_MAX:
         shown[WARNINGS_MAX:] = [f"{len(shown) - WARNINGS_MAX} more warnings"]
-    return b"".join(_LINE % one.encode("ascii") for one in shown)
+    return shown
+
+
+def warning_lines(warnings: tuple[str, ...]) -> bytes:
+    """Return the header lines of warnings, which are ASCII without line ends."""
+    return b"".join(_LINE % one.encode("ascii") for one in shown_warnings(warnings))

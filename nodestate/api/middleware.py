@@ -24,7 +24,7 @@ from nodestate.api.problems import malformed, no_such_path, wrong_method
 from nodestate.api.replies import EndlessReply, Reply, Sent, UpgradeReply, send
 from nodestate.api.request import IDEMPOTENCY_KEY, REPLAYED, STALE_QUERIES
 from nodestate.api.route import Route
-from nodestate.api.routes import ROUTES, Match, RouteTable
+from nodestate.api.routes import Match, RouteTable
 from nodestate.api.web import WITHOUT_PAGE_HEADER, WebPage, lacks_page_header
 from nodestate.calls.audit import Audit, Entry, key_digest
 from nodestate.calls.authorization import authorize
@@ -312,7 +312,9 @@ class Middleware:
     def __init__(self, services: Services) -> None:
         self._services = services
         self._routes = RouteTable()
-        self._parameter_checks = {one.name: ParameterCheck(one) for one in ROUTES}
+        self._parameter_checks = {
+            one.name: ParameterCheck(one) for one in self._routes.routes
+        }
         self._guards = Guards(services)
         self._page = WebPage(services)
         self._origins = OriginCheck(services.config, self._page)
@@ -358,7 +360,9 @@ class Middleware:
                 target.query_text,
                 started_at_s,
             )
-            if target.query_text:
+            if target.query_text and (
+                route.is_write or target.query_text not in STALE_QUERIES
+            ):
                 check = self._parameter_checks[route.name]
                 call.warnings = tuple(check.warnings(call, target.query_text))
             reply = await self._answer(call, route)

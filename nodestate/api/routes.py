@@ -154,6 +154,7 @@ class RouteTable:
     def __init__(
         self, routes: tuple[Route, ...] = (*ROUTES, *jobs.NAMESAKE_ROUTES)
     ) -> None:
+        self.routes = routes
         self._exact: dict[str, Resource] = {}
         below: dict[str, PrefixRoutes] = {}
         for route in routes:

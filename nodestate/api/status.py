@@ -19,7 +19,7 @@ from nodestate.acl.permissions import (
 )
 from nodestate.api import request
 from nodestate.api.agent_proxy import SHOWN_MAX, stream_agent_log
-from nodestate.api.call import HttpCall, Services
+from nodestate.api.call import HttpCall, Services, no_effect
 from nodestate.api.job_gauges import job_gauges
 from nodestate.api.problems import INVALID_METHOD
 from nodestate.api.replies import JSON_TYPE, TEXT_TYPE, Body, EndlessReply, Reply
@@ -637,6 +637,8 @@ async def read_metrics(call: HttpCall) -> Reply:
             if len(lines) % LINES_PER_STEP == 0:
                 await pace.pause_if_due()
         return Reply(200, header, Body("".join(lines).encode()))
+    if call.query.get("format", "") not in {"", "json"}:
+        call.warn(f"{no_effect('parameter', 'format')} unless it is prometheus")
     summary = services.metrics.summary(services.clock.now_ns())
     return call.json(msgspec.structs.replace(summary, gauges=summary.gauges + of_jobs))
 

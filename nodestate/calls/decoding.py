@@ -72,8 +72,10 @@ def unused_keys(value: Any, kind: type[msgspec.Struct]) -> list[str]:
     Of nested objects only handwritten ones are searched: agents send whole records.
     """
     paths: list[str] = []
+    if not value or _flat_keys(kind).issuperset(value):
+        return paths  # as for every heartbeat
     known = _nested_bodies(kind)
-    for key, part in value.items() if value else ():
+    for key, part in value.items():
         lower = key.lower()
         if lower not in known:
             if part and lower not in SERVER_KEYS:
@@ -84,6 +86,15 @@ def unused_keys(value: Any, kind: type[msgspec.Struct]) -> list[str]:
         if len(paths) >= UNKNOWN_KEYS_MAX:
             break
     return paths[:UNKNOWN_KEYS_MAX]
+
+
+@cache
+def _flat_keys(kind: type[msgspec.Struct]) -> frozenset[str]:
+    """Return a struct's keys that hold no handwritten body."""
+    nested = _nested_bodies(kind)
+    return frozenset(
+        key for key in kind.__struct_encode_fields__ if nested[key.lower()] is None
+    )
 
 
 @cache

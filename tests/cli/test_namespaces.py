@@ -5,6 +5,7 @@ import json
 import pytest
 
 from tests.api.conftest import running_api
+from tests.scripted_server import Answer
 
 HCL = """
 name        = "ops"
@@ -91,3 +92,12 @@ async def test_bad_input_names_its_cause_and_makes_no_namespace(
 
     assert (ran.code, words in ran.err) == (1, True), ran.err
     assert len((await namespace("list")).out.splitlines()) == 2
+
+
+async def test_null_in_the_meta_of_a_file_is_the_empty_text(scripted, run):
+    scripted.on("/v1/namespace", Answer(""))
+
+    ran = await run("namespace apply -", typed='{"Name": "a", "Meta": {"b": null}}')
+
+    assert ran.code == 0, ran.err
+    assert scripted.bodies("/v1/namespace")[0]["Meta"] == {"b": ""}

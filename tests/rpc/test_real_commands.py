@@ -51,6 +51,10 @@ def stops_and_deletions(directory):
         assert "deleted" in nomad(url, "eval", "delete", "-yes", *pending)
         assert not {one.id for one in client.evaluations.list()} & set(ids)
 
+        nomad(url, "operator", "scheduler", "set-config", "-pause-eval-broker=false")
+        nomad(url, "job", "run", "-detach", "-", typed=JOB)
+        until(lambda: with_status("running"))
+
 
 @pytest.mark.slow
 def test_stops_skip_the_shutdown_delay_and_evaluations_are_deleted(tmp_path):

@@ -8,7 +8,7 @@ import pytest
 from nodestate.model.text import Timestamp
 from nodestate.rpc import tunnels
 from nodestate.rpc.codec import MESSAGE_BYTES_MAX
-from tests.api.conftest import NODE_ID, NODE_PATH
+from tests.api.conftest import NODE_ID, NODE_PATH, request_bytes
 from tests.api.guarding import OTHER_SECRET, guard
 from tests.fsm.acls import delete_tokens
 
@@ -133,6 +133,20 @@ async def test_exec_relays_both_ways_and_interrupts_an_abandoned_terminal(site):
 
     assert await stream.receive() == {"Stdin": {"Data": "\x03"}}
     assert await stream.receive() is None
+
+
+async def test_exec_warns_of_the_handshake_that_it_does_not_take(site):
+    site.agent.streams["Allocations.Exec"] = []
+    upgrade = {"Connection": "Upgrade", "Upgrade": "websocket"}
+    upgrade |= {"Sec-WebSocket-Version": "13", "Sec-WebSocket-Key": "A" * 22 + "=="}
+
+    path = EXEC.format(site.allocation) + "&ws_handshake=true"
+    async with site.api.connected() as (reader, writer):
+        writer.write(request_bytes("GET", path, headers=upgrade))
+        head = await reader.readuntil(b"\r\n\r\n")
+
+    assert head.startswith(b"HTTP/1.1 101")
+    assert b'X-Nodestate-Warning: parameter "ws_handshake" has no effect' in head
 
 
 async def test_exec_tells_why_it_failed(site):
