@@ -511,21 +511,21 @@ def presumed_healthy(state: State, census: Census) -> list[tuple[int, Allocation
     }
     unjudged = [one for one in census.unjudged if one.task_group in waits_ns]
     keys = {one.node_key for one in unjudged}
-    foreign = {key for key in keys if _has_foreign_agent(state.node(key))}
+    third_party = {key for key in keys if _has_third_party_agent(state.node(key))}
     judging = {
         key
-        for key in foreign
+        for key in third_party
         if any(one.has_reported_health for one in state.allocations_on(key))
     }
     return [
         (one.modify_time + waits_ns[one.task_group], one)
         for one in unjudged
-        if one.node_key in foreign
+        if one.node_key in third_party
         and (one.node_key not in judging or one.was_healthy is True)
     ]
 
 
-def _has_foreign_agent(node: Node | None) -> bool:
+def _has_third_party_agent(node: Node | None) -> bool:
     """Say whether the node is up, and its agent is neither Nomad's nor ours."""
     if node is None or node.is_silent:
         return False
