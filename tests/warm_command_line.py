@@ -74,6 +74,8 @@ def _answer(caller, main):
     directory, count, *told = message.decode().split("\0")
     for number, file in enumerate(files):
         os.dup2(file, number)
+    # The inherited stream remembers that its file was seekable, which a pipe is not.
+    sys.stderr = os.fdopen(2, "w", buffering=1, encoding="utf-8", closefd=False)
     os.chdir(directory)
     os.environ.clear()
     for line in told[int(count) :]:
@@ -81,6 +83,7 @@ def _answer(caller, main):
         os.environ[name] = value
     code = main(told[: int(count)])
     sys.stdout.flush()
+    sys.stderr.flush()
     caller.sendall(str(code).encode())
     return code
 

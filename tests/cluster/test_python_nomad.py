@@ -536,10 +536,14 @@ def test_namespaces(site):
     assert [one["Name"] for one in found] == [name]
     assert of_team["Job"]["ID"] in in_team.jobs
     assert of_team["Job"]["ID"] not in site.nomad.jobs
-    with pytest.raises(BaseNomadException, match="as soon as a job names it"):
-        namespace.create_namespace({"Name": "made"})
-    with pytest.raises(BaseNomadException):
+    with pytest.raises(BaseNomadException, match="non-terminal jobs"):
         namespace.delete_namespace(name)
+    made = f"{name}-made"
+    namespace.create_namespace({"Name": made})
+    namespace.update_namespace(made, {"Name": made, "Description": "by hand"})
+    assert namespace.get_namespace(made)["Description"] == "by hand"
+    namespace.delete_namespace(made)
+    assert made not in namespaces
 
 
 def test_an_answer_of_another_region_is_refused(site):

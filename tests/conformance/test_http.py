@@ -1,9 +1,16 @@
 """Section 12.1: what holds for every request."""
 
+import json
+from contextlib import suppress
+from urllib.error import URLError
+from urllib.request import urlopen
+
 import pytest
 
+from nodestate.testing import running_cluster
 from tests.conformance.agents import Agent, registered
 from tests.conformance.rows import rows
+from tests.rpc.box import until
 
 
 @pytest.fixture(scope="module")
@@ -11,14 +18,40 @@ def agent(server):
     return registered(server)
 
 
+@pytest.mark.slow
 @rows("H5", "H38")
-def test_without_a_leader_a_stale_read_is_answered_at_once(leaderless_server):
-    for query in ("stale", "stale=", "stale=true"):
-        answer = leaderless_server.get(f"/v1/nodes?{query}")
-        assert answer.status == 200
-        assert answer.json == []
-        assert answer.headers["x-nomad-knownleader"] == "false"
-        assert answer.headers["x-nomad-lastcontact"] == "9223372036854"
+def test_without_a_leader_a_stale_read_is_answered_at_once():
+    """By a server that was restarted alone, with what it had served before."""
+    with running_cluster(3) as cluster:
+        node = cluster.add_node()
+        first = cluster.processes[0]
+        urlopen(f"{first.files.url}/v1/nodes?consistent").close()
+        for process in cluster.processes:
+            process.stop()
+        first.start()
+
+        def read(query):
+            with (
+                suppress(ConnectionError, URLError),
+                urlopen(f"{first.files.url}/v1/nodes?{query}") as answer,
+            ):
+                return json.load(answer), answer.headers
+
+        until(lambda: read("stale"))
+        for query in ("stale", "stale=", "stale=true"):
+            listed, headers = read(query)
+            assert [one["ID"] for one in listed] == [node.id]
+            assert headers["x-nomad-knownleader"] == "false"
+            assert headers["x-nomad-lastcontact"] == "9223372036854"
+
+
+def test_a_server_that_never_had_a_leader_does_not_say_that_the_fleet_is_empty(
+    leaderless_server,
+):
+    answer = leaderless_server.get("/v1/nodes?stale")
+
+    assert (answer.status, answer.headers["retry-after"]) == (503, "1")
+    assert "data directory is new" in answer.text
 
 
 @rows("H37")

@@ -324,7 +324,7 @@ def test_a_failed_allocation_needs_care_until_it_is_replaced(server, page):
     server.client.agents.register_batch(make_fleet([0]))
     server.client.jobs.register(job(ReschedulePolicy={"Delay": 3600 * 10**9}))
     page.goto(f"{server.url}/ui/jobs")
-    expect(page.get_by_text("1 starting")).to_be_visible()
+    expect(page.get_by_text("deploying, 0 of 1 healthy")).to_be_visible()
     (allocation,) = server.client.nodes.allocations(node_id(0))
 
     report = {"ID": allocation.id, "ClientStatus": "failed"}
