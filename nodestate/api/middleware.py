@@ -23,7 +23,7 @@ from nodestate.api.ignored import (
 from nodestate.api.problems import malformed, no_such_path, wrong_method
 from nodestate.api.replies import EndlessReply, Reply, Sent, UpgradeReply, send
 from nodestate.api.request import IDEMPOTENCY_KEY, REPLAYED, STALE_QUERIES
-from nodestate.api.route import Route
+from nodestate.api.route import READS, Route
 from nodestate.api.routes import Match, RouteTable
 from nodestate.api.web import WITHOUT_PAGE_HEADER, WebPage, lacks_page_header
 from nodestate.calls.audit import Audit, Entry, key_digest
@@ -463,7 +463,7 @@ class Middleware:
             self._log_defect(call.request, route, error)
             return self._problem(INTERNAL, is_write=route.is_write)
         if (
-            route.is_write
+            route.methods is not READS
             and not call.has_used_body()
             and (call.request.content_length or 0) > EMPTY_BODY_BYTES_MAX
         ):

@@ -34,6 +34,7 @@ from nodestate.model.namespace import Namespace
 from nodestate.model.node import BUILT_IN_POOLS, Node, NodeKey, NodePool
 from nodestate.model.secrets import SecretBytes
 from nodestate.model.settings import (
+    VERSION,
     AutopilotSettings,
     SchedulerSettings,
     Setting,
@@ -353,8 +354,8 @@ class State(Tables):
     @property
     def version(self) -> int:
         """Return the state version, which selects the rules that entries are applied by."""
-        setting = self.settings.get(StateVersion.kind)
-        return setting.number if isinstance(setting, StateVersion) else 0
+        setting = self.settings.get(VERSION)
+        return setting.number if type(setting) is StateVersion else 0
 
     @property
     def agent_index_offset(self) -> int:

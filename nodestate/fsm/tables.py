@@ -208,9 +208,11 @@ class Tables:
         before = records.get(key)
         records[key] = record
         for index in table.indexes:
-            index.update(getattr(self, index.name), key, before, record)
-        for observer in self.observers:
-            observer(Change(table.name, key, before, record))
+            # Most writes replace a record, which leaves the order of the keys as it is.
+            if index is not table.order or before is None:
+                index.update(getattr(self, index.name), key, before, record)
+        if self.observers:
+            self._tell(Change(table.name, key, before, record))
 
     def remove(self, table: Table[K, Any], key: K) -> None:
         """Remove a record, if it is there; for `evolve_*` alone."""
@@ -219,8 +221,12 @@ class Tables:
             return
         for index in table.indexes:
             index.update(getattr(self, index.name), key, before, None)
+        if self.observers:
+            self._tell(Change(table.name, key, before, None))
+
+    def _tell(self, change: Change) -> None:
         for observer in self.observers:
-            observer(Change(table.name, key, before, None))
+            observer(change)
 
     def replace_tables(self, restored: "Tables") -> None:
         """Take over the user's data from another state."""

@@ -81,19 +81,21 @@ class StatusCache:
         self,
         server_id: str,
         clock: Clock,
+        engine: Callable[[], Engine | None],
         is_refused: Callable[[], bool] = lambda: False,
     ) -> None:
         self._server_id = server_id
+        self._engine = engine
         self._is_refused = is_refused
         self._clock = clock
         self._status: LeadershipStatus | None = None
         self._until_s = 0.0
 
-    def status(self, engine: Engine | None) -> LeadershipStatus:
-        """Return the status; without an engine the server is in no cluster yet."""
+    def status(self) -> LeadershipStatus:
+        """Return role, term, leader and indexes; without an engine there is no cluster yet."""
         now_s = self._clock.monotonic_s()
         if self._status is None or now_s >= self._until_s:
-            self._status = self._compute(engine)
+            self._status = self._compute(self._engine())
             self._until_s = now_s + STATUS_S_MAX
         return self._status
 
@@ -267,8 +269,9 @@ class Replica:
         self._event_file = EventFile(disk, clock, self.history, logger)
         self._on_applied: list[AppliedCallback] = []
         self._status = StatusCache(
-            config.name, clock, self.peers.is_refused_as_no_member
+            config.name, clock, lambda: self.engine, self.peers.is_refused_as_no_member
         )
+        self.status = self._status.status
         self._leadership: object = None
         self._leader_id: str | None = ""  # as last logged
         self._is_caught_up = False
@@ -524,10 +527,6 @@ class Replica:
         return await self._reads.wait_until_fresh(deadline_s=deadline_s)
 
     # `ports.Leadership`
-
-    def status(self) -> LeadershipStatus:
-        """Return role, term, leader and indexes of this server."""
-        return self._status.status(self.engine)
 
     def servers(self) -> Sequence[ServerAddress]:
         """Return the servers of the cluster, sorted by id, as far as they are known."""

@@ -416,11 +416,11 @@ class Engine:
 
 def standing():
     clock, engine = FakeClock(), Engine()
-    return StatusCache("A", clock), clock, engine
+    return StatusCache("A", clock, lambda: engine), clock, engine
 
 
 def test_before_there_is_a_cluster_nobody_leads():
-    status = StatusCache("A", FakeClock()).status(None)
+    status = StatusCache("A", FakeClock(), lambda: None).status()
 
     assert (status.server_id, status.leader_id, status.applied_index) == ("A", None, 0)
 
@@ -428,33 +428,33 @@ def test_before_there_is_a_cluster_nobody_leads():
 def test_it_is_found_out_once_a_moment():
     where, clock, engine = standing()
 
-    first = where.status(engine)
+    first = where.status()
     engine.leader = None
-    assert where.status(engine) is first
+    assert where.status() is first
     assert engine.looks == 1
 
     clock.pause(STATUS_S_MAX)
-    assert where.status(engine).leader_id is None
+    assert where.status().leader_id is None
 
 
 def test_a_leader_that_may_be_none_any_more_names_nobody():
     where, _, engine = standing()
     engine.is_leading, engine.is_sure = True, False
-    assert where.status(engine).leader_id is None
+    assert where.status().leader_id is None
 
     engine.is_sure = True
     where.forget()
-    assert where.status(engine).leader_id == "B"
+    assert where.status().leader_id == "B"
 
 
 def test_what_a_tick_changed_is_seen_at_once():
     where, _, engine = standing()
-    where.status(engine)
+    where.status()
 
     engine.leader = None
     where.forget()
 
-    assert where.status(engine).leader_id is None
+    assert where.status().leader_id is None
 
 
 # Waits for an index or a change: all end
