@@ -131,7 +131,7 @@ class Services(Backend):
 class HttpCall(Caller):
     """One HTTP request."""
 
-    __slots__ = ("_content", "_is_plain", "_key", "request", "warnings")
+    __slots__ = ("_is_plain", "_key", "content", "request", "warnings")
     services: Services  # type: ignore[mutable-override]  # set once, to this kind
 
     def __init__(
@@ -146,7 +146,8 @@ class HttpCall(Caller):
         Caller.__init__(self, services, id_text, query, started_at_s)
         self.request = request
         self._is_plain = not query_text or query_text in STALE_QUERIES
-        self._content = b""
+        self.content = b""
+        """The body, once a handler has read it."""
         self._key = ""
         self.warnings: tuple[str, ...] = ()
         """The parts of the request that have no effect; see `ignored`."""
@@ -189,22 +190,22 @@ class HttpCall(Caller):
 
     async def body_within(self, setting: str, limit: int) -> bytes:
         """Return the body, of at most `limit` bytes."""
-        self._content = await api_request.read_body(
+        self.content = await api_request.read_body(
             self.request, setting=setting, limit=limit
         )
-        return self._content
+        return self.content
 
     def stand_for(self, digest: bytes) -> None:
         """Use this in place of the body for the idempotency fingerprint."""
-        self._content = digest
+        self.content = digest
 
     async def decoded(self, kind: type[T]) -> T:
         """Return the body, decoded into a struct."""
         limit = self.services.config.body_bytes_max
-        self._content = await api_request.read_body(
+        self.content = await api_request.read_body(
             self.request, setting="body_bytes_max", limit=limit
         )
-        return self.parsed(self._content, kind)
+        return self.parsed(self.content, kind)
 
     def parsed(self, body: bytes, kind: type[T]) -> T:
         """Decode a body that was read already, and warn of keys that the struct lacks."""
@@ -213,9 +214,6 @@ class HttpCall(Caller):
         for path in unused_keys(value, kind):
             self.warn(no_effect("field", path))
         return sent
-
-    def has_used_body(self) -> bool:
-        return bool(self._content)
 
     def lenient_flag(self, name: str) -> bool:
         """Return a flag that releases ignored: a wrong value is a warning, not an error."""
@@ -350,7 +348,7 @@ class HttpCall(Caller):
             self.request.raw_path.partition("?")[0],
             self.query,
             token=self.token(),
-            content=self._content,
+            content=self.content,
         )
         return IdempotencyKey(self._key, fingerprint)
 
@@ -554,7 +552,10 @@ async def read_list(
         index, page = await lists.page(state(), selection)
         token = lists.token_of(page.following, selection)
         headers = call.index_line(index) + next_page_line(token)
-        parts = await encode_parts(services.clock, page.records, encode or lists.entry)
+        if encode is None:
+            parts = await lists.entries(page.records)
+        else:
+            parts = await encode_parts(services.clock, page.records, encode)
         return headers, await list_body(call, parts)
 
     # Take the leader-contact headers first: taken later, they could claim more freshness

@@ -302,7 +302,7 @@ class TableLists(Generic[R]):
         copy = self.copy(state)
         selection = Selection(namespace, is_by_creation=copy.creations is not None)
         page = await _finish(self._clock, _steps(copy, selection))
-        parts = await encode_parts(self._clock, page.records, self.entry)
+        parts = await self.entries(page.records)
         self._kept.pop(namespace, None)
         self._kept[namespace] = EncodedList(copy.index, Body(join_list(parts)))
         if len(self._kept) > LISTS_MAX:
@@ -319,6 +319,19 @@ class TableLists(Generic[R]):
             table = self.copy(state)
             page = await _finish(self._clock, _steps(table, selection))
         return table.index, page
+
+    async def entries(self, rows: Sequence[R]) -> list[bytes]:
+        """Return the entries of many rows, in slices; a cached one costs no call."""
+        parts: list[bytes] = []
+        pace = Pace(self._clock)
+        for piece in slices(len(rows)):
+            found = map(self._entries.get, map(self._key_of, rows[piece]))
+            parts += [
+                kept[1] if kept is not None and kept[0] is row else self.entry(row)
+                for row, kept in zip(rows[piece], found, strict=True)
+            ]
+            await pace.pause_if_due()
+        return parts
 
     def entry(self, record: R) -> bytes:
         """Return a record's encoded list entry, from the cache if possible.

@@ -464,7 +464,7 @@ class Middleware:
             return self._problem(INTERNAL, is_write=route.is_write)
         if (
             route.methods is not READS
-            and not call.has_used_body()
+            and not call.content
             and (call.request.content_length or 0) > EMPTY_BODY_BYTES_MAX
         ):
             call.warn(UNREAD_BODY)

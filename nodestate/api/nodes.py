@@ -242,7 +242,8 @@ async def drain_node(call: HttpCall) -> Reply:
         raise RequestError(misfit_text("Meta", f"{meta_byte_count} bytes", expected))
     await call.prepare_write()
     key = call.node_key()
-    _check_same_node(sent.node_id, key)
+    if sent.node_id:
+        _check_same_node(sent.node_id, key)
     spec = sent.drain_spec
     if spec is None and call.is_agents_change():
         # It takes its node out of service, and does not bring it back: the drain that it
@@ -298,7 +299,8 @@ async def set_eligibility(call: HttpCall) -> Reply:
         word = json.dumps(sent.eligibility[:WORD_SHOWN_MAX], ensure_ascii=False)
         raise RequestError(f"invalid scheduling eligibility {word}")
     key = call.node_key()
-    _check_same_node(sent.node_id, key)
+    if sent.node_id:
+        _check_same_node(sent.node_id, key)
     command = SetEligibility(
         key=key,
         eligibility=sent.eligibility,
@@ -312,8 +314,6 @@ async def set_eligibility(call: HttpCall) -> Reply:
 
 def _check_same_node(sent_id: str, key: NodeKey) -> None:
     """Refuse a body that names another node than the path: the path was permitted."""
-    if not sent_id:
-        return
     try:
         is_same = node_key(sent_id) == key
     except RequestError:

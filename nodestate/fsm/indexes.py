@@ -127,9 +127,9 @@ class ByCreation(Index[list[tuple[int, str]]]):
 class Subset(Index[dict[K, None]]):
     """The keys of the records for which a condition holds, in no fixed order."""
 
-    def __init__(self, table: Table[K, R], is_member: Callable[[R], bool]) -> None:
+    def __init__(self, table: Table[K, R], is_member: Callable[[R], object]) -> None:
         super().__init__(table)
-        self._is_member: Callable[[Any], bool] = is_member
+        self._is_member: Callable[[Any], object] = is_member
 
     @override
     def empty(self) -> dict[K, None]:

@@ -2,7 +2,7 @@
 
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Final, NamedTuple, Protocol
 
 from nodestate.errors import SnapshotError
@@ -99,7 +99,7 @@ class State(Tables):
 
     nodes = Table[NodeKey, Node]()
     node_keys = Sorted(nodes)
-    draining_keys = Subset(nodes, lambda node: node.drain_strategy is not None)
+    draining_keys = Subset(nodes, attrgetter("drain_strategy"))
 
     node_secrets = Table[NodeKey, SecretBytes](has_index=False, order=node_keys)
     nodes_by_secret = Grouped(node_secrets, lambda digest: digest)
