@@ -13,8 +13,8 @@ A `route.Route` is one row in `ROUTES`, at the end of the module that has its ha
 methods, permission, what it takes and answers. The OpenAPI document, docs/api.md, metric
 labels, the audit log and the error for a missing id follow from it.
 
-A read of a record is `begin_read`, then `read`; a list is `read_list`. What agents ask for is
-in `calls.agents`, which knows a `Caller` and no HTTP.
+A read of a record is `begin_read`, then `read`; a list is `read_list`, of a table's `View` in
+`views`, which also gives its event topic and its search context. What agents ask for is in `calls.agents`, which knows a `Caller` and no HTTP.
 
 What must stay true:
 
@@ -23,8 +23,8 @@ What must stay true:
 - Work is not done twice: `lists` keeps a record's JSON as long as the record is the same
   object, and a list as long as its table has the same index; a thousand watchers of one
   list are one encoding, and a slow reader holds up a slice of it and not a copy.
-- An event stream is a place in the history of the replica, and holds nothing else: who reads
-  slowly costs nobody anything. Whoever misses an event is told so.
+- An event stream is a place in the history of the replica, and holds nothing else: a slow
+  consumer costs the others nothing. A consumer that misses an event is told so.
 - Whatever comes from outside has a limit with a name, and an error says which.
 - No log line, event or error has a SecretID. A node's is in no answer either: only its
   digest leaves `calls.agents`. A token's is in those in which Nomad's clients read it.

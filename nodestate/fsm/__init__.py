@@ -5,6 +5,8 @@ or events that carry the finished records. A function marked `@evolves(Event)` w
 and cannot refuse, so no change is left half done. A change and its evaluations are one
 entry; Nomad writes two, and a crash between them loses the second.
 
+`state` declares every table and index once, with the means of `tables` and `indexes`.
+
 This package uses no clock, randomness, disk or network, and does not depend on the order of
 sets. Whatever could differ between servers is in the command: the time, a secret's digest,
 the seed for ids. Permission is checked before a command is proposed; `acl` only checks that
@@ -18,4 +20,5 @@ servers encode the state to the same bytes (`snapshot`), and compare them by `di
 
 Old entries keep their effects. A new rule starts at the entry that raises the state's
 version (`settings`), which the leader proposes once every server knows that version.
+`model.versions` does the same for fields.
 """
