@@ -14,7 +14,8 @@ methods, permission, what it takes and answers. The OpenAPI document, docs/api.m
 labels, the audit log and the error for a missing id follow from it.
 
 A read of a record is `begin_read`, then `read`; a list is `read_list`, of a table's `View` in
-`views`, which also gives its event topic and its search context. What agents ask for is in `calls.agents`, which knows a `Caller` and no HTTP.
+`views`, which also gives its event topic and its search context. What agents ask for is in
+`calls.agents`, which knows a `Caller` and no HTTP.
 
 What must stay true:
 
