@@ -45,6 +45,9 @@ def _normal_object(value, key):
     if "JobType" in value and "NextAllocation" in value:
         # These recordings have none in lists; those of deployments compare it exactly.
         value = {**value, "NextAllocation": "<id, if any>"}
+    if "PreviousAllocation" in value and "DeploymentID" in value:
+        # Only a job's first allocations are of its deployment, and a node may have none.
+        value = {**value, "DeploymentID": "<id, if any>"}
     if "NodeClass" in value:
         attributes = value.get("Attributes") or {}
         value = {
