@@ -15,7 +15,6 @@ from nodestate.api.call import (
     filter_of,
     index_line,
     list_by_name,
-    no_effect,
     read,
     read_headers,
     read_list,
@@ -249,8 +248,7 @@ async def drain_node(call: HttpCall) -> Reply:
         # It takes its node out of service, and does not bring it back: the drain that it
         # would end may be an operator's.
         raise PermissionDeniedError(NODE_WRITE.name)
-    if spec is not None and sent.mark_eligible:
-        call.warn(f"{no_effect('field', 'MarkEligible')} beside DrainSpec")
+    # No warning for `MarkEligible` beside a drain: the command lines always send both.
     command = SetDrain(
         key=key,
         strategy=None

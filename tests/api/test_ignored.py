@@ -277,7 +277,6 @@ async def test_a_request_with_an_index_waits_or_says_that_it_does_not(make_api):
         ("PUT", f"{NODE_PATH}/purge", {"Raeson": "old"}, UNREAD_BODY),
         ("PUT", f"{NODE_PATH}/drain?enable=true", {"Meta": {"a": "b"}}, UNREAD_BODY),
         ("PUT", f"{NODE_PATH}/drain", {"DrainSpec": {"Force": True}}, 'field "DrainSpec.Force" has no effect here'),
-        ("PUT", f"{NODE_PATH}/drain", {"DrainSpec": {}, "MarkEligible": True}, 'field "MarkEligible" has no effect here beside DrainSpec'),
         ("PUT", "/v1/jobs", {"Job": job_body(), "JobModifyIndex": 3}, 'field "JobModifyIndex" has no effect here without EnforceIndex'),
         ("PUT", "/v1/jobs", {"Job": job_body(VaultToken="s3cr3t")}, 'field "Job.VaultToken" has no effect here'),
         ("PUT", "/v1/validate/job", {"Job": job_body(), "EnforceIndex": True}, 'field "EnforceIndex" has no effect here'),
