@@ -458,7 +458,7 @@ def _scaling_faults(
 ) -> Iterator[str]:
     if count < 0:
         yield "scaling action count can't be negative"
-    if job.type.runs_on_every_node and count > 1:
+    if job.type.is_daemon and count > 1:
         yield 'jobs of type "system" can only be scaled between 0 and 1'
     bounds = group.scaling
     if bounds is not None and count < bounds.min:

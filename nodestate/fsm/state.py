@@ -106,7 +106,7 @@ class State(Tables):
 
     jobs = Table[JobKey, Job](lambda job: job.key)
     job_keys = Sorted(jobs)
-    system_job_keys = Subset(jobs, lambda job: job.type.runs_on_every_node)
+    system_job_keys = Subset(jobs, lambda job: job.type.is_daemon)
 
     allocations = Table[str, Allocation](lambda one: one.id)
     allocation_ids = Sorted(allocations)

@@ -66,6 +66,7 @@ RESCHEDULE: Final = {
         delay=5 * _SECOND_NS,
         delay_function="constant",
     ),
+    JobType.SYSBATCH: ReschedulePolicy(),
 }
 
 _SERVER_FIELDS: Final = (

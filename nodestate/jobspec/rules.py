@@ -218,7 +218,7 @@ def _validate_type(job: Job) -> Iterator[str]:
 
 
 def _validate_preferences(job: Job, block: Job | TaskGroup | Task) -> Iterator[str]:
-    if not job.type.runs_on_every_node:
+    if not job.type.is_daemon:
         return
     if block.affinities:
         yield "System jobs may not have an affinity block"
@@ -239,7 +239,7 @@ def _validate_groups(job: Job) -> Iterator[str]:
         else:
             numbers[group.name] = number
         yield from _validate_length(f"Name of job task group {number}", group.name)
-        if job.type.runs_on_every_node and group.count > 1:
+        if job.type.is_daemon and group.count > 1:
             yield (
                 f"Job task group {group.name} has count {group.count}. "
                 "Count cannot exceed 1 with system scheduler"
@@ -307,7 +307,7 @@ def _validate_restart(policy: RestartPolicy) -> Iterator[str]:
 
 def _validate_rescheduling(job: Job, group: TaskGroup) -> Iterator[str]:
     policy = group.reschedule_policy
-    if job.type.runs_on_every_node:
+    if job.type.is_daemon:
         if policy is not None:
             yield "System jobs should not have a reschedule policy"
     elif policy is None:

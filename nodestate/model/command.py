@@ -12,7 +12,7 @@ from typing_extensions import override
 from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken
 from nodestate.model.allocation import DesiredTransition, ReportedAllocation
 from nodestate.model.evaluation import Evaluation, Plan
-from nodestate.model.job import Job, JobKey, JobSource, Opaque
+from nodestate.model.job import Job, JobKey, JobSource, JobType, Opaque
 from nodestate.model.namespace import Namespace
 from nodestate.model.node import (
     DrainStrategy,
@@ -26,6 +26,7 @@ from nodestate.model.secrets import SecretBytes
 from nodestate.model.settings import ChosenSetting
 from nodestate.model.versions import (
     DEPLOYMENTS_VERSION,
+    JOB_KINDS_VERSION,
     LATEST_VERSION,
     NAMESPACES_VERSION,
     NODE_POOLS_VERSION,
@@ -254,6 +255,8 @@ class RegisterJob(_Command, frozen=True, kw_only=True, tag="job.register"):
     @override
     def version_needed(self) -> int:
         needed = version_of_fields(self)
+        if self.job.type is JobType.SYSBATCH:
+            needed = max(needed, JOB_KINDS_VERSION)
         return max(needed, DEPLOYMENTS_VERSION) if self.job.has_patterns else needed
 
 

@@ -45,16 +45,17 @@ class JobType(StrEnum):
     SERVICE = "service"
     BATCH = "batch"
     SYSTEM = "system"
+    SYSBATCH = "sysbatch"
 
     @cached_property
     def runs_on_every_node(self) -> bool:
         """Say whether each of the job's nodes runs each group, whatever their number."""
-        return self is JobType.SYSTEM
+        return self in (JobType.SYSTEM, JobType.SYSBATCH)
 
     @cached_property
     def runs_to_completion(self) -> bool:
         """Say whether an allocation that ends without failure has done its work."""
-        return self is JobType.BATCH
+        return self in (JobType.BATCH, JobType.SYSBATCH)
 
     @cached_property
     def is_daemon(self) -> bool:
@@ -403,7 +404,7 @@ class Job(Record, frozen=True, kw_only=True):
 
     def is_wanted_on(self, node: Node) -> bool:
         """Say whether it is a system job that the node has to run."""
-        return self.type.runs_on_every_node and not self.stop and self.is_for(node)
+        return self.type.is_daemon and not self.stop and self.is_for(node)
 
     def group(self, name: str) -> TaskGroup | None:
         return next((group for group in self.task_groups if group.name == name), None)

@@ -42,6 +42,8 @@ HELD_PORTS_VERSION: Final = 5
 a port or room that the two share blocks no other part of a plan."""
 RECONNECTS_VERSION: Final = 5
 """Agents fetch an allocation again after a reconnect, and report on it after a restore."""
+JOB_KINDS_VERSION: Final = 5
+"""Adds sysbatch, periodic and parameterized jobs."""
 LATEST_VERSION: Final = 5
 """The newest version of the state that this code knows."""
 

@@ -773,7 +773,7 @@ def _follow_ups(later: list[_DelayedReschedule]) -> list[FollowUp]:
     return [FollowUp(due, tuple(allocations)) for due, allocations in windows]
 
 
-# System jobs: each ready node has as many allocations as the group counts.
+# System and sysbatch jobs: each ready node has as many allocations as the group counts.
 
 STEP_NODES: Final = 64
 
@@ -784,7 +784,7 @@ _Place = tuple[NodeKey, str]
 def reconcile_system(
     inputs: ReconcilerInput, ready_keys: Iterable[NodeKey]
 ) -> Steps[Reconciled]:
-    """Reconcile a system job; `ready_keys` are the ready nodes that it targets."""
+    """Reconcile a system or sysbatch job; `ready_keys` are the ready nodes that it targets."""
     found = Reconciled(stops=(yield from sweep_lost(inputs)))
     job = inputs.job
     allocations = in_order(inputs.allocations)
@@ -799,7 +799,8 @@ def reconcile_system(
     for group in job.task_groups:
         found.changes_of(group.name)
     places = yield from _compare(inputs, job, names, allocations, found)
-    completed_ids = _completed_ids(allocations) if places.ended else set()
+    may_wait = places.ended and job.type.is_daemon
+    completed_ids = _completed_ids(allocations) if may_wait else set()
     for count, key in enumerate(ready_keys):
         if count % STEP_NODES == 0:
             yield
@@ -853,7 +854,25 @@ def _compare(
                 places.taken.add(place)
         if is_ended:
             places.ended[place] = allocation
+    if job.type.runs_to_completion:
+        yield from _keep_finished(places, names, versions, found)
     return places
+
+
+def _keep_finished(
+    places: _Places,
+    names: dict[str, TaskGroup],
+    versions: VersionComparer,
+    found: Reconciled,
+) -> Steps[None]:
+    """Run a sysbatch job once in each place, however it ended, until its tasks change."""
+    for count, (place, ended) in enumerate(places.ended.items()):
+        if count % STEP_RECORDS == 0:
+            yield
+        is_wanted = ended.name in names and place not in places.taken
+        if is_wanted and not versions.needs_replacement(ended):
+            places.taken.add(place)
+            found.changes_of(ended.task_group).ignored += ended.is_terminal
 
 
 def _reconcile_on_node(

@@ -164,7 +164,8 @@ def test_a_deadline_forces_what_is_left(strategy, is_forced):
     for kind in JobType:
         world.add(1, kind=kind).add(1, kind=kind, **DONE)
 
-    assert world.plan().forced_ids == (("a000", "a002", "a004") if is_forced else ())
+    forced_ids = ("a000", "a002", "a006", "a004")
+    assert world.plan().forced_ids == (forced_ids if is_forced else ())
     assert world.ended() == ([(key_of(1), True)] if is_forced else [])
 
 
