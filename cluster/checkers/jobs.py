@@ -398,6 +398,9 @@ def _missing(
                     count = sum(one.node_key == node for one in live)
                     if count > 1 or (not count and _fits(state, node, group)):
                         yield f"{job.id} is {count} times on {state.nodes[node].name}"
+            case JobType.SYSBATCH:
+                if live:
+                    yield f"{job.id} has {len(live)} that have not ended"
 
 
 def _fits(state: State, key: NodeKey, group: TaskGroup) -> bool:
