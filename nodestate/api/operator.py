@@ -722,7 +722,7 @@ def _server_health(
     )
 
 
-# Scheduler settings. Preemption and memory oversubscription are unsupported.
+# Scheduler settings. Preemption is unsupported.
 
 ALGORITHMS: Final = (BINPACK, SPREAD)
 
@@ -735,6 +735,7 @@ async def read_scheduler(call: HttpCall) -> Reply:
     shown = SchedulerConfigurationShown(
         scheduler_config=SchedulerConfiguration(
             scheduler_algorithm=settings.scheduler_algorithm,
+            memory_oversubscription_enabled=settings.memory_oversubscription_enabled,
             reject_job_registration=settings.reject_job_registration,
             pause_eval_broker=settings.pause_eval_broker,
             create_index=settings.create_index,
@@ -756,14 +757,11 @@ async def write_scheduler(call: HttpCall) -> Reply:
         shown = json.dumps(algorithm[:SHOWN_MAX])
         raise RequestError(f"invalid scheduler algorithm: {shown}")
     await call.prepare_write()
-    fixed = replace(
-        sent,
-        preemption_config=PreemptionConfig(),
-        memory_oversubscription_enabled=False,
-    )
+    fixed = replace(sent, preemption_config=PreemptionConfig())
     check_unchanged("the scheduler configuration", sent, fixed)
     settings = SchedulerSettings(
         scheduler_algorithm=algorithm,
+        memory_oversubscription_enabled=sent.memory_oversubscription_enabled,
         reject_job_registration=sent.reject_job_registration,
         pause_eval_broker=sent.pause_eval_broker,
     )

@@ -290,7 +290,8 @@ def with_flags(settings: S, session: Session) -> S:
     given = {
         name: value
         for name in asdict(settings)
-        if (value := getattr(session.args, name, None)) is not None
+        if (value := getattr(session.args, name.removesuffix("_enabled"), None))
+        is not None
     }
     return replace(settings, **given)
 
@@ -469,6 +470,10 @@ async def _get_scheduler(session: Session) -> None:
         pairs(
             [
                 ("Scheduler Algorithm", settings.scheduler_algorithm),
+                (
+                    "Memory Oversubscription",
+                    yes_no(settings.memory_oversubscription_enabled),
+                ),
                 ("Reject Job Registration", yes_no(settings.reject_job_registration)),
                 ("Pause Eval Broker", yes_no(settings.pause_eval_broker)),
                 ("Modify Index", str(settings.modify_index)),
@@ -483,6 +488,7 @@ def _declare_scheduler_set(flags: Flags) -> None:
         "<binpack|spread>",
         "prefer the fullest node, or the emptiest",
     )
+    flags.boolean("memory-oversubscription", "let new tasks use their memory_max")
     flags.boolean("reject-job-registration", "accept jobs only from management tokens")
     flags.boolean("pause-eval-broker", "place, move and replace nothing for now")
     flags.value(

@@ -411,6 +411,9 @@ def legacy_sum(resources: AllocatedResources) -> LegacyResources:
     return LegacyResources(
         cpu=total_cpu(resources),
         memory_mb=total_memory_mb(resources),
+        memory_max_mb=_peak(
+            resources, lambda task: task.memory.memory_max_mb or task.memory.memory_mb
+        ),
         disk_mb=resources.shared.disk_mb,
         networks=list(all_networks(resources)) or None,
     )
@@ -428,6 +431,7 @@ def legacy_tasks(resources: AllocatedResources) -> dict[str, LegacyResources]:
         name: LegacyResources(
             cpu=task.cpu.cpu_shares,
             memory_mb=task.memory.memory_mb,
+            memory_max_mb=task.memory.memory_max_mb,
             networks=task.networks,
         )
         for name, task in resources.tasks.items()

@@ -185,12 +185,17 @@ class CpuResources(Record, frozen=True, kw_only=True, omit_defaults=True):
     total_cpu_cores: Annotated[int, Since(4)] = 0
     reservable_cpu_cores: Annotated[list[int] | None, Since(4)] = None
     reserved_cpu_cores: Annotated[list[int] | None, Since(4)] = None
+    """The cores that a node keeps for itself."""
+    reserved_cores: Annotated[tuple[int, ...] | None, Since(5, is_optional=True)] = None
+    """The cores that an allocated task has to itself."""
 
 
-class MemoryResources(Record, frozen=True, kw_only=True):
+class MemoryResources(Record, frozen=True, kw_only=True, omit_defaults=True):
     """Memory in MiB."""
 
-    memory_mb: int = 0
+    memory_mb: int = msgspec.field(default_factory=int)
+    memory_max_mb: Annotated[int, Since(5, is_optional=True)] = 0
+    """What an allocated task may use while its node has room; encoded only where set."""
 
 
 class DiskResources(Record, frozen=True, kw_only=True):
@@ -268,6 +273,8 @@ class LegacyResources(Record, frozen=True, kw_only=True):
     iops: int = 0
     networks: list[NetworkResource] | None = None
     devices: list[RequestedDevice] | None = None
+    cores: Annotated[int, Since(5, is_optional=True)] = 0
+    memory_max_mb: Annotated[int, Since(5, is_optional=True)] = 0
 
 
 class DrainStrategy(Record, frozen=True, kw_only=True):

@@ -66,6 +66,8 @@ class SchedulerSettings(Record, frozen=True, kw_only=True, tag=SCHEDULER):
     pause_eval_broker: bool = False
     create_index: int = FIRST_INDEX
     modify_index: int = FIRST_INDEX
+    memory_oversubscription_enabled: Annotated[bool, Since(5)] = False
+    """Whether new allocations get their tasks' `memory_max_mb`."""
 
 
 ChosenSetting = AutopilotSettings | SchedulerSettings

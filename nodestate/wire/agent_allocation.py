@@ -48,7 +48,6 @@ def for_agent(allocation: Allocation, job: Job) -> dict[str, Any]:
     agent crashes when it stops such an allocation, or looks for its predecessor.
     """
     resources = allocation.allocated_resources
-    total = legacy_sum(resources)
     sent = _fields(allocation)
     for name in _NOT_IN_NOMAD:
         sent.pop(name, None)
@@ -62,7 +61,7 @@ def for_agent(allocation: Allocation, job: Job) -> dict[str, Any]:
     # Reschedule delays are computed, and may exceed 64 bits. All other numbers were
     # range-checked when they came in, or are sums that fit on a node.
     sent["RescheduleTracker"] = _plain(allocation.reschedule_tracker)
-    sent["Resources"] = _fields(total) | {"MemoryMaxMB": total.memory_mb}
+    sent["Resources"] = legacy_sum(allocation.allocated_resources)
     sent["SharedResources"] = legacy_shared(resources)
     sent["TaskResources"] = legacy_tasks(resources)
     return sent

@@ -110,8 +110,9 @@ NOMAD = {
         "EnableRedundancyZones DisableUpgradeMigration EnableCustomUpgrades",
     ),
     "operator.set_scheduler": Parts(
-        "cas SchedulerAlgorithm RejectJobRegistration PauseEvalBroker",
-        refused="MemoryOversubscriptionEnabled PreemptionConfig",
+        "cas SchedulerAlgorithm RejectJobRegistration PauseEvalBroker "
+        "MemoryOversubscriptionEnabled",
+        refused="PreemptionConfig",
     ),
     "operator.raft_configuration": Parts("stale"),
     "operator.remove_peer": Parts("id address"),

@@ -610,6 +610,13 @@ async def test_a_write_says_all_there_is_to_say(api):
     assert (now["SchedulerAlgorithm"], now["PauseEvalBroker"]) == ("spread", False)
 
 
+async def test_memory_oversubscription_can_be_turned_on(api):
+    await api.put(SCHEDULER, {"MemoryOversubscriptionEnabled": True})
+
+    now = (await api.get(SCHEDULER)).json["SchedulerConfig"]
+    assert now["MemoryOversubscriptionEnabled"] is True
+
+
 async def test_a_write_may_hold_only_for_what_was_read(api):
     first = await api.put(f"{SCHEDULER}?cas=1", {"SchedulerAlgorithm": "spread"})
     late = await api.put(f"{SCHEDULER}?cas=1", {})
@@ -628,12 +635,6 @@ async def test_a_write_may_hold_only_for_what_was_read(api):
             501,
             "PreemptionConfig.SystemSchedulerEnabled of the scheduler configuration "
             "cannot be changed here: it is false",
-        ),
-        (
-            {"MemoryOversubscriptionEnabled": True},
-            501,
-            "MemoryOversubscriptionEnabled of the scheduler configuration cannot be "
-            "changed here: it is false",
         ),
         ({"SchedulerAlgorithm": "luck"}, 400, 'invalid scheduler algorithm: "luck"'),
     ],

@@ -210,7 +210,9 @@ def test_the_old_forms_of_its_resources_agree_with_the_new_one():
     assert labels == ["db", "http", "http"]
     assert shown["SharedResources"] == {
         "CPU": 0,
+        "Cores": 0,
         "MemoryMB": 0,
+        "MemoryMaxMB": 0,
         "DiskMB": 300,
         "IOPS": 0,
         "Networks": shown["AllocatedResources"]["Shared"]["Networks"],

@@ -246,6 +246,7 @@ async def test_scheduler_settings_are_shown(scripted, run):
     assert (ran.code, ran.err) == (0, "")
     assert ran.out == (
         "Scheduler Algorithm     = binpack\n"
+        "Memory Oversubscription = false\n"
         "Reject Job Registration = true\n"
         "Pause Eval Broker       = false\n"
         "Modify Index            = 7\n"
@@ -261,13 +262,14 @@ async def test_what_a_flag_names_is_changed(scripted, run, flags, cas):
 
     ran = await run(
         "operator scheduler set-config -scheduler-algorithm spread",
-        *("-reject-job-registration=false", *flags),
+        *("-reject-job-registration=false", "-memory-oversubscription", *flags),
     )
 
     assert (ran.code, ran.out, ran.err) == (0, "Configuration updated!\n", "")
     asked = scripted.asked[-1]
     assert (asked.method, asked.query) == ("PUT", {"cas": cas})
     changed = {"SchedulerAlgorithm": "spread", "RejectJobRegistration": False}
+    changed["MemoryOversubscriptionEnabled"] = True
     assert asked.body == SCHEDULER_SETTINGS | changed
 
 

@@ -285,6 +285,15 @@ def _with_reserved(expected, change):
     return replace(expected, json={**node, "Reserved": reserved})
 
 
+def _with_memory_max(expected, change):
+    """V34: in an allocation's total, a task without a maximum counts with its memory."""
+    copy = replace(expected, json=json.loads(json.dumps(expected.json)))
+    for record in _full_work(copy):
+        if total := record.get("Resources"):
+            total["MemoryMaxMB"] = total["MemoryMB"]
+    return copy
+
+
 def _with_later_job_fields(expected, change):
     """V34: what later versions show of a job."""
     copy = replace(expected, json=json.loads(json.dumps(expected.json)))
@@ -361,6 +370,7 @@ RULES = {
     "job_as_registered": _job_as_registered,
     "completed_once": _completed_once,
     "later_fields": _with_later_fields,
+    "memory_max": _with_memory_max,
     "reserved": _with_reserved,
     "later_job_fields": _with_later_job_fields,
     "without_events": _without_events,

@@ -83,7 +83,7 @@ RESOURCES = AllocatedResources(
 
 def test_the_sum_has_all_tasks_and_what_they_share():
     assert legacy_sum(RESOURCES) == LegacyResources(
-        cpu=120, memory_mb=74, disk_mb=300, networks=[SHARED, OWN]
+        cpu=120, memory_mb=74, memory_max_mb=74, disk_mb=300, networks=[SHARED, OWN]
     )
 
 
