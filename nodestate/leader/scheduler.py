@@ -16,7 +16,7 @@ from typing_extensions import override
 
 from nodestate.clock import Clock, IdSource, in_slices
 from nodestate.errors import NodestateError, NoLeaderError, OutcomeUnknownError
-from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, SETTINGS, State
+from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, SETTINGS
 from nodestate.leader.term import LeaderService, LeaderTerm
 from nodestate.model.command import (
     SERVER,
@@ -40,6 +40,7 @@ from nodestate.planning.drains import in_batches
 from nodestate.planning.placement import ReadyNodes
 from nodestate.planning.plan import EvaluationResult, Scheduling, canceled, child_of
 from nodestate.planning.reconcile import Vacancies, find_vacancies
+from nodestate.planning.views import JobViews
 from nodestate.ports import Metrics
 from nodestate.watch import WatchKey, table_key
 
@@ -400,6 +401,7 @@ FAILED_FOLLOW_UP_SPREAD_S: Final = 300.0
 CHANGES_PER_COMMAND_MAX: Final = 256
 
 SUPERSEDED: Final = "canceled after more recent eval was processed"
+RESTORED: Final = "a snapshot was restored while the evaluation was planned"
 
 
 class SchedulerMetrics:
@@ -437,7 +439,7 @@ class Scheduler(LeaderService):
         self._followed_index = -1
         self._room_index = -1
         self._unblock_at_s = term.clock.monotonic_s() + UNBLOCK_FAILED_S
-        self._snapshot: tuple[int, State] | None = None
+        self._views = JobViews()
         self._ready = ReadyNodes()
 
     def evaluation_count(self) -> int:
@@ -650,9 +652,7 @@ class Scheduler(LeaderService):
         while scheduling.is_open:
             # No timeout while planning: a large job would be redelivered for ever.
             self._broker.pause(stored.id, delivery.token)
-            index, state = self._newest()
-            work = scheduling.plan(state, index, self._term.clock.now_ns())
-            command = await in_slices(work, self._term.clock)
+            command = await self._plan(scheduling, stored.job_key)
             if command is not None:
                 await self._propose(scheduling, command, delivery)
         result = scheduling.end(self._term.view.state(), self._term.clock.now_ns())
@@ -660,6 +660,15 @@ class Scheduler(LeaderService):
             self._broker.pause(stored.id, delivery.token)
             await self._write(result.changes)
         return result
+
+    async def _plan(self, scheduling: Scheduling, key: JobKey) -> ApplyPlan | None:
+        replica, clock = self._term.view, self._term.clock
+        with self._views.open(replica.state(), key) as view:
+            work = scheduling.plan(view, replica.applied_index(), clock.now_ns())
+            command = await in_slices(work, clock)
+        if view.is_ended:
+            raise _StaleError(RESTORED)
+        return command
 
     def _is_duplicate(self, stored: Evaluation) -> bool:
         """Say whether it is blocked, and a newer blocked one has the same job and node."""
@@ -716,13 +725,6 @@ class Scheduler(LeaderService):
         """Return the current record, `None` if it is terminal or gone."""
         stored = self._term.view.state().evaluations.get(evaluation.id)
         return None if stored is None or stored.is_terminal else stored
-
-    def _newest(self) -> tuple[int, State]:
-        """Return the applied index, and a copy of the state at that index."""
-        index = self._term.view.applied_index()
-        if self._snapshot is None or self._snapshot[0] != index:
-            self._snapshot = index, self._term.view.state().shallow_copy()
-        return self._snapshot
 
     async def _write(
         self, changes: tuple[EvaluationChange, ...], *, is_atomic: bool = True

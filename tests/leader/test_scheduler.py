@@ -33,6 +33,7 @@ from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.plan import compute_plan
 from nodestate.planning.reconcile import find_vacancies
 from tests.fakes import FakeMetrics, settle
+from tests.fsm.saving import restoring
 from tests.leader.worlds import Clients
 from tests.planning.clusters import JOB, roomy
 from tests.planning.test_scheduling import sized
@@ -295,6 +296,24 @@ async def test_a_look_may_take_longer_than_a_delivery(office, monkeypatch):
     monkeypatch.setattr("nodestate.planning.plan.PLACEMENTS_MAX", 1)
     office.add(roomy(1)).register(job(group(count=2)))
     await office.run()
+
+    assert len(office.live()) == 2
+    assert office.statuses() == ["complete"]
+
+
+async def test_a_plan_that_a_restore_overtakes_is_not_proposed(office, monkeypatch):
+    def compute(attempt):
+        monkeypatch.undo()
+        for command in restoring(office.state):
+            office.accept(command)
+        return compute_plan(attempt)
+
+    monkeypatch.setattr("nodestate.planning.plan.compute_plan", compute)
+    office.add(roomy(1)).register(job(group(count=2)))
+    await office.run()
+    assert not office.world.proposed(ApplyPlan)
+
+    await office.run(FIRST_DELAY_S)
 
     assert len(office.live()) == 2
     assert office.statuses() == ["complete"]

@@ -30,6 +30,7 @@ from nodestate.model.text import Timestamp
 from nodestate.planning.drains import drain_commands, plan_drains
 from nodestate.planning.plan import Scheduling, key_of_id
 from nodestate.planning.reconcile import find_vacancies
+from nodestate.planning.views import JobViews
 from tests.build import node_resources
 from tests.planning.works import NOW_NS, SECOND_NS, node
 from tests.steps import finish
@@ -157,8 +158,8 @@ class Cluster:
         """Do what the leader's loop does with one evaluation."""
         scheduling = Scheduling(evaluation)
         while scheduling.is_open:
-            view = self.state.shallow_copy()
-            command = finish(scheduling.plan(view, self.index, self.now_ns))
+            with JobViews().open(self.state, evaluation.job_key) as view:
+                command = finish(scheduling.plan(view, self.index, self.now_ns))
             if command is not None:
                 self.propose(scheduling, command)
         result = scheduling.end(self.state, self.now_ns)

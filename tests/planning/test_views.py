@@ -1,0 +1,68 @@
+"""A view reads like a copy of the state, whatever is written while it is open."""
+
+import pytest
+
+from nodestate.planning.views import JobViews
+from tests.fsm.saving import restoring
+from tests.planning.clusters import JOB, roomy
+from tests.planning.rolling import running, service
+from tests.planning.test_rollout_stories import Story
+
+
+def read(state):
+    return (
+        dict(state.nodes),
+        list(state.node_keys),
+        dict(state.allocations),
+        {key: (state.usage_of(key), state.allocations_on(key)) for key in state.nodes},
+        state.job(JOB),
+        state.versions_of(JOB),
+        state.allocations_of(JOB),
+        state.deployments_of(JOB),
+        state.evaluations_of(JOB),
+        state.indexes,
+        state.version,
+    )
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_a_view_stays_as_a_copy_would(seed):
+    story, views = Story(seed), JobViews()
+    for _ in range(6):
+        copy = story.state.shallow_copy()
+        with views.open(story.state, JOB) as view:
+            for _ in range(8):
+                story.happen()
+                story.lead()
+                assert read(view) == read(copy)
+        assert not view.is_ended
+    assert not story.state.observers
+
+
+def test_views_share_the_nodes_until_one_changes():
+    cluster, views = running(service()), JobViews()
+
+    def nodes():
+        with views.open(cluster.state, JOB) as view:
+            return view.nodes
+
+    first = nodes()
+    cluster.register(service("new")).rest()
+    assert nodes() is first
+    cluster.add(roomy(77))
+    assert nodes() == cluster.state.nodes != first
+
+
+def test_a_restore_ends_a_view_and_what_follows_does_not_show_in_it():
+    cluster = running(service())
+    commands = restoring(cluster.state)
+    cluster.register(service("new")).rest()
+    copy = cluster.state.shallow_copy()
+
+    with JobViews().open(cluster.state, JOB) as view:
+        for command in commands:
+            cluster.accept(command)
+        cluster.deregister().rest().collect()
+
+        assert view.is_ended
+        assert read(view) == read(copy)
