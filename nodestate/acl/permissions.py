@@ -17,18 +17,24 @@ from nodestate.acl.policies import (
     LIST,
     PARTS_OF_SUBMIT_JOB,
     READ,
+    READ_JOB,
     SNAPSHOT_SAVE,
     SUBMIT_JOB,
+    VARIABLE_LIST,
+    VARIABLE_READ,
     WRITE,
     Capability,
     Policy,
     Rule,
     parse_policy,
 )
+from nodestate.acl.tasks import Claims, claims_of, is_task_token
 from nodestate.errors import RequestError
 from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, State
 from nodestate.model.acl import (
     ANONYMOUS_TOKEN,
+    CLIENT,
+    TASK_PREFIX,
     ACLPolicy,
     ACLRole,
     ACLToken,
@@ -51,7 +57,7 @@ _PRECEDENCE: Final = (LIST, READ, WRITE, DENY)
 
 
 class Grants:
-    """Capabilities by namespace, host volume or node pool."""
+    """Capabilities by namespace, host volume, node pool or variable."""
 
     __slots__ = ("_by_name", "_exact", "_globs")
 
@@ -103,7 +109,7 @@ class Grants:
 
 
 class Permissions:
-    """The merged permissions of one token."""
+    """The merged permissions of one token; `task` is set for a task's token."""
 
     __slots__ = (
         "_agent",
@@ -115,14 +121,22 @@ class Permissions:
         "_operator",
         "_plugin",
         "_quota",
+        "_variables",
         "is_management",
+        "task",
     )
 
     def __init__(
-        self, policies: Iterable[Policy] = (), *, is_management: bool = False
+        self,
+        policies: Iterable[Policy] = (),
+        *,
+        is_management: bool = False,
+        task: Claims | None = None,
     ) -> None:
         policies = tuple(policies)
         self.is_management = is_management
+        self.task = task
+        self._variables = Grants(_variable_rules(policies, task))
         self._namespaces = Grants(
             _expand_submit_job(rule) for each in policies for rule in each.namespaces
         )
@@ -151,6 +165,23 @@ class Permissions:
         """Say whether any namespace rule grants the capability."""
         return self.is_management or any(
             capability in granted for granted in self._namespaces.somewhere()
+        )
+
+    def allows_services(self, namespace: str) -> bool:
+        """Say whether services may be read; a task reads those of any namespace."""
+        return self.task is not None or self.allows_namespace(namespace, READ_JOB)
+
+    def allows_variable(
+        self, namespace: str, path: str, capability: Capability
+    ) -> bool:
+        return self.is_management or capability in self._variables.of(
+            _variable_label(namespace, path)
+        )
+
+    def allows_some_variable(self, capability: Capability) -> bool:
+        """Say whether any rule for variables grants the capability."""
+        return self.is_management or any(
+            capability in granted for granted in self._variables.somewhere()
         )
 
     def allows_host_volume(self, name: str, capability: Capability) -> bool:
@@ -209,6 +240,33 @@ class Permissions:
     @property
     def allows_plugin_read(self) -> bool:
         return self.is_management or self._plugin in {READ, WRITE}
+
+
+def _variable_rules(policies: Iterable[Policy], task: Claims | None) -> list[Rule]:
+    """Return the rules for variables, with one label for namespace and path, as in Nomad.
+
+    A task's own paths yield to a rule for the very path, and go before any glob.
+    """
+    rules = [
+        replace(rule, label=_variable_label(namespace.label, rule.label))
+        for policy in policies
+        for namespace in policy.namespaces
+        for rule in namespace.variables
+    ]
+    if task is None:
+        return rules
+    own = {_variable_label(task.namespace, path) for path in task.variable_paths()}
+    own -= {rule.label for rule in rules}
+    # A job that is named `*` must not get a glob. No variable has `*` in its path.
+    return rules + [
+        Rule(label, capabilities=(VARIABLE_READ, VARIABLE_LIST))
+        for label in own
+        if "*" not in label
+    ]
+
+
+def _variable_label(namespace: str, path: str) -> str:
+    return f"{namespace}\0{path}"
 
 
 def _expand_submit_job(rule: Rule) -> Rule:
@@ -284,6 +342,7 @@ class Resolver:
     def __init__(self) -> None:
         self._shown: dict[int, _CachedSecret] = {}  # by the hash of the secret
         self._known: dict[str, _CachedToken] = {}
+        self._tasks: dict[Claims, tuple[int, Identity | Unresolved]] = {}
         self._policies: dict[str, tuple[ACLPolicy, Policy | RequestError]] = {}
 
     def resolve(self, state: State, secret: str, now_ns: int) -> Identity | Unresolved:
@@ -292,6 +351,8 @@ class Resolver:
             return self._resolve_known(state, ANONYMOUS_TOKEN)
         cached = self._shown.get(hash(secret))
         if cached is None or not _is_current(state, cached, secret):
+            if is_task_token(secret):
+                return self._resolve_task(state, secret)
             cached = self._find(state, secret)
             if cached is None:
                 return NOT_FOUND
@@ -328,7 +389,34 @@ class Resolver:
         self._known[token.accessor_id] = _CachedToken(token, indexes, resolved)
         return resolved
 
-    def _resolve(self, state: State, token: ACLToken) -> Identity | Unresolved:
+    def _resolve_task(self, state: State, secret: str) -> Identity | Unresolved:
+        """Resolve a task's token to a pseudo token with the policies that fit the task."""
+        task, index = claims_of(state, secret), state.indexes[ACL_POLICIES]
+        if task is None:
+            return NOT_FOUND
+        known = self._tasks.get(task)
+        if known is not None and known[0] == index:
+            return known[1]
+        names = (
+            policy.name
+            for policy in state.acl_policies.values()
+            if policy.job_acl is not None and task.fits(policy.job_acl)
+        )
+        token = ACLToken(
+            accessor_id=TASK_PREFIX + task.allocation_id,
+            name=f"{task.job_id}/{task.group}/{task.task}",
+            type=CLIENT,
+            policies=tuple(sorted(names)),
+        )
+        resolved = self._resolve(state, token, task)
+        if len(self._tasks) >= TOKENS_KEPT_MAX:
+            self._tasks.clear()
+        self._tasks[task] = (index, resolved)
+        return resolved
+
+    def _resolve(
+        self, state: State, token: ACLToken, task: Claims | None = None
+    ) -> Identity | Unresolved:
         if token.is_management:
             return Identity(token, MANAGEMENT)
         policies: list[Policy] = []
@@ -339,7 +427,9 @@ class Resolver:
                     PERMISSION_DENIED, f"policy {name!r} cannot be used: {policy}"
                 )
             policies.append(policy)
-        return Identity(token, Permissions(policies) if policies else NOTHING)
+        if not policies and task is None:
+            return Identity(token, NOTHING)
+        return Identity(token, Permissions(policies, task=task))
 
     def parsed(self, record: ACLPolicy) -> Policy | RequestError:
         """Return the parsed policy, cached per record."""
@@ -383,7 +473,7 @@ def token_now(state: State, identity: Identity) -> ACLToken | None:
     """Return the caller's token as it is in this state, `None` if it is gone."""
     token = identity.token
     if not token.modify_index:
-        return token  # anonymous, which is stored nowhere
+        return token  # anonymous or a task's, which are stored nowhere
     return state.acl_tokens.get(token.accessor_id)
 
 

@@ -49,6 +49,10 @@ MOUNT_READWRITE: Final = Capability("mount-readwrite")
 POOL_READ: Final = Capability("read")
 POOL_WRITE: Final = Capability("write")
 POOL_DELETE: Final = Capability("delete")
+VARIABLE_LIST: Final = Capability("list")
+VARIABLE_READ: Final = Capability("read")
+VARIABLE_WRITE: Final = Capability("write")
+VARIABLE_DESTROY: Final = Capability("destroy")
 SNAPSHOT_SAVE: Final = Capability("snapshot-save")
 
 LABEL_CHARACTERS_MAX: Final = 128
@@ -66,7 +70,7 @@ _BAD_KEYS: Final = "Invalid or duplicate policy keys: "
 class Rule(msgspec.Struct, frozen=True):
     """A labelled block. `capabilities` includes the expansion of `policy`.
 
-    `variables` holds a namespace's variable paths, which are parsed but never used.
+    `variables` holds a namespace's rules for variables, each labelled with a path.
     """
 
     label: str
@@ -203,7 +207,9 @@ _LEVEL_CAPABILITIES: Final = {
         {DENY, *_words("sentinel-read sentinel-submit sentinel-delete")}
     ),
 }
-_VARIABLE_CAPABILITIES: Final = frozenset({DENY, LIST, READ, WRITE, "destroy"})
+_VARIABLE_CAPABILITIES: Final = frozenset(
+    {DENY, VARIABLE_LIST, VARIABLE_READ, VARIABLE_WRITE, VARIABLE_DESTROY}
+)
 
 
 def parse_policy(rules: str, *, is_new: bool = False) -> Policy:
@@ -389,8 +395,8 @@ def _paths(labelled: Item) -> Iterator[Rule]:
         listed = _capabilities(
             keys.get("capabilities"), "variable", _VARIABLE_CAPABILITIES
         )
-        if READ in listed and LIST not in listed:
-            listed += (Capability(LIST),)
+        if VARIABLE_READ in listed and VARIABLE_LIST not in listed:
+            listed += (VARIABLE_LIST,)
         yield Rule(labelled.key, capabilities=listed)
 
 

@@ -1,6 +1,6 @@
 """Policies, tokens and roles: validation, expiry, and their shapes in answers."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from heapq import nsmallest
 from typing import Any, Final, NamedTuple
 
@@ -19,6 +19,7 @@ from nodestate.model.acl import (
     ACLPolicy,
     ACLRole,
     ACLToken,
+    JobACL,
     RoleLink,
 )
 from nodestate.model.node import Record
@@ -51,7 +52,24 @@ def check_policy(policy: ACLPolicy) -> None:
     except RequestError as error:
         problems.append(f"failed to parse rules: {error}")
     problems += _description_problems(policy.description)
+    if policy.job_acl is not None:
+        problems += _scope_problems(policy.job_acl)
     _raise("policy", problems)
+
+
+def _scope_problems(scope: JobACL) -> Iterator[str]:
+    if scope.job_id and not scope.namespace:
+        yield "namespace must be set to set job ID"
+    if scope.group and not scope.job_id:
+        yield "job ID must be set to set group"
+    if scope.task and not scope.group:
+        yield "group must be set to set task"
+    names = msgspec.structs.astuple(scope)
+    if any(len(name) > NAME_CHARACTERS_MAX or not _is_unicode(name) for name in names):
+        yield (
+            f"a name in JobACL has more than {NAME_CHARACTERS_MAX} characters "
+            "or is not valid Unicode"
+        )
 
 
 def check_token(token: ACLToken, *expiry_problems: str) -> None:

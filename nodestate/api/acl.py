@@ -72,6 +72,7 @@ from nodestate.model.acl import (
     ACLPolicy,
     ACLRole,
     ACLToken,
+    JobACL,
     PolicyLink,
     RoleLink,
     canonical_uuid,
@@ -497,9 +498,6 @@ def _already_bootstrapped(state: State) -> RequestError:
 # Policies. A client token sees only its own policies and `anonymous`.
 
 OTHER_POLICY: Final = "ACL policy name does not match request path"
-NO_JOB_POLICIES: Final = (
-    "JobACL is not supported: a policy is for tokens and roles, not for a job's tasks"
-)
 SELF: Final = "self"
 """The name that stands for the caller's own policies."""
 
@@ -568,10 +566,14 @@ async def write_policy(call: HttpCall) -> Reply:
     await call.prepare_write()
     if sent.name != call.id_text:
         raise RequestError(OTHER_POLICY)
-    if sent.job_acl:
-        raise RequestError(NO_JOB_POLICIES)
+    scope = msgspec.structs.asdict(sent.job_acl) if sent.job_acl else {}
     text = sent.rules.removeprefix(BYTE_ORDER_MARK)
-    policy = ACLPolicy(name=sent.name, description=sent.description, rules=text)
+    policy = ACLPolicy(
+        name=sent.name,
+        description=sent.description,
+        rules=text,
+        job_acl=JobACL(**scope) if any(scope.values()) else None,
+    )
     rules.check_policy(policy)
     command = UpsertPolicies(
         at_ns=call.services.clock.now_ns(),

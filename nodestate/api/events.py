@@ -29,6 +29,7 @@ from nodestate.calls.problems import ProblemError, too_many
 from nodestate.calls.waiting import is_fresh, wait_until_fresh, wait_until_linearizable
 from nodestate.clock import TIMER_GRAIN_S, Pace
 from nodestate.errors import PermissionDeniedError, RequestError
+from nodestate.fsm.acl import permit_of
 from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, ACL_TOKENS
 from nodestate.history import Gap, Recorded
 from nodestate.watch import Waiter, table_key
@@ -86,12 +87,12 @@ class Consumer:
     async def pieces(self) -> AsyncGenerator[bytes, None]:
         """Yield lines, whole ones, until the client has gone or the server ends it."""
         connection = self._call.connection()
-        tables = self._selection.tables()
+        keys = [*map(table_key, self._selection.tables())]
         if self._has_acls:
-            tables = (*dict.fromkeys(tables + _ACL_TABLES),)
+            keys += (*map(table_key, _ACL_TABLES), *self._call.rights_keys())
         pace = Pace(self._services.clock)
         yield self._first_line
-        with self._services.watch.waiter(*map(table_key, tables)) as waiter:
+        with self._services.watch.waiter(*dict.fromkeys(keys)) as waiter:
             connection.on_lost = waiter.wake
             try:
                 while self._call.request.transport is not None:
@@ -141,7 +142,7 @@ class Consumer:
         return self._next_index <= lost_index and lost_index > history.skipped_index
 
     def _is_permitted(self) -> bool:
-        """Check the token again if it has expired or any ACL table has changed."""
+        """Check the token again if it has expired, or an ACL table or its task has changed."""
         indexes = self._current_acl_indexes()
         token = self._call.identity().token
         is_expired = token.is_expired(self._services.clock.now_ns())
@@ -155,8 +156,11 @@ class Consumer:
         return True
 
     def _current_acl_indexes(self) -> tuple[int, ...]:
-        indexes = self._services.view.state().indexes
-        return tuple(indexes[table] for table in _ACL_TABLES)
+        state, identity = self._services.view.state(), self._call.identity()
+        indexes = tuple(state.indexes[table] for table in _ACL_TABLES)
+        if identity.permissions.task is None:
+            return indexes
+        return *indexes, permit_of(state, identity.token.accessor_id).token_index
 
     # What to send
 

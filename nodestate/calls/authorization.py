@@ -11,6 +11,7 @@ no log entry, and writes by a node's SecretID are checked after catching up.
 from collections.abc import Callable, Iterable
 from typing import Any, Final
 
+from nodestate.acl.tasks import is_task_token
 from nodestate.calls.caller import LEADER_POLL_S, Caller
 from nodestate.calls.options import parse_boolean
 from nodestate.calls.permissions import NODE_READ_OR_AGENT, NODE_WRITE, Need
@@ -67,7 +68,7 @@ async def authorize_if(call: Caller, check: Callable[[Any], None]) -> None:
 
 def _may_be_known_elsewhere(call: Caller) -> bool:
     secret = call.token()
-    return not secret or canonical_uuid(secret) is not None
+    return not secret or canonical_uuid(secret) is not None or is_task_token(secret)
 
 
 def _may_be_stale(call: Caller) -> bool:

@@ -45,7 +45,14 @@ from nodestate.errors import (
 )
 from nodestate.fsm.acl import knows_permit, permit_of
 from nodestate.fsm.settings import refuse_unknown
-from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, ACL_TOKENS, NODES, State
+from nodestate.fsm.state import (
+    ACL_POLICIES,
+    ACL_ROLES,
+    ACL_TOKENS,
+    ALLOCATIONS,
+    NODES,
+    State,
+)
 from nodestate.history import EventHistory
 from nodestate.logs import LogFeed
 from nodestate.metrics import MetricsRegistry
@@ -53,6 +60,7 @@ from nodestate.model.acl import (
     ACLS_DISABLED_TOKEN,
     ANONYMOUS_TOKEN,
     CLIENT,
+    TASK_PREFIX,
     ACLToken,
 )
 from nodestate.model.command import AGENT_PREFIX, ANONYMOUS, Command, Permit
@@ -341,6 +349,8 @@ class Caller(ABC):
             key = _known_node_key(accessor_id.removeprefix(AGENT_PREFIX))
             return (record_key(NODES, key),)
         token = record_key(ACL_TOKENS, accessor_id)
+        if accessor_id.startswith(TASK_PREFIX):
+            token = record_key(ALLOCATIONS, accessor_id.removeprefix(TASK_PREFIX))
         return token, table_key(ACL_POLICIES), table_key(ACL_ROLES)
 
     def index_of(self, index: int) -> int:

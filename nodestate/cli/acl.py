@@ -4,6 +4,8 @@ import argparse
 from collections.abc import Sequence
 from typing import Final
 
+from msgspec.structs import astuple
+
 from nodestate.cli.session import (
     Flags,
     Session,
@@ -12,7 +14,8 @@ from nodestate.cli.session import (
 )
 from nodestate.cli.terminal import NONE, Console, columns, go_time, pairs, yes_no
 from nodestate.client.acl import RoleSpec, Token, TokenSpec
-from nodestate.model.acl import CLIENT, ACLPolicy, ACLRole, PolicyLink, RoleLink
+from nodestate.model.acl import CLIENT, ACLPolicy, ACLRole, JobACL, PolicyLink, RoleLink
+from nodestate.model.job import DEFAULT_NAMESPACE
 
 # Output, in Nomad's format.
 
@@ -71,6 +74,10 @@ def show_policy(session: Session, policy: ACLPolicy) -> None:
         ("ModifyIndex", str(policy.modify_index)),
     ]
     console.output(pairs(rows))
+    if (scope := policy.job_acl) is not None:
+        console.heading("Associated Workload")
+        names = ("Namespace", "JobID", "Group", "Task")
+        console.output(pairs([*zip(names, astuple(scope), strict=True)]))
     console.heading("Rules")
     console.output(f"\n{printable(policy.rules)}")
 
@@ -285,14 +292,19 @@ async def _delete_token(session: Session) -> None:
 # `acl policy`: apply, list, info, delete.
 
 
+def _declare_policy_fields(flags: Flags) -> None:
+    flags.value("description", "<text>", "what the policy is for", default="")
+    flags.value("job", "<id>", "give the policy to this job's tasks", default="")
+    flags.value("group", "<name>", "only to this group of the job", default="")
+    flags.value("task", "<name>", "only to this task of the group", default="")
+
+
 @command(
     "acl policy apply",
     "Create or replace a policy from an HCL or JSON file (- for standard input).",
     "nodestate acl policy apply -description 'May read nodes' reader reader.hcl",
     arguments="<name> <path>",
-    flags=lambda flags: flags.value(
-        "description", "<text>", "what the policy is for", default=""
-    ),
+    flags=_declare_policy_fields,
 )
 async def _apply(session: Session) -> None:
     arguments = session.args.arguments
@@ -301,10 +313,18 @@ async def _apply(session: Session) -> None:
     name, path = arguments
     with failing("Failed to read file"):
         rules = session.read_text(path)
+    args, job_acl = session.args, None
+    if args.job or args.group or args.task:
+        job_acl = JobACL(
+            namespace=session.setting("namespace", "NAMESPACE") or DEFAULT_NAMESPACE,
+            job_id=args.job,
+            group=args.group,
+            task=args.task,
+        )
     await session.asked(
         "Error writing ACL policy",
         lambda client: client.acl.put_policy(
-            name, rules, description=session.args.description
+            name, rules, description=args.description, job_acl=job_acl
         ),
     )
     session.console.output(f'Successfully wrote "{name}" ACL policy!')

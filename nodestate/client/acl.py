@@ -16,7 +16,14 @@ from nodestate.client.transport import (
     path_of,
     written_out,
 )
-from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken, PolicyLink, RoleLink
+from nodestate.model.acl import (
+    ACLPolicy,
+    ACLRole,
+    ACLToken,
+    JobACL,
+    PolicyLink,
+    RoleLink,
+)
 from nodestate.model.text import nomad_name
 from nodestate.wire.acl import PermissionsShown
 
@@ -88,10 +95,17 @@ class Acl(Part):
         rules: str,
         *,
         description: str = "",
+        job_acl: JobACL | None = None,
         idempotency_key: str = "",
     ) -> None:
-        """Create or replace a policy."""
-        body = {"Name": name, "Description": description, "Rules": rules}
+        """Create or replace a policy; `job_acl` also gives it to the tasks of a job."""
+        body: dict[str, object] = {
+            "Name": name,
+            "Description": description,
+            "Rules": rules,
+        }
+        if job_acl is not None:
+            body["JobACL"] = job_acl
         path = path_of("acl", "policy", name)
         await self._calls.change(path, body, key=idempotency_key)
 

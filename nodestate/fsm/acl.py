@@ -16,6 +16,7 @@ from nodestate.fsm.state import ACL_POLICIES, ACL_ROLES, BOOTSTRAP_KEY, State
 from nodestate.model.acl import (
     BOOTSTRAP_NAME,
     MANAGEMENT,
+    TASK_PREFIX,
     ACLBootstrap,
     ACLPolicy,
     ACLRole,
@@ -63,7 +64,7 @@ from nodestate.model.outcome import (
     Refused,
 )
 from nodestate.model.text import Timestamp
-from nodestate.model.versions import PERMITS_VERSION
+from nodestate.model.versions import PERMITS_VERSION, TASK_TOKENS_VERSION
 from nodestate.secret import Secret
 
 _SECRET_IN_USE: Final = Refused(RefusalCode.CONFLICT, ACL_SECRET_IN_USE)
@@ -367,6 +368,8 @@ OUTDATED: Final = Refused(RefusalCode.OUTDATED_PERMIT, OUTDATED_PERMIT)
 
 def knows_permit(state: State, accessor_id: str) -> bool:
     """Say whether every server can check this caller's permits."""
+    if accessor_id.startswith(TASK_PREFIX):
+        return state.version >= TASK_TOKENS_VERSION
     return state.version >= PERMITS_VERSION or not accessor_id.startswith(AGENT_PREFIX)
 
 
@@ -374,7 +377,7 @@ def permit_of(state: State, accessor_id: str) -> Permit:
     """Return the current ACL indexes that a caller's permissions depend on.
 
     Management tokens and agents do not depend on policies. An agent's permit holds until
-    its node is purged.
+    its node is purged, and a task's until its allocation is terminal.
     """
     if accessor_id.startswith(AGENT_PREFIX):
         return Permit(
@@ -384,6 +387,10 @@ def permit_of(state: State, accessor_id: str) -> Permit:
     token_index = 0 if token is None else token.modify_index
     if token is not None and token.is_management:
         return Permit(token_index, 0)
+    if token is None and accessor_id.startswith(TASK_PREFIX):
+        allocation = state.allocations.get(accessor_id.removeprefix(TASK_PREFIX))
+        if allocation is not None and not allocation.is_terminal:
+            token_index = allocation.create_index
     indexes = state.indexes
     return Permit(token_index, max(indexes[ACL_POLICIES], indexes[ACL_ROLES]))
 

@@ -16,7 +16,6 @@ from nodestate.model.text import format_duration, listed
 
 NO_JOB: Final = "Job must be specified"
 NO_JOB_ID: Final = "Job ID hasn't been provided"
-NO_IDENTITY: Final = "Workload identities are not signed: tasks run without a token"
 NO_AUTO_PROMOTION: Final = (
     "auto_promote must be true for all groups to enable automatic promotion"
 )
@@ -132,10 +131,6 @@ def _feature_warnings(job: Job) -> Iterator[str]:
         one.get("Provider") == "nomad" for each in services for one in dicts_in(each)
     ):
         yield SERVICES_IGNORED
-    if any(
-        task.identity and (task.identity.env or task.identity.file) for _, task in tasks
-    ):
-        yield NO_IDENTITY
     for group, task in tasks:
         if task.resources.memory_max_mb:
             yield (

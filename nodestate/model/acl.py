@@ -8,15 +8,19 @@ MessagePack (log, snapshots) reveals, and JSON and `repr` do not.
 import re
 from collections.abc import Iterable
 from hashlib import blake2b, sha256
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
 from nodestate.model.node import Record
 from nodestate.model.text import NO_TIME, Timestamp
+from nodestate.model.versions import Since
 
 CLIENT: Final = "client"
 MANAGEMENT: Final = "management"
+
+TASK_PREFIX: Final = "task:"
+"""Begins the accessor of a task's token; the id of its allocation follows."""
 
 ANONYMOUS_POLICY: Final = "anonymous"
 """The policy for requests without a token."""
@@ -28,6 +32,15 @@ _UUID: Final = re.compile(
 )
 
 
+class JobACL(Record, frozen=True, kw_only=True):
+    """The tasks that have a policy; an empty job, group or task stands for all."""
+
+    namespace: str = ""
+    job_id: str = ""
+    group: str = ""
+    task: str = ""
+
+
 class ACLPolicy(Record, frozen=True, kw_only=True):
     """Rules under a name. `rules` is the text as it was written, HCL 1 or JSON."""
 
@@ -37,6 +50,9 @@ class ACLPolicy(Record, frozen=True, kw_only=True):
     hash: bytes = b""
     create_index: int = 0
     modify_index: int = 0
+    job_acl: Annotated[JobACL | None, Since(5)] = msgspec.field(
+        name="JobACL", default=None
+    )
 
 
 class RoleLink(Record, frozen=True, kw_only=True):
@@ -114,7 +130,8 @@ ACLS_DISABLED_TOKEN: Final = ACLToken(
 
 
 def policy_hash(policy: ACLPolicy) -> bytes:
-    return _hash((policy.name, policy.description, policy.rules))
+    scope = msgspec.structs.astuple(policy.job_acl) if policy.job_acl else ()
+    return _hash((policy.name, policy.description, policy.rules, *scope))
 
 
 def token_hash(token: ACLToken) -> bytes:

@@ -224,7 +224,7 @@ class Lifecycle(Record, frozen=True, kw_only=True):
 
 
 class Identity(Record, frozen=True, kw_only=True):
-    """Where a task wants its workload identity. None is signed here, so it gets none."""
+    """Where a task wants its token: in `NOMAD_TOKEN`, or in `secrets/nomad_token`."""
 
     env: bool = False
     file: bool = False

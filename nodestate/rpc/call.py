@@ -6,9 +6,11 @@ from http import HTTPStatus
 from typing_extensions import override
 
 from nodestate.acl.permissions import nodes_with_secret
-from nodestate.calls.authorization import make_fresh
+from nodestate.acl.tasks import claims_of
+from nodestate.calls.authorization import authorize, make_fresh
 from nodestate.calls.caller import Backend, Caller
 from nodestate.calls.options import NO_QUERY
+from nodestate.calls.permissions import ANY_TOKEN
 from nodestate.calls.sockets import counted_address
 from nodestate.calls.waiting import is_fresh
 from nodestate.errors import PermissionDeniedError
@@ -96,6 +98,20 @@ class RpcCall(Caller):
         if len(keys) == 1:
             self.note_proven(self.token())
         return keys
+
+    async def authenticate_reader(self) -> None:
+        """Identify who reads services or variables; the endpoint checks the permissions.
+
+        Without ACLs everything may be read, but only with a task's token: this port is
+        open to other machines where the HTTP port may not be.
+        """
+        if self.services.config.acl_enabled:
+            await authorize(self, ANY_TOKEN)
+        elif claims_of(self.services.view.state(), self.token()) is None:
+            # The allocation may have been placed a moment ago.
+            await make_fresh(self)
+            if claims_of(self.services.view.state(), self.token()) is None:
+                raise PermissionDeniedError("a task's token")
 
     def _own_nodes(self) -> list[NodeKey]:
         keys = nodes_with_secret(self.services.view.state(), self.token())

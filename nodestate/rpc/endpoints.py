@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from nodestate.acl.agent_rules import rules_for_agent
 from nodestate.acl.permissions import nodes_with_secret, policy_names
 from nodestate.acl.policies import Policy
+from nodestate.acl.tasks import claims_of, task_tokens
 from nodestate.calls import agents
 from nodestate.calls.authorization import make_fresh
 from nodestate.calls.cutting import (
@@ -392,11 +393,21 @@ async def get_allocs(call: RpcCall) -> Message:
         wanted = {one.id for one in found if one.node_key in asking}
     # The state changes while the reply is sent, so its records are picked now.
     picked = [
-        _as_listed(state, _as_reconnect(one) if is_unconfirmed(state, one) else one)
+        (
+            *_as_listed(
+                state, _as_reconnect(one) if is_unconfirmed(state, one) else one
+            ),
+            state.node_secrets.get(one.node_key, b""),
+        )
         for one in found
         if one.id in wanted
     ]
-    return {**reply, "Allocs": LongList(len(picked), starmap(for_agent, picked))}
+    return {**reply, "Allocs": LongList(len(picked), starmap(_with_tokens, picked))}
+
+
+def _with_tokens(allocation: Allocation, job: Job, node_digest: bytes) -> Message:
+    tokens = task_tokens(node_digest, allocation, job)
+    return for_agent(allocation, job) | {"SignedIdentities": tokens}
 
 
 def _as_reconnect(allocation: Allocation) -> Allocation:
@@ -405,7 +416,10 @@ def _as_reconnect(allocation: Allocation) -> Allocation:
 
 
 async def get_alloc(call: RpcCall) -> Message:
-    """Read an allocation of any node: an agent waits until a predecessor has ended."""
+    """Read an allocation of any node: an agent waits until a predecessor has ended.
+
+    It comes without its tasks' tokens, which are for its own node alone.
+    """
     id_ = call.text("AllocID")
     await call.authenticate()
     if call.connection.is_crowded and call.body.get("MinQueryIndex"):
@@ -490,6 +504,15 @@ async def _identify(call: RpcCall) -> ACLToken | None:
 async def who_am_i(call: RpcCall) -> Message:
     """Return the token, with its roles' policies as its own: the agent caches no role."""
     token = await _identify(call)
+    task = claims_of(call.services.view.state(), call.token())
+    if token is not None and task is not None:
+        claims = {
+            "AllocationID": task.allocation_id,
+            "JobID": task.job_id,
+            "Namespace": task.namespace,
+            "TaskName": task.task,
+        }
+        return {"Identity": {"ACLToken": None, "Claims": claims}}
     if token is None:
         return {
             "Identity": {"ACLToken": None}
@@ -509,9 +532,18 @@ async def who_am_i(call: RpcCall) -> Message:
 async def get_policies(call: RpcCall) -> Message:
     """Return those of the wanted policies that the token has now."""
     wanted = set(fit(call.body, Arguments).names or ())
+    return await _policies(call, wanted.__contains__)
+
+
+async def get_claim_policies(call: RpcCall) -> Message:
+    """Return the policies whose `JobACL` fits the calling task."""
+    return await _policies(call, lambda _: True)
+
+
+async def _policies(call: RpcCall, is_wanted: Callable[[str], bool]) -> Message:
     token = await _identify(call)
     state, found = call.services.view.state(), {}
-    for name in wanted.intersection(policy_names(state, token) if token else ()):
+    for name in filter(is_wanted, policy_names(state, token) if token else ()):
         record = state.acl_policies[name]
         policy = call.services.resolver.parsed(record)
         assert isinstance(policy, Policy), "a token with an unusable policy is refused"
@@ -525,6 +557,7 @@ async def get_policies(call: RpcCall) -> Message:
 
 
 ENDPOINTS: Final[dict[str, Callable[[RpcCall], Awaitable[Message]]]] = {
+    "ACL.GetClaimPolicies": get_claim_policies,
     "ACL.GetPolicies": get_policies,
     "ACL.WhoAmI": who_am_i,
     "Alloc.GetAlloc": get_alloc,

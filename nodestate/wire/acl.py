@@ -15,18 +15,24 @@ class BootstrapSent(Handwritten, frozen=True, kw_only=True):
     bootstrap_secret: str = ""
 
 
-class PolicySent(Handwritten, frozen=True, kw_only=True):
-    """An ACL policy to create or update.
+class JobACLSent(Handwritten, frozen=True, kw_only=True):
+    """The tasks that get a policy: those of a namespace, a job, a group, or one task."""
 
-    `job_acl` ties a policy to a job in Nomad.
-    """
+    namespace: str = ""
+    job_id: str = ""
+    group: str = ""
+    task: str = ""
+
+
+class PolicySent(Handwritten, frozen=True, kw_only=True):
+    """An ACL policy to create or update."""
 
     decisive_key: ClassVar[str] = "Rules"
 
     name: str = ""
     description: str = ""
     rules: str = ""
-    job_acl: dict[str, str] | None = msgspec.field(name="JobACL", default=None)
+    job_acl: JobACLSent | None = msgspec.field(name="JobACL", default=None)
 
 
 class RoleLinkSent(Handwritten, frozen=True, kw_only=True):

@@ -142,7 +142,6 @@ def _task(job: Job, group: TaskGroup, task: Task) -> Task:
         vault=None,
         affinities=None,
         dispatch_payload=None,
-        identity=None,
     )
 
 

@@ -118,7 +118,7 @@ def test_a_policy_is_shown_as_a_real_server_shows_it():
         modify_index=told["ModifyIndex"],
     )
 
-    assert shown(policy_answer(policy)) == {**told, "Hash": ""}
+    assert shown(policy_answer(policy)) == {**told, "Hash": "", "JobACL": None}
     assert shown(policy_stub(policy)).keys() == told.keys() - {"Rules", "RulesJSON"}
 
 

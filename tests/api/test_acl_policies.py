@@ -81,7 +81,8 @@ async def test_every_write_says_who_made_it(acls):
         ("p", {"Name": "p", "Rules": "{"}, "policy 0 invalid: 1 error occurred:\n\t* "),
         ("a%20b", {"Name": "a b"}, "policy 0 invalid: 1 error occurred:\n\t* invalid name 'a b'\n\n"),
         ("p", {"Name": "p", "Description": "d" * 257}, "policy 0 invalid: 1 error occurred:\n\t* description longer than 256\n\n"),
-        ("p", {"Name": "p", "JobACL": {"Namespace": "a"}}, "JobACL is not supported"),
+        ("p", {"Name": "p", "JobACL": {"JobID": "a"}}, "policy 0 invalid: 1 error occurred:\n\t* namespace must be set to set job ID"),
+        ("p", {"Name": "p", "JobACL": {"Namespace": "a", "Task": "t"}}, "policy 0 invalid: 1 error occurred:\n\t* group must be set to set task"),
     ],
 )  # fmt: skip
 async def test_what_cannot_be_a_policy_is_refused(acls, name, body, text):
@@ -138,7 +139,7 @@ async def test_a_policy_is_read_with_what_was_understood(acls):
     answer = await acls.get(f"/v1/acl/policy/{told['Name']}")
 
     index = {"CreateIndex": written.index, "ModifyIndex": written.index}
-    assert answer.json == told | index
+    assert answer.json == told | index | {"JobACL": None}
     assert answer.index == written.index
     assert answer.nomad_headers() == READ_HEADERS
 

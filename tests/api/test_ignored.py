@@ -97,7 +97,7 @@ NOMAD = {
     "search.fuzzy": Parts("namespace Text Context", "AllowStale WaitIndex Filter PerPage"),
     "acl.bootstrap": Parts("BootstrapSecret"),
     "acl.policies": Parts(PAGES),
-    "acl.policy_write": Parts("Name Description Rules", refused="JobACL"),
+    "acl.policy_write": Parts("Name Description Rules JobACL"),
     "acl.tokens": Parts(f"{PAGES} global"),
     "acl.token_create": OF_TOKEN,
     "acl.token_update": OF_TOKEN,
@@ -152,7 +152,6 @@ REFUSED_VALUES = {
     "SchedulerConfiguration": {"SchedulerAlgorithm": "spread"},
     "NodePoolConfiguration": {"Default": "gpu"},
     "Quota": "small",
-    "JobACL": {"JobID": "web"},
     "PreemptionConfig": {"BatchSchedulerEnabled": True},
 }
 

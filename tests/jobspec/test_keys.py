@@ -5,7 +5,7 @@ import pytest
 from nodestate.errors import RequestError
 from nodestate.jobspec.defaults import complete_job
 from nodestate.jobspec.keys import WARNINGS_MAX, read_keys
-from nodestate.jobspec.submission import NO_IDENTITY, SERVICES_IGNORED, read_submission
+from nodestate.jobspec.submission import SERVICES_IGNORED, read_submission
 from nodestate.jobspec.task_blocks import artifacts_of, services_of
 from nodestate.model.encoding import encode_json
 from nodestate.texts import decode_json
@@ -55,7 +55,6 @@ def in_task(**fields):
             in_task(Resources={"cores": 2}),
             'Nomad agents cannot run group "g": task "t": cores are not supported, use cpu',
         ),
-        (in_task(Identity={"Env": True}), NO_IDENTITY),
         (
             in_task(Resources={"MemoryMaxMB": 900}),
             'Memory oversubscription is not enabled; Task "g.t" memory_max value will be ignored.',

@@ -1,0 +1,99 @@
+"""The token of a task, which Nomad calls its workload identity.
+
+A token names an allocation and a task, and is signed with the digest of the SecretID of the
+allocation's node. So nothing is stored for it, every server can verify it, and only the agent
+that is sent the token anyway could forge it.
+"""
+
+import hmac
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from typing import Final, NamedTuple
+
+from nodestate.fsm.state import State
+from nodestate.model.acl import JobACL
+from nodestate.model.allocation import Allocation
+from nodestate.model.job import Job
+
+_FORMAT: Final = "task1"
+"""The first of a token's four parts; then the allocation's id, the task and the signature."""
+
+
+class Claims(NamedTuple):
+    """The task that a token stands for. `job_id` is the parent's for a child job."""
+
+    namespace: str
+    job_id: str
+    group: str
+    task: str
+    allocation_id: str
+
+    def fits(self, scope: JobACL) -> bool:
+        """Say whether a policy with this `JobACL` applies to the task."""
+        return (
+            scope.namespace == self.namespace
+            and scope.job_id in {"", self.job_id}
+            and scope.group in {"", self.group}
+            and scope.task in {"", self.task}
+        )
+
+    def variable_paths(self) -> tuple[str, ...]:
+        """Return the paths in its namespace that the task may read without a policy."""
+        parts = ("nomad/jobs", self.job_id, self.group, self.task)
+        return tuple("/".join(parts[:count]) for count in range(1, len(parts) + 1))
+
+
+def is_task_token(secret: str) -> bool:
+    """Say whether the text has the form of a task's token, valid or not."""
+    return secret.startswith(f"{_FORMAT}.")
+
+
+def task_tokens(node_digest: bytes, allocation: Allocation, job: Job) -> dict[str, str]:
+    """Return the token of each task of an allocation, for its own agent only."""
+    group = job.group(allocation.task_group)
+    tasks = group.tasks if group else ()
+    return {one.name: _token(node_digest, allocation.id, one.name) for one in tasks}
+
+
+def claims_of(state: State, secret: str) -> Claims | None:
+    """Verify a token; `None` if it is none, or its allocation is terminal or gone."""
+    named = _signed_task(state, secret)
+    if named is None:
+        return None
+    allocation, task = named
+    job = state.job_of(allocation)
+    group = job.group(allocation.task_group) if job else None
+    if job is None or group is None or allocation.is_terminal:
+        return None
+    if all(one.name != task for one in group.tasks):
+        return None
+    return Claims(
+        job.namespace, job.parent_id or job.id, group.name, task, allocation.id
+    )
+
+
+def _signed_task(state: State, secret: str) -> tuple[Allocation, str] | None:
+    """Return the allocation and task that a token is signed for.
+
+    Only this function and `is_task_token` know the format: tokens of another signer, such
+    as Nomad's JWTs, would be recognised here.
+    """
+    try:
+        _, allocation_id, encoded_task, _ = secret.split(".")
+        task = urlsafe_b64decode(encoded_task + "==").decode()
+    except ValueError:
+        return None
+    allocation = state.allocations.get(allocation_id)
+    node_digest = state.node_secrets.get(allocation.node_key) if allocation else None
+    if allocation is None or not node_digest or not secret.isascii():
+        return None
+    is_signed = hmac.compare_digest(secret, _token(node_digest, allocation_id, task))
+    return (allocation, task) if is_signed else None
+
+
+def _token(node_digest: bytes, allocation_id: str, task: str) -> str:
+    signed = f"{_FORMAT}.{allocation_id}.{_base64(task.encode())}"
+    return f"{signed}.{_base64(hmac.digest(node_digest, signed.encode(), 'sha256'))}"
+
+
+def _base64(content: bytes) -> str:
+    return urlsafe_b64encode(content).rstrip(b"=").decode()

@@ -1,0 +1,144 @@
+"""The token of a task: who gets it, what it opens, and when it ends."""
+
+import asyncio
+
+import pytest
+
+from nodestate.acl.permissions import Permissions
+from nodestate.acl.policies import VARIABLE_READ, VARIABLE_WRITE, parse_policy
+from nodestate.acl.tasks import Claims, claims_of, task_tokens
+from tests.api.conftest import OTHER_ID
+from tests.api.guarding import DENIED, KINDS, NOT_FOUND, OTHER_SECRET, guard
+
+MANAGER = KINDS["management"]
+READS_NODES = 'node { policy = "read" }'
+
+
+async def token_of(agent, allocation_id):
+    (sent,) = (await agent.call("Alloc.GetAllocs", AllocIDs=[allocation_id]))["Allocs"]
+    (token,) = sent["SignedIdentities"].values()
+    return token
+
+
+@pytest.fixture
+async def task(serve):
+    """Return a server with ACLs, the agent that runs job `web`, and its task's token."""
+    served = await serve(acl_enabled=True)
+    guarded = await guard(served.api)
+    agent = await served.connect(*guarded.busy_node())
+    return guarded, agent, await token_of(agent, guarded.allocation_of("web"))
+
+
+async def grant(guarded, rules=READS_NODES, **scope):
+    body = {"Name": "tasks", "Rules": rules, "JobACL": {"Namespace": "default"} | scope}
+    assert (await guarded.put("/v1/acl/policy/tasks", MANAGER, body)).status == 200
+
+
+async def test_only_its_own_agent_is_sent_a_token(served):
+    agent = await served.join()
+    id_ = await served.place()
+    other = await served.join(OTHER_ID, OTHER_SECRET)
+
+    token = await token_of(agent, id_)
+
+    who = await agent.call("ACL.WhoAmI", AuthToken=token)
+    assert who["Identity"]["Claims"] == {
+        "AllocationID": id_, "JobID": "web", "Namespace": "default", "TaskName": "app",
+    }  # fmt: skip
+    assert token not in repr(await other.call("Alloc.GetAlloc", AllocID=id_))
+    assert token not in (await served.api.get(f"/v1/allocation/{id_}")).text
+
+
+async def test_a_changed_or_foreign_token_is_void(task):
+    guarded, _, token = task
+    state = guarded.api.replica.state()
+    allocation = state.allocations[guarded.allocation_of("web")]
+    (other_id,) = set(state.allocations) - {allocation.id}
+    forged = [
+        token[:-1],
+        token + "é",
+        token + ".x",
+        token.replace(allocation.id, other_id),
+        "task1.",
+        f"task1.{allocation.id}._w.x",
+        *task_tokens(b"", allocation, state.job_of(allocation)).values(),
+    ]
+
+    assert claims_of(state, token) is not None
+    assert [claims_of(state, one) for one in forged] == [None] * len(forged)
+
+
+@pytest.mark.parametrize(
+    ("scope", "fits"),
+    [
+        ({}, True),
+        ({"JobID": "web"}, True),
+        ({"JobID": "web", "Group": "grp", "Task": "app"}, True),
+        ({"JobID": "web", "Group": "grp", "Task": "other"}, False),
+        ({"JobID": "web", "Group": "other"}, False),
+        ({"JobID": "we"}, False),
+        ({"JobID": "web", "Namespace": "team"}, False),
+    ],
+)
+async def test_a_task_has_the_policies_that_fit_it(task, scope, fits):
+    guarded, agent, token = task
+    assert (await guarded.get("/v1/nodes", token)).status == DENIED[0]
+
+    await grant(guarded, **scope)
+
+    assert (await guarded.get("/v1/nodes", token)).status == (200 if fits else 403)
+    found = await agent.call("ACL.GetClaimPolicies", AuthToken=token)
+    assert list(found["Policies"]) == (["tasks"] if fits else [])
+    shown = (await guarded.get("/v1/acl/policy/tasks", MANAGER)).json["JobACL"]
+    assert scope.items() <= shown.items()
+
+
+async def test_a_token_ends_with_its_allocation_even_in_a_blocking_query(task):
+    guarded, agent, token = task
+    await grant(guarded, JobID="web")
+    index = (await guarded.get("/v1/nodes", token)).index
+    waiting = asyncio.create_task(guarded.get(f"/v1/nodes?index={index}", token))
+    await guarded.api.until_waiting()
+
+    report = {"ID": guarded.allocation_of("web"), "ClientStatus": "failed"}
+    await agent.call("Node.UpdateAlloc", Alloc=[report])
+
+    answer = await waiting
+    assert (answer.status, answer.text) == NOT_FOUND
+    who = await agent.call("ACL.WhoAmI", AuthToken=token)
+    assert who == {"Identity": {"ACLToken": None}}
+
+
+async def test_a_task_writes_under_the_name_of_its_allocation(task):
+    guarded, _, token = task
+    await grant(guarded, 'namespace "default" { policy = "write" }', JobID="web")
+
+    assert (await guarded.put("/v1/job/web/evaluate", token)).status == 200
+
+    command = guarded.api.proposer.commands[-1]
+    assert command.asked_by == f"task:{guarded.allocation_of('web')}"
+    assert command.permit.token_index
+
+
+@pytest.mark.parametrize(
+    ("job_id", "rule", "path", "is_readable"),
+    [
+        ("web", "", "nomad/jobs", True),
+        ("web", "", "nomad/jobs/web/g/t", True),
+        ("web", "", "nomad/jobs/web/g/t/more", False),
+        ("web", "", "nomad/jobs/web/other", False),
+        ("*", "", "nomad/jobs/web", False),
+        ("web", "nomad/jobs/web", "nomad/jobs/web", False),
+        ("web", "nomad/*", "nomad/jobs/web", True),
+    ],
+)
+def test_a_task_reads_its_own_variables(job_id, rule, path, is_readable):
+    denial = f'path "{rule or "x"}" {{ capabilities = ["deny"] }}'
+    policy = parse_policy(f'namespace "default" {{ variables {{ {denial} }} }}')
+
+    may = Permissions([policy], task=Claims("default", job_id, "g", "t", "id"))
+
+    assert may.allows_variable("default", path, VARIABLE_READ) is is_readable
+    assert not may.allows_variable("default", path, VARIABLE_WRITE)
+    assert not may.allows_variable("team", path, VARIABLE_READ)
+    assert may.allows_services("team")
