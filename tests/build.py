@@ -160,3 +160,15 @@ def job_body(id_="web", **fields):
 def group_body(**fields):
     task = {"Name": "app", "Driver": "raw_exec", "Config": {"command": "/bin/sleep"}}
     return {"Name": "grp", "Tasks": [task], **fields}
+
+
+def instance_body(allocation_id, name="http", **fields):
+    """A service instance as an agent sends it."""
+    return {
+        "ID": f"_nomad-task-{allocation_id}-group-grp-{name}-http",
+        "AllocID": allocation_id,
+        "ServiceName": name,
+        "Address": "10.0.0.1",
+        "Port": 8080,
+        **fields,
+    }

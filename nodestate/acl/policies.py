@@ -124,6 +124,7 @@ _NAMESPACE_WRITE: Final = (
 _SCALING: Final = _words(
     "list-scaling-policies read-scaling-policy read-job-scaling scale-job read-job"
 )
+DELETE_SERVICE: Final = Capability("delete-service-registration")
 DEPLOYMENT_CHANGES: Final = _words(
     "fail-deployment pause-deployment promote-deployment unblock-deployment"
     " cancel-deployment set-alloc-health-deployment"
@@ -131,9 +132,10 @@ DEPLOYMENT_CHANGES: Final = _words(
 PARTS_OF_SUBMIT_JOB: Final = (
     *(REGISTER_JOB, PLAN_JOB, EVALUATE_JOB, DEREGISTER_JOB, PURGE_JOB),
     *DEPLOYMENT_CHANGES,
+    DELETE_SERVICE,
     *_words(
         "revert-job stable-job tag-job-version force-periodic-job"
-        " delete-service-registration gc-allocation pause-allocation"
+        " gc-allocation pause-allocation"
     ),
 )
 """The finer capabilities of later Nomad versions, all implied by `submit-job`."""

@@ -13,7 +13,7 @@ from nodestate.api.shapes import (
     encode,
 )
 from nodestate.api.view import Topic, View
-from nodestate.api.views import VIEWS, may_read_jobs
+from nodestate.api.views import VIEWS
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.calls.permissions import Need
 from nodestate.errors import RequestError
@@ -207,7 +207,6 @@ def _is_management(permissions: Permissions, _: str) -> bool:
 
 _RIGHTS_WITHOUT_EVENTS: Final[dict[str, Callable[[Permissions, str], bool]]] = {
     "Operator": lambda permissions, _: permissions.allows_operator_read,
-    "Service": may_read_jobs,
 }
 """Topics that clients ask for, and that have no table here. Any unknown one, and `*`, needs a
 management token."""

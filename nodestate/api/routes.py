@@ -22,6 +22,7 @@ from nodestate.api import (
     operator,
     scaling,
     search,
+    services,
     status,
     unsupported,
 )
@@ -53,6 +54,7 @@ ROUTES: Final[tuple[Route, ...]] = (
     *jobs.ROUTES,
     *deployments.ROUTES,
     *scaling.ROUTES,
+    *services.ROUTES,
     *namespaces.ROUTES,
     *events.ROUTES,
     *search.ROUTES,

@@ -1,4 +1,4 @@
-"""Unsupported lists, such as volumes and services: empty, so Nomad's tools work."""
+"""Unsupported lists, such as volumes: empty, so Nomad's tools work."""
 
 from typing import Final
 
@@ -7,7 +7,6 @@ from nodestate.api.call import HttpCall
 from nodestate.api.replies import Reply
 from nodestate.api.route import READS, Route, read_of
 from nodestate.calls.permissions import (
-    ALLOCATION_READ,
     ANY_TOKEN,
     NAMESPACE_READ_JOB,
 )
@@ -29,38 +28,19 @@ async def list_nothing(call: HttpCall) -> Reply:
 
 
 _LISTS: Final = (
-    ("/v1/job/*id/services", "job.services", NAMESPACE_READ_JOB, "services of a job"),
-    (
-        "/v1/allocation/:id/services",
-        "allocation.services",
-        ALLOCATION_READ,
-        "services of an allocation",
-    ),
     ("/v1/volumes", "volumes.list", NAMESPACE_READ_JOB, "volumes"),
     ("/v1/plugins", "plugins.list", ANY_TOKEN, "plugins"),
-    ("/v1/services", "services.list", ANY_TOKEN, "services"),
     ("/v1/vars", "variables.list", ANY_TOKEN, "variables"),
 )
 
-ROUTES: Final = (
-    *(
-        Route(
-            READS,
-            path,
-            name,
-            list_nothing,
-            need,
-            read_of(f"List {what} (always empty)", list[None]),
-        )
-        for path, name, need, what in _LISTS
-    ),
+ROUTES: Final = tuple(
     Route(
         READS,
-        "/v1/service/:id",
-        "service.read",
+        path,
+        name,
         list_nothing,
-        NAMESPACE_READ_JOB,
-        read_of("List a service's instances (always empty)", list[None]),
-        missing_id="missing service name",
-    ),
+        need,
+        read_of(f"List {what} (always empty)", list[None]),
+    )
+    for path, name, need, what in _LISTS
 )

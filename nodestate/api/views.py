@@ -43,6 +43,7 @@ from nodestate.model.job import Job, JobKey, JobSummary, Scaling
 from nodestate.model.namespace import Namespace
 from nodestate.model.node import BUILT_IN_POOLS, Node, NodeKey, NodePool
 from nodestate.model.node_id import hyphenated, typed_digits
+from nodestate.model.service import ServiceInstance
 from nodestate.model.versions import NAMESPACES_VERSION
 from nodestate.wire.deployments import ScalingPolicyStub
 
@@ -244,6 +245,21 @@ DEPLOYMENTS: Final = View[Deployment](
     search=Search("deployment", _id_prefix, is_later=False),
 )
 
+SERVICES: Final = View[ServiceInstance](
+    State.services,
+    _ID,
+    may_read=may_read_jobs,
+    topic=Topic(
+        "Service",
+        {
+            events.ServiceRegistered: "ServiceRegistration",
+            events.ServiceDeregistered: "ServiceDeregistration",
+        },
+        attrgetter("instance"),
+        filter_keys=attrgetter("job_id", "service_name"),
+    ),
+)
+
 
 def _scaling_stub(id_: str, policies: dict[str, Scaling]) -> ScalingPolicyStub:
     fields = ScalingPolicyStub.__struct_fields__
@@ -360,6 +376,7 @@ VIEWS: Final[dict[str, View[Any]]] = {
         NAMESPACES,
         NODE_POOLS,
         SCALING_POLICIES,
+        SERVICES,
         ACL_POLICIES,
         ACL_TOKENS,
         ACL_ROLES,

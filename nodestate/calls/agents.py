@@ -373,7 +373,7 @@ async def heartbeat(caller: Caller, sent: HeartbeatSent) -> NodeWritten:
     )
     answer = await _ask_until_answered(caller, question)
     if isinstance(answer.outcome, Refused):
-        raise await _hiding_nodes(caller, refused(answer.outcome))
+        raise await hiding_nodes(caller, refused(answer.outcome))
     accepted = answer.outcome
     if accepted.index:
         # Read-your-writes: wait until this server has applied the leader's entry.
@@ -429,7 +429,7 @@ async def emit_events(caller: Caller, sent: EventsSent) -> EventsEmitted:
         await refuse_wrong_secret(caller, key, command.secret_sha256)
         accepted = await caller.propose(command)
     except ProblemError as error:
-        raise await _hiding_nodes(caller, error) from None
+        raise await hiding_nodes(caller, error) from None
     return EventsEmitted(index=accepted.index)
 
 
@@ -450,7 +450,7 @@ def _events(caller: Caller, sent: Sequence[NodeEvent] | None) -> tuple[NodeEvent
 # Authentication by the node's secret
 
 
-async def _hiding_nodes(caller: Caller, error: ProblemError) -> ProblemError:
+async def hiding_nodes(caller: Caller, error: ProblemError) -> ProblemError:
     """Turn "node not found" into "wrong secret" for a caller who may not read nodes.
 
     So the agent of a purged node is told to register again only if it has a token.
@@ -511,7 +511,7 @@ async def report(caller: Caller, sent: ReportSent) -> AllocationsReported:
         for refusal in accepted.refused_reports:
             raise refused(refusal.refused)
     except ProblemError as error:
-        raise await _hiding_nodes(caller, error) from None
+        raise await hiding_nodes(caller, error) from None
     if cut:
         await note_cut(caller, reported.secret_sha256, REPORT_CUT, cut)
     return AllocationsReported(index=accepted.index)

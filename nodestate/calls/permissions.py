@@ -14,6 +14,7 @@ import msgspec
 from nodestate.acl.permissions import Permissions
 from nodestate.acl.policies import (
     ALLOC_LIFECYCLE,
+    DELETE_SERVICE,
     DEPLOYMENT_CHANGES,
     DEREGISTER_JOB,
     EVALUATE_JOB,
@@ -201,6 +202,7 @@ DEPLOYMENT_CHANGE: Final = Need(
     ),
 )
 DEPLOYMENT_READ: Final = in_some_namespace(READ_JOB)
+SERVICE_DELETE: Final = _in_namespace(DELETE_SERVICE)
 JOB_REVERT: Final = _in_namespace(REVERT_JOB)
 JOB_STABLE: Final = _in_namespace(STABLE_JOB)
 JOB_SCALE: Final = _either_in_namespace(SCALE_JOB, SUBMIT_JOB)

@@ -9,6 +9,7 @@ from nodestate.client.acl import Acl
 from nodestate.client.events import Events
 from nodestate.client.nodes import Agents, Nodes
 from nodestate.client.operator import Namespaces, NodePools, Operator, Search, Status
+from nodestate.client.services import Services
 from nodestate.client.transport import (
     CONNECTIONS_MAX,
     DEFAULT_ADDRESS,
@@ -89,6 +90,7 @@ class Client:
         self.operator = Operator(calls)
         self.scaling_policies = ScalingPolicies(calls)
         self.search = Search(calls)
+        self.services = Services(calls)
         self.status = Status(calls)
 
     async def __aenter__(self) -> Self:

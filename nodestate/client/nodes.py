@@ -22,6 +22,7 @@ from nodestate.wire.nodes import (
     NodeStub,
     NodeWritten,
 )
+from nodestate.wire.services import ServicesUpdated
 from nodestate.wire.work import Allocation, AllocationsReported
 
 Stubs = list[NodeStub]
@@ -203,6 +204,22 @@ class Agents(Part):
         path = path_of("node", node_id, "allocations")
         return await self._write_repeatable(
             path, body, AllocationsReported, idempotency_key
+        )
+
+    async def update_services(
+        self,
+        node_id: str,
+        secret_id: str,
+        instances: Sequence[object] = (),
+        *,
+        deregister: Sequence[str] = (),
+        idempotency_key: str = "",
+    ) -> ServicesUpdated:
+        """Register service instances of a node's allocations, and remove others by id."""
+        body = {"SecretID": secret_id, "Services": instances, "Deregister": deregister}
+        path = path_of("node", node_id, "services")
+        return await self._write_repeatable(
+            path, body, ServicesUpdated, idempotency_key
         )
 
     async def _write_repeatable(

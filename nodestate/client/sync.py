@@ -23,6 +23,7 @@ from nodestate.client.client import Client
 from nodestate.client.events import Events
 from nodestate.client.nodes import Agents, Nodes
 from nodestate.client.operator import Namespaces, NodePools, Operator, Search, Status
+from nodestate.client.services import Services
 from nodestate.client.transport import (
     CONNECTIONS_MAX,
     DEFAULT_ADDRESS,
@@ -368,6 +369,7 @@ class SyncAgents(_SyncPart):
     heartbeat = _blocking(Agents.heartbeat)
     emit_events = _blocking(Agents.emit_events)
     report = _blocking(Agents.report)
+    update_services = _blocking(Agents.update_services)
     allocations = SyncRead(Agents.allocations)
 
 
@@ -508,6 +510,16 @@ class SyncSearch(_SyncPart):
     fuzzy = _blocking(Search.fuzzy)
 
 
+class SyncServices(_SyncPart):
+    """The services that allocations offer."""
+
+    list = SyncRead(Services.list)
+    read = SyncRead(Services.read)
+    of_job = SyncRead(Services.of_job)
+    of_allocation = SyncRead(Services.of_allocation)
+    delete = _blocking(Services.delete)
+
+
 class SyncNamespaces(_SyncPart):
     """The namespaces that jobs are divided into."""
 
@@ -576,6 +588,7 @@ class SyncClient:
         self.operator = SyncOperator(client.operator, loop)
         self.scaling_policies = SyncScalingPolicies(client.scaling_policies, loop)
         self.search = SyncSearch(client.search, loop)
+        self.services = SyncServices(client.services, loop)
         self.status = SyncStatus(client.status, loop)
 
     def __enter__(self) -> Self:

@@ -6,7 +6,7 @@ the state. The node is `disconnected` as long as it has such allocations, and th
 What is replaced and what stops is up to the scheduler (`planning.disconnects`).
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -196,6 +196,27 @@ def after_report(
         return updated
     is_back = updated.client_status != UNKNOWN and state.version >= RECONNECTS_VERSION
     return replace(updated, alloc_modify_index=index) if is_back else updated
+
+
+def decide_register_again(
+    state: State, allocations: Iterable[Allocation], index: int
+) -> list[Event]:
+    """Make agents register the services of live allocations that the registry may lack.
+
+    An agent registers only when it starts an allocation or fetches it again.
+    """
+    return [
+        AllocationUpdated(replace(one, modify_index=index, alloc_modify_index=index))
+        for one in allocations
+        if not one.is_terminal and _has_services(state.job_of(one), one.task_group)
+    ]
+
+
+def _has_services(job: Job | None, group_name: str) -> bool:
+    group = None if job is None else job.group(group_name)
+    if group is None:
+        return False
+    return bool(group.services) or any(task.services for task in group.tasks)
 
 
 def decide_no_longer_unknown(

@@ -124,6 +124,29 @@ class ByCreation(Index[list[tuple[int, str]]]):
             insort(value, (after.create_index, key))
 
 
+class SortedBy(Index[list[tuple[Any, ...]]]):
+    """A row for each record, in ascending order: some of its fields, and then its key."""
+
+    def __init__(
+        self, table: Table[Any, R], fields_of: Callable[[R], tuple[Any, ...]]
+    ) -> None:
+        super().__init__(table)
+        self._fields_of: Callable[[Any], tuple[Any, ...]] = fields_of
+
+    @override
+    def empty(self) -> list[tuple[Any, ...]]:
+        return []
+
+    @override
+    def update(
+        self, value: list[tuple[Any, ...]], key: Any, before: Any, after: Any
+    ) -> None:
+        if before is not None:
+            del value[bisect_left(value, (*self._fields_of(before), key))]
+        if after is not None:
+            insort(value, (*self._fields_of(after), key))
+
+
 class Subset(Index[dict[K, None]]):
     """The keys of the records for which a condition holds, in no fixed order."""
 

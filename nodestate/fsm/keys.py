@@ -5,7 +5,7 @@ A key names a table, one record of it, or what belongs to something: a job's all
 
 from typing import Final
 
-from nodestate.fsm.state import JOBS
+from nodestate.fsm.state import JOBS, State
 from nodestate.model.event import (
     AllocationChanged,
     DeploymentChanged,
@@ -13,6 +13,7 @@ from nodestate.model.event import (
     Event,
     NodeChanged,
     ScalingEventAdded,
+    ServiceChanged,
     StateRestored,
 )
 from nodestate.model.job import JobKey, job_text
@@ -25,6 +26,10 @@ _JOB_ALLOCATIONS: Final = "job_allocations"
 _JOB_EVALUATIONS: Final = "job_evaluations"
 _JOB_DEPLOYMENTS: Final = "job_deployments"
 _EVALUATION_ALLOCATIONS: Final = "evaluation_allocations"
+_SERVICE: Final = "service"
+_NAMESPACE_SERVICES: Final = "namespace_services"
+_JOB_SERVICES: Final = "job_services"
+_ALLOCATION_SERVICES: Final = "allocation_services"
 
 
 def job_key(key: JobKey) -> WatchKey:
@@ -57,6 +62,28 @@ def evaluation_allocations_key(id_: str) -> WatchKey:
     return (_EVALUATION_ALLOCATIONS, id_)
 
 
+def service_key(namespace: str, name: str) -> WatchKey:
+    """Return the key of the instances of one service."""
+    return (_SERVICE, f"{namespace}.{name}")  # a namespace has no dot
+
+
+def namespace_services_key(namespace: str) -> WatchKey:
+    """Return the key of the service instances of a namespace, or for `*` of all."""
+    if namespace == "*":
+        return (State.services.name,)
+    return (_NAMESPACE_SERVICES, namespace)
+
+
+def job_services_key(key: JobKey) -> WatchKey:
+    """Return the key of the service instances of a job."""
+    return (_JOB_SERVICES, job_text(key))
+
+
+def allocation_services_key(id_: str) -> WatchKey:
+    """Return the key of the service instances of an allocation."""
+    return (_ALLOCATION_SERVICES, id_)
+
+
 def keys_of(event: Event) -> tuple[WatchKey, ...]:
     """Return the keys that an event touches; a restore, which changes all, has none."""
     if isinstance(event, NodeChanged):
@@ -84,4 +111,12 @@ def _owner_keys(event: Event) -> tuple[WatchKey, ...]:
         return (job_deployments_key(event.deployment.job_key),)
     if isinstance(event, ScalingEventAdded):
         return (job_key(event.key),)
+    if isinstance(event, ServiceChanged):
+        instance = event.instance
+        return (
+            service_key(instance.namespace, instance.service_name),
+            namespace_services_key(instance.namespace),
+            job_services_key(instance.job_key),
+            allocation_services_key(instance.alloc_id),
+        )
     return ()

@@ -16,6 +16,7 @@ from nodestate.fsm import (
     plans,
     requests,
     restores,
+    services,
     settings,
 )
 from nodestate.fsm.evaluations import Cause
@@ -133,7 +134,11 @@ def _apply_decided(state: State, index: int, command: Command) -> Applied:
         return Applied(decided, (), ())
     if not decided:
         return Applied(Accepted(node_count=len(state.nodes)), (), ())
-    if len(decided) == 1 and isinstance(event := decided[0], NodeChanged):
+    if (
+        len(decided) == 1
+        and isinstance(event := decided[0], NodeChanged)
+        and not (state.services and services.is_node_lost(event))
+    ):
         # Most entries. Nothing follows from it for jobs, so there is nothing to gather.
         state.indexes[event.table] = index
         EVOLVE[type(event)](state, event)
@@ -301,10 +306,12 @@ class _Changes:
         self.keys: dict[WatchKey, None] = {}
 
     def write(self, decided: Iterable[Event]) -> None:
-        """Write events, and what follows from them for jobs."""
+        """Write events, and what follows from them for jobs and services."""
         state, index = self.state, self.index
         events = list(decided)
         events += decide_job_summaries(state, events, index)
+        if state.services:
+            events += services.decide_ended_services(state, events)
         self.events += events
         for event in events:
             assert not isinstance(event, StateRestored)

@@ -9,7 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.fsm.disconnects import decide_silence
+from nodestate.fsm.disconnects import decide_register_again, decide_silence
 from nodestate.fsm.evaluations import Cause, decide_node_evaluations
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.settings import refuse_unknown
@@ -73,7 +73,11 @@ from nodestate.model.outcome import (
     Refused,
 )
 from nodestate.model.text import NANOSECONDS, Timestamp
-from nodestate.model.versions import DEPLOYMENTS_VERSION, NODE_POOLS_VERSION
+from nodestate.model.versions import (
+    DEPLOYMENTS_VERSION,
+    NODE_POOLS_VERSION,
+    SERVICES_VERSION,
+)
 
 # Every node is stored in one form, however its agent wrote it.
 #
@@ -328,7 +332,18 @@ def decide_register(
         events += decide_node_evaluations(
             state, key, node, cause, node_modify_index=cause.entry_index
         )
+    if known is not None and known.status is NodeStatus.DOWN:
+        events += _decide_return(state, key, node.status, cause)
     return events
+
+
+def _decide_return(
+    state: State, key: NodeKey, status: NodeStatus, cause: Cause
+) -> list[Event]:
+    """Get the services of a down node back, if it returns before its work is marked lost."""
+    if status is NodeStatus.DOWN or state.version < SERVICES_VERSION:
+        return []
+    return decide_register_again(state, state.allocations_on(key), cause.entry_index)
 
 
 def refuse_registration(state: State, registration: Registration) -> Refused | None:
@@ -455,6 +470,8 @@ def _decide_status(
         decided += decide_node_evaluations(
             state, key, updated, cause, node_modify_index=cause.entry_index
         )
+    if node.status is NodeStatus.DOWN:
+        decided += _decide_return(state, key, status, cause)
     return decided
 
 

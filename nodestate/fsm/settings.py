@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from nodestate.fsm.disconnects import decide_register_again
 from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.state import State
@@ -25,6 +26,7 @@ from nodestate.model.versions import (
     LATEST_VERSION,
     NAMESPACES_VERSION,
     NODE_POOLS_VERSION,
+    SERVICES_VERSION,
 )
 
 _NOT_YET: Final = Refused(RefusalCode.CONFLICT, NOT_YET)
@@ -55,6 +57,9 @@ def decide_raise_version(
         events += [
             NamespaceUpserted(one) for _, one in sorted(all_namespaces(state).items())
         ]
+    if before < SERVICES_VERSION <= command.version:
+        allocations = map(state.allocations.__getitem__, state.allocation_ids)
+        events += decide_register_again(state, allocations, index)
     return events
 
 

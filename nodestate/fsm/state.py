@@ -7,7 +7,15 @@ from typing import Final, NamedTuple, Protocol
 
 from nodestate.errors import SnapshotError
 from nodestate.fsm.counters import NO_USAGE, UnfinishedByJob, Usage, UsageByNode
-from nodestate.fsm.indexes import ByAge, ByCreation, Grouped, Sorted, Subset, Unique
+from nodestate.fsm.indexes import (
+    ByAge,
+    ByCreation,
+    Grouped,
+    Sorted,
+    SortedBy,
+    Subset,
+    Unique,
+)
 from nodestate.fsm.request_tables import IdempotencyKeyTable, OutcomeTable, SessionTable
 from nodestate.fsm.tables import Table, Tables
 from nodestate.model.acl import (
@@ -33,6 +41,7 @@ from nodestate.model.job import (
 from nodestate.model.namespace import Namespace
 from nodestate.model.node import BUILT_IN_POOLS, Node, NodeKey, NodePool
 from nodestate.model.secrets import SecretBytes
+from nodestate.model.service import ServiceInstance
 from nodestate.model.settings import (
     VERSION,
     AutopilotSettings,
@@ -180,6 +189,14 @@ class State(Tables):
     namespace_names = Sorted(namespaces)
 
     job_sources = Table[JobVersionKey, JobSource](since=5, has_index=False)
+
+    services = Table[str, ServiceInstance](lambda one: one.id, since=5)
+    services_by_name = SortedBy(services, attrgetter("namespace", "service_name"))
+    services_by_tags = SortedBy(
+        services, attrgetter("namespace", "service_name", "tags")
+    )
+    services_by_job = Grouped(services, lambda one: one.job_key)
+    services_by_allocation = Grouped(services, lambda one: one.alloc_id)
 
     def __init__(self) -> None:
         super().__init__()

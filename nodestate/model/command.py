@@ -23,6 +23,7 @@ from nodestate.model.node import (
     NodeStatus,
 )
 from nodestate.model.secrets import SecretBytes
+from nodestate.model.service import ServiceInstance
 from nodestate.model.settings import ChosenSetting
 from nodestate.model.versions import (
     DEPLOYMENTS_VERSION,
@@ -30,6 +31,7 @@ from nodestate.model.versions import (
     LATEST_VERSION,
     NAMESPACES_VERSION,
     NODE_POOLS_VERSION,
+    SERVICES_VERSION,
     SETTINGS_VERSION,
     Since,
     version_of_fields,
@@ -384,6 +386,27 @@ class ReportAllocations(_Command, frozen=True, kw_only=True, tag="allocation.rep
     seed: bytes
 
 
+class UpdateServices(_Command, frozen=True, kw_only=True, tag="service.update"):
+    """Register and remove service instances of the allocations on an agent's node."""
+
+    since: ClassVar[int] = SERVICES_VERSION
+    is_of_agent: ClassVar[bool] = True
+
+    key: NodeKey
+    secret_sha256: SecretBytes
+    instances: tuple[ServiceInstance, ...] = ()
+    removed_ids: tuple[str, ...] = ()
+
+
+class DeleteService(_Command, frozen=True, kw_only=True, tag="service.delete"):
+    """Remove one service instance, as an operator asks."""
+
+    since: ClassVar[int] = SERVICES_VERSION
+
+    namespace: str
+    id: str
+
+
 class MarkAllocations(_Command, frozen=True, kw_only=True, tag="allocation.mark"):
     """Set the desired transition of allocations, and create evaluations for their jobs.
 
@@ -644,6 +667,8 @@ Command = (
     | PromoteDeployment
     | SetAllocationHealth
     | AdvanceDeployments
+    | UpdateServices
+    | DeleteService
     | UpsertNamespace
     | DeleteNamespace
     | DeleteEvaluations

@@ -25,6 +25,7 @@ from nodestate.model.job import (
 from nodestate.model.namespace import Namespace
 from nodestate.model.node import Node, NodeKey, NodePool, NodeStatus, Record
 from nodestate.model.secrets import SecretBytes
+from nodestate.model.service import ServiceInstance
 from nodestate.model.settings import Setting
 from nodestate.secret import Secret
 
@@ -336,6 +337,22 @@ class NodePoolDeleted(NodePoolChanged, frozen=True, tag="node_pool.deleted"):
     """A node pool was removed; this is what it was."""
 
 
+class ServiceChanged(_Event, frozen=True):
+    """Base of the events about a service instance."""
+
+    table: ClassVar[str] = "services"
+
+    instance: ServiceInstance
+
+
+class ServiceRegistered(ServiceChanged, frozen=True, tag="service.registered"):
+    """An instance was registered, or has changed."""
+
+
+class ServiceDeregistered(ServiceChanged, frozen=True, tag="service.deregistered"):
+    """An instance was removed; this is what it was."""
+
+
 class NamespaceChanged(_Event, frozen=True):
     """Base of the events about a namespace."""
 
@@ -465,6 +482,8 @@ Event = (
     | ScalingPolicyUpserted
     | ScalingPolicyRemoved
     | ScalingEventAdded
+    | ServiceRegistered
+    | ServiceDeregistered
     | NamespaceUpserted
     | NamespaceDeleted
     | JobSourceKept

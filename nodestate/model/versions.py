@@ -42,6 +42,8 @@ TASK_TOKENS_VERSION: Final = 5
 HELD_PORTS_VERSION: Final = 5
 """A stopped allocation holds its ports against all but its successor until it has ended, and
 a port or room that the two share blocks no other part of a plan."""
+SERVICES_VERSION: Final = 5
+"""Adds the service registry."""
 RECONNECTS_VERSION: Final = 5
 """Agents fetch an allocation again after a reconnect, and report on it after a restore."""
 JOB_KINDS_VERSION: Final = 5

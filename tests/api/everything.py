@@ -12,7 +12,7 @@ from tests.api.conftest import NODE_ID, OTHER_ID, SECRET, Answer
 from tests.api.leading import service
 from tests.api.test_restores import snapshot_of
 from tests.api.working import add_node, report, schedule, submit
-from tests.build import job_body, node_body
+from tests.build import instance_body, job_body, node_body
 
 ROUTE = {route.name: route for route in ROUTES}
 
@@ -20,6 +20,7 @@ VALUES = {
     "eval_priority": "80",
     "address": "127.0.0.1:4647",
     "cas": "1",
+    "choose": "1|a",
     "deadline": "1h",
     "filter": "CreateIndex != 0",
     "force": "false",
@@ -143,7 +144,6 @@ def requests(api):
         "/v1/allocation/": allocation,
         "/v1/evaluation/": next(iter(state.evaluations)),
         "/v1/namespace/": "default",
-        "/v1/service/": "http",
         "/v1/client/allocation/": f"{allocation}/stats",
         "/v1/client/fs/": f"ls/{allocation}",
     }
@@ -188,11 +188,18 @@ def particular_requests(state, allocation):
     deployment = state.latest_deployment(("default", "rolled")).id
     (judged,) = state.allocations_in(state.deployments[deployment])
     named = {"DeploymentID": deployment}
+    instance = instance_body(
+        next(id_ for id_, one in state.allocations.items() if not one.is_terminal)
+    )
     autopilot = {"LastContactThreshold": "1s", "MaxTrailingLogs": 250}
     return [
         Asked("nodes.register", body=NODE_SENT),
         Asked("nodes.register", body={"Nodes": [NODE_SENT["Node"], {"ID": "x"}]}),
         Asked("node.report_allocations", NODE_ID, reported),
+        Asked("node.services", NODE_ID, {"SecretID": SECRET, "Services": [instance]}),
+        Asked("services.list"),
+        Asked("service.read", "http"),
+        Asked("service.delete", f"http/{instance['ID']}"),
         Asked("node.evaluate", NODE_ID),
         Asked("node.heartbeat", NODE_ID, {"SecretID": SECRET, "Status": "ready"}),
         Asked("node.events", NODE_ID, {"SecretID": SECRET, "NodeEvents": EVENTS}),

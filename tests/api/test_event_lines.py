@@ -59,10 +59,13 @@ from nodestate.model.event import (
     NodePurged,
     NodeRegistered,
     NodeStatusUpdated,
+    ServiceDeregistered,
+    ServiceRegistered,
     StateRestored,
 )
 from nodestate.model.job import Job
 from nodestate.model.node import Node, NodeKey, NodePool
+from nodestate.model.service import ServiceInstance
 from nodestate.secret import Secret
 
 ENTRY = Recorded(
@@ -244,7 +247,7 @@ def test_a_selection_knows_what_it_depends_on():
     state = State()
     state.indexes |= {"nodes": 5, "jobs": 9}
     nodes, everything = select(("Node:n1",), "default"), select((), "default")
-    nothing = select(("Service",), "default")
+    nothing = select(("CSIVolume",), "default")
 
     assert nodes.tables() == ("nodes",)
     assert set(nodes.kinds()) == set(KINDS_OF_TOPIC["Node"])
@@ -266,6 +269,7 @@ DEPLOYMENT = Deployment(id="d1", namespace="team", job_id="web")
 TOKEN = ACLToken(accessor_id="t1", name="for tests")
 SECRET = "6f8d9c11-0000-4000-8000-000000000001"
 
+INSTANCE = ServiceInstance(id="s1", job_id="web", service_name="http")
 TOLD = [
     (NodeRegistered(KEY, NODE, b"digest"), "Node", "NodeRegistration"),
     (NodePurged(KEY, NODE), "Node", "NodeDeregistration"),
@@ -286,6 +290,8 @@ TOLD = [
     (DeploymentPlanned(DEPLOYMENT), "Deployment", "PlanResult"),
     (DeploymentPromoted(DEPLOYMENT), "Deployment", "DeploymentPromotion"),
     (DeploymentStatusUpdated(DEPLOYMENT), "Deployment", "DeploymentStatusUpdate"),
+    (ServiceRegistered(INSTANCE), "Service", "ServiceRegistration"),
+    (ServiceDeregistered(INSTANCE), "Service", "ServiceDeregistration"),
     (JobRegistered(JOB), "Job", "JobRegistered"),
     (JobStopped(JOB), "Job", "JobDeregistered"),
     (JobPurged(JOB), "Job", "JobDeregistered"),
@@ -320,6 +326,7 @@ def test_keys_and_namespaces_are_what_consumers_choose_by():
     assert found == {
         "Node": ("n1", "", ()),
         "NodePool": ("gpu", "", ()),
+        "Service": ("s1", "default", ("web", "http")),
         "Evaluation": ("e1", "team", ("web",)),
         "Allocation": ("a1", "team", ("web", "d1")),
         "Job": ("web", "team", ()),

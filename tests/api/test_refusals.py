@@ -248,11 +248,7 @@ async def test_without_acls_any_token_is_accepted(api):
 # What there is none of: empty lists, and nothing found.
 
 LISTS = [
-    "/v1/allocation/7c1f3b2a-0000-4000-8000-000000000001/services",
-    "/v1/job/web/services",
     "/v1/plugins",
-    "/v1/service/http",
-    "/v1/services",
     "/v1/vars",
     "/v1/volumes",
 ]

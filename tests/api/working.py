@@ -104,6 +104,11 @@ async def still_waits(api):
     assert api.gauge("nodestate_api_waiters") == 1
 
 
+async def register_services(api, *instances, node_id=NODE_ID, secret=SECRET, **more):
+    body = {"SecretID": secret, "Services": instances, **more}
+    return await api.put(f"/v1/node/{node_id}/services", body)
+
+
 async def run_job(api, id_="web", **fields):
     """Register a node and a job, and place the job."""
     await add_node(api)

@@ -18,7 +18,7 @@ from nodestate.model.versions import LATEST_VERSION
 from nodestate.secret import Secret
 from tests.build import job
 from tests.fsm.entries import N3, START_NS, register, registration
-from tests.fsm.work import register_job
+from tests.fsm.work import W2, instance, register_job, update_services
 
 SOURCE = JobSource(
     format="hcl2",
@@ -70,6 +70,7 @@ def pool_commands(_):
     yield delete_pools("gpu", "gpu")
     yield delete_pools("gpu")
     yield delete_pools("all")
+    yield update_services(instance("a-2", tags=("b", "a")), node_key=W2)
     yield put_namespace("ops", meta={"b": "2", "a": "1"})
     yield put_namespace("dev")
     yield replace(register_job(job("written", namespace="ops")), source=SOURCE)

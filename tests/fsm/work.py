@@ -20,10 +20,12 @@ from nodestate.model.command import (
     RegisterJob,
     ReportAllocations,
     UpdateEvaluations,
+    UpdateServices,
 )
 from nodestate.model.evaluation import Placement, Plan, Stop
 from nodestate.model.job import JobKey, ReschedulePolicy, version_key
 from nodestate.model.outcome import Accepted
+from nodestate.model.service import ServiceInstance, id_prefix
 from tests.build import SECOND_NS, allocated, group, job, key, node_resources
 from tests.fsm.entries import (
     N1,
@@ -84,6 +86,22 @@ def report(*items, node_key=N1, secret=SECRET, at_ns=START_NS):
 def healthy(id_, node_key=N1):
     status = DeploymentStatus(healthy=True)
     return report(reported(id_, deployment_status=status), node_key=node_key)
+
+
+def instance(allocation_id, name="http", **fields):
+    id_ = id_prefix(allocation_id) + name
+    made = ServiceInstance(id=id_, alloc_id=allocation_id, service_name=name, port=80)
+    return replace(made, **fields)
+
+
+def update_services(*instances, node_key=N1, secret=SECRET, removed=()):
+    return UpdateServices(
+        at_ns=START_NS,
+        key=node_key,
+        secret_sha256=secret,
+        instances=instances,
+        removed_ids=tuple(one.id for one in removed),
+    )
 
 
 def mark(*ids, **fields):

@@ -136,6 +136,8 @@ COMMANDS = {
         at_ns=1, id="d", healthy_ids=("a",), seed=b""
     ),
     "deployment.advance": c.AdvanceDeployments(at_ns=1, ids=("d",), seed=b""),
+    "service.update": c.UpdateServices(at_ns=1, key=KEY, secret_sha256=b""),
+    "service.delete": c.DeleteService(at_ns=1, namespace="n", id="i"),
     "namespace.upsert": c.UpsertNamespace(at_ns=1, namespace=Namespace(name="n")),
     "namespace.delete": c.DeleteNamespace(at_ns=1, name="n"),
     "evaluation.delete": c.DeleteEvaluations(at_ns=1, ids=("e",)),

@@ -21,6 +21,7 @@ from nodestate.model.job import (
 )
 from nodestate.model.namespace import Namespace
 from nodestate.model.node import Node, NodeKey, NodePool
+from nodestate.model.service import ServiceInstance
 from nodestate.model.settings import StateVersion
 from nodestate.secret import Secret
 from tests.fsm.pooling import SOURCE
@@ -74,6 +75,8 @@ EVENTS = {
     "scaling.policy_removed": e.ScalingPolicyRemoved(Scaling(id="p")),
     "scaling.event_added": e.ScalingEventAdded(Job().key, "g", ScalingEvent(count=0)),
     "job.source_kept": e.JobSourceKept(version_key(Job()), SOURCE),
+    "service.registered": e.ServiceRegistered(ServiceInstance()),
+    "service.deregistered": e.ServiceDeregistered(ServiceInstance()),
     "namespace.upserted": e.NamespaceUpserted(Namespace(name="n")),
     "namespace.deleted": e.NamespaceDeleted(Namespace(name="n")),
     "setting.updated": e.SettingUpdated(StateVersion(number=1)),

@@ -1,0 +1,283 @@
+"""The service registry: `/v1/services`, `/v1/service/…`, and agents' registrations.
+
+Reads answer `[]` for whatever is not there, never 404: on one failed request Traefik and
+Prometheus keep all their old targets.
+"""
+
+from collections.abc import Iterable
+from functools import partial
+from typing import Final
+
+from msgspec.structs import replace
+
+from nodestate.acl.policies import READ_JOB
+from nodestate.api import request
+from nodestate.api.call import (
+    HttpCall,
+    begin_read,
+    contact_lines,
+    filter_of,
+    index_line,
+    list_body,
+    next_page_line,
+    no_effect,
+    read,
+    written,
+)
+from nodestate.api.lists import encode_parts, slices
+from nodestate.api.problems import wrong_method
+from nodestate.api.records import visible
+from nodestate.api.replies import JSON_TYPE, Body, Reply
+from nodestate.api.route import (
+    DELETES,
+    FILTER,
+    LISTING,
+    NAMESPACE,
+    NAMESPACES,
+    NEXT_TOKEN,
+    NOTHING,
+    OF_READ,
+    READS,
+    WRITES,
+    Parameter,
+    Route,
+    read_of,
+    write_of,
+)
+from nodestate.api.shapes import encode
+from nodestate.calls import services as registry
+from nodestate.calls.options import ALL_NAMESPACES
+from nodestate.calls.permissions import (
+    ALLOCATION_READ,
+    ANY_TOKEN,
+    NAMESPACE_READ_JOB,
+    NODE_SECRET,
+    SERVICE_DELETE,
+)
+from nodestate.calls.problems import ProblemError
+from nodestate.calls.waiting import wait_until_past
+from nodestate.clock import Pace
+from nodestate.errors import RequestError
+from nodestate.fsm.keys import (
+    allocation_services_key,
+    job_services_key,
+    namespace_services_key,
+    service_key,
+)
+from nodestate.fsm.state import State
+from nodestate.model.command import DeleteService
+from nodestate.model.job import JobKey
+from nodestate.model.service import ServiceInstance
+from nodestate.model.versions import SERVICES_VERSION
+from nodestate.query.filters import Filter
+from nodestate.query.paging import parse_per_page
+from nodestate.wire.services import NamespaceServices, ServicesSent, ServicesUpdated
+
+MISSING_NAME: Final = "missing service name"
+INVALID_URI: Final = "invalid URI"
+NOT_SHOWN: Final = "no service is shown: the token lacks namespace:read-job"
+NOT_YET: Final = "no service is registered until all servers are upgraded"
+
+
+async def list_services(call: HttpCall) -> Reply:
+    """Answer `GET /v1/services`; released versions answer any token, so none is refused."""
+    options = await begin_read(call)
+    namespace = request.read_namespace(call.query, may_be_all=True)
+    watched = namespace_services_key(namespace)
+    state, headers = await read(call, options, registry.table_index, watched)
+    permissions = call.identity().permissions
+    assert NAMESPACE_READ_JOB.is_met is not None
+    if not NAMESPACE_READ_JOB.is_met(permissions, call.query):
+        call.warn(NOT_SHOWN)
+    listed = registry.services_in(state, namespace, partial(call.may, READ_JOB))
+    return call.json(listed, headers=headers)
+
+
+def _one_namespace(call: HttpCall) -> str:
+    """Return the request's namespace; `*` finds nothing, as in Nomad."""
+    namespace = request.read_namespace(call.query, may_be_all=True)
+    if namespace == ALL_NAMESPACES:
+        call.warn(f"{no_effect('parameter', 'namespace')} unless it names one")
+    return namespace
+
+
+async def read_service(call: HttpCall) -> Reply:
+    """Answer `GET /v1/service/:name`; `choose` picks from the filtered page."""
+    name, *more = call.id_text.split("/")
+    if len(more) > 1:
+        raise RequestError(INVALID_URI)
+    if more:
+        raise ProblemError(wrong_method(b"DELETE"))
+    query, backend, namespace = call.query, call.services, _one_namespace(call)
+    choose = registry.chooser(query.get("choose", ""))
+    wanted = filter_of(query.get("filter", ""), ServiceInstance)
+    per_page = parse_per_page(query.get("per_page", ""))
+    first_id = query.get("next_token", "").removeprefix(f"{namespace}.")
+    options = await begin_read(call)
+    if options.index:
+        watched = service_key(namespace, name)
+        await wait_until_past(call, options, watched, registry.table_index)
+
+    def index() -> int:
+        return call.index_of(registry.table_index(backend.view.state()))
+
+    async def make() -> tuple[bytes, Body]:
+        headers = index_line(index())
+        count = per_page + 1 if per_page and wanted is None else 0
+        state = backend.view.state()
+        found = registry.instances_of(state, namespace, name, first_id, count)
+        if wanted is not None:
+            found = await _filtered(call, found, wanted)
+        if 0 < per_page < len(found):
+            headers += next_page_line(f"{namespace}.{found[per_page].id}")
+            del found[per_page:]
+        parts = await encode_parts(backend.clock, choose(found), encode)
+        return headers, await list_body(call, parts)
+
+    contact = contact_lines(backend, options)
+    shared = await backend.lists.shared.at(index, call.asked(), make)
+    return Reply(200, JSON_TYPE + shared.headers + contact, shared)
+
+
+async def _filtered(
+    call: HttpCall, instances: list[ServiceInstance], wanted: Filter
+) -> list[ServiceInstance]:
+    found: list[ServiceInstance] = []
+    pace = Pace(call.services.clock)
+    for piece in slices(len(instances)):
+        found += filter(wanted.matches, instances[piece])
+        await pace.pause_if_due()
+    return found
+
+
+async def list_job_services(call: HttpCall) -> Reply:
+    """Answer `GET /v1/job/:id/services`."""
+    options = await begin_read(call)
+    key = JobKey((_one_namespace(call), call.id_text))
+    watched = job_services_key(key)
+    state, headers = await read(call, options, registry.table_index, watched)
+    return await _reply(call, state, state.services_by_job.group(key), headers)
+
+
+async def list_allocation_services(call: HttpCall) -> Reply:
+    """Answer `GET /v1/allocation/:id/services`; one that the caller may not read has none."""
+    options, id_ = await begin_read(call), call.id_text.lower()
+    known = call.services.view.state().allocations.get(id_)
+    is_hidden = known is not None and visible(call, known) is None
+    watched = allocation_services_key("" if is_hidden else id_)
+    state, headers = await read(call, options, registry.table_index, watched)
+    is_seen = visible(call, state.allocations.get(id_)) is not None
+    ids = state.services_by_allocation.group(id_) if is_seen else ()
+    return await _reply(call, state, ids, headers)
+
+
+async def _reply(
+    call: HttpCall, state: State, ids: Iterable[str], headers: bytes
+) -> Reply:
+    instances = [state.services[id_] for id_ in sorted(ids)]
+    parts = await encode_parts(call.services.clock, instances, encode)
+    return Reply(200, JSON_TYPE + headers, await list_body(call, parts))
+
+
+async def delete_service(call: HttpCall) -> Reply:
+    """Answer `DELETE /v1/service/:name/:id`; as in Nomad, the id alone counts."""
+    _, _, id_ = call.id_text.partition("/")
+    if not id_:
+        raise ProblemError(wrong_method(b"GET, HEAD"))
+    await call.prepare_write()
+    command = DeleteService(
+        at_ns=call.services.clock.now_ns(),
+        namespace=request.read_namespace(call.query),
+        # No instance has an id that is not text, and the log could not hold it.
+        id=id_.encode(errors="replace").decode(),
+    )
+    return written((await call.propose(command)).index)
+
+
+async def update_node_services(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/node/:id/services`."""
+    sent = await call.decoded(ServicesSent)
+    await call.prepare_write()
+    instances = sent.services or ()
+    for instance in instances:
+        registry.check_instance(instance)
+    index = await registry.update(
+        call, sent.secret_id, instances, sent.deregister or ()
+    )
+    if call.services.view.state().version < SERVICES_VERSION:
+        call.warn(NOT_YET)
+    return call.json(ServicesUpdated(index=index), headers=index_line(index))
+
+
+_INSTANCES: Final = list[ServiceInstance]
+_READ_SERVICE: Final = read_of(
+    "List the instances of the service with this name",
+    _INSTANCES,
+    NAMESPACE,
+    FILTER,
+    *(one for one in LISTING if one.name in {"per_page", "next_token"}),
+    Parameter(
+        "choose",
+        "A number, a vertical bar and a key: that many instances, the same for the same key.",
+    ),
+)
+
+ROUTES: Final = (
+    Route(
+        READS,
+        "/v1/services",
+        "services.list",
+        list_services,
+        ANY_TOKEN,
+        read_of(
+            "List the services of the namespaces in which the token has read-job",
+            list[NamespaceServices],
+            NAMESPACES,
+        ),
+    ),
+    Route(
+        READS,
+        "/v1/service/*id",
+        "service.read",
+        read_service,
+        NAMESPACE_READ_JOB,
+        replace(_READ_SERVICE, answer_headers=(*OF_READ, NEXT_TOKEN)),
+        missing_id=MISSING_NAME,
+    ),
+    Route(
+        DELETES,
+        "/v1/service/*id",
+        "service.delete",
+        delete_service,
+        SERVICE_DELETE,
+        write_of("Delete an instance, named as `SERVICE/ID`", NOTHING, NAMESPACE),
+    ),
+    Route(
+        READS,
+        "/v1/job/*id/services",
+        "job.services",
+        list_job_services,
+        NAMESPACE_READ_JOB,
+        read_of("List a job's service instances", _INSTANCES, NAMESPACE),
+    ),
+    Route(
+        READS,
+        "/v1/allocation/:id/services",
+        "allocation.services",
+        list_allocation_services,
+        ALLOCATION_READ,
+        read_of("List an allocation's service instances", _INSTANCES),
+    ),
+    Route(
+        WRITES,
+        "/v1/node/:id/services",
+        "node.services",
+        update_node_services,
+        NODE_SECRET,
+        write_of(
+            "Register and deregister service instances of the node's allocations",
+            ServicesUpdated,
+            body=ServicesSent,
+        ),
+    ),
+)

@@ -1,0 +1,161 @@
+"""The service registry's reads and agents' writes, over HTTP or RPC.
+
+A read finds its part of a sorted index by bisection, so its cost does not grow with the
+instances of other services.
+"""
+
+import re
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Sequence
+from hashlib import md5
+from heapq import nsmallest
+from itertools import groupby
+from operator import itemgetter
+from typing import Any, Final
+
+from nodestate.calls import agents
+from nodestate.calls.authorization import make_fresh
+from nodestate.calls.caller import Caller
+from nodestate.calls.decoding import TEXT_CHARACTERS_MAX, check_sizes
+from nodestate.calls.options import ALL_NAMESPACES
+from nodestate.calls.problems import ProblemError, too_large
+from nodestate.errors import RequestError
+from nodestate.fsm.state import State
+from nodestate.model.command import UpdateServices
+from nodestate.model.node import PORT_MAX
+from nodestate.model.service import ServiceInstance, id_prefix
+from nodestate.model.versions import SERVICES_VERSION
+from nodestate.wire.services import NamespaceServices, ServiceStub
+
+INSTANCES_PER_CALL_MAX: Final = 1_000
+BAD_CHOICE: Final = (
+    "failed to choose services: Parameter for choose must be in form '<number>|<key>'"
+)
+INVALID_ADDRESS: Final = "invalid service registration address"
+
+_CHOICE: Final = re.compile(r"\+?([0-9]{1,18})\|(.+)", re.DOTALL)
+_ANY_ADDRESS: Final = frozenset({"0.0.0.0", "::", "[::]"})  # noqa: S104  nothing is bound
+
+
+# Reads
+
+
+def table_index(state: State) -> int:
+    """Return the index of every read of the registry, as in Nomad."""
+    return state.table_index(State.services.name)
+
+
+def _end_of(rows: Sequence[tuple[Any, ...]], start: tuple[Any, ...]) -> int:
+    """Return the position after the last of the sorted rows that begin with `start`."""
+    return bisect_right(rows, start, key=itemgetter(slice(len(start))))
+
+
+def instances_of(
+    state: State, namespace: str, name: str, first_id: str = "", count: int = 0
+) -> list[ServiceInstance]:
+    """Return a service's instances by id, from `first_id` on; a `count` of 0 is all."""
+    rows = state.services_by_name
+    first = bisect_left(rows, (namespace, name, first_id))
+    end = _end_of(rows, (namespace, name))
+    wanted = rows[first : min(end, first + count) if count else end]
+    return [state.services[row[-1]] for row in wanted]
+
+
+def services_in(
+    state: State, namespace: str, is_seen: Callable[[str], bool]
+) -> list[NamespaceServices]:
+    """Return the services of a namespace or of all, sorted, with their sorted tags."""
+    rows = state.services_by_tags
+    start = () if namespace == ALL_NAMESPACES else (namespace,)
+    position, end = bisect_left(rows, start), _end_of(rows, start)
+    tags: dict[tuple[str, str], set[str]] = {}
+    while position < end:
+        row = rows[position]
+        tags.setdefault(row[:2], set()).update(row[2])
+        position = _end_of(rows, row[:3])  # most instances of a service are alike
+    return [
+        NamespaceServices(
+            namespace=name,
+            services=tuple(
+                ServiceStub(service_name=key[1], tags=tuple(sorted(tags[key])))
+                for key in keys
+            ),
+        )
+        for name, keys in groupby(tags, itemgetter(0))
+        if is_seen(name)
+    ]
+
+
+def chooser(
+    choice: str,
+) -> Callable[[Iterable[ServiceInstance]], list[ServiceInstance]]:
+    """Parse `NUMBER|KEY`; return what picks that many instances, or all for `""`.
+
+    This is rendezvous hashing with Nomad's hash, so a key gets the same instances there.
+    """
+    if not choice:
+        return list
+    found = _CHOICE.fullmatch(choice)
+    if found is None:
+        raise RequestError(BAD_CHOICE)
+
+    def rank(one: ServiceInstance) -> bytes:
+        texts = (one.alloc_id, one.id, one.namespace, one.address, one.service_name)
+        text = "".join((*texts, *one.tags, found[2])).encode(errors="surrogateescape")
+        return md5(one.port.to_bytes(8) + text, usedforsecurity=False).digest()
+
+    return lambda instances: nsmallest(int(found[1]), instances, key=rank)
+
+
+# Agents' writes
+
+
+def check_instance(instance: ServiceInstance) -> None:
+    """Raise `RequestError` if an agent's instance cannot be registered."""
+    check_sizes(instance, "Services", names=("service_name", "address", "alloc_id"))
+    if not instance.service_name:
+        raise RequestError("missing service name")
+    if not instance.alloc_id or not instance.id.startswith(
+        id_prefix(instance.alloc_id)
+    ):
+        raise RequestError(f"an instance's ID must begin with {id_prefix('<AllocID>')}")
+    if instance.address in _ANY_ADDRESS:
+        raise RequestError(INVALID_ADDRESS)
+    if not 0 <= instance.port <= PORT_MAX:
+        raise RequestError(f"an instance's Port must be from 0 to {PORT_MAX}")
+
+
+async def update(
+    caller: Caller,
+    secret: str,
+    instances: Sequence[ServiceInstance],
+    removed_ids: Sequence[str],
+) -> int:
+    """Register checked instances of the caller's node, and remove others; return the index.
+
+    While the state has no registry nothing is written, and that is no error: the agent
+    would fail the allocation. It registers again once the version has been raised.
+    """
+    if len(instances) + len(removed_ids) > INSTANCES_PER_CALL_MAX:
+        raise too_large(
+            "the number of instances", "instances per call", INSTANCES_PER_CALL_MAX
+        )
+    backend = caller.services
+    command = UpdateServices(
+        key=caller.node_key(),
+        secret_sha256=agents.proof(caller, secret),
+        instances=tuple(instances),
+        removed_ids=tuple(
+            one for one in removed_ids if len(one) <= TEXT_CHARACTERS_MAX
+        ),
+        at_ns=backend.clock.now_ns(),
+    )
+    try:
+        await agents.refuse_wrong_secret(caller, command.key, command.secret_sha256)
+        if backend.view.state().version < SERVICES_VERSION:
+            await make_fresh(caller)  # this server may only be behind
+            if backend.view.state().version < SERVICES_VERSION:
+                return 0
+        return (await caller.propose(command)).index
+    except ProblemError as error:
+        raise await agents.hiding_nodes(caller, error) from None

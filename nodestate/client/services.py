@@ -1,0 +1,50 @@
+"""The service registry."""
+
+from nodestate.client.transport import NOW, Part, Query, Reading, path_of, written_out
+from nodestate.model.service import ServiceInstance
+from nodestate.wire.services import NamespaceServices
+
+Instances = list[ServiceInstance]
+Listed = list[NamespaceServices]
+
+
+class Services(Part):
+    """The services that allocations offer."""
+
+    def list(self, query: Query = NOW) -> Reading[Listed]:
+        """List the names and tags of services, by namespace."""
+        return self._calls.read(path_of("services"), Listed, query)
+
+    def read(
+        self,
+        name: str,
+        query: Query = NOW,
+        *,
+        filter: str = "",  # noqa: A002  as every list calls it
+        per_page: int = 0,
+        next_token: str = "",
+        choose: str = "",
+    ) -> Reading[Instances]:
+        """List a service's instances; `choose="2|key"` picks two, the same for that key."""
+        parameters = written_out(
+            filter=filter, per_page=per_page, next_token=next_token, choose=choose
+        )
+        return self._calls.read(path_of("service", name), Instances, query, parameters)
+
+    def of_job(self, job_id: str, query: Query = NOW) -> Reading[Instances]:
+        """List a job's instances."""
+        return self._calls.read(path_of("job", job_id, "services"), Instances, query)
+
+    def of_allocation(
+        self, allocation_id: str, query: Query = NOW
+    ) -> Reading[Instances]:
+        """List an allocation's instances."""
+        path = path_of("allocation", allocation_id, "services")
+        return self._calls.read(path, Instances, query)
+
+    async def delete(
+        self, name: str, instance_id: str, *, idempotency_key: str = ""
+    ) -> None:
+        """Remove an instance, until its agent registers it again."""
+        path = path_of("service", name, instance_id)
+        await self._calls.change(path, method="DELETE", key=idempotency_key)

@@ -1,0 +1,195 @@
+"""The service registry over HTTP: agents' writes, permissions, and what reads cost."""
+
+import asyncio
+
+import pytest
+
+from nodestate.api import services as routes
+from nodestate.calls.decoding import NAME_CHARACTERS_MAX
+from nodestate.fsm.state import State
+from nodestate.model.settings import VERSION, StateVersion
+from tests.api.conftest import NODE_ID, OTHER_ID
+from tests.api.guarding import IN_TEAM, OTHER_SECRET
+from tests.api.working import register_services, run_job
+from tests.build import instance_body
+from tests.fakes import settle
+from tests.fsm.work import instance
+
+MANY = 10_000
+
+
+@pytest.fixture
+async def placed(api):
+    """The id of the only allocation."""
+    await run_job(api)
+    (id_,) = api.replica.state().allocations
+    return id_
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({"Address": "0.0.0.0"}, "invalid service registration address"),
+        ({"Address": "::"}, "invalid service registration address"),
+        ({"ID": "mine"}, "must begin with _nomad-task-"),
+        ({"ServiceName": ""}, "missing service name"),
+        ({"ServiceName": "a" * (NAME_CHARACTERS_MAX + 1)}, "NAME_CHARACTERS_MAX"),
+        ({"Port": -1}, "Port must be from 0"),
+        ({"Tags": "a"}, "Tags"),
+    ],
+)
+async def test_a_bad_instance_is_refused_with_its_whole_request(
+    api, placed, fields, text
+):
+    good, bad = instance_body(placed, "good"), instance_body(placed, **fields)
+
+    answer = await register_services(api, good, bad)
+
+    assert (answer.status, text in answer.text) == (400, True), answer.text
+    assert not api.replica.state().services
+
+
+async def test_a_node_cannot_register_with_or_for_another_node(api, placed):
+    await api.register(OTHER_ID, SecretID=OTHER_SECRET)
+
+    for node_id in NODE_ID, OTHER_ID:
+        answer = await register_services(
+            api, instance_body(placed), node_id=node_id, secret=OTHER_SECRET
+        )
+        assert answer.status == 403
+
+
+async def test_during_an_upgrade_an_agent_gets_a_warning_and_no_error(api, placed):
+    api.replica.state().settings[VERSION] = StateVersion(number=4)
+    index = api.replica.applied_index()
+
+    answer = await register_services(api, instance_body(placed))
+
+    assert answer.json == {"Index": 0}
+    assert answer.headers["x-nodestate-warning"] == routes.NOT_YET
+    assert api.replica.applied_index() == index
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "/v1/services?",
+        "/v1/services?namespace=*&",
+        "/v1/service/http?",
+        "/v1/job/web/services?",
+        "/v1/allocation/{}/services?",
+    ],
+)
+async def test_every_read_waits_for_a_registration_and_for_its_end(api, placed, path):
+    path, sent = path.format(placed), instance_body(placed)
+
+    came = await api.read_during(f"{path}index=1", lambda: register_services(api, sent))
+    went = await api.read_during(
+        f"{path}index={came.index}",
+        lambda: register_services(api, Deregister=[sent["ID"]]),
+    )
+
+    assert (len(came.json), went.json) == (1, [])
+    assert went.index > came.index
+
+
+async def test_a_filtered_service_is_read_page_by_page(api, placed):
+    sent = [
+        instance_body(placed, ID=f"_nomad-task-{placed}-a/b.{n}", Port=n)
+        for n in range(5)
+    ]
+    await register_services(api, *sent)
+    path = "/v1/service/http?per_page=2&filter=Port+!=+1"
+
+    first = await api.get(path)
+    last = await api.get(f"{path}&next_token={first.headers['x-nomad-nexttoken']}")
+
+    assert (first.each("Port"), last.each("Port")) == ([0, 2], [3, 4])
+    assert "x-nomad-nexttoken" not in last.headers
+    deleted = await api.ask("DELETE", f"/v1/service/http/{sent[0]['ID']}")
+    assert deleted.status == 200, "an id may have a slash, from its group's name"
+
+
+async def test_a_token_sees_the_services_of_the_namespaces_whose_jobs_it_reads(guarded):
+    state = guarded.api.replica.state()
+    allocation_id = next(iter(state.allocations))
+    hidden, own = instance(allocation_id), instance("b", namespace="team")
+    for one in hidden, own:
+        state.put(State.services, one)
+    headers = {"X-Nomad-Token": guarded.may(team=IN_TEAM)}
+
+    async def ask(path, method="GET"):
+        return await guarded.api.ask(method, f"/v1/{path}", None, headers)
+
+    assert (await ask("services?namespace=*")).each("Namespace") == ["team"]
+    assert (await ask("service/http?namespace=team")).each("ID") == [own.id]
+    assert (await ask("service/http?namespace=*")).json == []
+    assert (await ask("service/http")).status == 403
+    assert (await ask(f"allocation/{allocation_id}/services")).json == []
+    assert (await ask(f"service/http/{own.id}?namespace=team", "DELETE")).status == 403
+    listed = await ask("services")
+    assert listed.json == []
+    assert listed.headers["x-nodestate-warning"] == routes.NOT_SHOWN
+
+
+class Counted:
+    """Counts the items that are taken from a table or an index."""
+
+    taken = 0
+
+    def __getitem__(self, key):
+        self.taken += key.stop - key.start if isinstance(key, slice) else 1
+        return super().__getitem__(key)
+
+    def __iter__(self):
+        self.taken += len(self)
+        return super().__iter__()
+
+
+@pytest.mark.parametrize(
+    ("path", "count"),
+    [
+        ("/v1/service/http", 1),
+        ("/v1/service/big?per_page=3&next_token=default._nomad-task-5", 3),
+        ("/v1/services", 1),
+        ("/v1/job/web/services", 1),
+    ],
+)
+async def test_a_read_among_10000_instances_costs_what_it_returns(
+    api, placed, path, count
+):
+    state = api.replica.state()
+    for number in range(MANY):
+        state.put(State.services, instance(str(number), "big", tags=("a", "b")))
+    await register_services(api, instance_body(placed))
+    parts = []
+    for name in "services", "services_by_name", "services_by_tags":
+        plain = getattr(state, name)
+        parts.append(type("Part", (Counted, type(plain)), {})(plain))
+        setattr(state, name, parts[-1])
+
+    assert len((await api.get(path)).json) == count
+    assert 0 < sum(part.taken for part in parts) < 100
+
+
+async def test_a_change_wakes_only_those_who_wait_for_it(api, placed):
+    others = [
+        *(f"/v1/service/other{number}?" for number in range(20)),
+        "/v1/service/http?namespace=team&",
+        "/v1/services?namespace=team&",
+        "/v1/job/other/services?",
+        f"/v1/allocation/{OTHER_ID}/services?",
+    ]
+    waiting = [asyncio.create_task(api.get(f"{path}index=1")) for path in others]
+    await api.until_waiting(len(others))
+    own = asyncio.create_task(api.get("/v1/service/http?index=1"))
+    await api.until_waiting(len(others) + 1)
+
+    await register_services(api, instance_body(placed))
+
+    assert len((await own).json) == 1
+    await settle()
+    # The table's index has moved, so a reader that was woken would have been answered.
+    assert api.gauge("nodestate_api_waiters") == len(others)
+    api.services.stop()
+    await asyncio.gather(*waiting)
