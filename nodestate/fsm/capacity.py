@@ -1,12 +1,13 @@
-"""A node's free capacity: CPU, memory, disk, ports and bandwidth.
+"""A node's free capacity: CPU, cores, memory, disk, ports and bandwidth.
 
 The scheduler chooses nodes by it, and the state machine checks plans by it. Amounts are
 integers, so that all servers agree. Reserved resources count as taken.
 """
 
-from collections.abc import Iterable, Sequence, Set as AbstractSet
+from bisect import bisect_left, insort
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -22,6 +23,7 @@ from nodestate.model.node import PORT_MAX, LegacyResources, NetworkResource, Nod
 PORT_TEXTS_KEPT_MAX: Final = 64
 
 CPU: Final = "cpu"
+CORES: Final = "cores"
 MEMORY: Final = "memory"
 DISK: Final = "disk"
 BANDWIDTH_EXCEEDED: Final = "bandwidth exceeded"
@@ -29,16 +31,18 @@ PORT_COLLISION: Final = "reserved port collision"
 
 
 class Claim(NamedTuple):
-    """What one allocation takes: MHz, MiB and MiB, and networks with their ports."""
+    """What one allocation takes: MHz, MiB and MiB, networks with their ports, and cores."""
 
     cpu: int = 0
     memory_mb: int = 0
     disk_mb: int = 0
     networks: tuple[NetworkResource, ...] = ()
+    cores: tuple[int, ...] = ()
 
 
 def claim_of(resources: AllocatedResources) -> Claim:
     cpu = memory_mb = 0
+    cores: tuple[int, ...] = ()
     shared = resources.shared
     networks = shared.networks or []
     if shared.ports and networks:
@@ -48,9 +52,11 @@ def claim_of(resources: AllocatedResources) -> Claim:
         memory_mb += task.memory.memory_mb
         if task.networks:
             networks = networks + task.networks
+        if task.cpu.reserved_cores:
+            cores += task.cpu.reserved_cores
     if resources.task_lifecycles:
         cpu, memory_mb = total_cpu(resources), total_memory_mb(resources)
-    return Claim(cpu, memory_mb, shared.disk_mb, tuple(networks))
+    return Claim(cpu, memory_mb, shared.disk_mb, tuple(networks), cores)
 
 
 def by_address(
@@ -68,17 +74,94 @@ def by_address(
     ]
 
 
-def ports_of(claim: Claim) -> Claim:
+def held_part(claim: Claim) -> Claim:
     """Return the part of a claim that a plan does not free by stopping its allocation.
 
-    Two tasks can share a processor while one of them shuts down, but not a port.
+    Two tasks can share CPU time while one of them shuts down, but not a port or a core.
     """
-    return Claim(networks=tuple(replace(one, mbits=0) for one in claim.networks))
+    networks = tuple(replace(one, mbits=0) for one in claim.networks)
+    return Claim(networks=networks, cores=claim.cores)
 
 
 def takes_room(allocation: Allocation) -> bool:
     """Say whether it holds its resources, which it does until it is client-terminal."""
     return not allocation.is_client_terminal
+
+
+class Usage(NamedTuple):
+    """The sum of the claims on a node; the state keeps it, so that nobody adds them up.
+
+    `networked` counts the claims with networks. `ports` has numbers with their addresses, and
+    `mbits` the bandwidth by device. The tuples are sorted. A port or core is there twice while
+    an allocation waits for its predecessor to end.
+    """
+
+    cpu: int = 0
+    memory_mb: int = 0
+    disk_mb: int = 0
+    networked: int = 0
+    ports: tuple[tuple[int, str], ...] = ()
+    mbits: tuple[tuple[str, int], ...] = ()
+    cores: tuple[int, ...] = ()
+
+    def plus(self, claim: Claim, sign: int = 1) -> "Usage":
+        """Return the usage with the claim, or without it if `sign` is -1."""
+        cpu, memory_mb, disk_mb, networked, ports, mbits, cores = self
+        if claim.networks:
+            networked += sign
+            ports = _changed(ports, _ports_in(claim.networks), sign)
+            for network in claim.networks:
+                if network.mbits:
+                    used = dict(mbits)
+                    total = used.get(network.device, 0) + sign * network.mbits
+                    used[network.device] = total
+                    mbits = tuple(sorted(one for one in used.items() if one[1]))
+        if claim.cores:
+            cores = _changed(cores, claim.cores, sign)
+        return Usage(
+            cpu + sign * claim.cpu,
+            memory_mb + sign * claim.memory_mb,
+            disk_mb + sign * claim.disk_mb,
+            networked,
+            ports,
+            mbits,
+            cores,
+        )
+
+    def has_port_number(self, value: int) -> bool:
+        """Say whether the port is taken on any address."""
+        position = bisect_left(self.ports, (value, ""))
+        return position < len(self.ports) and self.ports[position][0] == value
+
+
+NO_USAGE: Final = Usage()
+
+
+def _ports_in(networks: Iterable[NetworkResource]) -> list[tuple[int, str]]:
+    return [(port.value, one.ip) for one in networks for port in one.ports]
+
+
+def _changed(
+    known: tuple[Any, ...], items: Iterable[Any], sign: int
+) -> tuple[Any, ...]:
+    """Return a sorted tuple with the items, or without them if `sign` is -1."""
+    changed = list(known)
+    for item in items:
+        if sign > 0:
+            insort(changed, item)
+        else:
+            removed = changed.pop(bisect_left(changed, item))
+            assert removed == item, "nothing is given back that was not taken"
+    return tuple(changed)
+
+
+def _has(known: tuple[Any, ...], item: Any) -> bool:
+    position = bisect_left(known, item)
+    return position < len(known) and known[position] == item
+
+
+def _has_twice(items: Sequence[Any]) -> bool:
+    return len(set(items)) < len(items)
 
 
 class Totals(NamedTuple):
@@ -107,23 +190,36 @@ def totals_of(node: Node) -> Totals:
     )
 
 
-def _all_of(node: Node) -> Totals:
+def _all_of(node: Node) -> tuple[int, int, int, list[NetworkResource]]:
     found = node.node_resources
     if found is not None:
-        return Totals(
+        return (
             found.cpu.cpu_shares,
             found.memory.memory_mb,
             found.disk.disk_mb,
             _with_device(found.networks),
         )
     older = node.resources or LegacyResources()
-    return Totals(
-        older.cpu, older.memory_mb, older.disk_mb, _with_device(older.networks)
-    )
+    return older.cpu, older.memory_mb, older.disk_mb, _with_device(older.networks)
 
 
 def _with_device(networks: list[NetworkResource] | None) -> list[NetworkResource]:
     return [network for network in networks or () if network.device]
+
+
+def reservable_cores(node: Node) -> set[int]:
+    """Return the cores that tasks may have to themselves."""
+    found, kept = node.node_resources, node.reserved_resources
+    cores = set(found.cpu.reservable_cpu_cores or ()) if found else set()
+    return cores.difference(kept.cpu.reserved_cpu_cores or ()) if kept else cores
+
+
+def shares_per_core(node: Node) -> int:
+    """Return the MHz that a reserved core counts for; the node has reservable cores."""
+    assert node.node_resources is not None
+    cpu = node.node_resources.cpu
+    count = max(cpu.total_cpu_cores, len(cpu.reservable_cpu_cores or ()))
+    return cpu.cpu_shares // count
 
 
 @lru_cache(maxsize=PORT_TEXTS_KEPT_MAX)
@@ -155,128 +251,115 @@ class Room:
     As in Nomad, bandwidth is no resource on a node that reports `NodeNetworks`.
     """
 
-    __slots__ = (
-        "_collision_count",
-        "_free_mbits",
-        "_kept_by_address",
-        "_kept_ports",
-        "_port_counts",
-        "free_cpu",
-        "free_disk_mb",
-        "free_memory_mb",
-        "networks",
-        "node",
-        "totals",
-    )
+    __slots__ = ("_kept_ports", "_usage", "node", "totals")
 
-    def __init__(self, node: Node) -> None:
-        totals = totals_of(node)
+    def __init__(self, node: Node, usage: Usage = NO_USAGE) -> None:
         self.node = node
-        self.totals = totals
-        self.free_cpu, self.free_memory_mb, self.free_disk_mb, self.networks = totals
-        self._free_mbits: dict[str, int] = {}
-        for network in totals.networks:
-            free = self._free_mbits.get(network.device, 0)
-            self._free_mbits[network.device] = free + network.mbits
-        self._port_counts: dict[tuple[str, int], int] = {}
-        self._collision_count = 0
-        kept = node.reserved_resources
-        text = kept.networks.reserved_host_ports if kept is not None else ""
-        self._kept_ports = parse_ports(text) if text else frozenset()
-        self._kept_by_address: dict[str, list[frozenset[int]]] = {}
-        for interface in node.node_networks:
-            for address in interface.addresses or ():
-                if address.reserved_ports:
-                    ports = parse_ports(address.reserved_ports)
-                    self._kept_by_address.setdefault(address.address, []).append(ports)
-        if kept is None and node.reserved is not None:
-            self._change_networks(tuple(node.reserved.networks or ()), 1)
+        self.totals = totals_of(node)
+        self._usage = usage
+        self._kept_ports: dict[str, list[frozenset[int]]] = {}
+        if node.reserved_resources is None and node.reserved and node.reserved.networks:
+            self.add(Claim(networks=tuple(node.reserved.networks)))
+
+    @property
+    def free_cpu(self) -> int:
+        return self.totals.cpu - self._usage.cpu
+
+    @property
+    def free_memory_mb(self) -> int:
+        return self.totals.memory_mb - self._usage.memory_mb
+
+    @property
+    def free_disk_mb(self) -> int:
+        return self.totals.disk_mb - self._usage.disk_mb
+
+    def free_mbits(self, device: str) -> int:
+        total = sum(one.mbits for one in self.totals.networks if one.device == device)
+        return total - dict(self._usage.mbits).get(device, 0)
+
+    def free_cores(self) -> set[int]:
+        return reservable_cores(self.node).difference(self._usage.cores)
 
     def add(self, claim: Claim) -> None:
         """Take the resources, even if they do not fit."""
-        self._change(claim, 1)
+        self._usage = self._usage.plus(claim)
 
     def remove(self, claim: Claim) -> None:
-        self._change(claim, -1)
-
-    def _change(self, claim: Claim, sign: int) -> None:
-        cpu, memory_mb, disk_mb, networks = claim
-        self.free_cpu -= sign * cpu
-        self.free_memory_mb -= sign * memory_mb
-        self.free_disk_mb -= sign * disk_mb
-        if networks:
-            self._change_networks(networks, sign)
-
-    def _change_networks(
-        self, networks: tuple[NetworkResource, ...], sign: int
-    ) -> None:
-        for network in networks:
-            free = self._free_mbits.get(network.device, 0)
-            self._free_mbits[network.device] = free - sign * network.mbits
-            for port in network.ports:
-                self._change_port(network.ip, port.value, sign)
-
-    def _change_port(self, address: str, value: int, sign: int) -> None:
-        key = (address, value)
-        before = self._port_counts.get(key, 0)
-        after = before + sign
-        assert after >= 0, "nothing is given back that was not taken"
-        self._port_counts[key] = after
-        is_impossible = self._is_kept(address, value) or not 0 <= value <= PORT_MAX
-        if is_impossible or max(before, after) > 1:
-            self._collision_count += sign
-
-    def _is_kept(self, address: str, value: int) -> bool:
-        kept = self._kept_by_address.get(address)
-        if kept is not None and any(value in ports for ports in kept):
-            return True
-        return value in self._kept_ports
+        self._usage = self._usage.plus(claim, -1)
 
     def is_port_used(self, address: str, value: int) -> bool:
-        """Say whether the port is allocated or reserved."""
-        return self._is_kept(address, value) or bool(
-            self._port_counts.get((address, value))
+        """Say whether the port is allocated, reserved, or out of range."""
+        return _has(self._usage.ports, (value, address)) or self._is_kept(
+            address, value
         )
 
-    def free_mbits(self, device: str) -> int:
-        return self._free_mbits.get(device, 0)
+    def _is_kept(self, address: str, value: int) -> bool:
+        kept = self._kept_ports.get(address)
+        if kept is None:
+            kept = self._kept_ports[address] = _kept_ports(self.node, address)
+        for ports in kept:
+            if value in ports:
+                return True
+        return not 0 <= value <= PORT_MAX
 
     def shortfall_of(self, cpu: int, memory_mb: int, disk_mb: int) -> str | None:
         """Return the resource that this much more would exhaust, `None` if it fits."""
-        if cpu > self.free_cpu:
+        totals, usage = self.totals, self._usage
+        if usage.cpu + cpu > totals.cpu:
             return CPU
-        if memory_mb > self.free_memory_mb:
+        if usage.memory_mb + memory_mb > totals.memory_mb:
             return MEMORY
-        if disk_mb > self.free_disk_mb:
+        if usage.disk_mb + disk_mb > totals.disk_mb:
             return DISK
         return None
 
     def shortfall_for(self, claim: Claim) -> str | None:
-        """Return what the claim lacks; collisions of ports that it does not take are ignored."""
+        """Return what the claim lacks; ports and cores that it does not take are ignored."""
+        cores = claim.cores
+        if cores and (_has_twice(cores) or not self.free_cores().issuperset(cores)):
+            return CORES
         short = self.shortfall_of(claim.cpu, claim.memory_mb, claim.disk_mb)
         if short is not None or not claim.networks:
             return short
-        collision_count = self._collision_count
-        self._change_networks(claim.networks, 1)
-        if self._collision_count > collision_count:
-            short = PORT_COLLISION
-        elif not self.node.node_networks and any(
-            one.mbits and self._free_mbits[one.device] < 0 for one in claim.networks
-        ):
-            short = BANDWIDTH_EXCEEDED
-        self._change_networks(claim.networks, -1)
-        return short
+        ports = _ports_in(claim.networks)
+        if _has_twice(ports) or any(self.is_port_used(ip, port) for port, ip in ports):
+            return PORT_COLLISION
+        for device in (one.device for one in claim.networks if one.mbits):
+            asked = sum(one.mbits for one in claim.networks if one.device == device)
+            if asked > self.free_mbits(device) and not self.node.node_networks:
+                return BANDWIDTH_EXCEEDED
+        return None
 
-    def shortfall(self, *, counts_ports: bool = True) -> str | None:
-        """Return the resource that is overcommitted, `None` if everything fits."""
+    def shortfall(self, *, counts_held: bool = True) -> str | None:
+        """Return the resource that is overcommitted, `None` if everything fits.
+
+        Without `counts_held`, ports and cores are not looked at.
+        """
         short = self.shortfall_of(0, 0, 0)
         if short is not None:
             return short
-        if counts_ports and self._collision_count:
+        ports, cores = (
+            (self._usage.ports, self._usage.cores) if counts_held else ((), ())
+        )
+        if _has_twice(ports) or any(self._is_kept(ip, port) for port, ip in ports):
             return PORT_COLLISION
-        if any(free < 0 for free in self._free_mbits.values()):
-            return None if self.node.node_networks else BANDWIDTH_EXCEEDED
+        if _has_twice(cores):
+            return CORES
+        devices = {one.device for one in self.totals.networks}
+        devices.update(device for device, _ in self._usage.mbits)
+        if not self.node.node_networks and any(self.free_mbits(d) < 0 for d in devices):
+            return BANDWIDTH_EXCEEDED
         return None
+
+
+def _kept_ports(node: Node, address: str) -> list[frozenset[int]]:
+    """Return the sets of ports that the node keeps for itself on an address."""
+    kept = node.reserved_resources
+    texts = [kept.networks.reserved_host_ports] if kept is not None else []
+    for interface in node.node_networks:
+        addresses = interface.addresses or ()
+        texts += [one.reserved_ports for one in addresses if one.address == address]
+    return [parse_ports(text) for text in texts if text]
 
 
 def room_left(node: Node, allocations: Iterable[Allocation]) -> Room:
@@ -295,29 +378,29 @@ def fits_once_stopped(node: Node, allocations: Iterable[Allocation]) -> bool:
 
 
 def shortfall_of_changes(
-    node: Node,
-    allocations: Iterable[Allocation],
-    freed_ids: AbstractSet[str],
-    taken: Iterable[tuple[Claim, str]],
+    room: Room, freed: Iterable[Allocation], taken: Iterable[tuple[Claim, str]]
 ) -> str | None:
-    """Return what a plan's share of a node lacks, `None` if it fits.
+    """Return what a plan's share of a node lacks, `None` if it fits; `room` is used up.
 
-    `taken` has each new claim with the id of its predecessor. It may have the ports of that
-    allocation, if freed, and of no other: an agent waits only for the predecessor to end.
+    `taken` has each new claim with the id of its predecessor. It may have the ports and cores
+    of that allocation, if freed, and of no other: an agent waits only for the predecessor to
+    end.
     """
-    room = Room(node)
     held: dict[str, Claim] = {}
-    for allocation in filter(takes_room, allocations):
+    for allocation in filter(takes_room, freed):
         claim = claim_of(allocation.allocated_resources)
-        if allocation.id in freed_ids:
-            claim = held[allocation.id] = ports_of(claim)
-        room.add(claim)
+        room.remove(claim)
+        if claim.networks or claim.cores:
+            held[allocation.id] = held_part(claim)
+            room.add(held[allocation.id])
     for claim, previous_id in taken:
-        inherited = held.get(previous_id, Claim())
-        room.remove(inherited)
+        inherited = held.get(previous_id)
+        if inherited is not None:
+            room.remove(inherited)
         short = room.shortfall_for(claim)
         if short is not None:
             return short
-        room.add(inherited)
+        if inherited is not None:
+            room.add(inherited)
         room.add(claim)
     return None

@@ -1,29 +1,16 @@
 """Indexes that count: the work that each job has, and the resources in use on each node."""
 
-from typing import Any, Final, NamedTuple
+from typing import Any
 
 from typing_extensions import override
 
-from nodestate.fsm.capacity import claim_of, takes_room
+from nodestate.fsm.capacity import NO_USAGE, Usage, claim_of, takes_room
 from nodestate.fsm.tables import Index
 from nodestate.model.allocation import Allocation
 from nodestate.model.job import JobKey
 from nodestate.model.node import NodeKey
 
-
-class Usage(NamedTuple):
-    """What the allocations of a node that take room take: MHz, MiB, MiB.
-
-    `networked` is how many of them have networks, which no sum can say enough of.
-    """
-
-    cpu: int = 0
-    memory_mb: int = 0
-    disk_mb: int = 0
-    networked: int = 0
-
-
-NO_USAGE: Final = Usage()
+__all__ = ["NO_USAGE", "UnfinishedByJob", "Usage", "UsageByNode"]
 
 
 class UsageByNode(Index[dict[NodeKey, Usage]]):
@@ -54,13 +41,7 @@ class UsageByNode(Index[dict[NodeKey, Usage]]):
                 continue
             claim = claim_of(allocation.allocated_resources)
             node_key = allocation.node_key
-            cpu, memory_mb, disk_mb, networked = value.get(node_key, NO_USAGE)
-            now = Usage(
-                cpu + sign * claim.cpu,
-                memory_mb + sign * claim.memory_mb,
-                disk_mb + sign * claim.disk_mb,
-                networked + (sign if claim.networks else 0),
-            )
+            now = value.get(node_key, NO_USAGE).plus(claim, sign)
             if now == NO_USAGE:
                 value.pop(node_key, None)
             else:

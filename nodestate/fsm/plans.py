@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from nodestate.fsm.availability import health_of
 from nodestate.fsm.capacity import (
+    Claim,
     Room,
     claim_of,
     fits_once_stopped,
@@ -102,6 +103,7 @@ class _Check:
 
     def __init__(self, state: State, plan: Plan) -> None:
         self._state = state
+        self._holds_ports = state.version >= HELD_PORTS_VERSION
         self.job = (
             None if plan.version is None else state.job_versions.get(plan.version)
         )
@@ -214,10 +216,9 @@ class _Check:
     def _shortcoming(self, key: NodeKey, parts: list[Part]) -> str:
         """Return why the node cannot take its parts, `""` if it can."""
         node = self._state.node(key)
-        is_placed_on = any(isinstance(part, Placement) for part in parts)
-        if not is_placed_on and not any(
-            isinstance(part, InPlaceUpdate) for part in parts
-        ):
+        kinds = set(map(type, parts))
+        is_placed_on = Placement in kinds
+        if not is_placed_on and InPlaceUpdate not in kinds:
             return ""
         if node is None:
             return NO_NODE
@@ -226,7 +227,7 @@ class _Check:
             if reason:
                 return reason
         shortfall = self._shortfall(node, key, parts)
-        if not shortfall or self._state.version < HELD_PORTS_VERSION:
+        if not shortfall or not self._holds_ports:
             return shortfall
         # Allocations that are still stopping must not block updates that take nothing new.
         others = [part for part in parts if not self._takes_the_same(part)]
@@ -242,36 +243,34 @@ class _Check:
         )
 
     def _shortfall(self, node: Node, key: NodeKey, parts: list[Part]) -> str:
-        """Return the resource that the parts would exhaust, `""` if they fit.
+        """Return the resource that the parts would exhaust, `""` if they fit."""
+        if not self._holds_ports:
+            return self._shortfall_of_old_version(node, key, parts)
+        freed: list[Allocation] = []
+        taken: list[tuple[Claim, str]] = []
+        for part in parts:
+            if isinstance(part, Placement):
+                taken.append((claim_of(part.resources), part.previous_allocation))
+            elif not isinstance(part, Annotation):
+                freed.append(self._state.allocations[part.id])
+                if isinstance(part, InPlaceUpdate):
+                    taken.append((claim_of(part.resources), part.id))
+        room = Room(node, self._state.usage_of(key))
+        return shortfall_of_changes(room, freed, taken) or ""
 
-        The state's usage totals suffice unless networks are involved.
-        """
-        cpu, memory_mb, disk_mb, networked = self._state.usage_of(key)
-        holds_ports = self._state.version >= HELD_PORTS_VERSION
-        if holds_ports:
-            networked = 0
+    def _shortfall_of_old_version(
+        self, node: Node, key: NodeKey, parts: list[Part]
+    ) -> str:
+        """Before `HELD_PORTS_VERSION` a stop frees ports, and any collision counts."""
+        usage = self._state.usage_of(key)
+        has_networks = usage.networked > 0
         for part in parts:
             for sign, resources in self._changes(part):
                 claim = claim_of(resources)
-                cpu += sign * claim.cpu
-                memory_mb += sign * claim.memory_mb
-                disk_mb += sign * claim.disk_mb
-                networked += 1 if claim.networks else 0
-        if not networked:
-            return Room(node).shortfall_of(cpu, memory_mb, disk_mb) or ""
-        if not holds_ports:
-            return self._room(node, key, parts).shortfall() or ""
-        freed = {part.id for part in parts if isinstance(part, Stop | InPlaceUpdate)}
-        taken = (
-            (
-                claim_of(part.resources),
-                part.previous_allocation if isinstance(part, Placement) else part.id,
-            )
-            for part in parts
-            if isinstance(part, Placement | InPlaceUpdate)
-        )
-        allocations = self._state.allocations_on(key)
-        return shortfall_of_changes(node, allocations, freed, taken) or ""
+                usage = usage.plus(claim, sign)
+                has_networks = has_networks or bool(claim.networks)
+        room = Room(node, usage)
+        return (room.shortfall() if has_networks else room.shortfall_of(0, 0, 0)) or ""
 
     def _changes(self, part: Part) -> Iterator[tuple[int, AllocatedResources]]:
         """Yield the resources that a part frees (-1) and takes (1)."""
@@ -281,17 +280,6 @@ class _Check:
                 yield -1, stored.allocated_resources
         if isinstance(part, Placement | InPlaceUpdate):
             yield 1, part.resources
-
-    def _room(self, node: Node, key: NodeKey, parts: list[Part]) -> Room:
-        room = Room(node)
-        replaced = {part.id for part in parts if not isinstance(part, Annotation)}
-        for allocation in self._state.allocations_on(key):
-            if takes_room(allocation) and allocation.id not in replaced:
-                room.add(claim_of(allocation.allocated_resources))
-        for part in parts:
-            if isinstance(part, Placement | InPlaceUpdate):
-                room.add(claim_of(part.resources))
-        return room
 
 
 def _refuse_placements(node: Node) -> str:

@@ -15,7 +15,7 @@ from typing import Any, Final, TypeVar
 
 from msgspec.structs import replace
 
-from nodestate.fsm.capacity import Claim, Room, claim_of, ports_of, takes_room
+from nodestate.fsm.capacity import Claim, Room, claim_of, held_part, takes_room
 from nodestate.fsm.state import State
 from nodestate.jobspec.constraints import target_reader
 from nodestate.model.allocation import AllocatedPort, AllocatedResources, Allocation
@@ -101,7 +101,7 @@ class Occupancy:
             if allocation.id not in stopped:
                 room.add(claim)
             elif self.holds_ports and allocation.id != self._handed_over_id:
-                room.add(ports_of(claim))
+                room.add(held_part(claim))
         return room
 
     def forgets_in(self, cache: dict[NodeKey, T]) -> None:
@@ -158,7 +158,7 @@ class Occupancy:
         room = self._rooms.get(key)
         if room is not None and takes_room(allocation):
             claim = claim_of(allocation.allocated_resources)
-            held = ports_of(claim) if self.holds_ports and claim.networks else Claim()
+            held = held_part(claim) if self.holds_ports and claim.networks else Claim()
             room.remove(held if sign > 0 else claim)
             room.add(claim if sign > 0 else held)
         if not allocation.is_terminal:
@@ -172,7 +172,7 @@ class Occupancy:
             yield
             return
         key = previous.node_key
-        ports = ports_of(claim_of(previous.allocated_resources))
+        ports = held_part(claim_of(previous.allocated_resources))
         self._handed_over_id = previous.id
         if key in self._rooms:
             self._rooms[key].remove(ports)
@@ -377,7 +377,7 @@ def _interpolated(ports: list[Port] | None, node: Node) -> list[Port] | None:
 
 
 def _addresses(room: Room) -> Iterator[tuple[NetworkResource, str]]:
-    for network in room.networks:
+    for network in room.totals.networks:
         for address in addresses_of(network.cidr):
             yield network, address
 

@@ -448,7 +448,7 @@ class NodeSelector:
         self.keep(allocation)
         occupancy = self._context.occupancy
         room = occupancy.room(allocation.node_key)
-        if room.shortfall(counts_ports=not occupancy.holds_ports) is None:
+        if room.shortfall(counts_held=not occupancy.holds_ports) is None:
             return True
         self.stop(allocation)
         return False

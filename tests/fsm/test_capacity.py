@@ -1,11 +1,14 @@
 import time
+from functools import reduce
 
 import pytest
 from hypothesis import given, strategies as st
 
 from nodestate.fsm.capacity import (
+    NO_USAGE,
     Claim,
     Room,
+    Usage,
     claim_of,
     parse_ports,
     room_left,
@@ -200,6 +203,7 @@ claims = st.builds(
         ),
         max_size=2,
     ).map(tuple),
+    cores=st.lists(st.integers(0, 3), max_size=2).map(tuple),
 )
 
 
@@ -221,3 +225,15 @@ def test_what_is_given_back_was_never_there(kept, given_back):
     assert room.free_mbits("eth0") == expected.free_mbits("eth0")
     used = [room.is_port_used(ADDRESS, port) for port in range(20, 26)]
     assert used == [expected.is_port_used(ADDRESS, port) for port in range(20, 26)]
+
+
+@given(st.lists(claims, max_size=6), st.randoms(use_true_random=False))
+def test_a_usage_does_not_depend_on_its_history(taken, rng):
+    """Servers that have loaded a snapshot have added up in another order."""
+    usage = reduce(Usage.plus, taken, NO_USAGE)
+    rng.shuffle(taken)
+
+    while taken:
+        assert usage == reduce(Usage.plus, taken, NO_USAGE)
+        usage = usage.plus(taken.pop(), -1)
+    assert usage == NO_USAGE
