@@ -14,7 +14,8 @@ from nodestate.model.allocation import (
     DesiredTransition,
     TaskState,
 )
-from nodestate.model.job import RestartPolicy, TaskGroup
+from nodestate.model.batch import Parameterized
+from nodestate.model.job import JobType, RestartPolicy, TaskGroup
 from nodestate.model.node import Record
 
 _UNNAMED_TASK: Final = "task"
@@ -31,6 +32,10 @@ class AssignedJob(Record, frozen=True, kw_only=True):
     region: str = ""
     meta: dict[str, str] | None = None
     task_groups: tuple[TaskGroup, ...] | None = None
+    parent_id: str = ""
+    dispatched: bool = False
+    parameterized_job: Parameterized | None = None
+    payload: str | None = None
 
 
 class Assignment(Record, frozen=True, kw_only=True):
@@ -63,7 +68,10 @@ class Assignment(Record, frozen=True, kw_only=True):
     @property
     def is_batch(self) -> bool:
         """Say whether its tasks are expected to finish."""
-        return self.job is not None and self.job.type == "batch"
+        return self.job is not None and self.job.type in (
+            JobType.BATCH,
+            JobType.SYSBATCH,
+        )
 
     @property
     def group(self) -> TaskGroup | None:

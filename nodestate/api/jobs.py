@@ -113,6 +113,7 @@ from nodestate.model.outcome import JOB_NOT_FOUND, Refused
 from nodestate.model.text import NANOSECONDS, listed
 from nodestate.planning.forecast import forecast
 from nodestate.planning.job_diff import JobDiff, compare_jobs
+from nodestate.planning.launches import next_launch
 from nodestate.planning.plan import dry_run
 from nodestate.planning.reconcile import Changes
 from nodestate.planning.updates import with_stored_bandwidth
@@ -421,9 +422,7 @@ NO_HCL: Final = (
 )
 
 
-_UNSUPPORTED_ACTION: Final = re.compile(
-    r".+/(dispatch|periodic/force|versions/[^/]+/tag)", re.DOTALL
-)
+_UNSUPPORTED_ACTION: Final = re.compile(r".+/(versions/[^/]+/tag)", re.DOTALL)
 """Matches paths of Nomad's job actions that are unsupported."""
 
 
@@ -460,7 +459,7 @@ async def register_job(call: HttpCall) -> Reply:
         warning = creation_warning(call, job.namespace, is_created=True)
         submission = submission.with_warning(warning)
     written = describe_job_write(accepted, warnings=submission.warnings)
-    return call.json(written, headers=index_line(accepted.index))
+    return call.json(written, headers=index_line(written.index))
 
 
 def _checked_priority(priority: int) -> int:
@@ -612,8 +611,9 @@ async def deregister_job(call: HttpCall) -> Reply:
         seed=services.ids.new_seed(),
     )
     accepted = await call.propose(command)
-    written = describe_job_write(accepted)
-    return call.json(written, headers=index_line(accepted.index))
+    # Nomad names this index also for a parent, which gets no evaluation.
+    written = replace(describe_job_write(accepted), eval_create_index=accepted.index)
+    return call.json(written, headers=index_line(written.index))
 
 
 async def evaluate_job(call: HttpCall) -> Reply:
@@ -673,7 +673,7 @@ async def revert_job(call: HttpCall) -> Reply:
     )
     accepted = await call.propose(command)
     written = describe_job_write(accepted, warnings=warnings_text(call.warnings))
-    return call.json(written, headers=index_line(accepted.index))
+    return call.json(written, headers=index_line(written.index))
 
 
 async def set_stability(call: HttpCall) -> Reply:
@@ -746,6 +746,7 @@ async def _plan(call: HttpCall, job: Job, warnings: str, *, shows_diff: bool) ->
         failed_tg_allocs=found.failed or None,
         index=known_index,
         job_modify_index=known_index,
+        next_periodic_launch=await in_slices(next_launch(job, now_ns), services.clock),
         rollout=rollout or ABSENT,
         warnings=warnings,
     )
@@ -995,9 +996,10 @@ def _with_ending(name: str, ending: str) -> Route:
     return replace(route, path=route.path + ending, handler=handle)
 
 
+_ACTIONS: Final = ("/revert", "/stable", "/dispatch", "/periodic/force")
 NAMESAKE_ROUTES: Final = (
-    *(_with_ending("job.read", one) for one in ("/revert", "/stable")),
-    *(_with_ending("job.deregister", one) for one in ("/revert", "/stable", "/scale")),
+    *(_with_ending("job.read", one) for one in _ACTIONS),
+    *(_with_ending("job.deregister", one) for one in (*_ACTIONS, "/scale")),
     *(_with_ending(name, "/submission") for name in ("job.register", "job.deregister")),
 )
 """A job called `web/stable` can be read and stopped, though its path ends like an action."""

@@ -13,6 +13,7 @@ from nodestate.api import (
     agent_proxy,
     agents,
     allocations,
+    children,
     deployments,
     drains,
     events,
@@ -52,6 +53,7 @@ ROUTES: Final[tuple[Route, ...]] = (
     *agents.ROUTES,
     *allocations.ROUTES,
     *jobs.ROUTES,
+    *children.ROUTES,
     *deployments.ROUTES,
     *scaling.ROUTES,
     *services.ROUTES,
@@ -139,6 +141,9 @@ class PrefixRoutes:
         rest = rest.removesuffix("/")
         id_text, slash, word = rest.rpartition("/")
         resource = self.by_tail.get(f"/{word}") if slash else None
+        if resource is None and slash:  # a tail of two words: `/periodic/force`
+            id_text, slash, first = id_text.rpartition("/")
+            resource = self.by_tail.get(f"/{first}/{word}") if slash else None
         if resource is None:
             return self._base(rest)
         return Match(resource, id_text) if id_text else self.missing

@@ -432,7 +432,7 @@ def encode_job_stub(
         modify_index=job.modify_index,
         name=job.name,
         node_pool=job.node_pool,
-        parameterized_job=job.parameterized_job is not None,
+        parameterized_job=job.is_parameterized,
         parent_id=job.parent_id,
         periodic=job.periodic is not None,
         priority=job.priority,
@@ -473,7 +473,8 @@ def describe_job_write(accepted: Accepted, *, warnings: str = ABSENT) -> JobWrit
     return JobWritten(
         eval_create_index=accepted.eval_create_index,
         eval_id=accepted.eval_ids[0] if accepted.eval_ids else "",
-        index=accepted.index,
+        # A parent that is sent again unchanged is not written.
+        index=accepted.index or accepted.job_modify_index,
         job_modify_index=accepted.job_modify_index,
         warnings=warnings,
     )

@@ -17,7 +17,9 @@ from nodestate.acl.policies import (
     DELETE_SERVICE,
     DEPLOYMENT_CHANGES,
     DEREGISTER_JOB,
+    DISPATCH_JOB,
     EVALUATE_JOB,
+    FORCE_PERIODIC_JOB,
     LIST_JOBS,
     LIST_SCALING_POLICIES,
     PARTS_OF_SUBMIT_JOB,
@@ -205,6 +207,8 @@ DEPLOYMENT_READ: Final = in_some_namespace(READ_JOB)
 SERVICE_DELETE: Final = _in_namespace(DELETE_SERVICE)
 JOB_REVERT: Final = _in_namespace(REVERT_JOB)
 JOB_STABLE: Final = _in_namespace(STABLE_JOB)
+JOB_DISPATCH: Final = _in_namespace(DISPATCH_JOB)
+JOB_FORCE_LAUNCH: Final = _either_in_namespace(DISPATCH_JOB, FORCE_PERIODIC_JOB)
 JOB_SCALE: Final = _either_in_namespace(SCALE_JOB, SUBMIT_JOB)
 JOB_SCALE_STATUS: Final = _either_in_namespace(READ_JOB_SCALING, READ_JOB)
 SCALING_POLICIES_LIST: Final = Need(

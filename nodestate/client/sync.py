@@ -389,6 +389,8 @@ class SyncJobs(_SyncPart):
     scale_status = SyncRead(Jobs.scale_status)
     register = _blocking(Jobs.register)
     plan = _blocking(Jobs.plan)
+    dispatch = _blocking(Jobs.dispatch)
+    force_launch = _blocking(Jobs.force_launch)
     revert = _blocking(Jobs.revert)
     set_stable = _blocking(Jobs.set_stable)
     scale = _blocking(Jobs.scale)

@@ -1,5 +1,6 @@
 """Jobs, allocations, evaluations, deployments and scaling policies."""
 
+from base64 import b64encode
 from collections.abc import Mapping, Sequence
 from typing import TypedDict, Unpack, cast
 
@@ -32,9 +33,12 @@ from nodestate.wire.deployments import (
 )
 from nodestate.wire.work import (
     Allocation,
+    DispatchSent,
     EvaluationsCounted,
     EvaluationsSent,
     FullEvaluation,
+    JobDispatched,
+    JobLaunched,
     JobPlanned,
     JobStub,
     JobSubmission,
@@ -150,6 +154,37 @@ class Jobs(Part):
         return await self._calls.question(
             path_of("job", job_id, "plan"), body, JobPlanned
         )
+
+    async def dispatch(
+        self,
+        job_id: str,
+        *,
+        payload: bytes = b"",
+        meta: Mapping[str, str] | None = None,
+        id_prefix: str = "",
+        idempotency_token: str = "",
+    ) -> JobDispatched:
+        """Run a child of a parameterized job.
+
+        While a child has the `idempotency_token`, the answer names it and no other is made.
+        """
+        body = DispatchSent(
+            job_id=job_id,
+            payload=b64encode(payload).decode(),
+            meta=dict(meta or {}),
+            id_prefix_template=id_prefix,
+        )
+        path = path_of("job", job_id, "dispatch")
+        options = written_out(idempotency_token=idempotency_token)
+        reply = await self._calls.change(path, body, parameters=options)
+        return reply.decoded(JobDispatched)
+
+    async def force_launch(
+        self, job_id: str, *, idempotency_key: str = ""
+    ) -> JobLaunched:
+        """Launch a child of a periodic job now."""
+        path = path_of("job", job_id, "periodic", "force")
+        return await self._calls.write(path, None, JobLaunched, idempotency_key)
 
     async def revert(
         self,

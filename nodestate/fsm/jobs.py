@@ -25,6 +25,7 @@ from nodestate.model.allocation import (
     UNKNOWN,
     Allocation,
 )
+from nodestate.model.batch import LaunchCursor
 from nodestate.model.command import (
     DeregisterJob,
     EvaluateJob,
@@ -61,11 +62,14 @@ from nodestate.model.event import (
     JobStatusUpdated,
     JobStopped,
     JobSummaryUpdated,
+    LaunchCursorMoved,
+    LaunchCursorRemoved,
     NodeChanged,
     ScalingEventAdded,
 )
 from nodestate.model.job import (
     JOB_COUNT_MAX,
+    ChildrenSummary,
     GroupSummary,
     Job,
     JobKey,
@@ -75,7 +79,7 @@ from nodestate.model.job import (
     version_key,
 )
 from nodestate.model.outcome import JOB_NOT_FOUND, RefusalCode, Refused
-from nodestate.model.text import listed
+from nodestate.model.text import NANOSECONDS, listed
 from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION, NAMESPACES_VERSION
 
 _TOO_MANY: Final = f"total count was greater than job_max_count: {{}} > {JOB_COUNT_MAX}"
@@ -127,7 +131,7 @@ def decide_register_job(
         return of_namespace
     cause = Cause(index, command.at_ns, command.seed)
     events = _register(state, sent, cause, command.eval_priority)
-    registered = events[0]
+    registered = events[0] if events else None
     if (
         command.source
         and isinstance(registered, JobRegistered)
@@ -144,6 +148,8 @@ def _register(state: State, sent: Job, cause: Cause, priority: int = 0) -> list[
         events, job_index = decide_version(state, sent, cause), cause.entry_index
     else:
         job_index = known.job_modify_index
+    if sent.is_parent:
+        return events
     evaluation = decide_job_evaluation(
         sent, Trigger.JOB_REGISTER, cause, job_modify_index=job_index, priority=priority
     )
@@ -170,7 +176,31 @@ def decide_version(
         job = replace(job, version=1 + max((one.version for one in kept), default=-1))
     job = with_policy_ids(state, replace(job, stable=is_rollback))
     cancelled = [] if is_rollback else _cancel_deployment(state, job, cause)
-    return [JobRegistered(job), *cancelled, *decide_policies(state, known, job)]
+    return [
+        JobRegistered(job),
+        *cancelled,
+        *decide_policies(state, known, job),
+        *_decide_cursor(known, job),
+    ]
+
+
+def _decide_cursor(known: Job | None, job: Job | None) -> list[Event]:
+    """Start or end a periodic job's launches when `job` replaces `known`.
+
+    A new timetable counts from now. Any other change keeps a launch that is due.
+    """
+    launching = known if known is not None and known.launches else None
+    if job is None or not job.launches:
+        return [] if launching is None else [LaunchCursorRemoved(launching.key)]
+    if launching is not None and launching.periodic == job.periodic:
+        return []
+    cursor = LaunchCursor(
+        namespace=job.namespace,
+        job_id=job.id,
+        after_s=job.submit_time // NANOSECONDS,
+        create_index=job.modify_index,
+    )
+    return [LaunchCursorMoved(cursor)]
 
 
 def _cancel_deployment(state: State, job: Job, cause: Cause) -> list[Event]:
@@ -201,12 +231,24 @@ def _refuse_registration(known: Job | None, command: RegisterJob) -> Refused | N
         reason = _wrong_index(known, command.enforced_index)
         if reason:
             return Refused(RefusalCode.CONFLICT, reason)
-    if known is not None and known.type is not command.job.type:
-        return Refused(
-            RefusalCode.INVALID,
-            f'cannot update job from type "{known.type}" to "{command.job.type}"',
-        )
+    if known is not None and (fault := next(_update_faults(known, command.job), "")):
+        return Refused(RefusalCode.INVALID, fault)
     return None
+
+
+def _update_faults(known: Job, sent: Job) -> Iterator[str]:
+    if known.type is not sent.type:
+        yield f'cannot update job from type "{known.type}" to "{sent.type}"'
+    if known.dispatched:
+        yield "field 'Dispatched' is read-only"
+    for kind, before, after in (
+        ("periodic", known.periodic is not None, sent.periodic is not None),
+        ("parameterized", known.is_parameterized, sent.is_parameterized),
+    ):
+        if before and not after:
+            yield f"cannot update {kind} job to being non-{kind}"
+        if after and not before:
+            yield f"cannot update non-{kind} job to being {kind}"
 
 
 def _wrong_index(known: Job | None, enforced: int) -> str:
@@ -262,11 +304,16 @@ def decide_deregister_job(
             version=known.version + 1,
             modify_index=index,
             job_modify_index=index,
+            # Garbage collection counts from a job's last evaluation; a parent has none.
+            submit_time=command.at_ns if known.is_parent else known.submit_time,
         )
         stopped = with_policy_ids(state, stopped)
         events.append(JobStopped(stopped))
         events += _cancel_deployment(state, stopped, cause)
         events += decide_policies(state, known, stopped)
+        events += _decide_cursor(known, stopped)
+    if known.is_parent:
+        return events
     evaluation = decide_job_evaluation(
         known,
         Trigger.JOB_DEREGISTER,
@@ -302,11 +349,12 @@ def decide_skip_shutdown_delay(
 
 
 def decide_purge_job(state: State, job: Job) -> list[Event]:
-    """Remove a job with its deployments and scaling policies."""
+    """Remove a job with its deployments, scaling policies and launch cursor."""
     return [
         JobPurged(job),
         *map(DeploymentRemoved, state.deployments_of(job.key)),
         *decide_policies(state, job, None),
+        *_decide_cursor(job, None),
     ]
 
 
@@ -442,15 +490,14 @@ def decide_scale_job(
         for one in job.task_groups
     )
     cause = Cause(index, command.at_ns, command.seed)
-    made = decide_job_evaluation(
-        job, Trigger.JOB_SCALING, cause, job_modify_index=index
-    )
-    event = replace(event, eval_id=made.evaluation.id)
-    return [
-        *decide_version(state, replace(job, task_groups=groups), cause),
-        made,
-        ScalingEventAdded(job.key, group.name, event),
-    ]
+    events = decide_version(state, replace(job, task_groups=groups), cause)
+    if not job.is_parent:
+        made = decide_job_evaluation(
+            job, Trigger.JOB_SCALING, cause, job_modify_index=index
+        )
+        events.append(made)
+        event = replace(event, eval_id=made.evaluation.id)
+    return [*events, ScalingEventAdded(job.key, group.name, event)]
 
 
 def _scaling_faults(
@@ -486,6 +533,9 @@ def decide_evaluate_job(
     job = state.job(command.key)
     if job is None:
         return Refused(RefusalCode.NOT_FOUND, JOB_NOT_FOUND)
+    if job.is_parent:
+        kind = "parameterized" if job.periodic is None else "periodic"
+        return Refused(RefusalCode.INVALID, f"can't evaluate {kind} job")
     events: list[Event] = []
     if command.force_reschedule:
         events += [
@@ -570,6 +620,7 @@ _BINS: Final = {
 R = TypeVar("R", Allocation, Evaluation)
 
 _NEVER_COUNTED_DOWN: Final = frozenset({"complete", "failed"})
+_NO_CHILDREN: Final = ChildrenSummary()
 
 
 class _JobCounts:
@@ -584,7 +635,9 @@ class _JobCounts:
         self.live_count = work.live_allocations
         self.open_count = work.open_evaluations
         self._bins: dict[str, dict[str, int]] = {}
+        self._children = _NO_CHILDREN
         if self._stored is not None:
+            self._children = self._stored.children
             self._bins = {
                 group: asdict(bins) for group, bins in self._stored.summary.items()
             }
@@ -635,6 +688,18 @@ class _JobCounts:
             if group in self._bins:
                 self._bins[group]["queued"] = count
 
+    def count_child(self, before: Job | None, status: JobStatus) -> None:
+        """Move a child to the count of its new status, unless a purged parent made it."""
+        if self.job is None:
+            return
+        if before is not None and before.create_index < self.job.create_index:
+            return
+        counts = asdict(self._children)
+        if before is not None:
+            counts[before.status] = max(0, counts[before.status] - 1)
+        counts[status] += 1
+        self._children = ChildrenSummary(**counts)
+
     def events(self) -> Iterable[Event]:
         if self.job is None:
             return
@@ -642,21 +707,30 @@ class _JobCounts:
             job_id=self.job.id,
             namespace=self.job.namespace,
             summary={group: GroupSummary(**bins) for group, bins in self._bins.items()},
+            children=self._children,
             create_index=self._index
             if self._stored is None
             else self._stored.create_index,
             modify_index=self._index,
         )
-        if self._stored is None or summary.summary != self._stored.summary:
+        stored = self._stored
+        if (
+            stored is None
+            or summary.summary != stored.summary
+            or summary.children != stored.children
+        ):
             yield JobSummaryUpdated(summary)
-        status = self._status(self.job)
+        status = self.status()
         if status is not self.job.status:
             yield JobStatusUpdated(
                 replace(self.job, status=status, modify_index=self._index)
             )
 
-    def _status(self, job: Job) -> JobStatus:
-        if job.type.is_daemon:
+    def status(self) -> JobStatus:
+        job = self.job
+        if job is None:
+            return JobStatus.DEAD
+        if job.type.is_daemon or job.is_parent:
             return JobStatus.DEAD if job.stop else JobStatus.RUNNING
         if self.live_count:
             return JobStatus.RUNNING
@@ -734,6 +808,15 @@ class _JobChanges:
         return counts
 
     def events(self) -> list[Event]:
+        for key, counts in list(self._jobs.items()):
+            before = self._state.jobs.get(key)
+            job = counts.job or before
+            parent_key = None if job is None else job.parent_key
+            parent = None if parent_key is None else self._state.jobs.get(parent_key)
+            if parent is not None and parent.is_parent:
+                status = counts.status()
+                if before is None or before.status is not status:
+                    self._counts_of(parent.key).count_child(before, status)
         return [
             event for _, job in sorted(self._jobs.items()) for event in job.events()
         ]

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from nodestate.fsm import (
     acl,
     allocations,
+    children,
     deployments,  # noqa: F401  it enters its functions in the rules
     drains,  # noqa: F401  it enters its functions in the rules
     foreign_agents,  # noqa: F401  it enters its functions in the rules
@@ -33,6 +34,7 @@ from nodestate.model.command import (
     Command,
     DeploymentCommand,
     DeregisterJob,
+    DispatchJob,
     EvaluateJob,
     FailDeployment,
     FinishRestore,
@@ -173,6 +175,18 @@ def _apply_to_job(
         one.record_id for one in applied.events if type(one) is NamespaceUpserted
     )
     outcome = replace(applied.outcome, job_modify_index=job_index, written_ids=created)
+    return replace(applied, outcome=outcome)
+
+
+def _apply_dispatch(state: State, index: int, command: DispatchJob) -> Applied:
+    """Add the child's id, and the index of its creation, to the outcome."""
+    applied = _apply_decided(state, index, command)
+    if isinstance(applied.outcome, Refused):
+        return applied
+    child = children.dispatched_child(state, command)
+    outcome = replace(
+        applied.outcome, job_modify_index=child.create_index, written_ids=(child.id,)
+    )
     return replace(applied, outcome=outcome)
 
 
@@ -349,6 +363,7 @@ _APPLY: Final[Mapping[type, Callable[[State, int, Any], Applied]]] = {
     EvaluateJob: _apply_to_job,
     ScaleJob: _apply_to_job,
     RevertJob: _apply_to_job,
+    DispatchJob: _apply_dispatch,
     PauseDeployment: _apply_to_deployment,
     FailDeployment: _apply_to_deployment,
     PromoteDeployment: _apply_to_deployment,

@@ -26,6 +26,7 @@ from nodestate.model.acl import (
     secret_digest,
 )
 from nodestate.model.allocation import Allocation
+from nodestate.model.batch import LaunchCursor
 from nodestate.model.deployment import Deployment, ScalingHistory
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import (
@@ -33,9 +34,11 @@ from nodestate.model.job import (
     Job,
     JobKey,
     JobSource,
+    JobStatus,
     JobSummary,
     JobVersionKey,
     Scaling,
+    job_text,
     version_key,
 )
 from nodestate.model.namespace import Namespace
@@ -98,6 +101,14 @@ def _check_deployment(state: "State", id_: str, deployment: Deployment) -> None:
         raise SnapshotError(f"the job of deployment {id_} is missing")
 
 
+def _check_cursor(state: "State", _: str, cursor: LaunchCursor) -> None:
+    job = state.job(JobKey((cursor.namespace, cursor.job_id)))
+    if job is None or not job.launches:
+        raise SnapshotError(
+            f"job {cursor.job_id!r} has a launch cursor, but no timetable"
+        )
+
+
 class State(Tables):
     """Everything that is replicated.
 
@@ -116,6 +127,17 @@ class State(Tables):
     jobs = Table[JobKey, Job](lambda job: job.key)
     job_keys = Sorted(jobs)
     system_job_keys = Subset(jobs, lambda job: job.type.is_daemon)
+    live_children = Grouped(
+        jobs, lambda job: None if job.status is JobStatus.DEAD else job.parent_key
+    )
+    children_by_token = Grouped(
+        jobs,
+        lambda job: (
+            (job.parent_key, job.dispatch_idempotency_token)
+            if job.dispatch_idempotency_token
+            else None
+        ),
+    )
 
     allocations = Table[str, Allocation](lambda one: one.id)
     allocation_ids = Sorted(allocations)
@@ -189,6 +211,13 @@ class State(Tables):
     namespace_names = Sorted(namespaces)
 
     job_sources = Table[JobVersionKey, JobSource](since=5, has_index=False)
+
+    launch_cursors = Table[str, LaunchCursor](
+        lambda one: job_text(JobKey((one.namespace, one.job_id))),
+        since=5,
+        check=_check_cursor,
+    )
+    launch_cursor_moves = ByCreation(launch_cursors)
 
     services = Table[str, ServiceInstance](lambda one: one.id, since=5)
     services_by_name = SortedBy(services, attrgetter("namespace", "service_name"))
@@ -423,6 +452,7 @@ SETTINGS: Final = State.settings.name
 DEPLOYMENTS: Final = State.deployments.name
 SCALING_POLICIES: Final = State.scaling_policies.name
 SCALING_EVENTS: Final = State.scaling_events.name
+LAUNCH_CURSORS: Final = State.launch_cursors.name
 
 _first_indexes: Final = itemgetter(
     *(table.name for table in State.tables if table.has_index and not table.since)

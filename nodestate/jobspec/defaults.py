@@ -79,6 +79,8 @@ _SERVER_FIELDS: Final = (
     "ModifyIndex",
     "JobModifyIndex",
     "ExplicitUpdate",
+    "Dispatched",
+    "DispatchIdempotencyToken",
 )
 """Fields that the servers set; submitted values are dropped."""
 
@@ -100,8 +102,18 @@ def complete_job(sent: Mapping[str, Any], *, namespace: str = "default") -> Job:
         del job["Priority"]
     job["Datacenters"] = job.get("Datacenters") or ["*"]
     job["NodePool"] = job.get("NodePool") or DEFAULT_POOL
+    _fill_parent(job, sent)
     _fill_groups(job, sent, kind)
     return replace(_converted(job), type=kind)
+
+
+def _fill_parent(job: Sent, sent: Mapping[str, Any]) -> None:
+    """Keep a block that is empty, and read an empty text in it as the default."""
+    for name in ("Periodic", "ParameterizedJob"):
+        if isinstance(sent.get(name), dict):
+            job[name] = {
+                key: one for key, one in job.get(name, {}).items() if one != ""
+            }
 
 
 class _UnknownJobType(str):

@@ -119,7 +119,7 @@ _IGNORED: Final[Mapping[type[Record], str]] = {
     VolumeRequest: "AccessMode AttachmentMode MountOptions PerAlloc Sticky",
 }
 _SERVER_KEYS: Final[Mapping[type[Record], str]] = {
-    Job: "DispatchIdempotencyToken NomadTokenID VersionTag",
+    Job: "NomadTokenID VersionTag",
 }
 """Keys that Nomad's servers set. Dropped silently, as clients send back what they read."""
 _FOR_ALL_GROUPS: Final = {"Migrate": MigrateStrategy, "Reschedule": ReschedulePolicy}

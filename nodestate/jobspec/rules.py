@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Final
 
+from nodestate.jobspec.batch import validate_parent
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import (
     BEST_SCORE,
@@ -57,9 +58,6 @@ RESTART_INTERVAL_MIN_NS: Final = 5_000_000_000
 RESCHEDULE_INTERVAL_MIN_NS: Final = 15_000_000_000
 RESCHEDULE_DELAY_MIN_NS: Final = 5_000_000_000
 
-PERIODIC: Final = "periodic jobs are not supported"
-PARAMETERIZED: Final = "parameterized jobs are not supported"
-DISPATCHED: Final = "job can't be submitted with 'Dispatched' set"
 PAYLOAD: Final = "job can't be submitted with a payload, only dispatched"
 CORE: Final = "job type cannot be core"
 
@@ -82,18 +80,12 @@ def refuse_submission(job: Job) -> str:
     """Return why this kind of job cannot be submitted, `""` if it can."""
     if str(job.type) == "_core":
         return CORE
-    if job.dispatched:
-        return DISPATCHED
-    if job.payload:
-        return PAYLOAD
-    if job.periodic is not None:
-        return PERIODIC
-    return PARAMETERIZED if job.parameterized_job is not None else ""
+    return PAYLOAD if job.payload else ""
 
 
 def faults_of(job: Job) -> list[str]:
     """Return the validation errors of a job whose defaults are filled in."""
-    return [*_validate_job(job), *_validate_groups(job)]
+    return [*_validate_job(job), *_validate_groups(job), *validate_parent(job)]
 
 
 def _nested(head: str, faults: Iterable[str]) -> Iterator[str]:

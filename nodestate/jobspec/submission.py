@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 from nodestate.errors import RequestError
 from nodestate.jobspec.agent_support import refusals_of, unsupported_groups
+from nodestate.jobspec.batch import batch_warnings
 from nodestate.jobspec.defaults import complete_job, dicts_in
 from nodestate.jobspec.keys import WARNINGS_MAX, read_keys
 from nodestate.jobspec.placement_rules import agent_warnings, placement_warnings
@@ -78,6 +79,7 @@ def read_submission(
     of_job = chain(
         unsupported_groups(job),
         _update_warnings(job),
+        batch_warnings(job),
         _kill_warnings(job),
         _feature_warnings(job),
         agent_warnings(job, nodes, has_acls=has_acls),

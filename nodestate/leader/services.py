@@ -22,6 +22,7 @@ from nodestate.leader.housekeeping import (
     VersionRaiser,
     no_file,
 )
+from nodestate.leader.launcher import Launcher
 from nodestate.leader.scheduler import WORKERS, Scheduler, SchedulerMetrics
 from nodestate.leader.term import LeaderTerm
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
@@ -177,6 +178,7 @@ class LeaderServices:
                     "missed": heartbeats.run,
                     "drainer": drainer.run,
                     "deployments": DeploymentWatcher(term).run,
+                    "launcher": Launcher(term).run,
                     "garbage": collector.run,
                     "expiry": expiry.run,
                     "keys": KeyExpiry(term).run,

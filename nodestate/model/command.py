@@ -11,6 +11,7 @@ from typing_extensions import override
 
 from nodestate.model.acl import ACLPolicy, ACLRole, ACLToken
 from nodestate.model.allocation import DesiredTransition, ReportedAllocation
+from nodestate.model.batch import LaunchCursor
 from nodestate.model.evaluation import Evaluation, Plan
 from nodestate.model.job import Job, JobKey, JobSource, JobType, Opaque
 from nodestate.model.namespace import Namespace
@@ -257,7 +258,7 @@ class RegisterJob(_Command, frozen=True, kw_only=True, tag="job.register"):
     @override
     def version_needed(self) -> int:
         needed = version_of_fields(self)
-        if self.job.type is JobType.SYSBATCH:
+        if self.job.type is JobType.SYSBATCH or self.job.is_parent:
             needed = max(needed, JOB_KINDS_VERSION)
         return max(needed, DEPLOYMENTS_VERSION) if self.job.has_patterns else needed
 
@@ -317,6 +318,44 @@ class SetJobStability(_Command, frozen=True, kw_only=True, tag="job.stable"):
     key: JobKey
     version: int
     is_stable: bool
+
+
+class Launch(msgspec.Struct, frozen=True, gc=False):
+    """A periodic job's launch of second `at_s`, unless its cursor is no longer `seen`."""
+
+    seen: LaunchCursor
+    at_s: int
+
+
+class LaunchJobs(_Command, frozen=True, kw_only=True, tag="job.launch"):
+    """Make the children of periodic jobs that are due."""
+
+    since: ClassVar[int] = JOB_KINDS_VERSION
+
+    launches: tuple[Launch, ...]
+    seed: bytes
+
+
+class ForceLaunch(_Command, frozen=True, kw_only=True, tag="job.force_launch"):
+    """Make a child of a periodic job now; its timetable stays as it is."""
+
+    since: ClassVar[int] = JOB_KINDS_VERSION
+
+    key: JobKey
+    seed: bytes
+
+
+class DispatchJob(_Command, frozen=True, kw_only=True, tag="job.dispatch"):
+    """Make a child of a parameterized job, unless one has the `idempotency_token`."""
+
+    since: ClassVar[int] = JOB_KINDS_VERSION
+
+    key: JobKey
+    child_id: str
+    payload: bytes
+    meta: dict[str, str]
+    seed: bytes
+    idempotency_token: str = ""
 
 
 class DeploymentCommand(_Command, frozen=True, kw_only=True):
@@ -662,6 +701,9 @@ Command = (
     | ScaleJob
     | RevertJob
     | SetJobStability
+    | LaunchJobs
+    | ForceLaunch
+    | DispatchJob
     | PauseDeployment
     | FailDeployment
     | PromoteDeployment

@@ -7,7 +7,12 @@ from typing import Any, Final, TypeVar
 
 import msgspec
 
-from nodestate.model.text import Timestamp, format_rfc3339, parse_rfc3339
+from nodestate.model.text import (
+    LocalTimestamp,
+    Timestamp,
+    format_rfc3339,
+    parse_rfc3339,
+)
 from nodestate.secret import Secret
 
 T = TypeVar("T")
@@ -19,7 +24,9 @@ TIME_NS_MAX: Final = 2**64 - 1
 
 def _to_json(value: Any) -> str | None:
     if isinstance(value, Timestamp):
-        return format_rfc3339(value.ns)
+        return (
+            value.text() if type(value) is LocalTimestamp else format_rfc3339(value.ns)
+        )
     if isinstance(value, Secret):
         return repr(value)  # whoever is meant to read it is sent its text
     raise NotImplementedError(type(value))

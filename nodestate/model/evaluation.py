@@ -34,6 +34,7 @@ class Trigger(StrEnum):
     DEPLOYMENT_WATCHER = "deployment-watcher"
     ROLLING_UPDATE = "rolling-update"
     JOB_SCALING = "job-scaling"
+    PERIODIC_JOB = "periodic-job"
 
 
 EVAL_PENDING: Final = "pending"

@@ -11,6 +11,7 @@ from typing_extensions import override
 
 from nodestate.model.acl import ACLBootstrap, ACLPolicy, ACLRole, ACLToken
 from nodestate.model.allocation import Allocation
+from nodestate.model.batch import LaunchCursor
 from nodestate.model.deployment import Deployment, ScalingEvent
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import (
@@ -248,6 +249,22 @@ class JobSourceKept(_Event, frozen=True, tag="job.source_kept"):
     source: JobSource
 
 
+class LaunchCursorMoved(_Event, frozen=True, tag="job.launch_cursor_moved"):
+    """A periodic job got a new timetable, or one of its launches is done."""
+
+    table: ClassVar[str] = "launch_cursors"
+
+    cursor: LaunchCursor
+
+
+class LaunchCursorRemoved(_Event, frozen=True, tag="job.launch_cursor_removed"):
+    """A periodic job was stopped, purged or disabled."""
+
+    table: ClassVar[str] = "launch_cursors"
+
+    key: JobKey
+
+
 class AllocationPlaced(AllocationChanged, frozen=True, tag="allocation.placed"):
     """A new allocation."""
 
@@ -454,6 +471,8 @@ Event = (
     | JobPurged
     | JobStatusUpdated
     | JobSummaryUpdated
+    | LaunchCursorMoved
+    | LaunchCursorRemoved
     | AllocationPlaced
     | AllocationUpdated
     | AllocationMarked

@@ -10,6 +10,12 @@ from typing import Annotated, Any, Final, NewType
 
 import msgspec
 
+from nodestate.model.batch import (
+    DISPATCH_INFIX,
+    PERIODIC_INFIX,
+    Parameterized,
+    Periodic,
+)
 from nodestate.model.node import ALL_POOLS, NetworkResource, Node, Record
 from nodestate.model.text import Glob
 from nodestate.model.versions import Since
@@ -364,8 +370,8 @@ class Job(Record, frozen=True, kw_only=True):
     spreads: tuple[Spread, ...] | None = None
     task_groups: tuple[TaskGroup, ...] = ()
     update: UpdateStrategy = UpdateStrategy()
-    periodic: Opaque = None
-    parameterized_job: Opaque = None
+    periodic: Periodic | None = None
+    parameterized_job: Parameterized | None = None
     dispatched: bool = False
     payload: str | None = None
     meta: dict[str, str] | None = None
@@ -381,10 +387,36 @@ class Job(Record, frozen=True, kw_only=True):
         msgspec.UNSET
     )
     """True if its author wrote an `update` block that equals the default one."""
+    dispatch_idempotency_token: Annotated[str, Since(5)] = ""
 
     @property
     def key(self) -> JobKey:
         return JobKey((self.namespace, self.id))
+
+    @property
+    def is_parameterized(self) -> bool:
+        """Say whether it can be dispatched; its children keep the block, but cannot."""
+        return self.parameterized_job is not None and not self.dispatched
+
+    @property
+    def is_parent(self) -> bool:
+        """Say whether it is a template: only its children are evaluated and run."""
+        return self.periodic is not None or self.is_parameterized
+
+    @property
+    def launches(self) -> bool:
+        """Say whether it is a periodic job whose children are due by the clock."""
+        is_enabled = self.periodic is not None and self.periodic.enabled
+        return is_enabled and not (self.stop or self.is_parameterized)
+
+    @property
+    def parent_key(self) -> JobKey | None:
+        """Return the key of the job that it is a child of. Anybody may set `parent_id`."""
+        parent = self.parent_id
+        is_child = parent and self.id.startswith(
+            (parent + PERIODIC_INFIX, parent + DISPATCH_INFIX)
+        )
+        return JobKey((self.namespace, parent)) if is_child else None
 
     @property
     def has_patterns(self) -> bool:
@@ -460,7 +492,7 @@ class GroupSummary(Record, frozen=True, kw_only=True):
 
 
 class ChildrenSummary(Record, frozen=True, kw_only=True):
-    """Child jobs by status; always zero, as there are no periodic or dispatched jobs."""
+    """A periodic or parameterized job's children by status; removed ones count as dead."""
 
     pending: int = 0
     running: int = 0

@@ -103,8 +103,8 @@ class Accepted(
     `node_count` is the number of registered nodes after the entry. Evaluations are made
     by the entry itself, so `eval_create_index` is `index` wherever there are any.
     `job_modify_index` is that of the job that was asked about, 0 if there is none.
-    `written_ids` name the tokens or roles that were written, or a job's new namespace: the
-    records themselves, and secrets, are in no outcome, which is kept for a long time.
+    `written_ids` name the tokens or roles that were written, a job's new namespace or a
+    dispatched job: records and secrets are in no outcome, which is kept for a long time.
     `is_replayed` says that the entry was not applied: this is what was told to an earlier
     one with the same idempotency key.
     `reverted_job_version` is the version that a failed deployment's job went back to.

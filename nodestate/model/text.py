@@ -66,6 +66,25 @@ class Timestamp:
         return f"Timestamp({format_rfc3339(self.ns)!r})"
 
 
+class LocalTimestamp(Timestamp):
+    """A time that is sent as a clock shows it that is `offset_s` ahead of UTC."""
+
+    __slots__ = ("offset_s",)
+
+    def __init__(self, ns: int, offset_s: int) -> None:
+        super().__init__(ns)
+        self.offset_s = offset_s
+
+    def text(self) -> str | None:
+        text = format_rfc3339(self.ns + self.offset_s * NANOSECONDS)
+        if text is None or not self.offset_s:
+            return text
+        hours, minutes = divmod(abs(self.offset_s) // 60, 60)
+        return (
+            f"{text[:-1]}{'+' if self.offset_s > 0 else '-'}{hours:02d}:{minutes:02d}"
+        )
+
+
 NO_TIME: Final = Timestamp(0)
 
 

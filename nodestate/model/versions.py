@@ -109,7 +109,8 @@ def field_counts(annotations: Iterable[Any], version: int) -> dict[str, int]:
     kinds = {kind for one in annotations for kind in records_in(one, is_known)}
     counts = {kind.__name__: sum(map(is_known, fields_of(kind))) for kind in kinds}
     assert len(counts) == len(kinds), "snapshots know record classes by name"
-    return dict(sorted(counts.items()))
+    # A class whose fields are all newer is itself newer: an old field may have come to hold it.
+    return {name: count for name, count in sorted(counts.items()) if count}
 
 
 @cache

@@ -84,7 +84,7 @@ _NOT_COMPARED: Final = frozenset(
     {
         "ID", "Status", "StatusDescription", "Version", "Stable", "CreateIndex",
         "ModifyIndex", "JobModifyIndex", "Update", "SubmitTime", "TaskGroups",
-        "ExplicitUpdate",
+        "ExplicitUpdate", "DispatchIdempotencyToken",
     }
 )  # fmt: skip
 """Job fields that the servers set, or that are compared per group."""
@@ -106,7 +106,7 @@ _BLOCKS: Final = {
     "LogConfig": "LogConfig",
     "Migrate": "Migrate",
     "Networks": "Network",
-    "ParameterizedJob": "Parameterized",
+    "ParameterizedJob": "ParameterizedJob",
     "Periodic": "Periodic",
     "Policy": "Policy",
     "ReschedulePolicy": "ReschedulePolicy",
@@ -125,7 +125,9 @@ _BLOCKS: Final = {
 }
 """Fields that hold blocks, and what one of these is called."""
 _BY_NAME: Final = frozenset({"Checks", "Services", "Volumes"})
-_TEXT_SETS: Final = frozenset({"CanaryTags", "Datacenters", "Tags"})
+_TEXT_SETS: Final = frozenset(
+    {"CanaryTags", "Datacenters", "MetaOptional", "MetaRequired", "Specs", "Tags"}
+)
 _MAPS: Final = frozenset({"Env", "Meta"})
 
 

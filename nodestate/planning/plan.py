@@ -625,11 +625,13 @@ class Scheduling:
         evaluation = state.evaluations.get(self._evaluation.id, self._evaluation)
         self._evaluation = evaluation
         self._snapshot_index = self._snapshot_index or snapshot_index
+        job = state.job(evaluation.job_key)
         attempt = SchedulingAttempt(
             state=state,
             snapshot_index=snapshot_index,
             evaluation=evaluation,
-            job=state.job(evaluation.job_key),
+            # A parent never runs. Its id has evaluations only from a job that was purged.
+            job=None if job is not None and job.is_parent else job,
             now_ns=now_ns,
             number=self._attempt_count,
             ready=self._ready,

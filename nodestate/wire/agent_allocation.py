@@ -5,6 +5,7 @@ or a task's `LogConfig`, and one value that does not fit its Go type makes it re
 allocation of the reply. So nothing that a user wrote goes out unchecked.
 """
 
+from base64 import b64decode
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any, Final, TypeVar
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 from typing_extensions import override
 
 from nodestate.jobspec.agent_support import why_unsupported
+from nodestate.jobspec.batch import payload_file
 from nodestate.jobspec.task_blocks import (
     JobService,
     artifacts_of,
@@ -33,6 +35,8 @@ INT64_MAX: Final = 2**63 - 1
 JOBS_KEPT_MAX: Final = 64
 """Size of the cache of converted jobs: a group's allocations are fetched at about the same time."""
 
+_LITERAL: Final = bytes([61 << 2])
+"""Snappy's tag of a literal whose length, less one, follows in two bytes."""
 _NOT_IN_NOMAD: Final = (
     "JobType", "JobPriority", "NodeKey", "JobCreateIndex", "JobVersion", "JobModifyIndex",
     "ConfirmedRestore",
@@ -104,9 +108,24 @@ def _job(key: _Same, group_name: str) -> tuple[dict[str, Any], bool]:
         explicit_update=msgspec.UNSET,
     )
     sent: dict[str, Any] = _plain(job)
+    if job.dispatched:
+        sent["Payload"] = _as_snappy(b64decode(job.payload or ""))
     for each in sent["TaskGroups"]:
         each["Consul"] = {"Namespace": ""}
     return sent, is_supported
+
+
+def _as_snappy(payload: bytes) -> bytes:
+    """Return up to 64 KiB in Snappy's block format, which agents expect: as one literal."""
+    if not payload:
+        return b"\0"
+    length, rest = bytearray(), len(payload)
+    while rest:
+        rest, low = divmod(rest, 128)
+        length.append(low | 128 if rest else low)
+    return b"".join(
+        (length, _LITERAL, (len(payload) - 1).to_bytes(2, "little"), payload)
+    )
 
 
 def _group(job: Job, group: TaskGroup) -> TaskGroup:
@@ -141,7 +160,7 @@ def _task(job: Job, group: TaskGroup, task: Task) -> Task:
         volume_mounts=_readable(lambda: mounts_of(task)),
         vault=None,
         affinities=None,
-        dispatch_payload=None,
+        dispatch_payload={"File": payload_file(task)} if job.dispatched else None,
     )
 
 

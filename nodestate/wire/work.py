@@ -63,6 +63,21 @@ class JobWritten(Record, frozen=True, kw_only=True):
     warnings: Annotated[str, MAY_BE_ABSENT] = ""
 
 
+class JobLaunched(Record, frozen=True, kw_only=True):
+    """The evaluation of a periodic job's forced child."""
+
+    eval_create_index: int = 0
+    eval_id: str = ""
+    index: int = 0
+
+
+class JobDispatched(JobLaunched, frozen=True, kw_only=True):
+    """A parameterized job's child; `EvalID` is empty if it existed, or is periodic."""
+
+    dispatched_job_id: str = ""
+    job_create_index: int = 0
+
+
 class JobValidated(Record, frozen=True, kw_only=True):
     """A job's validation errors and warnings.
 
@@ -155,6 +170,15 @@ class JobSent(Handwritten, frozen=True, kw_only=True):
     preserve_counts: bool = False
     eval_priority: int = 0
     submission: SubmissionSent | None = None
+
+
+class DispatchSent(Handwritten, frozen=True, kw_only=True):
+    """What a child of a parameterized job gets; `Payload` is base64."""
+
+    job_id: str = ""
+    payload: str = ""
+    meta: dict[str, str] | None = None
+    id_prefix_template: str = msgspec.field(name="IdPrefixTemplate", default="")
 
 
 class ValidationSent(Handwritten, frozen=True, kw_only=True):

@@ -81,6 +81,8 @@ NOMAD = {
     "job.versions": Parts("namespace diffs"),
     "job.evaluate": Parts("namespace JobID EvalOptions"),
     "job.revert": Parts("namespace JobID JobVersion EnforcePriorVersion", "ConsulToken VaultToken"),
+    "job.dispatch": Parts("namespace idempotency_token JobID Payload Meta IdPrefixTemplate"),
+    "job.force_launch": Parts("namespace"),
     "job.stable": Parts("namespace JobID JobVersion Stable"),
     "job.scale": Parts("namespace Count Target Message Error Meta", "PolicyOverride"),
     "deployments.list": Parts(f"{PAGES} namespace"),

@@ -143,7 +143,6 @@ async def test_a_priority_of_an_evaluation_out_of_range_is_refused(api, priority
         ({"Job": job_body(Type="batch", TaskGroups=MIGRATING)}, 'Job type "batch" does not allow migrate block'),
         ({"Job": job_body(Type="system", TaskGroups=MIGRATING)}, 'Job type "system" does not allow migrate block'),
         ({"Job": job_body(Type="_core")}, "job type cannot be core"),
-        ({"Job": job_body(Dispatched=True)}, "job can't be submitted with 'Dispatched' set"),
         ({"Job": job_body(Payload="eA==")}, "job can't be submitted with a payload, only dispatched"),
         ({"Job": job_body(Region="mars")}, "No path to region"),
         ({"Job": job_body(Namespace="a b")}, 'invalid namespace "a b"'),
@@ -455,21 +454,13 @@ async def test_what_is_no_job_can_not_be_checked(api, path, body, text):
     assert text in answer.text
 
 
-@pytest.mark.parametrize(
-    ("action", "body"),
-    [
-        ("dispatch", {"JobID": "web"}),
-        ("periodic/force", None),
-        ("versions/first/tag", {"Version": 0}),
-    ],
-)
-async def test_what_is_not_done_to_jobs_here_is_named(api, action, body):
+async def test_what_is_not_done_to_jobs_here_is_named(api):
     await submit(api)
 
-    answer = await api.put(f"/v1/job/web/{action}", body)
+    answer = await api.put("/v1/job/web/versions/first/tag", {"Version": 0})
 
     assert answer.status == 501
-    assert answer.text.startswith(f"{action} is not supported")
+    assert answer.text.startswith("versions/first/tag is not supported")
 
 
 async def test_a_job_may_be_called_like_an_action(api):

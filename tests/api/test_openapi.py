@@ -286,7 +286,7 @@ def received(kind):
         (None, NULL),
         (list[str], {"type": "array", "items": TEXT}),
         (dict[str, bool], {"type": "object", "additionalProperties": {"type": "boolean"}}),
-        (JobType, {"type": "string", "enum": ["service", "batch", "system"]}),
+        (JobType, {"type": "string", "enum": ["service", "batch", "system", "sysbatch"]}),
         (Literal["a", "b"], {"type": "string", "enum": ["a", "b"]}),
         (str | None, {"type": ["string", "null"]}),
     ],
@@ -524,7 +524,7 @@ async def test_no_record_has_a_null_where_nomad_sends_an_object(make_api):
     assert found == set()
 
 
-@pytest.mark.parametrize("type_", ["service", "batch", "system"])
+@pytest.mark.parametrize("type_", ["service", "batch", "system", "sysbatch"])
 async def test_the_barest_records_have_none_either(api, type_):
     await run_job(api, Type=type_, TaskGroups=[group_body()])
     await api.register(OTHER_ID)

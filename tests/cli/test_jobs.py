@@ -282,7 +282,7 @@ async def test_a_misspelt_key_is_named_without_a_server(run):
             "Job validation errors:\n1 error occurred:\n\t* Job datacenter must be "
             "non-empty string\n",
         ),
-        ({"Periodic": {}}, "Job validation errors:\nperiodic jobs are not supported\n"),
+        ({"Type": "_core"}, "Job validation errors:\njob type cannot be core\n"),
         ({"Type": 7}, "Job validation errors:\nJob.Type: expected a text\n"),
     ],
 )

@@ -2,15 +2,20 @@
 
 from msgspec.structs import replace
 
+from nodestate.model.batch import LaunchCursor, Parameterized, Periodic
 from nodestate.model.command import (
     DeleteNamespace,
     DeleteNodePools,
+    DispatchJob,
+    ForceLaunch,
+    Launch,
+    LaunchJobs,
     RaiseVersion,
     UpdateSetting,
     UpsertNamespace,
     UpsertNodePools,
 )
-from nodestate.model.job import JobSource
+from nodestate.model.job import JobSource, JobType
 from nodestate.model.namespace import Namespace
 from nodestate.model.node import NodePool
 from nodestate.model.settings import FIRST_INDEX, AutopilotSettings, SchedulerSettings
@@ -26,6 +31,9 @@ SOURCE = JobSource(
     variables=Secret(""),
     variable_flags={"a": Secret("b")},
 )
+CURSOR = LaunchCursor(namespace="default", job_id="clock", after_s=1, create_index=1)
+CLOCK = job("clock", type=JobType.BATCH, periodic=Periodic(specs=("@yearly",)))
+PRINT = job("print", type=JobType.BATCH, parameterized_job=Parameterized())
 
 
 def raise_version(version=LATEST_VERSION):
@@ -53,7 +61,21 @@ def delete_namespace(name):
     return DeleteNamespace(at_ns=START_NS, name=name)
 
 
-def pool_commands(_):
+def launch(cursor, at_s):
+    launches = (Launch(cursor, at_s),)
+    return LaunchJobs(at_ns=START_NS, launches=launches, seed=b"%d" % at_s)
+
+
+def force_launch(of=CLOCK, seed=b"force"):
+    return ForceLaunch(at_ns=START_NS, key=of.key, seed=seed)
+
+
+def dispatch(of=PRINT, name="1", **fields):
+    known = {"child_id": f"{of.id}/dispatch-{name}", "payload": b"", "meta": {}}
+    return DispatchJob(at_ns=START_NS, key=of.key, seed=b"", **(known | fields))
+
+
+def pool_commands(log):
     """Yield every kind of command about pools, namespaces and settings, with effect and without."""
     yield put_pools("early")
     yield update_setting(AutopilotSettings(cleanup_dead_servers=True))
@@ -76,6 +98,14 @@ def pool_commands(_):
     yield replace(register_job(job("written", namespace="ops")), source=SOURCE)
     yield delete_namespace("dev")
     yield delete_namespace("default")
+    yield register_job(CLOCK)
+    yield launch(CURSOR, 2)
+    yield launch(*log.state.launch_cursors.values(), START_NS // 10**9 + 1)
+    yield force_launch()
+    yield register_job(replace(CLOCK, stop=True))
+    yield register_job(CLOCK)
+    yield register_job(PRINT)
+    yield dispatch(payload=b"x", idempotency_token="once")
     yield update_setting(
         AutopilotSettings(server_stabilization_time=1, max_trailing_logs=9)
     )

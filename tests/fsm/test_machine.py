@@ -12,6 +12,7 @@ from nodestate.model.command import (
     CompletedDrain,
     DeploymentCommand,
     DeregisterJob,
+    DispatchJob,
     EvaluateJob,
     PurgeNodes,
     RegisterJob,
@@ -281,7 +282,7 @@ def test_every_command_has_one_way_in():
     """Those that are decided and followed, and those with a way of their own."""
     of_jobs = {RegisterJob, DeregisterJob, EvaluateJob, ScaleJob, RevertJob}
     of_jobs |= set(DeploymentCommand.__subclasses__())
-    with_ids = {UpsertTokens, BootstrapACL, UpsertRoles}
+    with_ids = {UpsertTokens, BootstrapACL, UpsertRoles, DispatchJob}
     assert {*machine._APPLY, *machine.DECIDE} == set(get_args(Command))
     assert machine._APPLY.keys() & machine.DECIDE.keys() == of_jobs | with_ids
 

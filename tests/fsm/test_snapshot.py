@@ -275,7 +275,7 @@ def test_a_table_with_fewer_records_than_it_says_is_refused():
     counts = msgspec.msgpack.decode(pieces[0])["counts"]
     pieces[0] = changed(pieces[0], counts={**counts, "jobs": 99})
 
-    with pytest.raises(SnapshotError, match=r"table jobs has \d records, expected 99"):
+    with pytest.raises(SnapshotError, match=r"table jobs has \d+ records, expected 99"):
         load(pieces)
 
 

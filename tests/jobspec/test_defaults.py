@@ -256,7 +256,7 @@ def test_unknown_fields_are_passed_over():
         ({"Datacenters": [5]}, "Job.Datacenters[0]"),
         ({"Type": 5}, "Job.Type"),
         ({"Priority": 2**70}, "Job"),
-        ({"Periodic": {"x": 2**70}}, "Job"),
+        ({"TaskGroups": [{"Services": {"x": 2**70}}]}, "Job"),
     ],
 )  # fmt: skip
 def test_what_does_not_fit_is_named(fields, where):
@@ -288,6 +288,7 @@ def test_a_recorded_job_becomes_what_the_recorded_server_made_of_it():
 
     # The recorded server is of a version without pools, and without the newer fields.
     assert made.pop("NodePool") == "default"
+    assert made.pop("DispatchIdempotencyToken") == ""
     assert without_newer_fields(job, 3) == job
     assert made.keys() == recorded["shown"].keys()
     shown = {name: recorded["shown"][name] for name in made.keys() - OURS}

@@ -7,14 +7,7 @@ import pytest
 
 from nodestate.jobspec import rules
 from nodestate.jobspec.defaults import complete_job
-from nodestate.jobspec.rules import (
-    CORE,
-    DISPATCHED,
-    PARAMETERIZED,
-    PAYLOAD,
-    PERIODIC,
-    refuse_submission,
-)
+from nodestate.jobspec.rules import CORE, PAYLOAD, refuse_submission
 from nodestate.jobspec.submission import read_submission
 from nodestate.model.text import listed
 
@@ -480,10 +473,8 @@ def test_its_conditions_have_so_many_characters(more):
     [
         ({}, ""),
         ({"Type": "_core"}, CORE),
-        ({"Dispatched": True}, DISPATCHED),
+        ({"Dispatched": True}, ""),
         ({"Payload": "eA=="}, PAYLOAD),
-        ({"Periodic": {"Spec": "@daily"}}, PERIODIC),
-        ({"ParameterizedJob": {"Payload": "required"}}, PARAMETERIZED),
     ],
 )
 def test_what_nobody_may_submit(fields, reason):

@@ -24,6 +24,7 @@ from nodestate.model.settings import AutopilotSettings
 from nodestate.model.text import Timestamp
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.secret import Secret
+from tests.fsm.pooling import CURSOR
 
 DECODER = msgpack_decoder(c.Command)
 KEY = NodeKey("1" * 32)
@@ -128,6 +129,11 @@ COMMANDS = {
         at_ns=1, key=JOB, group="g", count=0, meta={"a": 1}, seed=b""
     ),
     "job.revert": c.RevertJob(at_ns=1, key=JOB, version=1, prior_version=0, seed=b""),
+    "job.launch": c.LaunchJobs(at_ns=1, launches=(c.Launch(CURSOR, 2),), seed=b""),
+    "job.force_launch": c.ForceLaunch(at_ns=1, key=JOB, seed=b""),
+    "job.dispatch": c.DispatchJob(
+        at_ns=1, key=JOB, child_id="c", payload=b"\xff", meta={"a": "b"}, seed=b""
+    ),
     "job.stable": c.SetJobStability(at_ns=1, key=JOB, version=1, is_stable=True),
     "deployment.pause": c.PauseDeployment(at_ns=1, id="d", is_paused=True, seed=b""),
     "deployment.fail": c.FailDeployment(at_ns=1, id="d", seed=b""),

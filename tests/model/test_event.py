@@ -24,7 +24,7 @@ from nodestate.model.node import Node, NodeKey, NodePool
 from nodestate.model.service import ServiceInstance
 from nodestate.model.settings import StateVersion
 from nodestate.secret import Secret
-from tests.fsm.pooling import SOURCE
+from tests.fsm.pooling import CURSOR, SOURCE
 
 JOB = Job(id="j", task_groups=(TaskGroup(name="g"),))
 ALLOCATION = Allocation(
@@ -74,6 +74,8 @@ EVENTS = {
     "scaling.policy_upserted": e.ScalingPolicyUpserted(Scaling(id="p")),
     "scaling.policy_removed": e.ScalingPolicyRemoved(Scaling(id="p")),
     "scaling.event_added": e.ScalingEventAdded(Job().key, "g", ScalingEvent(count=0)),
+    "job.launch_cursor_moved": e.LaunchCursorMoved(CURSOR),
+    "job.launch_cursor_removed": e.LaunchCursorRemoved(Job().key),
     "job.source_kept": e.JobSourceKept(version_key(Job()), SOURCE),
     "service.registered": e.ServiceRegistered(ServiceInstance()),
     "service.deregistered": e.ServiceDeregistered(ServiceInstance()),

@@ -303,7 +303,7 @@ def test_going_through_has_its_limits(text, complaint):
 
 
 def test_what_is_only_kept_is_there_or_not_and_is_not_looked_into():
-    assert compile_filter("Periodic is nil", Job).matches(Job())
-    assert not compile_filter("Periodic is nil", Job).matches(Job(periodic={"a": 1}))
-    with pytest.raises(RequestError, match="Periodic is an object"):
-        compile_filter("Periodic.Spec == x", Job)
+    assert compile_filter("Vault is nil", Task).matches(Task())
+    assert not compile_filter("Vault is nil", Task).matches(Task(vault={"a": 1}))
+    with pytest.raises(RequestError, match="Vault is an object"):
+        compile_filter("Vault.Role == x", Task)

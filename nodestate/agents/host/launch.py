@@ -4,9 +4,11 @@ import os
 import pwd
 import re
 import signal
+from base64 import b64decode
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any, Final
+from tempfile import mkdtemp
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -15,6 +17,7 @@ from nodestate.agents.host.directory import make_passable
 from nodestate.agents.host.facts import RAW_EXEC, host_and_port
 from nodestate.agents.host.supervisor import Launch
 from nodestate.errors import NodestateError
+from nodestate.jobspec.batch import payload_file
 from nodestate.model.allocation import (
     AllocatedPort,
     AllocatedResources,
@@ -31,6 +34,7 @@ INHERITED: Final = ("PATH", "HOME", "USER", "LANG", "LC_ALL", "TZ")
 """All that tasks get of the agent's environment, which may hold its token."""
 
 _SHARED: Final = "alloc"
+_OWN: Final = ("local", "secrets", "tmp")
 _VARIABLE: Final = re.compile(r"(\$?)\$\{([\w.-]+)\}")
 _NOT_IN_A_NAME: Final = re.compile(r"[^A-Za-z0-9_.]")
 
@@ -88,7 +92,31 @@ def plan_launch(
     )
 
 
-def make_directories(launch: Launch) -> None:
+class Payload(NamedTuple):
+    """What a dispatch brought, and its path in the task's directory."""
+
+    path: Path
+    content: bytes
+
+
+def plan_payload(assignment: Assignment, task: Task) -> Payload | None:
+    """Return the file that a task of a dispatched job asks for, or raise `LaunchError`."""
+    job, name = assignment.job, payload_file(task)
+    if job is None or not job.dispatched or not name:
+        return None
+    path = Path(os.path.normpath(f"local/{name}"))
+    if path.parts[:1] in ((), ("..",)) or str(path) in _OWN:
+        raise LaunchError(
+            f'dispatch_payload: "{name}" is not a file in the task\'s directory'
+        )
+    try:
+        os.fsencode(path)
+    except UnicodeEncodeError:
+        raise LaunchError(f'the agent\'s locale cannot encode "{name}"') from None
+    return Payload(path, b64decode(job.payload or ""))
+
+
+def make_directories(launch: Launch, payload: Payload | None = None) -> None:
     """Create what Nomad's tasks expect; what an earlier run has made is left alone."""
     own = Path(launch["directory"])
     shared = own.parent / _SHARED
@@ -103,11 +131,25 @@ def make_directories(launch: Launch) -> None:
             # Sticky, so that another user's task cannot put a link in place of `logs`.
             path.chmod(0o1777 if os.geteuid() == 0 else 0o700)
     if not own.exists():
-        own.mkdir(0o700)
-        for path in (own / "local", own / "secrets", own / "tmp", own):
-            path.mkdir(0o700, exist_ok=True)
-            if launch["user"] is not None and launch["group"] is not None:
-                os.chown(path, launch["user"], launch["group"])
+        _make_own_directory(launch, payload)
+
+
+def _make_own_directory(launch: Launch, payload: Payload | None) -> None:
+    """Fill a task's directory under another name, so that it is there whole or not at all.
+
+    Its user gets it last: until then no task can put a link in the payload's way.
+    """
+    own = Path(launch["directory"])
+    new = Path(mkdtemp(prefix=".", dir=own.parent))
+    for name in _OWN:
+        (new / name).mkdir(0o700)
+    if payload is not None:
+        (new / payload.path).parent.mkdir(0o700, parents=True, exist_ok=True)
+        (new / payload.path).write_bytes(payload.content)
+    if launch["user"] is not None and launch["group"] is not None:
+        for path in (*new.rglob("*"), new):
+            os.chown(path, launch["user"], launch["group"])
+    new.rename(own)
 
 
 def interpolate(text: str, variables: Mapping[str, str]) -> str:
@@ -132,7 +174,6 @@ def _check(task: Task, node: Mapping[str, Any]) -> None:
         ("template", task.templates),
         ("vault", task.vault),
         ("volume_mount", task.volume_mounts),
-        ("dispatch_payload", task.dispatch_payload),
     ):
         if block:
             raise LaunchError(
@@ -179,6 +220,8 @@ def _nomad_variables(
         "CPU_LIMIT": own.cpu.cpu_shares,
         "MEMORY_LIMIT": own.memory.memory_mb,
     }
+    if assignment.job.parent_id:
+        variables["JOB_PARENT_ID"] = assignment.job.parent_id
     shared = resources.shared.ports or _ports(resources.shared.networks)
     for port in (*shared, *_ports(own.networks)):
         address = host_and_port(port.host_ip, port.value)
@@ -214,11 +257,14 @@ def _ports(networks: list[NetworkResource] | None) -> list[AllocatedPort]:
 
 
 def _meta(assignment: Assignment, task: Task) -> dict[str, str]:
+    """Return the variables of all meta; an optional key that a dispatch left out is empty."""
+    block = assignment.job.parameterized_job if assignment.job else None
+    meta = dict.fromkeys((block.meta_optional if block else None) or (), "")
+    for level in (assignment.job, assignment.group, task):
+        meta |= (level.meta if level else None) or {}
     return {
         f"NOMAD_META_{spelling}": text
-        for level in (assignment.job, assignment.group, task)
-        if level is not None
-        for key, text in (level.meta or {}).items()
+        for key, text in meta.items()
         for spelling in (key, key.upper())
     }
 

@@ -17,6 +17,7 @@ from nodestate.agents.host.launch import (
     LaunchError,
     make_directories,
     plan_launch,
+    plan_payload,
     port_numbers,
 )
 from nodestate.agents.host.process import TaskProcess, running
@@ -235,7 +236,7 @@ class RawExec(Work):
 
     async def _run_once(self, spec: Task) -> int:
         launch = plan_launch(self.assignment, spec, self._node, self._path)
-        make_directories(launch)
+        make_directories(launch, plan_payload(self.assignment, spec))
         async with running(launch, self._directory) as process:
             self._processes[spec.name] = process
             self._step(spec.name, tasks.started)

@@ -1,0 +1,125 @@
+"""Making a child of a job on request: dispatch, and the forced launch of a periodic job."""
+
+import re
+from base64 import b64decode
+from typing import Final
+
+from nodestate.api.call import HttpCall, index_line
+from nodestate.api.jobs import OTHER_ID_IN_BODY, check_open, key_of
+from nodestate.api.replies import Reply
+from nodestate.api.route import NAMESPACE, WRITES, Parameter, Route, write_of
+from nodestate.api.shapes import encode
+from nodestate.calls.authorization import authorize_if
+from nodestate.calls.permissions import JOB_DISPATCH, JOB_FORCE_LAUNCH
+from nodestate.errors import RequestError
+from nodestate.model.batch import DISPATCH_INFIX
+from nodestate.model.command import DispatchJob, ForceLaunch
+from nodestate.model.text import NANOSECONDS
+from nodestate.wire.work import DispatchSent, JobDispatched, JobLaunched
+
+PREFIX_CHARACTERS_MAX: Final = 128
+TOKEN_CHARACTERS_MAX: Final = 1024
+DISPATCH_META_BYTES_MAX: Final = 256 << 10
+"""The meta is part of the child, which is sent with each of its allocations."""
+
+_BASE64: Final = re.compile(r"(?:[A-Za-z0-9+/]{4})*+")
+
+
+async def dispatch_job(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/job/:id/dispatch`."""
+    sent, key = await call.decoded(DispatchSent), key_of(call)
+    if sent.job_id not in {"", key[1]}:
+        raise RequestError(OTHER_ID_IN_BODY)
+    token, prefix = call.query.get("idempotency_token", ""), sent.id_prefix_template
+    if len(token) > TOKEN_CHARACTERS_MAX or not token.isprintable():
+        raise RequestError(
+            f"`idempotency_token` must be at most {TOKEN_CHARACTERS_MAX} printable characters"
+        )
+    if len(prefix) > PREFIX_CHARACTERS_MAX or " " in prefix or not prefix.isprintable():
+        raise RequestError(
+            f"IdPrefixTemplate must be at most {PREFIX_CHARACTERS_MAX} printable "
+            "characters, without a space"
+        )
+    if (size := len(encode(sent.meta))) > DISPATCH_META_BYTES_MAX:
+        raise RequestError(
+            f"Meta has {size} bytes, at most {DISPATCH_META_BYTES_MAX} are allowed"
+        )
+    payload = _decoded(sent.payload)
+    await call.prepare_write()
+    await authorize_if(call, check_open)
+    now_ns, ids = call.services.clock.now_ns(), call.services.ids
+    parts = (prefix, str(now_ns // NANOSECONDS), ids.new_id()[:8])
+    command = DispatchJob(
+        key=key,
+        child_id=key[1] + DISPATCH_INFIX + "-".join(filter(None, parts)),
+        payload=payload,
+        meta=sent.meta or {},
+        idempotency_token=token,
+        at_ns=now_ns,
+        seed=ids.new_seed(),
+    )
+    accepted = await call.propose(command)
+    answer = JobDispatched(
+        dispatched_job_id=accepted.written_ids[0],
+        eval_create_index=accepted.eval_create_index,
+        eval_id=accepted.eval_ids[0] if accepted.eval_ids else "",
+        index=accepted.job_modify_index,
+        job_create_index=accepted.job_modify_index,
+    )
+    return call.json(answer, headers=index_line(answer.index))
+
+
+def _decoded(payload: str) -> bytes:
+    """Read base64 as Go does, which allows line breaks."""
+    text = payload.replace("\r", "").replace("\n", "")
+    try:
+        return b64decode(text, validate=True)
+    except ValueError:
+        valid = _BASE64.match(text)
+        place = valid.end() if valid else 0
+        raise RequestError(f"illegal base64 data at input byte {place}") from None
+
+
+async def force_launch(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/job/:id/periodic/force`."""
+    await call.prepare_write()
+    services = call.services
+    command = ForceLaunch(
+        key=key_of(call), at_ns=services.clock.now_ns(), seed=services.ids.new_seed()
+    )
+    accepted = await call.propose(command)
+    answer = JobLaunched(
+        eval_create_index=accepted.index,
+        eval_id=accepted.eval_ids[0],
+        index=accepted.index,
+    )
+    return call.json(answer, headers=index_line(accepted.index))
+
+
+ROUTES: Final = (
+    Route(
+        WRITES,
+        "/v1/job/*id/dispatch",
+        "job.dispatch",
+        dispatch_job,
+        JOB_DISPATCH,
+        write_of(
+            "Run a child of a parameterized job",
+            JobDispatched,
+            NAMESPACE,
+            Parameter(
+                "idempotency_token",
+                "While a child has this token, name that child and make no other.",
+            ),
+            body=DispatchSent,
+        ),
+    ),
+    Route(
+        WRITES,
+        "/v1/job/*id/periodic/force",
+        "job.force_launch",
+        force_launch,
+        JOB_FORCE_LAUNCH,
+        write_of("Launch a periodic job now", JobLaunched, NAMESPACE),
+    ),
+)

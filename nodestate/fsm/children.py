@@ -1,0 +1,169 @@
+"""The children of periodic and parameterized jobs: launched on time, forced, dispatched.
+
+A child is a job of its own, made with its evaluation in one entry. No cron spec is read
+here: the leader works out each launch, and the command carries its time.
+"""
+
+from base64 import b64encode
+from collections.abc import Iterator
+from typing import Any
+
+from msgspec.structs import replace
+
+from nodestate.fsm.evaluations import Cause, decide_job_evaluation
+from nodestate.fsm.jobs import decide_version
+from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.state import State
+from nodestate.model.batch import (
+    PAYLOAD_BYTES_MAX,
+    PAYLOAD_FORBIDDEN,
+    PAYLOAD_REQUIRED,
+    PERIODIC_INFIX,
+    Parameterized,
+)
+from nodestate.model.command import DispatchJob, ForceLaunch, LaunchJobs
+from nodestate.model.evaluation import Trigger
+from nodestate.model.event import Event, LaunchCursorMoved, LaunchCursorRemoved
+from nodestate.model.job import Job, JobKey, job_text
+from nodestate.model.outcome import JOB_NOT_FOUND, RefusalCode, Refused
+from nodestate.model.text import NANOSECONDS
+
+
+@decides(LaunchJobs)
+def decide_launch_jobs(state: State, command: LaunchJobs, index: int) -> list[Event]:
+    """Move each cursor past its launch, and make the child unless overlap forbids it.
+
+    A launch whose cursor has moved is passed over: it was made before, by this leader or
+    another, or the job has a new timetable. A forced child of that second stands for it.
+    """
+    cause = Cause(index, command.at_ns, command.seed)
+    events: list[Event] = []
+    launches = {
+        JobKey((one.seen.namespace, one.seen.job_id)): one for one in command.launches
+    }
+    for key, launch in launches.items():
+        if state.launch_cursors.get(job_text(key)) != launch.seen:
+            continue
+        moved = replace(launch.seen, after_s=launch.at_s, create_index=index)
+        events.append(LaunchCursorMoved(moved))
+        parent = state.jobs[key]
+        assert parent.periodic is not None, "only a periodic job has a cursor"
+        is_held = parent.periodic.prohibit_overlap and state.live_children.count(key)
+        if not is_held and _launch_key(parent, launch.at_s) not in state.jobs:
+            events += _launch(state, parent, launch.at_s, cause)
+    return events
+
+
+@decides(ForceLaunch)
+def decide_force_launch(
+    state: State, command: ForceLaunch, index: int
+) -> list[Event] | Refused:
+    """Launch a child now, with the next second in its id that no other child has."""
+    parent = state.job(command.key)
+    if parent is None:
+        return Refused(RefusalCode.NOT_FOUND, JOB_NOT_FOUND)
+    if parent.periodic is None:
+        return Refused(RefusalCode.INVALID, "can't force launch non-periodic job")
+    if not parent.launches:
+        return Refused(
+            RefusalCode.CONFLICT,
+            f'force launch for job "{parent.id}" failed: '
+            f'can\'t force run non-tracked job "{parent.id}" ({parent.namespace})',
+        )
+    at_s = command.at_ns // NANOSECONDS
+    while _launch_key(parent, at_s) in state.jobs:
+        at_s += 1
+    return _launch(state, parent, at_s, Cause(index, command.at_ns, command.seed))
+
+
+def _launch_key(parent: Job, at_s: int) -> JobKey:
+    return JobKey((parent.namespace, f"{parent.id}{PERIODIC_INFIX}{at_s}"))
+
+
+def _launch(state: State, parent: Job, at_s: int, cause: Cause) -> list[Event]:
+    child = _child_of(parent, _launch_key(parent, at_s)[1], periodic=None)
+    return _register(state, child, Trigger.PERIODIC_JOB, cause)
+
+
+def _child_of(parent: Job, id_: str, **changes: Any) -> Job:
+    return replace(parent, id=id_, name=id_, parent_id=parent.id, **changes)
+
+
+def _register(state: State, child: Job, trigger: Trigger, cause: Cause) -> list[Event]:
+    events = decide_version(state, child, cause)
+    if child.is_parent:
+        return events  # dispatched from a job that is periodic, too
+    index = cause.entry_index
+    return [
+        *events,
+        decide_job_evaluation(child, trigger, cause, job_modify_index=index),
+    ]
+
+
+@decides(DispatchJob)
+def decide_dispatch_job(
+    state: State, command: DispatchJob, index: int
+) -> list[Event] | Refused:
+    """Make a child with the payload and the meta, unless one has the idempotency token."""
+    parent, (namespace, id_) = state.job(command.key), command.key
+    if parent is None:
+        return Refused(RefusalCode.NOT_FOUND, "parameterized job not found")
+    if parent.parameterized_job is None or parent.dispatched:
+        text = f'Specified job "{id_}" is not a parameterized job'
+        return Refused(RefusalCode.INVALID, text)
+    if parent.stop:
+        return Refused(RefusalCode.CONFLICT, f'Specified job "{id_}" is stopped')
+    if fault := next(_dispatch_faults(parent.parameterized_job, command), ""):
+        return Refused(RefusalCode.INVALID, fault)
+    if _child_with_token(state, command) is not None:
+        return []
+    if (namespace, command.child_id) in state.jobs:
+        return Refused(RefusalCode.CONFLICT, f'job "{command.child_id}" already exists')
+    child = _child_of(
+        parent,
+        command.child_id,
+        dispatched=True,
+        payload=b64encode(command.payload).decode() or None,
+        meta=dict(sorted({**(parent.meta or {}), **command.meta}.items())) or None,
+        dispatch_idempotency_token=command.idempotency_token,
+    )
+    cause = Cause(index, command.at_ns, command.seed)
+    return _register(state, child, Trigger.JOB_REGISTER, cause)
+
+
+def _dispatch_faults(block: Parameterized, command: DispatchJob) -> Iterator[str]:
+    size = len(command.payload)
+    if block.payload == PAYLOAD_REQUIRED and not size:
+        yield "Payload is not provided but required by parameterized job"
+    if block.payload == PAYLOAD_FORBIDDEN and size:
+        yield "Payload provided but forbidden by parameterized job"
+    if size > PAYLOAD_BYTES_MAX:
+        yield f"Payload exceeds maximum size; {size} > {PAYLOAD_BYTES_MAX}"
+    required = {*(block.meta_required or ())}
+    if others := sorted(
+        command.meta.keys() - required - {*(block.meta_optional or ())}
+    ):
+        yield f"Dispatch request included unpermitted metadata keys: [{' '.join(others)}]"
+    if missing := sorted(required - command.meta.keys()):
+        yield f"Dispatch did not provide required meta keys: [{' '.join(missing)}]"
+
+
+def _child_with_token(state: State, command: DispatchJob) -> Job | None:
+    keys = state.children_by_token.group((command.key, command.idempotency_token))
+    return state.jobs[min(keys)] if keys else None
+
+
+def dispatched_child(state: State, command: DispatchJob) -> Job:
+    """Return the child that an accepted dispatch has made, or found by its token."""
+    made = JobKey((command.key[0], command.child_id))
+    return _child_with_token(state, command) or state.jobs[made]
+
+
+@evolves(LaunchCursorMoved)
+def evolve_cursor_moved(state: State, event: LaunchCursorMoved) -> None:
+    state.put(State.launch_cursors, event.cursor)
+
+
+@evolves(LaunchCursorRemoved)
+def evolve_cursor_removed(state: State, event: LaunchCursorRemoved) -> None:
+    state.remove(State.launch_cursors, job_text(event.key))

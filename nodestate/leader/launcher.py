@@ -1,0 +1,148 @@
+"""The launcher: proposes the children of periodic jobs when they are due.
+
+The timetable follows from the replicated cursors, so a new leader goes on where the last one
+stopped. A launch names the cursor that it was worked out from, and the state machine passes
+it over if that cursor has moved: each launch happens exactly once.
+"""
+
+from bisect import bisect_left, insort
+from typing import Final
+
+from structlog.typing import FilteringBoundLogger
+from typing_extensions import override
+
+from nodestate.clock import in_slices
+from nodestate.cron import find_zone, next_launch_s
+from nodestate.fsm.state import LAUNCH_CURSORS, State
+from nodestate.leader.drainer import IDLE_S_MAX
+from nodestate.leader.term import LeaderService, LeaderTerm
+from nodestate.model.batch import LaunchCursor
+from nodestate.model.command import SERVER, Launch, LaunchJobs
+from nodestate.model.job import JobKey
+from nodestate.model.outcome import Accepted
+from nodestate.model.text import NANOSECONDS
+from nodestate.planning.steps import Steps
+from nodestate.watch import WatchKey, table_key
+
+LAUNCHES_PER_COMMAND_MAX: Final = 32
+"""Every server makes a job and an evaluation for each when it applies the entry."""
+CURSOR_AHEAD_S_MAX: Final = 600
+"""A cursor further in the future was moved by a wrong clock, and is not waited for."""
+REST_S_MIN: Final = 0.001
+
+
+class Timetable:
+    """The next launch of each periodic job; a pass costs what has changed or is due."""
+
+    def __init__(self, logger: FilteringBoundLogger) -> None:
+        self._logger = logger
+        self._cursors: dict[str, LaunchCursor] | None = None
+        self._next_index = 0
+        self._now_s = 0
+        self._due: list[tuple[int, str]] = []
+        self._entries: dict[str, tuple[int, LaunchCursor]] = {}
+
+    @property
+    def first_due_s(self) -> int | None:
+        return self._due[0][0] if self._due else None
+
+    def follow(self, state: State, now_s: int) -> Steps[None]:
+        """Enter the cursors that have moved since the last call."""
+        is_restored = state.launch_cursors is not self._cursors
+        is_clock_back = now_s < self._now_s - CURSOR_AHEAD_S_MAX
+        # The entry of a removed cursor stays until it is due, unless most are such.
+        is_stale = len(self._entries) > 2 * len(state.launch_cursors)
+        if is_restored or is_clock_back or is_stale:
+            self._cursors, self._next_index = state.launch_cursors, 0
+            self._due, self._entries, self._now_s = [], {}, now_s
+        self._now_s = max(self._now_s, now_s)
+        moves = state.launch_cursor_moves
+        moved = moves[bisect_left(moves, (self._next_index, "")) :]
+        for _, name in moved:
+            self._forget(name)
+            cursor = state.launch_cursors.get(name)
+            if cursor is None:
+                continue
+            is_ahead = cursor.after_s > now_s + CURSOR_AHEAD_S_MAX
+            due_s = yield from self._next_s(
+                state, cursor, now_s if is_ahead else cursor.after_s
+            )
+            if due_s is not None:
+                self._entries[name] = due_s, cursor
+                insort(self._due, (due_s, name))
+        if moved:
+            self._next_index = moved[-1][0] + 1
+
+    def launches(self, state: State, now_s: int) -> Steps[list[Launch]]:
+        """Return the first launches that are due; they stay due until their cursors move.
+
+        A launch has its planned time. Several that were missed become one, of `now_s`.
+        """
+        found: list[Launch] = []
+        while len(found) < min(len(self._due), LAUNCHES_PER_COMMAND_MAX):
+            yield
+            due_s, name = self._due[len(found)]
+            if due_s > now_s:
+                break
+            _, cursor = self._entries[name]
+            if state.launch_cursors.get(name) != cursor:
+                self._forget(name)
+                continue
+            later_s = yield from self._next_s(state, cursor, due_s)
+            are_several = later_s is not None and later_s <= now_s
+            found.append(Launch(cursor, now_s if are_several else due_s))
+        return found
+
+    def _forget(self, name: str) -> None:
+        entry = self._entries.pop(name, None)
+        if entry is not None:
+            del self._due[bisect_left(self._due, (entry[0], name))]
+
+    def _next_s(
+        self, state: State, cursor: LaunchCursor, after_s: int
+    ) -> Steps[int | None]:
+        job = state.jobs[JobKey((cursor.namespace, cursor.job_id))]
+        assert job.periodic is not None, "only a periodic job has a cursor"
+        zone = find_zone(job.periodic.time_zone)
+        if zone is None:
+            self._logger.error(
+                "periodic job not launched: its time zone is unknown on this server",
+                job_id=job.id,
+                namespace=job.namespace,
+                time_zone=job.periodic.time_zone,
+            )
+            return None
+        return (yield from next_launch_s(job.periodic.all_specs, zone, after_s))
+
+
+class Launcher(LeaderService):
+    """The periodic jobs of one term."""
+
+    def __init__(self, term: LeaderTerm) -> None:
+        super().__init__(term)
+        self._timetable = Timetable(term.logger)
+
+    @override
+    def watched(self) -> tuple[WatchKey, ...]:
+        return (table_key(LAUNCH_CURSORS),)
+
+    @override
+    async def look(self) -> float | None:
+        term, timetable = self._term, self._timetable
+        state, now_s = term.view.state(), term.clock.now_ns() // NANOSECONDS
+        await in_slices(timetable.follow(state, now_s), term.clock)
+        now_s = term.clock.now_ns() // NANOSECONDS
+        launches = await in_slices(timetable.launches(state, now_s), term.clock)
+        if launches:
+            command = LaunchJobs(
+                at_ns=term.clock.now_ns(),
+                asked_by=SERVER,
+                launches=tuple(launches),
+                seed=term.ids.new_seed(),
+            )
+            outcome = await self.try_to_propose(command, "periodic jobs not launched")
+            return 0.0 if isinstance(outcome, Accepted) else None
+        if timetable.first_due_s is None:
+            return IDLE_S_MAX
+        left_ns = timetable.first_due_s * NANOSECONDS - term.clock.now_ns()
+        return min(IDLE_S_MAX, max(left_ns / NANOSECONDS, REST_S_MIN))
