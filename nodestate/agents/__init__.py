@@ -4,6 +4,7 @@ There are two kinds of work. Simulated work is drawn from a seed, for many nodes
 process (`simulate-agents`). Real work is processes on this machine (`node agent`).
 
 - `assignments`, `tasks`, `work`: allocations, task states and health, for both kinds;
+- `environment`, `services`: a task's variables, and the instances to register;
 - `agent`: one node, with its loops for heartbeats, assignments, work and reports;
 - `links`, `rpc`: one server, over HTTP or Nomad's RPC; `servers` fails over between them;
 - `fates`, `simulated`, `identities`, `fleet`: simulated work and nodes;

@@ -7,12 +7,14 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
+from http import HTTPStatus
 from typing import Final, TypeVar
 
 from nodestate.agents.assignments import Assignment
 from nodestate.agents.identities import Identity
 from nodestate.agents.links import Link
-from nodestate.agents.servers import Servers
+from nodestate.agents.servers import Servers, may_pass
+from nodestate.agents.services import offered_by
 from nodestate.agents.work import StartWork, Work
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError, ResponseError
@@ -147,7 +149,10 @@ class NodeAgent:
                 next_ns = machine.due_at_ns
                 if next_ns is not None and (due_ns is None or next_ns < due_ns):
                     due_ns = next_ns
-            if any(machine.is_unreported for machine in self.machines.values()):
+            if any(
+                one.is_unreported or one.has_service_news
+                for one in self.machines.values()
+            ):
                 self._has_reports.set()
             await self._until_changed(due_ns)
 
@@ -275,11 +280,38 @@ class NodeAgent:
                 await self._servers.pause(RETRY_S)
 
     async def _send_unreported(self) -> None:
+        # Services first: a deployment goes on as soon as an allocation is reported healthy.
+        for machine in [one for one in self.machines.values() if one.has_service_news]:
+            await self._send_services(machine)
         unreported = [one for one in self.machines.values() if one.is_unreported]
         for first in range(0, len(unreported), REPORTS_PER_CALL_MAX):
             batch = unreported[first : first + REPORTS_PER_CALL_MAX]
             async with self._servers.reporting:
                 await self._ask(partial(self._send, batch))
+
+    async def _send_services(self, machine: Work) -> None:
+        serving, node = machine.serving(), self.identity
+        instances, faults = offered_by(
+            machine.assignment, serving.running_tasks, node.node
+        )
+        wanted = {one.id for one in instances}
+        # The report of its end removes all that is left of an allocation.
+        ended = [] if machine.is_over else sorted(machine.instance_ids - wanted)
+        machine.instance_ids |= wanted  # a call that fails may have been applied
+        try:
+            if instances or ended:
+                async with self._servers.reporting:
+                    await self._ask(
+                        lambda link: link.update_services(node, instances, ended)
+                    )
+            machine.instance_ids = wanted
+        except ResponseError as error:
+            if may_pass(error):
+                raise
+            # Servers of earlier releases answer 404; they raise the index once upgraded.
+            if error.status != HTTPStatus.NOT_FOUND:
+                faults.append(f"Services are not registered: {error}")
+        machine.confirm_services(serving, faults, self._clock.now_ns())
 
     async def _send(self, machines: list[Work], link: Link) -> None:
         # Made anew for each server that is tried: health from a minute ago may be that

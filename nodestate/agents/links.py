@@ -8,6 +8,7 @@ from nodestate.agents.assignments import Assignment, Report
 from nodestate.agents.identities import Identity
 from nodestate.client import Client, Query, Read
 from nodestate.errors import ResponseError
+from nodestate.model.service import ServiceInstance
 from nodestate.wire.nodes import NodeWritten
 
 WATCH_S: Final = 60.0
@@ -36,6 +37,14 @@ class Link(Protocol):
 
     async def report(self, node: Identity, reports: Sequence[Report]) -> None:
         """Report the status of allocations."""
+
+    async def update_services(
+        self,
+        node: Identity,
+        instances: Sequence[ServiceInstance],
+        ended_ids: Sequence[str],
+    ) -> None:
+        """Register service instances, and remove others."""
 
 
 class HttpLink:
@@ -78,6 +87,16 @@ class HttpLink:
                 await self.report(node, [shorter])
             else:
                 raise
+
+    async def update_services(
+        self,
+        node: Identity,
+        instances: Sequence[ServiceInstance],
+        ended_ids: Sequence[str],
+    ) -> None:
+        await self._agents.update_services(
+            node.node_id, node.secret_id, instances, deregister=ended_ids
+        )
 
     async def _send(self, node: Identity, reports: Sequence[Report]) -> None:
         await self._agents.report(node.node_id, node.secret_id, reports)

@@ -27,6 +27,7 @@ from nodestate.errors import (
 )
 from nodestate.model.encoding import from_json_value
 from nodestate.model.node import Record
+from nodestate.model.service import ServiceInstance
 from nodestate.model.text import NANOSECONDS, Timestamp
 from nodestate.rpc.client import RpcClient
 from nodestate.rpc.codec import Message
@@ -122,6 +123,20 @@ class RpcLink:
 
     async def report(self, node: Identity, reports: Sequence[Report]) -> None:
         await self._call(node, "Node.UpdateAlloc", {"Alloc": reports}, Record)
+
+    async def update_services(
+        self,
+        node: Identity,
+        instances: Sequence[ServiceInstance],
+        ended_ids: Sequence[str],
+    ) -> None:
+        if instances:
+            body: Message = {"Services": instances}
+            await self._call(node, "ServiceRegistration.Upsert", body, Record)
+        for id_ in ended_ids:
+            await self._call(
+                node, "ServiceRegistration.DeleteByID", {"ID": id_}, Record
+            )
 
     async def _call(
         self,

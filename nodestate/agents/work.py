@@ -1,8 +1,8 @@
-"""What simulated and real work share: task states, health, and what is unreported."""
+"""What simulated and real work share: task states, health, services, what is unreported."""
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
-from typing import Final
+from collections.abc import Callable, Sequence
+from typing import Final, NamedTuple
 
 from nodestate.agents.assignments import Assignment, Report
 from nodestate.agents.tasks import (
@@ -29,6 +29,16 @@ DESCRIPTIONS: Final = {
 }
 
 
+class Serving(NamedTuple):
+    """All that an allocation's service instances depend on."""
+
+    alloc_modify_index: int
+    running_tasks: tuple[str, ...]
+
+
+_NOT_SERVING: Final = Serving(0, ())
+
+
 class Work(ABC):
     """An allocation on its node. All times are Unix nanoseconds."""
 
@@ -43,6 +53,10 @@ class Work(ABC):
         self._reconnected_index = -1
         self._revision = 0
         self._reported_revision = 0
+        self._registered = _NOT_SERVING
+        self._service_faults = ""
+        self.instance_ids: set[str] = set()
+        """The service instances that the registry may have."""
 
     @abstractmethod
     def stop(self, now_ns: int) -> None:
@@ -71,6 +85,34 @@ class Work(ABC):
     def is_unreported(self) -> bool:
         """Say whether the servers have yet to be told something."""
         return self._revision != self._reported_revision
+
+    @property
+    def has_service_news(self) -> bool:
+        """Say whether the registry has yet to be told something."""
+        return self.serving() != self._registered
+
+    def serving(self) -> Serving:
+        """Return what to register for, and then to pass to `confirm_services`.
+
+        It has the index, which servers raise when the registry may lack the instances.
+        """
+        group = self.assignment.group
+        if self.client_status != RUNNING or self.is_stopping or group is None:
+            return _NOT_SERVING
+        if not (group.services or any(task.services for task in group.tasks)):
+            return _NOT_SERVING
+        running = (name for name, task in self._tasks.items() if task.state == RUNNING)
+        return Serving(self.assignment.alloc_modify_index, tuple(running))
+
+    def confirm_services(
+        self, serving: Serving, faults: Sequence[str], now_ns: int
+    ) -> None:
+        """Record what the registry was told; new faults become a task event."""
+        self._registered, text = serving, "; ".join(faults)
+        if text and text != self._service_faults:
+            self._service_faults = text
+            self._change_tasks(lambda task: noted(task, now_ns, "Service", text))
+            self._revision += 1
 
     def see(self, assignment: Assignment, now_ns: int) -> None:
         """Apply the servers' latest version, and stop if it is no longer wanted."""

@@ -5,12 +5,10 @@ Prometheus keep all their old targets.
 """
 
 from collections.abc import Iterable
-from functools import partial
 from typing import Final
 
 from msgspec.structs import replace
 
-from nodestate.acl.policies import READ_JOB
 from nodestate.api import request
 from nodestate.api.call import (
     HttpCall,
@@ -53,6 +51,7 @@ from nodestate.calls.permissions import (
     NAMESPACE_READ_JOB,
     NODE_SECRET,
     SERVICE_DELETE,
+    SERVICE_READ,
 )
 from nodestate.calls.problems import ProblemError
 from nodestate.calls.waiting import wait_until_past
@@ -86,10 +85,10 @@ async def list_services(call: HttpCall) -> Reply:
     watched = namespace_services_key(namespace)
     state, headers = await read(call, options, registry.table_index, watched)
     permissions = call.identity().permissions
-    assert NAMESPACE_READ_JOB.is_met is not None
-    if not NAMESPACE_READ_JOB.is_met(permissions, call.query):
+    assert SERVICE_READ.is_met is not None
+    if not SERVICE_READ.is_met(permissions, call.query):
         call.warn(NOT_SHOWN)
-    listed = registry.services_in(state, namespace, partial(call.may, READ_JOB))
+    listed = registry.services_in(state, namespace, permissions.allows_services)
     return call.json(listed, headers=headers)
 
 
@@ -240,7 +239,7 @@ ROUTES: Final = (
         "/v1/service/*id",
         "service.read",
         read_service,
-        NAMESPACE_READ_JOB,
+        SERVICE_READ,
         replace(_READ_SERVICE, answer_headers=(*OF_READ, NEXT_TOKEN)),
         missing_id=MISSING_NAME,
     ),

@@ -29,6 +29,7 @@ from nodestate.model.text import NANOSECONDS
 REPORT_CUT: Final = "Allocation report was cut"
 REGISTRATION_CUT: Final = "Node registration was cut"
 EVENT_CUT: Final = "Node event was cut"
+SERVICE_DROPPED: Final = "Service registration was dropped"
 NOTICE_INTERVAL_NS: Final = 3600 * NANOSECONDS
 """A node gets each of these events at most once in this time: it keeps only ten events."""
 

@@ -204,6 +204,12 @@ DEPLOYMENT_CHANGE: Final = Need(
     ),
 )
 DEPLOYMENT_READ: Final = in_some_namespace(READ_JOB)
+SERVICE_READ: Final = Need(
+    f"namespace:{READ_JOB}, or a task's token",
+    lambda permissions, query: (
+        permissions.task is not None or _is_allowed(permissions, query, READ_JOB)
+    ),
+)
 SERVICE_DELETE: Final = _in_namespace(DELETE_SERVICE)
 JOB_REVERT: Final = _in_namespace(REVERT_JOB)
 JOB_STABLE: Final = _in_namespace(STABLE_JOB)

@@ -22,8 +22,7 @@ from nodestate.calls.problems import ProblemError, too_large
 from nodestate.errors import RequestError
 from nodestate.fsm.state import State
 from nodestate.model.command import UpdateServices
-from nodestate.model.node import PORT_MAX
-from nodestate.model.service import ServiceInstance, id_prefix
+from nodestate.model.service import ServiceInstance, instance_fault
 from nodestate.model.versions import SERVICES_VERSION
 from nodestate.wire.services import NamespaceServices, ServiceStub
 
@@ -31,10 +30,8 @@ INSTANCES_PER_CALL_MAX: Final = 1_000
 BAD_CHOICE: Final = (
     "failed to choose services: Parameter for choose must be in form '<number>|<key>'"
 )
-INVALID_ADDRESS: Final = "invalid service registration address"
 
 _CHOICE: Final = re.compile(r"\+?([0-9]{1,18})\|(.+)", re.DOTALL)
-_ANY_ADDRESS: Final = frozenset({"0.0.0.0", "::", "[::]"})  # noqa: S104  nothing is bound
 
 
 # Reads
@@ -113,16 +110,8 @@ def chooser(
 def check_instance(instance: ServiceInstance) -> None:
     """Raise `RequestError` if an agent's instance cannot be registered."""
     check_sizes(instance, "Services", names=("service_name", "address", "alloc_id"))
-    if not instance.service_name:
-        raise RequestError("missing service name")
-    if not instance.alloc_id or not instance.id.startswith(
-        id_prefix(instance.alloc_id)
-    ):
-        raise RequestError(f"an instance's ID must begin with {id_prefix('<AllocID>')}")
-    if instance.address in _ANY_ADDRESS:
-        raise RequestError(INVALID_ADDRESS)
-    if not 0 <= instance.port <= PORT_MAX:
-        raise RequestError(f"an instance's Port must be from 0 to {PORT_MAX}")
+    if fault := instance_fault(instance):
+        raise RequestError(fault)
 
 
 async def update(

@@ -46,6 +46,7 @@ MODULES: Final = {
     "deployment": "deployments",
     "alloc": "work",
     "eval": "work",
+    "service": "services",
     "namespace": "namespaces",
     "acl": "acl",
     "server": "operator",

@@ -3,10 +3,12 @@
 from typing import Final
 
 from nodestate.model.job import DEFAULT_NAMESPACE, JobKey
-from nodestate.model.node import Record
+from nodestate.model.node import PORT_MAX, Record
 
 INSTANCES_PER_ALLOCATION_MAX: Final = 1_000
 SERVICE_NOT_FOUND: Final = "service registration not found"
+
+_ANY_ADDRESS: Final = frozenset({"0.0.0.0", "::", "[::]"})  # noqa: S104  nothing is bound
 
 
 class ServiceInstance(Record, frozen=True, kw_only=True):
@@ -33,3 +35,18 @@ class ServiceInstance(Record, frozen=True, kw_only=True):
 def id_prefix(allocation_id: str) -> str:
     """Return how the ids of an allocation's instances begin, so no other can take one."""
     return f"_nomad-task-{allocation_id}-"
+
+
+def instance_fault(instance: ServiceInstance) -> str:
+    """Return why an instance cannot be registered, or `""`."""
+    if not instance.service_name:
+        return "missing service name"
+    if not instance.alloc_id or not instance.id.startswith(
+        id_prefix(instance.alloc_id)
+    ):
+        return f"an instance's ID must begin with {id_prefix('<AllocID>')}"
+    if instance.address in _ANY_ADDRESS:
+        return "invalid service registration address"
+    if not 0 <= instance.port <= PORT_MAX:
+        return f"an instance's Port must be from 0 to {PORT_MAX}"
+    return ""

@@ -263,3 +263,7 @@ def listed(faults: Sequence[str]) -> str:
     head = "1 error" if len(faults) == 1 else f"{len(faults)} errors"
     lines = "".join(f"\n\t* {fault}" for fault in faults)
     return f"{head} occurred:{lines}\n\n"
+
+
+def host_and_port(ip: str, port: int) -> str:
+    return f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"

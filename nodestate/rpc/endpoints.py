@@ -11,35 +11,38 @@ from nodestate.acl.agent_rules import rules_for_agent
 from nodestate.acl.permissions import nodes_with_secret, policy_names
 from nodestate.acl.policies import Policy
 from nodestate.acl.tasks import claims_of, task_tokens
-from nodestate.calls import agents
-from nodestate.calls.authorization import make_fresh
+from nodestate.calls import agents, services
+from nodestate.calls.authorization import authorize_if, make_fresh
+from nodestate.calls.caller import LEADER_POLL_S
 from nodestate.calls.cutting import (
     EVENT_CUT,
     NODE_LIMITS,
     REGISTRATION_CUT,
     REPORT_CUT,
+    SERVICE_DROPPED,
     cut_to_fit,
     note_cut,
 )
 from nodestate.calls.decoding import OversizeError, check_sizes, fit
 from nodestate.calls.options import ReadOptions
-from nodestate.calls.permissions import ANY_TOKEN, NODE_WRITE
+from nodestate.calls.permissions import ANY_TOKEN, NAMESPACE_READ_JOB, NODE_WRITE
 from nodestate.calls.problems import NO_LEADER, Problem, ProblemError
 from nodestate.calls.waiting import wait_until_past, wait_until_recovered
 from nodestate.errors import (
     NoLeaderError,
+    OutcomeUnknownError,
     PermissionDeniedError,
     RequestError,
     TooBusyError,
 )
 from nodestate.fsm.disconnects import is_unconfirmed, restore_index
-from nodestate.fsm.keys import node_allocations_key
+from nodestate.fsm.keys import namespace_services_key, node_allocations_key, service_key
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.jobspec.agent_support import REVISION, is_nomad_agent
 from nodestate.model.acl import ACLToken
 from nodestate.model.allocation import RUN, UNKNOWN, Allocation
 from nodestate.model.command import AGENT_PREFIX, SetDrain, SetForeignIndex
-from nodestate.model.job import Job
+from nodestate.model.job import DEFAULT_NAMESPACE, Job
 from nodestate.model.node import (
     NODE_EVENTS_MAX,
     DrainStrategy,
@@ -49,6 +52,7 @@ from nodestate.model.node import (
     NodeStatus,
     Record,
 )
+from nodestate.model.service import ServiceInstance
 from nodestate.model.text import NANOSECONDS
 from nodestate.model.versions import DEPLOYMENTS_VERSION
 from nodestate.rpc.call import RpcCall
@@ -66,6 +70,8 @@ from nodestate.wire.nodes import (
 )
 from nodestate.wire.work import AllocationSent, ReportSent
 
+UPSERT_S_MAX: Final = 30.0
+"""How long the registration of services waits for a leader."""
 CUT_WHILE_READ: Final = f"over {CALL_BYTES_MAX} bytes (CALL_BYTES_MAX)"
 UNREADABLE: Final = "a value of the wrong type or out of range"
 FOREIGN_AGENT: Final = (
@@ -477,10 +483,87 @@ async def update_alloc(call: RpcCall) -> Message:
     return {"Index": index}
 
 
-async def ignore_services(call: RpcCall) -> Message:
-    """Accept and forget: there is no service catalogue, and an error fails the allocation."""
-    await call.authenticate()
-    return {"Index": 1}
+# Services
+
+
+async def upsert_services(call: RpcCall) -> Message:
+    """Register instances; any error makes the agent fail the allocation, running or not.
+
+    So an unusable instance is only left out, and named in the node's events.
+    """
+    given = call.body.get("Services")
+    records = given if isinstance(given, list) else []
+    instances, reason = [], CUT_WHILE_READ if call.was_cut else ""
+    for fields in records[: services.INSTANCES_PER_CALL_MAX]:
+        try:
+            instance = fit(fields, ServiceInstance)
+            services.check_instance(instance)
+        except RequestError as error:
+            reason = str(error)
+        else:
+            instances.append(instance)
+    index = await _register_patiently(call, instances)
+    if reason:
+        await note_cut(
+            call, agents.proof(call, ""), SERVICE_DROPPED, {"reason": reason}
+        )
+    return {"Index": index}
+
+
+async def _register_patiently(call: RpcCall, instances: list[ServiceInstance]) -> int:
+    """Try again through an election: the agent gives up after 5 s, but has no time-out."""
+    clock = call.services.clock
+    until_s = clock.monotonic_s() + UPSERT_S_MAX
+    while True:
+        try:
+            await call.authenticate(instances[0].node_id if instances else None)
+            return await services.update(call, "", instances, ()) if instances else 0
+        except (NoLeaderError, OutcomeUnknownError):
+            if call.services.is_stopping or clock.monotonic_s() >= until_s:
+                raise NoLeaderError(NO_LEADER) from None
+        await clock.sleep(LEADER_POLL_S)
+        call.restart_clock()
+
+
+async def delete_service(call: RpcCall) -> Message:
+    """Remove an instance; that it is gone already is no error."""
+    id_, state = call.text("ID"), call.services.view.state()
+    known = state.services.get(id_)
+    await call.authenticate(None if known is None else known.node_id)
+    return {"Index": await services.update(call, "", (), (id_,))}
+
+
+async def _read_services(
+    call: RpcCall, namespace: str, watched: WatchKey
+) -> tuple[State, Message]:
+    def check(asking: RpcCall) -> None:
+        if not asking.identity().permissions.allows_services(namespace):
+            raise PermissionDeniedError(NAMESPACE_READ_JOB.name)
+
+    await call.authenticate_reader()
+    await authorize_if(call, check)
+    return await _read(call, fit(call.body, Arguments), watched, services.table_index)
+
+
+async def get_service(call: RpcCall) -> Message:
+    """Answer a template's `nomadService`."""
+    namespace, name = (
+        call.text("Namespace") or DEFAULT_NAMESPACE,
+        call.text("ServiceName"),
+    )
+    choose = services.chooser(call.text("Choose"))
+    state, reply = await _read_services(call, namespace, service_key(namespace, name))
+    return {**reply, "Services": choose(services.instances_of(state, namespace, name))}
+
+
+async def list_services(call: RpcCall) -> Message:
+    """Answer a template's `nomadServices`."""
+    namespace = call.text("Namespace") or DEFAULT_NAMESPACE
+    state, reply = await _read_services(
+        call, namespace, namespace_services_key(namespace)
+    )
+    is_seen = call.identity().permissions.allows_services
+    return {**reply, "Services": services.services_in(state, namespace, is_seen)}
 
 
 # Tokens, for agents that enforce ACLs on their own HTTP port
@@ -569,11 +652,20 @@ ENDPOINTS: Final[dict[str, Callable[[RpcCall], Awaitable[Message]]]] = {
     "Node.UpdateAlloc": update_alloc,
     "Node.UpdateDrain": update_drain,
     "Node.UpdateStatus": update_status,
-    "ServiceRegistration.DeleteByID": ignore_services,
-    "ServiceRegistration.Upsert": ignore_services,
+    "ServiceRegistration.DeleteByID": delete_service,
+    "ServiceRegistration.GetService": get_service,
+    "ServiceRegistration.List": list_services,
+    "ServiceRegistration.Upsert": upsert_services,
     "Status.Ping": ping,
 }
 WRITES: Final = frozenset(
-    {"Node.EmitEvents", "Node.Register", "Node.UpdateAlloc", "Node.UpdateDrain"}
+    {
+        "Node.EmitEvents",
+        "Node.Register",
+        "Node.UpdateAlloc",
+        "Node.UpdateDrain",
+        "ServiceRegistration.DeleteByID",
+        "ServiceRegistration.Upsert",
+    }
 )
 """The calls that the audit log records. Heartbeats are left out, as in HTTP."""

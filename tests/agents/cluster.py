@@ -26,6 +26,9 @@ class FakeCluster:
         self.reports = []
         self.reports_at_s = []
         self.allocations = {}
+        self.instances = {}
+        self.service_call_count = 0
+        self.service_error = None
         self._changed = asyncio.Event()
 
     def add(self, node_id, name="a", kind="batch", **fields):
@@ -132,6 +135,16 @@ class FakeClient:
                 deployment_status=report.deployment_status,
             )
         return AllocationsReported(index=self.cluster.index)
+
+    async def update_services(self, node_id, secret_id, instances, *, deregister):
+        self._ask()
+        self._check(node_id, secret_id)
+        self.cluster.service_call_count += 1
+        if self.cluster.service_error is not None:
+            raise self.cluster.service_error
+        self.cluster.instances |= {one.id: one for one in instances}
+        for id_ in deregister:
+            self.cluster.instances.pop(id_, None)
 
     async def purge(self, node_id):
         self._ask()

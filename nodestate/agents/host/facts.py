@@ -14,6 +14,7 @@ import psutil
 from nodestate import __version__
 from nodestate.agents.identities import NOMAD_VERSION, healthy_driver
 from nodestate.errors import ConfigError
+from nodestate.model.text import host_and_port
 
 RAW_EXEC: Final = "raw_exec"
 ASSUMED_MHZ: Final = 1000
@@ -122,10 +123,6 @@ class Facts:
         }
 
 
-def host_and_port(ip: str, port: int) -> str:
-    return f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
-
-
 def _system() -> dict[str, str]:
     kernel, machine = platform.system().lower(), platform.machine()
     try:
@@ -142,6 +139,7 @@ def _system() -> dict[str, str]:
         "cpu.arch": _GO_ARCHITECTURES.get(machine, machine),
         "nodestate.version": __version__,
         "nomad.version": f"{NOMAD_VERSION}+nodestate",
+        "nomad.service_discovery": "true",
         "unique.hostname": socket.gethostname(),
     }
 

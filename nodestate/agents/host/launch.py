@@ -13,19 +13,18 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from nodestate.agents.assignments import Assignment
+from nodestate.agents.environment import (
+    NOT_IN_A_NAME,
+    environment_of,
+    interpolate,
+    node_variables,
+)
 from nodestate.agents.host.directory import make_passable
-from nodestate.agents.host.facts import RAW_EXEC, host_and_port
+from nodestate.agents.host.facts import RAW_EXEC
 from nodestate.agents.host.supervisor import Launch
 from nodestate.errors import NodestateError
 from nodestate.jobspec.batch import payload_file
-from nodestate.model.allocation import (
-    AllocatedPort,
-    AllocatedResources,
-    AllocatedTask,
-    all_networks,
-)
 from nodestate.model.job import Task
-from nodestate.model.node import DEFAULT_POOL, NetworkResource
 
 KILL_TIMEOUT_S: Final = 5.0
 KILL_TIMEOUT_S_MAX: Final = 30.0
@@ -35,8 +34,6 @@ INHERITED: Final = ("PATH", "HOME", "USER", "LANG", "LC_ALL", "TZ")
 
 _SHARED: Final = "alloc"
 _OWN: Final = ("local", "secrets", "tmp")
-_VARIABLE: Final = re.compile(r"(\$?)\$\{([\w.-]+)\}")
-_NOT_IN_A_NAME: Final = re.compile(r"[^A-Za-z0-9_.]")
 
 
 class LaunchError(NodestateError):
@@ -65,18 +62,19 @@ def plan_launch(
     environment = {name: os.environ[name] for name in INHERITED if name in os.environ}
     if user is not None:
         environment |= {"HOME": user.pw_dir, "USER": user.pw_name}
-    environment |= _nomad_variables(assignment, task, node, directory)
-    of_node = _node_variables(node, environment["NOMAD_REGION"])
-    for given in (_meta(assignment, task), task.env or {}):
-        known = environment | of_node
-        environment |= {name: interpolate(text, known) for name, text in given.items()}
-    known = environment | of_node
+    environment |= {
+        "NOMAD_ALLOC_DIR": str(directory / _SHARED),
+        "NOMAD_TASK_DIR": str(directory / task.name / "local"),
+        "NOMAD_SECRETS_DIR": str(directory / task.name / "secrets"),
+    }
+    environment = environment_of(assignment, task, node, environment)
+    known = environment | node_variables(assignment, node)
     words = (config.command, *(config.args or ()))
     logs = task.log_config
     return Launch(
         command=[interpolate(str(word), known) for word in words],
         environment={
-            _NOT_IN_A_NAME.sub("_", name): text for name, text in environment.items()
+            NOT_IN_A_NAME.sub("_", name): text for name, text in environment.items()
         },
         directory=str(directory / task.name),
         user=user.pw_uid if user else None,
@@ -152,14 +150,6 @@ def _make_own_directory(launch: Launch, payload: Payload | None) -> None:
     new.rename(own)
 
 
-def interpolate(text: str, variables: Mapping[str, str]) -> str:
-    """Replace each `${name}` that is known; `$${name}` stands for `${name}` itself."""
-    return _VARIABLE.sub(
-        lambda found: found[0][1:] if found[1] else variables.get(found[2], found[0]),
-        text,
-    )
-
-
 def _check(task: Task, node: Mapping[str, Any]) -> None:
     if task.driver != RAW_EXEC or RAW_EXEC not in node["Drivers"]:
         raise LaunchError(f'driver "{task.driver}" is not enabled on this node')
@@ -194,89 +184,3 @@ def _other_user(name: str) -> pwd.struct_passwd | None:
     if os.geteuid() != 0:
         raise LaunchError(f'user "{name}" needs an agent that runs as root')
     return user
-
-
-def _nomad_variables(
-    assignment: Assignment, task: Task, node: Mapping[str, Any], directory: Path
-) -> dict[str, str]:
-    assert assignment.job is not None
-    resources = assignment.allocated_resources or AllocatedResources()
-    own = resources.tasks.get(task.name, AllocatedTask())
-    variables: dict[str, object] = {
-        "ALLOC_DIR": directory / _SHARED,
-        "TASK_DIR": directory / task.name / "local",
-        "SECRETS_DIR": directory / task.name / "secrets",
-        "ALLOC_ID": assignment.id,
-        "SHORT_ALLOC_ID": assignment.id[:8],
-        "ALLOC_NAME": assignment.name,
-        "ALLOC_INDEX": assignment.name.rpartition("[")[2].removesuffix("]"),
-        "TASK_NAME": task.name,
-        "GROUP_NAME": assignment.task_group,
-        "JOB_ID": assignment.job_id,
-        "JOB_NAME": assignment.job.name,
-        "NAMESPACE": assignment.namespace,
-        "REGION": assignment.job.region,
-        "DC": node["Datacenter"],
-        "CPU_LIMIT": own.cpu.cpu_shares,
-        "MEMORY_LIMIT": own.memory.memory_mb,
-    }
-    if assignment.job.parent_id:
-        variables["JOB_PARENT_ID"] = assignment.job.parent_id
-    shared = resources.shared.ports or _ports(resources.shared.networks)
-    for port in (*shared, *_ports(own.networks)):
-        address = host_and_port(port.host_ip, port.value)
-        inner = port.to if port.to > 0 else port.value
-        for name, value in (
-            ("PORT", inner),
-            ("ALLOC_PORT", inner),
-            ("HOST_PORT", port.value),
-            ("IP", port.host_ip),
-            ("HOST_IP", port.host_ip),
-            ("ADDR", address),
-            ("HOST_ADDR", address),
-        ):
-            for label in (port.label, _NOT_IN_A_NAME.sub("_", port.label)):
-                variables[f"{name}_{label}"] = value
-    return {f"NOMAD_{name}": str(value) for name, value in variables.items()}
-
-
-def port_numbers(assignment: Assignment) -> set[int]:
-    """Return the ports of the node that an allocation has."""
-    networks = all_networks(assignment.allocated_resources or AllocatedResources())
-    return {port.value for port in _ports(list(networks))}
-
-
-def _ports(networks: list[NetworkResource] | None) -> list[AllocatedPort]:
-    return [
-        AllocatedPort(
-            label=port.label, value=port.value, to=port.to, host_ip=network.ip
-        )
-        for network in networks or ()
-        for port in (*(network.reserved_ports or ()), *(network.dynamic_ports or ()))
-    ]
-
-
-def _meta(assignment: Assignment, task: Task) -> dict[str, str]:
-    """Return the variables of all meta; an optional key that a dispatch left out is empty."""
-    block = assignment.job.parameterized_job if assignment.job else None
-    meta = dict.fromkeys((block.meta_optional if block else None) or (), "")
-    for level in (assignment.job, assignment.group, task):
-        meta |= (level.meta if level else None) or {}
-    return {
-        f"NOMAD_META_{spelling}": text
-        for key, text in meta.items()
-        for spelling in (key, key.upper())
-    }
-
-
-def _node_variables(node: Mapping[str, Any], region: str) -> dict[str, str]:
-    return {
-        "node.unique.id": node["ID"],
-        "node.unique.name": node["Name"],
-        "node.datacenter": node["Datacenter"],
-        "node.class": node["NodeClass"],
-        "node.pool": node["NodePool"] or DEFAULT_POOL,
-        "node.region": region,
-        **{f"attr.{key}": text for key, text in node["Attributes"].items()},
-        **{f"meta.{key}": text for key, text in node["Meta"].items()},
-    }

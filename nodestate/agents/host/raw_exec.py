@@ -12,13 +12,13 @@ from typing_extensions import override
 
 from nodestate.agents import tasks
 from nodestate.agents.assignments import Assignment
+from nodestate.agents.environment import port_numbers
 from nodestate.agents.host.directory import DataDirectory, make_passable, replace_file
 from nodestate.agents.host.launch import (
     LaunchError,
     make_directories,
     plan_launch,
     plan_payload,
-    port_numbers,
 )
 from nodestate.agents.host.process import TaskProcess, running
 from nodestate.agents.tasks import DEAD, Restarts

@@ -1,0 +1,138 @@
+"""The variables of a task, for its environment and for `${…}` in its job."""
+
+import re
+from collections.abc import Mapping
+from typing import Any, Final
+
+from nodestate.agents.assignments import Assignment
+from nodestate.model.allocation import (
+    AllocatedPort,
+    AllocatedResources,
+    AllocatedTask,
+    all_networks,
+)
+from nodestate.model.job import Task
+from nodestate.model.node import DEFAULT_POOL, NetworkResource
+from nodestate.model.text import host_and_port
+
+NOT_IN_A_NAME: Final = re.compile(r"[^A-Za-z0-9_.]")
+
+_VARIABLE: Final = re.compile(r"(\$?)\$\{([\w.-]+)\}")
+
+
+def environment_of(
+    assignment: Assignment,
+    task: Task | None,
+    node: Mapping[str, Any],
+    inherited: Mapping[str, str],
+) -> dict[str, str]:
+    """Return the environment of a task, or without one that of the group."""
+    environment = {**inherited, **_nomad_variables(assignment, task, node)}
+    of_node = node_variables(assignment, node)
+    for given in (_meta(assignment, task), (task.env if task else None) or {}):
+        known = environment | of_node
+        environment |= {name: interpolate(text, known) for name, text in given.items()}
+    return environment
+
+
+def interpolate(text: str, variables: Mapping[str, str]) -> str:
+    """Replace each `${name}` that is known; `$${name}` stands for `${name}` itself."""
+    return _VARIABLE.sub(
+        lambda found: found[0][1:] if found[1] else variables.get(found[2], found[0]),
+        text,
+    )
+
+
+def _nomad_variables(
+    assignment: Assignment, task: Task | None, node: Mapping[str, Any]
+) -> dict[str, str]:
+    assert assignment.job is not None
+    resources = assignment.allocated_resources or AllocatedResources()
+    variables: dict[str, object] = {
+        "ALLOC_ID": assignment.id,
+        "SHORT_ALLOC_ID": assignment.id[:8],
+        "ALLOC_NAME": assignment.name,
+        "ALLOC_INDEX": assignment.name.rpartition("[")[2].removesuffix("]"),
+        "GROUP_NAME": assignment.task_group,
+        "JOB_ID": assignment.job_id,
+        "JOB_NAME": assignment.job.name,
+        "NAMESPACE": assignment.namespace,
+        "REGION": assignment.job.region,
+        "DC": node["Datacenter"],
+    }
+    if assignment.job.parent_id:
+        variables["JOB_PARENT_ID"] = assignment.job.parent_id
+    if task is not None:
+        own = resources.tasks.get(task.name, AllocatedTask())
+        variables |= {
+            "TASK_NAME": task.name,
+            "CPU_LIMIT": own.cpu.cpu_shares,
+            "MEMORY_LIMIT": own.memory.memory_mb,
+        }
+    for port in ports_of(assignment, task):
+        address = host_and_port(port.host_ip, port.value)
+        inner = port.to if port.to > 0 else port.value
+        for name, value in (
+            ("PORT", inner),
+            ("ALLOC_PORT", inner),
+            ("HOST_PORT", port.value),
+            ("IP", port.host_ip),
+            ("HOST_IP", port.host_ip),
+            ("ADDR", address),
+            ("HOST_ADDR", address),
+        ):
+            for label in (port.label, NOT_IN_A_NAME.sub("_", port.label)):
+                variables[f"{name}_{label}"] = value
+    return {f"NOMAD_{name}": str(value) for name, value in variables.items()}
+
+
+def ports_of(assignment: Assignment, task: Task | None) -> list[AllocatedPort]:
+    """Return the ports of the group, followed by those of the task."""
+    resources = assignment.allocated_resources or AllocatedResources()
+    own = None if task is None else resources.tasks.get(task.name)
+    shared = resources.shared.ports or _ports(resources.shared.networks)
+    return [*shared, *_ports(None if own is None else own.networks)]
+
+
+def port_numbers(assignment: Assignment) -> set[int]:
+    """Return the ports of the node that an allocation has."""
+    networks = all_networks(assignment.allocated_resources or AllocatedResources())
+    return {port.value for port in _ports(list(networks))}
+
+
+def _ports(networks: list[NetworkResource] | None) -> list[AllocatedPort]:
+    return [
+        AllocatedPort(
+            label=port.label, value=port.value, to=port.to, host_ip=network.ip
+        )
+        for network in networks or ()
+        for port in (*(network.reserved_ports or ()), *(network.dynamic_ports or ()))
+    ]
+
+
+def _meta(assignment: Assignment, task: Task | None) -> dict[str, str]:
+    """Return the variables of all meta; an optional key that a dispatch left out is empty."""
+    block = assignment.job.parameterized_job if assignment.job else None
+    meta = dict.fromkeys((block.meta_optional if block else None) or (), "")
+    for level in (assignment.job, assignment.group, task):
+        meta |= (level.meta if level else None) or {}
+    return {
+        f"NOMAD_META_{spelling}": text
+        for key, text in meta.items()
+        for spelling in (key, key.upper())
+    }
+
+
+def node_variables(assignment: Assignment, node: Mapping[str, Any]) -> dict[str, str]:
+    """Return what `${…}` may name besides the environment."""
+    assert assignment.job is not None
+    return {
+        "node.unique.id": node["ID"],
+        "node.unique.name": node["Name"],
+        "node.datacenter": node["Datacenter"],
+        "node.class": node["NodeClass"],
+        "node.pool": node["NodePool"] or DEFAULT_POOL,
+        "node.region": assignment.job.region,
+        **{f"attr.{key}": text for key, text in node["Attributes"].items()},
+        **{f"meta.{key}": text for key, text in node["Meta"].items()},
+    }

@@ -1,0 +1,122 @@
+"""`service`: list, info, delete."""
+
+from typing import Final
+
+from nodestate.cli.session import Flags, Session, command
+from nodestate.cli.terminal import columns, pairs, shell_quoted, short_id
+from nodestate.model.service import ServiceInstance
+from nodestate.model.text import host_and_port
+
+_NONE: Final = "No service registrations found"
+
+
+def _tags(tags: tuple[str, ...]) -> str:
+    return f"[{','.join(tags)}]"
+
+
+@command(
+    "service list",
+    "List the registered services, with the tags of their instances.",
+    "nodestate service list",
+    shows_json=True,
+)
+async def _list(session: Session) -> None:
+    read = await session.asked(
+        "Error listing service registrations",
+        lambda client: client.services.list().answer(),
+    )
+    if session.wrote_json(read):
+        return
+    rows = [["Service Name", "Namespace", "Tags"]] + [
+        [service.service_name, one.namespace, _tags(service.tags)]
+        for one in read.value
+        for service in one.services
+    ]
+    if session.setting("namespace", "NAMESPACE") != "*":
+        rows = [[name, tags] for name, _, tags in rows]
+    session.console.output(columns(rows) if read.value else _NONE)
+
+
+def _declare_info(flags: Flags) -> None:
+    flags.switch("verbose", "show each instance in full, with its id")
+    flags.value("filter", "<expression>", "only instances that match")
+    flags.value("per-page", "<n>", "list at most so many instances", kind=int)
+    flags.value("page-token", "<token>", "continue after an earlier page")
+
+
+@command(
+    "service info",
+    "Show the instances of a service.",
+    "nodestate service info web",
+    arguments="<service>",
+    flags=_declare_info,
+    shows_json=True,
+)
+async def _info(session: Session) -> None:
+    name, args = session.one_argument("service"), session.args
+    read = await session.asked(
+        "Error listing service registrations",
+        lambda client: client.services.read(
+            name,
+            filter=args.filter or "",
+            per_page=args.per_page or 0,
+            next_token=args.page_token or "",
+        ).answer(),
+    )
+    if session.wrote_json(read):
+        return
+    instances = sorted(read.value, key=lambda one: one.job_id)
+    if not instances:
+        session.console.output(_NONE)
+    elif args.verbose:
+        session.console.output("\n\n".join(map(_in_full, instances)))
+    else:
+        titles = ["Job ID", "Address", "Tags", "Node ID", "Alloc ID"]
+        session.console.output(columns([titles, *map(_row, instances)]))
+    if read.next_token:
+        session.console.output(
+            "\nResults have been paginated. To get the next page, add: "
+            f"-page-token {shell_quoted(read.next_token)}"
+        )
+
+
+def _address(one: ServiceInstance) -> str:
+    return host_and_port(one.address, one.port) if one.port else one.address
+
+
+def _row(one: ServiceInstance) -> list[str]:
+    ids = (short_id(id_, verbose=False) for id_ in (one.node_id, one.alloc_id))
+    return [one.job_id, _address(one), _tags(one.tags), *ids]
+
+
+def _in_full(one: ServiceInstance) -> str:
+    return pairs(
+        [
+            ("ID", one.id),
+            ("Service Name", one.service_name),
+            ("Namespace", one.namespace),
+            ("Job ID", one.job_id),
+            ("Alloc ID", one.alloc_id),
+            ("Node ID", one.node_id),
+            ("Datacenter", one.datacenter),
+            ("Address", _address(one)),
+            ("Tags", _tags(one.tags)),
+        ]
+    )
+
+
+@command(
+    "service delete",
+    "Delete one instance of a service; `service info -verbose` shows its id.",
+    "nodestate service delete web _nomad-task-017adef7-aa72-4dad-6e31-1e87355a8856-app-web-http",
+    arguments="<service> <id>",
+)
+async def _delete(session: Session) -> None:
+    if len(session.args.arguments) != 2:
+        raise session.refuse("This command takes two arguments: <service> <id>")
+    name, id_ = session.args.arguments
+    await session.asked(
+        "Error deleting service registration",
+        lambda client: client.services.delete(name, id_),
+    )
+    session.console.output("Successfully deleted service registration")

@@ -1,0 +1,140 @@
+"""The service instances that our agents, real and simulated, register."""
+
+import pytest
+
+from nodestate.agents.identities import FleetSpec, identities
+from nodestate.agents.services import offered_by
+from nodestate.errors import ResponseError
+from tests.agents.assigned import ALLOCATION_ID, assigned
+from tests.agents.test_agent import World
+
+(NODE,) = identities(FleetSpec(node_count=1))
+PORTS = {"Shared": {"Ports": [{"Label": "http", "Value": 2000, "HostIP": "10.9.9.9"}]}}
+
+
+def service(name="web", **fields):
+    return {"Name": name, "Provider": "nomad", "PortLabel": "http", **fields}
+
+
+def offering(*services, **fields):
+    return assigned(group={"Services": services}, AllocatedResources=PORTS, **fields)
+
+
+@pytest.mark.parametrize(
+    ("fields", "place"),
+    [
+        ({}, ("10.9.9.9", 2000)),
+        ({"Address": "${node.unique.name}"}, ("simulated-00000", 2000)),
+        ({"Address": "10.1.1.1", "PortLabel": "9999"}, ("10.1.1.1", 9999)),
+        ({"PortLabel": ""}, ("10.0.0.0", 0)),
+    ],
+)
+def test_an_instance_has_the_address_of_its_port_or_its_own(fields, place):
+    (one,), _ = offered_by(offering(service(**fields)), ["web"], NODE.node)
+
+    assert (one.address, one.port) == place
+
+
+def test_ids_are_nomads_and_a_tasks_service_needs_that_task_to_run():
+    tasks = [
+        {"Name": name, "Env": {"A": "b"}, "Services": [service("${TASK}-${A}")]}
+        for name in ("up", "down")
+    ]
+    group = {"Services": [service(), service("c", Provider="")], "Tasks": tasks}
+
+    instances, _ = offered_by(
+        assigned(group=group, AllocatedResources=PORTS), ["up"], NODE.node
+    )
+
+    assert [one.id for one in instances] == [
+        f"_nomad-task-{ALLOCATION_ID}-group-grp-web-http",
+        f"_nomad-task-{ALLOCATION_ID}-up-up-b-http",
+    ]
+
+
+@pytest.mark.parametrize(("is_canary", "tag"), [(False, "on-2000"), (True, "canary")])
+def test_a_canary_has_its_own_tags(is_canary, tag):
+    tagged = service(Tags=["on-${NOMAD_PORT_http}"], CanaryTags=["canary"])
+    assignment = offering(tagged, DeploymentStatus={"Canary": is_canary})
+
+    (one,), _ = offered_by(assignment, ["web"], NODE.node)
+
+    assert one.tags == (tag,)
+
+
+class Offering(World):
+    async def place(self, *services, **fields):
+        self.cluster.put(self.node_id, offering(*services, ID="a", **fields))
+        await self.clock.step(3)
+
+    async def change(self, **fields):
+        self.cluster.update(self.node_id, **fields)
+        await self.clock.step(1)
+
+    def names(self):
+        return [one.service_name for one in self.cluster.instances.values()]
+
+    def notes(self):
+        events = self.cluster.last_report("a").task_states["web"].events
+        return [one.message for one in events if one.type == "Service"]
+
+
+@pytest.fixture
+async def world():
+    made = Offering()
+    async with made.running():
+        yield made
+
+
+async def test_instances_follow_the_job_and_go_before_the_tasks_do(world):
+    await world.place(service("old"))
+    await world.clock.step(60)
+    assert (world.names(), world.cluster.service_call_count) == (["old"], 1)
+
+    await world.change(job=offering(service("new")).job, alloc_modify_index=9)
+    assert world.names() == ["new"]
+
+    await world.change(desired_status="stop", alloc_modify_index=10)
+    assert (world.names(), world.status()) == ([], "running")
+
+
+@pytest.mark.parametrize("services", [[], [service(Provider="consul")]])
+async def test_other_work_makes_no_call(world, services):
+    await world.place(*services)
+    await world.change(desired_status="stop")
+
+    assert world.cluster.service_call_count == 0
+
+
+async def test_servers_without_a_registry_are_asked_again_after_their_upgrade(world):
+    world.cluster.service_error = ResponseError(404, "no such path")
+    await world.place(service())
+    await world.clock.step(60)
+    assert (world.status(), world.cluster.service_call_count) == ("running", 1)
+    assert (world.notes(), world.fleet.counts().errors) == ([], 0)
+
+    world.cluster.service_error = None
+    await world.change(alloc_modify_index=9)
+
+    assert world.names() == ["web"]
+
+
+async def test_a_registration_is_repeated_until_a_server_takes_it(world):
+    world.cluster.service_error = ResponseError(503, "No cluster leader")
+    await world.place(service())
+    await world.clock.step(70)
+
+    world.cluster.service_error = None
+    await world.clock.step(30)
+
+    assert (world.names(), world.status()) == (["web"], "running")
+
+
+async def test_a_service_that_cannot_be_registered_is_named_in_one_task_event(world):
+    await world.place(service("bad", PortLabel="nope"), service())
+    await world.change(alloc_modify_index=9)
+
+    assert (world.names(), world.status()) == (["web"], "running")
+    assert world.notes() == [
+        'Service "bad" is not registered: invalid port "nope": port label not found'
+    ]

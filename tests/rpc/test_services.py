@@ -1,0 +1,116 @@
+"""The service registry as Nomad's agents and their templates call it."""
+
+import asyncio
+
+import pytest
+
+from nodestate.calls.cutting import SERVICE_DROPPED
+from nodestate.errors import RpcError
+from nodestate.fsm.state import State
+from nodestate.model.settings import VERSION, StateVersion
+from tests.api.conftest import OTHER_ID
+from tests.api.guarding import OTHER_SECRET, guard
+from tests.build import instance_body
+from tests.fsm.work import instance
+from tests.rpc.test_task_tokens import token_of
+
+UPSERT, DELETE = "ServiceRegistration.Upsert", "ServiceRegistration.DeleteByID"
+GET, LIST = "ServiceRegistration.GetService", "ServiceRegistration.List"
+
+
+@pytest.fixture
+async def running(served):
+    """An agent, and the id of its allocation."""
+    return await served.join(), await served.place()
+
+
+async def test_a_template_follows_what_an_agent_registers(served, running):
+    agent, id_ = running
+    token, sent = await token_of(agent, id_), instance_body(id_, Tags=None)
+    reads = [
+        asyncio.create_task(
+            agent.call(method, AuthToken=token, ServiceName="http", MinQueryIndex=1)
+        )
+        for method in (GET, LIST)
+    ]
+    await served.api.until_waiting(2)
+
+    await agent.call(UPSERT, Services=[sent])
+
+    got, listed = await asyncio.gather(*reads)
+    assert [(one["Address"], one["Port"]) for one in got["Services"]] == [
+        ("10.0.0.1", 8080)
+    ]
+    assert listed["Services"] == [
+        {"Namespace": "default", "Services": [{"ServiceName": "http", "Tags": []}]}
+    ]
+    chosen = await agent.call(GET, AuthToken=token, ServiceName="http", Choose="0|a")
+    assert chosen["Services"] == []
+    for _ in range(2):
+        await agent.call(DELETE, ID=sent["ID"])
+    assert not served.api.replica.state().services
+
+
+async def test_only_a_task_reads_and_only_its_node_writes(served, running):
+    agent, id_ = running
+    await agent.call(UPSERT, Services=[instance_body(id_)])
+    other = await served.join(OTHER_ID, OTHER_SECRET)
+
+    for method, fields in (
+        (GET, {"AuthToken": ""}),
+        (LIST, {}),
+        (UPSERT, {"Services": [instance_body(id_, Port=1)]}),
+        (DELETE, {"ID": instance_body(id_)["ID"]}),
+    ):
+        with pytest.raises(RpcError, match="Permission denied"):
+            await other.call(method, **fields)
+
+
+async def test_with_acls_a_task_reads_the_services_of_any_namespace(serve):
+    served = await serve(acl_enabled=True)
+    guarded = await guard(served.api)
+    agent = await served.connect(*guarded.busy_node())
+    token = await token_of(agent, guarded.allocation_of("web"))
+    served.api.replica.state().put(State.services, instance("a", namespace="team"))
+    asked = {"Namespace": "team", "ServiceName": "http"}
+
+    assert len((await agent.call(GET, AuthToken=token, **asked))["Services"]) == 1
+    for path in "services", "service/http":
+        assert len((await guarded.get(f"/v1/{path}?namespace=team", token)).json) == 1
+    with pytest.raises(RpcError, match="Permission denied"):
+        await agent.call(GET, AuthToken="", **asked)
+
+
+async def test_an_unusable_instance_fails_no_allocation(served, running):
+    agent, id_ = running
+    bad = [instance_body(id_, "any", Address="::"), instance_body(id_, Port="a"), None]
+
+    await agent.call(UPSERT, Services=[*bad, instance_body(id_, "good")])
+
+    assert (await served.api.get("/v1/job/web/services")).each("ServiceName") == [
+        "good"
+    ]
+    assert (await served.api.read())["Events"][-1]["Message"] == SERVICE_DROPPED
+
+
+async def test_an_upgrade_fails_no_allocation(served, running):
+    agent, id_ = running
+    served.api.replica.state().settings[VERSION] = StateVersion(number=4)
+
+    assert await agent.call(UPSERT, Services=[instance_body(id_)]) == {"Index": 0}
+    assert await agent.call(DELETE, ID="any") == {"Index": 0}
+
+
+async def test_an_election_fails_no_allocation(served, running):
+    (agent, id_), api = running, served.api
+    leader_id, api.leadership.leader_id = api.leadership.leader_id, None
+    timer_count = api.clock.timer_count()
+    calling = asyncio.create_task(agent.call(UPSERT, Services=[instance_body(id_)]))
+    await api.until(lambda: api.clock.timer_count() > timer_count)
+    await api.pass_time(calling, 10)
+    assert not calling.done()
+
+    api.leadership.leader_id = leader_id
+    await api.pass_time(calling, 1)
+
+    assert (await calling)["Index"] == api.replica.applied_index()
