@@ -28,6 +28,8 @@ from nodestate.model.text import NANOSECONDS
 
 REVISION: Final = "nomad.revision"
 """The attribute that only Nomad's agents have; `Node.Register` adds it if a build lacks it."""
+OWN_BUILD: Final = "+nodestate"
+"""How the `nomad.version` of our own agent ends."""
 REASON_LENGTH_MAX: Final = 256
 """Reasons quote the job, and are stored in evaluations."""
 BLOCKS_MAX: Final = 1_000
@@ -46,13 +48,18 @@ _TEXT_OR_COMMENT: Final = re.compile(
     r'"(?:\\.|[^"\\])*+"?|`[^`]*`?|/\*.*?(?:\*/|\Z)', re.DOTALL
 )
 _UNANSWERED: Final = re.compile(
-    r"(?<![\w.$])(nomadVar(?:Exists|List|ListSafe)?|nomadServices?|secrets?|pkiCert)\b"
+    r"(?<![\w.$])(nomadVar(?:Exists|List|ListSafe)?|secrets?|pkiCert)\b"
 )
 
 
 def is_nomad_agent(node: Node) -> bool:
     """Say whether Nomad's own program runs the node."""
     return REVISION in (node.attributes or ())
+
+
+def is_own_agent(node: Node) -> bool:
+    """Say whether `nodestate node agent` runs the node."""
+    return (node.attributes or {}).get("nomad.version", "").endswith(OWN_BUILD)
 
 
 def refusals_of(job: Job, nodes: Iterable[Node]) -> list[str]:
@@ -160,6 +167,5 @@ def _validate_template(template: Template) -> Iterator[str]:
         found = _UNANSWERED.search(_TEXT_OR_COMMENT.sub(" ", action))
         if found is not None:
             yield (
-                f"a template calls {found[1]}: there are no variables, "
-                "no service registry and no Vault here"
+                f"a template calls {found[1]}: there are no variables and no Vault here"
             )

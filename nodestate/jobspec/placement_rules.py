@@ -6,9 +6,9 @@ Nomad's words where it has any.
 
 from collections.abc import Iterable, Iterator
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
-from nodestate.jobspec.agent_support import is_nomad_agent
+from nodestate.jobspec.agent_support import is_nomad_agent, is_own_agent
 from nodestate.jobspec.constraints import (
     DISTINCT_HOSTS,
     DISTINCT_PROPERTY,
@@ -36,6 +36,10 @@ NO_DISTINCT_HOSTS: Final = "distinct_hosts has no effect in a system job"
 NO_CONSUL: Final = (
     "Some of the job's nodes have no Consul, and its services do not keep it off them: "
     "add a constraint on ${attr.consul.version}"
+)
+NO_CHECKS: Final = (
+    "Some of the job's nodes have nodestate's agent, which runs no service checks: "
+    "there an allocation is healthy once its tasks run"
 )
 NO_DISK_MIGRATION: Final = "With ACLs on, an ephemeral disk does not migrate to another node: it is only sticky"
 
@@ -203,23 +207,38 @@ def _quoted(text: str) -> str:
 
 
 def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterator[str]:
-    """Yield what Nomad agents among the job's nodes will not do as the job asks."""
+    """Yield what the agents among the job's nodes will not do as the job asks."""
     needs_consul = any(_may_miss_consul(job, group) for group in job.task_groups)
     migrates = has_acls and any(one.ephemeral_disk.migrate for one in job.task_groups)
+    has_checks = any(
+        one.get("Checks") for group in job.task_groups for one in _services(group)
+    )
     # The job is not validated yet, and each node is matched against all its datacenters.
-    if not (needs_consul or migrates) or len(job.datacenters) > DATACENTERS_MAX:
+    if (
+        not (needs_consul or migrates or has_checks)
+        or len(job.datacenters) > DATACENTERS_MAX
+    ):
         return
     agents = [
         node
         for node in islice(nodes, NODES_CHECKED_MAX)
-        if is_nomad_agent(node) and job.is_for(node)
+        if (is_nomad_agent(node) or is_own_agent(node)) and job.is_for(node)
     ]
     if needs_consul and any(
         "consul.version" not in (node.attributes or ()) for node in agents
     ):
         yield NO_CONSUL
-    if migrates and agents:
+    if migrates and any(map(is_nomad_agent, agents)):
         yield NO_DISK_MIGRATION
+    if has_checks and any(map(is_own_agent, agents)):
+        yield NO_CHECKS
+
+
+def _services(group: TaskGroup) -> Iterator[dict[str, Any]]:
+    """Yield the services of a group and its tasks, as they were sent."""
+    yield from dicts_in(group.services)
+    for task in group.tasks:
+        yield from dicts_in(task.services)
 
 
 def _may_miss_consul(job: Job, group: TaskGroup) -> bool:
@@ -229,8 +248,7 @@ def _may_miss_consul(job: Job, group: TaskGroup) -> bool:
     since a service's provider is Consul unless it names another.
     """
     blocks: list[TaskGroup | Task] = [group, *group.tasks]
-    services = (one for block in blocks for one in dicts_in(block.services))
-    if all((one.get("Provider") or CONSUL) != CONSUL for one in services):
+    if all((one.get("Provider") or CONSUL) != CONSUL for one in _services(group)):
         return False
     levels = (job.constraints, *(block.constraints for block in blocks))
     return all(one.l_target != _CONSUL_VERSION for each in levels for one in each or ())

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 from nodestate.errors import RequestError
 from nodestate.jobspec.agent_support import refusals_of, unsupported_groups
 from nodestate.jobspec.batch import batch_warnings
-from nodestate.jobspec.defaults import complete_job, dicts_in
+from nodestate.jobspec.defaults import complete_job
 from nodestate.jobspec.keys import WARNINGS_MAX, read_keys
 from nodestate.jobspec.placement_rules import agent_warnings, placement_warnings
 from nodestate.jobspec.rules import faults_of, refuse_submission
@@ -20,7 +20,6 @@ NO_JOB_ID: Final = "Job ID hasn't been provided"
 NO_AUTO_PROMOTION: Final = (
     "auto_promote must be true for all groups to enable automatic promotion"
 )
-SERVICES_IGNORED: Final = 'Services with the provider "nomad" are registered nowhere'
 
 
 class JobFaults(NamedTuple):
@@ -127,12 +126,6 @@ def _kill_warnings(job: Job) -> Iterator[str]:
 def _feature_warnings(job: Job) -> Iterator[str]:
     """Yield a warning for each feature that is stored but not implemented."""
     tasks = [(group, task) for group in job.task_groups for task in group.tasks]
-    services = [group.services for group in job.task_groups]
-    services += (task.services for _, task in tasks)
-    if any(
-        one.get("Provider") == "nomad" for each in services for one in dicts_in(each)
-    ):
-        yield SERVICES_IGNORED
     for group, task in tasks:
         if task.resources.memory_max_mb:
             yield (

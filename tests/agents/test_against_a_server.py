@@ -20,7 +20,12 @@ SETTLED_S = 30.0
 POLL_S = 0.1
 
 MIGRATE = {"MaxParallel": 3, "MinHealthyTime": 10**9, "HealthyDeadline": 60 * 10**9}
-TASK = {"Name": "web", "Driver": "exec", "Resources": {"CPU": 1000, "MemoryMB": 100}}
+TASK = {
+    "Name": "web",
+    "Driver": "exec",
+    "Resources": {"CPU": 1000, "MemoryMB": 100},
+    "Services": [{"Name": "web", "Provider": "nomad", "PortLabel": "80"}],
+}
 JOB = job_body(TaskGroups=[group_body(Count=COUNT, Migrate=MIGRATE, Tasks=[TASK])])
 
 
@@ -85,6 +90,10 @@ async def test_work_runs_moves_when_a_node_drains_and_is_taken_up_again(
                 ),
             )
             assert {one["NodeID"] for one in healthy(listed)}.isdisjoint({node_id})
+            instances = await asyncio.to_thread(server.get, "/v1/service/web")
+            assert [one["AllocID"] for one in instances.json] == sorted(
+                one["ID"] for one in healthy(listed)
+            )
             assert fleet.counts().errors == 0
 
         # The same nodes, from nothing but the seed and what the server knows.

@@ -116,8 +116,8 @@ def test_times_are_left_to_the_codec():
         (template("x", ChangeMode="script"), "needs a ChangeScript"),
         (template('{{ with nomadVar "a" }}{{ end }}'), "calls nomadVar"),
         (
-            template('<<range (nomadService "a")}}', LeftDelim="<<"),
-            "calls nomadService",
+            template('<<range (secrets "a")}}', LeftDelim="<<"),
+            "calls secrets",
         ),
     ],
 )

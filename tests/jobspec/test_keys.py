@@ -5,7 +5,7 @@ import pytest
 from nodestate.errors import RequestError
 from nodestate.jobspec.defaults import complete_job
 from nodestate.jobspec.keys import WARNINGS_MAX, read_keys
-from nodestate.jobspec.submission import SERVICES_IGNORED, read_submission
+from nodestate.jobspec.submission import read_submission
 from nodestate.jobspec.task_blocks import artifacts_of, services_of
 from nodestate.model.encoding import encode_json
 from nodestate.texts import decode_json
@@ -59,7 +59,6 @@ def in_task(**fields):
             in_task(Resources={"MemoryMaxMB": 900}),
             'Memory oversubscription is not enabled; Task "g.t" memory_max value will be ignored.',
         ),
-        (in_group(Services=[{"Provider": "nomad"}]), SERVICES_IGNORED),
     ],
 )
 def test_what_does_nothing_is_named(found, expected):

@@ -4,6 +4,7 @@ import pytest
 
 from nodestate.jobspec.keys import WARNINGS_MAX
 from nodestate.jobspec.placement_rules import (
+    NO_CHECKS,
     NO_CONSUL,
     NO_DISK_MIGRATION,
     NO_DISTINCT_HOSTS,
@@ -138,6 +139,18 @@ def test_a_consul_service_is_warned_of_if_it_may_land_on_an_agent_without_consul
     assert not warnings(None, AGENT | {"consul.version": "1.16.0"}, Services=services)
     assert not warnings({"Datacenters": ["dc2"]}, AGENT, Services=services)
     assert not warnings(None, {}, Services=services)
+
+
+def test_what_our_own_agent_does_not_do_for_a_service_is_warned_of():
+    own = {"nomad.version": "1.6.3+nodestate"}
+    plain = {"Name": "web", "Provider": "nomad"}
+    check = {"Type": "tcp", "Interval": 10**9, "Timeout": 10**9}
+    checked = plain | {"Checks": [check]}
+
+    assert warnings(None, own, Services=[checked]) == [NO_CHECKS]
+    assert warnings(None, own, Services=[{"Name": "web"}]) == [NO_CONSUL]
+    assert not warnings(None, own, Services=[plain])
+    assert not warnings(None, AGENT, Services=[checked])
 
 
 def test_a_disk_does_not_migrate_between_agents_with_acls():

@@ -203,7 +203,7 @@ def much_metadata_and_many_files_are_no_harm(directory):
 def a_build_without_a_revision_is_known_and_not_crashed(directory):
     with running_site(directory) as site:
         agent, client = site.join(denied="nomad"), site.client
-        template = {"EmbeddedTmpl": '{{ nomadService "a" }}', "DestPath": "local/a"}
+        template = {"EmbeddedTmpl": '{{ secret "a" }}', "DestPath": "local/a"}
         once_more = {"Attempts": 1, "Unlimited": False, "Interval": 3600 * SECOND}
         unsupported = job(
             "odd",
@@ -212,7 +212,7 @@ def a_build_without_a_revision_is_known_and_not_crashed(directory):
             ReschedulePolicy={**once_more, "Delay": 5 * SECOND},
         )
         status, said = ask(site.url, "/v1/jobs", body={"Job": unsupported})
-        assert (status, b"calls nomadService" in said) == (400, True)
+        assert (status, b"calls secret" in said) == (400, True)
 
         # Have the job placed all the same, and give its allocation a predecessor.
         agent.kill()

@@ -14,6 +14,7 @@ import psutil
 from nodestate import __version__
 from nodestate.agents.identities import NOMAD_VERSION, healthy_driver
 from nodestate.errors import ConfigError
+from nodestate.jobspec.agent_support import OWN_BUILD
 from nodestate.model.text import host_and_port
 
 RAW_EXEC: Final = "raw_exec"
@@ -138,7 +139,7 @@ def _system() -> dict[str, str]:
         "os.signals": ",".join(sorted(signal.Signals.__members__)),
         "cpu.arch": _GO_ARCHITECTURES.get(machine, machine),
         "nodestate.version": __version__,
-        "nomad.version": f"{NOMAD_VERSION}+nodestate",
+        "nomad.version": NOMAD_VERSION + OWN_BUILD,
         "nomad.service_discovery": "true",
         "unique.hostname": socket.gethostname(),
     }
