@@ -10,6 +10,7 @@ import pytest
 
 from nodestate.testing import running_cluster
 from nodestate.testing.processes import take_free_ports
+from nodestate.wire.nodes import DrainSpec
 from tests.rpc.box import (
     ENVIRONMENT,
     ROOT,
@@ -93,6 +94,24 @@ job "reader" {
   }
 }
 """
+BATCH = """
+job "NAME" {
+  SETTINGS
+  task "note" {
+    driver = "raw_exec"
+    dispatch_payload { file = "payload" }
+    config {
+      command = "/bin/sh"
+      args    = ["-c", "echo ${node.unique.name} $(cat local/payload) >>DIRECTORY/NAME"]
+    }
+  }
+}
+"""
+KINDS = {
+    "sysbatch": 'type = "sysbatch"',
+    "dispatched": 'type = "batch"\n parameterized { payload = "required" }',
+    "periodic": 'type = "batch"\n periodic { cron = "*/3 * * * * * *" }',
+}
 
 
 def start_traefik(directory, server_url):
@@ -179,7 +198,7 @@ def a_site(directory):
         until(is_rendered)
 
         with visiting(traefik) as answers:
-            client.nodes.drain(first)
+            client.nodes.drain(first, DrainSpec())
             until(lambda: second in serving_nodes())
             cluster.kill_leader()
             until(lambda: not client.nodes.read(first).drain)
@@ -188,6 +207,18 @@ def a_site(directory):
         assert set(answers) == {"client1", "client2"}
         until(is_rendered)
         assert nomad(url, "service", "info", "web").count(second[:8]) == 2
+
+        def notes(name):
+            path = directory / name
+            return path.read_text().splitlines() if path.exists() else []
+
+        for name, settings in KINDS.items():
+            text = BATCH.replace("SETTINGS", settings).replace("NAME", name)
+            run(text.replace("DIRECTORY", str(directory)))
+        client.jobs.dispatch("dispatched", payload=b"hello")
+        until(lambda: notes("dispatched") == ["client2 hello"])
+        until(lambda: notes("sysbatch") == ["client2"])
+        until(lambda: notes("periodic")[:2] == ["client2", "client2"])
 
 
 @pytest.mark.slow
