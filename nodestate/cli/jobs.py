@@ -11,6 +11,13 @@ from typing import Any, Final
 
 import msgspec
 
+from nodestate.cli.batch import (
+    as_parent,
+    launch_text,
+    next_launch_text,
+    next_run_text,
+    show_parent,
+)
 from nodestate.cli.deployments import (
     declare_promotion,
     follow_change,
@@ -33,7 +40,13 @@ from nodestate.cli.session import (
     command,
     failing,
 )
-from nodestate.cli.terminal import columns, pairs, point_in_time, short_id, yes_no
+from nodestate.cli.terminal import (
+    columns,
+    pairs,
+    point_in_time,
+    short_id,
+    yes_no,
+)
 from nodestate.cli.watching import next_index, watch
 from nodestate.cli.work import (
     allocation_table,
@@ -200,6 +213,8 @@ async def _run(session: Session) -> int:
             console.output("Job registration successful")
             if written.eval_id:
                 console.output(f"Evaluation ID: {written.eval_id}")
+            elif parent := as_parent(job):
+                console.output(await next_run_text(session, parent))
             return 0
         return await follow_change(session, client, written)
 
@@ -302,6 +317,7 @@ async def _watch(session: Session, client: Client) -> int:
         job_id = await find_job_id(client, str(arguments[0]), doing=_JOB)
         waits = [
             next_index(partial(client.jobs.read, job_id)),
+            next_index(partial(client.jobs.summary, job_id)),
             next_index(partial(client.jobs.allocations, job_id)),
             next_index(partial(client.jobs.evaluations, job_id)),
             next_index(partial(client.jobs.deployment, job_id)),
@@ -324,8 +340,14 @@ async def _show_job(session: Session, client: Client, named: str) -> None:
         found = await client.jobs.read(job_id).answer()
     if session.wrote_json(found):
         return
-    console.output(pairs(_basics(found.value)))
+    job, basics = found.value, _basics(found.value)
+    if job.periodic is not None:
+        basics.append(("Next Periodic Launch", await next_launch_text(session, job)))
+    console.output(pairs(basics))
     if args.short:
+        return
+    if job.is_parent:
+        await show_parent(session, client, job)
         return
     with failing("Error querying job summary"):
         summary = await client.jobs.summary(job_id)
@@ -351,6 +373,10 @@ async def _show_job(session: Session, client: Client, named: str) -> None:
 
 
 def _basics(job: Job) -> list[tuple[str, str]]:
+    of_child = (
+        ("Parent ID", job.parent_id),
+        ("Idempotency Token", job.dispatch_idempotency_token),
+    )
     return [
         ("ID", job.id),
         ("Name", job.name),
@@ -361,7 +387,8 @@ def _basics(job: Job) -> list[tuple[str, str]]:
         ("Namespace", job.namespace),
         ("Status", status_text(str(job.status), is_stopped=job.stop)),
         ("Periodic", yes_no(job.periodic is not None)),
-        ("Parameterized", yes_no(job.parameterized_job is not None)),
+        ("Parameterized", yes_no(job.is_parameterized)),
+        *(row for row in of_child if row[1]),
     ]
 
 
@@ -444,8 +471,13 @@ async def _stop(session: Session) -> int:
             )
         if args.json:
             console.output(as_json(encode_json(written)))
-        elif not written.eval_id:
+        elif not written.job_modify_index:
             console.output(f'Job "{job_id}" is gone')
+        elif not written.eval_id:
+            done = "purged" if args.purge else "stopped"
+            console.output(
+                f'Job "{job_id}" is {done}; its children are left as they are'
+            )
         elif args.detach:
             console.output(written.eval_id)
         else:
@@ -568,9 +600,10 @@ async def _plan(session: Session) -> int:
     except CommandError as error:
         raise CommandError(str(error), EXIT_PLAN_FAILED) from error
     if not session.wrote_json(plan):
-        session.console.output(
-            "\n".join(_plan_lines(job, plan, path, verbose=session.args.verbose))
-        )
+        session.console.output("\n".join(_plan_lines(session, job, plan, path)))
+    if plan.diff is not None and as_parent(job):
+        # Its dry run always places a child, also when nothing has changed.
+        return EXIT_OK if plan.diff.type is DiffType.NONE else EXIT_CHANGES
     changes = any(
         getattr(updates, name)
         for updates in plan.annotations.desired_tg_updates.values()
@@ -580,10 +613,10 @@ async def _plan(session: Session) -> int:
 
 
 def _plan_lines(
-    job: dict[str, Any], plan: JobPlanned, path: str, *, verbose: bool
+    session: Session, job: dict[str, Any], plan: JobPlanned, path: str
 ) -> Iterator[str]:
     if plan.diff is not None:
-        yield from diff_lines(plan.diff, verbose=verbose)
+        yield from diff_lines(plan.diff, verbose=session.args.verbose)
     else:
         yield f'Job: "{job["ID"]}"'
         for name, updates in sorted(plan.annotations.desired_tg_updates.items()):
@@ -595,6 +628,9 @@ def _plan_lines(
         yield from failure_lines(plan.failed_tg_allocs, indent="  ")
     else:
         yield "- All tasks successfully allocated."
+    if plan.next_periodic_launch.ns:
+        at = launch_text(session, plan.next_periodic_launch)
+        yield f"- If submitted now, next periodic launch would be at {at}."
     for name, rollout in sorted((plan.rollout or {}).items()):
         yield from _rollout_lines(name, rollout)
     if plan.warnings:
@@ -720,6 +756,9 @@ async def _follow_unless_detached(
     session: Session, client: Client, written: JobWritten
 ) -> int:
     if session.wrote_json(written):
+        return EXIT_OK
+    if not written.eval_id:
+        session.console.output("The job's next children will run this version")
         return EXIT_OK
     if session.args.detach:
         session.console.output(f"Evaluation ID: {written.eval_id}")

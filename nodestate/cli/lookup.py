@@ -170,7 +170,9 @@ def job_table(stubs: Sequence[JobStub]) -> str:
     rows += [
         [
             stub.id,
-            stub.type,
+            stub.type
+            + "/periodic" * stub.periodic
+            + "/parameterized" * stub.parameterized_job,
             str(stub.priority),
             status_text(stub.status, is_stopped=stub.stop),
             point_in_time(stub.submit_time),

@@ -169,8 +169,11 @@ class Console:
 
     def read_all(self, *, bytes_max: int) -> str:
         """Read standard input as text. Raises `TextError`."""
-        content = self._source.buffer.read(bytes_max + 1)
+        content = self.read_bytes(bytes_max + 1)
         return decode_text(content, "standard input", bytes_max=bytes_max)
+
+    def read_bytes(self, count_max: int) -> bytes:
+        return self._source.buffer.read(count_max)
 
     def progress(self, text: str) -> None:
         """Set the progress line on stderr, if that is a terminal; "" clears it."""

@@ -2,10 +2,10 @@
 
 `services` starts them as tasks when this server is ready to lead, and cancels them when the
 term ends. `heartbeats` marks silent nodes down. `drainer` migrates allocations and
-completes drains. `deployments` advances or fails deployments. `scheduler` processes
-evaluations, with several workers. `housekeeping` collects garbage, expires tokens,
-idempotency keys and stalled restores, raises the state's version, and reads the ACL
-bootstrap reset file.
+completes drains. `deployments` advances or fails deployments. `launcher` makes the children
+of periodic jobs. `scheduler` processes evaluations, with several workers. `housekeeping`
+collects garbage, expires tokens, idempotency keys and stalled restores, raises the state's
+version, and reads the ACL bootstrap reset file.
 
 A service keeps nothing that the next leader needs, and may be cancelled at any point. Its
 commands are safe to propose twice, and are proposed for one term only, so a deposed leader

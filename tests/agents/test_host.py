@@ -98,8 +98,9 @@ async def host(idle):
         yield idle
 
 
-async def test_a_batch_task_completes_with_its_output_in_files(host):
-    host.add("batch", script("echo $NOMAD_TASK_NAME; echo oh >&2"))
+@pytest.mark.parametrize("kind", ["batch", "sysbatch"])
+async def test_a_batch_task_completes_with_its_output_in_files(host, kind):
+    host.add(kind, script("echo $NOMAD_TASK_NAME; echo oh >&2"))
 
     await host.becomes("complete")
 

@@ -2,9 +2,14 @@ from pathlib import Path
 
 import pytest
 
-from nodestate.agents.host.launch import LaunchError, plan_launch
+from nodestate.agents.host.launch import (
+    LaunchError,
+    make_directories,
+    plan_launch,
+    plan_payload,
+)
 from nodestate.agents.host.supervisor import RotatedLog
-from tests.agents.assigned import SECOND, assigned
+from tests.agents.assigned import SECOND, allocation_json, assigned
 from tests.agents.hosts import NODE, script
 
 PORTS = {"Shared": {"Ports": [{"Label": "my-http", "Value": 2000, "HostIP": "::1"}]}}
@@ -77,3 +82,52 @@ def test_logs_are_rotated_and_continued_after_a_restart(tmp_path):
 
     files = {path.name: path.read_text() for path in tmp_path.iterdir()}
     assert files == {"t.stdout.2": "cccc", "t.stdout.3": "d"}
+
+
+def dispatched(file):
+    """Return an allocation of a dispatched job, and its task."""
+    sent = allocation_json(
+        group={"Tasks": [script("", DispatchPayload={"File": file})]}
+    )
+    job = sent["Job"] | {
+        "ParentID": "print",
+        "Dispatched": True,
+        "Payload": "/wA=",
+        "Meta": {"page": "7"},
+        "ParameterizedJob": {"MetaOptional": ["page", "tray"]},
+    }
+    one = assigned(Job=job)
+    return one, one.group.tasks[0]
+
+
+def test_a_dispatched_task_knows_its_parent_and_all_optional_meta():
+    environment = plan_launch(*dispatched(""), NODE, Path("/a"))["environment"]
+
+    names = ("JOB_PARENT_ID", "META_page", "META_PAGE", "META_TRAY")
+    assert [environment[f"NOMAD_{one}"] for one in names] == ["print", "7", "7", ""]
+
+
+@pytest.mark.parametrize(
+    ("file", "path"),
+    [
+        ("a/in", "local/a/in"),
+        ("/etc/in", "local/etc/in"),
+        ("../secrets/in", "secrets/in"),
+    ],
+)
+def test_the_payload_is_written_once_before_the_task_starts(tmp_path, file, path):
+    planned = plan_launch(*dispatched(file), NODE, tmp_path)
+    payload, written = plan_payload(*dispatched(file)), tmp_path / "web" / path
+
+    make_directories(planned, payload)
+    assert written.read_bytes() == b"\xff\0"
+    written.unlink()
+    make_directories(planned, payload)
+
+    assert not written.exists()
+
+
+@pytest.mark.parametrize("file", ["../../alloc/in", "../../other/local/in", "..", "."])
+def test_the_payload_stays_in_the_tasks_directory(file):
+    with pytest.raises(LaunchError, match="not a file in the task's directory"):
+        plan_payload(*dispatched(file))

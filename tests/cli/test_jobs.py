@@ -525,7 +525,7 @@ async def test_a_job_is_stopped_and_that_followed(stoppable, run, words, query):
 async def test_it_need_not_be_followed(stoppable, run):
     detached = await run("job stop -detach web")
     as_json = await run("job stop -json web")
-    stoppable.on("/v1/job/web", Answer({**STOPPED, "EvalID": ""}))
+    stoppable.on("/v1/job/web", Answer({"EvalID": "", "JobModifyIndex": 0}))
     gone = await run("job stop web")
 
     assert detached.out == f"{EVAL_ID}\n"

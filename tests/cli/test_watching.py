@@ -177,6 +177,7 @@ async def test_one_node_is_watched_with_its_allocations(scripted, run):
 async def test_one_job_is_watched_with_its_allocations(scripted, run):
     scripted.on("/v1/jobs", Answer([{"ID": "web"}]))
     scripted.on("/v1/job/web", Answer({"ID": "web"}))
+    scripted.on("/v1/job/web/summary", Answer({}))
     scripted.on("/v1/job/web/evaluations", Answer([]))
     scripted.on("/v1/job/web/deployment", Answer("null"))
     scripted.on("/v1/job/web/allocations", Answer([]), Answer("gone", 404))

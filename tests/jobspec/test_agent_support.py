@@ -1,6 +1,7 @@
 """What Nomad's agents are sent, and the jobs that they cannot run here."""
 
 import json
+from base64 import b64encode
 from pathlib import Path
 
 import pytest
@@ -156,3 +157,18 @@ def test_an_unsupported_job_is_refused_only_if_all_its_nodes_are_nomad_agents():
     assert selected.node == SIMULATED
     assert refusals_of(job, [REAL, SIMULATED]) == refusals_of(job, []) == []
     assert refusals_of(job, [REAL, replace(SIMULATED, node_pool="other")])
+
+
+@pytest.mark.parametrize(
+    ("payload", "head"),
+    [(b"", "00"), (b"hi", "02f40100"), (b"x" * 16384, "808001f4ff3f")],
+    ids=len,
+)
+def test_an_agent_gets_a_payload_in_snappys_block_format(payload, head):
+    job = job_with(DispatchPayload={"file": "in.txt"})
+    job = replace(job, dispatched=True, payload=b64encode(payload).decode() or None)
+
+    sent = for_agent(Allocation(task_group="g"), job)["Job"]
+
+    assert sent["Payload"] == bytes.fromhex(head) + payload
+    assert sent["TaskGroups"][0]["Tasks"][0]["DispatchPayload"] == {"File": "in.txt"}

@@ -1,0 +1,246 @@
+"""`job`: dispatch, periodic force, allocs and inspect; what others show of a parent."""
+
+from pathlib import Path
+
+from nodestate.cli.lookup import find_job_id, status_text
+from nodestate.cli.session import (
+    EXIT_OK,
+    STANDARD_INPUT,
+    CommandError,
+    Flags,
+    Session,
+    as_json,
+    command,
+    failing,
+)
+from nodestate.cli.terminal import (
+    age,
+    columns,
+    pairs,
+    point_in_time,
+    shell_quoted,
+    short_id,
+)
+from nodestate.cli.work import allocation_table, declare_monitor, follow
+from nodestate.client import Client
+from nodestate.clock import in_slices
+from nodestate.errors import RequestError
+from nodestate.jobspec.submission import read_submission
+from nodestate.model.batch import PAYLOAD_BYTES_MAX
+from nodestate.model.encoding import encode_json
+from nodestate.model.job import Job
+from nodestate.model.text import LocalTimestamp, Timestamp
+from nodestate.planning.launches import next_launch
+
+
+def _declare_dispatch(flags: Flags) -> None:
+    declare_monitor(flags)
+    flags.pairs("meta", "metadata for the child; the job says which keys it takes")
+    flags.value("idempotency-token", "<text>", "make no second child with this token")
+    flags.value("id-prefix-template", "<text>", "put this into the child's id")
+
+
+@command(
+    "job dispatch",
+    "Run a child of a parameterized job, with a file or standard input as its payload.",
+    "nodestate job dispatch -meta page=7 print in.txt",
+    arguments="<job> [<file>|-]",
+    shows_json=True,
+    flags=_declare_dispatch,
+)
+async def _dispatch(session: Session) -> int:
+    args = session.args
+    if len(args.arguments) not in {1, 2}:
+        raise session.refuse(
+            "This command takes one or two arguments: <job> [<file>|-]"
+        )
+    job_id, *paths = args.arguments
+    payload = _read_payload(session, paths[0]) if paths else b""
+    # The job is not looked up by prefix: a token for dispatching may not list jobs.
+    async with session.client() as client:
+        with failing("Failed to dispatch job"):
+            child = await client.jobs.dispatch(
+                job_id,
+                payload=payload,
+                meta=dict(args.meta),
+                id_prefix=args.id_prefix_template,
+                idempotency_token=args.idempotency_token,
+            )
+        if session.wrote_json(child):
+            return EXIT_OK
+        rows = [("Dispatched Job ID", child.dispatched_job_id)]
+        if child.eval_id:
+            rows.append(
+                ("Evaluation ID", short_id(child.eval_id, verbose=args.verbose))
+            )
+        session.console.output(pairs(rows))
+        if args.detach or not child.eval_id:
+            return EXIT_OK
+        session.console.output("")
+        return await follow(session, client, child.eval_id)
+
+
+def _read_payload(session: Session, path: str) -> bytes:
+    if path == STANDARD_INPUT:
+        payload = session.console.read_bytes(PAYLOAD_BYTES_MAX + 1)
+    else:
+        try:
+            with Path(path).open("rb") as file:
+                payload = file.read(PAYLOAD_BYTES_MAX + 1)
+        except OSError as error:
+            raise CommandError(f"{path}: cannot be read: {error.strerror}") from error
+    if len(payload) > PAYLOAD_BYTES_MAX:
+        raise CommandError(f"The payload is larger than {PAYLOAD_BYTES_MAX} bytes")
+    return payload
+
+
+@command(
+    "job periodic force",
+    "Launch a child of a periodic job now.",
+    "nodestate job periodic force backup",
+    arguments="<job>",
+    shows_json=True,
+    flags=declare_monitor,
+)
+async def _force(session: Session) -> int:
+    job_id = session.one_argument("job")
+    async with session.client() as client:
+        with failing("Error forcing periodic job"):
+            launched = await client.jobs.force_launch(job_id)
+        if session.wrote_json(launched):
+            return EXIT_OK
+        if session.args.detach:
+            session.console.output(
+                f"Force periodic successful\nEvaluation ID: {launched.eval_id}"
+            )
+            return EXIT_OK
+        return await follow(session, client, launched.eval_id)
+
+
+def _declare_allocs(flags: Flags) -> None:
+    flags.switch("all", "allocations of purged jobs of the same id as well")
+    flags.switch("verbose", "full ids")
+
+
+@command(
+    "job allocs",
+    "List the allocations of a job.",
+    "nodestate job allocs web",
+    arguments="<job>",
+    shows_json=True,
+    flags=_declare_allocs,
+)
+async def _allocs(session: Session) -> None:
+    doing = "Error querying job allocations"
+    async with session.client() as client:
+        job_id = await find_job_id(client, session.one_argument("job"), doing=doing)
+        with failing(doing):
+            listed = await client.jobs.allocations(
+                job_id, all_incarnations=session.args.all
+            ).answer()
+    if not session.wrote_json(listed):
+        session.console.output(allocation_table(session, listed.value))
+
+
+def _declare_inspect(flags: Flags) -> None:
+    flags.value("version", "<n>", "this version, not the current one", kind=int)
+    flags.switch("hcl", "the file that the job was written as, if it was sent along")
+    flags.switch("json", "the job alone, without the key Job around it")
+
+
+@command(
+    "job inspect",
+    "Write a job with all its defaults, as JSON that `job run` takes.",
+    "nodestate job inspect web",
+    arguments="<job>",
+    flags=_declare_inspect,
+)
+async def _inspect(session: Session) -> None:
+    args, doing = session.args, "Error inspecting job"
+    async with session.client() as client:
+        job_id = await find_job_id(client, session.one_argument("job"), doing=doing)
+        with failing(doing):
+            versions = (await client.jobs.versions(job_id)).versions
+            job = next(
+                (one for one in versions if args.version in {None, one.version}), None
+            )
+            if job is None:
+                numbers = ", ".join(str(one.version) for one in versions)
+                raise CommandError(
+                    f'Job "{job_id}" has no version {args.version}: it has {numbers}'
+                )
+            if args.hcl:
+                written = await client.jobs.submission(job_id, job.version)
+                session.console.output(written.source.rstrip("\n"))
+                return
+            if job is versions[0]:
+                job = await client.jobs.read(job_id)  # a version has no current status
+    session.console.output(as_json(encode_json(job if args.json else {"Job": job})))
+
+
+# Parents, in `job run`, `job plan` and `job status`
+
+
+def as_parent(sent: object) -> Job | None:
+    """Return the job of a file if it is periodic or parameterized."""
+    try:
+        job = read_submission(sent).job
+    except RequestError:  # a server of another release may have taken it
+        return None
+    return job if job.is_parent else None
+
+
+async def next_run_text(session: Session, parent: Job) -> str:
+    """Say when a parent's first child runs: registering it starts nothing."""
+    if parent.is_parameterized:
+        return f"To run it: nodestate job dispatch {shell_quoted(parent.id)}"
+    return f"Approximate next launch time: {await next_launch_text(session, parent)}"
+
+
+def launch_text(session: Session, at: Timestamp) -> str:
+    """Write a launch as a time, and how long it is until then."""
+    if not at.ns:
+        return "none"
+    shown = at.text() if isinstance(at, LocalTimestamp) else point_in_time(at.ns)
+    return f"{shown} ({age(at.ns, session.clock.now_ns())})"
+
+
+async def next_launch_text(session: Session, job: Job) -> str:
+    """Write when a periodic job launches next, or why it does not."""
+    if job.stop:
+        return "none (job stopped)"
+    if job.is_parameterized:
+        return "none (its dispatched children are periodic)"
+    if not job.launches:
+        return "none (not enabled)"
+    at = await in_slices(next_launch(job, session.clock.now_ns()), session.clock)
+    return launch_text(session, at)
+
+
+async def show_parent(session: Session, client: Client, job: Job) -> None:
+    """Print what a periodic or parameterized job takes, and its children."""
+    console, block = session.console, job.parameterized_job
+    if block is not None and job.is_parameterized:
+        console.heading("Parameterized Job")
+        rows = [
+            ("Payload", block.payload),
+            ("Required Metadata", ",".join(block.meta_required or ())),
+            ("Optional Metadata", ",".join(block.meta_optional or ())),
+        ]
+        console.output(pairs(rows))
+    with failing("Error querying job summary"):
+        counts = (await client.jobs.summary(job.id)).children
+    console.heading("Children Job Summary")
+    numbers = [str(counts.pending), str(counts.running), str(counts.dead)]
+    console.output(columns([["Pending", "Running", "Dead"], numbers]))
+    with failing("Error querying job"):
+        stubs = await client.jobs.list(prefix=f"{job.id}/")
+    children = [
+        [one.id, status_text(one.status, is_stopped=one.stop)]
+        for one in stubs
+        if one.parent_id == job.id
+    ]
+    console.heading(
+        "Dispatched Jobs" if job.is_parameterized else "Previously Launched Jobs"
+    )
+    console.output(columns([["ID", "Status"], *children]) if children else "None")

@@ -1,0 +1,138 @@
+"""Dispatch and forced launches over HTTP; `compat/test_batch.py` has Nomad's answers."""
+
+import pytest
+
+from tests.api.working import submit
+from tests.build import group_body, job_body
+
+CLOCK = {"Type": "batch", "Periodic": {"Specs": ["@daily"]}}
+PRINT = {"Type": "batch", "ParameterizedJob": {}}
+
+
+@pytest.mark.parametrize(
+    ("capability", "statuses"),
+    [
+        ("dispatch-job", [200, 200, 403]),
+        ("submit-job", [403, 200, 200]),
+        ("force-periodic-job", [403, 200, 403]),
+        ("read-job", [403, 403, 403]),
+    ],
+)
+async def test_who_may_dispatch_force_and_register(guarded, capability, statuses):
+    writer = guarded.may(write='namespace "default" { policy = "write" }')
+    secret = guarded.may(
+        one=f'namespace "default" {{ capabilities = ["{capability}"] }}'
+    )
+    for id_, fields in ("clock", CLOCK), ("print", PRINT):
+        await guarded.put("/v1/jobs", writer, {"Job": job_body(id_, **fields)})
+
+    answers = [
+        await guarded.put("/v1/job/print/dispatch", secret, {}),
+        await guarded.put("/v1/job/clock/periodic/force", secret),
+        await guarded.put("/v1/jobs", secret, {"Job": job_body("other")}),
+    ]
+
+    assert [one.status for one in answers] == statuses
+
+
+@pytest.mark.parametrize(
+    ("query", "body", "text"),
+    [
+        ("", {"IdPrefixTemplate": "a b"}, "without a space"),
+        ("", {"IdPrefixTemplate": "a\0"}, "printable"),
+        ("", {"IdPrefixTemplate": "a" * 129}, "at most 128"),
+        ("", {"Payload": "aGVs!G8="}, "illegal base64 data at input byte 4"),
+        ("", {"Payload": "é"}, "illegal base64 data"),
+        ("", {"Meta": {"a": "x" * 300_000}}, "at most 262144"),
+        ("", {"Meta": {"a": 1}}, "Meta"),
+        (f"?idempotency_token={'k' * 1025}", {}, "at most 1024"),
+    ],
+    ids=range(8),
+)
+async def test_a_bad_dispatch_changes_nothing(api, query, body, text):
+    before = (await submit(api, "print", **PRINT)).index
+
+    answer = await api.put(f"/v1/job/print/dispatch{query}", body)
+
+    assert (answer.status, text in answer.text) == (400, True), answer.text
+    assert (await api.get("/v1/jobs")).index == before
+
+
+async def test_a_dispatch_that_is_sent_again_with_its_key_has_one_child(api):
+    await submit(api, "print", **PRINT)
+    request = "PUT", "/v1/job/print/dispatch", {}, {"Idempotency-Key": "once"}
+
+    assert (await api.ask(*request)).json == (await api.ask(*request)).json
+
+
+async def test_no_job_is_dispatched_while_registration_is_off(api):
+    await submit(api, "print", **PRINT)
+    settings = {"RejectJobRegistration": True}
+    await api.put("/v1/operator/scheduler/configuration", settings)
+
+    assert (await api.put("/v1/job/print/dispatch", {})).status == 403
+
+
+async def test_a_child_wakes_who_waits_for_its_parents_summary(api):
+    index = (await submit(api, "a/clock", **CLOCK)).index
+
+    summary = await api.read_during(
+        f"/v1/job/a/clock/summary?index={index}",
+        lambda: api.put("/v1/job/a/clock/periodic/force"),
+    )
+
+    assert summary.json["Children"] == {"Pending": 1, "Running": 0, "Dead": 0}
+
+
+async def test_an_unchanged_parent_is_answered_with_the_index_that_it_has(api):
+    first, again = [await submit(api, **CLOCK) for _ in range(2)]
+
+    assert (again.json, again.index) == (first.json, first.index)
+
+
+@pytest.mark.parametrize("id_", ["web/dispatch", "web/periodic/force"])
+async def test_a_job_that_is_called_like_an_action_is_read_and_stopped(api, id_):
+    await submit(api, id_)
+
+    await api.ask("DELETE", f"/v1/job/{id_}")
+
+    assert (await api.get(f"/v1/job/{id_}")).json["Stop"] is True
+
+
+def with_payload_at(file):
+    group = group_body()
+    group["Tasks"][0]["DispatchPayload"] = {"File": file}
+    return {"TaskGroups": [group], **PRINT}
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({"Type": "batch", "Periodic": {}}, "Must specify a spec"),
+        ({"Periodic": {"Enabled": False}}, "Periodic can only be used with"),
+        ({**CLOCK, "Periodic": {"Specs": ["@daily"] * 65}}, "65 cron specs"),
+        ({**CLOCK, "Periodic": {"Spec": "1," * 2000}}, "4000 characters"),
+        ({**CLOCK, "Periodic": {"Specs": "@daily"}}, "expected a list"),
+        (with_payload_at("../../../x"), "destination escapes allocation directory"),
+        (with_payload_at(7), "File must be the name of a file"),
+    ],
+)
+async def test_a_bad_parent_is_refused(api, fields, text):
+    answer = await api.put("/v1/jobs", {"Job": job_body(**fields)})
+
+    assert (answer.status, text in answer.text) == (400, True), answer.text
+
+
+async def test_what_has_no_effect_in_a_sysbatch_job_is_warned_of(api):
+    group = group_body(
+        Spreads=[{"Attribute": "${node.class}"}],
+        ReschedulePolicy={
+            "Unlimited": True,
+            "Delay": 10**10,
+            "DelayFunction": "constant",
+        },
+    )
+
+    answer = await submit(api, Type="sysbatch", TaskGroups=[group])
+
+    assert answer.json["Warnings"].count("no effect: a sysbatch job") == 2

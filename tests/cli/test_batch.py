@@ -1,0 +1,132 @@
+"""Commands about periodic and parameterized jobs, against the real handlers."""
+
+import json
+
+import pytest
+
+from nodestate.model.text import NANOSECONDS
+from tests.api.conftest import running_api
+from tests.api.working import run_job
+from tests.build import job_body
+from tests.cli.conftest import NOW_NS, cells
+
+CLOCK = job_body(
+    "clock",
+    Type="batch",
+    Periodic={"Specs": ["0 0 * * *"], "TimeZone": "Europe/Berlin"},
+)
+PRINT = job_body("print", Type="batch", ParameterizedJob={"MetaRequired": ["page"]})
+MIDNIGHT = "2023-11-15T00:00:00+01:00 (46m40s from now)"
+
+
+@pytest.fixture
+async def api():
+    async with running_api() as api:
+        api.clock.suspend((NOW_NS - api.clock.now_ns()) / NANOSECONDS + 0.5)
+        yield api
+
+
+@pytest.fixture
+def job(run, api):
+    async def job(verb, rest, typed=""):
+        typed = json.dumps(typed) if isinstance(typed, dict) else typed
+        address = f"-address http://127.0.0.1:{api.port}"
+        return await run(f"job {verb} {address} {rest}", typed=typed)
+
+    return job
+
+
+async def test_a_periodic_job_is_planned_run_forced_shown_and_stopped(job):
+    planned = await job("plan", "-", CLOCK)
+    ran = await job("run", "-", CLOCK)
+    assert (planned.code, (await job("plan", "-", CLOCK)).code) == (1, 0)
+    forced = await job("periodic force", "-detach clock")
+    shown = cells((await job("status", "clock")).out)
+    stopped = await job("stop", "clock")
+
+    assert "launch would be at 2023-11-14T23:00:00Z (46m40s from now)." in planned.out
+    assert ran.out.endswith(f"Approximate next launch time: {MIDNIGHT}\n")
+    assert forced.out.startswith("Force periodic successful\nEvaluation ID: ")
+    assert shown[-9:] == [
+        f"Next Periodic Launch = {MIDNIGHT}",
+        *("", "Children Job Summary", "Pending|Running|Dead", "1|0|0"),
+        *("", "Previously Launched Jobs", "ID|Status"),
+        "clock/periodic-1700000000|pending",
+    ]
+    assert stopped.out == 'Job "clock" is stopped; its children are left as they are\n'
+    assert "= none (job stopped)" in (await job("status", "-short clock")).out
+
+
+async def test_a_dispatch_takes_any_bytes_and_its_child_names_its_parent(job, api):
+    ran = await job("run", "-", PRINT)
+    flags = "-detach -meta page=7 -idempotency-token k -id-prefix-template night"
+
+    first = await job("dispatch", f"{flags} print -", b"\xff\0")
+    again = await job("dispatch", f"{flags} print")
+
+    _, child = api.replica.state().jobs.values()
+    assert ran.out.endswith("To run it: nodestate job dispatch 'print'\n")
+    assert (child.payload, child.meta) == ("/wA=", {"page": "7"})
+    assert child.id.startswith("print/dispatch-night-1700000000-")
+    assert (
+        again.out == f"Dispatched Job ID = {child.id}\n" == first.out[: len(again.out)]
+    )
+    assert cells((await job("status", f"-short {child.id}")).out)[-3:] == [
+        "Parameterized = false",
+        "Parent ID = print",
+        "Idempotency Token = k",
+    ]
+    assert "Required Metadata = page" in cells((await job("status", "print")).out)
+    assert "batch/parameterized" in (await job("status", "")).out
+
+
+@pytest.mark.parametrize(
+    ("rest", "typed", "text"),
+    [
+        ("print", "", "did not provide required meta keys: [page]"),
+        ("print -", "x" * 16385, "larger than 16384 bytes"),
+        ("print /no/file", "", "/no/file: cannot be read"),
+        ("", "", "takes one or two arguments"),
+    ],
+    ids=range(4),
+)
+async def test_a_dispatch_that_fails_says_why(job, rest, typed, text):
+    await job("run", "-", PRINT)
+
+    ran = await job("dispatch", rest, typed)
+
+    assert (ran.code, text in ran.err) == (1, True), ran.err
+
+
+@pytest.mark.parametrize("verb", ["scale", "revert"])
+async def test_a_change_of_a_parent_has_nothing_to_follow(job, verb):
+    await job("run", "-", CLOCK)
+    await job("run", "-", CLOCK | {"Priority": 60})
+
+    ran = await job(verb, "clock 0")
+
+    assert (ran.code, ran.out) == (0, "The job's next children will run this version\n")
+
+
+async def test_what_inspect_writes_is_the_same_job_to_run(job, api):
+    source = {"Source": 'job "clock" {}', "Format": "hcl2"}
+    await api.put("/v1/jobs", {"Job": CLOCK, "Submission": source})
+    await job("run", "-", CLOCK | {"Priority": 60})
+
+    written = (await job("inspect", "clock")).out
+    await job("run", "-", written)
+
+    now = json.loads((await job("inspect", "-json clock")).out)
+    assert (now["Version"], now["Status"]) == (1, "running")
+    assert json.loads(written) == {"Job": now}
+    assert (await job("inspect", "-hcl -version 0 clock")).out == 'job "clock" {}\n'
+    assert "has no version 7: it has 1, 0" in (await job("inspect", "-version 7 c")).err
+
+
+async def test_the_allocations_of_a_job_are_listed(job, api):
+    await run_job(api)
+
+    table = cells((await job("allocs", "web")).out)
+
+    (listed,) = json.loads((await job("allocs", "-json we")).out)
+    assert [line.partition("|")[0] for line in table] == ["ID", listed["ID"][:8]]

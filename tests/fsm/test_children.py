@@ -1,0 +1,218 @@
+"""Periodic and parameterized jobs, and their children."""
+
+import pytest
+from msgspec.structs import astuple, replace
+
+from nodestate.fsm.machine import check
+from nodestate.model.batch import Parameterized, Periodic
+from nodestate.model.command import EvaluateJob, RevertJob, ScaleJob
+from nodestate.model.job import JobKey, JobStatus, JobType, job_text
+from nodestate.model.outcome import NOT_YET
+from nodestate.planning.garbage import plan_garbage
+from tests.fsm.pooling import dispatch, force_launch, launch, raise_version
+from tests.fsm.work import register_job
+from tests.planning.clusters import JOB, Cluster, roomy
+from tests.planning.works import NOW_NS, SECOND_NS, group, job
+from tests.steps import finish
+
+PLAIN = job(group(count=1, migrate=None), kind=JobType.BATCH)
+TIMETABLE = Periodic(specs=("* * * * *",))
+CLOCK = replace(PLAIN, periodic=TIMETABLE)
+ALONE = replace(PLAIN, periodic=replace(TIMETABLE, prohibit_overlap=True))
+PRINT = replace(PLAIN, parameterized_job=Parameterized(meta_optional=("page",)))
+NOW_S = NOW_NS // SECOND_NS
+HOUR_NS = 3600 * SECOND_NS
+
+
+class Family(Cluster):
+    def begin(self, parent):
+        self.accept(raise_version())
+        return self.add(roomy(1)).register(parent)
+
+    @property
+    def cursor(self):
+        return self.state.launch_cursors.get(job_text(JOB))
+
+    def launch(self, at_s):
+        self.accept(launch(self.cursor, at_s))
+        return self
+
+    def children(self):
+        return [
+            id_.removeprefix("job/") for _, id_ in self.state.job_keys if "/" in id_
+        ]
+
+    def counts(self):
+        return astuple(self.state.job_summaries[JOB].children)
+
+    def complete(self):
+        return self.report(*self.state.allocations.values(), client_status="complete")
+
+
+@pytest.mark.parametrize("parent", [CLOCK, PRINT])
+def test_a_parent_is_never_evaluated(parent):
+    family = Family().begin(parent).register(parent)
+    family.do(ScaleJob, key=JOB, group="web", count=3).do(RevertJob, key=JOB, version=0)
+    refused = family.apply(EvaluateJob(at_ns=1, key=JOB, seed=b""))
+    assert family.state.jobs[JOB].status is JobStatus.RUNNING
+    assert family.state.jobs[JOB].version == 2
+
+    family.deregister()
+
+    assert refused.reason.startswith("can't evaluate p")
+    assert family.state.jobs[JOB].status is JobStatus.DEAD
+    assert family.deregister(is_purge=True).evaluations() == []
+
+
+def test_the_evaluation_of_a_purged_job_does_not_run_the_parent_of_its_id():
+    family = Family().begin(PLAIN).settle().deregister(is_purge=True)
+
+    assert family.register(CLOCK).settle().live() == []
+
+
+@pytest.mark.parametrize("parent", [CLOCK, PRINT])
+def test_a_cluster_with_older_servers_refuses_a_parent(parent):
+    cluster = Cluster()
+    cluster.accept(raise_version(4))
+
+    assert check(cluster.state, register_job(parent)).reason == NOT_YET
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "text"),
+    [
+        (PRINT, PLAIN, "cannot update parameterized job to being non-parameterized"),
+        (PLAIN, PRINT, "cannot update non-parameterized job to being parameterized"),
+    ],
+)
+def test_a_job_stays_of_its_kind(before, after, text):
+    assert Family().begin(before).apply(register_job(after)).reason == text
+
+
+def test_a_launch_that_comes_again_makes_nothing_even_if_its_child_is_gone():
+    family = Family().begin(CLOCK)
+    first = launch(family.cursor, 60)
+    family.accept(first)
+    family.deregister(JobKey(("default", "job/periodic-60")), is_purge=True)
+
+    again = family.accept(first), family.accept(launch(first.launches[0].seen, 61))
+
+    assert ([one.index for one in again], family.children()) == ([0, 0], [])
+
+
+@pytest.mark.parametrize(
+    ("changed", "children"),
+    [
+        (replace(CLOCK, priority=60), ["periodic-60"]),
+        (replace(CLOCK, periodic=Periodic(specs=("@daily",))), []),
+        (replace(CLOCK, periodic=replace(TIMETABLE, enabled=False)), []),
+        (replace(CLOCK, stop=True), []),
+    ],
+)
+def test_only_a_new_timetable_drops_a_launch_that_is_under_way(changed, children):
+    family = Family().begin(CLOCK)
+    late = launch(family.cursor, 60)
+
+    family.register(changed).accept(late)
+
+    assert family.children() == children
+
+
+def test_a_job_that_is_started_again_makes_up_for_nothing():
+    family = Family().begin(CLOCK).deregister()
+    assert family.cursor is None
+    family.now_ns += HOUR_NS
+
+    assert family.register(CLOCK).cursor.after_s == NOW_S + 3600
+
+
+def test_a_launch_that_would_overlap_is_left_out_for_good():
+    family = Family().begin(ALONE).launch(60).launch(120).settle().launch(180)
+    assert (family.children(), family.cursor.after_s) == (["periodic-60"], 180)
+
+    assert len(family.complete().launch(240).children()) == 2
+
+
+def test_a_child_of_a_purged_parent_holds_launches_back_but_is_not_counted():
+    family = Family().begin(ALONE).launch(60).settle().deregister(is_purge=True)
+
+    family.register(ALONE).launch(120).complete()
+
+    assert (family.children(), family.counts()) == (["periodic-60"], (0, 0, 0))
+
+
+def test_forcing_twice_in_a_second_runs_twice_and_stands_for_that_seconds_launch():
+    family = Family().begin(ALONE)
+    for seed in b"1", b"2":
+        family.accept(replace(force_launch(ALONE, seed), at_ns=59 * SECOND_NS))
+    assert family.children() == ["periodic-59", "periodic-60"]
+
+    family.settle().complete().launch(60)
+
+    assert (family.pending(), family.counts()) == ([], (0, 0, 2))
+
+
+def test_a_parent_counts_its_children_and_keeps_the_removed_ones():
+    family = Family().begin(CLOCK).launch(60).launch(120)
+    assert family.counts() == (2, 0, 0)
+    assert family.settle().counts() == (0, 2, 0)
+
+    family.deregister(JobKey(("default", "job/periodic-60")), is_purge=True).settle()
+    assert family.counts() == (0, 1, 1)
+    assert family.complete().counts() == (0, 0, 2)
+
+    family.accept(finish(plan_garbage(family.state, NOW_NS + 24 * HOUR_NS)))
+
+    assert (family.state.job_keys, family.counts()) == ([JOB], (0, 0, 2))
+
+
+def test_a_job_that_only_names_a_parent_is_not_its_child():
+    family = Family().begin(ALONE).register(replace(PLAIN, id="x", parent_id="job"))
+
+    assert family.launch(60).counts() == (1, 0, 0)
+
+
+def test_a_stopped_parent_is_kept_as_long_as_any_job_that_has_ended():
+    family = Family().begin(CLOCK)
+    family.now_ns += 100 * HOUR_NS
+    family.deregister()
+
+    assert finish(plan_garbage(family.state, family.now_ns + HOUR_NS)) is None
+    assert finish(plan_garbage(family.state, family.now_ns + 5 * HOUR_NS)).jobs
+
+
+def test_a_token_names_its_child_for_as_long_as_that_exists():
+    family = Family().begin(PRINT)
+
+    def child_of(name, token):
+        (id_,) = family.accept(
+            dispatch(PRINT, name, idempotency_token=token)
+        ).written_ids
+        return id_[-1]
+
+    assert [*map(child_of, "12345", ("a", "a", "b", "", ""))] == [*"11345"]
+    family.deregister(JobKey(("default", "job/dispatch-1")), is_purge=True)
+    assert child_of("6", "a") == "6"
+
+
+def test_a_dispatched_child_is_neither_dispatched_nor_registered_again():
+    family = Family().begin(PRINT)
+    family.accept(dispatch(PRINT))
+    child = family.state.jobs["default", "job/dispatch-1"]
+
+    assert "not a parameterized job" in family.apply(dispatch(child)).reason
+    again = register_job(replace(child, dispatched=False))
+    assert family.apply(again).reason == "field 'Dispatched' is read-only"
+
+
+def test_a_job_of_both_kinds_dispatches_children_that_launch():
+    family = Family().begin(replace(PRINT, periodic=TIMETABLE))
+    family.accept(dispatch(PRINT, payload=b"x", meta={"page": "7"}))
+    assert (family.cursor, family.evaluations()) == (None, [])
+
+    family.accept(launch(*family.state.launch_cursors.values(), 60))
+
+    (placed,) = family.settle().state.allocations.values()
+    run = family.state.job_of(placed)
+    assert (run.id, run.payload) == ("job/dispatch-1/periodic-60", "eA==")
+    assert (run.meta, family.counts()) == ({"page": "7"}, (0, 1, 0))
