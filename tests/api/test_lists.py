@@ -27,6 +27,7 @@ from nodestate.api.replies import Body
 from nodestate.api.shapes import encode_job_of_allocation
 from nodestate.calls.caller import Caller
 from nodestate.fsm.state import EVALUATIONS, State
+from nodestate.model.acl import RoleLink
 from nodestate.model.allocation import RUNNING, Allocation
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import Job, JobSummary
@@ -36,7 +37,14 @@ from tests.api.working import run_job, schedule, submit
 from tests.build import node_body
 from tests.conformance.rows import rows
 from tests.fakes import FakeClock
-from tests.fsm.acls import put_policies
+from tests.fsm.acls import (
+    new_token,
+    put_policies,
+    put_roles,
+    put_tokens,
+    role,
+    secret_of,
+)
 
 # What lists of all kinds share.
 
@@ -74,6 +82,25 @@ async def test_a_shared_list_shows_callers_only_what_they_may_see(
     # Nor does a list outlive the rights that it was made for.
     guarded.apply(put_policies(reading=IN_TEAM))
     assert await seen(KINDS["read"]) == {"team-web"}
+
+
+async def test_tokens_with_equal_permissions_share_no_list_of_roles(
+    make_api, monkeypatch
+):
+    monkeypatch.setattr(lists, "WeakValueDictionary", dict)
+    monkeypatch.setattr(Caller, "index_of", lambda _, index: index)
+    guarded = await guard(await make_api(acl_enabled=True))
+    guarded.apply(put_policies(team=IN_TEAM))
+    team = role(11, "team")
+    guarded.apply(put_roles(team))
+    with_role = new_token(901, policies=("team",), roles=(RoleLink(id=team.id),))
+    guarded.apply(put_tokens(with_role, new_token(902, policies=("team",))))
+
+    async def seen(path, secret):
+        return len((await guarded.get(f"/v1/acl/{path}?per_page=9", secret)).json)
+
+    assert await seen("roles", secret_of(901)) == 1
+    assert await seen("roles", secret_of(902)) == 0
 
 
 LISTS = {
