@@ -7,7 +7,7 @@ is valid for one index of its table.
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Hashable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Iterable, Iterator, Sequence
 from operator import itemgetter
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 from weakref import WeakValueDictionary
@@ -171,8 +171,8 @@ def _steps(table: SortedRows, selection: Selection) -> Iterator[Page[Any] | None
         positions = positions[: per_page + 1]
     found: list[Any] = []
     for piece in slices(len(positions)):
-        places = map(keys.__getitem__, positions[piece])
-        ids: Iterator[Any] = map(itemgetter(1), places) if is_by_creation else places
+        places = _at(keys, positions[piece])
+        ids: Iterable[Any] = map(itemgetter(1), places) if is_by_creation else places
         if is_prefix_of_all:
             ids = (key for key in ids if key[1].startswith(selection.prefix))
         part = map(records.__getitem__, ids)
@@ -184,6 +184,13 @@ def _steps(table: SortedRows, selection: Selection) -> Iterator[Page[Any] | None
         if piece.stop < len(positions):
             yield None
     yield Page(found, None)
+
+
+def _at(keys: Sequence[Any], positions: range) -> Sequence[Any]:
+    """Return the keys at consecutive positions, ascending or descending."""
+    if positions.step > 0:
+        return keys[positions.start : positions.stop]
+    return keys[positions.stop + 1 : positions.start + 1][::-1]
 
 
 def _within(table: SortedRows, selection: Selection) -> range | None:

@@ -24,6 +24,7 @@ from nodestate.fsm.jobs import (
 from nodestate.fsm.nodes import refuse_agent
 from nodestate.fsm.requests import decide_expire_keys
 from nodestate.fsm.rules import decides, evolves
+from nodestate.fsm.sharing import share_placed, share_task_states
 from nodestate.fsm.state import ALLOCATIONS, REMOVED_ALLOCATIONS, State
 from nodestate.model.allocation import (
     CLIENT_STATUSES,
@@ -446,6 +447,10 @@ def _merged(known: DesiredTransition, more: DesiredTransition) -> DesiredTransit
 )
 def evolve_allocation_written(state: State, event: AllocationChanged) -> None:
     known = state.allocations.get(event.allocation.id)
+    if known is None:
+        share_placed(event.allocation)
+    elif event.allocation.task_states is not known.task_states:
+        share_task_states(event.allocation)
     state.put(State.allocations, event.allocation)
     if known is not None and not state.allocations_by_version.count(known.version_key):
         prune_versions(state, known.job_key)

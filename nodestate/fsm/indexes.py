@@ -2,9 +2,11 @@
 
 from bisect import bisect_left, insort
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from operator import itemgetter
 from typing import Any, Generic, TypeVar
 
+from sortedcontainers import SortedList
 from typing_extensions import override
 
 from nodestate.errors import SnapshotError
@@ -27,7 +29,7 @@ class GroupIndex(Generic[K, M]):
 
     def __init__(self) -> None:
         self._groups: dict[K, dict[M, None]] = {}
-        self._owned: set[K] = set()  # never iterated, so its order is nobody's concern
+        self._owned: dict[K, dict[M, None]] = {}  # the groups that no copy shares
         self._is_copy = False
 
     def copy(self) -> "GroupIndex[K, M]":
@@ -35,7 +37,7 @@ class GroupIndex(Generic[K, M]):
         copy: GroupIndex[K, M] = GroupIndex()
         copy._groups = self._groups.copy()
         copy._is_copy = True
-        self._owned = set()
+        self._owned = {}
         return copy
 
     def group(self, key: K) -> Iterable[M]:
@@ -48,9 +50,12 @@ class GroupIndex(Generic[K, M]):
 
     def add(self, key: K, member: M) -> None:
         """Enter a member; one that is there stays where it is."""
-        group = self._groups.get(key)
-        if group is None or member not in group:
-            self._own(key)[member] = None
+        (self._owned.get(key) or self._own(key))[member] = None
+
+    def add_all(self, pairs: Iterable[tuple[K, M]]) -> None:
+        owned = self._owned
+        for key, member in pairs:
+            (owned.get(key) or self._own(key))[member] = None
 
     def discard(self, key: K, member: M) -> None:
         """Take a member out, if it is there; no empty group stays behind."""
@@ -59,16 +64,15 @@ class GroupIndex(Generic[K, M]):
             return
         if len(group) == 1:
             del self._groups[key]
-            self._owned.discard(key)
+            self._owned.pop(key, None)
         else:
             del self._own(key)[member]
 
     def _own(self, key: K) -> dict[M, None]:
         assert not self._is_copy, "a copy is only for reading"
         if key not in self._owned:
-            self._groups[key] = dict(self._groups.get(key, ()))
-            self._owned.add(key)
-        return self._groups[key]
+            self._groups[key] = self._owned[key] = dict(self._groups.get(key, ()))
+        return self._owned[key]
 
     @override
     def __eq__(self, other: object) -> bool:
@@ -103,6 +107,37 @@ class Sorted(Index[list[K]]):
     @override
     def load(self, value: list[K], items: list[Item]) -> None:
         value += [key for key, _ in items]
+
+
+class SortedInChunks(Index[Sequence[K]]):
+    """`Sorted` for a table of millions, where an insertion would move megabytes of a list.
+
+    Reading by position costs more than in a list: read slices.
+    """
+
+    def __init__(self, table: Table[K, Any]) -> None:
+        super().__init__(table)
+        table.order = self
+
+    @override
+    def empty(self) -> Sequence[K]:
+        keys: Sequence[K] = SortedList()
+        return keys
+
+    @override
+    def copy(self, value: Sequence[K]) -> Sequence[K]:
+        return list(value)
+
+    @override
+    def update(self, value: SortedList, key: Any, before: Any, after: Any) -> None:
+        if before is None:
+            value.add(key)
+        elif after is None:
+            value.remove(key)
+
+    @override
+    def load(self, value: SortedList, items: list[Item]) -> None:
+        value.update(map(itemgetter(0), items))
 
 
 class ByCreation(Index[list[tuple[int, str]]]):
@@ -191,6 +226,11 @@ class Grouped(Index[GroupIndex[V, K]]):
                 return
             value.discard(known, key)
         value.add(group, key)
+
+    @override
+    def load(self, value: GroupIndex[V, K], items: list[Item]) -> None:
+        groups = map(self._group_of, map(itemgetter(1), items))
+        value.add_all(zip(groups, map(itemgetter(0), items), strict=True))
 
 
 class Unique(Index[dict[V, K]]):

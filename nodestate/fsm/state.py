@@ -13,10 +13,12 @@ from nodestate.fsm.indexes import (
     Grouped,
     Sorted,
     SortedBy,
+    SortedInChunks,
     Subset,
     Unique,
 )
 from nodestate.fsm.request_tables import IdempotencyKeyTable, OutcomeTable, SessionTable
+from nodestate.fsm.sharing import share_loaded
 from nodestate.fsm.tables import Table, Tables
 from nodestate.model.acl import (
     ACLBootstrap,
@@ -139,17 +141,17 @@ class State(Tables):
         ),
     )
 
-    allocations = Table[str, Allocation](lambda one: one.id)
-    allocation_ids = Sorted(allocations)
-    allocations_by_node = Grouped(allocations, lambda one: one.node_key)
+    allocations = Table[str, Allocation](attrgetter("id"), share=share_loaded)
+    allocation_ids = SortedInChunks(allocations)
+    allocations_by_node = Grouped(allocations, attrgetter("node_key"))
     allocations_by_job = Grouped(allocations, lambda one: one.job_key)
     allocations_by_version = Grouped(allocations, lambda one: one.version_key)
-    allocations_by_evaluation = Grouped(allocations, lambda one: one.eval_id)
+    allocations_by_evaluation = Grouped(allocations, attrgetter("eval_id"))
     live_allocation_counts = UnfinishedByJob(allocations)
     usage_by_node = UsageByNode(allocations)
 
     evaluations = Table[str, Evaluation](lambda one: one.id)
-    evaluation_ids = Sorted(evaluations)
+    evaluation_ids = SortedInChunks(evaluations)
     evaluation_creations = ByCreation(evaluations)
     evaluations_by_job = Grouped(evaluations, lambda one: one.job_key)
     blocked_ids = Subset(evaluations, lambda one: one.is_blocked)

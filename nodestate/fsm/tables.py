@@ -6,7 +6,7 @@ snapshots, digests and restores all go by the declarations, in their order.
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from heapq import merge
 from itertools import chain, islice
 from typing import (
@@ -72,6 +72,7 @@ class Table(Part[dict[K, R]]):
     - `is_restored` is false for a table that belongs to the log, not to the user's data.
     - `order` is the `Sorted` index of another table with the same keys.
     - `check` raises `SnapshotError` for a record of a snapshot that must not be loaded.
+    - `share` is called with each record of a snapshot, to save memory (`fsm/sharing.py`).
     """
 
     is_sorted: ClassVar[bool] = True
@@ -86,14 +87,16 @@ class Table(Part[dict[K, R]]):
         is_restored: bool = True,
         order: Part[list[K]] | None = None,
         check: Callable[[Any, K, R], None] | None = None,
+        share: Callable[[R], None] | None = None,
     ) -> None:
         self.key_of = key_of
         self.since = since
         self.has_index = has_index
         self.is_restored = is_restored
         self._check = check
+        self._share = share
         self.indexes: list[Index[Any]] = []
-        self.order = order
+        self.order: Part[list[K]] | Part[Sequence[K]] | None = order
         """The index that keeps the keys sorted, if there is one."""
 
     @property
@@ -126,6 +129,11 @@ class Table(Part[dict[K, R]]):
                 self._check(state, key, record)
             if self.key_of is not None and self.key_of(record) != key:
                 raise SnapshotError(f"{key!r} in table {self.name} is not what it says")
+        if self._share is not None and self.key_of is not None:
+            for _, record in items:
+                self._share(record)
+            # The record's own key is an equal object, and so takes no further memory.
+            items = [(self.key_of(record), record) for _, record in items]
         getattr(state, self.name).update(items)
         for index in self.indexes:
             index.load(getattr(state, index.name), items)

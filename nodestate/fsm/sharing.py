@@ -1,0 +1,111 @@
+"""Sharing the equal parts of allocations, which would else take three quarters of their memory.
+
+Each allocation is decoded on its own, with its own copy of names, resources and scores. Here
+a record's parts are replaced, in place, by equal ones that were seen lately. No value changes,
+so it does not matter what a server happens to remember. Parts are never changed afterwards.
+"""
+
+from collections import deque
+from itertools import repeat
+from operator import attrgetter
+from typing import Any, Final, TypeVar
+
+import msgspec
+from msgspec.structs import force_setattr
+
+from nodestate.model.allocation import Allocation, DesiredTransition, NodeScore
+
+T = TypeVar("T")
+
+ATOMS_MAX: Final = 1 << 16
+"""Texts and integers that are remembered: a few for each node of a large fleet."""
+PARTS_MAX: Final = 1 << 13
+PART_BYTES_MAX: Final = 1 << 10
+"""A longer part is not remembered: that bounds the memory that outlives allocations."""
+
+_atoms: Final[dict[Any, Any]] = {}
+# By their encoding, which tells 0.0 from -0.0 and 1 from 1.0, as a digest does.
+_parts: Final[dict[bytes, Any]] = {}
+_scores: Final[dict[bytes, NodeScore]] = {}
+_encode: Final = msgspec.msgpack.Encoder().encode
+
+_ATOM_FIELDS: Final = (
+    "namespace",
+    "job_id",
+    "desired_status",
+    "client_status",
+    "eval_id",
+    "node_id",
+    "node_name",
+    "deployment_id",
+    "create_index",
+    "modify_index",
+    "alloc_modify_index",
+    "job_create_index",
+    "job_modify_index",
+    "create_time",
+    "modify_time",
+)
+_atoms_of: Final = attrgetter(*_ATOM_FIELDS)
+_NO_TRANSITION: Final = DesiredTransition()
+
+
+def share_loaded(allocation: Allocation) -> None:
+    """Share all parts of an allocation from a snapshot."""
+    own = _atoms_of(allocation)
+    shared = map(_atoms.setdefault, own, own)
+    # A loop without Python's bytecode: a restart runs it for each allocation.
+    deque(map(force_setattr, repeat(allocation), _ATOM_FIELDS, shared), maxlen=0)
+    if allocation.desired_transition == _NO_TRANSITION:
+        force_setattr(allocation, "desired_transition", _NO_TRANSITION)
+    share_placed(allocation)
+    if allocation.task_states:
+        share_task_states(allocation)
+
+
+def share_placed(allocation: Allocation) -> None:
+    """Share what a new allocation has from its plan; the rest is its job's and its node's."""
+    if len(_atoms) > ATOMS_MAX:
+        _atoms.clear()
+    if len(_scores) > PARTS_MAX:
+        _scores.clear()
+    atom = _atoms.setdefault
+    key, group = allocation.node_key, allocation.task_group
+    force_setattr(allocation, "node_key", atom(key, key))
+    force_setattr(allocation, "task_group", atom(group, group))
+    resources = allocation.allocated_resources
+    if not resources.shared.networks:  # ports are each allocation's own
+        force_setattr(allocation, "allocated_resources", _part(resources))
+    metrics = allocation.metrics
+    if metrics is None:
+        return
+    force_setattr(metrics, "nodes_available", _part(metrics.nodes_available))
+    for score in metrics.score_meta_data or ():
+        known = _scores.setdefault(_encode((score.norm_score, score.scores)), score)
+        force_setattr(score, "scores", known.scores)
+        force_setattr(score, "norm_score", known.norm_score)
+        force_setattr(score, "node_id", atom(score.node_id, score.node_id))
+
+
+def share_task_states(allocation: Allocation) -> None:
+    """Share the texts of its tasks' events; their times are each event's own."""
+    for task in (allocation.task_states or {}).values():
+        force_setattr(task, "state", _part(task.state))
+        for event in task.events or ():
+            force_setattr(event, "type", _part(event.type))
+            force_setattr(event, "display_message", _part(event.display_message))
+            if event.details is not None:
+                force_setattr(event, "details", _part(event.details))
+
+
+def _part(own: T) -> T:
+    """Return the equal part that is remembered, or remember this one."""
+    key = _encode(own)
+    known: T | None = _parts.get(key)
+    if known is not None and type(known) is type(own):
+        return known
+    if len(key) <= PART_BYTES_MAX:
+        if len(_parts) >= PARTS_MAX:
+            _parts.clear()
+        _parts[key] = own
+    return own
