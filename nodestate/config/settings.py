@@ -165,7 +165,9 @@ class ServerConfig(
     snapshot_bytes: Annotated[
         int,
         _number(
-            "write a snapshot after so many bytes of entries", ge=64 << 10, le=1 << 40
+            "write a snapshot after so many bytes of entries, or half the state's size if that is more",
+            ge=64 << 10,
+            le=1 << 40,
         ),
     ] = 64 << 20
     snapshot_tail_entries: Annotated[

@@ -164,12 +164,14 @@ class StateLoader:
         self._rest = list(kind.tables)  # from the table of the last piece on
         self._last_key: Any = None
         self._nodes = NodeUnpacker()
+        self.byte_count = 0
 
     def feed(self, piece: bytes, *, index_max: int | None = None) -> None:
         """Load the next piece; `SnapshotError` if it is invalid or out of order.
 
         Indexes in records are capped at `index_max`.
         """
+        self.byte_count += len(piece)
         try:
             if self._head is None:
                 self._begin(_HEAD.decode(piece))

@@ -48,6 +48,8 @@ RECONNECTS_VERSION: Final = 5
 """Agents fetch an allocation again after a reconnect, and report on it after a restore."""
 JOB_KINDS_VERSION: Final = 5
 """Adds sysbatch, periodic and parameterized jobs."""
+COMPRESSED_ENTRIES_VERSION: Final = 5
+"""Large plans and reports are compressed in the log."""
 LATEST_VERSION: Final = 5
 """The newest version of the state that this code knows."""
 

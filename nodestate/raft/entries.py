@@ -1,12 +1,13 @@
 """The body of a log entry: one byte for its kind, then its content.
 
-The kinds have PySyncObj's numbers. An entry that cannot be decoded is never skipped: a
+The first four kinds have PySyncObj's numbers. An entry that cannot be decoded is never skipped: a
 newer server may have applied it, and their states would differ from there on.
 """
 
 from typing import Final
 
 import msgspec
+import zstandard
 
 from nodestate.errors import JournalError, RequestError
 from nodestate.model.command import Command
@@ -19,9 +20,13 @@ COMMAND: Final = 0
 NOOP: Final = 1
 FORMATION: Final = 2
 CONFIGURATION: Final = 3
+COMPRESSED_COMMAND: Final = 4
+"""A command as one zstd frame; from `COMPRESSED_ENTRIES_VERSION` on."""
 
 # A frame holds 8 MiB; the rest is room for the message around one entry.
 BODY_BYTES_MAX: Final = (8 << 20) - (64 << 10)
+COMPRESSED_BYTES_MIN: Final = 16 << 10
+"""The log since the last snapshot is in memory, and a large plan shrinks to a tenth."""
 
 NOOP_BODY: Final = bytes([NOOP])
 CONFIGURATION_MARK: Final = bytes([CONFIGURATION])
@@ -60,10 +65,21 @@ def encode_command(
     *,
     floor: int = 0,
     idempotency: IdempotencyKey | None = None,
+    may_compress: bool = False,
 ) -> bytes:
     """Return the body of an entry that carries a command."""
-    envelope = Envelope(origin, command, floor, idempotency)
-    return b"\x00" + MSGPACK.encode(envelope)
+    encoded = MSGPACK.encode(Envelope(origin, command, floor, idempotency))
+    # A command that is too large stays so, and is refused.
+    if may_compress and COMPRESSED_BYTES_MIN <= len(encoded) < BODY_BYTES_MAX:
+        return bytes([COMPRESSED_COMMAND]) + zstandard.compress(encoded, level=1)
+    return b"\x00" + encoded
+
+
+def plain_size(body: bytes) -> int:
+    """Return how many bytes a body that can be decoded has uncompressed."""
+    if body[0] != COMPRESSED_COMMAND:
+        return len(body)
+    return 1 + zstandard.frame_content_size(body[1:])
 
 
 def encode_barrier(origin: Origin) -> bytes:
@@ -89,6 +105,10 @@ def decode_body(body: bytes) -> Body:
     try:
         if kind == COMMAND:
             return _envelope_decoder.decode(payload)
+        if kind == COMPRESSED_COMMAND:
+            if not 0 <= zstandard.frame_content_size(payload) < BODY_BYTES_MAX:
+                raise JournalError("compressed entry of unknown or excessive size")
+            return _envelope_decoder.decode(zstandard.decompress(payload))
         if kind == NOOP:
             return Noop(_origin_decoder.decode(payload) if payload else None)
         if kind == FORMATION:
@@ -100,6 +120,7 @@ def decode_body(body: bytes) -> Body:
         NotImplementedError,  # what msgspec says to an extension type
         RecursionError,
         ValueError,
+        zstandard.ZstdError,
     ) as error:
         raise JournalError(f"entry of kind {kind} cannot be read: {error}") from error
     raise JournalError(f"entry of unknown kind {kind}")

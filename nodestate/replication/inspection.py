@@ -35,6 +35,7 @@ from nodestate.storage.records import (
 
 _NAMES: Final = {
     entries.COMMAND: "command",
+    entries.COMPRESSED_COMMAND: "command",
     entries.NOOP: "noop",
     entries.FORMATION: "formation",
     entries.CONFIGURATION: "configuration",

@@ -13,9 +13,13 @@ from nodestate.clock import TIMER_GRAIN_S, IdSource, Timer
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, TooBusyError
 from nodestate.fsm import machine
-from nodestate.model.command import Command
+from nodestate.model.command import ApplyPlan, Command, ReportAllocations
 from nodestate.model.outcome import IdempotencyKey, Outcome, Refused
-from nodestate.model.versions import LATEST_VERSION, without_newer_fields
+from nodestate.model.versions import (
+    COMPRESSED_ENTRIES_VERSION,
+    LATEST_VERSION,
+    without_newer_fields,
+)
 from nodestate.ports import Metrics
 from nodestate.raft import entries
 from nodestate.raft.core import NO_LEADER
@@ -40,6 +44,7 @@ RETRY_S_MAX: Final = 0.1
 EXPIRY_S_MIN: Final = 0.05
 """Deadlines are checked together, no more often than this: a timer for each proposal would
 cost as much as sending it."""
+_REPETITIVE: Final = frozenset({ApplyPlan, ReportAllocations})
 
 
 class LogProposer:
@@ -99,7 +104,7 @@ class LogProposer:
         pending = proposals.begin()
         attempt = proposals.open(pending, started_at_s + deadline_s, is_only=True)
         try:
-            body = _encode(pending, checked, None)
+            body = self._encode(pending, checked, None)
             self._replica.appender.append_as_leader(attempt, body, term=term)
             match await self._ending_of(attempt):
                 case Resolved(is_stale=True):
@@ -151,7 +156,7 @@ class LogProposer:
         proposals = self._replica.proposals
         pending = proposals.begin()
         try:
-            body, reason = _encode(pending, command, idempotency), NO_LEADER
+            body, reason = self._encode(pending, command, idempotency), NO_LEADER
             while True:
                 if self._clock.monotonic_s() >= give_up_at_s:
                     if pending.may_be_applied:
@@ -195,7 +200,7 @@ class LogProposer:
                 proposals.finish(pending)
                 proposals.renew(pending.origin, self._ids.new_id())
                 pending = proposals.begin()
-                body, reason = _encode(pending, command, idempotency), NO_LEADER
+                body, reason = self._encode(pending, command, idempotency), NO_LEADER
         finally:
             proposals.finish(pending)
             self._leave(started_at_s)
@@ -235,12 +240,19 @@ class LogProposer:
         self._in_flight_count -= 1
         self._latency.observe(self._clock.monotonic_s() - started_at_s)
 
-
-def _encode(
-    pending: Pending, command: Command | None, idempotency: IdempotencyKey | None
-) -> bytes:
-    if command is None:
-        return entries.encode_barrier(pending.origin)
-    return entries.encode_command(
-        pending.origin, command, floor=pending.floor, idempotency=idempotency
-    )
+    def _encode(
+        self,
+        pending: Pending,
+        command: Command | None,
+        idempotency: IdempotencyKey | None,
+    ) -> bytes:
+        if command is None:
+            return entries.encode_barrier(pending.origin)
+        return entries.encode_command(
+            pending.origin,
+            command,
+            floor=pending.floor,
+            idempotency=idempotency,
+            may_compress=type(command) in _REPETITIVE
+            and self._replica.state().version >= COMPRESSED_ENTRIES_VERSION,
+        )

@@ -435,11 +435,12 @@ class Replica:
         """Apply one committed entry; whatever goes wrong stops the server."""
         try:
             body = entries.decode_body(encoded)
+            byte_count = entries.plain_size(encoded)
             if isinstance(body, Envelope):
-                self._apply_command(index, body, len(encoded))
+                self._apply_command(index, body, byte_count)
             elif isinstance(body, Noop) and body.origin is not None:
                 self.proposals.resolve(body.origin, Resolved(index, None))
-            self._applied_bytes += len(encoded)
+            self._applied_bytes += byte_count
             if index % self._config.digest_entries == 0 and self._is_caught_up:
                 self._agreement.on_applied_index(index, self._state)
         except BaseException:

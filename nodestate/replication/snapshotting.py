@@ -1,9 +1,9 @@
 """A replica's snapshots: when to write one, compacting the log, installing the leader's.
 
-A snapshot is due after so many entries or bytes since the last one. It is written by a task,
-from a copy of the state, while the server goes on. Only when it is durable and verified does
-the journal drop what it covers, all but a tail: a follower that is a little behind can then
-be sent entries instead of a snapshot.
+A snapshot is due after so many entries or bytes since the last one; a large state waits for
+more bytes. It is written by a task, from a copy of the state, while the server goes on. Only
+when it is durable and verified does the journal drop what it covers, all but a tail: a follower
+that is a little behind can then be sent entries instead of a snapshot.
 """
 
 import asyncio
@@ -32,6 +32,8 @@ BACKOFF_S_MAX: Final = 60.0
 KEPT: Final = 2
 KEPT_IN_USE: Final = 6
 """How many snapshots are kept while one is sent, so that it is not removed meanwhile."""
+STATE_BYTES_PER_LOG_BYTE: Final = 2
+"""A restart replays a byte of the log about as fast as it loads two of a snapshot."""
 NOT_NOW: Final = "no snapshot can be taken now"
 STOPPED: Final = "the server stopped before the snapshot was written"
 TAIL_BYTES_PER_ENTRY: Final = 2 << 10
@@ -149,7 +151,9 @@ class Compactor:
         if self._entries_since() >= self._limits.entries_max:
             return True
         bytes_since = self._applied.byte_count - self._covered.byte_count
-        return bytes_since >= self._limits.bytes_max
+        # With a fixed limit, a state ten times as large would cost a hundred times the work.
+        grown_bytes = self._store.state_bytes // STATE_BYTES_PER_LOG_BYTE
+        return bytes_since >= max(self._limits.bytes_max, grown_bytes)
 
     def _entries_since(self) -> int:
         return self._applied.entry_count - self._covered.entry_count

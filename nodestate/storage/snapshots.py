@@ -302,6 +302,8 @@ class SnapshotStore:
         self._clock = clock
         self._names = sorted(filter(parse_name, disk.names()), key=_order)
         self._infos: dict[str, SnapshotInfo] = {}
+        self.state_bytes = 0
+        """The uncompressed size of the state that was last written or loaded."""
 
     def newest(self) -> SnapshotInfo | None:
         """Return the newest snapshot, `None` if there is none.
@@ -350,7 +352,7 @@ class SnapshotStore:
                 for piece in decode_frame(payload, bytes_max=OWN_FRAME_BYTES_MAX):
                     loader.feed(piece)
             _check_identity(scanner.finish(), info)
-            return _loaded(loader)
+            return self._loaded(loader)
 
     def receive(self, index: int, term: int, byte_count: int) -> "Receiving":
         """Begin to receive a snapshot; `SnapshotError` if it is too large."""
@@ -399,10 +401,12 @@ class SnapshotStore:
         encoder = SnapshotEncoder()
         pace = Pace(self._clock, steps_max=SLICE_PIECES_MAX)
         pieces: list[bytes] = []
+        state_bytes = 0
         await staged.append(encoder.opening(meta))
         for piece in encode_pieces(state):
             if piece:
                 pieces.append(piece)
+                state_bytes += len(piece)
             if sum(map(len, pieces)) >= FRAME_BYTES:
                 await self._append_frame(staged, encoder, pieces)
                 pieces = []
@@ -410,6 +414,7 @@ class SnapshotStore:
         if pieces:
             await self._append_frame(staged, encoder, pieces)
         await staged.append(encoder.footer())
+        self.state_bytes = state_bytes
         return encoder.byte_count
 
     async def _append_frame(
@@ -451,7 +456,15 @@ class SnapshotStore:
 
         with _collector_off():
             meta = await self._scan(read, wanted, use)
-            return meta, _loaded(loader)
+            return meta, self._loaded(loader)
+
+    def _loaded(self, loader: StateLoader) -> State:
+        state = loader.finish()
+        self.state_bytes = loader.byte_count
+        if len(state.nodes) >= FROZEN_NODES_MIN:
+            # Otherwise the next garbage collection would walk all of it in one pause.
+            gc.freeze()
+        return state
 
     async def _scan(
         self,
@@ -578,14 +591,6 @@ def _naming(name: str, consequence: str) -> Iterator[None]:
         raise SnapshotError(
             f"snapshot {name} cannot be used: {error}; {consequence}"
         ) from error
-
-
-def _loaded(loader: StateLoader) -> State:
-    state = loader.finish()
-    if len(state.nodes) >= FROZEN_NODES_MIN:
-        # Otherwise the next garbage collection would walk all of it in one pause.
-        gc.freeze()
-    return state
 
 
 @contextmanager

@@ -1,6 +1,7 @@
 """What is inside an entry's body."""
 
 import pytest
+import zstandard
 
 from nodestate.errors import JournalError, RequestError
 from nodestate.model.command import PurgeNodes
@@ -86,3 +87,39 @@ def test_a_peer_may_propose_commands_and_barriers_only():
         entries.check_proposed(entries.encode_formation(Formation("c", ())))
     with pytest.raises(JournalError):
         entries.check_proposed(b"\x09")
+
+
+def purging(count):
+    return PurgeNodes(at_ns=1, keys=(NodeKey("n" * 31),) * count, seed=bytes(16))
+
+
+def test_a_large_command_is_compressed_and_counts_with_its_plain_size():
+    plain = entries.encode_command(ORIGIN, purging(1000))
+    body = entries.encode_command(ORIGIN, purging(1000), may_compress=True)
+
+    assert len(body) < len(plain) / 10
+    assert entries.plain_size(body) == entries.plain_size(plain) == len(plain)
+    assert entries.decode_body(body) == Envelope(ORIGIN, purging(1000))
+
+
+@pytest.mark.parametrize("count", [1, entries.BODY_BYTES_MAX // 32 + 1])
+def test_a_small_command_and_one_that_is_too_large_are_not_compressed(count):
+    body = entries.encode_command(ORIGIN, purging(count), may_compress=True)
+
+    assert body[0] == entries.COMMAND
+
+
+@pytest.mark.parametrize(
+    "payload",
+    [
+        b"",
+        b"no frame",
+        zstandard.compress(MSGPACK.encode([ORIGIN, COMMAND]))[:-1],
+        zstandard.compress(bytes(entries.BODY_BYTES_MAX)),
+        zstandard.ZstdCompressor(write_content_size=False).compress(b"x"),
+    ],
+    ids=["empty", "foreign", "cut off", "too large", "of unknown size"],
+)
+def test_a_compressed_command_that_cannot_be_read_is_an_error(payload):
+    with pytest.raises(JournalError):
+        entries.decode_body(bytes([entries.COMPRESSED_COMMAND]) + payload)

@@ -17,7 +17,15 @@ from nodestate.errors import (
 )
 from nodestate.fsm import machine
 from nodestate.fsm.state import State
-from nodestate.model.command import EmitNodeEvents, RegisterNodes, UpsertNodePools
+from nodestate.model.allocation import ReportedAllocation
+from nodestate.model.command import (
+    AgentReport,
+    EmitNodeEvents,
+    RaiseVersion,
+    RegisterNodes,
+    ReportAllocations,
+    UpsertNodePools,
+)
 from nodestate.model.node import NodeEvent, NodeKey, NodePool
 from nodestate.model.outcome import (
     KEY_REUSED,
@@ -73,6 +81,25 @@ async def test_what_an_older_server_may_not_know_is_not_appended(leader):
 
     assert outcome == Refused(RefusalCode.CONFLICT, NOT_YET)
     assert leader.replica.applied_index() == before
+
+
+@with_cluster()
+async def test_entries_are_compressed_only_once_every_server_can_read_them(leader):
+    said = tuple(
+        ReportedAllocation(id=f"a{one}", client_status="running") for one in range(999)
+    )
+    command = ReportAllocations(
+        at_ns=START_NS, reports=(AgentReport(KEY, bytes(32), said),), seed=bytes(16)
+    )
+
+    async def kind_at(version):
+        raising = RaiseVersion(at_ns=START_NS, version=version)
+        await leader.proposer.propose(raising, deadline_s=2.0)
+        await leader.proposer.propose(command, deadline_s=2.0)
+        return leader.replica._journal.entry(leader.replica.applied_index()).body[0]
+
+    assert await kind_at(4) == entries.COMMAND
+    assert await kind_at(5) == entries.COMPRESSED_COMMAND
 
 
 @with_cluster()

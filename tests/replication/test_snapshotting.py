@@ -31,6 +31,7 @@ class Server:
         self.is_ready = True
         self.oldest_in_use = None
         self.keep = 0
+        self.state_bytes = 0
         self.entry_bytes = 1
         self.kept = []
         self.before = {}
@@ -142,6 +143,18 @@ async def test_or_after_so_many_bytes(server):
     await settle()
 
     assert "write 3" in server.steps
+
+
+async def test_a_large_state_waits_until_the_log_has_half_its_size(server):
+    server.state_bytes = 6000
+    server.apply(7, entry_bytes=400)
+    await settle()
+    assert server.steps == []
+
+    server.apply(1, entry_bytes=400)
+    await settle()
+
+    assert "write 8" in server.steps
 
 
 async def test_of_large_entries_fewer_are_kept(server):

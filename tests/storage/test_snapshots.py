@@ -110,6 +110,15 @@ async def test_a_state_is_loaded_as_it_was_written(disk):
     assert has_same_content(store.load_now(info), state)
 
 
+async def test_the_size_of_the_state_is_known_after_writing_and_after_loading(disk):
+    store, state = store_on(disk), full_state()
+    info = await store.write(meta(), state)
+    again = store_on(disk)
+    again.load_now(info)
+
+    assert store.state_bytes == again.state_bytes == sum(map(len, encode_pieces(state)))
+
+
 async def test_what_was_written_is_there_after_a_restart(disk):
     info = await store_on(disk).write(meta(), full_state())
 
