@@ -8,8 +8,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Final
 
@@ -23,9 +23,11 @@ from nodestate.testing.processes import (
     ServerProcess,
     lay_out,
     stop_all,
+    take_free_ports,
     tied_group,
 )
 
+THIS: Final = "this"
 BATCH_NODES: Final = 500
 SERVING_S: Final = 60.0
 ROLES: Final = ("leader", "follower")
@@ -44,6 +46,8 @@ class BenchCluster:
         self.servers = [process.files for process in processes]
         self.leader = processes[0]
         self.token = ""
+        self.rpc: dict[str, str] = {}
+        """The addresses for agents by server name, after `open_rpc`."""
 
     @property
     def followers(self) -> list[ServerProcess]:
@@ -58,11 +62,21 @@ class BenchCluster:
     def role(self, process: ServerProcess) -> str:
         return "leader" if process is self.leader else "follower"
 
+    def open_rpc(self) -> None:
+        """Let the servers listen for agents, from their next start on."""
+        self.rpc = {
+            one.name: f"127.0.0.1:{take_free_ports(1)[0]}" for one in self.servers
+        }
+
+    def start_processes(self) -> None:
+        for process in self.processes:
+            rpc = self.rpc.get(process.files.name)
+            process.start({"NODESTATE_RPC": rpc} if rpc else None)
+
     def start(self) -> float:
         """Start all servers, and return the seconds until all of them serve."""
         began_s = time.monotonic()
-        for process in self.processes:
-            process.start()
+        self.start_processes()
         asyncio.run(self.find_leader())
         return time.monotonic() - began_s
 
@@ -111,18 +125,29 @@ class BenchCluster:
 
 @contextmanager
 def laid_out_cluster(**environment: str) -> Iterator[BenchCluster]:
-    """Give a cluster that is not started yet; print its logs if the block fails."""
+    """Give a cluster that is not started yet."""
     with tempfile.TemporaryDirectory(prefix="nodestate-bench-") as directory:
         servers = lay_out(Path(directory), settings=SETTINGS)
         processes = [ServerProcess(one, os.environ | environment) for one in servers]
-        try:
+        with stopped_at_end(processes):
             yield BenchCluster(processes)
-        except Exception:
-            for process in processes:
-                print(f"{process.files.name}:\n{process.log_tail()}", file=sys.stderr)
-            raise
-        finally:
-            stop_all(processes)
+
+
+@contextmanager
+def stopped_at_end(processes: Sequence[ServerProcess]) -> Iterator[None]:
+    """Kill the servers after the block; print their logs if it fails."""
+    try:
+        yield
+    except Exception:
+        for process in processes:
+            print(f"{process.files.name}:\n{process.log_tail()}", file=sys.stderr)
+        raise
+    finally:
+        stop_all(processes, within_s=0)
+
+
+Sides = Mapping[str, Callable[[], AbstractContextManager[BenchCluster]]]
+"""What is compared, by name: each lays out a cluster."""
 
 
 @contextmanager

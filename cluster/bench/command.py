@@ -1,12 +1,24 @@
 """The flags of `scripts/bench`, and the parts that it can measure."""
 
 import argparse
+from functools import partial
 from pathlib import Path
 from typing import Final
 
-from cluster.bench import comparisons, operations, page, requests, work
+from cluster.arguments import above_zero, count
+from cluster.bench import (
+    comparisons,
+    nomad,
+    operations,
+    page,
+    requests,
+    scheduling,
+    work,
+)
+from cluster.bench.cluster import THIS, Sides, laid_out_cluster
 from cluster.bench.report import Report
-from cluster.ending import EXIT_OK, interrupted_at_end
+from cluster.bench.steps import STEPS
+from cluster.ending import EXIT_FAILED, EXIT_OK, ClusterError, interrupted_at_end
 from nodestate.portable import allow_open_files
 
 PARTS: Final = {
@@ -20,28 +32,87 @@ PARTS: Final = {
     "agents": work.measure_agents,
     "page": page.measure_page,
 }
+ALL_PARTS: Final = (*PARTS, "scheduling")
+COMPARABLE: Final = ("loads", "scheduling")
+STARTS: Final = 6
+QUICK_SCALE: Final = 0.1
 
 
 def add_bench_arguments(command: argparse.ArgumentParser) -> None:
     add = command.add_argument
     add("--json", type=Path, metavar="FILE", help="write figures there")
     add("--quick", action="store_true", help="short and coarse")
-    add("--only", action="append", choices=PARTS, help="this part; may be repeated")
-    meaning = "only compare the rate and cost of writes with another checkout's"
-    add("--against", type=Path, metavar="PATH", help=meaning)
+    add("--only", action="extend", nargs="+", choices=ALL_PARTS, help="these parts")
+
+    meaning = "of the parts loads (the default) and scheduling, turn about"
+    add = command.add_argument_group("comparisons", meaning).add_argument
+    add("--against", type=Path, metavar="PATH", help="with another checkout")
+    add("--versus", choices=[comparisons.NOMAD], help="with three real servers")
+    meaning = f"how often loads gets new clusters; default: {STARTS}"
+    add("--starts", type=count, metavar="N", help=meaning)
+
+    add = command.add_argument_group("the part scheduling").add_argument
+    meaning = f"sizes of the fleet, in units of {scheduling.NODES:,} nodes; default: 1"
+    add("--scale", type=above_zero, nargs="+", help=meaning)
+    add(
+        "--steps",
+        nargs="+",
+        choices=STEPS,
+        default=scheduling.DEFAULT_STEPS,
+        metavar="STEP",
+        help=f"of {', '.join(STEPS)}, and those they need; default: all but million",
+    )
+    add(
+        "--limit",
+        type=above_zero,
+        default=scheduling.LIMIT_S,
+        metavar="SECONDS",
+        help="for each step; default: %(default)g",
+    )
 
 
 def run_bench(options: argparse.Namespace) -> int:
+    sides = _sides(options)
+    is_comparison = len(sides) > 1
+    parts = dict.fromkeys(options.only or (["loads"] if is_comparison else ALL_PARTS))
+    if is_comparison and not parts.keys() <= set(COMPARABLE):
+        raise ClusterError(f"only {' and '.join(COMPARABLE)} can be compared")
     report = Report()
     allow_open_files()
     with interrupted_at_end():
-        if options.against is not None:
-            comparisons.measure_against(report, options.against, is_quick=options.quick)
-        else:
-            for part in dict.fromkeys(options.only or PARTS):
+        if options.versus and not nomad.is_in_box():
+            return nomad.run_again_in_box()
+        try:
+            for part in parts:
                 print(part, flush=True)
-                PARTS[part](report, is_quick=options.quick)
+                _measure(part, report, sides, options)
+        finally:
+            if options.json is not None:
+                options.json.write_bytes(report.to_json())
     print("\n" + report.to_table())
-    if options.json is not None:
-        options.json.write_bytes(report.to_json())
-    return EXIT_OK
+    return EXIT_FAILED if report.failures else EXIT_OK
+
+
+def _sides(options: argparse.Namespace) -> Sides:
+    sides = {THIS: partial(laid_out_cluster)}
+    if (path := options.against) is not None:
+        if not (path / "nodestate" / "__main__.py").is_file():
+            raise ClusterError(f"{path} is no checkout of nodestate")
+        sides["against"] = partial(laid_out_cluster, PYTHONPATH=str(path.resolve()))
+    if options.versus:
+        sides[comparisons.NOMAD] = partial(nomad.laid_out_nomad)
+    return sides
+
+
+def _measure(
+    part: str, report: Report, sides: Sides, options: argparse.Namespace
+) -> None:
+    if part == "scheduling":
+        scales = options.scale or [QUICK_SCALE if options.quick else 1]
+        plan = scheduling.Plan(scales, options.steps, options.limit)
+        scheduling.measure_scheduling(report, sides, plan)
+    elif len(sides) > 1:
+        starts = options.starts or (1 if options.quick else STARTS)
+        comparisons.compare_loads(report, sides, starts=starts)
+    else:
+        PARTS[part](report, is_quick=options.quick)

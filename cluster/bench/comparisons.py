@@ -1,7 +1,7 @@
-"""Two clusters that take the same loads in turn: `--against` and the part `acls`.
+"""Clusters that take the same loads in turn: `--against`, `--versus` and the part `acls`.
 
-Both run at once, and take turns to go first. Two clusters of the same code differ by 5
-to 10 percent for as long as they run, so both are replaced every few rounds. A ratio is
+All run at once, and take turns to go first. Two clusters of the same code differ by 5
+to 10 percent for as long as they run, so all are replaced every few rounds. A ratio is
 the median of the rounds' ratios. A busy machine distorts processor time less than
 rates.
 """
@@ -10,15 +10,17 @@ import asyncio
 import itertools
 import json
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from pathlib import Path
+from functools import partial
 from statistics import median
 from typing import Final
 
 from cluster.bench.cluster import (
     ROLES,
+    THIS,
     BenchCluster,
+    Sides,
     eligibility_writes,
     laid_out_cluster,
     node_path,
@@ -27,17 +29,17 @@ from cluster.bench.cluster import (
 )
 from cluster.bench.load import Load, LoadPlan, Request
 from cluster.bench.report import Report, clients_text
-from cluster.ending import ClusterError
+from cluster.bench.requests import SETTLE_S, WATCHED_NODE, wake_watchers
 from cluster.fleet import secret_id
 
-THIS: Final = "this"
-OTHER: Final = "against"
+NOMAD: Final = "nomad"
 CLIENTS: Final = 64
 AGAINST_CLIENTS: Final = (1, 64, 256)
 AGAINST_ROUNDS: Final = 2
 AGAINST_LOAD_S: Final = 1.5
 AGAINST_NODES_PER_LOAD: Final = 300
 REGISTRATIONS: Final = 1500
+WATCHERS: Final = 1000
 ACL_NODES: Final = 1000
 ACL_NODES_PER_LOAD: Final = 100
 ACL_ROUNDS: Final = 3
@@ -57,6 +59,8 @@ class Trial:
         self.name, self.title, self.role = name, title, role
         self.plans: list[LoadPlan] = []
         self.loads: defaultdict[str, list[Load]] = defaultdict(list)
+        self.is_in_nomad = True
+        """Whether Nomad's HTTP API has the request."""
 
     def ratios(self, side: str, other: str) -> tuple[list[float], list[float]]:
         """Return each round's ratio of rates, and of processor time per request."""
@@ -69,35 +73,31 @@ class Trial:
 
 def _take_turns(
     trials: Sequence[Trial],
-    environments: Mapping[str, Mapping[str, str]],
+    sides: Sides,
     *,
-    nodes: int,
     starts: int,
+    prepare: Callable[[str, BenchCluster], None],
 ) -> None:
-    sides = list(environments)
+    """Run the trials; `prepare` is given each cluster once it serves."""
+    order = list(sides)
     for start in range(starts):
-        print(f"  pair {start + 1} of {starts}", flush=True)
+        print(f"  start {start + 1} of {starts}", flush=True)
         with ExitStack() as stack:
-            clusters = {}
-            for side in sides:
-                cluster = stack.enter_context(laid_out_cluster(**environments[side]))
+            clusters = {side: stack.enter_context(sides[side]()) for side in order}
+            for side, cluster in clusters.items():
                 cluster.start()
-                if "NODESTATE_ACL_ENABLED" in environments[side]:
-                    _use_client_token(cluster)
-                cluster.register(range(nodes))
-                clusters[side] = cluster
+                prepare(side, cluster)
             for trial in trials:
+                taking = [one for one in order if one != NOMAD or trial.is_in_nomad]
                 for number, plan in enumerate(trial.plans):
-                    for side in reversed(sides) if number % 2 else sides:
+                    for side in reversed(taking) if number % 2 else taking:
                         asyncio.run(clusters[side].find_leader())
                         trial.loads[side].append(clusters[side].load(plan, trial.role))
-        sides.reverse()
+        order.reverse()
 
 
-def measure_against(report: Report, path: Path, *, is_quick: bool) -> None:
-    """Compare writes and reads with those of another checkout, run by the same interpreter."""
-    if not (path / "nodestate" / "__main__.py").is_file():
-        raise ClusterError(f"{path} is no checkout of nodestate")
+def compare_loads(report: Report, sides: Sides, *, starts: int) -> None:
+    """Compare writes, reads and watchers with those of another checkout, or of Nomad."""
     trials, nodes = [], 0
     for clients in AGAINST_CLIENTS:
         title = f"eligibility writes, {clients_text(clients)}"
@@ -116,19 +116,30 @@ def measure_against(report: Report, path: Path, *, is_quick: bool) -> None:
         ),
     ):
         trials.append(Trial(f"{name}_{CLIENTS}", f"{title}, {CLIENTS} clients"))
+        trials[-1].is_in_nomad = request.method == "GET"
         trials[-1].plans += [
             LoadPlan([request], CLIENTS, AGAINST_LOAD_S)
         ] * AGAINST_ROUNDS
     trials.append(
         Trial(f"registrations_{CLIENTS}", f"registrations, {CLIENTS} clients")
     )
+    trials[-1].is_in_nomad = False
     for first in range(nodes, nodes + AGAINST_ROUNDS * REGISTRATIONS, REGISTRATIONS):
         writes = registrations(range(first, first + REGISTRATIONS))
         trials[-1].plans.append(LoadPlan(writes, CLIENTS))
-    environments = {THIS: {}, OTHER: {"PYTHONPATH": str(path.resolve())}}
-    _take_turns(trials, environments, nodes=nodes, starts=1 if is_quick else 6)
+    woken_s = defaultdict(list)
+
+    def prepare(side: str, cluster: BenchCluster) -> None:
+        cluster.register(range(nodes))
+        path = node_path(WATCHED_NODE)
+        woken_s[side].append(wake_watchers(cluster, path, WATCHERS, "leader", SETTLE_S))
+
+    _take_turns(trials, sides, starts=starts, prepare=prepare)
     for trial in trials:
         report_against(report, trial)
+    for side, seconds in woken_s.items():
+        title = f"last of {WATCHERS:,} watchers of one node has its answer"
+        report.add(f"node_fanout_{side}", title, median(seconds) * 1e3, "ms", side)
 
 
 def report_against(report: Report, trial: Trial) -> None:
@@ -137,14 +148,15 @@ def report_against(report: Report, trial: Trial) -> None:
         title = f"{trial.title}: processor time each, on all servers"
         each_ms = median(load.cpu_ms_each for load in loads)
         report.add(f"{trial.name}_{side}_cpu", title, each_ms, "ms", side)
-    rates, costs = trial.ratios(THIS, OTHER)
-    for name, what, ratios in (
-        ("ratio", "rate", rates),
-        ("cpu_ratio", "processor time", costs),
-    ):
-        spread = f"{len(ratios)} rounds, {min(ratios):.2f} to {max(ratios):.2f}"
-        title = f"{trial.title}: {what}, this by the other ({spread})"
-        report.add(f"{trial.name}_{name}", title, median(ratios), "x", "both")
+    for other in sorted(trial.loads.keys() - {THIS}):
+        rates, costs = trial.ratios(THIS, other)
+        for name, what, ratios in (
+            ("ratio", "rate", rates),
+            ("cpu_ratio", "processor time", costs),
+        ):
+            spread = f"{len(ratios)} rounds, {min(ratios):.2f} to {max(ratios):.2f}"
+            title, where = f"{trial.title}: {what} ({spread})", f"{THIS} / {other}"
+            report.add(f"{trial.name}_{name}", title, median(ratios), "x", where)
 
 
 def measure_acls(report: Report, *, is_quick: bool) -> None:
@@ -161,9 +173,16 @@ def measure_acls(report: Report, *, is_quick: bool) -> None:
                 LoadPlan(eligibility_writes(first, step), CLIENTS, ACL_LOAD_S)
             )
         trials += [reads, writes]
-    environments = {"off": {}, "on": {"NODESTATE_ACL_ENABLED": "true"}}
+
+    def prepare(side: str, cluster: BenchCluster) -> None:
+        if side == "on":
+            _use_client_token(cluster)
+        cluster.register(range(ACL_NODES))
+
+    with_acls = partial(laid_out_cluster, NODESTATE_ACL_ENABLED="true")
+    sides: Sides = {"off": laid_out_cluster, "on": with_acls}
     starts = ACL_STARTS_QUICK if is_quick else 5
-    _take_turns(trials, environments, nodes=ACL_NODES, starts=starts)
+    _take_turns(trials, sides, starts=starts, prepare=prepare)
     for trial in trials:
         for side, loads in trial.loads.items():
             title = f"{trial.title}, ACLs {side}"

@@ -13,7 +13,7 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Iterable, Iterator, Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import Final
@@ -31,6 +31,8 @@ LOAD_S_MAX: Final = 2000.0
 BUFFER_BYTES: Final = 1 << 20
 EVENT_END: Final = b"]}\n\r\n"
 HEARTBEAT_END: Final = b"{}\n\r\n"
+CHUNKED: Final = b"\r\ntransfer-encoding: chunked"
+LAST_CHUNK: Final = b"\r\n0\r\n\r\n"
 
 # Methods, paths and bodies hold no tabs: bodies are compact JSON.
 _LUA: Final = """
@@ -99,6 +101,12 @@ class Load(msgspec.Struct, kw_only=True):
     def failed(self) -> int:
         return self.refused + self.broken
 
+    def set_latencies(self, took_s: Iterable[float]) -> None:
+        ordered = sorted(took_s) or [0.0]
+        self.p50_ms = ordered[len(ordered) // 2] * 1e3
+        self.p99_ms = ordered[len(ordered) * 99 // 100] * 1e3
+        self.longest_ms = ordered[-1] * 1e3
+
 
 class LoadPlan(msgspec.Struct, frozen=True):
     """A load to send: the requests repeat for `seconds`, or are each sent once."""
@@ -132,7 +140,7 @@ class LoadPlan(msgspec.Struct, frozen=True):
                             break
                         writer.write(request)
                         head = await reader.readuntil(b"\r\n\r\n")
-                        await reader.readexactly(content_length(head))
+                        await read_body(reader, head)
                         took_s.append(time.monotonic() - asked_s)
                         load.refused += not 200 <= int(head[9:12]) < 300
             except (OSError, asyncio.IncompleteReadError, ValueError):
@@ -146,10 +154,7 @@ class LoadPlan(msgspec.Struct, frozen=True):
                     ask(itertools.cycle(share or prepared) if self.seconds else share)
                 )
         load.answers, load.seconds = len(took_s), time.monotonic() - began_s
-        ordered = sorted(took_s) or [0.0]
-        load.p50_ms = ordered[len(ordered) // 2] * 1e3
-        load.p99_ms = ordered[len(ordered) * 99 // 100] * 1e3
-        load.longest_ms = ordered[-1] * 1e3
+        load.set_latencies(took_s)
         return load
 
     def _run_wrk(self, wrk: str, address: str, token: str) -> Load:
@@ -177,6 +182,66 @@ def content_length(head: bytes) -> int:
         if name.lower() == b"content-length":
             return int(value)
     raise ValueError(f"an answer without a length: {head!r}")
+
+
+async def read_body(reader: asyncio.StreamReader, head: bytes) -> bytes:
+    if CHUNKED in head.lower():
+        return b"".join([chunk async for chunk in read_chunks(reader)])
+    return await reader.readexactly(content_length(head))
+
+
+async def read_chunks(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
+    while size := int(await reader.readuntil(b"\r\n"), 16):
+        yield (await reader.readexactly(size + 2))[:-2]
+    await reader.readexactly(2)
+
+
+class Connections:
+    """Connections to one server, as many as there are requests at once."""
+
+    def __init__(self, address: str) -> None:
+        self._address = address
+        self._idle: list[tuple[asyncio.StreamReader, asyncio.StreamWriter]] = []
+
+    async def send(self, request: Request) -> bytes:
+        """Return the body of the answer; raises `OSError` unless it is a 200."""
+        while self._idle and self._idle[-1][0].at_eof():  # it was idle for too long
+            self._idle.pop()[1].close()
+        reader, writer = (
+            self._idle.pop()
+            if self._idle
+            else await asyncio.open_connection(*split_address(self._address))
+        )
+        try:
+            writer.write(request.to_bytes(self._address))
+            head = await reader.readuntil(b"\r\n\r\n")
+            body = await read_body(reader, head)
+        except asyncio.IncompleteReadError:
+            writer.close()
+            raise ConnectionResetError(f"{request.path}: no answer") from None
+        except BaseException:
+            writer.close()
+            raise
+        self._idle.append((reader, writer))
+        if head[9:12] != b"200":
+            raise OSError(f"{request.path}: {head[9:12].decode()} {body[:200]!r}")
+        return body
+
+    def close(self) -> None:
+        while self._idle:
+            self._idle.pop()[1].close()
+
+
+async def in_parallel(calls: Iterator[Awaitable[object]], count: int) -> None:
+    """Await all calls, `count` at a time."""
+
+    async def client() -> None:
+        for call in calls:
+            await call
+
+    async with asyncio.TaskGroup() as group:
+        for _ in range(count):
+            group.create_task(client())
 
 
 class Watcher:
@@ -221,6 +286,10 @@ class Watcher:
             return False
         if head[9:12] != b"200":
             raise ConnectionError(f"a watcher was answered {head[:80]!r}")
+        if CHUNKED in head.lower():  # as Nomad sends what is over 2 KB
+            is_whole, end = body.endswith(LAST_CHUNK), body[-len(LAST_CHUNK) :]
+            self._received = b"" if is_whole else head + found + end
+            return is_whole
         self._received, self._missing_bytes = b"", content_length(head) - len(body)
         return not self._missing_bytes
 

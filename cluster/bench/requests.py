@@ -19,7 +19,7 @@ from cluster.bench.cluster import (
     running_python,
 )
 from cluster.bench.load import Load, LoadPlan, Request, Watcher, fan_out
-from cluster.bench.report import YARDSTICK, Report, clients_text, median_rate
+from cluster.bench.report import Report, clients_text, median_rate
 from cluster.checkers.growth import memory_mib
 from cluster.fleet import node_id
 from nodestate.testing.processes import stop_all
@@ -40,7 +40,7 @@ EVENT_CLIENTS: Final = 1000
 
 
 def measure_loads(report: Report, *, is_quick: bool) -> None:
-    """Run the loads that Nomad was measured with, and bare aiohttp in between."""
+    """Run loads of writes, reads and watchers, and bare aiohttp in between."""
     with laid_out_cluster() as cluster:
         report.add(
             "start_empty", "start to serving, empty", cluster.start(), "s", "all"
@@ -105,7 +105,7 @@ class _Loads:
         with running_python("-m", "cluster.bench.yardstick", size) as (_, output):
             load = plan.run(output.readline().strip())
         title = f"bare aiohttp with such a body, {READ_CLIENTS} clients"
-        self.report.add_loads(YARDSTICK, title, "-", load)
+        self.report.add_loads("yardstick", title, "-", load)
 
     def write(self) -> None:
         firsts = itertools.count(0, NODES_PER_LOAD)
@@ -137,19 +137,25 @@ class _Loads:
             self.report.add("consistent_read_cost", title, cost, "local reads", role)
 
     def watch(self, name: str, what: str, path: str, count: int) -> None:
-        cluster = self.cluster
         for role in ROLES:
-            last_s = []
-            wake, prepare = eligibility_writes(WATCHED_NODE)
-            for _ in range(self.rounds):
-                cluster.send(prepare, role)
-                with ExitStack() as stack:
-                    watchers = _connect(stack, cluster.address(role), count)
-                    _park(watchers, path, cluster.index(path, role), self.settle_s)
-                    last_s.append(max(fan_out(watchers, cluster.address(), wake)))
-                wake, prepare = prepare, wake
+            last_s = [
+                wake_watchers(self.cluster, path, count, role, self.settle_s)
+                for _ in range(self.rounds)
+            ]
             title = f"last of {count:,} watchers of {what} has its answer"
             self.report.add(name, title, median(last_s), "s", role)
+
+
+def wake_watchers(
+    cluster: BenchCluster, path: str, count: int, role: str, settle_s: float
+) -> float:
+    """Change `WATCHED_NODE`; return the seconds until the last watcher has its answer."""
+    wake, prepare = eligibility_writes(WATCHED_NODE)
+    cluster.send(prepare, role)
+    with ExitStack() as stack:
+        watchers = _connect(stack, cluster.address(role), count)
+        _park(watchers, path, cluster.index(path, role), settle_s)
+        return max(fan_out(watchers, cluster.address(), wake))
 
 
 def measure_events(report: Report, *, is_quick: bool) -> None:

@@ -5,7 +5,7 @@ The agents are simulated, and share the machine with the servers.
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 from statistics import median
@@ -20,6 +20,7 @@ from cluster.bench.cluster import (
     laid_out_cluster,
     running_python,
 )
+from cluster.bench.load import in_parallel
 from cluster.bench.report import Report
 from cluster.checkers.growth import memory_mib
 from nodestate.agents.fates import Behaviour
@@ -28,7 +29,6 @@ from nodestate.agents.identities import FleetSpec
 from nodestate.agents.rpc import RpcLink
 from nodestate.client import ONCE, Client, Query
 from nodestate.clock import SystemClock, SystemIdSource
-from nodestate.testing.processes import take_free_ports
 from nodestate.wire.nodes import DrainSpec
 
 DRAIN: Final = DrainSpec(deadline=3_600_000_000_000)
@@ -164,8 +164,10 @@ class _Work:
         jobs, count = self.client.jobs, self.sizes.small_jobs
         names = [f"small-{number}" for number in range(count)]
         async with self.timed() as cost:
-            await _by_clients(jobs.register(_service(name, 1)) for name in names)
-            await _by_clients(self.until_placed(name, 1) for name in names)
+            await in_parallel(
+                (jobs.register(_service(name, 1)) for name in names), CLIENTS
+            )
+            await in_parallel((self.until_placed(name, 1) for name in names), CLIENTS)
         title, rate = f"{count:,} jobs of one, {CLIENTS} clients", count / cost.seconds
         self.add(
             "evaluations", f"{title}: registered, evaluated and placed", rate, "/s"
@@ -178,7 +180,9 @@ class _Work:
         found = [one for node in drained for one in await nodes.allocations(node.id)]
         moved = sum(one.client_status == "running" for one in found)
         async with self.timed() as cost:
-            await _by_clients(nodes.drain(node.id, DRAIN) for node in drained)
+            await in_parallel(
+                (nodes.drain(node.id, DRAIN) for node in drained), CLIENTS
+            )
             await _poll(nodes.list, lambda listed: not any(one.drain for one in listed))
         title = f"{len(drained):,} nodes with {moved:,} allocations drained"
         self.add("drain", title, cost.seconds, "s")
@@ -249,14 +253,6 @@ def _job(name: str, kind: str, group: object) -> dict[str, Any]:
     return {"ID": name, "Type": kind, "Datacenters": ["dc1"], "TaskGroups": [group]}
 
 
-async def _by_clients(calls: Iterator[Awaitable[object]]) -> None:
-    async def client() -> None:
-        for call in calls:
-            await call
-
-    await asyncio.gather(*(client() for _ in range(CLIENTS)))
-
-
 async def _poll(
     ask: Callable[[], Awaitable[Any]], is_done: Callable[[Any], bool]
 ) -> None:
@@ -283,9 +279,8 @@ def measure_agents(report: Report, *, is_quick: bool) -> None:
 async def _agent_costs(
     cluster: BenchCluster, protocol: str, rest_s: float
 ) -> dict[str, float]:
-    addresses = [f"127.0.0.1:{port}" for port in take_free_ports(len(cluster.servers))]
-    for process, address in zip(cluster.processes, addresses, strict=True):
-        process.start({"NODESTATE_RPC": address})
+    cluster.open_rpc()
+    cluster.start_processes()
     await cluster.find_leader()
     clients = [Client(one.url, retries=ONCE) for one in cluster.servers]
     fleet = AgentFleet(
@@ -294,7 +289,7 @@ async def _agent_costs(
         Behaviour(),
         clock=SystemClock(),
         ids=SystemIdSource(),
-        rpc=[RpcLink(one) for one in addresses if protocol == "RPC"],
+        rpc=[RpcLink(one) for one in cluster.rpc.values() if protocol == "RPC"],
         is_batched=False,  # machines register one by one
     )
     await asyncio.sleep(AGENTS_SETTLE_S)

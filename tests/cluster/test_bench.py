@@ -3,6 +3,8 @@
 import asyncio
 import json
 import select
+import subprocess
+import sys
 from contextlib import ExitStack, closing
 
 import pytest
@@ -10,10 +12,19 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from cluster.__main__ import main
-from cluster.bench import cluster, comparisons, operations, requests, work
-from cluster.bench.comparisons import OTHER, THIS, Trial, report_against
-from cluster.bench.load import Load, LoadPlan, Request, Watcher, fan_out
-from cluster.bench.report import YARDSTICK, YARDSTICK_THERE, Report
+from cluster.bench import (
+    cluster,
+    comparisons,
+    nomad,
+    operations,
+    requests,
+    scheduling,
+    steps,
+    work,
+)
+from cluster.bench.comparisons import Trial, report_against
+from cluster.bench.load import Connections, Load, LoadPlan, Request, Watcher, fan_out
+from cluster.bench.report import Report
 from cluster.fleet import make_fleet, node_id
 
 
@@ -34,8 +45,14 @@ async def server():
                 return web.Response(body=bytes(3_000_000))
             case "/wake":
                 woken.set()
-            case "/no-length":
-                return web.StreamResponse()
+            case "/break":
+                request.transport.abort()
+            case "/chunks":
+                response = web.StreamResponse()
+                await response.prepare(request)
+                await response.write(b"in ")
+                await response.write(b"chunks")
+                return response
         return web.Response(status=503 if request.path == "/refuse" else 200)
 
     async with RawTestServer(answer) as running:
@@ -59,11 +76,21 @@ async def test_a_load_that_connects_too_late_still_asks_once(server):
 
 
 async def test_refused_and_broken_answers_are_no_throughput(server):
-    plan = LoadPlan([Request("GET", "/refuse"), Request("GET", "/no-length")])
+    plan = LoadPlan([Request("GET", "/refuse"), Request("GET", "/break")])
 
     load = await plan.run_sockets(server[0])
 
     assert (load.answers, load.refused, load.broken, load.per_second) == (1, 1, 1, 0)
+
+
+async def test_connections_read_chunks_and_raise_at_a_refusal(server):
+    with closing(Connections(server[0])) as connections:
+        assert await connections.send(Request("GET", "/chunks")) == b"in chunks"
+        with pytest.raises(OSError, match="503"):
+            await connections.send(Request("GET", "/refuse"))
+        with pytest.raises(ConnectionError):
+            await connections.send(Request("GET", "/break"))
+        assert await connections.send(Request("GET", "/")) == b""
 
 
 async def test_a_fan_out_reads_whole_answers_and_refuses_early_ones(server):
@@ -85,11 +112,11 @@ async def test_a_fan_out_reads_whole_answers_and_refuses_early_ones(server):
 def test_a_ratio_is_the_median_of_the_rounds_ratios_and_failures_are_told():
     trial, report = Trial("w", "writes"), Report()
     for side, rounds in (
-        (THIS, [(100, 0.2), (50, 0.1), (90, 0.18)]),
-        (OTHER, [(100, 0.1), (100, 0.1), (30, 0.06)]),
+        ("this", [(100, 0.2), (50, 0.1), (90, 0.18)]),
+        ("against", [(100, 0.1), (100, 0.1), (30, 0.06)]),
     ):
         trial.loads[side] = [Load(answers=n, seconds=1, cpu_s=s) for n, s in rounds]
-    trial.loads[THIS][0].broken = 3
+    trial.loads["this"][0].broken = 3
 
     report_against(report, trial)
 
@@ -104,21 +131,17 @@ def test_a_ratio_is_the_median_of_the_rounds_ratios_and_failures_are_told():
     }
 
 
-def test_a_report_compares_with_nomad_and_with_its_machine():
+def test_a_report_tells_bounds_and_failures():
     report = Report()
-    report.add("node_reads", "reads", 44_000, "/s")
-    report.add("list_fanout_100", "fan-out", 6.8, "s")
-    report.add("memory_pss", "memory", 73, "MB")
-    assert report.machine_speed() is None
-    assert "nodes of" not in report.to_table()
-    for rate in (10_000, 25_000):
-        report.add(YARDSTICK, "aiohttp", rate, "/s")
+    report.add("reads", "reads", 44_000, "/s")
+    report.add("drain", "drain", 150, "s", bound="over")
+    report.fail("restart failed")
 
     written = json.loads(report.to_json())
 
-    assert [one["times_better"] for one in written["figures"]] == [2, 2, 2, None, None]
-    assert written["machine_speed"] == 17_500 / YARDSTICK_THERE
-    assert "44,000 /s" in report.to_table()
+    assert [one["bound"] for one in written["figures"]] == ["", "over"]
+    for text in ("44,000 /s", "over 150 s", "restart failed"):
+        assert text in report.to_table()
 
 
 def test_a_gap_is_the_longest_time_without_an_acknowledgement():
@@ -149,11 +172,11 @@ def measure(monkeypatch, tmp_path):
     patient = {"propose_timeout_s": 40.0, "read_staleness_max_s": 40.0}
     monkeypatch.setattr(cluster, "SETTINGS", cluster.SETTINGS | patient)
 
-    def run(part, module, **constants):
+    def run(part, module, *flags, **constants):
         for name, value in constants.items():
             monkeypatch.setattr(module, name, value)
         path = tmp_path / "figures.json"
-        assert main(["bench", "--quick", "--only", part, f"--json={path}"]) == 0
+        assert main(["bench", "--quick", "--only", part, f"--json={path}", *flags]) == 0
         figures = json.loads(path.read_bytes())["figures"]
         return {one["name"]: one["value"] for one in figures}
 
@@ -206,3 +229,45 @@ def test_work_is_measured(measure):
 
     assert all(found[f"work_{n}"] for n in ("fill", "place", "evaluations", "drain"))
     assert found["work_memory_after"] > 10
+
+
+@pytest.mark.slow
+def test_every_step_of_scheduling_is_measured(measure, monkeypatch):
+    one_stage = {"all": {n: steps.STEPS[n] for n in scheduling.DEFAULT_STEPS}}
+    flags = ("--scale=0.01", "--limit=60")
+
+    found = measure("scheduling", scheduling, *flags, STAGES=one_stage, REST_S_MAX=0)
+
+    assert all(0 < found[f"scheduling_{name}_10"] < 60 for name in one_stage["all"])
+    assert found["scheduling_system_job_memory_10"] > 10
+
+
+@pytest.mark.story
+def test_a_step_over_its_limit_is_a_bound_and_the_run_goes_on(measure, monkeypatch):
+    never = steps.Step("never", lambda _: asyncio.Event().wait(), ("one_job",))
+    monkeypatch.setitem(steps.STEPS, "small_jobs", never)
+    flags = "--scale 0.01 0.02 --limit 3 --steps system_job stop_job million"
+
+    found = measure("scheduling", scheduling, *flags.split())
+
+    assert found["scheduling_small_jobs_10"] == 3
+    assert found.keys() >= {"scheduling_stop_job_growth", "scheduling_million_10"}
+    assert not found.keys() & {
+        "scheduling_system_job_10",
+        "scheduling_small_jobs_growth",
+    }
+
+
+@pytest.mark.story
+def test_nomad_does_the_same_work(tmp_path):
+    if missing := nomad.missing_for_box():
+        pytest.skip(missing)
+    path = tmp_path / "figures.json"
+    flags = "-m cluster bench --versus nomad --only scheduling --scale 0.01 --json"
+
+    subprocess.run([sys.executable, *flags.split(), path], cwd=nomad.ROOT, check=True)
+
+    figures = json.loads(path.read_bytes())["figures"]
+    compared = {one["name"] for one in figures if one["where"] == "this / nomad"}
+    assert compared >= {f"scheduling_{n}_10_ratio" for n in scheduling.DEFAULT_STEPS}
+    assert not any(one["bound"] for one in figures)

@@ -1,30 +1,17 @@
 """Real agents of Nomad 1.6.3, in a box: only loopback, no cgroups, and no process survives it."""
 
 import json
-import os
 import subprocess
 import sys
 import time
-from pathlib import Path
 
 import pytest
 
+from cluster.bench.nomad import BOX, ENVIRONMENT, NOMAD, ROOT, missing_for_box
 from nodestate.errors import NodestateError
 from nodestate.testing.processes import take_free_ports
 
-ROOT = Path(__file__).parents[2]
-NOMAD = ROOT / ".data/nomad/bin/nomad"
-INSTALL = (
-    "micromamba create -y -p .data/nomad -c conda-forge --override-channels nomad=1.6.3"
-)
-BOX = (
-    *("setpriv", "--pdeathsig", "KILL", "unshare", "--net", "--mount", "--pid"),
-    *("--fork", "--mount-proc", "--kill-child", "sh", "-c"),
-    'ip link set lo up || exit; umount -l -R /sys/fs/cgroup; "$@" & wait $!',
-    "box",
-)
 WAIT_S_MAX = 60
-ENVIRONMENT = {"PATH": os.defpath, "HOME": "/", "DOCKER_HOST": "unix:///nonexistent"}
 CONFIGURATION = """
 name = "{name}"
 data_dir = "{directory}"
@@ -69,12 +56,8 @@ plugin "raw_exec" {{
 
 def play_in_box(story, directory):
     """Run `story(directory)` in a process of its own, in the box."""
-    if not NOMAD.exists():
-        pytest.skip(f"needs Nomad 1.6.3: {INSTALL}")
-    if subprocess.run(
-        ["env", *BOX, "true"], capture_output=True, check=False
-    ).returncode:
-        pytest.skip("needs root, unshare and ip, for a network with only loopback")
+    if missing := missing_for_box():
+        pytest.skip(missing)
     program = (
         f"import pathlib, sys; from {story.__module__} import {story.__name__} as story;"
         "story(pathlib.Path(sys.argv[1]))"

@@ -1,0 +1,169 @@
+"""Three real servers of Nomad 1.6.3 as a `BenchCluster`, and the box that they run in.
+
+The box has only loopback and no cgroups, and no process survives it. Nomad keeps its
+defaults, except for limits that a fleet on one address would hit.
+"""
+
+import asyncio
+import json
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+from typing_extensions import override
+
+from cluster.bench.agents import register_nodes
+from cluster.bench.cluster import BenchCluster, stopped_at_end
+from cluster.ending import ClusterError
+from nodestate.testing.processes import ServerFiles, ServerProcess, take_free_ports
+
+ROOT: Final = Path(__file__).parents[2]
+NOMAD: Final = ROOT / ".data/nomad/bin/nomad"
+INSTALL: Final = (
+    "micromamba create -y -p .data/nomad -c conda-forge --override-channels nomad=1.6.3"
+)
+BOX: Final = (
+    *("setpriv", "--pdeathsig", "KILL", "unshare", "--net", "--mount", "--pid"),
+    *("--fork", "--mount-proc", "--kill-child", "sh", "-c"),
+    'ip link set lo up || exit; umount -l -R /sys/fs/cgroup; "$@" & wait $!',
+    "box",
+)
+ENVIRONMENT: Final = {
+    "PATH": os.defpath,
+    "HOME": "/",
+    "DOCKER_HOST": "unix:///nonexistent",
+}
+IN_BOX: Final = "BENCH_IS_IN_BOX"
+CONFIGURATION: Final = """
+name = "{name}"
+data_dir = "{data_dir}"
+bind_addr = "127.0.0.1"
+log_level = "warn"
+disable_update_check = true
+ports {{
+  http = {http}
+  rpc = {rpc}
+  serf = {serf}
+}}
+advertise {{
+  http = "127.0.0.1"
+  rpc = "127.0.0.1"
+  serf = "127.0.0.1"
+}}
+consul {{
+  address = "127.0.0.1:1"
+  auto_advertise = false
+  server_auto_join = false
+  client_auto_join = false
+}}
+limits {{
+  http_max_conns_per_client = 0
+  rpc_max_conns_per_client = 0
+}}
+server {{
+  enabled = true
+  bootstrap_expect = 3
+  min_heartbeat_ttl = "24h"
+  failover_heartbeat_ttl = "24h"
+  # One consumer reads the events of all nodes, and must not be dropped.
+  event_buffer_size = 1000
+  server_join {{
+    retry_join = {peers}
+    retry_interval = "1s"
+  }}
+}}
+"""
+
+
+def missing_for_box() -> str:
+    """Say why Nomad cannot be run here; empty if it can."""
+    if not NOMAD.exists():
+        return f"needs Nomad 1.6.3: {INSTALL}"
+    tried = ["env", *BOX, "true"]
+    if subprocess.run(tried, capture_output=True, check=False).returncode:
+        return "needs root, unshare and ip, for a network with only loopback"
+    return ""
+
+
+def is_in_box() -> bool:
+    return IN_BOX in os.environ and {one for _, one in socket.if_nameindex()} == {"lo"}
+
+
+def run_again_in_box() -> int:
+    """Run this process's command line in the box, and return its exit code."""
+    if IN_BOX in os.environ:
+        raise ClusterError("the box has a network interface besides loopback")
+    if missing := missing_for_box():
+        raise ClusterError(f"--versus nomad {missing}")
+    # Ctrl-C kills what is in the box, so its files are removed from outside.
+    with tempfile.TemporaryDirectory(prefix="nodestate-box-") as directory:
+        return subprocess.call(
+            [*BOX, sys.executable, "-m", "cluster", *sys.argv[1:]],
+            env=os.environ | {IN_BOX: "1", "TMPDIR": directory},
+        )
+
+
+class _NomadProcess(ServerProcess):
+    @override
+    def start(
+        self,
+        environment: Mapping[str, str] | None = None,
+        *,
+        command: Sequence[str] = (),
+    ) -> None:
+        assert is_in_box(), "Nomad runs only in the box"
+        super().start(
+            command=[str(NOMAD), "agent", f"-config={self.files.config_path}"]
+        )
+
+
+class NomadCluster(BenchCluster):
+    """Nomad's servers take nodes only over RPC, at the port that their peers use too."""
+
+    @override
+    def open_rpc(self) -> None:
+        self.rpc = {one.name: one.peer for one in self.servers}
+
+    @override
+    def register(self, numbers: range) -> float:
+        began_s = time.monotonic()
+        asyncio.run(register_nodes(self.leader.files.peer, numbers))
+        return len(numbers) / (time.monotonic() - began_s)
+
+
+@contextmanager
+def laid_out_nomad() -> Iterator[BenchCluster]:
+    with tempfile.TemporaryDirectory(prefix="nomad-bench-") as text:
+        directory, ports, processes = Path(text), take_free_ports(9), []
+        peers = json.dumps([f"127.0.0.1:{port}" for port in ports[2::3]])
+        for number in range(3):
+            http, rpc, serf = ports[3 * number : 3 * number + 3]
+            name = f"server{number + 1}"
+            files = ServerFiles(
+                name=name,
+                http=f"127.0.0.1:{http}",
+                peer=f"127.0.0.1:{rpc}",
+                config_path=directory / f"{name}.hcl",
+                data_dir=directory / name,
+                log_path=directory / f"{name}.log",
+                directory=directory,
+            )
+            configuration = CONFIGURATION.format(
+                name=name,
+                data_dir=files.data_dir,
+                http=http,
+                rpc=rpc,
+                serf=serf,
+                peers=peers,
+            )
+            files.config_path.write_text(configuration, "utf-8")
+            processes.append(_NomadProcess(files, ENVIRONMENT))
+        with stopped_at_end(processes):
+            yield NomadCluster(processes)
