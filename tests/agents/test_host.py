@@ -172,6 +172,7 @@ async def test_the_servers_can_ask_to_skip_the_shutdown_delay(host, has_begun):
     hour = {"ShutdownDelay": 3600 * SECOND}
     host.add("service", script(WITH_A_CHILD, **hour), **hour)
     processes = await host.pids()
+    await host.becomes("running")  # a task that is still being started has no delay
     if has_begun:
         host.stop()
         host.cluster.add(host.node_id, OTHER_ID, group={"Tasks": [script("true")]})
