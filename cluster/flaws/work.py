@@ -251,7 +251,12 @@ def forgets_who_drains_in_a_snapshot(real: Any, self: Any) -> Any:
 @flaw(ROLLOUTS, WORK, 60)
 def updates_without_counting_what_is_down(patch: Patches) -> None:
     """An update replaces `max_parallel` per evaluation, though others are still starting."""
-    patch.put(Rollout, "_to_replace", lambda _, limit, __, old: old[: max(1, limit)])
+
+    def mutant(_: Any, limit: int, __: Any, outdated: Any) -> Any:
+        yield
+        return outdated[: max(1, limit)]
+
+    patch.put(Rollout, "_to_replace", mutant)
     patch.put(plans, "over_budget", lambda *_: [])
 
 

@@ -40,6 +40,7 @@ from nodestate.planning.drains import in_batches
 from nodestate.planning.placement import ReadyNodes
 from nodestate.planning.plan import EvaluationResult, Scheduling, canceled, child_of
 from nodestate.planning.reconcile import Vacancies, find_vacancies
+from nodestate.planning.roster import Rosters
 from nodestate.planning.views import JobViews
 from nodestate.ports import Metrics
 from nodestate.watch import WatchKey, table_key
@@ -440,6 +441,7 @@ class Scheduler(LeaderService):
         self._room_index = -1
         self._unblock_at_s = term.clock.monotonic_s() + UNBLOCK_FAILED_S
         self._views = JobViews()
+        self._rosters = Rosters()
         self._ready = ReadyNodes()
 
     def evaluation_count(self) -> int:
@@ -450,6 +452,13 @@ class Scheduler(LeaderService):
         return len(self._blocked)
 
     # Following the state
+
+    @override
+    async def run(self) -> None:
+        try:
+            await super().run()
+        finally:
+            self._rosters.close()
 
     @override
     def watched(self) -> tuple[WatchKey, ...]:
@@ -663,8 +672,10 @@ class Scheduler(LeaderService):
 
     async def _plan(self, scheduling: Scheduling, key: JobKey) -> ApplyPlan | None:
         replica, clock = self._term.view, self._term.clock
-        with self._views.open(replica.state(), key) as view:
-            work = scheduling.plan(view, replica.applied_index(), clock.now_ns())
+        state, index = replica.state(), replica.applied_index()
+        roster = self._rosters.take(state, key)
+        with self._views.open(state, key) as view:
+            work = scheduling.plan(view, index, clock.now_ns(), roster)
             command = await in_slices(work, clock)
         if view.is_ended:
             raise _StaleError(RESTORED)

@@ -7,6 +7,7 @@ not do: a replacement may itself have been updated, moved or rescheduled since.
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from enum import Enum, auto
+from operator import attrgetter
 from typing import Final
 
 from nodestate.fsm.disconnects import disconnect_of
@@ -28,6 +29,7 @@ from nodestate.model.job import (
 )
 from nodestate.model.node import Node, NodeStatus
 from nodestate.model.text import NANOSECONDS
+from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped
 
 RECONNECTED: Final = "alloc not needed due to disconnected client reconnect"
 KILL_NS_MIN: Final = 5 * NANOSECONDS
@@ -91,13 +93,16 @@ def reconnect_losers(
     group: TaskGroup,
     counted: Sequence[Allocation],
     is_outdated: Callable[[Allocation], bool],
-) -> list[Allocation]:
+) -> Steps[list[Allocation]]:
     """Return all but the best of the allocations that share a name with a reconnected one."""
-    names = {one.name for one in counted if one.alloc_states}
-    if not names:
+    reconnected = yield from filtered(attrgetter("alloc_states"), counted)
+    if not reconnected:
         return []
+    names = {one.name for one in reconnected}
     rivals: defaultdict[str, list[Allocation]] = defaultdict(list)
-    for one in counted:
+    for count, one in enumerate(counted, 1):
+        if count % STEP_RECORDS == 0:
+            yield
         if one.name in names:
             rivals[one.name].append(one)
     strategy = group.on_disconnect.reconcile
@@ -112,7 +117,10 @@ def reconnect_losers(
             -one.create_index,
         )
 
-    return [one for each in rivals.values() for one in sorted(each, key=worth)[:-1]]
+    losers = yield from mapped(
+        lambda each: sorted(each, key=worth)[:-1], list(rivals.values())
+    )
+    return [one for each in losers for one in each]
 
 
 def _preference(allocation: Allocation, strategy: str) -> tuple[float, ...]:

@@ -2,16 +2,21 @@
 
 `reconcile` compares the job with its allocations, and `placement` chooses nodes. The same
 state, index and evaluation give the same plan, ids and ports included.
+
+What does not fit into one plan is a `Backlog`, from which the next plans take their parts. An
+evaluation's last plan always comes from reconciling again, and so makes up for all that was
+skipped or rejected on the way.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict, deque
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from nodestate.fsm.capacity import CPU, MEMORY
-from nodestate.fsm.state import State
+from nodestate.fsm.deployments import is_stale
+from nodestate.fsm.state import SETTINGS, State
 from nodestate.model.allocation import FAILED, UPDATING, Allocation, AllocMetric
 from nodestate.model.command import SERVER, ApplyPlan, EvaluationChange
 from nodestate.model.deployment import has_deployments
@@ -22,6 +27,7 @@ from nodestate.model.evaluation import (
     EVAL_COMPLETE,
     EVAL_FAILED,
     Annotation,
+    DeploymentPlan,
     Evaluation,
     InPlaceUpdate,
     Placement,
@@ -37,17 +43,20 @@ from nodestate.planning.occupancy import SeededRandom
 from nodestate.planning.placement import Choice, NodeSelector, ReadyNodes, Selected
 from nodestate.planning.reconcile import (
     Changes,
+    InPlace,
     PlacementRequest,
     Reconciled,
     ReconcilerInput,
     events_of,
+    previous_ids,
     reconcile_generic,
     reconcile_system,
     stop,
     tracker_after,
 )
 from nodestate.planning.rollouts import Rollout, needs_rollout, stagger_limit
-from nodestate.planning.steps import Steps
+from nodestate.planning.roster import Roster, basis_of
+from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped
 
 PLACEMENTS_MAX: Final = 256
 """Placements per plan, and in-place updates per plan."""
@@ -71,11 +80,56 @@ _VERSION_4: Final = 0x4000
 _VARIANT: Final = 0x8000
 
 
+@dataclass(kw_only=True, slots=True)
+class Backlog:
+    """What a cut plan has left of the reconciler's result at `snapshot_index`.
+
+    `stops_of` has by id the stops that go with `requests`. `rollout` ties the plans to the
+    deployment.
+    """
+
+    snapshot_index: int
+    basis: tuple[int, ...]
+    rollout: DeploymentPlan | None = None
+    stops: deque[Stop] = field(default_factory=deque)
+    updates: deque[InPlace] = field(default_factory=deque)
+    requests: deque[PlacementRequest] = field(default_factory=deque)
+    stops_of: dict[str, Stop] = field(default_factory=dict)
+
+    def goes_on(self, state: State, job: Job | None) -> bool:
+        """Say whether enough is left, and the job and its deployment still want it.
+
+        The last stops share a plan with the placements, which may need their room.
+        """
+        return (
+            bool(len(self.stops) > STOPS_MAX or self.updates or self.requests)
+            and self.basis == basis_of(state, job)
+            and state.table_index(SETTINGS) <= self.snapshot_index  # as after a restore
+            and not (self.rollout is not None and is_stale(state, self.rollout))
+        )
+
+    def is_unchanged(self, state: State, allocation_id: str) -> bool:
+        """Say whether the allocation is as it was, and its node too unless that is gone."""
+        allocation = state.allocations.get(allocation_id)
+        if allocation is None or allocation.modify_index > self.snapshot_index:
+            return False
+        node = state.node(allocation.node_key)
+        return node is None or node.modify_index <= self.snapshot_index
+
+    def is_valid(self, state: State, request: PlacementRequest) -> bool:
+        if request.node_key is not None:
+            node = state.node(request.node_key)
+            if node is None or node.modify_index > self.snapshot_index:
+                return False
+        return request.previous is None or self.is_unchanged(state, request.previous.id)
+
+
 class SchedulingAttempt(NamedTuple):
     """The input of one scheduling attempt; `state` does not change meanwhile.
 
     In a dry run `job` differs from the stored one. A long plan is cut and continued in the
-    next attempt, unless `is_whole`. `ready` caches nodes between attempts.
+    next attempt, unless `is_whole`. `ready` caches nodes between attempts, and `roster` the
+    job's allocations. `backlog` is what the last attempt left.
     """
 
     state: State
@@ -86,15 +140,8 @@ class SchedulingAttempt(NamedTuple):
     number: int = 0
     is_whole: bool = False
     ready: ReadyNodes | None = None
-
-    def reconciler_input(self) -> ReconcilerInput:
-        return ReconcilerInput(
-            evaluation=self.evaluation,
-            job=self.job,
-            allocations=tuple(self.state.allocations_of(self.evaluation.job_key)),
-            view=self.state,
-            now_ns=self.now_ns,
-        )
+    roster: Roster | None = None
+    backlog: Backlog | None = None
 
 
 @dataclass(kw_only=True, slots=True)
@@ -103,8 +150,8 @@ class ComputedPlan:
 
     `queued` counts the wanted placements by group, including the plan's. `failed` says why
     a group found no node, and `full_keys` where a system job did not fit. `follow_ups` are
-    the evaluations to create. `is_cut` calls for another plan. With a `failure` the plan must
-    not be proposed.
+    the evaluations to create. A `backlog`, even an empty one, calls for another plan. With a
+    `failure` the plan must not be proposed.
     """
 
     plan: Plan
@@ -113,8 +160,12 @@ class ComputedPlan:
     failed: dict[str, AllocMetric] = field(default_factory=dict)
     full_keys: tuple[NodeKey, ...] = ()
     changes: dict[str, Changes] = field(default_factory=dict)
-    is_cut: bool = False
+    backlog: Backlog | None = None
     failure: str = ""
+
+    @property
+    def is_cut(self) -> bool:
+        return self.backlog is not None
 
     @property
     def is_empty(self) -> bool:
@@ -152,15 +203,17 @@ def ids_of(attempt: SchedulingAttempt) -> Ids:
 
 def compute_plan(attempt: SchedulingAttempt) -> Steps[ComputedPlan]:
     """Return the plan that gives the job what it wants, as far as there is room."""
-    builder = _PlanBuilder(attempt)
-    job = attempt.job
+    builder, job, backlog = _PlanBuilder(attempt), attempt.job, attempt.backlog
+    if backlog is not None and backlog.goes_on(attempt.state, job):
+        yield from builder.resume(backlog)
+        return builder.build()
     if job is None or job.stop:
-        found = yield from reconcile_generic(attempt.reconciler_input())
-        builder.take_stops(found)
+        found = yield from reconcile_generic((yield from builder.reconciler_input()))
+        yield from builder.take_stops(found)
     else:
         found = yield from builder.fill(job)
-    builder.add_follow_ups(found)
-    return builder.build(found)
+    yield from builder.add_follow_ups(found)
+    return builder.build()
 
 
 class _PlanBuilder:
@@ -178,62 +231,127 @@ class _PlanBuilder:
         self._full_keys: dict[NodeKey, None] = {}
         self._queued: dict[str, int] = {}
         self._changes: dict[str, Changes] = {}
-        self._is_cut = False
+        self._backlog: Backlog | None = None
+        self._roster = attempt.roster or Roster(
+            attempt.state, attempt.evaluation.job_key
+        )
         self._failure = ""
         self._byte_count = 0
         self._is_all_at_once = attempt.job is not None and attempt.job.all_at_once
         self._rollout: Rollout | None = None
         self._old_selectors: dict[int, NodeSelector] = {}
 
-    def take_stops(self, found: Reconciled) -> None:
-        """Add the stops; too many without a replacement get a plan of their own first."""
-        self.stops += found.stops
-        if self._attempt.is_whole:
-            return
-        replaced = {
-            one.previous.id
-            for one in (*found.replacements, *found.placements)
-            if one.previous is not None
-        }
-        alone = [one for one in found.stops if one.id not in replaced]
-        if len(alone) > STOPS_MAX:
-            self._is_cut = True
-            self.stops = alone[:STOPS_MAX]
+    @property
+    def _is_cut(self) -> bool:
+        return self._backlog is not None
 
-    def fill(self, job: Job) -> Steps[Reconciled]:
-        """Reconcile the job, and add its stops, updates and placements."""
+    def _cut_off(self) -> Backlog:
+        """Call for another plan, and return the backlog for it."""
+        if self._backlog is None:
+            attempt = self._attempt
+            self._backlog = Backlog(
+                snapshot_index=attempt.snapshot_index,
+                basis=basis_of(attempt.state, attempt.job),
+            )
+        return self._backlog
+
+    def reconciler_input(self) -> Steps[ReconcilerInput]:
+        attempt = self._attempt
+        yield from self._roster.catch_up(attempt.state)
+        allocations, steady = yield from self._roster.to_reconcile()
+        return ReconcilerInput(
+            evaluation=attempt.evaluation,
+            job=attempt.job,
+            allocations=allocations,
+            view=attempt.state,
+            now_ns=attempt.now_ns,
+            steady=steady,
+        )
+
+    def _selector(self, job: Job) -> Steps[NodeSelector]:
         attempt = self._attempt
         seed = (attempt.evaluation.id, attempt.snapshot_index, attempt.number)
         selector = NodeSelector(attempt.state, job, seed=seed, ready=attempt.ready)
         yield from selector.prepare()
-        inputs = attempt.reconciler_input()
+        return selector
+
+    def _free_stopped(self, selector: NodeSelector) -> Steps[None]:
+        known = self._attempt.state.allocations
+        yield from mapped(lambda one: selector.stop(known[one.id]), self.stops)
+
+    def take_stops(self, found: Reconciled) -> Steps[None]:
+        """Add the stops; too many without a replacement get plans of their own first."""
+        self.stops += found.stops
+        self._changes = found.changes
+        if self._attempt.is_whole or len(found.stops) <= STOPS_MAX:
+            return
+        replaced = yield from previous_ids(found.replacements + found.placements)
+        alone = yield from filtered(lambda one: one.id not in replaced, found.stops)
+        if len(alone) > STOPS_MAX:
+            self.stops = alone[:STOPS_MAX]
+            self._cut_off().stops += alone[STOPS_MAX:]
+
+    def fill(self, job: Job) -> Steps[Reconciled]:
+        """Reconcile the job, and add its stops, updates and placements."""
+        attempt = self._attempt
+        selector = yield from self._selector(job)
+        inputs = yield from self.reconciler_input()
         if job.type.runs_on_every_node:
-            found = yield from reconcile_system(inputs, selector.ready_keys)
-        elif needs_rollout(attempt.state, job, inputs):
+            keys = self._roster.unserved(selector.ready_keys)
+            found = yield from reconcile_system(inputs, keys)
+        elif (yield from needs_rollout(attempt.state, job, inputs)):
             self._rollout = Rollout(attempt.state, job, inputs)
             found = yield from self._rollout.reconcile()
         else:
             found = yield from reconcile_generic(inputs)
-        self._changes = found.changes
-        self.take_stops(found)
-        for one in self.stops:
-            selector.stop(attempt.state.allocations[one.id])
+        yield from self.take_stops(found)
+        yield from self._free_stopped(selector)
         if not self._is_cut:
-            yield from self._update(selector, found)
+            yield from self._update_all(selector, found)
         if self._rollout is not None:
             yield from self._rollout.pace(found, self._ids.new_id())
-        queued = found.queued()
+        queued = yield from found.queued()
         self._queued = {group.name: queued[group.name] for group in job.task_groups}
         limit = stagger_limit(attempt.state, job, attempt.evaluation)
         if limit is not None and not self._is_cut:
             yield from self._stagger(selector, job, found.replacements, limit)
             found.replacements = []
         if not self._is_cut:
-            yield from self._place_all(
-                selector, [*found.replacements, *found.placements]
-            )
-        self._shorten_stops(selector)
+            yield from self._place_all(selector, found.replacements + found.placements)
+        yield from self._shorten_stops(selector)
         return found
+
+    def resume(self, backlog: Backlog) -> Steps[None]:
+        """Add the next parts of the backlog, without those that may be stale."""
+        state, job = self._attempt.state, self._attempt.job
+        self._backlog = backlog
+        # Only an evaluation's last plan reports these.
+        self._queued, self._changes = defaultdict(int), defaultdict(Changes)
+        while backlog.stops and len(self.stops) < STOPS_MAX:
+            if len(backlog.stops) % STEP_RECORDS == 0:
+                yield
+            if backlog.is_unchanged(state, (one := backlog.stops.popleft()).id):
+                self.stops.append(one)
+        if job is None or not (backlog.updates or backlog.requests):
+            return
+        selector = yield from self._selector(job)
+        yield from self._free_stopped(selector)
+        while backlog.updates and not self._is_full(len(self._updates)):
+            yield
+            update = backlog.updates.popleft()
+            if backlog.is_unchanged(state, update.allocation.id):
+                yield from self._update(selector, update)
+        while backlog.requests and not self._is_full(count := len(self._placements)):
+            if len(self.stops) - count >= STOPS_MAX:
+                return
+            yield
+            request = backlog.requests.popleft()
+            if not backlog.is_valid(state, request):
+                continue
+            if request.previous and request.previous.id in backlog.stops_of:
+                self.stops.append(backlog.stops_of[request.previous.id])
+                selector.stop(request.previous)
+            yield from self._place(selector, request)
 
     def _stagger(
         self,
@@ -247,7 +365,9 @@ class _PlanBuilder:
         A full node does not count: it would hold up all the nodes behind it.
         """
         is_any_left = False
-        for one in replacements:
+        for number, one in enumerate(replacements, 1):
+            if number % STEP_RECORDS == 0:
+                yield
             count = len(self._placements)
             if count < limit and not self._is_full(count):
                 yield
@@ -285,7 +405,12 @@ class _PlanBuilder:
     ) -> Steps[None]:
         for number, one in enumerate(requests):
             if self._is_full(len(self._placements)):
-                self._cut(selector, requests[number:])
+                rest = requests[number:]
+                deferred = yield from self._cut(selector, rest)
+                if not self._is_all_at_once:
+                    backlog = self._cut_off()
+                    backlog.requests += rest
+                    backlog.stops_of = {one.id: one for one in deferred}
                 return
             yield
             yield from self._place(selector, one)
@@ -304,65 +429,73 @@ class _PlanBuilder:
         if not self._attempt.is_whole:
             self._byte_count += len(MSGPACK.encode(part))
 
-    def _cut(self, selector: NodeSelector, rest: list[PlacementRequest]) -> None:
-        """Defer the remaining placements, and the stops of their predecessors.
+    def _cut(
+        self, selector: NodeSelector, rest: list[PlacementRequest]
+    ) -> Steps[list[Stop]]:
+        """Defer the remaining placements; return the deferred stops of their predecessors.
 
         An `all_at_once` plan defers everything but the stops of lost allocations.
         """
-        self._is_cut = True
+        self._cut_off()
         if self._is_all_at_once:
             self._placements.clear()
             self._updates.clear()
             self.stops = [one for one in self.stops if one.is_lost]
             self._failure = "" if self.stops else TOO_MUCH_AT_ONCE
-            return
-        left = {one.previous.id for one in rest if one.previous is not None}
-        self._defer_stops(selector, left)
+            return []
+        return (yield from self._defer_stops(selector, (yield from previous_ids(rest))))
 
-    def _shorten_stops(self, selector: NodeSelector) -> None:
+    def _shorten_stops(self, selector: NodeSelector) -> Steps[None]:
         """Defer the stops without a replacement beyond `STOPS_MAX`."""
         if self._attempt.is_whole:
             return
         replaced = {one.previous_allocation for one in self._placements}
-        alone = [one.id for one in self.stops if one.id not in replaced]
+        alone = yield from filtered(lambda one: one.id not in replaced, self.stops)
         if len(alone) > STOPS_MAX:
-            self._is_cut = True
-            self._defer_stops(selector, set(alone[STOPS_MAX:]))
+            left = {one.id for one in alone[STOPS_MAX:]}
+            self._cut_off().stops += yield from self._defer_stops(selector, left)
 
-    def _defer_stops(self, selector: NodeSelector, left: set[str]) -> None:
-        """Defer these stops, unless the plan has already used the resources they free."""
+    def _defer_stops(self, selector: NodeSelector, left: set[str]) -> Steps[list[Stop]]:
+        """Take these stops out and return them, but for those whose room the plan has used."""
         used = {one.node_key for one in self._placements}
         used |= {one.node_key for one in self._updates}
         known = self._attempt.state.allocations
-        self.stops = [
-            one
-            for one in self.stops
-            if one.id not in left
-            or (one.node_key in used and not selector.keep_if_room(known[one.id]))
-        ]
+        stops, deferred, self.stops = self.stops, list[Stop](), []
+        for count, one in enumerate(stops, 1):
+            if count % STEP_RECORDS == 0:
+                yield
+            is_deferred = one.id in left and (
+                one.node_key not in used or selector.keep_if_room(known[one.id])
+            )
+            (deferred if is_deferred else self.stops).append(one)
+        return deferred
 
-    def _update(self, selector: NodeSelector, found: Reconciled) -> Steps[None]:
+    def _update_all(self, selector: NodeSelector, found: Reconciled) -> Steps[None]:
         """Update in place what still fits; the rest has to be replaced."""
-        for update in found.updates:
+        for number, update in enumerate(found.updates):
             if self._is_full(len(self._updates)):
-                self._cut(selector, [*found.replacements, *found.placements])
+                yield from self._cut(selector, found.replacements + found.placements)
+                if not self._is_all_at_once:
+                    self._cut_off().updates += found.updates[number:]
                 return
             yield
-            allocation = update.allocation
-            resources = yield from selector.update(allocation, update.group)
-            if resources is not None:
-                updated = InPlaceUpdate(
-                    id=allocation.id,
-                    node_key=allocation.node_key,
-                    resources=resources,
-                )
-                self._updates.append(updated)
-                self._count_bytes(updated)
-                continue
-            found.replacements.append(update.instead)
-            changes = found.changes_of(update.group.name)
-            changes.updated_in_place -= 1
-            changes.updated += 1
+            if not (yield from self._update(selector, update)):
+                found.replacements.append(update.instead)
+                changes = found.changes_of(update.group.name)
+                changes.updated_in_place -= 1
+                changes.updated += 1
+
+    def _update(self, selector: NodeSelector, update: InPlace) -> Steps[bool]:
+        allocation = update.allocation
+        resources = yield from selector.update(allocation, update.group)
+        if resources is None:
+            return False
+        updated = InPlaceUpdate(
+            id=allocation.id, node_key=allocation.node_key, resources=resources
+        )
+        self._updates.append(updated)
+        self._count_bytes(updated)
+        return True
 
     def _place(self, selector: NodeSelector, request: PlacementRequest) -> Steps[None]:
         previous = request.previous
@@ -434,15 +567,16 @@ class _PlanBuilder:
             alone = stop(previous, request.stop_text)
             self.stops.append(replace(alone, only_with=placement.id))
 
-    def add_follow_ups(self, found: Reconciled) -> None:
+    def add_follow_ups(self, found: Reconciled) -> Steps[None]:
         """Add the follow-up evaluations for delayed reschedules and replacements."""
         if found.retry_at_ns is not None and not self._is_retried_by(found.retry_at_ns):
             self._follow_ups.append(self._follow_up(found.retry_at_ns))
-        for follow_up in found.follow_ups:
+        for follow_up in (yield from found.follow_ups()):
             allocations = follow_up.allocations
             if not self._attempt.is_whole:
                 allocations = allocations[: ANNOTATIONS_MAX - len(self._annotations)]
-                self._is_cut |= len(allocations) < len(follow_up.allocations)
+                if len(allocations) < len(follow_up.allocations):
+                    self._cut_off()
             if not allocations:
                 return
             evaluation = self._follow_up(follow_up.due_at_ns)
@@ -477,14 +611,17 @@ class _PlanBuilder:
             create_time=attempt.now_ns,
         )
 
-    def build(self, found: Reconciled) -> ComputedPlan:
+    def build(self) -> ComputedPlan:
         attempt, job = self._attempt, self._attempt.job
         is_run = bool(self._placements or self._updates)
-        rollout = None
+        backlog = self._backlog
+        rollout = None if backlog is None else backlog.rollout
         if self._rollout is not None:
             rollout = self._rollout.plan(
                 is_all_placed=not (self._is_cut or self._failed)
             )
+            if backlog is not None and rollout is not None:
+                backlog.rollout = replace(rollout, is_changed=False)
         plan = Plan(
             eval_id=attempt.evaluation.id,
             eval_modify_index=attempt.evaluation.modify_index,
@@ -510,8 +647,8 @@ class _PlanBuilder:
                 for name, metric in self._failed.items()
             },
             full_keys=tuple(self._full_keys),
-            changes=found.changes,
-            is_cut=self._is_cut,
+            changes=self._changes,
+            backlog=backlog,
             failure=self._failure,
         )
 
@@ -606,6 +743,7 @@ class Scheduling:
         self._failed_attempts = 0
         self._snapshot_index = 0
         self._computed: ComputedPlan | None = None
+        self._backlog: Backlog | None = None
         self._queued: Counter[str] = Counter()
         self._next_eval = evaluation.next_eval
         if evaluation.triggered_by not in KNOWN_TRIGGERS:
@@ -619,7 +757,11 @@ class Scheduling:
         return not (self._is_done or self._failure)
 
     def plan(
-        self, state: State, snapshot_index: int, now_ns: int
+        self,
+        state: State,
+        snapshot_index: int,
+        now_ns: int,
+        roster: Roster | None = None,
     ) -> Steps[ApplyPlan | None]:
         """Plan on the state as of `snapshot_index`; return the command, if one is needed."""
         evaluation = state.evaluations.get(self._evaluation.id, self._evaluation)
@@ -635,17 +777,19 @@ class Scheduling:
             now_ns=now_ns,
             number=self._attempt_count,
             ready=self._ready,
+            roster=roster,
+            backlog=self._backlog,
         )
         computed = yield from compute_plan(attempt)
         self._attempt_count += 1
-        self._computed = computed
+        self._computed, self._backlog = computed, computed.backlog
         self._queued = Counter(computed.queued)
         if computed.failure:
             # More capacity would not help, so no blocked evaluation is created.
             self._failure, self._failed_attempts = computed.failure, 0
             return None
         if computed.is_empty:
-            self._is_done = True
+            self._is_done = not computed.is_cut
             return None
         return ApplyPlan(
             at_ns=now_ns,
@@ -673,6 +817,11 @@ class Scheduling:
             or result.stopped_count
             or result.updated_count
         )
+        stops = self._computed.plan.stops
+        if not is_progress or any(
+            one.id in dropped and not one.only_with for one in stops
+        ):
+            self._backlog = None
         self._failed_attempts = 0 if is_progress else self._failed_attempts + 1
         is_batch = self._evaluation.type.runs_to_completion
         attempts_max = BATCH_ATTEMPTS_MAX if is_batch else ATTEMPTS_MAX
@@ -951,14 +1100,17 @@ def dry_run(state: State, job: Job, snapshot_index: int, now_ns: int) -> Steps[D
     computed = yield from compute_plan(
         SchedulingAttempt(state, snapshot_index, evaluation, job, now_ns, is_whole=True)
     )
+    placed = yield from mapped(
+        lambda one: Placed(
+            one.name, one.task_group, one.node_key, one.previous_allocation
+        ),
+        computed.plan.placements,
+    )
     return DryRun(
         changes=computed.changes,
         failed=computed.failed,
         queued=computed.queued,
-        placed=tuple(
-            Placed(one.name, one.task_group, one.node_key, one.previous_allocation)
-            for one in computed.plan.placements
-        ),
+        placed=tuple(placed),
         stops=computed.plan.stops,
         updated_ids=tuple(one.id for one in computed.plan.updates),
     )

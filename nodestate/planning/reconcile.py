@@ -3,16 +3,18 @@
 The result lists stops, updates and placements; `placement` then chooses the nodes.
 """
 
+import itertools
 from collections import Counter
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from enum import IntEnum
 from operator import attrgetter
+from types import MappingProxyType
 from typing import Final, NamedTuple, Protocol
 
 from nodestate.fsm.disconnects import has_ended_early
 from nodestate.fsm.state import State
 from nodestate.model.allocation import (
-    CLIENT_TERMINAL,
     COMPLETE,
     FAILED,
     LOST,
@@ -37,7 +39,7 @@ from nodestate.planning.disconnects import (
     stopped_by_agent_at_ns,
 )
 from nodestate.planning.placement import is_ready
-from nodestate.planning.steps import STEP_RECORDS, Steps
+from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
 from nodestate.planning.updates import is_destructive
 
 
@@ -51,19 +53,57 @@ class WorkView(Protocol):
         """Return the job as the allocation runs it."""
 
 
+class Steadiness(IntEnum):
+    """Why an instance needs no look; `roster` has the conditions."""
+
+    OPEN = 0
+    """It does need one, or there is no instance of that number."""
+    AVAILABLE = 1
+    STARTING = 2
+    FINISHED = 3
+    OUTDATED = 4
+    """It is available, and its turn in a rolling update is not near."""
+
+
+class Steady(NamedTuple):
+    """A group's instances that the reconciler only counts: a `Steadiness` for each number."""
+
+    numbers: bytes = b""
+
+    @property
+    def total(self) -> int:
+        return len(self.numbers) - self.numbers.count(Steadiness.OPEN)
+
+    @property
+    def current_count(self) -> int:
+        return self.total - self.numbers.count(Steadiness.OUTDATED)
+
+    def other_numbers(self) -> Iterator[int]:
+        """Yield the numbers of no steady instance, in ascending order and without end."""
+        number = -1
+        while (number := self.numbers.find(Steadiness.OPEN, number + 1)) >= 0:
+            yield number
+        yield from itertools.count(len(self.numbers))
+
+
 class ReconcilerInput(NamedTuple):
     """The reconciler's input: an evaluation, its job, and the allocations of all versions.
 
     `job` is `None` once it is purged. `reschedule_blocked_ids` are failed allocations
-    that their deployment keeps from being rescheduled.
+    that their deployment keeps from being rescheduled. `allocations` come in any order,
+    and lack those of the `steady` instances.
     """
 
     evaluation: Evaluation
     job: Job | None
-    allocations: tuple[Allocation, ...]
+    allocations: Sequence[Allocation]
     view: WorkView
     now_ns: int
     reschedule_blocked_ids: frozenset[str] = frozenset()
+    steady: Mapping[str, Steady] = MappingProxyType({})
+
+    def steady_in(self, group: TaskGroup) -> Steady:
+        return self.steady.get(group.name) or Steady()
 
     @property
     def is_stopped(self) -> bool:
@@ -148,7 +188,8 @@ class Changes:
 class Reconciled:
     """The reconciler's result; `stops` happen even if placements fail.
 
-    `kept` has by group the allocations that count as instances, outdated ones included.
+    `kept` has by group the allocations that count as instances, outdated ones included;
+    steady ones are neither there nor in `changes`.
     `waiting` has those that have ended and must not be replaced yet. At `retry_at_ns` the
     first of such waits is over, and the job needs another evaluation.
     """
@@ -163,13 +204,15 @@ class Reconciled:
     retry_at_ns: int | None = None
     changes: dict[str, Changes] = field(default_factory=dict)
 
-    @property
-    def follow_ups(self) -> list[FollowUp]:
+    def follow_ups(self) -> Steps[list[FollowUp]]:
         """Return the failed allocations to reschedule later, unless updated now."""
-        replaced = {one.previous.id for one in self.replacements if one.previous}
-        return _follow_ups(
-            [one for one in self.later if one.allocation.id not in replaced]
+        if not self.later:
+            return []
+        replaced = yield from previous_ids(self.replacements)
+        later = yield from filtered(
+            lambda one: one.allocation.id not in replaced, self.later
         )
+        return (yield from _follow_ups(later))
 
     def retry_by(self, at_ns: int | None) -> None:
         """Ask for another evaluation, no later than `at_ns`."""
@@ -179,11 +222,16 @@ class Reconciled:
     def changes_of(self, group_name: str) -> Changes:
         return self.changes.setdefault(group_name, Changes())
 
-    def queued(self) -> Counter[str]:
+    def queued(self) -> Steps[Counter[str]]:
         """Return how many allocations of each group are wanted now."""
-        return Counter(
-            request.group.name for request in (*self.replacements, *self.placements)
-        )
+        requests = self.replacements + self.placements
+        return Counter((yield from mapped(attrgetter("group.name"), requests)))
+
+
+def previous_ids(requests: Sequence[PlacementRequest]) -> Steps[set[str]]:
+    """Return the ids of the allocations that the requests replace."""
+    replacing = yield from filtered(attrgetter("previous"), requests)
+    return set((yield from mapped(attrgetter("previous.id"), replacing)))
 
 
 def lost_stop(allocation: Allocation, description: str = NODE_DOWN) -> Stop:
@@ -200,37 +248,39 @@ def stop(allocation: Allocation, description: str = NOT_NEEDED) -> Stop:
     return Stop(id=allocation.id, node_key=allocation.node_key, description=description)
 
 
+# A restore may have given several the same index.
+BY_CREATION: Final = attrgetter("create_index", "create_time", "id")
+
+
 def in_order(allocations: Iterable[Allocation]) -> list[Allocation]:
-    """Return allocations in the order in which they were made."""
-    # A restore may have given several the same index.
-    return sorted(allocations, key=attrgetter("create_index", "create_time", "id"))
+    """Return a few allocations in the order in which they were made."""
+    return sorted(allocations, key=BY_CREATION)
 
 
-def sweep_lost(inputs: ReconcilerInput) -> Steps[list[Stop]]:
+def _sweep_lost(
+    inputs: ReconcilerInput, allocations: Sequence[Allocation]
+) -> Steps[list[Stop]]:
     """Mark allocations as lost that were still stopping when their node went down."""
-    swept: list[Stop] = []
-    for count, allocation in enumerate(inputs.allocations):
-        if count % STEP_RECORDS == 0:
-            yield
-        if not allocation.is_server_terminal:
-            continue
-        if allocation.client_status in CLIENT_TERMINAL:
-            continue
-        if inputs.is_gone(allocation.node_key):
-            swept.append(lost_stop(allocation))
-    return swept
+    swept = yield from filtered(
+        lambda one: is_stopping(one) and inputs.is_gone(one.node_key), allocations
+    )
+    return (yield from mapped(lost_stop, swept))
+
+
+def is_stopping(allocation: Allocation) -> bool:
+    return allocation.is_server_terminal and not allocation.is_client_terminal
 
 
 def stop_all(
     inputs: ReconcilerInput, allocations: Iterable[Allocation], found: Reconciled
-) -> None:
+) -> Steps[None]:
     """Stop what still runs of a job, or of a group, that is not wanted any more."""
-    for allocation in allocations:
-        if allocation.is_terminal:
-            continue
-        is_gone = inputs.is_gone(allocation.node_key)
-        found.stops.append(lost_stop(allocation) if is_gone else stop(allocation))
-        found.changes_of(allocation.task_group).stopped += 1
+    for count, allocation in enumerate(allocations, 1):
+        if count % STEP_RECORDS == 0:
+            yield
+        if not allocation.is_terminal:
+            found.stops.append(_stop_or_lose(inputs, allocation))
+            found.changes_of(allocation.task_group).stopped += 1
 
 
 class VersionComparer:
@@ -422,54 +472,61 @@ class _Classified:
         self.vacated: dict[str, Allocation] = {}
         self.retries_ns: list[int] = []
 
-    def keep_ended(self) -> None:
+    def counted(self) -> list[Allocation]:
+        return [*self.kept, *self.migrating, *self.now]
+
+    def keep_ended(self) -> Steps[None]:
         """Keep the `ended` allocations whose name has not been placed again."""
-        names = {one.name for one in (*self.kept, *self.migrating, *self.now)}
-        for allocation in self.ended:
+        names = set((yield from mapped(attrgetter("name"), self.counted())))
+        for count, allocation in enumerate(self.ended, 1):
+            if count % STEP_RECORDS == 0:
+                yield
             if allocation.name not in names:
                 names.add(allocation.name)
                 self.kept.append(allocation)
 
-    def drop(self, allocations: Iterable[Allocation]) -> None:
-        ids = {allocation.id for allocation in allocations}
-        self.kept = [one for one in self.kept if one.id not in ids]
-        self.migrating = [one for one in self.migrating if one.id not in ids]
-        self.now = [one for one in self.now if one.id not in ids]
-        self.later = [one for one in self.later if one.allocation.id not in ids]
+    def drop(self, allocations: Sequence[Allocation]) -> Steps[None]:
+        ids = set((yield from mapped(attrgetter("id"), allocations)))
+        for members in (self.kept, self.migrating, self.now):
+            members[:] = yield from filtered(lambda one: one.id not in ids, members)
+        self.later = yield from filtered(
+            lambda one: one.allocation.id not in ids, self.later
+        )
 
-    def taken(self) -> set[int]:
-        """Return the numbers of names that are in use."""
-        return {
-            allocation.index for allocation in (*self.kept, *self.migrating, *self.now)
-        }
+    def taken(self) -> Steps[set[int]]:
+        """Return the numbers of names that are in use, but for the steady ones."""
+        return set((yield from mapped(attrgetter("index"), self.counted())))
 
 
 def reconcile_generic(inputs: ReconcilerInput) -> Steps[Reconciled]:
     """Reconcile a service or batch job."""
-    found = Reconciled(stops=(yield from sweep_lost(inputs)))
+    allocations = yield from ordered(inputs.allocations, BY_CREATION)
+    found = Reconciled(stops=(yield from _sweep_lost(inputs, allocations)))
     job = inputs.job
     if job is None or job.stop:
-        stop_all(inputs, in_order(inputs.allocations), found)
+        yield from stop_all(inputs, allocations, found)
         return found
     groups: dict[str, list[Allocation]] = {group.name: [] for group in job.task_groups}
     unwanted: list[Allocation] = []
-    for allocation in in_order(inputs.allocations):
+    for count, allocation in enumerate(allocations, 1):
+        if count % STEP_RECORDS == 0:
+            yield
         if allocation.job_type.runs_on_every_node:
             # Left over from a purged system job, with the same name on every node.
             unwanted.append(allocation)
         else:
             groups.get(allocation.task_group, unwanted).append(allocation)
-    stop_all(inputs, unwanted, found)
+    yield from stop_all(inputs, unwanted, found)
     versions = VersionComparer(job, inputs.view)
     for group in job.task_groups:
         sets = yield from _classify(inputs, job, group, groups[group.name])
-        found.stops += [lost_stop(allocation) for allocation in sets.lost]
+        found.stops += yield from mapped(lost_stop, sets.lost)
         found.changes_of(group.name).stopped += len(sets.lost)
-        _stop_reconnect_losers(inputs, sets, found, group, versions)
-        _stop_surplus(inputs, sets, found, group)
+        yield from _stop_reconnect_losers(inputs, sets, found, group, versions)
+        yield from _stop_surplus(inputs, sets, found, group)
         yield from _update(sets, found, group, versions)
-        _delay_replacements(inputs, sets, found, group, groups[group.name])
-        _place(inputs, sets, found, group, job)
+        yield from _delay_replacements(inputs, sets, found, group, groups[group.name])
+        yield from _place(inputs, sets, found, group, job)
         found.later += sets.later
         found.kept[group.name] = sets.kept
     return found
@@ -496,7 +553,8 @@ def _classify(
             sets.migrating.append(allocation)
         else:
             sets.lost.append(allocation)
-    sets.keep_ended()
+    if sets.ended:
+        yield from sets.keep_ended()
     return sets
 
 
@@ -582,33 +640,37 @@ def _stop_reconnect_losers(
     found: Reconciled,
     group: TaskGroup,
     versions: VersionComparer,
-) -> None:
-    counted = (*sets.kept, *sets.migrating, *sets.now)
-    losers = reconnect_losers(group, counted, versions.needs_replacement)
+) -> Steps[None]:
+    losers = yield from reconnect_losers(
+        group, sets.counted(), versions.needs_replacement
+    )
     if losers:
-        sets.drop(losers)
-        found.stops += [_stop_or_lose(inputs, one, RECONNECTED) for one in losers]
+        yield from sets.drop(losers)
+        found.stops += yield from mapped(
+            lambda one: _stop_or_lose(inputs, one, RECONNECTED), losers
+        )
         found.changes_of(group.name).stopped += len(losers)
 
 
 def _stop_surplus(
     inputs: ReconcilerInput, sets: _Classified, found: Reconciled, group: TaskGroup
-) -> None:
+) -> Steps[None]:
     """Scale down: skip reschedules, then stop migrating ones, then the highest numbers."""
-    room = group.count - len(sets.kept) - len(sets.migrating)
+    staying = inputs.steady_in(group).total + len(sets.kept) + len(sets.migrating)
+    room = group.count - staying
     if len(sets.now) <= room:
         return
     surplus = max(0, -room)
     # Terminal ones go first; otherwise the next evaluation would stop their replacements.
-    over = [one for one in sets.kept if one.is_terminal]
-    dropped = _highest_first(over)[:surplus]
-    running = [one for one in sets.kept if not one.is_terminal]
-    stopped = [*_highest_first(sets.migrating), *_highest_first(running)][
-        : surplus - len(dropped)
-    ]
-    stopped += _highest_first(sets.now)[: len(sets.now) - max(0, room)]
-    sets.drop((*stopped, *dropped))
-    found.stops += [_stop_or_lose(inputs, allocation) for allocation in stopped]
+    over = yield from filtered(attrgetter("is_terminal"), sets.kept)
+    dropped = (yield from _highest_first(over))[:surplus]
+    running = yield from filtered(lambda one: not one.is_terminal, sets.kept)
+    stopped = yield from _highest_first(sets.migrating)
+    stopped += yield from _highest_first(running)
+    del stopped[surplus - len(dropped) :]
+    stopped += (yield from _highest_first(sets.now))[: len(sets.now) - max(0, room)]
+    yield from sets.drop(stopped + dropped)
+    found.stops += yield from mapped(lambda one: _stop_or_lose(inputs, one), stopped)
     found.changes_of(group.name).stopped += len(stopped)
 
 
@@ -620,14 +682,15 @@ def _stop_or_lose(
     return lost_stop(allocation) if is_lost else stop(allocation, text)
 
 
-def _highest_first(allocations: list[Allocation]) -> list[Allocation]:
+def _highest_first(allocations: list[Allocation]) -> Steps[list[Allocation]]:
     """Sort by number, the highest first; duplicates of a name come last."""
     seen: set[str] = set()
     first: list[Allocation] = []
     again: list[Allocation] = []
-    for allocation in sorted(
-        allocations, key=lambda one: (one.index, one.create_index, one.id), reverse=True
-    ):
+    ascending = yield from ordered(allocations, _by_number)
+    for count, allocation in enumerate(reversed(ascending), 1):
+        if count % STEP_RECORDS == 0:
+            yield
         (again if allocation.name in seen else first).append(allocation)
         seen.add(allocation.name)
     return first + again
@@ -663,14 +726,17 @@ def _delay_replacements(
     found: Reconciled,
     group: TaskGroup,
     allocations: list[Allocation],
-) -> None:
+) -> Steps[None]:
     """Find the instances that have ended and must not be replaced yet."""
     waiting = found.waiting[group.name] = []
     found.retry_by(min(sets.retries_ns, default=None))
     if not (sets.lost or sets.vacated):
         return
-    taken, completed_ids = sets.taken(), _completed_ids(allocations)
-    for one in (*sets.lost, *sets.vacated.values()):
+    taken = yield from sets.taken()
+    completed_ids = yield from _completed_ids(allocations)
+    for count, one in enumerate((*sets.lost, *sets.vacated.values()), 1):
+        if count % STEP_RECORDS == 0:
+            yield
         if one.next_allocation or one.index in taken or one.index >= group.count:
             continue
         if one.client_status == COMPLETE:
@@ -683,13 +749,13 @@ def _delay_replacements(
             found.retry_by(due)
 
 
-def _completed_ids(allocations: Iterable[Allocation]) -> set[str]:
+def _completed_ids(allocations: Sequence[Allocation]) -> Steps[set[str]]:
     """Return the ids of the allocations that are complete and were not told to stop."""
-    return {
-        one.id
-        for one in allocations
-        if one.client_status == COMPLETE and not one.is_server_terminal
-    }
+    completed = yield from filtered(
+        lambda one: one.client_status == COMPLETE and not one.is_server_terminal,
+        allocations,
+    )
+    return {one.id for one in completed}
 
 
 def _place(
@@ -698,25 +764,34 @@ def _place(
     found: Reconciled,
     group: TaskGroup,
     job: Job,
-) -> None:
+) -> Steps[None]:
     """Replace what failed, fill up what is missing, move what is marked."""
-    changes = found.changes_of(group.name)
-    for failed in sorted(sets.now, key=_by_number):
-        found.placements.append(
-            PlacementRequest(
-                failed.name,
-                group,
-                failed,
-                stop_text=RESCHEDULED,
-                is_rescheduling=True,
-            )
-        )
+    changes, steady = found.changes_of(group.name), inputs.steady_in(group)
+    found.placements += yield from mapped(
+        lambda failed: PlacementRequest(
+            failed.name, group, failed, stop_text=RESCHEDULED, is_rescheduling=True
+        ),
+        (yield from ordered(sets.now, _by_number)),
+    )
     waiting = found.waiting[group.name]
     counted = sum(map(len, (sets.kept, sets.migrating, sets.now, waiting)))
-    missing = max(0, group.count - counted)
-    found.placements += _missing(sets, waiting, group, job, missing)
+    missing = max(0, group.count - steady.total - counted)
+    if missing:
+        taken = yield from sets.taken()
+        taken.update((yield from mapped(attrgetter("index"), waiting)))
+        requests = yield from _successors(sets, group, taken, missing)
+        free = (number for number in steady.other_numbers() if number not in taken)
+        while count := min(missing - len(requests), STEP_RECORDS):
+            yield
+            requests += (
+                PlacementRequest(f"{job.id}.{group.name}[{number}]", group)
+                for number in itertools.islice(free, count)
+            )
+        found.placements += requests
     changes.placed += len(sets.now) + missing
-    for marked in sorted(sets.migrating, key=_by_number):
+    for count, marked in enumerate((yield from ordered(sets.migrating, _by_number)), 1):
+        if count % STEP_RECORDS == 0:
+            yield
         is_gone = inputs.is_gone(marked.node_key)
         found.stops.append(
             lost_stop(marked, MIGRATING) if is_gone else stop(marked, MIGRATING)
@@ -725,35 +800,24 @@ def _place(
     changes.migrated += len(sets.migrating)
 
 
-def _missing(
-    sets: _Classified,
-    waiting: list[Allocation],
-    group: TaskGroup,
-    job: Job,
-    missing: int,
-) -> list[PlacementRequest]:
-    """Return `missing` placements, replacements of lost and ended allocations first."""
-    if not missing:
-        return []
-    taken = sets.taken() | {one.index for one in waiting}
+def _successors(
+    sets: _Classified, group: TaskGroup, taken: set[int], count_max: int
+) -> Steps[list[PlacementRequest]]:
+    """Return replacements of lost and ended allocations, and add their numbers to `taken`."""
     away_ids = {one.id for one in sets.away}
     requests: list[PlacementRequest] = []
-    for lost in sorted(
-        (*sets.lost, *sets.away, *sets.vacated.values()), key=_by_number
-    ):
+    gone = [*sets.lost, *sets.away, *sets.vacated.values()]
+    for count, lost in enumerate((yield from ordered(gone, _by_number)), 1):
+        if count % STEP_RECORDS == 0:
+            yield
         is_free = 0 <= lost.index < group.count and lost.index not in taken
-        if is_free and not lost.next_allocation and len(requests) < missing:
+        if is_free and not lost.next_allocation and len(requests) < count_max:
             taken.add(lost.index)
             requests.append(
                 PlacementRequest(
                     lost.name, group, lost, is_rescheduling=lost.id in away_ids
                 )
             )
-    number = 0
-    while len(requests) < missing:
-        if number not in taken:
-            requests.append(PlacementRequest(f"{job.id}.{group.name}[{number}]", group))
-        number += 1
     return requests
 
 
@@ -761,12 +825,13 @@ def _by_number(allocation: Allocation) -> tuple[int, int, str]:
     return allocation.index, allocation.create_index, allocation.id
 
 
-def _follow_ups(later: list[_DelayedReschedule]) -> list[FollowUp]:
+def _follow_ups(later: list[_DelayedReschedule]) -> Steps[list[FollowUp]]:
     """Group delayed reschedules into windows of `WINDOW_NS`."""
     windows: list[tuple[int, list[Allocation]]] = []
-    for due, allocation in sorted(
-        later, key=lambda one: (one.due_at_ns, one.allocation.id)
-    ):
+    by_time = yield from ordered(later, attrgetter("due_at_ns", "allocation.id"))
+    for count, (due, allocation) in enumerate(by_time, 1):
+        if count % STEP_RECORDS == 0:
+            yield
         if not windows or due - windows[-1][0] >= WINDOW_NS:
             windows.append((due, []))
         windows[-1][1].append(allocation)
@@ -781,26 +846,31 @@ _Place = tuple[NodeKey, str]
 """A node and a name on it."""
 
 
-def reconcile_system(
-    inputs: ReconcilerInput, ready_keys: Iterable[NodeKey]
-) -> Steps[Reconciled]:
-    """Reconcile a system or sysbatch job; `ready_keys` are the ready nodes that it targets."""
-    found = Reconciled(stops=(yield from sweep_lost(inputs)))
-    job = inputs.job
-    allocations = in_order(inputs.allocations)
-    if job is None or job.stop:
-        stop_all(inputs, allocations, found)
-        return found
-    names = {
+def system_names(job: Job) -> dict[str, TaskGroup]:
+    """Return the names that each node is to have, with their groups."""
+    return {
         f"{job.name}.{group.name}[{number}]": group
         for group in job.task_groups
         for number in range(group.count)
     }
+
+
+def reconcile_system(
+    inputs: ReconcilerInput, ready_keys: Iterable[NodeKey]
+) -> Steps[Reconciled]:
+    """Reconcile a system or sysbatch job; `ready_keys` are the ready nodes that it targets."""
+    allocations = yield from ordered(inputs.allocations, BY_CREATION)
+    found = Reconciled(stops=(yield from _sweep_lost(inputs, allocations)))
+    job = inputs.job
+    if job is None or job.stop:
+        yield from stop_all(inputs, allocations, found)
+        return found
+    names = system_names(job)
     for group in job.task_groups:
         found.changes_of(group.name)
     places = yield from _compare(inputs, job, names, allocations, found)
     may_wait = places.ended and job.type.is_daemon
-    completed_ids = _completed_ids(allocations) if may_wait else set()
+    completed_ids = (yield from _completed_ids(allocations)) if may_wait else set()
     for count, key in enumerate(ready_keys):
         if count % STEP_NODES == 0:
             yield
@@ -844,7 +914,7 @@ def _compare(
         if allocation.is_terminal:
             is_ended = not allocation.next_allocation
         elif group is None or place in places.taken:
-            stop_all(inputs, (allocation,), found)
+            yield from stop_all(inputs, (allocation,), found)
             is_ended = False
         else:
             is_ended = not _reconcile_on_node(

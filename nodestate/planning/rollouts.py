@@ -8,7 +8,9 @@ ran are replaced at once, and a failed deployment does not keep instances from b
 """
 
 from collections import defaultdict
-from itertools import chain, count
+from collections.abc import Sequence
+from itertools import chain
+from operator import attrgetter
 
 from msgspec.structs import replace
 
@@ -49,25 +51,36 @@ from nodestate.model.job import (
 )
 from nodestate.model.versions import DEPLOYMENTS_VERSION
 from nodestate.planning.reconcile import (
+    BY_CREATION,
+    InPlace,
     PlacementRequest,
     Reconciled,
     ReconcilerInput,
+    Steadiness,
     VersionComparer,
-    in_order,
     reconcile_generic,
     stop,
     stop_all,
 )
-from nodestate.planning.steps import Steps
+from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
 
 
-def needs_rollout(state: State, job: Job, inputs: ReconcilerInput) -> bool:
+def needs_rollout(state: State, job: Job, inputs: ReconcilerInput) -> Steps[bool]:
     """Say whether the job has deployments, or an earlier version may have left canaries."""
-    return state.version >= DEPLOYMENTS_VERSION and (
-        has_deployments(job, state.version)
-        or state.deployments_by_job.count(job.key) > 0
-        or any(map(is_canary, inputs.allocations))
-    )
+    if state.version < DEPLOYMENTS_VERSION:
+        return False
+    if has_deployments(job, state.version) or state.deployments_by_job.count(job.key):
+        return True
+    return bool((yield from filtered(is_canary, inputs.allocations)))
+
+
+def paced_groups(job: Job, state_version: int) -> dict[str, UpdateStrategy]:
+    """Return the update blocks of the groups that are replaced step by step."""
+    return {
+        group.name: update
+        for group in job.task_groups
+        if group.count and (update := update_of(job, group, state_version)) is not None
+    }
 
 
 class Rollout:
@@ -80,12 +93,7 @@ class Rollout:
         self._state = state
         self._job = job
         self._versions = VersionComparer(job, state)
-        self._updates = {
-            group.name: update
-            for group in job.task_groups
-            if group.count
-            and (update := update_of(job, group, state.version)) is not None
-        }
+        self._updates = paced_groups(job, state.version)
         self._default_groups = {
             group.name for group in job.task_groups if not has_own_update(job, group)
         }
@@ -98,11 +106,7 @@ class Rollout:
         self._deployment = self._stored = latest
         self._has_work = False
         self._of_canaries = Reconciled()
-        self._inputs = inputs._replace(
-            reschedule_blocked_ids=frozenset(
-                one.id for one in inputs.allocations if self._blocks_reschedule(one)
-            )
-        )
+        self._inputs = inputs
 
     def _blocks_reschedule(self, allocation: Allocation) -> bool:
         """Say whether it failed, and its deployment does not let it be rescheduled.
@@ -128,22 +132,25 @@ class Rollout:
 
     def reconcile(self) -> Steps[Reconciled]:
         """Return what the job's instances need, and what its canaries need."""
-        inputs = self._inputs
-        superseded = self._superseded()
-        instances = tuple(
-            one
-            for one in inputs.allocations
-            if not is_canary(one) and one.id not in superseded
+        allocations = self._inputs.allocations
+        blocked = yield from filtered(self._blocks_reschedule, allocations)
+        inputs = self._inputs = self._inputs._replace(
+            reschedule_blocked_ids=frozenset(one.id for one in blocked)
+        )
+        superseded = yield from self._superseded()
+        instances = yield from filtered(
+            lambda one: not is_canary(one) and one.id not in superseded, allocations
         )
         found = yield from reconcile_generic(inputs._replace(allocations=instances))
-        stop_all(inputs, superseded.values(), found)
-        found.stops += [stop(one) for one in superseded.values() if one.is_terminal]
-        canaries = tuple(filter(is_canary, inputs.allocations))
-        if canaries:
+        losers = list(superseded.values())
+        yield from stop_all(inputs, losers, found)
+        ended = yield from filtered(attrgetter("is_terminal"), losers)
+        found.stops += yield from mapped(stop, ended)
+        if canaries := (yield from filtered(is_canary, allocations)):
             yield from self._reconcile_canaries(canaries, found)
         return found
 
-    def _superseded(self) -> dict[str, Allocation]:
+    def _superseded(self) -> Steps[dict[str, Allocation]]:
         """Return by id what is left over where a promoted canary shares its name.
 
         That is the old allocation, unless the canary has stopped serving meanwhile.
@@ -158,19 +165,21 @@ class Rollout:
         }
         if not promoted_ids:
             return {}
-        instances = [
-            one
-            for one in self._inputs.allocations
-            if not (one.is_server_terminal or one.next_allocation or is_canary(one))
-        ]
+        instances = yield from filtered(
+            lambda one: (
+                not (one.is_server_terminal or one.next_allocation or is_canary(one))
+            ),
+            (yield from ordered(self._inputs.allocations, BY_CREATION)),
+        )
         # For one that was disconnected, the group's `disconnect` block decides.
-        canaries = {
-            one.name: one
-            for one in in_order(instances)
-            if one.id in promoted_ids and not one.alloc_states
-        }
+        promoted = yield from filtered(
+            lambda one: one.id in promoted_ids and not one.alloc_states, instances
+        )
+        canaries = {one.name: one for one in promoted}
         superseded: dict[str, Allocation] = {}
-        for one in instances:
+        for count, one in enumerate(instances, 1):
+            if count % STEP_RECORDS == 0:
+                yield
             canary = canaries.get(one.name, one)
             if canary is not one:
                 takes_over = one.is_terminal or is_available(self._state, canary)
@@ -179,7 +188,7 @@ class Rollout:
         return superseded
 
     def _reconcile_canaries(
-        self, canaries: tuple[Allocation, ...], found: Reconciled
+        self, canaries: list[Allocation], found: Reconciled
     ) -> Steps[None]:
         """Stop canaries that nobody will promote; replace the others like any allocation."""
         deployment = self._deployment
@@ -195,15 +204,15 @@ class Rollout:
             for one in self._job.task_groups
             if one.name in counts
         )
-        inputs, is_current = self._inputs, self._versions.is_current
-        earlier = tuple(one for one in canaries if not is_current(one))
+        inputs, is_current = self._inputs._replace(steady={}), self._versions.is_current
+        earlier = yield from filtered(lambda one: not is_current(one), canaries)
         unwanted = yield from reconcile_generic(
             inputs._replace(job=None, allocations=earlier)
         )
         self._of_canaries = yield from reconcile_generic(
             inputs._replace(
                 job=replace(self._job, task_groups=groups),
-                allocations=tuple(filter(is_current, canaries)),
+                allocations=(yield from filtered(is_current, canaries)),
             )
         )
         for theirs in (unwanted, self._of_canaries):
@@ -215,42 +224,51 @@ class Rollout:
 
     def pace(self, found: Reconciled, new_id: str) -> Steps[None]:
         """Cut `found` down to this pass, and add canaries; `new_id` is for a new deployment."""
-        if self._deployment is None and self._is_new_rollout(found):
-            self._deployment = self._new_deployment(found, new_id)
+        if self._deployment is None and (yield from self._is_new_rollout(found)):
+            self._deployment = yield from self._new_deployment(found, new_id)
         if self._deployment is None:
             return
-        replacements = _by_group(found.replacements)
-        placements = _by_group(found.placements)
+        replacements = yield from _by_group(found.replacements)
+        placements = yield from _by_group(found.placements)
         for group in self._job.task_groups:
             name = group.name
             if name in self._updates:
                 yield
-                replacements[name], placements[name] = self._pace_group(
+                replacements[name], placements[name] = yield from self._pace_group(
                     group, found, replacements[name], placements[name]
                 )
         found.replacements = list(chain.from_iterable(replacements.values()))
         found.placements = list(chain.from_iterable(placements.values()))
 
-    def _is_new_rollout(self, found: Reconciled) -> bool:
-        changed = chain(found.replacements, (one.instead for one in found.updates))
-        if any(one.group.name in self._updates for one in changed):
+    def _is_new_rollout(self, found: Reconciled) -> Steps[bool]:
+        changed: list[InPlace | PlacementRequest] = [
+            *found.replacements,
+            *found.updates,
+        ]
+        if (yield from filtered(lambda one: one.group.name in self._updates, changed)):
             return True
-        has_run = any(map(self._versions.is_current, self._inputs.allocations))
-        return bool(self._updates) and not (self._was_deployed or has_run)
+        if self._was_deployed or not self._updates:
+            return False
+        if any(one.current_count for one in self._inputs.steady.values()):
+            return False
+        allocations = self._inputs.allocations
+        return not (yield from filtered(self._versions.is_current, allocations))
 
-    def _new_deployment(self, found: Reconciled, id_: str) -> Deployment:
+    def _new_deployment(self, found: Reconciled, id_: str) -> Steps[Deployment]:
         job = self._job
-        groups = {
-            group.name: DeploymentGroup(
+        groups: dict[str, DeploymentGroup] = {}
+        for group in job.task_groups:
+            if (update := self._updates.get(group.name)) is None:
+                continue
+            kept = found.kept[group.name]
+            current = yield from filtered(self._versions.is_current, kept)
+            current_count = len(current) + self._inputs.steady_in(group).current_count
+            groups[group.name] = DeploymentGroup(
                 auto_revert=update.auto_revert,
                 auto_promote=update.auto_promote,
                 progress_deadline=update.progress_deadline,
-                desired_total=group.count
-                - sum(map(self._versions.is_current, found.kept[group.name])),
+                desired_total=group.count - current_count,
             )
-            for group in job.task_groups
-            if (update := self._updates.get(group.name)) is not None
-        }
         return Deployment(
             id=id_,
             namespace=job.namespace,
@@ -269,19 +287,21 @@ class Rollout:
         found: Reconciled,
         replacements: list[PlacementRequest],
         placements: list[PlacementRequest],
-    ) -> tuple[list[PlacementRequest], list[PlacementRequest]]:
+    ) -> Steps[tuple[list[PlacementRequest], list[PlacementRequest]]]:
         """Return the group's replacements and placements for this pass."""
         update, changes = self._updates[group.name], found.changes_of(group.name)
-        outdated = [one.previous for one in replacements if one.previous is not None]
-        kept = found.kept[group.name]
-        if update.canary > 0 and (outdated or any(map(self._is_upgrade, placements))):
+        outdated: list[Allocation] = yield from mapped(
+            attrgetter("previous"), replacements
+        )
+        kept, steady = found.kept[group.name], self._inputs.steady_in(group).numbers
+        if update.canary > 0 and (
+            outdated or (yield from filtered(self._is_upgrade, placements))
+        ):
             self._want_canaries(group, update)
         assert self._deployment is not None
         progress = self._deployment.task_groups[group.name]
-        done_count = sum(
-            self._versions.is_current(one) and is_available(self._state, one)
-            for one in kept
-        )
+        done = yield from filtered(self._is_done, kept)
+        done_count = len(done) + steady.count(Steadiness.AVAILABLE)
         self._has_work |= (
             bool(replacements or placements) or done_count < progress.desired_total
         )
@@ -289,35 +309,48 @@ class Rollout:
         chosen: list[Allocation] = []
         if is_running and not progress.is_canarying:
             missing_count = len(placements) + len(found.waiting[group.name])
-            chosen = self._to_replace(
-                update.max_parallel - missing_count, kept, outdated
+            down_count = missing_count + steady.count(Steadiness.STARTING)
+            chosen = yield from self._to_replace(
+                update.max_parallel - down_count, kept, outdated
             )
             if group.name in self._default_groups:
                 # These come first in the order of replacement, so they use up the limit.
                 ids = {one.id for one in chosen}
-                chosen += [
-                    one for one in outdated if _never_ran(one) and one.id not in ids
-                ]
+                chosen += yield from filtered(
+                    lambda one: _never_ran(one) and one.id not in ids, outdated
+                )
         else:
-            repairs = self._only_repairs(placements, is_canarying=progress.is_canarying)
+            repairs = yield from self._only_repairs(
+                placements, is_canarying=progress.is_canarying
+            )
             if self._outlives_deployment(group.name):
                 names = {one.name for one in repairs}
-                repairs += [one for one in placements if one.name not in names]
+                repairs += yield from filtered(
+                    lambda one: one.name not in names, placements
+                )
             changes.placed -= len(placements) - len(repairs)
             placements = repairs
         if is_running and progress.is_canarying:
-            canaries = self._canaries(group, progress.desired_canaries, kept, outdated)
+            canaries = yield from self._canaries(
+                group, progress.desired_canaries, kept, outdated
+            )
             changes.canaries = len(canaries)
             placements = canaries + placements
-        changes.deferred = len(
-            {one.id for one in outdated} - {one.id for one in chosen}
-        )
+        ids = set((yield from mapped(attrgetter("id"), chosen)))
+        deferred = yield from filtered(lambda one: one.id not in ids, outdated)
+        changes.deferred = len(deferred)
         changes.ignored += changes.updated - len(chosen)
         changes.updated = len(chosen)
-        return [
-            PlacementRequest(one.name, group, one, stop_text=UPDATING, is_update=True)
-            for one in chosen
-        ], placements
+        replacements = yield from mapped(
+            lambda one: PlacementRequest(
+                one.name, group, one, stop_text=UPDATING, is_update=True
+            ),
+            chosen,
+        )
+        return replacements, placements
+
+    def _is_done(self, kept: Allocation) -> bool:
+        return self._versions.is_current(kept) and is_available(self._state, kept)
 
     def _is_upgrade(self, request: PlacementRequest) -> bool:
         """Say whether a placement would run other tasks than the allocation it replaces."""
@@ -342,23 +375,29 @@ class Rollout:
         desired_count: int,
         kept: list[Allocation],
         outdated: list[Allocation],
-    ) -> list[PlacementRequest]:
+    ) -> Steps[list[PlacementRequest]]:
         """Return the canaries to place; new ones are named after outdated allocations first."""
-        requests = [
-            one._replace(group=group, is_canary=True)
-            for one in self._of_canaries.placements
-            if one.group.name == group.name and one.previous is not None
-        ]
-        taken = {one.name for one in requests}
-        taken |= {one.name for one in self._of_canaries.kept.get(group.name, ())}
-        taken |= {one.name for one in self._of_canaries.waiting.get(group.name, ())}
-        used = {one.index for one in kept}
-        numbers = chain(
-            sorted(one.index for one in outdated),
-            (number for number in count() if number not in used),
+        theirs = self._of_canaries
+        successors = yield from filtered(
+            lambda one: one.group.name == group.name and one.previous is not None,
+            theirs.placements,
         )
-        while len(taken) < desired_count:
-            name = f"{self._job.id}.{group.name}[{next(numbers)}]"
+        requests = yield from mapped(
+            lambda one: one._replace(group=group, is_canary=True), successors
+        )
+        taken = {one.name for one in requests}
+        taken |= {one.name for one in theirs.kept.get(group.name, ())}
+        taken |= {one.name for one in theirs.waiting.get(group.name, ())}
+        used = set((yield from mapped(attrgetter("index"), kept)))
+        first = yield from mapped(attrgetter("index"), outdated)
+        others = self._inputs.steady_in(group).other_numbers()
+        numbers = chain(sorted(first), (one for one in others if one not in used))
+        for count, number in enumerate(numbers, 1):
+            if len(taken) >= desired_count:
+                break
+            if count % STEP_RECORDS == 0:
+                yield
+            name = f"{self._job.id}.{group.name}[{number}]"
             if name not in taken:
                 taken.add(name)
                 requests.append(PlacementRequest(name, group, is_canary=True))
@@ -366,7 +405,7 @@ class Rollout:
 
     def _to_replace(
         self, limit: int, kept: list[Allocation], outdated: list[Allocation]
-    ) -> list[Allocation]:
+    ) -> Steps[list[Allocation]]:
         """Return the old allocations to replace now, at most `limit`.
 
         Whatever stays and does not serve uses up the limit, and what serves least goes
@@ -374,26 +413,25 @@ class Rollout:
         `max_parallel` of the group, itself included, are then down for whatever reason.
         """
         is_current = self._versions.is_current
-        candidates = {one.id: one for one in outdated}
         # A failed one cannot be updated in place, and would never become healthy.
-        candidates |= {
-            one.id: one for one in kept if one.is_terminal and not is_current(one)
-        }
-        down = [
-            one
-            for one in kept
-            if one.id not in candidates and not is_available(self._state, one)
-        ]
-        new_down = list(filter(is_current, down))
-        if any(map(is_broken, new_down)):
+        failed = yield from filtered(
+            lambda one: one.is_terminal and not is_current(one), kept
+        )
+        candidates = dict(
+            (yield from mapped(lambda one: (one.id, one), outdated + failed))
+        )
+        down = yield from filtered(
+            lambda one: one.id not in candidates and not is_available(self._state, one),
+            kept,
+        )
+        new_down = yield from filtered(is_current, down)
+        if (yield from filtered(is_broken, new_down)):
             return []
-        chosen: list[Allocation] = []
-        for one in sorted(candidates.values(), key=self._replacement_order):
-            # A broken one need not wait for the health of those updated in place.
-            if len(chosen) + len(new_down if is_broken(one) else down) >= limit:
-                break
-            chosen.append(one)
-        return chosen
+        in_turn = yield from ordered(list(candidates.values()), self._replacement_order)
+        broken = yield from filtered(is_broken, in_turn[: max(0, limit)])
+        # Broken ones are first, and need not wait for the health of those updated in place.
+        count = min(len(broken), limit - len(new_down))
+        return in_turn[: max(0, count, limit - len(down))]
 
     def _replacement_order(self, allocation: Allocation) -> tuple[int, int, int]:
         """Order: broken, not running, not judged (the youngest first), serving; by number."""
@@ -407,7 +445,7 @@ class Rollout:
 
     def _only_repairs(
         self, placements: list[PlacementRequest], *, is_canarying: bool
-    ) -> list[PlacementRequest]:
+    ) -> Steps[list[PlacementRequest]]:
         """Return the placements that replace a lost, failed or migrated allocation.
 
         That includes one that was stopped in an earlier pass, when no node had room. While
@@ -415,13 +453,17 @@ class Rollout:
         """
         if not placements:
             return []
-        newest = {
-            one.name: one
-            for one in in_order(self._inputs.allocations)
-            if not is_canary(one) and one.job_create_index == self._job.create_index
-        }
+        instances = yield from filtered(
+            lambda one: (
+                not is_canary(one) and one.job_create_index == self._job.create_index
+            ),
+            (yield from ordered(self._inputs.allocations, BY_CREATION)),
+        )
+        newest = dict((yield from mapped(lambda one: (one.name, one), instances)))
         repairs: list[PlacementRequest] = []
-        for request in placements:
+        for count, request in enumerate(placements, 1):
+            if count % STEP_RECORDS == 0:
+                yield
             previous = request.previous or newest.get(request.name)
             if previous is None or previous.next_allocation:
                 continue
@@ -470,10 +512,12 @@ def _never_ran(allocation: Allocation) -> bool:
 
 
 def _by_group(
-    requests: list[PlacementRequest],
-) -> defaultdict[str, list[PlacementRequest]]:
+    requests: Sequence[PlacementRequest],
+) -> Steps[defaultdict[str, list[PlacementRequest]]]:
     groups: defaultdict[str, list[PlacementRequest]] = defaultdict(list)
-    for one in requests:
+    for count, one in enumerate(requests, 1):
+        if count % STEP_RECORDS == 0:
+            yield
         groups[one.group.name].append(one)
     return groups
 

@@ -1,8 +1,14 @@
-"""Long computations, cut into steps between which the event loop may run."""
+"""Long computations, cut into steps between which the event loop may run.
 
-from collections.abc import Generator
-from typing import Final, TypeVar
+`filtered`, `mapped` and `ordered` do what the built-ins do, and yield only for long lists.
+"""
 
+from collections.abc import Callable, Generator, Sequence
+from heapq import merge
+from itertools import islice
+from typing import Any, Final, TypeVar
+
+R = TypeVar("R")
 T = TypeVar("T")
 
 Steps = Generator[None, None, T]
@@ -10,3 +16,37 @@ Steps = Generator[None, None, T]
 
 STEP_RECORDS: Final = 128
 """The records that one step looks at."""
+RUN_RECORDS: Final = 1024
+"""The records that one step sorts."""
+
+
+def filtered(is_kept: Callable[[T], object], items: Sequence[T]) -> Steps[list[T]]:
+    found: list[T] = []
+    for start in range(0, len(items), STEP_RECORDS):
+        if start:
+            yield
+        found += filter(is_kept, items[start : start + STEP_RECORDS])
+    return found
+
+
+def mapped(function: Callable[[T], R], items: Sequence[T]) -> Steps[list[R]]:
+    found: list[R] = []
+    for start in range(0, len(items), STEP_RECORDS):
+        if start:
+            yield
+        found += map(function, items[start : start + STEP_RECORDS])
+    return found
+
+
+def ordered(items: Sequence[T], key: Callable[[T], Any]) -> Steps[list[T]]:
+    if len(items) <= RUN_RECORDS:
+        return sorted(items, key=key)
+    runs: list[list[T]] = []
+    for start in range(0, len(items), RUN_RECORDS):
+        yield
+        runs.append(sorted(items[start : start + RUN_RECORDS], key=key))
+    merged, found = merge(*runs, key=key), list[T]()
+    while part := list(islice(merged, RUN_RECORDS)):
+        yield
+        found += part
+    return found

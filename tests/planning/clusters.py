@@ -30,6 +30,7 @@ from nodestate.model.text import Timestamp
 from nodestate.planning.drains import drain_commands, plan_drains
 from nodestate.planning.plan import Scheduling, key_of_id
 from nodestate.planning.reconcile import find_vacancies
+from nodestate.planning.roster import Rosters
 from nodestate.planning.views import JobViews
 from tests.build import node_resources
 from tests.planning.works import NOW_NS, SECOND_NS, node
@@ -56,6 +57,7 @@ class Cluster:
     now_ns: int = NOW_NS
     entries: list[Command] = field(default_factory=list)
     seen: dict[str, int] = field(default_factory=dict)
+    rosters: Rosters = field(default_factory=Rosters)
 
     def apply(self, command):
         self.index += 1
@@ -158,8 +160,7 @@ class Cluster:
         """Do what the leader's loop does with one evaluation."""
         scheduling = Scheduling(evaluation)
         while scheduling.is_open:
-            with JobViews().open(self.state, evaluation.job_key) as view:
-                command = finish(scheduling.plan(view, self.index, self.now_ns))
+            command = self.plan(scheduling, evaluation)
             if command is not None:
                 self.propose(scheduling, command)
         result = scheduling.end(self.state, self.now_ns)
@@ -170,6 +171,11 @@ class Cluster:
                 )
             )
         return result
+
+    def plan(self, scheduling, evaluation):
+        roster = self.rosters.take(self.state, evaluation.job_key)
+        with JobViews().open(self.state, evaluation.job_key) as view:
+            return finish(scheduling.plan(view, self.index, self.now_ns, roster))
 
     def propose(self, scheduling, command):
         result = self.accept(command).plan

@@ -9,8 +9,7 @@ from msgspec.structs import replace
 from nodestate.model.allocation import Allocation, DesiredTransition
 from nodestate.model.job import JobType, ReschedulePolicy
 from nodestate.model.node import DrainStrategy
-from nodestate.planning.reconcile import VersionComparer, in_order, sweep_lost
-from nodestate.planning.steps import STEP_RECORDS
+from nodestate.planning.reconcile import VersionComparer, in_order
 from tests.conformance.rows import example_of
 from tests.planning.works import (
     ALWAYS,
@@ -480,12 +479,6 @@ def test_allocations_are_in_the_order_in_which_they_were_made():
     first = replace(first, create_index=6)
 
     assert in_order([third, second, first]) == [first, second, third]
-
-
-def test_many_allocations_are_looked_at_in_steps():
-    work = Work(job()).runs(range(STEP_RECORDS + 1))
-
-    assert sum(1 for _ in sweep_lost(work.inputs())) == 2
 
 
 def test_another_incarnation_is_not_current_whatever_its_index():

@@ -438,7 +438,7 @@ def test_quick_agents_do_not_hide_that_a_drain_was_cut_short():
 def test_marks_and_their_evaluations_are_cut_together(monkeypatch):
     """Each entry has its own evaluations, so that none of them waits for another."""
     monkeypatch.setattr("nodestate.planning.drains.MARKS_PER_COMMAND_MAX", 2)
-    cluster = with_jobs(*JobType, count=1).drain(1, -1)
+    cluster = with_jobs(SERVICE, BATCH, SYSTEM, count=1).drain(1, -1)
     before = len(cluster.entries)
 
     cluster.move()

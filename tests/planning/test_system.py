@@ -191,7 +191,7 @@ def test_every_group_has_its_own():
 
     found = reconcile(work)
 
-    assert found.found.queued() == {"a": 2, "b": 4}
+    assert finish(found.found.queued()) == {"a": 2, "b": 4}
 
 
 def test_two_of_one_name_on_one_node_are_one_too_many():

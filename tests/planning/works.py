@@ -242,7 +242,7 @@ class Found:
     def later(self):
         return [
             (follow_up.due_at_ns, [one.index for one in follow_up.allocations])
-            for follow_up in self.found.follow_ups
+            for follow_up in finish(self.found.follow_ups())
         ]
 
     def is_nothing(self):
@@ -252,7 +252,7 @@ class Found:
             or found.placements
             or found.replacements
             or found.updates
-            or found.follow_ups
+            or self.later
         )
 
 

@@ -1,0 +1,327 @@
+"""Which of a job's allocations the reconciler has to look at, kept between evaluations.
+
+The reconciler decides slot by slot: a slot is an instance's number in its group, or a node
+for a job that runs on every node. A slot in which nothing is to be done is steady, and is
+only counted. So an evaluation that moves a few allocations of a large job costs what it moves.
+
+When in doubt a slot is open: that costs time, and never changes a plan.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from itertools import chain, filterfalse, islice
+from operator import attrgetter
+from typing import Final
+
+from nodestate.fsm.availability import is_available, is_broken, is_canary
+from nodestate.fsm.disconnects import has_ended_early
+from nodestate.fsm.state import ALLOCATIONS, JOBS, NODES, State
+from nodestate.fsm.tables import Change
+from nodestate.model.allocation import COMPLETE, Allocation
+from nodestate.model.job import Job, JobKey
+from nodestate.model.node import Node, NodeKey
+from nodestate.planning.placement import is_ready
+from nodestate.planning.reconcile import (
+    Steadiness,
+    Steady,
+    VersionComparer,
+    is_stopping,
+    system_names,
+)
+from nodestate.planning.rollouts import paced_groups
+from nodestate.planning.steps import STEP_RECORDS, Steps, mapped
+
+ROSTER_ALLOCATIONS_MIN: Final = 64
+"""A smaller job is reconciled from scratch."""
+ROSTERS_ALLOCATIONS_MAX: Final = 200_000
+"""The allocations of all rosters that are kept; the least recently used roster goes first."""
+
+_Slot = tuple[str, int] | NodeKey
+
+
+class Roster:
+    """A job's allocations by slot, as of the state that `catch_up` was last given.
+
+    `counts` has by group and node how many allocations are not terminal. Slots are judged for
+    one version of the job. Without a `job` there are no slots, and nothing is steady.
+    """
+
+    def __init__(self, state: State, key: JobKey, job: Job | None = None) -> None:
+        self.basis = basis_of(state, job)
+        self.counts: dict[str, dict[NodeKey, int]] = {}
+        self.changed_ids: set[str] = set()
+        """The allocations that, or whose nodes, changed since `begin`."""
+        self._job = job
+        self._is_by_node = job is not None and job.type.runs_on_every_node
+        self._names = sorted(system_names(job)) if job and self._is_by_node else []
+        self._paced = {} if job is None else paced_groups(job, state.version)
+        self._due_ids = list(state.allocations_by_job.group(key))
+        self._known: dict[str, Allocation] = {}
+        self._slots: dict[_Slot, tuple[str, ...]] = {}
+        self._open: set[_Slot] = set()
+        groups = () if job is None or self._is_by_node else job.task_groups
+        self._steadiness = {group.name: bytearray(group.count) for group in groups}
+        self._steady_keys: set[_Slot] = set()
+
+    @property
+    def size(self) -> int:
+        return len(self._known) or len(self._due_ids)
+
+    def begin(self) -> None:
+        """Fix what `catch_up` takes in; call at the index of the state that it will get."""
+        self._due_ids += self.changed_ids
+        self.changed_ids = set()
+
+    def catch_up(self, state: State) -> Steps[None]:
+        """Take in what has changed; it is safe to abandon this between steps."""
+        job = self._job
+        versions = None if job is None else VersionComparer(job, state)
+        while ids := self._due_ids[-STEP_RECORDS:]:
+            slots = {self._take_in(id_, state.allocations.get(id_)) for id_ in ids}
+            for slot in slots:
+                if slot is not None and versions is not None:
+                    self._judge(state, slot, versions)
+            del self._due_ids[-STEP_RECORDS:]
+            if self._due_ids:
+                yield
+
+    def _take_in(self, id_: str, after: Allocation | None) -> _Slot | None:
+        """Keep an allocation's new record; return its slot."""
+        before = self._known.pop(id_, None)
+        either = after or before
+        if either is None:
+            return None
+        if after is not None:
+            self._known[id_] = after
+        if change := _is_live(after) - _is_live(before):
+            counts = self.counts.setdefault(either.task_group, {})
+            if count := counts.pop(either.node_key, 0) + change:
+                counts[either.node_key] = count
+        if self._job is None:
+            return None
+        slot = (
+            either.node_key if self._is_by_node else (either.task_group, either.index)
+        )
+        if after is None:
+            self._slots[slot] = tuple(one for one in self._slots[slot] if one != id_)
+        elif before is None:
+            self._slots[slot] = (*self._slots.get(slot, ()), id_)
+        return slot
+
+    def _judge(self, state: State, slot: _Slot, versions: VersionComparer) -> None:
+        members = self._members(slot)
+        if isinstance(slot, tuple):
+            is_steady = self._judge_instance(state, slot, members, versions)
+        elif is_steady := bool(members) and self._is_served(state, members, versions):
+            self._steady_keys.add(slot)
+        else:
+            self._steady_keys.discard(slot)
+        if members and not is_steady:
+            self._open.add(slot)
+        else:
+            self._open.discard(slot)
+        if not members:
+            del self._slots[slot]
+
+    def _members(self, slot: _Slot) -> list[Allocation]:
+        return [self._known[id_] for id_ in self._slots[slot]]
+
+    def _judge_instance(
+        self,
+        state: State,
+        slot: tuple[str, int],
+        members: list[Allocation],
+        versions: VersionComparer,
+    ) -> bool:
+        group_name, number = slot
+        standing = [one for one in members if not _is_spent(state, one)]
+        numbers = self._steadiness.get(group_name, bytearray())
+        if not 0 <= number < len(numbers):
+            # Whether the current version has ever run decides about a new deployment.
+            return not (standing or any(map(versions.is_current, members)))
+        found = Steadiness.OPEN
+        if len(standing) == 1 and _is_instance(standing[0]):
+            if versions.is_current(standing[0]):
+                found = _steadiness_of(state, standing[0])
+            elif (
+                group_name in self._paced
+                and is_available(state, standing[0])
+                and versions.needs_replacement(standing[0])
+                and not any(map(versions.is_current, members))
+            ):
+                found = Steadiness.OUTDATED
+        numbers[number] = found
+        return found is not Steadiness.OPEN
+
+    def _is_served(
+        self, state: State, members: list[Allocation], versions: VersionComparer
+    ) -> bool:
+        """Say whether a node runs exactly what a job that runs on every node wants there."""
+        job, node = self._job, state.node(members[0].node_key)
+        assert job is not None
+        if node is None or node.is_silent:
+            return all(one.is_client_terminal for one in members)
+        live = [one for one in members if not one.is_terminal]
+        if not (is_ready(node) and job.is_for(node)):
+            return not live
+        return sorted(one.name for one in live) == self._names and all(
+            versions.is_current(one) and not (one.is_unknown or one.is_migrating)
+            for one in live
+        )
+
+    def unserved(self, ready_keys: Sequence[NodeKey]) -> list[NodeKey]:
+        """Return the nodes that may lack an allocation of a job that runs on every node."""
+        return list(filterfalse(self._steady_keys.__contains__, ready_keys))
+
+    def to_reconcile(self) -> Steps[tuple[list[Allocation], dict[str, Steady]]]:
+        """Return the allocations to look at, and each group's other instances.
+
+        Beside the open slots those are the steady ones that the reconciler may pick: the next
+        in a rolling update, and the highest numbers in case the group has too many.
+        """
+        if self._job is None:
+            return list(self._known.values()), {}
+        allocations = yield from self._allocations_in(list(self._open))
+        open_counts = Counter(map(attrgetter("task_group"), allocations))
+        steady: dict[str, Steady] = {}
+        for name, kept in self._steadiness.items():
+            numbers = kept.copy()
+            excess = max(0, open_counts[name] - numbers.count(Steadiness.OPEN))
+            picks = [
+                islice(_take(numbers, one, is_highest_first=True), excess)
+                for one in Steadiness
+                if excess and one is not Steadiness.OPEN
+            ]
+            if (update := self._paced.get(name)) is not None:
+                count = min(max(update.max_parallel, update.canary), len(numbers))
+                picks.append(islice(_take(numbers, Steadiness.OUTDATED), count))
+            slots = ((name, number) for number in chain(*picks))
+            while part := list(islice(slots, STEP_RECORDS)):
+                allocations += yield from self._allocations_in(part)
+                yield
+            steady[name] = Steady(bytes(numbers))
+        return allocations, steady
+
+    def _allocations_in(self, slots: Sequence[_Slot]) -> Steps[list[Allocation]]:
+        return list(chain.from_iterable((yield from mapped(self._members, slots))))
+
+
+def basis_of(state: State, job: Job | None) -> tuple[int, ...]:
+    """Return what tells one version of a job, and of the rules, from another."""
+    if job is None:
+        return ()
+    return job.create_index, job.version, job.job_modify_index, job.stop, state.version
+
+
+def _take(
+    numbers: bytearray, kind: Steadiness, *, is_highest_first: bool = False
+) -> Iterator[int]:
+    """Yield the numbers of a kind, and make each of them open."""
+    number = len(numbers) if is_highest_first else 0
+    while True:
+        if is_highest_first:
+            number = numbers.rfind(kind, 0, number)
+        else:
+            number = numbers.find(kind, number)
+        if number < 0:
+            return
+        numbers[number] = Steadiness.OPEN
+        yield number
+
+
+def _is_live(allocation: Allocation | None) -> bool:
+    return allocation is not None and not allocation.is_terminal
+
+
+def _is_gone(state: State, allocation: Allocation) -> bool:
+    node = state.node(allocation.node_key)
+    return node is None or node.is_silent
+
+
+def _is_spent(state: State, allocation: Allocation) -> bool:
+    """Say whether it is history, which matters only while its slot has no instance."""
+    if not allocation.is_terminal or is_canary(allocation):
+        return False
+    if is_stopping(allocation):
+        return not _is_gone(state, allocation)
+    return allocation.is_server_terminal or bool(allocation.next_allocation)
+
+
+def _is_instance(allocation: Allocation) -> bool:
+    return not (
+        allocation.is_server_terminal
+        or allocation.next_allocation
+        or is_canary(allocation)
+        or allocation.job_type.runs_on_every_node
+    )
+
+
+def _steadiness_of(state: State, current: Allocation) -> Steadiness:
+    if current.client_status == COMPLETE:
+        is_early = has_ended_early(current, state.job_of(current))
+        return Steadiness.OPEN if is_early else Steadiness.FINISHED
+    if is_available(state, current):
+        return Steadiness.AVAILABLE
+    needs_look = (
+        current.is_terminal
+        or current.is_unknown
+        or current.is_migrating
+        or is_broken(current)
+        or _is_gone(state, current)
+    )
+    return Steadiness.OPEN if needs_look else Steadiness.STARTING
+
+
+def _facts_of(node: Node | None) -> object:
+    """Return all that a roster reads of a node."""
+    return node and (node.status, is_ready(node), node.datacenter, node.node_pool)
+
+
+class Rosters:
+    """One scheduler's rosters of large jobs; it observes the state until `close`."""
+
+    def __init__(self) -> None:
+        self._state: State | None = None
+        self._table: object = None
+        self._kept: dict[JobKey, Roster] = {}
+
+    def close(self) -> None:
+        if self._state is not None:
+            self._state.observers.remove(self._note)
+        self._state, self._table, self._kept = None, None, {}
+
+    def take(self, state: State, key: JobKey) -> Roster:
+        """Return the roster for one plan on the state as it is now; one plan at a time."""
+        if state.allocations is not self._table:
+            self.close()  # a restore tells no observer
+        job, roster = state.job(key), self._kept.pop(key, None)
+        count = state.allocations_by_job.count(key)
+        if job is None or job.stop or count < ROSTER_ALLOCATIONS_MIN:
+            return Roster(state, key)
+        if roster is None or roster.basis != basis_of(state, job):
+            roster = Roster(state, key, job)
+        count += sum(one.size for one in self._kept.values())
+        while self._kept and count > ROSTERS_ALLOCATIONS_MAX:
+            count -= self._kept.pop(next(iter(self._kept))).size
+        self._kept[key] = roster
+        if self._state is None:
+            self._state, self._table = state, state.allocations
+            state.observers.append(self._note)
+        roster.begin()
+        return roster
+
+    def _note(self, change: Change) -> None:
+        table, key, before, after = change
+        if table == ALLOCATIONS:
+            self._touch(after or before)
+        elif table == NODES and _facts_of(before) != _facts_of(after):
+            assert self._state is not None
+            for allocation in self._state.allocations_on(key):
+                self._touch(allocation)
+        elif table == JOBS and after is None:
+            self._kept.pop(key, None)
+
+    def _touch(self, allocation: Allocation) -> None:
+        roster = self._kept.get(allocation.job_key)
+        if roster is not None:
+            roster.changed_ids.add(allocation.id)
