@@ -14,9 +14,10 @@ token and policies have not changed since.
 
 After every entry: a table's index is that of the last entry that changed it, and no
 record's `modify_index` is higher, even after a restore. A refused command has changed
-nothing. A draining node is ineligible. A node or token exists exactly when its secret does.
-A deployment never outlives its job, and an active one is of the job's current version. All
-servers encode the state to the same bytes (`snapshot`), and compare them by `digests`.
+nothing. A draining node is ineligible. A node or token exists exactly when its secret
+does. A deployment never outlives its job, and an active one is of the job's current
+version. A service instance has an allocation that is not client-terminal. All servers
+encode the state to the same bytes (`snapshot`), and compare them by `digests`.
 
 Old entries keep their effects. A new rule starts at the entry that raises the state's
 version (`settings`), which the leader proposes once every server knows that version.
