@@ -44,6 +44,8 @@ HELD_PORTS_VERSION: Final = 5
 a port or room that the two share blocks no other part of a plan."""
 SERVICES_VERSION: Final = 5
 """Adds the service registry."""
+RESERVED_CORES_VERSION: Final = 5
+"""A task that asks for whole cores has them to itself."""
 RECONNECTS_VERSION: Final = 5
 """Agents fetch an allocation again after a reconnect, and report on it after a restore."""
 JOB_KINDS_VERSION: Final = 5

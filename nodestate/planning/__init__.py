@@ -2,8 +2,9 @@
 
 `plan` turns an evaluation into a plan. `reconcile` compares a job with its allocations,
 `rollouts` limits how much changes at once, and `placement` chooses nodes, using
-`ranking` and `occupancy`. `drains`, `deployments` and `garbage` serve the
-leader's other services; `job_diff` and `forecast` serve dry runs.
+`ranking`, `sampling` and `occupancy`; `fleet` remembers what follows from node records.
+`drains`, `deployments` and `garbage` serve the leader's other services; `job_diff` and
+`forecast` serve dry runs.
 
 This package uses no clock, log or network, and never writes to the state. So a new leader
 plans as the old one did. Long computations are generators (`Steps`) that yield wherever the

@@ -1,21 +1,22 @@
 """Node usage as the plan so far would leave it; port assignment; seeded randomness.
 
 An allocation takes capacity until it is client-terminal or this plan stops it. Its ports
-it holds until it is client-terminal, against all but its successor. For anti-affinity, spreads
-and distinct constraints it counts until it is terminal.
+and cores it holds until it is client-terminal, against all but its successor. For
+anti-affinity, spreads and distinct constraints it counts until it is terminal.
 """
 
 import hashlib
-from collections.abc import Callable, Generator, Iterator
+from collections import Counter
+from collections.abc import Callable, Generator, Iterator, Mapping
 from contextlib import contextmanager
 from functools import lru_cache
 from ipaddress import ip_network
 from itertools import chain
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
-from nodestate.fsm.capacity import Claim, Room, claim_of, held_part, takes_room
+from nodestate.fsm.capacity import Claim, Room, Usage, claim_of, held_part, takes_room
 from nodestate.fsm.state import State
 from nodestate.jobspec.constraints import target_reader
 from nodestate.model.allocation import AllocatedPort, AllocatedResources, Allocation
@@ -30,185 +31,197 @@ from nodestate.model.node import (
 )
 from nodestate.model.versions import HELD_PORTS_VERSION
 
-T = TypeVar("T")
+K = TypeVar("K")
 
 ALLOCATIONS_PER_STEP: Final = 512
+NODES_PER_STEP: Final = 1024
 
-Tally = dict[str, int]
-"""Allocation counts by the value of a node property, without zeros."""
+GroupCounts = dict[str, dict[NodeKey, int]]
+"""A job's allocations that are not terminal, by group and node, without zeros."""
+
+
+class Tally(dict[str, int]):
+    """Allocation counts by the value of a node property, without zeros.
+
+    `frequencies` says how many values have each count: there may be a value for each node.
+    """
+
+    __slots__ = ("frequencies", "total")
+
+    def __init__(self, counts: Mapping[str, int]) -> None:
+        super().__init__(counts)
+        self.total = sum(counts.values())
+        self.frequencies = dict(Counter(counts.values()))
+
+    def add(self, value: str, change: int) -> None:
+        before = self.get(value, 0)
+        _add(self, value, change)
+        self.total += change
+        if before:
+            _add(self.frequencies, before, -1)
+        if before + change:
+            _add(self.frequencies, before + change, 1)
+
+
+def _add(counts: dict[K, int], key: K, change: int) -> None:
+    total = counts[key] = counts.get(key, 0) + change
+    if not total:
+        del counts[key]
 
 
 class Occupancy:
-    """Free capacity and the job's allocation counts by node, during one plan."""
+    """Node usage and the job's allocation counts, during one plan.
+
+    `touched` lists a node for each change that the plan makes to it, and `stop_count` counts
+    the stops: by them a search learns what has changed since the last one.
+    """
 
     __slots__ = (
-        "_caches",
         "_counts",
-        "_handed_over_id",
+        "_job_counts",
         "_job_key",
-        "_rooms",
         "_state",
-        "_stopped",
+        "_stopped_ids",
         "_tallies",
         "holds_ports",
+        "stop_count",
+        "touched",
+        "usages",
     )
 
     def __init__(self, state: State, job_key: JobKey) -> None:
         self._state = state
-        self._rooms: dict[NodeKey, Room] = {}
-        self._caches: list[dict[NodeKey, Any]] = []
-        self._stopped: dict[NodeKey, dict[str, Allocation]] = {}
-        self._counts: dict[NodeKey, dict[str, int]] = {}
-        self._tallies: dict[tuple[str, str | None], Tally] = {}
         self._job_key = job_key
-        self._handed_over_id = ""
+        self._stopped_ids: set[str] = set()
+        self._counts: GroupCounts = {}
+        self._job_counts: Counter[NodeKey] | None = None
+        self._tallies: dict[tuple[str, str | None], Tally] = {}
+        self.usages: dict[NodeKey, Usage] = {}
+        """The usage of the nodes that the plan has changed."""
+        self.touched: list[NodeKey] = []
+        self.stop_count = 0
         # The state machine checks the plan by the rules of its version.
         self.holds_ports = state.version >= HELD_PORTS_VERSION
 
-    def prepare(self) -> Generator[None, None, None]:
-        """Count the job's allocations; call once, first."""
+    def prepare(self, counts: GroupCounts | None = None) -> Generator[None, None, None]:
+        """Count the job's allocations, unless the caller has `counts`; call once, first."""
+        if counts is not None:
+            self._counts = {name: by_node.copy() for name, by_node in counts.items()}
+            return
         allocations = self._state.allocations_of(self._job_key)
         for number, allocation in enumerate(allocations, 1):
             if not allocation.is_terminal:
-                self._count(allocation.node_key, allocation.task_group, 1)
+                _add(self.counts_of(allocation.task_group), allocation.node_key, 1)
             if not number % ALLOCATIONS_PER_STEP:
                 yield
 
+    def usage(self, key: NodeKey) -> Usage:
+        return self.usages.get(key) or self._state.usage_of(key)
+
     def room(self, key: NodeKey) -> Room:
-        """Return the free capacity of a node, which must exist."""
-        room = self._rooms.get(key)
-        if room is None:
-            room = self._rooms[key] = self._measured(key)
-        return room
+        """Return the free capacity of a node, which must exist; the caller may change it."""
+        return Room(self._state.nodes[key], self.usage(key))
 
-    def _measured(self, key: NodeKey) -> Room:
-        """Start from the state's usage totals, unless networks are involved."""
-        node = self._state.node(key)
-        assert node is not None, "a node is measured while it is there"
-        room = Room(node)
-        stopped = self._stopped.get(key, {})
-        usage = self._state.usage_of(key)
-        if not usage.networked:
-            room.add(Claim(usage.cpu, usage.memory_mb, usage.disk_mb))
-            for allocation in stopped.values():
-                if takes_room(allocation):
-                    room.remove(claim_of(allocation.allocated_resources))
-            return room
-        for allocation in self._state.allocations_on(key):
-            if not takes_room(allocation):
-                continue
-            claim = claim_of(allocation.allocated_resources)
-            if allocation.id not in stopped:
-                room.add(claim)
-            elif self.holds_ports and allocation.id != self._handed_over_id:
-                room.add(held_part(claim))
-        return room
-
-    def forgets_in(self, cache: dict[NodeKey, T]) -> None:
-        """Register a cache whose entry for a node is dropped when the node's usage changes."""
-        self._caches.append(cache)
+    def counts_of(self, group_name: str) -> dict[NodeKey, int]:
+        """Return how many of the group are to stay on each node; it follows the plan."""
+        return self._counts.setdefault(group_name, {})
 
     def count_on(self, key: NodeKey, group_name: str | None = None) -> int:
         """Return how many of the job, or of one group, are to stay on the node."""
-        counts = self._counts.get(key)
-        if counts is None:
-            return 0
-        if group_name is None:
-            return sum(counts.values())
-        return counts.get(group_name, 0)
+        if group_name is not None:
+            return self.counts_of(group_name).get(key, 0)
+        if self._job_counts is None:
+            self._job_counts = Counter()
+            for counts in self._counts.values():
+                self._job_counts.update(counts)
+        return self._job_counts.get(key, 0)
+
+    def start_tally(
+        self, target: str, group_name: str | None
+    ) -> Generator[None, None, None]:
+        """Count the job, or one group, by the values of a target from now on."""
+        if (target, group_name) in self._tallies:
+            return
+        read, nodes = target_reader(target), self._state.nodes
+        found: dict[str, int] = {}
+        for name, counts in self._counts.items():
+            if group_name not in {None, name}:
+                continue
+            for number, (key, count) in enumerate(counts.items()):
+                if not number % NODES_PER_STEP:
+                    yield
+                node = nodes.get(key)
+                value = None if node is None else read(node)
+                if value is not None:
+                    found[value] = found.get(value, 0) + count
+        self._tallies[target, group_name] = Tally(found)
 
     def tally(self, target: str, group_name: str | None) -> Tally:
-        """Return how many of the job, or of one group, there are by value of a target."""
-        tally = self._tallies.get((target, group_name))
-        if tally is None:
-            tally = self._tallies[target, group_name] = {}
-            for key, counts in self._counts.items():
-                for name, count in counts.items():
-                    if group_name in {None, name}:
-                        self._add_to_tally(tally, target, key, count)
-        return tally
-
-    def _add_to_tally(
-        self, tally: Tally, target: str, key: NodeKey, count: int
-    ) -> None:
-        node = self._state.node(key)
-        value = None if node is None else target_reader(target)(node)
-        if value is None:
-            return
-        total = tally.get(value, 0) + count
-        if total:
-            tally[value] = total
-        else:
-            tally.pop(value, None)
+        """Return a tally that was started."""
+        return self._tallies[target, group_name]
 
     def stop(self, allocation: Allocation) -> None:
         """Count an allocation as stopped by the plan; idempotent."""
-        stopped = self._stopped.setdefault(allocation.node_key, {})
-        if allocation.id not in stopped:
-            stopped[allocation.id] = allocation
+        if allocation.id not in self._stopped_ids:
+            self._stopped_ids.add(allocation.id)
+            self.stop_count += 1
             self._change(allocation, -1)
 
     def keep(self, allocation: Allocation) -> None:
         """Take the stop of an allocation back."""
-        del self._stopped[allocation.node_key][allocation.id]
+        self._stopped_ids.remove(allocation.id)
         self._change(allocation, 1)
 
     def _change(self, allocation: Allocation, sign: int) -> None:
         key = allocation.node_key
-        room = self._rooms.get(key)
-        if room is not None and takes_room(allocation):
-            claim = claim_of(allocation.allocated_resources)
-            held = held_part(claim) if self.holds_ports and claim.networks else Claim()
-            room.remove(held if sign > 0 else claim)
-            room.add(claim if sign > 0 else held)
+        if takes_room(allocation):
+            held = self._held_by(allocation)
+            if held is not None:
+                self._use(key, held, -sign)
+            self._use(key, claim_of(allocation.allocated_resources), sign)
         if not allocation.is_terminal:
             self._count(key, allocation.task_group, sign)
-        self._touch(key)
 
     @contextmanager
     def handing_over(self, previous: Allocation | None) -> Iterator[None]:
-        """Free an allocation's ports while its successor is placed, if the plan stops it."""
-        if previous is None or not self._is_holding(previous):
+        """Free a stopped allocation's ports and cores while its successor is placed."""
+        is_stopped = previous is not None and previous.id in self._stopped_ids
+        held = self._held_by(previous) if previous and is_stopped else None
+        if previous is None or held is None:
             yield
             return
-        key = previous.node_key
-        ports = held_part(claim_of(previous.allocated_resources))
-        self._handed_over_id = previous.id
-        if key in self._rooms:
-            self._rooms[key].remove(ports)
-        self._touch(key)
+        self._use(previous.node_key, held, -1)
         yield
-        self._handed_over_id = ""
-        if key in self._rooms:
-            self._rooms[key].add(ports)
-        self._touch(key)
+        self._use(previous.node_key, held, 1)
 
-    def _is_holding(self, allocation: Allocation) -> bool:
-        return (
-            self.holds_ports
-            and allocation.id in self._stopped.get(allocation.node_key, ())
-            and takes_room(allocation)
-            and bool(claim_of(allocation.allocated_resources).networks)
-        )
+    def _held_by(self, allocation: Allocation) -> Claim | None:
+        """Return what the allocation holds even if the plan stops it."""
+        if not (self.holds_ports and takes_room(allocation)):
+            return None
+        claim = claim_of(allocation.allocated_resources)
+        return held_part(claim) if claim.networks or claim.cores else None
 
     def place(
         self, key: NodeKey, group_name: str, resources: AllocatedResources
     ) -> None:
         """Count a new allocation of the group."""
-        self.room(key).add(claim_of(resources))
+        self._use(key, claim_of(resources), 1)
         self._count(key, group_name, 1)
-        self._touch(key)
+
+    def _use(self, key: NodeKey, claim: Claim, sign: int) -> None:
+        self.usages[key] = self.usage(key).plus(claim, sign)
+        self.touched.append(key)
 
     def _count(self, key: NodeKey, group_name: str, change: int) -> None:
-        counts = self._counts.setdefault(key, {})
-        counts[group_name] = counts.get(group_name, 0) + change
+        _add(self.counts_of(group_name), key, change)
+        if self._job_counts is not None:
+            self._job_counts[key] += change
         for (target, of_group), tally in self._tallies.items():
-            if of_group in {None, group_name}:
-                self._add_to_tally(tally, target, key, change)
-
-    def _touch(self, key: NodeKey) -> None:
-        for cache in self._caches:
-            cache.pop(key, None)
+            node = self._state.nodes.get(key)
+            if node is not None and of_group in {None, group_name}:
+                value = target_reader(target)(node)
+                if value is not None:
+                    tally.add(value, change)
 
 
 # Seeded randomness
@@ -239,36 +252,6 @@ class SeededRandom:
         mixed = (mixed ^ (mixed >> 30)) * 0xBF58_476D_1CE4_E5B9 & _MASK
         mixed = (mixed ^ (mixed >> 27)) * 0x94D0_49BB_1331_11EB & _MASK
         return (mixed ^ (mixed >> 31)) * bound >> 64
-
-
-class Walk:
-    """A walk around a list in shuffled order, that goes on where it stopped.
-
-    The list is shuffled as far as the walk has come: an evaluation that needs ten nodes
-    of ten thousand does not pay for the rest.
-    """
-
-    __slots__ = ("_items", "_position", "_rng", "_shuffled_count")
-
-    def __init__(self, count: int, rng: SeededRandom) -> None:
-        self._items = list(range(count))
-        self._rng = rng
-        self._position = 0
-        self._shuffled_count = 0
-
-    def __len__(self) -> int:
-        return len(self._items)
-
-    def step(self) -> int:
-        """Return the number of the next item; after the last comes the first again."""
-        position = self._position
-        items = self._items
-        if position == self._shuffled_count:
-            other = position + self._rng.below(len(items) - position)
-            items[position], items[other] = items[other], items[position]
-            self._shuffled_count += 1
-        self._position = (position + 1) % len(items)
-        return items[position]
 
 
 # Networks and ports

@@ -5,26 +5,42 @@ allocation that the plan stops, and `choose` for each placement. The same state,
 and calls give the same nodes and ports on every machine.
 """
 
-from collections.abc import Generator, Sequence, Set as AbstractSet
+from collections.abc import Sequence, Set as AbstractSet
 from contextlib import AbstractContextManager
+from itertools import islice
 from typing import Final, NamedTuple
 
-from nodestate.fsm.capacity import Claim, Room, by_address, claim_of, fits_once_stopped
-from nodestate.fsm.state import NODES, State
+from nodestate.fsm.capacity import (
+    CORES,
+    CPU,
+    DISK,
+    MEMORY,
+    Claim,
+    Room,
+    by_address,
+    claim_of,
+    fits_once_stopped,
+    reservable_cores,
+    shares_per_core,
+)
+from nodestate.fsm.state import State
 from nodestate.jobspec.constraints import WEIGHT_PER_STEP
 from nodestate.model.allocation import (
     AllocatedResources,
     Allocation,
     AllocMetric,
     NodeScore,
+    total_cpu,
 )
 from nodestate.model.job import Job, JobType, TaskGroup
-from nodestate.model.node import ELIGIBLE, NetworkResource, Node, NodeKey, NodeStatus
+from nodestate.model.node import CpuResources, Node, NodeKey
 from nodestate.model.settings import SPREAD
+from nodestate.model.versions import RESERVED_CORES_VERSION
+from nodestate.planning.fleet import Cohort, Findings, Fleet, Ready, is_ready
 from nodestate.planning.occupancy import (
+    GroupCounts,
     Occupancy,
     SeededRandom,
-    Walk,
     allocated_ports,
     assign_network,
 )
@@ -32,21 +48,32 @@ from nodestate.planning.ranking import (
     PENALTY_SCORE,
     Candidate,
     Candidates,
+    Cores,
     Needs,
     Networks,
-    Score,
+    NodeCheck,
     SearchRecord,
-    SpreadScore,
+    SpreadScores,
     anti_affinity,
     binpack,
     networks_of,
-    refusal_of,
 )
+from nodestate.planning.sampling import Sampler
 from nodestate.planning.steps import Steps
 
-KNOWN_NODE_WEIGHT: Final = 1
-MEASURED_NODE_WEIGHT: Final = 16
-"""The cost of visiting a node with and without a cached fit."""
+__all__ = ["Choice", "NodeSelector", "ReadyNodes", "Selected", "is_ready"]
+
+ReadyNodes = Fleet
+
+SCORE_ALL_NODES_MAX: Final = 100
+"""Up to this many ready nodes all are scored; beyond that, a sample."""
+VISITS_MAX: Final = 100
+"""After so many nodes a search takes what it has found, even if the sample is not full."""
+BATCH_LIMIT: Final = 2
+SERVICE_LIMIT_MIN: Final = 2
+SET_ASIDE_MAX: Final = 3
+ROOM_WEIGHT: Final = 16
+"""The cost of choosing ports or cores on a node; that of a visit is 1."""
 
 
 class Selected(NamedTuple):
@@ -70,259 +97,195 @@ class Choice(NamedTuple):
         return self.selected is None and not self.metrics.nodes_exhausted
 
 
-class Fit(NamedTuple):
-    """How a group fits on a node; valid until the node's usage changes.
-
-    `refusal` says why the node is infeasible, and `dimension` which resource is exhausted.
-    Without either, `total` is the sum of `part_count` scores.
-    """
-
-    refusal: str | None = None
-    dimension: str | None = None
-    score: Score = Score(0.0)
-    total: float = 0.0
-    part_count: int = 1
-    networks: Networks | None = None
-    spread_values: tuple[str | None, ...] = ()
-
-
-class NodeCheck(NamedTuple):
-    """The part of a fit that is independent of usage: feasibility and affinity."""
-
-    refusal: str | None
-    affinity: float | None = None
-
-
 class PlacementContext(NamedTuple):
-    """What all searches of one evaluation share."""
+    """What all searches of one plan share."""
 
     state: State
     occupancy: Occupancy
     rng: SeededRandom
-    nodes_available: dict[str, int]
-
-
-class Fits:
-    """How one group fits on each node; measured when first needed, and after a change."""
-
-    __slots__ = ("_context", "_is_spread", "checks", "known", "needs")
-
-    def __init__(self, context: PlacementContext, needs: Needs) -> None:
-        self.needs = needs
-        self.known: dict[NodeKey, Fit] = {}
-        self._context = context
-        self.checks: dict[NodeKey, NodeCheck] = {}
-        self._is_spread = context.state.scheduler.scheduler_algorithm == SPREAD
-        context.occupancy.forgets_in(self.known)
-
-    def check(self, key: NodeKey) -> Generator[None, None, int]:
-        """Check and cache a node's feasibility and affinity; return the cost."""
-        needs, node = self.needs, self._context.state.nodes[key]
-        affinity = None
-        refusal = yield from refusal_of(needs.requirements, node)
-        if refusal is None and not needs.is_system:
-            affinity = yield from needs.affinities.score(node)
-        self.checks[key] = NodeCheck(refusal, affinity)
-        return needs.check_weight
-
-    def forget(self, key: NodeKey) -> None:
-        self.checks.pop(key, None)
-        self.known.pop(key, None)
-
-    def forget_all(self) -> None:
-        self.checks.clear()
-        self.known.clear()
-
-    def measure(self, key: NodeKey, node: Node) -> Fit:
-        """Compute and cache the fit; `check` the node first."""
-        check = self.checks[key]
-        if check.refusal is not None:
-            fit = Fit(refusal=check.refusal)
-        else:
-            fit = self._measure_room(key, node, check)
-        self.known[key] = fit
-        return fit
-
-    def _measure_room(self, key: NodeKey, node: Node, check: NodeCheck) -> Fit:
-        needs = self.needs
-        room = self._context.occupancy.room(key)
-        dimension = room.shortfall_of(needs.cpu, needs.memory_mb, needs.disk_mb)
-        if not self._context.occupancy.holds_ports:
-            dimension = dimension or room.shortfall()
-        if dimension is not None:
-            return Fit(dimension=dimension)
-        rng = self._context.rng
-        networks = assign_networks(room, needs, rng) if needs.networks else None
-        if isinstance(networks, str):
-            return Fit(dimension=networks)
-        score = self._score(key, room, check)
-        total, part_count = score.added_up()
-        values = needs.spreads.values_of(node)
-        return Fit(None, None, score, total, part_count, networks, values)
-
-    def _score(self, key: NodeKey, room: Room, check: NodeCheck) -> Score:
-        needs = self.needs
-        packing = binpack(room, needs.cpu, needs.memory_mb)
-        if self._is_spread:
-            packing = 1.0 - packing
-        if needs.is_system:
-            return Score(packing)
-        count = self._context.occupancy.count_on(key, needs.group.name)
-        return Score(
-            packing,
-            anti_affinity=anti_affinity(count, needs.group.count) if count else None,
-            affinity=check.affinity,
-        )
+    fleet: Fleet
+    is_spread: bool
+    """Whether emptier nodes score higher."""
 
 
 def assign_networks(room: Room, needs: Needs, rng: SeededRandom) -> Networks | str:
     """Return the networks that the group gets, or why it cannot have them.
 
-    Each is assigned with those before it taken; afterwards the room is as it was.
+    Each is assigned with those before it taken from `room`.
     """
-    given: dict[str | None, NetworkResource] = {}
-    taken: list[NetworkResource] = []
-    reason = None
+    given: Networks = {}
     for owner, ask in needs.networks.items():
         assigned = assign_network(room, ask, rng)
         if isinstance(assigned, str):
-            reason = assigned
-            break
-        given[owner] = assigned
+            return assigned
+        given[owner] = [assigned]
         if len(given) < len(needs.networks):
             parts = by_address(assigned, allocated_ports(room.node, assigned))
             room.add(Claim(networks=tuple(parts)))
-            taken += parts
-    room.remove(Claim(networks=tuple(taken)))
-    if reason is not None:
-        return reason
-    return {owner: [network] for owner, network in given.items()}
+    return given
+
+
+def assign_cores(room: Room, needs: Needs) -> Cores | None:
+    """Give each task that asks for cores the lowest free ones; `None` if there are too few.
+
+    Jobs that were stored before cores were reserved name MHz too. They go by those on a node
+    without reservable cores, so that they can still be placed where they ran.
+    """
+    free = sorted(room.free_cores())
+    if len(free) < sum(needs.cores.values()):
+        has_mhz = all(task.resources.cpu for task in needs.group.tasks)
+        return {} if has_mhz and not reservable_cores(room.node) else None
+    unused, shares = iter(free), shares_per_core(room.node)
+    return {
+        name: CpuResources(
+            cpu_shares=count * shares, reserved_cores=tuple(islice(unused, count))
+        )
+        for name, count in needs.cores.items()
+    }
 
 
 class NodeSearch:
-    """A search for one more node for a group."""
+    """A search for one more node for a group: `visit` nodes, then `settle`."""
 
     __slots__ = (
         "_context",
-        "_distinct",
-        "_fits",
+        "_counts",
+        "_has_distinct",
+        "_needs",
         "_penalised",
-        "_record",
-        "_spread_score",
+        "_spread_scores",
         "candidates",
+        "record",
+        "weight",
     )
 
     def __init__(
         self,
         context: PlacementContext,
-        fits: Fits,
+        needs: Needs,
         candidates: Candidates,
+        spread_scores: SpreadScores,
         penalised: AbstractSet[NodeKey] = frozenset(),
     ) -> None:
         self._context = context
-        self._fits = fits
+        self._needs = needs
+        self._spread_scores = spread_scores
         self._penalised = penalised
-        self._record = SearchRecord()
-        needs = fits.needs
-        self._spread_score: SpreadScore | None = None
-        self._distinct = needs.distinct if needs.distinct.is_asked else None
+        self._counts = context.occupancy.counts_of(needs.group.name)
+        self._has_distinct = needs.distinct.is_asked
         self.candidates = candidates
+        self.record = SearchRecord()
+        self.weight = 0
+        """The cost of ports and cores so far."""
 
-    def prepare(self) -> Generator[None, None, None]:
-        """Compute the group's current spread; call once, first."""
-        needs = self._fits.needs
-        if needs.spreads.is_asked and not needs.is_system:
-            scorer = needs.spreads.scorer(self._context.occupancy)
-            self._spread_score = yield from scorer
-
-    def evaluate(self, key: NodeKey) -> int:
-        """Filter or score a node that was checked; return the cost."""
-        node = self._context.state.nodes[key]
-        needs = self._fits.needs
-        weight = KNOWN_NODE_WEIGHT
-        fit = self._fits.known.get(key)
-        if fit is None:
-            fit = self._fits.measure(key, node)
-            weight = MEASURED_NODE_WEIGHT + needs.network_weight
-        self._record.evaluated_count += 1
-        refusal = fit.refusal
-        if refusal is None and self._distinct is not None:
-            refusal = self._distinct.refusal(self._context.occupancy, key, node)
+    def visit(self, key: NodeKey, check: NodeCheck) -> None:
+        """Count the node as filtered or exhausted, or make it a candidate."""
+        needs, occupancy = self._needs, self._context.occupancy
+        self.record.evaluated_count += 1
+        refusal = check.refusal
+        if refusal is None and self._has_distinct:
+            refusal = needs.distinct.refusal(occupancy, key, check.node)
         if refusal is not None:
-            self._record.filter(node, refusal)
-        elif fit.dimension is not None:
-            self._record.exhaust(node, fit.dimension)
+            self.record.filter(check.node, refusal)
+            return
+        cpu = needs.cpu
+        if needs.cores:
+            self.weight += ROOM_WEIGHT + len(needs.group.tasks)
+            cores = assign_cores(occupancy.room(key), needs)
+            if cores is None:
+                self.record.exhaust(check.node, CORES)
+                return
+            cpu = total_cpu(needs.resources({}, cores=cores))
+        usage = occupancy.usage(key)
+        free_cpu = check.cpu - usage.cpu - cpu
+        free_memory_mb = check.memory_mb - usage.memory_mb - needs.memory_mb
+        if free_cpu < 0:
+            self.record.exhaust(check.node, CPU)
+        elif free_memory_mb < 0:
+            self.record.exhaust(check.node, MEMORY)
+        elif usage.disk_mb + needs.disk_mb > check.disk_mb:
+            self.record.exhaust(check.node, DISK)
+        elif (
+            needs.static_ports
+            and any(map(usage.has_port_number, needs.static_ports))
+            and isinstance(reason := self._assign(key), str)
+        ):
+            self.record.exhaust(check.node, reason)
         else:
-            self._weigh(key, fit)
-        return weight + needs.neighbour_weight
+            packing = binpack(free_cpu, check.cpu, free_memory_mb, check.memory_mb)
+            self.candidates.add(self._scored(key, check, packing))
 
-    def _weigh(self, key: NodeKey, fit: Fit) -> None:
-        """Add reschedule penalty and spread to the score, and offer the candidate."""
-        total, part_count = fit.total, fit.part_count
-        penalty = spread = None
+    def _scored(self, key: NodeKey, check: NodeCheck, packing: float) -> Candidate:
+        if self._context.is_spread:
+            packing = 1.0 - packing
+        found = Candidate(key, packing, packing)
+        if self._needs.is_system:
+            return found
+        part_count = 1
+        if key in self._counts:
+            count = self._needs.group.count
+            found.anti_affinity = anti_affinity(self._counts[key], count)
+            found.total += found.anti_affinity
+            part_count += 1
+        if check.affinity is not None:
+            found.affinity = check.affinity
+            found.total += check.affinity
+            part_count += 1
         if key in self._penalised:
-            penalty = PENALTY_SCORE
-            total += penalty
+            found.penalty = PENALTY_SCORE
+            found.total += PENALTY_SCORE
             part_count += 1
-        if self._spread_score is not None:
-            spread = self._spread_score(fit.spread_values)
-            total += spread
+        if check.values:
+            found.spread = self._spread_scores[check.values]
+            found.total += found.spread
             part_count += 1
-        total /= part_count
-        if self.candidates.wants(total):
-            score = fit.score
-            if penalty is not None or spread is not None:
-                score = score._replace(penalty=penalty, spread=spread)
-            self.candidates.keep(Candidate(key, score, total))
+        found.total /= part_count
+        return found
 
-    def settle(self) -> Choice:
-        """Take the best candidate, if there is one, and count it as placed."""
+    def settle(self, nodes_available: dict[str, int]) -> Choice | None:
+        """Take the best candidate, if there is one, and count it as placed.
+
+        Only now does it get its ports. If it cannot have them, it is no candidate any more,
+        and the result is `None`: settle again, perhaps after more visits.
+        """
         ranked = self.candidates.best_first()
-        metrics = self._record.metric(
-            self._context.nodes_available,
-            [self._shown(candidate) for candidate in ranked],
-        )
         if not ranked:
-            return Choice(None, metrics)
-        return Choice(self._take(ranked[0]), metrics)
+            return Choice(None, self.record.metric(nodes_available, ()))
+        best, needs, nodes = ranked[0], self._needs, self._context.state.nodes
+        resources = self._assign(best.key)
+        if isinstance(resources, str):
+            self.record.exhaust(nodes[best.key], resources)
+            self.candidates.remove(best)
+            return None
+        self._context.occupancy.place(best.key, needs.group.name, resources)
+        is_system, has_spreads = needs.is_system, needs.conditions.spreads.is_asked
+        scores = [
+            NodeScore(
+                node_id=nodes[one.key].id,
+                scores=one.shown(is_system=is_system, has_spreads=has_spreads),
+                norm_score=one.total,
+            )
+            for one in ranked
+        ]
+        selected = Selected(best.key, nodes[best.key], best.total, resources)
+        return Choice(selected, self.record.metric(nodes_available, scores))
 
-    def _take(self, candidate: Candidate) -> Selected:
-        key = candidate.key
-        node, needs = self._context.state.nodes[key], self._fits.needs
-        networks = self._fits.known[key].networks
-        resources = needs.without_networks
-        if networks is not None:
-            shared = networks.get(None)
-            ports = allocated_ports(node, shared[0]) if shared else None
-            resources = needs.resources(networks, ports)
-        self._context.occupancy.place(key, needs.group.name, resources)
-        return Selected(key, node, candidate.total, resources)
-
-    def _shown(self, candidate: Candidate) -> NodeScore:
-        needs = self._fits.needs
-        node = self._context.state.nodes[candidate.key]
-        scores = candidate.score.shown(
-            is_system=needs.is_system, has_spreads=needs.spreads.is_asked
-        )
-        return NodeScore(node_id=node.id, scores=scores, norm_score=candidate.total)
-
-
-SCORE_ALL_NODES_MAX: Final = 100
-"""Up to this many ready nodes all are scored; beyond that, a sample."""
-BATCH_LIMIT: Final = 2
-SERVICE_LIMIT_MIN: Final = 2
-SET_ASIDE_MAX: Final = 3
-READY_KEPT_MAX: Final = 16
-"""Cached lists of ready nodes, one per pool and set of datacenters."""
-
-
-def is_ready(node: Node) -> bool:
-    """Say whether new work may be placed on the node."""
-    return (
-        node.status is NodeStatus.READY
-        and node.scheduling_eligibility == ELIGIBLE
-        and not node.is_draining
-    )
+    def _assign(self, key: NodeKey) -> AllocatedResources | str:
+        """Return the resources with ports and cores, or what the node lacks."""
+        needs, occupancy = self._needs, self._context.occupancy
+        if occupancy.holds_ports and not (needs.networks or needs.cores):
+            return needs.without_networks
+        room = occupancy.room(key)
+        self.weight += ROOM_WEIGHT + len(needs.group.tasks)
+        self.weight += sum(len(ask.ports) for ask in needs.networks.values())
+        shortfall = None if occupancy.holds_ports else room.shortfall()
+        networks = shortfall or assign_networks(room, needs, self._context.rng)
+        if isinstance(networks, str):
+            return networks
+        shared = networks.get(None)
+        ports = allocated_ports(room.node, shared[0]) if shared else None
+        cores = assign_cores(room, needs) if needs.cores else None
+        return needs.resources(networks, ports, cores)
 
 
 def sample_limit(job_type: JobType, ready_count: int) -> int:
@@ -333,53 +296,115 @@ def sample_limit(job_type: JobType, ready_count: int) -> int:
     return max(SERVICE_LIMIT_MIN, rounded_up_log2)
 
 
-class Ready(NamedTuple):
-    """The nodes that are ready, sorted by key, and how many there are by datacenter."""
+class GroupSearches:
+    """The searches for one group in one plan.
 
-    keys: Sequence[NodeKey]
-    by_datacenter: dict[str, int]
+    In a small fleet each visits all nodes. In a large one each takes a sample: of all ready
+    nodes at first, and of the feasible ones, by cohort, once the survey has checked them all.
+    That is worth its cost if the group has affinities or spreads, or few nodes are feasible.
+    """
 
+    def __init__(
+        self, context: PlacementContext, job: Job, needs: Needs, ready: Ready
+    ) -> None:
+        self.needs = needs
+        self._context = context
+        self._ready = ready
+        self._survey = context.fleet.survey(job, needs.conditions)
+        self._findings: Findings | None = None
+        self._sampler: Sampler | None = None
+        self._touched_count = self._stop_count = 0
+        count = len(ready.keys)
+        self._is_sampled = count > SCORE_ALL_NODES_MAX
+        self._wants_findings = self._is_sampled and needs.conditions.is_choosy
+        self._limit, self._set_aside_max = count, 0
+        if self._wants_findings:
+            # As in Nomad, even a small group has 100 nodes scored, all in all.
+            share = -(-SCORE_ALL_NODES_MAX // max(needs.group.count, 1))
+            self._limit = max(sample_limit(JobType.SERVICE, count), share)
+        elif self._is_sampled:
+            self._limit = sample_limit(job.type, count)
+            self._set_aside_max = SET_ASIDE_MAX
 
-class ReadyNodes:
-    """A cache of ready nodes, shared by evaluations until a node changes."""
+    def choose(self, penalised: AbstractSet[NodeKey]) -> Steps[Choice]:
+        context, needs = self._context, self.needs
+        scores = yield from needs.conditions.spreads.scores(context.occupancy)
+        while True:
+            sampler = yield from self._ranked_sampler(scores)
+            is_complete = not sampler.out
+            candidates = Candidates(self._limit, set_aside_max=self._set_aside_max)
+            search = NodeSearch(context, needs, candidates, scores, penalised)
+            if self._findings is not None:
+                search.record = SearchRecord(self._findings.refusals)
+            choice = yield from self._search(search, sampler, len(penalised))
+            for candidate in candidates.found + candidates.set_aside:
+                sampler.put_back(candidate.key)
+            if choice is not None and (choice.selected is not None or is_complete):
+                return choice
+            # The metrics of a failure have to say what is wrong with every node.
+            self._sampler = None
 
-    __slots__ = ("_found", "_index")
+    def _ranked_sampler(self, scores: SpreadScores) -> Steps[Sampler]:
+        """Return the sampler, up to date with what the plan has done since the last search."""
+        state, occupancy, rng, _, _ = self._context
+        touched = occupancy.touched[self._touched_count :]
+        # A stop on one node may make room under `distinct_property` on many others.
+        is_void = (
+            self._stop_count != occupancy.stop_count and self.needs.distinct.tallied
+        )
+        self._touched_count = len(occupancy.touched)
+        self._stop_count = occupancy.stop_count
+        sampler = self._sampler
+        if sampler is not None and self._is_sampled and not is_void:
+            for key in touched:
+                sampler.put_back(key)
+            spreads = self.needs.conditions.spreads
+            if spreads.is_asked:
+                nodes = filter(None, map(state.nodes.get, touched))
+                yield from sampler.rank(scores, list(map(spreads.values_of, nodes)))
+            return sampler
+        if self._wants_findings:
+            self._findings = yield from self._survey.findings(state)
+            width = SCORE_ALL_NODES_MAX + self.needs.group.count
+            sampler = Sampler(self._findings.cohorts, rng, width)
+        else:
+            sampler = Sampler({None: [Cohort(self._ready.keys)]}, rng)
+        yield from sampler.rank(scores)
+        self._sampler = sampler
+        return sampler
 
-    def __init__(self) -> None:
-        self._index = -1
-        self._found: dict[tuple[str, ...], Ready] = {}
-
-    def find(self, state: State, job: Job) -> Steps[Ready]:
-        """Return the job's ready nodes; the result is shared, so do not change it."""
-        index = state.table_index(NODES)
-        if index != self._index:
-            self._index, self._found = index, {}
-        place = (job.node_pool, *job.datacenters)
-        found = self._found.get(place)
-        if found is None:
-            found = yield from _find_ready_nodes(state, job)
-            # Another evaluation may have moved the cache to a newer state.
-            if index == self._index and len(self._found) < READY_KEPT_MAX:
-                self._found[place] = found
-        return found
-
-
-def _find_ready_nodes(state: State, job: Job) -> Steps[Ready]:
-    nodes, available = state.nodes, _datacenters(job)
-    keys: list[NodeKey] = []
-    for number, key in enumerate(state.node_keys, 1):
-        node = nodes[key]
-        if job.is_for(node) and is_ready(node):
-            keys.append(key)
-            available[node.datacenter] = available.get(node.datacenter, 0) + 1
-        if not number % WEIGHT_PER_STEP:
+    def _search(
+        self, search: NodeSearch, sampler: Sampler, penalised_count: int
+    ) -> Steps[Choice | None]:
+        """Visit nodes until the sample is full; `None` if too many are infeasible."""
+        nodes, checks = self._context.state.nodes, self._survey.checks
+        visit_weight = 1 + len(self.needs.tallied) + len(self.needs.static_ports)
+        visit_count = refused_count = 0
+        while True:
+            found, limit = search.candidates.found, self._limit
+            for key in sampler:
+                check, node = checks.get(key), nodes[key]
+                if check is None or check.node is not node:
+                    check = yield from self._survey.check(key, node)
+                search.visit(key, check)
+                visit_count += 1
+                if visit_count == VISITS_MAX:
+                    limit = min(limit, penalised_count + 1)
+                if len(found) >= limit:
+                    break
+                if check.refusal is not None:
+                    refused_count += 1
+                    if refused_count > VISITS_MAX:
+                        self._wants_findings = True
+                        return None
+                search.weight += visit_weight
+                if search.weight >= WEIGHT_PER_STEP:
+                    search.weight = 0
+                    yield
+            choice = search.settle(self._ready.by_datacenter)
+            if choice is not None:
+                return choice
             yield
-    return Ready(keys, available)
-
-
-def _datacenters(job: Job) -> dict[str, int]:
-    """Return a zero count for each of the job's datacenters that is not a pattern."""
-    return {name: 0 for name in job.datacenters if "*" not in name}
 
 
 class NodeSelector:
@@ -391,49 +416,43 @@ class NodeSelector:
         job: Job,
         *,
         seed: Sequence[str | int],
-        ready: ReadyNodes | None = None,
+        ready: Fleet | None = None,
     ) -> None:
         self._job = job
-        self._ready_nodes = ready or ReadyNodes()
-        self._ready: Sequence[NodeKey] = ()
-        self._groups: dict[str, Fits] = {}
-        self._latest: Fits | None = None
+        self._ready = Ready((), {})
+        self._needs: dict[str, Needs] = {}
+        self._searches: GroupSearches | None = None
         self._context = PlacementContext(
             state=state,
             occupancy=Occupancy(state, job.key),
             rng=SeededRandom(*seed),
-            nodes_available=_datacenters(job),
+            fleet=ready or Fleet(),
+            is_spread=state.scheduler.scheduler_algorithm == SPREAD,
         )
-        self._walk: Walk | None = None
 
-    def prepare(self) -> Steps[None]:
-        """Find the job's ready nodes; call once, first."""
-        yield from self._context.occupancy.prepare()
-        yield from self._find_ready()
+    def prepare(self, counts: GroupCounts | None = None) -> Steps[None]:
+        """Find the job's ready nodes; call once, first. See `Occupancy.prepare`."""
+        context = self._context
+        yield from context.occupancy.prepare(counts)
+        self._ready = yield from context.fleet.ready(context.state, self._job)
 
     def for_version(self, job: Job) -> Steps["NodeSelector"]:
         """Return a prepared selector for another version of the job, in the same plan."""
-        other = NodeSelector(self._context.state, job, seed=(), ready=self._ready_nodes)
-        other._context = self._context
-        yield from other._find_ready()
-        return other
-
-    def _find_ready(self) -> Steps[None]:
         context = self._context
-        found = yield from self._ready_nodes.find(context.state, self._job)
-        self._ready = found.keys
-        self._context = context._replace(nodes_available=found.by_datacenter)
-        self._walk = Walk(len(self._ready), self._context.rng)
+        other = NodeSelector(context.state, job, seed=())
+        other._context = context
+        other._ready = yield from context.fleet.ready(context.state, job)
+        return other
 
     @property
     def ready_keys(self) -> Sequence[NodeKey]:
         """Return the nodes that are ready for the job, sorted by key."""
-        return self._ready
+        return self._ready.keys
 
     @property
     def nodes_available(self) -> dict[str, int]:
         """Return the number of ready nodes by datacenter."""
-        return self._context.nodes_available
+        return self._ready.by_datacenter
 
     def stop(self, allocation: Allocation) -> None:
         """Free the resources of an allocation that the plan stops; idempotent."""
@@ -454,7 +473,7 @@ class NodeSelector:
         return False
 
     def handing_over(self, previous: Allocation | None) -> AbstractContextManager[None]:
-        """Let the placement that is chosen meanwhile have the ports of its predecessor."""
+        """Let the placement that is chosen meanwhile have its predecessor's ports and cores."""
         return self._context.occupancy.handing_over(previous)
 
     def choose(
@@ -473,45 +492,31 @@ class NodeSelector:
             choice = yield from self.choose_on(group, preferred)
             if choice.selected is not None:
                 return choice
-        assert self._walk is not None, "the nodes are found before one is chosen"
-        fits = yield from self._fits(group)
-        if self._latest is not None and self._latest is not fits:
-            # Groups are placed one after the other: keep only one group's cache.
-            self._latest.forget_all()
-        self._latest = fits
-        candidates = self._candidates(fits.needs)
-        search = NodeSearch(self._context, fits, candidates, penalised)
-        yield from search.prepare()
-        weight = 0
-        for _ in range(len(self._ready)):
-            key = self._ready[self._walk.step()]
-            if key not in fits.checks:
-                weight += yield from fits.check(key)
-            weight += search.evaluate(key)
-            if candidates.is_full:
-                break
-            if weight >= WEIGHT_PER_STEP:
-                weight = 0
-                yield
-        return search.settle()
+        if self._searches is None or self._searches.needs.group is not group:
+            needs = yield from self._needs_of(group)
+            # Groups are placed one after the other: keep only one group's searches.
+            if self._searches is None or self._searches.needs is not needs:
+                self._searches = GroupSearches(
+                    self._context, self._job, needs, self._ready
+                )
+        return (yield from self._searches.choose(penalised))
 
     def choose_on(self, group: TaskGroup, key: NodeKey) -> Steps[Choice]:
         """Place one allocation of the group on this existing node, if it fits."""
-        fits = yield from self._fits(group)
-        if key not in fits.checks:
-            yield from fits.check(key)
-        candidates = Candidates(1, set_aside_max=0)
-        search = NodeSearch(self._context, fits, candidates)
-        yield from search.prepare()
-        search.evaluate(key)
-        choice = search.settle()
-        fits.forget(key)
+        context = self._context
+        needs = yield from self._needs_of(group)
+        scores = yield from needs.conditions.spreads.scores(context.occupancy)
+        search = NodeSearch(context, needs, Candidates(1), scores)
+        search.visit(key, (yield from needs.conditions.check(context.state.nodes[key])))
+        choice = None
+        while choice is None:
+            choice = search.settle(self.nodes_available)
         return choice
 
     def update(
         self, allocation: Allocation, group: TaskGroup
     ) -> Steps[AllocatedResources | None]:
-        """Try an in-place update, keeping the networks; return the new resources.
+        """Try an in-place update, keeping networks and cores; return the new resources.
 
         `None`, with nothing changed, if the node is gone, in another pool or datacenter,
         infeasible or full.
@@ -520,15 +525,15 @@ class NodeSelector:
         node = self._context.state.node(key)
         if node is None or not self._job.is_for(node):
             return None
-        fits = yield from self._fits(group)
-        needs = fits.needs
-        if key not in fits.checks:
-            yield from fits.check(key)
+        needs = yield from self._needs_of(group)
+        check = yield from needs.conditions.check(node)
         self.stop(allocation)
-        refusal = fits.checks[key].refusal
-        refusal = refusal or needs.distinct.refusal(occupancy, key, node)
-        ports = allocation.allocated_resources.shared.ports
-        resources = needs.resources(networks_of(allocation), ports)
+        refusal = check.refusal or needs.distinct.refusal(occupancy, key, node)
+        known = allocation.allocated_resources
+        cores = {
+            name: task.cpu for name, task in known.tasks.items() if name in needs.cores
+        }
+        resources = needs.resources(networks_of(allocation), known.shared.ports, cores)
         if refusal or not self._has_room_for(allocation, claim_of(resources)):
             self.keep(allocation)
             return None
@@ -538,39 +543,34 @@ class NodeSelector:
     def _has_room_for(self, updated: Allocation, claim: Claim) -> bool:
         """Say whether an in-place update fits, as `fsm.plans` would; `stop` it first."""
         state, occupancy = self._context.state, self._context.occupancy
-        room = occupancy.room(updated.node_key)
+        key = updated.node_key
         if not occupancy.holds_ports:
+            room = occupancy.room(key)
             room.add(claim)
-            shortfall = room.shortfall()
-            room.remove(claim)
-            return shortfall is None
+            return room.shortfall() is None
         with occupancy.handing_over(updated):
-            shortfall = room.shortfall_for(claim)
+            shortfall = occupancy.room(key).shortfall_for(claim)
         return shortfall is None or (
             claim == claim_of(updated.allocated_resources)
-            and fits_once_stopped(room.node, state.allocations_on(updated.node_key))
+            and fits_once_stopped(state.nodes[key], state.allocations_on(key))
         )
 
     def _may_place_on(self, key: NodeKey) -> bool:
         node = self._context.state.node(key)
         return node is not None and self._job.is_for(node) and is_ready(node)
 
-    def _fits(self, group: TaskGroup) -> Steps[Fits]:
-        fits = self._groups.get(group.name)
-        if fits is None:
-            needs = Needs(self._job, group)
-            fits = self._groups[group.name] = Fits(self._context, needs)
+    def _needs_of(self, group: TaskGroup) -> Steps[Needs]:
+        needs = self._needs.get(group.name)
+        if needs is None:
+            state = self._context.state
+            needs = self._needs[group.name] = Needs(
+                self._job,
+                group,
+                reserves_cores=state.version >= RESERVED_CORES_VERSION,
+                is_oversubscribed=state.scheduler.memory_oversubscription_enabled,
+            )
             for target, group_name in needs.tallied:
-                # The first call computes the tally: do it here, where we can yield.
-                self._context.occupancy.tally(target, group_name)
-                yield
-        known = fits.needs.group
+                yield from self._context.occupancy.start_tally(target, group_name)
+        known = needs.group
         assert known is group or known == group, "a job has one group of a name"
-        return fits
-
-    def _candidates(self, needs: Needs) -> Candidates:
-        count = len(self._ready)
-        if needs.is_choosy or count <= SCORE_ALL_NODES_MAX:
-            return Candidates(count, set_aside_max=0)
-        limit = sample_limit(self._job.type, count)
-        return Candidates(limit, set_aside_max=SET_ASIDE_MAX)
+        return needs

@@ -4,14 +4,15 @@ Only basic IEEE 754 operations are used, no C math library, so that every machin
 alike. Scores are stored only to be shown.
 """
 
-from bisect import insort_right
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator, Hashable, Iterable, Iterator, Sequence
 from functools import lru_cache, partial
+from operator import attrgetter
 from typing import Final, NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
-from nodestate.fsm.capacity import Room
+from nodestate.fsm.capacity import totals_of
 from nodestate.jobspec.agent_support import is_nomad_agent, why_unsupported
 from nodestate.jobspec.constraints import (
     DISTINCT_HOSTS,
@@ -22,6 +23,7 @@ from nodestate.jobspec.constraints import (
     asks_distinct_hosts,
     target_reader,
 )
+from nodestate.jobspec.defaults import RESOURCES
 from nodestate.jobspec.placement_rules import implied_constraints
 from nodestate.model.allocation import (
     AllocatedPort,
@@ -38,6 +40,7 @@ from nodestate.model.job import (
     Constraint,
     Job,
     Spread,
+    Task,
     TaskGroup,
     VolumeRequest,
 )
@@ -66,6 +69,10 @@ FIT_MAX: Final = 18.0
 OTHER_VALUES: Final = "*"
 """The target of a spread that stands for every value without a target of its own."""
 POWERS_KEPT_MAX: Final = 65_536
+PACKINGS_KEPT_MAX: Final = 8_192
+SPREAD_WEIGHT: Final = 4
+CHECK_WEIGHT: Final = 4
+"""The least cost of scoring a spread, and of checking a node; see `WEIGHT_PER_STEP`."""
 
 _LN_10: Final = 2.302585092994046
 _TERMS: Final = 28
@@ -82,18 +89,14 @@ def _power_of_ten(numerator: int, denominator: int) -> float:
     return value
 
 
-def binpack(room: Room, cpu: int, memory_mb: int) -> float:
-    """Return how full the node would be, from 0 to 1; the request must fit.
+@lru_cache(maxsize=PACKINGS_KEPT_MAX)
+def binpack(free_cpu: int, cpu: int, free_memory_mb: int, memory_mb: int) -> float:
+    """Return how full a node is that has so much left of so much, from 0 to 1.
 
     A resource of which the node has none counts as full.
     """
-    totals = room.totals
-    total = 0.0
-    for free, whole in (
-        (room.free_cpu - cpu, totals.cpu),
-        (room.free_memory_mb - memory_mb, totals.memory_mb),
-    ):
-        total += _power_of_ten(free, whole) if whole > 0 else 1.0
+    total = _power_of_ten(free_cpu, cpu) if cpu > 0 else 1.0
+    total += _power_of_ten(free_memory_mb, memory_mb) if memory_mb > 0 else 1.0
     return min(max(20.0 - total, 0.0), FIT_MAX) / FIT_MAX
 
 
@@ -102,23 +105,16 @@ def anti_affinity(neighbour_count: int, group_count: int) -> float:
     return -(neighbour_count + 1) / max(group_count, 1)
 
 
-class Score(NamedTuple):
-    """The parts of a node's score; `None` for those that do not apply."""
+class Candidate(msgspec.Struct, gc=False):
+    """A node that fits, and its scores; `total` is the mean of those that apply."""
 
-    binpack: float
-    anti_affinity: float | None = None
+    key: NodeKey
+    total: float
+    binpack: float = 0.0
+    anti_affinity: float = 0.0
     affinity: float | None = None
-    penalty: float | None = None
-    spread: float | None = None
-
-    def added_up(self) -> tuple[float, int]:
-        """Return the sum of the parts that there are, and their number."""
-        total, count = 0.0, 0
-        for part in self:  # not sum(), which rounds by Python's version
-            if part is not None:
-                total += part
-                count += 1
-        return total, count
+    penalty: float = 0.0
+    spread: float = 0.0
 
     def shown(self, *, is_system: bool, has_spreads: bool) -> dict[str, float]:
         """Return the parts by their names, as a metrics object shows them."""
@@ -126,24 +122,25 @@ class Score(NamedTuple):
             return {BINPACK: self.binpack}
         shown = {
             BINPACK: self.binpack,
-            ANTI_AFFINITY: self.anti_affinity or 0.0,
-            PENALTY: self.penalty or 0.0,
+            ANTI_AFFINITY: self.anti_affinity,
+            PENALTY: self.penalty,
             AFFINITY: self.affinity or 0.0,
         }
         if has_spreads:
-            shown[SPREAD] = self.spread or 0.0
+            shown[SPREAD] = self.spread
         return shown
 
 
 class Affinities:
     """The affinities of a group, its job and its tasks."""
 
-    __slots__ = ("_weighed", "_weight_sum")
+    __slots__ = ("_weighed", "_weight_sum", "terms")
 
     def __init__(self, job: Job, group: TaskGroup) -> None:
         affinities = [*(job.affinities or ()), *(group.affinities or ())]
         for task in group.tasks:
             affinities += task.affinities or ()
+        self.terms = tuple(affinities)
         self._weighed = [
             (Matcher(each.l_target, each.operand, each.r_target), each.weight)
             for each in affinities
@@ -192,8 +189,28 @@ class Extent(NamedTuple):
     most: int = 0
 
 
-SpreadScore = Callable[[tuple[str | None, ...]], float]
-"""Scores a node by its attribute values, one for each spread."""
+SpreadValues = tuple[str | None, ...]
+"""A node's attribute values, one for each spread."""
+
+
+class SpreadScores(dict[SpreadValues, float]):
+    """The spread score by a node's values, as things stand; computed when first read.
+
+    While `scale` is the same, a score changes only with the counts of its own values.
+    """
+
+    __slots__ = ("boosts", "scale")
+
+    def __init__(self) -> None:
+        self.boosts: list[Callable[[str], float]] = []
+        self.scale: list[Extent | float] = []
+
+    def __missing__(self, values: SpreadValues) -> float:
+        total = 0.0
+        for boost, value in zip(self.boosts, values, strict=True):
+            total += SPREAD_SCORE_MIN if value is None else boost(value)
+        self[values] = total
+        return total
 
 
 class Spreads:
@@ -225,38 +242,47 @@ class Spreads:
         """Return the attribute of each spread."""
         return tuple(spread.target for spread in self._spreads)
 
-    def values_of(self, node: Node) -> tuple[str | None, ...]:
-        """Return the node's value for each spread."""
-        return tuple(spread.read(node) for spread in self._spreads)
+    @property
+    def terms(self) -> Hashable:
+        """Return what `values_of` depends on."""
+        return tuple((one.target, *one.percents) for one in self._spreads)
 
-    def scorer(self, occupancy: Occupancy) -> Generator[None, None, SpreadScore]:
-        """Return a caching score function for the current allocation counts."""
-        boosts: list[Callable[[str], float]] = []
+    def values_of(self, node: Node) -> SpreadValues:
+        """Return the node's value for each spread; those without a share are all one."""
+        values = []
+        for _, read, _, percents in self._spreads:
+            value = read(node)
+            is_other = percents and value is not None and value not in percents
+            values.append(OTHER_VALUES if is_other else value)
+        return tuple(values)
+
+    def scores(self, occupancy: Occupancy) -> Generator[None, None, SpreadScores]:
+        """Return the scores for the current allocation counts."""
+        scores = SpreadScores()
+        weight = 0
         for spread in self._spreads:
-            # Go through a tally once, not for each value: there may be one for each node.
             tally = occupancy.tally(spread.target, self._group_name)
-            boosts.append(
-                self._by_share(spread, tally) if spread.percents else _evenly(tally)
-            )
-            yield
-        known: dict[tuple[str | None, ...], float] = {}
+            if spread.percents:
+                shares, lowest = self._by_share(spread, tally)
+                scores.boosts.append(shares.__getitem__)
+                scores.scale.append(lowest)
+            else:
+                extent = extent_of(tally)
+                scores.boosts.append(partial(_evenly, tally, extent))
+                scores.scale.append(extent)
+            weight += SPREAD_WEIGHT + len(spread.percents)
+            if weight > WEIGHT_PER_STEP:
+                weight = 0
+                yield
+        return scores
 
-        def score(values: tuple[str | None, ...]) -> float:
-            total = known.get(values)
-            if total is None:
-                total = 0.0
-                for boost, value in zip(boosts, values, strict=True):
-                    total += SPREAD_SCORE_MIN if value is None else boost(value)
-                known[values] = total
-            return total
-
-        return score
-
-    def _by_share(self, spread: _Spread, tally: Tally) -> Callable[[str], float]:
-        """Score a value by what it lacks of its share; values without a target share one."""
-        counts = dict.fromkeys((*spread.percents, OTHER_VALUES), 0)
-        for value, count in tally.items():
-            counts[value if value in counts else OTHER_VALUES] += count
+    def _by_share(
+        self, spread: _Spread, tally: Tally
+    ) -> tuple[dict[str, float], float]:
+        """Score each value by what it lacks of its share; also return the lowest score."""
+        counts = {value: tally.get(value, 0) for value in spread.percents}
+        counts[OTHER_VALUES] = 0
+        counts[OTHER_VALUES] = tally.total - sum(counts.values())
         weight = spread.weight / max(self._weight_sum, 1)
         boosts: dict[str, float] = {}
         for value, percent in spread.percents.items():
@@ -266,14 +292,11 @@ class Spreads:
                 boosts[value] = (wanted - 100 * (counts[value] + 1)) / wanted * weight
         # A value without a share must not win because the others exceed theirs.
         lowest = min([SPREAD_SCORE_MIN, *boosts.values()])
-        return lambda value: boosts.get(
-            value if value in counts else OTHER_VALUES, lowest
-        )
+        return dict.fromkeys(counts, lowest) | boosts, lowest
 
 
-def _evenly(tally: Tally) -> Callable[[str], float]:
-    extent = extent_of(tally)
-    return lambda value: even_boost(tally.get(value, 0), extent)
+def _evenly(tally: Tally, extent: Extent, value: str) -> float:
+    return even_boost(tally.get(value, 0), extent)
 
 
 def _percents(spread: Spread) -> dict[str, int]:
@@ -286,7 +309,7 @@ def _percents(spread: Spread) -> dict[str, int]:
 
 
 def extent_of(tally: Tally) -> Extent:
-    counts = tally.values()
+    counts = tally.frequencies
     return Extent(min(counts), max(counts)) if tally else Extent()
 
 
@@ -300,66 +323,44 @@ def even_boost(count: int, extent: Extent) -> float:
     return SPREAD_SCORE_MIN if least == most else (most - least) / least
 
 
-class Candidate(NamedTuple):
-    """A node that fits, its scores, and their mean."""
-
-    key: NodeKey
-    score: Score
-    total: float
-
-
 class Candidates:
-    """The best few of the first `limit` nodes that fit.
+    """The nodes that a search has found to fit; `limit` of them are enough.
 
     The first `set_aside_max` with a score of 0 or less count only if there are too few
     others.
     """
 
-    __slots__ = ("_best", "_found_count", "_limit", "_set_aside", "_set_aside_max")
+    __slots__ = ("_set_aside_max", "found", "limit", "set_aside")
 
-    def __init__(self, limit: int, *, set_aside_max: int) -> None:
-        self._limit = limit
+    def __init__(self, limit: int, *, set_aside_max: int = 0) -> None:
+        self.limit = limit
         self._set_aside_max = set_aside_max
-        self._set_aside: list[Candidate] = []
-        self._best: list[Candidate] = []
-        self._found_count = 0
+        self.found: list[Candidate] = []
+        self.set_aside: list[Candidate] = []
 
-    def wants(self, total: float) -> bool:
-        """Count a node with this score; say whether to pass it to `keep`."""
-        if total <= 0 and len(self._set_aside) < self._set_aside_max:
-            return True
-        self._found_count += 1
-        best = self._best
-        return len(best) < CANDIDATES_KEPT_MAX or total > best[-1].total
-
-    def keep(self, candidate: Candidate) -> None:
-        """Keep a candidate that `wants` accepted."""
-        if candidate.total <= 0 and len(self._set_aside) < self._set_aside_max:
-            self._set_aside.append(candidate)
+    def add(self, candidate: Candidate) -> None:
+        if candidate.total <= 0 and len(self.set_aside) < self._set_aside_max:
+            self.set_aside.append(candidate)
         else:
-            self._insert(candidate)
+            self.found.append(candidate)
 
-    def _insert(self, candidate: Candidate) -> None:
-        insort_right(self._best, candidate, key=lambda each: -each.total)
-        del self._best[CANDIDATES_KEPT_MAX:]
-
-    @property
-    def is_full(self) -> bool:
-        return self._found_count >= self._limit
+    def remove(self, candidate: Candidate) -> None:
+        self.found = [one for one in self.found if one is not candidate]
+        self.set_aside = [one for one in self.set_aside if one is not candidate]
 
     def best_first(self) -> list[Candidate]:
-        """Return the best candidates; ties go to the one seen first."""
-        missing = max(self._limit - self._found_count, 0)
-        for candidate in self._set_aside[:missing]:
-            self._insert(candidate)
-        self._found_count += len(self._set_aside[:missing])
-        self._set_aside = []
-        return self._best
+        """Return the best few; ties go to the one seen first."""
+        counted = self.found + self.set_aside[: self.limit - len(self.found)]
+        counted.sort(key=_total_of, reverse=True)
+        return counted[:CANDIDATES_KEPT_MAX]
+
+
+_total_of: Final = attrgetter("total")
 
 
 # Feasibility: whether a group may run on a node, capacity aside
 #
-# It is checked once per node and evaluation, and not cached by computed class: Nomad's hash
+# It is checked once per node record, and not cached by computed class: Nomad's hash
 # of a map loses which value belongs to which key, so different nodes may share a class (for
 # example `driver.docker` and `driver.exec` both on, or both off).
 
@@ -379,10 +380,14 @@ REASON_LENGTH_MAX: Final = 1024
 
 
 class Requirement(NamedTuple):
-    """A feasibility check, the reason shown if it fails, and its cost per node."""
+    """A feasibility check, the reason shown if it fails, and its cost per node.
+
+    Two with the same `reason` and `terms` must judge every node alike: jobs share the results.
+    """
 
     reason: str
     is_met: Callable[[Node], bool]
+    terms: Hashable
     weight: int = 1
 
 
@@ -431,15 +436,18 @@ def _constraint_requirements(
                 if len(text) <= REASON_LENGTH_MAX
                 else text[:REASON_LENGTH_MAX] + "...",
                 is_met,
+                each,
                 is_met.weight,
             )
 
 
 def _driver_requirements(group: TaskGroup) -> Iterator[Requirement]:
-    names = sorted({task.driver for task in group.tasks})
+    names = tuple(sorted({task.driver for task in group.tasks}))
     if names:
         yield Requirement(
-            MISSING_DRIVERS, lambda node: all(has_driver(node, each) for each in names)
+            MISSING_DRIVERS,
+            lambda node: all(has_driver(node, each) for each in names),
+            names,
         )
 
 
@@ -457,6 +465,7 @@ def _volume_requirements(group: TaskGroup) -> Iterator[Requirement]:
         yield Requirement(
             MISSING_VOLUMES,
             lambda node: all(has_volume(node, request) for request in requests),
+            requests,
         )
 
 
@@ -471,7 +480,7 @@ def has_volume(node: Node, request: VolumeRequest) -> bool:
 def _device_requirements(group: TaskGroup) -> Iterator[Requirement]:
     """Fail every node if the group needs devices, which are not supported."""
     if any(task.resources.devices for task in group.tasks):
-        yield Requirement(MISSING_DEVICES, lambda _: False)
+        yield Requirement(MISSING_DEVICES, lambda _: False, None)
 
 
 def _network_requirements(group: TaskGroup) -> Iterator[Requirement]:
@@ -479,12 +488,15 @@ def _network_requirements(group: TaskGroup) -> Iterator[Requirement]:
     if not group.networks:
         return
     network = group.networks[0]
-    yield Requirement(MISSING_NETWORK, partial(_has_mode, network.mode or "host"))
+    mode = network.mode or "host"
+    yield Requirement(MISSING_NETWORK, partial(_has_mode, mode), mode)
     labels = {port.host_network: port.label for port in reversed(network.ports)}
     for name, label in sorted(labels.items()):
         reason = f'missing host network "{name}" for port "{label}"'
         yield Requirement(
-            reason[:REASON_LENGTH_MAX], partial(_has_host_network, target_reader(name))
+            reason[:REASON_LENGTH_MAX],
+            partial(_has_host_network, target_reader(name)),
+            name,
         )
 
 
@@ -503,14 +515,64 @@ def _agent_requirements(job: Job, group: TaskGroup) -> Iterator[Requirement]:
         yield Requirement(
             f"unsupported on Nomad agents: {reason}",
             lambda node: not is_nomad_agent(node),
+            None,
         )
         return
     for implied in _constraint_requirements(implied_constraints(job, group)):
-        yield implied._replace(is_met=partial(_is_met_by_agent, implied.is_met))
+        is_met = partial(_is_met_by_agent, implied.is_met)
+        yield implied._replace(is_met=is_met, terms=("of agents", implied.terms))
 
 
 def _is_met_by_agent(is_met: Callable[[Node], bool], node: Node) -> bool:
     return not is_nomad_agent(node) or is_met(node)
+
+
+class NodeCheck(msgspec.Struct, gc=False):
+    """What a node's record says about a group: all that does not depend on usage.
+
+    The amounts are the node's allocatable resources.
+    """
+
+    node: Node
+    refusal: str | None = None
+    affinity: float | None = None
+    values: SpreadValues = ()
+    cpu: int = 0
+    memory_mb: int = 0
+    disk_mb: int = 0
+
+
+class Conditions:
+    """A group's requirements, affinities and spreads; equal `terms` give equal checks."""
+
+    __slots__ = ("_requirements", "_spent", "_weight", "affinities", "spreads", "terms")
+
+    def __init__(self, job: Job, group: TaskGroup) -> None:
+        self._requirements = requirements_of(job, group)
+        self.affinities = Affinities(job, group)
+        self.spreads = Spreads(job, group)
+        required = tuple((one.reason, one.terms) for one in self._requirements)
+        self.terms = required, self.affinities.terms, self.spreads.terms
+        self._weight = CHECK_WEIGHT + self.affinities.cost + len(self.spreads.targets)
+        self._weight += sum(one.weight for one in self._requirements)
+        self._spent = 0
+
+    @property
+    def is_choosy(self) -> bool:
+        return self.affinities.is_asked or self.spreads.is_asked
+
+    def check(self, node: Node) -> Generator[None, None, NodeCheck]:
+        self._spent += self._weight
+        if self._spent > WEIGHT_PER_STEP:
+            self._spent = 0
+            yield
+        refusal = yield from refusal_of(self._requirements, node)
+        if refusal is not None:
+            return NodeCheck(node, refusal)
+        affinity = yield from self.affinities.score(node)
+        values = self.spreads.values_of(node)
+        cpu, memory_mb, disk_mb, _ = totals_of(node)
+        return NodeCheck(node, None, affinity, values, cpu, memory_mb, disk_mb)
 
 
 # Constraints that depend on the job's other allocations
@@ -591,69 +653,81 @@ def _count_max(text: str) -> int:
 
 Networks = dict[str | None, list[NetworkResource] | None]
 """Networks by task; those that the tasks share are under `None`."""
+Cores = dict[str, CpuResources]
+"""Reserved cores and their MHz, by task."""
 
 
 class Needs:
-    """A group's requirements, resources and preferences.
+    """A group's conditions and resources, under the state's settings.
 
-    The costs per node are `check_weight` once, `network_weight` for each capacity check,
-    and `neighbour_weight` for each visit.
+    `cores` has the number of whole cores by task. `cpu` holds where none are reserved.
     """
 
     __slots__ = (
-        "affinities",
-        "check_weight",
+        "_is_oversubscribed",
+        "conditions",
+        "cores",
         "cpu",
         "disk_mb",
         "distinct",
         "group",
         "is_system",
         "memory_mb",
-        "neighbour_weight",
-        "network_weight",
         "networks",
-        "requirements",
-        "spreads",
+        "static_ports",
         "tallied",
         "without_networks",
     )
 
-    def __init__(self, job: Job, group: TaskGroup) -> None:
+    def __init__(
+        self,
+        job: Job,
+        group: TaskGroup,
+        *,
+        reserves_cores: bool = False,
+        is_oversubscribed: bool = False,
+    ) -> None:
         self.group = group
         self.is_system = job.type.runs_on_every_node
-        self.requirements = requirements_of(job, group)
+        self._is_oversubscribed = is_oversubscribed
+        self.conditions = Conditions(job, group)
         self.distinct = Distinct(job, group)
-        self.affinities = Affinities(job, group)
-        self.spreads = Spreads(job, group)
         self.disk_mb = group.ephemeral_disk.size_mb
+        self.cores = {
+            task.name: task.resources.cores
+            for task in group.tasks
+            if reserves_cores and task.resources.cores > 0
+        }
         self.networks = _asked_networks(group)
+        self.static_ports = [
+            port.value
+            for ask in self.networks.values()
+            for port in ask.reserved_ports or ()
+        ]
         self.without_networks = self.resources({})
         self.cpu = total_cpu(self.without_networks)
         self.memory_mb = total_memory_mb(self.without_networks)
         self.tallied = (
             *self.distinct.tallied,
-            *((target, group.name) for target in self.spreads.targets),
+            *((target, group.name) for target in self.conditions.spreads.targets),
         )
-        required_weight = sum(each.weight for each in self.requirements)
-        self.check_weight = required_weight + self.affinities.cost
-        self.network_weight = sum(
-            len(group.tasks) + len(ask.ports) for ask in self.networks.values()
-        )
-        self.neighbour_weight = len(self.tallied)
-
-    @property
-    def is_choosy(self) -> bool:
-        """Say whether it has affinities or spreads, for which all nodes are scored."""
-        return self.affinities.is_asked or self.spreads.is_asked
 
     def resources(
-        self, networks: Networks, ports: tuple[AllocatedPort, ...] | None = None
+        self,
+        networks: Networks,
+        ports: tuple[AllocatedPort, ...] | None = None,
+        cores: Cores | None = None,
     ) -> AllocatedResources:
-        """Return what an allocation of the group has when it is given these networks."""
+        """Return what an allocation of the group has with these networks and cores."""
         tasks = {
             task.name: AllocatedTask(
-                cpu=CpuResources(cpu_shares=task.resources.cpu),
-                memory=MemoryResources(memory_mb=task.resources.memory_mb),
+                cpu=(cores or {}).get(task.name) or _shared_cpu(task),
+                memory=MemoryResources(
+                    memory_mb=task.resources.memory_mb,
+                    memory_max_mb=task.resources.memory_max_mb
+                    if self._is_oversubscribed
+                    else 0,
+                ),
                 networks=networks.get(task.name),
             )
             for task in self.group.tasks
@@ -667,6 +741,12 @@ class Needs:
             shared=shared,
             task_lifecycles=lifecycles if any(lifecycles.values()) else None,
         )
+
+
+def _shared_cpu(task: Task) -> CpuResources:
+    """Return a task's MHz; the default if it asks for cores, which it does not get."""
+    asked = task.resources
+    return CpuResources(cpu_shares=asked.cpu or (RESOURCES.cpu if asked.cores else 0))
 
 
 def _asked_networks(group: TaskGroup) -> dict[str | None, NetworkResource]:
@@ -700,66 +780,58 @@ def networks_of(allocation: Allocation) -> Networks:
 # The record of a search: why nodes were left out, as `AllocMetric` shows it.
 
 Counts = dict[str, int]
+Reasons = dict[tuple[str, str], int]
+"""Numbers of nodes, by the reason why they were left out and by their class."""
 
 
 class SearchRecord:
     """Gathers the `AllocMetric` of one search."""
 
-    __slots__ = (
-        "_class_exhausted",
-        "_class_filtered",
-        "_constraint_filtered",
-        "_dimension_exhausted",
-        "_exhausted_count",
-        "_filtered_count",
-        "evaluated_count",
-    )
+    __slots__ = ("evaluated_count", "exhausted", "filtered")
 
-    def __init__(self) -> None:
-        self.evaluated_count = 0
-        self._filtered_count = 0
-        self._exhausted_count = 0
-        self._class_filtered: Counts = {}
-        self._constraint_filtered: Counts = {}
-        self._class_exhausted: Counts = {}
-        self._dimension_exhausted: Counts = {}
+    def __init__(self, refusals: Reasons | None = None) -> None:
+        self.filtered: Reasons = dict(refusals or {})
+        self.exhausted: Reasons = {}
+        self.evaluated_count = sum(self.filtered.values())
 
     def filter(self, node: Node, reason: str) -> None:
         """Count a node on which the group may not run."""
-        self._filtered_count += 1
-        _count(self._constraint_filtered, reason)
-        if node.node_class:
-            _count(self._class_filtered, node.node_class)
+        name = reason, node.node_class
+        self.filtered[name] = self.filtered.get(name, 0) + 1
 
     def exhaust(self, node: Node, dimension: str) -> None:
         """Count a node that has too little of something."""
-        self._exhausted_count += 1
-        _count(self._dimension_exhausted, dimension)
-        if node.node_class:
-            _count(self._class_exhausted, node.node_class)
+        name = dimension, node.node_class
+        self.exhausted[name] = self.exhausted.get(name, 0) + 1
 
     def metric(
         self, nodes_available: dict[str, int], scores: Sequence[NodeScore]
     ) -> AllocMetric:
         """Return the record; `scores` are the best nodes', the best one first."""
+        by_constraint, class_filtered = _added_up(self.filtered)
+        by_dimension, class_exhausted = _added_up(self.exhausted)
         return AllocMetric(
             nodes_evaluated=self.evaluated_count,
-            nodes_filtered=self._filtered_count,
+            nodes_filtered=sum(self.filtered.values()),
             nodes_available=nodes_available,
             nodes_in_pool=sum(nodes_available.values()),
-            class_filtered=_or_none(self._class_filtered),
-            constraint_filtered=_or_none(self._constraint_filtered),
-            nodes_exhausted=self._exhausted_count,
-            class_exhausted=_or_none(self._class_exhausted),
-            dimension_exhausted=_or_none(self._dimension_exhausted),
+            class_filtered=class_filtered,
+            constraint_filtered=by_constraint,
+            nodes_exhausted=sum(self.exhausted.values()),
+            class_exhausted=class_exhausted,
+            dimension_exhausted=by_dimension,
             score_meta_data=tuple(scores) or None,
         )
 
 
-def _count(counts: Counts, name: str) -> None:
-    counts[name] = counts.get(name, 0) + 1
-
-
-def _or_none(counts: Counts) -> Counts | None:
-    """Return them sorted by name, so that the record is the same in every process."""
-    return dict(sorted(counts.items())) or None
+def _added_up(reasons: Reasons) -> tuple[Counts | None, Counts | None]:
+    """Return the numbers by reason and by class, sorted by name; `None` for none."""
+    if not reasons:
+        return None, None
+    by_reason: Counts = {}
+    by_class: Counts = {}
+    for (reason, node_class), count in sorted(reasons.items()):
+        by_reason[reason] = by_reason.get(reason, 0) + count
+        if node_class:
+            by_class[node_class] = by_class.get(node_class, 0) + count
+    return by_reason, dict(sorted(by_class.items())) or None

@@ -164,7 +164,10 @@ def distinct_refusal(*constraints, level="job", on=1, placed=(), nodes=None):
     state = state_of(nodes, placed)
     occupancy = Occupancy(state, of.key)
     finish(occupancy.prepare())
-    return Distinct(of, wanted).refusal(occupancy, key(on), state.nodes[key(on)])
+    distinct = Distinct(of, wanted)
+    for target, group_name in distinct.tallied:
+        finish(occupancy.start_tally(target, group_name))
+    return distinct.refusal(occupancy, key(on), state.nodes[key(on)])
 
 
 HOSTS = Constraint(operand="distinct_hosts")

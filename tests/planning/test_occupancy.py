@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, strategies as st
 
 from nodestate.model.job import JobKey
-from nodestate.planning.occupancy import Occupancy, SeededRandom, Walk
+from nodestate.planning.occupancy import Occupancy, SeededRandom, Tally
 from tests.planning.fleets import allocation, key, node, state_of
 from tests.steps import finish
 
@@ -16,6 +16,8 @@ def occupancy_of(*placed):
     nodes = [node(1, meta={"rack": "a"}), node(2, meta={"rack": "b"}), node(3)]
     occupancy = Occupancy(state_of(nodes, placed), WEB)
     finish(occupancy.prepare())
+    for group_name in (None, "g"):
+        finish(occupancy.start_tally(RACK, group_name))
     return occupancy
 
 
@@ -42,16 +44,11 @@ def test_what_takes_room_and_what_is_to_stay(fields, free_cpu, count):
 
 
 @pytest.mark.row("RK21")
-@pytest.mark.parametrize("is_measured_before", [True, False])
 @pytest.mark.parametrize(
     ("then", "left"), [(Occupancy.stop, (4000, 0)), (Occupancy.keep, (3000, 1))]
 )
-def test_a_planned_stop_frees_room_once_and_can_be_undone(
-    is_measured_before, then, left
-):
+def test_a_planned_stop_frees_room_once_and_can_be_undone(then, left):
     occupancy = occupancy_of(ONE)
-    if is_measured_before:
-        occupancy.room(key(1))
 
     occupancy.stop(ONE)
     then(occupancy, ONE)
@@ -62,7 +59,6 @@ def test_a_planned_stop_frees_room_once_and_can_be_undone(
 def test_stopping_what_is_over_frees_nothing():
     over = allocation("a1", client_status="failed")
     occupancy = occupancy_of(over)
-    occupancy.room(key(1))
 
     occupancy.stop(over)
 
@@ -92,41 +88,17 @@ def test_a_tally_follows_the_plan():
     assert occupancy.tally(RACK, "g") == {"b": 1}
 
 
-def test_what_was_remembered_of_a_node_is_forgotten_when_it_changes():
-    occupancy = occupancy_of(ONE)
-    cache = {key(number): "known" for number in (1, 2, 3)}
-    occupancy.forgets_in(cache)
+@given(st.lists(st.tuples(st.sampled_from("abc"), st.booleans()), max_size=20))
+def test_a_tally_that_was_changed_equals_one_counted_anew(changes):
+    tally, counts = Tally({}), Counter()
+    for value, is_stop in changes:
+        change = -1 if is_stop and counts[value] else 1
+        tally.add(value, change)
+        counts[value] += change
 
-    occupancy.stop(ONE)
-    occupancy.place(key(2), "g", ONE.allocated_resources)
-
-    assert cache == {key(3): "known"}
-
-
-@given(
-    st.lists(st.tuples(st.integers(1, 3), st.booleans()), max_size=6),
-    st.sets(st.integers(0, 5)),
-    st.sets(st.integers(0, 5)),
-)
-def test_it_makes_no_difference_when_a_node_is_measured(placed, stopped, kept):
-    allocations = [
-        allocation(f"a{number}", on, client_status="lost" if is_lost else "running")
-        for number, (on, is_lost) in enumerate(placed)
-    ]
-    early, late = occupancy_of(*allocations), occupancy_of(*allocations)
-    for number in (1, 2, 3):
-        early.room(key(number))
-    for occupancy in (early, late):
-        for number, each in enumerate(allocations):
-            if number in stopped:
-                occupancy.stop(each)
-                if number in kept:
-                    occupancy.keep(each)
-
-    for number in (1, 2, 3):
-        one, other = early.room(key(number)), late.room(key(number))
-        assert (one.free_cpu, one.free_disk_mb) == (other.free_cpu, other.free_disk_mb)
-    assert early.tally(RACK, None) == late.tally(RACK, None)
+    anew = Tally(+counts)
+    assert (tally, tally.total) == (anew, anew.total)
+    assert tally.frequencies == anew.frequencies
 
 
 # Seeded randomness
@@ -152,12 +124,3 @@ def test_no_number_is_favoured():
 
     assert set(counts) == set(range(10))
     assert all(850 < count < 1150 for count in counts.values())
-
-
-@given(st.integers(1, 50), st.text(max_size=5))
-def test_a_walk_passes_everything_once_before_it_begins_again(count, seed):
-    walk = Walk(count, SeededRandom(seed))
-    first_round = [walk.step() for _ in range(count)]
-
-    assert sorted(first_round) == list(range(count))
-    assert [walk.step() for _ in range(count)] == first_round

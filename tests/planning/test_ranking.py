@@ -3,7 +3,6 @@ import math
 import pytest
 from hypothesis import given, strategies as st
 
-from nodestate.fsm.capacity import Claim, Room
 from nodestate.model.allocation import (
     AllocatedResources,
     AllocatedShared,
@@ -18,14 +17,13 @@ from nodestate.model.job import (
     Task,
 )
 from nodestate.model.node import CpuResources, MemoryResources, NetworkResource
-from nodestate.planning.occupancy import Occupancy
+from nodestate.planning.occupancy import Occupancy, Tally
 from nodestate.planning.ranking import (
     CANDIDATES_KEPT_MAX,
     Affinities,
     Candidate,
     Candidates,
     Needs,
-    Score,
     Spreads,
     anti_affinity,
     binpack,
@@ -39,10 +37,9 @@ from tests.steps import finish
 RACK = "${meta.rack}"
 
 
-def fit(total, reserved, ask, used=(0, 0)):
-    room = Room(node(total=(*total, 0), reserved=(*reserved, 0)))
-    room.add(Claim(*used))
-    return binpack(room, *ask)
+def fit(total, reserved, ask):
+    cpu, memory_mb = total[0] - reserved[0], total[1] - reserved[1]
+    return binpack(cpu - ask[0], cpu, memory_mb - ask[1], memory_mb)
 
 
 @pytest.mark.row("W12")
@@ -100,7 +97,7 @@ def test_anti_affinity(neighbours, count, score):
     ],
 )  # fmt: skip
 def test_what_is_shown_of_a_score(is_system, has_spreads, names):
-    score = Score(0.5, penalty=-1.0, spread=0.25)
+    score = Candidate(key(1), 0.0, 0.5, penalty=-1.0, spread=0.25)
 
     shown = score.shown(is_system=is_system, has_spreads=has_spreads)
 
@@ -142,8 +139,9 @@ def spread_scores(*spreads, racks="aabc", placed=(), count=10, of_job=()):
     occupancy = Occupancy(state, of.key)
     finish(occupancy.prepare())
     asked = Spreads(of, wanted)
-    score = finish(asked.scorer(occupancy))
-    return [score(asked.values_of(each)) for each in nodes]
+    finish(occupancy.start_tally(RACK, wanted.name))
+    scores = finish(asked.scores(occupancy))
+    return [scores[asked.values_of(each)] for each in nodes]
 
 
 def over_racks(weight=50, **percents):
@@ -189,7 +187,7 @@ def test_spreads_count_by_their_weights():
     ],
 )
 def test_an_even_spread_favours_what_has_least(tally, boosts):
-    extent = extent_of(tally)
+    extent = extent_of(Tally(tally))
 
     found = {value: even_boost(tally.get(value, 0), extent) for value in boosts}
     assert found == boosts
@@ -218,9 +216,8 @@ def candidates_of(scores, *, limit, set_aside_max):
     looked_at = []
     for number, total in enumerate(scores):
         looked_at.append(total)
-        if candidates.wants(total):
-            candidates.keep(Candidate(key(number), Score(total), total))
-        if candidates.is_full:
+        candidates.add(Candidate(key(number), total))
+        if len(candidates.found) == limit:
             break
     best = candidates.best_first()
     return looked_at, [(int(each.key, 16), each.total) for each in best]
@@ -309,8 +306,8 @@ def test_what_an_allocation_gets():
         ({"spreads": (Spread(),)}, True),
     ],
 )
-def test_who_likes_some_nodes_better_looks_at_all(fields, is_choosy):
+def test_affinities_and_spreads_make_a_group_choosy(fields, is_choosy):
     by_group, plain = group(**fields), group()
 
-    assert Needs(job(by_group), by_group).is_choosy is is_choosy
-    assert Needs(job(plain, **fields), plain).is_choosy is is_choosy
+    assert Needs(job(by_group), by_group).conditions.is_choosy is is_choosy
+    assert Needs(job(plain, **fields), plain).conditions.is_choosy is is_choosy

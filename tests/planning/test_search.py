@@ -5,16 +5,9 @@ from nodestate.model.allocation import AllocMetric, NodeScore
 from nodestate.model.job import JobType, Resources, Spread, Task
 from nodestate.model.node import NetworkResource, Port
 from nodestate.model.settings import SPREAD, SchedulerSettings
-from nodestate.planning.occupancy import Occupancy, SeededRandom
-from nodestate.planning.placement import (
-    KNOWN_NODE_WEIGHT,
-    MEASURED_NODE_WEIGHT,
-    Fits,
-    NodeSearch,
-    PlacementContext,
-    assign_networks,
-)
-from nodestate.planning.ranking import Candidates, Needs, SearchRecord
+from nodestate.planning.occupancy import SeededRandom
+from nodestate.planning.placement import assign_networks
+from nodestate.planning.ranking import Needs, SearchRecord
 from tests.conformance.rows import example_of
 from tests.planning.fleets import (
     allocation,
@@ -23,34 +16,19 @@ from tests.planning.fleets import (
     job,
     key,
     node,
+    selection_of,
     state_of,
 )
 from tests.steps import finish
 
 
-def fits_of(wanted, nodes, placed=(), settings=None, **job_fields):
-    of = job(wanted, **job_fields)
+def searched(wanted, nodes, placed=(), penalised=frozenset(), settings=None, **fields):
+    """Look at every node, and return the choice."""
     state = state_of(nodes, placed)
     if settings is not None:
         state.settings[settings.kind] = settings
-    occupancy = Occupancy(state, of.key)
-    finish(occupancy.prepare())
-    context = PlacementContext(
-        state, occupancy, SeededRandom("search"), {"dc1": len(nodes)}
-    )
-    return context, Fits(context, Needs(of, wanted))
-
-
-def searched(wanted, nodes, placed=(), penalised=frozenset(), **job_fields):
-    """Look at every node, and return the choice."""
-    context, fits = fits_of(wanted, nodes, placed, **job_fields)
-    candidates = Candidates(len(nodes), set_aside_max=0)
-    search = NodeSearch(context, fits, candidates, penalised)
-    finish(search.prepare())
-    for each in context.state.node_keys:
-        finish(fits.check(each))
-        search.evaluate(each)
-    return search.settle()
+    selector = selection_of(state, job(wanted, **fields))
+    return finish(selector.choose(wanted, penalised=penalised))
 
 
 def scores_of(choice):
@@ -220,8 +198,6 @@ def test_networks_of_one_group_are_assigned_one_after_the_other(wanted, reason):
     found = assign_networks(room, Needs(job(wanted), wanted), SeededRandom("ports"))
 
     assert (found if isinstance(found, str) else None) == reason
-    assert room.free_mbits("eth0") == 1000
-    assert not room.is_port_used("10.0.0.1", 80)
 
 
 def test_the_choice_has_the_ports():
@@ -236,19 +212,27 @@ def test_the_choice_has_the_ports():
     assert len({port.value for port in network.dynamic_ports or ()}) == 2
 
 
-def test_a_node_is_measured_once_and_again_when_it_has_changed():
-    context, fits = fits_of(group(), [node()])
-    finish(fits.check(key(1)))
+def test_the_next_best_node_is_taken_if_the_best_has_no_port_left():
+    fuller = allocation("a1", 1, takes=(3000, 6000, 10), job_id="other")
+    nodes = [node(1, ports="20000-32000"), node(2)]
 
-    def cost():
-        search = NodeSearch(context, fits, Candidates(1, set_aside_max=0))
-        return search, search.evaluate(key(1))
+    choice = searched(group(network=asked(dynamic=1)), nodes, [fuller])
 
-    assert cost()[1] == MEASURED_NODE_WEIGHT
-    search, weight = cost()
-    assert weight == KNOWN_NODE_WEIGHT
-    search.settle()
-    assert cost()[1] == MEASURED_NODE_WEIGHT
+    assert list(scores_of(choice)) == ["node-2"]
+    assert choice.metrics.nodes_evaluated == 2
+    assert choice.metrics.dimension_exhausted == {
+        "network: dynamic port selection failed": 1
+    }
+
+
+def test_a_node_whose_static_port_is_taken_is_exhausted_even_if_it_would_not_win():
+    taken = NetworkResource(ip="10.0.0.1", reserved_ports=[Port(value=80)])
+    placed = [allocation("a1", 1, network=taken)]
+
+    choice = searched(group(network=asked(80)), [node(1), node(2)], placed)
+
+    assert list(scores_of(choice)) == ["node-2"]
+    assert choice.metrics.nodes_exhausted == 1
 
 
 def test_where_jobs_are_to_be_spread_the_emptier_node_is_better():

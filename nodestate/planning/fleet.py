@@ -1,0 +1,242 @@
+"""What evaluations remember of the nodes: which are ready, and which suit a group.
+
+All of it follows from node records alone, and records are immutable. So nothing has to be
+invalidated: a result is reused while the node's record is the same object. An answer is the
+same with an empty `Fleet`, and evaluations at different indexes may take turns.
+"""
+
+from bisect import bisect_left, insort
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from itertools import chain, compress
+from operator import is_not
+from typing import Final, Generic, NamedTuple, TypeVar
+
+from nodestate.fsm.state import NODES, State
+from nodestate.model.job import Job
+from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
+from nodestate.planning.ranking import Conditions, NodeCheck, Reasons, SpreadValues
+from nodestate.planning.steps import STEP_RECORDS, Steps
+
+L = TypeVar("L", bound=Hashable)
+T = TypeVar("T")
+
+READY_KEPT_MAX: Final = 16
+"""Lists of ready nodes, one per pool and set of datacenters."""
+SURVEYS_KEPT_MAX: Final = 64
+CHECKS_KEPT_MAX: Final = 100_000
+"""Checked nodes in all surveys together, about 300 bytes each."""
+
+
+def is_ready(node: Node) -> bool:
+    """Say whether new work may be placed on the node."""
+    return (
+        node.status is NodeStatus.READY
+        and node.scheduling_eligibility == ELIGIBLE
+        and not node.is_draining
+    )
+
+
+class _Version(NamedTuple, Generic[L, T]):
+    nodes_index: int
+    nodes: Mapping[NodeKey, Node]
+    labels: dict[NodeKey, L]
+    keys: dict[L, list[NodeKey]]
+    summary: T
+
+
+class _Partition(Generic[L, T]):
+    """Sorts the nodes by a label, and after a change labels only the changed nodes again.
+
+    Nodes with the label `None` are left out. `summarize` gets the sorted keys of each label,
+    in the order of their first keys. A version is never changed: plans are still reading it.
+    """
+
+    def __init__(
+        self,
+        label_of: Callable[[NodeKey, Node], Steps[L | None]],
+        summarize: Callable[[list[tuple[L, list[NodeKey]]]], Steps[T]],
+    ) -> None:
+        self._label_of = label_of
+        self._summarize = summarize
+        self._latest: _Version[L, T] | None = None
+
+    def summary(self, state: State) -> Steps[T]:
+        index, old = state.table_index(NODES), self._latest
+        if old is not None and old.nodes_index == index:
+            return old.summary
+        nodes = state.nodes.copy()
+        labels, keys = (old.labels, old.keys) if old else ({}, {})
+        moved: list[tuple[NodeKey, L | None]] = []
+        changed = _changed_keys(old.nodes, nodes) if old else state.node_keys
+        for number, key in enumerate(changed, 1):
+            node = nodes.get(key)
+            label = None if node is None else (yield from self._label_of(key, node))
+            if label != labels.get(key):
+                moved.append((key, label))
+            if not number % STEP_RECORDS:
+                yield
+        if old is None or moved:
+            labels, keys = labels.copy(), keys.copy()
+            yield from _move(labels, keys, moved)
+            in_order = sorted(keys.items(), key=lambda item: item[1][0])
+            summary = yield from self._summarize(in_order)
+        else:
+            summary = old.summary
+        if self._latest is None or self._latest.nodes_index < index:
+            self._latest = _Version(index, nodes, labels, keys, summary)
+        return summary
+
+
+def _changed_keys(
+    old: Mapping[NodeKey, Node], new: Mapping[NodeKey, Node]
+) -> list[NodeKey]:
+    """Return the keys of new, changed and removed nodes, without a Python call per node."""
+    changed = list(compress(new, map(is_not, new.values(), map(old.get, new))))
+    if len(old) + sum(key not in old for key in changed) > len(new):
+        changed += sorted(old.keys() - new.keys())
+    return changed
+
+
+def _move(
+    labels: dict[NodeKey, L],
+    keys: dict[L, list[NodeKey]],
+    moved: list[tuple[NodeKey, L | None]],
+) -> Steps[None]:
+    """Give nodes their new labels; a list of keys is copied before its first change."""
+    copies: dict[L, list[NodeKey]] = {}
+
+    def own(label: L) -> list[NodeKey]:
+        if label not in copies:
+            copies[label] = keys[label] = list(keys.get(label, ()))
+        return copies[label]
+
+    for number, (key, label) in enumerate(moved, 1):
+        if key in labels:
+            members = own(labels.pop(key))
+            del members[bisect_left(members, key)]
+        if label is not None:
+            labels[key] = label
+            insort(own(label), key)
+        if not number % STEP_RECORDS:
+            yield
+    for label, members in copies.items():
+        if not members:
+            del keys[label]
+
+
+class Ready(NamedTuple):
+    """The nodes that are ready, sorted by key, and how many there are by datacenter."""
+
+    keys: Sequence[NodeKey]
+    by_datacenter: dict[str, int]
+
+
+def _ready_nodes(job: Job) -> _Partition[str, Ready]:
+    def datacenter_of(_: NodeKey, node: Node) -> Steps[str | None]:
+        yield from ()
+        return node.datacenter if job.is_for(node) and is_ready(node) else None
+
+    def summarize(found: list[tuple[str, list[NodeKey]]]) -> Steps[Ready]:
+        yield
+        counts = {name: 0 for name in job.datacenters if "*" not in name}
+        counts.update((name, len(keys)) for name, keys in found)
+        return Ready(sorted(chain.from_iterable(keys for _, keys in found)), counts)
+
+    return _Partition(datacenter_of, summarize)
+
+
+class Cohort(NamedTuple):
+    """Feasible nodes that a group's affinities and spreads cannot tell apart."""
+
+    keys: Sequence[NodeKey]
+    affinity: float | None = None
+    values: SpreadValues = ()
+
+
+class Findings(NamedTuple):
+    """All ready nodes: cohorts by their affinity, and why the other nodes are infeasible."""
+
+    cohorts: dict[float | None, list[Cohort]]
+    refusals: Reasons
+
+
+class _Standing(NamedTuple):
+    refusal: tuple[str, str] | None
+    affinity: float | None = None
+    values: SpreadValues = ()
+
+
+class Survey:
+    """How a job's nodes meet one set of conditions; shared by all groups that have them.
+
+    An entry of `checks` holds for the record that it names. Call `check` for any other.
+    """
+
+    def __init__(self, job: Job, conditions: Conditions) -> None:
+        self.checks: dict[NodeKey, NodeCheck] = {}
+        self._job = job
+        self._conditions = conditions
+        self._partition = _Partition(self._standing_of, _findings_of)
+
+    def check(self, key: NodeKey, node: Node) -> Steps[NodeCheck]:
+        check = self.checks.get(key)
+        if check is None or check.node is not node:
+            check = self.checks[key] = yield from self._conditions.check(node)
+        return check
+
+    def findings(self, state: State) -> Steps[Findings]:
+        """Check all ready nodes; the result is shared, so do not change it."""
+        return self._partition.summary(state)
+
+    def _standing_of(self, key: NodeKey, node: Node) -> Steps[_Standing | None]:
+        if not (self._job.is_for(node) and is_ready(node)):
+            return None
+        check = yield from self.check(key, node)
+        if check.refusal is not None:
+            return _Standing((check.refusal, node.node_class))
+        return _Standing(None, check.affinity, check.values)
+
+
+def _findings_of(found: list[tuple[_Standing, list[NodeKey]]]) -> Steps[Findings]:
+    findings = Findings({}, {})
+    for number, ((refusal, affinity, values), keys) in enumerate(found, 1):
+        if refusal is not None:
+            findings.refusals[refusal] = len(keys)
+        else:
+            cohorts = findings.cohorts.setdefault(affinity, [])
+            cohorts.append(Cohort(keys, affinity, values))
+        if not number % STEP_RECORDS:
+            yield
+    return findings
+
+
+class Fleet:
+    """One scheduler's memory of the nodes; what was used least recently is dropped."""
+
+    def __init__(self) -> None:
+        self._ready: dict[Hashable, _Partition[str, Ready]] = {}
+        self._surveys: dict[Hashable, Survey] = {}
+
+    def ready(self, state: State, job: Job) -> Steps[Ready]:
+        """Return the job's ready nodes; the result is shared, so do not change it."""
+        place = job.node_pool, job.datacenters
+        found = _used(self._ready, place, lambda: _ready_nodes(job), READY_KEPT_MAX)
+        return found.summary(state)
+
+    def survey(self, job: Job, conditions: Conditions) -> Survey:
+        surveys = self._surveys
+        check_count = sum(len(one.checks) for one in surveys.values())
+        while check_count > CHECKS_KEPT_MAX:
+            check_count -= len(surveys.pop(next(iter(surveys))).checks)
+        name = job.node_pool, job.datacenters, conditions.terms
+        return _used(surveys, name, lambda: Survey(job, conditions), SURVEYS_KEPT_MAX)
+
+
+def _used(
+    kept: dict[Hashable, T], name: Hashable, make: Callable[[], T], size: int
+) -> T:
+    """Return an entry, made if missing, and move it last; drop the first of too many."""
+    found = kept[name] = kept.pop(name) if name in kept else make()
+    if len(kept) > size:
+        del kept[next(iter(kept))]
+    return found

@@ -1,0 +1,145 @@
+"""The order in which one plan visits the nodes for a group.
+
+Cohorts come in the order of their affinity and spread scores, and the nodes of a cohort in
+shuffled order. Each search goes on where the last one stopped. A visited node stays out until
+it is put back, so that a plan meets a full or infeasible node only once.
+"""
+
+from bisect import bisect_left, insort
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
+from math import gcd
+from typing import TypeVar
+
+from nodestate.model.node import NodeKey
+from nodestate.planning.fleet import Cohort
+from nodestate.planning.occupancy import SeededRandom
+from nodestate.planning.ranking import SpreadScores, SpreadValues
+from nodestate.planning.steps import STEP_RECORDS, Steps
+
+T = TypeVar("T")
+
+
+def shuffled(items: Sequence[T], rng: SeededRandom) -> Iterator[T]:
+    """Yield each item once, from a random start by a random stride; nothing is copied."""
+    count = len(items)
+    position = stride = 0
+    if count > 1:
+        position, stride = rng.below(count), 1 + rng.below(count - 1)
+        while gcd(stride, count) != 1:
+            stride += 1
+    for _ in range(count):
+        yield items[position]
+        position = (position + stride) % count
+
+
+class _Walk:
+    """A cohort's nodes: first those not visited yet, then those that were put back."""
+
+    __slots__ = ("again", "cohort", "fresh", "number", "rank")
+
+    def __init__(self, cohort: Cohort, number: int, rng: SeededRandom) -> None:
+        self.cohort = cohort
+        self.number = number
+        self.fresh = shuffled(cohort.keys, rng)
+        self.again: deque[NodeKey] = deque()
+        self.rank: _Rank | None = None
+
+
+_Rank = tuple[float, int, _Walk]
+"""A score, and the walk's unique number to break ties."""
+
+
+class Sampler:
+    """Yields the nodes of the best cohort first.
+
+    Of the cohorts with one affinity, a random `width` take part at a time: a spread may have a
+    value for each node. Every affinity takes part, however few nodes have it.
+    """
+
+    def __init__(
+        self,
+        cohorts: Mapping[float | None, Sequence[Cohort]],
+        rng: SeededRandom,
+        width: int = 1,
+    ) -> None:
+        self._rng = rng
+        self._width = width
+        self._waiting = {level: shuffled(all_, rng) for level, all_ in cohorts.items()}
+        self._ranked_counts = dict.fromkeys(cohorts, 0)
+        self._ranks: list[_Rank] = []  # the best one last
+        self._walk_count = 0
+        self._by_value: dict[tuple[int, str | None], list[_Walk]] = {}
+        self._scores: SpreadScores | None = None
+        self.out: dict[NodeKey, _Walk] = {}
+
+    def rank(
+        self, scores: SpreadScores, changed: Sequence[SpreadValues] = ()
+    ) -> Steps[None]:
+        """Order the cohorts; `changed` are the values counted differently since last time."""
+        before, self._scores = self._scores, scores
+        if before is None:
+            for level, waiting in self._waiting.items():
+                for cohort in islice(waiting, self._width):
+                    self._admit(cohort)
+                    if not self._ranked_counts[level] % STEP_RECORDS:
+                        yield
+                yield
+            return
+        if scores.scale != before.scale:
+            stale = [walk for _, _, walk in self._ranks]
+        else:
+            values = dict.fromkeys(one for each in changed for one in enumerate(each))
+            stale = [walk for one in values for walk in self._by_value.get(one, ())]
+        for number, walk in enumerate(stale, 1):
+            if walk.rank is not None:
+                del self._ranks[bisect_left(self._ranks, walk.rank)]
+                self._insert(walk)
+            if not number % STEP_RECORDS:
+                yield
+
+    def __iter__(self) -> Iterator[NodeKey]:
+        """Take nodes out, one by one; call `rank` first."""
+        ranks, out = self._ranks, self.out
+        while ranks:
+            walk = ranks[-1][2]
+            for key in walk.fresh:
+                out[key] = walk
+                yield key
+            while walk.again:
+                key = walk.again.popleft()
+                out[key] = walk
+                yield key
+            ranks.pop()
+            walk.rank = None
+            level = walk.cohort.affinity
+            self._ranked_counts[level] -= 1
+            if self._ranked_counts[level] < self._width:
+                following = next(self._waiting[level], None)
+                if following is not None:
+                    self._admit(following)
+
+    def put_back(self, key: NodeKey) -> None:
+        """Have a node visited again, if it is out."""
+        walk = self.out.pop(key, None)
+        if walk is not None:
+            walk.again.append(key)
+            if walk.rank is None:
+                self._ranked_counts[walk.cohort.affinity] += 1
+                self._insert(walk)
+
+    def _admit(self, cohort: Cohort) -> None:
+        self._walk_count += 1
+        walk = _Walk(cohort, -self._walk_count, self._rng)
+        for value in enumerate(cohort.values):
+            self._by_value.setdefault(value, []).append(walk)
+        self._ranked_counts[cohort.affinity] += 1
+        self._insert(walk)
+
+    def _insert(self, walk: _Walk) -> None:
+        assert self._scores is not None, "cohorts are ranked before they are visited"
+        _, affinity, values = walk.cohort
+        score = (affinity or 0.0) + (self._scores[values] if values else 0.0)
+        walk.rank = score, walk.number, walk
+        insort(self._ranks, walk.rank)

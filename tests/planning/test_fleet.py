@@ -1,0 +1,196 @@
+"""What is remembered of the nodes equals what a look at all of them finds."""
+
+from collections import Counter
+
+import pytest
+from hypothesis import given, settings, strategies as st
+from msgspec.structs import replace
+
+from nodestate.fsm.state import NODES, State
+from nodestate.model.job import (
+    Affinity,
+    Job,
+    Spread,
+    SpreadTarget,
+    Task,
+    VolumeRequest,
+)
+from nodestate.model.node import HostVolume, NetworkResource, NodeNetwork, NodeStatus
+from nodestate.planning import fleet as module
+from nodestate.planning.fleet import Fleet, is_ready
+from nodestate.planning.ranking import Conditions
+from tests.planning.fleets import constraint, group, job, key, node, state_of
+from tests.steps import finish
+
+RACK = "${meta.rack}"
+
+
+def ready_keys(fleet, state, *datacenters, **fields):
+    of = Job(datacenters=datacenters or ("dc1",), **fields)
+    return finish(fleet.ready(state, of)).keys
+
+
+def write(state, number, record):
+    if record is None:
+        state.remove(State.nodes, key(number))
+    else:
+        state.put_at(State.nodes, key(number), record)
+    state.indexes[NODES] += 1
+
+
+@pytest.fixture
+def looked_at(monkeypatch):
+    looked = []
+    monkeypatch.setattr(module, "is_ready", lambda one: looked.append(one.id) or True)
+    return looked
+
+
+def test_only_changed_nodes_are_looked_at_again(looked_at):
+    state, fleet = state_of([node(1), node(2)]), Fleet()
+
+    assert ready_keys(fleet, state) == ready_keys(fleet, state) == [key(1), key(2)]
+    write(state, 3, node(3))
+    write(state, 1, None)
+
+    assert ready_keys(fleet, state) == [key(2), key(3)]
+    assert looked_at == ["node-1", "node-2", "node-3"]
+
+
+def test_nodes_are_remembered_by_pool():
+    state, fleet = state_of([node(1), node(2, node_pool="gpu")]), Fleet()
+
+    pools = ("all", "default", "gpu", "empty")
+    found = [ready_keys(fleet, state, node_pool=pool) for pool in pools]
+
+    assert found == [[key(1), key(2)], [key(1)], [key(2)], []]
+
+
+def test_the_list_that_was_used_least_recently_is_dropped(monkeypatch, looked_at):
+    monkeypatch.setattr(module, "READY_KEPT_MAX", 2)
+    nodes = [node(number, datacenter=f"dc{number}") for number in (1, 2, 3)]
+    state, fleet = state_of(nodes), Fleet()
+
+    for name in ("dc1", "dc2", "dc1", "dc3", "dc1", "dc2"):
+        ready_keys(fleet, state, name)
+
+    assert looked_at == ["node-1", "node-2", "node-3", "node-2"]
+
+
+@pytest.mark.parametrize(("bound", "size"), [("SURVEYS", 2), ("CHECKS", 5)])
+def test_surveys_are_bounded(monkeypatch, bound, size):
+    monkeypatch.setattr(module, f"{bound}_KEPT_MAX", size)
+    state, fleet = state_of([node(1), node(2)]), Fleet()
+
+    def survey(name):
+        of = job(group(constraints=(constraint(RACK, "!=", name),)))
+        found = fleet.survey(of, Conditions(of, of.task_groups[0]))
+        finish(found.findings(state))
+        return found
+
+    first, _, third = survey("a"), survey("b"), survey("c")
+
+    assert survey("c") is third
+    assert survey("a") is not first
+
+
+def with_modes(made, mode):
+    networks = [NodeNetwork(mode=mode)]
+    owned = replace(made.node_resources, node_networks=networks)
+    return replace(made, node_resources=owned)
+
+
+nodes = st.builds(
+    with_modes,
+    st.builds(
+        node,
+        datacenter=st.sampled_from(("dc1", "dc1", "dc2")),
+        status=st.sampled_from((NodeStatus.READY, NodeStatus.READY, NodeStatus.DOWN)),
+        node_class=st.sampled_from(("", "large")),
+        meta=st.sampled_from((None, {"rack": "a"}, {"rack": "b"})),
+        attributes=st.sampled_from(({"driver.exec": "1"}, {"driver.java": "1"})),
+        host_volumes=st.sampled_from((None, {"a": HostVolume(read_only=True)})),
+    ),
+    st.sampled_from(("host", "bridge")),
+)
+# Pairs that differ only in what the reason for a refusal does not show.
+GROUPS = [
+    group(),
+    group(tasks=(Task(name="app", driver="java"),)),
+    *(group(constraints=(constraint(RACK, "=", rack),)) for rack in "ab"),
+    *(group(networks=[NetworkResource(mode=mode)]) for mode in ("host", "bridge")),
+    *(
+        group(volumes={"v": VolumeRequest(source="a", read_only=read_only)})
+        for read_only in (True, False)
+    ),
+    *(
+        group(affinities=(Affinity(l_target=RACK, operand="=", r_target=rack),))
+        for rack in "ab"
+    ),
+    *(
+        group(spreads=(Spread(attribute=RACK, spread_target=targets),))
+        for targets in (None, (SpreadTarget(value="a", percent=50),))
+    ),
+]
+JOBS = [job(one, datacenters=dcs) for one in GROUPS for dcs in (("dc1",), ("*",))]
+
+
+def remembered(fleet, state, of):
+    ready = yield from fleet.ready(state, of)
+    survey = fleet.survey(of, Conditions(of, of.task_groups[0]))
+    return ready, (yield from survey.findings(state))
+
+
+def assert_is_true_of(state, of, ready, findings):
+    conditions = Conditions(of, of.task_groups[0])
+    checks = {
+        each: finish(conditions.check(one))
+        for each, one in sorted(state.nodes.items())
+        if of.is_for(one) and is_ready(one)
+    }
+    assert ready.keys == list(checks)
+    assert +Counter(ready.by_datacenter) == Counter(
+        one.node.datacenter for one in checks.values()
+    )
+    assert findings.refusals == Counter(
+        (one.refusal, one.node.node_class) for one in checks.values() if one.refusal
+    )
+    assert sorted(
+        (each, affinity, cohort.values)
+        for affinity, cohorts in findings.cohorts.items()
+        for cohort in cohorts
+        for each in cohort.keys
+    ) == [(k, one.affinity, one.values) for k, one in checks.items() if not one.refusal]
+    # The order matters too: it decides where a seed places an allocation.
+    anew = finish(remembered(Fleet(), state, of))
+    assert repr((ready, findings)) == repr(anew)
+
+
+@settings(max_examples=25)
+@given(
+    st.lists(st.tuples(st.integers(1, 5), st.none() | nodes), min_size=4, max_size=10),
+    st.randoms(use_true_random=True),
+)
+def test_evaluations_at_different_indexes_may_take_turns(writes, rng):
+    state, fleet, waiting = State(), Fleet(), []
+    for number, record in writes:
+        write(state, number, record)
+        then = state.shallow_copy()
+        waiting += [
+            (then, of, remembered(fleet, then, of)) for of in rng.sample(JOBS, 9)
+        ]
+    running, results = [], []
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(module, "STEP_RECORDS", 1)
+        while waiting or running:
+            while waiting and len(running) < 12:
+                running.append(waiting.pop(0))
+            then, of, work = turn = rng.choice(running)
+            try:
+                next(work)
+            except StopIteration as end:
+                running.remove(turn)
+                results.append((then, of, *end.value))
+
+    for result in results:
+        assert_is_true_of(*result)

@@ -1,0 +1,311 @@
+"""Searches in a large fleet: what they find, and how their work grows."""
+
+from collections import Counter
+
+import pytest
+from hypothesis import given, settings, strategies as st
+
+from nodestate.fsm.state import State
+from nodestate.model.job import Affinity, Spread, SpreadTarget
+from nodestate.model.node import NetworkResource, Port
+from nodestate.model.settings import VERSION, StateVersion
+from nodestate.model.versions import LATEST_VERSION
+from nodestate.planning import placement
+from nodestate.planning.fleet import Fleet
+from nodestate.planning.occupancy import SeededRandom
+from nodestate.planning.placement import VISITS_MAX, NodeSearch, NodeSelector
+from nodestate.planning.ranking import Conditions, SpreadScores
+from nodestate.planning.sampling import shuffled
+from tests.planning.fleets import allocation, constraint, group, job, key, node
+from tests.steps import finish
+
+RACK, ZONE, NAME = "${meta.rack}", "${meta.zone}", "${node.unique.id}"
+RACKS = 10
+SIZES = (200, 800)
+WHOLE_NODE = (4000, 64, 10)
+
+
+def fleet_of(size, placed=()):
+    state = State()
+    state.settings[VERSION] = StateVersion(number=LATEST_VERSION)
+    for number in range(1, size + 1):
+        meta = {"rack": f"r{number % RACKS}", "zone": f"z{number % 3}"}
+        state.put_at(State.nodes, key(number), node(number, meta=meta, cidr="::1/128"))
+    for one in placed:
+        state.put(State.allocations, one)
+    return state
+
+
+def selector_of(state, wanted, fleet=None, seed=0):
+    selector = NodeSelector(state, job(wanted), seed=(seed,), ready=fleet)
+    finish(selector.prepare())
+    return selector
+
+
+def place(state, wanted, fleet=None, seed=0):
+    """The numbers of the nodes that the group's allocations get."""
+    selector = selector_of(state, wanted, fleet, seed)
+    choices = [finish(selector.choose(wanted)) for _ in range(wanted.count)]
+    return [int(one.selected.key, 16) for one in choices]
+
+
+def liking(target, value, weight=50):
+    return (Affinity(l_target=target, operand="=", r_target=value, weight=weight),)
+
+
+def spread(target, **percents):
+    targets = tuple(SpreadTarget(value=v, percent=p) for v, p in percents.items())
+    return (Spread(attribute=target, spread_target=targets or None),)
+
+
+def filling(numbers, **fields):
+    fields = {"job_id": "other"} | fields
+    return [allocation(f"a{n}", n, takes=WHOLE_NODE, **fields) for n in numbers]
+
+
+@given(st.integers(0, 60), st.text(max_size=5))
+def test_a_shuffle_has_each_item_once(count, seed):
+    assert sorted(shuffled(range(count), SeededRandom(seed))) == list(range(count))
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("spreads", [None, spread(RACK), spread(NAME)])
+def test_the_one_node_that_an_affinity_asks_for_is_found(spreads, seed):
+    wanted = group(affinities=liking(NAME, "node-77"), spreads=spreads)
+
+    assert place(fleet_of(300), wanted, seed=seed) == [77]
+
+
+def test_the_last_free_node_that_an_affinity_asks_for_is_found():
+    state = fleet_of(450, filling(range(3, 450, 3)))
+
+    assert place(state, group(affinities=liking(ZONE, "z0"))) == [450]
+
+
+@pytest.mark.parametrize(
+    ("asked", "count", "counts"),
+    [
+        (spread(RACK), 4, [1] * 4),
+        (spread(RACK), 200, [20] * 10),
+        (spread(RACK, r1=70, r2=30), 100, [30, 70]),
+    ],
+)
+def test_a_spread_over_racks_is_kept(asked, count, counts):
+    numbers = place(fleet_of(150), group(count=count, spreads=asked))
+
+    assert sorted(Counter(number % RACKS for number in numbers).values()) == counts
+
+
+def test_a_spread_over_nodes_uses_every_node():
+    numbers = place(fleet_of(150), group(count=150, spreads=spread(NAME)))
+
+    assert sorted(numbers) == list(range(1, 151))
+
+
+def test_cohorts_beyond_the_first_hundred_are_reached():
+    state = fleet_of(400, filling(range(2, 401)))
+
+    assert place(state, group(spreads=spread(NAME))) == [1]
+
+
+def test_small_jobs_do_not_all_begin_in_one_rack():
+    state, fleet, wanted = fleet_of(150), Fleet(), group(spreads=spread(RACK))
+
+    racks = {place(state, wanted, fleet, seed)[0] % RACKS for seed in range(15)}
+
+    assert len(racks) > 4
+
+
+@pytest.mark.parametrize(
+    ("distinct", "expected"),
+    [(None, 11), ((constraint(RACK, "distinct_property"),), 1)],
+    ids=["full", "ruled out"],
+)
+def test_a_stop_reopens_the_nodes_that_it_makes_room_on(distinct, expected):
+    [old] = filling([11], job_id="web")
+    liked = liking(NAME, f"node-{expected}")
+    wanted = group(count=2, constraints=distinct, affinities=liked)
+    selector = selector_of(fleet_of(150, [old]), wanted)
+
+    assert finish(selector.choose(wanted)).selected.key != key(expected)
+    selector.stop(old)
+    assert finish(selector.choose(wanted)).selected.key == key(expected)
+
+
+def test_a_node_where_it_failed_is_not_taken_just_for_being_found_first():
+    state, wanted = fleet_of(300, filling(range(3, 301))), group()
+
+    for seed in range(5):
+        choosing = selector_of(state, wanted, seed=seed).choose(
+            wanted, penalised={key(1)}
+        )
+        assert finish(choosing).selected.key == key(2)
+
+
+@pytest.mark.parametrize("spreads", [None, spread(RACK)])
+def test_a_failure_accounts_for_every_node(spreads):
+    in_rack = (constraint(RACK, "=", "r1"),)
+    wanted = group(ask=WHOLE_NODE, constraints=in_rack, spreads=spreads)
+    selector = selector_of(fleet_of(200), wanted)
+
+    *placed, failed = (finish(selector.choose(wanted)) for _ in range(21))
+
+    assert all(one.selected for one in placed)
+    assert failed.metrics.nodes_evaluated == 200
+    assert failed.metrics.constraint_filtered == {f"{RACK} = r1": 180}
+    assert failed.metrics.dimension_exhausted == {"cpu": 20}
+
+
+@settings(max_examples=15)
+@given(
+    st.lists(
+        st.sampled_from((*spread(RACK), *spread(ZONE), *spread(RACK, r1=10, r2=0))),
+        max_size=2,
+    ),
+    st.sampled_from((None, liking(RACK, "r1"), liking(ZONE, "z1", -50))),
+    st.sampled_from((None, (constraint("", "distinct_hosts"),))),
+    st.randoms(use_true_random=True),
+)
+def test_a_search_begins_with_the_most_favoured_node_that_fits(
+    spreads, affinities, constraints, rng
+):
+    """The kept order of cohorts, against the scores of all nodes from scratch."""
+    size = 110
+    old = filling(rng.sample(range(1, size + 1), 60), job_id="web")
+    state = fleet_of(size, old)
+    wanted = group(
+        count=40,
+        ask=(1500, 64, 10),
+        spreads=tuple(spreads),
+        affinities=affinities or (None if spreads else liking(NAME, "node-1")),
+        constraints=constraints,
+    )
+    selector = selector_of(state, wanted)
+    conditions = Conditions(job(wanted), wanted)
+    checks = {k: finish(conditions.check(one)) for k, one in state.nodes.items()}
+    real_visit, begun = NodeSearch.visit, []
+
+    def visit(search, visited, check):
+        occupancy = search._context.occupancy
+        is_first = not search.candidates.found
+        real_visit(search, visited, check)
+        if is_first and search.candidates.found:
+            scores = finish(conditions.spreads.scores(occupancy))
+            favour = {
+                each: (one.affinity or 0.0) + scores[one.values]
+                for each, one in checks.items()
+                if occupancy.usage(each).cpu <= 2500
+                and not (constraints and occupancy.count_on(each))
+            }
+            begun.append(favour[visited] == max(favour.values()))
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(NodeSearch, "visit", visit)
+        for _ in range(wanted.count):
+            if rng.random() < 0.3:
+                selector.stop(old.pop())
+            assert finish(selector.choose(wanted)).selected
+
+    assert begun == [True] * wanted.count
+
+
+# Work, counted at two sizes
+
+
+@pytest.fixture
+def work(monkeypatch):
+    counts = Counter()
+
+    def count(owner, name):
+        real = getattr(owner, name)
+
+        def counted(*args):
+            counts[name] += 1
+            return real(*args)
+
+        monkeypatch.setattr(owner, name, counted)
+
+    count(NodeSearch, "visit")
+    count(Conditions, "check")
+    count(SpreadScores, "__missing__")
+    count(placement, "assign_networks")
+    return counts
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {},
+        {"spreads": spread(RACK)},
+        {"spreads": spread(NAME)},
+        {"affinities": liking(ZONE, "z1"), "ask": WHOLE_NODE},
+        {"constraints": (constraint("", "distinct_hosts"),)},
+        {"constraints": (constraint(NAME, "distinct_property"),)},
+        {"constraints": (constraint(NAME, "=", "node-7"),), "ask": (1, 1, 1)},
+        {"ask": WHOLE_NODE},
+    ],
+)
+def test_four_times_the_fleet_and_the_job_is_about_four_times_the_work(work, fields):
+    totals = []
+    for size in SIZES:
+        place(fleet_of(size), group(count=size, **fields))
+        totals.append(work.total())
+        work.clear()
+
+    assert totals[1] < 4 * 1.5 * totals[0]
+
+
+def test_a_spread_visits_no_more_nodes_than_none(work):
+    state = fleet_of(200)
+    place(state, group(count=400))
+    plain = work.pop("visit")
+
+    place(state, group(count=400, spreads=spread(RACK)))
+
+    assert work["visit"] <= plain
+
+
+@pytest.mark.parametrize("size", SIZES)
+def test_a_plan_meets_a_full_node_once(work, size):
+    state = fleet_of(size, filling(range(3, size + 1)))
+
+    place(state, group(count=50))
+
+    assert work["visit"] <= size + 2 * 50
+
+
+@pytest.mark.parametrize("size", SIZES)
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"spreads": spread(RACK)},
+        {"spreads": spread(NAME)},
+        {"affinities": liking(NAME, "node-7")},
+        {"constraints": (constraint(NAME, "=", "node-7"),)},
+    ],
+)
+def test_a_further_small_job_costs_the_same_in_any_fleet(work, size, fields):
+    state, fleet, wanted = fleet_of(size), Fleet(), group(count=4, **fields)
+    for seed in (1, 2):
+        place(state, wanted, fleet, seed)
+    work.clear()
+
+    place(state, wanted, fleet, seed=3)
+
+    assert work["check"] == 0
+    assert work["visit"] <= 3 * VISITS_MAX
+    assert work["__missing__"] <= 4 * VISITS_MAX
+
+
+def test_a_small_job_checks_only_the_nodes_that_it_visits(work):
+    place(fleet_of(600), group(constraints=(constraint(RACK, "!=", "none"),)))
+
+    assert work["check"] == work["visit"] == 10
+
+
+def test_only_the_winner_gets_ports(work):
+    ask = NetworkResource(dynamic_ports=[Port(label="http")])
+
+    place(fleet_of(150), group(count=20, network=ask))
+
+    assert work["assign_networks"] == 20
