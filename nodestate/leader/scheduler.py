@@ -37,7 +37,7 @@ from nodestate.model.job import JobKey, JobType
 from nodestate.model.outcome import Accepted, Refused
 from nodestate.model.text import NANOSECONDS
 from nodestate.planning.drains import in_batches
-from nodestate.planning.placement import ReadyNodes
+from nodestate.planning.fleet import Fleet
 from nodestate.planning.plan import EvaluationResult, Scheduling, canceled, child_of
 from nodestate.planning.reconcile import Vacancies, find_vacancies
 from nodestate.planning.roster import Rosters
@@ -442,7 +442,7 @@ class Scheduler(LeaderService):
         self._unblock_at_s = term.clock.monotonic_s() + UNBLOCK_FAILED_S
         self._views = JobViews()
         self._rosters = Rosters()
-        self._ready = ReadyNodes()
+        self._fleet = Fleet()
 
     def evaluation_count(self) -> int:
         """Return the number of evaluations in the broker."""
@@ -657,7 +657,7 @@ class Scheduler(LeaderService):
         self, stored: Evaluation, delivery: Delivery
     ) -> EvaluationResult:
         """Propose plans until none is needed, then write the evaluation's result."""
-        scheduling = Scheduling(stored, self._ready)
+        scheduling = Scheduling(stored, self._fleet)
         while scheduling.is_open:
             # No timeout while planning: a large job would be redelivered for ever.
             self._broker.pause(stored.id, delivery.token)

@@ -61,10 +61,6 @@ from nodestate.planning.ranking import (
 from nodestate.planning.sampling import Sampler
 from nodestate.planning.steps import Steps
 
-__all__ = ["Choice", "NodeSelector", "ReadyNodes", "Selected", "is_ready"]
-
-ReadyNodes = Fleet
-
 SCORE_ALL_NODES_MAX: Final = 100
 """Up to this many ready nodes all are scored; beyond that, a sample."""
 VISITS_MAX: Final = 100
@@ -416,7 +412,7 @@ class NodeSelector:
         job: Job,
         *,
         seed: Sequence[str | int],
-        ready: Fleet | None = None,
+        fleet: Fleet | None = None,
     ) -> None:
         self._job = job
         self._ready = Ready((), {})
@@ -426,7 +422,7 @@ class NodeSelector:
             state=state,
             occupancy=Occupancy(state, job.key),
             rng=SeededRandom(*seed),
-            fleet=ready or Fleet(),
+            fleet=fleet or Fleet(),
             is_spread=state.scheduler.scheduler_algorithm == SPREAD,
         )
 

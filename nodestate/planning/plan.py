@@ -39,8 +39,9 @@ from nodestate.model.evaluation import (
 from nodestate.model.job import Job, TaskGroup, version_key
 from nodestate.model.node import LegacyResources, NodeKey
 from nodestate.model.text import Timestamp
+from nodestate.planning.fleet import Fleet
 from nodestate.planning.occupancy import SeededRandom
-from nodestate.planning.placement import Choice, NodeSelector, ReadyNodes, Selected
+from nodestate.planning.placement import Choice, NodeSelector, Selected
 from nodestate.planning.reconcile import (
     Changes,
     InPlace,
@@ -128,7 +129,7 @@ class SchedulingAttempt(NamedTuple):
     """The input of one scheduling attempt; `state` does not change meanwhile.
 
     In a dry run `job` differs from the stored one. A long plan is cut and continued in the
-    next attempt, unless `is_whole`. `ready` caches nodes between attempts, and `roster` the
+    next attempt, unless `is_whole`. `fleet` caches nodes between attempts, and `roster` the
     job's allocations. `backlog` is what the last attempt left.
     """
 
@@ -139,7 +140,7 @@ class SchedulingAttempt(NamedTuple):
     now_ns: int
     number: int = 0
     is_whole: bool = False
-    ready: ReadyNodes | None = None
+    fleet: Fleet | None = None
     roster: Roster | None = None
     backlog: Backlog | None = None
 
@@ -271,8 +272,9 @@ class _PlanBuilder:
     def _selector(self, job: Job) -> Steps[NodeSelector]:
         attempt = self._attempt
         seed = (attempt.evaluation.id, attempt.snapshot_index, attempt.number)
-        selector = NodeSelector(attempt.state, job, seed=seed, ready=attempt.ready)
-        yield from selector.prepare()
+        selector = NodeSelector(attempt.state, job, seed=seed, fleet=attempt.fleet)
+        yield from self._roster.catch_up(attempt.state)
+        yield from selector.prepare(self._roster.counts)
         return selector
 
     def _free_stopped(self, selector: NodeSelector) -> Steps[None]:
@@ -734,9 +736,9 @@ class Scheduling:
     result to `take`. Then `end` returns the changes to write.
     """
 
-    def __init__(self, evaluation: Evaluation, ready: ReadyNodes | None = None) -> None:
+    def __init__(self, evaluation: Evaluation, fleet: Fleet | None = None) -> None:
         self._evaluation = evaluation
-        self._ready = ready or ReadyNodes()
+        self._fleet = fleet or Fleet()
         self._failure = ""
         self._is_done = False
         self._attempt_count = 0
@@ -776,7 +778,7 @@ class Scheduling:
             job=None if job is not None and job.is_parent else job,
             now_ns=now_ns,
             number=self._attempt_count,
-            ready=self._ready,
+            fleet=self._fleet,
             roster=roster,
             backlog=self._backlog,
         )

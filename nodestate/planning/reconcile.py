@@ -38,7 +38,7 @@ from nodestate.planning.disconnects import (
     reconnect_losers,
     stopped_by_agent_at_ns,
 )
-from nodestate.planning.placement import is_ready
+from nodestate.planning.fleet import is_ready
 from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped, ordered
 from nodestate.planning.updates import is_destructive
 

@@ -20,7 +20,7 @@ from nodestate.fsm.tables import Change
 from nodestate.model.allocation import COMPLETE, Allocation
 from nodestate.model.job import Job, JobKey
 from nodestate.model.node import Node, NodeKey
-from nodestate.planning.placement import is_ready
+from nodestate.planning.fleet import is_ready
 from nodestate.planning.reconcile import (
     Steadiness,
     Steady,

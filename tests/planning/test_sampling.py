@@ -37,7 +37,7 @@ def fleet_of(size, placed=()):
 
 
 def selector_of(state, wanted, fleet=None, seed=0):
-    selector = NodeSelector(state, job(wanted), seed=(seed,), ready=fleet)
+    selector = NodeSelector(state, job(wanted), seed=(seed,), fleet=fleet)
     finish(selector.prepare())
     return selector
 
