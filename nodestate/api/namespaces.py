@@ -122,7 +122,11 @@ async def delete_namespace(call: HttpCall) -> Reply:
     await call.prepare_write()
     # No namespace has an invalid name, which need not even be text that the log can hold.
     name = call.id_text if NAMESPACE_PATTERN.fullmatch(call.id_text) else ""
-    command = DeleteNamespace(at_ns=call.services.clock.now_ns(), name=name)
+    command = DeleteNamespace(
+        at_ns=call.services.clock.now_ns(),
+        name=name,
+        region=call.services.config.region,
+    )
     return written((await call.propose(command)).index)
 
 
@@ -189,6 +193,8 @@ ROUTES: Final = (
         "namespace.delete",
         delete_namespace,
         MANAGEMENT,
-        write_of("Delete a namespace without live jobs", NOTHING, errors=(409,)),
+        write_of(
+            "Delete a namespace without variables and live jobs", NOTHING, errors=(409,)
+        ),
     ),
 )

@@ -13,6 +13,7 @@ from nodestate.api.route import (
     BOOLEAN,
     FILE,
     NEVER,
+    NO_CONTENT,
     NOTHING,
     OF_READ,
     TEXT,
@@ -311,17 +312,24 @@ class _Writer:
         self, route: Route, about: Operation, *, is_head: bool
     ) -> dict[str, Any]:
         done = None if about.answer is NEVER else self._done(about, is_head=is_head)
-        found = {} if done is None else {"200": done}
+        success = "204" if about.answer is NO_CONTENT else "200"
+        found = {} if done is None else {success: done}
         for status in sorted({*ANY_REQUEST, *about.errors}):
             found[str(status)] = self._error(status, route, is_head=is_head)
         for status in about.errors_in_json:
             found[str(status)] = {**(done or {}), "description": _phrase(status)}
+        if about.conflict is not None:
+            content = _content(about.conflict, self._answer)
+            found["409"] = {
+                "description": _phrase(409),
+                "content": content | {PLAIN_TEXT: {"schema": TEXT}},
+            }
         return found
 
     def _done(self, about: Operation, *, is_head: bool) -> Schema:
         answer: dict[str, Any] = {"description": "Done."}
         answer["headers"] = self._headers((*about.answer_headers, WARNING))
-        if about.answer is not NOTHING and not is_head:
+        if about.answer not in (NOTHING, NO_CONTENT) and not is_head:
             answer["content"] = _content(about.answer, self._answer)
             if about.has_text:
                 answer["content"][PLAIN_TEXT] = {"schema": TEXT}

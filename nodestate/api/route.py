@@ -70,9 +70,10 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
 
     - `body`: the JSON type, `FILE` for bytes, or `None` if the body is ignored.
     - `answer`: the JSON type or a tuple of alternatives, `NOTHING` for an empty body,
-      `FILE` for bytes, `NEVER` if there is no 200.
+      `FILE` for bytes, `NO_CONTENT` for a 204, `NEVER` if there is no 200.
     - `errors`: statuses besides `ANY_REQUEST`.
     - `errors_in_json`: error statuses whose body is an `answer`.
+    - `conflict`: the JSON type that a 409 may have in place of a text.
     - `has_text`: the answer may also be plain text.
     """
 
@@ -84,6 +85,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     answer_headers: tuple[Header, ...] = ()
     errors: tuple[int, ...] = ()
     errors_in_json: tuple[int, ...] = ()
+    conflict: Any = None
     has_text: bool = False
 
     @property
@@ -132,6 +134,7 @@ class _Mark:
 
 FILE: Final = _Mark()
 NOTHING: Final = _Mark()
+NO_CONTENT: Final = _Mark()
 NEVER: Final = _Mark()
 
 

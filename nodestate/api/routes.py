@@ -26,6 +26,7 @@ from nodestate.api import (
     services,
     status,
     unsupported,
+    variables,
 )
 from nodestate.api.call import HttpCall
 from nodestate.api.openapi import describe
@@ -58,6 +59,7 @@ ROUTES: Final[tuple[Route, ...]] = (
     *scaling.ROUTES,
     *services.ROUTES,
     *namespaces.ROUTES,
+    *variables.ROUTES,
     *events.ROUTES,
     *search.ROUTES,
     *acl.ROUTES,

@@ -30,7 +30,6 @@ async def list_nothing(call: HttpCall) -> Reply:
 _LISTS: Final = (
     ("/v1/volumes", "volumes.list", NAMESPACE_READ_JOB, "volumes"),
     ("/v1/plugins", "plugins.list", ANY_TOKEN, "plugins"),
-    ("/v1/vars", "variables.list", ANY_TOKEN, "variables"),
 )
 
 ROUTES: Final = tuple(

@@ -6,7 +6,12 @@ from operator import attrgetter
 from typing import Any, Final, NamedTuple
 
 from nodestate.acl.permissions import Permissions, policy_names, token_now
-from nodestate.acl.policies import LIST_SCALING_POLICIES, POOL_READ, READ_JOB
+from nodestate.acl.policies import (
+    LIST_SCALING_POLICIES,
+    POOL_READ,
+    READ_JOB,
+    VARIABLE_LIST,
+)
 from nodestate.acl.rules import policy_stub, token_stub, with_current_roles
 from nodestate.api.shapes import (
     NULL_JOB,
@@ -46,6 +51,7 @@ from nodestate.model.node_id import hyphenated, typed_digits
 from nodestate.model.service import ServiceInstance
 from nodestate.model.versions import NAMESPACES_VERSION
 from nodestate.wire.deployments import ScalingPolicyStub
+from nodestate.wire.variables import VariableStub, variable_stub
 
 _ID: Final = attrgetter("id")
 _NAME: Final = attrgetter("name")
@@ -365,6 +371,29 @@ NAMESPACES: Final = View[Namespace](
     search=Search("namespaces", name_of=lambda namespace: (namespace.name,)),
 )
 
+VARIABLES: Final = View[VariableStub](
+    State.variables,
+    attrgetter("path"),
+    sees=seen_if(
+        lambda permissions, one: permissions.allows_variable(
+            one.namespace, one.path, VARIABLE_LIST
+        )
+    ),
+    rows=lambda state: DerivedRows(
+        lambda key, variables: variable_stub(variables[key]), state.variables
+    ),
+    is_keyed_by_namespace=True,
+    topic=Topic(
+        "Variable",
+        {
+            events.VariableUpserted: "VariableUpserted",
+            events.VariableDeleted: "VariableDeleted",
+        },
+        lambda event: variable_stub(event.variable),
+    ),
+    search=Search("vars", name_of=attrgetter("path", "namespace", "path")),
+)
+
 VIEWS: Final[dict[str, View[Any]]] = {
     view.table.name: view
     for view in (
@@ -377,6 +406,7 @@ VIEWS: Final[dict[str, View[Any]]] = {
         NODE_POOLS,
         SCALING_POLICIES,
         SERVICES,
+        VARIABLES,
         ACL_POLICIES,
         ACL_TOKENS,
         ACL_ROLES,

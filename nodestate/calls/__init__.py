@@ -4,7 +4,8 @@ A protocol subclasses `caller.Caller`, and gets from here: permissions (`permiss
 `authorization`), fresh and blocking reads (`waiting`), proposals (`Caller.propose`), lenient
 decoding with size limits (`decoding`, `cutting`), one table of errors (`problems`) and the
 audit log.
-`agents` handles the requests of the nodes' agents, in either protocol.
+`agents` handles the requests of the nodes' agents, in either protocol, and `keyring` has
+the keys that encrypt variables.
 
 The package depends on `nodestate.ports` and on no protocol. Errors carry HTTP status codes,
 since Nomad's RPC has no codes of its own.

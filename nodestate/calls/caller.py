@@ -20,6 +20,7 @@ from nodestate.acl.permissions import (
 )
 from nodestate.acl.policies import Capability
 from nodestate.calls.audit import AuditLog
+from nodestate.calls.keyring import Keyring
 from nodestate.calls.options import (
     Query,
 )
@@ -68,6 +69,7 @@ from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.node import NodeKey
 from nodestate.model.node_id import node_key
 from nodestate.model.outcome import (
+    NOT_YET,
     Accepted,
     Answer,
     IdempotencyKey,
@@ -119,6 +121,7 @@ class Dependencies(msgspec.Struct, frozen=True, kw_only=True):
     receive_snapshot: Callable[[], SnapshotUpload]
     watch: Watch
     history: EventHistory
+    keyring: Keyring
     clock: Clock
     ids: IdSource
     metrics: MetricsRegistry
@@ -166,6 +169,7 @@ class Backend:
         self.receive_snapshot = dependencies.receive_snapshot
         self.watch = dependencies.watch
         self.history = dependencies.history
+        self.keyring = dependencies.keyring
         self.clock = dependencies.clock
         self.clock_warning = dependencies.clock_warning
         self.ids = dependencies.ids
@@ -444,7 +448,7 @@ class Caller(ABC):
         services.writing_count += 1
         try:
             if refuse_unknown(services.view.state(), command) is not None:
-                await self._wait_until_known(command)
+                await self._wait_for_version(command.version_needed)
             while True:
                 if self._need is not None:
                     if self._identity.token.is_expired(command.at_ns):
@@ -468,15 +472,21 @@ class Caller(ABC):
         finally:
             services.writing_count -= 1
 
-    async def _wait_until_known(self, command: Command) -> None:
-        """Wait briefly for the state version that the command needs.
+    async def require_version(self, version: int) -> None:
+        """Refuse the request unless every server knows a state version."""
+        await self._wait_for_version(version)
+        if self.services.view.state().version < version:
+            raise refused(Refused(RefusalCode.CONFLICT, NOT_YET))
+
+    async def _wait_for_version(self, version: int) -> None:
+        """Wait briefly for a state version.
 
         A new cluster raises it a moment after its servers have connected.
         """
         services = self.services
         until_s = services.clock.monotonic_s() + min(VERSION_S_MAX, self.remaining_s())
         while (
-            refuse_unknown(services.view.state(), command) is not None
+            services.view.state().version < version
             and services.clock.monotonic_s() < until_s
         ):
             await services.clock.sleep(LEADER_POLL_S)

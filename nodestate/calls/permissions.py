@@ -7,7 +7,7 @@ record, such as an allocation's namespace, is checked by the handler.
 from collections.abc import Callable
 from enum import Enum
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
@@ -35,12 +35,15 @@ from nodestate.acl.policies import (
     SCALE_JOB,
     STABLE_JOB,
     SUBMIT_JOB,
+    VARIABLE_LIST,
     Capability,
     Policy,
     Rule,
 )
 from nodestate.calls.options import ALL_NAMESPACES, Query, parse_boolean
+from nodestate.errors import PermissionDeniedError
 from nodestate.model.job import DEFAULT_NAMESPACE
+from nodestate.model.variable import VariableKey
 
 
 class Agents(Enum):
@@ -134,6 +137,24 @@ def _with_some_node_pool(capability: Capability) -> Need:
     )
 
 
+def of_some_variable(capability: Capability) -> Need:
+    """Return the need of a capability on any variable; the handler checks the path."""
+    return Need(
+        f"variables:{capability} (the path's)",
+        lambda permissions, _: permissions.allows_some_variable(capability),
+    )
+
+
+def check_variable(key: VariableKey, capability: Capability) -> Callable[[Any], None]:
+    """Return the check of a caller's capability on one variable, present or not."""
+
+    def check(call: Any) -> None:
+        if not call.identity().permissions.allows_variable(*key, capability):
+            raise PermissionDeniedError(of_some_variable(capability).name)
+
+    return check
+
+
 OPEN: Final = Need("open", None)
 """Nothing: the token is not looked at."""
 NODE_SECRET: Final = Need("node secret", None)
@@ -176,9 +197,11 @@ OPERATOR_SNAPSHOT_SAVE: Final = Need(
 )
 
 SEARCH: Final = Need(
-    "node:read or namespace:read-job",
+    "node:read, namespace:read-job or variables:list",
     lambda permissions, _: (
-        permissions.allows_node_read or permissions.allows_some_namespace(READ_JOB)
+        permissions.allows_node_read
+        or permissions.allows_some_namespace(READ_JOB)
+        or permissions.allows_some_variable(VARIABLE_LIST)
     ),
 )
 """Permission for any search context; the handler leaves out the others."""

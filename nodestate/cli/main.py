@@ -52,6 +52,7 @@ MODULES: Final = {
     "eval": "work",
     "service": "services",
     "namespace": "namespaces",
+    "var": "variables",
     "acl": "acl",
     "server": "operator",
     "monitor": "operator",

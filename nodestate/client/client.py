@@ -20,6 +20,7 @@ from nodestate.client.transport import (
     log_warning,
     written_out,
 )
+from nodestate.client.variables import Variables
 from nodestate.client.work import (
     Allocations,
     Deployments,
@@ -92,6 +93,7 @@ class Client:
         self.search = Search(calls)
         self.services = Services(calls)
         self.status = Status(calls)
+        self.variables = Variables(calls)
 
     async def __aenter__(self) -> Self:
         self._connections.open()

@@ -32,6 +32,7 @@ from nodestate.client.transport import (
     Retries,
     log_warning,
 )
+from nodestate.client.variables import Variables
 from nodestate.client.work import (
     Allocations,
     Deployments,
@@ -531,6 +532,16 @@ class SyncNamespaces(_SyncPart):
     delete = _blocking(Namespaces.delete)
 
 
+class SyncVariables(_SyncPart):
+    """The encrypted variables of the client's namespace."""
+
+    list = SyncRead(Variables.list)
+    read = SyncRead(Variables.read)
+    put = _blocking(Variables.put)
+    delete = _blocking(Variables.delete)
+    root_keys = SyncRead(Variables.root_keys)
+
+
 class SyncNodePools(_SyncPart):
     """The pools that nodes are divided into."""
 
@@ -592,6 +603,7 @@ class SyncClient:
         self.search = SyncSearch(client.search, loop)
         self.services = SyncServices(client.services, loop)
         self.status = SyncStatus(client.status, loop)
+        self.variables = SyncVariables(client.variables, loop)
 
     def __enter__(self) -> Self:
         """Start the loop and open the connection pool; nothing is sent yet."""

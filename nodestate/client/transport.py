@@ -789,7 +789,7 @@ class Transport:
         """POST a write, generating an idempotency key if none is given."""
         return (await self.change(path, body, key=key)).decoded(kind)
 
-    async def change(
+    async def change(  # noqa: PLR0913  all but the path are options
         self,
         path: str,
         body: object = None,
@@ -799,6 +799,7 @@ class Transport:
         headers: Mapping[str, str] | None = None,
         repeat: Repeat = Repeat.KEYED,
         key: str = "",
+        answers: frozenset[int] = OK,
         timeout_s: float = REQUEST_TIMEOUT_S,
     ) -> Reply:
         """Send a write and return the raw reply; a `Path` is sent as a file.
@@ -815,6 +816,7 @@ class Transport:
             headers={**(headers or {}), **({"Idempotency-Key": key} if key else {})},
             repeat=repeat,
             key=key,
+            answers=answers,
             timeout_s=timeout_s,
         )
         return await self.send(request)

@@ -19,6 +19,7 @@ from nodestate.fsm import (
     restores,
     services,
     settings,
+    variables,  # noqa: F401  it enters its functions in the rules
 )
 from nodestate.fsm.evaluations import Cause
 from nodestate.fsm.jobs import decide_job_summaries

@@ -11,6 +11,7 @@ from typing import Final
 
 from nodestate.fsm.rules import decides, evolves
 from nodestate.fsm.state import State
+from nodestate.fsm.variables import keys_under
 from nodestate.model.command import DeleteNamespace, UpsertNamespace
 from nodestate.model.event import Event, NamespaceDeleted, NamespaceUpserted
 from nodestate.model.job import DEFAULT_NAMESPACE, Job, JobKey, JobStatus
@@ -58,7 +59,7 @@ def decide_upsert_namespace(
 def decide_delete_namespace(
     state: State, command: DeleteNamespace, _: int
 ) -> list[Event] | Refused:
-    """Delete a namespace without live jobs; dead ones stay until they are collected."""
+    """Delete a namespace without variables and live jobs; dead jobs stay until they are collected."""
     if state.version < NAMESPACES_VERSION:
         return _NOT_YET
     if command.name == DEFAULT_NAMESPACE:
@@ -73,6 +74,9 @@ def decide_delete_namespace(
             f'namespace "{known.name}" has non-terminal jobs in regions: [{job.region}]'
         )
         return Refused(RefusalCode.CONFLICT, listed([text]))
+    if keys_under(state, known.name, ""):
+        text = f'namespace "{known.name}" has variables associated with it in regions: '
+        return Refused(RefusalCode.CONFLICT, listed([f"{text}[{command.region}]"]))
     return [NamespaceDeleted(known)]
 
 

@@ -54,6 +54,7 @@ from nodestate.model.settings import (
     Setting,
     StateVersion,
 )
+from nodestate.model.variable import RootKey, Variable, VariableKey
 from nodestate.secret import Secret
 
 REMOVED_ALLOCATIONS: Final = "removed_allocations"
@@ -228,6 +229,11 @@ class State(Tables):
     )
     services_by_job = Grouped(services, lambda one: one.job_key)
     services_by_allocation = Grouped(services, lambda one: one.alloc_id)
+
+    variables = Table[VariableKey, Variable](lambda one: one.key, since=5)
+    variable_keys = Sorted(variables)
+
+    root_keys = Table[str, RootKey](lambda one: one.key_id, since=5)
 
     def __init__(self) -> None:
         super().__init__()
@@ -453,6 +459,7 @@ NODE_POOLS: Final = State.node_pools.name
 SETTINGS: Final = State.settings.name
 DEPLOYMENTS: Final = State.deployments.name
 SCALING_POLICIES: Final = State.scaling_policies.name
+VARIABLES: Final = State.variables.name
 SCALING_EVENTS: Final = State.scaling_events.name
 LAUNCH_CURSORS: Final = State.launch_cursors.name
 

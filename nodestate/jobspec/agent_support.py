@@ -47,9 +47,7 @@ _CHECK_TYPES: Final = {
 _TEXT_OR_COMMENT: Final = re.compile(
     r'"(?:\\.|[^"\\])*+"?|`[^`]*`?|/\*.*?(?:\*/|\Z)', re.DOTALL
 )
-_UNANSWERED: Final = re.compile(
-    r"(?<![\w.$])(nomadVar(?:Exists|List|ListSafe)?|secrets?|pkiCert)\b"
-)
+_UNANSWERED: Final = re.compile(r"(?<![\w.$])(secrets?|pkiCert)\b")
 
 
 def is_nomad_agent(node: Node) -> bool:
@@ -166,6 +164,4 @@ def _validate_template(template: Template) -> Iterator[str]:
         action = part.partition(template.right_delim or "}}")[0]
         found = _UNANSWERED.search(_TEXT_OR_COMMENT.sub(" ", action))
         if found is not None:
-            yield (
-                f"a template calls {found[1]}: there are no variables and no Vault here"
-            )
+            yield (f"a template calls {found[1]}: there is no Vault here")

@@ -26,6 +26,7 @@ from nodestate.model.node import (
 from nodestate.model.secrets import SecretBytes
 from nodestate.model.service import ServiceInstance
 from nodestate.model.settings import ChosenSetting
+from nodestate.model.variable import Variable, VariableKey
 from nodestate.model.versions import (
     DEPLOYMENTS_VERSION,
     JOB_KINDS_VERSION,
@@ -34,6 +35,7 @@ from nodestate.model.versions import (
     NODE_POOLS_VERSION,
     SERVICES_VERSION,
     SETTINGS_VERSION,
+    VARIABLES_VERSION,
     Since,
     version_of_fields,
 )
@@ -630,11 +632,33 @@ class UpsertNamespace(_Command, frozen=True, kw_only=True, tag="namespace.upsert
 
 
 class DeleteNamespace(_Command, frozen=True, kw_only=True, tag="namespace.delete"):
-    """Remove a namespace without live jobs; an unknown name is not an error."""
+    """Remove a namespace without variables and live jobs; an unknown name is not an error."""
 
     since: ClassVar[int] = NAMESPACES_VERSION
 
     name: str
+    region: str = ""  # for the text of a refusal
+
+
+class PutVariable(_Command, frozen=True, kw_only=True, tag="variable.put"):
+    """Write an encrypted variable; its indexes and times are set when it is applied.
+
+    With `cas_index` only if the stored variable has that index, or with 0 if there is none.
+    """
+
+    since: ClassVar[int] = VARIABLES_VERSION
+
+    variable: Variable
+    cas_index: int | None = None
+
+
+class DeleteVariable(_Command, frozen=True, kw_only=True, tag="variable.delete"):
+    """Remove a variable, if there is one; `cas_index` is as for `PutVariable`."""
+
+    since: ClassVar[int] = VARIABLES_VERSION
+
+    key: VariableKey
+    cas_index: int | None = None
 
 
 class RaiseVersion(_Command, frozen=True, kw_only=True, tag="version.raise"):
@@ -713,5 +737,7 @@ Command = (
     | DeleteService
     | UpsertNamespace
     | DeleteNamespace
+    | PutVariable
+    | DeleteVariable
     | DeleteEvaluations
 )

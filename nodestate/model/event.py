@@ -28,6 +28,7 @@ from nodestate.model.node import Node, NodeKey, NodePool, NodeStatus, Record
 from nodestate.model.secrets import SecretBytes
 from nodestate.model.service import ServiceInstance
 from nodestate.model.settings import Setting
+from nodestate.model.variable import RootKey, Variable, variable_text
 from nodestate.secret import Secret
 
 
@@ -391,6 +392,35 @@ class NamespaceDeleted(NamespaceChanged, frozen=True, tag="namespace.deleted"):
     """A namespace was removed; this is what it was."""
 
 
+class VariableChanged(_Event, frozen=True):
+    """Base of the events about a variable."""
+
+    table: ClassVar[str] = "variables"
+
+    variable: Variable
+
+    @property
+    @override
+    def record_id(self) -> str:
+        return variable_text(self.variable.key)
+
+
+class VariableUpserted(VariableChanged, frozen=True, tag="variable.upserted"):
+    """A variable was written."""
+
+
+class VariableDeleted(VariableChanged, frozen=True, tag="variable.deleted"):
+    """A variable was removed; this is what it was."""
+
+
+class RootKeyAdded(_Event, frozen=True, tag="root_key.added"):
+    """A key has encrypted its first variable."""
+
+    table: ClassVar[str] = "root_keys"
+
+    root_key: RootKey
+
+
 class SettingUpdated(_Event, frozen=True, tag="setting.updated"):
     """A setting of the cluster has another value."""
 
@@ -505,5 +535,8 @@ Event = (
     | ServiceDeregistered
     | NamespaceUpserted
     | NamespaceDeleted
+    | VariableUpserted
+    | VariableDeleted
+    | RootKeyAdded
     | JobSourceKept
 )

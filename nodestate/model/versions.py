@@ -37,6 +37,8 @@ NAMESPACES_VERSION: Final = 5
 stops without the shutdown delay."""
 DEFAULT_DEPLOYMENTS_VERSION: Final = 5
 """Every service has deployments, and an allocation that ends early gets an evaluation."""
+VARIABLES_VERSION: Final = 5
+"""Adds variables and the records of root keys."""
 TASK_TOKENS_VERSION: Final = 5
 """Adds policies for the tasks of a job, and permits to the writes of tasks."""
 HELD_PORTS_VERSION: Final = 5

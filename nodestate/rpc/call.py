@@ -31,6 +31,7 @@ class RpcCall(Caller):
         "_token",
         "body",
         "is_proven",
+        "outlasts_leader",
         "reports",
         "router",
         "status",
@@ -52,6 +53,8 @@ class RpcCall(Caller):
         self.router = router
         self.reports = reports
         self.is_proven = False
+        self.outlasts_leader = False
+        """A wait goes on when this server is cut off."""
         self.was_cut = was_cut
         """The body was over `CALL_BYTES_MAX`, and parts of it were dropped."""
         self.status = HTTPStatus.OK
@@ -142,7 +145,9 @@ class RpcCall(Caller):
     @override
     def is_gone(self) -> bool:
         """Also end a wait when this server is cut off, so that the agent tries another."""
-        return self._stream.has_ended or not is_fresh(self.services)
+        return self._stream.has_ended or not (
+            self.outlasts_leader or is_fresh(self.services)
+        )
 
     @override
     def call_when_gone(self, callback: Callable[[], None] | None) -> None:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from nodestate.acl.agent_rules import rules_for_agent
 from nodestate.acl.permissions import nodes_with_secret, policy_names
-from nodestate.acl.policies import Policy
+from nodestate.acl.policies import VARIABLE_LIST, VARIABLE_READ, Policy
 from nodestate.acl.tasks import claims_of, task_tokens
 from nodestate.calls import agents, services
 from nodestate.calls.authorization import authorize_if, make_fresh
@@ -24,10 +24,16 @@ from nodestate.calls.cutting import (
     note_cut,
 )
 from nodestate.calls.decoding import OversizeError, check_sizes, fit
-from nodestate.calls.options import ReadOptions
-from nodestate.calls.permissions import ANY_TOKEN, NAMESPACE_READ_JOB, NODE_WRITE
+from nodestate.calls.options import ALL_NAMESPACES, ReadOptions
+from nodestate.calls.permissions import (
+    ANY_TOKEN,
+    NAMESPACE_READ_JOB,
+    NODE_WRITE,
+    check_variable,
+)
 from nodestate.calls.problems import NO_LEADER, Problem, ProblemError
 from nodestate.calls.waiting import wait_until_past, wait_until_recovered
+from nodestate.clock import Pace
 from nodestate.errors import (
     NoLeaderError,
     OutcomeUnknownError,
@@ -37,7 +43,8 @@ from nodestate.errors import (
 )
 from nodestate.fsm.disconnects import is_unconfirmed, restore_index
 from nodestate.fsm.keys import namespace_services_key, node_allocations_key, service_key
-from nodestate.fsm.state import ALLOCATIONS, NODES, State
+from nodestate.fsm.state import ALLOCATIONS, NODES, VARIABLES, State
+from nodestate.fsm.variables import keys_under
 from nodestate.jobspec.agent_support import REVISION, is_nomad_agent
 from nodestate.model.acl import ACLToken
 from nodestate.model.allocation import RUN, UNKNOWN, Allocation
@@ -54,11 +61,12 @@ from nodestate.model.node import (
 )
 from nodestate.model.service import ServiceInstance
 from nodestate.model.text import NANOSECONDS
+from nodestate.model.variable import VariableKey, variable_text
 from nodestate.model.versions import DEPLOYMENTS_VERSION
 from nodestate.rpc.call import RpcCall
 from nodestate.rpc.codec import CALL_BYTES_MAX, LongList, Message, encode
 from nodestate.rpc.connection import TOO_MANY_STREAMS
-from nodestate.watch import WatchKey, record_key, table_key
+from nodestate.watch import WatchKey, prefix_key, record_key, table_key
 from nodestate.wire.agent_allocation import for_agent
 from nodestate.wire.nodes import (
     EventsSent,
@@ -68,6 +76,7 @@ from nodestate.wire.nodes import (
     RegistrationSent,
     ServerListed,
 )
+from nodestate.wire.variables import variable_shown, variable_stub
 from nodestate.wire.work import AllocationSent, ReportSent
 
 UPSERT_S_MAX: Final = 30.0
@@ -322,6 +331,21 @@ async def _read(
     return state, {"Index": call.index_of(index(state)), "KnownLeader": True}
 
 
+async def _read_for_template(
+    call: RpcCall, watched: WatchKey, log_index: Callable[[State], int]
+) -> tuple[State, Message]:
+    """Block as asked, and answer even without a leader, unless the template knows newer data.
+
+    An agent kills a running task whose template has had errors for some minutes.
+    """
+    sent, call.outlasts_leader = fit(call.body, Arguments), True
+    state, reply = await _read(call, sent, watched, log_index, is_confirmed=False)
+    if reply["Index"] >= sent.min_query_index:
+        return state, reply
+    await make_fresh(call)
+    return await _read(call, Arguments(), watched, log_index, is_confirmed=False)
+
+
 async def get_client_allocs(call: RpcCall) -> Message:
     sent = fit(call.body, Arguments)
     key, *_ = await call.authenticate()
@@ -542,7 +566,7 @@ async def _read_services(
 
     await call.authenticate_reader()
     await authorize_if(call, check)
-    return await _read(call, fit(call.body, Arguments), watched, services.table_index)
+    return await _read_for_template(call, watched, services.table_index)
 
 
 async def get_service(call: RpcCall) -> Message:
@@ -566,6 +590,50 @@ async def list_services(call: RpcCall) -> Message:
     return {**reply, "Services": services.services_in(state, namespace, is_seen)}
 
 
+# Variables
+
+
+async def read_variable(call: RpcCall) -> Message:
+    """Answer a template's `nomadVar`; a missing variable is nil, and no error."""
+    key = VariableKey((call.text("Namespace") or DEFAULT_NAMESPACE, call.text("Path")))
+    await call.authenticate_reader()
+    await authorize_if(call, check_variable(key, VARIABLE_READ))
+    state, reply = await _read_for_template(
+        call,
+        record_key(VARIABLES, variable_text(key)),
+        lambda state: state.record_index(VARIABLES, state.variables.get(key)),
+    )
+    variable = state.variables.get(key)
+    if variable is None:
+        return {**reply, "Data": None}
+    items = await call.services.keyring.decrypt(variable)
+    return {**reply, "Data": variable_shown(variable, items)}
+
+
+async def list_variables(call: RpcCall) -> Message:
+    """Answer a template's `nomadVarList`."""
+    namespace, prefix = call.text("Namespace") or DEFAULT_NAMESPACE, call.text("Prefix")
+    is_of_all = namespace == ALL_NAMESPACES
+    await call.authenticate_reader()
+    beginning = "" if is_of_all else variable_text(VariableKey((namespace, prefix)))
+    state, reply = await _read_for_template(
+        call,
+        prefix_key(VARIABLES, beginning),
+        lambda state: state.table_index(VARIABLES),
+    )
+    found = [
+        state.variables[key]
+        for name in (state.namespace_names if is_of_all else (namespace,))
+        for key in keys_under(state, name, prefix)
+    ]
+    may, pace, stubs = call.identity().permissions, Pace(call.services.clock), []
+    for one in found:
+        if may.allows_variable(*one.key, VARIABLE_LIST):
+            stubs.append(variable_stub(one))
+        await pace.pause_if_due()
+    return {**reply, "Data": stubs}
+
+
 # Tokens, for agents that enforce ACLs on their own HTTP port
 
 
@@ -585,10 +653,16 @@ async def _identify(call: RpcCall) -> ACLToken | None:
 
 
 async def who_am_i(call: RpcCall) -> Message:
-    """Return the token, with its roles' policies as its own: the agent caches no role."""
-    token = await _identify(call)
-    task = claims_of(call.services.view.state(), call.token())
-    if token is not None and task is not None:
+    """Return the token, with its roles' policies as its own: the agent caches no role.
+
+    A task's token that is valid here needs no leader: a template asks before each read.
+    """
+    await wait_until_recovered(call)
+    token, task = None, claims_of(call.services.view.state(), call.token())
+    if task is None:
+        token = await _identify(call)
+        task = claims_of(call.services.view.state(), call.token())
+    if task is not None:
         claims = {
             "AllocationID": task.allocation_id,
             "JobID": task.job_id,
@@ -657,6 +731,8 @@ ENDPOINTS: Final[dict[str, Callable[[RpcCall], Awaitable[Message]]]] = {
     "ServiceRegistration.List": list_services,
     "ServiceRegistration.Upsert": upsert_services,
     "Status.Ping": ping,
+    "Variables.List": list_variables,
+    "Variables.Read": read_variable,
 }
 WRITES: Final = frozenset(
     {

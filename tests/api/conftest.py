@@ -15,6 +15,7 @@ from nodestate.api.call import Services
 from nodestate.api.connections import ConnectionServer
 from nodestate.api.server import build_server
 from nodestate.calls.caller import Dependencies
+from nodestate.calls.keyring import Keyring
 from nodestate.config.settings import ServerConfig
 from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.state import State
@@ -236,6 +237,18 @@ async def running_api(**settings):
     clock, ids, metrics = CountingClock(), SequentialIds(), MetricsRegistry()
     logs = []
     feed = LogFeed()
+
+    async def ask_peer(peer_id, keys, *, deadline_s):
+        return keys
+
+    keyring = Keyring(
+        leadership.server_id,
+        disk=disk,
+        view=replica,
+        membership=admin.membership,
+        ask_peer=ask_peer,
+        logger=logger_into(logs),
+    )
     services = Services(
         Dependencies(
             config=ServerConfig(**settings),
@@ -248,6 +261,7 @@ async def running_api(**settings):
             receive_snapshot=lambda: DiskUpload(disk),
             watch=replica.watch,
             history=replica.history,
+            keyring=keyring,
             clock=clock,
             ids=ids,
             metrics=metrics,

@@ -90,6 +90,7 @@ class Told(NamedTuple):
     answer: Answer
 
 
+LOCKS = ("lock-acquire", "lock-release", "lock-renew")
 NODE_SENT = {"Node": node_body(OTHER_ID, Name="beta", DrainStrategy=None)}
 EVENTS = [{"Message": "restarted", "Subsystem": "agent", "Details": {"a": "b"}}]
 
@@ -121,6 +122,7 @@ async def fill(api):
     """Make a node, a job of two versions, and what comes of them."""
     api.admin.snapshot_bytes = b"a snapshot"
     await add_node(api)
+    await api.put("/v1/var/app/config", {"Items": {"a": "b"}})
     in_dc1 = {"LTarget": "${node.datacenter}", "RTarget": "dc1", "Operand": "="}
     await submit(api, Constraints=[in_dc1])
     schedule(api)
@@ -144,6 +146,7 @@ def requests(api):
         "/v1/allocation/": allocation,
         "/v1/evaluation/": next(iter(state.evaluations)),
         "/v1/namespace/": "default",
+        "/v1/var/": "app/config",
         "/v1/client/allocation/": f"{allocation}/stats",
         "/v1/client/fs/": f"ls/{allocation}",
     }
@@ -232,6 +235,8 @@ def particular_requests(state, allocation):
         Asked("agent.force_leave", query={"node": "nobody"}),
         Asked("search", body={"Prefix": "", "Context": "all"}),
         Asked("search.fuzzy", body={"Text": "we", "Context": "all"}),
+        Asked("variable.write", "app/new", {"Items": {"a": "b"}}, without=("cas", *LOCKS)),
+        Asked("variable.delete", "app/new", without=("cas",)),
         Asked("namespace.create", body={"Name": "team"}),
         Asked("namespace.write", "team", {"Name": "team"}),
         Asked("namespace.delete", "team"),

@@ -62,10 +62,13 @@ from nodestate.model.event import (
     ServiceDeregistered,
     ServiceRegistered,
     StateRestored,
+    VariableDeleted,
+    VariableUpserted,
 )
 from nodestate.model.job import Job
 from nodestate.model.node import Node, NodeKey, NodePool
 from nodestate.model.service import ServiceInstance
+from nodestate.model.variable import Variable
 from nodestate.secret import Secret
 
 ENTRY = Recorded(
@@ -270,6 +273,7 @@ TOKEN = ACLToken(accessor_id="t1", name="for tests")
 SECRET = "6f8d9c11-0000-4000-8000-000000000001"
 
 INSTANCE = ServiceInstance(id="s1", job_id="web", service_name="http")
+VARIABLE = Variable(namespace="team", path="a/b", ciphertext=SECRET.encode())
 TOLD = [
     (NodeRegistered(KEY, NODE, b"digest"), "Node", "NodeRegistration"),
     (NodePurged(KEY, NODE), "Node", "NodeDeregistration"),
@@ -292,6 +296,8 @@ TOLD = [
     (DeploymentStatusUpdated(DEPLOYMENT), "Deployment", "DeploymentStatusUpdate"),
     (ServiceRegistered(INSTANCE), "Service", "ServiceRegistration"),
     (ServiceDeregistered(INSTANCE), "Service", "ServiceDeregistration"),
+    (VariableUpserted(VARIABLE), "Variable", "VariableUpserted"),
+    (VariableDeleted(VARIABLE), "Variable", "VariableDeleted"),
     (JobRegistered(JOB), "Job", "JobRegistered"),
     (JobStopped(JOB), "Job", "JobDeregistered"),
     (JobPurged(JOB), "Job", "JobDeregistered"),
@@ -325,6 +331,7 @@ def test_keys_and_namespaces_are_what_consumers_choose_by():
 
     assert found == {
         "Node": ("n1", "", ()),
+        "Variable": ("a/b", "team", ()),
         "NodePool": ("gpu", "", ()),
         "Service": ("s1", "default", ("web", "http")),
         "Evaluation": ("e1", "team", ("web",)),

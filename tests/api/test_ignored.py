@@ -223,7 +223,7 @@ async def test_each_part_that_has_no_effect_is_named_in_a_warning(make_api):
         status, warnings = await warnings_of(
             api, method, asked.path(query), body, headers
         )
-        if status == 200:
+        if status in {200, 204}:
             answered.add(asked.name)
             assert warnings == [
                 *(f'parameter "{name}" has no effect here' for name in query),

@@ -1,6 +1,7 @@
 """Namespaces over HTTP: Nomad's recorded answers, permissions, and jobs that create one."""
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -18,17 +19,28 @@ STATUS_FOR_500 = {38: 409}
 """Nomad answers 500 to what it refuses; here that is 400 unless the state forbids it."""
 ALL_NAMESPACES_IN_A_JOB = 37
 """Refused as an invalid name."""
+TOO_LARGE = 67
+REFUSED_HERE = {
+    68: (404, 'namespace "prdo" does not exist'),
+    73: (409, 'namespace "late" has variables associated with it in regions: [global]'),
+}
+"""Nomad 1.6.3 answers 200 to both."""
 
 
 def without_indexes(shown):
     if isinstance(shown, list):
         return list(map(without_indexes, shown))
-    return {key: value for key, value in shown.items() if not key.endswith("Index")}
+    return {
+        key: value
+        for key, value in shown.items()
+        if not key.endswith(("Index", "Time"))
+    }
 
 
-async def test_namespaces_are_answered_as_nomad_1_6_3_does(make_api):
+async def test_namespaces_and_variables_are_answered_as_nomad_1_6_3_does(make_api):
     api = await make_api(namespaces_required=True)
     steps = json.loads(RECORDING.read_text(encoding="utf-8"))["steps"]
+    indexes = {}
 
     for number, step in enumerate(steps):
         if number == JOBS_ARE_STOPPED:
@@ -38,8 +50,20 @@ async def test_namespaces_are_answered_as_nomad_1_6_3_does(make_api):
         if "note" in step:
             continue
         path = step["path"].partition("?index=")[0]
-        answer = await api.ask(step["method"], path, step.get("body"))
+        path = re.sub(r"(?<=cas=)\d+", lambda cas: indexes.get(cas[0], cas[0]), path)
+        body = (
+            {"Items": {"a": "x" * 70_000}} if number == TOO_LARGE else step.get("body")
+        )
+        answer = await api.ask(step["method"], path, body)
 
+        if number in REFUSED_HERE:
+            status, text = REFUSED_HERE[number]
+            assert (answer.status, text in answer.text) == (status, True), answer.text
+            continue
+        if path.startswith("/v1/var/") and "json" in step:
+            recorded_index = step["headers"]["X-Nomad-Index"]
+            ours = indexes.setdefault(recorded_index, str(answer.index))
+            assert int(ours) == answer.index == answer.json["ModifyIndex"], number
         status = (
             step["status"] if step["status"] != 500 else STATUS_FOR_500.get(number, 400)
         )
@@ -47,7 +71,7 @@ async def test_namespaces_are_answered_as_nomad_1_6_3_does(make_api):
         recorded = step.get("json")
         if "text" in step and number != ALL_NAMESPACES_IN_A_JOB:
             assert answer.text == step["text"], number
-        elif recorded is not None and path.startswith("/v1/namespace"):
+        elif recorded is not None and path.startswith(("/v1/namespace", "/v1/var")):
             assert without_indexes(answer.json) == without_indexes(recorded), number
         elif isinstance(recorded, list):
             assert answer.each("ID") == [one["ID"] for one in recorded], number

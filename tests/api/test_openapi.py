@@ -186,7 +186,7 @@ async def test_what_handlers_answer_is_as_the_document_says(make_api, query):
 
     async for told in ask_everything(make_api, QUERIES[query]):
         faults[told.asked.name] += judge(told)
-        if told.answer.status == 200:
+        if told.answer.status in {200, 204}:
             succeeded.add(told.asked.name)
 
     assert {name: found for name, found in faults.items() if found} == {}

@@ -249,7 +249,6 @@ async def test_without_acls_any_token_is_accepted(api):
 
 LISTS = [
     "/v1/plugins",
-    "/v1/vars",
     "/v1/volumes",
 ]
 

@@ -175,7 +175,8 @@ def test_every_route_says_who_may_use_it():
     for route in ROUTES:
         assert isinstance(route.need, Need), route.name
         assert route.is_write is (route.methods is not READS), route.name
-        if route.path.startswith("/v1/operator/"):
+        # As in Nomad, any token may list the ids of root keys.
+        if route.path.startswith("/v1/operator/") and route.name != "keyring.list":
             assert route.need in of_operators, route.name
 
 

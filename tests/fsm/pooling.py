@@ -6,10 +6,12 @@ from nodestate.model.batch import LaunchCursor, Parameterized, Periodic
 from nodestate.model.command import (
     DeleteNamespace,
     DeleteNodePools,
+    DeleteVariable,
     DispatchJob,
     ForceLaunch,
     Launch,
     LaunchJobs,
+    PutVariable,
     RaiseVersion,
     UpdateSetting,
     UpsertNamespace,
@@ -19,6 +21,7 @@ from nodestate.model.job import JobSource, JobType
 from nodestate.model.namespace import Namespace
 from nodestate.model.node import NodePool
 from nodestate.model.settings import FIRST_INDEX, AutopilotSettings, SchedulerSettings
+from nodestate.model.variable import Variable
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.secret import Secret
 from tests.build import job
@@ -55,6 +58,11 @@ def delete_pools(*names):
 
 def put_namespace(name, **fields):
     return UpsertNamespace(at_ns=START_NS, namespace=Namespace(name=name, **fields))
+
+
+def put_variable(path, namespace="default", cas_index=None):
+    variable = Variable(namespace=namespace, path=path, key_id="k", ciphertext=b"\xff")
+    return PutVariable(at_ns=START_NS, variable=variable, cas_index=cas_index)
 
 
 def delete_namespace(name):
@@ -96,6 +104,11 @@ def pool_commands(log):
     yield put_namespace("ops", meta={"b": "2", "a": "1"})
     yield put_namespace("dev")
     yield replace(register_job(job("written", namespace="ops")), source=SOURCE)
+    yield put_variable("a/b", "ops")
+    yield put_variable("a/b", "ops", cas_index=0)
+    yield put_variable("a", "dev")
+    yield delete_namespace("dev")
+    yield DeleteVariable(at_ns=START_NS, key=("dev", "a"))
     yield delete_namespace("dev")
     yield delete_namespace("default")
     yield register_job(CLOCK)

@@ -115,7 +115,7 @@ def test_times_are_left_to_the_codec():
         (template("x", Splay="5s"), "Splay"),
         (template("x", ChangeMode="later"), "unknown change mode"),
         (template("x", ChangeMode="script"), "needs a ChangeScript"),
-        (template('{{ with nomadVar "a" }}{{ end }}'), "calls nomadVar"),
+        (template('{{ with pkiCert "a" }}{{ end }}'), "calls pkiCert"),
         (
             template('<<range (secrets "a")}}', LeftDelim="<<"),
             "calls secrets",
@@ -142,7 +142,7 @@ def test_an_unsupported_job_is_valid_but_never_reaches_a_nomad_agent(task, reaso
 
 @pytest.mark.parametrize(
     "text",
-    ["secret {{ .secret }} nomadVar", '{{ env "secret" }}', "{{/* nomadVar */}}"],
+    ["secret {{ .secret }}", '{{ nomadVar "secret" }}', "{{/* secret */}}"],
 )
 def test_a_template_that_only_mentions_a_function_is_supported(text):
     assert unsupported_groups(job_with(**template(text))) == []

@@ -22,6 +22,7 @@ from nodestate.model.namespace import Namespace
 from nodestate.model.node import Node, NodeEvent, NodeKey, NodePool, NodeStatus
 from nodestate.model.settings import AutopilotSettings
 from nodestate.model.text import Timestamp
+from nodestate.model.variable import Variable
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.secret import Secret
 from tests.fsm.pooling import CURSOR
@@ -145,6 +146,8 @@ COMMANDS = {
     "service.update": c.UpdateServices(at_ns=1, key=KEY, secret_sha256=b""),
     "service.delete": c.DeleteService(at_ns=1, namespace="n", id="i"),
     "namespace.upsert": c.UpsertNamespace(at_ns=1, namespace=Namespace(name="n")),
+    "variable.put": c.PutVariable(at_ns=1, variable=Variable(path="p"), cas_index=0),
+    "variable.delete": c.DeleteVariable(at_ns=1, key=("n", "p")),
     "namespace.delete": c.DeleteNamespace(at_ns=1, name="n"),
     "evaluation.delete": c.DeleteEvaluations(at_ns=1, ids=("e",)),
     "version.raise": c.RaiseVersion(at_ns=1, version=1),

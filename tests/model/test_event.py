@@ -23,6 +23,7 @@ from nodestate.model.namespace import Namespace
 from nodestate.model.node import Node, NodeKey, NodePool
 from nodestate.model.service import ServiceInstance
 from nodestate.model.settings import StateVersion
+from nodestate.model.variable import RootKey, Variable
 from nodestate.secret import Secret
 from tests.fsm.pooling import CURSOR, SOURCE
 
@@ -80,6 +81,9 @@ EVENTS = {
     "service.registered": e.ServiceRegistered(ServiceInstance()),
     "service.deregistered": e.ServiceDeregistered(ServiceInstance()),
     "namespace.upserted": e.NamespaceUpserted(Namespace(name="n")),
+    "variable.upserted": e.VariableUpserted(Variable(path="p")),
+    "variable.deleted": e.VariableDeleted(Variable(path="p")),
+    "root_key.added": e.RootKeyAdded(RootKey(key_id="k")),
     "namespace.deleted": e.NamespaceDeleted(Namespace(name="n")),
     "setting.updated": e.SettingUpdated(StateVersion(number=1)),
 }

@@ -67,8 +67,8 @@ def blocks_and_disconnect(directory):
         first = Agent(directory, 1, address, client=SECOND_NETWORK)
         until(lambda: nodes() == {"client1": "ready"})
         text, run = JOB.replace("URL", url), ("job", "run", "-detach", "-")
-        refused = nomad(url, *run, typed=text.replace("{{ env", "{{ nomadVar"), exits=1)
-        assert "a template calls nomadVar" in " ".join(refused.split())
+        refused = nomad(url, *run, typed=text.replace("{{ env", "{{ secret"), exits=1)
+        assert "a template calls secret" in " ".join(refused.split())
 
         nomad(url, *run, typed=text)
         (original,) = until(lambda: cluster.client.jobs.allocations("edge"))

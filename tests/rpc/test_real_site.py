@@ -81,6 +81,8 @@ job "reader" {
       data        = <<-END
         {{ range nomadServices }}{{ .Name }} {{ end }}
         {{ range nomadService "web" }}{{ .Address }}:{{ .Port }} {{ end }}
+        {{ with nomadVar "nomad/jobs/reader" }}{{ .word }}{{ end }}
+        {{ range nomadVarList "nomad" }}{{ .Path }}{{ end }}
       END
       wait {
         min = "100ms"
@@ -179,13 +181,13 @@ def a_site(directory):
         def serving_nodes():
             return [one.node_id for one in client.services.read("web")]
 
-        def is_rendered(*words):
+        def is_rendered(word):
             places = [
                 f"{one.address}:{one.port}" for one in client.services.read("web")
             ]
             seen = directory.glob("client2/alloc/*/reader/local/seen")
             return [one.read_text().split() for one in seen] == [
-                ["web", *places, *words]
+                ["web", *places, word, "nomad/jobs/reader"]
             ]
 
         first = join(1)
@@ -193,9 +195,10 @@ def a_site(directory):
         until(lambda: serving_nodes() == [first, first])
         second = join(2)
         run(READER)
+        nomad(url, "var", "put", "nomad/jobs/reader", "word=first")
         until(lambda: client.jobs.deployment("web").status == "successful")
         until(lambda: visit(traefik) == "client1")
-        until(is_rendered)
+        until(lambda: is_rendered("first"))
 
         with visiting(traefik) as answers:
             client.nodes.drain(first, DrainSpec())
@@ -205,7 +208,8 @@ def a_site(directory):
             until(lambda: serving_nodes() == [second, second])
             until(lambda: answers[-10:] == ["client2"] * 10)
         assert set(answers) == {"client1", "client2"}
-        until(is_rendered)
+        nomad(url, "var", "put", "-force", "nomad/jobs/reader", "word=second")
+        until(lambda: is_rendered("second"))
         assert nomad(url, "service", "info", "web").count(second[:8]) == 2
 
         def notes(name):

@@ -1,0 +1,334 @@
+"""`/v1/vars`, `/v1/var/…` and the list of root keys."""
+
+import json
+import re
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+from msgspec.structs import asdict, replace
+
+from nodestate.acl.policies import (
+    VARIABLE_DESTROY,
+    VARIABLE_READ,
+    VARIABLE_WRITE,
+    Capability,
+)
+from nodestate.api import request, views
+from nodestate.api.call import (
+    HttpCall,
+    begin_read,
+    filter_of,
+    index_line,
+    no_effect,
+    read,
+    read_list,
+    select_page,
+    text_reply,
+)
+from nodestate.api.replies import Body, Reply
+from nodestate.api.route import (
+    DELETES,
+    NAMESPACE,
+    NAMESPACES,
+    NO_CONTENT,
+    READS,
+    WRITES,
+    Parameter,
+    Route,
+    integer,
+    list_of,
+    read_of,
+    write_of,
+)
+from nodestate.calls.audit import Audit
+from nodestate.calls.authorization import authorize_if
+from nodestate.calls.keyring import ALGORITHM
+from nodestate.calls.permissions import ANY_TOKEN, check_variable, of_some_variable
+from nodestate.calls.problems import ProblemError
+from nodestate.calls.waiting import wait_until_fresh
+from nodestate.errors import RequestError
+from nodestate.fsm.state import VARIABLES, State
+from nodestate.fsm.variables import newest_root_key
+from nodestate.model.command import DeleteVariable, PutVariable
+from nodestate.model.outcome import CAS_CONFLICT
+from nodestate.model.variable import Variable, VariableKey, variable_text
+from nodestate.watch import record_key, table_key
+from nodestate.wire.variables import (
+    RootKeyShown,
+    VariableSent,
+    VariableShown,
+    VariableStub,
+    variable_shown,
+)
+
+ITEMS_BYTES_MAX: Final = 64 << 10
+"""The keys and values of one variable together."""
+SHOWN_CHARACTERS_MAX: Final = 256
+
+NOT_FOUND: Final = "variable not found"
+MISSING_PATH: Final = "missing variable path"
+NO_ITEMS: Final = "variable missing required Items object"
+TOO_LARGE: Final = "variables are limited to 64KiB in total size"
+NO_LOCKS: Final = "variable locks are not supported: {}"
+RESERVED: Final = (
+    'only paths at "nomad/jobs" or "nomad/job-templates" and below are valid paths under '
+    'the top-level "nomad" directory'
+)
+RESERVED_TOP: Final = (
+    '"nomad" is a reserved top-level directory path, but you may write variables to '
+    '"nomad/jobs", "nomad/job-templates", or below'
+)
+RESERVED_TEMPLATES: Final = (
+    '"nomad/job-templates" is a reserved directory path, but you may write variables at '
+    'the level below it, for example, "nomad/job-templates/template-name"'
+)
+
+_PATH: Final = re.compile("[a-zA-Z0-9_~/-]{1,128}")
+_CAS: Final = re.compile("[0-9]{1,18}")
+_LOCKS: Final = ("lock-acquire", "lock-release", "lock-renew")
+_NO_STORE: Final = b"Cache-Control: no-store\r\n"
+
+
+async def list_variables(call: HttpCall) -> Reply:
+    """Answer `GET /v1/vars`."""
+    options, query = call.read_options(), call.query
+    wanted = filter_of(query.get("filter", ""), VariableStub)
+    namespace, _, path = query.get("next_token", "").partition(".")
+    selection = select_page(
+        query,
+        namespace=request.read_namespace(query, may_be_all=True),
+        prefix=query.get("prefix", ""),
+        token=(namespace, path) if namespace else "",
+        is_wanted=None if wanted is None else wanted.matches,
+    )
+    await wait_until_fresh(call, options)
+    return await read_list(call, options, views.VARIABLES, selection)
+
+
+async def read_variable(call: HttpCall) -> Reply:
+    """Answer `GET /v1/var/:path`."""
+    key = await _permitted_key(call, request.read_namespace(call.query), VARIABLE_READ)
+    state, headers = await read(
+        call,
+        await begin_read(call),
+        lambda state: state.record_index(VARIABLES, state.variables.get(key)),
+        record_key(VARIABLES, variable_text(key)),
+    )
+    variable = state.variables.get(key)
+    if variable is None:
+        return text_reply(404, NOT_FOUND, headers)
+    items = await call.services.keyring.decrypt(variable)
+    return call.json(variable_shown(variable, items), headers=headers + _NO_STORE)
+
+
+async def write_variable(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/var/:path`."""
+    sent, services = await call.decoded(VariableSent), call.services
+    named = call.query.get("namespace", "") or sent.namespace
+    namespace = request.read_namespace({"namespace": named})
+    if sent.namespace not in {"", namespace}:
+        call.warn(no_effect("field", "Namespace"))
+    key = await _permitted_key(call, namespace, VARIABLE_WRITE)
+    items, cas_index = _checked_items(call, sent), _cas_index(call)
+    _check_path(call.id_text)
+    await call.prepare_write()
+    # Servers of an older release would not answer when they are offered the key.
+    await call.require_version(PutVariable.since)
+    cipher = await services.keyring.cipher_for_writing()
+    # An idempotency key stores a digest of the request, which would betray a short value.
+    call.stand_for(cipher.digest(call.content))
+    command = PutVariable(
+        at_ns=services.clock.now_ns(),
+        variable=cipher.encrypt(key, items),
+        cas_index=cas_index,
+    )
+
+    def written(index: int) -> Reply:
+        variable = services.view.state().variables.get(key)
+        if variable is None or variable.create_index > index:  # deleted meanwhile
+            variable = replace(
+                command.variable, create_index=index, create_time=command.at_ns
+            )
+        if variable.modify_index != index:
+            variable = replace(variable, modify_index=index, modify_time=command.at_ns)
+        return call.json(variable_shown(variable, items), headers=index_line(index))
+
+    return await _change(call, command, key, written)
+
+
+async def delete_variable(call: HttpCall) -> Reply:
+    """Answer `DELETE /v1/var/:path`; a missing variable is no error."""
+    namespace = request.read_namespace(call.query)
+    key = await _permitted_key(call, namespace, VARIABLE_DESTROY)
+    cas_index = _cas_index(call)
+    if _PATH.fullmatch(call.id_text) is None:
+        # No variable has such a path, which need not even be text that the log can hold.
+        key = VariableKey((namespace, ""))
+    await call.prepare_write()
+    command = DeleteVariable(
+        at_ns=call.services.clock.now_ns(), key=key, cas_index=cas_index
+    )
+    return await _change(
+        call, command, key, lambda index: Reply(204, index_line(index), Body(b""))
+    )
+
+
+async def _permitted_key(
+    call: HttpCall, namespace: str, capability: Capability
+) -> VariableKey:
+    key = VariableKey((namespace, call.id_text))
+    await authorize_if(call, check_variable(key, capability))
+    return key
+
+
+async def _change(
+    call: HttpCall,
+    command: PutVariable | DeleteVariable,
+    key: VariableKey,
+    done: Callable[[int], Reply],
+) -> Reply:
+    """Propose a change. If its `cas` fails, answer with the variable as it is now."""
+    try:
+        return done((await call.propose(command)).index)
+    except ProblemError as error:
+        if error.problem.text != CAS_CONFLICT:
+            raise
+    namespace, path = key
+    variable, items = call.services.view.state().variables.get(key), None
+    may_read = call.identity().permissions.allows_variable(*key, VARIABLE_READ)
+    if variable is not None and may_read:
+        # Without its key a variable can still be replaced or deleted, by its index.
+        with suppress(ProblemError):
+            items = await call.services.keyring.decrypt(variable)
+    shown = variable_shown(variable or Variable(namespace=namespace, path=path), items)
+    return call.json(shown, headers=index_line(shown.modify_index), status=409)
+
+
+def _checked_items(call: HttpCall, sent: VariableSent) -> dict[str, str]:
+    lock = next((name for name in _LOCKS if name in call.query), "")
+    if lock or sent.lock:
+        raise RequestError(NO_LOCKS.format(lock or "Lock"))
+    if not sent.items:
+        raise RequestError(NO_ITEMS)
+    texts = (*sent.items, *sent.items.values())
+    if sum(len(text.encode()) for text in texts) > ITEMS_BYTES_MAX:
+        raise RequestError(TOO_LARGE)
+    return sent.items
+
+
+def _check_path(path: str) -> None:
+    if _PATH.fullmatch(path) is None:
+        raise RequestError(f"invalid path {json.dumps(path[:SHOWN_CHARACTERS_MAX])}")
+    match path.split("/"):
+        case ["nomad", "jobs", *_] | ["nomad", "job-templates", _]:
+            return
+        case ["nomad", "job-templates", *_]:
+            raise RequestError(RESERVED_TEMPLATES)
+        case ["nomad", *below]:
+            raise RequestError(RESERVED if below else RESERVED_TOP)
+        case _:
+            return
+
+
+def _cas_index(call: HttpCall) -> int | None:
+    text = call.query.get("cas", "")
+    if text and _CAS.fullmatch(text) is None:
+        reason = "value out of range" if text.isdecimal() else "invalid syntax"
+        shown = json.dumps(text[:SHOWN_CHARACTERS_MAX])
+        raise RequestError(
+            f"can not parse cas: strconv.ParseUint: parsing {shown}: {reason}"
+        )
+    return int(text) if text else None
+
+
+async def list_root_keys(call: HttpCall) -> Reply:
+    """Answer `GET /v1/operator/keyring/keys`."""
+    table = State.root_keys.name
+    state, headers = await read(
+        call,
+        await begin_read(call),
+        lambda state: state.table_index(table),
+        table_key(table),
+    )
+    active = newest_root_key(state)
+    shown = [
+        RootKeyShown(
+            **asdict(key),
+            algorithm=ALGORITHM,
+            state="active" if key is active else "inactive",
+        )
+        for _, key in sorted(state.root_keys.items())
+    ]
+    return call.json(shown, headers=headers)
+
+
+CAS: Final = Parameter(
+    "cas",
+    "Only if the variable's `ModifyIndex` is this; 0: only if there is none. "
+    "Else 409 with the stored variable.",
+    integer(minimum=0),
+)
+
+ROUTES: Final = (
+    Route(
+        READS,
+        "/v1/vars",
+        "variables.list",
+        list_variables,
+        ANY_TOKEN,
+        list_of(
+            "List the variables that the token may list", list[VariableStub], NAMESPACES
+        ),
+    ),
+    Route(
+        READS,
+        "/v1/var/*id",
+        "variable.read",
+        read_variable,
+        of_some_variable(VARIABLE_READ),
+        read_of("Read a variable", VariableShown, NAMESPACE),
+        missing_id=MISSING_PATH,
+        audit=Audit.SECRETS,
+    ),
+    Route(
+        WRITES,
+        "/v1/var/*id",
+        "variable.write",
+        write_variable,
+        of_some_variable(VARIABLE_WRITE),
+        replace(
+            write_of(
+                "Create or replace a variable",
+                VariableShown,
+                NAMESPACE,
+                CAS,
+                *(
+                    Parameter(name, "Refused: locks are not supported.")
+                    for name in _LOCKS
+                ),
+                body=VariableSent,
+            ),
+            conflict=VariableShown,
+        ),
+    ),
+    Route(
+        DELETES,
+        "/v1/var/*id",
+        "variable.delete",
+        delete_variable,
+        of_some_variable(VARIABLE_DESTROY),
+        replace(
+            write_of("Delete a variable", NO_CONTENT, NAMESPACE, CAS),
+            conflict=VariableShown,
+        ),
+    ),
+    Route(
+        READS,
+        "/v1/operator/keyring/keys",
+        "keyring.list",
+        list_root_keys,
+        ANY_TOKEN,
+        read_of("List the keys that have encrypted variables", list[RootKeyShown]),
+    ),
+)

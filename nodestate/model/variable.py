@@ -1,0 +1,40 @@
+"""Variables as they are stored, encrypted, and the records of the keys that encrypt them."""
+
+from typing import NewType
+
+from nodestate.model.node import Record
+from nodestate.model.secrets import SecretBytes
+
+VariableKey = NewType("VariableKey", tuple[str, str])
+"""Namespace and path."""
+
+
+def variable_text(key: VariableKey) -> str:
+    """Return a key as one text; the NUL lets paths be watched by prefix in a namespace."""
+    return "\0".join(key)
+
+
+class Variable(Record, frozen=True, kw_only=True):
+    """A variable whose items only the root key `key_id` opens; times are in nanoseconds."""
+
+    namespace: str = ""
+    path: str = ""
+    key_id: str = ""
+    ciphertext: SecretBytes = b""
+    create_index: int = 0
+    create_time: int = 0
+    modify_index: int = 0
+    modify_time: int = 0
+
+    @property
+    def key(self) -> VariableKey:
+        return VariableKey((self.namespace, self.path))
+
+
+class RootKey(Record, frozen=True, kw_only=True):
+    """Says that a key has encrypted variables. The key itself is never in the state."""
+
+    key_id: str = ""
+    create_time: int = 0
+    create_index: int = 0
+    modify_index: int = 0

@@ -1,0 +1,70 @@
+"""Variables as they are sent and shown, in the clear, and the list of root keys."""
+
+from typing import Any, ClassVar
+
+from typing_extensions import override
+
+from nodestate.model.node import Record
+from nodestate.model.variable import Variable
+from nodestate.wire import Handwritten
+
+
+class VariableSent(Handwritten, frozen=True, kw_only=True):
+    """The items of a variable. `Namespace` counts if the query names none."""
+
+    decisive_key: ClassVar[str] = "Items"
+
+    items: dict[str, str] | None = None
+    namespace: str = ""
+    lock: Any = None
+    # Clients send these back with a variable that they have read.
+    path: str = ""
+    modify_time: int = 0
+
+    @override
+    def __repr__(self) -> str:
+        return f"VariableSent(path={self.path!r})"
+
+
+class VariableStub(Record, frozen=True, kw_only=True):
+    """A variable without its items; times are in nanoseconds since 1970."""
+
+    namespace: str = ""
+    path: str = ""
+    create_index: int = 0
+    create_time: int = 0
+    modify_index: int = 0
+    modify_time: int = 0
+
+
+class VariableShown(VariableStub, frozen=True, kw_only=True):
+    """A variable with its items, which a conflict leaves out unless the caller may read."""
+
+    items: dict[str, str] | None = None
+
+    @override
+    def __repr__(self) -> str:
+        return f"VariableShown(namespace={self.namespace!r}, path={self.path!r})"
+
+
+class RootKeyShown(Record, frozen=True, kw_only=True):
+    """A key that has encrypted variables; the `active` one encrypts new ones."""
+
+    key_id: str = ""
+    algorithm: str = ""
+    state: str = ""
+    create_time: int = 0
+    create_index: int = 0
+    modify_index: int = 0
+
+
+def variable_stub(variable: Variable) -> VariableStub:
+    return VariableStub(**_metadata(variable))
+
+
+def variable_shown(variable: Variable, items: dict[str, str] | None) -> VariableShown:
+    return VariableShown(**_metadata(variable), items=items)
+
+
+def _metadata(variable: Variable) -> dict[str, Any]:
+    return {name: getattr(variable, name) for name in VariableStub.__struct_fields__}

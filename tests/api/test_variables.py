@@ -1,0 +1,234 @@
+"""Variables over HTTP: permissions, compare-and-set, what stays secret, and what reads cost.
+
+Nomad's recorded answers are played in `test_namespaces.py`.
+"""
+
+import asyncio
+from hashlib import sha256
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.api import views
+from nodestate.api.request import fingerprint
+from nodestate.calls.keyring import KEYRING_FILE
+from nodestate.model.settings import VERSION, StateVersion
+from nodestate.watch import Waiter
+from tests.api.guarding import DENIED, KINDS, guard
+from tests.api.streaming import streaming
+from tests.fsm.pooling import put_variable
+
+MANAGER = KINDS["management"]
+VALUE = "correct-horse-battery"
+BODY = {"Items": {"password": VALUE}}
+RULES = """
+namespace "default" {
+  variables {
+    path "app/*"        { capabilities = ["read", "write", "destroy"] }
+    path "app/closed*"  { capabilities = ["deny"] }
+    path "app/inbox"    { capabilities = ["write"] }
+    path "app/listed"   { capabilities = ["list"] }
+  }
+}
+"""
+
+
+@pytest.fixture
+async def limited(make_api):
+    """Return a server with variables, and a token with `RULES`."""
+    guarded = await guard(await make_api(acl_enabled=True))
+    for path in "app/open", "app/closed", "app/inbox", "app/listed", "other":
+        await guarded.put(f"/v1/var/{path}", MANAGER, BODY)
+    await guarded.put("/v1/var/app/open?namespace=team", MANAGER, BODY)
+    return guarded, guarded.may(variables=RULES)
+
+
+@pytest.mark.parametrize(
+    ("path", "statuses"),
+    [
+        ("app/open", [200, 200, 204]),
+        ("app/new", [404, 200, 204]),
+        ("app/closed", [403, 403, 403]),
+        ("app/closed-and-missing", [403, 403, 403]),
+        ("app/inbox", [403, 200, 403]),
+        ("app/listed", [403, 403, 403]),
+        ("other", [403, 403, 403]),
+        ("app/open?namespace=team", [403, 403, 403]),
+    ],
+)
+async def test_the_closest_path_decides(limited, path, statuses):
+    guarded, token = limited
+
+    answers = [
+        await guarded.ask(method, f"/v1/var/{path}", token, body)
+        for method, body in (("GET", None), ("PUT", BODY), ("DELETE", None))
+    ]
+
+    assert [one.status for one in answers] == statuses
+
+
+async def test_the_namespace_of_the_body_counts_if_the_query_has_none(limited):
+    guarded, token = limited
+    body = BODY | {"Namespace": "team"}
+
+    assert (await guarded.put("/v1/var/app/x", token, body)).status == DENIED[0]
+    written = await guarded.put("/v1/var/app/x", MANAGER, body)
+    assert written.json["Namespace"] == "team"
+    written = await guarded.put("/v1/var/app/x?namespace=default", token, body)
+    assert written.json["Namespace"] == "default"
+    assert "Namespace" in written.headers["x-nodestate-warning"]
+
+
+async def test_lists_and_searches_show_what_may_be_listed(limited):
+    guarded, token = limited
+    search = {"Prefix": "app/", "Context": "vars"}
+
+    listed = await guarded.get("/v1/vars?namespace=*", token)
+    found = await guarded.put("/v1/search", token, search)
+
+    paths = ["app/listed", "app/open"]
+    assert listed.each("Path") == found.json["Matches"]["vars"] == paths
+    assert (await guarded.get("/v1/vars", KINDS["write"])).json == []
+
+
+async def test_a_conflict_shows_no_items_to_a_token_that_may_only_write(limited):
+    guarded, token = limited
+
+    answer = await guarded.put("/v1/var/app/inbox?cas=0", token, BODY)
+
+    assert (answer.status, answer.json["Items"]) == (409, None)
+    assert answer.json["ModifyIndex"] == answer.index > 0
+
+
+async def test_a_conflict_with_a_missing_variable_shows_an_empty_one(api):
+    answer = await api.put("/v1/var/a?cas=7", BODY)
+
+    assert (answer.status, answer.index, answer.json["Path"]) == (409, 0, "a")
+
+
+async def test_a_list_is_paged_and_filtered(api):
+    for path in "abc":
+        await api.put(f"/v1/var/{path}", BODY)
+
+    first = await api.get("/v1/vars?per_page=2")
+    rest = await api.get(f"/v1/vars?next_token={first.headers['x-nomad-nexttoken']}")
+
+    assert (first.each("Path"), rest.each("Path")) == (["a", "b"], ["c"])
+    assert (await api.get("/v1/vars?filter=Path==b")).each("Path") == ["b"]
+    assert (await api.get("/v1/vars?filter=Ciphertext==b")).status == 400
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "words"),
+    [
+        ("a?lock-acquire", BODY, "locks are not supported: lock-acquire"),
+        ("a?lock-renew=", {}, "locks are not supported: lock-renew"),
+        ("a", BODY | {"Lock": {"TTL": "15s"}}, "locks are not supported: Lock"),
+        ("nomad", BODY, "reserved top-level directory"),
+        ("nomad/job-templates/a/b", BODY, "reserved directory path"),
+        ("a%ff", BODY, "invalid path"),
+        ("a?namespace=*", BODY, "namespace"),
+        ("a?cas=" + "9" * 30, BODY, "value out of range"),
+        ("a", {"Items": {"a": [VALUE]}}, "found a list, expected a text"),
+        ("a", {"Items": {"a": "é" * 33_000}}, "64KiB"),
+        ("a", '{"Items": {"a": "' + VALUE, "found the end"),
+    ],
+)
+async def test_a_bad_write_changes_nothing_and_quotes_no_value(api, path, body, words):
+    answer = await api.put(f"/v1/var/{path}", body)
+
+    assert (answer.status, words in answer.text) == (400, True), answer.text
+    assert VALUE not in answer.text
+    assert (api.proposer.commands, api.disk.read_file(KEYRING_FILE)) == ([], None)
+
+
+async def test_no_key_is_made_until_every_server_knows_variables(api):
+    api.replica.state().settings[VERSION] = StateVersion(number=4)
+
+    answer = await api.within(3, api.put("/v1/var/a", BODY))
+
+    assert (answer.status, api.disk.read_file(KEYRING_FILE)) == (409, None)
+
+
+async def test_an_idempotency_key_stores_no_digest_to_test_guesses_against(api):
+    body, key = '{"Items":{"pin":"1234"}}', {"Idempotency-Key": "k"}
+
+    first, again = [await api.ask("PUT", "/v1/var/a", body, key) for _ in range(2)]
+    other = await api.ask("PUT", "/v1/var/a", body.replace("1", "0"), key)
+
+    assert (again.json, other.status) == (first.json, 422)
+    (used,) = api.replica.state().idempotency_keys.values()
+    for content in body.encode(), sha256(body.encode()).digest():
+        assert used.fingerprint != fingerprint(
+            "/v1/var/a", {}, token="", content=content
+        )
+
+
+async def test_a_ciphertext_opens_only_at_its_own_path(api):
+    await api.put("/v1/var/a", BODY)
+    (command,) = api.proposer.commands
+
+    api.replica.apply(replace(command, variable=replace(command.variable, path="b")))
+
+    answer = await api.get("/v1/var/b")
+    assert (answer.status, "cannot be decrypted" in answer.text) == (500, True)
+
+
+async def test_a_variable_without_its_key_can_be_listed_and_replaced(api):
+    index = api.replica.apply(put_variable("a")).index
+
+    lost = await api.get("/v1/var/a")
+    conflict = await api.put("/v1/var/a?cas=0", BODY)
+    await api.put(f"/v1/var/a?cas={index}", BODY)
+
+    assert (lost.status, KEYRING_FILE in lost.text) == (503, True)
+    assert (conflict.status, conflict.index) == (409, index)
+    assert (await api.get("/v1/var/a")).json["Items"] == BODY["Items"]
+    keys = (await api.get("/v1/operator/keyring/keys")).json
+    assert {one["KeyID"] == "k": one["State"] for one in keys} == {
+        True: "inactive",
+        False: "active",
+    }
+
+
+async def test_events_name_a_variable_without_its_items(api):
+    async with streaming(api, "topic=Variable:a") as stream:
+        for path in "ba":
+            written = await api.put(f"/v1/var/{path}", BODY)
+        await api.ask("DELETE", "/v1/var/a")
+        events = await stream.events() + await stream.events()
+
+    stub = {key: value for key, value in written.json.items() if key != "Items"}
+    assert [(one["Type"], one["Payload"]) for one in events] == [
+        ("VariableUpserted", {"Variable": stub}),
+        ("VariableDeleted", {"Variable": stub}),
+    ]
+
+
+async def test_among_10_000_variables_work_is_done_only_for_those_asked_for(
+    api, monkeypatch
+):
+    for number in range(10_000):
+        index = api.replica.apply(put_variable(f"team{number // 10}/{number}")).index
+    rows, woken = [], []
+    stub, wake = views.variable_stub, Waiter.wake
+    monkeypatch.setattr(
+        views, "variable_stub", lambda one: rows.append(one) or stub(one)
+    )
+    monkeypatch.setattr(Waiter, "wake", lambda one: woken.append(one) or wake(one))
+    paths = (
+        "var/team7/70?",
+        "vars?prefix=team7/&",
+        "var/team8/80?",
+        "vars?prefix=team8/&",
+    )
+    reads = [asyncio.create_task(api.get(f"/v1/{one}index={index}")) for one in paths]
+    await api.until_waiting(4)
+
+    await api.put("/v1/var/team7/70", BODY)
+
+    read, listed = await asyncio.gather(*reads[:2])
+    assert read.json["Items"] == BODY["Items"]
+    assert (len(listed.json), len(rows), len(woken)) == (10, 10, 2)
+    for one in reads[2:]:
+        one.cancel()

@@ -1,0 +1,143 @@
+"""How root keys reach a majority, and servers that lack them."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.calls.keyring import KEYRING_FILE, Keyring
+from nodestate.calls.problems import ProblemError
+from nodestate.errors import NoLeaderError
+from nodestate.ports import Member, Membership
+from tests.api.conftest import MemoryDisk, logger_into
+from tests.fakes import FakeReplica, settle
+from tests.fsm.pooling import put_variable, raise_version
+
+ITEMS = {"password": "secret"}
+
+
+class Servers:
+    """Three keyrings beside one state."""
+
+    def __init__(self):
+        self.replica, self.logs = FakeReplica(), []
+        self.replica.apply(raise_version(5))
+        self.keyrings, self.disks, self.down = {}, {}, set()
+        self.membership_index = 1
+        for name in "abc":
+            self.wipe(name)
+
+    def wipe(self, name):
+        self.disks[name] = MemoryDisk()
+        self.restart(name)
+
+    def restart(self, name):
+        self.keyrings[name] = Keyring(
+            name,
+            disk=self.disks[name],
+            view=self.replica,
+            membership=self.membership,
+            ask_peer=self.ask,
+            logger=logger_into(self.logs),
+        )
+
+    def membership(self):
+        common = {"incarnation": "", "peer_address": "", "http_address": ""}
+        members = (
+            Member(server_id=name, is_voter=True, is_leader=False, **common)
+            for name in self.keyrings
+        )
+        return Membership(index=self.membership_index, members=tuple(members))
+
+    async def ask(self, name, keys, *, deadline_s):
+        await asyncio.sleep(0)
+        if name in self.down:
+            raise NoLeaderError("not connected")
+        return await self.keyrings[name].answer(keys)
+
+    async def write(self, name, path="p"):
+        cipher = await self.keyrings[name].cipher_for_writing()
+        variable = cipher.encrypt(("default", path), ITEMS)
+        self.replica.apply(replace(put_variable(path), variable=variable))
+        return variable
+
+    def files(self):
+        return [disk.read_file(KEYRING_FILE) for disk in self.disks.values()]
+
+
+@pytest.fixture
+def servers():
+    return Servers()
+
+
+async def test_a_key_encrypts_nothing_until_a_majority_has_it_on_disk(servers):
+    servers.down = {"b", "c"}
+    with pytest.raises(NoLeaderError):
+        await servers.write("a")
+
+    servers.down = {"c"}
+    variable = await servers.write("a")
+    servers.down = {"a"}
+    servers.restart("b")
+
+    assert await servers.keyrings["c"].decrypt(variable) == ITEMS
+
+
+async def test_a_new_membership_needs_its_own_majority(servers):
+    await servers.write("a")
+    servers.down = {"b", "c"}
+    await servers.write("a")
+
+    servers.membership_index += 1
+
+    with pytest.raises(NoLeaderError):
+        await servers.write("a")
+
+
+async def test_first_writes_at_all_servers_at_once_are_readable_on_each_alone(servers):
+    variables = await asyncio.gather(*(servers.write(name, name) for name in "abc"))
+    servers.down = set("abc")
+
+    for keyring in servers.keyrings.values():
+        assert [await keyring.decrypt(one) for one in variables] == [ITEMS] * 3
+
+
+async def test_a_wiped_server_fetches_the_key_without_being_asked(servers):
+    await servers.write("a")
+    servers.wipe("c")
+    assert servers.keyrings["c"].missing_key_ids()
+
+    running = asyncio.create_task(servers.keyrings["c"].run(servers.replica.watch))
+    await settle()
+    running.cancel()
+
+    assert servers.files() == [servers.files()[0]] * 3
+    assert servers.keyrings["c"].missing_key_ids() == []
+
+
+async def test_a_damaged_key_is_not_used_but_fetched_again(servers):
+    first = await servers.write("a")
+    line = servers.files()[0]
+    servers.disks["a"].replace_file(KEYRING_FILE, line[:5] + line[5:].swapcase() + b"?")
+    servers.restart("a")
+
+    second = await servers.write("a")
+
+    assert second.key_id == first.key_id
+    assert line in servers.files()[0].splitlines(keepends=True)
+
+
+async def test_a_backup_on_one_server_opens_variables_on_all(servers):
+    variable = await servers.write("a")
+    backup = servers.files()[0]
+    for name in "abc":
+        servers.wipe(name)
+    with pytest.raises(ProblemError, match=variable.key_id):
+        await servers.keyrings["b"].decrypt(variable)
+    newer = await servers.write("a", "other")
+
+    servers.disks["a"].replace_file(KEYRING_FILE, backup.replace(b"\n", b"\r\n"))
+
+    assert await servers.keyrings["b"].decrypt(variable) == ITEMS
+    assert newer.key_id != variable.key_id
+    assert [len(content.split()) for content in servers.files()[:2]] == [2, 2]

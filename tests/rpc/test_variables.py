@@ -1,0 +1,87 @@
+"""Variables as the templates of Nomad's agents read them."""
+
+import asyncio
+
+import pytest
+
+from nodestate.errors import RpcError
+from tests.api.guarding import KINDS, guard
+from tests.rpc.test_task_tokens import token_of
+
+READ, LIST = "Variables.Read", "Variables.List"
+BODY = {"Items": {"a": "b"}}
+
+
+@pytest.fixture
+async def template(served):
+    """Return a function that calls as a task's template does, without ACLs."""
+    agent = await served.join()
+    token = await token_of(agent, await served.place())
+    return lambda method, **fields: agent.call(method, **{"AuthToken": token} | fields)
+
+
+async def test_a_template_waits_for_its_variable(served, template):
+    missing = await template(READ, Path="app/db")
+    assert (missing["Data"], missing["Index"]) == (None, 1)
+    reads = [
+        asyncio.create_task(template(one, Path="app/db", Prefix="app", MinQueryIndex=1))
+        for one in (READ, LIST)
+    ]
+    await served.api.until_waiting(2)
+
+    await served.api.put("/v1/var/other", BODY)
+    written = (await served.api.put("/v1/var/app/db", BODY)).json
+
+    read, listed = await asyncio.gather(*reads)
+    assert (read["Data"], read["Index"]) == (written, written["ModifyIndex"])
+    del written["Items"]
+    assert listed["Data"] == [written]
+
+
+@pytest.mark.parametrize("method", [READ, LIST])
+async def test_without_acls_a_read_takes_a_tasks_token(template, method):
+    with pytest.raises(RpcError, match="Permission denied"):
+        await template(method, AuthToken="", Path="a")
+
+
+async def test_with_acls_a_task_reads_only_its_own_paths(serve):
+    served = await serve(acl_enabled=True)
+    guarded = await guard(served.api)
+    agent = await served.connect(*guarded.busy_node())
+    token = await token_of(agent, guarded.allocation_of("web"))
+    for path in "nomad/jobs/web", "nomad/jobs/other", "nomad/jobs/web?namespace=team":
+        await guarded.put(f"/v1/var/{path}", KINDS["management"], BODY)
+
+    own = await agent.call(READ, AuthToken=token, Path="nomad/jobs/web")
+    listed = await agent.call(LIST, AuthToken=token, Namespace="*")
+
+    assert own["Data"]["Items"] == BODY["Items"]
+    assert [one["CreateIndex"] for one in listed["Data"]] == [
+        own["Data"]["CreateIndex"]
+    ]
+    for place in (
+        {"Path": "nomad/jobs/other"},
+        {"Path": "nomad/jobs/web", "Namespace": "team"},
+    ):
+        with pytest.raises(RpcError, match="Permission denied"):
+            await agent.call(READ, AuthToken=token, **place)
+
+
+async def test_a_template_outlasts_the_leader_but_is_shown_nothing_older(
+    served, template
+):
+    """An agent kills a running task whose template has failed for some minutes."""
+    api = served.api
+    index = (await api.put("/v1/var/a", BODY)).index
+    api.leadership.lose(None)
+
+    def waiting(method, index):
+        fields = {"Path": "a", "MinQueryIndex": index, "MaxQueryTime": 10**9}
+        return api.within(30, template(method, ServiceName="s", **fields))
+
+    assert (await template("ACL.WhoAmI"))["Identity"]["Claims"]
+    assert (await template(READ, Path="a"))["Data"]["Items"] == BODY["Items"]
+    assert (await waiting(READ, index))["Index"] == index
+    assert (await waiting("ServiceRegistration.GetService", 1))["Index"] == 1
+    with pytest.raises(RpcError, match="No cluster leader"):
+        await waiting(READ, index + 1)
