@@ -38,13 +38,17 @@ class Misfit(NamedTuple):
     expected: str
 
 
-def read_text(path: Path, *, bytes_max: int = FILE_BYTES_MAX) -> str:
+def read_text(
+    path: Path, *, bytes_max: int = FILE_BYTES_MAX, may_be_empty: bool = False
+) -> str:
     """Return the text of a file; `TextError` names the file and what is wrong with it."""
     try:
         with path.open("rb") as file:
             content = file.read(bytes_max + 1)
     except OSError as error:
         raise TextError(f"{path}: cannot be read: {error.strerror}") from error
+    if may_be_empty and not content.removeprefix(BYTE_ORDER_MARK.encode()).strip():
+        return ""
     return decode_text(content, str(path), bytes_max=bytes_max)
 
 

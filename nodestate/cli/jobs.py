@@ -2,6 +2,7 @@
 
 import argparse
 import re
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from http import HTTPStatus
@@ -56,7 +57,7 @@ from nodestate.cli.work import (
     follow,
 )
 from nodestate.client import Client
-from nodestate.errors import RequestError, ResponseError, TextError
+from nodestate.errors import RequestError, ResponseError
 from nodestate.jobspec.keys import read_keys
 from nodestate.jobspec.submission import read_submission
 from nodestate.model.deployment import GroupRollout
@@ -72,12 +73,13 @@ from nodestate.planning.job_diff import (
     ObjectDiff,
     TaskDiff,
 )
-from nodestate.texts import decode_json
-from nodestate.wire.work import JobPlanned, JobWritten
+from nodestate.texts import FILE_BYTES_MAX, decode_json
+from nodestate.wire.work import JobPlanned, JobWritten, SubmissionSent
 
 # `job init`
 
 DEFAULT_FILE: Final = "example.json"
+HCL_SUFFIXES: Final = (".hcl", ".nomad")
 _TYPES: Final = ", ".join(JobType)
 
 
@@ -90,7 +92,7 @@ def _declare_init(flags: Flags) -> None:
 
 @command(
     "job init",
-    "Write an example of a job file.",
+    "Write an example of a job file: JSON, or HCL for a name in .hcl or .nomad.",
     "nodestate job init -type batch report.json",
     asks_server=False,
     arguments="[<file>]",
@@ -104,7 +106,8 @@ def _init(session: Session) -> None:
         raise session.refuse(f'No job type "{args.type}": it is one of {_TYPES}')
     path = args.arguments[0] if args.arguments else DEFAULT_FILE
     name = "short" if args.short else args.type
-    text = files("nodestate").joinpath("examples", f"{name}.json").read_text("utf-8")
+    name += ".nomad.hcl" if path.endswith(HCL_SUFFIXES) else ".json"
+    text = files("nodestate").joinpath("examples", name).read_text("utf-8")
     if args.short:
         text = text.replace(f'"{JobType.SERVICE}"', f'"{args.type}"')
     try:
@@ -123,25 +126,32 @@ def _init(session: Session) -> None:
     )
 
 
-# Job files: the API's JSON, with or without the `Job` wrapper.
+# Job files: HCL, or the API's JSON with or without the `Job` wrapper.
 
-NO_HCL: Final = (
-    "job files in HCL are not read here; 'nomad job run -output' turns one into JSON"
-)
 _READING: Final = "Error getting job struct"
-_HCL: Final = re.compile(
-    r"(?>\s|(?:#|//)[^\n]*|/\*.*?\*/)*+(?:job|variables?|locals)\b", re.DOTALL
-)
-"""Matches the start of an HCL job file, after any comments."""
+_HCL: Final = re.compile(r"(?>\s|(?:#|//)[^\n]*|/\*.*?\*/)*+(\w+)", re.DOTALL)
+"""Matches the first word of a file, after any comments. JSON starts with a brace."""
 
 
-def read_job(session: Session, path: str) -> dict[str, Any]:
-    """Read a job file; `-` is standard input."""
+def _declare_variables(flags: Flags) -> None:
+    flags.pairs("var", "set a variable of a job file in HCL")
+    flags.texts("var-file", "read variables from a file")
+    flags.boolean("hcl2-strict", "=false lets -var and -var-file set undeclared ones")
+
+
+def read_job(
+    session: Session, path: str
+) -> tuple[dict[str, Any], SubmissionSent | None]:
+    """Read a job file, and if it is HCL its submission; `-` is standard input."""
     with failing(_READING):
         text = session.read_text(path)
-        if _HCL.match(text):
-            raise TextError(f"{path}: {NO_HCL}")
+        if _is_hcl(path, text):
+            from nodestate.cli.job_files import read_hcl_job  # noqa: PLC0415
+
+            return read_hcl_job(session, path, text)
         sent = decode_json(text, path)
+    if session.args.var or session.args.var_file:
+        raise _unusable(path, "-var and -var-file are for HCL, and this is JSON")
     if isinstance(sent, dict):
         sent = next((sent[key] for key in sorted(sent) if key.lower() == "job"), sent)
     if not isinstance(sent, dict):
@@ -149,7 +159,17 @@ def read_job(session: Session, path: str) -> dict[str, Any]:
     job_id = read_keys(sent)[0].get("ID")
     if not isinstance(job_id, str) or not job_id:
         raise _unusable(path, "the job has no ID")
-    return {**sent, "ID": job_id}
+    return {**sent, "ID": job_id}, None
+
+
+def _is_hcl(path: str, text: str) -> bool:
+    """Tell by the content; where that is neither form, by the name, for a fitting error."""
+    word = _HCL.match(text)
+    if word and word[1] in {"job", "variable", "variables", "locals"}:
+        return True
+    if text.lstrip().startswith("{") or path.endswith(".json"):
+        return False
+    return bool(word) or path.endswith(HCL_SUFFIXES)
 
 
 def client_for(session: Session, job: Mapping[str, Any]) -> Client:
@@ -171,10 +191,13 @@ def _unusable(path: str, reason: str) -> CommandError:
 # `job run` and `job eval`
 
 _ENFORCING = "Enforcing job modify index"
+_SENT_BYTES_MAX: Final = FILE_BYTES_MAX - 1024
+"""Of a job with its submission, so that the request is within a server's default limit."""
 
 
 def _declare_run(flags: Flags) -> None:
     declare_monitor(flags)
+    _declare_variables(flags)
     flags.value(
         "check-index",
         "<index>",
@@ -195,15 +218,18 @@ def _declare_run(flags: Flags) -> None:
 )
 async def _run(session: Session) -> int:
     args, console = session.args, session.console
-    job = read_job(session, session.one_argument("file"))
+    job, submission = read_job(session, session.one_argument("file"))
     if args.output:
         console.output(as_json(encode_json({"Job": job})))
         return 0
     if args.check_index is not None and args.check_index < 0:
         raise CommandError("Error parsing check-index value: it is below 0")
+    if submission and len(encode_json([job, submission])) > _SENT_BYTES_MAX:
+        console.error("Warning: the file is too large to be kept beside the job")
+        submission = None
     async with client_for(session, job) as client:
         with failing("Error submitting job"):
-            written = await _register(client, job, args)
+            written = await _register(client, job, submission, args)
         if session.wrote_json(written):
             return 0
         if written.warnings:
@@ -220,11 +246,17 @@ async def _run(session: Session) -> int:
 
 
 async def _register(
-    client: Client, job: dict[str, object], args: argparse.Namespace
+    client: Client,
+    job: dict[str, object],
+    submission: SubmissionSent | None,
+    args: argparse.Namespace,
 ) -> JobWritten:
     try:
         return await client.jobs.register(
-            job, enforced_index=args.check_index, preserve_counts=args.preserve_counts
+            job,
+            enforced_index=args.check_index,
+            preserve_counts=args.preserve_counts,
+            submission=submission,
         )
     except ResponseError as error:
         if _ENFORCING in error.text:
@@ -579,6 +611,7 @@ _CHANGING: Final = ("place", "stop", "migrate", "destructive_update", "canary")
 
 
 def _declare_plan(flags: Flags) -> None:
+    _declare_variables(flags)
     flags.switch("verbose", "also show unchanged fields, and new blocks in full")
     flags.switch("json", "write the server's answer")
 
@@ -593,7 +626,7 @@ def _declare_plan(flags: Flags) -> None:
 async def _plan(session: Session) -> int:
     try:
         path = session.one_argument("file")
-        job = read_job(session, path)
+        job, _ = read_job(session, path)
         async with client_for(session, job) as client:
             with failing("Error during plan"):
                 plan = await client.jobs.plan(str(job["ID"]), job)
@@ -636,9 +669,13 @@ def _plan_lines(
     if plan.warnings:
         yield f"\nJob Warnings:\n{plan.warnings}"
     yield f"\nJob Modify Index: {plan.job_modify_index}"
+    again = [f"-var={name}={value}" for name, value in session.args.var]
+    again += [f"-var-file={one}" for one in session.args.var_file]
+    again += ["-hcl2-strict=false"] if session.args.hcl2_strict is False else []
+    arguments = shlex.join([*again, path])
     yield (
         "To submit the job with version verification run:\n\n"
-        f"nodestate job run -check-index {plan.job_modify_index} {path}\n\n"
+        f"nodestate job run -check-index {plan.job_modify_index} {arguments}\n\n"
         "When running the job with the check-index flag, the job will only be run if "
         "the\njob modify index given matches the server-side version. If the index has\n"
         "changed, another user has modified the job and the plan's results are\n"
@@ -663,10 +700,11 @@ def _rollout_lines(name: str, rollout: GroupRollout) -> Iterator[str]:
     "nodestate job validate web.json",
     asks_server=False,
     arguments="<file>|-",
+    flags=_declare_variables,
 )
 def _validate(session: Session) -> int:
     """Validate offline, with the same rules as this release's servers."""
-    sent = read_job(session, session.one_argument("file"))
+    sent, _ = read_job(session, session.one_argument("file"))
     try:
         submission = read_submission(sent)
     except RequestError as error:

@@ -44,6 +44,7 @@ from nodestate.wire.work import (
     JobSubmission,
     JobVersions,
     JobWritten,
+    SubmissionSent,
 )
 
 Stubs = list[JobStub]
@@ -133,13 +134,17 @@ class Jobs(Part):
         *,
         enforced_index: int | None = None,
         preserve_counts: bool = False,
+        submission: SubmissionSent | None = None,
         idempotency_key: str = "",
     ) -> JobWritten:
         """Register a job from its JSON; `enforced_index` makes it a check-and-set.
 
-        With `preserve_counts`, existing groups keep their counts.
+        With `preserve_counts`, existing groups keep their counts. `submission` is the
+        file that the job was written as, which is kept for people to read.
         """
         body: dict[str, object] = {"Job": job}
+        if submission is not None:
+            body["Submission"] = submission
         if preserve_counts:
             body["PreserveCounts"] = True
         if enforced_index is not None:

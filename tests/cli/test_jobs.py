@@ -6,7 +6,7 @@ import textwrap
 import msgspec
 import pytest
 
-from nodestate.cli.jobs import NO_HCL, diff_lines, updates_text
+from nodestate.cli.jobs import diff_lines, updates_text
 from nodestate.planning.job_diff import (
     DiffType,
     FieldDiff,
@@ -397,8 +397,6 @@ async def test_the_job_may_stand_alone_or_under_its_key(scripted, run, tmp_path,
             "line 1, column 1: found a comment, which JSON does not have, "
             "expected a JSON value",
         ),
-        ('// the shop\n# and /* more */\njob "web" {}', NO_HCL),
-        ("variable", NO_HCL),
     ],
 )
 @pytest.mark.parametrize("is_piped", [True, False])

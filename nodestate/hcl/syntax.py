@@ -1,0 +1,212 @@
+"""The syntax tree of HCL 2, and errors that point into its text."""
+
+import difflib
+from collections.abc import Iterable
+from typing import Any, Final, NamedTuple
+
+from msgspec import Struct
+from typing_extensions import override
+
+from nodestate.errors import TextError
+
+_NAME_CHARACTERS_MAX: Final = 64
+_CANDIDATES_MAX: Final = 200
+
+
+class Source(NamedTuple):
+    """A text, and the name that errors give it."""
+
+    name: str
+    text: str
+
+
+class Span(NamedTuple):
+    """A part of a source; printed as Nomad prints it: `web.hcl:3,5-10`."""
+
+    source: Source
+    start: int
+    end: int
+
+    @override
+    def __str__(self) -> str:
+        line, column = self._place(self.start)
+        last_line, last_column = self._place(self.end)
+        end = last_column if last_line == line else f"{last_line},{last_column}"
+        return f"{self.source.name}:{line},{column}-{end}"
+
+    def _place(self, position: int) -> tuple[int, int]:
+        text = self.source.text
+        return text.count("\n", 0, position) + 1, position - text.rfind(
+            "\n", 0, position
+        )
+
+    def to(self, last: "Span") -> "Span":
+        return Span(self.source, self.start, last.end)
+
+
+class HclError(TextError):
+    """A fault in a file: where, what kind, and in detail.
+
+    The text is made when it is asked for: counting lines is slow, and `try` drops errors.
+    """
+
+    def __init__(self, place: Span | str, summary: str, detail: str) -> None:
+        super().__init__()
+        self.place, self.summary, self.detail = place, summary, detail
+
+    @override
+    def __str__(self) -> str:
+        return f"{self.place}: {self.summary}; {self.detail}"
+
+
+class LimitError(HclError):
+    """A file passes a limit on size, depth or work. `try` and `can` do not catch it."""
+
+    def __init__(self, place: Span | str, detail: str) -> None:
+        super().__init__(place, "Limit exceeded", detail)
+
+
+def quoted(name: str) -> str:
+    """Return a name as errors show it."""
+    more = "..." if len(name) > _NAME_CHARACTERS_MAX else ""
+    return f'"{name[:_NAME_CHARACTERS_MAX]}{more}"'
+
+
+def suggestion(name: str, names: Iterable[str]) -> str:
+    """Return ` Did you mean "count"?`, or `""` if no name is near."""
+    candidates = [
+        one
+        for one, _ in zip(names, range(_CANDIDATES_MAX), strict=False)
+        if len(one) <= _NAME_CHARACTERS_MAX
+    ]
+    near = difflib.get_close_matches(name[:_NAME_CHARACTERS_MAX], candidates, 1, 0.7)
+    return f' Did you mean "{near[0]}"?' if near else ""
+
+
+class Node(Struct, frozen=True):
+    """An expression."""
+
+    span: Span
+
+
+class Literal(Node, frozen=True):
+    """A number, a text, `true`, `false` or `null`."""
+
+    value: Any
+
+
+class Name(Node, frozen=True):
+    """The start of a reference: `var`, `local`, an iterator, or a name for run time."""
+
+    name: str
+
+
+class Parentheses(Node, frozen=True):
+    """Kept, because `(name)` is another key than `name`."""
+
+    inner: Node
+
+
+class Step(NamedTuple):
+    """`.name` and `.0` (kind `.`), `[key]` (kind `[`), or a splat: `.*` and `[*]`."""
+
+    span: Span
+    kind: str
+    key: Node | None = None
+
+
+class Traversal(Node, frozen=True):
+    """An expression with attributes, indexes and splats after it."""
+
+    root: Node
+    steps: list[Step]
+
+
+class TupleOf(Node, frozen=True):
+    """`[a, b]`."""
+
+    elements: list[Node]
+
+
+class ObjectOf(Node, frozen=True):
+    """`{ key = value }`."""
+
+    pairs: list[tuple[Node, Node]]
+
+
+class Call(Node, frozen=True):
+    """`name(a, b)`; with `expands`, the last argument is followed by `...`."""
+
+    name: Name
+    arguments: list[Node]
+    expands: bool
+
+
+class Operation(Node, frozen=True):
+    """An operator with one or two operands."""
+
+    operator: str
+    operands: tuple[Node, ...]
+
+
+class Conditional(Node, frozen=True):
+    """`condition ? yes : no`, and the directive `if`."""
+
+    condition: Node
+    yes: Node
+    no: Node
+
+
+class Loop(NamedTuple):
+    """`for key, value in collection`; `key` may be empty."""
+
+    key: str
+    value: str
+    collection: Node
+
+
+class For(Node, frozen=True):
+    """A `for` expression: of an object if it has a `key`. `groups` is its `...`."""
+
+    loop: Loop
+    key: Node | None
+    value: Node
+    condition: Node | None = None
+    groups: bool = False
+
+
+class Template(Node, frozen=True):
+    """A text, joined from its parts."""
+
+    parts: list[Node]
+
+
+class Repetition(Node, frozen=True):
+    """The directive `for` of a template."""
+
+    loop: Loop
+    body: Template
+
+
+class Argument(NamedTuple):
+    """`name = value`; `span` is that of the name."""
+
+    span: Span
+    name: str
+    value: Node
+
+
+class Block(NamedTuple):
+    """`name "label" { body }`; `span` is that of the name and the labels."""
+
+    span: Span
+    name: str
+    labels: list[str]
+    body: "Body"
+
+
+class Body(NamedTuple):
+    """What a file or a block holds."""
+
+    arguments: dict[str, Argument]
+    blocks: list[Block]

@@ -1,0 +1,171 @@
+"""The blocks `variable`, `variables` and `locals`, and the values given from outside."""
+
+from collections.abc import Mapping, Sequence
+from functools import partial
+from types import MappingProxyType
+from typing import Final, NamedTuple
+
+from nodestate.hcl.encodings import decode_json
+from nodestate.hcl.evaluator import Evaluator, check_labels, check_names
+from nodestate.hcl.grammar import parse_body, parse_expression
+from nodestate.hcl.syntax import (
+    Argument,
+    Block,
+    Body,
+    HclError,
+    Literal,
+    Node,
+    Source,
+    Span,
+    quoted,
+    suggestion,
+)
+from nodestate.hcl.values import (
+    ANY,
+    NUMBER,
+    STRING,
+    Type,
+    UnsuitableError,
+    Value,
+    as_bool,
+    as_string,
+    convert,
+    type_of,
+)
+from nodestate.texts import BYTE_ORDER_MARK
+
+DECLARATIONS: Final = ("variable", "variables", "locals")
+
+
+class Inputs(NamedTuple):
+    """Values for variables; of these three the later wins.
+
+    With `is_strict`, a file or a flag may not set a variable that is not declared.
+    """
+
+    environment: Mapping[str, str] = MappingProxyType({})
+    files: Sequence[Source] = ()
+    flags: Mapping[str, str] = MappingProxyType({})
+    is_strict: bool = False
+
+
+class _Variable(NamedTuple):
+    span: Span
+    type: Type | None
+    validations: Sequence[Block] = ()
+
+
+def declare(evaluator: Evaluator, body: Body, inputs: Inputs) -> None:
+    """Give the evaluator the variables and locals of a file, all evaluated and checked."""
+    variables = _Variables(evaluator)
+    for block in body.blocks:
+        if block.name in DECLARATIONS:
+            check_labels(block, 1 if block.name == "variable" else 0)
+        if block.name == "variable":
+            variables.declare(block.span, block.labels[0], block.body)
+        elif block.name == "variables":
+            for one in _arguments(block.body):
+                default = {"default": one._replace(name="default")}
+                variables.declare(one.span, one.name, Body(default, []))
+        elif block.name == "locals":
+            # As in Nomad, a later block may define a local again.
+            evaluator.locals |= {one.name: one for one in _arguments(block.body)}
+    variables.take(inputs)
+    variables.finish()
+    for name in evaluator.locals:
+        evaluator.local(name)
+
+
+def _arguments(body: Body) -> list[Argument]:
+    for block in body.blocks:
+        detail = 'Only "name = value" is allowed here.'
+        raise HclError(block.span, f"Unexpected {quoted(block.name)} block", detail)
+    return list(body.arguments.values())
+
+
+class _Variables:
+    def __init__(self, evaluator: Evaluator) -> None:
+        self._evaluator = evaluator
+        self._declared: dict[str, _Variable] = {}
+        self._values: dict[str, Value] = {}
+
+    def declare(self, span: Span, name: str, body: Body) -> None:
+        if name in self._declared:
+            detail = f"{quoted(name)} was declared at {self._declared[name].span}."
+            raise HclError(span, "Duplicate variable", detail)
+        check_names(body, ("type", "default", "description"), ("validation",))
+        written = body.arguments.get("type")
+        kind = None if written is None else self._evaluator.type(written.value)
+        self._declared[name] = _Variable(span, kind, body.blocks)
+        if "default" in body.arguments:
+            self._assign(name, body.arguments["default"].value)
+            kind = kind or type_of(self._values[name])
+            self._declared[name] = _Variable(span, kind, body.blocks)
+
+    def take(self, inputs: Inputs) -> None:
+        for name, text in inputs.environment.items():
+            if name in self._declared:
+                self._assign_text(name, Source(f"NOMAD_VAR_{name}", text))
+        for source in inputs.files:
+            for span, name, node in _assignments(source):
+                if name in self._declared:
+                    self._assign(name, node)
+                elif inputs.is_strict:
+                    raise self._undefined(span, name)
+        for name, text in inputs.flags.items():
+            if name in self._declared:
+                self._assign_text(name, Source(f"-var {name}", text))
+            elif inputs.is_strict:
+                raise self._undefined("-var", name)
+
+    def _undefined(self, place: Span | str, name: str) -> HclError:
+        hint = suggestion(name, self._declared)
+        detail = f"The job file declares no variable {quoted(name)}.{hint}"
+        return HclError(place, "Undefined variable", detail)
+
+    def _assign_text(self, name: str, source: Source) -> None:
+        span = Span(source, 0, len(source.text))
+        if self._declared[name].type not in (None, STRING, NUMBER):
+            self._assign(name, parse_expression(source))
+        elif source.text.encode(errors="replace").decode() != source.text:
+            raise HclError(source.name, "Invalid encoding", "The value is not UTF-8.")
+        else:
+            self._assign(name, Literal(span, source.text))
+
+    def _assign(self, name: str, node: Node) -> None:
+        conversion = partial(convert, wanted=self._declared[name].type or ANY)
+        summary = f"Invalid value for variable {quoted(name)}"
+        self._values[name] = self._evaluator.read(node, {}, conversion, summary)
+
+    def finish(self) -> None:
+        """Hand the values to the evaluator, once each variable has a valid one."""
+        evaluator = self._evaluator
+        for name, variable in self._declared.items():
+            if name not in self._values:
+                detail = "A used variable must be set or have a default value."
+                raise HclError(variable.span, f"Unset variable {quoted(name)}", detail)
+        evaluator.variables = self._values
+        for name, variable in self._declared.items():
+            for block in variable.validations:
+                check_names(block.body, ("condition", "error_message"), ())
+                rule = block.body.arguments
+                if len(rule) != 2:
+                    detail = 'A validation has a "condition" and an "error_message".'
+                    raise HclError(block.span, "Missing required argument", detail)
+                if not evaluator.read(rule["condition"].value, {}, as_bool):
+                    detail = evaluator.read(rule["error_message"].value, {}, as_string)
+                    summary = f"Invalid value for variable {quoted(name)}"
+                    raise HclError(block.span, summary, detail)
+
+
+def _assignments(source: Source) -> list[Argument]:
+    """Read a variable file, in HCL or JSON."""
+    text = source.text.removeprefix(BYTE_ORDER_MARK)
+    if not text.lstrip().startswith("{"):
+        return _arguments(parse_body(source))
+    span = Span(source, 0, 1)
+    try:
+        values = decode_json(text)
+    except UnsuitableError as error:
+        raise HclError(source.name, "Invalid variable file", f"{error}.") from None
+    return [Argument(span, name, Literal(span, one)) for name, one in values.items()]

@@ -1,0 +1,254 @@
+"""From a job file in HCL to the JSON that Nomad's command line makes of it."""
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Any, Final, NamedTuple
+
+from nodestate.hcl.evaluator import (
+    Evaluator,
+    Expanded,
+    Names,
+    check_labels,
+    check_names,
+    unexpected,
+)
+from nodestate.hcl.functions import FUNCTIONS, Function
+from nodestate.hcl.grammar import parse_body
+from nodestate.hcl.syntax import Argument, Block, Body, HclError, ObjectOf, Source, Span
+from nodestate.hcl.values import Budget, Value, as_json, as_map, as_string
+from nodestate.hcl.variables import DECLARATIONS, Inputs, declare
+from nodestate.jobspec import file_blocks
+from nodestate.jobspec.file_blocks import Field, Form, Schema, read_pairs
+
+Json = dict[str, Any]
+
+
+class JobFile(NamedTuple):
+    """A job's JSON, with every key, and the names of the variables that it declares."""
+
+    job: Json
+    variables: frozenset[str]
+
+
+def read_job_file(
+    source: Source, inputs: Inputs, outside: Mapping[str, Function]
+) -> JobFile:
+    """Read a job file; `HclError` says where the first fault is.
+
+    `outside` has the functions that are not pure: `uuidv4`, and those that read files.
+    """
+    body = parse_body(source)
+    check_names(body, (), ("job", *DECLARATIONS))
+    start = Span(source, 0, 0)
+    evaluator = Evaluator({**FUNCTIONS, **outside}, Budget(start))
+    declare(evaluator, body, inputs)
+    jobs = [block for block in body.blocks if block.name == "job"]
+    if not jobs:
+        raise HclError(start, "Missing job block", "A job block is required.")
+    if len(jobs) > 1:
+        raise _duplicate(jobs[1], jobs[0].span)
+    job = _read_block(evaluator, Expanded(jobs[0], {}), file_blocks.JOB)
+    evaluator.budget.weigh(job)  # one `vault` block may have gone to many tasks
+    return JobFile(job, frozenset(evaluator.variables or ()))
+
+
+def _read_block(evaluator: Evaluator, expanded: Expanded, schema: Schema) -> Json:
+    block, names = expanded
+    check_labels(block, 1 if schema.label else 0)
+    read = dict(schema.blank)
+    evaluator.budget.spend(len(read))
+    if schema.label:
+        read[schema.label] = evaluator.budget.weigh(block.labels[0])
+    seen: dict[str, Span] = {}
+    for argument in block.body.arguments.values():
+        field = _field(schema, argument)
+        seen[argument.name] = argument.span
+        read[field.key] = evaluator.read(argument.value, names, partial(_value, field))
+    for inner in evaluator.blocks(block.body, names):
+        field, name = _field(schema, inner.block), inner.block.name
+        if field.form is Form.BLOCKS:
+            read[field.key] = read[field.key] or []
+            read[field.key].append(_read_block(evaluator, inner, field.schema))
+        elif field.form is Form.BLOCKS_BY_LABEL:
+            one = _read_block(evaluator, inner, field.schema)
+            read[field.key] = read[field.key] or {}
+            read[field.key][inner.block.labels[0]] = one
+        else:
+            # Read first: a second `identity` has a `name`, whose error says more.
+            read[field.key] = _read_single(evaluator, inner, field)
+            if name in seen:
+                raise _duplicate(inner.block, seen[name])
+            seen[name] = inner.block.span
+    if finish := _FINISH.get(id(schema)):
+        finish(read, block)
+    return read
+
+
+def _field(schema: Schema, item: Argument | Block) -> Field:
+    """Return the field that an argument or a block sets."""
+    field = schema.fields.get(item.name)
+    if field is not None and (
+        field.form in {Form.PAIRS, Form.FREE}
+        or (field.form is Form.ARGUMENT) == isinstance(item, Argument)
+    ):
+        return field
+    if item.name in schema.later:
+        noun = "argument" if isinstance(item, Argument) else "block type"
+        raise HclError(
+            item.span,
+            f"Unsupported {noun}",
+            f'"{item.name}" is from a later Nomad; job files are read as by Nomad 1.6.3.',
+        )
+    fields = schema.fields
+    arguments = [name for name in fields if fields[name].form is Form.ARGUMENT]
+    raise unexpected(item, arguments, [one for one in fields if one not in arguments])
+
+
+def _value(field: Field, value: Value) -> Any:
+    if value is None:
+        return field.unset
+    if field.form is Form.FREE:
+        return as_json(as_map(value))
+    return (
+        read_pairs(field.read, value) if field.form is Form.PAIRS else field.read(value)
+    )
+
+
+def _duplicate(block: Block, first: Span) -> HclError:
+    detail = f"Only one {block.name} block is allowed. Another was defined at {first}."
+    return HclError(block.span, f"Duplicate {block.name} block", detail)
+
+
+def _read_single(evaluator: Evaluator, expanded: Expanded, field: Field) -> Json:
+    if field.form is Form.BLOCK:
+        return _read_block(evaluator, expanded, field.schema)
+    block, names = expanded
+    check_labels(block, 0)
+    if field.form is Form.FREE:
+        read = _read_free(evaluator, block.body, names)
+        return {key: value for key, value in read.items() if value is not None}
+    for inner in block.body.blocks:
+        detail = f'A {block.name} block holds only "name = value".'
+        raise HclError(inner.span, "Unsupported block type", detail)
+    evaluator.budget.weigh(list(block.body.arguments))
+    return {
+        name: evaluator.read(argument.value, names, field.read)
+        for name, argument in block.body.arguments.items()
+    }
+
+
+def _read_free(evaluator: Evaluator, body: Body, names: Names) -> Json:
+    """Read a block without a schema as HCL 1 did, whose form the drivers expect.
+
+    Blocks become a list of objects, and so does an object that is written out.
+    """
+    evaluator.budget.weigh(list(body.arguments))
+    read: Json = {}
+    for name, (_, _, node) in body.arguments.items():
+        value = evaluator.read(node, names, as_json)
+        read[name] = [value] if isinstance(node, ObjectOf) else value
+    blocks: dict[str, list[Json]] = {}
+    for block, inner in evaluator.blocks(body, names):
+        evaluator.budget.weigh([block.name, *block.labels])
+        one = _read_free(evaluator, block.body, inner)
+        for label in reversed(block.labels):
+            one = {label: [one]}
+        blocks.setdefault(block.name, []).append(one)
+    return read | blocks
+
+
+# Where the JSON is not simply the block's arguments.
+
+
+def _finish_rule(rule: Json, _: Block) -> None:
+    for name in file_blocks.SHORT_OPERATORS:
+        if value := rule.pop(name):
+            rule.update(Operand=name, RTarget=value)
+    for name in ("is_set", "is_not_set"):
+        rule.pop(name, None)  # Nomad accepts them, and takes no notice
+    if (is_distinct := rule.pop("distinct_hosts", None)) is not None:
+        rule.update(Operand="distinct_hosts", RTarget=as_string(is_distinct))
+    if attribute := rule.pop("distinct_property", None):
+        rule.update(Operand="distinct_property", LTarget=attribute)
+    rule["Operand"] = rule["Operand"] or "="
+
+
+def _finish_network(network: Json, _: Block) -> None:
+    if ports := network["DynamicPorts"]:
+        network["DynamicPorts"] = [one for one in ports if one["Value"] <= 0] or None
+        network["ReservedPorts"] = [one for one in ports if one["Value"] > 0] or None
+
+
+def _finish_group_scaling(scaling: Json, block: Block) -> None:
+    scaling["Type"] = scaling["Type"] or "horizontal"
+    if scaling["Type"] != "horizontal":
+        detail = 'The type of a group\'s scaling policy is "horizontal".'
+        raise HclError(block.span, "Invalid group scaling type", detail)
+    if scaling["Max"] is None:
+        detail = 'The argument "max" is required, but no definition was found.'
+        raise HclError(block.span, "Missing required argument", detail)
+
+
+def _finish_task_scaling(scaling: Json, block: Block) -> None:
+    kind = f"vertical_{scaling.pop('label').lower()}"
+    if kind not in {"vertical_cpu", "vertical_mem"} or scaling["Type"] not in {
+        "",
+        kind,
+    }:
+        detail = 'A task\'s scaling policy is named "cpu" or "mem", and needs no type.'
+        raise HclError(block.span, "Invalid scaling policy", detail)
+    scaling["Type"] = kind
+
+
+def _finish_group_vault(vault: Json, _: Block) -> None:
+    for name in file_blocks.VAULT.later:
+        del vault[name]
+
+
+def _finish_task(task: Json, block: Block) -> None:
+    kinds = [policy["Type"] for policy in task["ScalingPolicies"] or ()]
+    if len(set(kinds)) < len(kinds):
+        detail = 'A task has at most one scaling block for "cpu" and one for "mem".'
+        raise HclError(block.span, "Duplicate scaling block", detail)
+    if task["CSIPluginConfig"] is None:
+        del task["CSIPluginConfig"]
+
+
+def _finish_group(group: Json, _: Block) -> None:
+    vault = group.pop("Vault")
+    for task in group["Tasks"] or ():
+        task["Vault"] = task["Vault"] or vault
+
+
+def _finish_periodic(periodic: Json, _: Block) -> None:
+    if periodic["Spec"] is not None or periodic["Specs"] is not None:
+        periodic["SpecType"] = "cron"
+
+
+def _finish_job(job: Json, _: Block) -> None:
+    label, vault = job.pop("label"), job.pop("Vault")
+    for key in ("ID", "Name"):
+        job[key] = label if job[key] is None else job[key]
+    blank = {key: None for key in file_blocks.GROUP.blank if key != "Vault"}
+    alone = [
+        {**blank, "Name": task["Name"], "Tasks": [task]}
+        for task in job.pop("Tasks") or ()
+    ]
+    job["TaskGroups"] = [*alone, *(job["TaskGroups"] or ())] or None
+    for group in job["TaskGroups"] or ():
+        for task in group["Tasks"] or ():
+            task["Vault"] = task["Vault"] or vault
+
+
+_FINISH: Final[dict[int, Callable[[Json, Block], None]]] = {
+    id(file_blocks.CONSTRAINT): _finish_rule,
+    id(file_blocks.AFFINITY): _finish_rule,
+    id(file_blocks.NETWORK): _finish_network,
+    id(file_blocks.GROUP_SCALING): _finish_group_scaling,
+    id(file_blocks.TASK_SCALING): _finish_task_scaling,
+    id(file_blocks.GROUP_VAULT): _finish_group_vault,
+    id(file_blocks.TASK): _finish_task,
+    id(file_blocks.GROUP): _finish_group,
+    id(file_blocks.PERIODIC): _finish_periodic,
+    id(file_blocks.JOB): _finish_job,
+}

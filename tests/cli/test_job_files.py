@@ -1,0 +1,135 @@
+"""Job files in HCL on the command line."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from nodestate.jobspec.submission import read_submission
+from tests.cli.test_jobs import REGISTERED
+from tests.jobspec.reading import FILES, case, task_of, task_with
+from tests.scripted_server import Answer
+
+WEB = 'variable "n" { default = 1 }\nvariable "s" {}\njob "web" { priority = var.n }\n'
+
+
+@pytest.fixture(autouse=True)
+def _in_tmp_path(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+async def output(run, *words, **options):
+    ran = await run("job run -output", *words, **options)
+    assert ran.err == ""
+    return json.loads(ran.out)["Job"]
+
+
+@pytest.mark.parametrize("name", ["19-precedence", "23-file"])
+async def test_flags_environment_and_files_count_as_in_nomad(run, tmp_path, name):
+    text, nomad = case(name)
+    (tmp_path / "23-file.txt").write_bytes((FILES / "23-file.txt").read_bytes())
+    (tmp_path / "vars").write_text(nomad.get("Variables", ""))
+    flags = [*nomad.get("Flags", []), "-var-file=vars", "-"]
+
+    job = await output(run, *flags, typed=text, environment=nomad.get("Env"))
+
+    assert job == nomad["CommandLine"]
+
+
+async def test_the_source_is_sent_with_the_variables_that_it_declares(
+    scripted, run, tmp_path
+):
+    scripted.on("/v1/jobs", Answer(REGISTERED))
+    (tmp_path / "web.nomad").write_text(WEB)
+    (tmp_path / "vars").write_text("n = 2")
+    environment = {"NOMAD_VAR_s": "mine", "NOMAD_VAR_other": "of another job"}
+
+    line = "job run -detach -var n=3 -var-file vars web.nomad"
+    assert (await run(line, environment=environment)).code == 0
+
+    [sent] = scripted.bodies("/v1/jobs")
+    assert sent["Job"]["Priority"] == 3
+    assert sent["Submission"] == {
+        "Source": WEB,
+        "Format": "hcl2",
+        "VariableFlags": {"s": "mine", "n": "3"},
+        "Variables": "n = 2\n",
+    }
+
+
+async def test_a_source_that_would_make_the_request_too_large_is_left_out(
+    scripted, run
+):
+    scripted.on("/v1/jobs", Answer(REGISTERED))
+    text = task_with(f'user = "{"x" * 600_000}"')
+
+    ran = await run("job run -detach -", typed=text)
+
+    assert (ran.code, list(scripted.bodies("/v1/jobs")[0])) == (0, ["Job"])
+    assert "too large to be kept" in ran.err
+
+
+@pytest.mark.parametrize(
+    ("expression", "value"),
+    [
+        ('file("d/a.txt")', "${a}\r\n"),
+        ('filebase64("d/e/b.bin")', "/w=="),
+        ('[fileexists("d/a.txt"), fileexists("d/none")]', [True, False]),
+        ('fileset("d", "*")', ["a.txt"]),
+        ('fileset(".", "**/*.{txt,bin}")', ["d/a.txt", "d/e/b.bin"]),
+        ('[basename("a/b"), dirname("a/b"), dirname("a")]', ["b", "a", "."]),
+        ("uuidv4() == uuidv4()", False),
+    ],
+)
+async def test_functions_read_files(run, tmp_path, expression, value):
+    (tmp_path / "d/e").mkdir(parents=True)
+    (tmp_path / "d/a.txt").write_bytes(b"${a}\r\n")
+    (tmp_path / "d/e/b.bin").write_bytes(b"\xff")
+
+    job = await output(run, "-", typed=task_with(f"config {{ x = {expression} }}"))
+
+    assert task_of(job)["Config"] == {"x": value}
+
+
+@pytest.mark.parametrize(
+    ("content", "flags", "said"),
+    [
+        (WEB.encode("utf-16"), "", "x.hcl: is in UTF-16: save it as UTF-8"),
+        (b'job "\xe9" {}', "", "x.hcl: line 1, column 6: is not UTF-8"),
+        (b'jbo "a" {}', "", 'x.hcl:1,1-8: Unsupported block type; Blocks of type "jbo"'),
+        (b'job "a" { type = file("none") }', "", "/none: No such file or directory"),
+        (WEB.encode(), "-var m=1", '-var: Undefined variable; The job file declares no variable "m".'),
+        (WEB.encode(), "-var m=1 -hcl2-strict=false", 'Unset variable "s"'),
+        (WEB.encode(), "-var-file none", "none: cannot be read"),
+        (b'{"ID": "a"}', "-var m=1", "-var and -var-file are for HCL, and this is JSON"),
+    ],
+)  # fmt: skip
+async def test_a_fault_names_its_cause(run, tmp_path, content, flags, said):
+    (tmp_path / "x.hcl").write_bytes(content)
+
+    ran = await run(f"job validate {flags} x.hcl")
+
+    assert ran.code == 1
+    assert said in ran.err
+
+
+@pytest.mark.parametrize(
+    "flags", ["", "-type batch", "-type system", "-type sysbatch", "-short -type batch"]
+)
+async def test_an_example_is_the_same_job_in_both_forms(run, tmp_path, flags):
+    for name in ("x.nomad.hcl", "x.json"):
+        await run(f"job init {flags} {name}")
+
+    jobs = [await output(run, name) for name in ("x.nomad.hcl", "x.json")]
+
+    assert (tmp_path / "x.nomad.hcl").read_text().startswith('job "')
+    assert read_submission(jobs[0]) == read_submission(jobs[1])
+
+
+def test_commands_and_servers_load_no_hcl_2_until_they_read_it():
+    code = "import sys, nodestate.cli.jobs, nodestate.server; print(*sys.modules)"
+
+    loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+
+    assert not {"hcl2", "yaml", "nodestate.hcl.grammar"} & set(loaded)
