@@ -66,9 +66,7 @@ def claims_of(state: State, secret: str) -> Claims | None:
         return None
     if all(one.name != task for one in group.tasks):
         return None
-    return Claims(
-        job.namespace, job.parent_id or job.id, group.name, task, allocation.id
-    )
+    return Claims(*(job.parent_key or job.key), group.name, task, allocation.id)
 
 
 def _signed_task(state: State, secret: str) -> tuple[Allocation, str] | None:
