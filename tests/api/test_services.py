@@ -93,6 +93,18 @@ async def test_every_read_waits_for_a_registration_and_for_its_end(api, placed, 
     assert went.index > came.index
 
 
+async def test_the_requests_of_prometheus_find_a_target_without_a_warning(api, placed):
+    await register_services(api, instance_body(placed))
+    query = "namespace=default&region=global&stale=&wait=60000ms"
+
+    listed = await api.get(f"/v1/services?{query}")
+    name = listed.json[0]["Services"][0]["ServiceName"]
+    targets = await api.get(f"/v1/service/{name}?{query}")
+
+    assert (targets.each("Address"), targets.each("Port")) == (["10.0.0.1"], [8080])
+    assert "x-nodestate-warning" not in listed.headers | targets.headers
+
+
 async def test_a_filtered_service_is_read_page_by_page(api, placed):
     sent = [
         instance_body(placed, ID=f"_nomad-task-{placed}-a/b.{n}", Port=n)

@@ -25,7 +25,12 @@ TRAEFIK = ROOT / ".data/traefik/bin/traefik"
 INSTALL = (
     "micromamba create -y -p .data/traefik -c conda-forge --override-channels traefik=3"
 )
-SETTINGS = {"heartbeat_ttl_s_min": 0.5, "heartbeat_grace_s": 600.0}
+SETTINGS = {
+    "heartbeat_ttl_s_min": 0.5,
+    "heartbeat_grace_s": 600.0,
+    "election_timeout_s_min": 1.0,
+    "election_timeout_s_max": 2.0,
+}
 WEB = """
 job "web" {
   group "web" {
@@ -190,6 +195,16 @@ def a_site(directory):
                 ["web", *places, word, "nomad/jobs/reader"]
             ]
 
+        def is_led_as_at_first():
+            """On a busy machine an election may have chosen Traefik's server."""
+            if cluster.leader() == leader:
+                return True
+            (name,) = (
+                one.files.name for one in cluster.processes if one.files.url == leader
+            )
+            client.operator.transfer_leadership(server_id=name)
+            return False
+
         first = join(1)
         run(WEB.replace("PYTHON", sys.executable))
         until(lambda: serving_nodes() == [first, first])
@@ -201,6 +216,7 @@ def a_site(directory):
         until(lambda: is_rendered("first"))
 
         with visiting(traefik) as answers:
+            until(is_led_as_at_first)
             client.nodes.drain(first, DrainSpec())
             until(lambda: second in serving_nodes())
             cluster.kill_leader()
