@@ -47,7 +47,6 @@ from nodestate.calls.decoding import (
 )
 from nodestate.calls.options import (
     ALL_NAMESPACES,
-    NO_QUERY,
     STALE_READ,
     Query,
     ReadOptions,
@@ -141,8 +140,10 @@ class HttpCall(Caller):
         id_text: str,
         query_text: str,
         started_at_s: float,
+        query: Query | None = None,
     ) -> None:
-        query = api_request.parse_query(query_text) if query_text else NO_QUERY
+        if query is None:
+            query = api_request.parse_query(query_text)
         Caller.__init__(self, services, id_text, query, started_at_s)
         self.request = request
         self._is_plain = not query_text or query_text in STALE_QUERIES

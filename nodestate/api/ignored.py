@@ -8,10 +8,10 @@ parameters say what has an effect; `HttpCall.parsed` does the same for the keys 
 from collections.abc import Iterator
 from typing import Final
 
-from nodestate.api.call import HttpCall, no_effect
+from nodestate.api.call import no_effect
 from nodestate.api.request import parse_query
 from nodestate.api.route import WARNING, Route
-from nodestate.calls.options import parse_boolean
+from nodestate.calls.options import Query, parse_boolean
 
 WARNINGS_MAX: Final = 10
 """Warnings in one answer; further ones are only counted."""
@@ -36,9 +36,10 @@ _LINE: Final = f"{WARNING.name}: %b\r\n".encode("ascii")
 class ParameterCheck:
     """Finds the query parameters that have no effect on one route."""
 
-    __slots__ = ("_need_value", "_taken")
+    __slots__ = ("_need_value", "_region", "_taken")
 
-    def __init__(self, route: Route) -> None:
+    def __init__(self, route: Route, region: str) -> None:
+        self._region = region
         operation = route.operation
         taken = {one.name for one in operation.parameters} | _ALWAYS_SENT
         if not route.is_write:
@@ -52,29 +53,29 @@ class ParameterCheck:
             if one.schema["type"] != "string" and one.name not in _TRUE_IF_BARE
         )
 
-    def warnings(self, call: HttpCall, query_text: str) -> Iterator[str]:
+    def warnings(self, query: Query, query_text: str) -> Iterator[str]:
         """Yield a warning for each parameter that asks for something and does not get it."""
-        for name, value in call.query.items():
+        for name, value in query.items():
             if name in self._taken:
                 if not value and name in self._need_value:
                     yield f"{no_effect('parameter', name)} without a value"
             elif name == "region":
-                if value not in {"", call.services.config.region}:
+                if value not in {"", self._region}:
                     yield no_effect("parameter", name)
             elif parse_boolean(value) is not False:
                 yield no_effect("parameter", name)
-        if query_text.count("&") >= len(call.query):
-            yield from _dropped_pairs(call, query_text)
+        if query_text.count("&") >= len(query):
+            yield from _dropped_pairs(query, query_text)
 
 
-def _dropped_pairs(call: HttpCall, query_text: str) -> Iterator[str]:
+def _dropped_pairs(query: Query, query_text: str) -> Iterator[str]:
     """Yield a warning for each pair that `parse_query` left out."""
     for pair in filter(None, query_text.split("&")):
         parsed = parse_query(pair)
         if not parsed:
             yield UNREADABLE
         for name, value in parsed.items():
-            if name not in _REPEATABLE and value != call.query[name]:
+            if name not in _REPEATABLE and value != query[name]:
                 yield f"{no_effect('parameter', name)} when it is repeated"
 
 

@@ -22,13 +22,14 @@ from nodestate.api.ignored import (
 )
 from nodestate.api.problems import malformed, no_such_path, wrong_method
 from nodestate.api.replies import EndlessReply, Reply, Sent, UpgradeReply, send
-from nodestate.api.request import IDEMPOTENCY_KEY, REPLAYED, STALE_QUERIES
+from nodestate.api.request import IDEMPOTENCY_KEY, REPLAYED, parse_query
 from nodestate.api.route import READS, Route
 from nodestate.api.routes import Match, RouteTable
 from nodestate.api.web import WITHOUT_PAGE_HEADER, WebPage, lacks_page_header
 from nodestate.calls.audit import Audit, Entry, key_digest
 from nodestate.calls.authorization import authorize
 from nodestate.calls.caller import caller_of, client_of
+from nodestate.calls.options import NO_QUERY, Query
 from nodestate.calls.permissions import NODE_SECRET
 from nodestate.calls.problems import INTERNAL, Problem, ProblemError, problem_of
 from nodestate.config.settings import ServerConfig, is_loopback, split_address
@@ -299,11 +300,16 @@ _STATUS_LABELS: Final = {status.value: str(status.value) for status in HTTPStatu
 
 
 class Target(NamedTuple):
-    """A request target, split into path and query, and the resource that it names."""
+    """A request target, split into path and query, and the resource that it names.
+
+    `query` is `None` if it has too many parameters. On `quiet_route` each has an effect.
+    """
 
     path: str
     query_text: str
     place: Match
+    query: Query | None = NO_QUERY
+    quiet_route: Route | None = None
 
 
 class Middleware:
@@ -313,7 +319,8 @@ class Middleware:
         self._services = services
         self._routes = RouteTable()
         self._parameter_checks = {
-            one.name: ParameterCheck(one) for one in self._routes.routes
+            one.name: ParameterCheck(one, services.config.region)
+            for one in self._routes.routes
         }
         self._guards = Guards(services)
         self._page = WebPage(services)
@@ -341,7 +348,8 @@ class Middleware:
             target = self._resolve(request)
         resource = target.place.resource
         route = None if resource is None else resource.by_method.get(request.method)
-        if target.query_text and target.query_text.count("&") >= PARAMETERS_MAX:
+        query = target.query
+        if query is None:
             problem: Problem | None = TOO_MANY_PARAMETERS
         else:
             problem = self._origins.problem_with(request)
@@ -353,18 +361,18 @@ class Middleware:
             for_page = await self._page.answer(request, target.path, target.query_text)
             reply = for_page or self._without_route(target.place, target.path)
         else:
+            assert query is not None
             call = HttpCall(
                 services,
                 request,
                 target.place.id_text,
                 target.query_text,
                 started_at_s,
+                query,
             )
-            if target.query_text and (
-                route.is_write or target.query_text not in STALE_QUERIES
-            ):
+            if target.query_text and route is not target.quiet_route:
                 check = self._parameter_checks[route.name]
-                call.warnings = tuple(check.warnings(call, target.query_text))
+                call.warnings = tuple(check.warnings(query, target.query_text))
             reply = await self._answer(call, route)
             if call.is_replayed:
                 reply.headers += REPLAYED
@@ -394,16 +402,24 @@ class Middleware:
         await self._guards.close()
 
     def _resolve(self, request: web.BaseRequest) -> Target:
-        """Route a request target; short ones with no query but `stale` are cached."""
+        """Route a request target and parse its query; short ones that recur are cached."""
         path, query_text = _split_target(request)
         path, place = self._find(path)
-        target = Target(path, query_text, place)
-        is_usual = not query_text or query_text in STALE_QUERIES
-        is_kept = is_usual and len(request.raw_path) <= KEPT_TARGET_LENGTH_MAX
-        if is_kept and target.place.resource is not None:
-            if len(self._targets) >= KEPT_TARGETS_MAX:
-                self._targets.clear()
-            self._targets[request.raw_path] = target
+        if query_text.count("&") >= PARAMETERS_MAX:
+            return Target(path, query_text, place, None)
+        query = parse_query(query_text) if query_text else NO_QUERY
+        is_long = len(request.raw_path) > KEPT_TARGET_LENGTH_MAX
+        if is_long or place.resource is None or "index" in query:
+            return Target(path, query_text, place, query)
+        route = place.resource.by_method.get(request.method) if query_text else None
+        if route and any(
+            self._parameter_checks[route.name].warnings(query, query_text)
+        ):
+            route = None
+        if len(self._targets) >= KEPT_TARGETS_MAX:
+            self._targets.clear()
+        target = Target(path, query_text, place, query, route)
+        self._targets[request.raw_path] = target
         return target
 
     def _find(self, path: str) -> tuple[str, Match]:

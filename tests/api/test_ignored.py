@@ -294,6 +294,16 @@ async def test_a_warning_says_what_is_ignored(api, method, path, body, warning):
     assert await warnings_of(api, method, path, body) == (200, [warning])
 
 
+async def test_a_target_that_is_asked_again_is_judged_for_its_method(api):
+    path = "/v1/node/pools?per_page=1"
+    warned = (200, ['parameter "per_page" has no effect here'])
+
+    for _ in range(2):
+        assert await warnings_of(api, "GET", path, None) == (200, [])
+        assert await warnings_of(api, "PUT", path, {"Name": "gpu"}) == warned
+        assert (await warnings_of(api, "GET", "/v1/nodes?unknown=1", None))[1]
+
+
 async def test_a_secret_that_is_not_taken_is_warned_of(guarded_by_manager):
     api, headers = guarded_by_manager
     body = {"Type": "management", "SecretID": MANAGER}
