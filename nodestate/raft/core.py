@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, Protocol
 
 import structlog
 
-from nodestate.clock import Clock, IdSource
+from nodestate.clock import Clock, IdSource, Timer
 from nodestate.errors import JournalError, NoLeaderError, RequestError, TooBusyError
 from nodestate.ports import Role
 from nodestate.raft import entries, rules
@@ -58,6 +58,11 @@ DISK_TIMEOUTS_MAX: Final = 5
 APPLY_ENTRIES_MAX: Final = 256
 APPLY_S_MAX: Final = 0.005
 """One tick applies at most so many entries, for about so long (F23)."""
+COMMIT_HOLD_S_MAX: Final = 0.002
+STREAK_COMMITS_MIN: Final = 8
+"""Once this many commits in a row were each followed by a new entry within
+`COMMIT_HOLD_S_MAX`, the commit index waits that long to travel with the next entry. With one
+client that saves a third of the messages; a single write is announced at once."""
 _ROLES: Final = {
     FOLLOWER: Role.FOLLOWER,
     CANDIDATE: Role.CANDIDATE,
@@ -195,6 +200,8 @@ class Engine(SyncObjBase):
         self._uncommitted_mark = 0
         self._read: _ReadRound | None = None
         self._is_round_due = False
+        self._streak_count = 0
+        self._streak_timer: Timer | None = None
         self._transfer: _LeadershipTransfer | None = None
 
         # As a follower
@@ -279,7 +286,12 @@ class Engine(SyncObjBase):
     def on_durable(self) -> None:
         """Send what waited for the disk, and count what is durable."""
         self._outbox.release()
-        if self._state != FOLLOWER or self._disk_awaited_since_s is not None:
+        if self._state == LEADER:
+            # Our disk alone commits nothing; a follower's answer will bring a tick.
+            is_alone = len(self._configurations.voters()) == 1
+            if is_alone or self._followers.has_any_beyond(self._commit_index):
+                self._wake()
+        elif self._state == CANDIDATE or self._disk_awaited_since_s is not None:
             self._wake()
 
     def post(self, peer_id: str, message: EngineMessage) -> None:
@@ -485,6 +497,7 @@ class Engine(SyncObjBase):
         if self._applied_index >= self._noop_index:
             self._current_at_s = max(self._current_at_s, there_at_s)
         self._followers.clear()
+        self._end_streak()
         self._transfer = None
         read, self._read = self._read, None
         if read is not None:
@@ -528,10 +541,29 @@ class Engine(SyncObjBase):
         index, term = self._journal.last_index() + 1, self._term
         self._log.add(body, index, term)
         self._uncommitted_bytes += len(body)
+        if self._streak_timer is not None:
+            self._streak_timer.cancel()
+            self._streak_timer = None
+            self._streak_count += 1
         # If no follower may be sent more now, an answer or the disk will wake us.
         if self._followers.may_send(index):
             self._wake()
         return index, term
+
+    def await_commit(self, peer_id: str, index: int) -> None:
+        """Tell this follower at once when the entry that it proposed is committed."""
+        progress = self._followers.get(peer_id)
+        if progress is not None:
+            progress.awaited_index = index
+
+    def _end_streak(self) -> None:
+        """Stop holding the commit index back; the next tick sends it."""
+        if self._streak_timer is not None:
+            self._streak_timer.cancel()
+            self._streak_timer = None
+        if self._streak_count >= STREAK_COMMITS_MIN:
+            self._wake()
+        self._streak_count = 0
 
     def _send_entries(self) -> None:
         """Send each follower what it lacks, once, without waiting (F1, F15, F20, F21)."""
@@ -541,9 +573,12 @@ class Engine(SyncObjBase):
             self._heartbeat_due_at_s = now + self._timeouts.heartbeat_s
         is_round, self._is_round_due = self._is_round_due, False
         is_for_all = is_heartbeat_due or is_round
-        if not is_for_all and self._followers.have_all(self._commit_index):
+        is_held = self._streak_count >= STREAK_COMMITS_MIN
+        if not is_for_all and self._followers.have_all(self._commit_index, is_held):
             return
-        leader = LeaderState(self._term, self._commit_index, self.surely_leads(), now)
+        leader = LeaderState(
+            self._term, self._commit_index, self.surely_leads(), now, is_held
+        )
         self._followers.send(
             leader, is_heartbeat_due=is_heartbeat_due, is_round=is_round
         )
@@ -560,17 +595,23 @@ class Engine(SyncObjBase):
         """Commit what a majority has durably, if the entry is of our own term (F3)."""
         if self._commit_index == self._journal.last_index():
             return
-        durable = self._of_voters(
-            self._journal.durable_index(), lambda progress: progress.match_index
-        )
-        before = self._commit_index
+        before, own = self._commit_index, self._journal.durable_index()
+        if own <= before and not self._followers.has_any_beyond(before):
+            return
+        durable = self._of_voters(own, lambda progress: progress.match_index)
         self._commit_index = rules.advanced_commit_index(
             [int(index) for index in durable],
             commit_index=before,
             term=self._term,
             term_at=self._journal.term_at,
         )
-        if self._commit_index >= max(self._uncommitted_mark, before + 1):
+        if self._commit_index == before:
+            return
+        if self._streak_timer is None and (len(durable) > 1 or self._streak_count):
+            self._streak_timer = self._clock.call_later(
+                COMMIT_HOLD_S_MAX, self._end_streak
+            )
+        if self._commit_index >= self._uncommitted_mark:
             self._uncommitted_mark = self._journal.last_index()
             self._uncommitted_bytes = 0
         if before < self.configuration_index() <= self._commit_index:
@@ -853,6 +894,7 @@ class Engine(SyncObjBase):
         successor, term = self.best_successor(), self._term
         self._logger.info("leader removed from the cluster", successor=successor)
         # The others have to learn of the commit from us, before we are gone.
+        self._end_streak()
         self._send_entries()
         if successor is not None:
             self.post(successor, TimeoutNow(term))

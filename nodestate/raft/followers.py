@@ -67,6 +67,7 @@ class Progress:
         "_in_flight_bytes",
         "_is_answer_due",
         "acked_sequence",
+        "awaited_index",
         "contact",
         "heard_at_s",
         "is_installing",
@@ -85,6 +86,8 @@ class Progress:
         self.contact = Contact(now_s)
         self.acked_sequence = 0
         self.sent_commit_index = 0
+        self.awaited_index = 0
+        """The last entry that this follower proposed: a client waits there for its commit."""
         self._floor_sequence: int | None = None
         self._is_answer_due = False
         self._in_flight: deque[tuple[int, int]] = deque()
@@ -112,11 +115,12 @@ class Progress:
             return not self._is_answer_due
         return self._in_flight_bytes < IN_FLIGHT_BYTES_MAX
 
-    def has_all(self, last_index: int, commit_index: int) -> bool:
-        """Say whether it was sent the whole log and the present commit index."""
-        if self.is_probing or self.is_installing:
+    def has_all(self, last_index: int, commit_index: int, is_commit_held: bool) -> bool:
+        """Say whether it was sent the whole log, and the commit index unless that may wait."""
+        if self.is_probing or self.is_installing or self.next_index <= last_index:
             return False
-        return self.next_index > last_index and self.sent_commit_index >= commit_index
+        sent = self.sent_commit_index
+        return sent >= commit_index or (is_commit_held and sent >= self.awaited_index)
 
     def lacks_commit(self, commit_index: int, last_index: int) -> bool:
         """Say whether it has to be sent the commit index now.
@@ -216,13 +220,15 @@ class LeaderState(NamedTuple):
     """What a leader puts into its messages, and when it sends them.
 
     `is_sure` says that no other server can lead yet (`Engine.surely_leads`). Only then do
-    followers take a message as proof of how new their state is.
+    followers take a message as proof of how new their state is. `is_commit_held` says that
+    the commit index may wait for the next entries.
     """
 
     term: int
     commit_index: int
     is_sure: bool
     now_s: float
+    is_commit_held: bool = False
 
 
 class Followers:
@@ -271,6 +277,13 @@ class Followers:
         """Return the number that the next message will have."""
         return self._last_sequence + 1
 
+    def has_any_beyond(self, index: int) -> bool:
+        """Say whether any follower has an entry after this one durably."""
+        for progress in self._progress.values():  # noqa: SIM110  `any` costs more
+            if progress.match_index > index:
+                return True
+        return False
+
     # Sending
 
     def may_send(self, last_index: int) -> bool:
@@ -280,11 +293,11 @@ class Followers:
                 return True
         return False
 
-    def have_all(self, commit_index: int) -> bool:
-        """Say whether every follower was sent the whole log and this commit index."""
+    def have_all(self, commit_index: int, is_commit_held: bool) -> bool:
+        """Say whether no follower has to be sent entries or this commit index."""
         last_index = self._journal.last_index()
         for progress in self._progress.values():
-            if not progress.has_all(last_index, commit_index):
+            if not progress.has_all(last_index, commit_index, is_commit_held):
                 return False
         return True
 
@@ -298,7 +311,9 @@ class Followers:
         last_index = self._journal.last_index()
         is_for_all = is_heartbeat_due or is_round
         for peer_id, progress in self._progress.items():
-            if not is_for_all and progress.has_all(last_index, leader.commit_index):
+            if not is_for_all and progress.has_all(
+                last_index, leader.commit_index, leader.is_commit_held
+            ):
                 continue
             if not self._is_connected(peer_id):
                 continue

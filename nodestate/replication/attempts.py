@@ -324,6 +324,7 @@ class Appender:
             try:
                 entries.check_proposed(proposal.body)
                 index, term = self._engine.propose(proposal.body)
+                self._engine.await_commit(peer_id, index)
                 reason = ""
             except (JournalError, NoLeaderError, RequestError) as error:
                 reason = str(error)[:REASON_LENGTH_MAX]

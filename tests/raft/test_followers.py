@@ -292,7 +292,7 @@ def test_word_of_a_commit_that_may_be_lost_is_sent_again():
 
     progress.on_match(4)
 
-    assert not progress.has_all(4, 4)
+    assert not progress.has_all(4, 4, is_commit_held=False)
     assert progress.lacks_commit(4, 4)
 
 

@@ -2,6 +2,7 @@
 
 import random
 from collections import defaultdict, deque
+from types import SimpleNamespace
 
 from nodestate.raft.core import Engine, EngineConfig, EnginePorts, Timeouts
 from nodestate.raft.members import ConfigurationLog, initial_configuration
@@ -124,6 +125,7 @@ class HandClock:
 
     def __init__(self):
         self.now_s = -1000.0  # from some fixed point, whichever
+        self.timers = {}
 
     def now_ns(self):
         return int(self.now_s * 1e9)
@@ -135,7 +137,15 @@ class HandClock:
         raise AssertionError("the engine does not sleep")
 
     def call_later(self, seconds, callback):
-        raise AssertionError("the engine sets no timers")
+        timer = object()
+        self.timers[timer] = self.now_s + seconds, callback
+        return SimpleNamespace(cancel=lambda: self.timers.pop(timer, None))
+
+    def advance(self, seconds):
+        self.now_s += seconds
+        for timer, (at_s, callback) in list(self.timers.items()):
+            if at_s <= self.now_s and self.timers.pop(timer, None):
+                callback()
 
 
 class NamedIds:
@@ -164,6 +174,7 @@ class HandServer:
         self.name = name
         self.journal = journal
         self.applied = []
+        self.is_woken = False
         self.logger = RecordingLogger()
         self.needed_snapshots = []
         self.chunks = []
@@ -180,7 +191,7 @@ class HandServer:
                 send=self._send,
                 is_connected=lambda peer: (name, peer) in cluster.up,
                 apply=self._apply,
-                wake=lambda: None,
+                wake=self._wake,
                 members_changed=lambda: None,
                 installs=self,
                 clock=cluster.clock,
@@ -194,6 +205,9 @@ class HandServer:
             return False
         self.cluster.links[self.name, peer].append(message)
         return True
+
+    def _wake(self):
+        self.is_woken = True
 
     def _apply(self, index, body):
         self.applied.append(Entry(body, index, self.journal.term_at(index)))
@@ -219,6 +233,7 @@ class HandServer:
         ]
 
     def tick(self):
+        self.is_woken = False
         self.engine.tick()
 
     def sync(self):
@@ -350,7 +365,7 @@ class HandCluster:
 
     def beat(self, leader):
         """Let a leader's next heartbeat be due."""
-        self.clock.now_s += TIMEOUTS.heartbeat_s
+        self.clock.advance(TIMEOUTS.heartbeat_s)
         leader.step()
 
     def elect(self, name):

@@ -36,7 +36,7 @@ from nodestate.model.outcome import (
     RefusalCode,
     Refused,
 )
-from nodestate.raft import entries
+from nodestate.raft import core, entries
 from nodestate.raft.entries import Envelope
 from nodestate.raft.messages import TOO_MUCH_UNCOMMITTED, ProposalReply
 from nodestate.replication.attempts import NotAppended, PendingProposals, Resolved
@@ -64,7 +64,9 @@ async def test_a_follower_reads_its_own_write(follower):
 
 
 @with_cluster(raft_heartbeat_s=0.15)
-async def test_a_follower_is_not_kept_waiting_for_a_heartbeat(follower):
+async def test_a_follower_is_not_kept_waiting_for_a_heartbeat(follower, monkeypatch):
+    monkeypatch.setattr(core, "STREAK_COMMITS_MIN", 0)
+    monkeypatch.setattr(core, "COMMIT_HOLD_S_MAX", 60.0)
     started_s = follower.clock.monotonic_s()
     for number in range(5):
         key = NodeKey(f"n{number}")
