@@ -10,6 +10,7 @@ import pytest
 from cluster.bench.nomad import BOX, ENVIRONMENT, NOMAD, ROOT, missing_for_box
 from nodestate.errors import NodestateError
 from nodestate.testing.processes import take_free_ports
+from tests.authorities import make_authority, server_pair, write_authority, write_pair
 
 WAIT_S_MAX = 60
 CONFIGURATION = """
@@ -157,3 +158,24 @@ def open_agents_ports(cluster):
         path.write_text(f"rpc = {json.dumps(address)}\n{path.read_text()}")
     cluster.start()
     return addresses
+
+
+def with_tls(directory):
+    """Return a server's settings and an agent's block for TLS, by which it joins with ACLs on."""
+    authority = make_authority()
+    ca = write_authority(directory, authority)
+    server, client = (
+        write_pair(
+            directory, role, server_pair(authority, dns_names=(f"{role}.global.nomad",))
+        )
+        for role in ("server", "client")
+    )
+    settings = {"rpc_tls_ca": ca, "rpc_tls_cert": server[0], "rpc_tls_key": server[1]}
+    block = f"""tls {{
+      rpc = true
+      verify_server_hostname = true
+      ca_file = "{ca}"
+      cert_file = "{client[0]}"
+      key_file = "{client[1]}"
+    }}"""
+    return settings, block

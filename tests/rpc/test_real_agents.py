@@ -13,7 +13,6 @@ import pytest
 from nodestate.client import SyncClient
 from nodestate.testing import running_cluster
 from nodestate.testing.processes import take_free_ports
-from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.rpc.box import (
     Agent,
     nomad,
@@ -21,6 +20,7 @@ from tests.rpc.box import (
     play_in_box,
     start_nomad,
     until,
+    with_tls,
 )
 
 SETTINGS = {
@@ -302,23 +302,9 @@ def a_service_is_changed_without_an_outage(directory):
 
 
 def an_agent_with_tls_and_acls_works_and_drains_itself(directory):
-    authority = make_authority()
-    ca = write_authority(directory, authority)
-    server, client = (
-        write_pair(
-            directory, role, server_pair(authority, dns_names=(f"{role}.global.nomad",))
-        )
-        for role in ("server", "client")
-    )
+    settings, tls = with_tls(directory)
     address = f"127.0.0.1:{take_free_ports(1)[0]}"
-    settings = {
-        "acl_enabled": True,
-        "heartbeat_grace_s": 60.0,
-        "rpc": address,
-        "rpc_tls_ca": ca,
-        "rpc_tls_cert": server[0],
-        "rpc_tls_key": server[1],
-    }
+    settings |= {"acl_enabled": True, "heartbeat_grace_s": 60.0, "rpc": address}
     with running_cluster(settings=settings) as cluster:
         agent = Agent(
             directory,
@@ -328,13 +314,7 @@ def an_agent_with_tls_and_acls_works_and_drains_itself(directory):
             more=f"""
             leave_on_terminate = true
             acl {{ enabled = true }}
-            tls {{
-              rpc = true
-              verify_server_hostname = true
-              ca_file = "{ca}"
-              cert_file = "{client[0]}"
-              key_file = "{client[1]}"
-            }}""",
+            {tls}""",
         )
         url = cluster.url
         root = json.loads(nomad(url, "acl", "bootstrap", "-json"))["SecretID"]
