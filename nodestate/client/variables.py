@@ -20,6 +20,11 @@ from nodestate.wire.variables import RootKeyShown, VariableShown, VariableStub
 _ANSWERS: Final = frozenset({200, 204, 409})
 
 
+def _path(path: str) -> str:
+    """Drop slashes at the ends, as Nomad's client and the servers' routes do."""
+    return path_of("var", path.strip("/"))
+
+
 class Variables(Part):
     """The encrypted variables of the client's namespace.
 
@@ -37,7 +42,7 @@ class Variables(Part):
 
     def read(self, path: str, query: Query = NOW) -> Reading[VariableShown]:
         """Read a variable with its items."""
-        return self._calls.read(path_of("var", path), VariableShown, query)
+        return self._calls.read(_path(path), VariableShown, query)
 
     async def put(
         self,
@@ -67,7 +72,7 @@ class Variables(Part):
         self, method: str, path: str, body: object, cas: int | None, key: str
     ) -> Reply:
         reply = await self._calls.change(
-            path_of("var", path),
+            _path(path),
             body,
             method=method,
             parameters={} if cas is None else {"cas": str(cas)},

@@ -21,7 +21,7 @@ async def var(run):
 async def test_a_variable_is_put_shown_listed_and_purged(var, tmp_path):
     (tmp_path / "pem").write_text("one\ntwo\n")
 
-    put = await var("put", f"app/db user=a=b pem=@{tmp_path}/pem")
+    put = await var("put", f"/app/db/ user=a=b pem=@{tmp_path}/pem")
 
     assert put.code == 0
     assert json.loads((await var("get", "-json app/db")).out)["Items"] == {
