@@ -69,6 +69,12 @@ def claims_of(state: State, secret: str) -> Claims | None:
     return Claims(*(job.parent_key or job.key), group.name, task, allocation.id)
 
 
+def is_of_unended_task(state: State, secret: str) -> bool:
+    """Say whether a token's allocation still runs, even if it has been told to stop."""
+    named = _signed_task(state, secret)
+    return named is not None and not named[0].is_client_terminal
+
+
 def _signed_task(state: State, secret: str) -> tuple[Allocation, str] | None:
     """Return the allocation and task that a token is signed for.
 

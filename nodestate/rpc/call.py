@@ -6,7 +6,7 @@ from http import HTTPStatus
 from typing_extensions import override
 
 from nodestate.acl.permissions import nodes_with_secret
-from nodestate.acl.tasks import claims_of
+from nodestate.acl.tasks import is_of_unended_task
 from nodestate.calls.authorization import authorize, make_fresh
 from nodestate.calls.caller import Backend, Caller
 from nodestate.calls.options import NO_QUERY
@@ -106,14 +106,15 @@ class RpcCall(Caller):
         """Identify who reads services or variables; the endpoint checks the permissions.
 
         Without ACLs everything may be read, but only with a task's token: this port is
-        open to other machines where the HTTP port may not be.
+        open to other machines where the HTTP port may not be. The token counts until its
+        allocation has ended, or a poststop task would wait for its template for ever.
         """
         if self.services.config.acl_enabled:
             await authorize(self, ANY_TOKEN)
-        elif claims_of(self.services.view.state(), self.token()) is None:
+        elif not is_of_unended_task(self.services.view.state(), self.token()):
             # The allocation may have been placed a moment ago.
             await make_fresh(self)
-            if claims_of(self.services.view.state(), self.token()) is None:
+            if not is_of_unended_task(self.services.view.state(), self.token()):
                 raise PermissionDeniedError("a task's token")
 
     def _own_nodes(self) -> list[NodeKey]:

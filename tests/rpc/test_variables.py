@@ -6,6 +6,7 @@ import pytest
 
 from nodestate.errors import RpcError
 from tests.api.guarding import KINDS, guard
+from tests.api.working import report, schedule
 from tests.rpc.test_task_tokens import token_of
 
 READ, LIST = "Variables.Read", "Variables.List"
@@ -42,6 +43,19 @@ async def test_a_template_waits_for_its_variable(served, template):
 async def test_without_acls_a_read_takes_a_tasks_token(template, method):
     with pytest.raises(RpcError, match="Permission denied"):
         await template(method, AuthToken="", Path="a")
+
+
+async def test_without_acls_a_poststop_task_reads_until_its_allocation_ends(
+    served, template
+):
+    await served.api.ask("DELETE", "/v1/job/web")
+    schedule(served.api)
+    assert (await template(READ, Path="a"))["Data"] is None
+
+    report(served.api, "complete")
+
+    with pytest.raises(RpcError, match="Permission denied"):
+        await template(READ, Path="a")
 
 
 async def test_with_acls_a_task_reads_only_its_own_paths(serve):
