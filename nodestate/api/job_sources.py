@@ -4,14 +4,16 @@ from typing import Final
 
 from nodestate.api.call import HttpCall, begin_read, read, text_reply
 from nodestate.api.replies import Reply
+from nodestate.api.request import BODY_LENGTH
 from nodestate.api.shapes import encode
+from nodestate.calls.problems import too_large
 from nodestate.errors import RequestError
 from nodestate.fsm.keys import job_key
 from nodestate.fsm.state import JOBS, State
 from nodestate.model.job import JobKey, JobSource, version_key
 from nodestate.model.versions import NAMESPACES_VERSION
 from nodestate.secret import Secret
-from nodestate.wire.work import JobSubmission, SubmissionSent
+from nodestate.wire.work import JobSent, JobSubmission, SubmissionSent
 
 SOURCE_BYTES_MAX: Final = 1_000_000
 """Nomad's default `job_max_source_size`."""
@@ -19,13 +21,29 @@ NOT_FOUND: Final = "job source not found"
 BAD_VERSION: Final = "Unable to parse job submission version parameter"
 
 
+async def read_registration(call: HttpCall) -> JobSent:
+    """Return the body of a registration; its submission may take it past `body_bytes_max`."""
+    config = call.services.config
+    body = await call.body_within("batch_body_bytes_max", config.batch_body_bytes_max)
+    sent = call.parsed(body, JobSent)
+    if len(body) > config.body_bytes_max and (
+        sent.submission is None or len(encode(sent.job)) > config.body_bytes_max
+    ):
+        raise too_large(BODY_LENGTH, "body_bytes_max", config.body_bytes_max)
+    return sent
+
+
 def why_not_kept(state: State, sent: SubmissionSent) -> str:
     """Return the warning for a submission that the job is registered without, or `""`."""
     if state.version < NAMESPACES_VERSION:
         return "The job's source is not kept until every server is upgraded."
-    if len(encode(sent)) > SOURCE_BYTES_MAX:
+    flags = sent.variable_flags or {}
+    texts = (sent.source, sent.variables, sent.format, *flags, *flags.values())
+    byte_count = sum(len(text.encode()) for text in texts)
+    if byte_count > SOURCE_BYTES_MAX:
         return (
-            f"The job's source is not kept: it has more than {SOURCE_BYTES_MAX} bytes."
+            f"job source size of {byte_count / 1e6:.1f} MB exceeds maximum of "
+            f"{SOURCE_BYTES_MAX / 1e6:.1f} MB and will be discarded"
         )
     return ""
 

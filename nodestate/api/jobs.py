@@ -64,7 +64,7 @@ from nodestate.api.view import seen_with
 from nodestate.api.views import JobRow
 from nodestate.calls.audit import Audit
 from nodestate.calls.authorization import authorize_if
-from nodestate.calls.options import ALL_NAMESPACES, NO_SUCH_REGION, ReadOptions
+from nodestate.calls.options import NO_SUCH_REGION, ReadOptions
 from nodestate.calls.permissions import (
     JOB_DEREGISTER,
     JOB_EVALUATE,
@@ -90,7 +90,9 @@ from nodestate.fsm.keys import (
     job_key,
 )
 from nodestate.fsm.namespaces import has_namespace, namespace_fault
+from nodestate.fsm.nodes import place_in_pool
 from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS, JOBS, State
+from nodestate.jobspec.shown import shown_job
 from nodestate.jobspec.submission import Submission, read_submission, warnings_text
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import (
@@ -109,14 +111,14 @@ from nodestate.model.job import (
     JobKey,
     JobSummary,
 )
-from nodestate.model.outcome import JOB_NOT_FOUND, Refused
+from nodestate.model.outcome import JOB_NOT_FOUND, NODE_POOL_OF_JOB_NOT_FOUND, Refused
 from nodestate.model.text import NANOSECONDS, listed
 from nodestate.planning.forecast import forecast
 from nodestate.planning.job_diff import JobDiff, compare_jobs
 from nodestate.planning.launches import next_launch
 from nodestate.planning.plan import dry_run
 from nodestate.planning.reconcile import Changes
-from nodestate.planning.updates import with_stored_bandwidth
+from nodestate.planning.updates import as_stored
 from nodestate.wire import ABSENT
 from nodestate.wire.deployments import RevertSent, StabilitySent, StabilityWritten
 from nodestate.wire.work import (
@@ -254,7 +256,7 @@ async def list_job_versions(call: HttpCall) -> Reply:
         index=index,
         known_leader=status.leader_id is not None,
         last_contact=round((status.last_contact_s or 0.0) * NANOSECONDS),
-        versions=versions,
+        versions=tuple(map(shown_job, versions)),
     )
     return call.json(answer, headers=headers)
 
@@ -374,19 +376,17 @@ async def _list(call: HttpCall, capability: Capability, node_pool: str = "") -> 
         is_wanted=is_wanted if node_pool or wanted else None,
     )
     shows_meta = request.read_word_flag(query, "meta")
-    is_of_all = namespace == ALL_NAMESPACES
-    view = views.JOBS_OF_ALL if is_of_all else views.JOBS
 
     def encode_with_meta(row: JobRow) -> bytes:
         if not call.may(READ_JOB, row.namespace):
-            return call.services.lists[view].entry(row)
-        return encode_job_stub(*row, shows_namespace=is_of_all, shows_meta=True)
+            return call.services.lists[views.JOBS].entry(row)
+        return encode_job_stub(*row, shows_meta=True)
 
     await wait_until_fresh(call, options)
     return await read_list(
         call,
         options,
-        view,
+        views.JOBS,
         selection,
         sees=seen_with(capability),
         encode=encode_with_meta if shows_meta else None,
@@ -429,7 +429,7 @@ _UNSUPPORTED_ACTION: Final = re.compile(r".+/(versions/[^/]+/tag)", re.DOTALL)
 async def register_job(call: HttpCall) -> Reply:
     """Answer `PUT /v1/jobs` and `PUT /v1/job/:id`."""
     _refuse_unsupported_action(call.id_text)
-    sent = await call.decoded(JobSent)
+    sent = await job_sources.read_registration(call)
     if sent.job_modify_index and not sent.enforce_index:
         call.warn(f"{no_effect('field', 'JobModifyIndex')} without EnforceIndex")
     await call.prepare_write()
@@ -494,9 +494,7 @@ async def submitted_job(
     if reason := submission.faults(call.services.view.state().nodes.values()).text:
         raise RequestError(reason)
     job = replace(job, consul_token="", vault_token="")
-    return submission._replace(
-        job=with_stored_bandwidth(call.services.view.state(), job)
-    )
+    return submission._replace(job=as_stored(call.services.view.state(), job))
 
 
 async def _job_in_namespace(
@@ -507,12 +505,14 @@ async def _job_in_namespace(
     Without `?namespace` the job's own applies, so permission can be checked only now.
     """
     namespace = request.read_namespace(call.query)
+    state = call.services.view.state()
     submission = read_submission(
         sent,
         namespace=namespace,
         region=call.services.config.region,
-        nodes=call.services.view.state().nodes.values(),
+        nodes=state.nodes.values(),
         has_acls=call.services.config.acl_enabled,
+        oversubscribes=state.scheduler.memory_oversubscription_enabled,
         needs_id=needs_id,
     )
     job = submission.job
@@ -568,9 +568,12 @@ async def validate_job(call: HttpCall) -> Reply:
     state = call.services.view.state()
     reasons, text = submission.faults(state.nodes.values())
     may_create = not call.services.config.namespaces_required
-    if not reasons and (
-        fault := namespace_fault(state, submission.job, may_create=may_create)
-    ):
+    fault = namespace_fault(state, submission.job, may_create=may_create)
+    if isinstance(place_in_pool(state, submission.job), Refused):
+        fault = NODE_POOL_OF_JOB_NOT_FOUND.format(
+            submission.job.id, submission.job.node_pool
+        )
+    if fault and not reasons:
         reasons, text = (fault,), listed([fault])
     answer = JobValidated(
         error=text,

@@ -7,6 +7,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from nodestate.jobspec.shown import shown_job
 from nodestate.model.allocation import (
     Allocation,
     TaskEvent,
@@ -305,7 +306,7 @@ NULL_JOB: Final = msgspec.Raw(b"null")
 
 
 def encode_job_of_allocation(job: Job | None) -> msgspec.Raw:
-    return NULL_JOB if job is None else msgspec.Raw(encode(job_as_run(job)))
+    return NULL_JOB if job is None else msgspec.Raw(encode_job(job_as_run(job)))
 
 
 def job_as_run(job: Job) -> Job:
@@ -412,15 +413,11 @@ def encode_evaluation(evaluation: Evaluation) -> bytes:
 
 
 def encode_job(job: Job) -> bytes:
-    return encode(job)
+    return encode(shown_job(job))
 
 
 def encode_job_stub(
-    job: Job,
-    summary: JobSummary | None,
-    *,
-    shows_namespace: bool = False,
-    shows_meta: bool = False,
+    job: Job, summary: JobSummary | None, *, shows_meta: bool = False
 ) -> bytes:
     """Return a job's entry in the list."""
     stub = JobStub(
@@ -441,7 +438,7 @@ def encode_job_stub(
         stop=job.stop,
         submit_time=job.submit_time,
         type=job.type,
-        namespace=job.namespace if shows_namespace else ABSENT,
+        namespace=job.namespace,
         meta=job.meta if shows_meta and job.meta else ABSENT,
     )
     return encode(stub)

@@ -1,6 +1,5 @@
 """The view of every table that is listed, streamed or searched."""
 
-from dataclasses import replace
 from functools import partial
 from operator import attrgetter
 from typing import Any, Final, NamedTuple
@@ -19,6 +18,7 @@ from nodestate.api.shapes import (
     encode_allocation,
     encode_allocation_stub,
     encode_evaluation,
+    encode_job,
     encode_job_stub,
     encode_node,
     encode_pool,
@@ -179,15 +179,12 @@ JOBS: Final = View[JobRow](
             events.JobStabilityUpdated: "",
         },
         attrgetter("job"),
+        encode_job,
     ),
     search=Search(
         "jobs", name_of=attrgetter("job.name", "namespace", "id"), is_later=False
     ),
 )
-JOBS_OF_ALL: Final = replace(
-    JOBS, encode=lambda row: encode_job_stub(*row, shows_namespace=True)
-)
-"""The list of all namespaces, whose entries name their namespace."""
 
 ALLOCATIONS: Final = View[Allocation](
     State.allocations,

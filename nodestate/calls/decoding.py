@@ -360,14 +360,16 @@ _ONLY_TEXTS: Final = frozenset({str})
 
 def _plan_list(info: inspect.ListType | inspect.VarTupleType) -> _Fit:
     plan, zero = _plan_for(info.item_type), _zero_of(info.item_type)
+    is_list = isinstance(info, inspect.ListType)
 
     def fit_list(value: Any) -> Any:
         if not isinstance(value, list):
             raise _unfit(value, "a list")
-        return [
+        parts = [
             zero() if part is None else _within(position, plan, part)
             for position, part in enumerate(value)
         ]
+        return parts if is_list else tuple(parts)
 
     return fit_list
 

@@ -229,7 +229,12 @@ class ServerConfig(
         int, _number("largest body of a request", ge=1024, le=4 * _MIB)
     ] = 1 << 20
     batch_body_bytes_max: Annotated[
-        int, _number("largest body of a batch registration", ge=1024, le=4 * _MIB)
+        int,
+        _number(
+            "largest body of a batch registration, or of a job with its source",
+            ge=1024,
+            le=4 * _MIB,
+        ),
     ] = 4 << 20
     batch_nodes_max: Annotated[
         int, _number("most nodes in one batch registration", ge=1, le=5000)

@@ -3,8 +3,9 @@
 `submission.read_submission` is the entry. It calls `keys`, which reads the keys and warns of
 those without effect, and then `defaults`. `Submission.faults` validates with `rules`, and
 asks `agent_support` what Nomad's agents cannot run with these servers. `task_blocks` knows
-services, templates and artifacts. `constraints` matches nodes against a job's rules, and
-`placement_rules` warns of the rules that cannot work.
+services, templates and artifacts, and `block_rules` warns of their faults. `constraints`
+matches nodes against a job's rules, and `placement_rules` warns of the rules that cannot
+work. `shown` adds what Nomad would show with a job that is read.
 
 The result is a `model.job.Job`. The state machine takes it as valid, and does not import
 this package.

@@ -24,7 +24,7 @@ from nodestate.jobspec.task_blocks import (
 )
 from nodestate.model.job import Job, Task, TaskGroup
 from nodestate.model.node import Node
-from nodestate.model.text import NANOSECONDS
+from nodestate.model.text import NANOSECONDS, format_duration
 
 REVISION: Final = "nomad.revision"
 """The attribute that only Nomad's agents have; `Node.Register` adds it if a build lacks it."""
@@ -71,7 +71,7 @@ def refusals_of(job: Job, nodes: Iterable[Node]) -> list[str]:
 
 def unsupported_groups(job: Job) -> list[str]:
     """Return a sentence for each group that Nomad agents cannot run."""
-    if _block_count(job) > BLOCKS_MAX:
+    if has_too_many_blocks(job):
         return [f"Nomad agents cannot run the job: {_TOO_MANY}"]
     return [
         f'Nomad agents cannot run group "{group.name}": {reason}'
@@ -82,21 +82,23 @@ def unsupported_groups(job: Job) -> list[str]:
 
 def why_unsupported(job: Job, group: TaskGroup) -> str:
     """Return the first reason why Nomad agents cannot run a group, `""` if they can."""
-    return _TOO_MANY if _block_count(job) > BLOCKS_MAX else _first_reason(job, group)
+    return _TOO_MANY if has_too_many_blocks(job) else _first_reason(job, group)
 
 
-def _block_count(job: Job) -> int:
+def has_too_many_blocks(job: Job) -> bool:
+    """Say whether filling in the defaults of the job's blocks would cost too much."""
     lists = [group.services for group in job.task_groups]
     for group in job.task_groups:
         for task in group.tasks:
             lists += (task.services, task.templates, task.artifacts, task.volume_mounts)
     blocks = [block for each in lists if isinstance(each, list) for block in each]
-    return len(blocks) + sum(
+    check_count = sum(
         len(value)
         for block in dicts_in(blocks)
         for key, value in block.items()
         if isinstance(value, list) and key.lower() == "checks"
     )
+    return len(blocks) + check_count > BLOCKS_MAX
 
 
 def _first_reason(job: Job, group: TaskGroup) -> str:
@@ -140,6 +142,8 @@ def _validate_task(group: TaskGroup, task: Task) -> Iterator[str]:
 
 
 def _validate_service(service: JobService) -> Iterator[str]:
+    if service.connect is not None and service.provider == NOMAD:
+        yield "Service with provider nomad cannot include Connect blocks"
     if service.connect is not None:
         yield "Consul Connect is not supported"
     types = _CHECK_TYPES.get(service.provider)
@@ -149,8 +153,12 @@ def _validate_service(service: JobService) -> Iterator[str]:
     for check in service.checks or ():
         if check.type.lower() not in types:
             yield f'invalid check type ("{check.type}"), must be one of {", ".join(types)}'
-        if min(check.interval, check.timeout) < CHECK_TIME_MIN_NS:
-            yield "the interval and the timeout of a check must be at least 1s"
+        for name, ns in (("interval", check.interval), ("timeout", check.timeout)):
+            if ns < CHECK_TIME_MIN_NS:
+                yield (
+                    f"{name} ({format_duration(max(ns, 0))}) is lower than required "
+                    f"minimum {name} 1s"
+                )
 
 
 def _validate_template(template: Template) -> Iterator[str]:

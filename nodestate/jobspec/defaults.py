@@ -81,6 +81,7 @@ _SERVER_FIELDS: Final = (
     "ExplicitUpdate",
     "Dispatched",
     "DispatchIdempotencyToken",
+    "NomadTokenID",
 )
 """Fields that the servers set; submitted values are dropped."""
 

@@ -65,10 +65,11 @@ def _block(*keys: Key, is_kept: bool = False) -> Block:
     return Block({key.name.lower(): key for key in keys}, is_kept)
 
 
-def _kept(names: str, **blocks: Block) -> Block:
+def _kept(names: str, ignored: str = "", **blocks: Block) -> Block:
     """Return a block that is stored as sent, with plain keys and nested blocks."""
     return _block(
         *map(Key, names.split()),
+        *(Key(name, is_ignored=True) for name in ignored.split()),
         *(Key(name, block) for name, block in blocks.items()),
         is_kept=True,
     )
@@ -77,16 +78,16 @@ def _kept(names: str, **blocks: Block) -> Block:
 _CHECK_RESTART: Final = _kept("Limit Grace IgnoreWarnings")
 _CHECK: Final = _kept(
     "ID Name Type Command Args Path Protocol PortLabel Expose AddressMode Interval Timeout "
-    "InitialStatus Notes TLSServerName TLSSkipVerify Header Method GRPCService GRPCUseTLS "
-    "TaskName SuccessBeforePassing FailuresBeforeCritical FailuresBeforeWarning Body "
-    "OnUpdate",
+    "InitialStatus TLSServerName TLSSkipVerify Header Method GRPCService GRPCUseTLS "
+    "TaskName SuccessBeforePassing FailuresBeforeCritical Body OnUpdate",
+    "Notes FailuresBeforeWarning",
     CheckRestart=_CHECK_RESTART,
 )
 _KEPT: Final = {
     "Services": _kept(
         "ID Name Tags CanaryTags EnableTagOverride PortLabel AddressMode Address Connect "
-        "Meta CanaryMeta TaggedAddresses TaskName OnUpdate Identity Weights Provider "
-        "Cluster Kind Namespace",
+        "Meta CanaryMeta TaggedAddresses TaskName OnUpdate Provider Namespace",
+        "Identity Weights Cluster Kind",
         Checks=_CHECK,
         CheckRestart=_CHECK_RESTART,
     ),
@@ -110,8 +111,8 @@ _KEPT: Final = {
 
 _IGNORED: Final[Mapping[type[Record], str]] = {
     Job: "Multiregion ConsulNamespace VaultNamespace UI",
-    TaskGroup: "Consul PreventRescheduleOnLost",
-    Task: "Actions Consul CSIPluginConfig Identities ScalingPolicies Schedule Secrets",
+    TaskGroup: "Consul PreventRescheduleOnLost MaxRunDuration",
+    Task: "Actions Consul Identities ScalingPolicies Schedule Secrets",
     Resources: "NUMA SecretsMB",
     NetworkResource: "CNI",
     Identity: "Name Audience ChangeMode ChangeSignal Filepath ServiceName TTL",
@@ -119,7 +120,7 @@ _IGNORED: Final[Mapping[type[Record], str]] = {
     VolumeRequest: "AccessMode AttachmentMode MountOptions PerAlloc Sticky",
 }
 _SERVER_KEYS: Final[Mapping[type[Record], str]] = {
-    Job: "NomadTokenID VersionTag",
+    Job: "VersionTag",
 }
 """Keys that Nomad's servers set. Dropped silently, as clients send back what they read."""
 _FOR_ALL_GROUPS: Final = {"Migrate": MigrateStrategy, "Reschedule": ReschedulePolicy}

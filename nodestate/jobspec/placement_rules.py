@@ -37,6 +37,7 @@ NO_CONSUL: Final = (
     "Some of the job's nodes have no Consul, and its services do not keep it off them: "
     "add a constraint on ${attr.consul.version}"
 )
+NOT_ON_OWN_AGENT: Final = "Some of the job's nodes have nodestate's agent, which {}"
 NO_CHECKS: Final = (
     "Some of the job's nodes have nodestate's agent, which runs no service checks: "
     "there an allocation is healthy once its tasks run"
@@ -57,8 +58,7 @@ _SERVICE_CHECKS: Final = Constraint(
 def implied_constraints(job: Job, group: TaskGroup) -> tuple[Constraint, ...]:
     """Return what a group's signals and services need of a Nomad agent that supports it.
 
-    Unlike in Nomad they are not stored in the job, which would change jobs that are sent
-    again unchanged.
+    Unlike in Nomad they are shown with the job but not stored in it: see `shown`.
     """
     signals = {task.kill_signal.upper() for task in group.tasks if task.kill_signal}
     signals |= {
@@ -213,9 +213,10 @@ def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterat
     has_checks = any(
         one.get("Checks") for group in job.task_groups for one in _services(group)
     )
+    lacks = _lacks_of_own_agent(job)
     # The job is not validated yet, and each node is matched against all its datacenters.
     if (
-        not (needs_consul or migrates or has_checks)
+        not (needs_consul or migrates or has_checks or lacks)
         or len(job.datacenters) > DATACENTERS_MAX
     ):
         return
@@ -232,6 +233,33 @@ def agent_warnings(job: Job, nodes: Iterable[Node], *, has_acls: bool) -> Iterat
         yield NO_DISK_MIGRATION
     if has_checks and any(map(is_own_agent, agents)):
         yield NO_CHECKS
+    if lacks and any(map(is_own_agent, agents)):
+        yield NOT_ON_OWN_AGENT.format("; ".join(lacks))
+
+
+def _lacks_of_own_agent(job: Job) -> list[str]:
+    """Return what our own agent would fail at or ignore, in the groups that it can get."""
+    found: dict[str, None] = {}
+    for group in job.task_groups:
+        if any(task.driver != "raw_exec" for task in group.tasks):
+            continue
+        disk, networks = group.ephemeral_disk, group.networks or ()
+        has_names = any(one.dns or one.hostname for one in networks)
+        asked: list[tuple[str, object]] = [
+            ("carries no ephemeral disk over", disk.sticky or disk.migrate),
+            ("ignores dns and hostname", has_names),
+        ]
+        for task in group.tasks:
+            identity = task.identity
+            asked += [
+                ("fails a task with an artifact", task.artifacts),
+                ("fails a task with a template", task.templates),
+                ("fails a task with a vault block", task.vault),
+                ("gives no task a token", identity and (identity.env or identity.file)),
+                ("enforces no memory_max", task.resources.memory_max_mb),
+            ]
+        found |= dict.fromkeys(text for text, value in asked if value)
+    return list(found)
 
 
 def _services(group: TaskGroup) -> Iterator[dict[str, Any]]:

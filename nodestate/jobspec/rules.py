@@ -268,9 +268,11 @@ def _validate_group(job: Job, group: TaskGroup) -> Iterator[str]:
             ),
         )
     yield from _validate_task_names(group)
-    yield from _validate_ports(group)
+    yield from _nested("Task group network", _validate_ports(group))
     for name, volume in sorted((group.volumes or {}).items()):
-        if volume.type != "host":
+        if volume.type == "csi":
+            yield f"Volume {name} has unrecognised type csi: CSI is not supported"
+        elif volume.type != "host":
             yield f"Volume {name} has unrecognised type {volume.type}"
         if not volume.source:
             yield f"Volume {name} has an empty source"
@@ -302,9 +304,7 @@ def _validate_rescheduling(job: Job, group: TaskGroup) -> Iterator[str]:
     if job.type.is_daemon:
         if policy is not None:
             yield "System jobs should not have a reschedule policy"
-    elif policy is None:
-        yield f"Task Group {group.name} should have a reschedule policy"
-    elif policy.attempts > 0 or policy.unlimited:
+    elif policy and (policy.attempts > 0 or policy.unlimited):
         yield from _validate_reschedule_policy(policy)
 
 
@@ -490,10 +490,9 @@ def _validate_ports(group: TaskGroup) -> Iterator[str]:
     values: dict[tuple[str, int], str] = {}
     for who, network in _networks(group):
         for port in chain(network.reserved_ports or (), network.dynamic_ports or ()):
-            owner = f"{who}:{port.label}"
             if port.label in labels:
                 yield f"Port label {port.label} already in use by {labels[port.label]}"
-            labels.setdefault(port.label, owner)
+            labels.setdefault(port.label, who)
         for port in network.reserved_ports or ():
             if port.value > PORT_MAX:
                 yield f"Port {port.label} ({port.value}) cannot be greater than {PORT_MAX}"
@@ -524,7 +523,8 @@ def _validate_task(job: Job, task: Task, disk: EphemeralDisk) -> Iterator[str]:
         yield "Task name cannot include slashes"
     if not task.driver:
         yield "Missing task driver"
-    yield from _validate_resources(task.resources)
+    if faults := list(_validate_resources(task.resources)):
+        yield listed(faults)
     logs_mb = task.log_config.max_files * task.log_config.max_file_size_mb
     if disk.size_mb <= logs_mb:
         yield (
@@ -543,11 +543,16 @@ def _validate_task(job: Job, task: Task, disk: EphemeralDisk) -> Iterator[str]:
     yield from _validate_preferences(job, task)
 
 
-def _validate_resources(resources: Resources) -> Iterator[str]:
+def _validate_minimums(resources: Resources) -> Iterator[str]:
     if resources.cpu < CPU_MIN:
         yield f"minimum CPU value is {CPU_MIN}; got {resources.cpu}"
     if resources.memory_mb < MEMORY_MIN_MB:
         yield f"minimum MemoryMB value is {MEMORY_MIN_MB}; got {resources.memory_mb}"
+
+
+def _validate_resources(resources: Resources) -> Iterator[str]:
+    if faults := list(_validate_minimums(resources)):
+        yield listed(faults)
     if 0 < resources.memory_max_mb < resources.memory_mb:
         yield (
             f"MemoryMaxMB value ({resources.memory_max_mb}) should be larger than "

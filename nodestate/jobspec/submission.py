@@ -7,19 +7,31 @@ from typing import Final, NamedTuple
 from nodestate.errors import RequestError
 from nodestate.jobspec.agent_support import refusals_of, unsupported_groups
 from nodestate.jobspec.batch import batch_warnings
-from nodestate.jobspec.defaults import complete_job
+from nodestate.jobspec.block_rules import block_warnings
+from nodestate.jobspec.defaults import Sent, complete_job, dicts_in
 from nodestate.jobspec.keys import WARNINGS_MAX, read_keys
 from nodestate.jobspec.placement_rules import agent_warnings, placement_warnings
 from nodestate.jobspec.rules import faults_of, refuse_submission
-from nodestate.model.job import DEFAULT_NAMESPACE, Job, JobType
+from nodestate.jobspec.shown import with_named_services
+from nodestate.model.job import DEFAULT_NAMESPACE, Job, Task, TaskGroup
 from nodestate.model.node import Node
-from nodestate.model.text import format_duration, listed
+from nodestate.model.text import listed
 
 NO_JOB: Final = "Job must be specified"
 NO_JOB_ID: Final = "Job ID hasn't been provided"
 NO_AUTO_PROMOTION: Final = (
     "auto_promote must be true for all groups to enable automatic promotion"
 )
+CPU_AND_CORES: Final = (
+    "Task can only ask for 'cpu' or 'cores' resource, not both. The cores count."
+)
+NO_MBITS: Final = (
+    "mbits has been deprecated as of Nomad 0.12.0. "
+    "Please remove mbits from the network block"
+)
+MORE_WARNINGS: Final = "There are more warnings"
+WARNING_LENGTH_MAX: Final = 2048
+"""Warnings quote the job, whose names are not validated yet."""
 
 
 class JobFaults(NamedTuple):
@@ -57,13 +69,14 @@ def read_submission(
     region: str = "global",
     nodes: Iterable[Node] = (),
     has_acls: bool = False,
+    oversubscribes: bool = False,
     needs_id: bool = True,
 ) -> Submission:
     """Read a job's JSON; `RequestError` if it has no id, or a field of the wrong type.
 
-    `namespace` and `region` are those of a job that names none. `nodes` and `has_acls`
-    describe the cluster, for the warnings that depend on it. Without `needs_id` a missing
-    id is one of the job's faults instead.
+    `namespace` and `region` are those of a job that names none. `nodes`, `has_acls` and
+    `oversubscribes` describe the cluster, for the warnings that depend on it. Without
+    `needs_id` a missing id is one of the job's faults instead.
     """
     if sent is None:
         raise RequestError(NO_JOB)
@@ -77,14 +90,20 @@ def read_submission(
     job = complete_job(read, namespace=namespace)
     of_job = chain(
         unsupported_groups(job),
-        _update_warnings(job),
+        _group_warnings(job),
         batch_warnings(job),
-        _kill_warnings(job),
-        _feature_warnings(job),
+        block_warnings(job),
+        _cores_warnings(read),
+        _feature_warnings(job, oversubscribes=oversubscribes),
         agent_warnings(job, nodes, has_acls=has_acls),
         placement_warnings(job),
     )
-    return Submission(job, warnings_text([*of_keys, *islice(of_job, WARNINGS_MAX)]))
+    warnings = [one[:WARNING_LENGTH_MAX] for one in islice(of_job, WARNINGS_MAX)]
+    if next(of_job, None):
+        warnings.append(MORE_WARNINGS)
+    if job.is_parent:
+        job = with_named_services(job)
+    return Submission(job, warnings_text([*of_keys, *warnings]))
 
 
 def warnings_text(warnings: Sequence[str]) -> str:
@@ -95,40 +114,73 @@ def warnings_text(warnings: Sequence[str]) -> str:
     return "\n* ".join([f"{head}:\n", *warnings])
 
 
-def _update_warnings(job: Job) -> Iterator[str]:
-    updates = [(group, group.update) for group in job.task_groups if group.update]
-    for group, update in updates:
-        if update.max_parallel > group.count > 1:
-            text = (
-                "Update max parallel count is greater than task group count "
-                f"({update.max_parallel} > {group.count}). A destructive change would "
-                "result in the simultaneous replacement of all allocations."
-            )
-            yield f'Group "{group.name}" has warnings: {listed([text]).rstrip()}'
-    if {one.auto_promote for _, one in updates if one.canary} == {True, False}:
+def _group_warnings(job: Job) -> Iterator[str]:
+    """Yield the warnings that Nomad has for groups, in its nested lists."""
+    for group in job.task_groups:
+        if found := list(_warnings_of_group(group)):
+            yield f'Group "{group.name}" has warnings: {listed(found).rstrip()}'
+    updates = (group.update for group in job.task_groups)
+    if {one.auto_promote for one in updates if one and one.canary} == {True, False}:
         yield NO_AUTO_PROMOTION
 
 
-def _kill_warnings(job: Job) -> Iterator[str]:
-    """Warn of tasks that may take longer to stop than a deployment waits; Nomad refuses them."""
-    for group in job.task_groups if job.type is JobType.SERVICE else ():
-        deadline_ns = group.update.progress_deadline if group.update else 0
+def _warnings_of_group(group: TaskGroup) -> Iterator[str]:
+    if group.update and group.update.max_parallel > group.count > 1:
+        yield (
+            "Update max parallel count is greater than task group count "
+            f"({group.update.max_parallel} > {group.count}). A destructive change would "
+            "result in the simultaneous replacement of all allocations."
+        )
+    if group.networks and group.networks[0].mbits > 0:
+        yield NO_MBITS
+    for task in group.tasks:
+        if found := [f'Task "{task.name}": {one}' for one in _deprecations(task)]:
+            yield listed(found)
+
+
+def _deprecations(task: Task) -> Iterator[str]:
+    if task.resources.iops:
+        yield (
+            "IOPS has been deprecated as of Nomad 0.9.0. "
+            "Please remove IOPS from resource block."
+        )
+    if task.resources.networks:
+        yield (
+            "task network resources have been deprecated as of Nomad 0.12.0. "
+            "Please configure networking via group network block."
+        )
+    if any(one.get("VaultGrace") for one in dicts_in(task.templates)):
+        yield (
+            "VaultGrace has been deprecated as of Nomad 0.11 and ignored since Vault 0.5. "
+            "Please remove VaultGrace / vault_grace from template block."
+        )
+
+
+def _cores_warnings(read: Sent) -> Iterator[str]:
+    """Look at the job as it was sent: with its defaults, every task has a `CPU`."""
+    for group in dicts_in(read.get("TaskGroups")):
+        for task in dicts_in(group.get("Tasks")):
+            resources = task.get("Resources") or {}
+            if resources.get("CPU") and resources.get("Cores"):
+                yield f'Task "{group.get("Name")}.{task.get("Name")}": {CPU_AND_CORES}'
+
+
+def _feature_warnings(job: Job, *, oversubscribes: bool) -> Iterator[str]:
+    """Yield a warning for each part of a task that is stored but has no effect."""
+    for group in job.task_groups:
         for task in group.tasks:
-            if 0 < deadline_ns < task.kill_timeout:
-                # The misspelling is Nomad's, whose users search for it.
+            name = f'Task "{group.name}.{task.name}"'
+            if task.resources.devices:
+                yield f"{name}: devices are not supported, so it is never placed"
+            if task.csi_plugin_config:
+                yield f"{name}: CSI is not supported, so it runs but provides no volumes"
+            if task.kind:
+                yield f"{name}: Kind is for Consul Connect, which is not supported"
+            if task.dispatch_payload and job.parameterized_job is None:
+                yield f"{name}: DispatchPayload has no effect without ParameterizedJob"
+            if task.resources.memory_max_mb and not oversubscribes:
                 yield (
-                    f'Task "{group.name}.{task.name}": KillTimout '
-                    f"({format_duration(task.kill_timeout)}) longer than the group's "
-                    f"ProgressDeadline ({format_duration(deadline_ns)})"
+                    f"Memory oversubscription is not enabled; {name} memory_max value "
+                    "will be ignored. Update the Scheduler Configuration to allow "
+                    "oversubscription."
                 )
-
-
-def _feature_warnings(job: Job) -> Iterator[str]:
-    """Yield a warning for each feature that is stored but not implemented."""
-    tasks = [(group, task) for group in job.task_groups for task in group.tasks]
-    for group, task in tasks:
-        if task.resources.memory_max_mb:
-            yield (
-                "Memory oversubscription is not enabled; "
-                f'Task "{group.name}.{task.name}" memory_max value will be ignored.'
-            )

@@ -188,7 +188,7 @@ def services_of(job: Job, group: TaskGroup, task: Task | None) -> list[JobServic
     for sent in _read((task or group).services, JobService):
         service = replace(
             sent,
-            name=_interpolated(sent.name, parts) or default_name,
+            name=(_interpolated(sent.name, parts) or default_name)[:NAME_LENGTH_MAX],
             task_name=sent.task_name or task_name,
             address_mode=sent.address_mode or "auto",
             on_update=sent.on_update or "require_healthy",
@@ -218,7 +218,7 @@ def _check_of(service: JobService, check: ServiceCheck) -> ServiceCheck:
         )
     return replace(
         check,
-        name=check.name or f'service: "{service.name[:NAME_LENGTH_MAX]}" check',
+        name=check.name or f'service: "{service.name}" check',
         task_name=check.task_name or service.task_name,
         on_update=check.on_update or service.on_update,
         check_restart=restart,

@@ -1,7 +1,8 @@
 """A job: what to run, how many times, where, and what to do when it fails.
 
-Fields have Nomad's names and meanings. A stored job has all defaults filled in
-(`jobspec`). Unset lists and maps are `None`, and durations are nanoseconds.
+Fields have Nomad's names and meanings. A stored job has its defaults filled in, but for
+those of its opaque blocks (`jobspec`). Unset lists and maps are `None`, and durations are
+nanoseconds.
 """
 
 from enum import StrEnum
@@ -25,7 +26,10 @@ JobKey = NewType("JobKey", tuple[str, str])
 """Namespace and id."""
 
 Opaque = Any
-"""JSON that is stored and returned as it was sent."""
+"""JSON that is stored as it was sent."""
+ALWAYS_EMPTY: Final = Since(5, is_optional=True)
+"""Marks a field that Nomad's clients expect, of a feature that is not supported here. A
+submitted value is warned of and dropped (`jobspec.keys`)."""
 
 DEFAULT_NAMESPACE: Final = "default"
 PRIORITY_MAX: Final = 100
@@ -119,6 +123,16 @@ class VolumeRequest(Record, frozen=True, kw_only=True):
     type: str = ""
     source: str = ""
     read_only: bool = False
+    access_mode: Annotated[str, ALWAYS_EMPTY] = ""
+    attachment_mode: Annotated[str, ALWAYS_EMPTY] = ""
+    mount_options: Annotated[Opaque, ALWAYS_EMPTY] = None
+    per_alloc: Annotated[bool, ALWAYS_EMPTY] = False
+
+
+class ConsulOfGroup(Record, frozen=True, kw_only=True):
+    """The Consul namespace of a group's services."""
+
+    namespace: str = ""
 
 
 class DeviceRequest(Record, frozen=True, kw_only=True):
@@ -131,7 +145,10 @@ class DeviceRequest(Record, frozen=True, kw_only=True):
 
 
 class Resources(Record, frozen=True, kw_only=True):
-    """What a task needs: CPU in MHz or in whole `cores`, memory in MiB."""
+    """What a task needs: CPU in MHz or in whole `cores`, memory in MiB.
+
+    A task that asks for `cores` alone is stored with the default `cpu`, and shown with none.
+    """
 
     cpu: int = msgspec.field(name="CPU", default=0)
     memory_mb: int = 0
@@ -309,6 +326,11 @@ class Task(Record, frozen=True, kw_only=True):
     restart_policy: Annotated[RestartPolicy | None, Since(4)] = None
     lifecycle: Annotated[Lifecycle | None, Since(4)] = None
     identity: Annotated[Identity | None, Since(4)] = None
+    csi_plugin_config: Annotated[Opaque, Since(5, is_optional=True)] = msgspec.field(
+        name="CSIPluginConfig", default=None
+    )
+    """Kept to be read back; no agent is sent it."""
+    scaling_policies: Annotated[Opaque, ALWAYS_EMPTY] = None
 
 
 class TaskGroup(Record, frozen=True, kw_only=True):
@@ -334,6 +356,7 @@ class TaskGroup(Record, frozen=True, kw_only=True):
     max_client_disconnect: Annotated[int | None, Since(4)] = None
     stop_after_client_disconnect: Annotated[int | None, Since(4)] = None
     disconnect: Annotated[Disconnect | None, Since(4)] = None
+    consul: Annotated[ConsulOfGroup, ALWAYS_EMPTY] = ConsulOfGroup()
 
     @property
     def on_disconnect(self) -> Disconnect:
@@ -388,6 +411,10 @@ class Job(Record, frozen=True, kw_only=True):
     )
     """True if its author wrote an `update` block that equals the default one."""
     dispatch_idempotency_token: Annotated[str, Since(5)] = ""
+    consul_namespace: Annotated[str, ALWAYS_EMPTY] = ""
+    vault_namespace: Annotated[str, ALWAYS_EMPTY] = ""
+    multiregion: Annotated[Opaque, ALWAYS_EMPTY] = None
+    nomad_token_id: Annotated[str, ALWAYS_EMPTY] = ""
 
     @property
     def key(self) -> JobKey:

@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
+from nodestate.jobspec.shown import shown_job
 from nodestate.model.job import SCALING_OF_SERVERS, Job, TaskGroup
 from nodestate.model.node import Record
 from nodestate.planning.reconcile import Changes
@@ -90,45 +91,44 @@ _NOT_COMPARED: Final = frozenset(
 """Job fields that the servers set, or that are compared per group."""
 
 _BLOCKS: Final = {
-    "Affinities": "Affinity",
-    "Artifacts": "Artifact",
-    "Checks": "Check",
-    "Config": "Config",
     "Constraints": "Constraint",
+    "Affinities": "Affinity",
+    "Spreads": "Spread",
+    "SpreadTarget": "SpreadTarget",
+    "Periodic": "Periodic",
+    "ParameterizedJob": "ParameterizedJob",
+    "RestartPolicy": "RestartPolicy",
+    "ReschedulePolicy": "ReschedulePolicy",
+    "EphemeralDisk": "EphemeralDisk",
+    "Update": "Update",
+    "Migrate": "Migrate",
+    "Disconnect": "Disconnect",
+    "Config": "Config",
+    "Resources": "Resources",
+    "Networks": "Network",
+    "ReservedPorts": "Static Port",
+    "DynamicPorts": "Dynamic Port",
     "DNS": "DNS",
     "Devices": "Device",
-    "Disconnect": "Disconnect",
+    "Scaling": "Scaling",
+    "Policy": "Policy",
+    "LogConfig": "LogConfig",
     "DispatchPayload": "DispatchPayload",
-    "DynamicPorts": "Dynamic Port",
-    "EphemeralDisk": "EphemeralDisk",
+    "Artifacts": "Artifact",
+    "Services": "Service",
+    "Checks": "Check",
+    "Volumes": "Volume",
+    "VolumeMounts": "VolumeMount",
+    "Vault": "Vault",
+    "Templates": "Template",
     "Identity": "Identity",
     "Lifecycle": "Lifecycle",
-    "LogConfig": "LogConfig",
-    "Migrate": "Migrate",
-    "Networks": "Network",
-    "ParameterizedJob": "ParameterizedJob",
-    "Periodic": "Periodic",
-    "Policy": "Policy",
-    "ReschedulePolicy": "ReschedulePolicy",
-    "ReservedPorts": "Static Port",
-    "Resources": "Resources",
-    "RestartPolicy": "RestartPolicy",
-    "Scaling": "Scaling",
-    "Services": "Service",
-    "SpreadTarget": "SpreadTarget",
-    "Spreads": "Spread",
-    "Templates": "Template",
-    "Update": "Update",
-    "Vault": "Vault",
-    "VolumeMounts": "VolumeMount",
-    "Volumes": "Volume",
 }
-"""Fields that hold blocks, and what one of these is called."""
+"""Fields that hold blocks, in Nomad's order, and what one of these is called."""
 _BY_NAME: Final = frozenset({"Checks", "Services", "Volumes"})
 _TEXT_SETS: Final = frozenset(
     {"CanaryTags", "Datacenters", "MetaOptional", "MetaRequired", "Specs", "Tags"}
 )
-_MAPS: Final = frozenset({"Env", "Meta"})
 
 
 def compare_jobs(
@@ -176,8 +176,9 @@ def _differs(parts: Sequence[FieldDiff | ObjectDiff]) -> bool:
 def _compare_groups(
     old: Job | None, new: Job, changes: Mapping[str, Changes] | None
 ) -> Steps[tuple[GroupDiff, ...]]:
-    before = {} if old is None else {group.name: group for group in old.task_groups}
-    after = {group.name: group for group in new.task_groups}
+    before = {} if old is None else _shown_groups(old)
+    yield
+    after = _shown_groups(new)
     groups: list[GroupDiff] = []
     for name in sorted({**before, **after}):
         yield
@@ -193,8 +194,15 @@ def _compare_groups(
     return tuple(groups)
 
 
+def _shown_groups(job: Job) -> dict[str, TaskGroup]:
+    return {group.name: group for group in shown_job(job).task_groups}
+
+
 def _compared(group: TaskGroup) -> _Sent:
     sent = _builtins(group)
+    for task in sent["Tasks"]:
+        if task["RestartPolicy"] == sent["RestartPolicy"]:
+            task["RestartPolicy"] = None
     if group.scaling is not None:
         for name in SCALING_OF_SERVERS:
             del sent["Scaling"][name]
@@ -314,8 +322,7 @@ def _compare(name: str, old: _Sent | None, new: _Sent | None) -> Steps[ObjectDif
 def _parts(
     old: _Sent, new: _Sent
 ) -> Steps[tuple[tuple[FieldDiff, ...], tuple[ObjectDiff, ...]]]:
-    keys = sorted({**old, **new})
-    blocks = [key for key in keys if _holds_blocks(key, old.get(key), new.get(key))]
+    blocks = [key for key in _BLOCKS if _holds_blocks(old.get(key), new.get(key))]
     before = yield from _flat(old, blocks)
     after = yield from _flat(new, blocks)
     fields: list[FieldDiff] = []
@@ -324,20 +331,16 @@ def _parts(
         if not number % STEP_FIELDS:
             yield
     objects: list[ObjectDiff] = []
-    for key in keys:
-        if key in _TEXT_SETS:
-            objects += _compare_sets(key, old.get(key) or (), new.get(key) or ())
-        elif key in blocks:
-            objects += yield from _compare_blocks(key, old.get(key), new.get(key))
+    for key in sorted(_TEXT_SETS):
+        objects += _compare_sets(key, old.get(key) or (), new.get(key) or ())
+    for key in blocks:
+        objects += yield from _compare_blocks(key, old.get(key), new.get(key))
     return tuple(fields), tuple(objects)
 
 
-def _holds_blocks(key: str, old: Any, new: Any) -> bool:
+def _holds_blocks(old: Any, new: Any) -> bool:
     """Say whether it is no plain value: a disk's `Migrate` is a flag, a group's a block."""
-    is_any = isinstance(old, dict | list | tuple) or isinstance(
-        new, dict | list | tuple
-    )
-    return key in _BLOCKS and is_any
+    return any(isinstance(one, dict | list | tuple) for one in (old, new))
 
 
 def _compare_texts(name: str, old: str, new: str) -> FieldDiff:
@@ -352,8 +355,7 @@ def _flat(sent: _Sent, blocks: Sequence[str]) -> Steps[dict[str, str]]:
     """Return the fields as texts, those inside maps and lists as `Meta[owner]`, `args[0]`."""
     flat: dict[str, str] = {}
     for key, value in sent.items():
-        is_unset = value is None and (key in _BLOCKS or key in _MAPS)
-        if is_unset or key in blocks or key in _TEXT_SETS:
+        if value is None or key in blocks or key in _TEXT_SETS:
             continue
         for name, text in _texts_in(key, value):
             flat[name] = text
@@ -387,7 +389,7 @@ def _compare_sets(
         return
     fields = [
         _compare_texts(name, text * (text in before), text * (text in after))
-        for text in sorted(before | after)
+        for text in sorted(before | after, key=lambda one: (one in before, one))
     ]
     kind = DiffType.EDITED
     if before < after or after < before:
@@ -431,14 +433,24 @@ def _by_name(blocks: Any) -> Any:
 
 def _compare_lists(label: str, old: Any, new: Any) -> Steps[list[ObjectDiff]]:
     before, after = _by_content(old), _by_content(new)
+    if label == _BLOCKS["DynamicPorts"]:
+        before, after = _as_dynamic_ports(before), _as_dynamic_ports(after)
     pairs: list[tuple[_Sent | None, _Sent | None]] = []
-    pairs += [(block, None) for text, block in before.items() if text not in after]
     pairs += [(None, block) for text, block in after.items() if text not in before]
+    pairs += [(block, None) for text, block in before.items() if text not in after]
     objects: list[ObjectDiff] = []
     for one, other in pairs:
         yield
         objects.append((yield from _compare(label, one, other)))
     return objects
+
+
+def _as_dynamic_ports(ports: Mapping[bytes, _Sent]) -> dict[bytes, _Sent]:
+    """Return ports by their labels, without the numbers that only a node gives them."""
+    return {
+        text: {**ports[text], "Value": None}
+        for text in sorted(ports, key=lambda text: str(ports[text].get("Label")))
+    }
 
 
 def _by_content(blocks: Any) -> dict[bytes, _Sent]:

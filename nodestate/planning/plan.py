@@ -1021,7 +1021,10 @@ def canceled(duplicate: Evaluation) -> Evaluation:
 def _end_generic(ended: Evaluation, writer: _EvaluationWriter) -> EvaluationResult:
     if ended.is_blocked:
         return _block_again(ended, writer)
-    blocked = writer.blocked(Trigger.QUEUED_ALLOCS, REMAINING)
+    blocked = replace(
+        writer.blocked(Trigger.QUEUED_ALLOCS, REMAINING),
+        failed_tg_allocs=ended.failed_tg_allocs,
+    )
     complete = replace(
         ended,
         status=EVAL_COMPLETE,

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from nodestate.fsm.jobs import is_same_spec
 from nodestate.fsm.state import State
+from nodestate.jobspec.shown import as_written
 from nodestate.jobspec.task_blocks import (
     Artifact,
     ChangeScript,
@@ -22,7 +23,7 @@ from nodestate.jobspec.task_blocks import (
     default_destination,
 )
 from nodestate.model.encoding import MSGPACK
-from nodestate.model.job import Job, Opaque, Task, TaskGroup
+from nodestate.model.job import Identity, Job, Opaque, Task, TaskGroup
 from nodestate.model.node import NetworkResource
 from nodestate.model.versions import NAMESPACES_VERSION
 
@@ -239,6 +240,7 @@ def _task_facts(group: TaskGroup, task: Task) -> tuple[Any, ...]:
         terse_templates(task.templates),
         _each(task.volume_mounts, _MOUNT.non_default),
         task.lifecycle,
+        task.identity or Identity(),
         task.log_config.disabled,
         restart is not None and restart.render_templates,
         resources.cpu,
@@ -268,18 +270,19 @@ def _networks(networks: list[NetworkResource] | None) -> list[tuple[Any, ...]]:
     ]
 
 
-def with_stored_bandwidth(state: State, sent: Job) -> Job:
-    """Return a submitted job with the default bandwidth that an earlier release stored for it.
+def as_stored(state: State, sent: Job) -> Job:
+    """Return a submitted job so that it makes no new version if it means the stored one.
 
-    So a job that is sent again unchanged makes no new version. A changed one loses the
-    bandwidth, but only once all servers are upgraded: an older leader would restart its tasks.
+    Earlier releases stored a default bandwidth, and no `CSIPluginConfig`. A changed job
+    loses the bandwidth, but only once all servers are upgraded: an older leader would
+    restart its tasks.
     """
     known = state.job(sent.key)
+    sent = as_written(sent, known)
     if known is None:
         return sent
     groups = tuple(
-        _group_with_bandwidth(group, known.group(group.name))
-        for group in sent.task_groups
+        _group_as_released(group, known.group(group.name)) for group in sent.task_groups
     )
     if groups == sent.task_groups:
         return sent
@@ -288,15 +291,21 @@ def with_stored_bandwidth(state: State, sent: Job) -> Job:
     return sent if is_upgraded and not is_same_spec(known, kept) else kept
 
 
-def _group_with_bandwidth(sent: TaskGroup, known: TaskGroup | None) -> TaskGroup:
+def _group_as_released(sent: TaskGroup, known: TaskGroup | None) -> TaskGroup:
     if known is None:
         return sent
-    stored = {task.name: task.resources.networks for task in known.tasks}
+    stored = {task.name: task for task in known.tasks}
     tasks = []
     for task in sent.tasks:
-        networks = _with_bandwidth(task.resources.networks, stored.get(task.name))
-        resources = replace(task.resources, networks=networks)
-        tasks.append(replace(task, resources=resources) if networks else task)
+        before = stored.get(task.name, task)
+        networks = _with_bandwidth(task.resources.networks, before.resources.networks)
+        tasks.append(
+            replace(
+                task,
+                resources=replace(task.resources, networks=networks),
+                csi_plugin_config=before.csi_plugin_config and task.csi_plugin_config,
+            )
+        )
     networks = _with_bandwidth(sent.networks, known.networks)
     return replace(sent, networks=networks, tasks=tuple(tasks))
 

@@ -16,6 +16,7 @@ from typing_extensions import override
 
 from nodestate.jobspec.agent_support import why_unsupported
 from nodestate.jobspec.batch import payload_file
+from nodestate.jobspec.defaults import KILL_TIMEOUT_NS
 from nodestate.jobspec.task_blocks import (
     JobService,
     artifacts_of,
@@ -110,8 +111,6 @@ def _job(key: _Same, group_name: str) -> tuple[dict[str, Any], bool]:
     sent: dict[str, Any] = _plain(job)
     if job.dispatched:
         sent["Payload"] = _as_snappy(b64decode(job.payload or ""))
-    for each in sent["TaskGroups"]:
-        each["Consul"] = {"Namespace": ""}
     return sent, is_supported
 
 
@@ -158,7 +157,9 @@ def _task(job: Job, group: TaskGroup, task: Task) -> Task:
         templates=_readable(lambda: templates_of(task)),
         artifacts=_readable(lambda: artifacts_of(task)),
         volume_mounts=_readable(lambda: mounts_of(task)),
+        kill_timeout=task.kill_timeout or KILL_TIMEOUT_NS,
         vault=None,
+        csi_plugin_config=None,
         affinities=None,
         dispatch_payload={"File": payload_file(task)} if job.dispatched else None,
     )

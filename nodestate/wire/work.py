@@ -24,11 +24,7 @@ from nodestate.wire import MAY_BE_ABSENT, Handwritten
 
 
 class JobStub(Record, frozen=True, kw_only=True):
-    """A job in a list.
-
-    `namespace` is included in lists across all namespaces, `meta` on request and if the job
-    has any.
-    """
+    """A job in a list; `meta` is included on request, if the job has any."""
 
     create_index: int = 0
     datacenters: tuple[str, ...] = ()
@@ -47,7 +43,7 @@ class JobStub(Record, frozen=True, kw_only=True):
     stop: bool = False
     submit_time: int = 0
     type: str = ""
-    namespace: Annotated[str, MAY_BE_ABSENT] = ""
+    namespace: str = ""
     meta: Annotated[dict[str, str] | None, MAY_BE_ABSENT] = None
 
 

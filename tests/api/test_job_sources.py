@@ -57,15 +57,35 @@ async def test_sources_go_with_their_versions_and_with_a_purge(api):
     assert api.replica.state().job_sources == {}
 
 
-async def test_a_source_that_is_not_kept_is_warned_of(api, monkeypatch):
-    monkeypatch.setattr(job_sources, "SOURCE_BYTES_MAX", 10)
-    too_large = await register(api)
+async def test_a_source_is_not_kept_until_every_server_is_upgraded(api):
     api.replica.state().settings[VERSION] = StateVersion(number=4)
-    too_early = await register(api, Priority=60)
 
-    assert "more than 10 bytes" in too_large.json["Warnings"]
-    assert "until every server is upgraded" in too_early.json["Warnings"]
+    answer = await register(api)
+
+    assert "until every server is upgraded" in answer.json["Warnings"]
     assert api.replica.state().job_sources == {}
+
+
+async def test_a_job_is_registered_without_a_source_of_two_megabytes(api):
+    body = {"Job": job_body(), "Submission": {"Source": "x" * 2_000_000}}
+
+    answer = await api.put("/v1/jobs", body)
+
+    assert answer.json["Warnings"].endswith(
+        "job source size of 2.0 MB exceeds maximum of 1.0 MB and will be discarded"
+    )
+    assert (await api.get("/v1/job/web")).status == 200
+    assert (await api.get("/v1/job/web/submission?version=0")).status == 404
+
+
+@pytest.mark.parametrize("submission", [None, {"Source": "x"}])
+async def test_a_source_makes_no_room_for_a_larger_job(make_api, submission):
+    api = await make_api(body_bytes_max=2048)
+    body = {"Job": job_body(Meta={"a": "x" * 2048}), "Submission": submission}
+
+    answer = await api.put("/v1/jobs", body)
+
+    assert (answer.status, "(body_bytes_max)" in answer.text) == (413, True)
 
 
 async def test_variables_are_secrets_in_the_journal_and_in_stored_events(api):

@@ -135,9 +135,8 @@ async def test_a_priority_of_an_evaluation_out_of_range_is_refused(api, priority
                 )
             },
             '2 errors occurred:\n\t* Invalid job type: "bogus"\n\t* Task group grp '
-            "validation failed: 3 errors occurred:\n\t* Task group count can't be "
-            "negative\n\t* Missing tasks for task group\n\t* Task Group grp should have "
-            "a reschedule policy\n\n\n\n",
+            "validation failed: 2 errors occurred:\n\t* Task group count can't be "
+            "negative\n\t* Missing tasks for task group\n\n\n\n",
         ),
         *(({"Job": job_body(Priority=number)}, BAD_PRIORITY) for number in (101, -1)),
         ({"Job": job_body(Type="batch", TaskGroups=MIGRATING)}, 'Job type "batch" does not allow migrate block'),

@@ -396,16 +396,13 @@ def test_a_job_without_namespace_and_region_is_where_it_is_sent():
     assert (job.namespace, job.region) == ("team", "mars")
 
 
-def test_a_stub_has_its_namespace_in_lists_of_all_alone():
+def test_a_stub_has_its_namespace_and_summary():
     job, summary = Job(id="a", namespace="team", periodic={}), JobSummary(job_id="a")
 
-    alone = json.loads(encode_job_stub(job, None))
-    of_all = json.loads(encode_job_stub(job, summary, shows_namespace=True))
+    stub = json.loads(encode_job_stub(job, summary))
 
-    assert "Namespace" not in alone
-    assert (alone["JobSummary"], alone["Periodic"]) == (None, True)
-    assert of_all["Namespace"] == "team"
-    assert of_all["JobSummary"]["JobID"] == "a"
+    assert (stub["Namespace"], stub["Periodic"]) == ("team", True)
+    assert stub["JobSummary"]["JobID"] == "a"
 
 
 def test_the_full_job_has_every_key():

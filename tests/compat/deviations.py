@@ -299,6 +299,47 @@ def _with_later_job_fields(expected, change):
     copy = replace(expected, json=json.loads(json.dumps(expected.json)))
     for job in _jobs(copy.json):
         job["NodePool"] = "default"
+        if "TaskGroups" not in job:
+            job["Namespace"] = job["JobSummary"]["Namespace"]
+            continue
+        job.update(ConsulNamespace="", NomadTokenID="", VaultNamespace="")
+        job.update(DispatchIdempotencyToken="", Multiregion=None)
+        for group in job["TaskGroups"]:
+            group["Consul"] = {"Namespace": ""}
+            for task in group["Tasks"]:
+                task.update(CSIPluginConfig=None, ScalingPolicies=None)
+                task["RestartPolicy"] = {**group["RestartPolicy"]}
+    return copy
+
+
+def _with_reasons_of_blocked(expected, change):
+    """V34: a blocked evaluation has the failures of the one that made it."""
+    failed = {one["BlockedEval"]: one["FailedTGAllocs"] for one in expected.json}
+    shown = [
+        {**one, "FailedTGAllocs": failed.get(one["ID"], one["FailedTGAllocs"])}
+        for one in expected.json
+    ]
+    return replace(expected, json=shown)
+
+
+def _without_memory_max(expected, change):
+    copy = replace(expected, json=json.loads(json.dumps(expected.json)))
+    for record in copy.json if isinstance(copy.json, list) else [copy.json or {}]:
+        for task in (record.get("AllocatedResources") or {}).get("Tasks", {}).values():
+            del task["Memory"]["MemoryMaxMB"]
+    return copy
+
+
+def _with_whole_diffs(expected, change):
+    """Add the default `Stagger` and `Migrate` to the group that a diff adds or deletes."""
+    copy = replace(expected, json=json.loads(json.dumps(expected.json)))
+    (group,) = (one for one in copy.json["Diff"]["TaskGroups"] if one["Objects"])
+    update = group["Objects"][-1]
+    side = "New" if group["Type"] == "Added" else "Old"
+    moving = ("HealthCheck", "HealthyDeadline", "MaxParallel", "MinHealthyTime")
+    fields = [one for one in update["Fields"] if one["Name"] in moving]
+    group["Objects"].append({**update, "Name": "Migrate", "Fields": fields})
+    update["Fields"].append({**fields[0], "Name": "Stagger", side: "30000000000"})
     return copy
 
 
@@ -371,7 +412,10 @@ RULES = {
     "completed_once": _completed_once,
     "later_fields": _with_later_fields,
     "memory_max": _with_memory_max,
+    "reasons_of_blocked": _with_reasons_of_blocked,
     "reserved": _with_reserved,
     "later_job_fields": _with_later_job_fields,
+    "whole_diffs": _with_whole_diffs,
+    "without_memory_max": _without_memory_max,
     "without_events": _without_events,
 }

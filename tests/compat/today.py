@@ -9,6 +9,7 @@ import asyncio
 import json
 import re
 from dataclasses import replace
+from itertools import chain, repeat
 
 from tests.build import SECRET_ID
 from tests.compat.comparison import compare
@@ -146,7 +147,8 @@ class TodayPlayer:
         step = self.steps[number]
         expected = self._inherited.apply(number, recorded_answer(step), [])
         expected = self._deviations.apply(number, expected, [])
-        found = self._differences(expected, answer, is_part="shortened" in step)
+        is_part = "shortened" in step or "(left out" in json.dumps(expected.json)
+        found = self._differences(expected, answer, is_part=is_part)
         where = f"{self._story} {number} ({step['why']})"
         self._problems += [f"{where}: {one}" for one in found]
 
@@ -184,11 +186,14 @@ class TodayPlayer:
 
 def _part_of(found, recorded):
     """Return as much of an answer as was written down of the recorded one."""
+    if isinstance(recorded, str) and recorded.startswith("(left out"):
+        return recorded
     if isinstance(found, dict) and isinstance(recorded, dict):
         kept = recorded.keys() & found.keys()
         return {key: _part_of(found[key], recorded[key]) for key in kept}
     if isinstance(found, list) and isinstance(recorded, list) and recorded:
-        return [_part_of(one, recorded[0]) for one in found]
+        shapes = chain(recorded, repeat(recorded[0]))
+        return [*map(_part_of, found, shapes)]
     return found
 
 

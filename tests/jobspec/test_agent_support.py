@@ -109,7 +109,7 @@ def test_times_are_left_to_the_codec():
         ({"Services": [{"connect": {"Native": True}}]}, "Consul Connect"),
         ({"Services": [{"Provider": "zoo"}]}, 'not "zoo"'),
         ({"Services": [{"Checks": [{"Type": "ping"}]}]}, "invalid check type"),
-        ({"Services": [{"Checks": [{"Type": "tcp"}]}]}, "at least 1s"),
+        ({"Services": [{"Checks": [{"Type": "tcp"}]}]}, "minimum interval 1s"),
         ({"Services": [{"Checks": [{}] * BLOCKS_MAX}]}, "more than 1000"),
         (template("x", DestPath=""), "needs a destination"),
         (template("x", Splay="5s"), "Splay"),

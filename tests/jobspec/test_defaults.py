@@ -288,7 +288,8 @@ def test_a_recorded_job_becomes_what_the_recorded_server_made_of_it():
 
     # The recorded server is of a version without pools, and without the newer fields.
     assert made.pop("NodePool") == "default"
-    assert made.pop("DispatchIdempotencyToken") == ""
+    for name in made.keys() - recorded["shown"].keys():
+        assert not made.pop(name)
     assert without_newer_fields(job, 3) == job
     assert made.keys() == recorded["shown"].keys()
     shown = {name: recorded["shown"][name] for name in made.keys() - OURS}

@@ -57,7 +57,8 @@ def in_task(**fields):
         ),
         (
             in_task(Resources={"MemoryMaxMB": 900}),
-            'Memory oversubscription is not enabled; Task "g.t" memory_max value will be ignored.',
+            'Memory oversubscription is not enabled; Task "g.t" memory_max value will be ignored. '
+            "Update the Scheduler Configuration to allow oversubscription.",
         ),
     ],
 )

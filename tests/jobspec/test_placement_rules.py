@@ -8,8 +8,9 @@ from nodestate.jobspec.placement_rules import (
     NO_CONSUL,
     NO_DISK_MIGRATION,
     NO_DISTINCT_HOSTS,
+    NOT_ON_OWN_AGENT,
 )
-from nodestate.jobspec.submission import read_submission
+from nodestate.jobspec.submission import MORE_WARNINGS, read_submission
 from nodestate.model.node import Node
 
 AGENT = {"nomad.revision": "ca1fb85"}
@@ -118,7 +119,7 @@ def network(host_network):
     ],
 )
 def test_a_network_that_is_not_as_asked(of_group, text):
-    [found] = warnings(**of_group)
+    *_, found = warnings(**of_group)
 
     assert text in found
 
@@ -143,7 +144,7 @@ def test_a_consul_service_is_warned_of_if_it_may_land_on_an_agent_without_consul
 
 def test_what_our_own_agent_does_not_do_for_a_service_is_warned_of():
     own = {"nomad.version": "1.6.3+nodestate"}
-    plain = {"Name": "web", "Provider": "nomad"}
+    plain = {"Name": "web", "Provider": "nomad", "PortLabel": "http"}
     check = {"Type": "tcp", "Interval": 10**9, "Timeout": 10**9}
     checked = plain | {"Checks": [check]}
 
@@ -151,6 +152,22 @@ def test_what_our_own_agent_does_not_do_for_a_service_is_warned_of():
     assert warnings(None, own, Services=[{"Name": "web"}]) == [NO_CONSUL]
     assert not warnings(None, own, Services=[plain])
     assert not warnings(None, AGENT, Services=[checked])
+
+
+@pytest.mark.parametrize(
+    ("task", "lack"),
+    [
+        ({"Artifacts": [{"GetterSource": "s"}]}, "fails a task with an artifact"),
+        ({"Identity": {"File": True}}, "gives no task a token"),
+    ],
+)
+def test_what_our_own_agent_does_not_do_for_a_task_is_warned_of(task, lack):
+    own = {"nomad.version": "1.6.3+nodestate"}
+    tasks = [{"Driver": "raw_exec", **task}]
+
+    assert warnings(None, own, Tasks=tasks) == [NOT_ON_OWN_AGENT.format(lack)]
+    assert not warnings(None, AGENT, Tasks=tasks)
+    assert not warnings(None, own, Tasks=[{"Driver": "docker", **task}])
 
 
 def test_a_disk_does_not_migrate_between_agents_with_acls():
@@ -165,5 +182,5 @@ def test_a_disk_does_not_migrate_between_agents_with_acls():
 def test_warnings_are_few_and_short():
     found = warnings(Constraints=[rule("${" + "x" * 10_000)] * 1_000)
 
-    assert len(found) == WARNINGS_MAX
+    assert found[WARNINGS_MAX:] == [MORE_WARNINGS]
     assert max(map(len, found)) < 200

@@ -41,6 +41,10 @@ def in_group(*faults):
     return listed([f"Task group g validation failed: {listed(faults)}"])
 
 
+def in_network(*faults):
+    return in_group(f"Task group network validation failed: {listed(faults)}")
+
+
 def in_task(*faults, name="t"):
     return in_group(f"Task {name} validation failed: {listed(faults)}")
 
@@ -155,7 +159,7 @@ def test_a_system_job_is_not_rescheduled():
         ({"Tasks": [TASK, TASK]}, "Task 2 redefines 't' from task 1"),
         ({"Tasks": [{**TASK, "Name": LONG}]}, f"Name of task 1 has 1025 {TOO_LONG}"),
         ({"Volumes": {"v": {"Type": "csi", "Source": "s"}}},
-         "Volume v has unrecognised type csi"),
+         "Volume v has unrecognised type csi: CSI is not supported"),
         ({"Volumes": {"v": {"Type": "host"}}}, "Volume v has an empty source"),
         ({"RestartPolicy": {"Mode": "maybe"}}, 'Unsupported restart mode: "maybe"'),
         ({"RestartPolicy": {"Mode": "delay", "Attempts": 0}},
@@ -279,11 +283,11 @@ def test_any_number_of_attempts_is_counted_at_once(function):
     [
         ({"Name": "a/b"}, "Task name cannot include slashes"),
         ({"Driver": ""}, "Missing task driver"),
-        ({"Resources": {"CPU": 0}}, "minimum CPU value is 1; got 0"),
-        ({"Resources": {"MemoryMB": 9}}, "minimum MemoryMB value is 10; got 9"),
-        ({"Resources": {"Networks": [{"MBits": -1}]}}, "minimum MBits value is 0; got -1"),
+        ({"Resources": {"CPU": 0}}, listed([listed(["minimum CPU value is 1; got 0"])])),
+        ({"Resources": {"MemoryMB": 9}}, listed([listed(["minimum MemoryMB value is 10; got 9"])])),
+        ({"Resources": {"Networks": [{"MBits": -1}]}}, listed(["minimum MBits value is 0; got -1"])),
         ({"Resources": {"DiskMB": 1}},
-         "Task can't ask for disk resources, they have to be specified at the task group level."),
+         listed(["Task can't ask for disk resources, they have to be specified at the task group level."])),
         ({"LogConfig": {"MaxFiles": 30}},
          "log storage (300 MB) must be less than requested disk capacity (300 MB)"),
         ({"Constraints": [{"Operand": "distinct_hosts"}]},
@@ -380,8 +384,8 @@ def test_ports_are_each_ones_own():
         Tasks=[{**TASK, **second}, {**TASK, "Name": "u", **third}],
     )
 
-    assert text == in_group(
-        "Port label a already in use by taskgroup network:a",
+    assert text == in_network(
+        "Port label a already in use by taskgroup network",
         "Static port 80 already reserved by taskgroup network:a",
     )
 
@@ -427,7 +431,7 @@ def test_a_group_has_so_many_ports(more):
     text = of_group(Networks=[{"ReservedPorts": reserved, "DynamicPorts": dynamic}])
 
     fault = "Task group has 1001 ports, at most 1000 are allowed"
-    assert text == (in_group(fault) if more else "")
+    assert text == (in_network(fault) if more else "")
 
 
 LINUX = {"LTarget": "${attr.kernel.name}", "Operand": "=", "RTarget": "linux"}

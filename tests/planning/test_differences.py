@@ -145,12 +145,12 @@ def test_members_of_lists_are_there_or_not():
     objects = compare_jobs(old, new, {}).objects or ()
 
     assert [(one.name, str(one.type)) for one in objects] == [
-        ("Constraint", "Deleted"),
-        ("Constraint", "Added"),
         ("Datacenters", "Edited"),
+        ("Constraint", "Added"),
+        ("Constraint", "Deleted"),
     ]
-    shown = [(field.old, field.new) for field in objects[2].fields or ()]
-    assert shown == [("dc1", ""), ("dc2", "dc2"), ("", "dc3")]
+    shown = [(field.old, field.new) for field in objects[0].fields or ()]
+    assert shown == [("", "dc3"), ("dc1", ""), ("dc2", "dc2")]
 
 
 def test_volumes_are_compared_by_name():

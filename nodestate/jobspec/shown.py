@@ -1,0 +1,186 @@
+"""A job as Nomad shows it, and the way back from there to the job that is stored.
+
+A job is stored much as it was written, as every release has done. What Nomad adds when it
+stores one is added here when the job is read: the defaults of services, templates, artifacts
+and mounts, each task's restart policy, and the implied constraints. So a job of an earlier
+release reads like a new one, and neither changes when it is sent again.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final, TypeVar
+
+import msgspec
+from msgspec.structs import replace
+
+from nodestate.jobspec.agent_support import has_too_many_blocks
+from nodestate.jobspec.defaults import KILL_TIMEOUT_NS, RESOURCES, Sent
+from nodestate.jobspec.placement_rules import implied_constraints
+from nodestate.jobspec.task_blocks import (
+    artifacts_of,
+    mounts_of,
+    services_of,
+    templates_of,
+)
+from nodestate.model.job import Constraint, Job, Opaque, Task, TaskGroup
+from nodestate.model.node import Record
+
+B = TypeVar("B", Task, TaskGroup)
+
+_OF_LATER_NOMADS: Final = ("Once", "GetterInsecure", "Chown", "SELinuxLabel")
+"""Keys that are shown only where they are set."""
+
+
+def shown_job(job: Job) -> Job:
+    """Return a stored job as it is read. The result is for answers only."""
+    groups = job.task_groups
+    if not has_too_many_blocks(job):
+        groups = tuple(_completed_group(job, group) for group in groups)
+    groups = tuple(
+        replace(group, tasks=tuple(_shown_task(group, task) for task in group.tasks))
+        for group in groups
+    )
+    return replace(job, task_groups=groups)
+
+
+def _shown_task(group: TaskGroup, task: Task) -> Task:
+    resources = task.resources
+    if resources.cores and resources.cpu == RESOURCES.cpu:
+        resources = replace(resources, cpu=0)
+    restart = task.restart_policy or group.restart_policy
+    return replace(task, resources=resources, restart_policy=restart)
+
+
+def _completed_group(job: Job, group: TaskGroup) -> TaskGroup:
+    written = group.constraints or ()
+    added = (one for one in _implied(job, group) if one not in written)
+    return replace(
+        group,
+        constraints=(*written, *added) or None,
+        tasks=tuple(
+            replace(task, **_completed_fields(job, group, task)) for task in group.tasks
+        ),
+        **_completed_fields(job, group, group),
+    )
+
+
+def _implied(job: Job, group: TaskGroup) -> tuple[Constraint, ...]:
+    try:
+        return implied_constraints(job, group)
+    except msgspec.ValidationError:
+        return ()
+
+
+def _completed_fields(
+    job: Job, group: TaskGroup, holder: Task | TaskGroup
+) -> dict[str, Any]:
+    """Return the fields of a group or task that can be written in more than one way."""
+    if isinstance(holder, TaskGroup):
+        own = _completed(holder.services, lambda: services_of(job, holder, None))
+        return {"services": own}
+    task = holder
+    return {
+        "services": _completed(task.services, lambda: services_of(job, group, task)),
+        "templates": _completed(task.templates, lambda: templates_of(task)),
+        "artifacts": _completed(task.artifacts, lambda: artifacts_of(task)),
+        "volume_mounts": _completed(task.volume_mounts, lambda: mounts_of(task)),
+        "kill_timeout": task.kill_timeout or KILL_TIMEOUT_NS,
+    }
+
+
+def _completed(written: Opaque, read: Callable[[], Sequence[Record]]) -> Opaque:
+    """Return a list of blocks with their defaults; malformed ones stay as they are."""
+    if not written:
+        return None
+    try:
+        return list(map(_with_unknown_keys, msgspec.to_builtins(read()), written))
+    except msgspec.ValidationError:
+        return written
+
+
+def _with_unknown_keys(block: Sent, written: Sent) -> Sent:
+    """Return a block in Nomad's form, and the keys that its record lacks as written."""
+    known = {name.lower() for name in block}
+    shown = {
+        name: None if value in ([], {}) and name != "Connect" else value
+        for name, value in block.items()
+        if value or name not in _OF_LATER_NOMADS
+    }
+    if "EmbeddedTmpl" in shown:
+        shown["VaultGrace"] = 0
+    if "Checks" in shown:
+        del shown["CheckRestart"]  # each check has it
+        checks = {key.lower(): one for key, one in written.items() if one is not None}
+        if shown["Checks"]:
+            shown["Checks"] = [
+                *map(_with_unknown_keys, shown["Checks"], checks["checks"])
+            ]
+    return shown | {
+        key: value
+        for key, value in written.items()
+        if value and key.lower() not in known
+    }
+
+
+def with_named_services(job: Job) -> Job:
+    """Return a job with its services completed, so that its children keep their names."""
+    if has_too_many_blocks(job):
+        return job
+
+    def named(group: TaskGroup, holder: B) -> B:
+        return replace(
+            holder, services=_completed_fields(job, group, holder)["services"]
+        )
+
+    groups = (
+        replace(named(group, group), tasks=tuple(named(group, t) for t in group.tasks))
+        for group in job.task_groups
+    )
+    return replace(job, task_groups=tuple(groups))
+
+
+# The way back
+
+
+def as_written(sent: Job, known: Job | None) -> Job:
+    """Return a valid job without what `shown_job` added, and spelled as the stored one is.
+
+    Clients read a job and send it back. An implied constraint that came back as a written
+    one would bind all nodes, and stop the job on those that are no Nomad agents.
+    """
+    if has_too_many_blocks(sent):
+        return sent
+    if known is None or has_too_many_blocks(known):
+        known = Job()
+    groups = tuple(_written_group(sent, group, known) for group in sent.task_groups)
+    return replace(sent, task_groups=groups)
+
+
+def _written_group(sent: Job, group: TaskGroup, known: Job) -> TaskGroup:
+    stored = known.group(group.name) or TaskGroup()
+    if group == stored:
+        return group
+    constraints = group.constraints
+    if constraints:
+        added = {*_implied(sent, group), *_implied(known, stored)}
+        added -= {*(stored.constraints or ())}
+        constraints = tuple(one for one in constraints if one not in added) or None
+    before = {task.name: task for task in stored.tasks}
+    tasks = tuple(
+        _respelled(sent, group, task, before.get(task.name, task))
+        for task in group.tasks
+    )
+    return replace(
+        _respelled(sent, group, group, stored), constraints=constraints, tasks=tasks
+    )
+
+
+def _respelled(job: Job, group: TaskGroup, sent: B, stored: B) -> B:
+    """Take the stored value of each field that means the same in this job as the sent one."""
+    if sent == stored:
+        return sent
+    before = _completed_fields(job, group, replace(stored, name=sent.name))
+    now = _completed_fields(job, group, sent)
+    return replace(
+        sent,
+        **{name: getattr(stored, name) for name in now if now[name] == before[name]},
+    )
