@@ -51,7 +51,6 @@ from nodestate.api.route import (
     integer,
     list_of,
     read_of,
-    unsupported,
     write_of,
 )
 from nodestate.api.shapes import (
@@ -75,7 +74,6 @@ from nodestate.calls.permissions import (
     JOB_VALIDATE,
     NAMESPACE_LIST_JOBS,
     NAMESPACE_READ_JOB,
-    OPEN,
     need_name,
 )
 from nodestate.calls.problems import Problem, ProblemError, refused, too_many
@@ -417,9 +415,6 @@ NO_EVALUATION_JOB: Final = "Job ID must be specified"
 REGISTRATION_DISABLED: Final = (
     "Job registration, dispatch, and scale are disabled by the scheduler configuration"
 )
-NO_HCL: Final = (
-    "HCL is not parsed here: send a job as JSON, as `nomad job run -output` prints it"
-)
 
 
 _UNSUPPORTED_ACTION: Final = re.compile(r".+/(versions/[^/]+/tag)", re.DOTALL)
@@ -589,11 +584,6 @@ def _warnings_before_registration(call: HttpCall, submission: Submission) -> str
         return submission.warnings
     warning = creation_warning(call, job.namespace, is_created=False)
     return submission.with_warning(warning).warnings
-
-
-async def parse_job(_: HttpCall) -> Reply:
-    """Answer `PUT /v1/jobs/parse`, which is unsupported."""
-    raise ProblemError(Problem(501, NO_HCL))
 
 
 async def deregister_job(call: HttpCall) -> Reply:
@@ -800,15 +790,6 @@ ROUTES: Final = (
         register_job,
         JOB_REGISTER,
         write_of("Register a job", JobWritten, NAMESPACE, body=JobSent),
-    ),
-    Route(
-        WRITES,
-        "/v1/jobs/parse",
-        "jobs.parse",
-        parse_job,
-        OPEN,
-        unsupported("Parse HCL (unsupported)"),
-        audit=Audit.HARMLESS,
     ),
     Route(
         WRITES,

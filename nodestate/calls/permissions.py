@@ -22,6 +22,7 @@ from nodestate.acl.policies import (
     FORCE_PERIODIC_JOB,
     LIST_JOBS,
     LIST_SCALING_POLICIES,
+    PARSE_JOB,
     PARTS_OF_SUBMIT_JOB,
     PLAN_JOB,
     POOL_DELETE,
@@ -238,6 +239,7 @@ JOB_REVERT: Final = _in_namespace(REVERT_JOB)
 JOB_STABLE: Final = _in_namespace(STABLE_JOB)
 JOB_DISPATCH: Final = _in_namespace(DISPATCH_JOB)
 JOB_FORCE_LAUNCH: Final = _either_in_namespace(DISPATCH_JOB, FORCE_PERIODIC_JOB)
+JOB_PARSE: Final = _either_in_namespace(PARSE_JOB, SUBMIT_JOB)
 JOB_SCALE: Final = _either_in_namespace(SCALE_JOB, SUBMIT_JOB)
 JOB_SCALE_STATUS: Final = _either_in_namespace(READ_JOB_SCALING, READ_JOB)
 SCALING_POLICIES_LIST: Final = Need(

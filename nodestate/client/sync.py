@@ -389,6 +389,7 @@ class SyncJobs(_SyncPart):
     deployment = SyncRead(Jobs.deployment)
     scale_status = SyncRead(Jobs.scale_status)
     register = _blocking(Jobs.register)
+    parse = _blocking(Jobs.parse)
     plan = _blocking(Jobs.plan)
     dispatch = _blocking(Jobs.dispatch)
     force_launch = _blocking(Jobs.force_launch)

@@ -2,7 +2,7 @@
 
 from base64 import b64encode
 from collections.abc import Mapping, Sequence
-from typing import TypedDict, Unpack, cast
+from typing import Any, TypedDict, Unpack, cast
 
 from nodestate.client.transport import (
     NOW,
@@ -31,6 +31,7 @@ from nodestate.wire.deployments import (
     StabilitySent,
     StabilityWritten,
 )
+from nodestate.wire.job_files import ParseSent
 from nodestate.wire.work import (
     Allocation,
     DispatchSent,
@@ -151,6 +152,18 @@ class Jobs(Part):
             body |= {"EnforceIndex": True, "JobModifyIndex": enforced_index}
         return await self._calls.write(
             path_of("jobs"), body, JobWritten, idempotency_key
+        )
+
+    async def parse(
+        self, text: str, *, variables: str = "", canonicalize: bool = False
+    ) -> dict[str, Any]:
+        """Have a server turn a job file in HCL into the JSON that `register` takes.
+
+        `variables` is the text of a variable file; `canonicalize` fills in defaults.
+        """
+        sent = ParseSent(job_hcl=text, variables=variables, canonicalize=canonicalize)
+        return await self._calls.question(
+            path_of("jobs", "parse"), sent, dict[str, Any]
         )
 
     async def plan(self, job_id: str, job: Mapping[str, object]) -> JobPlanned:

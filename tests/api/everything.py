@@ -213,7 +213,7 @@ def particular_requests(state, allocation):
         Asked("node.read_drain", NODE_ID),
         Asked("node.read", NODE_ID),
         Asked("jobs.register", body=job),
-        Asked("jobs.parse"),
+        Asked("jobs.parse", body={"JobHCL": 'job "web" {}'}),
         Asked("job.validate", body={"Job": {"ID": "bad"}}),
         Asked("job.register", "web", job),
         Asked("job.register", "written", {"Job": job_body("written"), "Submission": {"Source": "job", "VariableFlags": {"a": "b"}}}),

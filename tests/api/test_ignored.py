@@ -67,6 +67,7 @@ NOMAD = {
     "jobs.list": Parts(f"{PAGES} namespace meta"),
     "jobs.register": REGISTER,
     "job.register": REGISTER,
+    "jobs.parse": Parts("namespace JobHCL Variables Canonicalize", "HCLv1"),
     "job.validate": Parts("namespace Job"),
     "job.plan": Parts("namespace Job Diff", "PolicyOverride"),
     "job.deregister": Parts("namespace purge eval_priority no_shutdown_delay", "global"),

@@ -470,14 +470,6 @@ async def test_a_job_may_be_called_like_an_action(api):
         assert (await api.get(f"/v1/job/{id_}")).json["ID"] == id_
 
 
-async def test_hcl_is_not_parsed_and_says_what_to_send(api):
-    answer = await api.put("/v1/jobs/parse", {"JobHCL": "job {}"})
-
-    assert answer.status == 501
-    assert "as JSON" in answer.text
-    assert (await api.get("/v1/jobs/parse")).status == 405
-
-
 def with_networks(count=1, **network):
     [task] = group_body()["Tasks"]
     tasks = [task | {"Resources": {"Networks": [network]}}]

@@ -73,7 +73,7 @@ LONG = 'format("%60000s", "")'
 LOOPS = "[for a in range(999) : [for b in range(999) : b]]"
 TOO_MUCH = {
     "size": "#" * (2 << 20),
-    "tokens": config("[" + "1," * 60_000 + "]"),
+    "tokens": config("[" + "1," * 20_000 + "]"),
     "brackets": config("[" * 5000),
     "blocks": "a {\n" * 5000,
     "strings": config('"${' * 5000),
@@ -109,10 +109,16 @@ TOO_MUCH = {
 }  # fmt: skip
 CAPPED = """
 import json, resource, sys
+from nodestate.hcl import scanner, values
 from tests.jobspec.reading import read
+scanner.TOKENS_MAX //= 5
+steps = values.STEPS_MAX
 resource.setrlimit(resource.RLIMIT_DATA, (256 << 20, 256 << 20))
 resource.setrlimit(resource.RLIMIT_CPU, (30, 30))
 for name, text in json.load(sys.stdin).items():
+    # These take a second to use up the real budget, and no more memory for it.
+    is_slow = name in {"doubled escapes", "for in for in dynamic", "regex", "aliases"}
+    values.STEPS_MAX = steps // 10 if is_slow else steps
     try:
         read(text)
     except Exception as error:

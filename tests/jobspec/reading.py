@@ -9,7 +9,8 @@ from nodestate.jobspec.job_file import read_job_file
 
 FILES = Path(__file__).with_name("files")
 """Job files, each beside what Nomad 1.6.3 made of it: `Status` and `Answer` of
-`/v1/jobs/parse` given `Variables`, and `CommandLine` given also `Flags` and `Env`."""
+`/v1/jobs/parse` given `Variables`, its answer `Canonicalized`, and `CommandLine` given
+also `Flags` and `Env`."""
 
 
 def case(name):

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from nodestate.hcl.syntax import HclError
+from nodestate.jobspec.canonical import canonicalize
 from tests.jobspec.reading import FILES, case, read, task_of, task_with
 
 NAMES = sorted(path.stem for path in FILES.glob("*.json"))
@@ -29,6 +30,16 @@ def test_a_file_gives_the_job_that_nomad_makes_of_it(name, mark, line_end):
     job = read(*(mark + one.replace("\n", line_end) for one in (text, variables)))
 
     assert job == without_faults_of_nomad(name, nomad["Answer"])
+
+
+@pytest.mark.parametrize("name", [n for n in NAMES if "Canonicalized" in case(n)[1]])
+def test_defaults_are_filled_in_as_by_nomads_client(name):
+    text, nomad = case(name)
+    job = read(text)
+
+    canonicalize(job)
+
+    assert job == nomad["Canonicalized"]
 
 
 def test_a_file_with_every_block_gives_what_nomads_command_line_sent():
