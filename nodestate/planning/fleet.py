@@ -12,6 +12,7 @@ from operator import is_not
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from nodestate.fsm.state import NODES, State
+from nodestate.jobspec.constraints import target_reader
 from nodestate.model.job import Job
 from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
 from nodestate.planning.ranking import Conditions, NodeCheck, Reasons, SpreadValues
@@ -22,6 +23,7 @@ T = TypeVar("T")
 
 READY_KEPT_MAX: Final = 16
 """Lists of ready nodes, one per pool and set of datacenters."""
+TARGETS_KEPT_MAX: Final = 16
 SURVEYS_KEPT_MAX: Final = 64
 CHECKS_KEPT_MAX: Final = 100_000
 """Checked nodes in all surveys together, about 300 bytes each."""
@@ -60,10 +62,10 @@ class _Partition(Generic[L, T]):
         self._summarize = summarize
         self._latest: _Version[L, T] | None = None
 
-    def summary(self, state: State) -> Steps[T]:
+    def at(self, state: State) -> Steps[_Version[L, T]]:
         index, old = state.table_index(NODES), self._latest
         if old is not None and old.nodes_index == index:
-            return old.summary
+            return old
         nodes = state.nodes.copy()
         labels, keys = (old.labels, old.keys) if old else ({}, {})
         moved: list[tuple[NodeKey, L | None]] = []
@@ -82,9 +84,10 @@ class _Partition(Generic[L, T]):
             summary = yield from self._summarize(in_order)
         else:
             summary = old.summary
+        version = _Version(index, nodes, labels, keys, summary)
         if self._latest is None or self._latest.nodes_index < index:
-            self._latest = _Version(index, nodes, labels, keys, summary)
-        return summary
+            self._latest = version
+        return version
 
 
 def _changed_keys(
@@ -145,6 +148,19 @@ def _ready_nodes(job: Job) -> _Partition[str, Ready]:
     return _Partition(datacenter_of, summarize)
 
 
+def _by_value(target: str) -> _Partition[str, None]:
+    read = target_reader(target)
+
+    def value_of(_: NodeKey, node: Node) -> Steps[str | None]:
+        yield from ()
+        return read(node)
+
+    def summarize(_: object) -> Steps[None]:
+        yield
+
+    return _Partition(value_of, summarize)
+
+
 class Cohort(NamedTuple):
     """Feasible nodes that a group's affinities and spreads cannot tell apart."""
 
@@ -186,7 +202,7 @@ class Survey:
 
     def findings(self, state: State) -> Steps[Findings]:
         """Check all ready nodes; the result is shared, so do not change it."""
-        return self._partition.summary(state)
+        return (yield from self._partition.at(state)).summary
 
     def _standing_of(self, key: NodeKey, node: Node) -> Steps[_Standing | None]:
         if not (self._job.is_for(node) and is_ready(node)):
@@ -215,13 +231,19 @@ class Fleet:
 
     def __init__(self) -> None:
         self._ready: dict[Hashable, _Partition[str, Ready]] = {}
+        self._values: dict[Hashable, _Partition[str, None]] = {}
         self._surveys: dict[Hashable, Survey] = {}
 
     def ready(self, state: State, job: Job) -> Steps[Ready]:
         """Return the job's ready nodes; the result is shared, so do not change it."""
         place = job.node_pool, job.datacenters
         found = _used(self._ready, place, lambda: _ready_nodes(job), READY_KEPT_MAX)
-        return found.summary(state)
+        return (yield from found.at(state)).summary
+
+    def values(self, state: State, target: str) -> Steps[Mapping[NodeKey, str]]:
+        """Return a target's value on every node that has one, ready or not."""
+        found = _used(self._values, target, lambda: _by_value(target), TARGETS_KEPT_MAX)
+        return (yield from found.at(state)).labels
 
     def survey(self, job: Job, conditions: Conditions) -> Survey:
         surveys = self._surveys

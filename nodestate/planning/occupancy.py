@@ -20,7 +20,6 @@ from nodestate.fsm.capacity import Claim, Room, Usage, claim_of, held_part, take
 from nodestate.fsm.state import State
 from nodestate.jobspec.constraints import target_reader
 from nodestate.model.allocation import AllocatedPort, AllocatedResources, Allocation
-from nodestate.model.job import JobKey
 from nodestate.model.node import (
     DEFAULT_NETWORK,
     PORT_MAX,
@@ -32,9 +31,6 @@ from nodestate.model.node import (
 from nodestate.model.versions import HELD_PORTS_VERSION
 
 K = TypeVar("K")
-
-ALLOCATIONS_PER_STEP: Final = 512
-NODES_PER_STEP: Final = 1024
 
 GroupCounts = dict[str, dict[NodeKey, int]]
 """A job's allocations that are not terminal, by group and node, without zeros."""
@@ -79,7 +75,6 @@ class Occupancy:
     __slots__ = (
         "_counts",
         "_job_counts",
-        "_job_key",
         "_state",
         "_stopped_ids",
         "_tallies",
@@ -89,11 +84,10 @@ class Occupancy:
         "usages",
     )
 
-    def __init__(self, state: State, job_key: JobKey) -> None:
+    def __init__(self, state: State, counts: GroupCounts) -> None:
         self._state = state
-        self._job_key = job_key
         self._stopped_ids: set[str] = set()
-        self._counts: GroupCounts = {}
+        self._counts = {name: by_node.copy() for name, by_node in counts.items()}
         self._job_counts: Counter[NodeKey] | None = None
         self._tallies: dict[tuple[str, str | None], Tally] = {}
         self.usages: dict[NodeKey, Usage] = {}
@@ -102,18 +96,6 @@ class Occupancy:
         self.stop_count = 0
         # The state machine checks the plan by the rules of its version.
         self.holds_ports = state.version >= HELD_PORTS_VERSION
-
-    def prepare(self, counts: GroupCounts | None = None) -> Generator[None, None, None]:
-        """Count the job's allocations, unless the caller has `counts`; call once, first."""
-        if counts is not None:
-            self._counts = {name: by_node.copy() for name, by_node in counts.items()}
-            return
-        allocations = self._state.allocations_of(self._job_key)
-        for number, allocation in enumerate(allocations, 1):
-            if not allocation.is_terminal:
-                _add(self.counts_of(allocation.task_group), allocation.node_key, 1)
-            if not number % ALLOCATIONS_PER_STEP:
-                yield
 
     def usage(self, key: NodeKey) -> Usage:
         return self.usages.get(key) or self._state.usage_of(key)
@@ -137,24 +119,25 @@ class Occupancy:
         return self._job_counts.get(key, 0)
 
     def start_tally(
-        self, target: str, group_name: str | None
+        self, target: str, group_name: str | None, values: Mapping[NodeKey, str]
     ) -> Generator[None, None, None]:
-        """Count the job, or one group, by the values of a target from now on."""
-        if (target, group_name) in self._tallies:
-            return
-        read, nodes = target_reader(target), self._state.nodes
-        found: dict[str, int] = {}
+        """Count the job, or one group, by the nodes' `values` of a target from now on."""
+        found: Counter[tuple[str | None, int]] = Counter()
         for name, counts in self._counts.items():
-            if group_name not in {None, name}:
-                continue
-            for number, (key, count) in enumerate(counts.items()):
-                if not number % NODES_PER_STEP:
-                    yield
-                node = nodes.get(key)
-                value = None if node is None else read(node)
-                if value is not None:
-                    found[value] = found.get(value, 0) + count
-        self._tallies[target, group_name] = Tally(found)
+            if counts and group_name in {None, name}:
+                # Each plan counts anew, so there must be no Python code for each node.
+                found.update(zip(map(values.get, counts), counts.values(), strict=True))
+                yield
+        totals: dict[str, int] = {}
+        for (value, count), node_count in found.items():
+            if value is not None:
+                totals[value] = totals.get(value, 0) + count * node_count
+        self._tallies[target, group_name] = Tally(totals)
+
+    @property
+    def is_empty(self) -> bool:
+        """Say whether the job has no allocation that is to stay."""
+        return not any(self._counts.values())
 
     def tally(self, target: str, group_name: str | None) -> Tally:
         """Return a tally that was started."""

@@ -24,6 +24,7 @@ from nodestate.fsm.capacity import (
     shares_per_core,
 )
 from nodestate.fsm.state import State
+from nodestate.jobspec.agent_support import is_nomad_agent
 from nodestate.jobspec.constraints import WEIGHT_PER_STEP
 from nodestate.model.allocation import (
     AllocatedResources,
@@ -67,6 +68,8 @@ VISITS_MAX: Final = 100
 """After so many nodes a search takes what it has found, even if the sample is not full."""
 BATCH_LIMIT: Final = 2
 SERVICE_LIMIT_MIN: Final = 2
+CHOOSY_LIMIT: Final = 8
+"""The sample with affinities or spreads, which have narrowed the choice already."""
 SET_ASIDE_MAX: Final = 3
 ROOM_WEIGHT: Final = 16
 """The cost of choosing ports or cores on a node; that of a visit is 1."""
@@ -124,13 +127,12 @@ def assign_networks(room: Room, needs: Needs, rng: SeededRandom) -> Networks | s
 def assign_cores(room: Room, needs: Needs) -> Cores | None:
     """Give each task that asks for cores the lowest free ones; `None` if there are too few.
 
-    Jobs that were stored before cores were reserved name MHz too. They go by those on a node
-    without reservable cores, so that they can still be placed where they ran.
+    Only Nomad's agents pin tasks to cores. On another node that offers no cores, a task takes
+    its MHz instead: released versions placed it so.
     """
     free = sorted(room.free_cores())
     if len(free) < sum(needs.cores.values()):
-        has_mhz = all(task.resources.cpu for task in needs.group.tasks)
-        return {} if has_mhz and not reservable_cores(room.node) else None
+        return None if is_nomad_agent(room.node) or reservable_cores(room.node) else {}
     unused, shares = iter(free), shares_per_core(room.node)
     return {
         name: CpuResources(
@@ -150,6 +152,7 @@ class NodeSearch:
         "_needs",
         "_penalised",
         "_spread_scores",
+        "_usage_of",
         "candidates",
         "record",
         "weight",
@@ -164,6 +167,7 @@ class NodeSearch:
         penalised: AbstractSet[NodeKey] = frozenset(),
     ) -> None:
         self._context = context
+        self._usage_of = context.state.usage_of
         self._needs = needs
         self._spread_scores = spread_scores
         self._penalised = penalised
@@ -192,7 +196,7 @@ class NodeSearch:
                 self.record.exhaust(check.node, CORES)
                 return
             cpu = total_cpu(needs.resources({}, cores=cores))
-        usage = occupancy.usage(key)
+        usage = occupancy.usages.get(key) or self._usage_of(key)
         free_cpu = check.cpu - usage.cpu - cpu
         free_memory_mb = check.memory_mb - usage.memory_mb - needs.memory_mb
         if free_cpu < 0:
@@ -317,7 +321,7 @@ class GroupSearches:
         if self._wants_findings:
             # As in Nomad, even a small group has 100 nodes scored, all in all.
             share = -(-SCORE_ALL_NODES_MAX // max(needs.group.count, 1))
-            self._limit = max(sample_limit(JobType.SERVICE, count), share)
+            self._limit = max(CHOOSY_LIMIT, share)
         elif self._is_sampled:
             self._limit = sample_limit(job.type, count)
             self._set_aside_max = SET_ASIDE_MAX
@@ -410,6 +414,7 @@ class NodeSelector:
         self,
         state: State,
         job: Job,
+        counts: GroupCounts,
         *,
         seed: Sequence[str | int],
         fleet: Fleet | None = None,
@@ -420,22 +425,21 @@ class NodeSelector:
         self._searches: GroupSearches | None = None
         self._context = PlacementContext(
             state=state,
-            occupancy=Occupancy(state, job.key),
+            occupancy=Occupancy(state, counts),
             rng=SeededRandom(*seed),
             fleet=fleet or Fleet(),
             is_spread=state.scheduler.scheduler_algorithm == SPREAD,
         )
 
-    def prepare(self, counts: GroupCounts | None = None) -> Steps[None]:
-        """Find the job's ready nodes; call once, first. See `Occupancy.prepare`."""
+    def prepare(self) -> Steps[None]:
+        """Find the job's ready nodes; call once, first."""
         context = self._context
-        yield from context.occupancy.prepare(counts)
         self._ready = yield from context.fleet.ready(context.state, self._job)
 
     def for_version(self, job: Job) -> Steps["NodeSelector"]:
         """Return a prepared selector for another version of the job, in the same plan."""
         context = self._context
-        other = NodeSelector(context.state, job, seed=())
+        other = NodeSelector(context.state, job, {}, seed=())
         other._context = context
         other._ready = yield from context.fleet.ready(context.state, job)
         return other
@@ -558,7 +562,7 @@ class NodeSelector:
     def _needs_of(self, group: TaskGroup) -> Steps[Needs]:
         needs = self._needs.get(group.name)
         if needs is None:
-            state = self._context.state
+            state, occupancy, _, fleet, _ = self._context
             needs = self._needs[group.name] = Needs(
                 self._job,
                 group,
@@ -566,7 +570,12 @@ class NodeSelector:
                 is_oversubscribed=state.scheduler.memory_oversubscription_enabled,
             )
             for target, group_name in needs.tallied:
-                yield from self._context.occupancy.start_tally(target, group_name)
+                values = (
+                    {}
+                    if occupancy.is_empty
+                    else (yield from fleet.values(state, target))
+                )
+                yield from occupancy.start_tally(target, group_name, values)
         known = needs.group
         assert known is group or known == group, "a job has one group of a name"
         return needs

@@ -272,9 +272,11 @@ class _PlanBuilder:
     def _selector(self, job: Job) -> Steps[NodeSelector]:
         attempt = self._attempt
         seed = (attempt.evaluation.id, attempt.snapshot_index, attempt.number)
-        selector = NodeSelector(attempt.state, job, seed=seed, fleet=attempt.fleet)
         yield from self._roster.catch_up(attempt.state)
-        yield from selector.prepare(self._roster.counts)
+        selector = NodeSelector(
+            attempt.state, job, self._roster.counts, seed=seed, fleet=attempt.fleet
+        )
+        yield from selector.prepare()
         return selector
 
     def _free_stopped(self, selector: NodeSelector) -> Steps[None]:

@@ -23,7 +23,6 @@ from nodestate.jobspec.constraints import (
     asks_distinct_hosts,
     target_reader,
 )
-from nodestate.jobspec.defaults import RESOURCES
 from nodestate.jobspec.placement_rules import implied_constraints
 from nodestate.model.allocation import (
     AllocatedPort,
@@ -40,7 +39,6 @@ from nodestate.model.job import (
     Constraint,
     Job,
     Spread,
-    Task,
     TaskGroup,
     VolumeRequest,
 )
@@ -102,7 +100,7 @@ def binpack(free_cpu: int, cpu: int, free_memory_mb: int, memory_mb: int) -> flo
 
 def anti_affinity(neighbour_count: int, group_count: int) -> float:
     """Return the penalty for a node that already runs allocations of the group."""
-    return -(neighbour_count + 1) / max(group_count, 1)
+    return -(neighbour_count + 1) / (group_count or 1)
 
 
 class Candidate(msgspec.Struct, gc=False):
@@ -721,7 +719,8 @@ class Needs:
         """Return what an allocation of the group has with these networks and cores."""
         tasks = {
             task.name: AllocatedTask(
-                cpu=(cores or {}).get(task.name) or _shared_cpu(task),
+                cpu=(cores or {}).get(task.name)
+                or CpuResources(cpu_shares=task.resources.cpu),
                 memory=MemoryResources(
                     memory_mb=task.resources.memory_mb,
                     memory_max_mb=task.resources.memory_max_mb
@@ -741,12 +740,6 @@ class Needs:
             shared=shared,
             task_lifecycles=lifecycles if any(lifecycles.values()) else None,
         )
-
-
-def _shared_cpu(task: Task) -> CpuResources:
-    """Return a task's MHz; the default if it asks for cores, which it does not get."""
-    asked = task.resources
-    return CpuResources(cpu_shares=asked.cpu or (RESOURCES.cpu if asked.cores else 0))
 
 
 def _asked_networks(group: TaskGroup) -> dict[str | None, NetworkResource]:

@@ -3,13 +3,17 @@
 from functools import partial
 
 from nodestate.fsm.state import State
-from nodestate.model.job import Constraint
+from nodestate.model.job import Constraint, JobKey
+from nodestate.planning.fleet import Fleet
+from nodestate.planning.occupancy import Occupancy
 from nodestate.planning.placement import NodeSelector
+from nodestate.planning.roster import Roster
 from tests import build
 from tests.build import key
 from tests.steps import finish
 
 SEED = ("4d1ad0c1", 17)
+WEB = JobKey(("default", "web"))
 
 
 group = partial(build.group, count=1, task="app", ask=(100, 64, 300))
@@ -37,8 +41,24 @@ def state_of(nodes, allocations=()):
     return state
 
 
-def selection_of(state, for_job, seed=SEED):
+def counts_of(state, job_key=WEB):
+    roster = Roster(state, job_key)
+    finish(roster.catch_up(state))
+    return roster.counts
+
+
+def occupancy_with(state, *tallied):
+    """The job's occupancy, with a tally for each pair of target and group name."""
+    occupancy = Occupancy(state, counts_of(state))
+    for target, group_name in tallied:
+        values = finish(Fleet().values(state, target))
+        finish(occupancy.start_tally(target, group_name, values))
+    return occupancy
+
+
+def selection_of(state, for_job, seed=SEED, fleet=None):
     """A selection that has found its nodes."""
-    selector = NodeSelector(state, for_job, seed=seed)
+    counts = counts_of(state, for_job.key)
+    selector = NodeSelector(state, for_job, counts, seed=seed, fleet=fleet)
     finish(selector.prepare())
     return selector

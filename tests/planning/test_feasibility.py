@@ -9,7 +9,6 @@ from nodestate.model.job import (
     VolumeRequest,
 )
 from nodestate.model.node import Driver, HostVolume
-from nodestate.planning.occupancy import Occupancy
 from nodestate.planning.ranking import (
     REASON_LENGTH_MAX,
     Distinct,
@@ -26,6 +25,7 @@ from tests.planning.fleets import (
     job,
     key,
     node,
+    occupancy_with,
     state_of,
 )
 from tests.steps import finish
@@ -162,11 +162,8 @@ def distinct_refusal(*constraints, level="job", on=1, placed=(), nodes=None):
     wanted = group(constraints=constraints if level == "group" else None)
     of = job(wanted, constraints=constraints if level == "job" else None)
     state = state_of(nodes, placed)
-    occupancy = Occupancy(state, of.key)
-    finish(occupancy.prepare())
     distinct = Distinct(of, wanted)
-    for target, group_name in distinct.tallied:
-        finish(occupancy.start_tally(target, group_name))
+    occupancy = occupancy_with(state, *distinct.tallied)
     return distinct.refusal(occupancy, key(on), state.nodes[key(on)])
 
 

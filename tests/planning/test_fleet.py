@@ -137,6 +137,8 @@ JOBS = [job(one, datacenters=dcs) for one in GROUPS for dcs in (("dc1",), ("*",)
 def remembered(fleet, state, of):
     ready = yield from fleet.ready(state, of)
     survey = fleet.survey(of, Conditions(of, of.task_groups[0]))
+    values = yield from fleet.values(state, RACK)
+    assert values == {k: one.meta["rack"] for k, one in state.nodes.items() if one.meta}
     return ready, (yield from survey.findings(state))
 
 

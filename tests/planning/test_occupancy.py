@@ -3,22 +3,15 @@ from collections import Counter
 import pytest
 from hypothesis import given, strategies as st
 
-from nodestate.model.job import JobKey
 from nodestate.planning.occupancy import Occupancy, SeededRandom, Tally
-from tests.planning.fleets import allocation, key, node, state_of
-from tests.steps import finish
+from tests.planning.fleets import allocation, key, node, occupancy_with, state_of
 
-WEB = JobKey(("default", "web"))
 RACK = "${meta.rack}"
 
 
 def occupancy_of(*placed):
     nodes = [node(1, meta={"rack": "a"}), node(2, meta={"rack": "b"}), node(3)]
-    occupancy = Occupancy(state_of(nodes, placed), WEB)
-    finish(occupancy.prepare())
-    for group_name in (None, "g"):
-        finish(occupancy.start_tally(RACK, group_name))
-    return occupancy
+    return occupancy_with(state_of(nodes, placed), (RACK, None), (RACK, "g"))
 
 
 ONE = allocation("a1", takes=(1000, 100, 10))

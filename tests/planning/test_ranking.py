@@ -17,7 +17,7 @@ from nodestate.model.job import (
     Task,
 )
 from nodestate.model.node import CpuResources, MemoryResources, NetworkResource
-from nodestate.planning.occupancy import Occupancy, Tally
+from nodestate.planning.occupancy import Tally
 from nodestate.planning.ranking import (
     CANDIDATES_KEPT_MAX,
     Affinities,
@@ -31,7 +31,15 @@ from nodestate.planning.ranking import (
     extent_of,
 )
 from tests.conformance.rows import example_of
-from tests.planning.fleets import allocation, group, job, key, node, state_of
+from tests.planning.fleets import (
+    allocation,
+    group,
+    job,
+    key,
+    node,
+    occupancy_with,
+    state_of,
+)
 from tests.steps import finish
 
 RACK = "${meta.rack}"
@@ -136,10 +144,8 @@ def spread_scores(*spreads, racks="aabc", placed=(), count=10, of_job=()):
     of = job(wanted, spreads=of_job)
     allocations = [allocation(f"a{n}", on) for n, on in enumerate(placed)]
     state = state_of(nodes, allocations)
-    occupancy = Occupancy(state, of.key)
-    finish(occupancy.prepare())
+    occupancy = occupancy_with(state, (RACK, wanted.name))
     asked = Spreads(of, wanted)
-    finish(occupancy.start_tally(RACK, wanted.name))
     scores = finish(asked.scores(occupancy))
     return [scores[asked.values_of(each)] for each in nodes]
 

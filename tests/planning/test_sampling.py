@@ -13,10 +13,18 @@ from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning import placement
 from nodestate.planning.fleet import Fleet
 from nodestate.planning.occupancy import SeededRandom
-from nodestate.planning.placement import VISITS_MAX, NodeSearch, NodeSelector
+from nodestate.planning.placement import VISITS_MAX, NodeSearch
 from nodestate.planning.ranking import Conditions, SpreadScores
 from nodestate.planning.sampling import shuffled
-from tests.planning.fleets import allocation, constraint, group, job, key, node
+from tests.planning.fleets import (
+    allocation,
+    constraint,
+    group,
+    job,
+    key,
+    node,
+    selection_of,
+)
 from tests.steps import finish
 
 RACK, ZONE, NAME = "${meta.rack}", "${meta.zone}", "${node.unique.id}"
@@ -37,9 +45,7 @@ def fleet_of(size, placed=()):
 
 
 def selector_of(state, wanted, fleet=None, seed=0):
-    selector = NodeSelector(state, job(wanted), seed=(seed,), fleet=fleet)
-    finish(selector.prepare())
-    return selector
+    return selection_of(state, job(wanted), (seed,), fleet)
 
 
 def place(state, wanted, fleet=None, seed=0):

@@ -349,7 +349,7 @@ def test_a_search_through_many_nodes_pauses():
     wanted = group(ask=(99_999, 1, 1))
     count = WEIGHT_PER_STEP + 1
     nodes = [node(number) for number in range(1, count + 1)]
-    selector = NodeSelector(state_of(nodes), job(wanted), seed=SEED)
+    selector = NodeSelector(state_of(nodes), job(wanted), {}, seed=SEED)
 
     assert len(list(selector.prepare())) >= count // STEP_RECORDS
     first = list(selector.choose(wanted))
@@ -382,15 +382,6 @@ def test_many_spreads_are_scored_with_pauses():
     finish(selector.choose(wanted))
 
     assert len(list(selector.choose(wanted))) >= 3
-
-
-def test_the_jobs_own_allocations_are_counted_with_pauses():
-    placed = [allocation(f"a{number:04}") for number in range(WEIGHT_PER_STEP)]
-    selector = NodeSelector(state_of([node()], placed), job(group()), seed=SEED)
-
-    alone = NodeSelector(state_of([node()]), job(group()), seed=SEED)
-
-    assert len(list(selector.prepare())) > len(list(alone.prepare()))
 
 
 # Whatever is asked, and whoever is there
