@@ -4,10 +4,11 @@ The scheduler chooses nodes by it, and the state machine checks plans by it. Amo
 integers, so that all servers agree. Reserved resources count as taken.
 """
 
-from bisect import bisect_left, insort
+from bisect import bisect_left
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -19,6 +20,8 @@ from nodestate.model.allocation import (
     total_memory_mb,
 )
 from nodestate.model.node import PORT_MAX, LegacyResources, NetworkResource, Node, Port
+
+V = TypeVar("V", int, str)
 
 PORT_TEXTS_KEPT_MAX: Final = 64
 
@@ -91,16 +94,19 @@ def takes_room(allocation: Allocation) -> bool:
 class Usage(NamedTuple):
     """The sum of the claims on a node; the state keeps it, so that nobody adds them up.
 
-    `networked` counts the claims with networks. `ports` has numbers with their addresses, and
-    `mbits` the bandwidth by device. The tuples are sorted. A port or core is there twice while
-    an allocation waits for its predecessor to end.
+    `networked` counts the claims with networks. `ports` has the ports by address, and `mbits`
+    the bandwidth by device. All is sorted. A port or core is there twice while an allocation
+    waits for its predecessor to end.
+
+    An address's ports are a string with one character for each: of the immutable sequences,
+    only a string is copied and searched without touching an object for each item.
     """
 
     cpu: int = 0
     memory_mb: int = 0
     disk_mb: int = 0
     networked: int = 0
-    ports: tuple[tuple[int, str], ...] = ()
+    ports: tuple[tuple[str, str], ...] = ()
     mbits: tuple[tuple[str, int], ...] = ()
     cores: tuple[int, ...] = ()
 
@@ -109,15 +115,16 @@ class Usage(NamedTuple):
         cpu, memory_mb, disk_mb, networked, ports, mbits, cores = self
         if claim.networks:
             networked += sign
-            ports = _changed(ports, _ports_in(claim.networks), sign)
             for network in claim.networks:
+                if network.reserved_ports or network.dynamic_ports:
+                    ports = _with_ports(ports, network, sign)
                 if network.mbits:
-                    used = dict(mbits)
-                    total = used.get(network.device, 0) + sign * network.mbits
-                    used[network.device] = total
-                    mbits = tuple(sorted(one for one in used.items() if one[1]))
+                    total = dict(mbits).get(network.device, 0) + sign * network.mbits
+                    mbits = _with_entry(mbits, network.device, total)
         if claim.cores:
-            cores = _changed(cores, claim.cores, sign)
+            counts = Counter(cores)
+            (counts.update if sign > 0 else counts.subtract)(claim.cores)
+            cores = tuple(sorted(counts.elements()))
         return Usage(
             cpu + sign * claim.cpu,
             memory_mb + sign * claim.memory_mb,
@@ -128,36 +135,44 @@ class Usage(NamedTuple):
             cores,
         )
 
-    def has_port_number(self, value: int) -> bool:
-        """Say whether the port is taken on any address."""
-        position = bisect_left(self.ports, (value, ""))
-        return position < len(self.ports) and self.ports[position][0] == value
+    def has_port(self, value: int, address: str | None = None) -> bool:
+        """Say whether the port is taken on the address, or on any."""
+        character = _character_of(value)
+        for known, taken in self.ports:
+            if character in taken and address in (None, known):
+                return True
+        return False
 
 
 NO_USAGE: Final = Usage()
 
 
-def _ports_in(networks: Iterable[NetworkResource]) -> list[tuple[int, str]]:
-    return [(port.value, one.ip) for one in networks for port in one.ports]
+def _character_of(port: int) -> str:
+    """Return the port's character; all impossible ports share one."""
+    return chr(port if 0 <= port <= PORT_MAX else PORT_MAX + 1)
 
 
-def _changed(
-    known: tuple[Any, ...], items: Iterable[Any], sign: int
-) -> tuple[Any, ...]:
-    """Return a sorted tuple with the items, or without them if `sign` is -1."""
-    changed = list(known)
-    for item in items:
+def _with_ports(
+    ports: tuple[tuple[str, str], ...], network: NetworkResource, sign: int
+) -> tuple[tuple[str, str], ...]:
+    taken = dict(ports).get(network.ip, "")
+    for port in network.ports:
+        character = _character_of(port.value)
         if sign > 0:
-            insort(changed, item)
+            position = bisect_left(taken, character)
+            taken = taken[:position] + character + taken[position:]
         else:
-            removed = changed.pop(bisect_left(changed, item))
-            assert removed == item, "nothing is given back that was not taken"
-    return tuple(changed)
+            assert character in taken, "nothing is given back that was not taken"
+            taken = taken.replace(character, "", 1)
+    return _with_entry(ports, network.ip, taken)
 
 
-def _has(known: tuple[Any, ...], item: Any) -> bool:
-    position = bisect_left(known, item)
-    return position < len(known) and known[position] == item
+def _with_entry(
+    entries: tuple[tuple[str, V], ...], name: str, value: V
+) -> tuple[tuple[str, V], ...]:
+    """Return sorted pairs with a new value for the name, or without it if that is empty."""
+    others: list[tuple[str, V]] = [entry for entry in entries if entry[0] != name]
+    return tuple(sorted([*others, (name, value)] if value else others))
 
 
 def _has_twice(items: Sequence[Any]) -> bool:
@@ -289,9 +304,7 @@ class Room:
 
     def is_port_used(self, address: str, value: int) -> bool:
         """Say whether the port is allocated, reserved, or out of range."""
-        return _has(self._usage.ports, (value, address)) or self._is_kept(
-            address, value
-        )
+        return self._usage.has_port(value, address) or self._is_kept(address, value)
 
     def _is_kept(self, address: str, value: int) -> bool:
         kept = self._kept_ports.get(address)
@@ -321,7 +334,7 @@ class Room:
         short = self.shortfall_of(claim.cpu, claim.memory_mb, claim.disk_mb)
         if short is not None or not claim.networks:
             return short
-        ports = _ports_in(claim.networks)
+        ports = [(port.value, one.ip) for one in claim.networks for port in one.ports]
         if _has_twice(ports) or any(self.is_port_used(ip, port) for port, ip in ports):
             return PORT_COLLISION
         for device in (one.device for one in claim.networks if one.mbits):
@@ -341,8 +354,9 @@ class Room:
         ports, cores = (
             (self._usage.ports, self._usage.cores) if counts_held else ((), ())
         )
-        if _has_twice(ports) or any(self._is_kept(ip, port) for port, ip in ports):
-            return PORT_COLLISION
+        for address, taken in ports:
+            if _has_twice(taken) or any(self._is_kept(address, ord(c)) for c in taken):
+                return PORT_COLLISION
         if _has_twice(cores):
             return CORES
         devices = {one.device for one in self.totals.networks}
@@ -378,7 +392,7 @@ def fits_once_stopped(node: Node, allocations: Iterable[Allocation]) -> bool:
 
 
 def shortfall_of_changes(
-    room: Room, freed: Iterable[Allocation], taken: Iterable[tuple[Claim, str]]
+    room: Room, freed: Iterable[Allocation], taken: Sequence[tuple[Claim, str]]
 ) -> str | None:
     """Return what a plan's share of a node lacks, `None` if it fits; `room` is used up.
 
@@ -393,12 +407,12 @@ def shortfall_of_changes(
         if claim.networks or claim.cores:
             held[allocation.id] = held_part(claim)
             room.add(held[allocation.id])
-    for claim, previous_id in taken:
+    for number, (claim, previous_id) in enumerate(taken, 1):
         inherited = held.get(previous_id)
         if inherited is not None:
             room.remove(inherited)
         short = room.shortfall_for(claim)
-        if short is not None:
+        if short is not None or number == len(taken):
             return short
         if inherited is not None:
             room.add(inherited)

@@ -1,8 +1,8 @@
 """What evaluations remember of the nodes: which are ready, and which suit a group.
 
-All of it follows from node records alone, and records are immutable. So nothing has to be
-invalidated: a result is reused while the node's record is the same object. An answer is the
-same with an empty `Fleet`, and evaluations at different indexes may take turns.
+Nothing has to be invalidated. Records are immutable, so a result is reused while the node's
+record is the same object, or the table has the same index. An answer is the same with an
+empty `Fleet`, and evaluations at different indexes may take turns.
 """
 
 from bisect import bisect_left, insort
@@ -11,8 +11,9 @@ from itertools import chain, compress
 from operator import is_not
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from nodestate.fsm.state import NODES, State
+from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.jobspec.constraints import target_reader
+from nodestate.model.allocation import AllocMetric
 from nodestate.model.job import Job
 from nodestate.model.node import ELIGIBLE, Node, NodeKey, NodeStatus
 from nodestate.planning.ranking import Conditions, NodeCheck, Reasons, SpreadValues
@@ -25,6 +26,7 @@ READY_KEPT_MAX: Final = 16
 """Lists of ready nodes, one per pool and set of datacenters."""
 TARGETS_KEPT_MAX: Final = 16
 SURVEYS_KEPT_MAX: Final = 64
+FAILURES_KEPT_MAX: Final = 64
 CHECKS_KEPT_MAX: Final = 100_000
 """Checked nodes in all surveys together, about 300 bytes each."""
 
@@ -193,6 +195,8 @@ class Survey:
         self._job = job
         self._conditions = conditions
         self._partition = _Partition(self._standing_of, _findings_of)
+        self._failures: dict[Hashable, AllocMetric] = {}
+        self._failed_at = (-1, -1)
 
     def check(self, key: NodeKey, node: Node) -> Steps[NodeCheck]:
         check = self.checks.get(key)
@@ -203,6 +207,17 @@ class Survey:
     def findings(self, state: State) -> Steps[Findings]:
         """Check all ready nodes; the result is shared, so do not change it."""
         return (yield from self._partition.at(state)).summary
+
+    def failures(self, state: State) -> dict[Hashable, AllocMetric]:
+        """Return the sizes that are known to fit nowhere in this state; the caller adds to it.
+
+        When one slot frees up in a full fleet, all blocked evaluations run, and all but one
+        fail alike.
+        """
+        indexes = state.table_index(NODES), state.table_index(ALLOCATIONS)
+        if indexes != self._failed_at or len(self._failures) >= FAILURES_KEPT_MAX:
+            self._failed_at, self._failures = indexes, {}
+        return self._failures
 
     def _standing_of(self, key: NodeKey, node: Node) -> Steps[_Standing | None]:
         if not (self._job.is_for(node) and is_ready(node)):

@@ -200,9 +200,9 @@ class Occupancy:
         if self._job_counts is not None:
             self._job_counts[key] += change
         for (target, of_group), tally in self._tallies.items():
-            node = self._state.nodes.get(key)
-            if node is not None and of_group in {None, group_name}:
-                value = target_reader(target)(node)
+            if of_group is None or of_group == group_name:
+                node = self._state.nodes.get(key)
+                value = None if node is None else target_reader(target)(node)
                 if value is not None:
                     tally.add(value, change)
 

@@ -207,7 +207,7 @@ class NodeSearch:
             self.record.exhaust(check.node, DISK)
         elif (
             needs.static_ports
-            and any(map(usage.has_port_number, needs.static_ports))
+            and any(map(usage.has_port, needs.static_ports))
             and isinstance(reason := self._assign(key), str)
         ):
             self.record.exhaust(check.node, reason)
@@ -311,6 +311,8 @@ class GroupSearches:
         self._context = context
         self._ready = ready
         self._survey = context.fleet.survey(job, needs.conditions)
+        # Its own numbers, so that a remembered failure changes no later group's choice.
+        self._rng = SeededRandom(context.rng.below(2**32))
         self._findings: Findings | None = None
         self._sampler: Sampler | None = None
         self._touched_count = self._stop_count = 0
@@ -327,6 +329,24 @@ class GroupSearches:
             self._set_aside_max = SET_ASIDE_MAX
 
     def choose(self, penalised: AbstractSet[NodeKey]) -> Steps[Choice]:
+        """Choose a node; a failure that depends only on state and size is remembered."""
+        needs, occupancy = self.needs, self._context.occupancy
+        if (
+            occupancy.touched
+            or not occupancy.holds_ports
+            or (needs.networks or needs.cores or needs.distinct.is_asked)
+        ):
+            return (yield from self._choose_anew(penalised))
+        failures = self._survey.failures(self._context.state)
+        size = needs.cpu, needs.memory_mb, needs.disk_mb
+        if size in failures:
+            return Choice(None, failures[size])
+        choice = yield from self._choose_anew(penalised)
+        if choice.selected is None:
+            failures[size] = choice.metrics
+        return choice
+
+    def _choose_anew(self, penalised: AbstractSet[NodeKey]) -> Steps[Choice]:
         context, needs = self._context, self.needs
         scores = yield from needs.conditions.spreads.scores(context.occupancy)
         while True:
@@ -346,7 +366,7 @@ class GroupSearches:
 
     def _ranked_sampler(self, scores: SpreadScores) -> Steps[Sampler]:
         """Return the sampler, up to date with what the plan has done since the last search."""
-        state, occupancy, rng, _, _ = self._context
+        state, occupancy, rng = self._context.state, self._context.occupancy, self._rng
         touched = occupancy.touched[self._touched_count :]
         # A stop on one node may make room under `distinct_property` on many others.
         is_void = (
@@ -499,7 +519,10 @@ class NodeSelector:
                 self._searches = GroupSearches(
                     self._context, self._job, needs, self._ready
                 )
-        return (yield from self._searches.choose(penalised))
+        choice = yield from self._searches.choose(penalised)
+        if choice.selected is None:
+            self._searches = None
+        return choice
 
     def choose_on(self, group: TaskGroup, key: NodeKey) -> Steps[Choice]:
         """Place one allocation of the group on this existing node, if it fits."""

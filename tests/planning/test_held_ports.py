@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings, strategies as st
 from msgspec.structs import replace
 
-from nodestate.fsm.capacity import takes_room
+from nodestate.fsm.capacity import claim_of, takes_room
 from nodestate.jobspec.defaults import complete_job
 from nodestate.model.job import JobKey, JobType
 from tests.planning.rolling import Rolling
@@ -156,3 +156,20 @@ def test_a_port_is_shared_only_with_a_predecessor_that_is_stopping(steps, type_)
                 first.is_terminal and second.previous_allocation == first.id
             )
             assert port != other or is_handed_over
+
+
+@pytest.mark.parametrize("count", [5, 20])
+def test_a_placement_with_a_port_reads_no_other_allocation(monkeypatch, count):
+    others = [job(f"other{n}", network=DYNAMIC, cpu=1) for n in range(count)]
+    cluster, read = running(*others), []
+    for module in ("fsm.capacity", "fsm.plans", "planning.occupancy"):
+        monkeypatch.setattr(
+            f"nodestate.{module}.claim_of",
+            lambda one: read.append(one) or claim_of(one),
+        )
+
+    cluster.register(job(network=DYNAMIC)).lead()
+
+    [placed] = cluster.live()
+    assert read
+    assert all(one == placed.allocated_resources for one in read)

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 from hypothesis import given, settings, strategies as st
 
-from nodestate.fsm.state import State
+from nodestate.fsm.state import ALLOCATIONS, State
 from nodestate.model.job import Affinity, Spread, SpreadTarget
 from nodestate.model.node import NetworkResource, Port
 from nodestate.model.settings import VERSION, StateVersion
@@ -307,6 +307,52 @@ def test_a_small_job_checks_only_the_nodes_that_it_visits(work):
     place(fleet_of(600), group(constraints=(constraint(RACK, "!=", "none"),)))
 
     assert work["check"] == work["visit"] == 10
+
+
+@pytest.mark.parametrize("size", SIZES)
+def test_jobs_of_one_size_search_a_full_fleet_once(work, size):
+    state, fleet = fleet_of(size, filling(range(1, size + 1))), Fleet()
+
+    for seed in range(5):
+        choice = finish(selector_of(state, group(), fleet, seed).choose(group()))
+        assert choice.metrics.nodes_exhausted == size
+
+    assert work["visit"] == size
+
+
+@settings(max_examples=20)
+@given(st.randoms(use_true_random=True))
+def test_what_a_fleet_remembers_changes_no_choice(rng):
+    size = rng.choice((5, 105))
+    state, fleet = fleet_of(size, filling(range(3, size + 1))), Fleet()
+    asked = [
+        {},
+        {"spreads": spread(RACK)},
+        {"constraints": (constraint(RACK, "=", "r1"),)},
+        {"constraints": (constraint("", "distinct_hosts"),)},
+        {"network": NetworkResource(mbits=1001)},
+    ]
+    for seed in range(12):
+        groups = [
+            group(name, ask=(rng.choice((2500, 5000)), 1, 1), **rng.choice(asked))
+            for name in "ab"
+        ]
+        calls, stopped = rng.choices(groups, k=4), state.allocations.get("a4")
+        stopped = stopped if rng.random() < 0.3 else None
+        found = []
+        for known in (fleet, None):
+            selector = selection_of(state, job(*groups), (seed,), known)
+            if stopped is not None:
+                selector.stop(stopped)
+            found.append([finish(selector.choose(one)) for one in calls])
+        assert found[0] == found[1]
+        if rng.random() < 0.4:
+            [one] = filling([rng.randint(1, 4)], job_id="web")
+            if one.id in state.allocations:
+                state.remove(State.allocations, one.id)
+            else:
+                state.put(State.allocations, one)
+            state.indexes[ALLOCATIONS] += 1
 
 
 def test_only_the_winner_gets_ports(work):
