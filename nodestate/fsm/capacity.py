@@ -171,8 +171,11 @@ def _with_entry(
     entries: tuple[tuple[str, V], ...], name: str, value: V
 ) -> tuple[tuple[str, V], ...]:
     """Return sorted pairs with a new value for the name, or without it if that is empty."""
-    others: list[tuple[str, V]] = [entry for entry in entries if entry[0] != name]
-    return tuple(sorted([*others, (name, value)] if value else others))
+    values = dict(entries)
+    values[name] = value
+    if not value:
+        del values[name]
+    return tuple(sorted(values.items()))
 
 
 def _has_twice(items: Sequence[Any]) -> bool:

@@ -128,8 +128,6 @@ def _reasons(job: Job, group: TaskGroup, task: Task | None) -> Iterator[str]:
 def _validate_task(group: TaskGroup, task: Task) -> Iterator[str]:
     if task.vault is not None:
         yield "Vault not enabled but used in the job"
-    if task.resources.cores:
-        yield "cores are not supported, use cpu"
     if task.name in (".", "..", "alloc") or "\0" in task.name:
         yield "its name cannot be that of a task directory"
     if not isinstance(task.config, dict | None):

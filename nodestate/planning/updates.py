@@ -244,7 +244,9 @@ def _task_facts(group: TaskGroup, task: Task) -> tuple[Any, ...]:
         task.log_config.disabled,
         restart is not None and restart.render_templates,
         resources.cpu,
+        resources.cores,
         resources.memory_mb,
+        resources.memory_max_mb,
         resources.devices or (),
         _networks(resources.networks),
     )

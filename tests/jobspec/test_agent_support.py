@@ -98,7 +98,6 @@ def test_times_are_left_to_the_codec():
     ("task", "reason"),
     [
         ({"Vault": {}}, "Vault not enabled"),
-        ({"Resources": {"Cores": 2}}, "use cpu"),
         ({"Name": ".."}, "task directory"),
         ({"Config": ["a"]}, "Config must be an object"),
         ({"RestartPolicy": {"Delay": -1}}, "restart delay"),

@@ -52,10 +52,6 @@ def in_task(**fields):
             "Job.TaskGroups[0].Tasks[0].Schedule has no effect here",
         ),
         (
-            in_task(Resources={"cores": 2}),
-            'Nomad agents cannot run group "g": task "t": cores are not supported, use cpu',
-        ),
-        (
             in_task(Resources={"MemoryMaxMB": 900}),
             'Memory oversubscription is not enabled; Task "g.t" memory_max value will be ignored. '
             "Update the Scheduler Configuration to allow oversubscription.",
@@ -76,7 +72,7 @@ def test_what_does_nothing_is_named(found, expected):
         in_task(RestartPolicy=POLICY, Lifecycle={"Hook": "prestart"}),
         warnings(Update=ROLLING),
         in_task(Config={"anything": 1}, Env={"Cuont": "1"}, Meta={"Cuont": "1"}),
-        in_task(Resources={"Cores": 0}, LogConfig={"Disabled": False}),
+        in_task(Resources={"cores": 2}, LogConfig={"Disabled": False}),
     ],
 )
 def test_what_asks_for_nothing_is_left_alone(found):

@@ -1,0 +1,196 @@
+"""Whole cores, and memory beyond what is reserved."""
+
+import pytest
+from hypothesis import given, settings, strategies as st
+from msgspec.structs import replace
+
+from nodestate.fsm.capacity import claim_of, takes_room
+from nodestate.jobspec.agent_support import REVISION
+from nodestate.jobspec.defaults import complete_job
+from nodestate.model.job import JobKey
+from nodestate.model.node import CpuResources, ReservedResources
+from nodestate.model.settings import SchedulerSettings
+from nodestate.planning.plan import Scheduling
+from tests.planning.clusters import roomy
+from tests.planning.rolling import Rolling
+
+OTHER = JobKey(("default", "other"))
+
+
+def machine(cores=(0, 1, 2, 3), kept=None, **fields):
+    made = roomy(1, **fields)
+    cpu = CpuResources(
+        cpu_shares=8000, total_cpu_cores=4, reservable_cpu_cores=list(cores) or None
+    )
+    return replace(
+        made,
+        node_resources=replace(made.node_resources, cpu=cpu),
+        reserved_resources=ReservedResources(cpu=CpuResources(reserved_cpu_cores=kept)),
+    )
+
+
+def job(id_="job", *, cores=(2,), count=1, command="old", memory_max=0, **fields):
+    tasks = [
+        {
+            "Name": f"t{number}",
+            "Driver": "exec",
+            "Config": {"command": command},
+            "Resources": {"Cores": asked, "MemoryMB": 64, "MemoryMaxMB": memory_max},
+        }
+        for number, asked in enumerate(cores)
+    ]
+    group = {"Name": "g", "Count": count, "Tasks": tasks}
+    return complete_job({"ID": id_, "TaskGroups": [group], **fields})
+
+
+def running(*jobs, node=None, is_upgraded=True):
+    cluster = Rolling()
+    if is_upgraded:
+        cluster.upgrade()
+    cluster.add(node or machine())
+    for one in jobs:
+        cluster.register(one)
+    return cluster.rest()
+
+
+def cpus_of(allocation):
+    tasks = allocation.allocated_resources.tasks.values()
+    return [(task.cpu.reserved_cores, task.cpu.cpu_shares) for task in tasks]
+
+
+def exhausted(cluster):
+    *_, failed = [one for one in cluster.evaluations("complete") if one.blocked_eval]
+    return failed.failed_tg_allocs["g"].dimension_exhausted
+
+
+def test_each_task_gets_its_own_cores_and_their_shares():
+    cluster = running(job(cores=(2, 0, 1)), node=machine(kept=[0]))
+
+    assert [cpus_of(one) for one in cluster.live()] == [
+        [((1, 2), 4000), (None, 100), ((3,), 2000)]
+    ]
+
+
+def test_what_finds_no_cores_waits_until_their_holder_has_ended():
+    cluster = running(job(cores=(3,)), job("other"))
+    assert exhausted(cluster) == {"cores": 1}
+
+    cluster.deregister().lead()
+    assert not cluster.live(OTHER)
+    cluster.rest()
+    assert [cpus_of(one) for one in cluster.live(OTHER)] == [[((0, 1), 4000)]]
+
+
+def test_free_cores_are_not_enough_without_their_shares():
+    shared = job("other", cores=(0,) * 41)
+
+    assert exhausted(running(shared, job())) == {"cpu": 1}
+
+
+def test_a_nomad_agent_without_reservable_cores_gets_no_such_task():
+    cluster = running(job(), node=machine((), attributes={REVISION: "1"}))
+
+    assert exhausted(cluster) == {"cores": 1}
+
+
+@pytest.mark.parametrize(("cores", "is_upgraded"), [((), True), ((0, 1), False)])
+def test_where_cores_cannot_be_reserved_a_task_takes_the_default_cpu(
+    cores, is_upgraded
+):
+    cluster = running(job(), node=machine(cores), is_upgraded=is_upgraded)
+
+    assert [cpus_of(one) for one in cluster.live()] == [[(None, 100)]]
+
+
+@pytest.mark.parametrize(
+    ("change", "cpus"),
+    [
+        ({"command": "new"}, [((0, 1, 2), 6000)]),
+        ({"cores": (4,)}, [((0, 1, 2, 3), 8000)]),
+        ({"cores": (0,)}, [(None, 100)]),
+    ],
+)
+def test_a_successor_may_have_the_cores_at_once(change, cpus):
+    cluster = running(job(cores=(3,)))
+    [old] = cluster.live()
+
+    cluster.register(job(**{"cores": (3,)} | change)).lead()
+
+    [new] = cluster.live()
+    assert (new.previous_allocation, cpus_of(new)) == (old.id, cpus)
+
+
+def test_an_update_in_place_keeps_the_cores():
+    cluster = running(job("other"), job())
+    [old] = cluster.live()
+    cluster.deregister(OTHER).rest()
+
+    cluster.register(job(Priority=60)).rest()
+
+    [new] = cluster.live()
+    assert (new.id, new.job_version, cpus_of(new)) == (old.id, 1, [((2, 3), 4000)])
+
+
+def test_a_stale_plan_is_refused_a_core_that_was_taken_since():
+    cluster = running().register(job(cores=(1,))).register(job("other", cores=(1,)))
+    first, second = cluster.pending()
+    stale = cluster.plan(Scheduling(second), second)
+    cluster.evaluate(first)
+
+    [rejected] = cluster.accept(stale).plan.rejected
+
+    assert rejected.reason == "cores"
+
+
+@settings(max_examples=30)
+@given(
+    st.lists(
+        st.tuples(
+            st.sampled_from("abc"), st.integers(1, 2), st.integers(0, 2), st.booleans()
+        ),
+        max_size=6,
+    )
+)
+def test_only_a_successor_shares_a_core_under_stale_plans(steps):
+    cluster, stale = running(node=machine(kept=[3])), []
+    for name, cores, count, is_obeyed in steps:
+        cluster.register(job(name, cores=(cores,), count=count))
+        late = stale
+        stale = [cluster.plan(Scheduling(one), one) for one in cluster.pending()]
+        for command in filter(None, late):
+            cluster.apply(command)
+        if is_obeyed:
+            cluster.obey()
+
+        holders = {}
+        for one in filter(takes_room, cluster.state.allocations.values()):
+            for core in claim_of(one.allocated_resources).cores:
+                assert core != 3
+                if core in holders:
+                    assert holders[core].is_server_terminal
+                    assert one.previous_allocation == holders[core].id
+                holders[core] = one
+
+
+@pytest.mark.parametrize(("is_on", "memory_max_mb"), [(True, 99_999), (False, 0)])
+def test_memory_max_is_given_with_oversubscription_and_takes_no_room(
+    is_on, memory_max_mb
+):
+    cluster = running()
+    chosen = SchedulerSettings(memory_oversubscription_enabled=is_on)
+    cluster.state.settings[chosen.kind] = chosen
+
+    cluster.register(job(cores=(0,), memory_max=99_999)).rest()
+
+    [one] = cluster.live()
+    memory = one.allocated_resources.tasks["t0"].memory
+    assert (memory.memory_mb, memory.memory_max_mb) == (64, memory_max_mb)
+
+
+def test_another_memory_max_replaces_the_allocation():
+    cluster = running(job(memory_max=100))
+    [old] = cluster.live()
+
+    cluster.register(job(memory_max=200)).rest()
+
+    assert [one.previous_allocation for one in cluster.live()] == [old.id]
