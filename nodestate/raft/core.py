@@ -63,6 +63,9 @@ STREAK_COMMITS_MIN: Final = 8
 """Once this many commits in a row were each followed by a new entry within
 `COMMIT_HOLD_S_MAX`, the commit index waits that long to travel with the next entry. With one
 client that saves a third of the messages; a single write is announced at once."""
+STREAK_ENTRIES_MAX: Final = 2
+"""A commit of more entries ends a streak: followers should apply those while the leader
+answers its clients, and not on the way to storing the next ones."""
 _ROLES: Final = {
     FOLLOWER: Role.FOLLOWER,
     CANDIDATE: Role.CANDIDATE,
@@ -607,7 +610,9 @@ class Engine(SyncObjBase):
         )
         if self._commit_index == before:
             return
-        if self._streak_timer is None and (len(durable) > 1 or self._streak_count):
+        if self._commit_index - before > STREAK_ENTRIES_MAX:
+            self._end_streak()
+        elif self._streak_timer is None and (len(durable) > 1 or self._streak_count):
             self._streak_timer = self._clock.call_later(
                 COMMIT_HOLD_S_MAX, self._end_streak
             )

@@ -2,7 +2,11 @@
 
 import pytest
 
-from nodestate.raft.core import COMMIT_HOLD_S_MAX, STREAK_COMMITS_MIN
+from nodestate.raft.core import (
+    COMMIT_HOLD_S_MAX,
+    STREAK_COMMITS_MIN,
+    STREAK_ENTRIES_MAX,
+)
 
 
 def write(cluster, a, *, proposed_by=None):
@@ -54,6 +58,13 @@ def test_the_last_commit_of_a_streak_is_sent_after_a_short_wait(cluster, a, stre
     cluster.deliver("A", "B")
     cluster.deliver("A", "C")
     assert informed(cluster, a) == {"B", "C"}
+    assert write(cluster, a) == {"B", "C"}
+
+
+def test_a_commit_of_many_entries_does_not_wait(cluster, a, streak):
+    for _ in range(STREAK_ENTRIES_MAX):
+        a.propose("more")
+
     assert write(cluster, a) == {"B", "C"}
 
 
