@@ -7,6 +7,9 @@ services, templates and artifacts, and `block_rules` warns of their faults. `con
 matches nodes against a job's rules, and `placement_rules` warns of the rules that cannot
 work. `shown` adds what Nomad would show with a job that is read.
 
+`job_file` turns a file in HCL into that JSON, by the table in `file_blocks`, and `canonical`
+fills in the defaults of Nomad's client.
+
 The result is a `model.job.Job`. The state machine takes it as valid, and does not import
 this package.
 """

@@ -113,7 +113,7 @@ _IGNORED: Final[Mapping[type[Record], str]] = {
     Job: "Multiregion ConsulNamespace VaultNamespace UI",
     TaskGroup: "Consul PreventRescheduleOnLost MaxRunDuration",
     Task: "Actions Consul Identities ScalingPolicies Schedule Secrets",
-    Resources: "NUMA SecretsMB",
+    Resources: "DiskMB NUMA SecretsMB",
     NetworkResource: "CNI",
     Identity: "Name Audience ChangeMode ChangeSignal Filepath ServiceName TTL",
     Port: "IgnoreCollision",

@@ -5,6 +5,7 @@ from itertools import chain
 from typing import Final
 
 from nodestate.jobspec.batch import validate_parent
+from nodestate.jobspec.defaults import dicts_in
 from nodestate.model.encoding import encode_json
 from nodestate.model.job import (
     BEST_SCORE,
@@ -247,7 +248,10 @@ def _validate_group(job: Job, group: TaskGroup) -> Iterator[str]:
     if group.count < 0:
         yield "Task group count can't be negative"
     if not group.tasks:
-        yield "Missing tasks for task group"
+        # Nomad would add the task of a gateway.
+        has_connect = any(one.get("Connect") for one in dicts_in(group.services))
+        reason = ": Consul Connect is not supported" if has_connect else ""
+        yield f"Missing tasks for task group{reason}"
     yield from _validate_constraints(group.constraints)
     yield from _validate_preferences(job, group)
     if group.restart_policy is None:
@@ -561,11 +565,6 @@ def _validate_resources(resources: Resources) -> Iterator[str]:
     for network in resources.networks or ():
         if network.mbits < MBITS_MIN:
             yield f"minimum MBits value is {MBITS_MIN}; got {network.mbits}"
-    if resources.disk_mb > 0:
-        yield (
-            "Task can't ask for disk resources, they have to be specified at the task "
-            "group level."
-        )
 
 
 # Constraints

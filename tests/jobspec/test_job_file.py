@@ -7,6 +7,7 @@ import pytest
 
 from nodestate.hcl.syntax import HclError
 from nodestate.jobspec.canonical import canonicalize
+from nodestate.jobspec.submission import read_submission
 from tests.jobspec.reading import FILES, case, read, task_of, task_with
 
 NAMES = sorted(path.stem for path in FILES.glob("*.json"))
@@ -157,6 +158,21 @@ def test_iterators_reach_nested_blocks_and_config():
 
     tasks = [(one["Name"], one["Config"]) for one in group["Tasks"]]
     assert tasks == [("t0", {"x": "a1"}), ("t1", {"x": "a2"})]
+
+
+def test_a_tasks_disk_is_ignored_as_by_nomad():
+    job = read(task_with('driver = "exec"\nresources { disk = 64 }'))
+
+    submission = read_submission(job)
+
+    assert not submission.faults().text
+    assert "Resources.DiskMB has no effect here" in submission.warnings
+
+
+def test_a_gateway_without_tasks_is_refused_for_connect():
+    job = read('job "j" {\ngroup "g" {\nservice {\nconnect {\ngateway {}\n}\n}\n}\n}')
+
+    assert "Consul Connect is not supported" in read_submission(job).faults().text
 
 
 # Variables

@@ -286,8 +286,6 @@ def test_any_number_of_attempts_is_counted_at_once(function):
         ({"Resources": {"CPU": 0}}, listed([listed(["minimum CPU value is 1; got 0"])])),
         ({"Resources": {"MemoryMB": 9}}, listed([listed(["minimum MemoryMB value is 10; got 9"])])),
         ({"Resources": {"Networks": [{"MBits": -1}]}}, listed(["minimum MBits value is 0; got -1"])),
-        ({"Resources": {"DiskMB": 1}},
-         listed(["Task can't ask for disk resources, they have to be specified at the task group level."])),
         ({"LogConfig": {"MaxFiles": 30}},
          "log storage (300 MB) must be less than requested disk capacity (300 MB)"),
         ({"Constraints": [{"Operand": "distinct_hosts"}]},
