@@ -14,7 +14,7 @@ from nodestate.config.settings import ServerConfig
 from nodestate.errors import NoLeaderError, OutcomeUnknownError, TooBusyError
 from nodestate.fsm import machine
 from nodestate.model.command import ApplyPlan, Command, ReportAllocations
-from nodestate.model.outcome import IdempotencyKey, Outcome, Refused
+from nodestate.model.outcome import Accepted, IdempotencyKey, Outcome, Refused
 from nodestate.model.versions import (
     COMPRESSED_ENTRIES_VERSION,
     LATEST_VERSION,
@@ -78,18 +78,73 @@ class LogProposer:
 
     async def propose(
         self,
-        command: Command,
+        command: Command | None,
         *,
         deadline_s: float,
         idempotency: IdempotencyKey | None = None,
     ) -> Outcome:
-        """Return once `command` is applied here, on this server."""
-        checked = self._checked(command)
+        """Try until `command` is applied here or the time is over; `None` is a barrier.
+
+        Every attempt appends the same bytes: the state machine applies an id once, however
+        often it is in the log.
+        """
+        checked = None if command is None else self._checked(command)
         if isinstance(checked, Refused):
             return checked
-        resolved = await self._carry_out(checked, idempotency, deadline_s)
-        assert resolved.outcome is not None, "a command has an outcome"
-        return resolved.outcome
+        self._enter()
+        started_at_s = self._clock.monotonic_s()
+        give_up_at_s = started_at_s + deadline_s
+        proposals = self._replica.proposals
+        pending = proposals.begin()
+        try:
+            body, reason = self._encode(pending, checked, idempotency), NO_LEADER
+            while True:
+                if self._clock.monotonic_s() >= give_up_at_s:
+                    if pending.may_be_applied:
+                        raise OutcomeUnknownError(UNKNOWN)
+                    # Every attempt so far has certainly left nothing in the log.
+                    raise not_taken(reason)
+                is_timely = (
+                    self._clock.is_steady
+                    or checked is None
+                    or pending.may_be_applied
+                    or self._clock.confirms(checked.at_ns)
+                )
+                ending: AttemptEnding = _NO_LEADER
+                attempt = proposals.open(pending, give_up_at_s)
+                try:
+                    if is_timely and self._replica.appender.submit(attempt, body):
+                        ending = await self._ending_of(attempt)
+                except TooBusyError as error:
+                    ending = NotAppended(str(error))
+                finally:
+                    proposals.close(attempt)
+                match ending:
+                    case Resolved():
+                        pass
+                    case Expired():
+                        raise OutcomeUnknownError(UNKNOWN)
+                    case MaybeAppended():
+                        pending.may_be_applied = True
+                    case NotAppended(reason):
+                        await self._replica.wait_for_change(self._pause_s(give_up_at_s))
+                # Otherwise an earlier attempt may have been applied meanwhile.
+                resolved = ending if isinstance(ending, Resolved) else pending.resolved
+                if resolved is None:
+                    continue
+                if not resolved.is_stale:
+                    return resolved.outcome or Accepted(index=resolved.at_index)
+                if pending.may_be_applied:
+                    raise OutcomeUnknownError(FORGOTTEN)
+                # Its only entry was passed over, since the state machine may have forgotten
+                # the id: propose it under another.
+                proposals.finish(pending)
+                proposals.renew(pending.origin, self._ids.new_id())
+                pending = proposals.begin()
+                body, reason = self._encode(pending, checked, idempotency), NO_LEADER
+        finally:
+            proposals.finish(pending)
+            self._leave(started_at_s)
 
     async def propose_as_leader(
         self, command: Command, *, term: int, deadline_s: float
@@ -124,7 +179,9 @@ class LogProposer:
 
     async def barrier(self, *, deadline_s: float) -> int:
         """Commit an entry that changes nothing, and return its index once applied here."""
-        return (await self._carry_out(None, None, deadline_s)).at_index
+        outcome = await self.propose(None, deadline_s=deadline_s)
+        assert isinstance(outcome, Accepted), "a barrier is never refused"
+        return outcome.index
 
     def _checked(self, command: Command) -> Command | Refused:
         """Return the command as it may enter the log, or why it may not."""
@@ -138,72 +195,6 @@ class LogProposer:
             # A server of an older release would drop these fields, and there may be one.
             return without_newer_fields(command, state.version)
         return command
-
-    async def _carry_out(
-        self,
-        command: Command | None,
-        idempotency: IdempotencyKey | None,
-        deadline_s: float,
-    ) -> Resolved:
-        """Try until it is applied here or the time is over; `None` is a barrier.
-
-        Every attempt appends the same bytes: the state machine applies an id once, however
-        often it is in the log.
-        """
-        self._enter()
-        started_at_s = self._clock.monotonic_s()
-        give_up_at_s = started_at_s + deadline_s
-        proposals = self._replica.proposals
-        pending = proposals.begin()
-        try:
-            body, reason = self._encode(pending, command, idempotency), NO_LEADER
-            while True:
-                if self._clock.monotonic_s() >= give_up_at_s:
-                    if pending.may_be_applied:
-                        raise OutcomeUnknownError(UNKNOWN)
-                    # Every attempt so far has certainly left nothing in the log.
-                    raise not_taken(reason)
-                is_timely = (
-                    self._clock.is_steady
-                    or command is None
-                    or pending.may_be_applied
-                    or self._clock.confirms(command.at_ns)
-                )
-                ending: AttemptEnding = _NO_LEADER
-                attempt = proposals.open(pending, give_up_at_s)
-                try:
-                    if is_timely and self._replica.appender.submit(attempt, body):
-                        ending = await self._ending_of(attempt)
-                except TooBusyError as error:
-                    ending = NotAppended(str(error))
-                finally:
-                    proposals.close(attempt)
-                match ending:
-                    case Resolved():
-                        pass
-                    case Expired():
-                        raise OutcomeUnknownError(UNKNOWN)
-                    case MaybeAppended():
-                        pending.may_be_applied = True
-                    case NotAppended(reason):
-                        await self._replica.wait_for_change(self._pause_s(give_up_at_s))
-                # Otherwise an earlier attempt may have been applied meanwhile.
-                resolved = ending if isinstance(ending, Resolved) else pending.resolved
-                if resolved is None:
-                    continue
-                if not resolved.is_stale:
-                    return resolved
-                if pending.may_be_applied:
-                    raise OutcomeUnknownError(FORGOTTEN)
-                # Its only entry was passed over, since the state machine may have forgotten
-                # the id: propose it under another.
-                proposals.finish(pending)
-                proposals.renew(pending.origin, self._ids.new_id())
-                pending = proposals.begin()
-                body, reason = self._encode(pending, command, idempotency), NO_LEADER
-        finally:
-            proposals.finish(pending)
-            self._leave(started_at_s)
 
     def _ending_of(self, attempt: Attempt) -> asyncio.Future[AttemptEnding]:
         """Return the future of the attempt's ending, and see to its deadline."""

@@ -435,7 +435,9 @@ class Replica:
         """Apply one committed entry; whatever goes wrong stops the server."""
         try:
             body = entries.decode_body(encoded)
-            byte_count = entries.plain_size(encoded)
+            byte_count = len(encoded)
+            if encoded[0] == entries.COMPRESSED_COMMAND:
+                byte_count = entries.plain_size(encoded)
             if isinstance(body, Envelope):
                 self._apply_command(index, body, byte_count)
             elif isinstance(body, Noop) and body.origin is not None:
