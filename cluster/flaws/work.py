@@ -131,7 +131,7 @@ def trusts_its_own_clock(patch: Patches) -> None:
 def drains_without_pacing(patch: Patches) -> None:
     """A drain migrates all of a group's allocations at once, ignoring `max_parallel`."""
     for module in (fsm_allocations, drains):
-        patch.put(module, "movable", lambda *arguments: arguments[-1])
+        patch.put(module, "move_limit", lambda *_: fsm_allocations.MoveLimit(1 << 32))
 
 
 @flaw(PACING, WORK, 0)

@@ -156,10 +156,7 @@ def _latest_change(state: State, key: NodeKey) -> int:
     for job in _job_keys(state, key):
         index = max(
             index,
-            *(
-                state.allocations[id_].modify_index
-                for id_ in state.allocations_by_job.group(job)
-            ),
+            *(one.modify_index for one in state.buckets_of(job)),
             *(
                 state.evaluations[id_].modify_index
                 for id_ in state.evaluations_by_job.group(job)

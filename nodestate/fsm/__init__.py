@@ -6,6 +6,7 @@ and cannot refuse, so no change is left half done. A change and its evaluations 
 entry; Nomad writes two, and a crash between them loses the second.
 
 `state` declares every table and index once, with the means of `tables` and `indexes`.
+Rollouts and drains count a job's allocations by `buckets`, and never read them all.
 
 This package uses no clock, randomness, disk or network, and does not depend on the order of
 sets. Whatever could differ between servers is in the command: the time, a secret's digest,

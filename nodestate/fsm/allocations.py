@@ -1,11 +1,11 @@
 """Allocations: agents' reports, marks to move or replace them, and garbage collection."""
 
-from collections.abc import Iterable
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from nodestate.fsm.availability import is_broken, is_canary, unavailable_count
+from nodestate.fsm.buckets import Headcount
 from nodestate.fsm.deployments import with_counters
 from nodestate.fsm.disconnects import (
     after_report,
@@ -96,40 +96,49 @@ def is_settled(allocation: Allocation) -> bool:
     )
 
 
-def group_budget(group: TaskGroup, allocations: Iterable[Allocation]) -> int:
+def settled_count(group_name: str, headcount: Headcount) -> int:
+    return sum(
+        count
+        for one, count in headcount
+        if one.task_group == group_name and is_settled(one)
+    )
+
+
+def group_budget(group: TaskGroup, headcount: Headcount) -> int:
     """Return how many more of the group's allocations may be told to move, at least 0.
 
-    `allocations` are its job's, on whatever nodes; those of other groups do not count.
+    `headcount` is of its job, on whatever nodes; other groups do not count.
     """
     if group.migrate is None:
         return NO_BUDGET
-    settled = sum(
-        allocation.task_group == group.name and is_settled(allocation)
-        for allocation in allocations
-    )
+    settled = settled_count(group.name, headcount)
     return max(NO_BUDGET, settled - (group.count - group.migrate.max_parallel))
 
 
-def movable(
-    state: State, job: Job, group: TaskGroup, candidates: list[Allocation]
-) -> list[Allocation]:
-    """Return those of a group's candidates that a drain may move now, the first ones.
+class MoveLimit(NamedTuple):
+    """How many of a group a drain may move now, and whether expendable ones move besides."""
 
-    In a group with rolling updates, whatever does not serve uses up the budget. Canaries
-    and unhealthy allocations move without any: the group does not rely on them.
-    """
-    allocations = state.allocations_of(job.key)
+    budget: int
+    frees_expendable: bool = False
+
+
+def is_expendable(allocation: Allocation) -> bool:
+    """Say whether a group with rolling updates does not rely on it."""
+    return is_canary(allocation) or is_broken(allocation)
+
+
+def move_limit(state: State, job: Job, group: TaskGroup) -> MoveLimit:
+    """In a group with rolling updates, whatever does not serve uses up the budget."""
+    headcount = state.headcount(job.key)
     if (
         state.version < DEPLOYMENTS_VERSION
         or update_of(job, group, state.version) is None
     ):
-        return candidates[: group_budget(group, allocations)]
+        return MoveLimit(group_budget(group, headcount))
     if group.migrate is None or not group.migrate.max_parallel:
-        return []
-    budget = group.migrate.max_parallel - unavailable_count(state, group, allocations)
-    free = [one for one in candidates if is_canary(one) or is_broken(one)]
-    paced = [one for one in candidates if not (is_canary(one) or is_broken(one))]
-    return free + paced[: max(NO_BUDGET, budget)]
+        return MoveLimit(NO_BUDGET)
+    budget = group.migrate.max_parallel - unavailable_count(state, group, headcount)
+    return MoveLimit(max(NO_BUDGET, budget), frees_expendable=True)
 
 
 def deadline_ns(strategy: DrainStrategy) -> int | None:
@@ -420,7 +429,14 @@ def _paced(state: State, allocations: list[Allocation]) -> list[Allocation]:
     for (key, name), members in candidates.items():
         job = state.job(key)
         if job is not None and (group := job.group(name)) is not None:
-            kept += movable(state, job, group, members)
+            budget, frees_expendable = move_limit(state, job, group)
+            free = {
+                one.id: one
+                for one in members
+                if frees_expendable and is_expendable(one)
+            }
+            kept += free.values()
+            kept += [one for one in members if one.id not in free][:budget]
     return kept
 
 
@@ -452,7 +468,9 @@ def evolve_allocation_written(state: State, event: AllocationChanged) -> None:
     elif event.allocation.task_states is not known.task_states:
         share_task_states(event.allocation)
     state.put(State.allocations, event.allocation)
-    if known is not None and not state.allocations_by_version.count(known.version_key):
+    if known is None or known.version_key == event.allocation.version_key:
+        return
+    if not state.allocations_by_job.has_version(known.version_key):
         prune_versions(state, known.job_key)
 
 
@@ -460,7 +478,7 @@ def evolve_allocation_written(state: State, event: AllocationChanged) -> None:
 def evolve_allocation_removed(state: State, event: AllocationRemoved) -> None:
     version = event.allocation.version_key
     state.remove(State.allocations, event.allocation.id)
-    if not state.allocations_by_version.count(version):
+    if not state.allocations_by_job.has_version(version):
         prune_versions(state, event.allocation.job_key)
     if state.version >= DEPLOYMENTS_VERSION:
         state.indexes[REMOVED_ALLOCATIONS] = state.indexes[ALLOCATIONS]
@@ -609,7 +627,11 @@ def is_deployment_spent(state: State, id_: str) -> bool:
     return (
         deployment is not None
         and deployment.version_key != version_key(state.jobs[deployment.job_key])
-        and all(one.is_terminal for one in state.allocations_in(deployment))
+        and all(
+            one.is_terminal
+            for one, _ in state.headcount(deployment.job_key)
+            if one.deployment_id == id_
+        )
     )
 
 

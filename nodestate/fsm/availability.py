@@ -3,11 +3,14 @@
 Drains and rolling updates share one budget: each counts what the other has taken down.
 The leader plans by these rules, and the state machine checks them again when it applies
 the entry, since a drain and an update may both have been planned from the same state.
+
+These rules are applied to samples: what they read must be part of a likeness in `buckets`.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Final, Protocol
 
+from nodestate.fsm.buckets import Headcount
 from nodestate.model.allocation import FAILED, RUNNING, Allocation
 from nodestate.model.job import TaskGroup
 from nodestate.model.node import Node, NodeKey, NodeStatus
@@ -63,7 +66,7 @@ def _keeps_running(view: NodeView, allocation: Allocation) -> bool:
 def unavailable_count(
     view: NodeView,
     group: TaskGroup,
-    allocations: Iterable[Allocation],
+    headcount: Headcount,
     is_up: Callable[[NodeView, Allocation], bool] = is_available,
 ) -> int:
     """Return how many of the group's instances do not serve; canaries are no instances.
@@ -72,9 +75,10 @@ def unavailable_count(
     the surplus, and may pick the healthy ones.
     """
     members = [
-        one
-        for one in allocations
+        (one, count)
+        for one, count in headcount
         if one.task_group == group.name and not one.is_terminal and not is_canary(one)
     ]
-    available = sum(is_up(view, one) for one in members)
-    return max(group.count - available, sum(one.is_migrating for one in members))
+    available = sum(count for one, count in members if is_up(view, one))
+    moving = sum(count for one, count in members if one.is_migrating)
+    return max(group.count - available, moving)

@@ -5,12 +5,13 @@ from typing import Any
 from typing_extensions import override
 
 from nodestate.fsm.capacity import NO_USAGE, Usage, claim_of, takes_room
+from nodestate.fsm.indexes import GroupIndex
 from nodestate.fsm.tables import Index
 from nodestate.model.allocation import Allocation
 from nodestate.model.job import JobKey
 from nodestate.model.node import NodeKey
 
-__all__ = ["NO_USAGE", "UnfinishedByJob", "Usage", "UsageByNode"]
+__all__ = ["NO_USAGE", "OpenByJob", "UnfinishedByJob", "Usage", "UsageByNode"]
 
 
 class UsageByNode(Index[dict[NodeKey, Usage]]):
@@ -49,7 +50,7 @@ class UsageByNode(Index[dict[NodeKey, Usage]]):
 
 
 class UnfinishedByJob(Index[dict[JobKey, int]]):
-    """How many of each job's allocations, or evaluations, are not terminal."""
+    """How many of each job's allocations are not terminal."""
 
     @override
     def empty(self) -> dict[JobKey, int]:
@@ -70,3 +71,20 @@ class UnfinishedByJob(Index[dict[JobKey, int]]):
             value[job_key] -= 1
             if not value[job_key]:
                 del value[job_key]
+
+
+class OpenByJob(Index[GroupIndex[JobKey, str]]):
+    """The ids of each job's evaluations that are not terminal."""
+
+    @override
+    def empty(self) -> GroupIndex[JobKey, str]:
+        return GroupIndex()
+
+    @override
+    def update(
+        self, value: GroupIndex[JobKey, str], key: Any, before: Any, after: Any
+    ) -> None:
+        if before is not None:
+            value.discard(before.job_key, key)
+        if after is not None and not after.is_terminal:
+            value.add(after.job_key, key)

@@ -4,8 +4,8 @@ A plan creates and completes a deployment; a new job version cancels it (`jobs`)
 """
 
 from collections import Counter, defaultdict
-from collections.abc import Container, Iterable
-from typing import Final, Self
+from collections.abc import Callable, Iterable, Set as AbstractSet
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -17,6 +17,7 @@ from nodestate.fsm.availability import (
     is_serving,
     unavailable_count,
 )
+from nodestate.fsm.buckets import Headcount, Host, host_of
 from nodestate.fsm.evaluations import Cause, make_evaluation
 from nodestate.fsm.jobs import (
     decide_stability,
@@ -82,15 +83,12 @@ from nodestate.model.event import (
     EvaluationCreated,
     Event,
 )
-from nodestate.model.job import JobType, version_key
-from nodestate.model.node import Node
+from nodestate.model.job import JobKey, JobType, version_key
 from nodestate.model.outcome import DEPLOYMENT_NOT_FOUND, RefusalCode, Refused
 from nodestate.model.text import Timestamp, listed
 from nodestate.model.versions import DEFAULT_DEPLOYMENTS_VERSION
 
 NO_ALLOCATION_NAMED: Final = "must specify at least one healthy/unhealthy allocation ID"
-_KNOWN_AGENTS: Final = ("nomad.revision", "nodestate.version")
-"""The node attributes that Nomad's agent and ours set. Both report health."""
 
 
 def find_active(state: State, id_: str, verb: str) -> Deployment | Refused:
@@ -190,48 +188,57 @@ def is_done(allocation: Allocation) -> bool:
     )
 
 
+def _is_awaited(deployment: Deployment, one: Allocation) -> bool:
+    """Say whether the deployment counts on it: a canary until promotion, then any instance."""
+    group = deployment.task_groups.get(one.task_group)
+    return (
+        group is not None
+        and one.deployment_id == deployment.id
+        and not one.is_server_terminal
+        and is_canary(one) == group.is_canarying
+    )
+
+
 class Census:
-    """What the watcher needs to know of a deployment's allocations, counted in parts.
+    """What the watcher needs to know of a deployment's allocations; read it at once."""
 
-    `changed_index` is the last index at which one became available or complete, either of
-    which gives the scheduler something to do.
-    """
-
-    def __init__(self, deployment: Deployment) -> None:
+    def __init__(self, state: State, deployment: Deployment) -> None:
+        self._state = state
         self.deployment = deployment
-        self.broken: list[Allocation] = []
-        self.unjudged: list[Allocation] = []
         self.done: Counter[str] = Counter()
         self.available: Counter[str] = Counter()
-        self.changed_index = 0
+        for one, count in state.headcount(deployment.job_key):
+            if _is_awaited(deployment, one):
+                self.done[one.task_group] += count * is_done(one)
+                self.available[one.task_group] += count * is_available(state, one)
 
-    def add(self, state: State, allocations: Iterable[Allocation]) -> Self:
-        """Count some allocations of the deployment's job."""
-        deployment = self.deployment
+    def awaited(self, is_wanted: Callable[[Allocation], bool]) -> list[Allocation]:
+        """Return some of those that the deployment counts on, judging them by samples."""
+        return self._state.allocations_like(
+            self.deployment.job_key,
+            lambda one: _is_awaited(self.deployment, one) and is_wanted(one),
+        )
+
+    def changed_index(self) -> int:
+        """Return the last index at which an allocation became available or complete.
+
+        Either gives the scheduler something to do.
+        """
+        state, deployment = self._state, self.deployment
         # A paused deployment's gaps get their evaluation from the agent's report.
         is_running = deployment.status == DEPLOYMENT_RUNNING
-        for one in allocations:
-            group = deployment.task_groups.get(one.task_group)
-            if group is None or one.is_server_terminal:
+        index = 0
+        for bucket in state.buckets_of(deployment.job_key):
+            one = bucket.sample
+            if one.task_group not in deployment.task_groups or one.is_server_terminal:
                 continue
-            is_up = is_available(state, one)
             is_gap = (
                 is_running and one.client_status == COMPLETE and not one.next_allocation
             )
-            if (is_up or is_gap) and one.modify_index > self.changed_index:
+            if (is_gap or is_available(state, one)) and bucket.modify_index:
                 # Not the record's own index: a restore makes those incomparable.
-                self.changed_index = state.record_index(ALLOCATIONS, one)
-            if (
-                one.deployment_id == deployment.id
-                and is_canary(one) == group.is_canarying
-            ):
-                self.done[one.task_group] += is_done(one)
-                self.available[one.task_group] += is_up
-                if is_broken(one):
-                    self.broken.append(one)
-                elif one.client_status == RUNNING and health_of(one) is None:
-                    self.unjudged.append(one)
-        return self
+                index = max(index, state.record_index(ALLOCATIONS, bucket))
+        return index
 
     def deadlines(self) -> dict[str, int]:
         """Return when the deployment fails, in ns, by group that lacks healthy allocations."""
@@ -244,18 +251,19 @@ class Census:
         }
 
 
-def census_of(state: State, deployment: Deployment) -> Census:
-    """Count all allocations at once."""
-    return Census(deployment).add(state, state.allocations_of(deployment.job_key))
+def _staying(state: State, key: JobKey, stopped_ids: AbstractSet[str]) -> Headcount:
+    stopped = (state.allocations[id_] for id_ in stopped_ids)
+    return state.headcount(key) + [(one, -1) for one in stopped if one.job_key == key]
 
 
 def is_rolled_out(
-    state: State, deployment: Deployment, stopped_ids: Container[str] = ()
+    state: State, deployment: Deployment, stopped_ids: AbstractSet[str] = frozenset()
 ) -> bool:
     """Say whether every group is promoted and fully available, without `stopped_ids`."""
-    allocations = state.allocations_of(deployment.job_key)
-    staying = (one for one in allocations if one.id not in stopped_ids)
-    counts = Census(deployment).add(state, staying).available
+    counts: Counter[str] = Counter()
+    for one, count in _staying(state, deployment.job_key, stopped_ids):
+        if _is_awaited(deployment, one) and is_available(state, one):
+            counts[one.task_group] += count
     return all(
         not group.is_canarying and counts[name] >= group.desired_total
         for name, group in deployment.task_groups.items()
@@ -309,7 +317,7 @@ def decide_promote(
     if names and all(found.task_groups[name].promoted for name in names):
         return []
     return _promote(
-        state, census_of(state, found), names, Cause(index, command.at_ns, command.seed)
+        state, Census(state, found), names, Cause(index, command.at_ns, command.seed)
     )
 
 
@@ -334,8 +342,10 @@ def _promote(
         AllocationPromoted(
             replace(_with_status(one, cause, canary=False), alloc_modify_index=index)
         )
-        for one in state.allocations_in(deployment)
-        if is_canary(one) and not one.is_terminal and one.task_group in names
+        for one in state.allocations_like(deployment.job_key, is_canary)
+        if one.deployment_id == deployment.id
+        and not one.is_terminal
+        and one.task_group in names
     ]
     return [DeploymentPromoted(promoted), *canaries, _evaluation(deployment, cause)]
 
@@ -452,13 +462,13 @@ def decide_advance(
         event
         for id_ in dict.fromkeys(command.ids)
         if id_ in state.active_deployment_ids
-        for event in next_step(state, census_of(state, state.deployments[id_]), cause)
+        for event in next_step(state, Census(state, state.deployments[id_]), cause)
     ]
 
 
 def next_step(state: State, census: Census, cause: Cause) -> list[Event]:
     """Return what is due for an active deployment: health, failure, promotion, evaluation."""
-    deployment, broken = census.deployment, census.broken
+    deployment = census.deployment
     now = Timestamp(cause.at_ns)
     presumed: list[Event] = [
         AllocationHealthSet(_with_status(one, cause, healthy=True, timestamp=now))
@@ -468,6 +478,7 @@ def next_step(state: State, census: Census, cause: Cause) -> list[Event]:
     if presumed:
         presumed.append(_evaluation(deployment, cause))
         return with_counters(state, presumed, cause.entry_index, cause.at_ns)
+    broken = census.awaited(is_broken)
     hopeless = [one.task_group for one in broken if _is_fatal(state, deployment, one)]
     if hopeless:
         return _fail(state, deployment, FAILED_UNHEALTHY, hopeless, cause)
@@ -489,7 +500,7 @@ def next_step(state: State, census: Census, cause: Cause) -> list[Event]:
         for one in broken
         if not one.desired_transition.reschedule
     ]
-    if marks or _has_unseen_health(state, deployment, census.changed_index):
+    if marks or _has_unseen_health(state, census):
         return [*marks, _evaluation(deployment, cause)]
     return []
 
@@ -501,7 +512,7 @@ def presumed_healthy(state: State, census: Census) -> list[tuple[int, Allocation
     after an in-place update. In a group without an update block of its own, running for
     `min_healthy_time` is enough then.
     """
-    if not census.unjudged or state.version < DEFAULT_DEPLOYMENTS_VERSION:
+    if state.version < DEFAULT_DEPLOYMENTS_VERSION:
         return []
     job = state.jobs[census.deployment.job_key]
     waits_ns = {
@@ -509,27 +520,24 @@ def presumed_healthy(state: State, census: Census) -> list[tuple[int, Allocation
         for group in job.task_groups
         if group.update is not None and not has_own_update(job, group)
     }
-    unjudged = [one for one in census.unjudged if one.task_group in waits_ns]
-    keys = {one.node_key for one in unjudged}
-    third_party = {key for key in keys if _has_third_party_agent(state.node(key))}
+    unjudged = census.awaited(
+        lambda one: (
+            one.task_group in waits_ns
+            and one.client_status == RUNNING
+            and health_of(one) is None
+            and host_of(state.node(one.node_key)) is Host.THIRD_PARTY_AGENT
+        )
+    )
     judging = {
         key
-        for key in third_party
+        for key in {one.node_key for one in unjudged}
         if any(one.has_reported_health for one in state.allocations_on(key))
     }
     return [
         (one.modify_time + waits_ns[one.task_group], one)
         for one in unjudged
-        if one.node_key in third_party
-        and (one.node_key not in judging or one.was_healthy is True)
+        if one.node_key not in judging or one.was_healthy is True
     ]
-
-
-def _has_third_party_agent(node: Node | None) -> bool:
-    """Say whether the node is up, and its agent is neither Nomad's nor ours."""
-    if node is None or node.is_silent:
-        return False
-    return not any(name in (node.attributes or ()) for name in _KNOWN_AGENTS)
 
 
 def _is_fatal(state: State, deployment: Deployment, broken: Allocation) -> bool:
@@ -540,15 +548,23 @@ def _is_fatal(state: State, deployment: Deployment, broken: Allocation) -> bool:
     return not has_attempts_left(group.reschedule_policy, broken, broken.modify_time)
 
 
-def _has_unseen_health(state: State, deployment: Deployment, index: int) -> bool:
-    """Say whether no evaluation of the job has seen this index, and none is about to."""
-    seen_index = 0
-    for evaluation in state.evaluations_of(deployment.job_key):
-        if evaluation.status == EVAL_PENDING and not evaluation.is_delayed:
-            return False
-        if evaluation.status != EVAL_CANCELED:
-            seen_index = max(seen_index, evaluation.snapshot_index)
-    return index > seen_index
+def _has_unseen_health(state: State, census: Census) -> bool:
+    """Say whether no evaluation of the job has seen the last change, and none is about to."""
+    key = census.deployment.job_key
+    if any(
+        one.status == EVAL_PENDING and not one.is_delayed
+        for one in state.open_evaluations_of(key)
+    ):
+        return False
+    index = census.changed_index()
+    evaluations = map(
+        state.evaluations.__getitem__, state.evaluations_by_job.group(key)
+    )
+    return index > 0 and not [
+        one
+        for one in evaluations
+        if one.snapshot_index >= index and one.status != EVAL_CANCELED
+    ]
 
 
 @evolves(
@@ -603,7 +619,7 @@ def over_budget(state: State, rollout: DeploymentPlan, stops: list[Stop]) -> lis
         return []
     job = state.jobs[rollout.deployment.job_key]
     stopped = {stop.id for stop in stops if stop.description != UPDATING}
-    left = [one for one in state.allocations_of(job.key) if one.id not in stopped]
+    left = _staying(state, job.key, stopped)
     ids: list[str] = []
     for group in job.task_groups:
         if (
@@ -622,7 +638,7 @@ def over_budget(state: State, rollout: DeploymentPlan, stops: list[Stop]) -> lis
 def decide_rollout(
     state: State,
     rollout: DeploymentPlan,
-    stopped_ids: Container[str],
+    stopped_ids: AbstractSet[str],
     index: int,
     at_ns: int,
 ) -> list[Event]:

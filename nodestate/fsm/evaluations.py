@@ -218,7 +218,7 @@ class _Updates:
     def _of_job(self, key: JobKey) -> list[Evaluation]:
         blocked = {
             evaluation.id: evaluation
-            for evaluation in self._state.evaluations_of(key)
+            for evaluation in self._state.open_evaluations_of(key)
             if evaluation.is_blocked
         }
         for evaluation in self._written.values():

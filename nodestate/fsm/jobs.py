@@ -603,7 +603,7 @@ def prune_versions(state: State, key: JobKey) -> None:
     for version in sorted(state.versions_by_job.group(key)):
         if version not in kept:
             state.remove(State.job_sources, version)
-            if not state.allocations_by_version.count(version):
+            if not state.allocations_by_job.has_version(version):
                 state.remove(State.job_versions, version)
 
 

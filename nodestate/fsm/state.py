@@ -1,12 +1,19 @@
 """The replicated state: the declaration of every table and index, and how they are read."""
 
 from bisect import bisect_left
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter, itemgetter
 from typing import Final, NamedTuple, Protocol
 
 from nodestate.errors import SnapshotError
-from nodestate.fsm.counters import NO_USAGE, UnfinishedByJob, Usage, UsageByNode
+from nodestate.fsm.buckets import Bucket, Headcount, InBuckets
+from nodestate.fsm.counters import (
+    NO_USAGE,
+    OpenByJob,
+    UnfinishedByJob,
+    Usage,
+    UsageByNode,
+)
 from nodestate.fsm.indexes import (
     ByAge,
     ByCreation,
@@ -145,8 +152,7 @@ class State(Tables):
     allocations = Table[str, Allocation](attrgetter("id"), share=share_loaded)
     allocation_ids = SortedInChunks(allocations)
     allocations_by_node = Grouped(allocations, attrgetter("node_key"))
-    allocations_by_job = Grouped(allocations, lambda one: one.job_key)
-    allocations_by_version = Grouped(allocations, lambda one: one.version_key)
+    allocations_by_job = InBuckets(allocations, nodes)
     allocations_by_evaluation = Grouped(allocations, attrgetter("eval_id"))
     live_allocation_counts = UnfinishedByJob(allocations)
     usage_by_node = UsageByNode(allocations)
@@ -156,7 +162,7 @@ class State(Tables):
     evaluation_creations = ByCreation(evaluations)
     evaluations_by_job = Grouped(evaluations, lambda one: one.job_key)
     blocked_ids = Subset(evaluations, lambda one: one.is_blocked)
-    open_evaluation_counts = UnfinishedByJob(evaluations)
+    open_evaluations_by_job = OpenByJob(evaluations)
 
     sessions = SessionTable(has_index=False, is_restored=False)
     session_outcomes = OutcomeTable(has_index=False, is_restored=False)
@@ -237,6 +243,7 @@ class State(Tables):
 
     def __init__(self) -> None:
         super().__init__()
+        self.allocations_by_job.attach(self.allocations, self.allocations_by_node)
         self.restore: Restore | None = None  # in no snapshot and no digest
 
     @property
@@ -353,8 +360,9 @@ class State(Tables):
 
     def allocations_in(self, deployment: Deployment) -> list[Allocation]:
         """Return a deployment's allocations, sorted by id."""
-        allocations = self.allocations_of(deployment.job_key)
-        return [one for one in allocations if one.deployment_id == deployment.id]
+        return self.allocations_like(
+            deployment.job_key, lambda one: one.deployment_id == deployment.id
+        )
 
     def system_jobs(self) -> list[Job]:
         """Return the system jobs, sorted by key."""
@@ -364,7 +372,7 @@ class State(Tables):
     def work_of(self, key: JobKey) -> Work:
         return Work(
             self.live_allocation_counts.get(key, 0),
-            self.open_evaluation_counts.get(key, 0),
+            self.open_evaluations_by_job.count(key),
         )
 
     def usage_of(self, key: NodeKey) -> Usage:
@@ -379,6 +387,24 @@ class State(Tables):
         """Return a job's allocations, of all its versions, sorted by id."""
         return self._allocations(self.allocations_by_job.group(key))
 
+    def buckets_of(self, key: JobKey) -> list[Bucket]:
+        """Return a job's allocations in buckets, whose order differs between servers."""
+        return [
+            Bucket(self.allocations[next(reversed(members))], members)
+            for members in self.allocations_by_job.buckets(key)
+        ]
+
+    def headcount(self, key: JobKey) -> Headcount:
+        """Return a sample of each of a job's buckets, and the bucket's size."""
+        return [(one.sample, len(one.members)) for one in self.buckets_of(key)]
+
+    def allocations_like(
+        self, key: JobKey, is_wanted: Callable[[Allocation], object]
+    ) -> list[Allocation]:
+        """Return the allocations of a job's buckets whose sample is wanted, sorted by id."""
+        buckets = (one for one in self.buckets_of(key) if is_wanted(one.sample))
+        return self._allocations([id_ for one in buckets for id_ in one.members])
+
     def allocations_from(self, eval_id: str) -> list[Allocation]:
         """Return the allocations that an evaluation made or changed, sorted by id."""
         return self._allocations(self.allocations_by_evaluation.group(eval_id))
@@ -389,6 +415,11 @@ class State(Tables):
     def evaluations_of(self, key: JobKey) -> list[Evaluation]:
         """Return a job's evaluations, sorted by id."""
         ids = sorted(self.evaluations_by_job.group(key))
+        return [self.evaluations[id_] for id_ in ids]
+
+    def open_evaluations_of(self, key: JobKey) -> list[Evaluation]:
+        """Return a job's evaluations that are not terminal, sorted by id."""
+        ids = sorted(self.open_evaluations_by_job.group(key))
         return [self.evaluations[id_] for id_ in ids]
 
     def blocked_evaluations(self) -> list[Evaluation]:

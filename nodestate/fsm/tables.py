@@ -179,7 +179,8 @@ class Tables:
     def __init_subclass__(cls) -> None:
         own = (one for one in vars(cls).values() if isinstance(one, Table))
         cls.tables = tuple({one.name: one for one in (*cls.tables, *own)}.values())
-        cls.parts = tuple(chain(*((one, *one.indexes) for one in cls.tables)))
+        parts = chain(*((one, *one.indexes) for one in cls.tables))
+        cls.parts = tuple(dict.fromkeys(parts))  # an index may be of two tables
 
     def __init__(self) -> None:
         for part in self.parts:

@@ -17,7 +17,7 @@ from nodestate.planning.drains import in_batches
 from nodestate.watch import WatchKey, table_key
 
 DEPLOYMENTS_PER_COMMAND_MAX: Final = 16
-"""Every server looks at all allocations of their jobs when it applies the entry."""
+"""Every server takes a census of each when it applies the entry."""
 REST_S_MIN: Final = 0.25
 """Between two passes, so that reports that come close together share an evaluation."""
 REST_S_MAX: Final = 5.0

@@ -9,7 +9,12 @@ from nodestate.fsm.state import ALLOCATIONS, JOBS, NODES
 from nodestate.leader.term import LeaderService, LeaderTerm
 from nodestate.model.command import CompleteDrains, MarkAllocations
 from nodestate.model.outcome import Refused
-from nodestate.planning.drains import DrainPlan, drain_commands, plan_drains
+from nodestate.planning.drains import (
+    DrainPlan,
+    WaitingDrains,
+    drain_commands,
+    plan_drains,
+)
 from nodestate.ports import Metrics
 from nodestate.watch import WatchKey, table_key
 
@@ -39,6 +44,14 @@ class Drainer(LeaderService):
     def __init__(self, term: LeaderTerm, metrics: DrainMetrics) -> None:
         super().__init__(term)
         self._metrics = metrics
+        self._waiting = WaitingDrains()
+
+    @override
+    async def run(self) -> None:
+        try:
+            await super().run()
+        finally:
+            self._waiting.close()
 
     @override
     def watched(self) -> tuple[WatchKey, ...]:
@@ -62,10 +75,11 @@ class Drainer(LeaderService):
         return min(IDLE_S_MAX, max(0, plan.next_deadline_ns - clock.now_ns()) / 1e9)
 
     async def _plan(self) -> DrainPlan:
-        clock = self._term.clock
-        return await in_slices(
-            plan_drains(self._term.view.state(), clock.now_ns()), clock
-        )
+        state, clock = self._term.view.state(), self._term.clock
+        if not state.draining_keys:
+            self._waiting.close()  # observing costs every write a little
+            return DrainPlan()
+        return await in_slices(plan_drains(state, clock.now_ns(), self._waiting), clock)
 
     async def _propose(self, command: MarkAllocations | CompleteDrains) -> bool:
         """Say whether at least one allocation was marked, or one drain ended."""

@@ -39,8 +39,8 @@ from nodestate.model.text import NANOSECONDS
 from nodestate.planning.drains import in_batches
 from nodestate.planning.fleet import Fleet
 from nodestate.planning.plan import EvaluationResult, Scheduling, canceled, child_of
-from nodestate.planning.reconcile import Vacancies, find_vacancies
 from nodestate.planning.roster import Rosters
+from nodestate.planning.vacancies import Endings, Vacancies, find_vacancies
 from nodestate.planning.views import JobViews
 from nodestate.ports import Metrics
 from nodestate.watch import WatchKey, table_key
@@ -442,6 +442,7 @@ class Scheduler(LeaderService):
         self._unblock_at_s = term.clock.monotonic_s() + UNBLOCK_FAILED_S
         self._views = JobViews()
         self._rosters = Rosters()
+        self._endings = Endings()
         self._fleet = Fleet()
 
     def evaluation_count(self) -> int:
@@ -459,6 +460,7 @@ class Scheduler(LeaderService):
             await super().run()
         finally:
             self._rosters.close()
+            self._endings.close()
 
     @override
     def watched(self) -> tuple[WatchKey, ...]:
@@ -541,7 +543,7 @@ class Scheduler(LeaderService):
             return
         # Set before the search, so that `_block` can reset it meanwhile.
         self._room_index = index
-        work = find_vacancies(state, self._blocked.seen_index())
+        work = find_vacancies(state, self._blocked.seen_index(), self._endings)
         vacancies = await in_slices(work, self._term.clock)
         self._enqueue_all(self._blocked.unblock(vacancies))
 
@@ -688,7 +690,7 @@ class Scheduler(LeaderService):
             and one.is_blocked
             and one.node_id == stored.node_id
             and (one.create_index, one.id) > (stored.create_index, stored.id)
-            for one in self._term.view.state().evaluations_of(stored.job_key)
+            for one in self._term.view.state().open_evaluations_of(stored.job_key)
         )
 
     async def _propose(

@@ -3,12 +3,17 @@
 `plan` turns an evaluation into a plan. `reconcile` compares a job with its allocations,
 `rollouts` limits how much changes at once, and `placement` chooses nodes, using
 `ranking`, `sampling` and `occupancy`; `fleet` remembers what follows from node records.
-`drains`, `deployments` and `garbage` serve the leader's other services; `job_diff` and
-`forecast` serve dry runs.
+A plan reads the state through one of `views`, and the job's allocations from its `roster`.
+`vacancies` tells when blocked evaluations may find room. `drains`, `deployments` and
+`garbage` serve the leader's other services; `job_diff` and `forecast` serve dry runs.
 
 This package uses no clock, log or network, and never writes to the state. So a new leader
 plans as the old one did. Long computations are generators (`Steps`) that yield wherever the
 caller may give way to the event loop.
+
+A pass costs what it moves, not what the job has. What is remembered for that (`Rosters`,
+`WaitingDrains`, `Endings`) is a `StateObserver` that one service owns for one term. It only
+saves time: the result is the same without it, and a seeded test compares the two.
 
 The resulting commands are bounded in size, and safe to apply late or twice: the state
 machine skips whatever has changed since they were planned.

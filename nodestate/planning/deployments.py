@@ -4,7 +4,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from nodestate.fsm.availability import health_of, is_available, is_broken, is_canary
-from nodestate.fsm.deployments import Census, census_of, next_step, presumed_healthy
+from nodestate.fsm.deployments import Census, next_step, presumed_healthy
 from nodestate.fsm.evaluations import Cause
 from nodestate.fsm.state import State
 from nodestate.model.allocation import COMPLETE, FAILED, LOST, STILL_WANTED, Allocation
@@ -12,7 +12,7 @@ from nodestate.model.deployment import DEPLOYMENT_PAUSED, Deployment
 from nodestate.model.job import Job, TaskGroup
 from nodestate.planning.drains import groups_without_room
 from nodestate.planning.reconcile import in_order
-from nodestate.planning.steps import STEP_RECORDS, Steps
+from nodestate.planning.steps import Steps
 
 
 class DueDeployments(NamedTuple):
@@ -30,16 +30,7 @@ def plan_deployments(state: State, now_ns: int) -> Steps[DueDeployments]:
         yield
         if id_ not in state.active_deployment_ids:
             continue  # it ended while others had their turn
-        census = Census(state.deployments[id_])
-        members = list(state.allocations_by_job.group(census.deployment.job_key))
-        for start in range(0, len(members), STEP_RECORDS):
-            part = members[start : start + STEP_RECORDS]
-            census.add(state, filter(None, map(state.allocations.get, part)))
-            yield
-        # The census may be stale by now. That is safe: the state machine counts again, and
-        # every change wakes the watcher.
-        if id_ not in state.active_deployment_ids:
-            continue
+        census = Census(state, state.deployments[id_])
         if next_step(state, census, Cause(0, now_ns, b"")):
             ids.append(id_)
         else:
@@ -88,24 +79,16 @@ def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress
     if not deployment.is_active:
         return ()
     job = state.jobs[deployment.job_key]
-    census = census_of(state, deployment)
+    census = Census(state, deployment)
     counts, deadlines = census.available, census.deadlines()
     without_room = groups_without_room(state, job.key)
-    members: dict[str, list[Allocation]] = {}
-    for one in in_order(state.allocations_of(job.key)):
-        is_open = one.client_status == FAILED or not one.is_client_terminal
-        if is_open and not (one.is_server_terminal or one.next_allocation):
-            members.setdefault(one.task_group, []).append(one)
+    headcount = state.headcount(job.key)
     found: list[GroupProgress] = []
     for group in job.task_groups:
         name = group.name
         progress = deployment.task_groups.get(name)
         if progress is None and name not in without_room:
             continue
-        allocations = members.get(name, [])
-        current = [
-            one for one in allocations if one.version_key == deployment.version_key
-        ]
         awaited: list[Allocation] = []
         if deployment.status == DEPLOYMENT_PAUSED:
             waits = DeploymentWaits.RESUME
@@ -118,13 +101,7 @@ def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress
         elif counts[name] >= progress.needed_count:
             waits = DeploymentWaits.NOTHING
         else:
-            needed = [one for one in current if is_canary(one) == progress.is_canarying]
-            # An old allocation on a disconnected node cannot be updated until it is back.
-            ids = {one.id for one in needed}
-            needed += [
-                one for one in allocations if one.is_unknown and one.id not in ids
-            ]
-            waits, awaited = _awaited(state, group, needed)
+            waits, awaited = _awaited(state, deployment, group)
             if not awaited and (awaited := _replaced_later(state, job, group)):
                 waits = DeploymentWaits.RESCHEDULE
         found.append(
@@ -134,8 +111,13 @@ def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress
                 allocation_ids=tuple(one.id for one in awaited),
                 available_count=counts[name],
                 needed_count=0 if progress is None else progress.needed_count,
-                outdated_count=sum(not one.is_terminal for one in allocations)
-                - sum(not one.is_terminal for one in current),
+                outdated_count=sum(
+                    count
+                    for one, count in headcount
+                    if one.task_group == name
+                    and not (one.is_terminal or one.next_allocation)
+                    and one.version_key != deployment.version_key
+                ),
                 deadline_ns=deadlines.get(name),
             )
         )
@@ -144,7 +126,7 @@ def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress
 
 def _replaced_later(state: State, job: Job, group: TaskGroup) -> list[Allocation]:
     """Return the group's complete and lost allocations that wait for a follow-up."""
-    if not any(one.is_waiting_follow_up for one in state.evaluations_of(job.key)):
+    if not any(one.is_waiting_follow_up for one in state.open_evaluations_of(job.key)):
         return []
     newest = {
         (one.name, is_canary(one)): one
@@ -161,11 +143,30 @@ def _replaced_later(state: State, job: Job, group: TaskGroup) -> list[Allocation
 
 
 def _awaited(
-    state: State, group: TaskGroup, allocations: list[Allocation]
+    state: State, deployment: Deployment, group: TaskGroup
 ) -> tuple[DeploymentWaits, list[Allocation]]:
-    """Return the gravest reason why some of the allocations do not serve, and which."""
-    down = [one for one in allocations if not is_available(state, one)]
+    """Return the gravest reason why needed allocations do not serve, and which they are."""
+    is_canarying = deployment.task_groups[group.name].is_canarying
     is_manual = group.update is not None and group.update.health_check == "manual"
+
+    def is_needed(one: Allocation) -> bool:
+        return (
+            one.version_key == deployment.version_key and is_canary(one) == is_canarying
+        )
+
+    def is_down(one: Allocation) -> bool:
+        is_open = one.client_status == FAILED or not one.is_client_terminal
+        return (
+            one.task_group == group.name
+            and is_open
+            and not (one.is_server_terminal or one.next_allocation)
+            # An old allocation on a disconnected node cannot be updated until it is back.
+            and (is_needed(one) or one.is_unknown)
+            and not is_available(state, one)
+        )
+
+    down = in_order(state.allocations_like(deployment.job_key, is_down))
+    down.sort(key=is_needed, reverse=True)
     reasons = {
         DeploymentWaits.RESCHEDULE: [one for one in down if one.is_terminal],
         DeploymentWaits.UNHEALTHY: list(filter(is_broken, down)),

@@ -6,17 +6,23 @@ commands are safe to apply late or twice: the state machine checks them again.
 
 from collections.abc import Callable, Iterable, Iterator
 from enum import StrEnum
-from itertools import islice
+from itertools import chain, filterfalse, islice
 from typing import Final, NamedTuple, TypeVar
+
+from sortedcontainers import SortedKeyList
+from typing_extensions import override
 
 from nodestate.fsm.allocations import (
     deadline_ns,
+    is_expendable,
     is_settled,
     is_unfinished,
-    movable,
+    move_limit,
+    settled_count,
 )
 from nodestate.fsm.availability import is_available
-from nodestate.fsm.state import State
+from nodestate.fsm.state import ALLOCATIONS, NODES, State
+from nodestate.fsm.tables import Change
 from nodestate.model.allocation import Allocation
 from nodestate.model.command import (
     SERVER,
@@ -27,13 +33,14 @@ from nodestate.model.command import (
 from nodestate.model.deployment import update_of
 from nodestate.model.job import Job, JobKey, JobType, TaskGroup
 from nodestate.model.node import DrainStrategy, Node, NodeKey
-from nodestate.planning.reconcile import in_order
-from nodestate.planning.steps import Steps
+from nodestate.planning.observers import StateObserver
+from nodestate.planning.reconcile import BY_CREATION, in_order
+from nodestate.planning.steps import STEP_RECORDS, Steps
 
 T = TypeVar("T")
 
 DRAINS_PER_COMMAND_MAX: Final = 512
-MARKS_PER_COMMAND_MAX: Final = 512
+MARKS_PER_COMMAND_MAX: Final = 256
 
 GroupKey = tuple[JobKey, str]
 
@@ -59,28 +66,45 @@ class DrainPlan(NamedTuple):
         )
 
 
-def plan_drains(state: State, now_ns: int) -> Steps[DrainPlan]:
-    """Return what to do about drains now.
+def plan_drains(
+    state: State, now_ns: int, waiting: "WaitingDrains | None" = None
+) -> Steps[DrainPlan]:
+    """Return what to do about drains now; `waiting` saves looking at unchanged nodes.
 
     A drain waits until its service and batch allocations are client-terminal. Then system
     allocations are marked, and the next pass completes it. At the deadline one plan marks
     everything and completes the drain; otherwise quick agents would hide that it was
     forced.
     """
+    if waiting is None:
+        waiting, keys = WaitingDrains(), sorted(state.draining_keys)
+    else:
+        keys = waiting.to_survey(state, now_ns)
     survey = _Survey(now_ns)
-    for key, node in state.draining_nodes():
+    for key in keys:
         yield
-        survey.take(key, node, state.allocations_on(key))
+        waiting.remove(key)
+        node = state.node(key)
+        if node is not None and node.drain_strategy is not None:
+            allocations = state.allocations_on(key)
+            if survey.take(key, node, allocations):
+                waiting.add(key, deadline_ns(node.drain_strategy), allocations)
     paced: list[str] = []
-    for job_key in sorted(survey.job_keys):
-        yield
-        paced += _paced_ids(state, job_key, survey.open_keys)
+    for job_key in sorted({job_key for job_key, _ in waiting.queues}):
+        job = state.job(job_key)
+        for group in () if job is None else job.task_groups:
+            queue = waiting.queues.get((job_key, group.name))
+            if job is not None and queue is not None:
+                yield
+                for part in in_batches(queue.movable(state, job, group), STEP_RECORDS):
+                    paced += (one.id for one in part)
+                    yield
     return DrainPlan(
         forced_ids=tuple(survey.forced_ids),
         paced_ids=tuple(paced),
         system_ids=tuple(survey.system_ids),
         completions=tuple(survey.completions),
-        next_deadline_ns=survey.next_deadline_ns,
+        next_deadline_ns=min(waiting.deadlines.values(), default=None),
     )
 
 
@@ -124,15 +148,11 @@ class _Survey:
         self.forced_ids: list[str] = []
         self.system_ids: list[str] = []
         self.completions: list[CompletedDrain] = []
-        self.next_deadline_ns: int | None = None
-        self.open_keys: dict[NodeKey, None] = {}
-        self.job_keys: dict[JobKey, None] = {}
 
-    def take(self, key: NodeKey, node: Node, allocations: list[Allocation]) -> None:
-        """Add a node; the allocations of a waiting one are paced later, job by job."""
+    def take(self, key: NodeKey, node: Node, allocations: list[Allocation]) -> bool:
+        """Add a draining node; say whether it waits, so that its allocations are paced."""
         strategy = node.drain_strategy
-        if strategy is None:
-            return
+        assert strategy is not None
         system_ids = [
             allocation.id
             for allocation in allocations
@@ -151,11 +171,8 @@ class _Survey:
             self.forced_ids += system_ids
             self._end(key, node, is_forced=True)
         else:
-            self.open_keys[key] = None
-            self.job_keys |= {one.job_key: None for one in unfinished}
-            if deadline is not None:
-                known = self.next_deadline_ns
-                self.next_deadline_ns = min(known or deadline, deadline)
+            return True
+        return False
 
     def _end(self, key: NodeKey, node: Node, *, is_forced: bool) -> None:
         self.completions.append(
@@ -163,27 +180,89 @@ class _Survey:
         )
 
 
-def _paced_ids(
-    state: State, job_key: JobKey, open_keys: Iterable[NodeKey]
-) -> list[str]:
-    """Return the job's allocations that its `migrate` limits allow to move now."""
-    job = state.job(job_key)
-    if job is None:
-        return []
-    allocations = in_order(state.allocations_of(job_key))
-    ids: list[str] = []
-    for group in job.task_groups:
-        candidates = [
-            one
-            for one in allocations
-            if one.task_group == group.name
-            and one.node_key in open_keys
-            and not one.job_type.is_daemon
-            and _is_unmarked(one)
-        ]
-        if candidates:
-            ids += [one.id for one in movable(state, job, group, candidates)]
-    return ids
+def _is_paced(allocation: Allocation) -> bool:
+    return not allocation.job_type.is_daemon and _is_unmarked(allocation)
+
+
+class _Queue:
+    """A group's allocations that wait for its `migrate` limit, the oldest first."""
+
+    def __init__(self) -> None:
+        self._all = SortedKeyList(key=BY_CREATION)
+        self._expendable = SortedKeyList(key=BY_CREATION)
+
+    def __bool__(self) -> bool:
+        return bool(self._all)
+
+    def add(self, allocation: Allocation) -> None:
+        self._all.add(allocation)
+        if is_expendable(allocation):
+            self._expendable.add(allocation)
+
+    def remove(self, allocation: Allocation) -> None:
+        self._all.remove(allocation)
+        if is_expendable(allocation):
+            self._expendable.remove(allocation)
+
+    def movable(self, state: State, job: Job, group: TaskGroup) -> Iterator[Allocation]:
+        """Yield those that may move now."""
+        budget, frees_expendable = move_limit(state, job, group)
+        if not frees_expendable:
+            return islice(self._all, min(budget, len(self._all)))
+        others = filterfalse(is_expendable, self._all)
+        return chain(self._expendable, islice(others, min(budget, len(self._all))))
+
+
+class WaitingDrains(StateObserver):
+    """The draining nodes that wait for their allocations, kept between the drainer's passes.
+
+    `queues` has those allocations by group, and `deadlines` the nodes that have one.
+    """
+
+    @override
+    def _forget(self) -> None:
+        self.queues: dict[GroupKey, _Queue] = {}
+        self.deadlines: dict[NodeKey, int] = {}
+        self._queued: dict[NodeKey, list[Allocation]] = {}
+        self._changed_keys: set[NodeKey] = set()
+
+    @override
+    def _note(self, state: State, change: Change) -> None:
+        if change.table == ALLOCATIONS:
+            key = (change.after or change.before).node_key
+        elif change.table == NODES:
+            key = change.key
+        else:
+            return
+        if key in self._queued:
+            self._changed_keys.add(key)
+
+    def to_survey(self, state: State, now_ns: int) -> list[NodeKey]:
+        """Return the nodes that have changed, are due or do not wait; `remove` each in turn."""
+        self.follow(state)
+        keys = self._changed_keys | (state.draining_keys.keys() - self._queued.keys())
+        if min(self.deadlines.values(), default=now_ns + 1) <= now_ns:
+            keys.update(key for key, due in self.deadlines.items() if due <= now_ns)
+        return sorted(keys)
+
+    def add(self, key: NodeKey, deadline: int | None, found: list[Allocation]) -> None:
+        if deadline is not None:
+            self.deadlines[key] = deadline
+        self._queued[key] = list(filter(_is_paced, found))
+        for one in self._queued[key]:
+            group_key = one.job_key, one.task_group
+            if group_key not in self.queues:
+                self.queues[group_key] = _Queue()
+            self.queues[group_key].add(one)
+
+    def remove(self, key: NodeKey) -> None:
+        self._changed_keys.discard(key)
+        self.deadlines.pop(key, None)
+        for one in self._queued.pop(key, ()):
+            queue = self.queues[one.job_key, one.task_group]
+            queue.remove(one)
+            if not queue:
+                del self.queues[one.job_key, one.task_group]
 
 
 # Why a drain takes so long
@@ -295,11 +374,6 @@ class _DrainContext(NamedTuple):
         """Return a group's progress; `allocations` are those on the node."""
         job = self.state.job(job_key)
         group = None if job is None else job.group(group_name)
-        everywhere = [
-            one
-            for one in self.state.allocations_of(job_key)
-            if one.task_group == group_name
-        ]
         stay = [one.id for one in allocations if _is_unmarked(one)]
         next_ids, waits = self._next(job, group, allocations[0].job_type, stay)
         waiting = tuple(id_ for id_ in stay if id_ not in next_ids)
@@ -321,7 +395,7 @@ class _DrainContext(NamedTuple):
                 if group is None or group.migrate is None
                 else group.migrate.max_parallel
             ),
-            settled_count=sum(is_settled(one) for one in everywhere),
+            settled_count=settled_count(group_name, self.state.headcount(job_key)),
             finished_count=sum(one.is_client_terminal for one in allocations),
         )
 
@@ -346,9 +420,30 @@ class _DrainContext(NamedTuple):
             return (), Waits.DEADLINE
         if not group.migrate.max_parallel:
             return (), Waits.DEADLINE
-        paced = _paced_ids(self.state, job.key, self.open_keys)
-        next_ids = tuple(id_ for id_ in paced if id_ in stay)
+        queue = _Queue()
+        for one in self._paced(job, group):
+            queue.add(one)
+        next_ids = tuple(
+            one.id for one in queue.movable(self.state, job, group) if one.id in stay
+        )
         return next_ids, self._wait_reason(job, group)
+
+    def _paced(self, job: Job, group: TaskGroup) -> Iterator[Allocation]:
+        """Yield the group's allocations that wait on any draining node."""
+        state = self.state
+        by_node = state.allocations_by_node
+        ids = state.allocations_by_job.group(job.key)
+        if state.allocations_by_job.count(job.key) > sum(
+            map(by_node.count, self.open_keys)
+        ):
+            ids = chain.from_iterable(map(by_node.group, self.open_keys))
+        return (
+            one
+            for one in map(state.allocations.__getitem__, ids)
+            if one.node_key in self.open_keys
+            and (one.job_key, one.task_group) == (job.key, group.name)
+            and _is_paced(one)
+        )
 
     def _wait_reason(self, job: Job, group: TaskGroup) -> Waits:
         """Return what keeps a group from moving more at once."""
@@ -358,7 +453,7 @@ class _DrainContext(NamedTuple):
             is_available(self.state, one)
             if update_of(job, group, self.state.version)
             else is_settled(one)
-            for one in self.state.allocations_of(job.key)
+            for one, _ in self.state.headcount(job.key)
             if one.task_group == group.name and _is_unmarked(one)
         )
         return Waits.MAX_PARALLEL if is_judged else Waits.HEALTH
@@ -367,7 +462,7 @@ class _DrainContext(NamedTuple):
 def groups_without_room(state: State, key: JobKey) -> set[str]:
     """Return the groups of a job for which a blocked evaluation waits."""
     names: set[str] = set()
-    for blocked in state.evaluations_of(key):
+    for blocked in state.open_evaluations_of(key):
         if not blocked.is_blocked:
             continue
         previous = state.evaluations.get(blocked.previous_eval, blocked)

@@ -35,11 +35,14 @@ def forecast(
         groups = tuple(replace(one, update=None) for one in job.task_groups)
         at_once = replace(job, task_groups=groups, update=UpdateStrategy())
         last = yield from dry_run(state, at_once, snapshot_index, now_ns)
-    draining = {
-        one.task_group
-        for one in state.allocations_of(job.key)
-        if not one.is_terminal and (node := state.node(one.node_key)) and node.drain
-    }
+    draining: set[str] = set()
+    for key in list(state.draining_keys):
+        yield
+        draining.update(
+            one.task_group
+            for one in state.allocations_on(key)
+            if one.job_key == job.key and not one.is_terminal
+        )
     rollouts = {}
     for group in job.task_groups:
         changes, update = (

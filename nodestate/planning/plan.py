@@ -61,9 +61,9 @@ from nodestate.planning.steps import STEP_RECORDS, Steps, filtered, mapped
 
 PLACEMENTS_MAX: Final = 256
 """Placements per plan, and in-place updates per plan."""
-STOPS_MAX: Final = 1024
+STOPS_MAX: Final = 256
 """Stops without a replacement per plan: applying an entry blocks every server."""
-ANNOTATIONS_MAX: Final = 1024
+ANNOTATIONS_MAX: Final = 512
 """Delayed reschedules per plan, for the same reason."""
 PLAN_BYTES_MAX: Final = 4 << 20
 """A plan is cut once its placements and updates reach this; an entry may have 8 MiB."""
@@ -601,7 +601,7 @@ class _PlanBuilder:
             one.is_waiting_follow_up
             and one.wait_until.ns <= at_ns
             and one.id != evaluation.id
-            for one in self._attempt.state.evaluations_of(evaluation.job_key)
+            for one in self._attempt.state.open_evaluations_of(evaluation.job_key)
         )
 
     def _follow_up(self, due_at_ns: int) -> Evaluation:
@@ -958,7 +958,7 @@ class _EvaluationWriter:
         """Return the job's other blocked evaluations."""
         return [
             one
-            for one in self._state.evaluations_of(self.stored.job_key)
+            for one in self._state.open_evaluations_of(self.stored.job_key)
             if one.is_blocked and one.id != self.stored.id
         ]
 

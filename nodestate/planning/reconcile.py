@@ -13,7 +13,6 @@ from types import MappingProxyType
 from typing import Final, NamedTuple, Protocol
 
 from nodestate.fsm.disconnects import has_ended_early
-from nodestate.fsm.state import State
 from nodestate.model.allocation import (
     COMPLETE,
     FAILED,
@@ -997,45 +996,3 @@ def _reconcile_on_node(
         found.updates.append(InPlace(allocation, group, request))
         changes.updated_in_place += 1
     return True
-
-
-# Vacancies: when capacity may have been freed, for blocked evaluations
-#
-# Capacity comes with a ready node or an ended allocation. Both show in the records'
-# indexes, so no event has to be observed.
-
-VACANCY_STEP_RECORDS = 1024
-
-
-class Vacancies(NamedTuple):
-    """The last index at which capacity may have been freed: anywhere, and by node id.
-
-    It may be too high, since any change of such a record counts.
-    """
-
-    newest_index: int
-    by_node_id: dict[str, int]
-
-
-def find_vacancies(state: State, after_index: int) -> Steps[Vacancies]:
-    """Return the vacancies after `after_index`; changes during the search may be missed."""
-    by_key: dict[NodeKey, int] = {}
-    for count, (key, node) in enumerate(list(state.nodes.items())):
-        if count % VACANCY_STEP_RECORDS == 0:
-            yield
-        if node.modify_index > after_index and is_ready(node):
-            by_key[key] = node.modify_index
-    for count, allocation in enumerate(list(state.allocations.values())):
-        if count % VACANCY_STEP_RECORDS == 0:
-            yield
-        if allocation.modify_index <= after_index:
-            continue
-        if allocation.client_status in {COMPLETE, FAILED}:
-            known = by_key.get(allocation.node_key, 0)
-            by_key[allocation.node_key] = max(known, allocation.modify_index)
-    by_node_id: dict[str, int] = {}
-    for key, index in by_key.items():
-        node_now = state.node(key)
-        if node_now is not None and is_ready(node_now):
-            by_node_id[node_now.id] = index
-    return Vacancies(max(by_node_id.values(), default=0), by_node_id)

@@ -76,6 +76,8 @@ def needs_rollout(state: State, job: Job, inputs: ReconcilerInput) -> Steps[bool
 
 def paced_groups(job: Job, state_version: int) -> dict[str, UpdateStrategy]:
     """Return the update blocks of the groups that are replaced step by step."""
+    if state_version < DEPLOYMENTS_VERSION:
+        return {}
     return {
         group.name: update
         for group in job.task_groups
@@ -537,7 +539,6 @@ def stagger_limit(state: State, job: Job, evaluation: Evaluation) -> int | None:
         one.triggered_by == Trigger.ROLLING_UPDATE
         and one.job_modify_index == job.job_modify_index
         and one.id != evaluation.id
-        and not one.is_terminal
-        for one in state.evaluations_of(job.key)
+        for one in state.open_evaluations_of(job.key)
     )
     return 0 if is_waiting else update.max_parallel

@@ -13,6 +13,8 @@ from itertools import chain, filterfalse, islice
 from operator import attrgetter
 from typing import Final
 
+from typing_extensions import override
+
 from nodestate.fsm.availability import is_available, is_broken, is_canary
 from nodestate.fsm.disconnects import has_ended_early
 from nodestate.fsm.state import ALLOCATIONS, JOBS, NODES, State
@@ -21,6 +23,7 @@ from nodestate.model.allocation import COMPLETE, Allocation
 from nodestate.model.job import Job, JobKey
 from nodestate.model.node import Node, NodeKey
 from nodestate.planning.fleet import is_ready
+from nodestate.planning.observers import StateObserver
 from nodestate.planning.reconcile import (
     Steadiness,
     Steady,
@@ -182,7 +185,9 @@ class Roster:
         if self._job is None:
             return list(self._known.values()), {}
         allocations = yield from self._allocations_in(list(self._open))
-        open_counts = Counter(map(attrgetter("task_group"), allocations))
+        open_counts = Counter(
+            (yield from mapped(attrgetter("task_group"), allocations))
+        )
         steady: dict[str, Steady] = {}
         for name, kept in self._steadiness.items():
             numbers = kept.copy()
@@ -203,7 +208,13 @@ class Roster:
         return allocations, steady
 
     def _allocations_in(self, slots: Sequence[_Slot]) -> Steps[list[Allocation]]:
-        return list(chain.from_iterable((yield from mapped(self._members, slots))))
+        found: list[Allocation] = []
+        for start in range(0, len(slots), STEP_RECORDS):
+            if start:
+                yield
+            for slot in slots[start : start + STEP_RECORDS]:
+                found += self._members(slot)
+        return found
 
 
 def basis_of(state: State, job: Job | None) -> tuple[int, ...]:
@@ -277,46 +288,39 @@ def _facts_of(node: Node | None) -> object:
     return node and (node.status, is_ready(node), node.datacenter, node.node_pool)
 
 
-class Rosters:
-    """One scheduler's rosters of large jobs; it observes the state until `close`."""
+class Rosters(StateObserver):
+    """One scheduler's rosters of large jobs."""
 
-    def __init__(self) -> None:
-        self._state: State | None = None
-        self._table: object = None
+    @override
+    def _forget(self) -> None:
         self._kept: dict[JobKey, Roster] = {}
-
-    def close(self) -> None:
-        if self._state is not None:
-            self._state.observers.remove(self._note)
-        self._state, self._table, self._kept = None, None, {}
 
     def take(self, state: State, key: JobKey) -> Roster:
         """Return the roster for one plan on the state as it is now; one plan at a time."""
-        if state.allocations is not self._table:
-            self.close()  # a restore tells no observer
-        job, roster = state.job(key), self._kept.pop(key, None)
-        count = state.allocations_by_job.count(key)
+        job, count = state.job(key), state.allocations_by_job.count(key)
         if job is None or job.stop or count < ROSTER_ALLOCATIONS_MIN:
+            self._kept.pop(key, None)
             return Roster(state, key)
+        self.follow(state)
+        roster = self._kept.pop(key, None)
         if roster is None or roster.basis != basis_of(state, job):
             roster = Roster(state, key, job)
         count += sum(one.size for one in self._kept.values())
         while self._kept and count > ROSTERS_ALLOCATIONS_MAX:
             count -= self._kept.pop(next(iter(self._kept))).size
         self._kept[key] = roster
-        if self._state is None:
-            self._state, self._table = state, state.allocations
-            state.observers.append(self._note)
         roster.begin()
         return roster
 
-    def _note(self, change: Change) -> None:
+    @override
+    def _note(self, state: State, change: Change) -> None:
+        if not self._kept:
+            return
         table, key, before, after = change
         if table == ALLOCATIONS:
             self._touch(after or before)
         elif table == NODES and _facts_of(before) != _facts_of(after):
-            assert self._state is not None
-            for allocation in self._state.allocations_on(key):
+            for allocation in state.allocations_on(key):
                 self._touch(allocation)
         elif table == JOBS and after is None:
             self._kept.pop(key, None)

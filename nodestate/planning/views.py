@@ -9,10 +9,12 @@ from typing import Any, NamedTuple
 
 from typing_extensions import override
 
+from nodestate.fsm.buckets import Headcount
 from nodestate.fsm.counters import NO_USAGE, Usage
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.fsm.tables import Change, Table
 from nodestate.model.allocation import Allocation
+from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import JobKey
 from nodestate.model.node import Node, NodeKey
 
@@ -51,8 +53,8 @@ class _AllocationsThen(Mapping[str, Allocation]):
 class JobView(State):
     """What planning one job reads of the state, as it was when the view was opened.
 
-    It has the nodes, the allocations, the settings and the job's own records. Reading
-    anything else raises `AttributeError`.
+    It has the nodes, the allocations by id and by node, the settings, and the job's versions,
+    deployments and open evaluations. Reading anything else raises `AttributeError`.
     """
 
     def __init__(self, state: State, key: JobKey, nodes: _Nodes) -> None:
@@ -66,10 +68,12 @@ class JobView(State):
         self.jobs = {} if job is None else {key: job}
         self._copy(State.job_versions, state.versions_of(key))
         self._copy(State.deployments, state.deployments_of(key))
-        self._copy(State.evaluations, state.evaluations_of(key))
+        # Without indexes: a system job may have an open evaluation for each node.
+        open_ids = state.open_evaluations_by_job.group(key)
+        self.evaluations = {id_: state.evaluations[id_] for id_ in open_ids}
+        self._headcounts = {key: state.headcount(key)}
         # Not through `state`: a restore gives it other tables, and leaves these as they are.
         self._by_node = state.allocations_by_node
-        self._by_job = state.allocations_by_job
         self._usage = state.usage_by_node
         self._then = _AllocationsThen(state.allocations)
         self.allocations: Any = self._then
@@ -102,6 +106,14 @@ class JobView(State):
             self._earlier_usage[key] = usage.get(key, NO_USAGE)
 
     @override
+    def open_evaluations_of(self, key: JobKey) -> list[Evaluation]:
+        return [self.evaluations[id_] for id_ in sorted(self.evaluations)]
+
+    @override
+    def headcount(self, key: JobKey) -> Headcount:
+        return self._headcounts[key]
+
+    @override
     def usage_of(self, key: NodeKey) -> Usage:
         return self._earlier_usage.get(key) or self._usage.get(key, NO_USAGE)
 
@@ -111,15 +123,6 @@ class JobView(State):
         if key not in self._earlier_usage:
             return list(map(self._then.live.__getitem__, sorted(ids)))
         ids += [one.id for one in self._removed if one.node_key == key]
-        return self._present(ids)
-
-    @override
-    def allocations_of(self, key: JobKey) -> list[Allocation]:
-        ids = [*self._by_job.group(key)]
-        ids += [one.id for one in self._removed if one.job_key == key]
-        return self._present(ids)
-
-    def _present(self, ids: list[str]) -> list[Allocation]:
         return list(filter(None, map(self._then.get, sorted(set(ids)))))
 
 

@@ -474,7 +474,9 @@ allocation = partial(build.allocation, deployment_status=HEALTHY)
 
 def budget(*allocations, count=4, max_parallel=2):
     migrate = MigrateStrategy(max_parallel=max_parallel)
-    return group_budget(group(count=count, migrate=migrate), allocations)
+    return group_budget(
+        group(count=count, migrate=migrate), [(one, 1) for one in allocations]
+    )
 
 
 def test_a_healthy_group_lets_max_parallel_go():
@@ -513,7 +515,7 @@ def test_no_parallel_moves_are_none():
 
 
 def test_a_group_that_says_nothing_of_moving_is_not_moved():
-    assert group_budget(group(migrate=None), [allocation()] * 4) == 0
+    assert group_budget(group(migrate=None), [(allocation(), 4)]) == 0
 
 
 @pytest.mark.parametrize(

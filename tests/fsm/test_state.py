@@ -182,7 +182,7 @@ def test_work_is_counted_by_job():
     state.put(State.evaluations, Evaluation(id="e", job_id="web", status="canceled"))
 
     assert state.work_of(WEB) == Work()
-    assert state.live_allocation_counts == state.open_evaluation_counts == {}
+    assert state.live_allocation_counts == state.open_evaluations_by_job.as_sets() == {}
     assert state.blocked_evaluations() == []
 
 
@@ -193,9 +193,8 @@ def test_an_allocation_moves_between_versions():
 
     state.put(State.allocations, replace(known, job_version=1, eval_id="f"))
 
-    assert state.allocations_by_version.as_sets() == {
-        JobVersionKey("default", "web", 5, 1): {"a"}
-    }
+    versions = [JobVersionKey("default", "web", 5, number) for number in (0, 1)]
+    assert list(map(state.allocations_by_job.has_version, versions)) == [False, True]
     assert state.allocations_from("e") == []
     assert [item.id for item in state.allocations_from("f")] == ["a"]
 

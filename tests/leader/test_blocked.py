@@ -8,7 +8,7 @@ import pytest
 from nodestate.leader.scheduler import BlockedEvaluations
 from nodestate.model.evaluation import Evaluation
 from nodestate.model.job import JobType
-from nodestate.planning.reconcile import Vacancies
+from nodestate.planning.vacancies import Vacancies
 from tests.conformance.rows import example_of
 
 

@@ -31,7 +31,7 @@ from nodestate.model.settings import SchedulerSettings
 from nodestate.model.text import Timestamp
 from nodestate.model.versions import LATEST_VERSION
 from nodestate.planning.plan import compute_plan
-from nodestate.planning.reconcile import find_vacancies
+from nodestate.planning.vacancies import find_vacancies
 from tests.fakes import FakeMetrics, settle
 from tests.fsm.saving import restoring
 from tests.leader.worlds import Clients
@@ -499,11 +499,11 @@ async def test_who_comes_to_wait_while_room_is_looked_for_is_not_missed(
     office.scheduler._blocked.untrack([small.id])
     office.add(roomy(1, cpu=150))
 
-    def searched(state, after_index):
+    def searched(*arguments):
         if small.id not in office.scheduler._blocked:
             office.scheduler._block(small)
             office.scheduler.wake()
-        return (yield from find_vacancies(state, after_index))
+        return (yield from find_vacancies(*arguments))
 
     monkeypatch.setattr("nodestate.leader.scheduler.find_vacancies", searched)
     office.register(job(sized(1000)))

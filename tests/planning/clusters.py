@@ -27,10 +27,10 @@ from nodestate.model.job import JobKey, JobType
 from nodestate.model.node import DrainStrategy, Driver, NodeStatus
 from nodestate.model.outcome import Accepted
 from nodestate.model.text import Timestamp
-from nodestate.planning.drains import drain_commands, plan_drains
+from nodestate.planning.drains import WaitingDrains, drain_commands, plan_drains
 from nodestate.planning.plan import Scheduling, key_of_id
-from nodestate.planning.reconcile import find_vacancies
 from nodestate.planning.roster import Rosters
+from nodestate.planning.vacancies import find_vacancies
 from nodestate.planning.views import JobViews
 from tests.build import node_resources
 from tests.planning.works import NOW_NS, SECOND_NS, node
@@ -57,6 +57,7 @@ class Cluster:
     now_ns: int = NOW_NS
     entries: list[Command] = field(default_factory=list)
     seen: dict[str, int] = field(default_factory=dict)
+    waiting_drains: WaitingDrains = field(default_factory=WaitingDrains)
     rosters: Rosters = field(default_factory=Rosters)
 
     def apply(self, command):
@@ -193,7 +194,8 @@ class Cluster:
 
     def move(self):
         """Do what the drainer does in one pass; say whether there was anything to do."""
-        plan = finish(plan_drains(self.state, self.now_ns))
+        plan = finish(plan_drains(self.state, self.now_ns, self.waiting_drains))
+        assert plan == finish(plan_drains(self.state, self.now_ns))
         commands = list(drain_commands(plan, self.now_ns, self._seed))
         for command in commands:
             self.accept(command)

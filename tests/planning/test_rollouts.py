@@ -167,13 +167,11 @@ def test_after_an_in_place_update_a_step_is_dropped_if_a_failure_overtakes_it():
     assert cluster.versions() == [1, 1, 1]
 
 
-def test_the_watcher_pauses_within_a_large_deployment_and_survives_its_purge():
-    cluster = running(service(count=0), cpu=100_000)
-    cluster.register(service(count=300)).lead()
-    assert len(list(plan_deployments(cluster.state, cluster.now_ns))) > 2
+def test_the_watcher_survives_a_purge_between_its_steps():
+    cluster = updating()
 
     steps = plan_deployments(cluster.state, cluster.now_ns + DEADLINE_S * SECOND_NS)
-    next(steps), next(steps)
+    next(steps)
     cluster.deregister(is_purge=True)
     assert finish(steps).ids == ()
 

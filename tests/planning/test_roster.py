@@ -6,8 +6,9 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from nodestate.model.command import EvaluateJob, MarkAllocations
+from nodestate.model.command import EvaluateJob, MarkAllocations, RaiseVersion
 from nodestate.model.job import JobKey, JobType
+from nodestate.model.versions import LATEST_VERSION, PERMITS_VERSION
 from nodestate.planning.views import JobViews
 from tests.fsm.saving import restoring
 from tests.planning.clusters import JOB, roomy
@@ -26,14 +27,21 @@ class Compared(Story):
 
     def __init__(self, seed, kind):
         self.kind, self.steady_count, self.saved = kind, 0, None
+        self.version = min(LATEST_VERSION, PERMITS_VERSION + seed % 6)
         super().__init__(seed)
 
     apply = Rolling.apply
+
+    def upgrade(self):
+        self.accept(RaiseVersion(at_ns=self.now_ns, version=self.version))
 
     def register(self, job):
         kind = self.kind if self.rng.random() < 0.9 else self.rng.choice(list(JobType))
         count = 1 if kind.runs_on_every_node else self.rng.choice((3, 9, 9, 12))
         job = replace(with_group(job, count=count), type=kind)
+        if self.rng.random() < 0.3:
+            other = replace(job.task_groups[0], name="api", count=min(count, 4))
+            job = replace(job, task_groups=(*job.task_groups, other))
         known = self.state.job(JOB)
         if known is not None and known.type is not kind:
             self.deregister(is_purge=True)
@@ -87,7 +95,7 @@ class Compared(Story):
 @pytest.mark.parametrize(
     ("kind", "seed_count"),
     [
-        (JobType.SERVICE, 24),
+        (JobType.SERVICE, 18),
         (JobType.BATCH, 6),
         (JobType.SYSTEM, 6),
         (JobType.SYSBATCH, 2),
@@ -124,8 +132,8 @@ def test_the_least_recently_used_roster_goes_first(monkeypatch):
 
 def test_closed_rosters_observe_nothing():
     cluster = running(service())
-    assert cluster.state.observers
+    count = len(cluster.state.observers)
 
     cluster.rosters.close()
 
-    assert not cluster.state.observers
+    assert len(cluster.state.observers) == count - 1

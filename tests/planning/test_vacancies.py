@@ -3,8 +3,9 @@
 import pytest
 
 from nodestate.model.node import NodeStatus
-from nodestate.planning.reconcile import Vacancies, find_vacancies
+from nodestate.planning.vacancies import Endings, Vacancies, find_vacancies
 from tests.planning.clusters import Cluster, roomy
+from tests.planning.test_rollout_stories import Story
 from tests.planning.works import group, job, node
 from tests.steps import finish
 
@@ -67,3 +68,17 @@ def test_what_is_over_on_a_closed_node_makes_none(cluster):
     cluster.report(one, client_status="complete")
 
     assert found(cluster, before) == Vacancies(0, {})
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_remembered_endings_give_what_a_search_of_all_allocations_gives(seed):
+    story, endings = Story(seed), Endings()
+    story.collect = lambda: None  # a removed allocation is remembered, which is no loss
+    for _ in range(40):
+        story.happen()
+        story.lead()
+        after_index = story.index - story.rng.randrange(10)
+
+        remembered = finish(find_vacancies(story.state, after_index, endings))
+
+        assert remembered == finish(find_vacancies(story.state, after_index))

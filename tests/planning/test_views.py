@@ -17,9 +17,9 @@ def read(state):
         {key: (state.usage_of(key), state.allocations_on(key)) for key in state.nodes},
         state.job(JOB),
         state.versions_of(JOB),
-        state.allocations_of(JOB),
         state.deployments_of(JOB),
-        state.evaluations_of(JOB),
+        state.open_evaluations_of(JOB),
+        state.headcount(JOB),
         state.indexes,
         state.version,
     )
@@ -36,7 +36,7 @@ def test_a_view_stays_as_a_copy_would(seed):
                 story.lead()
                 assert read(view) == read(copy)
         assert not view.is_ended
-    assert not story.state.observers
+        assert view.note not in story.state.observers
 
 
 def test_views_share_the_nodes_until_one_changes():

@@ -1,0 +1,194 @@
+"""A job's allocations, in buckets of those that the rules of rollouts and drains treat alike.
+
+A rule judges one allocation of a bucket for all. So counting what is available costs the same
+for a job of 50,000 as for a job of five.
+
+Alike means equal in all that `_likeness` reads, and on nodes of the same `Host`. A rule that
+is applied to a sample must read nothing else.
+"""
+
+from collections.abc import Iterable, Mapping
+from enum import IntEnum
+from functools import cached_property
+from itertools import chain
+from typing import Any, Final
+
+from typing_extensions import override
+
+from nodestate.fsm.indexes import GroupIndex
+from nodestate.fsm.tables import Index, Table
+from nodestate.model.allocation import Allocation
+from nodestate.model.job import JobKey, JobVersionKey
+from nodestate.model.node import Node, NodeKey
+
+_KNOWN_AGENTS: Final = frozenset({"nomad.revision", "nodestate.version"})
+"""The node attributes that Nomad's agent and ours set. Both report health."""
+
+Headcount = list[tuple[Allocation, int]]
+"""Allocations, each with how many it stands for; -1 takes one out of the count."""
+
+_Likeness = tuple[object, ...]
+
+
+class Host(IntEnum):
+    """What the rules ask of an allocation's node."""
+
+    GONE = 0
+    """It is down, disconnected or purged."""
+    KNOWN_AGENT = 1
+    THIRD_PARTY_AGENT = 2
+
+
+def host_of(node: Node | None) -> Host:
+    if node is None or node.is_silent:
+        return Host.GONE
+    if node.attributes and not node.attributes.keys().isdisjoint(_KNOWN_AGENTS):
+        return Host.KNOWN_AGENT
+    return Host.THIRD_PARTY_AGENT
+
+
+def _likeness(one: Allocation, hosts: dict[NodeKey, Host]) -> _Likeness:
+    status = one.deployment_status
+    return (
+        one.job_create_index,
+        one.job_version,
+        one.task_group,
+        one.deployment_id,
+        one.client_status,
+        one.desired_status,
+        one.desired_transition.migrate,
+        one.was_healthy,
+        not one.next_allocation,
+        status and status.healthy,
+        status and status.canary,
+        hosts.get(one.node_key),
+    )
+
+
+class Bucket:
+    """Allocations that are alike; valid until the state changes."""
+
+    def __init__(self, sample: Allocation, members: Mapping[str, int]) -> None:
+        self.sample = sample
+        self.members = members
+        """Each one's `modify_index`, by id."""
+
+    @cached_property
+    def modify_index(self) -> int:
+        return max(self.members.values())
+
+
+class JobBuckets:
+    """The ids of each job's allocations; copy-on-write, like a `GroupIndex`."""
+
+    __slots__ = ("_allocations", "_by_job", "_by_node", "_hosts", "_owned")
+
+    def __init__(self) -> None:
+        self._by_job: dict[JobKey, dict[_Likeness, dict[str, int]]] = {}
+        self._owned: set[JobKey] = set()
+        self._hosts: dict[NodeKey, Host] = {}  # without the nodes that are gone
+
+    def attach(
+        self, allocations: Mapping[str, Allocation], by_node: GroupIndex[NodeKey, str]
+    ) -> None:
+        """Say where a node's allocations are found when its `Host` changes."""
+        self._allocations, self._by_node = allocations, by_node
+
+    def copy(self) -> "JobBuckets":
+        """Return an index that stays as this one is now, only for reading."""
+        copy = JobBuckets()
+        copy._by_job = self._by_job.copy()
+        self._owned = set()
+        return copy
+
+    def buckets(self, key: JobKey) -> Iterable[dict[str, int]]:
+        """Return the members of each of the job's buckets, in no fixed order."""
+        return self._by_job[key].values() if key in self._by_job else ()
+
+    def group(self, key: JobKey) -> Iterable[str]:
+        """Return the ids of the job's allocations, in no fixed order; do not keep it."""
+        return chain.from_iterable(self.buckets(key))
+
+    def count(self, key: JobKey) -> int:
+        return sum(map(len, self.buckets(key)))
+
+    def has_version(self, version: JobVersionKey) -> bool:
+        """Say whether any allocation is of this version of its job."""
+        wanted = version.create_index, version.version
+        return any(one[:2] == wanted for one in self._by_job.get(version.job_key, ()))
+
+    def put(self, before: Allocation | None, after: Allocation) -> None:
+        key, likeness = after.job_key, _likeness(after, self._hosts)
+        buckets = self._by_job[key] if key in self._owned else self._own(key)
+        members = buckets.get(likeness)
+        if members is None:
+            members = buckets[likeness] = {}
+        has_moved = after.id not in members
+        members[after.id] = after.modify_index
+        if has_moved and before is not None:
+            self.remove(before)
+
+    def remove(self, one: Allocation) -> None:
+        key, likeness = one.job_key, _likeness(one, self._hosts)
+        buckets = self._by_job[key] if key in self._owned else self._own(key)
+        members = buckets[likeness]
+        del members[one.id]
+        if not members:
+            del buckets[likeness]
+        if not buckets:
+            del self._by_job[key]
+            self._owned.remove(key)
+
+    def set_host(self, key: NodeKey, host: Host) -> None:
+        if host is self._hosts.get(key, Host.GONE):
+            return
+        moved = [self._allocations[id_] for id_ in self._by_node.group(key)]
+        for one in moved:
+            self.remove(one)
+        if host is Host.GONE:
+            del self._hosts[key]
+        else:
+            self._hosts[key] = host
+        for one in moved:
+            self.put(None, one)
+
+    def _own(self, key: JobKey) -> dict[_Likeness, dict[str, int]]:
+        """Give the job buckets that no copy shares."""
+        shared = self._by_job.get(key, {})
+        self._by_job[key] = {one: ids.copy() for one, ids in shared.items()}
+        self._owned.add(key)
+        return self._by_job[key]
+
+    @override
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, JobBuckets) and self._by_job == other._by_job
+
+    __hash__ = None  # type: ignore[assignment]  # it changes
+
+
+class InBuckets(Index[JobBuckets]):
+    """The one index of two tables: a node that goes down takes its allocations along."""
+
+    def __init__(
+        self, allocations: Table[str, Allocation], nodes: Table[NodeKey, Node]
+    ) -> None:
+        super().__init__(allocations)
+        nodes.indexes.append(self)
+
+    @override
+    def empty(self) -> JobBuckets:
+        return JobBuckets()
+
+    @override
+    def update(self, value: JobBuckets, key: Any, before: Any, after: Any) -> None:
+        if type(after) is Allocation:
+            value.put(before, after)
+        elif type(before) is Allocation:
+            value.remove(before)
+        elif (
+            before is None
+            or after is None
+            or before.status is not after.status
+            or before.attributes is not after.attributes
+        ):
+            value.set_host(key, host_of(after))

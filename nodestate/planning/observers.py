@@ -1,0 +1,46 @@
+"""What a leader remembers of the state between its passes."""
+
+from abc import ABC, abstractmethod
+
+from nodestate.fsm.state import State
+from nodestate.fsm.tables import Change
+
+
+class StateObserver(ABC):
+    """A cache that hears of each write to the state, from `follow` until `close`.
+
+    It has one owner, who calls `follow` before each use.
+    """
+
+    def __init__(self) -> None:
+        self._followed: State | None = None
+        self._table: object = None
+        self._forget()
+
+    def follow(self, state: State) -> bool:
+        """Observe the state; say whether this is a fresh start, with nothing remembered."""
+        # A restore, and an installed snapshot, replace the tables and tell no observer.
+        if state.allocations is self._table:
+            return False
+        self.close()
+        self._followed, self._table = state, state.allocations
+        state.observers.append(self._hear)
+        return True
+
+    def close(self) -> None:
+        if self._followed is not None:
+            self._followed.observers.remove(self._hear)
+            self._followed = self._table = None
+            self._forget()
+
+    def _hear(self, change: Change) -> None:
+        assert self._followed is not None
+        self._note(self._followed, change)
+
+    @abstractmethod
+    def _forget(self) -> None:
+        """Make the cache empty."""
+
+    @abstractmethod
+    def _note(self, state: State, change: Change) -> None:
+        """Take note of a write. This runs while an entry is applied: be quick, never raise."""

@@ -1,0 +1,77 @@
+"""Vacancies: when capacity may have been freed, for blocked evaluations.
+
+Capacity comes with a ready node or an ended allocation. Both show in the records' indexes.
+"""
+
+from typing import Final, NamedTuple
+
+from typing_extensions import override
+
+from nodestate.fsm.state import ALLOCATIONS, NODES, State
+from nodestate.fsm.tables import Change
+from nodestate.model.allocation import COMPLETE, FAILED, Allocation
+from nodestate.model.node import NodeKey
+from nodestate.planning.fleet import is_ready
+from nodestate.planning.observers import StateObserver
+from nodestate.planning.steps import STEP_RECORDS, Steps
+
+_ENDED: Final = frozenset({COMPLETE, FAILED})
+
+
+class Vacancies(NamedTuple):
+    """The last index at which capacity may have been freed: anywhere, and by node id.
+
+    It may be too high, since any change of such a record counts.
+    """
+
+    newest_index: int
+    by_node_id: dict[str, int]
+
+
+class Endings(StateObserver):
+    """For each node the last index at which an ended allocation was written."""
+
+    @override
+    def _forget(self) -> None:
+        self.indexes: dict[NodeKey, int] = {}
+
+    @override
+    def _note(self, state: State, change: Change) -> None:
+        if change.table == ALLOCATIONS and change.after is not None:
+            self._take(change.after)
+        elif change.table == NODES and change.after is None:
+            self.indexes.pop(change.key, None)
+
+    def _take(self, allocation: Allocation) -> None:
+        if allocation.client_status in _ENDED:
+            key = allocation.node_key
+            self.indexes[key] = max(self.indexes.get(key, 0), allocation.modify_index)
+
+    def scan(self, state: State) -> Steps[None]:
+        for key in list(state.nodes):
+            yield
+            for id_ in state.allocations_by_node.group(key):
+                self._take(state.allocations[id_])
+
+
+def find_vacancies(
+    state: State, after_index: int, endings: Endings | None = None
+) -> Steps[Vacancies]:
+    """Return the vacancies after `after_index`; changes during the search may be missed.
+
+    With `endings`, only the first search reads the allocations.
+    """
+    if endings is None or endings.follow(state):
+        endings = endings or Endings()
+        yield from endings.scan(state)
+    by_node_id: dict[str, int] = {}
+    for count, key in enumerate(list(state.nodes), 1):
+        if count % STEP_RECORDS == 0:
+            yield
+        node = state.node(key)
+        if node is None:
+            continue
+        index = max(node.modify_index, endings.indexes.get(key, 0))
+        if index > after_index and is_ready(node):
+            by_node_id[node.id] = index
+    return Vacancies(max(by_node_id.values(), default=0), by_node_id)

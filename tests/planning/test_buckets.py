@@ -1,0 +1,68 @@
+"""A bucket's sample speaks for all its members, whatever happens to them and their nodes."""
+
+import pytest
+
+from nodestate.fsm.allocations import is_settled
+from nodestate.fsm.availability import (
+    health_of,
+    is_available,
+    is_broken,
+    is_canary,
+    is_serving,
+)
+from nodestate.fsm.buckets import host_of
+from nodestate.fsm.deployments import is_done
+from tests.fsm.images import decode_state, encode_state
+from tests.fsm.saving import restoring
+from tests.planning.clusters import JOB, roomy
+from tests.planning.test_rollout_stories import NODE_COUNT, Story
+
+
+def verdicts(state, one):
+    """All that a rule asks of a sample."""
+    return (
+        (one.task_group, one.version_key, one.deployment_id, one.client_status),
+        (one.is_server_terminal, one.is_migrating, not one.next_allocation),
+        [rule(one) for rule in (health_of, is_broken, is_canary, is_done, is_settled)],
+        (is_available(state, one), is_serving(state, one)),
+        host_of(state.node(one.node_key)),
+    )
+
+
+def check(state):
+    found = {
+        id_: (verdicts(state, bucket.sample), index)
+        for bucket in state.buckets_of(JOB)
+        for id_, index in bucket.members.items()
+    }
+    assert found == {
+        id_: (verdicts(state, one), one.modify_index)
+        for id_, one in state.allocations.items()
+    }
+    assert state.allocations_by_job.count(JOB) == len(found)
+    assert set(filter(state.allocations_by_job.has_version, state.job_versions)) == {
+        one.version_key for one in state.allocations.values()
+    }
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_buckets_are_what_a_look_at_each_allocation_gives(seed):
+    story = Story(seed)
+    for _ in range(40):
+        number, copy = story.rng.randrange(NODE_COUNT), story.state.shallow_copy()
+        match story.rng.randrange(15):
+            case 0:
+                check(story.purge(number).state)
+                story.add(roomy(number))
+            case 1:
+                story.add(roomy(number, attributes={"nomad.revision": "1"}))
+            case 2:
+                for command in restoring(story.state):
+                    story.accept(command)
+            case _:
+                story.happen()
+        check(story.state)
+        check(story.lead().state)
+        check(copy)
+    loaded = decode_state(encode_state(story.state))
+    assert loaded.allocations_by_job == story.state.allocations_by_job

@@ -1,0 +1,203 @@
+"""Work is counted in Python calls, for a job and for one four times its size."""
+
+import sys
+from contextlib import contextmanager
+
+import pytest
+from msgspec.structs import replace
+
+from nodestate.model.job import JobType, MigrateStrategy
+from nodestate.planning.deployments import plan_deployments, view_deployment
+from nodestate.planning.drains import drain_commands, plan_drains
+from nodestate.planning.fleet import Fleet
+from nodestate.planning.plan import Scheduling
+from nodestate.planning.vacancies import Endings, find_vacancies
+from nodestate.planning.views import JobViews
+from tests.planning.clusters import JOB, roomy
+from tests.planning.rolling import Rolling, service, with_group
+from tests.planning.works import SECOND_NS, group, job
+
+NODE_COUNTS = (110, 440)
+PER_NODE = 3
+
+pytestmark = pytest.mark.slow
+
+
+class Counted(Rolling):
+    """Counts what the leader and the state machine do, but not what the test does."""
+
+    def __init__(self):
+        super().__init__()
+        self.fleet, self.views = Fleet(), JobViews()
+        self.costs, self.longest = {}, {}
+        self.call_count = self.step_max = 0
+        self.is_counting = False
+        self.reported_count = 0
+
+    @contextmanager
+    def step(self):
+        before, earlier = self.call_count, sys.getprofile()
+        sys.setprofile(self._count if self.is_counting else earlier)
+        try:
+            yield
+        finally:
+            sys.setprofile(earlier)
+            self.step_max = max(self.step_max, self.call_count - before)
+
+    def _count(self, _frame, event, _argument):
+        self.call_count += event == "call"
+
+    @contextmanager
+    def measuring(self, name):
+        self.call_count, self.step_max, self.is_counting = 0, 0, True
+        yield
+        self.costs[name], self.longest[name] = self.call_count, self.step_max
+        self.is_counting = False
+
+    def finish(self, work):
+        while True:
+            with self.step():
+                try:
+                    next(work)
+                except StopIteration as end:
+                    return end.value
+
+    def apply(self, command):
+        with self.step():
+            return super().apply(command)
+
+    def plan(self, scheduling, evaluation):
+        scheduling._fleet = self.fleet
+        return self.finish(self._planning(scheduling, evaluation.job_key))
+
+    def _planning(self, scheduling: Scheduling, key):
+        roster = self.rosters.take(self.state, key)
+        with self.views.open(self.state, key) as view:
+            yield
+            return (yield from scheduling.plan(view, self.index, self.now_ns, roster))
+
+    def turn(self):
+        """One pass of the watcher, of the drainer and of the scheduler; then agents report."""
+        if self.finish(plan_deployments(self.state, self.now_ns)).ids:
+            self.watch()
+        plan = self.finish(plan_drains(self.state, self.now_ns, self.waiting_drains))
+        for command in drain_commands(plan, self.now_ns, self._seed):
+            self.accept(command)
+        self.settle()
+        new = list(self.state.allocations.values())[self.reported_count :]
+        self.reported_count += len(new)
+        self.judge(*new)
+        return new
+
+
+def web(command, count, **fields):
+    wanted = service(command, count, max_parallel=2)
+    return replace(
+        with_group(wanted, migrate=MigrateStrategy(max_parallel=2)), **fields
+    )
+
+
+def measure(node_count):
+    cluster, count = Counted(), node_count * PER_NODE
+    cluster.upgrade()
+    known = {"nomad.revision": "1"}
+    cluster.add(*(roomy(one, 10_000, attributes=known) for one in range(node_count)))
+    with cluster.measuring("placing"):
+        cluster.register(web("old", count)).settle()
+    cluster.turn()
+    cluster.turn()
+    with cluster.measuring("updating in place"):
+        cluster.register(web("old", count, priority=70)).settle()
+    cluster.judge(*cluster.live()).turn()
+
+    failing = cluster.live()[0]
+    with cluster.measuring("one reschedule"):
+        cluster.fail(failing).settle()
+        cluster.now_ns += 60 * SECOND_NS
+        assert len(cluster.turn()) == 1
+
+    for number in range(node_count // 10):
+        cluster.drain(number)
+    cluster.turn()
+    with cluster.measuring("a step of a drain"):
+        assert len(cluster.turn()) == 2
+    with cluster.measuring("a forced drain"):
+        for number in range(node_count // 3):
+            cluster.drain(number, -1)
+        cluster.turn()
+
+    cluster.register(web("new", count)).turn()
+    cluster.turn()
+    with cluster.measuring("a step of a rolling update"):
+        assert len(cluster.turn()) == 2
+    with cluster.measuring("showing a deployment"), cluster.step():
+        view_deployment(cluster.state, cluster.deployment)
+
+    with cluster.measuring("stopping"):
+        cluster.deregister().settle()
+    assert not cluster.live(JOB)
+
+    with cluster.measuring("placing a system job"):
+        cluster.register(job(group(count=1), kind=JobType.SYSTEM, id="s")).settle()
+    with cluster.measuring("a new node for a system job"):
+        cluster.add(roomy(node_count)).settle()
+    return cluster
+
+
+@pytest.fixture(scope="module")
+def measured():
+    with pytest.MonkeyPatch.context() as patch:
+        for name in (
+            "plan.PLACEMENTS_MAX",
+            "plan.STOPS_MAX",
+            "drains.MARKS_PER_COMMAND_MAX",
+            "drains.DRAINS_PER_COMMAND_MAX",
+        ):
+            patch.setattr(f"nodestate.planning.{name}", 8)
+        patch.setattr("nodestate.planning.steps.RUN_RECORDS", 64)
+        return [measure(count) for count in NODE_COUNTS]
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "placing",
+        "updating in place",
+        "a forced drain",
+        "stopping",
+        "placing a system job",
+    ],
+)
+def test_moving_a_whole_job_grows_with_the_job_but_no_step_does(measured, name):
+    small, large = measured
+
+    assert large.costs[name] < 5 * small.costs[name]
+    assert large.longest[name] < 1.5 * small.longest[name]
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        "one reschedule",
+        "a step of a drain",
+        "a step of a rolling update",
+        "showing a deployment",
+        "a new node for a system job",
+    ],
+)
+def test_moving_a_few_costs_the_same_in_a_larger_job(measured, name):
+    small, large = measured
+
+    assert large.costs[name] < 1.25 * small.costs[name]
+
+
+def test_only_the_first_search_for_vacancies_reads_allocations():
+    def cost(count):
+        cluster, endings = Counted(), Endings()
+        cluster.add(roomy(1, 10_000)).register(job(group(count=count))).settle()
+        cluster.finish(find_vacancies(cluster.state, 0, endings))
+        with cluster.measuring("search"):
+            cluster.finish(find_vacancies(cluster.state, 0, endings))
+        return cluster.costs["search"]
+
+    assert cost(2) == cost(20)
