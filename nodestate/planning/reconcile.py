@@ -882,8 +882,16 @@ def reconcile_system(
                 if due > inputs.now_ns:
                     found.retry_by(due)
                     continue
+            # As in Nomad, a finished run is marked as stopped when the next version runs.
+            is_rerun = (
+                job.type.runs_to_completion
+                and previous is not None
+                and previous.is_client_terminal
+                and not previous.is_server_terminal
+            )
+            stop_text = UPDATING if is_rerun else ""
             found.placements.append(
-                PlacementRequest(name, group, previous, node_key=key)
+                PlacementRequest(name, group, previous, stop_text, node_key=key)
             )
             found.changes_of(group.name).placed += 1
     return found
