@@ -24,8 +24,12 @@ from nodestate.fsm.state import (
 from nodestate.history import Gap, Recorded
 from nodestate.model.event import (
     Availability,
+    EvaluationCreated,
     Event,
+    JobPurged,
+    JobRegistered,
     JobStabilityUpdated,
+    JobStopped,
     NodeChanged,
     NodePurged,
 )
@@ -46,6 +50,10 @@ class Outline(NamedTuple):
     previous: Availability | None = None
 
 
+_JOB_WRITES: Final = (JobRegistered, JobStopped, JobPurged)
+"""Their evaluations have their type: Traefik and UIs filter by it."""
+
+
 def outline(event: Event, leading: Event) -> Outline | None:
     """Describe an event for the stream; `None` if it is not streamed.
 
@@ -63,9 +71,10 @@ def outline(event: Event, leading: Event) -> Outline | None:
     previous = None
     if isinstance(event, NodeChanged):
         previous = availability(record) if type(event) is NodePurged else event.previous
+    is_of_job = type(event) is EvaluationCreated and type(leading) in _JOB_WRITES
     return Outline(
         topic.name,
-        topic.types[type(event)] or _type_of_leading(leading),
+        ("" if is_of_job else topic.types[type(event)]) or _type_of_leading(leading),
         view.id_of(record),
         getattr(record, "namespace", ""),
         topic.filter_keys(record),

@@ -8,7 +8,9 @@ from nodestate.api.replies import Reply
 from nodestate.api.route import READS, Route, read_of
 from nodestate.calls.permissions import (
     ANY_TOKEN,
+    MANAGEMENT,
     NAMESPACE_READ_JOB,
+    OPEN,
 )
 from nodestate.calls.waiting import wait_until_fresh, wait_until_past
 from nodestate.watch import table_key
@@ -30,6 +32,8 @@ async def list_nothing(call: HttpCall) -> Reply:
 _LISTS: Final = (
     ("/v1/volumes", "volumes.list", NAMESPACE_READ_JOB, "volumes"),
     ("/v1/plugins", "plugins.list", ANY_TOKEN, "plugins"),
+    ("/v1/acl/auth-methods", "acl.auth_methods", OPEN, "auth methods"),
+    ("/v1/acl/binding-rules", "acl.binding_rules", MANAGEMENT, "binding rules"),
 )
 
 ROUTES: Final = tuple(

@@ -256,6 +256,7 @@ def _lacks_of_own_agent(job: Job) -> list[str]:
                 ("fails a task with a template", task.templates),
                 ("fails a task with a vault block", task.vault),
                 ("gives no task a token", identity and (identity.env or identity.file)),
+                ("reserves no cores", task.resources.cores),
                 ("enforces no memory_max", task.resources.memory_max_mb),
             ]
         found |= dict.fromkeys(text for text, value in asked if value)

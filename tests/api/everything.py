@@ -291,6 +291,8 @@ async def acl_requests(guarded):
     (token,) = [id_ for id_, one in state.acl_tokens.items() if one.name == "t"]
     return [
         Asked("acl.policies"),
+        Asked("acl.auth_methods"),
+        Asked("acl.binding_rules"),
         Asked("acl.policy_read", "p"),
         Asked("acl.policy_read", "self"),
         Asked("acl.policy_write", "p", POLICY),

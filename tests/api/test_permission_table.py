@@ -130,6 +130,8 @@ EXPECTED = {
     (WRITE, "/v1/job/*id/periodic/force"): "dispatch-job",
     (READ, "/v1/volumes"): "read-job",
     (READ, "/v1/plugins"): "any token",
+    (READ, "/v1/acl/auth-methods"): "open",
+    (READ, "/v1/acl/binding-rules"): "management",
     (READ, "/v1/services"): "any token",
     (READ, "/v1/service/*id"): "read-job",
     (DELETE, "/v1/service/*id"): "submit-job",

@@ -11,6 +11,7 @@ import re
 from dataclasses import replace
 from itertools import chain, repeat
 
+from tests.api.streaming import streaming
 from tests.build import SECRET_ID
 from tests.compat.comparison import compare
 from tests.compat.deviations import DeviationList, load_deviations
@@ -89,6 +90,32 @@ class TodayPlayer:
             if "method" in step:
                 await self.wait(TICK_S)
                 self.judge(number, await self._ask(step))
+
+    async def play_status(self, number):
+        """Play a step of which only the status is compared."""
+        step = self.steps[number]
+        expected = self._deviations.apply(number, recorded_answer(step), [])
+        answer = await self._ask(step)
+        if answer.status != expected.status:
+            self._problems.append(
+                f"{self._story} {number} ({step['why']}): status {answer.status}, "
+                f"expected {expected.status}: {answer.text}"
+            )
+
+    async def event_kinds(self, number):
+        """Return topic and type of a step's recorded events, and of ours so far."""
+        step = self.steps[number]
+        recorded = [one for line in step["lines"] for one in line.get("Events", ())]
+        last_index = (await self.put("/v1/node/pools", {"Name": "end"})).index
+        path = f"{step['path']}&topic=NodePool"
+        async with streaming(self.api, path=path) as stream, asyncio.timeout(10):
+            ours = await stream.events()
+            while ours[-1]["Index"] < last_index:
+                ours += await stream.events()
+        return [
+            {(one["Topic"], one["Type"]) for one in events}
+            for events in (recorded, ours[:-1])
+        ]
 
     # The agent
 

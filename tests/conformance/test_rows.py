@@ -22,6 +22,10 @@ def shown_in(paths, whole, line):
 
 @cache
 def shown_rows(checklist):
+    if named := CHECKLISTS[checklist].get("tests"):
+        return {
+            row for parts in named.values() for one in parts for row in expanded(one)
+        }
     if checklist == "nodes_api":
         # The marks also carry the ids of deviations and of cases, which no list has.
         paths = FOLDER.parent.rglob("test_*.py")
@@ -47,23 +51,35 @@ def expanded(part):
     )
 
 
-both = pytest.mark.parametrize("checklist", CHECKLISTS)
+each = pytest.mark.parametrize("checklist", CHECKLISTS)
 
 
-@both
+@each
 def test_every_row_is_tested_or_excused(checklist):
     excused = CHECKLISTS[checklist]["not_here"].keys()
 
     assert shown_rows(checklist) | excused == listed_rows(checklist)
 
 
-@both
+@each
 def test_no_row_is_both(checklist):
     excused = CHECKLISTS[checklist]["not_here"].keys()
 
     assert shown_rows(checklist) & excused == set()
 
 
-@both
+@each
 def test_every_excuse_says_why(checklist):
     assert all(CHECKLISTS[checklist]["not_here"].values())
+
+
+def test_every_named_test_exists():
+    named = (one.split("::") for one in CHECKLISTS["today"]["tests"])
+
+    missing = [
+        name
+        for path, name in named
+        if f"def {name}(" not in (FOLDER.parent / path).read_text()
+    ]
+
+    assert missing == []

@@ -17,6 +17,8 @@ from nodestate.model.job import Job
 from nodestate.model.settings import VERSION, StateVersion
 from nodestate.model.versions import LATEST_VERSION, without_newer_fields
 from nodestate.planning.updates import as_stored, is_destructive
+from tests.planning.fleets import node, selection_of, state_of
+from tests.steps import finish
 
 FOLDER = Path(__file__).parent
 RELEASED = json.loads((FOLDER / "released_jobs.json").read_text())
@@ -27,6 +29,7 @@ DISCOVERY = {
     "Operand": "=",
     "RTarget": "true",
 }
+NOMAD_SERVICE = {"Provider": "nomad", "Checks": [{"Type": "tcp"}]}
 
 
 def stored(sent, known=None, version=LATEST_VERSION):
@@ -165,3 +168,13 @@ def test_the_services_of_a_child_have_the_name_of_its_parent():
     (group,) = child.task_groups
     names = [one.name for one in services_of(child, group, group.tasks[0])]
     assert names == ["web", "web-g-t"]
+
+
+def test_an_export_with_nomads_constraints_is_placed_on_nodes_without_the_attributes():
+    exported = read(stored(with_task(KillSignal="SIGINT", Services=[NOMAD_SERVICE])))
+    assert len(exported["TaskGroups"][0]["Constraints"]) == 3
+    job = stored(exported)
+
+    choice = finish(selection_of(state_of([node(1)]), job).choose(job.task_groups[0]))
+
+    assert choice.selected is not None
