@@ -15,8 +15,7 @@ from nodestate.api.shapes import (
     encode_stub,
 )
 from nodestate.errors import RequestError
-from nodestate.fsm.capacity import Claim, Totals, claim_of, totals_of
-from nodestate.fsm.counters import NO_USAGE, Usage
+from nodestate.fsm.capacity import NO_USAGE, Claim, Totals, Usage, claim_of, totals_of
 from nodestate.model.allocation import Allocation
 from nodestate.model.node import Node
 from nodestate.wire.nodes import Amounts

@@ -36,7 +36,7 @@ from nodestate.api.view import (
 from nodestate.calls.caller import Caller
 from nodestate.calls.options import ALL_NAMESPACES
 from nodestate.calls.permissions import sees_policies
-from nodestate.fsm.counters import NO_USAGE, Usage
+from nodestate.fsm.capacity import NO_USAGE, Usage
 from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.state import State
 from nodestate.model import event as events

@@ -11,8 +11,6 @@ from nodestate.model.allocation import Allocation
 from nodestate.model.job import JobKey
 from nodestate.model.node import NodeKey
 
-__all__ = ["NO_USAGE", "OpenByJob", "UnfinishedByJob", "Usage", "UsageByNode"]
-
 
 class UsageByNode(Index[dict[NodeKey, Usage]]):
     """The `Usage` of each node that has any."""

@@ -7,11 +7,10 @@ from typing import Final, NamedTuple, Protocol
 
 from nodestate.errors import SnapshotError
 from nodestate.fsm.buckets import Bucket, Headcount, InBuckets
+from nodestate.fsm.capacity import NO_USAGE, Usage
 from nodestate.fsm.counters import (
-    NO_USAGE,
     OpenByJob,
     UnfinishedByJob,
-    Usage,
     UsageByNode,
 )
 from nodestate.fsm.indexes import (

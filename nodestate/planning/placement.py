@@ -1,4 +1,4 @@
-"""Choosing nodes for the groups of one job, in one evaluation.
+"""Choosing nodes for the groups of one job, in one plan.
 
 A `NodeSelector` works on a state that does not change. Call `prepare` first, `stop` for each
 allocation that the plan stops, and `choose` for each placement. The same state, job, seed

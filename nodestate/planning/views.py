@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from typing_extensions import override
 
 from nodestate.fsm.buckets import Headcount
-from nodestate.fsm.counters import NO_USAGE, Usage
+from nodestate.fsm.capacity import NO_USAGE, Usage
 from nodestate.fsm.state import ALLOCATIONS, NODES, State
 from nodestate.fsm.tables import Change, Table
 from nodestate.model.allocation import Allocation

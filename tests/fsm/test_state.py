@@ -5,7 +5,7 @@ from copy import deepcopy
 import pytest
 from msgspec.structs import replace
 
-from nodestate.fsm.counters import Usage
+from nodestate.fsm.capacity import Usage
 from nodestate.fsm.indexes import GroupIndex
 from nodestate.fsm.state import State, Work
 from nodestate.model.allocation import Allocation
