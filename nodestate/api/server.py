@@ -5,7 +5,8 @@ import errno
 import os
 import socket
 import ssl
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
+from functools import partial
 from typing import Any, Final
 
 from aiohttp import web
@@ -49,6 +50,8 @@ def build_server(services: Services) -> ConnectionServer:
 # Where clients are listened for: plain HTTP, or HTTPS if there is a certificate.
 
 BACKLOG_MAX: Final = 1024
+ACCEPTS_MAX: Final = 32
+"""Waiting connections that are taken along when the event loop accepts one."""
 TLS_HANDSHAKE_S_MAX: Final = 10.0
 TLS_FAREWELL_S_MAX: Final = 2.0
 """How long a client has to answer TLS's close_notify."""
@@ -75,6 +78,8 @@ class HttpListener:
         self._settings_at_start = _tls_arguments(config)
         self._expires_at_s = certificate_expires_at_s(config, "http_tls_cert")
         self._listeners: list[asyncio.Server] = []
+        self._backlogs: list[socket.socket] = []
+        self._connecting: set[asyncio.Task[None]] = set()
 
     def expires_at_s(self) -> float:
         """Return the Unix time at which the certificate ends; 0 if there is none."""
@@ -90,6 +95,9 @@ class HttpListener:
                 f"http: cannot listen on {self._config.http}: {system_reason(error)}"
             ) from error
         self._listeners = [listener]
+        self._backlogs = [self._duplicate(each) for each in listener.sockets]
+        for backlog in self._backlogs:
+            backlog.setblocking(False)
         bound = listener.sockets[0].getsockname()
         return f"{self._config.http.rpartition(':')[0]}:{bound[1]}"
 
@@ -115,12 +123,39 @@ class HttpListener:
         """Stop accepting; harmless before `start`."""
         for listener in self._listeners:
             listener.close()
+        for backlog in self._backlogs:
+            backlog.close()
 
     async def _listen(self, settings: dict[str, Any], **where: Any) -> asyncio.Server:
         loop = asyncio.get_running_loop()
         return await loop.create_server(
-            self._server, backlog=BACKLOG_MAX, **where, **settings
+            partial(self._on_accepted, settings),
+            backlog=BACKLOG_MAX,
+            **where,
+            **settings,
         )
+
+    def _on_accepted(self, settings: dict[str, Any]) -> Any:
+        """Return a connection's protocol, and accept the connections that wait behind it.
+
+        libuv accepts one in each turn of the loop. Under load a turn takes 10 ms and more,
+        so the last of 200 new clients would wait for seconds.
+        """
+        for backlog in self._backlogs:
+            with suppress(OSError):  # mostly: nobody else is waiting
+                for _ in range(ACCEPTS_MAX):
+                    task = asyncio.create_task(
+                        self._connect(backlog.accept()[0], settings)
+                    )
+                    self._connecting.add(task)
+                    task.add_done_callback(self._connecting.discard)
+        return self._server()
+
+    async def _connect(self, accepted: socket.socket, settings: dict[str, Any]) -> None:
+        loop = asyncio.get_running_loop()
+        # The client may have gone or fail its TLS handshake; the transport closes the socket.
+        with suppress(OSError):
+            await loop.connect_accepted_socket(self._server, accepted, **settings)
 
     def _duplicate(self, listening: socket.socket) -> socket.socket:
         try:

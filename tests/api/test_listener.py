@@ -188,6 +188,36 @@ async def test_one_connection_too_many_is_told_so_over_tls_as_well(tmp_path, lim
 
 
 @on_uvloop
+async def test_many_who_come_at_once_do_not_each_wait_a_turn_of_the_loop():
+    server = make_server(connections_max=100)
+    async with listening(PLAIN, server) as (_, address):
+        with contextlib.ExitStack() as stack:
+            for _ in range(100):
+                stack.enter_context(socket.create_connection(endpoint(address)))
+
+            for _ in range(20):
+                await asyncio.sleep(0)
+
+            assert server.connection_count == 100
+
+
+@on_uvloop
+async def test_of_many_who_come_at_once_each_gets_tls_or_nothing(tmp_path):
+    ca = make_authority()
+    server = make_server(connections_max=100)
+    async with listening(config(tmp_path, ca), server) as (_, address):
+        secure = [
+            fetch(f"https://{address}/", trusting(tmp_path, ca)) for _ in range(5)
+        ]
+        plain = [fetch(f"http://{address}/") for _ in range(5)]
+
+        answers = await asyncio.gather(*secure, *plain, return_exceptions=True)
+
+    assert answers[:5] == [b"https"] * 5
+    assert all(isinstance(one, aiohttp.ClientError) for one in answers[5:])
+
+
+@on_uvloop
 async def test_of_many_who_come_at_once_no_more_are_served_than_may_be():
     server = make_server(connections_max=1)
     async with listening(PLAIN, server) as (_, address):
