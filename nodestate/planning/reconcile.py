@@ -259,11 +259,21 @@ def in_order(allocations: Iterable[Allocation]) -> list[Allocation]:
 def _sweep_lost(
     inputs: ReconcilerInput, allocations: Sequence[Allocation]
 ) -> Steps[list[Stop]]:
-    """Mark allocations as lost that were still stopping when their node went down."""
+    """Mark allocations as lost that were still stopping when their node went down.
+
+    One that was scaled away keeps that reason: with the usual text it would count as still
+    wanted, and come back in its old version when the count rises beside canaries.
+    """
+    is_job_wanted = inputs.job is not None and not inputs.job.stop
+
+    def lost(one: Allocation) -> Stop:
+        is_surplus = is_job_wanted and one.desired_description == NOT_NEEDED
+        return lost_stop(one, NOT_NEEDED if is_surplus else NODE_DOWN)
+
     swept = yield from filtered(
         lambda one: is_stopping(one) and inputs.is_gone(one.node_key), allocations
     )
-    return (yield from mapped(lost_stop, swept))
+    return (yield from mapped(lost, swept))
 
 
 def is_stopping(allocation: Allocation) -> bool:

@@ -3,7 +3,7 @@
 import pytest
 
 from nodestate.jobspec.defaults import complete_job
-from nodestate.model.allocation import TaskEvent, TaskState
+from nodestate.model.allocation import NOT_NEEDED, TaskEvent, TaskState
 from nodestate.model.command import RaiseVersion
 from nodestate.model.node import NodeStatus
 from nodestate.planning.deployments import view_deployment
@@ -245,3 +245,21 @@ def test_before_the_upgrade_a_complete_allocation_makes_no_evaluation():
     cluster.add(roomy(1)).register(job()).rest()
 
     assert complete_on(cluster, 1).pending() == []
+
+
+# An allocation that was scaled away, and is lost before its agent has stopped it
+
+
+def test_a_surplus_allocation_that_is_lost_does_not_come_back_beside_canaries():
+    cluster = running(job(Count=4))
+    cluster.register(job(Count=2)).lead()
+    surplus = [one for one in cluster.on(1) + cluster.on(2) if one.is_server_terminal]
+    cluster.register(job(user="new", Count=4, Update={"Canary": 1})).lead()
+
+    cluster.set_status(home(surplus[0]), NodeStatus.DOWN).lead()
+    cluster.register(job(user="new", Count=4, Update={"Canary": 1})).lead()
+
+    lost = cluster.state.allocations[surplus[0].id]
+    assert (lost.client_status, lost.next_allocation) == ("lost", "")
+    assert lost.desired_description == NOT_NEEDED
+    assert len(cluster.instances()) == 2
