@@ -11,7 +11,6 @@ from typing import Final
 from cluster import by_hand
 from cluster.arguments import above_zero, count
 from cluster.bench.command import add_bench_arguments, run_bench
-from cluster.ending import EXIT_FAILED, ClusterError, interrupted_at_end
 from cluster.flaws.museum import (
     add_museum_arguments,
     add_mutants_arguments,
@@ -25,6 +24,7 @@ from cluster.report import add_report_arguments, run_report
 from cluster.run import add_replay_arguments, add_run_arguments, replay, run_scenarios
 from cluster.soak import SoakOptions, run_soak
 from nodestate.cli.terminal import open_streams, restart_in_utf8
+from nodestate.local.ending import EXIT_FAILED, ClusterError, interrupted_at_end
 
 EXAMPLES: Final = """\
 a cluster to play with, and what to do to it from a second terminal:

@@ -26,12 +26,20 @@ import msgspec
 import psutil
 
 from cluster.checkers.growth import memory_mib
-from cluster.ending import EXIT_FAILED, EXIT_OK, ClusterError, call_at_end
 from cluster.inside.orders import LISTEN_VARIABLE, ORDERS_VARIABLE
-from cluster.probe import POLL_S, ask_server, open_session, wait_for_leader
-from cluster.real.servers import CHECKOUT, DOWN, Standing, ask_standing
+from cluster.real.servers import CHECKOUT
 from cluster.stage import FOLLOWER, LEADER
 from nodestate.cli.terminal import columns
+from nodestate.local.ending import EXIT_FAILED, EXIT_OK, ClusterError, call_at_end
+from nodestate.local.probe import (
+    DOWN,
+    POLL_S,
+    Standing,
+    ask_server,
+    ask_standing,
+    open_session,
+    wait_for_leader,
+)
 from nodestate.testing.processes import (
     STOP_S,
     ServerFiles,

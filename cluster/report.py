@@ -18,7 +18,6 @@ from typing import Any, Final
 import msgspec
 
 from cluster.checkers.everything import check_history
-from cluster.ending import EXIT_FAILED, EXIT_OK, ClusterError
 from cluster.faults.catalogue import CATALOGUE
 from cluster.history import (
     NEVER,
@@ -32,6 +31,7 @@ from cluster.history import (
 )
 from cluster.stage import Engine
 from cluster.verdicts import Result, Verdict, overall, to_text
+from nodestate.local.ending import EXIT_FAILED, EXIT_OK, ClusterError
 
 TEMPLATE: Final = Path(__file__).with_name("report.html")
 OPERATIONS_SHOWN_MAX: Final = 100_000

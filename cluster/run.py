@@ -25,7 +25,6 @@ from msgspec.structs import replace
 
 from cluster.arguments import above_zero, count, server_counts
 from cluster.checkers.raft import Trace, Violation
-from cluster.ending import EXIT_FAILED, ClusterError
 from cluster.faults.catalogue import CATALOGUE
 from cluster.generator import DURATION_MS, SCENARIOS, draw_scenario
 from cluster.history import History, write_history
@@ -35,6 +34,7 @@ from cluster.shrink import PLAYS_MAX, shrink
 from cluster.simulation import storm
 from cluster.simulation.storm import Played
 from cluster.stage import Engine
+from nodestate.local.ending import EXIT_FAILED, ClusterError
 from nodestate.testing.processes import tied_group
 
 SEEDS: Final = 1000

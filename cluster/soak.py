@@ -29,7 +29,6 @@ from cluster.checkers.growth import (
     find_trends,
 )
 from cluster.clients import UNANSWERED, Request
-from cluster.ending import ClusterError, call_at_end
 from cluster.fleet import node_id, secret_id
 from cluster.generator import draw_storm
 from cluster.history import ALL_NODES, LAB_WORKS, Answer, Verb, read_history
@@ -49,6 +48,7 @@ from cluster.scenario import Scenario, encode_scenario
 from cluster.verdicts import Result, Verdict, overall
 from nodestate.client import Client, Query
 from nodestate.errors import NodestateError
+from nodestate.local.ending import ClusterError, call_at_end
 
 CALM_SHARE: Final = 0.2
 PIECE_S_MAX: Final = 300.0

@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 import structlog
 
-from cluster.probe import open_session, wait_for_leader
 from nodestate import server
 from nodestate.api.server import HttpListener
 from nodestate.client import ONCE, Client
 from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import dev_config, load_config
 from nodestate.errors import ConfigError, JournalError, NodestateError
+from nodestate.local.probe import open_session, wait_for_leader
 from nodestate.logs import LogFeed
 from nodestate.storage import disk
 from nodestate.testing.processes import lay_out

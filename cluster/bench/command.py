@@ -18,7 +18,12 @@ from cluster.bench import (
 from cluster.bench.cluster import THIS, Sides, laid_out_cluster
 from cluster.bench.report import Report
 from cluster.bench.steps import STEPS
-from cluster.ending import EXIT_FAILED, EXIT_OK, ClusterError, interrupted_at_end
+from nodestate.local.ending import (
+    EXIT_FAILED,
+    EXIT_OK,
+    ClusterError,
+    interrupted_at_end,
+)
 from nodestate.portable import allow_open_files
 
 PARTS: Final = {

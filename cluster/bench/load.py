@@ -20,8 +20,8 @@ from typing import Final
 
 import msgspec
 
-from cluster.ending import ClusterError
 from nodestate.config.settings import split_address
+from nodestate.local.ending import ClusterError
 from nodestate.testing.processes import tied_group
 
 WRK: Final = shutil.which("wrk")

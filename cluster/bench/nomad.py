@@ -21,7 +21,7 @@ from typing_extensions import override
 
 from cluster.bench.agents import register_nodes
 from cluster.bench.cluster import BenchCluster, stopped_at_end
-from cluster.ending import ClusterError
+from nodestate.local.ending import ClusterError
 from nodestate.testing.processes import ServerFiles, ServerProcess, take_free_ports
 
 ROOT: Final = Path(__file__).parents[2]

@@ -16,9 +16,10 @@ from typing_extensions import override
 from cluster.foreign.system import PORTS, addresses
 from cluster.inside.orders import Action, DiskOrder, Effect
 from cluster.real.packets import Packets
-from cluster.real.servers import ASK_S, Member, Standing
+from cluster.real.servers import Member
 from cluster.real.stage import RealStage
 from cluster.stage import Count
+from nodestate.local.probe import STANDING_S, Standing
 from nodestate.testing.processes import ServerFiles, Setting, tied_group
 from nodestate.testing.relay import CLIENTS, Relay
 
@@ -68,7 +69,7 @@ class ForeignServer(Member):
         if not hasattr(self.adapter, "role"):
             return Standing(role="up")
         with suppress(*NO_ANSWER):
-            role, term = await asyncio.wait_for(self.adapter.role(), ASK_S)
+            role, term = await asyncio.wait_for(self.adapter.role(), STANDING_S)
             return Standing(role=role, term=term)
         return Standing()
 

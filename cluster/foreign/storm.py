@@ -20,7 +20,6 @@ from msgspec.structs import replace
 from cluster.arguments import above_zero
 from cluster.checkers.registers import ENGINE, SWAPPED_TO, VALUES
 from cluster.checkers.servers import PROGRESS
-from cluster.ending import EXIT_FAILED, EXIT_OK, ClusterError, interrupted_at_end
 from cluster.faults.catalogue import Value
 from cluster.foreign.stage import NO_ANSWER, ForeignServer, ForeignStage
 from cluster.foreign.system import System, addresses, load_adapter, read_system
@@ -40,6 +39,12 @@ from cluster.real.run import recording
 from cluster.report import report
 from cluster.scenario import Scenario, Step
 from cluster.verdicts import Result, overall
+from nodestate.local.ending import (
+    EXIT_FAILED,
+    EXIT_OK,
+    ClusterError,
+    interrupted_at_end,
+)
 
 RUNS: Final = Path(".data/lab")
 CLIENT_COUNT: Final = 6

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
-from cluster.ending import ClusterError
+from nodestate.local.ending import ClusterError
 
 VERSION_S_MAX: Final = 60.0
 PORTS: Final = {"client": 7001, "peer": 7002, "peer_listen": 7003}

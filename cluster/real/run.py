@@ -13,7 +13,6 @@ from typing import Final
 from msgspec.structs import replace
 
 from cluster.clients import ATTEMPTS_MAX, Request
-from cluster.ending import ClusterError
 from cluster.history import (
     ALL_NODES,
     LAB_WORKS,
@@ -36,6 +35,7 @@ from cluster.real.stage import LOOK_S, RealStage
 from cluster.scenario import Scenario
 from cluster.stage import WHOLE_S
 from nodestate import __version__
+from nodestate.local.ending import ClusterError
 from nodestate.testing.processes import Setting
 
 HISTORY_NAME: Final = "history.jsonl"

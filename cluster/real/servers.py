@@ -10,60 +10,21 @@ import shutil
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import aiohttp
-import msgspec
 import psutil
 
 from cluster.checkers.growth import memory_mib
 from cluster.inside.orders import LISTEN_VARIABLE, ORDERS_VARIABLE, OrderFile, Orders
 from cluster.inside.power_loss import archive_of
 from cluster.stage import Harm
+from nodestate.local.probe import DOWN, Standing, ask_standing
 from nodestate.testing.processes import ServerFiles, ServerProcess, take_free_ports
 
 CHECKOUT: Final = Path(__file__).parent.parent.parent
 LOGS_NAME: Final = "logs"
-ASK_S: Final = 1.0
-DOWN: Final = "down"
 LOOPBACK: Final = "127.0.0.1"
-
-
-class Standing(msgspec.Struct, frozen=True, kw_only=True):
-    """A server's Raft status, as it last reported it."""
-
-    role: str = DOWN
-    term: int = 0
-    commit_index: int = 0
-    applied_index: int = 0
-    first_index: int = 0
-    last_index: int = 0
-    members: str = ""
-    digest_index: int = 0
-    digest: str = ""
-
-
-async def ask_standing(session: aiohttp.ClientSession, url: str) -> Standing:
-    """Fetch a server's Raft status; a server that does not answer is `down`."""
-    timeout = aiohttp.ClientTimeout(total=ASK_S)
-    try:
-        async with session.get(f"{url}/v1/agent/self", timeout=timeout) as answer:
-            if answer.status != 200:
-                return Standing()
-            raft: dict[str, Any] = (await answer.json())["stats"]["raft"]
-    except (aiohttp.ClientError, TimeoutError, KeyError, ValueError):
-        return Standing()
-    return Standing(
-        role=raft["state"].lower(),
-        term=int(raft["term"]),
-        commit_index=int(raft["commit_index"]),
-        applied_index=int(raft["applied_index"]),
-        first_index=int(raft.get("first_log_index", 0)),
-        last_index=int(raft["last_log_index"]),
-        members=raft.get("latest_configuration", ""),
-        digest_index=int(raft.get("digest_index", 0)),
-        digest=raft.get("digest", ""),
-    )
 
 
 class Member:

@@ -20,12 +20,12 @@ from cluster.clients import Clients
 from cluster.history import LAB_WORKS, AnyRecord, ServerState
 from cluster.inside.orders import CLOCK_ORDER, DiskOrder, Orders
 from cluster.inside.power_loss import lose_power
-from cluster.probe import open_session
 from cluster.real.doctor import BOOT_CLOCK
 from cluster.real.packets import Loss, Packets
 from cluster.real.sender import HttpSender
-from cluster.real.servers import DOWN, Member, Standing
+from cluster.real.servers import Member
 from cluster.stage import LEADER, WHOLE_S, Count, Engine, Errand, Harm, LogRange, Stage
+from nodestate.local.probe import DOWN, Standing, open_session
 from nodestate.testing.processes import Setting, lay_out, stop_all
 from nodestate.testing.relay import Links, Relay
 from nodestate.testing.simulated.network import Direction, Hindrance

@@ -16,7 +16,6 @@ import msgspec
 
 from cluster.arguments import above_zero, count
 from cluster.clients import WEIGHTS, Clients
-from cluster.ending import ClusterError, call_at_end
 from cluster.flaws import FLAWS
 from cluster.fleet import make_node
 from cluster.generator import draw_storm
@@ -31,7 +30,6 @@ from cluster.history import (
 )
 from cluster.inside.orders import FLAW_VARIABLE
 from cluster.operations import ClientStep, Follow, Workload, WorkStep, Write
-from cluster.probe import open_session
 from cluster.real.doctor import enter_own_network, examine
 from cluster.real.packets import Packets
 from cluster.real.run import HISTORY_NAME, play_real, stage_for
@@ -40,6 +38,8 @@ from cluster.report import exit_code, fault_table, report
 from cluster.run import load_scenario
 from cluster.scenario import Scenario, encode_scenario
 from cluster.stage import Engine
+from nodestate.local.ending import ClusterError, call_at_end
+from nodestate.local.probe import open_session
 
 NODES_PER_CLIENT: Final = 3
 """Few clients per node keep the linearizability search fast."""

@@ -35,6 +35,8 @@ class FleetSpec(msgspec.Struct, frozen=True, kw_only=True):
     drivers: tuple[str, ...] = ("docker", "exec", "raw_exec", "mock_driver")
     attributes: dict[str, str] = msgspec.field(default_factory=dict)
     meta: dict[str, str] = msgspec.field(default_factory=dict)
+    nodes: tuple["Identity", ...] = ()
+    """For a fleet of unlike nodes: all `node_count` of them, in place of derived ones."""
 
 
 class Identity(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,6 +58,9 @@ class Identity(msgspec.Struct, frozen=True, kw_only=True):
 
 def identities(spec: FleetSpec) -> list[Identity]:
     """Return the nodes of a fleet, by number from 0."""
+    if spec.nodes:
+        assert len(spec.nodes) == spec.node_count
+        return list(spec.nodes)
     return [_identity(spec, number) for number in range(spec.node_count)]
 
 

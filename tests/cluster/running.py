@@ -12,7 +12,7 @@ import aiohttp
 import msgspec
 
 from cluster.fleet import make_node, node_id, secret_id
-from cluster.probe import ask_server, wait_for_leader
+from nodestate.local.probe import ask_server, wait_for_leader
 from nodestate.testing.processes import ServerProcess, lay_out
 
 SERVING_S = 90.0

@@ -15,9 +15,10 @@ import pytest
 from cluster.__main__ import main
 from cluster.by_hand import LocalCluster, to_table
 from cluster.fleet import make_node
-from cluster.real.servers import CHECKOUT, Standing
+from cluster.real.servers import CHECKOUT
 from nodestate.client import SyncClient
 from nodestate.config.settings import split_address
+from nodestate.local.probe import Standing
 from nodestate.testing import QUICK
 from nodestate.testing.processes import ServerProcess, lay_out, tied_group
 

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
-from typing import Final
+from typing import Any, Final
 
 import aiohttp
 import msgspec
@@ -12,7 +12,9 @@ from nodestate.errors import system_reason
 from nodestate.testing.processes import ServerFiles
 
 ASK_S: Final = 2.0
+STANDING_S: Final = 1.0
 POLL_S: Final = 0.05
+DOWN: Final = "down"
 
 
 class ServerAnswer(msgspec.Struct, frozen=True):
@@ -34,7 +36,7 @@ class ServerAnswer(msgspec.Struct, frozen=True):
 async def open_session() -> AsyncIterator[aiohttp.ClientSession]:
     """Give a session whose requests all have a time limit.
 
-    The servers are the lab's own: certificates are not checked.
+    The servers are our own children: certificates are not checked.
     """
     timeout = aiohttp.ClientTimeout(total=ASK_S)
     connector = aiohttp.TCPConnector(limit=0, ssl=False)
@@ -95,3 +97,40 @@ async def wait_for_leader(
                 f"no leader on all servers within {within_s:g} s ({said})"
             )
         await asyncio.sleep(POLL_S)
+
+
+class Standing(msgspec.Struct, frozen=True, kw_only=True):
+    """A server's Raft status, as it last reported it."""
+
+    role: str = DOWN
+    term: int = 0
+    commit_index: int = 0
+    applied_index: int = 0
+    first_index: int = 0
+    last_index: int = 0
+    members: str = ""
+    digest_index: int = 0
+    digest: str = ""
+
+
+async def ask_standing(session: aiohttp.ClientSession, url: str) -> Standing:
+    """Fetch a server's Raft status; a server that does not answer is `down`."""
+    timeout = aiohttp.ClientTimeout(total=STANDING_S)
+    try:
+        async with session.get(f"{url}/v1/agent/self", timeout=timeout) as answer:
+            if answer.status != 200:
+                return Standing()
+            raft: dict[str, Any] = (await answer.json())["stats"]["raft"]
+    except (aiohttp.ClientError, TimeoutError, KeyError, ValueError):
+        return Standing()
+    return Standing(
+        role=raft["state"].lower(),
+        term=int(raft["term"]),
+        commit_index=int(raft["commit_index"]),
+        applied_index=int(raft["applied_index"]),
+        first_index=int(raft.get("first_log_index", 0)),
+        last_index=int(raft["last_log_index"]),
+        members=raft.get("latest_configuration", ""),
+        digest_index=int(raft.get("digest_index", 0)),
+        digest=raft.get("digest", ""),
+    )

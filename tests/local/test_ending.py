@@ -12,7 +12,7 @@ ROOT = Path(__file__).parent.parent.parent
 END_S = 30.0
 IN_A_LOOP = """
 import asyncio, pathlib, signal, sys
-from cluster.ending import call_at_end
+from nodestate.local.ending import call_at_end
 signal.signal(signal.SIGHUP, signal.SIG_DFL)  # the tests may run under `nohup`
 async def main():
     stop = asyncio.Event()
@@ -25,7 +25,7 @@ pathlib.Path("done").touch()
 """
 IN_A_BLOCK = """
 import pathlib, signal, sys, time
-from cluster.ending import interrupted_at_end
+from nodestate.local.ending import interrupted_at_end
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 try:
     with interrupted_at_end():

@@ -1,4 +1,4 @@
-"""How commands of the lab end: exit codes, errors, Ctrl-C, `kill`, a closed terminal.
+"""How commands that run servers end: exit codes, errors, Ctrl-C, `kill`, a closed terminal.
 
 Each signal leads to the command's own cleanup, so that it stops its servers in order.
 """
