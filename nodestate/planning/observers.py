@@ -1,6 +1,7 @@
 """What a leader remembers of the state between its passes."""
 
 from abc import ABC, abstractmethod
+from functools import partial
 
 from nodestate.fsm.state import State
 from nodestate.fsm.tables import Change
@@ -24,18 +25,15 @@ class StateObserver(ABC):
             return False
         self.close()
         self._followed, self._table = state, state.allocations
-        state.observers.append(self._hear)
+        self._observer = partial(self._note, state)
+        state.observers.append(self._observer)
         return True
 
     def close(self) -> None:
         if self._followed is not None:
-            self._followed.observers.remove(self._hear)
+            self._followed.observers.remove(self._observer)
             self._followed = self._table = None
             self._forget()
-
-    def _hear(self, change: Change) -> None:
-        assert self._followed is not None
-        self._note(self._followed, change)
 
     @abstractmethod
     def _forget(self) -> None:
