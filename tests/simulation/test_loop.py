@@ -1,6 +1,7 @@
 """The loop: time that jumps, processes that stand still, and some that end anywhere."""
 
 import asyncio
+import contextlib
 
 import pytest
 
@@ -134,3 +135,18 @@ def test_an_error_in_a_callback_is_kept():
     (error,) = loop.run(main())
 
     assert isinstance(error, ZeroDivisionError)
+
+
+def test_a_task_group_that_begins_after_the_last_cancellation_is_closed_quietly():
+    async def stubborn():
+        with contextlib.suppress(asyncio.CancelledError):
+            await asyncio.Event().wait()
+        async with asyncio.TaskGroup():
+            await asyncio.Event().wait()
+
+    async def main():
+        task = asyncio.create_task(stubborn())
+        await asyncio.sleep(1)
+        return task.done()
+
+    assert loop.run(main()) is False

@@ -319,7 +319,8 @@ class VirtualTimeLoop(asyncio.AbstractEventLoop):
 def _close(task: asyncio.Task[Any]) -> None:
     """Close a task that ignored cancellation, as one of a dead process may."""
     coroutine: Any = task.get_coro()
-    with suppress(Exception):
+    # A task group wraps the `GeneratorExit`, which is no `Exception`.
+    with suppress(Exception, BaseExceptionGroup):
         coroutine.close()
 
 
