@@ -46,10 +46,12 @@ from nodestate.calls.permissions import (
 )
 from nodestate.calls.problems import Problem, ProblemError, refused
 from nodestate.calls.waiting import wait_until_linearizable
+from nodestate.clock import in_slices
 from nodestate.errors import RequestError
 from nodestate.fsm.deployments import find_active
 from nodestate.fsm.keys import job_allocations_key, job_evaluations_key
 from nodestate.fsm.state import ALLOCATIONS, DEPLOYMENTS, EVALUATIONS, State
+from nodestate.model.allocation import Allocation
 from nodestate.model.command import (
     Command,
     FailDeployment,
@@ -63,6 +65,7 @@ from nodestate.model.outcome import DEPLOYMENT_NOT_FOUND, Refused
 from nodestate.planning.deployments import (
     DeploymentWaits,
     GroupProgress,
+    awaited_in_order,
     view_deployment,
 )
 from nodestate.wire.deployments import (
@@ -147,9 +150,13 @@ async def read_progress(call: HttpCall) -> Reply:
     state, deployment, headers = await _read_one(call, ALLOCATIONS, EVALUATIONS)
     if deployment is None:
         return text_reply(404, DEPLOYMENT_NOT_FOUND, headers)
-    groups = view_deployment(state, deployment)
-    waits = tuple(_waiting(state, deployment, one) for one in groups if one.waits)
-    progress = DeploymentProgress(deployment=deployment, waits_for=waits)
+    waits: list[GroupWaiting] = []
+    for group in view_deployment(state, deployment):
+        if group.waits:
+            work = awaited_in_order(state, group)
+            awaited = await in_slices(work, call.services.clock)
+            waits.append(_waiting(deployment, group, awaited))
+    progress = DeploymentProgress(deployment=deployment, waits_for=tuple(waits))
     return call.json(progress, headers=headers)
 
 
@@ -168,12 +175,10 @@ _WAITS: Final = {
 
 
 def _waiting(
-    state: State, deployment: Deployment, group: GroupProgress
+    deployment: Deployment, group: GroupProgress, awaited: list[Allocation]
 ) -> GroupWaiting:
-    ids = group.allocation_ids
-    named = ", ".join(
-        f"{id_[:8]} on {state.allocations[id_].node_name}" for id_ in ids[:NAMED_MAX]
-    )
+    ids = tuple(one.id for one in awaited)
+    named = ", ".join(f"{one.id[:8]} on {one.node_name}" for one in awaited[:NAMED_MAX])
     if len(ids) > NAMED_MAX:
         named += f" and {len(ids) - NAMED_MAX} more"
     text = _WAITS[group.waits]

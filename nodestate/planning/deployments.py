@@ -1,6 +1,7 @@
 """Active deployments: which of them need an entry now, and what each of them waits for."""
 
 from enum import StrEnum
+from itertools import chain
 from typing import NamedTuple
 
 from nodestate.fsm.availability import health_of, is_available, is_broken, is_canary
@@ -11,8 +12,8 @@ from nodestate.model.allocation import COMPLETE, FAILED, LOST, STILL_WANTED, All
 from nodestate.model.deployment import DEPLOYMENT_PAUSED, Deployment
 from nodestate.model.job import Job, TaskGroup
 from nodestate.planning.drains import groups_without_room
-from nodestate.planning.reconcile import in_order
-from nodestate.planning.steps import Steps
+from nodestate.planning.reconcile import BY_CREATION, in_order
+from nodestate.planning.steps import Steps, mapped, ordered
 
 
 class DueDeployments(NamedTuple):
@@ -54,7 +55,7 @@ class DeploymentWaits(StrEnum):
 
 
 class GroupProgress(NamedTuple):
-    """How far a group is; `allocation_ids` are those that it waits for, the oldest first.
+    """How far a group is; `allocation_ids` are those that it waits for, in no fixed order.
 
     `available_count` of `needed_count` serve: canaries until they are promoted, then all
     instances. `outdated_count` run an earlier version. At `deadline_ns` the deployment fails
@@ -89,7 +90,7 @@ def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress
         progress = deployment.task_groups.get(name)
         if progress is None and name not in without_room:
             continue
-        awaited: list[Allocation] = []
+        awaited: list[str] = []
         if deployment.status == DEPLOYMENT_PAUSED:
             waits = DeploymentWaits.RESUME
         elif (
@@ -108,7 +109,7 @@ def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress
             GroupProgress(
                 task_group=name,
                 waits=waits,
-                allocation_ids=tuple(one.id for one in awaited),
+                allocation_ids=tuple(awaited),
                 available_count=counts[name],
                 needed_count=0 if progress is None else progress.needed_count,
                 outdated_count=sum(
@@ -124,7 +125,7 @@ def view_deployment(state: State, deployment: Deployment) -> tuple[GroupProgress
     return tuple(found)
 
 
-def _replaced_later(state: State, job: Job, group: TaskGroup) -> list[Allocation]:
+def _replaced_later(state: State, job: Job, group: TaskGroup) -> list[str]:
     """Return the group's complete and lost allocations that wait for a follow-up."""
     if not any(one.is_waiting_follow_up for one in state.open_evaluations_of(job.key)):
         return []
@@ -134,7 +135,7 @@ def _replaced_later(state: State, job: Job, group: TaskGroup) -> list[Allocation
         if one.task_group == group.name
     }
     return [
-        one
+        one.id
         for one in newest.values()
         if one.client_status in (COMPLETE, LOST)
         and one.desired_description in STILL_WANTED
@@ -144,7 +145,7 @@ def _replaced_later(state: State, job: Job, group: TaskGroup) -> list[Allocation
 
 def _awaited(
     state: State, deployment: Deployment, group: TaskGroup
-) -> tuple[DeploymentWaits, list[Allocation]]:
+) -> tuple[DeploymentWaits, list[str]]:
     """Return the gravest reason why needed allocations do not serve, and which they are."""
     is_canarying = deployment.task_groups[group.name].is_canarying
     is_manual = group.update is not None and group.update.health_check == "manual"
@@ -165,16 +166,25 @@ def _awaited(
             and not is_available(state, one)
         )
 
-    down = in_order(state.allocations_like(deployment.job_key, is_down))
-    down.sort(key=is_needed, reverse=True)
+    down = [one for one in state.buckets_of(deployment.job_key) if is_down(one.sample)]
     reasons = {
-        DeploymentWaits.RESCHEDULE: [one for one in down if one.is_terminal],
-        DeploymentWaits.UNHEALTHY: list(filter(is_broken, down)),
+        DeploymentWaits.RESCHEDULE: [one for one in down if one.sample.is_terminal],
+        DeploymentWaits.UNHEALTHY: [one for one in down if is_broken(one.sample)],
         DeploymentWaits.MANUAL_HEALTH: [
-            one for one in down if is_manual and health_of(one) is None
+            one for one in down if is_manual and health_of(one.sample) is None
         ],
         DeploymentWaits.HEALTH: down,
     }
-    return next(
-        (one for one in reasons.items() if one[1]), (DeploymentWaits.SCHEDULER, [])
-    )
+    for reason, buckets in reasons.items():
+        if buckets:
+            return reason, list(chain.from_iterable(one.members for one in buckets))
+    return DeploymentWaits.SCHEDULER, []
+
+
+def awaited_in_order(state: State, progress: GroupProgress) -> Steps[list[Allocation]]:
+    """Return the allocations that a group waits for, the oldest first.
+
+    The state may change between steps.
+    """
+    found = yield from mapped(state.allocations.get, progress.allocation_ids)
+    return (yield from ordered([one for one in found if one is not None], BY_CREATION))

@@ -7,10 +7,15 @@ import pytest
 from msgspec.structs import replace
 
 from nodestate.model.job import JobType, MigrateStrategy
-from nodestate.planning.deployments import plan_deployments, view_deployment
+from nodestate.planning.deployments import (
+    awaited_in_order,
+    plan_deployments,
+    view_deployment,
+)
 from nodestate.planning.drains import drain_commands, plan_drains
 from nodestate.planning.fleet import Fleet
 from nodestate.planning.plan import Scheduling
+from nodestate.planning.reconcile import in_order
 from nodestate.planning.vacancies import Endings, find_vacancies
 from nodestate.planning.views import JobViews
 from tests.planning.clusters import JOB, roomy
@@ -104,6 +109,11 @@ def measure(node_count):
     cluster.add(*(roomy(one, 10_000, attributes=known) for one in range(node_count)))
     with cluster.measuring("placing"):
         cluster.register(web("old", count)).settle()
+    with cluster.measuring("listing what a deployment waits for"):
+        with cluster.step():
+            (progress,) = view_deployment(cluster.state, cluster.deployment)
+        awaited = cluster.finish(awaited_in_order(cluster.state, progress))
+    assert awaited == in_order(cluster.live())
     cluster.turn()
     cluster.turn()
     with cluster.measuring("updating in place"):
@@ -165,6 +175,7 @@ def measured():
         "updating in place",
         "a forced drain",
         "stopping",
+        "listing what a deployment waits for",
         "placing a system job",
     ],
 )
