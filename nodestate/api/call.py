@@ -124,6 +124,7 @@ class Services(Backend):
         )
         self.snapshot_count = 0
         self.dry_run_count = 0
+        self.preview_count = 0
         self.restore_count = 0
 
 

@@ -1,7 +1,8 @@
-"""Preview of a drain: which allocations move, which wait, and for what."""
+"""Previews of drains: which allocations move and where to, which wait, and for what."""
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -11,10 +12,24 @@ from nodestate.acl.policies import READ_JOB
 from nodestate.api import call as api_call, request
 from nodestate.api.call import HttpCall, text_reply
 from nodestate.api.replies import Reply
-from nodestate.api.route import READS, Parameter, Route, flag, read_of
+from nodestate.api.route import (
+    INDEX,
+    READING,
+    READS,
+    WITH_BODY,
+    WRITES,
+    Operation,
+    Parameter,
+    Route,
+    flag,
+    read_of,
+)
+from nodestate.calls.audit import Audit
 from nodestate.calls.options import Query
 from nodestate.calls.permissions import NODE_READ
+from nodestate.calls.problems import Problem, ProblemError, too_large, too_many
 from nodestate.calls.waiting import wait_until_fresh, wait_until_past
+from nodestate.clock import in_slices, take_turn
 from nodestate.errors import RequestError
 from nodestate.fsm.keys import (
     job_allocations_key,
@@ -22,14 +37,25 @@ from nodestate.fsm.keys import (
     node_allocations_key,
 )
 from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, NODES, State
-from nodestate.model.allocation import Allocation
+from nodestate.model.allocation import Allocation, AllocMetric
 from nodestate.model.job import JobKey
-from nodestate.model.node import DrainStrategy, NodeKey
+from nodestate.model.node import DrainStrategy, Node, NodeKey
+from nodestate.model.node_id import node_key
 from nodestate.model.outcome import NODE_NOT_FOUND
-from nodestate.model.text import NO_TIME, Timestamp, parse_duration_ns
+from nodestate.model.text import NANOSECONDS, NO_TIME, Timestamp, parse_duration_ns
 from nodestate.planning.drains import GroupDrain, view_drain
+from nodestate.planning.preview import Fate, Prospect, Rehearsal, private_copy
+from nodestate.planning.steps import Steps, mapped
+from nodestate.query.filters import Filter
 from nodestate.watch import WatchKey, record_key
-from nodestate.wire.nodes import DrainShown, GroupShown
+from nodestate.wire.nodes import (
+    DrainShown,
+    DrainSpec,
+    GroupShown,
+    PreviewSent,
+    PreviewShown,
+    ProspectShown,
+)
 
 INVALID_DEADLINE: Final = (
     "invalid deadline: expected a duration such as 1h30m, or nanoseconds"
@@ -89,6 +115,10 @@ async def read_drain(call: HttpCall) -> Reply:
         _group_shown(group, drained[group.job_key, group.task_group])
         for group in view.groups
     ]
+    preview = None
+    if strategy is not known and not options.index:
+        with suppress(ProblemError):  # at a limit, the rest is still worth an answer
+            preview = await _preview(call, partial(_chosen, (node.id,), None), strategy)
     shown = DrainShown(
         node_id=node.id,
         draining=view.is_draining,
@@ -100,6 +130,7 @@ async def read_drain(call: HttpCall) -> Reply:
             group if call.may(READ_JOB, group.namespace) else _redacted(group)
             for group in groups
         ),
+        preview=preview,
     )
     return call.json(shown, headers=headers)
 
@@ -202,7 +233,163 @@ def _redacted(group: GroupShown) -> GroupShown:
     )
 
 
+# Where the allocations would go
+
+PREVIEWS_MAX: Final = 4
+"""Concurrent previews; each costs a copy of the tables."""
+PREVIEW_RECORDS_MAX: Final = 300_000
+"""Allocations and evaluations in the state: they are copied in one step."""
+PREVIEW_ALLOCATIONS_MAX: Final = 10_000
+"""Allocations on the nodes of one preview: the answer is encoded in one step."""
+PREVIEW_NODES_MAX: Final = 10_000
+"""Node ids in one request."""
+DEADLINE_NS_DEFAULT: Final = 3600 * NANOSECONDS
+
+NO_NODES: Final = "NodeIDs or Filter must say which nodes to preview"
+LOST_AND_DRAINED: Final = "Lost cannot be combined with DrainSpec"
+
+
+async def preview_nodes(call: HttpCall) -> Reply:
+    """Answer `PUT /v1/nodes/preview`; nothing is changed."""
+    sent = await call.decoded(PreviewSent)
+    options = call.read_options()
+    ids = sent.node_ids or ()
+    if not (ids or sent.filter):
+        raise RequestError(NO_NODES)
+    if sent.lost and sent.drain_spec is not None:
+        raise RequestError(LOST_AND_DRAINED)
+    if len(ids) > PREVIEW_NODES_MAX:
+        raise too_large("NodeIDs", "PREVIEW_NODES_MAX", PREVIEW_NODES_MAX)
+    wanted = api_call.filter_of(sent.filter, Node)
+    spec = sent.drain_spec or DrainSpec(deadline=DEADLINE_NS_DEFAULT)
+    strategy = DrainStrategy(
+        deadline=spec.deadline, ignore_system_jobs=spec.ignore_system_jobs
+    )
+    await wait_until_fresh(call, options)
+    shown = await _preview(
+        call, partial(_chosen, ids, wanted), None if sent.lost else strategy
+    )
+    return call.json(shown, headers=api_call.index_line(shown.index))
+
+
+def _chosen(
+    ids: Sequence[str], wanted: Filter | None, state: State
+) -> Steps[list[NodeKey]]:
+    keys = set((yield from mapped(node_key, ids)))
+    if not keys <= state.nodes.keys():
+        raise ProblemError(Problem(404, NODE_NOT_FOUND))
+    if wanted is not None:
+        for key in state.node_keys:
+            yield
+            if wanted.matches(state.nodes[key]):
+                keys.add(key)
+    return sorted(keys)
+
+
+async def _preview(
+    call: HttpCall,
+    choose: Callable[[State], Steps[list[NodeKey]]],
+    strategy: DrainStrategy | None,
+) -> PreviewShown:
+    """Rehearse a drain of the chosen nodes, or their loss; `ProblemError` at a limit."""
+    services = call.services
+    state, index = services.view.state(), services.view.applied_index()
+    if services.preview_count >= PREVIEWS_MAX:
+        raise too_many("previews", "PREVIEWS_MAX", PREVIEWS_MAX)
+    if len(state.allocations) + len(state.evaluations) > PREVIEW_RECORDS_MAX:
+        what = "the number of allocations and evaluations"
+        raise too_large(what, "PREVIEW_RECORDS_MAX", PREVIEW_RECORDS_MAX)
+    services.preview_count += 1
+    try:
+        copy = private_copy(state)
+        await take_turn(services.clock)
+        keys = await in_slices(choose(copy), services.clock)
+        work = _rehearsed(call, copy, index, keys, strategy)
+        return await in_slices(work, services.clock)
+    finally:
+        services.preview_count -= 1
+
+
+def _rehearsed(
+    call: HttpCall,
+    copy: State,
+    index: int,
+    keys: list[NodeKey],
+    strategy: DrainStrategy | None,
+) -> Steps[PreviewShown]:
+    rehearsal = Rehearsal(copy, index, call.services.clock.now_ns())
+    if (yield from rehearsal.ask_about(keys)) > PREVIEW_ALLOCATIONS_MAX:
+        what = "the number of allocations on the nodes"
+        raise too_large(what, "PREVIEW_ALLOCATIONS_MAX", PREVIEW_ALLOCATIONS_MAX)
+    prospects, is_complete = yield from rehearsal.preview(strategy)
+    no_room_count = sum(one.fate is Fate.NO_ROOM for one in prospects)
+    return PreviewShown(
+        node_ids=tuple(copy.nodes[key].id for key in keys),
+        fits=is_complete and not no_room_count,
+        complete=is_complete,
+        no_room=no_room_count,
+        allocations=tuple((yield from mapped(partial(_prospect, call), prospects))),
+        index=index,
+    )
+
+
+def _prospect(call: HttpCall, prospect: Prospect) -> ProspectShown:
+    one, fate, leaves, successor, failure = prospect
+    shown = ProspectShown(
+        node_id=one.node_id,
+        fate=fate,
+        leaves=leaves,
+        to_node_id="" if successor is None else successor.node_id,
+        to_node_name="" if successor is None else successor.node_name,
+    )
+    if not call.may(READ_JOB, one.namespace):
+        return shown
+    return replace(
+        shown,
+        id=one.id,
+        name=one.name,
+        namespace=one.namespace,
+        job_id=one.job_id,
+        job_type=one.job_type,
+        task_group=one.task_group,
+        reason="" if failure is None else _reason(failure),
+    )
+
+
+REASONS_MAX: Final = 3
+"""Of exhausted resources, and of unmet constraints: those that hit the most nodes."""
+
+
+def _reason(failure: AllocMetric) -> str:
+    """Say in one line why no node takes an allocation."""
+    parts = [
+        text.format(name, "1 node" if count == 1 else f"{count} nodes")
+        for text, counts in (
+            ("{} exhausted on {}", failure.dimension_exhausted),
+            ('"{}" excludes {}', failure.constraint_filtered),
+        )
+        for name, count in Counter(counts).most_common(REASONS_MAX)
+    ]
+    return "; ".join(parts) or "no other node is open in its datacenters and pool"
+
+
 ROUTES: Final = (
+    Route(
+        WRITES,
+        "/v1/nodes/preview",
+        "nodes.preview",
+        preview_nodes,
+        NODE_READ,
+        Operation(
+            summary="Show where the work of nodes would go if they were drained or lost",
+            parameters=READING,
+            body=PreviewSent,
+            answer=PreviewShown,
+            answer_headers=(INDEX,),
+            errors=(404, *WITH_BODY, 429, 503),
+        ),
+        audit=Audit.HARMLESS,
+    ),
     Route(
         READS,
         "/v1/node/:id/drain",

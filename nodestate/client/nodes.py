@@ -21,6 +21,8 @@ from nodestate.wire.nodes import (
     NodesRegistered,
     NodeStub,
     NodeWritten,
+    PreviewSent,
+    PreviewShown,
 )
 from nodestate.wire.services import ServicesUpdated
 from nodestate.wire.work import Allocation, AllocationsReported
@@ -98,6 +100,21 @@ class Nodes(Part):
             )
         path = path_of("node", node_id, "drain")
         return self._calls.read(path, DrainShown, query, options)
+
+    async def preview(
+        self,
+        node_ids: Sequence[str] = (),
+        spec: DrainSpec | None = None,
+        *,
+        filter: str = "",  # noqa: A002  the API's word
+        lost: bool = False,
+    ) -> PreviewShown:
+        """Say where the work of nodes would go if all were drained, or `lost`, at once."""
+        body = PreviewSent(
+            node_ids=tuple(node_ids), filter=filter, drain_spec=spec, lost=lost
+        )
+        path = path_of("nodes", "preview")
+        return await self._calls.question(path, body, PreviewShown)
 
     async def set_eligibility(
         self,

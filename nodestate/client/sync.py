@@ -357,6 +357,7 @@ class SyncNodes(_SyncPart):
     allocations = SyncRead(Nodes.allocations)
     drain = _blocking(Nodes.drain)
     drain_view = SyncRead(Nodes.drain_view)
+    preview = _blocking(Nodes.preview)
     set_eligibility = _blocking(Nodes.set_eligibility)
     evaluate = _blocking(Nodes.evaluate)
     purge = _blocking(Nodes.purge)

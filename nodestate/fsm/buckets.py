@@ -101,6 +101,12 @@ class JobBuckets:
         self._owned = set()
         return copy
 
+    def fork(self) -> "JobBuckets":
+        """Return a copy that may be written to, once it is attached."""
+        fork: JobBuckets = self.copy()
+        fork._hosts = self._hosts.copy()
+        return fork
+
     def buckets(self, key: JobKey) -> Iterable[dict[str, int]]:
         """Return the members of each of the job's buckets, in no fixed order."""
         return self._by_job[key].values() if key in self._by_job else ()

@@ -4,7 +4,7 @@ from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from operator import itemgetter
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Self, TypeVar
 
 from sortedcontainers import SortedList
 from typing_extensions import override
@@ -32,13 +32,18 @@ class GroupIndex(Generic[K, M]):
         self._owned: dict[K, dict[M, None]] = {}  # the groups that no copy shares
         self._is_copy = False
 
-    def copy(self) -> "GroupIndex[K, M]":
+    def copy(self) -> Self:
         """Return an index that stays as this one is now."""
-        copy: GroupIndex[K, M] = GroupIndex()
-        copy._groups = self._groups.copy()
+        copy: Self = self.fork()
         copy._is_copy = True
-        self._owned = {}
         return copy
+
+    def fork(self) -> Self:
+        """Return a copy that may be written to."""
+        fork: Self = type(self)()
+        fork._groups = self._groups.copy()
+        self._owned = {}
+        return fork
 
     def group(self, key: K) -> Iterable[M]:
         """Return the members under a key, the oldest first; do not keep it."""

@@ -109,15 +109,18 @@ def plan_drains(
 
 
 def drain_commands(
-    plan: DrainPlan, now_ns: int, new_seed: Callable[[], bytes]
+    plan: DrainPlan, now_ns: int, new_seed: Callable[[], bytes], size_max: int = 0
 ) -> Iterator[MarkAllocations | CompleteDrains]:
-    """Yield the commands that carry the plan out, in the order they are to be applied."""
+    """Yield the commands that carry the plan out, in the order they are to be applied.
+
+    `size_max`, unless 0, takes the place of the limits on marks and drains per command.
+    """
     for ids, is_paced in (
         (plan.forced_ids, False),
         (plan.paced_ids, True),
         (plan.system_ids, False),
     ):
-        for batch in in_batches(ids, MARKS_PER_COMMAND_MAX):
+        for batch in in_batches(ids, size_max or MARKS_PER_COMMAND_MAX):
             yield MarkAllocations(
                 at_ns=now_ns,
                 asked_by=SERVER,
@@ -126,7 +129,7 @@ def drain_commands(
                 is_drain=True,
                 is_paced=is_paced,
             )
-    for drains in in_batches(plan.completions, DRAINS_PER_COMMAND_MAX):
+    for drains in in_batches(plan.completions, size_max or DRAINS_PER_COMMAND_MAX):
         yield CompleteDrains(at_ns=now_ns, asked_by=SERVER, drains=drains)
 
 

@@ -130,7 +130,8 @@ class SchedulingAttempt(NamedTuple):
 
     In a dry run `job` differs from the stored one. A long plan is cut and continued in the
     next attempt, unless `is_whole`. `fleet` caches nodes between attempts, and `roster` the
-    job's allocations. `backlog` is what the last attempt left.
+    job's allocations. `backlog` is what the last attempt left. `placements_max`, unless 0,
+    takes the place of `PLACEMENTS_MAX`.
     """
 
     state: State
@@ -143,6 +144,7 @@ class SchedulingAttempt(NamedTuple):
     fleet: Fleet | None = None
     roster: Roster | None = None
     backlog: Backlog | None = None
+    placements_max: int = 0
 
 
 @dataclass(kw_only=True, slots=True)
@@ -426,7 +428,8 @@ class _PlanBuilder:
         if self._is_all_at_once:
             stop_bytes = STOP_BYTES * len(self.stops)
             return self._byte_count + stop_bytes >= ALL_AT_ONCE_BYTES_MAX
-        return count >= PLACEMENTS_MAX or self._byte_count >= PLAN_BYTES_MAX
+        count_max = self._attempt.placements_max or PLACEMENTS_MAX
+        return count >= count_max or self._byte_count >= PLAN_BYTES_MAX
 
     def _count_bytes(self, part: Placement | InPlaceUpdate) -> None:
         """Count a part's bytes: metrics and ports can make it large."""
@@ -738,8 +741,15 @@ class Scheduling:
     result to `take`. Then `end` returns the changes to write.
     """
 
-    def __init__(self, evaluation: Evaluation, fleet: Fleet | None = None) -> None:
+    def __init__(
+        self,
+        evaluation: Evaluation,
+        fleet: Fleet | None = None,
+        *,
+        placements_max: int = 0,
+    ) -> None:
         self._evaluation = evaluation
+        self._placements_max = placements_max
         self._fleet = fleet or Fleet()
         self._failure = ""
         self._is_done = False
@@ -783,6 +793,7 @@ class Scheduling:
             fleet=self._fleet,
             roster=roster,
             backlog=self._backlog,
+            placements_max=self._placements_max,
         )
         computed = yield from compute_plan(attempt)
         self._attempt_count += 1

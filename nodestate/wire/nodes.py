@@ -233,10 +233,60 @@ class GroupShown(Record, frozen=True, kw_only=True):
     drained: int = 0
 
 
+class PreviewSent(Handwritten, frozen=True, kw_only=True):
+    """The nodes that are named or match `Filter`, and how they would be drained.
+
+    Without `DrainSpec` the deadline is an hour. With `Lost` the nodes fall silent instead.
+    """
+
+    node_ids: tuple[str, ...] | None = msgspec.field(name="NodeIDs", default=None)
+    filter: str = ""
+    drain_spec: DrainSpec | None = None
+    lost: bool = False
+
+
+class ProspectShown(Record, frozen=True, kw_only=True):
+    """What would become of one allocation.
+
+    `fate` is `moves` (to `to_node_id`), `no_room` (for `reason`), `stops`, `stays`, or
+    `unknown` in a preview that is not complete. `leaves` is `soon`, `deadline` or `never`.
+    A caller who may not read the job gets only the nodes, `fate` and `leaves`.
+    """
+
+    id: str = ""
+    name: str = ""
+    namespace: str = ""
+    job_id: str = ""
+    job_type: str = ""
+    task_group: str = ""
+    node_id: str = ""
+    fate: str = ""
+    leaves: str = ""
+    to_node_id: str = ""
+    to_node_name: str = ""
+    reason: str = ""
+
+
+class PreviewShown(Record, frozen=True, kw_only=True):
+    """What would become of the allocations on nodes, by the state at `index`.
+
+    `fits` says that the preview is `complete`, and that `no_room` is 0.
+    """
+
+    node_ids: tuple[str, ...] = msgspec.field(name="NodeIDs", default=())
+    fits: bool = False
+    complete: bool = False
+    no_room: int = 0
+    allocations: tuple[ProspectShown, ...] = ()
+    index: int = 0
+
+
 class DrainShown(Record, frozen=True, kw_only=True):
     """The progress of a drain, actual or planned.
 
     `deadline` is when the drain is forced, if ever; `forced` says that this time has come.
+    `preview` says where the allocations would go. It is null in a blocking query, for a drain
+    under way unless another one is asked about, and if the server is at a limit of previews.
     """
 
     node_id: str = ""
@@ -246,6 +296,7 @@ class DrainShown(Record, frozen=True, kw_only=True):
     deadline: Timestamp = NO_TIME
     ignore_system_jobs: bool = False
     groups: tuple[GroupShown, ...] | None = ()
+    preview: PreviewShown | None = None
 
 
 class PoolSchedulerSent(Handwritten, frozen=True, kw_only=True):

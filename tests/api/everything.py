@@ -209,6 +209,7 @@ def particular_requests(state, allocation):
         Asked("node.eligibility", NODE_ID, {"Eligibility": "eligible"}),
         Asked("node.read", NODE_ID),
         Asked("node.read_drain", NODE_ID),
+        Asked("nodes.preview", body={"NodeIDs": [NODE_ID]}),
         Asked("node.drain", NODE_ID, {"DrainSpec": {"Deadline": 10**9}, "Meta": {"a": "b"}}),
         Asked("node.read_drain", NODE_ID),
         Asked("node.read", NODE_ID),

@@ -456,6 +456,11 @@ async def test_a_drain_names_jobs_only_to_who_may_read_them(guarded):
         for name in ("Moving", "Next", "Waiting"):
             assert shown[name] == [""] * len(whole[name])
             assert not any(id_ in answer.text for id_ in whole[name])
+    hidden = [one["JobID"] for one in all_of_it if one["Namespace"] != "team"]
+    body = {"NodeIDs": [guarded.busy_node()[0]]}
+    preview = await guarded.put("/v1/nodes/preview", secret, body)
+    assert {one["Namespace"] for one in preview.json["Allocations"]} == {"", "team"}
+    assert not any(f'"{id_}' in answer.text + preview.text for id_ in hidden)
 
 
 @pytest.mark.parametrize(

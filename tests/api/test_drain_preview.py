@@ -65,7 +65,7 @@ async def test_it_says_of_a_node_what_a_drain_would_do(working):
 
     shown = await view(working)
 
-    assert {key: value for key, value in shown.items() if key != "Groups"} == {
+    assert {key: shown[key] for key in shown.keys() - {"Groups", "Preview"}} == {
         "NodeID": NODE_ID,
         "Draining": False,
         "Done": False,
@@ -293,3 +293,83 @@ async def test_what_ended_before_the_drain_is_not_counted_as_drained(working):
     web = groups(await view(working))["web"]
 
     assert (web["Finished"], web["Drained"]) == (2, 1)
+
+
+# Where the allocations would go
+
+PREVIEW = "/v1/nodes/preview"
+
+
+def prospects(shown):
+    return [
+        (one["JobID"], one["Fate"], one["Leaves"], one["ToNodeID"])
+        for one in shown["Allocations"]
+    ]
+
+
+async def test_a_preview_names_the_next_node_and_writes_nothing(working):
+    index = working.replica.applied_index()
+
+    shown = (await working.put(PREVIEW, {"NodeIDs": [NODE_ID]})).json
+
+    assert prospects(shown) == [
+        ("bat", "moves", "deadline", OTHER_ID),
+        ("sys", "stops", "deadline", ""),
+        *[("web", "moves", "soon", OTHER_ID)] * 2,
+    ]
+    assert (shown["Fits"], shown["NoRoom"], shown["Index"]) == (True, 0, index)
+    assert working.replica.applied_index() == index
+    assert (await view(working, "?deadline=1h"))["Preview"] == shown
+
+
+async def test_nodes_that_are_lost_together_have_no_room_for_each_other(working):
+    body = {"Filter": 'Status == "ready"', "Lost": True}
+
+    shown = (await working.put(PREVIEW, body)).json
+
+    assert sorted(shown["NodeIDs"]) == sorted([NODE_ID, OTHER_ID])
+    assert (shown["Fits"], shown["Complete"], shown["NoRoom"]) == (False, True, 3)
+    reason = shown["Allocations"][-1]["Reason"]
+    assert reason == "no other node is open in its datacenters and pool"
+
+
+async def test_the_progress_of_a_drain_costs_no_preview(working):
+    assert (await view(working, "?index=1"))["Preview"] is None
+    await drain(working)
+    assert (await view(working))["Preview"] is None
+
+
+@pytest.mark.parametrize(
+    ("body", "status", "text"),
+    [
+        ({}, 400, "NodeIDs or Filter"),
+        ({"NodeIDs": [NODE_ID], "Lost": True, "DrainSpec": {}}, 400, "Lost cannot"),
+        ({"Filter": "Nothing =="}, 400, "filter"),
+        ({"NodeIDs": ["00000000-0000-0000-0000-000000000000"]}, 404, "not found"),
+    ],
+)
+async def test_a_bad_preview_is_refused(working, body, status, text):
+    answer = await working.put(PREVIEW, body)
+
+    assert answer.status == status
+    assert text in answer.text
+
+
+@pytest.mark.parametrize(
+    ("limit", "status"),
+    [
+        ("PREVIEWS_MAX", 429),
+        ("PREVIEW_RECORDS_MAX", 413),
+        ("PREVIEW_ALLOCATIONS_MAX", 413),
+    ],
+)
+async def test_a_limit_refuses_a_preview_but_not_the_view_of_a_drain(
+    working, monkeypatch, limit, status
+):
+    monkeypatch.setattr(f"nodestate.api.drains.{limit}", 0)
+
+    answer = await working.put(PREVIEW, {"NodeIDs": [NODE_ID]})
+
+    assert answer.status == status
+    assert limit in answer.text
+    assert (await view(working))["Preview"] is None

@@ -64,6 +64,7 @@ EXPECTED = {
     (READ, "/v1/node/:id/allocations"): "node read, or the node's secret",
     (WRITE, "/v1/node/:id/allocations"): "the node's secret in the body",
     (WRITE, "/v1/node/:id/evaluate"): "node write",
+    (WRITE, "/v1/nodes/preview"): "node read",
     (READ, "/v1/node/:id/drain"): "node read",
     (WRITE, "/v1/node/:id/drain"): "node write, or the node's secret",
     (WRITE, "/v1/node/:id/purge"): "node write",

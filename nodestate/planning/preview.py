@@ -1,0 +1,426 @@
+"""What would become of the allocations on nodes that are drained, or lost, now.
+
+A rehearsal plays the leader and the agents on a private copy of the state: the drainer, the
+scheduler and the deployment watcher plan as they do on the leader, and the state machine
+applies their commands. Its agents obey at once, report every service healthy, and finish no
+batch work. Its clock stands still until nothing is left to do but to wait.
+"""
+
+from collections.abc import Iterator, Sequence
+from enum import StrEnum
+from itertools import chain
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from nodestate.fsm.availability import health_of, is_canary
+from nodestate.fsm.buckets import JobBuckets
+from nodestate.fsm.indexes import GroupIndex, SortedInChunks
+from nodestate.fsm.machine import apply
+from nodestate.fsm.state import ALLOCATIONS, EVALUATIONS, State
+from nodestate.fsm.tables import Change
+from nodestate.model.allocation import (
+    COMPLETE,
+    PENDING,
+    RUNNING,
+    Allocation,
+    AllocMetric,
+    DeploymentStatus,
+    ReportedAllocation,
+)
+from nodestate.model.command import (
+    AdvanceDeployments,
+    AgentReport,
+    Command,
+    EvaluationChange,
+    MissHeartbeats,
+    ReportAllocations,
+    SetDrain,
+    UpdateEvaluations,
+)
+from nodestate.model.evaluation import EVAL_CANCELED, EVAL_PENDING, Evaluation
+from nodestate.model.job import JobKey, JobType
+from nodestate.model.node import DrainStrategy, NodeKey
+from nodestate.model.outcome import Accepted
+from nodestate.model.text import Timestamp
+from nodestate.planning.deployments import plan_deployments
+from nodestate.planning.drains import (
+    WaitingDrains,
+    drain_commands,
+    in_batches,
+    plan_drains,
+)
+from nodestate.planning.fleet import Fleet, is_ready
+from nodestate.planning.plan import Scheduling
+from nodestate.planning.reconcile import BY_CREATION
+from nodestate.planning.roster import Rosters
+from nodestate.planning.steps import Steps, mapped, ordered
+
+PREVIEW_WORK_MAX: Final = 100_000
+"""The steps of planning, and the records written, after which a rehearsal is given up."""
+ENTRY_RECORDS_MAX: Final = 64
+"""The placements, marks, reports or cancellations that a rehearsal applies in one step."""
+
+
+class Fate(StrEnum):
+    """What becomes of an allocation."""
+
+    NO_ROOM = "no_room"
+    UNKNOWN = "unknown"
+    """The rehearsal was given up first."""
+    MOVES = "moves"
+    STOPS = "stops"
+    STAYS = "stays"
+
+
+class Leaves(StrEnum):
+    """When an allocation is told to stop."""
+
+    SOON = "soon"
+    DEADLINE = "deadline"
+    NEVER = "never"
+
+
+class Prospect(NamedTuple):
+    """One allocation as it is now; `successor` if it moves, `failure` if it finds no room."""
+
+    allocation: Allocation
+    fate: Fate
+    leaves: Leaves
+    successor: Allocation | None = None
+    failure: AllocMetric | None = None
+
+
+class Preview(NamedTuple):
+    """The prospects of the nodes' allocations, by job and then the oldest first."""
+
+    prospects: list[Prospect]
+    is_complete: bool
+
+
+def private_copy(state: State) -> State:
+    """Return a state that commands can be applied to; it shares the records.
+
+    It lacks what only requests need: their outcomes, and the order of the largest tables,
+    which would take the longest to copy. So no allocation or evaluation may be removed.
+    """
+    copy = State()
+    tables = (table for table in State.tables if table.is_restored)
+    for part in {part for table in tables for part in (table, *table.indexes)}:
+        value = getattr(state, part.name)
+        if isinstance(value, GroupIndex | JobBuckets):
+            setattr(copy, part.name, value.fork())
+        elif not isinstance(part, SortedInChunks):
+            setattr(copy, part.name, part.copy(value))
+    copy.allocations_by_job.attach(copy.allocations, copy.allocations_by_node)
+    copy.indexes = state.indexes.copy()
+    return copy
+
+
+_Instance = tuple[JobKey, str, bool]
+"""What a replacement has in common with its predecessor: job, name, and being a canary."""
+
+
+def _instance_of(allocation: Allocation) -> _Instance:
+    return allocation.job_key, allocation.name, is_canary(allocation)
+
+
+def _due_ns(evaluation: Evaluation) -> int:
+    delayed_ns = evaluation.create_time + evaluation.wait if evaluation.wait else 0
+    return max(delayed_ns, evaluation.wait_until.ns)
+
+
+def _is_told_to_leave(allocation: Allocation) -> bool:
+    return allocation.is_terminal or allocation.is_unknown
+
+
+class Rehearsal:
+    """Plays one drain or loss of nodes on a `private_copy`, which it uses up.
+
+    `index` is that of the last entry that the state has applied. The same state, index and
+    time give the same preview.
+    """
+
+    def __init__(self, copy: State, index: int, now_ns: int) -> None:
+        self._state = copy
+        self._index = index
+        self._now_ns = now_ns
+        self._seed_count = 0
+        self._work = 0
+        self._fleet, self._rosters, self._waiting = Fleet(), Rosters(), WaitingDrains()
+        self._deadline_ns: int | None = None
+        # What was asked about, and what has become of it.
+        self._keys: Sequence[NodeKey] = ()
+        self._asked: dict[str, Allocation] = {}
+        self._undecided: dict[_Instance, list[str]] = {}
+        self._left: dict[str, Leaves] = {}
+        self._successors: dict[str, Allocation] = {}
+        self._failures: dict[JobKey, dict[str, AllocMetric]] = {}
+        # What the leader and the agents have yet to look at.
+        self._pending: dict[str, Evaluation] = {}
+        self._changed_jobs: dict[JobKey, None] = {}
+        self._has_vacancy = False
+
+    def ask_about(self, keys: Sequence[NodeKey]) -> Steps[int]:
+        """Choose the nodes, and return how many allocations they run; call once, first."""
+        self._keys = keys
+        for key in keys:
+            yield
+            for one in self._state.allocations_on(key):
+                if one.is_terminal or one.next_allocation:
+                    continue
+                self._asked[one.id] = one
+                if not one.job_type.runs_on_every_node:
+                    self._undecided.setdefault(_instance_of(one), []).append(one.id)
+        return len(self._asked)
+
+    def preview(
+        self, strategy: DrainStrategy | None, work_max: int = PREVIEW_WORK_MAX
+    ) -> Steps[Preview]:
+        """Drain the nodes by `strategy`, or lose them if it is `None`."""
+        is_complete = True
+        self._state.observers.append(self._note)
+        try:
+            for _ in self._play(strategy):
+                self._work += 1
+                if self._work > work_max:
+                    is_complete = False
+                    break
+                yield
+        finally:
+            # Without these cycles the copy is freed at once, not by the garbage collector.
+            self._rosters.close()
+            self._waiting.close()
+            self._state.observers.clear()
+        asked = yield from ordered(
+            list(self._asked.values()), lambda one: (one.job_key, BY_CREATION(one))
+        )
+        prospects = yield from mapped(
+            lambda one: self._prospect(one, is_complete=is_complete), asked
+        )
+        return Preview(prospects, is_complete)
+
+    def _prospect(self, one: Allocation, *, is_complete: bool) -> Prospect:
+        leaves = self._left.get(one.id, Leaves.NEVER)
+        if one.id in self._successors:
+            return Prospect(one, Fate.MOVES, leaves, self._successors[one.id])
+        if not is_complete:
+            return Prospect(one, Fate.UNKNOWN, leaves)
+        failure = self._failures.get(one.job_key, {}).get(one.task_group)
+        stays = leaves is Leaves.NEVER
+        # Batch work that may finish where it is needs no room.
+        if failure is None or (
+            one.job_type.runs_on_every_node
+            or (stays and one.job_type.runs_to_completion)
+        ):
+            return Prospect(one, Fate.STAYS if stays else Fate.STOPS, leaves)
+        return Prospect(one, Fate.NO_ROOM, leaves, failure=failure)
+
+    # The log
+
+    def _new_seed(self) -> bytes:
+        self._seed_count += 1
+        return b"preview" + self._seed_count.to_bytes(9, "big")
+
+    def _apply(self, command: Command) -> Accepted | None:
+        self._index += 1
+        applied = apply(self._state, self._index, command)
+        self._work += len(applied.events)
+        return applied.outcome if isinstance(applied.outcome, Accepted) else None
+
+    def _note(self, change: Change) -> None:
+        table, key, before, after = change
+        if table == EVALUATIONS:
+            self._pending.pop(key, None)
+            if after.status == EVAL_PENDING:
+                self._pending[key] = after
+        if table != ALLOCATIONS:
+            return
+        self._changed_jobs[after.job_key] = None
+        if before is None:
+            self._note_placed(after)
+        elif key in self._asked and _is_told_to_leave(after):
+            is_due = self._deadline_ns is not None and self._now_ns >= self._deadline_ns
+            self._left.setdefault(key, Leaves.DEADLINE if is_due else Leaves.SOON)
+        if after.is_client_terminal and (node := self._state.node(after.node_key)):
+            self._has_vacancy |= is_ready(node)
+
+    def _note_placed(self, placed: Allocation) -> None:
+        """Find its predecessor by name: one that waited for room is linked to none."""
+        instance = _instance_of(placed)
+        ids = self._undecided.get(instance, [])
+        gone = (id_ for id_ in ids if id_ in self._left)
+        previous_id = placed.previous_allocation
+        found = previous_id if previous_id in ids else next(gone, None)
+        if found is not None:
+            self._successors[found] = placed
+            ids.remove(found)
+            if not ids:
+                del self._undecided[instance]
+
+    # The leader
+
+    def _play(self, strategy: DrainStrategy | None) -> Steps[None]:
+        yield from self._take_over()
+        for key in self._keys:
+            yield
+            now_ns, seed = self._now_ns, self._new_seed()
+            self._apply(
+                MissHeartbeats(at_ns=now_ns, seed=seed, keys=(key,))
+                if strategy is None
+                else SetDrain(at_ns=now_ns, seed=seed, key=key, strategy=strategy)
+            )
+        if strategy is not None and strategy.deadline > 0:
+            self._deadline_ns = self._now_ns + strategy.deadline
+        # Until each has a successor or has stopped for good, whatever else goes on.
+        while self._undecided or len(self._left) < len(self._asked):
+            index = max(self._state.indexes.values())
+            yield from self._schedule()
+            yield from self._drain()
+            yield from self._schedule()
+            yield from self._obey()
+            yield from self._deploy()
+            yield from self._unblock()
+            if index == max(self._state.indexes.values()):
+                next_ns = yield from self._next_moment_ns()
+                if next_ns is None:
+                    return
+                self._now_ns = next_ns
+
+    def _take_over(self) -> Steps[None]:
+        """Find the work that is under way, and the jobs that wait for room already."""
+        state = self._state
+        concerned = {one.job_key for one in self._asked.values()}
+        for keys in in_batches(state.job_keys, ENTRY_RECORDS_MAX):
+            yield
+            for key in keys:
+                for one in state.open_evaluations_of(key):
+                    if one.status == EVAL_PENDING:
+                        self._pending[one.id] = one
+                    elif one.failed_tg_allocs:
+                        self._failures[key] = one.failed_tg_allocs
+                if key in concerned or any(
+                    one.is_server_terminal and not one.is_client_terminal
+                    for one, _ in state.headcount(key)
+                ):
+                    self._changed_jobs[key] = None
+
+    def _next_moment_ns(self) -> Steps[int | None]:
+        """Return the next time that may decide about an allocation that was asked about."""
+        jobs = {job_key for job_key, _, _ in self._undecided}
+        moments = yield from mapped(
+            lambda one: _due_ns(one) if one.job_key in jobs else 0,
+            list(self._pending.values()),
+        )
+        moments.append(self._deadline_ns or 0)
+        return min((one for one in moments if one > self._now_ns), default=None)
+
+    def _drain(self) -> Steps[None]:
+        plan = yield from plan_drains(self._state, self._now_ns, self._waiting)
+        for command in drain_commands(
+            plan, self._now_ns, self._new_seed, ENTRY_RECORDS_MAX
+        ):
+            yield
+            self._apply(command)
+
+    def _deploy(self) -> Steps[None]:
+        due = yield from plan_deployments(self._state, self._now_ns)
+        for id_ in due.ids:
+            yield
+            seed = self._new_seed()
+            self._apply(AdvanceDeployments(at_ns=self._now_ns, seed=seed, ids=(id_,)))
+
+    def _schedule(self) -> Steps[None]:
+        """Process the evaluations that are due, in the broker's order."""
+        by_job: dict[JobKey, list[Evaluation]] = {}
+        for one in (yield from ordered(list(self._pending.values()), _broker_order)):
+            if _due_ns(one) <= self._now_ns:
+                by_job.setdefault(one.job_key, []).append(one)
+        for first, *later in by_job.values():
+            yield from self._evaluate(first.id)
+            # As in the broker, the newest of those that waited meanwhile stands for all.
+            for batch in in_batches(later[:-1], ENTRY_RECORDS_MAX):
+                yield
+                changes = tuple(
+                    EvaluationChange(
+                        replace(one, status=EVAL_CANCELED), one.modify_index
+                    )
+                    for one in batch
+                )
+                self._apply(UpdateEvaluations(at_ns=self._now_ns, changes=changes))
+            if later:
+                yield from self._evaluate(later[-1].id)
+
+    def _unblock(self) -> Steps[None]:
+        if self._has_vacancy:
+            self._has_vacancy = False
+            blocked = self._state.blocked_evaluations()
+            for one in (yield from ordered(blocked, _broker_order)):
+                yield from self._evaluate(one.id)
+
+    def _evaluate(self, eval_id: str) -> Steps[None]:
+        state, evaluation = self._state, self._state.evaluations[eval_id]
+        if evaluation.is_terminal:
+            return
+        scheduling = Scheduling(
+            evaluation, self._fleet, placements_max=ENTRY_RECORDS_MAX
+        )
+        while scheduling.is_open:
+            yield
+            roster = self._rosters.take(state, evaluation.job_key)
+            work = scheduling.plan(state, self._index, self._now_ns, roster)
+            if (command := (yield from work)) is not None:
+                yield
+                accepted = self._apply(command)
+                assert accepted is not None, (
+                    "nothing comes between a plan and its entry"
+                )
+                assert accepted.plan is not None
+                scheduling.take(accepted.plan)
+        yield
+        result = scheduling.end(state, self._now_ns)
+        ended = result.blocked or result.changes[0].evaluation
+        self._failures[evaluation.job_key] = ended.failed_tg_allocs or {}
+        self._apply(UpdateEvaluations(at_ns=self._now_ns, changes=result.changes))
+
+    # The agents
+
+    def _obey(self) -> Steps[None]:
+        """Report for the jobs whose allocations have changed."""
+        changed, self._changed_jobs = self._changed_jobs, {}
+        for key in changed:
+            yield
+            for reports in in_batches(self._reports(key), ENTRY_RECORDS_MAX):
+                seed = self._new_seed()
+                self._apply(
+                    ReportAllocations(at_ns=self._now_ns, seed=seed, reports=reports)
+                )
+                yield
+
+    def _reports(self, key: JobKey) -> Iterator[AgentReport]:
+        state = self._state
+        due = [
+            sorted(bucket.members)
+            for bucket in state.buckets_of(key)
+            if self._news_of(bucket.sample) is not None
+        ]
+        for one in map(state.allocations.__getitem__, chain(*sorted(due))):
+            if (news := self._news_of(one)) is not None:
+                secret = state.node_secrets[one.node_key]
+                yield AgentReport(one.node_key, secret, (news,))
+
+    def _news_of(self, one: Allocation) -> ReportedAllocation | None:
+        node = self._state.node(one.node_key)
+        if node is None or node.is_silent or one.is_client_terminal:
+            return None
+        if one.is_server_terminal:
+            return ReportedAllocation(id=one.id, client_status=COMPLETE)
+        running = ReportedAllocation(id=one.id, client_status=RUNNING)
+        if one.job_type is JobType.SERVICE and health_of(one) is None:
+            health = DeploymentStatus(healthy=True, timestamp=Timestamp(self._now_ns))
+            return replace(running, deployment_status=health)
+        return running if one.client_status == PENDING else None
+
+
+def _broker_order(evaluation: Evaluation) -> tuple[int, int, str]:
+    return -evaluation.priority, evaluation.create_index, evaluation.id
