@@ -8,7 +8,14 @@ from msgspec.structs import replace
 
 from nodestate.acl import rules
 from nodestate.acl.permissions import Identity, policy_names, token_now
-from nodestate.acl.policies import GRANTABLE, Capability
+from nodestate.acl.policies import (
+    GRANTABLE,
+    VARIABLE_DESTROY,
+    VARIABLE_LIST,
+    VARIABLE_READ,
+    VARIABLE_WRITE,
+    Capability,
+)
 from nodestate.acl.rules import (
     Expiry,
     PolicyAnswer,
@@ -240,6 +247,7 @@ async def read_permissions(call: HttpCall) -> Reply:
     state = call.services.view.state()
     token, may = call.identity()
     pools = [pool.name for pool in state.all_node_pools()]
+    of_variables = (VARIABLE_LIST, VARIABLE_READ, VARIABLE_WRITE, VARIABLE_DESTROY)
     shown = PermissionsShown(
         acls_enabled=call.services.config.acl_enabled,
         accessor_id=token.accessor_id,
@@ -254,6 +262,7 @@ async def read_permissions(call: HttpCall) -> Reply:
             "namespace", sorted(all_namespaces(state)), may.allows_namespace
         ),
         node_pools=_granted("node_pool", pools, may.allows_node_pool),
+        variables=tuple(one for one in of_variables if may.allows_some_variable(one)),
     )
     return call.json(shown)
 

@@ -1,21 +1,38 @@
-"""Making a child of a job on request: dispatch, and the forced launch of a periodic job."""
+"""Children of jobs: dispatch, and a periodic job's next or forced launch."""
 
 import re
 from base64 import b64decode
 from typing import Final
 
-from nodestate.api.call import HttpCall, index_line
+from nodestate.api.call import HttpCall, begin_read, index_line, read, text_reply
 from nodestate.api.jobs import OTHER_ID_IN_BODY, check_open, key_of
 from nodestate.api.replies import Reply
-from nodestate.api.route import NAMESPACE, WRITES, Parameter, Route, write_of
+from nodestate.api.route import (
+    NAMESPACE,
+    READS,
+    WRITES,
+    Parameter,
+    Route,
+    read_of,
+    write_of,
+)
 from nodestate.api.shapes import encode
 from nodestate.calls.authorization import authorize_if
-from nodestate.calls.permissions import JOB_DISPATCH, JOB_FORCE_LAUNCH
+from nodestate.calls.permissions import (
+    JOB_DISPATCH,
+    JOB_FORCE_LAUNCH,
+    NAMESPACE_READ_JOB,
+)
+from nodestate.clock import in_slices
 from nodestate.errors import RequestError
+from nodestate.fsm.keys import job_key
+from nodestate.fsm.state import JOBS
 from nodestate.model.batch import DISPATCH_INFIX
 from nodestate.model.command import DispatchJob, ForceLaunch
+from nodestate.model.outcome import JOB_NOT_FOUND
 from nodestate.model.text import NANOSECONDS
-from nodestate.wire.work import DispatchSent, JobDispatched, JobLaunched
+from nodestate.planning.launches import next_launch
+from nodestate.wire.work import DispatchSent, JobDispatched, JobLaunched, LaunchShown
 
 PREFIX_CHARACTERS_MAX: Final = 128
 TOKEN_CHARACTERS_MAX: Final = 1024
@@ -96,7 +113,31 @@ async def force_launch(call: HttpCall) -> Reply:
     return call.json(answer, headers=index_line(accepted.index))
 
 
+async def read_next_launch(call: HttpCall) -> Reply:
+    """Answer `GET /v1/launch/:id`; below `/v1/job` it would hide jobs with such a name."""
+    key, clock = key_of(call), call.services.clock
+    state, headers = await read(
+        call,
+        await begin_read(call),
+        lambda state: state.record_index(JOBS, state.job(key)),
+        job_key(key),
+    )
+    job = state.job(key)
+    if job is None:
+        return text_reply(404, JOB_NOT_FOUND, headers)
+    at = await in_slices(next_launch(job, clock.now_ns()), clock)
+    return call.json(LaunchShown(next_launch=at), headers=headers)
+
+
 ROUTES: Final = (
+    Route(
+        READS,
+        "/v1/launch/*id",
+        "job.next_launch",
+        read_next_launch,
+        NAMESPACE_READ_JOB,
+        read_of("Read when a periodic job launches next", LaunchShown, NAMESPACE),
+    ),
     Route(
         WRITES,
         "/v1/job/*id/dispatch",

@@ -22,6 +22,7 @@ from nodestate.fsm.state import (
     State,
 )
 from nodestate.history import Gap, Recorded
+from nodestate.model.allocation import Allocation
 from nodestate.model.event import (
     Availability,
     EvaluationCreated,
@@ -48,6 +49,7 @@ class Outline(NamedTuple):
     filter_keys: tuple[str, ...]
     encode: Callable[[], bytes]
     previous: Availability | None = None
+    job_version: int | None = None
 
 
 _JOB_WRITES: Final = (JobRegistered, JobStopped, JobPurged)
@@ -80,6 +82,7 @@ def outline(event: Event, leading: Event) -> Outline | None:
         topic.filter_keys(record),
         lambda: topic.encode(record),
         previous,
+        record.job_version if isinstance(record, Allocation) else None,
     )
 
 
@@ -95,6 +98,7 @@ def streamed() -> list[tuple[View[Any], Topic]]:
 
 
 def encode_event(index: int, outlined: Outline, *, has_details: bool = False) -> bytes:
+    version = outlined.job_version if has_details else None
     return encode(
         StreamedEvent(
             topic=outlined.topic,
@@ -105,6 +109,7 @@ def encode_event(index: int, outlined: Outline, *, has_details: bool = False) ->
             index=index,
             payload={outlined.topic: msgspec.Raw(outlined.encode())},
             previous=outlined.previous if has_details and outlined.previous else ABSENT,
+            job_version=ABSENT if version is None else version,
         )
     )
 

@@ -393,6 +393,7 @@ class SyncJobs(_SyncPart):
     parse = _blocking(Jobs.parse)
     plan = _blocking(Jobs.plan)
     dispatch = _blocking(Jobs.dispatch)
+    next_launch = SyncRead(Jobs.next_launch)
     force_launch = _blocking(Jobs.force_launch)
     revert = _blocking(Jobs.revert)
     set_stable = _blocking(Jobs.set_stable)

@@ -45,6 +45,7 @@ from nodestate.wire.work import (
     JobSubmission,
     JobVersions,
     JobWritten,
+    LaunchShown,
     SubmissionSent,
 )
 
@@ -196,6 +197,10 @@ class Jobs(Part):
         options = written_out(idempotency_token=idempotency_token)
         reply = await self._calls.change(path, body, parameters=options)
         return reply.decoded(JobDispatched)
+
+    def next_launch(self, job_id: str, query: Query = NOW) -> Reading[LaunchShown]:
+        """Read when a periodic job launches next."""
+        return self._calls.read(path_of("launch", job_id), LaunchShown, query)
 
     async def force_launch(
         self, job_id: str, *, idempotency_key: str = ""

@@ -76,6 +76,7 @@ class PermissionsShown(Record, frozen=True, kw_only=True):
 
     `node`, `agent` and `operator` are `write`, `read` or empty. The maps list the
     capabilities in each existing namespace and node pool where the token has any.
+    `variables` lists those that it has for at least one path.
     """
 
     acls_enabled: bool = msgspec.field(name="ACLsEnabled", default=False)
@@ -87,3 +88,4 @@ class PermissionsShown(Record, frozen=True, kw_only=True):
     operator: str = ""
     namespaces: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
     node_pools: dict[str, tuple[str, ...]] = msgspec.field(default_factory=dict)
+    variables: tuple[str, ...] = ()

@@ -25,6 +25,7 @@ class StreamedEvent(Record, frozen=True, kw_only=True):
     index: int = 0
     payload: dict[str, msgspec.Raw] = msgspec.field(default_factory=dict)
     previous: Annotated[Availability | None, MAY_BE_ABSENT] = None
+    job_version: Annotated[int | None, MAY_BE_ABSENT] = None
 
     def record(self, kind: builtins.type[T]) -> T:
         """Decode the changed record, such as a `Node` for the topic `Node`."""

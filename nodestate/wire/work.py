@@ -59,6 +59,12 @@ class JobWritten(Record, frozen=True, kw_only=True):
     warnings: Annotated[str, MAY_BE_ABSENT] = ""
 
 
+class LaunchShown(Record, frozen=True, kw_only=True):
+    """A job's next launch, in its time zone; null if there is none."""
+
+    next_launch: Timestamp = NO_TIME
+
+
 class JobLaunched(Record, frozen=True, kw_only=True):
     """The evaluation of a periodic job's forced child."""
 

@@ -260,6 +260,7 @@ def particular_requests(state, allocation):
         Asked("job.stable", "rolled", {"JobID": "rolled", "JobVersion": 0, "Stable": True}),
         Asked("job.revert", "rolled", {"JobID": "rolled", "JobVersion": 0}),
         Asked("job.register", "clock", {"Job": job_body("clock", Type="batch", Periodic={"Specs": ["@yearly"]})}),
+        Asked("job.next_launch", "clock"),
         Asked("job.force_launch", "clock"),
         Asked("job.register", "print", {"Job": job_body("print", Type="batch", ParameterizedJob={})}),
         Asked("job.dispatch", "print", {"Payload": "eA=="}),

@@ -432,6 +432,14 @@ async def test_globs_and_denials_are_resolved(guarded):
     assert shown["NodePools"] == {"default": ["read"]}
 
 
+async def test_rights_to_variables_are_those_of_any_path(guarded):
+    rules = 'namespace "team" { variables { path "a/*" { capabilities = ["read"] } } }'
+
+    shown = (await guarded.get(PERMISSIONS, guarded.may(some=rules))).json
+
+    assert shown["Variables"] == ["list", "read"]
+
+
 async def test_without_a_token_no_name_is_given_away(guarded):
     shown = (await guarded.api.get(PERMISSIONS)).json
 

@@ -99,6 +99,19 @@ async def test_a_job_that_is_called_like_an_action_is_read_and_stopped(api, id_)
     assert (await api.get(f"/v1/job/{id_}")).json["Stop"] is True
 
 
+async def test_only_a_periodic_job_that_runs_has_a_next_launch(api):
+    async def next_launch(id_):
+        return (await api.get(f"/v1/launch/{id_}")).json["NextLaunch"]
+
+    await submit(api, "web")
+    await submit(api, "a/clock", Type="batch", Periodic={"Specs": ["0 0 1 1 * 2099"]})
+
+    assert await next_launch("a/clock") == "2099-01-01T00:00:00Z"
+    await api.ask("DELETE", "/v1/job/a/clock")
+    assert [await next_launch(id_) for id_ in ("a/clock", "web")] == [None, None]
+    assert (await api.get("/v1/launch/none")).status == 404
+
+
 def with_payload_at(file):
     group = group_body()
     group["Tasks"][0]["DispatchPayload"] = {"File": file}

@@ -23,6 +23,7 @@ from nodestate.model.text import Timestamp, format_rfc3339
 from tests.api.conftest import NODE_ID, NODE_PATH, OTHER_ID, UNKNOWN_ID
 from tests.api.guarding import DRAIN, KINDS, READER, told
 from tests.api.streaming import PATH, streaming
+from tests.api.working import run_job
 from tests.build import node_body
 from tests.fsm.acls import (
     change_token,
@@ -534,6 +535,18 @@ async def test_during_an_upgrade_a_reason_does_not_enter_the_state(
         tables.append(api.replica.state().nodes)
 
     assert tables[0] == tables[1]
+
+
+async def test_details_name_the_job_version_of_an_allocation(api):
+    await run_job(api)
+
+    async def event(details):
+        asked = f"topic=Allocation&index=1&details={details}"
+        async with streaming(api, asked) as stream:
+            return (await stream.events())[0]
+
+    assert (await event("true"))["JobVersion"] == 0
+    assert "JobVersion" not in await event("false")
 
 
 async def test_details_are_stored_and_entries_without_them_are_read(api):

@@ -83,6 +83,7 @@ NOMAD = {
     "job.evaluate": Parts("namespace JobID EvalOptions"),
     "job.revert": Parts("namespace JobID JobVersion EnforcePriorVersion", "ConsulToken VaultToken"),
     "job.dispatch": Parts("namespace idempotency_token JobID Payload Meta IdPrefixTemplate"),
+    "job.next_launch": IN_NAMESPACE,
     "job.force_launch": Parts("namespace"),
     "job.stable": Parts("namespace JobID JobVersion Stable"),
     "job.scale": Parts("namespace Count Target Message Error Meta", "PolicyOverride"),

@@ -129,6 +129,7 @@ EXPECTED = {
     (WRITE, "/v1/job/*id/stable"): "submit-job",
     (WRITE, "/v1/job/*id/dispatch"): "dispatch-job",
     (WRITE, "/v1/job/*id/periodic/force"): "dispatch-job",
+    (READ, "/v1/launch/*id"): "read-job",
     (READ, "/v1/volumes"): "read-job",
     (READ, "/v1/plugins"): "any token",
     (READ, "/v1/acl/auth-methods"): "open",
