@@ -10,7 +10,7 @@ import { html, render, useErrorBoundary } from "./html.js";
 import { onRedraw, redraw } from "./live/redraw.js";
 import { isLeaderless, startSampling } from "./live/servers.js";
 import { may, session, startSession } from "./live/session.js";
-import { link, route, startRouting } from "./route.js";
+import { address, link, route, startRouting } from "./route.js";
 import { startTheme, toggleTheme } from "./theme.js";
 import { accessLabel, AccessView } from "./views/access.js";
 import { Toast } from "./views/actions.js";
@@ -22,18 +22,22 @@ import { KeyHelp, onShortcut } from "./views/keys.js";
 import { Blank } from "./views/parts.js";
 import { Search } from "./views/search.js";
 import { ServersBadge, ServersView } from "./views/servers.js";
+import { ServicesView } from "./views/services.js";
+import { VariablesView } from "./views/variables.js";
 
 /** A failover that takes less than this is not worth a warning. */
 const LOST_NOTICE_MS = 2000;
 const SECTIONS = new Map([
   ["clients", { title: "Fleet", View: FleetView }],
   ["jobs", { title: "Jobs", View: JobsView }],
+  ["services", { title: "Services", View: ServicesView }],
+  ["variables", { title: "Variables", View: VariablesView }],
   ["servers", { title: "Servers", View: ServersView }],
   ["history", { title: "History", View: HistoryView }],
   ["allocations", { title: "Allocation", View: AllocationView }],
   ["settings", { title: "Access", View: AccessView }],
 ]);
-const TABS = ["clients", "jobs", "servers", "history"];
+const TABS = ["clients", "jobs", "services", "variables", "servers", "history"];
 
 const isCutOff = () => session.lostAt > 0 && Date.now() - session.lostAt > LOST_NOTICE_MS;
 
@@ -49,10 +53,11 @@ function App() {
 }
 
 function Header() {
+  const current = route.section === "allocations" ? "jobs" : route.section;
   const tab = (section, position) => html`
     <a
-      href=${link(section)}
-      aria-current=${section === route.section && "page"}
+      href=${section === "clients" ? link(section) : address([section])}
+      aria-current=${section === current && "page"}
       aria-keyshortcuts=${position + 1}
     >
       ${SECTIONS.get(section).title}
@@ -100,7 +105,7 @@ function Notice() {
       </p>
     `;
   }
-  if (session.phase === "live" && !may.readJobs()) {
+  if (session.phase === "live" && route.section === "clients" && !may.readJobs()) {
     return html`
       <p class="notice">
         Your token may not read jobs: what runs on the nodes is not shown.

@@ -37,3 +37,21 @@ export function some(names) {
     ? `${first} and ${number(count - 1)} more`
     : join([first, second], " and ");
 }
+
+/** "512 B", "1.5 MiB". */
+export function bytes(count) {
+  const power = Math.min(3, Math.floor(Math.log2(count || 1) / 10));
+  return `${number(count / 1024 ** power)} ${["B", "KiB", "MiB", "GiB"][power]}`;
+}
+
+/** "40 s", "12 min", "3 h", "9 days". */
+export function span(ms) {
+  const seconds = Math.max(0, Math.round(ms / 1000));
+  if (seconds < 100) return `${seconds} s`;
+  if (seconds < 100 * 60) return `${Math.round(seconds / 60)} min`;
+  if (seconds < 48 * 3600) return `${Math.round(seconds / 3600)} h`;
+  return `${number(Math.round(seconds / 86_400))} days`;
+}
+
+export const hostPort = (host, port) =>
+  join([host.includes(":") ? `[${host}]` : host, port], ":");

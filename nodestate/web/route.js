@@ -3,28 +3,44 @@
 import { redraw } from "./live/redraw.js";
 
 const ROOT = "/ui/";
-export const route = { section: "", id: "", params: {} };
+/** `parts` are the segments of the path after the section; `id` is all of them as one. */
+export const route = { section: "", parts: [], id: "", params: {} };
 
-/** The address of a view or record. Within a section the parameters carry over. */
-export function link(section, id = "", changes = {}) {
-  const params = { ...(section === route.section && route.params), ...changes };
+/** An address of path segments and parameters; empty ones are left out. */
+export function address(segments, params = {}) {
+  const encode = (segment) => encodeURIComponent(segment).replaceAll("%40", "@");
   const query = new URLSearchParams(Object.entries(params).filter(([, value]) => value));
-  const tail = id && `/${encodeURIComponent(id).replaceAll("%40", "@")}`;
-  return ROOT + section + tail + (query.size ? `?${query}` : "");
+  const path = segments.filter(Boolean).map(encode).join("/");
+  return ROOT + path + (query.size ? `?${query}` : "");
 }
 
-export const nodeLink = (id) => link("clients", id);
-export const jobLink = (key) => link("jobs", key);
-export const allocationLink = (id) => link("allocations", id);
+/** The address of a view or record. Within a section the parameters carry over. */
+export const link = (section, id = "", changes = {}) =>
+  address([section, id], { ...(section === route.section && route.params), ...changes });
 
-export function go(address, { replace = false } = {}) {
-  if (replace) history.replaceState(null, "", address);
-  else history.pushState(null, "", address);
+export const nodeLink = (id) => link("clients", id);
+export const jobLink = (key, tab, params) => address(["jobs", key, tab], params);
+export const allocationLink = (id) => address(["allocations", id]);
+export const serviceLink = (name, namespace) =>
+  address(["services", `${name}@${namespace}`]);
+
+/** Split "web@team". Nomad's commands also link to `web?namespace=team`. */
+export function splitKey(key) {
+  const at = key.lastIndexOf("@");
+  if (at < 0) return [key, route.params.namespace ?? "default"];
+  return [key.slice(0, at), key.slice(at + 1)];
+}
+
+export function go(target, { replace = false } = {}) {
+  const { pathname } = location;
+  if (replace) history.replaceState(null, "", target);
+  else history.pushState(null, "", target);
+  if (pathname !== location.pathname) scrollTo(0, 0); // on a phone the window scrolls
   readAddress();
 }
 
 export function setParams(changes, options) {
-  go(link(route.section, route.id, changes), options);
+  go(address([route.section, ...route.parts], { ...route.params, ...changes }), options);
 }
 
 export function startRouting() {
@@ -41,7 +57,8 @@ export function startRouting() {
 function readAddress() {
   const [section, ...rest] = location.pathname.slice(ROOT.length).split("/");
   route.section = section || "clients";
-  route.id = rest.filter(Boolean).map(decode).join("/");
+  route.parts = rest.filter(Boolean).map(decode);
+  route.id = route.parts.join("/");
   route.params = Object.fromEntries(new URLSearchParams(location.search));
   redraw();
 }

@@ -63,10 +63,10 @@ async def test_every_module_that_is_imported_is_served(api):
             assert answer.headers["content-type"].startswith("text/javascript"), name
 
 
-def test_the_page_is_under_250_kb():
+def test_the_page_is_under_300_kb():
     files = [path for path in DIRECTORY.rglob("*") if path.is_file()]
 
-    assert sum(path.stat().st_size for path in files) < 250_000
+    assert sum(path.stat().st_size for path in files) < 300_000
 
 
 @pytest.mark.parametrize(

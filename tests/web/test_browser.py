@@ -1,6 +1,7 @@
 """The web page as its users drive it: a real browser on real servers."""
 
 import re
+from base64 import b64decode
 from contextlib import AsyncExitStack
 
 import pytest
@@ -16,6 +17,7 @@ from nodestate.client.acl import TokenSpec
 from nodestate.storage.applied import APPLIED_FILE
 from nodestate.testing import running_cluster
 from nodestate.testing.processes import take_free_ports
+from tests.build import instance_body
 from tests.rpc.box import until
 from tests.rpc.scripted import scripted_agent
 
@@ -28,6 +30,17 @@ pytestmark = [
 PHONE = {"width": 375, "height": 740}
 DESKTOP = {"width": 1280, "height": 720}
 MARKUP = "<img/src=x/onerror=alert(1)>\"'</script>&amp;%2F?#"
+NOTHING_IS_CUT_OFF = """[...document.querySelectorAll(".stage, .table, .choices, nav")]
+    .every((box) => box.scrollWidth <= box.clientWidth)"""
+LISTS_VARIABLES = """namespace "default" {
+  variables { path "a/*" { capabilities = ["list"] } }
+}"""
+SERVED = {
+    "Networks": [{"DynamicPorts": [{"Label": "http"}]}],
+    "Services": [
+        {"Name": "shop", "Provider": "nomad", "PortLabel": "http", "Tags": [MARKUP]}
+    ],
+}
 
 
 @pytest.fixture(scope="module")
@@ -67,6 +80,14 @@ def details(page):
     return page.get_by_role("complementary", name="Details")
 
 
+def main(page):
+    return page.get_by_role("main")
+
+
+def rows(page):
+    return page.locator("tbody tr")
+
+
 def click(page, role, name):
     page.get_by_role(role, name=name).first.click()
 
@@ -82,6 +103,7 @@ def assert_accessible(page):
     impacts = {violation["impact"] for violation in found.response["violations"]}
     assert not impacts & {"serious", "critical"}, found.generate_report()
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+    assert page.evaluate(NOTHING_IS_CUT_OFF)
 
 
 # The fleet
@@ -149,7 +171,44 @@ def test_the_map_fits_and_its_filters_are_in_the_address(server, page):
     page.reload()
 
     expect(page.get_by_role("button", name="29 ready")).to_be_visible()
-    expect(page.locator(".rows > a")).to_have_text([re.compile("worker-00047")])
+    expect(rows(page)).to_have_text([re.compile("worker-00047")])
+
+
+def test_several_nodes_are_sorted_selected_and_drained_together(server, page):
+    def states():
+        nodes = [server.client.nodes.read(node_id(number)) for number in range(4)]
+        return [(one.scheduling_eligibility, bool(one.last_drain)) for one in nodes]
+
+    server.client.agents.register_batch(make_fleet([3]))
+    server.client.jobs.register(job(count=2))
+    until(lambda: server.client.nodes.allocations(node_id(3)))
+    server.client.agents.register_batch(make_fleet(range(3)))
+    page.goto(f"{server.url}/ui/clients?as=list&state=ready")
+    click(page, "button", "Allocations")
+    click(page, "button", "Allocations")
+    expect(rows(page).first).to_contain_text("worker-00003")
+
+    # A failure is named, and a second try does only what is left.
+    page.route(
+        f"**/{node_id(1)}/drain", lambda route: route.fulfill(status=400), times=1
+    )
+    click(page, "checkbox", "Select all 4")
+    click(page, "checkbox", "Select worker-00002")
+    page.keyboard.press("d")
+    expect(main(page)).to_contain_text("2 allocations must leave")
+    enter(page, "new rack")
+    problem = main(page).get_by_role("alert")
+    expect(problem).to_contain_text(re.compile("worker-00001.*2 of 3 draining"))
+    click(page, "button", "Drain 3 nodes")
+    expect(page.get_by_role("status")).to_have_text("3 nodes are draining.")
+    drained, left_alone = ("ineligible", True), ("eligible", False)
+    assert states() == [drained, drained, left_alone, drained]
+
+    click(page, "button", "1 ready")
+    click(page, "checkbox", "Select all 4")
+    click(page, "button", "Open 3…")
+    enter(page, "done")
+    expect(headline(page)).to_have_text("All 4 nodes are ready")
 
 
 def test_one_can_look_back_to_before_the_page_was_opened(server, page):
@@ -249,7 +308,7 @@ def test_a_refused_retry_does_not_claim_that_nothing_was_changed(server, page):
     page.route("**/eligibility", lambda route: (route.fetch(), route.abort()), times=1)
     page.goto(f"{server.url}/ui/clients/{node.id}")
 
-    click(page, "button", "Close…")
+    click(page, "button", "Close to new work…")
     enter(page, "fan")
 
     problem = details(page).get_by_role("alert").inner_text()
@@ -302,22 +361,117 @@ def test_a_job_says_why_it_waits_and_its_canary_is_promoted(server, page):
     update = {"Canary": 1, "MaxParallel": 2}
     server.client.jobs.register(job(count=2, cpu=2500, Update=update))
     page.goto(f"{server.url}/ui/jobs/web?namespace=default")
-    expect(details(page)).to_contain_text("1 without a place: not enough cpu on 1 node")
+    expect(main(page)).to_contain_text("1 allocation has no place")
+    expect(main(page)).to_contain_text("not enough cpu on 1 node")
     server.run_agents(1, speed=100)
-    expect(details(page)).to_contain_text("Deployment completed successfully")
-    expect(headline(page)).to_have_text("All work of 1 job has a place")
+    expect(details(page)).to_contain_text("successful, of version 0")
 
     server.client.jobs.register(job(count=2, command="new", Update=update))
-    expect(details(page)).to_contain_text("1 of 1 canaries healthy")
+    expect(main(page)).to_contain_text("1 of 1 canaries healthy")
+    expect(rows(page)).to_contain_text(["v1 canary", "v0 old", "v0 old"])
+    for verb in ("Pause", "Resume"):
+        click(page, "button", f"{verb}…")
+        click(page, "button", f"{verb} the deployment")
     click(page, "button", "Promote…")
     click(page, "button", "Promote version 1")
-    expect(details(page)).to_contain_text("2 of 2 healthy")
+    expect(page.get_by_role("button", name="2 current")).to_be_visible()
 
     click(page, "button", "Stop…")
     click(page, "button", "Stop web")
-    expect(details(page)).to_contain_text("Stopped. Nothing of it runs.")
+    expect(main(page)).to_contain_text("Stopped. Nothing of it runs.")
     server.client.jobs.stop("web", purge=True)
-    expect(headline(page)).to_have_text("No job has been registered")
+    expect(headline(page)).to_have_text("No such job")
+
+
+def test_a_bad_version_is_read_failed_reverted_and_scaled(server, page):
+    source = f'job "a/web" {{\n  # {MARKUP}\n}}'
+    server.client.jobs.register(job("a/web"))
+    submission = {"Source": source, "Format": "hcl2"}
+    sent = {"Job": job("a/web", command="broken"), "Submission": submission}
+    assert page.request.put(f"{server.url}/v1/jobs", data=sent).ok
+
+    page.goto(f"{server.url}/ui/jobs/a%2Fweb/definition")
+    definition = page.get_by_role("region", name="Definition")
+    expect(definition).to_have_text(source)
+    click(page, "button", "JSON")
+    expect(definition).to_contain_text('"command": "broken"')
+    click(page, "link", "Evaluations")
+    expect(rows(page).last).to_contain_text("no node is ready")
+    click(page, "link", "Overview")
+    click(page, "button", "Fail…")
+    click(page, "button", "Fail version 1")
+    expect(details(page)).to_contain_text("failed, of version 1")
+
+    page.goto(f"{server.url}/ui/jobs/a/web@default/versions")
+    expect(page.locator("del, ins")).to_have_text(["serve", "broken"])
+    click(page, "button", "Revert…")
+    click(page, "button", "Revert to version 0")
+    expect(details(page)).to_contain_text("running, of version 2")
+    server.run_agents(1, speed=100)
+    expect(details(page)).to_contain_text("successful, of version 2")
+    click(page, "button", "Scale…")
+    page.get_by_label("Count").fill("3")
+    page.keyboard.press("Enter")
+    expect(main(page)).to_contain_text("3 allocations run")
+    (group,) = server.client.jobs.read("a/web").task_groups
+    assert group.tasks[0].config == {"command": "serve"}
+
+
+def test_of_50000_allocations_one_page_is_drawn_in_order(server, page):
+    server.client.jobs.register(job(count=0))
+    page.goto(f"{server.url}/ui/jobs/web")
+    expect(main(page)).to_contain_text("It has no allocations")
+
+    page.evaluate("""async () => {
+      const store = await import("/ui/assets/live/fleet.js");
+      const common = { JobID: "web", Namespace: "default", TaskGroup: "main",
+        ClientStatus: "running", DesiredStatus: "run", CreateIndex: 1e9, CreateTime: 0 };
+      for (let n = 0; n < 50_000; n++) {
+        const slot = (n * 7919 + 1) % 50_000;
+        const own = { ID: `id${n}`, Name: `web.main[${slot}]`, NodeID: `node${n % 5000}` };
+        store.keepAllocation(store.toAllocation({ ...common, ...own }));
+      }
+      (await import("/ui/assets/live/redraw.js")).redraw();
+    }""")
+
+    names = page.locator(".row-link")
+    expect(names).to_have_text([f"web.main[{slot}]" for slot in range(50)])
+    page.get_by_role("searchbox").fill("[49999")
+    expect(names).to_have_text(["web.main[49999]"])
+
+
+def test_children_are_made_and_listed_on_their_parents_page(server, page):
+    periodic = {"Periodic": {"Specs": ["0 0 1 7 * 2099"]}}
+    parameterized = {"ParameterizedJob": {"MetaRequired": ["page"]}}
+    for name, block in ("clock", periodic), ("print", parameterized):
+        server.client.jobs.register(job(name) | {"Type": "batch"} | block)
+
+    page.goto(f"{server.url}/ui/jobs/clock")
+    expect(details(page)).to_contain_text(re.compile(r"Next launchin [\d,]+ days"))
+    click(page, "button", "Launch now…")
+    click(page, "button", "Launch clock")
+    expect(rows(page)).to_have_text([re.compile(r"periodic-\d+no place")])
+
+    click(page, "link", "Jobs")
+    click(page, "link", "print")
+    click(page, "button", "Dispatch…")
+    page.get_by_label("page").fill("7")
+    page.get_by_label("Payload").fill("café")
+    click(page, "button", "Dispatch print")
+    click(page, "link", "dispatch-")
+    expect(headline(page)).to_contain_text("print/dispatch-")
+    child = page.request.get(
+        f"{server.url}/v1/job/{headline(page).inner_text()}"
+    ).json()
+    assert (child["Meta"], b64decode(child["Payload"])) == (
+        {"page": "7"},
+        "café".encode(),
+    )
+
+    click(page, "link", "Jobs")
+    expect(headline(page)).to_have_text("clock and print have work without a place")
+    expect(page.locator(".rows > a")).to_contain_text(["clock", "print"])
+    expect(page.locator(".rows > a")).to_have_count(2)
 
 
 def test_a_failed_allocation_needs_care_until_it_is_replaced(server, page):
@@ -335,7 +489,7 @@ def test_a_failed_allocation_needs_care_until_it_is_replaced(server, page):
     expect(page.get_by_text("Nothing needs care")).to_be_visible()
 
 
-def test_a_log_is_read_as_it_is_written(server, rpc_address, page):
+def test_an_allocation_is_looked_into_through_its_agent(server, rpc_address, page):
     run, stack = server.client.run, AsyncExitStack()
     server.client.agents.register_batch(make_fleet([0]))
     server.client.jobs.register(job())
@@ -356,8 +510,107 @@ def test_a_log_is_read_as_it_is_written(server, rpc_address, page):
         expect(page.get_by_role("log")).to_have_text("up caf")
         assert [asked["LogType"] for _, asked in agent.asked] == ["stdout", "stderr"]
         assert run(stream.receive()) is None
+
+        usage = {"CpuStats": {"TotalTicks": 41.6}, "MemoryStats": {"RSS": 3 << 20}}
+        agent.replies["Allocations.Stats"] = {"Stats": {"ResourceUsage": usage}}
+        (allocation,) = server.client.nodes.allocations(node_id(0))
+        report = {"ID": allocation.id, "ClientStatus": "running"}
+        server.client.agents.report(node_id(0), secret_id(0), [report])
+        expect(details(page)).to_contain_text("42 MHzMemory3 MiB")
+
+        agent.replies["FileSystem.Stat"] = {"Info": {"IsDir": True}}
+        agent.replies["FileSystem.List"] = {"Files": [{"Name": "a?#.txt", "Size": 9}]}
+        click(page, "link", "Files")
+        expect(rows(page)).to_contain_text(["9 B"])
+        agent.replies["FileSystem.Stat"] = {"Info": {"Size": 9}}
+        agent.streams["FileSystem.Stream"] = [{"Payload": MARKUP.encode()}, None]
+        click(page, "link", "a?#.txt")
+        expect(page.get_by_role("region", name="/a?#.txt")).to_have_text(MARKUP)
+
+        click(page, "button", "Signal…")
+        click(page, "button", "SIGUSR1")
+        click(page, "button", "Send SIGUSR1")
+        expect(page.get_by_role("status")).to_have_text("SIGUSR1 is sent.")
+        assert dict(agent.asked)["Allocations.Signal"]["Signal"] == "SIGUSR1"
+        # An agent would restart the task again for each retry.
+        page.route("**/restart", lambda route: (route.fetch(), route.abort()), times=1)
+        click(page, "button", "Restart…")
+        click(page, "button", "Restart web.main[0]")
+        expect(main(page).get_by_role("alert")).to_contain_text("No answer came")
+        assert [method for method, _ in agent.asked].count("Allocations.Restart") == 1
     finally:
         run(stack.aclose())
+
+
+# Services and variables
+
+
+def test_a_service_leads_to_its_instances_and_goes_with_its_job(server, page):
+    server.run_agents(1, speed=100)
+    server.client.jobs.register(job(**SERVED))
+    (instance,) = until(
+        lambda: page.request.get(f"{server.url}/v1/service/shop").json()
+    )
+    address = f"{instance['Address']}:{instance['Port']}"
+
+    page.goto(f"{server.url}/ui/jobs/web")
+    expect(rows(page)).to_contain_text([address])
+    main(page).get_by_role("link", name="Services").click()
+    expect(page.get_by_role("table", name="Instances")).to_contain_text(address)
+    click(page, "link", "web.main[0]")
+    expect(details(page)).to_contain_text(f"http{address}")
+    click(page, "link", "shop")
+    expect(main(page)).to_contain_text("1 instance in default")
+
+    click(page, "link", "Services")
+    expect(rows(page)).to_contain_text([MARKUP])
+    server.client.jobs.stop("web")
+    expect(headline(page)).to_have_text("There is no service")
+
+
+def test_a_variable_is_hidden_and_never_overwritten_unseen(server, page):
+    url, secret = f"{server.url}/v1/var/team/db", "hunter2"
+    said = []
+    page.on("request", lambda request: said.append(request.url))
+    page.on("console", lambda message: said.append(message.text))
+    page.goto(f"{server.url}/ui/variables")
+    click(page, "button", "New variable…")
+    page.keyboard.insert_text("team/db")
+    page.get_by_label("Key", exact=True).fill("password")
+    page.get_by_label("Value of password").fill(secret)
+    click(page, "button", "Create team/db")
+
+    expect(page.get_by_role("button", name="Show password")).to_be_visible()
+    assert secret not in page.content()
+    click(page, "button", "Show password")
+    expect(main(page)).to_contain_text(secret)
+
+    click(page, "button", "Edit…")
+    theirs = {"password": "theirs", "pem": "a\r\nb"}
+    assert page.request.put(url, data={"Items": theirs}).ok
+    click(page, "button", "Save team/db")
+    expect(main(page).get_by_role("alert")).to_contain_text("Somebody has changed")
+    expect(page.get_by_role("button", name="Show pem")).to_be_visible()
+    assert "theirs" not in page.content()
+
+    click(page, "button", "Cancel")
+    click(page, "button", "Edit…")
+    click(page, "button", "Show and change password")
+    page.get_by_label("Value of password").fill(secret)
+    click(page, "button", "Save team/db")
+    expect(page.get_by_role("button", name="Edit…")).to_be_visible()
+    assert page.request.get(url).json()["Items"] == theirs | {"password": secret}
+    kept = (
+        "JSON.stringify([localStorage, sessionStorage, history.state, location.href])"
+    )
+    assert secret not in " ".join([*said, page.evaluate(kept)])
+
+    click(page, "link", "Variables")
+    click(page, "link", "team/")
+    click(page, "link", "db")
+    click(page, "button", "Delete…")
+    click(page, "button", "Delete team/db")
+    expect(main(page)).to_contain_text("There is no variable here")
 
 
 # Access
@@ -368,6 +621,11 @@ def test_a_token_is_asked_for_and_offered_only_what_it_may_do(page):
         page.get_by_label("Secret ID").fill(secret)
         page.keyboard.press("Enter")
 
+    def change_token(old, new):
+        page.get_by_role("link", name=old, exact=True).click()
+        click(page, "button", "Sign out")
+        sign_in(tokens[new].secret_id)
+
     with running_cluster(settings={"acl_enabled": True}) as cluster:
         root = cluster.client.acl.bootstrap()
         with SyncClient(cluster.url, token=root.secret_id) as client:
@@ -377,7 +635,11 @@ def test_a_token_is_asked_for_and_offered_only_what_it_may_do(page):
             for name, rules in (
                 ("rita", 'node { policy = "read" }'),
                 ("walt", 'node { policy = "write" }'),
-                ("jo", 'namespace "default" { policy = "read" }'),
+                (
+                    "jo",
+                    'namespace "default" { capabilities = ["list-jobs", "read-job"] }',
+                ),
+                ("vera", LISTS_VARIABLES),
             ):
                 client.acl.put_policy(name, rules)
                 spec = TokenSpec(name=name, type="client", policies=[name])
@@ -396,19 +658,35 @@ def test_a_token_is_asked_for_and_offered_only_what_it_may_do(page):
 
             client.acl.delete_token(tokens["rita"].accessor_id)
             sign_in(tokens["walt"].secret_id)
-            click(page, "button", "Close…")
+            click(page, "button", "Close to new work…")
             enter(page, "fan")
             expect(page.get_by_role("blockquote")).to_have_text("by walt: fan")
 
-            click(page, "link", "walt")
-            click(page, "button", "Sign out")
-            sign_in(tokens["jo"].secret_id)
+            change_token("walt", "jo")
             click(page, "link", "Show the jobs")
             page.locator(".rows > a").click()
-            expect(details(page)).to_contain_text("1 allocation on 1 node")
-            expect(details(page).get_by_role("button")).to_have_count(0)
+            expect(main(page)).to_contain_text("Your token may not change this job")
+            expect(page.get_by_role("button", name="…")).to_have_count(0)
             click(page, "link", "web.main[0]")
             expect(page.get_by_text("Your token may not read logs.")).to_be_visible()
+            click(page, "link", "Files")
+            expect(main(page)).to_contain_text("Your token may not read files")
+            click(page, "link", "Variables")
+            expect(headline(page)).to_have_text("Your token may not use variables")
+
+            page.request.put(
+                f"{cluster.url}/v1/var/a/b",
+                data={"Items": {"key": "value"}},
+                headers={"X-Nomad-Token": root.secret_id},
+            )
+            change_token("jo", "vera")
+            click(page, "link", "Show the variables")
+            for name in ("a/", "b"):
+                expect(rows(page)).to_contain_text([name])
+                page.locator(".row-link").click()
+            expect(main(page)).to_contain_text("Your token may not read this variable")
+            click(page, "link", "Services")
+            expect(headline(page)).to_have_text("Your token may not read services")
 
 
 # Looks
@@ -425,15 +703,39 @@ def test_every_view_is_accessible_and_markup_stays_text(
         expect(page.locator("main img, main script")).to_have_count(0)
         assert_accessible(page)
 
-    node = server.add_node(Name=MARKUP, NodeClass=MARKUP, Meta={"rack": MARKUP})
+    node = server.add_node(
+        Name=MARKUP, NodeClass=MARKUP, Meta={"rack": MARKUP}, SecretID=secret_id(99)
+    )
     server.client.jobs.register(job(MARKUP))
     page.set_viewport_size(viewport)
     page.emulate_media(color_scheme=scheme)
     page.goto(f"{server.url}/ui/jobs")
     page.locator(".rows > a").click()
-    check("1 allocation on 1 node")
+    check("Runs on 1 node")
     click(page, "link", ".main[0]")
-    check("No agent that serves logs")
+    check("No agent that can answer")
+    page.go_back()
+    server.client.jobs.register(job(MARKUP, command=MARKUP, **SERVED))
+    click(page, "link", "Versions")
+    check("Version 1")
+
+    (placed,) = until(
+        lambda: [
+            one for one in server.client.nodes.allocations(node.id) if one.version == 1
+        ]
+    )
+    instance = instance_body(placed.id, "shop", Tags=[MARKUP])
+    sent = {"SecretID": secret_id(99), "Services": [instance]}
+    assert page.request.put(f"{server.url}/v1/node/{node.id}/services", data=sent).ok
+    click(page, "link", "Services")
+    click(page, "link", "shop")
+    check("10.0.0.1:8080")
+    page.request.put(f"{server.url}/v1/var/a", data={"Items": {MARKUP: MARKUP}})
+    click(page, "link", "Variables")
+    page.get_by_role("table", name="Variables").get_by_role("link").click()
+    click(page, "button", "Show <img")
+    click(page, "button", "Edit…")
+    check()
 
     server.client.nodes.set_eligibility(node.id, "ineligible", reason=MARKUP)
     server.client.agents.register_batch(make_fleet(range(others + 1)))
@@ -443,7 +745,11 @@ def test_every_view_is_accessible_and_markup_stays_text(
     page.get_by_role("combobox").fill("<img")
     page.get_by_role("option").last.click()
     click(page, "button", "Drain…")
-    check("1 allocation will leave")
+    check("will leave")
+    click(page, "link", "Back")
+    click(page, "button", "list")
+    click(page, "checkbox", "Select all")
+    check("nodes selected")
     click(page, "link", "History")
     check()
     click(page, "link", "Servers")

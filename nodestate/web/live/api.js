@@ -3,10 +3,14 @@
 import { tabStorage } from "../storage.js";
 
 const ANSWER_MS_MAX = 20_000;
+/** Longer than a server waits for a node's agent: a slow agent is no reason to fail over. */
+const AGENT_MS_MAX = 130_000;
 const WRITE_MS_MAX = 15_000;
 const WRITE_RETRY_MS = 400;
 const PAGE_RECORDS = 1000;
+const NO_AGENT = "No agent that can answer this is connected from the node.";
 const TOKEN_KEY = "nodestate.token";
+const OUTCOME_UNKNOWN = "No answer came. Check whether it was done before you try again.";
 
 const others = document.querySelector("meta[name=other-servers]").content.split(" ");
 const origins = [...new Set([location.origin, ...others.filter(Boolean)])];
@@ -68,16 +72,27 @@ export async function request(path, query = {}, { headers, ...options } = {}) {
   // The reason is read first: failing over aborts the requests to this server.
   const reason = await response.text().catch(() => "");
   if (response.status === 503) failOver(asked);
-  throw new ApiError(response.status, reason.trim());
+  const isUnreached = /^no path to node/i.test(reason);
+  throw new ApiError(response.status, isUnreached ? NO_AGENT : reason.trim());
 }
 
 /** Gives a request up when it takes too long, or the page moves to another server. */
-const patience = () =>
-  AbortSignal.any([AbortSignal.timeout(ANSWER_MS_MAX), server.left.signal]);
+const patience = (path, ...others) =>
+  AbortSignal.any([
+    AbortSignal.timeout(path.startsWith("/v1/client/") ? AGENT_MS_MAX : ANSWER_MS_MAX),
+    server.left.signal,
+    ...others,
+  ]);
 
-export async function read(path, query, options = { signal: patience() }) {
+export async function read(path, query, options = { signal: patience(path) }) {
   const response = await request(path, { stale: "", ...query }, options);
   return response.json();
+}
+
+/** Read until `signal` aborts; `parse(response)` makes the result. */
+export async function readAs(parse, path, query, signal) {
+  const options = { signal: patience(path, signal) };
+  return parse(await request(path, { stale: "", ...query }, options));
 }
 
 /** Read a whole list, a page at a time so that no single answer stalls the browser. */
@@ -97,7 +112,10 @@ export async function readList(path, query, convert = (raw) => raw) {
   return records;
 }
 
-/** Write at most once: the idempotency key makes it safe to retry through an election. */
+/**
+ * Write at most once: the idempotency key makes it safe to retry through an election.
+ * Returns the answer, or null if it has no body.
+ */
 export async function write(path, body, { method = "PUT", query } = {}) {
   const headers = {
     "Content-Type": "application/json",
@@ -107,13 +125,13 @@ export async function write(path, body, { method = "PUT", query } = {}) {
   let mayBeApplied = false;
   do {
     try {
-      await request(path, query, {
+      const response = await request(path, query, {
         method,
         headers,
         body: JSON.stringify(body),
-        signal: patience(),
+        signal: patience(path),
       });
-      return;
+      return await response.json().catch(() => null);
     } catch (error) {
       if (![0, 502, 503, 504].includes(error.status)) {
         // Refusing a retry, say for an expired token, does not undo an earlier attempt.
@@ -125,8 +143,19 @@ export async function write(path, body, { method = "PUT", query } = {}) {
     await sleep(WRITE_RETRY_MS);
   } while (Date.now() < deadline);
   throw mayBeApplied
-    ? new ApiError(504, "No answer came. Check whether it was done before you try again.")
+    ? new ApiError(504, OUTCOME_UNKNOWN)
     : new ApiError(503, "The servers take no writes at the moment. Nothing was changed.");
+}
+
+/** Have a node's agent do something. Agents know no idempotency keys: never retried. */
+export async function tellAgent(path, body) {
+  const headers = { "Content-Type": "application/json" };
+  const options = { method: "PUT", headers, body: JSON.stringify(body) };
+  try {
+    await request(path, {}, { ...options, signal: patience(path) });
+  } catch (error) {
+    throw [0, 502, 504].includes(error.status) ? new ApiError(504, OUTCOME_UNKNOWN) : error;
+  }
 }
 
 /**

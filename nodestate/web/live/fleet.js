@@ -1,5 +1,5 @@
 // The page's copy of the cluster's state. Records are cut down to what is drawn.
-import { plural, sum } from "../format.js";
+import { hostPort, plural, sum } from "../format.js";
 
 const ENDED_ALLOCATIONS_MAX = 5000;
 
@@ -14,16 +14,24 @@ export const fleet = {
   layoutVersion: 0,
   /** Rises with every change of an allocation or an evaluation. */
   workVersion: 0,
+  /** Rises with every change of a service. Views read the instances that they show. */
+  servicesVersion: 0,
 };
 const allocationsByNode = new Map();
 const allocationsByJob = new Map();
+const childrenByJob = new Map();
 const endedIds = new Set();
+/** What `workOf` has counted for a job, until one of its allocations changes. */
+const workByJob = new Map();
 
 export function clearFleet() {
   const { nodes, allocations, jobs, deployments, unplaced } = fleet;
   for (const table of [nodes, allocations, jobs, deployments, unplaced]) table.clear();
-  for (const index of [allocationsByNode, allocationsByJob, endedIds]) index.clear();
+  const indexes = [allocationsByNode, allocationsByJob, childrenByJob, endedIds, workByJob];
+  for (const index of indexes) index.clear();
   fleet.layoutVersion++;
+  fleet.workVersion++;
+  fleet.servicesVersion++;
 }
 
 // Nodes
@@ -82,7 +90,7 @@ export function dropNode(id) {
   fleet.layoutVersion++;
 }
 
-/** How much of a node's "cpu" or "memory" is allocated, from 0 to 1. */
+/** How much of a node's "cpu" or "memory" is reserved, from 0 to 1. */
 export function shareUsed(node, resource) {
   return Math.max(0, Math.min(1, node.used[resource] / (node.capacity[resource] || 1)));
 }
@@ -100,36 +108,56 @@ export function nodeMatches(node, text) {
 // Allocations
 
 export const ALLOCATION_FIELDS =
-  "Name,Namespace,NodeID,JobID,ClientStatus,DesiredStatus,CreateIndex,ModifyIndex,Allocated";
+  "Name,Namespace,NodeID,NodeName,JobID,JobVersion,TaskGroup,ClientStatus,DesiredStatus," +
+  "DeploymentStatus,CreateIndex,CreateTime,ModifyIndex,Allocated";
 
 export const isLive = ({ status }) => !["complete", "failed", "lost"].includes(status);
 export const hasFailed = ({ status }) => status === "failed" || status === "lost";
 export const allocationsOn = (nodeId) => [...(allocationsByNode.get(nodeId) ?? [])];
 export const allocationsOf = (key) => [...(allocationsByJob.get(key) ?? [])];
+export const liveCountOn = (nodeId) => allocationsOn(nodeId).filter(isLive).length;
+
+/** The ports of an allocation's group and tasks, as `[label, "host:port"]`. */
+export function addressesOf({ Shared: shared, Tasks: tasks }) {
+  const ofNetwork = ({ IP: host, ReservedPorts: fixed, DynamicPorts: dynamic }) =>
+    [...(fixed ?? []), ...(dynamic ?? [])].map((port) => ({ ...port, HostIP: host }));
+  const ports = [shared ?? {}, ...Object.values(tasks ?? {})].flatMap((owner) =>
+    owner.Ports?.length ? owner.Ports : (owner.Networks ?? []).flatMap(ofNetwork),
+  );
+  return ports.map((port) => [port.Label, hostPort(port.HostIP, port.Value)]);
+}
 
 export function toAllocation(raw) {
   const tasks = Object.values(raw.AllocatedResources?.Tasks ?? {});
   return {
     id: raw.ID,
     name: raw.Name,
+    group: raw.TaskGroup,
+    slot: Number(/(\d+)\]$/.exec(raw.Name)?.[1] ?? 0),
     nodeId: raw.NodeID,
+    nodeName: raw.NodeName,
     jobId: raw.JobID,
     jobKey: jobKey(raw),
+    version: raw.JobVersion,
     status: raw.ClientStatus,
+    isCanary: Boolean(raw.DeploymentStatus?.Canary),
+    isHealthy: raw.DeploymentStatus?.Healthy,
+    createdAt: raw.CreateTime / 1e6,
     isWanted: raw.DesiredStatus === "run",
     createIndex: raw.CreateIndex,
     index: raw.ModifyIndex,
     cpu: raw.Allocated?.CPU ?? sum(tasks, cpuOf),
     memory: raw.Allocated?.MemoryMB ?? sum(tasks, memoryOf),
+    // The list is read without resources, which are most of an allocation.
+    addresses: raw.AllocatedResources && addressesOf(raw.AllocatedResources),
   };
 }
 
 export function keepAllocation(allocation) {
   dropAllocation(allocation.id);
   fleet.allocations.set(allocation.id, allocation);
-  for (const [index, key] of indexesOf(allocation)) {
-    index.set(key, (index.get(key) ?? new Set()).add(allocation));
-  }
+  for (const [index, key] of indexesOf(allocation)) addTo(index, key, allocation);
+  workByJob.delete(allocation.jobKey);
   addUse(allocation, 1);
   fleet.workVersion++;
   // Garbage collection is no event, so the page forgets ended allocations by itself.
@@ -142,11 +170,16 @@ function dropAllocation(id) {
   if (!allocation) return;
   fleet.allocations.delete(id);
   endedIds.delete(id);
-  for (const [index, key] of indexesOf(allocation)) {
-    index.get(key).delete(allocation);
-    if (!index.get(key).size) index.delete(key);
-  }
+  for (const [index, key] of indexesOf(allocation)) removeFrom(index, key, allocation);
+  workByJob.delete(allocation.jobKey);
   addUse(allocation, -1);
+}
+
+const addTo = (index, key, one) => index.set(key, (index.get(key) ?? new Set()).add(one));
+
+function removeFrom(index, key, one) {
+  index.get(key)?.delete(one);
+  if (!index.get(key)?.size) index.delete(key);
 }
 
 const indexesOf = (allocation) => [
@@ -168,23 +201,48 @@ export const jobKey = (raw) => `${raw.JobID ?? raw.ID}@${raw.Namespace}`;
 
 export function keepJob(raw) {
   const key = jobKey(raw);
-  fleet.jobs.set(key, {
+  // An entry of the list has flags where a whole job has blocks.
+  const isParameterized = Boolean(raw.ParameterizedJob) && !raw.Dispatched;
+  const job = {
     key,
     name: raw.ID,
     namespace: raw.Namespace,
     type: raw.Type,
+    /** How it makes children, if it does. */
+    spawns: (isParameterized && "parameterized") || (raw.Periodic && "periodic") || "",
+    parentKey: raw.ParentID && `${raw.ParentID}@${raw.Namespace}`,
+    status: raw.Status,
     isStopped: raw.Stop,
+    submittedAt: raw.SubmitTime / 1e6,
+    createIndex: raw.CreateIndex,
     index: raw.ModifyIndex,
-  });
+    evaluatedIndex: fleet.jobs.get(key)?.evaluatedIndex,
+  };
+  removeFrom(childrenByJob, fleet.jobs.get(key)?.parentKey, key);
+  fleet.jobs.set(key, job);
+  workByJob.delete(key);
+  if (job.parentKey) addTo(childrenByJob, job.parentKey, key);
   if (raw.JobSummary) {
     const count = sum(Object.values(raw.JobSummary.Summary ?? {}), (group) => group.Queued);
-    fleet.unplaced.set(key, { count, reason: "" });
+    fleet.unplaced.set(key, { count, failures: null });
   }
 }
 
 export function dropJob(key) {
-  for (const table of [fleet.jobs, fleet.deployments, fleet.unplaced]) table.delete(key);
+  removeFrom(childrenByJob, fleet.jobs.get(key)?.parentKey, key);
+  for (const table of [fleet.jobs, fleet.deployments, fleet.unplaced, workByJob]) {
+    table.delete(key);
+  }
 }
+
+export const childrenOf = (job) =>
+  [...(childrenByJob.get(job.key) ?? [])].map((key) => fleet.jobs.get(key));
+
+/** A child is shown by its parent. Without one, it is shown for as long as it runs. */
+export const listedJobs = () =>
+  [...fleet.jobs.values()].filter(
+    (job) => !job.parentKey || (!fleet.jobs.has(job.parentKey) && job.status !== "dead"),
+  );
 
 /** Keep the latest deployment of each job. */
 export function keepDeployment(raw) {
@@ -196,38 +254,84 @@ export function keepDeployment(raw) {
 
 /** Take from an evaluation how many allocations found no node, and why. */
 export function keepEvaluation(raw) {
-  if (!fleet.jobs.has(jobKey(raw))) return; // purged: nothing would drop the entry again
+  const job = fleet.jobs.get(jobKey(raw));
+  if (!job) return; // purged: nothing would drop the entry again
+  job.evaluatedIndex = raw.ModifyIndex;
   if (!raw.QueuedAllocations || ["pending", "canceled"].includes(raw.Status)) return;
   const count = sum(Object.values(raw.QueuedAllocations), Number);
-  fleet.unplaced.set(jobKey(raw), { count, reason: whyUnplaced(raw) });
+  fleet.unplaced.set(job.key, { count, failures: raw.FailedTGAllocs });
   fleet.workVersion++;
 }
 
+/** How many allocations of a job and its children found no node. */
 export const unplacedCount = (job) =>
-  job.isStopped ? 0 : (fleet.unplaced.get(job.key)?.count ?? 0);
-export const unplacedReason = (job) =>
-  fleet.unplaced.get(job.key).reason || "waiting for the scheduler";
+  (job.isStopped ? 0 : (fleet.unplaced.get(job.key)?.count ?? 0)) +
+  (job.spawns ? sum(childrenOf(job), unplacedCount) : 0);
 
-/** How many of a job's allocations have failed and have no replacement. */
-export function failedCount(job) {
-  const isFailure = ({ status, isWanted }) => isWanted && status === "failed";
-  const allocations = allocationsOf(job.key);
-  if (job.isStopped || !allocations.some(isFailure)) return 0;
-  // A replacement has the same name; those of system jobs differ only by their nodes.
-  const slotOf = ({ name, nodeId }) => (job.type.startsWith("sys") ? name + nodeId : name);
-  allocations.sort((a, b) => a.createIndex - b.createIndex);
-  const latest = new Map(allocations.map((allocation) => [slotOf(allocation), allocation]));
-  return [...latest.values()].filter(isFailure).length;
+/** The scheduler's metrics by group: of a job, or of its first child that waits. */
+export function failuresOf(job) {
+  const child = job.spawns && childrenOf(job).find(unplacedCount);
+  return child ? failuresOf(child) : (fleet.unplaced.get(job.key)?.failures ?? {});
 }
 
-export function whyUnplaced(evaluation) {
-  const [metrics] = Object.values(evaluation.FailedTGAllocs ?? {});
-  if (!metrics) return "";
-  const commonest = (counts) =>
-    Object.entries(counts ?? {}).sort((a, b) => b[1] - a[1])[0] ?? [];
-  const [resource, exhausted] = commonest(metrics.DimensionExhausted);
-  if (resource) return `not enough ${resource} on ${plural(exhausted, "node")}`;
-  const [constraint, filtered] = commonest(metrics.ConstraintFiltered);
-  if (constraint) return `${plural(filtered, "node")} ruled out: ${constraint}`;
-  return "no node is ready in its datacenters and pool";
+export function unplacedReason(job) {
+  const [metrics] = Object.values(failuresOf(job));
+  return metrics ? whyUnplaced(metrics)[0] : "waiting for the scheduler";
+}
+
+/** Why the nodes did not take a group, the most telling reason first. */
+export function whyUnplaced(metrics) {
+  const commonestFirst = (counts) =>
+    Object.entries(counts ?? {}).sort((a, b) => b[1] - a[1]);
+  const reasons = [
+    ...commonestFirst(metrics.DimensionExhausted).map(
+      ([resource, count]) => `not enough ${resource} on ${plural(count, "node")}`,
+    ),
+    ...commonestFirst(metrics.ConstraintFiltered).map(
+      ([constraint, count]) => `${plural(count, "node")} ruled out: ${constraint}`,
+    ),
+  ];
+  return reasons.length ? reasons : ["no node is ready in its datacenters and pool"];
+}
+
+/**
+ * A job's allocations in counts; `failed` are those that have no replacement. A parent
+ * has the work of its children, and has failed if its latest child has.
+ */
+export function workOf(job) {
+  if (job.spawns) {
+    const children = childrenOf(job);
+    const latest = children.reduce(
+      (one, other) => (other.createIndex > one.createIndex ? other : one),
+      children[0],
+    );
+    const total = (name) => sum(children, (child) => workOf(child)[name]);
+    const failed = latest && !job.isStopped ? workOf(latest).failed : 0;
+    return { running: total("running"), starting: total("starting"), failed, complete: 0 };
+  }
+  if (!workByJob.has(job.key)) workByJob.set(job.key, countWork(job));
+  return workByJob.get(job.key);
+}
+
+function countWork(job) {
+  const work = { running: 0, starting: 0, failed: 0, complete: 0 };
+  // A replacement has the same name; those of system jobs differ only by their nodes.
+  const slotOf = ({ name, nodeId }) => (job.type.startsWith("sys") ? name + nodeId : name);
+  const allocations = allocationsOf(job.key).filter(
+    (one) => one.createIndex >= job.createIndex,
+  );
+  const failures = new Map();
+  for (const one of allocations) {
+    if (!one.isWanted) continue;
+    if (one.status === "running") work.running++;
+    else if (one.status === "complete") work.complete++;
+    else if (isLive(one)) work.starting++;
+    else if (one.status === "failed" && !job.isStopped) {
+      failures.set(slotOf(one), Math.max(one.createIndex, failures.get(slotOf(one)) ?? 0));
+    }
+  }
+  for (const one of failures.size ? allocations : []) {
+    if (one.createIndex > failures.get(slotOf(one))) failures.delete(slotOf(one));
+  }
+  return { ...work, failed: failures.size };
 }

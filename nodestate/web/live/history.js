@@ -83,6 +83,10 @@ function describe({
     verb = DEPLOYMENT_VERBS[raw.Status];
   } else if (topic === "Job" && type === "JobDeregistered") {
     verb = "stopped";
+  } else if (topic === "Job" && raw.ParentID && raw.CreateIndex === index) {
+    const parent = { JobID: raw.ParentID, Namespace: raw.Namespace };
+    verb = raw.ID.startsWith(`${raw.ParentID}/periodic-`) ? "launched" : "dispatched";
+    return { topic, id: jobKey(parent), name: raw.ParentID, verb, sign: "job" };
   } else if (topic === "Job" && raw.JobModifyIndex === index) {
     verb = raw.Version ? `updated to version ${raw.Version}` : "registered";
   }

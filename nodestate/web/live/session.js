@@ -45,10 +45,16 @@ export const may = {
     Object.keys(session.permissions?.Namespaces ?? {}).some((name) =>
       may.inNamespace(name, "read-job"),
     ),
-  inNamespace(name, capability) {
+  /** Whether the token has one of the capabilities there. */
+  inNamespace(name, ...capabilities) {
     const granted = session.permissions?.Namespaces[name];
-    return may.doAnything() || (Array.isArray(granted) && granted.includes(capability));
+    const isGranted = (one) => Array.isArray(granted) && granted.includes(one);
+    return may.doAnything() || capabilities.some(isGranted);
   },
+  /** Whether it may "list", "read", "write" or "destroy" the variables of any path. */
+  withVariables: (...capabilities) =>
+    may.doAnything() ||
+    capabilities.some((one) => session.permissions?.Variables?.includes(one)),
   doAnything: () =>
     session.permissions?.ACLsEnabled === false || Boolean(session.permissions?.Management),
 };
@@ -94,8 +100,12 @@ async function run(signal) {
   while (!signal.aborted) {
     try {
       await readPermissions(signal);
-      if (index === null) await load(signal);
-      await follow(signal);
+      if (topics().length) {
+        if (index === null) await load(signal);
+        await follow(signal);
+      } else {
+        await idle();
+      }
     } catch (error) {
       if (signal.aborted) return;
       if (error.status === 403) return forget("denied");
@@ -117,7 +127,17 @@ async function readPermissions(signal) {
   const hasChanged = JSON.stringify(permissions) !== JSON.stringify(session.permissions);
   session.permissions = permissions;
   if (hasChanged && !may.doAnything()) index = null;
-  if (!may.readNodes() && !may.readJobs()) throw new ApiError(403, "Permission denied");
+  if (!topics().length && !may.withVariables("list", "read", "write", "destroy")) {
+    throw new ApiError(403, "Permission denied");
+  }
+}
+
+/** A token that is only for variables has no events to follow. */
+async function idle() {
+  store.clearFleet();
+  Object.assign(session, { phase: "live", lostAt: 0 });
+  redrawSoon();
+  await sleep(REFRESH_MS);
 }
 
 /** The topics that the token may follow: nodes, jobs and the ones that are given. */
@@ -166,7 +186,7 @@ async function load(signal) {
   deployments.forEach(store.keepDeployment);
   for (const evaluation of failures) {
     const unplaced = fleet.unplaced.get(store.jobKey(evaluation));
-    if (unplaced) unplaced.reason = store.whyUnplaced(evaluation);
+    if (unplaced) unplaced.failures = evaluation.FailedTGAllocs;
   }
   index = Number(head.headers.get("X-Nomad-Index"));
   session.phase = "live";
@@ -199,7 +219,7 @@ async function* entries(query, signal, silenceMs = () => SILENCE_MS_MAX) {
 }
 
 async function follow(signal) {
-  const query = { topic: topics("Allocation", "Evaluation"), index: index + 1 };
+  const query = { topic: topics("Allocation", "Evaluation", "Service"), index: index + 1 };
   for await (const entry of entries(query, signal)) {
     session.lostAt = 0;
     redrawSoon();
@@ -212,11 +232,13 @@ async function follow(signal) {
   }
 }
 
-function apply({ Topic: topic, Type: type, Payload: payload }) {
+function apply({ Topic: topic, Type: type, Payload: payload, JobVersion: version }) {
   const raw = payload[topic];
   if (topic === "Node" && type === "NodeDeregistration") store.dropNode(raw.ID);
   else if (topic === "Node") store.keepNode(raw);
-  else if (topic === "Allocation") store.keepAllocation(store.toAllocation(raw));
+  else if (topic === "Allocation") {
+    store.keepAllocation({ ...store.toAllocation(raw), version });
+  } else if (topic === "Service") fleet.servicesVersion++;
   else if (topic === "Evaluation") store.keepEvaluation(raw);
   else if (topic === "Deployment") store.keepDeployment(raw);
   else if (topic === "Job") store.keepJob(raw);

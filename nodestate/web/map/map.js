@@ -19,7 +19,7 @@ const PULSE_MS = 1600;
 const PULSES_MAX = 12;
 const MOUSE_REACH = 3;
 const FINGER_REACH = 20;
-const TIP = { width: 240, height: 88 };
+const TIP = { width: 270, height: 88 };
 
 /** `lookOf(node)` says how a tile is painted, `headOf(group)` what stands above a group. */
 export function FleetMap({ groups, tileWidthMax, ...props }) {
@@ -156,7 +156,7 @@ function Tip({ tile, look, canvas }) {
     <div class="tip" style=${style}>
       <p class="cut"><strong>${node.name}</strong></p>
       <p class="is-${state}">${state}</p>
-      <p class="dim">${cpu} of CPU, ${memory} of memory</p>
+      <p class="dim">${cpu} of CPU, ${memory} of memory reserved</p>
     </div>
   `;
 }

@@ -44,7 +44,8 @@ export function AccessView() {
       "no access",
     "Read jobs in": where("read-job"),
     "Read logs in": where("read-logs"),
-    "Stop jobs in": where("submit-job"),
+    "Change jobs in": where("submit-job"),
+    "Variables, on some path": join(permissions.Variables ?? []) || "no access",
   };
   const signOut = html`
     <p><button class="button" onClick=${() => signIn("")}>Sign out</button></p>

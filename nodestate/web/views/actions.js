@@ -37,7 +37,7 @@ export function Toast() {
 
 /**
  * A button for each action `{label, key, Form}`, or the form of the one that was chosen.
- * A form is given the other properties, and `onClose`.
+ * A form is given the other properties, and `onClose`. Actions that are false are left out.
  */
 export function Actions({ actions, ...props }) {
   const [chosen, setChosen] = useState(null);
@@ -57,14 +57,18 @@ export function Actions({ actions, ...props }) {
   `;
   return html`
     <div class="actions" tabindex="-1" ref=${frame}>
-      ${chosen ? html`<${chosen.Form} ...${props} onClose=${close} />` : actions.map(button)}
+      ${
+        chosen
+          ? html`<${chosen.Form} ...${props} onClose=${close} />`
+          : actions.filter(Boolean).map(button)
+      }
     </div>
   `;
 }
 
 /**
  * `run(reason)` makes the change, and `done` is said afterwards. A reason is asked for
- * if there is a `reasonHint`.
+ * if there is a `reasonHint`. The focus starts in the first field, else on Cancel.
  */
 export function ActionForm({ submit, reasonHint, run, done, undo, onClose, children }) {
   const form = useRef();
@@ -72,7 +76,10 @@ export function ActionForm({ submit, reasonHint, run, done, undo, onClose, child
   const [problem, setProblem] = useState("");
   useLayoutEffect(() => {
     const { reason, cancel } = form.current.elements;
-    (reason ?? cancel).focus({ preventScroll: true });
+    const field =
+      form.current.querySelector("[data-first]") ??
+      form.current.querySelector("input:not([type=checkbox]), textarea");
+    (reason ?? field ?? cancel).focus({ preventScroll: true });
   }, []);
 
   async function onSubmit(event) {
@@ -83,7 +90,7 @@ export function ActionForm({ submit, reasonHint, run, done, undo, onClose, child
     try {
       await run(form.current.elements.reason?.value.trim());
       onClose();
-      showToast({ text: done, undo });
+      if (done) showToast({ text: done, undo });
     } catch (error) {
       setProblem(explain(error));
       setBusy(false);
@@ -103,7 +110,7 @@ export function ActionForm({ submit, reasonHint, run, done, undo, onClose, child
     </label>
   `;
   return html`
-    <form ref=${form} onSubmit=${onSubmit}>
+    <form ref=${form} autocomplete="off" onSubmit=${onSubmit}>
       ${children} ${reasonHint && reasonField}
       ${problem && html`<p class="is-down" role="alert">${problem}</p>`}
       <div class="buttons">

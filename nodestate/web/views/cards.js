@@ -1,21 +1,24 @@
-// A few nodes have room for more than tiles: each is a card, filled with its allocations.
-import { byName, percent, plural, sum } from "../format.js";
+// A few nodes have room for more than tiles: each is a card with what runs on it, and the
+// jobs stand below them.
+import { byName, number } from "../format.js";
 import { html } from "../html.js";
-import { allocationsOn, isLive } from "../live/fleet.js";
-import { allocationLink, nodeLink } from "../route.js";
-import { Sign } from "./parts.js";
+import { allocationsOn, isLive, listedJobs } from "../live/fleet.js";
+import { may } from "../live/session.js";
+import { allocationLink, jobLink, nodeLink } from "../route.js";
+import { FirstJob, JobRows, noJobs } from "./jobs.js";
+import { Reserved } from "./node.js";
+import { State } from "./nodes.js";
+import { Paged } from "./parts.js";
 
 export const CARDS_MAX = 5;
 const JOBS_MAX = 6;
-const BLOCKS_MAX = 4;
 
-export function Cards({ groups, lookOf, headOf, resource, selectedId }) {
+export function Cards({ groups, lookOf, headOf, selectedId }) {
   const card = (node) => html`
     <${Card}
       key=${node.id}
       node=${node}
       look=${lookOf(node)}
-      resource=${resource}
       isSelected=${node.id === selectedId}
     />
   `;
@@ -25,49 +28,44 @@ export function Cards({ groups, lookOf, headOf, resource, selectedId }) {
       <div class="deck">${group.nodes.map(card)}</div>
     </section>
   `;
-  return html`<div class="cards">${groups.map(section)}</div>`;
+  const jobs = listedJobs();
+  return html`
+    <div class="few">
+      <div class="cards">${groups.map(section)}</div>
+      ${
+        may.readJobs() &&
+        html`
+          <h2>${jobs.length ? "Jobs" : noJobs()}</h2>
+          ${jobs.length ? html`<${JobRows} jobs=${jobs} />` : html`<${FirstJob} />`}
+        `
+      }
+    </div>
+  `;
 }
 
-function Card({ node, look, resource, isSelected }) {
+function Card({ node, look, isSelected }) {
   const allocations = allocationsOn(node.id).filter(isLive).sort(byName);
   const jobs = [...Map.groupBy(allocations, (allocation) => allocation.jobKey).values()];
-  const others = jobs.splice(JOBS_MAX).flat();
-  const shareOf = (members) =>
-    sum(members, (one) => one[resource]) / (node.capacity[resource] || 1);
-  const band = (members, blocks) => html`
-    <div class="band" style=${{ height: percent(shareOf(members)) }}>${blocks}</div>
-  `;
-  const block = ({ id, name, jobId, status }) => html`
-    <a key=${id} class=${status} href=${allocationLink(id)} title="${name}, ${status}">
-      <span class="cut">${jobId}</span>
+  const row = ([first, ...others]) => html`
+    <a
+      key=${first.jobKey}
+      class="line"
+      href=${others.length ? jobLink(first.jobKey) : allocationLink(first.id)}
+    >
+      <span class="grow cut">${first.jobId}</span>
+      <span class="dim">${others.length ? `× ${number(others.length + 1)}` : first.status}</span>
     </a>
   `;
-  const crowd = (text) => html`
-    <a href=${nodeLink(node.id)}><span class="cut">${text}</span></a>
-  `;
-  const jobBand = (members) =>
-    band(
-      members,
-      members.length > BLOCKS_MAX
-        ? crowd(`${members[0].jobId} × ${members.length}`)
-        : members.map(block),
-    );
   return html`
     <div class="card ${look.state}" inert=${look.isDimmed} aria-current=${isSelected}>
       <a class="card-head" href=${nodeLink(node.id)}>
-        <strong>${node.name}</strong>
-        <span class="is-${look.state}">
-          <${Sign} of=${look.state} />
-          ${look.state}
-        </span>
-        <span class="dim">
-          ${percent(look.share)} of ${resource === "cpu" ? "CPU" : resource}
-        </span>
+        <strong class="cut">${node.name}</strong>
+        <${State} of=${look.state} />
       </a>
-      <div class="bands">
-        ${jobs.map(jobBand)}
-        ${others.length > 0 && band(others, crowd(plural(others.length, "other")))}
-      </div>
+      <h2>Reserved</h2>
+      <${Reserved} node=${node} />
+      <${Paged} items=${jobs} step=${JOBS_MAX} row=${row} />
+      ${!jobs.length && may.doAnything() && html`<p class="dim">Nothing runs here.</p>`}
     </div>
   `;
 }

@@ -1,6 +1,6 @@
-// A job's latest deployment: how far each group is, and promoting its canaries.
+// A job's latest deployment: how far each group is, and promoting, pausing or failing it.
 import { join, number, sum } from "../format.js";
-import { html } from "../html.js";
+import { html, useState } from "../html.js";
 import { write } from "../live/api.js";
 import { fleet } from "../live/fleet.js";
 import { may } from "../live/session.js";
@@ -8,9 +8,15 @@ import { ActionForm, Actions } from "./actions.js";
 import { Bar, useRecord } from "./parts.js";
 
 const PROMOTE = { label: "Promote", Form: PromoteForm };
+const PAUSE = { label: "Pause", Form: PauseForm };
+const RESUME = { label: "Resume", Form: PauseForm };
+const FAIL = { label: "Fail", Form: FailForm };
 
 const groupsOf = (deployment) => Object.values(deployment.TaskGroups ?? {});
 const hasCanaries = (group) => group.DesiredCanaries > 0 && !group.Promoted;
+
+export const isActive = (deployment) =>
+  Boolean(deployment) && !["successful", "cancelled", "failed"].includes(deployment.Status);
 
 export function awaitsPromotion(deployment) {
   const groups = groupsOf(deployment).filter(hasCanaries);
@@ -31,20 +37,28 @@ export function deploymentNote(deployment) {
 }
 
 export function Deployment({ deployment }) {
-  const mayPromote =
-    awaitsPromotion(deployment) &&
-    ["submit-job", "promote-deployment"].some((right) =>
-      may.inNamespace(deployment.Namespace, right),
-    );
+  const { Status: status } = deployment;
+  const canaries = groupsOf(deployment).filter(hasCanaries);
+  const isPromotable =
+    canaries.length > 0 &&
+    canaries.every((group) => group.HealthyAllocs >= group.DesiredCanaries);
+  const mayChange = (verb) =>
+    isActive(deployment) &&
+    may.inNamespace(deployment.Namespace, "submit-job", `${verb}-deployment`);
+  const actions = [
+    isPromotable && mayChange("promote") && PROMOTE,
+    mayChange("pause") && (status === "paused" ? RESUME : PAUSE),
+    mayChange("fail") && FAIL,
+  ];
   return html`
-    <section>
-      <h3>Deployment of version ${deployment.JobVersion}</h3>
-      <p class=${deployment.Status === "failed" ? "is-down" : ""}>
-        ${deployment.StatusDescription}
-      </p>
-      ${Object.entries(deployment.TaskGroups ?? {}).map(groupProgress)}
-      ${deployment.Status === "running" && html`<${Waits} deployment=${deployment} />`}
-      <${Actions} actions=${mayPromote ? [PROMOTE] : []} deployment=${deployment} />
+    <section class="box">
+      <h2>Deployment of version ${deployment.JobVersion}</h2>
+      <p class=${status === "failed" ? "is-down" : ""}>${deployment.StatusDescription}</p>
+      <div class="gauges">
+        ${Object.entries(deployment.TaskGroups ?? {}).map(groupProgress)}
+      </div>
+      ${status === "running" && html`<${Waits} deployment=${deployment} />`}
+      <${Actions} actions=${actions} deployment=${deployment} />
     </section>
   `;
 }
@@ -55,8 +69,10 @@ function Waits({ deployment: { ID: id, Namespace: namespace, ModifyIndex: index 
     { namespace },
     index + fleet.workVersion,
   );
+  // The text may end with a command to type, for which this page has a button or a box.
+  const reason = (wait) => wait.Text.replace(/: nodestate .*/, "");
   return record?.WaitsFor.map(
-    (wait) => html`<p class="dim">${wait.TaskGroup} waits for ${wait.Text}</p>`,
+    (wait) => html`<p class="dim">${wait.TaskGroup} waits for ${reason(wait)}.</p>`,
   );
 }
 
@@ -74,33 +90,62 @@ function groupProgress([name, group]) {
     failed && `${number(failed)} unhealthy`,
   ]);
   return html`
-    <div class="line">
-      <span class="grow cut">${name}</span>
-      <span class="dim">${text}</span>
-    </div>
+    <span class="cut">${name}</span>
     <${Bar}
-      parts=${{ used: healthy, moving: placed - healthy - failed, failed }}
+      parts=${{ running: healthy, moving: placed - healthy - failed, failed }}
       total=${Math.max(total, placed)}
     />
+    <span class="dim right">${text}</span>
   `;
 }
 
+const change = ({ ID: id, Namespace: namespace }, verb, body) =>
+  write(`/v1/deployment/${verb}/${id}`, body && { DeploymentID: id, ...body }, {
+    query: { namespace },
+  });
+
 function PromoteForm({ deployment, onClose }) {
-  const { ID: id, Namespace: namespace } = deployment;
-  const promote = () =>
-    write(
-      `/v1/deployment/promote/${id}`,
-      { DeploymentID: id, All: true },
-      { query: { namespace } },
-    );
   return html`
     <${ActionForm}
       submit="Promote version ${deployment.JobVersion}"
-      run=${promote}
+      run=${() => change(deployment, "promote", { All: true })}
       done="The canaries are promoted."
       onClose=${onClose}
     >
       <p>The other allocations are replaced with this version.</p>
+    <//>
+  `;
+}
+
+function PauseForm({ deployment, onClose }) {
+  // Fixed when the form opens: somebody else's pause must not turn it into its opposite.
+  const [pauses] = useState(deployment.Status !== "paused");
+  return html`
+    <${ActionForm}
+      submit="${pauses ? "Pause" : "Resume"} the deployment"
+      run=${() => change(deployment, "pause", { Pause: pauses })}
+      done="The deployment ${pauses ? "is paused" : "goes on"}."
+      onClose=${onClose}
+    >
+      <p>
+        ${pauses ? "What runs stays, and nothing more is replaced." : "Replacing goes on."}
+      </p>
+    <//>
+  `;
+}
+
+function FailForm({ deployment, onClose }) {
+  const effect = groupsOf(deployment).some((group) => group.AutoRevert)
+    ? "The job goes back to its latest stable version, if it has one."
+    : "Nothing more is replaced. The job keeps this version until you revert it.";
+  return html`
+    <${ActionForm}
+      submit="Fail version ${deployment.JobVersion}"
+      run=${() => change(deployment, "fail")}
+      done="The deployment has failed."
+      onClose=${onClose}
+    >
+      <p>${effect}</p>
     <//>
   `;
 }

@@ -5,7 +5,7 @@ import { html, useState } from "../html.js";
 import { write } from "../live/api.js";
 import { fleet } from "../live/fleet.js";
 import { ActionForm } from "./actions.js";
-import { Choice, Squares, useRecord } from "./parts.js";
+import { Checkbox, Choice, Squares, useRecord } from "./parts.js";
 
 const DEADLINES_NS = {
   "after 10 min": 600e9,
@@ -41,55 +41,62 @@ export function DrainProgress({ node }) {
   return html`<${Plan} plan=${usePlan(node, {})} />`;
 }
 
-export function DrainForm({ node, onClose }) {
+/** Returns the `DrainSpec` that is chosen, and the fields of a form that choose it. */
+export function useDrainSpec() {
   const [deadline, setDeadline] = useState("after 1 h");
   const [keepsSystemJobs, setKeepsSystemJobs] = useState(false);
-  const spec = { Deadline: DEADLINES_NS[deadline], IgnoreSystemJobs: keepsSystemJobs };
+  const fields = html`
+    <${Choice}
+      look="segments"
+      label="Stop what is left"
+      options=${Object.keys(DEADLINES_NS)}
+      value=${deadline}
+      onChoose=${setDeadline}
+    />
+    <${Checkbox}
+      label="Leave system jobs running"
+      checked=${keepsSystemJobs}
+      onChange=${setKeepsSystemJobs}
+    />
+  `;
+  return [{ Deadline: DEADLINES_NS[deadline], IgnoreSystemJobs: keepsSystemJobs }, fields];
+}
+
+/** Start a drain; without a spec, stop it and open the node. */
+export const setDrain = (node, spec, reason) =>
+  write(`/v1/node/${node.id}/drain`, {
+    DrainSpec: spec,
+    MarkEligible: !spec,
+    Reason: reason,
+  });
+
+export function DrainForm({ node, onClose }) {
+  const [spec, fields] = useDrainSpec();
   const plan = usePlan(node, {
     deadline: spec.Deadline,
-    ignore_system_jobs: keepsSystemJobs,
+    ignore_system_jobs: spec.IgnoreSystemJobs,
   });
   const stuck = sum(plan?.Groups ?? [], stuckIn);
   return html`
     <${ActionForm}
       submit=${stuck ? `Drain anyway, ${stuck} will wait` : `Drain ${node.name}`}
       reasonHint="kernel upgrade"
-      run=${(reason) => write(`/v1/node/${node.id}/drain`, { DrainSpec: spec, Reason: reason })}
+      run=${(reason) => setDrain(node, spec, reason)}
       done="${node.name} is draining."
       onClose=${onClose}
     >
       <${Plan} plan=${plan} />
-      <${Choice}
-        look="segments"
-        label="Stop what is left"
-        options=${Object.keys(DEADLINES_NS)}
-        value=${deadline}
-        onChoose=${setDeadline}
-      />
-      <label class="checkbox">
-        <input
-          type="checkbox"
-          checked=${keepsSystemJobs}
-          onChange=${(event) => setKeepsSystemJobs(event.target.checked)}
-        />
-        Leave system jobs running
-      </label>
+      ${fields}
     <//>
   `;
 }
 
 export function StopDrainForm({ node, onClose }) {
-  const stop = (reason) =>
-    write(`/v1/node/${node.id}/drain`, {
-      DrainSpec: null,
-      MarkEligible: true,
-      Reason: reason,
-    });
   return html`
     <${ActionForm}
       submit="Stop draining ${node.name}"
       reasonHint="upgrade postponed"
-      run=${stop}
+      run=${(reason) => setDrain(node, null, reason)}
       done="${node.name} takes work again."
       onClose=${onClose}
     >

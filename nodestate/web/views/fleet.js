@@ -1,24 +1,36 @@
 // The Fleet view: what is not normal, and where?
-import { clock, join, number, percent, plural, sum } from "../format.js";
+import { clock, join, number, plural, sum } from "../format.js";
 import { html, useMemo, useState } from "../html.js";
 import { currentOrigin } from "../live/api.js";
-import { fleet, GROUPINGS, nodeMatches, shareUsed, unplacedCount } from "../live/fleet.js";
+import {
+  fleet,
+  GROUPINGS,
+  listedJobs,
+  nodeMatches,
+  shareUsed,
+  unplacedCount,
+} from "../live/fleet.js";
 import { past, statesAt } from "../live/history.js";
 import { isLeaderless } from "../live/servers.js";
 import { may } from "../live/session.js";
 import { groupNodes } from "../map/layout.js";
 import { FleetMap } from "../map/map.js";
-import { link, nodeLink, route, setParams } from "../route.js";
+import { link, route, setParams } from "../route.js";
 import { Cards, CARDS_MAX } from "./cards.js";
 import { NodePanel } from "./node.js";
+import { NodeList } from "./nodes.js";
 import { Overview } from "./overview.js";
-import { Blank, Choice, Command, Paged, Sign } from "./parts.js";
+import { Blank, Choice, Command, Sign } from "./parts.js";
 import { search } from "./search.js";
 import { Timeline } from "./timeline.js";
 
 const UNUSUAL_STATES = ["down", "draining", "closed"];
 /** Parameters of the address and their values; the first is the default. */
 const OPTIONS = { by: GROUPINGS, fill: ["cpu", "memory"], as: ["map", "list"] };
+const UNUSED_OPTIONS = new Map([
+  [Cards, ["fill"]],
+  [NodeList, ["by", "fill"]],
+]);
 
 const option = (name) =>
   OPTIONS[name].find((value) => value === route.params[name]) ?? OPTIONS[name][0];
@@ -27,7 +39,11 @@ export function FleetView() {
   if (!may.readNodes()) {
     return html`
       <${Blank} title="Your token may not read nodes">
-        <a class="link" href=${link("jobs")}>Show the jobs</a>
+        ${
+          may.readJobs()
+            ? html`<a class="link" href=${link("jobs")}>Show the jobs</a>`
+            : html`<a class="link" href=${link("variables")}>Show the variables</a>`
+        }
       <//>
     `;
   }
@@ -94,8 +110,8 @@ function Stage() {
   return html`
     <div class="stage">
       <h1>${headline(countStates(fleet.nodes.values(), stateOf), at)}</h1>
-      <${Tools} counts=${countStates(found, stateOf)} />
-      <${Nodes} ...${{ groups, lookOf, headOf, resource }} selectedId=${route.id} />
+      <${Tools} counts=${countStates(found, stateOf)} unused=${UNUSED_OPTIONS.get(Nodes)} />
+      <${Nodes} ...${{ groups, lookOf, headOf }} selectedId=${route.id} />
       <${Timeline} at=${at} onPoint=${setPointedAt} />
     </div>
   `;
@@ -117,7 +133,7 @@ function headline(counts, at) {
   }
   const ofAll = (state) =>
     `${number(counts[state])} of ${all} ${counts[state] === 1 ? "is" : "are"} ${state}`;
-  const unplaced = sum([...fleet.jobs.values()], unplacedCount);
+  const unplaced = sum(listedJobs(), unplacedCount);
   const trouble = join([
     counts.down && ofAll("down"),
     unplaced && `${plural(unplaced, "allocation has", "allocations have")} no place`,
@@ -127,7 +143,7 @@ function headline(counts, at) {
   return total === 1 ? "The one node is ready" : `All ${all} are ready`;
 }
 
-function Tools({ counts }) {
+function Tools({ counts, unused = [] }) {
   const { params } = route;
   const hasStarting = counts.starting || params.state === "starting";
   const states = [...UNUSUAL_STATES, ...(hasStarting ? ["starting"] : []), "ready"];
@@ -151,7 +167,7 @@ function Tools({ counts }) {
   `;
   const choice = ([name, options]) => html`
     <${Choice}
-      label=${name}
+      label=${name === "fill" ? "reserved" : name}
       options=${options}
       value=${option(name)}
       onChoose=${(value) => setParams({ [name]: value })}
@@ -163,7 +179,11 @@ function Tools({ counts }) {
         ${states.map(stateChip)}
         ${["q", ...GROUPINGS].filter((name) => params[name]).map(filterChip)}
       </div>
-      <div class="choices">${Object.entries(OPTIONS).map(choice)}</div>
+      <div class="choices">
+        ${Object.entries(OPTIONS)
+          .filter(([name]) => !unused.includes(name))
+          .map(choice)}
+      </div>
     </div>
   `;
 }
@@ -178,33 +198,5 @@ function GroupHead({ group, by, stateOf }) {
     <a class="cut" href=${only} title=${only && `Show only ${group.name}`}>${group.name}</a>
     <span class="size">${number(group.nodes.length)}</span>
     ${UNUSUAL_STATES.map(count)}
-  `;
-}
-
-/** What the map shows, as text. */
-function NodeList({ groups, lookOf, selectedId }) {
-  const nodes = groups
-    .flatMap((group) => group.nodes)
-    .filter((node) => !lookOf(node).isDimmed);
-  function row(node) {
-    const { state } = lookOf(node);
-    return html`
-      <a key=${node.id} href=${nodeLink(node.id)} aria-current=${node.id === selectedId}>
-        <${Sign} of=${state} />
-        <strong class="cut">${node.name}</strong>
-        <span class="is-${state}">${state}</span>
-        <span class="dim cut optional">
-          ${GROUPINGS.map((key) => node[key]).join(" · ")}
-        </span>
-        <span class="dim right optional">${percent(shareUsed(node, "cpu"))} CPU</span>
-        <span class="dim right optional">${percent(shareUsed(node, "memory"))} memory</span>
-      </a>
-    `;
-  }
-  return html`
-    <div class="rows nodes">
-      <${Paged} items=${nodes} step=${100} row=${row} />
-      ${!nodes.length && html`<p class="dim">No node matches these filters.</p>`}
-    </div>
   `;
 }

@@ -2,14 +2,13 @@
 import { clock, day, join, plural, some, when } from "../format.js";
 import { html } from "../html.js";
 import { latestLines, matchingLines, past } from "../live/history.js";
-import { jobLink, link, nodeLink, route, setParams } from "../route.js";
-import { Sign } from "./parts.js";
+import { jobLink, link, nodeLink } from "../route.js";
+import { Filter, filterText, Sign } from "./parts.js";
 
 const LINES_MAX = 200;
 
 export function HistoryView() {
-  const typed = route.params.q ?? "";
-  const text = typed.trim().toLowerCase();
+  const text = filterText();
   const matches = ({ name, verb, who, reason }) =>
     join([name, verb, who, reason], " ").toLowerCase().includes(text);
   const lines = text ? matchingLines(LINES_MAX, matches) : latestLines(LINES_MAX);
@@ -22,13 +21,7 @@ export function HistoryView() {
     <div class="stage alone">
       <h1>Who changed what, and why</h1>
       <div class="tools">
-        <input
-          type="search"
-          aria-label="Filter changes"
-          placeholder="Filter by name, person or reason"
-          value=${typed}
-          onInput=${(event) => setParams({ q: event.target.value }, { replace: true })}
-        />
+        <${Filter} label="Filter by name, person or reason" />
         <span class="dim">${extent}</span>
       </div>
       <div class="rows changes">

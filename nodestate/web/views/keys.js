@@ -5,11 +5,11 @@ import { go } from "../route.js";
 
 const KEYS = [
   ["/", "Find"],
-  ["1 – 4", "Switch the view"],
+  ["1 – 6", "Switch the view"],
   ["← ↑ ↓ →", "Move over the map"],
   ["Enter", "Show details"],
   ["Esc", "One step back"],
-  ["c", "Close the node"],
+  ["c", "Close the node to new work"],
   ["o", "Open it, or stop its drain"],
   ["d", "Preview its drain"],
   ["p", "Purge it, if it is down"],
@@ -21,11 +21,14 @@ const KEYS = [
 export function onShortcut(event) {
   const { key, target } = event;
   if (event.defaultPrevented || event.ctrlKey || event.metaKey || event.altKey) return;
-  if (target.closest("dialog") || (target.matches("input") && key !== "Escape")) return;
+  const isTyped = target.matches("input:not([type=checkbox]), textarea, select");
+  if (target.closest("dialog") || (isTyped && key !== "Escape")) return;
   // The last one is the innermost: Escape closes a form before the panel that it is in.
   const element = [
     ...document.querySelectorAll(`[aria-keyshortcuts="${CSS.escape(key)}"]`),
   ].at(-1);
+  // In a field, Escape must not leave the whole page.
+  if (isTyped && element?.matches(".trail a")) return;
   if (element) {
     event.preventDefault();
     if (element.matches("input")) element.focus();
@@ -38,7 +41,9 @@ export function onShortcut(event) {
 }
 
 function moveFocus(event) {
-  const stops = [...document.querySelectorAll(".stage canvas, .rows > a, .card-head")];
+  const stops = [
+    ...document.querySelectorAll(".stage canvas, .rows > a, .card-head, .row-link"),
+  ];
   const position = stops.indexOf(event.target);
   if (position < 0 && event.target.closest("main")) return;
   const step = event.key === "ArrowUp" || event.key === "ArrowLeft" ? -1 : 1;

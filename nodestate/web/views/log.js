@@ -60,17 +60,9 @@ async function follow(log, { path, query, repeatsTail }, signal) {
       }
     } catch (error) {
       if (signal.aborted) return;
-      log.problem = explain(error);
+      log.problem = error.status ? error.message : "The connection broke. Reconnecting…";
       redrawSoon();
     }
     await sleep(RECONNECT_MS);
   }
-}
-
-function explain(error) {
-  if (!error.status) return "The connection broke. Reconnecting…";
-  if (/no path to node/i.test(error.message)) {
-    return "No agent that serves logs is connected from this node.";
-  }
-  return error.message;
 }

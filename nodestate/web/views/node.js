@@ -10,7 +10,7 @@ import { ActionForm, Actions } from "./actions.js";
 import { DrainForm, DrainProgress, StopDrainForm } from "./drain.js";
 import { AllocationList, Bar, Events, Facts, Panel, useRecord } from "./parts.js";
 
-const CLOSE = { label: "Close", key: "c", Form: CloseForm };
+const CLOSE = { label: "Close to new work", key: "c", Form: CloseForm };
 const OPEN = { label: "Open", key: "o", Form: OpenForm };
 const DRAIN = { label: "Drain", key: "d", Form: DrainForm };
 const STOP_DRAIN = { label: "Stop the drain", key: "o", Form: StopDrainForm };
@@ -71,12 +71,9 @@ function NodeDetails({ node }) {
     </section>
     <section>
       <h3>
-        ${may.readJobs() ? `Runs ${plural(allocations.length, "allocation")}` : "Allocated"}
+        ${may.readJobs() ? `Reserved by ${plural(allocations.length, "allocation")}` : "Reserved"}
       </h3>
-      <div class="gauges">
-        <${Gauge} node=${node} resource="cpu" label="CPU" unit="GHz" scale=${1000} />
-        <${Gauge} node=${node} resource="memory" label="Memory" unit="GiB" scale=${1024} />
-      </div>
+      <${Reserved} node=${node} />
       <${AllocationList}
         allocations=${allocations}
         noteOf=${({ id }) => html`<code>${shortId(id)}</code>`}
@@ -114,6 +111,15 @@ function toEvent(node, { Message: message, Timestamp: timestamp, Details: detail
     what: EVENT_WORDS.get(message) ?? message,
     why: join([who && `by ${who}`, details?.reason], ": "),
   };
+}
+
+export function Reserved({ node }) {
+  return html`
+    <div class="gauges">
+      <${Gauge} node=${node} resource="cpu" label="CPU" unit="GHz" scale=${1000} />
+      <${Gauge} node=${node} resource="memory" label="Memory" unit="GiB" scale=${1024} />
+    </div>
+  `;
 }
 
 function Gauge({ node, resource, label, unit, scale }) {
@@ -157,7 +163,7 @@ function NodeFacts({ record }) {
   `;
 }
 
-const setEligibility = (node, eligibility, reason) =>
+export const setEligibility = (node, eligibility, reason) =>
   write(`/v1/node/${node.id}/eligibility`, { Eligibility: eligibility, Reason: reason });
 
 function CloseForm({ node, onClose }) {

@@ -2,13 +2,13 @@
 import { join, number, plural, when } from "../format.js";
 import { html } from "../html.js";
 import {
-  allocationsOn,
-  failedCount,
   fleet,
   GROUPINGS,
-  isLive,
+  listedJobs,
+  liveCountOn,
   unplacedCount,
   unplacedReason,
+  workOf,
 } from "../live/fleet.js";
 import { latestLines, past } from "../live/history.js";
 import { samples } from "../live/servers.js";
@@ -26,7 +26,7 @@ export function Overview() {
   const concerns = [
     serverConcern(samples.at(-1)?.servers ?? []),
     nodes.down && downConcern(nodes.down),
-    ...[...fleet.jobs.values()].map(jobConcern),
+    ...listedJobs().map(jobConcern),
     ...(nodes.draining ?? []).map(drainConcern),
   ].filter(Boolean);
   const calm = join(
@@ -94,7 +94,8 @@ function jobConcern(job) {
   if (unplaced) {
     return concern("down", `${number(unplaced)} without a place`, unplacedReason(job));
   }
-  const failed = failedCount(job);
+  const { failed } = workOf(job);
+  if (failed && job.spawns) return concern("down", "its latest child failed");
   if (failed) return concern("down", `${number(failed)} failed`, "not replaced yet");
   const deployment = fleet.deployments.get(job.key);
   if (!deployment || job.isStopped) return null;
@@ -108,7 +109,7 @@ function jobConcern(job) {
 }
 
 function drainConcern(node) {
-  const left = allocationsOn(node.id).filter(isLive).length;
+  const left = liveCountOn(node.id);
   return {
     sign: "draining",
     title: `${node.name} is draining`,

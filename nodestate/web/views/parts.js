@@ -1,41 +1,70 @@
 // Small components and hooks that several views use.
 import { number, when } from "../format.js";
 import { html, useEffect, useLayoutEffect, useRef, useState } from "../html.js";
-import { read, sleep } from "../live/api.js";
+import { readAs, sleep } from "../live/api.js";
 import { hasFailed, isLive } from "../live/fleet.js";
 import { SIGNS } from "../map/paint.js";
-import { allocationLink } from "../route.js";
+import { allocationLink, route, setParams } from "../route.js";
 
 const REREAD_MS = 500;
+const RETRY_MS = 2000;
 const SQUARES_MAX = 24;
 
 /**
  * Read a record, and again whenever `version` has changed or the server failed.
  * Returns `{record, error}`. Unlike a blocking query it holds no connection open.
  */
-export function useRecord(path, query, version) {
+export function useRecord(path, query, version, parse = (response) => response.json()) {
   const [result, setResult] = useState({});
   const wanted = useRef();
   wanted.current = version;
   useEffect(() => {
-    let isMounted = true;
+    const unmounted = new AbortController();
+    const { signal } = unmounted;
     async function keepCurrent() {
-      for (let shown = null; isMounted; await sleep(REREAD_MS)) {
-        if (shown === wanted.current) continue;
+      for (let shown = null; !signal.aborted; await sleep(REREAD_MS)) {
+        if (shown === wanted.current || document.hidden) continue;
         shown = wanted.current;
+        const startedAt = performance.now();
         try {
-          const record = await read(path, query);
-          if (isMounted) setResult({ record });
+          const record = await readAs(parse, path, query, signal);
+          if (!signal.aborted) setResult({ path, record });
         } catch (error) {
-          if (![400, 403, 404].includes(error.status)) shown = null;
-          else if (isMounted) setResult({ error });
+          if (signal.aborted) return;
+          if ([400, 403, 404].includes(error.status)) setResult({ path, error });
+          else {
+            shown = null;
+            // What was read stays in sight while the servers fail.
+            if (error.status)
+              setResult((known) => (known.record ? known : { path, error }));
+            await sleep(error.status ? RETRY_MS : 0);
+          }
         }
+        // A long answer that keeps changing must not keep the server busy.
+        await sleep(Math.min(RETRY_MS, 2 * (performance.now() - startedAt)));
       }
     }
     keepCurrent();
-    return () => (isMounted = false);
+    return () => unmounted.abort();
   }, [path, JSON.stringify(query)]);
-  return result;
+  return result.path === path ? result : {};
+}
+
+/** A version for `useRecord` that changes every `ms`: for what no event tells of. */
+export function useTicks(ms) {
+  const [ticks, setTicks] = useState(0);
+  useEffect(() => {
+    const timer = setInterval(() => setTicks((count) => count + 1), ms);
+    return () => clearInterval(timer);
+  }, [ms]);
+  return ticks;
+}
+
+/** What stands in the place of a record that `useRecord` does not have. */
+export function Unread({ what, error }) {
+  let text = error?.message ?? `Reading ${what}…`;
+  if (error?.status === 403) text = `Your token may not read ${what}.`;
+  return html`<p class="dim">${text}</p>`;
 }
 
 export function Sign({ of }) {
@@ -57,13 +86,57 @@ export function Panel({ title, back, children }) {
   return html`
     <aside class="side panel" aria-label="Details">
       <header>
+        <a class="back" href=${back} aria-keyshortcuts="Escape">← Back</a>
         <h2 tabindex="-1" ref=${heading}>${title}</h2>
-        <a class="icon" href=${back} aria-label="Close details" aria-keyshortcuts="Escape">
-          ×
-        </a>
       </header>
       ${children}
     </aside>
+  `;
+}
+
+/** The head of a record's page. `trail` leads to it, each step `[title, address]`. */
+export function Heading({ trail, title, children }) {
+  const step = ([text, href], position) => html`
+    <a href=${href} aria-keyshortcuts=${position === trail.length - 1 ? "Escape" : null}>
+      ${text}
+    </a>
+  `;
+  return html`
+    <header>
+      <div class="trail">${trail.map(step)}</div>
+      <h1>${title}</h1>
+      ${children}
+    </header>
+  `;
+}
+
+/** The parts of a record's page, each `[title, address]`. */
+export function Tabs({ tabs, current }) {
+  const tab = ([title, href]) => html`
+    <a href=${href} aria-current=${title === current && "page"}>${title}</a>
+  `;
+  return html`<nav class="tabs" aria-label="Parts">${tabs.map(tab)}</nav>`;
+}
+
+/** The parameter `q` of the address in lower case, and the field that sets it. */
+export const filterText = () => (route.params.q ?? "").trim().toLowerCase();
+
+export function Filter({ label }) {
+  return html`
+    <input
+      type="search"
+      aria-label=${label}
+      placeholder=${label}
+      value=${route.params.q ?? ""}
+      onInput=${(event) => setParams({ q: event.target.value }, { replace: true })}
+    />
+  `;
+}
+
+/** Users' text as it is, in a box that scrolls. */
+export function Source({ label, text }) {
+  return html`
+    <pre class="source" role="region" aria-label=${label} tabindex="0">${text}</pre>
   `;
 }
 
@@ -116,6 +189,19 @@ export function Choice({ label, options, value, onChoose, look = "choice" }) {
   `;
 }
 
+export function Checkbox({ label, checked, onChange }) {
+  return html`
+    <label class="checkbox">
+      <input
+        type="checkbox"
+        checked=${checked}
+        onChange=${(event) => onChange(event.target.checked)}
+      />
+      ${label}
+    </label>
+  `;
+}
+
 /** A long list, `step` items at a time. */
 export function Paged({ items, step, row }) {
   const [limit, setLimit] = useState(step);
@@ -152,6 +238,7 @@ export function Squares({ counts }) {
   `;
 }
 
+/** `facts` is an object, or a list of pairs. Those without a value are left out. */
 export function Facts({ facts }) {
   const fact = ([name, value]) => html`
     <dt>${name}</dt>
@@ -159,7 +246,7 @@ export function Facts({ facts }) {
   `;
   return html`
     <dl>
-      ${Object.entries(facts)
+      ${(Array.isArray(facts) ? facts : Object.entries(facts))
         .filter(([, value]) => value)
         .map(fact)}
     </dl>

@@ -20,8 +20,10 @@ function find(typed) {
       .sort((a, b) => a.name.length - b.name.length || byName(a, b))
       .slice(0, RESULTS_OF_A_KIND_MAX);
   const nodes = [...fleet.nodes.values()].filter((node) => nodeMatches(node, text));
-  const jobs = [...fleet.jobs.values()].filter((job) =>
-    job.name.toLowerCase().includes(text),
+  // Children would crowd out other jobs: they are found once their parent is typed out.
+  const jobs = [...fleet.jobs.values()].filter(
+    (job) =>
+      job.name.toLowerCase().includes(text) && (!job.parentKey || text.includes("/")),
   );
   const allocations =
     text.length < 4

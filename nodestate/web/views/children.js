@@ -1,0 +1,156 @@
+// Periodic and parameterized jobs: their children, and making another.
+import { bytes, plural, span, when } from "../format.js";
+import { html, useState } from "../html.js";
+import { write } from "../live/api.js";
+import { childrenOf, unplacedCount, workOf } from "../live/fleet.js";
+import { jobLink } from "../route.js";
+import { ActionForm } from "./actions.js";
+import { Filter, filterText, useRecord, useTicks } from "./parts.js";
+import { RowLink, Table } from "./table.js";
+
+const PAYLOAD_BYTES_MAX = 16 << 10;
+const LAUNCH_REREAD_MS = 5000;
+
+function stateOf(child) {
+  const { failed, running, starting, complete } = workOf(child);
+  if (unplacedCount(child)) return "no place";
+  if (child.isStopped) return "stopped";
+  if (failed) return "failed";
+  if (child.status !== "dead") return starting && !running ? "starting" : child.status;
+  // The page may have forgotten the allocations of a child that ended long ago.
+  return complete ? "complete" : "ended";
+}
+
+export function Children({ job }) {
+  const text = filterText();
+  const children = childrenOf(job);
+  const nameOf = (child) => child.name.replace(`${job.name}/`, "");
+  const columns = [
+    {
+      title: "Child",
+      look: "name",
+      cell: (child) => html`<${RowLink} href=${jobLink(child.key)}>${nameOf(child)}<//>`,
+    },
+    {
+      title: "State",
+      value: stateOf,
+      cell: (child) => html`
+        <span class=${["failed", "no place"].includes(stateOf(child)) ? "is-down" : "dim"}>
+          ${stateOf(child)}
+        </span>
+      `,
+    },
+    {
+      title: "Submitted",
+      look: "dim right",
+      value: (child) => child.submittedAt,
+      cell: (child) => when(child.submittedAt),
+    },
+  ];
+  const matches = (child) => `${child.name} ${stateOf(child)}`.toLowerCase().includes(text);
+  return html`
+    <div class="tools">
+      <h2>${plural(children.length, "child", "children")}</h2>
+      <${Filter} label="Filter by name or state" />
+    </div>
+    <${Table}
+      label="Children"
+      columns=${columns}
+      rows=${text ? children.filter(matches) : children}
+      keyOf=${(child) => child.key}
+      order=${(a, b) => b.createIndex - a.createIndex}
+      empty=${text ? "No child matches this filter." : "The servers keep no child of this job."}
+    />
+  `;
+}
+
+export function NextLaunch({ job }) {
+  const { record, error } = useRecord(
+    `/v1/launch/${encodeURIComponent(job.name)}`,
+    { namespace: job.namespace },
+    [job.index, useTicks(LAUNCH_REREAD_MS)].join(),
+  );
+  if (!record) return error ? "unknown" : "…";
+  const at = Date.parse(record.NextLaunch);
+  return at > 0 ? `in ${span(at - Date.now())}, ${when(at)} your time` : "none";
+}
+
+export function LaunchForm({ job, onClose }) {
+  const options = { query: { namespace: job.namespace } };
+  return html`
+    <${ActionForm}
+      submit="Launch ${job.name}"
+      run=${() => write(`${job.path}/periodic/force`, undefined, options)}
+      done="${job.name} is launched."
+      onClose=${onClose}
+    >
+      <p>A child starts now, even if another still runs. The schedule stays as it is.</p>
+    <//>
+  `;
+}
+
+export function DispatchForm({ job, record, onClose }) {
+  const {
+    Payload: rule,
+    MetaRequired: required,
+    MetaOptional: optional,
+  } = record.ParameterizedJob;
+  const [meta] = useState(new Map());
+  const [text, setText] = useState("");
+  const [file, setFile] = useState();
+
+  async function dispatch() {
+    const payload = file ?? new Blob([text]);
+    if (payload.size > PAYLOAD_BYTES_MAX) {
+      throw new Error(
+        `The payload has ${bytes(payload.size)}; at most ${bytes(PAYLOAD_BYTES_MAX)} are allowed.`,
+      );
+    }
+    const content = new Uint8Array(await payload.arrayBuffer());
+    const body = {
+      Meta: Object.fromEntries([...meta].filter(([, value]) => value)),
+      Payload: btoa(String.fromCharCode(...content)),
+    };
+    await write(`${job.path}/dispatch`, body, { query: { namespace: job.namespace } });
+  }
+  const field = (key, isRequired) => html`
+    <label key=${key}>
+      ${key}${isRequired ? "" : " (optional)"}
+      <input
+        required=${isRequired}
+        placeholder=${isRequired ? null : record.Meta?.[key]}
+        onInput=${(event) => meta.set(key, event.target.value)}
+      />
+    </label>
+  `;
+  const payloadFields = html`
+    <label>
+      Payload${rule === "required" ? "" : " (optional)"}
+      <textarea
+        rows="4"
+        spellcheck=${false}
+        required=${rule === "required"}
+        disabled=${Boolean(file)}
+        onInput=${(event) => setText(event.target.value)}
+      />
+    </label>
+    <label>
+      Or a file
+      <input type="file" onChange=${(event) => setFile(event.target.files[0])} />
+    </label>
+    <p class="dim">Whoever may read the job sees the payload.</p>
+  `;
+  return html`
+    <${ActionForm}
+      submit="Dispatch ${job.name}"
+      run=${dispatch}
+      done="${job.name} is dispatched."
+      onClose=${onClose}
+    >
+      <p>A child of this job starts now.</p>
+      ${(required ?? []).map((key) => field(key, true))}
+      ${(optional ?? []).map((key) => field(key, false))}
+      ${rule !== "forbidden" && payloadFields}
+    <//>
+  `;
+}

@@ -1,0 +1,96 @@
+// The files of an allocation, as its node's agent shows them.
+import { byName, bytes, when } from "../format.js";
+import { html } from "../html.js";
+import { address, route, setParams } from "../route.js";
+import { Choice, Source, Unread, useRecord } from "./parts.js";
+import { RowLink, Table } from "./table.js";
+
+const SHOWN_BYTES_MAX = 100 << 10;
+
+/** `parts` is the path within the allocation's directory. */
+export function Files({ id, parts }) {
+  const linkTo = (own) => address(["allocations", id, "fs", ...own]);
+  const path = `/${parts.join("/")}`;
+  const { record, error } = useRecord(`/v1/client/fs/stat/${id}`, { path });
+  const step = (name, depth) => html`
+    <a href=${linkTo(parts.slice(0, depth))}>${name}</a>
+  `;
+  let content = html`<${Unread} what="its files" error=${error} />`;
+  if (record?.IsDir) {
+    content = html`<${Directory} id=${id} path=${path} linkTo=${(name) => linkTo([...parts, name])} />`;
+  } else if (record?.Size) {
+    content = html`<${File} key=${route.params.part} id=${id} path=${path} size=${record.Size} />`;
+  } else if (record) {
+    // This covers the pipes among the logs too, of which a read would never end.
+    content = html`<p class="dim">The file is empty.</p>`;
+  }
+  return html`
+    ${parts.length > 0 && html`<div class="trail">${["All files", ...parts].map(step)}</div>`}
+    ${content}
+  `;
+}
+
+function Directory({ id, path, linkTo }) {
+  const { record, error } = useRecord(`/v1/client/fs/ls/${id}`, { path });
+  if (!record) return html`<${Unread} what="its files" error=${error} />`;
+  const columns = [
+    {
+      title: "Name",
+      look: "name",
+      value: (one) => one.name,
+      cell: (one) => html`
+        <${RowLink} href=${linkTo(one.name)}>${one.name}${one.IsDir && "/"}<//>
+      `,
+    },
+    {
+      title: "Size",
+      look: "dim right",
+      value: (one) => (one.IsDir ? -1 : one.Size),
+      cell: (one) => !one.IsDir && bytes(one.Size),
+    },
+    {
+      title: "Changed",
+      look: "dim right",
+      value: (one) => one.at,
+      cell: (one) => one.at > 0 && when(one.at),
+    },
+  ];
+  return html`
+    <${Table}
+      label="Files"
+      columns=${columns}
+      rows=${record.map((one) => ({ ...one, name: one.Name, at: Date.parse(one.ModTime) }))}
+      keyOf=${(one) => one.name}
+      order=${(a, b) => b.IsDir - a.IsDir || byName(a, b)}
+      empty="The directory is empty."
+    />
+  `;
+}
+
+function File({ id, path, size }) {
+  const part = route.params.part === "end" ? "end" : "start";
+  const offset = part === "end" ? Math.max(0, size - SHOWN_BYTES_MAX) : 0;
+  const { record: text, error } = useRecord(
+    `/v1/client/fs/readat/${id}`,
+    { path, offset, limit: Math.min(size, SHOWN_BYTES_MAX) },
+    0,
+    (response) => response.text(),
+  );
+  if (text === undefined) return html`<${Unread} what="this file" error=${error} />`;
+  if (text.includes("\0"))
+    return html`<p class="dim">${bytes(size)} that are not text.</p>`;
+  return html`
+    ${
+      size > SHOWN_BYTES_MAX &&
+      html`
+        <${Choice}
+          label="${bytes(SHOWN_BYTES_MAX)} of ${bytes(size)}, from its"
+          options=${["start", "end"]}
+          value=${part}
+          onChoose=${(part) => setParams({ part })}
+        />
+      `
+    }
+    <${Source} label=${path} text=${text} />
+  `;
+}

@@ -1,0 +1,373 @@
+// A job's page: its frame, its facts, and what changes the job as a whole.
+import { capitalize, join, number, plural, shortId, when } from "../format.js";
+import { html, useMemo, useState } from "../html.js";
+import { write } from "../live/api.js";
+import {
+  allocationsOf,
+  childrenOf,
+  failuresOf,
+  fleet,
+  isLive,
+  unplacedCount,
+  whyUnplaced,
+  workOf,
+} from "../live/fleet.js";
+import { may } from "../live/session.js";
+import { groupNodes } from "../map/layout.js";
+import { FleetMap } from "../map/map.js";
+import { address, jobLink, nodeLink, route, splitKey } from "../route.js";
+import { ActionForm, Actions } from "./actions.js";
+import { Allocations } from "./allocations.js";
+import { Children, DispatchForm, LaunchForm, NextLaunch } from "./children.js";
+import { Deployment, isActive } from "./deployment.js";
+import {
+  Blank,
+  Choice,
+  Facts,
+  Heading,
+  Paged,
+  Sign,
+  Tabs,
+  Unread,
+  useRecord,
+} from "./parts.js";
+import { JobServices } from "./services.js";
+import { Table } from "./table.js";
+import { Definition, Versions } from "./versions.js";
+
+const EVALUATIONS_MAX = 200;
+const SCALE = { label: "Scale", Form: ScaleForm };
+const STOP = { label: "Stop", Form: StopForm };
+const LAUNCH = { label: "Launch now", Form: LaunchForm };
+const DISPATCH = { label: "Dispatch", Form: DispatchForm };
+/** By the last word of the address. Nomad's other words lead to the first. */
+const TABS = new Map([
+  ["", Summary],
+  ["definition", Definition],
+  ["versions", Versions],
+  ["evaluations", Evaluations],
+  ["services", JobServices],
+]);
+
+export const typeOf = (job) => join([job.spawns, job.type], " ");
+
+/** The job that the address names, and the word after it. A name may have slashes. */
+function findJob() {
+  const find = (id) =>
+    fleet.jobs.get(id) ?? fleet.jobs.get(`${id}@${route.params.namespace ?? "default"}`);
+  const whole = find(route.id);
+  if (whole) return [whole, ""];
+  const word = route.parts.at(-1);
+  // `backup/periodic-17` is a child that is gone, and no part of the page of `backup`.
+  if (/^(periodic|dispatch)-/.test(word)) return [];
+  const tab = word === "deployments" ? "versions" : word;
+  return [find(route.parts.slice(0, -1).join("/")), TABS.has(tab) ? tab : ""];
+}
+
+export function JobPage() {
+  const [job, tab] = findJob();
+  const namespace = job?.namespace ?? splitKey(route.parts[0])[1];
+  if (job && may.inNamespace(namespace, "read-job")) {
+    return html`<${Job} key=${job.key} job=${job} tab=${tab} />`;
+  }
+  const missing = ["read", "list"].find(
+    (verb) => !may.inNamespace(namespace, verb === "read" ? "read-job" : "list-jobs"),
+  );
+  const title = missing
+    ? `Your token may not ${missing} jobs in ${namespace}`
+    : "No such job";
+  return html`
+    <${Blank} title=${title}>
+      ${!missing && html`<p>It was purged, or the address is wrong.</p>`}
+      <a class="link" href=${address(["jobs"])}>Show the jobs</a>
+    <//>
+  `;
+}
+
+/** `job` is the page's short record with its `path` in the API, `record` the whole job. */
+function Job({ job: short, tab }) {
+  const job = { ...short, path: `/v1/job/${encodeURIComponent(short.name)}` };
+  const { record, error } = useRecord(job.path, { namespace: job.namespace }, job.index);
+  const parent = fleet.jobs.get(job.parentKey);
+  const trail = [
+    ["Jobs", address(["jobs"])],
+    ...(parent ? [[parent.name, jobLink(parent.key)]] : []),
+  ];
+  const titleOf = (word) => capitalize(word || "overview");
+  const words = [...TABS.keys()].slice(0, job.spawns ? 3 : undefined);
+  const Part = TABS.get(tab);
+  const mayChange = (...rights) =>
+    !job.isStopped && may.inNamespace(job.namespace, ...rights);
+  const isScalable = !job.spawns && !job.type.startsWith("sys");
+  const actions = [
+    job.spawns === "parameterized" && mayChange("dispatch-job") && DISPATCH,
+    job.spawns === "periodic" &&
+      mayChange("dispatch-job", "submit-job", "force-periodic-job") &&
+      LAUNCH,
+    isScalable && mayChange("scale-job", "submit-job") && SCALE,
+    mayChange("submit-job", "deregister-job") && STOP,
+  ];
+  const isReadOnly = !job.isStopped && !actions.some(Boolean);
+  return html`
+    <div class="stage record">
+      <div class="title">
+        <${Heading} trail=${trail} title=${job.name}>
+          <p class="dim">${sentence(job)}</p>
+        <//>
+        ${record && html`<${Actions} actions=${actions} job=${job} record=${record} />`}
+        ${isReadOnly && html`<p class="dim">Your token may not change this job.</p>`}
+      </div>
+      <${Tabs}
+        tabs=${words.map((word) => [titleOf(word), jobLink(job.key, word)])}
+        current=${titleOf(tab)}
+      />
+      ${
+        record
+          ? html`<${Part} job=${job} record=${record} />`
+          : html`<${Unread} what="this job" error=${error} />`
+      }
+    </div>
+    <aside class="side" aria-label="Details">
+      ${record && html`<${JobFacts} job=${job} record=${record} />`}
+      ${may.readNodes() && html`<${Placement} job=${job} />`}
+    </aside>
+  `;
+}
+
+function sentence(job) {
+  const { running, starting, failed, complete } = workOf(job);
+  const unplaced = unplacedCount(job);
+  const counts = join([
+    running && plural(running, "allocation runs", "allocations run"),
+    starting && `${number(starting)} starting`,
+    unplaced && `${number(unplaced)} without a place`,
+    failed && (job.spawns ? "the latest child failed" : `${number(failed)} failed`),
+    complete && `${number(complete)} complete`,
+  ]);
+  return `${job.isStopped ? "Stopped. " : ""}${capitalize(counts || "nothing of it runs")}.`;
+}
+
+function Summary({ job, record }) {
+  const deployment = fleet.deployments.get(job.key);
+  // A failed deployment matters until the job changes, which a rollback does too.
+  const isShown =
+    isActive(deployment) ||
+    (deployment?.Status === "failed" && deployment.JobVersion === record.Version);
+  return html`
+    ${unplacedCount(job) > 0 && html`<${Unplaced} job=${job} />`}
+    ${isShown && html`<${Deployment} key=${deployment.ID} deployment=${deployment} />`}
+    <${job.spawns ? Children : Allocations} job=${job} record=${record} />
+  `;
+}
+
+function Unplaced({ job }) {
+  const failures = Object.entries(failuresOf(job));
+  const count = plural(unplacedCount(job), "allocation has", "allocations have");
+  const reasons = ([group, metrics]) => [
+    group,
+    whyUnplaced(metrics).map((reason) => html`<p>${reason}</p>`),
+  ];
+  return html`
+    <section class="box">
+      <h2 class="is-down">${count} no place</h2>
+      ${
+        failures.length
+          ? html`<${Facts} facts=${failures.map(reasons)} />`
+          : html`<p class="dim">Waiting for the scheduler.</p>`
+      }
+    </section>
+  `;
+}
+
+function Evaluations({ job }) {
+  const query = {
+    namespace: job.namespace,
+    job: job.name,
+    reverse: true,
+    per_page: EVALUATIONS_MAX,
+  };
+  const { record, error } = useRecord("/v1/evaluations", query, job.evaluatedIndex);
+  if (!record) return html`<${Unread} what="its evaluations" error=${error} />`;
+  const outcome = (one) =>
+    Object.entries(one.FailedTGAllocs ?? {}).map(
+      ([group, metrics]) =>
+        html`<p class="is-down">${group}: ${whyUnplaced(metrics)[0]}</p>`,
+    );
+  const columns = [
+    { title: "Time", cell: (one) => html`<time>${when(one.CreateTime / 1e6)}</time>` },
+    { title: "Cause", look: "prose", cell: (one) => one.TriggeredBy },
+    { title: "Status", cell: (one) => one.Status },
+    {
+      title: "Note",
+      look: "prose dim",
+      cell: (one) => (one.FailedTGAllocs ? outcome(one) : one.StatusDescription),
+    },
+    {
+      title: "ID",
+      look: "dim optional",
+      cell: (one) => html`<code>${shortId(one.ID)}</code>`,
+    },
+  ];
+  return html`
+    <${Table}
+      label="Evaluations"
+      columns=${columns}
+      rows=${record}
+      keyOf=${(one) => one.ID}
+      empty="The servers keep no evaluation of this job."
+    />
+  `;
+}
+
+function JobFacts({ job, record }) {
+  const { Periodic: periodic, ParameterizedJob: parameters } = record;
+  const specs = periodic?.Specs?.length ? periodic.Specs : [periodic?.Spec];
+  const deployment = fleet.deployments.get(job.key);
+  const facts = {
+    Type: typeOf(job),
+    Schedule: periodic && specs.map((spec) => html`<p><code>${spec}</code></p>`),
+    "Time zone": periodic && (periodic.TimeZone || "UTC"),
+    Overlap: periodic?.ProhibitOverlap && "prohibited",
+    "Next launch": job.spawns === "periodic" && html`<${NextLaunch} job=${job} />`,
+    Payload: job.spawns === "parameterized" && parameters?.Payload,
+    Version: join([String(record.Version), record.Stable && "stable"]),
+    Submitted: when(job.submittedAt),
+    Deployment: deployment && `${deployment.Status}, of version ${deployment.JobVersion}`,
+    Namespace: job.namespace,
+    Datacenters: join(record.Datacenters ?? []),
+    Pool: record.NodePool,
+    Priority: record.Priority,
+    Variables:
+      may.withVariables("list") &&
+      !job.parentKey &&
+      html`
+        <a class="link" href=${address(["variables"], { q: `nomad/jobs/${job.name}` })}>
+          nomad/jobs/${job.name}
+        </a>
+      `,
+  };
+  return html`
+    <section>
+      <h2>Facts</h2>
+      <${Facts} facts=${facts} />
+    </section>
+    ${
+      Object.keys(record.Meta ?? {}).length > 0 &&
+      html`
+        <section>
+          <h2>Meta</h2>
+          <${Facts} facts=${record.Meta} />
+        </section>
+      `
+    }
+  `;
+}
+
+function Placement({ job }) {
+  const groups = useMemo(
+    () => groupNodes([...fleet.nodes.values()], "datacenter"),
+    [fleet.layoutVersion],
+  );
+  const nodeIds = useMemo(() => {
+    const allocations = [job, ...childrenOf(job)].flatMap(({ key }) => allocationsOf(key));
+    return new Set(allocations.filter(isLive).map((allocation) => allocation.nodeId));
+  }, [workOf(job)]);
+  if (!nodeIds.size) return null;
+  const lookOf = (node) => ({
+    state: nodeIds.has(node.id) ? "lit" : "ready",
+    realState: node.state,
+    share: 0,
+  });
+  const headOf = (group) => html`
+    <strong class="cut">${group.name}</strong>
+    <span class="size">
+      ${number(group.nodes.filter((node) => nodeIds.has(node.id)).length)}
+    </span>
+  `;
+  const draining = [...nodeIds]
+    .map((id) => fleet.nodes.get(id))
+    .filter((node) => node?.state === "draining");
+  const drainRow = (node) => html`
+    <a class="line" href=${nodeLink(node.id)}>
+      <${Sign} of="draining" />
+      ${node.name} is draining
+    </a>
+  `;
+  const height = Math.min(360, 56 + 7 * Math.sqrt(fleet.nodes.size));
+  return html`
+    <section>
+      <h2>Runs on ${plural(nodeIds.size, "node")}</h2>
+      <div class="minimap" style=${{ height }}>
+        <${FleetMap}
+          groups=${groups}
+          lookOf=${lookOf}
+          headOf=${headOf}
+          tileWidthMax=${28}
+        />
+      </div>
+      <${Paged} items=${draining} step=${5} row=${drainRow} />
+    </section>
+  `;
+}
+
+function ScaleForm({ job, record, onClose }) {
+  const groups = record.TaskGroups;
+  const [name, setName] = useState(groups[0].Name);
+  const group = groups.find((one) => one.Name === name) ?? groups[0];
+  const [count, setCount] = useState(String(group.Count));
+  function choose(chosen) {
+    setName(chosen);
+    setCount(String(groups.find((one) => one.Name === chosen).Count));
+  }
+  const body = { Target: { Group: group.Name }, Count: Number(count) };
+  return html`
+    <${ActionForm}
+      submit="Scale ${group.Name} from ${number(group.Count)} to ${count || "…"}"
+      run=${() => write(`${job.path}/scale`, body, { query: { namespace: job.namespace } })}
+      done="${group.Name} has a count of ${count}."
+      onClose=${onClose}
+    >
+      ${
+        groups.length > 1 &&
+        html`
+          <${Choice}
+            look="segments"
+            label="Group"
+            options=${groups.map((one) => one.Name)}
+            value=${group.Name}
+            onChoose=${choose}
+          />
+        `
+      }
+      <label>
+        Count
+        <input
+          type="number"
+          required
+          min=${group.Scaling?.Min ?? 0}
+          max=${group.Scaling?.Max}
+          value=${count}
+          onInput=${(event) => setCount(event.target.value)}
+        />
+      </label>
+    <//>
+  `;
+}
+
+function StopForm({ job, onClose }) {
+  const { running, starting } = workOf(job);
+  const effect = job.spawns
+    ? "It makes no more children. Those that exist go on."
+    : `${plural(running + starting, "allocation")} will end at once.`;
+  const options = { method: "DELETE", query: { namespace: job.namespace } };
+  return html`
+    <${ActionForm}
+      submit="Stop ${job.name}"
+      run=${() => write(job.path, undefined, options)}
+      done="${job.name} is stopping."
+      onClose=${onClose}
+    >
+      <p>${effect} Reverting to this version runs it again.</p>
+    <//>
+  `;
+}

@@ -1,0 +1,269 @@
+// The fleet as a table, in which several nodes are selected and changed together.
+import { byName, capitalize, join, number, percent, plural, some, sum } from "../format.js";
+import { html, useRef, useState } from "../html.js";
+import { fleet, GROUPINGS, liveCountOn, shareUsed } from "../live/fleet.js";
+import { may } from "../live/session.js";
+import { nodeLink } from "../route.js";
+import { ActionForm, Actions } from "./actions.js";
+import { setDrain, useDrainSpec } from "./drain.js";
+import { setEligibility } from "./node.js";
+import { Sign } from "./parts.js";
+import { RowLink, Table } from "./table.js";
+
+const WRITES_AT_ONCE = 3;
+const STATES = ["down", "draining", "closed", "starting", "ready"];
+const ACTIONS = [
+  { label: "Close", key: "c", from: ["ready", "starting"], Form: CloseForm },
+  { label: "Open", key: "o", from: ["closed", "draining"], Form: OpenForm },
+  { label: "Drain", key: "d", from: ["ready", "starting", "closed"], Form: DrainForm },
+];
+
+export function NodeList({ groups, lookOf, selectedId }) {
+  const [ticked, setTicked] = useState(new Set());
+  const nodes = groups
+    .flatMap((group) => group.nodes)
+    .filter((node) => !lookOf(node).isDimmed);
+  // What a filter hides is not changed.
+  const selected = nodes.filter((node) => ticked.has(node.id)).sort(byName);
+
+  function tick(members, isTicked) {
+    const next = new Set(ticked);
+    for (const { id } of members) next[isTicked ? "add" : "delete"](id);
+    setTicked(next);
+  }
+  const checkbox = (label, members, count) => html`
+    <label>
+      <input
+        type="checkbox"
+        aria-label=${label}
+        checked=${count > 0 && count === members.length}
+        indeterminate=${count > 0 && count < members.length}
+        onChange=${(event) => tick(members, event.target.checked)}
+      />
+    </label>
+  `;
+  const counts = new Map();
+  const countOn = ({ id }) => counts.get(id) ?? counts.set(id, liveCountOn(id)).get(id);
+  const place = (key) => ({
+    title: capitalize(key),
+    look: "prose dim optional",
+    value: (node) => node[key],
+    cell: (node) => node[key],
+  });
+  const reserved = (title, resource) => ({
+    title,
+    look: "dim right optional",
+    value: (node) => shareUsed(node, resource),
+    cell: (node) => percent(shareUsed(node, resource)),
+  });
+  const differs = (key) => nodes.some((node) => node[key] !== nodes[0][key]);
+  const columns = [
+    may.writeNodes() && {
+      title: "",
+      look: "select",
+      head: checkbox(`Select all ${number(nodes.length)}`, nodes, selected.length),
+      cell: (node) => checkbox(`Select ${node.name}`, [node], Number(ticked.has(node.id))),
+    },
+    {
+      title: "Name",
+      look: "name",
+      value: (node) => node.name,
+      cell: (node) => html`<${RowLink} href=${nodeLink(node.id)}>${node.name}<//>`,
+    },
+    {
+      title: "State",
+      value: (node) => STATES.indexOf(lookOf(node).state),
+      cell: (node) => html`<${State} of=${lookOf(node).state} />`,
+    },
+    ...GROUPINGS.filter((key) => key === "datacenter" || differs(key)).map(place),
+    may.readJobs() && {
+      title: "Allocations",
+      look: "right",
+      value: countOn,
+      cell: (node) => number(countOn(node)),
+    },
+    reserved("Reserved CPU", "cpu"),
+    reserved("Reserved memory", "memory"),
+  ];
+  return html`
+    <${Table}
+      label="Nodes"
+      columns=${columns}
+      rows=${nodes}
+      keyOf=${(node) => node.id}
+      order=${byName}
+      isCurrent=${(node) => node.id === selectedId}
+      empty="No node matches these filters."
+    />
+    <${Selection}
+      nodes=${selected}
+      hasKeys=${!selectedId}
+      onClear=${() => setTicked(new Set())}
+    />
+  `;
+}
+
+export const State = ({ of }) => html`
+  <span class="state is-${of}">
+    <${Sign} of=${of} />
+    ${of}
+  </span>
+`;
+
+// It stays mounted without nodes: under a filter by state, the first write of an open form
+// can take the last selected node out of the list.
+function Selection({ nodes, hasKeys, onClear }) {
+  const actions = ACTIONS.map((action) => {
+    const count = nodes.filter(({ state }) => action.from.includes(state)).length;
+    const key = hasKeys ? action.key : undefined; // else they are for the node's panel
+    return count > 0 && { ...action, key, label: `${action.label} ${number(count)}` };
+  });
+  return html`
+    <div class="selection" role="group" aria-label="Selected nodes">
+      ${
+        nodes.length > 0 &&
+        html`
+          <p>
+            <strong>${plural(nodes.length, "node")} selected</strong>
+            <button class="link" onClick=${onClear}>Clear</button>
+          </p>
+        `
+      }
+      <${Actions} actions=${actions} nodes=${nodes} onDone=${onClear} />
+    </div>
+  `;
+}
+
+/** The nodes that a form changes: those that were fit for it when it was opened. */
+function useTargets(nodes, Form) {
+  const { from } = ACTIONS.find((action) => action.Form === Form);
+  return useState(() => nodes.filter(({ state }) => from.includes(state)))[0];
+}
+
+/**
+ * Apply each of `steps`, `(node, reason)`, to all nodes before the next step. It stops
+ * at the first failure or when it is cancelled; a second try goes on from there.
+ */
+function ManyForm({ verb, done, targets, steps, onClose, onDone, children, ...props }) {
+  const progress = useRef({ changed: steps.map(() => new Set()), halt: null }).current;
+  const [written, setWritten] = useState(0);
+  async function run(reason) {
+    progress.halt = null;
+    for (const [position, step] of steps.entries()) {
+      const changed = progress.changed[position];
+      const queue = targets.filter((node) => !changed.has(node));
+      async function work() {
+        while (queue.length && !progress.halt) {
+          const node = queue.shift();
+          try {
+            await step(node, reason);
+            changed.add(node);
+            setWritten((count) => count + 1);
+          } catch (error) {
+            progress.halt ??= `${node.name}: ${error.message}`;
+          }
+        }
+      }
+      await Promise.all(Array.from({ length: WRITES_AT_ONCE }, work));
+      if (progress.halt) throw new Error(`${progress.halt} (${tally()})`);
+    }
+    onDone();
+  }
+  const tally = () =>
+    join(
+      done.map((word, position) => {
+        const count = number(progress.changed[position].size);
+        return `${count} of ${number(targets.length)} ${word}`;
+      }),
+    );
+  function close() {
+    progress.halt ??= "Cancelled";
+    onClose();
+  }
+  const all = plural(targets.length, "node");
+  return html`
+    <${ActionForm}
+      submit="${verb} ${all}"
+      run=${run}
+      done="${all} ${targets.length === 1 ? "is" : "are"} ${done.at(-1)}."
+      onClose=${close}
+      ...${props}
+    >
+      <p><strong>${some(targets.map((node) => node.name))}</strong></p>
+      ${children} ${written > 0 && html`<p class="dim">${tally()}</p>`}
+    <//>
+  `;
+}
+
+const close = (node, reason) => setEligibility(node, "ineligible", reason);
+
+function CloseForm({ nodes, ...props }) {
+  return html`
+    <${ManyForm}
+      verb="Close"
+      done=${["closed"]}
+      reasonHint="rack maintenance"
+      targets=${useTargets(nodes, CloseForm)}
+      steps=${[close]}
+      ...${props}
+    >
+      <p>No new work comes to them, and what runs there stays.</p>
+    <//>
+  `;
+}
+
+function OpenForm({ nodes, ...props }) {
+  const open = (node, reason) =>
+    node.state === "draining"
+      ? setDrain(node, null, reason)
+      : setEligibility(node, "eligible", reason);
+  return html`
+    <${ManyForm}
+      verb="Open"
+      done=${["open"]}
+      reasonHint="maintenance is over"
+      targets=${useTargets(nodes, OpenForm)}
+      steps=${[open]}
+      ...${props}
+    >
+      <p>Work can be placed on them again. Their drains are stopped.</p>
+    <//>
+  `;
+}
+
+function DrainForm({ nodes, ...props }) {
+  const targets = useTargets(nodes, DrainForm);
+  const [spec, fields] = useDrainSpec();
+  const leaving = new Set(targets);
+  const others = [...fleet.nodes.values()].filter(
+    (node) => node.state === "ready" && !leaving.has(node),
+  ).length;
+  const work = may.readJobs()
+    ? plural(
+        sum(targets, ({ id }) => liveCountOn(id)),
+        "allocation",
+      )
+    : "What runs there";
+  // All are closed first: else work would move to a node that is drained a moment later.
+  const steps = [close, (node, reason) => setDrain(node, spec, reason)];
+  return html`
+    <${ManyForm}
+      verb="Drain"
+      done=${["closed", "draining"]}
+      reasonHint="kernel upgrade"
+      targets=${targets}
+      steps=${steps}
+      ...${props}
+    >
+      <p class=${others ? "" : "is-down"}>
+        ${`${work} must leave. `}
+        ${
+          others
+            ? `Room on the ${plural(others, "other ready node")} is not checked.`
+            : "No other node is ready to take work."
+        }
+      </p>
+      ${fields}
+    <//>
+  `;
+}

@@ -1,0 +1,199 @@
+// The service registry: which services there are, and where their instances listen.
+import { byName, compareText, hostPort, join, plural, shortId } from "../format.js";
+import { html } from "../html.js";
+import { fleet } from "../live/fleet.js";
+import { may } from "../live/session.js";
+import {
+  address,
+  allocationLink,
+  jobLink,
+  nodeLink,
+  route,
+  serviceLink,
+  splitKey,
+} from "../route.js";
+import { Blank, Facts, Filter, filterText, Heading, Unread, useRecord } from "./parts.js";
+import { RowLink, Table } from "./table.js";
+
+const TAGS_MAX = 8;
+const HOW = 'A service block with provider = "nomad" registers one while its task runs.';
+
+const useServices = (path, query) => useRecord(path, query, fleet.servicesVersion);
+
+export function ServicesView() {
+  if (!may.readJobs()) {
+    return html`
+      <${Blank} title="Your token may not read services"><p>It needs read-job.</p><//>
+    `;
+  }
+  return route.id ? html`<${Service} key=${route.id} />` : html`<${ServiceList} />`;
+}
+
+function ServiceList() {
+  const { record, error } = useServices("/v1/services", { namespace: "*" });
+  if (!record) {
+    return html`<${Blank} title="Services"><${Unread} what="services" error=${error} /><//>`;
+  }
+  const services = record.flatMap(({ Namespace: namespace, Services: own }) =>
+    own.map((one) => ({ name: one.ServiceName, namespace, tags: one.Tags ?? [] })),
+  );
+  const where = may.doAnything() ? "" : " that your token may read";
+  if (!services.length) {
+    return html`<${Blank} title="There is no service${where}"><p>${HOW}</p><//>`;
+  }
+  const text = filterText();
+  const matches = ({ name, namespace, tags }) =>
+    join([name, namespace, ...tags], " ")
+      .toLowerCase()
+      .includes(text);
+  const columns = [
+    {
+      title: "Name",
+      look: "name",
+      value: (one) => one.name,
+      cell: (one) => html`
+        <${RowLink} href=${serviceLink(one.name, one.namespace)}>${one.name}<//>
+      `,
+    },
+    {
+      title: "Namespace",
+      look: "dim",
+      value: (one) => one.namespace,
+      cell: (one) => one.namespace,
+    },
+    { title: "Tags", look: "prose", cell: (one) => html`<${Tags} tags=${one.tags} />` },
+  ];
+  return html`
+    <div class="stage alone">
+      <h1>${plural(services.length, "service")}${where}</h1>
+      <div class="tools"><${Filter} label="Filter by name, namespace or tag" /></div>
+      <${Table}
+        label="Services"
+        columns=${columns}
+        rows=${services.filter(matches)}
+        keyOf=${(one) => `${one.name}@${one.namespace}`}
+        order=${byName}
+        empty="No service matches this filter."
+      />
+    </div>
+  `;
+}
+
+function Tags({ tags }) {
+  const left = tags.length - TAGS_MAX;
+  return html`
+    <span class="tags">
+      ${tags.slice(0, TAGS_MAX).map((tag) => html`<code>${tag}</code>`)}
+      ${left > 0 && html`<span class="dim" title=${join(tags, "\n")}>+${left}</span>`}
+    </span>
+  `;
+}
+
+function Service() {
+  const [name, namespace] = splitKey(route.id);
+  const path = `/v1/service/${encodeURIComponent(name)}`;
+  const { record, error } = useServices(path, { namespace });
+  return html`
+    <div class="stage alone">
+      <${Heading} trail=${[["Services", address(["services"])]]} title=${name}>
+        <p class="dim">${record && `${plural(record.length, "instance")} in ${namespace}.`}</p>
+      <//>
+      ${
+        record
+          ? html`<${Instances} instances=${record} empty="It has no instance. ${HOW}" />`
+          : html`<${Unread} what="services in ${namespace}" error=${error} />`
+      }
+    </div>
+  `;
+}
+
+export function JobServices({ job }) {
+  const { record, error } = useServices(`${job.path}/services`, {
+    namespace: job.namespace,
+  });
+  if (!record) return html`<${Unread} what="its services" error=${error} />`;
+  return html`<${Instances} instances=${record} isOfJob empty="It has no service. ${HOW}" />`;
+}
+
+const addressOf = (instance) => hostPort(instance.Address, instance.Port);
+const serviceAnchor = ({ ServiceName: name, Namespace: namespace }) => html`
+  <a class="link" href=${serviceLink(name, namespace)}>${name}</a>
+`;
+
+function Instances({ instances, isOfJob, empty }) {
+  const text = filterText();
+  const nodeName = (one) =>
+    fleet.allocations.get(one.AllocID)?.nodeName ?? shortId(one.NodeID);
+  const matches = (one) =>
+    join([one.ServiceName, addressOf(one), nodeName(one), ...(one.Tags ?? [])], " ")
+      .toLowerCase()
+      .includes(text);
+  const columns = [
+    isOfJob && {
+      title: "Service",
+      look: "name",
+      value: (one) => one.ServiceName,
+      cell: serviceAnchor,
+    },
+    {
+      title: "Address",
+      value: addressOf,
+      cell: (one) => html`<code>${addressOf(one)}</code>`,
+    },
+    {
+      title: "Allocation",
+      look: isOfJob ? "name optional" : "name",
+      cell: ({ AllocID: id }) => html`
+        <${RowLink} href=${allocationLink(id)}>
+          ${fleet.allocations.get(id)?.name ?? shortId(id)}
+        <//>
+      `,
+    },
+    !isOfJob && {
+      title: "Job",
+      look: "name optional",
+      value: (one) => one.JobID,
+      cell: (one) =>
+        html`<a href=${jobLink(`${one.JobID}@${one.Namespace}`)}>${one.JobID}</a>`,
+    },
+    {
+      title: "Node",
+      look: "name optional",
+      value: nodeName,
+      cell: (one) => html`<a href=${nodeLink(one.NodeID)}>${nodeName(one)}</a>`,
+    },
+    {
+      title: "Tags",
+      look: "prose optional",
+      cell: (one) => html`<${Tags} tags=${one.Tags ?? []} />`,
+    },
+  ];
+  const order = (a, b) =>
+    compareText(a.ServiceName, b.ServiceName) || compareText(addressOf(a), addressOf(b));
+  return html`
+    ${
+      instances.length > 0 &&
+      html`<div class="tools"><${Filter} label="Filter by address, node or tag" /></div>`
+    }
+    <${Table}
+      label="Instances"
+      columns=${columns}
+      rows=${text ? instances.filter(matches) : instances}
+      keyOf=${(one) => one.ID}
+      order=${order}
+      empty=${instances.length ? "No instance matches this filter." : empty}
+    />
+  `;
+}
+
+export function AllocationServices({ id }) {
+  const { record } = useServices(`/v1/allocation/${id}/services`, {});
+  if (!record?.length) return null;
+  const fact = (one) => [serviceAnchor(one), html`<code>${addressOf(one)}</code>`];
+  return html`
+    <section>
+      <h2>Services</h2>
+      <${Facts} facts=${record.map(fact)} />
+    </section>
+  `;
+}

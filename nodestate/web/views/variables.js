@@ -1,0 +1,359 @@
+// Variables. Their values live only in the state of the component that has read them:
+// never in the address or in storage, and in the document only once they are asked for.
+import { byName, join, plural, when } from "../format.js";
+import { html, useState } from "../html.js";
+import { write } from "../live/api.js";
+import { may, session } from "../live/session.js";
+import { address, go, route, splitKey } from "../route.js";
+import { ActionForm, Actions } from "./actions.js";
+import {
+  Blank,
+  Filter,
+  filterText,
+  Heading,
+  Unread,
+  useRecord,
+  useTicks,
+} from "./parts.js";
+import { RowLink, Table } from "./table.js";
+
+/** Only a management token gets events of variables, so the list is read again. */
+const LIST_REREAD_MS = 10_000;
+const LISTED_MAX = 20_000;
+const PATH_PATTERN = "[a-zA-Z0-9_~\\/\\-]{1,128}";
+const HIDDEN = "••••••••";
+/** Leaves `stale` out: after a write, what was written has to be shown. */
+const CURRENT = { stale: [] };
+
+const NEW = { label: "New variable", Form: VariableForm };
+const OPEN = { label: "Open by path", Form: OpenForm };
+const EDIT = { label: "Edit", Form: VariableForm };
+const DELETE = { label: "Delete", Form: DeleteForm };
+
+const apiPath = (path) => `/v1/var/${encodeURIComponent(path)}`;
+// The addresses are those of Nomad's UI.
+const variableLink = (path, namespace) =>
+  address(["variables", "var", `${path}@${namespace}`]);
+const folderLink = (parts) => address(["variables", parts.length && "path", ...parts]);
+
+/** The folders above a path, from the top. */
+const trailTo = (parts) =>
+  parts.map((_, depth) => [
+    parts[depth - 1] ?? "Variables",
+    folderLink(parts.slice(0, depth)),
+  ]);
+
+export function VariablesView() {
+  if (!may.withVariables("list", "read", "write", "destroy")) {
+    return html`
+      <${Blank} title="Your token may not use variables">
+        <p>It needs a policy with a variables block.</p>
+      <//>
+    `;
+  }
+  const [kind, ...parts] = route.parts;
+  if (kind !== "var") return html`<${Folder} key=${route.id} parts=${parts} />`;
+  const [path, namespace] = splitKey(parts.join("/"));
+  return html`<${Variable} key=${route.id} path=${path} namespace=${namespace} />`;
+}
+
+function Folder({ parts }) {
+  const prefix = parts.map((part) => `${part}/`).join("");
+  const { record, error } = useRecord(
+    "/v1/vars",
+    { namespace: "*", prefix, per_page: LISTED_MAX },
+    useTicks(LIST_REREAD_MS),
+  );
+  const actions = [!may.doAnything() && OPEN, may.withVariables("write") && NEW];
+  const extent = may.doAnything() ? "" : " that your token may list";
+  let content = html`<${Unread} what="variables" error=${error} />`;
+  if (!may.withVariables("list")) {
+    content = html`<p class="dim">Your token may not list variables.</p>`;
+  } else if (record?.length) {
+    content = html`<${Entries} variables=${record} parts=${parts} prefix=${prefix} />`;
+  } else if (record) {
+    content = html`<p class="dim">There is no variable here${extent}.</p>`;
+  }
+  const count = record?.length && plural(record.length, "variable");
+  return html`
+    <div class="stage alone record">
+      <div class="title">
+        <${Heading} trail=${trailTo(parts)} title=${prefix || "Variables"}>
+          <p class="dim">
+            ${record?.length === LISTED_MAX && "The first "}${count ? `${count}${extent}.` : ""}
+          </p>
+        <//>
+        <${Actions} actions=${actions} path=${prefix} namespace="default" />
+      </div>
+      ${content}
+    </div>
+  `;
+}
+
+/** What is right in a folder, or with a filter whatever matches below it. */
+function Entries({ variables, parts, prefix }) {
+  const text = filterText();
+  const entries = new Map();
+  for (const { Path: path, Namespace: namespace, ModifyTime: time } of variables) {
+    if (!path.toLowerCase().includes(text)) continue;
+    const name = path.slice(prefix.length);
+    const folder = text ? "" : /^[^/]+(?=\/)/.exec(name)?.[0];
+    const href = folder ? folderLink([...parts, folder]) : variableLink(path, namespace);
+    const known = entries.get(href) ?? { count: 0, at: 0 };
+    entries.set(href, {
+      href,
+      name: folder ? `${folder}/` : name || path,
+      namespace: folder ? "" : namespace,
+      count: known.count + 1,
+      at: Math.max(known.at, time / 1e6),
+    });
+  }
+  const columns = [
+    {
+      title: "Path",
+      look: "name",
+      value: (one) => one.name,
+      cell: (one) => html`
+        <${RowLink} href=${one.href}>${one.name}<//>
+        ${!one.namespace && html`<span class="dim"> ${plural(one.count, "variable")}</span>`}
+      `,
+    },
+    { title: "Namespace", look: "dim", cell: (one) => one.namespace },
+    {
+      title: "Changed",
+      look: "dim right",
+      value: (one) => one.at,
+      cell: (one) => when(one.at),
+    },
+  ];
+  return html`
+    <div class="tools"><${Filter} label="Filter by path" /></div>
+    <${Table}
+      label="Variables"
+      columns=${columns}
+      rows=${[...entries.values()]}
+      keyOf=${(one) => one.href}
+      order=${(a, b) => Boolean(a.namespace) - Boolean(b.namespace) || byName(a, b)}
+      empty="No variable matches this filter."
+    />
+  `;
+}
+
+function Variable({ path, namespace }) {
+  // Each read is in the audit log, so there is one on opening and one after a write.
+  const [reads, setReads] = useState(0);
+  const { record, error } = useRecord(apiPath(path), { namespace, ...CURRENT }, reads);
+  const actions = [
+    record && may.withVariables("write") && EDIT,
+    (record || error?.status === 403) && may.withVariables("destroy") && DELETE,
+  ];
+  const changed = record && `changed ${when(record.ModifyTime / 1e6)}`;
+  const isReadOnly = record && !actions.some(Boolean);
+  const item = ([name, value]) => html`
+    <${Item} key=${name + record.ModifyIndex} name=${name} value=${value} />
+  `;
+  let content = html`<${Unread} what="this variable" error=${error} />`;
+  if (record)
+    content = html`<div class="items">${Object.entries(record.Items).map(item)}</div>`;
+  else if (error?.status === 404)
+    content = html`<p class="dim">There is no such variable.</p>`;
+  return html`
+    <div class="stage alone record">
+      <div class="title">
+        <${Heading} trail=${trailTo(path.split("/"))} title=${path}>
+          <p class="dim">${join([`In ${namespace}`, changed])}.</p>
+        <//>
+        <${Actions}
+          actions=${actions}
+          ...${{ path, namespace, record }}
+          onChange=${() => setReads((count) => count + 1)}
+        />
+        ${isReadOnly && html`<p class="dim">Your token may not change it.</p>`}
+      </div>
+      ${content}
+    </div>
+  `;
+}
+
+function Item({ name, value }) {
+  const [isShown, setShown] = useState(false);
+  const [copyLabel, setCopyLabel] = useState("Copy");
+  const copy = () =>
+    navigator.clipboard.writeText(value).then(
+      () => setCopyLabel("Copied"),
+      () => setCopyLabel("Not copied"),
+    );
+  const verb = isShown ? "Hide" : "Show";
+  return html`
+    <div>
+      <strong>${name}</strong>
+      <code class=${isShown ? "" : "faint"}>${isShown ? value : HIDDEN}</code>
+      <span class="buttons">
+        <button class="button" aria-label="${verb} ${name}" onClick=${() => setShown(!isShown)}>
+          ${verb}
+        </button>
+        ${
+          navigator.clipboard &&
+          html`
+            <button class="button" aria-label="${copyLabel} ${name}" onClick=${copy}>
+              ${copyLabel}
+            </button>
+          `
+        }
+      </span>
+    </div>
+  `;
+}
+
+/** Returns the path and namespace that are typed, and their fields. */
+function usePlace(initial) {
+  const [place, setPlace] = useState(initial);
+  const namespaces = Object.keys(session.permissions.Namespaces);
+  const fields = html`
+    <div class="pair">
+      <label>
+        Namespace
+        <input
+          required
+          list="namespaces"
+          value=${place.namespace}
+          onInput=${(event) => setPlace({ ...place, namespace: event.target.value })}
+        />
+      </label>
+      <datalist id="namespaces">${namespaces.map((name) => html`<option value=${name} />`)}</datalist>
+      <label>
+        Path
+        <input
+          required
+          data-first
+          pattern=${PATH_PATTERN}
+          title="At most 128 letters, digits and the signs _ ~ / -"
+          placeholder="e.g. nomad/jobs/web"
+          value=${place.path}
+          onInput=${(event) => setPlace({ ...place, path: event.target.value })}
+        />
+      </label>
+    </div>
+  `;
+  return [place, fields];
+}
+
+function OpenForm({ path, namespace, onClose }) {
+  const [place, fields] = usePlace({ path, namespace });
+  const open = () => go(variableLink(place.path, place.namespace));
+  return html`<${ActionForm} submit="Open" run=${open} onClose=${onClose}>${fields}<//>`;
+}
+
+/** Write with compare-and-set. The answer to a conflict has the values: it is not shown. */
+async function change({ path, namespace }, cas, method, body, onChange) {
+  try {
+    await write(apiPath(path), body, { method, query: { namespace, cas: cas ?? [] } });
+  } catch (error) {
+    if (error.status !== 409 || !error.message.startsWith("{")) throw error;
+    throw new Error(
+      cas
+        ? "Somebody has changed or deleted it meanwhile. Nothing was changed: cancel to see it as it is now."
+        : "There is a variable at this path already. Nothing was changed.",
+    );
+  } finally {
+    onChange?.();
+  }
+}
+
+function VariableForm({ path, namespace, record, onChange, onClose }) {
+  // What the form started from, even if the variable is read again meanwhile.
+  const [original] = useState(record);
+  const [place, placeFields] = usePlace({ path, namespace });
+  const blank = () => ({ id: Math.random(), name: "", value: "", isShown: true });
+  const [items, setItems] = useState(() =>
+    original
+      ? Object.entries(original.Items).map(([name, value]) => ({ id: name, name, value }))
+      : [blank()],
+  );
+  const edit = (item, changes) =>
+    setItems((all) =>
+      all.map((one) => (one.id === item.id ? { ...one, ...changes } : one)),
+    );
+
+  async function save() {
+    const names = items.map((item) => item.name);
+    const twice = names.find((name, position) => names.indexOf(name) < position);
+    if (twice) throw new Error(`The key “${twice}” is there twice.`);
+    const body = {
+      Items: Object.fromEntries(items.map(({ name, value }) => [name, value])),
+    };
+    await change(place, original?.ModifyIndex ?? 0, "PUT", body, onChange);
+    if (!original) go(variableLink(place.path, place.namespace));
+  }
+  // Spelling is not checked: some browsers send what they check to a server.
+  const valueField = (item) => html`
+    <textarea
+      aria-label="Value of ${item.name || "the new key"}"
+      placeholder="Value"
+      rows="1"
+      autocomplete="off"
+      autocapitalize="off"
+      spellcheck=${false}
+      value=${item.value}
+      onInput=${(event) => edit(item, { value: event.target.value })}
+    />
+  `;
+  const row = (item) => html`
+    <div key=${item.id} class="pair">
+      <input
+        required
+        aria-label="Key"
+        placeholder="Key"
+        spellcheck=${false}
+        value=${item.name}
+        onInput=${(event) => edit(item, { name: event.target.value })}
+      />
+      ${
+        item.isShown
+          ? valueField(item)
+          : html`
+              <button type="button" class="button" onClick=${() => edit(item, { isShown: true })}>
+                <span class="cut">Show and change ${item.name}</span>
+              </button>
+            `
+      }
+      <button
+        type="button"
+        class="icon"
+        aria-label="Remove ${item.name || "the new key"}"
+        disabled=${items.length === 1}
+        onClick=${() => setItems(items.filter((one) => one !== item))}
+      >
+        ×
+      </button>
+    </div>
+  `;
+  return html`
+    <${ActionForm}
+      submit="${original ? "Save" : "Create"} ${place.path}"
+      run=${save}
+      done="${place.path} is saved."
+      onClose=${onClose}
+    >
+      ${!original && placeFields} ${items.map(row)}
+      <p>
+        <button type="button" class="link" onClick=${() => setItems([...items, blank()])}>
+          Add a key
+        </button>
+      </p>
+    <//>
+  `;
+}
+
+function DeleteForm({ path, namespace, record, onChange, onClose }) {
+  const [cas] = useState(record?.ModifyIndex);
+  async function remove() {
+    await change({ path, namespace }, cas, "DELETE", undefined, onChange);
+    go(folderLink(path.split("/").slice(0, -1)));
+  }
+  return html`
+    <${ActionForm} submit="Delete ${path}" run=${remove} done="${path} is deleted." onClose=${onClose}>
+      <p>Its values are gone for good. Templates that read it are affected at once.</p>
+    <//>
+  `;
+}

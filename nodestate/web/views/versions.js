@@ -1,0 +1,157 @@
+// What a job is, and what it was: its definition, and its versions with what changed.
+import { join, when } from "../format.js";
+import { html, useState } from "../html.js";
+import { write } from "../live/api.js";
+import { fleet } from "../live/fleet.js";
+import { may } from "../live/session.js";
+import { jobLink, route, setParams } from "../route.js";
+import { ActionForm, Actions } from "./actions.js";
+import { Choice, Facts, Paged, Source, Unread, useRecord } from "./parts.js";
+
+const REVERT = { label: "Revert", Form: RevertForm };
+const CHANGES_AT_ONCE = 12;
+
+const useVersions = (job, diffs) =>
+  useRecord(`${job.path}/versions`, { namespace: job.namespace, diffs }, job.index);
+
+export function Definition({ job, record }) {
+  const { version = String(record.Version) } = route.params;
+  return version === String(record.Version)
+    ? html`<${Written} key=${version} job=${job} record=${record} />`
+    : html`<${EarlierDefinition} job=${job} version=${version} />`;
+}
+
+function EarlierDefinition({ job, version }) {
+  const { record, error } = useVersions(job, false);
+  if (!record) return html`<${Unread} what="its versions" error=${error} />`;
+  const found = record.Versions.find((one) => String(one.Version) === version);
+  return found
+    ? html`<${Written} key=${version} job=${job} record=${found} />`
+    : html`<p class="dim">The servers do not keep version ${version}.</p>`;
+}
+
+function Written({ job, record }) {
+  const query = { namespace: job.namespace, version: record.Version };
+  const { record: file, error } = useRecord(`${job.path}/submission`, query);
+  if (!file && !error) return html`<${Unread} what="its definition" />`;
+  const showsFile = Boolean(file?.Source) && route.params.as !== "JSON";
+  // A number of JavaScript cannot hold a time in nanoseconds.
+  const isLeftOut = (key, value) => value === null || key === "SubmitTime";
+  const json = () =>
+    JSON.stringify(record, (key, value) => (isLeftOut(key, value) ? undefined : value), 2);
+  const choice = html`
+    <${Choice}
+      label="as"
+      options=${["submitted", "JSON"]}
+      value=${showsFile ? "submitted" : "JSON"}
+      onChoose=${(as) => setParams({ as: as === "JSON" && as })}
+    />
+  `;
+  const why = error && error.status !== 404 ? error.message : "No file is kept for it.";
+  const flags = Object.entries(file?.VariableFlags ?? {});
+  return html`
+    <div class="tools">
+      <h2>Version ${record.Version}</h2>
+      ${file?.Source ? choice : html`<span class="dim">${why}</span>`}
+    </div>
+    <${Source} label="Definition" text=${showsFile ? file.Source : json()} />
+    ${
+      showsFile &&
+      (flags.length > 0 || file.Variables) &&
+      html`
+        <h2>Submitted with these variables</h2>
+        <${Facts} facts=${flags} />
+        ${file.Variables && html`<${Source} label="Variables" text=${file.Variables} />`}
+      `
+    }
+  `;
+}
+
+export function Versions({ job, record: current }) {
+  const { record, error } = useVersions(job, true);
+  const { record: deployments } = useRecord(
+    `${job.path}/deployments`,
+    { namespace: job.namespace },
+    [job.index, fleet.deployments.get(job.key)?.Status].join(),
+  );
+  if (!record) return html`<${Unread} what="its versions" error=${error} />`;
+  const mayRevert = may.inNamespace(job.namespace, "submit-job", "revert-job");
+  function section(one, position) {
+    const { Version: version } = one;
+    const deployment = deployments?.find((own) => own.JobVersion === version);
+    const notes = [
+      when(one.SubmitTime / 1e6),
+      !position && "current",
+      one.Stable && "stable",
+      one.Stop && "stopped",
+    ];
+    const diff = record.Diffs?.[position];
+    return html`
+      <section key=${version} class="box" aria-label="Version ${version}">
+        <div class="title">
+          <header>
+            <h2>
+              <a class="link" href=${jobLink(job.key, "definition", { version: String(version) })}>
+                Version ${version}
+              </a>
+            </h2>
+            <p class="dim">${join(notes, " · ")}</p>
+            <p class=${deployment?.Status === "failed" ? "is-down" : "dim"}>
+              ${deployment?.StatusDescription}
+            </p>
+          </header>
+          <${Actions}
+            actions=${[position > 0 && mayRevert && !one.Stop && REVERT]}
+            ...${{ job, version, current }}
+          />
+        </div>
+        ${diff && html`<${Changes} diff=${diff} />`}
+      </section>
+    `;
+  }
+  return record.Versions.map(section);
+}
+
+/** Flatten a diff into its changed fields, each with the blocks that it is in. */
+function changesIn(diff, path = []) {
+  const fields = (diff.Fields ?? [])
+    .filter((field) => field.Type !== "None")
+    .map((field) => ({ ...field, path }));
+  const blocks = [diff.Objects, diff.TaskGroups, diff.Tasks].flatMap((some) => some ?? []);
+  return [...fields, ...blocks.flatMap((block) => changesIn(block, [...path, block.Name]))];
+}
+
+function Changes({ diff }) {
+  const changes = changesIn(diff);
+  if (!changes.length)
+    return html`<p class="dim">Nothing differs from the version before.</p>`;
+  const row = ({ path, Name: name, Type: type, Old: before, New: after }) => html`
+    <p>
+      <span class="dim">${path.map((block) => `${block} › `)}</span>
+      ${name}
+    </p>
+    <code>
+      ${type !== "Added" && html`<del>${before || '""'}</del>`}
+      ${type !== "Deleted" && html`<ins>${after || '""'}</ins>`}
+    </code>
+  `;
+  return html`
+    <div class="diff"><${Paged} items=${changes} step=${CHANGES_AT_ONCE} row=${row} /></div>
+  `;
+}
+
+function RevertForm({ job, version, current, onClose }) {
+  // If somebody changes the job while this form is open, the revert is refused.
+  const [prior] = useState(current.Version);
+  const body = { JobID: job.name, JobVersion: version, EnforcePriorVersion: prior };
+  return html`
+    <${ActionForm}
+      submit="Revert to version ${version}"
+      run=${() => write(`${job.path}/revert`, body, { query: { namespace: job.namespace } })}
+      done="${job.name} goes back to version ${version}."
+      onClose=${onClose}
+    >
+      <p>This definition becomes version ${prior + 1}, and is deployed.</p>
+    <//>
+  `;
+}
