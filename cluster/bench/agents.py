@@ -26,7 +26,6 @@ CALLS_MAX: Final = 256
 """Calls under way at once. Servers hold a report for 50 ms, to batch it with others."""
 REGISTRATIONS_MAX: Final = 64
 TASK: Final = "app"
-STREAM: Final = Request("GET", "/v1/event/stream?topic=Allocation")
 
 
 class Allocation(msgspec.Struct, gc=False):
@@ -103,8 +102,10 @@ class Agents:
         await in_parallel(map(self._send, self._reports_of(allocations)), CALLS_MAX)
 
     @asynccontextmanager
-    async def following(self, address: str) -> AsyncIterator[None]:
-        """Report on all that is placed or stopped while the block lasts."""
+    async def following(self, address: str, index: int) -> AsyncIterator[None]:
+        """Report on all that is placed or stopped after `index`, while the block lasts."""
+        # Without an index Nomad sends old events too, and ended tasks would run again.
+        stream = Request("GET", f"/v1/event/stream?topic=Allocation&index={index + 1}")
         reader, writer = await asyncio.open_connection(*split_address(address))
         # Holds at most two reports for each allocation of the step.
         waiting: asyncio.Queue[list[Any]] = asyncio.Queue()
@@ -123,7 +124,7 @@ class Agents:
                 await self._send(await waiting.get())
 
         with closing(writer):
-            writer.write(STREAM.to_bytes(address))
+            writer.write(stream.to_bytes(address))
             await reader.readuntil(b"\r\n\r\n")
             async with asyncio.TaskGroup() as group:
                 tasks = [group.create_task(send()) for _ in range(CALLS_MAX)]

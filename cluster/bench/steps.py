@@ -78,7 +78,14 @@ class Run:
         await in_parallel(map(self.leader.send, writes), CLIENTS)
 
         async def is_drained(path: str) -> bool:
-            return (await self.get(path))["DrainStrategy"] is None
+            if (await self.get(path))["DrainStrategy"] is None:
+                return True
+            # Nomad overlooks tasks that end while it batches the next moves, and may
+            # leave their node draining until the deadline.
+            return deadline_ns > 0 and all(
+                one["ClientStatus"] == "complete"
+                for one in await self.get(f"{path}/allocations")
+            )
 
         for path in paths:
             await self.until(partial(is_drained, path))
@@ -101,9 +108,10 @@ class Run:
     @asynccontextmanager
     async def with_agents(self) -> AsyncIterator[None]:
         """Let agents report while the block lasts; the step's time begins with it."""
+        index = self.cluster.index("/v1/allocations")
         async with (
             connected_agents(self.cluster.rpc.values(), self.nodes) as agents,
-            agents.following(self.cluster.address("follower")),
+            agents.following(self.cluster.address("follower"), index),
         ):
             self.began_s = time.monotonic()
             yield
