@@ -170,7 +170,7 @@ class Server:
                 is_in_dispute=self.replica.is_in_dispute,
                 receive_snapshot=lambda: DiskUpload(self._disk),
                 watch=self._watch,
-                history=self.replica.history,
+                event_buffer=self.replica.event_buffer,
                 keyring=self._keyring,
                 clock=clock,
                 ids=ids,
