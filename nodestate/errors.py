@@ -75,6 +75,9 @@ class MessageTooLargeError(FrameError):
     """A message is over a limit, which the text names."""
 
 
+NOT_OFFERED = "needs Nomad's agent; this node has nodestate's"
+
+
 class RpcError(NodestateError):
     """The other side of an agent's connection answered with an error."""
 
@@ -84,7 +87,10 @@ class RpcError(NodestateError):
         self.status = 500
         if isinstance(code, int) and code in {400, 403, 404}:
             self.status = code
-        elif "no such file or directory" in text or "Unknown allocation" in text:
+        elif any(
+            one in text
+            for one in ("no such file or directory", "Unknown allocation", NOT_OFFERED)
+        ):
             self.status = 404
         elif "Permission denied" in text:
             self.status = 403

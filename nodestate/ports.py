@@ -337,6 +337,16 @@ class AgentStream(Protocol):
         """End it, also for whoever waits; harmless if done before."""
 
 
+class AgentSocket(Protocol):
+    """Either end of the WebSocket that our own agent opens to a server."""
+
+    async def send_bytes(self, data: bytes) -> None:
+        """Send a binary message."""
+
+    async def receive(self) -> Any:
+        """Return the next message; its `data` is bytes only if it is a binary one."""
+
+
 class AgentCalls(Protocol):
     """Calls to the agent of a node, whichever server it is connected to.
 
@@ -349,14 +359,24 @@ class AgentCalls(Protocol):
         """Return the reply."""
 
     def call_for_list(
-        self, key: NodeKey, method: str, body: dict[str, Any], list_key: str
+        self, key: NodeKey, method: str, body: dict[str, Any], list_key: str, /
     ) -> AsyncGenerator[list[Any], None]:
         """Yield the reply's list under `list_key` in parts, whatever its length."""
 
     async def open(
-        self, key: NodeKey, method: str, body: dict[str, Any]
+        self, key: NodeKey, method: str, body: dict[str, Any], /
     ) -> AgentStream:
         """Begin a streaming call."""
+
+
+class AgentRouter(AgentCalls, Protocol):
+    """`AgentCalls` over the connections that agents have opened."""
+
+    async def attach(self, key: NodeKey, secret: str, socket: AgentSocket) -> None:
+        """Route a node's calls through a WebSocket, until either side ends it."""
+
+    def detach_all(self) -> None:
+        """End every `attach`, so that the agents go to another server."""
 
 
 class Counter(Protocol):

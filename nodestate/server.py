@@ -38,6 +38,7 @@ from nodestate.replication.leader_calls import KEYRING, METRICS, TUNNELS
 from nodestate.replication.network import SystemNetwork
 from nodestate.replication.proposer import LogProposer
 from nodestate.replication.replica import Replica
+from nodestate.rpc.connection import MemoryBudget
 from nodestate.rpc.listener import RpcListener
 from nodestate.rpc.router import Router
 from nodestate.rpc.server import RpcServer
@@ -201,7 +202,8 @@ class Server:
             spawner=self._spawner,
         )
         questions.answer_with(tunnels.answer, kind=TUNNELS)
-        return Router(replica, replica, tunnels, replica.peers.rpc_addresses)
+        budget = MemoryBudget(self._config.rpc_buffered_bytes_max)
+        return Router(replica, replica, tunnels, replica.peers.rpc_addresses, budget)
 
     def _share_keys(self, metrics: nodestate_metrics.MetricsRegistry) -> Keyring:
         questions = self.replica.peer_requests

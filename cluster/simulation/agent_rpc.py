@@ -55,7 +55,7 @@ def _open_port(server: SimulatedServer) -> tuple[RpcServer, MemoryBudget]:
         raise AssertionError("the lab makes no call to an agent")
 
     tunnels = Tunnels(ask, clock=server.clock, ids=server.ids, spawner=server.spawner)
-    router = Router(server.replica, server.replica, tunnels, {})
+    router = Router(server.replica, server.replica, tunnels, {}, MemoryBudget(1 << 30))
     rpc = RpcServer(server.services, router)
     server.spawner.spawn(rpc.watch_freshness(), name="rpc freshness")
     return rpc, MemoryBudget(server.config.rpc_buffered_bytes_max)

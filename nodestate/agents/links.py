@@ -1,6 +1,7 @@
 """An agent's calls to one server, and their HTTP implementation."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
 from http import HTTPStatus
 from typing import Final, Protocol
 
@@ -9,6 +10,7 @@ from nodestate.agents.identities import Identity
 from nodestate.client import Client, Query, Read
 from nodestate.errors import ResponseError
 from nodestate.model.service import ServiceInstance
+from nodestate.ports import AgentSocket
 from nodestate.wire.nodes import NodeWritten
 
 WATCH_S: Final = 60.0
@@ -97,6 +99,12 @@ class HttpLink:
         await self._agents.update_services(
             node.node_id, node.secret_id, instances, deregister=ended_ids
         )
+
+    @asynccontextmanager
+    async def connect(self, node: Identity) -> AsyncIterator[AgentSocket]:
+        """Open the WebSocket in which servers call the agent."""
+        async with await self._agents.connect(node.node_id, node.secret_id) as socket:
+            yield socket
 
     async def _send(self, node: Identity, reports: Sequence[Report]) -> None:
         await self._agents.report(node.node_id, node.secret_id, reports)

@@ -64,11 +64,13 @@ def terminated(
     )
 
 
-def restarting(task: TaskState, at_ns: int, delay_ns: int) -> TaskState:
+def restarting(
+    task: TaskState, at_ns: int, delay_ns: int, reason: str = _WITHIN_POLICY
+) -> TaskState:
     line = TaskEvent(
         type=RESTARTING,
         time=at_ns,
-        restart_reason=_WITHIN_POLICY,
+        restart_reason=reason,
         start_delay=delay_ns,
         display_message=f"Task restarting in {delay_ns / 1e9:g}s",
     )

@@ -42,6 +42,7 @@ from nodestate.api.route import (
     flag,
     integer,
 )
+from nodestate.api.simulated_agents import SimulatedAgents
 from nodestate.calls.audit import Audit
 from nodestate.calls.authorization import authorize_if, make_current
 from nodestate.calls.decoding import check_sizes
@@ -62,8 +63,9 @@ from nodestate.errors import (
     RequestError,
     RpcError,
 )
+from nodestate.jobspec.agent_support import is_own_agent, is_simulated
 from nodestate.model.allocation import Allocation
-from nodestate.model.node import Node, NodeKey
+from nodestate.model.node import Node, NodeKey, NodeStatus
 from nodestate.model.node_id import KEY_LENGTH, hyphenated, typed_digits
 from nodestate.ports import AgentCalls, AgentStream
 from nodestate.wire.agent_proxy import MetadataSent, RestartSent, SignalSent
@@ -94,13 +96,18 @@ T = TypeVar("T", bound=msgspec.Struct)
 
 
 @asynccontextmanager
-async def _agents(call: HttpCall) -> AsyncIterator[AgentCalls]:
+async def _agents(call: HttpCall, key: NodeKey) -> AsyncIterator[AgentCalls]:
     """Apply the deadline, and map failures to reach an agent to HTTP errors."""
-    if call.services.agents is None:
+    state = call.services.view.state()
+    node = state.node(key)
+    agents: AgentCalls | None = call.services.agents
+    if node is not None and node.status == NodeStatus.READY and is_simulated(node):
+        agents = SimulatedAgents(state, call.services.clock)
+    if agents is None:
         raise ProblemError(NO_PATH)
     try:
         async with asyncio.timeout(ANSWER_S_MAX):
-            yield call.services.agents
+            yield agents
     except NoPathError:
         raise ProblemError(NO_PATH) from None
     except RpcError as error:
@@ -125,7 +132,10 @@ async def _arguments(
         # This call bypasses the log, so nothing else would catch a revoked token that
         # this server has not seen yet.
         await make_current(call)
-        fields["AuthToken"] = call.token()
+        node = call.services.view.state().node(target)
+        # Our own agent checks no token, and so is shown none.
+        if node is not None and not is_own_agent(node):
+            fields["AuthToken"] = call.token()
     return target, {**fields, "NodeID": hyphenated(target)}
 
 
@@ -133,7 +143,7 @@ async def _ask(
     call: HttpCall, target: NodeKey | Allocation, method: str, **fields: Any
 ) -> dict[str, Any]:
     key, common = await _arguments(call, target)
-    async with _agents(call) as agents:
+    async with _agents(call, key) as agents:
         return await agents.call(key, method, common | fields)
 
 
@@ -143,7 +153,7 @@ async def _stream(
     """Answer with what the agent streams; an error in its first message is the status."""
     key, common = await _arguments(call, target)
     with ExitStack() as closing:
-        async with _agents(call) as agents:
+        async with _agents(call, key) as agents:
             stream = await agents.open(key, method, common | fields)
             closing.callback(stream.close)
             call.call_when_gone(stream.close)
@@ -367,7 +377,7 @@ async def execute(call: HttpCall) -> Reply:
     command = agent_exec.parse_command(_text(call, "command"))
     socket = agent_exec.new_socket(call)
     key, common = await _arguments(call, allocation)
-    async with _agents(call) as agents:
+    async with _agents(call, key) as agents:
         stream = await agents.open(
             key,
             "Allocations.Exec",
@@ -441,7 +451,7 @@ async def ask_files(call: HttpCall) -> Reply:
 async def _list_files(call: HttpCall, allocation: Allocation, path: str) -> Reply:
     """Answer with a directory's entries; a long list is passed on while it arrives."""
     key, common = await _arguments(call, allocation)
-    async with _agents(call) as agents:
+    async with _agents(call, key) as agents:
         body = {**common, "Path": path}
         parts = agents.call_for_list(key, "FileSystem.List", body, "Files")
         first, second = await anext(parts, None), await anext(parts, None)

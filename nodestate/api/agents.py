@@ -1,16 +1,31 @@
 """Endpoints for the agents of nodes; their logic is in `calls.agents`."""
 
+import asyncio
+from contextlib import suppress
 from typing import Final
 
-from nodestate.api.call import HttpCall, index_line
-from nodestate.api.replies import Reply
-from nodestate.api.route import WRITES, Route, write_of
+from aiohttp import web
+
+from nodestate.api.call import HttpCall, begin_read, index_line
+from nodestate.api.replies import Reply, UpgradeReply
+from nodestate.api.route import (
+    NEVER,
+    READING,
+    READS,
+    WRITES,
+    Operation,
+    Route,
+    write_of,
+)
 from nodestate.calls import agents as agent_calls
 from nodestate.calls.audit import Audit
-from nodestate.calls.permissions import NODE_SECRET
-from nodestate.calls.problems import too_large
+from nodestate.calls.permissions import NODE_SECRET, OWN_AGENT
+from nodestate.calls.problems import refused, too_large
+from nodestate.calls.waiting import is_fresh
 from nodestate.errors import RequestError
+from nodestate.fsm.nodes import refuse_agent
 from nodestate.tls.contexts import Holder
+from nodestate.wire.agent_proxy import SOCKET_MESSAGE_BYTES_MAX
 from nodestate.wire.nodes import (
     EventsEmitted,
     EventsSent,
@@ -20,6 +35,9 @@ from nodestate.wire.nodes import (
     RegistrationSent,
 )
 from nodestate.wire.work import AllocationsReported, ReportSent
+
+FRESHNESS_INTERVAL_S: Final = 5.0
+CLOSE_S_MAX: Final = 0.5
 
 
 async def register_nodes(call: HttpCall) -> Reply:
@@ -75,6 +93,41 @@ async def report_allocations(call: HttpCall) -> Reply:
     return call.json(answer, headers=index_line(answer.index))
 
 
+async def connect_agent(call: HttpCall) -> Reply:
+    """Answer `GET /v1/node/:id/connect`: a WebSocket in which servers call the agent."""
+    services, key = call.services, call.node_key()
+    await begin_read(call)
+    digest = agent_calls.proof(call, "")  # also without ACLs
+    if refusal := refuse_agent(services.view.state(), key, digest):
+        raise refused(refusal)
+    socket = web.WebSocketResponse(
+        max_msg_size=SOCKET_MESSAGE_BYTES_MAX, timeout=CLOSE_S_MAX, compress=False
+    )
+    router = services.agents
+    if router is None or not socket.can_prepare(call.request):
+        raise RequestError("connect needs a WebSocket: the request asks for none")
+
+    async def stay_connected() -> None:
+        await socket.prepare(call.request)
+        if services.is_stopping:
+            return
+        attached = asyncio.create_task(router.attach(key, call.token(), socket))
+        try:
+            # The other servers cannot reach an agent through one that is cut off.
+            while not attached.done() and is_fresh(services):
+                await asyncio.wait([attached], timeout=FRESHNESS_INTERVAL_S)
+        finally:
+            attached.cancel()
+            await asyncio.wait([attached])
+        if not attached.cancelled() and (error := attached.exception()):
+            services.logger.error("agent connection failed", exc_info=error)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CLOSE_S_MAX):
+                await socket.close()
+
+    return UpgradeReply(stay_connected)
+
+
 ROUTES: Final = (
     Route(
         WRITES,
@@ -103,6 +156,20 @@ ROUTES: Final = (
         heartbeat_node,
         NODE_SECRET,
         write_of("Send a node's heartbeat", NodeWritten, body=HeartbeatSent),
+        audit=Audit.ROUTINE,
+    ),
+    Route(
+        READS,
+        "/v1/node/:id/connect",
+        "node.connect",
+        connect_agent,
+        OWN_AGENT,
+        Operation(
+            summary="Open the WebSocket in which servers call nodestate's own agent",
+            parameters=READING,
+            answer=NEVER,
+            errors=(404, 503),
+        ),
         audit=Audit.ROUTINE,
     ),
     Route(

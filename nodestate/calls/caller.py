@@ -78,7 +78,7 @@ from nodestate.model.outcome import (
     Refused,
 )
 from nodestate.ports import (
-    AgentCalls,
+    AgentRouter,
     ClusterAdmin,
     LeaderCalls,
     Leadership,
@@ -127,7 +127,7 @@ class Dependencies(msgspec.Struct, frozen=True, kw_only=True):
     metrics: MetricsRegistry
     logs: LogFeed
     logger: FilteringBoundLogger
-    agents: AgentCalls | None = None
+    agents: AgentRouter | None = None
     clock_warning: Callable[[], str] = lambda: ""
 
 
@@ -197,8 +197,10 @@ class Backend:
         self.is_stopping = False
 
     def stop(self) -> None:
-        """Wake all blocking reads, because the server is stopping."""
+        """Wake blocking reads and end agents' WebSockets, because the server is stopping."""
         self.is_stopping = True
+        if self.agents is not None:
+            self.agents.detach_all()
         self.watch.wake_all()
 
     def leader_address(self) -> str:

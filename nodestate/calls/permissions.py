@@ -175,6 +175,8 @@ NODE_WRITE: Final = Need(
     "node:write", lambda permissions, _: permissions.allows_node_write
 )
 NODE_WRITE_OR_OWN_AGENT: Final = msgspec.structs.replace(NODE_WRITE, agents=Agents.OWN)
+OWN_AGENT: Final = Need("node secret", lambda *_: False, agents=Agents.OWN)
+"""The node's SecretID as the token; no ACL token will do."""
 
 NODE_POOL_WRITE: Final = _with_some_node_pool(POOL_WRITE)
 NODE_POOL_DELETE: Final = _with_some_node_pool(POOL_DELETE)

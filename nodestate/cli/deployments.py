@@ -4,6 +4,7 @@ from collections.abc import Iterator, Sequence
 from http import HTTPStatus
 from typing import Final
 
+from nodestate.cli.failures import TaskFailures
 from nodestate.cli.lookup import find_by_id
 from nodestate.cli.session import (
     EXIT_FAILED,
@@ -163,7 +164,7 @@ async def _follow_deployment(session: Session, client: Client, id_: str) -> Depl
     console, shown = session.console, short_id(id_, verbose=session.args.verbose)
     console.output(f'==> Monitoring deployment "{shown}"')
     said: list[str] = []
-    index = 0
+    index, failures = 0, TaskFailures(session, client)
     while True:
         with failing(_READING):
             index, progress = await _next_progress(session, client, id_, index)
@@ -173,6 +174,7 @@ async def _follow_deployment(session: Session, client: Client, id_: str) -> Depl
             if line not in said:
                 console.output(f"    {session.now()}: {line}")
         said = lines
+        await failures.report(deployment)
         if not deployment.is_active:
             console.progress("")
             ending = f"{deployment.status}: {deployment.status_description}"

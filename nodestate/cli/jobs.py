@@ -4,6 +4,7 @@ import argparse
 import re
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from http import HTTPStatus
 from importlib.resources import files
@@ -50,16 +51,19 @@ from nodestate.cli.terminal import (
 )
 from nodestate.cli.watching import next_index, watch
 from nodestate.cli.work import (
+    addresses_of,
     allocation_table,
     declare_monitor,
     failure_lines,
     failures_text,
     follow,
+    newest_first,
 )
 from nodestate.client import Client
-from nodestate.errors import RequestError, ResponseError
+from nodestate.errors import NodestateError, RequestError, ResponseError
 from nodestate.jobspec.keys import read_keys
 from nodestate.jobspec.submission import read_submission
+from nodestate.model.allocation import RUNNING
 from nodestate.model.deployment import GroupRollout
 from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import Evaluation
@@ -74,7 +78,7 @@ from nodestate.planning.job_diff import (
     TaskDiff,
 )
 from nodestate.texts import FILE_BYTES_MAX, decode_json
-from nodestate.wire.work import JobPlanned, JobWritten, SubmissionSent
+from nodestate.wire.work import Allocation, JobPlanned, JobWritten, SubmissionSent
 
 # `job init`
 
@@ -119,7 +123,7 @@ def _init(session: Session) -> None:
         raise CommandError(f"{path}: cannot be written: {error.strerror}") from error
     session.console.output(
         f"Example job file written to {path}\n\n"
-        "Say in it what is to run, then:\n\n"
+        "It runs as it is on a node with raw_exec and python3:\n\n"
         f"nodestate job validate {path}\n"
         f"nodestate job plan {path}\n"
         f"nodestate job run {path}"
@@ -300,6 +304,8 @@ async def _eval(session: Session) -> int:
 
 # `job status`
 
+ADDRESSES_MAX: Final = 10
+"""Allocations whose addresses `job status` shows."""
 FAILED_GROUPS_MAX: Final = 5
 """How many groups' failures are shown; the evaluation has the rest."""
 
@@ -394,7 +400,7 @@ async def _show_job(session: Session, client: Client, named: str) -> None:
     if args.evals or args.verbose:
         console.heading("Evaluations")
         console.output(_evaluation_table(session, evaluations))
-    _show_failure(session, evaluations)
+    _show_failure(session, evaluations, job)
     with failing("Error querying latest job deployment"):
         latest = await client.jobs.deployment(job_id)
         if latest is not None:
@@ -402,6 +408,40 @@ async def _show_job(session: Session, client: Client, named: str) -> None:
             show_deployment(session, await client.deployments.progress(latest.id))
     console.heading("Allocations")
     console.output(allocation_table(session, allocations.value))
+    await _show_addresses(session, client, job, allocations.value)
+
+
+async def _show_addresses(
+    session: Session, client: Client, job: Job, allocations: Sequence[Allocation]
+) -> None:
+    """Print where the newest running allocations listen; a list does not have the ports."""
+    with_ports = {
+        group.name
+        for group in job.task_groups
+        if group.networks or any(task.resources.networks for task in group.tasks)
+    }
+    running = [
+        one
+        for one in newest_first(allocations)
+        if one.client_status == RUNNING and one.task_group in with_ports
+    ]
+    rows = []
+    for stub in running[:ADDRESSES_MAX]:
+        with failing("Error querying allocation"):
+            one = await client.allocations.read(stub.id)
+        shown = short_id(one.id, verbose=session.args.verbose)
+        ports = addresses_of(one, (one.task_resources or {}).values())
+        rows += [[shown, one.task_group, *port] for port in ports]
+    if rows:
+        session.console.heading("Addresses")
+        session.console.output(
+            columns([["ID", "Task Group", "Label", "Address"], *rows])
+        )
+        if len(running) > ADDRESSES_MAX:
+            session.console.output(
+                f"{len(running) - ADDRESSES_MAX} more allocations: "
+                "'nodestate alloc status' shows the addresses of each"
+            )
 
 
 def _basics(job: Job) -> list[tuple[str, str]]:
@@ -453,7 +493,9 @@ def _newest_first(evaluations: Sequence[Evaluation]) -> list[Evaluation]:
     return sorted(evaluations, key=lambda each: (-each.create_index, each.id))
 
 
-def _show_failure(session: Session, evaluations: Sequence[Evaluation]) -> None:
+def _show_failure(
+    session: Session, evaluations: Sequence[Evaluation], job: Job
+) -> None:
     """Print the latest placement failures, if an evaluation is still blocked."""
     if not any(each.is_blocked for each in evaluations):
         return
@@ -463,7 +505,7 @@ def _show_failure(session: Session, evaluations: Sequence[Evaluation]) -> None:
     metrics = dict(sorted((failed[0].failed_tg_allocs or {}).items()))
     shown = dict(list(metrics.items())[:FAILED_GROUPS_MAX])
     session.console.heading("Placement Failure")
-    session.console.output("\n".join(failure_lines(shown)))
+    session.console.output("\n".join(failure_lines(shown, job)))
     if len(shown) < len(metrics):
         session.console.output(
             "\nPlacement failures truncated. To see remainder run:\n"
@@ -645,6 +687,13 @@ async def _plan(session: Session) -> int:
     return EXIT_CHANGES if changes else EXIT_OK
 
 
+def _as_stored(job: dict[str, Any]) -> Job | None:
+    """Return the job of a file with its defaults; newer servers may accept more than we do."""
+    with suppress(NodestateError):
+        return read_submission(job).job
+    return None
+
+
 def _plan_lines(
     session: Session, job: dict[str, Any], plan: JobPlanned, path: str
 ) -> Iterator[str]:
@@ -658,7 +707,7 @@ def _plan_lines(
     yield "\nScheduler dry-run:"
     if plan.failed_tg_allocs:
         yield "- WARNING: Failed to place all allocations."
-        yield from failure_lines(plan.failed_tg_allocs, indent="  ")
+        yield from failure_lines(plan.failed_tg_allocs, _as_stored(job), indent="  ")
     else:
         yield "- All tasks successfully allocated."
     if plan.next_periodic_launch.ns:

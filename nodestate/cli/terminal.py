@@ -12,7 +12,7 @@ import re
 import select
 import shutil
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, TextIO
 from unicodedata import combining, east_asian_width
@@ -139,6 +139,34 @@ class Console:
             self.output(text)
         else:
             print(text, file=self._out, end="", flush=True)
+
+    @contextlib.contextmanager
+    def copying(self, *, to_errors: bool = False) -> Iterator[Callable[[bytes], None]]:
+        """Yield a function that writes a task's bytes, unchanged for a file or a pipe.
+
+        On a terminal, control characters are escaped, except those that set a colour.
+        """
+        stream = self._err if to_errors else self._out
+        is_terminal = stream.isatty()
+        decode = codecs.getincrementaldecoder("utf-8")("replace").decode
+        has_colours = False
+
+        def write(content: bytes) -> None:
+            nonlocal has_colours
+            if is_terminal:
+                parts = _ESCAPE.split(decode(content))
+                parts[::2] = map(_printable, parts[::2])
+                has_colours |= len(parts) > 1
+                stream.write("".join(parts))
+            else:
+                stream.buffer.write(content)
+            stream.flush()
+
+        try:
+            yield write
+        finally:
+            if has_colours:
+                print(_PLAIN, file=stream, end="", flush=True)
 
     def error(self, text: str) -> None:
         self._above(self._err, _printable(text))

@@ -1,6 +1,7 @@
 """`alloc` and `eval`: what runs where, and why."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -28,10 +29,13 @@ from nodestate.cli.terminal import (
     yes_no,
 )
 from nodestate.client import Client, Query, Read
+from nodestate.errors import NodestateError
 from nodestate.model.allocation import AllocMetric, TaskState
 from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import EVAL_COMPLETE, EVAL_FAILED, Evaluation, Trigger
-from nodestate.model.text import format_duration
+from nodestate.model.job import Job
+from nodestate.model.text import format_duration, host_and_port
+from nodestate.planning.ranking import MISSING_DRIVERS
 from nodestate.wire.work import Allocation, AllocationResources
 
 # Allocation tables and placement failures, shared with other commands.
@@ -70,23 +74,31 @@ def newest_first(allocations: Iterable[Allocation]) -> list[Allocation]:
 
 
 def failure_lines(
-    failed: Mapping[str, AllocMetric] | None, *, indent: str = ""
+    failed: Mapping[str, AllocMetric] | None,
+    job: Job | None = None,
+    *,
+    indent: str = "",
 ) -> Iterator[str]:
     """Yield what could not be placed and why, group by group."""
     for name, metric in sorted((failed or {}).items()):
         count = metric.coalesced_failures + 1
         noun = "allocation" if count == 1 else "allocations"
         yield f'{indent}Task Group "{name}" (failed to place {count} {noun}):'
-        yield from metric_lines(metric, indent=f"{indent}  ")
+        group = job.group(name) if job else None
+        drivers = sorted({task.driver for task in group.tasks}) if group else []
+        yield from (f"{indent}  * {reason}" for reason in _reasons(metric, drivers))
 
 
-def metric_lines(metric: AllocMetric, *, indent: str = "") -> Iterator[str]:
-    """Yield the reasons for a placement failure, one per line."""
-    for reason in _reasons(metric):
-        yield f"{indent}* {reason}"
+async def job_to_explain(client: Client, evaluation: Evaluation) -> Job | None:
+    """Return the job if `failure_lines` needs it to name drivers, and it can be read."""
+    metrics = (evaluation.failed_tg_allocs or {}).values()
+    if any(MISSING_DRIVERS in (one.constraint_filtered or ()) for one in metrics):
+        with suppress(NodestateError):
+            return await client.jobs.read(evaluation.job_id)
+    return None
 
 
-def _reasons(metric: AllocMetric) -> Iterator[str]:
+def _reasons(metric: AllocMetric, drivers: Sequence[str]) -> Iterator[str]:
     if metric.nodes_evaluated == 0:
         yield "No nodes were eligible for evaluation"
     for datacenter, count in sorted((metric.nodes_available or {}).items()):
@@ -95,7 +107,9 @@ def _reasons(metric: AllocMetric) -> Iterator[str]:
     for name, count in sorted((metric.class_filtered or {}).items()):
         yield f'Class "{name}": {count} nodes excluded by filter'
     for name, count in sorted((metric.constraint_filtered or {}).items()):
-        yield f'Constraint "{name}": {count} nodes excluded by filter'
+        line = f'Constraint "{name}": {count} nodes excluded by filter'
+        is_explained = name == MISSING_DRIVERS and drivers
+        yield f"{line} (the group needs {', '.join(drivers)})" if is_explained else line
     if metric.nodes_exhausted:
         yield f"Resources exhausted on {metric.nodes_exhausted} nodes"
     for name, count in sorted((metric.class_exhausted or {}).items()):
@@ -160,7 +174,8 @@ async def follow_evaluations(
     count = 0
     while count < FOLLOWED_MAX:
         evaluation = await _follow_evaluation(session, client, evaluation_id)
-        code = _report_result(session, evaluation)
+        job = await job_to_explain(client, evaluation)
+        code = _report_result(session, evaluation, job)
         evaluation_id = evaluation.next_eval
         if not evaluation_id:
             return code, evaluation
@@ -239,7 +254,7 @@ def _allocation_change(
     return ""
 
 
-def _report_result(session: Session, evaluation: Evaluation) -> int:
+def _report_result(session: Session, evaluation: Evaluation, job: Job | None) -> int:
     """Say how it ended; return the exit code."""
     console = session.console
     text = f'==> Evaluation "{_short_id(session, evaluation.id)}" '
@@ -251,7 +266,7 @@ def _report_result(session: Session, evaluation: Evaluation) -> int:
         console.output(text)
         return EXIT_FAILED if evaluation.status == EVAL_FAILED else EXIT_OK
     console.output(f"{text} but failed to place all allocations:")
-    console.output("\n".join(failure_lines(failed, indent="    ")))
+    console.output("\n".join(failure_lines(failed, job, indent="    ")))
     if evaluation.blocked_eval:
         blocked = _short_id(session, evaluation.blocked_eval)
         _say(
@@ -297,7 +312,7 @@ async def _status(session: Session) -> None:
         )
     async with session.client() as client:
         if arguments:
-            found = await _find(session, client, str(arguments[0]))
+            found = await find_allocation(session, client, str(arguments[0]))
             _show(session, found)
         else:
             with failing(_LISTING):
@@ -330,7 +345,9 @@ def _table(session: Session, allocations: Sequence[Allocation]) -> str:
     return columns(rows)
 
 
-async def _find(session: Session, client: Client, named: str) -> Read[Allocation]:
+async def find_allocation(
+    session: Session, client: Client, named: str
+) -> Read[Allocation]:
     found = await find_by_id(
         named,
         lambda prefix: client.allocations.list(prefix=prefix),
@@ -458,14 +475,27 @@ def _show_task(
         console.output(f"\nRecent Events:\n{columns(rows)}")
 
 
+def addresses_of(
+    allocation: Allocation, tasks: Iterable[AllocationResources]
+) -> list[tuple[str, str]]:
+    """Return the label and address of each port of the group, and of these tasks."""
+    owners = (allocation.task_resources or {}).values()
+    owned = [network for task in owners for network in task.networks or ()]
+    every = (allocation.resources or AllocationResources()).networks or ()
+    networks = [one for one in every if one not in owned]
+    networks += [network for task in tasks for network in task.networks or ()]
+    ports = [
+        (port.label, network.ip, port.value)
+        for network in networks
+        for port in (*(network.reserved_ports or ()), *(network.dynamic_ports or ()))
+    ]
+    return [(label, host_and_port(ip, port)) for label, ip, port in ports]
+
+
 def _resource_table(allocation: Allocation, needs: AllocationResources) -> str:
     disk_mb = allocation.resources.disk_mb if allocation.resources else needs.disk_mb
     row = [f"{needs.cpu} MHz", size(needs.memory_mb * _MIB), size(disk_mb * _MIB)]
-    addresses = [
-        f"{port.label}: {network.ip}:{port.value}"
-        for network in needs.networks or ()
-        for port in (*(network.reserved_ports or ()), *(network.dynamic_ports or ()))
-    ]
+    addresses = [f"{label}: {at}" for label, at in addresses_of(allocation, [needs])]
     rows = [["CPU", "Memory", "Disk", "Addresses"], [*row, (addresses or [NONE])[0]]]
     rows += [[" ", " ", " ", address] for address in addresses[1:]]
     return columns(rows, empty="")
@@ -488,7 +518,7 @@ async def _stop(session: Session) -> int:
     args, console = session.args, session.console
     named = session.one_argument("allocation")
     async with session.client() as client:
-        found = await _find(session, client, named)
+        found = await find_allocation(session, client, named)
         with failing("Error stopping allocation"):
             written = await client.allocations.stop(
                 found.value.id, no_shutdown_delay=args.no_shutdown_delay
@@ -533,11 +563,14 @@ async def _eval_status(session: Session) -> int:
             return await follow(session, client, found.value.id)
         with failing("Error querying allocations"):
             placed = await client.evaluations.allocations(found.value.id)
+        job = await job_to_explain(client, found.value)
     evaluation = found.value
     session.console.output(pairs(_evaluation_basics(session, evaluation)))
     if evaluation.failed_tg_allocs:
         session.console.heading("Failed Placements")
-        session.console.output("\n".join(failure_lines(evaluation.failed_tg_allocs)))
+        session.console.output(
+            "\n".join(failure_lines(evaluation.failed_tg_allocs, job))
+        )
         if evaluation.blocked_eval:
             blocked = short_id(evaluation.blocked_eval, verbose=args.verbose)
             session.console.output(

@@ -10,6 +10,7 @@ from nodestate.client.events import Events
 from nodestate.client.nodes import Agents, Nodes
 from nodestate.client.operator import Namespaces, NodePools, Operator, Search, Status
 from nodestate.client.services import Services
+from nodestate.client.tasks import Tasks
 from nodestate.client.transport import (
     CONNECTIONS_MAX,
     DEFAULT_ADDRESS,
@@ -93,6 +94,7 @@ class Client:
         self.search = Search(calls)
         self.services = Services(calls)
         self.status = Status(calls)
+        self.tasks = Tasks(calls)
         self.variables = Variables(calls)
 
     async def __aenter__(self) -> Self:

@@ -3,6 +3,8 @@
 from collections.abc import Mapping, Sequence
 from typing import Any, TypeVar, Unpack
 
+import aiohttp
+
 from nodestate.client.transport import (
     NOW,
     ListOptions,
@@ -10,6 +12,7 @@ from nodestate.client.transport import (
     Query,
     Reading,
     Repeat,
+    Request,
     Watch,
     path_of,
     written_out,
@@ -238,6 +241,18 @@ class Agents(Part):
         return await self._write_repeatable(
             path, body, ServicesUpdated, idempotency_key
         )
+
+    async def connect(
+        self, node_id: str, secret_id: str
+    ) -> aiohttp.ClientWebSocketResponse:
+        """Open the WebSocket in which servers call the agent; the caller closes it."""
+        request = Request(
+            method="GET",
+            path=path_of("node", node_id, "connect"),
+            headers={"X-Nomad-Token": secret_id},
+            repeat=Repeat.HARMLESS,
+        )
+        return await self._calls.connections.socket(self._calls.address, request)
 
     async def _write_repeatable(
         self, path: str, body: object, kind: type[T], key: str

@@ -24,6 +24,7 @@ from nodestate.client.events import Events
 from nodestate.client.nodes import Agents, Nodes
 from nodestate.client.operator import Namespaces, NodePools, Operator, Search, Status
 from nodestate.client.services import Services
+from nodestate.client.tasks import Tasks
 from nodestate.client.transport import (
     CONNECTIONS_MAX,
     DEFAULT_ADDRESS,
@@ -371,6 +372,7 @@ class SyncAgents(_SyncPart):
     heartbeat = _blocking(Agents.heartbeat)
     emit_events = _blocking(Agents.emit_events)
     report = _blocking(Agents.report)
+    connect = _blocking(Agents.connect)
     update_services = _blocking(Agents.update_services)
     allocations = SyncRead(Agents.allocations)
 
@@ -431,6 +433,19 @@ class SyncAllocations(_SyncPart):
     watch = _iterating(Allocations.watch)
     read = SyncRead(Allocations.read)
     stop = _blocking(Allocations.stop)
+
+
+class SyncTasks(_SyncPart):
+    """The tasks of an allocation, on their node."""
+
+    logs = _iterating(Tasks.logs)
+    read_file = _iterating(Tasks.read_file)
+    list_files = _blocking(Tasks.list_files)
+    stat_file = _blocking(Tasks.stat_file)
+    stats = _blocking(Tasks.stats)
+    node_stats = _blocking(Tasks.node_stats)
+    restart = _blocking(Tasks.restart)
+    signal = _blocking(Tasks.signal)
 
 
 class SyncEvaluations(_SyncPart):
@@ -606,6 +621,7 @@ class SyncClient:
         self.search = SyncSearch(client.search, loop)
         self.services = SyncServices(client.services, loop)
         self.status = SyncStatus(client.status, loop)
+        self.tasks = SyncTasks(client.tasks, loop)
         self.variables = SyncVariables(client.variables, loop)
 
     def __enter__(self) -> Self:

@@ -216,6 +216,7 @@ CONNECT_TIMEOUT_S: Final = 5.0
 CONNECTION_WAIT_S: Final = 10.0
 """Longest wait for a free connection in the pool."""
 CONNECTIONS_MAX: Final = 100
+SOCKET_CLOSE_S_MAX: Final = 0.5
 _NOT_SENT: Final = (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError)
 _SENT_AGAIN: Final = frozenset({"DELETE", "PUT"})
 """aiohttp repeats these by itself when a keep-alive connection breaks."""
@@ -252,6 +253,7 @@ class Connections:
         self._tls_server_name = tls_server_name or None
         self._session: aiohttp.ClientSession | None = None
         self._tracing_session: aiohttp.ClientSession | None = None
+        self._socket_session: aiohttp.ClientSession | None = None
 
     def open(self) -> None:
         """Create the pool without connecting."""
@@ -261,6 +263,10 @@ class Connections:
         tracing = aiohttp.TraceConfig()
         tracing.on_request_headers_sent.append(_note_sent)
         self._tracing_session = self._new_session(connector, tracing)
+        # `ws_connect` would follow a redirect, and show the token to whoever is named.
+        refusing = aiohttp.TraceConfig()
+        refusing.on_request_redirect.append(_refuse_redirect)
+        self._socket_session = self._new_session(connector, refusing)
 
     def _new_session(
         self, connector: aiohttp.TCPConnector, *traces: aiohttp.TraceConfig
@@ -274,7 +280,7 @@ class Connections:
 
     async def close(self) -> None:
         """Close all connections; harmless if there are none."""
-        for session in (self._session, self._tracing_session):
+        for session in (self._session, self._tracing_session, self._socket_session):
             if session is not None:
                 await session.close()
 
@@ -314,6 +320,29 @@ class Connections:
         except (TimeoutError, aiohttp.ClientError) as error:
             raise _failure(request, url, error, request.timeout_s) from error
         return Stream(request, response, when_broken)
+
+    async def socket(
+        self, address: str, request: Request
+    ) -> aiohttp.ClientWebSocketResponse:
+        """Open a WebSocket, which is pinged after `timeout_s` of silence.
+
+        Raises `ResponseError` if the server refuses, or `UnreachableError`.
+        """
+        assert self._socket_session is not None, "the client is open"
+        url = self._url(address, request)
+        try:
+            async with asyncio.timeout(request.timeout_s):
+                return await self._socket_session.ws_connect(
+                    url,
+                    headers=request.headers,
+                    heartbeat=request.timeout_s,
+                    timeout=aiohttp.ClientWSTimeout(ws_close=SOCKET_CLOSE_S_MAX),
+                    server_hostname=self._tls_server_name,
+                )
+        except aiohttp.WSServerHandshakeError as error:
+            raise ResponseError(error.status, f"no WebSocket at {url}") from None
+        except (TimeoutError, aiohttp.ClientError) as error:
+            raise _failure(request, url, error, request.timeout_s) from error
 
     async def _ask(
         self,
@@ -358,6 +387,15 @@ class Connections:
         query = urlencode({**self._everywhere, **request.parameters}, doseq=True)
         text = f"{address}{request.path}?{query}".removesuffix("?")
         return URL(text, encoded=True)
+
+
+async def _refuse_redirect(
+    _: aiohttp.ClientSession,
+    __: SimpleNamespace,
+    redirect: aiohttp.TraceRequestRedirectParams,
+) -> None:
+    redirect.response.close()
+    raise ResponseError(redirect.response.status, "redirects are not followed")
 
 
 async def _note_sent(

@@ -55,6 +55,12 @@ def is_nomad_agent(node: Node) -> bool:
     return REVISION in (node.attributes or ())
 
 
+def is_simulated(node: Node) -> bool:
+    """Say whether `simulate-agents` runs the node; our own agent advertises no address."""
+    attributes = node.attributes or ()
+    return "nodestate.version" in attributes and "nomad.advertise.address" in attributes
+
+
 def is_own_agent(node: Node) -> bool:
     """Say whether `nodestate node agent` runs the node."""
     return (node.attributes or {}).get("nomad.version", "").endswith(OWN_BUILD)

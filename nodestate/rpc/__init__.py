@@ -4,7 +4,8 @@ From the socket up: `listener` accepts, `connection` runs `yamux` on the event l
 `values` splits a stream into messages, `codec` decodes them, `server` answers each call
 with a function of `endpoints`. The endpoints use `nodestate.calls`, as HTTP does; this
 package never imports `api`. `router` makes calls from any server to an agent. `client` is
-the agent's side, for simulated agents.
+the agent's side, for simulated agents. `websocket` runs a connection in the WebSocket that
+our own agent opens to the HTTP port; only the server makes calls there.
 
 An agent trusts its servers blindly. So this must stay true:
 

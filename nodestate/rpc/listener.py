@@ -13,7 +13,7 @@ from nodestate.config.settings import split_address
 from nodestate.errors import ConfigError, FrameError, system_reason
 from nodestate.ports import Spawner
 from nodestate.rpc.codec import TLS, YAMUX
-from nodestate.rpc.connection import Connection, MemoryBudget, Stream
+from nodestate.rpc.connection import Connection, Stream
 from nodestate.rpc.server import RpcServer
 from nodestate.tls.contexts import certificate_expires_at_s, rpc_context
 
@@ -34,7 +34,7 @@ class RpcListener:
         self._spawner = spawner
         self._tls = rpc_context(config)
         self._expires_at_s = certificate_expires_at_s(config, "rpc_tls_cert")
-        self._budget = MemoryBudget(config.rpc_buffered_bytes_max)
+        self._budget = server.router.budget
         self._connection_count = 0
         self._counts: Counter[str] = Counter()
         self._warned_at_s = -math.inf

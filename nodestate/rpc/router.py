@@ -9,11 +9,12 @@ from nodestate.config.settings import is_loopback
 from nodestate.errors import NoPathError, RpcError
 from nodestate.model.acl import secret_digest
 from nodestate.model.node import NodeKey
-from nodestate.ports import Leadership, StateView
+from nodestate.ports import AgentSocket, Leadership, StateView
 from nodestate.rpc.codec import CALLS, STREAMING, Message, MessageStream
-from nodestate.rpc.connection import Connection, Stream
+from nodestate.rpc.connection import Connection, MemoryBudget, Stream
 from nodestate.rpc.tunnels import Tunnels
 from nodestate.rpc.values import ByteStream
+from nodestate.rpc.websocket import carry
 
 ACKNOWLEDGE_S_MAX: Final = 3.0
 """How long an agent may take to accept a stream: its machine may be gone unnoticed."""
@@ -21,7 +22,10 @@ _WILDCARDS: Final = frozenset({"0.0.0.0", "[::]"})  # noqa: S104  compared, neve
 
 
 class Router:
-    """Implements `ports.AgentCalls`; `rpc_addresses` is each server's advertised address."""
+    """Implements `ports.AgentRouter`; `rpc_addresses` is each server's advertised address.
+
+    `budget` is shared by the connections of all agents, Nomad's and ours.
+    """
 
     def __init__(
         self,
@@ -29,7 +33,10 @@ class Router:
         leadership: Leadership,
         tunnels: Tunnels,
         rpc_addresses: dict[str, str],
+        budget: MemoryBudget,
     ) -> None:
+        self.budget = budget
+        self._attached: set[Connection] = set()
         self._view = view
         self._leadership = leadership
         self._tunnels = tunnels
@@ -71,6 +78,20 @@ class Router:
             if not self._connections[key]:
                 del self._connections[key]
 
+    async def attach(self, key: NodeKey, secret: str, socket: AgentSocket) -> None:
+        connection = Connection(Stream.close, self.budget)
+        self._attached.add(connection)
+        self.remember(connection, key, secret)
+        try:
+            await carry(socket, connection)
+        finally:
+            self._attached.remove(connection)
+            self.forget(connection)
+
+    def detach_all(self) -> None:
+        for connection in self._attached:
+            connection.abort()
+
     async def call(self, key: NodeKey, method: str, body: Message) -> Message:
         stream = await self._open(key)
         try:
@@ -110,7 +131,7 @@ class Router:
         peer_ids = [
             one.server_id
             for one in self._leadership.servers()
-            if one.server_id != own_id and self._rpc_addresses.get(one.server_id)
+            if one.server_id != own_id
         ]
         stream = await self._open_here(key) or await self._tunnels.open(key, peer_ids)
         if stream is None:

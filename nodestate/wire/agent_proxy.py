@@ -1,8 +1,18 @@
-"""Bodies that a server passes on to the agent of a node."""
+"""Bodies that a server passes on to the agent of a node, and the agent's answers."""
 
-from typing import Any
+from collections.abc import Iterable, Mapping
+from typing import Any, Final, Self
 
+import msgspec
+
+from nodestate.model.node import Record
+from nodestate.model.text import NO_TIME, Timestamp
 from nodestate.wire import Handwritten
+
+HEARTBEAT_S: Final = 1.0
+"""How often a quiet stream has an empty frame."""
+SOCKET_MESSAGE_BYTES_MAX: Final = 256 << 10
+"""Limit of a message in the WebSocket between our own agent and a server."""
 
 
 class RestartSent(Handwritten, frozen=True, kw_only=True):
@@ -24,3 +34,154 @@ class MetadataSent(Handwritten, frozen=True, kw_only=True):
 
     node_id: str = ""
     meta: Any = None
+
+
+# Files
+
+
+class FileInfo(Record, frozen=True, kw_only=True):
+    """A file in an allocation's directory; listings have no `content_type`."""
+
+    name: str = ""
+    is_dir: bool = False
+    size: int = 0
+    file_mode: str = ""
+    mod_time: Timestamp = NO_TIME
+    content_type: str = ""
+
+
+class Frame(Record, frozen=True, kw_only=True, omit_defaults=True):
+    """A piece of a file, with the offset of its end; an empty frame is a heartbeat."""
+
+    data: bytes | None = None
+    file: str = ""
+    file_event: str = ""
+    offset: int = 0
+
+
+def frame_payload(frame: Frame, *, is_plain: bool) -> bytes:
+    return (frame.data or b"") if is_plain else msgspec.json.encode(frame)
+
+
+# Use of resources. Memory is in bytes, ticks are MHz, and 100 percent are one core.
+
+
+class MemoryStats(Record, frozen=True, kw_only=True):
+    """The memory of tasks; only the fields named in `measured` are known."""
+
+    rss: int = msgspec.field(name="RSS", default=0)
+    cache: int = 0
+    swap: int = 0
+    mapped_file: int = 0
+    usage: int = 0
+    max_usage: int = 0
+    kernel_usage: int = 0
+    kernel_max_usage: int = 0
+    measured: tuple[str, ...] | None = ("RSS",)
+
+
+class CpuStats(Record, frozen=True, kw_only=True):
+    """The processor time of tasks."""
+
+    system_mode: float = 0.0
+    user_mode: float = 0.0
+    total_ticks: float = 0.0
+    throttled_periods: int = 0
+    throttled_time: int = 0
+    percent: float = 0.0
+    measured: tuple[str, ...] | None = ("System Mode", "User Mode", "Percent")
+
+
+class ResourceUsage(Record, frozen=True, kw_only=True):
+    """What one task uses, or several together."""
+
+    memory_stats: MemoryStats = MemoryStats()
+    cpu_stats: CpuStats = CpuStats()
+    device_stats: Any = None
+
+    @classmethod
+    def total(cls, usages: Iterable[Self]) -> Self:
+        parts = list(usages)
+        return cls(
+            memory_stats=MemoryStats(rss=sum(one.memory_stats.rss for one in parts)),
+            cpu_stats=CpuStats(
+                system_mode=sum(one.cpu_stats.system_mode for one in parts),
+                user_mode=sum(one.cpu_stats.user_mode for one in parts),
+                total_ticks=sum(one.cpu_stats.total_ticks for one in parts),
+                percent=sum(one.cpu_stats.percent for one in parts),
+            ),
+        )
+
+
+class TaskStats(Record, frozen=True, kw_only=True):
+    """What a task used at a time."""
+
+    resource_usage: ResourceUsage = ResourceUsage()
+    timestamp: int = 0
+    pids: dict[str, ResourceUsage] | None = None
+
+
+class AllocationStats(Record, frozen=True, kw_only=True):
+    """What the running tasks of an allocation use, each and together."""
+
+    resource_usage: ResourceUsage = ResourceUsage()
+    tasks: dict[str, TaskStats] = msgspec.field(default_factory=dict)
+    timestamp: int = 0
+
+    @classmethod
+    def of(cls, tasks: Mapping[str, ResourceUsage], only: str, now_ns: int) -> Self:
+        """Sum up the tasks; `only` is the name of the one that was asked for, or empty."""
+        shown = {name: one for name, one in tasks.items() if only in ("", name)}
+        return cls(
+            resource_usage=ResourceUsage.total(shown.values()),
+            tasks={
+                name: TaskStats(resource_usage=one, timestamp=now_ns)
+                for name, one in shown.items()
+            },
+            timestamp=now_ns,
+        )
+
+
+class HostMemory(Record, frozen=True, kw_only=True):
+    """The memory of a machine."""
+
+    total: int = 0
+    available: int = 0
+    used: int = 0
+    free: int = 0
+
+
+class CoreStats(Record, frozen=True, kw_only=True):
+    """The use of one core."""
+
+    cpu: str = msgspec.field(name="CPU", default="")
+    user: float = 0.0
+    system: float = 0.0
+    idle: float = 0.0
+    total_percent: float = 0.0
+    total_ticks: float = 0.0
+
+
+class DiskStats(Record, frozen=True, kw_only=True):
+    """The use of one volume."""
+
+    device: str = ""
+    mountpoint: str = ""
+    size: int = 0
+    used: int = 0
+    available: int = 0
+    used_percent: float = 0.0
+    inodes_used_percent: float = 0.0
+
+
+class HostStats(Record, frozen=True, kw_only=True):
+    """What is used of a whole machine; `uptime` is in seconds."""
+
+    memory: HostMemory | None = None
+    cpu: list[CoreStats] | None = msgspec.field(name="CPU", default=None)
+    disk_stats: list[DiskStats] | None = None
+    alloc_dir_stats: DiskStats | None = None
+    device_stats: Any = ()
+    uptime: int = 0
+    timestamp: int = 0
+    cpu_ticks_consumed: float = msgspec.field(name="CPUTicksConsumed", default=0.0)

@@ -88,6 +88,10 @@ class FakeClient:
     async def __aexit__(self, kind, error, traceback):
         self.is_open = False
 
+    async def connect(self, node_id, secret_id):
+        """Answer as a server of an earlier release does."""
+        raise ResponseError(404, "not found")
+
     async def register_batch(self, nodes):
         self._ask()
         self.cluster.batches.append(len(nodes))

@@ -205,6 +205,7 @@ def particular_requests(state, allocation):
         Asked("service.delete", f"http/{instance['ID']}"),
         Asked("node.evaluate", NODE_ID),
         Asked("node.heartbeat", NODE_ID, {"SecretID": SECRET, "Status": "ready"}),
+        Asked("node.connect", NODE_ID),
         Asked("node.events", NODE_ID, {"SecretID": SECRET, "NodeEvents": EVENTS}),
         Asked("node.eligibility", NODE_ID, {"Eligibility": "eligible"}),
         Asked("node.read", NODE_ID),
@@ -318,6 +319,9 @@ async def acl_requests(guarded):
 
 class QuietAgents:
     """Agents that reply to calls with nothing, and open no streams."""
+
+    def detach_all(self):
+        pass
 
     async def call(self, key, method, body):
         return {}

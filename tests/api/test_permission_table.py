@@ -22,6 +22,7 @@ VALID = frozenset(KINDS) - NO_TOKENS - AGENTS
 LETS_THROUGH = {
     "open": frozenset(KINDS),
     "the node's secret in the body": frozenset(KINDS),
+    "the node's secret": frozenset({"own agent"}),
     "any token": VALID,
     "node read": READING,
     "node read, or any node's secret": READING | AGENTS,
@@ -70,6 +71,7 @@ EXPECTED = {
     (WRITE, "/v1/node/:id/purge"): "node write",
     (WRITE, "/v1/node/:id/eligibility"): "node write",
     (WRITE, "/v1/node/:id/heartbeat"): "the node's secret in the body",
+    (READ, "/v1/node/:id/connect"): "the node's secret",
     (WRITE, "/v1/node/:id/services"): "the node's secret in the body",
     (WRITE, "/v1/node/:id/events"): "the node's secret in the body",
     (READ, "/v1/jobs"): "list-jobs",

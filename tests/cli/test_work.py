@@ -4,7 +4,7 @@ import textwrap
 
 import pytest
 
-from nodestate.cli.work import FOLLOWED_MAX, failure_lines, metric_lines, score_table
+from nodestate.cli.work import FOLLOWED_MAX, failure_lines, score_table
 from nodestate.model.allocation import AllocMetric, NodeScore
 from tests.cli.conftest import cells
 from tests.scripted_server import NODE_ID, Answer
@@ -185,7 +185,7 @@ async def test_it_need_not_be_followed(placed, run):
     ],
 )  # fmt: skip
 def test_each_reason_has_its_line(metric, text):
-    assert list(metric_lines(metric, indent="  ")) == [f"  * {text}"]
+    assert list(failure_lines({"web": metric}))[1:] == [f"  * {text}"]
 
 
 def test_groups_come_in_order_with_their_numbers():

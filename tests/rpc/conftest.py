@@ -7,6 +7,7 @@ from dataclasses import dataclass
 import pytest
 
 from nodestate.ports import ServerAddress
+from nodestate.rpc.connection import MemoryBudget
 from nodestate.rpc.listener import RpcListener
 from nodestate.rpc.router import Router
 from nodestate.rpc.server import RpcServer
@@ -91,13 +92,18 @@ async def serve():
             )
             for _ in range(2)
         )
+        budget = MemoryBudget(api.services.config.rpc_buffered_bytes_max)
         router = api.services.agents = Router(
-            api.replica, api.leadership, here, addresses
+            api.replica, api.leadership, here, addresses, budget
         )
         listener = RpcListener(RpcServer(api.services, router), api.services, spawner)
         address = addresses["server1"] = listener.start()
         return Served(
-            api, address, router, Router(api.replica, peer, there, addresses), stack
+            api,
+            address,
+            router,
+            Router(api.replica, peer, there, addresses, budget),
+            stack,
         )
 
     async with AsyncExitStack() as stack:

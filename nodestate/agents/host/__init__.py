@@ -5,6 +5,7 @@
 - `facts`: what the machine is, read locally: no other host is asked;
 - `raw_exec`: one allocation, with lifecycle, restarts and the order of stopping;
 - `launch`: a task's command, environment and directories;
+- `calls`, `files`, `usage`: what servers ask for: logs, files, stats, restart and signal;
 - `process`, `supervisor`: one run of a task, in the agent and in a process of its own.
 
 No task outlives the agent. Each is the child of a supervisor that stops it when its pipe

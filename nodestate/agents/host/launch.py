@@ -32,8 +32,9 @@ KILL_TIMEOUT_S_MAX: Final = 30.0
 INHERITED: Final = ("PATH", "HOME", "USER", "LANG", "LC_ALL", "TZ")
 """All that tasks get of the agent's environment, which may hold its token."""
 
-_SHARED: Final = "alloc"
-_OWN: Final = ("local", "secrets", "tmp")
+SHARED: Final = "alloc"
+SECRETS: Final = "secrets"
+_OWN: Final = ("local", SECRETS, "tmp")
 
 
 class LaunchError(NodestateError):
@@ -63,9 +64,9 @@ def plan_launch(
     if user is not None:
         environment |= {"HOME": user.pw_dir, "USER": user.pw_name}
     environment |= {
-        "NOMAD_ALLOC_DIR": str(directory / _SHARED),
+        "NOMAD_ALLOC_DIR": str(directory / SHARED),
         "NOMAD_TASK_DIR": str(directory / task.name / "local"),
-        "NOMAD_SECRETS_DIR": str(directory / task.name / "secrets"),
+        "NOMAD_SECRETS_DIR": str(directory / task.name / SECRETS),
     }
     environment = environment_of(assignment, task, node, environment)
     known = environment | node_variables(assignment, node)
@@ -80,7 +81,7 @@ def plan_launch(
         user=user.pw_uid if user else None,
         group=user.pw_gid if user else None,
         groups=os.getgrouplist(user.pw_name, user.pw_gid) if user else None,
-        logs="" if logs.disabled else str(directory / _SHARED / "logs" / task.name),
+        logs="" if logs.disabled else str(directory / SHARED / "logs" / task.name),
         log_files_max=max(logs.max_files, 1),
         log_bytes_max=max(logs.max_file_size_mb, 1) << 20,
         kill_signal=kill_signal,
@@ -117,7 +118,7 @@ def plan_payload(assignment: Assignment, task: Task) -> Payload | None:
 def make_directories(launch: Launch, payload: Payload | None = None) -> None:
     """Create what Nomad's tasks expect; what an earlier run has made is left alone."""
     own = Path(launch["directory"])
-    shared = own.parent / _SHARED
+    shared = own.parent / SHARED
     if not shared.exists():
         make_passable(own.parent)
         (shared / "logs").mkdir(parents=True)
@@ -153,7 +154,7 @@ def _make_own_directory(launch: Launch, payload: Payload | None) -> None:
 def _check(task: Task, node: Mapping[str, Any]) -> None:
     if task.driver != RAW_EXEC or RAW_EXEC not in node["Drivers"]:
         raise LaunchError(f'driver "{task.driver}" is not enabled on this node')
-    if task.name == _SHARED or not re.fullmatch(r"[^./\0][^/\0]*", task.name):
+    if task.name == SHARED or not re.fullmatch(r"[^./\0][^/\0]*", task.name):
         raise LaunchError(f'"{task.name}" cannot be the name of a task\'s directory')
     try:
         os.fsencode(task.name)

@@ -20,10 +20,21 @@ class TaskProcess:
     """A task that has been started."""
 
     def __init__(
-        self, orders: asyncio.StreamWriter, answers: asyncio.StreamReader
+        self,
+        supervisor_pid: int,
+        orders: asyncio.StreamWriter,
+        answers: asyncio.StreamReader,
     ) -> None:
+        self.supervisor_pid = supervisor_pid
         self._orders = orders
         self._answers = answers
+
+    @property
+    def is_stopping(self) -> bool:
+        return self._orders.is_closing()
+
+    def send_signal(self, number: int) -> None:
+        self._orders.write(bytes([number]))
 
     def stop(self) -> None:
         """Have it sent its kill signal, and SIGKILL after its kill timeout."""
@@ -60,7 +71,7 @@ async def running(
         answer = await process.stdout.readline()
         if answer != b"\n":
             raise LaunchError(answer.decode().strip() or "the task's supervisor ended")
-        yield TaskProcess(process.stdin, process.stdout)
+        yield TaskProcess(process.pid, process.stdin, process.stdout)
     finally:
         process.stdin.close()
         if await process.wait() != 0:

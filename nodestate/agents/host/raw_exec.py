@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from signal import Signals
 from typing import Any, Final
 
 import msgspec
@@ -24,6 +25,7 @@ from nodestate.agents.host.process import TaskProcess, running
 from nodestate.agents.tasks import DEAD, Restarts
 from nodestate.agents.work import Work
 from nodestate.clock import Clock
+from nodestate.errors import RpcError
 from nodestate.model.allocation import COMPLETE, FAILED, PENDING, RUNNING, TaskState
 from nodestate.model.encoding import encode_json, from_json_value
 from nodestate.model.job import POSTSTART, POSTSTOP, PRESTART, Task
@@ -31,6 +33,8 @@ from nodestate.model.text import NO_TIME, Timestamp
 
 _MAIN: Final = ""
 _STATES_FILE: Final = ".tasks.json"
+_NOT_RUNNING: Final = "Task not running"
+_BY_USER: Final = "User requested task to restart"
 
 log = structlog.get_logger()
 
@@ -61,6 +65,9 @@ class RawExec(Work):
         self._processes: dict[str, TaskProcess] = {}
         self._runners: dict[str, asyncio.Task[None]] = {}
         self._told_to_stop: set[str] = set()
+        self._told_to_restart: set[str] = set()
+        self._is_restarting_all = False
+        self._is_winding_up = False
         self._is_unwanted = False
         self._is_interrupted = False
         self._changed = asyncio.Event()
@@ -103,6 +110,10 @@ class RawExec(Work):
         """Return when no process of it is left."""
         async with asyncio.TaskGroup() as group:
             await self._run_to_the_end(group)
+            while self._is_restarting_all:
+                await self._rewind()
+                await self._run_to_the_end(group)
+            self._is_winding_up = True
             await self._stop_in_order()
             has_run = any(one.started_at != NO_TIME for one in self._tasks.values())
             if has_run and not self._is_interrupted:
@@ -116,7 +127,85 @@ class RawExec(Work):
             self._revision += 1
             self._on_change()
 
+    # Calls of the servers; a refusal is an `RpcError`
+
+    def supervisors(self) -> dict[str, int]:
+        """Return the pid of each running task's supervisor."""
+        return {name: one.supervisor_pid for name, one in self._processes.items()}
+
+    def check_started(self, name: str) -> None:
+        if self._state_of(name).started_at == NO_TIME:
+            raise RpcError(f'task "{name}" not started yet. No logs available', 404)
+
+    def signal(self, name: str, signal: str) -> None:
+        """Signal one task, or without a name all that run."""
+        if signal not in Signals.__members__:
+            raise RpcError(f'unknown signal "{signal}"')
+        for one in self._running(name):
+            self._processes[one].send_signal(Signals[signal])
+            self._step(
+                one, tasks.noted, "Signaling", f"Task being sent signal {signal}"
+            )
+
+    async def restart(self, name: str) -> None:
+        """Restart one task, or all that run; return when the old processes have ended.
+
+        The restart policy does not count it.
+        """
+        self._check_restartable()
+        names = self._running(name)
+        for one in names:
+            self._told_to_restart.add(one)
+            self._processes[one].stop()
+            self._step(one, tasks.noted, "Restart Signaled", _BY_USER)
+        await self._until(lambda: self._told_to_restart.isdisjoint(names))
+
+    async def restart_all(self) -> None:
+        """Stop every task, and go through the lifecycle again from the prestart tasks."""
+        self._check_restartable()
+        self._is_restarting_all = True
+        self._wake()
+        await self._until(lambda: not self._is_restarting_all)
+
+    def _check_restartable(self) -> None:
+        if self._is_restarting_all:
+            raise RpcError("the allocation is restarting already")
+        if not self._runners or self._is_winding_up or self._must_end():
+            raise RpcError("restart of an alloc that should not run")
+
+    def _state_of(self, name: str) -> TaskState:
+        if name not in self._tasks:
+            raise RpcError(f'unknown task name "{name}"', 400)
+        return self._tasks[name]
+
+    def _running(self, name: str) -> list[str]:
+        if name:
+            self._state_of(name)
+        names = [
+            one
+            for one, process in self._processes.items()
+            if name in ("", one) and not process.is_stopping
+        ]
+        if not names:
+            raise RpcError(_NOT_RUNNING)
+        return names
+
     # Lifecycle
+
+    async def _rewind(self) -> None:
+        """Stop all processes, and make every task that has run `pending` again."""
+        self._told_to_stop |= self._runners.keys()
+        for name, process in self._processes.items():
+            process.stop()
+            self._step(name, tasks.noted, "Restart Signaled", _BY_USER)
+        self._wake()
+        await asyncio.gather(*self._runners.values())
+        self._told_to_stop.clear()
+        for name, state in self._tasks.items():
+            if state.state != PENDING and not (state.failed or self.is_stopping):
+                self._set(name, tasks.restarting(state, self._clock.now_ns(), 0, ""))
+        self._is_restarting_all = False
+        self._wake()
 
     async def _run_to_the_end(self, group: asyncio.TaskGroup) -> None:
         for hook in (PRESTART, _MAIN, POSTSTART):
@@ -148,7 +237,8 @@ class RawExec(Work):
         is_leader_dead = any(
             one.leader and self._are_dead([one]) for one in self._specs
         )
-        return self.is_stopping or is_leader_dead or bool(self._failed_name())
+        is_told = self.is_stopping or self._is_restarting_all
+        return is_told or is_leader_dead or bool(self._failed_name())
 
     async def _stop_in_order(self) -> None:
         """Stop the leader, then the other tasks, then the sidecars that serve them."""
@@ -216,10 +306,15 @@ class RawExec(Work):
             state = tasks.terminated(
                 self._tasks[name], now_ns, 128 + signal if signal else code, signal
             )
+            is_restarted = name in self._told_to_restart
+            self._told_to_restart.discard(name)
             if name in self._told_to_stop:
                 # Not dead yet: `_stop_task` sets the final state.
                 self._set(name, replace(state, state=RUNNING))
                 return
+            if is_restarted:
+                self._set(name, tasks.restarting(state, now_ns, 0, ""))
+                continue
             may_end = _runs_once(spec) or (
                 self.assignment.is_batch and not _is_sidecar(spec)
             )

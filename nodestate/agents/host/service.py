@@ -9,12 +9,13 @@ import structlog
 
 from nodestate.agents.agent import NodeAgent, Tally
 from nodestate.agents.assignments import Assignment
+from nodestate.agents.host.calls import Calls
 from nodestate.agents.host.directory import DataDirectory, remove_tree
 from nodestate.agents.host.facts import Facts, HostSpec
 from nodestate.agents.host.process import kill_leftovers
 from nodestate.agents.host.raw_exec import RawExec
 from nodestate.agents.identities import Identity
-from nodestate.agents.links import Link
+from nodestate.agents.links import HttpLink, Link
 from nodestate.agents.servers import Servers, may_pass
 from nodestate.clock import Clock, IdSource
 from nodestate.errors import NodestateError
@@ -40,7 +41,7 @@ class HostAgent:
 
     def __init__(
         self,
-        links: Sequence[Link],
+        links: Sequence[HttpLink],
         spec: HostSpec,
         directory: DataDirectory,
         *,
@@ -54,7 +55,8 @@ class HostAgent:
         self._group = asyncio.TaskGroup()
         self._running: dict[RawExec, asyncio.Task[None]] = {}
         self._is_ending = False
-        servers = Servers(
+        self._links = links
+        servers = Servers[Link](
             links,
             clock=clock,
             ids=ids,
@@ -63,6 +65,7 @@ class HostAgent:
         self._agent = NodeAgent(
             self._identity(), servers, self._start_work, Tally(), clock=clock, ids=ids
         )
+        self._calls = Calls(self._agent, directory, clock=clock, ids=ids)
 
     async def run(self, told_to_stop: asyncio.Event) -> None:
         """Be the node until told to stop; then stop all tasks and mark the node down.
@@ -105,6 +108,7 @@ class HostAgent:
                     raise
         async with asyncio.TaskGroup() as group:
             group.create_task(self._agent.run())
+            group.create_task(self._calls.run(self._links))
             group.create_task(self._keep_up())
             group.create_task(self._stop_when_cut_off())
 

@@ -1,8 +1,9 @@
 """A program that runs one task, writes its log files and kills what it leaves behind.
 
 It reads a `Launch` as one line of JSON. It answers with two lines: an empty one once the
-task runs (or else why it does not), then the return code. The end of its input tells it
-to stop the task. There is one for each task, so it imports nothing of nodestate.
+task runs (or else why it does not), then the return code. Each further byte of its input
+is a signal for the task, and the end of its input tells it to stop the task. There is one
+for each task, so it imports nothing of nodestate.
 """
 
 import ctypes
@@ -108,7 +109,7 @@ def main() -> None:
         return
     _say("")
     has_ended = threading.Event()
-    _in_thread(_stop_at_end_of_input, psutil.Process(task.pid), launch, has_ended)
+    _in_thread(_follow_orders, psutil.Process(task.pid), launch, has_ended)
     pid, status = os.wait()
     while pid != task.pid:
         pid, status = os.wait()
@@ -159,11 +160,13 @@ def _pipe_of(user: int | None) -> tuple[int, int]:
     return reading, writing
 
 
-def _stop_at_end_of_input(
+def _follow_orders(
     task: psutil.Process, launch: Launch, has_ended: threading.Event
 ) -> None:
     with suppress(OSError):
-        os.read(sys.stdin.fileno(), 1)
+        while order := os.read(sys.stdin.fileno(), 1):
+            with suppress(psutil.Error):
+                task.send_signal(order[0])
     with suppress(psutil.Error):
         task.send_signal(launch["kill_signal"])
         if not has_ended.wait(launch["kill_timeout_s"]):

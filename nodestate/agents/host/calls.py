@@ -1,0 +1,300 @@
+"""Answers the servers' calls: logs, files, stats, restart and signal.
+
+The agent keeps a WebSocket to one server, and speaks in it what Nomad's agents speak on their
+RPC connection. The server has checked the caller's permissions. A file is read one frame at
+a time, when the stream has room, so a slow reader costs one frame.
+"""
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing, closing, suppress
+from itertools import cycle, islice
+from typing import Any, Final, TypeVar
+
+import msgspec
+import structlog
+
+from nodestate.agents.agent import NodeAgent
+from nodestate.agents.host.directory import DataDirectory
+from nodestate.agents.host.files import LOGS, AllocationFiles, MissingFileError
+from nodestate.agents.host.raw_exec import RawExec
+from nodestate.agents.host.usage import measure_host, measure_tasks
+from nodestate.agents.links import HttpLink
+from nodestate.clock import Clock, IdSource
+from nodestate.errors import NOT_OFFERED, NodestateError, RpcError
+from nodestate.model.node import Record
+from nodestate.rpc.codec import CALLS, STREAMING, Message, MessageStream
+from nodestate.rpc.connection import Connection, MemoryBudget, Stream
+from nodestate.rpc.websocket import carry
+from nodestate.wire.agent_proxy import (
+    HEARTBEAT_S,
+    AllocationStats,
+    Frame,
+    frame_payload,
+)
+
+FRAME_BYTES_MAX: Final = 64 << 10
+POLL_S: Final = 0.25
+"""How often a followed file is checked for more."""
+STREAMS_MAX: Final = 128
+"""Files and logs that are sent at once."""
+READS_AT_ONCE_MAX: Final = 2
+"""Leaves the other threads to the heartbeats, which resolve names on them."""
+BUFFERED_BYTES_MAX: Final = 256 << 20
+RECONNECT_S_MIN: Final = 0.25
+RECONNECT_S_MAX: Final = 10.0
+
+_Frames = AsyncGenerator[Frame, None]
+T = TypeVar("T")
+
+log = structlog.get_logger()
+
+
+class _Asked(Record, frozen=True, kw_only=True):
+    """The arguments of all calls."""
+
+    alloc_id: str = ""
+    task: str = ""
+    task_name: str = ""
+    all_tasks: bool = False
+    signal: str = ""
+    path: str = ""
+    log_type: str = ""
+    origin: str = "start"
+    offset: int = 0
+    limit: int = 0
+    follow: bool = False
+    plain_text: bool = False
+
+
+class Calls:
+    """The connection on which servers call this agent, and the answers."""
+
+    def __init__(
+        self, agent: NodeAgent, directory: DataDirectory, *, clock: Clock, ids: IdSource
+    ) -> None:
+        self._agent = agent
+        self._directory = directory
+        self._clock = clock
+        self._ids = ids
+        self._reading = asyncio.Semaphore(READS_AT_ONCE_MAX)
+        self._stream_count = 0
+
+    async def run(self, links: Sequence[HttpLink]) -> None:
+        """Stay connected to any one server, until cancelled.
+
+        A refusal is no reason to avoid a server for heartbeats, and none to give up: servers
+        of earlier releases answer 404 until they are upgraded.
+        """
+        node, pause_s, reported = self._agent.identity, RECONNECT_S_MIN, False
+        for link in islice(cycle(links), node.number % len(links), None):
+            try:
+                async with link.connect(node) as socket:
+                    log.info("connected for logs, files and stats")
+                    pause_s, reported = RECONNECT_S_MIN, False
+                    async with asyncio.TaskGroup() as group:
+                        await carry(socket, self._new_connection(group))
+            except NodestateError as error:
+                pause_s = min(pause_s * 2, RECONNECT_S_MAX)
+                if pause_s == RECONNECT_S_MAX and not reported:
+                    log.warning("logs cannot be read through servers", error=str(error))
+                    reported = True
+            await self._clock.sleep(pause_s * (0.5 + self._ids.jitter()) / len(links))
+
+    def _new_connection(self, group: asyncio.TaskGroup) -> Connection:
+        def on_stream(stream: Stream) -> None:
+            group.create_task(self._serve(stream))
+
+        return Connection(on_stream, MemoryBudget(BUFFERED_BYTES_MAX), is_client=True)
+
+    async def _serve(self, stream: Stream) -> None:
+        """Answer one call. No failure may leave this task: it would end the agent."""
+        task, messages = asyncio.current_task(), MessageStream(stream)
+        assert task is not None
+
+        def abandon() -> None:
+            stream.on_end = None
+            task.cancel()
+
+        with closing(stream):
+            try:
+                kind = await stream.read(1)
+                header = await messages.expect()
+                asked = msgspec.convert(await messages.expect(), _Asked)
+                if stream.has_ended:
+                    return
+                stream.on_end = abandon
+                if kind == CALLS:
+                    await self._answer(messages, header, asked)
+                elif kind == STREAMING:
+                    await self._stream(messages, header["Method"], asked)
+            except ConnectionError:
+                pass  # the caller has gone
+            except Exception:
+                log.exception("call failed")
+            finally:
+                stream.on_end = None
+
+    def _work(self, asked: _Asked) -> RawExec:
+        work = self._agent.machines.get(asked.alloc_id)
+        if not isinstance(work, RawExec):
+            raise RpcError(f'Unknown allocation "{asked.alloc_id}"')
+        return work
+
+    def _files(self, asked: _Asked) -> AllocationFiles:
+        id_ = self._work(asked).assignment.id
+        return AllocationFiles(self._directory.allocations / id_)
+
+    async def _read(self, function: Callable[..., T], *arguments: object) -> T:
+        async with self._reading:
+            return await asyncio.to_thread(function, *arguments)
+
+    # Calls with one reply
+
+    async def _answer(
+        self, messages: MessageStream, header: Message, asked: _Asked
+    ) -> None:
+        try:
+            reply = await self._reply(header["ServiceMethod"], asked)
+        except RpcError as error:
+            await messages.send({**header, "Error": str(error)}, {})
+        else:
+            await messages.send({**header, "Error": ""}, reply)
+
+    async def _reply(self, method: str, asked: _Asked) -> dict[str, Any]:
+        clock = self._clock
+        core_mhz = int(self._agent.identity.node["Attributes"]["cpu.frequency"])
+        match method:
+            case "ClientStats.Stats":
+                path = self._directory.path
+                return {"HostStats": await measure_host(path, core_mhz, clock)}
+            case "Allocations.Stats":
+                tasks = await measure_tasks(
+                    self._work(asked).supervisors(), core_mhz, clock
+                )
+                return {"Stats": AllocationStats.of(tasks, asked.task, clock.now_ns())}
+            case "Allocations.Checks":
+                return {}
+            case "Allocations.Restart" if asked.all_tasks:
+                await self._work(asked).restart_all()
+            case "Allocations.Restart":
+                await self._work(asked).restart(asked.task_name)
+            case "Allocations.Signal":
+                self._work(asked).signal(asked.task, asked.signal or "SIGKILL")
+            case "FileSystem.List":
+                files = self._files(asked)
+                return {"Files": await self._read(files.entries, asked.path)}
+            case "FileSystem.Stat":
+                files = self._files(asked)
+                return {"Info": await self._read(files.describe, asked.path)}
+            case _:
+                raise RpcError(f"{method} {NOT_OFFERED}")
+        return {"Index": 0}
+
+    # Streaming calls
+
+    async def _stream(
+        self, messages: MessageStream, method: str, asked: _Asked
+    ) -> None:
+        sources = {"FileSystem.Logs": self._log, "FileSystem.Stream": self._file}
+        if method not in sources:
+            await messages.send({"Error": f"{method} {NOT_OFFERED}"})
+            return
+        if self._stream_count >= STREAMS_MAX:
+            text = f"too many streams of one agent: at most {STREAMS_MAX} (STREAMS_MAX)"
+            await messages.send({"Error": text})
+            return
+        self._stream_count += 1
+        try:
+            await messages.send({"Error": ""})
+            async with aclosing(sources[method](asked)) as frames:
+                await self._send_frames(messages, frames, is_plain=asked.plain_text)
+        except RpcError as error:
+            fault = {"Message": str(error), "Code": error.status}
+            await messages.send({"Error": fault})
+        finally:
+            self._stream_count -= 1
+
+    async def _send_frames(
+        self, messages: MessageStream, frames: _Frames, *, is_plain: bool
+    ) -> None:
+        """Send the frames. An empty one means "nothing yet"; some go out as heartbeats."""
+        heartbeat_at_s = 0.0
+        async for frame in frames:
+            is_empty, now_s = frame == Frame(), self._clock.monotonic_s()
+            if not is_empty or now_s >= heartbeat_at_s:
+                heartbeat_at_s = now_s + HEARTBEAT_S
+                payload = frame_payload(frame, is_plain=is_plain)
+                await messages.send({"Payload": payload})
+            if is_empty:
+                await self._clock.sleep(POLL_S)
+
+    async def _file(self, asked: _Asked) -> _Frames:
+        files, path = self._files(asked), asked.path
+        found = await self._read(files.describe, path)
+        if found.is_dir:
+            raise RpcError(f'file "{path}" is a directory', 400)
+        offset = _start(asked, found.size)
+        # Unless followed, a file ends where it ends now: it may grow faster than it is read.
+        left = 1 << 62 if asked.follow else found.size - offset
+        left = min(left, asked.limit) if asked.limit > 0 else left
+        while left > 0:
+            try:
+                data, size = await self._read(
+                    files.read, path, offset, min(left, FRAME_BYTES_MAX)
+                )
+            except MissingFileError:
+                if not asked.follow:
+                    raise
+                yield Frame(file=path, file_event="file deleted", offset=offset)
+                return
+            if not (data or asked.follow):
+                return
+            if size < offset:
+                offset = 0
+                yield Frame(file=path, file_event="file truncated")
+                continue
+            offset, left = offset + len(data), left - len(data)
+            yield Frame(file=path, data=data, offset=offset) if data else Frame()
+
+    async def _log(self, asked: _Asked) -> _Frames:
+        """Yield a task's log files as one; what rotation removes meanwhile is skipped."""
+        self._work(asked).check_started(asked.task)
+        files, stem = self._files(asked), f"{asked.task}.{asked.log_type}"
+        sizes = await self._read(files.log_sizes, stem)
+        if not sizes:
+            raise RpcError(
+                f'log entry for task "{asked.task}" and log type "{asked.log_type}" not found',
+                404,
+            )
+        offset = _start(asked, sum(sizes.values()))
+        left = 1 << 62 if asked.follow else sum(sizes.values()) - offset
+        for number, size in sizes.items():  # noqa: B007  the file to start in
+            if offset <= size:
+                break
+            offset -= size
+        while left > 0:
+            path, data = f"{LOGS}/{stem}.{number}", b""
+            with suppress(MissingFileError):
+                data, _ = await self._read(
+                    files.read, path, offset, min(left, FRAME_BYTES_MAX)
+                )
+            if data:
+                offset, left = offset + len(data), left - len(data)
+                yield Frame(file=path, data=data, offset=offset)
+                continue
+            sizes = await self._read(files.log_sizes, stem)
+            size = sizes.get(number, offset)
+            if size != offset:  # it has grown since the read, or was truncated
+                offset = offset if size > offset else 0
+            elif later := [one for one in sizes if one > number]:
+                number, offset = later[0], 0
+            elif asked.follow:
+                yield Frame()
+            else:
+                return
+
+
+def _start(asked: _Asked, size: int) -> int:
+    offset = min(max(asked.offset, 0), size)
+    return size - offset if asked.origin == "end" else offset

@@ -1,0 +1,118 @@
+"""Says why tasks fail while a deployment is followed: exit code and the end of stderr."""
+
+import asyncio
+import math
+from functools import partial
+from typing import Final
+
+from nodestate.cli.session import Session
+from nodestate.cli.tasks import last_lines
+from nodestate.cli.terminal import shell_quoted, short_id
+from nodestate.client import Client
+from nodestate.errors import NodestateError
+from nodestate.model.allocation import RUNNING, TaskEvent, TaskState
+from nodestate.model.deployment import Deployment
+from nodestate.wire.work import Allocation
+
+LOOK_EVERY_S: Final = 1.0
+POLLED_ALLOCATIONS_MAX: Final = 200
+"""A larger deployment's allocations are listed only once one of them is unhealthy."""
+TASKS_MAX: Final = 5
+LINES_MAX: Final = 10
+BYTES_MAX: Final = 4 << 10
+LINE_CHARACTERS_MAX: Final = 300
+LOG_S_MAX: Final = 3.0
+
+_ON_PURPOSE: Final = frozenset({"Killing", "Restart Signaled"})
+
+
+class TaskFailures:
+    """Reports the first failure of each task of a deployment's job."""
+
+    def __init__(self, session: Session, client: Client) -> None:
+        self._session = session
+        self._client = client
+        self._reported: set[tuple[str, str]] = set()
+        self._looked_at_s = -math.inf
+        self._unhealthy_count = 0
+
+    async def report(self, deployment: Deployment) -> None:
+        """Write what is new. It never fails: the deployment's outcome is what counts."""
+        if not self._is_due(deployment):
+            return
+        try:
+            allocations = await self._client.deployments.allocations(deployment.id)
+        except NodestateError:
+            return
+        for allocation in allocations:
+            for name, state in sorted((allocation.task_states or {}).items()):
+                key = allocation.task_group, name
+                if key in self._reported or len(self._reported) == TASKS_MAX:
+                    continue
+                # A task that was updated in place may have failed long ago.
+                is_old = allocation.create_index < deployment.create_index
+                if (event := _failure(state)) and not (
+                    is_old and state.state == RUNNING
+                ):
+                    self._reported.add(key)
+                    await self._write(allocation, name, event)
+
+    def _is_due(self, deployment: Deployment) -> bool:
+        groups, now_s = (
+            deployment.task_groups.values(),
+            self._session.clock.monotonic_s(),
+        )
+        unhealthy_count = sum(one.unhealthy_allocs for one in groups)
+        is_worse = unhealthy_count > self._unhealthy_count
+        is_polled = (
+            deployment.is_active
+            and 0 < sum(one.placed_allocs for one in groups) <= POLLED_ALLOCATIONS_MAX
+        )
+        if not (is_worse or is_polled):
+            return False
+        if deployment.is_active and now_s < self._looked_at_s + LOOK_EVERY_S:
+            return False
+        self._looked_at_s, self._unhealthy_count = now_s, unhealthy_count
+        return True
+
+    async def _write(self, allocation: Allocation, task: str, event: TaskEvent) -> None:
+        session = self._session
+        shown = short_id(allocation.id, verbose=session.args.verbose)
+        start = f'    {session.now()}: Task "{task}" of allocation "{shown}"'
+        if event.type != "Terminated":
+            reason = event.display_message or event.message or event.type
+            session.console.output(f"{start} failed: {reason}")
+            return
+        session.console.output(f"{start} exited with code {event.exit_code}")
+        source = partial(self._client.tasks.logs, allocation.id, task, stderr=True)
+        try:
+            async with asyncio.timeout(LOG_S_MAX):
+                end = await last_lines(source, LINES_MAX, BYTES_MAX)
+        except (NodestateError, TimeoutError) as error:
+            reason = str(error) or "no answer in time"
+            session.console.output(f"      Its stderr cannot be read: {reason}")
+            return
+        # `output` escapes control characters; the bar keeps a line from passing for ours.
+        for line in end.decode(errors="replace").splitlines()[-LINES_MAX:]:
+            session.console.output(f"      | {line[:LINE_CHARACTERS_MAX]}")
+        lead, flag = (
+            ("More", "-stderr") if end else ("Nothing on stderr; try", "-stdout")
+        )
+        session.console.output(
+            f"      {lead}: nodestate alloc logs {flag} {shown} {shell_quoted(task)}"
+        )
+
+
+def _failure(state: TaskState) -> TaskEvent | None:
+    """Return the latest event that says why a task failed or had to be restarted."""
+    events, has_failed = state.events or (), state.failed or state.restarts > 0
+    for number, event in reversed([*enumerate(events)]):
+        if event.type == "Terminated":
+            is_on_purpose = number and events[number - 1].type in _ON_PURPOSE
+            if (event.exit_code or has_failed) and not is_on_purpose:
+                return event
+        elif event.type == "Driver Failure" or (
+            event.fails_task and event.type != "Not Restarting"
+        ):
+            return event
+    return None

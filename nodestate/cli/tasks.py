@@ -1,0 +1,269 @@
+"""`alloc logs`, `fs`, `restart` and `signal`: a node's agent, asked through any server."""
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextlib import aclosing
+from functools import partial
+from typing import Final
+
+from nodestate.cli.lookup import find_job_id
+from nodestate.cli.session import CommandError, Flags, Session, command, failing
+from nodestate.cli.terminal import columns, point_in_time, short_id, size
+from nodestate.cli.work import find_allocation, newest_first
+from nodestate.client import Client
+from nodestate.model.allocation import RUNNING
+from nodestate.wire.agent_proxy import FileInfo
+from nodestate.wire.work import Allocation
+
+TAIL_LINES: Final = 10
+TAIL_BYTES_MIN: Final = 4 << 10
+TAIL_BYTES_MAX: Final = 16 << 20
+"""How far back the last lines are looked for."""
+
+Source = Callable[..., AsyncGenerator[bytes, None]]
+"""`Tasks.logs` or `Tasks.read_file`, with the allocation and the task or path given."""
+
+
+async def last_lines(
+    source: Source, count: int, bytes_max: int = TAIL_BYTES_MAX
+) -> bytes:
+    """Return the last lines, as far as they are within the last `bytes_max` bytes."""
+    window = TAIL_BYTES_MIN
+    while True:
+        end = b"".join([one async for one in source(offset=window, from_end=True)])
+        before, *lines = end.removesuffix(b"\n").rsplit(b"\n", count)
+        if len(lines) == count:
+            return end[len(before) + 1 :]
+        if len(end) < window or window >= bytes_max:
+            return end
+        window = min(window * 8, bytes_max)
+
+
+def _declare_allocation(flags: Flags) -> None:
+    flags.switch(
+        "job", "name a job instead: its newest allocation, a running one first"
+    )
+    flags.switch("verbose", "full ids")
+
+
+def _declare_reading(flags: Flags) -> None:
+    _declare_allocation(flags)
+    flags.switch("f", "keep writing what is added")
+    flags.switch("tail", f"begin near the end: with the last {TAIL_LINES} lines")
+    flags.value("n", "<lines>", "begin with the last so many lines", kind=int)
+    flags.value("c", "<bytes>", "begin with the last so many bytes", kind=int)
+
+
+def _arguments(session: Session, second: str) -> tuple[str, str]:
+    """Return the allocation or job, and the optional argument after it."""
+    arguments = session.args.arguments
+    if len(arguments) not in (1, 2):
+        first = "job" if session.args.job else "allocation"
+        raise session.refuse(
+            f"This command takes one or two arguments: <{first}> [<{second}>]"
+        )
+    return arguments[0], "".join(arguments[1:])
+
+
+async def _allocation(session: Session, client: Client, named: str) -> Allocation:
+    if session.args.job:
+        job_id = await find_job_id(client, named, doing="Error querying job")
+        with failing("Error querying job allocations"):
+            listed = newest_first(await client.jobs.allocations(job_id))
+        if not listed:
+            raise CommandError(
+                f'Job "{job_id}" has no allocations',
+                hint=f"'nodestate job status {job_id}' says why",
+            )
+        named = min(listed, key=lambda one: one.client_status != RUNNING).id
+        if len(listed) > 1:
+            shown = short_id(named, verbose=session.args.verbose)
+            session.console.error(f'Using allocation "{shown}" of {len(listed)}')
+    return (await find_allocation(session, client, named)).value
+
+
+def _task(allocation: Allocation, name: str, *, is_required: bool = False) -> str:
+    """Check a task's name; a required one defaults to the only task, or the job's namesake."""
+    names = sorted(
+        {*(allocation.task_states or ()), *(allocation.task_resources or ())}
+    )
+    if is_required and not name:
+        name = names[0] if len(names) == 1 else allocation.job_id
+        if name not in names:
+            raise CommandError(
+                f"Name one of the allocation's tasks: {', '.join(names)}"
+            )
+    if name and name not in names:
+        raise CommandError(
+            f'The allocation has no task "{name}": it has {", ".join(names)}'
+        )
+    return name
+
+
+def _is_tail(session: Session) -> bool:
+    """Say whether to begin near the end, and check the flags for that."""
+    args = session.args
+    counts = [one for one in (args.n, args.c) if one is not None]
+    if len(counts) > 1:
+        raise session.refuse("-n and -c cannot be used together")
+    if counts and counts[0] < 0:
+        raise session.refuse("-n and -c must not be negative")
+    return bool(args.tail or counts)
+
+
+async def _write(session: Session, source: Source) -> None:
+    """Write a log or a file, from where the flags say."""
+    args, is_tail = session.args, _is_tail(session)
+    offset = args.c or 0
+    if is_tail and args.c is None:
+        lines = await last_lines(source, TAIL_LINES if args.n is None else args.n)
+        if not args.f:
+            with session.console.copying() as write:
+                write(lines)
+            return
+        offset = len(lines)
+    await _copy(session, source(follow=args.f, offset=offset, from_end=is_tail))
+
+
+async def _copy(
+    session: Session, pieces: AsyncGenerator[bytes, None], *, to_errors: bool = False
+) -> None:
+    with session.console.copying(to_errors=to_errors) as write:
+        async with aclosing(pieces):
+            async for piece in pieces:
+                write(piece)
+
+
+def _declare_logs(flags: Flags) -> None:
+    _declare_reading(flags)
+    flags.switch("stderr", "the task's standard error")
+    flags.switch(
+        "stdout", "its standard output: the default, but -f alone follows both"
+    )
+    flags.value("task", "<name>", "the task, if there are several", default="")
+
+
+@command(
+    "alloc logs",
+    "Write a task's output, or follow it.",
+    "nodestate alloc logs -stderr -tail -f -job web",
+    arguments="<allocation> [<task>]",
+    flags=_declare_logs,
+)
+async def _logs(session: Session) -> None:
+    args, is_tail = session.args, _is_tail(session)
+    named, task = _arguments(session, "task")
+    is_both = args.f and not is_tail and args.stdout == args.stderr
+    if args.stdout and args.stderr and not is_both:
+        raise session.refuse("Only -f alone shows both stdout and stderr")
+    async with session.client() as client:
+        allocation = await _allocation(session, client, named)
+        task = _task(allocation, args.task or task, is_required=True)
+        source = partial(client.tasks.logs, allocation.id, task)
+        with failing("Error reading logs"):
+            if is_both:
+                await _follow_both(session, source)
+            else:
+                await _write(session, partial(source, stderr=args.stderr))
+
+
+async def _follow_both(session: Session, source: Source) -> None:
+    """Follow both logs from their ends, each to the stream of its name."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            for stderr in (False, True):
+                pieces = source(stderr=stderr, follow=True, from_end=True)
+                group.create_task(_copy(session, pieces, to_errors=stderr))
+    except ExceptionGroup as failures:
+        raise failures.exceptions[0] from None
+
+
+def _declare_files(flags: Flags) -> None:
+    _declare_reading(flags)
+    flags.switch("stat", "describe the file or directory instead")
+    flags.switch("H", "sizes in bytes")
+
+
+@command(
+    "alloc fs",
+    "List a directory of an allocation, or write one of its files.",
+    "nodestate alloc fs 0af996ed alloc/logs",
+    arguments="<allocation> [<path>]",
+    flags=_declare_files,
+)
+async def _files(session: Session) -> None:
+    named, path = _arguments(session, "path")
+    path = path or "/"
+    async with session.client() as client:
+        id_ = (await _allocation(session, client, named)).id
+        with failing("Error reading files"):
+            found = await client.tasks.stat_file(id_, path)
+            if session.args.stat:
+                session.console.output(_file_table(session, [found]))
+            elif found.is_dir:
+                listed = await client.tasks.list_files(id_, path)
+                session.console.output(_file_table(session, listed))
+            else:
+                await _write(session, partial(client.tasks.read_file, id_, path))
+
+
+def _file_table(session: Session, files: Sequence[FileInfo]) -> str:
+    rows = [["Mode", "Size", "Modified Time", "Name"]]
+    rows += [
+        [
+            one.file_mode,
+            str(one.size) if session.args.H else size(one.size),
+            point_in_time(one.mod_time.ns),
+            one.name + "/" * one.is_dir,
+        ]
+        for one in files
+    ]
+    return columns(rows)
+
+
+def _declare_restart(flags: Flags) -> None:
+    _declare_allocation(flags)
+    flags.value("task", "<name>", "only this task; else all that run", default="")
+    flags.switch("all-tasks", "also tasks that have ended, such as prestart tasks")
+
+
+@command(
+    "alloc restart",
+    "Restart the tasks of an allocation in place.",
+    "nodestate alloc restart 0af996ed",
+    arguments="<allocation> [<task>]",
+    flags=_declare_restart,
+)
+async def _restart(session: Session) -> None:
+    args = session.args
+    named, task = _arguments(session, "task")
+    if args.all_tasks and (args.task or task):
+        raise session.refuse("-all-tasks cannot be used with the name of a task")
+    async with session.client() as client:
+        allocation = await _allocation(session, client, named)
+        task = _task(allocation, args.task or task)
+        with failing("Error restarting allocation"):
+            await client.tasks.restart(allocation.id, task, all_tasks=args.all_tasks)
+
+
+def _declare_signal(flags: Flags) -> None:
+    _declare_allocation(flags)
+    flags.value("s", "<signal>", "the signal's name", default="SIGKILL")
+    flags.value("task", "<name>", "only this task; else all that run", default="")
+
+
+@command(
+    "alloc signal",
+    "Send a signal to the tasks of an allocation.",
+    "nodestate alloc signal -s SIGHUP 0af996ed",
+    arguments="<allocation> [<task>]",
+    flags=_declare_signal,
+)
+async def _signal(session: Session) -> None:
+    args = session.args
+    named, task = _arguments(session, "task")
+    async with session.client() as client:
+        allocation = await _allocation(session, client, named)
+        task = _task(allocation, args.task or task)
+        with failing("Error signalling allocation"):
+            await client.tasks.signal(allocation.id, args.s, task)

@@ -1,0 +1,154 @@
+"""What a node's agent is asked through any server: logs, files, stats, restart, signal."""
+
+import codecs
+import json
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import aclosing
+from typing import Final, TypeVar
+
+import msgspec
+
+from nodestate.client.transport import Part, Repeat, Request, path_of, written_out
+from nodestate.errors import ResponseError
+from nodestate.wire.agent_proxy import (
+    AllocationStats,
+    FileInfo,
+    Frame,
+    HostStats,
+    RestartSent,
+    SignalSent,
+)
+
+RESTART_S_MAX: Final = 130.0
+"""A restart is answered when the task has ended; servers wait 120 s for that."""
+FRAME_CHARACTERS_MAX: Final = 8 << 20
+
+T = TypeVar("T")
+
+
+class Tasks(Part):
+    """The tasks of an allocation, on their node. Ids are full ones."""
+
+    def logs(
+        self,
+        allocation_id: str,
+        task: str,
+        *,
+        stderr: bool = False,
+        follow: bool = False,
+        offset: int = 0,
+        from_end: bool = False,
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield a task's output from `offset` on; with `follow`, also what comes later.
+
+        A stream that breaks raises `UnreachableError`, and is not resumed.
+        """
+        parameters = written_out(
+            task=task,
+            type="stderr" if stderr else "stdout",
+            offset=offset,
+            origin="end" if from_end else "start",
+            follow=follow,
+            plain=not follow,
+        )
+        # Only frames have heartbeats, which tell a quiet task from a dead server.
+        read = self._frames if follow else self._pieces
+        return read(path_of("client", "fs", "logs", allocation_id), parameters)
+
+    def read_file(
+        self,
+        allocation_id: str,
+        path: str,
+        *,
+        follow: bool = False,
+        offset: int = 0,
+        from_end: bool = False,
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield a file of the allocation's directory, as `logs` yields a log."""
+        if not (follow or offset or from_end):
+            whole = path_of("client", "fs", "cat", allocation_id)
+            return self._pieces(whole, {"path": path})
+        parameters = written_out(
+            path=path,
+            offset=offset,
+            origin="end" if from_end else "start",
+            follow="true" if follow else "false",
+        )
+        return self._frames(
+            path_of("client", "fs", "stream", allocation_id), parameters
+        )
+
+    async def list_files(self, allocation_id: str, path: str = "/") -> list[FileInfo]:
+        """List a directory, named from the allocation's directory."""
+        return await self._ask(list[FileInfo], "fs", "ls", allocation_id, path=path)
+
+    async def stat_file(self, allocation_id: str, path: str) -> FileInfo:
+        """Describe a file or a directory."""
+        return await self._ask(FileInfo, "fs", "stat", allocation_id, path=path)
+
+    async def stats(self, allocation_id: str) -> AllocationStats:
+        """Return what the running tasks use."""
+        return await self._ask(AllocationStats, "allocation", allocation_id, "stats")
+
+    async def node_stats(self, node_id: str) -> HostStats:
+        """Return what is used of a whole machine."""
+        return await self._ask(HostStats, "stats", node_id=node_id)
+
+    async def restart(
+        self, allocation_id: str, task: str = "", *, all_tasks: bool = False
+    ) -> None:
+        """Restart a task in place, or all that run; `all_tasks` adds those that have ended."""
+        await self._calls.change(
+            path_of("client", "allocation", allocation_id, "restart"),
+            RestartSent(task_name=task, all_tasks=all_tasks),
+            repeat=Repeat.NEVER,
+            timeout_s=RESTART_S_MAX,
+        )
+
+    async def signal(self, allocation_id: str, signal: str, task: str = "") -> None:
+        """Send a signal such as `SIGHUP` to a task, or to all."""
+        await self._calls.change(
+            path_of("client", "allocation", allocation_id, "signal"),
+            SignalSent(task=task, signal=signal),
+            repeat=Repeat.NEVER,
+        )
+
+    async def _ask(self, kind: type[T], *parts: str, **parameters: str) -> T:
+        reply = await self._calls.ask(path_of("client", *parts), parameters)
+        return reply.decoded(kind)
+
+    async def _pieces(
+        self, path: str, parameters: Mapping[str, str]
+    ) -> AsyncGenerator[bytes, None]:
+        request = Request(
+            method="GET", path=path, parameters=parameters, repeat=Repeat.HARMLESS
+        )
+        async with await self._calls.stream(request) as response:
+            async for piece in response.content.iter_any():
+                yield piece
+
+    async def _frames(
+        self, path: str, parameters: Mapping[str, str]
+    ) -> AsyncGenerator[bytes, None]:
+        """Yield the data of JSON objects that follow each other without a separator."""
+        decoder, parser = codecs.getincrementaldecoder("utf-8"), json.JSONDecoder()
+        decode, text = decoder("replace").decode, ""
+        async with aclosing(self._pieces(path, parameters)) as pieces:
+            async for piece in pieces:
+                text += decode(piece)
+                while text := text.lstrip():
+                    try:
+                        fields, end = parser.raw_decode(text)
+                        frame, text = msgspec.convert(fields, Frame), text[end:]
+                    except json.JSONDecodeError:
+                        break  # the rest has yet to arrive
+                    except msgspec.ValidationError as error:
+                        raise ResponseError(
+                            200, f"unexpected frame: {error}"
+                        ) from error
+                    if frame.data:
+                        yield frame.data
+                if len(text) > FRAME_CHARACTERS_MAX:
+                    break
+        if text:
+            raise ResponseError(200, "unexpected frame: it is incomplete, or not JSON")
