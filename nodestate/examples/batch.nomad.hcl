@@ -3,13 +3,14 @@ job "report" {
   type        = "batch"
 
   group "crunch" {
-    count = 20
+    count = 3
 
     task "crunch" {
-      driver = "exec"
+      driver = "raw_exec"
 
       config {
-        command = "/usr/bin/crunch"
+        command = "python3"
+        args    = ["-c", "print(sum(range(1_000_000)))"]
       }
 
       resources {

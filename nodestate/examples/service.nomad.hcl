@@ -3,7 +3,12 @@ job "web" {
   type        = "service"
 
   group "frontend" {
-    count = 30
+    count = 3
+
+    # Each allocation gets a free port; `job status` shows the addresses.
+    network {
+      port "http" {}
+    }
 
     # How a drain moves these allocations to other nodes.
     migrate {
@@ -14,15 +19,16 @@ job "web" {
     }
 
     task "server" {
-      driver = "exec"
+      driver = "raw_exec"
 
       config {
-        command = "/usr/bin/httpd"
+        command = "python3"
+        args    = ["-u", "-m", "http.server", "--bind", "${NOMAD_IP_http}", "--directory", "local", "${NOMAD_PORT_http}"]
       }
 
       resources {
-        cpu    = 1000 # MHz
-        memory = 256 # MB
+        cpu    = 100 # MHz
+        memory = 64  # MB
       }
     }
   }

@@ -3,10 +3,11 @@ job "example" {
 
   group "main" {
     task "server" {
-      driver = "exec"
+      driver = "raw_exec"
 
       config {
-        command = "/usr/bin/httpd"
+        command = "python3"
+        args    = ["-c", "import time; time.sleep(3600)"]
       }
     }
   }

@@ -4,10 +4,11 @@ job "cleanup" {
 
   group "cleanup" {
     task "prune" {
-      driver = "exec"
+      driver = "raw_exec"
 
       config {
-        command = "/usr/bin/prune-caches"
+        command = "python3"
+        args    = ["-c", "import shutil; print(shutil.disk_usage('.'))"]
       }
 
       resources {

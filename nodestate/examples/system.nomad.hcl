@@ -4,10 +4,11 @@ job "logs" {
 
   group "shipper" {
     task "ship" {
-      driver = "exec"
+      driver = "raw_exec"
 
       config {
-        command = "/usr/bin/ship-logs"
+        command = "python3"
+        args    = ["-u", "-c", "import time\nwhile True: print(time.ctime()); time.sleep(10)"]
       }
 
       resources {
