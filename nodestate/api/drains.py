@@ -118,7 +118,9 @@ async def read_drain(call: HttpCall) -> Reply:
     preview = None
     if strategy is not known and not options.index:
         with suppress(ProblemError):  # at a limit, the rest is still worth an answer
-            preview = await _preview(call, partial(_chosen, (node.id,), None), strategy)
+            preview = await _preview(
+                call, partial(_chosen, (node.id,), None), strategy, VIEW_WORK_MAX
+            )
     shown = DrainShown(
         node_id=node.id,
         draining=view.is_draining,
@@ -241,6 +243,10 @@ PREVIEW_RECORDS_MAX: Final = 300_000
 """Allocations and evaluations in the state: they are copied in one step."""
 PREVIEW_ALLOCATIONS_MAX: Final = 10_000
 """Allocations on the nodes of one preview: the answer is encoded in one step."""
+PREVIEW_WORK_MAX: Final = 100_000
+"""The steps of planning, and the records written, after which a preview is given up."""
+VIEW_WORK_MAX: Final = 10_000
+"""The same in the view of one node's drain, whose readers expect a quick answer."""
 PREVIEW_NODES_MAX: Final = 10_000
 """Node ids in one request."""
 DEADLINE_NS_DEFAULT: Final = 3600 * NANOSECONDS
@@ -267,7 +273,10 @@ async def preview_nodes(call: HttpCall) -> Reply:
     )
     await wait_until_fresh(call, options)
     shown = await _preview(
-        call, partial(_chosen, ids, wanted), None if sent.lost else strategy
+        call,
+        partial(_chosen, ids, wanted),
+        None if sent.lost else strategy,
+        PREVIEW_WORK_MAX,
     )
     return call.json(shown, headers=api_call.index_line(shown.index))
 
@@ -290,6 +299,7 @@ async def _preview(
     call: HttpCall,
     choose: Callable[[State], Steps[list[NodeKey]]],
     strategy: DrainStrategy | None,
+    work_max: int,
 ) -> PreviewShown:
     """Rehearse a drain of the chosen nodes, or their loss; `ProblemError` at a limit."""
     services = call.services
@@ -304,7 +314,7 @@ async def _preview(
         copy = private_copy(state)
         await take_turn(services.clock)
         keys = await in_slices(choose(copy), services.clock)
-        work = _rehearsed(call, copy, index, keys, strategy)
+        work = _rehearsed(call, copy, index, keys, strategy, work_max)
         return await in_slices(work, services.clock)
     finally:
         services.preview_count -= 1
@@ -316,12 +326,13 @@ def _rehearsed(
     index: int,
     keys: list[NodeKey],
     strategy: DrainStrategy | None,
+    work_max: int,
 ) -> Steps[PreviewShown]:
     rehearsal = Rehearsal(copy, index, call.services.clock.now_ns())
     if (yield from rehearsal.ask_about(keys)) > PREVIEW_ALLOCATIONS_MAX:
         what = "the number of allocations on the nodes"
         raise too_large(what, "PREVIEW_ALLOCATIONS_MAX", PREVIEW_ALLOCATIONS_MAX)
-    prospects, is_complete = yield from rehearsal.preview(strategy)
+    prospects, is_complete = yield from rehearsal.preview(strategy, work_max)
     no_room_count = sum(one.fate is Fate.NO_ROOM for one in prospects)
     return PreviewShown(
         node_ids=tuple(copy.nodes[key].id for key in keys),

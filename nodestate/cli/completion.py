@@ -127,6 +127,8 @@ def within(command: Command, words: Sequence[str], session: Session) -> list[str
         return _lines(named, current)
     args = _parsed(flags, typed)
     places = _PLACE.findall(flags.places)
+    if args is not None and flags.places.endswith("<node>..."):
+        places *= len(args.arguments) + 1
     if args is None or len(args.arguments) >= len(places):
         return []
     place = places[len(args.arguments)]

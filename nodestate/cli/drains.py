@@ -1,23 +1,27 @@
-"""`node drain`: start, change, stop or watch the drain of a node."""
+"""`node drain`: start, change, stop or watch the drains of nodes."""
 
 import asyncio
 from typing import Final
 
-from nodestate.cli.lookup import confirm, find_node, named_node, names_one_node
+from nodestate.cli.node_choice import (
+    NodeChoice,
+    check_choice,
+    choose_nodes,
+    declare_filter,
+)
+from nodestate.cli.previews import lacks, preview_text
 from nodestate.cli.session import (
     EXIT_OK,
     CommandError,
     Flags,
     Session,
-    as_json,
     command,
     failing,
 )
-from nodestate.cli.terminal import bar, columns, go_time, point_in_time
+from nodestate.cli.terminal import bar, columns, counted, go_time, point_in_time
 from nodestate.client import Client, Query
-from nodestate.errors import NodestateError
-from nodestate.model.encoding import encode_json
-from nodestate.model.node import DrainStrategy, Node
+from nodestate.errors import NodestateError, ResponseError
+from nodestate.model.node import ELIGIBLE, INELIGIBLE, DrainStrategy, Node
 from nodestate.model.text import format_duration, parse_duration_ns
 from nodestate.wire.nodes import (
     REASON_CHARACTERS_MAX,
@@ -47,6 +51,40 @@ async def show_plan(
     if groups:
         console.output(f"\n{_table(groups)}\n")
     console.output(_plan_summary(read.value))
+    preview = read.value.preview
+    if preview is not None and preview.allocations:
+        console.output(f"\n{preview_text(preview, {node.id: node.name})}")
+
+
+async def _show_preview(client: Client, choice: NodeChoice, spec: DrainSpec) -> None:
+    session, names = choice.session, {one.id: one.name for one in choice.nodes}
+    is_lost = session.args.lost
+    with failing("Error querying what a drain would do"):
+        preview = await client.nodes.preview(
+            list(names), None if is_lost else spec, lost=is_lost
+        )
+    if not session.wrote_json(preview):
+        what = f"{'Loss' if is_lost else 'Drain'} of {counted(len(names), 'node')}"
+        session.console.output(f"{what}\n\n{preview_text(preview, names)}")
+
+
+PREVIEW_WAIT_S: Final = 5.0
+"""How long a drain is put off for the sake of a warning."""
+
+
+async def _warn_of_room(client: Client, choice: NodeChoice, spec: DrainSpec) -> None:
+    """Warn of work that would find no room; without a preview the drain goes on."""
+    lines = ["Whether other nodes have room is not known: the server gave no preview"]
+    try:
+        async with asyncio.timeout(PREVIEW_WAIT_S):
+            preview = await client.nodes.preview([one.id for one in choice.nodes], spec)
+        lines = list(lacks(preview))
+    except (NodestateError, TimeoutError) as error:
+        # Nomad's servers lack the endpoint, and an agent's secret may drain but not ask.
+        if isinstance(error, ResponseError) and error.status in {403, 404, 405}:
+            return
+    for line in lines:
+        choice.session.console.error(f"Warning: {line}")
 
 
 def _spec_text(spec: DrainSpec, view: DrainShown) -> str:
@@ -145,13 +183,14 @@ _SYSTEM: Final = "system"
 _LIVE_STATUSES: Final = frozenset({"pending", "running"})
 
 
-async def monitor_only(session: Session, client: Client, node: Node, index: int) -> int:
+async def monitor_only(
+    session: Session, client: Client, node: Node, index: int
+) -> None:
     if node.drain_strategy is None:
         session.console.error("No drain strategy set")
-        return 0
+        return
     say(session, f'Monitoring node "{node.id}": Ctrl-C to detach monitoring')
     await monitor(session, client, node.id, index)
-    return 0
 
 
 async def monitor(session: Session, client: Client, node_id: str, index: int) -> None:
@@ -297,6 +336,8 @@ def _declare(flags: Flags) -> None:
     flags.switch("disable", "cancel the drain and make the node eligible")
     flags.switch("monitor", "watch the drain under way, and change nothing")
     flags.switch("plan", "show what a drain would do now, and change nothing")
+    flags.switch("lost", "with -plan: show what the loss of the nodes would do")
+    declare_filter(flags)
     flags.value(
         "deadline", "<duration>", "stop what is left after this long (default 1h)"
     )
@@ -305,7 +346,7 @@ def _declare(flags: Flags) -> None:
     flags.switch("ignore-system", "leave allocations of system jobs alone")
     flags.switch("keep-ineligible", "with -disable: leave the node ineligible")
     flags.switch("detach", "do not wait for the end of the drain")
-    flags.switch("yes", "do not ask whether the right node was found")
+    flags.switch("yes", "do not ask whether the right nodes were found")
     flags.switch("self", "the node of the agent that is asked")
     flags.value("m", "<text>", "why, kept with the drain")
     flags.pairs("meta", "metadata, kept with the drain; may be repeated")
@@ -314,64 +355,67 @@ def _declare(flags: Flags) -> None:
 
 @command(
     "node drain",
-    "Move everything off a node, or stop doing so.",
+    "Move everything off nodes, or stop doing so.",
     "nodestate node drain -enable -deadline 30m -m 'new disks' f7476465",
-    arguments="<node>",
+    arguments="<node>...",
     flags=_declare,
 )
 async def _drain(session: Session) -> int:
     _check_flags(session)
-    deadline_ns = _deadline_ns(session)
+    args = session.args
+    spec = DrainSpec(
+        deadline=_deadline_ns(session), ignore_system_jobs=args.ignore_system
+    )
     async with session.client() as client:
-        named = await named_node(session, client)
-        found = await find_node(client, named, doing=_TOGGLING)
-        node = found.value
-        if session.args.plan:
-            await show_plan(session, client, node, _drain_spec(session, deadline_ns))
-            return EXIT_OK
-        if session.args.monitor:
-            return await monitor_only(session, client, node, found.index)
-        verb = "disable" if session.args.disable else "enable"
-        code = confirm(
-            session,
-            named,
-            node.id,
-            doing=f"{verb} drain mode for node",
-            cancelled="Canceling drain toggle",
-        )
-        if code is None:
-            await _toggle(session, client, node, deadline_ns)
-    return code or 0
+        choice = await choose_nodes(session, client, _TOGGLING)
+        if args.plan and choice.is_single and not args.lost:
+            await show_plan(session, client, choice.nodes[0], spec)
+        elif args.plan:
+            await _show_preview(client, choice, spec)
+        elif args.monitor:
+            for found in choice.reads:
+                await monitor_only(session, client, found.value, found.index)
+        else:
+            if args.enable:
+                await _warn_of_room(client, choice, spec)
+            verb = "disable" if args.disable else "enable"
+            code = choice.confirm(f"{verb} drain mode for", "Canceling drain toggle")
+            if code is not None:
+                return code
+            await _toggle(client, choice, spec if args.enable else None)
+    return EXIT_OK
 
 
-async def _toggle(
-    session: Session, client: Client, node: Node, deadline_ns: int
-) -> None:
-    args, console = session.args, session.console
-    spec = _drain_spec(session, deadline_ns) if args.enable else None
-    with failing("Error updating drain specification"):
-        written = await client.nodes.drain(
+async def _toggle(client: Client, choice: NodeChoice, spec: DrainSpec | None) -> None:
+    session, args = choice.session, choice.session.args
+    reason = _reason_given(session)
+    if spec is not None and len(choice.nodes) > 1:
+        # Or the work of the first node would move to the last, and then move again.
+        for node in choice.nodes:
+            if node.scheduling_eligibility == ELIGIBLE:
+                with failing(f'Error closing node "{node.id}" before the drains'):
+                    await client.nodes.set_eligibility(
+                        node.id, INELIGIBLE, reason=reason
+                    )
+    is_monitored = args.enable and not (args.detach or args.json)
+    done = "drain strategy set" if args.enable else "drain strategy unset"
+    answers = await choice.write(
+        "Error updating drain specification",
+        lambda node: client.nodes.drain(
             node.id,
             spec,
             mark_eligible=not args.keep_ineligible,
             meta=_meta(session, node),
-            reason=_reason_given(session),
-        )
-    if args.json:
-        console.output(as_json(encode_json(written)))
-    elif args.disable:
-        console.output(f'Node "{node.id}" drain strategy unset')
-    elif args.detach:
-        console.output(f'Node "{node.id}" drain strategy set')
-    else:
+            reason=reason,
+        ),
+        "" if is_monitored else done,
+    )
+    if is_monitored:
         say(session, "Ctrl-C to stop monitoring: will not cancel the node drain")
-        say(session, f'Node "{node.id}" drain strategy set')
-        await monitor(session, client, node.id, written.index)
-
-
-def _drain_spec(session: Session, deadline_ns: int) -> DrainSpec:
-    is_ignored = session.args.ignore_system
-    return DrainSpec(deadline=deadline_ns, ignore_system_jobs=is_ignored)
+        for node in choice.nodes:
+            say(session, f'Node "{node.id}" {done}')
+        for node, written in zip(choice.nodes, answers, strict=True):
+            await monitor(session, client, node.id, written.index)
 
 
 def _check_flags(session: Session) -> None:
@@ -388,9 +432,12 @@ def _check_flags(session: Session) -> None:
         raise session.refuse(
             "Either the '-enable' or '-disable' flag must be set, unless using '-monitor'"
         )
-    if not names_one_node(session):
-        raise session.refuse("Node ID must be specified if -self isn't being used")
+    check_choice(session, "Node ID must be specified if -self isn't being used")
     how = args.deadline is not None or args.force or args.no_deadline
+    if args.lost and (how or args.ignore_system or not args.plan):
+        raise session.refuse(
+            "-lost needs -plan, and no flags configuring drain strategy"
+        )
     if args.disable and (how or args.ignore_system):
         raise session.refuse(
             "-disable can't be combined with flags configuring drain strategy"

@@ -32,11 +32,6 @@ async def named_node(session: Session, client: Client) -> str:
     return str(arguments[0])
 
 
-def names_one_node(session: Session) -> bool:
-    """Say whether there is one argument, or none and `-self`."""
-    return len(session.args.arguments) == (0 if session.args.self else 1)
-
-
 async def _own_node_id(client: Client) -> str:
     with failing("Error querying agent info"):
         agent = await client.status.agent()
@@ -125,8 +120,13 @@ def confirm(
     """
     if session.args.yes or searchable(named) == node_id:
         return None
+    return agreement(session, f'{doing} "{node_id}"', cancelled)
+
+
+def agreement(session: Session, doing: str, cancelled: str) -> int | None:
+    """Ask; return `None` to go on, or the exit code to leave with."""
     console = session.console
-    answer = session.ask(f'Are you sure you want to {doing} "{node_id}"? [y/N]')
+    answer = session.ask(f"Are you sure you want to {doing}? [y/N]")
     if answer == "y":
         return None
     if not answer or answer[0] in "nN":

@@ -7,13 +7,12 @@ from typing import Any
 import msgspec
 
 from nodestate.cli.lookup import (
-    confirm,
     find_node,
     named_node,
-    names_one_node,
     newest_first,
     one_node_id,
 )
+from nodestate.cli.node_choice import check_choice, choose_nodes, declare_filter
 from nodestate.cli.session import (
     CommandError,
     Flags,
@@ -522,45 +521,48 @@ async def _heartbeat(session: Session) -> None:
         session.console.output(f"Heartbeat TTL = {ttl}")
 
 
-# `node eligibility`, `node evaluate` and `node purge`: one write to one node each.
+# `node eligibility`, `node evaluate` and `node purge`: one write to each node.
 
 
 def _declare_eligibility(flags: Flags) -> None:
     flags.switch("enable", "let new allocations be placed on the node")
     flags.switch("disable", "let none be placed; those that run stay")
     flags.value("m", "<text>", "why, kept in the node's events")
+    declare_filter(flags)
+    flags.switch("yes", "with -filter: do not ask whether the right nodes were found")
     flags.switch("self", "the node of the agent that is asked")
     flags.switch("json", "write the server's answer")
 
 
 @command(
     "node eligibility",
-    "Open a node for new allocations, or close it.",
+    "Open nodes for new allocations, or close them.",
     "nodestate node eligibility -disable f7476465",
-    arguments="<node>",
+    arguments="<node>...",
     flags=_declare_eligibility,
 )
-async def _set_eligibility(session: Session) -> None:
+async def _set_eligibility(session: Session) -> int:
     args = session.args
     if args.enable == args.disable:
         raise session.refuse("Either the '-enable' or '-disable' flag must be set")
-    if not names_one_node(session):
-        raise session.refuse("Node ID must be specified if -self isn't being used")
+    check_choice(session, "Node ID must be specified if -self isn't being used")
     doing = "Error updating scheduling eligibility"
+    eligibility = ELIGIBLE if args.enable else INELIGIBLE
     async with session.client() as client:
-        named = await named_node(session, client)
-        found = await find_node(client, named, doing=doing)
-        eligibility = ELIGIBLE if args.enable else INELIGIBLE
-        with failing(doing):
-            written = await client.nodes.set_eligibility(
-                found.value.id, eligibility, reason=args.m or ""
-            )
-    _report(
-        session,
-        written,
-        f'Node "{found.value.id}" scheduling eligibility set: '
-        f"{eligibility} for scheduling",
-    )
+        choice = await choose_nodes(session, client, doing)
+        if args.filter:
+            verb = "open" if args.enable else "close"
+            code = choice.confirm(verb, "Canceling eligibility toggle")
+            if code is not None:
+                return code
+        await choice.write(
+            doing,
+            lambda node: client.nodes.set_eligibility(
+                node.id, eligibility, reason=args.m or ""
+            ),
+            f"scheduling eligibility set: {eligibility} for scheduling",
+        )
+    return 0
 
 
 @command(
@@ -585,30 +587,30 @@ async def _evaluate(session: Session) -> None:
 
 def _declare_purge(flags: Flags) -> None:
     flags.value("m", "<text>", "why, shown in the event stream")
-    flags.switch("yes", "do not ask whether the right node was found")
+    declare_filter(flags)
+    flags.switch("yes", "do not ask whether the right nodes were found")
     flags.switch("json", "write the server's answer")
 
 
 @command(
     "node purge",
-    "Remove a node; if its agent still runs, it registers again.",
+    "Remove nodes; one whose agent still runs registers again.",
     "nodestate node purge -yes f7476465",
-    arguments="<node>",
+    arguments="<node>...",
     flags=_declare_purge,
 )
 async def _purge(session: Session) -> int:
     doing = "Error purging node"
-    named = one_node_id(session)
+    check_choice(session, "This command takes one or more nodes, or -filter")
+    reason = session.args.m or ""
     async with session.client() as client:
-        node_id = (await find_node(client, named, doing=doing)).value.id
-        code = confirm(
-            session, named, node_id, doing="purge node", cancelled="Canceling purge"
-        )
+        choice = await choose_nodes(session, client, doing)
+        code = choice.confirm("purge", "Canceling purge")
         if code is not None:
             return code
-        with failing(doing):
-            written = await client.nodes.purge(node_id, reason=session.args.m or "")
-    _report(session, written, f'Node "{node_id}" purged')
+        await choice.write(
+            doing, lambda node: client.nodes.purge(node.id, reason=reason), "purged"
+        )
     return 0
 
 

@@ -366,6 +366,10 @@ def short_id(text: str, *, verbose: bool) -> str:
     return text[: FULL_ID if verbose else SHORT_ID]
 
 
+def counted(count: int, noun: str) -> str:
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
+
+
 def yes_no(value: bool) -> str:
     """Write a boolean as Go does."""
     return "true" if value else "false"

@@ -1,7 +1,7 @@
 """Nodes, as their operators and their agents see them."""
 
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeVar, Unpack
+from typing import Any, Final, TypeVar, Unpack
 
 import aiohttp
 
@@ -33,6 +33,9 @@ from nodestate.wire.work import Allocation, AllocationsReported
 Stubs = list[NodeStub]
 Allocations = list[Allocation]
 Entries = list[dict[str, Any]]
+
+PREVIEW_TIMEOUT_S: Final = 60.0
+"""A busy server may take long to reach its limit of work."""
 
 
 class NodeListOptions(ListOptions, total=False):
@@ -117,7 +120,10 @@ class Nodes(Part):
             node_ids=tuple(node_ids), filter=filter, drain_spec=spec, lost=lost
         )
         path = path_of("nodes", "preview")
-        return await self._calls.question(path, body, PreviewShown)
+        reply = await self._calls.change(
+            path, body, repeat=Repeat.HARMLESS, timeout_s=PREVIEW_TIMEOUT_S
+        )
+        return reply.decoded(PreviewShown)
 
     async def set_eligibility(
         self,

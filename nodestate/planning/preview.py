@@ -56,8 +56,6 @@ from nodestate.planning.reconcile import BY_CREATION
 from nodestate.planning.roster import Rosters
 from nodestate.planning.steps import Steps, mapped, ordered
 
-PREVIEW_WORK_MAX: Final = 100_000
-"""The steps of planning, and the records written, after which a rehearsal is given up."""
 ENTRY_RECORDS_MAX: Final = 64
 """The placements, marks, reports or cancellations that a rehearsal applies in one step."""
 
@@ -174,10 +172,11 @@ class Rehearsal:
                     self._undecided.setdefault(_instance_of(one), []).append(one.id)
         return len(self._asked)
 
-    def preview(
-        self, strategy: DrainStrategy | None, work_max: int = PREVIEW_WORK_MAX
-    ) -> Steps[Preview]:
-        """Drain the nodes by `strategy`, or lose them if it is `None`."""
+    def preview(self, strategy: DrainStrategy | None, work_max: int) -> Steps[Preview]:
+        """Drain the nodes by `strategy`, or lose them if it is `None`.
+
+        `work_max` limits the steps of planning and the records written, together.
+        """
         is_complete = True
         self._state.observers.append(self._note)
         try:

@@ -55,7 +55,7 @@ def test_each_first_word_is_offered_once_and_the_hidden_one_is_not():
 def test_what_it_means_stands_behind_a_tab():
     out = run_command(["__complete", "node", "purge", "-y"]).out
 
-    assert out == "-yes\tdo not ask whether the right node was found\n"
+    assert out == "-yes\tdo not ask whether the right nodes were found\n"
 
 
 @pytest.mark.parametrize(

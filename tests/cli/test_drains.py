@@ -80,7 +80,7 @@ async def test_json_is_the_servers_answer(served, run):
     ran = await run("node drain -enable -json", NODE_ID)
 
     assert '\n    "NodeModifyIndex": 50,\n' in ran.out
-    assert len(served.asked) == 3
+    assert len(served.asked) == 4  # list, node, preview, drain
 
 
 @pytest.mark.parametrize(

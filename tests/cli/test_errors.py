@@ -56,7 +56,7 @@ WRONG_USAGE = {
     "node eligibility f7": f"{ENABLE_OR_DISABLE}\n",
     "node eligibility -enable -disable f7": f"{ENABLE_OR_DISABLE}\n",
     "node eligibility -enable": NO_NODE,
-    "node eligibility -enable a b": NO_NODE,
+    "node eligibility -enable -self a": NO_NODE,
     "node evaluate": f"{ONE}<node>\n",
     "node heartbeat f7": "The node's secret must be given by NODESTATE_SECRET_ID or -secret-id-file\n",
     "node heartbeat -secret-id s": f"{ONE}<node>\n",
@@ -64,8 +64,7 @@ WRONG_USAGE = {
         f"node pool {verb}": ONE
         for verb in ("info", "delete", "nodes", "jobs", "apply")
     },
-    "node purge": f"{ONE}<node>\n",
-    "node purge a b": f"{ONE}<node>\n",
+    "node purge": "This command takes one or more nodes, or -filter\n",
     "node register web1": NO_ARGUMENTS,
     "node status a b": "This command takes either one or no arguments\n",
     "operator journal": f"{ONE}<data directory>",

@@ -44,10 +44,10 @@ def sized(id_, count, cpu=100, kind=JobType.SERVICE, priority=50, **fields):
     return job(wanted, id=id_, name=id_, kind=kind, priority=priority)
 
 
-def preview(cluster, numbers, strategy, **limits):
+def preview(cluster, numbers, strategy, work_max=100_000):
     rehearsal = Rehearsal(private_copy(cluster.state), cluster.index, cluster.now_ns)
     finish(rehearsal.ask_about(sorted(map(cluster.key, numbers))))
-    return finish(rehearsal.preview(strategy, **limits))
+    return finish(rehearsal.preview(strategy, work_max))
 
 
 def fates(cluster, numbers, strategy):

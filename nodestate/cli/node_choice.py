@@ -1,0 +1,113 @@
+"""The nodes that a command acts on: one, several, or those that match `-filter`."""
+
+from collections.abc import Awaitable, Callable, Sequence
+
+import msgspec
+
+from nodestate.cli.lookup import (
+    agreement,
+    confirm,
+    find_node,
+    named_node,
+    searchable,
+)
+from nodestate.cli.session import CommandError, Flags, Session, as_json, failing
+from nodestate.cli.terminal import columns, counted, short_id
+from nodestate.client import Client, Read
+from nodestate.model.encoding import encode_json
+from nodestate.model.node import Node
+from nodestate.wire.nodes import NodeWritten
+
+
+def declare_filter(flags: Flags) -> None:
+    flags.value("filter", "<expression>", "all nodes that match, in place of <node>")
+
+
+def check_choice(session: Session, missing: str) -> None:
+    """Refuse unless nodes are chosen in exactly one way; an empty filter chooses none."""
+    args = session.args
+    is_self = getattr(args, "self", False)
+    if args.filter and (args.arguments or is_self):
+        raise session.refuse("-filter cannot be combined with naming a node")
+    if not args.filter and bool(args.arguments) == is_self:
+        raise session.refuse(missing)
+
+
+class NodeChoice(msgspec.Struct, frozen=True):
+    """The chosen nodes, each once; `names` is what was typed for them."""
+
+    session: Session
+    reads: Sequence[Read[Node]]
+    names: Sequence[str]
+
+    @property
+    def nodes(self) -> list[Node]:
+        return [read.value for read in self.reads]
+
+    @property
+    def is_single(self) -> bool:
+        """Say whether one node was named; a filter's output has one form for any number."""
+        return len(self.names) == 1
+
+    def confirm(self, doing: str, cancelled: str) -> int | None:
+        """Ask unless each node was named by its whole id; return as `confirm` does."""
+        session, nodes = self.session, self.nodes
+        if self.is_single:
+            named, doing = self.names[0], f"{doing} node"
+            return confirm(
+                session, named, nodes[0].id, doing=doing, cancelled=cancelled
+            )
+        if session.args.yes or {*map(searchable, self.names)} == {n.id for n in nodes}:
+            return None
+        rows = [["ID", "DC", "Name", "Eligibility", "Status"]]
+        rows += [
+            [
+                short_id(one.id, verbose=False),
+                one.datacenter,
+                one.name,
+                one.scheduling_eligibility,
+                one.status,
+            ]
+            for one in nodes
+        ]
+        session.console.output(f"{columns(rows)}\n")
+        return agreement(session, f"{doing} {counted(len(nodes), 'node')}", cancelled)
+
+    async def write(
+        self, doing: str, write: Callable[[Node], Awaitable[NodeWritten]], done: str
+    ) -> list[NodeWritten]:
+        """Write to one node after the other, and stop at the first failure.
+
+        `done` ends each node's line, and "" prints none. `-json` prints the answers instead.
+        """
+        console, is_json = self.session.console, self.session.args.json
+        answers: list[NodeWritten] = []
+        for node in self.nodes:
+            place = f'node "{node.id}", {len(answers)} of {len(self.reads)} done'
+            with failing(doing if self.is_single else f"{doing} ({place})"):
+                answers.append(await write(node))
+            if done and not is_json:
+                console.output(f'Node "{node.id}" {done}')
+        if is_json:
+            shown = answers[0] if self.is_single else answers
+            console.output(as_json(encode_json(shown)))
+        return answers
+
+
+async def choose_nodes(session: Session, client: Client, doing: str) -> NodeChoice:
+    """Find all the nodes before any is changed, so that a wrong name changes nothing."""
+    args = session.args
+    names: list[str] = []
+    if args.filter:
+        with failing(doing):
+            stubs = await client.nodes.list(filter=args.filter)
+            stubs.sort(key=lambda stub: (stub.name, stub.id))
+            reads = [await client.nodes.read(stub.id).answer() for stub in stubs]
+        if not reads:
+            raise CommandError("No nodes match the filter")
+    else:
+        names = args.arguments or [await named_node(session, client)]
+        reads = [await find_node(client, name, doing=doing) for name in names]
+    return NodeChoice(
+        session, list({one.value.id: one for one in reads}.values()), names
+    )
