@@ -30,7 +30,7 @@ from nodestate.cli.terminal import (
 )
 from nodestate.client import Client, Query, Read
 from nodestate.errors import NodestateError
-from nodestate.model.allocation import AllocMetric, TaskState
+from nodestate.model.allocation import AllocatedResources, AllocMetric, TaskState
 from nodestate.model.encoding import encode_json
 from nodestate.model.evaluation import EVAL_COMPLETE, EVAL_FAILED, Evaluation, Trigger
 from nodestate.model.job import Job
@@ -479,12 +479,11 @@ def addresses_of(
     allocation: Allocation, tasks: Iterable[AllocationResources]
 ) -> list[tuple[str, str]]:
     """Return the label and address of each port of the group, and of these tasks."""
-    owners = (allocation.task_resources or {}).values()
-    owned = [network for task in owners for network in task.networks or ()]
-    every = (allocation.resources or AllocationResources()).networks or ()
-    networks = [one for one in every if one not in owned]
+    shared = (allocation.allocated_resources or AllocatedResources()).shared
+    ports = [(one.label, one.host_ip, one.value) for one in shared.ports or ()]
+    networks = [] if ports else list(shared.networks or ())
     networks += [network for task in tasks for network in task.networks or ()]
-    ports = [
+    ports += [
         (port.label, network.ip, port.value)
         for network in networks
         for port in (*(network.reserved_ports or ()), *(network.dynamic_ports or ()))

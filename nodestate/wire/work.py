@@ -370,6 +370,7 @@ class Allocation(Record, frozen=True, kw_only=True):
     followup_eval_id: str = ""
     previous_allocation: str = ""
     next_allocation: str = ""
+    allocated_resources: AllocatedResources | None = None
     resources: AllocationResources | None = None
     task_resources: dict[str, AllocationResources] | None = None
     metrics: AllocMetric | None = None

@@ -8,12 +8,13 @@ from contextlib import contextmanager
 
 import pytest
 
-from nodestate.client import Client
+from nodestate.client import Client, SyncClient
 from nodestate.client_tls import client_context
 from nodestate.testing.processes import tied_group
 from tests.agents.hosts import WITH_A_CHILD, is_alive, script, take_pids, until
 from tests.authorities import make_authority, server_pair, write_authority, write_pair
 from tests.real_server import RealServer
+from tests.rpc import box
 
 GROUP = {
     "Name": "grp",
@@ -86,3 +87,42 @@ async def test_it_joins_runs_a_job_and_leaves_no_process_however_it_ends(
     assert "node registered" in log
     assert token not in log
     assert "Traceback" not in log
+
+
+def nomads_commands(directory):
+    authority, data = make_authority(), directory / "node"
+    cert, key = write_pair(directory, "server", server_pair(authority))
+    ca = write_authority(directory, authority)
+    settings = {"acl_enabled": True, "http_tls_cert": cert, "http_tls_key": key}
+    task = script("trap 'echo hup' HUP; echo hello; while :; do sleep 1 & wait; done")
+    with RealServer(directory / "server", **settings) as server:
+        url, tls = f"https://{server.address}", client_context(ca_cert=ca)
+        with SyncClient(url, tls=tls) as anybody:
+            token = anybody.acl.bootstrap().secret_id
+
+        def nomad(line):
+            noun, verb, *rest = line.split()
+            return box.nomad(url, noun, verb, f"-ca-cert={ca}", *rest, token=token)
+
+        with (
+            SyncClient(url, tls=tls, token=token) as client,
+            agent(data, NODESTATE_TOKEN=token, NODESTATE_ADDR=url, NODESTATE_CACERT=ca),
+        ):
+            client.jobs.register({**JOB, "TaskGroups": [{**GROUP, "Tasks": [task]}]})
+            (one,) = box.until(lambda: client.jobs.allocations("web"))
+            box.until(lambda: b"".join(client.tasks.logs(one.id, "web")))
+
+            assert nomad("alloc logs -job web") == "hello\n"
+            nomad(f"alloc signal -s SIGHUP {one.id}")
+            box.until(lambda: nomad(f"alloc logs -tail -n 1 {one.id}") == "hup\n")
+            assert "web.stdout.0" in nomad(f"alloc fs {one.id} alloc/logs")
+            assert "hello" in nomad(f"alloc fs {one.id} alloc/logs/web.stdout.0")
+            assert "Memory Stats" in nomad(f"alloc status -stats {one.id}")
+            assert "CPU Stats" in nomad(f"node status -stats {one.node_id}")
+            nomad(f"alloc restart {one.id}")
+            box.until(lambda: nomad(f"alloc logs {one.id}").count("hello") == 2)
+
+
+@pytest.mark.story
+def test_nomads_commands_look_into_it_over_tls_with_acls(tmp_path):
+    box.play_in_box(nomads_commands, tmp_path)
