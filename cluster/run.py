@@ -24,6 +24,7 @@ import structlog
 from msgspec.structs import replace
 
 from cluster.arguments import above_zero, count, server_counts
+from cluster.checkers import raft
 from cluster.checkers.raft import Trace, Violation
 from cluster.faults.catalogue import CATALOGUE
 from cluster.generator import DURATION_MS, SCENARIOS, draw_scenario
@@ -44,12 +45,33 @@ FAILURES_MAX: Final = 3
 WORK_PLAYS_MAX: Final = 150
 """The budget of replays for shrinking a scenario with jobs, which takes seconds."""
 PROGRESS_S: Final = 5.0
+LOG_PROMISES: Final = (
+    raft.ELECTION_SAFETY,
+    raft.LOG_MATCHING,
+    raft.LEADER_COMPLETENESS,
+    raft.STATE_MACHINE_SAFETY,
+    raft.COMMIT,
+    raft.DURABLE,
+    raft.MEMORY,
+    raft.EXACTLY_ONCE,
+    raft.FRESH,
+    raft.NO_WAY_BACK,
+    raft.WATCHERS,
+    raft.ENDINGS,
+    raft.NO_SURPRISE,
+)
 
 T = TypeVar("T")
 
 
 def add_run_arguments(run: argparse.ArgumentParser) -> None:
     run.add_argument("--seeds", type=count, metavar="N", help="how many; default: 1000")
+    run.add_argument(
+        "-v",
+        "--verbose",
+        action="store_true",
+        help="also count faults and all that happened",
+    )
     run.add_argument("--first", type=int, default=1, metavar="S", help="default: 1")
     run.add_argument("--minutes", type=above_zero, help="stop after that many")
     run.add_argument(
@@ -116,13 +138,10 @@ def run_scenarios(options: argparse.Namespace) -> int:
     print(progress())
     if options.fingerprints is not None:
         options.fingerprints.write_text("".join(sorted(fingerprints)))
-    fired = {kind: counts.pop(f"fault {kind}", 0) for kind in CATALOGUE}
-    observed = {kind: counts.pop(f"observed {kind}", 0) for kind in CATALOGUE}
-    print("faults:")
-    print(fault_table(Engine.SIM, fired, observed))
-    print("and what else there was:")
-    for name, number in sorted(counts.items()):
-        print(f"  {number:9d}  {name}")
+    if options.verbose:
+        _print_counts(counts)
+    if fingerprints:
+        _print_promises([played for _, played in failed])
     for scenario, played in failed:
         _explain(scenario, played)
     if failed:
@@ -132,6 +151,28 @@ def run_scenarios(options: argparse.Namespace) -> int:
     else:
         print("in all: nothing was played")
     return EXIT_FAILED if failed else 0
+
+
+def _print_counts(counts: Counter[str]) -> None:
+    fired = {kind: counts.pop(f"fault {kind}", 0) for kind in CATALOGUE}
+    observed = {kind: counts.pop(f"observed {kind}", 0) for kind in CATALOGUE}
+    print("faults:")
+    print(fault_table(Engine.SIM, fired, observed))
+    print("and what else there was:")
+    for name, number in sorted(counts.items()):
+        print(f"  {number:9d}  {name}")
+
+
+def _print_promises(failed: Sequence[Played]) -> None:
+    broken = Counter(
+        promise
+        for played in failed
+        for promise in {one.promise for one in played.violations}
+    )
+    for promise in (*LOG_PROMISES, *sorted(broken.keys() - set(LOG_PROMISES))):
+        print(f"  {'violated' if broken[promise] else 'held':9} {promise}")
+    if broken.keys() <= set(LOG_PROMISES):
+        print(f"  {'held':9} all others that were checked, of nodes and their work")
 
 
 def add_replay_arguments(again: argparse.ArgumentParser) -> None:

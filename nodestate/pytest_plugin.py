@@ -44,6 +44,7 @@ def _running(count: int) -> "Iterator[Cluster]":
 @pytest.fixture
 def nodestate_server(_nodestate_server: "Cluster") -> "Iterator[Cluster]":
     """Give a real server with nothing on it: `url`, `client`, `add_node`, `run_agents`."""
+    _nodestate_server.exchanges.clear()
     yield _nodestate_server
     _nodestate_server.rewind(to_first=True)
 
@@ -51,6 +52,7 @@ def nodestate_server(_nodestate_server: "Cluster") -> "Iterator[Cluster]":
 @pytest.fixture
 def nodestate_cluster(_nodestate_cluster: "Cluster") -> "Iterator[Cluster]":
     """Give three real servers with nothing on them, and faults to break them with."""
+    _nodestate_cluster.exchanges.clear()
     yield _nodestate_cluster
     _nodestate_cluster.rewind(to_first=True)
 
@@ -67,12 +69,16 @@ def nodestate_proxy() -> "Iterator[Callable[[str], FaultProxy]]":
 # The older kind of wrapper: a run of its own may have any pluggy, and needs no server.
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, Any, None]:
-    """Show what the servers wrote below a test that failed."""
+    """Show the tool's requests below a test that failed; without any, the servers' logs."""
     made = yield
     report = made.get_result()
     if report.failed:
         fixtures: dict[str, Any] = getattr(item, "funcargs", {})
         for name in _FIXTURES:
-            if name in fixtures:
-                text = fixtures[name].log_tail()
-                report.sections.append((f"Log of {name}", text))
+            if (cluster := fixtures.get(name)) is None:
+                continue
+            text = "\n".join(one.text() for one in tuple(cluster.exchanges))
+            if text:
+                report.sections.append((f"Requests to {name}", text))
+            if not (text and all(one.is_running for one in cluster.processes)):
+                report.sections.append((f"Log of {name}", cluster.log_tail()))

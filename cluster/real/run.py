@@ -3,6 +3,7 @@
 import asyncio
 import os
 import platform
+import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
@@ -148,6 +149,7 @@ async def storm_and_calm(stage: RealStage, scenario: Scenario, player: Player) -
                 group.create_task(stage.clients.run(workload, done, seed=scenario.seed))
             await player.play(scenario.operations)
             await player.repeat_unseen()
+            print("healing, and waiting until all agree", file=sys.stderr, flush=True)
             stage.heal()
             if not await stage.allow(stage.is_whole):
                 said = {name: one.standing for name, one in stage.members.items()}

@@ -4,6 +4,7 @@ import argparse
 import asyncio
 import os
 import secrets
+import sys
 import tempfile
 import time
 from collections import Counter
@@ -110,6 +111,9 @@ def run_storm(options: argparse.Namespace) -> int:
     stage = stage_for(scenario, directory, packets)
     playing = play_real(stage, scenario, health.skipped(), call_at_end)
     history = read_history(asyncio.run(playing))
+    print(
+        f"judging {len(history.operations):,} operations", file=sys.stderr, flush=True
+    )
     print(to_ledger(history.faults, health.skipped()))
     return exit_code(report(history, directory))
 

@@ -11,6 +11,7 @@ in each of its allocations.
 import difflib
 import json
 import math
+import re
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from functools import cache
 from typing import Any, Final, NamedTuple, TypeVar
@@ -49,6 +50,8 @@ SERVER_KEYS: Final = frozenset(
     {"createindex", "modifyindex", "createtime", "hash", "rulesjson"}
 )
 """Keys that servers set, and that clients send back with a record that they have read."""
+
+_DURATION: Final = re.compile(r"-?(?:[0-9.]{1,20}(?:ns|us|ms|s|m|h|d)){1,6}")
 
 T = TypeVar("T", bound=msgspec.Struct)
 
@@ -197,7 +200,10 @@ def _fit_boolean(value: Any) -> bool:
 
 def _fit_integer(value: Any) -> int:
     if not isinstance(value, int) or isinstance(value, bool):
-        raise _unfit(value, "a whole number written as one")
+        expected = "a whole number written as one"
+        if isinstance(value, str) and _DURATION.fullmatch(value):
+            expected += "; a duration is in nanoseconds, 1000000000 for a second"
+        raise _unfit(value, expected)
     if not INTEGER_MIN <= value <= INTEGER_MAX:
         raise _MisfitError("a number out of range", "one of 64 bits")
     return value

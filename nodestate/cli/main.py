@@ -26,7 +26,6 @@ from nodestate.cli.session import (
     HelpWantedError,
     Session,
     UsageError,
-    advice,
 )
 from nodestate.cli.terminal import Console, open_streams, restart_in_utf8, wants_colour
 from nodestate.clock import SystemClock, SystemIdSource
@@ -64,14 +63,29 @@ MODULES: Final = {
     "operator": "operator",
     "tls": "tls",
     "simulate-agents": "simulate_agents",
+    "ui": "page",
     "completion": "completion",
     "version": "agent",
 }
 """Command prefix to module; the longest prefix wins."""
 
 
+ALIASES: Final = {
+    ("node", "list"): "status",
+    ("job", "list"): "status",
+    ("alloc", "list"): "status",
+}
+"""What people type, and the verb that it stands for."""
+_DESTROYING: Final = frozenset(
+    {"stop", "purge", "delete", "drain", "fail", "gc", "restore", "remove-peer"}
+    | {"revert", "restart", "signal", "roll"}
+)
+
+
 def find(arguments: Sequence[str]) -> tuple[Command | None, Sequence[str]]:
     """Return the command that the first words name, if any, and the remaining words."""
+    if arguments[1:] and (verb := ALIASES.get((arguments[0], arguments[1]))):
+        arguments = [arguments[0], verb, *arguments[2:]]
     beginnings = [" ".join(arguments[:length]) for length in range(WORDS_MAX, 0, -1)]
     module = next((MODULES[name] for name in beginnings if name in MODULES), None)
     if module is None:
@@ -226,7 +240,8 @@ def execute(arguments: Sequence[str], session: Session) -> int:
         args = flags.parse(rest)
         if args.arguments and command.arguments == "":
             raise session.refuse("This command takes no arguments")
-        outcome = command.run(msgspec.structs.replace(session, args=args))
+        session = msgspec.structs.replace(session, args=args)
+        outcome = command.run(session)
         if isinstance(outcome, Coroutine):
             outcome = asyncio.run(outcome)
     except HelpWantedError:
@@ -236,8 +251,8 @@ def execute(arguments: Sequence[str], session: Session) -> int:
         console.error(f"{error}\n{session.usage_hint()}")
         return EXIT_USAGE
     except CommandError as error:
-        console.error(str(error))
-        hint = error.hint or advice(error.__cause__, command.words)
+        text, hint = session.explain(error)
+        console.error(text)
         if hint:
             console.error(f"Hint: {hint}")
         return error.exit_code
@@ -275,7 +290,14 @@ def _unknown_command(words: Sequence[str]) -> str:
     if command is not None:
         return f"Flags go behind the command: nodestate {command.words} [options]"
     named = " ".join(words[:WORDS_MAX])
-    similar = difflib.get_close_matches(named, all_commands(), n=1)
+    # A command that destroys is offered only for a slip in its own verb.
+    offered = [
+        name
+        for name in all_commands()
+        if (verb := name.rpartition(" ")[2]) not in _DESTROYING
+        or difflib.get_close_matches(verb, words, cutoff=0.75)
+    ]
+    similar = difflib.get_close_matches(named, offered, n=1)
     meant = f"; did you mean '{similar[0]}'?" if similar else ""
     return f"No command is called '{named}'{meant}"
 

@@ -265,6 +265,8 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
     ids: IdSource
     command: str = ""
     args: argparse.Namespace = argparse.Namespace()
+    failures: dict[str, NodestateError] = {}
+    """What each address has said since the last request that succeeded."""
 
     def now(self) -> str:
         """Return the timestamp that starts a monitor's line."""
@@ -317,7 +319,35 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
                 tls=self.tls() if "https://" in address.lower() else None,
                 tls_server_name=self.setting("tls_server_name", "TLS_SERVER_NAME"),
                 on_warning=lambda text: self.console.error(f"Warning: {text}"),
+                on_attempt=self._note_attempt,
+                stale=getattr(self.args, "stale", False) and is_read(self.command),
             )
+
+    def _note_attempt(self, address: str, error: NodestateError | None) -> None:
+        if error is None:
+            self.failures.clear()
+        else:
+            self.failures[address] = error
+
+    def explain(self, error: CommandError) -> tuple[str, str]:
+        """Return an error's text and hint; of several addresses, by the most telling one."""
+        text, cause = str(error), error.__cause__
+        said = {address: str(one) for address, one in self.failures.items()}
+        if len(said) > 1 and str(cause) in said.values():
+            answers = (
+                one for one in self.failures.values() if isinstance(one, ResponseError)
+            )
+            if isinstance(cause, UnreachableError):
+                telling = next(answers, cause)
+                text, cause = text.replace(str(cause), str(telling)), telling
+            text += "".join(f"\n  {address}: {one}" for address, one in said.items())
+        hint = error.hint or advice(cause, self.command)
+        if isinstance(cause, NodestateError) and any(
+            "/ui/" in f"{address.partition('//')[2] or address}/".replace("#", "/")
+            for address in self.setting("address", "ADDR").split(",")
+        ):
+            hint = PAGE_ADDRESS
+        return text, hint
 
     async def asked(self, doing: str, ask: Callable[["Client"], Awaitable[T]]) -> T:
         """Make one request; `doing` is the prefix of its error message."""
@@ -360,6 +390,17 @@ class Session(msgspec.Struct, frozen=True, kw_only=True):
 Run = Callable[[Session], Coroutine[Any, Any, int | None] | int | None]
 
 
+_READ_VERBS: Final = frozenset(
+    {"status", "list", "info", "inspect", "history", "get", "get-config"}
+    | {"allocs", "nodes", "jobs"}
+)
+
+
+def is_read(words: str) -> bool:
+    """Say whether a command only reads the replicated state, going by its verb."""
+    return words.rpartition(" ")[2] in _READ_VERBS
+
+
 class Command(msgspec.Struct, frozen=True, kw_only=True):
     """A command's name, help, flags and function.
 
@@ -384,6 +425,9 @@ class Command(msgspec.Struct, frozen=True, kw_only=True):
             flags.switch("json", "write the server's answer")
         if self.flags is not None:
             self.flags(flags)
+        is_declared = any(name == "stale" for name, _, _ in flags.described())
+        if self.asks_server and is_read(self.words) and not is_declared:
+            flags.switch("stale", "answer even without a leader")
         flags.arguments(self.arguments or "")
 
 
@@ -468,6 +512,10 @@ def as_json(body: bytes) -> str:
 # Hints printed below errors
 
 NO_SERVER: Final = "'nodestate agent -dev' starts a server here; -address or NODESTATE_ADDR names another"
+PAGE_ADDRESS: Final = (
+    "that is the address of the web page: leave out /ui and what follows"
+)
+OTHER_PORT: Final = "this may be the port for peers or agents: the one for HTTP is wanted, 4646 by default"
 NOT_TRUSTED: Final = (
     "-ca-cert or NODESTATE_CACERT names the file of the CA that vouches for the server"
 )
@@ -523,7 +571,13 @@ def _connection_hint(text: str) -> str:
     if "wrong version number" in text:
         return NO_TLS
     if "disconnected" in text:
-        return MAYBE_CLIENT_CERT if "https://" in text else MAYBE_TLS
+        return (
+            MAYBE_CLIENT_CERT if "https://" in text else f"{MAYBE_TLS}; or {OTHER_PORT}"
+        )
+    if any(
+        sign in text for sign in ("reset by peer", "Bad status line", "Expected HTTP/")
+    ):
+        return OTHER_PORT
     return NO_SERVER
 
 
@@ -533,7 +587,9 @@ def _response_hint(error: ResponseError, command: str) -> str:
     if error.status == 403:
         return BAD_TOKEN if "token" in error.text else _permission_hint(error.need)
     if error.status == 503 and "leader" in error.text:
-        return NO_LEADER
+        return (
+            f"{NO_LEADER}; -stale reads without one" if is_read(command) else NO_LEADER
+        )
     if error.status == 429 or error.text.startswith("too m"):
         return TOO_BUSY
     if "UUID" in error.text:

@@ -5,6 +5,8 @@ from collections.abc import Callable, Sequence
 from types import TracebackType
 from typing import Self
 
+from typing_extensions import override
+
 from nodestate.client.acl import Acl
 from nodestate.client.events import Events
 from nodestate.client.nodes import Agents, Nodes
@@ -15,6 +17,8 @@ from nodestate.client.transport import (
     CONNECTIONS_MAX,
     DEFAULT_ADDRESS,
     Connections,
+    Reply,
+    Request,
     Retries,
     Transport,
     base_address,
@@ -30,7 +34,24 @@ from nodestate.client.work import (
     ScalingPolicies,
 )
 from nodestate.clock import SystemClock, SystemIdSource
-from nodestate.errors import ConfigError
+from nodestate.errors import ConfigError, NodestateError
+
+
+class _ToldConnections(Connections):
+    """Tells `on_attempt` how each attempt ended: the address, and the error or `None`."""
+
+    on_attempt: Callable[[str, NodestateError | None], None]
+
+    @override
+    async def send(self, address: str, request: Request) -> Reply:
+        try:
+            reply = await super().send(address, request)
+        except NodestateError as error:
+            self.on_attempt(address, error)
+            raise
+        is_answer = reply.status in request.answers
+        self.on_attempt(address, None if is_answer else reply.error())
+        return reply
 
 
 class Client:
@@ -49,13 +70,16 @@ class Client:
         tls: ssl.SSLContext | None = None,
         tls_server_name: str = "",
         on_warning: Callable[[str], None] = log_warning,
+        on_attempt: Callable[[str, NodestateError | None], None] | None = None,
+        stale: bool = False,
     ) -> None:
         """Take `http://host:port` addresses, as a sequence or comma-separated.
 
         The first is used until it fails; an invalid one raises `ConfigError`. HTTPS
         servers are verified with `tls`, by default against the system's CAs.
         `tls_server_name` overrides the expected host name. `on_warning` is told, once each,
-        of the parts of requests that had no effect.
+        of the parts of requests that had no effect, and `on_attempt` of each attempt's
+        address and error. With `stale`, every read is answered even without a leader.
         """
         headers = {"Accept-Encoding": "gzip" if accept_gzip else "identity"}
         if not token.isprintable():
@@ -63,14 +87,16 @@ class Client:
             raise ConfigError("token: has a line end or another control character")
         if token:
             headers["X-Nomad-Token"] = token
-        self._connections = Connections(
+        self._connections = (_ToldConnections if on_attempt else Connections)(
             headers=headers,
-            everywhere=written_out(region=region, namespace=namespace),
+            everywhere=written_out(region=region, namespace=namespace, stale=stale),
             limit=connections_max,
             tls=tls,
             tls_server_name=tls_server_name,
             on_warning=on_warning,
         )
+        if on_attempt and isinstance(self._connections, _ToldConnections):
+            self._connections.on_attempt = on_attempt
         calls = Transport(
             self._connections,
             split_addresses(addresses),

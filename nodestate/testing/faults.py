@@ -12,8 +12,10 @@ from urllib.parse import urlsplit
 
 from nodestate.client.sync import LoopThread
 from nodestate.testing.processes import take_free_ports
-from nodestate.testing.proxy import Proxy, RequestFault, plain_answer
+from nodestate.testing.proxy import Exchange, Proxy, RequestFault, plain_answer
 
+EXCHANGES_KEPT_MAX: Final = 40
+"""The latest requests, which are shown below a test that failed."""
 REQUESTS_SHOWN_MAX: Final = 10
 
 P = ParamSpec("P")
@@ -64,7 +66,8 @@ class HttpFaults:
     def __init__(self, run: Callable[[Awaitable[Any]], Any]) -> None:
         self.run = run
         self.request_faults: list[RequestFault] = []
-        self.before_request: Callable[[str], Awaitable[None]] | None = None
+        self.before_request: Callable[[Exchange], Awaitable[None]] | None = None
+        self.exchanges: deque[Exchange] = deque(maxlen=EXCHANGES_KEPT_MAX)
         self._seen: deque[str] = deque(maxlen=REQUESTS_SHOWN_MAX)
 
     def lose_answers(
@@ -129,10 +132,12 @@ class HttpFaults:
             self.request_faults.remove(fault)
         await fault.end()
 
-    async def _choose(self, method: str, path: str) -> RequestFault | None:
+    async def _choose(self, exchange: Exchange) -> RequestFault | None:
+        method, path = exchange.method, exchange.path
+        self.exchanges.append(exchange)
         self._seen.append(f"{method} {path}")
         if self.before_request is not None:
-            await self.before_request(f"{method} {path}")
+            await self.before_request(exchange)
         newest_first = self.request_faults[::-1]
         return next((one for one in newest_first if one.takes(method, path)), None)
 

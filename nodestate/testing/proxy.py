@@ -1,7 +1,7 @@
 """An HTTP proxy that passes bytes on unchanged, except for requests that a fault hits.
 
-It reads just enough of HTTP/1.1 to find where each request ends. Answers are not parsed,
-so blocking queries and endless streams work as they do without it.
+It reads just enough of HTTP/1.1 to find where each request ends. Of answers it reads only
+the status, so blocking queries and endless streams work as they do without it.
 """
 
 import asyncio
@@ -25,7 +25,8 @@ PROBE_S: Final = 0.1
 BACKLOG_MAX: Final = 1024
 
 _HEAD_END: Final = b"\r\n\r\n"
-_REQUEST_LINE: Final = re.compile(rb"\s*(\S+) ([^\s?]+)\S* HTTP/1\.[01]\r\n")
+_REQUEST_LINE: Final = re.compile(rb"\s*(\S+) ([^\s?]+)(\S*) HTTP/1\.[01]\r\n")
+_STATUS_LINE: Final = re.compile(rb"HTTP/1\.[01] (?!100)(\d{3})")
 _LENGTH: Final = re.compile(rb"(?im)^content-length:[ \t]*(\d+)")
 _CHUNKED: Final = re.compile(rb"(?im)^transfer-encoding:.*chunked")
 _EXPECT: Final = re.compile(rb"(?im)^expect:[ \t]*100-continue\r\n")
@@ -71,8 +72,27 @@ class RequestFault:
                     await write.wait()
 
 
-ChooseFault = Callable[[str, str], Awaitable[RequestFault | None]]
-"""Returns the fault, if any, for a request's method and path."""
+@dataclass(eq=False)
+class Exchange:
+    """A request to the `server` at `host:port`, and the status that its client got."""
+
+    server: str
+    method: str
+    path: str
+    query: str
+    status: str = ""
+
+    def note_answer(self, piece: bytes) -> None:
+        if not self.status and (line := _STATUS_LINE.match(piece)):
+            self.status = line[1].decode()
+
+    def text(self) -> str:
+        answer = self.status or "no answer"
+        return f"{self.method} {self.path}{self.query} to {self.server}: {answer}"
+
+
+ChooseFault = Callable[[Exchange], Awaitable[RequestFault | None]]
+"""Returns the fault, if any, for a request."""
 
 
 def plain_answer(status: int, body: str, headers: dict[str, str]) -> bytes:
@@ -107,6 +127,7 @@ class Proxy:
     """Listens at `front` for the server at `back`; both are `host:port`."""
 
     def __init__(self, front: str, back: str, choose: ChooseFault) -> None:
+        self._name = front
         self._front = split_address(front)
         self._back = split_address(back)
         self._choose = choose
@@ -155,7 +176,7 @@ class Proxy:
     def _accept(
         self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        passage = _Passage(reader, writer, self._back, self._choose)
+        passage = _Passage(reader, writer, self._name, self._back, self._choose)
         task = asyncio.create_task(passage.serve())
         # `close` waits for the client to read the rest, and a stopping loop cannot.
         task.add_done_callback(
@@ -175,9 +196,11 @@ class _Passage:
         self,
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
+        front: str,
         back: tuple[str, int],
         choose: ChooseFault,
     ) -> None:
+        self._exchange = Exchange(front, "", "", "")
         self._reader = reader
         self._writer = writer
         self._back = back
@@ -204,8 +227,9 @@ class _Passage:
         head = await self._reader.readuntil(_HEAD_END)
         line = _REQUEST_LINE.match(head)
         if line is not None:
-            method, path = line[1].decode("latin-1"), line[2].decode("latin-1")
-            if fault := await self._choose(method, path):
+            method, path, query = (part.decode("latin-1") for part in line.groups())
+            self._exchange = Exchange(self._exchange.server, method, path, query)
+            if fault := await self._choose(self._exchange):
                 done = asyncio.Event()
                 if method not in {"GET", "HEAD"}:
                     fault.writes.append(done)
@@ -246,12 +270,14 @@ class _Passage:
             self._server.write(request)
             first = await answers.read(PIECE_BYTES)
             if fault.answer is None:
+                self._exchange.note_answer(first)
                 self._writer.write(first)
                 self._answers = asyncio.create_task(self._pass_answers(answers))
                 return True
         answer = fault.answer or b""
         if head.startswith(b"HEAD "):
             answer = b"".join(answer.partition(_HEAD_END)[:2])
+        self._exchange.note_answer(answer)
         self._writer.write(answer)
         return False
 
@@ -279,7 +305,10 @@ class _Passage:
 
     async def _pass_answers(self, answers: asyncio.StreamReader) -> None:
         with suppress(OSError):
-            await _copy(answers, self._writer)
+            while piece := await answers.read(PIECE_BYTES):
+                self._exchange.note_answer(piece)
+                self._writer.write(piece)
+                await self._writer.drain()
         self._writer.close()
 
     def _hang_up_on_server(self) -> None:

@@ -23,7 +23,7 @@ from nodestate.testing import running_cluster
 from nodestate.testing.cluster import Cluster
 from nodestate.testing.faults import check_count, check_seconds
 from nodestate.testing.processes import Setting
-from nodestate.testing.proxy import RequestFault, plain_answer
+from nodestate.testing.proxy import Exchange, RequestFault, plain_answer
 from nodestate.testing.servers import ServerFault
 from nodestate.testing.simulated.cluster import TIME_LIMIT_S, simulated_cluster
 
@@ -104,6 +104,7 @@ class Schedule:
     def __init__(self, cluster: Cluster, steps: Sequence[At]) -> None:
         self.steps = tuple(steps)
         self.requests: list[str] = []
+        self.exchanges: list[Exchange] = []
         self.begun: list[At] = []
         self._cluster = cluster
         self._request_faults: list[RequestFault] = []
@@ -122,9 +123,10 @@ class Schedule:
         if self._error is not None:
             raise self._error
 
-    async def _before_request(self, request: str) -> None:
+    async def _before_request(self, exchange: Exchange) -> None:
         async with self._one_by_one:
-            self.requests.append(request)
+            self.exchanges.append(exchange)
+            self.requests.append(f"{exchange.method} {exchange.path}")
             for step in self.steps:
                 if step.request == len(self.requests):
                     try:
@@ -421,12 +423,12 @@ def _story(schedule: Schedule) -> str:
     """Return the tool's requests from just before the first fault, with the faults."""
     lines = ["", "The tool's requests:"]
     first = max(1, min((step.request for step in schedule.begun), default=1) - 5)
-    for number, request in enumerate(schedule.requests, 1):
+    for number, exchange in enumerate(schedule.exchanges, 1):
         faults = "".join(
             f"  <- {one}" for one in schedule.begun if one.request == number
         )
         if faults or first <= number < first + REQUESTS_SHOWN_MAX:
-            lines.append(f"{number:4} {request}{faults}")
+            lines.append(f"{number:4} {exchange.text()}{faults}")
     return "\n".join(lines)
 
 

@@ -22,11 +22,12 @@ def _here(tmp_path, monkeypatch):
 
 
 def test_a_clean_run_prints_its_figures(capsys):
-    assert main(["run", "--seeds", "3", "--workers", "1", "--servers", "1"]) == 0
+    assert main(["run", "-v", "--seeds", "3", "--workers", "1", "--servers", "1"]) == 0
 
     out = capsys.readouterr().out
     assert re.match(r"3 scenarios, \d+ a minute, \d+ elections, \d+ writes, 0 ", out)
     assert re.search(r"^ +\d+  writes done$", out, re.MULTILINE)
+    assert re.search(r"^  held +election safety$", out, re.MULTILINE)
     assert out.endswith("in all: every promise held, in 3 scenarios\n")
 
 
@@ -58,7 +59,9 @@ def test_a_failure_is_named_shrunk_and_can_be_played_again(
 
 
 def test_the_ledger_has_every_kind_of_fault(capsys):
-    assert main(["run", "--seeds", "2", "--workers", "1", "--scenario", "calm"]) == 0
+    assert (
+        main(["run", "-v", "--seeds", "2", "--workers", "1", "--scenario", "calm"]) == 0
+    )
 
     out = capsys.readouterr().out
     assert re.search(r"^  not done this time: kill, ", out, re.MULTILINE)

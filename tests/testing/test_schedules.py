@@ -27,9 +27,9 @@ def test_a_failure_is_shrunk_and_the_printed_test_fails_too(capsys):
     with pytest.raises(ResponseError) as raised:
         lists()
 
-    assert raised.value.__notes__[0].splitlines()[2:] == [
-        '   1 GET /v1/nodes  <- At(1, "answer_with", status=500)'
-    ]
+    [line] = raised.value.__notes__[0].splitlines()[2:]
+    assert line.startswith("   1 GET /v1/nodes to 127.0.0.1:")
+    assert line.endswith(': 500  <- At(1, "answer_with", status=500)')
     names = {"SyncClient": SyncClient, "Retries": Retries}
     exec(capsys.readouterr().out, names)
     with pytest.raises(ResponseError, match="500"):
