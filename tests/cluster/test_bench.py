@@ -232,13 +232,13 @@ def test_work_is_measured(measure):
 
 
 @pytest.mark.slow
-def test_every_step_of_scheduling_is_measured(measure, monkeypatch):
-    one_stage = {"all": {n: steps.STEPS[n] for n in scheduling.DEFAULT_STEPS}}
+def test_every_step_of_scheduling_is_measured(measure):
     flags = ("--scale=0.01", "--limit=60")
 
-    found = measure("scheduling", scheduling, *flags, STAGES=one_stage, REST_S_MAX=0)
+    found = measure("scheduling", scheduling, *flags, REST_S_MAX=0)
 
-    assert all(0 < found[f"scheduling_{name}_10"] < 60 for name in one_stage["all"])
+    for name in scheduling.DEFAULT_STEPS:
+        assert 0 < found[f"scheduling_{name}_10"] < 60, name
     assert found["scheduling_system_job_memory_10"] > 10
 
 
