@@ -46,12 +46,15 @@ EXIT_INTERRUPTED: Final = 130
 Run = Callable[[argparse.Namespace], int]
 
 
-def main(arguments: Sequence[str] | None = None) -> int:
+def main(
+    arguments: Sequence[str] | None = None,
+    parser: argparse.ArgumentParser | None = None,
+) -> int:
     """Do what was asked, and return the exit code."""
     if arguments is None:
         restart_in_utf8()
     open_streams()
-    options = _parser().parse_args(arguments)
+    options = (parser or _parser()).parse_args(arguments)
     run: Run = options.run
     try:
         return run(options)

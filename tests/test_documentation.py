@@ -30,7 +30,8 @@ PAGES = ("README.md", *sorted(f"docs/{p.name}" for p in ROOT.glob("docs/*.md")))
 PAGE_S_MAX = "180"
 
 NOT_RUN = {
-    "scripts/run": "stays in the foreground: tests/cluster",
+    "nodestate up": "stays in the foreground: tests/cli/test_up.py",
+    "nodestate local": "needs `nodestate up`: tests/cli/test_up.py",
     "scripts/lab": "minutes, or fixed ports: tests/cluster",
     "nodestate agent": "this test's servers stand for it: tests/cli/test_agent.py",
     "nodestate operator journal": "of a stopped server: tests/cli/test_operator.py",

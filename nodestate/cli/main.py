@@ -36,6 +36,8 @@ WORDS_MAX: Final = 3
 """Most words in a command's name."""
 
 MODULES: Final = {
+    "up": "up",
+    "local": "up",
     "agent": "agent",
     "node": "nodes",
     "node agent": "node_agent",

@@ -7,4 +7,7 @@ Its children are in a process group that is killed when the keeper ends, even by
 Other terminals act through `cluster`: by signals, and by files beside the data directories
 (the keeper's lock, requests to start a server). Servers are known only from outside, by
 their configuration files and over HTTP (`probe`).
+
+Whatever else is to run beside the servers is one more `keeper.Guest`. Data to start from is
+written between `cluster.write_configs` and `Keeper.run`.
 """

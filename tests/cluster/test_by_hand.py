@@ -13,9 +13,10 @@ from pathlib import Path
 import pytest
 
 from cluster.__main__ import main
-from cluster.by_hand import LocalCluster, to_table
+from cluster.by_hand import open_cluster
 from cluster.fleet import make_node
 from cluster.real.servers import CHECKOUT
+from nodestate.cli.up import to_table
 from nodestate.client import SyncClient
 from nodestate.config.settings import split_address
 from nodestate.local.probe import Standing
@@ -39,7 +40,7 @@ class Terminal(ExitStack):
     def __init__(self, count: int, capsys: pytest.CaptureFixture[str]) -> None:
         super().__init__()
         self.servers = lay_out(Path.cwd(), count=count, settings=QUICK)
-        self.pids = LocalCluster([files.config_path for files in self.servers]).pids
+        self.pids = open_cluster([files.config_path for files in self.servers]).pids
         self.output = Path("up.txt").read_text
         self._configs = [f"--config={files.config_path}" for files in self.servers]
         self._capsys = capsys

@@ -1,0 +1,17 @@
+"""`scripts/run`: `scripts/lab up` under its own name."""
+
+import argparse
+
+from cluster import by_hand
+from cluster.__main__ import Run, main
+
+if __name__ == "__main__":
+    parser = argparse.ArgumentParser(prog="scripts/run")
+
+    def add(_: str, run: Run, meaning: str) -> argparse.ArgumentParser:
+        parser.description = meaning
+        parser.set_defaults(run=run)
+        return parser
+
+    by_hand.add_up(add)
+    raise SystemExit(main(parser=parser))

@@ -1,0 +1,346 @@
+"""A local cluster's files and processes, and what any terminal can do to them.
+
+Servers are found by their command lines, so those started by hand are found too.
+"""
+
+import asyncio
+import fcntl
+import os
+import shutil
+import signal
+import time
+import tomllib
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+import psutil
+
+from nodestate.clock import SystemClock
+from nodestate.errors import TextError
+from nodestate.local.ending import ClusterError
+from nodestate.local.probe import (
+    POLL_S,
+    Standing,
+    ask_server,
+    ask_standing,
+    open_session,
+)
+from nodestate.testing.processes import (
+    STOP_S,
+    ServerFiles,
+    is_port_free,
+    lay_out,
+    read_server_files,
+    take_free_ports,
+)
+from nodestate.texts import read_text
+
+LEADER: Final = "leader"
+CONFIGS: Final = "server*.toml"
+LOCK_NAME: Final = "cluster.lock"
+PORT_STEP: Final = 1000
+"""From one server's ports to the next server's: 4646, 5646, 6646."""
+NODE_STOP_S: Final = 40.0
+"""A task has 30 s at most to stop; then its agent tells the servers."""
+KEEPER_STOP_S: Final = NODE_STOP_S + STOP_S + 5.0
+SIGNALS: Final = {
+    "kill": (signal.SIGKILL, "end a server as a power cut would"),
+    "pause": (signal.SIGSTOP, "stop a server in its tracks"),
+    "resume": (signal.SIGCONT, "let a paused server go on"),
+}
+_KEEPER_WORDS: Final = frozenset({"up", "cluster.up"})
+"""One of these is in a keeper's command line."""
+
+
+class Wording(NamedTuple):
+    """The commands that messages name: to start the cluster, and to act on it."""
+
+    up: str = "nodestate up"
+    control: str = "nodestate local"
+    control_flags: str = ""
+    other_ports: str = "choose other ports with -port"
+
+    def command(self, words: str) -> str:
+        return f"{self.control} {words} {self.control_flags}".rstrip()
+
+
+INSTALLED: Final = Wording()
+
+
+class _Holder(msgspec.Struct, frozen=True):
+    """What the keeper writes into its lock."""
+
+    pid: int
+    directory: str
+    configs: list[str]
+
+
+def write_configs(
+    directory: Path, count: int, port: int, *, has_rpc: bool
+) -> list[Path]:
+    """Write the servers' configuration files; port 0 takes free ports.
+
+    The first server has `port` for HTTP, and the next two for peers and agents.
+    """
+    ports = [port + PORT_STEP * n + offset for n in range(count) for offset in range(3)]
+    if port == 0:
+        ports = take_free_ports(len(ports))
+    pairs = [one for n, one in enumerate(ports) if n % 3 != 2]
+    servers = lay_out(directory, count=count, ports=pairs[::-1])
+    for files, rpc in zip(servers, ports[2::3] if has_rpc else (), strict=False):
+        text = f'rpc = "127.0.0.1:{rpc}"\n{read_text(files.config_path)}'
+        files.config_path.write_text(text, encoding="utf-8")
+    return [files.config_path for files in servers]
+
+
+class LocalCluster:
+    """The servers of some configuration files, whose paths start at `directory`."""
+
+    def __init__(
+        self,
+        configs: Sequence[Path],
+        directory: Path,
+        say: Callable[[str], None],
+        wording: Wording = INSTALLED,
+    ) -> None:
+        try:
+            self.servers = [read_server_files(p, directory=directory) for p in configs]
+        except (OSError, TextError, ValueError, KeyError, StopIteration) as error:
+            raise ClusterError(
+                f"cannot read the servers' settings: {error!r}"
+            ) from error
+        self.say = say
+        self.wording = wording
+        self._lock = self.servers[0].data_dir.with_name(LOCK_NAME)
+        self.cuts_path = self._lock.with_name("links.json")
+        """Exists while the lab has relays between the servers."""
+
+    @property
+    def addresses(self) -> str:
+        """Return all servers' URLs, as `-address` takes them."""
+        return ",".join(files.url for files in self.servers)
+
+    # For the keeper
+
+    @contextmanager
+    def kept(self, *, fresh: bool) -> Iterator[None]:
+        """Hold the keeper's lock, over free ports and no requests of an earlier run."""
+        self._lock.parent.mkdir(parents=True, exist_ok=True)
+        with self._lock.open("ab") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except OSError as error:
+                raise ClusterError(
+                    "this cluster is already running, kept up by process "
+                    f"{self.keeper_pid()}; `{self.wording.command('down')}` stops it"
+                ) from error
+            lock.truncate(0)
+            configs = [str(files.config_path.resolve()) for files in self.servers]
+            holder = _Holder(os.getpid(), str(self.servers[0].directory), configs)
+            lock.write(msgspec.json.encode(holder))
+            lock.flush()
+            self._check_ports()
+            self.cuts_path.unlink(missing_ok=True)
+            for files in self.servers:
+                start_request(files).unlink(missing_ok=True)
+                if fresh:
+                    files.log_path.unlink(missing_ok=True)
+                    with suppress(FileNotFoundError):
+                        shutil.rmtree(files.data_dir)
+            try:
+                yield
+            finally:
+                self.cuts_path.unlink(missing_ok=True)
+
+    def _check_ports(self) -> None:
+        taken = [
+            f"{address} ({use} of {files.name})"
+            for files in self.servers
+            for use, address in (
+                ("HTTP", files.http),
+                ("peers", files.peer),
+                ("agents", rpc_address(files)),
+            )
+            if address and not is_port_free(address)
+        ]
+        if not taken:
+            return
+        more = f", and {len(taken) - 1} more" if taken[1:] else ""
+        advice = f"stop what listens there, or {self.wording.other_ports}"
+        if other := find_running([files.http for files in self.servers], self.say):
+            advice = (
+                f"process {other.keeper_pid()} keeps a cluster there: stop it with "
+                f"Ctrl-C or `{INSTALLED.command('down')}`"
+            )
+        raise ClusterError(f"port in use: {taken[0]}{more}; {advice}")
+
+    # For other terminals
+
+    def down(self) -> None:
+        """Stop the keeper with its servers, then those that were started by hand."""
+        if keeper := self.keeper_pid():
+            os.kill(keeper, signal.SIGTERM)
+            if not _wait_until(lambda: not self.keeper_pid(), KEEPER_STOP_S):
+                raise ClusterError(f"process {keeper} does not stop its servers")
+        left_behind = self.pids()
+        for name, pid in left_behind.items():
+            self.say(f"stopping {name}, process {pid}, left behind")
+            self._stop(pid)
+        self.cuts_path.unlink(missing_ok=True)
+        self.say("stopped" if keeper or left_behind else "not running")
+
+    def send_signal(self, server: str, verb: str) -> None:
+        name = self.find(server).name
+        pid = self.pids().get(name)
+        if pid is None:
+            raise ClusterError(f"{name} does not run")
+        os.kill(pid, SIGNALS[verb][0])
+        self.say(f"{verb} {name}, process {pid}")
+
+    def restart(self, server: str) -> None:
+        """Have the keeper start a server, so that it is stopped with the others."""
+        if not self.keeper_pid():
+            raise ClusterError(
+                f"these servers were not started by `{self.wording.up}`, so it cannot "
+                "restart them"
+            )
+        files = self.find(server)
+        old = self.pids().get(files.name)
+        # Before the stop: a keeper with no server and no request may exit.
+        start_request(files).touch()
+        if old is not None:
+            self._stop(old)
+        if not _wait_until(lambda: self.pids().get(files.name, old) != old):
+            raise ClusterError(f"{files.name} was not started within {STOP_S:g} s")
+        self.say(f"started {files.name}, process {self.pids().get(files.name)}")
+
+    def heal(self) -> None:
+        running = self.pids()
+        if not (running or self.keeper_pid()):
+            raise ClusterError(
+                f"no server runs; `{self.wording.up}` starts all of them"
+            )
+        for files in self.servers:
+            if files.name not in running:
+                self.restart(files.name)
+        if self.cuts_path.exists():
+            self.write_cuts([])
+        for pid in running.values():
+            os.kill(pid, signal.SIGCONT)
+        self.say("healed")
+
+    def read_cuts(self) -> list[tuple[str, str]]:
+        """Return sender and receiver of each link that is to be cut."""
+        with suppress(FileNotFoundError):
+            text = self.cuts_path.read_bytes()
+            return msgspec.json.decode(text, type=list[tuple[str, str]])
+        return []
+
+    def write_cuts(self, cuts: Sequence[tuple[str, str]]) -> None:
+        unfinished = self.cuts_path.with_suffix(".new")
+        unfinished.write_bytes(msgspec.json.encode(cuts))
+        unfinished.replace(self.cuts_path)
+
+    def pids(self) -> dict[str, int]:
+        """Return the processes that run with these configuration files, by name."""
+        names = {files.config_path.resolve(): files.name for files in self.servers}
+        found = {}
+        for process in psutil.process_iter():
+            with suppress(psutil.Error, OSError):
+                arguments = process.cmdline()
+                for argument in arguments if "agent" in arguments else ():
+                    if name := names.get(Path(process.cwd(), argument).resolve()):
+                        found[name] = process.pid
+        return found
+
+    def keeper_pid(self) -> int:
+        """Return the process that holds the lock, 0 if none does."""
+        holder = _read_holder(self._lock)
+        return holder.pid if holder else 0
+
+    def find(self, name: str) -> ServerFiles:
+        """Return the server of this name; `leader` is the one that leads now."""
+        known = {files.name: files for files in self.servers}
+        if name in known:
+            return known[name]
+        if name != LEADER:
+            names = ", ".join(known)
+            raise ClusterError(f"no server is called {name!r}; there are {names}")
+        standings, _ = asyncio.run(self.ask_all())
+        leading = [one for one in standings if one.role == LEADER]
+        if not leading:
+            raise ClusterError("nobody leads at the moment")
+        return self.servers[standings.index(max(leading, key=lambda one: one.term))]
+
+    async def ask_all(self) -> tuple[list[Standing], list[str]]:
+        """Return each server's Raft status, and a line for each that does not serve."""
+        async with open_session() as session:
+            standings, answers = await asyncio.gather(
+                asyncio.gather(*(ask_standing(session, s.url) for s in self.servers)),
+                asyncio.gather(*(ask_server(session, s) for s in self.servers)),
+            )
+        return standings, [
+            f"{files.name}: {answer.problem}"
+            for files, answer in zip(self.servers, answers, strict=True)
+            if answer.problem
+        ]
+
+    def _stop(self, pid: int) -> None:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGCONT)
+            os.kill(pid, signal.SIGTERM)
+            if not _wait_until(lambda: pid not in self.pids().values()):
+                os.kill(pid, signal.SIGKILL)
+
+
+def find_running(
+    addresses: Collection[str], say: Callable[[str], None]
+) -> LocalCluster | None:
+    """Return this user's kept cluster that has a server at one of the `host:port`s.
+
+    Servers without a keeper are never returned: they may be somebody's production.
+    """
+    for process in psutil.process_iter():
+        with suppress(psutil.Error, OSError, ClusterError):
+            if process.uids().real != os.getuid() or process.pid == os.getpid():
+                continue
+            if _KEEPER_WORDS.isdisjoint(process.cmdline()):
+                continue
+            for path in (Path(file.path) for file in process.open_files()):
+                if path.name == LOCK_NAME and (holder := _read_holder(path)):
+                    configs = [Path(one) for one in holder.configs]
+                    cluster = LocalCluster(configs, Path(holder.directory), say)
+                    if any(files.http in addresses for files in cluster.servers):
+                        return cluster
+    return None
+
+
+def _read_holder(lock: Path) -> _Holder | None:
+    # The lock is empty for a moment after it is taken.
+    with suppress(FileNotFoundError, msgspec.DecodeError), lock.open("rb") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except OSError:
+            return msgspec.json.decode(file.read(), type=_Holder)
+    return None
+
+
+def start_request(files: ServerFiles) -> Path:
+    return files.data_dir.with_suffix(".start")
+
+
+def rpc_address(files: ServerFiles) -> str:
+    return str(tomllib.loads(read_text(files.config_path)).get("rpc", ""))
+
+
+def _wait_until(is_done: Callable[[], bool], within_s: float = STOP_S) -> bool:
+    clock = SystemClock()
+    end_s = clock.monotonic_s() + within_s
+    while not is_done():
+        if clock.monotonic_s() > end_s:
+            return False
+        time.sleep(POLL_S)  # they are not our children: nothing to wait on
+    return True

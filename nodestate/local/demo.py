@@ -1,0 +1,192 @@
+"""`up -demo`: a simulated fleet with jobs, a dead rack, and maintenance that goes on.
+
+Its nodes and jobs are in a node pool of their own, so no real job is placed on a
+simulated node, and no job of the demo on a real one.
+"""
+
+import asyncio
+import itertools
+from collections import Counter
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from nodestate.agents.fleet import AgentFleet, connections_needed
+from nodestate.agents.identities import FleetSpec, Identity, identities
+from nodestate.client import ONCE, Client
+from nodestate.clock import SystemClock, SystemIdSource
+from nodestate.errors import NodestateError
+from nodestate.local.cluster import LocalCluster
+from nodestate.local.ending import ClusterError
+from nodestate.local.keeper import Welcome
+from nodestate.model.text import NANOSECONDS
+from nodestate.portable import allow_open_files
+from nodestate.wire.nodes import DrainSpec
+
+POOL: Final = "demo"
+DATACENTERS: Final = ("fra1", "iad1", "sin1")
+RACK_NODES: Final = 4
+DEAD_RACK: Final = "fra1-r02"
+STEP_S: Final = 4.0
+"""Between the first incidents, so that the page tells them one by one."""
+ROUND_S: Final = 120.0
+"""Between two rounds of drains and a deployment."""
+FILES_SPARE: Final = 256
+
+
+class _Class(NamedTuple):
+    name: str
+    node_count: int
+    cpu_mhz: int
+    memory_mb: int
+
+
+class _Job(NamedTuple):
+    name: str
+    type: str
+    node_class: str
+    instances: int
+    cpu_mhz: int
+    memory_mb: int
+
+
+_CLASSES: Final = (
+    _Class("edge", 36, 4000, 8192),
+    _Class("general", 210, 8000, 32_768),
+    _Class("memory", 54, 8000, 131_072),
+)
+_SEARCH: Final = _Job("search", "service", "memory", 30, 1800, 32_768)
+_JOBS: Final = (
+    _Job("logs", "system", "", 1, 300, 256),
+    _Job("proxy", "service", "edge", 40, 1000, 1024),
+    _Job("api", "service", "general", 180, 1400, 4096),
+    _Job("checkout", "service", "general", 90, 2000, 6144),
+    _Job("cache", "service", "memory", 45, 1200, 49_152),
+    _SEARCH,
+    _Job("warehouse", "service", "memory", 6, 2000, 196_608),  # fits on no node
+)
+
+
+@asynccontextmanager
+async def demo_fleet(cluster: LocalCluster) -> AsyncIterator[Welcome]:
+    nodes = demo_nodes()
+    spec = FleetSpec(node_count=len(nodes), seed=POOL, nodes=nodes)
+    allow_open_files(connections_needed(spec) + FILES_SPARE)
+    clients = [Client(files.url, retries=ONCE) for files in cluster.servers]
+    fleet = AgentFleet(clients, spec, clock=SystemClock(), ids=SystemIdSource())
+    cluster.say(f"starting {len(nodes)} simulated nodes")
+    try:
+        async with fleet, Client(cluster.addresses) as client:
+            for job in _JOBS:
+                await client.jobs.register(_definition(job))
+            playing = asyncio.create_task(_play(client, fleet))
+            try:
+                yield Welcome(
+                    f"{len(nodes)} simulated nodes and their jobs are in pool {POOL}",
+                    ("job status search",),
+                )
+            finally:
+                playing.cancel()
+                with suppress(asyncio.CancelledError):
+                    await playing
+    except NodestateError as error:
+        raise ClusterError(f"the demo cannot start: {error}") from error
+
+
+def demo_nodes() -> tuple[Identity, ...]:
+    """Return the nodes, class after class; neighbours in a datacenter share a rack."""
+    nodes: list[Identity] = []
+    for one in _CLASSES:
+        spec = FleetSpec(
+            node_count=len(nodes) + one.node_count,
+            seed=POOL,
+            datacenters=DATACENTERS,
+            classes=(one.name,),
+            node_pool=POOL,
+            cpu_mhz=one.cpu_mhz,
+            memory_mb=one.memory_mb,
+        )
+        for identity in identities(spec)[len(nodes) :]:
+            rack = identity.number // len(DATACENTERS) // RACK_NODES + 1
+            meta = {"rack": f"{identity.node['Datacenter']}-r{rack:02d}"}
+            name = f"{one.name}-{identity.number:03d}"
+            attributes = identity.node["Attributes"] | {"unique.hostname": name}
+            node = identity.node | {
+                "Name": name,
+                "Meta": meta,
+                "Attributes": attributes,
+            }
+            nodes.append(msgspec.structs.replace(identity, name=name, node=node))
+    return tuple(nodes)
+
+
+def _definition(job: _Job, release: int = 0) -> dict[str, Any]:
+    group: dict[str, Any] = {
+        "Name": job.name,
+        "Count": job.instances,
+        "Tasks": [
+            {
+                "Name": job.name,
+                "Driver": "docker",
+                "Config": {"image": f"{job.name}:1.{release}"},
+                "Resources": {"CPU": job.cpu_mhz, "MemoryMB": job.memory_mb},
+            }
+        ],
+    }
+    if job.type == "service":
+        group |= {
+            "Constraints": [
+                {"LTarget": "${node.class}", "Operand": "=", "RTarget": job.node_class}
+            ],
+            "Update": {"MaxParallel": 3, "MinHealthyTime": 3 * NANOSECONDS},
+            # Slow, so that a drain can be watched.
+            "Migrate": {"MaxParallel": 1, "MinHealthyTime": 100 * NANOSECONDS},
+        }
+    return {"ID": job.name, "Type": job.type, "NodePool": POOL, "TaskGroups": [group]}
+
+
+async def _play(client: Client, fleet: AgentFleet) -> None:
+    """Make things happen until cancelled; what fails for want of a leader is left out."""
+    nodes = fleet.spec.nodes
+    closed = (
+        (nodes[2:3], "reallocated sectors on nvme1"),
+        (nodes[47::43], "kernel 6.12 needs a reboot"),
+    )
+    for some, reason in closed:
+        await asyncio.sleep(STEP_S)
+        with suppress(NodestateError):
+            for one in some:
+                await client.nodes.set_eligibility(
+                    one.node_id, "ineligible", reason=reason
+                )
+    await asyncio.sleep(STEP_S)
+    for agent in fleet.agents:
+        if agent.identity.node["Meta"]["rack"] == DEAD_RACK:
+            agent.fall_silent()
+            with suppress(NodestateError):
+                await agent.leave()  # or it would be down only after its TTL
+    drained: Sequence[str] = ()
+    for release in itertools.count(1):
+        await asyncio.sleep(STEP_S)
+        with suppress(NodestateError):
+            for node_id in drained:
+                await client.nodes.drain(node_id, None, mark_eligible=True)
+            drained = await _drain_two(client)
+            await client.jobs.register(_definition(_SEARCH, release))
+        await asyncio.sleep(ROUND_S)
+
+
+async def _drain_two(client: Client) -> list[str]:
+    """Drain the two nodes that run most of the job `api`; return their ids."""
+    counts = Counter(
+        one.node_id
+        for one in await client.jobs.allocations("api")
+        if one.desired_status == "run"
+    )
+    node_ids = [node_id for node_id, _ in counts.most_common(2)]
+    for node_id in node_ids:
+        spec = DrainSpec(deadline=600 * NANOSECONDS)
+        await client.nodes.drain(node_id, spec, reason="replacing the power supply")
+    return node_ids

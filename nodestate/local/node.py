@@ -1,0 +1,95 @@
+"""`up -node`: `nodestate node agent` as a child of the keeper."""
+
+import asyncio
+import os
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from typing import Final
+
+import msgspec
+import psutil
+
+from nodestate.client import Client
+from nodestate.errors import NodestateError
+from nodestate.local.cluster import NODE_STOP_S, LocalCluster
+from nodestate.local.ending import ClusterError
+from nodestate.local.keeper import SERVING_S, WATCH_S, Welcome, describe_exit, shown
+from nodestate.local.probe import POLL_S
+from nodestate.model.node import NodeStatus
+from nodestate.testing.processes import ServerProcess
+
+NAME: Final = "local"
+
+
+@asynccontextmanager
+async def local_node(cluster: LocalCluster) -> AsyncIterator[Welcome]:
+    """Run this machine's agent; its tasks get addresses on the loopback interface."""
+    first = cluster.servers[0]
+    files = msgspec.structs.replace(
+        first,
+        name="the node's agent",
+        data_dir=first.data_dir.with_name("local-node"),
+        log_path=first.data_dir.with_name("local-node.log"),
+    )
+    # A token, region or address in the environment is meant for another cluster.
+    environment = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(("NODESTATE_", "NOMAD_"))
+    }
+    agent = ServerProcess(files, environment)
+    cluster.say(f"starting node {NAME}, log {shown(files.log_path)}")
+    agent.start(
+        command=(
+            *(sys.executable, "-m", "nodestate", "node", "agent", "-raw-exec"),
+            f"-name={NAME}",
+            f"-data-dir={files.data_dir}",
+            f"-address={cluster.addresses}",
+            f"-network-interface={_loopback()}",
+        )
+    )
+    try:
+        await _until_ready(cluster, agent)
+        reporting = asyncio.create_task(_report_exit(cluster, agent))
+        try:
+            yield Welcome(
+                f"node {NAME} runs the commands of any job, as you",
+                ("job init web.nomad.hcl", "job run web.nomad.hcl", "job status web"),
+            )
+        finally:
+            reporting.cancel()
+    finally:
+        await asyncio.to_thread(agent.stop, within_s=NODE_STOP_S)
+
+
+async def _until_ready(cluster: LocalCluster, agent: ServerProcess) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(SERVING_S), Client(cluster.addresses) as client:
+            while agent.is_running:
+                with suppress(NodestateError):
+                    for node in await client.nodes.list(filter=f'Name == "{NAME}"'):
+                        if node.status == NodeStatus.READY:
+                            return
+                await asyncio.sleep(POLL_S)
+            raise ClusterError(describe_exit(agent))
+    raise ClusterError(f"node {NAME} is not ready; its log ends:\n{agent.log_tail()}")
+
+
+async def _report_exit(cluster: LocalCluster, agent: ServerProcess) -> None:
+    while agent.is_running:  # noqa: ASYNC110  a process has no event to wait for
+        await asyncio.sleep(WATCH_S)
+    cluster.say(describe_exit(agent))
+
+
+def _loopback() -> str:
+    """Return the name of the loopback interface: `lo`, or `lo0` on macOS."""
+    interfaces = psutil.net_if_addrs().items()
+    return next(
+        (
+            name
+            for name, own in interfaces
+            if any(a.address == "127.0.0.1" for a in own)
+        ),
+        "",
+    )

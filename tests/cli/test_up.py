@@ -1,0 +1,114 @@
+"""`up` and `local …`."""
+
+import socket
+
+import pytest
+
+from nodestate.client import SyncClient
+from nodestate.local.cluster import LocalCluster, rpc_address, write_configs
+from nodestate.testing.processes import take_free_ports
+from tests.cli.conftest import run_command
+from tests.local.running import is_alive, running_up, wait_for
+
+SLEEPER = {
+    "ID": "sleeper",
+    "TaskGroups": [
+        {
+            "Name": "main",
+            "Tasks": [
+                {
+                    "Name": "sleep",
+                    "Driver": "raw_exec",
+                    "Config": {"command": "sleep", "args": ["600"]},
+                }
+            ],
+        }
+    ],
+}
+
+
+def test_servers_have_the_ports_of_the_checkout(tmp_path):
+    configs = write_configs(tmp_path, 5, 4646, has_rpc=True)
+
+    servers = LocalCluster(configs, tmp_path, print).servers
+
+    assert [(one.http, one.peer, rpc_address(one)) for one in servers] == [
+        (f"127.0.0.1:{n}646", f"127.0.0.1:{n}647", f"127.0.0.1:{n}648")
+        for n in range(4, 9)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("flag", "said"),
+    [
+        ("-servers=2", "-servers must be 1, 3 or 5"),
+        ("-servers=0", "-servers must be 1, 3 or 5"),
+        ("-port=64000", "-port must be 0 to 63533"),
+        ("-port=-1", "-port must be 0 to 63533"),
+    ],
+)
+def test_bad_flags_leave_nothing_behind(tmp_path, flag, said):
+    ran = run_command(["up", flag, f"-data-dir={tmp_path / 'new'}"])
+
+    assert (ran.code, ran.err.splitlines()[0]) == (1, said)
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("flag", ["-servers=3", "-port=1234"])
+def test_flags_may_not_contradict_the_data_directory(tmp_path, flag):
+    (port,) = take_free_ports(1)
+    write_configs(tmp_path, 1, port, has_rpc=True)
+
+    ran = run_command(["up", flag, f"-data-dir={tmp_path}"])
+
+    assert ran.code == 1
+    assert f"has a cluster with -servers 1 -port {port}" in ran.err
+
+
+def test_a_port_in_use_is_named_and_does_not_bind_the_directory(tmp_path):
+    (port,) = take_free_ports(1)
+    with socket.create_server(("127.0.0.1", port)):
+        ran = run_command(
+            ["up", "-servers=1", f"-port={port}", f"-data-dir={tmp_path}"]
+        )
+
+    assert ran.code == 1
+    assert f"port in use: 127.0.0.1:{port} (HTTP of server1)" in ran.err
+    assert "-port" in ran.err
+    assert list(tmp_path.glob("*.toml")) == []
+
+
+def test_without_a_cluster_nothing_is_killed():
+    (port,) = take_free_ports(1)
+
+    ran = run_command(["local", "kill", "leader", f"-address=localhost:{port}/ui/"])
+
+    assert ran.code == 1
+    assert f"No cluster of 'nodestate up' runs at 127.0.0.1:{port}" in ran.err
+
+
+@pytest.mark.slow
+def test_a_lone_server_is_healed_and_no_process_outlives_a_killed_up(tmp_path):
+    with running_up(tmp_path, "-servers=1", "-node", "-data-dir=kept") as up:
+        address = f"-address={up.addresses}"
+        with SyncClient(up.addresses) as client:
+            client.jobs.register(SLEEPER)
+        wait_for(lambda: "sleep" in {one.name() for one in up.descendants()})
+
+        port = up.addresses.rpartition(":")[2]
+        second = run_command(["up", "-servers=1", f"-port={port}"])
+        assert f"process {up.process.pid} keeps a cluster there" in second.err
+
+        assert run_command(["local", "kill", "leader", address]).code == 0
+        wait_for(lambda: "nodestate local restart server1" in up.output())
+        assert "healed" in run_command(["local", "heal", address]).out
+
+        processes = up.descendants()
+        up.process.kill()
+        wait_for(lambda: not any(map(is_alive, processes)))
+
+    with running_up(tmp_path, "-data-dir=kept") as up:
+        with SyncClient(up.addresses) as client:
+            assert [job.id for job in client.jobs.list()] == ["sleeper"]
+        assert run_command(["local", "down", address]).out == "stopped\n"
+        assert up.process.wait() == 0

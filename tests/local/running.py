@@ -1,0 +1,66 @@
+"""`nodestate up` in a process of its own."""
+
+import re
+import subprocess
+import sys
+import time
+from contextlib import contextmanager, suppress
+
+import psutil
+
+from nodestate.testing.processes import tied_group
+
+DONE_S = 100.0
+POLL_S = 0.1
+NODESTATE = (sys.executable, "-m", "nodestate")
+
+
+def wait_for(condition):
+    end_s = time.monotonic() + DONE_S
+    while not (result := condition()):
+        assert time.monotonic() < end_s
+        time.sleep(POLL_S)
+    return result
+
+
+def is_alive(process):
+    with suppress(psutil.NoSuchProcess):
+        return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
+    return False
+
+
+class Up:
+    def __init__(self, process, output_path):
+        self.process = process
+        self.output = output_path.read_text
+
+    @property
+    def addresses(self):
+        return re.search(r"export NODESTATE_ADDR=(\S+)", self.output())[1]
+
+    def descendants(self):
+        return psutil.Process(self.process.pid).children(recursive=True)
+
+
+@contextmanager
+def running_up(directory, *flags, program=NODESTATE, environment=None):
+    """Run `up` on free ports, until it is ready."""
+    path = directory / "up.txt"
+    with path.open("wb") as output:
+        process = subprocess.Popen(
+            [*program, "up", "-port=0", *flags],
+            cwd=directory,
+            env=environment,
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=output,
+            process_group=tied_group(),
+        )
+    with process:
+        try:
+            up = Up(process, path)
+            wait_for(lambda: "Ctrl-C" in up.output() or process.poll() is not None)
+            assert process.poll() is None, up.output()
+            yield up
+        finally:
+            process.terminate()
