@@ -4,9 +4,12 @@ import asyncio
 
 import pytest
 
+from nodestate.fsm.tables import Change
+from nodestate.history.file import HistoryFile
 from tests.api.conftest import NODE_PATH
 from tests.api.guarding import IN_TEAM, KINDS
 from tests.api.working import add_node, report, schedule, submit
+from tests.fsm.acls import put_policies
 
 CLOSE = {"Eligibility": "ineligible"}
 
@@ -74,3 +77,25 @@ async def test_the_history_shows_what_its_reader_may_read(guarded):
     assert {("node", ""), ("acl_token", "")} <= await kinds(KINDS["management"])
     seen = await kinds(guarded.may(team=IN_TEAM))
     assert all(one == ("namespace", "") or one[1] == "team" for one in seen)
+
+
+async def test_the_file_answers_as_memory_did_and_without_secrets(guarded, tmp_path):
+    api, manager = guarded.api, KINDS["management"]
+    history = api.replica.history
+    history.file = HistoryFile(tmp_path)
+    for value in ("first", "second"):
+        await guarded.put("/v1/var/app", manager, {"Items": {"a": value}})
+    voter = Change("members", "server2", None, {"Voter": True})
+    api.replica.apply(put_policies(other=IN_TEAM))
+    index = api.replica.applied_index()
+    history.record_of_cluster(index, 1, "member.change", [voter])
+    before = (await guarded.get("/v1/history?per_page=200", manager)).json
+    writing = asyncio.create_task(history.write_behind())
+    await history.save(index)
+    writing.cancel()
+    after = await guarded.get("/v1/history?per_page=200", manager)
+    history.file.close()
+    assert history.spans
+    assert after.json == before
+    assert manager not in after.text
+    assert "Ciphertext" not in after.text
