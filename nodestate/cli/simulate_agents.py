@@ -24,8 +24,12 @@ from nodestate.cli.session import (
     command,
     failing,
 )
+from nodestate.cli.terminal import shell_quoted
 from nodestate.client import DEFAULT_ADDRESS, Client
+from nodestate.errors import NodestateError
+from nodestate.jobspec.agent_support import is_simulated
 from nodestate.model.encoding import encode_json
+from nodestate.model.node import DEFAULT_POOL, Node, NodeStatus
 from nodestate.model.text import NANOSECONDS, format_duration, parse_duration_ns
 from nodestate.portable import allow_open_files
 
@@ -37,6 +41,11 @@ PATIENCE_S: Final = 1.0
 FILES_SPARE: Final = 128
 
 _DEFAULT: Final = Behaviour()
+_TELLING_FIELDS: Final = (
+    *("Name", "NodePool", "Status"),
+    *("Attributes.nodestate.version", "Attributes.nomad.advertise.address"),
+)
+"""What tells a real node in the simulator's pool."""
 
 
 def _declare_nodes(flags: Flags) -> None:
@@ -151,13 +160,21 @@ async def _run(session: Session, fleet: AgentFleet) -> int:
                 await begun.enter_async_context(fleet)
             finally:
                 awaiting.cancel()
-            async with _in_background(_show(session, fleet), _lose(session, fleet)):
+            async with _in_background(
+                _warn_of_real_nodes(session),
+                _show(session, fleet),
+                _lose(session, fleet),
+            ):
                 await _until_told_to_stop(vars(args)["for"])
             counts = fleet.counts()
             if args.leave:
                 await fleet.leave()
             if args.purge:
                 await fleet.purge()
+    if not args.purge:
+        session.console.error(
+            f"The nodes stay registered. To remove them: {_purge_command(session)}"
+        )
     _line(session, counts)
     if args.json:
         ran_s = round(session.clock.monotonic_s() - started_s, 3)
@@ -185,6 +202,40 @@ async def _report_registration_errors(session: Session, fleet: AgentFleet) -> No
         if reason != said:
             said = reason
             session.console.error(f"Nodes not registered yet: {reason}")
+
+
+async def _warn_of_real_nodes(session: Session) -> None:
+    """Warn if real nodes share the pool: their work may move here, and run nowhere."""
+    if session.args.rpc and not session.setting("address", "ADDR"):
+        return  # the default address may be another cluster's
+    pool = session.args.node_pool or DEFAULT_POOL
+    try:
+        async with session.client() as client:
+            entries = await client.nodes.list_fields(*_TELLING_FIELDS)
+    except NodestateError:
+        return  # the token may register nodes without reading them
+    names = sorted(
+        node.name
+        for node in msgspec.convert(entries, list[Node])
+        if (node.node_pool or DEFAULT_POOL) == pool
+        and node.status != NodeStatus.DOWN
+        and not is_simulated(node)
+    )
+    if names:
+        more = f" and {len(names) - 1} more" if names[1:] else ""
+        session.console.error(
+            f'Warning: pool "{pool}" has real nodes ({names[0]}{more}). Work that is '
+            'placed on a simulated node is "running" without a process. '
+            "-node-pool with another name keeps the two apart."
+        )
+
+
+def _purge_command(session: Session) -> str:
+    args = session.args
+    kept = {"address": args.address, "node-pool": args.node_pool}
+    flags = [f"-{name}={shell_quoted(text)}" for name, text in kept.items() if text]
+    flags.append(f"-seed={shell_quoted(args.seed)}")
+    return f"nodestate simulate-agents {' '.join(flags)} -nodes={args.nodes} -for=0s -purge"
 
 
 async def _show(session: Session, fleet: AgentFleet) -> None:

@@ -3,9 +3,11 @@ import io
 import json
 import os
 import re
+import shlex
 import signal
 import sys
 
+import msgspec
 import pytest
 from aiohttp import web
 
@@ -29,11 +31,14 @@ class Cluster:
         self.address = ""
         self.registered = []
         self.purged = []
+        self.others = []
         self.watched = asyncio.Event()
         self.refuses = False
         self.is_without_leader = False
 
     async def handle(self, request):
+        if request.path == "/v1/nodes" and request.method == "GET":
+            return web.json_response(self.others)
         if request.path == "/v1/nodes":
             return await self._register(request)
         if request.path.endswith("/purge"):
@@ -95,7 +100,39 @@ async def test_nodes_are_registered_and_their_number_shown(cluster):
     assert [node["ID"] for node in nodes] == ids
     assert ran.code == 0
     assert "nodes 3 up, allocations 0 pending, 0 running" in ran.out
-    assert ran.err == ""
+    assert ran.err.startswith("The nodes stay registered.")
+
+
+async def test_the_command_that_is_printed_at_the_end_purges_the_nodes(cluster):
+    ran = await run(cluster, "-nodes=2", "-seed=a b", "-node-pool=p", "-for=0s")
+
+    again = await run(cluster, *shlex.split(ran.err.partition("simulate-agents")[2]))
+
+    assert sorted(cluster.purged) == sorted(one["ID"] for one in cluster.registered[0])
+    assert {one["NodePool"] for one in cluster.registered[1]} == {"p"}
+    assert again.err == ""
+
+
+@pytest.mark.parametrize(
+    ("pool", "said"),
+    [("", 'pool "default" has real nodes (one and 1 more)'), ("simulated", None)],
+)
+async def test_joining_real_nodes_gets_a_warning(cluster, pool, said):
+    (simulated,) = identities(FleetSpec(node_count=1))
+    cluster.others = [
+        {"ID": "1", "Name": "one", "NodePool": "default", "Status": "ready"},
+        {"ID": "2", "Name": "two", "NodePool": "default", "Status": "ready"},
+        {"ID": "3", "Name": "gone", "NodePool": "default", "Status": "down"},
+        {"ID": "4", "Status": "ready", "Attributes": simulated.node["Attributes"]},
+    ]
+    session = parsed(f"-address={cluster.address}", f"-node-pool={pool}")
+    err = io.StringIO()
+
+    await simulate_agents._warn_of_real_nodes(
+        msgspec.structs.replace(session, console=Console(err, err, io.StringIO()))
+    )
+
+    assert said in err.getvalue() if said else err.getvalue() == ""
 
 
 async def test_a_summary_is_json_and_nothing_else(cluster):
