@@ -56,7 +56,9 @@ LEFT_RUNNING = {
 EXIT_CODES = {"nodestate job plan": 1, "nodestate acl bootstrap                #": 1}
 """What a command begins with that ends with another code than 0 when all is well."""
 
-WITH_AGENTS = ("README.md", "docs/agent.md")
+PLAYED_ELSEWHERE = "README.md"
+"""tests/test_readme.py plays it with the installed package."""
+WITH_AGENTS = ("docs/agent.md",)
 """Pages that leave nodes behind whose agents have gone: each has its own server."""
 SECURED = "docs/security.md"
 """The page about a server with ACLs."""
@@ -172,7 +174,8 @@ async def _start(cluster):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "page", [page for page in PAGES if page not in (SECURED, *WITH_AGENTS)]
+    "page",
+    [page for page in PAGES if page not in (SECURED, PLAYED_ELSEWHERE, *WITH_AGENTS)],
 )
 @pytest.mark.xdist_group("documentation")
 def test_every_command_of_a_page_works(surroundings, page):

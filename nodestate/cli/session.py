@@ -511,7 +511,9 @@ def as_json(body: bytes) -> str:
 
 # Hints printed below errors
 
-NO_SERVER: Final = "'nodestate agent -dev' starts a server here; -address or NODESTATE_ADDR names another"
+NO_SERVER: Final = (
+    "'nodestate up' starts servers here; -address or NODESTATE_ADDR names another"
+)
 PAGE_ADDRESS: Final = (
     "that is the address of the web page: leave out /ui and what follows"
 )

@@ -46,7 +46,7 @@ async def local_node(cluster: LocalCluster) -> AsyncIterator[Welcome]:
             f"-name={NAME}",
             f"-data-dir={files.data_dir}",
             f"-address={cluster.addresses}",
-            f"-network-interface={_loopback()}",
+            f"-network-interface={loopback_interface()}",
         )
     )
     try:
@@ -82,7 +82,7 @@ async def _report_exit(cluster: LocalCluster, agent: ServerProcess) -> None:
     cluster.say(describe_exit(agent))
 
 
-def _loopback() -> str:
+def loopback_interface() -> str:
     """Return the name of the loopback interface: `lo`, or `lo0` on macOS."""
     interfaces = psutil.net_if_addrs().items()
     return next(

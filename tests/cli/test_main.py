@@ -226,7 +226,7 @@ def test_a_server_that_is_not_there_is_named():
         f"Error querying node status: no connection to {NO_SERVER}: "
         "Connection refused\n"
     )
-    assert "'nodestate agent -dev' starts a server" in ran.hint
+    assert "'nodestate up' starts servers" in ran.hint
 
 
 def test_main_writes_to_this_process(capsys):
