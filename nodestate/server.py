@@ -5,6 +5,7 @@ the data directory, replay, listen, serve until it is told to stop or a task fai
 """
 
 import asyncio
+import errno
 import gc
 import signal
 import sys
@@ -55,6 +56,10 @@ EXIT_FAILED: Final = 1
 SHUTDOWN_S: Final = 2.0
 REPLAY_POLL_S: Final = 0.25
 NOT_RELOADED: Final = "certificates not reloaded"
+PORT_IN_USE: Final = (
+    "another program listens there, perhaps a server that you started earlier: stop it, "
+    "or set another port (with -dev, -port 0 takes a free one)"
+)
 WORKER_THREADS: Final = 2
 """For gzip, and for what is built once: parsers, the OpenAPI document, the web page."""
 # Young objects of a request die young; a collection every 700 of them costs more than
@@ -353,8 +358,11 @@ async def serve(
             await server.stop()
 
 
-def run(config: ServerConfig) -> int:
-    """Run one server until SIGINT or SIGTERM, and return the process's exit code."""
+def run(config: ServerConfig, greet: Callable[[str], None] | None = None) -> int:
+    """Run one server until SIGINT or SIGTERM, and return the process's exit code.
+
+    `greet` is called with the server's URL once it listens.
+    """
     if not __debug__:
         raise ConfigError("python -O: assertions guard the log and must be on")
     logs = LogFeed()
@@ -364,7 +372,7 @@ def run(config: ServerConfig) -> int:
     _warn_if_open_to_all(config, logger)
     gc.set_threshold(*GC_THRESHOLDS)
     try:
-        uvloop.run(_serve_until_signalled(config, logger, logs))
+        uvloop.run(_serve_until_signalled(config, logger, logs, greet))
     except Exception as error:  # noqa: BLE001  the process's top: report, then end
         _report(error, logger)
         return EXIT_FAILED
@@ -372,7 +380,10 @@ def run(config: ServerConfig) -> int:
 
 
 async def _serve_until_signalled(
-    config: ServerConfig, logger: structlog.stdlib.BoundLogger, logs: LogFeed
+    config: ServerConfig,
+    logger: structlog.stdlib.BoundLogger,
+    logs: LogFeed,
+    greet: Callable[[str], None] | None,
 ) -> None:
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
@@ -386,19 +397,17 @@ async def _serve_until_signalled(
     if has_tls or not (sys.stdin and sys.stdin.isatty()):
         loop.add_signal_handler(signal.SIGHUP, reload.set)
     scheme = "https" if config.has_http_tls else "http"
-    try:
-        await serve(
-            config,
-            stop,
-            lambda address: logger.info(
-                "server started",
-                http_address=address,
-                url=f"{scheme}://{address}",
-                version=__version__,
-            ),
-            logs=logs,
-            reload=reload,
+
+    def announce(address: str) -> None:
+        url = f"{scheme}://{address}"
+        logger.info(
+            "server started", http_address=address, url=url, version=__version__
         )
+        if greet is not None:
+            greet(url)
+
+    try:
+        await serve(config, stop, announce, logs=logs, reload=reload)
     finally:
         # Closing the loop would start one more thread to end the pool, and a server that
         # is out of memory would hang there. Python ends the pool when it exits.
@@ -412,6 +421,8 @@ def _report(error: BaseException, logger: structlog.stdlib.BoundLogger) -> None:
         for part in error.exceptions:
             _report(part, logger)
     elif isinstance(error, NodestateError):
+        if getattr(error.__cause__, "errno", None) == errno.EADDRINUSE:
+            logger = logger.bind(advice=PORT_IN_USE)
         logger.error("server failed", kind=type(error).__name__, error=str(error))
     else:
         logger.error("server failed", exc_info=error)

@@ -1,6 +1,9 @@
 """`agent` and `version`. The only CLI module that imports the server."""
 
+import sys
 import tempfile
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -104,10 +107,15 @@ def _agent(session: Session) -> int:
             return _check(session, config) if args.check else _run_server(config)
         with tempfile.TemporaryDirectory(prefix="nodestate-dev-") as directory:
             port = DEV_PORT_DEFAULT if args.port is None else args.port
+            environment, greet = session.environment, None
+            # Only for a person: programs read the address from the log.
+            if sys.stderr.isatty():
+                environment = {"NODESTATE_LOG_LEVEL": "warning", **environment}
+                greet = partial(_greet, session)
             config = dev_config(
-                port, directory, environment=session.environment, overrides=overrides
+                port, directory, environment=environment, overrides=overrides
             )
-            return _check(session, config) if args.check else _run_server(config)
+            return _check(session, config) if args.check else _run_server(config, greet)
     except ConfigError as error:
         raise CommandError(f"Error in configuration: {error}") from error
 
@@ -130,12 +138,23 @@ def _check(session: Session, config: ServerConfig) -> int:
     return EXIT_OK
 
 
-def _run_server(config: ServerConfig) -> int:
+def _greet(session: Session, url: str) -> None:
+    session.console.error(
+        f"One server runs at {url}\n"
+        f"the page: {url}/ui/\n"
+        "Ctrl-C stops it. -log-level info shows its log; "
+        "'nodestate up -node' also runs jobs."
+    )
+
+
+def _run_server(
+    config: ServerConfig, greet: Callable[[str], None] | None = None
+) -> int:
     # Imported late: help, completion and usage errors do not need the server.
     with loading():
         from nodestate import server  # noqa: PLC0415  see above
 
-    return server.run(config)
+    return server.run(config, greet)
 
 
 @command(

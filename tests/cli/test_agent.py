@@ -3,6 +3,7 @@
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -26,7 +27,7 @@ class FakeServer:
         self.config = ServerConfig()
         self.had_directory = False
 
-    def run(self, config):
+    def run(self, config, greet=None):
         self.config = config
         self.had_directory = Path(config.data_dir).is_dir()
         if config.http.endswith(":81"):
@@ -254,6 +255,44 @@ def command(dev_server, capsys):
         return str(captured.out)
 
     return run
+
+
+@pytest.mark.slow
+def test_on_a_terminal_it_says_where_the_page_is_and_little_else():
+    reading, writing = os.openpty()
+    with (
+        subprocess.Popen(
+            [sys.executable, "-m", "nodestate", "agent", "-dev", "-port", "0"],
+            stderr=writing,
+            process_group=tied_group(),
+        ) as process,
+        os.fdopen(reading, encoding="utf-8") as terminal,
+    ):
+        os.close(writing)
+        try:
+            said = [terminal.readline()]
+            while not said[-1].startswith("the page: "):
+                said.append(terminal.readline())
+        finally:
+            process.terminate()
+
+    assert re.fullmatch(r"the page: http://127.0.0.1:[1-9]\d*/ui/\n", said[-1])
+    assert not any("info" in line for line in said)
+
+
+@pytest.mark.slow
+def test_a_port_in_use_gets_advice():
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = str(taken.getsockname()[1])
+        ran = subprocess.run(
+            [sys.executable, "-m", "nodestate", "agent", "-dev", "-port", port],
+            check=False,
+            capture_output=True,
+            text=True,
+        )
+
+    assert ran.returncode == 1
+    assert "another program listens there" in ran.stderr.splitlines()[-1]
 
 
 @pytest.mark.slow
