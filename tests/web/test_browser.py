@@ -195,7 +195,7 @@ def test_several_nodes_are_sorted_selected_and_drained_together(server, page):
     click(page, "checkbox", "Select all 4")
     click(page, "checkbox", "Select worker-00002")
     page.keyboard.press("d")
-    expect(main(page)).to_contain_text("2 allocations must leave")
+    expect(main(page)).to_contain_text("2 allocations must leave.Other nodes have room")
     enter(page, "new rack")
     problem = main(page).get_by_role("alert")
     expect(problem).to_contain_text(re.compile("worker-00001.*2 of 3 draining"))
@@ -252,6 +252,7 @@ def test_a_drain_is_previewed_and_followed_while_the_leader_dies(page):
 
         click(page, "button", "Drain…")
         expect(details(page)).to_contain_text("3 allocations will leave, 1 at once")
+        expect(details(page)).to_contain_text("3 allocations would find no room")
         assert not cluster.client.nodes.read(drained).drain
         enter(page, "new kernel")
         expect(details(page)).to_contain_text("no room elsewhere")
@@ -713,7 +714,7 @@ def test_every_view_is_accessible_and_markup_stays_text(
     page.locator(".rows > a").click()
     check("Runs on 1 node")
     click(page, "link", ".main[0]")
-    check("No agent that can answer")
+    check("agent is not connected")
     page.go_back()
     server.client.jobs.register(job(MARKUP, command=MARKUP, **SERVED))
     click(page, "link", "Versions")

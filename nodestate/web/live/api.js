@@ -8,7 +8,8 @@ const AGENT_MS_MAX = 130_000;
 const WRITE_MS_MAX = 15_000;
 const WRITE_RETRY_MS = 400;
 const PAGE_RECORDS = 1000;
-const NO_AGENT = "No agent that can answer this is connected from the node.";
+const NO_AGENT = "The node's agent is not connected, so it cannot be asked.";
+const JSON_TYPE = { "Content-Type": "application/json" };
 const TOKEN_KEY = "nodestate.token";
 const OUTCOME_UNKNOWN = "No answer came. Check whether it was done before you try again.";
 
@@ -89,10 +90,14 @@ export async function read(path, query, options = { signal: patience(path) }) {
   return response.json();
 }
 
-/** Read until `signal` aborts; `parse(response)` makes the result. */
-export async function readAs(parse, path, query, signal) {
-  const options = { signal: patience(path, signal) };
-  return parse(await request(path, { stale: "", ...query }, options));
+/** Read until `signal` aborts. A question that needs a `body` is sent with PUT. */
+export async function readUntil(signal, path, query, { body, isText }) {
+  const options = {
+    signal: patience(path, signal),
+    ...(body && { method: "PUT", headers: JSON_TYPE, body: JSON.stringify(body) }),
+  };
+  const response = await request(path, { stale: "", ...query }, options);
+  return isText ? response.text() : response.json();
 }
 
 /** Read a whole list, a page at a time so that no single answer stalls the browser. */
@@ -118,7 +123,7 @@ export async function readList(path, query, convert = (raw) => raw) {
  */
 export async function write(path, body, { method = "PUT", query } = {}) {
   const headers = {
-    "Content-Type": "application/json",
+    ...JSON_TYPE,
     "Idempotency-Key": crypto.getRandomValues(new Uint32Array(4)).join("-"),
   };
   const deadline = Date.now() + WRITE_MS_MAX;
@@ -149,8 +154,7 @@ export async function write(path, body, { method = "PUT", query } = {}) {
 
 /** Have a node's agent do something. Agents know no idempotency keys: never retried. */
 export async function tellAgent(path, body) {
-  const headers = { "Content-Type": "application/json" };
-  const options = { method: "PUT", headers, body: JSON.stringify(body) };
+  const options = { method: "PUT", headers: JSON_TYPE, body: JSON.stringify(body) };
   try {
     await request(path, {}, { ...options, signal: patience(path) });
   } catch (error) {

@@ -2,9 +2,11 @@
 // cluster does.
 
 const REDRAW_MS = 250;
+/** A view that is slow to draw is drawn less often, so that it still answers the user. */
+const DRAWING_SHARE_MAX = 0.2;
 let draw = () => {};
 let timer = 0;
-let drawnAt = 0;
+let nextAt = 0;
 
 export function onRedraw(callback) {
   draw = callback;
@@ -13,10 +15,12 @@ export function onRedraw(callback) {
 export function redraw() {
   clearTimeout(timer);
   timer = 0;
-  drawnAt = performance.now();
+  const startedAt = performance.now();
   draw();
+  const drawMs = performance.now() - startedAt;
+  nextAt = startedAt + Math.max(REDRAW_MS, drawMs / DRAWING_SHARE_MAX);
 }
 
 export function redrawSoon() {
-  timer ||= setTimeout(redraw, drawnAt + REDRAW_MS - performance.now());
+  timer ||= setTimeout(redraw, nextAt - performance.now());
 }

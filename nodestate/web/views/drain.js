@@ -5,7 +5,7 @@ import { html, useState } from "../html.js";
 import { write } from "../live/api.js";
 import { fleet } from "../live/fleet.js";
 import { ActionForm } from "./actions.js";
-import { Checkbox, Choice, Squares, useRecord } from "./parts.js";
+import { Checkbox, Choice, Squares, useRecord, useTicks } from "./parts.js";
 
 const DEADLINES_NS = {
   "after 10 min": 600e9,
@@ -31,14 +31,32 @@ const stuckIn = (group) =>
 const leavingIn = (group) =>
   movingIn(group) + (group.WaitsFor === "ignored" ? 0 : group.Waiting.length);
 
-/** The plan is also read every few seconds: jobs that the token cannot see send no event. */
-function usePlan(node, query) {
-  const version = [node.index, fleet.workVersion, Math.floor(Date.now() / 3000)].join();
-  return useRecord(`/v1/node/${node.id}/drain`, query, version).record;
-}
+/** A preview has the server rehearse the drain, which is too much work for each event. */
+export const PREVIEW_REREAD_MS = 15_000;
+/** Jobs that the token cannot see send no event. */
+const PROGRESS_REREAD_MS = 3000;
+const REASONS_MAX = 3;
 
 export function DrainProgress({ node }) {
-  return html`<${Plan} plan=${usePlan(node, {})} />`;
+  const version = [node.index, fleet.workVersion, useTicks(PROGRESS_REREAD_MS)].join();
+  const { record } = useRecord(`/v1/node/${node.id}/drain`, {}, version);
+  return html`<${Plan} plan=${record} />`;
+}
+
+/** Whether other nodes have room, by a preview of the API. */
+export function Room({ preview }) {
+  if (preview?.Fits) return html`<p class="dim">Other nodes have room for what moves.</p>`;
+  if (!preview?.NoRoom) return html`<p class="dim">Room on other nodes is not checked.</p>`;
+  const reasons = preview.Allocations.filter((one) => one.Reason).map(
+    (one) => `${one.JobID}: ${one.Reason}`,
+  );
+  const row = (reason) => html`<p class="dim">${reason}</p>`;
+  return html`
+    <div>
+      <p class="is-down">${plural(preview.NoRoom, "allocation")} would find no room.</p>
+      ${[...new Set(reasons)].slice(0, REASONS_MAX).map(row)}
+    </div>
+  `;
 }
 
 /** Returns the `DrainSpec` that is chosen, and the fields of a form that choose it. */
@@ -72,11 +90,12 @@ export const setDrain = (node, spec, reason) =>
 
 export function DrainForm({ node, onClose }) {
   const [spec, fields] = useDrainSpec();
-  const plan = usePlan(node, {
-    deadline: spec.Deadline,
-    ignore_system_jobs: spec.IgnoreSystemJobs,
-  });
-  const stuck = sum(plan?.Groups ?? [], stuckIn);
+  const { record: plan } = useRecord(
+    `/v1/node/${node.id}/drain`,
+    { deadline: spec.Deadline, ignore_system_jobs: spec.IgnoreSystemJobs },
+    useTicks(PREVIEW_REREAD_MS),
+  );
+  const stuck = Math.max(sum(plan?.Groups ?? [], stuckIn), plan?.Preview?.NoRoom ?? 0);
   return html`
     <${ActionForm}
       submit=${stuck ? `Drain anyway, ${stuck} will wait` : `Drain ${node.name}`}
@@ -111,7 +130,7 @@ function Plan({ plan }) {
   const groups = plan.Groups.filter(
     (group) => movingIn(group) || group.Waiting.length || group.Drained,
   ).sort((a, b) => rank(a) - rank(b));
-  const isUnchecked = !plan.Draining && groups.some(leavingIn);
+  const needsRoom = !plan.Draining && groups.some(leavingIn);
   const deadline = plan.Draining && plan.Deadline && when(Date.parse(plan.Deadline));
   return html`
     <div class="box">
@@ -119,7 +138,7 @@ function Plan({ plan }) {
       ${groups.map(
         (group) => html`<${GroupRow} group=${group} isDraining=${plan.Draining} />`,
       )}
-      ${isUnchecked && html`<p class="faint">Room on other nodes is not checked.</p>`}
+      ${needsRoom && html`<${Room} preview=${plan.Preview} />`}
       ${deadline && html`<p class="faint">What is left at ${deadline} is stopped.</p>`}
     </div>
   `;

@@ -74,7 +74,7 @@ function File({ id, path, size }) {
     `/v1/client/fs/readat/${id}`,
     { path, offset, limit: Math.min(size, SHOWN_BYTES_MAX) },
     0,
-    (response) => response.text(),
+    { isText: true },
   );
   if (text === undefined) return html`<${Unread} what="this file" error=${error} />`;
   if (text.includes("\0"))

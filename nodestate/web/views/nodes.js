@@ -1,13 +1,13 @@
 // The fleet as a table, in which several nodes are selected and changed together.
-import { byName, capitalize, join, number, percent, plural, some, sum } from "../format.js";
+import { byName, capitalize, join, number, percent, plural, some } from "../format.js";
 import { html, useRef, useState } from "../html.js";
-import { fleet, GROUPINGS, liveCountOn, shareUsed } from "../live/fleet.js";
+import { GROUPINGS, liveCountOn, shareUsed } from "../live/fleet.js";
 import { may } from "../live/session.js";
 import { nodeLink } from "../route.js";
 import { ActionForm, Actions } from "./actions.js";
-import { setDrain, useDrainSpec } from "./drain.js";
+import { PREVIEW_REREAD_MS, Room, setDrain, useDrainSpec } from "./drain.js";
 import { setEligibility } from "./node.js";
-import { Sign } from "./parts.js";
+import { Sign, useRecord, useTicks } from "./parts.js";
 import { RowLink, Table } from "./table.js";
 
 const WRITES_AT_ONCE = 3;
@@ -234,16 +234,15 @@ function OpenForm({ nodes, ...props }) {
 function DrainForm({ nodes, ...props }) {
   const targets = useTargets(nodes, DrainForm);
   const [spec, fields] = useDrainSpec();
-  const leaving = new Set(targets);
-  const others = [...fleet.nodes.values()].filter(
-    (node) => node.state === "ready" && !leaving.has(node),
-  ).length;
-  const work = may.readJobs()
-    ? plural(
-        sum(targets, ({ id }) => liveCountOn(id)),
-        "allocation",
-      )
-    : "What runs there";
+  const { record: preview, error } = useRecord(
+    "/v1/nodes/preview",
+    {},
+    useTicks(PREVIEW_REREAD_MS),
+    { body: { NodeIDs: targets.map((node) => node.id), DrainSpec: spec } },
+  );
+  const leaving = preview?.Allocations.filter((one) => one.Fate !== "stays").length;
+  let text = error ? `No preview: ${error.message}` : "Asking what has to move…";
+  if (preview) text = `${plural(leaving, "allocation")} must leave.`;
   // All are closed first: else work would move to a node that is drained a moment later.
   const steps = [close, (node, reason) => setDrain(node, spec, reason)];
   return html`
@@ -255,14 +254,8 @@ function DrainForm({ nodes, ...props }) {
       steps=${steps}
       ...${props}
     >
-      <p class=${others ? "" : "is-down"}>
-        ${`${work} must leave. `}
-        ${
-          others
-            ? `Room on the ${plural(others, "other ready node")} is not checked.`
-            : "No other node is ready to take work."
-        }
-      </p>
+      <p>${text}</p>
+      ${leaving > 0 && html`<${Room} preview=${preview} />`}
       ${fields}
     <//>
   `;

@@ -1,7 +1,7 @@
 // Small components and hooks that several views use.
 import { number, when } from "../format.js";
 import { html, useEffect, useLayoutEffect, useRef, useState } from "../html.js";
-import { readAs, sleep } from "../live/api.js";
+import { readUntil, sleep } from "../live/api.js";
 import { hasFailed, isLive } from "../live/fleet.js";
 import { SIGNS } from "../map/paint.js";
 import { allocationLink, route, setParams } from "../route.js";
@@ -12,9 +12,10 @@ const SQUARES_MAX = 24;
 
 /**
  * Read a record, and again whenever `version` has changed or the server failed.
- * Returns `{record, error}`. Unlike a blocking query it holds no connection open.
+ * `options` are those of `readUntil`. Returns `{record, error}`.
+ * Unlike a blocking query it holds no connection open.
  */
-export function useRecord(path, query, version, parse = (response) => response.json()) {
+export function useRecord(path, query, version, options = {}) {
   const [result, setResult] = useState({});
   const wanted = useRef();
   wanted.current = version;
@@ -27,11 +28,11 @@ export function useRecord(path, query, version, parse = (response) => response.j
         shown = wanted.current;
         const startedAt = performance.now();
         try {
-          const record = await readAs(parse, path, query, signal);
+          const record = await readUntil(signal, path, query, options);
           if (!signal.aborted) setResult({ path, record });
         } catch (error) {
           if (signal.aborted) return;
-          if ([400, 403, 404].includes(error.status)) setResult({ path, error });
+          if ([400, 403, 404, 413].includes(error.status)) setResult({ path, error });
           else {
             shown = null;
             // What was read stays in sight while the servers fail.
@@ -46,7 +47,7 @@ export function useRecord(path, query, version, parse = (response) => response.j
     }
     keepCurrent();
     return () => unmounted.abort();
-  }, [path, JSON.stringify(query)]);
+  }, [path, JSON.stringify([query, options])]);
   return result.path === path ? result : {};
 }
 

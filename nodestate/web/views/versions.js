@@ -47,7 +47,8 @@ function Written({ job, record }) {
       onChoose=${(as) => setParams({ as: as === "JSON" && as })}
     />
   `;
-  const why = error && error.status !== 404 ? error.message : "No file is kept for it.";
+  const why =
+    error && error.status !== 404 ? error.message : "It was not submitted as a file.";
   const flags = Object.entries(file?.VariableFlags ?? {});
   return html`
     <div class="tools">
