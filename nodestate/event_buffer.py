@@ -15,7 +15,7 @@ import msgspec
 
 from nodestate.fsm.drains import reason_key
 from nodestate.fsm.state import State
-from nodestate.model.command import Command, SetDrain
+from nodestate.model.command import Command, PurgeNodes, SetDrain, SetEligibility
 from nodestate.model.encoding import MSGPACK, msgpack_decoder
 from nodestate.model.event import (
     ACLBootstrapped,
@@ -89,11 +89,11 @@ class Attribution(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 def attribution_of(state: State, command: Command) -> Attribution:
     """Return it for a command that was just applied; the token may be gone later."""
-    reason = command.note
-    if "reason" in command.__struct_fields__:
-        reason = command.reason or reason  # type: ignore[union-attr]  # see above
-    if not reason and type(command) is SetDrain:
-        reason = (command.meta or {}).get(reason_key(command), "")
+    reason = ""
+    if type(command) is SetEligibility or type(command) is PurgeNodes:
+        reason = command.reason
+    elif type(command) is SetDrain:
+        reason = command.reason or (command.meta or {}).get(reason_key(command), "")
     token = state.acl_tokens.get(command.asked_by)
     name = "" if token is None else token.name
     return Attribution(command.at_ns, command.asked_by, name, reason)

@@ -29,8 +29,6 @@ from nodestate.clock import SystemClock, SystemIdSource
 from nodestate.config.settings import ServerConfig
 from nodestate.config.sources import OPEN_TO_ALL, advice_if_open, warning_about_agents
 from nodestate.errors import ConfigError, NodestateError
-from nodestate.history.file import HistoryFile
-from nodestate.history.recorder import History
 from nodestate.leader.services import LeaderServices
 from nodestate.logs import LogFeed, configure_logging
 from nodestate.model.encoding import encode_json
@@ -121,16 +119,6 @@ class Server:
         )
         self._watch = Watch()
         self._disk = SystemDisk(Path(config.data_dir))
-        self._history_file = HistoryFile(Path(config.data_dir))
-        history = None
-        if config.history_enabled:
-            history = History(
-                config,
-                self._history_file,
-                clock=clock,
-                metrics=metrics,
-                logger=self._logger,
-            )
         self.replica = Replica(
             config,
             disk=self._disk,
@@ -141,7 +129,6 @@ class Server:
             watch=self._watch,
             metrics=metrics,
             logger=self._logger,
-            history=history,
         )
         self._timekeeper = Timekeeper(
             clock,
@@ -190,7 +177,6 @@ class Server:
                 receive_snapshot=lambda: DiskUpload(self._disk),
                 watch=self._watch,
                 event_buffer=self.replica.event_buffer,
-                history=history,
                 keyring=self._keyring,
                 clock=clock,
                 ids=ids,
@@ -271,7 +257,6 @@ class Server:
         # Before the disk is closed: a snapshot may be under way, and has to be given up.
         await self._spawner.end_all()
         await self.replica.stop()
-        self._history_file.close()
         self._disk.close()
         self._stop_watching_gc()
 

@@ -17,7 +17,6 @@ from nodestate.api import (
     deployments,
     drains,
     events,
-    history,
     job_files,
     jobs,
     namespaces,
@@ -32,7 +31,6 @@ from nodestate.api import (
 )
 from nodestate.api.call import HttpCall
 from nodestate.api.openapi import describe
-from nodestate.api.past import with_past
 from nodestate.api.replies import Reply
 from nodestate.api.request import DOUBLED_SLASHES
 from nodestate.api.route import ID, LONG_ID, PRETTY, READS, Operation, Route
@@ -52,11 +50,11 @@ def _document() -> bytes:
 
 
 ROUTES: Final[tuple[Route, ...]] = (
-    *map(with_past, nodes.ROUTES),
+    *nodes.ROUTES,
     *drains.ROUTES,
     *agents.ROUTES,
-    *map(with_past, allocations.ROUTES),
-    *map(with_past, jobs.ROUTES),
+    *allocations.ROUTES,
+    *jobs.ROUTES,
     *job_files.ROUTES,
     *children.ROUTES,
     *deployments.ROUTES,
@@ -65,7 +63,6 @@ ROUTES: Final[tuple[Route, ...]] = (
     *namespaces.ROUTES,
     *variables.ROUTES,
     *events.ROUTES,
-    *history.ROUTES,
     *search.ROUTES,
     *acl.ROUTES,
     *operator.ROUTES,

@@ -55,7 +55,6 @@ from nodestate.fsm.state import (
     NODES,
     State,
 )
-from nodestate.history.recorder import History
 from nodestate.logs import LogFeed
 from nodestate.metrics import MetricsRegistry
 from nodestate.model.acl import (
@@ -130,7 +129,6 @@ class Dependencies(msgspec.Struct, frozen=True, kw_only=True):
     logger: FilteringBoundLogger
     agents: AgentRouter | None = None
     clock_warning: Callable[[], str] = lambda: ""
-    history: History | None = None
 
 
 class WaiterCounts:
@@ -171,7 +169,6 @@ class Backend:
         self.receive_snapshot = dependencies.receive_snapshot
         self.watch = dependencies.watch
         self.event_buffer = dependencies.event_buffer
-        self.history = dependencies.history
         self.keyring = dependencies.keyring
         self.clock = dependencies.clock
         self.clock_warning = dependencies.clock_warning
@@ -242,7 +239,6 @@ class Caller(ABC):
         "id_text",
         "is_replayed",
         "query",
-        "reason",
         "services",
         "started_at_s",
     )
@@ -255,7 +251,6 @@ class Caller(ABC):
         self.query = query
         self.started_at_s = started_at_s
         self.is_replayed = False
-        self.reason = ""
         self._checks: tuple[Callable[[Any], None], ...] = ()
         self._identity = services.unasked
         self._need: Need | None = None
@@ -343,11 +338,6 @@ class Caller(ABC):
         self.permit(self._need)
         for check in self._checks:
             check(self)
-
-    def settle_permissions(self) -> None:
-        """Check for the last time: a read of the past goes on in a state without ACLs."""
-        self.permit_again()
-        self._need = None
 
     def permit_if_changed(self) -> None:
         """Repeat the checks if the token, or any policy or role, has changed."""
@@ -461,8 +451,6 @@ class Caller(ABC):
         try:
             if refuse_unknown(services.view.state(), command) is not None:
                 await self._wait_for_version(command.version_needed)
-            if self.reason:
-                command = msgspec.structs.replace(command, note=self.reason)
             while True:
                 if self._need is not None:
                     if self._identity.token.is_expired(command.at_ns):

@@ -19,8 +19,6 @@ from nodestate.calls.keyring import Keyring
 from nodestate.config.settings import ServerConfig
 from nodestate.fsm.namespaces import all_namespaces
 from nodestate.fsm.state import State
-from nodestate.history.file import HistoryFile
-from nodestate.history.recorder import History
 from nodestate.logs import LogFeed
 from nodestate.metrics import MetricsRegistry
 from nodestate.model.command import UpdateNodeStatus
@@ -251,20 +249,9 @@ async def running_api(**settings):
         ask_peer=ask_peer,
         logger=logger_into(logs),
     )
-    config = ServerConfig(**settings)
-    if config.history_enabled:
-        replica.history = History(
-            config,
-            HistoryFile(None),
-            clock=clock,
-            metrics=metrics,
-            logger=logger_into(logs),
-        )
-        replica.history.begin(replica.state(), replica.applied_index())
     services = Services(
         Dependencies(
-            config=config,
-            history=replica.history,
+            config=ServerConfig(**settings),
             proposer=proposer,
             view=replica,
             leadership=leadership,
