@@ -9,6 +9,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, Final
 
+import uvloop
 from aiohttp import web
 from typing_extensions import override
 
@@ -95,7 +96,8 @@ class HttpListener:
                 f"http: cannot listen on {self._config.http}: {system_reason(error)}"
             ) from error
         self._listeners = [listener]
-        self._backlogs = [self._duplicate(each) for each in listener.sockets]
+        if isinstance(asyncio.get_running_loop(), uvloop.Loop):  # see `_on_accepted`
+            self._backlogs = [self._duplicate(each) for each in listener.sockets]
         for backlog in self._backlogs:
             backlog.setblocking(False)
         bound = listener.sockets[0].getsockname()
