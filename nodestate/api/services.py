@@ -209,6 +209,9 @@ async def update_node_services(call: HttpCall) -> Reply:
 
 
 _INSTANCES: Final = list[ServiceInstance]
+_DELETE_SERVICE: Final = write_of(
+    "Delete an instance, named as `SERVICE/ID`", NOTHING, NAMESPACE
+)
 _READ_SERVICE: Final = read_of(
     "List the instances of the service with this name",
     _INSTANCES,
@@ -249,7 +252,8 @@ ROUTES: Final = (
         "service.delete",
         delete_service,
         SERVICE_DELETE,
-        write_of("Delete an instance, named as `SERVICE/ID`", NOTHING, NAMESPACE),
+        # A service without an id cannot be deleted.
+        replace(_DELETE_SERVICE, errors=(*_DELETE_SERVICE.errors, 405)),
     ),
     Route(
         READS,

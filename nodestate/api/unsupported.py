@@ -29,6 +29,11 @@ async def list_nothing(call: HttpCall) -> Reply:
     return call.encoded(b"[]", headers=api_call.read_headers(call, options, INDEX))
 
 
+async def list_nothing_of_acls(call: HttpCall) -> Reply:
+    api_call.check_enabled(call)
+    return await list_nothing(call)
+
+
 _LISTS: Final = (
     ("/v1/volumes", "volumes.list", NAMESPACE_READ_JOB, "volumes"),
     ("/v1/plugins", "plugins.list", ANY_TOKEN, "plugins"),
@@ -41,7 +46,7 @@ ROUTES: Final = tuple(
         READS,
         path,
         name,
-        list_nothing,
+        list_nothing_of_acls if name.startswith("acl.") else list_nothing,
         need,
         read_of(f"List {what} (always empty)", list[None]),
     )

@@ -58,9 +58,14 @@ async def test_a_bad_dispatch_changes_nothing(api, query, body, text):
     assert (await api.get("/v1/jobs")).index == before
 
 
-async def test_a_dispatch_that_is_sent_again_with_its_key_has_one_child(api):
-    await submit(api, "print", **PRINT)
-    request = "PUT", "/v1/job/print/dispatch", {}, {"Idempotency-Key": "once"}
+@pytest.mark.parametrize(
+    ("fields", "path"), [(PRINT, "dispatch"), (CLOCK, "periodic/force")]
+)
+async def test_a_request_that_is_sent_again_with_its_key_has_one_child(
+    api, fields, path
+):
+    await submit(api, "print", **fields)
+    request = "PUT", f"/v1/job/print/{path}", {}, {"Idempotency-Key": "once"}
 
     assert (await api.ask(*request)).json == (await api.ask(*request)).json
 

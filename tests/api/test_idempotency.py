@@ -35,6 +35,10 @@ LOGGED = {
         {"SchedulerAlgorithm": "spread"},
     ),
     "node.events": (f"{NODE_PATH}/events", {"SecretID": SECRET, "NodeEvents": LINES}),
+    "node.services": (
+        f"{NODE_PATH}/services",
+        {"SecretID": SECRET, "Deregister": ["gone"]},
+    ),
 }
 # And those that need a job, and work of it that runs on the node.
 OF_WORK = {
@@ -67,12 +71,13 @@ NOT_LOGGED = {
     "namespace.create",
     "namespace.write",
     "node.heartbeat",
+    "nodes.preview",
     "operator.add_peer",
     "operator.transfer_leadership",
     "search",
     "search.fuzzy",
 }
-# test_restores.py and test_acl_*.py
+# test_restores.py, test_acl_*.py, test_children.py and test_variables.py
 ELSEWHERE = {
     "acl.bootstrap",
     "acl.policy_write",
@@ -80,7 +85,10 @@ ELSEWHERE = {
     "acl.role_update",
     "acl.token_create",
     "acl.token_update",
+    "job.dispatch",
+    "job.force_launch",
     "operator.restore_snapshot",
+    "variable.write",
 }
 
 

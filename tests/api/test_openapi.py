@@ -10,7 +10,7 @@ import msgspec
 import pytest
 from msgspec import UNSET, UnsetType
 
-from nodestate.api import request
+from nodestate.api import middleware, request
 from nodestate.api.openapi import JsonSchemas, describe, nullable
 from nodestate.api.request import INVALID_KEY
 from nodestate.api.route import ID, LONG_ID, NEVER, READS
@@ -401,9 +401,12 @@ def looked_at(monkeypatch):
     """The parameters that handlers have looked at since it was last cleared."""
     names = set()
     parse = request.parse_query
-    monkeypatch.setattr(
-        request, "parse_query", lambda text: SpiedQuery(parse(text), names)
-    )
+    for module in (request, middleware):
+        monkeypatch.setattr(
+            module, "parse_query", lambda text: SpiedQuery(parse(text), names)
+        )
+    # Otherwise the middleware looks at `index` itself, to decide what it keeps.
+    monkeypatch.setattr(middleware, "KEPT_TARGET_LENGTH_MAX", 0)
     return names
 
 
@@ -423,6 +426,9 @@ async def test_handlers_look_at_the_parameters_that_are_said_and_at_no_others(
     said = {
         route.name: {one.name for one in route.operation.parameters} for route in ROUTES
     }
+    said["jobs.parse"].remove(
+        "namespace"
+    )  # only the check of its permission reads that
     assert found == said
 
 

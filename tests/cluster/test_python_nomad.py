@@ -258,8 +258,9 @@ def test_jobs(site):
     assert [one["ID"] for one in jobs.get_jobs(filter_=f'ID == "{id_}"')] == [id_]
     with pytest.raises(BadRequestNomadException):
         jobs.register_job({"Job": {"ID": "bad"}})
-    with pytest.raises(BaseNomadException):
-        jobs.parse('job "web" {}')
+    assert jobs.parse('job "web" {}')["ID"] == "web"
+    with pytest.raises(BadRequestNomadException):
+        jobs.parse('job "web" {')
 
 
 def test_one_job(site):

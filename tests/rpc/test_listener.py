@@ -174,6 +174,10 @@ async def test_arbitrary_arguments_are_answered(served, method):
         "Alloc": [{"ID": id_, "ClientStatus": "running", "TaskStates": states}],
         "NodeEvents": {NODE_ID: [{"Message": "m", "Timestamp": None}]},
     }
+    if method.startswith("Variables.") or method.endswith((".GetService", ".List")):
+        allocation = (await agent.call("Alloc.GetAllocs", **body))["Allocs"][0]
+        (token,) = allocation["SignedIdentities"].values()
+        body |= {"AuthToken": token, "Path": "a", "Prefix": "", "ServiceName": "web"}
     await agent.call(method, **body)
 
     for _ in range(60):
