@@ -22,7 +22,7 @@ from msgspec import inspect
 from nodestate.errors import RequestError
 from nodestate.model.encoding import from_json_value
 from nodestate.model.fields import types_in
-from nodestate.model.text import Timestamp
+from nodestate.model.text import IN_NANOSECONDS, Timestamp
 from nodestate.wire import Handwritten
 
 INTEGER_MAX: Final = (1 << 63) - 1
@@ -202,7 +202,7 @@ def _fit_integer(value: Any) -> int:
     if not isinstance(value, int) or isinstance(value, bool):
         expected = "a whole number written as one"
         if isinstance(value, str) and _DURATION.fullmatch(value):
-            expected += "; a duration is in nanoseconds, 1000000000 for a second"
+            expected += IN_NANOSECONDS
         raise _unfit(value, expected)
     if not INTEGER_MIN <= value <= INTEGER_MAX:
         raise _MisfitError("a number out of range", "one of 64 bits")

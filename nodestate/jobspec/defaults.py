@@ -30,6 +30,7 @@ from nodestate.model.job import (
     VolumeRequest,
 )
 from nodestate.model.node import DEFAULT_NETWORK, DEFAULT_POOL, Record
+from nodestate.model.text import IN_NANOSECONDS
 
 Sent = dict[str, Any]
 
@@ -143,6 +144,10 @@ _KINDS: Final = {
     "object": "an object",
     "str": "a text",
 }
+_DURATION_ENDINGS: Final = (
+    *("Time", "Timeout", "Deadline", "Delay", "Interval", "Stagger"),
+    *("After", "ClientDisconnect"),
+)
 
 
 def _type_error_text(said: str) -> str:
@@ -151,9 +156,10 @@ def _type_error_text(said: str) -> str:
     if match is None:
         return said.replace("`$", "`Job")
     expected, found, place = match.groups()
+    is_duration = found == "str" and place.endswith(_DURATION_ENDINGS)
     return (
         f"Job{place}: found {_KINDS.get(found, found)}, "
-        f"expected {_KINDS.get(expected, expected)}"
+        f"expected {_KINDS.get(expected, expected)}{IN_NANOSECONDS if is_duration else ''}"
     )
 
 

@@ -36,6 +36,8 @@ def nomad_name(field_name: str) -> str:
 # A point in time as it is sent: RFC 3339 with up to nine digits, or `null` for none.
 
 NANOSECONDS: Final = 1_000_000_000
+IN_NANOSECONDS: Final = "; a duration is in nanoseconds, 1000000000 for a second"
+"""Added to the error for a duration that was written as text."""
 _DAYS_TO_EPOCH: Final = 719_468  # from 0000-03-01, where the calendar below starts
 _RFC3339: Final = re.compile(
     r"(\d{4})-(\d\d)-(\d\d)[Tt](\d\d):(\d\d):(\d\d)(?:\.(\d{1,9})\d*)?"

@@ -5,6 +5,7 @@ import pytest
 from nodestate.jobspec.placement_rules import NO_CONSUL
 from nodestate.model.command import EvaluateJob, RegisterJob
 from nodestate.model.settings import VERSION, StateVersion
+from tests.api.conftest import UNKNOWN_ID
 from tests.api.guarding import told
 from tests.api.working import add_node, evaluations, report, schedule, submit
 from tests.build import group_body, job_body
@@ -509,3 +510,17 @@ async def test_a_network_has_no_bandwidth_by_default(api):
     await submit(api, TaskGroups=with_networks(Mode="host"))
 
     assert await version_and_bandwidths(api) == (0, [0, 0])
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("/v1/jobs", {"Job": job_body(Update={"MinHealthyTime": "10s"})}),
+        ("/v1/jobs", {"Job": job_body(Update={"Stagger": "10s"})}),
+        (f"/v1/node/{UNKNOWN_ID}/drain", {"DrainSpec": {"Deadline": "1h"}}),
+    ],
+)
+async def test_a_duration_as_text_is_told_to_be_in_nanoseconds(api, path, body):
+    answer = await api.put(path, body)
+
+    assert (answer.status, "in nanoseconds" in answer.text) == (400, True), answer.text

@@ -2,6 +2,7 @@
 
 import pytest
 
+from nodestate.__main__ import main
 from tests.cli.conftest import NO_SERVER
 from tests.scripted_server import Answer
 
@@ -40,3 +41,14 @@ async def test_the_address_of_the_page_is_told_from_that_of_the_server(scripted,
 
     assert (await run("ui")).out == f"URL for web UI: {page}\n"
     assert "leave out /ui" in (await run("node status -address", page)).hint
+
+
+def test_ctrl_c_while_the_command_is_imported_ends_it_quietly(monkeypatch):
+    def interrupt(*_):
+        raise KeyboardInterrupt
+
+    with monkeypatch.context() as patch:
+        patch.setattr("builtins.__import__", interrupt)
+        code = main()
+
+    assert code == 130
