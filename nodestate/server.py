@@ -176,7 +176,7 @@ class Server:
                 is_in_dispute=self.replica.is_in_dispute,
                 receive_snapshot=lambda: DiskUpload(self._disk),
                 watch=self._watch,
-                event_buffer=self.replica.event_buffer,
+                history=self.replica.history,
                 keyring=self._keyring,
                 clock=clock,
                 ids=ids,

@@ -254,7 +254,7 @@ class SimulatedServer:
                 is_in_dispute=self.replica.is_in_dispute,
                 receive_snapshot=lambda: DiskUpload(cluster.disks[name]),
                 watch=self.watch,
-                event_buffer=self.replica.event_buffer,
+                history=self.replica.history,
                 keyring=keyring,
                 clock=self.clock,
                 ids=self.ids,

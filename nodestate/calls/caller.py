@@ -44,7 +44,6 @@ from nodestate.errors import (
     PermissionDeniedError,
     RequestError,
 )
-from nodestate.event_buffer import EventBuffer
 from nodestate.fsm.acl import knows_permit, permit_of
 from nodestate.fsm.settings import refuse_unknown
 from nodestate.fsm.state import (
@@ -55,6 +54,7 @@ from nodestate.fsm.state import (
     NODES,
     State,
 )
+from nodestate.history import EventHistory
 from nodestate.logs import LogFeed
 from nodestate.metrics import MetricsRegistry
 from nodestate.model.acl import (
@@ -120,7 +120,7 @@ class Dependencies(msgspec.Struct, frozen=True, kw_only=True):
     is_in_dispute: Callable[[], bool]
     receive_snapshot: Callable[[], SnapshotUpload]
     watch: Watch
-    event_buffer: EventBuffer
+    history: EventHistory
     keyring: Keyring
     clock: Clock
     ids: IdSource
@@ -168,7 +168,7 @@ class Backend:
         self.is_in_dispute = dependencies.is_in_dispute
         self.receive_snapshot = dependencies.receive_snapshot
         self.watch = dependencies.watch
-        self.event_buffer = dependencies.event_buffer
+        self.history = dependencies.history
         self.keyring = dependencies.keyring
         self.clock = dependencies.clock
         self.clock_warning = dependencies.clock_warning

@@ -17,10 +17,10 @@ import structlog
 from nodestate.clock import Clock, IdSource, Timer, Wakeup
 from nodestate.config.settings import ServerConfig
 from nodestate.errors import JournalError, NodestateError
-from nodestate.event_buffer import EventBuffer, attribution_of
 from nodestate.fsm import machine, requests
 from nodestate.fsm.digests import Digester
 from nodestate.fsm.state import State
+from nodestate.history import EventHistory, attribution_of
 from nodestate.model.event import Event
 from nodestate.model.outcome import Origin, Request
 from nodestate.ports import (
@@ -263,10 +263,10 @@ class Replica:
         self._change_waiters = ChangeWaiters(clock)
         self._touched: list[WatchKey] = []
         self._on_change: list[Callable[[], None]] = []
-        self.event_buffer = EventBuffer(
+        self.history = EventHistory(
             config.event_history_max, config.event_history_bytes_max
         )
-        self._event_file = EventFile(disk, clock, self.event_buffer, logger)
+        self._event_file = EventFile(disk, clock, self.history, logger)
         self._on_applied: list[AppliedCallback] = []
         self._status = StatusCache(
             config.name, clock, lambda: self.engine, self.peers.is_refused_as_no_member
@@ -463,7 +463,7 @@ class Replica:
         self._touched += applied.keys
         if applied.events:
             attribution = attribution_of(state, command)
-            self.event_buffer.add(index, applied.events, byte_count, attribution)
+            self.history.add(index, applied.events, byte_count, attribution)
             for callback in self._on_applied:
                 callback(index, applied.events)
         if envelope.origin.server_id == self._server_id:
@@ -483,7 +483,7 @@ class Replica:
         old = self._state.shallow_copy()
         self._state = state
         self._spawner.spawn(release(old, self._clock), name="release old state")
-        self.event_buffer.skip_to(index)
+        self.history.skip_to(index)
         self._status.forget()
         self.proposals.on_installed(index, self._find_remembered)
         self._touched.clear()

@@ -260,7 +260,7 @@ async def running_api(**settings):
             is_in_dispute=lambda: admin.in_dispute,
             receive_snapshot=lambda: DiskUpload(disk),
             watch=replica.watch,
-            event_buffer=replica.event_buffer,
+            history=replica.history,
             keyring=keyring,
             clock=clock,
             ids=ids,

@@ -100,7 +100,7 @@ def attribution_of(state: State, command: Command) -> Attribution:
 
 
 class Recorded(msgspec.Struct, frozen=True, gc=False):
-    """An entry that changed something; `byte_count` is what it counts for in a buffer."""
+    """An entry that changed something; `byte_count` is what it counts for in a history."""
 
     index: int
     events: Sequence[Event] | StoredEvents
@@ -125,7 +125,7 @@ class Gap(NamedTuple):
     next_index: int
 
 
-class EventBuffer:
+class EventHistory:
     """The newest entries that changed something, up to so many events and bytes in all.
 
     The bytes are those of the entries, in the log or as read from a disk: what they brought
