@@ -17,9 +17,10 @@ def is_met(need, rules, **query):
 
 
 @pytest.mark.parametrize("need", LOOKING, ids=lambda need: need.name)
-def test_a_management_token_meets_every_need(need):
-    assert need.is_met(ALL, {})
-    assert need.is_met(ALL, {"namespace": "*"})
+def test_a_management_token_meets_every_need_but_to_be_a_nodes_agent(need):
+    is_met = need is not permissions.OWN_AGENT
+
+    assert need.is_met(ALL, {}) == need.is_met(ALL, {"namespace": "*"}) == is_met
 
 
 def test_without_rights_only_a_few_needs_are_met_and_these_show_nothing():
@@ -100,6 +101,7 @@ def test_the_secret_of_a_node_does_only_where_it_says_so():
     assert [need.name for need in NEEDS if need.agents is Agents.OWN] == [
         "node:read",
         "node:write",
+        "node secret",
     ]
 
 

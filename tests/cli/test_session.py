@@ -266,7 +266,10 @@ def test_help_has_defaults_and_shared_flags_below_a_commands_own():
         (UnreachableError("TLS: certificate verify failed"), texts.NOT_TRUSTED),
         (UnreachableError("TLS: certificate is not valid for 'h'"), texts.OTHER_NAME),
         (UnreachableError("TLS: wrong version number"), texts.NO_TLS),
-        (UnreachableError("GET http://h: Server disconnected"), texts.MAYBE_TLS),
+        (
+            UnreachableError("GET http://h: Server disconnected"),
+            f"{texts.MAYBE_TLS}; or {texts.OTHER_PORT}",
+        ),
         (
             UnreachableError("GET https://h: Server disconnected"),
             texts.MAYBE_CLIENT_CERT,
