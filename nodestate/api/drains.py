@@ -6,6 +6,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from nodestate.acl.policies import READ_JOB
@@ -75,6 +76,7 @@ async def read_drain(call: HttpCall) -> Reply:
     await wait_until_fresh(call, options)
     key = call.node_key()
     deadline_ns, ignores_system_jobs = _drain_asked_for(call.query)
+    wants_room = request.read_flag(call.query, "room")
     services = call.services
     if options.index:
         state = services.view.state()
@@ -115,8 +117,9 @@ async def read_drain(call: HttpCall) -> Reply:
         _group_shown(group, drained[group.job_key, group.task_group])
         for group in view.groups
     ]
-    preview = None
-    if strategy is not known and not options.index:
+    # Only on request: it costs a copy of the tables, and changes with any node of the fleet.
+    preview: PreviewShown | UnsetType = UNSET
+    if wants_room and not options.index:
         with suppress(ProblemError):  # at a limit, the rest is still worth an answer
             preview = await _preview(
                 call, partial(_chosen, (node.id,), None), strategy, VIEW_WORK_MAX
@@ -412,6 +415,7 @@ ROUTES: Final = (
             DrainShown,
             Parameter("deadline", "The deadline to preview, such as `1h`, or in ns."),
             flag("ignore_system_jobs", "Preview a drain that leaves system jobs."),
+            flag("room", "Add `Preview`: where the allocations would go."),
         ),
     ),
 )

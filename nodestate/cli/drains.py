@@ -3,6 +3,8 @@
 import asyncio
 from typing import Final
 
+from msgspec import UNSET
+
 from nodestate.cli.node_choice import (
     NodeChoice,
     check_choice,
@@ -40,7 +42,7 @@ async def show_plan(
     session: Session, client: Client, node: Node, spec: DrainSpec
 ) -> None:
     with failing("Error querying what a drain would do"):
-        read = await client.nodes.drain_view(node.id, spec).answer()
+        read = await client.nodes.drain_view(node.id, spec, room=True).answer()
     console = session.console
     if session.wrote_json(read):
         return
@@ -52,7 +54,7 @@ async def show_plan(
         console.output(f"\n{_table(groups)}\n")
     console.output(_plan_summary(read.value))
     preview = read.value.preview
-    if preview is not None and preview.allocations:
+    if preview is not UNSET and preview.allocations:
         console.output(f"\n{preview_text(preview, {node.id: node.name})}")
 
 

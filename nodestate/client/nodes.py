@@ -95,10 +95,15 @@ class Nodes(Part):
         return await self._calls.write(path, body, NodeWritten, idempotency_key)
 
     def drain_view(
-        self, node_id: str, spec: DrainSpec | None = None, query: Query = NOW
+        self,
+        node_id: str,
+        spec: DrainSpec | None = None,
+        query: Query = NOW,
+        *,
+        room: bool = False,
     ) -> Reading[DrainShown]:
-        """Read a drain's progress, or preview a drain with `spec`."""
-        options = {}
+        """Read a drain's progress, or preview a drain with `spec`; `room` adds where work goes."""
+        options = {"room": "true"} if room else {}
         if spec is not None:
             options["deadline"] = f"{spec.deadline}ns"
             options["ignore_system_jobs"] = (

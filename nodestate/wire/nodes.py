@@ -285,8 +285,8 @@ class DrainShown(Record, frozen=True, kw_only=True):
     """The progress of a drain, actual or planned.
 
     `deadline` is when the drain is forced, if ever; `forced` says that this time has come.
-    `preview` says where the allocations would go. It is null in a blocking query, for a drain
-    under way unless another one is asked about, and if the server is at a limit of previews.
+    `preview` says where the allocations would go. It is there only with `room=true`, and not
+    in a blocking query or if the server is at a limit of previews.
     """
 
     node_id: str = ""
@@ -296,7 +296,7 @@ class DrainShown(Record, frozen=True, kw_only=True):
     deadline: Timestamp = NO_TIME
     ignore_system_jobs: bool = False
     groups: tuple[GroupShown, ...] | None = ()
-    preview: PreviewShown | None = None
+    preview: PreviewShown | msgspec.UnsetType = msgspec.UNSET
 
 
 class PoolSchedulerSent(Handwritten, frozen=True, kw_only=True):

@@ -65,7 +65,7 @@ async def test_it_says_of_a_node_what_a_drain_would_do(working):
 
     shown = await view(working)
 
-    assert {key: shown[key] for key in shown.keys() - {"Groups", "Preview"}} == {
+    assert {key: shown[key] for key in shown.keys() - {"Groups"}} == {
         "NodeID": NODE_ID,
         "Draining": False,
         "Done": False,
@@ -319,7 +319,7 @@ async def test_a_preview_names_the_next_node_and_writes_nothing(working):
     ]
     assert (shown["Fits"], shown["NoRoom"], shown["Index"]) == (True, 0, index)
     assert working.replica.applied_index() == index
-    assert (await view(working, "?deadline=1h"))["Preview"] == shown
+    assert (await view(working, "?deadline=1h&room=true"))["Preview"] == shown
 
 
 async def test_nodes_that_are_lost_together_have_no_room_for_each_other(working):
@@ -333,10 +333,9 @@ async def test_nodes_that_are_lost_together_have_no_room_for_each_other(working)
     assert reason == "no other node is open in its datacenters and pool"
 
 
-async def test_the_progress_of_a_drain_costs_no_preview(working):
-    assert (await view(working, "?index=1"))["Preview"] is None
-    await drain(working)
-    assert (await view(working))["Preview"] is None
+async def test_the_view_of_a_drain_costs_no_preview_unless_it_is_asked_for(working):
+    assert "Preview" not in await view(working)
+    assert "Preview" not in await view(working, "?index=1&room=true")
 
 
 @pytest.mark.parametrize(
@@ -372,4 +371,4 @@ async def test_a_limit_refuses_a_preview_but_not_the_view_of_a_drain(
 
     assert answer.status == status
     assert limit in answer.text
-    assert (await view(working))["Preview"] is None
+    assert "Preview" not in await view(working, "?room=true")

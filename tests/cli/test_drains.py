@@ -358,7 +358,7 @@ async def test_it_is_the_drain_that_is_asked_for(planned, run, words, query, tex
     ran = await run("node drain -plan", *words, NODE_ID)
 
     assert ran.out.startswith(f'Drain of node "{NODE_ID}": {text}\n')
-    assert planned.queries(DRAIN) == [query]
+    assert planned.queries(DRAIN) == [query | {"room": "true"}]
 
 
 async def test_a_prefix_is_not_asked_about(planned, run):

@@ -92,7 +92,7 @@ export function DrainForm({ node, onClose }) {
   const [spec, fields] = useDrainSpec();
   const { record: plan } = useRecord(
     `/v1/node/${node.id}/drain`,
-    { deadline: spec.Deadline, ignore_system_jobs: spec.IgnoreSystemJobs },
+    { deadline: spec.Deadline, ignore_system_jobs: spec.IgnoreSystemJobs, room: true },
     useTicks(PREVIEW_REREAD_MS),
   );
   const stuck = Math.max(sum(plan?.Groups ?? [], stuckIn), plan?.Preview?.NoRoom ?? 0);
